@@ -14,9 +14,10 @@ step's `Breakdown`.
 
 from __future__ import annotations
 
-from collections import defaultdict
-from collections.abc import Iterable
-from dataclasses import dataclass, replace
+from collections import Counter, defaultdict
+from collections.abc import Iterable, Sequence
+from dataclasses import dataclass
+from operator import itemgetter
 from typing import TYPE_CHECKING, NamedTuple
 
 from rehearsal.renamed_members import keep_old_names
@@ -38,6 +39,7 @@ from rehearsal.topologies.units import Bytes, Count, Seconds
 if TYPE_CHECKING:
     from rehearsal.simulator.prediction.results.extrapolation import StepExtrapolation
     from rehearsal.simulator.prediction.step.job import Job
+    from rehearsal.simulator.prediction.step.steady_state import TimeWindow
 
 _ROUNDING_TOLERANCE = 1e-11  # from summing in a different order
 _PATTERNS_WITHOUT_ALGORITHM = {"send", "neighbour-exchange"}
@@ -122,81 +124,88 @@ class _MessageTotals(NamedTuple):
 
 
 _TotalsByKind = dict[MessageKind, _MessageTotals]
+_TimesByKind = dict[MessageKind, Seconds]
 
 
-def extrapolate_message_stats(
-    extrapolation: StepExtrapolation,
-) -> tuple[list[MessageStats], Seconds]:
-    """Extrapolate message statistics and overlap slowdown from short steps to the full step."""
-    shorter_stats, slowdown_time = compute_message_stats(*extrapolation.shorter)
-    if not extrapolation.num_extra_rounds:
-        return shorter_stats, slowdown_time
-    longer_stats, longer_slowdown_time = compute_message_stats(*extrapolation.longer)
-
-    def extrapolate(shorter: float, longer: float) -> float:
-        return shorter + extrapolation.num_extra_rounds * (longer - shorter)
-
-    def extrapolate_stats(shorter: MessageStats, longer: MessageStats) -> MessageStats:
-        counts_by_rank = {
-            rank: replace(
-                rank_count, count=extrapolate(rank_count.count, longer.counts_by_rank[rank].count)
-            )
-            for rank, rank_count in shorter.counts_by_rank.items()
-        }
-        alone_time = extrapolate(shorter.alone_s, longer.alone_s)
-        exposed_time = extrapolate(shorter.exposed_s, longer.exposed_s)
-        return MessageStats(shorter.kind, counts_by_rank, alone_time, exposed_time)
-
-    full_stats = [
-        extrapolate_stats(*pair) for pair in zip(shorter_stats, longer_stats, strict=True)
-    ]
-    return full_stats, extrapolate(slowdown_time, longer_slowdown_time)
-
-
-def compute_message_stats(job: Job, timeline: Timeline) -> tuple[list[MessageStats], Seconds]:
-    """Return a step's messages by kind, and the compute slowdown from overlap [s].
+def extrapolate_message_stats(step: StepExtrapolation) -> tuple[list[MessageStats], Seconds]:
+    """Return a full step's messages by kind, and the compute slowdown from overlap [s].
 
     Both are means over devices.
     """
-    classifier = _MessageClassifier(job)
-    totals_by_sequence = {sequence: classifier.totals_by_kind(sequence) for sequence in job.timings}
-    message_counts: dict[MessageKind, dict[int, Count]] = defaultdict(lambda: defaultdict(float))
-    uncontended_by_kind: dict[MessageKind, Seconds] = defaultdict(float)
-    exposed_by_kind: dict[MessageKind, Seconds] = defaultdict(float)
-    slowdown_time = 0.0
-    spans_by_rank: list[list[Span]] = [[] for _ in timeline.sim_ranks]
-    for span in timeline.spans:
-        spans_by_rank[span.rank].append(span)
-    weights = [sim_rank.multiplicity for sim_rank in timeline.sim_ranks]
-    num_devices = sum(weights)
-    for rank, spans in enumerate(spans_by_rank):
-        weight, step_start = weights[rank], timeline.start_times[rank]
-        for span in spans:
-            for kind, totals in totals_by_sequence[span.op.sequence].items():
-                message_counts[kind][rank] += totals.num_messages
-                uncontended_by_kind[kind] += weight * totals.uncontended_time
-        rank_slowdown = _charge_compute_stream(
-            job, spans, totals_by_sequence, exposed_by_kind, weight
-        )
-        slowdown_time += weight * rank_slowdown
-        step_end = step_start + timeline.step_time
-        for span, exposed_time in _exposed_times(spans, step_start, step_end):
-            totals_by_kind = totals_by_sequence[span.op.sequence]
-            _apportion_exposed_time(totals_by_kind, weight * exposed_time, exposed_by_kind)
+    job, timeline = step.longer
+    tally = _MessageTally(job)
+    counts, alone_times = tally.count_messages()
+    exposed_times, slowdown_time = tally.measure_exposure(timeline)
+    if step.num_extra_rounds:
+        num_rounds, shorter = step.num_extra_rounds - 1, _MessageTally(step.shorter[0])
+        shorter_counts, shorter_times = shorter.count_messages()
+        if step.tail_per_round:  # a backlog is exposed after the last round
+            before, slowdown_before = shorter.measure_exposure(step.shorter[1])
+            round_times = {kind: exposed_times[kind] - before[kind] for kind in counts}
+            round_slowdown = slowdown_time - slowdown_before
+        else:  # the shorter step may end before it is steady, and then drains differently
+            round_times, round_slowdown = tally.measure_exposure(timeline, step.windows)
+        slowdown_time += num_rounds * round_slowdown
+        for kind, counts_by_rank in counts.items():
+            alone_times[kind] += num_rounds * (alone_times[kind] - shorter_times[kind])
+            exposed_times[kind] += num_rounds * round_times[kind]
+            for rank, count in counts_by_rank.items():
+                counts_by_rank[rank] += num_rounds * (count - shorter_counts[kind][rank])
     message_stats = [
         MessageStats(
             kind,
-            {
-                rank: RankMessageCount(weights[rank], count)
-                for rank, count in message_counts[kind].items()
-            },
-            uncontended_by_kind[kind] / num_devices,
-            exposed_by_kind[kind] / num_devices,
+            {rank: RankMessageCount(tally.weights[rank], n) for rank, n in counts[kind].items()},
+            alone_times[kind] / tally.num_devices,
+            exposed_times[kind] / tally.num_devices,
         )
-        for kind in message_counts
+        for kind in counts
     ]
-    is_slowed = slowdown_time > _ROUNDING_TOLERANCE * timeline.step_time * num_devices
-    return message_stats, slowdown_time / num_devices if is_slowed else 0.0
+    return message_stats, slowdown_time / tally.num_devices
+
+
+class _MessageTally:
+    """Adds up a job's messages by kind. Times are sums over all devices."""
+
+    def __init__(self, job: Job) -> None:
+        classifier = _MessageClassifier(job)
+        self._job = job
+        self._totals = {sequence: classifier.totals_by_kind(sequence) for sequence in job.timings}
+        self.weights = [sim_rank.multiplicity for sim_rank in job.workload.sim_ranks]
+        self.num_devices = sum(self.weights)
+
+    def count_messages(self) -> tuple[dict[MessageKind, dict[int, Count]], _TimesByKind]:
+        """Return the number of messages on each simulated rank, and their time on idle links."""
+        counts: dict[MessageKind, dict[int, Count]] = defaultdict(lambda: defaultdict(float))
+        times: _TimesByKind = defaultdict(float)
+        ops = self._job.workload.ops
+        op_counts = Counter((rank, op.sequence) for op in ops for rank in op.ranks)
+        for rank, sequence in sorted(op_counts, key=itemgetter(0)):
+            num_ops = op_counts[rank, sequence]
+            for kind, totals in self._totals[sequence].items():
+                counts[kind][rank] += num_ops * totals.num_messages
+                times[kind] += num_ops * self.weights[rank] * totals.uncontended_time
+        return counts, times
+
+    def measure_exposure(
+        self, timeline: Timeline, windows: Sequence[TimeWindow] = ()
+    ) -> tuple[_TimesByKind, Seconds]:
+        """Return the exposed times and overlap slowdown of the step, or of a window per rank."""
+        exposed_times: _TimesByKind = defaultdict(float)
+        slowdown_time = 0.0
+        spans_by_rank: list[list[Span]] = [[] for _ in self.weights]
+        for span in timeline.spans:
+            is_cut = windows and span.op.stream == "compute"
+            if not is_cut or windows[span.rank][0] < span.end <= windows[span.rank][1]:
+                spans_by_rank[span.rank].append(span)
+        windows = windows or [(start, start + timeline.step_time) for start in timeline.start_times]
+        for spans, weight, window in zip(spans_by_rank, self.weights, windows, strict=True):
+            slowdown = _charge_compute_stream(self._job, spans, self._totals, exposed_times, weight)
+            slowdown_time += weight * slowdown
+            for span, time in _exposed_times(spans, *window):
+                totals_by_kind = self._totals[span.op.sequence]
+                _apportion_exposed_time(totals_by_kind, weight * time, exposed_times)
+        is_slowed = slowdown_time > _ROUNDING_TOLERANCE * timeline.step_time * self.num_devices
+        return exposed_times, slowdown_time if is_slowed else 0.0
 
 
 def _charge_compute_stream(
