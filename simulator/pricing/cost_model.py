@@ -7,7 +7,7 @@ message, and combines these times into the timing of a sequence.
 from __future__ import annotations
 
 from collections import defaultdict
-from collections.abc import Iterable
+from collections.abc import Iterable, Mapping
 from dataclasses import dataclass, field, replace
 from typing import NamedTuple
 
@@ -129,6 +129,7 @@ class CostModel:
         measured_scale: Factor that scales kernel times to a measured step time.
         straggler_factor: Kernel time on the slowest device relative to the mean.
         sites: None if the cluster is at one site.
+        routed_times: Times of messages on a topology, which replace their closed forms.
     """
 
     cluster: Cluster
@@ -142,6 +143,7 @@ class CostModel:
     measured_scale: Ratio = 1.0
     straggler_factor: Ratio = 1.0
     sites: Sites | None = None
+    routed_times: Mapping[Message, Seconds] | None = None
     _sequence_cache: dict[tuple[int, Phase], tuple[tuple[SequenceItem, ...], OpTiming]] = field(
         default_factory=dict, init=False, repr=False, compare=False
     )
@@ -312,6 +314,8 @@ class CostModel:
         """Return the time of a message on idle links; 0 for a group of one rank."""
         if message.time is not None:
             return message.time
+        if self.routed_times and message in self.routed_times:
+            return self.routed_times[message]
         if message.pattern in SERVER_PATTERNS:
             return self._parameter_server_time(message)
         group = self.comm_group(message)

@@ -34,6 +34,7 @@ from rehearsal.simulator.prediction.results.timed_step import (
 )
 from rehearsal.simulator.prediction.results.timeline import Timeline, build_timeline
 from rehearsal.simulator.prediction.step.job import Job, partition_plan
+from rehearsal.simulator.prediction.step.op_timings import with_routed_times
 from rehearsal.simulator.prediction.step.steady_state import SimulatedStep
 from rehearsal.simulator.primitives.workload import HostTask, iter_leaf_items
 from rehearsal.simulator.version import VERSION
@@ -199,10 +200,11 @@ def _offload_wait_times(job: Job, _: Timeline) -> dict[str, Seconds]:
     """Return the mean time that a GPU waits for the CPU optimizer and for host copies."""
     sim_ranks, waits = job.workload.sim_ranks, {"update": 0.0, "copy": 0.0}
     num_gpus = sum(sim_rank.multiplicity for sim_rank in sim_ranks)
+    cost_model = with_routed_times(job.cost_model, job.routed)
     op_counts = Counter((op.sequence, rank) for op in job.workload.ops for rank in op.ranks)
     for (sequence, rank), num_ops in op_counts.items():
         for item, phase, count in iter_leaf_items(sequence.items, sequence.phase):
             if isinstance(item, HostTask) and item.kind in waits:
-                time = num_ops * count * job.cost_model.item_timing(item, phase).device_time
+                time = num_ops * count * cost_model.item_timing(item, phase).device_time
                 waits[item.kind] += time * sim_ranks[rank].multiplicity / num_gpus
     return waits

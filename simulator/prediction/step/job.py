@@ -139,7 +139,9 @@ def lower_and_time(
         workload = routed_workload.workload
     timings = estimate_timings(cost_model, workload)
     if routed_workload:
-        timings = estimate_routed_timings(cost_model, routed_workload, timings)
+        timings = estimate_routed_timings(
+            cost_model, routed_workload, timings, offloads=plan.training.offloads
+        )
     return Job(
         plan,
         cost_model,

@@ -15,6 +15,7 @@ from rehearsal.simulator.pricing.cost_model import CostModel
 from rehearsal.simulator.pricing.price import OpTiming, concat_timings, message_timing
 from rehearsal.simulator.primitives.workload import (
     KernelSequence,
+    Message,
     OverlappedMessage,
     Phase,
     Repeat,
@@ -22,15 +23,30 @@ from rehearsal.simulator.primitives.workload import (
     Workload,
     iter_messages,
 )
+from rehearsal.topologies.units import Seconds
 
 if TYPE_CHECKING:
     from rehearsal.simulator.engines.mapping.workload_routing import RoutedWorkload
+
+
+def with_routed_times(cost_model: CostModel, routed: RoutedWorkload | None) -> CostModel:
+    """Return a cost model in which each message takes its shortest time on any stage's route."""
+    if routed is None:
+        return cost_model
+    times: dict[Message, Seconds] = {}
+    for sequence, (message, _, num_calls) in routed.messages.items():
+        traffic = routed.traffic.get(sequence)
+        time = traffic.isolated_time() / num_calls if traffic else cost_model.message_time(message)
+        times[message] = min(time, times.get(message, time))
+    return replace(cost_model, routed_times=times)
 
 
 def estimate_routed_timings(
     cost_model: CostModel,
     routed: RoutedWorkload,
     unrouted_timings: Mapping[KernelSequence, OpTiming],
+    *,
+    offloads: bool = False,
 ) -> dict[KernelSequence, OpTiming]:
     """Return the op timings with each message's uncontended time on its network route.
 
@@ -44,6 +60,10 @@ def estimate_routed_timings(
         time = traffic.isolated_time() / num_calls
         timing_per_call[sequence] = message_timing(time, cost_model.message_host_time(message))
         timings[sequence] = timing_per_call[sequence].repeat(num_calls)
+    if offloads:  # host copies hide behind a layer's messages, for as long as their routes take
+        cost_model = with_routed_times(cost_model, routed)
+        for sequence in timings.keys() - routed.messages.keys():
+            timings[sequence] = cost_model.sequence_timing(sequence)
     for sequence, merged_parts in routed.merged_passes:
         timing_by_message_id = {
             id(routed.messages[part].message): timing_per_call[part]
