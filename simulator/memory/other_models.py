@@ -70,9 +70,11 @@ def reference_shard_bytes(plan: ResolvedPlan, stages: tuple[LoweredStage, ...], 
 def uncast_head_bytes(plan: ResolvedPlan, rank_stages: tuple[LoweredStage, ...]) -> Bytes:
     """Return the part of autocast's weight cache that a tiled head, which casts tiles, lacks."""
     logits = _is_cast(plan) and find_tiled_logits(rank_stages[-1].stage.layers[-1])
-    if not logits or plan.parallelism.zero == 3:
+    if not logits or plan.training.offload_parameters:
         return 0.0
     num_weights = logits.in_features * logits.out_features / plan.parallelism.tensor
+    if plan.sharding and plan.sharding.zero_stage == 3:
+        num_weights /= plan.sharding.num_shards
     return plan.dtype_bytes * num_weights
 
 
