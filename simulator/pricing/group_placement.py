@@ -291,6 +291,8 @@ def build_comm_group(placement: GroupPlacement, cluster: Cluster, profile: Profi
     )
     if not crosses_nodes:
         return group
+    if cluster.network.bandwidth < cluster.network.rated_bandwidth:
+        group_limit = nic_bandwidths[0]  # NCCL knows as little of a throttled link as of the host
     return replace(
         group,
         nccl_topology=topology and with_host_limit(topology, group_limit),
@@ -417,7 +419,9 @@ def _compute_node_spread(
     block_size = group_size * stride
     straddles_nodes = devices_per_node % block_size != 0 and ranks_per_stage * pp > devices_per_node
     is_aligned = block_size % devices_per_node == 0 and devices_per_node % stride == 0
-    return NodeSpread(group_size, straddles_nodes, (stride if is_aligned else 2 * stride))
+    num_groups = ranks_per_stage * pp / group_size
+    num_flows = stride if is_aligned else min(2 * stride, num_groups)
+    return NodeSpread(group_size, straddles_nodes, num_flows)
 
 
 def _stages_cross_nodes(
