@@ -6,7 +6,7 @@ LAYOUT_SECTIONS = ("model", "batch", "parallelism", "training", "synchronization
 
 
 def with_fixed_layout(case):
-    """Return a case whose micro-batch size and schedule do not depend on the hardware."""
+    """Return a case whose micro-batch size, schedule and generators stay on any hardware."""
     if is_collective(case.plan):
         return case
     keys = {}
@@ -15,6 +15,8 @@ def with_fixed_layout(case):
         keys["batch.micro"] = case.settings.batch.micro
     if case.plan.get("parallelism.schedule") == "zb-auto":
         keys["parallelism.schedule"] = "zb-h1"
+    if case.result.rollout and "rollout.tensor" not in case.plan:
+        keys["rollout.tensor"] = case.json["rollout"]["generators"]["tensor"]
     if not keys:
         return case
     fixed = case.with_overrides(keys)

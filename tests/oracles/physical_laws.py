@@ -168,10 +168,9 @@ def breakdown_within_step(case):
     if _differ(sum(components.values()), step_time, 1e-6):
         yield f"the parts add up to {sum(components.values()):.6g} s of {step_time:.6g} s"
     fractions = {name: size / step_time for name, size in components.items()}
-    # Exception: utilization counts direct convolution, and Winograd needs fewer FLOP.
-    saving = bounds.WINOGRAD_SAVING if "model.name" in case.plan else 1
+    reason, saving = _max_flop_saving(case.plan)
     if report["hfu"] > 1:
-        case.exceptions["winograd"] = report["hfu"]
+        case.exceptions[reason] = report["hfu"]
     fractions |= {name: report[name] / saving for name in ("mfu", "hfu")}
     fractions["exposed messages"] = (
         sum(message["exposed_s"] for message in report["messages"]) / step_time
@@ -187,6 +186,20 @@ def breakdown_within_step(case):
     for name, fraction in fractions.items():
         if not -1e-6 <= fraction <= 1 + 1e-6:
             yield f"{name} is {fraction:.6g} of the whole"
+
+
+def _max_flop_saving(plan):
+    """Return why, and by what factor at most, kernels need fewer FLOP than utilization counts."""
+    if "model.name" in plan:
+        # Exception: utilization counts direct convolution, and Winograd needs fewer FLOP.
+        return "winograd", bounds.WINOGRAD_SAVING
+    # Exception: it also counts the masked half of causal attention, which fused kernels skip. Per
+    # token, a block has 4 s h FLOP in attention and at least 8 h² in its linear layers.
+    attention, linear = (
+        4 * plan.get("model.sequence_length", 0),
+        8 * plan.get("model.hidden", math.inf),
+    )
+    return "causal_mask", 1 + attention / (attention + 2 * linear)
 
 
 def _uncontended_fraction(case, row):
@@ -274,13 +287,17 @@ def max_convoy_time(bunched, spread):
     Exception: workers that queue at a saturated server bunch up, and its NIC idles while they all
     compute. It also sends nothing while they all push, whereas it works in both directions at once
     for workers that are spread out. Without jitter, any change of the timing selects another of
-    these patterns. At most the transfers of the shorter direction are at stake.
+    these patterns. At most the transfers of the shorter direction are at stake. Workers that mostly
+    compute meet only now and then, and can lose no more than the time for which they queue.
     """
     run = spread.json.get("run")
     if run and run["scheme"] == "gossip":
         return _max_gossip_convoy_time(bunched)
-    if not run or run["utilization"] >= 0.8:
+    if not run:
         return 0.0
+    if run["utilization"] >= 0.8:
+        rows = (row for row in bunched.json["messages"] if row["op"] in {"push", "pull"})
+        return sum(max(row["exposed_s"] - row["alone_s"], 0.0) for row in rows)
     times = {row["op"]: row["alone_s"] for row in bunched.json["messages"]}
     if "push" not in times:
         return 0.0
@@ -391,6 +408,7 @@ def _has_unequal_routes(case):
     """Whether the topology is irregular, or some ranks are nearer to a parameter server."""
     topology = case.plan.get("cluster.network.topology")
     has_servers = case.settings.synchronization.scheme == "parameter-server"
+    has_servers |= case.settings.synchronization.algorithm == "parameter-server"
     is_irregular = topology in {"wheel", "random"} or case.settings.cluster.node is not None
     is_irregular |= case.plan.get("cluster.network.multipath") == "hashed"
     is_irregular |= case.plan.get("cluster.sites.count", 1) > 1
@@ -524,6 +542,8 @@ def zero_stage_holds_less(case):
     if changed.settings.parallelism.zero != other_stage:
         return  # DeepSpeed's bf16 optimizer is ZeRO-1 even if the plan asks for none
     pair = (case, changed) if stage < other_stage else (changed, case)
+    if case.result.memory_rank != changed.result.memory_rank:
+        return  # the two reports describe GPUs with different layers
     lower_stage_bytes, higher_stage_bytes = (variant.result.memory.states for variant in pair)
     copy_settings = {variant.settings.training.gradient_copies for variant in pair}
     if _is_below(lower_stage_bytes, higher_stage_bytes) and len(copy_settings) > 1:
