@@ -142,7 +142,7 @@ class Profile:
         bf16_efficiency: `sustained_efficiency` in bf16 if its kernels are slower, else 0.
         vector_efficiency: Efficiency of fp32 GEMMs without tensor cores, relative to other GEMMs.
         small_tiles: Relative rate of fp32 GEMMs with tiles a quarter of 128 x 128, if the library
-            has tiles down to 32 wide. 0 if it has only tensor-core tiles.
+            has tiles down to 32 wide. 0 for none, or for V100's rate on GPUs with TF32.
         hidden_functions: Fraction of flash attention's exponentials that overlap its GEMMs.
         in_step: Kernel time within a training step (cold caches, hot device) relative to a
             microbenchmark.

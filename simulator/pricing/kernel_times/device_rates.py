@@ -7,9 +7,11 @@ from dataclasses import dataclass
 from functools import cached_property
 
 from rehearsal.simulator.cost_models.convolutions.rates import ConvRates
+from rehearsal.simulator.cost_models.formulas.scalar_or_array import where
 from rehearsal.topologies.hardware import Device
 from rehearsal.topologies.kernel_rates.references import measured_vendor, with_architecture
 from rehearsal.topologies.profile import Profile
+from rehearsal.topologies.profile_file import load_profile
 from rehearsal.topologies.units import (
     BytesPerSecond,
     Count,
@@ -71,6 +73,19 @@ class DeviceRates:
         peaks = self.device.peak
         packing = 1 if "tf32" in peaks else _HALF2_PACKING
         return self.peak_flops <= packing * peaks.get("fp32", 0.0)
+
+    @cached_property
+    def small_tile_efficiency(self) -> Ratio:
+        """The relative rate of the narrow GEMM tiles that only CUDA cores have; 0 without them.
+
+        They were last measured on V100. GPUs with TF32 are assumed to have kept them.
+        """
+        if not self.uses_cuda_cores:
+            return 0.0
+        measured = self.profile.small_tiles
+        if "tf32" not in self.device.peak:
+            return measured
+        return where(measured > 0, measured, load_profile("v100").small_tiles)
 
     @cached_property
     def _has_tensor_cores(self) -> bool:

@@ -62,7 +62,7 @@ def gemm_kernel_time(kernel: KernelWork, device_rates: DeviceRates) -> Seconds:
         formula_kwargs["overlap"] = profile.grouped_overlap
     if kernel.kind == "matrix":
         formula_kwargs["power_credit"] = profile.power_credit
-        formula_kwargs["small_tiles"] = profile.small_tiles * device_rates.uses_cuda_cores
+        formula_kwargs["small_tiles"] = device_rates.small_tile_efficiency
     try:
         time = _cached_formula_time(formula, *dimensions, **formula_kwargs)
     except TypeError:  # a fit passes arrays, which are unhashable
