@@ -209,3 +209,12 @@ def test_two_gaudi_devices_share_only_3_of_24_ports():
     time = predict(size=ONE_GIB, pattern="all-gather", cluster=pair).time_s
 
     assert 2**29 / time == pytest.approx(37.5e9, rel=0.03)
+
+
+def test_tree_over_one_slow_nic_nears_its_rate_although_nccl_expects_half():
+    network = {"link": "roce-10", "adapters_per_node": 1}
+    cluster = {"device": "b200", "nodes": 2, "devices_per_node": 8, "network": network}
+
+    time = predict(size="1 MiB", algorithm="nvls-tree", cluster=cluster).time_s
+
+    assert 1 < time / (2**20 / 1.25e9) < 1.4  # each node sends the buffer once

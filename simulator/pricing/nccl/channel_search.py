@@ -11,11 +11,18 @@ Limits: identical nodes, in which all NICs are equally close to all GPUs.
 
 from __future__ import annotations
 
+from functools import lru_cache
 from math import floor
 from typing import NamedTuple
 
+from rehearsal.simulator.cost_models.formulas.scalar_or_array import minimum
 from rehearsal.simulator.pricing.nccl.rccl_tuner import Architecture
-from rehearsal.simulator.pricing.nccl.tuner import Communicator, NcclChannels, TunerEstimate
+from rehearsal.simulator.pricing.nccl.tuner import (
+    Communicator,
+    NcclChannels,
+    TunerEstimate,
+    iter_tuner_estimates,
+)
 from rehearsal.simulator.pricing.nccl.tuning_constants import (
     INFINITY,
     MAX_GPUS_PER_BOARD,
@@ -76,13 +83,17 @@ def corrected_tuner_time(estimate: TunerEstimate, size: Bytes, topology: NcclTop
 
     T = 1.4 λ + S / (f B) · nominal / achieved NIC bandwidth + plug-in overhead
 
-    λ and f B are the latency and bandwidth that NCCL's tuner expects, and S is `size`.
+    λ and f B are the latency and bandwidth that NCCL's tuner expects, and S is `size`. Slow NICs
+    lengthen only a part of the time that f adds to a tree.
 
     Source: an 8 B ring collective on 2 x 8 A100 takes 93 us, where NCCL's tuner
         expects 68 us (NVIDIA/nccl, issue 812).
     """
     slowdown = topology.nic_slowdown if topology.num_nodes > 1 else topology.fabric_slowdown
     transfer_time = estimate.transfer_time(size) * slowdown
+    if estimate.correction_factors and topology.num_nodes > 1:
+        steady_time = size / estimate.bandwidth * slowdown
+        transfer_time = steady_time + _tree_fill_time(estimate, size, topology)
     extra_latency = estimate.inter_node_steps * topology.extra_latency
     if topology.large_message_latency and estimate.protocol != "ll":  # LL messages are small
         measured_latency = estimate.inter_node_steps * topology.large_message_latency
@@ -91,6 +102,27 @@ def corrected_tuner_time(estimate: TunerEstimate, size: Bytes, topology: NcclTop
         extra_latency = max(extra_latency, estimate.plugin_latency)
     latency = topology.latency_factor * (estimate.latency - estimate.plugin_latency) + extra_latency
     return max(latency, 0) + transfer_time if estimate.is_enabled else INFINITY
+
+
+def _tree_fill_time(estimate: TunerEstimate, size: Bytes, topology: NcclTopology) -> Seconds:
+    """Return the time that NCCL's correction factor adds to a tree over several nodes.
+
+    Assumes: the factor stands for filling the tree's pipeline, in equal parts for each hop. Hops
+        within a node take no longer if the NICs are slow.
+    """
+    unlimited = build_communicator(topology._replace(network_bandwidth=INFINITY))
+    node_bound = _estimate_all_reduces(unlimited)[estimate.algorithm, estimate.protocol]
+    nic_time = (estimate.transfer_time(size) - size / estimate.bandwidth) * topology.nic_slowdown
+    node_time = minimum(node_bound.transfer_time(size) - size / node_bound.bandwidth, nic_time)
+    nic_hops, node_hops = unlimited.tree_depth, unlimited.ranks_per_node - 1
+    return (nic_hops * nic_time + node_hops * node_time) / (nic_hops + node_hops)
+
+
+@lru_cache(maxsize=256)
+def _estimate_all_reduces(communicator: Communicator) -> dict[tuple[str, str], TunerEstimate]:
+    """Return the tuner's estimates of a large all-reduce, by algorithm and protocol."""
+    estimates = iter_tuner_estimates("all-reduce", INFINITY, communicator)
+    return {(estimate.algorithm, estimate.protocol): estimate for estimate in estimates}
 
 
 def build_communicator(topology: NcclTopology) -> Communicator:
