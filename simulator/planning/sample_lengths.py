@@ -69,6 +69,11 @@ def _relative_deviation(mean: float, deviation: float | None) -> Ratio:
     return 0.5 if deviation is None else deviation / mean
 
 
+def pads_to_longest(batch: BatchSection) -> bool:
+    """Return whether samples are padded to the longest one, so larger micro-batches pad more."""
+    return batch.mean_length is not None and batch.padding in {None, "longest"}
+
+
 def computed_work_fractions(plan: Plan, model: Model) -> SequenceWorkFractions:
     """Return the token and attention-key fractions the slowest rank computes, with padding."""
     batch, parallelism = plan.batch, plan.parallelism
@@ -76,7 +81,7 @@ def computed_work_fractions(plan: Plan, model: Model) -> SequenceWorkFractions:
         return SequenceWorkFractions()
     if batch.padding == "packed":
         return non_padding_work_fractions(batch, model)
-    is_padded = batch.padding != "none"
+    is_padded = pads_to_longest(batch)
     num_sequences = batch.micro * sequences_per_sample(plan.training)
     mean, mean_square = _max_length_moments(batch, model, num_sequences if is_padded else 1)
     num_draws = 1 if is_padded else num_sequences

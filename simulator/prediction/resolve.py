@@ -3,14 +3,16 @@
 A plan without `batch.micro` gets the fastest candidate that fits in memory with a margin for the
 prediction error or, failing that, the fastest that fits at all. The candidates are:
 
-* Every micro-batch size. The largest may be slower, as it enlarges the pipeline bubble.
+* Every micro-batch size. The largest may be slower, as it enlarges the pipeline bubble and pads
+  samples to the longest of more.
 * Without `training.library`, replicated or sharded model states: ZeRO-3 within each node
   (HSDP), within each site or across all replicas, or ZeRO-1 with a pipeline, as in Megatron-LM.
 * With `training.library`, no recomputation or full recomputation.
 
 The candidates do not depend on the GPU, so more memory cannot lead to a slower safe choice. Small
-jobs are the exception. One that fits in 16 GiB at its largest micro-batch keeps that size. One that
-does so at its smallest is sharded or recomputed only to avoid OOM.
+jobs are the exception. One that fits in 16 GiB at its largest micro-batch keeps that size, unless
+a smaller one pads less. One that does so at its smallest is sharded or recomputed only to avoid
+OOM.
 
 If `batch.micro` is set, only recomputation is automatic. On GPUs without FP8, libraries recompute
 all blocks if the job would otherwise not fit, as published runs did.
@@ -33,6 +35,7 @@ from rehearsal.simulator.memory.peak import min_required_bytes
 from rehearsal.simulator.planning.micro_batches import iter_micro_batch_sizes
 from rehearsal.simulator.planning.plan import Plan
 from rehearsal.simulator.planning.resolved_plan import ResolvedPlan
+from rehearsal.simulator.planning.sample_lengths import pads_to_longest
 from rehearsal.simulator.planning.sites import count_replicas_per_site
 from rehearsal.simulator.prediction.freeze import freeze_plan
 from rehearsal.simulator.prediction.peak_memory import find_step_peak, find_worst_device
@@ -106,7 +109,7 @@ def automatic_values(plan: ResolvedPlan) -> dict[str, Any]:
 
 def _find_fastest(plan: ResolvedPlan) -> ResolvedPlan:
     """Return the fastest plan variant that fits in memory, or else the smallest micro-batch."""
-    if _is_small(plan) and _fits_safely(plan):
+    if not pads_to_longest(plan.batch) and _is_small(plan) and _fits_safely(plan):
         return plan
     microbatch_sizes = list(
         iter_micro_batch_sizes(plan.batch, plan.parallelism, plan.parallelism.data)

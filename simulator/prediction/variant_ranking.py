@@ -23,6 +23,7 @@ from rehearsal.simulator.errors import RehearsalError
 from rehearsal.simulator.lowering.pipeline_passes import boundary_activation_bytes
 from rehearsal.simulator.lowering.stage_lowering import LoweredStage, get_rank_stages
 from rehearsal.simulator.planning.resolved_plan import ResolvedPlan
+from rehearsal.simulator.planning.sample_lengths import pads_to_longest
 from rehearsal.simulator.planning.sites import locate_sites
 from rehearsal.simulator.prediction.freeze import freeze_plan
 from rehearsal.simulator.prediction.results.timed_step import time_step
@@ -101,9 +102,11 @@ class VariantRanking:
         return self._partitioned[key]
 
     def _simulate(self, variant: ResolvedPlan) -> Seconds:
-        if variant.synchronization.spec.has_independent_workers:
-            return inf
         try:
+            if variant.synchronization.spec.has_independent_workers:
+                # They have no common step. Without padding, a tie selects the largest micro-batch.
+                is_padded = pads_to_longest(variant.batch)
+                return self._get_outline(variant).min_passes if is_padded else inf
             return time_step(self._get_partitioned(variant)).step_time
         except RehearsalError:
             return inf

@@ -5,7 +5,7 @@ from random import Random
 
 import pytest
 
-from rehearsal import Plan, PlanError
+from rehearsal import Plan, PlanError, simulate
 from rehearsal.simulator.prediction.resolve import automatic_values, resolve_plan
 from rehearsal.simulator.prediction.variant_ranking import VariantRanking
 
@@ -53,3 +53,42 @@ def test_recomputation_is_ruled_out_without_a_simulation(monkeypatch):
         cluster={"gpu": "h100", "nodes": 8, "gpus_per_node": 8},
     )
     assert automatic_values(resolve_plan(plan)) == {"batch.micro": 1}
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize(
+    "changes",
+    [
+        {},
+        {"padding": "longest", "length_deviation": 150},
+        {"padding": "none"},
+        {"padding": "packed"},
+        {"padding": "max-length"},
+        {"sequence_length": 8192},
+        {"objective": "dpo"},
+        {"model.name": "qwen3-4b", "library": "hf-ddp", "recompute": "full", "gpu": "a100"},
+        {"model.name": "llama2-7b", "library": "ddp", "recompute": "full"},
+        {"gpus_per_node": 2, "batch.global": 16, "scheme": "local-sgd", "period": 4},
+    ],
+    ids=str,
+)
+def test_choice_for_samples_of_varying_length_is_as_fast_as_the_best_explicit_size(changes):
+    plan = Plan(
+        model={
+            "name": "gemma3-12b",
+            "sequence_length": 2048,
+            "lora_rank": 16,
+            "quantization": "nf4",
+        },
+        batch={"global": 8, "mean_length": 600},
+        training={"library": "unsloth"},
+        cluster={"gpu": "rtx-4090"},
+    ).replace(changes)
+    explicit = [simulate(plan.replace(micro=size)) for size in (1, 2, 4, 8)]
+    times = [result.step_time_s for result in explicit if result.fits == "yes"]
+
+    chosen = simulate(plan)
+
+    assert len(times) > 1
+    assert chosen.step_time_s == pytest.approx(min(times))
+    assert chosen.plan.batch.micro == chosen.job.plan.batch.micro

@@ -29,7 +29,7 @@ class BatchSection(Section):
         description="Micro-batch size: samples per forward pass on each data-parallel rank."
         " Default: the fastest size that fits in memory, without OOM risk if possible, and leaves"
         " at least four micro-batches per pipeline rank (the largest such size if it needs less"
-        " than 16 GiB).",
+        " than 16 GiB and adds no padding).",
         examples=[2],
         json_schema_extra=remove_schema_default,
     )
