@@ -16,6 +16,8 @@ from dataclasses import dataclass
 from pathlib import Path
 from statistics import median
 
+BASELINE = "import numpy, simpy"
+
 
 @dataclass(frozen=True, slots=True)
 class BenchmarkSample:
@@ -51,6 +53,16 @@ def time_process(command: Sequence[str], *, environment: Mapping[str, str]) -> B
     return BenchmarkSample(
         usage.ru_utime + usage.ru_stime, wall, peak_rss=rss_unit * usage.ru_maxrss
     )
+
+
+def time_baseline() -> BenchmarkSample:
+    """Time a process that runs `BASELINE`.
+
+    It gets one BLAS thread, because idle ones spin during the import and would flatter each ratio.
+    """
+    threads = dict.fromkeys(("OMP_NUM_THREADS", "OPENBLAS_NUM_THREADS"), "1")
+    environment = {**threads, "PYTHONDONTWRITEBYTECODE": ""}
+    return time_process([sys.executable, "-c", BASELINE], environment=environment)
 
 
 def run_interleaved(

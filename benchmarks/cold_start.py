@@ -10,19 +10,40 @@ from __future__ import annotations
 
 import argparse
 import sys
+from collections.abc import Callable, Mapping
+from functools import partial
 from pathlib import Path
 
-from bench_utils import format_median_range, format_ratio, run_interleaved, time_process
+from bench_utils import (
+    BASELINE,
+    BenchmarkSample,
+    format_median_range,
+    format_ratio,
+    run_interleaved,
+    time_baseline,
+    time_process,
+)
 
 ROOT = Path(__file__).parent.parent
 PLAN = ROOT / "plans" / "gpt-175b-512gpu.toml"
 # Use the current interpreter with the code of this checkout.
 ENVIRONMENT = {"PYTHONPATH": str(ROOT), "PYTHONDONTWRITEBYTECODE": ""}
-SIMULATE = [sys.executable, "-m", "rehearsal"]
-COMMANDS_AND_BASELINES = {
-    "a prediction": ([*SIMULATE, str(PLAN)], [sys.executable, "-c", "import numpy, simpy"]),
-    "a search": ([*SIMULATE, "search", str(PLAN), "--fresh"], [*SIMULATE, str(PLAN)]),
-    "--help": ([*SIMULATE, "--help"], [sys.executable, "-c", "pass"]),
+
+
+def time_python(*arguments: str) -> BenchmarkSample:
+    """Time the interpreter with the given arguments."""
+    return time_process([sys.executable, *arguments], environment=ENVIRONMENT)
+
+
+time_simulate = partial(time_python, "-m", "rehearsal")
+time_prediction = partial(time_simulate, str(PLAN))
+COMMANDS_AND_BASELINES: dict[str, tuple[Callable[[], BenchmarkSample], ...]] = {
+    f"a prediction against `{BASELINE}`": (time_prediction, time_baseline),
+    "a search against a prediction": (
+        partial(time_simulate, "search", str(PLAN), "--fresh"),
+        time_prediction,
+    ),
+    "--help against `pass`": (partial(time_simulate, "--help"), partial(time_python, "-c", "pass")),
 }
 
 
@@ -32,21 +53,11 @@ def main() -> None:
     parser.add_argument("--repeats", type=int, default=15)
     repeats = parser.parse_args().repeats
     for name, (command, baseline) in COMMANDS_AND_BASELINES.items():
-        _compare_with_baseline(name, command, baseline, repeats)
+        print(f"{name}: {repeats} repeats, median (min … max)")
+        _print_times(run_interleaved({"ours": command, "bare": baseline}, repeats))
 
 
-def _compare_with_baseline(
-    name: str, command: list[str], baseline: list[str], repeats: int
-) -> None:
-    samples = run_interleaved(
-        {
-            "ours": lambda: time_process(command, environment=ENVIRONMENT),
-            "bare": lambda: time_process(baseline, environment=ENVIRONMENT),
-        },
-        repeats,
-    )
-    print(f"{name}: {repeats} repeats, median (min … max)")
-    print(f"  simulate {' '.join(command[3:])}  against  python {' '.join(baseline[1:])}")
+def _print_times(samples: Mapping[str, list[BenchmarkSample]]) -> None:
     for clock in ("cpu", "wall"):
         times = {
             run: [1e3 * getattr(sample, clock) for sample in run_samples]

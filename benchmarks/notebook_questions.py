@@ -25,12 +25,12 @@ from bench_utils import (
     format_median_range,
     format_ratio,
     run_interleaved,
+    time_baseline,
     time_function,
     time_process,
 )
 
 PLAN = str(Path(__file__).parent.parent / "plans" / "llama3-70b-64gpu.toml")
-BASELINE = [sys.executable, "-c", "import numpy, simpy"]
 NODES_AND_BATCHES = ("cluster.nodes=8,16,32,64", "batch.global=256,512,1024,2048,4096")
 LINKS = (
     "cluster.network.link=infiniband-xdr,infiniband-ndr,infiniband-hdr,infiniband-edr,"
@@ -119,7 +119,7 @@ def main() -> None:
         with TemporaryDirectory() as cache_dir:  # the warm-up round fills it
             runs = {
                 "case": partial(time_case, cache_dir),
-                "baseline": partial(time_process, BASELINE, environment={}),
+                "baseline": time_baseline,
             }
             times = cpu_times_by_run(run_interleaved(runs, options.repeats))
         print(

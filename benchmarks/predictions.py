@@ -12,7 +12,6 @@ from __future__ import annotations
 
 import argparse
 import os
-import sys
 from collections.abc import Callable
 from itertools import count, cycle
 from pathlib import Path
@@ -20,12 +19,13 @@ from tempfile import TemporaryDirectory
 
 import calculon_model
 from bench_utils import (
+    BASELINE,
     BenchmarkSample,
     format_median_range,
     format_ratio,
     run_interleaved,
+    time_baseline,
     time_function,
-    time_process,
 )
 
 from rehearsal.simulator.analyses.scaling import scale
@@ -34,7 +34,8 @@ from rehearsal.simulator.planning.plan import Plan
 from rehearsal.simulator.prediction.results.prediction import Engine
 
 PLANS_DIR = Path(__file__).parent.parent / "plans"
-IMPORT_BASELINE = [sys.executable, "-c", "import numpy, simpy"]
+# Shared by all cases, so that none finds the steps of another in a cache.
+SEQUENCE_LENGTHS = count(2048, 8)
 LLAMA_OVERRIDES = {  # on 16,384 devices behind a switch, as Meta trained it
     "cluster.nodes": 2048,
     "cluster.network.topology": "switch",
@@ -76,7 +77,7 @@ def main() -> None:
         ),
         "Llama-405B on 16,384": make_step_time_run(vary_sequence_length(llama), "event"),
     }
-    compare("event engine", runs, "import numpy, simpy", options.repeats)
+    compare("event engine", runs, BASELINE, options.repeats)
 
 
 def make_step_time_run(next_plan: Callable[[], Plan], engine: Engine) -> Callable[[], float]:
@@ -104,8 +105,7 @@ def make_full_result_run(next_plan: Callable[[], Plan]) -> Callable[[], float]:
 
 def vary_sequence_length(plan: Plan) -> Callable[[], Plan]:
     """Return a factory of plans with a new sequence length each."""
-    lengths = count(2048, 8)
-    return lambda: plan.replace({"model.sequence_length": next(lengths)})
+    return lambda: plan.replace({"model.sequence_length": next(SEQUENCE_LENGTHS)})
 
 
 def vary_layout(plan: Plan) -> Callable[[], Plan]:
@@ -158,8 +158,8 @@ def compare(title: str, runs: dict[str, Callable[[], float]], baseline: str, rep
     timed_runs: dict[str, Callable[[], BenchmarkSample]] = {
         name: lambda run=run: time_function(run) for name, run in runs.items()
     }
-    if baseline not in timed_runs and baseline.startswith("import"):
-        timed_runs[baseline] = lambda: time_process(IMPORT_BASELINE, environment={})
+    if baseline == BASELINE:
+        timed_runs[baseline] = time_baseline
     samples = run_interleaved(timed_runs, repeats)
     times = {
         name: [1e3 * sample.cpu / sample.count for sample in run_samples]

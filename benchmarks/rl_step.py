@@ -17,10 +17,13 @@ from pathlib import Path
 from tempfile import TemporaryDirectory
 
 from bench_utils import (
+    BASELINE,
+    BenchmarkSample,
     cpu_times_by_run,
     format_median_range,
     format_ratio,
     run_interleaved,
+    time_baseline,
     time_function,
     time_process,
 )
@@ -29,7 +32,6 @@ from rehearsal.simulator.api import simulate
 from rehearsal.simulator.planning.plan import Plan
 
 PLAN = Path(__file__).parent.parent / "plans" / "grpo-qwen3-32b-128gpu.toml"
-BASELINE = "import numpy, simpy"
 STALENESS = {"colocated": 0, "one step off": 1, "staleness 4": 4}
 ENVIRONMENT = {"OPENBLAS_NUM_THREADS": "1"}
 
@@ -62,9 +64,12 @@ def main() -> None:
     parser.add_argument("--schemes", nargs="+", choices=STALENESS, default=STALENESS)
     options = parser.parse_args()
     plans = {name: build_plan(options.nodes, STALENESS[name]) for name in options.schemes}
-    runs = {name: partial(time_function, make_run(plan)) for name, plan in plans.items()}
+    runs: dict[str, Callable[[], BenchmarkSample]] = {
+        name: partial(time_function, make_run(plan)) for name, plan in plans.items()
+    }
+    runs[BASELINE] = time_baseline
     with TemporaryDirectory() as folder:
-        commands = {BASELINE: ["-c", BASELINE]}
+        commands = {}
         for name, plan in plans.items():
             path = Path(folder, f"{name}.toml")
             path.write_text(plan.dump(), encoding="utf-8")

@@ -14,20 +14,20 @@ from pathlib import Path
 from tempfile import TemporaryDirectory
 
 from bench_utils import (
+    BASELINE,
     cpu_times_by_run,
     format_median_range,
     format_ratio,
     run_interleaved,
+    time_baseline,
     time_process,
 )
 
 from rehearsal import Plan
 
-BASELINE = "import numpy, simpy"
 GOAL = 60
 SCHEMES = ("all-reduce", "parameter-server", "asynchronous", "local-sgd", "gossip")
 NETWORKS = ("network.topology=ring,wheel,random,star", "link=ethernet-10,infiniband-edr")
-# A second BLAS thread would spin during the import, and so flatter the ratio.
 ENVIRONMENT = {"OMP_NUM_THREADS": "1", "PYTHONDONTWRITEBYTECODE": ""}
 
 
@@ -57,7 +57,6 @@ def main() -> None:
         sweep += [f"--over={values}" for values in NETWORKS]
         sweep.append(f"--over=scheme={','.join(options.schemes)}")
         commands = {
-            BASELINE: ["-c", BASELINE],
             "sweep": sweep,
             "with --plot": [*sweep, "--plot", str(Path(folder, "schemes.png"))],
         }
@@ -65,7 +64,9 @@ def main() -> None:
             name: partial(time_process, [sys.executable, *arguments], environment=ENVIRONMENT)
             for name, arguments in commands.items()
         }
-        times = cpu_times_by_run(run_interleaved(runs, options.repeats))
+        times = cpu_times_by_run(
+            run_interleaved({BASELINE: time_baseline, **runs}, options.repeats)
+        )
     print(f"GPT-2 XL on {options.nodes} nodes: CPU seconds, x the import (goal: {GOAL})")
     for name, values in times.items():
         ratio = format_ratio(values, times[BASELINE])

@@ -19,10 +19,7 @@ from __future__ import annotations
 
 import argparse
 import json
-import os
 import random
-import resource
-import subprocess
 import sys
 import time
 from collections.abc import Iterable, Iterator
@@ -333,23 +330,16 @@ def compare_with_published() -> None:
 
 def benchmark_search_speed() -> None:
     """Print the CPU time and memory of a search for DeepSeek-V3 on 2,048 H100."""
+    from bench_utils import BASELINE, time_baseline, time_process  # noqa: PLC0415 - not on the path of tests
+
     with TemporaryDirectory() as folder:
         path = Path(folder, "plan.toml")
         path.write_text(DEEPSEEK_PLAN)
-        commands = (
-            [sys.executable, "-c", "import numpy, simpy"],
-            [sys.executable, "-m", "rehearsal", "search", str(path), "--fresh"],
-        )
-        rounds = [[_cpu_time(command) for command in commands] for _ in range(3)]
-    ratio = median(search_time / baseline_time for baseline_time, search_time in rounds)
-    peak = resource.getrusage(resource.RUSAGE_CHILDREN).ru_maxrss / 1024
-    print(f"{ratio:.0f} x `import numpy, simpy` (goal: 60), {peak:.0f} MiB")
-
-
-def _cpu_time(command: list[str]) -> float:
-    before = os.times()
-    subprocess.run(command, check=True, stdout=subprocess.DEVNULL)
-    return sum(os.times()[2:4]) - sum(before[2:4])
+        command = [sys.executable, "-m", "rehearsal", "search", str(path), "--fresh"]
+        rounds = [(time_baseline(), time_process(command, environment={})) for _ in range(3)]
+    ratio = median(sample.cpu / baseline.cpu for baseline, sample in rounds)
+    peak = max(sample.peak_rss for _, sample in rounds) / 2**20
+    print(f"{ratio:.0f} x `{BASELINE}` (goal: 60), {peak:.0f} MiB")
 
 
 def main() -> None:

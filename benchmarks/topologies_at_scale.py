@@ -19,13 +19,13 @@ from bench_utils import (
     format_median_range,
     format_ratio,
     run_interleaved,
+    time_baseline,
     time_process,
 )
 
 from rehearsal import Plan
 
 ROOT = Path(__file__).parent.parent
-BASELINE = [sys.executable, "-c", "import numpy, simpy"]
 
 
 class CommandCase(NamedTuple):
@@ -130,7 +130,7 @@ def measure_case(name: str, repeats: int) -> str:
         plan.write_text(case.plan.dump())
         arguments = [argument.format(plan=plan, folder=folder) for argument in case.arguments]
         command = [sys.executable, "-m", "rehearsal", *arguments]
-        runs = {"ours": lambda: run_cold(command), "baseline": lambda: run_cold(BASELINE)}
+        runs = {"ours": lambda: run_cold(command), "baseline": time_baseline}
         samples = run_interleaved(runs, repeats)
     command_times, baseline_times = cpu_times_by_run(samples).values()
     ratio = format_ratio(command_times, baseline_times)
