@@ -26,7 +26,8 @@ from rehearsal.simulator.prediction.step.job import (
     lower_and_time,
     schedule_plan,
 )
-from rehearsal.simulator.prediction.step.steady_state import SimulatedStep, find_steady_state
+from rehearsal.simulator.prediction.step.simulated_step import SimulatedStep
+from rehearsal.simulator.prediction.step.steady_state import find_steady_state
 from rehearsal.simulator.pricing.cost_model import CostModel
 from rehearsal.simulator.pricing.price import OpTiming
 from rehearsal.simulator.primitives.workload import KernelSequence

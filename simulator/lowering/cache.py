@@ -1,7 +1,8 @@
-"""Cache lowering results across plans that differ only in hardware.
+"""Cache lowering results across plans that differ only in hardware or global batch size.
 
 Lowering reads no device or link data, so a different network, calibration profile or price gives
-the same workload. The cache keys are the plan sections that define the workload.
+the same workload. Global batch sizes share their stages and the short steps from which they are
+extrapolated. The cache keys are the plan sections that define the workload.
 """
 
 from __future__ import annotations
@@ -10,6 +11,7 @@ from dataclasses import dataclass, field
 from functools import lru_cache
 
 from rehearsal.models.model import Model
+from rehearsal.simulator.lowering.data_parallel.embedding_tables import has_embedding_tables
 from rehearsal.simulator.lowering.lower import lower
 from rehearsal.simulator.lowering.stage_lowering import LoweredStage, lower_stages, match_partition
 from rehearsal.simulator.planning.objectives import Role, other_reference_name
@@ -63,7 +65,7 @@ def get_lowered_stages(
         parallelism = parallelism.model_copy(update={"order": RANK_ORDERS[0]})
     sections = (
         plan.model,
-        plan.batch,
+        _get_batch_key(plan),
         parallelism,
         plan.training,
         plan.synchronization,
@@ -75,6 +77,18 @@ def get_lowered_stages(
     return _cached_stages(
         _StagesKey(plan.built_model, blocks_per_stage, sections, cluster_shape, plan)
     )
+
+
+def _get_batch_key(plan: ResolvedPlan) -> object:
+    """Return what stages, ops and memory depend on in `[batch]`, given a schedule.
+
+    The global batch size matters only if it sets the lookups in embedding tables or the tokens of
+    the slowest rank, or leaves no gradients to accumulate.
+    """
+    batch = plan.batch
+    if batch.mean_length is not None or has_embedding_tables(plan.built_model):
+        return batch
+    return batch.model_copy(update={"global_": 0}), plan.num_microbatches == 1
 
 
 def get_role_stages(

@@ -137,10 +137,27 @@ def _build_footprints(key: _PeakKey) -> tuple[MemoryTracker, list[ResidentMemory
         first_rank = first_rank_by_layers.setdefault(layers, rank)
         is_new = first_rank == rank
         resident.append(estimate_resident_memory(job, rank) if is_new else resident[first_rank])
-    tracker = MemoryTracker(plan, job.stages, _workspace_bytes(job))
+    tracker = _get_tracker(_TrackerKey(job.stages, tuple(_workspace_bytes(job).items()), plan))
     is_decreasing = _later_ranks_need_less(plan, tracker)
     ranks = first_rank_by_layers.values() if is_decreasing else range(len(resident))
     return tracker, resident, tuple(ranks)
+
+
+@dataclass(frozen=True, slots=True)
+class _TrackerKey:
+    """Cache key of a tracker, which depends on the GPU only through convolution workspaces."""
+
+    stages: tuple[LoweredStage, ...]
+    workspaces: tuple[tuple[tuple[Layer, PassKind], Bytes], ...]
+    plan: ResolvedPlan = field(compare=False)
+
+
+@lru_cache(maxsize=16)
+def _get_tracker(key: _TrackerKey) -> MemoryTracker:
+    return MemoryTracker(key.plan, key.stages, dict(key.workspaces))
+
+
+_cached_snapshot = lru_cache(maxsize=128)(MemoryTracker.find_peak_snapshot)
 
 
 def _later_ranks_need_less(plan: ResolvedPlan, tracker: MemoryTracker) -> bool:
@@ -167,7 +184,7 @@ def _find_rank_peak(
 ) -> PeakMemory:
     """Return the peak of one rank: its tensors, and what the allocator reserves beyond them."""
     plan, profile, rank_stages = job.resolved, job.profile, get_rank_stages(job.stages, rank)
-    pass_peak = tracker.find_peak_snapshot(rank_stages, job.schedule[rank])
+    pass_peak = _cached_snapshot(tracker, rank_stages, job.schedule[rank])
     lazy_grad_bytes = sum_layer_bytes(tracker.new_grad_bytes, rank_stages)
     breakdown, snapshot = _build_breakdown(resident, pass_peak, lazy_grad_bytes, profile)
     if supports_live_peak(plan):

@@ -192,7 +192,8 @@ def _may_recompute(plan: ResolvedPlan) -> bool:
 
 def _is_small(plan: ResolvedPlan) -> bool:
     job, limit = partition_plan(plan), _SMALL_JOB_BYTES
-    return min_required_bytes(job) <= limit and find_step_peak(job, limit).breakdown.total <= limit
+    may_fit = min_required_bytes(job, ranks=(0,)) <= limit
+    return may_fit and find_step_peak(job, limit).breakdown.total <= limit
 
 
 def _is_certain_oom(plan: ResolvedPlan) -> bool:

@@ -67,6 +67,8 @@ class VariantRanking:
 
     def is_ruled_out(self, variant: ResolvedPlan, rivals: Iterable[ResolvedPlan]) -> bool:
         """Return whether one of `rivals` is faster than `variant`, without simulating either."""
+        # A rival with the same micro-batch size decides without an outline.
+        rivals = sorted(rivals, key=lambda rival: rival.batch.micro != variant.batch.micro)
         try:
             return _can_outline(variant) and any(self._beats(rival, variant) for rival in rivals)
         except RehearsalError:

@@ -15,6 +15,7 @@ from rehearsal.simulator.errors import RehearsalError
 from rehearsal.simulator.planning.plan import Plan
 from rehearsal.simulator.prediction.freeze import freeze_plan
 from rehearsal.simulator.prediction.step.job import build_job, build_job_graph
+from rehearsal.simulator.prediction.step.simulated_step import run_ops
 from tests.conftest import clear_caches
 from tests.laws.small_plans import small_plan_sections
 from tests.simulator.plan_fuzzer import random_value, schemas_by_key
@@ -129,6 +130,38 @@ def exact_summary(plan):
         return str(error)
     peak_memory = result.memory, result.memory_when
     return repr((result.step_time_s, peak_memory, result.breakdown, result.ledger))
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize(
+    "changes",
+    [
+        {"pp": 2},
+        {"library": "hf-ddp"},  # a single micro-batch allocates its gradients late
+        {"library": "fsdp"},
+        {"mean_length": 200},  # the slowest rank's tokens depend on the number of micro-batches
+        {"objective": "dpo"},
+        {"model.name": "dlrm-criteo-kaggle"},  # so do the lookups in embedding tables
+        {"model.name": "resnet50"},  # and the stragglers; workspaces depend on the GPU
+    ],
+    ids=str,
+)
+def test_batch_sizes_and_gpus_predict_the_same_with_warm_and_cold_caches(changes):
+    plan = Plan(model="gpt2", batch={"global": 4, "micro": 2}, gpu="h100", gpus_per_node=2)
+    points = [(4, "h100"), (64, "h100"), (128, "h100"), (64, "l4"), (128, "l4")]
+    plans = [plan.replace(changes, global_=size, gpu=gpu) for size, gpu in points]
+    warm_results = [exact_summary(each) for each in plans]
+    assert len(set(warm_results)) == len(plans)
+    for each, warm_result in zip(plans, warm_results, strict=True):
+        clear_caches()
+        assert exact_summary(each) == warm_result
+
+
+def test_batch_sizes_share_the_short_step_that_they_are_extrapolated_from():
+    plan = Plan(model="gpt2", batch={"global": 64, "micro": 1}, gpu="h100", gpus_per_node=2, pp=2)
+    first, second = (simulate(plan.replace(global_=size)).rounds.longer[0] for size in (64, 128))
+    assert first.cost_model is second.cost_model
+    assert run_ops(first).times is run_ops(second).times
 
 
 @pytest.mark.parametrize("rate", ["1 MB/s", "100 MB/s", "10 GB/s", "1 TB/s"])

@@ -19,6 +19,7 @@ from __future__ import annotations
 
 from collections.abc import Iterable, Iterator
 from dataclasses import replace
+from functools import lru_cache
 
 from rehearsal.models.kernel_work import KernelWork, memory_kernel
 from rehearsal.models.model import Layer, Model
@@ -30,10 +31,15 @@ from rehearsal.topologies.units import Bytes
 _FP32_BYTES, _INDEX_BYTES = 4, 8
 
 
+@lru_cache(maxsize=16)
+def has_embedding_tables(model: Model) -> bool:
+    """Return whether a model has sparse embedding tables, as a recommender does."""
+    return any(map(_get_embedding_tables, set(model.layers)))
+
+
 def shard_embedding_tables(model: Model, num_replicas: int) -> Model:
     """Return the model with only the embedding tables of its most loaded replica."""
-    has_tables = any(_get_embedding_tables(layer) for layer in set(model.layers))
-    if num_replicas == 1 or not has_tables:
+    if num_replicas == 1 or not has_embedding_tables(model):
         return model
     layers = tuple(_shard_layer_tables(layer, num_replicas) for layer in model.layers)
     return replace(model, layers=layers)

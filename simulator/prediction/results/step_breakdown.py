@@ -16,11 +16,12 @@ components are averaged over devices and sum to the step time.
 
 from __future__ import annotations
 
-from collections import Counter, defaultdict
+from collections import defaultdict
 from collections.abc import Iterator, Mapping, Sequence
 from dataclasses import dataclass
 from math import fsum
 from typing import NamedTuple
+from weakref import WeakKeyDictionary
 
 from rehearsal.simulator.prediction.results.timeline import Timeline
 from rehearsal.simulator.prediction.step.steady_state import TimeWindow
@@ -199,21 +200,28 @@ def build_comm_table(workload: Workload, dims: ParallelDims) -> tuple[CommTableR
     return comm_table_from_calls(count_calls(workload, dims))
 
 
+# The points of a sweep over hardware share their workloads.
+_CALL_COUNTS: WeakKeyDictionary[Workload, dict[ParallelDims, CallCounts]] = WeakKeyDictionary()
+
+
 def count_calls(workload: Workload, dims: ParallelDims) -> CallCounts:
     """Count the communication calls of one step over the whole job.
 
     Calls are counted per size before multiplying, so that byte totals are bit-identical whether or
     not equivalent ranks are simulated only once.
     """
+    counts_by_mesh = _CALL_COUNTS.setdefault(workload, {})
+    if dims not in counts_by_mesh:
+        counts_by_mesh[dims] = _count_calls(workload, dims)
+    return dict(counts_by_mesh[dims])
+
+
+def _count_calls(workload: Workload, dims: ParallelDims) -> CallCounts:
     calls: dict[tuple[Pattern, Axis, Bytes], int] = defaultdict(int)
-    messages_by_sequence = {
-        sequence: list(_iter_messages(sequence))
-        for sequence in {op.sequence for op in workload.ops}
-    }
+    messages_by_sequence = {each: list(_iter_messages(each)) for each in workload.sequences}
     axes = {item.axis for messages in messages_by_sequence.values() for item, _ in messages}
     group_sizes = {axis: int(dims.group_layout(axis).ranks) for axis in axes}
-    op_counts = Counter((op.sequence, op.ranks[0]) for op in workload.ops)
-    for (sequence, rank), num_ops in op_counts.items():
+    for sequence, (rank, *_), num_ops in workload.iter_calls():
         multiplicity = workload.sim_ranks[rank].multiplicity
         for item, count in messages_by_sequence[sequence]:
             # A simulated rank stands for several process groups, each of which makes the call.

@@ -28,14 +28,13 @@ from rehearsal.simulator.prediction.results.step_breakdown import (
 )
 from rehearsal.simulator.prediction.results.timed_step import (
     TimedStep,
-    run_ops,
     time_full_step,
     time_step,
 )
 from rehearsal.simulator.prediction.results.timeline import Timeline, build_timeline
 from rehearsal.simulator.prediction.step.job import Job, partition_plan
 from rehearsal.simulator.prediction.step.op_timings import with_routed_times
-from rehearsal.simulator.prediction.step.steady_state import SimulatedStep
+from rehearsal.simulator.prediction.step.simulated_step import SimulatedStep, run_ops
 from rehearsal.simulator.primitives.workload import HostTask, iter_leaf_items
 from rehearsal.simulator.version import VERSION
 from rehearsal.topologies.units import Seconds

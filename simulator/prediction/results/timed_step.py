@@ -5,8 +5,6 @@ from __future__ import annotations
 from collections.abc import Callable
 from typing import NamedTuple
 
-from rehearsal.simulator.engines.longest_path import compute_longest_path
-from rehearsal.simulator.engines.op_graph import OpGraph, OpTimes, raise_deadlock
 from rehearsal.simulator.prediction.results.data_loading import data_loader_wait
 from rehearsal.simulator.prediction.results.extrapolation import (
     JobTimeline,
@@ -17,11 +15,11 @@ from rehearsal.simulator.prediction.results.timeline import Timeline, build_time
 from rehearsal.simulator.prediction.step.job import (
     Job,
     add_schedule,
-    build_job_graph,
     lower_and_time,
 )
 from rehearsal.simulator.prediction.step.nic_contention import nic_wait_time
-from rehearsal.simulator.prediction.step.steady_state import SimulatedStep, find_steady_state
+from rehearsal.simulator.prediction.step.simulated_step import SimulatedStep, run_ops
+from rehearsal.simulator.prediction.step.steady_state import find_steady_state
 from rehearsal.simulator.pricing.scheduled_plan import ScheduledPlan
 from rehearsal.topologies.units import Seconds
 
@@ -45,20 +43,6 @@ class TimedStep(NamedTuple):
     def step_time(self) -> Seconds:
         """The step time, including the waits for shared NICs and for the data loader."""
         return self.step[1].step_time + self.nic_wait + self.input_wait
-
-
-def run_ops(job: Job, engine: Callable[[OpGraph], OpTimes] = compute_longest_path) -> SimulatedStep:
-    """Simulate every op of a job.
-
-    Raises:
-        DeadlockError: The schedule cannot finish.
-    """
-    graph = build_job_graph(job)
-    times = engine(graph)
-    # An op that never ran has a negative end time.
-    if min(times.end) < 0:
-        raise_deadlock(job.workload, times.end)
-    return SimulatedStep(job, graph, times)
 
 
 def time_step(

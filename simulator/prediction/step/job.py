@@ -5,24 +5,26 @@ An engine runs a job and returns the start and end time of each op.
 
 from __future__ import annotations
 
-from dataclasses import dataclass, replace
+from dataclasses import dataclass, field, replace
+from functools import lru_cache
 from math import inf
 from typing import TYPE_CHECKING
 
 from rehearsal.renamed_members import keep_old_names
 from rehearsal.simulator.cost_models.convolutions.algorithm_selection import LEGACY_CONV_LIBRARIES
+from rehearsal.simulator.cost_models.formulas.scalar_or_array import is_scalar
 from rehearsal.simulator.cost_models.formulas.stragglers import straggler_slowdown
 from rehearsal.simulator.engines.op_graph import OpGraph, build_op_graph
 from rehearsal.simulator.lowering.cache import get_lowered_stages, get_workload
 from rehearsal.simulator.lowering.expand_ranks import unfold_workload
 from rehearsal.simulator.lowering.stage_balance import balance_stages
-from rehearsal.simulator.lowering.stage_lowering import lower_layer
+from rehearsal.simulator.lowering.stage_lowering import LoweredStage, lower_layer
 from rehearsal.simulator.planning.low_precision import high_precision_dtype, peak_flops
 from rehearsal.simulator.planning.resolved_plan import ResolvedPlan
 from rehearsal.simulator.planning.sites import locate_sites
 from rehearsal.simulator.prediction.step.op_timings import estimate_routed_timings, estimate_timings
 from rehearsal.simulator.prediction.step.schedule_choice import choose_schedule
-from rehearsal.simulator.pricing.cache import override_profile
+from rehearsal.simulator.pricing.cache import IdentityKey, override_profile
 from rehearsal.simulator.pricing.cost_model import CostModel
 from rehearsal.simulator.pricing.measured_step_scaling import (
     node_contention_slowdown,
@@ -184,7 +186,27 @@ def partition_plan(plan: ResolvedPlan) -> ScheduledPlan:
     stages = get_lowered_stages(plan, balance_stages_by_time(plan, cost_model))
     if cost_model.servers:
         cost_model = replace(cost_model, servers=cost_model.servers.with_stages(stages))
-    return ScheduledPlan(plan, cost_model, stages, ())
+    return ScheduledPlan(plan, _reuse_cost_model(cost_model, stages), stages, ())
+
+
+def _reuse_cost_model(cost_model: CostModel, stages: tuple[LoweredStage, ...]) -> CostModel:
+    """Return an equal cost model that has already timed these stages, if there is one."""
+    if not is_scalar(cost_model.measured_scale * cost_model.straggler_factor):
+        return cost_model  # the arrays of a fit cannot be compared
+    hardware = IdentityKey(cost_model.cluster), IdentityKey(cost_model.profile)
+    return _get_first_cost_model(_CostModelKey(stages, hardware, cost_model))
+
+
+@dataclass(frozen=True, slots=True)
+class _CostModelKey:
+    stages: tuple[LoweredStage, ...]
+    hardware: tuple[IdentityKey, IdentityKey]
+    cost_model: CostModel = field(hash=False)
+
+
+@lru_cache(maxsize=32)
+def _get_first_cost_model(key: _CostModelKey) -> CostModel:
+    return key.cost_model
 
 
 def build_job_graph(job: Job) -> OpGraph:

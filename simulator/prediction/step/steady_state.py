@@ -24,20 +24,18 @@ from operator import itemgetter
 from typing import NamedTuple
 from weakref import WeakKeyDictionary
 
-from rehearsal.simulator.engines.longest_path import compute_longest_path
 from rehearsal.simulator.engines.op_dependencies import get_workload_order
-from rehearsal.simulator.engines.op_graph import OpGraph, OpTimes, raise_deadlock
+from rehearsal.simulator.engines.op_graph import OpGraph, OpTimes
 from rehearsal.simulator.lowering.plan_schedule import build_plan_schedule
 from rehearsal.simulator.planning.resolved_plan import ResolvedPlan
 from rehearsal.simulator.planning.tables.cluster import ClusterSection
 from rehearsal.simulator.prediction.step.job import (
     Job,
     add_schedule,
-    build_job_graph,
     lower_and_time,
 )
 from rehearsal.simulator.prediction.step.nic_contention import nic_wait_time
-from rehearsal.simulator.prediction.step.step_time import step_time
+from rehearsal.simulator.prediction.step.simulated_step import SimulatedStep, run_ops
 from rehearsal.simulator.pricing.scheduled_plan import ScheduledPlan
 from rehearsal.simulator.primitives.schedules.actions import Action
 from rehearsal.simulator.primitives.schedules.registry import SCHEDULES
@@ -115,19 +113,6 @@ def only_step_end_waits_for_queue(
             if issue_time + launch_lead_time(graph, index) + lag > ready[index]:
                 return False
     return True
-
-
-class SimulatedStep(NamedTuple):
-    """A simulated training step: its job, op dependency graph and op start and end times."""
-
-    job: Job
-    graph: OpGraph
-    times: OpTimes
-
-    @property
-    def time(self) -> Seconds:
-        """The step time [s]."""
-        return step_time(self.job, self.times)
 
 
 TimeWindow = tuple[Seconds, Seconds]
@@ -238,21 +223,12 @@ def analytical_step_time(scheduled_plan: ScheduledPlan) -> Seconds:
     Raises:
         DeadlockError: The schedule cannot run.
     """
-    steady_state = find_steady_state(scheduled_plan, _run_longest_path)
+    steady_state = find_steady_state(scheduled_plan, run_ops)
     if steady_state is None:
-        full_step = _run_longest_path(lower_and_time(add_schedule(scheduled_plan)))
+        full_step = run_ops(lower_and_time(add_schedule(scheduled_plan)))
         return full_step.time + nic_wait_time(full_step.job, full_step.time)
     job, time = steady_state.short_step.job, steady_state.time
     return time + nic_wait_time(job, time, steady_state.shorter, steady_state.extra_rounds)
-
-
-def _run_longest_path(job: Job) -> SimulatedStep:
-    """Compute the times of all ops with the longest-path engine."""
-    graph = build_job_graph(job)
-    times = compute_longest_path(graph)
-    if min(times.end) < 0:
-        raise_deadlock(job.workload, times.end)
-    return SimulatedStep(job, graph, times)
 
 
 class _Period(NamedTuple):

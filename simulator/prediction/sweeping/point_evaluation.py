@@ -32,6 +32,8 @@ from rehearsal.simulator.prediction.sweeping.points import (
 )
 from rehearsal.simulator.process.garbage_collection import gc_disabled
 
+_SHARED_LOWERING_KEYS = ("cluster.", "run.", "batch.global")
+
 
 class PointRequest(NamedTuple):
     """The base plan, overrides and prediction method of one configuration in a sweep.
@@ -110,13 +112,13 @@ class PointEvaluator:
 
 
 def _group_by_workload(requests: Sequence[PointRequest], indices: list[int]) -> list[int]:
-    """Reorder requests so that those that differ only in hardware share the lowering caches."""
+    """Reorder requests so that those that share their lowering find it in the caches."""
     groups: dict[str, list[int]] = {}
     for index in indices:
         workload_changes = [
             change
             for change in requests[index].changes.items()
-            if change[0] in CLUSTER_SIZE_KEYS or not change[0].startswith(("cluster.", "run."))
+            if change[0] in CLUSTER_SIZE_KEYS or not change[0].startswith(_SHARED_LOWERING_KEYS)
         ]
         groups.setdefault(repr(workload_changes), []).append(index)
     return [index for group in groups.values() for index in group]

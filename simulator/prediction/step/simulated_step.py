@@ -1,0 +1,69 @@
+"""Run the ops of a job on an engine.
+
+Recent small steps are cached, because plans that differ only in their global batch size, or in
+keys such as a price, are extrapolated from the same short step.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from dataclasses import dataclass, field
+from functools import lru_cache
+from typing import NamedTuple
+
+from rehearsal.simulator.engines.longest_path import compute_longest_path
+from rehearsal.simulator.engines.op_graph import OpGraph, OpTimes, raise_deadlock
+from rehearsal.simulator.prediction.step.job import Job, build_job_graph
+from rehearsal.simulator.prediction.step.step_time import step_time
+from rehearsal.simulator.pricing.price import OpTiming
+from rehearsal.simulator.primitives.workload import KernelSequence, Workload
+from rehearsal.topologies.units import Count, Ratio, Seconds
+
+_MAX_CACHED_OPS = 5000
+
+
+class SimulatedStep(NamedTuple):
+    """A simulated training step: its job, op dependency graph and op start and end times."""
+
+    job: Job
+    graph: OpGraph
+    times: OpTimes
+
+    @property
+    def time(self) -> Seconds:
+        """The step time [s]."""
+        return step_time(self.job, self.times)
+
+
+@dataclass(frozen=True, slots=True)
+class _GraphKey:
+    """Cache key with everything that `build_job_graph` reads."""
+
+    workload: Workload
+    timings: dict[KernelSequence, OpTiming] = field(hash=False)
+    overlap_slowdown: Ratio
+    shared_cores: Count | None
+    job: Job = field(compare=False)
+
+
+def run_ops(job: Job, engine: Callable[[OpGraph], OpTimes] = compute_longest_path) -> SimulatedStep:
+    """Simulate every op of a job.
+
+    Raises:
+        DeadlockError: The schedule cannot finish.
+    """
+    cores = job.resolved.cluster.shared_cores
+    key = _GraphKey(job.workload, job.timings, job.profile.overlap_slowdown, cores, job)
+    # The cache would keep a topology graph or a huge workload alive.
+    is_large = job.routed is not None or len(job.workload.op_table.ranks) > _MAX_CACHED_OPS
+    return SimulatedStep(job, *(_run_graph.__wrapped__ if is_large else _run_graph)(key, engine))
+
+
+@lru_cache(maxsize=32)
+def _run_graph(key: _GraphKey, engine: Callable[[OpGraph], OpTimes]) -> tuple[OpGraph, OpTimes]:
+    graph = build_job_graph(key.job)
+    times = engine(graph)
+    # An op that never ran has a negative end time.
+    if min(times.end) < 0:
+        raise_deadlock(key.workload, times.end)
+    return graph, times
