@@ -37,6 +37,7 @@ from rehearsal.topologies.profile_file import profile_names
 from rehearsal.topologies.units import format_count
 
 CatalogueRow = dict[str, Any]
+NETWORK_KINDS = frozenset({"infiniband", "rdma", "tcp", "ici"})
 _EXAMPLES_DIR = Path(__file__).parents[3] / "plans"
 
 _CATEGORIES = {
@@ -199,8 +200,17 @@ def _model_rows() -> list[CatalogueRow]:
 
 
 def _device_rows() -> list[CatalogueRow]:
-    """Add what a plan assumes for each device: its usual network and its price."""
-    rows = catalogue.describe_devices()
+    """Add what a plan assumes for each device: its usual network and its price.
+
+    The fastest in mixed precision come first, which puts current hardware before old.
+    """
+
+    def sort_key(row: CatalogueRow) -> tuple[bool, float, float]:
+        device = catalogue.get_device(row["name"])
+        peak = max(device.peak.get(dtype, 0.0) for dtype in ("bf16", "fp16", "fp32"))
+        return device.is_cpu, -peak, -device.memory
+
+    rows = sorted(catalogue.describe_devices(), key=sort_key)
     for row in rows:
         device, price = catalogue.get_device(row["name"]), hourly_price(row["name"])
         row["network"] = device.network or None
@@ -208,6 +218,16 @@ def _device_rows() -> list[CatalogueRow]:
         row["usd_per_hour"] = price and price.value
         row["also"] = row.pop("also")  # the widest column goes last
     return rows
+
+
+def _link_rows() -> list[CatalogueRow]:
+    """List the links between nodes, then those within a node; the fastest of each first."""
+
+    def sort_key(row: CatalogueRow) -> tuple[bool, float, float]:
+        link = catalogue.get_link(row["name"])
+        return link.kind not in NETWORK_KINDS, -link.bandwidth, link.latency
+
+    return sorted(catalogue.describe_links(), key=sort_key)
 
 
 def _library_rows() -> list[CatalogueRow]:
@@ -276,7 +296,7 @@ def _support_status_rows(literal_type: Any, key: str) -> list[CatalogueRow]:
 _ROW_BUILDERS: dict[str, Callable[[], list[CatalogueRow]]] = {
     "models": _model_rows,
     "devices": _device_rows,
-    "links": lambda: list(catalogue.describe_links()),
+    "links": _link_rows,
     "topologies": _topology_rows,
     "schemes": lambda: _support_status_rows(Scheme, "synchronization.scheme"),
     "profiles": lambda: [{"name": name} for name in profile_names()],
