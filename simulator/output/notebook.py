@@ -9,10 +9,8 @@ from typing import TypeVar
 
 _Result = TypeVar("_Result")
 
-
-def exclude_from_mathjax(html: str) -> str:
-    """Wrap HTML in an element that MathJax skips; `tex2jax_ignore` is its class in version 2."""
-    return html and f'<div class="mathjax_ignore tex2jax_ignore">{html}</div>'
+NO_MATH_CLASSES = ("mathjax_ignore", "tex2jax_ignore")
+"""The CSS classes of elements that MathJax skips, since version 3 and before it."""
 
 
 def notebook_html(render: Callable[[_Result], str]) -> Callable[[_Result], str]:
@@ -24,7 +22,7 @@ def notebook_html(render: Callable[[_Result], str]) -> Callable[[_Result], str]:
     @wraps(render)
     def render_fragment(result: _Result) -> str:
         style = Path(__file__).with_name("notebook.css").read_text("utf-8")
-        body = f'<div class="rehearsal">{render(result)}</div>'
-        return f"<style>{style}</style>{exclude_from_mathjax(body)}"
+        classes = " ".join(("rehearsal", *NO_MATH_CLASSES))
+        return f'<style>{style}</style><div class="{classes}">{render(result)}</div>'
 
     return render_fragment

@@ -8,7 +8,9 @@ from pathlib import Path
 import ipywidgets
 import pytest
 
-from rehearsal import Plan, PlanError, explore, search, simulate
+from rehearsal import Plan, PlanError, catalog, explore, search, simulate
+from rehearsal.simulator.analyses.exploring.controls import SCHEME_KEY, TOPOLOGY_KEY, build_controls
+from rehearsal.simulator.analyses.exploring.plan_edits import apply_edits
 from rehearsal.simulator.errors import MissingOptional
 from rehearsal.topologies.units import format_dollars, format_duration, format_quantity
 
@@ -61,7 +63,8 @@ class User:
         ("global batch", "batch.global", 256),
         ("TP", "parallelism.tensor", 8),
         ("ZeRO stage", "parallelism.zero", 0),
-        ("scheme", "synchronization.scheme", "diloco"),
+        ("USD/GPU-hour", "run.price", 1.5),
+        ("topology", "cluster.network.topology", "star"),
         ("tokens to train", "run.tokens", 2e12),
     ],
 )
@@ -100,6 +103,7 @@ def test_oom_a_missing_price_and_an_endless_run_are_said():
     user.set("micro-batch", 4)
     assert "memory OOM" in user.text
     assert "if it fit" in user.text
+    assert "would fit with batch.micro = 1" in user.text
     user.set("GPU", "tpu-v5p")
     assert "cost no price" in user.text
     user.set("node_mtbf", "1 s")
@@ -254,6 +258,86 @@ def test_plan_on_two_sites_has_controls_for_their_link():
     assert user.find("latency").value == "10 ms"
     user.set("bandwidth", "1 Gbit/s")
     assert user.panel.plan == plan.replace({"cluster.sites.bandwidth": "1 Gbit/s"})
+
+
+@pytest.mark.slow
+def test_relaxed_scheme_starts_with_a_worker_per_node_and_a_period_that_can_be_changed():
+    plan = SMALL_PLAN.replace(nodes=2, link="ethernet-10")
+    user = User(plan)
+
+    user.set("scheme", "diloco")
+
+    assert "synchronization.period = 100, synchronization.workers = 2" in user.text
+    assert simulate(user.panel.plan).step_time_s < simulate(plan).step_time_s / 2
+    user.set("nodes", 4)
+    user.set("period", 1)  # the plan's own default
+    assert user.panel.plan == plan.replace(nodes=4, scheme="diloco", workers=4, period=1)
+    user.set("scheme", "all-reduce")
+    assert user.panel.plan == plan.replace(nodes=4)
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize(
+    "changes",
+    [
+        {"library": "torchtitan"},
+        {"model.name": "mixtral-8x7b", "ep": 8},
+        {"cluster.network": {"topology": "fat-tree", "k": 4}},
+    ],
+    ids=str,
+)
+def test_every_topology_and_scheme_of_the_menus_gives_a_valid_plan(changes):
+    plan = SMALL_PLAN.replace(changes, nodes=4)
+    menus = {each.key: each.choices for group in build_controls(plan).values() for each in group}
+    for key in (SCHEME_KEY, TOPOLOGY_KEY):
+        for value in menus[key]:
+            edited = apply_edits(plan, {key: value}).plan
+            # HOGWILD! needs one node, and synchronous servers do not support experts.
+            is_unsupported = value == "hogwild" or (value == "parameter-server" and "ep" in changes)
+            assert is_unsupported or isinstance(edited, Plan), edited
+
+
+def test_a_relaxed_scheme_gets_one_worker_per_site():
+    sites = {"count": 2, "bandwidth": "10 GB/s", "latency": "10 ms"}
+    plan = SMALL_PLAN.replace({"nodes": 4, "cluster.sites": sites})
+    assert apply_edits(plan, {SCHEME_KEY: "diloco"}).plan.synchronization.workers == 2
+
+
+@pytest.mark.slow
+def test_topology_controls_appear_with_the_network_that_has_them():
+    user = User(SMALL_PLAN)
+    assert not user.sees("topology")
+    user.set("nodes", 4)
+    user.set("topology", "leaf-spine")
+    user.set("oversubscribed", 4)
+    assert user.panel.plan.cluster.network.oversubscription == 4
+    user.set("topology", "ring")
+    assert not user.has_error
+    assert not user.sees("oversubscribed")
+
+
+@pytest.mark.slow
+def test_a_price_needs_no_run_length_and_does_not_pass_to_another_gpu():
+    user = User(SMALL_PLAN)
+    user.set("USD/GPU-hour", 1.5)
+    assert user.panel.plan == SMALL_PLAN.replace(price=1.5, tokens=100e9)
+    assert "$1.50 per GPU-hour" in user.text
+    user.set("GPU", "b200-sxm-180gb")
+    assert user.panel.plan == SMALL_PLAN.replace(gpu="b200-sxm-180gb")
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize(
+    ("label", "kind", "newest_first"),
+    [
+        ("GPU", "devices", ["b200-sxm-180gb", "h100-sxm5-80gb", "a100-sxm4-80gb", "k80", "anna"]),
+        ("network", "links", ["infiniband-xdr", "roce-400", "infiniband-edr", "ethernet-1"]),
+    ],
+)
+def test_menus_and_lists_put_current_hardware_first(label, kind, newest_first):
+    menu = [name for name, _ in User(SMALL_PLAN).find(label).options]
+    for names in (menu, catalog(kind).names):
+        assert sorted(newest_first, key=names.index) == newest_first
 
 
 def test_unknown_key_and_missing_extra_are_our_errors(monkeypatch):

@@ -7,18 +7,20 @@ from typing import Any, NamedTuple, get_args
 
 from rehearsal.simulator.analyses.dotted_keys import get_by_dotted_key
 from rehearsal.simulator.errors import PlanError
-from rehearsal.simulator.output.reporting.catalogue_listing import get_catalogue_rows
+from rehearsal.simulator.output.reporting.catalogue_listing import NETWORK_KINDS, catalog
 from rehearsal.simulator.planning.plan import Plan
+from rehearsal.simulator.planning.rules.network import get_family_parameters
+from rehearsal.simulator.planning.tables.network_value_types import Topology
 from rehearsal.simulator.planning.tables.short_keys import expand_value_key, is_plan_key
 from rehearsal.simulator.planning.tables.synchronization_schemes import Scheme
 from rehearsal.simulator.planning.tables.value_types import RECOMPUTE_MODES, Precision, Schedule
 from rehearsal.simulator.planning.text.suggestions import unknown_dotted_key_issue
 from rehearsal.topologies import catalogue
 
+SCHEME_KEY, TOPOLOGY_KEY = "synchronization.scheme", "cluster.network.topology"
 _RUN_LENGTH_NAMES = ("tokens", "samples", "epochs", "steps")
 _ASSUMED_TOKENS, _ASSUMED_SAMPLES, _ASSUMED_RL_STEPS = 100e9, 100e6, 1000
 _GROUP_SIZES = (1, 2, 3, 4, 6, 8, 12, 16, 32, 64)
-_NETWORK_KINDS = frozenset({"infiniband", "rdma", "tcp", "ici"})
 
 
 class Control(NamedTuple):
@@ -45,13 +47,13 @@ def build_controls(plan: Plan, extra_keys: Iterable[str] = ()) -> dict[str, list
         PlanError: One of `extra_keys` is not a plan key.
     """
     links = [
-        name for name in catalogue.link_names() if catalogue.get_link(name).kind in _NETWORK_KINDS
+        name for name in catalog("links").names if catalogue.get_link(name).kind in NETWORK_KINDS
     ]
-    models = [row["name"] for row in get_catalogue_rows("models")]
+    topologies = [name for name in get_args(Topology) if name != "file"]
     length_name, _ = find_run_length(plan)
     groups = {
         "Job": [
-            Control("model.name", "model", models, "the plan's own"),
+            Control("model.name", "model", catalog("models").names, "the plan's own"),
             Control("model.sequence_length", "seq. length", (), "the model's", _has_tokens),
             Control("batch.global", "global batch"),
             Control("batch.micro", "micro-batch", (), "auto"),
@@ -59,11 +61,14 @@ def build_controls(plan: Plan, extra_keys: Iterable[str] = ()) -> dict[str, list
             Control(f"run.{length_name}", f"{length_name} to train", (), "not set"),
         ],
         "Cluster": [
-            Control("cluster.device", "GPU", catalogue.device_names()),
+            Control("cluster.device", "GPU", catalog("devices").names),
+            Control("run.price", "USD/GPU-hour", (), "list price"),
             Control("cluster.nodes", "nodes"),
             Control("cluster.devices_per_node", "GPUs per node"),
             Control("cluster.network.link", "network", links, "the GPU's usual"),
             Control("cluster.network.adapters_per_node", "NICs per node", (), "default"),
+            Control(TOPOLOGY_KEY, "topology", topologies, applies=_has_network),
+            Control("cluster.network.oversubscription", "oversubscribed", (), "1", _has_uplinks),
         ],
         "Layout": [
             Control("parallelism.tensor", "TP", _GROUP_SIZES),
@@ -76,9 +81,9 @@ def build_controls(plan: Plan, extra_keys: Iterable[str] = ()) -> dict[str, list
         "Memory and synchronization": [
             Control("parallelism.zero", "ZeRO stage", range(4), "auto"),
             Control("parallelism.recompute", "checkpointing", RECOMPUTE_MODES, "auto"),
-            Control("synchronization.scheme", "scheme", get_args(Scheme)),
+            Control(SCHEME_KEY, "scheme", get_args(Scheme)),
             _build_scheme_control("workers", "one per DP rank"),
-            _build_scheme_control("period"),
+            *map(_build_scheme_control, ("period", "bound", "backups", "n_push", "n_fetch")),
         ],
     }
     if _has_rollout(plan):
@@ -141,6 +146,15 @@ def _has_tokens(plan: Plan) -> bool:
 
 def _has_experts(plan: Plan) -> bool:
     return any(layer.expert_parameters for layer in plan.build_model().layers)
+
+
+def _has_network(plan: Plan) -> bool:
+    return plan.cluster.nodes > 1
+
+
+def _has_uplinks(plan: Plan) -> bool:
+    network = plan.cluster.network
+    return network is not None and "oversubscription" in get_family_parameters(network.topology)
 
 
 def _has_pipeline(plan: Plan) -> bool:

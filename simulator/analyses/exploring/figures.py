@@ -8,6 +8,7 @@ from typing import NamedTuple
 
 from rehearsal.simulator.analyses.exploring.controls import find_run_length
 from rehearsal.simulator.errors import Infeasible
+from rehearsal.simulator.output.reporting.guess_notes import describe_guesses
 from rehearsal.simulator.output.reporting.labels import (
     COMPONENT_LABELS,
     device_noun,
@@ -18,13 +19,14 @@ from rehearsal.simulator.output.reporting.rollout import (
     PHASE_LABELS,
     format_generator_oom,
     format_micro_batches,
-    list_heading_lines,
+    list_layout_lines,
 )
 from rehearsal.simulator.output.reporting.summary import (
     collect_warnings,
     format_interval_label,
     format_layout,
     get_throughput,
+    list_memory_advice,
     memory_verdict,
     scale_interval,
 )
@@ -75,18 +77,21 @@ def predict_figures(plan: Plan) -> Figures:
     """Predict a plan as `simulate` does, with an assumed run length if it has none."""
     length_name, length = find_run_length(plan)
     result = predict(plan if plan.run else plan.replace({f"run.{length_name}": length}))
+    run_headlines, price = _describe_run(result)
     headlines = {
         "memory": _describe_memory(result),
         "step time": _describe_estimate(result, result.step_time_s, format_seconds),
-        **_describe_run(result),
+        **run_headlines,
     }
-    facts = _describe_job(result)
+    facts = {**_describe_job(result), "price": price}
     facts["run length"] += "" if plan.run else " (assumed)"
     breakdown = {COMPONENT_LABELS[name]: time for name, time in asdict(result.breakdown).items()}
-    warnings = collect_warnings(result)
+    # The indented lines of the advice are a library's flags, which no control takes.
+    advice = [line for line in list_memory_advice(result) if not line.startswith(" ")]
+    warnings = [*advice, *collect_warnings(result), *describe_guesses(plan)]
     if record := result.rollout:
         facts["batch"] = f"{plan.batch.global_:,} ({format_micro_batches(record)})"
-        facts["rollout"], facts["generation"] = list_heading_lines(record)
+        facts["rollout"], facts["generation"] = list_layout_lines(record)
         breakdown = {PHASE_LABELS[name]: time for name, time in record.phases._asdict().items()}
         if not record.generators.fits:
             warnings.insert(0, format_generator_oom(record))
@@ -109,19 +114,20 @@ def _describe_estimate(
     return Headline(format_value(value), value, f"{condition}{label}: {low} … {high}")
 
 
-def _describe_run(result: Prediction) -> dict[str, Headline]:
+def _describe_run(result: Prediction) -> tuple[dict[str, Headline], str]:
+    """Describe the duration and cost of the run, and the price that the cost rests on."""
     try:
         cost = result.cost
     except Infeasible as error:
-        return {
-            "duration": Headline("endless", None, str(error), is_alarming=True),
-            "cost": Headline("unknown", None, ""),
-        }
+        duration = Headline("endless", None, str(error), is_alarming=True)
+        return {"duration": duration, "cost": Headline("unknown", None, "")}, "–"
     assert cost
-    price = Headline("no price", None, "set run.price, or add this GPU to [run.prices]")
+    total, price = Headline("no price", None, "enter one in USD/GPU-hour"), "–"
     if cost.money is not None:
-        price = _describe_estimate(result, cost.money, format_dollars)
-    return {"duration": _describe_estimate(result, cost.time_s, format_duration), "cost": price}
+        total = _describe_estimate(result, cost.money, format_dollars)
+        price = f"${cost.price:,.2f} per {device_noun(result.cluster.device)}-hour"
+    duration = _describe_estimate(result, cost.time_s, format_duration)
+    return {"duration": duration, "cost": total}, price
 
 
 def _describe_job(result: Prediction) -> dict[str, str]:

@@ -19,11 +19,17 @@ from rehearsal.simulator.analyses.exploring.panel_html import (
     render_messages,
     render_style,
 )
-from rehearsal.simulator.analyses.exploring.plan_edits import apply_edits
+from rehearsal.simulator.analyses.exploring.plan_edits import (
+    EditedPlan,
+    apply_edits,
+    drop_obsolete_edits,
+)
 from rehearsal.simulator.analyses.search import search
 from rehearsal.simulator.errors import PlanError, RehearsalError
+from rehearsal.simulator.output.notebook import NO_MATH_CLASSES
 from rehearsal.simulator.output.page.html_elements import render_collapsible
 from rehearsal.simulator.planning.plan import Plan
+from rehearsal.simulator.planning.tables.key_aliases import display_key
 from rehearsal.simulator.planning.text.overrides import parse_value
 from rehearsal.simulator.planning.text.short_toml import to_short_toml
 
@@ -58,13 +64,14 @@ class Panel:
                 *(self._progress, self._messages, self._figures, self._plan_text),
             ]
         )
-        self.widget.add_class("rehearsal-explorer")
+        for css_class in ("rehearsal-explorer", *NO_MATH_CLASSES):
+            self.widget.add_class(css_class)
         self._show_current()
 
     def _build_input(self, control: Control) -> Any:
         options = {
             "description": control.label,
-            "tooltip": control.key,
+            "tooltip": display_key(control.key),
             "style": {"description_width": "7.5em"},
             "layout": {"width": "auto"},
         }
@@ -105,16 +112,19 @@ class Panel:
         """Predict the plan with a control's new value."""
         if self._is_updating:
             return
-        value = self._edits[control.key] = parse_value(text.strip())
-        original_value = read_values(self._original, [control])[control.key]
-        if _format_value(value) == _format_value(original_value):
-            del self._edits[control.key]
+        key, value = control.key, parse_value(text.strip())
+        original_value = read_values(self._original, [control])[key]
         with self._report_errors():
-            plan, _, unset = apply_edits(self._original, self._edits)
-            if isinstance(plan, PlanError):
-                raise plan
-            self.current = predict_figures(plan)
-            self._show_current(*(f"{key} is left out: {reason}" for key, reason in unset.items()))
+            self._edits = drop_obsolete_edits(self._edits, key, value)
+            # The original value is an edit only where another edit would replace it.
+            is_original = _format_value(value) == _format_value(original_value)
+            if not is_original or key in apply_edits(self._original, self._edits).overrides:
+                self._edits[key] = value
+            edited = apply_edits(self._original, self._edits)
+            if isinstance(edited.plan, PlanError):
+                raise edited.plan
+            self.current = predict_figures(edited.plan)
+            self._show_current(*_describe_side_effects(edited))
 
     def _find_best_layout(self) -> None:
         """Search for the fastest layout, even if the controls hold an invalid one."""
@@ -190,12 +200,25 @@ class Panel:
                     options = _list_options(control, originals[key], values[key])
                     if options != widget.options:
                         widget.options = options
-                widget.value = _format_value(values[key])
+                text = _format_value(values[key])
+                # A single node has no topology, which is not among the options.
+                widget.value = (
+                    None if control.choices and not (text or control.unset_label) else text
+                )
                 # A hidden edit could not be undone.
                 is_shown = control.applies(plan) or key in self._edits
                 widget.layout.display = None if is_shown else "none"
         finally:
             self._is_updating = False
+
+
+def _describe_side_effects(edited: EditedPlan) -> Iterator[str]:
+    """Yield notes on the keys that the edits set or unset besides their own."""
+    if suggested := edited.suggested.items():
+        settings = (f"{display_key(key)} = {_format_value(value)}" for key, value in suggested)
+        yield f"Also set: {', '.join(settings)}"
+    for key, reason in edited.unset.items():
+        yield f"{display_key(key)} is left out: {reason}"
 
 
 def _list_options(control: Control, *values: Any) -> tuple[tuple[str, str], ...]:

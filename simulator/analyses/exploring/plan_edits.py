@@ -2,18 +2,27 @@
 
 Edits always apply to the original plan, so undoing one brings back every key that it unset.
 An edit unsets more than a `Variant` does, because the user adopts the edited plan and is told
-which keys it lost.
+which keys it lost or gained.
 """
 
 from __future__ import annotations
 
 from collections.abc import Iterator, Mapping
+from types import MappingProxyType
 from typing import Any, NamedTuple
 
 from rehearsal.simulator.analyses.dotted_keys import get_by_dotted_key
-from rehearsal.simulator.analyses.exploring.controls import dump_written_keys
+from rehearsal.simulator.analyses.exploring.controls import (
+    SCHEME_KEY,
+    TOPOLOGY_KEY,
+    dump_written_keys,
+)
+from rehearsal.simulator.analyses.exploring.suggested_settings import suggest_settings
 from rehearsal.simulator.errors import PlanError
 from rehearsal.simulator.planning.plan import Plan
+from rehearsal.simulator.planning.tables.key_aliases import display_key
+from rehearsal.simulator.planning.tables.synchronization_schemes import SCHEME_SPECS
+from rehearsal.simulator.planning.topology_defaults import TOPOLOGY_KEYS
 from rehearsal.simulator.planning.variants import DEVICE_KEYS, DP_SIZE_KEY
 
 _ARCHITECTURE_KEYS = tuple(
@@ -37,6 +46,10 @@ _OBSOLETE_KEYS = {
         *("cluster.topology_file", "run.price", "run.power"),
         *_MEASUREMENTS,
     ),
+    TOPOLOGY_KEY: tuple(
+        f"cluster.network.{name}" for name in (*TOPOLOGY_KEYS, "routing", "failed", "degraded")
+    ),
+    "run.price": ("run.prices",),
     "cluster.network.link": ("cluster.network.bandwidth", "cluster.network.latency"),
     **{
         f"parallelism.{name}": ("stage_times",)
@@ -46,9 +59,11 @@ _OBSOLETE_KEYS = {
 # The tables whose keys give way to an edit that they conflict with, besides `[parallelism]`.
 _YIELDING_TABLES = {
     "model.name": "model",
-    "synchronization.scheme": "synchronization",
+    SCHEME_KEY: "synchronization",
     "cluster.nodes": "cluster.network",
 }
+# Edits of these tables may be invalid without their suggested settings.
+_COMPLETED_TABLES = ("synchronization.", "cluster.network.", "run.")
 # A conflict with one of these is the user's to resolve.
 _FIXED_KEYS = frozenset(
     {
@@ -62,17 +77,43 @@ class EditedPlan(NamedTuple):
     """The outcome of edits: a plan, or the error that prevents one.
 
     Fields:
-        overrides: The edits, and None for each key that they unset.
+        overrides: The edits, the suggested values, and None for each key that they unset.
         unset: Why each of those keys is unset.
+        suggested: The values that complete the edits.
     """
 
     plan: Plan | PlanError
     overrides: Mapping[str, Any]
     unset: Mapping[str, str]
+    suggested: Mapping[str, Any] = MappingProxyType({})
+
+
+def drop_obsolete_edits(edits: Mapping[str, Any], key: str, value: Any) -> dict[str, Any]:
+    """Return the earlier edits of other keys that still apply once `key` has a new value."""
+    obsolete = {key, *_OBSOLETE_KEYS.get(key, ())}
+    if key == SCHEME_KEY:
+        names = {name for spec in SCHEME_SPECS.values() for name in spec.keys}
+        obsolete |= {f"synchronization.{name}" for name in names - {*SCHEME_SPECS[value].keys}}
+    return {other: edits[other] for other in edits if other not in obsolete}
 
 
 def apply_edits(original: Plan, edits: Mapping[str, Any]) -> EditedPlan:
-    """Return `original` with new values by dotted key."""
+    """Return `original` with new values by dotted key, and with the settings that they need."""
+    size_edits = {key: edits[key] for key in edits if not key.startswith(_COMPLETED_TABLES)}
+    if size_edits == edits:
+        return _override(original, edits)
+    resized = _override(original, size_edits).plan
+    suggestions = suggest_settings(original if isinstance(resized, PlanError) else resized, edits)
+    obsolete = {key for edited_key in edits for key in _OBSOLETE_KEYS.get(edited_key, ())}
+    suggested = {
+        key: value
+        for key, value in suggestions.items()
+        if key not in edits and (key in obsolete or not original.is_written(key))
+    }
+    return _override(original, {**edits, **suggested})._replace(suggested=suggested)
+
+
+def _override(original: Plan, edits: Mapping[str, Any]) -> EditedPlan:
     if not edits:
         return EditedPlan(original, {}, {})
     written = dump_written_keys(original)
@@ -83,7 +124,7 @@ def apply_edits(original: Plan, edits: Mapping[str, Any]) -> EditedPlan:
 
     unset: dict[str, str] = {}
     for edited_key in edits:
-        reason = f"it belongs to the previous {edited_key}"
+        reason = f"it belongs to the previous {display_key(edited_key)}"
         unset |= dict.fromkeys(filter(may_unset, _OBSOLETE_KEYS.get(edited_key, ())), reason)
     tables = {"parallelism", *(_YIELDING_TABLES.get(key, "") for key in edits)} - {""}
     while True:

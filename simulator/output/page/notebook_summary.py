@@ -26,6 +26,7 @@ def render_summary(result: Prediction, text: str, notes: Sequence[str], trials: 
         # The notebook's table of contents must not list the result.
         report_sections.render_headline(result).replace("h1>", "b>"),
         render_paragraph(trials.strip()),
+        _fold(report_sections.render_assumptions(result)),
         _fold(report_sections.render_run_cost(result)),
         _fold(report_sections.render_phases(result)),
         _fold(report_sections.render_breakdown(result)),

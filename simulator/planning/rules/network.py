@@ -118,18 +118,22 @@ def _check_parameters_of_other_families(network: NetworkSection) -> Iterator[Pla
             yield PlanIssue(f"{_SECTION_KEY}.{name}", problem, hint, related_keys=(_TOPOLOGY_KEY,))
 
 
+def list_missing_parameters(cluster: ClusterSection, network: NetworkSection) -> list[str]:
+    """Return the required parameters of a topology that are neither set nor derived."""
+    # `hosts_per_leaf` is derived from the other missing parameters.
+    known = {*resolve_topology_parameters(cluster, network), "hosts_per_leaf"}
+    defaults = get_family_parameters(topology_family(network))
+    return [name for name in defaults if defaults[name] is Parameter.empty and name not in known]
+
+
 def _check_missing_parameters(
     cluster: ClusterSection, network: NetworkSection
 ) -> Iterator[PlanIssue]:
-    """Report required parameters that are neither set nor derived."""
     family = topology_family(network)
-    parameters = resolve_topology_parameters(cluster, network)
-    for name, default in get_family_parameters(family).items():
-        is_derived = name == "hosts_per_leaf"  # from the other missing parameters
-        if default is Parameter.empty and name not in parameters and not is_derived:
-            problem = f"is required by the {family} topology"
-            hint = f"add {suggest_parameter(family, name, cluster.nodes)}"
-            yield PlanIssue(f"{_SECTION_KEY}.{name}", problem, hint, related_keys=(_TOPOLOGY_KEY,))
+    for name in list_missing_parameters(cluster, network):
+        problem = f"is required by the {family} topology"
+        hint = f"add {suggest_parameter(family, name, cluster.nodes)}"
+        yield PlanIssue(f"{_SECTION_KEY}.{name}", problem, hint, related_keys=(_TOPOLOGY_KEY,))
 
 
 def _check_network_size(cluster: ClusterSection, network: NetworkSection) -> Iterator[PlanIssue]:

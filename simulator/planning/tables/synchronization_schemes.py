@@ -8,7 +8,7 @@ in `analyses/learning/schemes`, and real execution in `calibration/torch_engine/
 from __future__ import annotations
 
 from collections.abc import Callable, Mapping
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from fractions import Fraction
 from math import lcm
 from typing import Literal, Protocol
@@ -92,6 +92,7 @@ class SchemeSpec:
 
     Fields:
         keys: The `[synchronization]` keys that it accepts besides the common ones.
+        typical_settings: Values of those keys with which `explore` starts the scheme.
         has_independent_workers: Whether workers proceed without a barrier in each step.
         shares_memory: Whether workers are threads that write the same weights.
         has_outer_step: Whether DiLoCo's outer optimizer applies the workers' parameter deltas.
@@ -108,6 +109,7 @@ class SchemeSpec:
     """
 
     keys: tuple[str, ...]
+    typical_settings: Mapping[str, int | str] = field(default_factory=dict, compare=False)
     has_independent_workers: bool = True
     shares_memory: bool = False
     has_outer_step: bool = False
@@ -159,6 +161,7 @@ SCHEME_SPECS: Mapping[Scheme, SchemeSpec] = {
     ),
     "downpour": SchemeSpec(
         keys=(*_GRADIENT_PUSH_KEYS, "n_push", "n_fetch"),
+        typical_settings={"n_push": 5, "n_fetch": 5},
         cycle_steps=lambda settings: lcm(settings.n_push, settings.n_fetch),
         survives_restart=_always,
         never_waits=_always,
@@ -173,27 +176,34 @@ SCHEME_SPECS: Mapping[Scheme, SchemeSpec] = {
     ),
     "stale-synchronous": SchemeSpec(
         keys=(*_GRADIENT_PUSH_KEYS, "bound"),
+        typical_settings={"bound": 3},
         averages_updates=True,
         variable_messages=lambda settings: ("pull", "broadcast") if settings.bound else (),
     ),
     "backup-workers": SchemeSpec(
         keys=(*_GRADIENT_PUSH_KEYS, "backups"),
+        typical_settings={"backups": 1},
         pushes_per_update=lambda settings, num_workers: num_workers - settings.backups,
     ),
     "elastic-averaging": SchemeSpec(
         keys=(*_WORKER_KEYS, *_SERVER_KEYS, "period", "centre", "prefetch", "neighbors"),
+        typical_settings={"period": 10},
         pushes_deltas=True,
         survives_restart=lambda settings: settings.has_central_servers,
         never_waits=_always,
     ),
     "local-sgd": SchemeSpec(
-        keys=(*_AVERAGING_KEYS, "groups", "global_period", "synchronous_share")
+        keys=(*_AVERAGING_KEYS, "groups", "global_period", "synchronous_share"),
+        typical_settings={"period": 16},
     ),
     "diloco": SchemeSpec(
-        keys=(*_AVERAGING_KEYS, "fragments", "overlap_steps"), has_outer_step=True
+        keys=(*_AVERAGING_KEYS, "fragments", "overlap_steps"),
+        typical_settings={"period": 100},
+        has_outer_step=True,
     ),
     "asynchronous-diloco": SchemeSpec(
         keys=(*_WORKER_KEYS, *_SERVER_KEYS, "period", "quorum", "grace", "dynamic_steps"),
+        typical_settings={"period": 100},
         has_outer_step=True,
         pushes_deltas=True,
         survives_restart=_always,
@@ -210,6 +220,7 @@ SCHEME_SPECS: Mapping[Scheme, SchemeSpec] = {
     ),
     "project-adam": SchemeSpec(
         keys=(*_WORKER_KEYS, *_SERVER_KEYS, "n_push", "copies", "threads"),
+        typical_settings={"dedicated_servers": True, "server_device": "xeon-8480"},
         servers_run_gemms=True,
         supports_multi_device_workers=False,
         cycle_steps=lambda settings: settings.n_push,

@@ -1,0 +1,65 @@
+"""Suggest the settings that an edit in the panel of `explore` needs to be valid and meaningful.
+
+A plan's own defaults would mislead here: DiLoCo would synchronize in every step, between workers of
+one GPU each.
+"""
+
+from __future__ import annotations
+
+import tomllib
+from collections.abc import Mapping
+from math import gcd
+from typing import Any
+
+from rehearsal.simulator.analyses.exploring.controls import (
+    SCHEME_KEY,
+    TOPOLOGY_KEY,
+    find_run_length,
+)
+from rehearsal.simulator.planning.plan import Plan
+from rehearsal.simulator.planning.rules.network import (
+    list_missing_parameters,
+)
+from rehearsal.simulator.planning.sites import count_replicas_per_site
+from rehearsal.simulator.planning.tables.cluster import NetworkSection
+from rehearsal.simulator.planning.tables.synchronization_schemes import SCHEME_SPECS, SchemeSpec
+from rehearsal.simulator.planning.topology_defaults import suggest_parameter
+
+
+def suggest_settings(plan: Plan, edits: Mapping[str, Any]) -> dict[str, Any]:
+    """Return values by dotted key, for a new scheme, topology or price.
+
+    `plan` has the other edits, such as the number of nodes.
+    """
+    settings: dict[str, Any] = {}
+    if scheme := edits.get(SCHEME_KEY):
+        settings |= _suggest_for_scheme(plan, SCHEME_SPECS[scheme])
+    if (topology := edits.get(TOPOLOGY_KEY)) and plan.cluster.nodes > 1:
+        network = NetworkSection.model_construct(topology=topology)
+        for name in list_missing_parameters(plan.cluster, network):
+            line = suggest_parameter(topology, name, plan.cluster.nodes)
+            settings[f"cluster.network.{name}"] = tomllib.loads(line)[name]
+    if any(key.startswith("run.") and value is not None for key, value in edits.items()):
+        name, length = find_run_length(plan)
+        settings[f"run.{name}"] = length
+    return settings
+
+
+def _suggest_for_scheme(plan: Plan, spec: SchemeSpec) -> dict[str, Any]:
+    settings = {f"synchronization.{name}": value for name, value in spec.typical_settings.items()}
+    if "workers" in spec.keys and (num_workers := _count_workers(plan)) > 1:
+        settings["synchronization.workers"] = num_workers
+    if spec.pushes_in_step and plan.parallelism.zero:
+        settings["parallelism.zero"] = 0  # the servers hold the optimizer state
+    return settings
+
+
+def _count_workers(plan: Plan) -> int:
+    """Return the most workers that consist of whole sites or nodes, and of whole process groups."""
+    parallelism = plan.parallelism
+    num_replicas = parallelism.data * parallelism.context
+    group_sizes = [parallelism.ep_replicas, count_replicas_per_site(plan) or 1]
+    if plan.is_written("parallelism.shard"):
+        group_sizes.append(parallelism.shard)
+    num_groups = (num_replicas // size for size in group_sizes)
+    return gcd(plan.cluster.nodes, parallelism.data, *num_groups)
