@@ -18,11 +18,14 @@ class Baselines:
     """Compares a point with its baseline among `points`; `Scaling` documents the choice."""
 
     def __init__(self, points: Sequence[SweepPoint]) -> None:
-        self._points, self._has_several_curves = points, False
+        self._has_several_curves = False
         self._ranges: dict[int, tuple[Range, Range]] = {}  # by the id of a point
         if len({point.measures.devices for point in points if point.measures}) > 1:
-            self._points = sorted(points, key=lambda point: point.devices or 0)
             self._has_several_curves = len(group_by_curve_label(points)) > 1
+            points = sorted(points, key=lambda point: point.devices or 0)
+        self._curves: dict[tuple[object, ...], list[SweepPoint]] = {}
+        for point in points:
+            self._curves.setdefault(self._get_curve_key(point), []).append(point)
 
     def compare(self, point: SweepPoint) -> tuple[Ratio | None, Ratio | None]:
         """Return a point's speedup and scaling efficiency; None for both without a baseline."""
@@ -42,16 +45,17 @@ class Baselines:
             self._ranges[id(point)] = error.times(speedup), error.times(efficiency)
         return self._ranges[id(point)]
 
+    def _get_curve_key(self, point: SweepPoint) -> tuple[object, ...]:
+        return tuple(get_non_size_settings(point).items()) if self._has_several_curves else ()
+
     def _find_baseline(self, point: SweepPoint) -> SweepPoint | None:
-        metrics, settings = point.measures, get_non_size_settings(point)
+        metrics = point.measures
         if metrics is None:
             return None
         return find_reference(
             other
-            for other in self._points
-            if other.measures
-            and have_same_sample_flop(other.measures, metrics)
-            and (not self._has_several_curves or get_non_size_settings(other) == settings)
+            for other in self._curves.get(self._get_curve_key(point), ())
+            if other.measures and have_same_sample_flop(other.measures, metrics)
         )
 
 

@@ -13,6 +13,7 @@ from rehearsal.simulator.errors import PlanError
 from rehearsal.simulator.output.table import REPORT_WIDTH
 from rehearsal.simulator.planning.plan import Plan
 from rehearsal.simulator.planning.plan_source import PlanSource
+from rehearsal.simulator.planning.tables.key_aliases import usual_key
 from rehearsal.simulator.planning.tables.section_registry import plan_keys
 from rehearsal.simulator.planning.text.overrides import Overrides, parse_value, to_overrides
 from rehearsal.simulator.planning.text.toml_writer import toml_value
@@ -69,7 +70,9 @@ def build_learn_command(
         if get_by_dotted_key(before, key) != get_by_dotted_key(after, key)
     }
     # `--scheme` replaces the whole table.
-    settings = _format_assignments({k: v for k, v in changes.items() if not k.startswith(_TABLE)})
+    settings = _format_assignments(
+        {usual_key(k): v for k, v in changes.items() if not k.startswith(_TABLE)}
+    )
     options = [
         *(f"--set {setting}" for setting in settings),
         *(f"--scheme {shlex.quote(s)}" for s in dict.fromkeys(_iter_schemes(winner, rivals))),

@@ -128,7 +128,7 @@ DURATION_INTERVAL = metric_column(
     format=lambda bounds: format_interval(bounds, format_duration),
     priority=7,
 )
-_ENERGY = _run_column(
+ENERGY = _run_column(
     "energy_j",
     "energy",
     format=lambda energy: format_quantity(energy, "J"),
@@ -138,7 +138,7 @@ _RUN_COLUMNS = (
     DURATION,
     COST,
     GOODPUT,
-    _ENERGY,
+    ENERGY,
     _run_column("duration_low_s"),
     _run_column("duration_high_s"),
     _run_column("cost_low_usd"),
@@ -245,7 +245,7 @@ def list_verdict_columns(*, has_run: bool) -> list[PointColumn]:
 
 def list_run_table_columns(*, has_energy: bool) -> list[PointColumn]:
     """Return the columns that a table displays of whole runs."""
-    return [DURATION, DURATION_INTERVAL, COST, *[_ENERGY] * has_energy, GOODPUT]
+    return [DURATION, DURATION_INTERVAL, COST, *[ENERGY] * has_energy, GOODPUT]
 
 
 def list_setting_columns(settings: Sequence[Mapping[str, Any]]) -> list[Column[Mapping[str, Any]]]:

@@ -154,7 +154,7 @@ def compare(
     Raises:
         Infeasible: one of the plans cannot run.
 
-    >>> compare(plan, overrides={"gpu": "h200", "precision": "fp8"})  # doctest: +SKIP
+    >>> compare(plan, overrides={"device": "h200", "precision": "fp8"})  # doctest: +SKIP
     """
     if second is None and not overrides:
         issue = PlanIssue("second", "nothing to compare", "pass a second plan, or overrides={...}")

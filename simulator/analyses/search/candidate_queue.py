@@ -75,6 +75,12 @@ class CandidateQueue:
         action(payload)
         return None
 
+    def add_seed(self, layout: Layout) -> None:
+        """Also start the local search from a layout and its neighbours."""
+        if self._space.has_layer_values(seed := LayerLayout.from_layout(layout)):
+            for layer_layout in (seed, *self._space.neighbours(seed)):
+                self._queue_pipeline_sizes(layer_layout)
+
     def stop_local_search(self) -> None:
         """Stop exploring neighbouring layouts; only those already queued are completed."""
         self._max_visited = 0

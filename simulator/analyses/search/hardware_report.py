@@ -50,7 +50,13 @@ from rehearsal.simulator.analyses.search.layout_formatting import (
 )
 from rehearsal.simulator.analyses.search.parallel_layout import Layout
 from rehearsal.simulator.analyses.search.report import OBJECTIVE_LABELS
+from rehearsal.simulator.analyses.search.restriction_report import (
+    build_restriction_row,
+    format_gains,
+    format_left_out,
+)
 from rehearsal.simulator.analyses.search.search_data import get_shown_layout
+from rehearsal.simulator.analyses.search.training_budget import is_within_limits
 from rehearsal.simulator.output.reporting.guess_notes import describe_guesses
 from rehearsal.simulator.output.reporting.labels import format_speedup
 from rehearsal.simulator.output.table import (
@@ -100,6 +106,7 @@ def build_hardware_rows(search: HardwareSearchData) -> list[dict[str, Any]]:
     return [
         {**result.settings, **build_layout_row(result.search, point), **build_row(columns, result)}
         | build_fabric_row(result.search.fabric)
+        | build_restriction_row(result.search.restrictions)
         for result in search.results
         if result.search and (point := get_shown_layout(result.search))
     ]
@@ -182,7 +189,6 @@ def format_hardware_conclusion(search: HardwareSearchData) -> list[str]:
     points = [result.point for result in search.results if result.point]
     if search.ranked:
         lines = [*_format_winner(search.ranked[0], search), *_compare_with_winner(search)]
-        lines += _format_shared_fabric(search)
     else:
         lines = ["No cluster is within the limits."] if points else []
     # A search that stopped early may have missed a layout that fits.
@@ -195,9 +201,11 @@ def format_hardware_conclusion(search: HardwareSearchData) -> list[str]:
         *([] if search.is_complete else [_INCOMPLETE_WARNING]),
         *format_memory_limits(outcomes),
         *lines,
+        *_format_restrictions(search),
+        *(_format_shared_fabric(search) if search.ranked else ()),
         *format_run_notes(points),
         *(
-            f"{format_settings(result.settings)}: {result.error or 'no layout fits'}"
+            f"{format_settings(result.settings)}: {_explain_missing(result)}"
             for result in search.results
             if not result.point
         ),
@@ -211,6 +219,34 @@ def format_hardware_details(search: HardwareSearchData) -> list[str]:
         *([FABRIC_HINT] if search.ranked and _format_shared_fabric(search) else []),
         *(f"Note: {line}." for line in describe_guesses(*plans)),
     ]
+
+
+def _explain_missing(result: HardwareResult) -> str:
+    """Say why a configuration has no row, and the first change with which a layout would fit."""
+    hints = result.search.relaxations[:1] if result.search else ()
+    return result.error or "; ".join(["no layout fits", *hints])
+
+
+def _format_restrictions(search: HardwareSearchData) -> list[str]:
+    """Say what was left out, what it would gain on each cluster, and if the winner would change."""
+    lines = format_left_out([result.search for result in search.results if result.search])
+    lifted = []
+    for result in list_shown_results(search):
+        assert result.search
+        lines += [
+            f"{format_settings(result.settings)}: {line}" for line in format_gains(result.search)
+        ]
+        lifted += [
+            replace(result, point=item.better)
+            for item in result.search.restrictions
+            if item.better
+            and result.excluded != "no price"
+            and is_within_limits(item.better, search.limits)
+        ]
+    best = min([*search.ranked, *lifted], key=cluster_sort_key, default=None)
+    if best and all(best.settings != winner.settings for winner in search.ranked[:1]):
+        lines.append(f"With those layouts, {format_settings(best.settings)} would be the best.")
+    return lines
 
 
 def _format_winner(winner: HardwareResult, search: HardwareSearchData) -> list[str]:
@@ -269,5 +305,8 @@ def _compare_with_winner(search: HardwareSearchData) -> list[str]:
         verdict = _VERDICTS[request.objective].format(
             gain=gain, speedup=format_speedup(gain), saving=1 - lowest / value
         )
-        lines.append(f"It {verdict} {format_settings(worse.settings)}, each with its best layout.")
+        restrictions = [item for r in (winner, worse) if r.search for item in r.search.restrictions]
+        is_restricted = any(item.kept or item.better for item in restrictions)
+        scope = "among the layouts searched" if is_restricted else "each with its best layout"
+        lines.append(f"It {verdict} {format_settings(worse.settings)}, {scope}.")
     return lines

@@ -68,7 +68,8 @@ def search_hardware(
                 budget = max(remaining_time / (len(all_settings) - num_done), _MIN_BUDGET)
             lacks_price = tolerates_no_price and bool(list_unpriced_devices(variant.plan))
             own_options = _without_cost(options) if lacks_price else options
-            search = search_layouts(variant, replace(own_options, keep=keep, budget=budget))
+            own_options = replace(own_options, keep=keep, swept=[*settings], budget=budget)
+            search = search_layouts(variant, own_options)
             limits |= search.request.limits
             result = _build_result(settings, search, lacks_price=lacks_price)
             results.append(_with_standard_error(result, is_fresh=options.fresh))

@@ -25,6 +25,7 @@ from rehearsal.simulator.analyses.search.layout_evaluation import (
 )
 from rehearsal.simulator.analyses.search.parallel_layout import Layout, first_of_each_family
 from rehearsal.simulator.analyses.search.request import SearchRequest
+from rehearsal.simulator.analyses.search.space import SearchSpace
 from rehearsal.simulator.prediction.sweeping.points import SweepPoint
 from rehearsal.simulator.primitives.schedules.registry import SCHEDULES
 from rehearsal.topologies.units import Count, Ratio, Seconds
@@ -56,6 +57,7 @@ _MAX_ALTERNATIVE_SLOWDOWN: Ratio = 1.5  # relative to the best step time
 _MIN_MEMORY_SAMPLES = 3  # memory checks before similar layouts are pruned
 _MAX_NEAR_OOM_LAYOUTS = 2
 _MAX_TRIES = 12  # to find one alternative or one risky layout
+_MAX_ROUGH_PREDICTIONS, _MAX_ROUGH_TRIES = 4, 40  # of `find_faster`; most tries are close to OOM
 
 
 class SearchLimit(NamedTuple):
@@ -89,11 +91,19 @@ class SearchState:
         points: The predicted layouts.
         pruned: The number of other layouts, by reason.
         is_complete: False if any search stopped at its `SearchLimit`.
+        estimators: The first estimator for each number of training GPUs per node.
     """
 
     points: dict[Layout, SweepPoint] = field(default_factory=dict)
     pruned: Counter[str] = field(default_factory=Counter)
     is_complete: bool = True
+    estimators: dict[int, LayoutEstimator] = field(default_factory=dict)
+
+    def build_estimator(self, space: SearchSpace, gpus_per_node: int) -> LayoutEstimator:
+        """Return an estimator that shares the layer costs of earlier ones."""
+        estimator = LayoutEstimator(space, self.estimators.get(gpus_per_node))
+        self.estimators.setdefault(gpus_per_node, estimator)
+        return estimator
 
     def record(self, layout: Layout, point: SweepPoint) -> bool:
         """Keep a layout's prediction and return True, or count the layout as unable to run."""
@@ -151,9 +161,26 @@ class LayoutOptimizer:
         self._limit, self._on_predict = limit, on_predict
         self._find_best()
 
-    def estimate_best_time(self) -> Seconds:
-        """Return the lowest estimated step time before any prediction; inf if nothing fits."""
-        pool_entry = self._pop_candidate(inf)
+    def start_from(self, layout: Layout) -> Seconds:
+        """Also search around a known layout, and return its estimated step time; inf if none."""
+        self._candidates.add_seed(layout)
+        estimate = self._candidates.estimator(layout)
+        return estimate.time if estimate else inf
+
+    def find_faster(self, max_time: Seconds, limit: SearchLimit) -> None:
+        """Predict only a few layouts, which are expected to beat `max_time` and each other."""
+        self._limit = limit
+        for _ in range(_MAX_ROUGH_TRIES):
+            if len(self._step_times) == _MAX_ROUGH_PREDICTIONS or self._must_stop():
+                return
+            time_to_beat = min(max_time / _MIN_CORRECTION, _MIN_CORRECTION * self._best_time)
+            if not (pool_entry := self._pop_candidate(time_to_beat, self._can_afford)):
+                return
+            self._predict(pool_entry)
+
+    def estimate_best_time(self, max_time: Seconds = inf) -> Seconds:
+        """Return the lowest estimate before any prediction; inf if none fits within `max_time`."""
+        pool_entry = self._pop_candidate(max_time)
         if pool_entry is None:
             return min((entry.estimate.time for entry in self._near_oom), default=inf)
         self._pool.append(pool_entry)

@@ -48,6 +48,7 @@ from rehearsal.simulator.analyses.search.request import (
     SearchRequest,
     make_search_request,
 )
+from rehearsal.simulator.analyses.search.restrictions import RestrictionChecker, list_restrictions
 from rehearsal.simulator.analyses.search.search_cache import SearchCache
 from rehearsal.simulator.analyses.search.search_input import SearchInput
 from rehearsal.simulator.analyses.search.search_result import Search
@@ -250,6 +251,14 @@ def _run_search(
     if over_limits and not ranked:
         safe_points = [point for point in over_limits if fits_with_error_margin(point, request)]
         closest = find_closest_run(safe_points or over_limits, request.limits)
+    restrictions = list_restrictions(request)
+    if (winner := ranked[0] if ranked else closest) and not is_interrupted:
+        try:
+            restrictions = RestrictionChecker(
+                request, predictions, state, winner, deadline
+            ).check_all()
+        except KeyboardInterrupt:
+            is_interrupted = True
     return Search(
         request=request,
         ranked=tuple(ranked),
@@ -264,6 +273,7 @@ def _run_search(
         nearest=describe_run_totals(closest) if closest else "",
         closest=closest,
         fabric=fabric_check,
+        restrictions=restrictions,
     )
 
 
@@ -323,7 +333,9 @@ def _build_optimizer(
     if request.plan.rollout:
         return SplitOptimizer(request, nodes, predictions, state)
     evaluator, assumed = LayoutEvaluator(request, predictions), assumed or request
-    return LayoutOptimizer(assumed, LayoutEstimator(SearchSpace(assumed, nodes)), evaluator, state)
+    estimator = LayoutEstimator(SearchSpace(assumed, nodes))
+    state.estimators.setdefault(request.plan.cluster.devices_per_node, estimator)
+    return LayoutOptimizer(assumed, estimator, evaluator, state)
 
 
 def _iter_offload_assumptions(request: SearchRequest, deadline: Seconds) -> Iterator[SearchRequest]:

@@ -28,7 +28,7 @@ OBJECTIVES: tuple[Objective, ...] = get_args(Objective)
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class SearchOptions:
-    """The arguments of `search` before validation, with `keep` as full dotted keys."""
+    """The arguments of `search` before validation, with full dotted keys."""
 
     objective: Objective
     nodes: Sequence[int] | None
@@ -39,6 +39,7 @@ class SearchOptions:
     any_library: bool
     on: str | None
     fresh: bool
+    swept: Sequence[str] = ()
 
 
 @keep_old_names
@@ -53,6 +54,7 @@ class SearchRequest:
         limits: Maximum `days` [s], `money` [$] or `energy` [J] of the training run.
         library: The training library that must support each layout, if any.
         budget: Wall-clock time after which the search stops.
+        swept: The fields of `pinned` whose value comes from `over`.
     """
 
     resolved: ResolvedPlan
@@ -63,6 +65,7 @@ class SearchRequest:
     limits: Mapping[str, float]
     library: str | None = None
     budget: Seconds | None = None
+    swept: frozenset[str] = frozenset()
 
     @property
     def plan(self) -> Plan:
@@ -123,6 +126,9 @@ def make_search_request(plan: ResolvedPlan, options: SearchOptions) -> SearchReq
         limits=limits,
         library=None if options.any_library else plan.training.library,
         budget=budget,
+        swept=frozenset(
+            name for name, key in LAYOUT_KEYS.items() if key in keep and key in options.swept
+        ),
     )
 
 

@@ -10,6 +10,7 @@ from typing import Any
 
 from rehearsal.simulator.analyses.search.fabric_check import FabricCheck
 from rehearsal.simulator.analyses.search.request import SearchRequest
+from rehearsal.simulator.analyses.search.restrictions import Restriction
 from rehearsal.simulator.analyses.search.search_result import Search
 from rehearsal.simulator.prediction.sweeping.point_evaluation import PointEvaluator
 from rehearsal.simulator.prediction.sweeping.points import SweepPoint
@@ -46,6 +47,9 @@ class SearchCache:
         for name in _POINT_LIST_FIELDS:
             outcome[name] = [*map(self._dump_point, getattr(search, name))]
         outcome["fabric"] = [*map(self._dump_point, search.fabric or ())]
+        outcome["restrictions"] = [
+            [*item._replace(better=self._dump_point(item.better))] for item in search.restrictions
+        ]
         self._predictions.cache.put(self._key, outcome)
         self._predictions.cache.flush()
 
@@ -59,6 +63,10 @@ class SearchCache:
         values |= {name: (*map(self._load_point, outcome[name]),) for name in _POINT_LIST_FIELDS}
         fabric_points = [*map(self._load_point, outcome["fabric"])]
         values["fabric"] = FabricCheck(*fabric_points) if fabric_points else None
+        values["restrictions"] = tuple(
+            Restriction(tuple(kept), library, is_checked, self._load_point(better), gain)
+            for kept, library, is_checked, better, gain in outcome["restrictions"]
+        )
         return Search(request=self._request, own=self._own, **values)
 
     def _dump_point(self, point: SweepPoint | None) -> Any:

@@ -13,6 +13,7 @@ from rehearsal.simulator.analyses.search.parallel_layout import (
     first_of_each_family,
 )
 from rehearsal.simulator.analyses.search.request import SearchRequest
+from rehearsal.simulator.analyses.search.restrictions import Restriction
 from rehearsal.simulator.prediction.sweeping.points import SweepPoint
 
 
@@ -33,6 +34,7 @@ class SearchData:
     nearest: str = ""
     closest: SweepPoint | None = None
     fabric: FabricCheck | None = None
+    restrictions: tuple[Restriction, ...] = ()
     shows_energy: bool = False
 
     @property

@@ -15,6 +15,10 @@ from rehearsal.simulator.analyses.search.parallel_layout import (
     get_resolved_point_plan,
 )
 from rehearsal.simulator.analyses.search.report import build_search_report
+from rehearsal.simulator.analyses.search.restriction_report import (
+    build_restriction_json,
+    build_restriction_row,
+)
 from rehearsal.simulator.analyses.search.search_data import SearchData
 from rehearsal.simulator.analyses.search.search_summary import (
     format_conclusion,
@@ -51,6 +55,8 @@ class Search(SearchData, Tabular):
         closest: that layout.
         fabric: the best layout on a shared fabric, and the one to use there. None if the
             plan or its profile states its fabric, or if the best layout has one node.
+        restrictions: what was left out, as `kept` keys or a `library`. If lifting one gains over
+            10 %, it has the `better` layout and its `gain`. A full search may gain more.
         shows_energy: whether the report has the energy of each run.
     """
 
@@ -82,7 +88,9 @@ class Search(SearchData, Tabular):
     def rows(self) -> list[dict[str, Any]]:
         """One dictionary per layout in `points`, in SI base units."""
         return [
-            build_layout_row(self, point) | build_fabric_row(None if index else self.fabric)
+            build_layout_row(self, point)
+            | build_fabric_row(None if index else self.fabric)
+            | build_restriction_row(() if index else self.restrictions)
             for index, point in enumerate(self.points)
         ]
 
@@ -126,6 +134,7 @@ class Search(SearchData, Tabular):
                 "step_time_s": change.measures and change.measures.step_time_s,
             },
             "shared_fabric": self.fabric and build_fabric_json(self.fabric),
+            "restrictions": [*map(build_restriction_json, self.restrictions)],
             "relaxations": list(self.relaxations),
             **({"cost": best_cost.to_json()} if best_cost else {}),
             "answer": self.answer,

@@ -20,6 +20,10 @@ from rehearsal.simulator.analyses.search.layout_formatting import (
     get_layers_per_stage,
 )
 from rehearsal.simulator.analyses.search.parallel_layout import Layout
+from rehearsal.simulator.analyses.search.restriction_report import (
+    format_gains,
+    format_left_out,
+)
 from rehearsal.simulator.analyses.search.search_data import SearchData, get_rank
 from rehearsal.simulator.analyses.search.training_budget import describe_run_totals
 from rehearsal.simulator.output.reporting.guess_notes import describe_guesses
@@ -61,6 +65,8 @@ def format_conclusion(search: SearchData) -> list[str]:
         *format_incomplete_warning(search),
         *(_format_best_layout(search) if search.ranked else _format_no_result(search)),
         *_format_user_layout(search),
+        *format_left_out([search]),
+        *format_gains(search),
         *format_fabric_check(search.fabric),
     ]
 

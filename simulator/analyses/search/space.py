@@ -224,6 +224,11 @@ class SearchSpace:
         is_pinned = name in self._request.pinned
         return [getattr(self._user_layout, name)] if is_pinned else list(values)
 
+    def has_layer_values(self, layer_layout: LayerLayout) -> bool:
+        """Whether each field of a layout has a value that this space tries."""
+        fields = layer_layout._asdict().items()
+        return all(value in self._field_values(layer_layout, name) for name, value in fields)
+
     def seeds(self) -> Iterator[LayerLayout]:
         """Yield diverse layouts to start local search from, including low-memory ones."""
         all_tp_sizes, all_cp_sizes = self._values["tensor"], self._values["context"]

@@ -18,7 +18,6 @@ from itertools import islice
 from math import gcd, inf
 from typing import NamedTuple
 
-from rehearsal.simulator.analyses.search.layout_estimator import LayoutEstimator
 from rehearsal.simulator.analyses.search.layout_evaluation import (
     LayoutEvaluator,
     fits_with_error_margin,
@@ -156,7 +155,6 @@ class SplitOptimizer:
         self._response_lengths = draw_response_lengths(self._rollout, seed=0)
         self._sample_lengths = list_sample_lengths(request.resolved, self._response_lengths)
         self._splits = list(self._iter_splits())
-        self._estimators: dict[int, LayoutEstimator] = {}  # by the trainer's GPUs per node
         self._best: dict[_Split, _Candidate] = {}  # of the searched splits in which a layout fits
         self._last_tp_size = self._rollout.tensor or 1  # where the next hill climb starts
         # By generator GPUs, for splits in which generation limits the step.
@@ -164,7 +162,7 @@ class SplitOptimizer:
 
     def run(self, limit: SearchLimit, on_predict: Callable[[Layout], None]) -> None:
         """Search the promising splits, then predict the best layouts of each in full."""
-        self._search_splits(limit, on_predict)
+        self._search_splits(limit, lambda optimizer: optimizer.find_fastest(limit, on_predict))
         ranked = sorted(self._best, key=lambda split: self._best[split].step_time)
         layouts = [
             split.add_generators(self._best[split].trainer_layout, self._best[split].tp_size)
@@ -185,6 +183,23 @@ class SplitOptimizer:
             self._state.pruned += split.state.pruned
             self._state.pruned["slower trainers"] += max(len(split.state.points) - num_finalists, 0)
             self._state.is_complete &= split.state.is_complete
+
+    def has_faster_trainer(self, layout: Layout, min_speedup: Ratio) -> bool:
+        """Whether estimates promise a trainer that is this much faster in a layout's split."""
+        for split in self._splits:
+            if split.generator_gpus == layout.generator_gpus and split.find_smallest_generators():
+                optimizer, _ = self._build_trainer_search(split, SearchState())
+                trainer_layout = layout._replace(generator_gpus=None, generator_tensor=None)
+                max_time = optimizer.start_from(trainer_layout) / min_speedup
+                return optimizer.estimate_best_time(max_time) < max_time
+        return True
+
+    def find_roughly_fastest(self, limit: SearchLimit) -> None:
+        """Search the splits with few predictions of each trainer, and predict only the best."""
+        self._search_splits(limit, lambda optimizer: optimizer.find_faster(inf, limit))
+        if self._best:
+            split, best = min(self._best.items(), key=lambda pair: pair[1].step_time)
+            self._predict(split.add_generators(best.trainer_layout, best.tp_size))
 
     def find_any(self, limit: SearchLimit) -> SweepPoint | None:
         """Return any layout that fits, with as little work as possible."""
@@ -234,12 +249,12 @@ class SplitOptimizer:
                 tp_sizes = [size for size in tp_sizes if size == kept_size]
             yield _Split(split_plan, trainer_gpus, trainer_size[1], tp_sizes)
 
-    def _search_splits(self, limit: SearchLimit, on_predict: Callable[[Layout], None]) -> None:
+    def _search_splits(self, limit: SearchLimit, search: Callable[[LayoutOptimizer], None]) -> None:
         """Search the largest trainer that fits, then each split that may beat the best so far."""
         pending = [*self._splits]
         while pending and not self._best:
             if not self._prune_if_generators_oom(split := pending.pop(0)):
-                self._search_trainer(split, limit, on_predict)
+                self._search_trainer(split, search)
         # A split with few generators is queued only once the next larger one has a bound.
         num_small = sum(split.generator_gpus < split.trainer_gpus for split in pending)
         num_deferred = min(num_small, len(pending) - 1)
@@ -267,7 +282,7 @@ class SplitOptimizer:
             # A bound that other searches have raised since it was queued waits for its turn again.
             if stage == _SEARCH and new_bound <= bound:
                 old_correction = self._find_estimate_correction()
-                self._search_trainer(split, limit, on_predict)
+                self._search_trainer(split, search)
                 # Bounds that rest on an estimate fall at most as much as its correction.
                 ratio = self._find_estimate_correction() / old_correction
                 queue = sorted(
@@ -295,10 +310,8 @@ class SplitOptimizer:
         self._state.pruned["splits whose generators do not fit"] += is_oom
         return is_oom
 
-    def _search_trainer(
-        self, split: _Split, limit: SearchLimit, on_predict: Callable[[Layout], None]
-    ) -> None:
-        self._get_trainer(split).optimizer.find_fastest(limit, on_predict)
+    def _search_trainer(self, split: _Split, search: Callable[[LayoutOptimizer], None]) -> None:
+        search(self._get_trainer(split).optimizer)
         if best := self._find_best_candidate(split):
             self._best[split] = best
 
@@ -346,19 +359,22 @@ class SplitOptimizer:
     def _get_trainer(self, split: _Split) -> _Trainer:
         """Return the search for a split's trainer, building it on first use."""
         if split.trainer is None:
-            request, generator_gpus = self._request, split.generator_gpus
-            space = TrainerSpace(request, self._nodes, generator_gpus, self._sample_lengths)
-            gpus_per_node = split.trainer_gpus_per_node
-            estimator = LayoutEstimator(space, self._estimators.get(gpus_per_node))
-            self._estimators[gpus_per_node] = estimator
-            generators = split.find_smallest_generators()
-            assert generators
-            evaluator = TrainerEvaluator(
-                request, self._predictions, estimator, generator_gpus, generators
-            )
-            optimizer = LayoutOptimizer(request, estimator, evaluator, split.state)
+            optimizer, evaluator = self._build_trainer_search(split, split.state)
             split.trainer = _Trainer(optimizer, evaluator.times, optimizer.estimate_best_time())
         return split.trainer
+
+    def _build_trainer_search(
+        self, split: _Split, state: SearchState
+    ) -> tuple[LayoutOptimizer, TrainerEvaluator]:
+        request, generator_gpus = self._request, split.generator_gpus
+        space = TrainerSpace(request, self._nodes, generator_gpus, self._sample_lengths)
+        estimator = self._state.build_estimator(space, split.trainer_gpus_per_node)
+        generators = split.find_smallest_generators()
+        assert generators
+        evaluator = TrainerEvaluator(
+            request, self._predictions, estimator, generator_gpus, generators
+        )
+        return LayoutOptimizer(request, estimator, evaluator, state), evaluator
 
     def _simulate_step(self, split: _Split, times: TrainerTimes, tp_size: int) -> Seconds:
         """Return the step time with a sample of the generators; inf if they do not fit."""

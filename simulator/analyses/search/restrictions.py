@@ -1,0 +1,167 @@
+"""Find out what a search lost to its restrictions: the kept keys, and the library's limits.
+
+The search is repeated without a restriction, but only for layouts whose estimate clearly beats the
+winner. Most of the space is never expanded, and few layouts are predicted. A gain that is found is
+real; a full search may find a larger one.
+"""
+
+from __future__ import annotations
+
+import time
+from collections.abc import Iterator
+from dataclasses import replace
+from math import inf
+from typing import NamedTuple
+
+from rehearsal.simulator.analyses.search.layout_evaluation import (
+    LayoutEvaluator,
+    fits_with_error_margin,
+    is_launchable,
+    objective_sort_key,
+    step_time,
+)
+from rehearsal.simulator.analyses.search.layout_optimizer import (
+    LayoutOptimizer,
+    SearchLimit,
+    SearchState,
+)
+from rehearsal.simulator.analyses.search.parallel_layout import GENERATOR_KEYS, LAYOUT_KEYS, Layout
+from rehearsal.simulator.analyses.search.request import SearchRequest
+from rehearsal.simulator.analyses.search.space import SearchSpace
+from rehearsal.simulator.analyses.search.split_search import SplitOptimizer
+from rehearsal.simulator.analyses.search.training_budget import is_within_limits
+from rehearsal.simulator.prediction.sweeping.point_evaluation import PointEvaluator
+from rehearsal.simulator.prediction.sweeping.points import SweepPoint
+from rehearsal.simulator.process.garbage_collection import gc_disabled
+from rehearsal.topologies.units import Count, Ratio, Seconds
+
+MIN_GAIN: Ratio = 0.1
+"""The gain in the objective from which a restriction is worth lifting."""
+
+_MAX_WORK: Count = 30_000  # for each node count; see `LayoutEvaluator.work_done`
+
+
+class Restriction(NamedTuple):
+    """Layouts that a search left out, and what they would gain.
+
+    Fields:
+        kept: The keys that kept the plan's value.
+        library: The library that had to be able to launch each layout, or None.
+        is_checked: Whether layouts without the restriction were tried.
+        better: The best of them that was found, if it gains over 10 %.
+        gain: The objective of the search's winner ÷ that of `better`, minus 1.
+    """
+
+    kept: tuple[str, ...]
+    library: str | None
+    is_checked: bool = False
+    better: SweepPoint | None = None
+    gain: Ratio | None = None
+
+
+def list_restrictions(request: SearchRequest) -> tuple[Restriction, ...]:
+    """Return the kept keys and the library as unchecked restrictions, if there are any."""
+    # The node count and swept keys are part of the question.
+    names = request.pinned - request.swept - {"nodes"}
+    kept = tuple(key for name, key in LAYOUT_KEYS.items() if name in names)
+    candidates = Restriction(kept, None), Restriction((), request.library)
+    return tuple(item for item in candidates if item.kept or item.library)
+
+
+class RestrictionChecker:
+    """Looks for layouts that beat the winner of a search once its restrictions are lifted.
+
+    Args:
+        state: That of the search, whose layer costs are reused.
+    """
+
+    def __init__(
+        self,
+        request: SearchRequest,
+        predictions: PointEvaluator,
+        state: SearchState,
+        winner: SweepPoint,
+        deadline: Seconds,
+    ) -> None:
+        self._request, self._predictions, self._winner = request, predictions, winner
+        self._estimators, self._limit = state.estimators, SearchLimit(deadline, _MAX_WORK)
+
+    @gc_disabled()
+    def check_all(self) -> tuple[Restriction, ...]:
+        """Check each restriction, and add both together if that gains much more than either."""
+        singles = list_restrictions(self._request)
+        if len(singles) < 2:
+            return tuple(map(self._check, singles))
+        kept, library = singles
+        both = self._check(kept._replace(library=library.library))
+        if both.better is None:  # then neither gains alone
+            return tuple(single._replace(is_checked=both.is_checked) for single in singles)
+        is_allowed = is_launchable(both.better, self._request)
+        checked = (
+            both._replace(library=None) if is_allowed else self._check(kept),
+            self._check(library),
+        )
+        needs_both = all(
+            self._measure_gain(single.better or self._winner, both.better) > MIN_GAIN
+            for single in checked
+        )
+        return (*checked, both) if needs_both else checked
+
+    def _check(self, restriction: Restriction) -> Restriction:
+        request, best, best_gain = self._request, None, MIN_GAIN
+        must_meet_limits = is_within_limits(self._winner, request.limits)
+        for point in self._iter_rivals(restriction):
+            is_allowed = not must_meet_limits or is_within_limits(point, request.limits)
+            gain = self._measure_gain(self._winner, point)
+            if is_allowed and fits_with_error_margin(point, request) and best_gain < gain < inf:
+                best, best_gain = point, gain
+        if best is None:
+            return restriction._replace(is_checked=time.monotonic() < self._limit.deadline)
+        return restriction._replace(is_checked=True, better=best, gain=best_gain)
+
+    def _measure_gain(self, before: SweepPoint, after: SweepPoint) -> Ratio:
+        old, new = (objective_sort_key(point, self._request)[0] for point in (before, after))
+        return old / new - 1 if new else 0.0
+
+    def _iter_rivals(self, restriction: Restriction) -> Iterator[SweepPoint]:
+        """Yield predictions of the promising layouts without a restriction, on each node count."""
+        request, winner = self._request, Layout.from_point(self._winner)
+        lifted = replace(
+            request,
+            pinned=frozenset(n for n in request.pinned if LAYOUT_KEYS[n] not in restriction.kept),
+            library=None if restriction.library else request.library,
+        )
+        for nodes in request.nodes:
+            max_time = self._find_time_to_beat(nodes / winner.nodes)
+            if not max_time or time.monotonic() > self._limit.deadline:
+                continue
+            state = SearchState(estimators=self._estimators)
+            if request.plan.rollout:
+                splits = SplitOptimizer(lifted, nodes, self._predictions, state)
+                has_new_splits = max_time == inf or not {*GENERATOR_KEYS}.isdisjoint(
+                    restriction.kept
+                )
+                if has_new_splits or (
+                    nodes == winner.nodes and splits.has_faster_trainer(winner, 1 + MIN_GAIN)
+                ):
+                    splits.find_roughly_fastest(self._limit)
+            else:
+                estimator = state.build_estimator(
+                    SearchSpace(lifted, nodes), request.plan.cluster.devices_per_node
+                )
+                evaluator = LayoutEvaluator(lifted, self._predictions)
+                optimizer = LayoutOptimizer(lifted, estimator, evaluator, state)
+                if nodes == winner.nodes:
+                    optimizer.start_from(winner)
+                optimizer.find_faster(max_time, self._limit)
+            yield from state.points.values()
+
+    def _find_time_to_beat(self, size_ratio: Ratio) -> Seconds:
+        """Return the step time that gains enough on `size_ratio` times the winner's GPUs."""
+        match self._request.objective:
+            case "devices":
+                return inf if size_ratio * (1 + MIN_GAIN) < 1 else 0.0
+            case "time" | "days":
+                return step_time(self._winner) / (1 + MIN_GAIN)
+            case _:
+                return step_time(self._winner) / (1 + MIN_GAIN) / size_ratio
