@@ -2,22 +2,28 @@
 
 from __future__ import annotations
 
-from itertools import starmap
+from collections.abc import Callable
 
 from matplotlib.axes import Axes
 from matplotlib.figure import Figure
 
 from rehearsal.simulator.analyses.comparing.comparison_data import ComparisonData
+from rehearsal.simulator.analyses.comparing.comparison_report import (
+    label_difference,
+    rank_differences,
+)
+from rehearsal.simulator.analyses.plot_elements import (
+    find_bar_limit,
+    mark_cut,
+)
 from rehearsal.simulator.output.plot.style import (
     ALERT_COLOUR,
     COMPONENT_STYLES,
     MUTED_COLOUR,
-    extract_unit,
     set_figure_title,
 )
-from rehearsal.simulator.output.reporting.labels import format_change
+from rehearsal.simulator.output.reporting.table_formatting import format_seconds
 from rehearsal.topologies.units import (
-    convert_to_unit,
     format_dollars,
     format_duration,
     format_quantity,
@@ -30,26 +36,21 @@ _LABEL_LINE_HEIGHT = 0.18  # inches
 def draw_comparison(comparison: ComparisonData) -> Figure:
     """Plot each key's change in step time and, with `[run]`, in the run; the largest on top."""
     costs = comparison.costs
-    differences = [diff for diff in comparison.differences if diff.affects_step or costs]
-    # `barh` draws the last bar on top.
-    differences.sort(
-        key=lambda diff: abs(diff.run.time_s if diff.run else diff.contribution.step_time_s)
-    )
-    names = ["\n".join(starmap(format_change, diff.values.items())) for diff in differences]
+    differences = rank_differences(comparison)[::-1]  # `barh` draws the last bar on top
+    names = [*map(label_difference, differences)]
     if len(names) != 1:
         names.insert(0, "total")
     before, after = comparison.before.step_time_s, comparison.after.step_time_s
-    unit = extract_unit(format_quantity(max(before, after), "s"))
     times = [format_quantity(time, "s") for time in (before, after)]
-    title = f"Step time: {times[0]} before, {times[1]} after"
-    changes = [convert_to_unit(diff.contribution.step_time_s, unit) for diff in differences]
-    panels = [(f"step time [{unit}]", changes, convert_to_unit(before, unit))]
+    title = f"Step time: {times[0]} before, {times[1]} after ({after / before - 1:+,.1%})"
+    panels: list[tuple[str, list[float], Callable[[float], str]]] = [
+        ("step time", [diff.contribution.step_time_s for diff in differences], format_seconds)
+    ]
     if costs:
         runs = [diff.run for diff in differences if diff.run]
-        days = [convert_to_unit(run.time_s, "d") for run in runs]
-        panels.append(("duration [days]", days, convert_to_unit(costs[0].time_s, "d")))
+        panels.append(("duration", [run.time_s for run in runs], format_duration))
         if costs[0].money and costs[1].money is not None:
-            panels.append(("cost [$]", [run.money for run in runs], costs[0].money))
+            panels.append(("cost", [run.money for run in runs], format_dollars))
         totals = [
             f"{format_duration(cost.time_s)},"
             f" {'no price' if cost.money is None else format_dollars(cost.money)},"
@@ -59,24 +60,41 @@ def draw_comparison(comparison: ComparisonData) -> Figure:
         title += f"\nRun: {totals[0]} before; {totals[1]} after"
     max_label_lines = max(name.count("\n") + 1 for name in names)
     height = 1.4 + max(_BAR_HEIGHT, _LABEL_LINE_HEIGHT * max_label_lines) * len(names)
-    figure = Figure(figsize=(6.0 + 2.0 * len(panels), height), layout="constrained")
+    figure = Figure(figsize=(4.5 + 2.6 * len(panels), height), layout="constrained")
     all_axes = figure.subplots(1, len(panels), sharey=True, squeeze=False).flat
-    for axes, (label, changes, baseline) in zip(all_axes, panels, strict=True):
+    for axes, (label, changes, format_value) in zip(all_axes, panels, strict=True):
         _draw_changes(
-            axes, names, changes if len(changes) == 1 else [sum(changes), *changes], baseline
+            axes, names, changes if len(changes) == 1 else [sum(changes), *changes], format_value
         )
-        axes.set_xlabel(f"change in {label}")
+        axes.set_title(f"change in {label}", loc="center")
     set_figure_title(figure, title)
     return figure
 
 
-def _draw_changes(axes: Axes, names: list[str], changes: list[float], baseline: float) -> None:
+def _draw_changes(
+    axes: Axes, names: list[str], changes: list[float], format_value: Callable[[float], str]
+) -> None:
     colours = [
         ALERT_COLOUR if change > 0 else COMPONENT_STYLES["compute_s"][1] for change in changes
     ]
-    bars = axes.barh(range(len(names)), changes, color=colours, tick_label=names)
-    axes.bar_label(bars, [f"{change / baseline:+.1%}" for change in changes], padding=4)
+    limit = find_bar_limit(map(abs, changes))
+    lengths = [max(-limit, min(change, limit)) for change in changes]
+    bars = axes.barh(range(len(names)), lengths, color=colours, tick_label=names)
+    axes.bar_label(
+        bars,
+        [
+            f"{'-' if change < 0 else '+'}{format_value(abs(change))}" if change else "0"
+            for change in changes
+        ],
+        padding=4,
+    )
+    for row, length in enumerate(lengths):
+        if length != changes[row]:
+            mark_cut(axes, row, length)
+    axes.set_xticks([])  # each bar has its value
+    axes.tick_params(axis="y", length=0)
+    axes.spines[["left", "bottom"]].set_visible(False)
     # Otherwise the margins stop at zero and cut off the labels of short bars.
     axes.use_sticky_edges = False
-    axes.margins(x=0.3)
+    axes.margins(x=0.6)
     axes.axvline(0, color=MUTED_COLOUR, linewidth=1)

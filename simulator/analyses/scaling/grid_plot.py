@@ -18,7 +18,7 @@ from rehearsal.simulator.output.plot.style import ALERT_COLOUR, contrasting_text
 from rehearsal.simulator.output.table_report import wrap_paragraphs
 
 _CHAR_WIDTH, _LINE_HEIGHT, _MARGIN = 0.075, 0.165, 0.15  # inches
-_MAX_TABLE_WIDTH = 130  # characters
+_MAX_TABLE_WIDTH = 140  # characters
 _GAP = 3  # characters between columns
 _MIN_COLOUR_RATIO = 3  # of the times at the ends of the colour scale, so that near ties look alike
 
@@ -59,7 +59,7 @@ def _draw_sweep(axes: Axes, scaling: ScalingData) -> tuple[int, int]:
             table[row, column].set_text_props(color=text_colour)
     width = max(sum(widths), 2 * len(scaling.title))
     legend = [f"{caption}. Darker is slower, on a log scale.", *content.notes, *view.footnotes]
-    notes = "\n".join(wrap_paragraphs([*legend, *view.list_conclusions()], width))
+    notes = "\n".join(wrap_paragraphs([*legend, *view.list_headlines()], width))
     axes.set_title(scaling.title, fontsize=12, fontweight="bold")
     axes.annotate(notes, (0, 0), (0, -8), textcoords="offset points", va="top")
     axes.set_axis_off()

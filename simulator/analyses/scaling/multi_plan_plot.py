@@ -2,7 +2,8 @@
 
 Among the swept keys that do not change the device count, the last one selects the column and the
 others select the line within a panel. A single such key selects the line. With `[run]`, two
-further columns show the duration and the cost of each plan's run.
+further columns show the duration and the cost of each plan's run. Sweeps on one cluster size
+are drawn as for a single plan.
 """
 
 from __future__ import annotations
@@ -20,10 +21,12 @@ from rehearsal.simulator.analyses.plot_elements import (
     REFERENCE_LINE_STYLE,
     draw_efficiency_band,
     draw_grid,
+    scale_to_spread,
     set_device_ticks,
 )
 from rehearsal.simulator.analyses.ratio_range import RANGE_HEADING
 from rehearsal.simulator.analyses.scaling.grid_plot import draw_grids
+from rehearsal.simulator.analyses.scaling.scaling_plot import draw_bars
 from rehearsal.simulator.analyses.scaling.scaling_result import Scaling
 from rehearsal.simulator.analyses.scaling.scaling_summary import common_device_noun
 from rehearsal.simulator.analyses.scaling.sweep_view import SweepView
@@ -33,7 +36,13 @@ from rehearsal.simulator.prediction.sweeping.points import SweepPoint, get_run, 
 from rehearsal.topologies.units import convert_to_unit, format_dollars
 
 _SIZE_KEYS = frozenset(
-    {"cluster.nodes", "cluster.devices_per_node", "parallelism.data", "batch.global"}
+    {
+        "cluster.nodes",
+        "cluster.devices_per_node",
+        "parallelism.data",
+        "batch.global",
+        "cluster.sites.nodes",
+    }
 )
 _MARKERS = "osD^vP"
 _PANEL_WIDTH, _PANEL_HEIGHT = 2.35, 2.1  # inches
@@ -50,8 +59,9 @@ def draw_scaling_study(study: Iterable[Scaling]) -> Figure:
     """Plot scaling efficiency against the device count, with one row of panels per plan."""
     scalings = [scaling for scaling in study if scaling.points]
     swept_keys = scalings[0].keys if scalings else ()
-    if scalings and _SIZE_KEYS.isdisjoint(swept_keys) and all(SweepView(s).grid for s in scalings):
-        return draw_grids(scalings)
+    if scalings and _SIZE_KEYS.isdisjoint(swept_keys):
+        has_grids = all(SweepView(scaling).grid for scaling in scalings)
+        return draw_grids(scalings) if has_grids else draw_bars(scalings)
     non_size_keys = [key for key in swept_keys if key not in _SIZE_KEYS]
     device_noun = common_device_noun([point for scaling in scalings for point in scaling.points])
     num_line_keys = len(non_size_keys) - (len(non_size_keys) > 1)
@@ -61,7 +71,7 @@ def draw_scaling_study(study: Iterable[Scaling]) -> Figure:
     num_panels = len(column_settings) + len(_RUN_PANELS) * has_runs
     figure = Figure(
         figsize=(
-            1.2 + _PANEL_WIDTH * num_panels + _RUN_LABEL_WIDTH * has_runs,
+            1.2 + _PANEL_WIDTH * max(num_panels, 2) + _RUN_LABEL_WIDTH * has_runs,
             0.9 + _PANEL_HEIGHT * max(1, len(scalings)),
         ),
         layout="constrained",
@@ -137,7 +147,8 @@ def _draw_panel(
             label=_format_values(line),
         )
     set_device_ticks(axes, sorted(device_counts))
-    axes.set_ylim(0, _MAX_EFFICIENCY_PERCENT)
+    highest = max(baselines.compare(point)[1] or 0.0 for point in scaling.points)
+    axes.set_ylim(0, _MAX_EFFICIENCY_PERCENT * max(highest, 1))
     axes.yaxis.set_major_formatter("{x:.0f}%")
 
 
@@ -164,9 +175,7 @@ def _draw_run_panel(
         axes.text(0.5, 0.5, reason, ha="center", color=MUTED_COLOUR, transform=axes.transAxes)
         axes.set_yticks([])
         return
-    axes.set_ylim(0, 1.1 * axes.get_ylim()[1])
-    if name == "cost_usd":
-        axes.yaxis.set_major_formatter(lambda value, _: format_dollars(value))
+    scale_to_spread(axes.yaxis, format_dollars if name == "cost_usd" else "{:,g}".format)
     draw_grid(axes)
 
 

@@ -24,12 +24,14 @@ from rehearsal.simulator.analyses.baselines import Baselines
 from rehearsal.simulator.analyses.plot_elements import (
     BAND_STYLE,
     REFERENCE_LINE_STYLE,
+    add_caption,
     add_step_legend,
     draw_efficiency_band,
-    draw_step_bar,
+    draw_step_bars,
+    label_by_values,
+    scale_to_spread,
     set_device_ticks,
 )
-from rehearsal.simulator.analyses.run_summary import describe_run
 from rehearsal.simulator.analyses.scaling.grid_plot import draw_grids
 from rehearsal.simulator.analyses.scaling.scaling_data import ScalingData
 from rehearsal.simulator.analyses.scaling.scaling_limit import (
@@ -51,18 +53,19 @@ from rehearsal.simulator.output.plot.style import (
 from rehearsal.simulator.prediction.sweeping.points import (
     PointMetrics,
     SweepPoint,
-    format_settings,
+    get_non_size_settings,
     get_run,
     group_by_curve_label,
 )
-from rehearsal.topologies.units import Seconds, convert_to_unit, format_dollars, format_quantity
+from rehearsal.topologies.units import convert_to_unit, format_dollars, format_quantity
 
 _MARKERS = "osD^vPX"
-_MAX_DETAILED_CURVES = 4  # curves with an interval band and a conclusion each
+_MAX_DETAILED_CURVES = 4  # curves with an interval band each
 _MAX_LINEAR_RATIO = 4  # ratio of step times that a linear axis still shows well
+_MAX_NOTED_GOODPUT = 0.95
 _MAX_BARS = 24
 _MIN_TICK_SPACING = 0.1  # as a fraction of the axis
-_CAPTION_WIDTH = 150  # characters
+_TITLE_WIDTH = 90  # characters
 _SLOWER_STYLE: dict[str, Any] = {"linestyle": "none", "markersize": 4, "alpha": 0.45}
 _OOM_STYLE = _SLOWER_STYLE | {"markerfacecolor": "white", "markersize": 5, "alpha": 0.8}
 _LIMIT_STYLE: dict[str, Any] = {
@@ -81,7 +84,7 @@ def draw_scaling(scaling: ScalingData) -> Figure:
     view = SweepView(scaling)
     if view.has_curves:
         return _draw_curves(scaling)
-    return draw_grids([scaling]) if view.grid else _draw_bars(scaling)
+    return draw_grids([scaling]) if view.grid else draw_bars([scaling])
 
 
 def _predicted_points(scaling: ScalingData) -> _Series:
@@ -94,19 +97,14 @@ def _predicted_points(scaling: ScalingData) -> _Series:
 def _draw_curves(scaling: ScalingData) -> Figure:
     curves = group_by_curve_label(scaling.points)
     is_detailed = len(curves) <= _MAX_DETAILED_CURVES
-    conclusion_lines = scaling.answer.splitlines()
-    # With many curves, show only the last line, which names the best point overall.
-    caption = "\n".join(
-        fill(line, _CAPTION_WIDTH)
-        for line in (conclusion_lines if is_detailed else conclusion_lines[-1:])
-    )
+    labels = label_by_values([get_non_size_settings(points[0]) for points in curves.values()])
     layout_engine = ConstrainedLayoutEngine(w_pad=0.12, h_pad=0.08)
-    height = max(4.2, 2.0 + 0.22 * len(curves)) + 0.16 * len(caption.splitlines())
-    width = 10.5 + 0.07 * max(map(len, curves))
+    height = max(4.2, 2.0 + 0.22 * len(curves))
+    width = 10.5 + 0.04 * max(map(len, labels))
     num_rows = 2 if any(map(get_run, scaling.points)) else 1
     figure = Figure(figsize=(width, height + 3.0 * (num_rows - 1)), layout=layout_engine)
     time_axes, efficiency_axes, *run_axes = figure.subplots(num_rows, 2, squeeze=False).flat
-    set_figure_title(figure, fill(scaling.title, _CAPTION_WIDTH * 3 // 4))
+    set_figure_title(figure, fill(scaling.title, _TITLE_WIDTH))
     predicted = sorted(_predicted_points(scaling), key=lambda pair: pair[1].devices)
     fastest = fastest_per_size(scaling.points) or predicted
     unit = extract_unit(format_quantity(fastest[0][1].step_time_s, "s"))
@@ -125,7 +123,9 @@ def _draw_curves(scaling: ScalingData) -> Figure:
         _draw_line(time_axes, points, step_time, style)
         _draw_line(efficiency_axes, points, efficiency, style)
         _draw_run_lines(run_axes, points, style)
-        name = (curve_label or "predicted") + ("" if fastest_per_size(points) else " (cannot run)")
+        name = (labels[index] if curve_label else "predicted") + (
+            "" if fastest_per_size(points) else " (cannot run)"
+        )
         handles.append(Line2D([], [], markersize=4.5, label=name, **style))
         on_curve = [point for point, _ in fastest_per_size(points)]
         draw_efficiency_band(efficiency_axes, on_curve, baselines, colour)
@@ -150,11 +150,11 @@ def _draw_curves(scaling: ScalingData) -> Figure:
         _format_device_axis(
             axes, sorted({metrics.devices for _, metrics in predicted}), device_noun
         )
-    for axes in run_axes:
-        axes.set_ylim(0, 1.1 * axes.get_ylim()[1])
+    for axes, format_tick in zip(run_axes, ("{:,g}".format, format_dollars), strict=False):
+        scale_to_spread(axes.yaxis, format_tick)
     handles += _iter_legend_handles(curves.values())
     efficiency_axes.legend(handles=handles, loc="upper left", bbox_to_anchor=(1.02, 1.0))
-    figure.supxlabel(caption, x=0.012, ha="left", fontsize=9, color=TEXT_COLOUR)
+    add_caption(figure, SweepView(scaling).list_headlines())
     return figure
 
 
@@ -189,14 +189,13 @@ def _draw_run_lines(
     days_axes.plot(device_counts, days, markersize=4.5, **style)
     cost_axes.plot(device_counts, costs, markersize=4.5, **style)
     for (num_devices, run), y in zip(runs, days, strict=True):
-        if run.goodput:
+        if run.goodput and run.goodput < _MAX_NOTED_GOODPUT:
             days_axes.annotate(
-                f"{run.goodput:.0%}", (num_devices, y), (4, 4), textcoords="offset points",
+                f"goodput {run.goodput:.0%}", (num_devices, y), (4, 4), textcoords="offset points",
                 fontsize=7.5, color=style["color"],
             )  # fmt: skip
-    days_axes.set_title("duration of the run [days], labelled with goodput")
+    days_axes.set_title("duration of the run [days]")
     cost_axes.set_title("cost of the run")
-    cost_axes.yaxis.set_major_formatter(lambda value, _: format_dollars(value))
 
 
 def _off_curve_points(points: Sequence[SweepPoint]) -> list[SweepPoint]:
@@ -256,47 +255,27 @@ def _format_device_axis(axes: Axes, devices: list[int], device_noun: str) -> Non
 # -- bar chart -------------------------------------------------------------------------
 
 
-def _draw_bars(scaling: ScalingData) -> Figure:
-    """Draw each sweep point's step time breakdown as a stacked bar, fastest on top."""
-    plotted = sorted(_predicted_points(scaling), key=lambda pair: -pair[1].flop_per_s)
-    truncation_note = f", fastest {_MAX_BARS} of {len(plotted)}" if len(plotted) > _MAX_BARS else ""
-    plotted = plotted[:_MAX_BARS]
-    figure = Figure(figsize=(9.5, 1.7 + 0.34 * max(1, len(plotted))), layout="constrained")
-    axes = figure.subplots()
-    set_figure_title(figure, scaling.title)
-    if not plotted:
-        axes.set_axis_off()
-        axes.text(0, 0.5, scaling.answer, va="center", color=ALERT_COLOUR)
-        return figure
-    max_step_time: Seconds = max(metrics.step_time_s for _, metrics in plotted)
-    unit = extract_unit(format_quantity(max_step_time, "s"))
-    for bar_index, (point, metrics) in enumerate(plotted):
-        _draw_bar(axes, bar_index, point, metrics, unit)
-    names = [format_settings(point.settings) for point, _ in plotted]
-    axes.set_yticks(range(len(plotted)), names)
-    for label, (point, _) in zip(axes.get_yticklabels(), plotted, strict=True):
-        label.set_color(TEXT_COLOUR if point.is_feasible else MUTED_COLOUR)
-    axes.tick_params(axis="y", length=0)
-    axes.spines["left"].set_visible(False)
-    axes.set_ylim(len(plotted) - 0.45, -0.55)  # the fastest on top
-    label_room = 1.8 if any(metrics.run for _, metrics in plotted) else 1.22
-    axes.set_xlim(0, label_room * convert_to_unit(max_step_time, unit))
-    axes.set_xlabel(f"step time [{unit}]{truncation_note}")
-    add_step_legend(figure, [metrics for _, metrics in plotted], num_columns=4)
+def draw_bars(scalings: Sequence[ScalingData]) -> Figure:
+    """Draw each sweep in a panel, with a stacked bar per point and the fastest on top."""
+    ranked = [
+        sorted(_predicted_points(scaling), key=lambda pair: -pair[1].flop_per_s)
+        for scaling in scalings
+    ]
+    heights = [1.1 + 0.34 * min(len(series), _MAX_BARS) for series in ranked]
+    figure = Figure(figsize=(9.5, 0.6 + sum(heights)), layout="constrained")
+    panels = figure.subplots(len(scalings), squeeze=False, height_ratios=heights).flat
+    for axes, scaling, series in zip(panels, scalings, ranked, strict=True):
+        title = scaling.title + f", fastest {_MAX_BARS} of {len(series)}" * (
+            len(series) > _MAX_BARS
+        )
+        if len(scalings) == 1:
+            set_figure_title(figure, fill(title, _TITLE_WIDTH))
+        else:
+            axes.set_title(fill(title, _TITLE_WIDTH), fontweight="bold")
+        if points := [point for point, _ in series[:_MAX_BARS]]:
+            draw_step_bars(axes, points, label_by_values([point.settings for point in points]))
+        else:
+            axes.set_axis_off()
+            axes.text(0, 0.5, scaling.answer, va="center", color=ALERT_COLOUR)
+    add_step_legend(figure, [metrics for series in ranked for _, metrics in series], num_columns=4)
     return figure
-
-
-def _draw_bar(
-    axes: Axes, bar_index: int, point: SweepPoint, metrics: PointMetrics, unit: str
-) -> None:
-    alpha = 1.0 if point.is_feasible else 0.3
-    end = draw_step_bar(
-        axes, bar_index, metrics, unit, height=0.72, edgecolor="white", linewidth=0.6, alpha=alpha
-    )
-    status_text = "" if point.is_feasible else f"  {point.status.replace('_', ' ')}"
-    if metrics.run and point.is_feasible:
-        status_text = f"; {describe_run(point)}"
-    axes.text(
-        end, bar_index, f"  {format_quantity(metrics.step_time_s, 's')}{status_text}",
-        va="center", color=TEXT_COLOUR if point.is_feasible else ALERT_COLOUR, fontsize=8.5,
-    )  # fmt: skip

@@ -35,13 +35,20 @@ class SweepView:
                 self._numbers.setdefault(reason, len(self._numbers) + 1)
         self.footnotes = [f"[{number}] {reason}" for reason, number in self._numbers.items()]
 
-    def list_conclusions(self) -> list[str]:
+    def list_conclusions(self, *, of_each_curve: bool = True) -> list[str]:
         """Return the overall answer, then that of each curve unless the grid replaces them."""
         prefixes = tuple(f"{label}: " for label in self._curves)
         lines = self.scaling.answer.splitlines()
         overall = [line for line in lines if not line.startswith(prefixes)]
         of_curves = [line for line in lines if line.startswith(prefixes)]
-        return overall + of_curves if self.has_curves or not overall else overall
+        return (
+            overall + of_curves if (of_each_curve and self.has_curves) or not overall else overall
+        )
+
+    def list_headlines(self) -> list[str]:
+        """Return the few lines of the answer that caption a plot."""
+        lines = self.list_conclusions(of_each_curve=False)
+        return [line for line in lines if not line.startswith(("Shortest run", "Longest run"))]
 
     def explain_ties(self, point: SweepPoint) -> str:
         """Return why a point ties with others; empty if it does not."""

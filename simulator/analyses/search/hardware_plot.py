@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from textwrap import fill
+from math import inf
 from typing import Any
 
 from matplotlib import colormaps
@@ -10,41 +10,65 @@ from matplotlib.axes import Axes
 from matplotlib.figure import Figure
 
 from rehearsal.simulator.analyses.plot_elements import (
+    add_caption,
+    add_step_legend,
     draw_grid,
+    draw_step_bars,
+    label_by_values,
+    scale_to_spread,
 )
+from rehearsal.simulator.analyses.run_summary import format_run_notes
 from rehearsal.simulator.analyses.search.hardware_data import (
     HardwareResult,
     HardwareSearchData,
     list_shown_results,
 )
+from rehearsal.simulator.analyses.search.hardware_report import (
+    format_hardware_conclusion,
+    format_hardware_title,
+    format_restrictions,
+)
 from rehearsal.simulator.output.plot.style import (
     ALERT_COLOUR,
-    LINE_COLOURS,
     MUTED_COLOUR,
     TEXT_COLOUR,
     set_figure_title,
 )
-from rehearsal.simulator.prediction.sweeping.points import RunFigures, format_settings, get_run
-from rehearsal.topologies.units import convert_to_unit, format_dollars, format_duration
+from rehearsal.simulator.output.reporting.labels import pluralize
+from rehearsal.simulator.output.table_report import wrap_paragraphs
+from rehearsal.simulator.prediction.sweeping.points import RunFigures, get_run
+from rehearsal.topologies.units import convert_to_unit, format_dollars
 
-_CAPTION_WIDTH = 140  # characters
+_SUBTITLE_WIDTH = 110  # characters
+_MAX_LIMIT_RATIO = 3  # of a deadline or budget to the longest or dearest run
 _MARKERS = "osD^vPX"
 _NODES_KEY = "cluster.nodes"
 _RING_STYLE: dict[str, Any] = {"linestyle": "none", "marker": "o", "markerfacecolor": "none"}
 
 
-def draw_hardware_search(search: HardwareSearchData, answer: str) -> Figure:
+def draw_hardware_search(search: HardwareSearchData) -> Figure:
     """Plot each configuration's cost against its duration, or its step time if none has a cost."""
-    caption = "\n".join(fill(line, _CAPTION_WIDTH) for line in answer.splitlines())
-    figure = Figure(figsize=(10.0, 5.0 + 0.16 * caption.count("\n")), layout="constrained")
-    axes = figure.subplots()
+    shown = list_shown_results(search)
+    points = [result.point for result in shown if result.point]
+    caption = dict.fromkeys(
+        [
+            *format_hardware_conclusion(search)[:2],
+            *format_restrictions(search),
+            *format_run_notes(points),
+        ]
+    )
+    height = 5.0 if search.front else 2.3 + 0.34 * len(points)
+    figure = Figure(figsize=(10.0, height), layout="constrained")
+    set_figure_title(figure, format_hardware_title(search))
     if search.front:
-        set_figure_title(figure, "Cost and duration of the run, each cluster with its best layout")
-        _draw_runs(axes, search)
-    else:
-        set_figure_title(figure, "Step time of each cluster with its best layout")
-        _draw_step_times(axes, search)
-    figure.supxlabel(caption, x=0.012, ha="left", fontsize=9, color=TEXT_COLOUR)
+        _draw_runs(figure.subplots(), search)
+    if search.front or not points:
+        add_caption(figure, caption)
+        return figure
+    axes = figure.subplots()
+    draw_step_bars(axes, points, label_by_values([result.settings for result in shown]))
+    axes.set_title("\n".join(wrap_paragraphs(caption, _SUBTITLE_WIDTH)), fontsize=9)
+    add_step_legend(figure, [point.measures for point in points if point.measures], num_columns=5)
     return figure
 
 
@@ -63,9 +87,13 @@ def _draw_runs(axes: Axes, search: HardwareSearchData) -> None:
     front = zip(*map(_get_position, search.front), strict=True)
     axes.plot(*front, color=MUTED_COLOUR, linewidth=5, alpha=0.3, label="Pareto front")
     series: dict[str, list[HardwareResult]] = {}
-    for result in filter(_get_priced_run, search.results):
-        settings = {key: value for key, value in result.settings.items() if key != _NODES_KEY}
-        series.setdefault(format_settings(settings) or "predicted", []).append(result)
+    priced = list(filter(_get_priced_run, search.results))
+    kinds = [
+        {key: value for key, value in result.settings.items() if key != _NODES_KEY}
+        for result in priced
+    ]
+    for result, label in zip(priced, label_by_values(kinds), strict=True):
+        series.setdefault(label or "predicted", []).append(result)
     for index, (label, results) in enumerate(series.items()):
         _draw_series(axes, results, label, index)
     for group, label, colour in (
@@ -75,17 +103,16 @@ def _draw_runs(axes: Axes, search: HardwareSearchData) -> None:
         if positions := [_get_position(result) for result in group if _get_priced_run(result)]:
             xs, ys = zip(*positions, strict=True)
             axes.plot(xs, ys, color=colour, markersize=14, label=label, **_RING_STYLE)
-    if deadline := search.limits.get("days"):
-        days = convert_to_unit(deadline, "d")
+    # A distant limit would squeeze the points, so it is not drawn.
+    max_days, max_cost = _MAX_LIMIT_RATIO * axes.dataLim.max
+    if (days := convert_to_unit(search.limits.get("days", inf), "d")) < max_days:
         axes.axvline(days, color=ALERT_COLOUR, linestyle="--", linewidth=1, label="deadline")
-    if budget := search.limits.get("money"):
+    if (budget := search.limits.get("money", inf)) < max_cost:
         axes.axhline(budget, color=ALERT_COLOUR, linestyle=":", linewidth=1, label="budget")
-    axes.set_xscale("log", base=2)
-    axes.xaxis.set_major_formatter("{x:,.4g}")
-    axes.yaxis.set_major_formatter(lambda value, _: format_dollars(value))
-    axes.set_xlabel("duration [days]; labels are node counts")
+    scale_to_spread(axes.xaxis, "{:,g}".format, shows_zero=False)
+    scale_to_spread(axes.yaxis, format_dollars, shows_zero=False)
+    axes.set_xlabel("duration [days]")
     axes.set_ylabel("cost")
-    axes.margins(0.08)
     draw_grid(axes)
     axes.legend(loc="upper left", bbox_to_anchor=(1.02, 1.0), labelspacing=0.9)
 
@@ -107,29 +134,13 @@ def _draw_series(axes: Axes, results: list[HardwareResult], label: str, index: i
     )
     for result in results:
         assert result.point and result.point.plan  # noqa: PT018 - narrows types
-        nodes = str(result.point.plan.cluster.nodes)
+        nodes = pluralize(result.point.plan.cluster.nodes, "node")
         axes.annotate(
-            nodes,
+            nodes if len(results) > 1 else f"{label}, {nodes}",
             _get_position(result),
-            (7, 6),
+            (0, -17 if index % 2 else 11),
+            ha="center",
             textcoords="offset points",
             fontsize=8,
             color=colour,
         )
-
-
-def _draw_step_times(axes: Axes, search: HardwareSearchData) -> None:
-    shown = list_shown_results(search)
-    for row, result in enumerate(shown):
-        assert result.point and result.point.measures  # noqa: PT018 - narrows types
-        metrics = result.point.measures
-        colour = MUTED_COLOUR if result.excluded else LINE_COLOURS[0]
-        bars = axes.barh(row, metrics.step_time_s, height=0.6, color=colour)
-        text = format_duration(metrics.step_time_s)
-        if metrics.run and metrics.run.duration_s:
-            text += f"; run of {format_duration(metrics.run.duration_s)}"
-        axes.bar_label(bars, [text], padding=4)
-    axes.set_yticks(range(len(shown)), [format_settings(result.settings) for result in shown])
-    axes.invert_yaxis()
-    axes.margins(x=0.25)
-    axes.set_xlabel("step time [s]")

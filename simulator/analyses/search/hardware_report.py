@@ -201,7 +201,7 @@ def format_hardware_conclusion(search: HardwareSearchData) -> list[str]:
         *([] if search.is_complete else [_INCOMPLETE_WARNING]),
         *format_memory_limits(outcomes),
         *lines,
-        *_format_restrictions(search),
+        *format_restrictions(search),
         *(_format_shared_fabric(search) if search.ranked else ()),
         *format_run_notes(points),
         *(
@@ -227,7 +227,7 @@ def _explain_missing(result: HardwareResult) -> str:
     return result.error or "; ".join(["no layout fits", *hints])
 
 
-def _format_restrictions(search: HardwareSearchData) -> list[str]:
+def format_restrictions(search: HardwareSearchData) -> list[str]:
     """Say what was left out, what it would gain on each cluster, and if the winner would change."""
     lines = format_left_out([result.search for result in search.results if result.search])
     lifted = []

@@ -92,7 +92,7 @@ class HardwareSearch(HardwareSearchData, Tabular):
         from rehearsal.simulator.analyses.search.hardware_plot import draw_hardware_search  # noqa: PLC0415 - matplotlib is heavy
         from rehearsal.simulator.output.plot.style import render_figure  # noqa: PLC0415 - matplotlib is heavy
 
-        return render_figure(lambda: draw_hardware_search(self, self.answer), path)
+        return render_figure(lambda: draw_hardware_search(self), path)
 
     @override
     def __repr__(self) -> str:
