@@ -255,3 +255,18 @@ def test_timeline_draws_each_pass_as_one_box_even_on_an_explicit_network_topolog
         for variant in (plan, star)
     ]
     assert labels[0] == labels[1] == sorted("0123" * 4)
+
+
+@pytest.mark.slow
+def test_bars_are_labelled_by_value_and_an_outlier_is_cut_off():
+    job = {"model": "gpt2", "global": 16, "gpu": "h100", "nodes": 2, "tokens": 1e9, "title": "$^$"}
+    links = ["infiniband-ndr", "infiniband-edr", "ethernet-1"]
+    sweep = scale(job, {"link": links, "micro": [1]})
+    figure = sweep.plot()
+    (axes,) = figure.axes
+    assert {label.get_text() for label in axes.get_yticklabels()} == set(links)
+    assert sweep.rows[2]["step_time_s"] > 10 * sweep.rows[0]["step_time_s"]
+    assert axes.texts[0].get_position()[0] > axes.get_xlim()[1] / 4
+    assert all("$" in text.get_text() for text in axes.texts)
+    assert not any(text.get_parse_math() for text in (*axes.texts, *figure.texts))
+    assert [len(panel.texts) for panel in scale([job, job], {"link": links}).plot().axes] == [3, 3]

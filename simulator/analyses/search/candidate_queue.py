@@ -29,6 +29,8 @@ _STANDARD_SCHEDULES = frozenset({"1f1b", "interleaved"})
 _BIDIRECTIONAL_SCHEDULES = ("dualpipe", "dualpipe-v", "zb-v")
 _MAX_LAYER_LAYOUTS = 600  # the most promising ones are visited first
 _MAX_LAYOUTS_WITHOUT_FIT = 60  # layer layouts to visit beyond the seeds until one fits
+_MAX_ROUGH_LAYER_LAYOUTS = 48
+_ROUGH_SLACK: Ratio = 1.01  # see `SearchSpace.neighbour_slack`
 
 
 class CandidateQueue:
@@ -44,7 +46,8 @@ class CandidateQueue:
     ) -> None:
         space = estimator.space
         self._space, self._pruned = space, pruned
-        self._slack = space.neighbour_slack
+        self._slack = _ROUGH_SLACK if space.is_rough else space.neighbour_slack
+        self._max_layer_layouts = _MAX_ROUGH_LAYER_LAYOUTS if space.is_rough else _MAX_LAYER_LAYOUTS
         self._memory_limit = MEMORY_TOLERANCE * memory_limit
         self.estimator = estimator
         # Entries are (priority, tie breaker, action, item). A complete layout has no action.
@@ -161,7 +164,7 @@ class CandidateQueue:
                 self._push(time, None, (sharded, estimate))
                 self._queue_neighbours(time, layout)
                 # A layout fits, so raise the cap, unless the search was stopped (0).
-                self._max_visited = self._max_visited and _MAX_LAYER_LAYOUTS
+                self._max_visited = self._max_visited and self._max_layer_layouts
             if min_memory > self._memory_limit:
                 self._queue_oom_neighbours(pipeline_estimate.time, min_memory, layout)
 

@@ -77,6 +77,7 @@ from rehearsal.simulator.prediction.sweeping.points import (
 from rehearsal.topologies.units import format_dollars, format_duration
 
 _INCOMPLETE_WARNING = "Incomplete search: better layouts may exist."
+_MAX_LEADING_GAINS = 4  # more would bury the conclusion
 _VERDICTS = {
     "time": "is {speedup}",
     "throughput": "has {gain:.1%} more throughput per GPU than",
@@ -213,9 +214,10 @@ def format_hardware_conclusion(search: HardwareSearchData) -> list[str]:
 
 
 def format_hardware_details(search: HardwareSearchData) -> list[str]:
-    """Return what follows the table: how to state a fabric, and an import's guesses."""
+    """Return what follows the table: further gains, how to state a fabric, and an import's guesses."""
     plans = [result.point.plan for result in search.results if result.point and result.point.plan]
     return [
+        *_list_gains(search)[_MAX_LEADING_GAINS:],
         *([FABRIC_HINT] if search.ranked and _format_shared_fabric(search) else []),
         *(f"Note: {line}." for line in describe_guesses(*plans)),
     ]
@@ -227,22 +229,29 @@ def _explain_missing(result: HardwareResult) -> str:
     return result.error or "; ".join(["no layout fits", *hints])
 
 
+def _list_gains(search: HardwareSearchData) -> list[str]:
+    return [
+        f"{format_settings(result.settings)}: {line}"
+        for result in list_shown_results(search)
+        if result.search
+        for line in format_gains(result.search)
+    ]
+
+
 def format_restrictions(search: HardwareSearchData) -> list[str]:
     """Say what was left out, what it would gain on each cluster, and if the winner would change."""
     lines = format_left_out([result.search for result in search.results if result.search])
-    lifted = []
-    for result in list_shown_results(search):
-        assert result.search
-        lines += [
-            f"{format_settings(result.settings)}: {line}" for line in format_gains(result.search)
-        ]
-        lifted += [
-            replace(result, point=item.better)
-            for item in result.search.restrictions
-            if item.better
-            and result.excluded != "no price"
-            and is_within_limits(item.better, search.limits)
-        ]
+    gains = _list_gains(search)
+    lines += gains[:_MAX_LEADING_GAINS]
+    if len(gains) > _MAX_LEADING_GAINS:
+        lines.append("The report lists further gains after its table.")
+    lifted = [
+        replace(result, point=item.better)
+        for result in search.results
+        if result.search and result.excluded != "no price"
+        for item in result.search.restrictions
+        if item.better and is_within_limits(item.better, search.limits)
+    ]
     best = min([*search.ranked, *lifted], key=cluster_sort_key, default=None)
     if best and all(best.settings != winner.settings for winner in search.ranked[:1]):
         lines.append(f"With those layouts, {format_settings(best.settings)} would be the best.")

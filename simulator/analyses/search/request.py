@@ -55,6 +55,7 @@ class SearchRequest:
         library: The training library that must support each layout, if any.
         budget: Wall-clock time after which the search stops.
         swept: The fields of `pinned` whose value comes from `over`.
+        is_rough: Whether only a sample of the schedules and layer layouts is tried.
     """
 
     resolved: ResolvedPlan
@@ -66,6 +67,7 @@ class SearchRequest:
     library: str | None = None
     budget: Seconds | None = None
     swept: frozenset[str] = frozenset()
+    is_rough: bool = False
 
     @property
     def plan(self) -> Plan:

@@ -25,6 +25,7 @@ from rehearsal.simulator.output.reporting.table_formatting import format_rate
 from rehearsal.simulator.output.table import build_row
 from rehearsal.simulator.planning.libraries.application import check_library_support
 from rehearsal.simulator.planning.tables.key_aliases import shortest_name
+from rehearsal.simulator.prediction.sweeping.points import format_settings
 
 _OUTCOMES = {
     "time": ("a step would take {}", metric_column(None, get=format_step_time)),
@@ -37,6 +38,7 @@ _OUTCOMES = {
     "money": ("the run would cost {}", COST),
     "energy": ("the run would use {}", ENERGY),
 }
+_UNSUPPORTED = " does not support "  # in each problem of `check_library_support`
 _FIGURES = (DEVICES, metric_column("step_time_s"), DURATION, COST, ENERGY)
 
 
@@ -80,14 +82,14 @@ def _format_gain(search: SearchData, restriction: Restriction) -> str:
         if search.request.objective == "throughput"
         else f"{1 - 1 / (1 + gain):.0%} less"
     )
-    changed = [
-        key for key in restriction.kept if better.settings.get(key) != winner.settings.get(key)
-    ]
-    actions = ["with --any-library"] if restriction.library else []
+    changes = {
+        key: value
+        for key in restriction.kept
+        if (value := better.settings.get(key)) not in {None, winner.settings.get(key)}
+    }
+    actions = ["--any-library"] if restriction.library else []
     if restriction.kept:
-        actions.append(
-            f"without keeping {', '.join(map(shortest_name, changed or restriction.kept))}"
-        )
+        actions.append(format_settings(changes) or "the kept keys free")
     layout = Layout.from_point(better)
     sizes = format_parallel_sizes(layout)
     if layout.generator_gpus is not None:
@@ -95,11 +97,15 @@ def _format_gain(search: SearchData, restriction: Restriction) -> str:
     if better.devices and better.devices != winner.devices:
         sizes += f" on {format_gpu_count(better.devices)}"
     text = (
-        f"{' and '.join(actions).capitalize()}, {template.format(figure.format_cell(better))}"
+        f"With {' and '.join(actions)}, {template.format(figure.format_cell(better))}"
         f" instead of {figure.format_cell(winner)}, {change} ({sizes})"
     )
-    problems = _list_launch_problems(restriction)
-    return f"{text}, but {'; '.join(problems)}." if problems else f"{text}."
+    features = [
+        problem.partition(_UNSUPPORTED)[2] for problem in _list_launch_problems(restriction)
+    ]
+    if features:
+        text += f", but {restriction.library}{_UNSUPPORTED}{', or '.join(features)}"
+    return f"{text}."
 
 
 def _list_launch_problems(restriction: Restriction) -> list[str]:

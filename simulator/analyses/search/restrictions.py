@@ -1,14 +1,13 @@
 """Find out what a search lost to its restrictions: the kept keys, and the library's limits.
 
 The search is repeated without a restriction, but only for layouts whose estimate clearly beats the
-winner. Most of the space is never expanded, and few layouts are predicted. A gain that is found is
-real; a full search may find a larger one.
+winner. It tries a sample of the schedules and predicts at most a few layouts, so a full search may
+find a larger gain.
 """
 
 from __future__ import annotations
 
 import time
-from collections.abc import Iterator
 from dataclasses import replace
 from math import inf
 from typing import NamedTuple
@@ -38,7 +37,7 @@ from rehearsal.topologies.units import Count, Ratio, Seconds
 MIN_GAIN: Ratio = 0.1
 """The gain in the objective from which a restriction is worth lifting."""
 
-_MAX_WORK: Count = 30_000  # for each node count; see `LayoutEvaluator.work_done`
+_MAX_WORK: Count = 60_000  # for each node count; see `LayoutEvaluator.work_done`
 
 
 class Restriction(NamedTuple):
@@ -47,7 +46,7 @@ class Restriction(NamedTuple):
     Fields:
         kept: The keys that kept the plan's value.
         library: The library that had to be able to launch each layout, or None.
-        is_checked: Whether layouts without the restriction were tried.
+        is_checked: Whether the check ended within its limits on time and work.
         better: The best of them that was found, if it gains over 10 %.
         gain: The objective of the search's winner ÷ that of `better`, minus 1.
     """
@@ -110,32 +109,36 @@ class RestrictionChecker:
     def _check(self, restriction: Restriction) -> Restriction:
         request, best, best_gain = self._request, None, MIN_GAIN
         must_meet_limits = is_within_limits(self._winner, request.limits)
-        for point in self._iter_rivals(restriction):
+        rivals = self._search_without(restriction)
+        for point in rivals.points.values():
             is_allowed = not must_meet_limits or is_within_limits(point, request.limits)
             gain = self._measure_gain(self._winner, point)
             if is_allowed and fits_with_error_margin(point, request) and best_gain < gain < inf:
                 best, best_gain = point, gain
         if best is None:
-            return restriction._replace(is_checked=time.monotonic() < self._limit.deadline)
+            return restriction._replace(
+                is_checked=rivals.is_complete and time.monotonic() < self._limit.deadline
+            )
         return restriction._replace(is_checked=True, better=best, gain=best_gain)
 
     def _measure_gain(self, before: SweepPoint, after: SweepPoint) -> Ratio:
         old, new = (objective_sort_key(point, self._request)[0] for point in (before, after))
         return old / new - 1 if new else 0.0
 
-    def _iter_rivals(self, restriction: Restriction) -> Iterator[SweepPoint]:
-        """Yield predictions of the promising layouts without a restriction, on each node count."""
+    def _search_without(self, restriction: Restriction) -> SearchState:
+        """Predict the promising layouts without a restriction, on each node count."""
         request, winner = self._request, Layout.from_point(self._winner)
         lifted = replace(
             request,
             pinned=frozenset(n for n in request.pinned if LAYOUT_KEYS[n] not in restriction.kept),
             library=None if restriction.library else request.library,
+            is_rough=True,
         )
+        state = SearchState(estimators=self._estimators)
         for nodes in request.nodes:
             max_time = self._find_time_to_beat(nodes / winner.nodes)
             if not max_time or time.monotonic() > self._limit.deadline:
                 continue
-            state = SearchState(estimators=self._estimators)
             if request.plan.rollout:
                 splits = SplitOptimizer(lifted, nodes, self._predictions, state)
                 has_new_splits = max_time == inf or not {*GENERATOR_KEYS}.isdisjoint(
@@ -154,7 +157,7 @@ class RestrictionChecker:
                 if nodes == winner.nodes:
                     optimizer.start_from(winner)
                 optimizer.find_faster(max_time, self._limit)
-            yield from state.points.values()
+        return state
 
     def _find_time_to_beat(self, size_ratio: Ratio) -> Seconds:
         """Return the step time that gains enough on `size_ratio` times the winner's GPUs."""

@@ -58,6 +58,7 @@ T = TypeVar("T")
 _MAX_CHUNKS = 32
 _MAX_UNEVEN_CHUNKS = 8  # more virtual stages than this must divide the layers almost evenly
 _SHARD_SIZE_RATIO = 4  # between the shard group sizes that are tried first
+_ROUGH_SCHEDULES, _ROUGH_CHUNK_COUNTS = ("1f1b", "interleaved", "zb-v"), (2, 4)
 
 _MODULE_SETS = (
     ("layernorm", "mla_up_proj", "moe_act"),  # no large GEMM and no collective
@@ -134,6 +135,7 @@ class SearchSpace:
 
     def __init__(self, request: SearchRequest, nodes: int) -> None:
         self._request, self._nodes = request, nodes
+        self.is_rough = request.is_rough
         plan = request.plan
         self._user_layout, self._model = get_layout(plan), request.resolved.built_model
         self._num_heads = tp_sharded_dimensions(self._model).get("heads", 1)
@@ -430,7 +432,11 @@ class SearchSpace:
             for num_chunks in range(2, max_chunks + 1)
             if num_chunks <= _MAX_UNEVEN_CHUNKS or self._max_stages % (pp_size * num_chunks) <= 2
         ]
-        for name in self._unless_pinned("schedule", SCHEDULES if pp_size > 1 else ["1f1b"]):
+        names: Iterable[str] = SCHEDULES
+        if self.is_rough:
+            names = _ROUGH_SCHEDULES
+            chunk_counts = [count for count in chunk_counts if count in _ROUGH_CHUNK_COUNTS]
+        for name in self._unless_pinned("schedule", names if pp_size > 1 else ["1f1b"]):
             # A truthy result is the reason why the schedule cannot be used.
             if SCHEDULES[name].validate(ScheduleConfig(pp_size, num_microbatches)):
                 continue

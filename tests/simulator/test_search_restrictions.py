@@ -1,0 +1,119 @@
+"""A search names the layouts that it left out, and what they would gain."""
+
+import json
+
+import pytest
+
+from rehearsal import Plan, search, simulate
+from rehearsal.simulator.analyses.search.restrictions import RestrictionChecker
+
+pytestmark = pytest.mark.slow
+
+SMALL = Plan(
+    model={"name": "llama3-8b", "layers": 4, "sequence_length": 2048, "vocabulary": 1024},
+    batch={"global": 4},
+    gpu="h100",
+    gpus_per_node=1,
+    recompute="full",
+    tokens=1e9,
+)
+TITAN = {"library": "torchtitan", "nodes": 16, "gpus_per_node": 8}
+
+
+def list_reports(result):
+    return [" ".join(result.text().split()), result._repr_html_(), json.dumps(result.to_json())]
+
+
+def test_a_cluster_search_says_what_a_kept_pipeline_size_costs_on_ethernet():
+    plan = Plan(
+        **TITAN, model="gemma3-27b", seq_len=8192, global_=512, gpu="a100", tokens=200e9, price=1.1
+    )
+    links = ["ethernet-100", "infiniband-hdr"]
+    result = search(plan, "cost", over={"link": links}, keep=["pipeline", "context"])
+    ethernet, infiniband = (
+        entry["search"]["restrictions"][0] for entry in result.to_json()["machines"]
+    )
+    cost = ethernet["better"]["cost_usd"]
+    assert cost < result.rows[0]["cost_usd"] / 4
+    assert (infiniband["is_checked"], infiniband["better"]) == (True, None)
+    assert [row["gain_without_keep"] for row in result.rows] == [ethernet["gain"], None]
+    for report in list_reports(result):
+        assert "a kept key (pipeline = 1, context = 1)" in report
+        assert f"would cost ${cost:,.0f} instead of" in report
+        assert "each with its best layout" not in report
+
+
+def test_a_search_says_that_a_pipeline_which_the_library_lacks_would_halve_the_cost():
+    plan = Plan(
+        **TITAN,
+        model="qwen3-32b",
+        seq_len=4096,
+        global_=1024,
+        gpu="h100",
+        link="roce-100",
+        nics_per_node=1,
+        tokens=300e9,
+        price=2.0,
+    )
+    result = search(plan, "cost")
+    (restriction,) = result.restrictions
+    cost = restriction.better.measures.run.cost_usd
+    assert cost < 0.6 * result.cost.money
+    for report in list_reports(result):
+        assert f"With --any-library, the run would cost ${cost:,.0f}" in report
+        assert "pipeline parallelism for Qwen3" in report
+
+
+@pytest.mark.parametrize("objective", ["time", "throughput", "days", "cost", "energy"])
+def test_the_gain_is_that_of_a_search_without_the_kept_key(objective):
+    kept, free = search(SMALL, objective, keep=["recompute"]), search(SMALL, objective)
+    (restriction,) = kept.restrictions
+    ratio = kept.rows[0]["step_time_s"] / free.rows[0]["step_time_s"]
+    assert 1 + restriction.gain == pytest.approx(ratio, rel=0.03)
+    assert "With recompute = " in kept.answer
+    assert (free.restrictions, "Left out" in free.answer) == ((), False)
+
+
+def test_lifting_a_kept_key_can_save_gpus():
+    plan = Plan(
+        model="llama3-8b", seq_len=512, global_=8, gpu="h100", gpus_per_node=1, nodes=8, pp=8
+    )
+    result = search(plan, "devices", nodes=[4, 8], keep=["pp"])
+    assert "the GPU count would be 4 instead of 8" in result.answer
+    assert simulate(result.restrictions[0].better.plan).fits == "yes"
+
+
+def test_a_gain_that_needs_both_restrictions_lifted_is_found():
+    plan = SMALL.replace(library="ddp", nodes=2, link="ethernet-1")
+    kept, _, both = search(plan, keep=["tp", "pp"]).restrictions
+    assert kept.better is None
+    assert (both.kept, both.library, both.better.plan.parallelism.data) == (kept.kept, "ddp", 1)
+
+
+def test_a_harmless_kept_key_is_named_without_a_figure():
+    answer = search(SMALL, keep=["zero"]).answer
+    assert "a kept key (zero = 0). A quick check found none" in answer
+
+
+def test_a_swept_key_is_no_restriction():
+    assert "Left out" not in search(SMALL, over={"recompute": ["full"]}, keep=["recompute"]).answer
+
+
+def test_a_cluster_that_misses_the_deadline_only_through_a_kept_key_is_named():
+    days = 0.95 * search(SMALL, keep=["recompute"]).cost.time_s / 86_400
+    result = search(SMALL, over={"gpu": ["h100"]}, keep=["recompute"], within={"days": days})
+    assert result.best is None
+    assert "With those layouts, gpu = h100 would be the best." in result.answer
+
+
+def test_a_check_that_was_cut_short_claims_nothing(monkeypatch):
+    def interrupt(_):
+        raise KeyboardInterrupt
+
+    late = search(SMALL, keep=["zero"], budget=1e-6, fresh=True)
+    monkeypatch.setattr(RestrictionChecker, "check_all", interrupt)
+    interrupted = search(SMALL, keep=["zero"], fresh=True)
+    assert interrupted.is_interrupted
+    for result in (late, interrupted):
+        assert result.best
+        assert "a kept key (zero = 0).\n" in result.answer
