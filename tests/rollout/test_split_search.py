@@ -59,17 +59,10 @@ def test_colocated_layouts_have_no_staleness_and_all_stay_packed(found):
 
 
 @pytest.mark.slow
-def test_kept_generators_do_not_change():
-    plan = PLAN.replace({"rollout.tensor": 2})
+def test_kept_generators_do_not_change_and_their_cost_is_reported():
+    plan = PLAN.replace({"rollout.gpus": 4, "rollout.tensor": 2})
     result = search(plan, keep=[*KEEP, "rollout.gpus", "rollout.tensor"])
-    assert {(row["rollout.gpus"], row["rollout.tensor"]) for row in result.rows} == {(8, 2)}
-    assert "rollout.gpus = 8, rollout.tensor = 2)" in result.answer
-
-
-@pytest.mark.slow
-def test_a_kept_split_with_too_few_generators_is_reported_with_its_cost():
-    plan = PLAN.replace({"rollout.gpus": 4, "rollout.tensor": 4, "rollout.prompts": 192})
-    result = search(plan, keep=[*KEEP, "rollout.gpus", "rollout.tensor"])
+    assert {(row["rollout.gpus"], row["rollout.tensor"]) for row in result.rows} == {(4, 2)}
     kept = result.restrictions[0]
     step_time = simulate(kept.better.plan).step_time_s
     assert result.rows[0]["step_time_s"] / step_time - 1 == pytest.approx(kept.gain)

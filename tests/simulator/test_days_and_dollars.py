@@ -200,7 +200,7 @@ def test_hardware_without_measured_rates_is_marked_in_the_table():
     assert [row["has_measured_rates"] for row in result.rows] == [True, False]
     assert re.search(r"\n2 +v100", result.text())
     assert "No measured rates for the GPU or its links: row 2." in result.text()
-    assert len(result.plot().axes[0].patches) == 2
+    assert len(result.plot().axes[0].get_yticklabels()) == 2
 
 
 @pytest.mark.slow

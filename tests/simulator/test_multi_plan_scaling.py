@@ -87,6 +87,6 @@ def test_scale_command_writes_one_table_and_plot_for_several_plans(tmp_path, cap
     with pytest.raises(SystemExit) as exit_info:
         cli.main(["scale", *arguments, "--csv", str(csv_file), "--plot", str(plot_file)])
     assert exit_info.value.code == 0
-    assert capsys.readouterr().out.count("weak scaling over cluster.nodes") == 3
+    assert capsys.readouterr().out.count("  step time  ") == 1
     assert len(csv_file.read_text("utf-8").splitlines()) == 1 + 3 * 2
     assert plot_file.stat().st_size > 0

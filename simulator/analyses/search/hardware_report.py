@@ -214,7 +214,7 @@ def format_hardware_conclusion(search: HardwareSearchData) -> list[str]:
 
 
 def format_hardware_details(search: HardwareSearchData) -> list[str]:
-    """Return what follows the table: further gains, how to state a fabric, and an import's guesses."""
+    """Return what follows the table: further gains, a hint on fabrics, an import's guesses."""
     plans = [result.point.plan for result in search.results if result.point and result.point.plan]
     return [
         *_list_gains(search)[_MAX_LEADING_GAINS:],
