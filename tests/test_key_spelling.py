@@ -7,7 +7,7 @@ from pathlib import Path
 
 import pytest
 
-from rehearsal import Plan
+from rehearsal import Plan, catalog
 from rehearsal.simulator.cli import main
 from rehearsal.simulator.errors import PlanIssue
 from rehearsal.simulator.key_names import USUAL_NAMES, usual_key, usual_name
@@ -31,7 +31,7 @@ def test_usual_names_are_accepted_as_aliases():
     assert all(name in ALIASES[key] for key, name in USUAL_NAMES.items())
 
 
-@pytest.mark.parametrize("pattern", ["plans/*.toml"])
+@pytest.mark.parametrize("pattern", ["*.md", "docs/*.md", "plans/*.toml"])
 def test_manual_and_shipped_plans_use_only_the_usual_names(pattern):
     for path in ROOT.glob(pattern):
         text = re.sub(r"Stored name: `\w+`", "", path.read_text("utf-8"))
@@ -57,10 +57,17 @@ def test_plan_displays_the_usual_name_and_dumps_the_stored_one():
 
 
 @pytest.mark.slow
+def test_json_of_the_topologies_keeps_the_stored_names():
+    assert "adapters_on = switch" in json.dumps(catalog("topologies").to_json())
+
+
+@pytest.mark.slow
 @pytest.mark.parametrize(
     "command",
     [
+        "plan.toml --explain",
         "list topologies",
+        "compare plan.toml other.toml",
         "scale plan.toml --over gpus_per_node=4,8 --fresh",
     ],
 )

@@ -120,6 +120,8 @@ class Catalog(Tabular):
                 {"name": row["name"], "params": format_count(row["parameters"])} | row
                 for row in rows
             ]
+        if self.kind == "topologies":
+            rows = [row | {"also": respell_text(row["also"])} for row in rows]
         return [{k: v for k, v in row.items() if k not in _DATA_ONLY_COLUMNS} for row in rows]
 
 

@@ -9,7 +9,6 @@ from __future__ import annotations
 import inspect
 from typing import Any
 
-from rehearsal.simulator.planning.tables.key_aliases import respell_text
 from rehearsal.simulator.planning.topology_defaults import (
     CLUSTER_KEY_BY_PARAMETER,
     PLAN_KEY_BY_PARAMETER,
@@ -150,11 +149,10 @@ def _intra_node_topology_row(name: str, summary: str) -> TopologyRow:
 
 def _format_parameters(parameters: dict[str, Any]) -> str:
     """List a topology generator's parameters by their plan key names, with their defaults."""
-    listed = ", ".join(
+    return ", ".join(
         PLAN_KEY_BY_PARAMETER.get(name, name)
         if default is inspect.Parameter.empty or default is None
         else f"{PLAN_KEY_BY_PARAMETER.get(name, name)} = {default}"
         for name, default in parameters.items()
         if name not in CLUSTER_KEY_BY_PARAMETER
     )
-    return respell_text(listed)
