@@ -95,11 +95,11 @@ class Result(Unread, Prediction):
         return "\n\n".join(filter(None, [report, *sections.values(), _format_trials(self)]))
 
     @override
-    def to_json(self, *, assumptions: bool = True) -> dict[str, Any]:
+    def to_json(self, *, assumptions: bool = False) -> dict[str, Any]:
         """Return the object that `--json` prints, in SI base units, without `notes`.
 
         Args:
-            assumptions: include the assumptions, whose effects take several more predictions.
+            assumptions: add `assumptions`, as `--json` does. It takes several more predictions.
         """
         content = super().to_json() | guesses_to_json(self)
         if assumptions:

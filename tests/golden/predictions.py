@@ -29,7 +29,7 @@ def get_case_inputs(entry):
 def predict_golden_case(entry):
     """Return the current step time, MFU, memory and traffic for a golden case's plan."""
     result = simulate(Plan.load(ROOT / entry["plan"], entry.get("set", ())))
-    values = result.to_json(assumptions=False)
+    values = result.to_json()
     return {
         "status": values["status"],
         "step_time_s": _round_to_nine_digits(values["step_time_s"]),

@@ -24,7 +24,7 @@ def predict_report(plan):
     tables = {name: table for name, table in plan.items() if name != "options"}
     with chdir(FOLDER):
         result = simulate(tables, **plan.get("options", {}))
-        report = result.to_json(assumptions=False)
+        report = result.to_json()
         if isinstance(result, Result):
             report["totals"] = sum_hidden_quantities(result)
     pinned = {key: value for key, value in report.items() if key not in UNPINNED_KEYS}

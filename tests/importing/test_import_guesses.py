@@ -7,6 +7,7 @@ import pytest
 from rehearsal import Plan, PlanError, scale, simulate
 from rehearsal.simulator.output.reporting.report import text_report
 from tests.importing.helpers import has_warning, import_files
+from tests.simulator.reports import find_assumption
 
 LINK, NICS = "cluster.network.link", "cluster.network.adapters_per_node"
 COMMAND = (
@@ -82,8 +83,8 @@ def test_every_report_of_the_saved_plan_shows_guesses_and_dropped_settings(tmp_p
     plan = load(tmp_path, import_script(tmp_path, command=f"{COMMAND} --odd_option 3").text)
     result = simulate(plan)
     reports = {
-        "text": text_report(result),
-        "notes": " ".join(result.notes),
+        "text": text_report(result, explain=True),
+        "notes": " ".join([*result.notes, *(each.description for each in result.assumptions)]),
         "page": result.to_html(),
         "notebook": result._repr_html_(),
         "sweep": scale(plan, {"cluster.nodes": [2, 4]}).text(),
@@ -125,6 +126,7 @@ def test_a_guess_ends_when_its_key_is_set(tmp_path):
 def test_a_dropped_setting_ends_when_its_key_is_set(tmp_path):
     plan = import_script(tmp_path, command=COMMAND.replace("--packing", "")).plan
     assert [entry.setting for entry in plan.imported.dropped] == ["samples are not packed"]
+    assert find_assumption(simulate(plan), "batch.mean_length").time_ratio < 1
     assert plan.replace(mean_length=200).imported.dropped == ()
 
 

@@ -36,9 +36,12 @@ def predict(changes):
     return simulate(Plan.from_mapping(PACKED, changes))
 
 
-def length_notes(changes):
+def length_keys(changes):
+    """Return the keys of the assumed lengths whose alternative changes the run by a fifth."""
     return [
-        note for note in predict(changes).notes if " is not set, so " in note and "instead" in note
+        each.key
+        for each in predict(changes).assumptions
+        if "length" in each.key and not 1 / 1.2 < each.time_ratio < 1.2
     ]
 
 
@@ -73,13 +76,13 @@ def test_packed_and_padded_samples_lose_the_same_tokens_to_truncation():
 def test_report_says_when_unstated_lengths_matter():
     unstated = {"batch.mean_length": None}
     for padding in ("packed", None):
-        (note,) = length_notes(unstated | {"batch.padding": padding})
-        assert note.startswith("batch.mean_length is not set, so every sample counts as 2,048")
-    (note,) = length_notes({"batch.padding": "longest", "batch.mean_length": 500})
-    assert note.startswith("batch.length_deviation is not set")
-    assert not length_notes({})
-    assert not length_notes(unstated | {"batch.padding": "max-length"})
-    assert not length_notes(unstated | NO_EPOCHS | {"run.tokens": 1e9})
+        (key,) = length_keys(unstated | {"batch.padding": padding})
+        assert key == "batch.mean_length"
+    (key,) = length_keys({"batch.padding": "longest", "batch.mean_length": 500})
+    assert key == "batch.length_deviation"
+    assert not length_keys({})
+    assert not length_keys(unstated | {"batch.padding": "max-length"})
+    assert not length_keys(unstated | NO_EPOCHS | {"run.tokens": 1e9})
 
 
 @pytest.mark.parametrize(

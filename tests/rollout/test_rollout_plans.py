@@ -48,7 +48,7 @@ def predict_phases(changes, plan=COLOCATED):
 
 @pytest.mark.parametrize("scheme", SCHEMES)
 def test_json_has_phases_idle_shares_and_staleness(results, scheme):
-    data = json.loads(json.dumps(results[scheme].to_json(assumptions=False)))
+    data = json.loads(json.dumps(results[scheme].to_json()))
     assert list(data["phases"]) == ["generation_s", "logprob_s", "update_s", "weight_sync_s"]
     assert data["rollout"]["scheme"] == scheme
     assert all(0 <= share < 1 for share in data["rollout"]["idle"].values())
@@ -169,9 +169,7 @@ def test_generator_that_cannot_hold_its_weights_is_oom_with_a_working_remedy():
     result = simulate(plan)
     assert (result.status, result.fits) == ("out_of_memory", "no")
     assert "OOM: a generator needs" in text_report(result)
-    assert (
-        simulate(plan.replace(result.to_json(assumptions=False)["remedy"]["change"])).fits == "yes"
-    )
+    assert simulate(plan.replace(result.to_json()["remedy"]["change"])).fits == "yes"
 
 
 @pytest.mark.slow

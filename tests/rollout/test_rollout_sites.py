@@ -34,7 +34,7 @@ SEPARATE = COLOCATED.replace({"rollout.gpus": 8, "cluster.sites.latency": "10 ms
 
 
 def bytes_by_message(result):
-    messages = result.to_json(assumptions=False)["sites"]["messages"]
+    messages = result.to_json()["sites"]["messages"]
     return {(row["axis"], row["op"]): row["bytes"] for row in messages}
 
 
@@ -61,9 +61,7 @@ def test_colocated_weight_sync_is_one_all_gather_and_scoring_passes_cross_too():
 def test_weights_that_cross_sites_are_reported():
     plan = SEPARATE.replace({"cluster.sites.bandwidth": "400 Gbit/s"})
     result = simulate(plan)
-    assert result.to_json(assumptions=False)["sites"]["cross_site_bytes"] == pytest.approx(
-        WEIGHT_BYTES
-    )
+    assert result.to_json()["sites"]["cross_site_bytes"] == pytest.approx(WEIGHT_BYTES)
     assert "3.09 GB cross per step (weight sync broadcast)" in text_report(result)
     (row,) = scale(plan, {"rollout.gpus": [8]}).rows
     assert row["cross_site_bytes"] == pytest.approx(WEIGHT_BYTES)

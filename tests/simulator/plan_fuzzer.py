@@ -141,7 +141,7 @@ def check_mutated_plan(seed):
         plan_notes(freeze_plan(plan), "analytical")
         result = simulate(plan, engine="analytical")
         result.to_json()
-        text = text_report(result)
+        text = " ".join(text_report(result, explain=True).split())
     except RehearsalError as error:
         return "" if str(error) else "an error without a word"
     except Exception:  # noqa: BLE001 - which is what is looked for

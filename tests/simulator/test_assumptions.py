@@ -87,7 +87,7 @@ def test_reversed_verdict_is_shown_even_if_three_effects_are_larger():
 
 
 def test_every_assumption_is_in_the_json_and_in_the_explanation(compiled):
-    rows = json.loads(json.dumps(compiled.to_json()))["assumptions"]
+    rows = json.loads(json.dumps(compiled.to_json(assumptions=True)))["assumptions"]
     explanation = unwrap(compiled.text(explain=True))
 
     assert len({row["key"] for row in rows}) == len(rows) > 3
@@ -102,7 +102,7 @@ def test_effects_are_predicted_once_and_only_when_read(monkeypatch):
         effects, "predict_like", lambda *args: plans.append(args[1]) or predict_like(*args)
     )
     result = simulate(COMPILED)
-    result.to_json(assumptions=False)
+    result.to_json()
     scale(COMPILED, {"batch.global": [8, 16]}).text()
     assert plans == []
 

@@ -105,18 +105,11 @@ def test_one_bit_adam_disables_zero_under_deepspeed():
 
 
 @pytest.mark.slow
-def test_notes_list_optional_settings_that_depend_on_the_software_release():
-    plan = make_plan((36, 4096, 32), (512, 1), (4, 2), 16)
-    explicit = plan.replace({"model.attention": "flash", "parallelism.schedule": "1f1b"})
+def test_common_launch_flags_of_megatron_are_alternatives():
+    result = simulate(make_plan((36, 4096, 32), (512, 1), (4, 2), 16))
+    alternatives = {each.key: each.alternative for each in result.assumptions}
 
-    def optional_notes(plan):
-        return "".join(note for note in describe_automatic_defaults(plan) if "optional" in note)
-
-    assert "flash-1" in optional_notes(plan)
-    assert "flash-1" not in optional_notes(plan.replace({"training.attention_kernel": "flash-2"}))
-    assert "virtual_stages" in optional_notes(plan)
-    assert "model.attention" not in optional_notes(plan.replace({"cluster.device": "v100"}))
-    assert "model.fused_loss" in optional_notes(plan)
-    assert "flash-3" in optional_notes(plan.replace({"cluster.device": "h100"}))
-    assert "virtual_stages" not in optional_notes(explicit)
-    assert not optional_notes(plan.replace({"training.library": None}))
+    assert alternatives["parallelism.schedule"]["parallelism.virtual_stages"] == 2
+    assert alternatives["parallelism.zero"] == {"training.library": "megatron-recipe"}
+    assert alternatives["model.fused_loss"] == {"model.fused_loss": True}
+    assert alternatives["training.attention_kernel"]

@@ -166,7 +166,8 @@ def test_simulate_prints_what_the_command_prints(simulate, path):
     result = rh.simulate(TABLES, overrides={"nodes": 2}, trials=3)
     assert result.text(explain=True, sources=True) + "\n" == simulate(*options)[1]
     printed = json.loads(simulate(*options[:5], "--json")[1])
-    assert json.loads(json.dumps(result.to_json() | {"notes": result.notes})) == printed
+    content = result.to_json(assumptions=True) | {"notes": result.notes}
+    assert json.loads(json.dumps(content)) == printed
     assert result.trials["count"] == 3
     with pytest.raises(PlanError, match="trials: must be a positive integer"):
         rh.simulate(TABLES, trials=0)

@@ -51,7 +51,7 @@ def test_a_prediction_and_its_summary_build_the_model_once(name, plans_built):
     model_customization._customize_model.cache_clear()
     result = simulate(plan)
     format_summary(result)
-    result.to_json(assumptions=False)  # their alternatives are other models
+    result.to_json()
     assert model_customization._customize_model.cache_info().misses == 1
     assert count_requests(plans_built, plan) == 1
 

@@ -48,7 +48,7 @@ def test_large_throughputs_avoid_scientific_notation():
 
 def test_memory_bar_is_clipped_at_the_capacity():
     too_large = make_small_plan(layers=64, hidden=8192)
-    assert max(word.count("█") for word in report_text(too_large).split()) == 8
+    assert max(word.count("█") for word in report_text(too_large).split()) == 7
 
 
 def test_report_omits_the_pipeline_bubble_line_without_a_pipeline():

@@ -135,7 +135,7 @@ def _iter_key_metrics(result: Prediction) -> Iterator[tuple[str, ...]]:
 
 
 def _iter_context_rows(result: Prediction) -> Iterator[tuple[str, ...]]:
-    yield from label_lines("memory", list_memory_advice(result))
+    yield from label_lines("advice", list_memory_advice(result))
     yield "bottleneck", format_bottleneck(result)
     if site_rows := list(iter_site_rows(result)):
         yield "sites", "; ".join(text for _, text in site_rows)

@@ -25,10 +25,12 @@ def describe_guesses(*plans: Plan) -> list[str]:
 
 
 def _describe_dropped_settings(plan: Plan) -> list[str]:
+    guessed_keys = {guess.key for guess in iter_guesses(plan)}
     # Comments have no control characters, which a terminal would interpret.
     return [
         toml_comment(f"not in the plan: {_shorten(entry.setting)}: {entry.reason}")[2:]
         for entry in (plan.imported.dropped if plan.imported else ())
+        if entry.key not in guessed_keys
     ]
 
 

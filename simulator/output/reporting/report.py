@@ -21,6 +21,7 @@ from rehearsal.simulator.output.reporting.summary import (
     format_heading,
     format_memory_fit,
     format_summary,
+    list_memory_advice,
 )
 from rehearsal.simulator.output.reporting.text_layout import (
     format_labelled_rows,
@@ -33,7 +34,7 @@ from rehearsal.topologies.units import Ratio, format_memory, format_quantity
 
 __all__ = ["format_heading", "format_memory_fit", "format_oom_hint", "text_report"]
 
-_BAR_WIDTH = 8
+_BAR_WIDTH = 7
 _PARTIAL_BLOCKS = " ▏▎▍▌▋▊▉"
 _EXPLAIN_HINT = "  --explain adds all assumptions, the collectives and the critical path"
 
@@ -54,6 +55,7 @@ def text_report(
     sections = [
         format_heading(result),
         format_summary(result),
+        format_labelled_rows(label_lines("advice", list_memory_advice(result))),
         format_labelled_rows(assumption_rows),
         join_side_by_side(_list_time_lines(result), _list_memory_lines(result)),
     ]

@@ -77,7 +77,7 @@ _MIN_SECOND_BOTTLENECK: Ratio = 0.1  # fraction of the step time
 def format_summary(result: Prediction) -> str:
     """Format the verdict, time and cost, then any warnings, the layout and the accuracy."""
     rows = [
-        *label_lines("memory", [format_memory_fit(result), *list_memory_advice(result)]),
+        ("memory", format_memory_fit(result)),
         ("host RAM", _format_host_memory(result)),
         ("step time", format_step_time_interval(result)),
         *_iter_run_rows(result),

@@ -10,13 +10,24 @@ from rehearsal.simulator.planning.libraries.application import library_defaults
 from rehearsal.simulator.planning.nvlink_domains import nodes_per_domain
 from rehearsal.simulator.planning.plan import Plan
 from rehearsal.simulator.planning.shm_transport import HOST_MEMORY_LINK_NAME
+from rehearsal.simulator.planning.tables.imported import Guess
 from rehearsal.simulator.planning.text.toml_writer import toml_comment
 from rehearsal.simulator.prediction.assumptions.record import Assumption, format_settings
+
+_MEAN_LENGTH_KEY = "batch.mean_length"
 
 
 def iter_guesses(plan: Plan) -> Iterator[Assumption]:
     """Yield the guesses of `simulate import` that the user has not yet confirmed."""
-    for key, value, reason in plan.imported.guesses if plan.imported else ():
+    if plan.imported is None:
+        return
+    guesses, length = list(plan.imported.guesses), plan.model.sequence_length
+    # An import cannot write this guess into the plan, where it would let the lengths vary.
+    if length and any(entry.key == _MEAN_LENGTH_KEY for entry in plan.imported.dropped):
+        guesses.append(
+            Guess(_MEAN_LENGTH_KEY, length, "samples are not packed, and may be shorter")
+        )
+    for key, value, reason in guesses:
         # Comments have no control characters, which a terminal would interpret.
         description = toml_comment(f"guessed {format_settings({key: value})}: {reason}")[2:]
         yield Assumption(key, value, "guess", description)
