@@ -10,7 +10,7 @@ from typing import Any, NamedTuple
 
 from rehearsal.simulator.analyses.dotted_keys import get_by_dotted_key
 from rehearsal.simulator.errors import PlanError
-from rehearsal.simulator.output.table import REPORT_WIDTH
+from rehearsal.simulator.output.reporting.text_layout import REPORT_WIDTH
 from rehearsal.simulator.planning.plan import Plan
 from rehearsal.simulator.planning.plan_source import PlanSource
 from rehearsal.simulator.planning.tables.key_aliases import usual_key

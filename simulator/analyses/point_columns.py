@@ -82,6 +82,13 @@ def _get_duration_interval(metrics: PointMetrics) -> tuple[float, float] | None:
     return None
 
 
+def _get_cost_interval(metrics: PointMetrics) -> tuple[float, float] | None:
+    run = metrics.run
+    if run and run.cost_low_usd and run.cost_high_usd:
+        return run.cost_low_usd, run.cost_high_usd
+    return None
+
+
 def _if_run_ends(cell: str) -> Callable[[SweepPoint], str]:
     return lambda point: "-" if DURATION.get(point) is None else cell
 
@@ -126,6 +133,13 @@ DURATION_INTERVAL = metric_column(
     INTERVAL_HEADING,
     _get_duration_interval,
     format=lambda bounds: format_interval(bounds, format_duration),
+    priority=7,
+)
+COST_INTERVAL = metric_column(
+    None,
+    INTERVAL_HEADING,
+    _get_cost_interval,
+    format=lambda bounds: format_interval(bounds, format_dollars),
     priority=7,
 )
 ENERGY = _run_column(
@@ -243,9 +257,10 @@ def list_verdict_columns(*, has_run: bool) -> list[PointColumn]:
     ]
 
 
-def list_run_table_columns(*, has_energy: bool) -> list[PointColumn]:
-    """Return the columns that a table displays of whole runs."""
-    return [DURATION, DURATION_INTERVAL, COST, *[ENERGY] * has_energy, GOODPUT]
+def list_run_table_columns(*, has_energy: bool, is_by_cost: bool = False) -> list[PointColumn]:
+    """Return the columns that a table displays of whole runs, with the interval of one total."""
+    totals = [COST, COST_INTERVAL] if is_by_cost else [DURATION_INTERVAL, COST]
+    return [DURATION, *totals, *[ENERGY] * has_energy, GOODPUT]
 
 
 def list_setting_columns(settings: Sequence[Mapping[str, Any]]) -> list[Column[Mapping[str, Any]]]:

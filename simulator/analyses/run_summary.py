@@ -6,11 +6,11 @@ from collections.abc import Iterable, Sequence
 
 from rehearsal.simulator.analyses.point_columns import (
     COST,
+    COST_INTERVAL,
     DURATION,
     DURATION_INTERVAL,
     GOODPUT,
     INTERVAL_HEADING,
-    format_interval,
 )
 from rehearsal.simulator.analyses.ratio_range import is_too_close
 from rehearsal.simulator.prediction.sweeping.points import (
@@ -18,7 +18,6 @@ from rehearsal.simulator.prediction.sweeping.points import (
     format_settings,
     get_run,
 )
-from rehearsal.topologies.units import format_dollars
 
 _MAX_NAMED_EQUALS = 3
 _SUPERLATIVES = {"duration_s": "Shortest run", "cost_usd": "Cheapest run"}
@@ -34,10 +33,8 @@ def describe_run(point: SweepPoint) -> str:
 
 def describe_run_interval(point: SweepPoint, *, of_cost: bool = False) -> str:
     """State the prediction interval of a run's duration or, if asked and known, of its cost."""
-    run, interval = get_run(point), DURATION_INTERVAL.format_cell(point, "unknown")
-    if of_cost and run and run.cost_low_usd and run.cost_high_usd:
-        interval = format_interval((run.cost_low_usd, run.cost_high_usd), format_dollars)
-    return f"{INTERVAL_HEADING}: {interval}"
+    column = COST_INTERVAL if of_cost and COST_INTERVAL.get(point) else DURATION_INTERVAL
+    return f"{INTERVAL_HEADING}: {column.format_cell(point, 'unknown')}"
 
 
 def format_run_notes(points: Iterable[SweepPoint]) -> list[str]:

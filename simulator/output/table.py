@@ -12,7 +12,6 @@ from html import escape
 from itertools import compress, zip_longest
 from typing import Any, Generic, Literal, NamedTuple, TypeVar
 
-REPORT_WIDTH = 100
 DASH = "-"
 
 _GAP = "  "

@@ -8,7 +8,8 @@ from dataclasses import dataclass
 from html import escape
 from textwrap import wrap
 
-from rehearsal.simulator.output.table import REPORT_WIDTH, Table
+from rehearsal.simulator.output.reporting.text_layout import REPORT_WIDTH
+from rehearsal.simulator.output.table import Table
 
 _SPACE_IN_FIGURE = re.compile(r"(?<=\d) (?=%|(?:[mu]?s|min|h|d|GiB)\b)| (?=[=…])|(?<=[=…]) ")
 _NO_BREAK_SPACE = "\N{NO-BREAK SPACE}"
@@ -50,7 +51,7 @@ class TableReport:
         """Return the same report for a notebook."""
         sections = (
             _render_lines("<p><b>{}</b></p>", [self.title]),
-            _render_lines("<p>{}</p>", self.conclusion),
+            *(_render_lines("<p>{}</p>", [paragraph]) for paragraph in self.conclusion),
             _render_lines("<pre>{}</pre>", self.command),
             _render_lines("<p>{}</p>", [self.caption]),
             *(block.to_html() for block in self.table.split(REPORT_WIDTH)),

@@ -31,7 +31,8 @@ from rehearsal.simulator.output.reporting.labels import format_change
 from rehearsal.simulator.output.reporting.table_formatting import (
     format_seconds,
 )
-from rehearsal.simulator.output.table import REPORT_WIDTH, Column, Item, Table, build_row
+from rehearsal.simulator.output.reporting.text_layout import REPORT_WIDTH
+from rehearsal.simulator.output.table import Column, Item, Table, build_row
 from rehearsal.simulator.output.table_report import TableReport
 from rehearsal.simulator.planning.node_devices import has_mixed_devices
 from rehearsal.simulator.planning.plan import Plan

@@ -31,7 +31,8 @@ from rehearsal.simulator.analyses.scaling.scaling_summary import common_device_n
 from rehearsal.simulator.analyses.scaling.sweep_view import SweepView
 from rehearsal.simulator.output.reporting.labels import plan_name
 from rehearsal.simulator.output.reporting.table_formatting import format_seconds
-from rehearsal.simulator.output.table import REPORT_WIDTH, Column, Table, all_are, is_constant
+from rehearsal.simulator.output.reporting.text_layout import REPORT_WIDTH
+from rehearsal.simulator.output.table import Column, Table, all_are, is_constant
 from rehearsal.simulator.output.table_report import TableReport
 from rehearsal.simulator.prediction.sweeping.points import (
     SweepPoint,

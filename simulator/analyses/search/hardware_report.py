@@ -8,6 +8,7 @@ from typing import Any
 
 from rehearsal.simulator.analyses.memory_limit import format_memory_limits
 from rehearsal.simulator.analyses.point_columns import (
+    COST_INTERVAL,
     DURATION_INTERVAL,
     FITS,
     INTERVAL_HEADING,
@@ -59,8 +60,8 @@ from rehearsal.simulator.analyses.search.search_data import get_shown_layout
 from rehearsal.simulator.analyses.search.training_budget import is_within_limits
 from rehearsal.simulator.output.reporting.guess_notes import describe_guesses
 from rehearsal.simulator.output.reporting.labels import format_speedup
+from rehearsal.simulator.output.reporting.text_layout import REPORT_WIDTH
 from rehearsal.simulator.output.table import (
-    REPORT_WIDTH,
     Column,
     Table,
     build_row,
@@ -74,7 +75,7 @@ from rehearsal.simulator.prediction.sweeping.points import (
     get_run,
     short_names,
 )
-from rehearsal.topologies.units import format_dollars, format_duration
+from rehearsal.topologies.units import format_duration
 
 _INCOMPLETE_WARNING = "Incomplete search: better layouts may exist."
 _MAX_LEADING_GAINS = 4  # more would bury the conclusion
@@ -131,12 +132,14 @@ def build_hardware_report(search: HardwareSearchData, *, has_energy: bool = Fals
 
 
 def format_hardware_title(search: HardwareSearchData) -> str:
-    """Name the swept keys and the objective. The plan's title may name one cluster, so omit it."""
+    """Name the model, the swept keys and the objective."""
     keys = ", ".join(short_names(tuple(search.results[0].settings)).values())
-    searches = (result.search for result in (*search.ranked, *search.results))
-    first = next(filter(None, searches), None)
-    ranking = f", by {OBJECTIVE_LABELS[first.request.objective]}" if first else ""
-    return f"Search over {keys}{ranking}"
+    requests = [r.search.request for r in (*search.ranked, *search.results) if r.search]
+    if not requests:
+        return f"Search over {keys}"
+    # The plan's title may name one of the clusters.
+    models = ", ".join(dict.fromkeys(request.resolved.built_model.name for request in requests))
+    return f"{models}: search over {keys}, by {OBJECTIVE_LABELS[requests[0].objective]}"
 
 
 def _build_table(
@@ -147,13 +150,18 @@ def _build_table(
     verdicts |= {id(result): "best" for result in search.ranked[:1]}
 
     def format_verdict(result: HardwareResult) -> str:
-        return result.excluded or verdicts.get(id(result), "")
+        return result.excluded or verdicts.get(id(result), "worse")
 
     assert results[0].search
     request, points = results[0].search.request, [*map(_get_point, results)]
     totals = [STEP_TIME, _STEP_INTERVAL, SAMPLES_PER_S]
     if get_run(points[0]):
-        totals = [*list_run_table_columns(has_energy=has_energy or request.has_energy), STEP_TIME]
+        totals = [
+            *list_run_table_columns(
+                has_energy=has_energy or request.has_energy, is_by_cost=request.objective == "money"
+            ),
+            STEP_TIME,
+        ]
     settings = [result.settings for result in results]
     nodes = [replace(NODES, is_redundant=None)] if len(request.nodes) > 1 else []
     return (
@@ -269,8 +277,7 @@ def _format_winner(winner: HardwareResult, search: HardwareSearchData) -> list[s
         f"Best: {format_settings(winner.settings)}{totals}.",
         f"Layout on {format_gpu_count(winner.best.devices)}: {layout}.",
     ]
-    if run and run.cost_low_usd and run.cost_high_usd:
-        interval = format_interval((run.cost_low_usd, run.cost_high_usd), format_dollars)
+    if interval := COST_INTERVAL.format_cell(winner.point, ""):
         duration = DURATION_INTERVAL.format_cell(winner.point)
         lines.append(f"90 % interval of its cost: {interval}; of its duration: {duration}.")
     upper_bounds = {

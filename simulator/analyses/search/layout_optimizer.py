@@ -161,11 +161,16 @@ class LayoutOptimizer:
         self._limit, self._on_predict = limit, on_predict
         self._find_best()
 
-    def start_from(self, layout: Layout) -> Seconds:
-        """Also search around a known layout, and return its estimated step time; inf if none."""
+    def start_from(self, layout: Layout) -> None:
+        """Also search around a known layout."""
         self._candidates.add_seed(layout)
+
+    def promises_speedup(self, layout: Layout, min_speedup: Ratio) -> bool:
+        """Whether some layout is this much faster than a known one, by their estimates alone."""
+        self.start_from(layout)
         estimate = self._candidates.estimator(layout)
-        return estimate.time if estimate else inf
+        max_time = estimate.time / min_speedup if estimate else inf
+        return self.estimate_best_time(max_time) < max_time
 
     def find_faster(self, max_time: Seconds, limit: SearchLimit) -> None:
         """Predict only a few layouts, which are expected to beat `max_time` and each other."""

@@ -25,7 +25,8 @@ from rehearsal.simulator.analyses.search.search_summary import (
 )
 from rehearsal.simulator.analyses.search.validated_layouts import is_unvalidated
 from rehearsal.simulator.output.reporting.labels import plan_name
-from rehearsal.simulator.output.table import REPORT_WIDTH, Column, Table, all_are, describe_groups
+from rehearsal.simulator.output.reporting.text_layout import REPORT_WIDTH
+from rehearsal.simulator.output.table import Column, Table, all_are, describe_groups
 from rehearsal.simulator.output.table_report import TableReport
 from rehearsal.simulator.prediction.sweeping.points import SweepPoint, get_run
 
@@ -43,13 +44,16 @@ def build_search_report(search: SearchData, *, has_energy: bool = False) -> Tabl
     """Return the best layout, a table of all valid ones, and the alternatives."""
     points = [point for point in search.points if point.plan]
     has_energy = has_energy or search.shows_energy or search.request.has_energy
+    totals = list_run_table_columns(
+        has_energy=has_energy, is_by_cost=search.request.objective == "money"
+    )
     columns = [
         Column(None, "", partial(format_rank, search), role="label"),
         *list_layout_columns(points),
         STEP_TIME,
         RELATIVE_ERROR,
         MEMORY_GIB,
-        *(list_run_table_columns(has_energy=has_energy) if any(map(get_run, points)) else ()),
+        *(totals if any(map(get_run, points)) else ()),
         Column(
             None,
             "note",

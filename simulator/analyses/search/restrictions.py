@@ -137,27 +137,43 @@ class RestrictionChecker:
         state = SearchState(estimators=self._estimators)
         for nodes in request.nodes:
             max_time = self._find_time_to_beat(nodes / winner.nodes)
-            if not max_time or time.monotonic() > self._limit.deadline:
-                continue
-            if request.plan.rollout:
-                splits = SplitOptimizer(lifted, nodes, self._predictions, state)
-                has_new_splits = max_time == inf or not {*GENERATOR_KEYS}.isdisjoint(
-                    restriction.kept
-                )
-                if has_new_splits or (
-                    nodes == winner.nodes and splits.has_faster_trainer(winner, 1 + MIN_GAIN)
-                ):
-                    splits.find_roughly_fastest(self._limit)
-            else:
-                estimator = state.build_estimator(
-                    SearchSpace(lifted, nodes), request.plan.cluster.devices_per_node
-                )
-                evaluator = LayoutEvaluator(lifted, self._predictions)
-                optimizer = LayoutOptimizer(lifted, estimator, evaluator, state)
-                if nodes == winner.nodes:
-                    optimizer.start_from(winner)
-                optimizer.find_faster(max_time, self._limit)
+            if max_time and time.monotonic() < self._limit.deadline:
+                search = self._search_splits if request.plan.rollout else self._search_layouts
+                search(lifted, nodes, max_time, state)
         return state
+
+    def _search_layouts(
+        self, lifted: SearchRequest, nodes: int, max_time: Seconds, state: SearchState
+    ) -> None:
+        winner, plan = Layout.from_point(self._winner), lifted.plan
+        estimator = state.build_estimator(SearchSpace(lifted, nodes), plan.cluster.devices_per_node)
+        evaluator = LayoutEvaluator(lifted, self._predictions)
+        optimizer = LayoutOptimizer(lifted, estimator, evaluator, state)
+        if nodes == winner.nodes:
+            optimizer.start_from(winner)
+            # Estimates omit the waiting among workers, so all would seem to beat `max_time`.
+            if plan.is_run and not optimizer.promises_speedup(winner, 1 + MIN_GAIN):
+                return
+        optimizer.find_faster(max_time, self._limit)
+
+    def _search_splits(
+        self, lifted: SearchRequest, nodes: int, max_time: Seconds, state: SearchState
+    ) -> None:
+        """Search an RL job again if its generators may change, or a much faster trainer exists."""
+        winner, optimizer = (
+            Layout.from_point(self._winner),
+            SplitOptimizer(lifted, nodes, self._predictions, state),
+        )
+        frees_generators = any(
+            LAYOUT_KEYS[name] in GENERATOR_KEYS for name in self._request.pinned - lifted.pinned
+        )
+        only_has_to_fit = max_time == inf
+        if (
+            frees_generators
+            or only_has_to_fit
+            or (nodes == winner.nodes and optimizer.has_faster_trainer(winner, 1 + MIN_GAIN))
+        ):
+            optimizer.find_roughly_fastest(self._limit)
 
     def _find_time_to_beat(self, size_ratio: Ratio) -> Seconds:
         """Return the step time that gains enough on `size_ratio` times the winner's GPUs."""

@@ -134,7 +134,9 @@ def _format_best_layout(search: SearchData) -> list[str]:
     lines = [f"Best layout: {_describe_point(search, search.ranked[0])}.", summary]
     if best.run and best.run.goodput:
         totals = describe_run_totals(search.ranked[0])
-        interval = describe_run_interval(search.ranked[0])
+        interval = describe_run_interval(
+            search.ranked[0], of_cost=search.request.objective == "money"
+        )
         lines.append(f"The whole run {totals} ({interval}). Goodput: {best.run.goodput:.1%}.")
     return [*lines, *format_run_notes(search.ranked[:1])]
 

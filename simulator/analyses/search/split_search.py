@@ -190,8 +190,7 @@ class SplitOptimizer:
             if split.generator_gpus == layout.generator_gpus and split.find_smallest_generators():
                 optimizer, _ = self._build_trainer_search(split, SearchState())
                 trainer_layout = layout._replace(generator_gpus=None, generator_tensor=None)
-                max_time = optimizer.start_from(trainer_layout) / min_speedup
-                return optimizer.estimate_best_time(max_time) < max_time
+                return optimizer.promises_speedup(trainer_layout, min_speedup)
         return True
 
     def find_roughly_fastest(self, limit: SearchLimit) -> None:
