@@ -320,7 +320,7 @@ def test_hardware_search_ranks_gpu_types_by_the_step_time_of_their_best_layouts(
     assert "so worth measuring too: device = a100-sxm4-80gb" in text
     assert "bf16" in result.results[2].error
     clear = search(user_plan, over={"cluster.device": ["l4", "h100-sxm5-80gb"]}, keep=pinned)
-    assert "as fast as device = l4, each with its best layout" in " ".join(clear.text().split())
+    assert "as fast as device = l4, among the layouts" in " ".join(clear.text().split())
 
 
 def test_non_numeric_nodes_option_exits_with_code_2(simulate):
