@@ -8,7 +8,7 @@ from xml.etree import ElementTree as ET
 import matplotlib as mpl
 import pytest
 
-from rehearsal import Plan, plot_breakdown, plot_timeline, scale, simulate
+from rehearsal import Plan, learn, plot_breakdown, plot_timeline, scale, simulate
 from rehearsal.simulator.analyses.scaling.scaling_limit import TIME_COMPONENTS as PART_KEYS
 from rehearsal.simulator.errors import RehearsalError
 from rehearsal.simulator.output.plot import UnknownFormat
@@ -270,3 +270,22 @@ def test_bars_are_labelled_by_value_and_an_outlier_is_cut_off():
     assert all("$" in text.get_text() for text in axes.texts)
     assert not any(text.get_parse_math() for text in (*axes.texts, *figure.texts))
     assert [len(panel.texts) for panel in scale([job, job], {"link": links}).plot().axes] == [3, 3]
+
+
+@pytest.mark.slow
+def test_plots_of_a_relaxed_scheme_name_the_plan_and_tell_its_variants_apart():
+    plan = Plan(title="Mine", model="resnet18", batch={"global": 16}, gpu="h100", gpus_per_node=2)
+    local = plan.replace(scheme="local-sgd", period=2)
+
+    (legend,) = learn([plan, local], batches=4, rates=[0.1]).plot().legends
+
+    labels = [text.get_text() for text in legend.get_texts()]
+    assert labels[:2] == ["all-reduce", "local-sgd, period = 2"]
+    assert simulate(local).plot().get_suptitle().startswith("Mine")
+
+
+@pytest.mark.slow
+def test_timeline_draws_a_pass_of_fsdp_as_one_box_rather_than_one_per_layer():
+    plan = Plan(model="llama3-8b", batch={"global": 8}, gpu="h100", gpus_per_node=8, zero=3)
+    (axes,) = plot_timeline(simulate(plan)).axes
+    assert [text.get_text() for text in axes.texts] == ["0", "0"]

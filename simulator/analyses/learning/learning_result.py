@@ -166,10 +166,7 @@ class Learning(Tabular):
         from rehearsal.simulator.analyses.learning.loss_plot import draw_loss_curves  # noqa: PLC0415 - matplotlib is heavy
         from rehearsal.simulator.output.plot.style import render_figure  # noqa: PLC0415 - matplotlib is heavy
 
-        curves = {
-            title: {name: result.curve for name, result in panel.items()}
-            for title, panel in self.panels.items()
-        }
+        curves = {title: _label_curves(panel) for title, panel in self.panels.items()}
         return render_figure(lambda: draw_loss_curves(self.problem, curves, self.target), path)
 
     @override
@@ -179,3 +176,19 @@ class Learning(Tabular):
     @notebook_html
     def _repr_html_(self) -> str:
         return f"<pre>{escape(self.text())}</pre>"
+
+
+def _label_curves(panel: Mapping[str, TrainingResult]) -> dict[str, LossCurve]:
+    """Label curves by their plans' titles or, if those repeat, by how the plans synchronize."""
+    plans = [result.plan for result in panel.values()]
+    labels = [_describe_synchronization(plan) for plan in plans]
+    has_distinct_titles = len({plan.title for plan in plans}) == len(plans)
+    if has_distinct_titles or len(set(labels)) < len(plans):
+        labels = list(panel)
+    return dict(zip(labels, (result.curve for result in panel.values()), strict=True))
+
+
+def _describe_synchronization(plan: Plan) -> str:
+    section = plan.synchronization
+    settings = section.model_dump(include=set(section.spec.keys), exclude_unset=True)
+    return ", ".join([section.scheme, *(f"{key} = {value}" for key, value in settings.items())])

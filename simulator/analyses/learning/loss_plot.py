@@ -69,8 +69,8 @@ def _draw_panel(axes: Axes, panel: Mapping[str, LossCurve], target: float) -> No
             axes.plot(diverged_at, points[-1].loss, "x", color=colour)
             time_text = format_quantity(diverged_at, "s")
             axes.annotate(
-                f"{name} diverged at {time_text}", (0, target), (6, 4 + 12 * num_diverged),
-                xycoords=axes.get_yaxis_transform(), textcoords="offset points",
+                f"{name} diverged at {time_text}", (0, 1), (6, -12 * (1 + num_diverged)),
+                xycoords="axes fraction", textcoords="offset points",
                 fontsize=8, color=colour,
             )  # fmt: skip
             num_diverged += 1

@@ -79,7 +79,7 @@ def draw_network(
         axes = figure.add_subplot()
         axes.set_axis_off()
         axes.set_aspect("auto" if has_tiers else "equal")
-        axes.set_title(network.name, loc="left", fontsize=10, color=TEXT_COLOUR)
+        axes.set_title(network.name, loc="left", fontsize=12, fontweight="bold", color=TEXT_COLOUR)
         coordinates = node_positions(network)
         polylines = _link_polylines(network, coordinates)
         _draw_links(axes, network, polylines, link_loads, label)

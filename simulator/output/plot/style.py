@@ -132,7 +132,7 @@ def extract_unit(quantity: str) -> str:
 def format_plot_title(result: Prediction) -> str:
     """Return the plan's title or, if it has none, the model and device names."""
     devices_text = format_devices(result.plan.cluster)
-    return result.job.plan.title or f"{result.job.model.name} on {devices_text}"
+    return result.plan.title or f"{result.job.model.name} on {devices_text}"
 
 
 def contrasting_text_colour(colour: str) -> str:

@@ -39,6 +39,7 @@ _MAX_RANKS = 64
 _MAX_STACKED_RANKS = 16  # with more ranks, the two panels are side by side
 _MAX_PASSES = 64  # per rank; with more, only the two ends of the step are drawn
 _PASSES_PER_END = 24  # per rank
+_MAX_LEGIBLE_SPANS = 500
 _DIGIT_WIDTH = 0.0078  # as a fraction of the figure width
 # Offset and height of each stream within a rank's row; collectives share a lane.
 _LANES = {
@@ -72,9 +73,10 @@ def _draw_timeline(result: Prediction) -> Figure:
     spans = [
         span for span in result.timeline.spans if span.rank < num_ranks and span.end > span.start
     ]
-    if result.routed:
-        spans = _merge_spans_of_same_pass(spans)
-    time_windows = list(_iter_time_windows(spans, result.timeline.step_time))
+    passes = _merge_spans_of_same_pass(spans)
+    # Many per-layer collectives stay legible only in windows of a few layers.
+    window_spans = passes if result.routed or len(spans) <= _MAX_LEGIBLE_SPANS else spans
+    time_windows = list(_iter_time_windows(window_spans, result.timeline.step_time))
     # Stacked panels get the full width; deep pipelines need the height for ranks.
     num_panel_rows, num_panel_columns = (
         (len(time_windows), 1) if num_ranks <= _MAX_STACKED_RANKS else (1, len(time_windows))
@@ -88,7 +90,7 @@ def _draw_timeline(result: Prediction) -> Figure:
     set_figure_title(figure, f"{format_plot_title(result)}: one step of {step_time_text}", x=0.008)
     unit = extract_unit(format_quantity(time_windows[0][1] - time_windows[0][0], "s"))
     for axes, (start, end) in zip(panels, time_windows, strict=True):
-        _draw_window(axes, spans, (start, end), unit, _DIGIT_WIDTH * num_panel_columns)
+        _draw_window(axes, passes, (start, end), unit, _DIGIT_WIDTH * num_panel_columns)
         axes.set_xlabel(f"time [{unit}]")
     if len(time_windows) > 1:
         panels[0].set_title("start of the step")
