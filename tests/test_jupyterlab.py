@@ -1,4 +1,4 @@
-"""The quickstart notebook and `explore`, in JupyterLab in headless Chromium.
+"""The quickstart notebook, results with dollars and `explore`, in JupyterLab in headless Chromium.
 
 `make test-slow` installs the browser. With `REHEARSAL_SCREENSHOTS=FOLDER`, the test saves
 pictures there; `explore.png` is the one in the README.
@@ -32,6 +32,26 @@ LAB_SETTINGS = {
     "notebook-extension/tracker": {"windowingMode": "none"},
     "apputils-extension/notification": {"fetchNews": "false", "checkForUpdates": False},
 }
+TITLE = r"From $5 to $7, 50% of \(x\) <i>"
+# Cells that follow those of the quickstart, by the name of their screenshot.
+EXTRA_CELLS = {
+    "cost-sweep": f"""
+priced = Plan(
+    title={TITLE!r},
+    model={{"name": "gemma3-27b", "sequence_length": 8192}},
+    batch={{"global": 512}},
+    training={{"library": "torchtitan"}},
+    cluster={{"device": "h100", "nodes": 8, "gpus_per_node": 8}},
+    run={{"tokens": 200e9}},
+)
+scale(priced, {{"node_mtbf": ["264 d", "12 h"], "device": ["h100", "b200"]}})""",
+    "cluster-search": """
+from rehearsal import search
+small = priced.replace(model="llama3.2-1b", global_=16, nodes=1, library="ddp")
+search(small, over={"device": ["h100", "b200"]}, objective="cost")""",
+    "oom": "simulate(priced.replace(micro=4))",
+}
+CONTROL_CELL = 'from IPython.display import HTML; HTML("<p>$x^2$</p>")'
 FOLDER_VARIABLES = (
     *("JUPYTER_CONFIG_DIR", "JUPYTER_DATA_DIR", "JUPYTER_RUNTIME_DIR", "IPYTHONDIR"),
     *("JUPYTERLAB_SETTINGS_DIR", "JUPYTERLAB_WORKSPACES_DIR"),
@@ -40,10 +60,14 @@ FOLDER_VARIABLES = (
 
 @pytest.fixture
 def quickstart_url(tmp_path):
-    """Serve a copy of the quickstart notebook, without its stored outputs, on loopback."""
+    """Serve the quickstart notebook with more cells and no stored outputs on loopback."""
     served = tmp_path / "served"
     shutil.copytree(ROOT / "plans", served / "plans")
     notebook = json.loads((ROOT / "notebooks" / "quickstart.ipynb").read_text(encoding="utf-8"))
+    notebook["cells"] += [
+        {"cell_type": "code", "id": name, "metadata": {}, "source": source}
+        for name, source in {**EXTRA_CELLS, "control": CONTROL_CELL}.items()
+    ]
     for cell in notebook["cells"]:
         if cell["cell_type"] == "code":
             cell.update(outputs=[], execution_count=None)
@@ -119,6 +143,24 @@ def type_into(panel, label, text):
     field.press("Enter")
 
 
+def check_dollars_and_widths(page):
+    """Check that results show their text as it is, and need no horizontal scrolling."""
+    *cells, control = page.locator(".jp-CodeCell").all()[-len(EXTRA_CELLS) - 1 :]
+    expect(control.locator("mjx-container")).to_have_count(1)  # so MathJax has run
+    for name, cell in zip(EXTRA_CELLS, cells, strict=True):
+        result = cell.locator(".rehearsal")
+        save_screenshot(result, name)
+        assert len(re.findall(r"\$\d[\d,.]{2,}", result.text_content())) >= 2, name
+    sweep_text, _, oom_text = (cell.locator(".rehearsal").inner_text() for cell in cells)
+    assert TITLE in sweep_text
+    assert TITLE in oom_text
+    assert "would fit with" in oom_text
+    assert page.locator(".rehearsal mjx-container").count() == 0
+    for table in page.locator(".rehearsal table:visible").all():
+        cell_width = table.evaluate("table => table.closest('.rehearsal').clientWidth")
+        assert table.bounding_box()["width"] <= cell_width + 1, table.inner_text()
+
+
 def test_quickstart_runs_and_a_changed_control_changes_the_figures(quickstart_url, page):
     page.goto(quickstart_url)
     run_all_cells(page)
@@ -128,6 +170,7 @@ def test_quickstart_runs_and_a_changed_control_changes_the_figures(quickstart_ur
     expect(outputs.filter(has_text="Traceback")).to_have_count(0)
     expect(outputs.locator("img")).to_have_count(3)
     assert all(outputs.locator("img").evaluate_all("all => all.map(img => img.naturalWidth)"))
+    check_dollars_and_widths(page)
 
     plan = Plan.load(ROOT / "plans" / "llama3-70b-64gpu.toml").replace(tokens=100e9)
     panel = page.locator(".rehearsal-explorer")

@@ -12,6 +12,7 @@ from typing_extensions import override
 from rehearsal.simulator.analyses.scaling.scaling_report import build_scaling_report
 from rehearsal.simulator.analyses.scaling.scaling_result import Scaling
 from rehearsal.simulator.analyses.scaling.sweep import SweepValues, sweep_plan
+from rehearsal.simulator.output.notebook import notebook_html
 from rehearsal.simulator.output.reporting.dataframes import Tabular
 from rehearsal.simulator.output.reporting.labels import plan_name
 from rehearsal.simulator.planning.plan import Plan
@@ -78,6 +79,7 @@ class ScalingStudy(Tabular):
         names = ", ".join(plan_name(scaling.plan) for scaling in self.scalings)
         return f"<ScalingStudy: {names}, {len(self.rows)} points>"
 
+    @notebook_html
     def _repr_html_(self) -> str:
         return build_scaling_report(self.scalings).to_html()
 

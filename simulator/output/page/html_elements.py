@@ -60,16 +60,25 @@ def _render_bar_row(row: BarRow) -> str:
 
 
 def render_definition_list(rows: Iterable[tuple[str, ...]], css_class: str) -> str:
-    """Render `(name, value)` or `(name, value, detail)` rows as a definition list."""
+    """Render `(name, value)` or `(name, value, detail)` rows as a definition list.
+
+    An indented value without a name, such as a library's flags, is a detail of the row before it.
+    """
+    entries: list[list[str]] = []
+    for name, text, *details in rows:
+        if entries and not name and text.startswith(" "):
+            entries[-1] += [text.lstrip(), *details]
+        else:
+            entries.append([name, text, *details])
     items_html = (
         f"<div><dt>{escape(name)}</dt><dd>{escape(text)}{_render_small(*detail)}</dd></div>"
-        for name, text, *detail in rows
+        for name, text, *detail in entries
     )
     return f'<dl class="{css_class}">{"".join(items_html)}</dl>'
 
 
-def _render_small(text: str = "") -> str:
-    return f"<small>{escape(text)}</small>" if text else ""
+def _render_small(*lines: str) -> str:
+    return "".join(f"<small>{escape(line)}</small>" for line in lines if line)
 
 
 def render_collapsible(summary: str, text: str) -> str:
