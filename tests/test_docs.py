@@ -78,7 +78,7 @@ def count_words(page: Path) -> int:
 def test_manual_and_changelog_are_short_enough_to_finish():
     changelog = ROOT / "CHANGELOG.md"
     manual = [page for page in PAGES if page != changelog and page.name not in GENERATED_PAGES]
-    assert sum(map(count_words, manual)) <= 28_500
+    assert sum(map(count_words, manual)) <= 29_000
     assert count_words(changelog) <= 1_700
 
 

@@ -135,7 +135,7 @@ def guess_lora_from_count(
     else:
         reason = "no common LoRA setting gives that number; set model.lora_rank if it is LoRA"
         line = f"the job trains {count:,} of {num_parameters:,} parameters"
-        builder.warn(line, reason, key="model.lora_rank")
+        builder.warn(line, reason, key="model.adapter_rank")
 
 
 def _build_shape_and_count(
