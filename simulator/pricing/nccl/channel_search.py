@@ -89,6 +89,8 @@ def corrected_tuner_time(estimate: TunerEstimate, size: Bytes, topology: NcclTop
     Source: an 8 B ring collective on 2 x 8 A100 takes 93 us, where NCCL's tuner
         expects 68 us (NVIDIA/nccl, issue 812).
     """
+    if estimate.algorithm == "pat":  # its estimate counts the rank's own shard, which is not sent
+        size *= 1 - 1 / topology.num_ranks
     slowdown = topology.nic_slowdown if topology.num_nodes > 1 else topology.fabric_slowdown
     transfer_time = estimate.transfer_time(size) * slowdown
     if estimate.correction_factors and topology.num_nodes > 1:
