@@ -293,6 +293,8 @@ def _domains_as_nodes(plan):
     domain = plan["cluster.nvlink_domain"]
     nodes_per_domain = domain // plan["cluster.devices_per_node"]
     nics_key = "cluster.network.adapters_per_node"
+    if (num_links := max(_max_links_per_node(plan))) > 1:  # each host keeps its own cables
+        plan = plan | {"cluster.network.topology": "star", nics_key: num_links * plan[nics_key]}
     return plan | {
         "cluster.nodes": ceil(plan["cluster.nodes"] / nodes_per_domain),
         "cluster.devices_per_node": domain,

@@ -356,11 +356,15 @@ def folding_equals_full(case):
     times = folded.step_time_s, full.step_time_s
     if not _differ(*times):
         return
+    routes_limit = FOLDED_ROUTES_RTOL * max(times)
+    if case.settings.cluster.node is not None:
+        # GPUs have different paths to the NICs, and in lockstep each send takes the longest time.
+        routes_limit = max(routes_limit, _max_lockstep_delay(folded, full, "send"))
     if abs(times[0] - times[1]) <= _max_scalar_delay(case):
         # Exception: the rounds of a scalar all-reduce take a few bytes' time from different
         # replicas' messages. Folded into one flow, those messages wait for each of them.
         case.exceptions["folded_scalars"] = times[0] / times[1]
-    elif _has_unequal_routes(case) and not _differ(*times, FOLDED_ROUTES_RTOL):
+    elif _has_unequal_routes(case) and abs(times[0] - times[1]) <= routes_limit:
         # Exception: where the routes of replicas differ, their messages end at
         # different times, and folding keeps all replicas in lockstep.
         case.exceptions["folded_routes"] = times[0] / times[1]
@@ -405,14 +409,15 @@ def _max_misplaced_slowdown(result):
 
 
 def _has_unequal_routes(case):
-    """Whether the topology is irregular, or some ranks are nearer to a parameter server."""
+    """Whether the topology is irregular, some ranks are nearer to a server, or NVLink joins some."""
     topology = case.plan.get("cluster.network.topology")
     has_servers = case.settings.synchronization.scheme == "parameter-server"
     has_servers |= case.settings.synchronization.algorithm == "parameter-server"
     is_irregular = topology in {"wheel", "random"} or case.settings.cluster.node is not None
     is_irregular |= case.plan.get("cluster.network.multipath") == "hashed"
     is_irregular |= case.plan.get("cluster.sites.count", 1) > 1
-    return is_irregular or (has_servers and topology is not None)
+    has_domains = case.plan.get("cluster.nvlink_domain", 0) > case.plan["cluster.devices_per_node"]
+    return is_irregular or ((has_servers or has_domains) and topology is not None)
 
 
 def _pushes_tensor_shards(case):
