@@ -409,7 +409,7 @@ def _max_misplaced_slowdown(result):
 
 
 def _has_unequal_routes(case):
-    """Whether the topology is irregular, some ranks are nearer to a server, or NVLink joins some."""
+    """Whether the topology is irregular, or some ranks are nearer to a server or share NVLink."""
     topology = case.plan.get("cluster.network.topology")
     has_servers = case.settings.synchronization.scheme == "parameter-server"
     has_servers |= case.settings.synchronization.algorithm == "parameter-server"
