@@ -145,7 +145,8 @@ def run_page_examples(text: str, capsys) -> None:
     for language, code in re.findall(r"^```(\w+)\n(.*?)^```$", text, re.MULTILINE | re.DOTALL):
         if language == "text":
             assert code in output
-        elif language == "python":
+            continue
+        if language == "python":
             exec(code, {})
         elif language == "sh":
             for line in re.findall(r"^simulate (.*)$", code, re.MULTILINE):
