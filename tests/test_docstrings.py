@@ -90,6 +90,8 @@ def test_formula_doctests_pass(module):
 
 # Other modules with doctests.
 OTHER_DOCTEST_MODULES = [
+    "rehearsal.simulator.analyses.plot_elements",
+    "rehearsal.simulator.output.table",
     "rehearsal.simulator.output.reporting.table_formatting",
     "rehearsal.simulator.planning.text.toml_writer",
     "rehearsal.simulator.planning.rules.parallel_sizes",

@@ -13,7 +13,7 @@ from rehearsal.simulator.errors import PlanError
 from rehearsal.simulator.output.reporting.text_layout import REPORT_WIDTH
 from rehearsal.simulator.planning.plan import Plan
 from rehearsal.simulator.planning.plan_source import PlanSource
-from rehearsal.simulator.planning.tables.key_aliases import usual_key
+from rehearsal.simulator.planning.tables.key_aliases import display_key
 from rehearsal.simulator.planning.tables.section_registry import plan_keys
 from rehearsal.simulator.planning.text.overrides import Overrides, parse_value, to_overrides
 from rehearsal.simulator.planning.text.toml_writer import toml_value
@@ -71,7 +71,7 @@ def build_learn_command(
     }
     # `--scheme` replaces the whole table.
     settings = _format_assignments(
-        {usual_key(k): v for k, v in changes.items() if not k.startswith(_TABLE)}
+        {display_key(str(k)): v for k, v in changes.items() if not k.startswith(_TABLE)}
     )
     options = [
         *(f"--set {setting}" for setting in settings),

@@ -23,7 +23,7 @@ from rehearsal.simulator.output.plot.style import (
 )
 from rehearsal.simulator.output.reporting.labels import MIN_VISIBLE_FRACTION
 from rehearsal.simulator.output.reporting.table_formatting import format_seconds
-from rehearsal.simulator.output.table_report import wrap_paragraphs
+from rehearsal.simulator.output.reporting.text_layout import wrap_paragraphs
 from rehearsal.simulator.prediction.sweeping.points import PointMetrics, SweepPoint, short_names
 from rehearsal.topologies.units import Ratio, convert_to_unit
 

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Callable, Iterable, Mapping, Sequence
-from dataclasses import asdict
+from dataclasses import asdict, replace
 from operator import attrgetter, itemgetter
 from textwrap import fill
 from typing import Any
@@ -134,6 +134,7 @@ DURATION_INTERVAL = metric_column(
     _get_duration_interval,
     format=lambda bounds: format_interval(bounds, format_duration),
     priority=7,
+    role="answer",
 )
 COST_INTERVAL = metric_column(
     None,
@@ -141,6 +142,7 @@ COST_INTERVAL = metric_column(
     _get_cost_interval,
     format=lambda bounds: format_interval(bounds, format_dollars),
     priority=7,
+    role="answer",
 )
 ENERGY = _run_column(
     "energy_j",
@@ -259,7 +261,9 @@ def list_verdict_columns(*, has_run: bool) -> list[PointColumn]:
 
 def list_run_table_columns(*, has_energy: bool, is_by_cost: bool = False) -> list[PointColumn]:
     """Return the columns that a table displays of whole runs, with the interval of one total."""
-    totals = [COST, COST_INTERVAL] if is_by_cost else [DURATION_INTERVAL, COST]
+    totals = [DURATION_INTERVAL, COST]
+    if is_by_cost:
+        totals = [replace(COST, role="answer"), COST_INTERVAL]
     return [DURATION, *totals, *[ENERGY] * has_energy, GOODPUT]
 
 
@@ -268,7 +272,7 @@ def list_setting_columns(settings: Sequence[Mapping[str, Any]]) -> list[Column[M
     columns: list[Column[Mapping[str, Any]]] = []
     for key, name in short_names(tuple(settings[0]) if settings else ()).items():
         values = [row[key] for row in settings]
-        column = Column(
+        column: Column[Mapping[str, Any]] = Column(
             key,
             name,
             itemgetter(key),

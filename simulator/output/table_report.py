@@ -2,17 +2,12 @@
 
 from __future__ import annotations
 
-import re
-from collections.abc import Iterable, Sequence
+from collections.abc import Sequence
 from dataclasses import dataclass
 from html import escape
-from textwrap import wrap
 
-from rehearsal.simulator.output.reporting.text_layout import REPORT_WIDTH
+from rehearsal.simulator.output.reporting.text_layout import REPORT_WIDTH, wrap_paragraphs
 from rehearsal.simulator.output.table import Table
-
-_SPACE_IN_FIGURE = re.compile(r"(?<=\d) (?=%|(?:[mu]?s|min|h|d|GiB)\b)| (?=[=…])|(?<=[=…]) ")
-_NO_BREAK_SPACE = "\N{NO-BREAK SPACE}"
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -59,21 +54,6 @@ class TableReport:
             _render_lines("<p><small>{}</small></p>", self.details),
         )
         return "".join(sections)
-
-
-def wrap_paragraphs(paragraphs: Iterable[str], width: int = REPORT_WIDTH) -> list[str]:
-    """Return lines with a hanging indent; no line ends within a figure or a `key = value`."""
-    return [
-        line.replace(_NO_BREAK_SPACE, " ")
-        for paragraph in paragraphs
-        for line in wrap(
-            _SPACE_IN_FIGURE.sub(_NO_BREAK_SPACE, paragraph),
-            width,
-            subsequent_indent=" " * (5 if paragraph.startswith("  ") else 2),
-            break_long_words=False,
-            break_on_hyphens=False,
-        )
-    ]
 
 
 def _render_lines(template: str, lines: Sequence[str]) -> str:

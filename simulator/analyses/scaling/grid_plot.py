@@ -15,7 +15,7 @@ from rehearsal.simulator.analyses.scaling.scaling_data import ScalingData
 from rehearsal.simulator.analyses.scaling.scaling_summary import rank_points
 from rehearsal.simulator.analyses.scaling.sweep_view import SweepView
 from rehearsal.simulator.output.plot.style import ALERT_COLOUR, contrasting_text_colour
-from rehearsal.simulator.output.table_report import wrap_paragraphs
+from rehearsal.simulator.output.reporting.text_layout import wrap_paragraphs
 
 _CHAR_WIDTH, _LINE_HEIGHT, _MARGIN = 0.075, 0.165, 0.15  # inches
 _MAX_TABLE_WIDTH = 140  # characters

@@ -265,9 +265,9 @@ def draw_bars(scalings: Sequence[ScalingData]) -> Figure:
     figure = Figure(figsize=(9.5, 0.6 + sum(heights)), layout="constrained")
     panels = figure.subplots(len(scalings), squeeze=False, height_ratios=heights).flat
     for axes, scaling, series in zip(panels, scalings, ranked, strict=True):
-        title = scaling.title + f", fastest {_MAX_BARS} of {len(series)}" * (
-            len(series) > _MAX_BARS
-        )
+        title = scaling.title
+        if len(series) > _MAX_BARS:
+            title += f", fastest {_MAX_BARS} of {len(series)}"
         if len(scalings) == 1:
             set_figure_title(figure, fill(title, _TITLE_WIDTH))
         else:

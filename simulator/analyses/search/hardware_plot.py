@@ -35,7 +35,7 @@ from rehearsal.simulator.output.plot.style import (
     set_figure_title,
 )
 from rehearsal.simulator.output.reporting.labels import pluralize
-from rehearsal.simulator.output.table_report import wrap_paragraphs
+from rehearsal.simulator.output.reporting.text_layout import wrap_paragraphs
 from rehearsal.simulator.prediction.sweeping.points import RunFigures, get_run
 from rehearsal.topologies.units import convert_to_unit, format_dollars
 

@@ -149,9 +149,8 @@ def list_layout_columns(points: Sequence[SweepPoint]) -> list[PointColumn]:
 
     shown = [NODES, *SETTING_COLUMNS]
     for column in _TIE_BREAKERS:
-        if count_distinct(shown) < len(points) and count_distinct(
-            [*shown, column]
-        ) > count_distinct(shown):
+        num_distinct = count_distinct(shown)
+        if num_distinct < len(points) and count_distinct([*shown, column]) > num_distinct:
             shown.append(column)
     needed, num_distinct = shown, count_distinct(shown)
     for column in sorted(SETTING_COLUMNS, key=lambda column: column.priority or 0):

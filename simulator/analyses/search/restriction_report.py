@@ -24,6 +24,7 @@ from rehearsal.simulator.analyses.search.search_data import SearchData, get_show
 from rehearsal.simulator.output.reporting.table_formatting import format_rate
 from rehearsal.simulator.output.table import build_row
 from rehearsal.simulator.planning.libraries.application import check_library_support
+from rehearsal.simulator.planning.libraries.layout_support_check import UNSUPPORTED
 from rehearsal.simulator.planning.tables.key_aliases import shortest_name
 from rehearsal.simulator.prediction.sweeping.points import format_settings
 
@@ -38,7 +39,6 @@ _OUTCOMES = {
     "money": ("the run would cost {}", COST),
     "energy": ("the run would use {}", ENERGY),
 }
-_UNSUPPORTED = " does not support "  # in each problem of `check_library_support`
 _FIGURES = (DEVICES, metric_column("step_time_s"), DURATION, COST, ENERGY)
 
 
@@ -100,11 +100,9 @@ def _format_gain(search: SearchData, restriction: Restriction) -> str:
         f"With {' and '.join(actions)}, {template.format(figure.format_cell(better))}"
         f" instead of {figure.format_cell(winner)}, {change} ({sizes})"
     )
-    features = [
-        problem.partition(_UNSUPPORTED)[2] for problem in _list_launch_problems(restriction)
-    ]
+    features = [problem.partition(UNSUPPORTED)[2] for problem in _list_launch_problems(restriction)]
     if features:
-        text += f", but {restriction.library}{_UNSUPPORTED}{', or '.join(features)}"
+        text += f", but {restriction.library}{UNSUPPORTED}{', or '.join(features)}"
     return f"{text}."
 
 

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-from collections.abc import Sequence
 from textwrap import fill
 
 from matplotlib.axes import Axes
@@ -30,8 +29,8 @@ from rehearsal.simulator.output.plot.style import (
     TEXT_COLOUR,
     set_figure_title,
 )
+from rehearsal.simulator.output.reporting.text_layout import wrap_paragraphs
 from rehearsal.simulator.output.table import DASH, Table
-from rehearsal.simulator.output.table_report import wrap_paragraphs
 from rehearsal.simulator.prediction.sweeping.points import PointMetrics, SweepPoint
 from rehearsal.topologies.units import convert_to_unit
 
@@ -44,7 +43,7 @@ def draw_search(search: SearchData) -> Figure:
     """Plot each parallel layout's step time breakdown and peak memory, best on top."""
     points = [point for point in search.points if point.measures]
     settings = Table.build(list_layout_columns(points), points).hide_constants()
-    labels = _label_layouts(search, points, settings)
+    labels = [_label_layout(search, point, settings, row) for row, point in enumerate(points)]
     subtitle = wrap_paragraphs([*settings.notes, *format_gains(search)], _SUBTITLE_WIDTH)
     lines_per_row = 2 + max((label.count("\n") for label in labels), default=0)
     height = 1.6 + _LINE_HEIGHT * (lines_per_row * len(points) + len(subtitle))
@@ -62,29 +61,27 @@ def draw_search(search: SearchData) -> Figure:
     return figure
 
 
-def _label_layouts(search: SearchData, points: Sequence[SweepPoint], settings: Table) -> list[str]:
-    """Label each layout by the settings that vary, except those that it does not use."""
-    labels = []
-    for row, point in enumerate(points):
-        cells = {column.heading: column.cells[row] for column in settings.columns}
-        phrases = [
-            heading if cell == "yes" else cell if heading == "schedule" else f"{heading} {cell}"
-            for heading, cell in cells.items()
-            if cell != DASH
-            and heading not in _GENERATOR_HEADINGS
-            and (cell != "1" or heading not in _SIZE_HEADINGS)
-        ]
-        layout, lines = Layout.from_point(point), ["yours:" if point is search.own else ""]
-        if layout.generator_gpus is not None:
-            lines = [f"{lines[0]} {describe_generators(layout)};", "trainer"]
-        for phrase in phrases or [format_parallel_sizes(layout)]:
-            if len(f"{lines[-1]} {phrase}") > _LABEL_WIDTH:
-                lines.append("")
-            lines[-1] += f" {' '.join(phrase.split())},"
-        labels.append(
-            "\n".join(fill(line.strip(), _LABEL_WIDTH + 1) for line in lines if line).rstrip(",")
-        )
-    return labels
+def _label_layout(search: SearchData, point: SweepPoint, settings: Table, row: int) -> str:
+    """Label a layout by its row of the settings that vary, breaking lines between settings."""
+    layout, lines = Layout.from_point(point), ["yours:" if point is search.own else ""]
+    if layout.generator_gpus is not None:
+        lines = [f"{lines[0]} {describe_generators(layout)};", "trainer"]
+    phrases = (_describe_setting(column.heading, column.cells[row]) for column in settings.columns)
+    for phrase in [*filter(None, phrases)] or [format_parallel_sizes(layout)]:
+        if len(f"{lines[-1]} {phrase}") > _LABEL_WIDTH:
+            lines.append("")
+        lines[-1] += f" {phrase},"
+    return "\n".join(fill(line.strip(), _LABEL_WIDTH + 1) for line in lines if line).rstrip(",")
+
+
+def _describe_setting(heading: str, cell: str) -> str:
+    """Return a phrase such as `TP 4`; empty for an unused setting, or one of the generators."""
+    is_unused = cell == DASH or (cell == "1" and heading in _SIZE_HEADINGS)
+    if is_unused or heading in _GENERATOR_HEADINGS:
+        return ""
+    if heading == "schedule":
+        return cell
+    return heading if cell == "yes" else f"{heading} {cell}"
 
 
 def _draw_memory_bars(axes: Axes, rows: list[PointMetrics]) -> None:

@@ -10,23 +10,36 @@ from itertools import zip_longest
 REPORT_WIDTH = 100  # columns
 _LABEL_WIDTH = 13
 _NO_BREAK_SPACE = "\N{NO-BREAK SPACE}"
-# The spaces in `key = value` and `x 2.5`, and the one between a number and its unit.
-_BINDING_SPACE = re.compile(r" (?==)|(?<==) |(?<= x) (?=\d)|(?<=\d) (?=[A-Za-z]{1,3}\b)")
+# The spaces in `key = value`, `1 … 2` and `x 2.5`, and the one between a number and its unit.
+_BINDING_SPACE = re.compile(r" (?=[=…])|(?<=[=…]) |(?<= x) (?=\d)|(?<=\d) (?=%|[A-Za-z]{1,3}\b)")
 
 
 def wrap_line(text: str, prefix: str = "") -> str:
     """Wrap a line after a prefix, and align its continuation with its first word."""
     words = text.lstrip()
     prefix += text.removesuffix(words)
-    wrapped = textwrap.fill(
-        _BINDING_SPACE.sub(_NO_BREAK_SPACE, words),
-        REPORT_WIDTH,
+    return "\n".join(_wrap(words, REPORT_WIDTH, prefix, len(prefix)))
+
+
+def wrap_paragraphs(paragraphs: Iterable[str], width: int = REPORT_WIDTH) -> list[str]:
+    """Return lines with a hanging indent, which is deeper for the indented items of a list."""
+    return [
+        line
+        for paragraph in paragraphs
+        for line in _wrap(paragraph, width, "", indent=5 if paragraph.startswith("  ") else 2)
+    ]
+
+
+def _wrap(text: str, width: int, prefix: str, indent: int) -> list[str]:
+    lines = textwrap.wrap(
+        _BINDING_SPACE.sub(_NO_BREAK_SPACE, text),
+        width,
         initial_indent=prefix,
-        subsequent_indent=" " * len(prefix),
+        subsequent_indent=" " * indent,
         break_long_words=False,
         break_on_hyphens=False,
     )
-    return wrapped.replace(_NO_BREAK_SPACE, " ")
+    return [line.replace(_NO_BREAK_SPACE, " ") for line in lines]
 
 
 def label_lines(label: str, lines: Iterable[str]) -> list[tuple[str, str]]:

@@ -16,6 +16,9 @@ from rehearsal.simulator.planning.tables.synchronization import SynchronizationS
 from rehearsal.simulator.planning.tables.value_types import AmaxReductionGroup, Precision
 from rehearsal.simulator.planning.text.toml_writer import toml_value
 
+UNSUPPORTED = " does not support "
+"""What separates the library from the feature in the problem of an issue."""
+
 
 class TrainingKeys(Protocol):
     """The keys of `[training]` that records read. That section itself is built from the records."""
@@ -160,7 +163,7 @@ class LibrarySupport:
     def check(self, plan: PlanSections, library: str) -> Iterator[PlanIssue]:
         """Yield an issue for each setting of `plan` that `library` cannot launch."""
         for key, name, hint in self._iter_unsupported(plan):
-            problem = f"{library} does not support {name}"
+            problem = f"{library}{UNSUPPORTED}{name}"
             yield PlanIssue(f"parallelism.{key}", problem, hint, related_keys=("training.library",))
 
     def _iter_unsupported(self, plan: PlanSections) -> Iterator[tuple[str, str, str]]:
