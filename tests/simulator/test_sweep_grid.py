@@ -61,7 +61,8 @@ def split_table(text, first_heading):
 
 
 def extract_command(text):
-    return shlex.split(text[text.rindex("  simulate learn ") :].replace("\\\n", ""))[1:]
+    command = text[text.rindex("  simulate learn ") :].partition("\n\n")[0]
+    return shlex.split(command.replace("\\\n", ""))[1:]
 
 
 def list_cells(figure):
