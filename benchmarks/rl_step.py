@@ -50,7 +50,7 @@ def make_run(plan: Plan) -> Callable[[], float]:
     def run() -> float:
         extra = next(extra_tokens)
         lengths = {"response_length": 3000 + extra, "max_response_length": 7992 + extra}
-        simulate(plan.replace(**lengths)).to_json(assumptions=False)
+        simulate(plan.replace(**lengths)).to_json()
         return 1
 
     return run

@@ -18,6 +18,7 @@ from rehearsal.simulator.prediction.step.job import build_job, build_job_graph
 from rehearsal.simulator.prediction.step.simulated_step import run_ops
 from tests.conftest import clear_caches
 from tests.laws.small_plans import small_plan_sections
+from tests.oracles.plan_generator import generate_plan
 from tests.simulator.plan_fuzzer import random_value, schemas_by_key
 
 SECTIONS = {"model", "batch", "parallelism", "training", "synchronization", "cluster"}
@@ -155,6 +156,26 @@ def test_batch_sizes_and_gpus_predict_the_same_with_warm_and_cold_caches(changes
     for each, warm_result in zip(plans, warm_results, strict=True):
         clear_caches()
         assert exact_summary(each) == warm_result
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("seed", range(6))
+def test_variants_of_a_generated_plan_predict_the_same_with_warm_and_cold_caches(seed):
+    plan = Plan.from_mapping({}, generate_plan(seed)[0])
+
+    def predict_json(changes):
+        try:
+            return repr(simulate(plan.replace(changes)).to_json())
+        except RehearsalError as error:
+            return str(error)
+
+    variants = [{"batch.global": 2 * plan.batch.global_}, {"cluster.device": "h200"}]
+    predict_json({})  # fills the caches
+    warm_results = [predict_json(changes) for changes in variants]
+    assert any(result.startswith("{") for result in warm_results)
+    for changes, warm_result in zip(variants, warm_results, strict=True):
+        clear_caches()
+        assert predict_json(changes) == warm_result, changes
 
 
 def test_batch_sizes_share_the_short_step_that_they_are_extrapolated_from():
