@@ -420,8 +420,8 @@ def _compute_node_spread(
     straddles_nodes = devices_per_node % block_size != 0 and ranks_per_stage * pp > devices_per_node
     is_aligned = block_size % devices_per_node == 0 and devices_per_node % stride == 0
     num_groups = ranks_per_stage * pp / group_size
-    num_flows = stride if is_aligned else min(2 * stride, num_groups)
-    return NodeSpread(group_size, straddles_nodes, num_flows)
+    num_sharing = stride if is_aligned else min(2 * stride, num_groups)
+    return NodeSpread(group_size, straddles_nodes, num_sharing)
 
 
 def _stages_cross_nodes(
