@@ -252,7 +252,8 @@ def _power_sgd_rounds(
     column_bytes = (dtype_bytes * n * r * (r + 1) / 2 for r, n, _ in shapes)
     num_launches = sum(_NORMALIZE_KERNELS * r + _PROJECTION_KERNELS * (r - 1) for r, _, _ in shapes)
     orthogonalize = memory_kernel("Gram-Schmidt", 3 * sum(column_bytes), launches=num_launches)
-    vector_bytes = grad_bytes - matrix_bytes
+    # Shards have at least one row, so the matrices can exceed an equal share of the gradients.
+    vector_bytes = max(grad_bytes - matrix_bytes, 0.0)
     vector_messages = (
         (_compressed_message("vectors", "all-reduce", vector_bytes),) if vector_bytes else ()
     )
