@@ -18,6 +18,7 @@ from rehearsal.simulator.output.page.sensitivity import Sensitivity
 from rehearsal.simulator.output.reporting.assumptions import (
     format_alternative,
     format_other_guesses,
+    list_assumption_lines,
 )
 from rehearsal.simulator.output.reporting.citations import format_sources
 from rehearsal.simulator.output.reporting.labels import (
@@ -140,8 +141,7 @@ def _iter_context_rows(result: Prediction) -> Iterator[tuple[str, ...]]:
     if site_rows := list(iter_site_rows(result)):
         yield "sites", "; ".join(text for _, text in site_rows)
     yield "layout", "; ".join(list_layout_lines(result))
-    for assumption in select_leading(result):
-        yield "assumed", assumption.description, format_alternative(result, assumption)
+    yield from label_lines("assumed", list_assumption_lines(result, select_leading(result)))
     if guesses := format_other_guesses(result):
         yield "also guessed", guesses
     yield "accuracy", format_accuracy(result)

@@ -1,0 +1,47 @@
+"""Measure the CPU time of the README's command, against the same in another checkout.
+
+A checkout of version 0.4 shows what the effects of the assumptions cost.
+
+    python benchmarks/report_time.py CHECKOUT [--repeats 9] [--plan FILE]
+"""
+
+from __future__ import annotations
+
+import argparse
+import sys
+from functools import partial
+from pathlib import Path
+
+from bench_utils import (
+    cpu_times_by_run,
+    format_median_range,
+    format_ratio,
+    run_interleaved,
+    time_process,
+)
+
+ROOT = Path(__file__).parents[1]
+
+
+def main() -> None:
+    """Print the CPU time of a report in both checkouts, and their ratio."""
+    parser = argparse.ArgumentParser(description=__doc__)
+    parser.add_argument("checkout", type=Path)
+    parser.add_argument("--repeats", type=int, default=9)
+    parser.add_argument("--plan", type=Path, default=ROOT / "plans" / "llama3-70b-64gpu.toml")
+    options = parser.parse_args()
+    # Without -P, the current folder would come before either checkout.
+    command = [sys.executable, "-P", "-m", "rehearsal", str(options.plan)]
+    runs = {}
+    for name, root in {"other": options.checkout, "this": ROOT}.items():
+        environment = {"PYTHONPATH": str(root), "PYTHONDONTWRITEBYTECODE": ""}
+        runs[name] = partial(time_process, command, environment=environment)
+    times = cpu_times_by_run(run_interleaved(runs, options.repeats))
+    print(f"{options.plan.name}: CPU seconds, x the other checkout")
+    for name, values in times.items():
+        ratio = format_ratio(values, times["other"], ".2f")
+        print(f"  {name:<8}{format_median_range(values):<28}{ratio}")
+
+
+if __name__ == "__main__":
+    main()
