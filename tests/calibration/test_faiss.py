@@ -68,7 +68,7 @@ def test_missing_faiss_error_names_the_extra_to_install(plan, monkeypatch):
         ("similarity_search.vectors", 2.0 * MAX_VECTORS),
         ("similarity_search.cells", 100_000),
         ("similarity_search.passing", 0.5),
-        ("cluster.devices_per_node", 2 * MAX_DEVICES),
+        ("cluster.gpus_per_node", 2 * MAX_DEVICES),
     ],
 )
 def test_real_faiss_search_rejects_unsupported_settings_and_names_the_key(plan, key, value):

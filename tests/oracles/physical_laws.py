@@ -46,7 +46,7 @@ class PlanCase:
     def json(self):
         if is_collective(self.plan):
             return collective_json(self.plan)
-        return self.result.to_json(assumptions=False)
+        return self.result.to_json()
 
     @property
     def time(self):
@@ -368,18 +368,22 @@ def folding_equals_full(case):
         # Exception: where the routes of replicas differ, their messages end at
         # different times, and folding keeps all replicas in lockstep.
         case.exceptions["folded_routes"] = times[0] / times[1]
+    elif case.result.routed and not _differ(case.time, _time_every_message(case)):
+        # Exception: unfolded, a tree is one flow in both directions of a link at once, so two trees
+        # miss each other. The default is right, since it equals simulating each of their messages.
+        case.exceptions["unfolded_flows"] = ratio
     else:
         yield f"{folded.step_time_s:.9g} s, but {full.step_time_s:.9g} s unfolded"
+
+
+def _time_every_message(case):
+    return simulate(case.loaded, is_folded=False, is_expanded=True).step_time_s
 
 
 def _max_lockstep_delay(folded, full, op):
     """Return what folding adds to a longer step by timing all groups' messages of `op` as one."""
     folded_time, full_time = (
-        sum(
-            row["alone_s"]
-            for row in result.to_json(assumptions=False)["messages"]
-            if row["op"] == op
-        )
+        sum(row["alone_s"] for row in result.to_json()["messages"] if row["op"] == op)
         for result in (folded, full)
     )
     is_longer = folded.step_time_s > full.step_time_s
