@@ -308,7 +308,7 @@ def test_scaling_plot_legend_names_one_curve_per_link(resnet):
     figure = scale(resnet, {NODES_KEY: [1, 2, 4], "cluster.network.link": links}).plot()
     legend = figure.axes[1].get_legend()
     names = [text.get_text() for text in legend.get_texts()]
-    assert names[:2] == [f"link = {link}" for link in links]
+    assert names[:2] == list(links)
     for handle in legend.legend_handles[:2]:
         lines = [line for line in figure.axes[0].lines if line.get_color() == handle.get_color()]
         assert [len(line.get_xdata()) for line in lines] == [3]
