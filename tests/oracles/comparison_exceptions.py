@@ -170,7 +170,9 @@ def _repeats(case, kind):
     if is_collective(case.plan) or not case.result.rollout or kind.name == WEIGHT_SYNC:
         return 1
     trainer = case.json["rollout"]["trainer"]
-    return trainer["updates"] * len(trainer["update_s"]) * RL_UPDATE_SLOWDOWN
+    # The forward pass that scores a model has at most the messages of its update.
+    num_passes = len(trainer["update_s"]) * RL_UPDATE_SLOWDOWN + len(trainer["logprob_s"])
+    return trainer["updates"] * num_passes
 
 
 def _iter_message_limits(worse, better, kind, rows):
