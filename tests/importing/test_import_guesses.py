@@ -92,6 +92,7 @@ def test_every_report_of_the_saved_plan_shows_guesses_and_dropped_settings(tmp_p
     for name, report in reports.items():
         assert "guessed cluster.device" in report, name
         assert "not in the plan: odd_option = 3" in report, name
+    assert "<h2>Assumptions</h2>" in reports["page"]
     content = result.to_json()["imported"]
     assert {guess["key"] for guess in content["guesses"]} == {"cluster.device", LINK, NICS}
     assert [entry["setting"] for entry in content["dropped"]] == ["odd_option = 3"]

@@ -63,7 +63,7 @@ def test_report_has_all_sections_in_order(page, result):
         page_text.index(text)
         for text in (
             *("The full run takes", "Step time breakdown", "Sensitivity"),
-            *("What if", "Timeline", "Peak memory per GPU", "Assumptions", "Provenance"),
+            *("What if", "Timeline", "Peak memory per GPU", "Provenance"),
         )
     ]
     assert positions == sorted(positions)
