@@ -44,7 +44,7 @@ from rehearsal.simulator.primitives.workload import Pattern
 from rehearsal.topologies.units import Bytes, BytesPerSecond, Count, Seconds
 
 _AVERAGING_MEMORY_PASSES = 3  # reads two models, writes one
-_MAX_TIMED_PAIRS = 1024  # a sample of them gives the mean time of a message
+_MAX_TIMED_PAIRS: int = 1024  # a sample of them gives the mean time of a message
 
 
 def build_gossip_graph(context: RunContext) -> NeighborLists:
