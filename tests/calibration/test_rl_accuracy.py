@@ -8,7 +8,6 @@ import pytest
 
 from rehearsal.calibration.fitting.rl_software import STEP, find_speedup_errors, read_rl_runs
 from rehearsal.calibration.scoring.predictions import predict_training
-from rehearsal.simulator.prediction.intervals import rollout
 
 pytestmark = pytest.mark.timeout(600)
 
@@ -21,7 +20,7 @@ def scored():
 @pytest.mark.parametrize(
     ("quantity", "bound"),
     [
-        (STEP, rollout.MEDIAN_ERROR + 0.02),
+        (STEP, 0.11),
         ("generation_time_s", 0.1),
         ("logprob_time_s", 0.2),
         ("update_time_s", 0.2),
