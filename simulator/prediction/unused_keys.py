@@ -1,6 +1,7 @@
 """Find the keys that a plan sets but that do not affect its prediction.
 
-Every key with an explicit non-default value goes through three checks:
+Every key whose explicit value is not the default of the schema or of the plan's library
+goes through three checks:
 
 1. `_REQUIREMENTS` lists the features that a key needs. Without one, the key is unused.
 2. `_ALWAYS_USED` keys define the job, so they are not examined further.
@@ -18,6 +19,7 @@ from typing import Any, Literal, NamedTuple, TypeVar, get_args, get_origin
 
 from rehearsal.models.operators.convolution import Convolution
 from rehearsal.simulator.errors import RehearsalError
+from rehearsal.simulator.planning.libraries.application import list_library_keys
 from rehearsal.simulator.planning.libraries.registry import find_backend
 from rehearsal.simulator.planning.low_precision import LOW_PRECISION_FORMATS
 from rehearsal.simulator.planning.moe_implementation import has_experts
@@ -105,6 +107,26 @@ _REQUIREMENTS = (
         ),
         'recompute is not "selective"',
         {"parallelism": "recompute_modules"},
+    ),
+    _Requirement(
+        lambda plan: plan.parallelism.recompute != "none" or bool(plan.parallelism.layers),
+        "there is no activation checkpointing",
+        {"parallelism": "recompute_stops"},
+    ),
+    _Requirement(
+        lambda plan: "fp32" not in {plan.training.parameter_precision, plan.training.precision},
+        "the parameters are stored in fp32 (training.parameter_precision)",
+        {"training": "master_weights"},
+    ),
+    _Requirement(
+        lambda plan: plan.training.optimizer == "adam",
+        'the optimizer is not "adam"',
+        {"training": "foreach"},
+    ),
+    _Requirement(
+        lambda plan: plan.training.objective != "supervised",
+        "supervised training has no reference model",
+        {"training": "reference_model"},
     ),
     _Requirement(
         lambda plan: plan.parallelism.schedule == "zb-auto",
@@ -202,7 +224,7 @@ class _PlanEntry(NamedTuple):
 def find_unused_keys(plan: ResolvedPlan, engine: Engine = "event", seed: int = 0) -> dict[str, str]:
     """Map each user-set plan key that does not affect the prediction to the reason why."""
     reason_by_key, keys_to_try = {}, []
-    for key in _iter_explicit_keys(plan.source):
+    for key in _iter_changed_keys(plan.source):
         unmet = (
             requirement
             for requirement in _REQUIREMENTS
@@ -234,15 +256,33 @@ def find_unused_keys_with(
     plan: _AnyPlan, to_json: Callable[[_AnyPlan], dict[str, Any]]
 ) -> dict[str, str]:
     """Find the unused keys of a benchmark plan, which the function `to_json` predicts."""
-    keys = [key for key in _iter_explicit_keys(plan) if not key.is_in(_ALWAYS_USED)]
+    keys = [key for key in _iter_changed_keys(plan) if not key.is_in(_ALWAYS_USED)]
     cluster: ClusterSection = vars(plan)["cluster"]
     if cluster.has_graph and cluster.num_devices > _MAX_DEVICES:
         return {}
     return _try_removing_keys(plan, keys, lambda variant: (variant, (to_json(variant).copy,)))
 
 
-def _iter_explicit_keys(section: Any, path: tuple[str | int, ...] = ()) -> Iterator[_PlanEntry]:
-    """Yield the keys with non-default values in a plan section and its subsections."""
+def _iter_changed_keys(plan: PlanFile) -> Iterator[_PlanEntry]:
+    """Yield the explicit keys that differ from the schema's default or from the library's."""
+    library_keys = list_library_keys(vars(plan)) if isinstance(plan, Plan) else []
+    for key, is_default in _iter_explicit_keys(plan):
+        if not is_default or (key.name in library_keys and _overrides_library(plan, key)):
+            yield key
+
+
+def _overrides_library(plan: PlanFile, key: _PlanEntry) -> bool:
+    """Return whether the library would replace the schema's default for a key."""
+    try:
+        return bool(_get_value(_with_value(plan, key, None), key) != key.field.default)
+    except RehearsalError:  # the plan needs the key
+        return False
+
+
+def _iter_explicit_keys(
+    section: Any, path: tuple[str | int, ...] = ()
+) -> Iterator[tuple[_PlanEntry, bool]]:
+    """Yield each key set in a section or below it, and whether it has the schema's default."""
     for attribute, field in type(section).model_fields.items():
         if attribute not in section.model_fields_set:
             continue
@@ -250,12 +290,12 @@ def _iter_explicit_keys(section: Any, path: tuple[str | int, ...] = ()) -> Itera
         key = _PlanEntry((*path, field.alias or attribute), field)
         if key.name in ARRAY_TABLES:
             for index, array_entry in enumerate(value):
-                yield _PlanEntry((*key.path, index), None)
+                yield _PlanEntry((*key.path, index), None), False
                 yield from _iter_explicit_keys(array_entry, (*key.path, index))
         elif key.name in SECTIONS and value is not None:
             yield from _iter_explicit_keys(value, key.path)
-        elif path and value != field.default:
-            yield key
+        elif path and value is not None:
+            yield key, value == field.default
 
 
 def _is_quick_to_predict(plan: ResolvedPlan) -> bool:

@@ -13,6 +13,8 @@ import pytest
 
 from rehearsal import Plan, RehearsalError, simulate
 from rehearsal.simulator.cli import main
+from rehearsal.simulator.planning.libraries.application import library_defaults
+from rehearsal.simulator.planning.libraries.registry import LIBRARIES
 from rehearsal.simulator.planning.tables.section_registry import SECTIONS, plan_keys
 from rehearsal.simulator.prediction import unused_keys as module
 from rehearsal.simulator.prediction.freeze import freeze_plan
@@ -151,6 +153,24 @@ def test_each_set_key_changes_the_prediction_or_is_reported_as_unused(job_name):
     problems = [find_violation(job_name, key, rng) for key in rng.sample(TRAINING_KEYS, 25)]
     assert [problem for problem in problems if problem] == []
     assert problems.count("") >= 3
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("library", LIBRARIES)
+def test_undoing_a_library_default_changes_the_prediction_or_is_reported(library):
+    plan = make_plan("one node").replace({"training.library": library, "model.layers": 1})
+    baseline = rounded_prediction(plan)
+    for key in sorted({"training.master_weights", *library_defaults(vars(plan))}):
+        value, default = get_value(plan, key), get_field(key).default
+        other_value = not value if isinstance(value, bool) else default
+        if other_value in (None, value):
+            continue
+        try:
+            changed = plan.replace({key: other_value})
+            is_same = rounded_prediction(changed) == baseline
+        except RehearsalError:
+            continue
+        assert is_same == (key in find_unused_keys(freeze_plan(changed))), key
 
 
 def test_unused_key_rules_list_only_keys_that_exist_in_the_plan_schema():
