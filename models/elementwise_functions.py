@@ -192,10 +192,12 @@ class Loss:
 
     Fields:
         num_chunks: Chunks of tokens that are processed in turn, each with its backward.
+        is_in_place: Whether the gradient of the logits overwrites the saved logits.
     """
 
     kind: Literal["cross entropy", "binary cross entropy"]
     num_chunks: int = 1
+    is_in_place: bool = False
 
 
 ElementwiseFunction = (

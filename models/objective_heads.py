@@ -71,11 +71,12 @@ class ObjectiveLoss(Elementwise):
 
 
 class _LogitCost(NamedTuple):
-    """The traffic and the memory per logit; `ObjectiveLoss` describes the last two fields."""
+    """The traffic and the memory per logit; `ObjectiveLoss` and `Loss` describe the fields."""
 
     traffic: ElementwiseCost
     held_bytes: float = 0.0
     peak_bytes: float = 0.0
+    is_in_place: bool = False
 
 
 def with_objective_head(model: Model, spec: HeadSpec) -> Model:
@@ -153,7 +154,7 @@ def _build_loss(shape: TransformerShape, spec: HeadSpec) -> ObjectiveLoss:
         launches=cost.launches,
         scales_with_dtype=False,
         kind="loss",
-        function=Loss("cross entropy"),
+        function=Loss("cross entropy", is_in_place=logit_cost.is_in_place),
         passes=cost.passes(elements),
         held_bytes=elements * logit_cost.held_bytes,
         peak_bytes=elements * logit_cost.peak_bytes,
@@ -211,16 +212,18 @@ def _actor_cost(spec: HeadSpec) -> _LogitCost:
     cost = temperature.followed_by(_fused_cost(size, 2 * size)._replace(saved_bytes=size))
     if spec.use == "entropy":  # one read each for the maximum, the sum and the weighted sum
         cost = cost.followed_by(_fused_cost(3 * size, 0.0))
-    return _LogitCost(cost, peak_bytes=0.0 if spec.use == "loss" else size)
+    return _LogitCost(cost, peak_bytes=0.0 if spec.use == "loss" else size, is_in_place=True)
 
 
 def _library_cost(spec: HeadSpec, shape: TransformerShape) -> _LogitCost:
     """Return the cost of a library's cross-entropy, which RL trainers do not fuse by default."""
     is_megatron = shape.kernels in {"library", "engine"} and not shape.fused_loss
-    cost = LOSS["library" if is_megatron else shape.loss_kernels]
+    kernels = "library" if is_megatron else shape.loss_kernels
+    cost = LOSS[kernels]
     peak_bytes = spec.dtype_bytes + (_FP32_BYTES if is_megatron else 0.0)
     if spec.use == "loss":
-        return _LogitCost(cost, peak_bytes=max(peak_bytes - cost.saved_bytes, 0.0))
+        peak_bytes = max(peak_bytes - cost.saved_bytes, 0.0)
+        return _LogitCost(cost, peak_bytes=peak_bytes, is_in_place=kernels == "engine")
     if spec.use == "entropy" and is_megatron:
         # Maximum (4), subtract (8), exp (8), sum (4), divide (8) and a fused product and sum (8).
         passes = build_passes("strided", 8, 8) + build_passes("reduction", 4, 4)

@@ -351,7 +351,7 @@ def _build_head(shape: TransformerShape) -> Layer:
         launches=cost.launches,
         scales_with_dtype=False,
         kind="loss",
-        function=Loss("cross entropy", shape.loss_chunks),
+        function=Loss("cross entropy", shape.loss_chunks, shape.loss_kernels == "engine"),
         passes=cost.passes(elements),
     )
     return Layer(

@@ -122,6 +122,7 @@ def estimate_layer_memory(  # noqa: PLR0913 - independent settings of a layer
         backward_peak = max(backward_peak, transient_bytes + wgrad_bytes)
     logits = logits_memory(layer, shard, loss_copies, loss)
     loss_bytes = logits.temporaries + logits.gather_buffers - logits.chunking_savings
+    loss_bytes -= logits.overwritten
     return LayerMemory(
         saved_bytes + logits.extra_saved,
         max(saved_activation_bytes(layer, shard, "none") + ulysses_saved - saved_bytes, 0.0),

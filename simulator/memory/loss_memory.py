@@ -2,16 +2,23 @@
 
 torch's `cross_entropy` saves the log-softmax in fp32. Its backward then holds two more
 fp32 tensors: the gradients of the log-softmax and of the logits. Megatron-LM's
-vocabulary-parallel loss overwrites a single copy.
+vocabulary-parallel loss overwrites a single fp32 copy, and then casts it.
+
+The kernels of Transformer Engine, Liger and FlashAttention write the gradient over the 16-bit
+logits, so these exist once. A compiled loss needs both tensors, because Inductor does not overwrite
+the inputs of a compiled function. So does a chunked loss, whose previous chunk is still referenced
+while the next is computed.
 
 torch's loss needs the whole vocabulary. Without DTensor's `loss_parallel`, every TP rank
 all-gathers the logits and computes the same loss. With it, the backward pass holds a third
 temporary.
 
 Limits: that all-gather and the repeated loss are in the step time only if `loss_parallel` is set.
+Transformer Engine @d0067d0d saves a separate fp32 gradient; predict it with `fused_loss = false`.
 
-Source: torch 2.13 and transformers 5.27 on fake tensors; Megatron-LM's `_gather_along_last_dim` for
-the two all-gather buffers, from memory.
+Source: torch 2.13 and transformers 5.27 on fake tensors; Megatron-Core 0.21,
+`te_parallel_cross_entropy`; Liger 0.8.7, `ops/cross_entropy.py`. FlashAttention's
+`inplace_backward` and the two buffers of Megatron-LM's `_gather_along_last_dim` are from memory.
 """
 
 from __future__ import annotations
@@ -59,6 +66,7 @@ class LogitsMemory(NamedTuple):
             reuse.
         chunking_savings: Logit gradients that a chunked loss does not hold at once.
         forward_temporaries: The logits and their fp32 copy, which the forward pass then frees.
+        overwritten: Saved logits that become their own gradient.
     """
 
     extra_saved: Bytes = 0.0
@@ -66,6 +74,7 @@ class LogitsMemory(NamedTuple):
     gather_buffers: Bytes = 0.0
     chunking_savings: Bytes = 0.0
     forward_temporaries: Bytes = 0.0
+    overwritten: Bytes = 0.0
 
 
 def get_loss_setup(plan: ResolvedPlan) -> LossSetup:
@@ -79,7 +88,8 @@ def get_loss_setup(plan: ResolvedPlan) -> LossSetup:
     # Autocast and transformers' causal models upcast; a plain 16-bit script does not.
     shape = plan.built_model.shape
     hf_code = shape.hf_implementation if shape else None
-    is_pure_16bit = plan.traits.defaults_to_eager_kernels and not training.master_weights
+    has_fp32_weights = training.master_weights or plan.param_precision == "fp32"
+    is_pure_16bit = plan.traits.defaults_to_eager_kernels and not has_fp32_weights
     is_upcast = hf_code.upcasts_logits if hf_code else not is_pure_16bit
     return LossSetup(not is_parallel, is_upcast or training.autocast, plan.has_dtensor_parameters)
 
@@ -120,7 +130,14 @@ def logits_memory(
         gather_buffers=gather_buffers,
         chunking_savings=shard.dtype_bytes * (num_logits - logits_per_chunk),
         forward_temporaries=forward_temporaries,
+        overwritten=_overwritten_bytes(loss, shard),
     )
+
+
+def _overwritten_bytes(loss: Elementwise, shard: ShardSpec) -> Bytes:
+    function = loss.function
+    is_reused = isinstance(function, Loss) and function.is_in_place and function.num_chunks == 1
+    return loss.saved_bytes(shard) if is_reused else 0.0
 
 
 def objective_loss_bytes(head: Layer, shard: ShardSpec, setup: LossSetup) -> tuple[Bytes, Bytes]:
@@ -140,7 +157,8 @@ def _objective_logits_memory(
     if not loss.is_tiled:
         size_factor = shard.tp_size if setup.is_gathered else 1
         extra_saved = (size_factor - 1) * loss.saved_bytes(shard)
-        return LogitsMemory(extra_saved, size_factor * loss.transient_bytes(shard))
+        temporaries = size_factor * loss.transient_bytes(shard)
+        return LogitsMemory(extra_saved, temporaries, overwritten=_overwritten_bytes(loss, shard))
     linear = find_logits(head)
     num_tokens, columns = (
         shard.samples * linear.rows_per_sample,
