@@ -10,6 +10,7 @@ from typing import Any
 
 from rehearsal.simulator.analyses.baselines import Baselines
 from rehearsal.simulator.analyses.ratio_range import RANGE_HEADING, Range
+from rehearsal.simulator.output.reporting.labels import RETRY_WARNING
 from rehearsal.simulator.output.reporting.table_formatting import format_rate, format_seconds
 from rehearsal.simulator.output.table import Column, all_are, is_constant
 from rehearsal.simulator.prediction.sweeping.points import (
@@ -256,7 +257,14 @@ def list_verdict_columns(*, has_run: bool) -> list[PointColumn]:
         *(_RUN_COLUMNS if has_run else ()),
         metric_column("cross_site_bytes"),
         STANDARD_ERROR,
+        metric_column("allocator_retry_risk"),
     ]
+
+
+def list_retry_warnings(points: Iterable[SweepPoint]) -> list[str]:
+    """Return a warning if any of the points may be slower than predicted for lack of memory."""
+    is_at_risk = any(point.measures and point.measures.allocator_retry_risk for point in points)
+    return [f"Not in these times: {RETRY_WARNING}."] if is_at_risk else []
 
 
 def list_run_table_columns(*, has_energy: bool, is_by_cost: bool = False) -> list[PointColumn]:

@@ -27,6 +27,7 @@ class MemoryBreakdown:
         overhead: CUDA context and libraries.
         updating: Gradients and gradient copies that exist in the optimizer step but not at the
             peak. `total` excludes them, because activations are freed by that step.
+        graph_pool: The part of `allocator` that CUDA graphs hold, so that it cannot be released.
     """
 
     weights: Bytes
@@ -39,11 +40,14 @@ class MemoryBreakdown:
     allocator: Bytes
     overhead: Bytes
     updating: Bytes = 0.0
+    graph_pool: Bytes = 0.0
 
     def parts(self) -> dict[str, Bytes]:
         """Return the components of the total by name [B]."""
         names = (part.name for part in fields(self))
-        return {name: getattr(self, name) for name in names if name != "updating"}
+        return {
+            name: getattr(self, name) for name in names if name not in {"updating", "graph_pool"}
+        }
 
     @property
     def states(self) -> Bytes:

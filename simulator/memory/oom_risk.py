@@ -12,6 +12,7 @@ from dataclasses import replace
 from typing import Literal
 
 from rehearsal.simulator.memory.breakdown import MemoryBreakdown
+from rehearsal.simulator.planning.resolved_plan import ResolvedPlan
 from rehearsal.topologies.units import Bytes, Ratio
 
 FitVerdict = Literal["yes", "close", "no"]
@@ -19,15 +20,17 @@ FitVerdict = Literal["yes", "close", "no"]
 PEAK_ERROR: tuple[Ratio, Ratio] = (0.91, 1.16)
 """5 % and 95 % quantiles of measured ÷ predicted peaks."""
 
+_NON_CUDA_ARCHITECTURES = frozenset({"x86", "tpu", "gaudi", "trainium"})
+
 
 def peak_interval(memory: MemoryBreakdown) -> tuple[Bytes, Bytes]:
     """Return the 90 % prediction interval of the peak GPU memory that a run would measure [B].
 
     The allocator releases cached blocks before it raises OOM, so a run may need only its tensors,
-    CUDA context and libraries.
+    CUDA graph pools, CUDA context and libraries.
     """
     low, high = PEAK_ERROR
-    min_required = memory.allocated + memory.overhead
+    min_required = memory.allocated + memory.graph_pool + memory.overhead
     return min(low * memory.total, min_required), high * memory.total
 
 
@@ -37,14 +40,15 @@ def release_cached_blocks(
     """Return the peak on a GPU that the allocator's cache, but not the tensors, would overflow.
 
     When `cudaMalloc` fails, the allocator frees its unused segments and retries. Only the gaps
-    within segments, a `fragmentation` of the allocated bytes, cannot be freed. The peak is then the
-    capacity. Any other peak is returned unchanged.
+    within segments, a `fragmentation` of the allocated bytes, and CUDA graph pools cannot be freed.
+    The peak is then the capacity. Any other peak is returned unchanged.
 
     Source: torch 2.13, `c10/cuda/CUDACachingAllocator.cpp`, `release_cached_blocks`, from memory.
     """
     # A byte below the capacity is safe from rounding.
     allocator = memory.allocator - (memory.total - capacity) - 1
-    is_released = memory.total > capacity and allocator >= fragmentation * memory.allocated
+    unreleased_bytes = fragmentation * memory.allocated + memory.graph_pool
+    is_released = memory.total > capacity and allocator >= unreleased_bytes
     return replace(memory, allocator=allocator) if is_released else memory
 
 
@@ -54,3 +58,15 @@ def fit_verdict(memory: MemoryBreakdown, capacity: Bytes) -> FitVerdict:
     if high <= capacity:
         return "yes"
     return "close" if low <= capacity else "no"
+
+
+def risks_allocator_retries(plan: ResolvedPlan, verdict: FitVerdict) -> bool:
+    """Return whether a job may fit only because the caching allocator keeps flushing its cache.
+
+    That happens once the reserved memory reaches the capacity, which is within the peak's interval
+    if the verdict is "close". Each retry synchronizes the GPU, and the other ranks wait for it. XLA
+    and a CUDA graph of the whole step assign their memory once, so they either fit or fail.
+    """
+    is_static = plan.training.cuda_graph or plan.model.kernels == "xla"
+    is_cuda = plan.built_cluster.device.architecture not in _NON_CUDA_ARCHITECTURES
+    return verdict == "close" and is_cuda and not is_static

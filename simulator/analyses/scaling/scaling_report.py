@@ -16,6 +16,7 @@ from rehearsal.simulator.analyses.point_columns import (
     PointColumn,
     format_interval,
     format_label,
+    list_retry_warnings,
     list_run_table_columns,
     list_setting_columns,
     list_step_columns,
@@ -178,12 +179,15 @@ def _choice_column(key: str) -> PointColumn:
 def _format_conclusion(view: SweepView) -> list[str]:
     """Return the answer, and the points that fit only narrowly."""
     lines = view.list_conclusions()
-    names = [
-        format_settings(point.settings)
+    close_points = [
+        point
         for point in view.scaling.points
         if point.is_feasible and point.measures and point.measures.memory_verdict == "close"
     ]
-    return [*lines, f"Close to OOM: {' | '.join(names)}."] if names else lines
+    if not close_points:
+        return lines
+    names = " | ".join(format_settings(point.settings) for point in close_points)
+    return [*lines, f"Close to OOM: {names}.", *list_retry_warnings(close_points)]
 
 
 def _row_sort_key(point: SweepPoint) -> tuple[float, float]:

@@ -26,6 +26,7 @@ COMPONENT_LABELS = {
     "host_copies_s": "exposed host copies",
     "other_s": "other",
 }
+RETRY_WARNING = "allocator retries near capacity can double the step time"
 MEMORY_LABELS = {
     "weights": "weights",
     "gradients": "gradients",

@@ -7,7 +7,7 @@ from collections.abc import Iterator
 from dataclasses import asdict
 
 from rehearsal.models.model import Model
-from rehearsal.simulator.memory.oom_risk import peak_interval
+from rehearsal.simulator.memory.oom_risk import peak_interval, risks_allocator_retries
 from rehearsal.simulator.output.reporting import rollout as rollout_text
 from rehearsal.simulator.output.reporting.communication_table import format_collective_name
 from rehearsal.simulator.output.reporting.default_notes import (
@@ -16,6 +16,7 @@ from rehearsal.simulator.output.reporting.default_notes import (
 )
 from rehearsal.simulator.output.reporting.labels import (
     COMPONENT_LABELS,
+    RETRY_WARNING,
     cluster_noun,
     device_noun,
     format_nodes,
@@ -123,6 +124,8 @@ def collect_warnings(result: Prediction) -> list[str]:
     """Return warnings on unsupported layouts, unlikely defaults and odd results."""
     plan = result.plan
     warnings = [*launch_warnings(plan), *hardware_default_warnings(plan)]
+    if risks_allocator_retries(get_memory_plan(result), result.fits):
+        warnings.append(f"{RETRY_WARNING}; check num_alloc_retries")
     return [*warnings, *plausibility_warnings(result)]
 
 

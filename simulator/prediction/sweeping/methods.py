@@ -6,6 +6,7 @@ from dataclasses import replace
 from typing import NamedTuple
 
 from rehearsal.simulator.errors import Infeasible
+from rehearsal.simulator.memory.oom_risk import risks_allocator_retries
 from rehearsal.simulator.planning.resolved_plan import ResolvedPlan
 from rehearsal.simulator.prediction.budget.price_and_power import list_unpriced_devices
 from rehearsal.simulator.prediction.budget.run_cost import estimate_run_cost
@@ -18,6 +19,7 @@ from rehearsal.simulator.prediction.results.prediction import (
     Engine,
     Prediction,
     count_cross_site_bytes,
+    get_memory_plan,
 )
 from rehearsal.simulator.prediction.sweeping.exchange_measurement import measure_exchange
 from rehearsal.simulator.prediction.sweeping.points import PointMetrics, RunFigures
@@ -128,6 +130,7 @@ def extract_metrics(result: Prediction) -> PointMetrics:
         memory_peak_bytes=result.memory_peak_bytes,
         memory_capacity_bytes=result.memory_device.memory,
         memory_verdict=result.fits,
+        allocator_retry_risk=risks_allocator_retries(get_memory_plan(result), result.fits),
         cross_site_bytes=count_cross_site_bytes(result),
         has_measured_rates=has_measured_hardware(result.cluster, result.job.profile),
     )

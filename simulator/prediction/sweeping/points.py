@@ -56,6 +56,7 @@ class PointMetrics:
         memory_peak_bytes: The highest peak of any device.
         is_estimate: Whether contention between collectives on a graph was ignored.
         memory_verdict: Whether the job fits, allowing for the prediction error.
+        allocator_retry_risk: Whether allocator retries near capacity may slow the step.
         has_measured_rates: Whether the rates of the GPU and its links come from measurements.
         standard_error_s: Noise of a simulated run's step time. None unless it was estimated.
         exchange: Traffic, period, workers and cables. None unless the sweep compares them.
@@ -76,6 +77,7 @@ class PointMetrics:
     memory_capacity_bytes: Bytes
     is_estimate: bool = False
     memory_verdict: FitVerdict = "yes"
+    allocator_retry_risk: bool = False
     has_measured_rates: bool = True
     standard_error_s: Seconds | None = None
     exchange: Exchange | None = None
