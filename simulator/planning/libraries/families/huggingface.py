@@ -253,7 +253,10 @@ LIBRARIES = (
             "training.gradient_precision": _without_fsdp("fp32"),
             "training.autocast": _without_fsdp(value=True),
             "model.attention": transformers_attention,
-            "parallelism.reduce_each": False,
+            # The Trainer defers the reduction, but most RL tools have their own loop.
+            "parallelism.reduce_each": lambda values: (
+                values["training"]["objective"] in {"grpo", "ppo"}
+            ),
             "training.loss_parallel": _default_loss_parallel,
         },
         traits=Traits(runs_hf_trainer=True, casts_parameters=True, gathers_whole_reference=True),
