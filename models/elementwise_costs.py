@@ -307,11 +307,6 @@ SOFTCAP = ElementwiseCost(12.0, 14.0, 2.0, (3, 3))
 # Per attention score: append the sinks, subtract the row maximum, drop the sinks.
 SINKS = ElementwiseCost(11.0, 23.0, 0.0, (4, 10), 4.0, _strided(4, 4), _strided(4))
 
-# Per element of a routed token. The dispatch sorts and gathers. The combine applies the routing
-# weights, unsorts and sums, and saves the rows before and after weighting.
-TRANSFORMERS_DISPATCH = ElementwiseCost(4.0, 6.0, 0.0, (4, 4))
-TRANSFORMERS_COMBINE = ElementwiseCost(11.0, 12.0, 4.0, (4, 5))
-
 _COMPLEX_ROPE_PASSES = (*_strided(6), MemoryPass("strided", 8.0, elements=0.5))
 COMPLEX_ROPE = ElementwiseCost(
     20.0, 20.0, 0.0, (3, 3), 0.0, _COMPLEX_ROPE_PASSES, _COMPLEX_ROPE_PASSES

@@ -8,8 +8,8 @@ from __future__ import annotations
 
 from math import ceil
 
-from rehearsal.models.elementwise_costs import TRANSFORMERS_COMBINE, TRANSFORMERS_DISPATCH
 from rehearsal.models.elementwise_functions import Addition, Routing
+from rehearsal.models.kernel_work import MoePermutation
 from rehearsal.models.moe import ExpertLinear, TokenExchange
 from rehearsal.models.operators import Elementwise, Linear, Operator, Split
 from rehearsal.models.transformer_elementwise import (
@@ -101,15 +101,14 @@ def build_moe(shape: TransformerShape, experts: MoeShape) -> tuple[Operator, ...
     hf_impl = shape.hf_implementation
     upcast_elements = seq_len * hidden if hf_impl and hf_impl.has_fp32_router else 0
     is_unfused = hf_impl is not None and not shape.has_liger
-    dispatch_cost = TRANSFORMERS_DISPATCH if is_unfused else None
-    combine_cost = TRANSFORMERS_COMBINE if is_unfused else None
+    permutation: MoePermutation = "weighted-sum" if is_unfused else "fused"
     return (
         Linear("router", seq_len, hidden, experts.experts, bias=experts.has_bias),
         _build_routing(seq_len * experts.experts, upcast_elements, Routing(experts.experts, top_k)),
         *((latent_down,) if experts.latent else ()),
-        TokenExchange("dispatch", "dispatch", *exchange_dims, unfused_cost=dispatch_cost),
+        TokenExchange("dispatch", "dispatch", *exchange_dims, permutation),
         *_build_routed_experts(shape, experts, expert_features),
-        TokenExchange("combine", "combine", *exchange_dims, unfused_cost=combine_cost),
+        TokenExchange("combine", "combine", *exchange_dims, permutation),
         *((latent_norm,) if experts.has_latent_norm else ()),
         *((latent_up,) if experts.latent else ()),
         *(_build_moe_norms(shape, experts) if experts.has_norms else ()),

@@ -18,6 +18,10 @@ KernelKind = Literal["matrix", "grouped", "local", "attention", "memory", "maps"
 Direction = Literal["forward", "input", "weight"]
 PASS_LETTERS: dict[Direction, str] = {"forward": "F", "input": "I", "weight": "W"}
 """The suffix of a kernel's name, by the direction that it computes."""
+MoePermutation = Literal[
+    "fused", "transformer-engine", "atomic-scatter", "weighted-sum", "padded-bmm", "sorted-scatter"
+]
+"""The ways to permute and combine the tokens of an MoE layer; see `moe_permutation`."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -65,6 +69,11 @@ class ExpertShardSpec:
         max_groups_per_token: Limit on the groups that a token is routed to; 0 for none.
         gathers_tokens: Whether sequence-parallel ranks all-gather their tokens before routing, as
             in torchtitan 0.2, instead of routing their own.
+        sends_unique_tokens: Whether a token is sent once to each GPU that has any of its experts,
+            as in DeepEP, instead of once for each expert.
+        sends_all_tokens: Whether all tokens are all-gathered to all EP ranks.
+        is_round_robin: Whether a benchmark's router gives each token consecutive experts.
+        permutation: Replaces the permutation of the model's own code.
     """
 
     ep_size: float = 1
@@ -74,6 +83,10 @@ class ExpertShardSpec:
     dispatch_group_size: float = 1
     max_groups_per_token: float = 0
     gathers_tokens: bool = False
+    sends_unique_tokens: bool = False
+    sends_all_tokens: bool = False
+    is_round_robin: bool = False
+    permutation: MoePermutation | None = None
 
 
 @dataclass(frozen=True, slots=True)
@@ -95,6 +108,8 @@ class ShardSpec:
             shorter or packed sequences.
         saves_gathered_input: Whether a column-parallel layer saves its all-gathered input, as under
             DTensor, instead of its sequence shard.
+        graphed_modules: The modules of each block that have their own CUDA graphs.
+        is_graphed: Whether one of those graphs contains the operator that gets this spec.
     """
 
     samples: float
@@ -109,6 +124,8 @@ class ShardSpec:
     experts: ExpertShardSpec = ExpertShardSpec()
     attended_fraction: float = 1
     saves_gathered_input: bool = False
+    graphed_modules: tuple[str, ...] = ()
+    is_graphed: bool = False
 
     @property
     def quantized_dtype_bytes(self) -> float | None:
@@ -198,6 +215,7 @@ class KernelWork:
         passes: The parts of a memory-bound kernel's traffic that do not stream.
         is_fp32: Whether a GEMM runs in fp32 without tensor cores, whatever the plan's precision.
         expert_direction: Set for the grouped GEMMs of experts, whose time depends on the library.
+        is_graphed: Whether a module's CUDA graph replays it, so that the host does not launch it.
     """
 
     name: str
@@ -216,6 +234,7 @@ class KernelWork:
     passes: MemoryPasses = ()
     is_fp32: bool = False
     expert_direction: Direction | None = None
+    is_graphed: bool = False
 
 
 def gemm_kernel(  # noqa: PLR0913 - the four dimensions of a batched matmul

@@ -24,6 +24,10 @@ AccessPattern = Literal[
     "batch-norm",
     "pool",
     "pool-backward",
+    "permute",
+    "index-backward",
+    "atomic-add",
+    "thin-bmm",
 ]
 """Kinds of kernel whose rates were measured.
 
@@ -38,6 +42,10 @@ AccessPattern = Literal[
     fused-loss: Either pass of a cross-entropy that reads the logits in 16 bits.
     batch-norm: Either pass of the batch norm that PyTorch selects.
     pool, pool-backward: PyTorch's max pooling, per input element.
+    permute: Transformer Engine's permutation of the tokens of an MoE layer.
+    index-backward: The backward pass of `x[indices]`, which sorts the indices and sums rows.
+    atomic-add: `scatter_add_` or `index_add_` of rows.
+    thin-bmm: The backward pass of an fp32 `bmm` whose left matrices have one row.
 """
 
 

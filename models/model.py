@@ -207,3 +207,9 @@ class Model:
     def _sum_over_layers(self, layer_value: Callable[[Layer], _Number]) -> _Number:
         """Sum `layer_value` over all layers, evaluating identical layers once."""
         return sum(count * layer_value(layer) for layer, count in self.layer_counts.items())
+
+
+def find_experts(model: Model) -> ExpertLinear | None:
+    """Return the first GEMM of a model's routed experts, or None for a dense model."""
+    operators = (operator for layer in model.layer_counts for operator in layer.operators)
+    return next((operator for operator in operators if isinstance(operator, ExpertLinear)), None)

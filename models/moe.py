@@ -11,6 +11,7 @@ factor. Lowering adds the load imbalance between GPUs.
 from __future__ import annotations
 
 from dataclasses import asdict, dataclass, replace
+from math import ceil, gcd
 from typing import Literal
 
 from typing_extensions import override
@@ -20,10 +21,13 @@ from rehearsal.models.kernel_work import (
     PASS_LETTERS,
     Direction,
     KernelWork,
+    MoePermutation,
     ShardSpec,
     gemm_kernel,
     memory_kernel,
 )
+from rehearsal.models.moe_permutation import PERMUTATION_COSTS
+from rehearsal.models.moe_routing import groups_reached, node_imbalance
 from rehearsal.models.operators.operator import ParameterFree, Split
 
 
@@ -230,14 +234,13 @@ def build_expert_adapter(
 class TokenExchange(ParameterFree):
     """The dispatch of tokens to their experts, or the combine of their results.
 
-    Each is the backward of the other. Both access each token, and each of its `top_k` copies, once.
+    Each is the backward of the other. A row is one token's copy for one of its `top_k` experts.
     A fused kernel saves nothing: the experts save their input, and apply the routing weights before
     their last GEMM, as Megatron-Core does since 2025 (from memory).
 
     Fields:
         tokens: Per sample.
-        unfused_cost: Cost of separate PyTorch operators per element of a token's copy; None for a
-            fused kernel.
+        permutation: That of the model's own code, which a library may replace.
     """
 
     name: str
@@ -247,43 +250,105 @@ class TokenExchange(ParameterFree):
     top_k: int
     num_experts: int
     capacity_factor: float = 1.0
-    unfused_cost: ElementwiseCost | None = None
+    permutation: MoePermutation = "fused"
 
     split = Split.NONE
     is_core_attention = False
 
-    def _kernel(self, shard: ShardSpec, *, is_backward: bool) -> KernelWork:
-        name, cost = f"{self.name} {'I' if is_backward else 'F'}", self.unfused_cost
-        if cost is None:  # accesses all routed rows and all tokens once
-            elements = self.tokens * self.features * (self.top_k * self.capacity_factor + 1)
-            return memory_kernel(name, shard.dtype_bytes * shard.samples * elements / shard.sp_size)
-        bytes_per_element = cost.backward_bytes if is_backward else cost.forward_bytes
-        # `ElementwiseCost` is per 2-byte element, hence the division by 2.
-        bytes_accessed = bytes_per_element * self.exchanged_bytes(shard) / 2
-        return memory_kernel(name, bytes_accessed, launches=cost.launches[is_backward])
+    def _get_costs(self, shard: ShardSpec) -> tuple[ElementwiseCost, ElementwiseCost | None]:
+        """Return the costs of the permutation, and of the sort by expert if there is one."""
+        experts = shard.experts
+        costs = PERMUTATION_COSTS[experts.permutation or self.permutation]
+        has_several_senders = experts.ep_size * gathered_tp_size(shard) > 1
+        needs_sort = has_several_senders and self.num_experts > experts.ep_size
+        has_sort = (needs_sort or costs.always_sorts) and not permutes_at_receiver(shard)
+        if self.direction == "dispatch":
+            return costs.dispatch, costs.sort if has_sort else None
+        return costs.combine, costs.unsort if has_sort else None
+
+    def permute_kernels(self, shard: ShardSpec, *, is_backward: bool) -> tuple[KernelWork, ...]:
+        """Return the kernel that copies tokens into rows, or sums rows into tokens."""
+        row_bytes, token_bytes = (
+            self.exchanged_bytes(shard),
+            self.token_bytes(shard) / shard.sp_size,
+        )
+        if permutes_at_receiver(shard):
+            row_bytes *= shard.experts.load_imbalance * gathered_tp_size(shard)
+            token_bytes = self.received_bytes(shard) * gathered_tp_size(shard)
+        cost, _ = self._get_costs(shard)
+        return (_row_kernel(self.name, cost, row_bytes, token_bytes, is_backward=is_backward),)
+
+    def sort_kernels(self, shard: ShardSpec, *, is_backward: bool) -> tuple[KernelWork, ...]:
+        """Return the kernel that sorts or unsorts the received rows by local expert."""
+        _, cost = self._get_costs(shard)
+        if cost is None:
+            return ()
+        row_bytes = self.received_bytes(shard) * gathered_tp_size(shard)
+        # Rows go to the experts in a forward dispatch and in a backward combine.
+        if is_backward == (self.direction == "combine"):
+            row_bytes *= dispatch_size_ratio(shard)
+        return (_row_kernel(f"{self.name} permute", cost, row_bytes, 0.0, is_backward=is_backward),)
 
     def forward(self, shard: ShardSpec) -> tuple[KernelWork, ...]:
-        """Return the kernel that gathers or sums the rows."""
-        return (self._kernel(shard, is_backward=False),)
+        """Return the kernels that gather or sum the rows, and sort them."""
+        permute = self.permute_kernels(shard, is_backward=False)
+        return permute + self.sort_kernels(shard, is_backward=False)
 
     def backward_input(self, shard: ShardSpec) -> tuple[KernelWork, ...]:
-        """Return the backward kernel, which permutes the token gradients the opposite way."""
-        return (self._kernel(shard, is_backward=True),)
+        """Return the backward kernels, which permute the token gradients the opposite way."""
+        permute = self.permute_kernels(shard, is_backward=True)
+        return permute + self.sort_kernels(shard, is_backward=True)
 
     def saved_bytes(self, shard: ShardSpec) -> float:
         """Return the bytes of routed tokens saved for backward; 0 with a fused kernel."""
-        if shard.experts.gathers_tokens and self.direction == "combine":
-            # torchtitan weights an fp32 copy of the rows of all TP ranks' tokens.
-            return 4.0 * self.exchanged_bytes(shard) * shard.sp_size / shard.dtype_bytes
-        if self.unfused_cost is None:
-            return 0.0
-        return self.unfused_cost.saved_bytes * self.exchanged_bytes(shard) / 2
+        cost, _ = self._get_costs(shard)
+        if shard.experts.gathers_tokens:  # it weights an fp32 copy of the rows of all TP ranks
+            return (
+                cost.saved_bytes * self.exchanged_bytes(shard) * shard.sp_size / shard.dtype_bytes
+            )
+        return cost.saved_bytes * self.exchanged_bytes(shard) / 2
+
+    def received_bytes(self, shard: ShardSpec) -> float:
+        """Return the bytes that the busiest GPU receives from its EP group, itself included."""
+        experts, own_bytes = shard.experts, self.token_bytes(shard) / shard.sp_size
+        if experts.sends_all_tokens:
+            return experts.ep_size * own_bytes
+        if not experts.sends_unique_tokens:
+            return experts.load_imbalance * self.exchanged_bytes(shard)
+        # A node limit confines a token's experts to a part of the GPUs.
+        max_gpus = experts.max_groups_per_token * experts.dispatch_group_size
+        num_gpus = min(max_gpus or experts.ep_size, experts.ep_size)
+        return own_bytes * self._count_copies(
+            shard, experts.ep_size, num_gpus, experts.load_imbalance
+        )
+
+    def inter_node_bytes(self, shard: ShardSpec) -> float:
+        """Return the bytes per GPU that the busiest node receives, with one copy of each token."""
+        experts, num_nodes = (
+            shard.experts,
+            shard.experts.ep_size / shard.experts.dispatch_group_size,
+        )
+        imbalance = node_imbalance(
+            experts.load_imbalance, self.num_experts, experts.ep_size, num_nodes
+        )
+        num_copies = self._count_copies(shard, num_nodes, num_nodes, imbalance)
+        # The router picks the nodes with the best scores, so a token uses nearly all that it may.
+        num_copies = min(num_copies, imbalance * (experts.max_groups_per_token or num_nodes))
+        return num_copies * self.token_bytes(shard) / shard.sp_size
+
+    def _count_copies(
+        self, shard: ShardSpec, num_groups: float, num_allowed: float, imbalance: float
+    ) -> float:
+        """Return the GPUs or nodes that a token reaches, if it may choose from `num_allowed`."""
+        experts_per_group = self.num_experts / num_groups
+        if shard.experts.is_round_robin:
+            # A token's run of experts starts at a multiple of the greatest common divisor.
+            alignment = gcd(self.top_k, ceil(experts_per_group))
+            return min(1 + (self.top_k - alignment) / experts_per_group, num_groups)
+        return groups_reached(num_allowed * experts_per_group, self.top_k, num_allowed, imbalance)
 
     def exchanged_bytes(self, shard: ShardSpec) -> float:
-        """Return the per-GPU buffer of the expert-parallel all-to-all, in bytes.
-
-        Forward and backward have the same size. 1 / ep_size of it stays on the GPU.
-        """
+        """Return the bytes of the rows of a GPU's own tokens, which an all-to-all sends."""
         elements = self.tokens * self.top_k * self.capacity_factor * self.features
         return shard.dtype_bytes * shard.samples * elements / shard.sp_size
 
@@ -302,3 +367,31 @@ class TokenExchange(ParameterFree):
         the dispatch's gradient.
         """
         return shard.dtype_bytes * shard.samples * self.tokens * self.features
+
+
+def _row_kernel(
+    name: str, cost: ElementwiseCost, row_bytes: float, token_bytes: float, *, is_backward: bool
+) -> KernelWork:
+    elements = row_bytes / 2  # an `ElementwiseCost` is per 2-byte element
+    bytes_per_element = cost.backward_bytes if is_backward else cost.forward_bytes
+    return memory_kernel(
+        f"{name} {'I' if is_backward else 'F'}",
+        bytes_per_element * elements + token_bytes,
+        launches=cost.launches[is_backward],
+        passes=cost.passes(elements)[is_backward],
+    )
+
+
+def permutes_at_receiver(shard: ShardSpec) -> bool:
+    """Return whether the dispatcher sends tokens, which the experts' GPU then copies into rows."""
+    return shard.experts.sends_unique_tokens or shard.experts.sends_all_tokens
+
+
+def gathered_tp_size(shard: ShardSpec) -> float:
+    """Return the number of sequence-parallel ranks whose rows each shard of an expert needs."""
+    return 1 if shard.experts.has_unsharded_experts else shard.sp_size
+
+
+def dispatch_size_ratio(shard: ShardSpec) -> float:
+    """Return the size of an element on its way to the experts, relative to the compute dtype."""
+    return (shard.experts.dispatch_dtype_bytes or shard.dtype_bytes) / shard.dtype_bytes

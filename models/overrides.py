@@ -262,6 +262,8 @@ def _override_experts(
     experts: MoeShape | None, overrides: dict[str, Any], ffn_hidden: int
 ) -> MoeShape | None:
     if experts is not None:
+        if overrides.get("experts", experts.experts) != experts.experts:
+            experts = replace(experts, node_limit=0)  # the router's groups no longer exist
         return replace(experts, **overrides)
     if not overrides:
         return None

@@ -132,10 +132,10 @@ _DEEPSEEK_V2_LITE_EXPERTS = MoeShape(
     experts=64, top_k=6, expert_feed_forward=1408, shared_experts=2, dense_layers=1
 )
 _DEEPSEEK_V2_EXPERTS = MoeShape(
-    experts=160, top_k=6, expert_feed_forward=1536, shared_experts=2, dense_layers=1
+    experts=160, top_k=6, expert_feed_forward=1536, shared_experts=2, dense_layers=1, node_limit=3
 )
 _DEEPSEEK_V3_EXPERTS = MoeShape(
-    experts=256, top_k=8, expert_feed_forward=2048, shared_experts=1, dense_layers=3
+    experts=256, top_k=8, expert_feed_forward=2048, shared_experts=1, dense_layers=3, node_limit=4
 )
 
 PUBLISHED_TRANSFORMERS: tuple[PublishedTransformer, ...] = (

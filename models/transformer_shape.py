@@ -80,6 +80,7 @@ class MoeShape:
         has_bias: Whether the router and the experts have biases.
         has_norms: Whether the experts' input and output and the shared MLP's output are normalised
             (Gemma 4).
+        node_limit: The most nodes that the router sends a token to (`topk_group`); 0 for no limit.
     """
 
     experts: int
@@ -94,6 +95,7 @@ class MoeShape:
     has_latent_norm: bool = False
     has_bias: bool = False
     has_norms: bool = False
+    node_limit: int = 0
 
     @property
     def shared_ffn_hidden(self) -> int:

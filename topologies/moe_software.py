@@ -10,6 +10,10 @@ GroupedGemmKernel = GroupedGemm | Literal["torch-fallback", "stacked-loop", "fus
 """What runs on a device. `torch-fallback` is the loop in C++ of `torch._grouped_mm`, `stacked-loop`
 indexes one tensor with the weights of all experts, and `fused` is a kernel of a compiled graph."""
 MoeRouter = Literal["megatron", "torchtitan", "transformers"]
+MoeDispatcher = Literal["nccl", "allgather", "deepep", "hybridep"]
+DEEPEP_DISPATCHERS = frozenset({"deepep", "hybridep"})
+"""The dispatchers of the DeepEP library, which send a token once to each GPU and node."""
+GraphedModule = Literal["attention", "mlp", "router", "preprocess", "moe"]
 
 
 class MoeSoftware(NamedTuple):
@@ -21,3 +25,6 @@ class MoeSoftware(NamedTuple):
 
     grouped_gemm: GroupedGemmKernel = "fused"
     router: MoeRouter = "megatron"
+    dispatcher: str = "nccl"
+    has_router_fusion: bool = False
+    graphed_modules: tuple[GraphedModule, ...] = ()

@@ -259,6 +259,9 @@ KEY_HANDLING: Mapping[str, KeyHandling] = {
     "training.gradient_buffers": OverriddenKey(
         _override_gradient_buffers, "only all-reduce buckets copy gradients"
     ),
+    "training.permute_fusion": OverriddenKey(None, "tokens are permuted by PyTorch's operators"),
+    "training.router_fusion": OverriddenKey(False, "the router runs PyTorch's operators"),
+    "training.cuda_graph_modules": OverriddenKey(None, "modules are not captured"),
     "training.cuda_graph": OverriddenKey(False, "steps are not captured"),
     "training.launch_blocking": OverriddenKey(False, "launches are asynchronous"),
     **_assign_handling(

@@ -176,13 +176,8 @@ class CapturedExchange(TokenExchange):
     """A traced MoE token dispatch or combine; it marks the all-to-all and has no kernels."""
 
     @override
-    def forward(self, shard: ShardSpec) -> tuple[KernelWork, ...]:
+    def permute_kernels(self, shard: ShardSpec, *, is_backward: bool) -> tuple[KernelWork, ...]:
         """Return no kernels, because the token copies were traced as separate operators."""
-        return ()
-
-    @override
-    def backward_input(self, shard: ShardSpec) -> tuple[KernelWork, ...]:
-        """Return no kernels, because the gradient copies were traced as separate operators."""
         return ()
 
 

@@ -338,11 +338,13 @@ def parse_expert_ffn_hidden(config: HfConfig) -> int:
 
 def parse_moe(config: HfConfig, **extra_fields: Any) -> MoeShape:
     """Read the MoE dimensions from a config; `extra_fields` sets further `MoeShape` fields."""
+    chosen_groups = config.get_int("topk_group", 0, minimum=0)
     moe = MoeShape(
         experts=config.get_int(num_experts_key(config)),
         top_k=config.get_int(config.resolve_key(*_TOP_K_KEYS)),
         expert_feed_forward=parse_expert_ffn_hidden(config),
         shared_experts=config.get_int(config.resolve_key(*_SHARED_EXPERTS_KEYS), 0, minimum=0),
         shared_width=config.get_int(config.resolve_key(*_SHARED_FFN_KEYS), 0, minimum=0),
+        node_limit=chosen_groups if chosen_groups < config.get_int("n_group", 0, minimum=0) else 0,
     )
     return replace(moe, **extra_fields)

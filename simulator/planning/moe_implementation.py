@@ -1,4 +1,4 @@
-"""Select the grouped GEMM and the router that a plan's library runs on a device.
+"""Select the grouped GEMM, router and permutation that a plan's library runs on a device.
 
 Source: NVIDIA/Megatron-LM @d98e8a6, `core/transformer/moe`; pytorch/pytorch @01023df,
 `GroupedBlas.cpp`; torchtitan 0.2.2, `models/moe`; transformers 5.27, `integrations/moe.py`;
@@ -10,13 +10,13 @@ layer need `grouped_gemm = "loop"`.
 
 from __future__ import annotations
 
-from rehearsal.models.model import Model
-from rehearsal.models.moe import ExpertLinear
-from rehearsal.models.transformer_shape import HF_MODULE_KERNELS
+from rehearsal.models.kernel_work import MoePermutation
+from rehearsal.models.model import Model, find_experts
+from rehearsal.models.transformer_shape import HF_KERNELS, HF_MODULE_KERNELS
 from rehearsal.simulator.planning.plan import Plan
 from rehearsal.topologies.hardware import Device
 from rehearsal.topologies.kernel_rates.references import with_architecture
-from rehearsal.topologies.moe_software import GroupedGemm, MoeRouter, MoeSoftware
+from rehearsal.topologies.moe_software import GroupedGemm, GroupedGemmKernel, MoeRouter, MoeSoftware
 
 _PRECISIONS_WITHOUT_TORCH_KERNEL = frozenset({"fp16", "fp32", "tf32"})
 _MIN_SM100_GAIN = 8  # the bf16 peak over the fp32 peak is 30 on SM100, and at most 4 on SM120
@@ -24,21 +24,52 @@ _MIN_SM100_GAIN = 8  # the bf16 peak over the fp32 peak is 30 on SM100, and at m
 
 def has_experts(model: Model) -> bool:
     """Return whether a model has routed experts, trainable or frozen."""
-    operators = (operator for layer in model.layer_counts for operator in layer.operators)
-    return any(isinstance(operator, ExpertLinear) for operator in operators)
+    return find_experts(model) is not None
 
 
 def resolve_moe_software(plan: Plan, model: Model, device: Device) -> MoeSoftware:
     """Return the implementation of a plan's MoE layers."""
     if not has_experts(model) or device.has_compiler or plan.model.kernels == "xla":
         return MoeSoftware()
-    training, router = plan.training, _select_router(plan)
-    grouped_gemm = resolve_grouped_gemm(plan)
-    if grouped_gemm == "torch" and not _has_torch_kernel(device, training.precision):
-        return MoeSoftware("torch-fallback", router)
-    if grouped_gemm == "loop" and training.traits.stacks_experts:
-        return MoeSoftware("stacked-loop", router)
-    return MoeSoftware(grouped_gemm, router)
+    training = plan.training
+    kernel: GroupedGemmKernel = resolve_grouped_gemm(plan)
+    if kernel == "torch" and not _has_torch_kernel(device, training.precision):
+        kernel = "torch-fallback"
+    elif kernel == "loop" and training.traits.stacks_experts:
+        kernel = "stacked-loop"
+    return MoeSoftware(
+        kernel,
+        _select_router(plan),
+        plan.moe_dispatcher,
+        training.router_fusion,
+        training.cuda_graph_modules or (),
+    )
+
+
+def resolve_permutation(plan: Plan) -> MoePermutation | None:
+    """Return how the library permutes tokens, or None if it leaves that to the model's code."""
+    kernels, unfused = plan.model.kernels, plan.training.traits.moe_permutation
+    if has_permute_fusion(plan):
+        is_engine = kernels == "engine" and plan.moe_dispatcher != "hybridep"
+        return "transformer-engine" if is_engine else "fused"
+    if plan.moe_dispatcher != "nccl" and plan.parallelism.expert > 1:
+        return "atomic-scatter"  # the libraries' own permutations belong to their all-to-all
+    return None if kernels in HF_KERNELS else unfused or "atomic-scatter"
+
+
+def has_permute_fusion(plan: Plan) -> bool:
+    """Return `training.permute_fusion`, or else the default of the library and its kernels.
+
+    Megatron-LM needs `--moe-permute-fusion`, but its recipes set that option.
+    """
+    kernels, traits = plan.model.kernels, plan.training.traits
+    if plan.moe_dispatcher == "hybridep":  # its dispatch call permutes
+        return True
+    if plan.training.permute_fusion is not None:
+        return plan.training.permute_fusion
+    if kernels == "engine" or (kernels == "compiled" and traits.compiles_moe_dispatch):
+        return True
+    return kernels not in HF_KERNELS and traits.moe_permutation is None
 
 
 def resolve_grouped_gemm(plan: Plan) -> GroupedGemm:

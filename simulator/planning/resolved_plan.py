@@ -45,7 +45,7 @@ class ResolvedPlan:
 
     `resolve_plan` creates one. Its sections and derived values are named as on `Plan`. Its specs,
     such as `optimizer` and `sharding`, are built on first use, so a plan that a search rejects does
-    not pay for them. They depend only on `source`, except for `timing_shard_spec`.
+    not pay for them. They depend only on `source`, except for the shard specs.
 
     Fields:
         source: The `Plan` with the chosen defaults filled in. `source.replace` discards those
@@ -128,7 +128,7 @@ class ResolvedPlan:
     @cached_property
     def shard_spec(self) -> ShardSpec:
         """One GPU's share of a micro-batch of full-length samples."""
-        return build_shard_spec(self.source)
+        return build_shard_spec(self.source, self.built_model)
 
     @cached_property
     def timing_shard_spec(self) -> ShardSpec:

@@ -4,7 +4,7 @@ A synchronization empties the GPU's queue, so the GPU idles until the next launc
 host was ahead. That idle time is part of `device_time`, but is neither compute nor communication.
 
 Limits: after a synchronization the host may get ahead again by more than one layer. The operator
-counts are those of a softmax router with an auxiliary loss and no router fusion.
+counts are those of a softmax router with an auxiliary loss.
 """
 
 from __future__ import annotations
@@ -16,7 +16,7 @@ from rehearsal.models.kernel_work import KernelWork
 from rehearsal.simulator.cost_models.formulas.scalar_or_array import maximum
 from rehearsal.simulator.pricing.price import OpTiming, kernel_timing
 from rehearsal.simulator.primitives.workload import HostTask, Phase
-from rehearsal.topologies.moe_software import MoeRouter
+from rehearsal.topologies.moe_software import MoeRouter, MoeSoftware
 from rehearsal.topologies.profile import Profile
 from rehearsal.topologies.units import Count, Ratio, Seconds
 
@@ -57,6 +57,13 @@ _COUNTS: Mapping[MoeRouter, _RouterCounts] = {
 }
 _HOST_MOE_OPERATORS: Count = (sum(_COUNTS["megatron"].routing + _COUNTS["megatron"].exchange)) / 2
 """The operators that `Profile.host_moe` stands for: a mean pass of Megatron-Core with EP."""
+# DeepEP's dispatch call carries the token counts and routing weights itself. What remains is to
+# convert the routing map to indices and back, which HybridEP does not need.
+_EXCHANGE_COUNTS = {"deepep": _PassCounts(8, 3), "hybridep": _PassCounts(4, 0)}
+_ROUTER_SHARE: Ratio = 28 / 40
+"""The router's part of `routing` in Megatron-Core 0.21. The rest is `preprocess`."""
+_FUSED_ROUTER: Ratio = 17 / 28
+"""Router fusion replaces 19 of those operators by three autograd functions, worth 8."""
 CUBLAS_CALL: Ratio = 0.37
 """A cuBLAS call from C++ over a launch from Python: Transformer Engine's grouped GEMMs never take
 less than 9.2 us per expert (`calibration/published/kernels-b200.csv`)."""
@@ -68,8 +75,11 @@ def routing_timing(routing: HostTask, phase: Phase, profile: Profile) -> OpTimin
     """Return the timing of a layer's router and dispatcher operators in one pass."""
     software, launch_time = profile.moe, host_launch_time(phase, profile)
     counts = _COUNTS[software.router]
-    num_operators = counts.routing.in_phase(phase)
-    num_operators += routing.is_distributed * counts.exchange.in_phase(phase)
+    if "moe" in software.graphed_modules:
+        return kernel_timing(0.0, 0.0)
+    exchange = _EXCHANGE_COUNTS.get(software.dispatcher, counts.exchange)
+    num_operators = _launched_share(software) * counts.routing.in_phase(phase)
+    num_operators += routing.is_distributed * exchange.in_phase(phase)
     host_time = profile.host_moe * num_operators / _HOST_MOE_OPERATORS
     idle_time: Seconds = 0.0
     if phase != "backward" and _reads_token_counts(routing, profile):
@@ -82,6 +92,13 @@ def routing_timing(routing: HostTask, phase: Phase, profile: Profile) -> OpTimin
     slowdown = profile.components.host
     idle_time, host_time = slowdown * idle_time, slowdown * host_time
     return OpTiming(idle_time, maximum(idle_time, host_time), host_time, 0.0, 0.0)
+
+
+def _launched_share(software: MoeSoftware) -> Ratio:
+    """Return the share of the routing operators that neither fusion nor CUDA graphs remove."""
+    router_share = _ROUTER_SHARE * (_FUSED_ROUTER if software.has_router_fusion else 1.0)
+    shares = {"router": router_share, "preprocess": 1 - _ROUTER_SHARE}
+    return sum(share for module, share in shares.items() if module not in software.graphed_modules)
 
 
 def expert_gemm_timing(

@@ -26,6 +26,19 @@ STREAMING_SECTION = "elementwise"
 PATTERN_PREFIX = "elementwise-"
 _OLDER_NVIDIA_ARCHS = frozenset({"volta", "turing"})
 """PyTorch runs the same kernels on these, although their GEMMs were not measured."""
+_MOE_PASS_RATES = {
+    # B200 (MooreThreads/SimuMax @4dcaae5, `permute_fwd`).
+    "permute": MemoryPassRate(efficiency=0.5),
+    # 1.85 ms for 196,608 x 2,048 on B200, with the fill of its output (pytorch/ao #4623).
+    "index-backward": MemoryPassRate(cycles=1.26),
+    # A weighted combine takes 12 ps per element on H200 (tile-ai/TileOPs #608). Its upcast and
+    # multiplication are assumed to take half, at the rate of strided kernels.
+    "atomic-add": MemoryPassRate(cycles=1.6),
+    # 6 to 9 ms for Qwen3-30B-A3B at batch 16 on B200, with 4,096 tokens assumed
+    # (pytorch/torchtitan #2466).
+    "thin-bmm": MemoryPassRate(cycles=2.05),
+}
+"""Rates that each rest on one published timing, and apply to all GPUs."""
 
 
 def streaming_fields(references: list[Device], rates: KernelRates) -> dict[str, Any]:
@@ -57,7 +70,7 @@ def memory_pass_rates(device: Device, rates: KernelRates) -> Mapping[str, Memory
         )
 
     nearest_last = sorted(get_devices(*rates), key=dissimilarity, reverse=True)
-    pass_rates = {
+    pass_rates = _MOE_PASS_RATES | {
         name.removeprefix(PATTERN_PREFIX): MemoryPassRate(
             **{key: value for key, value in section.items() if key != "source"}
         )

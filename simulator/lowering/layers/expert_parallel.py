@@ -15,33 +15,38 @@ ranks join the expert-parallel group:
   them after combine. Every TP rank dispatches all tokens to sharded experts, and the backward pass
   all-reduces the gradients of the rows. For unsharded experts, each dispatches its own part.
 
-With g > 1 of the e expert ranks per node, a token crosses the network once per destination node.
-One all-to-all over e / g ranks carries a copy per node that routing allows (at most `top_k` and e /
-g). A second one over the node's g ranks carries the `top_k` rows. Outputs are summed within the
-node and return the same way. FP8 shrinks only the messages to the experts.
+Other dispatchers send tokens, which only the receiver permutes. Megatron's `allgather` gathers all
+tokens of the group and reduce-scatters the results. DeepEP and HybridEP send a token once to each
+GPU that it reaches. With g > 1 of the e expert ranks per node, an all-to-all over e / g ranks
+carries one copy per destination node, which is forwarded there while others arrive. A second one
+over the node's g ranks carries the tokens that stay in the node. FP8 shrinks only the messages to
+the experts.
 
-A GPU with several experts sorts the rows from other ranks by expert and unsorts them afterwards.
-That is one extra read and write at dispatch and at combine, in both passes. All ranks wait for the
-most loaded GPU, so `load_imbalance` scales the expert GEMMs and the messages that carry rows.
+All ranks wait for the busiest GPU, whose load sizes the expert GEMMs and the messages. Between
+nodes, DeepEP sees only the imbalance of whole nodes.
 
-Limits: the two node-limited all-to-alls run sequentially, whereas DeepEP pipelines them. A token
-routed to two experts on one GPU is sent twice. The plan's imbalance also applies to nodes. The
-exchange of token counts costs only host time. The experts' gradient-norm all-reduce is free.
+Limits: forwarding within a node is hidden entirely, and its bytes are not counted. The exchange of
+token counts costs only host time. The experts' gradient-norm all-reduce is free.
 
-Source: Megatron-Core, MoEAlltoAllTokenDispatcher (token_dispatcher.py @d98e8a6,
-`sort_chunks_by_idxs`, expert_tensor_parallel_size); DeepSeek-V3, arXiv:2412.19437, sections 2.1.2
-and 3.2.2 for node-limited routing, 3.3.3 for fp8 dispatch (from memory).
+Source: Megatron-Core 0.21, `transformer/moe/token_dispatcher.py`; deepseek-ai/DeepEP @94a9f8f.
 """
 
 from __future__ import annotations
 
 from collections.abc import Iterator
 from dataclasses import replace
+from itertools import repeat
 
-from rehearsal.models.kernel_work import KernelWork, ShardSpec, memory_kernel
+from rehearsal.models.kernel_work import KernelWork, ShardSpec
 from rehearsal.models.model import Layer
-from rehearsal.models.moe import TokenExchange
+from rehearsal.models.moe import (
+    TokenExchange,
+    dispatch_size_ratio,
+    gathered_tp_size,
+    permutes_at_receiver,
+)
 from rehearsal.models.operators import Operator
+from rehearsal.simulator.lowering.layers.cuda_graphs import iter_is_graphed
 from rehearsal.simulator.primitives.workload import Axis, HostTask, Message, Pattern, SequenceItem
 from rehearsal.topologies.units import Bytes
 
@@ -59,13 +64,15 @@ def iter_operator_shards(layer: Layer, shard: ShardSpec) -> Iterator[tuple[Opera
     elif shard.quantization is not None and shard.quantization.scope == "dense":
         expert_shard = replace(shard, quantization=None)
     current_shard = shard
-    for operator in layer.operators:
+    modules = shard.graphed_modules
+    graphed = iter_is_graphed(layer, modules) if modules else repeat(False)
+    for operator, is_graphed in zip(layer.operators, graphed, strict=False):
+        operator_shard = current_shard
         if isinstance(operator, TokenExchange):
             is_dispatch = operator.direction == "dispatch"
             current_shard = _expert_shard_spec(expert_shard) if is_dispatch else shard
-            yield operator, shard
-        else:
-            yield operator, current_shard
+            operator_shard = shard
+        yield operator, replace(operator_shard, is_graphed=True) if is_graphed else operator_shard
 
 
 def _expert_shard_spec(shard: ShardSpec) -> ShardSpec:
@@ -82,27 +89,27 @@ def _expert_shard_spec(shard: ShardSpec) -> ShardSpec:
 
 def token_exchange_forward(exchange: TokenExchange, shard: ShardSpec) -> list[SequenceItem]:
     """Return the forward kernels and messages of an MoE token dispatch or combine."""
-    kernels, sort_kernels = exchange.forward(shard), _sort_kernels(exchange, shard, "F")
+    kernels, expert_kernels = _split_kernels(exchange, shard, is_backward=False)
     if exchange.direction == "dispatch":
         messages = _messages_to_experts(exchange, shard)
         gather = _token_collective(exchange, shard, "all-gather")
-        return [*gather, build_routing_task(exchange, shard), *kernels, *messages, *sort_kernels]
+        return [*gather, build_routing_task(exchange, shard), *kernels, *messages, *expert_kernels]
     messages = _messages_from_experts(exchange, shard)
     scatter = _token_collective(exchange, shard, "reduce-scatter")
     all_reduce = _partial_sum_all_reduce(exchange, shard, exchange.token_bytes(shard))
-    return [*sort_kernels, *messages, *kernels, *all_reduce, *scatter]
+    return [*expert_kernels, *messages, *kernels, *all_reduce, *scatter]
 
 
 def token_exchange_backward(exchange: TokenExchange, shard: ShardSpec) -> list[SequenceItem]:
     """Return the backward kernels and messages of an MoE token dispatch or combine."""
-    kernels, sort_kernels = exchange.backward_input(shard), _sort_kernels(exchange, shard, "I")
+    kernels, expert_kernels = _split_kernels(exchange, shard, is_backward=True)
     if exchange.direction == "combine":
         gather = _token_collective(exchange, shard, "all-gather")
         routing = build_routing_task(exchange, shard)
         all_reduce = _partial_sum_all_reduce(exchange, shard, exchange.routing_weight_bytes(shard))
         messages = _messages_to_experts(exchange, shard)
-        return [*gather, routing, *kernels, *all_reduce, *messages, *sort_kernels]
-    items: list[SequenceItem] = [*sort_kernels, *_messages_from_experts(exchange, shard)]
+        return [*gather, routing, *kernels, *all_reduce, *messages, *expert_kernels]
+    items: list[SequenceItem] = [*expert_kernels, *_messages_from_experts(exchange, shard)]
     if _dispatches_gathered_tokens(shard):  # each TP rank has partial gradients of all rows
         row_bytes = shard.sp_size * exchange.exchanged_bytes(shard)
         items.append(_exchange_message(exchange, "all-reduce", "tensor", row_bytes))
@@ -120,7 +127,7 @@ def iter_recomputed_messages(
         if exchange.direction == "dispatch":
             yield from _token_collective(exchange, shard, "all-gather")
         if resends_tokens:
-            yield from _all_to_alls(exchange, shard, _routed_bytes(exchange, shard))
+            yield from _ep_messages(exchange, shard, "all-gather")
 
 
 def build_routing_task(exchange: TokenExchange, shard: ShardSpec) -> HostTask:
@@ -145,40 +152,31 @@ def build_grad_all_reduces(
     return (dense, expert) if dense.num_bytes else (expert,)
 
 
-def _routed_bytes(exchange: TokenExchange, shard: ShardSpec) -> Bytes:
-    """Return the bytes of the rows that the most loaded GPU exchanges."""
-    routed_bytes = shard.experts.load_imbalance * exchange.exchanged_bytes(shard)
-    return shard.sp_size * routed_bytes if _dispatches_gathered_tokens(shard) else routed_bytes
-
-
 def _messages_to_experts(exchange: TokenExchange, shard: ShardSpec) -> Iterator[Message]:
-    """Yield the all-to-alls to the experts, then any TP all-gather."""
-    routed_bytes = _routed_bytes(exchange, shard)
-    if shard.experts.dispatch_dtype_bytes is not None:
-        routed_bytes = routed_bytes * shard.experts.dispatch_dtype_bytes / shard.dtype_bytes
-    yield from _all_to_alls(exchange, shard, routed_bytes)
+    """Yield the EP group's messages to the experts, then any TP all-gather."""
+    for message in _ep_messages(exchange, shard, "all-gather"):
+        yield replace(message, num_bytes=dispatch_size_ratio(shard) * message.num_bytes)
     if _gathers_across_tp(shard):
-        yield _exchange_message(exchange, "all-gather", "tensor", shard.sp_size * routed_bytes)
+        size = shard.sp_size * dispatch_size_ratio(shard) * exchange.received_bytes(shard)
+        yield _exchange_message(exchange, "all-gather", "tensor", size)
 
 
 def _messages_from_experts(exchange: TokenExchange, shard: ShardSpec) -> Iterator[Message]:
-    """Yield any TP reduce-scatter, then the all-to-alls back from the experts."""
-    routed_bytes = _routed_bytes(exchange, shard)
+    """Yield any TP reduce-scatter, then the EP group's messages back from the experts."""
     if _gathers_across_tp(shard):
-        yield _exchange_message(exchange, "reduce-scatter", "tensor", shard.sp_size * routed_bytes)
-    yield from reversed([*_all_to_alls(exchange, shard, routed_bytes)])
+        size = shard.sp_size * exchange.received_bytes(shard)
+        yield _exchange_message(exchange, "reduce-scatter", "tensor", size)
+    yield from reversed([*_ep_messages(exchange, shard, "reduce-scatter")])
 
 
 def _gathers_across_tp(shard: ShardSpec) -> bool:
     """Return whether sequence-parallel ranks all-gather their rows for tensor-parallel experts."""
-    experts = shard.experts
-    return shard.sp_size > 1 and not experts.has_unsharded_experts and not experts.gathers_tokens
+    return gathered_tp_size(shard) > 1 and not shard.experts.gathers_tokens
 
 
 def _dispatches_gathered_tokens(shard: ShardSpec) -> bool:
     """Return whether each sequence-parallel rank dispatches the tokens of all of them."""
-    experts = shard.experts
-    return shard.sp_size > 1 and not experts.has_unsharded_experts and experts.gathers_tokens
+    return gathered_tp_size(shard) > 1 and shard.experts.gathers_tokens
 
 
 def _token_collective(
@@ -189,42 +187,36 @@ def _token_collective(
         yield _exchange_message(exchange, pattern, "tensor", exchange.token_bytes(shard))
 
 
-def _sort_kernels(
-    exchange: TokenExchange, shard: ShardSpec, pass_kind: str
-) -> Iterator[KernelWork]:
-    """Yield the kernel that sorts or unsorts the routed tokens by local expert.
-
-    Tokens that arrive in fp8 are sorted in fp8.
-    """
-    has_several_senders = shard.experts.ep_size > 1 or _gathers_across_tp(shard)
-    if exchange.num_experts <= shard.experts.ep_size or not has_several_senders:
-        return
-    routed_bytes = _routed_bytes(exchange, shard)
-    if _gathers_across_tp(shard):
-        routed_bytes = shard.sp_size * routed_bytes
-    # Rows go to the experts in a forward dispatch and in a backward combine.
-    is_toward_experts = (pass_kind == "F") == (exchange.direction == "dispatch")
-    if is_toward_experts and shard.experts.dispatch_dtype_bytes is not None:
-        routed_bytes = routed_bytes * shard.experts.dispatch_dtype_bytes / shard.dtype_bytes
-    yield memory_kernel(f"{exchange.name} permute {pass_kind}", 2.0 * routed_bytes)
+def _split_kernels(
+    exchange: TokenExchange, shard: ShardSpec, *, is_backward: bool
+) -> tuple[tuple[KernelWork, ...], tuple[KernelWork, ...]]:
+    """Return the kernels on the tokens' side of the messages, and those on the experts' side."""
+    permute = exchange.permute_kernels(shard, is_backward=is_backward)
+    if permutes_at_receiver(shard):
+        return (), permute
+    return permute, exchange.sort_kernels(shard, is_backward=is_backward)
 
 
-def _all_to_alls(
-    exchange: TokenExchange, shard: ShardSpec, routed_bytes: Bytes
+def _ep_messages(
+    exchange: TokenExchange, shard: ShardSpec, pattern_for_all_tokens: Pattern
 ) -> Iterator[Message]:
-    """Yield one flat all-to-all, or an inter-node and an intra-node one."""
-    if shard.experts.ep_size <= 1:
+    """Yield one collective of the EP group, or an inter-node and an intra-node all-to-all."""
+    experts = shard.experts
+    if experts.ep_size <= 1:
         return
-    if shard.experts.dispatch_group_size <= 1:
-        yield _exchange_message(exchange, "all-to-all", "expert", routed_bytes)
+    num_token_shards = shard.sp_size if _dispatches_gathered_tokens(shard) else 1
+    size = num_token_shards * exchange.received_bytes(shard)
+    if experts.sends_all_tokens or experts.dispatch_group_size <= 1:
+        pattern = pattern_for_all_tokens if experts.sends_all_tokens else "all-to-all"
+        yield _exchange_message(exchange, pattern, "expert", size)
         return
-    num_nodes = shard.experts.ep_size / shard.experts.dispatch_group_size
-    max_nodes = shard.experts.max_groups_per_token or num_nodes
-    num_nodes_reached = min(num_nodes, exchange.top_k, max_nodes)
-    if shard.experts.ep_size > shard.experts.dispatch_group_size:
-        inter_node_bytes = routed_bytes * num_nodes_reached / exchange.top_k
+    num_nodes = experts.ep_size / experts.dispatch_group_size
+    if num_nodes > 1:
+        inter_node_bytes = num_token_shards * exchange.inter_node_bytes(shard)
         yield _exchange_message(exchange, "all-to-all", "expert-across", inter_node_bytes)
-    yield _exchange_message(exchange, "all-to-all", "expert-inside", routed_bytes)
+    if experts.sends_unique_tokens:  # only the tokens of its own node are not forwarded
+        size /= num_nodes
+    yield _exchange_message(exchange, "all-to-all", "expert-inside", size)
 
 
 def _partial_sum_all_reduce(

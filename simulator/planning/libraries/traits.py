@@ -7,6 +7,7 @@ from __future__ import annotations
 
 from dataclasses import dataclass, replace
 
+from rehearsal.models.kernel_work import MoePermutation
 from rehearsal.topologies.moe_software import GroupedGemm, MoeRouter
 
 
@@ -35,6 +36,12 @@ class Traits:
     """Whether every TP rank of an MoE layer routes and combines all tokens."""
     moe_router: MoeRouter | None = "transformers"
     """Whose code routes and permutes the tokens of an MoE layer; None if the kernels decide."""
+    moe_permutation: MoePermutation | None = None
+    """How its own unfused code permutes and combines those tokens."""
+    compiles_moe_dispatch: bool = True
+    """Whether `torch.compile` covers that code, and so fuses it."""
+    balances_round_robin: bool = False
+    """Whether it forces balance by giving each token consecutive experts, and not random ones."""
     grouped_gemm: GroupedGemm | None = None
     """How experts run, if neither the router nor `model.kernels` decides."""
     stacks_experts: bool = False

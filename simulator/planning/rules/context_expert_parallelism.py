@@ -6,8 +6,7 @@ from collections.abc import Iterator
 from math import gcd, lcm
 
 from rehearsal.models.flash_attention import FlashAttention
-from rehearsal.models.model import Model
-from rehearsal.models.moe import ExpertLinear
+from rehearsal.models.model import Model, find_experts
 from rehearsal.simulator.errors import PlanIssue
 from rehearsal.simulator.planning.layer_settings import balances_context, resolve_layer_settings
 from rehearsal.simulator.planning.model_builder import (
@@ -111,7 +110,7 @@ def check_expert_parallelism(
     parallelism: ParallelismSection, model: Model, num_devices: int | None
 ) -> Iterator[PlanIssue]:
     """Check the EP size and the expert load imbalance against the model."""
-    ep_size, imbalance = parallelism.expert, parallelism.expert_imbalance
+    ep_size, imbalance = parallelism.expert, parallelism.expert_imbalance or 1.0
     if ep_size > 1 and (reason := model.unsupported_parallelism.get("expert")):
         problem = f"expert parallelism is not supported for {model.name}: {reason}"
         hint = "remove expert"
@@ -209,10 +208,5 @@ def has_flash_attention(model: Model) -> bool:
 
 def num_experts(model: Model) -> int:
     """Return the number of experts per MoE block, or 0 for a dense model."""
-    expert_counts = (
-        operator.num_experts
-        for layer in set(model.layers)
-        for operator in layer.operators
-        if isinstance(operator, ExpertLinear)
-    )
-    return next(expert_counts, 0)
+    experts = find_experts(model)
+    return experts.num_experts if experts else 0

@@ -2,20 +2,20 @@
 
 from __future__ import annotations
 
-from rehearsal.models.kernel_work import ExpertShardSpec, QuantizationSpec, ShardSpec
-from rehearsal.simulator.planning.dtype_sizes import dispatch_dtype_bytes, get_dtype_bytes
+from rehearsal.models.kernel_work import QuantizationSpec, ShardSpec
+from rehearsal.models.model import Model
+from rehearsal.simulator.planning.dtype_sizes import get_dtype_bytes
 from rehearsal.simulator.planning.low_precision import LOW_PRECISION_FORMATS
 from rehearsal.simulator.planning.objectives import sequences_per_sample
 from rehearsal.simulator.planning.plan import Plan
+from rehearsal.simulator.planning.specs.expert_shard import build_expert_shard_spec
 from rehearsal.simulator.planning.specs.sharding import has_dtensor_parameters
 
 
-def build_shard_spec(plan: Plan) -> ShardSpec:
+def build_shard_spec(plan: Plan, model: Model) -> ShardSpec:
     """Describe one GPU's share of a micro-batch of full-length samples."""
     parallelism, dims = plan.parallelism, plan.parallelism.parallel_dims
     tp_size = dims.tensor
-    has_unsharded_experts = dims.has_unsharded_experts
-    ep_size = dims.expert * (tp_size if has_unsharded_experts else 1)
     return ShardSpec(
         samples=sequences_per_sample(plan.training) * plan.batch.micro / dims.context,
         tp_size=tp_size,
@@ -25,15 +25,8 @@ def build_shard_spec(plan: Plan) -> ShardSpec:
         cp_size=dims.context,
         fuse_grad_accumulation=plan.training.fused_accumulation,
         quantization=_build_quantization_spec(plan),
-        experts=ExpertShardSpec(
-            ep_size=ep_size,
-            load_imbalance=parallelism.expert_imbalance if ep_size > 1 else 1.0,
-            has_unsharded_experts=has_unsharded_experts,
-            dispatch_dtype_bytes=dispatch_dtype_bytes(plan.training.dispatch_precision),
-            dispatch_group_size=dims.dispatch_group_size,
-            max_groups_per_token=parallelism.expert_nodes or 0,
-            gathers_tokens=plan.training.traits.gathers_moe_tokens,
-        ),
+        experts=build_expert_shard_spec(plan, model),
+        graphed_modules=plan.training.cuda_graph_modules or (),
         saves_gathered_input=parallelism.sequence and has_dtensor_parameters(plan),
     )
 

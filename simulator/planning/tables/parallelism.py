@@ -231,10 +231,11 @@ class ParallelismSection(SettledSection):
         description="Whether each CP rank gets one chunk from each end of the sequence,"
         " which balances the load of causal attention.",
     )
-    expert_imbalance: Annotated[float, Field(ge=1, le=MAX_CAPACITY_FACTOR)] = Field(
-        default=1.0,
-        description="Token load of the busiest EP rank relative to the mean. No tokens"
-        " are dropped, so the other ranks wait for it.",
+    expert_imbalance: Annotated[float, Field(ge=1, le=MAX_CAPACITY_FACTOR)] | None = Field(
+        default=None,
+        description="Token load of a layer's busiest EP rank relative to the mean; the other ranks"
+        " wait for it. 1 means forced balance. Default: that of a trained router, which grows with"
+        " the EP size, or 1 if model.capacity_factor is set.",
         examples=[1.2],
     )
     expert_neighbours: PositiveCount = Field(
@@ -246,7 +247,8 @@ class ParallelismSection(SettledSection):
     expert_nodes: PositiveCount | None = Field(
         default=None,
         description="Maximum number of `expert_neighbours` groups (nodes) that a token"
-        " is sent to (node-limited routing). Default: no limit.",
+        " is sent to (node-limited routing). Default: the model's `topk_group`, which is 4 for"
+        " DeepSeek-V3, or no limit.",
         examples=[4],
     )
     order: RankOrder = Field(

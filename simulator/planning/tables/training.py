@@ -24,7 +24,7 @@ from rehearsal.simulator.planning.tables.value_types import (
     QuantizedGemms,
 )
 from rehearsal.topologies.layers import AttentionKernel
-from rehearsal.topologies.moe_software import GroupedGemm
+from rehearsal.topologies.moe_software import GraphedModule, GroupedGemm, MoeDispatcher
 from rehearsal.topologies.toml_section import FieldCodec, InvalidValueError, format_value
 
 Objective = Literal["supervised", "dpo", "distillation", "grpo", "ppo"]
@@ -162,12 +162,25 @@ class TrainingSection(Section):
         " (transformers 4, DeepSpeed-MoE). Default: the library's.",
         examples=["loop"],
     )
-    moe_dispatcher: Literal["nccl", "deepep"] | None = Field(
+    moe_dispatcher: MoeDispatcher | None = Field(
         default=None,
-        description="MoE token dispatcher: NCCL's all-to-all, or DeepEP, which makes"
-        " parallelism.expert_neighbours default to the GPUs of a node. Default: deepep"
-        " if expert_neighbours is above 1, else nccl.",
+        description="MoE token dispatcher: NCCL's all-to-all, Megatron-LM's all-gather of all"
+        " tokens, DeepEP or HybridEP. The last two make parallelism.expert_neighbours default to"
+        " the GPUs of an NVLink domain. Default: deepep if expert_neighbours is above 1, else"
+        " nccl.",
         examples=["deepep"],
+    )
+    permute_fusion: bool | None = Field(
+        default=None,
+        description="Whether single kernels permute and combine the tokens of an MoE layer."
+        " HybridEP always has them. Default: true, except for torchtitan's and transformers' own"
+        " uncompiled code.",
+        examples=[False],
+    )
+    router_fusion: bool = Field(
+        default=False,
+        description="Whether Transformer Engine fuses the MoE router's top-k selection and"
+        " auxiliary loss, which saves host time.",
     )
     parameter_precision: GradientPrecision | None = Field(
         default=None,
@@ -262,6 +275,14 @@ class TrainingSection(Section):
     cuda_graph: bool = Field(
         default=False,
         description="Whether the step is captured in a CUDA graph and launched as a whole.",
+    )
+    cuda_graph_modules: Annotated[tuple[GraphedModule, ...], Field(strict=False)] | None = Field(
+        default=None,
+        min_length=1,
+        description="Modules of each transformer layer that get their own CUDA graph, while the"
+        " rest runs eagerly: attention, mlp (dense), router (with the shared experts), preprocess"
+        " (of the dispatcher), moe (the whole MoE layer). Default: none.",
+        examples=[["attention", "router", "preprocess"]],
     )
     launch_blocking: bool = Field(
         default=False,

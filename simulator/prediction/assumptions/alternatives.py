@@ -22,6 +22,7 @@ _FLAGS = frozenset(
         *("training.cuda_graph", "training.master_weights", "training.reference_model"),
         *("training.offload", "training.offload_parameters", "training.offload_activations"),
         *("synchronization.overlap", "cluster.peer_to_peer", "rollout.cuda_graph"),
+        "training.permute_fusion",
     }
 )
 """Keys whose alternative is the opposite value."""
@@ -34,7 +35,6 @@ _FACTORS: Mapping[str, Sequence[float]] = {
     "model.sequence_length": (2, 1 / 2),
     "model.adapter_rank": (4,),
     "model.top_k": (2,),
-    "parallelism.expert_imbalance": (1.5,),
     "synchronization.period": (16,),
     "cluster.nodes": (2, 1 / 2),
     "cluster.devices_per_node": (1 / 2, 8, 2),
@@ -57,6 +57,7 @@ _CHOICES: Mapping[str, Sequence[Any]] = {
     "model.quantization": ("none",),
     "model.loss_chunks": (1,),
     "parallelism.recompute": ("full", "none"),
+    "parallelism.expert_imbalance": (1.0,),  # forced balance
     "training.precision": ("bf16", "fp32"),
     "training.gradient_precision": ("fp32", "bf16"),
     "training.grouped_gemm": ("loop", "torch"),  # transformers 4 and 5
@@ -141,6 +142,8 @@ def _list_software(plan: ResolvedPlan, assumption: Assumption) -> Sequence[Any]:
             return ("liger", "compiled") if plan.traits.runs_hf_trainer else ("compiled",)
         case "model.attention", "materialized" | "masked" if "bf16" in device.peak:
             return ("flash",)
+        case "training.moe_dispatcher", dispatcher:
+            return ("deepep",) if dispatcher == "nccl" else ("nccl",)
         case "training.attention_kernel", _:
             # FlashAttention 2 is the most widespread; the others are listed fastest first.
             kernels = attention_kernels(device, plan.training.precision)

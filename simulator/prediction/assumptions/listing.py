@@ -12,9 +12,14 @@ from rehearsal.simulator.planning.libraries.application import (
 )
 from rehearsal.simulator.planning.libraries.registry import LIBRARIES
 from rehearsal.simulator.planning.model_builder import has_attention, materializes_attention_scores
-from rehearsal.simulator.planning.moe_implementation import has_experts, resolve_grouped_gemm
+from rehearsal.simulator.planning.moe_implementation import (
+    has_experts,
+    has_permute_fusion,
+    resolve_grouped_gemm,
+)
 from rehearsal.simulator.planning.plan import Plan
 from rehearsal.simulator.planning.resolved_plan import ResolvedPlan
+from rehearsal.simulator.planning.specs.expert_shard import assumes_real_router
 from rehearsal.simulator.prediction.assumptions.plan_defaults import (
     iter_automatic_choices,
     iter_default_hardware,
@@ -120,10 +125,7 @@ def _iter_software_defaults(plan: ResolvedPlan) -> Iterator[_Default]:
     elif kernel := resolve_attention_kernel(plan.source, device, plan.profile):
         yield "training.attention_kernel", kernel, f"the {kernel} attention kernel"
     if has_experts(model):
-        grouped_gemm = resolve_grouped_gemm(plan.source)
-        yield "training.grouped_gemm", grouped_gemm, f"{grouped_gemm} grouped GEMMs for the experts"
-    if parallelism.expert > 1:
-        yield "parallelism.expert_imbalance", 1.0, "a balanced MoE router"
+        yield from _iter_moe_defaults(plan)
     if plan.traits.has_zero_3_hooks and parallelism.zero == 3 and device.profile == "a100":
         yield "cluster.profile", device.profile, "a recent release of DeepSpeed's ZeRO-3"
     library = LIBRARIES.get(plan.training.library or "")
@@ -131,6 +133,22 @@ def _iter_software_defaults(plan: ResolvedPlan) -> Iterator[_Default]:
         yield "parallelism.zero", 0, "no distributed optimizer"
     if library and library.has_tuning_flags and 1 < parallelism.pipeline < model.num_blocks:
         yield "parallelism.schedule", "1f1b", "a pipeline without virtual stages"
+
+
+def _iter_moe_defaults(plan: ResolvedPlan) -> Iterator[_Default]:
+    grouped_gemm, is_fused = resolve_grouped_gemm(plan.source), has_permute_fusion(plan.source)
+    yield "training.grouped_gemm", grouped_gemm, f"{grouped_gemm} grouped GEMMs for the experts"
+    yield (
+        "training.permute_fusion",
+        is_fused,
+        f"{'a ' if is_fused else 'an un'}fused MoE permutation",
+    )
+    if assumes_real_router(plan.source):
+        imbalance = plan.shard_spec.experts.load_imbalance
+        description = f"a real MoE router: the busiest GPU gets {imbalance:g} times the mean load"
+        yield "parallelism.expert_imbalance", imbalance, description
+    if plan.parallelism.expert > 1 and plan.moe_dispatcher == "nccl":
+        yield "training.moe_dispatcher", "nccl", "NCCL's all-to-all as the MoE dispatcher"
 
 
 def _iter_loss(plan: ResolvedPlan) -> Iterator[_Default]:

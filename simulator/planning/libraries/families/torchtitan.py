@@ -311,10 +311,19 @@ _MEMORY_OPTIONS_0_4 = MemoryOptions(
     }
 )
 
+_TRAITS = Traits(
+    moe_router="torchtitan", moe_permutation="sorted-scatter", balances_round_robin=True
+)
 _VERSION_0_2 = Library(
     name="torchtitan",
     defaults=_TORCHTITAN,
-    traits=Traits(moe_router="torchtitan", has_projection_modules=True, gathers_moe_tokens=True),
+    traits=replace(
+        _TRAITS,
+        moe_permutation="padded-bmm",
+        compiles_moe_dispatch=False,
+        has_projection_modules=True,
+        gathers_moe_tokens=True,
+    ),
     support=_SUPPORT_0_2,
     option_names=(TORCHTITAN_OPTIONS,),
     memory_options=_MEMORY_OPTIONS_0_2,
@@ -338,7 +347,7 @@ LIBRARIES = (
             "training.fused_accumulation": lambda values: not values["parallelism"]["async_tensor"],
         },
         # Its variable-length attention calls FlashAttention 3, where the GPU has it.
-        traits=Traits(moe_router="torchtitan", attention_kernel="flash-3"),
+        traits=replace(_TRAITS, compiles_moe_dispatch=False, attention_kernel="flash-3"),
         support=_SUPPORT_0_4,
         option_names=(TORCHTITAN_0_4_OPTIONS,),
         memory_options=_MEMORY_OPTIONS_0_4,
@@ -351,7 +360,7 @@ LIBRARIES = (
             "training.cuda_graph": _has_no_pipeline,
             "model.loss_chunks": 8,
         },
-        traits=Traits(moe_router="torchtitan", prefers_cudnn_attention=True),
+        traits=replace(_TRAITS, prefers_cudnn_attention=True),
         support=_SUPPORT_2026_08,
     ),
     replace(
