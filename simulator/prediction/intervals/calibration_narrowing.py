@@ -45,6 +45,9 @@ def job_sizes(plan: ResolvedPlan) -> dict[str, float]:
         "context": parallelism.context,
         "expert": parallelism.expert,
     }
+    if rollout := plan.source.rollout:
+        sizes |= {"responses": rollout.num_samples, "generator_gpus": rollout.gpus}
+        sizes["response_length"] = rollout.response_length or rollout.max_response_length
     return {name: float(max(size, 1)) for name, size in sizes.items()}
 
 
@@ -68,7 +71,7 @@ def narrowing_factor(
     site_variance = sum(site_variances(sensitivities, runs).values())
     # The model error shrinks with the distance to the most similar run. A run that was diagnosed
     # with a fault says nothing about it.
-    distance = min((_job_distance(plan, run) for run in runs.runs if not run.fault), default=inf)
+    distance = min((job_distance(plan, run) for run in runs.runs if not run.fault), default=inf)
     model_variance = _MODEL_ERROR_STD**2 * (1 - exp(-distance / _CORRELATION_LENGTH))
     misfit_variance = _MISFIT_VARIANCE_FACTOR * runs.misfit**2
     posterior_variance = max(site_variance, 0.0) + model_variance + misfit_variance + _NOISE_STD**2
@@ -91,7 +94,7 @@ def site_variances(sensitivities: Mapping[str, Ratio], runs: CalibratedRuns) -> 
     }
 
 
-def _job_distance(plan: ResolvedPlan, run: CalibratedRun) -> float:
+def job_distance(plan: ResolvedPlan, run: CalibratedRun) -> float:
     """Return how much a job differs from a calibration run, in doublings of a job size."""
     sizes, settings = job_sizes(plan).items(), job_settings(plan).items()
     doublings = sum(abs(log2(size / run.sizes.get(name, size))) for name, size in sizes)

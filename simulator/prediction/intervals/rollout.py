@@ -1,18 +1,66 @@
 """The prediction interval of an RL step, which is based on only a few published runs.
 
-`tests/calibration/test_rl_accuracy.py` checks it against the score files.
+`tests/calibration/test_rl_accuracy.py` checks it against the score files. How far guessed lengths
+widen it, and measured phases narrow it, is assumed.
 """
 
 from __future__ import annotations
 
+from math import exp, expm1, hypot, log, log1p
+
+from rehearsal.simulator.planning.resolved_plan import ResolvedPlan
+from rehearsal.simulator.prediction.intervals.calibration_narrowing import job_distance
 from rehearsal.simulator.prediction.intervals.published import Interval
+from rehearsal.simulator.prediction.rollout.record import RolloutRecord
+from rehearsal.topologies.calibrated_runs import CalibratedRun
 from rehearsal.topologies.units import Ratio
 
 _BOUNDS: tuple[Ratio, Ratio] = (-0.38, 0.7)
 """The published runs took 0.73 to 1.41 times the prediction. The interval is 1.5 times as wide on
-a log scale, because errors will be larger for other frameworks and for guessed response lengths."""
+a log scale, because errors will be larger for other frameworks."""
+
+_GUESS_ERROR: Ratio = 4.0  # of a guessed mean response length, in either direction
+_MEASURED_JOB_WIDTH: Ratio = 0.25  # of the uncalibrated interval, on a log scale
+_CORRELATION_LENGTH = 8.0  # in doublings of a job size
 
 
-def rollout_interval() -> Interval:
-    """Return the 90 % interval. It counts as assumed, because three sources cannot establish it."""
-    return Interval("rollout", *_BOUNDS, is_measured=False)
+def rollout_interval(record: RolloutRecord | None = None) -> Interval:
+    """Return the 90 % interval of a step, by default of an uncalibrated one with known lengths.
+
+    It counts as assumed, because three sources cannot establish it.
+    """
+    if record is None:
+        return Interval("rollout", *_BOUNDS, is_measured=False)
+    low, high = map(log1p, _BOUNDS)
+    if run := _find_nearest_phase_run(record.resolved):
+        similarity = exp(-job_distance(record.resolved, run) / _CORRELATION_LENGTH)
+        width = 1 - similarity * (1 - _MEASURED_JOB_WIDTH)
+        # Time in no phase, such as that of rewards, is not predicted but will recur.
+        misfit = similarity * log(run.step_time_s / (run.fitted_time_s or run.step_time_s))
+        low, high = width * low + min(misfit, 0.0), width * high + max(misfit, 0.0)
+    imported = record.resolved.source.imported
+    if imported and any(guess.key == "rollout.response_length" for guess in imported.guesses):
+        low = -hypot(low, log(_estimate_time_ratio(record, 1 / _GUESS_ERROR)))
+        high = hypot(high, log(_estimate_time_ratio(record, _GUESS_ERROR)))
+    return Interval("rollout", expm1(low), expm1(high), is_measured=False)
+
+
+def _find_nearest_phase_run(plan: ResolvedPlan) -> CalibratedRun | None:
+    """Return the most similar run with measured phases that the plan's profile was fitted to."""
+    calibration = plan.profile.calibration
+    if calibration is None or calibration.device != plan.built_cluster.device.name:
+        return None
+    runs = (run for run in calibration.rl_runs if run.phases_s and not run.fault)
+    return min(runs, key=lambda run: job_distance(plan, run), default=None)
+
+
+def _estimate_time_ratio(record: RolloutRecord, length_factor: Ratio) -> Ratio:
+    """Estimate the factor on the step time if responses are longer, up to their maximum length."""
+    section, step = record.section, record.step
+    length = record.sample_length - round(section.prompt_length)
+    new_length = min(length_factor * length, section.max_response_length)
+    token_ratio = 1 + (new_length - length) / record.sample_length
+    scaled = step.scale(
+        {"generation": new_length / length, "logprob": token_ratio, "update": token_ratio}
+    )
+    return scaled.step_time / step.step_time

@@ -5,6 +5,7 @@ from __future__ import annotations
 from dataclasses import dataclass
 from typing import TYPE_CHECKING, Any, NamedTuple
 
+from rehearsal.simulator.prediction.results.phased_step import PHASE_PARAMETERS, PhasedStep
 from rehearsal.simulator.prediction.results.staleness import Staleness
 from rehearsal.topologies.units import Bytes, Flop, Ratio, Seconds
 
@@ -81,6 +82,16 @@ class RolloutRecord:
         section = self.resolved.source.rollout
         assert section is not None
         return section
+
+    @property
+    def step(self) -> PhasedStep:
+        """The step with the time and peak memory of each phase."""
+        return PhasedStep(
+            step_time=self.run.step_time,
+            times=dict(zip(PHASE_PARAMETERS, self.phases, strict=True)),
+            peaks=dict(zip(PHASE_PARAMETERS, self.memory.by_phase, strict=False)),
+            is_overlapped=bool(self.section.gpus and self.section.max_staleness),
+        )
 
     @property
     def num_updates(self) -> int:
