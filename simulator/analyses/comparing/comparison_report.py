@@ -20,7 +20,12 @@ from rehearsal.simulator.analyses.learn_command import (
     format_step_warning,
     wrap_command,
 )
-from rehearsal.simulator.analyses.point_columns import DURATION_INTERVAL, FITS, RELATIVE_ERROR
+from rehearsal.simulator.analyses.point_columns import (
+    DURATION_INTERVAL,
+    FITS,
+    RELATIVE_ERROR,
+    list_retry_warnings,
+)
 from rehearsal.simulator.analyses.ratio_range import is_too_close, list_fabric_notes, speedup_range
 from rehearsal.simulator.analyses.run_summary import (
     describe_run,
@@ -112,7 +117,7 @@ def build_comparison_report(
     notes += list_fabric_notes(points)
     return TableReport(
         title="",
-        conclusion=_format_conclusion(comparison, points),
+        conclusion=[*_format_conclusion(comparison, points), *list_retry_warnings(points)],
         command=wrap_command(comparison.learn_command),
         table=_build_table(comparison).fit(REPORT_WIDTH),
         details=[f"Note: {note}." for note in dict.fromkeys(notes) if note],

@@ -9,7 +9,12 @@ from typing_extensions import override
 
 from rehearsal.simulator.memory.breakdown import MemoryBreakdown
 from rehearsal.simulator.memory.host_memory import HostMemory, estimate_host_memory
-from rehearsal.simulator.memory.oom_risk import FitVerdict, fit_verdict, peak_interval
+from rehearsal.simulator.memory.oom_risk import (
+    FitVerdict,
+    fit_verdict,
+    peak_interval,
+    risks_allocator_retries,
+)
 from rehearsal.simulator.planning.node_devices import mean_peak_flops
 from rehearsal.simulator.planning.plan import Plan
 from rehearsal.simulator.planning.resolved_plan import ResolvedPlan
@@ -208,6 +213,7 @@ class Prediction:
             "schema_version": SCHEMA_VERSION,
             "status": self.status,
             "fits": self.fits,
+            "allocator_retry_risk": risks_allocator_retries(get_memory_plan(self), self.fits),
             "engine": self.engine,
             "step_time_s": self.step_time_s,
             "samples_per_s": self.samples_per_s,
@@ -221,6 +227,7 @@ class Prediction:
             "memory_allocated_bytes": self.memory.allocated,
             "memory_reserved_bytes": self.memory.reserved,
             "memory_states_bytes": self.memory.states,
+            "memory_graph_pool_bytes": self.memory.graph_pool,
             "memory": self.memory.parts(),
             "memory_device": self.memory_device.name,
             "memory_capacity_bytes": self.memory_device.memory,
