@@ -1,0 +1,118 @@
+"""The combinations of library, model and wrappers whose host time is measured."""
+
+from __future__ import annotations
+
+import random
+from collections.abc import Collection
+from itertools import product
+from typing import NamedTuple
+
+_CHOICES = {
+    "library": ("transformers", "torchtitan"),
+    "model": ("llama", "qwen2", "qwen3", "qwen3_moe"),
+    "tensor": ("", "tp", "tp-plan", "sp"),
+    "sharding": ("", "fsdp1", "fsdp2", "fsdp2-no-reshard", "zero3"),
+    "checkpointing": ("", "reentrant", "non-reentrant", "selective"),
+    "adapters": ("", "lora"),
+    "compiler": ("", "compiled"),
+}
+
+
+class Configuration(NamedTuple):
+    """A library's model and what wraps its blocks. An empty field means no such wrapper.
+
+    Fields:
+        tensor: `tp` is PyTorch's `parallelize_module`, `tp-plan` the TP of transformers, and `sp`
+            torchtitan's TP with sequence parallelism.
+    """
+
+    library: str
+    model: str
+    tensor: str
+    sharding: str
+    checkpointing: str
+    adapters: str
+    compiler: str
+
+    @classmethod
+    def parse(cls, name: str) -> Configuration:
+        """Return the configuration with a name such as `transformers llama fsdp2`."""
+        words = name.split()
+        fields = (next((w for w in words if w in choices), "") for choices in _CHOICES.values())
+        configuration = cls(*fields)
+        if configuration.name != name or not configuration.is_supported:
+            raise ValueError(f"{name!r} is not a configuration that can be measured")
+        return configuration
+
+    @property
+    def name(self) -> str:
+        """The fields that are set, separated by spaces."""
+        return " ".join(filter(None, self))
+
+    @property
+    def is_supported(self) -> bool:
+        """Whether the library offers this combination, and it runs on a fake process group."""
+        is_moe, has_fsdp2_or_none = (
+            self.model == "qwen3_moe",
+            self.sharding not in {"fsdp1", "zero3"},
+        )
+        if not self.model or (is_moe and (self.tensor or self.adapters or self.compiler)):
+            return False
+        if self.library == "torchtitan":
+            has_wrappers = self.tensor in {"", "sp"} and self.checkpointing != "reentrant"
+            return (
+                has_wrappers and has_fsdp2_or_none and not self.adapters and self.model != "qwen2"
+            )
+        if self.tensor == "sp" or self.checkpointing == "selective" or self.compiler:
+            return False
+        return bool(self.library) and (not self.tensor or (has_fsdp2_or_none and not self.adapters))
+
+
+PLAIN = "transformers llama"
+"""The block that relates the measuring CPU to a GPU's host."""
+FITTED = (
+    PLAIN,
+    "transformers qwen3",
+    "transformers qwen3_moe",
+    "transformers llama tp",
+    "transformers llama tp-plan",
+    "transformers llama tp non-reentrant",
+    "transformers llama tp fsdp2",
+    "transformers llama fsdp1",
+    "transformers llama fsdp1 lora",
+    "transformers llama fsdp2",
+    "transformers qwen2 fsdp2",
+    "transformers llama fsdp2 lora",
+    "transformers llama fsdp2-no-reshard",
+    "transformers llama zero3",
+    "transformers llama zero3 lora",
+    "transformers llama zero3 reentrant",
+    "transformers llama reentrant",
+    "transformers llama non-reentrant",
+    "transformers qwen3 non-reentrant",
+    "transformers llama lora",
+    "transformers llama non-reentrant lora",
+    "torchtitan llama",
+    "torchtitan qwen3_moe",
+    "torchtitan llama sp",
+    "torchtitan qwen3 sp",
+    "torchtitan llama fsdp2",
+    "torchtitan llama non-reentrant",
+    "torchtitan llama selective",
+    "torchtitan llama sp selective",
+    "torchtitan llama sp fsdp2",
+    "torchtitan llama compiled",
+    "torchtitan llama sp compiled",
+)
+"""The configurations that the constants are fitted to."""
+
+
+def draw_configurations(seed: int, excluded: Collection[str]) -> tuple[str, ...]:
+    """Draw the names of ten supported configurations."""
+    configurations = map(Configuration._make, product(*_CHOICES.values()))
+    names = [each.name for each in configurations if each.is_supported]
+    return tuple(random.Random(seed).sample([name for name in names if name not in excluded], 10))
+
+
+HELD_OUT = draw_configurations(1, FITTED)
+"""The configurations that only test the constants."""
