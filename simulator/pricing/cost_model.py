@@ -206,7 +206,9 @@ class CostModel:
         host_slowdown = self.profile.components.host
         if isinstance(item, KernelWork):
             time = self.kernel_time(item, phase)
-            if item.expert_direction:
+            if item.is_graphed:
+                timing = kernel_timing(time, 0.0)
+            elif item.expert_direction:
                 timing = expert_gemm_timing(item, time, phase, self.profile)
             else:
                 timing = kernel_timing(time, host_slowdown * self.kernel_host_time(item, phase))
@@ -301,7 +303,11 @@ class CostModel:
 
     def message_host_time(self, message: Message) -> Seconds:
         """Return the host time to launch a message; 0 for a group of one rank."""
-        if message.time is not None or self.comm_group(message).num_ranks <= 1:
+        if (
+            message.time is not None
+            or message.is_graphed
+            or self.comm_group(message).num_ranks <= 1
+        ):
             return 0.0
         time = self.profile.host_message
         if message.axis in LAYER_AXES:

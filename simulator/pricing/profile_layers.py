@@ -39,7 +39,7 @@ from rehearsal.topologies.layers import (
     default_parameter_values,
     layer_parameters,
 )
-from rehearsal.topologies.moe_software import MoeSoftware
+from rehearsal.topologies.moe_software import DEEPEP_DISPATCHERS, MoeSoftware
 from rehearsal.topologies.profile import Profile
 from rehearsal.topologies.step_components import COMPONENT_PARAMETERS, component_slowdowns
 
@@ -95,7 +95,7 @@ def build_layered_profile(
         has_zero_3_hooks=training.traits.has_zero_3_hooks and parallelism.zero == 3,
         has_engine_modules=plan.model.kernels == "engine",
         has_engine_loss=plan.model.kernels == "engine" and plan.model.fused_loss is not False,
-        has_deepep=plan.moe_dispatcher == "deepep",
+        has_deepep=plan.moe_dispatcher in DEEPEP_DISPATCHERS,
         moe=resolve_moe_software(plan, model, device),
         is_xla_compiled=device.has_compiler or plan.model.kernels == "xla",
     )

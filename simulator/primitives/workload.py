@@ -94,6 +94,7 @@ class Message:
         sends: The concurrent transfers of a neighbour exchange.
         is_compressed: Whether it carries compressed gradients.
         needs_stream: Whether only a CUDA stream makes it asynchronous, as in FSDP. A CPU waits.
+        is_graphed: Whether a module's CUDA graph replays it, so that the host does not launch it.
     """
 
     name: str
@@ -105,6 +106,7 @@ class Message:
     sends: tuple[Transfer, ...] = ()
     is_compressed: bool = False
     needs_stream: bool = False
+    is_graphed: bool = False
 
 
 @dataclass(frozen=True, slots=True)

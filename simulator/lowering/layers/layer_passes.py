@@ -41,6 +41,7 @@ from rehearsal.simulator.lowering.layers.context_parallel import (
     cp_scan_backward,
     cp_scan_forward,
 )
+from rehearsal.simulator.lowering.layers.cuda_graphs import mark_graphed
 from rehearsal.simulator.lowering.layers.dtensor_sequence_parallel import (
     add_dtensor_collectives,
     all_gather_with_reorder,
@@ -129,7 +130,7 @@ def _cached_layer_passes(
             for op, op_shard in operators
         )
     forward_by_operator = [
-        _operator_forward(operator, layer, operator_shard, options)
+        mark_graphed(_operator_forward(operator, layer, operator_shard, options), operator_shard)
         for operator, operator_shard in operators
     ]
     input_gather = cp_input_collective("all-gather", layer, shard)
@@ -147,8 +148,10 @@ def _cached_layer_passes(
     backward_weight: list[SequenceItem] = []
     operator_backwards: list[OperatorBackward] = [(recompute_items, ())]
     for operator, operator_shard in reversed(operators):
-        dgrad = _operator_dgrad(operator, layer, operator_shard, options)
-        wgrad = _operator_wgrad(operator, operator_shard)
+        dgrad = mark_graphed(
+            _operator_dgrad(operator, layer, operator_shard, options), operator_shard
+        )
+        wgrad = tuple(mark_graphed(_operator_wgrad(operator, operator_shard), operator_shard))
         may_overlap = options.overlaps_grad_gemms and operator.split is Split.COLUMN
         if may_overlap and dgrad and isinstance(reduction := dgrad[-1], Message):
             backward += [*dgrad[:-1], OverlappedMessage(reduction, wgrad)]
@@ -193,7 +196,8 @@ def _build_recompute(
         return (Repeat(tuple(items), 1, "forward"),)
     recomputed_operators = select_recomputed_operators(layer, shard, early_stop=options.early_stop)
     forward = (
-        _operator_forward(op, layer, op_shard, options) for op, op_shard in recomputed_operators
+        mark_graphed(_operator_forward(op, layer, op_shard, options), op_shard)
+        for op, op_shard in recomputed_operators
     )
     return (Repeat(tuple(chain.from_iterable(forward)), 1, "forward"),)
 

@@ -50,7 +50,9 @@ def _without_fsdp(value: object, otherwise: object = None) -> Callable[[SectionV
 
     def default(values: SectionValues) -> object:
         num_devices = values["cluster"]["nodes"] * values["cluster"]["devices_per_node"]
-        return value if 1 < values["parallelism"]["tensor"] == num_devices else otherwise
+        is_tp_only = 1 < values["parallelism"]["tensor"] == num_devices
+        # Without master weights, the model is loaded in 16 bits and needs no autocast.
+        return value if is_tp_only and values["training"]["master_weights"] else otherwise
 
     return default
 

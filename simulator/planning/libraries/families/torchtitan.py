@@ -227,6 +227,7 @@ TORCHTITAN_OPTIONS = OptionNames(
         "parallelism.context": "parallelism.context_parallel_degree",
         "parallelism.expert": "parallelism.expert_parallel_degree",
         "parallelism.expert_tensor": "parallelism.expert_tensor_parallel_degree",
+        "parallelism.expert_imbalance=1": "debug.moe_force_load_balance",
         "parallelism.expert_neighbours": "parallelism.expert_parallel_comm_backend",
         "parallelism.data": "parallelism.data_parallel_replicate_degree",
         "parallelism.shard": "parallelism.data_parallel_shard_degree",
