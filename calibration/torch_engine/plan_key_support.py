@@ -154,6 +154,7 @@ KEY_HANDLING: Mapping[str, KeyHandling] = {
         "mean_length length_deviation",
         OverriddenKey(None, "all samples have the full length"),
     ),
+    "batch.max_tokens": OverriddenKey(None, "all samples have the full length"),
     "batch.padding": OverriddenKey(
         lambda plan, _: "max-length" if plan.rollout else None, "all samples have the full length"
     ),
@@ -281,11 +282,20 @@ KEY_HANDLING: Mapping[str, KeyHandling] = {
     **_assign_handling(
         "rollout",
         """prompts samples_per_prompt prompt_length response_length max_response_length
-        length_spread lengths_file oversampling max_sequences gpus max_staleness
-        in_flight_updates""",
+        length_spread lengths_file oversampling max_sequences gpus in_flight_updates""",
         ExecutedKey(),
     ),
+    "rollout.max_staleness": OverriddenKey(
+        lambda plan, requested: requested if plan.rollout and plan.rollout.gpus else 0,
+        "colocated generators finish their batch",
+    ),
     "rollout.tensor": OverriddenKey(1, "each generator is one rank"),
+    "rollout.expert": OverriddenKey(1, "each generator is one rank"),
+    "rollout.quantization": OverriddenKey(None, "generators have the trainer's weights"),
+    "rollout.fp8_cache": OverriddenKey(False, "the KV cache has the weights' dtype"),
+    "rollout.max_batched_tokens": OverriddenKey(8192, "prefill is not chunked"),
+    "rollout.sleep": OverriddenKey(True, "the KV cache is freed after generation"),
+    "rollout.offload": OverriddenKey(None, "nothing is offloaded"),
     "rollout.cuda_graph": OverriddenKey(False, "decoding is not captured"),
     "rollout.memory_fraction": OverriddenKey(None, "the KV cache grows as needed"),
 }

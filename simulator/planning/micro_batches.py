@@ -25,7 +25,7 @@ def iter_micro_batch_sizes(
         return
     pp_size = parallelism.pipeline
     min_microbatches = MIN_MICROBATCHES_PER_RANK * pp_size if pp_size > 1 else 1
-    max_size = samples_per_rank // min_microbatches
+    max_size = 1 if batch.max_tokens else samples_per_rank // min_microbatches
     for size in reversed(sorted_divisors(samples_per_rank)):
         if size <= max_size and not any(
             check_batch(batch.with_derived(micro=size), parallelism, dp_size)

@@ -1,4 +1,4 @@
-"""Derive what `[rollout]` implies for the trainer: its GPUs and its sequence length."""
+"""Derive what `[rollout]` implies for the trainer: its GPUs, sequence length and token budget."""
 
 from __future__ import annotations
 
@@ -8,6 +8,7 @@ from math import ceil, lcm
 from typing import Any
 
 from rehearsal.simulator.planning.sites import count_sites, list_site_nodes
+from rehearsal.simulator.planning.tables.batch import BatchSection
 from rehearsal.simulator.planning.tables.cluster import ClusterSection
 from rehearsal.simulator.planning.tables.parallelism import ParallelismSection
 from rehearsal.simulator.planning.tables.rollout import RolloutSection
@@ -50,6 +51,16 @@ def trainer_cluster(cluster: ClusterSection, rollout: RolloutSection | None) -> 
         kept = site_nodes[: sum(end <= size[0] for end in accumulate(site_nodes))] or size[:1]
         sites = cluster.sites.with_derived(count=len(kept), nodes=kept)
     return cluster.with_derived(nodes=size[0], devices_per_node=size[1], sites=sites)
+
+
+def get_token_budget(batch: BatchSection, sequence_length: int) -> int | None:
+    """Return the most tokens of a packed micro-batch, or None if `batch.micro` counts samples."""
+    if batch.max_tokens:
+        return max(batch.max_tokens, sequence_length)
+    is_packed = batch.padding == "packed" or not (
+        batch.padding or "micro" in batch.model_fields_set
+    )
+    return batch.micro * sequence_length if is_packed else None
 
 
 def round_up_tokens(tokens: float, parallelism: ParallelismSection) -> int:

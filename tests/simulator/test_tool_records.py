@@ -99,7 +99,7 @@ def test_tool_has_no_effect_with_another_library(plan):
 @pytest.mark.parametrize("tool", TOOLS.values(), ids=TOOLS)
 def test_manual_lists_the_libraries_of_each_tool(tool):
     rows = (ROOT / "docs/libraries.md").read_text().partition("## Tools")[2].splitlines()
-    row = next(row for row in rows if row.startswith("|") and f"`{tool.name}`" in row)
+    row = next(row for row in rows if row.startswith("|") and f"`{tool.family}`" in row)
 
     assert tool.backends.keys() <= LIBRARIES.keys()
     assert set(row.split("|")[2].replace("`", "").replace(",", "").split()) == set(tool.backends)

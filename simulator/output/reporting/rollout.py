@@ -34,6 +34,7 @@ def list_layout_lines(record: RolloutRecord | None) -> list[str]:
     response_length = record.sample_length - round(section.prompt_length)
     scheme_text = {
         "colocated": "colocated with the trainer",
+        "colocated-asynchronous": f"colocated, staleness at most {section.max_staleness}",
         "lockstep": "in lockstep with the trainer",
         "one-step-off": "one step off",
         "asynchronous": f"asynchronous, staleness at most {section.max_staleness}",
@@ -64,7 +65,7 @@ def format_micro_batches(record: RolloutRecord) -> str:
 def format_bottleneck(record: RolloutRecord) -> str:
     """Name the longest phases, or the slower side if generation and training overlap."""
     idle, step_time = record.idle, record.run.step_time
-    if record.section.max_staleness:
+    if record.section.max_staleness and record.section.gpus:
         if idle.trainer > _MIN_LISTED_SHARE:
             return f"generation (the trainer idles {idle.trainer:.0%} of the step)"
         return f"training (the generators idle {idle.generators:.0%} of the step)"

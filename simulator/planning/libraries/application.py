@@ -75,7 +75,8 @@ def with_library_defaults(sections: Mapping[str, Any]) -> dict[str, Any]:
 def describe_default_source(training: TrainingSection) -> str:
     """Return the keys that select a plan's defaults, for messages."""
     backend = find_backend(training.library, training.tool)
-    tool_text = f' with tool = "{training.tool}"' if backend and backend.defaults else ""
+    has_defaults = backend and (backend.defaults or backend.rl_defaults)
+    tool_text = f' with tool = "{training.tool}"' if has_defaults else ""
     return f'library = "{training.library}"{tool_text}'
 
 

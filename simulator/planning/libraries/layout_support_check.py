@@ -28,6 +28,10 @@ class TrainingKeys(Protocol):
     precision: Precision
     scale_group: AmaxReductionGroup
 
+    @property
+    def objective(self) -> str:
+        """What is optimized."""
+
 
 class PlanSections(Protocol):
     """The sections of a `Plan` that decide whether a training library can launch it."""

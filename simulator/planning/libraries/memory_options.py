@@ -29,6 +29,9 @@ class MemoryOptions(NamedTuple):
 
     def format_option(self, key: str, value: object, plan: PlanSections) -> str:
         """Return the options that give a plan key its value; empty if it has none of its own."""
+        if isinstance(value, tuple):  # each item has its own switch
+            texts = (self.format_option(key, item, plan) for item in value)
+            return " ".join(dict.fromkeys(texts))
         spelling = self.spellings.get(key, "")
         if isinstance(spelling, Mapping):
             spelling = spelling.get(value, "")
@@ -39,6 +42,8 @@ class MemoryOptions(NamedTuple):
 
     def has_option(self, key: str, value: object) -> bool:
         """Return whether the library has an option that gives a plan key this value."""
+        if isinstance(value, tuple):
+            return all(self.has_option(key, item) for item in value)
         spelling = self.spellings.get(key)
         return value in spelling if isinstance(spelling, Mapping) else spelling is not None
 

@@ -43,6 +43,10 @@ class OptionNames:
         """Return an option with a value; by default, with the placeholder that advice fills in."""
         return self.template.format(name=self[key], value=value).rstrip()
 
+    def spell(self, *keys: str) -> dict[str, str]:
+        """Return the spellings in OOM advice of options that take their plan key's value."""
+        return {key: self.format(key) for key in keys}
+
 
 def to_plan_value(names: Mapping[_Value, tuple[str, ...]], name: str) -> _Value | None:
     """Translate a library's name for a setting's value to the plan's; None if unknown.

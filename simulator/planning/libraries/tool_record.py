@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Mapping
 from dataclasses import dataclass, field, replace
+from typing import Any
 
 from rehearsal.models.lora import AdapterPrecision
 from rehearsal.simulator.planning.libraries.computed_defaults import LibraryDefaults
@@ -11,6 +12,8 @@ from rehearsal.simulator.planning.libraries.layout_support_check import LibraryS
 from rehearsal.simulator.planning.libraries.memory_options import MemoryOptions, Spelling
 from rehearsal.simulator.planning.libraries.option_names import OptionNames
 from rehearsal.simulator.planning.libraries.record import Library
+
+_RL_OBJECTIVES = ("grpo", "ppo")
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -22,17 +25,48 @@ class Backend:
         support: The layouts that it can launch, if they are not the library's.
         memory_options: Its spellings in OOM advice, which override the library's. None means that
             it lacks an option of the library.
+        rl_defaults: Further defaults of plans with GRPO or PPO.
+        rl_memory_options: The spellings for such plans, in place of `memory_options`.
+        has_library_options: Whether the library's own options, and its alternatives, apply too.
     """
 
     defaults: LibraryDefaults = field(default_factory=dict)
     support: LibrarySupport | None = None
     memory_options: Mapping[str, Spelling | None] = field(default_factory=dict)
+    rl_defaults: LibraryDefaults = field(default_factory=dict)
+    rl_memory_options: Mapping[str, Spelling | None] = field(default_factory=dict)
+    has_library_options: bool = True
+
+    def get_defaults(self, sections: Mapping[str, Any]) -> LibraryDefaults:
+        """Return the defaults for a plan's objective, except those of sections that it lacks."""
+        if sections["training"].objective not in _RL_OBJECTIVES:
+            return self.defaults
+        defaults = {**self.defaults, **self.rl_defaults}
+        return {k: v for k, v in defaults.items() if sections.get(k.partition(".")[0])}
+
+    def extend_options(self, options: MemoryOptions, plan: PlanSections) -> MemoryOptions:
+        """Return the options that save memory in this tool, given those of the library."""
+        if not self.has_library_options:
+            options = MemoryOptions({}, offloads_on_one_gpu=options.offloads_on_one_gpu)
+        is_rl = plan.training.objective in _RL_OBJECTIVES
+        merged = {**options.spellings, **(self.rl_memory_options if is_rl else self.memory_options)}
+        return options._replace(spellings={k: v for k, v in merged.items() if v is not None})
 
 
 TRAINER_BACKENDS: Mapping[str, Backend] = dict.fromkeys(
     ("hf-ddp", "hf-ddp-5", "hf-fsdp", "deepspeed", "unsloth"), Backend()
 )
 """The libraries that run a tool that is built on Hugging Face's Trainer."""
+
+RESIDENT_DEFAULTS: LibraryDefaults = {"rollout.sleep": False, "rollout.offload": ()}
+"""The defaults of an RL tool that keeps its generator and all of its models on the GPU."""
+
+
+def list_grpo_trainer_backends(backend: Backend) -> dict[str, Backend]:
+    """Return `backend` for each library under TRL's `GRPOTrainer`, or a subclass of it."""
+    deferred = {**backend.rl_defaults, "parallelism.reduce_each": False}
+    fsdp = replace(backend, rl_defaults=deferred)
+    return {**dict.fromkeys(TRAINER_BACKENDS, backend), "hf-fsdp": fsdp}
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -103,6 +137,8 @@ class Tool:
         backends: The libraries that it runs on. With any other, the tool has no effect on a plan.
         option_names: The options that it has besides the Trainer's.
         option_defaults: The values of those options that a job leaves unset, by their names.
+        superseded_in: The first release that this record no longer describes; empty if current.
+        always_has_reference: Whether RL runs a reference model even without a KL term.
     """
 
     name: str
@@ -111,21 +147,49 @@ class Tool:
     option_names: OptionNames = field(default_factory=lambda: OptionNames("", {}))
     option_defaults: Mapping[str, object] = field(default_factory=dict)
     finetuning: FinetuningDefaults = field(default_factory=FinetuningDefaults)
+    superseded_in: tuple[int, ...] = ()
+    always_has_reference: bool = False
+
+    @property
+    def family(self) -> str:
+        """The name without the version that the records of earlier releases have as a suffix."""
+        return self.name.rpartition("-")[0] if self.superseded_in else self.name
+
+    def get_default(self, key: str) -> Any:
+        """Return the default of the option that `option_names` lists under `key`."""
+        return self.option_defaults[self.option_names[key]]
+
+    def derive_earlier(
+        self,
+        version: str,
+        superseded_in: tuple[int, ...],
+        defaults: Mapping[str, object] | None = None,
+        **fields: Any,
+    ) -> Tool:
+        """Return the record of the releases up to `version`, with other option defaults by key."""
+        changed = {self.option_names[key]: value for key, value in (defaults or {}).items()}
+        return replace(
+            self,
+            name=f"{self.family}-{version}",
+            version=version,
+            superseded_in=superseded_in,
+            option_defaults={**self.option_defaults, **changed},
+            **fields,
+        )
 
     def extend(self, library: Library, backend: Backend) -> Library:
         """Return the record of a library as this tool runs it."""
-
-        def select_memory_options(plan: PlanSections) -> MemoryOptions:
-            options = library.get_memory_options(plan)
-            merged = {**options.spellings, **backend.memory_options}
-            return options._replace(spellings={k: v for k, v in merged.items() if v is not None})
-
-        label = f"{self.name} {self.version}".rstrip()
+        label = f"{self.family} {self.version}".rstrip()
         return replace(
             library,
             # Errors about the layout name whoever limits it.
             name=f"{label} on {library.name}" if backend.support else library.name,
-            defaults=lambda sections: {**library.get_defaults(sections), **backend.defaults},
+            defaults=lambda sections: {
+                **library.get_defaults(sections),
+                **backend.get_defaults(sections),
+            },
             support=backend.support or library.support,
-            memory_options=select_memory_options,
+            memory_options=lambda plan: backend.extend_options(
+                library.get_memory_options(plan), plan
+            ),
         )

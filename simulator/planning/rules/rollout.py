@@ -17,6 +17,7 @@ from rehearsal.simulator.planning.rollout_layout import find_trainer_size, list_
 from rehearsal.simulator.planning.rules.model import check_model
 from rehearsal.simulator.planning.rules.parallel_sizes import nearest_divisor, sorted_divisors
 from rehearsal.simulator.planning.sites import count_sites
+from rehearsal.simulator.planning.tables.batch import BatchSection
 from rehearsal.simulator.planning.tables.cluster import ClusterSection
 from rehearsal.simulator.planning.tables.rollout import RolloutSection
 from rehearsal.simulator.planning.tables.value_types import format_value
@@ -27,6 +28,7 @@ MAX_GENERATED_SAMPLES = 524_288  # per step; the length of each is drawn
 def check_rollout(sections: Mapping[str, Any]) -> Iterator[PlanIssue]:
     """Check `[rollout]`, if there is one, against those of the other sections that are valid."""
     rollout: RolloutSection | None = sections.get("rollout")
+    yield from _check_token_budget(rollout, sections.get("batch"))
     if rollout is None:
         return
     training, cluster = sections.get("training"), sections.get("cluster")
@@ -56,6 +58,23 @@ def list_generator_tp_sizes(shape: TransformerShape, num_gpus: int) -> list[int]
         for size in sorted_divisors(gcd(num_gpus, *(block.heads for block in blocks)))
         if all(block.kv_heads % size == 0 or size % block.kv_heads == 0 for block in blocks)
     ]
+
+
+def _check_token_budget(
+    rollout: RolloutSection | None, batch: BatchSection | None
+) -> Iterator[PlanIssue]:
+    if batch is None or batch.max_tokens is None:
+        return
+    key = "batch.max_tokens"
+    if rollout is None:
+        hint = 'use padding = "packed", with the budget as model.sequence_length'
+        yield PlanIssue(key, "requires [rollout]", hint)
+    elif "micro" in batch.model_fields_set and batch.micro > 1:
+        problem = f"cannot be combined with micro = {batch.micro}, which also sizes a micro-batch"
+        yield PlanIssue(key, problem, "remove one of them", related_keys=("batch.micro",))
+    elif batch.padding in {"longest", "max-length"}:
+        problem = f"packs the samples, but padding is {format_value(batch.padding)}"
+        yield PlanIssue(key, problem, "remove one of them", related_keys=("batch.padding",))
 
 
 def _check_lengths(rollout: RolloutSection) -> Iterator[PlanIssue]:
@@ -102,9 +121,9 @@ def _check_samples(rollout: RolloutSection, batch: Any) -> Iterator[PlanIssue]:
 
 
 def _check_scheme(rollout: RolloutSection, cluster: ClusterSection | None) -> Iterator[PlanIssue]:
-    if rollout.max_staleness and not rollout.gpus:
+    if rollout.max_staleness and not rollout.gpus and not rollout.in_flight_updates:
         problem = "colocated generation cannot run ahead of training"
-        hint = "set rollout.gpus aside for generation, or use 0"
+        hint = "set rollout.gpus aside for generation, set in_flight_updates = true, or use 0"
         yield PlanIssue("rollout.max_staleness", problem, hint, related_keys=("rollout.gpus",))
     if cluster is None or find_trainer_size(cluster, rollout):
         return
@@ -153,14 +172,35 @@ def _check_model(
             f"use at least {rollout.max_sample_length}, or remove it",
             related_keys=("rollout.prompt_length", "rollout.max_response_length"),
         )
-    if cluster is None or rollout.tensor is None:
+    if cluster is None:
         return
     num_gpus = count_generator_gpus(rollout, cluster)
+    yield from _check_expert_size(rollout, shape, num_gpus)
     sizes = list_generator_tp_sizes(shape, num_gpus)
-    if rollout.tensor not in sizes:
+    if rollout.tensor and rollout.tensor not in sizes:
         problem = (
             f"{rollout.tensor} does not divide both the {num_gpus} generator GPUs and the"
             f" {shape.heads} attention heads ({shape.kv_heads} KV heads)"
         )
         hint = f"allowed: {', '.join(map(str, sizes))}"
         yield PlanIssue("rollout.tensor", problem, hint, related_keys=("rollout.gpus",))
+
+
+def _check_expert_size(
+    rollout: RolloutSection, shape: TransformerShape, num_gpus: int
+) -> Iterator[PlanIssue]:
+    if rollout.expert == 1:
+        return
+    if shape.experts is None:
+        yield PlanIssue("rollout.expert", "the model has no experts", "remove it")
+        return
+    tp_size, num_experts = rollout.tensor or 1, shape.experts.experts
+    sizes = [n for n in sorted_divisors(gcd(num_gpus, num_experts)) if n == 1 or n % tp_size == 0]
+    if rollout.expert not in sizes:
+        problem = (
+            f"{rollout.expert} is not a multiple of TP {tp_size} that divides both the {num_gpus}"
+            f" generator GPUs and the {num_experts} experts"
+        )
+        hint = f"allowed: {', '.join(map(str, sizes))}"
+        related_keys = ("rollout.tensor", "rollout.gpus")
+        yield PlanIssue("rollout.expert", problem, hint, related_keys=related_keys)

@@ -33,6 +33,12 @@ class BatchSection(Section):
         examples=[2],
         json_schema_extra=remove_schema_default,
     )
+    max_tokens: Dimension | None = Field(
+        default=None,
+        description="Token budget of a micro-batch on each data-parallel rank, in place of `micro`"
+        " (verl's dynamic batch size). It is raised to the longest sample. Requires `[rollout]`.",
+        examples=[16384],
+    )
     mean_length: Annotated[float, Field(ge=1, le=MAX_DIMENSION)] | None = Field(
         default=None,
         description="Mean length of the samples in tokens, if they vary. They are"
@@ -49,5 +55,7 @@ class BatchSection(Section):
         default=None,
         description="How samples of varying length are batched: padded to the `longest` of the"
         " micro-batch or to the `max-length`, concatenated without padding (`none`), or `packed`"
-        " into full sequences, which `global` and `micro` then count. Default: longest.",
+        " into full sequences, which `global` and `micro` then count. Default: longest. With"
+        " `[rollout]`, `global` always counts samples, and the default is packed, or none if"
+        " `micro` is set.",
     )

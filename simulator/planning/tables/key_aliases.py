@@ -133,7 +133,17 @@ def shortest_name(key: str) -> str:
     """
     num_parts = (
         2
-        if key.startswith(("run.prices.", "cluster.sites.", "rollout.tensor", "rollout.gpus"))
+        if key.startswith(
+            (
+                "run.prices.",
+                "cluster.sites.",
+                "rollout.tensor",
+                "rollout.gpus",
+                "rollout.expert",
+                "rollout.offload",
+                "rollout.quantization",
+            )
+        )
         else 1
     )
     return ".".join(display_key(key).split(".")[-num_parts:])

@@ -2,16 +2,18 @@
 
 from __future__ import annotations
 
-from typing import Annotated
+from typing import Annotated, Literal
 
 from pydantic import Field
 
+from rehearsal.models.quantization import WeightFormat
 from rehearsal.simulator.planning.tables.section import Dimension, PositiveCount, Section
 from rehearsal.simulator.planning.tables.value_types import MAX_DEVICES
 
 MAX_STALENESS = 64
 _MAX_TOKENS = 16_777_216  # 2 ** 24
 
+OffloadedState = Literal["weights", "optimizer", "reference"]
 _MeanLength = Annotated[float, Field(ge=1, le=_MAX_TOKENS)]
 
 
@@ -61,6 +63,20 @@ class RolloutSection(Section):
         " leaves half of the generator's memory for the KV cache.",
         examples=[4],
     )
+    expert: PositiveCount = Field(
+        default=1,
+        description="EP size of generation: a multiple of `tensor`. The generators of an EP group"
+        " hold one copy of the experts together. With 1, TP shards every expert.",
+        examples=[16],
+    )
+    quantization: WeightFormat | None = Field(
+        default=None,
+        description="Storage format of the generators' weights. Default: `model.quantization`.",
+        examples=["fp8"],
+    )
+    fp8_cache: bool = Field(
+        default=False, description="Whether the KV cache is in FP8 (vLLM's `kv_cache_dtype`)."
+    )
     memory_fraction: Annotated[float, Field(gt=0, le=1)] | None = Field(
         default=None,
         description="Fraction of GPU memory for a generator's weights and KV cache (vLLM's"
@@ -75,6 +91,22 @@ class RolloutSection(Section):
         default=1024,
         description="Most sequences that a generator decodes at once (vLLM's `max_num_seqs`).",
     )
+    max_batched_tokens: Dimension = Field(
+        default=8192,
+        description="Most tokens in one iteration of a generator, which reserves memory for their"
+        " activations (vLLM's `max_num_batched_tokens`).",
+    )
+    sleep: bool = Field(
+        default=True,
+        description="Whether a colocated generator frees its weights and KV cache while the trainer"
+        " runs (vLLM's sleep mode). TRL, ms-swift and OpenRLHF default to false.",
+    )
+    offload: Annotated[tuple[OffloadedState, ...], Field(strict=False)] | None = Field(
+        default=None,
+        description="The trainer's states that are in host memory outside the phases that use them:"
+        " weights, optimizer, reference. Default: those that would not fit otherwise.",
+        examples=[["optimizer", "reference"]],
+    )
     gpus: Annotated[int, Field(ge=0, le=MAX_DEVICES)] = Field(
         default=0,
         description="GPUs of the cluster that only generate; `[parallelism]` describes the others."
@@ -85,7 +117,7 @@ class RolloutSection(Section):
     max_staleness: Annotated[int, Field(ge=0, le=MAX_STALENESS)] = Field(
         default=0,
         description="RL steps by which a sample's weights may lag the trainer's: 0 is lockstep,"
-        " 1 is one step off, and more is asynchronous. Requires `gpus`.",
+        " 1 is one step off, and more is asynchronous. Requires `gpus` or `in_flight_updates`.",
         examples=[1],
     )
     in_flight_updates: bool | None = Field(
@@ -119,9 +151,9 @@ class RolloutSection(Section):
 
     @property
     def scheme(self) -> str:
-        """`colocated`, `lockstep`, `one-step-off` or `asynchronous`."""
+        """`colocated`, `colocated-asynchronous`, `lockstep`, `one-step-off` or `asynchronous`."""
         if not self.gpus:
-            return "colocated"
+            return "colocated-asynchronous" if self.max_staleness else "colocated"
         if not self.max_staleness:
             return "lockstep"
         is_one_step_off = self.max_staleness == 1 and not self.has_in_flight_updates

@@ -19,6 +19,7 @@ from typing import NamedTuple
 
 from rehearsal.simulator.planning.micro_batches import MIN_MICROBATCHES_PER_RANK
 from rehearsal.simulator.planning.resolved_plan import ResolvedPlan
+from rehearsal.simulator.planning.rollout_layout import get_token_budget
 from rehearsal.simulator.planning.rules.pipeline import check_batch
 
 _MAX_SAMPLES = 4096  # average over the first updates with this many samples; at least one
@@ -39,7 +40,15 @@ class MicroBatches(NamedTuple):
 
 def get_padding(plan: ResolvedPlan) -> str:
     """Return `batch.padding`; by default samples are packed, or concatenated if `micro` is set."""
-    return plan.batch.padding or ("none" if plan.source.is_written("batch.micro") else "packed")
+    return "packed" if _get_budget(plan) else plan.batch.padding or "none"
+
+
+def _get_budget(plan: ResolvedPlan) -> int | None:
+    return get_token_budget(plan.batch, plan.built_model.tokens_per_sample)
+
+
+def _count_max_tokens(plan: ResolvedPlan) -> int:
+    return _get_budget(plan) or plan.batch.micro * plan.built_model.tokens_per_sample
 
 
 def form_micro_batches(plan: ResolvedPlan, sample_lengths: Sequence[int]) -> MicroBatches:
@@ -54,7 +63,7 @@ def form_micro_batches(plan: ResolvedPlan, sample_lengths: Sequence[int]) -> Mic
     tokens = scale * fmean(update.number * update.tokens for update in updates) / count
     return MicroBatches(
         count,
-        min(tokens, plan.batch.micro * plan.built_model.tokens_per_sample),
+        min(tokens, _count_max_tokens(plan)),
         fmean(update.attended_length for update in updates),
     )
 
@@ -77,7 +86,7 @@ def count_packs(lengths: Sequence[int], capacity: int) -> int:
 def _batch_by_tokens(plan: ResolvedPlan, lengths: Sequence[int]) -> MicroBatches:
     dp_size, pp_size = plan.parallelism.data, plan.parallelism.pipeline
     max_length, longest = plan.built_model.tokens_per_sample, max(lengths)
-    count = ceil(count_packs(lengths, plan.batch.micro * max_length) / dp_size)
+    count = ceil(count_packs(lengths, _count_max_tokens(plan)) / dp_size)
     if pp_size > 1 and plan.batch.micro > 1 and not plan.source.is_written("batch.micro"):
         # An automatic budget is only an upper limit; smaller packs shorten the bubble.
         max_count = ceil(count_packs(lengths, max_length) / dp_size)

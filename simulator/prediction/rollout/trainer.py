@@ -35,7 +35,7 @@ def build_update_plan(plan: ResolvedPlan, micro_batches: MicroBatches) -> Resolv
     length = min(round_up_tokens(micro_batches.tokens / micro_size, plan.parallelism), max_length)
     changes: dict[str, Any] = {
         **automatic_values(plan),
-        **dict.fromkeys(("rollout", "run", "expect")),
+        **dict.fromkeys(("rollout", "run", "expect", "batch.max_tokens")),
         "model.sequence_length": length,
         "batch.global": micro_batches.number * micro_size * plan.parallelism.data,
         "batch.micro": micro_size,

@@ -1,10 +1,12 @@
 """NeMo-RL. Its jobs inherit every value from an example config, so it has no option defaults.
 
-Source: NVIDIA-NeMo/RL @7ea279ab, `examples/configs/grpo_math_1B.yaml`.
+Source: NVIDIA-NeMo/RL @7ea279ab, `examples/configs/grpo_math_1B.yaml` and
+`nemo_rl/models/policy/workers/`.
 """
 
 from __future__ import annotations
 
+from rehearsal.simulator.planning.libraries.computed_defaults import SectionValues
 from rehearsal.simulator.planning.libraries.option_names import OptionNames
 from rehearsal.simulator.planning.libraries.tool_record import Backend, Tool
 
@@ -17,6 +19,7 @@ NEMO_RL_OPTIONS = OptionNames(
     {
         "batch.global": "policy.train_global_batch_size",
         "batch.micro": "policy.train_micro_batch_size",
+        "batch.max_tokens": "policy.sequence_packing.train_mb_tokens",
         "cluster.devices_per_node": "cluster.gpus_per_node",
         "cluster.nodes": "cluster.num_nodes",
         "model.name": "policy.model_name",
@@ -33,10 +36,46 @@ NEMO_RL_OPTIONS = OptionNames(
         "prompt_limit": "data.max_input_seq_length",
     },
 )
+
+
+def _default_offload(values: SectionValues) -> tuple[str, ...]:
+    """Return the reference, which is a state dict on the host, and all else if colocated."""
+    return ("reference",) if values["rollout"]["gpus"] else ("weights", "optimizer", "reference")
+
+
+_MEMORY_OPTIONS = NEMO_RL_OPTIONS.spell(
+    *("batch.micro", "batch.max_tokens"),
+    *("rollout.tensor", "rollout.memory_fraction", "rollout.max_response_length"),
+)
+_DTENSOR = Backend(
+    has_library_options=False,
+    rl_defaults={"parallelism.reduce_each": True, "rollout.offload": _default_offload},
+    rl_memory_options={
+        **_MEMORY_OPTIONS,
+        **NEMO_RL_OPTIONS.spell("parallelism.sequence", "training.offload_parameters"),
+        "parallelism.recompute": {"full": NEMO_RL_OPTIONS.format("parallelism.recompute", "True")},
+        "parallelism.tensor": f"{DTENSOR}tensor_parallel_size={{value}}",
+        "parallelism.context": f"{DTENSOR}context_parallel_size={{value}}",
+    },
+)
+_MEGATRON = Backend(
+    has_library_options=False,
+    rl_defaults={"rollout.offload": _default_offload},
+    rl_memory_options={
+        **_MEMORY_OPTIONS,
+        **{
+            f"parallelism.{axis}": f"{MEGATRON}{axis}_model_parallel_size={{value}}"
+            for axis in ("tensor", "pipeline", "expert")
+        },
+        "parallelism.context": f"{MEGATRON}context_parallel_size={{value}}",
+        "parallelism.sequence": f"{MEGATRON}sequence_parallel=True",
+        "parallelism.recompute": {"full": f"{MEGATRON}activation_checkpointing=True"},
+    },
+)
 NEMO_RL = Tool(
     name="nemo-rl",
     version="7ea279ab",
-    backends={"hf-fsdp": Backend(), "nemo": Backend()},
+    backends={"hf-fsdp": _DTENSOR, "nemo": _MEGATRON},
     option_names=NEMO_RL_OPTIONS,
 )
 TOOLS = (NEMO_RL,)

@@ -8,16 +8,33 @@ from __future__ import annotations
 
 from rehearsal.simulator.planning.libraries.option_names import OptionNames
 from rehearsal.simulator.planning.libraries.tool_record import (
-    TRAINER_BACKENDS,
+    RESIDENT_DEFAULTS,
     Backend,
     FinetuningDefaults,
     Tool,
+    list_grpo_trainer_backends,
 )
 
+_BACKEND = Backend(
+    rl_defaults=RESIDENT_DEFAULTS,
+    rl_memory_options={
+        "model.adapter_rank": "--tuner_type lora --lora_rank {value}",
+        "model.quantization": None,
+        "training.offload_activations": None,
+        "rollout.tensor": "--vllm_tensor_parallel_size {value}",
+        "rollout.memory_fraction": "--vllm_gpu_memory_utilization {value}",
+        "rollout.max_response_length": "--max_completion_length {value}",
+        "rollout.sleep": "--sleep_level 1",
+        "rollout.offload": {
+            "weights": "--offload_model true",
+            "optimizer": "--offload_optimizer true",
+        },
+    },
+)
 SWIFT = Tool(
     name="ms-swift",
     version="3602360a",
-    backends={**TRAINER_BACKENDS, "megatron-lm": Backend()},
+    backends={**list_grpo_trainer_backends(_BACKEND), "megatron-lm": _BACKEND},
     option_names=OptionNames(
         "--{name} {value}",
         {
@@ -34,6 +51,7 @@ SWIFT = Tool(
         "use_distributed_optimizer": True,
         "expert_tensor_parallel_size": 1,
         "moe_grouped_gemm": True,
+        "moe_token_dispatcher_type": "alltoall",
         "padding_free": True,
     },
     finetuning=FinetuningDefaults(

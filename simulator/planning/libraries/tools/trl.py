@@ -1,13 +1,19 @@
 """TRL, whose scripts take the Trainer's options, and the options of its `GRPOTrainer`.
 
 Source: huggingface/trl @f2cd5771, `trainer/grpo_config.py` and `grpo_trainer.py`; v0.18.0 to v1.0.0
-for changed defaults.
+for changed defaults; 1.6 to 1.20 for the losses.
 """
 
 from __future__ import annotations
 
+from rehearsal.simulator.planning.libraries.computed_defaults import SectionValues
 from rehearsal.simulator.planning.libraries.option_names import OptionNames
-from rehearsal.simulator.planning.libraries.tool_record import TRAINER_BACKENDS, Tool
+from rehearsal.simulator.planning.libraries.tool_record import (
+    RESIDENT_DEFAULTS,
+    Backend,
+    Tool,
+    list_grpo_trainer_backends,
+)
 
 TRL_OPTIONS = OptionNames(
     "--{name} {value}",
@@ -16,13 +22,34 @@ TRL_OPTIONS = OptionNames(
         "rollout.max_response_length": "max_completion_length",
         "rollout.tensor": "vllm_tensor_parallel_size",
         "rollout.memory_fraction": "vllm_gpu_memory_utilization",
+        "rollout.sleep": "vllm_enable_sleep_mode",
         "prompt_limit": "max_prompt_length",
     },
 )
+
+
+def _list_backends(*chunked_objectives: str) -> dict[str, Backend]:
+    """Return the backends of a release whose trainers for these objectives hold no logits."""
+
+    def default_fused_loss(values: SectionValues) -> bool | None:
+        is_chunked = values["training"]["objective"] in chunked_objectives
+        return True if is_chunked and not values["model"]["num_labels"] else None
+
+    backend = Backend(
+        defaults={"model.fused_loss": default_fused_loss},
+        rl_defaults=RESIDENT_DEFAULTS,
+        rl_memory_options=TRL_OPTIONS.spell(
+            *("rollout.tensor", "rollout.memory_fraction"),
+            *("rollout.sleep", "rollout.max_response_length"),
+        ),
+    )
+    return list_grpo_trainer_backends(backend)
+
+
 TRL = Tool(
     name="trl",
-    version="f2cd5771",
-    backends=TRAINER_BACKENDS,
+    version="1.20",
+    backends=_list_backends("supervised", "dpo", "grpo"),
     option_names=TRL_OPTIONS,
     option_defaults={
         TRL_OPTIONS["rollout.samples_per_prompt"]: 8,
@@ -31,4 +58,8 @@ TRL = Tool(
         TRL_OPTIONS["rollout.memory_fraction"]: 0.3,
     },
 )
-TOOLS = (TRL,)
+TOOLS = (
+    TRL,
+    TRL.derive_earlier("1.14", (1, 15), backends=_list_backends("supervised")),
+    TRL.derive_earlier("1.6", (1, 7), backends=_list_backends()),
+)

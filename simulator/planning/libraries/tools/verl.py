@@ -1,12 +1,17 @@
 """verl: its RL trainers, and its supervised trainers.
 
-Source: volcengine/verl @b178a3cd, `trainer/config/` (`_generated_ppo_*trainer.yaml`,
-`sft_trainer.yaml`, `sft_trainer_engine.yaml`) and the configs in `experimental/one_step_off_policy`
-and `fully_async_policy`.
+Source: verl 0.1 to 0.9.1, `trainer/config/` (`_generated_ppo_*trainer.yaml`, `sft_trainer.yaml`,
+`sft_trainer_engine.yaml`), `trainer/main_ppo.py`, `workers/engine/fsdp/transformer_impl.py`, and
+the configs in `experimental/one_step_off_policy` and `fully_async_policy`.
 """
 
 from __future__ import annotations
 
+from collections.abc import Mapping
+from dataclasses import replace
+
+from rehearsal.simulator.planning.libraries.layout_support_check import LibrarySupport, PlanSections
+from rehearsal.simulator.planning.libraries.memory_options import Spelling
 from rehearsal.simulator.planning.libraries.option_names import OptionNames
 from rehearsal.simulator.planning.libraries.tool_record import Backend, FinetuningDefaults, Tool
 
@@ -25,6 +30,10 @@ VERL_OPTIONS = OptionNames(
         "parallelism.recompute": f"{MODEL}enable_gradient_checkpointing",
         "parallelism.shard": f"{ACTOR}fsdp_config.fsdp_size",
         "parallelism.reshard": f"{ACTOR}fsdp_config.reshard_after_forward",
+        "parallelism.reduce_each=false": (
+            f"{ACTOR}fsdp_config.use_no_sync_for_gradient_accumulation"
+        ),
+        "parallelism.context": f"{ACTOR}ulysses_sequence_parallel_size",
         "training.offload_parameters": f"{ACTOR}fsdp_config.offload_policy",
         "training.offload_activations": f"{MODEL}enable_activation_offload",
         "rollout.prompts": "data.train_batch_size",
@@ -34,11 +43,16 @@ VERL_OPTIONS = OptionNames(
         "rollout.memory_fraction": f"{ROLLOUT}gpu_memory_utilization",
         "rollout.cuda_graph=false": f"{ROLLOUT}enforce_eager",
         "rollout.max_sequences": f"{ROLLOUT}max_num_seqs",
+        "rollout.max_batched_tokens": f"{ROLLOUT}max_num_batched_tokens",
+        "rollout.expert": f"{ROLLOUT}expert_parallel_size",
+        "rollout.quantization": f"{ROLLOUT}quantization",
+        "rollout.sleep": f"{ROLLOUT}free_cache_engine",
         "rollout.max_staleness": "async_training.staleness_threshold",
         "rollout.in_flight_updates": "async_training.partial_rollout",
         "run.steps": "trainer.total_training_steps",
         "prompt_limit": "data.max_prompt_length",
         "prompts_per_update": f"{ACTOR}ppo_mini_batch_size",
+        "batch.max_tokens": f"{ACTOR}ppo_max_token_len_per_gpu",
         "token_budget": f"{ACTOR}ppo_max_token_len_per_gpu",
         "batches_per_update": "async_training.require_batches",
         "updates_per_sync": "async_training.trigger_parameter_sync_step",
@@ -50,6 +64,10 @@ VERL_OPTIONS = OptionNames(
 )
 _DEFAULTS = {
     "model.adapter_matrices": "all-linear",
+    "batch.padding=none": True,
+    "parallelism.recompute": True,
+    "parallelism.reduce_each=false": False,
+    "rollout.cuda_graph=false": False,
     "rollout.prompts": 1024,
     "rollout.samples_per_prompt": 1,
     "rollout.max_response_length": 512,
@@ -67,10 +85,96 @@ _DEFAULTS = {
     "rollout_nodes": 1,
     "rollout_gpus_per_node": 8,
 }
+_override = VERL_OPTIONS.format
+
+
+def _spell_token_budget(plan: PlanSections) -> str:
+    return _override("batch.max_tokens", (plan.batch.max_tokens or 0) // plan.parallelism.context)
+
+
+def _spell_offload(engine: str) -> Spelling:
+    return {
+        "weights": f"{ACTOR}{engine}.param_offload=True",
+        "optimizer": f"{ACTOR}{engine}.optimizer_offload=True",
+        "reference": f"actor_rollout_ref.ref.{engine}.param_offload=True",
+    }
+
+
+_MEMORY_OPTIONS: Mapping[str, Spelling] = {
+    **VERL_OPTIONS.spell(
+        *("batch.micro", "model.fused_loss", "rollout.max_response_length"),
+        *("rollout.tensor", "rollout.memory_fraction", "rollout.sleep"),
+    ),
+    "batch.max_tokens": _spell_token_budget,
+}
+_FSDP = Backend(
+    defaults={"parallelism.reduce_each": True},
+    support=LibrarySupport(
+        version="verl 0.9.1",
+        source="verl/workers/engine/fsdp/",
+        zero_stages=(3,),
+        features=("context", "shard", "reshard"),
+        context_methods=("ulysses",),
+    ),
+    has_library_options=False,
+    memory_options={
+        "batch.micro": "data.micro_batch_size_per_gpu={value}",
+        "model.adapter_rank": "model.lora_rank={value}",
+        "model.kernels": "model.use_liger=True",
+        "model.sequence_length": "data.max_length={value}",
+        "parallelism.recompute": {"full": "model.enable_gradient_checkpointing=True"},
+        "parallelism.context": "engine.ulysses_sequence_parallel_size={value}",
+        "training.offload_activations": "model.enable_activation_offload=True",
+    },
+    rl_memory_options={
+        **_MEMORY_OPTIONS,
+        **VERL_OPTIONS.spell(
+            *("model.adapter_rank", "training.offload_activations"),
+            *("parallelism.shard", "parallelism.reshard", "parallelism.context"),
+        ),
+        "batch.padding": _override("batch.padding=none", "True"),
+        "parallelism.recompute": {"full": _override("parallelism.recompute", "True")},
+        "parallelism.reduce_each": _override("parallelism.reduce_each=false", "False"),
+        "training.offload_parameters": f"{ACTOR}strategy=fsdp2 "
+        + _override("training.offload_parameters"),
+        "rollout.offload": _spell_offload("fsdp_config"),
+    },
+)
+_RECOMPUTE = f"++{ACTOR}megatron.override_transformer_config.recompute_"
+_MEGATRON = Backend(
+    has_library_options=False,
+    rl_memory_options={
+        **_MEMORY_OPTIONS,
+        **{
+            f"parallelism.{axis}": f"{ACTOR}megatron.{axis}_model_parallel_size={{value}}"
+            for axis in ("tensor", "pipeline", "expert")
+        },
+        "parallelism.context": f"{ACTOR}megatron.context_parallel_size={{value}}",
+        "parallelism.sequence": f"{ACTOR}megatron.sequence_parallel=True",
+        "parallelism.zero": {1: f"{ACTOR}megatron.use_distributed_optimizer=True"},
+        "parallelism.recompute": {
+            "full": f"{_RECOMPUTE}granularity=full {_RECOMPUTE}method=uniform"
+            f" {_RECOMPUTE}num_layers=1"
+        },
+        "rollout.offload": _spell_offload("megatron"),
+    },
+)
+
+
+def _list_backends(*missing_options: str, reduce_each: bool = True) -> dict[str, Backend]:
+    """Return the backends of a release that has no options for some plan keys."""
+    fsdp = replace(_FSDP, defaults={"parallelism.reduce_each": reduce_each})
+    missing = dict.fromkeys(missing_options)
+    return {
+        name: replace(backend, rl_memory_options={**backend.rl_memory_options, **missing})
+        for name, backend in (("hf-fsdp", fsdp), ("megatron-lm", _MEGATRON))
+    }
+
+
 VERL = Tool(
     name="verl",
-    version="b178a3cd",
-    backends={"hf-fsdp": Backend(), "megatron-lm": Backend()},
+    version="0.9.1",
+    backends=_list_backends(),
     option_names=VERL_OPTIONS,
     option_defaults={VERL_OPTIONS[key]: value for key, value in _DEFAULTS.items()},
     finetuning=FinetuningDefaults(
@@ -108,4 +212,26 @@ VERL = Tool(
         },
     ),
 )
-TOOLS = (VERL,)
+
+_SINCE_0_4 = (
+    *("model.fused_loss", "model.adapter_rank", "parallelism.reshard", "parallelism.reduce_each"),
+    *("training.offload_activations", "training.offload_parameters"),
+)
+_SINCE_0_2 = (*_SINCE_0_4, "batch.micro", "batch.padding", "parallelism.context")
+# Only this release defers the reduction of gradients to the last micro-batch.
+_VERL_0_9_0 = VERL.derive_earlier(
+    "0.9.0",
+    (0, 9, 1),
+    {"parallelism.reduce_each=false": True},
+    backends=_list_backends("parallelism.reduce_each", reduce_each=False),
+)
+_VERL_0_8 = VERL.derive_earlier("0.8", (0, 9), {"rollout.max_sequences": 1024})
+_VERL_0_6 = _VERL_0_8.derive_earlier("0.6", (0, 7), {"batch.padding=none": False})
+_VERL_0_5 = _VERL_0_6.derive_earlier("0.5", (0, 6), {"rollout.cuda_graph=false": True})
+_VERL_0_3 = _VERL_0_5.derive_earlier(
+    "0.3", (0, 4), backends=_list_backends(*_SINCE_0_4), always_has_reference=True
+)
+_VERL_0_1 = _VERL_0_3.derive_earlier(
+    "0.1", (0, 2), {"parallelism.recompute": False}, backends=_list_backends(*_SINCE_0_2)
+)
+TOOLS = (VERL, _VERL_0_9_0, _VERL_0_8, _VERL_0_6, _VERL_0_5, _VERL_0_3, _VERL_0_1)
