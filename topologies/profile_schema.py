@@ -32,8 +32,9 @@ PROFILE_FORMAT_VERSION = 2
 """The version that is written. It adds the components, scenarios and files of `[calibration]`."""
 
 # Only profiles that need a later version get it, so that the others open in older releases.
-RL_PROFILE_FORMAT_VERSION = 3  # adds calibration.rl_runs
+# Version 3 added calibration.rl_runs.
 FABRIC_PROFILE_FORMAT_VERSION = 4  # adds ring_step, bus_bandwidth, site.wan and site.wan_latency
+RUNS_PROFILE_FORMAT_VERSION = 5  # of every fit to runs; adds calibration.settings and run details
 
 
 def format_version_for_links(link_tables: Mapping[str, Mapping[str, Any]]) -> int:

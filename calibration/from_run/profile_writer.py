@@ -15,12 +15,7 @@ from rehearsal.simulator.planning.text.toml_writer import TomlMatrix, iter_toml_
 from rehearsal.topologies.calibrated_runs import CalibratedRuns
 from rehearsal.topologies.layers import ParameterValues, layer_parameters
 from rehearsal.topologies.profile_file import MAX_FILE_SIZE, find_unknown_profile_keys, is_toml_path
-from rehearsal.topologies.profile_schema import (
-    FABRIC_PROFILE_FORMAT_VERSION,
-    PROFILE_FORMAT_VERSION,
-    RL_PROFILE_FORMAT_VERSION,
-)
-from rehearsal.topologies.step_components import WAN_PARAMETERS
+from rehearsal.topologies.profile_schema import RUNS_PROFILE_FORMAT_VERSION
 from rehearsal.topologies.text_files import decode_text, read_bytes
 from rehearsal.topologies.units import Ratio, format_quantity, parse_quantity
 
@@ -47,10 +42,7 @@ def format_calibrated_profile(
     Raises:
         PlanError: The profile would be too large to load.
     """
-    name = get_profile_name(plan)
-    version = RL_PROFILE_FORMAT_VERSION if runs.rl_runs else PROFILE_FORMAT_VERSION
-    if (runs.start.keys() | values.keys()) & {*WAN_PARAMETERS}:
-        version = FABRIC_PROFILE_FORMAT_VERSION
+    name, version = get_profile_name(plan), RUNS_PROFILE_FORMAT_VERSION
     document: Any
     if is_toml_path(name):
         document = _read_document(Path(name))
@@ -61,7 +53,7 @@ def format_calibrated_profile(
             document["basis"] += f", and {_BASIS_NOTE}"
         # A file without a version may have unknown keys, which a version would turn into errors.
         if "format" in document or not find_unknown_profile_keys(name):
-            document["format"] = max(version, document.get("format", version))
+            document["format"] = version
     else:
         header_fields = {"format": version, "basis": _BASIS_NOTE, "base": name}
         document = tomlkit.parse(to_toml(header_fields, _HEADER_LINES))
