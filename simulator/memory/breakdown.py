@@ -22,9 +22,9 @@ class MemoryBreakdown:
         working: Transient tensors: activation gradients, new weight gradients, copies of logits,
             and remote KV blocks or tokens.
         workspace: Convolution workspace.
-        buffers: Gradient buckets and all-gathered parameters.
+        buffers: Gradient buckets, and all-gathered parameters and tokens.
         allocator: Reserved by the caching allocator but not allocated.
-        overhead: CUDA context and libraries.
+        overhead: CUDA context and libraries, with the buffers of DeepEP and HybridEP.
         updating: Gradients and gradient copies that exist in the optimizer step but not at the
             peak. `total` excludes them, because activations are freed by that step.
         graph_pool: The part of `allocator` that CUDA graphs hold, so that it cannot be released.

@@ -13,7 +13,8 @@ gradient is as large as its saved tensors.
 
 from __future__ import annotations
 
-from functools import lru_cache
+from dataclasses import replace
+from functools import lru_cache, partial
 from itertools import starmap
 from typing import NamedTuple
 
@@ -21,7 +22,8 @@ from rehearsal.models.attention_softmax import MaskedSoftmax
 from rehearsal.models.flash_attention import FlashAttention
 from rehearsal.models.kernel_work import ShardSpec
 from rehearsal.models.model import Layer
-from rehearsal.models.moe import ExpertLinear, TokenExchange
+from rehearsal.models.moe import ExpertLinear, TokenExchange, gathered_tp_size
+from rehearsal.models.moe_routing import pooled_imbalance
 from rehearsal.models.operators import Elementwise, Embedding, EmbeddingBag, Linear, Operator, Split
 from rehearsal.models.quantization import Dequantize
 from rehearsal.simulator.lowering.layers.context_parallel import ulysses_bytes
@@ -43,7 +45,7 @@ class LayerMemory(NamedTuple):
 
     Fields:
         saved: Kept from the forward to the backward pass.
-        recomputed: Activations that recomputation adds.
+        recomputed: Activations that recomputation or an unbalanced router adds while it runs.
         saved_for_wgrad: Kept from the input-gradient to the weight-gradient pass.
         activation_grads: Peak of the activation gradients.
         weight_grad: The largest weight gradient before it is accumulated.
@@ -69,17 +71,25 @@ def get_layer_memory(plan: ResolvedPlan, layer: Layer, recompute: str | None = N
     prefetched ones. The same holds for weights if no all-gather buffer holds them.
     """
     training, settings = plan.training, plan.layer_settings(layer)
-    memory = estimate_layer_memory(
-        layer,
-        apply_layer_overrides(plan, layer, plan.shard_spec),
-        recompute or settings.recompute,
+    shard = apply_layer_overrides(plan, layer, plan.shard_spec)
+    estimate = partial(
+        estimate_layer_memory,
+        recompute=recompute or settings.recompute,
         loss_copies=training.loss_copies,
         cp_method=settings.context_method,
         shards_saved_input=plan.parallelism.recompute_divided,
         loss=get_loss_setup(plan),
     )
+    memory = estimate(layer, shard)
     if training.offload_activations and layer.role == "block":
         memory = memory._replace(saved=0.0, recomputed=memory.recomputed + 2 * memory.saved)
+    elif shard.experts.load_imbalance > 1:
+        pooled = estimate(layer, _with_pooled_imbalance(plan, shard))
+        memory = memory._replace(
+            saved=pooled.saved,
+            saved_for_wgrad=pooled.saved_for_wgrad,
+            recomputed=memory.recomputed + memory.saved - pooled.saved,
+        )
     if training.offload_parameters and plan.parallelism.num_replicas == 1:
         weight_bytes = 2 * weight_shard_bytes(plan, layer)
         memory = memory._replace(
@@ -87,6 +97,18 @@ def get_layer_memory(plan: ResolvedPlan, layer: Layer, recompute: str | None = N
             backward_peak=memory.backward_peak + weight_bytes,
         )
     return memory
+
+
+def _with_pooled_imbalance(plan: ResolvedPlan, shard: ShardSpec) -> ShardSpec:
+    """Return the load on the GPU that saves the most over all MoE layers of a pipeline rank."""
+    num_layers = sum(
+        count
+        for layer, count in plan.built_model.layer_counts.items()
+        if any(isinstance(operator, TokenExchange) for operator in layer.operators)
+    )
+    experts = shard.experts
+    imbalance = pooled_imbalance(experts.load_imbalance, num_layers / plan.parallelism.pipeline)
+    return replace(shard, experts=replace(experts, load_imbalance=imbalance))
 
 
 @lru_cache(maxsize=1024)
@@ -174,9 +196,7 @@ def activation_grad_bytes(operator: Operator, shard: ShardSpec, cp_method: str) 
     if isinstance(operator, MaskedSoftmax):
         return operator.saved_bytes(shard) + operator.transient_bytes(shard)
     if isinstance(operator, TokenExchange):
-        if shard.experts.gathers_tokens and operator.direction == "combine":
-            return 1.5 * operator.saved_bytes(shard)  # the gradient in fp32, and its 16-bit cast
-        return 2.0 * shard.experts.load_imbalance * operator.exchanged_bytes(shard)
+        return _exchange_grad_bytes(operator, shard)
     if isinstance(operator, Elementwise):
         transient_bytes = operator.saved_bytes(shard) + operator.transient_bytes(shard)
         # `logits_memory` counts the temporaries of the loss.
@@ -184,6 +204,15 @@ def activation_grad_bytes(operator: Operator, shard: ShardSpec, cp_method: str) 
     gemms = (kernel for kernel in operator.forward(shard) if kernel.kind == "matrix")
     output_sizes = (kernel.rows * kernel.columns * kernel.batch for kernel in gemms)
     return operator.saved_bytes(shard) + shard.dtype_bytes * sum(output_sizes)
+
+
+def _exchange_grad_bytes(operator: TokenExchange, shard: ShardSpec) -> Bytes:
+    """Return the gradient bytes that a GPU receives, and their copy in the order of its experts."""
+    saved_bytes = operator.saved_bytes(shard)
+    if shard.experts.gathers_tokens and operator.direction == "combine" and saved_bytes:
+        return 1.5 * saved_bytes  # the gradient in fp32, and its 16-bit cast
+    row_bytes = shard.experts.load_imbalance * operator.exchanged_bytes(shard)
+    return gathered_tp_size(shard) * (operator.received_bytes(shard) + row_bytes)
 
 
 def _linear_grad_bytes(operator: Linear, shard: ShardSpec) -> Bytes:

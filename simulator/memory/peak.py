@@ -31,6 +31,7 @@ from rehearsal.simulator.lowering.stage_lowering import (
     get_stage_layers,
 )
 from rehearsal.simulator.memory.breakdown import MemoryBreakdown, PeakMemory
+from rehearsal.simulator.memory.graph_pool import idle_pool_bytes, pin_cached_blocks
 from rehearsal.simulator.memory.lazy_gradients import sum_layer_bytes
 from rehearsal.simulator.memory.live_tensors import find_live_peak, supports_live_peak
 from rehearsal.simulator.memory.oom_risk import release_cached_blocks
@@ -197,6 +198,12 @@ def _find_rank_peak(
         if plan.model.kernels == "xla":
             cached_bytes = profile.allocator_share * live.allocated
         breakdown = replace(live, allocator=cached_bytes)
+    if plan.training.cuda_graph or plan.training.cuda_graph_modules:
+        optimizer_bytes = resident.optimizer_temp_bytes + lazy_grad_bytes
+        pool = idle_pool_bytes(tracker, job.schedule[rank], pass_peak.total, optimizer_bytes)
+        breakdown = replace(breakdown, allocator=breakdown.allocator + pool, graph_pool=pool)
+    if plan.training.cuda_graph:
+        breakdown = pin_cached_blocks(breakdown, profile.allocator_share)
     return PeakMemory(breakdown, rank, _describe_snapshot(snapshot))
 
 
@@ -204,7 +211,7 @@ def _build_breakdown(
     resident: ResidentMemory, pass_peak: MemorySnapshot, lazy_grad_bytes: Bytes, profile: Profile
 ) -> tuple[MemoryBreakdown, MemorySnapshot]:
     """Return the memory at the peak of the passes or in the optimizer step, whichever is more."""
-    states, temp_bytes, grad_copy_bytes = resident
+    states, temp_bytes, grad_copy_bytes, dispatcher = resident
     # Activations are freed before the optimizer runs, so the two peaks do not add up.
     optimizer_step = MemorySnapshot(working=temp_bytes, gradients=lazy_grad_bytes)
     snapshot = optimizer_step if optimizer_step.total > pass_peak.total else pass_peak
@@ -221,9 +228,9 @@ def _build_breakdown(
         activations=snapshot.activations,
         working=snapshot.working,
         workspace=snapshot.workspace,
-        buffers=snapshot.buffers,
+        buffers=snapshot.buffers + dispatcher.tensors,
         allocator=allocator_bytes,
-        overhead=profile.device_overhead,
+        overhead=profile.device_overhead + dispatcher.external,
         updating=temp_bytes + unallocated_grads,
     )
     return breakdown, snapshot

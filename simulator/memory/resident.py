@@ -29,6 +29,10 @@ from rehearsal.simulator.lowering.stage_partition import (
     frozen_weight_bytes,
     sum_by_zero_stage,
 )
+from rehearsal.simulator.memory.dispatcher_buffers import (
+    DispatcherBuffers,
+    estimate_dispatcher_buffers,
+)
 from rehearsal.simulator.memory.model_states import (
     ModelStateBytes,
     state_bytes_per_param,
@@ -47,7 +51,7 @@ _SUB_GROUP_SIZE: Count = 2 * _REDUCE_BUCKET_SIZE
 
 
 class ResidentMemory(NamedTuple):
-    """A rank's model states, and what its optimizer step needs on top of them.
+    """A rank's model states and dispatcher buffers, and what its optimizer step adds to them.
 
     Fields:
         optimizer_temp_bytes: The live temporaries of the optimizer step.
@@ -58,6 +62,7 @@ class ResidentMemory(NamedTuple):
     states: ModelStateBytes
     optimizer_temp_bytes: Bytes
     grad_copy_bytes: Bytes | None
+    dispatcher: DispatcherBuffers
 
 
 def estimate_resident_memory(job: ScheduledPlan, rank: int) -> ResidentMemory:
@@ -72,6 +77,7 @@ def estimate_resident_memory(job: ScheduledPlan, rank: int) -> ResidentMemory:
         _grad_copy_block_bytes(plan, stages, num_updated)
         if plan.training.gradient_copies
         else None,
+        estimate_dispatcher_buffers(plan, stages),
     )
 
 

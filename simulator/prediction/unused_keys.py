@@ -88,12 +88,27 @@ _REQUIREMENTS = (
     _Requirement(
         lambda plan: has_experts(plan.built_model),
         "the model has no routed experts",
-        {"training": "grouped_gemm"},
+        {"training": "grouped_gemm permute_fusion router_fusion moe_dispatcher"},
     ),
     _Requirement(
         lambda plan: plan.parallelism.expert > 1,
         "there is no expert parallelism",
-        {"training": "dispatch_precision moe_dispatcher"},
+        {"training": "dispatch_precision"},
+    ),
+    _Requirement(
+        lambda plan: plan.parallelism.expert > 1 or plan.parallelism.tensor > 1,
+        "there is no expert parallelism",
+        {"training": "moe_dispatcher"},
+    ),
+    _Requirement(
+        lambda plan: plan.moe_dispatcher != "hybridep",
+        "HybridEP permutes the tokens itself",
+        {"training": "permute_fusion"},
+    ),
+    _Requirement(
+        lambda plan: not plan.training.cuda_graph,
+        "training.cuda_graph captures the whole step",
+        {"training": "cuda_graph_modules"},
     ),
     _Requirement(
         lambda plan: plan.training.precision in LOW_PRECISION_FORMATS,

@@ -201,6 +201,7 @@ def test_best_layout_is_never_close_to_oom(tmp_path):
     assert predict(risky.plan).fits == "close"
     assert risky.measures.step_time_s < best_time(result)
     assert "Faster, but close to OOM" in result.text()
+    assert "allocator retries" in result.text()
 
 
 def test_search_finds_a_layout_for_a_plan_whose_own_layout_is_invalid(tmp_path):

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from math import isclose
 
+from rehearsal.simulator.analyses.point_columns import list_retry_warnings
 from rehearsal.simulator.analyses.run_summary import describe_run_interval, format_run_notes
 from rehearsal.simulator.analyses.scaling.scaling_limit import TIME_COMPONENTS, find_bottleneck
 from rehearsal.simulator.analyses.scaling.scaling_summary import COMPONENT_NAMES
@@ -114,7 +115,7 @@ def _format_near_oom(search: SearchData) -> list[str]:
         return []
     heading = "Faster, but close to OOM:" if search.ranked else "Close to OOM:"
     items = (_format_list_item(search, point, " -") for point in search.risky)
-    return [heading, *items]
+    return [heading, *items, *list_retry_warnings(search.risky)]
 
 
 def _format_best_layout(search: SearchData) -> list[str]:

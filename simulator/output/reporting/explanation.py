@@ -62,6 +62,11 @@ def _iter_detail_rows(result: Prediction) -> Iterator[tuple[str, str]]:
     if result.memory.updating:
         states_text = format_memory(result.memory.states)
         yield "", f"model states alone take {states_text} during the optimizer step"
+    if result.memory.graph_pool:
+        yield (
+            "",
+            f"CUDA graphs hold {format_memory(result.memory.graph_pool)} of the unallocated memory",
+        )
     sizes = asdict(result.host_memory).items()
     yield "offloaded", ", ".join(f"{MEMORY_LABELS[k]} {format_memory(n)}" for k, n in sizes if n)
     if result.rollout:
