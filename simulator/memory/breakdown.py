@@ -25,6 +25,7 @@ class MemoryBreakdown:
         buffers: Gradient buckets, and all-gathered parameters and tokens.
         allocator: Reserved by the caching allocator but not allocated.
         overhead: CUDA context and libraries, with the buffers of DeepEP and HybridEP.
+        generator: What an RL generator preallocates for its weights and KV cache.
         updating: Gradients and gradient copies that exist in the optimizer step but not at the
             peak. `total` excludes them, because activations are freed by that step.
         graph_pool: The part of `allocator` that CUDA graphs hold, so that it cannot be released.
@@ -39,15 +40,15 @@ class MemoryBreakdown:
     buffers: Bytes
     allocator: Bytes
     overhead: Bytes
+    generator: Bytes = 0.0
     updating: Bytes = 0.0
     graph_pool: Bytes = 0.0
 
     def parts(self) -> dict[str, Bytes]:
         """Return the components of the total by name [B]."""
+        excluded = {"updating", "graph_pool", *(() if self.generator else ("generator",))}
         names = (part.name for part in fields(self))
-        return {
-            name: getattr(self, name) for name in names if name not in {"updating", "graph_pool"}
-        }
+        return {name: getattr(self, name) for name in names if name not in excluded}
 
     @property
     def states(self) -> Bytes:
@@ -70,7 +71,7 @@ class MemoryBreakdown:
         """The GPU memory in use, including allocator cache, CUDA context and libraries [B]."""
         transient = self.activations, self.working, self.workspace, self.buffers
         states = self.weights, self.gradients, self.optimizer
-        return float(sum((*states, *transient, self.allocator, self.overhead)))
+        return float(sum((*states, *transient, self.allocator, self.overhead, self.generator)))
 
 
 class PeakMemory(NamedTuple):

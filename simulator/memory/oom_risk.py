@@ -31,7 +31,8 @@ def peak_interval(memory: MemoryBreakdown) -> tuple[Bytes, Bytes]:
     """
     low, high = PEAK_ERROR
     min_required = memory.allocated + memory.graph_pool + memory.overhead
-    return min(low * memory.total, min_required), high * memory.total
+    exact, uncertain = memory.generator, memory.total - memory.generator
+    return exact + min(low * uncertain, min_required), exact + high * uncertain
 
 
 def release_cached_blocks(

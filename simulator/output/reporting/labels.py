@@ -37,6 +37,7 @@ MEMORY_LABELS = {
     "buffers": "communication buffers",
     "allocator": "reserved, unallocated",
     "overhead": "runtime and libraries",
+    "generator": "generator and KV cache",
 }
 GROUP_LABELS = {
     "tensor": "TP",
