@@ -103,6 +103,21 @@ micro = 2
 FIXED_POINT = {"training__precision": "fixed16", "cluster__device": "diannao"}
 
 
+ROLLOUT = """
+[rollout]
+prompts = 4
+samples_per_prompt = 4
+prompt_length = 2
+response_length = 4
+max_response_length = 6
+"""
+
+
+def with_grpo(plan_toml):
+    """Turn the TOML of a transformer's plan into that of an RL job."""
+    return plan_toml.replace("[training]", '[training]\nobjective = "grpo"') + ROLLOUT
+
+
 def make_plan(plan_toml, **changes):
     """Parse a plan and apply overrides such as `parallelism__tensor=2`."""
     overrides = {key.replace("__", "."): value for key, value in changes.items()}

@@ -22,6 +22,7 @@ from small_plans import (  # noqa: E402
     MLP,
     MOE,
     make_plan,
+    with_grpo,
 )
 
 from rehearsal.calibration.machine import link_benchmark  # noqa: E402
@@ -78,6 +79,7 @@ RING_TOPOLOGY = {"cluster__network__topology": "ring"}
 TENSOR_PARALLEL = {"parallelism__tensor": 2}
 FP16 = {"training__precision": "fp16", "training__gradient_precision": "fp32"}
 MUON = {"training__optimizer": "muon"}
+ONE_UPDATE = {"rollout__prompts": 1, "batch__global": 4, "batch__micro": 2}
 PLANS = {
     "fp16 with experts": layout_case(MOE, extra_overrides=FP16, expert=2),
     "autocast": layout_case(
@@ -85,6 +87,12 @@ PLANS = {
     ),
     "lora with a chunked loss": layout_case(
         LLAMA, extra_overrides={"model__adapter_rank": 4, "model__loss_chunks": 2}, zero=3
+    ),
+    "grpo, colocated, zero-1, experts": layout_case(
+        with_grpo(MOE), 2, ONE_UPDATE, zero=1, expert=2
+    ),
+    "grpo, separate generators, tensor": layout_case(
+        with_grpo(LLAMA), 4, ONE_UPDATE | {"rollout__gpus": 2}, tensor=2
     ),
     "one rank": layout_case(GPT, 1),
     "ddp": layout_case(MLP),

@@ -1,28 +1,25 @@
 """GRPO runs under each scheme, with the predicted messages and staleness."""
 
+from types import SimpleNamespace
 from unittest.mock import patch
 
 import pytest
 
 pytest.importorskip("torch")
 
-from small_plans import GPT, LLAMA, MOE, make_plan
+from small_plans import GPT, LLAMA, MOE, make_plan, with_grpo
 from test_loss_check import use_ranks  # noqa: F401 - a fixture
 
+from rehearsal.calibration.modules import StageModule, build_module
+from rehearsal.calibration.torch_engine.dispatch_recorder import Recorder
 from rehearsal.calibration.torch_engine.errors import RunError
 from rehearsal.calibration.torch_engine.rl.generation import Generator
+from rehearsal.calibration.torch_engine.rl.weight_sync import WeightGatherer
 from rehearsal.calibration.torch_engine.runner import RunOptions, run
 from rehearsal.calibration.torch_engine.validation import Validation, predict_and_run
 from rehearsal.simulator.errors import PlanError
+from rehearsal.simulator.prediction.freeze import freeze_plan
 
-ROLLOUT = """
-[rollout]
-prompts = 4
-samples_per_prompt = 4
-prompt_length = 2
-response_length = 4
-max_response_length = 6
-"""
 SEPARATE = {"rollout__gpus": 2, "cluster__devices_per_node": 4}
 ONE_STEP_OFF, ASYNC = (SEPARATE | {"rollout__max_staleness": bound} for bound in (1, 2))
 FOUR, FSDP = {"cluster__devices_per_node": 4}, {"parallelism__zero": 3}
@@ -45,8 +42,7 @@ SHORT_RUN = RunOptions(steps=2, warm_up=2)
 
 
 def make_rl_plan(plan_toml, **changes):
-    plan_toml = plan_toml.replace("[training]", '[training]\nobjective = "grpo"')
-    return make_plan(plan_toml + ROLLOUT, **changes)
+    return make_plan(with_grpo(plan_toml), **changes)
 
 
 @pytest.mark.slow
@@ -89,6 +85,25 @@ def test_a_run_fails_if_the_generators_keep_their_old_weights(use_ranks):  # noq
     use_ranks(without_weight_loading)
     with pytest.raises(RunError, match="differs from the trainer's"):
         run(make_rl_plan(LLAMA, **SEPARATE), SHORT_RUN)
+
+
+def test_weight_sync_allocates_nothing_per_parameter_beyond_the_weights():
+    plan = freeze_plan(make_plan(LLAMA, cluster__devices_per_node=1, model__vocabulary=2**27))
+    module = build_module(plan.built_model, device="meta")
+    num_layers = len(module.layers)
+    trainer = SimpleNamespace(
+        plan=plan,
+        parameters=dict(StageModule(module, range(num_layers)).named_parameters()),
+        local_model=SimpleNamespace(shard_dims={}),
+        task=SimpleNamespace(device="meta", stage_layer_ranges=[(0, num_layers)]),
+        groups=SimpleNamespace(
+            dims=plan.parallelism, pp_rank=0, tp_rank=0, has_group=lambda _: False
+        ),
+    )
+    with Recorder({}) as recorder:
+        weights = WeightGatherer(trainer, num_buckets=1).gather()
+    assert len(weights) == plan.built_model.parameters > 2**31
+    assert recorder.peak_bytes < 2**20
 
 
 def test_ppo_is_refused_before_any_rank_starts():

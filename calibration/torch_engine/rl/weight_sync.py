@@ -1,15 +1,17 @@
 """Gather the trainer's sharded weights for the generators.
 
-Every trainable element has an index in one flat vector, and one owner among the ranks that gather
-it. Ranks all-gather their elements across ZeRO-3 shards, pipeline stages, and EP and TP ranks. The
-indices take the same route once, which tells where the gathered values belong.
+Every trainable element has a place in one flat vector, and one owner among the ranks that gather
+it. Ranks all-gather their elements across ZeRO-3 shards, pipeline stages, and EP and TP ranks. A
+description of each shard takes the same route once, which tells where the gathered values belong.
 """
 
 from __future__ import annotations
 
 import zlib
+from collections import defaultdict
 from collections.abc import Iterator, Mapping
-from typing import Any
+from itertools import chain
+from typing import Any, NamedTuple
 
 import torch
 import torch.distributed as dist
@@ -34,39 +36,71 @@ def compute_checksums(tensors: Mapping[str, Any], dtype: torch.dtype) -> dict[st
     }
 
 
+class _Shard(NamedTuple):
+    """A rank's elements of one parameter.
+
+    Fields:
+        view: The shape, strides and offset of the local tensor within the flat vector.
+        size: The number of elements that the rank sends. TP ranks with the same view send
+            consecutive parts of it.
+    """
+
+    view: tuple[tuple[int, ...], tuple[int, ...], int]
+    size: int
+    is_expert: bool
+
+
 class WeightGatherer:
     """Assembles the model's trainable weights as one vector on every rank of the trainer."""
 
     def __init__(self, trainer: Trainer, num_buckets: int) -> None:
-        """Find this rank's elements and exchange their indices; all trainer ranks must call it."""
+        """Find this rank's shards and exchange their places; all trainer ranks must call it."""
         self._trainer, self._groups, self._num_buckets = trainer, trainer.groups, num_buckets
         self._dtype = TORCH_DTYPES[trainer.plan.training.precision]
         self._sizes_by_axis: dict[Axis, list[int]] = {}
         module = build_module(trainer.plan.built_model, device="meta")
         full_model = StageModule(module, range(len(module.layers)))
         expert_ids = {id(weight) for weight, _ in iter_expert_weights(get_layers(full_model))}
-        self._names: list[str] = []
-        indices, expert_flags, offset = [], [], 0
-        for name, weight in full_model.named_parameters():
-            if not weight.requires_grad:
-                continue
-            expert_flags.append(torch.full((weight.numel(),), id(weight) in expert_ids))
-            if self._owns_layer(int(name.split(".")[1])):
-                flat_indices = torch.arange(offset, offset + weight.numel()).view(weight.shape)
-                self._names.append(name)
-                indices.append(self._deduplicate(name, self._take_shard(name, flat_indices)))
-            offset += weight.numel()
-        device = trainer.task.device
-        stage_indices = self._gather_over_fsdp_and_pp(
-            torch.cat([torch.empty(0, dtype=torch.long), *indices]).to(device)
-        )
-        self._is_expert = torch.cat(expert_flags).to(device)[stage_indices]
-        self._order = self._gather_over_ep_and_tp(stage_indices).argsort()
+        weights = {name: w for name, w in full_model.named_parameters() if w.requires_grad}
+        sizes = [weight.numel() for weight in weights.values()]
+        places = torch.empty(sum(sizes), device="meta").split(sizes)
+        shards = {
+            name: self._locate_shard(
+                name, place.view(weight.shape), is_expert=id(weight) in expert_ids
+            )
+            for (name, weight), place in zip(weights.items(), places, strict=True)
+            if self._owns_layer(int(name.split(".")[1]))
+        }
+        self._names = list(shards)
+        fsdp_shards = self._exchange_places(list(shards.values()), "shard")
+        self._stage_shards = self._exchange_places(fsdp_shards, "pipeline")
+        self._shards = self._stage_shards
+        if self._gathers_over("expert"):
+            dense = [shard for shard in self._shards if not shard.is_expert]
+            experts = [shard for shard in self._shards if shard.is_expert]
+            self._shards = dense + self._exchange_places(experts, "expert")
+        self._shards = self._exchange_places(self._shards, "tensor")
 
     def gather(self) -> Tensor:
         """Return the current weights in the generators' dtype, in the order of the parameters."""
         values = torch.cat([part.to(self._dtype) for part in self._iter_local_values()])
-        return self._gather_over_ep_and_tp(self._gather_over_fsdp_and_pp(values))[self._order]
+        values = self._all_gather(self._all_gather(values, "shard"), "pipeline")
+        if self._gathers_over("expert"):
+            values = self._gather_experts(values)
+        values = self._all_gather(values, "tensor")
+        parts_by_view = defaultdict(list)
+        for shard, part in _split_by_shard(values, self._shards):
+            parts_by_view[shard.view].append(part)
+        weights = torch.empty_like(values)
+        for (shape, strides, offset), parts in parts_by_view.items():
+            weights.as_strided(shape, strides, offset).copy_(torch.cat(parts).view(shape))
+        return weights
+
+    def _locate_shard(self, name: str, place: Tensor, *, is_expert: bool) -> _Shard:
+        """Describe this rank's shard, given the parameter as a view of the flat vector."""
+        local = self._take_shard(name, place)
+        view = tuple(local.shape), local.stride(), int(local.storage_offset())
+        return _Shard(view, len(self._deduplicate(name, local)), is_expert)
 
     def _iter_local_values(self) -> Iterator[Tensor]:
         yield torch.empty(0, device=self._trainer.task.device)  # a stage may train nothing
@@ -96,26 +130,33 @@ class WeightGatherer:
             return local.flatten()
         return local.flatten().tensor_split(int(self._groups.dims.tensor))[self._groups.tp_rank]
 
-    def _gather_over_fsdp_and_pp(self, local: Tensor) -> Tensor:
-        if self._trainer.plan.parallelism.zero == 3:
-            local = self._all_gather(local, "shard")
-        return self._all_gather(local, "pipeline")
+    def _gathers_over(self, axis: Axis) -> bool:
+        if axis == "shard" and self._trainer.plan.parallelism.zero != 3:
+            return False
+        return self._groups.has_group(axis) and self._groups.group(axis).size() > 1
 
-    def _gather_over_ep_and_tp(self, local: Tensor) -> Tensor:
-        if self._groups.has_group("expert"):
-            experts = self._all_gather(local[self._is_expert], "expert")
-            local = torch.cat((local[~self._is_expert], experts))
-        return self._all_gather(local, "tensor")
+    def _exchange_places(self, shards: list[_Shard], axis: Axis) -> list[_Shard]:
+        """Return the shards of all ranks along an axis, and store how much each rank sends."""
+        if not self._gathers_over(axis):
+            return shards
+        group = self._groups.group(axis)
+        shards_by_rank: list[list[_Shard]] = [[] for _ in range(group.size())]
+        dist.all_gather_object(shards_by_rank, shards, group=group)
+        self._sizes_by_axis[axis] = [sum(shard.size for shard in sent) for sent in shards_by_rank]
+        return list(chain.from_iterable(shards_by_rank))
+
+    def _gather_experts(self, values: Tensor) -> Tensor:
+        """Return the dense weights among `values`, followed by the experts of all EP ranks."""
+        dense, experts = [values[:0]], [values[:0]]  # LoRA may train only one kind
+        for shard, part in _split_by_shard(values, self._stage_shards):
+            (experts if shard.is_expert else dense).append(part)
+        return torch.cat([*dense, self._all_gather(torch.cat(experts), "expert")])
 
     def _all_gather(self, local: Tensor, axis: Axis) -> Tensor:
         """Concatenate vectors of unequal sizes, with a broadcast per rank as torch does on NCCL."""
-        if not self._groups.has_group(axis) or (group := self._groups.group(axis)).size() == 1:
+        if not self._gathers_over(axis):
             return local
-        if axis not in self._sizes_by_axis:
-            sizes = torch.zeros(group.size(), dtype=torch.long, device=local.device)
-            sizes[group.rank()] = len(local)
-            dist.all_reduce(sizes, group=group)
-            self._sizes_by_axis[axis] = sizes.tolist()
+        group = self._groups.group(axis)
         gathered = local.new_empty(sum(self._sizes_by_axis[axis]))
         parts = gathered.split(self._sizes_by_axis[axis])
         parts[group.rank()].copy_(local)
@@ -127,3 +168,7 @@ class WeightGatherer:
             num_bytes = sum(piece.nbytes for piece in bucket)
             record_message("all-gather", sync_axis(axis), group.size(), num_bytes)
         return gathered
+
+
+def _split_by_shard(values: Tensor, shards: list[_Shard]) -> Iterator[tuple[_Shard, Tensor]]:
+    return zip(shards, values.split([shard.size for shard in shards]), strict=True)
