@@ -46,6 +46,10 @@ PARALLEL_LAYOUTS: Mapping[str, tuple[int, TomlTable]] = {
     "context, ring": (2, {"context": 2, "context_method": "ring"}),
     "context, all-gather": (2, {"context": 2, "context_method": "all-gather"}),
     "expert": (2, {"expert": 2}),
+    "GRPO, colocated": (2, {"zero": 3}),
+    "GRPO, separate": (2, {}),
+    "context, Ulysses": (2, {"context": 2, "context_method": "ulysses"}),
+    "Muon": (2, {"zero": 3}),
     "parameter servers": (2, {}),
     "DiLoCo": (2, {}),
     "data, four ranks": (4, {}),
@@ -55,9 +59,24 @@ PARALLEL_LAYOUTS: Mapping[str, tuple[int, TomlTable]] = {
     "hybrid FSDP": (4, {"zero": 3, "shard": 2}),
 }
 """The world size and `[parallelism]` table of each layout, most common first."""
-_SYNCHRONIZATION_BY_LAYOUT: Mapping[str, TomlTable] = {
-    "parameter servers": {"scheme": "parameter-server", "sum_on": "device"},
-    "DiLoCo": {"scheme": "diloco", "period": 2},
+_GRPO: TomlTable = {
+    "training.objective": "grpo",
+    "rollout.prompts": 2,
+    "rollout.samples_per_prompt": 4,
+    "rollout.prompt_length": 4,
+    "rollout.response_length": 8,
+    "rollout.max_response_length": 12,
+    "rollout.tensor": 1,
+}
+_OVERRIDES_BY_LAYOUT: Mapping[str, TomlTable] = {
+    "GRPO, colocated": _GRPO,
+    "GRPO, separate": _GRPO | {"rollout.gpus": 1, "rollout.max_staleness": 1},
+    "Muon": {"training.optimizer": "muon"},
+    "parameter servers": {
+        "synchronization.scheme": "parameter-server",
+        "synchronization.sum_on": "device",
+    },
+    "DiLoCo": {"synchronization.scheme": "diloco", "synchronization.period": 2},
 }
 
 
@@ -86,16 +105,20 @@ def built_in_plans(device: str, *, is_toy: bool) -> Iterator[tuple[str, Plan]]:
             "model": model,
             "batch": {"global": 4 * num_ranks, "micro": 1},
             "parallelism": parallelism,
-            "synchronization": _SYNCHRONIZATION_BY_LAYOUT.get(name, {}),
             "training": {"precision": hardware.supported_dtypes()[0], "optimizer": "adam"},
             "cluster": {"device": "h200", "devices_per_node": num_ranks},
         }
-        yield name, Plan.from_mapping(plan_sections)
+        yield name, Plan.from_mapping(plan_sections, _OVERRIDES_BY_LAYOUT.get(name, {}))
+
+
+def _count_ranks(plan: Plan) -> int:
+    """Return the ranks that need a GPU: the trainer's and any separate generators."""
+    return plan.world_size + ((plan.rollout.gpus or 0) if plan.rollout else 0)
 
 
 def shares_gpus(plan: Plan, device: str) -> bool:
     """Return whether a plan has more ranks than this machine has GPUs."""
-    return device != "cpu" and plan.world_size > get_device(device).device_count()
+    return device != "cpu" and _count_ranks(plan) > get_device(device).device_count()
 
 
 def validate_plan(
@@ -106,7 +129,7 @@ def validate_plan(
     `profile`, this machine's calibration, replaces the plan's `[cluster]`. Without it, or if ranks
     share GPUs, only communication volumes are compared.
     """
-    num_ranks = plan.world_size
+    num_ranks = _count_ranks(plan)
     if profile is not None:
         cluster = {"device": str(profile.absolute()), "devices_per_node": num_ranks}
         plan = Plan.from_mapping(_get_plan_sections(plan) | {"cluster": cluster})

@@ -122,6 +122,16 @@ def test_gpu_suite_keeps_finished_results_when_calibration_and_other_runs_fail(
     assert len(results["steps"]) == 1
 
 
+@pytest.mark.parametrize("name", ["GRPO, colocated", "GRPO, separate"])
+def test_gpu_suite_runs_and_scores_its_rl_plans(suite, name):
+    plan = dict(built_in_plans("cpu", is_toy=True))[name].replace({"model.layers": 1})
+    result, score = plan_validation.validate_plan(name, plan, "cpu", suite[0] / "gpu.toml")
+    assert result["ranks"] == 2
+    assert result["is_ledger_predicted"]
+    assert result["is_loss_finite"]
+    assert Plan.from_mapping(score["set"], {"cluster.device": "h100"}).world_size == plan.world_size
+
+
 def test_gpu_suite_skips_a_pipeline_plan_if_there_is_only_one_gpu(tmp_path, monkeypatch):
     for module in (gpu_suite, plan_validation):
         monkeypatch.setattr(module, "get_device", lambda _: Device())
