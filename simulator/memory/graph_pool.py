@@ -75,7 +75,8 @@ def _size_module_pool(tracker: MemoryTracker, schedule: RankSchedule) -> tuple[B
         static[layer] = block_input_bytes(layer, shard)
         cp_method = plan.layer_settings(layer).context_method
         for op, spec in graphed:
-            grad_bytes = activation_grad_bytes(op, spec, cp_method) + weight_grad_bytes(op, spec)
+            grad_bytes = activation_grad_bytes(op, spec, cp_method)
+            grad_bytes += min(weight_grad_bytes(op, spec), memory.weight_grad)
             temporaries = max(temporaries, grad_bytes + 2 * static[layer])
     static_bytes = _peak_in_flight(static, tracker, schedule)
     if not static_bytes:

@@ -13,6 +13,7 @@ gradient is as large as its saved tensors.
 
 from __future__ import annotations
 
+from collections.abc import Iterable
 from dataclasses import replace
 from functools import lru_cache, partial
 from itertools import starmap
@@ -81,6 +82,8 @@ def get_layer_memory(plan: ResolvedPlan, layer: Layer, recompute: str | None = N
         loss=get_loss_setup(plan),
     )
     memory = estimate(layer, shard)
+    if _has_placeholder_grads(plan, layer):
+        memory = memory._replace(weight_grad=0.0, backward_peak=memory.activation_grads)
     if training.offload_activations and layer.role == "block":
         memory = memory._replace(saved=0.0, recomputed=memory.recomputed + 2 * memory.saved)
     elif shard.experts.load_imbalance > 1:
@@ -97,6 +100,32 @@ def get_layer_memory(plan: ResolvedPlan, layer: Layer, recompute: str | None = N
             backward_peak=memory.backward_peak + weight_bytes,
         )
     return memory
+
+
+def _has_placeholder_grads(plan: ResolvedPlan, layer: Layer) -> bool:
+    is_engine = plan.model.kernels == "engine" and layer.role == "block" and not layer.measurements
+    return is_engine and plan.training.fused_accumulation
+
+
+def placeholder_grad_bytes(plan: ResolvedPlan, layers: Iterable[Layer]) -> Bytes:
+    """Return the bytes of Transformer Engine's stand-ins for weight gradients.
+
+    With fused accumulation, its GEMMs add to the gradient buffer. Autograd gets an uninitialized
+    tensor instead, of which one for each shape of weight is kept for the whole run.
+
+    Source: Transformer Engine @d0067d0d, `pytorch/module/base.py`, `get_dummy_wgrad`.
+    """
+    shapes = {
+        (
+            op.out_features / (shard.tp_size if op.split is Split.COLUMN else 1),
+            op.in_features / (shard.tp_size if op.split is Split.ROW else 1),
+        )
+        for layer in layers
+        if _has_placeholder_grads(plan, layer)
+        for op, shard in iter_operator_shards(layer, plan.shard_spec)
+        if isinstance(op, Linear | ExpertLinear) and not op.is_frozen
+    }
+    return plan.dtype_bytes * sum(rows * columns for rows, columns in shapes)
 
 
 def _with_pooled_imbalance(plan: ResolvedPlan, shard: ShardSpec) -> ShardSpec:

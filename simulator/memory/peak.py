@@ -211,11 +211,12 @@ def _build_breakdown(
     resident: ResidentMemory, pass_peak: MemorySnapshot, lazy_grad_bytes: Bytes, profile: Profile
 ) -> tuple[MemoryBreakdown, MemorySnapshot]:
     """Return the memory at the peak of the passes or in the optimizer step, whichever is more."""
-    states, temp_bytes, grad_copy_bytes, dispatcher = resident
+    states, temp_bytes, grad_copy_bytes, dispatcher, placeholder_bytes = resident
     # Activations are freed before the optimizer runs, so the two peaks do not add up.
     optimizer_step = MemorySnapshot(working=temp_bytes, gradients=lazy_grad_bytes)
     snapshot = optimizer_step if optimizer_step.total > pass_peak.total else pass_peak
-    allocator_bytes = profile.allocator_share * (sum(states) - lazy_grad_bytes + snapshot.total)
+    resident_bytes = sum(states) - lazy_grad_bytes + dispatcher.tensors + placeholder_bytes
+    allocator_bytes = profile.allocator_share * (resident_bytes + snapshot.total)
     if grad_copy_bytes is not None:
         # The optimizer's copies follow the last gradient and need new blocks.
         reserved_bytes = max(pass_peak.total, lazy_grad_bytes) + grad_copy_bytes
@@ -226,7 +227,7 @@ def _build_breakdown(
         gradients=states.gradients - unallocated_grads,
         optimizer=states.optimizer,
         activations=snapshot.activations,
-        working=snapshot.working,
+        working=snapshot.working + placeholder_bytes,
         workspace=snapshot.workspace,
         buffers=snapshot.buffers + dispatcher.tensors,
         allocator=allocator_bytes,

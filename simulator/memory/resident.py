@@ -33,6 +33,7 @@ from rehearsal.simulator.memory.dispatcher_buffers import (
     DispatcherBuffers,
     estimate_dispatcher_buffers,
 )
+from rehearsal.simulator.memory.layer_memory import placeholder_grad_bytes
 from rehearsal.simulator.memory.model_states import (
     ModelStateBytes,
     state_bytes_per_param,
@@ -57,12 +58,14 @@ class ResidentMemory(NamedTuple):
         optimizer_temp_bytes: The live temporaries of the optimizer step.
         grad_copy_bytes: The blocks that the allocator reserves for copies of the gradients; None if
             the library makes none.
+        placeholder_bytes: Tensors that stand in for the weight gradients.
     """
 
     states: ModelStateBytes
     optimizer_temp_bytes: Bytes
     grad_copy_bytes: Bytes | None
     dispatcher: DispatcherBuffers
+    placeholder_bytes: Bytes
 
 
 def estimate_resident_memory(job: ScheduledPlan, rank: int) -> ResidentMemory:
@@ -78,6 +81,7 @@ def estimate_resident_memory(job: ScheduledPlan, rank: int) -> ResidentMemory:
         if plan.training.gradient_copies
         else None,
         estimate_dispatcher_buffers(plan, stages),
+        placeholder_grad_bytes(plan, distinct_layers(stages)),
     )
 
 

@@ -38,3 +38,9 @@ def test_bytes_per_logit_at_the_peak(changes, bytes_per_logit):
     growth = large.activations + large.working - small.activations - small.working
     weight_gradient = 2 * 4096 * VOCABULARY / plan.parallelism.tensor
     assert growth - weight_gradient == pytest.approx(bytes_per_logit * TOKENS * VOCABULARY)
+
+
+def test_transformer_engine_holds_one_placeholder_gradient_per_shape_during_the_loss():
+    unfused = Plan.from_mapping(PLAN, {"training.fused_accumulation": False})
+    block_weights = 4096 * (6144 + 4096 + 3 * 14336)
+    assert simulate(PLAN).memory.working - simulate(unfused).memory.working == 2 * block_weights

@@ -55,7 +55,7 @@ def test_module_graphs_keep_a_static_hidden_state_per_layer_and_micro_batch_in_f
 
 
 def test_the_all_gather_keeps_the_tokens_of_all_ranks_and_gathers_their_gradients():
-    memory = predict_memory(MOE, moe_dispatcher="allgather")
+    memory = predict_memory(MOE, moe_dispatcher="allgather", fused_accumulation=False)
     assert memory.buffers - predict_memory(MOE).buffers == 64 * HIDDEN_STATE
     assert memory.working == (64 + 8) * HIDDEN_STATE
 
