@@ -57,9 +57,9 @@ _COUNTS: Mapping[MoeRouter, _RouterCounts] = {
 }
 _HOST_MOE_OPERATORS: Count = (sum(_COUNTS["megatron"].routing + _COUNTS["megatron"].exchange)) / 2
 """The operators that `Profile.host_moe` stands for: a mean pass of Megatron-Core with EP."""
-# DeepEP's dispatch call carries the token counts and routing weights itself. What remains is to
-# convert the routing map to indices and back, which HybridEP does not need.
-_EXCHANGE_COUNTS = {"deepep": _PassCounts(8, 3), "hybridep": _PassCounts(4, 0)}
+# DeepEP's dispatch call carries the routing weights. It still exchanges token counts, and converts
+# the routing map to indices and back. HybridEP only all-gathers that map.
+_EXCHANGE_COUNTS = {"deepep": _PassCounts(18, 3), "hybridep": _PassCounts(10, 0)}
 _ROUTER_SHARE: Ratio = 28 / 40
 """The router's part of `routing` in Megatron-Core 0.21. The rest is `preprocess`."""
 _FUSED_ROUTER: Ratio = 17 / 28

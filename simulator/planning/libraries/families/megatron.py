@@ -220,6 +220,13 @@ _SUPPORT = LibrarySupport(
     ),
 )
 
+MEGATRON_GRAPH_MODULES: Mapping[str, tuple[str, ...]] = {
+    "attention": ("attn", "mamba"),
+    "mlp": ("mlp",),
+    "router": ("moe_router",),
+    "preprocess": ("moe_preprocess",),
+    "moe": ("moe",),
+}
 MEGATRON_OPTIONS = OptionNames(
     "--{name} {value}",
     {
