@@ -65,6 +65,7 @@ def interval_without_source(interval: Interval, source: str) -> Interval:
         widening=interval.widening,
         host_range=interval.host_range,
         shared_fabric=interval.shared_fabric,
+        router_range=interval.router_range,
     )
 
 

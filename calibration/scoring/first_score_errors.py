@@ -1,7 +1,7 @@
 """Reconstruct the errors of single runs from the summary of first scores.
 
 Only each table's bias and each kind's median error are known. A table's runs are taken to scatter
-log-normally around its bias, by as much as reproduces that median.
+log-normally around its bias, by as much as reproduces that median, within limits.
 """
 
 from __future__ import annotations
@@ -24,6 +24,9 @@ _NORMAL_QUANTILES = [
     NormalDist().inv_cdf((k + 0.5) / _NUM_QUANTILES) for k in range(_NUM_QUANTILES)
 ]
 _MIN_SCATTER: Ratio = 0.08  # the median within the bundled transformer tables
+_MAX_SCATTER: Ratio = 0.2
+"""Where biases are large, the median hardly depends on the scatter and so cannot determine it. With
+this limit, the reconstruction gives about the coverage that was measured."""
 _MIN_TABLES = 8  # with fewer, a kind of job borrows from the others
 _SCATTER_STEP: Ratio = 0.01
 _KINDS_WITHOUT_TABLES = frozenset(
@@ -46,10 +49,9 @@ def reconstruct_errors(kind: JobKindScore) -> ErrorsBySource:
     scatter = _MIN_SCATTER
     while _median_error(kind.biases, scatter + _SCATTER_STEP) <= kind.median_error:
         scatter += _SCATTER_STEP
+    scatter = min(scatter, _MAX_SCATTER)
     return {
-        f"{kind.title} {index}": [
-            1 / (kind.time_ratio_since * ratio) - 1 for ratio in _time_ratios(bias, scatter)
-        ]
+        f"{kind.title} {index}": [1 / ratio - 1 for ratio in _time_ratios(bias, scatter)]
         for index, bias in enumerate(kind.biases)
         if bias not in kind.slow_pcie_biases
     }
@@ -67,14 +69,7 @@ def first_score_bounds(kind: IntervalKind) -> tuple[float, float]:
     pool = {
         table: errors
         for other in scores.kinds
-        if not other.removed_overestimate
         for table, errors in reconstruct_errors(other).items()
     }
-    pool_low, pool_high = shortest_interval(pool, pool, _MIN_TABLES, COVERAGE_LEVEL)
-    if job_kind is None:
-        return pool_low, pool_high
-    low, high = shortest_interval(reconstruct_errors(job_kind), pool, _MIN_TABLES, COVERAGE_LEVEL)
-    if job_kind.removed_overestimate:
-        # The overestimates may also have hidden as many underestimates as other jobs have.
-        return max(low, pool_low), max(high, pool_high)
-    return low, high
+    errors = reconstruct_errors(job_kind) if job_kind else pool
+    return shortest_interval(errors, pool, _MIN_TABLES, COVERAGE_LEVEL)

@@ -84,20 +84,22 @@ def test_intervals_cover_the_first_scores_of_their_kind_of_job(kind):
     errors = np.concatenate([*reconstruct_errors(kind).values()])
     for regime in kind.regimes:
         interval = published().intervals[regime]
-        is_inside = (errors <= interval.high) & (
-            (interval.low <= errors) | bool(kind.removed_overestimate)
-        )
+        is_inside = (interval.low <= errors) & (errors <= interval.high)
         # Not 0.9: a kind with few tables gives part of its weight to those of other kinds.
         assert is_inside.mean() >= 0.85
 
 
 @pytest.mark.parametrize(
     ("regime", "interval_then"),
-    [("dense", (-0.19, 0.26)), ("captured", (-0.19, 0.26)), ("other-vendor", (-0.24, 0.33))],
+    [
+        ("dense", (-0.216, 0.416)),
+        ("fine-tuning", (-0.409, 0.593)),
+        ("other-vendor", (-0.325, 0.515)),
+    ],
 )
 def test_reconstructed_errors_give_the_coverage_that_was_measured(regime, interval_then):
-    # The reconstruction does not use the coverage, so this checks it independently. These kinds had
-    # a single interval. The tolerance is one standard error of a coverage measured on 30 runs.
+    # For these kinds the reconstruction does not use the coverage, so this checks it
+    # independently. The tolerance is one standard error of a coverage measured on 30 runs.
     kind = load_first_scores().find(regime)
     errors, (low, high) = np.concatenate([*reconstruct_errors(kind).values()]), interval_then
     assert np.mean((low <= errors) & (errors <= high)) == pytest.approx(kind.coverage, abs=0.08)

@@ -111,8 +111,8 @@ def test_citations_list_each_inherited_calibration_profile_and_no_unused_link():
 def test_manual_and_report_state_the_stored_first_try_errors():
     page = (Path(__file__).parents[2] / "docs" / "accuracy.md").read_text("utf-8")
     scores = load_first_scores()
-    assert {kind.title for kind in scores.kinds} < scores.latest_errors.keys()
-    for title, error in scores.latest_errors.items():
-        assert re.search(rf"\| {title} \| \d+ \| {100 * error:.0f} % \|", page)
+    for title, score in [*((kind.title, kind) for kind in scores.kinds), ("all", scores)]:
+        cells = f"{100 * score.median_error:.0f} % | {100 * score.coverage:.0f} %"
+        assert re.search(rf"\| {title} \| \d+ \| {re.escape(cells)}", page)
     line = summary_by_label(predict({**NODE, "device": "mi300x"}))["accuracy"]
     assert line == "17% median error on unseen jobs (AMD and TPU)"

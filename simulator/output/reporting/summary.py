@@ -336,13 +336,9 @@ def format_accuracy(result: Prediction) -> str:
     if result.interval_kind == "post-training":
         return "no DPO or distillation run has been scored; the interval spans supervised errors"
     scores = load_first_scores()
-    job_kind = scores.find(result.interval_kind)
-    title = "RL" if result.rollout else job_kind and job_kind.title
-    if title:
-        return f"{scores.latest_errors[title]:.0%} median error on unseen jobs ({title})"
-    return (
-        f"{scores.latest_errors['all']:.0%} median error on unseen jobs, but none was of this kind"
-    )
+    if job_kind := scores.find("rollout" if result.rollout else result.interval_kind):
+        return f"{job_kind.median_error:.0%} median error on unseen jobs ({job_kind.title})"
+    return f"{scores.median_error:.0%} median error on unseen jobs, but none was of this kind"
 
 
 def format_calibration(result: Prediction) -> str:

@@ -7,7 +7,7 @@ Cross-validation is optimistic, because its tables shaped the model. Reports the
 from __future__ import annotations
 
 import tomllib
-from collections.abc import Mapping, Sequence
+from collections.abc import Sequence
 from pathlib import Path
 from typing import NamedTuple
 
@@ -26,10 +26,6 @@ class JobKindScore(NamedTuple):
         biases: Each table's mean of predicted / measured - 1.
         slow_pcie_biases: Those biases that are attributed to a slow PCIe host. Intervals cover
             them through each job's own PCIe traffic.
-        removed_overestimate: A component that was predicted far too slow, and has been corrected
-            since. If set, this kind takes its lower bound from the other kinds.
-        time_ratio_since: Today's predicted time ÷ that of the scored commit, as the median over
-            the bundled tables of this kind. The stored errors are rescaled by this ratio.
     """
 
     title: str
@@ -38,23 +34,16 @@ class JobKindScore(NamedTuple):
     coverage: Ratio
     biases: Sequence[float]
     slow_pcie_biases: Sequence[float] = ()
-    removed_overestimate: str = ""
-    time_ratio_since: Ratio = 1.0
 
 
 class FirstScores(NamedTuple):
-    """The first scores of all tables at one commit; most fields are as in `JobKindScore`.
-
-    Fields:
-        latest_errors: The median error of the latest scored release, by the title of a kind of job.
-    """
+    """The first scores of all tables at one commit; the fields are as in `JobKindScore`."""
 
     commit: str
     runs: int
     median_error: Ratio
     coverage: Ratio
     kinds: Sequence[JobKindScore]
-    latest_errors: Mapping[str, Ratio]
 
     def find(self, regime: str) -> JobKindScore | None:
         """Return the scores of the kind of job that an interval kind belongs to, if any."""

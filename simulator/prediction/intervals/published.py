@@ -26,6 +26,7 @@ from rehearsal.simulator.prediction.intervals.pcie_range import (
     step_time_range,
     transfer_time_range,
 )
+from rehearsal.simulator.prediction.intervals.router_range import router_time_range
 from rehearsal.simulator.prediction.intervals.scenarios import calibrated_bounds
 from rehearsal.simulator.prediction.intervals.workload_categories import (
     has_workload_category,
@@ -56,6 +57,7 @@ class Interval:
             include this range.
         shared_fabric: The time on a shared fabric ÷ the predicted time, if the upper bound must
             reach it; otherwise 1.
+        router_range: As `host_range`, for a well and a badly balanced MoE router.
     """
 
     kind: IntervalKind
@@ -65,6 +67,7 @@ class Interval:
     widening: Ratio = 1.0
     host_range: tuple[Ratio, Ratio] = NO_RANGE
     shared_fabric: Ratio = 1.0
+    router_range: tuple[Ratio, Ratio] = NO_RANGE
 
     @property
     def basis(self) -> str:
@@ -146,16 +149,16 @@ def compose_interval(
     widening: Ratio = 1.0,
     host_range: tuple[Ratio, Ratio] = NO_RANGE,
     shared_fabric: Ratio = 1.0,
+    router_range: tuple[Ratio, Ratio] = NO_RANGE,
 ) -> Interval:
     """Return the interval of one prediction, from the `base` interval of its kind.
 
-    The bounds are first multiplied by `widening`. The spread between PCIe hosts is independent of
-    other errors, so `host_range` is then added in quadrature, on a log scale. Last, the upper
-    bound is raised to `shared_fabric`.
+    The bounds are first multiplied by `widening`. The spreads between PCIe hosts and between
+    routers are independent of other errors, so both ranges are then added in quadrature, on a log
+    scale. Last, the upper bound is raised to `shared_fabric`.
     """
     low, high = widening * base.low, widening * base.high
-    if host_range != NO_RANGE:
-        fast, slow = host_range
+    for fast, slow in (times for times in (host_range, router_range) if times != NO_RANGE):
         low = math.expm1(-math.hypot(math.log1p(low), math.log(fast)))
         high = math.expm1(math.hypot(math.log1p(high), math.log(slow)))
     return replace(
@@ -165,6 +168,7 @@ def compose_interval(
         widening=widening,
         host_range=host_range,
         shared_fabric=shared_fabric,
+        router_range=router_range,
     )
 
 
@@ -192,7 +196,9 @@ def step_interval(
     # grows with its exposed communication.
     if interval.kind in {"profile", "measured-step"}:
         return interval
-    return compose_interval(interval, host_range=step_time_range(job))
+    # Measured runs had the user's own router.
+    router_range = NO_RANGE if runs else router_time_range(job.resolved)
+    return compose_interval(interval, host_range=step_time_range(job), router_range=router_range)
 
 
 def _base_interval(plan: ResolvedPlan, job: ScheduledPlan) -> Interval:
