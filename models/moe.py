@@ -388,8 +388,14 @@ def permutes_at_receiver(shard: ShardSpec) -> bool:
 
 
 def gathered_tp_size(shard: ShardSpec) -> float:
-    """Return the number of sequence-parallel ranks whose rows each shard of an expert needs."""
-    return 1 if shard.experts.has_unsharded_experts else shard.sp_size
+    """Return the number of sequence-parallel ranks whose rows each shard of an expert gets.
+
+    With DeepEP, torchtitan 0.2 does not split the gathered tokens again, so every TP rank
+    dispatches all of them even to unsharded experts.
+    """
+    experts = shard.experts
+    repeats_tokens = experts.gathers_tokens and experts.sends_unique_tokens
+    return shard.sp_size if repeats_tokens or not experts.has_unsharded_experts else 1
 
 
 def dispatch_size_ratio(shard: ShardSpec) -> float:

@@ -15,7 +15,7 @@ from statistics import NormalDist, fmean
 
 USUAL_LOAD_SPREAD = 0.7
 """Granite 3.1 1B-A400M, with 32 experts, has 0.61 on prose and 0.81 on code (2,304 tokens)."""
-NODE_LIMITED_LOAD_SPREAD = 0.25
+NODE_LIMITED_LOAD_SPREAD = 0.24
 """The spread at which DeepSeek-V3 has its measured imbalance of 1.30 at EP 64 (Dots-Infra/UltraEP
 @94cab09). It is assumed for all routers that were trained with a node limit."""
 _MEASURED_EXPERTS = 32

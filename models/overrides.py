@@ -80,6 +80,7 @@ _EXPERT_KEYS = (
     "shared_experts",
     "dense_layers",
     "capacity_factor",
+    "node_limit",
 )
 _MLA_KEYS = tuple(key.name for key in fields(MlaShape))
 TRANSFORMER_KEYS = (
@@ -98,7 +99,7 @@ TRANSFORMER_KEYS = (
     "num_labels",
 )
 _REQUIRED_KEYS = ("layers", "hidden", "heads", "sequence_length", "vocabulary")
-_KEYS_ALLOWING_ZERO = ("loss_metrics", "shared_experts", "dense_layers", "query_rank")
+_KEYS_ALLOWING_ZERO = ("loss_metrics", "shared_experts", "dense_layers", "node_limit", "query_rank")
 
 
 def required_keys(family: str) -> tuple[str, ...]:

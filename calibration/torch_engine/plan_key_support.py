@@ -170,6 +170,7 @@ KEY_HANDLING: Mapping[str, KeyHandling] = {
     "model.task": ExecutedKey(("language-modeling",)),
     "model.num_labels": RejectedKey("a classification head"),
     "model.decoder_length": RejectedKey("an encoder-decoder model"),
+    "model.node_limit": OverriddenKey(None, "routing is balanced"),
     "model.capacity_factor": ExecutedKey((1,)),
     **_assign_handling("model", "adapter_rank adapter_matrices", ExecutedKey()),
     "model.adapter_precision": OverriddenKey(None, "the adapters have the model's precision"),

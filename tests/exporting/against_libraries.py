@@ -19,7 +19,7 @@ from transformers import AutoConfig
 from rehearsal import export_plan, search
 from rehearsal.simulator.planning.libraries.application import check_library_support
 from tests.exporting import validators
-from tests.exporting.helpers import make_plan, random_supported_plans
+from tests.exporting.helpers import MOE_SOFTWARE, make_moe_plan, make_plan, random_supported_plans
 from tests.exporting.torchtitan_on_cpu import train_recipe
 
 pytestmark = pytest.mark.filterwarnings("ignore")  # about missing GPU libraries
@@ -212,3 +212,12 @@ def test_top_search_results_pass_library_validation(library, check, tmp_path):
 
         assert check_library_support(plan) == []
         check(plan, text, tmp_path)
+
+
+@pytest.mark.parametrize(("library", "changes"), MOE_SOFTWARE)
+def test_moe_software_passes_library_validation(library, changes, tmp_path):
+    plan = make_moe_plan(library, changes)
+    check = (
+        validators.check_torchtitan if library == "torchtitan" else validators.check_megatron_core
+    )
+    check(plan, export_plan(plan), tmp_path)

@@ -19,6 +19,15 @@ from rehearsal.simulator.prediction.step.job import partition_plan
 DENSE_MODELS = ({"name": "llama3-8b"}, {"name": "llama3-405b"}, {"name": "gpt3-175b"})
 MOE_MODELS = ({"name": "mixtral-8x7b"}, {"name": "deepseek-v3"}, {"name": "qwen3-30b-a3b"})
 LONG_CONTEXT_MODELS = ({"name": "llama3-70b", "sequence_length": 131072},)
+MOE_SOFTWARE = (
+    ("megatron-lm", {}),
+    ("megatron-lm", {"training.moe_dispatcher": "allgather", "training.permute_fusion": False}),
+    ("megatron-lm", {"training.moe_dispatcher": "deepep", "parallelism.expert_imbalance": 1.0}),
+    ("megatron-lm", {"training.moe_dispatcher": "hybridep", "training.router_fusion": True}),
+    ("megatron-lm", {"training.cuda_graph_modules": ["attention", "router", "preprocess"]}),
+    ("megatron-lm", {"training.cuda_graph_modules": ["mlp", "moe"], "model.capacity_factor": 1.0}),
+    ("torchtitan", {"training.moe_dispatcher": "deepep", "parallelism.expert_imbalance": 1.0}),
+)
 
 
 def make_plan(library, model="llama3-8b", nodes=4, **sections):
@@ -32,6 +41,10 @@ def make_plan(library, model="llama3-8b", nodes=4, **sections):
     for name, section in sections.items():
         content[name] = content.get(name, {}) | section if name != "title" else section
     return Plan.from_mapping(content)
+
+
+def make_moe_plan(library, changes):
+    return make_plan(library, "deepseek-v3", parallelism={"expert": 16}).replace(changes)
 
 
 @cache

@@ -8,7 +8,7 @@ import json
 import os
 import sys
 import typing
-from itertools import product
+from itertools import product, takewhile
 from unittest.mock import patch
 
 import typing_extensions
@@ -55,6 +55,9 @@ def check_megatron_core(plan, script, folder):
             name = word[2:].replace("-", "_")
             value = int(next_word) if next_word.isdigit() else next_word
             options[field_by_option.get(name, name)] = next_word.startswith("--") or value
+    if "cuda_graph_scope" in options:
+        later_words = words[words.index("--cuda-graph-scope") + 1 :]
+        options["cuda_graph_scope"] = list(takewhile(lambda word: word[0] != "-", later_words))
     config_class = MLATransformerConfig if "kv_lora_rank" in options else TransformerConfig
     names = {field.name for field in dataclasses.fields(config_class)}
     names -= {"attention_backend", "moe_permute_fusion"}  # these need Transformer Engine

@@ -332,7 +332,7 @@ def _add_activations(traffic, ranks, plan, settings):
         if training.dispatch_precision == "compute"
         else 2 + 2 / max(DTYPE_BYTES[training.precision], 2)
     )
-    copies_per_token = plan.get("model.top_k", 0) if parallelism.expert_neighbours == 1 else 1
+    copies_per_token = plan.get("model.top_k", 0) if settings.moe_dispatcher == "nccl" else 1
 
     def expert_group_key(rank):
         if parallelism.expert_tensor != 1:

@@ -817,3 +817,16 @@ def unequal_sites(rng, plan):
         return {}
     first = rng.choice([size for size in range(1, nodes) if 2 * size != nodes])
     return {"cluster.sites.count": 2, "cluster.sites.nodes": [first, nodes - first]}
+
+
+@feature(0.6)
+def moe_software(rng, plan):
+    dispatchers = ["allgather", "deepep", "hybridep"]
+    options = {"moe_dispatcher": dispatchers, "permute_fusion": [False], "router_fusion": [True]}
+    return "model.experts" in plan and _random_keys(rng, "training", 0.6, **options)
+
+
+@feature(0.06)
+def module_graphs(rng, plan):
+    scopes = [["attention"], ["attention", "mlp", "router", "preprocess"]]
+    return "model.heads" in plan and {"training.cuda_graph_modules": rng.choice(scopes)}

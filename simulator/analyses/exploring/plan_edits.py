@@ -30,6 +30,7 @@ _ARCHITECTURE_KEYS = tuple(
     for name in (
         *("family", "file", "layers", "hidden", "heads", "kv_heads", "head_width", "feed_forward"),
         *("decoder_length", "vocabulary", "tied_embeddings", "experts", "top_k"),
+        "node_limit",
         *("expert_feed_forward", "shared_experts", "dense_layers", "query_rank", "kv_rank"),
         *("plain_width", "rotary_width", "value_width", "mtp_layers", "widths", "thinning"),
     )

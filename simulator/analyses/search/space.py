@@ -32,6 +32,7 @@ from rehearsal.simulator.planning.model_builder import (
     has_attention,
     tp_sharded_dimensions,
 )
+from rehearsal.simulator.planning.moe_dispatcher import with_moe_dispatcher
 from rehearsal.simulator.planning.nvlink_domains import nodes_per_domain
 from rehearsal.simulator.planning.plan import Plan
 from rehearsal.simulator.planning.rules.context_expert_parallelism import (
@@ -600,7 +601,9 @@ class SearchSpace:
             stages=layout.stages,
         )
         batch = template.batch.with_derived(micro=layout.micro)
-        return template.model_copy(update={"parallelism": parallelism, "batch": batch})
+        sections = {"parallelism": parallelism, "batch": batch}
+        sections |= {"training": template.training, "cluster": template.cluster}
+        return template.model_copy(update=with_moe_dispatcher(sections))
 
     def get_template(self, layout: Layout) -> Plan:
         """Return a cached plan with the library defaults that apply to a layout."""

@@ -8,6 +8,10 @@ from itertools import groupby, pairwise
 from rehearsal.models.transformer_shape import MoeShape, TransformerShape
 from rehearsal.simulator.interop.exporting.export_job import ExportJob
 from rehearsal.simulator.interop.exporting.launch_script import build_launch_script, format_option
+from rehearsal.simulator.interop.exporting.moe_router import (
+    apply_forced_balance,
+    count_router_groups,
+)
 from rehearsal.simulator.interop.exporting.shape_features import (
     GPT_OSS_FIELDS,
     find_unsupported_features,
@@ -16,6 +20,7 @@ from rehearsal.simulator.interop.exporting.shape_features import (
 from rehearsal.simulator.planning.libraries.families.megatron import (
     MEGATRON_CP_METHODS,
     MEGATRON_FP8_RECIPES,
+    MEGATRON_GRAPH_MODULES,
     MEGATRON_MOMENT_OPTIONS,
     MEGATRON_OPTIMIZERS,
     MEGATRON_OPTIONS,
@@ -24,12 +29,15 @@ from rehearsal.simulator.planning.libraries.families.megatron import (
 from rehearsal.simulator.planning.libraries.layout_rules import checkpointed_blocks_per_stage
 from rehearsal.simulator.planning.low_precision import LOW_PRECISION_FORMATS, high_precision_dtype
 from rehearsal.simulator.planning.model_builder import materializes_attention_scores
+from rehearsal.simulator.planning.moe_implementation import has_permute_fusion
+from rehearsal.topologies.moe_software import DEEPEP_DISPATCHERS
 
 SUPPORTED_KEYS = (
     *("model.fused_loss", "model.mtp_layers", "parallelism.expert_nodes"),
     *("parallelism.overlap_sends", "training.offload", "training.scale_group"),
     *("training.cuda_graph", "training.fused_accumulation", "training.attention_kernel"),
     *("training.moe_dispatcher", "synchronization.overlap", "synchronization.bucket"),
+    *("training.permute_fusion", "training.router_fusion", "training.cuda_graph_modules"),
 )
 """Keys that this format expresses, in addition to the layout."""
 
@@ -72,7 +80,13 @@ def _model_options(job: ExportJob) -> Iterator[str]:
         yield from _expert_options(shape.experts, shape.layers)
         if job.plan.training.grouped_gemm != "loop":
             yield _format_key_option("training.grouped_gemm")
-        yield format_option("moe-permute-fusion")
+        if capacity_factor := job.plan.model.capacity_factor:
+            yield _format_key_option("model.capacity_factor", capacity_factor)
+            yield format_option("moe-pad-expert-input-to-capacity")
+        if has_permute_fusion(job.plan.source):
+            yield _format_key_option("training.permute_fusion")
+        if job.plan.training.router_fusion:
+            yield _format_key_option("training.router_fusion")
 
 
 def _unsupported_features(shape: TransformerShape) -> list[str]:
@@ -156,9 +170,6 @@ def _expert_options(experts: MoeShape, num_layers: int) -> Iterator[str]:
     if num_dense_layers := experts.dense_layers:
         pattern = f"([0]*{num_dense_layers}+[1]*{num_layers - num_dense_layers})"
         yield _format_key_option("model.dense_layers", pattern)
-    if experts.capacity_factor != 1:
-        yield _format_key_option("model.capacity_factor", experts.capacity_factor)
-        yield format_option("moe-pad-expert-input-to-capacity")
 
 
 def render(job: ExportJob) -> str:
@@ -252,15 +263,23 @@ def _moe_dispatch_options(job: ExportJob) -> Iterator[str]:
     parallelism, shape = job.plan.parallelism, job.model.shape
     if shape is None or shape.experts is None:
         return
-    has_deepep = parallelism.expert_neighbours > 1
-    yield format_option("moe-token-dispatcher-type", "flex" if has_deepep else "alltoall")
-    if has_deepep:
-        yield _format_key_option("parallelism.expert_neighbours", "deepep")
+    dispatcher = job.plan.moe_dispatcher
+    if dispatcher in DEEPEP_DISPATCHERS and parallelism.expert > 1:
+        yield _format_key_option("training.moe_dispatcher", "flex")
+        yield _format_key_option("parallelism.expert_neighbours", dispatcher)
         yield format_option("moe-router-dtype", "fp32")  # DeepEP sends fp32 probabilities
-    num_groups = parallelism.expert // parallelism.expert_neighbours
-    if parallelism.expert_nodes is not None and parallelism.expert_nodes < num_groups:
+    else:
+        kind = "allgather" if dispatcher == "allgather" else "alltoall"
+        yield _format_key_option("training.moe_dispatcher", kind)
+    num_groups, limit = count_router_groups(shape.experts), shape.experts.node_limit
+    if parallelism.expert_nodes is not None:
+        num_groups = parallelism.expert // parallelism.expert_neighbours
+        limit = parallelism.expert_nodes
+    if 0 < limit < num_groups:
         yield format_option("moe-router-num-groups", num_groups)
-        yield format_option("moe-router-group-topk", parallelism.expert_nodes)
+        yield format_option("moe-router-group-topk", limit)
+    if apply_forced_balance(job):
+        yield _format_key_option("parallelism.expert_imbalance=1")
 
 
 def _data_parallel_options(job: ExportJob) -> Iterator[str]:
@@ -367,9 +386,29 @@ def _kernel_options(job: ExportJob) -> Iterator[str]:
     if training.cuda_graph:
         yield _format_key_option("training.cuda_graph", "full_iteration")
         yield format_option("no-check-for-nan-in-loss-and-grad")  # reads back to the host
+    elif modules := training.cuda_graph_modules:
+        yield from _module_graph_options(job, modules)
     if job.plan.model.fused_loss:
         yield format_option("cross-entropy-loss-fusion")
         job.add_note(
             "The plan assumes Transformer Engine's fused loss, which Megatron-LM 0.20",
             "rejects. Set model.fused_loss = false to predict this script's memory.",
         )
+
+
+def _module_graph_options(job: ExportJob, modules: tuple[str, ...]) -> Iterator[str]:
+    key, shape = "training.cuda_graph_modules", job.model.shape
+    experts = shape.experts if shape else None
+    # Megatron-LM rejects modules that the model lacks, and parts of a module that has a graph.
+    absent = set() if experts is None or experts.dense_layers else {"mlp"}
+    if experts is None or "moe" in modules:
+        absent |= {"router", "preprocess"} if experts else {"router", "preprocess", "moe"}
+    modules = tuple(module for module in modules if module not in absent)
+    if "moe" in modules and job.plan.model.capacity_factor is None:
+        job.reject(key, 'remove "moe", or set model.capacity_factor: a graph needs static shapes')
+    if "preprocess" in modules and "router" not in modules:
+        job.reject(key, 'add "router", with which "preprocess" is captured')
+    if modules:
+        yield _format_key_option("training.cuda_graph", "transformer_engine")
+        yield _format_key_option(key, *(MEGATRON_GRAPH_MODULES[module][0] for module in modules))
+        yield format_option("te-rng-tracker")

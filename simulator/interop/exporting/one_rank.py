@@ -35,6 +35,7 @@ from rehearsal.simulator.planning.text.file_references import map_paths
 from rehearsal.simulator.planning.text.overrides import Overrides
 from rehearsal.simulator.planning.text.toml_writer import to_toml
 from rehearsal.simulator.prediction.resolve import resolve_plan
+from rehearsal.topologies.moe_software import DEEPEP_DISPATCHERS
 from rehearsal.topologies.units import Ratio
 
 JOB_FILE = "job.json"
@@ -205,7 +206,7 @@ def _iter_notes(
         )
     if plan.parallelism.layers:
         yield "It omits the per-layer settings."
-    if plan.parallelism.async_tensor or plan.moe_dispatcher == "deepep":
+    if plan.parallelism.async_tensor or plan.moe_dispatcher in DEEPEP_DISPATCHERS:
         yield "It uses plain collectives, as asynchronous TP and DeepEP need real peers."
     if module:
         yield "Run it from the folder in which it was exported, or from a copy."

@@ -17,6 +17,7 @@ from rehearsal.simulator.planning.resolved_plan import ResolvedPlan
 from rehearsal.simulator.prediction.peak_memory import find_step_peak
 from rehearsal.simulator.prediction.resolve import automatic_values, resolve_plan
 from rehearsal.simulator.prediction.step.job import partition_plan
+from rehearsal.topologies.moe_software import DEEPEP_DISPATCHERS
 from rehearsal.topologies.units import Bytes
 
 _MAX_MICROBATCHES = 8  # more would only lengthen the run and its trace
@@ -65,12 +66,14 @@ def build_stage_plan(plan: ResolvedPlan) -> ResolvedPlan:
         "batch.global": num_microbatches * plan.batch.micro * parallelism.data,
         "training.gradient_precision": plan.training.gradient_precision,
     }
+    if parallelism.expert > 1:  # a fake all-to-all returns as many rows as it was given
+        changes["parallelism.expert_imbalance"] = 1.0
     # These need the memory of real peers.
     if parallelism.async_tensor:
         changes["parallelism.async_tensor"] = False
-    if plan.moe_dispatcher == "deepep":
+    if plan.moe_dispatcher in DEEPEP_DISPATCHERS:
         changes |= dict.fromkeys(("parallelism.expert_neighbours", "parallelism.expert_nodes"))
-        changes["training.moe_dispatcher"] = "alltoall"
+        changes["training.moe_dispatcher"] = "nccl"
     if parallelism.pipeline > 1 and (num_layers := count_layers(plan)):
         depth = _round_up(plan, ceil(num_layers / parallelism.pipeline))
         changes["model.layers"] = min(depth, num_layers)

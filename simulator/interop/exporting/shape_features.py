@@ -10,6 +10,7 @@ from rehearsal.models.transformer_traits import TRAITS_BY_FAMILY
 
 _COMMON_FIELDS = {
     "num_labels",  # `task` stands for it
+    "node_limit",  # it changes where tokens go, but no layer
     *("modeling", "label"),  # only transformers reads them
     *("family", "layers", "hidden", "heads", "sequence_length", "vocabulary"),
     *("feed_forward", "kv_heads", "tied", "positions", "attention", "kernels"),

@@ -7,6 +7,7 @@ from itertools import accumulate, pairwise
 
 from rehearsal.simulator.interop.exporting.export_job import ExportJob
 from rehearsal.simulator.interop.exporting.launch_script import build_launch_script, format_option
+from rehearsal.simulator.interop.exporting.moe_router import apply_forced_balance
 from rehearsal.simulator.interop.torchtitan_models import find_flavor
 from rehearsal.simulator.planning.libraries.families.pytorch import TORCH_CP_METHODS
 from rehearsal.simulator.planning.libraries.families.torchtitan import (
@@ -139,9 +140,11 @@ def _parallel_degree_options(job: ExportJob) -> Iterator[str]:
         yield _format_key_option(f"parallelism.{name}", getattr(parallelism, name))
     if parallelism.expert > 1:
         etp_degree = 1 if parallelism.has_unsharded_experts else parallelism.tensor
-        backend = "deepep" if parallelism.expert_neighbours > 1 else "standard"
+        backend = "deepep" if uses_deepep(job) else "standard"
         yield _format_key_option("parallelism.expert_tensor", etp_degree)
         yield _format_key_option("parallelism.expert_neighbours", backend)
+    if apply_forced_balance(job):
+        yield _format_key_option("parallelism.expert_imbalance=1")
     if parallelism.zero == 3:
         yield _format_key_option("parallelism.reshard", reshard_policy(job))
     if parallelism.async_tensor:
@@ -181,3 +184,10 @@ def _checkpointing_options(job: ExportJob) -> Iterator[str]:
         )
     if parallelism.recompute_stops:
         yield format_option("activation_checkpoint.early_stop")
+
+
+def uses_deepep(job: ExportJob) -> bool:
+    """Return whether DeepEP dispatches the tokens; record an error for unsupported dispatchers."""
+    if job.plan.training.moe_dispatcher:
+        job.require("training.moe_dispatcher", "nccl", "deepep")
+    return job.plan.moe_dispatcher == "deepep"

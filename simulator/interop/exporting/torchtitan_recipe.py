@@ -18,6 +18,7 @@ from rehearsal.simulator.interop.exporting.shape_features import (
     find_unsupported_features,
     is_gpt_oss,
 )
+from rehearsal.simulator.interop.exporting.torchtitan import uses_deepep
 from rehearsal.simulator.planning.libraries.families.torchtitan import (
     TORCHTITAN_0_4_OPTIONS,
     TORCHTITAN_OPTIONS,
@@ -71,7 +72,7 @@ def recipe_settings(job: ExportJob) -> dict[str, Any]:
         "parallelism": _parallelism_settings(job),
         "context_method": context_method,
         "async_tensor_parallel": parallelism.async_tensor,
-        "deepep": parallelism.expert > 1 and parallelism.expert_neighbours > 1,
+        "deepep": parallelism.expert > 1 and uses_deepep(job),
         "balance_experts": has_experts(job.model),
         "activation_remat": _REMAT_CONFIGS.get(parallelism.recompute),
         "environment": dict(nccl_variables(job)),

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import re
 from collections.abc import Mapping
-from math import ceil, gcd
+from math import ceil
 from typing import Any
 
 from rehearsal.models import catalogue
@@ -46,6 +46,7 @@ from rehearsal.simulator.planning.libraries.families.torchtitan import (
 )
 from rehearsal.simulator.planning.libraries.option_names import to_plan_value
 from rehearsal.simulator.planning.text.toml_writer import toml_value
+from rehearsal.topologies.moe_software import DEEPEP_DISPATCHERS
 
 _GPU_COUNT_PATTERN = re.compile(r"\b(\d{1,6})\s*x?\s*(?:[A-Z]{1,2}\d{3}\w*\s+)?GPUs?\b")
 _DEFAULT_VIRTUAL_STAGES = 2  # per rank, in the interleaved schedule
@@ -292,16 +293,16 @@ def _read_parallel_degrees(settings: _TorchtitanSettings, builder: PlanBuilder) 
 
 
 def _read_token_dispatch(settings: _TorchtitanSettings, builder: PlanBuilder) -> None:
-    """Read whether DeepEP dispatches the tokens. The cluster's size must be known."""
+    """Read whether DeepEP dispatches the tokens, and whether balance is forced."""
     backend = settings.get_option("parallelism.expert_neighbours", "standard")
-    ep_size = builder.get_int("parallelism.expert")
-    ep_ranks_per_node = gcd(ep_size, builder.get_int("cluster.devices_per_node"))
-    if backend not in {"standard", "deepep"}:
+    has_ep = builder.get_int("parallelism.expert") > 1
+    if settings.get_option("parallelism.expert_imbalance=1", False) and has_ep:
+        builder.set("parallelism.expert_imbalance", 1.0, "balance is forced")
+    if backend not in {"standard", *DEEPEP_DISPATCHERS}:
         option = TORCHTITAN_OPTIONS["parallelism.expert_neighbours"]
         builder.warn(f"{option} = {abbreviate(backend)}", REASON_UNRECOGNIZED)
-    elif backend == "deepep" and ep_ranks_per_node > 1:
-        note = "DeepEP sends a token once to each node"
-        builder.set("parallelism.expert_neighbours", ep_ranks_per_node, note)
+    elif backend != "standard" and has_ep:
+        builder.set("training.moe_dispatcher", backend)
 
 
 def _read_schedule(settings: _TorchtitanSettings, builder: PlanBuilder, num_layers: int) -> None:

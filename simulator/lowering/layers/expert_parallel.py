@@ -83,7 +83,7 @@ def _expert_shard_spec(shard: ShardSpec) -> ShardSpec:
     samples = shard.experts.load_imbalance * shard.samples
     if not shard.experts.has_unsharded_experts:
         return replace(shard, samples=samples)
-    samples_per_tp_rank = samples / shard.tp_size
+    samples_per_tp_rank = samples * gathered_tp_size(shard) / shard.tp_size
     return replace(shard, samples=samples_per_tp_rank, tp_size=1, sp_size=1)
 
 
@@ -110,7 +110,8 @@ def token_exchange_backward(exchange: TokenExchange, shard: ShardSpec) -> list[S
         messages = _messages_to_experts(exchange, shard)
         return [*gather, routing, *kernels, *all_reduce, *messages, *expert_kernels]
     items: list[SequenceItem] = [*expert_kernels, *_messages_from_experts(exchange, shard)]
-    if _dispatches_gathered_tokens(shard):  # each TP rank has partial gradients of all rows
+    if _dispatches_gathered_tokens(shard) and not shard.experts.has_unsharded_experts:
+        # Each TP rank has partial gradients of all rows.
         row_bytes = shard.sp_size * exchange.exchanged_bytes(shard)
         items.append(_exchange_message(exchange, "all-reduce", "tensor", row_bytes))
     all_reduce = _partial_sum_all_reduce(exchange, shard, exchange.token_bytes(shard))

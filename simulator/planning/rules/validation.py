@@ -213,6 +213,11 @@ def _check_training(training: TrainingSection, sections: ValidSections) -> Itera
         problem = "cannot be combined with a CUDA graph, which is launched as a whole"
         hint, related_keys = "set cuda_graph = false", ("training.cuda_graph",)
         yield PlanIssue("training.launch_blocking", problem, hint, related_keys=related_keys)
+    has_groups = sections.parallelism and sections.parallelism.expert_neighbours > 1
+    if training.moe_dispatcher == "allgather" and has_groups:
+        problem = "the allgather dispatcher sends every token to all EP ranks, so it has no groups"
+        hint, related_keys = "remove expert_neighbours", ("training.moe_dispatcher",)
+        yield PlanIssue("parallelism.expert_neighbours", problem, hint, related_keys=related_keys)
     yield from check_parameter_precision(training)
     yield from check_offload(training, sections.parallelism)
     if sections.cluster:

@@ -26,6 +26,7 @@ ALIASES: Mapping[str, tuple[str, ...]] = {
     "model.expert_feed_forward": ("moe_intermediate_size", "moe_ffn_hidden_size"),
     "model.shared_experts": ("n_shared_experts",),
     "model.dense_layers": ("first_k_dense_replace",),
+    "model.node_limit": ("topk_group", "moe_router_group_topk"),
     "model.capacity_factor": ("moe_expert_capacity_factor",),
     "model.query_rank": ("q_lora_rank",),
     "model.kv_rank": ("kv_lora_rank",),

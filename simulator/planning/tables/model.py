@@ -176,10 +176,15 @@ class ModelSection(Section):
     dense_layers: DimensionOrZero | None = Field(
         default=None, description="Number of initial layers with a dense MLP instead of experts."
     )
+    node_limit: DimensionOrZero | None = Field(
+        default=None,
+        description="The most nodes that the router sends a token to, or 0 for no limit. Routers"
+        " that were trained with a limit are assumed to be as well balanced as DeepSeek-V3's.",
+    )
     capacity_factor: Annotated[float, Field(gt=0, le=MAX_CAPACITY_FACTOR)] | None = Field(
         default=None,
         description="Expert capacity factor: tokens processed per expert, relative to"
-        " perfectly balanced routing. Default: 1.",
+        " perfectly balanced routing. Default: no tokens are dropped or padded.",
         examples=[1.25],
     )
     query_rank: DimensionOrZero | None = Field(

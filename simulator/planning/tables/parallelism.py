@@ -247,8 +247,7 @@ class ParallelismSection(SettledSection):
     expert_nodes: PositiveCount | None = Field(
         default=None,
         description="Maximum number of `expert_neighbours` groups (nodes) that a token"
-        " is sent to (node-limited routing). Default: the model's `topk_group`, which is 4 for"
-        " DeepSeek-V3, or no limit.",
+        " is sent to (node-limited routing). Default: model.node_limit, 4 for DeepSeek-V3.",
         examples=[4],
     )
     order: RankOrder = Field(

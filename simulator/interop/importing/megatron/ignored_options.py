@@ -57,7 +57,7 @@ _HARMLESS_PATTERNS: Mapping[str, str] = {
         " masked-softmax-* *-fusion attention-softmax-* manual-gc* empty-unused-* fp8-* fp4-*"
         " no-persist-* distribute-* sync-tp-* abort-on-* openai-gelu squared-relu onnx-safe"
         " fp32-residual-* no-rope-fusion gelu attention-backend cross-entropy-* use-nccl-ub"
-        " no-scatter-* normalization softmax-type moe-token-dispatcher-type no-async-tensor-*"
+        " no-scatter-* normalization softmax-type no-async-tensor-*"
         " no-query-key-* use-fused-* no-contiguous-* contigious-* contiguous-*"
         " synchronize-each-layer moe-per-layer-logging align-* overlap-p2p-* use-ring-*"
     ),

@@ -7,6 +7,10 @@ from rehearsal.simulator.interop.importing.deepspeed import apply_deepspeed_conf
 from rehearsal.simulator.interop.importing.job_files import JobFiles
 from rehearsal.simulator.interop.importing.megatron.command_options import CommandOptions
 from rehearsal.simulator.interop.importing.megatron.ignored_options import report_unused_option
+from rehearsal.simulator.interop.importing.megatron.kernel_options import (
+    read_cuda_graphs,
+    read_moe_software,
+)
 from rehearsal.simulator.interop.importing.megatron.model import read_model
 from rehearsal.simulator.interop.importing.megatron.parallelism import (
     read_group_sizes,
@@ -61,11 +65,7 @@ def _read_training(options: CommandOptions, builder: PlanBuilder) -> None:
     _read_optimizer(options, builder)
     if options.has(*MEGATRON_OPTIONS.accepted("training.offload")):
         builder.set("training.offload", True)
-    graph_option, old_graph_flag = MEGATRON_OPTIONS.accepted("training.cuda_graph")
-    if options.has(graph_option, old_graph_flag) and (
-        options.get_text(graph_option) != "none" or options.has(old_graph_flag)
-    ):
-        builder.set("training.cuda_graph", True)
+    read_cuda_graphs(options, builder)
     if not is_legacy and options.has(*MEGATRON_OPTIONS.accepted("training.fused_accumulation")):
         builder.set("training.fused_accumulation", False)
     if options.get_text("cross-entropy-fusion-impl") == "te":
@@ -79,12 +79,7 @@ def _read_training(options: CommandOptions, builder: PlanBuilder) -> None:
     elif builder.values.get("model.family") == "llama":
         builder.set("model.attention", "materialized")
     builder.set("training.attention_kernel", _KERNEL_BY_BACKEND.get(backend or ""))
-    if (
-        not options.has(MEGATRON_OPTIONS["training.grouped_gemm"])
-        and "model.experts" in builder.values
-    ):
-        note = "without --moe-grouped-gemm, the experts run one after another"
-        builder.set("training.grouped_gemm", "loop", note)
+    read_moe_software(options, builder, is_legacy=is_legacy)
     _read_gradient_sync(options, builder, is_legacy=is_legacy)
 
 
@@ -166,6 +161,7 @@ def read_megatron_job(
     options: CommandOptions, stated_size: ClusterSize, files: JobFiles, builder: PlanBuilder
 ) -> None:
     """Fill in the rest of a plan that has its model and parallel sizes."""
+    builder.set("model.mtp_layers", options.get_int(MEGATRON_OPTIONS["model.mtp_layers"]) or None)
     _read_batch(options, builder)
     read_parallelism(options, builder)
     _read_training(options, builder)

@@ -56,9 +56,6 @@ def read_model(options: CommandOptions, builder: PlanBuilder) -> None:
     """Fill in the plan's `[model]` section from Megatron-LM's options."""
     _read_sequence_length(options, builder)
     builder.set("model.adapter_rank", options.get_int("lora-r", "lora-rank"))
-    builder.set(
-        "model.mtp_layers", options.get_int(*MEGATRON_OPTIONS.accepted("model.mtp_layers")) or None
-    )
     # If the user named a model, read the options into a copy, so that none is reported as unused.
     _read_architecture(options, builder.copy_without() if builder.has_user_model else builder)
 
@@ -211,9 +208,9 @@ def _read_experts(
         note = "" if is_exact else f"total shared-expert FFN size {shared_hidden_size}"
         num_shared_experts = max(1, round(shared_hidden_size / ffn_hidden_size))
         builder.set("model.shared_experts", num_shared_experts, note)
-    capacity_factor = options.get_float(*MEGATRON_OPTIONS.accepted("model.capacity_factor"))
-    if capacity_factor and capacity_factor > 0:
-        builder.set("model.capacity_factor", capacity_factor)
+    chosen_groups = options.get_int("moe-router-group-topk") or 0
+    if 0 < chosen_groups < (options.get_int("moe-router-num-groups") or 0):
+        builder.set("model.node_limit", chosen_groups)
     pattern = options.get_text(*MEGATRON_OPTIONS.accepted("model.dense_layers"))
     if pattern is None and default_top_k == 1:
         _read_dense_layers("2", "DeepSpeed's default --expert-interval 2", builder)

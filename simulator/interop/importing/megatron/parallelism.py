@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import re
-from math import gcd
 
 from rehearsal.simulator.interop.importing.megatron.command_options import CommandOptions
 from rehearsal.simulator.interop.importing.plan_builder import PlanBuilder
@@ -132,8 +131,7 @@ def _parse_pipeline_layout(layout: str) -> list[int]:
 
 
 def read_group_sizes(options: CommandOptions, builder: PlanBuilder) -> None:
-    """Fill in the ZeRO shard and DeepEP group sizes, which need the cluster size."""
-    gpus_per_node = builder.get_int("cluster.devices_per_node")
+    """Fill in the size of the ZeRO shard group, which needs the cluster size."""
     tp_size, pp_size = (
         builder.get_int("parallelism.tensor"),
         builder.get_int("parallelism.pipeline"),
@@ -148,13 +146,6 @@ def read_group_sizes(options: CommandOptions, builder: PlanBuilder) -> None:
         elif num_optimizer_instances > 1:
             line = options.describe(*MEGATRON_OPTIONS.accepted("parallelism.shard"))
             builder.warn(line, "does not divide the data-parallel size, so it is ignored")
-    ep_ranks_per_node = gcd(builder.get_int("parallelism.expert"), gpus_per_node)
-    has_deepep = options.has(*MEGATRON_OPTIONS.accepted("parallelism.expert_neighbours"))
-    if has_deepep and builder.get_int("parallelism.expert") > 1:
-        builder.set("training.moe_dispatcher", "deepep")
-    if has_deepep and ep_ranks_per_node > 1:
-        note = "DeepEP sends a token once to each node"
-        builder.set("parallelism.expert_neighbours", ep_ranks_per_node, note)
 
 
 def _read_zero_stage(options: CommandOptions, builder: PlanBuilder) -> None:

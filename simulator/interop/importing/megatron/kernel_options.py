@@ -1,0 +1,80 @@
+"""Import Megatron-LM's options for MoE layers and CUDA graphs."""
+
+from __future__ import annotations
+
+from rehearsal.simulator.interop.importing.megatron.command_options import CommandOptions
+from rehearsal.simulator.interop.importing.plan_builder import PlanBuilder
+from rehearsal.simulator.planning.libraries.families.megatron import (
+    MEGATRON_GRAPH_MODULES,
+    MEGATRON_OPTIONS,
+)
+from rehearsal.simulator.planning.libraries.option_names import to_plan_value
+from rehearsal.topologies.moe_software import DEEPEP_DISPATCHERS
+
+_WHOLE_LAYER = ("attention", "mlp", "moe")
+
+
+def read_moe_software(options: CommandOptions, builder: PlanBuilder, *, is_legacy: bool) -> None:
+    """Fill in how the experts, the router and the dispatcher of an MoE model run."""
+    has_grouped_gemm, has_permute_fusion, has_router_fusion, is_balanced = (
+        options.has(MEGATRON_OPTIONS[key])
+        for key in (
+            *("training.grouped_gemm", "training.permute_fusion", "training.router_fusion"),
+            "parallelism.expert_imbalance=1",
+        )
+    )
+    dispatcher, has_ep = (
+        _read_dispatcher(options, builder),
+        builder.get_int("parallelism.expert") > 1,
+    )
+    if "model.experts" not in builder.values and not has_ep:
+        return
+    capacity_factor = options.get_float(MEGATRON_OPTIONS["model.capacity_factor"])
+    if capacity_factor and capacity_factor > 0:
+        builder.set("model.capacity_factor", capacity_factor)
+    if not has_grouped_gemm:
+        note = "without --moe-grouped-gemm, the experts run one after another"
+        builder.set("training.grouped_gemm", "loop", note)
+    if dispatcher != "hybridep":
+        builder.set("training.permute_fusion", has_permute_fusion)
+    builder.set("training.router_fusion", has_router_fusion or None)
+    if is_balanced and has_ep:
+        builder.set("parallelism.expert_imbalance", 1.0, "balance is forced")
+    if has_ep or builder.get_int("parallelism.tensor") > 1:
+        builder.set("training.moe_dispatcher", dispatcher)
+        if not is_legacy:
+            remark = "the default of Megatron-Core up to 0.19; 0.21 has the all-to-all"
+            builder.guess("training.moe_dispatcher", "allgather", remark)
+
+
+def _read_dispatcher(options: CommandOptions, builder: PlanBuilder) -> str | None:
+    """Return the value of `training.moe_dispatcher`, or None if no option selects one."""
+    backend_option, deepep_flag = MEGATRON_OPTIONS.accepted("parallelism.expert_neighbours")
+    kind = options.get_text(MEGATRON_OPTIONS["training.moe_dispatcher"])
+    backend, has_flag = options.get_text(backend_option), options.has(deepep_flag)
+    if kind not in {None, "flex"}:
+        return "allgather" if kind == "allgather" else "nccl"
+    if backend in DEEPEP_DISPATCHERS:
+        return backend
+    if backend:
+        builder.warn(options.describe(backend_option), "modelled as DeepEP")
+    return "deepep" if kind or backend or has_flag else None
+
+
+def read_cuda_graphs(options: CommandOptions, builder: PlanBuilder) -> None:
+    """Fill in whether the whole step, each layer or single modules have CUDA graphs."""
+    graph_option, old_flag = MEGATRON_OPTIONS.accepted("training.cuda_graph")
+    implementation = options.get_text(graph_option) or "none"
+    scope = [
+        name
+        for option in MEGATRON_OPTIONS.accepted("training.cuda_graph_modules")
+        for word in options.get_list(option)
+        for name in word.split(",")
+    ]
+    if not options.has(old_flag, "external-cuda-graph") and implementation == "none":
+        return
+    if "full_iteration" in (implementation, *scope):
+        builder.set("training.cuda_graph", True)
+        return
+    modules = filter(None, (to_plan_value(MEGATRON_GRAPH_MODULES, name) for name in scope))
+    builder.set("training.cuda_graph_modules", list(dict.fromkeys(modules) or _WHOLE_LAYER))
