@@ -199,6 +199,8 @@ class Profile:
             caches and memory.
         host_moe: Mean host time per pass of Megatron-Core's router and dispatcher, excluding the
             launches of modelled kernels. Other libraries take a share by their operator count.
+        host_calls: Host time of each call of a library's wrappers, by phase and name, as a multiple
+            of `host_forward`. Empty without layers, where the other constants include it.
         moe: The grouped GEMM and the router of the plan's library.
         device_spread: Coefficient of variation of the persistent speeds of identical devices.
         memory_passes: Measured rates of kernels that do not stream, by access pattern.
@@ -297,6 +299,7 @@ class Profile:
     host_sharded: Seconds = 0.0
     crowding: Ratio = 1.0
     host_moe: Seconds = 0.0
+    host_calls: Mapping[tuple[str, str], Ratio] = field(default_factory=dict)
     moe: MoeSoftware = field(default_factory=MoeSoftware)
     device_spread: Ratio = 0.0
     memory_passes: Mapping[str, MemoryPassRate] = field(default_factory=dict)

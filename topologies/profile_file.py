@@ -39,6 +39,8 @@ from rehearsal.topologies.validation_errors import (
 
 PROFILES_DIR = Path(__file__).parent / "profiles"
 _PROFILE_NAMES = tuple(sorted(path.stem for path in PROFILES_DIR.glob("*.toml")))
+_EARLIER_HOST_MODEL = {"software.library_host": 0.0, "software.zero_3_hooks": 3.75}
+"""What fits to runs assumed before format 5. Their parameters absorbed the wrappers' host time."""
 _GENERIC_PROFILE = "generic"  # for devices without a profile of their own
 _GEMM_RATE_KEYS = ("matrix_efficiency", "sustained_efficiency")
 MAX_FILE_SIZE = "10 MB"  # a profile with 20,000 kernels has 1.5 MB
@@ -196,6 +198,8 @@ def _explicit_profile_fields(keys: ProfileKeys) -> dict[str, Any]:
         "parameters": keys.parameters,
         "calibration": keys.calibration,
     }
+    if keys.calibration and keys.format < RUNS_PROFILE_FORMAT_VERSION:
+        values["parameters"] = {**_EARLIER_HOST_MODEL, **keys.parameters}
     return {name: value for name, value in values.items() if value is not None}
 
 

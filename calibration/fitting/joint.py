@@ -21,6 +21,7 @@ from rehearsal.calibration.fitting import after_calibration
 from rehearsal.calibration.fitting.observed_step_times import Observation, sample_observations
 from rehearsal.calibration.fitting.published_tables import PUBLISHED_DIR
 from rehearsal.calibration.fitting.surrogate import (
+    KeptValues,
     LinearizedStep,
     Surrogate,
     fitted_parameter_names,
@@ -43,7 +44,7 @@ _SLOW_HOST_FACTOR = 2.5  # on host times; puts most runs in the launch-bound reg
 
 
 def linearize_observations(
-    observations: Sequence[Observation],
+    observations: Sequence[Observation], kept: KeptValues | None = None
 ) -> tuple[list[LinearizedStep], Ratio]:
     """Approximate each run's predicted step time by tangents in the fitted parameters.
 
@@ -65,7 +66,7 @@ def linearize_observations(
             steps.append(step)
     errors: list[Ratio] = []
     for _ in range(_MAX_REFINEMENT_PASSES):
-        values_by_source, errors = Surrogate(steps).fit_folds(), []
+        values_by_source, errors = Surrogate(steps, kept).fit_folds(), []
         with Progress("checking", len(steps)) as progress:
             for step, run in zip(steps, observations, strict=True):
                 progress.update(len(errors), run.table_name)
@@ -125,14 +126,31 @@ def write_results(surrogate: Surrogate, max_error: Ratio) -> None:
     )
 
 
+def load_kept_values(refitted: Sequence[str]) -> KeptValues:
+    """Return the stored values of all other fitted parameters, overall and in each fold."""
+    stored = {
+        "": layers.default_parameter_values(),
+        **cross_validation_folds.load_held_out_values(),
+    }
+    names = [name for name in fitted_parameter_names() if name not in refitted]
+    return {source: {name: values[name] for name in names} for source, values in stored.items()}
+
+
 @click.command("fitting.joint")
 @click.option("--dry-run", is_flag=True, help="Print the values and write nothing.")
-def _fit_command(dry_run: bool) -> None:
+@click.option(
+    "--only",
+    multiple=True,
+    type=click.Choice(fitted_parameter_names()),
+    help="Refit this parameter and keep the others. Repeatable.",
+)
+def _fit_command(dry_run: bool, only: tuple[str, ...]) -> None:
     """Fit the software and site layers on all published step times."""
+    kept = load_kept_values(only) if only else None
     with gc_disabled():
         observations = list(sample_observations(read_score_files([PUBLISHED_DIR])))
-        rows, max_error = linearize_observations(observations)
-    surrogate = Surrogate(rows)
+        rows, max_error = linearize_observations(observations, kept)
+    surrogate = Surrogate(rows, kept)
     for name, value in surrogate.fit().items():
         click.echo(f"{name} = {value:g}")
     if not dry_run:

@@ -9,7 +9,7 @@ inaccurate.
 from __future__ import annotations
 
 from collections import Counter
-from collections.abc import Sequence
+from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, field
 from typing import NamedTuple
 
@@ -31,6 +31,7 @@ _CAUCHY_SCALE: Ratio = 0.08  # log error from which the Cauchy loss discounts a 
 _MIN_TIME_RATIO: Ratio = 0.1  # floor: a distant tangent can be negative
 
 _FINITE_DIFF_STEP: Ratio = 0.01  # small, so that a difference rarely spans a kink
+KeptValues = Mapping[str, ParameterValues]
 
 
 class Tangent(NamedTuple):
@@ -91,11 +92,16 @@ class Surrogate:
     """A piecewise-linear model of each run's predicted / measured step time.
 
     The ratio is the maximum of offset + slopes · parameter values over the run's tangents.
+
+    Args:
+        kept: Values that are not refitted, by held-out organisation. Those under "" apply to the
+            fit on all runs, and to organisations that are not listed.
     """
 
-    def __init__(self, rows: Sequence[LinearizedStep]) -> None:
+    def __init__(self, rows: Sequence[LinearizedStep], kept: KeptValues | None = None) -> None:
         """Stack the tangents of all measured runs into slope and offset arrays."""
         self.names = fitted_parameter_names()
+        self._kept = kept or {"": {}}
         self.table_names = np.array([step.table_name for step in rows])
         self.sources = np.array([step.source for step in rows])
         max_tangents = max(len(step.tangents) for step in rows)
@@ -118,8 +124,12 @@ class Surrogate:
             disabled: Parameters that are set to their `off` value instead of fitted.
         """
         definitions = [layer_parameters()[name] for name in self.names]
-        is_free = np.array([name not in disabled for name in self.names])
-        values = np.array([parameter.off for parameter in definitions], dtype=float)
+        fixed = dict(self._kept.get(held_out_source, self._kept[""]))
+        fixed |= {name: layer_parameters()[name].off for name in disabled}
+        if fixed.keys() >= set(self.names):
+            return {name: fixed[name] for name in self.names}
+        is_free = np.array([name not in fixed for name in self.names])
+        values = np.array([fixed.get(name, 0.0) for name in self.names])
         log_prior = np.log([parameter.prior for parameter in definitions])[is_free]
         prior_std = np.array([parameter.spread for parameter in definitions])[is_free]
         with np.errstate(divide="ignore"):  # a lower bound of 0 is none

@@ -50,6 +50,11 @@ class Configuration(NamedTuple):
         return " ".join(filter(None, self))
 
     @property
+    def skips_wrappers_without_gradients(self) -> bool:
+        """Whether inference runs on local tensors, or finds the parameters still gathered."""
+        return self.tensor == "tp-plan" or self.sharding == "fsdp2-no-reshard"
+
+    @property
     def is_supported(self) -> bool:
         """Whether the library offers this combination, and it runs on a fake process group."""
         is_moe, has_fsdp2_or_none = (

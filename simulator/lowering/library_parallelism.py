@@ -67,7 +67,7 @@ def without_unused_input_gradient(plan: ResolvedPlan, model: Model) -> Model:
     unused = [op for op in block.operators if isinstance(op, Linear)][:1]
     if is_single_gpu_layer:  # the adapters of those projections read the same input
         until_attention = takewhile(lambda op: not op.is_core_attention, block.operators)
-        unused += [op for op in until_attention if isinstance(op, Linear) and _is_lora_a(op)]
+        unused += [op for op in until_attention if isinstance(op, Linear) and is_lora_a(op)]
     operators = tuple(
         replace(op, needs_input_gradient=False) if isinstance(op, Linear) and op in unused else op
         for op in block.operators
@@ -75,7 +75,8 @@ def without_unused_input_gradient(plan: ResolvedPlan, model: Model) -> Model:
     return replace(model, layers=(embedding, replace(block, operators=operators), *other_layers))
 
 
-def _is_lora_a(linear: Linear) -> bool:
+def is_lora_a(linear: Linear) -> bool:
+    """Return whether a linear layer is the first of a LoRA adapter's two."""
     return linear.name.endswith("adapter down")
 
 

@@ -18,6 +18,7 @@ from rehearsal.simulator.lowering.data_parallel.model_parallel_dense import (
 from rehearsal.simulator.lowering.layers.context_parallel import ContextParallelOptions
 from rehearsal.simulator.lowering.layers.fp8_amax_reduction import build_amax_all_reduces
 from rehearsal.simulator.lowering.layers.layer_passes import LayerPasses, build_layer_passes
+from rehearsal.simulator.lowering.layers.library_calls import add_library_calls
 from rehearsal.simulator.lowering.layers.offload import add_offload_copies
 from rehearsal.simulator.lowering.layers.pass_options import PassOptions
 from rehearsal.simulator.lowering.layers.per_layer_sharding import apply_layer_overrides
@@ -299,7 +300,9 @@ def lower_layer(
         resends_tokens=resends_moe_tokens(plan),
     )
     shard = apply_layer_overrides(plan, layer, shard)
-    passes = build_layer_passes(layer, shard, recompute or settings.recompute, options)
+    recompute = recompute or settings.recompute
+    passes = build_layer_passes(layer, shard, recompute, options)
+    passes = add_library_calls(plan, layer, recompute, passes)
     return add_offload_copies(plan, layer, shard, passes)
 
 

@@ -51,6 +51,7 @@ from rehearsal.simulator.pricing.kernel_interpolation import (
 )
 from rehearsal.simulator.pricing.kernel_times.analytical import analytical_kernel_time
 from rehearsal.simulator.pricing.kernel_times.device_rates import DeviceRates
+from rehearsal.simulator.pricing.library_host import library_host_time
 from rehearsal.simulator.pricing.link_calibration import nic_bandwidth
 from rehearsal.simulator.pricing.moe_host import (
     expert_gemm_timing,
@@ -240,7 +241,10 @@ class CostModel:
             return kernel_timing(self._offload_time(task, phase), 0.0)
         if task.kind == "routing":
             return routing_timing(task, phase, profile)
-        time = profile.host_pass if task.kind == "pass" else profile.host_step
+        if task.kind == "library":
+            time = library_host_time(task, phase, profile)
+        else:
+            time = profile.host_pass if task.kind == "pass" else profile.host_step
         time = profile.components.host * time
         return OpTiming(0.0, time, time, 0.0, 0.0)
 

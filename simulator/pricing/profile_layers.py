@@ -17,6 +17,7 @@ from rehearsal.simulator.planning.moe_implementation import resolve_moe_software
 from rehearsal.simulator.planning.plan import Plan
 from rehearsal.simulator.planning.profile_selection import select_profile
 from rehearsal.simulator.pricing.cache import IdentityKey
+from rehearsal.simulator.pricing.library_host import select_call_costs
 from rehearsal.simulator.pricing.machine_measurements import select_machine_measurements
 from rehearsal.simulator.pricing.measured_workloads import workload_factors
 from rehearsal.topologies.hardware import Device
@@ -220,6 +221,7 @@ def _compose_profile(
         for name, value in (software_constants | site_constants).items()
         if name not in profile.stated
     }
+    layer_fields["host_calls"] = select_call_costs(profile, parameter_values)
     layer_fields["moe"] = software_stack.moe
     layer_fields["components"] = component_slowdowns(parameter_values)
     return replace(profile, parameters=parameter_values, is_layered=True, **layer_fields)

@@ -131,21 +131,24 @@ class HostTask:
         name: Shown in traces.
         kind: `pass` is data loading and Python around a forward pass, `step` the bookkeeping around
             an optimizer step, `update` an offloaded optimizer step, `copy` a transfer of offloaded
-            tensors, and `routing` the small operators of an MoE layer's router and dispatcher.
+            tensors, `routing` the small operators of an MoE layer's router and dispatcher, and
+            `library` the wrappers around a block, such as DTensor and FSDP.
         host_bytes_accessed: Host memory traffic per GPU.
         overlapped: The preceding items that a `copy` overlaps with.
         local_experts: The experts on this GPU, for `routing`.
         is_distributed: Whether `routing` sends tokens to other GPUs.
+        calls: The name and count of each kind of call, for `library`.
     """
 
     name: str
-    kind: Literal["pass", "step", "update", "copy", "routing"]
+    kind: Literal["pass", "step", "update", "copy", "routing", "library"]
     d2h_bytes: float = 0.0
     h2d_bytes: float = 0.0
     host_bytes_accessed: float = 0.0
     overlapped: tuple[SequenceItem, ...] = ()
     local_experts: float = 0.0
     is_distributed: bool = False
+    calls: tuple[tuple[str, int], ...] = ()
 
 
 @dataclass(frozen=True, slots=True)

@@ -58,6 +58,13 @@ def test_fit_recovers_true_parameters_and_leaves_unobserved_ones_at_their_priors
     assert values["software.host_moe"] == layer_parameters()["software.host_moe"].prior
 
 
+def test_a_partial_refit_keeps_the_other_values_of_each_fold():
+    kept = {"": {"site.clock": 1.12}, "3": {"site.clock": 1.05}}
+    surrogate = Surrogate(synthetic_steps(40), kept)
+    assert [surrogate.fit(source)["site.clock"] for source in ("", "3", "4")] == [1.12, 1.05, 1.12]
+    assert surrogate.fit()["site.network"] == pytest.approx(1.35, rel=0.01)
+
+
 def test_one_outlier_step_time_changes_the_network_parameter_by_under_2_percent():
     linearized_steps = synthetic_steps(40)
     linearized_steps[-1] = replace(

@@ -6,6 +6,7 @@ arXiv:2304.11277, section 3.2.2 (HSDP).
 
 from __future__ import annotations
 
+from collections import Counter
 from collections.abc import Callable
 from functools import cached_property
 
@@ -17,6 +18,10 @@ from rehearsal.simulator.lowering.data_parallel.gradient_compression import (
     compressed_bytes,
 )
 from rehearsal.simulator.lowering.data_parallel.optimizer_step import build_cpu_optimizer_step
+from rehearsal.simulator.lowering.layers.library_calls import (
+    build_library_task,
+    count_sharding_calls,
+)
 from rehearsal.simulator.memory.lazy_gradients import frees_gradients
 from rehearsal.simulator.memory.model_states import (
     ddp_bucket_bytes_per_param,
@@ -26,7 +31,7 @@ from rehearsal.simulator.memory.model_states import (
 from rehearsal.simulator.planning.dtype_sizes import get_dtype_bytes
 from rehearsal.simulator.planning.resolved_plan import ResolvedPlan
 from rehearsal.simulator.pricing.cost_model import CostModel
-from rehearsal.simulator.primitives.workload import Axis, Message, Pattern
+from rehearsal.simulator.primitives.workload import Axis, Message, Pattern, Repeat
 from rehearsal.topologies.units import Bytes, Count, Seconds
 
 
@@ -45,6 +50,7 @@ class ShardingEstimate:
         self, plan: ResolvedPlan, costs: LayerCosts, get_cost_model: Callable[[], CostModel]
     ) -> None:
         self._plan, self._get_cost_model = plan, get_cost_model
+        self._hook_times: dict[str, Seconds] = {}
         self._sharding = sharding = plan.sharding
         self._zero_stage = sharding.zero_stage if sharding else 0
         self._grad_dtype_bytes = get_dtype_bytes(plan.training.gradient_precision)
@@ -136,6 +142,24 @@ class ShardingEstimate:
             )
             for rank in pipeline.ranks
         )
+
+    def hook_time(self, layout: Layout) -> Seconds:
+        """Return the host time of FSDP's or ZeRO-3's hooks for one micro-batch of all layers [s]."""
+        if layout.zero < 2 or not self._plan.traits.uses_torch_sharding:
+            return 0.0
+        if layout.recompute not in self._hook_times:
+            plan, cost_model = self._plan, self._get_cost_model()
+            tasks = [
+                Repeat(
+                    (build_library_task(count_sharding_calls(plan, layer, layout.recompute)),),
+                    count,
+                )
+                for layer, count in Counter(plan.built_model.layers).items()
+            ]
+            forward = cost_model.items_timing(tasks, "forward").host_time
+            backward = cost_model.items_timing(tasks, "backward").host_time
+            self._hook_times[layout.recompute] = forward + backward
+        return self._hook_times[layout.recompute]
 
     def step_time(self, layout: Layout, pipeline: PipelineEstimate) -> Seconds:
         """Return the step time, including data parallelism and the optimizer [s]."""

@@ -208,7 +208,13 @@ class LayoutEstimator:
 
     def step_time(self, layout: Layout, pipeline: PipelineEstimate) -> Seconds:
         """Return a layout's estimated step time, with data parallelism and the optimizer [s]."""
-        return self._get_sharding_estimate(layout).step_time(layout, pipeline)
+        sharding = self._get_sharding_estimate(layout)
+        time = sharding.step_time(layout, pipeline)
+        if not (hook_time := sharding.hook_time(layout)):
+            return time
+        # The layer costs serve all ZeRO stages, so they lack the hooks.
+        host_time = hook_time + float(self.get_layer_costs(layout).total[CostColumn.HOST_TIME])
+        return max(time, pipeline.num_microbatches * host_time / layout.pipeline)
 
     def _send_time(self, layout: Layout, num_bytes: Bytes) -> Seconds:
         """Return the mean time of a send to the nearest and the farthest stage [s]."""

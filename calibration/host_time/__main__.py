@@ -1,0 +1,59 @@
+"""Regenerate the host time of library calls in `topologies/layers/library_calls.toml`.
+
+    python -m rehearsal.calibration.host_time --measure
+
+needs no GPU and takes about ten CPU minutes. It needs transformers, PEFT, a C++ compiler and the
+libraries of `tests/exporting/libraries.txt`. Without `--measure`, the stored times are fitted.
+"""
+
+from __future__ import annotations
+
+import sys
+from collections.abc import Sequence
+
+import click
+
+from rehearsal.calibration.command_runner import run_program
+from rehearsal.calibration.host_time.configurations import FITTED, HELD_OUT
+from rehearsal.calibration.host_time.files import (
+    find_library_versions,
+    read_block_times,
+    write_block_times,
+    write_call_costs,
+)
+from rehearsal.calibration.host_time.fit import compute_errors, fit_call_costs, scale_to_gpu_host
+
+
+@click.command("host_time")
+@click.option("--measure", is_flag=True, help="Time the libraries on this CPU first.")
+@click.option("--rounds", type=click.IntRange(min=5), default=15, help="Timed steps per model.")
+@click.option("--dry-run", is_flag=True, help="Print the errors and write nothing.")
+def _host_time_command(measure: bool, rounds: int, dry_run: bool) -> None:
+    """Fit the host time of library calls, and print the error of each measured block."""
+    measured = dict(read_block_times())
+    if measure:
+        versions = find_library_versions()
+        from rehearsal.calibration.host_time.timing import measure_blocks  # noqa: PLC0415 - torch
+
+        for name, times, unit in measure_blocks((*FITTED, *HELD_OUT), rounds):
+            click.echo(f"{name}: {times} x {1e3 * unit:.2f} ms", err=True)
+            measured[name] = times
+        if not dry_run:
+            write_block_times(measured, versions)
+    costs = fit_call_costs(measured)
+    if not dry_run:
+        write_call_costs(costs)
+    for title, names in (("fitted", FITTED), ("held out", HELD_OUT)):
+        click.echo(f"{title:62}{'ms':>6}{'training':>10}{'forward':>10}{'no_grad':>10}")
+        for name in names:
+            errors = "".join(f"{error:+10.0%}" for error in compute_errors(name, measured, costs))
+            click.echo(f"  {name:60}{1e3 * scale_to_gpu_host(measured[name])[0]:6.1f}{errors}")
+
+
+def main(arguments: Sequence[str] | None = None) -> int:
+    """Run the command line and return the exit code."""
+    return run_program(_host_time_command, arguments)
+
+
+if __name__ == "__main__":
+    sys.exit(main())

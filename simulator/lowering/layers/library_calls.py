@@ -1,0 +1,164 @@
+"""Count the calls of PyTorch's wrappers in a block, which take host time but launch no kernels.
+
+`calibration/host_time` measures what each call costs. The counts follow the block's linear layers
+and norms, since the wrappers hook modules and parameters.
+
+Limits: embeddings and heads have no such calls. FSDP costs the same in micro-batches that skip the
+reduction, and nothing in a pipeline, which gathers once per step. Compiled kernels are taken to
+mean a compiled block. Passes without gradients run DTensor's TP, which transformers bypasses.
+"""
+
+from __future__ import annotations
+
+from dataclasses import replace
+from functools import lru_cache
+from typing import NamedTuple
+
+from rehearsal.models.model import Layer
+from rehearsal.models.operators import Linear, Operator, Split
+from rehearsal.models.parameter_shapes import operator_parameter_shapes
+from rehearsal.models.transformer_shape import HF_KERNELS, HF_MODULE_KERNELS
+from rehearsal.simulator.lowering.layers.layer_passes import LayerPasses
+from rehearsal.simulator.lowering.layers.recompute_early_stop import uses_early_stop
+from rehearsal.simulator.lowering.library_parallelism import is_lora_a
+from rehearsal.simulator.planning.resolved_plan import ResolvedPlan
+from rehearsal.simulator.planning.tables.value_types import PER_OP_RECOMPUTE_MODES, Recompute
+from rehearsal.simulator.primitives.workload import HostTask, Repeat, SequenceItem
+
+CallCounts = dict[str, int]
+
+
+class _BlockModules(NamedTuple):
+    """The numbers of a block's modules and tensors.
+
+    Fields:
+        modules: Those that have parameters, whether trained or frozen.
+        tp_linears: The linear layers that TP would shard.
+    """
+
+    modules: int
+    parameters: int
+    tp_linears: int
+    adapters: int
+    has_head_norms: bool
+
+
+def add_library_calls(
+    plan: ResolvedPlan, layer: Layer, recompute: Recompute, passes: LayerPasses
+) -> LayerPasses:
+    """Append the host work of a block's wrappers to its passes.
+
+    It is really spread over the block. At the end, it delays the GPU only if the host is slower.
+    """
+    if not _has_wrappers(plan, layer):
+        return passes
+    inner_calls = _count_module_calls(plan, layer)
+    calls = inner_calls | count_sharding_calls(plan, layer, recompute)
+    task = build_library_task(calls | _count_checkpoint_calls(plan, layer, recompute))
+    if not task.calls:
+        return passes
+    backward: tuple[SequenceItem, ...] = (task,)
+    if _reruns_block(plan, recompute):
+        backward += (Repeat((build_library_task(inner_calls),), 1, "forward"),)
+    return replace(
+        passes,
+        forward=(*passes.forward, task),
+        backward=(*passes.backward, *backward),
+        backward_input=(*passes.backward_input, *backward),
+        operator_backwards=(*passes.operator_backwards, (backward, ())),
+    )
+
+
+def build_library_task(calls: CallCounts) -> HostTask:
+    """Return the host task that makes the counted calls."""
+    counts = tuple((name, count) for name, count in calls.items() if count)
+    return HostTask("library calls", "library", calls=counts)
+
+
+def count_sharding_calls(plan: ResolvedPlan, layer: Layer, recompute: str) -> CallCounts:
+    """Count the hooks that FSDP or DeepSpeed's ZeRO-3 runs in each pass of a layer."""
+    settings, traits = plan.layer_settings(layer), plan.traits
+    if settings.zero_stage < 2 or not _has_wrappers(plan, layer):
+        return {}
+    block, has_sharded_parameters = _count_modules(layer), settings.zero_stage == 3
+    if traits.has_zero_3_hooks:  # they also run on a single GPU
+        num_hooked = block.modules * has_sharded_parameters
+        return {
+            "zero3_module": num_hooked,
+            "zero3_recomputed_module": num_hooked * (recompute == "full"),
+        }
+    if plan.sharding is None or plan.sharding.keeps_params_until_step_end:
+        return {}
+    if not plan.has_dtensor_parameters:
+        return {"fsdp1_unit": 1, "fsdp1_parameter": block.parameters}
+    return {
+        "fsdp2_unit": 1,
+        "fsdp2_parameter": block.parameters,
+        "fsdp2_resharded_parameter": block.parameters * has_sharded_parameters * settings.reshard,
+        "fsdp2_tp_parameter": _count_dtensor_linears(plan, block),
+    }
+
+
+def _has_wrappers(plan: ResolvedPlan, layer: Layer) -> bool:
+    is_pytorch = plan.traits.uses_torch_sharding and plan.model.kernels != "xla"
+    return is_pytorch and layer.role == "block" and plan.built_model.attention != "none"
+
+
+def _count_module_calls(plan: ResolvedPlan, layer: Layer) -> CallCounts:
+    """Count the calls inside a block, which recomputation repeats."""
+    block, kernels = _count_modules(layer), plan.model.kernels
+    num_dtensor_linears = _count_dtensor_linears(plan, block)
+    if kernels == "compiled":
+        return {"compiled_block": 1, "compiled_tp_linear": num_dtensor_linears}
+    has_sp = bool(num_dtensor_linears and plan.parallelism.sequence)
+    return {
+        # The time per launch covers Python's modules only where they launch many small kernels.
+        "fused_block": kernels not in {None, "eager", "engine", *HF_KERNELS},
+        "lora_adapter": block.adapters * (kernels != "unsloth"),
+        "dtensor_sp_linear" if has_sp else "dtensor_linear": num_dtensor_linears,
+        # Norms of Q and K keep RoPE and attention on DTensors too.
+        "dtensor_attention": has_sp and block.has_head_norms,
+    }
+
+
+def _count_checkpoint_calls(plan: ResolvedPlan, layer: Layer, recompute: Recompute) -> CallCounts:
+    if not _reruns_block(plan, recompute):
+        return {}
+    block = _count_modules(layer)
+    num_dtensor_linears = _count_dtensor_linears(plan, block)
+    if recompute != "full":  # a dispatch mode sees every operator
+        return {"selective_module": block.modules, "selective_tp_linear": num_dtensor_linears}
+    if plan.model.kernels in HF_MODULE_KERNELS and not uses_early_stop(plan):
+        return {"reentrant_checkpoint": 1}
+    return {"checkpoint_module": block.modules, "checkpoint_tp_linear": num_dtensor_linears}
+
+
+def _reruns_block(plan: ResolvedPlan, recompute: Recompute) -> bool:
+    """Return whether the backward pass runs the block's Python code again."""
+    return recompute in {"full", *PER_OP_RECOMPUTE_MODES} and plan.model.kernels != "compiled"
+
+
+def _count_dtensor_linears(plan: ResolvedPlan, block: _BlockModules) -> int:
+    return block.tp_linears if plan.parallelism.tensor > 1 and plan.traits.has_dtensors else 0
+
+
+@lru_cache(maxsize=256)
+def _count_modules(layer: Layer) -> _BlockModules:
+    owners = [op for op in (*layer.operators, *layer.frozen_operators) if op.parameters]
+    linears = [op for op in owners if isinstance(op, Linear)]
+    return _BlockModules(
+        modules=sum(map(_count_projections, owners)),
+        parameters=sum(
+            _count_projections(op) * len(operator_parameter_shapes(op)) for op in owners
+        ),
+        tp_linears=sum(_count_projections(op) for op in linears if op.split is not Split.NONE),
+        adapters=sum(map(is_lora_a, linears)),
+        has_head_norms=any(op.name == "head norms" for op in layer.operators),
+    )
+
+
+def _count_projections(operator: Operator) -> int:
+    """Return the number of modules that an operator stands for, such as three for Q, K and V."""
+    if isinstance(operator, Linear) and operator.is_unfused:
+        return len(operator.split_sizes)
+    return 1
