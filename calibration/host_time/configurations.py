@@ -116,7 +116,8 @@ def draw_configurations(seed: int, excluded: Collection[str]) -> tuple[str, ...]
     """Draw the names of ten supported configurations."""
     configurations = map(Configuration._make, product(*_CHOICES.values()))
     names = [each.name for each in configurations if each.is_supported]
-    return tuple(random.Random(seed).sample([name for name in names if name not in excluded], 10))
+    generator = random.Random(seed)  # noqa: S311 - a reproducible draw
+    return tuple(generator.sample([name for name in names if name not in excluded], 10))
 
 
 HELD_OUT = draw_configurations(1, FITTED)

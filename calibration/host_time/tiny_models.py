@@ -54,10 +54,10 @@ def build_tiny_model(configuration: Configuration, num_blocks: int, mesh: Any) -
     tokens = torch.arange(_NUM_TOKENS).unsqueeze(0)
     if configuration.library == "torchtitan":
         model = _build_torchtitan(configuration, num_blocks, mesh)
-        return TinyModel(lambda: model(tokens).sum())
+        return TinyModel(lambda: torch.sum(model(tokens)))
     model = _build_transformers(configuration, num_blocks, mesh)
     engine_calls = (model.backward, model.step) if configuration.sharding == "zero3" else ()
-    return TinyModel(lambda: model(input_ids=tokens).logits.sum(), *engine_calls)
+    return TinyModel(lambda: torch.sum(model(input_ids=tokens).logits), *engine_calls)
 
 
 def _build_transformers(configuration: Configuration, num_blocks: int, mesh: Any) -> Any:

@@ -302,8 +302,8 @@ def lower_layer(
     shard = apply_layer_overrides(plan, layer, shard)
     recompute = recompute or settings.recompute
     passes = build_layer_passes(layer, shard, recompute, options)
-    passes = add_library_calls(plan, layer, recompute, passes)
-    return add_offload_copies(plan, layer, shard, passes)
+    passes = add_offload_copies(plan, layer, shard, passes)
+    return add_library_calls(plan, layer, recompute, passes)
 
 
 def _build_receive_items(plan: ResolvedPlan) -> tuple[SequenceItem, ...]:

@@ -32,12 +32,13 @@ def select_call_costs(profile: Profile, values: ParameterValues) -> CallCosts:
     """Return the costs of the calls whose time a profile does not already contain."""
     # `simulate calibrate` times DTensor and FSDP2, and charges them to their collectives.
     measured = profile.stated if profile.kernels else frozenset()
-    is_contained = {
-        "dtensor": "host_collective" in measured,
-        "fsdp": "host_sharded" in measured or profile.host_sharded > 0,
-        "zero3": values["software.zero_3_hooks"] != 1,
-    }
-    prefixes = tuple(prefix for prefix, is_in_profile in is_contained.items() if is_in_profile)
+    prefixes: tuple[str, ...] = ()
+    if "host_collective" in measured:
+        prefixes += ("dtensor_",)
+    if "host_sharded" in measured or profile.host_sharded > 0:
+        prefixes += ("fsdp1_", "fsdp2_")
+    if values["software.zero_3_hooks"] != 1:
+        prefixes += ("zero3_",)
     return {
         (phase, name): values["software.library_host"] * cost
         for (phase, name), cost in load_call_costs().items()

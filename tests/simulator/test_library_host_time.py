@@ -11,7 +11,7 @@ from rehearsal.simulator.prediction.resolve import resolve_plan
 from rehearsal.simulator.prediction.step.job import build_cost_model
 
 NO_CALLS = {"software.library_host": 0.0}
-TP = {"parallelism.tensor": 4}
+TP = {"parallelism.tensor": 8}
 ZERO_3 = {"parallelism.zero": 3}
 
 

@@ -102,6 +102,8 @@ def test_host_probes_recover_a_slow_host_and_charge_dtensor_only_to_eager_plans(
         for name, device in (("eager", path), ("dense", path), ("dense", "h100"))
     )
     assert eager.host_collective == pytest.approx(3e-3)
+    assert not any(name.startswith(("dtensor", "fsdp")) for _, name in eager.host_calls)
+    assert dense.host_calls == built_in.host_calls
     assert (dense.host_collective, dense.host_sharded) == (
         built_in.host_collective,
         built_in.host_sharded,

@@ -144,7 +144,7 @@ class ShardingEstimate:
         )
 
     def hook_time(self, layout: Layout) -> Seconds:
-        """Return the host time of FSDP's or ZeRO-3's hooks for one micro-batch of all layers [s]."""
+        """Return the host time of FSDP's or ZeRO-3's hooks in all layers, per micro-batch [s]."""
         if layout.zero < 2 or not self._plan.traits.uses_torch_sharding:
             return 0.0
         if layout.recompute not in self._hook_times:
