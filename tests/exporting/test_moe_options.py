@@ -86,7 +86,7 @@ def test_search_prefers_narrower_ep_under_a_real_router_and_with_allgather():
             training={"moe_dispatcher": dispatcher},
             cluster={"device": "gb200", "devices_per_node": 4},
         )
-        return search(plan).best.plan.parallelism.expert
+        return search(plan, keep=[*fixed, "micro"]).best.parallelism.expert
 
     widest = best_ep_size("hybridep", expert_imbalance=1.0)
     assert best_ep_size("hybridep") < widest

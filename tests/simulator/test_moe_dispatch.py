@@ -132,7 +132,7 @@ def test_real_router_slows_wide_ep_as_measured(name, measured):
     changes |= {"cluster.device": "gb200", "cluster.nodes": 4, "cluster.devices_per_node": 64}
     real, balanced = simulate(changes), simulate(changes | BALANCED)
     assert real.step_time_s / balanced.step_time_s == pytest.approx(measured, rel=0.15)
-    assert "a real MoE router" in real.text()
+    assert "a real MoE router" in real.text(explain=True)
 
 
 @pytest.mark.slow

@@ -30,6 +30,7 @@ from rehearsal.simulator.planning.libraries.layout_rules import checkpointed_blo
 from rehearsal.simulator.planning.low_precision import LOW_PRECISION_FORMATS, high_precision_dtype
 from rehearsal.simulator.planning.model_builder import materializes_attention_scores
 from rehearsal.simulator.planning.moe_implementation import has_permute_fusion
+from rehearsal.simulator.planning.specs.expert_shard import assumes_real_router
 from rehearsal.topologies.moe_software import DEEPEP_DISPATCHERS
 
 SUPPORTED_KEYS = (
@@ -186,9 +187,11 @@ def render(job: ExportJob) -> str:
     else:
         job.add_note("It trains on mock data until you replace DATA_ARGS.")
         data_args = [format_option("mock-data"), format_option("tokenizer-type", "NullTokenizer")]
-        if shape is not None and shape.experts:
-            # An untrained router sends most tokens to a few experts.
-            data_args.append(format_option("moe-router-force-load-balancing"))
+        if assumes_real_router(job.plan.source):
+            job.add_note(
+                "On mock data, an untrained router sends most tokens to a few experts. For a",
+                "benchmark, predict and export with parallelism.expert_imbalance = 1.",
+            )
     argument_groups = {
         "MODEL_ARGS": _model_options(job),
         "PARALLEL_ARGS": (

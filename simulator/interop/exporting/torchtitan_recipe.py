@@ -12,6 +12,7 @@ from rehearsal.models.transformer_shape import TransformerShape
 from rehearsal.simulator.interop.exporting import torchtitan
 from rehearsal.simulator.interop.exporting.export_job import ExportJob
 from rehearsal.simulator.interop.exporting.launch_script import build_python_script, nccl_variables
+from rehearsal.simulator.interop.exporting.moe_router import apply_forced_balance
 from rehearsal.simulator.interop.exporting.python_source import fill_template
 from rehearsal.simulator.interop.exporting.shape_features import (
     GPT_OSS_FIELDS,
@@ -25,6 +26,7 @@ from rehearsal.simulator.planning.libraries.families.torchtitan import (
     TORCHTITAN_SCHEDULES,
 )
 from rehearsal.simulator.planning.moe_implementation import has_experts
+from rehearsal.simulator.planning.specs.expert_shard import assumes_real_router
 
 SUPPORTED_KEYS = (
     "training.ema",
@@ -58,6 +60,9 @@ def recipe_settings(job: ExportJob) -> dict[str, Any]:
     job.require("training.optimizer", "adam", "adam-bf16")
     if job.plan.model.kernels == "fused-norm":  # what remains if nothing is compiled
         job.applied_keys.add("model.kernels")
+    if assumes_real_router(job.plan.source):
+        job.add_note("With `balance_experts`, predict it with parallelism.expert_imbalance = 1.")
+    apply_forced_balance(job)
     return {
         "model": _model_settings(job),
         # Only FlexAttention can attend to all-gathered keys.

@@ -296,7 +296,7 @@ def _read_token_dispatch(settings: _TorchtitanSettings, builder: PlanBuilder) ->
     """Read whether DeepEP dispatches the tokens, and whether balance is forced."""
     backend = settings.get_option("parallelism.expert_neighbours", "standard")
     has_ep = builder.get_int("parallelism.expert") > 1
-    if settings.get_option("parallelism.expert_imbalance=1", False) and has_ep:
+    if settings.get_by_path(TORCHTITAN_OPTIONS["parallelism.expert_imbalance=1"], False) and has_ep:
         builder.set("parallelism.expert_imbalance", 1.0, "balance is forced")
     if backend not in {"standard", *DEEPEP_DISPATCHERS}:
         option = TORCHTITAN_OPTIONS["parallelism.expert_neighbours"]
