@@ -19,7 +19,7 @@ from rehearsal.simulator.errors import PlanError
     "--to",
     metavar="LIBRARY",
     help="megatron-lm, torchtitan-0.4, transformers (a complete script), torchtitan (0.2.2),"
-    " deepspeed, accelerate or trl. Default: training.library.",
+    " deepspeed, accelerate, trl or verl. Default: training.library, or verl for an RL plan.",
 )
 @click.option(
     "--slurm",
@@ -50,8 +50,9 @@ def export(  # noqa: PLR0913 - one per command-line option
     """Convert a plan to a launch script or a config file.
 
     Prints a Megatron-LM script (also for Megatron-Bridge and NeMo plans), a torchtitan
-    command or recipe, a Transformers training script, a DeepSpeed JSON config, or an
-    accelerate YAML config. A setting that the library cannot express is an error.
+    command or recipe, a Transformers training script, a DeepSpeed JSON config, an
+    accelerate YAML config, or a verl script for an RL plan. A setting that the library
+    cannot express is an error.
     """
     from rehearsal.simulator.interop.exporting import export_plan
     from rehearsal.simulator.interop.exporting.one_rank import export_one_rank

@@ -115,3 +115,33 @@ def test_dpo_exports_the_arguments_of_trls_script(target):
 def test_an_export_never_drops_the_objective(changes, target, message):
     with pytest.raises(PlanError, match=message):
         export_plan(DPO_PLAN.replace(changes), target)
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize(
+    ("target", "changes"),
+    [
+        ("trl", {"objective": "dpo"}),
+        ("trl", {"objective": "dpo", "tool": "trl", "reference_model": "precomputed"}),
+        ("trl", {"tool": "trl"}),
+        ("trl", {"model.task": "sequence-classification", "model.num_labels": 3}),
+        ("deepspeed", {"objective": "dpo", "library": "deepspeed"}),
+    ],
+)
+def test_an_export_keeps_its_objective_and_loss(target, changes, tmp_path):
+    keys = {
+        "model.name": "qwen2.5-1.5b",
+        "model.sequence_length": 1024,
+        "batch.global": 64,
+        "batch.micro": 2,
+        "library": "hf-fsdp",
+        "cluster.device": "h100",
+        "cluster.gpus_per_node": 8,
+    }
+    plan = Plan(**keys | changes)
+    name = "job.yaml" if target == "trl" else "job.json"
+    imported = import_files(tmp_path, {name: export_plan(plan, target)}).plan
+    assert imported.training.objective == plan.training.objective
+    before, after = simulate(plan), simulate(imported)
+    assert after.step_time_s == pytest.approx(before.step_time_s, rel=1e-3)
+    assert after.memory.total == pytest.approx(before.memory.total, rel=1e-3)

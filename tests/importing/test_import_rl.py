@@ -111,7 +111,7 @@ def test_verl_ppo_under_megatron_with_a_token_budget(tmp_path):
     assert (plan.training.library, plan.training.objective) == ("megatron-lm", "ppo")
     assert plan.training.reference_model is None
     assert (plan.parallelism.tensor, plan.parallelism.context, plan.parallelism.data) == (2, 2, 4)
-    assert (plan.batch.padding, plan.batch.micro * plan.model.sequence_length) == ("packed", 8192)
+    assert plan.batch.max_tokens == 8192
 
 
 @pytest.mark.parametrize(
@@ -130,9 +130,19 @@ def test_verl_ppo_under_megatron_with_a_token_budget(tmp_path):
             ),
             ("asynchronous", 4, 24, 8, 16 * 2 * 4),
         ),
+        (
+            "verl.trainer.main_ppo",
+            "trainer.v1.trainer_mode=separate_async actor_rollout_ref.rollout.nnodes=1",
+            ("asynchronous", 2, 8, 8, 64),
+        ),
+        (
+            "verl.trainer.main_ppo",
+            "trainer.v1.trainer_mode=colocate_async",
+            ("colocated-asynchronous", 1, 0, 8, 64),
+        ),
     ],
 )
-def test_verl_adds_the_gpus_of_separate_generators(tmp_path, program, more, expected):
+def test_verl_trainer_modes_give_the_scheme_and_its_gpus(tmp_path, program, more, expected):
     plan = import_verl(tmp_path, more, program=program).plan
     rollout = plan.rollout
     actual = (rollout.scheme, plan.cluster.nodes, rollout.gpus, plan.world_size, rollout.prompts)
@@ -206,7 +216,7 @@ def test_verl_log_gives_the_lengths_and_their_spread(tmp_path, spread):
 def test_nemo_rl_config_resolves_its_interpolations(tmp_path):
     plan = run_import(tmp_path, "base.yaml", NEMO_BASE).plan
     assert plan.rollout.max_sample_length == 512
-    assert (plan.model.sequence_length, plan.batch.padding) == (2048, "packed")
+    assert plan.batch.max_tokens == 2048
     assert (plan.parallelism.tensor, plan.parallelism.fsdp_version) == (2, 2)
     assert (plan.rollout.cuda_graph, plan.rollout.memory_fraction) == (False, 0.7)
     assert "rollout.response_length" in guessed_keys(plan)
@@ -223,7 +233,7 @@ def test_nemo_rl_command_overrides_a_config_that_inherits(tmp_path):
         rollout = plan.rollout
         assert (rollout.gpus, plan.world_size, rollout.max_staleness) == (8, 16, 2)
         assert (rollout.tensor, rollout.memory_fraction, rollout.cuda_graph) == (4, None, True)
-        assert (plan.model.sequence_length, plan.parallelism.stages) == (4096, (6, 8, 8, 6))
+        assert (plan.batch.max_tokens, plan.parallelism.stages) == (4096, (6, 8, 8, 6))
 
 
 def test_nemo_rl_parent_can_be_passed_and_is_required(tmp_path):
@@ -262,6 +272,11 @@ def test_trl_server_gets_gpus_of_its_own(tmp_path, server, gpus):
     assert (plan.rollout.scheme, plan.rollout.gpus, plan.world_size) == ("lockstep", gpus, 4)
     assert ("rollout.gpus" in guessed_keys(plan)) == (not server)
     assert plan.batch.global_ == 32
+
+
+def test_trl_keeps_vllm_awake_unless_told_otherwise(tmp_path):
+    for option, sleeps in (("", False), ("--vllm_enable_sleep_mode", True)):
+        assert run_import(tmp_path, "run.sh", f"{TRL} {option}").plan.rollout.sleep is sleeps
 
 
 def test_trl_gpu_guess_holds_whole_groups(tmp_path):

@@ -278,8 +278,3 @@ def test_impossible_count_is_an_error_with_its_line(tmp_path, script, name):
 def test_user_may_replace_an_impossible_count(tmp_path):
     result = import_script(tmp_path, f"torchrun --nnodes 0 {PROGRAM}", "cluster.nodes=2")
     assert result.plan.cluster.nodes == 2
-
-
-def test_reinforcement_learning_is_refused(tmp_path):
-    with pytest.raises(PlanError, match="reinforcement learning"):
-        import_script(tmp_path, "python3 -m openrlhf.cli.train_ppo_ray --pretrain gpt2")

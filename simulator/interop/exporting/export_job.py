@@ -10,6 +10,7 @@ from typing import Any
 
 from rehearsal.models.model import Model
 from rehearsal.simulator.errors import PlanError, PlanIssue
+from rehearsal.simulator.interop.conventions import ASSUMED_KEYS_HEADER
 from rehearsal.simulator.key_names import usual_key
 from rehearsal.simulator.planning.libraries.record import Library
 from rehearsal.simulator.planning.libraries.registry import LIBRARIES
@@ -48,6 +49,7 @@ class ExportJob:
         issues: Settings that the format cannot express.
         notes: Comments for the exported file.
         applied_keys: The keys of `DESCRIPTIVE_KEYS` whose values the file sets.
+        assumed_values: Other plan keys that no option states, which the comments list for import.
     """
 
     plan: ResolvedPlan
@@ -57,6 +59,7 @@ class ExportJob:
     issues: list[PlanIssue] = field(default_factory=list)
     notes: list[str] = field(default_factory=list)
     applied_keys: set[str] = field(default_factory=set)
+    assumed_values: dict[str, Any] = field(default_factory=dict)
 
     @property
     def library(self) -> Library:
@@ -77,12 +80,12 @@ class ExportJob:
     @property
     def gpus_per_node(self) -> int:
         """Number of processes on each node."""
-        return self.plan.cluster.devices_per_node
+        return self.plan.source.cluster.devices_per_node
 
     @property
     def num_nodes(self) -> int:
         """Number of nodes that the job uses."""
-        return self.plan.cluster.nodes
+        return self.plan.source.cluster.nodes
 
     @property
     def train_steps(self) -> int:
@@ -141,11 +144,10 @@ class ExportJob:
             counts = ", ".join(map(str, self.layers_per_stage))
             lines += wrap(f"Layers per stage: {counts}.", _COMMENT_WIDTH)
         lines += [*self._site_comments(), *self.notes]
-        if unapplied_keys := self._unapplied_keys():
-            lines += ["The prediction also assumes these settings, which this file does not apply:"]
-            lines += [
-                f"  {usual_key(key)} = {toml_value(self.get_value(key))}" for key in unapplied_keys
-            ]
+        unapplied_values = {key: self.get_value(key) for key in self._unapplied_keys()}
+        if values := unapplied_values | self.assumed_values:
+            lines.append(ASSUMED_KEYS_HEADER)
+            lines += [f"  {usual_key(key)} = {toml_value(value)}" for key, value in values.items()]
         return [one_line(line) for line in lines]
 
     def _site_comments(self) -> list[str]:
@@ -180,6 +182,8 @@ class ExportJob:
 def get_plan_value(plan: Plan | ResolvedPlan, key: str) -> Any:
     """Return the value of a dotted key in a plan."""
     section, name = key.split(".")
+    if section == "rollout" and isinstance(plan, ResolvedPlan):
+        plan = plan.source
     return getattr(getattr(plan, section), "global_" if name == "global" else name)
 
 

@@ -14,6 +14,7 @@ from rehearsal.simulator.interop.exporting import (
     torchtitan,
     torchtitan_recipe,
     transformers_script,
+    verl,
 )
 from rehearsal.simulator.interop.exporting.export_job import (
     DESCRIPTIVE_KEYS,
@@ -23,6 +24,7 @@ from rehearsal.simulator.interop.exporting.export_job import (
 )
 from rehearsal.simulator.interop.exporting.objective import (
     OBJECTIVE_KEYS,
+    TRL_FORMATS,
     check_objective,
     refuse_rollout,
 )
@@ -33,10 +35,12 @@ from rehearsal.simulator.planning.libraries.application import (
 )
 from rehearsal.simulator.planning.libraries.layout_support_check import LAYOUT_FEATURES
 from rehearsal.simulator.planning.libraries.registry import LIBRARIES, find_backend
+from rehearsal.simulator.planning.libraries.tools.verl import VERL
 from rehearsal.simulator.planning.moe_implementation import has_experts
 from rehearsal.simulator.planning.plan import Plan
 from rehearsal.simulator.planning.plan_source import PlanSource, to_plan
 from rehearsal.simulator.planning.resolved_plan import ResolvedPlan
+from rehearsal.simulator.planning.rollout_layout import get_token_budget
 from rehearsal.simulator.planning.text.overrides import Overrides
 from rehearsal.simulator.prediction.resolve import resolve_plan
 from rehearsal.simulator.prediction.step.job import partition_plan
@@ -113,6 +117,17 @@ _FORMATS: Mapping[str, _ExportFormat] = {
         is_script=True,
         grouped_gemms={"torch": "", "loop": ""},
     ),
+    "verl": _ExportFormat(
+        verl.render,
+        verl.SUPPORTED_KEYS,
+        ("training.gradient_precision", "batch.padding"),
+        is_script=True,
+        grouped_gemms={
+            "torch": "",
+            "transformer-engine": "",
+            "loop": "Under FSDP, the experts run in a loop only with transformers 4.",
+        },
+    ),
 }
 _FORMAT_ALIASES = {"megatron": "megatron-lm", "trl": "accelerate"}
 _COMMON_KEYS = {
@@ -143,8 +158,8 @@ def export_plan(
     Args:
         plan, overrides: as for `simulate`.
         to: `megatron-lm`, `torchtitan` (0.2.2), `torchtitan-0.4`, `transformers`, `deepspeed`,
-            `accelerate` or `trl`, or a value of `training.library` that one of them launches.
-            Default: the plan's library.
+            `accelerate`, `trl` or `verl`, or a value of `training.library` that one of them
+            launches. Default: `verl` for an RL plan, and otherwise the plan's library.
         slurm: add an `#SBATCH` header and `srun` to a script.
 
     Raises:
@@ -160,9 +175,15 @@ def export_plan(
 
 def create_job(plan: Plan, to: str | None = None, *, slurm: bool = False) -> ExportJob:
     """Resolve a plan under the library of an export format. Call `raise_issues` after writing."""
-    refuse_rollout(plan)
-    to = _FORMAT_ALIASES.get(to or "", to)
+    to = _FORMAT_ALIASES.get(to or "", to) or ("verl" if plan.rollout else None)
     target = _select_format(to, plan.training.library)
+    if target != "verl":
+        refuse_rollout(plan)
+    elif plan.rollout is None:
+        hint = "add [rollout], or export to a training library"
+        raise PlanError(
+            [PlanIssue("to", "only RL jobs are exported to verl", hint, override="--to")]
+        )
     export_format = _FORMATS[target]
     if slurm and not export_format.is_script:
         problem = f"{target} is exported as a configuration file, not as a script"
@@ -171,7 +192,8 @@ def create_job(plan: Plan, to: str | None = None, *, slurm: bool = False) -> Exp
     # Its layout is now explicit, so this only builds the model under the new library.
     resolved = resolve_plan(target_plan)
     job = ExportJob(resolved, target, _layers_per_stage(resolved), has_slurm=slurm)
-    job.issues.extend(check_library_support(target_plan))
+    if target != "verl":  # it has its own layouts
+        job.issues.extend(check_library_support(target_plan))
     job.applied_keys.update(export_format.applied_keys)
     if not export_format.is_script:  # the user's own code builds the model
         job.add_note(*_model_notes(job))
@@ -186,7 +208,7 @@ def create_job(plan: Plan, to: str | None = None, *, slurm: bool = False) -> Exp
 
 def raise_issues(job: ExportJob) -> None:
     """Raise `PlanError` if the export has lost any setting of the plan."""
-    for key in _unsupported_keys(job.plan, _FORMATS[job.target]):
+    for key in _unsupported_keys(job.plan, job.target):
         job.reject(key)
     if job.issues:
         # Built in reverse, so that the first of several equal issues is the one kept.
@@ -255,7 +277,9 @@ def _with_target_library(plan: ResolvedPlan, target: str, to: str | None) -> Pla
     if parallelism.balance == "time":
         changes["parallelism.stages"] = list(_layers_per_stage(plan))
         changes["parallelism.balance"] = None
-    if to not in {None, target}:
+    if target == "verl":
+        changes |= _select_verl_engine(plan)
+    elif to not in {None, target}:
         changes["training.library"] = to
     elif library is None or target not in LIBRARIES[library].export_formats:
         trainer = "hf-fsdp" if parallelism.zero or parallelism.tensor > 1 else "hf-ddp"
@@ -266,12 +290,29 @@ def _with_target_library(plan: ResolvedPlan, target: str, to: str | None) -> Pla
     return plan.source.replace(changes)
 
 
+def _select_verl_engine(plan: ResolvedPlan) -> dict[str, Any]:
+    """Return the changes that put an RL plan on the engine of verl that is nearest to its own."""
+    parallelism, library = plan.parallelism, plan.training.library
+    changes: dict[str, Any] = {}
+    if get_token_budget(plan.batch, plan.built_model.tokens_per_sample):
+        changes["batch.padding"] = "packed"  # an explicit micro-batch would count samples
+    if library not in VERL.backends:
+        is_split = parallelism.tensor * parallelism.pipeline * parallelism.expert > 1
+        is_megatron = library is None or "megatron-lm" in LIBRARIES[library].export_formats
+        library = "megatron-lm" if parallelism.zero < 2 and (is_split or is_megatron) else "hf-fsdp"
+        keys = _FORMATS["megatron-lm"].carried_keys if library == "megatron-lm" else ()
+        changes |= {"training.library": library, **{key: get_plan_value(plan, key) for key in keys}}
+    if library == "hf-fsdp" and parallelism.num_replicas == 1:
+        changes["parallelism.zero"] = 3  # on one GPU, it shards nothing
+    return changes
+
+
 def _without_tool(plan: Plan) -> dict[str, Any]:
     """Return the changes that replace a plan's tool by its defaults: exports run the library."""
     changes: dict[str, Any] = {"training.tool": None}
     if backend := find_backend(plan.training.library, plan.training.tool):
         tables = plan.model_dump(by_alias=True)
-        for key in backend.defaults.keys() & library_defaults(dict(plan)).keys():
+        for key in backend.get_defaults(dict(plan)).keys() & library_defaults(dict(plan)).keys():
             section, name = key.split(".")
             changes[key] = tables[section][name]
     return changes
@@ -284,10 +325,10 @@ def _layers_per_stage(plan: ResolvedPlan) -> tuple[int, ...]:
     )
 
 
-def _unsupported_keys(plan: ResolvedPlan, export_format: _ExportFormat) -> list[str]:
+def _unsupported_keys(plan: ResolvedPlan, target: str) -> list[str]:
     """Return the plan keys that affect the prediction but that the export format lacks."""
-    handled_keys = {*_COMMON_KEYS, *DESCRIPTIVE_KEYS, *export_format.supported_keys}
-    if plan.training.objective == "dpo":  # TRL's own head
+    handled_keys = {*_COMMON_KEYS, *DESCRIPTIVE_KEYS, *_FORMATS[target].supported_keys}
+    if plan.training.objective == "dpo" or target in TRL_FORMATS:  # TRL's own head
         handled_keys.add("model.fused_loss")
     keys = [
         key

@@ -1,4 +1,4 @@
-"""Build Bash scripts that start a program with torchrun, optionally under Slurm."""
+"""Build Bash scripts that start a program with torchrun or Ray, optionally under Slurm."""
 
 from __future__ import annotations
 
@@ -14,6 +14,7 @@ from rehearsal.simulator.planning.libraries.families.huggingface import (
 )
 
 _DEFAULT_MASTER_PORT = 29500  # torchrun's default
+_DEFAULT_RAY_PORT = 6379
 
 
 def format_option(name: str, *values: object) -> str:
@@ -45,6 +46,45 @@ def build_launch_script(
         environment: Variables to export.
         setup: Lines of shell text that run before the program.
     """
+    launcher = "srun torchrun" if job.has_slurm else "torchrun"
+    command = [
+        f"{launcher} --nnodes {job.num_nodes} --nproc-per-node {job.gpus_per_node}",
+        *_rendezvous_options(job),
+        program,
+    ]
+    lines = _master_addr_lines(job)
+    if job.num_nodes > 1 and not job.has_slurm:
+        lines.append(': "${NODE_RANK:?set it to the index of this node, from 0}"')
+    return _build_script(job, command, argument_groups, environment, [*lines, *setup])
+
+
+def build_ray_script(
+    job: ExportJob,
+    program: str,
+    argument_groups: Mapping[str, Iterable[str]],
+    environment: Mapping[str, str],
+    setup: Iterable[str],
+) -> str:
+    """Build a script that joins the job's nodes in a Ray cluster, and runs `program` once."""
+    command = [program]  # on one node, the program starts Ray itself
+    if job.num_nodes > 1:
+        launcher = "srun ray" if job.has_slurm else "ray"
+        command = [
+            f'{launcher} symmetric-run --address "$MASTER_ADDR:{_DEFAULT_RAY_PORT}"',
+            f"--min-nodes {job.num_nodes} --num-gpus {job.gpus_per_node} --",
+            program,
+        ]
+    lines = [*_master_addr_lines(job), *setup]
+    return _build_script(job, command, argument_groups, environment, lines)
+
+
+def _build_script(
+    job: ExportJob,
+    command: list[str],
+    argument_groups: Mapping[str, Iterable[str]],
+    environment: Mapping[str, str],
+    setup: Iterable[str],
+) -> str:
     # Writers add notes while they yield options, so these come before the comments.
     bash_arrays = {name: list(options) for name, options in argument_groups.items()}
     lines = ["#!/bin/bash", *_slurm_header(job)]
@@ -53,7 +93,7 @@ def build_launch_script(
     lines += ["set -euo pipefail", ""]
     variables = dict(environment) | dict(nccl_variables(job))
     lines += [f"export {name}={shlex.quote(text)}" for name, text in variables.items()]
-    lines += [*_master_addr_lines(job), *setup]
+    lines += setup
     for name, options in bash_arrays.items():
         lines += [
             *[""] * bool(lines[-1]),
@@ -61,14 +101,7 @@ def build_launch_script(
             *(f"    {argument}" for argument in options),
             ")",
         ]
-    launcher = "srun torchrun" if job.has_slurm else "torchrun"
-    command = [
-        f"{launcher} --nnodes {job.num_nodes} --nproc-per-node {job.gpus_per_node}",
-        *_rendezvous_options(job),
-        program,
-        *(f'"${{{name}[@]}}"' for name in bash_arrays),
-        '"$@"',
-    ]
+    command = [*command, *(f'"${{{name}[@]}}"' for name in bash_arrays), '"$@"']
     return "\n".join([*lines, *[""] * bool(lines[-1]), " \\\n    ".join(command), ""])
 
 
@@ -117,7 +150,6 @@ def _master_addr_lines(job: ExportJob) -> list[str]:
     return [
         "# Run this script on every node.",
         ': "${MASTER_ADDR:?set it to the host name of the first node}"',
-        ': "${NODE_RANK:?set it to the index of this node, from 0}"',
     ]
 
 

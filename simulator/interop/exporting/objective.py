@@ -9,13 +9,13 @@ from collections.abc import Iterator
 
 from rehearsal.simulator.errors import PlanError, PlanIssue
 from rehearsal.simulator.interop.exporting.export_job import ExportJob
-from rehearsal.simulator.interop.exporting.launch_script import format_trainer_option
+from rehearsal.simulator.interop.exporting.launch_script import format_option, format_trainer_option
 from rehearsal.simulator.planning.objectives import other_reference_name
 from rehearsal.simulator.planning.plan import Plan
 
 OBJECTIVE_KEYS = ("training.objective", "training.reference_model")
 """The keys that `check_objective` checks for every format."""
-_TRL_FORMATS = ("accelerate", "deepspeed")
+TRL_FORMATS = ("accelerate", "deepspeed")
 _DPO_SCRIPT_NOTE = (
     "train.py is TRL's trl/scripts/dpo.py, or your script with the same arguments. Add",
     "--dataset_name with a data set of preference pairs.",
@@ -23,35 +23,37 @@ _DPO_SCRIPT_NOTE = (
 
 
 def refuse_rollout(plan: Plan) -> None:
-    """Raise `PlanError` for an RL plan, of which any format would run only the update."""
+    """Raise `PlanError` for an RL plan, of which any format but verl would run only the update."""
     if plan.rollout:
-        problem = "an RL job cannot be exported: no export format supports generation"
-        hint = "to export a supervised job, remove [rollout] and training.objective"
+        problem = "an RL job cannot be exported in this form, which has no generation"
+        hint = "use --to verl; to export a supervised job, remove [rollout] and training.objective"
         raise PlanError([PlanIssue("rollout", problem, hint)])
 
 
 def check_objective(job: ExportJob) -> None:
     """Record an error if the export format lacks the plan's objective or its reference model."""
     training, model = job.plan.training, job.plan.model
-    if training.objective == "supervised":
+    if training.objective == "supervised" or job.plan.source.rollout:
         return
-    if training.objective != "dpo" or job.target not in _TRL_FORMATS:
+    if training.objective != "dpo" or job.target not in TRL_FORMATS:
         problem = f"the export to {job.target} has no {training.objective} objective"
         hint = "use --to trl, or --to deepspeed"
         if training.objective != "dpo":
             hint = (
-                "no export format supports this objective;"
+                "only DPO, and GRPO and PPO with [rollout], are exported;"
                 " --set training.objective=supervised exports the model and layout"
             )
         job.issues.append(PlanIssue("training.objective", problem, hint))
         return
+    job.assumed_values["training.objective"] = "dpo"
+    job.assumed_values["model.fused_loss"] = bool(model.fused_loss or model.kernels == "liger")
     is_copy = training.reference_model == "copy" and model.adapter_rank is not None
     if training.reference_model is False or is_copy or other_reference_name(training):
         hint = 'TRL\'s dpo script takes true or "precomputed"'
         job.reject("training.reference_model", hint)
     if job.plan.batch.padding == "packed":
         job.reject("batch.padding", "TRL does not pack pairs")
-    if not (model.fused_loss or model.kernels == "liger"):
+    if not job.assumed_values["model.fused_loss"]:
         job.add_note("TRL 1.15 and later need less memory: predict with model.fused_loss = true.")
 
 
@@ -61,6 +63,12 @@ def describe_script(job: ExportJob, supervised_note: tuple[str, ...]) -> tuple[s
 
 
 def objective_arguments(job: ExportJob) -> Iterator[str]:
-    """Yield the arguments of `DPOConfig` that the plan sets."""
+    """Yield the arguments of `SFTConfig` and `DPOConfig` that select the loss."""
+    if (
+        job.plan.training.objective == "supervised"
+        and job.plan.model.fused_loss
+        and job.plan.model.kernels != "liger"
+    ):
+        yield format_option("loss_type", "chunked_nll")
     if job.plan.training.reference_model == "precomputed":
         yield format_trainer_option("training.reference_model=precomputed", "true")

@@ -120,10 +120,14 @@ def model_arguments(job: ExportJob) -> Iterator[str]:
         job.applied_keys.add("model.attention")
         yield format_trainer_option("training.attention_kernel", attention_implementation(job))
     if plan.batch.padding in {"packed", "none"}:
+        job.applied_keys.add("batch.padding")
         yield format_trainer_option(f"batch.padding={plan.batch.padding}", "true")
     if job.model.shape.is_classifier:
         model_class, num_labels = get_class_suffix(job.model.shape), job.model.shape.num_labels
         job.add_note(f"Load the model as AutoModelFor{model_class} with num_labels={num_labels}.")
+        job.assumed_values.update(
+            {"model.task": job.model.shape.task, "model.num_labels": num_labels}
+        )
     if model.kernels == "unsloth":
         job.applied_keys.add("model.kernels")
         is_checkpointed = plan.parallelism.recompute == "full"

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import os
-import re
 import tomllib
 from collections.abc import Iterable, Iterator, Sequence
 from contextlib import suppress
@@ -26,6 +25,7 @@ from rehearsal.simulator.interop.importing.device_names import (
     read_device_name,
 )
 from rehearsal.simulator.interop.importing.doubtful_keys import guess_doubtful_keys
+from rehearsal.simulator.interop.importing.exported_keys import read_exported_keys
 from rehearsal.simulator.interop.importing.finetuning.importer import read_finetuning
 from rehearsal.simulator.interop.importing.finetuning.rlhf_libraries import find_rlhf_tool
 from rehearsal.simulator.interop.importing.finetuning.spellings import looks_like_training
@@ -48,11 +48,11 @@ from rehearsal.simulator.interop.importing.megatron.command_options import Comma
 from rehearsal.simulator.interop.importing.megatron.importer import read_megatron
 from rehearsal.simulator.interop.importing.megatron.swift import read_megatron_swift
 from rehearsal.simulator.interop.importing.plan_builder import PlanBuilder
-from rehearsal.simulator.interop.importing.rl.nemo_rl import find_nemo_rl_config, read_nemo_rl
-from rehearsal.simulator.interop.importing.rl.verl import is_verl_job, read_verl
+from rehearsal.simulator.interop.importing.rl.importer import read_rl_tool, refuse_unread_rl
 from rehearsal.simulator.interop.importing.shell.expansion import abbreviate
 from rehearsal.simulator.interop.importing.slurm import read_gpu_type
 from rehearsal.simulator.interop.importing.torchtitan import read_torchtitan
+from rehearsal.simulator.interop.importing.versions import find_releases
 from rehearsal.simulator.interop.logs.megatron import to_options
 from rehearsal.simulator.planning.plan import Plan
 from rehearsal.simulator.planning.text.file_reader import file_error
@@ -64,10 +64,9 @@ _REQUIRED_KEY_PREFIXES = ("model.", "batch.", "cluster.", "rollout.", "training.
 _PARALLEL_SIZE_KEYS = {
     f"parallelism.{name}" for name in ("tensor", "pipeline", "context", "expert")
 }
-_OPTIONAL_KEYS = {"model.adapter_matrices", "rollout.tensor"}
+_OPTIONAL_KEYS = {"model.adapter_matrices", "rollout.tensor", "rollout.expert"}
 _MAX_DROPPED_KEYS = 12
 
-_RL_PROGRAM = re.compile(r"openrlhf\.cli\.train_ppo")
 _PASS_FILE_HINT = "pass it with --with FILE"
 
 _FALLBACK_MODELS = ("gpt2-medium", "gpt2", "bert-base")
@@ -120,13 +119,12 @@ def _read_job(files: JobFiles, arguments: Sequence[str], builder: PlanBuilder) -
     Raises:
         PlanError: If the files describe no supported job.
     """
+    read_exported_keys(files, builder)
     script = files.get("script")
     launch = None
     if script:
         launch = parse_launch_script(script, arguments, files.read_sourced_script, builder)
-        if _RL_PROGRAM.search(" ".join(launch.words)):
-            problem = "starts reinforcement learning with OpenRLHF, which is not imported"
-            raise file_error(script.path, problem, "only its offline trainers are read")
+        files.written_files = launch.context.written_files
     # Hydra finds the configs of verl by other rules.
     missing_configs = (
         _add_referenced_configs(launch, files) if launch and not launch.is_verl else []
@@ -135,9 +133,8 @@ def _read_job(files: JobFiles, arguments: Sequence[str], builder: PlanBuilder) -
     check_counts(files, launch, builder)
     read_device_name(files.printed.gpu_name, "the job's output", builder)
     read_gpu_type(script.text if script else "", builder)
-    used_kinds = _read_rl_library(files, launch, builder) or _dispatch_reader(
-        files, launch, builder
-    )
+    used_kinds = read_rl_tool(files, launch, builder) or _dispatch_reader(files, launch, builder)
+    refuse_unread_rl(files, launch, builder)
     if not used_kinds and script:
         if missing_configs:
             problem = f"names the config {abbreviate(missing_configs[-1])}, which was not found"
@@ -150,6 +147,7 @@ def _read_job(files: JobFiles, arguments: Sequence[str], builder: PlanBuilder) -
     for line, reason in files.printed.warnings:
         builder.warn(line, reason)
     drop_unsupported_attention(builder)
+    _read_expert_loop(files, launch, builder)
     for name in () if files.printed.has_configuration else missing_configs:
         builder.warn(abbreviate(name), f"this config was not found; {_PASS_FILE_HINT}")
     for input_file in files:
@@ -199,17 +197,15 @@ def _dispatch_reader(
     return ()
 
 
-def _read_rl_library(
-    files: JobFiles, launch: LaunchCommand | None, builder: PlanBuilder
-) -> tuple[FileKind, ...]:
-    """Import a job of verl or NeMo-RL, if it is one; return the file kinds used."""
-    if is_verl_job(files, launch):
-        read_verl(files, launch, builder)
-        return ("verl",)
-    if config := find_nemo_rl_config(files, launch):
-        read_nemo_rl(config, files, launch, builder)
-        return ("nemo-rl",)
-    return ()
+def _read_expert_loop(files: JobFiles, launch: LaunchCommand | None, builder: PlanBuilder) -> None:
+    """Run the experts of a Hugging Face model in a loop if the job has transformers 4."""
+    library = str(builder.values.get("training.library"))
+    runs_transformers = library.startswith("hf-") or library == "deepspeed"
+    if runs_transformers and find_releases("transformers", files, launch).end <= (5,):
+        shape = builder.build_shape()
+        if shape and shape.experts:
+            note = "transformers 4 runs the experts one after another"
+            builder.set_default("training.grouped_gemm", "loop", note)
 
 
 def _read_pretraining_log(
@@ -257,7 +253,6 @@ def _add_written_config(launch: LaunchCommand, files: JobFiles) -> None:
 
 def _add_referenced_configs(launch: LaunchCommand, files: JobFiles) -> list[str]:
     """Load the config files that a launch command names; return the names not found."""
-    files.written_files = launch.context.written_files
     unreferenced_files = [
         file for file in files if file.kind not in {"script", "deepspeed", "log", "wandb"}
     ]

@@ -22,12 +22,17 @@ from rehearsal.simulator.interop.importing.finetuning.spellings import (
     flatten_sections,
     looks_like_training,
 )
+from rehearsal.simulator.interop.importing.rl.unknown_tools import (
+    refuse_named_tool,
+    refuse_rl_settings,
+)
 from rehearsal.simulator.interop.importing.shell.expansion import (
     abbreviate,
     display_text,
     strip_unknown,
 )
 from rehearsal.simulator.interop.importing.torchtitan_recipe import is_recipe_config
+from rehearsal.simulator.interop.importing.tracked_settings import flatten_config
 from rehearsal.simulator.interop.importing.wandb_config import (
     is_wandb_config,
     parse_wandb_config,
@@ -53,7 +58,7 @@ FileKind = Literal[
 SUPPORTED_FORMATS_HINT = (
     "`simulate import` reads launch scripts and logs of Megatron-LM and Hugging Face Trainer, logs"
     " and configs of DeepSpeed and torchtitan, and configs of accelerate, Axolotl, LLaMA-Factory,"
-    " torchtune and W&B, and RL jobs of verl, NeMo-RL and TRL"
+    " torchtune and W&B, and RL jobs of verl, NeMo-RL, slime, OpenRLHF, ms-swift and TRL"
 )
 _PRINT_HINT = (
     "log the TrainingArguments, or pass --log_level info to Trainer or --job.print_config to"
@@ -77,7 +82,7 @@ _JSON_LITERALS = {"true", "false", "null"}
 _IDENTIFYING_KEYS: Mapping[FileKind, set[str]] = {
     "fine-tuning": {
         *("base_model", "model_name_or_path", "per_device_train_batch_size", "finetuning_type"),
-        *("tuner_type", "train_type"),
+        *("tuner_type", "train_type", "rlhf_type"),
     },
     "accelerate": {"compute_environment", "distributed_type"},
     "deepspeed": {
@@ -339,6 +344,7 @@ def parse_input_file(text: str, path: Path, kind: FileKind | None = None) -> Inp
         hint = f"run `simulate {path}` to predict it"
         raise file_error(path, "is already a Rehearsal plan", hint)
     if not {"training", "job", "parallelism"} & toml_content.keys():
+        refuse_rl_settings(dict(flatten_config(toml_content)), path)
         raise file_error(path, "is TOML, but not a torchtitan config", SUPPORTED_FORMATS_HINT)
     return InputFile("torchtitan", path, text, toml_content)
 
@@ -377,6 +383,8 @@ def _detect_rl_format(content: Mapping[str, Any]) -> FileKind | None:
 
 
 def _detect_config_format(content: Mapping[str, Any], path: Path, *, is_json: bool) -> FileKind:
+    settings = dict(flatten_config(content))
+    refuse_named_tool(" ".join(settings), path)
     # The order of these checks matters, because the formats share keys.
     if is_torchtune(content):
         return "fine-tuning"
@@ -392,6 +400,7 @@ def _detect_config_format(content: Mapping[str, Any], path: Path, *, is_json: bo
         return "fine-tuning"  # of the user's own program
     if any(key.startswith("fsdp_") for key in content):
         return "fsdp"
+    refuse_rl_settings(settings, path)
     if not is_json:
         problem = "is YAML, but not a supported training config"
         raise file_error(path, problem, SUPPORTED_FORMATS_HINT)

@@ -60,7 +60,10 @@ _CONFIG_OPTIONS = {"config", "config-file", "job.config-file", "config-path", "c
     *("yaml", "yaml-path", "yaml-file", "recipe"),
 }
 _VERL_WORD = re.compile(r"\+{0,2}actor_rollout_ref\.|.*verl[./]trainer[./]main_ppo")
-_NEMO_RL_WORD = re.compile(r"\+{0,2}(policy|grpo)\.\w+[.=]|.*examples/run_(grpo|ppo)")
+_RL_WORD = re.compile(
+    r"\+{0,2}(policy|grpo)\.\w+[.=]|.*examples/run_(grpo|ppo)"  # NeMo-RL
+    r"|--rollout.batch.size|openrlhf\.cli\.train_ppo"  # slime and OpenRLHF
+)
 _OTHER_PROGRAM = re.compile(r"eval|infer|predict|merge|convert|generate|preprocess|prepare")
 
 
@@ -69,7 +72,7 @@ class LaunchCommand(NamedTuple):
 
     Fields:
         environment: The shell variables with known values when it starts, exported or not.
-        vllm_server: The options of the script's `trl vllm-serve` command, if it has one.
+        script_commands: The words of all commands of the script.
     """
 
     words: Sequence[str]
@@ -77,7 +80,12 @@ class LaunchCommand(NamedTuple):
     environment: Mapping[str, str]
     context: CommandContext
     slurm: SlurmAllocation
-    vllm_server: CommandOptions | None = None
+    script_commands: Sequence[Sequence[str]] = ()
+
+    @property
+    def vllm_servers(self) -> list[CommandOptions]:
+        """The options of the script's `trl vllm-serve` and `swift rollout` commands."""
+        return [CommandOptions(words) for words in self.script_commands if _is_vllm_server(words)]
 
     @property
     def is_verl(self) -> bool:
@@ -164,9 +172,7 @@ def parse_launch_script(
         for name, value in context.variables.items()
         if isinstance(value, str) and not is_unknown(value)
     }
-    servers = (CommandOptions(words) for words in trace.commands if _is_vllm_server(words))
-    server = next(servers, None)
-    return LaunchCommand(training_command, options, environment, context, slurm, server)
+    return LaunchCommand(training_command, options, environment, context, slurm, trace.commands)
 
 
 def infer_launch_size(
@@ -297,7 +303,8 @@ def _unwrap_ray_command(command: list[str], context: CommandContext) -> list[str
 
 
 def _is_vllm_server(command: Sequence[str]) -> bool:
-    return any(word.endswith(("vllm-serve", "vllm_serve")) for word in command)
+    is_swift = _text_after(command, "swift") == "rollout"
+    return is_swift or any(word.endswith(("vllm-serve", "vllm_serve")) for word in command)
 
 
 def _may_train(command: Sequence[str]) -> bool:
@@ -316,7 +323,7 @@ def _training_command_score(words: Sequence[str]) -> tuple[int, int]:
         options.mentions("do-predict", "do-eval") and not options.mentions("do-train")
     )
     if options.has(*MEGATRON_MARKER_OPTIONS, "per-device-train-batch-size", "model.flavor") or any(
-        _VERL_WORD.match(word) or _NEMO_RL_WORD.match(word) for word in words
+        _VERL_WORD.match(word) or _RL_WORD.match(word) for word in words
     ):
         rank = 3
     elif looks_like_training([*options.unread_names(), *_parse_overrides(words)]) or (

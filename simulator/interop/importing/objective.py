@@ -99,7 +99,7 @@ def _iter_implied_methods(
         elif word == "rlhf":  # ms-swift's default
             yield TrainingMethod("dpo", word)
     for name, options in (
-        ("grpo", (TRL_OPTIONS["rollout.samples_per_prompt"],)),
+        ("grpo", (TRL_OPTIONS["rollout.samples_per_prompt"], "reward_funcs")),
         ("distillation", (*_TEACHER_OPTIONS, "kd_trainer", "kd_loss._component_")),
         ("kto", ("desirable_weight", "undesirable_weight")),
         ("simpo", ("simpo_gamma", "cpo_alpha")),

@@ -8,10 +8,14 @@ from fnmatch import fnmatchcase
 from math import prod
 from typing import Any
 
-from rehearsal.simulator.errors import PlanIssue
+from rehearsal.models.transformer_shape import TransformerShape
+from rehearsal.simulator.errors import PlanIssue, RehearsalError
 from rehearsal.simulator.interop.importing.value_parsing import parse_int
 from rehearsal.simulator.key_names import usual_key
+from rehearsal.simulator.planning.model_builder import build_model
+from rehearsal.simulator.planning.rules.model import check_model
 from rehearsal.simulator.planning.tables.imported import DroppedSetting, Guess, Transport
+from rehearsal.simulator.planning.tables.model import ModelSection
 from rehearsal.simulator.planning.text.toml_writer import to_toml, toml_comment, toml_value
 from rehearsal.topologies.units import format_quantity
 
@@ -95,6 +99,12 @@ class PlanBuilder:
         if note:
             self.notes[key] = note
 
+    def unset(self, key: str) -> None:
+        """Remove a plan key, unless the user set it."""
+        if key not in self.user_keys:
+            self.values.pop(key, None)
+            self.notes.pop(key, None)
+
     def set_default(self, key: str, value: Any, note: str) -> None:
         """Set a key unless it already has a value."""
         if key not in self.values:
@@ -152,6 +162,14 @@ class PlanBuilder:
     def has_user_model(self) -> bool:
         """Whether the user named a model with `--set`, overriding the one in the job's files."""
         return bool({"model.name", "model.file"} & self.user_keys)
+
+    def build_shape(self) -> TransformerShape | None:
+        """Return the shape of the plan's model; None if it is no transformer, or is invalid."""
+        try:
+            section = ModelSection(**self.to_mapping().get("model", {}))
+            return None if any(check_model(section)) else build_model(section).shape
+        except (ValueError, RehearsalError):  # validation explains it
+            return None
 
     def report_unknown_model(self, problem: str) -> None:
         """Record that the architecture is unknown, unless the user has given it."""

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import re
 from collections.abc import Mapping
+from dataclasses import replace
 from math import ceil
 from typing import Any
 
@@ -39,7 +40,7 @@ from rehearsal.simulator.interop.importing.finetuning.spellings import (
     note_spellings,
     translate_spellings,
 )
-from rehearsal.simulator.interop.importing.finetuning.tool_detection import detect_tool
+from rehearsal.simulator.interop.importing.finetuning.tool_detection import detect_tool, read_tool
 from rehearsal.simulator.interop.importing.finetuning.torchtune import translate_torchtune_config
 from rehearsal.simulator.interop.importing.finetuning.variants import read_variants
 from rehearsal.simulator.interop.importing.job_files import JobFiles, is_torchtune
@@ -50,20 +51,23 @@ from rehearsal.simulator.interop.importing.launch_command import (
 )
 from rehearsal.simulator.interop.importing.objective import read_objective
 from rehearsal.simulator.interop.importing.plan_builder import PlanBuilder
-from rehearsal.simulator.interop.importing.rl.trl_grpo import (
-    is_trl_grpo,
+from rehearsal.simulator.interop.importing.rl.grpo_trainer import (
+    is_grpo_job,
     read_grpo_objective,
     read_grpo_rollout,
 )
+from rehearsal.simulator.interop.importing.rl.tool_options import ToolOptions
 from rehearsal.simulator.interop.importing.shell.expansion import display_text
 from rehearsal.simulator.interop.importing.tracked_settings import TrackedSettings, flatten_config
 from rehearsal.simulator.interop.importing.value_parsing import match_first, parse_bool, parse_int
+from rehearsal.simulator.interop.importing.versions import find_tool_releases
 from rehearsal.simulator.interop.logs.printed_job import PrintedJob
 from rehearsal.simulator.planning.libraries.families.huggingface import (
     ACCELERATE_OPTIONS,
     TRAINER_OPTIONS,
 )
 from rehearsal.simulator.planning.libraries.tool_record import FinetuningDefaults
+from rehearsal.simulator.planning.libraries.tools.swift import SWIFT
 from rehearsal.simulator.planning.libraries.tools.trl import TRL
 
 _DTYPES = {
@@ -136,7 +140,7 @@ def read_finetuning(files: JobFiles, launch: LaunchCommand | None, builder: Plan
     # Read the launcher's options first, because merging consumes all unread ones.
     stated_size = _infer_launch_size(files, launch, builder)
     values = TrackedSettings(_merge_settings(files, launch)).values
-    tool = detect_tool(values, launch)
+    tool = detect_tool(values, files, launch)
     defaults = tool.finetuning if tool else FinetuningDefaults()
     renamed: dict[str, str] = {}
     if not defaults.has_fixed_option_names:
@@ -145,10 +149,13 @@ def read_finetuning(files: JobFiles, launch: LaunchCommand | None, builder: Plan
         renamed = translate_spellings(values)
     settings = TrackedSettings(values, _flatten_config(files.printed.settings).keys())
     builder.may_resize = False
-    is_grpo = not defaults.is_config_driven and is_trl_grpo(settings, launch, builder)
-    if is_grpo:
-        tool = TRL
-        read_grpo_objective(settings, builder)
+    grpo = None
+    if (tool is SWIFT or not defaults.is_config_driven) and is_grpo_job(settings, launch, builder):
+        tool = SWIFT if tool is SWIFT else TRL
+        defaults = replace(defaults, global_batch_size=None)  # no accumulation by default
+        releases = find_tool_releases(tool, files, launch, builder)
+        grpo = ToolOptions(settings, tool, builder, releases)
+        read_grpo_objective(grpo)
     read_model(settings, defaults, files, builder)
     _read_grouped_gemm(settings, builder)
     read_objective(settings, defaults, launch, files, builder)
@@ -159,7 +166,8 @@ def read_finetuning(files: JobFiles, launch: LaunchCommand | None, builder: Plan
     # The backend depends on the precision and LoRA, and the default GPU count on the backend.
     is_hybrid = read_data_parallel_backend(settings, defaults, files, builder)
     read_variants(settings, launch, builder)
-    builder.set("training.tool", tool.name if tool else None)
+    if tool:
+        read_tool(tool, find_tool_releases(tool, files, launch, builder), settings, builder)
     if launch:
         stated_size = _read_device_map(settings, defaults, launch, stated_size, builder)
     stated_size = _read_printed_size(files.printed, settings, stated_size, builder)
@@ -172,8 +180,8 @@ def read_finetuning(files: JobFiles, launch: LaunchCommand | None, builder: Plan
     _check_printed_job(files, builder)
     note_spellings(renamed, builder)
     builder.set("run.steps", settings.get_int(*STEP_OPTIONS))
-    if is_grpo:
-        read_grpo_rollout(settings, launch, builder)
+    if grpo:
+        read_grpo_rollout(grpo, launch)
     settings.report_unused(builder, report_unused_setting)
     if launch:
         launch.options.warn_about_unknown(builder)

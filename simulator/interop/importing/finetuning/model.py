@@ -79,7 +79,7 @@ def read_model(
 
 def _read_checkpoint(settings: TrackedSettings, files: JobFiles, builder: PlanBuilder) -> None:
     raw_name = settings.get_raw(*MODEL_NAME_OPTIONS)
-    if builder.has_user_model:
+    if builder.has_user_model or "model.family" in builder.user_keys:
         return
     name = str(raw_name or "").strip("'\"").rstrip("/")
     folder = files.find(name)

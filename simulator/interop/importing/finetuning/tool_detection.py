@@ -1,12 +1,16 @@
-"""Identify the tool that runs a fine-tuning job."""
+"""Identify the tool that runs a fine-tuning job, and its release."""
 
 from __future__ import annotations
 
 import re
-from collections.abc import Collection
+from collections.abc import Mapping
 
 from rehearsal.simulator.interop.importing.finetuning.rlhf_libraries import find_rlhf_tool
+from rehearsal.simulator.interop.importing.job_files import JobFiles
 from rehearsal.simulator.interop.importing.launch_command import LaunchCommand
+from rehearsal.simulator.interop.importing.plan_builder import PlanBuilder
+from rehearsal.simulator.interop.importing.tracked_settings import TrackedSettings
+from rehearsal.simulator.interop.importing.versions import Releases, find_releases, list_records
 from rehearsal.simulator.planning.libraries.tool_record import Tool
 from rehearsal.simulator.planning.libraries.tools.axolotl import AXOLOTL
 from rehearsal.simulator.planning.libraries.tools.llama_factory import LLAMA_FACTORY
@@ -32,17 +36,20 @@ _AXOLOTL_NAMES = {
     AXOLOTL.option_names["method"],
     "datasets",
 }
+_TRL_NAMES = {"dataset_text_field", "packing", "use_peft", "max_length", "beta", "loss_type"}
 _TRL_SCRIPT = re.compile(r"\btrl[./]scripts[./]")
 
 
-def detect_tool(setting_names: Collection[str], launch: LaunchCommand | None) -> Tool | None:
+def detect_tool(
+    values: Mapping[str, object], files: JobFiles, launch: LaunchCommand | None
+) -> Tool | None:
     """Identify a job's tool by its settings and command; None for a custom Trainer script."""
-    names = set(setting_names)
+    names = set(values)
     launchers, words = (launch.launchers, launch.words) if launch else (set(), ())
     if "model._component_" in names:
         return TORCHTUNE
     # Custom scripts borrow single names, so it takes a launcher or several names.
-    has_swift_method = names.intersection(SWIFT.option_names.accepted("method"))
+    has_swift_method = names & {*SWIFT.option_names.accepted("method"), "rlhf_type"}
     if "swift" in launchers or (has_swift_method and len(names & _SWIFT_NAMES) > 1):
         return SWIFT
     has_stage = "stage" in names and names & {"template", _LLAMA_FACTORY_METHOD}
@@ -54,6 +61,34 @@ def detect_tool(setting_names: Collection[str], launch: LaunchCommand | None) ->
         return LLAMA_FACTORY
     if AXOLOTL.option_names["model.name"] in names and names & _AXOLOTL_NAMES:
         return AXOLOTL
-    if "trl" in launchers or any(map(_TRL_SCRIPT.search, words)):
+    is_trl_program = names & _TRL_NAMES and find_releases(TRL.name, files, launch) != Releases()
+    has_chunked_loss = values.get("loss_type") == "chunked_nll"
+    if (
+        "trl" in launchers
+        or has_chunked_loss
+        or is_trl_program
+        or any(map(_TRL_SCRIPT.search, words))
+    ):
         return TRL
     return find_rlhf_tool(words)
+
+
+def read_tool(
+    tool: Tool, releases: Releases, settings: TrackedSettings, builder: PlanBuilder
+) -> None:
+    """Set `training.tool` to the job's release, which in TRL decides whether it holds logits."""
+    newest, *earlier = list_records(tool, releases)
+    key, has_liger = "model.fused_loss", builder.values.get("model.kernels") == "liger"
+    if tool is TRL:
+        if builder.is_guess(key):
+            builder.unset(key)
+        is_supervised = builder.values.get("training.objective", "supervised") == "supervised"
+        if is_supervised and (loss := settings.get_text("loss_type")):
+            builder.set(key, has_liger or loss.startswith("chunked"))
+        if earlier and key not in builder.values and not has_liger:
+            remark = (
+                "the job names no version; TRL's loss holds all logits up to trl-1.6 in SFT, and up"
+                " to trl-1.14 in DPO and GRPO"
+            )
+            builder.guess("training.tool", newest.name, remark)
+    builder.set_default("training.tool", newest.name, "")

@@ -20,12 +20,13 @@ from rehearsal.simulator.interop.importing.job_files import (
 )
 from rehearsal.simulator.interop.importing.launch_command import LaunchCommand
 from rehearsal.simulator.interop.importing.plan_builder import PlanBuilder
-from rehearsal.simulator.interop.importing.rl import plan_keys
+from rehearsal.simulator.interop.importing.rl import generators, plan_keys
+from rehearsal.simulator.interop.importing.rl.ignored_settings import report_unused_setting
+from rehearsal.simulator.interop.importing.rl.megatron_core import read_megatron_core
 from rehearsal.simulator.interop.importing.rl.omegaconf_settings import OmegaConfSettings
+from rehearsal.simulator.interop.importing.rl.tool_options import ToolOptions
 from rehearsal.simulator.interop.importing.shell.expansion import abbreviate
-from rehearsal.simulator.interop.importing.tracked_settings import flatten_config
-from rehearsal.simulator.planning.libraries.families.megatron import MEGATRON_FP8_RECIPES
-from rehearsal.simulator.planning.libraries.option_names import to_plan_value
+from rehearsal.simulator.interop.importing.tracked_settings import TrackedSettings, flatten_config
 from rehearsal.simulator.planning.libraries.tools.nemo_rl import (
     DTENSOR,
     GENERATION,
@@ -63,8 +64,10 @@ def read_nemo_rl(
         raise file_error(config.path, problem, "only these two algorithms are imported")
     settings = OmegaConfSettings(dict(flatten_config(content)), launch.overrides if launch else {})
     builder.set("training.objective", objective)
-    _read_samples(settings, objective, builder)
-    _read_reference(settings, builder)
+    options = ToolOptions(settings, NEMO_RL, builder)
+    _read_samples(options, objective)
+    if options.get_float("kl_coefficient") == 0:
+        builder.set("training.reference_model", False, plan_keys.NOTE_NO_KL_TERM)
     is_megatron = bool(settings.get_bool(f"{MEGATRON}enabled"))
     settings.get_bool(f"{DTENSOR}enabled")  # mark as read: DTensor is the only other backend
     _read_model(
@@ -79,10 +82,10 @@ def read_nemo_rl(
     else:
         _read_dtensor(settings, builder)
     builder.set("training.tool", NEMO_RL.name)
-    _read_micro_batches(settings, builder)
-    _read_generators(settings, builder)
-    _read_placement(settings, objective, builder)
-    settings.report(builder)
+    _read_micro_batches(options)
+    _read_engine(options)
+    _read_placement(options, objective)
+    settings.report_unused(builder, report_unused_setting)
 
 
 def _merge_parents(config: InputFile, files: JobFiles, visited: list[Path]) -> dict[str, Any]:
@@ -114,41 +117,17 @@ def _merge(base: Mapping[str, Any], changes: Mapping[str, Any]) -> dict[str, Any
     return merged
 
 
-def _read_samples(settings: OmegaConfSettings, table: str, builder: PlanBuilder) -> None:
-    for key, name in (
-        ("rollout.prompts", f"{table}.num_prompts_per_step"),
-        ("rollout.samples_per_prompt", f"{table}.num_generations_per_prompt"),
-        ("batch.global", NEMO_RL_OPTIONS["batch.global"]),
-    ):
-        builder.set(key, settings.get_count(name, builder))
-    max_length = settings.get_count(NEMO_RL_OPTIONS["sample_limit"], builder)
-    max_prompt_length = settings.get_int(NEMO_RL_OPTIONS["prompt_limit"]) or max_length
-    prompt_length = plan_keys.guess_prompt_length(
-        max_prompt_length if max_prompt_length < max_length or max_length < 512 else None, builder
-    )
-    limit = min(
-        settings.get_int(NEMO_RL_OPTIONS["rollout.max_response_length"]) or max_length,
-        max_length - prompt_length,
-    )
-    builder.set("rollout.max_response_length", limit, f"a sample has at most {max_length} tokens")
-    plan_keys.guess_response_length(builder)
+def _read_samples(options: ToolOptions, table: str) -> None:
+    settings, builder = options.settings, options.builder
+    plan_keys.read_step_size(options)
+    builder.set("batch.global", options.get_count("batch.global"))
+    plan_keys.read_lengths(options)
     # Use only a limit from the command line: the example configs stop by epochs long before theirs.
     if f"{table}.max_num_steps" not in settings.printed_names:
         builder.set("run.steps", settings.get_int(f"{table}.max_num_steps"))
     if settings.get_bool(f"{table}.use_dynamic_sampling"):
-        multiplier = settings.get_float(f"{table}.batch_multiplier") or 1.0
-        remark = "one generation batch per step; dynamic sampling may need several"
-        builder.guess("rollout.oversampling", multiplier, remark)
-    plan_keys.warn_if_above_one(settings, ("ppo.ppo_epochs",), plan_keys.REASON_EPOCHS, builder)
-    turns = (f"{table}.max_rollout_turns",)
-    plan_keys.warn_if_above_one(settings, turns, "each sample is modelled as one turn", builder)
-
-
-def _read_reference(settings: OmegaConfSettings, builder: PlanBuilder) -> None:
-    if settings.get_float("loss_fn.reference_policy_kl_penalty") == 0:
-        builder.set("training.reference_model", False, "the job has no KL term")
-    if settings.get_bool(name := "loss_fn.force_on_policy_ratio"):
-        builder.warn(settings.describe(name), plan_keys.REASON_NO_OLD_POLICY)
+        plan_keys.guess_oversampling(settings.get_float(f"{table}.batch_multiplier") or 1, builder)
+    plan_keys.warn_about_passes(options)
 
 
 def _read_model(
@@ -162,7 +141,7 @@ def _read_model(
 
 
 def _read_dtensor(settings: OmegaConfSettings, builder: PlanBuilder) -> None:
-    plan_keys.set_fsdp_trainer(2, builder, has_fp32_weights=True)
+    plan_keys.set_fsdp_trainer(2, builder)
     for key in ("tensor", "context", "expert"):
         builder.set_parallel_size(key, settings.get_int(f"{DTENSOR}{key}_parallel_size"))
     has_sequence_parallelism = settings.get_bool(NEMO_RL_OPTIONS["parallelism.sequence"])
@@ -177,67 +156,48 @@ def _read_dtensor(settings: OmegaConfSettings, builder: PlanBuilder) -> None:
 
 def _read_megatron(settings: OmegaConfSettings, builder: PlanBuilder) -> None:
     builder.set("training.library", "nemo")
-    plan_keys.read_megatron_layout(settings, MEGATRON, builder)
-    plan_keys.read_end_stages(settings, MEGATRON, builder)
-    is_replicated = settings.get_bool(f"{MEGATRON}optimizer.use_distributed_optimizer") is False
-    builder.set("parallelism.zero", 0 if is_replicated else 1)
-    granularity = settings.get_text(f"{MEGATRON}recompute_granularity") or "full"
-    is_checkpointed = settings.get_bool(f"{MEGATRON}activation_checkpointing")
-    builder.set("parallelism.recompute", granularity if is_checkpointed else "none")
-    is_fp32 = settings.get_bool(f"{MEGATRON}distributed_data_parallel_config.grad_reduce_in_fp32")
-    builder.set("training.gradient_precision", "fp32" if is_fp32 else "bf16")
-    if settings.get_bool(f"{MEGATRON}fp8_cfg.enabled"):
-        recipe = settings.get_text(f"{MEGATRON}fp8_cfg.fp8_recipe")
-        builder.set("training.precision", to_plan_value(MEGATRON_FP8_RECIPES, recipe) or "fp8")
-    for name, key, value in (
-        ("optimizer.optimizer_cpu_offload", "training.offload", True),
-        ("moe_enable_deepep", "training.moe_dispatcher", "deepep"),
-        ("use_fused_linear_logprobs", "model.fused_loss", True),
-    ):
-        if settings.get_bool(MEGATRON + name):
-            builder.set(key, value)
-
-
-def _read_micro_batches(settings: OmegaConfSettings, builder: PlanBuilder) -> None:
-    size = settings.get_count(NEMO_RL_OPTIONS["batch.micro"], builder)
-    tables = ("policy.sequence_packing", "policy.dynamic_batching")
-    # Dynamic batches hold samples of similar length, so they have little padding too.
-    if enabled := [table for table in tables if settings.get_bool(f"{table}.enabled")]:
-        budget = settings.get_count(f"{enabled[0]}.train_mb_tokens", builder)
-        plan_keys.set_token_budget(budget, builder)
+    defaults: dict[str, Any] = {
+        "use_distributed_optimizer": True,
+        "sequence_parallel": True,
+    }
+    if settings.get_bool(f"{MEGATRON}activation_checkpointing"):
+        defaults["recompute_granularity"] = "full"
     else:
+        settings.values.pop(f"{MEGATRON}recompute_granularity", None)
+    tables = [MEGATRON, f"{MEGATRON}optimizer.", f"{MEGATRON}distributed_data_parallel_config."]
+    if settings.get_bool(f"{MEGATRON}fp8_cfg.enabled"):
+        tables.append(f"{MEGATRON}fp8_cfg.")
+        defaults["fp8"] = "e4m3"
+    read_megatron_core(settings, tables, defaults, builder)
+    if settings.get_bool(f"{MEGATRON}use_fused_linear_logprobs"):
+        builder.set("model.fused_loss", True)
+
+
+def _read_micro_batches(options: ToolOptions) -> None:
+    builder, size = options.builder, options.get_count("batch.micro")
+    if options.get_bool("sorted_batches") and "batch.micro" not in builder.user_keys:
+        # These hold samples of similar length, so they have little padding too.
+        builder.set("batch.max_tokens", options.get_count("sorted_batch_tokens"))
+    if not plan_keys.read_token_budget(options, 1):
         builder.set("batch.micro", size)
         builder.set("batch.padding", "max-length", "padded to the longest sample of the step")
 
 
-def _read_generators(settings: OmegaConfSettings, builder: PlanBuilder) -> None:
-    prefix = f"{GENERATION}vllm_cfg."
-    if settings.get_text(f"{GENERATION}backend") not in {"", "vllm"}:
-        reason = "modelled as vLLM, with the plan's default TP and memory"
-        builder.warn(settings.describe(f"{GENERATION}backend"), reason, "rollout.tensor")
-        return
-    builder.set("rollout.tensor", settings.get_int(NEMO_RL_OPTIONS["rollout.tensor"]))
-    builder.set(
-        "rollout.memory_fraction", settings.get_float(NEMO_RL_OPTIONS["rollout.memory_fraction"])
-    )
-    builder.set(
-        "rollout.cuda_graph", not settings.get_bool(NEMO_RL_OPTIONS["rollout.cuda_graph=false"])
-    )
-    builder.set("rollout.max_sequences", settings.get_int(NEMO_RL_OPTIONS["rollout.max_sequences"]))
-    names = (f"{prefix}expert_parallel_size", f"{prefix}pipeline_parallel_size")
-    plan_keys.warn_if_above_one(settings, names, plan_keys.REASON_GENERATOR_LAYOUT, builder)
-    for name in (f"{prefix}precision", f"{prefix}kv_cache_dtype"):
-        if "fp8" in settings.get_text(name):
-            builder.warn(settings.describe(name), "generation is modelled in 16 bits")
+def _read_engine(options: ToolOptions) -> None:
+    settings, name = options.settings, f"{GENERATION}backend"
+    backend = settings.get_text(name) or "vllm"
+    if backend != "vllm":
+        options.builder.warn(settings.describe(name), "modelled as vLLM")
+        # The config still inherits vLLM's settings, which then have no effect.
+        values = {k: v for k, v in settings.values.items() if k.startswith(GENERATION + backend)}
+        options = ToolOptions(TrackedSettings(values), NEMO_RL, options.builder)
+    generators.read_engine(options)
 
 
-def _read_placement(settings: OmegaConfSettings, table: str, builder: PlanBuilder) -> None:
-    counts = (
-        settings.get_count(NEMO_RL_OPTIONS[key], builder)
-        for key in ("cluster.nodes", "cluster.devices_per_node")
-    )
-    size = ClusterSize(*counts)
-    plan_keys.set_cluster(size, builder)
+def _read_placement(options: ToolOptions, table: str) -> None:
+    settings, builder = options.settings, options.builder
+    size = ClusterSize(*map(options.get_count, ("cluster.nodes", "cluster.devices_per_node")))
+    generators.set_cluster(size, builder)
     if settings.get_bool(f"{GENERATION}colocated.enabled") is not False:
         return
     prefix = f"{GENERATION}colocated.resources."
@@ -246,7 +206,7 @@ def _read_placement(settings: OmegaConfSettings, table: str, builder: PlanBuilde
     builder.set("rollout.gpus", num_nodes * gpus_per_node)
     prefix = f"{table}.async_{table}."
     if settings.get_bool(f"{prefix}enabled"):
-        bound = settings.get_count(f"{prefix}max_trajectory_age_steps", builder, 1)
+        bound = settings.get_int(f"{prefix}max_trajectory_age_steps") or 1
         builder.set("rollout.max_staleness", bound)
         is_in_flight = bool(settings.get_bool(f"{prefix}in_flight_weight_updates"))
         builder.set("rollout.in_flight_updates", is_in_flight)

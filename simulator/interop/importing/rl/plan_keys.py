@@ -1,39 +1,52 @@
-"""Set the plan keys that the RL libraries share: lengths, GPUs, token budget and trainer."""
+"""Set the plan keys that the RL tools share: samples, lengths, token budget and trainer."""
 
 from __future__ import annotations
 
 from collections.abc import Mapping
-from math import gcd, prod
 from typing import Any
 
-from rehearsal.simulator.errors import RehearsalError
-from rehearsal.simulator.interop.importing.cluster_inference import (
-    DEFAULT_GPUS_PER_NODE,
-    ClusterSize,
-    add_default_network,
-    guess_device,
-)
 from rehearsal.simulator.interop.importing.finetuning.model import read_model
 from rehearsal.simulator.interop.importing.job_files import JobFiles
 from rehearsal.simulator.interop.importing.plan_builder import PlanBuilder
-from rehearsal.simulator.interop.importing.stage_partition import partition_blocks, set_end_stages
+from rehearsal.simulator.interop.importing.rl.tool_options import ToolOptions
 from rehearsal.simulator.interop.importing.tracked_settings import TrackedSettings
-from rehearsal.simulator.interop.importing.value_parsing import parse_float
-from rehearsal.simulator.planning.libraries.families.megatron import MEGATRON_OPTIONS
+from rehearsal.simulator.interop.importing.value_parsing import parse_float, parse_int
 from rehearsal.simulator.planning.libraries.tool_record import FinetuningDefaults
-from rehearsal.simulator.planning.model_builder import build_model
-from rehearsal.simulator.planning.rules.model import check_model
-from rehearsal.simulator.planning.tables.model import ModelSection
 
-REASON_EPOCHS = "the plan trains on each sample once, so it underestimates the update phase"
-REASON_GENERATOR_LAYOUT = "generators are modelled with TP alone"
+NOTE_NO_KL_TERM = "the job has no KL term"
 REASON_NO_OLD_POLICY = "the job skips the old policy's log-probabilities, but the plan counts them"
 PRECISIONS = {"bfloat16": "bf16", "float16": "fp16", "float32": "fp32"}
 _DEFAULT_PROMPT_LENGTH = 128  # tokens, as in the common data sets of math problems
 _MAX_TO_MEAN_RATIO = 4
 
 
-def guess_prompt_length(max_length: int | None, builder: PlanBuilder) -> int:
+def read_step_size(options: ToolOptions) -> tuple[int, int]:
+    """Set the prompts of an RL step and the responses to each, and return both."""
+    num_prompts = options.get_count("rollout.prompts")
+    group_size = options.get_count("rollout.samples_per_prompt")
+    options.builder.set("rollout.prompts", num_prompts)
+    options.builder.set("rollout.samples_per_prompt", group_size)
+    return num_prompts, group_size
+
+
+def read_lengths(options: ToolOptions) -> None:
+    """Set the longest response from the job's limits, and guess the mean lengths unless set."""
+    builder, key = options.builder, "rollout.max_response_length"
+    prompt_limit, sample_limit = options.get_int("prompt_limit"), options.get_int("sample_limit")
+    if sample_limit and (prompt_limit or sample_limit) >= sample_limit - 1:
+        # The limit of a whole sample says little about the prompts, unless it is short.
+        is_short = sample_limit < _MAX_TO_MEAN_RATIO * _DEFAULT_PROMPT_LENGTH
+        prompt_limit = sample_limit if is_short else None
+    prompt_length = _guess_prompt_length(prompt_limit, builder)
+    if sample_limit:
+        limit = min(options.get_int(key) or sample_limit, sample_limit - prompt_length)
+        builder.set(key, limit, f"a sample has at most {sample_limit} tokens")
+    else:
+        builder.set_default(key, options.get_count(key), "")
+    _guess_response_length(builder)
+
+
+def _guess_prompt_length(max_length: int | None, builder: PlanBuilder) -> int:
     """Guess the mean prompt length unless it is set, and return it."""
     if max_length:
         remark = f"a quarter of the limit of {max_length}; the mean depends on the data"
@@ -42,7 +55,7 @@ def guess_prompt_length(max_length: int | None, builder: PlanBuilder) -> int:
     return round(parse_float(builder.values["rollout.prompt_length"]) or 1)
 
 
-def guess_response_length(builder: PlanBuilder) -> None:
+def _guess_response_length(builder: PlanBuilder) -> None:
     """Guess the mean response length from its limit, unless lengths are set."""
     if "rollout.lengths_file" not in builder.values:
         limit = builder.get_int("rollout.max_response_length")
@@ -52,107 +65,58 @@ def guess_response_length(builder: PlanBuilder) -> None:
         builder.guess("rollout.response_length", max(limit // _MAX_TO_MEAN_RATIO, 1), remark)
 
 
-def set_token_budget(num_tokens: int, builder: PlanBuilder) -> None:
-    """Set packed micro-batches of `num_tokens`, or of the longest sample's length if larger."""
-    builder.set("batch.micro", 1)
-    builder.set("batch.padding", "packed")
-    longest = guess_prompt_length(None, builder) + builder.get_int("rollout.max_response_length")
-    if num_tokens > longest:
-        builder.set("model.sequence_length", num_tokens, "the token budget of a micro-batch")
+def guess_oversampling(ratio: float, builder: PlanBuilder) -> None:
+    """Guess dynamic sampling's prompts per trained prompt, from those of one generation batch."""
+    remark = "one generation batch per step; dynamic sampling may need several"
+    builder.guess("rollout.oversampling", max(ratio, 1.0), remark)
 
 
-def set_cluster(size: ClusterSize, builder: PlanBuilder, note: str = "") -> None:
-    """Set the plan's GPUs and network. The size includes the GPUs that only generate."""
-    guess_device(builder)
-    builder.set("cluster.nodes", size.num_nodes or None, note)
-    builder.set("cluster.devices_per_node", size.gpus_per_node or None, note)
-    builder.guess("cluster.nodes", 1, "the job sets no node count")
-    builder.guess("cluster.devices_per_node", DEFAULT_GPUS_PER_NODE, "the job sets no GPU count")
-    add_default_network(builder)
+def read_token_budget(options: ToolOptions, num_gpus: int) -> bool:
+    """Set the token budget of dynamic micro-batches; return whether the plan has one.
+
+    Args:
+        num_gpus: The GPUs whose budgets add up to that of a micro-batch.
+    """
+    builder, key = options.builder, "batch.max_tokens"
+    options.get_raw(key)  # mark as read: it has no effect on other micro-batches
+    if options.get_bool("dynamic_batches") and "batch.micro" not in builder.user_keys:
+        builder.set(key, options.get_count(key) * num_gpus)
+    if key in builder.values:
+        builder.unset("batch.micro")
+    return key in builder.values
 
 
-def add_generator_gpus(
-    trainer: ClusterSize, generators: ClusterSize, builder: PlanBuilder
-) -> ClusterSize:
-    """Return the cluster size for trainer and generators. They share nodes if 8 GPUs suffice."""
-    num_gpus = prod(generators)
-    combined_per_node = trainer.gpus_per_node + num_gpus // trainer.num_nodes
-    if trainer.num_nodes == generators.num_nodes and combined_per_node <= DEFAULT_GPUS_PER_NODE:
-        return ClusterSize(trainer.num_nodes, combined_per_node)
-    if num_gpus % trainer.gpus_per_node:
-        reason = "all nodes of a plan have the same size, so the plan's differ from the job's"
-        builder.warn(
-            f"{num_gpus} generator GPUs with trainer nodes of {trainer.gpus_per_node}", reason
-        )
-        if num_gpus % trainer.num_nodes == 0:
-            return ClusterSize(trainer.num_nodes, combined_per_node)
-    gpus_per_node = gcd(num_gpus, trainer.gpus_per_node)
-    return ClusterSize((prod(trainer) + num_gpus) // gpus_per_node, gpus_per_node)
+def read_offload(options: ToolOptions, *always: str) -> None:
+    """Set the states that move to the host between phases, by an option or `always`."""
+    states = ("weights", "optimizer", "reference")
+    moved = [s for s in states if options.get_bool(f"rollout.offload={s}") or s in always]
+    options.builder.set("rollout.offload", moved)
+
+
+def warn_about_passes(options: ToolOptions) -> None:
+    """Warn if the job runs more or fewer passes over a sample than a plan does."""
+    reason = "the plan trains on each sample once, so it underestimates the update phase"
+    options.warn_if_above_one("epochs", reason)
+    options.warn_if_above_one("turns", "each sample is modelled as one turn")
+    if options.get_bool("skips_old_policy"):
+        options.builder.warn(options.describe("skips_old_policy"), REASON_NO_OLD_POLICY)
 
 
 def read_policy(options: Mapping[str, Any], files: JobFiles, builder: PlanBuilder) -> None:
     """Fill in `[model]` from options with Hugging Face Trainer's names."""
     builder.may_resize = False
-    settings = TrackedSettings({**options, "use_lora": bool(options.get("lora_rank"))})
+    has_lora = parse_int(options.get("lora_rank") or 0) != 0
+    settings = TrackedSettings({**options, "use_lora": has_lora})
     read_model(settings, FinetuningDefaults(), files, builder)
+    if builder.values.get("model.kernels") == "liger":
+        builder.set("model.fused_loss", False, "Liger's cross-entropy gives no log-probabilities")
 
 
-def set_fsdp_trainer(version: int, builder: PlanBuilder, *, has_fp32_weights: bool) -> None:
-    """Set the keys of a trainer that runs a Hugging Face model under FSDP's mixed precision."""
+def set_fsdp_trainer(version: int, builder: PlanBuilder) -> None:
+    """Set the keys of a trainer that runs an fp32 model under FSDP's mixed precision."""
     builder.set("training.library", "hf-fsdp")
     builder.set("parallelism.zero", 3)
     builder.set("parallelism.fsdp_version", version)
     builder.set("training.gradient_precision", "fp32")
     builder.set("training.foreach", True)
-    if has_fp32_weights:
-        builder.set("training.parameter_precision", "fp32")
-
-
-def read_megatron_layout(settings: TrackedSettings, prefix: str, builder: PlanBuilder) -> None:
-    """Read the parallel sizes that have Megatron-Core's names after `prefix`."""
-
-    def field(axis: str) -> str:
-        return prefix + MEGATRON_OPTIONS[f"parallelism.{axis}"].replace("-", "_")
-
-    for axis in ("tensor", "pipeline", "context", "expert"):
-        builder.set_parallel_size(axis, settings.get_int(field(axis)))
-    expert_tp_size = settings.get_int(field("expert_tensor"))
-    if builder.get_int("parallelism.expert") > 1:
-        builder.set("parallelism.expert_tensor", expert_tp_size)
-    has_sequence_parallelism = settings.get_bool(field("sequence")) is not False
-    if builder.get_int("parallelism.tensor") > 1:
-        builder.set("parallelism.sequence", has_sequence_parallelism)
-    num_chunks = settings.get_int(f"{prefix}virtual_pipeline_model_parallel_size") or 1
-    if num_chunks > 1 and builder.get_int("parallelism.pipeline") > 1:
-        builder.set("parallelism.schedule", "interleaved")
-        builder.set("parallelism.virtual_stages", num_chunks)
-
-
-def read_end_stages(settings: TrackedSettings, prefix: str, builder: PlanBuilder) -> None:
-    """Read the layers of a pipeline's first and last rank, if they differ from the others'."""
-    name = f"{prefix}num_layers_in_{{}}_pipeline_stage"
-    first, last = (settings.get_int(name.format(end)) or 0 for end in ("first", "last"))
-    names = (f"account_for_{part}_in_pipeline_split" for part in ("embedding", "loss"))
-    counts_embedding_and_loss = [bool(settings.get_bool(prefix + name)) for name in names]
-    if builder.get_int("parallelism.pipeline") == 1 or not (
-        first or last or any(counts_embedding_and_loss)
-    ):
-        return
-    try:
-        section = ModelSection(**builder.to_mapping().get("model", {}))
-        shape = None if any(check_model(section)) else build_model(section).shape
-    except (ValueError, RehearsalError):  # validation explains it
-        return
-    if shape and (first or last):
-        set_end_stages(builder, shape.layers, (first, last), name.format("first/last"))
-    if shape:
-        partition_blocks(builder, shape.layers, counts_embedding_and_loss)
-
-
-def warn_if_above_one(
-    settings: TrackedSettings, names: tuple[str, ...], reason: str, builder: PlanBuilder
-) -> None:
-    """Warn about each of these settings that exceeds 1."""
-    for name in names:
-        if (settings.get_int(name) or 1) > 1:
-            builder.warn(settings.describe(name), reason)
+    builder.set("training.parameter_precision", "fp32")

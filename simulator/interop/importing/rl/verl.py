@@ -1,14 +1,15 @@
 """Import a GRPO or PPO job of verl from its Hydra overrides, its config or its log.
 
-Source: volcengine/verl @b178a3cd, `trainer/config/_generated_ppo_*trainer.yaml` and the configs in
-`experimental/one_step_off_policy` and `fully_async_policy`; v0.5.0 to v0.7.0 for changed defaults.
+Source: verl 0.1 to 0.9.1, `trainer/config/`, `trainer/ppo/v1/`, `workers/`, and the configs in
+`experimental/one_step_off_policy` and `fully_async_policy`.
 """
 
 from __future__ import annotations
 
 import re
 from collections.abc import Mapping
-from math import ceil, prod
+from itertools import pairwise
+from math import ceil
 from pathlib import Path
 from typing import Any
 
@@ -16,21 +17,29 @@ from rehearsal.simulator.interop.importing.cluster_inference import ClusterSize
 from rehearsal.simulator.interop.importing.job_files import JobFiles
 from rehearsal.simulator.interop.importing.launch_command import LaunchCommand
 from rehearsal.simulator.interop.importing.plan_builder import REASON_UNKNOWN_VALUE, PlanBuilder
-from rehearsal.simulator.interop.importing.rl import plan_keys
+from rehearsal.simulator.interop.importing.rl import generators, plan_keys
+from rehearsal.simulator.interop.importing.rl.ignored_settings import report_unused_setting
+from rehearsal.simulator.interop.importing.rl.megatron_core import read_megatron_core
 from rehearsal.simulator.interop.importing.rl.omegaconf_settings import OmegaConfSettings
+from rehearsal.simulator.interop.importing.rl.tool_options import ToolOptions
+from rehearsal.simulator.interop.importing.rl.verl_releases import narrow_releases
 from rehearsal.simulator.interop.importing.shell.expansion import display_text, is_unknown
 from rehearsal.simulator.interop.importing.tracked_settings import flatten_config
+from rehearsal.simulator.interop.importing.versions import find_tool_releases
 from rehearsal.simulator.planning.libraries.tools.verl import (
     ACTOR,
-    ROLLOUT,
+    FSDP,
+    MEGATRON,
+    MEGATRON_DEFAULTS,
+    MEGATRON_TABLES,
     VERL,
     VERL_OPTIONS,
 )
 
-_TRANSFORMER = f"{ACTOR}megatron.override_transformer_config."
-_OPTIMIZER = f"{ACTOR}optim.override_optimizer_config."
 _BUILTIN_CONFIG = re.compile(r"(one_step_off_|fully_async_)?(ppo|dapo)(_megatron)?_trainer")
-_TOTAL_GPUS_NOTE = "the trainer's and the generators' GPUs together"
+_SLEEP_OPTION_SINCE = (0, 5)  # before, vLLM slept whatever `free_cache_engine` said
+_REFERENCE_ON_HOST_SINCE = (0, 2)
+_MODEL_ENGINE_SINCE = (0, 8)  # it pads to a micro-batch's longest sample, and runs the critic too
 
 
 def is_verl_job(files: JobFiles, launch: LaunchCommand | None) -> bool:
@@ -43,28 +52,28 @@ def read_verl(files: JobFiles, launch: LaunchCommand | None, builder: PlanBuilde
     stated, entry_point = _read_command(files, launch, builder)
     printed = files.printed.verl
     settings = OmegaConfSettings(printed, {} if printed else stated)
-    _read_samples(settings, entry_point, files, builder)
-    _read_objective(settings, builder)
-    _read_model(settings, files, builder)
-    _read_generators(settings, builder)
-    _read_placement(settings, entry_point, builder)
-    strategy = settings.get_text(f"{ACTOR}strategy", "model_engine")
+    releases = narrow_releases(find_tool_releases(VERL, files, launch, builder), printed or stated)
+    options = ToolOptions(settings, VERL, builder, releases)
+    mode = _find_mode(options, entry_point)
+    strategy = options.get_text("strategy")
     is_megatron = strategy == "megatron" or (not strategy and "megatron" in entry_point)
+    _read_samples(options, mode, files)
+    _read_objective(options)
+    _read_model(options, files)
+    generators.read_engine(options)
+    _read_placement(options, mode, launch)
+    _read_staleness(options, mode)
+    builder.set(
+        "training.precision",
+        plan_keys.PRECISIONS.get(options.get_text("training.precision"), "bf16"),
+    )
     if is_megatron:
-        _read_megatron(settings, builder)
+        _read_megatron(options)
     else:
-        _read_fsdp(settings, strategy, builder)
-    builder.set("training.tool", VERL.name)
-    _read_micro_batches(settings, builder, is_megatron=is_megatron)
-    settings.report(builder)
-
-
-def _get_default(key: str) -> Any:
-    return VERL.option_defaults[VERL_OPTIONS[key]]
-
-
-def _get_count(settings: OmegaConfSettings, key: str, builder: PlanBuilder) -> int:
-    return settings.get_count(VERL_OPTIONS[key], builder, _get_default(key))
+        _read_fsdp(options, strategy)
+    builder.set_default("training.tool", options.tool.name, "")
+    _read_micro_batches(options, is_megatron=is_megatron)
+    settings.report_unused(builder, report_unused_setting)
 
 
 def _read_command(
@@ -83,229 +92,230 @@ def _read_command(
     names = [name, str(content.get("defaults")), *(options.programs if options else ())]
     if launch:
         values |= launch.overrides
-        for word in launch.words[1:]:
-            if is_unknown(word[:1]):  # it may hold any overrides
+        for previous, word in pairwise(launch.words):
+            if is_unknown(word[:1]) and previous != "--address":  # it may hold any overrides
                 builder.warn(display_text(word), REASON_UNKNOWN_VALUE)
     return values, " ".join(names)
 
 
-def _is_fully_async(settings: OmegaConfSettings, entry_point: str) -> bool:
-    has_async_options = any(name.startswith("async_training.") for name in settings.values)
-    return "fully_async" in entry_point or has_async_options
+def _find_mode(options: ToolOptions, entry_point: str) -> str:
+    """Return the V1 trainer's mode, or the experimental `fully_async` or `one_step_off`."""
+    names = options.settings.values
+    if "fully_async" in entry_point or any(name.startswith("async_training.") for name in names):
+        return "fully_async"
+    if "one_step_off" in entry_point or options.is_stated("rollout_nodes"):
+        return "one_step_off"
+    mode = options.get_text("mode") if options.get_bool("v1_trainer") else "sync"
+    if mode not in {"sync", "colocate_async", "separate_async"}:
+        options.builder.warn(options.describe("mode"), "modelled as the synchronous trainer")
+        return "sync"
+    return mode
 
 
-def _read_samples(
-    settings: OmegaConfSettings, entry_point: str, files: JobFiles, builder: PlanBuilder
-) -> None:
-    group_size = _get_count(settings, "rollout.samples_per_prompt", builder)
-    mini_batch = _get_count(settings, "prompts_per_update", builder)
-    if _is_fully_async(settings, entry_point):
-        num_prompts = mini_batch * _get_count(settings, "batches_per_update", builder)
-        num_prompts *= _get_count(settings, "updates_per_sync", builder)
+def _read_samples(options: ToolOptions, mode: str, files: JobFiles) -> None:
+    builder, mini_batch = options.builder, options.get_count("prompts_per_update")
+    if mode == "fully_async":
+        group_size = options.get_count("rollout.samples_per_prompt")
+        num_updates = options.get_count("batches_per_update") * options.get_count(
+            "updates_per_sync"
+        )
+        num_prompts = mini_batch * num_updates
         builder.set("rollout.prompts", num_prompts, "between two weight synchronizations")
-        num_steps = (settings.get_int("rollout.total_rollout_steps") or 0) // num_prompts
+        builder.set("rollout.samples_per_prompt", group_size)
+        builder.set("run.steps", (options.get_int("total_prompts") or 0) // num_prompts or None)
     else:
-        num_prompts = _get_count(settings, "rollout.prompts", builder)
-        builder.set("rollout.prompts", num_prompts)
-        num_steps = settings.get_int(VERL_OPTIONS["run.steps"]) or 0
-    builder.set("run.steps", num_steps or None)
-    builder.set("rollout.samples_per_prompt", group_size)
+        num_prompts, group_size = plan_keys.read_step_size(options)
+        builder.set("run.steps", options.get_int("run.steps"))
+    if mode == "separate_async" and num_prompts != mini_batch * options.get_count(
+        "updates_per_step"
+    ):
+        reason = "verl requires train_batch_size = parameter_sync_step x ppo_mini_batch_size"
+        builder.warn(options.describe("mode"), reason)
     note = f"mini-batch of {mini_batch} prompts x {group_size} responses"
     builder.set("batch.global", mini_batch * group_size, note)
-    limit = _get_count(settings, "rollout.max_response_length", builder)
-    builder.set("rollout.max_response_length", limit)
     for key, value in files.printed.rollout_lengths.items():
         if key == "prompt_length" or "rollout.lengths_file" not in builder.values:
             builder.set(f"rollout.{key}", value, "from the steps in the log")
-    plan_keys.guess_prompt_length(
-        settings.get_int(VERL_OPTIONS["prompt_limit"]) or _get_default("prompt_limit"), builder
-    )
-    plan_keys.guess_response_length(builder)
-    if settings.get_bool("algorithm.filter_groups.enable"):
-        ratio = max((settings.get_int("data.gen_batch_size") or 0) / num_prompts, 1.0)
-        remark = "one generation batch per step; dynamic sampling may need several"
-        builder.guess("rollout.oversampling", ratio, remark)
+    plan_keys.read_lengths(options)
+    if options.get_bool("dynamic_sampling"):
+        ratio = (options.get_int("generated_prompts") or 0) / num_prompts
+        plan_keys.guess_oversampling(ratio, builder)
 
 
-def _read_objective(settings: OmegaConfSettings, builder: PlanBuilder) -> None:
-    estimator = settings.get_text("algorithm.adv_estimator") or "gae"
-    has_critic = settings.get_bool("critic.enable")
+def _read_objective(options: ToolOptions) -> None:
+    builder, estimator = options.builder, options.get_text("estimator")
+    has_critic = options.settings.get_bool("critic.enable")
     has_critic = estimator == "gae" if has_critic is None else has_critic
     builder.set("training.objective", "ppo" if has_critic else "grpo", f"advantages by {estimator}")
-    names = (f"{ACTOR}use_kl_loss", "algorithm.use_kl_in_reward")
-    kl_terms = [settings.get_bool(name) for name in names]  # a list, so that both are marked read
-    if not any(kl_terms):
-        builder.set("training.reference_model", False, "the job has no KL term")
-    plan_keys.warn_if_above_one(settings, (f"{ACTOR}ppo_epochs",), plan_keys.REASON_EPOCHS, builder)
+    kl_terms = [options.get_bool(key) for key in ("kl_loss", "kl_reward")]
+    if not any(kl_terms) and not options.tool.always_has_reference:
+        if earlier := options.find_earlier(lambda record: record.always_has_reference):
+            remark = f"{plan_keys.NOTE_NO_KL_TERM}, but verl up to {earlier.version} always has one"
+            builder.guess("training.reference_model", False, remark)
+        builder.set_default("training.reference_model", False, plan_keys.NOTE_NO_KL_TERM)
+    plan_keys.warn_about_passes(options)
     if estimator == "remax":
         builder.warn("adv_estimator = remax", "its greedy baseline responses are not counted")
-    critic = settings.get_raw("critic.model.path")
-    if has_critic and critic and critic != settings.values.get(VERL_OPTIONS["model.name"]):
+    if has_critic:
+        _check_critic(options)
+
+
+def _check_critic(options: ToolOptions) -> None:
+    settings, builder = options.settings, options.builder
+    if settings.get_raw("critic.model.path") not in (None, options.get_raw("model.name")):
         builder.warn(settings.describe("critic.model.path"), "the critic gets the policy's size")
-    is_actor_unpadded = settings.get_bool(VERL_OPTIONS["batch.padding=none"])
-    if (
-        has_critic
-        and is_actor_unpadded
-        and not settings.get_bool("critic.model.use_remove_padding")
-    ):
+    is_unpadded = settings.get_bool("critic.model.use_remove_padding")
+    if is_unpadded is None:
+        is_unpadded = options.releases.end > _MODEL_ENGINE_SINCE
+    if options.get_bool("batch.padding=none") and not is_unpadded:
         reason = "the plan removes its padding too, so the critic may take several times as long"
         builder.warn("the critic keeps its padding", reason)
 
 
-def _read_model(settings: OmegaConfSettings, files: JobFiles, builder: PlanBuilder) -> None:
-    ranks = [settings.get_int(name) for name in VERL_OPTIONS.accepted("model.adapter_rank")]
-    options = {
-        "model_name_or_path": settings.get_raw(VERL_OPTIONS["model.name"]),
+def _read_model(options: ToolOptions, files: JobFiles) -> None:
+    ranks = [options.settings.get_int(name) for name in VERL_OPTIONS.accepted("model.adapter_rank")]
+    policy = {
+        "model_name_or_path": options.get_raw("model.name"),
         "lora_rank": next(filter(None, ranks), None),
-        "target_modules": settings.get_raw(VERL_OPTIONS["model.adapter_matrices"])
-        or _get_default("model.adapter_matrices"),
-        "use_liger": settings.get_bool(VERL_OPTIONS["model.kernels=liger"]),
+        "target_modules": options.get_raw("model.adapter_matrices"),
+        "use_liger": options.get_bool("model.kernels=liger"),
+        "attn_implementation": options.get_raw("training.attention_kernel"),
     }
-    plan_keys.read_policy(options, files, builder)
-    # verl computes log-probabilities from the logits, so Liger's fused loss does not apply.
-    is_fused = bool(settings.get_bool(VERL_OPTIONS["model.fused_loss"]))
-    builder.set("model.fused_loss", is_fused if is_fused or options["use_liger"] else None)
+    plan_keys.read_policy(policy, files, options.builder)
+    options.builder.set("model.fused_loss", options.get_bool("model.fused_loss") or None)
 
 
-def _read_generators(settings: OmegaConfSettings, builder: PlanBuilder) -> None:
-    tp_size = _get_count(settings, "rollout.tensor", builder)
-    builder.set("rollout.tensor", tp_size)
-    fraction = settings.get_float(VERL_OPTIONS["rollout.memory_fraction"])
-    builder.set(
-        "rollout.memory_fraction",
-        _get_default("rollout.memory_fraction") if fraction is None else fraction,
-    )
-    if (is_eager := settings.get_bool(VERL_OPTIONS["rollout.cuda_graph=false"])) is not None:
-        builder.set("rollout.cuda_graph", not is_eager)
-    builder.guess("rollout.cuda_graph", True, "verl's default since 0.6; before, it was false")
-    builder.set("rollout.max_sequences", settings.get_int(VERL_OPTIONS["rollout.max_sequences"]))
-    remark = "verl's default after 0.7.0; before, it was 1024"
-    builder.guess("rollout.max_sequences", _get_default("rollout.max_sequences"), remark)
-    names = (f"{ROLLOUT}expert_parallel_size", f"{ROLLOUT}pipeline_model_parallel_size")
-    plan_keys.warn_if_above_one(settings, names, plan_keys.REASON_GENERATOR_LAYOUT, builder)
+def _read_placement(options: ToolOptions, mode: str, launch: LaunchCommand | None) -> None:
+    builder, trainer = options.builder, generators.read_size(options, "trainer")
+    sleeps = options.get_bool("rollout.sleep") or options.releases.end <= _SLEEP_OPTION_SINCE
+    if mode == "separate_async":
+        gpus_per_node = options.get_int("standalone_gpus_per_node") or trainer.gpus_per_node
+        size = ClusterSize(options.get_count("standalone_nodes"), gpus_per_node)
+        generators.set_separate_gpus(trainer, size, launch, builder)
+    elif mode in {"one_step_off", "fully_async"}:
+        size = generators.read_size(options, "rollout")
+        generators.set_separate_gpus(trainer, size, launch, builder)
+        is_recomputed = options.settings.get_bool("async_training.compute_prox_log_prob")
+        if not options.is_stated("skips_old_policy") and not is_recomputed:
+            builder.warn(VERL_OPTIONS["skips_old_policy"], plan_keys.REASON_NO_OLD_POLICY)
+    else:
+        generators.set_cluster(trainer, builder)
+        if not sleeps and options.releases.first < _SLEEP_OPTION_SINCE:
+            builder.guess("rollout.sleep", False, "before verl 0.5, vLLM slept despite this option")
+        elif not sleeps:
+            builder.set("rollout.sleep", False)
 
 
-def _read_size(settings: OmegaConfSettings, role: str, builder: PlanBuilder) -> ClusterSize:
-    num_nodes = _get_count(settings, f"{role}_nodes", builder)
-    return ClusterSize(num_nodes, _get_count(settings, f"{role}_gpus_per_node", builder))
+def _read_staleness(options: ToolOptions, mode: str) -> None:
+    builder, key = options.builder, "rollout.max_staleness"
+    if mode == "one_step_off":
+        builder.set(key, 1, "one step off")
+    elif mode != "sync":
+        is_experimental = mode == "fully_async"
+        lead = options.get_float(key if is_experimental else f"{mode}_lead") or 0
+        if lead % 1:
+            builder.guess(
+                key, ceil(lead), f"{lead:g} steps are rounded up, so the plan overlaps more"
+            )
+        builder.set_default(key, ceil(lead), "")
+        key = "rollout.in_flight_updates"
+        builder.set(key, options.get_bool(key) or not is_experimental)
 
 
-def _read_placement(settings: OmegaConfSettings, entry_point: str, builder: PlanBuilder) -> None:
-    """Read whether generators are colocated with the trainer, and the staleness bound if not."""
-    trainer = _read_size(settings, "trainer", builder)
-    is_async = _is_fully_async(settings, entry_point)
-    is_separate = (
-        is_async
-        or "one_step_off" in entry_point
-        or VERL_OPTIONS["rollout_nodes"] in settings.values
-    )
-    # This option reuses the generators' log-probabilities instead of computing the old policy's.
-    skip_option = (
-        "async_training.use_rollout_log_probs"
-        if is_async
-        else "algorithm.rollout_correction.bypass_mode"
-    )
-    is_skipped = settings.get_bool(skip_option)
-    is_recomputed = settings.get_bool("async_training.compute_prox_log_prob")
-    if (is_separate if is_skipped is None else is_skipped) and not is_recomputed:
-        builder.warn(skip_option, plan_keys.REASON_NO_OLD_POLICY)
-    if not is_separate:
-        plan_keys.set_cluster(trainer, builder)
-        return
-    generators = _read_size(settings, "rollout", builder)
-    plan_keys.set_cluster(
-        plan_keys.add_generator_gpus(trainer, generators, builder), builder, _TOTAL_GPUS_NOTE
-    )
-    builder.set("rollout.gpus", prod(generators))
-    if not is_async:
-        builder.set("rollout.max_staleness", 1, "one step off")
-        return
-    threshold = settings.get_float(VERL_OPTIONS["rollout.max_staleness"])
-    threshold = _get_default("rollout.max_staleness") if threshold is None else threshold
-    if threshold % 1:
-        remark = f"staleness_threshold = {threshold:g} is rounded up, so the plan overlaps more"
-        builder.guess("rollout.max_staleness", ceil(threshold), remark)
-    builder.set_default("rollout.max_staleness", ceil(threshold), "")
-    is_partial = settings.get_bool(VERL_OPTIONS["rollout.in_flight_updates"]) is not False
-    builder.set("rollout.in_flight_updates", is_partial)
-
-
-def _read_fsdp(settings: OmegaConfSettings, strategy: str, builder: PlanBuilder) -> None:
-    prefix = f"{ACTOR}fsdp_config."
+def _read_fsdp(options: ToolOptions, strategy: str) -> None:
+    settings, builder = options.settings, options.builder
     if strategy not in {"", "dp", "fsdp", "fsdp2"}:
         builder.warn(f"strategy = {strategy}", "modelled as FSDP")
-    is_fsdp2 = "fsdp2" in {strategy, settings.get_text(f"{prefix}strategy")}
-    is_fp32 = settings.get_text(f"{prefix}model_dtype") in {"", "fp32", "float32"}
-    plan_keys.set_fsdp_trainer(2 if is_fsdp2 else 1, builder, has_fp32_weights=is_fp32)
-    dtype = settings.get_text(f"{prefix}dtype")
-    builder.set("training.precision", plan_keys.PRECISIONS.get(dtype, "bf16"))
-    names = (f"{table}ulysses_sequence_parallel_size" for table in (ACTOR, prefix))
+    is_fsdp2 = "fsdp2" in {strategy, settings.get_text(f"{FSDP}strategy")}
+    plan_keys.set_fsdp_trainer(2 if is_fsdp2 else 1, builder)
+    _read_fsdp_precision(options)
+    names = VERL_OPTIONS.accepted("parallelism.context")
     if (sp_size := max(settings.get_int(name) or 1 for name in names)) > 1:
         builder.set("parallelism.context", sp_size)
         builder.set("parallelism.context_method", "ulysses")
-    shard_size = settings.get_int(VERL_OPTIONS["parallelism.shard"])
+    shard_size = options.get_int("parallelism.shard")
     if shard_size and shard_size < _count_trainer_gpus(builder):
         builder.set("parallelism.shard", shard_size)
-    if settings.get_bool(VERL_OPTIONS["parallelism.reshard"]) is False:
+    if options.get_bool("parallelism.reshard") is False:
         builder.set("parallelism.reshard", False)
-    if settings.get_bool(VERL_OPTIONS["training.offload_parameters"]) and is_fsdp2:
+    if options.get_bool("training.offload_parameters") and is_fsdp2:
         builder.set("training.offload", True)
         builder.set("training.offload_parameters", True)
-    if settings.get_bool(VERL_OPTIONS["training.offload_activations"]):
+    if options.get_bool("training.offload_activations"):
         builder.set("training.offload_activations", True)
-    is_checkpointed = settings.get_bool(VERL_OPTIONS["parallelism.recompute"]) is not False
-    builder.set("parallelism.recompute", "full" if is_checkpointed else "none")
+    key = "parallelism.recompute"
+    options.set(key, "full" if options.get_bool(key) else "none")
+    _read_reduction(options)
+    is_reference_on_host = options.releases.end > _REFERENCE_ON_HOST_SINCE
+    plan_keys.read_offload(options, *(["reference"] if is_reference_on_host else []))
 
 
-def _read_megatron(settings: OmegaConfSettings, builder: PlanBuilder) -> None:
-    prefix = f"{ACTOR}megatron."
+def _read_fsdp_precision(options: ToolOptions) -> None:
+    builder, key = options.builder, "training.gradient_precision"
+    dtype = options.get_text(key)
+    builder.set(key, plan_keys.PRECISIONS.get(dtype, dtype or None))
+    if dtype := options.settings.get_text(f"{FSDP}mixed_precision.param_dtype"):
+        builder.set("training.precision", plan_keys.PRECISIONS.get(dtype, dtype))
+    builder.set("training.foreach", not options.get_bool("training.foreach=false"))
+    if options.get_text("training.parameter_precision").endswith("16"):
+        builder.unset("training.parameter_precision")
+        if "model.adapter_rank" not in builder.values:
+            builder.set("training.master_weights", False, "Adam updates the 16-bit weights")
+
+
+def _read_reduction(options: ToolOptions) -> None:
+    """Read when FSDP reduces gradients, or warn if that depends on the unknown release."""
+    key = "parallelism.reduce_each=false"
+    if options.is_stated(key):
+        options.set(key, not options.get_bool(key))
+    elif options.find_earlier(lambda record: record.get_default(key)):
+        remark = (
+            "the job names no version; only verl-0.9.0 keeps whole gradients on each GPU"
+            " (reduce_each = false)"
+        )
+        options.builder.guess("training.tool", options.tool.name, remark)
+
+
+def _read_megatron(options: ToolOptions) -> None:
+    builder, key = options.builder, "parallelism.recompute"
     builder.set("training.library", "megatron-lm")
-    dtype = settings.get_text(f"{prefix}dtype")
-    builder.set("training.precision", plan_keys.PRECISIONS.get(dtype, "bf16"))
-    plan_keys.read_megatron_layout(settings, prefix, builder)
-    plan_keys.read_end_stages(settings, _TRANSFORMER, builder)
-    is_replicated = settings.get_bool(f"{prefix}use_distributed_optimizer") is False
-    builder.set("parallelism.zero", 0 if is_replicated else 1)
-    granularity = settings.get_text(f"{_TRANSFORMER}recompute_granularity")
     # Older versions have this switch in place of Megatron-Core's options.
-    is_checkpointed = settings.get_bool(VERL_OPTIONS["parallelism.recompute"])
-    builder.set("parallelism.recompute", granularity or None)
-    if is_checkpointed and not granularity:
+    if options.is_stated(key) and options.get_bool(key):
         remark = "enable_gradient_checkpointing is set, but recompute_granularity is not"
-        builder.guess("parallelism.recompute", "none", remark)
-    builder.set_default("parallelism.recompute", "none", "")
-    if settings.get_bool(f"{_OPTIMIZER}optimizer_cpu_offload"):
-        builder.set("training.offload", True)
-    if settings.get_bool(f"{_TRANSFORMER}moe_enable_deepep"):
-        builder.set("training.moe_dispatcher", "deepep")
+        builder.guess(key, "none", remark)
+    read_megatron_core(options.settings, MEGATRON_TABLES, MEGATRON_DEFAULTS, builder)
+    follows_actor = not options.is_stated("rollout.offload=reference")
+    is_reference_on_host = follows_actor and options.get_bool("rollout.offload=weights")
+    plan_keys.read_offload(options, *(["reference"] if is_reference_on_host else []))
 
 
 def _count_trainer_gpus(builder: PlanBuilder) -> int:
     return builder.num_gpus - builder.get_int("rollout.gpus", 0)
 
 
-def _read_micro_batches(
-    settings: OmegaConfSettings, builder: PlanBuilder, *, is_megatron: bool
-) -> None:
+def _read_micro_batches(options: ToolOptions, *, is_megatron: bool) -> None:
+    settings, builder = options.settings, options.builder
     dp_size = max(_count_trainer_gpus(builder) // builder.gpus_per_replica, 1)
-    budget = _get_count(settings, "token_budget", builder)
-    per_gpu = settings.get_int(VERL_OPTIONS["batch.micro"])
-    size = per_gpu or (settings.get_int(f"{ACTOR}ppo_micro_batch_size") or 0) // dp_size
-    is_unpadded = settings.get_bool(VERL_OPTIONS["batch.padding=none"])
+    total_size = settings.get_int(f"{ACTOR}ppo_micro_batch_size") or 0
+    builder.set("batch.micro", options.get_int("batch.micro") or total_size // dp_size or None)
+    is_unpadded = options.get_bool("batch.padding=none")
     if is_megatron:
-        is_unpadded = settings.get_bool(f"{ACTOR}megatron.use_remove_padding") is not False
-    if settings.get_bool(f"{ACTOR}use_dynamic_bsz"):
-        plan_keys.set_token_budget(budget * builder.get_int("parallelism.context"), builder)
-        if is_unpadded is False:
+        is_unpadded = settings.get_bool(f"{MEGATRON}use_remove_padding") is not False
+    if plan_keys.read_token_budget(options, builder.get_int("parallelism.context")):
+        if not is_unpadded:
             builder.warn("use_remove_padding is off", "dynamic batches are modelled as packed")
         return
-    builder.set("batch.micro", size or None)
     builder.guess("batch.micro", 1, "the job sets no micro-batch size")
-    if is_unpadded is False:
-        builder.set("batch.padding", "max-length")
-        length = settings.get_int(VERL_OPTIONS["prompt_limit"]) or _get_default("prompt_limit")
-        length += builder.get_int("rollout.max_response_length")
-        builder.set("model.sequence_length", length, "prompts and responses are both padded")
-    elif is_unpadded:
+    if is_unpadded and is_megatron:
         builder.set("batch.padding", "none")
-    builder.guess("batch.padding", "none", "verl's default since 0.7; before, it kept the padding")
+    elif is_unpadded:
+        options.set("batch.padding=none", "none")
+    elif options.releases.first >= _MODEL_ENGINE_SINCE:
+        builder.set("batch.padding", "longest")
+    else:
+        if options.releases.end > _MODEL_ENGINE_SINCE:
+            remark = "the job names no version, and verl pads to the longest sample since 0.8"
+            builder.guess("batch.padding", "max-length", remark)
+        builder.set_default("batch.padding", "max-length", "")
+        length = options.get_count("prompt_limit") + builder.get_int("rollout.max_response_length")
+        builder.set("model.sequence_length", length, "prompts and responses are both padded")

@@ -13,6 +13,12 @@ from rehearsal.simulator.planning.libraries.tool_record import Backend, Tool
 DTENSOR, MEGATRON, GENERATION = (
     f"policy.{name}." for name in ("dtensor_cfg", "megatron_cfg", "generation")
 )
+_VLLM, _SGLANG, _TRTLLM = (f"{GENERATION}{name}_cfg." for name in ("vllm", "sglang", "trtllm"))
+
+
+def _in_each_algorithm(name: str) -> tuple[str, ...]:
+    return f"grpo.{name}", f"ppo.{name}"
+
 
 NEMO_RL_OPTIONS = OptionNames(
     "{name}={value}",
@@ -25,13 +31,35 @@ NEMO_RL_OPTIONS = OptionNames(
         "model.name": "policy.model_name",
         "parallelism.recompute": f"{DTENSOR}activation_checkpointing",
         "parallelism.sequence": f"{DTENSOR}sequence_parallel",
-        "rollout.cuda_graph=false": f"{GENERATION}vllm_cfg.enforce_eager",
+        "rollout.cuda_graph=false": f"{_VLLM}enforce_eager",
         "rollout.max_response_length": f"{GENERATION}max_new_tokens",
         "rollout.max_sequences": f"{GENERATION}vllm_kwargs.max_num_seqs",
-        "rollout.memory_fraction": f"{GENERATION}vllm_cfg.gpu_memory_utilization",
-        "rollout.tensor": f"{GENERATION}vllm_cfg.tensor_parallel_size",
+        "rollout.memory_fraction": (
+            f"{_VLLM}gpu_memory_utilization",
+            f"{_TRTLLM}gpu_memory_utilization",
+            f"{_SGLANG}mem_fraction_static",
+        ),
+        "rollout.tensor": (
+            f"{_VLLM}tensor_parallel_size",
+            f"{_TRTLLM}tensor_parallel_size",
+            f"{_SGLANG}tp_size",
+        ),
+        "rollout.expert": f"{_VLLM}expert_parallel_size",
+        "rollout.quantization": f"{_VLLM}precision",
+        "rollout.fp8_cache": f"{_VLLM}kv_cache_dtype",
+        "rollout.max_batched_tokens": f"{GENERATION}vllm_kwargs.max_num_batched_tokens",
+        "rollout.prompts": _in_each_algorithm("num_prompts_per_step"),
+        "rollout.samples_per_prompt": _in_each_algorithm("num_generations_per_prompt"),
         "training.offload_parameters": f"{DTENSOR}cpu_offload",
         "training.precision": "policy.precision",
+        "dynamic_batches": "policy.sequence_packing.enabled",
+        "sorted_batches": "policy.dynamic_batching.enabled",
+        "sorted_batch_tokens": "policy.dynamic_batching.train_mb_tokens",
+        "engine_pp_size": f"{_VLLM}pipeline_parallel_size",
+        "epochs": "ppo.ppo_epochs",
+        "turns": _in_each_algorithm("max_rollout_turns"),
+        "kl_coefficient": "loss_fn.reference_policy_kl_penalty",
+        "skips_old_policy": "loss_fn.force_on_policy_ratio",
         "sample_limit": "policy.max_total_sequence_length",
         "prompt_limit": "data.max_input_seq_length",
     },

@@ -6,6 +6,7 @@ flat option names.
 
 from __future__ import annotations
 
+from rehearsal.simulator.planning.libraries.option_names import OptionNames
 from rehearsal.simulator.planning.libraries.tool_record import (
     RESIDENT_DEFAULTS,
     Backend,
@@ -13,11 +14,84 @@ from rehearsal.simulator.planning.libraries.tool_record import (
     Tool,
 )
 
+_OPTIONS = OptionNames(
+    "--{name} {value}",
+    {
+        "model.name": ("actor.model_name_or_path", "pretrain"),
+        "model.adapter_rank": ("ds.lora.rank", "lora_rank"),
+        "model.adapter_matrices": ("ds.lora.target_modules", "target_modules"),
+        "model.quantization=nf4": ("ds.load_in_4bit", "load_in_4bit"),
+        "model.kernels=liger": ("ds.use_liger_kernel", "use_liger_kernel"),
+        "batch.global": ("train.batch_size", "train_batch_size"),
+        "batch.micro": ("train.micro_batch_size", "micro_train_batch_size"),
+        "batch.max_tokens": ("train.max_tokens_per_gpu", "train_max_tokens_per_gpu"),
+        "batch.padding=none": ("ds.packing_samples", "packing_samples"),
+        "parallelism.zero": ("ds.zero_stage", "zero_stage"),
+        "parallelism.tensor": ("ds.tensor_parallel_size", "ds_tensor_parallel_size"),
+        "parallelism.context": ("ds.ring_attn_size", "ring_attn_size"),
+        "parallelism.recompute": ("actor.gradient_checkpointing_enable", "gradient_checkpointing"),
+        "training.precision": ("ds.param_dtype", "param_dtype"),
+        "training.attention_kernel": (
+            "ds.attn_implementation",
+            "attn_implementation",
+            "flash_attn",
+        ),
+        "training.offload": ("ds.adam_offload", "adam_offload"),
+        "rollout.prompts": ("rollout.batch_size", "rollout_batch_size"),
+        "rollout.samples_per_prompt": ("rollout.n_samples_per_prompt", "n_samples_per_prompt"),
+        "rollout.max_response_length": (
+            "rollout.max_new_tokens",
+            "max_new_tokens",
+            "generate_max_len",
+        ),
+        "rollout.tensor": ("vllm.tensor_parallel_size", "vllm_tensor_parallel_size"),
+        "rollout.memory_fraction": ("vllm.gpu_memory_utilization", "vllm_gpu_memory_utilization"),
+        "rollout.cuda_graph=false": ("vllm.enforce_eager", "enforce_eager"),
+        "rollout.sleep": ("vllm.enable_sleep", "vllm_enable_sleep"),
+        "rollout.offload=optimizer": ("ds.enable_sleep", "deepspeed_enable_sleep"),
+        "rollout.offload=reference": ("ref.offload", "ref_reward_offload"),
+        "rollout.max_staleness": ("train.async_queue_size", "async_queue_size"),
+        "rollout.in_flight_updates": ("train.partial_rollout_enable", "partial_rollout"),
+        "asynchronous": ("train.async_enable", "async_train"),
+        "colocate": ("train.colocate_all", "colocate_all_models"),
+        "colocate_reference": ("train.colocate_actor_ref", "colocate_actor_ref"),
+        "dynamic_batches": ("train.dynamic_batch_enable", "use_dynamic_batch"),
+        "dynamic_sampling": ("algo.dynamic_filtering_enable", "dynamic_filtering"),
+        "engines": ("vllm.num_engines", "vllm_num_engines"),
+        "epochs": ("train.max_epochs", "max_epochs"),
+        "estimator": ("algo.advantage.estimator", "advantage_estimator"),
+        "kl_coefficient": ("algo.kl.init_coef", "init_kl_coef"),
+        "prompt_limit": "prompt_max_len",
+        "sample_limit": ("data.max_len", "max_len"),
+        "trainer_nodes": ("actor.num_nodes", "actor_num_nodes"),
+        "trainer_gpus_per_node": ("actor.num_gpus_per_node", "actor_num_gpus_per_node"),
+    },
+)
+"""The options of `train_ppo_ray`, each with its earlier flat name."""
+_DEFAULTS = {
+    "model.adapter_matrices": "all-linear",
+    "batch.global": 128,
+    "batch.micro": 1,
+    "batch.max_tokens": 16192,
+    "parallelism.zero": 2,
+    "training.precision": "bf16",
+    "training.attention_kernel": "flash_attention_2",
+    "rollout.prompts": 1024,
+    "rollout.samples_per_prompt": 1,
+    "rollout.tensor": 1,
+    "rollout.memory_fraction": 0.95,
+    "rollout.max_staleness": 1,
+    "estimator": "gae",
+    "kl_coefficient": 0.01,
+    "trainer_nodes": 1,
+    "trainer_gpus_per_node": 8,
+}
+GROUPED_RL_DEFAULTS = {"data.max_len": 2048}
+FLAT_RL_DEFAULTS = {"prompt_max_len": 1024, "generate_max_len": 1024, "micro_train_batch_size": 4}
+"""The defaults that differ between the releases with grouped names and those with flat ones."""
 _MEMORY_OPTIONS = {
-    "batch.micro": "--train.micro_batch_size {value}",
-    "model.adapter_rank": "--ds.lora.rank {value}",
-    "parallelism.zero": "--ds.zero_stage {value}",
-    "training.offload": "--ds.adam_offload",
+    **_OPTIONS.spell("batch.micro", "model.adapter_rank", "parallelism.zero"),
+    "training.offload": _OPTIONS.format("training.offload", ""),
 }
 _DEEPSPEED = Backend(
     has_library_options=False,
@@ -30,21 +104,27 @@ _DEEPSPEED = Backend(
     rl_defaults=RESIDENT_DEFAULTS,
     rl_memory_options={
         **_MEMORY_OPTIONS,
-        "batch.max_tokens": lambda plan: (
-            f"--train.max_tokens_per_gpu {(plan.batch.max_tokens or 0) // plan.parallelism.context}"
+        **_OPTIONS.spell(
+            "rollout.tensor", "rollout.memory_fraction", "rollout.max_response_length"
         ),
-        "parallelism.recompute": {"full": "--actor.gradient_checkpointing_enable"},
-        "rollout.tensor": "--vllm.tensor_parallel_size {value}",
-        "rollout.memory_fraction": "--vllm.gpu_memory_utilization {value}",
-        "rollout.max_response_length": "--rollout.max_new_tokens {value}",
-        "rollout.sleep": "--vllm.enable_sleep",
-        "rollout.offload": {"optimizer": "--ds.enable_sleep", "reference": "--ref.offload"},
+        "batch.max_tokens": lambda plan: _OPTIONS.format(
+            "batch.max_tokens",
+            (plan.batch.max_tokens or 0) // (plan.parallelism.context * plan.parallelism.tensor),
+        ),
+        "parallelism.recompute": {"full": _OPTIONS.format("parallelism.recompute", "")},
+        "rollout.sleep": _OPTIONS.format("rollout.sleep", ""),
+        "rollout.offload": {
+            state: _OPTIONS.format(f"rollout.offload={state}", "")
+            for state in ("optimizer", "reference")
+        },
     },
 )
 OPENRLHF = Tool(
     name="openrlhf",
     version="3c3be623",
     backends={"deepspeed": _DEEPSPEED},
+    option_names=_OPTIONS,
+    option_defaults={_OPTIONS[key]: value for key, value in _DEFAULTS.items()},
     finetuning=FinetuningDefaults(
         has_fixed_option_names=True,
         trainer_names={

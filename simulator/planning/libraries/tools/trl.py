@@ -23,6 +23,12 @@ TRL_OPTIONS = OptionNames(
         "rollout.tensor": "vllm_tensor_parallel_size",
         "rollout.memory_fraction": "vllm_gpu_memory_utilization",
         "rollout.sleep": "vllm_enable_sleep_mode",
+        "epochs": "num_iterations",
+        "kl_coefficient": "beta",
+        "samples_per_generation": "generation_batch_size",
+        "steps_per_generation": "steps_per_generation",
+        "vllm": "use_vllm",
+        "vllm_mode": "vllm_mode",
         "prompt_limit": "max_prompt_length",
     },
 )

@@ -10,12 +10,23 @@ from __future__ import annotations
 from collections.abc import Mapping
 from dataclasses import replace
 
+from rehearsal.simulator.planning.libraries.families import megatron
 from rehearsal.simulator.planning.libraries.layout_support_check import LibrarySupport, PlanSections
 from rehearsal.simulator.planning.libraries.memory_options import Spelling
 from rehearsal.simulator.planning.libraries.option_names import OptionNames
 from rehearsal.simulator.planning.libraries.tool_record import Backend, FinetuningDefaults, Tool
 
 ACTOR, MODEL, ROLLOUT = (f"actor_rollout_ref.{name}." for name in ("actor", "model", "rollout"))
+FSDP, MEGATRON, REFERENCE = f"{ACTOR}fsdp_config.", f"{ACTOR}megatron.", "actor_rollout_ref.ref."
+TRANSFORMER, DDP = (f"{MEGATRON}override_{name}_config." for name in ("transformer", "ddp"))
+OPTIMIZER = f"{ACTOR}optim.override_optimizer_config."
+MEGATRON_TABLES = (MEGATRON, TRANSFORMER, DDP, f"{ACTOR}optim.", OPTIMIZER)
+"""The tables whose options are fields of Megatron-Core."""
+MEGATRON_DEFAULTS = {
+    "sequence_parallel": True,
+    "use_distributed_optimizer": True,
+    "grad_reduce_in_fp32": True,
+}
 
 VERL_OPTIONS = OptionNames(
     "{name}={value}",
@@ -28,13 +39,16 @@ VERL_OPTIONS = OptionNames(
         "batch.micro": f"{ACTOR}ppo_micro_batch_size_per_gpu",
         "batch.padding=none": f"{MODEL}use_remove_padding",
         "parallelism.recompute": f"{MODEL}enable_gradient_checkpointing",
-        "parallelism.shard": f"{ACTOR}fsdp_config.fsdp_size",
-        "parallelism.reshard": f"{ACTOR}fsdp_config.reshard_after_forward",
-        "parallelism.reduce_each=false": (
-            f"{ACTOR}fsdp_config.use_no_sync_for_gradient_accumulation"
-        ),
-        "parallelism.context": f"{ACTOR}ulysses_sequence_parallel_size",
-        "training.offload_parameters": f"{ACTOR}fsdp_config.offload_policy",
+        "parallelism.shard": f"{FSDP}fsdp_size",
+        "parallelism.reshard": f"{FSDP}reshard_after_forward",
+        "parallelism.reduce_each=false": (f"{FSDP}use_no_sync_for_gradient_accumulation"),
+        "parallelism.context": tuple(f"{t}ulysses_sequence_parallel_size" for t in (ACTOR, FSDP)),
+        "training.precision": (f"{FSDP}dtype", f"{MEGATRON}dtype"),
+        "training.parameter_precision": f"{FSDP}model_dtype",
+        "training.gradient_precision": f"{FSDP}mixed_precision.reduce_dtype",
+        "training.foreach=false": f"{OPTIMIZER}fused",
+        "training.attention_kernel": f"{MODEL}override_config.attn_implementation",
+        "training.offload_parameters": f"{FSDP}offload_policy",
         "training.offload_activations": f"{MODEL}enable_activation_offload",
         "rollout.prompts": "data.train_batch_size",
         "rollout.samples_per_prompt": f"{ROLLOUT}n",
@@ -47,13 +61,43 @@ VERL_OPTIONS = OptionNames(
         "rollout.expert": f"{ROLLOUT}expert_parallel_size",
         "rollout.quantization": f"{ROLLOUT}quantization",
         "rollout.sleep": f"{ROLLOUT}free_cache_engine",
+        "rollout.fp8_cache": tuple(
+            f"{ROLLOUT}engine_kwargs.{engine}.kv_cache_dtype" for engine in ("vllm", "sglang")
+        ),
+        "rollout.offload=weights": (f"{FSDP}param_offload", f"{MEGATRON}param_offload"),
+        "rollout.offload=optimizer": (f"{FSDP}optimizer_offload", f"{MEGATRON}optimizer_offload"),
+        "rollout.offload=reference": tuple(
+            f"{REFERENCE}{engine}.param_offload" for engine in ("fsdp_config", "megatron")
+        ),
         "rollout.max_staleness": "async_training.staleness_threshold",
         "rollout.in_flight_updates": "async_training.partial_rollout",
         "run.steps": "trainer.total_training_steps",
         "prompt_limit": "data.max_prompt_length",
         "prompts_per_update": f"{ACTOR}ppo_mini_batch_size",
         "batch.max_tokens": f"{ACTOR}ppo_max_token_len_per_gpu",
-        "token_budget": f"{ACTOR}ppo_max_token_len_per_gpu",
+        "strategy": (f"{ACTOR}strategy", "model_engine"),
+        "estimator": "algorithm.adv_estimator",
+        "kl_loss": f"{ACTOR}use_kl_loss",
+        "kl_reward": "algorithm.use_kl_in_reward",
+        "epochs": f"{ACTOR}ppo_epochs",
+        "skips_old_policy": (
+            "algorithm.rollout_correction.bypass_mode",
+            "async_training.use_rollout_log_probs",
+        ),
+        "dynamic_batches": f"{ACTOR}use_dynamic_bsz",
+        "dynamic_sampling": "algorithm.filter_groups.enable",
+        "generated_prompts": "data.gen_batch_size",
+        "engine_dp_size": f"{ROLLOUT}data_parallel_size",
+        "engine_has_ep": f"{ROLLOUT}engine_kwargs.vllm.enable_expert_parallel",
+        "engine_pp_size": f"{ROLLOUT}pipeline_model_parallel_size",
+        "v1_trainer": "trainer.use_v1",
+        "mode": "trainer.v1.trainer_mode",
+        "colocate_async_lead": "trainer.v1.colocate_async.num_warmup_batches",
+        "separate_async_lead": "trainer.v1.separate_async.num_warmup_batches",
+        "updates_per_step": "trainer.v1.separate_async.parameter_sync_step",
+        "standalone_nodes": f"{ROLLOUT}nnodes",
+        "standalone_gpus_per_node": f"{ROLLOUT}n_gpus_per_node",
+        "total_prompts": "rollout.total_rollout_steps",
         "batches_per_update": "async_training.require_batches",
         "updates_per_sync": "async_training.trigger_parameter_sync_step",
         "trainer_nodes": "trainer.nnodes",
@@ -75,9 +119,20 @@ _DEFAULTS = {
     "rollout.memory_fraction": 0.5,
     "rollout.max_sequences": 256,
     "rollout.max_staleness": 0.1,
+    "rollout.in_flight_updates": True,
+    "rollout.max_batched_tokens": 8192,
+    "rollout.sleep": True,
+    "training.parameter_precision": "fp32",
+    "training.precision": "bfloat16",
+    "estimator": "gae",
+    "v1_trainer": True,
+    "mode": "sync",
+    "colocate_async_lead": 1,
+    "separate_async_lead": 1,
+    "updates_per_step": 4,
     "prompt_limit": 512,
     "prompts_per_update": 256,
-    "token_budget": 16384,
+    "batch.max_tokens": 16384,
     "batches_per_update": 1,
     "updates_per_sync": 4,
     "trainer_nodes": 1,
@@ -109,6 +164,7 @@ _MEMORY_OPTIONS: Mapping[str, Spelling] = {
 }
 _FSDP = Backend(
     defaults={"parallelism.reduce_each": True},
+    rl_defaults={"training.gradient_precision": "fp32", "training.foreach": True},
     support=LibrarySupport(
         version="verl 0.9.1",
         source="verl/workers/engine/fsdp/",
@@ -140,18 +196,29 @@ _FSDP = Backend(
         "rollout.offload": _spell_offload("fsdp_config"),
     },
 )
-_RECOMPUTE = f"++{ACTOR}megatron.override_transformer_config.recompute_"
+_RECOMPUTE = f"++{TRANSFORMER}recompute_"
+_MEGATRON_LM = next(library for library in megatron.LIBRARIES if library.name == "megatron-lm")
 _MEGATRON = Backend(
+    support=replace(
+        _MEGATRON_LM.support,
+        version="verl 0.9.1",
+        source="verl/workers/engine/megatron/",
+        zero_stages=(0, 1),
+        features=(
+            *("tensor", "pipeline", "context", "expert", "sequence", "expert_tensor"),
+            *("expert_neighbours", "overlap_gather", "stages", "balance", "recompute_modules"),
+        ),
+    ),
     has_library_options=False,
     rl_memory_options={
         **_MEMORY_OPTIONS,
         **{
-            f"parallelism.{axis}": f"{ACTOR}megatron.{axis}_model_parallel_size={{value}}"
+            f"parallelism.{axis}": f"{MEGATRON}{axis}_model_parallel_size={{value}}"
             for axis in ("tensor", "pipeline", "expert")
         },
-        "parallelism.context": f"{ACTOR}megatron.context_parallel_size={{value}}",
-        "parallelism.sequence": f"{ACTOR}megatron.sequence_parallel=True",
-        "parallelism.zero": {1: f"{ACTOR}megatron.use_distributed_optimizer=True"},
+        "parallelism.context": f"{MEGATRON}context_parallel_size={{value}}",
+        "parallelism.sequence": f"{MEGATRON}sequence_parallel=True",
+        "parallelism.zero": {1: f"{MEGATRON}use_distributed_optimizer=True"},
         "parallelism.recompute": {
             "full": f"{_RECOMPUTE}granularity=full {_RECOMPUTE}method=uniform"
             f" {_RECOMPUTE}num_layers=1"

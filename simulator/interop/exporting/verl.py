@@ -1,0 +1,322 @@
+"""Export an RL plan as a Bash script that starts one of verl's trainers with Hydra overrides.
+
+Source: verl 0.9.1, `trainer/config/`, `trainer/ppo/v1/`, `utils/config.py`, and the trainers in
+`experimental/one_step_off_policy` and `fully_async_policy`.
+"""
+
+from __future__ import annotations
+
+import re
+import shlex
+import tomllib
+from collections.abc import Mapping
+from typing import Any
+
+from rehearsal.simulator.errors import PlanIssue
+from rehearsal.simulator.interop.exporting.export_job import ExportJob
+from rehearsal.simulator.interop.exporting.launch_script import build_ray_script
+from rehearsal.simulator.interop.exporting.trainer_arguments import DTYPES, find_dequantization
+from rehearsal.simulator.interop.exporting.verl_trainers import (
+    FSDP_KEYS,
+    MEGATRON_KEYS,
+    Settings,
+    list_fsdp_settings,
+    list_megatron_settings,
+)
+from rehearsal.simulator.interop.importing.tracked_settings import flatten_config
+from rehearsal.simulator.planning.libraries.application import check_library_support
+from rehearsal.simulator.planning.libraries.tools.verl import (
+    ACTOR,
+    FSDP,
+    MEGATRON,
+    MODEL,
+    REFERENCE,
+    ROLLOUT,
+    VERL,
+    VERL_OPTIONS,
+)
+from rehearsal.simulator.planning.objectives import has_reference, other_reference_name
+from rehearsal.simulator.planning.rollout_layout import get_token_budget
+from rehearsal.simulator.planning.tables.rollout import RolloutSection
+from rehearsal.simulator.prediction.rollout.generators import (
+    GeneratorLayout,
+    get_rollout,
+    lay_out_generators,
+)
+
+SUPPORTED_KEYS = (
+    *FSDP_KEYS,
+    *MEGATRON_KEYS,
+    "model.adapter_rank",
+    "model.fused_loss",
+    "training.offload",
+)
+"""Keys that this format expresses, in addition to the layout and `[rollout]`."""
+
+_PROGRAMS = {
+    "one_step_off": "verl.experimental.one_step_off_policy.main_ppo",
+    "fully_async": "verl.experimental.fully_async_policy.fully_async_main",
+}
+_MAIN_PROGRAM = "verl.trainer.main_ppo"
+_OPEN_TABLE = re.compile(r"\.(override_\w+|mixed_precision|engine_kwargs)\.")
+"""The tables whose keys are not in verl's config, so that Hydra needs `++` before them."""
+_CRITIC_TABLES = {
+    FSDP: "critic.fsdp.",
+    MEGATRON: "critic.megatron.",
+    MODEL: "critic.model.",
+    ACTOR: "critic.",
+}
+_DATA_KEYS = ("prompt_length", "response_length", "length_spread", "lengths_file", "oversampling")
+_STATED_KEYS = {
+    *("cluster.nodes", "cluster.devices_per_node", "model.name", "model.file", "model.kernels"),
+    *("model.sequence_length", "model.adapter_rank", "model.adapter_matrices", "model.fused_loss"),
+}
+"""The keys of `[model]` and `[cluster]` that follow from the script's options."""
+_MAX_TO_MEAN_PROMPT = 4
+_MAX_LORA_RANK = 512  # of vLLM
+
+
+def render(job: ExportJob) -> str:
+    """Return the text of the verl launch script for the exported plan."""
+    layout, mode = lay_out_generators(job.plan), _select_mode(get_rollout(job.plan))
+    _check_job(job)
+    _describe_job(job)
+    engine = list_megatron_settings(job) if _uses_megatron(job) else list_fsdp_settings(job)
+    actor = _name_options(engine, _list_micro_batches(job), _list_offload(job))
+    groups = {
+        "STEP_ARGS": _name_options(_list_step(job, mode), _list_placement(job, mode)),
+        "ACTOR_ARGS": actor,
+        "ROLLOUT_ARGS": _name_options(_list_generators(job, layout)),
+    }
+    paths = [VERL_OPTIONS["model.name"]]
+    if job.plan.training.objective == "ppo":
+        groups["CRITIC_ARGS"] = dict(_mirror_for_critic(actor))
+        paths.append("critic.model.path")
+    if job.plan.model.fused_loss:
+        actor[VERL_OPTIONS["model.fused_loss"]] = True
+    arguments = {
+        "DATA_ARGS": [
+            *(f"\"{name}='$MODEL_PATH'\"" for name in paths),
+            '"data.train_files=${TRAIN_FILES:?set it to a Parquet file of prompts}"',
+            '"data.val_files=${VAL_FILES:-$TRAIN_FILES}"',
+            *("trainer.val_before_train=False", "trainer.logger=console"),
+        ],
+        **{
+            name: [_format_override(*item) for item in group.items()]
+            for name, group in groups.items()
+        },
+    }
+    environment = {"CUDA_DEVICE_MAX_CONNECTIONS": "1"} if _uses_megatron(job) else {}
+    if mode == "separate_async":
+        # Without a hybrid engine, this trainer passes an invalid argument to `logger.info`.
+        environment["VERL_LOGGING_LEVEL"] = "WARN"
+    program = f"python3 -m {_PROGRAMS.get(mode, _MAIN_PROGRAM)}"
+    return build_ray_script(job, program, arguments, environment, _format_model_path(job))
+
+
+def _uses_megatron(job: ExportJob) -> bool:
+    return "megatron-lm" in job.library.export_formats
+
+
+def _select_mode(rollout: RolloutSection) -> str:
+    """Return the V1 trainer's mode for a scheme, or the experimental trainer if it has none."""
+    if not rollout.gpus:
+        return "colocate_async" if rollout.max_staleness else "sync"
+    if rollout.has_in_flight_updates:
+        return "separate_async"
+    return "one_step_off" if rollout.max_staleness == 1 else "fully_async"
+
+
+def _check_job(job: ExportJob) -> None:
+    training, model = job.plan.training, job.plan.model
+    for issue in check_library_support(job.plan.source.replace({"training.tool": VERL.name})):
+        hint = f'{issue.hint}; with training.tool = "verl", search keeps to its layouts'
+        job.issues.append(PlanIssue(issue.key, issue.problem, hint))
+    is_copy = training.reference_model == "copy" and model.adapter_rank is not None
+    if is_copy or other_reference_name(training):
+        job.reject("training.reference_model", "use true or false")
+    if find_dequantization(job):
+        job.issues.append(
+            PlanIssue("model.quantization", "verl cannot train on quantized weights", "use 16 bits")
+        )
+    if (model.adapter_rank or 0) > _MAX_LORA_RANK:
+        job.reject("model.adapter_rank", f"vLLM takes at most {_MAX_LORA_RANK}")
+
+
+def _describe_job(job: ExportJob) -> None:
+    """Add the instructions, and the plan's facts about its data, checkpoint and hardware."""
+    job.add_note(
+        f"It is written for verl {VERL.version} with vLLM. Set MODEL_PATH to the checkpoint and",
+        "TRAIN_FILES to your prompts, and add your reward function and learning rate.",
+    )
+    plan = job.plan.source
+    for key, value in flatten_config(tomllib.loads(plan.dump())):
+        section, _, name = key.partition(".")
+        is_described = section in {"model", "cluster"} and key not in _STATED_KEYS
+        is_data = section == "rollout" and name in _DATA_KEYS
+        if (is_described or is_data) and plan.is_written(key):
+            job.assumed_values[key] = value
+
+
+def _format_model_path(job: ExportJob) -> list[str]:
+    model = job.plan.model
+    name = (model.file or "").removesuffix("/config.json") or model.name
+    if name is None:
+        return [': "${MODEL_PATH:?set it to a checkpoint of this architecture}"']
+    return [f"PLAN_MODEL={shlex.quote(name)}", 'MODEL_PATH="${MODEL_PATH:-$PLAN_MODEL}"']
+
+
+def _name_options(*groups: Settings) -> dict[str, Any]:
+    return {
+        VERL_OPTIONS[key] if key in VERL_OPTIONS.names else key: value
+        for settings in groups
+        for key, value in settings
+    }
+
+
+def _format_override(name: str, value: object) -> str:
+    """Format an override, quoted for Hydra and then for the shell.
+
+    >>> print(_format_override("a.override_config.modules", ["moe", "mlp"]))
+    '++a.override_config.modules=[moe,mlp]'
+    """
+    items = map(str, value if isinstance(value, list) else [value])
+    text = ",".join(item if re.fullmatch(r"[\w.:/-]+", item) else f'"{item}"' for item in items)
+    prefix = "++" if _OPEN_TABLE.search(name) else ""
+    return shlex.quote(f"{prefix}{name}={f'[{text}]' if isinstance(value, list) else text}")
+
+
+def _mirror_for_critic(actor: Mapping[str, Any]) -> Settings:
+    """Give the critic the actor's layout and micro-batches, as a plan does."""
+    for name, value in actor.items():
+        if table := next(filter(name.startswith, _CRITIC_TABLES), None):
+            yield _CRITIC_TABLES[table] + name.removeprefix(table), value
+
+
+def _list_step(job: ExportJob, mode: str) -> Settings:
+    rollout, training = get_rollout(job.plan), job.plan.training
+    mini_batch, remainder = divmod(job.plan.batch.global_, rollout.samples_per_prompt)
+    if remainder:
+        hint = f"verl counts an update in prompts: use a multiple of {rollout.samples_per_prompt}"
+        job.reject("batch.global", hint)
+    yield "estimator", "gae" if training.objective == "ppo" else "grpo"
+    yield "kl_loss", has_reference(training)
+    yield "rollout.prompts", 0 if mode == "fully_async" else rollout.prompts
+    yield "rollout.samples_per_prompt", rollout.samples_per_prompt
+    yield "prompts_per_update", mini_batch
+    yield "prompt_limit", _MAX_TO_MEAN_PROMPT * round(rollout.prompt_length)
+    yield "rollout.max_response_length", rollout.max_response_length
+    if mode == "fully_async":
+        yield "total_prompts", job.train_steps * rollout.prompts
+    else:
+        yield "run.steps", job.train_steps
+    if rollout.oversampling > 1:
+        if mode in _PROGRAMS:
+            job.reject("rollout.oversampling", f"verl's {mode} trainer has no dynamic sampling")
+        yield "dynamic_sampling", True
+
+
+def _list_placement(job: ExportJob, mode: str) -> Settings:
+    rollout, trainer = get_rollout(job.plan), job.plan.cluster
+    num_updates = rollout.num_samples // job.plan.batch.global_
+    yield "trainer_nodes", trainer.nodes
+    yield "trainer_gpus_per_node", trainer.devices_per_node
+    if rollout.gpus:
+        role = "rollout" if mode in _PROGRAMS else "standalone"
+        gpus_per_node = _count_generator_gpus_per_node(job)
+        yield f"{role}_nodes", rollout.gpus // gpus_per_node
+        yield f"{role}_gpus_per_node", gpus_per_node
+        yield "actor_rollout_ref.hybrid_engine", False
+        yield f"{ROLLOUT}checkpoint_engine.backend", "nccl"
+    if mode in _PROGRAMS:
+        yield "skips_old_policy", False
+    else:
+        yield "mode", mode
+    if mode in {"colocate_async", "separate_async"}:
+        yield f"{mode}_lead", rollout.max_staleness
+    if mode == "separate_async":
+        yield "updates_per_step", num_updates
+    elif mode == "fully_async":
+        yield "updates_per_sync", num_updates
+        yield "rollout.max_staleness", rollout.max_staleness
+        yield "rollout.in_flight_updates", False
+    elif mode == "one_step_off":
+        yield "hydra.searchpath", ["pkg://verl.trainer.config"]  # its own works only in a checkout
+
+
+def _count_generator_gpus_per_node(job: ExportJob) -> int:
+    """Return the GPUs that the trainer leaves on a node, or all if generators have whole nodes."""
+    return job.gpus_per_node - job.plan.cluster.devices_per_node or job.gpus_per_node
+
+
+def _list_micro_batches(job: ExportJob) -> Settings:
+    plan, batch, cp_size = job.plan, job.plan.batch, job.plan.parallelism.context
+    if budget := get_token_budget(batch, job.model.tokens_per_sample):
+        yield "dynamic_batches", True
+        yield "batch.max_tokens", -(-budget // cp_size)
+        longest_prompt = budget - get_rollout(plan).max_response_length
+        if longest_prompt < _MAX_TO_MEAN_PROMPT * get_rollout(plan).prompt_length:
+            job.add_note(
+                f"Raise the token budget if a prompt has more than {longest_prompt} tokens."
+            )
+        return
+    if batch.padding == "max-length":
+        job.reject(
+            "batch.padding", 'verl pads at most to the longest sample: use "longest" or "none"'
+        )
+    if not _uses_megatron(job) and get_rollout(plan).num_samples % plan.world_size:
+        job.reject("rollout.prompts", f"verl needs a multiple of {plan.world_size} samples a step")
+    yield "batch.micro", batch.micro
+    for table in (ROLLOUT, REFERENCE):
+        yield f"{table}log_prob_micro_batch_size_per_gpu", batch.micro
+    if batch.padding == "longest":
+        if cp_size > 1:
+            job.reject("batch.padding", 'context parallelism needs "none" or "packed"')
+        yield "batch.padding=none", False
+        if _uses_megatron(job):
+            yield f"{MEGATRON}use_remove_padding", False
+            yield f"{MEGATRON}pad_bshd_to_minibatch_max", False
+
+
+def _list_offload(job: ExportJob) -> Settings:
+    states = get_rollout(job.plan).offload or ()
+    is_megatron = _uses_megatron(job)
+    for state in ("weights", "optimizer", "reference") if is_megatron else ("weights", "optimizer"):
+        fsdp_name, megatron_name = VERL_OPTIONS.accepted(f"rollout.offload={state}")
+        yield megatron_name if is_megatron else fsdp_name, state in states
+    has_copy = has_reference(job.plan.training) and not job.plan.model.adapter_rank
+    if has_copy and not is_megatron and "reference" not in states:
+        job.add_note(
+            'verl keeps the reference model on the host: add "reference" to rollout.offload.'
+        )
+
+
+def _list_generators(job: ExportJob, layout: GeneratorLayout) -> Settings:
+    rollout = get_rollout(job.plan)
+    engine_size, gpus_per_node = (
+        max(layout.tp_size, rollout.expert),
+        _count_generator_gpus_per_node(job),
+    )
+    if engine_size % gpus_per_node and gpus_per_node % engine_size:
+        problem = f"verl cannot place generators of {engine_size} GPUs on nodes of {gpus_per_node}"
+        job.issues.append(PlanIssue("rollout.tensor", problem, "use a divisor or a multiple"))
+    yield f"{ROLLOUT}name", "vllm"
+    if job.plan.training.precision == "fp16":
+        yield f"{ROLLOUT}dtype", DTYPES["fp16"]
+    yield "rollout.tensor", layout.tp_size
+    if rollout.expert > 1:
+        yield "engine_dp_size", rollout.expert // layout.tp_size
+        yield "rollout.expert", rollout.expert
+    yield "rollout.memory_fraction", layout.memory_fraction
+    yield "rollout.cuda_graph=false", not rollout.cuda_graph
+    yield "rollout.max_sequences", rollout.max_sequences
+    yield "rollout.max_batched_tokens", rollout.max_batched_tokens
+    if not rollout.gpus:
+        yield "rollout.sleep", rollout.sleep
+    if rollout.quantization not in {None, "none"}:
+        job.require("rollout.quantization", "none", "fp8")
+        yield "rollout.quantization", "fp8"
+    if rollout.fp8_cache:
+        yield "rollout.fp8_cache", "fp8"
+    if job.plan.model.adapter_rank:
+        yield f"{ROLLOUT}load_format", "safetensors"  # so that only the adapters are synchronized

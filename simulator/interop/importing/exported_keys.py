@@ -1,0 +1,42 @@
+"""Read back the plan keys that `simulate export` lists in comments, as no option states them."""
+
+from __future__ import annotations
+
+import re
+from itertools import takewhile
+
+from rehearsal.simulator.interop.conventions import ASSUMED_KEYS_HEADER, DEEPSPEED_COMMENT_KEY
+from rehearsal.simulator.interop.importing.job_files import InputFile, JobFiles
+from rehearsal.simulator.interop.importing.plan_builder import PlanBuilder
+from rehearsal.simulator.planning.text.overrides import to_overrides
+
+_KEY_LINE = re.compile(r"  \w+(\.\w+)+ = .+")
+
+
+def read_exported_keys(files: JobFiles, builder: PlanBuilder) -> None:
+    """Set these keys as if the user had given them, but before those of `--set`."""
+    for comments in map(_list_comments, files):
+        if ASSUMED_KEYS_HEADER not in comments:
+            continue
+        lines = takewhile(_KEY_LINE.fullmatch, comments[comments.index(ASSUMED_KEYS_HEADER) + 1 :])
+        for change in to_overrides([line.strip().replace(" = ", "=", 1) for line in lines]):
+            if not _is_replaced(change.key, builder):
+                builder.set(change.key, change.value, "from the exported file's comments")
+    builder.user_keys = frozenset(builder.values)
+
+
+def _is_replaced(key: str, builder: PlanBuilder) -> bool:
+    """Return whether the user has set another key that excludes this one."""
+    if key.startswith("model."):
+        return builder.has_user_model
+    if key == "rollout.lengths_file":
+        return "rollout.response_length" in builder.user_keys
+    is_length = key in {"rollout.response_length", "rollout.length_spread"}
+    return is_length and "rollout.lengths_file" in builder.user_keys
+
+
+def _list_comments(file: InputFile) -> list[str]:
+    comments = file.content.get(DEEPSPEED_COMMENT_KEY)
+    if isinstance(comments, list):
+        return list(map(str, comments))
+    return [line[2:] for line in file.text.splitlines() if line.startswith("# ")]

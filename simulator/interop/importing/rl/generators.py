@@ -1,0 +1,121 @@
+"""Import the settings of an RL job's inference engines, and the GPUs that they run on."""
+
+from __future__ import annotations
+
+from math import gcd, prod
+
+from rehearsal.simulator.interop.importing.cluster_inference import (
+    DEFAULT_GPUS_PER_NODE,
+    ClusterSize,
+    add_default_network,
+    guess_device,
+)
+from rehearsal.simulator.interop.importing.launch_command import LaunchCommand
+from rehearsal.simulator.interop.importing.megatron.command_options import CommandOptions
+from rehearsal.simulator.interop.importing.plan_builder import PlanBuilder
+from rehearsal.simulator.interop.importing.rl.tool_options import ToolOptions
+from rehearsal.simulator.interop.importing.value_parsing import match_first, parse_int
+
+_QUANTIZATIONS = {
+    "fp8": "fp8",
+    "int8|w8a": "int8",
+    "int4|w4a|awq|gptq": "int4",
+    "fp4|nf4|bitsandbytes": "nf4",
+    "^(b?float16|float32|auto|)$": "",
+}
+"""The format of a generator's weights by name pattern; empty if they are not quantized."""
+
+
+def read_engine(options: ToolOptions) -> None:
+    """Read the options that every tool passes on to vLLM or SGLang."""
+    builder = options.builder
+    if parse_int(options.get_raw("rollout.tensor")) is not None:
+        options.get_count("rollout.tensor")  # records an error if it is below 1
+    for key in ("rollout.tensor", "rollout.max_sequences", "rollout.max_batched_tokens"):
+        options.set(key, options.get_int(key))
+    options.set("rollout.memory_fraction", options.get_float("rollout.memory_fraction"))
+    options.set("rollout.cuda_graph=false", not options.get_bool("rollout.cuda_graph=false"))
+    ep_size = options.get_int("rollout.expert") or 1
+    dp_size = options.get_int("engine_dp_size") or 1
+    if options.get_bool("engine_has_ep"):
+        ep_size = builder.get_int("rollout.tensor") * dp_size
+    if ep_size > 1:
+        builder.set("rollout.expert", ep_size)
+    weight_format = match_first(_QUANTIZATIONS, options.get_text("rollout.quantization"))
+    if weight_format is None:
+        reason = "this format is modelled in 16 bits"
+        builder.warn(options.describe("rollout.quantization"), reason, "rollout.quantization")
+    builder.set("rollout.quantization", weight_format or None)
+    if "fp8" in options.get_text("rollout.fp8_cache"):
+        builder.set("rollout.fp8_cache", True)
+    options.warn_if_above_one("engine_pp_size", "generators are modelled without a pipeline")
+
+
+def set_eager_generation(setting: str, builder: PlanBuilder) -> None:
+    """Model a job that generates with the trained model itself, because of `setting`."""
+    builder.set("rollout.tensor", 1)
+    builder.set("rollout.cuda_graph", False)
+    builder.set("rollout.sleep", True, "generate frees its KV cache")
+    reason = "transformers' generate is modelled as vLLM without CUDA graphs, which is faster"
+    builder.warn(setting, reason)
+
+
+def read_size(options: ToolOptions, role: str) -> ClusterSize:
+    """Return the nodes and GPUs per node of a role, such as `trainer`."""
+    return ClusterSize(
+        options.get_count(f"{role}_nodes"), options.get_count(f"{role}_gpus_per_node")
+    )
+
+
+def set_cluster(size: ClusterSize, builder: PlanBuilder, note: str = "") -> None:
+    """Set the plan's GPUs and network. The size includes the GPUs that only generate."""
+    guess_device(builder)
+    builder.set("cluster.nodes", size.num_nodes, note)
+    builder.set("cluster.devices_per_node", size.gpus_per_node, note)
+    add_default_network(builder)
+
+
+def set_separate_gpus(
+    trainer: ClusterSize,
+    generators: ClusterSize,
+    launch: LaunchCommand | None,
+    builder: PlanBuilder,
+) -> None:
+    """Set the cluster of a job whose generators have their own GPUs."""
+    size = add_generator_gpus(trainer, generators, launch, builder)
+    set_cluster(size, builder, "the trainer's and the generators' GPUs together")
+    builder.set("rollout.gpus", prod(generators))
+
+
+def add_generator_gpus(
+    trainer: ClusterSize,
+    generators: ClusterSize,
+    launch: LaunchCommand | None,
+    builder: PlanBuilder,
+) -> ClusterSize:
+    """Return the cluster size for trainer and generators. They share nodes that hold both."""
+    num_gpus = prod(generators)
+    combined_per_node = trainer.gpus_per_node + num_gpus // trainer.num_nodes
+    if trainer.num_nodes == generators.num_nodes and combined_per_node <= _find_node_size(
+        launch, builder
+    ):
+        return ClusterSize(trainer.num_nodes, combined_per_node)
+    if num_gpus % trainer.gpus_per_node:
+        reason = "all nodes of a plan have the same size, so the plan's differ from the job's"
+        builder.warn(
+            f"{num_gpus} generator GPUs with trainer nodes of {trainer.gpus_per_node}", reason
+        )
+        if num_gpus % trainer.num_nodes == 0:
+            return ClusterSize(trainer.num_nodes, combined_per_node)
+    gpus_per_node = gcd(num_gpus, trainer.gpus_per_node)
+    return ClusterSize((prod(trainer) + num_gpus) // gpus_per_node, gpus_per_node)
+
+
+def _find_node_size(launch: LaunchCommand | None, builder: PlanBuilder) -> int:
+    """Return the GPUs of a node, as the user, Ray or Slurm has them."""
+    if "cluster.devices_per_node" in builder.user_keys:
+        return builder.get_int("cluster.devices_per_node")
+    if launch is None:
+        return DEFAULT_GPUS_PER_NODE
+    sizes = (CommandOptions(c).get_int("num-gpus") for c in launch.script_commands if "ray" in c)
+    return next(filter(None, sizes), launch.slurm.gpus_per_node or DEFAULT_GPUS_PER_NODE)

@@ -1,0 +1,66 @@
+"""Choose the importer of an RL job."""
+
+from __future__ import annotations
+
+from pathlib import Path
+
+from rehearsal.simulator.interop.importing.job_files import FileKind, JobFiles
+from rehearsal.simulator.interop.importing.launch_command import LaunchCommand
+from rehearsal.simulator.interop.importing.megatron.command_options import CommandOptions
+from rehearsal.simulator.interop.importing.plan_builder import PlanBuilder
+from rehearsal.simulator.interop.importing.rl.nemo_rl import find_nemo_rl_config, read_nemo_rl
+from rehearsal.simulator.interop.importing.rl.openrlhf import is_openrlhf_job, read_openrlhf
+from rehearsal.simulator.interop.importing.rl.slime import is_slime_job, read_slime
+from rehearsal.simulator.interop.importing.rl.unknown_tools import (
+    refuse_named_tool,
+    refuse_rl_settings,
+)
+from rehearsal.simulator.interop.importing.rl.verl import is_verl_job, read_verl
+from rehearsal.simulator.interop.importing.tracked_settings import flatten_config
+from rehearsal.simulator.interop.logs.megatron import to_options
+
+
+def read_rl_tool(
+    files: JobFiles, launch: LaunchCommand | None, builder: PlanBuilder
+) -> tuple[FileKind, ...]:
+    """Import a job of a tool that is built for RL, if it is one; return the file kinds used.
+
+    The GRPO of TRL and ms-swift extends their fine-tuning, whose importers read it.
+
+    Raises:
+        PlanError: It is the job of a tool that has no importer.
+    """
+    if is_verl_job(files, launch):
+        read_verl(files, launch, builder)
+        return ("verl",)
+    if config := find_nemo_rl_config(files, launch):
+        read_nemo_rl(config, files, launch, builder)
+        return ("nemo-rl",)
+    command = launch.options if launch else CommandOptions([])
+    if files.printed.megatron:
+        command, _ = to_options(files.printed.megatron)
+    if is_slime_job(command):
+        read_slime(command, files, launch, builder)
+        return ("script",)
+    if launch and is_openrlhf_job(launch):
+        read_openrlhf(files, launch, builder)
+        return ("script",)
+    if "training.objective" not in builder.user_keys:
+        for words in (list(command.unread_names()), *(launch.script_commands if launch else ())):
+            refuse_named_tool(" ".join(words), Path(builder.source))
+    return ()
+
+
+def refuse_unread_rl(files: JobFiles, launch: LaunchCommand | None, builder: PlanBuilder) -> None:
+    """Raise `PlanError` if a job has RL options, but was imported without generation.
+
+    A known tool's own options state its method, and so does the user's `training.objective`.
+    """
+    is_refused = any(issue.key == "training.objective" for issue in builder.issues)
+    if "training.objective" in builder.user_keys or "training.tool" in builder.values or is_refused:
+        return
+    for file in files:
+        settings = {**dict(flatten_config(file.content)), **files.printed.settings}
+        if launch and file.kind == "script":
+            settings |= CommandOptions(launch.words).consume_unread() | launch.overrides
+        refuse_rl_settings(settings, file.path)
