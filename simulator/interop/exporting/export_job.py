@@ -80,12 +80,12 @@ class ExportJob:
     @property
     def gpus_per_node(self) -> int:
         """Number of processes on each node."""
-        return self.plan.source.cluster.devices_per_node
+        return self.plan.cluster.devices_per_node
 
     @property
     def num_nodes(self) -> int:
         """Number of nodes that the job uses."""
-        return self.plan.source.cluster.nodes
+        return self.plan.cluster.nodes
 
     @property
     def train_steps(self) -> int:

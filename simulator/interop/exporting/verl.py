@@ -36,7 +36,7 @@ from rehearsal.simulator.planning.libraries.tools.verl import (
     VERL_OPTIONS,
 )
 from rehearsal.simulator.planning.objectives import has_reference, other_reference_name
-from rehearsal.simulator.planning.rollout_layout import get_token_budget
+from rehearsal.simulator.planning.rollout_layout import get_token_budget, trainer_cluster
 from rehearsal.simulator.planning.tables.rollout import RolloutSection
 from rehearsal.simulator.prediction.rollout.generators import (
     GeneratorLayout,
@@ -217,7 +217,8 @@ def _list_step(job: ExportJob, mode: str) -> Settings:
 
 
 def _list_placement(job: ExportJob, mode: str) -> Settings:
-    rollout, trainer = get_rollout(job.plan), job.plan.cluster
+    rollout = get_rollout(job.plan)
+    trainer = trainer_cluster(job.plan.cluster, rollout)
     num_updates = rollout.num_samples // job.plan.batch.global_
     yield "trainer_nodes", trainer.nodes
     yield "trainer_gpus_per_node", trainer.devices_per_node
@@ -246,7 +247,8 @@ def _list_placement(job: ExportJob, mode: str) -> Settings:
 
 def _count_generator_gpus_per_node(job: ExportJob) -> int:
     """Return the GPUs that the trainer leaves on a node, or all if generators have whole nodes."""
-    return job.gpus_per_node - job.plan.cluster.devices_per_node or job.gpus_per_node
+    trainer = trainer_cluster(job.plan.cluster, get_rollout(job.plan))
+    return job.gpus_per_node - trainer.devices_per_node or job.gpus_per_node
 
 
 def _list_micro_batches(job: ExportJob) -> Settings:
