@@ -136,6 +136,10 @@ class ContinuousBatchingGenerator:
                 self.totals.busy_time += elapsed
                 return elapsed, finished_shards
 
+    def drop_cache(self) -> None:
+        """Return the running responses to the front of the queue, with their tokens so far."""
+        self._waiting.extendleft([self._remove(key) for key in reversed([*self._running])])
+
     def _count_cache_bytes(self) -> tuple[Bytes, Bytes]:
         """Return the KV cache bytes in use, and the bytes that the next iteration adds."""
         token_bytes, window_token_bytes = self._costs.cache_bytes

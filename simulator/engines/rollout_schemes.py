@@ -7,10 +7,11 @@ training is synchronous: generation and training alternate, on the same GPUs or 
 
 By default, the weight sync waits until the generators have finished all submitted batches. With
 in-flight updates, the generators pause in the middle of their responses, and keep their KV cache.
+Colocated ones pause as soon as the trainer has its batch, and lose their cache.
 
 `FixedTimeGenerator` replaces the inference engine when the generation time is given.
 
-Source: NVIDIA-NeMo/RL v0.5.0, `algorithms/async_utils.py`.
+Source: NVIDIA-NeMo/RL v0.5.0, `algorithms/async_utils.py`; verl 0.9.1, `PPOTrainerColocateAsync`.
 """
 
 from __future__ import annotations
@@ -58,6 +59,9 @@ class Generator(Protocol):
             The elapsed time, and the shards that were completed.
         """
 
+    def drop_cache(self) -> None:
+        """Free the KV cache, so that unfinished responses have to be prefilled again."""
+
 
 class FixedTimeGenerator:
     """A `Generator` that produces one batch after another, each in `batch_time`."""
@@ -87,6 +91,9 @@ class FixedTimeGenerator:
         shard = GeneratedShard(self._steps.popleft(), {self._version: self._num_samples})
         elapsed, self._remaining_time, self._version = self._remaining_time, self._batch_time, None
         return elapsed, [shard]
+
+    def drop_cache(self) -> None:
+        """Do nothing, since the batch time is fixed."""
 
 
 class TrainerTimes(NamedTuple):
@@ -182,12 +189,16 @@ def simulate_scheme(  # noqa: PLR0913 - generators, trainer, scheme and the leng
     has_in_flight_updates: bool,
     num_steps: int,
     num_warmup_steps: int = 0,
+    is_colocated: bool = False,
 ) -> SchemeRun:
     """Simulate `num_warmup_steps` and then `num_steps` RL steps."""
     loop = _TrainingLoop(generators, times, max_staleness, has_in_flight_updates)
     trainer = loop.env.process(loop.train(num_warmup_steps + num_steps))
-    for index in range(len(generators)):
-        loop.env.process(loop.generate(index))
+    if is_colocated and max_staleness:
+        loop.env.process(loop.generate_in_turns())
+    else:
+        for index in range(len(generators)):
+            loop.env.process(loop.generate(index))
     loop.env.run(until=trainer)
     return SchemeRun(
         len(generators),
@@ -257,6 +268,34 @@ class _TrainingLoop:
             for shard in shards:
                 unfinished_steps.remove(shard.step)
                 self._collect_shard(shard)
+
+    def generate_in_turns(self) -> _Process:
+        """Run all generators until the trainer's next batch is complete, and then let it train."""
+        while True:
+            shards: list[GeneratedShard] = []
+            times = [0.0] * len(self._generators)
+            for index, unfinished_steps in enumerate(self._unfinished_steps):
+                while self._version in unfinished_steps:
+                    times[index] += self._advance(index, inf, shards)
+            turn_time, now = max(times), self.env.now
+            for index, generator in enumerate(self._generators):
+                while times[index] < turn_time and not generator.is_idle:
+                    times[index] += self._advance(index, turn_time - times[index], shards)
+                generator.drop_cache()
+                end = now + min(times[index], turn_time)
+                self.generator_spans.append(GeneratorSpan(index, self._version, now, end))
+            new_weights = self._new_weights
+            yield self.env.timeout(turn_time)
+            for shard in shards:
+                self._collect_shard(shard)
+            yield new_weights
+
+    def _advance(self, index: int, duration: Seconds, shards: list[GeneratedShard]) -> Seconds:
+        """Run a generator, add the shards that it completes to `shards`, and return the time."""
+        elapsed, completed = self._generators[index].run(duration, self._version)
+        self._unfinished_steps[index] -= {shard.step for shard in completed}
+        shards += completed
+        return elapsed
 
     def _lookahead_time(self, index: int) -> Seconds:
         """Return how far a generator can be simulated ahead without missing a weight update."""

@@ -25,7 +25,7 @@ Ladder = list[Change]
 TRAINING_KEYS = frozenset(
     {
         *("model.adapter_rank", "model.quantization", "model.sequence_length"),
-        *("training.optimizer", "training.precision"),
+        *("training.optimizer", "training.precision", "rollout.max_response_length"),
     }
 )
 """Keys that change what is learned, and not only how it is computed."""
@@ -49,14 +49,13 @@ class MemorySavers:
 
     def _supported(self, ladders: Iterable[Iterable[Change]]) -> list[Ladder]:
         """Return the non-empty ladders, each with the rungs that the library has options for."""
-
-        def has_options(change: Change) -> bool:
-            # The other keys of a rung are what its first one requires.
-            key, value = next(iter(change.items()))
-            return self._options is None or self._options.has_option(key, value)
-
-        rungs = ([change for change in ladder if has_options(change)] for ladder in ladders)
+        rungs = (list(filter(self._has_options, ladder)) for ladder in ladders)
         return [ladder for ladder in rungs if ladder]
+
+    def _has_options(self, change: Change) -> bool:
+        # The other keys of a rung are what its first one requires.
+        key, value = next(iter(change.items()))
+        return self._options is None or self._options.has_option(key, value)
 
     def list_adjustments(self) -> list[Ladder]:
         """Return the ladders that keep the layout, from the least to the most costly in time."""
@@ -66,8 +65,10 @@ class MemorySavers:
         plan, model = self._plan, self._resolved.built_model
         parallelism, shape = plan.parallelism, model.shape
         if shape and not shape.is_classifier and not shape.has_liger:
-            if plan.model.kernels in HF_KERNELS and shape.family == "llama":
-                yield [{"model.kernels": "liger"}]
+            liger = {"model.kernels": "liger"}
+            has_liger = plan.model.kernels in HF_KERNELS and shape.family == "llama"
+            if has_liger and self._has_options(liger):
+                yield [liger]
             elif shape.loss_kernels not in {"engine", "compiled", "xla"}:
                 yield [{"model.fused_loss": True}]
         if plan.training.objective == "dpo" and has_reference(plan.training):
@@ -82,10 +83,14 @@ class MemorySavers:
             yield [{"parallelism.shard": parallelism.num_replicas}]
         if self._defers_gradient_reduction():
             yield [{"parallelism.reduce_each": True}]
-        micro, per_replica = self._resolved.batch.micro, plan.batch.global_ // parallelism.data
-        sizes = {1, *(micro >> shift for shift in range(1, micro.bit_length()))} - {micro}
-        yield [{"batch.micro": n} for n in sorted(sizes, reverse=True) if per_replica % n == 0]
+        yield self._list_smaller_micro_batches()
         yield [{"parallelism.recompute": mode} for mode in self._iter_recompute_modes()]
+
+    def _list_smaller_micro_batches(self) -> Ladder:
+        micro = self._resolved.batch.micro
+        per_replica = self._plan.batch.global_ // self._plan.parallelism.data
+        sizes = {1, *(micro >> shift for shift in range(1, micro.bit_length()))} - {micro}
+        return [{"batch.micro": n} for n in sorted(sizes, reverse=True) if per_replica % n == 0]
 
     def _defers_gradient_reduction(self) -> bool:
         """Return whether unsharded gradients accumulate, now or after the switch of library."""
@@ -181,5 +186,10 @@ class MemorySavers:
         lora: Change = {} if plan.model.adapter_rank else {"model.adapter_rank": _LORA_RANK}
         qlora: Ladder = [{**lora, "model.quantization": "nf4"}]
         yield [lora] * bool(lora) + qlora * (plan.model.quantization in {None, "none", "int8"})
+        yield self._list_shorter_samples()
+
+    def _list_shorter_samples(self) -> Ladder:
+        shape = self._resolved.built_model.shape
+        assert shape is not None
         lengths = (shape.sequence_length // factor for factor in _FACTORS)
-        yield [{"model.sequence_length": n} for n in lengths if n >= _MIN_SEQUENCE_LENGTH]
+        return [{"model.sequence_length": n} for n in lengths if n >= _MIN_SEQUENCE_LENGTH]

@@ -28,6 +28,7 @@ from rehearsal.simulator.planning.libraries.registry import resolve_library
 from rehearsal.simulator.planning.non_blocking_network import with_ideal_switch
 from rehearsal.simulator.planning.plan import Plan
 from rehearsal.simulator.planning.resolved_plan import ResolvedPlan
+from rehearsal.simulator.planning.rollout_layout import get_token_budget
 from rehearsal.simulator.planning.variants import Variant
 from rehearsal.simulator.prediction.freeze import freeze_plan
 from rehearsal.simulator.prediction.memory_savers import (
@@ -41,7 +42,12 @@ from rehearsal.simulator.prediction.peak_memory import (
     find_worst_device,
     iter_plans_by_device,
 )
-from rehearsal.simulator.prediction.resolve import automatic_values, resolve_plan
+from rehearsal.simulator.prediction.resolve import (
+    automatic_values,
+    find_rl_memory,
+    find_utilization,
+    resolve_plan,
+)
 from rehearsal.simulator.prediction.results.timed_step import time_step
 from rehearsal.simulator.prediction.step.job import add_schedule, partition_plan
 from rehearsal.topologies.units import Bytes, Ratio, Seconds
@@ -61,7 +67,7 @@ class Remedy(NamedTuple):
         host_memory_bytes: The RAM that offloading takes on one node.
         fits: `close` if the new peak is within the prediction error of the capacity.
         step_time_ratio: The new step time over the one that the plan would have if it fit, both on
-            a non-blocking network; None for asynchronous training.
+            a non-blocking network; None for asynchronous training and for RL.
     """
 
     change: dict[str, Any]
@@ -74,7 +80,10 @@ class Remedy(NamedTuple):
     @property
     def changes_training(self) -> bool:
         """Whether the model would learn differently, as with LoRA or shorter samples."""
-        return not TRAINING_KEYS.isdisjoint(self.change)
+        keys = self.change.keys() & TRAINING_KEYS
+        if "batch.max_tokens" in self.change:  # a sequence length was the old token budget
+            keys.discard("model.sequence_length")
+        return bool(keys)
 
     @property
     def other_library(self) -> str | None:
@@ -93,7 +102,7 @@ def find_remedies(plan: ResolvedPlan) -> list[Remedy]:
     The first group keeps the training and the library, the second needs another library, and the
     third changes the training. For a plan that only risks an OOM, each leaves a safe margin.
     """
-    utilization = find_worst_device(plan, stops_at_oom=True).utilization
+    utilization = find_utilization(plan)
     if utilization <= _SAFE_UTILIZATION:
         return []
     search = _RemedySearch(plan, _MAX_UTILIZATION if utilization > 1 else _SAFE_UTILIZATION)
@@ -104,6 +113,8 @@ def find_remedies(plan: ResolvedPlan) -> list[Remedy]:
             for change in changes
             if not any(remedy.change.items() <= change.items() for remedy in remedies)
         )
+    if plan.source.rollout:  # they are ranked by the update, which is only a part of the step
+        return [remedy._replace(step_time_ratio=None) for remedy in remedies]
     return remedies
 
 
@@ -120,6 +131,9 @@ class _RemedySearch:
         self._resolved, self._max_utilization = plan, max_utilization
         # `replace` drops the automatic choices.
         self._plan = _without_written_defaults(plan.source.replace())
+        self._kept: dict[str, Any] = {"batch.micro": plan.batch.micro}
+        if plan.source.rollout and get_token_budget(plan.batch, plan.built_model.tokens_per_sample):
+            self._kept["batch.padding"] = "packed"  # or `batch.micro` would count samples
         self._known_issues = {issue.problem for issue in check_library_support(plan.source)}
         self._utilizations: dict[frozenset[tuple[str, Any]], Ratio] = {}
 
@@ -127,10 +141,17 @@ class _RemedySearch:
     def _step_time(self) -> Seconds:
         return _time_ideal_step(self._resolved)
 
+    def _build_savers(self, library: str | None) -> MemorySavers:
+        if self._plan.rollout is None:
+            return MemorySavers(self._plan, self._resolved, library)
+        from rehearsal.simulator.prediction.rollout.memory_savers import RolloutMemorySavers  # noqa: PLC0415 - only RL needs it
+
+        return RolloutMemorySavers(self._plan, self._resolved, library)
+
     def iter_groups(self) -> Iterator[list[Change]]:
         """Yield the changes that fit, for each of the groups of `find_remedies`."""
         library = self._plan.training.library
-        savers = MemorySavers(self._plan, self._resolved, library)
+        savers = self._build_savers(library)
         adjustments = savers.list_adjustments()
         adjusted = [*self._iter_adjusted_rungs([{}], adjustments)]
         zero_stages, sizes = savers.list_zero_stages(), savers.list_parallel_sizes()
@@ -153,7 +174,7 @@ class _RemedySearch:
 
     def _iter_fits_under_library(self, library: str) -> Iterator[Change]:
         """Yield the changes that fit under another library, without offloading if possible."""
-        savers = MemorySavers(self._plan, self._resolved, library)
+        savers = self._build_savers(library)
         for ladder in (savers.list_zero_stages(), savers.list_offloads()):
             rungs: Ladder = [{"training.library": library, **rung} for rung in ladder]
             if changes := [*self._iter_first_fits([rungs], savers.list_adjustments())]:
@@ -195,7 +216,7 @@ class _RemedySearch:
         key = frozenset(change.items())
         if key not in self._utilizations:
             try:
-                variant = Variant({"batch.micro": self._resolved.batch.micro, **change})
+                variant = Variant({**self._kept, **change})
                 self._utilizations[key] = self._estimate_utilization(variant.apply(self._plan))
             except RehearsalError:
                 self._utilizations[key] = inf
@@ -204,8 +225,10 @@ class _RemedySearch:
     def _estimate_utilization(self, plan: Plan) -> Ratio:
         if any(issue.problem not in self._known_issues for issue in check_library_support(plan)):
             return inf
-        highest = 0.0
-        for job, ranks in iter_plans_by_device(freeze_plan(plan, self._resolved.explicit_profile)):
+        frozen, highest = freeze_plan(plan, self._resolved.explicit_profile), 0.0
+        if plan.rollout:
+            return find_utilization(frozen)
+        for job, ranks in iter_plans_by_device(frozen):
             capacity = job.cluster.device.memory
             if min_required_bytes(job, ranks) > capacity:
                 return inf
@@ -226,8 +249,14 @@ class _RemedySearch:
     def _evaluate(self, change: Change) -> Remedy | None:
         # The user's edited plan would get new automatic defaults, so this one must too.
         plan = resolve_plan(Variant(change).apply(self._plan), self._resolved.explicit_profile)
-        peak, device = find_worst_device(plan)
-        if peak.breakdown.total >= self._max_utilization * device.memory:
+        if plan.source.rollout:
+            memory = find_rl_memory(plan)
+            peak, utilization, verdict = memory.peak, memory.utilization, memory.verdict
+        else:
+            worst = find_worst_device(plan)
+            peak, utilization = worst.peak, worst.utilization
+            verdict = fit_verdict(peak.breakdown, worst.device.memory)
+        if utilization >= self._max_utilization:
             return None
         ratio = _time_ideal_step(plan) / self._step_time
         host_bytes = 0.0
@@ -238,7 +267,7 @@ class _RemedySearch:
             _format_options(change, plan.source),
             peak.breakdown.total,
             host_bytes,
-            fit_verdict(peak.breakdown, device.memory),
+            verdict,
             ratio if 0 < ratio < inf else None,
         )
 

@@ -2,13 +2,14 @@
 
 Every function takes the plan of one policy update. A scoring pass computes log-probabilities or
 values without gradients. It is lowered like a training step, from the forward passes of the plan's
-schedule. All models stay on the trainer's GPUs throughout.
+schedule.
 
 Limits: scoring uses the micro-batch size of the update, and the critic the layout of the policy.
 """
 
 from __future__ import annotations
 
+from collections.abc import Iterator
 from dataclasses import replace
 
 from rehearsal.simulator.lowering.cache import get_role_stages
@@ -16,7 +17,7 @@ from rehearsal.simulator.lowering.plan_schedule import build_plan_schedule
 from rehearsal.simulator.memory.breakdown import MemoryBreakdown, PeakMemory
 from rehearsal.simulator.memory.lazy_gradients import frees_gradients
 from rehearsal.simulator.memory.model_states import ModelStateBytes
-from rehearsal.simulator.memory.other_models import forward_only_peaks
+from rehearsal.simulator.memory.other_models import forward_only_peaks, reference_weight_bytes
 from rehearsal.simulator.memory.resident import rank_state_bytes
 from rehearsal.simulator.planning.objectives import Role, has_reference, sequences_per_sample
 from rehearsal.simulator.planning.resolved_plan import ResolvedPlan
@@ -72,61 +73,51 @@ def simulate_update(plan: ResolvedPlan, role: Role) -> TimedStep:
     return time_step(partition_plan(plan) if role == "policy" else _partition_role(plan, role))
 
 
-def scoring_peak(plan: ResolvedPlan, role: Role) -> PeakMemory:
-    """Return the peak GPU memory of one model's scoring pass, with all resident model states."""
-    policy, job = partition_plan(plan), _partition_role(plan, role)
-    snapshots, profile = forward_only_peaks(job.resolved, job.stages), plan.profile
-    states = [_idle_state_bytes(policy, rank) for rank in range(plan.parallelism.pipeline)]
-    rank, snapshot = max(
-        (
-            (rank, snapshot)
-            for lowered, snapshot in zip(job.stages, snapshots, strict=True)
-            for rank in lowered.ranks
-        ),
-        key=lambda candidate: sum(states[candidate[0]]) + candidate[1].total,
-    )
-    working, buffers = (profile.transient_scale * x for x in (snapshot.working, snapshot.buffers))
-    breakdown = MemoryBreakdown(
-        **states[rank]._asdict(),
-        activations=0.0,
-        working=working,
-        workspace=0.0,
-        buffers=buffers,
-        allocator=profile.allocator_share * (sum(states[rank]) + working + buffers),
-        overhead=profile.device_overhead,
-    )
-    return PeakMemory(breakdown, rank, f"forward pass of the {role} ({snapshot.layer})")
+def scoring_peaks(plan: ResolvedPlan, role: Role) -> Iterator[PeakMemory]:
+    """Yield the peak of one model's scoring pass on each pipeline stage, without model states."""
+    job, profile = _partition_role(plan, role), plan.profile
+    snapshots = forward_only_peaks(job.resolved, job.stages)
+    for lowered, snapshot in zip(job.stages, snapshots, strict=True):
+        working = profile.transient_scale * snapshot.working
+        buffers = profile.transient_scale * snapshot.buffers
+        breakdown = MemoryBreakdown(
+            **dict.fromkeys((*ModelStateBytes._fields, "activations", "workspace"), 0.0),
+            working=working,
+            buffers=buffers,
+            allocator=profile.allocator_share * (working + buffers),
+            overhead=profile.device_overhead,
+        )
+        for rank in lowered.ranks:
+            yield PeakMemory(breakdown, rank, f"forward pass of the {role} ({snapshot.layer})")
 
 
 def update_peak(plan: ResolvedPlan, role: Role) -> PeakMemory:
-    """Return the peak GPU memory of the policy's or the critic's update, with all model states."""
-    policy = partition_plan(plan)
-    if role == "policy":
-        return find_step_peak(policy)
-    critic = _partition_role(plan, role)
-    own, rank, location = find_step_peak(critic)
-    all_states, own_states = rank_state_bytes(policy, rank), rank_state_bytes(critic, rank)
-    weights, gradients, optimizer = (a - b for a, b in zip(all_states, own_states, strict=True))
-    gradients *= not frees_gradients(plan)
-    breakdown = replace(
-        own,
-        weights=own.weights + weights,
-        gradients=own.gradients + gradients,
-        optimizer=own.optimizer + optimizer,
-        allocator=own.allocator + plan.profile.allocator_share * (weights + gradients + optimizer),
-    )
-    return PeakMemory(breakdown, rank, f"critic's {location}")
+    """Return the peak of the policy's or the critic's update, without the other models."""
+    peak = find_step_peak(_partition_alone(plan, role))
+    return peak if role == "policy" else peak._replace(location=f"{role}'s {peak.location}")
 
 
-def resident_bytes(plan: ResolvedPlan) -> ModelStateBytes:
-    """Return the states of all models that the fullest GPU holds between updates."""
-    job = partition_plan(plan)
-    return max((_idle_state_bytes(job, rank) for rank in range(plan.parallelism.pipeline)), key=sum)
+def list_idle_states(plan: ResolvedPlan) -> list[dict[Role, ModelStateBytes]]:
+    """Return the states that each model has between updates, on a GPU of each pipeline rank."""
+    jobs = {role: _partition_alone(plan, role) for role in trained_roles(plan)}
+    states_by_rank = []
+    for rank in range(plan.parallelism.pipeline):
+        states = {role: rank_state_bytes(job, rank) for role, job in jobs.items()}
+        if frees_gradients(plan):
+            states = {role: sizes._replace(gradients=0.0) for role, sizes in states.items()}
+        reference_bytes = reference_weight_bytes(plan, jobs["policy"].stages, rank)
+        states["reference"] = ModelStateBytes(reference_bytes, 0.0, 0.0)
+        states_by_rank.append(states)
+    return states_by_rank
 
 
-def _idle_state_bytes(job: ScheduledPlan, rank: int) -> ModelStateBytes:
-    states = rank_state_bytes(job, rank)
-    return states._replace(gradients=0.0) if frees_gradients(job.resolved) else states
+def _partition_alone(plan: ResolvedPlan, role: Role) -> ScheduledPlan:
+    """Partition a trained model as if the job had no other."""
+    if role != "policy":
+        return _partition_role(plan, role)
+    training = plan.training.with_derived(objective="grpo", reference_model=False)
+    source = plan.source.model_copy(update={"training": training})
+    return partition_plan(replace(plan, source=source))
 
 
 def _partition_role(plan: ResolvedPlan, role: Role) -> ScheduledPlan:

@@ -27,7 +27,7 @@ from bisect import bisect_left
 from collections.abc import Callable, Iterator
 from contextlib import suppress
 from dataclasses import replace
-from typing import Any
+from typing import TYPE_CHECKING, Any
 
 from rehearsal.simulator.errors import PlanError
 from rehearsal.simulator.memory.oom_risk import PEAK_ERROR, fit_verdict
@@ -42,7 +42,10 @@ from rehearsal.simulator.prediction.peak_memory import find_step_peak, find_wors
 from rehearsal.simulator.prediction.step.job import partition_plan
 from rehearsal.simulator.prediction.variant_ranking import VariantRanking
 from rehearsal.topologies.profile import Profile
-from rehearsal.topologies.units import parse_quantity
+from rehearsal.topologies.units import Ratio, parse_quantity
+
+if TYPE_CHECKING:
+    from rehearsal.simulator.prediction.rollout.memory import RolloutMemory
 
 _SMALL_JOB_BYTES = parse_quantity("16 GiB", "B")  # fits every data-centre GPU since the P100
 _OFFLOAD_KEY = "training.offload_activations"
@@ -118,7 +121,7 @@ def _find_fastest(plan: ResolvedPlan) -> ResolvedPlan:
     smallest_microbatch_plan = _with_micro_batches(plan, microbatch_sizes[-1])
     variants = list(_iter_low_memory_variants(plan))
     ranking = VariantRanking()
-    for fits in (_fits_safely, fits_in_memory):
+    for fits in (_fits_safely, _fits_at_all):
         candidates = _select_fitting([_with_micro_batches(plan, n) for n in microbatch_sizes], fits)
         if variants and (not candidates or not _is_small(smallest_microbatch_plan)):
             for variant in variants:
@@ -191,6 +194,8 @@ def _may_recompute(plan: ResolvedPlan) -> bool:
 
 
 def _is_small(plan: ResolvedPlan) -> bool:
+    if plan.source.rollout:
+        return find_rl_memory(plan).by_phase.update_bytes <= _SMALL_JOB_BYTES
     job, limit = partition_plan(plan), _SMALL_JOB_BYTES
     may_fit = min_required_bytes(job, ranks=(0,)) <= limit
     return may_fit and find_step_peak(job, limit).breakdown.total <= limit
@@ -198,15 +203,43 @@ def _is_small(plan: ResolvedPlan) -> bool:
 
 def _is_certain_oom(plan: ResolvedPlan) -> bool:
     """Return whether a plan runs out of memory even if its peak is overestimated."""
+    if plan.source.rollout:
+        memory = find_rl_memory(plan)
+        return fit_verdict(memory.peaks["update"].breakdown, memory.capacity) == "no"
     peak, device = find_worst_device(plan)
     return fit_verdict(peak.breakdown, device.memory) == "no"
 
 
 def _fits_safely(plan: ResolvedPlan) -> bool:
     """Return whether a plan fits even if its peak is underestimated."""
-    return find_worst_device(plan, stops_at_oom=True).utilization * PEAK_ERROR[1] <= 1
+    return _find_trainer_utilization(plan) * PEAK_ERROR[1] <= 1
+
+
+def _fits_at_all(plan: ResolvedPlan) -> bool:
+    return _find_trainer_utilization(plan) <= 1
+
+
+def _find_trainer_utilization(plan: ResolvedPlan) -> Ratio:
+    """Return the memory utilization without RL's generation, which no automatic key changes."""
+    if plan.source.rollout:
+        return find_rl_memory(plan).trainer_utilization
+    return find_utilization(plan)
+
+
+def find_rl_memory(plan: ResolvedPlan) -> RolloutMemory:
+    """Return the memory of all phases of a plan with `[rollout]`."""
+    from rehearsal.simulator.prediction.rollout.memory import find_rollout_memory  # noqa: PLC0415 - only RL needs it
+
+    return find_rollout_memory(plan)
+
+
+def find_utilization(plan: ResolvedPlan) -> Ratio:
+    """Return the used fraction of the fullest GPU's memory; above 1, it is only a lower bound."""
+    if plan.source.rollout:
+        return find_rl_memory(plan).utilization
+    return find_worst_device(plan, stops_at_oom=True).utilization
 
 
 def fits_in_memory(plan: ResolvedPlan) -> bool:
     """Return whether the predicted peak fits on every GPU."""
-    return find_worst_device(plan, stops_at_oom=True).utilization <= 1
+    return find_utilization(plan) <= 1

@@ -7,8 +7,12 @@ replaces the loss. The host then schedules the next iteration while the GPU wait
 
 Prefill is chunked into decode iterations, so it costs the marginal time of its tokens.
 
-Limits: weights and cache are in the plan's 16- or 32-bit dtype. TP shards every expert, and tokens
-choose experts independently. LoRA adapters are merged. There is no speculative decoding.
+GEMMs read quantized weights as they are stored, except bitsandbytes' 4-bit formats, which are
+dequantized first. With EP, the generators of a group all-gather their tokens before the experts,
+reduce-scatter the results, and wait for the GPU with the busiest experts.
+
+Limits: tokens choose experts independently, and the generators of an EP group have equal batches.
+LoRA adapters are merged. There is no speculative decoding.
 
 Source of the two latencies and of Ampere's attention rate: vLLM 0.14 on A100, H100 and GB200 in
 ai-dynamo/aiconfigurator @095f58a5, `generation_attention_perf` (9 to 13 us) and
@@ -23,15 +27,22 @@ from typing import NamedTuple
 
 from rehearsal.models.compressed_attention import IndexerScores
 from rehearsal.models.flash_attention import FlashAttention
-from rehearsal.models.kernel_work import KernelWork, ShardSpec, gemm_kernel, memory_kernel
+from rehearsal.models.kernel_work import (
+    KernelWork,
+    ShardSpec,
+    gemm_kernel,
+    memory_kernel,
+)
 from rehearsal.models.kv_cache import count_state_elements, list_cached_tokens
 from rehearsal.models.model import Layer, Model
 from rehearsal.models.moe import ExpertLinear
-from rehearsal.models.operators import Elementwise, Operator, Split
+from rehearsal.models.operators import Elementwise, Linear, Operator, Split
+from rehearsal.models.quantization import BLOCKWISE_4_BIT, Dequantize, WeightFormat
 from rehearsal.models.state_space_scan import ChunkedScan
 from rehearsal.models.transformer import build_transformer
 from rehearsal.models.transformer_shape import TransformerShape
-from rehearsal.simulator.lowering.stage_partition import count_layer_params
+from rehearsal.simulator.lowering.stage_partition import count_operator_params
+from rehearsal.simulator.planning.specs.expert_shard import estimate_router_imbalance
 from rehearsal.simulator.pricing.cost_model import CostModel
 from rehearsal.simulator.primitives.workload import Message
 from rehearsal.topologies.layers import layer_parameters
@@ -46,7 +57,33 @@ _CUSTOM_ALL_REDUCE_LINKS = frozenset({"nvlink", "xgmi"})
 # Per logit in fp32: cast (6), log-softmax (8), temperature (8), softmax (8), exponential noise (4),
 # division (12) and argmax (4).
 _SAMPLING_BYTES, _SAMPLING_LAUNCHES = 50.0, 7
-PREFILL_CHUNK_TOKENS = 8192
+
+
+class EngineSettings(NamedTuple):
+    """How an inference engine shards, stores and batches.
+
+    Fields:
+        ep_size: The GPUs that hold one copy of the experts; 1 if TP shards them.
+        dtype_bytes: Of activations, and of weights that are not quantized.
+        chunk_tokens: The most tokens of an iteration.
+    """
+
+    tp_size: int
+    ep_size: int
+    dtype_bytes: Bytes
+    cache_dtype_bytes: Bytes
+    weight_format: WeightFormat
+    chunk_tokens: int
+
+    def find_quantization(self, layer: Layer, operator: Operator) -> Dequantize | None:
+        """Return the stored form of an operator's weight, or None if it is not quantized."""
+        if self.weight_format == "none" or layer.role != "block" or operator.name == "router":
+            return None
+        is_dense = isinstance(operator, Linear) and self.weight_format != "mxfp4"
+        if is_dense or isinstance(operator, ExpertLinear):
+            assert isinstance(operator, Linear | ExpertLinear)
+            return Dequantize("dequantize", operator, self.weight_format)
+        return None
 
 
 class PerToken(NamedTuple):
@@ -135,28 +172,41 @@ def build_generator_model(name: str, shape: TransformerShape) -> Model:
     return build_transformer(name, fused_shape)
 
 
-def count_generator_params(model: Model, tp_size: int) -> float:
-    """Return the parameters on one GPU of a generator."""
-    return sum(
-        count * count_layer_params(layer, tp_size, is_tied_copy=False)
-        for layer, count in model.layer_counts.items()
+def count_weight_bytes(model: Model, engine: EngineSettings) -> Bytes:
+    """Return the bytes of the weights on one GPU of a generator."""
+    num_sharing, total = max(engine.ep_size / engine.tp_size, 1), 0.0
+    for layer, count in model.layer_counts.items():
+        for operator in layer.operators:
+            quantization = engine.find_quantization(layer, operator)
+            size = quantization.stored_bytes if quantization else engine.dtype_bytes
+            total += count * size * count_operator_params(operator, engine.tp_size, num_sharing)
+    return total
+
+
+def count_cache_bytes(shape: TransformerShape, engine: EngineSettings, num_tokens: int) -> Bytes:
+    """Return the KV cache and the recurrent states of one sequence on one GPU."""
+    num_elements = sum(
+        kind.stored * min(num_tokens, kind.window or num_tokens)
+        for kind in list_cached_tokens(shape, engine.tp_size)
     )
+    state_bytes = engine.dtype_bytes * count_state_elements(shape, engine.tp_size)
+    return engine.cache_dtype_bytes * num_elements + state_bytes
 
 
 def estimate_generator_costs(
     model: Model,
     cost_model: CostModel,
-    dtype_bytes: Bytes,
+    engine: EngineSettings,
     *,
     max_sequences: int,
     has_cuda_graph: bool,
 ) -> GeneratorCosts:
-    """Estimate the costs of `build_generator_model`'s result, at the cost model's TP size."""
+    """Estimate the costs of `build_generator_model`'s result."""
     assert model.shape is not None
-    profile, tp_size = cost_model.profile, int(cost_model.dims.tensor)
-    state_bytes = dtype_bytes * count_state_elements(model.shape, tp_size)
+    profile, tp_size = cost_model.profile, engine.tp_size
+    state_bytes = count_cache_bytes(model.shape, engine, 0)
     slowdown = get_parameter(profile, "software.rl_generation")
-    timer = _IterationTimer(model, cost_model, dtype_bytes, state_bytes, slowdown)
+    timer = _IterationTimer(model, cost_model, engine, state_bytes, slowdown)
     tokens = list_cached_tokens(model.shape, tp_size)
     flop_rate = profile.attention_efficiency * cost_model.peak_flops
     scale = slowdown * profile.in_step * profile.components.attention
@@ -169,7 +219,7 @@ def estimate_generator_costs(
     device, bandwidth = cost_model.cluster.device, cost_model.device_rates.bandwidth
     if device.architecture == "ampere":
         bandwidth = min(bandwidth, _AMPERE_ATTENTION_EFFICIENCY * device.memory_bandwidth)
-    read_times = [scale * dtype_bytes * kind.read / bandwidth for kind in tokens]
+    read_times = [scale * engine.cache_dtype_bytes * kind.read / bandwidth for kind in tokens]
     batch_sizes = [2**power for power in range(max_sequences.bit_length() + 1)]
     host_scale = profile.components.host
     return GeneratorCosts(
@@ -181,7 +231,7 @@ def estimate_generator_costs(
         attention_time=sum_by_window(list(map(max, flop_times, read_times))),
         prefill_time=timer.time_prefill_token(),
         prefill_attention_time=sum_by_window(flop_times),
-        cache_bytes=sum_by_window([dtype_bytes * kind.stored for kind in tokens]),
+        cache_bytes=sum_by_window([engine.cache_dtype_bytes * kind.stored for kind in tokens]),
         state_bytes=state_bytes,
     )
 
@@ -192,7 +242,7 @@ class _IterationTimer:
 
     model: Model
     cost_model: CostModel
-    dtype_bytes: Bytes
+    engine: EngineSettings
     state_bytes: Bytes
     slowdown: Ratio
 
@@ -209,11 +259,11 @@ class _IterationTimer:
     def time_prefill_token(self) -> Seconds:
         """Return the blocks' time per token of a full chunk. Only the last token needs logits."""
         chunk_time = sum(
-            count * self._time_layer(layer, PREFILL_CHUNK_TOKENS).device
+            count * self._time_layer(layer, self.engine.chunk_tokens).device
             for layer, count in self.model.layer_counts.items()
             if layer.role == "block"
         )
-        return self.slowdown * chunk_time / PREFILL_CHUNK_TOKENS
+        return self.slowdown * chunk_time / self.engine.chunk_tokens
 
     def time_launches(self) -> Seconds:
         """Return the host time to launch an iteration's kernels and collectives one by one."""
@@ -233,27 +283,76 @@ class _IterationTimer:
 
     def _iter_kernels(self, layer: Layer, num_tokens: int) -> Iterator[KernelWork]:
         tp_size = self.cost_model.dims.tensor
-        shard = ShardSpec(samples=num_tokens, tp_size=tp_size, dtype_bytes=self.dtype_bytes)
+        shard = ShardSpec(samples=num_tokens, tp_size=tp_size, dtype_bytes=self.engine.dtype_bytes)
         for operator in layer.operators:
             if isinstance(operator, ExpertLinear):
-                yield _chosen_experts_kernel(operator, shard)
+                gemm = self._build_experts_kernel(operator, shard)
+                yield from self._quantize(gemm, self.engine.find_quantization(layer, operator))
             elif isinstance(operator, Elementwise) and operator.kind == "loss":
                 num_bytes = _SAMPLING_BYTES * num_tokens * self._shape.vocabulary
                 yield memory_kernel("sampling", num_bytes, launches=_SAMPLING_LAUNCHES)
             elif isinstance(operator, ChunkedScan):  # `time_decode` adds the state's bytes
                 yield memory_kernel("state update", 0.0)
             elif not _reads_cache(operator):
-                yield from operator.forward(shard)
+                for kernel in operator.forward(shard):
+                    yield from self._quantize(
+                        kernel, self.engine.find_quantization(layer, operator)
+                    )
+
+    def _build_experts_kernel(self, experts: ExpertLinear, shard: ShardSpec) -> KernelWork:
+        """Return the GEMM of the experts that B tokens choose: E · (1 - (1 - k / E)^B) of them."""
+        ep_size = self.engine.ep_size
+        if ep_size > 1:  # a GPU has whole experts, and the tokens of all generators of its group
+            num_tokens = shard.samples * self.cost_model.dims.expert
+            num_tokens *= estimate_router_imbalance(self.model, ep_size)
+            shard = replace(shard, samples=num_tokens, tp_size=1)
+        unchosen_fraction = (1 - experts.top_k / experts.num_experts) ** shard.samples
+        num_chosen = experts.num_experts * (1 - unchosen_fraction)
+        (all_experts,) = experts.forward(shard)
+        return gemm_kernel(
+            all_experts.name,
+            rows=shard.samples * experts.top_k / num_chosen,
+            columns=all_experts.columns,
+            inner=all_experts.inner,
+            batch=max(num_chosen / ep_size, 1),
+            dtype_bytes=shard.dtype_bytes,
+        )
+
+    def _quantize(self, kernel: KernelWork, weight: Dequantize | None) -> Iterator[KernelWork]:
+        """Yield the kernels that replace a GEMM if its weight is quantized."""
+        num_weights, size = kernel.batch * kernel.inner * kernel.columns, self.engine.dtype_bytes
+        if weight is None or not num_weights:
+            yield kernel
+        elif weight.format in BLOCKWISE_4_BIT:
+            yield memory_kernel(weight.name, (weight.stored_bytes + size) * num_weights)
+            yield kernel
+        else:
+            is_fp8 = weight.format == "fp8" and self.cost_model.low_precision_peak_flops > 0
+            if is_fp8:
+                yield memory_kernel("cast", (size + 1) * kernel.batch * kernel.rows * kernel.inner)
+            num_bytes = kernel.bytes_accessed - (size - weight.stored_bytes) * num_weights
+            yield replace(kernel, bytes_accessed=num_bytes, is_low_precision=is_fp8)
 
     def _list_messages(self, layer: Layer, num_tokens: int) -> list[Message]:
+        messages, num_sharing = (
+            self._list_tp_messages(layer, num_tokens),
+            self.cost_model.dims.expert,
+        )
+        if num_sharing > 1 and layer.expert_parameters:
+            num_bytes = self.engine.dtype_bytes * num_sharing * num_tokens * self._shape.hidden
+            messages.append(Message("dispatch", "all-gather", "expert", num_bytes))
+            messages.append(Message("combine", "reduce-scatter", "expert", num_bytes))
+        return messages
+
+    def _list_tp_messages(self, layer: Layer, num_tokens: int) -> list[Message]:
         """Return a layer's TP collectives: an all-reduce per sublayer, or the logits' gather."""
         shape = self._shape
         if self.cost_model.dims.tensor == 1:
             return []
         if layer.role == "head":
-            logit_bytes = self.dtype_bytes * num_tokens * shape.vocabulary
+            logit_bytes = self.engine.dtype_bytes * num_tokens * shape.vocabulary
             return [Message("logits", "all-gather", "tensor", logit_bytes)]
-        hidden_bytes = self.dtype_bytes * num_tokens * shape.hidden
+        hidden_bytes = self.engine.dtype_bytes * num_tokens * shape.hidden
         # Shared experts are added to the routed ones before their all-reduce.
         num_reductions = sum(
             operator.split in {Split.ROW, Split.VOCABULARY}
@@ -284,18 +383,3 @@ def _reads_cache(operator: Operator) -> bool:
 
 def _count_attentions(layer: Layer) -> int:
     return sum(map(_reads_cache, layer.operators))
-
-
-def _chosen_experts_kernel(experts: ExpertLinear, shard: ShardSpec) -> KernelWork:
-    """Return the GEMM of the experts that B tokens choose: E · (1 - (1 - k / E)^B) of them."""
-    unchosen_fraction = (1 - experts.top_k / experts.num_experts) ** shard.samples
-    num_chosen = experts.num_experts * (1 - unchosen_fraction)
-    (all_experts,) = experts.forward(shard)
-    return gemm_kernel(
-        all_experts.name,
-        rows=shard.samples * experts.top_k / num_chosen,
-        columns=all_experts.columns,
-        inner=all_experts.inner,
-        batch=num_chosen,
-        dtype_bytes=shard.dtype_bytes,
-    )

@@ -191,11 +191,12 @@ def test_a_scoring_pass_takes_about_a_third_of_an_update_and_less_memory(layout)
     assert passes.simulate_update(plan, "critic").step_time < policy_update
     # A longer pass fills its pipeline only once.
     assert 8 < passes.time_scoring_pass(plan, "reference", 640) / reference < 10.01
-    peaks = passes.scoring_peak(plan, "policy"), passes.update_peak(plan, "policy")
-    assert sum(passes.resident_bytes(plan)) < peaks[0].breakdown.total < peaks[1].breakdown.total
+    scoring = max(peak.breakdown.total for peak in passes.scoring_peaks(plan, "policy"))
+    update = passes.update_peak(plan, "policy").breakdown
+    assert update.overhead < scoring < update.total - update.weights - update.optimizer
 
 
 def test_a_critic_adds_the_states_of_the_model_without_its_logits():
-    grpo, ppo = (passes.resident_bytes(rl_update(name, FSDP)) for name in ("grpo", "ppo"))
+    (states,) = passes.list_idle_states(rl_update("ppo", FSDP))
     critic_parameters = BASE.build_model().parameters - 4096 * 128_256 + 4096
-    assert ppo.optimizer - grpo.optimizer == pytest.approx(8 * critic_parameters / 8, rel=1e-4)
+    assert states["critic"].optimizer == pytest.approx(8 * critic_parameters / 8, rel=1e-4)

@@ -308,7 +308,9 @@ def _step_keys(keys: Iterable[str]) -> frozenset[str]:
 
 
 def _to_step_metrics(result: Prediction) -> MetricVector:
-    memory = (result.memory_peak_bytes, *result.memory.parts().values())
+    parts = result.memory.parts()
+    parts["buffers"] += parts.pop("generator", 0.0)  # only RL has this part
+    memory = (result.memory_peak_bytes, *parts.values())
     # `StepMetrics` lists the two offload times last, after the memory fields.
     *time_components, cpu_optimizer, host_copies = astuple(result.breakdown)
     return (result.step_time_s, *time_components, *memory, cpu_optimizer, host_copies)

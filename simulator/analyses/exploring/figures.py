@@ -16,7 +16,6 @@ from rehearsal.simulator.output.reporting.labels import (
     pluralize,
 )
 from rehearsal.simulator.output.reporting.rollout import (
-    PHASE_LABELS,
     format_generator_oom,
     format_micro_batches,
     list_layout_lines,
@@ -33,6 +32,7 @@ from rehearsal.simulator.output.reporting.summary import (
 from rehearsal.simulator.output.reporting.table_formatting import format_rate, format_seconds
 from rehearsal.simulator.planning.plan import Plan
 from rehearsal.simulator.prediction.predict import predict
+from rehearsal.simulator.prediction.results.phased_step import PHASE_LABELS
 from rehearsal.simulator.prediction.results.prediction import Prediction
 from rehearsal.topologies.units import (
     Seconds,
@@ -92,7 +92,7 @@ def predict_figures(plan: Plan) -> Figures:
     if record := result.rollout:
         facts["batch"] = f"{plan.batch.global_:,} ({format_micro_batches(record)})"
         facts["rollout"], facts["generation"] = list_layout_lines(record)
-        breakdown = {PHASE_LABELS[name]: time for name, time in record.phases._asdict().items()}
+        breakdown = {PHASE_LABELS[name]: time for name, time in record.step.times.items()}
         if not record.generators.fits:
             warnings.insert(0, format_generator_oom(record))
     return Figures(plan, headlines, facts, breakdown, tuple(warnings))

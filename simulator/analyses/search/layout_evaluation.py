@@ -17,9 +17,7 @@ from rehearsal.simulator.planning.libraries.application import check_library_sup
 from rehearsal.simulator.planning.node_devices import HOMOGENEOUS_OVERRIDES
 from rehearsal.simulator.planning.plan import Plan
 from rehearsal.simulator.planning.worker_layout import even_worker_layout
-from rehearsal.simulator.prediction.peak_memory import find_worst_device
-from rehearsal.simulator.prediction.resolve import resolve_plan
-from rehearsal.simulator.prediction.rollout.memory import find_trainer_memory
+from rehearsal.simulator.prediction.resolve import find_utilization, resolve_plan
 from rehearsal.simulator.prediction.runs.worker_steps import build_worker_plan
 from rehearsal.simulator.prediction.step.steady_state import num_simulated_microbatches
 from rehearsal.simulator.prediction.sweeping.methods import FastEstimate, PredictionMethod
@@ -73,11 +71,7 @@ class LayoutEvaluator:
             if request.library and (issues := check_library_support(plan)):
                 return LayoutCheck(f"not launchable: {issues[0].problem}")
             worker_plan = resolve_plan(_single_worker_plan(plan))  # offloading may be automatic
-            if plan.rollout:
-                memory = find_trainer_memory(worker_plan).peak.breakdown.total
-            else:
-                worst_device = find_worst_device(worker_plan, stops_at_oom=True)
-                memory = worst_device.utilization * request.capacity
+            memory = find_utilization(worker_plan) * request.capacity
         except PlanError as error:
             return LayoutCheck(f"invalid: {error.faults[0].key}")
         except RehearsalError as error:
@@ -160,6 +154,8 @@ def fits_memory(point: SweepPoint, request: SearchRequest) -> bool:
 
 def fits_with_error_margin(point: SweepPoint, request: SearchRequest) -> bool:
     """Whether a layout fits in GPU memory even if its peak memory is underestimated."""
+    if request.plan.rollout and point.measures:  # a generator's memory needs no margin
+        return point.measures.memory_verdict == "yes" and fits_memory(point, request)
     return _scaled_peak_memory(point, request) <= request.safe_memory_limit
 
 

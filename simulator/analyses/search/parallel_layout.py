@@ -233,7 +233,7 @@ def _rollout_overrides(plan: Plan, layout: Layout) -> dict[str, Any]:
     if plan.batch.padding or not plan.is_written("batch.micro"):
         # A layout sets `batch.micro`, which alone would turn packing off.
         overrides["batch.padding"] = plan.batch.padding or "packed"
-    if layout.generator_gpus == 0:  # colocated generation meets every bound on staleness
+    if layout.generator_gpus == 0 and plan.rollout.gpus:  # colocation meets any staleness bound
         overrides |= dict.fromkeys(("rollout.max_staleness", "rollout.in_flight_updates"))
     return overrides
 

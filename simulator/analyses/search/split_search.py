@@ -43,6 +43,7 @@ from rehearsal.simulator.prediction.rollout.generators import (
     GeneratorLayout,
     get_rollout,
     lay_out_generators,
+    with_rollout,
 )
 from rehearsal.simulator.prediction.rollout.lengths import draw_response_lengths
 from rehearsal.simulator.prediction.rollout.rollout_prediction import simulate_rl_steps
@@ -125,7 +126,7 @@ class _Split:
     def get_generators(self, tp_size: int) -> GeneratorLayout | None:
         """Return the generators of a TP size, or None if they do not fit."""
         if tp_size not in self.generators:
-            layout = lay_out_generators(_with_rollout(self.plan, tensor=tp_size))
+            layout = lay_out_generators(with_rollout(self.plan, tensor=tp_size))
             self.generators[tp_size] = layout if layout.fits else None
         return self.generators[tp_size]
 
@@ -231,9 +232,8 @@ class SplitOptimizer:
         # DP, TP and CP can absorb these factors of the trainer's size; the rest must be PP.
         absorbed_factors = request.plan.batch.global_ * model.shape.heads
         for gpus in [rollout.gpus] if is_pinned else [0, *list_generator_gpu_counts(cluster)]:
-            split_plan = _with_rollout(
-                plan, gpus=gpus, max_staleness=gpus and rollout.max_staleness
-            )
+            staleness = rollout.max_staleness if gpus or not rollout.gpus else 0
+            split_plan = with_rollout(plan, gpus=gpus, max_staleness=staleness)
             trainer_gpus = cluster.num_devices - gpus
             trainer_size = find_trainer_size(cluster, get_rollout(split_plan))
             if trainer_size is None:
@@ -242,8 +242,8 @@ class SplitOptimizer:
             if gpus and not is_pinned and min_pp_size > _MAX_FORCED_STAGES:
                 self._state.pruned["splits that need a deep pipeline"] += 1
                 continue
-            tp_sizes = list_generator_tp_sizes(model.shape, gpus or trainer_gpus)
-            if "generator_tensor" in request.pinned:
+            tp_sizes = list_generator_tp_sizes(model.shape, gpus or trainer_gpus, rollout.expert)
+            if tp_sizes and "generator_tensor" in request.pinned:
                 kept_size = rollout.tensor or lay_out_generators(split_plan).tp_size
                 tp_sizes = [size for size in tp_sizes if size == kept_size]
             yield _Split(split_plan, trainer_gpus, trainer_size[1], tp_sizes)
@@ -424,7 +424,7 @@ class SplitOptimizer:
             # Where generators are the limit, only the weight synchronization adds to the step.
             return max(sum(times[layout]), generation_time + times[layout].weight_sync)
 
-        if get_rollout(split.plan).max_staleness:
+        if split.generator_gpus and get_rollout(split.plan).max_staleness:
             layouts.append(min(safe, key=overlapped_step_time))
         candidates = []
         for layout in dict.fromkeys(layouts):
@@ -446,9 +446,3 @@ class SplitOptimizer:
         fastest_first = sorted(points, key=lambda layout: step_time(points[layout]))
         trainers = first_of_each_family(fastest_first)[:NUM_ALTERNATIVES]
         return finalists + [split.add_generators(layout, tp_size) for layout in trainers]
-
-
-def _with_rollout(plan: ResolvedPlan, **changes: int) -> ResolvedPlan:
-    """Return `plan` with other `[rollout]` values, without validating it."""
-    rollout = get_rollout(plan).with_derived(**changes)
-    return replace(plan, source=plan.source.model_copy(update={"rollout": rollout}))

@@ -56,9 +56,12 @@ class TrainerSpace(SearchSpace):
         resolved = request.resolved
         self._rollout = get_rollout(resolved).with_derived(gpus=generator_gpus)
         self._model_section = resolved.model
-        if not request.plan.is_written("model.sequence_length"):  # then it depends on the layout
+        budget = resolved.batch.max_tokens or 0
+        if budget:  # a micro-batch is one sequence of that length
+            request = replace(request, pinned=request.pinned | {"micro"})
+        if budget or not request.plan.is_written("model.sequence_length"):
             sizes = resolved.parallelism.with_derived(**_TYPICAL_SIZES)
-            length = round_up_tokens(self._rollout.max_sample_length, sizes)
+            length = round_up_tokens(max(self._rollout.max_sample_length, budget), sizes)
             self._model_section = resolved.model.with_derived(sequence_length=length)
             resolved = replace(resolved, built_model=build_model(self._model_section))
         self._attended_length = mean_attended_length(sample_lengths)
@@ -75,7 +78,7 @@ class TrainerSpace(SearchSpace):
     @override
     def _worker_sections(self) -> dict[str, Any]:
         sections = super()._worker_sections()
-        batch = sections["batch"].with_derived(padding=None)
+        batch = sections["batch"].with_derived(padding=None, max_tokens=None)
         if self._is_packed:
             batch = batch.with_derived(
                 padding="packed", mean_length=self._attended_length, length_deviation=0
@@ -147,9 +150,7 @@ class TrainerEvaluator(LayoutEvaluator):
             plan = base_plan.replace(layout_overrides(base_plan, self._with_generators(layout)))
             if plan.cluster.has_graph and plan.world_size > _MAX_ROUTED_GPUS:
                 plan = with_ideal_switch(plan)
-            trainer = predict_trainer(
-                resolve_plan(plan), self._generators, self._sample_lengths, predict, seed=0
-            )
+            trainer = predict_trainer(resolve_plan(plan), self._sample_lengths, predict, seed=0)
         except RehearsalError as error:
             return replace(point, reason=" ".join(str(error).split()))
         self.times[layout], time = trainer.times, sum(trainer.times)
@@ -159,6 +160,7 @@ class TrainerEvaluator(LayoutEvaluator):
         metrics = replace(
             extract_metrics(trainer.update),
             step_time_s=time / self._time_ratio,
-            memory_peak_bytes=trainer.memory.trainer_peak.breakdown.total,
+            memory_peak_bytes=trainer.memory.peak.breakdown.total,
+            memory_verdict=trainer.memory.verdict,
         )
         return replace(point, plan=plan, status="completed", measures=metrics)

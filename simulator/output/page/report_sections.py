@@ -32,7 +32,6 @@ from rehearsal.simulator.output.reporting.narrowing_advice import suggest_measur
 from rehearsal.simulator.output.reporting.plan_notes import plan_notes
 from rehearsal.simulator.output.reporting.report import text_report
 from rehearsal.simulator.output.reporting.rollout import (
-    PHASE_LABELS,
     iter_rollout_rows,
     list_phase_memory,
 )
@@ -56,6 +55,7 @@ from rehearsal.simulator.output.reporting.summary import (
 from rehearsal.simulator.output.reporting.table_formatting import format_rate, format_seconds
 from rehearsal.simulator.output.reporting.text_layout import label_lines
 from rehearsal.simulator.prediction.assumptions.effects import rank_assumptions, select_leading
+from rehearsal.simulator.prediction.results.phased_step import PHASE_LABELS
 from rehearsal.simulator.prediction.results.prediction import (
     Prediction,
     get_resolved_plan,
@@ -172,13 +172,13 @@ def render_phases(result: Prediction) -> str:
     """Render the phases of an RL step as bars; generation starts with training if they overlap."""
     if (record := result.rollout) is None:
         return ""
-    bar_rows, start, phases = [], 0.0, record.phases._asdict()
+    bar_rows, start, phases = [], 0.0, record.step.times
     for (phase, seconds), memory in zip(phases.items(), list_phase_memory(record), strict=True):
         fraction = seconds / result.step_time_s
-        start = 1 - fraction if phase == "weight_sync_s" else start
+        start = 1 - fraction if phase == "weight_sync" else start
         cells = format_quantity(seconds, "s"), f"{fraction:.1%}", memory
         bar_rows.append(BarRow(PHASE_LABELS[phase], cells, start, min(start + fraction, 1.0)))
-        start += 0.0 if phase == "generation_s" and record.section.max_staleness else fraction
+        start += 0.0 if phase == "generation" and record.step.is_overlapped else fraction
     table_html = render_bar_table(["phase", "time", "share", "peak memory"], bar_rows)
     details_html = render_definition_list(iter_rollout_rows(record), "rows")
     return render_section("Phases of an RL step", table_html, details_html)

@@ -43,6 +43,7 @@ _MEMORY_COLOURS = {
     "buffers": "#e08a3c",
     "allocator": "#dfe3ea",
     "overhead": "#c3c9d4",
+    "generator": "#8fbf6a",
 }
 _MIN_LABELLED_FRACTION = 0.07  # of the axis; narrower segments get no label
 

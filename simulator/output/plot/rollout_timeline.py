@@ -15,15 +15,16 @@ from rehearsal.simulator.output.plot.style import (
     format_plot_title,
     set_figure_title,
 )
-from rehearsal.simulator.output.reporting.rollout import PHASE_LABELS, list_timeline_spans
+from rehearsal.simulator.output.reporting.rollout import list_timeline_spans
+from rehearsal.simulator.prediction.results.phased_step import PHASE_LABELS
 from rehearsal.simulator.prediction.results.prediction import Prediction
 from rehearsal.topologies.units import convert_to_unit, format_quantity
 
 _COLOURS = {
-    "generation_s": "#4f9d8b",
-    "logprob_s": "#3b6ea5",
-    "update_s": "#8f7ab8",
-    "weight_sync_s": "#e08a3c",
+    "generation": "#4f9d8b",
+    "logprob": "#3b6ea5",
+    "update": "#8f7ab8",
+    "weight_sync": "#e08a3c",
 }
 _MAX_GENERATORS = 16
 _NUM_STEPS = 4

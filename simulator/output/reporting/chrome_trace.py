@@ -18,7 +18,8 @@ from pathlib import Path
 from typing import Any
 
 from rehearsal.simulator.engines.rollout_schemes import SchemeRun
-from rehearsal.simulator.output.reporting.rollout import PHASE_LABELS, list_timeline_spans
+from rehearsal.simulator.output.reporting.rollout import list_timeline_spans
+from rehearsal.simulator.prediction.results.phased_step import PHASE_LABELS
 from rehearsal.simulator.prediction.results.prediction import Prediction
 from rehearsal.simulator.prediction.results.step_summary import (
     SUMMARY_FORMAT,
@@ -84,7 +85,7 @@ def _build_rollout_events(run: SchemeRun) -> list[dict[str, Any]]:
     return events + [
         {
             "name": f"{PHASE_LABELS[phase]} {step}",
-            "cat": phase.removesuffix("_s"),
+            "cat": phase,
             "ph": "X",
             "pid": row,
             "tid": 0,

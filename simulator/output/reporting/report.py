@@ -16,7 +16,6 @@ from rehearsal.simulator.output.reporting.labels import (
     device_noun,
 )
 from rehearsal.simulator.output.reporting.oom_advice import format_oom_hint
-from rehearsal.simulator.output.reporting.rollout import PHASE_LABELS
 from rehearsal.simulator.output.reporting.summary import (
     format_heading,
     format_memory_fit,
@@ -29,6 +28,7 @@ from rehearsal.simulator.output.reporting.text_layout import (
     label_lines,
 )
 from rehearsal.simulator.prediction.assumptions.effects import select_leading
+from rehearsal.simulator.prediction.results.phased_step import PHASE_LABELS
 from rehearsal.simulator.prediction.results.prediction import Prediction
 from rehearsal.topologies.units import Ratio, format_memory, format_quantity
 
@@ -79,7 +79,7 @@ def _list_time_lines(result: Prediction) -> list[str]:
     if record := result.rollout:
         overlap_text = " (generation overlaps)" if record.section.max_staleness else ""
         heading = f"  phases of an RL step{overlap_text}"
-        times = {PHASE_LABELS[name]: time for name, time in record.phases._asdict().items()}
+        times = {PHASE_LABELS[name]: time for name, time in record.step.times.items()}
     else:
         heading = f"  step time breakdown (mean over {cluster_noun(result.plan.cluster)}s)"
         times = {COMPONENT_LABELS[name]: time for name, time in asdict(result.breakdown).items()}

@@ -6,9 +6,11 @@ from collections.abc import Iterator
 from math import isclose
 from typing import TYPE_CHECKING
 
+from rehearsal.simulator.memory.oom_risk import peak_interval
 from rehearsal.simulator.output.reporting.labels import pluralize
 from rehearsal.simulator.output.reporting.table_formatting import align_columns
 from rehearsal.simulator.output.reporting.text_layout import format_labelled_rows
+from rehearsal.simulator.prediction.results.phased_step import PHASE_LABELS
 from rehearsal.simulator.prediction.rollout.micro_batches import get_padding
 from rehearsal.topologies.units import Ratio, Seconds, format_memory, format_quantity
 
@@ -16,12 +18,6 @@ if TYPE_CHECKING:
     from rehearsal.simulator.engines.rollout_schemes import SchemeRun
     from rehearsal.simulator.prediction.rollout.record import RolloutRecord
 
-PHASE_LABELS = {
-    "generation_s": "generation",
-    "logprob_s": "log-probabilities",
-    "update_s": "update",
-    "weight_sync_s": "weight sync",
-}
 _MIN_LISTED_SHARE: Ratio = 0.005  # of the samples
 _GROUP_LABELS = {"shard": "FSDP", "pipeline": "PP", "tensor": "TP", "expert": "EP"}
 
@@ -39,6 +35,11 @@ def list_layout_lines(record: RolloutRecord | None) -> list[str]:
         "one-step-off": "one step off",
         "asynchronous": f"asynchronous, staleness at most {section.max_staleness}",
     }[section.scheme]
+    engine_text = f"TP {generators.tp_size}"
+    if section.expert > 1:
+        engine_text += f", EP {section.expert}"
+    if generators.engine.weight_format != "none":
+        engine_text += f" and {generators.engine.weight_format} weights"
     gpus_text = f" on {section.gpus} GPUs of their own" if section.gpus else ""
     return [
         (
@@ -48,7 +49,7 @@ def list_layout_lines(record: RolloutRecord | None) -> list[str]:
             f" {pluralize(record.num_updates, 'update')} per step"
         ),
         (
-            f"{pluralize(generators.count, 'generator')} with TP {generators.tp_size}{gpus_text},"
+            f"{pluralize(generators.count, 'generator')} with {engine_text}{gpus_text},"
             f" {scheme_text}"
         ),
     ]
@@ -57,37 +58,39 @@ def list_layout_lines(record: RolloutRecord | None) -> list[str]:
 def format_micro_batches(record: RolloutRecord) -> str:
     """Format the micro-batches of one update, such as `14 packed micro-batches of 4,096 tokens`."""
     kind = "packed " if get_padding(record.resolved) == "packed" else ""
-    count, tokens, _ = record.micro_batches
+    count, tokens, *_ = record.micro_batches
     count_text = pluralize(count, f"{kind}micro-batch", f"{kind}micro-batches")
     return f"{count_text} of {tokens:,.0f} tokens"
 
 
 def format_bottleneck(record: RolloutRecord) -> str:
-    """Name the longest phases, or the slower side if generation and training overlap."""
-    idle, step_time = record.idle, record.run.step_time
-    if record.section.max_staleness and record.section.gpus:
-        if idle.trainer > _MIN_LISTED_SHARE:
-            return f"generation (the trainer idles {idle.trainer:.0%} of the step)"
-        return f"training (the generators idle {idle.generators:.0%} of the step)"
-    times = record.phases._asdict()
-    longest, second, *_ = sorted(times, key=lambda phase: -times[phase])
+    """Name the two longest phases on the critical path."""
+    (longest, share), (second, second_share), *_ = record.step.bottlenecks
     return (
-        f"{PHASE_LABELS[longest]} ({times[longest] / step_time:.0%} of the step),"
-        f" then {PHASE_LABELS[second]} ({times[second] / step_time:.0%})"
+        f"{PHASE_LABELS[longest]} ({share:.0%} of the step),"
+        f" then {PHASE_LABELS[second]} ({second_share:.0%})"
     )
 
 
+def format_memory_phase(record: RolloutRecord) -> str:
+    """Name the phase of the peak and, if there is an OOM risk, the phase that has it."""
+    memory, fullest = record.memory, record.step.fullest_phase
+    text = f"in the {PHASE_LABELS[fullest]} phase"
+    if memory.verdict == "close":
+        phase = memory.critical_phase
+        low, high = map(format_memory, peak_interval(memory.peaks[phase].breakdown))
+        owner_text = "" if phase == fullest else f" of the {PHASE_LABELS[phase]} phase"
+        text += f" (90% interval{owner_text}: {low} … {high})"
+    return text
+
+
 def format_generator_oom(record: RolloutRecord) -> str:
-    """Format a generator's OOM: the memory that it needs, its budget, and a remedy."""
-    generators, advice = record.generators, "give generation more GPUs"
-    if fix := record.find_generator_fix():
-        advice = "it would fit with " + ", ".join(
-            f"{key} = {value}" for key, value in fix[0].items()
-        )
+    """Format a generator's OOM: the memory that it needs, and its budget."""
+    generators = record.generators
     return (
         f"OOM: a generator needs {format_memory(generators.required_bytes)} per GPU for its weights"
         f" and one full sequence, but memory_fraction = {generators.memory_fraction:g} gives it"
-        f" {format_memory(generators.budget_bytes)}; {advice}"
+        f" {format_memory(generators.budget_bytes)}"
     )
 
 
@@ -98,7 +101,7 @@ def list_phase_memory(record: RolloutRecord) -> list[str]:
 
 def format_rollout(record: RolloutRecord) -> str:
     """Format the phases with their memory, then idle time, staleness and details."""
-    step_time, phases = record.run.step_time, record.phases._asdict()
+    step_time, phases = record.run.step_time, record.step.times
     rows = [("phase", "time", "of step", "peak memory")] + [
         (PHASE_LABELS[name], format_quantity(time, "s"), f"{time / step_time:.1%}", memory)
         for (name, time), memory in zip(phases.items(), list_phase_memory(record), strict=True)
@@ -119,7 +122,7 @@ def iter_rollout_rows(record: RolloutRecord) -> Iterator[tuple[str, str]]:
     iteration_text = format_quantity(totals.busy_time / totals.num_iterations, "s")
     times = {
         "host": totals.host_time,
-        "TP collectives": totals.communication_time,
+        "collectives": totals.communication_time,
         "prefill": totals.prefill_time,
     }
     shares_text = ", ".join(f"{name} {t / totals.busy_time:.0%}" for name, t in times.items() if t)
@@ -128,6 +131,11 @@ def iter_rollout_rows(record: RolloutRecord) -> Iterator[tuple[str, str]]:
     yield "weight sync", _format_weight_sync(record)
     if num_bytes := record.memory.offloaded_reference:
         yield "reference", f"waits in host memory, which saves {format_memory(num_bytes)} per GPU"
+    if num_bytes := record.memory.offloaded_states:
+        yield "trainer", f"{format_memory(num_bytes)} per GPU wait in host memory between phases"
+    if not (record.section.gpus or record.section.sleep):
+        size_text = format_memory(record.generators.allocated_bytes)
+        yield "generator", f"does not sleep, and keeps {size_text} per GPU in all phases"
     if "critic" in record.trainer.updates:
         scoring_text = format_quantity(record.trainer.scoring["critic"], "s")
         update_text = format_quantity(record.trainer.updates["critic"], "s")
@@ -173,9 +181,9 @@ def list_timeline_spans(run: SchemeRun) -> list[tuple[int, str, int, Seconds, Se
     The step of a generator's span is that of its oldest unfinished batch. Adjacent spans of one
     step are merged.
     """
-    spans = [(0, f"{phase}_s", step, start, end) for phase, step, start, end in run.trainer_spans]
+    spans: list[tuple[int, str, int, Seconds, Seconds]] = [(0, *span) for span in run.trainer_spans]
     for generator, step, start, end in sorted(run.generator_spans):
-        key = (1 + generator, "generation_s", step)
+        key = (1 + generator, "generation", step)
         if spans[-1][:3] == key and isclose(spans[-1][4], start):
             spans[-1] = (*key, spans[-1][3], end)
         else:

@@ -130,9 +130,8 @@ def collect_warnings(result: Prediction) -> list[str]:
 
 
 def list_memory_advice(result: Prediction) -> list[str]:
-    """Return the lines on how to avoid an OOM in training; none if the job fits safely."""
-    is_generator_oom = result.rollout and not result.rollout.generators.fits
-    if result.fits == "yes" or is_generator_oom:  # the memory line advises on generators
+    """Return the lines on how to avoid an OOM; none if the job fits safely."""
+    if result.fits == "yes":
         return []
     return list_oom_advice(get_memory_plan(result))
 
@@ -232,6 +231,8 @@ def format_memory_fit(result: Prediction) -> str:
     device = result.memory_device
     peak, capacity = map(format_memory, (result.memory_peak_bytes, device.memory))
     text = f"{memory_verdict(result)}: peak {peak} of {capacity} per {device_noun(device)}"
+    if result.rollout:
+        return f"{text}, {rollout_text.format_memory_phase(result.rollout)}"
     if result.fits == "close":
         low, high = map(format_memory, peak_interval(result.memory))
         text += f" (90% interval: {low} … {high})"

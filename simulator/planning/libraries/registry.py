@@ -9,7 +9,7 @@ from pkgutil import iter_modules
 
 from rehearsal.simulator.planning.libraries import families, tools
 from rehearsal.simulator.planning.libraries.record import Library
-from rehearsal.simulator.planning.libraries.tool_record import Backend, Tool
+from rehearsal.simulator.planning.libraries.tool_record import Backend, RlTraits, Tool
 from rehearsal.simulator.planning.libraries.traits import (
     Traits,
     with_gradient_copies,
@@ -48,6 +48,11 @@ def find_tool(family: str, version: str | None) -> Tool:
 def find_backend(library: str | None, tool: str | None) -> Backend | None:
     """Return how a tool runs a library; None if it does not, or if either is unset."""
     return TOOLS[tool].backends.get(library) if tool and library else None
+
+
+def resolve_rl_traits(library: str | None, tool: str | None) -> RlTraits:
+    """Return the traits of the RL loop that runs a library."""
+    return TOOLS[tool].rl if tool and find_backend(library, tool) else RlTraits()
 
 
 def resolve_library(library: str, tool: str | None) -> Library:

@@ -128,6 +128,22 @@ class FinetuningDefaults:
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
+class RlTraits:
+    """What a tool's RL loop does around its library's passes. The defaults apply without a tool."""
+
+    balances_updates: bool = False
+    """Whether DP ranks get equally many tokens in each update, and not only in the whole step."""
+    serializes_batch: bool = True
+    """Whether a controller sends the padded samples to the trainer's ranks for every pass."""
+    offloads_after_each_phase: bool = False
+    """Whether offloaded states return to the host after each phase, or only for generation."""
+    swaps_reference: bool = False
+    """Whether an offloaded reference overwrites the policy's weights, which wait on the host."""
+    slices_logits: bool = False
+    """Whether the loss runs on a slice of the logits for each sample of a packed micro-batch."""
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
 class Tool:
     """A program that configures and launches training libraries, or one version of it.
 
@@ -147,6 +163,7 @@ class Tool:
     option_names: OptionNames = field(default_factory=lambda: OptionNames("", {}))
     option_defaults: Mapping[str, object] = field(default_factory=dict)
     finetuning: FinetuningDefaults = field(default_factory=FinetuningDefaults)
+    rl: RlTraits = field(default_factory=RlTraits)
     superseded_in: tuple[int, ...] = ()
     always_has_reference: bool = False
 

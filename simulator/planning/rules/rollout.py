@@ -50,12 +50,15 @@ def count_generator_gpus(rollout: RolloutSection, cluster: ClusterSection) -> in
     return rollout.gpus or cluster.num_devices
 
 
-def list_generator_tp_sizes(shape: TransformerShape, num_gpus: int) -> list[int]:
-    """Return the TP sizes that divide the GPUs and the heads. KV heads may be replicated."""
+def list_generator_tp_sizes(shape: TransformerShape, num_gpus: int, ep_size: int = 1) -> list[int]:
+    """Return the TP sizes that divide the GPUs, EP groups and heads. KV heads may be replicated."""
+    if num_gpus % ep_size:
+        return []
+    group_size = ep_size if ep_size > 1 else num_gpus
     blocks = [block for block, _ in block_shapes(shape)]
     return [
         size
-        for size in sorted_divisors(gcd(num_gpus, *(block.heads for block in blocks)))
+        for size in sorted_divisors(gcd(group_size, *(block.heads for block in blocks)))
         if all(block.kv_heads % size == 0 or size % block.kv_heads == 0 for block in blocks)
     ]
 

@@ -92,7 +92,7 @@ class Prediction:
         is_expanded: whether every message of a collective was simulated separately.
         rollout: the phases, idle shares, staleness and memory of an RL step, or None. If
             set, `job`, `ledger`, `messages` and `timeline` describe one policy update, and
-            `memory` the trainer.
+            `memory` the fullest phase.
     """
 
     status: Status
@@ -143,8 +143,8 @@ class Prediction:
     @property
     def fits(self) -> FitVerdict:
         """`yes`, `no` (OOM), or `close` if the capacity is within prediction error."""
-        if self.rollout and not self.rollout.generators.fits:
-            return "no"
+        if self.rollout:
+            return self.rollout.memory.verdict
         return fit_verdict(self.memory, self.memory_device.memory)
 
     @property
@@ -261,13 +261,10 @@ class Prediction:
         return self.run.all_staleness._asdict()
 
     def _oom_fix_json(self) -> dict[str, Any]:
-        """Return the changes that avoid an OOM in training or, failing that, in generation."""
+        """Return the changes that avoid an OOM."""
         if self.status != "out_of_memory":
             is_risky = self.fits == "close"
             return remedies_to_json(get_memory_plan(self), is_oom=False) if is_risky else {}
-        if self.rollout and self.memory_peak_bytes <= self.memory_device.memory:
-            fix = self.rollout.find_generator_fix()
-            return {"remedy": fix and {"change": fix[0], "memory_peak_bytes": fix[1]}}
         return remedies_to_json(get_memory_plan(self))
 
     @override

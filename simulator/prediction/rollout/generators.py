@@ -1,18 +1,25 @@
-"""Choose the TP size and memory budget of the generators (inference engines, such as vLLM)."""
+"""Choose the TP size and memory budget of the generators (inference engines, such as vLLM).
+
+Source: vLLM 0.35, `v1/worker/gpu_worker.py`. It measures its memory from a snapshot that it takes
+after CUDA, cuBLAS and NCCL have started, so they are not part of the budget. Early versions of that
+worker counted them.
+"""
 
 from __future__ import annotations
 
 from collections.abc import Sequence
-from dataclasses import dataclass, replace
+from dataclasses import dataclass, fields, replace
 from math import ceil, inf
-from typing import Any
 
 from rehearsal.models.model import Model
+from rehearsal.models.quantization import Dequantize
 from rehearsal.simulator.engines.continuous_batching import (
     BatchingLimits,
     ContinuousBatchingGenerator,
 )
 from rehearsal.simulator.planning.dtype_sizes import get_dtype_bytes
+from rehearsal.simulator.planning.libraries.registry import resolve_rl_traits
+from rehearsal.simulator.planning.libraries.tool_record import RlTraits
 from rehearsal.simulator.planning.low_precision import high_precision_dtype
 from rehearsal.simulator.planning.resolved_plan import ResolvedPlan
 from rehearsal.simulator.planning.rules.rollout import count_generator_gpus, list_generator_tp_sizes
@@ -26,17 +33,17 @@ from rehearsal.simulator.prediction.rollout.lengths import (
 )
 from rehearsal.simulator.pricing.cost_model import CostModel
 from rehearsal.simulator.pricing.generation import (
-    PREFILL_CHUNK_TOKENS,
+    EngineSettings,
     GeneratorCosts,
     build_generator_model,
-    count_generator_params,
+    count_cache_bytes,
+    count_weight_bytes,
     estimate_generator_costs,
 )
 from rehearsal.simulator.primitives.mesh import ParallelDims
 from rehearsal.topologies.units import Bytes, Ratio
 
 _COLOCATED_MEMORY_FRACTION, _SEPARATE_MEMORY_FRACTION = 0.6, 0.8  # as in NeMo-RL's recipes
-_MAX_MEMORY_FRACTION: Ratio = 0.9  # vLLM's own default
 _MAX_WEIGHT_FRACTION: Ratio = 0.5  # of a generator's memory, at the default TP size
 _LOGIT_BYTES = 12.0  # the sampler holds three fp32 tensors
 _MAX_SIMULATED_RESPONSES = 40_000  # with more, only a sample of the generators is simulated
@@ -44,23 +51,32 @@ _MIN_SIMULATED_GENERATORS = 4
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
-class GeneratorLayout:
+class GeneratorMemory:
     """The generators of a plan, and the memory of one of their GPUs.
 
     Fields:
-        reserve_bytes: The CUDA context, and the activations of a prefill chunk or of sampling.
+        reserve_bytes: The activations of a prefill chunk or of sampling.
         budget_bytes: `memory_fraction` of the GPU's memory, for weights, reserve and KV cache.
         min_cache_bytes: The cache of the longest sequence, without which vLLM refuses to start.
     """
 
     count: int
-    tp_size: int
+    engine: EngineSettings
     memory_fraction: Ratio
     weight_bytes: Bytes
     reserve_bytes: Bytes
     budget_bytes: Bytes
     min_cache_bytes: Bytes
-    costs: GeneratorCosts
+
+    @property
+    def tp_size(self) -> int:
+        """The GPUs of each generator."""
+        return self.engine.tp_size
+
+    @property
+    def allocated_bytes(self) -> Bytes:
+        """The budget, which a generator fills, or what it would need in order to start."""
+        return max(self.budget_bytes, self.required_bytes)
 
     @property
     def cache_bytes(self) -> Bytes:
@@ -78,6 +94,18 @@ class GeneratorLayout:
         return self.required_bytes <= self.budget_bytes
 
 
+@dataclass(frozen=True, slots=True, kw_only=True)
+class GeneratorLayout(GeneratorMemory):
+    """The generators of a plan, with the costs of their iterations."""
+
+    costs: GeneratorCosts
+
+
+def get_rl_traits(plan: ResolvedPlan) -> RlTraits:
+    """Return the traits of a plan's RL tool."""
+    return resolve_rl_traits(plan.training.library, plan.training.tool)
+
+
 def get_rollout(plan: ResolvedPlan) -> RolloutSection:
     """Return the `[rollout]` section of a plan that has one."""
     rollout = plan.source.rollout
@@ -86,69 +114,79 @@ def get_rollout(plan: ResolvedPlan) -> RolloutSection:
 
 
 def generator_dtype_bytes(plan: ResolvedPlan) -> Bytes:
-    """Return the bytes per element of a generator's weights and KV cache; neither is quantized."""
+    """Return the bytes per element of a generator's tensors, unless they are quantized."""
     return get_dtype_bytes(high_precision_dtype(plan.training.precision))
 
 
-def lay_out_generators(plan: ResolvedPlan) -> GeneratorLayout:
-    """Choose the unset TP size and memory fraction, and estimate the generators' costs."""
+def size_generators(plan: ResolvedPlan) -> GeneratorMemory:
+    """Choose the unset TP size and memory fraction, and return the generators' memory."""
     rollout, shape = get_rollout(plan), plan.built_model.shape
     assert shape is not None
     model = build_generator_model(plan.built_model.name, shape)
-    dtype_bytes = generator_dtype_bytes(plan)
     num_gpus = count_generator_gpus(rollout, plan.cluster)
     fraction = rollout.memory_fraction or (
         _SEPARATE_MEMORY_FRACTION if rollout.gpus else _COLOCATED_MEMORY_FRACTION
     )
     budget = fraction * plan.built_cluster.device.memory
-    sizes = [rollout.tensor] if rollout.tensor else list_generator_tp_sizes(shape, num_gpus)
-    weights_by_size = {size: dtype_bytes * count_generator_params(model, size) for size in sizes}
-    sizes_with_cache_space = (
-        s for s in sizes if weights_by_size[s] <= _MAX_WEIGHT_FRACTION * budget
+    sizes = list_generator_tp_sizes(shape, num_gpus, rollout.expert)
+    for tp_size in [rollout.tensor] if rollout.tensor else sizes:
+        engine = _select_engine_settings(plan, tp_size)
+        weight_bytes = count_weight_bytes(model, engine)
+        if weight_bytes <= _MAX_WEIGHT_FRACTION * budget:
+            break
+    chunk_features = 4 * shape.hidden + 3 * shape.feed_forward / engine.tp_size
+    return GeneratorMemory(
+        count=num_gpus // engine.tp_size,
+        engine=engine,
+        memory_fraction=fraction,
+        weight_bytes=weight_bytes,
+        reserve_bytes=max(
+            engine.dtype_bytes * engine.chunk_tokens * chunk_features,
+            _LOGIT_BYTES * min(rollout.max_sequences, engine.chunk_tokens) * shape.vocabulary,
+        ),
+        budget_bytes=budget,
+        min_cache_bytes=count_cache_bytes(shape, engine, rollout.max_sample_length),
     )
-    tp_size = next(sizes_with_cache_space, sizes[-1])
-    count = num_gpus // tp_size
-    responses_per_generator = ceil(
-        rollout.num_generated_prompts * rollout.samples_per_prompt / count
+
+
+def _select_engine_settings(plan: ResolvedPlan, tp_size: int) -> EngineSettings:
+    rollout, dtype_bytes = get_rollout(plan), generator_dtype_bytes(plan)
+    # The built model also has the format that a checkpoint's config.json states.
+    operators = (op for layer in plan.built_model.layer_counts for op in layer.operators)
+    trained = next((op for op in operators if isinstance(op, Dequantize)), None)
+    return EngineSettings(
+        tp_size=tp_size,
+        ep_size=rollout.expert,
+        dtype_bytes=dtype_bytes,
+        cache_dtype_bytes=1.0 if rollout.fp8_cache else dtype_bytes,
+        weight_format=rollout.quantization or (trained.format if trained else "none"),
+        chunk_tokens=rollout.max_batched_tokens,
     )
+
+
+def lay_out_generators(plan: ResolvedPlan) -> GeneratorLayout:
+    """Size the generators, and estimate their costs."""
+    rollout, shape, memory = get_rollout(plan), plan.built_model.shape, size_generators(plan)
+    assert shape is not None
+    model = build_generator_model(plan.built_model.name, shape)
+    num_responses = ceil(rollout.num_generated_prompts * rollout.samples_per_prompt / memory.count)
+    num_sharing = max(rollout.expert // memory.tp_size, 1)
+    dims = ParallelDims(memory.tp_size, memory.count, 1, expert=num_sharing)
     costs = estimate_generator_costs(
         model,
-        _build_cost_model(plan, model, ParallelDims(tp_size, count, 1)),
-        dtype_bytes,
-        max_sequences=min(
-            rollout.max_sequences, responses_per_generator * (rollout.max_staleness + 1)
-        ),
+        _build_cost_model(plan, model, dims),
+        memory.engine,
+        max_sequences=min(rollout.max_sequences, num_responses * (rollout.max_staleness + 1)),
         has_cuda_graph=rollout.cuda_graph,
     )
-    chunk_features = 4 * shape.hidden + 3 * shape.feed_forward / tp_size
-    activation_bytes = max(
-        dtype_bytes * PREFILL_CHUNK_TOKENS * chunk_features,
-        _LOGIT_BYTES * min(rollout.max_sequences, PREFILL_CHUNK_TOKENS) * shape.vocabulary,
-    )
-    return GeneratorLayout(
-        count=count,
-        tp_size=tp_size,
-        memory_fraction=fraction,
-        weight_bytes=weights_by_size[tp_size],
-        reserve_bytes=plan.profile.device_overhead + activation_bytes,
-        budget_bytes=budget,
-        min_cache_bytes=costs.sequence_bytes(rollout.max_sample_length),
-        costs=costs,
-    )
+    sizes = {field.name: getattr(memory, field.name) for field in fields(memory)}
+    return GeneratorLayout(**sizes, costs=costs)
 
 
-def suggest_generator_fix(plan: ResolvedPlan) -> tuple[dict[str, Any], Bytes] | None:
-    """Return overrides for the smallest TP size at which generators fit, and their budget."""
-    rollout, shape, current = get_rollout(plan), plan.built_model.shape, lay_out_generators(plan)
-    assert shape is not None
-    sizes = list_generator_tp_sizes(shape, count_generator_gpus(rollout, plan.cluster))
-    for tp_size in sizes[sizes.index(current.tp_size) :]:
-        resized = {"rollout.tensor": tp_size} if tp_size > current.tp_size else {}
-        for changes in (resized, {**resized, "rollout.memory_fraction": _MAX_MEMORY_FRACTION}):
-            layout = lay_out_generators(replace(plan, source=plan.source.replace(changes)))
-            if layout.fits:
-                return changes, layout.budget_bytes
-    return None
+def with_rollout(plan: ResolvedPlan, **changes: float) -> ResolvedPlan:
+    """Return `plan` with other `[rollout]` values, without validating it."""
+    rollout = get_rollout(plan).with_derived(**changes)
+    return replace(plan, source=plan.source.model_copy(update={"rollout": rollout}))
 
 
 def _build_cost_model(plan: ResolvedPlan, model: Model, dims: ParallelDims) -> CostModel:
@@ -165,6 +203,7 @@ def _build_cost_model(plan: ResolvedPlan, model: Model, dims: ParallelDims) -> C
         cluster=cluster,
         profile=profile,
         peak_flops=cluster.device.peak[precision],
+        low_precision_peak_flops=cluster.device.peak.get("fp8", 0.0),
         dims=dims,
         dp_algorithm="auto",
         kernel_table=None if plan.cluster.cores else profile.kernels.get(precision),
@@ -189,7 +228,7 @@ def build_generators(
         for lengths in lengths_by_step
     ]
     limits = BatchingLimits(
-        rollout.max_sequences,
+        min(rollout.max_sequences, rollout.max_batched_tokens),
         layout.cache_bytes if layout.fits else inf,  # after an OOM, report the time if it fit
         round(rollout.prompt_length),
         prompt_share=1 / min(rollout.samples_per_prompt, responses_per_step // num_busy),

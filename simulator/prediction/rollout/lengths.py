@@ -16,10 +16,12 @@ from __future__ import annotations
 
 from bisect import bisect_left
 from collections.abc import Sequence
+from functools import lru_cache
 from itertools import accumulate, pairwise
 from math import ceil, exp, sqrt
 from random import Random
 from statistics import NormalDist, fmean
+from typing import NamedTuple
 
 from rehearsal.simulator.planning.response_lengths_file import read_response_lengths
 from rehearsal.simulator.planning.tables.rollout import RolloutSection
@@ -29,11 +31,27 @@ from rehearsal.topologies.units import Ratio
 DEFAULT_SPREAD = 0.8
 _RUNAWAY_FRACTION: Ratio = 0.001
 _MAX_RUNAWAY_TOKEN_FRACTION: Ratio = 0.25
-_SHARED_VARIANCE: Ratio = 0.6
+SHARED_VARIANCE: Ratio = 0.6
 _TARGET_SAMPLES = 16_384
 _MIN_STEPS, _MAX_STEPS = 2, 32
 _MAX_QUANTILES = 4096
 _NUM_BISECTIONS = 60
+
+
+class LengthSummary(NamedTuple):
+    """The distribution of a sample's tokens, with its prompt."""
+
+    mean: float
+    variance: float
+    longest: int
+
+
+def summarize_sample_lengths(rollout: RolloutSection) -> LengthSummary:
+    """Return the moments and the maximum of the lengths of samples."""
+    lengths, prompt_length = _list_quantiles(rollout, _MAX_QUANTILES), round(rollout.prompt_length)
+    mean = fmean(lengths)
+    variance = fmean([(length - mean) ** 2 for length in lengths])
+    return LengthSummary(prompt_length + mean, variance, prompt_length + lengths[-1])
 
 
 def draw_response_lengths(rollout: RolloutSection, seed: int) -> list[list[int]]:
@@ -43,18 +61,24 @@ def draw_response_lengths(rollout: RolloutSection, seed: int) -> list[list[int]]
     num_steps = min(max(_TARGET_SAMPLES // responses_per_step, _MIN_STEPS), _MAX_STEPS)
     num_samples = num_steps * responses_per_step
     quantiles = _list_quantiles(rollout, min(num_samples, _MAX_QUANTILES))
-    gauss = Random(seed).gauss  # noqa: S311 - a simulation
-    between_prompts_std, within_prompt_std = sqrt(_SHARED_VARIANCE), sqrt(1 - _SHARED_VARIANCE)
-    prompt_scores = [gauss(0.0, between_prompts_std) for _ in range(num_samples // group_size)]
-    scores = [gauss(score, within_prompt_std) for score in prompt_scores for _ in range(group_size)]
     # The sample with the k-th smallest score gets the k-th quantile (a Gaussian copula).
     lengths = [0] * num_samples
-    for rank, sample in enumerate(sorted(range(num_samples), key=scores.__getitem__)):
+    for rank, sample in enumerate(_draw_order(num_samples, group_size, seed)):
         lengths[sample] = quantiles[(2 * rank + 1) * len(quantiles) // (2 * num_samples)]
     return [
         lengths[first : first + responses_per_step]
         for first in range(0, num_samples, responses_per_step)
     ]
+
+
+@lru_cache(maxsize=2)
+def _draw_order(num_samples: int, group_size: int, seed: int) -> Sequence[int]:
+    """Return the samples sorted by random scores, which are correlated within each group."""
+    gauss = Random(seed).gauss  # noqa: S311 - a simulation
+    between_prompts_std, within_prompt_std = sqrt(SHARED_VARIANCE), sqrt(1 - SHARED_VARIANCE)
+    prompt_scores = [gauss(0.0, between_prompts_std) for _ in range(num_samples // group_size)]
+    scores = [gauss(score, within_prompt_std) for score in prompt_scores for _ in range(group_size)]
+    return sorted(range(num_samples), key=scores.__getitem__)
 
 
 def count_rl_steps(rollout: RolloutSection, run: RunSection) -> int:
@@ -66,13 +90,20 @@ def count_rl_steps(rollout: RolloutSection, run: RunSection) -> int:
     return ceil(samples / rollout.num_samples)
 
 
-def _list_quantiles(rollout: RolloutSection, count: int) -> list[int]:
+def _list_quantiles(rollout: RolloutSection, count: int) -> Sequence[int]:
     """Return `count` quantiles of the response length, or the sorted lengths of `lengths_file`."""
     mean, max_length = rollout.response_length, rollout.max_response_length
     if rollout.lengths_file is not None:
         return sorted(min(n, max_length) for n in read_response_lengths(rollout.lengths_file))
     assert mean is not None
-    spread, num_runaways = rollout.length_spread, 0
+    return _list_lognormal_quantiles(mean, rollout.length_spread, max_length, count)
+
+
+@lru_cache(maxsize=16)
+def _list_lognormal_quantiles(
+    mean: float, spread: float | None, max_length: int, count: int
+) -> Sequence[int]:
+    num_runaways = 0
     if spread is None:
         fraction = min(_RUNAWAY_FRACTION, _MAX_RUNAWAY_TOKEN_FRACTION * mean / max_length)
         spread, num_runaways = DEFAULT_SPREAD, round(fraction * count)

@@ -1,32 +1,51 @@
 """The peak memory of each phase of an RL step, and what is offloaded to host memory.
 
-Models stay on the GPUs if they fit. Otherwise, as in verl and NeMo-RL, the reference model is
-loaded only for its forward pass, and a colocated trainer is offloaded during generation.
+A phase holds the model that runs, on the fullest micro-batch of a run, and whatever stays on the
+GPU beside it: the states that are not offloaded, and a colocated generator that does not sleep.
+Without `rollout.offload`, only those states are offloaded that would not fit safely.
 
-Limits: the automatic micro-batch size and checkpointing assume a resident reference model. The
-host's memory is not checked.
+Limits: colocated generator and trainer have one CUDA context. The weight sync has no peak of its
+own, and the host's memory is not checked.
 """
 
 from __future__ import annotations
 
-from collections.abc import Iterable
-from dataclasses import replace
+from collections.abc import Mapping
+from dataclasses import dataclass, replace
+from math import inf
 from typing import NamedTuple
 
-from rehearsal.simulator.memory.breakdown import PeakMemory
+from rehearsal.simulator.memory.breakdown import MemoryBreakdown, PeakMemory
+from rehearsal.simulator.memory.live_tensors import supports_live_peak
 from rehearsal.simulator.memory.model_states import ModelStateBytes
-from rehearsal.simulator.memory.oom_risk import fit_verdict
-from rehearsal.simulator.planning.objectives import has_reference
+from rehearsal.simulator.memory.oom_risk import FitVerdict, fit_verdict, release_cached_blocks
+from rehearsal.simulator.planning.objectives import Role
 from rehearsal.simulator.planning.resolved_plan import ResolvedPlan
+from rehearsal.simulator.planning.tables.rollout import OffloadedState
 from rehearsal.simulator.prediction.post_training_passes import (
-    resident_bytes,
-    scoring_peak,
+    list_idle_states,
+    scoring_peaks,
     scoring_roles,
     trained_roles,
     update_peak,
 )
-from rehearsal.simulator.prediction.rollout.generators import GeneratorLayout, get_rollout
-from rehearsal.topologies.units import Bytes
+from rehearsal.simulator.prediction.rollout.fullest_micro_batch import build_fullest_plan
+from rehearsal.simulator.prediction.rollout.generators import (
+    GeneratorMemory,
+    get_rollout,
+    size_generators,
+)
+from rehearsal.topologies.step_components import RlPhase
+from rehearsal.topologies.units import Bytes, Ratio
+
+Offload = tuple[OffloadedState, ...]
+OFFLOAD_LEVELS: tuple[Offload, ...] = (
+    (),
+    ("reference",),
+    ("optimizer", "reference"),
+    ("weights", "optimizer", "reference"),
+)
+_VERDICTS: tuple[FitVerdict, ...] = ("yes", "close", "no")
 
 
 class PhaseMemory(NamedTuple):
@@ -37,70 +56,162 @@ class PhaseMemory(NamedTuple):
     update_bytes: Bytes
 
 
-class RolloutMemory(NamedTuple):
+@dataclass(frozen=True, slots=True, kw_only=True)
+class RolloutMemory:
     """The memory of a GPU over an RL step.
 
     Fields:
-        offloaded_reference: Bytes of reference weights that are on the GPU only for scoring.
-        offloaded_states: Bytes of the trainer's model states that are offloaded during generation.
+        offloaded: The value of `rollout.offload`, or the one that was chosen.
+        host_states: What each model moves to the host from the fullest GPU. Gradients are freed.
     """
 
-    by_phase: PhaseMemory
-    trainer_peak: PeakMemory
-    offloaded_reference: Bytes
-    offloaded_states: Bytes
+    peaks: Mapping[RlPhase, PeakMemory]
+    generators: GeneratorMemory
+    capacity: Bytes
+    offloaded: Offload
+    host_states: Mapping[Role, ModelStateBytes]
 
-
-class TrainerMemory(NamedTuple):
-    """The trainer's peak memory in each phase, its resident states, and what it offloads."""
-
-    scoring: PeakMemory
-    update: PeakMemory
-    states: ModelStateBytes
-    offloaded_reference: Bytes
+    @property
+    def by_phase(self) -> PhaseMemory:
+        """The totals of the peaks."""
+        return PhaseMemory(*(peak.breakdown.total for peak in self.peaks.values()))
 
     @property
     def peak(self) -> PeakMemory:
-        """The higher of the two peaks."""
-        return _highest((self.update, self.scoring))
+        """The highest peak of all phases."""
+        return max(self.peaks.values(), key=lambda peak: peak.breakdown.total)
+
+    @property
+    def critical_phase(self) -> RlPhase:
+        """The phase that is closest to OOM. It need not have the highest peak."""
+        return max(self.peaks, key=self._find_utilization)
+
+    @property
+    def utilization(self) -> Ratio:
+        """The critical phase's use of the memory that generators leave; above 1 is OOM."""
+        return self._find_utilization(self.critical_phase) if self.generators.fits else inf
+
+    @property
+    def trainer_utilization(self) -> Ratio:
+        """The same for the trainer's phases alone."""
+        return max(self._find_utilization("logprob"), self._find_utilization("update"))
+
+    @property
+    def verdict(self) -> FitVerdict:
+        """The worst verdict of all phases."""
+        verdicts = [fit_verdict(peak.breakdown, self.capacity) for peak in self.peaks.values()]
+        return max(verdicts, key=_VERDICTS.index) if self.generators.fits else "no"
+
+    @property
+    def offloaded_reference(self) -> Bytes:
+        """The bytes of reference weights that are on the GPU only for scoring."""
+        return sum(self.host_states["reference"])
+
+    @property
+    def offloaded_states(self) -> Bytes:
+        """The bytes of the trained models' states that are offloaded."""
+        return sum(sum(states) for role, states in self.host_states.items() if role != "reference")
+
+    def _find_utilization(self, phase: RlPhase) -> Ratio:
+        # A generator takes exactly its budget, so only the rest has a prediction error.
+        memory = self.peaks[phase].breakdown
+        available = self.capacity - memory.generator
+        return (memory.total - memory.generator) / available if available > 0 else inf
 
 
-def find_trainer_memory(plan: ResolvedPlan) -> TrainerMemory:
-    """Return the memory of the trainer's phases, with micro-batches at their full size."""
-    capacity = plan.built_cluster.device.memory
-    scoring = _highest(scoring_peak(plan, role) for role in scoring_roles(plan))
-    update, states, reference_bytes = _find_update_peak(plan), resident_bytes(plan), 0.0
-    if has_reference(plan.training) and fit_verdict(update.breakdown, capacity) != "yes":
-        training = plan.training.with_derived(reference_model=False)
-        without_reference = replace(
-            plan, source=plan.source.model_copy(update={"training": training})
+def find_rollout_memory(plan: ResolvedPlan) -> RolloutMemory:
+    """Return the peaks of all phases, with the least offloading that helps if it is automatic."""
+    phases, offloaded = _PhasePeaks(plan), get_rollout(plan).offload
+    if offloaded is not None:
+        return phases.with_offload(offloaded)
+    levels = [phases.with_offload(level) for level in OFFLOAD_LEVELS]
+
+    def is_enough(memory: RolloutMemory) -> bool:
+        return all(
+            fit_verdict(peak.breakdown, memory.capacity) == "yes" or peak == levels[-1].peaks[phase]
+            for phase, peak in memory.peaks.items()
         )
-        update, trained_states = (
-            _find_update_peak(without_reference),
-            resident_bytes(without_reference),
+
+    return next(filter(is_enough, levels))
+
+
+class _PhasePeaks:
+    """Adds what stays on a GPU to the peaks that each model has alone."""
+
+    def __init__(self, plan: ResolvedPlan) -> None:
+        self._rollout, self._generators = get_rollout(plan), size_generators(plan)
+        self._plan = fullest = build_fullest_plan(plan)
+        self._states = list_idle_states(fullest)
+        self._fullest_rank = max(
+            range(len(self._states)), key=lambda rank: sum(map(sum, self._states[rank].values()))
         )
-        states, reference_bytes = trained_states, max(sum(states) - sum(trained_states), 0.0)
-    return TrainerMemory(scoring, update, states, reference_bytes)
+        self._own_peaks: dict[RlPhase, list[tuple[Role, PeakMemory]]] = {
+            "logprob": [
+                (r, peak) for r in scoring_roles(plan) for peak in scoring_peaks(fullest, r)
+            ],
+            "update": [(role, update_peak(fullest, role)) for role in trained_roles(plan)],
+        }
+
+    def with_offload(self, offloaded: Offload) -> RolloutMemory:
+        """Return the memory of a step in which the named states are offloaded."""
+        peaks: dict[RlPhase, PeakMemory] = {"generation": self._find_generation_peak(offloaded)}
+        for phase, own_peaks in self._own_peaks.items():
+            totals = (self._add_residents(peak, phase, role, offloaded) for role, peak in own_peaks)
+            peaks[phase] = max(totals, key=lambda peak: peak.breakdown.total)
+        host_states = {}
+        for role, states in self._states[self._fullest_rank].items():
+            kept = _select_resident(role, states, offloaded)
+            host_states[role] = ModelStateBytes(
+                states.weights - kept.weights, 0.0, states.optimizer - kept.optimizer
+            )
+        return RolloutMemory(
+            peaks=peaks,
+            generators=self._generators,
+            capacity=self._plan.built_cluster.device.memory,
+            offloaded=offloaded,
+            host_states=host_states,
+        )
+
+    def _find_generation_peak(self, offloaded: Offload) -> PeakMemory:
+        tensors = ("activations", "working", "workspace", "buffers", "allocator")
+        breakdown = MemoryBreakdown(
+            **dict.fromkeys((*ModelStateBytes._fields, *tensors), 0.0),
+            overhead=self._plan.profile.device_overhead,
+            generator=self._generators.allocated_bytes,
+        )
+        peak = PeakMemory(breakdown, self._fullest_rank, "generation phase")
+        if self._rollout.gpus:
+            return peak
+        return self._add_residents(peak, "generation", None, offloaded)
+
+    def _add_residents(
+        self, peak: PeakMemory, phase: RlPhase, running: Role | None, offloaded: Offload
+    ) -> PeakMemory:
+        states = self._states[peak.rank]
+        residents = {role: _select_resident(role, states[role], offloaded) for role in states}
+        if running and phase == "update":  # its peak has its own states
+            del residents[running]
+        elif running:  # under LoRA, the reference runs on the policy's weights
+            owner: Role = running if states[running].weights else "policy"
+            residents[owner] = residents[owner]._replace(weights=states[owner].weights)
+        added = ModelStateBytes(*map(sum, zip(*residents.values(), strict=True)))
+        own, is_awake = peak.breakdown, not (self._rollout.gpus or self._rollout.sleep)
+        breakdown = replace(
+            own,
+            weights=own.weights + added.weights,
+            gradients=own.gradients + added.gradients,
+            optimizer=own.optimizer + added.optimizer,
+            allocator=own.allocator + self._plan.profile.allocator_share * sum(added),
+            generator=self._generators.allocated_bytes if is_awake else own.generator,
+        )
+        if supports_live_peak(self._plan):
+            capacity, profile = self._plan.built_cluster.device.memory, self._plan.profile
+            breakdown = release_cached_blocks(breakdown, capacity, profile.allocator_share)
+        return peak._replace(breakdown=breakdown)
 
 
-def find_rollout_memory(plan: ResolvedPlan, layout: GeneratorLayout) -> RolloutMemory:
-    """Return the peaks of all phases."""
-    trainer, capacity = find_trainer_memory(plan), plan.built_cluster.device.memory
-    scoring, update, states, reference_bytes = trainer
-    generation_bytes, offloaded_bytes = max(layout.budget_bytes, layout.required_bytes), 0.0
-    if not get_rollout(plan).gpus:
-        generation_bytes += plan.profile.device_overhead  # the trainer's own CUDA context
-        if generation_bytes + sum(states) <= capacity:
-            generation_bytes += sum(states)
-        else:  # gradients are freed, not copied
-            offloaded_bytes = states.weights + states.optimizer
-    by_phase = PhaseMemory(generation_bytes, scoring.breakdown.total, update.breakdown.total)
-    return RolloutMemory(by_phase, trainer.peak, reference_bytes, offloaded_bytes)
-
-
-def _find_update_peak(plan: ResolvedPlan) -> PeakMemory:
-    return _highest(update_peak(plan, role) for role in trained_roles(plan))
-
-
-def _highest(peaks: Iterable[PeakMemory]) -> PeakMemory:
-    return max(peaks, key=lambda peak: peak.breakdown.total)
+def _select_resident(role: Role, states: ModelStateBytes, offloaded: Offload) -> ModelStateBytes:
+    """Return the states of a model that stay on the GPU while it does not run."""
+    if ("reference" if role == "reference" else "weights") in offloaded:
+        states = states._replace(weights=0.0, gradients=0.0)
+    return states._replace(optimizer=0.0) if "optimizer" in offloaded else states

@@ -7,7 +7,7 @@ from typing import TYPE_CHECKING, Any, NamedTuple
 
 from rehearsal.simulator.prediction.results.phased_step import PHASE_PARAMETERS, PhasedStep
 from rehearsal.simulator.prediction.results.staleness import Staleness
-from rehearsal.topologies.units import Bytes, Flop, Ratio, Seconds
+from rehearsal.topologies.units import Flop, Ratio, Seconds
 
 if TYPE_CHECKING:
     from rehearsal.simulator.engines.continuous_batching import GeneratorTotals
@@ -109,13 +109,6 @@ class RolloutRecord:
         counts = self.run.staleness
         return [counts[steps] / counts.total() for steps in range(self.section.max_staleness + 1)]
 
-    def find_generator_fix(self) -> tuple[dict[str, Any], Bytes] | None:
-        """Return overrides that make a generator fit and its new memory budget, or None."""
-        # Every prediction loads this module, but only RL plans need the generation engine.
-        from rehearsal.simulator.prediction.rollout.generators import suggest_generator_fix  # noqa: PLC0415
-
-        return suggest_generator_fix(self.resolved)
-
     def to_json(self) -> dict[str, Any]:
         """Return everything but the phases as a dict in SI units."""
         generators, totals, sync = self.generators, self.generator_totals, self.weight_sync
@@ -124,9 +117,11 @@ class RolloutRecord:
             "idle": self.idle._asdict(),
             "staleness_shares": self.staleness_shares,
             "memory": self.memory.by_phase._asdict(),
+            "critical_memory_phase": self.memory.critical_phase,
             "generators": {
                 "count": generators.count,
                 "tensor": generators.tp_size,
+                "expert": self.section.expert,
                 "memory_fraction": generators.memory_fraction,
                 "fits": generators.fits,
                 "weight_bytes": generators.weight_bytes,
@@ -141,6 +136,7 @@ class RolloutRecord:
                 "updates": self.num_updates,
                 "micro_batches": self.micro_batches.number,
                 "micro_batch_tokens": self.micro_batches.tokens,
+                "offload": list(self.memory.offloaded),
                 "offloaded_reference_bytes": self.memory.offloaded_reference,
                 "logprob_s": self.trainer.scoring,
                 "update_s": self.trainer.updates,

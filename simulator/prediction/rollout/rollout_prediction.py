@@ -69,7 +69,7 @@ def predict_rollout(
     rollout, layout = get_rollout(plan), lay_out_generators(plan)
     lengths_by_step = draw_response_lengths(rollout, seed)
     sample_lengths = list_sample_lengths(plan, lengths_by_step)
-    trainer_step = predict_trainer(plan, layout, sample_lengths, predict_update, seed)
+    trainer_step = predict_trainer(plan, sample_lengths, predict_update, seed)
     micro_batches, update, memory, trainer, sync, times = trainer_step
     run, generator_totals = simulate_rl_steps(plan, layout, lengths_by_step, times)
     record = RolloutPrediction(
@@ -93,7 +93,6 @@ def predict_rollout(
 
 def predict_trainer(
     plan: ResolvedPlan,
-    layout: GeneratorLayout,
     sample_lengths: Sequence[int],
     predict_update: Callable[[ResolvedPlan], Prediction],
     seed: int,
@@ -101,10 +100,9 @@ def predict_trainer(
     """Predict the scoring passes, the updates and the weight sync of an RL step."""
     micro_batches = form_micro_batches(plan, sample_lengths)
     update = predict_update(build_update_plan(plan, micro_batches))
-    memory = find_rollout_memory(plan, layout)
-    num_updates = get_rollout(plan).num_samples // plan.batch.global_
-    trainer = time_trainer_phases(update, num_updates, memory.offloaded_reference)
-    sync = estimate_weight_sync(plan, update.job.resolved, memory.offloaded_states, seed)
+    memory = find_rollout_memory(plan)
+    trainer = time_trainer_phases(plan, update, micro_batches, memory)
+    sync = estimate_weight_sync(plan, update.job.resolved, memory, seed)
     times = TrainerTimes(sum(trainer.scoring.values()), sum(trainer.updates.values()), sync.time)
     return TrainerStep(micro_batches, update, memory, trainer, sync, times)
 
@@ -136,6 +134,7 @@ def simulate_rl_steps(
         times,
         max_staleness=rollout.max_staleness,
         has_in_flight_updates=rollout.has_in_flight_updates,
+        is_colocated=not rollout.gpus,
         num_steps=num_steps,
         num_warmup_steps=num_warmup_steps,
     )
@@ -186,7 +185,7 @@ def _build_prediction(record: RolloutPrediction) -> Prediction:
     """Return the RL step's `Prediction`; fields that it does not change describe one update."""
     plan, update, step_time = record.resolved, record.update, record.run.step_time
     device, num_gpus = plan.built_cluster.device, plan.cluster.num_devices
-    peak = record.memory.trainer_peak
+    peak = record.memory.peak
     samples_per_s = record.section.num_samples / step_time
     peak_rate = num_gpus * peak_flops(device, plan.training.precision)
     mfu = record.sample_flop * samples_per_s / peak_rate
@@ -194,7 +193,7 @@ def _build_prediction(record: RolloutPrediction) -> Prediction:
         record.num_updates * update.step_time_s / step_time * plan.world_size / num_gpus
     )
     fits = peak.breakdown.total <= device.memory and record.generators.fits
-    interval = rollout_interval()
+    interval = rollout_interval(record)
     return replace(
         update,
         status="completed" if fits else "out_of_memory",

@@ -1,15 +1,21 @@
-"""The trainer's phases of an RL step: scoring (forward passes for log-probs) and updates."""
+"""The trainer's phases of an RL step: scoring (forward passes for log-probs) and updates.
+
+Besides its passes, a phase takes the time to receive its samples and to copy offloaded states.
+
+Source: verl 0.7.0, `protocol.py` and `workers/fsdp_workers.py`; NVIDIA-NeMo/RL v0.5.0,
+`use_reference_model` and `SequencePackingLossWrapper`.
+"""
 
 from __future__ import annotations
 
 from collections.abc import Sequence
-from math import ceil
 from typing import Any
 
 from rehearsal.simulator.errors import PlanError
 from rehearsal.simulator.planning.non_blocking_network import with_ideal_switch
+from rehearsal.simulator.planning.objectives import Role
 from rehearsal.simulator.planning.resolved_plan import ResolvedPlan
-from rehearsal.simulator.planning.rollout_layout import round_up_tokens, trainer_cluster
+from rehearsal.simulator.planning.rollout_layout import trainer_cluster
 from rehearsal.simulator.planning.sites import count_sites, list_site_nodes
 from rehearsal.simulator.prediction.post_training_passes import (
     scoring_roles,
@@ -19,20 +25,27 @@ from rehearsal.simulator.prediction.post_training_passes import (
 )
 from rehearsal.simulator.prediction.resolve import automatic_values, resolve_plan
 from rehearsal.simulator.prediction.results.prediction import Prediction
-from rehearsal.simulator.prediction.rollout.generators import get_rollout
-from rehearsal.simulator.prediction.rollout.micro_batches import MicroBatches, get_padding
+from rehearsal.simulator.prediction.rollout.generators import get_rl_traits, get_rollout
+from rehearsal.simulator.prediction.rollout.memory import RolloutMemory
+from rehearsal.simulator.prediction.rollout.micro_batches import (
+    MicroBatches,
+    get_padding,
+    shape_micro_batch,
+)
 from rehearsal.simulator.prediction.rollout.record import TrainerPhases
 from rehearsal.simulator.pricing.generation import get_parameter
 from rehearsal.simulator.pricing.host_rates import estimate_host_rates
-from rehearsal.topologies.units import Bytes, Seconds
+from rehearsal.topologies.units import Seconds, parse_quantity
+
+_POSITION_BYTES = 24  # a padded sample's token ids, mask and positions are int64
+_SERIALIZATION_RATE = parse_quantity("0.6 GB/s", "B/s")  # measured: `torch.save` on one core
+# The gradient of a slice is a zeroed fp32 tensor of all logits (4), added to the others' (12).
+_SLICE_GRADIENT_BYTES = 16
 
 
 def build_update_plan(plan: ResolvedPlan, micro_batches: MicroBatches) -> ResolvedPlan:
     """Return a plan without `[rollout]` for one optimizer step on the trainer's GPUs."""
-    max_length = plan.built_model.tokens_per_sample
-    is_padded = get_padding(plan) in {"longest", "max-length"}
-    micro_size = plan.batch.micro if is_padded else ceil(micro_batches.tokens / max_length)
-    length = min(round_up_tokens(micro_batches.tokens / micro_size, plan.parallelism), max_length)
+    micro_size, length = shape_micro_batch(plan, micro_batches.tokens)
     changes: dict[str, Any] = {
         **automatic_values(plan),
         **dict.fromkeys(("rollout", "run", "expect", "batch.max_tokens")),
@@ -62,26 +75,61 @@ def build_update_plan(plan: ResolvedPlan, micro_batches: MicroBatches) -> Resolv
 
 
 def time_trainer_phases(
-    update: Prediction, num_updates: int, offloaded_reference: Bytes
+    plan: ResolvedPlan, update: Prediction, micro_batches: MicroBatches, memory: RolloutMemory
 ) -> TrainerPhases:
     """Time the scoring passes and all updates, given the prediction of one policy update."""
-    plan, profile = update.job.resolved, update.job.profile
-    num_sequences = num_updates * plan.batch.global_
-    slowdown = get_parameter(profile, "software.rl_scoring")
-    scoring: dict[str, Seconds] = {
-        role: slowdown * time_scoring_pass(plan, role, num_sequences)
-        for role in scoring_roles(plan)
-    }
-    if offloaded_reference:
-        host_rates = estimate_host_rates(plan.built_cluster, profile)
-        scoring["reference"] += offloaded_reference / host_rates.copy_bandwidth
-    slowdown = get_parameter(profile, "software.rl_update")
+    trainer, profile = update.job.resolved, update.job.profile
+    num_updates = get_rollout(plan).num_samples // plan.batch.global_
+    num_sequences = num_updates * trainer.batch.global_ / micro_batches.imbalance
+    batch_time = profile.components.host * _time_batch_transfer(plan)
+    copy_bandwidth = estimate_host_rates(trainer.built_cluster, profile).copy_bandwidth
+    phases = TrainerPhases({}, {})
+    for role in scoring_roles(trainer):
+        time = batch_time + time_scoring_pass(trainer, role, num_sequences)
+        time += _count_copies(plan, role) * memory.host_states[role].weights / copy_bandwidth
+        phases.scoring[role] = get_parameter(profile, "software.rl_scoring") * time
     host_time = profile.components.host * get_parameter(profile, "software.rl_update_host")
-    step_times = {"policy": update.step_time_s}
-    if "critic" in trained_roles(plan):
-        step_times["critic"] = simulate_update(plan, "critic").step_time
-    updates = {role: num_updates * (slowdown * t + host_time) for role, t in step_times.items()}
-    return TrainerPhases(scoring, updates)
+    for role in trained_roles(trainer):
+        if role == "policy":
+            step_time = update.step_time_s + _time_logit_slices(plan, update, micro_batches)
+        else:
+            step_time = simulate_update(trainer, role).step_time
+        time = batch_time + num_updates * step_time
+        time += _count_copies(plan, role) * sum(memory.host_states[role]) / copy_bandwidth
+        time *= get_parameter(profile, "software.rl_update")
+        phases.updates[role] = time + num_updates * host_time
+    return phases
+
+
+def _count_copies(plan: ResolvedPlan, role: Role) -> int:
+    """Return how often a model's offloaded states cross the host link in one of its phases."""
+    traits = get_rl_traits(plan)
+    if role == "reference":
+        return 3 if traits.swaps_reference else 1
+    return 2 if traits.offloads_after_each_phase else 0
+
+
+def _time_batch_transfer(plan: ResolvedPlan) -> Seconds:
+    """Return the time in which the controller serializes a step's samples for one phase."""
+    if not get_rl_traits(plan).serializes_batch:
+        return 0.0
+    rollout = get_rollout(plan)
+    return _POSITION_BYTES * rollout.num_samples * rollout.max_sample_length / _SERIALIZATION_RATE
+
+
+def _time_logit_slices(
+    plan: ResolvedPlan, update: Prediction, micro_batches: MicroBatches
+) -> Seconds:
+    """Return what a loss that runs sample by sample adds to the backward passes of an update."""
+    shape, parallelism = plan.built_model.shape, plan.parallelism
+    assert shape is not None
+    if not get_rl_traits(plan).slices_logits or get_padding(plan) != "packed":
+        return 0.0
+    num_logits = (
+        micro_batches.tokens * shape.vocabulary / (parallelism.tensor * parallelism.context)
+    )
+    num_slices = plan.batch.global_ / parallelism.data
+    return num_slices * _SLICE_GRADIENT_BYTES * num_logits / update.job.cost_model.copy_bandwidth
 
 
 def list_sample_lengths(plan: ResolvedPlan, lengths_by_step: Sequence[Sequence[int]]) -> list[int]:

@@ -6,8 +6,9 @@ generators then copy their slices on the same GPU. Separate ones receive each bu
 over all GPUs, which uses every NIC. Python converts and loads each tensor of the checkpoint format.
 Only trainable weights are sent, so LoRA sends its adapters.
 
-If the trainer's model states and a colocated generator do not fit on the GPU together, the states
-are offloaded during generation. The copies to and from the host both count as weight sync.
+A colocated generator that sleeps frees its weights and allocates them again, which takes longer
+the larger they are. If the trainer offloads states only for generation, the copies to and from the
+host both count as weight sync.
 
 The gathers run on the trainer's GPUs. Across sites, the broadcast starts at the trainer's last
 site, since the others have the weights already.
@@ -32,16 +33,22 @@ from rehearsal.models.operators import Linear, Operator, Split
 from rehearsal.simulator.lowering.message_ops import SentMessage
 from rehearsal.simulator.planning.resolved_plan import ResolvedPlan
 from rehearsal.simulator.planning.sites import list_site_nodes
-from rehearsal.simulator.prediction.rollout.generators import generator_dtype_bytes, get_rollout
+from rehearsal.simulator.prediction.rollout.generators import (
+    generator_dtype_bytes,
+    get_rl_traits,
+    get_rollout,
+)
+from rehearsal.simulator.prediction.rollout.memory import RolloutMemory
 from rehearsal.simulator.prediction.step.job import build_cost_model, place_on_network
 from rehearsal.simulator.pricing.generation import get_parameter
 from rehearsal.simulator.pricing.host_rates import estimate_host_rates
 from rehearsal.simulator.pricing.site_links import SiteBytes
 from rehearsal.simulator.primitives.mesh import GroupLayout, ParallelDims
 from rehearsal.simulator.primitives.workload import Message, Pattern, SimulatedRank
-from rehearsal.topologies.units import Bytes, Ratio, Seconds, convert_to_unit
+from rehearsal.topologies.units import Bytes, Ratio, Seconds, convert_to_unit, parse_quantity
 
 _BUCKET_FRACTION: Ratio = 0.02  # of GPU memory
+_WAKE_BYTES = parse_quantity("16 GB", "B")  # the weights that `software.generator_wake` is for
 _COPY_PASSES = 4  # a read and a write each to concatenate shards and to fill buckets
 
 
@@ -91,9 +98,9 @@ class WeightSync:
 
 
 def estimate_weight_sync(
-    plan: ResolvedPlan, trainer: ResolvedPlan, offloaded_bytes: Bytes, seed: int
+    plan: ResolvedPlan, trainer: ResolvedPlan, memory: RolloutMemory, seed: int
 ) -> WeightSync:
-    """Estimate one synchronization, in which each GPU offloads and reloads `offloaded_bytes`.
+    """Estimate one synchronization.
 
     Args:
         trainer: The plan of one update, whose cluster has only the trainer's GPUs.
@@ -101,6 +108,7 @@ def estimate_weight_sync(
     cost_model, profile = build_cost_model(plan), plan.profile
     total_bytes = generator_dtype_bytes(plan) * plan.built_model.parameters
     num_buckets = ceil(total_bytes / (_BUCKET_FRACTION * plan.built_cluster.device.memory))
+    slowdown = get_parameter(profile, "software.rl_weight_sync")
     collectives = []
     site_bytes: SiteBytes = defaultdict(float)
     for op, group, layout, num_bytes in _iter_collectives(plan, trainer):
@@ -108,7 +116,7 @@ def estimate_weight_sync(
             message = Message("weights", op, "shard", num_bytes / num_buckets)
             senders = _with_sites_in_order(plan) if op == "broadcast" else trainer
             bucket_time, bucket_site_bytes = _price_collective(senders, message, layout, seed)
-            time = num_buckets * bucket_time
+            time = slowdown * num_buckets * bucket_time
             collectives.append(
                 WeightCollective(op, group, int(layout.ranks), num_bytes, num_buckets, time)
             )
@@ -119,15 +127,20 @@ def estimate_weight_sync(
     if not get_rollout(plan).gpus:
         handover_time = get_parameter(profile, "software.weight_handover")
         host_time += handover_time * convert_to_unit(total_bytes, "GB")
-        host_time += get_parameter(profile, "software.generator_wake")
+        if get_rollout(plan).sleep:
+            wake_time = get_parameter(profile, "software.generator_wake")
+            host_time += wake_time * memory.generators.weight_bytes / _WAKE_BYTES
+    offloaded_bytes = memory.offloaded_states
+    if get_rl_traits(plan).offloads_after_each_phase:  # the weights are loaded to be gathered
+        offloaded_bytes = memory.host_states["policy"].weights
     copy_bandwidth = estimate_host_rates(plan.built_cluster, profile).copy_bandwidth
     return WeightSync(
         collectives=tuple(collectives),
         site_bytes=site_bytes,
-        copy_time=_COPY_PASSES * total_bytes / cost_model.copy_bandwidth,
-        host_time=profile.components.host * host_time,
+        copy_time=slowdown * _COPY_PASSES * total_bytes / cost_model.copy_bandwidth,
+        host_time=slowdown * profile.components.host * host_time,
         offloaded_bytes=offloaded_bytes,
-        offload_time=2 * offloaded_bytes / copy_bandwidth,
+        offload_time=slowdown * 2 * offloaded_bytes / copy_bandwidth,
     )
 
 
