@@ -35,5 +35,7 @@ def derive_role_plan(plan: ResolvedPlan, role: Role) -> ResolvedPlan:
         reference_model=False,
         offload_activations=training.offload_activations and role == "critic",
     )
+    if role != "critic":  # without gradients, checkpointing does nothing
+        parallelism = parallelism.with_derived(recompute="none")
     sections = {"model": section, "training": training, "parallelism": parallelism}
     return replace(plan, source=plan.source.model_copy(update=sections), built_model=model)

@@ -109,7 +109,10 @@ def test_padding_reference_critic_and_oversampling_change_their_own_phases(resul
     assert predict_phases({"batch.padding": "max-length"}).update_s > 1.2 * base.update_s
     assert predict_phases({"training.reference_model": False}).logprob_s < 0.6 * base.logprob_s
     assert predict_phases({"training.objective": "ppo"}).update_s > 1.7 * base.update_s
-    oversampled = predict_phases({"rollout.oversampling": 8})
+    # With this budget, other samples do not change the number of micro-batches.
+    base, oversampled = (
+        predict_phases({"batch.micro": 2, "rollout.oversampling": n}) for n in (1, 8)
+    )
     assert oversampled.generation_s > 1.1 * base.generation_s
     assert oversampled.update_s == pytest.approx(base.update_s, rel=0.1)
 

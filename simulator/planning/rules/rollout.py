@@ -93,7 +93,7 @@ def _check_lengths(rollout: RolloutSection) -> Iterator[PlanIssue]:
         try:
             read_response_lengths(rollout.lengths_file)
         except ValueError as error:
-            hint = "list response lengths in tokens, separated by spaces, commas or newlines"
+            hint = "list one response length in tokens on each line, without thousands separators"
             yield PlanIssue(file_key, f"{rollout.lengths_file}: {error}", hint)
     elif mean is None:
         hint = "add response_length, the mean in tokens, or lengths_file"

@@ -47,8 +47,8 @@ class RolloutSection(Section):
     )
     lengths_file: str | None = Field(
         default=None,
-        description="Text file of measured response lengths, separated by spaces, commas or"
-        " newlines. It replaces `response_length` and `length_spread`.",
+        description="Text file of measured response lengths: a list, or a table with a"
+        " `response_length` column. It replaces `response_length` and `length_spread`.",
         examples=["lengths.txt"],
     )
     oversampling: Annotated[float, Field(ge=1, le=64)] = Field(

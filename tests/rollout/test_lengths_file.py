@@ -1,0 +1,60 @@
+"""A file of response lengths is read as people and their tools write it, or refused."""
+
+import pytest
+
+from rehearsal.simulator.planning.response_lengths_file import read_response_lengths
+
+
+@pytest.fixture
+def read(tmp_path):
+    def read_text(text):
+        path = tmp_path / "lengths.txt"
+        path.write_text(text, encoding="utf-8")
+        return list(read_response_lengths(str(path)))
+
+    return read_text
+
+
+@pytest.mark.parametrize(
+    "text",
+    [
+        "1124 727 2445",
+        "1124,727,2445",
+        "[1124,\n 727,\n 2445]",
+        "# savetxt\n1.124000000000000000e+03\n7.270000000000000000e+02\n2.445000000000000000e+03",
+        "1124.000\n727.000\n2445.000",
+        "1,124\n727\n2,445",
+        "1\u202f124\n727\n2\u202f445",
+        'response length\n"1,124"\n727\n"2,445"',
+        "0\n1124\n727\n2445",
+        ",0\n0,1124\n1,727\n2,2445",
+        "1\t1124\n2\t727\n3\t2445",
+        "   prompt  completion\n0  90  1124\n1  80  727\n2  70  2445",
+        "Lengths of run 7\n\nid;prompt_len;response_len\na;9;1124\nb;8;727\nc;7;2445\nSum;24;4296",
+        "tokens,reward\n1124,0.5\n727,1\n2445,0",
+    ],
+)
+def test_lists_and_tables_give_the_same_lengths(read, text):
+    assert read(text) == [1124, 727, 2445]
+
+
+@pytest.mark.parametrize(
+    ("text", "message"),
+    [
+        ("1,124 727 2,445", "line 1: 1,124 may be one length or two"),
+        ("1,124\n1,739", "may be one length or two"),
+        ("727\n1.124", "line 2: '1.124' is not a positive integer"),
+        ("727\n2.000", "not a positive integer"),
+        ("length\nNaN\n727", "line 2"),
+        ("length\n#DIV/0!\n727", "line 2"),
+        ("727\n1e999", "line 2"),
+        ("id,length\n7,727\n9,1,124", "line 3: 3 values"),
+        ("prompt,response\n90,727\n80\n70,300", "line 3"),
+        ("a,b\n90,727\n80,300", "named response_length"),
+        ("length,count\n100,7\n200,3", "histogram"),
+        ("length\n", "no lengths"),
+    ],
+)
+def test_ambiguous_or_invalid_file_is_refused(read, text, message):
+    with pytest.raises(ValueError, match=message):
+        read(text)
