@@ -16,7 +16,8 @@ from __future__ import annotations
 
 from collections import Counter, deque
 from collections.abc import Sequence
-from dataclasses import dataclass, field
+from dataclasses import astuple, dataclass, field, replace
+from functools import lru_cache
 from heapq import heappop, heappush
 from math import ceil, inf
 from typing import NamedTuple
@@ -56,6 +57,11 @@ class GeneratorTotals:
     num_responses: int = 0
     num_preemptions: int = 0
     peak_cache_bytes: Bytes = 0.0
+
+    def __add__(self, other: GeneratorTotals) -> GeneratorTotals:
+        """Add the times and counts, and keep the higher peak."""
+        sums = GeneratorTotals(*map(sum, zip(astuple(self), astuple(other), strict=True)))
+        return replace(sums, peak_cache_bytes=max(self.peak_cache_bytes, other.peak_cache_bytes))
 
 
 @dataclass(slots=True)
@@ -127,6 +133,25 @@ class ContinuousBatchingGenerator:
 
     def run(self, duration: Seconds, version: int) -> tuple[Seconds, list[GeneratedShard]]:
         """Decode until a shard is complete or `duration` has passed, in whole iterations."""
+        if duration < inf or not self._has_one_new_shard():
+            return self.simulate(duration, version)
+        step = self._waiting[0].shard.step
+        lengths = tuple(self._lengths[step % len(self._lengths)])
+        totals = _simulate_alone(self._costs, self._limits, lengths)
+        self.totals += totals
+        self._waiting.clear()
+        return totals.busy_time, [GeneratedShard(step, {version: len(lengths)})]
+
+    def _has_one_new_shard(self) -> bool:
+        waiting = self._waiting
+        return (
+            not self._running
+            and waiting[0].shard is waiting[-1].shard
+            and not waiting[0].shard.versions
+        )
+
+    def simulate(self, duration: Seconds, version: int) -> tuple[Seconds, list[GeneratedShard]]:
+        """Do the same as `run`, without reusing an earlier result."""
         elapsed = 0.0
         while True:
             elapsed += self._schedule(version)
@@ -256,3 +281,14 @@ class ContinuousBatchingGenerator:
                 if not shard.num_unfinished:
                     finished_shards.append(GeneratedShard(shard.step, shard.versions))
         return finished_shards
+
+
+@lru_cache(maxsize=1024)
+def _simulate_alone(
+    costs: GeneratorCosts, limits: BatchingLimits, lengths: tuple[int, ...]
+) -> GeneratorTotals:
+    """Generate one shard on an idle generator. Plans that differ in their trainer share this."""
+    generator = ContinuousBatchingGenerator(costs, limits, [lengths])
+    generator.submit(0)
+    generator.simulate(inf, 0)
+    return generator.totals

@@ -73,6 +73,7 @@ _ARRAY_EXAMPLES = {
     "parallelism.stages": "[2, 3, 3, 2]",
     "parallelism.recompute_modules": '["mlp", "layernorm"]',
     "training.cuda_graph_modules": '["attention", "router"]',
+    "rollout.offload": '["optimizer", "reference"]',
     "model.widths": "[784, 512, 10]",
     "cluster.stragglers.nodes": "[0, 3]",
     "cluster.sites.nodes": "[16, 8]",

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Callable, Sequence
-from dataclasses import asdict, astuple, replace
+from dataclasses import asdict, replace
 from math import ceil
 from statistics import fmean
 from typing import NamedTuple
@@ -138,9 +138,7 @@ def simulate_rl_steps(
         num_steps=num_steps,
         num_warmup_steps=num_warmup_steps,
     )
-    totals = [generator.totals for generator in generators]
-    sums = GeneratorTotals(*map(sum, zip(*map(astuple, totals), strict=True)))
-    return run, replace(sums, peak_cache_bytes=max(total.peak_cache_bytes for total in totals))
+    return run, sum((generator.totals for generator in generators), GeneratorTotals())
 
 
 def _mean_busy_time(plan: ResolvedPlan, layout: GeneratorLayout, run: SchemeRun) -> Seconds:

@@ -8,7 +8,7 @@ from __future__ import annotations
 
 from rehearsal.simulator.planning.libraries.computed_defaults import SectionValues
 from rehearsal.simulator.planning.libraries.option_names import OptionNames
-from rehearsal.simulator.planning.libraries.tool_record import Backend, Tool
+from rehearsal.simulator.planning.libraries.tool_record import Backend, RlTraits, Tool
 
 DTENSOR, MEGATRON, GENERATION = (
     f"policy.{name}." for name in ("dtensor_cfg", "megatron_cfg", "generation")
@@ -103,6 +103,7 @@ _MEGATRON = Backend(
 NEMO_RL = Tool(
     name="nemo-rl",
     version="7ea279ab",
+    rl=RlTraits(balances_updates=True, swaps_reference=True, slices_logits=True),
     backends={"hf-fsdp": _DTENSOR, "nemo": _MEGATRON},
     option_names=NEMO_RL_OPTIONS,
 )

@@ -11,6 +11,7 @@ from rehearsal.simulator.planning.libraries.tool_record import (
     RESIDENT_DEFAULTS,
     Backend,
     FinetuningDefaults,
+    RlTraits,
     Tool,
 )
 
@@ -122,6 +123,7 @@ _DEEPSPEED = Backend(
 OPENRLHF = Tool(
     name="openrlhf",
     version="3c3be623",
+    rl=RlTraits(serializes_batch=False),
     backends={"deepspeed": _DEEPSPEED},
     option_names=_OPTIONS,
     option_defaults={_OPTIONS[key]: value for key, value in _DEFAULTS.items()},

@@ -11,6 +11,7 @@ from rehearsal.simulator.planning.libraries.tool_record import (
     RESIDENT_DEFAULTS,
     Backend,
     FinetuningDefaults,
+    RlTraits,
     Tool,
     list_grpo_trainer_backends,
 )
@@ -76,6 +77,7 @@ _BACKEND = Backend(
 SWIFT = Tool(
     name="ms-swift",
     version="3602360a",
+    rl=RlTraits(serializes_batch=False),
     backends={**list_grpo_trainer_backends(_BACKEND), "megatron-lm": _BACKEND},
     option_names=_OPTIONS,
     option_defaults={_OPTIONS[key]: value for key, value in _GRPO_DEFAULTS.items()},

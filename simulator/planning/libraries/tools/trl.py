@@ -11,6 +11,7 @@ from rehearsal.simulator.planning.libraries.option_names import OptionNames
 from rehearsal.simulator.planning.libraries.tool_record import (
     RESIDENT_DEFAULTS,
     Backend,
+    RlTraits,
     Tool,
     list_grpo_trainer_backends,
 )
@@ -55,6 +56,7 @@ def _list_backends(*chunked_objectives: str) -> dict[str, Backend]:
 TRL = Tool(
     name="trl",
     version="1.20",
+    rl=RlTraits(serializes_batch=False),
     backends=_list_backends("supervised", "dpo", "grpo"),
     option_names=TRL_OPTIONS,
     option_defaults={

@@ -14,7 +14,12 @@ from rehearsal.simulator.planning.libraries.families import megatron
 from rehearsal.simulator.planning.libraries.layout_support_check import LibrarySupport, PlanSections
 from rehearsal.simulator.planning.libraries.memory_options import Spelling
 from rehearsal.simulator.planning.libraries.option_names import OptionNames
-from rehearsal.simulator.planning.libraries.tool_record import Backend, FinetuningDefaults, Tool
+from rehearsal.simulator.planning.libraries.tool_record import (
+    Backend,
+    FinetuningDefaults,
+    RlTraits,
+    Tool,
+)
 
 ACTOR, MODEL, ROLLOUT = (f"actor_rollout_ref.{name}." for name in ("actor", "model", "rollout"))
 FSDP, MEGATRON, REFERENCE = f"{ACTOR}fsdp_config.", f"{ACTOR}megatron.", "actor_rollout_ref.ref."
@@ -241,6 +246,7 @@ def _list_backends(*missing_options: str, reduce_each: bool = True) -> dict[str,
 VERL = Tool(
     name="verl",
     version="0.9.1",
+    rl=RlTraits(serializes_batch=False, offloads_after_each_phase=True),
     backends=_list_backends(),
     option_names=VERL_OPTIONS,
     option_defaults={VERL_OPTIONS[key]: value for key, value in _DEFAULTS.items()},
@@ -292,8 +298,12 @@ _VERL_0_9_0 = VERL.derive_earlier(
     {"parallelism.reduce_each=false": True},
     backends=_list_backends("parallelism.reduce_each", reduce_each=False),
 )
-_VERL_0_8 = VERL.derive_earlier("0.8", (0, 9), {"rollout.max_sequences": 1024})
-_VERL_0_6 = _VERL_0_8.derive_earlier("0.6", (0, 7), {"batch.padding=none": False})
+# Until 0.8, batches pass through Ray. 0.7 and 0.8 sort each rank's samples by length.
+_RAY_TRAITS = replace(VERL.rl, serializes_batch=True)
+_VERL_0_8 = VERL.derive_earlier(
+    "0.8", (0, 9), {"rollout.max_sequences": 1024}, rl=replace(_RAY_TRAITS, balances_updates=True)
+)
+_VERL_0_6 = _VERL_0_8.derive_earlier("0.6", (0, 7), {"batch.padding=none": False}, rl=_RAY_TRAITS)
 _VERL_0_5 = _VERL_0_6.derive_earlier("0.5", (0, 6), {"rollout.cuda_graph=false": True})
 _VERL_0_3 = _VERL_0_5.derive_earlier(
     "0.3", (0, 4), backends=_list_backends(*_SINCE_0_4), always_has_reference=True
