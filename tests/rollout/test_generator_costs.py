@@ -121,3 +121,29 @@ def test_representative_shares_keep_those_that_may_end_last():
 def test_samples_longer_than_half_a_pack_cannot_share_one():
     assert count_packs([60] * 10, 100) == 10
     assert count_packs([60, 40] * 10, 100) == 10
+
+
+def test_fp8_halves_the_blocks_weights_and_the_cache():
+    plain = lay_out("llama3-8b", tensor=1)
+    fp8 = lay_out("llama3-8b", tensor=1, quantization="fp8", fp8_cache=True)
+    embeddings = 2 * 128_256 * 4096
+    assert fp8.weight_bytes == pytest.approx(8_030_261_248 + embeddings, rel=0.001)
+    assert fp8.min_cache_bytes == plain.min_cache_bytes / 2 == fp8.costs.sequence_bytes(8100)
+    assert 0.5 < fp8.costs.iterations[0].device / plain.costs.iterations[0].device < 0.85
+    assert fp8.costs.prefill_time < plain.costs.prefill_time
+
+
+def test_expert_parallelism_shares_the_experts_among_generators():
+    alone, shared = (lay_out("qwen3-30b-a3b", tensor=1, expert=size) for size in (1, 8))
+    expert_bytes = 2 * 48 * 128 * 3 * 2048 * 768
+    assert alone.weight_bytes - shared.weight_bytes == pytest.approx(7 / 8 * expert_bytes)
+    before, after = (layout.costs.time_iteration(32) for layout in (alone, shared))
+    assert before.communication == 0 < after.communication
+    assert after.device < before.device
+
+
+def test_budget_excludes_the_cuda_context():
+    """verl publishes these settings as tested on one H100."""
+    settings = {"tensor": 1, "max_sequences": 512, "max_batched_tokens": 1536}
+    assert lay_out("qwen2.5-7b", memory_fraction=0.2, **settings).fits
+    assert not lay_out("qwen2.5-7b", memory_fraction=0.18, **settings).fits

@@ -34,6 +34,7 @@ SCHEMES = {
     "lockstep": SEPARATE,
     "one-step-off": SEPARATE.replace({"rollout.max_staleness": 1}),
     "asynchronous": SEPARATE.replace({"rollout.max_staleness": 3}),
+    "colocated-asynchronous": COLOCATED.replace(max_staleness=1, in_flight_updates=True),
 }
 
 
@@ -59,8 +60,8 @@ def test_json_has_phases_idle_shares_and_staleness(results, scheme):
     assert (data["world_size"], data["interval_kind"], data["fits"]) == (16, "rollout", "yes")
 
 
-@pytest.mark.parametrize("scheme", ["colocated", "lockstep"])
-def test_phases_add_up_without_staleness(results, scheme):
+@pytest.mark.parametrize("scheme", ["colocated", "lockstep", "colocated-asynchronous"])
+def test_phases_add_up_without_overlap(results, scheme):
     assert sum(results[scheme].rollout.phases) == pytest.approx(results[scheme].step_time_s)
 
 
@@ -71,8 +72,37 @@ def test_one_step_off_hides_training_behind_generation(results):
 
 
 def test_staleness_shortens_a_step_that_waits_for_its_tail(results):
-    lockstep, one_step_off, asynchronous = (results[name].step_time_s for name in [*SCHEMES][1:])
+    lockstep, one_step_off, asynchronous = (results[name].step_time_s for name in [*SCHEMES][1:4])
     assert lockstep > one_step_off > asynchronous >= sum(results["lockstep"].rollout.phases[1:])
+
+
+def test_paused_responses_share_their_tail_between_two_steps(results):
+    whole, paused = (results[name].rollout for name in ("colocated", "colocated-asynchronous"))
+    assert 0.5 < paused.phases.generation_s / whole.phases.generation_s < 0.7
+    assert paused.phases[1:] == whole.phases[1:]
+    assert paused.staleness.max == 1
+
+
+@pytest.mark.slow
+def test_updates_wait_for_the_fullest_rank_unless_each_is_balanced():
+    def find_imbalance(changes):
+        plan = COLOCATED.replace({"training.library": "hf-fsdp", **changes})
+        return simulate(plan).rollout.micro_batches.imbalance
+
+    assert find_imbalance({}) > 1.2
+    assert find_imbalance({"batch.global": 64}) == find_imbalance({"training.tool": "nemo-rl"}) == 1
+
+
+@pytest.mark.slow
+def test_verl_copies_the_optimizer_in_its_update_and_the_weights_in_every_phase():
+    plan = COLOCATED.replace({"training.library": "hf-fsdp", "training.tool": "verl"})
+    kept, optimizer, weights = (
+        predict_phases({"rollout.offload": names}, plan)
+        for names in ([], ["optimizer"], ["weights"])
+    )
+    assert optimizer.update_s > kept.update_s
+    assert (optimizer.logprob_s, optimizer.weight_sync_s) == (kept.logprob_s, kept.weight_sync_s)
+    assert all(a > b for a, b in zip(weights[1:], kept[1:], strict=True))
 
 
 def test_trainer_gets_the_gpus_that_do_not_generate():
@@ -215,6 +245,10 @@ def test_run_counts_rl_steps_and_bills_all_gpus(run, steps):
     [
         ({"training.objective": None}, "training.objective", "grpo"),
         ({"rollout.max_staleness": 1}, "rollout.max_staleness", "rollout.gpus"),
+        ({"batch.max_tokens": 4096, "batch.micro": 2}, "batch.max_tokens", "remove one"),
+        ({"batch.max_tokens": 4096, "rollout": None}, "batch.max_tokens", "requires [rollout]"),
+        ({"rollout.expert": 2}, "rollout.expert", "no experts"),
+        ({"model.name": "mixtral-8x7b", "rollout.expert": 16}, "rollout.expert", "1, 2, 4, 8"),
         ({"rollout.gpus": 16}, "rollout.gpus", "colocate"),
         ({"rollout.gpus": 5}, "rollout.gpus", "multiple of 8"),
         ({"rollout.tensor": 3}, "rollout.tensor", "1, 2, 4, 8, 16"),

@@ -1,0 +1,162 @@
+"""The memory of each phase of an RL step, on jobs that are known to run, and the OOM advice."""
+
+from itertools import chain
+
+import pytest
+
+from rehearsal import Plan, simulate
+from rehearsal.simulator.output.reporting.summary import format_memory_fit
+from rehearsal.simulator.prediction.oom_remedies import find_remedies
+from rehearsal.simulator.prediction.resolve import resolve_plan
+from rehearsal.simulator.prediction.rollout.fullest_micro_batch import estimate_most_tokens
+from rehearsal.simulator.prediction.rollout.lengths import draw_response_lengths
+from rehearsal.simulator.prediction.rollout.memory import find_rollout_memory
+
+GIB = 2**30
+
+
+def describe_samples(*values):
+    names = "prompts samples_per_prompt prompt_length response_length max_response_length"
+    return dict(zip(names.split(), values, strict=True))
+
+
+# verl ran this batch on one H100 (docs/perf/device_tuning.rst).
+LORA = Plan(
+    model={"name": "qwen2.5-1.5b", "adapter_rank": 32, "adapter_matrices": "all"},
+    batch={"global": 640, "micro": 128, "padding": "none"},
+    parallelism={"zero": 3, "fsdp_version": 1, "recompute": "full"},
+    training={
+        "library": "hf-fsdp",
+        "objective": "grpo",
+        "gradient_precision": "fp32",
+        "parameter_precision": "fp32",
+    },
+    rollout={
+        **describe_samples(128, 5, 100, 250, 1024),
+        "memory_fraction": 0.1,
+        "max_sequences": 512,
+    },
+    cluster={"device": "h100", "devices_per_node": 1},
+)
+FULL = LORA.replace(
+    {
+        "model": {"name": "qwen2.5-32b"},
+        "batch": {"global": 1024, "max_tokens": 12288},
+        "rollout": {**describe_samples(256, 8, 200, 1000, 4096), "tensor": 4},
+        "cluster": {"device": "h100", "nodes": 4, "devices_per_node": 8},
+    }
+)
+QLORA = Plan(
+    model={"name": "llama3-8b", "adapter_rank": 32, "quantization": "nf4"},
+    batch={"global": 6},
+    training={"library": "unsloth", "objective": "grpo", "precision": "fp16"},
+    rollout=describe_samples(1, 6, 100, 150, 256),
+    cluster={"device": "t4"},
+)
+
+
+def find_memory(plan, changes=None):
+    return find_rollout_memory(resolve_plan(plan.replace(changes or {})))
+
+
+def test_many_samples_are_not_all_of_the_maximum_length():
+    assert find_memory(LORA).verdict == "yes"
+    assert find_memory(LORA, {"batch.padding": "max-length"}).verdict == "no"
+
+
+@pytest.mark.slow
+def test_fullest_micro_batch_agrees_with_the_draws_of_200_steps():
+    steps = chain.from_iterable(draw_response_lengths(LORA.rollout, seed) for seed in range(8))
+    lengths = [100 + length for step in steps for length in step]
+    for size in (1, 4, 16, 128):
+        drawn = max(sum(lengths[i : i + size]) for i in range(0, len(lengths), size))
+        assert estimate_most_tokens(LORA.rollout, size) == pytest.approx(drawn, rel=0.15)
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize(
+    ("tool", "verdict"),
+    [(None, "yes"), ("verl", "yes"), ("nemo-rl", "yes"), ("verl-0.9.0", "no"), ("trl", "no")],
+)
+def test_only_tools_that_defer_the_reduction_hold_whole_gradients(tool, verdict):
+    memory = find_memory(FULL, {"training.tool": tool, "rollout.sleep": True})
+    assert memory.verdict == verdict
+    assert (memory.by_phase.update_bytes < 46 * GIB) == (verdict == "yes")
+
+
+@pytest.mark.slow
+def test_token_budget_equals_packed_sequences_of_that_length():
+    packed = {"batch.max_tokens": None, "batch.micro": 1, "batch.padding": "packed"}
+    expected = find_memory(FULL, {**packed, "model.sequence_length": 12288}).by_phase
+    assert find_memory(FULL).by_phase == pytest.approx(expected, rel=0.01)
+
+
+@pytest.mark.slow
+def test_automatic_micro_batch_ignores_a_sequence_length_that_no_sample_fills():
+    plan = Plan(
+        model={"name": "qwen3-8b"},
+        batch={"global": 256, "padding": "none"},
+        parallelism={"tensor": 4},
+        training={"library": "megatron-recipe", "objective": "grpo", "reference_model": False},
+        rollout=describe_samples(128, 8, 200, 600, 4096),
+        cluster={"device": "h100", "devices_per_node": 8},
+    )
+    longer = plan.replace({"model.sequence_length": 16384})
+    assert resolve_plan(longer).batch.micro == resolve_plan(plan).batch.micro > 1
+
+
+def test_generator_that_does_not_sleep_keeps_its_budget_in_all_phases():
+    asleep, awake = find_memory(LORA), find_memory(LORA, {"rollout.sleep": False})
+    growth = [a - b for a, b in zip(awake.by_phase, asleep.by_phase, strict=True)]
+    assert growth == pytest.approx([0, 0.1 * awake.capacity, 0.1 * awake.capacity])
+    assert not LORA.replace({"training.tool": "trl"}).rollout.sleep
+
+
+@pytest.mark.slow
+def test_offloaded_states_leave_the_phases_that_do_not_use_them():
+    ppo = FULL.replace({"training.objective": "ppo"})
+    kept, moved = (find_memory(ppo, {"rollout.offload": names}) for names in ([], ["optimizer"]))
+    moments = 8 * FULL.build_model().parameters / 32
+    for memory, counts in ((kept, [2, 2, 2]), (moved, [0, 0, 1])):
+        sizes = [peak.breakdown.optimizer / moments for peak in memory.peaks.values()]
+        assert sizes == pytest.approx(counts, rel=0.03)
+
+
+def test_budget_of_a_generator_is_no_oom_risk():
+    assert find_memory(LORA, {"rollout.memory_fraction": 0.9}).verdict == "yes"
+
+
+@pytest.mark.slow
+def test_generator_of_a_4_bit_model_fits_on_a_t4():
+    assert find_memory(QLORA).verdict == "yes"
+    assert not find_memory(QLORA, {"rollout.quantization": "none"}).generators.fits
+
+
+@pytest.mark.slow
+def test_small_job_syncs_quickly_and_reports_the_peak_of_generation():
+    result = simulate(QLORA.replace({"model.name": "qwen2.5-0.5b", "cluster.device": "rtx-4090"}))
+    assert result.rollout.phases.weight_sync_s < 0.15 * result.step_time_s
+    assert result.memory_peak_bytes == max(result.rollout.memory.by_phase) > 14 * GIB
+    assert sum(result.memory.parts().values()) == pytest.approx(result.memory_peak_bytes)
+    assert format_memory_fit(result).endswith("in the generation phase")
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize(
+    ("tool", "changes", "option"),
+    [
+        ("verl", {"batch.micro": 640}, "actor.ppo_micro_batch_size_per_gpu="),
+        ("verl", {"batch.micro": 1, "batch.max_tokens": 200_000}, "ppo_max_token_len_per_gpu="),
+        ("verl", {"rollout.memory_fraction": 0.03}, "rollout.gpu_memory_utilization=0.1"),
+        ("verl", {"rollout.memory_fraction": 0.96, "rollout.offload": []}, "param_offload=True"),
+        ("trl", {"rollout.memory_fraction": 0.85}, "--vllm_enable_sleep_mode True"),
+        ("nemo-rl", {"batch.micro": 640}, "policy.train_micro_batch_size="),
+    ],
+)
+def test_advice_names_the_tools_option_for_the_phase_at_fault(tool, changes, option):
+    plan = LORA.replace({"training.tool": tool, **changes})
+    remedies = find_remedies(resolve_plan(plan))
+    options = " ".join(text for remedy in remedies for text in remedy.options)
+    assert option in options
+    assert ("--" in options) == (tool == "trl")
+    assert all(find_memory(plan, remedy.change).utilization < 1 for remedy in remedies)
