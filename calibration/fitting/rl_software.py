@@ -75,6 +75,7 @@ def predict_run(run: RlRun, values: ParameterValues | None = None) -> dict[str, 
 def _get_current_values() -> dict[str, float]:
     values = {name: p.value for name, p in layer_parameters().items() if p.needs == "rollout"}
     del values["software.rl_generation"]  # published runs leave the generators' kernels as modelled
+    del values["software.rl_weight_sync"]  # its parts have their own parameters
     return values
 
 

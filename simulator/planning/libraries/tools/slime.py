@@ -8,7 +8,7 @@ from __future__ import annotations
 from rehearsal.simulator.planning.libraries.computed_defaults import SectionValues
 from rehearsal.simulator.planning.libraries.layout_support_check import PlanSections
 from rehearsal.simulator.planning.libraries.option_names import OptionNames
-from rehearsal.simulator.planning.libraries.tool_record import Backend, Tool
+from rehearsal.simulator.planning.libraries.tool_record import Backend, RlTraits, Tool
 
 SLIME_OPTIONS = OptionNames(
     "--{name} {value}",
@@ -81,6 +81,7 @@ def _build_backend(*, has_library_options: bool) -> Backend:
 SLIME = Tool(
     name="slime",
     version="624b824a",
+    rl=RlTraits(serializes_batch=False),
     backends={
         "megatron-lm": _build_backend(has_library_options=True),
         "hf-fsdp": _build_backend(has_library_options=False),
