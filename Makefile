@@ -20,6 +20,8 @@ endif
 
 # Without bytecode, each worker and each process that a test starts would compile its imports again.
 unexport PYTHONDONTWRITEBYTECODE
+# Exported launch scripts read this variable too, and must run in the virtual environment.
+unexport PYTHON
 # The workers already use all cores, and idle BLAS threads spin.
 test test-slow: export OMP_NUM_THREADS := 1
 
@@ -48,7 +50,7 @@ test: $(VENV)/dev.stamp
 # Searches, fits, published tables, real torch.distributed runs, emulated networks, installs, the
 # notebooks and JupyterLab. Many of them wait, so it takes three workers to keep two cores busy.
 test-slow: $(VENV)/dev.stamp browser
-	$(PYTEST) -n 3 -m slow --nbmake --nbmake-timeout=300 tests notebooks $(PYTEST_ARGS)
+	$(PYTEST) -n 3 -m slow --durations=40 --nbmake --nbmake-timeout=300 tests notebooks $(PYTEST_ARGS)
 
 # Chromium for the JupyterLab test: the one on PATH, Debian's for root, or else Playwright's own.
 browser: $(VENV)/dev.stamp
