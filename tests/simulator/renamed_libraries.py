@@ -1,5 +1,6 @@
 """Add a file with renamed copies of all library records, and print the answers of both as JSON."""
 
+import gc
 import json
 import sys
 from pathlib import Path
@@ -55,6 +56,7 @@ def answer_under_both_names(model, library):
 
 
 if __name__ == "__main__":
+    gc.set_threshold(200_000, 50, 50)  # as in the CLI
     with TemporaryDirectory() as folder:
         Path(folder, "copies.py").write_text(NEW_FAMILY)
         families.__path__.append(folder)

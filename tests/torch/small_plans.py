@@ -121,7 +121,20 @@ def with_grpo(plan_toml):
 def make_plan(plan_toml, **changes):
     """Parse a plan and apply overrides such as `parallelism__tensor=2`."""
     overrides = {key.replace("__", "."): value for key, value in changes.items()}
-    return Plan.from_mapping(tomllib.loads(plan_toml)).replace(overrides)
+    plan = Plan.from_mapping(tomllib.loads(plan_toml)).replace(overrides)
+    if plan.parallelism.expert > 1 and plan.parallelism.expert_imbalance is None:
+        return plan.replace(expert_imbalance=1)  # real runs route evenly
+    return plan
+
+
+def shorten(plan):
+    """Keep two micro-batches and two blocks per pipeline rank, since each costs Python time."""
+    parallelism = plan.parallelism
+    num_microbatches = min(plan.num_microbatches, 2 * parallelism.pipeline)
+    changes = {"batch.global": num_microbatches * plan.batch.micro * parallelism.data}
+    if plan.model.layers:
+        changes["model.layers"] = min(plan.model.layers, 2 * parallelism.pipeline)
+    return plan.replace(changes)
 
 
 class WorldPool:

@@ -5,7 +5,7 @@ import pytest
 
 torch = pytest.importorskip("torch")
 
-from small_plans import GPT, LLAMA, MOE, make_plan  # noqa: E402
+from small_plans import GPT, LLAMA, MOE, make_plan, shorten  # noqa: E402
 
 from rehearsal import simulate  # noqa: E402
 from rehearsal.calibration.modules import build_module  # noqa: E402
@@ -41,7 +41,7 @@ CASES = {
 @pytest.mark.parametrize("case", CASES)
 def test_lora_and_chunked_loss_learn_like_one_process_and_send_the_predicted_messages(case, worlds):
     plan_toml, overrides = CASES[case]
-    plan = apply_backend_overrides(make_plan(plan_toml, **overrides))
+    plan = apply_backend_overrides(shorten(make_plan(plan_toml, **overrides)))
     assert plan.model.loss_chunks == overrides.get("model__loss_chunks")
     check_runnable(freeze_plan(plan))
     reports, expected = worlds.train_with_reference(plan)

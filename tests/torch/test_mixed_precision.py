@@ -9,7 +9,7 @@ import pytest
 
 torch = pytest.importorskip("torch")
 
-from small_plans import GPT, LLAMA, MLP, MOE, make_plan  # noqa: E402
+from small_plans import GPT, LLAMA, MLP, MOE, make_plan, shorten  # noqa: E402
 
 from rehearsal import simulate  # noqa: E402
 from rehearsal.calibration.modules import build_module  # noqa: E402
@@ -56,10 +56,13 @@ CASES = {
 def test_mixed_precision_matches_fp32_updates_and_predicted_communication(case, worlds):
     """The error is relative to the update, so a wrong loss scale cannot hide."""
     plan_toml, overrides = CASES[case]
-    plan = make_plan(plan_toml, **overrides)
+    plan = shorten(make_plan(plan_toml, **overrides))
     task = build_task(build_job(freeze_plan(plan)), warm_up=2, steps=0, return_parameters=True)
     reports = worlds.run(partial(train, task), 2)
-    expected = worlds.reference_parameters(replace(task, plan=freeze_plan(make_plan(plan_toml))))
+    fp32_plan = make_plan(
+        plan_toml, batch__global=plan.batch.global_, model__layers=plan.model.layers
+    )
+    expected = worlds.reference_parameters(replace(task, plan=freeze_plan(fp32_plan)))
     initial = params_to_numpy(build_module(plan.build_model()))
     for report in reports:
         error_norm, update_norm = (
@@ -80,7 +83,7 @@ def test_mixed_precision_matches_fp32_updates_and_predicted_communication(case, 
 def test_fp16_adam_matches_fp32_losses(worlds):
     losses = []
     for overrides in (FP16, {}):
-        plan = make_plan(GPT, training__optimizer="adam", **overrides)
+        plan = shorten(make_plan(GPT, training__optimizer="adam", **overrides))
         task = build_task(build_job(freeze_plan(plan)), warm_up=2, steps=1)
         losses.append(worlds.run(partial(train, task), 2)[0].losses)
     assert losses[0] == pytest.approx(losses[1], rel=5e-3)

@@ -7,7 +7,7 @@ import pytest
 
 torch = pytest.importorskip("torch")
 
-from small_plans import GPT, LLAMA, MLA, MLP, MOE, make_plan  # noqa: E402
+from small_plans import GPT, LLAMA, MLA, MLP, MOE, make_plan, shorten  # noqa: E402
 
 from rehearsal import simulate  # noqa: E402
 from rehearsal.calibration.modules import build_module  # noqa: E402
@@ -417,22 +417,16 @@ CASES = {
 }
 
 
-def _with_two_microbatches(plan):
-    """Reduce a plan without a pipeline to two micro-batches per replica."""
-    if plan.parallelism.pipeline > 1 or plan.num_microbatches < 2:
-        return plan
-    return plan.replace({"batch.global": 2 * plan.batch.micro * plan.parallelism.data})
-
-
 @pytest.mark.parametrize("case", CASES)
 def test_parallel_layout_learns_like_one_process_and_sends_the_predicted_messages(worlds, case):
     plan_toml, overrides = CASES[case]
-    plan = _with_two_microbatches(make_plan(plan_toml, **overrides))
+    plan = shorten(make_plan(plan_toml, **overrides))
     reports, expected = worlds.train_with_reference(plan)
     for report in reports:
         assert max_relative_error(report.trained_parameters, expected) < TOLERANCE
     trained_names = {name for report in reports for name in report.trained_parameters}
-    assert set(expected) - trained_names <= {"layers.5.logits.weight"}  # tied to the embedding
+    tied_name = f"layers.{len(plan.build_model().layers) - 1}.logits.weight"
+    assert set(expected) - trained_names <= {tied_name}
     assert simulate(plan).ledger == build_comm_table(reports)
 
 
@@ -461,7 +455,7 @@ def test_sharded_muon_learns_like_one_process_and_sends_the_predicted_messages(w
     Orthogonalizing the shards separately would give errors near 0.1.
     """
     plan_toml, overrides = MUON_CASES[case]
-    plan = make_plan(plan_toml, training__optimizer="muon", **overrides)
+    plan = shorten(make_plan(plan_toml, training__optimizer="muon", **overrides))
     check_runnable(freeze_plan(plan))
     reports, expected = worlds.train_with_reference(plan)
     assert max(max_relative_error(report.trained_parameters, expected) for report in reports) < 5e-3

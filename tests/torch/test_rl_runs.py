@@ -38,6 +38,7 @@ SLOW_GENERATORS = {  # they set the pace, so the mean staleness is below the bou
     "rollout__max_response_length": 30,
     "model__sequence_length": 32,
 }
+TWO_SMALL_UPDATES = {"rollout__prompts": 2, "batch__global": 4, "model__layers": 2}
 SHORT_RUN = RunOptions(steps=2, warm_up=2)
 
 
@@ -49,7 +50,7 @@ def make_rl_plan(plan_toml, **changes):
 @pytest.mark.parametrize("case", CASES)
 def test_an_rl_step_sends_the_predicted_messages_within_the_staleness_bound(case, use_ranks):  # noqa: F811
     use_ranks()
-    plan = make_rl_plan(CASES[case][0], **CASES[case][1])
+    plan = make_rl_plan(CASES[case][0], **TWO_SMALL_UPDATES, **CASES[case][1])
     comparison = predict_and_run(case, plan, SHORT_RUN)
     measured = comparison.measured
     assert comparison.comm_mismatches == []

@@ -18,11 +18,13 @@ from typing import Any
 
 from rehearsal.calibration.emulation.setns import NamespacePaths, die_with_parent, enter_namespaces
 from rehearsal.calibration.torch_engine.processes.rank_loop import serve_tasks
+from rehearsal.simulator.process.garbage_collection import gc_disabled
 
 PRELOADED_MODULES = (
     "rehearsal.calibration.torch_engine.trainer",
     "rehearsal.calibration.torch_engine.timed.task",
     "torch._dynamo",
+    "torch.distributed.optim",
 )
 MAX_REQUEST_BYTES = 65_536
 
@@ -97,9 +99,10 @@ class ForkServer:
 def main() -> None:
     """Import the modules that ranks need, then serve requests."""
     request_socket = socket.socket(fileno=int(sys.argv[1]))
-    for name in PRELOADED_MODULES:
-        import_module(name)
-    gc.freeze()  # or every rank's collector would walk, and so copy, all of torch
+    with gc_disabled():  # collections would take a fifth of the import time
+        for name in PRELOADED_MODULES:
+            import_module(name)
+        gc.freeze()  # or every rank's collector would walk, and so copy, all of torch
     ForkServer(request_socket).run()
 
 

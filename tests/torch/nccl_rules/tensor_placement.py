@@ -27,29 +27,28 @@ _TORCH_DIR = str(Path(torch.__file__).parent)
 _CROSS_DEVICE_OPS = {"aten.copy_", "aten._foreach_copy_"}
 # A GPU tensor takes indices from the host, but not the other way round.
 _INDEXING_OPS = {"aten.index", "aten.index_put", "aten.index_put_", "aten._index_put_impl_"}
+_SEQUENCE_TYPES, _PLAIN_TYPES = (list, tuple), (Tensor, torch.nn.Parameter)
 _BACKWARD_FUNCTIONS = {Tensor.backward, torch.autograd.backward, torch.autograd.grad}
 
 
-def leaves(values):
-    """Flatten nested containers, several times faster than torch's `tree_leaves`."""
-    if isinstance(values, dict):
-        values = list(values.values())
-    if not isinstance(values, list | tuple):
-        return [values]
-    return [leaf for value in values for leaf in leaves(value)]
+def _collect_tensors(values, tensors):
+    """Append the tensors in nested containers, many times faster than torch's `tree_leaves`."""
+    for value in values:
+        if isinstance(value, _SEQUENCE_TYPES):
+            _collect_tensors(value, tensors)
+        elif isinstance(value, dict):
+            _collect_tensors(value.values(), tensors)
+        elif isinstance(value, Tensor):
+            tensors.append(value._local_tensor if type(value) is DTensor else value)
+    return tensors
 
 
 def tensors_in(values):
     """Return the tensors with real storage; for a DTensor, its local tensor."""
-    local_values = (
-        value._local_tensor if isinstance(value, DTensor) else value for value in leaves(values)
-    )
     return [
         tensor
-        for tensor in local_values
-        if type(tensor) in (Tensor, torch.nn.Parameter)
-        and not tensor.is_meta
-        and tensor.layout == torch.strided
+        for tensor in _collect_tensors((values,), [])
+        if type(tensor) in _PLAIN_TYPES and not tensor.is_meta and tensor.layout == torch.strided
     ]
 
 
@@ -118,8 +117,7 @@ class _MarkingFunctionMode(TorchFunctionMode):
         if func is torch.nn.functional.scaled_dot_product_attention:
             # The CPU kernel converts the mask first, which hides its origin.
             _check_same_device("attention", tensors_in((args, kwargs)), self.violations)
-        has_inputs = any(isinstance(leaf, Tensor) for leaf in leaves((args, kwargs)))
-        if not has_inputs and isinstance(result, Tensor):
+        if isinstance(result, Tensor) and not _collect_tensors((args, kwargs), []):
             return _set_mark(result, _device_placement(kwargs.get("device")))
         return result
 
@@ -152,6 +150,10 @@ class _PropagationDispatchMode(TorchDispatchMode):
         super().__init__()
         self.violations, self.on_collective = violations, on_collective
 
+    @classmethod
+    def _should_skip_dynamo(cls):
+        return False  # nothing is compiled, and torch's guard against that slows every op
+
     def __torch_dispatch__(self, func, types, args=(), kwargs=None):
         if any(issubclass(tensor_type, DTensor) for tensor_type in types):
             return NotImplemented  # DTensor redispatches on the local tensors
@@ -165,7 +167,7 @@ class _PropagationDispatchMode(TorchDispatchMode):
             names = (argument.name for argument in func._schema.arguments)
             self.on_collective(name, dict(zip(names, args, strict=False)) | kwargs)
         is_indexed = name in _INDEXING_OPS and get_placement(args[0]) != HOST
-        if name not in _CROSS_DEVICE_OPS and not is_indexed:
+        if HOST in marks and name not in _CROSS_DEVICE_OPS and not is_indexed:
             _check_same_device(name, inputs, self.violations)
         result = func(*args, **kwargs)
         if DEVICE in marks or _device_placement(kwargs.get("device")) == DEVICE:
@@ -178,7 +180,7 @@ class _PropagationDispatchMode(TorchDispatchMode):
         input_storages = {tensor.untyped_storage()._cdata for tensor in inputs}
         for tensor in tensors_in(result):
             if tensor.untyped_storage()._cdata not in input_storages:
-                _set_mark(tensor, placement)
+                tensor.untyped_storage().place = placement
         return result
 
 
