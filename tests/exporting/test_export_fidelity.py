@@ -22,12 +22,14 @@ def test_megatron_builds_no_dense_attention_mask_for_causal_models():
     assert option not in export_plan(make_plan("megatron-lm", "bert-large"))
 
 
-def test_megatron_fuses_the_permutation_and_balances_experts_only_on_mock_data():
-    script = export_plan(make_plan("megatron-lm", "mixtral-8x7b"))
+def test_megatron_fuses_the_permutation_and_forces_balance_only_if_the_plan_does():
+    plan = make_plan("megatron-lm", "mixtral-8x7b", parallelism={"expert": 8})
+    script, balancing = export_plan(plan), "--moe-router-force-load-balancing"
 
-    model_options, _, data_options = script.partition("DATA_ARGS=(")
-    assert "--moe-permute-fusion" in model_options
-    assert "--moe-router-force-load-balancing" in data_options
+    assert "--moe-permute-fusion" in script
+    assert balancing not in script
+    assert "an untrained router" in script
+    assert balancing in export_plan(plan.replace(expert_imbalance=1.0))
     assert "--moe-" not in export_plan(make_plan("megatron-lm"))
 
 

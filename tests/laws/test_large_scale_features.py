@@ -286,7 +286,7 @@ def test_low_precision_formats_need_hardware_support(device, precision):
 DEEPSEEK = {
     "model": {"name": "deepseek-v3", "layers": 8, "sequence_length": 4096},
     "batch": {"global": 512, "micro": 1},
-    "parallelism": {"expert": 64},
+    "parallelism": {"expert": 64, "expert_imbalance": 1.0},
     "training": {"library": "megatron-bridge"},
     "cluster": {"device": "gb200-nvl72", "nodes": 32, "devices_per_node": 4},
 }

@@ -47,25 +47,27 @@ def node_limited_plan(group_size, max_nodes=None, **options):
 
 
 @pytest.mark.parametrize(
-    ("group_size", "max_nodes", "copies"), [(2, None, 2), (4, None, 2), (2, 1, 1)]
+    ("group_size", "max_nodes", "copies"),
+    # The second of 8 experts is in the first one's node with probability (g - 1) / 7.
+    [(2, None, 2 - 1 / 7), (4, None, 2 - 3 / 7), (2, 1, 1)],
 )
 def test_token_crosses_network_once_per_target_node(group_size, max_nodes, copies):
     """A block has four all-to-alls: dispatch and combine, forward and backward.
 
     Between nodes, each of the g groups of ranks with the same local index sends N ≤ k copies of its
-    tokens. Within a node, each token is sent k times.
+    tokens. Of the k copies for GPUs, only those for the token's own node need a second message.
     """
     totals_by_collective = comm_totals(node_limited_plan(group_size, max_nodes, data=8, expert=8))
     calls = 4 * LAYERS * MICROBATCHES
     token_bytes = DTYPE_BYTES * MICRO_BATCH * SEQ_LEN * HIDDEN
     inter_node_calls = calls * group_size
     assert totals_by_collective["all-to-all", "expert-across"] == (
-        inter_node_calls * copies * token_bytes,
+        pytest.approx(inter_node_calls * copies * token_bytes),
         inter_node_calls,
     )
     intra_node_calls = calls * (8 // group_size)
     assert totals_by_collective["all-to-all", "expert-inside"] == (
-        intra_node_calls * TOP_K * token_bytes,
+        pytest.approx(intra_node_calls * TOP_K * token_bytes * group_size / 8),
         intra_node_calls,
     )
     assert ("all-to-all", "expert") not in totals_by_collective

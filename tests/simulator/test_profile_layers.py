@@ -70,13 +70,13 @@ def test_deepep_sends_a_token_once_to_each_node():
     assert deepep.plan.parallelism.expert_neighbours == 8
     assert deepep.step_time_s == step_time({**MOE, "parallelism.expert_neighbours": 8})
     assert deepep.step_time_s < step_time({**MOE, "training.moe_dispatcher": "nccl"})
-    assert "a balanced MoE router" in explained_report(deepep)
+    assert "a real MoE router" in explained_report(deepep)
 
 
 def test_a_small_moe_step_is_launch_bound_unless_it_is_a_cuda_graph():
     small = {**MOE, "cluster.nodes": 1, "parallelism.expert": 8, "batch.global": 512}
     small |= {"model.layers": 8, "model.sequence_length": 128}
-    assert predict(small).interval_kind == "launch-bound"
+    assert predict(small).interval_kind == "moe"
     doubled = step_time({**small, "model.sequence_length": 256})
     assert doubled == pytest.approx(step_time(small), rel=0.02)
     assert step_time({**small, "training.cuda_graph": True}) < 0.7 * step_time(small)
