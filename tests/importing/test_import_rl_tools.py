@@ -136,6 +136,7 @@ def test_openrlhf_trains_only_on_the_actors_gpus(tmp_path):
         ("a.sh", f"{MEGATRON_COMMAND} --perform-rl-step", "Megatron-RL"),
         ("a.sh", f"{MEGATRON_COMMAND} --grpo-group-size 8", "an unknown tool"),
         ("a.sh", "python a.py --model_name_or_path gpt2 --num_rollouts 8", "an unknown tool"),
+        ("a.sh", "python grpo.py --model gpt2 --lr 1 --rollout_size 8", "an unknown tool"),
         ("a.yaml", "model_name: gpt2\nlr: 0.1\nrollout: {n: 8}", "an unknown tool"),
     ],
 )

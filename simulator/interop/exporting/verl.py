@@ -39,10 +39,11 @@ from rehearsal.simulator.planning.objectives import has_reference, other_referen
 from rehearsal.simulator.planning.rollout_layout import get_token_budget, trainer_cluster
 from rehearsal.simulator.planning.tables.rollout import RolloutSection
 from rehearsal.simulator.prediction.rollout.generators import (
-    GeneratorLayout,
+    GeneratorMemory,
     get_rollout,
-    lay_out_generators,
+    size_generators,
 )
+from rehearsal.simulator.prediction.rollout.memory import find_rollout_memory
 
 SUPPORTED_KEYS = (
     *FSDP_KEYS,
@@ -78,7 +79,7 @@ _MAX_LORA_RANK = 512  # of vLLM
 
 def render(job: ExportJob) -> str:
     """Return the text of the verl launch script for the exported plan."""
-    layout, mode = lay_out_generators(job.plan), _select_mode(get_rollout(job.plan))
+    layout, mode = size_generators(job.plan), _select_mode(get_rollout(job.plan))
     _check_job(job)
     _describe_job(job)
     engine = list_megatron_settings(job) if _uses_megatron(job) else list_fsdp_settings(job)
@@ -281,7 +282,7 @@ def _list_micro_batches(job: ExportJob) -> Settings:
 
 
 def _list_offload(job: ExportJob) -> Settings:
-    states = get_rollout(job.plan).offload or ()
+    states = find_rollout_memory(job.plan).offloaded
     is_megatron = _uses_megatron(job)
     for state in ("weights", "optimizer", "reference") if is_megatron else ("weights", "optimizer"):
         fsdp_name, megatron_name = VERL_OPTIONS.accepted(f"rollout.offload={state}")
@@ -293,7 +294,7 @@ def _list_offload(job: ExportJob) -> Settings:
         )
 
 
-def _list_generators(job: ExportJob, layout: GeneratorLayout) -> Settings:
+def _list_generators(job: ExportJob, layout: GeneratorMemory) -> Settings:
     rollout = get_rollout(job.plan)
     engine_size, gpus_per_node = (
         max(layout.tp_size, rollout.expert),

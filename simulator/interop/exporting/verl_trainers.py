@@ -77,6 +77,8 @@ def list_fsdp_settings(job: ExportJob) -> Settings:
     job.applied_keys.add("training.foreach")
     if not training.foreach:
         yield "training.foreach=false", True
+    if training.grouped_gemm:  # the release of transformers decides
+        job.assumed_values["training.grouped_gemm"] = training.grouped_gemm
     if training.attention_kernel:
         yield "training.attention_kernel", attention_implementation(job)
     if job.plan.model.kernels == "liger":

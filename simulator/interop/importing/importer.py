@@ -67,6 +67,7 @@ _PARALLEL_SIZE_KEYS = {
 _OPTIONAL_KEYS = {"model.adapter_matrices", "rollout.tensor", "rollout.expert"}
 _MAX_DROPPED_KEYS = 12
 
+_GROUPED_GEMM_SINCE = (5,)  # of transformers
 _PASS_FILE_HINT = "pass it with --with FILE"
 
 _FALLBACK_MODELS = ("gpt2-medium", "gpt2", "bert-base")
@@ -201,11 +202,18 @@ def _read_expert_loop(files: JobFiles, launch: LaunchCommand | None, builder: Pl
     """Run the experts of a Hugging Face model in a loop if the job has transformers 4."""
     library = str(builder.values.get("training.library"))
     runs_transformers = library.startswith("hf-") or library == "deepspeed"
-    if runs_transformers and find_releases("transformers", files, launch).end <= (5,):
-        shape = builder.build_shape()
-        if shape and shape.experts:
-            note = "transformers 4 runs the experts one after another"
-            builder.set_default("training.grouped_gemm", "loop", note)
+    is_megatron = files.printed.megatron or (
+        launch and launch.options.mentions(*MEGATRON_MARKER_OPTIONS)
+    )
+    shape = builder.build_shape() if runs_transformers and not is_megatron else None
+    if shape is None or shape.experts is None:
+        return
+    key, releases = "training.grouped_gemm", find_releases("transformers", files, launch)
+    if releases.end <= _GROUPED_GEMM_SINCE:
+        builder.set_default(key, "loop", "transformers 4 runs the experts one after another")
+    elif releases.first < _GROUPED_GEMM_SINCE:
+        reason = f"5 is assumed; for 4, whose experts are much slower, use --set {key}=loop"
+        builder.warn("the job names no version of transformers", reason, key)
 
 
 def _read_pretraining_log(
