@@ -36,6 +36,9 @@ TILE_TOKENS, TILE_VOCABULARY = 4096, 32768
 """The rows and columns of the logits that a tiled head holds at once."""
 _FP32_BYTES = 4.0
 
+EntropyBonus = Literal["none", "compiled", "eager"]
+"""The kernels of an entropy term in an RL loss."""
+
 
 class HeadSpec(NamedTuple):
     """What a model's output head computes.
@@ -51,6 +54,7 @@ class HeadSpec(NamedTuple):
     use: Literal["loss", "score", "entropy", "value"]
     dtype_bytes: float
     logit_bytes: float
+    entropy_bonus: EntropyBonus = "none"
 
 
 @dataclass(frozen=True, slots=True)
@@ -212,7 +216,21 @@ def _actor_cost(spec: HeadSpec) -> _LogitCost:
     cost = temperature.followed_by(_fused_cost(size, 2 * size)._replace(saved_bytes=size))
     if spec.use == "entropy":  # one read each for the maximum, the sum and the weighted sum
         cost = cost.followed_by(_fused_cost(3 * size, 0.0))
+    if spec.use == "loss" and spec.entropy_bonus != "none":
+        return _LogitCost(_with_entropy_bonus(cost, spec))
     return _LogitCost(cost, peak_bytes=0.0 if spec.use == "loss" else size, is_in_place=True)
+
+
+def _with_entropy_bonus(cost: ElementwiseCost, spec: HeadSpec) -> ElementwiseCost:
+    """Add a differentiable entropy, whose gradient is summed with the cross-entropy's.
+
+    Eager PyTorch also saves the softmax, and has five temporaries in backward (recorded on a CPU).
+    """
+    size = spec.dtype_bytes
+    if spec.entropy_bonus == "compiled":
+        return cost.followed_by(_fused_cost(3 * size, 5 * size))._replace(temporary_bytes=2 * size)
+    entropy = ElementwiseCost(12 * size, 22 * size, size, (7, 9))
+    return cost.followed_by(entropy)._replace(temporary_bytes=5 * size)
 
 
 def _library_cost(spec: HeadSpec, shape: TransformerShape) -> _LogitCost:

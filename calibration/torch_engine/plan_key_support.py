@@ -235,6 +235,7 @@ KEY_HANDLING: Mapping[str, KeyHandling] = {
         master_weights autocast history foreach set_to_none post_validation""",
         ExecutedKey(),
     ),
+    "training.entropy_bonus": OverriddenKey("none", "the loss has no entropy term"),
     **_assign_handling("training", "objective reference_model", ExecutedKey()),
     "training.optimizer": ExecutedKey(("adam", "adagrad", "lbfgs", "momentum", "muon", "sgd")),
     "training.ema": RejectedKey("a moving average of the weights"),

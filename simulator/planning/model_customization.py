@@ -82,7 +82,7 @@ def with_role_head(model: Model, training: TrainingSection, role: Role) -> Model
 def _select_head(training: TrainingSection, role: Role | None) -> HeadSpec:
     dtype_bytes = 4.0 if training.precision in FULL_PRECISIONS else 2.0
     logit_bytes = 4.0 if training.traits.upcasts_head_outputs else dtype_bytes
-    head = HeadSpec(training.objective, "loss", dtype_bytes, logit_bytes)
+    head = HeadSpec(training.objective, "loss", dtype_bytes, logit_bytes, training.entropy_bonus)
     match role:
         case "policy":
             return head._replace(use="entropy")

@@ -122,6 +122,16 @@ def test_offloaded_states_leave_the_phases_that_do_not_use_them():
         assert sizes == pytest.approx(counts, rel=0.03)
 
 
+@pytest.mark.parametrize(("kernels", "num_copies"), [("compiled", 1), ("eager", 5)])
+def test_entropy_bonus_holds_further_copies_of_the_logits(kernels, num_copies):
+    plain, bonus = (
+        find_memory(LORA, {"training.entropy_bonus": name}) for name in ("none", kernels)
+    )
+    logit_bytes = 2 * 151_936 * estimate_most_tokens(LORA.rollout, 128)
+    growth = bonus.peak.breakdown.allocated - plain.peak.breakdown.allocated
+    assert growth == pytest.approx(num_copies * logit_bytes, rel=0.05)
+
+
 def test_budget_of_a_generator_is_no_oom_risk():
     assert find_memory(LORA, {"rollout.memory_fraction": 0.9}).verdict == "yes"
 

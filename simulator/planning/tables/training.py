@@ -8,6 +8,7 @@ from typing import TYPE_CHECKING, Annotated, Any, Literal, cast
 from pydantic import Field
 from typing_extensions import override
 
+from rehearsal.models.objective_heads import EntropyBonus
 from rehearsal.simulator.planning.libraries.registry import LIBRARIES, TOOLS, resolve_traits
 from rehearsal.simulator.planning.libraries.traits import Traits
 from rehearsal.simulator.planning.low_precision import high_precision_dtype
@@ -103,6 +104,11 @@ class TrainingSection(Section):
         " none runs during training. Otherwise a model name, a Hugging Face repository id or the"
         " path of a config.json. Default: true, unless the objective is supervised.",
         examples=[False, "llama3-70b"],
+    )
+    entropy_bonus: EntropyBonus = Field(
+        default="none",
+        description="Kernels of the entropy term in a GRPO or PPO loss (verl's `entropy_coeff`),"
+        " which takes further copies of the logits. Only an unfused loss counts it.",
     )
     precision: Precision = Field(
         default="bf16",

@@ -27,10 +27,14 @@ from rehearsal.simulator.prediction.rollout.micro_batches import (
 _NUM_STEPS = 200
 
 
-def estimate_most_tokens(rollout: RolloutSection, num_samples: int) -> float:
-    """Return the most tokens that `num_samples` consecutive samples have in a run."""
+def estimate_most_tokens(rollout: RolloutSection, num_samples: int, num_ranks: int = 1) -> float:
+    """Return the most tokens that `num_samples` consecutive samples of a rank have in a run.
+
+    Args:
+        num_ranks: The ranks over which the responses to one prompt are spread.
+    """
     mean, variance, longest = summarize_sample_lengths(rollout)
-    num_siblings = min(rollout.samples_per_prompt, num_samples) - 1
+    num_siblings = min((rollout.samples_per_prompt - 1) / num_ranks, num_samples - 1)
     sum_variance = num_samples * variance * (1 + SHARED_VARIANCE * num_siblings)
     sigma = sqrt(log1p(sum_variance / (num_samples * mean) ** 2))
     num_draws = _NUM_STEPS * rollout.num_samples / num_samples
@@ -44,7 +48,7 @@ def build_fullest_plan(plan: ResolvedPlan) -> ResolvedPlan:
     rollout, batch, dp_size = get_rollout(plan), plan.batch, plan.parallelism.data
     count, max_length = plan.num_microbatches, plan.built_model.tokens_per_sample
     if budget := get_token_budget(batch, max_length):
-        rank_tokens = estimate_most_tokens(rollout, batch.global_ // dp_size)
+        rank_tokens = estimate_most_tokens(rollout, batch.global_ // dp_size, dp_size)
         tokens = min(rank_tokens, budget)
         count = round_up_to_schedule(plan, ceil(rank_tokens / budget))
     elif get_padding(plan) == "none":
