@@ -53,7 +53,7 @@ def check_megatron_core(plan, script, folder):
     for word, next_word in zip(words, [*words[1:], "--"], strict=True):
         if word.startswith("--"):
             name = word[2:].replace("-", "_")
-            value = int(next_word) if next_word.isdigit() else next_word
+            value = json.loads(next_word) if next_word.replace(".", "", 1).isdigit() else next_word
             options[field_by_option.get(name, name)] = next_word.startswith("--") or value
     if "cuda_graph_scope" in options:
         later_words = words[words.index("--cuda-graph-scope") + 1 :]
