@@ -104,6 +104,8 @@ $(VENV)/libraries.stamp: $(VENV)/dev.stamp tests/exporting/libraries.txt
 	rm -rf $(VENV)/libraries $(VENV)/torchtitan-0.4
 	$(PIP) --no-deps --target $(VENV)/torchtitan-0.4 torchtitan==0.4.0
 	DS_BUILD_OPS=0 $(PIP) --no-deps --target $(VENV)/libraries -r tests/exporting/libraries.txt
+# verl installs a `tests` package, which would hide ours.
+	rm -rf $(VENV)/libraries/tests
 	touch $@
 
 clean:
