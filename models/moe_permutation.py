@@ -18,6 +18,7 @@ from rehearsal.models.memory_passes import build_passes
 
 _INDEX_BACKWARD = build_passes("index-backward", 6)
 _ATOMIC_ADD = build_passes("atomic-add", 6)
+_UPCAST = build_passes("strided", 6)
 _ENGINE_PASS = build_passes("permute", 2)
 
 _FUSED = ElementwiseCost(2.0, 2.0, 0.0, (1, 1))
@@ -59,7 +60,7 @@ PERMUTATION_COSTS: Mapping[MoePermutation, PermutationCosts] = {
     # by copying (4) and gathers (4); the backward pass of the unsort also undoes a slice (6).
     "padded-bmm": PermutationCosts(
         _INDEXING,
-        ElementwiseCost(16.0, 18.0, 4.0, (1, 1), backward_passes=build_passes("thin-bmm", 8)),
+        ElementwiseCost(16.0, 18.0, 4.0, (1, 1), 0.0, _UPCAST, build_passes("thin-bmm", 8)),
         _INDEXING._replace(forward_bytes=8.0, backward_bytes=8.0),
         _COPY._replace(backward_bytes=10.0),
         always_sorts=True,
@@ -69,7 +70,15 @@ PERMUTATION_COSTS: Mapping[MoePermutation, PermutationCosts] = {
     # gradients of the rows (8 + 6) and of the weights (10 + 4).
     "sorted-scatter": PermutationCosts(
         _INDEXING,
-        ElementwiseCost(18.0, 38.0, 2.0, (1, 1), forward_passes=_INDEX_BACKWARD),
+        ElementwiseCost(
+            18.0,
+            38.0,
+            2.0,
+            (1, 1),
+            0.0,
+            _UPCAST + _INDEX_BACKWARD,
+            build_passes("strided", 6, 8, 10),
+        ),
         _INDEXING._replace(backward_bytes=8.0),
     ),
 }

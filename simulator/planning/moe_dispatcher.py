@@ -12,7 +12,7 @@ from rehearsal.simulator.planning.tables.section_registry import (
     ParallelismSection,
     TrainingSection,
 )
-from rehearsal.topologies.catalogue import UnknownHardwareError
+from rehearsal.topologies.device_file import UnknownHardwareError
 from rehearsal.topologies.moe_software import DEEPEP_DISPATCHERS
 
 

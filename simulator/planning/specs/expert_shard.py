@@ -20,9 +20,7 @@ def build_expert_shard_spec(plan: Plan, model: Model) -> ExpertShardSpec:
         plan.training.traits,
     )
     ep_size = dims.expert * (dims.tensor if dims.has_unsharded_experts else 1)
-    imbalance = 1.0
-    if ep_size > 1:
-        imbalance = parallelism.expert_imbalance or 1.0
+    imbalance = min(parallelism.expert_imbalance or 1.0, ep_size)
     if assumes_real_router(plan):
         imbalance = estimate_router_imbalance(model, ep_size)
     return ExpertShardSpec(
