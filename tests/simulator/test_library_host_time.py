@@ -4,6 +4,10 @@ from pathlib import Path
 
 import pytest
 
+from rehearsal.simulator.analyses.search.layout_estimator import LayoutEstimator
+from rehearsal.simulator.analyses.search.parallel_layout import get_layout
+from rehearsal.simulator.analyses.search.request import SearchRequest
+from rehearsal.simulator.analyses.search.space import SearchSpace
 from rehearsal.simulator.lowering.stage_lowering import lower_layer
 from rehearsal.simulator.planning.plan import Plan
 from rehearsal.simulator.prediction.intervals.sensitivity import step_time_at
@@ -97,3 +101,20 @@ def test_a_stated_host_time_of_fsdp_replaces_the_built_in_one(tmp_path):
     unsharded = block_host_time("hf-fsdp", {"parallelism.zero": 0})
     assert block_host_time("hf-fsdp", {}) > unsharded + 2e-3
     assert block_host_time("hf-fsdp", {"cluster.profile": str(path)}) == pytest.approx(unsharded)
+
+
+@pytest.mark.parametrize(
+    ("library", "changes"),
+    [
+        ("torchtitan", {}),
+        ("torchtitan", {"parallelism.tensor": 2, "parallelism.recompute": "operators"}),
+        ("deepspeed", ZERO_3 | {"parallelism.recompute": "full"}),
+    ],
+)
+def test_search_estimates_a_host_bound_step_like_the_prediction(library, changes):
+    small_model = {"model.name": "qwen3-0.6b", "model.layers": 16, "model.sequence_length": 256}
+    plan = make_plan(library, changes | small_model | {"batch.global": 32})
+    space = SearchSpace(SearchRequest(plan, (1,), "time", frozenset(), 0.0, {}), 1)
+    estimate = LayoutEstimator(space)(get_layout(plan.source))
+    assert estimate.time > 2 * step_time_at(plan, NO_CALLS)
+    assert estimate.time == pytest.approx(step_time_at(plan, {}), rel=0.15)
