@@ -108,7 +108,7 @@ class VariantRanking:
             if variant.synchronization.spec.has_independent_workers:
                 # They have no common step. Without padding, a tie selects the largest micro-batch.
                 is_padded = pads_to_longest(variant.batch)
-                return self._get_outline(variant).min_passes if is_padded else inf
+                return self._get_outline(_with_one_worker(variant)).min_passes if is_padded else inf
             return time_step(self._get_partitioned(variant)).step_time
         except RehearsalError:
             return inf
@@ -120,6 +120,18 @@ def _get_sharding(plan: ResolvedPlan) -> tuple[int, int]:
 
 def _get_key(plan: ResolvedPlan) -> tuple[object, ...]:
     return plan.batch.micro, plan.parallelism.recompute, *_get_sharding(plan)
+
+
+def _with_one_worker(plan: ResolvedPlan) -> ResolvedPlan:
+    """Return the plan with one worker's replicas, which do not wait for others' longer samples."""
+    num_workers = plan.synchronization.workers or plan.parallelism.data
+    sections = {
+        "parallelism": plan.parallelism.with_derived(
+            data=max(plan.parallelism.data // num_workers, 1)
+        ),
+        "batch": plan.batch.model_copy(update={"global_": plan.batch.global_ // num_workers}),
+    }
+    return replace(plan, source=plan.source.model_copy(update=sections))
 
 
 def _on_ideal_cluster(plan: ResolvedPlan) -> ResolvedPlan:

@@ -114,7 +114,10 @@ def test_a_stated_host_time_of_fsdp_replaces_the_built_in_one(tmp_path):
 def test_search_estimates_a_host_bound_step_like_the_prediction(library, changes):
     small_model = {"model.name": "qwen3-0.6b", "model.layers": 16, "model.sequence_length": 256}
     plan = make_plan(library, changes | small_model | {"batch.global": 32})
-    space = SearchSpace(SearchRequest(plan, (1,), "time", frozenset(), 0.0, {}), 1)
+    request = SearchRequest(
+        resolved=plan, nodes=(1,), objective="time", pinned=frozenset(), margin=0.0, limits={}
+    )
+    space = SearchSpace(request, 1)
     estimate = LayoutEstimator(space)(get_layout(plan.source))
     assert estimate.time > 2 * step_time_at(plan, NO_CALLS)
     assert estimate.time == pytest.approx(step_time_at(plan, {}), rel=0.15)
