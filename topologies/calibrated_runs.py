@@ -16,6 +16,7 @@ _NonNegative = Annotated[float, Field(ge=0)]
 _Probability = Annotated[float, Field(ge=0, le=1)]
 _Factor = Annotated[float, Field(ge=1e-3, le=1e3)]
 _MAX_SCENARIOS = 64  # each costs a prediction one more simulation
+_MAX_SETTINGS = 64  # each costs a plan one more validation
 _REPAIR_HINT = "restore the file, or calibrate again"
 
 
@@ -41,6 +42,8 @@ class CalibratedRun(Section):
         phases_s: The measured phases of an RL step [s].
         is_trusted: Whether the user ruled out faults of this run, so that the fit follows it.
         fault: The fault that the fit suspects, for which it does not follow this run.
+        is_fault_certain: Whether that fault has a known mechanism and no likely rival.
+        cautious_time_s: The step time with the parameters for other workloads.
         fitted_time_s, fitted_bytes: What the profile predicts for the step time and the peak.
         sizes, settings: Job properties used to measure similarity to other jobs.
         plan: The plan as TOML text. It names files by their key in `CalibratedRuns.files`.
@@ -59,11 +62,21 @@ class CalibratedRun(Section):
     is_one_rank: bool = False
     is_trusted: bool = False
     fault: str = ""
+    is_fault_certain: bool = False
+    cautious_time_s: _Positive | None = None
     fitted_time_s: _Positive | None = None
     fitted_bytes: _Positive | None = None
     sizes: dict[str, _Positive]
     settings: dict[str, str]
     plan: str
+
+
+class CalibratedSetting(Section):
+    """A value of a dotted plan key that explained runs, and is now the default of their library."""
+
+    library: str | None = None
+    key: str
+    value: bool | int | float | str
 
 
 class Scenario(Section):
@@ -92,8 +105,8 @@ class CalibratedRuns(Section):
             parameters that reproduce them. They apply to workloads like those of the runs.
         start: Parameter values that the profile set before calibration.
         scenarios: Empty in format 1, whose only scenario is the profile itself.
-        rl_runs: The runs with a `[rollout]`, since format 3. They set the RL parameters alone, and
-            narrow no interval.
+        rl_runs: The runs with a `[rollout]`, since format 3. They set the RL parameters alone.
+        settings: The settings that explained the runs, since format 5.
         files: The model, device and topology files of the runs, compressed, by name.
     """
 
@@ -104,6 +117,9 @@ class CalibratedRuns(Section):
     workload_factors: _Factors = Field(default_factory=dict)
     start: dict[str, _NonNegative] = Field(default_factory=dict)
     scenarios: Annotated[list[Scenario], Field(max_length=_MAX_SCENARIOS)] = Field(
+        default_factory=list
+    )
+    settings: Annotated[list[CalibratedSetting], Field(max_length=_MAX_SETTINGS)] = Field(
         default_factory=list
     )
     runs: list[CalibratedRun] = Field(default_factory=list)

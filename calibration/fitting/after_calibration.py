@@ -32,8 +32,7 @@ from rehearsal.calibration.fitting.observed_step_times import (
 from rehearsal.calibration.fitting.published_tables import PUBLISHED_DIR
 from rehearsal.calibration.from_run.measurement import RunMeasurement
 from rehearsal.calibration.from_run.parameter_fit import fit_parameters, record_fit
-from rehearsal.calibration.from_run.posterior import infer_posterior
-from rehearsal.calibration.from_run.responses import Response
+from rehearsal.calibration.from_run.setting_inference import apply_settings, infer_settings
 from rehearsal.calibration.from_run.stored_runs import make_measured_run
 from rehearsal.calibration.score_files.parser import read_score_files
 from rehearsal.calibration.score_files.records import ScoreFile
@@ -69,7 +68,8 @@ def group_by_site(files: Iterable[ScoreFile]) -> Iterator[list[Observation]]:
     for score_file in files:
         by_device: dict[str, list[Observation]] = defaultdict(list)
         for observation in filter(is_fast_to_simulate, iter_observations(score_file)):
-            by_device[observation.plan.cluster.device].append(observation)
+            if observation.plan.source.rollout is None:
+                by_device[observation.plan.cluster.device].append(observation)
         yield from (sorted(runs, key=_run_size) for runs in by_device.values() if runs[1:])
 
 
@@ -89,14 +89,14 @@ def evaluate_site(runs: Sequence[Observation]) -> Iterator[CalibratedError]:
         for run in calibration_runs
     ]
     prior_values = {**default_parameter_values(), **initial_values}
-    responses = [Response(run.plan, prior_values, run.record) for run in measurements]
-    fit = fit_parameters(infer_posterior(responses))
-    record = record_fit(measurements, fit, initial_values)
+    inference = infer_settings(measurements, prior_values)
+    responses, fit = inference.before, fit_parameters(inference.posterior)
+    record = record_fit(inference.runs, fit, initial_values)
     measured_times = [run.record.step_time_s for run in measurements]
     scale = geometric_mean(measured_times) / geometric_mean(run.times[0] for run in responses)
     for run in pick_evenly(test_runs, _MAX_TEST_RUNS):
-        plan, measured = run.plan, run.measured_time()
-        time_before = step_time_at(plan, initial_values)
+        plan, measured = apply_settings(run.plan, inference.settings), run.measured_time()
+        time_before = step_time_at(run.plan, initial_values)
         factors = workload_factors(plan.source, plan.built_model, record)
         values = {
             name: value * factors.get(name, 1.0)

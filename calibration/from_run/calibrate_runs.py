@@ -9,13 +9,11 @@ from pathlib import Path
 from tempfile import TemporaryDirectory
 from typing import NamedTuple
 
-from rehearsal.calibration.from_run.explanations import list_explanations
 from rehearsal.calibration.from_run.measurement import RunMeasurement
 from rehearsal.calibration.from_run.measurement_reader import MeasurementSource, read_measurement
 from rehearsal.calibration.from_run.memory_fit import fit_memory
 from rehearsal.calibration.from_run.next_run import suggest_next_run
 from rehearsal.calibration.from_run.parameter_fit import fit_parameters, record_fit
-from rehearsal.calibration.from_run.posterior import infer_posterior
 from rehearsal.calibration.from_run.probe_runs import scale_up_plan
 from rehearsal.calibration.from_run.profile_writer import (
     format_calibrated_profile,
@@ -26,6 +24,11 @@ from rehearsal.calibration.from_run.profile_writer import (
 from rehearsal.calibration.from_run.responses import Response
 from rehearsal.calibration.from_run.result import Calibration, describe_steps
 from rehearsal.calibration.from_run.rl_phase_fit import fit_rl_phases
+from rehearsal.calibration.from_run.setting_inference import (
+    apply_settings,
+    infer_settings,
+    merge_settings,
+)
 from rehearsal.calibration.from_run.stored_runs import (
     LoadedRuns,
     MeasuredRun,
@@ -45,8 +48,10 @@ from rehearsal.simulator.prediction.intervals.sensitivity import (
     compute_sensitivities,
     link_parameters,
 )
+from rehearsal.simulator.prediction.results.phased_step import PHASE_PARAMETERS
+from rehearsal.simulator.prediction.results.rescaling import find_large_miss
 from rehearsal.simulator.process.progress import show_elapsed_time
-from rehearsal.topologies.calibrated_runs import CalibratedRun, CalibratedRuns
+from rehearsal.topologies.calibrated_runs import CalibratedRun, CalibratedRuns, CalibratedSetting
 from rehearsal.topologies.layers import ParameterValues, default_parameter_values
 from rehearsal.topologies.profile_file import load_profile
 from rehearsal.topologies.units import Ratio, format_memory
@@ -192,16 +197,19 @@ def _fit_runs(loaded: LoadedRuns, target: ResolvedPlan | None, notes: list[str])
 def _fit_rl(loaded: LoadedRuns, site: _SiteFit | None, prior_means: ParameterValues) -> Calibration:
     runs, plan = list(filter(_is_rl, loaded.runs)), loaded.runs[0].plan
     base, stored, constants = site or _unchanged_site_fit(loaded, prior_means)
-    files = stored.files | {key: packed for run in runs for key, packed in run.files.items()}
-    stored = stored.model_copy(update={"rl_runs": [run.record for run in runs], "files": files})
-
-    def format_profile(values: ParameterValues) -> str:
-        all_values = {**base.cautious_parameters, **values}
-        return format_calibrated_profile(plan, all_values, stored, constants)
-
     usual = {**default_parameter_values(), **prior_means}
+    usual_phases = {name: usual[name] for names in PHASE_PARAMETERS.values() for name in names}
+    inference = infer_settings(runs, {**usual, **plan.profile.parameters, **usual_phases})
+    settings = merge_settings(stored.settings, inference.settings)
+    files = stored.files | {key: packed for run in runs for key, packed in run.files.items()}
+
+    def format_profile(values: ParameterValues, **entries: object) -> str:
+        all_values = {**base.cautious_parameters, **values}
+        record = stored.model_copy(update=entries)
+        return format_calibrated_profile(plan, all_values, record, constants)
+
     fit = fit_rl_phases(
-        runs,
+        inference,
         usual,
         lambda values: make_base_absolute(format_profile(values), plan),
         known=base.cautious_parameters,
@@ -209,12 +217,18 @@ def _fit_rl(loaded: LoadedRuns, site: _SiteFit | None, prior_means: ParameterVal
     return replace(
         base,
         runs=(*base.runs, *fit.steps),
+        explanations=base.explanations or inference.explanations,
+        settings=tuple(settings),
         parameters={**base.parameters, **fit.values},
         cautious_parameters={**base.cautious_parameters, **fit.values},
         usual={**base.usual, **{name: usual[name] for name in fit.values}},
-        notes=tuple(_number_notes(fit.notes, start=len(base.runs) + 1)),
-        profile=format_profile(fit.values),
+        notes=(*base.notes, *_number_notes(fit.notes, start=len(base.runs) + 1)),
+        profile=format_profile(fit.values, rl_runs=fit.records, settings=settings, files=files),
     )
+
+
+def _get_stored_settings(plan: ResolvedPlan) -> list[CalibratedSetting]:
+    return plan.profile.calibration.settings if plan.profile.calibration else []
 
 
 def _unchanged_site_fit(loaded: LoadedRuns, prior_means: ParameterValues) -> _SiteFit:
@@ -225,6 +239,7 @@ def _unchanged_site_fit(loaded: LoadedRuns, prior_means: ParameterValues) -> _Si
         names=[],
         covariance=[],
         start=dict(prior_means),
+        settings=_get_stored_settings(loaded.runs[0].plan),
         runs=[run for run, _ in loaded.skipped],
         rl_runs=[run.record for run in loaded.runs],
     )
@@ -245,27 +260,31 @@ def _unchanged_site_fit(loaded: LoadedRuns, prior_means: ParameterValues) -> _Si
 def _fit_site(
     loaded: LoadedRuns, target: ResolvedPlan | None, prior_means: ParameterValues
 ) -> _SiteFit:
-    runs, first_plan = loaded.runs, loaded.runs[0].plan
+    first_plan = loaded.runs[0].plan
     prior_values = {**default_parameter_values(), **prior_means}
-    posterior = infer_posterior([Response(run.plan, prior_values, run.record) for run in runs])
+    inference = infer_settings(loaded.runs, prior_values)
+    runs, posterior = inference.runs, inference.posterior
+    settings = merge_settings(_get_stored_settings(first_plan), inference.settings)
+    target = target and apply_settings(target, inference.settings)
     fit, memory = fit_parameters(posterior), fit_memory(runs)
     record = record_fit(runs, fit, prior_means)
     records = [
         run.model_copy(update={"fitted_bytes": peak and float(round(peak))})
         for run, peak in zip(record.runs, memory.peaks, strict=True)
     ]
-    stored = record.model_copy(update={"runs": records + [run for run, _ in loaded.skipped]})
+    all_records = records + [run for run, _ in loaded.skipped]
+    stored = record.model_copy(update={"runs": all_records, "settings": settings})
     # Largest by GPU time, so that a suggested probe run is not mistaken for the user's job.
     gpu_times = [run.plan.world_size * run.record.step_time_s for run in runs]
     largest = gpu_times.index(max(gpu_times))
     base = (target, "the target") if target else (runs[largest].plan, f"run {largest + 1}")
     target = target or scale_up_plan(base[0])
-    explanations = list_explanations(posterior)
     peaks = (describe_peak(run, memory.constants.get("allocator_share", 0.0)) for run in records)
     peak_lines = _number_notes([[peak.text] if peak else [] for peak in peaks])
     calibration = Calibration(
-        runs=describe_steps(posterior.responses, fit, explanations),
-        explanations=explanations,
+        runs=describe_steps(inference, fit),
+        explanations=inference.explanations,
+        settings=tuple(settings),
         parameters={
             name: value * fit.workload_factors.get(name, 1.0) for name, value in fit.values.items()
         },
@@ -275,10 +294,16 @@ def _fit_site(
         target_gpus=target.world_size,
         next_run=suggest_next_run(posterior, *base, Response(target, prior_values)),
         memory=(*peak_lines, *memory.lines),
-        notes=(),
+        notes=tuple(_number_notes([_describe_miss(run) for run in records])),
         profile=format_calibrated_profile(first_plan, fit.values, stored, memory.constants),
     )
     return _SiteFit(calibration, stored, memory.constants)
+
+
+def _describe_miss(run: CalibratedRun) -> list[str]:
+    if ratio := find_large_miss(run):
+        return [f"a factor of {ratio:.3g} stays open, so predictions also show a rescaled time"]
+    return []
 
 
 def _uncertain_parameters(
@@ -304,7 +329,8 @@ def _check_peak(plan: ResolvedPlan, measurement: RunMeasurement, source: str) ->
 
 def _check_rl_measurement(plan: ResolvedPlan, measurement: RunMeasurement, source: str) -> None:
     has_details = measurement.used_bytes or measurement.is_profiled or measurement.is_one_rank
-    if plan.source.rollout and (has_details or measurement.components):
+    is_one_update = measurement.origin.startswith("trace of") and not measurement.phases
+    if plan.source.rollout and (has_details or is_one_update):
         problem = "peak memory, traces and one-rank jobs cannot calibrate a plan with [rollout]"
         hint = "give the time of an RL step, such as '95 s', or verl's log"
         raise PlanError([PlanIssue("measurement", problem, hint)], source)

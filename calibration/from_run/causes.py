@@ -10,6 +10,7 @@ from typing import NamedTuple
 
 import numpy as np
 
+from rehearsal.simulator.prediction.results.phased_step import PHASE_PARAMETERS
 from rehearsal.topologies.graphs.ragged_arrays import FloatArray
 from rehearsal.topologies.units import Ratio
 
@@ -48,6 +49,10 @@ SITE_CAUSES = {
     # A plan's figures for a wide-area link are rarely measured, and other traffic shares the link.
     "wan": SiteCause("transfers over the link between sites", ("site.wan",), 1.6, prior=0.3),
     "wan_latency": SiteCause("round trips between sites", ("site.wan_latency",), 1.6, prior=0.15),
+    "generation": SiteCause("the generators", PHASE_PARAMETERS["generation"], 1.7, prior=0.1),
+    "logprob": SiteCause("log-probabilities", PHASE_PARAMETERS["logprob"], 1.7, prior=0.1),
+    "update": SiteCause("updates", PHASE_PARAMETERS["update"], 1.7, prior=0.1),
+    "weight_sync": SiteCause("weight syncs", PHASE_PARAMETERS["weight_sync"], 2.5, prior=0.1),
 }
 WAN_CAUSES = frozenset({"wan", "wan_latency"})
 """The causes that are considered only if a run spans several data centres."""

@@ -4,10 +4,9 @@ from __future__ import annotations
 
 from typing import Any, NamedTuple
 
-from rehearsal.calibration.from_run.explanations import Explanation, list_explanations
+from rehearsal.calibration.from_run.explanations import Explanation
 from rehearsal.calibration.from_run.measurement import RunMeasurement
 from rehearsal.calibration.from_run.next_run import NextRun, suggest_next_run
-from rehearsal.calibration.from_run.posterior import infer_posterior
 from rehearsal.calibration.from_run.probe_runs import scale_up_plan
 from rehearsal.calibration.from_run.responses import Response
 from rehearsal.calibration.from_run.result import (
@@ -16,6 +15,7 @@ from rehearsal.calibration.from_run.result import (
     format_next_run,
     join_sections,
 )
+from rehearsal.calibration.from_run.setting_inference import infer_settings
 from rehearsal.calibration.from_run.stored_runs import make_measured_run
 from rehearsal.simulator.planning.resolved_plan import ResolvedPlan
 from rehearsal.simulator.prediction.simulation_cost import check_simulation_cost
@@ -23,17 +23,23 @@ from rehearsal.topologies.layers import default_parameter_values
 
 
 class Diagnosis(NamedTuple):
-    """The explanations of one run, and the run that tells them apart, as in `Calibration`."""
+    """The explanations of one run, and the run that tells them apart, as in `Calibration`.
+
+    Fields:
+        target_gpus: None for RL, for which no next run is suggested.
+    """
 
     explanations: tuple[Explanation, ...]
     next_run: NextRun | None
-    target_gpus: int
+    target_gpus: int | None
 
     def text(self) -> str:
         """Return the part of the report of `simulate compare` that names causes."""
         return join_sections(
             format_explanations(self.explanations),
-            format_next_run(self.next_run, self.explanations, self.target_gpus),
+            format_next_run(self.next_run, self.explanations, self.target_gpus)
+            if self.target_gpus
+            else (),
         )
 
     def to_json(self) -> dict[str, Any]:
@@ -51,7 +57,10 @@ def diagnose(plan: ResolvedPlan, measurement: RunMeasurement) -> Diagnosis | Non
         return None
     run = make_measured_run(plan, measurement)
     values = {**default_parameter_values(), **plan.profile.parameters}
-    posterior = infer_posterior([Response(run.plan, values, run.record)])
-    target = scale_up_plan(run.plan)
-    next_run = suggest_next_run(posterior, run.plan, "run 1", Response(target, values))
-    return Diagnosis(list_explanations(posterior), next_run, target.world_size)
+    inference = infer_settings([run], values)
+    if plan.source.rollout:
+        return Diagnosis(inference.explanations, None, None)
+    base = inference.runs[0].plan
+    target = scale_up_plan(base)
+    next_run = suggest_next_run(inference.posterior, base, "run 1", Response(target, values))
+    return Diagnosis(inference.explanations, next_run, target.world_size)

@@ -11,6 +11,7 @@ import numpy as np
 
 from rehearsal.calibration.from_run.causes import NO_CAUSE, SITE_CAUSES
 from rehearsal.calibration.from_run.faults import (
+    CATCH_ALL_FAULTS,
     FAULT_DESCRIPTIONS,
     MIN_EFFECT,
     PlanChanges,
@@ -26,6 +27,7 @@ MIN_VISIBLE_EFFECT: Ratio = 0.025
 """The smallest change of a log time for which an anomalous component is reported."""
 
 _MIN_WEIGHT = 0.01
+_CERTAIN_WEIGHT = 0.9
 _MIN_SHARE_OF_FAULT = 0.25  # of a fault's weight, to list it with an anomaly as a separate entry
 
 
@@ -34,11 +36,12 @@ class Explanation(NamedTuple):
 
     Fields:
         cause: An anomalous component, such as `gemm` or `network`; a fault of a run, such as
-            `tcp_fallback`; or `none` for a site that differs a little in everything.
+            `tcp_fallback`; the dotted key of a wrong assumption; or `none` for a site that differs
+            a little in everything.
         weight: Its probability, given the runs.
         description: The explanation in words.
         parameters: The values of an anomalous component's parameters.
-        runs: The numbers of the runs that had the fault, from 1.
+        runs: The numbers of the runs that had the fault, from 1. A setting of the software is none.
         plan_changes: The plan keys that express the fault in the first of these runs.
     """
 
@@ -56,6 +59,8 @@ class RunFault(NamedTuple):
     cause: str
     runs: tuple[int, ...]
     changes: PlanChanges
+    description: str = ""
+    is_software: bool = False
 
 
 def list_explanations(posterior: Posterior) -> tuple[Explanation, ...]:
@@ -65,8 +70,9 @@ def list_explanations(posterior: Posterior) -> tuple[Explanation, ...]:
     fault_weights: dict[str, float] = defaultdict(float)
     groups: dict[tuple[str, str], list[int]] = defaultdict(list)
     for index, (draw, fault) in enumerate(zip(posterior.draws, faults, strict=True)):
-        groups[fault.cause if fault else "", site_causes[index]].append(index)
-        fault_weights[fault.cause if fault else ""] += draw.weight
+        name = (fault.description or fault.cause) if fault else ""  # a key has several values
+        groups[name, site_causes[index]].append(index)
+        fault_weights[name] += draw.weight
     weights = posterior.weights
     for fault_cause, site_cause in list(groups):
         share = weights[groups[fault_cause, site_cause]].sum() / fault_weights[fault_cause]
@@ -78,6 +84,14 @@ def list_explanations(posterior: Posterior) -> tuple[Explanation, ...]:
         if weights[indices].sum() >= _MIN_WEIGHT
     )
     return tuple(sorted(explanations, key=lambda explanation: -explanation.weight))
+
+
+def find_certain_fault(explanations: Sequence[Explanation]) -> Explanation | None:
+    """Return the leading explanation if it is a fault of known size, and has no likely rival."""
+    first = explanations[0]
+    weight = sum(each.weight for each in explanations if each.cause == first.cause)
+    is_simulated = first.runs and first.plan_changes and first.cause not in CATCH_ALL_FAULTS
+    return first if is_simulated and weight >= _CERTAIN_WEIGHT else None
 
 
 def visible_site_causes(posterior: Posterior, responses: Sequence[Response]) -> list[str]:
@@ -110,7 +124,7 @@ def iter_observed_faults(responses: Sequence[Response]) -> Iterator[tuple[Ratio,
 def describe_fault(fault: RunFault) -> str:
     """Return a sentence that names a fault and its runs, without a full stop."""
     first, *others = (str(index + 1) for index in fault.runs)
-    sentence = f"run {first} {FAULT_DESCRIPTIONS[fault.cause]}"
+    sentence = f"run {first} {fault.description or FAULT_DESCRIPTIONS[fault.cause]}"
     if not others:
         return sentence
     return f"{sentence}, as {'do runs' if others[1:] else 'does run'} {', '.join(others)}"
@@ -121,14 +135,17 @@ def _find_faults(posterior: Posterior) -> list[RunFault | None]:
     responses, observations = posterior.responses, posterior.observations
     observed = list(iter_observed_faults(responses))
     is_step = observations.is_step
+    is_wall_time = np.concatenate([response.is_wall_time for response in responses])
     unexplained = observations.errors - stack_log_ratios(responses, posterior.positions)
     is_profiled = observations.is_upper_bound[is_step]
     faults: list[RunFault | None] = []
     for draw, residuals in zip(posterior.draws, unexplained[:, is_step], strict=True):
-        fault, runs = draw.placement.fault, _to_indices(draw.is_faulty[is_step].tolist())
+        fault = draw.placement.fault
+        runs = tuple(dict.fromkeys(observations.runs[draw.is_faulty & is_wall_time].tolist()))
         if fault and runs:
+            changes = fault.changes(responses[runs[0]], draw.size_index)
             faults.append(
-                RunFault(fault.cause, runs, fault.changes(responses[runs[0]], draw.size_index))
+                RunFault(fault.cause, runs, changes, fault.description, bool(fault.setting))
             )
             continue
         candidates = list(observed)
@@ -165,7 +182,7 @@ def _explain(
         weight=weight,
         description="; ".join(sentences) or "the site differs a little in everything",
         parameters=parameters,
-        runs=tuple(index + 1 for index in fault.runs) if fault else (),
+        runs=tuple(index + 1 for index in fault.runs) if fault and not fault.is_software else (),
         plan_changes=fault.changes if fault else {},
     )
 

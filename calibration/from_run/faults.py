@@ -1,19 +1,21 @@
-"""Faults of a single run, which say nothing about the site, and the plan keys that express them."""
+"""Faults of runs, which say nothing about the site, and the plan keys that express them.
+
+A setting that differs from the plan is weighed like a fault. `iter_candidates` lists the settings.
+"""
 
 from __future__ import annotations
 
 from collections.abc import Callable, Iterator, Sequence
-from functools import partial
 from typing import Any, NamedTuple
 
 import numpy as np
 
 from rehearsal.calibration.from_run.causes import slowdown_prior
-from rehearsal.calibration.from_run.probe_runs import vary_plan
 from rehearsal.calibration.from_run.responses import STEP, Response
-from rehearsal.simulator.errors import RehearsalError
 from rehearsal.simulator.planning.resolved_plan import ResolvedPlan
+from rehearsal.simulator.prediction.assumptions.candidates import Candidate, CandidateKind
 from rehearsal.simulator.pricing.link_calibration import RDMA_KINDS
+from rehearsal.topologies.calibrated_runs import CalibratedSetting
 from rehearsal.topologies.graphs.ragged_arrays import FloatArray
 from rehearsal.topologies.units import Ratio
 
@@ -28,15 +30,14 @@ FAULT_DESCRIPTIONS = {
     "tcp_fallback": "fell back to TCP (NCCL_DEBUG=INFO prints 'Using network Socket')",
     "one_nic": "uses one NIC per node (check NCCL_IB_HCA)",
     "no_nvlink": "uses PCIe, not NVLink (check NCCL_P2P_DISABLE, nvidia-smi topo -m)",
-    "recompute": "has full activation recomputation",
-    "unfused_attention": "does not use a fused attention kernel",
-    "fp32": "is in FP32, not mixed precision",
-    "launch_blocking": "has CUDA_LAUNCH_BLOCKING=1 set",
     "profiler": "is slowed by the profiler (an unprofiled log would settle it)",
     "other_job": "is not the job of its plan (another model, precision or sample length, or the"
     " time of a micro-batch)",
 }
 """The words that follow "run N" in the description of each fault."""
+
+CATCH_ALL_FAULTS = frozenset({"input_stalls", "slow_node", "other_job"})
+"""The faults that fit a slowdown of any size, and so lead whenever nothing else explains it."""
 
 _GRID_STEP = 0.03  # in log slowdown
 _LOG_SLOWDOWNS = np.arange(2 * _GRID_STEP, 2.5, _GRID_STEP)
@@ -45,7 +46,15 @@ _READ_RATE_RANGE = 3.0  # width of the uniform prior on the log of a loader's ra
 _TCP_LINKS = {"ethernet-100": 0.55, "ethernet-200": 0.1, "ethernet-25": 0.2, "ethernet-10": 0.15}
 _NODE_PARAMETERS = ("site.compute", "site.host", "site.cpu_optimizer")
 _ONE_NIC = {"cluster.network.adapters_per_node": 1}
+_PLAN_JITTER: Ratio = 0.05
 _MISCONFIGURATION_PRIOR = 0.004
+_SETTING_PRIORS: dict[CandidateKind, float] = {
+    "software": 0.02,
+    "job": 0.01,
+    "mistake": _MISCONFIGURATION_PRIOR,
+}
+# A setting with a large effect makes another component the bottleneck, which has its own error.
+_EFFECT_ERROR: Ratio = 0.15  # of the log slowdown
 
 
 class Fault(NamedTuple):
@@ -59,6 +68,8 @@ class Fault(NamedTuple):
             have this fault.
         changes: Returns the plan keys that express it in a run, at the index of a size.
         is_persistent: Whether it is present in all runs or in none.
+        description: The words that follow "run N", unless `FAULT_DESCRIPTIONS` has them.
+        setting: What a profile stores, if this is a setting of the software rather than a fault.
     """
 
     cause: str
@@ -68,20 +79,20 @@ class Fault(NamedTuple):
     shifts: Callable[[Response], FloatArray | None]
     changes: Callable[[Response, int], PlanChanges]
     is_persistent: bool = False
+    description: str = ""
+    setting: CalibratedSetting | None = None
 
 
-def iter_faults(responses: Sequence[Response]) -> Iterator[Fault]:
-    """Yield the faults to consider for some runs."""
+def iter_faults(responses: Sequence[Response], *, tries_assumptions: bool) -> Iterator[Fault]:
+    """Yield the faults to consider for some runs, and optionally their plans' assumptions."""
     yield Fault("other_job", 0.01, np.ones(1), 0.7, _other_job_shifts, lambda *_: {})
-    errors = [np.log(response.measured[0] / response.times[0]) for response in responses]
+    errors = np.concatenate([np.log(r.measured / r.times)[r.is_wall_time] for r in responses])
+    if tries_assumptions and np.ptp([0.0, *errors]) >= MIN_EFFECT:
+        yield from _iter_setting_faults(responses, ("software", "job"))
     if max(errors) - min(*errors, 0.0) < MIN_EFFECT:
         return  # no run is slow, so the simulations below would be wasted
-    sizes = slowdown_prior(_LOG_SLOWDOWNS, _TYPICAL_SLOWDOWN)
-    yield Fault("input_stalls", 0.05, sizes, 0.03, _stall_shifts, stall_changes)
-    if len(responses) > 1:
-        yield _slow_loader(responses)
-    yield Fault("slow_node", 0.05, sizes, 0.02, _slow_node_shifts, _slow_node_changes)
-    yield Fault("slow_node", 0.005, sizes, 0.02, _slow_gpu_shifts, _slow_node_changes)
+    if not responses[0].plan.source.rollout:  # RL has no loader, and no plan key for a slow node
+        yield from _iter_waits(responses)
     tcp_variants = [{"cluster.network.link": link, **_ONE_NIC} for link in _TCP_LINKS]
     tcp_priors = np.array([*_TCP_LINKS.values()])
     tcp = _plan_fault("tcp_fallback", 0.03, _has_rdma, lambda _: tcp_variants)
@@ -93,15 +104,62 @@ def iter_faults(responses: Sequence[Response]) -> Iterator[Fault]:
         _has_rdma,
         lambda plan: [{"cluster.network.link": plan.built_cluster.network.name, **_ONE_NIC}],
     )
-    for cause, applies, changes in (
-        ("no_nvlink", _has_nvlink, {"cluster.fabric": "pcie-4-x16"}),
-        ("recompute", _has_attention, {"parallelism.recompute": "full"}),
-        ("unfused_attention", _has_attention, {"model.attention": "materialized"}),
-        ("fp32", bool, {"training.precision": "fp32"}),
-        ("launch_blocking", bool, {"training.launch_blocking": True}),
-    ):
-        variants = partial(_single_variant, changes)
-        yield _plan_fault(cause, _MISCONFIGURATION_PRIOR, applies, variants)
+    pcie = [{"cluster.fabric": "pcie-4-x16"}]
+    yield _plan_fault("no_nvlink", _MISCONFIGURATION_PRIOR, _has_nvlink, lambda _: pcie)
+    yield from _iter_setting_faults(responses, ("mistake",))
+
+
+def _iter_waits(responses: Sequence[Response]) -> Iterator[Fault]:
+    sizes = slowdown_prior(_LOG_SLOWDOWNS, _TYPICAL_SLOWDOWN)
+    yield Fault("input_stalls", 0.05, sizes, 0.03, _stall_shifts, stall_changes)
+    if len(responses) > 1:
+        yield _slow_loader(responses)
+    yield Fault("slow_node", 0.05, sizes, 0.02, _slow_node_shifts, _slow_node_changes)
+    yield Fault("slow_node", 0.005, sizes, 0.02, _slow_gpu_shifts, _slow_node_changes)
+
+
+def _iter_setting_faults(
+    responses: Sequence[Response], kinds: Sequence[CandidateKind]
+) -> Iterator[Fault]:
+    """Yield each candidate setting of the runs once, or once per library if it is of software."""
+    candidates = {}
+    for response in responses:
+        # A one-rank job is generated from its plan, so it has the plan's settings.
+        for candidate in () if response.run and response.run.is_one_rank else response.candidates:
+            library = response.plan.training.library if candidate.kind == "software" else None
+            if candidate.kind in kinds:
+                candidates[candidate.variant.key, candidate.kind, library] = candidate, library
+    for candidate, library in candidates.values():
+        yield _setting_fault(candidate, library, responses)
+
+
+def _setting_fault(candidate: Candidate, library: str | None, runs: Sequence[Response]) -> Fault:
+    changes, setting = dict(candidate.variant.changes), None
+    if candidate.kind == "software":
+        key, value = next(iter(changes.items()))
+        setting = CalibratedSetting(library=library, key=key, value=value)
+
+    def shifts(response: Response) -> FloatArray | None:
+        is_other_library = setting and response.plan.training.library != library
+        if is_other_library or candidate not in response.candidates:
+            return None
+        return _simulate_shifts(response, [changes], may_be_faster=candidate.kind != "mistake")
+
+    jitter = _PLAN_JITTER
+    if candidate.kind != "mistake":
+        effects = (abs(shift[0, 0]) for shift in map(shifts, runs) if shift is not None)
+        jitter = max(jitter, _EFFECT_ERROR * max(effects, default=0.0))
+    return Fault(
+        candidate.cause,
+        _SETTING_PRIORS[candidate.kind],
+        np.ones(1),
+        jitter,
+        shifts,
+        lambda *_: changes,
+        is_persistent=setting is not None,
+        description=candidate.variant.label,
+        setting=setting,
+    )
 
 
 def stall_changes(response: Response, _size: int = 0) -> PlanChanges:
@@ -129,6 +187,8 @@ def _idle_shifts(response: Response, step_shifts: FloatArray, *, is_host: bool) 
 
 def _other_job_shifts(response: Response) -> FloatArray:
     # Another job may be faster or slower. The small shift only marks where the jitter applies.
+    if response.plan.source.rollout:
+        return np.full((1, len(response.quantities)), MIN_EFFECT)
     return _idle_shifts(response, np.array([MIN_EFFECT]), is_host=True)
 
 
@@ -178,23 +238,23 @@ def _plan_fault(
 
     def shifts(response: Response) -> FloatArray | None:
         plan = response.plan
-        if not applies(plan):
-            return None
-        try:
-            plans = [vary_plan(plan, changes) for changes in variants(plan)]
-            times = [response.simulate(response.prior_values, variant) for variant in plans]
-        except RehearsalError:  # the job does not allow these keys
-            return None
-        log_ratios = np.log(np.array(times) / response.times)
-        return log_ratios if log_ratios[:, 0].max() >= MIN_EFFECT else None
+        return _simulate_shifts(response, variants(plan)) if applies(plan) else None
 
     return Fault(
-        cause, prior, np.ones(1), 0.05, shifts, lambda response, size: variants(response.plan)[size]
+        cause, prior, np.ones(1), _PLAN_JITTER, shifts, lambda run, size: variants(run.plan)[size]
     )
 
 
-def _single_variant(changes: PlanChanges, _plan: ResolvedPlan) -> list[PlanChanges]:
-    return [changes]
+def _simulate_shifts(
+    response: Response, variants: Sequence[PlanChanges], *, may_be_faster: bool = False
+) -> FloatArray | None:
+    """Return the shifts by variant; None if the job does not allow one, or if none matters."""
+    rows = [response.simulate_changes(changes) for changes in variants]
+    if any(row is None for row in rows):
+        return None
+    shifts = np.array(rows)
+    effects = (np.abs(shifts) if may_be_faster else shifts)[:, response.is_wall_time]
+    return shifts if effects.max() >= MIN_EFFECT else None
 
 
 def _has_rdma(plan: ResolvedPlan) -> bool:
@@ -205,7 +265,3 @@ def _has_rdma(plan: ResolvedPlan) -> bool:
 def _has_nvlink(plan: ResolvedPlan) -> bool:
     cluster = plan.built_cluster
     return cluster.devices_per_node > 1 and cluster.fabric.kind == "nvlink"
-
-
-def _has_attention(plan: ResolvedPlan) -> bool:
-    return plan.built_model.attention != "none"

@@ -31,6 +31,8 @@ from rehearsal.simulator.interop.logs.step_records import LoggedSetting
 from rehearsal.simulator.interop.logs.verl import STEP_TIMER
 from rehearsal.simulator.planning.resolved_plan import ResolvedPlan
 from rehearsal.simulator.prediction.resolve import resolve_plan
+from rehearsal.simulator.prediction.results.phased_step import PHASE_PARAMETERS
+from rehearsal.simulator.prediction.rollout.generators import get_rollout
 from rehearsal.simulator.process.compressed_files import read_decompressed
 from rehearsal.topologies.long_numbers import find_long_number
 from rehearsal.topologies.units import UnitError, parse_quantity
@@ -179,6 +181,21 @@ def _check_finite(entry: Mapping[str, Any], keys: Sequence[str], prefix: str = "
             raise UnusableMeasurementError(problem, "allowed: a finite number")
 
 
+def _with_phases(
+    run: RunMeasurement, times: Mapping[str, Any], plan: ResolvedPlan
+) -> RunMeasurement:
+    """Add the phases of a real RL run, whose sizes count the generators and all updates."""
+    _check_finite(times, list(times), "phases.")
+    phases = {name: float(times[f"{name}_s"]) for name in PHASE_PARAMETERS}
+    rollout = get_rollout(plan)
+    num_prompts = run.settings["batch.global"].value // rollout.samples_per_prompt
+    settings = {
+        "cluster": LoggedSetting(run.settings["cluster"].value - rollout.gpus),
+        "rollout.prompts": LoggedSetting(num_prompts),
+    }
+    return replace(run, phases={name: t for name, t in phases.items() if t > 0}, settings=settings)
+
+
 def _parse_run_json(run: Mapping[str, Any], plan: ResolvedPlan) -> RunMeasurement:
     if run.get("engine") != "torch":
         raise UnusableMeasurementError("is a prediction", "pass the JSON of `simulate run`")
@@ -192,6 +209,11 @@ def _parse_run_json(run: Mapping[str, Any], plan: ResolvedPlan) -> RunMeasuremen
             "batch.global": LoggedSetting(round(run["samples_per_s"] * step_time)),
         },
     )
+    if ("phases" in run) != bool(plan.source.rollout):
+        problem = "is a run of RL" if "phases" in run else "is no run of RL"
+        raise UnusableMeasurementError(f"{problem}, unlike the plan", "pass the plan of that run")
+    if plan.source.rollout:
+        measurement = _with_phases(measurement, run["phases"], plan)
     if changed_keys := [change["key"] for change in run.get("changed_keys", ())]:
         note = f"fitted to the plan as it ran, with other values of {', '.join(changed_keys)}"
         executed_plan = resolve_plan(apply_backend_overrides(plan.source))

@@ -6,7 +6,8 @@ takes its predicted time changes nothing. There are two fits:
 * The *full* fit reproduces every run whose most probable explanation is not a fault. It predicts
   workloads that resemble the measured ones.
 * The *cautious* fit discounts runs that may have had a fault, and limits changes whose cause is
-  unclear. It predicts all other jobs.
+  unclear. A common factor on all components then takes a part of the remaining error. It predicts
+  all other jobs.
 
 The less probable explanations are stored as scenarios, which only widen prediction intervals.
 """
@@ -21,6 +22,7 @@ import numpy as np
 
 from rehearsal.calibration.from_run.causes import NO_CAUSE, WAN_CAUSES
 from rehearsal.calibration.from_run.explanations import (
+    find_certain_fault,
     iter_observed_faults,
     list_explanations,
     visible_site_causes,
@@ -34,6 +36,7 @@ from rehearsal.calibration.from_run.responses import (
     stack_slopes,
 )
 from rehearsal.calibration.from_run.stored_runs import MeasuredRun
+from rehearsal.simulator.prediction.intervals.sensitivity import LINK_PARAMETERS
 from rehearsal.simulator.pricing.measured_workloads import (
     workload_settings,
     workload_similarity,
@@ -52,6 +55,16 @@ _FULL_TRUST, _ZERO_TRUST = 0.2, 0.42
 _MAX_UNEXPLAINED_CHANGE: Ratio = 0.08  # in log time
 _UNCLEAR_WEIGHT, _CLEAR_WEIGHT = 0.45, 0.6
 _MAX_FAULT_PROBABILITY = 0.5  # above it, both fits exclude a run
+# The common factor takes this share of the remaining log error, times the probability of no fault.
+_COMMON_SHARE: Ratio = 0.8
+_MAX_COMMON_CHANGE: Ratio = 0.2  # in log time
+_COMMON_PARAMETERS = (
+    "site.compute",
+    "site.host",
+    "site.cpu_optimizer",
+    "site.host_copy",
+    *LINK_PARAMETERS,
+)
 _MIN_NOISE: Ratio = 0.005
 _COVARIANCE_NOISE: Ratio = 0.02
 _MAX_ITERATIONS = 12
@@ -74,6 +87,8 @@ class ParameterFit(NamedTuple):
         workload_factors: The full fit's values divided by those.
         times: The quantities that the profile predicts for each run, without offsets [s].
         faults: The fault that excludes each run's step time from the fit; empty if it is included.
+        cautious_times: Each run's step time at the cautious values [s].
+        certain_faults: The numbers of the runs whose fault has no likely rival, from 1.
         misfit, covariance, scenarios: As in `CalibratedRuns`.
     """
 
@@ -81,6 +96,8 @@ class ParameterFit(NamedTuple):
     workload_factors: dict[str, Ratio]
     times: list[list[Seconds]]
     faults: list[str]
+    cautious_times: list[Seconds]
+    certain_faults: tuple[int, ...]
     misfit: Ratio
     covariance: list[list[float]]
     scenarios: list[Scenario]
@@ -91,7 +108,8 @@ def fit_parameters(posterior: Posterior) -> ParameterFit:
     responses, observations = posterior.responses, posterior.observations
     solver, errors = _Solver(posterior), observations.errors
     probabilities = posterior.fault_probabilities
-    blamed_runs = list_explanations(posterior)[0].runs  # numbered from 1
+    explanations = list_explanations(posterior)
+    blamed_runs = explanations[0].runs  # numbered from 1
     is_blamed = np.isin(observations.runs + 1, blamed_runs) & (probabilities > _FULL_TRUST)
     is_faulty = is_blamed | (probabilities > _MAX_FAULT_PROBABILITY)
     is_included = ~(is_faulty | observations.is_upper_bound)
@@ -105,6 +123,11 @@ def fit_parameters(posterior: Posterior) -> ParameterFit:
         cautious = solver.fit(limited + share * (targets - limited), trust > 0)
         if np.abs(full - cautious).max() < _MIN_FACTOR_CHANGE:
             cautious = full
+    if len(errors) == 1 and explanations[0].cause not in WAN_CAUSES:
+        if not is_included.any():
+            full = cautious = _add_common_factor(posterior, cautious)
+        elif cautious is not full:
+            cautious = _add_common_factor(posterior, cautious)
     faults = _explain_exclusions(posterior, is_included)
     included_runs = [
         r.run for r, fault in zip(responses, faults, strict=True) if r.run and not fault
@@ -132,10 +155,28 @@ def fit_parameters(posterior: Posterior) -> ParameterFit:
         },
         times=[(time - run.offsets).tolist() for time, run in zip(times, responses, strict=True)],
         faults=faults,
+        cautious_times=[response.simulate(values)[0] for response in responses],
+        certain_faults=certain.runs if (certain := find_certain_fault(explanations)) else (),
         misfit=round(misfit, _DECIMAL_PLACES),
         covariance=covariance.round(_DECIMAL_PLACES).tolist(),
         scenarios=_build_scenarios(posterior, cautious),
     )
+
+
+def _add_common_factor(posterior: Posterior, position: FloatArray) -> FloatArray:
+    """Scale all components of a single run alike, by a shrunk part of its remaining error.
+
+    Whatever slows one job of a site tends to slow the others. Unlike a change of one component,
+    a common factor cannot move another job by more than it moves the measured one.
+    """
+    (response,), (probability,) = posterior.responses, posterior.fault_probabilities
+    if probability > _MAX_FAULT_PROBABILITY or posterior.observations.is_upper_bound.any():
+        return position
+    time = response.simulate(parameter_values_at(position, response.prior_values))[0]
+    change = _COMMON_SHARE * (1 - probability) * np.log(response.measured[0] / time)
+    is_scaled = np.isin(calibrated_parameter_names(), _COMMON_PARAMETERS)
+    is_scaled &= response.slopes(position)[0] != 0
+    return np.asarray(position + is_scaled * change.clip(-_MAX_COMMON_CHANGE, _MAX_COMMON_CHANGE))
 
 
 def _compute_correction_fraction(posterior: Posterior, trust: FloatArray) -> float:
@@ -168,9 +209,14 @@ def record_fit(
         scenarios=fit.scenarios,
         runs=[
             run.record.model_copy(
-                update={"fault": fault, "fitted_time_s": float(f"{times[0]:.4g}")}
+                update={
+                    "fault": fit.faults[index],
+                    "is_fault_certain": index + 1 in fit.certain_faults,
+                    "cautious_time_s": float(f"{fit.cautious_times[index]:.4g}"),
+                    "fitted_time_s": float(f"{fit.times[index][0]:.4g}"),
+                }
             )
-            for run, fault, times in zip(runs, fit.faults, fit.times, strict=True)
+            for index, run in enumerate(runs)
         ],
         files={key: packed for run in runs for key, packed in run.files.items()},
     )

@@ -43,6 +43,7 @@ from rehearsal.calibration.from_run.responses import (
     stack_slopes,
 )
 from rehearsal.simulator.planning.sites import count_sites
+from rehearsal.simulator.prediction.results.phased_step import PHASE_PARAMETERS
 from rehearsal.topologies.graphs.ragged_arrays import FloatArray
 from rehearsal.topologies.units import Ratio
 
@@ -90,7 +91,11 @@ class Observations(NamedTuple):
             for name in self.quantities
         ]
         # Given the kernel times, a trace's idle time adds no information to its step time.
-        return np.where(self.is_upper_bound & ~self.is_step, _IGNORED_STD, deviations)
+        is_redundant = self.is_upper_bound & ~self.is_step
+        # Nor does the time of an RL step add any to its phases, if generation is among them.
+        is_generation = np.isin(self.quantities, ("generation", "sync_and_generation"))
+        is_redundant |= self.is_step & np.isin(self.runs, self.runs[is_generation])
+        return np.where(is_redundant, _IGNORED_STD, deviations)
 
 
 class FaultPlacement(NamedTuple):
@@ -188,11 +193,12 @@ class _GridBlock(NamedTuple):
     log_weights: FloatArray
 
 
-def infer_posterior(responses: Sequence[Response]) -> Posterior:
+def infer_posterior(responses: Sequence[Response], *, tries_assumptions: bool = False) -> Posterior:
     """Weigh all hypotheses by their prior and by how well they explain the runs."""
     observations, grid = _collect_observations(responses), _build_site_grid(responses)
     site_shifts = stack_log_ratios(responses, grid.positions)
-    blocks = list(_iter_blocks(responses, observations, grid, site_shifts))
+    faults = list(iter_faults(responses, tries_assumptions=tries_assumptions))
+    blocks = list(_iter_blocks(responses, observations, faults, grid, site_shifts))
     log_weights = np.concatenate([block.log_weights for block in blocks])
     cumulative = np.exp(log_weights - log_weights.max()).cumsum()
     # Systematic resampling is deterministic, and exact to one draw for each block.
@@ -242,6 +248,8 @@ def _collect_observations(responses: Sequence[Response]) -> Observations:
 def _build_site_grid(responses: Sequence[Response]) -> _SiteGrid:
     has_wan = any(count_sites(response.plan.cluster) > 1 for response in responses)
     possible = {name: c for name, c in SITE_CAUSES.items() if has_wan or name not in WAN_CAUSES}
+    if not responses[0].plan.source.rollout:
+        possible = {name: c for name, c in possible.items() if name not in PHASE_PARAMETERS}
     causes = [NO_CAUSE, *(name for name in possible for _ in _LOG_FACTORS)]
     log_factors = np.concatenate([[0.0], *[_LOG_FACTORS] * len(possible)])
     priors = [c.prior * factor_prior(_LOG_FACTORS, c.median_slowdown) for c in possible.values()]
@@ -255,16 +263,17 @@ def _build_site_grid(responses: Sequence[Response]) -> _SiteGrid:
 
 
 def _iter_placements(
-    responses: Sequence[Response], observations: Observations
+    responses: Sequence[Response], observations: Observations, faults: Sequence[Fault]
 ) -> Iterator[FaultPlacement]:
     """Yield the fault-free case, then each fault in one run, in the slowest runs, and in all."""
     no_shifts = np.zeros((1, len(observations.errors)))
     yield FaultPlacement(None, 1.0, affects_all_runs=False, shifts=no_shifts)
     step_errors = observations.errors[observations.is_step]
-    simulated: dict[object, list[FloatArray | None]] = {}  # shared by faults of equal `shifts`
-    for fault in iter_faults(responses):
-        shifts = simulated[fault.shifts] = simulated.get(fault.shifts) or [
-            None if response.run and response.run.is_trusted else fault.shifts(response)
+    for fault in faults:
+        shifts = [
+            None
+            if response.run and response.run.is_trusted and not fault.setting
+            else fault.shifts(response)
             for response in responses
         ]
         susceptible = [int(k) for k in np.argsort(-step_errors) if shifts[k] is not None]
@@ -295,6 +304,7 @@ def _is_affected(shifts: FloatArray) -> BoolArray:
 def _iter_blocks(
     responses: Sequence[Response],
     observations: Observations,
+    faults: Sequence[Fault],
     grid: _SiteGrid,
     site_shifts: FloatArray,
 ) -> Iterator[_GridBlock]:
@@ -309,7 +319,7 @@ def _iter_blocks(
     has_cause = np.arange(len(grid.causes)) > 0
     log_site_priors = np.log(grid.priors.clip(min=1e-300))
     for placement, has_overhead, background in product(
-        _iter_placements(responses, observations), overhead_priors, BACKGROUNDS
+        _iter_placements(responses, observations, faults), overhead_priors, BACKGROUNDS
     ):
         fault, is_inflated = placement.fault, is_bound & has_overhead
         is_affected = _is_affected(placement.shifts).any(axis=0)

@@ -12,7 +12,7 @@ from rehearsal.simulator.planning.resolved_plan import ResolvedPlan
 from rehearsal.simulator.planning.variants import Variant
 from rehearsal.simulator.prediction.freeze import freeze_plan
 from rehearsal.simulator.prediction.peak_memory import find_step_peak
-from rehearsal.simulator.prediction.resolve import automatic_values
+from rehearsal.simulator.prediction.resolve import automatic_values, resolve_plan
 from rehearsal.simulator.prediction.step.job import partition_plan
 
 _DEFAULT_SCALE_UP = 32  # default target's nodes over the largest run's
@@ -38,6 +38,8 @@ class Probe(NamedTuple):
 
 def vary_plan(plan: ResolvedPlan, overrides: Mapping[str, Any]) -> ResolvedPlan:
     """Return a variant with the same micro-batch size and other automatic defaults."""
+    if plan.source.rollout:  # a written micro-batch size would count samples, not sequences
+        return resolve_plan(Variant(overrides).apply(plan.source))
     # Not resolved again: new choices would make it another job than the measured one.
     return freeze_plan(Variant({**automatic_values(plan), **overrides}).apply(plan.source))
 

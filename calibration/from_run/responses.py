@@ -8,8 +8,9 @@ vector of log(value / prior value) over `calibrated_parameter_names`.
 from __future__ import annotations
 
 from collections.abc import Iterator, Mapping, Sequence
+from functools import cached_property
 from math import exp
-from typing import NamedTuple, get_args
+from typing import Any, NamedTuple, get_args
 
 import numpy as np
 
@@ -18,7 +19,10 @@ from rehearsal.calibration.from_run.free_communication import (
     predict_isolated_kernels,
     predict_isolated_step,
 )
+from rehearsal.calibration.from_run.probe_runs import vary_plan
+from rehearsal.simulator.errors import RehearsalError
 from rehearsal.simulator.planning.resolved_plan import ResolvedPlan
+from rehearsal.simulator.prediction.assumptions.candidates import Candidate, iter_candidates
 from rehearsal.simulator.prediction.intervals.sensitivity import (
     profile_with_parameters,
     relevant_parameters,
@@ -26,6 +30,8 @@ from rehearsal.simulator.prediction.intervals.sensitivity import (
 )
 from rehearsal.simulator.prediction.predict import predict
 from rehearsal.simulator.prediction.results.component_times import predict_component_times
+from rehearsal.simulator.prediction.results.phased_step import PHASE_LABELS, PHASE_PARAMETERS
+from rehearsal.simulator.prediction.results.prediction import Prediction
 from rehearsal.topologies.calibrated_runs import CalibratedRun
 from rehearsal.topologies.graphs.ragged_arrays import FloatArray
 from rehearsal.topologies.layers import ParameterValues, layer_parameters
@@ -52,16 +58,21 @@ _OFFSETS: dict[str, Ratio] = {
     "host_copy": 0.01,
 }
 _KERNEL_OFFSET: Ratio = 0.002
+# Standard deviations between sites of the phases of RL. A phase's first parameter stands for all.
+_PHASE_STDS = {names[0]: 0.35 for names in PHASE_PARAMETERS.values()}
 
 
 def calibrated_parameter_names() -> list[str]:
     """Return the names of the parameters that differ between sites."""
-    return [name for name, parameter in layer_parameters().items() if parameter.between]
+    return [
+        name for name, each in layer_parameters().items() if each.between or name in _PHASE_STDS
+    ]
 
 
 def prior_stds() -> FloatArray:
     """Return the standard deviation between sites of each coordinate of a position."""
-    return np.array([layer_parameters()[name].between for name in calibrated_parameter_names()])
+    names = calibrated_parameter_names()
+    return np.array([layer_parameters()[name].between or _PHASE_STDS[name] for name in names])
 
 
 def parameter_values_at(position: FloatArray, prior_values: ParameterValues) -> dict[str, float]:
@@ -72,7 +83,7 @@ def parameter_values_at(position: FloatArray, prior_values: ParameterValues) -> 
     }
 
 
-class _Curve(NamedTuple):
+class Curve(NamedTuple):
     """A piecewise-linear response to one parameter.
 
     Fields:
@@ -105,10 +116,37 @@ class Response:
         self.quantities: list[str] = [STEP]
         self.measured, self.offsets = np.zeros(0), np.zeros(1)
         self._counted_as_elementwise: list[str] = []
+        self._shifts: dict[frozenset[tuple[str, Any]], FloatArray | None] = {}
         if run:
             self._match_components(run)
         self.times = self.simulate(prior_values)
         self._curves = dict(self._iter_curves())
+
+    @cached_property
+    def prediction(self) -> Prediction:
+        """The prediction with the plan's own profile."""
+        return predict(self.plan, engine="analytical")
+
+    @cached_property
+    def candidates(self) -> list[Candidate]:
+        """The settings that the run may have had, unlike its plan."""
+        return list(iter_candidates(self.prediction))
+
+    @property
+    def is_wall_time(self) -> list[bool]:
+        """Whether each quantity is the step or a phase, in which a fault must show."""
+        return [name == STEP or name in PHASE_LABELS for name in self.quantities]
+
+    def simulate_changes(self, changes: Mapping[str, Any]) -> FloatArray | None:
+        """Return each quantity's log slowdown with other plan keys; None if they are invalid."""
+        key = frozenset(changes.items())
+        if key not in self._shifts:
+            try:
+                times = self.simulate(self.prior_values, vary_plan(self.plan, changes))
+                self._shifts[key] = np.log(times / self.times)
+            except RehearsalError:
+                self._shifts[key] = None
+        return self._shifts[key]
 
     def simulate(self, values: ParameterValues, plan: ResolvedPlan | None = None) -> FloatArray:
         """Return the quantities of the plan, or of a variant of it, by simulation [s]."""
@@ -186,7 +224,7 @@ class Response:
         )
         return {STEP: result.step_time_s, **components}  # type: ignore[dict-item]  # keys are strings
 
-    def _iter_curves(self) -> Iterator[tuple[int, _Curve]]:
+    def _iter_curves(self) -> Iterator[tuple[int, Curve]]:
         """Yield the curve of each parameter that affects the plan, with its index in a position."""
         relevant = relevant_parameters(
             self.plan, profile_with_parameters(self.plan, self.prior_values)
@@ -197,7 +235,7 @@ class Response:
             if name in varied and (curve := curves.get(name) or self._simulate_curve(name)):
                 yield index, curve
 
-    def _approximate_kernel_curves(self) -> dict[str, _Curve]:
+    def _approximate_kernel_curves(self) -> dict[str, Curve]:
         """Derive each kernel class's curve from that of all kernels and the class's share."""
         curve = self._simulate_curve(_ALL_KERNELS)
         times = self._predict(self.plan, self.prior_values, has_components=True)
@@ -207,11 +245,11 @@ class Response:
             return {}
         shares = {f"site.{name}": max(time / total, 1e-9) for name, time in kernel_times.items()}
         return {_ALL_KERNELS: curve} | {
-            name: _Curve(1 + (curve.factors - 1) / share, curve.ratios)
+            name: Curve(1 + (curve.factors - 1) / share, curve.ratios)
             for name, share in shares.items()
         }
 
-    def _simulate_curve(self, name: str) -> _Curve | None:
+    def _simulate_curve(self, name: str) -> Curve | None:
         """Return the curve of one parameter, or None if it is flat."""
 
         def ratios_at(factor: Ratio) -> FloatArray:
@@ -231,7 +269,7 @@ class Response:
                 middle = (low * high) ** 0.5
                 knots[middle] = ratios_at(middle)
         factors = sorted(knots)
-        return _Curve(np.array(factors), np.array([knots[factor] for factor in factors]))
+        return Curve(np.array(factors), np.array([knots[factor] for factor in factors]))
 
 
 def _find_kinked_segments(knots: Mapping[float, FloatArray]) -> list[tuple[float, float]]:

@@ -14,13 +14,16 @@ from typing import Any, NamedTuple
 from rehearsal.calibration.from_run.explanations import Explanation
 from rehearsal.calibration.from_run.next_run import NextRun
 from rehearsal.calibration.from_run.parameter_fit import ParameterFit
-from rehearsal.calibration.from_run.responses import Response
+from rehearsal.calibration.from_run.setting_inference import Inference
 from rehearsal.simulator.key_names import usual_key
 from rehearsal.simulator.output.notebook import notebook_html
 from rehearsal.simulator.output.reporting.narrowing_advice import ONE_RANK_ADVICE
 from rehearsal.simulator.output.reporting.table_formatting import align_columns
 from rehearsal.simulator.planning.text.toml_writer import toml_value
+from rehearsal.simulator.prediction.assumptions.record import format_settings
+from rehearsal.simulator.prediction.results.phased_step import PHASE_LABELS
 from rehearsal.simulator.process.atomic_write import write_text
+from rehearsal.topologies.calibrated_runs import CalibratedSetting
 from rehearsal.topologies.layers import ParameterValues, layer_parameters
 from rehearsal.topologies.units import Ratio, Seconds, format_quantity
 
@@ -39,10 +42,7 @@ _COMPONENT_LABELS = {
     "cpu_optimizer": "CPU optimizer",
     "host_copy": "host copies",
     "host": "waiting for the host",
-    "logprob": "log-probabilities",
-    "weight_sync": "weight sync",
-    "sync_and_generation": "weight sync and generation",
-    "generation_wait": "waiting for generation",
+    **PHASE_LABELS,
 }
 
 
@@ -61,6 +61,7 @@ class CalibratedStep(NamedTuple):
         causes: The most probable explanations in words, if the run is far from its prediction.
         fault: The suspected fault, if it excludes the run from the fit.
         components: The times of the components that the measurement states.
+        is_rl: Whether the step is one of RL.
     """
 
     gpus: int
@@ -71,6 +72,7 @@ class CalibratedStep(NamedTuple):
     causes: tuple[str, ...]
     fault: str
     components: Mapping[str, ComponentTimes]
+    is_rl: bool = False
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -80,7 +82,8 @@ class Calibration:
     Fields:
         runs: each run, with likely causes if it is far from its prediction.
         explanations: each `cause` that fits the runs, with its `weight`, most probable first.
-            Empty if all runs are RL.
+        settings: each `key` and `value` that explained a run. Plans with the same `library` take
+            it from the profile, unless they set the key.
         parameters: fitted software and site parameters, by name.
         cautious_parameters: their values for other workloads, while the cause is open.
         usual: their values before calibration.
@@ -94,6 +97,7 @@ class Calibration:
 
     runs: tuple[CalibratedStep, ...]
     explanations: tuple[Explanation, ...] = ()
+    settings: tuple[CalibratedSetting, ...] = ()
     parameters: ParameterValues
     cautious_parameters: ParameterValues = field(default_factory=dict)
     usual: ParameterValues
@@ -114,12 +118,13 @@ class Calibration:
             self._format_runs(),
             self._format_components(),
             format_explanations(self.explanations) if self.explanations else (),
+            map(_format_setting, self.settings),
             self._format_warnings(),
             self._format_parameters(),
             (f"Peak memory, {line}" for line in self.memory),
             self._format_unknown(),
             format_next_run(self.next_run, self.explanations, self.target_gpus)
-            if self.explanations
+            if not all(run.is_rl for run in self.runs)
             else (),
             (f"Note: {note}" for note in self.notes),
         )
@@ -138,6 +143,7 @@ class Calibration:
             "schema_version": JSON_VERSION,
             "runs": runs,
             **diagnosis_json(self.explanations, self.next_run),
+            "settings": [setting.model_dump() for setting in self.settings],
             "parameters": dict(self.parameters),
             "cautious_parameters": dict(self.cautious_parameters),
             "usual": dict(self.usual),
@@ -179,10 +185,10 @@ class Calibration:
                     f" {format_quantity(run.after_s, 's')} for it. Add the next run to find"
                     " the cause, or rule faults out with --trust-runs."
                 )
-            elif run.causes and not run.fault:
+            elif run.causes and not (run.fault or self.settings):
                 yield f"{opening} Check that the plan describes the run."
             elif abs(error) > _MAX_RESIDUAL_ERROR and not run.fault:
-                effect = ", so intervals are wider" * bool(self.explanations)
+                effect = ", so intervals are wider" * (not run.is_rl)
                 yield (
                     f"Warning: the parameters cannot explain run {run_number} ({error:+.0%}"
                     f" after calibration){effect}."
@@ -218,21 +224,21 @@ class Calibration:
             yield f"  - {name} ({layer_parameters()[name].meaning}){reason}"
 
 
-def describe_steps(
-    responses: Sequence[Response], fit: ParameterFit, explanations: Sequence[Explanation]
-) -> tuple[CalibratedStep, ...]:
+def describe_steps(inference: Inference, fit: ParameterFit) -> tuple[CalibratedStep, ...]:
     """Return each run's measured, predicted and fitted times."""
-    steps = []
-    for response, after, fault in zip(responses, fit.times, fit.faults, strict=True):
+    steps, responses = [], inference.posterior.responses
+    for given, response, after, fault in zip(
+        inference.before, responses, fit.times, fit.faults, strict=True
+    ):
         run = response.run
         assert run is not None
-        measured, before = (
-            (times - response.offsets).tolist() for times in (response.measured, response.times)
-        )
+        measured = (response.measured - response.offsets).tolist()
+        predicted = dict(zip(given.quantities, (given.times - given.offsets).tolist(), strict=True))
+        before = [predicted.get(name, 0.0) for name in response.quantities]
         rows = zip(response.quantities, measured, before, after, strict=True)
         components = {name: ComponentTimes(*times) for name, *times in list(rows)[1:]}
         is_implausible = abs(log(run.step_time_s / before[0])) > log(_MAX_PLAUSIBLE_RATIO)
-        causes = explanations[:_MAX_CAUSES] if is_implausible or fault else ()
+        causes = inference.explanations[:_MAX_CAUSES] if is_implausible or fault else ()
         steps.append(
             CalibratedStep(
                 gpus=1 if run.is_one_rank else response.plan.world_size,
@@ -295,6 +301,14 @@ def diagnosis_json(explanations: Sequence[Explanation], next_run: NextRun | None
 def join_sections(*sections: Iterator[str] | Sequence[str]) -> str:
     """Join groups of lines, with an empty line between those that have any."""
     return "\n\n".join(text for section in sections if (text := "\n".join(section)))
+
+
+def _format_setting(setting: CalibratedSetting) -> str:
+    scope = f'with library = "{setting.library}"' if setting.library else "without a library"
+    return (
+        f"The profile stores {format_settings({setting.key: setting.value})}. It carries over to"
+        f" your other jobs {scope}, unless they set that key."
+    )
 
 
 def _format_times(*times: Seconds) -> Iterator[str]:

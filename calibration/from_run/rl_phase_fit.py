@@ -1,8 +1,9 @@
 """Fit the parameters of each phase of an RL step to that phase's measured time.
 
 The parameters of one phase move by one factor. A measured phase determines its own factor and no
-other. A step time alone cannot tell the phases apart, so the prior moves them nearly together.
+other. A step time alone cannot tell the phases apart, so it scales them all by the same factor.
 Across sites, the bandwidth and latency of their link are two more factors, which all phases share.
+The link takes the error of a step time only if it takes most of that step.
 """
 
 from __future__ import annotations
@@ -15,29 +16,26 @@ from typing import NamedTuple
 
 import numpy as np
 
-from rehearsal.calibration.from_run.responses import STEP
+from rehearsal.calibration.from_run.explanations import find_certain_fault, list_explanations
+from rehearsal.calibration.from_run.phase_responses import list_times, predict_phases
+from rehearsal.calibration.from_run.responses import STEP, calibrated_parameter_names
 from rehearsal.calibration.from_run.result import CalibratedStep, ComponentTimes
+from rehearsal.calibration.from_run.setting_inference import Inference
 from rehearsal.calibration.from_run.stored_runs import MeasuredRun
+from rehearsal.simulator.planning.plan import Plan
 from rehearsal.simulator.planning.sites import count_sites
-from rehearsal.simulator.prediction.predict import predict
+from rehearsal.simulator.planning.variants import Variant
+from rehearsal.simulator.prediction.resolve import resolve_plan
+from rehearsal.simulator.prediction.results.phased_step import PHASE_PARAMETERS
 from rehearsal.topologies.calibrated_runs import CalibratedRun
 from rehearsal.topologies.graphs.ragged_arrays import FloatArray
 from rehearsal.topologies.layers import ParameterValues
 from rehearsal.topologies.step_components import WAN_PARAMETERS
 from rehearsal.topologies.units import Ratio, Seconds
 
-_PARAMETERS_BY_PHASE = {
-    "generation": ("software.rl_generation", "software.decode_host", "software.sequence_host"),
-    "logprob": ("software.rl_scoring",),
-    "update": ("software.rl_update", "software.rl_update_host"),
-    "weight_sync": (
-        "software.weight_sync_host",
-        "software.generator_wake",
-        "software.weight_handover",
-    ),
-}
-# Log standard deviations: of each phase's factor, of what they share, and of a measured time.
-_PHASE_SPREAD, _SHARED_SPREAD, _NOISE = 0.3, 0.6, 0.005
+# Log standard deviations of each phase's factor, and of a measured time.
+_PHASE_SPREAD, _NOISE = 0.3, 0.005
+_MIN_WAN_SHARE: Ratio = 0.5  # of the step
 _WAN_SPREAD = 2.0  # wide, so that the link takes the error of whatever time it dominates
 _MAX_MOVE, _MAX_STEP, _SLOPE_STEP, _TOLERANCE = 3.0, 1.0, 0.1, 0.003  # in log factor
 _MAX_ITERATIONS = 8
@@ -49,15 +47,16 @@ _Times = dict[str, Seconds]
 
 
 class PhaseFit(NamedTuple):
-    """The fitted RL parameters, each run's times before and after, and caveats by run."""
+    """The fitted RL parameters, each run's times before and after, its record and caveats."""
 
     values: dict[str, float]
     steps: tuple[CalibratedStep, ...]
+    records: list[CalibratedRun]
     notes: list[list[str]]
 
 
 def fit_rl_phases(
-    runs: Sequence[MeasuredRun],
+    inference: Inference,
     prior_values: ParameterValues,
     format_profile: Callable[[ParameterValues], str],
     known: Container[str] = (),
@@ -68,46 +67,77 @@ def fit_rl_phases(
         format_profile: Returns the profile with some values, as a text that is valid in any folder.
         known: The parameters that ordinary runs have determined.
     """
-    targets = [_list_targets(run.record) for run in runs]
-    measured = np.log([time for times in targets for time in times.values()])
-    groups: list[tuple[str, ...]] = [*_PARAMETERS_BY_PHASE.values()]
-    num_phases = len(groups)
-    if any(count_sites(run.plan.cluster) > 1 for run in runs):
+    runs, groups = inference.runs, [*PHASE_PARAMETERS.values()]
+    has_phases, is_wan_bound = any(run.record.phases_s for run in runs), _is_wan_bound(inference)
+    if any(count_sites(run.plan.cluster) > 1 for run in runs) and (has_phases or is_wan_bound):
         groups += [(name,) for name in WAN_PARAMETERS if name not in known]
-    spreads = np.where(np.arange(len(groups)) < num_phases, _PHASE_SPREAD, _WAN_SPREAD)
-    covariance = np.diag(spreads**2)
-    if not any(run.record.phases_s for run in runs):
-        covariance[:num_phases, :num_phases] += _SHARED_SPREAD**2
 
-    def simulate(position: FloatArray) -> list[_Times]:
-        return _predict_runs(runs, format_profile(_get_values(groups, position, prior_values)))
+    def simulate(plans: Sequence[Plan], position: FloatArray) -> list[_Times]:
+        return _predict_runs(plans, format_profile(_get_values(groups, position, prior_values)))
+
+    start = np.zeros(len(groups))
+    before = simulate([response.plan.source for response in inference.before], start)
+    targets = [_list_targets(run.record) for run in runs]
+    if not has_phases and len(groups) == len(PHASE_PARAMETERS):
+        ratios = [
+            run.record.step_time_s / times[STEP] for run, times in zip(runs, before, strict=True)
+        ]
+        start += np.log(ratios).mean().clip(-_MAX_MOVE, _MAX_MOVE)
+        for target, ratio, times in zip(targets, ratios, before, strict=True):
+            target.update(
+                {phase: ratio * times[phase] for phase in PHASE_PARAMETERS if times[phase]}
+            )
+    # A run is fitted with the plan keys of its fault, so that the parameters do not learn it.
+    plans, faults = [run.plan.source for run in runs], [""] * len(runs)
+    if has_phases and (fault := find_certain_fault(list_explanations(inference.posterior))):
+        for number in fault.runs:
+            plans[number - 1] = Variant(fault.plan_changes).apply(plans[number - 1])
+            faults[number - 1] = fault.cause
+    position = _solve(lambda point: simulate(plans, point), targets, start)
+    after = simulate([run.plan.source for run in runs], position)
+    steps = tuple(map(_describe_run, runs, before, after, faults))
+    values = _get_values(groups, position, prior_values)
+    records = list(map(_record_fit, runs, steps))
+    return PhaseFit(values, steps, records, [[*_iter_notes(step)] for step in steps])
+
+
+def _is_wan_bound(inference: Inference) -> bool:
+    is_wan = np.isin(calibrated_parameter_names(), WAN_PARAMETERS)
+    origin = np.zeros(len(is_wan))
+    return any(run.slopes(origin)[0] @ is_wan > _MIN_WAN_SHARE for run in inference.before)
+
+
+def _solve(
+    simulate: Callable[[FloatArray], list[_Times]], targets: Sequence[_Times], start: FloatArray
+) -> FloatArray:
+    """Return the log factors nearest to `start` that give the target times, by Gauss-Newton."""
+    measured = np.log([time for times in targets for time in times.values()])
+    is_phase = np.arange(len(start)) < len(PHASE_PARAMETERS)
+    covariance = np.diag(np.where(is_phase, _PHASE_SPREAD, _WAN_SPREAD) ** 2)
 
     def select(predictions: Sequence[_Times]) -> FloatArray:
         pairs = zip(predictions, targets, strict=True)
         return np.log([times[name] for times, names in pairs for name in names])
 
-    position = np.zeros(len(covariance))
-    before = after = simulate(position)
+    position = start
     for iteration in range(_MAX_ITERATIONS):
-        current = select(after)
+        current = select(simulate(position))
+        if np.abs(current - measured).max() < _TOLERANCE:
+            break
         neighbours = position + _SLOPE_STEP * np.eye(len(position))
         slopes = (
             np.array([select(simulate(point)) - current for point in neighbours]).T / _SLOPE_STEP
         )
         gain = covariance @ slopes.T
         variances = slopes @ gain + _NOISE**2 * np.eye(len(measured))
-        mode = gain @ np.linalg.solve(variances, measured - current + slopes @ position)
+        errors = measured - current + slopes @ (position - start)
+        mode = start + gain @ np.linalg.solve(variances, errors)
         step = (mode.clip(-_MAX_MOVE, _MAX_MOVE) - position).clip(-_MAX_STEP, _MAX_STEP)
         if np.abs(slopes @ step).max() < _TOLERANCE:
             break
         # Later steps shrink, as the longer of two overlapped phases can change.
         position = position + min(1, 2 * (1 - iteration / _MAX_ITERATIONS)) * step
-        after = simulate(position)
-        if np.abs(select(after) - measured).max() < _TOLERANCE:
-            break
-    steps = tuple(map(_describe_run, runs, before, after))
-    values = _get_values(groups, position, prior_values)
-    return PhaseFit(values, steps, [[*_iter_notes(s)] for s in steps])
+    return position
 
 
 def _list_targets(run: CalibratedRun) -> _Times:
@@ -133,28 +163,24 @@ def _get_values(
     }
 
 
-def _predict_runs(runs: Sequence[MeasuredRun], profile_text: str) -> list[_Times]:
+def _predict_runs(plans: Sequence[Plan], profile_text: str) -> list[_Times]:
     """Predict the step and phase times of each run.
 
     The profile must be a file, because the trainer and the generators each load their own copy.
     """
-    predictions = []
     with TemporaryDirectory() as folder:
         path = Path(folder, "profile.toml")
         path.write_text(profile_text, encoding="utf-8")
-        for run in runs:
-            plan = run.plan.source.replace({"cluster.profile": str(path)})
-            result = predict(plan, engine="analytical")
-            assert result.rollout is not None
-            times = dict(zip(_PARAMETERS_BY_PHASE, result.rollout.phases, strict=True))
-            trainer_time = times["logprob"] + times["update"] + times["weight_sync"]
-            times["sync_and_generation"] = times["weight_sync"] + times["generation"]
-            times["generation_wait"] = max(result.step_time_s - trainer_time, 0.0)
-            predictions.append({STEP: result.step_time_s, **times})
-    return predictions
+        calibrated = (plan.replace({"cluster.profile": str(path)}) for plan in plans)
+        return [list_times(predict_phases(resolve_plan(plan))) for plan in calibrated]
 
 
-def _describe_run(run: MeasuredRun, before: _Times, after: _Times) -> CalibratedStep:
+def _record_fit(run: MeasuredRun, step: CalibratedStep) -> CalibratedRun:
+    fit = {"fitted_time_s": float(f"{step.after_s:.4g}"), "fault": step.fault}
+    return run.record.model_copy(update=fit | {"is_fault_certain": bool(step.fault)})
+
+
+def _describe_run(run: MeasuredRun, before: _Times, after: _Times, fault: str) -> CalibratedStep:
     record = run.record
     return CalibratedStep(
         gpus=run.plan.cluster.num_devices,
@@ -163,7 +189,8 @@ def _describe_run(run: MeasuredRun, before: _Times, after: _Times) -> Calibrated
         before_s=before[STEP],
         after_s=after[STEP],
         causes=(),
-        fault="",
+        fault=fault,
+        is_rl=True,
         components={
             name: ComponentTimes(time, before[name], after[name])
             for name, time in record.phases_s.items()
@@ -172,6 +199,9 @@ def _describe_run(run: MeasuredRun, before: _Times, after: _Times) -> Calibrated
 
 
 def _iter_notes(step: CalibratedStep) -> Iterator[str]:
+    if step.fault:
+        yield f"predictions exclude its fault ({step.fault}); --trust-runs includes it"
+        return
     if not step.components:
         yield (
             "a step time does not show which phase differs, so all move together; check"

@@ -67,8 +67,10 @@ def compare_trace(
 
 def _diagnose_trace(plan: Plan, step: TracedStep) -> Diagnosis | None:
     """Return what explains a trace, or None if calibration does not accept it."""
+    if plan.rollout and not step.phases_s:  # one update does not explain an RL step
+        return None
     # A diagnosis from the total alone could contradict the parts that Rehearsal's own traces show.
-    if not step.is_profiled and step.compute_s is not None:
+    if not (step.is_profiled or step.phases_s) and step.compute_s is not None:
         return None
     resolved = resolve_plan(plan)
     try:
@@ -101,14 +103,16 @@ def _compare_log(plan: Plan, path: str, engine: Engine, trace_error: PlanError) 
 
 
 def _to_step(log: RunMeasurement, issues: Sequence[PlanIssue]) -> TracedStep:
-    """Return a log's step time as a step without a breakdown, with its issues as notes."""
+    """Return a log's step time and phases as a step, with its issues as notes."""
     notes = [*log.notes, *[_ONE_RANK_NOTE] * log.is_one_rank]
     notes += [
         f"the log {issue.problem}" if issue.key == "measurement" else issue.problem
         for issue in issues
         if issue.key != "cluster"  # the comparison itself notes another world size
     ]
-    step = TracedStep(log.origin, 1, log.step_time, is_median=True, notes=tuple(notes))
+    step = TracedStep(
+        log.origin, 1, log.step_time, is_median=True, notes=tuple(notes), phases_s=log.phases
+    )
     if not log.num_megatron_steps:
         return step
     world_size = log.settings.get("cluster")

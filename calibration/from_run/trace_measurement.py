@@ -37,6 +37,7 @@ def measure_trace(trace: TracedStep, plan: ResolvedPlan, source: str) -> RunMeas
         step_time=trace.step_time_s,
         origin=f"trace of {trace.source}, mean of {steps_text}",
         components=_measure_components(trace, plan) if trace.is_profiled else {},
+        phases=trace.phases_s,
         input_wait=trace.input_wait_s,
         rank_wait=_measure_wait_for_slow_gpu(trace),
         is_profiled=trace.is_profiled,

@@ -19,6 +19,10 @@ from typing_extensions import override
 from rehearsal.models.model import Model
 from rehearsal.simulator.errors import PlanError, PlanIssue
 from rehearsal.simulator.planning.adapter_precision import with_adapter_precision
+from rehearsal.simulator.planning.calibrated_settings import (
+    get_calibrated_settings,
+    with_calibrated_settings,
+)
 from rehearsal.simulator.planning.cluster_builder import build_cluster
 from rehearsal.simulator.planning.gradient_precision import resolve_gradient_precision
 from rehearsal.simulator.planning.libraries.application import (
@@ -60,6 +64,11 @@ __all__ = ["Plan"]
 def _check_with_defaults(sections: Mapping[str, Any]) -> list[PlanIssue]:
     """Check the sections against each other, with the defaults that a valid plan would get."""
     return check_sections(with_rollout_length(with_library_defaults(sections)))
+
+
+def _add_defaults(tables: Mapping[str, Any]) -> dict[str, Any]:
+    sections = with_adapter_precision(with_moe_dispatcher(with_library_defaults(tables)))
+    return with_rollout_length(sections)
 
 
 class Plan(PlanFile):
@@ -108,8 +117,7 @@ class Plan(PlanFile):
         """Validate the sections against each other, and derive unset values."""
         tables = dict(vars(self))
         object.__setattr__(self, "read_tables", tables)
-        sections = with_adapter_precision(with_moe_dispatcher(with_library_defaults(tables)))
-        sections = with_rollout_length(sections)
+        sections = with_calibrated_settings(tables, _add_defaults, check_sections)
         issues = check_sections(sections)
         if issues:
             raise PlanError(annotate_library_defaults(issues, sections))
@@ -305,6 +313,7 @@ class Plan(PlanFile):
             ("cluster", "node"),
             *(key.split(".") for key in self.automatic_keys),
             *(key.split(".") for key in list_library_keys(dict(self))),
+            *(key.split(".") for key in get_calibrated_settings(dict(self))),
         ):
             if key not in getattr(self, section).model_fields_set:
                 tables[section].pop(key, None)

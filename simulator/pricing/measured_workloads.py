@@ -47,10 +47,15 @@ def workload_similarity(
     return max(1 - min(distances, default=_MAX_DOUBLINGS) / _MAX_DOUBLINGS, 0.0)
 
 
+def compute_followed_share(plan: Plan, model: Model, runs: CalibratedRuns) -> Ratio:
+    """Return how far a plan moves from the cautious parameters to those that reproduce the runs."""
+    followed_runs = (run for run in runs.runs if not run.fault)
+    return workload_similarity(workload_sizes(model), workload_settings(plan), followed_runs)
+
+
 def workload_factors(plan: Plan, model: Model, runs: CalibratedRuns | None) -> dict[str, Ratio]:
     """Return the factors on a calibrated profile's parameters for a plan's workload."""
     if runs is None or not runs.workload_factors:
         return {}
-    followed_runs = (run for run in runs.runs if not run.fault)
-    share = workload_similarity(workload_sizes(model), workload_settings(plan), followed_runs)
+    share = compute_followed_share(plan, model, runs)
     return {name: factor**share for name, factor in runs.workload_factors.items() if share}

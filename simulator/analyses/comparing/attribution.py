@@ -30,6 +30,7 @@ from rehearsal.simulator.prediction.budget.run_cost import estimate_run_cost
 from rehearsal.simulator.prediction.predict import predict
 from rehearsal.simulator.prediction.resolve import automatic_values, resolve_plan
 from rehearsal.simulator.prediction.results.prediction import Engine, Prediction
+from rehearsal.simulator.prediction.rollout.record import Phases
 from rehearsal.simulator.prediction.simulation_cost import check_simulation_cost
 from rehearsal.simulator.prediction.sweeping.methods import extract_metrics, with_run_figures
 from rehearsal.simulator.prediction.sweeping.points import PointMetrics, SweepPoint
@@ -37,6 +38,7 @@ from rehearsal.simulator.process.progress import show_elapsed_time
 
 _KeyGroup = tuple[str, ...]
 _NUM_STEP_METRICS = len(fields(StepMetrics))
+_PHASES = slice(_NUM_STEP_METRICS, _NUM_STEP_METRICS + len(Phases._fields))
 
 _METADATA_KEYS = {"title", "description", "expect", "imported"}
 _DP_SIZE_KEY = "parallelism.data"  # derived from the other parallel sizes
@@ -66,6 +68,11 @@ def _check_cost_and_resolve(plan: Plan) -> ResolvedPlan:
     return resolve_plan(plan)
 
 
+def _has_token_budget(plan: ResolvedPlan) -> bool:
+    """Return whether an RL plan leaves `batch.micro` open; no written size means the same."""
+    return bool(plan.source.rollout) and not plan.source.is_written("batch.micro")
+
+
 def pin_automatic_defaults(first: Plan, second: Plan) -> tuple[ResolvedPlan, ResolvedPlan]:
     """Write out a plan's automatically chosen values for keys that only the other plan sets.
 
@@ -80,6 +87,8 @@ def pin_automatic_defaults(first: Plan, second: Plan) -> tuple[ResolvedPlan, Res
             for pinned_key in (key, *dependent_keys)
         }
         resolved = _check_cost_and_resolve(plan)
+        if _has_token_budget(resolved):
+            return resolved
         pinned_values = {k: v for k, v in automatic_values(resolved).items() if k in keys_to_pin}
         return resolve_plan(plan.replace(pinned_values)) if pinned_values else resolved
 
@@ -100,6 +109,9 @@ def diff_plans(first: ResolvedPlan, second: ResolvedPlan) -> dict[str, KeyChange
     effective_configs = [
         plan.source.model_dump(by_alias=True, exclude_none=True) for plan in (first, second)
     ]
+    for plan, config in zip((first, second), effective_configs, strict=True):
+        if _has_token_budget(plan):
+            del config["batch"]["micro"]
     changes = {
         key: KeyChange(
             get_by_dotted_key(effective_configs[0], key),
@@ -181,20 +193,24 @@ def _compare_plans(first: Plan, second: Plan, engine: Engine) -> Comparison:
     changes = diff_plans(*pinned_plans)
     evaluator = _SubsetEvaluator(*pinned_plans, changes, engine)
     groups, contributions = _attribute_changes([(key,) for key in changes], evaluator)
+    before, after = evaluator.evaluate(frozenset()), evaluator.evaluate(frozenset(changes))
+    has_phases = first.rollout and second.rollout
     return Comparison(
         first=first,
         second=second,
         engine=engine,
-        before=StepMetrics(*evaluator.evaluate(frozenset())[:_NUM_STEP_METRICS]),
-        after=StepMetrics(*evaluator.evaluate(frozenset(changes))[:_NUM_STEP_METRICS]),
+        before=StepMetrics(*before[:_NUM_STEP_METRICS]),
+        after=StepMetrics(*after[:_NUM_STEP_METRICS]),
         differences=tuple(
             Difference(
                 {key: changes[key][:2] for key in group},
                 StepMetrics(*contribution[:_NUM_STEP_METRICS]),
-                RunTotals(*contribution[_NUM_STEP_METRICS:]) if first.run and second.run else None,
+                RunTotals(*contribution[_PHASES.stop :]) if first.run and second.run else None,
+                Phases(*contribution[_PHASES]) if has_phases else None,
             )
             for group, contribution in zip(groups, contributions, strict=True)
         ),
+        phases=(Phases(*before[_PHASES]), Phases(*after[_PHASES])) if has_phases else None,
         num_orders=count_orders(len(groups)),
         _totals=evaluator.build_points(),
     )
@@ -244,8 +260,8 @@ class _SubsetEvaluator:
     def evaluate(self, keys: frozenset[str]) -> MetricVector:
         """Return the metrics with `keys` set to their values in the second plan.
 
-        The tuple holds the fields of `StepMetrics`, then those of `RunTotals` if both plans have a
-        run length.
+        The tuple holds the fields of `StepMetrics` and `Phases`, then those of `RunTotals` if both
+        plans have a run length.
 
         Raises:
             _InseparableKeys: that plan is invalid or cannot run.
@@ -313,7 +329,8 @@ def _to_step_metrics(result: Prediction) -> MetricVector:
     memory = (result.memory_peak_bytes, *parts.values())
     # `StepMetrics` lists the two offload times last, after the memory fields.
     *time_components, cpu_optimizer, host_copies = astuple(result.breakdown)
-    return (result.step_time_s, *time_components, *memory, cpu_optimizer, host_copies)
+    phases = result.rollout.phases if result.rollout else [0.0] * len(Phases._fields)
+    return (result.step_time_s, *time_components, *memory, cpu_optimizer, host_copies, *phases)
 
 
 def _merge_groups(groups: list[_KeyGroup], error: _InseparableKeys) -> list[_KeyGroup]:

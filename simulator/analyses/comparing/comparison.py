@@ -42,6 +42,7 @@ class Comparison(ComparisonData, Tabular):
         before, after: step time and memory of each plan, with their breakdowns.
         differences: the contribution of each key; they sum to the total change.
         num_orders: number of orders of the changes that contributions are averaged over.
+        phases: the time of each phase in both plans; None unless both are RL.
     """
 
     _totals: tuple[SweepPoint, ...] = ()  # the complete predictions of both plans
@@ -60,6 +61,7 @@ class Comparison(ComparisonData, Tabular):
                 **asdict(difference.contribution),
                 **(build_row(_RUN_TOTAL_COLUMNS, difference.run) if difference.run else {}),
                 **build_run_row(self, difference),
+                **(difference.phases._asdict() if difference.phases else {}),
             }
             for difference in self.differences
         ]
@@ -85,11 +87,13 @@ class Comparison(ComparisonData, Tabular):
             "before": asdict(self.before),
             "after": asdict(self.after),
             **(build_ratio_row(self._totals) if self._totals else {}),
+            **({"phases": [each._asdict() for each in self.phases]} if self.phases else {}),
             "num_orders": self.num_orders,
             "differences": [
                 {
                     "keys": {key: list(pair) for key, pair in difference.values.items()},
                     "moved": asdict(difference.contribution),
+                    **({"phases": difference.phases._asdict()} if difference.phases else {}),
                     **({"run": asdict(difference.run)} if difference.run else {}),
                     **build_run_row(self, difference),
                 }

@@ -13,6 +13,7 @@ from rehearsal.simulator.planning.plan import Plan
 from rehearsal.simulator.prediction.budget.run_cost import RunCost, estimate_run_cost
 from rehearsal.simulator.prediction.resolve import resolve_plan
 from rehearsal.simulator.prediction.results.prediction import Engine
+from rehearsal.simulator.prediction.rollout.record import Phases
 from rehearsal.topologies.units import (
     Bytes,
     Count,
@@ -76,11 +77,13 @@ class Difference:
         contribution: These keys' Shapley value for step time, memory and their components.
         run: Their Shapley value for training time, cost and energy. None if a plan has no `run`
             section.
+        phases: Their Shapley value for each phase of an RL step. None unless both plans are RL.
     """
 
     values: Mapping[str, tuple[Any, Any]]
     contribution: StepMetrics
     run: RunTotals | None = None
+    phases: Phases | None = None
 
     @property
     def affects_step(self) -> bool:
@@ -100,6 +103,7 @@ class ComparisonData:
     differences: tuple[Difference, ...]
     num_orders: int
     _origins: tuple[PlanOrigin, PlanOrigin] = (UNSAVED, UNSAVED)
+    phases: tuple[Phases, Phases] | None = None
 
     @property
     def learn_command(self) -> str | None:

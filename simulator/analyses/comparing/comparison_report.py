@@ -43,6 +43,8 @@ from rehearsal.simulator.planning.node_devices import has_mixed_devices
 from rehearsal.simulator.planning.plan import Plan
 from rehearsal.simulator.prediction.budget.run_cost import RunCost
 from rehearsal.simulator.prediction.predict import predict
+from rehearsal.simulator.prediction.results.phased_step import PHASE_LABELS, PHASE_PARAMETERS
+from rehearsal.simulator.prediction.rollout.record import Phases
 from rehearsal.simulator.prediction.sweeping.points import SweepPoint, get_run
 from rehearsal.topologies.units import (
     format_dollars,
@@ -79,6 +81,10 @@ _STEP_COLUMNS: list[Column[StepMetrics]] = [
     Column(
         None, "mainly", partial(_name_largest_component, of_time=False), priority=2, is_text=True
     ),
+]
+_PHASE_COLUMNS: list[Column[Phases]] = [
+    Column(None, PHASE_LABELS[phase], attrgetter(f"{phase}_s"), format_seconds, priority=5)
+    for phase in PHASE_PARAMETERS
 ]
 
 
@@ -164,6 +170,9 @@ def _build_table(comparison: ComparisonData) -> Table:
     if any(difference.affects_step for difference in differences):
         steps = [difference.contribution for difference in differences]
         table |= _build_changes(_STEP_COLUMNS, (comparison.before, comparison.after), steps)
+    if comparison.phases:
+        phases = [difference.phases for difference in differences if difference.phases]
+        table |= _build_changes(_PHASE_COLUMNS, comparison.phases, phases)
     if comparison.costs:
         runs = [difference.run for difference in differences if difference.run]
         table |= _build_changes(_list_run_columns(comparison), comparison.costs, runs)

@@ -26,6 +26,8 @@ def find_plan_contradictions(trace: TracedStep, plan: ResolvedPlan) -> Iterator[
             f"the trace has a world size of {trace.world_size}, but the plan has {plan.world_size}"
         )
         yield PlanIssue("cluster", problem, hint, 1, 1)
+    if trace.phases_s and not plan.source.rollout:
+        yield PlanIssue("rollout", "the trace is of RL, but the plan has no [rollout]", hint, 1, 1)
     traced, planned = trace.device, plan.built_cluster.device
     other_names = filter(None, (nodes.device for nodes in plan.cluster.stragglers or ()))
     devices = [planned, *map(catalogue.get_device, other_names)]

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from collections import defaultdict
 from collections.abc import Mapping, Sequence
+from math import inf
 from typing import Any
 
 from rehearsal.simulator.analyses.traces.interval_union import Interval, IntervalUnion
@@ -16,7 +17,12 @@ from rehearsal.simulator.analyses.traces.traced_step import (
     classify_collective,
     event_interval,
 )
-from rehearsal.simulator.prediction.results.step_summary import SUMMARY_FORMAT, SUMMARY_KEY
+from rehearsal.simulator.prediction.results.phased_step import PHASE_PARAMETERS
+from rehearsal.simulator.prediction.results.step_summary import (
+    PHASED_SUMMARY_FORMAT,
+    SUMMARY_FORMAT,
+    SUMMARY_KEY,
+)
 
 _Event = Mapping[str, Any]
 _SIMULATED_SOURCE = "simulated timeline"
@@ -58,9 +64,16 @@ def read_own_trace(document: Mapping[str, Any], events: Sequence[_Event]) -> Tra
 
 
 def _read_summary(summary: Mapping[str, Any]) -> TracedStep:
-    if summary["format"] != SUMMARY_FORMAT:
+    if summary["format"] not in (SUMMARY_FORMAT, PHASED_SUMMARY_FORMAT):
         problem = f"has a step summary of format {summary['format']!r:.20}"
-        raise InvalidTraceError(problem, f"this version reads format {SUMMARY_FORMAT}; update it")
+        hint = f"this version reads formats up to {PHASED_SUMMARY_FORMAT}; update it"
+        raise InvalidTraceError(problem, hint)
+    whole, phases = summary, {}
+    if summary["format"] == PHASED_SUMMARY_FORMAT:
+        whole = summary["phased_step"]
+        phases = {name: float(whole["phases_s"][name]) for name in PHASE_PARAMETERS}
+    if not all(0 <= time < inf for time in phases.values()):
+        raise InvalidTraceError("the time of a phase is negative or not finite", "")
     tables: dict[str, Any] = {
         name: {str(key): float(time) for key, time in dict(summary[name]).items()}
         for name in ("exposed_s", "under_way_s", "kernel_classes_s", "backward_classes_s")
@@ -68,7 +81,8 @@ def _read_summary(summary: Mapping[str, Any]) -> TracedStep:
     return TracedStep(
         source=_SIMULATED_SOURCE,
         num_steps=1,
-        step_time_s=float(summary["step_time_s"]),
+        step_time_s=float(whole["step_time_s"]),
+        phases_s={name: time for name, time in phases.items() if time},
         compute_s=float(summary["compute_s"]),
         idle_s=float(summary["idle_s"]),
         world_size=int(summary["world_size"]),

@@ -18,7 +18,8 @@ from rehearsal.simulator.output.reporting.dataframes import Tabular
 from rehearsal.simulator.output.reporting.guess_notes import describe_guesses
 from rehearsal.simulator.output.reporting.table_formatting import align_columns
 from rehearsal.simulator.prediction.results.kernel_classes import DETAILED_CLASSES, SPLIT_CLASSES
-from rehearsal.simulator.prediction.results.prediction import get_resolved_plan
+from rehearsal.simulator.prediction.results.phased_step import PHASE_LABELS
+from rehearsal.simulator.prediction.results.prediction import Prediction, get_resolved_plan
 from rehearsal.simulator.prediction.results.step_summary import summarize_step
 from rehearsal.topologies.units import Seconds, format_quantity
 
@@ -64,7 +65,7 @@ class TraceComparison(Tabular):
         trace = self.trace
         if not trace.kernel_classes_s:
             return []
-        predicted, rows = summarize_step(self.prediction), []
+        predicted, rows = summarize_step(self._update), []
         for name in DETAILED_CLASSES:
             times = (step.kernel_classes_s.get(name, 0.0) for step in (trace, predicted))
             row = {"class": name, **_pair_times(*times)}
@@ -81,6 +82,8 @@ class TraceComparison(Tabular):
         trace, plan = self.trace, get_resolved_plan(self.prediction)
         notes = [issue.problem for issue in find_plan_contradictions(trace, plan)]
         notes += describe_guesses(plan.source)
+        if self._is_of_one_update:
+            notes.append("the trace has no RL phases, so it is compared with one policy update")
         if not trace.has_step_count:
             notes.append("nothing delimits the steps, so the trace counts as one; pass --steps")
         return [*notes, *iter_trace_notes(trace, plan)]
@@ -100,7 +103,7 @@ class TraceComparison(Tabular):
             f"trace: {steps_text}; " * (trace.num_steps > 1)
             + "prediction: mean over GPUs; error = predicted / trace - 1"
         ]
-        if not trace.is_median:
+        if not (trace.is_median or trace.phases_s):
             legend.append(
                 "exposed: not overlapped with compute; total: exposed and overlapped time"
                 + ", without waiting" * bool(trace.ranks)
@@ -144,6 +147,16 @@ class TraceComparison(Tabular):
         return self._diagnose and self._diagnose()
 
     @property
+    def _update(self) -> Prediction:
+        """The prediction of one optimizer step."""
+        return self.prediction.rollout.update if self.prediction.rollout else self.prediction
+
+    @property
+    def _is_of_one_update(self) -> bool:
+        """Whether the trace shows only the trainer of an RL job, as a profiler's does."""
+        return bool(self.prediction.rollout) and not (self.trace.phases_s or self.trace.is_median)
+
+    @property
     def _heading(self) -> str:
         return f"{self.prediction.plan.title or 'the plan'} vs. {self.trace.source}"
 
@@ -157,16 +170,22 @@ class TraceComparison(Tabular):
                 class_rows.append(("  of which backward", row["backward"]))
         return {
             "step": [(row["part"].replace(" under way", " total"), row) for row in self.rows],
-            "kernel class": class_rows,
+            "kernel class" + ", one update" * bool(self.trace.phases_s): class_rows,
         }
 
     def _iter_components(self) -> Iterator[tuple[str, Seconds | None, Seconds | None]]:
         """Yield the name, measured time and predicted time of each component of the step."""
         trace = self.trace
-        yield "step", trace.step_time_s, self.prediction.step_time_s
-        if trace.is_median:
+        whole = self._update if self._is_of_one_update else self.prediction
+        yield "step", trace.step_time_s, whole.step_time_s
+        if rescaled_time := whole.rescaled_step_time_s:
+            yield "step, rescaled", trace.step_time_s, rescaled_time
+        timers = whole.rollout.step.timers if whole.rollout else {}
+        for phase, time in trace.phases_s.items():
+            yield PHASE_LABELS[phase], time, timers.get(phase)
+        if trace.is_median or trace.phases_s:
             return
-        predicted = summarize_step(self.prediction)
+        predicted = summarize_step(whole)
         yield "compute", trace.compute_s, predicted.compute_s
         for kind in _sort_collective_types(trace.exposed_s or {}, predicted.exposed_s):
             measured = None if trace.exposed_s is None else trace.exposed_s.get(kind, 0.0)
@@ -196,7 +215,7 @@ def _format_table(title: str, rows: Sequence[tuple[str, Mapping[str, Any]]]) -> 
     cells = [(title, "trace", "predicted", "error")]
     for label, row in rows:
         measured, predicted = row["trace_s"], row["predicted_s"]
-        error_text = f"{predicted / measured - 1:+.0%}" if predicted and measured else ""
+        error_text = f"{predicted / measured - 1:+z.0%}" if predicted and measured else ""
         cells.append((label, _format_time(measured), _format_time(predicted), error_text))
     return "\n".join(align_columns(cells, num_left=1))
 

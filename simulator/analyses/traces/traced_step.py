@@ -8,6 +8,7 @@ from dataclasses import dataclass, field
 from typing import Any
 
 from rehearsal.simulator.prediction.results.kernel_classes import DetailedClass
+from rehearsal.topologies.step_components import RlPhase
 from rehearsal.topologies.units import Bytes, Seconds, parse_quantity
 
 _MICROSECOND: Seconds = parse_quantity("1 us", "s")
@@ -89,6 +90,8 @@ class TracedStep:
         is_profiled: Whether PyTorch's profiler recorded it, which slows the host.
         is_simulated: Whether it is a prediction's timeline.
         notes: Caveats of the reading.
+        phases_s: The phases of an RL step. If there are any, `step_time_s` is that of the whole
+            step, and the other times are those of one update.
     """
 
     source: str
@@ -118,6 +121,7 @@ class TracedStep:
     is_profiled: bool = False
     is_simulated: bool = False
     notes: tuple[str, ...] = ()
+    phases_s: Mapping[RlPhase, Seconds] = field(default_factory=dict)
 
 
 def classify_collective(name: str) -> str:

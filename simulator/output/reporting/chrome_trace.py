@@ -22,6 +22,7 @@ from rehearsal.simulator.output.reporting.rollout import list_timeline_spans
 from rehearsal.simulator.prediction.results.phased_step import PHASE_LABELS
 from rehearsal.simulator.prediction.results.prediction import Prediction
 from rehearsal.simulator.prediction.results.step_summary import (
+    PHASED_SUMMARY_FORMAT,
     SUMMARY_FORMAT,
     SUMMARY_KEY,
     summarize_step,
@@ -109,7 +110,7 @@ def write_trace(result: Prediction, path: str | Path) -> None:
     """Write the step as a Chrome trace to `path`, gzipped if the name ends in `.gz`."""
     # A profiler sees the trainer, so the totals of an RL job are those of one update.
     step = result.rollout.update if result.rollout else result
-    document = {
+    document: dict[str, Any] = {
         "traceEvents": build_trace_events(result),
         "displayTimeUnit": "ms",
         "otherData": result.provenance,
@@ -121,6 +122,9 @@ def write_trace(result: Prediction, path: str | Path) -> None:
             **asdict(summarize_step(step)),
         },
     }
+    if result.rollout:
+        whole = {"step_time_s": result.step_time_s, "phases_s": result.rollout.step.times}
+        document[SUMMARY_KEY] |= {"format": PHASED_SUMMARY_FORMAT, "phased_step": whole}
     write_trace_json(document, Path(path))
 
 

@@ -22,6 +22,7 @@ from rehearsal.simulator.planning.resolved_plan import ResolvedPlan
 from rehearsal.simulator.planning.specs.expert_shard import assumes_real_router
 from rehearsal.simulator.prediction.assumptions.plan_defaults import (
     iter_automatic_choices,
+    iter_calibrated_settings,
     iter_default_hardware,
     iter_guesses,
 )
@@ -47,6 +48,7 @@ def list_assumptions(result: Prediction) -> list[Assumption]:
     )
     assumptions = chain(
         iter_guesses(source),
+        iter_calibrated_settings(source),
         iter_automatic_choices(source),
         _iter_device_variant(plan),
         iter_default_hardware(source),

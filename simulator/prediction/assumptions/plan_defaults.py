@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Iterator
 
+from rehearsal.simulator.planning.calibrated_settings import get_calibrated_settings
 from rehearsal.simulator.planning.cluster_builder import build_cluster
 from rehearsal.simulator.planning.guesses import LINK_KEY, NICS_KEY
 from rehearsal.simulator.planning.libraries.application import library_defaults
@@ -31,6 +32,13 @@ def iter_guesses(plan: Plan) -> Iterator[Assumption]:
         # Comments have no control characters, which a terminal would interpret.
         description = toml_comment(f"guessed {format_settings({key: value})}: {reason}")[2:]
         yield Assumption(key, value, "guess", description)
+
+
+def iter_calibrated_settings(plan: Plan) -> Iterator[Assumption]:
+    """Yield the settings that the plan takes from the runs of its calibrated profile."""
+    for key, value in get_calibrated_settings(dict(plan)).items():
+        description = f"{format_settings({key: value})}, which explained the profile's runs"
+        yield Assumption(key, value, "calibration", description)
 
 
 def describe_micro_batch_size(low: int, high: int) -> str:
@@ -63,8 +71,9 @@ def iter_automatic_choices(plan: Plan) -> Iterator[Assumption]:
 
 
 def _is_chosen(plan: Plan, key: str) -> bool:
-    """Return whether neither the plan nor its library sets a key."""
-    return not plan.is_written(key) and key not in library_defaults(dict(plan))
+    """Return whether neither the plan, its library nor its profile sets a key."""
+    defaults = library_defaults(dict(plan)) | get_calibrated_settings(dict(plan))
+    return not plan.is_written(key) and key not in defaults
 
 
 def iter_default_hardware(plan: Plan) -> Iterator[Assumption]:

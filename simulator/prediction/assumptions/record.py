@@ -10,7 +10,7 @@ from rehearsal.simulator.planning.tables.key_aliases import display_key
 from rehearsal.simulator.planning.text.toml_writer import toml_value
 from rehearsal.topologies.units import Bytes, Ratio, Seconds
 
-Origin = Literal["guess", "automatic", "hardware", "library", "default"]
+Origin = Literal["guess", "automatic", "hardware", "library", "calibration", "default"]
 
 
 @dataclass(frozen=True, slots=True)
@@ -22,7 +22,7 @@ class Assumption:
     Fields:
         key, value: the dotted plan key, and the value that the prediction used.
         origin: an import's `guess`, an `automatic` choice, default `hardware`, a default of the
-            `library`, or another `default`.
+            `library`, a setting that `calibration` found, or another `default`.
         description: the assumption in words.
         alternative: other values by dotted key, as for `Plan.replace`.
         step_time_s: the step time with the alternative [s].

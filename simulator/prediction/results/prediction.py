@@ -15,6 +15,7 @@ from rehearsal.simulator.memory.oom_risk import (
     peak_interval,
     risks_allocator_retries,
 )
+from rehearsal.simulator.planning.calibrated_settings import get_calibrated_settings
 from rehearsal.simulator.planning.node_devices import mean_peak_flops
 from rehearsal.simulator.planning.plan import Plan
 from rehearsal.simulator.planning.resolved_plan import ResolvedPlan
@@ -28,6 +29,7 @@ from rehearsal.simulator.prediction.results.message_stats import (
     MessageStats,
     extrapolate_message_stats,
 )
+from rehearsal.simulator.prediction.results.rescaling import find_unexplained_ratio
 from rehearsal.simulator.prediction.results.site_traffic import (
     SiteTraffic,
     measure_site_traffic,
@@ -148,6 +150,12 @@ class Prediction:
         return fit_verdict(self.memory, self.memory_device.memory)
 
     @property
+    def rescaled_step_time_s(self) -> Seconds | None:
+        """The step time if a calibration run's large, unexplained miss recurs, or None [s]."""
+        ratio = find_unexplained_ratio(get_resolved_plan(self))
+        return ratio and ratio * self.step_time_s
+
+    @property
     def host_memory(self) -> HostMemory:
         """Host RAM per node that offloading takes, by kind of tensor."""
         return estimate_host_memory(self.known_from.longer[0])
@@ -216,6 +224,7 @@ class Prediction:
             "allocator_retry_risk": risks_allocator_retries(get_memory_plan(self), self.fits),
             "engine": self.engine,
             "step_time_s": self.step_time_s,
+            "rescaled_step_time_s": self.rescaled_step_time_s,
             "samples_per_s": self.samples_per_s,
             "tokens_per_s": self.tokens_per_s,
             "mfu": self.mfu,
@@ -249,6 +258,7 @@ class Prediction:
             **({"run": self.run.to_json()} if self.run else {}),
             **rollout,
             **({"cost": cost.to_json()} if (cost := self.cost) else {}),
+            "calibrated_settings": get_calibrated_settings(dict(self.plan)),
             "provenance": self.provenance,
         }
 

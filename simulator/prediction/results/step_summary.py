@@ -20,6 +20,9 @@ from rehearsal.topologies.units import Seconds
 SUMMARY_KEY, SUMMARY_FORMAT = "rehearsalStep", 1
 """The key under which an exported Chrome trace holds its `StepSummary`, and that entry's format."""
 
+PHASED_SUMMARY_FORMAT = 2
+"""The format for RL. The summary is of one update, and `phased_step` has the whole step."""
+
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class StepSummary:

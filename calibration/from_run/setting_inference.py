@@ -1,0 +1,90 @@
+"""Explain runs by the alternatives to their plans' assumptions, and adopt those that are clear."""
+
+from __future__ import annotations
+
+from collections import defaultdict
+from collections.abc import Iterable, Sequence
+from contextlib import suppress
+from typing import NamedTuple
+
+from rehearsal.calibration.from_run.explanations import Explanation, list_explanations
+from rehearsal.calibration.from_run.phase_responses import PhaseResponse
+from rehearsal.calibration.from_run.posterior import Posterior, infer_posterior
+from rehearsal.calibration.from_run.probe_runs import vary_plan
+from rehearsal.calibration.from_run.responses import Response
+from rehearsal.calibration.from_run.stored_runs import MeasuredRun
+from rehearsal.simulator.errors import RehearsalError
+from rehearsal.simulator.planning.resolved_plan import ResolvedPlan
+from rehearsal.simulator.prediction.intervals.calibration_narrowing import job_settings
+from rehearsal.topologies.calibrated_runs import CalibratedSetting
+from rehearsal.topologies.layers import ParameterValues
+
+_MIN_ADOPTED_WEIGHT = 0.5
+
+
+class Inference(NamedTuple):
+    """What explains some runs, and what is left for the parameters to fit.
+
+    Fields:
+        explanations, before: The explanations and responses of the plans as they were given.
+        settings: The settings of the user's software that probably explain the runs.
+        runs, posterior: The runs with those settings, and what explains their remaining errors.
+    """
+
+    explanations: tuple[Explanation, ...]
+    before: Sequence[Response]
+    settings: list[CalibratedSetting]
+    runs: Sequence[MeasuredRun]
+    posterior: Posterior
+
+
+def infer_settings(runs: Sequence[MeasuredRun], prior_values: ParameterValues) -> Inference:
+    """Explain runs that are all RL or all ordinary, adopting one setting after another."""
+
+    def explain(runs: Sequence[MeasuredRun]) -> Posterior:
+        kind = PhaseResponse if runs[0].plan.source.rollout else Response
+        responses = [kind(run.plan, prior_values, run.record) for run in runs]
+        return infer_posterior(responses, tries_assumptions=True)
+
+    first = posterior = explain(runs)
+    settings: list[CalibratedSetting] = []
+    # The time of a whole RL step cannot tell a setting from any other change of one phase.
+    is_decisive = any(run.record.phases_s or not run.plan.source.rollout for run in runs)
+    while is_decisive and (setting := _find_clear_setting(posterior)):
+        settings.append(setting)
+        runs = [_with_setting(run, setting) for run in runs]
+        posterior = explain(runs)
+    leading = list_explanations(posterior)[0]
+    if not (leading.runs and leading.weight > _MIN_ADOPTED_WEIGHT):
+        # An assumption that stays open recurs in later jobs. Unlike a fault, it must be fitted.
+        posterior = infer_posterior(posterior.responses)
+    return Inference(list_explanations(first), first.responses, settings, runs, posterior)
+
+
+def apply_settings(plan: ResolvedPlan, settings: Iterable[CalibratedSetting]) -> ResolvedPlan:
+    """Return a plan with the values that a profile with these settings will give to it."""
+    for setting in settings:
+        if setting.library == plan.training.library and not plan.source.is_written(setting.key):
+            with suppress(RehearsalError):
+                plan = vary_plan(plan, {setting.key: setting.value})
+    return plan
+
+
+def merge_settings(*groups: Iterable[CalibratedSetting]) -> list[CalibratedSetting]:
+    """Return the last setting of each library and key."""
+    return list({(each.library, each.key): each for group in groups for each in group}.values())
+
+
+def _find_clear_setting(posterior: Posterior) -> CalibratedSetting | None:
+    weights: dict[CalibratedSetting, float] = defaultdict(float)
+    for draw in posterior.draws:
+        if (fault := draw.placement.fault) and fault.setting:
+            weights[fault.setting] += draw.weight
+    return next((each for each, weight in weights.items() if weight > _MIN_ADOPTED_WEIGHT), None)
+
+
+def _with_setting(run: MeasuredRun, setting: CalibratedSetting) -> MeasuredRun:
+    plan = apply_settings(run.plan, [setting])
+    return run._replace(
+        plan=plan, record=run.record.model_copy(update={"settings": job_settings(plan)})
+    )
