@@ -116,6 +116,14 @@ STANDARD_ERROR = metric_column("standard_error_s")
 RELATIVE_ERROR = metric_column(
     None, "std. error", _get_relative_error, format=_format_percent, is_optional=True, priority=16
 )
+RESCALED_STEP = metric_column(
+    None,
+    "rescaled step",
+    attrgetter("rescaled_step_time_s"),
+    format=format_seconds,
+    is_optional=True,
+    role="answer",
+)
 BREAKDOWN = metric_column("breakdown", get=lambda metrics: asdict(metrics.breakdown))
 
 DURATION = _run_column(
@@ -196,6 +204,7 @@ def list_step_columns(peers: Sequence[SweepPoint]) -> list[PointColumn]:
     has_one_size = len({point.devices for point in peers} - {None}) == 1
     return [
         metric_column("step_time_s", "step time", format=format_seconds, role="answer"),
+        RESCALED_STEP,
         RELATIVE_ERROR,
         metric_column("interval_low_s", get=lambda metrics: metrics.interval_s[0]),
         metric_column("interval_high_s", get=lambda metrics: metrics.interval_s[1]),
@@ -258,6 +267,7 @@ def list_verdict_columns(*, has_run: bool) -> list[PointColumn]:
         metric_column("cross_site_bytes"),
         STANDARD_ERROR,
         metric_column("allocator_retry_risk"),
+        metric_column("rescaled_step_time_s"),
     ]
 
 

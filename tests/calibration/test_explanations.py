@@ -126,7 +126,7 @@ def test_one_slow_run_is_followed_in_full_only_for_its_own_workload(site):
     assert slowdown({}) == pytest.approx(1.25, rel=0.01)
     assert slowdown({"cluster.nodes": 2, "batch.global": 128}) > 1.12  # no run shows the network
     assert slowdown({"batch.micro": 2}) > 1.2
-    assert 1.03 < slowdown({"model.sequence_length": 8192}) < 1.12
+    assert 1.12 < slowdown({"model.sequence_length": 8192}) < 1.22
     assert "other workloads" in calibration.text()
     assert calibration.runs[0].after_s == pytest.approx(1.25 * step_time(plan), rel=0.01)
 

@@ -53,7 +53,10 @@ def write_predicted_log(folder, plan):
     names = ("gen", "old_log_prob", "update_actor", "update_weights")
     timers = dict(zip(names, result.rollout.phases, strict=True))
     if plan.rollout.max_staleness:
-        timers["gen"] += result.step_time_s - sum(timers.values())
+        timers["gen"] = result.rollout.step.timers["generation_wait"]
+    if critic_time := result.rollout.trainer.updates.get("critic"):
+        timers["update_critic"] = critic_time
+        timers["update_actor"] -= critic_time
     return write_log(folder, timers | {"step": result.step_time_s})
 
 
@@ -124,7 +127,7 @@ def test_each_phase_moves_its_own_parameters_and_predicts_another_layout(tmp_pat
     log = write_predicted_log(tmp_path, with_profile(measured, tmp_path, truth, "truth.toml"))
     calibration = calibrate([(measured, log)])
     assert calibration.parameters["software.rl_scoring"] == pytest.approx(2.5, rel=0.02)
-    for name in ("software.rl_update", "software.generator_wake"):
+    for name in ("software.rl_update", "software.rl_weight_sync"):
         assert calibration.parameters[name] == pytest.approx(calibration.usual[name], rel=0.02)
     other = PLAN.replace({"cluster.devices_per_node": 8, "rollout.response_length": 500})
     actual, expected = (

@@ -38,6 +38,7 @@ from rehearsal.simulator.process.progress import show_elapsed_time
 
 _KeyGroup = tuple[str, ...]
 _NUM_STEP_METRICS = len(fields(StepMetrics))
+_PHASE_DECIMAL_PLACES = 9
 _PHASES = slice(_NUM_STEP_METRICS, _NUM_STEP_METRICS + len(Phases._fields))
 
 _METADATA_KEYS = {"title", "description", "expect", "imported"}
@@ -330,7 +331,9 @@ def _to_step_metrics(result: Prediction) -> MetricVector:
     # `StepMetrics` lists the two offload times last, after the memory fields.
     *time_components, cpu_optimizer, host_copies = astuple(result.breakdown)
     phases = result.rollout.phases if result.rollout else [0.0] * len(Phases._fields)
-    return (result.step_time_s, *time_components, *memory, cpu_optimizer, host_copies, *phases)
+    # A phase is a difference of clock times, whose rounding error would show as a contribution.
+    rounded = (round(time, _PHASE_DECIMAL_PLACES) for time in phases)
+    return (result.step_time_s, *time_components, *memory, cpu_optimizer, host_copies, *rounded)
 
 
 def _merge_groups(groups: list[_KeyGroup], error: _InseparableKeys) -> list[_KeyGroup]:

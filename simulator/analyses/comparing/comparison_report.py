@@ -24,6 +24,7 @@ from rehearsal.simulator.analyses.point_columns import (
     DURATION_INTERVAL,
     FITS,
     RELATIVE_ERROR,
+    RESCALED_STEP,
     list_retry_warnings,
 )
 from rehearsal.simulator.analyses.ratio_range import is_too_close, list_fabric_notes, speedup_range
@@ -221,6 +222,8 @@ def _format_conclusion(comparison: ComparisonData, points: Sequence[SweepPoint])
                 f"The run {name}: {describe_run(point)}; fits: {FITS.format_cell(point)};"
                 f" 90 % interval: {DURATION_INTERVAL.format_cell(point)}."
             )
+        if time := RESCALED_STEP.format_cell(point, dash=""):
+            lines.append(f"The step {name}, rescaled by a measured run's unexplained miss: {time}.")
         if error := RELATIVE_ERROR.format_cell(point, dash=""):
             lines.append(f"Standard error of the step time {name}: {error}.")
     return lines

@@ -20,6 +20,7 @@ from rehearsal.simulator.output.reporting.assumptions import (
     format_other_guesses,
     list_assumption_lines,
 )
+from rehearsal.simulator.output.reporting.calibration_notes import iter_calibration_rows
 from rehearsal.simulator.output.reporting.citations import format_sources
 from rehearsal.simulator.output.reporting.labels import (
     COMPONENT_LABELS,
@@ -88,6 +89,7 @@ def render_headline(result: Prediction) -> str:
             render_paragraph(lead_in, "what"),
             render_paragraph(headline, "answer"),
             render_paragraph(f"{interval_label}: {low} to {high}", "between"),
+            *(render_paragraph(": ".join(row), "between") for row in iter_calibration_rows(result)),
             render_definition_list(_iter_key_metrics(result), "figures"),
             *(render_paragraph(f"Warning: {text}", "warning") for text in collect_warnings(result)),
             render_definition_list(_iter_context_rows(result), "rows"),

@@ -1,11 +1,13 @@
-"""Warnings for predictions whose calibrated profile does not reproduce its own runs."""
+"""What a calibrated profile carries over from its runs, and where it does not reproduce them."""
 
 from __future__ import annotations
 
 from collections.abc import Iterator
 from typing import NamedTuple
 
-from rehearsal.simulator.prediction.intervals.calibration_narrowing import get_calibration_runs
+from rehearsal.simulator.planning.calibrated_settings import get_calibrated_settings
+from rehearsal.simulator.prediction.assumptions.record import format_settings
+from rehearsal.simulator.prediction.results.prediction import Prediction
 from rehearsal.simulator.pricing.scheduled_plan import ScheduledPlan
 from rehearsal.topologies.calibrated_runs import CalibratedRun
 from rehearsal.topologies.units import Ratio, format_memory, format_quantity
@@ -46,14 +48,24 @@ def describe_peak(run: CalibratedRun, allocator_share: Ratio) -> PeakDescription
     return PeakDescription(text, allocator_share > _MAX_USUAL_SHARE)
 
 
+def iter_calibration_rows(result: Prediction) -> Iterator[tuple[str, str]]:
+    """Yield labelled lines on the rescaled step time, and on the settings from the profile."""
+    if time := result.rescaled_step_time_s:
+        miss = f"a measured run's unexplained factor of {time / result.step_time_s:.3g}"
+        yield "rescaled", f"{format_quantity(time, 's')} per step, if {miss} recurs"
+    if settings := get_calibrated_settings(dict(result.plan)):
+        reason = "which explained the profile's runs; the plan's own keys override it"
+        yield "carried over", f"{format_settings(settings)}, {reason}"
+
+
 def calibration_warnings(job: ScheduledPlan) -> list[str]:
     """Return a warning for each measured step time or peak that the profile does not keep."""
-    calibration = get_calibration_runs(job.profile, job.cluster.device)
-    if calibration is None:
+    calibration = job.profile.calibration
+    if calibration is None or calibration.device != job.cluster.device.name:
         return []
     warnings = [
         f"run {number} of profile {job.profile.name}: {text}"
-        for number, run in enumerate(calibration.runs, start=1)
+        for number, run in enumerate([*calibration.runs, *calibration.rl_runs], start=1)
         for text in _iter_run_warnings(run, job.profile.allocator_share)
     ]
     if (num_omitted := len(warnings) - _MAX_WARNINGS) > 1:

@@ -9,6 +9,7 @@ from dataclasses import asdict
 from rehearsal.models.model import Model
 from rehearsal.simulator.memory.oom_risk import peak_interval, risks_allocator_retries
 from rehearsal.simulator.output.reporting import rollout as rollout_text
+from rehearsal.simulator.output.reporting.calibration_notes import iter_calibration_rows
 from rehearsal.simulator.output.reporting.communication_table import format_collective_name
 from rehearsal.simulator.output.reporting.default_notes import (
     hardware_default_warnings,
@@ -81,6 +82,7 @@ def format_summary(result: Prediction) -> str:
         ("memory", format_memory_fit(result)),
         ("host RAM", _format_host_memory(result)),
         ("step time", format_step_time_interval(result)),
+        *iter_calibration_rows(result),
         *_iter_run_rows(result),
         *(("WARNING", text) for text in collect_warnings(result)),
         ("throughput", _format_throughput(result)),

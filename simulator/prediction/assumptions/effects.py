@@ -16,6 +16,7 @@ from math import inf, log
 from weakref import WeakKeyDictionary
 
 from rehearsal.simulator.errors import RehearsalError
+from rehearsal.simulator.planning.calibrated_settings import get_calibrated_settings
 from rehearsal.simulator.planning.libraries.application import check_library_support
 from rehearsal.simulator.planning.plan import Plan
 from rehearsal.simulator.planning.variants import Variant
@@ -81,9 +82,10 @@ def _measure_effect(result: Prediction, assumption: Assumption) -> float:
 def iter_variants(result: Prediction, assumption: Assumption) -> Iterator[tuple[Variant, Plan]]:
     """Yield the alternatives that are valid and that the library can launch, with their plans."""
     plan, is_oom = get_resolved_plan(result), result.status == "out_of_memory"
+    kept = get_calibrated_settings(dict(plan.source))  # another GPU drops the profile
     for variant in map(Variant, iter_alternatives(plan, assumption, is_oom=is_oom)):
         try:
-            changed_plan = variant.apply(with_fixed_choices(result))
+            changed_plan = Variant({**kept, **variant.changes}).apply(with_fixed_choices(result))
         except RehearsalError:
             continue
         if len(check_library_support(changed_plan)) <= len(check_library_support(plan.source)):

@@ -20,7 +20,9 @@ from rehearsal.simulator.prediction.results.prediction import (
     Prediction,
     count_cross_site_bytes,
     get_memory_plan,
+    get_resolved_plan,
 )
+from rehearsal.simulator.prediction.results.rescaling import find_unexplained_ratio
 from rehearsal.simulator.prediction.sweeping.exchange_measurement import measure_exchange
 from rehearsal.simulator.prediction.sweeping.points import PointMetrics, RunFigures
 from rehearsal.topologies.units import Ratio, Seconds
@@ -120,6 +122,7 @@ def extract_metrics(result: Prediction) -> PointMetrics:
         devices=result.world_size,
         step_time_s=result.step_time_s,
         interval_s=result.interval_s,
+        unexplained_ratio=find_unexplained_ratio(get_resolved_plan(result)),
         samples_per_s=result.samples_per_s,
         tokens_per_s=result.tokens_per_s if has_tokens else None,
         sample_flop=result.rollout.sample_flop

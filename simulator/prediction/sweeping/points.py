@@ -63,6 +63,7 @@ class PointMetrics:
         fabric_slowdown: The step time on a shared fabric ÷ this one. None unless it was estimated.
         run: None if the plan has no `[run]`.
         cross_site_bytes: Bytes per step between sites. None if the step time is an estimate.
+        unexplained_ratio: The rescaled step time ÷ this one, after a calibration run's large miss.
     """
 
     devices: int
@@ -84,6 +85,12 @@ class PointMetrics:
     fabric_slowdown: Ratio | None = None
     run: RunFigures | None = None
     cross_site_bytes: Bytes | None = 0.0
+    unexplained_ratio: Ratio | None = None
+
+    @property
+    def rescaled_step_time_s(self) -> Seconds | None:
+        """The step time if a calibration run's large, unexplained miss recurs, or None."""
+        return self.unexplained_ratio and self.unexplained_ratio * self.step_time_s
 
     @property
     def fits(self) -> bool:
