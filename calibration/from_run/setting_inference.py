@@ -76,11 +76,16 @@ def merge_settings(*groups: Iterable[CalibratedSetting]) -> list[CalibratedSetti
 
 
 def _find_clear_setting(posterior: Posterior) -> CalibratedSetting | None:
+    """Return the most probable value of a key whose assumed value is probably wrong."""
     weights: dict[CalibratedSetting, float] = defaultdict(float)
     for draw in posterior.draws:
         if (fault := draw.placement.fault) and fault.setting:
             weights[fault.setting] += draw.weight
-    return next((each for each, weight in weights.items() if weight > _MIN_ADOPTED_WEIGHT), None)
+    if not weights:
+        return None
+    best = max(weights, key=weights.__getitem__)
+    key_weight = sum(weight for each, weight in weights.items() if each.key == best.key)
+    return best if key_weight > _MIN_ADOPTED_WEIGHT else None
 
 
 def _with_setting(run: MeasuredRun, setting: CalibratedSetting) -> MeasuredRun:

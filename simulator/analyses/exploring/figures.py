@@ -8,6 +8,7 @@ from typing import NamedTuple
 
 from rehearsal.simulator.analyses.exploring.controls import find_run_length
 from rehearsal.simulator.errors import Infeasible
+from rehearsal.simulator.output.reporting.calibration_notes import iter_calibration_rows
 from rehearsal.simulator.output.reporting.guess_notes import describe_guesses
 from rehearsal.simulator.output.reporting.labels import (
     COMPONENT_LABELS,
@@ -89,6 +90,7 @@ def predict_figures(plan: Plan) -> Figures:
     # The indented lines of the advice are a library's flags, which no control takes.
     advice = [line for line in list_memory_advice(result) if not line.startswith(" ")]
     warnings = [*advice, *collect_warnings(result), *describe_guesses(plan)]
+    warnings += map(": ".join, iter_calibration_rows(result))
     if record := result.rollout:
         facts["batch"] = f"{plan.batch.global_:,} ({format_micro_batches(record)})"
         facts["rollout"], facts["generation"] = list_layout_lines(record)
