@@ -13,6 +13,7 @@ from rehearsal.simulator.analyses.point_columns import (
     FITS,
     INTERVAL_HEADING,
     RELATIVE_ERROR,
+    RESCALED_STEP,
     SAMPLES_PER_S,
     STANDARD_ERROR,
     format_interval,
@@ -154,13 +155,14 @@ def _build_table(
 
     assert results[0].search
     request, points = results[0].search.request, [*map(_get_point, results)]
-    totals = [STEP_TIME, _STEP_INTERVAL, SAMPLES_PER_S]
+    totals = [STEP_TIME, RESCALED_STEP, _STEP_INTERVAL, SAMPLES_PER_S]
     if get_run(points[0]):
         totals = [
             *list_run_table_columns(
                 has_energy=has_energy or request.has_energy, is_by_cost=request.objective == "money"
             ),
             STEP_TIME,
+            RESCALED_STEP,
         ]
     settings = [result.settings for result in results]
     nodes = [replace(NODES, is_redundant=None)] if len(request.nodes) > 1 else []

@@ -5,7 +5,11 @@ from __future__ import annotations
 from collections.abc import Sequence
 from functools import partial
 
-from rehearsal.simulator.analyses.point_columns import RELATIVE_ERROR, list_run_table_columns
+from rehearsal.simulator.analyses.point_columns import (
+    RELATIVE_ERROR,
+    RESCALED_STEP,
+    list_run_table_columns,
+)
 from rehearsal.simulator.analyses.search.layout_columns import (
     MEMORY_GIB,
     STEP_TIME,
@@ -51,6 +55,7 @@ def build_search_report(search: SearchData, *, has_energy: bool = False) -> Tabl
         Column(None, "", partial(format_rank, search), role="label"),
         *list_layout_columns(points),
         STEP_TIME,
+        RESCALED_STEP,
         RELATIVE_ERROR,
         MEMORY_GIB,
         *(totals if any(map(get_run, points)) else ()),
