@@ -145,6 +145,6 @@ def test_other_rl_tools_are_refused_as_such(name, text, tool, tmp_path):
         import_files(tmp_path, {name: text})
 
 
-def test_training_on_stored_rollouts_is_supervised(tmp_path):
-    script = "python a.py --model_name_or_path gpt2 --rollout_dir grpo/rollouts --use_ppo false"
+def test_options_that_only_sound_like_rl_stay_supervised(tmp_path):
+    script = "python a.py --model_name_or_path gpt2 --rollout_steps 4 --ppo_data a --use_ppo false"
     assert import_files(tmp_path, {"a.sh": script}).plan.training.objective == "supervised"

@@ -194,6 +194,8 @@ def create_job(plan: Plan, to: str | None = None, *, slurm: bool = False) -> Exp
     job = ExportJob(resolved, target, _layers_per_stage(resolved), has_slurm=slurm)
     if target != "verl":  # it has its own layouts
         job.issues.extend(check_library_support(target_plan))
+    elif plan.training.tool != VERL.name:
+        job.add_note('For the timing of verl\'s own loop, predict with training.tool = "verl".')
     job.applied_keys.update(export_format.applied_keys)
     if not export_format.is_script:  # the user's own code builds the model
         job.add_note(*_model_notes(job))

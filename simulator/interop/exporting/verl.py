@@ -202,6 +202,10 @@ def _list_step(job: ExportJob, mode: str) -> Settings:
         job.reject("batch.global", hint)
     yield "estimator", "gae" if training.objective == "ppo" else "grpo"
     yield "kl_loss", has_reference(training)
+    if training.entropy_bonus != "none":
+        yield "entropy_coefficient", 0.001
+        for name in ("compiles_entropy", f"{FSDP}use_torch_compile"):
+            yield name, training.entropy_bonus == "compiled"
     yield "rollout.prompts", 0 if mode == "fully_async" else rollout.prompts
     yield "rollout.samples_per_prompt", rollout.samples_per_prompt
     yield "prompts_per_update", mini_batch

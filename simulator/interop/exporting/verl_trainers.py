@@ -40,7 +40,7 @@ Settings = Iterator[tuple[str, Any]]
 
 FSDP_KEYS = (
     *("parallelism.fsdp_version", "parallelism.reduce_each", "training.attention_kernel"),
-    *("training.parameter_precision", "training.master_weights"),
+    *("training.parameter_precision", "training.master_weights", "training.entropy_bonus"),
     *("training.offload_parameters", "training.offload_activations"),
 )
 MEGATRON_KEYS = (

@@ -23,14 +23,19 @@ _TOOLS = {
 }
 """Each tool, by a pattern of its command or of the names of its settings."""
 _RL_OPTION = re.compile(
-    r"(^|[._])(rollouts?|grpo|ppo|rloo|adv(antage)?_estimator|(samples|generations)_per_prompt"
+    r"(^|[._])(grpo|ppo|rloo|adv(antage)?_estimator|(samples|generations)_per_prompt"
     r"|num_generations|reward_(funcs?|fn|functions?)|vllm_num_engines|eps_clip|cliprange"
+    # Forecasting and robotics have rollouts too, but count their steps.
+    r"|(n|num)_rollouts?|rollouts?[._](n|num_gpus|batch|size|per|engine|backend|temperature)"
     r"|init_kl_coef)($|[._])"
 )
-_DATA_OPTION = re.compile(r"(dir|path|files?|data|dataset|name|key)$|(^|[._])(eval|val)[._]")
+_DATA_OPTION = re.compile(
+    r"(dir|path|files?|name|key|ckpt|checkpoint)$|data(?!\.)|(^|[._])(eval|val)[._]"
+)
 _HINT = (
     "`simulate import` reads the GRPO and PPO of verl, NeMo-RL, slime and OpenRLHF, and the GRPO of"
-    " TRL and ms-swift; for other jobs, write a plan with a [rollout] table"
+    " TRL and ms-swift; for other jobs, write a plan with a [rollout] table. If it generates"
+    " nothing, add --set training.objective=supervised"
 )
 
 

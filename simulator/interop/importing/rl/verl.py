@@ -245,6 +245,9 @@ def _read_fsdp(options: ToolOptions, strategy: str) -> None:
         builder.set("training.offload_activations", True)
     key = "parallelism.recompute"
     options.set(key, "full" if options.get_bool(key) else "none")
+    if options.get_float("entropy_coefficient"):
+        is_compiled = options.get_bool("compiles_entropy")
+        builder.set("training.entropy_bonus", "compiled" if is_compiled else "eager")
     _read_reduction(options)
     is_reference_on_host = options.releases.end > _REFERENCE_ON_HOST_SINCE
     plan_keys.read_offload(options, *(["reference"] if is_reference_on_host else []))

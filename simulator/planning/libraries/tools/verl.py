@@ -81,6 +81,8 @@ VERL_OPTIONS = OptionNames(
         "prompts_per_update": f"{ACTOR}ppo_mini_batch_size",
         "batch.max_tokens": f"{ACTOR}ppo_max_token_len_per_gpu",
         "strategy": (f"{ACTOR}strategy", "model_engine"),
+        "entropy_coefficient": f"{ACTOR}entropy_coeff",
+        "compiles_entropy": f"{ACTOR}use_torch_compile",
         "estimator": "algorithm.adv_estimator",
         "kl_loss": f"{ACTOR}use_kl_loss",
         "kl_reward": "algorithm.use_kl_in_reward",
@@ -129,6 +131,8 @@ _DEFAULTS = {
     "rollout.sleep": True,
     "training.parameter_precision": "fp32",
     "training.precision": "bfloat16",
+    "entropy_coefficient": 0,
+    "compiles_entropy": True,
     "estimator": "gae",
     "v1_trainer": True,
     "mode": "sync",
@@ -306,9 +310,16 @@ _VERL_0_8 = VERL.derive_earlier(
 _VERL_0_6 = _VERL_0_8.derive_earlier("0.6", (0, 7), {"batch.padding=none": False}, rl=_RAY_TRAITS)
 _VERL_0_5 = _VERL_0_6.derive_earlier("0.5", (0, 6), {"rollout.cuda_graph=false": True})
 _VERL_0_3 = _VERL_0_5.derive_earlier(
-    "0.3", (0, 4), backends=_list_backends(*_SINCE_0_4), always_has_reference=True
+    "0.3",
+    (0, 4),
+    {"entropy_coefficient": 0.001},
+    backends=_list_backends(*_SINCE_0_4),
+    always_has_reference=True,
 )
 _VERL_0_1 = _VERL_0_3.derive_earlier(
-    "0.1", (0, 2), {"parallelism.recompute": False}, backends=_list_backends(*_SINCE_0_2)
+    "0.1",
+    (0, 2),
+    {"parallelism.recompute": False, "compiles_entropy": False},
+    backends=_list_backends(*_SINCE_0_2),
 )
 TOOLS = (VERL, _VERL_0_9_0, _VERL_0_8, _VERL_0_6, _VERL_0_5, _VERL_0_3, _VERL_0_1)
