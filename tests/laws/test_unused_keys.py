@@ -173,6 +173,15 @@ def test_undoing_a_library_default_changes_the_prediction_or_is_reported(library
         assert is_same == (key in find_unused_keys(freeze_plan(changed))), key
 
 
+@pytest.mark.parametrize("tp_size", [1, 2, 4])
+def test_hf_fsdp_without_master_weights_halves_the_optimizer_state(tp_size):
+    plan = make_plan("one node").replace(
+        {"training.library": "hf-fsdp", "parallelism.tensor": tp_size}
+    )
+    pure_bf16 = simulate(plan.replace(master_weights=False))
+    assert pure_bf16.memory.optimizer == simulate(plan).memory.optimizer / 2
+
+
 def test_unused_key_rules_list_only_keys_that_exist_in_the_plan_schema():
     key_lists = [module._ALWAYS_USED, *(requirement.keys for requirement in module._REQUIREMENTS)]
     listed_keys = {
