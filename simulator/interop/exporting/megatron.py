@@ -199,7 +199,7 @@ def render(job: ExportJob) -> str:
             *_pipeline_options(job),
             *_moe_dispatch_options(job),
             *_data_parallel_options(job),
-            *_recompute_options(job),
+            *list_recompute_options(job),
         ),
         "TRAINING_ARGS": (*_training_options(job), *_precision_options(job), *_kernel_options(job)),
         "DATA_ARGS": data_args,
@@ -302,7 +302,8 @@ def _data_parallel_options(job: ExportJob) -> Iterator[str]:
         yield _format_key_option("synchronization.bucket", job.bucket_elements)
 
 
-def _recompute_options(job: ExportJob) -> Iterator[str]:
+def list_recompute_options(job: ExportJob) -> Iterator[str]:
+    """Yield Megatron-LM's options for activation checkpointing."""
     parallelism = job.plan.parallelism
     num_checkpointed_blocks = checkpointed_blocks_per_stage(parallelism)
     if parallelism.recompute == "selective":

@@ -9,6 +9,7 @@ from collections.abc import Iterator
 from typing import Any
 
 from rehearsal.simulator.interop.exporting.export_job import ExportJob, differs_from_default
+from rehearsal.simulator.interop.exporting.megatron import list_recompute_options
 from rehearsal.simulator.interop.exporting.trainer_arguments import (
     DTYPES,
     attention_implementation,
@@ -20,7 +21,6 @@ from rehearsal.simulator.planning.libraries.families.megatron import (
     MEGATRON_MOMENT_OPTIONS,
     MEGATRON_OPTIONS,
 )
-from rehearsal.simulator.planning.libraries.layout_rules import checkpointed_blocks_per_stage
 from rehearsal.simulator.planning.libraries.tools.verl import (
     ACTOR,
     DDP,
@@ -108,7 +108,9 @@ def list_megatron_settings(job: ExportJob) -> Settings:
     _reject_changed(job, FSDP_KEYS, "only verl's FSDP engine has it")
     yield "model_engine", "megatron"
     yield from _list_megatron_layout(job)
-    yield from _list_recomputation(job)
+    for option, *values in map(str.split, list_recompute_options(job)):
+        field = TRANSFORMER + option.removeprefix("--").replace("-", "_")
+        yield field, values if field.endswith("_modules") else "".join(values)
     yield from _list_megatron_training(job)
     if has_experts(job.model):
         yield from _list_moe_software(job)
@@ -151,19 +153,6 @@ def _list_megatron_layout(job: ExportJob) -> Settings:
             yield _get_field(key, DDP), True
     if job.plan.synchronization.overlap:
         yield f"{DDP}bucket_size", job.bucket_elements
-
-
-def _list_recomputation(job: ExportJob) -> Settings:
-    parallelism = job.plan.parallelism
-    num_blocks = checkpointed_blocks_per_stage(parallelism)
-    if parallelism.recompute == "selective":
-        yield _get_field("parallelism.recompute"), "selective"
-        if modules := parallelism.recompute_modules:
-            yield _get_field("parallelism.recompute_modules"), list(modules)
-    elif num_blocks or parallelism.recompute == "full":
-        yield _get_field("parallelism.recompute"), "full"
-        yield _get_field("recompute_method"), "block" if num_blocks else "uniform"
-        yield _get_field("recomputed_layers"), num_blocks or 1
 
 
 def _list_megatron_training(job: ExportJob) -> Settings:

@@ -205,8 +205,7 @@ def _read_expert_loop(files: JobFiles, launch: LaunchCommand | None, builder: Pl
     is_megatron = files.printed.megatron or (
         launch and launch.options.mentions(*MEGATRON_MARKER_OPTIONS)
     )
-    shape = builder.build_shape() if runs_transformers and not is_megatron else None
-    if shape is None or shape.experts is None:
+    if not runs_transformers or is_megatron or not builder.has_experts():
         return
     key, releases = "training.grouped_gemm", find_releases("transformers", files, launch)
     if releases.end <= _GROUPED_GEMM_SINCE:

@@ -163,13 +163,24 @@ class PlanBuilder:
         """Whether the user named a model with `--set`, overriding the one in the job's files."""
         return bool({"model.name", "model.file"} & self.user_keys)
 
-    def build_shape(self) -> TransformerShape | None:
+    def _build_shape(self) -> TransformerShape | None:
         """Return the shape of the plan's model; None if it is no transformer, or is invalid."""
         try:
             section = ModelSection(**self.to_mapping().get("model", {}))
             return None if any(check_model(section)) else build_model(section).shape
         except (ValueError, RehearsalError):  # validation explains it
             return None
+
+    def has_experts(self) -> bool:
+        """Return whether the plan's model, by its dimensions or its name, has MoE layers."""
+        return "model.experts" in self.values or bool(
+            (shape := self._build_shape()) and shape.experts
+        )
+
+    def count_layers(self) -> int:
+        """Return the layers of the plan's model, or 1 if they are unknown."""
+        shape = None if "model.layers" in self.values else self._build_shape()
+        return shape.layers if shape else self.get_int("model.layers")
 
     def report_unknown_model(self, problem: str) -> None:
         """Record that the architecture is unknown, unless the user has given it."""

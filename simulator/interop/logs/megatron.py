@@ -9,6 +9,7 @@ import re
 from collections.abc import Mapping, Sequence
 
 from rehearsal.simulator.interop.importing.megatron.command_options import CommandOptions
+from rehearsal.simulator.interop.importing.megatron.fields import to_megatron_options
 from rehearsal.simulator.interop.importing.value_parsing import parse_int
 from rehearsal.simulator.interop.logs.lines import NUMBER, LogLine
 from rehearsal.simulator.interop.logs.step_records import LoggedSetting, LogInterval
@@ -34,16 +35,6 @@ _PLAN_KEY_BY_ARGUMENT = {
 }
 _ARGUMENT = re.compile(r"(?<!\S)(\w{1,80}) \.{3,60} (\S.*)")
 _PADDED_VOCAB = re.compile(r"padded vocab \(size: \d+\).{0,60}\(new size: (\d{1,9})\)")
-_OPTION_BY_ARGUMENT = {
-    "virtual_pipeline_model_parallel_size": "num-virtual-stages-per-pipeline-rank",
-    "fp8": "fp8-format",
-    "fp4": "fp4-format",
-}
-"""Arguments whose option has another name."""
-_NEGATED_OPTIONS = {
-    "gradient_accumulation_fusion": "no-gradient-accumulation-fusion",
-    "overlap_p2p_comm": "no-overlap-p2p-communication",
-}
 _PREREQUISITES = {
     "kv_lora_rank": ("multi_latent_attention", "True"),
     "moe_flex_dispatcher_backend": ("moe_token_dispatcher_type", "flex"),
@@ -71,23 +62,14 @@ def read_arguments(lines: Sequence[LogLine]) -> dict[str, str]:
 
 def to_options(values: Mapping[str, str]) -> tuple[CommandOptions, int]:
     """Return Megatron-LM's printed arguments as options, and its world size (0 if missing)."""
-    words = []
+    effective = {}
     for name, value in values.items():
         # Without a prerequisite, an argument is compared with itself and passes.
         prerequisite, required_value = _PREREQUISITES.get(name, (name, value))
-        option = f"--{_OPTION_BY_ARGUMENT.get(name, name)}"
-        if value == "False" and name in _NEGATED_OPTIONS:
-            words.append(f"--{_NEGATED_OPTIONS[name]}")
-        elif value in {"None", "False", "[]"} or values.get(prerequisite) != required_value:
-            continue
-        elif value == "True":
-            words.append(option)
-        # The MoE layer pattern is parsed as a whole, so it must stay one word.
-        elif value.startswith("[") and name != "moe_layer_freq":
-            words += [option, *re.findall(r"\w+", value)]
-        else:
-            words.append(f"{option}={_DTYPES.get(value, value)}")
-    return CommandOptions(words, has_defaults=True), parse_int(values.get("world_size")) or 0
+        if values.get(prerequisite) == required_value:
+            effective[name] = _DTYPES.get(value, value)
+    options = to_megatron_options(effective, has_defaults=True)
+    return options, parse_int(values.get("world_size")) or 0
 
 
 def parse_settings(text: str) -> dict[str, int]:

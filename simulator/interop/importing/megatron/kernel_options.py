@@ -27,7 +27,7 @@ def read_moe_software(options: CommandOptions, builder: PlanBuilder, *, is_legac
         _read_dispatcher(options, builder),
         builder.get_int("parallelism.expert") > 1,
     )
-    if "model.experts" not in builder.values and not has_ep:
+    if not has_ep and not builder.has_experts():
         return
     capacity_factor = options.get_float(MEGATRON_OPTIONS["model.capacity_factor"])
     if capacity_factor and capacity_factor > 0:

@@ -65,7 +65,7 @@ def read_parallelism(options: CommandOptions, builder: PlanBuilder) -> None:
 
 
 def _read_pipeline(options: CommandOptions, builder: PlanBuilder) -> None:
-    pp_size, num_layers = builder.get_int("parallelism.pipeline"), builder.get_int("model.layers")
+    pp_size, num_layers = builder.get_int("parallelism.pipeline"), builder.count_layers()
     layers_per_virtual_stage = options.get_int("num-layers-per-virtual-pipeline-stage")
     num_virtual_stages = options.get_int(*MEGATRON_OPTIONS.accepted("parallelism.virtual_stages"))
     counts_embedding_and_loss = tuple(
@@ -179,7 +179,7 @@ def _read_recomputation(options: CommandOptions, builder: PlanBuilder) -> None:
     if options.has(MEGATRON_OPTIONS["parallelism.recompute=full"]) or (method and not granularity):
         granularity = "full"
     recomputes_moe = options.has("moe-layer-recompute") and granularity != "full"
-    recomputes_moe = recomputes_moe and "model.experts" in builder.values
+    recomputes_moe = recomputes_moe and builder.has_experts()
     if recomputes_moe:  # the deprecated spelling of one more recomputed module
         granularity = "selective"
     if granularity not in {"full", "selective"}:

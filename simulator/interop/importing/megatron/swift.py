@@ -12,6 +12,9 @@ from rehearsal.simulator.interop.importing.finetuning.model import (
 )
 from rehearsal.simulator.interop.importing.job_files import JobFiles
 from rehearsal.simulator.interop.importing.launch_command import LaunchCommand, infer_launch_size
+from rehearsal.simulator.interop.importing.megatron.fields import (
+    to_megatron_options,
+)
 from rehearsal.simulator.interop.importing.megatron.importer import read_megatron_job
 from rehearsal.simulator.interop.importing.megatron.parallelism import read_parallel_sizes
 from rehearsal.simulator.interop.importing.objective import read_objective
@@ -20,10 +23,6 @@ from rehearsal.simulator.interop.importing.rl.grpo_trainer import (
     list_grpo_options,
     read_grpo_objective,
     read_grpo_rollout,
-)
-from rehearsal.simulator.interop.importing.rl.megatron_core import (
-    stating_dimensions,
-    to_megatron_options,
 )
 from rehearsal.simulator.interop.importing.rl.tool_options import ToolOptions
 from rehearsal.simulator.interop.importing.tracked_settings import TrackedSettings
@@ -62,8 +61,7 @@ def read_megatron_swift(launch: LaunchCommand, files: JobFiles, builder: PlanBui
     read_model(settings, replace(SWIFT.finetuning, has_lora=False), files, builder)
     read_objective(settings, SWIFT.finetuning, launch, files, builder)
     builder.may_resize = False
-    with stating_dimensions(builder):
-        read_megatron_job(options, stated_size, files, builder)
+    read_megatron_job(options, stated_size, files, builder)
     if is_grpo:
         read_grpo_rollout(grpo, launch, has_global_batch=True)
     builder.set("training.tool", SWIFT.name)

@@ -5,13 +5,14 @@ Megatron-LM names its options after these fields, so its importer reads them.
 
 from __future__ import annotations
 
-import re
-from collections.abc import Iterator, Mapping, Sequence
-from contextlib import contextmanager
+from collections.abc import Mapping, Sequence
 from typing import Any
 
-from rehearsal.simulator.interop.conventions import MEGATRON_CORE_FIELDS
 from rehearsal.simulator.interop.importing.megatron.command_options import CommandOptions
+from rehearsal.simulator.interop.importing.megatron.fields import (
+    get_option_name,
+    to_megatron_options,
+)
 from rehearsal.simulator.interop.importing.megatron.kernel_options import read_moe_software
 from rehearsal.simulator.interop.importing.megatron.parallelism import (
     read_parallel_sizes,
@@ -28,36 +29,6 @@ from rehearsal.simulator.planning.libraries.option_names import to_plan_value
 
 _BRIDGE_DEFAULTS = {"moe_grouped_gemm": True, "moe_permute_fusion": True}
 """What the tools' converters of Hugging Face configs are assumed to switch on."""
-
-
-def to_megatron_options(values: Mapping[str, Any]) -> CommandOptions:
-    """Return fields as a Megatron-LM command line, in which boolean flags have no value."""
-    words = []
-    for name, value in values.items():
-        text = str(value).lower()
-        if flag := MEGATRON_CORE_FIELDS.get(f"{name}={text}"):
-            words.append(f"--{flag}")
-        elif value is not None and text != "false":
-            words.append(f"--{MEGATRON_CORE_FIELDS.get(name, name)}")
-            if name.endswith(("_modules", "_scope")):  # a list, which Hydra writes as [a,b]
-                words += re.findall(r"\w+", text)
-            elif text != "true":
-                words += map(str, value if isinstance(value, list) else [value])
-    return CommandOptions(words)
-
-
-@contextmanager
-def stating_dimensions(builder: PlanBuilder) -> Iterator[None]:
-    """Give a named model the layer and expert counts that Megatron-LM's importer looks up."""
-    shape = builder.build_shape()
-    counts = {"model.layers": shape.layers} if shape else {}
-    if shape and shape.experts:
-        counts["model.experts"] = shape.experts.experts
-    added = {key: count for key, count in counts.items() if key not in builder.values}
-    builder.values.update(added)
-    yield
-    for key in added:
-        del builder.values[key]
 
 
 def read_megatron_core(
@@ -82,10 +53,9 @@ def read_megatron_core(
     has_deepep = parse_bool(values.get("moe_enable_deepep"))
     values.setdefault("moe_token_dispatcher_type", "flex" if has_deepep else "alltoall")
     options = to_megatron_options({**_BRIDGE_DEFAULTS, **values})
-    with stating_dimensions(builder):
-        read_parallel_sizes(options, builder)
-        read_parallelism(options, builder)
-        read_moe_software(options, builder, is_legacy=False)
+    read_parallel_sizes(options, builder)
+    read_parallelism(options, builder)
+    read_moe_software(options, builder, is_legacy=False)
     _read_training(options, builder)
     # The library's defaults for these keys are not those of unset fields.
     builder.set_default("parallelism.zero", 0, "")
@@ -95,7 +65,7 @@ def read_megatron_core(
     options.warn_about_unknown(builder)
     unread = set(options.unread_names())
     for name, field in fields.items():
-        if MEGATRON_CORE_FIELDS.get(field, field.replace("_", "-")) not in unread:
+        if get_option_name(field) not in unread:
             settings.get_raw(name)
 
 
@@ -106,7 +76,7 @@ def _read_training(options: CommandOptions, builder: PlanBuilder) -> None:
     builder.set("synchronization.overlap", options.has("overlap-grad-reduce"))
     if bucket_elements := options.get_int("ddp-bucket-size"):
         builder.set_bucket(bucket_elements)
-    if options.get_text("fp8"):
+    if options.get_text("fp8-format"):
         recipe = to_plan_value(MEGATRON_FP8_RECIPES, options.get_text("fp8-recipe") or "")
         builder.set("training.precision", recipe or "fp8")
     if options.has("optimizer-cpu-offload"):

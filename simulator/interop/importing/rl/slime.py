@@ -16,16 +16,15 @@ from rehearsal.simulator.interop.importing.cluster_inference import ClusterSize
 from rehearsal.simulator.interop.importing.job_files import JobFiles
 from rehearsal.simulator.interop.importing.launch_command import LaunchCommand
 from rehearsal.simulator.interop.importing.megatron.command_options import CommandOptions
+from rehearsal.simulator.interop.importing.megatron.fields import (
+    to_megatron_options,
+)
 from rehearsal.simulator.interop.importing.megatron.importer import read_megatron_job
 from rehearsal.simulator.interop.importing.megatron.model import read_model
 from rehearsal.simulator.interop.importing.megatron.parallelism import read_parallel_sizes
 from rehearsal.simulator.interop.importing.plan_builder import PlanBuilder
 from rehearsal.simulator.interop.importing.rl import generators, plan_keys
 from rehearsal.simulator.interop.importing.rl.ignored_settings import report_unused_setting
-from rehearsal.simulator.interop.importing.rl.megatron_core import (
-    stating_dimensions,
-    to_megatron_options,
-)
 from rehearsal.simulator.interop.importing.rl.tool_options import ToolOptions, consume_with_flags
 from rehearsal.simulator.interop.importing.tracked_settings import TrackedSettings
 from rehearsal.simulator.planning.libraries.tools.slime import SLIME, SLIME_OPTIONS
@@ -58,8 +57,7 @@ def read_slime(
     own_values = {name: values.pop(name) for name in list(values) if _SLIME_OPTION.search(name)}
     settings = TrackedSettings(own_values, own_values if command.has_defaults else ())
     options = ToolOptions(settings, SLIME, builder)
-    megatron = to_megatron_options(_apply_fixed_options(values))
-    megatron.has_defaults = command.has_defaults
+    megatron = to_megatron_options(_apply_fixed_options(values), has_defaults=command.has_defaults)
     trainer = generators.read_size(options, "trainer")
     _read_trainer(options, megatron, trainer, files)
     builder.set("training.tool", SLIME.name)
@@ -94,8 +92,7 @@ def _read_trainer(
         read_model(megatron, PlanBuilder(builder.source))  # marks its options as read
         plan_keys.read_policy({"model_name_or_path": checkpoint}, files, builder)
     if options.settings.get_text("train_backend") != "fsdp":  # only earlier releases have it
-        with stating_dimensions(builder):
-            read_megatron_job(megatron, size, files, builder)
+        read_megatron_job(megatron, size, files, builder)
         builder.set_default("parallelism.recompute", "none", "")
         return
     plan_keys.set_fsdp_trainer(2, builder)
