@@ -43,7 +43,7 @@ from rehearsal.calibration.from_run.responses import (
     stack_slopes,
 )
 from rehearsal.simulator.planning.sites import count_sites
-from rehearsal.simulator.prediction.results.phased_step import PHASE_PARAMETERS
+from rehearsal.simulator.prediction.results.phased_step import PHASE_LABELS, PHASE_PARAMETERS
 from rehearsal.topologies.graphs.ragged_arrays import FloatArray
 from rehearsal.topologies.units import Ratio
 
@@ -61,7 +61,7 @@ _BOUND_TOLERANCE: Ratio = 0.15  # by which the curves may put a step above its p
 _SLOWDOWN_VARIATION: Ratio = 0.08  # of an observation's log error
 _IGNORED_STD = 100.0  # a standard deviation at which an observation has no effect
 _KERNEL_NOISE: Ratio = 0.03  # an upper limit, as overlap does not affect a kernel class's time
-_COMPONENT_NOISE = {"collectives": 0.08, "host": 0.08}  # lower limits
+_COMPONENT_NOISE = dict.fromkeys(("collectives", "host", *PHASE_LABELS), 0.08)  # lower limits
 
 
 class Observations(NamedTuple):

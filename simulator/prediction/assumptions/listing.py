@@ -90,6 +90,8 @@ def _iter_rollout_defaults(record: RolloutRecord) -> Iterator[_Default]:
     tp_size, fraction = record.generators.tp_size, record.generators.memory_fraction
     yield "rollout.tensor", tp_size, f"generator TP {tp_size}, which leaves room for the KV cache"
     yield "rollout.memory_fraction", fraction, f"generators take {fraction:.0%} of GPU memory"
+    if record.section.cuda_graph:
+        yield "rollout.cuda_graph", True, "generators decode with CUDA graphs"
 
 
 def _iter_sample_lengths(plan: ResolvedPlan) -> Iterator[_Default]:
