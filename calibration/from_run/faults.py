@@ -55,6 +55,8 @@ _SETTING_PRIORS: dict[CandidateKind, float] = {
 }
 # A setting with a large effect makes another component the bottleneck, which has its own error.
 _EFFECT_ERROR: Ratio = 0.15  # of the log slowdown
+# A setting that multiplies the time is a slow path, whose cost may be known only in its magnitude.
+_SLOW_PATH_EFFECT, _SLOW_PATH_ERROR = 1.0, 0.5
 
 
 class Fault(NamedTuple):
@@ -130,10 +132,12 @@ def _iter_setting_faults(
             if candidate.kind in kinds:
                 candidates[candidate.variant.key, candidate.kind, library] = candidate, library
     for candidate, library in candidates.values():
-        yield _setting_fault(candidate, library, responses)
+        yield from _iter_sizes_of_setting(candidate, library, responses)
 
 
-def _setting_fault(candidate: Candidate, library: str | None, runs: Sequence[Response]) -> Fault:
+def _iter_sizes_of_setting(
+    candidate: Candidate, library: str | None, runs: Sequence[Response]
+) -> Iterator[Fault]:
     changes, setting = dict(candidate.variant.changes), None
     if candidate.kind == "software":
         key, value = next(iter(changes.items()))
@@ -145,21 +149,22 @@ def _setting_fault(candidate: Candidate, library: str | None, runs: Sequence[Res
             return None
         return _simulate_shifts(response, [changes], may_be_faster=candidate.kind != "mistake")
 
-    jitter = _PLAN_JITTER
-    if candidate.kind != "mistake":
-        effects = (abs(shift[0, 0]) for shift in map(shifts, runs) if shift is not None)
-        jitter = max(jitter, _EFFECT_ERROR * max(effects, default=0.0))
-    return Fault(
+    effects = (abs(shift[0, 0]) for shift in map(shifts, runs) if shift is not None)
+    effect = 0.0 if candidate.kind == "mistake" else max(effects, default=0.0)
+    fault = Fault(
         candidate.cause,
         _SETTING_PRIORS[candidate.kind],
         np.ones(1),
-        jitter,
+        max(_PLAN_JITTER, _EFFECT_ERROR * effect),
         shifts,
         lambda *_: changes,
         is_persistent=setting is not None,
         description=candidate.variant.label,
         setting=setting,
     )
+    yield fault
+    if setting and effect > _SLOW_PATH_EFFECT:
+        yield fault._replace(jitter=_SLOW_PATH_ERROR * effect)
 
 
 def stall_changes(response: Response, _size: int = 0) -> PlanChanges:
