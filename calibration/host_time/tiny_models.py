@@ -56,8 +56,9 @@ def build_tiny_model(configuration: Configuration, num_blocks: int, mesh: Any) -
         model = _build_torchtitan(configuration, num_blocks, mesh)
         return TinyModel(lambda: torch.sum(model(tokens)))
     model = _build_transformers(configuration, num_blocks, mesh)
-    engine_calls = (model.backward, model.step) if configuration.sharding == "zero3" else ()
-    return TinyModel(lambda: torch.sum(model(input_ids=tokens).logits), *engine_calls)
+    if configuration.sharding == "zero3":
+        return _wrap_in_zero_3(model, tokens)
+    return TinyModel(lambda: torch.sum(model(input_ids=tokens).logits))
 
 
 def _build_transformers(configuration: Configuration, num_blocks: int, mesh: Any) -> Any:
@@ -106,9 +107,7 @@ def _apply_tp_plan(model: Any, mesh: Any) -> None:
 
 
 def _shard(model: Any, blocks: list[Any], sharding: str, mesh: Any) -> Any:
-    """Shard a model's parameters block by block, and return the module to call."""
-    if sharding == "zero3":
-        return _initialize_zero_3(model)
+    """Apply any FSDP block by block, and return the module to call."""
     if sharding == "fsdp1":
         return FullyShardedDataParallel(
             model,
@@ -117,12 +116,22 @@ def _shard(model: Any, blocks: list[Any], sharding: str, mesh: Any) -> Any:
             device_id=torch.device("cpu"),
             use_orig_params=True,
         )
-    if sharding:
+    if sharding.startswith("fsdp2"):
         policy = MixedPrecisionPolicy(torch.bfloat16, torch.float32)
         for module in (*blocks, model):
             reshards = sharding == "fsdp2"
             fully_shard(module.float(), mesh=mesh, mp_policy=policy, reshard_after_forward=reshards)
     return model
+
+
+def _wrap_in_zero_3(model: Any, tokens: torch.Tensor) -> TinyModel:
+    # DeepSpeed replaces `linear` for the whole process, which would slow all other models too.
+    functional = torch.nn.functional
+    with patch.object(functional, "linear", functional.linear):
+        engine = _initialize_zero_3(model)
+        with_its_linear = patch.object(functional, "linear", functional.linear)
+    forward = with_its_linear(lambda: torch.sum(engine(input_ids=tokens).logits))
+    return TinyModel(forward, with_its_linear(engine.backward), engine.step)
 
 
 def _initialize_zero_3(model: Any) -> Any:
