@@ -10,6 +10,7 @@ from __future__ import annotations
 from collections.abc import Mapping
 from dataclasses import replace
 
+from rehearsal.simulator.planning.libraries.computed_defaults import SectionValues
 from rehearsal.simulator.planning.libraries.families import megatron
 from rehearsal.simulator.planning.libraries.layout_support_check import LibrarySupport, PlanSections
 from rehearsal.simulator.planning.libraries.memory_options import Spelling
@@ -152,6 +153,14 @@ _DEFAULTS = {
 _override = VERL_OPTIONS.format
 
 
+def _default_parameter_precision(values: SectionValues) -> str | None:
+    """Return fp32 if the model has master weights, since FSDP keeps no other copy."""
+    has_master_weights = (
+        values["training"]["master_weights"] and not values["model"]["adapter_rank"]
+    )
+    return "fp32" if has_master_weights else None
+
+
 def _spell_token_budget(plan: PlanSections) -> str:
     return _override("batch.max_tokens", (plan.batch.max_tokens or 0) // plan.parallelism.context)
 
@@ -173,7 +182,11 @@ _MEMORY_OPTIONS: Mapping[str, Spelling] = {
 }
 _FSDP = Backend(
     defaults={"parallelism.reduce_each": True},
-    rl_defaults={"training.gradient_precision": "fp32", "training.foreach": True},
+    rl_defaults={
+        "training.parameter_precision": _default_parameter_precision,
+        "training.gradient_precision": "fp32",
+        "training.foreach": True,
+    },
     support=LibrarySupport(
         version="verl 0.9.1",
         source="verl/workers/engine/fsdp/",
