@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from typing import Literal
 
+from rehearsal.simulator.planning.libraries.computed_defaults import RL_OBJECTIVES
 from rehearsal.simulator.planning.model_builder import LORA_KEYS
 from rehearsal.simulator.planning.tables.model import ModelSection
 from rehearsal.simulator.planning.tables.training import TrainingSection, is_model_path
@@ -24,7 +25,7 @@ _SHARED_KEYS = (
 
 def is_reinforcement_learning(training: TrainingSection) -> bool:
     """Return whether the policy trains on responses that it has generated."""
-    return training.objective in {"grpo", "ppo"}
+    return training.objective in RL_OBJECTIVES
 
 
 def sequences_per_sample(training: TrainingSection) -> int:

@@ -205,7 +205,7 @@ def _is_certain_oom(plan: ResolvedPlan) -> bool:
     """Return whether a plan runs out of memory even if its peak is overestimated."""
     if plan.source.rollout:
         memory = find_rl_memory(plan)
-        return fit_verdict(memory.peaks["update"].breakdown, memory.capacity) == "no"
+        return fit_verdict(memory.trainer_peak.breakdown, memory.capacity) == "no"
     peak, device = find_worst_device(plan)
     return fit_verdict(peak.breakdown, device.memory) == "no"
 

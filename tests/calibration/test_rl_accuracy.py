@@ -51,6 +51,5 @@ def test_interval_covers_the_published_runs(scored):
         assert prediction.interval.contains(run.measured[STEP] / prediction.step_time_s - 1)
 
 
-def test_only_one_run_is_wrongly_a_certain_oom(scored):
-    """Its token budget is not published."""
-    assert [run.id for run, prediction in scored if prediction.verdict == "no"] == ["70b-dtensor"]
+def test_no_run_is_wrongly_a_certain_oom(scored):
+    assert [run.id for run, prediction in scored if prediction.verdict == "no"] == []

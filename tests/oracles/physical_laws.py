@@ -622,7 +622,8 @@ def phases_within_step(case):
     phases = case.json["phases"]
     total = sum(phases.values())
     longer_side = max(total - phases["generation_s"], phases["generation_s"])
-    shortest = longer_side if case.plan.get("rollout.max_staleness") else total
+    is_overlapped = case.plan.get("rollout.max_staleness") and case.plan.get("rollout.gpus")
+    shortest = longer_side if is_overlapped else total
     if _is_below(case.time, shortest, 1e-6) or _is_below(total, case.time, 1e-6):
         yield f"the step takes {case.time:.6g} s, but its phases are {phases}"
 
@@ -638,7 +639,8 @@ def staleness_within_bound(case):
 @law(ROLLOUT_LAWS)
 def staleness_saves_time(case):
     """Check that generators that run ahead are no slower than in lockstep."""
-    if not case.plan.get("rollout.max_staleness"):
+    # Colocated ones have to prefill their paused responses again.
+    if not (case.plan.get("rollout.max_staleness") and case.plan.get("rollout.gpus")):
         return
     lockstep = case.with_overrides({"rollout.max_staleness": 0})
     if not _is_below(lockstep.time, case.time):

@@ -830,3 +830,24 @@ def moe_software(rng, plan):
 def module_graphs(rng, plan):
     scopes = [["attention"], ["attention", "mlp", "router", "preprocess"]]
     return "model.heads" in plan and {"training.cuda_graph_modules": rng.choice(scopes)}
+
+
+@feature(0.7)
+def rl_engines(rng, plan):
+    if "rollout.prompts" not in plan:
+        return {}
+    options = {"sleep": [False], "quantization": ["nf4", "int4"], "fp8_cache": [True]}
+    keys = _random_keys(rng, "rollout", offload=[[], ["weights", "optimizer"]], **options)
+    if "rollout.gpus" not in plan and rng.random() < 0.4:
+        keys |= {"rollout.max_staleness": 1, "rollout.in_flight_updates": True}
+    return keys
+
+
+@feature(0.6)
+def rl_experts(rng, plan):
+    return "rollout.prompts" in plan and {"rollout.expert": rng.choice([2, 4])}
+
+
+@feature(0.4)
+def rl_token_budget(rng, plan):
+    return "rollout.prompts" in plan and {"batch.max_tokens": rng.choice([64, 4096])}

@@ -132,6 +132,14 @@ def test_entropy_bonus_holds_further_copies_of_the_logits(kernels, num_copies):
     assert growth == pytest.approx(num_copies * logit_bytes, rel=0.05)
 
 
+def test_short_keys_mean_the_trainers_and_not_the_generators():
+    plan = LORA.replace(expert=1, offload=True, quantization="nf4")
+    assert all(
+        map(plan.is_written, ("parallelism.expert", "training.offload", "model.quantization"))
+    )
+    assert plan.rollout == LORA.rollout
+
+
 def test_budget_of_a_generator_is_no_oom_risk():
     assert find_memory(LORA, {"rollout.memory_fraction": 0.9}).verdict == "yes"
 

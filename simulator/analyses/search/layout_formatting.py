@@ -10,7 +10,7 @@ from rehearsal.simulator.prediction.sweeping.points import PointMetrics, SweepPo
 from rehearsal.topologies.units import format_quantity
 
 SITE_AXIS_LABELS = {"data": "DP", "pipeline": "PP"}
-GENERATOR_LEGEND = "gen: GPUs that generate (all: colocated, no staleness). gTP: their TP size."
+GENERATOR_LEGEND = "gen: GPUs that generate (all: colocated). gTP: their TP size."
 
 
 def format_gpu_count(count: int) -> str:

@@ -15,6 +15,9 @@ SectionValues = Mapping[str, Mapping[str, Any]]
 LibraryDefaults = Mapping[str, object]
 """Defaults by dotted key. A function gets the values so far; None means no default."""
 
+RL_OBJECTIVES = ("grpo", "ppo")
+"""The objectives whose policy trains on its own responses."""
+
 
 def compute_dtype(values: SectionValues) -> str | None:
     """Return the training precision if it is fp16, bf16 or fp32, otherwise None."""

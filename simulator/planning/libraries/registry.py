@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import re
 from functools import cache
 from importlib import import_module
 from pkgutil import iter_modules
@@ -29,20 +28,6 @@ TOOLS: dict[str, Tool] = {
 USUAL_LIBRARIES = ("fsdp", "megatron-recipe")
 """What a job whose plan names no library may run on: the first that can launch its layout."""
 _TRAITS_WITHOUT_LIBRARY = Traits(defaults_to_fp32_gradients=True, moe_router=None)
-
-
-def find_tool(family: str, version: str | None) -> Tool:
-    """Return the record of a tool's release, or the current one if the release is unknown.
-
-    >>> [find_tool("verl", version).name for version in ("0.2.0.post1", "v0.9", "main")]
-    ['verl-0.3', 'verl-0.9.0', 'verl']
-    """
-    match = re.match(r"v?(\d{1,9}(?:\.\d{1,9})+)", version or "")
-    if match is None:
-        return TOOLS[family]
-    release = tuple(map(int, match[1].split(".")))
-    records = (t for t in TOOLS.values() if t.family == family and release < t.superseded_in)
-    return min(records, key=lambda tool: tool.superseded_in, default=TOOLS[family])
 
 
 def find_backend(library: str | None, tool: str | None) -> Backend | None:

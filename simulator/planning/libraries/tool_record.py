@@ -7,13 +7,11 @@ from dataclasses import dataclass, field, replace
 from typing import Any
 
 from rehearsal.models.lora import AdapterPrecision
-from rehearsal.simulator.planning.libraries.computed_defaults import LibraryDefaults
+from rehearsal.simulator.planning.libraries.computed_defaults import RL_OBJECTIVES, LibraryDefaults
 from rehearsal.simulator.planning.libraries.layout_support_check import LibrarySupport, PlanSections
 from rehearsal.simulator.planning.libraries.memory_options import MemoryOptions, Spelling
 from rehearsal.simulator.planning.libraries.option_names import OptionNames
 from rehearsal.simulator.planning.libraries.record import Library
-
-_RL_OBJECTIVES = ("grpo", "ppo")
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -39,7 +37,7 @@ class Backend:
 
     def get_defaults(self, sections: Mapping[str, Any]) -> LibraryDefaults:
         """Return the defaults for a plan's objective, except those of sections that it lacks."""
-        if sections["training"].objective not in _RL_OBJECTIVES:
+        if sections["training"].objective not in RL_OBJECTIVES:
             return self.defaults
         defaults = {**self.defaults, **self.rl_defaults}
         return {k: v for k, v in defaults.items() if sections.get(k.partition(".")[0])}
@@ -48,7 +46,7 @@ class Backend:
         """Return the options that save memory in this tool, given those of the library."""
         if not self.has_library_options:
             options = MemoryOptions({}, offloads_on_one_gpu=options.offloads_on_one_gpu)
-        is_rl = plan.training.objective in _RL_OBJECTIVES
+        is_rl = plan.training.objective in RL_OBJECTIVES
         merged = {**options.spellings, **(self.rl_memory_options if is_rl else self.memory_options)}
         return options._replace(spellings={k: v for k, v in merged.items() if v is not None})
 

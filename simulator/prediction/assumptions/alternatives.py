@@ -22,7 +22,7 @@ _FLAGS = frozenset(
         *("training.cuda_graph", "training.master_weights", "training.reference_model"),
         *("training.offload", "training.offload_parameters", "training.offload_activations"),
         *("synchronization.overlap", "cluster.peer_to_peer", "rollout.cuda_graph"),
-        "training.permute_fusion",
+        *("training.permute_fusion", "rollout.sleep"),
     }
 )
 """Keys whose alternative is the opposite value."""
@@ -52,6 +52,7 @@ _FACTORS: Mapping[str, Sequence[float]] = {
 """Factors on a number, of which the first that gives a valid plan is used."""
 
 _CHOICES: Mapping[str, Sequence[Any]] = {
+    "rollout.offload": ((), ("weights", "optimizer", "reference")),
     "batch.padding": ("none", "max-length"),
     "model.adapter_matrices": ("all", "attention"),
     "model.quantization": ("none",),

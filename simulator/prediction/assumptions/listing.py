@@ -92,6 +92,11 @@ def _iter_rollout_defaults(record: RolloutRecord) -> Iterator[_Default]:
     yield "rollout.memory_fraction", fraction, f"generators take {fraction:.0%} of GPU memory"
     if record.section.cuda_graph:
         yield "rollout.cuda_graph", True, "generators decode with CUDA graphs"
+    if record.section.sleep and not record.section.gpus:
+        yield "rollout.sleep", True, "generators free their memory while the trainer runs"
+    if record.section.offload is None and (offloaded := record.memory.offloaded):
+        description = f"offloaded between phases in order to fit: {', '.join(offloaded)}"
+        yield "rollout.offload", offloaded, description
 
 
 def _iter_sample_lengths(plan: ResolvedPlan) -> Iterator[_Default]:

@@ -10,6 +10,7 @@ from __future__ import annotations
 from collections.abc import Sequence
 from dataclasses import dataclass, fields, replace
 from math import ceil, inf
+from typing import Any
 
 from rehearsal.models.model import Model
 from rehearsal.models.quantization import Dequantize
@@ -44,6 +45,9 @@ from rehearsal.simulator.primitives.mesh import ParallelDims
 from rehearsal.topologies.units import Bytes, Ratio
 
 _COLOCATED_MEMORY_FRACTION, _SEPARATE_MEMORY_FRACTION = 0.6, 0.8  # as in NeMo-RL's recipes
+_MAX_MEMORY_FRACTION: Ratio = 0.9  # vLLM's own default
+_FRACTION_STEPS = 20  # suggested memory fractions are multiples of 0.05
+_MIN_CACHE_FRACTION: Ratio = 0.05  # of the GPU, beyond the least with which a generator starts
 _MAX_WEIGHT_FRACTION: Ratio = 0.5  # of a generator's memory, at the default TP size
 _LOGIT_BYTES = 12.0  # the sampler holds three fp32 tensors
 _MAX_SIMULATED_RESPONSES = 40_000  # with more, only a sample of the generators is simulated
@@ -89,6 +93,12 @@ class GeneratorMemory:
         return self.weight_bytes + self.reserve_bytes + self.min_cache_bytes
 
     @property
+    def least_fraction(self) -> Ratio:
+        """The smallest round memory fraction that leaves some room for the KV cache."""
+        needed = self.memory_fraction * self.required_bytes / self.budget_bytes
+        return ceil(_FRACTION_STEPS * (needed + _MIN_CACHE_FRACTION)) / _FRACTION_STEPS
+
+    @property
     def fits(self) -> bool:
         """Whether the budget holds the weights and the longest sequence."""
         return self.required_bytes <= self.budget_bytes
@@ -129,17 +139,16 @@ def size_generators(plan: ResolvedPlan) -> GeneratorMemory:
     )
     budget = fraction * plan.built_cluster.device.memory
     sizes = list_generator_tp_sizes(shape, num_gpus, rollout.expert)
-    for tp_size in [rollout.tensor] if rollout.tensor else sizes:
-        engine = _select_engine_settings(plan, tp_size)
-        weight_bytes = count_weight_bytes(model, engine)
-        if weight_bytes <= _MAX_WEIGHT_FRACTION * budget:
-            break
+    engines = [_select_engine_settings(plan, n) for n in sizes if rollout.tensor in {None, n}]
+    max_weight_bytes = _MAX_WEIGHT_FRACTION * budget
+    with_cache_space = (e for e in engines if count_weight_bytes(model, e) <= max_weight_bytes)
+    engine = next(with_cache_space, engines[-1])
     chunk_features = 4 * shape.hidden + 3 * shape.feed_forward / engine.tp_size
     return GeneratorMemory(
         count=num_gpus // engine.tp_size,
         engine=engine,
         memory_fraction=fraction,
-        weight_bytes=weight_bytes,
+        weight_bytes=count_weight_bytes(model, engine),
         reserve_bytes=max(
             engine.dtype_bytes * engine.chunk_tokens * chunk_features,
             _LOGIT_BYTES * min(rollout.max_sequences, engine.chunk_tokens) * shape.vocabulary,
@@ -181,6 +190,23 @@ def lay_out_generators(plan: ResolvedPlan) -> GeneratorLayout:
     )
     sizes = {field.name: getattr(memory, field.name) for field in fields(memory)}
     return GeneratorLayout(**sizes, costs=costs)
+
+
+def suggest_generator_fix(plan: ResolvedPlan) -> tuple[dict[str, Any], Bytes] | None:
+    """Return overrides for the smallest TP size at which generators fit, and their budget."""
+    rollout, shape, current = get_rollout(plan), plan.built_model.shape, size_generators(plan)
+    assert shape is not None
+    num_gpus = count_generator_gpus(rollout, plan.cluster)
+    sizes = list_generator_tp_sizes(shape, num_gpus, rollout.expert)
+    for tp_size in sizes[sizes.index(current.tp_size) :]:
+        generators = size_generators(with_rollout(plan, tensor=tp_size))
+        resized = {"rollout.tensor": tp_size} if tp_size > current.tp_size else {}
+        if generators.fits:
+            return resized, generators.budget_bytes
+        fraction = min(generators.least_fraction, _MAX_MEMORY_FRACTION)
+        if (budget := fraction * plan.built_cluster.device.memory) >= generators.required_bytes:
+            return {**resized, "rollout.memory_fraction": fraction}, budget
+    return None
 
 
 def with_rollout(plan: ResolvedPlan, **changes: float) -> ResolvedPlan:

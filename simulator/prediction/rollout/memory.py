@@ -82,6 +82,13 @@ class RolloutMemory:
         return max(self.peaks.values(), key=lambda peak: peak.breakdown.total)
 
     @property
+    def trainer_peak(self) -> PeakMemory:
+        """The higher peak of the trainer's two phases."""
+        return max(
+            self.peaks["update"], self.peaks["logprob"], key=lambda peak: peak.breakdown.total
+        )
+
+    @property
     def critical_phase(self) -> RlPhase:
         """The phase that is closest to OOM. It need not have the highest peak."""
         return max(self.peaks, key=self._find_utilization)

@@ -9,6 +9,7 @@ from collections.abc import Callable, Mapping
 from dataclasses import replace
 
 from rehearsal.simulator.planning.libraries.computed_defaults import (
+    RL_OBJECTIVES,
     LibraryDefaults,
     SectionValues,
     compute_dtype,
@@ -257,7 +258,7 @@ LIBRARIES = (
             "model.attention": transformers_attention,
             # The Trainer defers the reduction, but most RL tools have their own loop.
             "parallelism.reduce_each": lambda values: (
-                values["training"]["objective"] in {"grpo", "ppo"}
+                values["training"]["objective"] in RL_OBJECTIVES
             ),
             "training.loss_parallel": _default_loss_parallel,
         },
