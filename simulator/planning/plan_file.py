@@ -224,7 +224,8 @@ class PlanFile(SettledSection):
     def written(self, tables: Mapping[str, Any]) -> dict[str, Any]:
         """Return the non-empty TOML sections in file order, title and description first."""
         non_empty = {
-            name: drop_empty_arrays(table)
+            # An empty array is the default of its key, except for `rollout.offload`.
+            name: table if name == "rollout" else drop_empty_arrays(table)
             for name, table in tables.items()
             if table not in ({}, "")
         }

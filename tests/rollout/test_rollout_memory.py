@@ -1,5 +1,6 @@
 """The memory of each phase of an RL step, on jobs that are known to run, and the OOM advice."""
 
+import tomllib
 from itertools import chain
 
 import pytest
@@ -11,6 +12,7 @@ from rehearsal.simulator.prediction.resolve import resolve_plan
 from rehearsal.simulator.prediction.rollout.fullest_micro_batch import estimate_most_tokens
 from rehearsal.simulator.prediction.rollout.lengths import draw_response_lengths
 from rehearsal.simulator.prediction.rollout.memory import find_rollout_memory
+from tests.importing.helpers import import_files
 
 GIB = 2**30
 
@@ -140,6 +142,12 @@ def test_short_keys_mean_the_trainers_and_not_the_generators():
     assert plan.rollout == LORA.rollout
 
 
+def test_dump_and_hash_tell_no_offloading_from_automatic_offloading():
+    plan = LORA.replace({"rollout.offload": []})
+    assert Plan.from_mapping(tomllib.loads(plan.dump())) == plan
+    assert plan.content_hash != LORA.content_hash
+
+
 def test_budget_of_a_generator_is_no_oom_risk():
     assert find_memory(LORA, {"rollout.memory_fraction": 0.9}).verdict == "yes"
 
@@ -178,3 +186,47 @@ def test_advice_names_the_tools_option_for_the_phase_at_fault(tool, changes, opt
     assert option in options
     assert ("--" in options) == (tool == "trl")
     assert all(find_memory(plan, remedy.change).utilization < 1 for remedy in remedies)
+
+
+def import_verl(folder, options, gpu="h100", preamble=""):
+    """Import a GRPO job; an option that starts with a dot is one of `actor_rollout_ref`."""
+    command = f"python3 -m verl.trainer.main_ppo algorithm.adv_estimator=grpo {options}"
+    script = preamble + command.replace(" .", " actor_rollout_ref.")
+    return import_files(folder, {"run.sh": script}, f"cluster.gpu={gpu}").plan
+
+
+@pytest.mark.slow
+def test_verls_tested_72b_job_fits_on_32_h800(tmp_path):
+    options = (
+        ".model.path=Qwen/Qwen2.5-72B-Instruct .actor.use_dynamic_bsz=True .actor.use_kl_loss=True"
+        " .actor.ppo_max_token_len_per_gpu=24000 .actor.fsdp_config.param_offload=True"
+        " .actor.fsdp_config.optimizer_offload=True .rollout.tensor_model_parallel_size=16"
+        " .rollout.n=5 trainer.nnodes=4"
+    )
+    plan = import_verl(tmp_path, options, "h800", "pip install verl==0.7.1\n")
+    assert find_memory(plan).utilization < 1
+
+
+@pytest.mark.slow
+def test_verls_tested_7b_job_fits_on_one_h100(tmp_path):
+    options = (
+        ".model.path=Qwen/Qwen2.5-7B-Instruct .model.lora_rank=32 data.train_batch_size=16"
+        " data.max_response_length=1024 .actor.ppo_mini_batch_size=16 .actor.use_kl_loss=True"
+        " .actor.ppo_micro_batch_size_per_gpu=16 .actor.fsdp_config.param_offload=True"
+        " .rollout.n=5 .rollout.tensor_model_parallel_size=1 .rollout.gpu_memory_utilization=0.2"
+        " .rollout.max_num_batched_tokens=1536 trainer.n_gpus_per_node=1"
+    )
+    assert find_memory(import_verl(tmp_path, options)).verdict == "yes"
+
+
+@pytest.mark.slow
+def test_imported_verl_job_gets_advice_in_verls_options(tmp_path):
+    options = (
+        ".model.path=Qwen/Qwen3-8B data.train_batch_size=256 data.max_prompt_length=1024"
+        " data.max_response_length=4096 .actor.ppo_mini_batch_size=64 .rollout.n=8"
+        " .actor.ppo_micro_batch_size_per_gpu=32"
+    )
+    remedies = find_remedies(resolve_plan(import_verl(tmp_path, options)))
+    texts = [text for remedy in remedies for text in remedy.options]
+    assert any("ppo_micro_batch_size_per_gpu=" in text for text in texts)
+    assert all(text.startswith("actor_rollout_ref.") for text in texts)
