@@ -148,6 +148,13 @@ def test_dump_and_hash_tell_no_offloading_from_automatic_offloading():
     assert plan.content_hash != LORA.content_hash
 
 
+@pytest.mark.slow
+def test_swapped_reference_takes_no_memory_of_its_own():
+    plan = FULL.replace({"training.tool": "nemo-rl", "rollout.offload": ["reference"]})
+    without = find_memory(plan, {"training.reference_model": False})
+    assert find_memory(plan).by_phase == without.by_phase
+
+
 def test_budget_of_a_generator_is_no_oom_risk():
     assert find_memory(LORA, {"rollout.memory_fraction": 0.9}).verdict == "yes"
 

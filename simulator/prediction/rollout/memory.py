@@ -32,6 +32,7 @@ from rehearsal.simulator.prediction.post_training_passes import (
 from rehearsal.simulator.prediction.rollout.fullest_micro_batch import build_fullest_plan
 from rehearsal.simulator.prediction.rollout.generators import (
     GeneratorMemory,
+    get_rl_traits,
     get_rollout,
     size_generators,
 )
@@ -198,8 +199,10 @@ class _PhasePeaks:
         residents = {role: _select_resident(role, states[role], offloaded) for role in states}
         if running and phase == "update":  # its peak has its own states
             del residents[running]
-        elif running:  # under LoRA, the reference runs on the policy's weights
-            owner: Role = running if states[running].weights else "policy"
+        elif running:
+            # The reference runs in the policy's tensors if it is swapped in, and under LoRA.
+            is_swapped = running == "reference" and get_rl_traits(self._plan).swaps_reference
+            owner: Role = "policy" if is_swapped or not states[running].weights else running
             residents[owner] = residents[owner]._replace(weights=states[owner].weights)
         added = ModelStateBytes(*map(sum, zip(*residents.values(), strict=True)))
         own, is_awake = peak.breakdown, not (self._rollout.gpus or self._rollout.sleep)
