@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import re
+import sys
 from collections.abc import Iterator
 from itertools import pairwise
 from typing import NamedTuple
@@ -14,7 +15,7 @@ from rehearsal.simulator.planning.libraries.registry import TOOLS
 from rehearsal.simulator.planning.libraries.tool_record import Tool
 
 Version = tuple[int, ...]
-_UNRELEASED: Version = (10**9,)
+_UNRELEASED: Version = (sys.maxsize,)
 _NUMBER = r"\d{1,6}(?:\.\d{1,6}){0,2}"
 _RELEASE = r"\d{1,6}(?:\.\d{1,6}){1,2}"
 _SPECIFIER = re.compile(rf"([=~<>!]=|[=<>]) ?({_NUMBER})(\.\*)?")
