@@ -120,5 +120,5 @@ def draw_configurations(seed: int, excluded: Collection[str]) -> tuple[str, ...]
     return tuple(generator.sample([name for name in names if name not in excluded], 10))
 
 
-HELD_OUT = draw_configurations(1, FITTED)
-"""The configurations that only test the constants."""
+HELD_OUT = draw_configurations(2, FITTED + draw_configurations(1, FITTED))
+"""The configurations that only test the constants. Draw new ones after a change of the model."""
