@@ -26,7 +26,7 @@ from rehearsal.calibration.host_time.fit import compute_errors, fit_call_costs, 
 
 @click.command("host_time")
 @click.option("--measure", is_flag=True, help="Time the libraries on this CPU first.")
-@click.option("--rounds", type=click.IntRange(min=5), default=15, help="Timed steps per model.")
+@click.option("--rounds", type=click.IntRange(min=5), default=30, help="Timed steps per model.")
 @click.option("--dry-run", is_flag=True, help="Print the errors and write nothing.")
 def _host_time_command(measure: bool, rounds: int, dry_run: bool) -> None:
     """Fit the host time of library calls, and print the error of each measured block."""

@@ -57,7 +57,8 @@ def build_plan(configuration: Configuration) -> Plan:
     library = "torchtitan-compiled" if configuration.compiler else "torchtitan"
     if configuration.library == "transformers":
         library = "deepspeed" if sharding == "zero3" else "hf-fsdp"
-        parallelism["recompute_stops"] = checkpointing == "non-reentrant"
+        # A plan cannot say that ZeRO-3 runs with non-reentrant checkpointing.
+        parallelism["recompute_stops"] = checkpointing == "non-reentrant" and sharding != "zero3"
     if configuration.adapters:
         model["adapter_rank"] = 8
     return Plan.model_validate(

@@ -138,12 +138,13 @@ def _initialize_zero_3(model: Any) -> Any:
     config = {
         "train_micro_batch_size_per_gpu": 1,
         "bf16": {"enabled": True},
-        # As at full size, norms stay gathered, and a bucket holds a few weights.
+        # As at full size, norms stay gathered, a bucket holds a few weights, and a recomputed
+        # block keeps its weights for the backward pass.
         "zero_optimization": {
             "stage": 3,
             "stage3_param_persistence_threshold": _WIDTH,
             "stage3_prefetch_bucket_size": 2 * _WIDTH**2,
-            "stage3_max_reuse_distance": 0,
+            "stage3_max_reuse_distance": 12 * _WIDTH**2,
             "reduce_bucket_size": 8 * _WIDTH**2,
         },
     }

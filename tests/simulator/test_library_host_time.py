@@ -70,6 +70,14 @@ def test_long_kernels_cuda_graphs_and_other_frameworks_do_not_wait_for_dtensor(l
     assert step_time(library, TP | changes) == pytest.approx(expected, rel=0.01)
 
 
+def test_zero_3_hooks_every_linear_layer_of_looped_experts():
+    def hook_time(grouped_gemm):
+        moe = {"model.name": "qwen3-30b-a3b", "training.grouped_gemm": grouped_gemm}
+        return block_host_time("deepspeed", moe | ZERO_3) - block_host_time("deepspeed", moe)
+
+    assert hook_time("loop") / hook_time("torch") == pytest.approx((10 + 3 * 128) / 10)
+
+
 def test_reentrant_checkpointing_takes_less_host_time():
     reentrant, non_reentrant = (
         block_host_time(

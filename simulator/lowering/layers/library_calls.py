@@ -6,6 +6,7 @@ and norms, since the wrappers hook modules and parameters.
 Limits: embeddings and heads have no such calls. FSDP costs the same in micro-batches that skip the
 reduction, and nothing in a pipeline, which gathers once per step. Compiled kernels are taken to
 mean a compiled block. Passes without gradients run DTensor's TP, which transformers bypasses.
+An expert's own modules cost as much as dense ones, even inside a leaf module of ZeRO-3.
 """
 
 from __future__ import annotations
@@ -15,12 +16,14 @@ from functools import lru_cache
 from typing import NamedTuple
 
 from rehearsal.models.model import Layer
+from rehearsal.models.moe import ExpertLinear
 from rehearsal.models.operators import Linear, Operator, Split
 from rehearsal.models.parameter_shapes import operator_parameter_shapes
 from rehearsal.models.transformer_shape import HF_KERNELS, HF_MODULE_KERNELS
 from rehearsal.simulator.lowering.layers.layer_passes import LayerPasses
 from rehearsal.simulator.lowering.layers.recompute_early_stop import uses_early_stop
 from rehearsal.simulator.lowering.library_parallelism import is_lora_a
+from rehearsal.simulator.planning.moe_implementation import resolve_grouped_gemm
 from rehearsal.simulator.planning.resolved_plan import ResolvedPlan
 from rehearsal.simulator.planning.tables.value_types import PER_OP_RECOMPUTE_MODES, Recompute
 from rehearsal.simulator.primitives.workload import HostTask, Repeat, SequenceItem
@@ -34,11 +37,13 @@ class _BlockModules(NamedTuple):
     Fields:
         modules: Those that have parameters, whether trained or frozen.
         tp_linears: The linear layers that TP would shard.
+        expert_linears: The gate, up and down projections of all experts.
     """
 
     modules: int
     parameters: int
     tp_linears: int
+    expert_linears: int
     adapters: int
     has_head_norms: bool
 
@@ -80,7 +85,7 @@ def count_sharding_calls(plan: ResolvedPlan, layer: Layer, recompute: str) -> Ca
     settings, traits = plan.layer_settings(layer), plan.traits
     if settings.zero_stage < 2 or not _has_wrappers(plan, layer):
         return {}
-    block, has_sharded_parameters = _count_modules(layer), settings.zero_stage == 3
+    block, has_sharded_parameters = _get_modules(plan, layer), settings.zero_stage == 3
     if traits.has_zero_3_hooks:  # they also run on a single GPU
         num_hooked = block.modules * has_sharded_parameters
         return {
@@ -106,7 +111,7 @@ def _has_wrappers(plan: ResolvedPlan, layer: Layer) -> bool:
 
 def _count_module_calls(plan: ResolvedPlan, layer: Layer) -> CallCounts:
     """Count the calls inside a block, which recomputation repeats."""
-    block, kernels = _count_modules(layer), plan.model.kernels
+    block, kernels = _get_modules(plan, layer), plan.model.kernels
     num_dtensor_linears = _count_dtensor_linears(plan, block)
     if kernels == "compiled":
         return {"compiled_block": 1, "compiled_tp_linear": num_dtensor_linears}
@@ -124,7 +129,7 @@ def _count_module_calls(plan: ResolvedPlan, layer: Layer) -> CallCounts:
 def _count_checkpoint_calls(plan: ResolvedPlan, layer: Layer, recompute: Recompute) -> CallCounts:
     if not _reruns_block(plan, recompute):
         return {}
-    block = _count_modules(layer)
+    block = _get_modules(plan, layer)
     num_dtensor_linears = _count_dtensor_linears(plan, block)
     if recompute != "full":  # a dispatch mode sees every operator
         return {"selective_module": block.modules, "selective_tp_linear": num_dtensor_linears}
@@ -142,6 +147,19 @@ def _count_dtensor_linears(plan: ResolvedPlan, block: _BlockModules) -> int:
     return block.tp_linears if plan.parallelism.tensor > 1 and plan.traits.has_dtensors else 0
 
 
+def _get_modules(plan: ResolvedPlan, layer: Layer) -> _BlockModules:
+    """Return a block's modules. In the loop of transformers 4, each expert has its own."""
+    block = _count_modules(layer)
+    if not block.expert_linears or plan.traits.stacks_experts:
+        return block
+    if plan.model.kernels not in HF_MODULE_KERNELS or resolve_grouped_gemm(plan.source) != "loop":
+        return block
+    num_local = block.expert_linears // plan.layer_settings(layer).ep_size
+    return block._replace(
+        modules=block.modules + num_local, parameters=block.parameters + num_local
+    )
+
+
 @lru_cache(maxsize=256)
 def _count_modules(layer: Layer) -> _BlockModules:
     owners = [op for op in (*layer.operators, *layer.frozen_operators) if op.parameters]
@@ -152,6 +170,8 @@ def _count_modules(layer: Layer) -> _BlockModules:
             _count_projections(op) * len(operator_parameter_shapes(op)) for op in owners
         ),
         tp_linears=sum(_count_projections(op) for op in linears if op.split is not Split.NONE),
+        expert_linears=3
+        * max((op.num_experts for op in owners if isinstance(op, ExpertLinear)), default=0),
         adapters=sum(map(is_lora_a, linears)),
         has_head_norms=any(op.name == "head norms" for op in layer.operators),
     )
