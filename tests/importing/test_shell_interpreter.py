@@ -187,3 +187,19 @@ def test_variables_have_the_scope_and_value_that_bash_gives_them(script, expecte
 )
 def test_arithmetic_that_cannot_be_evaluated_leaves_its_variable_unknown(expression):
     assert is_unknown(interpret_script(f"A=2; (({expression}))").variables["A"])
+
+
+@pytest.mark.parametrize(
+    ("probe", "tp_size"),
+    [
+        ("python3 -c 'import torch_npu' 2>/dev/null", "2"),
+        ("command -v npu-smi >/dev/null 2>&1", "2"),
+        ("python3 -c 'import other'", None),
+    ],
+)
+def test_script_that_probes_for_npus_takes_its_gpu_branch(probe, tp_size):
+    script = (
+        f"KIND=${{KIND:-$({probe} && echo npu || echo gpu)}}\n"
+        "case $KIND in npu) TP=4 ;; gpu) TP=2 ;; esac"
+    )
+    assert interpret_script(script).variables.get("TP") == tp_size

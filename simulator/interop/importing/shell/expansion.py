@@ -28,6 +28,10 @@ _COUNT_ITEMS = re.compile(
     r"tr(-s)?,(n|)\|wc-[lw]|awk-F,\{printNF\}|seds/,//g\|wc-w|grep-o\[0-9\]\+\|wc-l"
 )
 """Pipelines that count the items of a comma-separated list, without quotes and spaces."""
+_NPU_PROBE = re.compile(
+    r"""python[\d.]* -c ['"]import torch_npu['"]|(command -v |which )?npu-smi"""
+)
+"""Commands that succeed only on Ascend NPUs. A script for both is imported as it runs on GPUs."""
 
 ShellVariables = dict[str, str | list[str]]
 
@@ -220,6 +224,8 @@ def _command_output(command: str, variables: ShellVariables, depth: int, source:
             is_literal = tokens[1].kind == "quoted document"
             output = text if is_literal else expand_here_document(text, variables)
         case ["echo", word]:
+            output = expand_text(word, variables, depth + 1)
+        case [*probe, "&&", "echo", _, "||", "echo", word] if _NPU_PROBE.match(" ".join(probe)):
             output = expand_text(word, variables, depth + 1)
         case ["basename", word]:
             output = expand_text(word, variables, depth + 1).rstrip("/").rpartition("/")[2]
