@@ -68,6 +68,7 @@ _MODEL_TYPE_ALIASES = {
     "RefinedWeb": "falcon",
     "RefinedWebModel": "falcon",
     "falcon_mamba": "mamba",
+    "glm4_moe_lite": "deepseek_v3",
     "kimi_k3": "kimi_linear",
     "qwen2_5": "qwen2",
     "step3p7": "step3p5",

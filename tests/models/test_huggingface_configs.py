@@ -222,8 +222,11 @@ def test_arbitrary_config_value_gives_a_model_or_an_error_naming_the_plan_key(na
     assert _build_outcome(text).startswith(("a network", "file: the file: ", "sequence_length: "))
 
 
-def test_model_type_alias_gives_the_same_parameters():
-    type_keys = {"model_type": "kimi_k2", "architectures": ["DeepseekV3ForCausalLM"]}
+@pytest.mark.parametrize(
+    ("model_type", "name"), [("kimi_k2", "DeepseekV3"), ("glm4_moe_lite", "Glm4MoeLite")]
+)
+def test_model_type_alias_gives_the_same_parameters(model_type, name):
+    type_keys = {"model_type": model_type, "architectures": [f"{name}ForCausalLM"]}
     model = build_from_config(_config_text("deepseek-v3", **type_keys), {"sequence_length": 512})
     assert model.parameters == CHECKPOINT_PARAMETERS["deepseek-v3"]
 
