@@ -1,5 +1,6 @@
 """`import` reads the RL jobs of verl, NeMo-RL and TRL."""
 
+import json
 import pprint
 
 import pytest
@@ -234,6 +235,61 @@ def test_nemo_rl_command_overrides_a_config_that_inherits(tmp_path):
         assert (rollout.gpus, plan.world_size, rollout.max_staleness) == (8, 16, 2)
         assert (rollout.tensor, rollout.memory_fraction, rollout.cuda_graph) == (4, None, True)
         assert (plan.batch.max_tokens, plan.parallelism.stages) == (4096, (6, 8, 8, 6))
+
+
+def import_nemo_rl(folder, policy, *overrides):
+    (folder / "base.yaml").write_text(NEMO_BASE)
+    text = yaml.safe_dump({"defaults": "base.yaml", "grpo": {}, "policy": policy})
+    return run_import(folder, "child.yaml", text, *overrides).plan
+
+
+def test_uneven_stages_count_the_layers_of_a_config_json(tmp_path):
+    config = {
+        "model_type": "llama",
+        "num_hidden_layers": 7,
+        "hidden_size": 256,
+        "intermediate_size": 512,
+        "num_attention_heads": 4,
+        "vocab_size": 1024,
+    }
+    (tmp_path / "config.json").write_text(json.dumps(config))
+    layout = {"pipeline_model_parallel_size": 2, "num_layers_in_first_pipeline_stage": 2}
+    policy = {"model_name": str(tmp_path), "megatron_cfg": {"enabled": True, **layout}}
+    assert import_nemo_rl(tmp_path, policy).parallelism.stages == (2, 5)
+
+
+@pytest.mark.parametrize(
+    ("name", "kwargs", "expected"),
+    [
+        ("torch.optim.AdamW", {}, ("adam", True)),
+        ("torch.optim.AdamW", {"foreach": False}, ("adam", False)),
+        ("torch.optim.AdamW", {"fused": True}, ("adam", False)),
+        (
+            "transformer_engine.pytorch.optimizers.FusedAdam",
+            {"exp_avg_dtype": "torch.bfloat16", "exp_avg_sq_dtype": "torch.bfloat16"},
+            ("adam-bf16", False),
+        ),
+    ],
+)
+def test_nemo_rl_dtensor_optimizer_is_read(tmp_path, name, kwargs, expected):
+    training = import_nemo_rl(tmp_path, {"optimizer": {"name": name, "kwargs": kwargs}}).training
+    assert (training.optimizer, training.foreach) == expected
+
+
+@pytest.mark.parametrize(("engine", "tp_size"), [({}, 4), ({"tensor_model_parallel_size": 2}, 2)])
+def test_nemo_rl_megatron_engine_defaults_to_the_trainers_layout(tmp_path, engine, tp_size):
+    policy = {
+        "megatron_cfg": {"enabled": True, "tensor_model_parallel_size": 4},
+        "generation": {"backend": "megatron", "mcore_generation_config": engine},
+    }
+    assert import_nemo_rl(tmp_path, policy).rollout.tensor == tp_size
+
+
+@pytest.mark.parametrize("num_layers", [0, 2])
+def test_nemo_rl_mtp_layers_get_a_warning(tmp_path, num_layers):
+    policy = {"megatron_cfg": {"enabled": True, "mtp_num_layers": num_layers}}
+    dropped = import_nemo_rl(tmp_path, policy).imported.dropped
+    assert any("MTP" in entry.reason for entry in dropped) == bool(num_layers)
 
 
 def test_nemo_rl_parent_can_be_passed_and_is_required(tmp_path):

@@ -165,8 +165,10 @@ class PlanBuilder:
 
     def _build_shape(self) -> TransformerShape | None:
         """Return the shape of the plan's model; None if it is no transformer, or is invalid."""
+        # A config.json needs a length, which an RL plan leaves to its rollout.
+        keys: dict[str, Any] = {"sequence_length": 1, **self.to_mapping().get("model", {})}
         try:
-            section = ModelSection(**self.to_mapping().get("model", {}))
+            section = ModelSection(**keys)
             return None if any(check_model(section)) else build_model(section).shape
         except (ValueError, RehearsalError):  # validation explains it
             return None

@@ -25,6 +25,9 @@ _UNMODELLED_PATTERNS: Mapping[str, str] = {
         "*mtp.enable_rollout *speculative_config.method policy.draft.enabled"
         " sglang_speculative_algorithm"
     ),
+    "the training of MTP layers is not imported; see model.mtp_layers": (
+        "*.mtp_num_layers *mtp.enable_train"
+    ),
     "the teacher of on-policy distillation is not modelled": "distillation.enabled use_opd",
     "in the plan, the trainer's GPUs do not help to generate": (
         "*hybrid_rollout.enable_switch *use_dynamic_resource_scheduling"

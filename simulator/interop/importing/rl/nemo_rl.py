@@ -152,6 +152,18 @@ def _read_dtensor(settings: OmegaConfSettings, builder: PlanBuilder) -> None:
     if settings.get_bool(NEMO_RL_OPTIONS["training.offload_parameters"]):
         builder.set("training.offload", True)
         builder.set("training.offload_parameters", True)
+    _read_dtensor_optimizer(settings, builder)
+
+
+def _read_dtensor_optimizer(settings: OmegaConfSettings, builder: PlanBuilder) -> None:
+    prefix = "policy.optimizer.kwargs."
+    is_fused_class = settings.get_text("policy.optimizer.name").endswith("fusedadam")
+    is_fused = settings.get_bool(f"{prefix}fused") or is_fused_class
+    if settings.get_bool(f"{prefix}foreach") is False or is_fused:
+        builder.set("training.foreach", False)
+    dtypes = [settings.get_text(f"{prefix}{name}_dtype") for name in ("exp_avg", "exp_avg_sq")]
+    if all(dtype.endswith("16") for dtype in dtypes):
+        builder.set("training.optimizer", "adam-bf16")
 
 
 def _read_megatron(settings: OmegaConfSettings, builder: PlanBuilder) -> None:
@@ -190,8 +202,21 @@ def _read_engine(options: ToolOptions) -> None:
         options.builder.warn(settings.describe(name), "modelled as vLLM")
         # The config still inherits vLLM's settings, which then have no effect.
         values = {k: v for k, v in settings.values.items() if k.startswith(GENERATION + backend)}
+        if backend == "megatron":
+            values |= _read_megatron_engine_layout(settings)
         options = ToolOptions(TrackedSettings(values), NEMO_RL, options.builder)
     generators.read_engine(options)
+
+
+def _read_megatron_engine_layout(settings: OmegaConfSettings) -> dict[str, int | None]:
+    """Return the parallel sizes of Megatron's engine as vLLM's. They default to the trainer's."""
+    keys = {"tensor": "rollout.tensor", "expert": "rollout.expert", "pipeline": "engine_pp_size"}
+    sizes = {}
+    for axis, key in keys.items():
+        field = f"{axis}_model_parallel_size"
+        own_size = settings.get_int(f"{GENERATION}mcore_generation_config.{field}")
+        sizes[NEMO_RL_OPTIONS[key]] = own_size or settings.get_int(MEGATRON + field)
+    return sizes
 
 
 def _read_placement(options: ToolOptions, table: str) -> None:
