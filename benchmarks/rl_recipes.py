@@ -2,7 +2,8 @@
 
 Their authors run these jobs, so each OOM needs an explanation. A verl script names its GPU in a
 comment, and a NeMo-RL recipe by the test suite that lists it. verl's `examples/tuning` is left out,
-because the memory model was developed on it. Mean lengths are the importer's guesses.
+because the memory model was developed on it. Mean lengths are the importer's guesses. A model that
+is not in the catalogue needs its config.json from the Hugging Face Hub or its cache.
 
     python benchmarks/rl_recipes.py --verl CHECKOUT --nemo-rl CHECKOUT [--match TEXT]
 """
@@ -17,6 +18,7 @@ from pathlib import Path
 from typing import NamedTuple
 
 from rehearsal import PlanError, import_plan
+from rehearsal.simulator.interop.importing.value_parsing import match_first
 from rehearsal.simulator.prediction.resolve import resolve_plan
 from rehearsal.simulator.prediction.rollout.memory import find_rollout_memory
 
@@ -28,6 +30,8 @@ RL_TEST = re.compile(
     r"^tests/test_suites/(\S+/(?:vlm_)?(?:grpo|dapo|gdpo|ppo|prorl)\S*)\.sh", re.MULTILINE
 )
 VERDICTS = {"yes": "fits", "close": "OOM risk", "no": "OOM"}
+LOCAL_CHECKPOINTS = {"deepseek-v3|dsv3": "deepseek-v3", "qwen3_5_35b": "Qwen/Qwen3.5-35B-A3B"}
+"""The models of the recipes that leave the checkpoint to the user, by file name pattern."""
 
 
 class Recipe(NamedTuple):
@@ -57,8 +61,8 @@ def list_nemo_rl_recipes(checkout: Path) -> Iterator[Recipe]:
 def judge(recipe: Recipe) -> tuple[str, str]:
     """Return a recipe's verdict and its peaks, without simulating a step."""
     overrides = [f"cluster.device={recipe.gpu}"]
-    if "deepseek-v3" in recipe.path.name:  # these configs leave the checkpoint to the user
-        overrides.append("model.name=deepseek-v3")
+    if model := match_first(LOCAL_CHECKPOINTS, recipe.path.name):
+        overrides.append(f"model.name={model}")
     try:
         plan = resolve_plan(import_plan(recipe.path, overrides).plan)
     except PlanError as error:
