@@ -119,7 +119,7 @@ def test_imported_job_gives_its_verdict_first_and_its_guesses_by_effect(tmp_path
     sizes = [abs(log(guess.time_ratio)) for guess in guesses]
 
     assert len(text.partition("fits:")[0].split()) <= 70
-    assert len(guesses) == 8
+    assert len(guesses) == 10
     assert sizes == sorted(sizes, reverse=True)
     assert find_assumption(result, "rollout.response_length") in select_leading(result)
     assert "max_sequences (no effect)" in text

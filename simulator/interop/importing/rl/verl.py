@@ -267,16 +267,13 @@ def _read_fsdp_precision(options: ToolOptions) -> None:
 
 
 def _read_reduction(options: ToolOptions) -> None:
-    """Read when FSDP reduces gradients, or warn if that depends on the unknown release."""
+    """Read when FSDP reduces gradients, or guess if that depends on the unknown release."""
     key = "parallelism.reduce_each=false"
     if options.is_stated(key):
         options.set(key, not options.get_bool(key))
     elif options.find_earlier(lambda record: record.get_default(key)):
-        remark = (
-            "the job names no version; only verl-0.9.0 keeps whole gradients on each GPU"
-            " (reduce_each = false)"
-        )
-        options.builder.guess("training.tool", options.tool.name, remark)
+        remark = "the job names no version; only verl-0.9.0 keeps whole gradients on each GPU"
+        options.builder.guess("parallelism.reduce_each", True, remark)
 
 
 def _read_megatron(options: ToolOptions) -> None:
