@@ -53,6 +53,9 @@ def lower_scoring_pass(
 
     The policy also computes the entropy.
     """
+    if role == "critic":  # its plan trains, but scoring runs no checkpoint hooks
+        sections = {"parallelism": plan.parallelism.with_derived(recompute="none")}
+        plan = replace(plan, source=plan.source.model_copy(update=sections))
     job, pp_size = _partition_role(plan, role), plan.parallelism.pipeline
     per_microbatch = plan.batch.micro * plan.parallelism.data * sequences_per_sample(plan.training)
     # Every schedule accepts a multiple of twice the pipeline's depth.

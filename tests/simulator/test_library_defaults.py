@@ -180,7 +180,10 @@ def test_deepspeed_zero3_has_over_three_times_the_host_overhead_of_zero2(device)
         for stage in (2, 3)
     )
 
-    assert zero3.profile.host_forward > 3 * zero2.profile.host_forward
+    def host_time(job):
+        return job.cost_model.sequence_timing(job.stages[0].sequences["F"]).host_time
+
+    assert host_time(zero3) > 3 * host_time(zero2)
 
 
 @pytest.mark.parametrize(("model", "prefetch"), [("llama2-7b", 1), ("gpt3-175b", 0)])

@@ -129,3 +129,10 @@ def test_search_estimates_a_host_bound_step_like_the_prediction(library, changes
     estimate = LayoutEstimator(space)(get_layout(plan.source))
     assert estimate.time > 2 * step_time_at(plan, NO_CALLS)
     assert estimate.time == pytest.approx(step_time_at(plan, {}), rel=0.15)
+
+
+@pytest.mark.slow
+def test_a_posted_zero_3_run_with_looped_experts_takes_about_166_seconds():
+    model = {"model.name": "qwen3-30b-a3b", "model.layers": 48, "training.grouped_gemm": "loop"}
+    job = ZERO_3 | {"batch.global": 32, "parallelism.recompute": "full"}
+    assert step_time("deepspeed", model | job) == pytest.approx(166, rel=0.35)

@@ -187,7 +187,8 @@ def test_a_scoring_pass_takes_about_a_third_of_an_update_and_less_memory(layout)
     )
     assert critic < reference < policy  # logits, and then their entropy
     policy_update = passes.simulate_update(plan, "policy").step_time
-    assert 0.2 < reference / policy_update < 0.5
+    # ZeRO-3's hooks take longer in the forward than in the backward pass.
+    assert 0.2 < reference / policy_update < (0.6 if layout == "ZeRO-3" else 0.5)
     assert passes.simulate_update(plan, "critic").step_time < policy_update
     # A longer pass fills its pipeline only once.
     assert 8 < passes.time_scoring_pass(plan, "reference", 640) / reference < 10.01

@@ -1,0 +1,41 @@
+"""The program that measures the host time of library calls, and the constants that it wrote."""
+
+import pytest
+
+from rehearsal.calibration.host_time import files
+from rehearsal.calibration.host_time.__main__ import main
+from rehearsal.calibration.host_time.configurations import FITTED, HELD_OUT, Configuration
+from rehearsal.calibration.host_time.fit import compute_errors, fit_call_costs, predict_python_times
+from rehearsal.simulator.pricing.library_host import load_call_costs
+
+
+@pytest.mark.parametrize("name", HELD_OUT)
+def test_host_time_of_a_held_out_block_is_within_25_percent(name):
+    training_error, *_ = compute_errors(name, files.read_block_times(), load_call_costs())
+    assert abs(training_error) < 0.25
+
+
+@pytest.mark.slow
+def test_the_stored_costs_follow_from_the_fitted_blocks_alone():
+    measured = {
+        name: times for name, times in files.read_block_times().items() if name not in HELD_OUT
+    }
+    costs = fit_call_costs(measured)
+    assert costs.keys() == load_call_costs().keys()
+    for name in FITTED:
+        stored = predict_python_times(name, load_call_costs())
+        assert predict_python_times(name, costs) == pytest.approx(stored, rel=0.1), name
+
+
+@pytest.mark.parametrize(
+    "name", ["", "transformers", "torchtitan llama lora", "transformers llama x"]
+)
+def test_an_unsupported_configuration_is_rejected(name):
+    with pytest.raises(ValueError, match="not a configuration"):
+        Configuration.parse(name)
+
+
+def test_measuring_without_a_library_names_it(monkeypatch, capsys):
+    monkeypatch.setattr(files, "_LIBRARIES", ("absent-library",))
+    assert main(["--measure", "--dry-run"]) == 2
+    assert "absent-library" in capsys.readouterr().err
