@@ -164,14 +164,14 @@ def _get_modules(plan: ResolvedPlan, layer: Layer) -> _BlockModules:
 def _count_modules(layer: Layer) -> _BlockModules:
     owners = [op for op in (*layer.operators, *layer.frozen_operators) if op.parameters]
     linears = [op for op in owners if isinstance(op, Linear)]
+    num_experts = max((op.num_experts for op in owners if isinstance(op, ExpertLinear)), default=0)
     return _BlockModules(
         modules=sum(map(_count_projections, owners)),
         parameters=sum(
             _count_projections(op) * len(operator_parameter_shapes(op)) for op in owners
         ),
         tp_linears=sum(_count_projections(op) for op in linears if op.split is not Split.NONE),
-        expert_linears=3
-        * max((op.num_experts for op in owners if isinstance(op, ExpertLinear)), default=0),
+        expert_linears=3 * num_experts,
         adapters=sum(map(is_lora_a, linears)),
         has_head_norms=any(op.name == "head norms" for op in layer.operators),
     )

@@ -208,7 +208,7 @@ def _read_engine(options: ToolOptions) -> None:
     generators.read_engine(options)
 
 
-def _read_megatron_engine_layout(settings: OmegaConfSettings) -> dict[str, int | None]:
+def _read_megatron_engine_layout(settings: TrackedSettings) -> dict[str, int | None]:
     """Return the parallel sizes of Megatron's engine as vLLM's. They default to the trainer's."""
     keys = {"tensor": "rollout.tensor", "expert": "rollout.expert", "pipeline": "engine_pp_size"}
     sizes = {}
