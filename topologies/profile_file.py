@@ -200,6 +200,11 @@ def _explicit_profile_fields(keys: ProfileKeys) -> dict[str, Any]:
     }
     if keys.calibration and keys.format < RUNS_PROFILE_FORMAT_VERSION:
         values["parameters"] = {**_EARLIER_HOST_MODEL, **keys.parameters}
+        if wake_time := keys.parameters.get("software.generator_wake"):  # it was not per byte
+            values["parameters"] |= {
+                "software.generator_wake": 0.0,
+                "software.fixed_wake": wake_time,
+            }
     return {name: value for name, value in values.items() if value is not None}
 
 

@@ -189,3 +189,12 @@ def test_a_step_time_in_the_wrong_unit_gives_a_warning_and_a_valid_profile(tmp_p
     assert "Warning: run 1 takes" in calibration.text()
     low, high = predict(with_profile(ONE_NODE_PLAN, tmp_path / "site.toml")).interval_s
     assert 0 < low < high
+
+
+def test_rl_profile_of_format_3_still_predicts_its_run_and_its_weight_sync():
+    # Its wake time is a constant, which later formats scale with the size of the weights.
+    path = Path(__file__).with_name("rl-format-3.toml")
+    (run,) = tomllib.loads(path.read_text("utf-8"))["calibration"]["rl_runs"]
+    result = predict(with_profile(Plan.from_mapping(tomllib.loads(run["plan"])), path))
+    assert result.step_time_s == pytest.approx(run["step_time_s"], rel=0.05)
+    assert result.rollout.phases.weight_sync_s == pytest.approx(10.4, rel=0.1)  # as when written
