@@ -68,7 +68,7 @@ def calibrated_bounds(
         low, high = _mixture_bounds(
             shifts, [scenario.weight for scenario in runs.scenarios], low, high
         )
-    return exp(low) - 1, exp(high) - 1
+    return max(exp(low) - 1, _MIN_BOUND), exp(high) - 1
 
 
 def _linear_shift(factors: ParameterValues, sensitivities: Mapping[str, Ratio]) -> Ratio | None:
