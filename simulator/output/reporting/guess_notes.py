@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from typing import Any
 
+from rehearsal.simulator.planning.calibrated_settings import get_calibrated_settings
 from rehearsal.simulator.planning.guesses import FAST_ETHERNET, LINK_KEY, NICS_KEY, SLOW_ETHERNET
 from rehearsal.simulator.planning.plan import Plan
 from rehearsal.simulator.planning.text.toml_writer import toml_comment
@@ -26,6 +27,7 @@ def describe_guesses(*plans: Plan) -> list[str]:
 
 def _describe_dropped_settings(plan: Plan) -> list[str]:
     guessed_keys = {guess.key for guess in iter_guesses(plan)}
+    guessed_keys |= get_calibrated_settings(dict(plan)).keys()
     # Comments have no control characters, which a terminal would interpret.
     return [
         toml_comment(f"not in the plan: {_shorten(entry.setting)}: {entry.reason}")[2:]
