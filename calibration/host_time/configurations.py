@@ -120,8 +120,10 @@ def draw_configurations(seed: int, excluded: Collection[str]) -> tuple[str, ...]
     return tuple(generator.sample([name for name in names if name not in excluded], 10))
 
 
-_DRAWN = draw_configurations(2, FITTED + draw_configurations(1, FITTED))
+_SEEN = FITTED + draw_configurations(1, FITTED)
+_DRAWN = draw_configurations(2, _SEEN)
+_DRAWN += draw_configurations(3, _SEEN + _DRAWN)  # to replace those that fail
 # Under torch 2.13, AOTAutograd fails on torchtitan 0.2's checkpointed TP blocks.
 _FAILING = {"sp", "non-reentrant", "compiled"}
-HELD_OUT = tuple(name for name in _DRAWN if not _FAILING.issubset(name.split()))
+HELD_OUT = tuple(name for name in _DRAWN if not _FAILING.issubset(name.split()))[:10]
 """The configurations that only test the constants. Draw new ones after a change of the model."""
