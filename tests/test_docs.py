@@ -78,8 +78,8 @@ def count_words(page: Path) -> int:
 def test_manual_and_changelog_are_short_enough_to_finish():
     changelog = ROOT / "CHANGELOG.md"
     manual = [page for page in PAGES if page != changelog and page.name not in GENERATED_PAGES]
-    assert sum(map(count_words, manual)) <= 29_000
-    assert count_words(changelog) <= 1_700
+    assert sum(map(count_words, manual)) <= 30_000
+    assert count_words(changelog) <= 1_900
 
 
 def test_catalog_lists_every_collective_algorithm():

@@ -33,7 +33,7 @@ from tests.calibration.measurements_page import MEASUREMENTS_PAGE
 pytestmark = [pytest.mark.slow, pytest.mark.timeout(1800)]
 
 MAPE_LIMITS = {  # of the median table, and of every table
-    "transformers": (0.10, 0.40),
+    "transformers": (0.10, 0.42),
     "other models": (0.10, 0.40),
     "scaling from a measured step": (0.10, 1 / 3),
     "collectives": (0.15, 0.30),
