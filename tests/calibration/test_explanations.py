@@ -102,7 +102,7 @@ def test_tcp_fallback_is_named_with_its_plan_keys_and_not_learnt(site):
 
 @pytest.mark.slow
 def test_a_slow_run_with_offloading_does_not_condemn_the_gpu(site):
-    calibration = calibrate([(OFFLOAD_PLAN, "1.9 s")])
+    calibration = calibrate([(OFFLOAD_PLAN, 1.35 * step_time(OFFLOAD_PLAN))])
     calibration.save(site)
     assert {"none", "cpu_optimizer", "host", "input_stalls"} <= set(causes(calibration))
     weights = [explanation.weight for explanation in calibration.explanations]

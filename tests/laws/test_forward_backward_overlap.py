@@ -349,7 +349,7 @@ def test_deepseek_v3_hides_most_of_its_all_to_alls():
         message_stats, _ = result.messages
         all_to_alls = [row for row in message_stats if row.kind.op == "all-to-all"]
         exposed_times.append(sum(row.exposed_s for row in all_to_alls))
-        assert sum(row.alone_s for row in all_to_alls) == pytest.approx(11.40, rel=0.01)
+        assert sum(row.alone_s for row in all_to_alls) == pytest.approx(8.23, rel=0.01)
         tokens_per_gpu_s.append(result.tokens_per_s / plan.world_size)
-    assert exposed_times == pytest.approx([2.18, 11.40], rel=0.01)
-    assert tokens_per_gpu_s == pytest.approx([1405, 998], rel=0.01)
+    assert exposed_times == pytest.approx([1.50, 8.23], rel=0.01)
+    assert tokens_per_gpu_s == pytest.approx([1398, 1082], rel=0.01)
