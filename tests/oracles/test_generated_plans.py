@@ -9,8 +9,8 @@ import pytest
 from tests.oracles import bounds
 from tests.oracles.__main__ import check_seed, format_failure, main
 from tests.oracles.physical_laws import PlanCase, find_violations
+from tests.oracles.plan_features import FEATURES
 from tests.oracles.plan_generator import (
-    FEATURES,
     FIRST_CPU_SEED,
     IMPOSSIBLE_PAIRS,
     MAJOR_PAIRS,
