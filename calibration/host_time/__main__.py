@@ -4,6 +4,9 @@
 
 needs no GPU and takes about ten CPU minutes. It needs transformers, PEFT, a C++ compiler and the
 libraries of `tests/exporting/libraries.txt`. Without `--measure`, the stored times are fitted.
+
+Use an idle machine: other load slows the wrappers more than the plain block. A run measures the
+ZeRO-3 of the installed DeepSpeed, so repeat it under release 0.18 with `--only zero3`.
 """
 
 from __future__ import annotations
@@ -14,7 +17,11 @@ from collections.abc import Sequence
 import click
 
 from rehearsal.calibration.command_runner import run_program
-from rehearsal.calibration.host_time.configurations import FITTED, HELD_OUT
+from rehearsal.calibration.host_time.configurations import (
+    FITTED,
+    HELD_OUT,
+    ZERO_3_LIBRARIES,
+)
 from rehearsal.calibration.host_time.files import (
     find_library_versions,
     read_block_times,
@@ -23,23 +30,34 @@ from rehearsal.calibration.host_time.files import (
 )
 from rehearsal.calibration.host_time.fit import compute_errors, fit_call_costs, scale_to_gpu_host
 
+_NAMES = (*FITTED, *HELD_OUT)
+
 
 @click.command("host_time")
 @click.option("--measure", is_flag=True, help="Time the libraries on this CPU first.")
+@click.option(
+    "--only", default="", metavar="TEXT", help="Time only blocks with this in their name."
+)
 @click.option("--rounds", type=click.IntRange(min=5), default=30, help="Timed steps per model.")
 @click.option("--dry-run", is_flag=True, help="Print the errors and write nothing.")
-def _host_time_command(measure: bool, rounds: int, dry_run: bool) -> None:
+def _host_time_command(measure: bool, only: str, rounds: int, dry_run: bool) -> None:
     """Fit the host time of library calls, and print the error of each measured block."""
-    measured = dict(read_block_times())
+    measured = {name: times for name, times in read_block_times().items() if name in _NAMES}
     if measure:
         versions = find_library_versions()
         from rehearsal.calibration.host_time.timing import measure_blocks  # noqa: PLC0415 - torch
 
-        for name, times, unit in measure_blocks((*FITTED, *HELD_OUT), rounds):
+        absent = {
+            variant for variant, library in ZERO_3_LIBRARIES.items() if library not in versions
+        }
+        selected = [name for name in _NAMES if only in name and absent.isdisjoint(name.split())]
+        for name, times, unit in measure_blocks(selected, rounds):
             click.echo(f"{name}: {times} x {1e3 * unit:.2f} ms", err=True)
             measured[name] = times
-        if not dry_run:
-            write_block_times(measured, versions)
+            if not dry_run:
+                write_block_times(measured, versions)
+    if missing := [name for name in _NAMES if name not in measured]:
+        raise click.UsageError(f"these blocks still need --measure: {', '.join(missing)}")
     costs = fit_call_costs(measured)
     if not dry_run:
         write_call_costs(costs)

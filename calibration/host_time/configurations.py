@@ -3,15 +3,16 @@
 from __future__ import annotations
 
 import random
-from collections.abc import Collection
 from itertools import product
 from typing import NamedTuple
 
+ZERO_3_LIBRARIES = {"zero3": "deepspeed", "zero3-0.20": "deepspeed-0.20"}
+"""The library record of each variant of ZeRO-3."""
 _CHOICES = {
     "library": ("transformers", "torchtitan"),
     "model": ("llama", "qwen2", "qwen3", "qwen3_moe"),
     "tensor": ("", "tp", "tp-plan", "sp"),
-    "sharding": ("", "fsdp1", "fsdp2", "fsdp2-no-reshard", "zero3"),
+    "sharding": ("", "fsdp1", "fsdp2", "fsdp2-no-reshard", *ZERO_3_LIBRARIES),
     "checkpointing": ("", "reentrant", "non-reentrant", "selective"),
     "adapters": ("", "lora"),
     "compiler": ("", "compiled"),
@@ -57,10 +58,10 @@ class Configuration(NamedTuple):
     @property
     def is_supported(self) -> bool:
         """Whether the library offers this combination, and it runs on a fake process group."""
-        is_moe, has_fsdp2_or_none = (
-            self.model == "qwen3_moe",
-            self.sharding not in {"fsdp1", "zero3"},
-        )
+        is_moe = self.model == "qwen3_moe"
+        has_fsdp2_or_none = self.sharding not in {"fsdp1", *ZERO_3_LIBRARIES}
+        if self.compiler and self.tensor and self.checkpointing:
+            return False  # under torch 2.13, AOTAutograd fails on these blocks of torchtitan 0.2
         if not self.model or (is_moe and (self.tensor or self.adapters or self.compiler)):
             return False
         if self.library == "torchtitan":
@@ -92,6 +93,9 @@ FITTED = (
     "transformers llama zero3",
     "transformers llama zero3 lora",
     "transformers llama zero3 reentrant",
+    "transformers llama zero3-0.20",
+    "transformers llama zero3-0.20 lora",
+    "transformers llama zero3-0.20 reentrant",
     "transformers llama reentrant",
     "transformers llama non-reentrant",
     "transformers qwen3 non-reentrant",
@@ -112,18 +116,13 @@ FITTED = (
 """The configurations that the constants are fitted to."""
 
 
-def draw_configurations(seed: int, excluded: Collection[str]) -> tuple[str, ...]:
-    """Draw the names of ten supported configurations."""
+def draw_configurations(seed: int) -> tuple[str, ...]:
+    """Draw the names of ten supported configurations that are not fitted."""
     configurations = map(Configuration._make, product(*_CHOICES.values()))
     names = [each.name for each in configurations if each.is_supported]
     generator = random.Random(seed)  # noqa: S311 - a reproducible draw
-    return tuple(generator.sample([name for name in names if name not in excluded], 10))
+    return tuple(generator.sample([name for name in names if name not in FITTED], 10))
 
 
-_SEEN = FITTED + draw_configurations(1, FITTED)
-_DRAWN = draw_configurations(2, _SEEN)
-_DRAWN += draw_configurations(3, _SEEN + _DRAWN)  # to replace those that fail
-# Under torch 2.13, AOTAutograd fails on torchtitan 0.2's checkpointed TP blocks.
-_FAILING = {"sp", "non-reentrant", "compiled"}
-HELD_OUT = tuple(name for name in _DRAWN if not _FAILING.issubset(name.split()))[:10]
+HELD_OUT = draw_configurations(seed=4)
 """The configurations that only test the constants. Draw new ones after a change of the model."""

@@ -15,7 +15,12 @@ import numpy as np
 from numpy.typing import NDArray
 from scipy.optimize import nnls
 
-from rehearsal.calibration.host_time.configurations import FITTED, PLAIN, Configuration
+from rehearsal.calibration.host_time.configurations import (
+    FITTED,
+    PLAIN,
+    ZERO_3_LIBRARIES,
+    Configuration,
+)
 from rehearsal.simulator.lowering.layers.layer_passes import LayerPasses
 from rehearsal.simulator.lowering.stage_lowering import lower_layer
 from rehearsal.simulator.planning.plan import Plan
@@ -56,9 +61,9 @@ def build_plan(configuration: Configuration) -> Plan:
     }
     library = "torchtitan-compiled" if configuration.compiler else "torchtitan"
     if configuration.library == "transformers":
-        library = "deepspeed" if sharding == "zero3" else "hf-fsdp"
+        library = ZERO_3_LIBRARIES.get(sharding, "hf-fsdp")
         # A plan cannot say that ZeRO-3 runs with non-reentrant checkpointing.
-        parallelism["recompute_stops"] = checkpointing == "non-reentrant" and sharding != "zero3"
+        parallelism["recompute_stops"] = checkpointing == "non-reentrant" and library == "hf-fsdp"
     if configuration.adapters:
         model["adapter_rank"] = 8
     return Plan.model_validate(

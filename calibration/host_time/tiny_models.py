@@ -17,7 +17,7 @@ from torch.distributed.fsdp.wrap import ModuleWrapPolicy
 from torch.distributed.tensor.parallel import ColwiseParallel, RowwiseParallel, parallelize_module
 from torch.testing._internal.distributed.fake_pg import FakeStore
 
-from rehearsal.calibration.host_time.configurations import Configuration
+from rehearsal.calibration.host_time.configurations import ZERO_3_LIBRARIES, Configuration
 from rehearsal.calibration.host_time.cpu_substitutes import substitute_gpu_kernels
 
 _TP_SIZE, _DP_SIZE = 2, 2
@@ -40,6 +40,7 @@ def fake_mesh() -> Iterator[Any]:
     """Yield a device mesh of a fake process group, with the dimensions `dp` and `tp`."""
     world_size = _DP_SIZE * _TP_SIZE
     variables = {"DS_ACCELERATOR": "cpu", "LOCAL_RANK": "0", "WORLD_SIZE": str(world_size)}
+    variables["LOCAL_SIZE"] = str(world_size)  # or DeepSpeed runs numactl for every reduction
     dist.init_process_group("fake", store=FakeStore(), rank=0, world_size=world_size)
     try:
         # oneDNN takes longer to set up a tiny GEMM than Python takes to call it.
@@ -56,7 +57,7 @@ def build_tiny_model(configuration: Configuration, num_blocks: int, mesh: Any) -
         model = _build_torchtitan(configuration, num_blocks, mesh)
         return TinyModel(lambda: torch.sum(model(tokens)))
     model = _build_transformers(configuration, num_blocks, mesh)
-    if configuration.sharding == "zero3":
+    if configuration.sharding in ZERO_3_LIBRARIES:
         return _wrap_in_zero_3(model, tokens)
     return TinyModel(lambda: torch.sum(model(input_ids=tokens).logits))
 

@@ -2,7 +2,7 @@
 
 import pytest
 
-from rehearsal import simulate
+from rehearsal import Plan, export_plan, simulate
 from tests.importing.helpers import has_warning, import_files
 
 ACTOR, ROLLOUT = "actor_rollout_ref.actor.", "actor_rollout_ref.rollout."
@@ -124,3 +124,31 @@ def test_transformers_4_runs_experts_in_a_loop(pin, expected, tmp_path):
     imported = import_script(tmp_path, f"pip install 'transformers{pin}'", MOE_SFT)
     assert imported.plan.training.grouped_gemm == expected
     assert has_warning(imported, "no version of transformers") == (expected is None)
+
+
+@pytest.mark.parametrize(
+    ("pin", "library"),
+    [
+        ("", "deepspeed"),
+        ("==0.19.0", "deepspeed"),
+        (">=0.16", "deepspeed"),
+        (">=0.19.1", "deepspeed-0.20"),
+    ],
+)
+def test_a_pin_selects_the_release_of_deepspeed(pin, library, tmp_path):
+    plan = import_script(tmp_path, f"pip install 'deepspeed{pin}'", MOE_SFT).plan
+    assert (plan.training.library, plan.training.tool) == (library, "llama-factory")
+
+
+def test_the_release_of_deepspeed_survives_an_export(tmp_path):
+    plan = Plan(
+        model="qwen3-8b",
+        global_=8,
+        micro=1,
+        zero=3,
+        library="deepspeed-0.20",
+        gpu="h100",
+        gpus_per_node=8,
+    )
+    imported = import_files(tmp_path, {"ds.json": export_plan(plan)}, "model.name=qwen3-8b").plan
+    assert imported.training.library == "deepspeed-0.20"

@@ -136,3 +136,9 @@ def test_a_posted_zero_3_run_with_looped_experts_takes_about_166_seconds():
     model = {"model.name": "qwen3-30b-a3b", "model.layers": 48, "training.grouped_gemm": "loop"}
     job = ZERO_3 | {"batch.global": 32, "parallelism.recompute": "full"}
     assert step_time("deepspeed", model | job) == pytest.approx(166, rel=0.35)
+
+
+def test_deepspeed_0_20_differs_only_in_its_slower_zero_3_hooks():
+    assert step_time("deepspeed-0.20", {}) == step_time("deepspeed", {})
+    ratio = block_host_time("deepspeed-0.20", ZERO_3) / block_host_time("deepspeed", ZERO_3)
+    assert 1.2 < ratio < 1.5

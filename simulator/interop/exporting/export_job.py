@@ -145,6 +145,9 @@ class ExportJob:
             lines += wrap(f"Layers per stage: {counts}.", _COMMENT_WIDTH)
         lines += [*self._site_comments(), *self.notes]
         unapplied_values = {key: self.get_value(key) for key in self._unapplied_keys()}
+        successors = {record.successor.name for record in LIBRARIES.values() if record.successor}
+        if plan.training.library in successors:  # no option tells an import which release runs
+            unapplied_values["training.library"] = plan.training.library
         if values := unapplied_values | self.assumed_values:
             lines.append(ASSUMED_KEYS_HEADER)
             lines += [f"  {usual_key(key)} = {toml_value(value)}" for key, value in values.items()]

@@ -52,8 +52,10 @@ from rehearsal.simulator.interop.importing.rl.importer import read_rl_tool, refu
 from rehearsal.simulator.interop.importing.shell.expansion import abbreviate
 from rehearsal.simulator.interop.importing.slurm import read_gpu_type
 from rehearsal.simulator.interop.importing.torchtitan import read_torchtitan
-from rehearsal.simulator.interop.importing.versions import find_releases
+from rehearsal.simulator.interop.importing.versions import find_releases, select_library_release
 from rehearsal.simulator.interop.logs.megatron import to_options
+from rehearsal.simulator.planning.libraries.registry import LIBRARIES
+from rehearsal.simulator.planning.libraries.traits import Traits
 from rehearsal.simulator.planning.plan import Plan
 from rehearsal.simulator.planning.text.file_reader import file_error
 from rehearsal.simulator.planning.text.overrides import Overrides, to_overrides
@@ -88,8 +90,13 @@ def _plan_fits_in_memory(builder: PlanBuilder) -> bool:
         return False
 
 
+def _get_traits(builder: PlanBuilder) -> Traits:
+    library = LIBRARIES.get(str(builder.values.get("training.library")))
+    return library.traits if library else Traits()
+
+
 def _iter_lower_memory_variants(builder: PlanBuilder) -> Iterator[PlanBuilder]:
-    is_deepspeed = builder.values.get("training.library") == "deepspeed"
+    is_deepspeed = _get_traits(builder).has_zero_3_hooks
     if is_deepspeed and "parallelism.recompute" not in builder.values:
         # Work on a copy, so that the original stays unchanged.
         builder = builder.copy_without()
@@ -149,6 +156,7 @@ def _read_job(files: JobFiles, arguments: Sequence[str], builder: PlanBuilder) -
         builder.warn(line, reason)
     drop_unsupported_attention(builder)
     _read_expert_loop(files, launch, builder)
+    select_library_release(files, launch, builder)
     for name in () if files.printed.has_configuration else missing_configs:
         builder.warn(abbreviate(name), f"this config was not found; {_PASS_FILE_HINT}")
     for input_file in files:
@@ -200,8 +208,8 @@ def _dispatch_reader(
 
 def _read_expert_loop(files: JobFiles, launch: LaunchCommand | None, builder: PlanBuilder) -> None:
     """Run the experts of a Hugging Face model in a loop if the job has transformers 4."""
-    library = str(builder.values.get("training.library"))
-    runs_transformers = library.startswith("hf-") or library == "deepspeed"
+    traits = _get_traits(builder)
+    runs_transformers = traits.runs_hf_trainer or traits.has_zero_3_hooks
     is_megatron = files.printed.megatron or (
         launch and launch.options.mentions(*MEGATRON_MARKER_OPTIONS)
     )

@@ -11,7 +11,7 @@ from typing import NamedTuple
 from rehearsal.simulator.interop.importing.job_files import JobFiles
 from rehearsal.simulator.interop.importing.launch_command import LaunchCommand
 from rehearsal.simulator.interop.importing.plan_builder import PlanBuilder
-from rehearsal.simulator.planning.libraries.registry import TOOLS
+from rehearsal.simulator.planning.libraries.registry import LIBRARIES, TOOLS
 from rehearsal.simulator.planning.libraries.tool_record import Tool
 
 Version = tuple[int, ...]
@@ -45,7 +45,7 @@ def find_releases(package: str, files: JobFiles, launch: LaunchCommand | None) -
     version = files.printed.model_config.get(f"{package}_version")
     log = files.get("log")
     if match := re.search(printed, f"{package} {version}\n{log.text if log else ''}"):
-        return _parse_specifiers(f"=={match[1]}")
+        return parse_specifiers(f"=={match[1]}")
     releases = Releases()
     for line in _iter_install_lines(files, launch):
         requirement = rf"(?<![\w.-]){name}(?:\[[\w, -]*\])? ?((?:[=~<>!]=? ?\d[\w.*]*(?:, ?)?)+)"
@@ -53,10 +53,20 @@ def find_releases(package: str, files: JobFiles, launch: LaunchCommand | None) -
         if line.startswith("git clone") and re.search(rf"/{name}(\.git)?( |$)", line):
             tag = re.search(rf" (?:-b|--branch)[ =]v?({_RELEASE})", line)
         if match := re.search(requirement, line):
-            releases = _parse_specifiers(match[1])
+            releases = parse_specifiers(match[1])
         elif tag:
-            releases = _parse_specifiers(f"=={tag[1]}")
+            releases = parse_specifiers(f"=={tag[1]}")
     return releases
+
+
+def select_library_release(
+    files: JobFiles, launch: LaunchCommand | None, builder: PlanBuilder
+) -> None:
+    """Replace the job's library by its successor if the job is known to run a later release."""
+    library = LIBRARIES.get(str(builder.values.get("training.library")))
+    successor = library.successor if library else None
+    if successor and find_releases(successor.package, files, launch).first >= successor.since:
+        builder.set("training.library", successor.name)
 
 
 def find_tool_releases(
@@ -92,10 +102,10 @@ def _iter_install_lines(files: JobFiles, launch: LaunchCommand | None) -> Iterat
         yield " ".join(words)
 
 
-def _parse_specifiers(text: str) -> Releases:
+def parse_specifiers(text: str) -> Releases:
     """Return the releases that pip's version specifiers allow.
 
-    >>> _parse_specifiers(">=4.50,<5.0"), _parse_specifiers("==0.9")
+    >>> parse_specifiers(">=4.50,<5.0"), parse_specifiers("==0.9")
     (Releases(first=(4, 50), end=(5,)), Releases(first=(0, 9), end=(0, 9, 1)))
     """
     releases = Releases()

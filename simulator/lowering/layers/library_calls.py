@@ -88,9 +88,10 @@ def count_sharding_calls(plan: ResolvedPlan, layer: Layer, recompute: str) -> Ca
     block, has_sharded_parameters = _get_modules(plan, layer), settings.zero_stage == 3
     if traits.has_zero_3_hooks:  # they also run on a single GPU
         num_hooked = block.modules * has_sharded_parameters
+        prefix = "zero3_binding" if traits.binds_hook_arguments else "zero3"
         return {
-            "zero3_module": num_hooked,
-            "zero3_recomputed_module": num_hooked * (recompute == "full"),
+            f"{prefix}_module": num_hooked,
+            f"{prefix}_recomputed_module": num_hooked * (recompute == "full"),
         }
     if plan.sharding is None or plan.sharding.keeps_params_until_step_end:
         return {}

@@ -4,13 +4,21 @@ from __future__ import annotations
 
 from collections.abc import Callable, Mapping
 from dataclasses import dataclass, field
-from typing import Any
+from typing import Any, NamedTuple
 
 from rehearsal.simulator.planning.libraries.computed_defaults import LibraryDefaults
 from rehearsal.simulator.planning.libraries.layout_support_check import LibrarySupport, PlanSections
 from rehearsal.simulator.planning.libraries.memory_options import LAYOUT_ONLY, MemoryOptions
 from rehearsal.simulator.planning.libraries.option_names import OptionNames
 from rehearsal.simulator.planning.libraries.traits import Traits
+
+
+class Successor(NamedTuple):
+    """The record that describes a package from the release `since` on."""
+
+    name: str
+    package: str
+    since: tuple[int, ...]
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -30,6 +38,7 @@ class Library:
         sharded_recipe: The library that adds the distributed optimizer, which large runs use.
         has_tuning_flags: Whether large runs commonly add Megatron-LM's flags for a fused loss and
             the interleaved schedule.
+        successor: The library that an import selects instead if the job runs a later release.
     """
 
     name: str
@@ -43,6 +52,7 @@ class Library:
     trainer_library: str | None = None
     sharded_recipe: str | None = None
     has_tuning_flags: bool = False
+    successor: Successor | None = None
 
     def get_defaults(self, sections: Mapping[str, Any]) -> LibraryDefaults:
         """Return the defaults for a plan's sections, some of which may be invalid."""

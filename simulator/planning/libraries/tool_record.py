@@ -52,7 +52,7 @@ class Backend:
 
 
 TRAINER_BACKENDS: Mapping[str, Backend] = dict.fromkeys(
-    ("hf-ddp", "hf-ddp-5", "hf-fsdp", "deepspeed", "unsloth"), Backend()
+    ("hf-ddp", "hf-ddp-5", "hf-fsdp", "deepspeed", "deepspeed-0.20", "unsloth"), Backend()
 )
 """The libraries that run a tool that is built on Hugging Face's Trainer."""
 

@@ -8,7 +8,7 @@ from __future__ import annotations
 from dataclasses import dataclass, replace
 
 from rehearsal.models.kernel_work import MoePermutation
-from rehearsal.topologies.moe_software import GroupedGemm, MoeRouter
+from rehearsal.topologies.moe_software import GroupedGemm, MoeDispatcher, MoeRouter
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -26,6 +26,8 @@ class Traits:
     """Whether an objective's head gets fp32 logits, as accelerate casts them."""
     has_zero_3_hooks: bool = False
     """Whether ZeRO-3 runs DeepSpeed's Python hooks around each module."""
+    binds_hook_arguments: bool = False
+    """Whether those hooks define `setup_context`, so that each call inspects their signature."""
     has_projection_modules: bool = False
     """Whether its own models have separate Q, K, V, gate and up projections."""
     compiles_blocks: bool = False
@@ -36,6 +38,8 @@ class Traits:
     """Whether every TP rank of an MoE layer routes and combines all tokens."""
     moe_router: MoeRouter | None = "transformers"
     """Whose code routes and permutes the tokens of an MoE layer; None if the kernels decide."""
+    moe_dispatchers: tuple[MoeDispatcher, ...] = ("nccl",)
+    """The token dispatchers that it offers, the usually fastest first."""
     moe_permutation: MoePermutation | None = None
     """How its own unfused code permutes and combines those tokens."""
     compiles_moe_dispatch: bool = True

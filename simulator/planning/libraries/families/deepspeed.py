@@ -7,6 +7,7 @@ Source: DeepSpeed, `runtime/zero/config.py`. Megatron-DeepSpeed uses the fused n
 from __future__ import annotations
 
 from collections.abc import Callable, Mapping
+from dataclasses import replace
 from typing import Any
 
 from rehearsal.simulator.planning.libraries.computed_defaults import (
@@ -28,7 +29,7 @@ from rehearsal.simulator.planning.libraries.layout_support_check import (
 )
 from rehearsal.simulator.planning.libraries.memory_options import MemoryOptions
 from rehearsal.simulator.planning.libraries.option_names import OptionNames
-from rehearsal.simulator.planning.libraries.record import Library
+from rehearsal.simulator.planning.libraries.record import Library, Successor
 from rehearsal.simulator.planning.libraries.traits import Traits
 from rehearsal.simulator.planning.model_builder import build_model
 from rehearsal.simulator.planning.tables.model import ModelSection
@@ -216,51 +217,59 @@ def _select_memory_options(plan: PlanSections) -> MemoryOptions:
     return _MEGATRON_DEEPSPEED_OPTIONS if is_megatron else _MEMORY_OPTIONS
 
 
+_LIBRARY = Library(
+    name="deepspeed",
+    defaults=_select_defaults,
+    overrides={"parallelism.zero": _bf16_optimizer_zero_stage},
+    traits=Traits(
+        has_dtensors=False,
+        casts_parameters=True,
+        upcasts_head_outputs=False,
+        has_zero_3_hooks=True,
+    ),
+    support=LibrarySupport(
+        version="DeepSpeed 0.20.3",
+        source="deepspeed/runtime/: engine.py, pipe/engine.py, pipe/module.py,"
+        " zero/config.py; module_inject/auto_ep_folding.py",
+        zero_stages=(0, 1, 2, 3),
+        features=(
+            *("tensor", "pipeline", "context", "expert", "expert_tensor"),
+            "recompute_divided",
+        ),
+        schedules=("1f1b",),
+        context_methods=("ulysses",),
+        conflicts=(
+            ZERO_WITH_PIPELINE,
+            LayoutConflict(
+                "context",
+                "Ulysses with tensor, pipeline or expert parallelism",
+                "remove context",
+                lambda _, layout: (
+                    layout.context > 1 and layout.tensor * layout.pipeline * layout.expert > 1
+                ),
+            ),
+            LayoutConflict(
+                "expert",
+                "expert and tensor parallelism with sharded experts or a pipeline",
+                "use tensor = 1, or expert_tensor = 1 without a pipeline",
+                lambda _, layout: (
+                    min(layout.expert, layout.tensor) > 1
+                    and (not layout.has_unsharded_experts or layout.pipeline > 1)
+                ),
+            ),
+        ),
+    ),
+    option_names=(DEEPSPEED_OPTIONS,),
+    memory_options=_select_memory_options,
+    export_formats=("deepspeed", "transformers"),
+    successor=Successor("deepspeed-0.20", "deepspeed", since=(0, 19, 1)),
+)
 LIBRARIES = (
-    Library(
-        name="deepspeed",
-        defaults=_select_defaults,
-        overrides={"parallelism.zero": _bf16_optimizer_zero_stage},
-        traits=Traits(
-            has_dtensors=False,
-            casts_parameters=True,
-            upcasts_head_outputs=False,
-            has_zero_3_hooks=True,
-        ),
-        support=LibrarySupport(
-            version="DeepSpeed 0.20.3",
-            source="deepspeed/runtime/: engine.py, pipe/engine.py, pipe/module.py,"
-            " zero/config.py; module_inject/auto_ep_folding.py",
-            zero_stages=(0, 1, 2, 3),
-            features=(
-                *("tensor", "pipeline", "context", "expert", "expert_tensor"),
-                "recompute_divided",
-            ),
-            schedules=("1f1b",),
-            context_methods=("ulysses",),
-            conflicts=(
-                ZERO_WITH_PIPELINE,
-                LayoutConflict(
-                    "context",
-                    "Ulysses with tensor, pipeline or expert parallelism",
-                    "remove context",
-                    lambda _, layout: (
-                        layout.context > 1 and layout.tensor * layout.pipeline * layout.expert > 1
-                    ),
-                ),
-                LayoutConflict(
-                    "expert",
-                    "expert and tensor parallelism with sharded experts or a pipeline",
-                    "use tensor = 1, or expert_tensor = 1 without a pipeline",
-                    lambda _, layout: (
-                        min(layout.expert, layout.tensor) > 1
-                        and (not layout.has_unsharded_experts or layout.pipeline > 1)
-                    ),
-                ),
-            ),
-        ),
-        option_names=(DEEPSPEED_OPTIONS,),
-        memory_options=_select_memory_options,
-        export_formats=("deepspeed", "transformers"),
+    _LIBRARY,
+    replace(
+        _LIBRARY,
+        name="deepspeed-0.20",
+        traits=replace(_LIBRARY.traits, binds_hook_arguments=True),
+        successor=None,
     ),
 )

@@ -124,7 +124,7 @@ OPENRLHF = Tool(
     name="openrlhf",
     version="3c3be623",
     rl=RlTraits(serializes_batch=False),
-    backends={"deepspeed": _DEEPSPEED},
+    backends={"deepspeed": _DEEPSPEED, "deepspeed-0.20": _DEEPSPEED},
     option_names=_OPTIONS,
     option_defaults={_OPTIONS[key]: value for key, value in _DEFAULTS.items()},
     finetuning=FinetuningDefaults(
