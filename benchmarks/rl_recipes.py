@@ -77,7 +77,9 @@ def judge(recipe: Recipe) -> tuple[str, str]:
         )
         return "OOM", f"a generator needs {needed:.1f} of its {budget:.1f} GiB"
     peaks = " / ".join(f"{peak / GIB:.0f}" for peak in memory.by_phase)
-    return VERDICTS[memory.verdict], f"{peaks} of {memory.capacity / GIB:.0f} GiB"
+    is_likely_oom = memory.verdict == "close" and memory.utilization > 1
+    verdict = "likely OOM" if is_likely_oom else VERDICTS[memory.verdict]
+    return verdict, f"{peaks} of {memory.capacity / GIB:.0f} GiB"
 
 
 def main() -> None:

@@ -257,6 +257,7 @@ KEY_HANDLING: Mapping[str, KeyHandling] = {
         ),
         "activations are NCHW",
     ),
+    "training.precision_aware_optimizer": OverriddenKey(False, "PyTorch's Adam runs"),
     "training.fused_accumulation": OverriddenKey(False, "autograd accumulates gradients"),
     "training.gradient_copies": OverriddenKey(False, "the optimizer has no flat buffers"),
     "training.gradient_buffers": OverriddenKey(

@@ -124,7 +124,7 @@ def _frozen_shard_bytes(plan: ResolvedPlan, layer: Layer) -> Bytes:
     """Return the bytes of a layer's frozen weights on one GPU, after ZeRO-3."""
     if not layer.frozen_operators or plan.training.offload_parameters:
         return 0.0
-    dtype_bytes = plan.dtype_bytes
+    dtype_bytes = plan.frozen_dtype_bytes
     if layer.measurements and plan.training.autocast:
         dtype_bytes = get_dtype_bytes(plan.param_precision)
     settings, sharding = plan.layer_settings(layer), plan.sharding

@@ -111,6 +111,20 @@ class ResolvedPlan:
         return get_dtype_bytes(self.param_precision)
 
     @cached_property
+    def frozen_dtype_bytes(self) -> int:
+        """The size of a stored frozen weight that is not quantized.
+
+        A model that is loaded in fp32 for FSDP's mixed precision has fp32 shards of these too.
+        """
+        training = self.training
+        is_fp32_model = training.parameter_precision == "fp32" and not training.autocast
+        has_one_dtype = self.parallelism.zero == 3 and self.model.adapter_precision in {
+            None,
+            "base",
+        }
+        return self.param_dtype_bytes if is_fp32_model and has_one_dtype else self.dtype_bytes
+
+    @cached_property
     def optimizer(self) -> OptimizerSpec:
         """The optimizer's state, memory traffic and temporaries per parameter."""
         return build_optimizer_spec(self.source, self.param_precision)

@@ -165,6 +165,7 @@ def test_recipe_trains_in_the_trainer_of_torchtitan(changes, tmp_path):
         {"training": {"optimizer": "muon"}},
         {"training": {"offload": True}},
         {"training": {"optimizer": "adam-bf16"}},
+        {"training": {"precision_aware_optimizer": True}},
         {"training": {"cuda_graph": True}},
         {"parallelism": {"pipeline": 4, "stages": [0, 16, 16, 0]}},
         {"model": {"name": "mixtral-8x7b", "top_k": 1, "capacity_factor": 1.25}},

@@ -21,6 +21,8 @@ def check_round_trip(plan, folder, **options):
     if plan.training.tool is None:  # the same settings, in verl's loop
         assert 'predict with training.tool = "verl"' in script
         kept = plan_values(resolve_plan(plan), ("training.foreach", "training.gradient_precision"))
+        if plan.model.adapter_rank and plan.parallelism.zero == 3:  # verl's default is fp32
+            kept["training.parameter_precision"] = plan.training.precision
         plan = plan.replace({"training.tool": "verl", **kept})
     before, after = predict(plan), predict(imported.plan)
     assert after.rollout.section.scheme == plan.rollout.scheme

@@ -70,3 +70,10 @@ def test_bf16_moments_survive_export_and_import(tmp_path):
     assert (
         import_files(tmp_path, {"run.sh": export_plan(plan)}).plan.training.optimizer == "adam-bf16"
     )
+
+
+def test_precision_aware_adam_with_fp32_moments_survives_an_export(tmp_path):
+    script = f"{MEGATRON_COMMAND} --use-distributed-optimizer --use-precision-aware-optimizer"
+    plan = import_files(tmp_path, {"run.sh": script}).plan
+    again = import_files(tmp_path, {"run.sh": export_plan(plan)}).plan
+    assert (again.training.optimizer, again.training.precision_aware_optimizer) == ("adam", True)

@@ -237,3 +237,32 @@ def test_imported_verl_job_gets_advice_in_verls_options(tmp_path):
     texts = [text for remedy in remedies for text in remedy.options]
     assert any("ppo_micro_batch_size_per_gpu=" in text for text in texts)
     assert all(text.startswith("actor_rollout_ref.") for text in texts)
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize(
+    ("size", "num_gpus", "samples_per_gpu"), [("14b", 2, 58), ("32b", 4, 44), ("72b", 8, 22)]
+)
+def test_largest_lora_batches_that_verl_ran_are_close_to_oom(size, num_gpus, samples_per_gpu):
+    # verl @b178a3cd, examples/tuning: one more sample per GPU failed. The lengths are assumed.
+    num_prompts = num_gpus * samples_per_gpu
+    changes = {
+        "model.name": f"qwen2.5-{size}",
+        "batch": {"global": 5 * num_prompts, "micro": 2 * samples_per_gpu, "padding": "none"},
+        "parallelism.context": 2,
+        "parallelism.context_method": "ulysses",
+        "training.entropy_bonus": "compiled",
+        "rollout": {**describe_samples(num_prompts, 5, 100, 250, 1024), "tensor": num_gpus},
+        "cluster.devices_per_node": num_gpus,
+    }
+    assert 0.88 < find_memory(LORA, changes).trainer_utilization <= 1
+
+
+@pytest.mark.parametrize(
+    ("tool", "precision", "size"),
+    [("verl", None, 4), ("verl", "bf16", 2), ("trl", None, 2), (None, "fp32", 4)],
+)
+def test_frozen_weights_have_the_dtype_in_which_the_model_is_loaded(tool, precision, size):
+    memory = find_memory(LORA, {"training.tool": tool, "training.parameter_precision": precision})
+    expected = size * LORA.build_model().frozen_parameters
+    assert memory.peaks["update"].breakdown.weights == pytest.approx(expected, rel=0.05)

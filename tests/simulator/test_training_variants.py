@@ -66,14 +66,16 @@ def test_megatron_export_refuses_a_classifier():
         export_plan(make_plan("megatron-lm", SMALL | {"num_labels": 3}))
 
 
-@pytest.mark.parametrize(("library", "shards"), [("hf-ddp", 1), ("nemo", 8), ("torchtitan-0.4", 8)])
-def test_bf16_moments_save_four_bytes_per_parameter(library, shards):
+@pytest.mark.parametrize(
+    ("library", "size"), [("hf-ddp", 4), ("nemo", 6 / 8), ("torchtitan-0.4", 4 / 8)]
+)
+def test_bf16_moments_save_four_bytes_and_half_of_megatrons_master_weight(library, size):
     plan = make_plan(library, SMALL, nodes=1)
 
     saved = simulate(plan).memory.optimizer
     saved -= simulate(plan.replace({"training.optimizer": "adam-bf16"})).memory.optimizer
 
-    assert saved == pytest.approx(4 * plan.build_model().parameters / shards, rel=1e-3)
+    assert saved == pytest.approx(size * plan.build_model().parameters, rel=1e-3)
 
 
 @pytest.mark.parametrize(
@@ -160,3 +162,12 @@ def test_compiling_a_capture_saves_time_and_activations():
     assert fastest.step_time_s < middle.step_time_s < slowest.step_time_s
     assert fastest.memory.activations < slowest.memory.activations
     assert compiled.build_model().forward_flop() == plan.build_model().forward_flop()
+
+
+def test_precision_aware_adam_has_half_a_master_weight_and_copies_no_gradients():
+    plan = make_plan("nemo", SMALL, nodes=1).replace(gradient_precision="bf16")
+    plain, aware = (
+        simulate(plan.replace(precision_aware_optimizer=x)).memory for x in (False, True)
+    )
+    assert aware.optimizer == pytest.approx(10 / 12 * plain.optimizer)
+    assert (plain.updating, aware.updating) == pytest.approx((plain.optimizer / 3, 0))

@@ -109,7 +109,10 @@ class ShardingEstimate:
             return 0.0
         dense_shards, expert_shards = self._shard_sizes if self._zero_stage == 3 else (1, 1)
         dense_bytes = rank.frozen_bytes - rank.frozen_expert_bytes
-        return dense_bytes / dense_shards + rank.frozen_expert_bytes / expert_shards
+        shard_bytes = dense_bytes / dense_shards + rank.frozen_expert_bytes / expert_shards
+        if self._plan.model.quantization not in {None, "none"}:
+            return shard_bytes
+        return shard_bytes * self._plan.frozen_dtype_bytes / self._plan.dtype_bytes
 
     def peak_tensor_bytes(self, layout: Layout, pipeline: PipelineEstimate) -> Bytes:
         """Return the peak size of all tensors on the GPU that needs most memory [B]."""

@@ -39,6 +39,7 @@ SUPPORTED_KEYS = (
     *("training.cuda_graph", "training.fused_accumulation", "training.attention_kernel"),
     *("training.moe_dispatcher", "synchronization.overlap", "synchronization.bucket"),
     *("training.permute_fusion", "training.router_fusion", "training.cuda_graph_modules"),
+    "training.precision_aware_optimizer",
 )
 """Keys that this format expresses, in addition to the layout."""
 
@@ -345,8 +346,10 @@ def _training_options(job: ExportJob) -> Iterator[str]:
         if not zero_stage:
             job.reject("training.optimizer", "it needs parallelism.zero >= 1")
         yield from (format_option(name, "bf16") for name in MEGATRON_MOMENT_OPTIONS)
-    if training.offload or training.optimizer == "adam-bf16":
-        yield _format_key_option("precision_aware_optimizer")
+    elif training.precision_aware_optimizer and not (zero_stage and training.optimizer == "adam"):
+        job.reject("training.precision_aware_optimizer", "it needs Adam and parallelism.zero >= 1")
+    if training.offload or training.precision_aware_optimizer or training.optimizer == "adam-bf16":
+        yield _format_key_option("training.precision_aware_optimizer")
     yield format_option("lr", 0.0001)
     yield format_option("eval-iters", 0)
     yield format_option("eval-interval", job.train_steps)

@@ -45,7 +45,11 @@ FSDP_KEYS = (
 )
 MEGATRON_KEYS = (
     *("training.moe_dispatcher", "training.permute_fusion", "training.router_fusion"),
-    *("training.fused_accumulation", "parallelism.overlap_sends"),
+    *(
+        "training.fused_accumulation",
+        "training.precision_aware_optimizer",
+        "parallelism.overlap_sends",
+    ),
     *("synchronization.overlap", "synchronization.bucket"),
 )
 """The keys that only one of the two engines expresses, in addition to its layout."""
@@ -93,8 +97,9 @@ def list_fsdp_settings(job: ExportJob) -> Settings:
 def _list_fsdp_precisions(job: ExportJob) -> Settings:
     training = job.plan.training
     job.require("training.precision", "bf16", "fp16")
-    has_master_weights = training.master_weights and not job.plan.model.adapter_rank
-    is_fp32 = has_master_weights or training.parameter_precision == "fp32"
+    is_fp32 = training.master_weights or training.parameter_precision == "fp32"
+    if job.plan.model.adapter_rank:
+        is_fp32 = job.plan.frozen_dtype_bytes > job.plan.dtype_bytes
     yield "training.parameter_precision", "fp32" if is_fp32 else training.precision
     if training.precision == "fp16":
         yield "training.precision", DTYPES["fp16"]
@@ -167,15 +172,17 @@ def _list_megatron_training(job: ExportJob) -> Settings:
         yield f"{DDP}grad_reduce_in_fp32", False
     if not training.fused_accumulation:
         yield f"{TRANSFORMER}gradient_accumulation_fusion", False
-    if training.offload or training.optimizer == "adam-bf16":
+    is_precision_aware = training.precision_aware_optimizer or training.optimizer == "adam-bf16"
+    if training.offload or is_precision_aware:
         job.require("parallelism.zero", 1)
     if training.offload:
         yield _get_field("training.offload", OPTIMIZER), True
         yield f"{OPTIMIZER}optimizer_offload_fraction", 1
-        yield _get_field("precision_aware_optimizer", OPTIMIZER), True
+    if training.offload or (is_precision_aware and training.optimizer == "adam"):
+        yield _get_field("training.precision_aware_optimizer", OPTIMIZER), True
     if training.optimizer == "adam-bf16":
         table = f"{ACTOR}optim."
-        yield _get_field("precision_aware_optimizer", table), True
+        yield _get_field("training.precision_aware_optimizer", table), True
         yield from ((table + name.replace("-", "_"), "bf16") for name in MEGATRON_MOMENT_OPTIONS)
 
 

@@ -147,8 +147,9 @@ def build_optimizer_spec(plan: Plan, param_precision: str) -> OptimizerSpec:
     copy in the gradient's own dtype. Foreach Adam takes the square root of all second moments at
     once.
 
-    Source: Megatron-LM, `_copy_model_grads_to_main_grads`; DeepSpeed of February 2022,
-    runtime/zero/stage_1_and_2.py, `step`; torch 2.13, `torch/optim/adam.py`, `_multi_tensor_adam`.
+    Source: Megatron-LM, `_copy_model_grads_to_main_grads` and `store_param_remainders`; DeepSpeed
+    of February 2022, runtime/zero/stage_1_and_2.py, `step`; torch 2.13, `torch/optim/adam.py`,
+    `_multi_tensor_adam`.
     """
     training = plan.training
     rule = get_update_rule(training.optimizer, training.history)
@@ -166,7 +167,11 @@ def build_optimizer_spec(plan: Plan, param_precision: str) -> OptimizerSpec:
         bytes_accessed = rule.bytes_accessed(param_precision)
 
     grad_bytes = get_dtype_bytes(training.gradient_precision)
-    if training.gradient_copies:
+    state_bytes = rule.state_bytes(param_precision, has_master=has_master)
+    if training.precision_aware_optimizer and training.optimizer in {"adam", "adam-bf16"}:
+        state_bytes -= 2 * (has_master and param_precision == "bf16")
+        grad_copy_bytes = 0
+    elif training.gradient_copies:
         grad_copy_bytes = grad_bytes + 4
     else:
         grad_copy_bytes = 4 * (has_master and grad_bytes < 4)
@@ -174,10 +179,10 @@ def build_optimizer_spec(plan: Plan, param_precision: str) -> OptimizerSpec:
     return OptimizerSpec(
         rule=rule,
         state_precision=state_precision,
-        state_bytes=rule.state_bytes(param_precision, has_master=has_master),
+        state_bytes=state_bytes,
         bytes_accessed=bytes_accessed + _FOREACH_ADAM_EXTRA_PASSES * foreach_pass_bytes,
         temp_bytes=0.0 if training.has_cpu_optimizer else rule.scratch_bytes + grad_copy_bytes,
-        foreach_temp_bytes=0.0 if training.offload else foreach_pass_bytes,
+        foreach_temp_bytes=0.0 if training.has_cpu_optimizer else foreach_pass_bytes,
         cpu_state_bytes=rule.state_bytes(state_precision),
         cpu_bytes_accessed=rule.bytes_accessed(state_precision),
     )

@@ -67,6 +67,7 @@ ALIASES: Mapping[str, tuple[str, ...]] = {
     "training.offload": ("offload_optimizer",),
     "training.offload_parameters": ("offload_param",),
     "training.offload_activations": ("activation_offloading",),
+    "training.precision_aware_optimizer": ("use_precision_aware_optimizer",),
     "training.fused_accumulation": ("gradient_accumulation_fusion",),
     "synchronization.overlap": ("overlap_grad_reduce", "overlap_comm"),
     "synchronization.bucket": ("bucket_size",),

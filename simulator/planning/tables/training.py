@@ -193,7 +193,8 @@ class TrainingSection(Section):
         description="Data type in which parameters are stored, and in which workers and parameter"
         " servers exchange them. Default: the compute precision, plus fp32 master weights that are"
         " not sent; fp32 for libraries that use autocast, and for PEFT's LoRA adapters. With"
-        " zero = 3, only fp32 shards are stored, and they are cast when all-gathered.",
+        " zero = 3, only fp32 shards are stored, and they are cast when all-gathered."
+        " Setting fp32 there also applies to the frozen weights under LoRA.",
     )
     master_weights: bool = Field(
         default=True,
@@ -266,6 +267,12 @@ class TrainingSection(Section):
         " Core convolution pays for layout conversions. Default: true except in tf32. PyTorch uses"
         " this layout only on request, and did not before 2020.",
         examples=[False],
+    )
+    precision_aware_optimizer: bool = Field(
+        default=False,
+        description="Whether Adam makes no fp32 copy of 16-bit gradients, and stores only the 16"
+        " bits of a master weight that the bf16 weight lacks, as Megatron-LM's option does."
+        " Megatron-LM always has it with `adam-bf16`.",
     )
     fused_accumulation: bool = Field(
         default=False,

@@ -5,6 +5,9 @@ mean and variance, and the fullest of n micro-batches is its quantile n / (n + 1
 
 Assumes: a run has 200 steps, and its lengths do not drift. The result grows only with the logarithm
 of the steps. All micro-batches that a pipeline holds at once are this full.
+
+Limits: verl 0.7 and 0.8 sort each rank's samples by length, so without a token budget their longest
+samples share a micro-batch.
 """
 
 from __future__ import annotations
@@ -52,7 +55,7 @@ def build_fullest_plan(plan: ResolvedPlan) -> ResolvedPlan:
         tokens = min(rank_tokens, budget)
         count = round_up_to_schedule(plan, ceil(rank_tokens / budget))
     elif get_padding(plan) == "none":
-        tokens = estimate_most_tokens(rollout, batch.micro)
+        tokens = estimate_most_tokens(rollout, batch.micro, dp_size)
     elif get_padding(plan) == "longest":
         tokens = batch.micro * estimate_most_tokens(rollout, 1)
     else:

@@ -3,13 +3,15 @@
 Lengths are the evenly spaced quantiles of their distribution, so their mean and their tail have no
 sampling error. Only their order is random. Responses to one prompt have similar lengths.
 
-Assumes: without a file, lengths are log-normal up to the maximum. The default spread, and the 60 %
-of the variance that a prompt's responses share, are not measured.
+Assumes: without a file, lengths are log-normal up to the maximum. The default spread is not
+measured.
 
 A few "runaway" responses never stop, and reach the maximum length.
 
 Source: Qwen2-7B on GSM8K has a mean of 200 tokens, yet 0 to 0.2 % of its
-responses reach 1,024 (dingxianzhong/play-verl @7716a61, `response_length/clip_ratio`).
+responses reach 1,024 (dingxianzhong/play-verl @7716a61, `response_length/clip_ratio`). With five
+responses per prompt, a rank's tokens have three times the relative variance (`global_seqlen`), so
+a prompt's responses share about half of theirs.
 """
 
 from __future__ import annotations

@@ -6,6 +6,7 @@ only over the whole RL step, so each of its updates waits for the rank that has 
 
 With any other padding, a micro-batch is `batch.micro` consecutive samples. Ranks then differ in
 their tokens, and wait for each other in every micro-batch if it has collectives between them.
+Trainers that remove the padding balance the ranks first, which separates a prompt's responses.
 
 Source: NVIDIA-NeMo/RL v0.5.0, `megatron_policy_worker.py` (`pad_full_seq_to`): a pipeline needs
 one shape, so its packs are padded to the fullest. verl 0.2 to 0.9.1, `_balance_batch`.
@@ -14,7 +15,8 @@ one shape, so its packs are padded to the fullest. verl 0.2 to 0.9.1, `_balance_
 from __future__ import annotations
 
 from bisect import bisect_left, insort
-from collections.abc import Sequence
+from collections.abc import Iterator, Sequence
+from itertools import chain
 from math import ceil
 from statistics import fmean
 from typing import NamedTuple
@@ -61,6 +63,9 @@ def form_micro_batches(plan: ResolvedPlan, sample_lengths: Sequence[int]) -> Mic
     """Return the mean micro-batches of an update, from the samples of one or more updates."""
     size = plan.batch.global_
     num_updates = max(min(len(sample_lengths), _MAX_SAMPLES) // size, 1)
+    if get_padding(plan) == "none":
+        shares = chain.from_iterable(_iter_balanced_updates(plan, sample_lengths))
+        sample_lengths = list(chain.from_iterable(shares))
     batches = [sample_lengths[i * size : (i + 1) * size] for i in range(num_updates)]
     if get_padding(plan) == "packed":
         imbalance = _find_update_imbalance(plan, sample_lengths)
@@ -104,16 +109,27 @@ def count_packs(lengths: Sequence[int], capacity: int) -> int:
 
 def _find_update_imbalance(plan: ResolvedPlan, sample_lengths: Sequence[int]) -> Ratio:
     """Return the tokens that the updates wait for, over those of a step's fullest rank."""
-    step_size, dp_size = get_rollout(plan).num_samples, plan.parallelism.data
     if get_rl_traits(plan).balances_updates:
         return 1.0
-    size, waited_tokens, balanced_tokens = plan.batch.global_ // dp_size, 0, 0
+    step_size, waited_tokens, balanced_tokens = get_rollout(plan).num_samples, 0, 0
     for first in range(0, min(len(sample_lengths), _MAX_SAMPLES), step_size):
-        shares = _balance_ranks(sample_lengths[first : first + step_size], dp_size)
-        balanced_tokens += max(map(sum, shares))
-        for start in range(0, step_size // dp_size, size):
-            waited_tokens += max(sum(share[start : start + size]) for share in shares)
+        updates = _iter_balanced_updates(plan, sample_lengths[first : first + step_size])
+        tokens = [list(map(sum, shares)) for shares in updates]
+        waited_tokens += sum(map(max, tokens))
+        balanced_tokens += max(map(sum, zip(*tokens, strict=True)))
     return waited_tokens / balanced_tokens
+
+
+def _iter_balanced_updates(
+    plan: ResolvedPlan, sample_lengths: Sequence[int]
+) -> Iterator[list[list[int]]]:
+    """Yield each update's samples by rank, after balancing the ranks over each RL step."""
+    step_size, dp_size = get_rollout(plan).num_samples, plan.parallelism.data
+    size = plan.batch.global_ // dp_size
+    for first in range(0, len(sample_lengths), step_size):
+        shares = _balance_ranks(sample_lengths[first : first + step_size], dp_size)
+        for start in range(0, step_size // dp_size, size):
+            yield [share[start : start + size] for share in shares]
 
 
 def _balance_ranks(lengths: Sequence[int], num_ranks: int) -> list[list[int]]:

@@ -10,6 +10,7 @@ from rehearsal.simulator.interop.importing.megatron.ignored_options import repor
 from rehearsal.simulator.interop.importing.megatron.kernel_options import (
     read_cuda_graphs,
     read_moe_software,
+    read_precision_aware_adam,
 )
 from rehearsal.simulator.interop.importing.megatron.model import read_model
 from rehearsal.simulator.interop.importing.megatron.parallelism import (
@@ -20,7 +21,6 @@ from rehearsal.simulator.interop.importing.megatron.parallelism import (
 from rehearsal.simulator.interop.importing.plan_builder import PlanBuilder
 from rehearsal.simulator.planning.libraries.families.megatron import (
     MEGATRON_FP8_RECIPES,
-    MEGATRON_MOMENT_OPTIONS,
     MEGATRON_OPTIMIZERS,
     MEGATRON_OPTIONS,
 )
@@ -91,14 +91,9 @@ def _read_optimizer(options: CommandOptions, builder: PlanBuilder) -> None:
             options.describe(MEGATRON_OPTIONS["training.optimizer"]),
             "unsupported optimizer, modelled as Adam",
         )
-    if optimizer == "adam" and options.has(MEGATRON_OPTIONS["precision_aware_optimizer"]):
-        moment_dtypes = {options.get_text(name) or "fp32" for name in MEGATRON_MOMENT_OPTIONS}
-        if moment_dtypes <= {"bf16", "fp16"}:
-            optimizer = "adam-bf16"
-        elif moment_dtypes != {"fp32"}:
-            line = options.describe(MEGATRON_OPTIONS["precision_aware_optimizer"])
-            builder.warn(line, "moments of two dtypes, or in fp8, are modelled as fp32 moments")
     builder.set("training.optimizer", optimizer or "adam")
+    if optimizer == "adam":
+        read_precision_aware_adam(options, builder)
 
 
 def _read_precision(options: CommandOptions, builder: PlanBuilder) -> None:

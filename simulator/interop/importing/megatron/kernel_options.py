@@ -1,4 +1,4 @@
-"""Import Megatron-LM's options for MoE layers and CUDA graphs."""
+"""Import Megatron-LM's options for MoE layers, CUDA graphs and Adam's kernel."""
 
 from __future__ import annotations
 
@@ -6,6 +6,7 @@ from rehearsal.simulator.interop.importing.megatron.command_options import Comma
 from rehearsal.simulator.interop.importing.plan_builder import PlanBuilder
 from rehearsal.simulator.planning.libraries.families.megatron import (
     MEGATRON_GRAPH_MODULES,
+    MEGATRON_MOMENT_OPTIONS,
     MEGATRON_OPTIONS,
 )
 from rehearsal.simulator.planning.libraries.option_names import to_plan_value
@@ -78,3 +79,19 @@ def read_cuda_graphs(options: CommandOptions, builder: PlanBuilder) -> None:
         return
     modules = filter(None, (to_plan_value(MEGATRON_GRAPH_MODULES, name) for name in scope))
     builder.set("training.cuda_graph_modules", list(dict.fromkeys(modules) or _WHOLE_LAYER))
+
+
+def read_precision_aware_adam(options: CommandOptions, builder: PlanBuilder) -> None:
+    """Read whether Transformer Engine's Adam keeps its states in fewer bits."""
+    key = "training.precision_aware_optimizer"
+    moments = [options.get_text(name) or "fp32" for name in MEGATRON_MOMENT_OPTIONS]
+    if not options.has(MEGATRON_OPTIONS[key]):
+        return
+    if all(dtype.endswith("16") for dtype in moments):
+        builder.set("training.optimizer", "adam-bf16")
+        return
+    if not all(dtype.endswith("32") for dtype in moments):
+        reason = "moments of two dtypes, or in fp8, are modelled as fp32 moments"
+        builder.warn(options.describe(MEGATRON_OPTIONS[key]), reason)
+    if not options.has(MEGATRON_OPTIONS["training.offload"]):  # the CPU optimizer only requires it
+        builder.set(key, True)

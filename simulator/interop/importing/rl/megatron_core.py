@@ -13,7 +13,10 @@ from rehearsal.simulator.interop.importing.megatron.fields import (
     get_option_name,
     to_megatron_options,
 )
-from rehearsal.simulator.interop.importing.megatron.kernel_options import read_moe_software
+from rehearsal.simulator.interop.importing.megatron.kernel_options import (
+    read_moe_software,
+    read_precision_aware_adam,
+)
 from rehearsal.simulator.interop.importing.megatron.parallelism import (
     read_parallel_sizes,
     read_parallelism,
@@ -23,7 +26,6 @@ from rehearsal.simulator.interop.importing.tracked_settings import TrackedSettin
 from rehearsal.simulator.interop.importing.value_parsing import parse_bool
 from rehearsal.simulator.planning.libraries.families.megatron import (
     MEGATRON_FP8_RECIPES,
-    MEGATRON_MOMENT_OPTIONS,
 )
 from rehearsal.simulator.planning.libraries.option_names import to_plan_value
 
@@ -83,6 +85,4 @@ def _read_training(options: CommandOptions, builder: PlanBuilder) -> None:
         builder.set("training.offload", True)
     if options.has("no-gradient-accumulation-fusion"):
         builder.set("training.fused_accumulation", False)
-    moments = [options.get_text(name) or "" for name in MEGATRON_MOMENT_OPTIONS]
-    if options.has("use-precision-aware-optimizer") and all(m.endswith("16") for m in moments):
-        builder.set("training.optimizer", "adam-bf16")
+    read_precision_aware_adam(options, builder)

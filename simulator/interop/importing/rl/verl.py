@@ -261,8 +261,10 @@ def _read_fsdp_precision(options: ToolOptions) -> None:
         builder.set("training.precision", plan_keys.PRECISIONS.get(dtype, dtype))
     builder.set("training.foreach", not options.get_bool("training.foreach=false"))
     if options.get_text("training.parameter_precision").endswith("16"):
-        builder.unset("training.parameter_precision")
-        if "model.adapter_rank" not in builder.values:
+        if "model.adapter_rank" in builder.values:
+            builder.set("training.parameter_precision", builder.values["training.precision"])
+        else:
+            builder.unset("training.parameter_precision")
             builder.set("training.master_weights", False, "Adam updates the 16-bit weights")
 
 

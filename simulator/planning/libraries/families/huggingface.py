@@ -58,6 +58,14 @@ def _without_fsdp(value: object, otherwise: object = None) -> Callable[[SectionV
     return default
 
 
+def _rl_stops_recompute(values: SectionValues) -> bool | None:
+    """Return True for RL trainers under FSDP1, which pass `use_reentrant=False`; otherwise None."""
+    parallelism = values["parallelism"]
+    is_standard = parallelism["gather"] == "layer" and not parallelism["recompute_early"]
+    is_rl = values["training"]["objective"] in RL_OBJECTIVES
+    return (is_rl and is_standard and parallelism["fsdp_version"] == 1) or None
+
+
 def _unsloth_offloads_checkpoints(values: SectionValues) -> bool | None:
     """Return True where `use_gradient_checkpointing="unsloth"` offloads, otherwise None.
 
@@ -260,6 +268,7 @@ LIBRARIES = (
             "parallelism.reduce_each": lambda values: (
                 values["training"]["objective"] in RL_OBJECTIVES
             ),
+            "parallelism.recompute_stops": _rl_stops_recompute,
             "training.loss_parallel": _default_loss_parallel,
         },
         traits=Traits(runs_hf_trainer=True, casts_parameters=True, gathers_whole_reference=True),

@@ -92,6 +92,9 @@ def _recomputes_any(plan: PlanSections, *modules: str) -> bool:
 _MEGATRON: LibraryDefaults = {
     "training.framework": "megatron",
     "training.fused_accumulation": True,
+    "training.precision_aware_optimizer": lambda values: (
+        values["training"]["optimizer"] == "adam-bf16" or None
+    ),
     "model.attention": _megatron_attention,
     "model.kernels": "engine",
     "model.fused_loss": False,
@@ -301,7 +304,7 @@ MEGATRON_OPTIONS = OptionNames(
         "fsdp": ("use-megatron-fsdp", "use-custom-fsdp"),
         "recompute_method": ("recompute-method", "activations-checkpoint-method"),
         "recomputed_layers": ("recompute-num-layers", "activations-checkpoint-num-layers"),
-        "precision_aware_optimizer": "use-precision-aware-optimizer",
+        "training.precision_aware_optimizer": "use-precision-aware-optimizer",
         "fp8_format": ("fp8-format", "fp8-hybrid", "fp8-e4m3"),
         "fp8_recipe": "fp8-recipe",
         "fp4_format": "fp4-format",
@@ -334,7 +337,7 @@ MEGATRON_MOMENT_OPTIONS = ("exp-avg-dtype", "exp-avg-sq-dtype")
 """The dtypes of Adam's moments under `--use-precision-aware-optimizer`."""
 
 _option = MEGATRON_OPTIONS.format
-_PRECISION_AWARE = _option("precision_aware_optimizer", "")
+_PRECISION_AWARE = _option("training.precision_aware_optimizer", "")
 _MEMORY_OPTIONS = MemoryOptions(
     {
         **{
@@ -373,7 +376,10 @@ _MEMORY_OPTIONS = MemoryOptions(
 _RECIPE = Library(
     name="megatron-recipe",
     defaults=_MEGATRON_RECIPE,
-    traits=Traits(moe_router="megatron"),
+    traits=Traits(
+        moe_router="megatron",
+        moe_dispatchers=("hybridep", "deepep", "nccl", "allgather"),
+    ),
     support=_SUPPORT,
     option_names=(MEGATRON_OPTIONS,),
     memory_options=_MEMORY_OPTIONS,

@@ -155,10 +155,7 @@ _override = VERL_OPTIONS.format
 
 def _default_parameter_precision(values: SectionValues) -> str | None:
     """Return fp32 if the model has master weights, since FSDP keeps no other copy."""
-    has_master_weights = (
-        values["training"]["master_weights"] and not values["model"]["adapter_rank"]
-    )
-    return "fp32" if has_master_weights else None
+    return "fp32" if values["training"]["master_weights"] else None
 
 
 def _spell_token_budget(plan: PlanSections) -> str:
