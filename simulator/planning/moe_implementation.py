@@ -14,9 +14,16 @@ from rehearsal.models.kernel_work import MoePermutation
 from rehearsal.models.model import Model, find_experts
 from rehearsal.models.transformer_shape import HF_KERNELS, HF_MODULE_KERNELS
 from rehearsal.simulator.planning.plan import Plan
-from rehearsal.topologies.hardware import Device
+from rehearsal.topologies.hardware import Cluster, Device
 from rehearsal.topologies.kernel_rates.references import with_architecture
-from rehearsal.topologies.moe_software import GroupedGemm, GroupedGemmKernel, MoeRouter, MoeSoftware
+from rehearsal.topologies.moe_software import (
+    DEEPEP_DISPATCHERS,
+    GroupedGemm,
+    GroupedGemmKernel,
+    MoeDispatcher,
+    MoeRouter,
+    MoeSoftware,
+)
 
 _PRECISIONS_WITHOUT_TORCH_KERNEL = frozenset({"fp16", "fp32", "tf32"})
 _MIN_SM100_GAIN = 8  # the bf16 peak over the fp32 peak is 30 on SM100, and at most 4 on SM120
@@ -44,6 +51,21 @@ def resolve_moe_software(plan: Plan, model: Model, device: Device) -> MoeSoftwar
         training.router_fusion,
         training.cuda_graph_modules or (),
     )
+
+
+def list_other_dispatchers(plan: Plan, cluster: Cluster) -> list[MoeDispatcher]:
+    """Return what else the library offers on a cluster, the usually fastest dispatcher first.
+
+    DeepEP and HybridEP need Hopper or Blackwell GPUs, NVLink, and RDMA between nodes.
+    """
+    has_rdma = plan.cluster.nodes == 1 or cluster.network.kind in {"infiniband", "rdma"}
+    is_recent = with_architecture(cluster.device).architecture in {"hopper", "blackwell"}
+    runs_deepep = is_recent and has_rdma and cluster.fabric.kind == "nvlink"
+    return [
+        name
+        for name in plan.training.traits.moe_dispatchers
+        if name != plan.moe_dispatcher and (runs_deepep or name not in DEEPEP_DISPATCHERS)
+    ]
 
 
 def resolve_permutation(plan: Plan) -> MoePermutation | None:

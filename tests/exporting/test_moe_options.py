@@ -63,7 +63,7 @@ def test_export_imports_as_the_same_moe_layers(library, changes, tmp_path):
 @pytest.mark.parametrize(
     ("library", "changes", "hint"),
     [
-        ("torchtitan", {"training.moe_dispatcher": "allgather"}, '"nccl" or "deepep"'),
+        ("torchtitan", {"training.moe_dispatcher": "allgather"}, '"deepep" or "nccl"'),
         ("megatron-lm", {"training.cuda_graph_modules": ["moe"]}, "static shapes"),
         ("megatron-lm", {"training.cuda_graph_modules": ["preprocess"]}, 'add "router"'),
     ],

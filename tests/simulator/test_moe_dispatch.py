@@ -7,6 +7,7 @@ import pytest
 import rehearsal
 from rehearsal.simulator.errors import PlanError
 from rehearsal.simulator.lowering.layers.layer_passes import build_layer_passes
+from rehearsal.simulator.planning.moe_implementation import list_other_dispatchers
 from rehearsal.simulator.planning.plan import Plan
 from rehearsal.simulator.prediction.freeze import freeze_plan
 from rehearsal.simulator.prediction.step.job import build_cost_model
@@ -255,3 +256,18 @@ def test_router_fusion_and_graphs_save_host_time_but_no_kernel_time():
     eager, fused, partial, whole = (Block(changes).timing() for changes in options)
     assert eager.host_time > fused.host_time > partial.host_time > whole.host_time
     assert eager.compute_time == fused.compute_time == partial.compute_time == whole.compute_time
+
+
+@pytest.mark.parametrize(
+    ("changes", "others"),
+    [
+        ({}, ["hybridep", "deepep", "allgather"]),
+        (TORCHTITAN, ["deepep"]),
+        ({"training.library": "deepspeed"}, []),
+        ({"cluster.device": "a100"}, ["allgather"]),
+        ({"cluster.network.link": "ethernet-100"}, ["allgather"]),
+    ],
+)
+def test_only_dispatchers_that_library_and_cluster_can_run_are_proposed(changes, others):
+    plan = freeze_plan(Plan.from_mapping(QWEN, changes))
+    assert list_other_dispatchers(plan.source, plan.built_cluster) == others

@@ -18,6 +18,16 @@ SMALL = Plan(
     tokens=1e9,
 )
 TITAN = {"library": "torchtitan", "nodes": 16, "gpus_per_node": 8}
+MOE = Plan(
+    model={"name": "qwen3-30b-a3b", "layers": 2, "sequence_length": 4096, "vocabulary": 1024},
+    batch={"global": 64, "micro": 2},
+    parallelism={"expert": 16},
+    library="megatron-lm",
+    gpu="h100",
+    nodes=2,
+    gpus_per_node=8,
+)
+MOE_KEYS = ["ep", "tp", "cp", "pp"]
 
 
 def list_reports(result):
@@ -117,3 +127,32 @@ def test_a_check_that_was_cut_short_claims_nothing(monkeypatch):
     for result in (late, interrupted):
         assert result.best
         assert "a kept key (zero = 0).\n" in result.answer
+
+
+def test_the_gain_of_another_dispatcher_is_that_of_a_search_with_it():
+    result = search(MOE, keep=MOE_KEYS)
+    tuned = search(MOE.replace(moe_dispatcher="hybridep"), keep=MOE_KEYS)
+    winner, restriction = result.rows[0], result.to_json()["restrictions"][-1]
+    ratio = winner["step_time_s"] / tuned.rows[0]["step_time_s"]
+    assert 1 + winner["gain_with_other_dispatcher"] == pytest.approx(ratio, rel=0.05)
+    assert result.best.moe_dispatcher == "nccl"
+    proposed = simulate(MOE.replace(restriction["better"]["set"]))
+    assert proposed.step_time_s == pytest.approx(restriction["better"]["step_time_s"], rel=0.01)
+    for report in list_reports(result):
+        assert "With moe_dispatcher = hybridep, a step would take" in report
+    assert "dispatcher" not in tuned.answer
+    cached = search(MOE, keep=MOE_KEYS)
+    assert cached.restrictions[-1].better.plan.moe_dispatcher == "hybridep"
+
+
+def test_a_swept_dispatcher_is_no_restriction():
+    result = search(MOE, over={"moe_dispatcher": ["nccl"]}, keep=MOE_KEYS)
+    assert "hybridep" not in result.answer
+
+
+def test_an_rl_search_tries_another_dispatcher_on_its_winner():
+    rollout = {"prompts": 64, "samples_per_prompt": 8, "prompt_length": 4000}
+    rollout |= {"response_length": 8, "max_response_length": 16, "tensor": 1}
+    plan = MOE.replace({"rollout": rollout, "training.objective": "grpo", "batch.global": 512})
+    restriction = search(plan, keep=[*MOE_KEYS, "rollout.tensor", "rollout.gpus"]).restrictions[-1]
+    assert restriction.better.plan.moe_dispatcher == restriction.dispatcher == "hybridep"

@@ -16,14 +16,17 @@ from rehearsal.simulator.analyses.search.training_budget import (
 )
 from rehearsal.simulator.errors import PlanError, PlanIssue
 from rehearsal.simulator.memory.oom_risk import PEAK_ERROR
+from rehearsal.simulator.planning.moe_implementation import has_experts, list_other_dispatchers
 from rehearsal.simulator.planning.plan import Plan
 from rehearsal.simulator.planning.resolved_plan import ResolvedPlan
 from rehearsal.simulator.planning.tables.section_registry import plan_keys
 from rehearsal.simulator.planning.text.suggestions import unknown_dotted_key_issue
+from rehearsal.topologies.moe_software import DEEPEP_DISPATCHERS
 from rehearsal.topologies.units import Bytes, Ratio, Seconds
 
 Objective = Literal["time", "throughput", "devices", "days", "cost", "money", "energy"]
 OBJECTIVES: tuple[Objective, ...] = get_args(Objective)
+DISPATCHER_KEY = "training.moe_dispatcher"
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -56,6 +59,7 @@ class SearchRequest:
         budget: Wall-clock time after which the search stops.
         swept: The fields of `pinned` whose value comes from `over`.
         is_rough: Whether only a sample of the schedules and layer layouts is tried.
+        other_dispatcher: An MoE dispatcher to compare with the plan's.
     """
 
     resolved: ResolvedPlan
@@ -68,6 +72,7 @@ class SearchRequest:
     budget: Seconds | None = None
     swept: frozenset[str] = frozenset()
     is_rough: bool = False
+    other_dispatcher: str | None = None
 
     @property
     def plan(self) -> Plan:
@@ -131,7 +136,16 @@ def make_search_request(plan: ResolvedPlan, options: SearchOptions) -> SearchReq
         swept=frozenset(
             name for name, key in LAYOUT_KEYS.items() if key in keep and key in options.swept
         ),
+        other_dispatcher=_choose_other_dispatcher(plan, options),
     )
+
+
+def _choose_other_dispatcher(plan: ResolvedPlan, options: SearchOptions) -> str | None:
+    """Return the most promising other MoE dispatcher, unless the plan has a tuned one."""
+    is_settled = plan.moe_dispatcher in DEEPEP_DISPATCHERS or DISPATCHER_KEY in options.swept
+    if is_settled or not has_experts(plan.built_model):
+        return None
+    return next(iter(list_other_dispatchers(plan.source, plan.built_cluster)), None)
 
 
 def _iter_plan_issues(plan: ResolvedPlan) -> Iterator[PlanIssue]:

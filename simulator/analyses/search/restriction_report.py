@@ -19,6 +19,7 @@ from rehearsal.simulator.analyses.search.layout_formatting import (
     format_step_time,
 )
 from rehearsal.simulator.analyses.search.parallel_layout import Layout, get_layout
+from rehearsal.simulator.analyses.search.request import DISPATCHER_KEY
 from rehearsal.simulator.analyses.search.restrictions import MIN_GAIN, Restriction
 from rehearsal.simulator.analyses.search.search_data import SearchData, get_shown_layout
 from rehearsal.simulator.output.reporting.table_formatting import format_rate
@@ -43,7 +44,7 @@ _FIGURES = (DEVICES, metric_column("step_time_s"), DURATION, COST, ENERGY)
 
 
 def format_left_out(searches: Sequence[SearchData]) -> list[str]:
-    """Name the kept keys and the libraries that restricted any of the searches."""
+    """Name the kept keys, libraries and dispatchers that restricted any of the searches."""
     restrictions = [item for search in searches for item in search.restrictions]
     layouts = [get_layout(search.request.plan).settings for search in searches]
     kept = {
@@ -56,6 +57,8 @@ def format_left_out(searches: Sequence[SearchData]) -> list[str]:
         parts.append(f"layouts that change a kept key ({names})")
     if libraries:
         parts.append(f"layouts that {' or '.join(libraries)} cannot launch")
+    if dispatchers := dict.fromkeys(item.dispatcher for item in restrictions if item.dispatcher):
+        parts.append(f"layouts with the {' or '.join(dispatchers)} dispatcher")
     text = f"Left out: {', and '.join(parts)}."
     if all(item.is_checked and not item.better for item in restrictions):
         text += f" A quick check found none that gains over {MIN_GAIN:.0%}."
@@ -90,6 +93,8 @@ def _format_gain(search: SearchData, restriction: Restriction) -> str:
     actions = ["--any-library"] if restriction.library else []
     if restriction.kept:
         actions.append(format_settings(changes) or "the kept keys free")
+    if restriction.dispatcher:
+        actions.append(format_settings({DISPATCHER_KEY: restriction.dispatcher}))
     layout = Layout.from_point(better)
     sizes = format_parallel_sizes(layout)
     if layout.generator_gpus is not None:
@@ -117,14 +122,16 @@ def _list_launch_problems(restriction: Restriction) -> list[str]:
 def build_restriction_json(restriction: Restriction) -> dict[str, Any]:
     """Return a restriction and the layout that it excludes, in SI base units."""
     better = restriction.better
+    settings = {**better.settings, DISPATCHER_KEY: restriction.dispatcher} if better else {}
     return {
         "kept": list(restriction.kept),
         "library": restriction.library,
+        "dispatcher": restriction.dispatcher,
         "is_checked": restriction.is_checked,
         "gain": restriction.gain,
         "better": better
         and {
-            "set": {key: value for key, value in better.settings.items() if value is not None},
+            "set": {key: value for key, value in settings.items() if value is not None},
             **build_row(_FIGURES, better),
             "launch_problems": _list_launch_problems(restriction),
         },
@@ -137,5 +144,6 @@ def build_restriction_row(restrictions: Sequence[Restriction]) -> dict[str, Any]
     return {
         "gain_without_keep": gains.get((True, False)),
         "gain_with_any_library": gains.get((False, True)),
+        "gain_with_other_dispatcher": gains.get((False, False)),
         "gain_unrestricted": max(filter(None, gains.values()), default=None),
     }

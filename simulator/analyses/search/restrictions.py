@@ -1,4 +1,4 @@
-"""Find out what a search lost to its restrictions: the kept keys, and the library's limits.
+"""Find out what a search lost to its restrictions: kept keys, the library and the MoE dispatcher.
 
 The search is repeated without a restriction, but only for layouts whose estimate clearly beats the
 winner. It tries a sample of the schedules and predicts at most a few layouts, so a full search may
@@ -8,6 +8,7 @@ find a larger gain.
 from __future__ import annotations
 
 import time
+from collections.abc import Mapping
 from dataclasses import replace
 from math import inf
 from typing import NamedTuple
@@ -25,10 +26,11 @@ from rehearsal.simulator.analyses.search.layout_optimizer import (
     SearchState,
 )
 from rehearsal.simulator.analyses.search.parallel_layout import GENERATOR_KEYS, LAYOUT_KEYS, Layout
-from rehearsal.simulator.analyses.search.request import SearchRequest
+from rehearsal.simulator.analyses.search.request import DISPATCHER_KEY, SearchRequest
 from rehearsal.simulator.analyses.search.space import SearchSpace
 from rehearsal.simulator.analyses.search.split_search import SplitOptimizer
 from rehearsal.simulator.analyses.search.training_budget import is_within_limits
+from rehearsal.simulator.prediction.resolve import resolve_plan
 from rehearsal.simulator.prediction.sweeping.point_evaluation import PointEvaluator
 from rehearsal.simulator.prediction.sweeping.points import SweepPoint
 from rehearsal.simulator.process.garbage_collection import gc_disabled
@@ -49,6 +51,8 @@ class Restriction(NamedTuple):
         is_checked: Whether the check ended within its limits on time and work.
         better: The best of them that was found, if it gains over 10 %.
         gain: The objective of the search's winner ÷ that of `better`, minus 1.
+        dispatcher: An MoE dispatcher that the plan does not use. A search only proposes it, since
+            the user may have to install it.
     """
 
     kept: tuple[str, ...]
@@ -56,15 +60,20 @@ class Restriction(NamedTuple):
     is_checked: bool = False
     better: SweepPoint | None = None
     gain: Ratio | None = None
+    dispatcher: str | None = None
 
 
 def list_restrictions(request: SearchRequest) -> tuple[Restriction, ...]:
-    """Return the kept keys and the library as unchecked restrictions, if there are any."""
+    """Return the restrictions of a search, unchecked."""
     # The node count and swept keys are part of the question.
     names = request.pinned - request.swept - {"nodes"}
     kept = tuple(key for name, key in LAYOUT_KEYS.items() if name in names)
-    candidates = Restriction(kept, None), Restriction((), request.library)
-    return tuple(item for item in candidates if item.kept or item.library)
+    candidates = (
+        Restriction(kept, None),
+        Restriction((), request.library),
+        Restriction((), None, dispatcher=request.other_dispatcher),
+    )
+    return tuple(item for item in candidates if item.kept or item.library or item.dispatcher)
 
 
 class RestrictionChecker:
@@ -87,8 +96,15 @@ class RestrictionChecker:
 
     @gc_disabled()
     def check_all(self) -> tuple[Restriction, ...]:
-        """Check each restriction, and add both together if that gains much more than either."""
-        singles = list_restrictions(self._request)
+        """Check each restriction."""
+        restrictions = list_restrictions(self._request)
+        return (
+            *self._check_layout_limits([item for item in restrictions if not item.dispatcher]),
+            *(self._check(item) for item in restrictions if item.dispatcher),
+        )
+
+    def _check_layout_limits(self, singles: list[Restriction]) -> tuple[Restriction, ...]:
+        """Check kept keys and library, and add both if that gains much more than either."""
         if len(singles) < 2:
             return tuple(map(self._check, singles))
         kept, library = singles
@@ -135,24 +151,46 @@ class RestrictionChecker:
             is_rough=True,
         )
         state = SearchState(estimators=self._estimators)
+        changes = {DISPATCHER_KEY: restriction.dispatcher} if restriction.dispatcher else {}
+        if changes:
+            lifted = replace(
+                lifted,
+                resolved=resolve_plan(
+                    request.plan.replace(changes), request.resolved.explicit_profile
+                ),
+            )
+            state = SearchState()  # the layers have other costs
+        if changes and request.plan.rollout:  # only the trainer gains, so the split stays
+            evaluator = LayoutEvaluator(lifted, self._predictions, changes)
+            if not evaluator.check(winner).problem:
+                state.record(winner, evaluator.predict(winner))
+            return state
         for nodes in request.nodes:
             max_time = self._find_time_to_beat(nodes / winner.nodes)
-            if max_time and time.monotonic() < self._limit.deadline:
-                search = self._search_splits if request.plan.rollout else self._search_layouts
-                search(lifted, nodes, max_time, state)
+            if not max_time or time.monotonic() >= self._limit.deadline:
+                continue
+            if request.plan.rollout:
+                self._search_splits(lifted, nodes, max_time, state)
+            else:
+                self._search_layouts(lifted, nodes, max_time, state, changes)
         return state
 
     def _search_layouts(
-        self, lifted: SearchRequest, nodes: int, max_time: Seconds, state: SearchState
+        self,
+        lifted: SearchRequest,
+        nodes: int,
+        max_time: Seconds,
+        state: SearchState,
+        changes: Mapping[str, str],
     ) -> None:
         winner, plan = Layout.from_point(self._winner), lifted.plan
         estimator = state.build_estimator(SearchSpace(lifted, nodes), plan.cluster.devices_per_node)
-        evaluator = LayoutEvaluator(lifted, self._predictions)
+        evaluator = LayoutEvaluator(lifted, self._predictions, changes)
         optimizer = LayoutOptimizer(lifted, estimator, evaluator, state)
         if nodes == winner.nodes:
             optimizer.start_from(winner)
             # Estimates omit the waiting among workers, so all would seem to beat `max_time`.
-            if plan.is_run and not optimizer.promises_speedup(winner, 1 + MIN_GAIN):
+            if plan.is_run and not changes and not optimizer.promises_speedup(winner, 1 + MIN_GAIN):
                 return
         optimizer.find_faster(max_time, self._limit)
 

@@ -64,8 +64,10 @@ class SearchCache:
         fabric_points = [*map(self._load_point, outcome["fabric"])]
         values["fabric"] = FabricCheck(*fabric_points) if fabric_points else None
         values["restrictions"] = tuple(
-            Restriction(tuple(kept), library, is_checked, self._load_point(better), gain)
-            for kept, library, is_checked, better, gain in outcome["restrictions"]
+            Restriction(
+                tuple(kept), library, is_checked, self._load_point(better), gain, dispatcher
+            )
+            for kept, library, is_checked, better, gain, dispatcher in outcome["restrictions"]
         )
         return Search(request=self._request, own=self._own, **values)
 

@@ -55,8 +55,9 @@ class Search(SearchData, Tabular):
         closest: that layout.
         fabric: the best layout on a shared fabric, and the one to use there. None if the
             plan or its profile states its fabric, or if the best layout has one node.
-        restrictions: what was left out, as `kept` keys or a `library`. If lifting one gains over
-            10 %, it has the `better` layout and its `gain`. A full search may gain more.
+        restrictions: what was left out, as `kept` keys, a `library` or an MoE `dispatcher`. If
+            lifting one gains over 10 %, it has the `better` layout and its `gain`. A full search
+            may gain more.
         shows_energy: whether the report has the energy of each run.
     """
 

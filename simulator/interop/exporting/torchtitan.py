@@ -189,5 +189,5 @@ def _checkpointing_options(job: ExportJob) -> Iterator[str]:
 def uses_deepep(job: ExportJob) -> bool:
     """Return whether DeepEP dispatches the tokens; record an error for unsupported dispatchers."""
     if job.plan.training.moe_dispatcher:
-        job.require("training.moe_dispatcher", "nccl", "deepep")
+        job.require("training.moe_dispatcher", *job.library.traits.moe_dispatchers)
     return job.plan.moe_dispatcher == "deepep"

@@ -27,7 +27,9 @@ TOOLS: dict[str, Tool] = {
 }
 USUAL_LIBRARIES = ("fsdp", "megatron-recipe")
 """What a job whose plan names no library may run on: the first that can launch its layout."""
-_TRAITS_WITHOUT_LIBRARY = Traits(defaults_to_fp32_gradients=True, moe_router=None)
+_TRAITS_WITHOUT_LIBRARY = Traits(
+    defaults_to_fp32_gradients=True, moe_router=None, moe_dispatchers=("deepep", "nccl")
+)
 
 
 def find_backend(library: str | None, tool: str | None) -> Backend | None:

@@ -11,6 +11,7 @@ from typing import Any
 
 from rehearsal.simulator.planning.guesses import FAST_ETHERNET, LINK_KEY, NICS_KEY, SLOW_ETHERNET
 from rehearsal.simulator.planning.libraries.registry import LIBRARIES, USUAL_LIBRARIES
+from rehearsal.simulator.planning.moe_implementation import list_other_dispatchers
 from rehearsal.simulator.planning.resolved_plan import ResolvedPlan
 from rehearsal.simulator.prediction.assumptions.record import Assumption
 from rehearsal.topologies import catalogue
@@ -66,6 +67,7 @@ _CHOICES: Mapping[str, Sequence[Any]] = {
 }
 """Values, of which the first that differs and gives a valid plan is used."""
 
+_DISPATCHERS_BY_USE = ("nccl", "deepep", "allgather", "hybridep")
 _SMALLER_RENTED_GPUS = ("a100-sxm4-80gb", "a100-sxm4-40gb")
 _LARGER_RENTED_GPUS = ("h200-sxm-141gb", "b200-sxm-180gb")
 _OLDER_PCIE = {"pcie-5-x16": "pcie-4-x16", "pcie-4-x16": "pcie-3-x16"}
@@ -143,8 +145,9 @@ def _list_software(plan: ResolvedPlan, assumption: Assumption) -> Sequence[Any]:
             return ("liger", "compiled") if plan.traits.runs_hf_trainer else ("compiled",)
         case "model.attention", "materialized" | "masked" if "bf16" in device.peak:
             return ("flash",)
-        case "training.moe_dispatcher", dispatcher:
-            return ("deepep",) if dispatcher == "nccl" else ("nccl",)
+        case "training.moe_dispatcher", _:
+            others = list_other_dispatchers(plan.source, plan.built_cluster)
+            return [name for name in _DISPATCHERS_BY_USE if name in others]
         case "training.attention_kernel", _:
             # FlashAttention 2 is the most widespread; the others are listed fastest first.
             kernels = attention_kernels(device, plan.training.precision)

@@ -313,7 +313,10 @@ _MEMORY_OPTIONS_0_4 = MemoryOptions(
 )
 
 _TRAITS = Traits(
-    moe_router="torchtitan", moe_permutation="sorted-scatter", balances_round_robin=True
+    moe_router="torchtitan",
+    moe_dispatchers=("deepep", "nccl"),
+    moe_permutation="sorted-scatter",
+    balances_round_robin=True,
 )
 _VERSION_0_2 = Library(
     name="torchtitan",
