@@ -25,7 +25,7 @@ PHASE_LABELS: Mapping[str, str] = {
 PHASE_PARAMETERS: Mapping[RlPhase, tuple[str, ...]] = {
     "generation": ("software.rl_generation", "software.decode_host", "software.sequence_host"),
     "logprob": ("software.rl_scoring",),
-    "update": ("software.rl_update", "software.rl_update_host"),
+    "update": ("software.rl_update", "software.rl_update_overhead", "software.rl_update_host"),
     "weight_sync": ("software.rl_weight_sync",),
 }
 """The phases in their order, each with the parameters that together scale its time."""

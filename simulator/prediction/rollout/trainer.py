@@ -41,6 +41,7 @@ _POSITION_BYTES = 24  # a padded sample's token ids, mask and positions are int6
 _SERIALIZATION_RATE = parse_quantity("0.6 GB/s", "B/s")  # measured: `torch.save` on one core
 # The gradient of a slice is a zeroed fp32 tensor of all logits (4), added to the others' (12).
 _SLICE_GRADIENT_BYTES = 16
+_OVERHEAD_STATE_BYTES = parse_quantity("16 GB", "B")  # see `software.rl_update_overhead`
 
 
 def build_update_plan(plan: ResolvedPlan, micro_batches: MicroBatches) -> ResolvedPlan:
@@ -88,7 +89,7 @@ def time_trainer_phases(
         time = batch_time + time_scoring_pass(trainer, role, num_sequences)
         time += _count_copies(plan, role) * memory.host_states[role].weights / copy_bandwidth
         phases.scoring[role] = get_parameter(profile, "software.rl_scoring") * time
-    host_time = profile.components.host * get_parameter(profile, "software.rl_update_host")
+    host_time = profile.components.host * _time_update_overhead(update)
     for role in trained_roles(trainer):
         if role == "policy":
             step_time = update.step_time_s + _time_logit_slices(plan, update, micro_batches)
@@ -99,6 +100,15 @@ def time_trainer_phases(
         time *= get_parameter(profile, "software.rl_update")
         phases.updates[role] = time + num_updates * host_time
     return phases
+
+
+def _time_update_overhead(update: Prediction) -> Seconds:
+    """Return what each update takes beyond its modelled work."""
+    profile = update.job.profile
+    if fixed_time := get_parameter(profile, "software.rl_update_host"):
+        return fixed_time
+    size = update.memory.states / _OVERHEAD_STATE_BYTES
+    return size * get_parameter(profile, "software.rl_update_overhead")
 
 
 def _count_copies(plan: ResolvedPlan, role: Role) -> int:
