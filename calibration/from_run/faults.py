@@ -54,7 +54,7 @@ _SETTING_PRIORS: dict[CandidateKind, float] = {
     "mistake": _MISCONFIGURATION_PRIOR,
 }
 # A setting with a large effect makes another component the bottleneck, which has its own error.
-_EFFECT_ERROR: Ratio = 0.15  # of the log slowdown
+_EFFECT_ERROR: Ratio = 0.15  # of the log slowdown; assumed, like the priors
 # A setting that multiplies the time is a slow path, whose cost may be known only in its magnitude.
 _SLOW_PATH_EFFECT, _SLOW_PATH_ERROR = 1.0, 0.5
 

@@ -56,6 +56,7 @@ _MAX_UNEXPLAINED_CHANGE: Ratio = 0.08  # in log time
 _UNCLEAR_WEIGHT, _CLEAR_WEIGHT = 0.45, 0.6
 _MAX_FAULT_PROBABILITY = 0.5  # above it, both fits exclude a run
 # The common factor takes this share of the remaining log error, times the probability of no fault.
+# The share and its limit are chosen, not measured; `python -m tests.twins` shows their effect.
 _COMMON_SHARE: Ratio = 0.8
 _MAX_COMMON_CHANGE: Ratio = 0.2  # in log time
 _COMMON_PARAMETERS = (
