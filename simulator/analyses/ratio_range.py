@@ -94,11 +94,11 @@ class Differences(NamedTuple):
 
 # Source: `python -m rehearsal.calibration.scoring.ratio_ranges`.
 FITTED_WEIGHTS = Differences(
-    overhead=0.159,
-    more_gpus=0.285,
-    fewer_gpus=0.051,
-    other_network=0.424,
-    other_layout=0.113,
+    overhead=0.145,
+    more_gpus=0.286,
+    fewer_gpus=0.063,
+    other_network=0.429,
+    other_layout=0.117,
     other_kernels=0.195,
     other_gpu=0.364,
 )
