@@ -61,7 +61,7 @@ class Configuration(NamedTuple):
         is_moe = self.model == "qwen3_moe"
         has_fsdp2_or_none = self.sharding not in {"fsdp1", *ZERO_3_LIBRARIES}
         if self.compiler and self.tensor and self.checkpointing:
-            return False  # under torch 2.13, AOTAutograd fails on these blocks of torchtitan 0.2
+            return False  # AOTAutograd of torch 2.13 fails on them, at least with full recompute
         if not self.model or (is_moe and (self.tensor or self.adapters or self.compiler)):
             return False
         if self.library == "torchtitan":

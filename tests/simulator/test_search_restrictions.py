@@ -156,3 +156,9 @@ def test_an_rl_search_tries_another_dispatcher_on_its_winner():
     plan = MOE.replace({"rollout": rollout, "training.objective": "grpo", "batch.global": 512})
     restriction = search(plan, keep=[*MOE_KEYS, "rollout.tensor", "rollout.gpus"]).restrictions[-1]
     assert restriction.better.plan.moe_dispatcher == restriction.dispatcher == "hybridep"
+
+
+def test_a_precision_aware_optimizer_stays_distributed():
+    plan = SMALL.replace(library="megatron-lm", gpus_per_node=2, precision_aware_optimizer=True)
+    result = search(plan, keep=["tp", "pp", "cp"])
+    assert min(point.plan.parallelism.zero for point in result.ranked) == 1

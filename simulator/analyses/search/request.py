@@ -142,8 +142,8 @@ def make_search_request(plan: ResolvedPlan, options: SearchOptions) -> SearchReq
 
 def _choose_other_dispatcher(plan: ResolvedPlan, options: SearchOptions) -> str | None:
     """Return the most promising other MoE dispatcher, unless the plan has a tuned one."""
-    is_settled = plan.moe_dispatcher in DEEPEP_DISPATCHERS or DISPATCHER_KEY in options.swept
-    if is_settled or not has_experts(plan.built_model):
+    is_tuned = plan.moe_dispatcher in DEEPEP_DISPATCHERS or plan.parallelism.expert_neighbours > 1
+    if is_tuned or DISPATCHER_KEY in options.swept or not has_experts(plan.built_model):
         return None
     return next(iter(list_other_dispatchers(plan.source, plan.built_cluster)), None)
 

@@ -143,33 +143,40 @@ class RestrictionChecker:
 
     def _search_without(self, restriction: Restriction) -> SearchState:
         """Predict the promising layouts without a restriction, on each node count."""
-        request, winner = self._request, Layout.from_point(self._winner)
+        request = self._request
         lifted = replace(
             request,
             pinned=frozenset(n for n in request.pinned if LAYOUT_KEYS[n] not in restriction.kept),
             library=None if restriction.library else request.library,
             is_rough=True,
         )
-        state = SearchState(estimators=self._estimators)
-        changes = {DISPATCHER_KEY: restriction.dispatcher} if restriction.dispatcher else {}
-        if changes:
-            lifted = replace(
-                lifted,
-                resolved=resolve_plan(
-                    request.plan.replace(changes), request.resolved.explicit_profile
-                ),
-            )
-            state = SearchState()  # the layers have other costs
-        if changes and request.plan.rollout:  # only the trainer gains, so the split stays
-            evaluator = LayoutEvaluator(lifted, self._predictions, changes)
-            if not evaluator.check(winner).problem:
-                state.record(winner, evaluator.predict(winner))
-            return state
-        for nodes in request.nodes:
+        if restriction.dispatcher:
+            return self._search_changed_plan(lifted, {DISPATCHER_KEY: restriction.dispatcher})
+        return self._search_node_counts(lifted, SearchState(estimators=self._estimators), {})
+
+    def _search_changed_plan(
+        self, lifted: SearchRequest, changes: Mapping[str, str]
+    ) -> SearchState:
+        """Search a plan whose layers have other costs. An RL job keeps the winner's layout."""
+        resolved = resolve_plan(lifted.plan.replace(changes), lifted.resolved.explicit_profile)
+        lifted, state = replace(lifted, resolved=resolved), SearchState()
+        if not lifted.plan.rollout:
+            return self._search_node_counts(lifted, state, changes)
+        winner = Layout.from_point(self._winner)
+        evaluator = LayoutEvaluator(lifted, self._predictions, changes)
+        if not evaluator.check(winner).problem:
+            state.record(winner, evaluator.predict(winner))
+        return state
+
+    def _search_node_counts(
+        self, lifted: SearchRequest, state: SearchState, changes: Mapping[str, str]
+    ) -> SearchState:
+        winner = Layout.from_point(self._winner)
+        for nodes in lifted.nodes:
             max_time = self._find_time_to_beat(nodes / winner.nodes)
             if not max_time or time.monotonic() >= self._limit.deadline:
                 continue
-            if request.plan.rollout:
+            if lifted.plan.rollout:
                 self._search_splits(lifted, nodes, max_time, state)
             else:
                 self._search_layouts(lifted, nodes, max_time, state, changes)

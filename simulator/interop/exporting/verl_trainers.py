@@ -45,12 +45,8 @@ FSDP_KEYS = (
 )
 MEGATRON_KEYS = (
     *("training.moe_dispatcher", "training.permute_fusion", "training.router_fusion"),
-    *(
-        "training.fused_accumulation",
-        "training.precision_aware_optimizer",
-        "parallelism.overlap_sends",
-    ),
-    *("synchronization.overlap", "synchronization.bucket"),
+    *("training.fused_accumulation", "training.precision_aware_optimizer"),
+    *("parallelism.overlap_sends", "synchronization.overlap", "synchronization.bucket"),
 )
 """The keys that only one of the two engines expresses, in addition to its layout."""
 

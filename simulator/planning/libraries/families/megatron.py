@@ -164,6 +164,16 @@ _SUPPORT = LibrarySupport(
         ),
         ULYSSES_SPLITS_KV_HEADS,
         LayoutConflict(
+            "zero",
+            "the precision-aware optimizer without the distributed optimizer",
+            "set zero = 1",
+            lambda plan, layout: (
+                plan.training.precision_aware_optimizer
+                and layout.num_replicas > 1
+                and not layout.zero
+            ),
+        ),
+        LayoutConflict(
             "recompute_divided",
             "sharding checkpointed activations with sequence parallelism",
             "remove the key",
