@@ -27,6 +27,7 @@ class TrainingKeys(Protocol):
     tool: str | None
     precision: Precision
     scale_group: AmaxReductionGroup
+    precision_aware_optimizer: bool
 
     @property
     def objective(self) -> str:
