@@ -309,3 +309,16 @@ def test_scale_and_compare_take_rl_plans(results):
 @pytest.mark.slow
 def test_example_plan_fits():
     assert simulate(EXAMPLE).fits == "yes"
+
+
+def test_update_overhead_shrinks_with_the_model(tmp_path):
+    profile = tmp_path / "site.toml"
+    profile.write_text(
+        'basis = "test"\nbase = "h100"\n[parameters]\n"software.rl_update_overhead" = "10 s"\n'
+    )
+    slow = {"cluster.profile": str(profile)}
+    small, large = (
+        predict_phases(model | slow).update_s - predict_phases(model).update_s
+        for model in ({"model.name": "qwen2.5-0.5b"}, {})
+    )
+    assert small / large == pytest.approx(0.494 / 8.03, rel=0.1)  # their parameter counts
