@@ -104,6 +104,16 @@ def test_generated_torchtitan_plans_are_as_predicted(seed):
     assert is_as_predicted(run), run
 
 
+def test_expert_parallel_job_is_both_run_and_predicted_with_forced_balance(monkeypatch):
+    monkeypatch.setattr(validation, "find_versions", lambda *_: {})  # CI has no torchtitan
+
+    job = validation._export(Plan.from_mapping(generate_tables("torchtitan", 1002)))
+
+    assert job.plan.parallelism.expert_imbalance == 1
+    assert "moe_force_load_balance" in job.script
+    assert job.changes[0].key == "parallelism.expert_imbalance"
+
+
 @pytest.mark.parametrize(
     ("changes", "key"),
     [

@@ -29,7 +29,7 @@ from rehearsal.simulator.memory.peak import find_peak
 from rehearsal.simulator.planning.plan import Plan
 from rehearsal.simulator.planning.plan_source import PlanSource, to_plan
 from rehearsal.simulator.planning.resolved_plan import ResolvedPlan
-from rehearsal.simulator.prediction.resolve import resolve_plan
+from rehearsal.simulator.prediction.resolve import automatic_values, resolve_plan
 from rehearsal.simulator.prediction.results.step_breakdown import CallCounts
 from rehearsal.simulator.prediction.step.job import build_job
 from rehearsal.simulator.process.progress import Progress
@@ -168,9 +168,21 @@ def validate_plans(plans: Sequence[tuple[str, Plan]]) -> DryRunValidation[Librar
 def _export(plan: Plan) -> _ExportedJob:
     resolved = resolve_plan(plan)
     runner = select_runner(resolved)
-    short_plan, changes = shorten_step(resolved)
+    balanced, router_changes = _force_balance(resolved)
+    short_plan, batch_changes = shorten_step(balanced)
+    changes = router_changes + batch_changes
     script = export_plan(short_plan.source, runner.export_format)
     return _ExportedJob(short_plan, changes, script, runner.module, find_versions(resolved, runner))
+
+
+def _force_balance(plan: ResolvedPlan) -> tuple[ResolvedPlan, tuple[KeyChange, ...]]:
+    """Return the plan with equally loaded EP ranks, and that change."""
+    imbalance = plan.parallelism.expert_imbalance
+    if plan.parallelism.expert == 1 or imbalance == 1:
+        return plan, ()
+    key = "parallelism.expert_imbalance"
+    balanced = resolve_plan(plan.source.replace({**automatic_values(plan), key: 1.0}))
+    return balanced, (KeyChange(key, imbalance, 1.0, "fake tensors have no scores to route by"),)
 
 
 def _run(name: str, exported: _ExportedJob) -> LibraryRun:
