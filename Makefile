@@ -64,10 +64,16 @@ browser: $(VENV)/dev.stamp
 
 # Exports against the libraries' own validators. These need 2 GB, so CI leaves this out.
 # MEGATRON_LM=DIRECTORY adds the argument parser of a Megatron-LM checkout.
+# The paths are absolute, because exported jobs run in other folders.
 test-export: $(VENV)/libraries.stamp
-	PYTHONPATH=$(if $(MEGATRON_LM),$(MEGATRON_LM):)$(VENV)/libraries \
+ifdef MEGATRON_LM
+# The checkout's `tests` package would hide ours, so only `megatron` goes on the path.
+	mkdir -p $(VENV)/checkout
+	ln -sfn "$(abspath $(MEGATRON_LM))/megatron" $(VENV)/checkout/megatron
+endif
+	PYTHONPATH="$(if $(MEGATRON_LM),$(CURDIR)/$(VENV)/checkout:)$(CURDIR)/$(VENV)/libraries" \
 	  $(BIN)/pytest $(LIBRARY_TESTS) -k 'not 0.4' $(PYTEST_ARGS)
-	PYTHONPATH=$(VENV)/torchtitan-0.4:$(VENV)/libraries \
+	PYTHONPATH="$(CURDIR)/$(VENV)/torchtitan-0.4:$(CURDIR)/$(VENV)/libraries" \
 	  $(BIN)/pytest $(LIBRARY_TESTS) -k '0.4' $(PYTEST_ARGS)
 
 # mypy uses one core and the browser's download none, so they run alongside the tests.

@@ -55,9 +55,9 @@ def check_megatron_core(plan, script, folder):
             name = word[2:].replace("-", "_")
             value = json.loads(next_word) if next_word.replace(".", "", 1).isdigit() else next_word
             options[field_by_option.get(name, name)] = next_word.startswith("--") or value
-    if "cuda_graph_scope" in options:
-        later_words = words[words.index("--cuda-graph-scope") + 1 :]
-        options["cuda_graph_scope"] = list(takewhile(lambda word: word[0] != "-", later_words))
+    for name in options.keys() & {"cuda_graph_scope", "recompute_modules"}:
+        later_words = words[words.index(f"--{name.replace('_', '-')}") + 1 :]
+        options[name] = list(takewhile(lambda word: word[0] != "-", later_words))
     config_class = MLATransformerConfig if "kv_lora_rank" in options else TransformerConfig
     names = {field.name for field in dataclasses.fields(config_class)}
     names -= {"attention_backend", "moe_permute_fusion"}  # these need Transformer Engine
