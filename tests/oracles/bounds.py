@@ -318,11 +318,13 @@ def _add_activations(traffic, ranks, plan, settings):
     kv_bytes = 2 * size * plan.get("model.kv_heads", heads) / heads / parallelism.tensor
     # A pipeline stage may have only the blocks with linear attention.
     kv_bytes *= _attention_share(plan.get("model.file", "")) == 1
-    # Without balancing, a causal mask lets early tokens ignore the later ones.
-    if parallelism.context_balanced:
-        for group in _group_ranks_by(
-            ranks, lambda rank: rank._replace(replica=rank.replica // parallelism.context)
-        ):
+    for group in _group_ranks_by(
+        ranks, lambda rank: rank._replace(replica=rank.replica // parallelism.context)
+    ):
+        if parallelism.context_method == "ulysses":
+            # Queries and outputs are at least as large as keys and values; all have gradients.
+            traffic.add("all-to-all", group, layers * 4 * kv_bytes)
+        elif parallelism.context_balanced:  # or a causal mask lets early tokens ignore later ones
             for pattern in ("all-gather", "reduce-scatter"):
                 traffic.add(pattern, group, layers * kv_bytes * parallelism.context)
 
