@@ -321,4 +321,4 @@ def test_update_overhead_shrinks_with_the_model(tmp_path):
         predict_phases(model | slow).update_s - predict_phases(model).update_s
         for model in ({"model.name": "qwen2.5-0.5b"}, {})
     )
-    assert small / large == pytest.approx(0.494 / 8.03, rel=0.1)  # their parameter counts
+    assert small / large == pytest.approx(0.494 / 8.03, rel=1e-3)  # parameters, to three digits
