@@ -13,6 +13,8 @@ import socket
 import subprocess
 import sys
 import time
+from contextlib import closing, suppress
+from http.client import HTTPConnection
 from pathlib import Path
 
 import pytest
@@ -90,18 +92,21 @@ def quickstart_url(tmp_path):
         command, env={**os.environ, **environment, "JUPYTER_TOKEN": token}
     ) as server:
         try:
-            wait_for_port(server, port)
+            wait_for_server(server, port)
             yield f"http://127.0.0.1:{port}/lab/tree/notebooks/quickstart.ipynb?token={token}"
         finally:
             server.terminate()  # it stops its kernels
 
 
-def wait_for_port(server, port):
+def wait_for_server(server, port):
+    """Wait for an HTTP response, since JupyterLab opens and closes the port before it serves."""
     deadline = time.monotonic() + TIMEOUT_S
     while True:
-        with socket.socket() as client:
-            if not client.connect_ex(("127.0.0.1", port)):
-                return
+        connection = HTTPConnection("127.0.0.1", port, timeout=TIMEOUT_S)
+        with closing(connection), suppress(ConnectionError):
+            connection.request("GET", "/api")
+            connection.getresponse().read()
+            return
         assert server.poll() is None, "JupyterLab has exited"
         assert time.monotonic() < deadline, "JupyterLab timed out"
         time.sleep(0.1)
