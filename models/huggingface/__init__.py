@@ -14,6 +14,7 @@ Source: the configuration classes of huggingface/transformers 5.27. Tests compar
 the models that it builds, and with published checkpoints.
 """
 
-from rehearsal.models.huggingface.config_parser import MODEL_TYPES, build_from_config
+from rehearsal.models.huggingface.config_parser import build_from_config
+from rehearsal.models.huggingface.model_types import MODEL_TYPES
 
 __all__ = ["MODEL_TYPES", "build_from_config"]

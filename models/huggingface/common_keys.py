@@ -12,10 +12,11 @@ _MAX_LAYERS = 1_048_576
 
 
 class ParsedConfig(NamedTuple):
-    """A transformer's dimensions from its config.json, and its maximum sequence length."""
+    """A transformer's dimensions and maximum sequence length, and notes on what they omit."""
 
     shape: TransformerShape
     max_positions: int
+    notes: tuple[str, ...] = ()
 
 
 def parse_common_keys(  # noqa: PLR0913 - what architectures differ in

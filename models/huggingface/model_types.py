@@ -1,0 +1,103 @@
+"""The supported model types, their parsers, and the detection of a config's type."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Iterable, Mapping
+from functools import partial
+
+from rehearsal.models.huggingface import encoder_decoders, gpt_like, hybrid_models
+from rehearsal.models.huggingface.common_keys import ParsedConfig
+from rehearsal.models.huggingface.config import HfConfig
+from rehearsal.models.huggingface.gpt_like import GPT_VARIANTS, parse_gpt_variant
+from rehearsal.models.huggingface.llama_like import LLAMA_VARIANTS, parse_llama_variant
+from rehearsal.models.transformer_shape import Task
+
+_TEXT_CONFIG_KEYS = ("text_config", "llm_config", "language_config", "thinker_config")
+HEAD_BY_CLASS_SUFFIX: Mapping[str, tuple[Task, int | None]] = {
+    "ForSequenceClassification": ("sequence-classification", None),
+    "ForTokenClassification": ("token-classification", None),
+    "ForQuestionAnswering": ("token-classification", 2),
+    "ForMultipleChoice": ("sequence-classification", 1),
+}
+"""The task of a model class, and its number of outputs if the config does not set it."""
+_CLASS_SUFFIXES = (
+    *("ForCausalLM", "LMHeadModel", "ForPreTraining", "ForMaskedLM", "Model"),
+    *HEAD_BY_CLASS_SUFFIX,
+)
+_TIED_EMBEDDINGS_KEY = "tie_word_embeddings"  # set at the top level
+PARSERS: Mapping[str, Callable[[HfConfig], ParsedConfig]] = {
+    "bert": gpt_like.parse_bert,
+    "camembert": gpt_like.parse_roberta,
+    "distilbert": gpt_like.parse_distilbert,
+    "roberta": gpt_like.parse_roberta,
+    "xlm-roberta": gpt_like.parse_roberta,
+    "falcon": gpt_like.parse_falcon,
+    "gpt2": gpt_like.parse_gpt2,
+    "gpt_neox": gpt_like.parse_gpt_neox,
+    "openai-gpt": gpt_like.parse_openai_gpt,
+    "opt": gpt_like.parse_opt,
+    "phi": gpt_like.parse_phi,
+    # Later entries override these for the variants that need their own parser.
+    **{name: partial(parse_llama_variant, name) for name in LLAMA_VARIANTS},
+    **{name: partial(parse_gpt_variant, name) for name in GPT_VARIANTS},
+    **{name: partial(encoder_decoders.parse_bart, name) for name in encoder_decoders.BART_VARIANTS},
+    **dict.fromkeys(("t5", "mt5", "umt5", "switch_transformers"), encoder_decoders.parse_t5),
+    "deepseek_v4": hybrid_models.parse_deepseek_v4,
+    "gemma4": hybrid_models.parse_gemma4,
+    "kimi_linear": hybrid_models.parse_kimi_linear,
+    "mamba": hybrid_models.parse_mamba,
+    "mamba2": hybrid_models.parse_mamba2,
+    "mimo_v2_flash": hybrid_models.parse_mimo_v2,
+    "nemotron-nas": hybrid_models.parse_nemotron_nas,
+    "nemotron_h": hybrid_models.parse_nemotron_h,
+}
+MODEL_TYPES = tuple(sorted(PARSERS))
+_MODEL_TYPE_ALIASES = {
+    "RefinedWeb": "falcon",
+    "RefinedWebModel": "falcon",
+    "falcon_mamba": "mamba",
+    "glm4_moe_lite": "deepseek_v3",
+    "kimi_k3": "kimi_linear",
+    "qwen2_5": "qwen2",
+    "step3p7": "step3p5",
+}
+"""Model types that have the same architecture as a supported type."""
+
+
+def language_model_config(config: HfConfig) -> HfConfig:
+    """Return the language model's sub-config of a multimodal model."""
+    subconfigs = map(config.get_subconfig, _TEXT_CONFIG_KEYS)
+    text_config = next((subconfig for subconfig in subconfigs if subconfig.content), None)
+    if text_config is None or "hidden_size" in config.content:
+        return config
+    inherited_keys = ("model_type", "architectures")
+    tied = {_TIED_EMBEDDINGS_KEY: config.content.get(_TIED_EMBEDDINGS_KEY)}
+    tied_override = {key: value for key, value in tied.items() if value is not None}
+    inherited = {name: config.content.get(name) for name in inherited_keys}
+    return text_config.with_defaults(inherited).with_values(tied_override)
+
+
+def detect_model_type(config: HfConfig) -> str | None:
+    """Return the key of `PARSERS` for a config, or None if it is not supported."""
+    name = config.get_str("model_type").replace("_text", "").replace("_vl", "")
+    candidates = [_MODEL_TYPE_ALIASES.get(name, name)]
+    for name in architecture_classes(config):
+        suffix = next(filter(name.endswith, _CLASS_SUFFIXES), "")
+        candidates.append(name.removesuffix(suffix))
+    return first_match(candidates, PARSERS)
+
+
+def first_match(candidates: Iterable[str], names: Iterable[str]) -> str | None:
+    """Return the name that the earliest candidate spells, ignoring case and separators."""
+    name_by_key = {_normalise_name(name): name for name in names}
+    return next(filter(None, map(name_by_key.get, map(_normalise_name, candidates))), None)
+
+
+def architecture_classes(config: HfConfig) -> list[str]:
+    """Return the class names that the config lists in `architectures`."""
+    classes = config.content.get("architectures")
+    return [str(name) for name in classes] if isinstance(classes, list) else []
+
+
+def _normalise_name(name: str) -> str:
+    return name.lower().replace("_", "").replace("-", "")
