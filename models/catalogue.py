@@ -9,7 +9,7 @@ A name is either a published model or a family. A family needs all its dimension
 from __future__ import annotations
 
 from collections.abc import Mapping, Sequence
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from difflib import get_close_matches
 from typing import Literal, get_args
 
@@ -23,7 +23,7 @@ from rehearsal.models.lstm import CELL_KERNELS, LstmShape, apply_lstm_kernels, b
 from rehearsal.models.mlp import build_mlp
 from rehearsal.models.model import Model
 from rehearsal.models.non_transformer_catalogue import NON_TRANSFORMERS
-from rehearsal.models.open_weight_models import OPEN_WEIGHT_MODELS
+from rehearsal.models.open_weight_models import OPEN_WEIGHT_MODELS, OpenWeightModel
 from rehearsal.models.overrides import (
     build_custom_shape,
     check_allowed_keys,
@@ -32,7 +32,7 @@ from rehearsal.models.overrides import (
     override_shape,
     required_keys,
 )
-from rehearsal.models.published_transformers import PUBLISHED_TRANSFORMERS
+from rehearsal.models.published_transformers import PUBLISHED_TRANSFORMERS, PublishedTransformer
 from rehearsal.models.transformer import Family as TransformerFamily
 from rehearsal.models.transformer import build_transformer
 from rehearsal.models.transformer_shape import Kernels as TransformerKernels
@@ -53,7 +53,9 @@ REQUIRED_KEYS: Mapping[Family, tuple[str, ...]] = {
 
 FAMILIES = get_args(Family)
 
-_TRANSFORMERS = {record.name: record for record in (*PUBLISHED_TRANSFORMERS, *OPEN_WEIGHT_MODELS)}
+_TRANSFORMERS: Mapping[str, PublishedTransformer | OpenWeightModel] = {
+    record.name: record for record in PUBLISHED_TRANSFORMERS + OPEN_WEIGHT_MODELS
+}
 
 
 class UnknownModel(ValueError):  # noqa: N818 - the name is public
@@ -108,7 +110,7 @@ def create_model(name: str, overrides: Mapping[str, object] | None = None) -> Mo
         return _build_custom_model(name, family, remaining_overrides)
     if name in _TRANSFORMERS:
         shape = override_shape(name, _TRANSFORMERS[name].shape, remaining_overrides)
-        return build_transformer(name, shape)
+        return replace(build_transformer(name, shape), notes=_TRANSFORMERS[name].notes)
     if name not in NON_TRANSFORMERS:
         raise UnknownModel(_unknown_model_message(name))
     catalogue_entry, kernels = NON_TRANSFORMERS[name], remaining_overrides.pop("kernels", None)

@@ -71,10 +71,9 @@ _FUZZY_NAME_REWRITE_RULES = (
     (r"r1-distill-llama-", "llama3-"),
     (r"(mistral|zephyr)[-_]7b(?!.*v0\.[123])", "mistral-7b-v0.1"),
     (r"mistral[-_]nemo(?![-_]minitron)", "mistral-nemo-12b"),
-    (r"(qwen[\d.]+)[-_](vl|omni)(?![a-z])", r"\1"),
 )
 """Further substitutions for names that only hint at the architecture, as a fine-tune's does."""
-_OTHER_ARCHITECTURES = re.compile(r"llava|vision|multimodal|(?<![a-z])(vl|moe|omni)(?![a-z])")
+_OTHER_ARCHITECTURES = re.compile(r"llava|vision|multimodal|(?<![a-z])(?:vl|moe|omni)(?![a-z])")
 _CHECKPOINT_FOLDERS = re.compile(r"checkpoint.*|final.*|snapshots|[0-9a-f]*")
 _MODEL_SIZE_PATTERN = re.compile(r"(\d+(?:\.\d+)?)([bm])")
 _MODEL_SIZE_TOLERANCE = 0.2  # names round the count, or leave out the embeddings
@@ -113,13 +112,11 @@ def catalogue_name(repository: str) -> str | None:
 
 def catalogue_shapes() -> dict[str, TransformerShape]:
     """Return the catalogue's transformers, to recognize a checkpoint by its dimensions."""
-    return {record.name: record.shape for record in (*PUBLISHED_TRANSFORMERS, *OPEN_WEIGHT_MODELS)}
+    return {record.name: record.shape for record in PUBLISHED_TRANSFORMERS + OPEN_WEIGHT_MODELS}
 
 
 def guess_catalogue_name(path: str) -> str | None:
     """Guess the catalogue model that a repository id or a path is named after.
-
-    For Qwen's multimodal models, this is the language model.
 
     >>> guess_catalogue_name("/runs/Llama-3-Chinese-8B/checkpoint-500")
     'llama3-8b'
@@ -130,17 +127,18 @@ def guess_catalogue_name(path: str) -> str | None:
         name = folder.rpartition("--")[2][:100]  # the Hub's cache: models--owner--name
         for pattern, replacement in _FUZZY_NAME_REWRITE_RULES:
             name = re.sub(pattern, replacement, name)
-        if _OTHER_ARCHITECTURES.search(name):
-            return None
+        markers = _OTHER_ARCHITECTURES.findall(name)
         words = re.split(r"[-_]", name)
         sizes = [word for word in words if _MODEL_SIZE_PATTERN.fullmatch(word)]
         if needs_size and not sizes:
             continue
         for phrase in _iter_phrases(words, sizes):
             match = _normalise_name("-".join(phrase))
+            if match and not all(marker in match for marker in markers):
+                continue
             if match and (not sizes or {*sizes} & {*phrase} or _matches_size(match, sizes)):
                 return match
-        if sizes:  # the outer folders would name a different model
+        if sizes or markers:  # the outer folders would name a different model
             return None
         needs_size = not _CHECKPOINT_FOLDERS.fullmatch(folder)
     return None

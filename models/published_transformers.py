@@ -31,6 +31,7 @@ class PublishedTransformer(NamedTuple):
     name: str
     shape: TransformerShape
     source: str
+    notes: tuple[str, ...] = ()
 
 
 def gpt_shape(  # noqa: PLR0913 - the dimensions of a table row, in its order
