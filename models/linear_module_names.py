@@ -129,6 +129,13 @@ def get_module_names(linear: Linear | ExpertLinear, model: Model) -> list[str]:
     return names_by_kind.get(kind, kind.replace(" ", "_")).split()
 
 
+def get_vision_modules(linear: Linear, model: Model) -> tuple[LinearModule, ...]:
+    """Return the modules that an operator of the vision encoder or projector stands for."""
+    assert model.vision is not None
+    names = dict(model.vision.encoder.module_names).get(linear.name, "").split()
+    return tuple(LinearModule(name, linear.out_features // len(names)) for name in names)
+
+
 def get_linear_modules(linear: Linear, model: Model) -> tuple[LinearModule, ...]:
     """Return the Hugging Face `nn.Linear` modules that one fused operator stands for."""
     assert model.shape is not None

@@ -41,6 +41,7 @@ from rehearsal.models.linear_module_names import (
     LinearModule,
     get_linear_modules,
     get_module_names,
+    get_vision_modules,
     linear_kind,
 )
 from rehearsal.models.memory_passes import build_passes
@@ -77,6 +78,7 @@ _ADDMM_GRADIENT_COST = ElementwiseCost(0.0, 2.0, 0.0, (0, 2))
 
 ALL_LINEAR_GROUPS = ("all", "all-linear")
 """The groups that target every linear layer of a block."""
+_TARGETS_OUTSIDE_BLOCKS = ("mlm transform", "projector fc1", "projector fc2")
 _EXPERTS = "experts"
 _EMBEDDING = "embed_tokens"
 
@@ -172,6 +174,8 @@ class _LoraInjector:
 
     def adapt_layer(self, layer: Layer) -> Layer:
         """Return the layer with frozen weights and its adapters."""
+        if layer.frozen_operators:  # the plan trains nothing in this part of the model
+            return layer
         operators: list[Operator] = []
         for op in layer.operators:
             if op.name == "classifier":  # PEFT trains the new head in full
@@ -201,15 +205,16 @@ class _LoraInjector:
         return bool(matches)
 
     def _targeted_modules(self, linear: Linear, layer: Layer) -> list[LinearModule]:
-        kind, modules = linear_kind(linear), get_linear_modules(linear, self.model)
+        get_modules = get_vision_modules if layer.is_vision else get_linear_modules
+        kind, modules = linear_kind(linear), get_modules(linear, self.model)
         if kind == "logits":
             return [module for module in modules if self._record_and_match_module(module.name)]
-        if layer.role != "block" and kind != "mlm transform":
+        if not (layer.is_block or kind in _TARGETS_OUTSIDE_BLOCKS):
             return []
         if kind == "router" and self.is_fused:
             return []
         groups = set(ALL_LINEAR_GROUPS)
-        if layer.role == "block":
+        if layer.is_block:
             groups.add("mlp" if kind in FEED_FORWARD_KINDS else "attention")
         fused_names = {MEGATRON_MODULE_NAMES.get(kind, ""), "qkv" * (linear.name == "qkv")} - {""}
         # Evaluated even if the fused module wins, because matching also records the names.
@@ -252,6 +257,17 @@ class _LoraInjector:
             yield from _build_adapter_adds(
                 base_linear, *((_COMPILED_OUTPUT_COST, None) if is_compiled else costs)
             )
+
+
+def freeze_layer(layer: Layer) -> Layer:
+    """Return the layer with all its parameters frozen."""
+    owners = tuple(op for op in layer.operators if op.parameters)
+    return replace(
+        layer,
+        operators=tuple(map(_freeze, layer.operators)),
+        frozen_operators=layer.frozen_operators + owners,
+        tied_to=None,
+    )
 
 
 def _freeze(operator: Operator) -> Operator:

@@ -19,10 +19,13 @@ from rehearsal.models.kernel_work import ShardSpec
 from rehearsal.models.moe import ExpertLinear
 from rehearsal.models.operators import Elementwise, LocallyConnected, Operator, Split
 from rehearsal.models.transformer_shape import TransformerShape
+from rehearsal.models.vision_shape import VisionInput
 from rehearsal.renamed_members import keep_old_names
 
 _Number = TypeVar("_Number", int, float)
 LayerRole = Literal["embedding", "block", "head"]
+ModelPart = Literal["language", "encoder", "projector"]
+_ONE_SAMPLE = ShardSpec(samples=1)
 
 
 # Layers compare and hash by identity, which keeps `layer_counts` and per-layer caches cheap.
@@ -47,6 +50,9 @@ class Layer:
             all blocks with the same `name`.
         measurements: Recorded from the user's PyTorch model; None for a built-in model.
         recompute_modules: Modules that selective activation checkpointing covers.
+        part: The part of a vision-language model. All layers of its encoder and projector have the
+            role `embedding`, even those with `is_vision_block`.
+        has_forward, has_backward: Whether these passes run. An encoder without images has neither.
     """
 
     name: str
@@ -63,6 +69,20 @@ class Layer:
     recompute_modules: tuple[str, ...] = ("core_attn",)
     frozen_operators: tuple[Operator, ...] = ()
     measurements: LayerMeasurements | None = None
+    part: ModelPart = "language"
+    is_vision_block: bool = False
+    has_forward: bool = True
+    has_backward: bool = True
+
+    @property
+    def is_vision(self) -> bool:
+        """Whether the layer belongs to a vision-language model's encoder or projector."""
+        return self.part != "language"
+
+    @property
+    def is_block(self) -> bool:
+        """Whether FSDP and activation checkpointing wrap the layer on its own."""
+        return self.role == "block" or self.is_vision_block
 
     @property
     def parameters(self) -> int:
@@ -83,14 +103,16 @@ class Layer:
         experts = (op for op in self.operators if isinstance(op, ExpertLinear))
         return sum(operator.parameters for operator in experts)
 
-    def forward_flop(self) -> float:
-        """Return the forward FLOP per sample."""
-        shard = ShardSpec(samples=1)
+    def forward_flop(self, shard: ShardSpec = _ONE_SAMPLE) -> float:
+        """Return the forward FLOP, by default of one sample."""
+        if not self.has_forward:
+            return 0.0
         return sum(kernel.flop for op in self.operators for kernel in op.forward(shard))
 
-    def backward_flop(self) -> float:
-        """Return the backward FLOP per sample."""
-        shard = ShardSpec(samples=1)
+    def backward_flop(self, shard: ShardSpec = _ONE_SAMPLE) -> float:
+        """Return the backward FLOP, by default of one sample."""
+        if not self.has_backward:
+            return 0.0
         kernels = (
             kernel
             for op in self.operators
@@ -117,6 +139,7 @@ class Model:
         model_type: From the Hugging Face config.json, if there is one.
         unsupported_parallelism: For a captured model, the reason why `tensor`, `expert` or
             `context` parallelism does not apply.
+        vision: The images of a sample, if the layers include a vision encoder.
     """
 
     name: str
@@ -128,6 +151,7 @@ class Model:
     shape: TransformerShape | None = None
     model_type: str = ""
     unsupported_parallelism: Mapping[str, str] = field(default_factory=dict)
+    vision: VisionInput | None = None
     layer_counts: Counter[Layer] = field(init=False, repr=False)
 
     def __post_init__(self) -> None:
@@ -160,6 +184,11 @@ class Model:
     def num_blocks(self) -> int:
         """Number of layers that are distributed over pipeline stages."""
         return self._sum_over_layers(lambda layer: int(layer.role == "block"))
+
+    @property
+    def first_block(self) -> Layer:
+        """The first of those layers."""
+        return next(layer for layer in self.layers if layer.role == "block")
 
     def even_partition(self, num_stages: int) -> tuple[int, ...]:
         """Return the number of blocks per pipeline stage; the first stages get the remainder."""

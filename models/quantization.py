@@ -132,7 +132,7 @@ def quantize_frozen_weights(
 def _quantize_layer(
     layer: Layer, weight_format: WeightFormat, *, is_double_quantized: bool
 ) -> Layer:
-    if layer.role != "block":
+    if not layer.is_block:
         return layer
     quantized_types = ExpertLinear if weight_format == "mxfp4" else Linear | ExpertLinear
     operators: list[Operator] = []

@@ -12,6 +12,7 @@ from typing import Any, Literal, NamedTuple, get_args
 from rehearsal.models.hf_implementation import LLAMA, HfImplementation
 from rehearsal.models.state_space_scan import ChunkedScanShape, SelectiveScanShape
 from rehearsal.models.transformer_traits import TRAITS_BY_FAMILY, Family, TransformerTraits
+from rehearsal.models.vision_shape import VisionShape
 
 __all__ = [
     "HF_KERNELS",
@@ -228,6 +229,8 @@ class TransformerShape:
         encoder_length: Encoder tokens; set only in `decoder_shape`.
         kinds: The fields that each block overrides, repeated cyclically; empty if all blocks are
             equal.
+        vision: The checkpoint's vision encoder, if it is supported. `add_vision_encoder` builds it.
+        unmodelled_encoders: The checkpoint's other encoders: `vision`, `audio` or both.
     """
 
     family: Family
@@ -272,6 +275,8 @@ class TransformerShape:
     decoder_length: int = 0
     encoder_length: int = 0
     kinds: tuple[BlockKind, ...] = ()
+    vision: VisionShape | None = None
+    unmodelled_encoders: tuple[str, ...] = ()
 
     def __post_init__(self) -> None:
         """Raise `ValueError` if a dimension is out of range or inconsistent with another."""

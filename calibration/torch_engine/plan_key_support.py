@@ -18,6 +18,7 @@ from typing import Any, NamedTuple
 from rehearsal.simulator.errors import PlanIssue
 from rehearsal.simulator.key_names import usual_key
 from rehearsal.simulator.planning.dtype_sizes import get_dtype_bytes
+from rehearsal.simulator.planning.model_builder import VISION_KEYS
 from rehearsal.simulator.planning.plan import Plan
 from rehearsal.simulator.planning.tables.value_types import PER_OP_RECOMPUTE_MODES
 from rehearsal.simulator.planning.text.toml_writer import toml_value
@@ -170,6 +171,7 @@ KEY_HANDLING: Mapping[str, KeyHandling] = {
     "model.task": ExecutedKey(("language-modeling",)),
     "model.num_labels": RejectedKey("a classification head"),
     "model.decoder_length": RejectedKey("an encoder-decoder model"),
+    **_assign_handling("model", " ".join(VISION_KEYS), RejectedKey("a vision encoder")),
     "model.node_limit": OverriddenKey(None, "routing is balanced"),
     "model.capacity_factor": ExecutedKey((1,)),
     **_assign_handling("model", "adapter_rank adapter_matrices", ExecutedKey()),

@@ -17,13 +17,17 @@ from rehearsal.models.huggingface.model_types import (
     first_match,
     language_model_config,
 )
+from rehearsal.models.huggingface.vision_configs import parse_vision_config
 from rehearsal.models.model import Model
 from rehearsal.models.non_transformer_catalogue import NON_TRANSFORMERS
 from rehearsal.models.overrides import override_shape
 from rehearsal.models.transformer import build_transformer
 from rehearsal.models.transformer_shape import Task, TransformerShape
 
-_MULTIMODAL_CONFIG_KEYS = ("vision_config", "audio_config")
+_ENCODER_KEYS = {
+    "vision": ("vision_config", "mm_vision_tower"),
+    "audio": ("audio_config",),
+}
 _VISION_MODEL_KEYS = ("image_size", "num_channels", "patch_size", "backbone")
 _MTP_KEYS = ("num_nextn_predict_layers", "mtp_num_hidden_layers")
 _CAPTURE_HINT = (
@@ -69,8 +73,8 @@ def parse_shape(root_config: HfConfig) -> ParsedConfig:
     config = language_model_config(root_config)
     model_type = _require_model_type(config)
     parsed = PARSERS[model_type](config)
-    shape = apply_hf_implementation(parsed.shape, model_type, config)
-    notes = [*parsed.notes, *_iter_unmodelled_notes(root_config, config)]
+    shape = _with_encoders(apply_hf_implementation(parsed.shape, model_type, config), root_config)
+    notes = [*parsed.notes, *_iter_unmodelled_notes(config)]
     if shape.has_encoder and _find_classification_head(root_config):
         notes.append("the classifier of an encoder-decoder is modelled as an LM head")
     return parsed._replace(shape=_with_head_of_class(shape, root_config), notes=tuple(notes))
@@ -93,13 +97,18 @@ def _with_head_of_class(shape: TransformerShape, config: HfConfig) -> Transforme
     return replace(shape, task=task, num_labels=num_labels)
 
 
-def _iter_unmodelled_notes(root_config: HfConfig, config: HfConfig) -> Iterator[str]:
+def _with_encoders(shape: TransformerShape, config: HfConfig) -> TransformerShape:
+    """Return the shape with its vision encoder, and the names of those that are not modelled."""
+    vision = parse_vision_config(config)
+    content = config.get_subconfig("thinker_config").content or config.content
+    encoders = [name for name, keys in _ENCODER_KEYS.items() if any(map(content.get, keys))]
+    if vision:
+        encoders = [name for name in encoders if name != "vision"]
+    return replace(shape, vision=vision, unmodelled_encoders=tuple(encoders))
+
+
+def _iter_unmodelled_notes(config: HfConfig) -> Iterator[str]:
     """Yield a note for each setting that affects cost but is not modelled."""
-    multimodal_keys = [
-        key for key in _MULTIMODAL_CONFIG_KEYS if root_config.get_subconfig(key).content
-    ]
-    if multimodal_keys:
-        yield f"{' and '.join(multimodal_keys)} not modelled: only the language model is counted"
     for key in _MTP_KEYS:
         if num_mtp_layers := config.get_int(key, 0, minimum=0):
             yield f"{key} = {num_mtp_layers} is not applied: set mtp_layers to train them"

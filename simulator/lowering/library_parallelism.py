@@ -45,7 +45,7 @@ def first_bucket_bytes(plan: ResolvedPlan) -> Bytes:
 def shares_frozen_table(plan: ResolvedPlan) -> bool:
     """Return whether a frozen head and its tied embedding are one FSDP unit, as in accelerate."""
     shape, model = plan.built_model.shape, plan.model
-    is_frozen_and_tied = bool(model.adapter_rank and shape and shape.tied)
+    is_frozen_and_tied = bool(shape and shape.tied and plan.built_model.layers[0].frozen_operators)
     is_transformers = model.kernels in HF_MODULE_KERNELS
     return is_frozen_and_tied and is_transformers and plan.has_dtensor_parameters
 
@@ -58,12 +58,13 @@ def without_unused_input_gradient(plan: ResolvedPlan, model: Model) -> Model:
 
     Limits: without TP, supervised plans keep these GEMMs.
     """
-    is_frozen = plan.model.adapter_rank and not model.layers[0].parameters
+    embeddings = [*takewhile(lambda layer: layer.role == "embedding", model.layers)]
+    is_frozen = plan.model.adapter_rank and not any(layer.parameters for layer in embeddings)
     is_single_gpu_layer = plan.parallelism.tensor == 1 and plan.training.objective != "supervised"
     is_dropped = is_single_gpu_layer or uses_transformers_tp(plan)
     if not is_frozen or plan.parallelism.recompute != "none" or not is_dropped:
         return model
-    embedding, block, *other_layers = model.layers
+    block, *other_layers = model.layers[len(embeddings) :]
     unused = [op for op in block.operators if isinstance(op, Linear)][:1]
     if is_single_gpu_layer:  # the adapters of those projections read the same input
         until_attention = takewhile(lambda op: not op.is_core_attention, block.operators)
@@ -72,7 +73,7 @@ def without_unused_input_gradient(plan: ResolvedPlan, model: Model) -> Model:
         replace(op, needs_input_gradient=False) if isinstance(op, Linear) and op in unused else op
         for op in block.operators
     )
-    return replace(model, layers=(embedding, replace(block, operators=operators), *other_layers))
+    return replace(model, layers=(*embeddings, replace(block, operators=operators), *other_layers))
 
 
 def is_lora_a(linear: Linear) -> bool:

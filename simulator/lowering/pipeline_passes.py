@@ -233,7 +233,7 @@ def _build_sends(
     if not is_forward or not runs_reference_in_step(plan.training):
         return (message,)
     # The reference model's hidden states go first, and may have another width.
-    reference_block = derive_role_plan(plan, "reference").built_model.layers[1]
+    reference_block = derive_role_plan(plan, "reference").built_model.first_block
     width_ratio = reference_block.output_elements / lowered.stage.layers[-1].output_elements
     return replace(message, num_bytes=width_ratio * size), message
 

@@ -51,7 +51,7 @@ def find_overlapped_pairs(plan: ResolvedPlan, pipeline_schedule: Schedule) -> Ov
 
 def wgrad_activation_fraction(plan: ResolvedPlan) -> Ratio:
     """Return the fraction of a block's activations kept for its weight-gradient pass."""
-    block = next(layer for layer in plan.built_model.layers if layer.role == "block")
+    block = plan.built_model.first_block
     recompute = plan.layer_settings(block).recompute
     shard = apply_layer_overrides(plan, block, plan.timing_shard_spec)
     saved_bytes = saved_activation_bytes(block, shard, recompute)

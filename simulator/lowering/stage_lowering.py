@@ -318,7 +318,7 @@ def _build_receive_items(plan: ResolvedPlan) -> tuple[SequenceItem, ...]:
         return ()
     if plan.built_model.smallest_spatial_output is not None:
         return ()
-    block = next(layer for layer in plan.built_model.layers if layer.role == "block")
+    block = plan.built_model.first_block
     elements = block.output_elements * plan.timing_shard_spec.samples
     return (activation_all_gather(plan.dtype_bytes * elements),)
 

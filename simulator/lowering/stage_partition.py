@@ -169,6 +169,22 @@ def frozen_weight_bytes(
     return tied_bytes + sum(size for _, size in operator_bytes), expert_bytes * (ep_size > 1)
 
 
+def frozen_shard_bytes(plan: ResolvedPlan, layer: Layer, dtype_bytes: float) -> float:
+    """Return the bytes of a layer's frozen weights on one GPU, after ZeRO-3."""
+    settings, sharding = plan.layer_settings(layer), plan.sharding
+    total_bytes, expert_bytes = frozen_weight_bytes(
+        layer,
+        plan.parallelism.tensor,
+        settings.ep_size,
+        dtype_bytes,
+        include_tied=plan.has_tied_embedding_copy,
+    )
+    if sharding is None or settings.zero_stage < 3:
+        return total_bytes
+    dense_bytes = total_bytes - expert_bytes
+    return dense_bytes / sharding.num_shards + expert_bytes / sharding.num_expert_shards
+
+
 def count_tied_params(layer: Layer, tp_size: float) -> float:
     """Return the parameters of the tied embedding table on one TP rank."""
     return sum(

@@ -165,7 +165,7 @@ def _iter_retained_bytes(
     retained_by_layer = []
     for layer in lowered.stage.layers:
         layer_bytes = 0.0
-        if layer.role == "block" and layer.frozen_operators and has_hooks:
+        if layer.is_block and layer.has_backward and layer.frozen_operators and has_hooks:
             layer_bytes = 2 * block_input_bytes(layer, plan.shard_spec)
         elif layer.role == "head" and has_root and not layer.tied_to:
             num_params = count_layer_params(layer, parallelism.tensor, 1, is_tied_copy=False)

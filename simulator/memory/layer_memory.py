@@ -30,7 +30,10 @@ from rehearsal.models.quantization import Dequantize
 from rehearsal.simulator.lowering.layers.context_parallel import ulysses_bytes
 from rehearsal.simulator.lowering.layers.expert_parallel import iter_operator_shards
 from rehearsal.simulator.lowering.layers.offload import weight_shard_bytes
-from rehearsal.simulator.lowering.layers.per_layer_sharding import apply_layer_overrides
+from rehearsal.simulator.lowering.layers.per_layer_sharding import (
+    apply_layer_overrides,
+    block_input_bytes,
+)
 from rehearsal.simulator.lowering.layers.saved_activations import (
     saved_activation_bytes,
     wgrad_saved_bytes,
@@ -39,6 +42,9 @@ from rehearsal.simulator.lowering.stage_partition import count_operator_params
 from rehearsal.simulator.memory.loss_memory import LossSetup, get_loss_setup, logits_memory
 from rehearsal.simulator.planning.resolved_plan import ResolvedPlan
 from rehearsal.topologies.units import Bytes, Count
+
+_LIVE_HIDDEN_STATES = 4
+"""The embeddings, the block's input, the residual stream and the normalized input."""
 
 
 class LayerMemory(NamedTuple):
@@ -84,7 +90,7 @@ def get_layer_memory(plan: ResolvedPlan, layer: Layer, recompute: str | None = N
     memory = estimate(layer, shard)
     if _has_placeholder_grads(plan, layer):
         memory = memory._replace(weight_grad=0.0, backward_peak=memory.activation_grads)
-    if training.offload_activations and layer.role == "block":
+    if training.offload_activations and layer.is_block:
         memory = memory._replace(saved=0.0, recomputed=memory.recomputed + 2 * memory.saved)
     elif shard.experts.load_imbalance > 1:
         pooled = estimate(layer, _with_pooled_imbalance(plan, shard))
@@ -103,7 +109,7 @@ def get_layer_memory(plan: ResolvedPlan, layer: Layer, recompute: str | None = N
 
 
 def _has_placeholder_grads(plan: ResolvedPlan, layer: Layer) -> bool:
-    is_engine = plan.model.kernels == "engine" and layer.role == "block" and not layer.measurements
+    is_engine = plan.model.kernels == "engine" and layer.is_block and not layer.measurements
     return is_engine and plan.training.fused_accumulation
 
 
@@ -156,8 +162,11 @@ def estimate_layer_memory(  # noqa: PLR0913 - independent settings of a layer
     `loss_copies` is the number of fp32 copies of the logits that are live at once. With
     `shards_saved_input`, TP ranks shard a checkpointed block's input.
     """
+    if not layer.has_backward:
+        hidden_bytes = block_input_bytes(layer, shard)
+        return LayerMemory(forward_peak=no_grad_peak_bytes(layer, shard, cp_method, hidden_bytes))
     saved_bytes = saved_activation_bytes(layer, shard, recompute)
-    if shards_saved_input and layer.role == "block" and recompute == "full":
+    if shards_saved_input and layer.is_block and recompute == "full":
         saved_bytes /= shard.tp_size
     ulysses_saved = _saved_by_ulysses(layer, shard) if cp_method == "ulysses" else 0.0
     if recompute in {"none", "selective"}:
@@ -181,6 +190,19 @@ def estimate_layer_memory(  # noqa: PLR0913 - independent settings of a layer
         activation_grads + loss_bytes,
         weight_grad,
         backward_peak + loss_bytes,
+    )
+
+
+def no_grad_peak_bytes(
+    layer: Layer, shard: ShardSpec, cp_method: str, hidden_bytes: Bytes
+) -> Bytes:
+    """Return the tensors that are live while a layer's largest operator runs without autograd."""
+    if not layer.has_forward:
+        return 0.0
+    # An operator's inputs and outputs are as large as their gradients.
+    return _LIVE_HIDDEN_STATES * hidden_bytes + max(
+        activation_grad_bytes(operator, operator_shard, cp_method)
+        for operator, operator_shard in iter_operator_shards(layer, shard)
     )
 
 

@@ -202,7 +202,7 @@ def _iter_snapshots(
             snapshot = snapshot._replace(buffers=buffers.during_compute)
             for layer in layers[first_layer : last_layer + 1]:
                 memory = memory_by_layer[layer]
-                if memory.forward_peak:  # measured during the capture
+                if memory.forward_peak:  # measured in a capture, or without a backward pass
                     yield snapshot._replace(
                         activations=saved_bytes, working=memory.forward_peak, layer=layer.name
                     )
@@ -221,7 +221,7 @@ def _iter_snapshots(
             memory, peaks = memory_by_layer[layer], peaks_by_layer[layer]
             keeps_grads = layer in new_grad_bytes or not segment.has_separate_wgrads
             # Autograd adds the two gradients of a tied table into a third tensor.
-            is_table = layer.role == "embedding" and not layer.measurements
+            is_table = layer.role == "embedding" and not (layer.measurements or layer.is_vision)
             tied_sum_bytes = pending_tied_grads * is_table
             for peak, buffer_bytes in (
                 (peaks.loss, buffers.before_prefetch),
@@ -260,7 +260,7 @@ def _max_buffer_bytes(plan: ResolvedPlan, layers: tuple[Layer, ...]) -> Bytes:
         count_operator_params(operator, parallelism.tensor, parallelism.ep_replicas)
         / (2 if operator.name.endswith("gate up") else 1)  # two fused matrices
         for layer in set(layers)
-        if layer.role == "block"
+        if layer.is_block
         for operator in layer.operators
     )
     return _XLA_GATHERED_MATRICES * plan.dtype_bytes * max(sizes, default=0.0)
@@ -288,6 +288,9 @@ def _backward_peaks(plan: ResolvedPlan, layer: Layer, new_grad_bytes: Bytes) -> 
     """Return the peak memory of a layer's backward pass on one GPU."""
     parallelism = plan.parallelism
     shard = apply_layer_overrides(plan, layer, plan.shard_spec)
+    if not layer.has_backward:
+        nothing = _OperatorBackwardMemory(0.0, 0.0, 0.0)
+        return _BackwardPeaks(None, nothing, nothing, 0.0)
     if layer.measurements:
         accumulating, allocating = (
             _OperatorBackwardMemory(0.0, layer.measurements.peak_bytes(kind, shard), 0.0)
@@ -327,8 +330,7 @@ def _iter_operator_memory(
 
     `table_grads` is the peak of an embedding's backward pass, in units of its weight gradient.
     """
-    is_block = layer.role == "block"
-    residual_bytes = is_block * shard.dtype_bytes * shard.samples * layer.output_elements
+    residual_bytes = layer.is_block * shard.dtype_bytes * shard.samples * layer.output_elements
     freed_bytes = 0.0
     operators = list(iter_operator_shards(layer, shard))
     for index, (operator, operator_shard) in enumerate(reversed(operators)):

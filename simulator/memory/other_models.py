@@ -18,16 +18,19 @@ from rehearsal.models.model import Layer
 from rehearsal.models.objective_heads import find_tiled_logits
 from rehearsal.simulator.lowering.cache import get_role_stages
 from rehearsal.simulator.lowering.data_parallel.sharding.fsdp_units import get_unit_spans
-from rehearsal.simulator.lowering.layers.expert_parallel import iter_operator_shards
 from rehearsal.simulator.lowering.layers.offload import weight_shard_bytes
-from rehearsal.simulator.lowering.layers.per_layer_sharding import apply_layer_overrides
+from rehearsal.simulator.lowering.layers.per_layer_sharding import (
+    apply_layer_overrides,
+    block_input_bytes,
+)
 from rehearsal.simulator.lowering.stage_lowering import (
     LoweredStage,
     count_params_by_zero_stage,
     distinct_layers,
     get_rank_stages,
 )
-from rehearsal.simulator.memory.layer_memory import activation_grad_bytes
+from rehearsal.simulator.lowering.stage_partition import frozen_shard_bytes
+from rehearsal.simulator.memory.layer_memory import no_grad_peak_bytes
 from rehearsal.simulator.memory.loss_memory import get_loss_setup, objective_loss_bytes
 from rehearsal.simulator.memory.pass_memory import MemorySnapshot
 from rehearsal.simulator.planning.dtype_sizes import get_dtype_bytes
@@ -38,9 +41,6 @@ from rehearsal.simulator.planning.objectives import (
 )
 from rehearsal.simulator.planning.resolved_plan import ResolvedPlan
 from rehearsal.topologies.units import Bytes
-
-_LIVE_HIDDEN_STATES = 4
-"""The embeddings, the block's input, the residual stream and the normalized input."""
 
 
 def reference_weight_bytes(
@@ -55,7 +55,7 @@ def reference_shard_bytes(plan: ResolvedPlan, stages: tuple[LoweredStage, ...], 
     training = plan.training
     if not has_reference(training) or reference_shares_weights(plan.model, training):
         return 0.0
-    _, reference_stages = get_role_stages(plan, stages, "reference")
+    reference_plan, reference_stages = get_role_stages(plan, stages, "reference")
     rank_stages = get_rank_stages(reference_stages, rank)
     sharding, num_params = plan.sharding, 0.0
     for zero_stage, (total, experts) in count_params_by_zero_stage(rank_stages).items():
@@ -64,7 +64,10 @@ def reference_shard_bytes(plan: ResolvedPlan, stages: tuple[LoweredStage, ...], 
             num_params += experts / sharding.num_expert_shards
         else:
             num_params += total
-    return num_params * get_dtype_bytes("fp32" if _is_cast(plan) else training.precision)
+    dtype_bytes = get_dtype_bytes("fp32" if _is_cast(plan) else training.precision)
+    layers = (layer for lowered in rank_stages for layer in lowered.stage.layers)
+    frozen_bytes = sum(frozen_shard_bytes(reference_plan, layer, dtype_bytes) for layer in layers)
+    return num_params * dtype_bytes + frozen_bytes
 
 
 def uncast_head_bytes(plan: ResolvedPlan, rank_stages: tuple[LoweredStage, ...]) -> Bytes:
@@ -131,11 +134,9 @@ def _forward_only_bytes(plan: ResolvedPlan, layer: Layer) -> Bytes:
     if layer.role == "head":
         return hidden_bytes + objective_loss_bytes(layer, shard, get_loss_setup(plan))[1]
     cp_method = plan.layer_settings(layer).context_method
-    # An operator's inputs and outputs are as large as their gradients.
-    return _LIVE_HIDDEN_STATES * hidden_bytes + max(
-        activation_grad_bytes(operator, operator_shard, cp_method)
-        for operator, operator_shard in iter_operator_shards(layer, shard)
-    )
+    if layer.is_vision:
+        hidden_bytes = block_input_bytes(layer, shard)
+    return no_grad_peak_bytes(layer, shard, cp_method, hidden_bytes)
 
 
 def _gathered_bytes_by_layer(plan: ResolvedPlan, lowered: LoweredStage) -> list[Bytes]:

@@ -26,7 +26,7 @@ from rehearsal.simulator.lowering.stage_lowering import (
 from rehearsal.simulator.lowering.stage_partition import (
     ParamCounts,
     count_layer_params,
-    frozen_weight_bytes,
+    frozen_shard_bytes,
     sum_by_zero_stage,
 )
 from rehearsal.simulator.memory.dispatcher_buffers import (
@@ -108,7 +108,7 @@ def _model_state_bytes(plan: ResolvedPlan, stages: tuple[LoweredStage, ...]) -> 
             expert_states = state_bytes_per_param(plan, zero_stage, for_experts=True)
             parts.append(expert_states.times(num_expert_params))
     layer_runs = [layer_run for lowered in stages for layer_run in lowered.stage.layer_runs()]
-    frozen_bytes = sum(count * _frozen_shard_bytes(plan, layer) for layer, count in layer_runs)
+    frozen_bytes = sum(count * _resident_frozen_bytes(plan, layer) for layer, count in layer_runs)
     parts.append((frozen_bytes, 0.0, 0.0))
     parts.append(embedding_table_state_bytes(plan, [lowered.stage for lowered in stages]))
     if plan.sharding and plan.sharding.zero_stage == 3:
@@ -120,25 +120,14 @@ def _model_state_bytes(plan: ResolvedPlan, stages: tuple[LoweredStage, ...]) -> 
     return ModelStateBytes(*(sum(sizes, 0.0) for sizes in zip(*parts, strict=True)))
 
 
-def _frozen_shard_bytes(plan: ResolvedPlan, layer: Layer) -> Bytes:
-    """Return the bytes of a layer's frozen weights on one GPU, after ZeRO-3."""
+def _resident_frozen_bytes(plan: ResolvedPlan, layer: Layer) -> Bytes:
+    """Return the bytes of a layer's frozen weights that stay on one GPU."""
     if not layer.frozen_operators or plan.training.offload_parameters:
         return 0.0
     dtype_bytes = plan.frozen_dtype_bytes
-    if layer.measurements and plan.training.autocast:
+    if plan.training.autocast and not plan.model.adapter_rank:
         dtype_bytes = get_dtype_bytes(plan.param_precision)
-    settings, sharding = plan.layer_settings(layer), plan.sharding
-    total_bytes, expert_bytes = frozen_weight_bytes(
-        layer,
-        plan.parallelism.tensor,
-        settings.ep_size,
-        dtype_bytes,
-        include_tied=plan.has_tied_embedding_copy,
-    )
-    if sharding is None or settings.zero_stage < 3:
-        return total_bytes
-    dense_bytes = total_bytes - expert_bytes
-    return dense_bytes / sharding.num_shards + expert_bytes / sharding.num_expert_shards
+    return frozen_shard_bytes(plan, layer, dtype_bytes)
 
 
 def _adam_moment_bytes(plan: ResolvedPlan, stages: tuple[LoweredStage, ...]) -> Bytes:
@@ -154,7 +143,7 @@ def _adam_moment_bytes(plan: ResolvedPlan, stages: tuple[LoweredStage, ...]) -> 
         )
         for lowered in stages
         for layer in lowered.stage.layers
-        if layer.role != "block"
+        if not layer.is_block
     )
     moment_bytes = get_dtype_bytes(plan.optimizer.state_precision)
     return moment_bytes * select_scheme(plan).num_updated_params(params_by_zero_stage)

@@ -53,7 +53,8 @@ def resolve_layer_settings(parallelism: ParallelismSection, layer: Layer) -> Lay
         settings = _apply_overrides(rules, settings)
     # A neuron-split layer runs backward right after forward on each slice of samples, so it has
     # nothing to recompute.
-    if settings.neuron_split_rule or (layer.measurements and not layer.measurements.can_recompute):
+    can_recompute = layer.measurements.can_recompute if layer.measurements else layer.has_backward
+    if settings.neuron_split_rule or not can_recompute:
         return settings._replace(recompute="none")
     return settings
 

@@ -11,13 +11,16 @@ from rehearsal.models.captured.file_format import Precision
 from rehearsal.models.flash_attention import FlashAttention
 from rehearsal.models.huggingface import build_from_config
 from rehearsal.models.huggingface.config import ConfigError, HfConfig
-from rehearsal.models.lora import apply_lora
-from rehearsal.models.model import Layer, Model
+from rehearsal.models.huggingface.vision_configs import VISION_MODEL_TYPES
+from rehearsal.models.lora import apply_lora, freeze_layer
+from rehearsal.models.model import Layer, Model, ModelPart
 from rehearsal.models.moe import ExpertLinear
 from rehearsal.models.multi_token_prediction import add_mtp_layers
 from rehearsal.models.operators import BatchedMatmul, Embedding, Linear, Operator, Split
 from rehearsal.models.quantization import BLOCKWISE_4_BIT, quantize_frozen_weights
 from rehearsal.models.state_space_scan import ChunkedScan
+from rehearsal.models.vision_encoder import add_vision_encoder, skip_frozen_backward
+from rehearsal.models.vision_shape import VisionInput
 from rehearsal.simulator.planning.captured_models import build_captured_model
 from rehearsal.simulator.planning.model_source import ModelSource, resolve_model_source
 from rehearsal.simulator.planning.tables.model import ModelSection
@@ -29,10 +32,16 @@ LORA_KEYS = (
     "quantization",
     "double_quantization",
 )
+FREEZE_KEYS: dict[ModelPart, str] = {
+    "encoder": "freeze_vision_encoder",
+    "projector": "freeze_projector",
+    "language": "freeze_language_model",
+}
+VISION_KEYS = ("images_per_sample", "image_pixels", *FREEZE_KEYS.values())
 _DIMENSION_KEYS = tuple(
     name
     for name in ModelSection.model_fields
-    if name not in {"name", "family", "file", "mtp_layers", *LORA_KEYS}
+    if name not in {"name", "family", "file", "mtp_layers", *LORA_KEYS, *VISION_KEYS}
 )
 
 
@@ -51,7 +60,7 @@ def build_model(section: ModelSection, traced_precision: Precision = "bf16") -> 
 
 @lru_cache(maxsize=256)
 def _build_model_cached(section: ModelSection, source: ModelSource, precision: Precision) -> Model:
-    """Build the model with its MTP layers, LoRA adapters and quantized weights."""
+    """Build the model with its MTP layers, vision encoder, LoRA adapters and quantized weights."""
     if source.is_capture:
         return build_captured_model(section, source, precision)
     model = _build_base_model(section, source)
@@ -59,6 +68,8 @@ def _build_model_cached(section: ModelSection, source: ModelSource, precision: P
         if model.shape and model.shape.is_classifier:
             raise ValueError("mtp_layers: a classifier predicts no tokens; remove the key")
         model = add_mtp_layers(model, section.mtp_layers)
+    if section.images_per_sample is not None:
+        model = _add_vision(model, section, section.images_per_sample)
     if section.adapter_rank is not None:
         model = apply_lora(
             model,
@@ -71,6 +82,8 @@ def _build_model_cached(section: ModelSection, source: ModelSource, precision: P
         raise ValueError("adapter_precision: LoRA adapters require lora_rank")
     elif section.adapter_matrices is not None:
         raise ValueError("adapter_matrices: LoRA targets require lora_rank")
+    if model.vision:
+        model = skip_frozen_backward(model)
     try:
         return _apply_quantization(model, section, source)
     except ConfigError as error:
@@ -96,6 +109,33 @@ def _build_base_model(section: ModelSection, source: ModelSource) -> Model:
         name=source.repository.rpartition("/")[2] or model.name,
         model_type=HfConfig.parse(source.config).get_str("model_type"),
     )
+
+
+def _add_vision(model: Model, section: ModelSection, num_images: int) -> Model:
+    """Add the vision encoder and the projector, and freeze the parts that are not trained."""
+    if model.shape is None or (encoder := model.shape.vision) is None:
+        raise ValueError(
+            f"images_per_sample: {model.name} has no supported vision encoder; remove the key, or"
+            f" use a model of type {', '.join(VISION_MODEL_TYPES)}"
+        )
+    vision = VisionInput(encoder, num_images, section.image_pixels or encoder.default_pixels)
+    if vision.tokens > model.tokens_per_sample:
+        raise ValueError(
+            f"images_per_sample: {num_images} x {encoder.count_tokens(vision.pixels):,} image"
+            f" tokens exceed the sequence length of {model.tokens_per_sample:,}, which includes"
+            " them; raise sequence_length, or lower images_per_sample"
+            + " or image_pixels"
+            * (not encoder.has_fixed_resolution)
+        )
+    model = add_vision_encoder(model, vision).map_layers(
+        lambda layer: freeze_layer(layer) if getattr(section, FREEZE_KEYS[layer.part]) else layer
+    )
+    if not model.parameters:
+        raise ValueError(
+            "freeze_language_model: leaves nothing to train; remove it, or train the vision"
+            " encoder or the projector on at least one image per sample"
+        )
+    return model
 
 
 def _apply_quantization(model: Model, section: ModelSection, source: ModelSource) -> Model:
@@ -250,5 +290,5 @@ def _operator_tp_dimensions(operator: Operator, *, is_transformer: bool) -> dict
 
 def _distinct_layer_operators(model: Model) -> list[Operator]:
     # Repeated blocks are one object, so deduplicate by identity.
-    layers = {id(layer): layer for layer in model.layers}.values()
+    layers = {id(layer): layer for layer in model.layers if not layer.is_vision}.values()
     return [operator for layer in layers for operator in layer.operators]

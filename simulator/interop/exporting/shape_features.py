@@ -11,6 +11,7 @@ from rehearsal.models.transformer_traits import TRAITS_BY_FAMILY
 _COMMON_FIELDS = {
     "num_labels",  # `task` stands for it
     "node_limit",  # it changes where tokens go, but no layer
+    *("vision", "unmodelled_encoders"),  # only `model.images_per_sample` adds their layers
     *("modeling", "label"),  # only transformers reads them
     *("family", "layers", "hidden", "heads", "sequence_length", "vocabulary"),
     *("feed_forward", "kv_heads", "tied", "positions", "attention", "kernels"),

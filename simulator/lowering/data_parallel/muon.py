@@ -55,7 +55,7 @@ def iter_muon_items(plan: ResolvedPlan, stages: Iterable[LoweredStage]) -> Itera
     """Yield the Muon optimizer's orthogonalization GEMMs and all-to-alls for one GPU."""
     layers = [layer for lowered in stages for layer in lowered.stage.layers]
     count_by_batch = Counter[_MatrixBatch]()
-    for layer, count in Counter(layer for layer in layers if layer.role == "block").items():
+    for layer, count in Counter(layer for layer in layers if layer.is_block).items():
         for batch, num_matrices in _iter_matrices(plan, layer):
             count_by_batch[batch] += count * num_matrices
     for (num_rows, num_columns, num_owners, axis), count in count_by_batch.items():

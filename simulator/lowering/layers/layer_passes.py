@@ -135,6 +135,8 @@ def _cached_layer_passes(
     ]
     input_gather = cp_input_collective("all-gather", layer, shard)
     forward = (*input_gather, *chain.from_iterable(forward_by_operator))
+    if not layer.has_backward:
+        return LayerPasses(forward if layer.has_forward else (), (), (), (), ())
     recomputed_forward = forward
     if recompute == "full" and options.early_stop:
         num_recomputed = len(operators_until_early_stop(layer.operators))
@@ -181,7 +183,7 @@ def _build_recompute(
     """Build the recomputation that precedes a layer's backward pass."""
     if logits := find_tiled_logits(layer):
         return logits.forward(shard)
-    if layer.role != "block" or recompute == "none":
+    if not layer.is_block or recompute == "none":
         return ()
     if recompute == "full":
         if options.gathers_saved_input and shard.tp_size > 1:

@@ -62,6 +62,8 @@ def add_library_calls(
     task = build_library_task(calls | _count_checkpoint_calls(plan, layer, recompute))
     if not task.calls:
         return passes
+    if not layer.has_backward:
+        return replace(passes, forward=(*passes.forward, task))
     backward: tuple[SequenceItem, ...] = (task,)
     if _reruns_block(plan, recompute):
         backward += (Repeat((build_library_task(inner_calls),), 1, "forward"),)
@@ -107,7 +109,8 @@ def count_sharding_calls(plan: ResolvedPlan, layer: Layer, recompute: str) -> Ca
 
 def _has_wrappers(plan: ResolvedPlan, layer: Layer) -> bool:
     is_pytorch = plan.traits.uses_torch_sharding and plan.model.kernels != "xla"
-    return is_pytorch and layer.role == "block" and plan.built_model.attention != "none"
+    runs_block = layer.is_block and layer.has_forward
+    return is_pytorch and runs_block and plan.built_model.attention != "none"
 
 
 def _count_module_calls(plan: ResolvedPlan, layer: Layer) -> CallCounts:

@@ -35,10 +35,10 @@ def add_offload_copies(
     """Add the CPU-offload copies of weights and activations to a layer's passes."""
     weight_bytes = weight_shard_bytes(plan, layer) if plan.training.offload_parameters else 0.0
     activation_bytes = offloaded_activation_bytes(plan, layer, shard)
-    if not weight_bytes and not activation_bytes:
+    if not layer.has_forward or not (weight_bytes or activation_bytes):
         return passes
     # Weights that are not resharded are still on the GPU for the backward pass.
-    refetched_bytes = weight_bytes * plan.layer_settings(layer).reshard
+    refetched_bytes = weight_bytes * plan.layer_settings(layer).reshard * layer.has_backward
     forward_copy = HostTask(
         "host copies", "copy", activation_bytes, weight_bytes, overlapped=passes.forward
     )
@@ -56,7 +56,7 @@ def add_offload_copies(
 
 def offloaded_activation_bytes(plan: ResolvedPlan, layer: Layer, shard: ShardSpec) -> Bytes:
     """Return the activation bytes that a layer offloads per micro-batch."""
-    if not plan.training.offload_activations or layer.role != "block":
+    if not plan.training.offload_activations or not layer.is_block:
         return 0.0
     parallelism = plan.parallelism
     recompute = plan.layer_settings(layer).recompute

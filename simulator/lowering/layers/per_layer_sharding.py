@@ -17,7 +17,9 @@ from dataclasses import replace
 
 from rehearsal.models.kernel_work import ShardSpec
 from rehearsal.models.model import Layer
+from rehearsal.models.operators import Split
 from rehearsal.simulator.planning.resolved_plan import ResolvedPlan
+from rehearsal.simulator.planning.sample_lengths import samples_per_sequence
 from rehearsal.simulator.primitives.workload import Message, Pattern, SequenceItem
 from rehearsal.topologies.units import Bytes
 
@@ -25,6 +27,8 @@ from rehearsal.topologies.units import Bytes
 def apply_layer_overrides(plan: ResolvedPlan, layer: Layer, shard: ShardSpec) -> ShardSpec:
     """Return `shard` adjusted to the expert- and context-parallel sizes of one layer."""
     parallelism = plan.parallelism
+    if layer.is_vision:
+        return _shard_vision_layer(plan, layer, shard)
     if not parallelism.layers:
         return shard
     settings = plan.layer_settings(layer)
@@ -35,6 +39,23 @@ def apply_layer_overrides(plan: ResolvedPlan, layer: Layer, shard: ShardSpec) ->
         gathered_samples = cp_size * shard.samples
         shard = replace(shard, samples=gathered_samples, cp_size=1, cp_gather_size=cp_size)
     return shard
+
+
+def _shard_vision_layer(plan: ResolvedPlan, layer: Layer, shard: ShardSpec) -> ShardSpec:
+    """Return the work of an encoder or projector layer, which does not depend on the text.
+
+    Sequence and context parallelism split the tokens only after the images are encoded.
+    """
+    num_sequences = plan.shard_spec.samples * plan.shard_spec.cp_size
+    is_sharded = any(operator.split is Split.ROW for operator in layer.operators)
+    return replace(
+        shard,
+        samples=num_sequences * samples_per_sequence(plan.batch, plan.built_model),
+        tp_size=shard.tp_size if is_sharded else 1,
+        sp_size=1,
+        cp_size=1,
+        attended_fraction=1,
+    )
 
 
 def block_input_bytes(layer: Layer, shard: ShardSpec) -> Bytes:

@@ -31,14 +31,16 @@ def saved_activation_bytes(layer: Layer, shard: ShardSpec, recompute: str) -> By
     Under full recomputation a block saves only its local input shard. Skip connections that pass
     through the block are counted once, at their producer.
     """
-    if layer.role == "block" and recompute == "full":
+    if not layer.has_backward:
+        return 0.0
+    if layer.is_block and recompute == "full":
         if layer.measurements:
             return layer.measurements.input_bytes.evaluate(shard)
         new_fraction = 1 - layer.passthrough_elements / layer.output_elements
         return new_fraction * block_input_bytes(layer, shard) / shard.cp_gather_size
-    if layer.role == "block" and recompute in PER_OP_RECOMPUTE_MODES:
+    if layer.is_block and recompute in PER_OP_RECOMPUTE_MODES:
         return policy_saved_bytes(layer, shard, recompute)
-    is_selective = layer.role == "block" and recompute == "selective"
+    is_selective = layer.is_block and recompute == "selective"
     recomputed_indices = select_recomputed(layer).discarded if is_selective else ()
     return sum(
         operator.saved_bytes(operator_shard)

@@ -34,6 +34,12 @@ def check_sample_lengths(batch: BatchSection, model: Model) -> Iterator[PlanIssu
         problem = f"{mean_length:g} exceeds the maximum length of {max_length} tokens"
         hint = "lower it, or raise model.sequence_length"
         yield PlanIssue("batch.mean_length", problem, hint, related_keys=("model.sequence_length",))
+    elif model.vision and mean_length < model.vision.tokens:
+        problem = f"{mean_length:g} is below the {model.vision.tokens:,} image tokens of a sample"
+        hint = "include them, or lower model.images_per_sample or model.image_pixels"
+        yield PlanIssue(
+            "batch.mean_length", problem, hint, related_keys=("model.images_per_sample",)
+        )
 
 
 def check_model(model: ModelSection) -> Iterator[PlanIssue]:

@@ -216,6 +216,34 @@ class ModelSection(Section):
         " `parallelism.stages` counts them. Default: none, whatever config.json says.",
         examples=[1],
     )
+    images_per_sample: DimensionOrZero | None = Field(
+        default=None,
+        description="Images in each sample of a vision-language model. Their tokens are part of"
+        " `sequence_length`. With 0, the encoder is loaded but does not run. Default: only the"
+        " language model is counted.",
+        examples=[1],
+    )
+    image_pixels: Dimension | None = Field(
+        default=None,
+        description="Pixels per image after resizing. InternVL cuts them into tiles; Gemma 3 and"
+        " LLaVA have a fixed resolution. Default: 768 x 768.",
+        examples=[1048576],
+    )
+    freeze_vision_encoder: bool | None = Field(
+        default=None,
+        description="Whether the vision encoder is frozen and gets no LoRA adapters."
+        " Default: false.",
+    )
+    freeze_projector: bool | None = Field(
+        default=None,
+        description="Whether the projector (Qwen's mergers) is frozen and gets no LoRA adapters."
+        " Default: false.",
+    )
+    freeze_language_model: bool | None = Field(
+        default=None,
+        description="Whether the language model is frozen and gets no LoRA adapters."
+        " Default: false.",
+    )
     adapter_rank: Dimension | None = Field(
         default=None,
         description="LoRA rank. The base weights are frozen, and only the adapters are"

@@ -6,6 +6,7 @@ different peaks (fp8), neither shows how well any one format is used.
 
 from __future__ import annotations
 
+from collections.abc import Iterator
 from functools import lru_cache
 from itertools import groupby
 
@@ -31,7 +32,10 @@ from rehearsal.simulator.planning.objectives import (
 )
 from rehearsal.simulator.planning.resolved_plan import ResolvedPlan
 from rehearsal.simulator.planning.role_plans import derive_role_plan
-from rehearsal.simulator.planning.sample_lengths import non_padding_work_fractions
+from rehearsal.simulator.planning.sample_lengths import (
+    non_padding_work_fractions,
+    samples_per_sequence,
+)
 from rehearsal.simulator.planning.tables.value_types import PER_OP_RECOMPUTE_MODES
 from rehearsal.simulator.pricing.scheduled_plan import ScheduledPlan
 from rehearsal.topologies.units import Flop, Ratio, Seconds
@@ -81,30 +85,25 @@ def training_flop(plan: ResolvedPlan) -> Flop:
         model = without_unused_input_gradient(plan, model)
     elif plan.batch.mean_length is None:
         return _sample_flop(model)
-    shard = _mean_sequence(plan)
     return sum(
-        count * kernel.flop
-        for layer, count in model.layer_counts.items()
-        for op in layer.operators
-        for get_kernels in (op.forward, op.backward_input, op.backward_weight)
-        for kernel in get_kernels(shard)
+        count * (layer.forward_flop(shard) + layer.backward_flop(shard))
+        for layer, count, shard in _iter_mean_work(plan, model)
     )
 
 
 def forward_flop(plan: ResolvedPlan, role: Role) -> Flop:
     """Return the FLOP of one model's forward pass for an average sequence."""
-    shard = _mean_sequence(plan)
-    return sum(
-        count * kernel.flop
-        for layer, count in derive_role_plan(plan, role).built_model.layer_counts.items()
-        for op in layer.operators
-        for kernel in op.forward(shard)
-    )
+    work = _iter_mean_work(plan, derive_role_plan(plan, role).built_model)
+    return sum(count * layer.forward_flop(shard) for layer, count, shard in work)
 
 
-def _mean_sequence(plan: ResolvedPlan) -> ShardSpec:
+def _iter_mean_work(plan: ResolvedPlan, model: Model) -> Iterator[tuple[Layer, int, ShardSpec]]:
+    """Yield each distinct layer, its count, and its work for an average sequence."""
     token_fraction, attention_fraction = non_padding_work_fractions(plan.batch, plan.built_model)
-    return ShardSpec(samples=token_fraction, attended_fraction=attention_fraction)
+    text = ShardSpec(samples=token_fraction, attended_fraction=attention_fraction)
+    images = ShardSpec(samples=samples_per_sequence(plan.batch, plan.built_model))
+    for layer, count in model.layer_counts.items():
+        yield layer, count, images if layer.is_vision else text
 
 
 def _num_sequences(plan: ResolvedPlan) -> int:
@@ -163,7 +162,7 @@ def _recomputed_flop(plan: ResolvedPlan, layer: Layer) -> Flop:
     shard = ShardSpec(samples=1)
     if logits := find_tiled_logits(layer):
         return sum(kernel.flop for kernel in logits.forward(shard))
-    if layer.role != "block" or recompute == "none":
+    if not layer.is_block or recompute == "none":
         return 0.0
     if recompute in PER_OP_RECOMPUTE_MODES:
         recomputed_ops = [op for op, _ in iter_recomputed_operators(layer, shard, recompute)]

@@ -192,7 +192,7 @@ def _layer_spans(plan: ResolvedPlan, lowered: LoweredStage) -> tuple[UnitSpan, .
 def _spans_with_root_embeddings(plan: ResolvedPlan, lowered: LoweredStage) -> tuple[UnitSpan, ...]:
     """Give each transformer block its own FSDP unit, and put other layers in the root unit."""
     spans, layers = _layer_spans(plan, lowered), lowered.stage.layers
-    non_block_spans = [span for span in spans if layers[span.first_layer].role != "block"]
+    non_block_spans = [span for span in spans if not layers[span.first_layer].is_block]
     root = ShardingUnit("root", 0.0, is_root=True)
     for span in non_block_spans:
         root = root.merge(span.unit, "root", is_root=True)
@@ -313,6 +313,8 @@ def _units_by_layer(
 def _layer_unit(plan: ResolvedPlan, layer: Layer) -> ShardingUnit:
     parallelism = plan.parallelism
     settings = plan.layer_settings(layer)
+    if not layer.has_forward:  # nothing triggers its all-gather
+        return ShardingUnit(layer.name, 0.0, zero_stage=settings.zero_stage)
     tp_size, ep_size = parallelism.tensor, settings.ep_size
     dtype_bytes = plan.dtype_bytes
     # A frozen head all-gathers the tied embedding table separately, unless they share a unit.
@@ -345,7 +347,7 @@ def _layer_unit(plan: ResolvedPlan, layer: Layer) -> ShardingUnit:
         frozen_weight_sizes=_frozen_weight_sizes(
             plan, layer, settings, num_frozen - num_frozen_expert
         ),
-        is_gathered_in_backward=not layer.measurements or layer.measurements.has_backward,
+        is_gathered_in_backward=(layer.measurements or layer).has_backward,
     )
 
 
