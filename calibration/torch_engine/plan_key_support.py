@@ -155,6 +155,7 @@ KEY_HANDLING: Mapping[str, KeyHandling] = {
         "mean_length length_deviation",
         OverriddenKey(None, "all samples have the full length"),
     ),
+    "batch.attends_across_samples": OverriddenKey(False, "all samples have the full length"),
     "batch.max_tokens": OverriddenKey(None, "all samples have the full length"),
     "batch.padding": OverriddenKey(
         lambda plan, _: "max-length" if plan.rollout else None, "all samples have the full length"
@@ -240,6 +241,7 @@ KEY_HANDLING: Mapping[str, KeyHandling] = {
     "training.entropy_bonus": OverriddenKey("none", "the loss has no entropy term"),
     **_assign_handling("training", "objective reference_model", ExecutedKey()),
     "training.optimizer": ExecutedKey(("adam", "adagrad", "lbfgs", "momentum", "muon", "sgd")),
+    "training.optimizer_in_backward": OverriddenKey(False, "the optimizer runs after backward"),
     "training.ema": RejectedKey("a moving average of the weights"),
     "training.quantized": RejectedKey("FP8 or FP4 training"),
     "training.loss_parallel": OverriddenKey(_override_if_set(value=True), "logits stay sharded"),

@@ -18,7 +18,7 @@ from collections.abc import Mapping
 from rehearsal.models.model import Layer
 from rehearsal.simulator.lowering.stage_lowering import LoweredStage, distinct_layers
 from rehearsal.simulator.lowering.stage_partition import count_layer_params
-from rehearsal.simulator.memory.model_states import offloads_gradients
+from rehearsal.simulator.memory.model_states import stores_gradients
 from rehearsal.simulator.planning.resolved_plan import ResolvedPlan
 from rehearsal.topologies.units import Bytes
 
@@ -27,7 +27,7 @@ def frees_gradients(plan: ResolvedPlan) -> bool:
     """Return whether the framework frees unsharded gradients between steps."""
     training = plan.training
     has_buffers = training.cuda_graph or training.fused_accumulation
-    has_buffers = has_buffers or offloads_gradients(plan)
+    has_buffers = has_buffers or not stores_gradients(plan)
     return plan.traits.allocates_gradients_lazily and training.set_to_none and not has_buffers
 
 

@@ -238,7 +238,8 @@ def _iter_snapshots(
                     )
             saved_bytes -= memory.saved
             allocated_grads += new_grad_bytes.get(layer, 0.0)
-            if is_sharded and layer.tied_to:  # reduced with the embedding's
+            # It is reduced or applied together with the embedding's gradient.
+            if layer.tied_to and (is_sharded or plan.training.optimizer_in_backward):
                 pending_tied_grads += peaks.wgrad_bytes
         if first_layer == 0:
             pending_tied_grads = 0.0

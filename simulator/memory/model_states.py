@@ -82,14 +82,15 @@ def unsharded_state_bytes(plan: ResolvedPlan) -> ModelStateBytes:
     grad_bytes += get_dtype_bytes(buffer_precision) if buffer_precision else 0
     return ModelStateBytes(
         0 if training.offload_parameters else weight_bytes,
-        0 if offloads_gradients(plan) else grad_bytes,
+        grad_bytes if stores_gradients(plan) else 0,
         on_device * plan.optimizer.state_bytes,
     )
 
 
-def offloads_gradients(plan: ResolvedPlan) -> bool:
-    """Return whether reduced gradient shards move to the host (ZeRO-Offload)."""
-    return plan.training.has_cpu_optimizer and plan.parallelism.zero > 1
+def stores_gradients(plan: ResolvedPlan) -> bool:
+    """Return whether gradients stay on the GPU until the backward pass has ended."""
+    is_offloaded = plan.training.has_cpu_optimizer and plan.parallelism.zero > 1  # ZeRO-Offload
+    return not (is_offloaded or plan.training.optimizer_in_backward)
 
 
 def ddp_bucket_bytes_per_param(plan: ResolvedPlan) -> Bytes:

@@ -74,9 +74,14 @@ def estimate_resident_memory(job: ScheduledPlan, rank: int) -> ResidentMemory:
     num_updated = select_scheme(plan).num_updated_params(count_params_by_zero_stage(stages))
     if plan.traits.updates_in_sub_groups and plan.parallelism.zero > 2:
         num_updated = min(num_updated, _SUB_GROUP_SIZE)  # DeepSpeed's `sub_group_size`
+    temp_bytes = plan.optimizer.temp_bytes + plan.optimizer.foreach_temp_bytes
+    if plan.training.optimizer_in_backward:  # one tensor at a time, whose gradient is temporary too
+        num_shards = plan.sharding.num_shards if plan.sharding else 1
+        num_updated = _largest_tensor_size(plan, stages) / num_shards
+        temp_bytes += plan.grad_dtype_bytes
     return ResidentMemory(
         rank_state_bytes(job, rank),
-        (plan.optimizer.temp_bytes + plan.optimizer.foreach_temp_bytes) * num_updated,
+        temp_bytes * num_updated,
         _grad_copy_block_bytes(plan, stages, num_updated)
         if plan.training.gradient_copies
         else None,
@@ -149,6 +154,15 @@ def _adam_moment_bytes(plan: ResolvedPlan, stages: tuple[LoweredStage, ...]) -> 
     return moment_bytes * select_scheme(plan).num_updated_params(params_by_zero_stage)
 
 
+def _largest_tensor_size(plan: ResolvedPlan, stages: tuple[LoweredStage, ...]) -> Count:
+    """Return the elements of the largest trainable tensor, before ZeRO sharding."""
+    sizes_by_layer = (
+        layer_param_sizes(layer, plan.parallelism.tensor, is_tied_copy=plan.has_tied_embedding_copy)
+        for layer in distinct_layers(stages)
+    )
+    return max((size for sizes in sizes_by_layer for size in sizes), default=0.0)
+
+
 def _grad_copy_block_bytes(
     plan: ResolvedPlan, stages: tuple[LoweredStage, ...], shard_params: Count
 ) -> Bytes:
@@ -166,12 +180,7 @@ def _grad_copy_block_bytes(
     `_has_inf_or_nan`, `get_grad_norm_direct`, `step`), `stage3.py` and `config.py`.
     """
     parallelism, training = plan.parallelism, plan.training
-    dtype_bytes, has_tied_copy = plan.grad_dtype_bytes, plan.has_tied_embedding_copy
-    sizes_by_layer = (
-        layer_param_sizes(layer, parallelism.tensor, is_tied_copy=has_tied_copy)
-        for layer in distinct_layers(stages)
-    )
-    max_tensor_size = max((size for sizes in sizes_by_layer for size in sizes), default=0.0)
+    dtype_bytes, max_tensor_size = plan.grad_dtype_bytes, _largest_tensor_size(plan, stages)
     transient_sizes: list[Bytes] = []
     if parallelism.zero == 1:  # ZeRO-2 and ZeRO-3 keep their buckets allocated
         num_grads = sum(lowered.num_params for lowered in stages)

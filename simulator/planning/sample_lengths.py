@@ -42,7 +42,7 @@ class SequenceWorkFractions(NamedTuple):
 
 def non_padding_work_fractions(batch: BatchSection, model: Model) -> SequenceWorkFractions:
     """Return the fractions of a batch's tokens and attention keys that are not padding."""
-    if batch.mean_length is None:
+    if batch.mean_length is None or (batch.padding == "packed" and batch.attends_across_samples):
         return SequenceWorkFractions()
     mean, mean_square = _max_length_moments(batch, model, 1)
     return SequenceWorkFractions(1.0 if batch.padding == "packed" else mean, mean_square / mean)

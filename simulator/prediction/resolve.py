@@ -117,7 +117,8 @@ def _find_fastest(plan: ResolvedPlan) -> ResolvedPlan:
     microbatch_sizes = list(
         iter_micro_batch_sizes(plan.batch, plan.parallelism, plan.parallelism.data)
     )
-    microbatch_sizes = microbatch_sizes or [plan.batch.micro]
+    if not microbatch_sizes or plan.training.optimizer_in_backward:  # which cannot accumulate
+        microbatch_sizes = [plan.batch.micro]
     smallest_microbatch_plan = _with_micro_batches(plan, microbatch_sizes[-1])
     variants = list(_iter_low_memory_variants(plan))
     ranking = VariantRanking()

@@ -149,6 +149,11 @@ _REQUIREMENTS = (
         {"parallelism": "memory_limit"},
     ),
     _Requirement(
+        lambda plan: bool(plan.model.images_per_sample),
+        "there are no images (model.images_per_sample)",
+        {"model": "image_pixels freeze_vision_encoder freeze_projector freeze_language_model"},
+    ),
+    _Requirement(
         lambda plan: plan.training.optimizer == "lbfgs",
         'the optimizer is not "lbfgs"',
         {"training": "history"},
@@ -184,7 +189,12 @@ _REQUIREMENTS = (
     _Requirement(
         lambda plan: plan.batch.mean_length is not None or plan.source.rollout is not None,
         "batch.mean_length is not set, so all samples have the full length",
-        {"batch": "padding"},
+        {"batch": "padding attends_across_samples"},
+    ),
+    _Requirement(
+        lambda plan: plan.batch.padding == "packed",
+        'batch.padding is not "packed"',
+        {"batch": "attends_across_samples"},
     ),
     _Requirement(
         lambda plan: plan.source.rollout is None,
@@ -205,7 +215,7 @@ _REQUIREMENTS = (
 
 _ALWAYS_USED = {
     "model": "name family file layers hidden heads feed_forward sequence_length"
-    " vocabulary experts top_k widths image adapter_rank",
+    " vocabulary experts top_k widths image images_per_sample adapter_rank",
     "batch": "global micro",
     "parallelism": "tensor pipeline context data expert virtual_stages site_axis",
     "training": "library tool",

@@ -27,6 +27,7 @@ SUPPORTED_KEYS = (
 _OPTIMIZERS = {
     "adam": ("adamw_torch_fused",),
     "adam-8bit": ("adamw_bnb_8bit",),
+    "adam-4bit": ("adamw_torch_4bit",),
     "adafactor": ("adafactor",),
     "adagrad": ("adagrad",),
     "sgd": ("sgd",),

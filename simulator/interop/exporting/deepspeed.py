@@ -22,7 +22,11 @@ SUPPORTED_KEYS = (
     "training.offload_activations",
 )
 """Keys that this format expresses, in addition to the layout."""
-_TRAINER_OPTIMIZERS = {"adam-8bit": "adamw_bnb_8bit", "adafactor": "adafactor"}
+_TRAINER_OPTIMIZERS = {
+    "adam-8bit": "adamw_bnb_8bit",
+    "adam-4bit": "adamw_torch_4bit",
+    "adafactor": "adafactor",
+}
 """Optimizers that DeepSpeed lacks, and that the Trainer passes to it."""
 _Settings = Iterator[tuple[str, Any]]
 

@@ -122,6 +122,9 @@ def model_arguments(job: ExportJob) -> Iterator[str]:
     if plan.batch.padding in {"packed", "none"}:
         job.applied_keys.add("batch.padding")
         yield format_trainer_option(f"batch.padding={plan.batch.padding}", "true")
+    if plan.batch.padding == "packed" and plan.batch.attends_across_samples:
+        job.applied_keys.add("batch.attends_across_samples")
+        yield format_option("packing_strategy", "wrapped")
     if job.model.shape.is_classifier:
         model_class, num_labels = get_class_suffix(job.model.shape), job.model.shape.num_labels
         job.add_note(f"Load the model as AutoModelFor{model_class} with num_labels={num_labels}.")

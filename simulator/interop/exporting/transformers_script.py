@@ -35,6 +35,7 @@ _DTYPES = trainer_arguments.DTYPES
 _OPTIMIZERS: dict[str, dict[str, Any]] = {
     "adam": {"class": "torch.optim.AdamW", "fused": True},
     "adam-8bit": {"class": "bitsandbytes.optim.AdamW8bit"},
+    "adam-4bit": {"class": "torchao.optim.AdamW4bit"},
     "adafactor": {
         "class": "transformers.Adafactor",
         "relative_step": False,

@@ -12,6 +12,7 @@ from typing import Any, NamedTuple
 
 from rehearsal.simulator.errors import PlanIssue
 from rehearsal.simulator.planning.tables.section_registry import (
+    BatchSection,
     LayerSection,
     ParallelismSection,
     TrainingSection,
@@ -106,6 +107,34 @@ def check_offload(
         problem = "CPU offload is not supported with Muon, whose step runs GEMMs on the GPU"
         hint = "remove it, or use another optimizer"
         yield PlanIssue(f"training.{key}", problem, hint, related_keys=("training.optimizer",))
+
+
+def check_optimizer_in_backward(
+    training: TrainingSection, parallelism: ParallelismSection, batch: BatchSection, dp_size: int
+) -> Iterator[PlanIssue]:
+    """Check that each gradient is final when autograd or FSDP2 passes it to the optimizer."""
+    if not training.optimizer_in_backward:
+        return
+    is_fsdp2 = parallelism.zero == 3 and parallelism.fsdp_version == 2
+    if not training.traits.allocates_gradients_lazily or training.gradient_copies:
+        key, problem = "training.library", "requires native PyTorch"
+        hint = 'set library = "fsdp"'
+    elif training.optimizer == "lbfgs":
+        key, problem = "training.optimizer", "cannot run L-BFGS, which needs all gradients at once"
+        hint = "use another optimizer"
+    elif parallelism.pipeline > 1:
+        key, problem = "parallelism.pipeline", "cannot be combined with pipeline parallelism"
+        hint = "set parallelism.pipeline = 1"
+    elif dp_size * parallelism.context > 1 and not is_fsdp2:
+        key, problem = "parallelism.zero", "requires FSDP2 with more than one replica"
+        hint = "set parallelism.zero = 3 and fsdp_version = 2"
+    elif batch.global_ > batch.micro * dp_size:
+        key, problem = "batch.micro", "cannot be combined with gradient accumulation"
+        hint = f"set batch.global = {batch.micro * dp_size}"
+    else:
+        return
+    hint += ", or remove this key"
+    yield PlanIssue("training.optimizer_in_backward", problem, hint, related_keys=(key,))
 
 
 def has_effect_at_zero_stage(name: str, zero_stage: int) -> bool:

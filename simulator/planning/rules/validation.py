@@ -52,6 +52,7 @@ from rehearsal.simulator.planning.rules.precision import (
 from rehearsal.simulator.planning.rules.rollout import check_rollout
 from rehearsal.simulator.planning.rules.sharding import (
     check_offload,
+    check_optimizer_in_backward,
     check_parameter_precision,
     check_sharding,
     check_sharding_with_stage_times,
@@ -138,6 +139,10 @@ def validate_sections(
     issues: list[PlanIssue] = []
     if valid_sections.run:
         issues += check_run_section(valid_sections.run)
+    batch = valid_sections.batch
+    if valid_sections.rollout and batch and batch.attends_across_samples:
+        problem = "cannot be combined with [rollout], whose responses are scored separately"
+        issues.append(PlanIssue("batch.attends_across_samples", problem, "remove it"))
     cluster = valid_sections.cluster
     if (
         cluster
@@ -218,6 +223,12 @@ def _check_training(training: TrainingSection, sections: ValidSections) -> Itera
         problem = "the allgather dispatcher sends every token to all EP ranks, so it has no groups"
         hint, related_keys = "remove expert_neighbours", ("training.moe_dispatcher",)
         yield PlanIssue("parallelism.expert_neighbours", problem, hint, related_keys=related_keys)
+    uses_all_reduce = (
+        not sections.synchronization or sections.synchronization.scheme == "all-reduce"
+    )
+    if training.optimizer_in_backward and (sections.rollout or not uses_all_reduce):
+        problem = "requires the all-reduce scheme, and a plan without [rollout]"
+        yield PlanIssue("training.optimizer_in_backward", problem, "remove it")
     yield from check_parameter_precision(training)
     yield from check_offload(training, sections.parallelism)
     if sections.cluster:
@@ -262,6 +273,8 @@ def _check_parallelism(
     if sections.batch:
         batch = resolve_micro_batch_size(sections.batch, parallelism, dp_size)
         yield from check_batch(batch, parallelism, dp_size)
+        if sections.training:
+            yield from check_optimizer_in_backward(sections.training, parallelism, batch, dp_size)
         if sync and not any(check_cluster(cluster)):
             yield from check_batch_portions(sync, cluster, batch, dp_size)
     yield from check_group_sizes(parallelism, dp_size)

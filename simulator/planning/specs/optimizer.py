@@ -93,6 +93,7 @@ UPDATE_RULES = {
     "adam": UpdateRule(num_states=2, extra_passes=4),
     "adam-bf16": UpdateRule(compact_state_bytes=2 * 2.0),
     "adam-8bit": UpdateRule(compact_state_bytes=2 * (1 + 4 / 256)),
+    "adam-4bit": UpdateRule(compact_state_bytes=2 * (0.5 + 4 / 128)),
     "adafactor": UpdateRule(extra_passes=3),
 }
 """Every optimizer but L-BFGS, which depends on its history.
@@ -101,7 +102,8 @@ UPDATE_RULES = {
 al., arXiv:2110.02861). Adafactor stores only row and column sums of squares, which are negligible,
 but sums the squares of the gradient and of the update (Shazeer and Stern, arXiv:1804.04235). Both
 are from memory. `adam-bf16` stores both moments in bf16 whatever the weights' dtype, as
-Megatron-LM's precision-aware optimizer and torchtitan 0.4.0's `moment_dtype` do.
+Megatron-LM's precision-aware optimizer and torchtitan 0.4.0's `moment_dtype` do. 4-bit Adam has an
+fp32 scale per 128 values (torchao 0.18, `AdamW4bit`).
 """
 
 

@@ -59,3 +59,8 @@ class BatchSection(Section):
         " `[rollout]`, `global` always counts samples, and the default is packed, or none if"
         " `micro` is set.",
     )
+    attends_across_samples: bool = Field(
+        default=False,
+        description="Whether attention spans a whole `packed` sequence instead of each of its"
+        " samples, as with TRL's `wrapped` strategy, or LLaMA-Factory without `neat_packing`.",
+    )

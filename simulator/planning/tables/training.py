@@ -211,6 +211,12 @@ class TrainingSection(Section):
         description="Optimizer. It determines the size of the optimizer state and the"
         " memory traffic of the optimizer step. `adam-bf16` keeps both moments in bf16.",
     )
+    optimizer_in_backward: bool = Field(
+        default=False,
+        description="Whether the backward pass applies and frees each gradient as soon as it is"
+        " ready (torchtune's `optimizer_in_bwd`). Requires PyTorch on one GPU or with FSDP2, and"
+        " no gradient accumulation.",
+    )
     ema: bool = Field(
         default=False,
         description="Whether each step updates an exponential moving average (EMA) of the"

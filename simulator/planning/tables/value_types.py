@@ -34,7 +34,16 @@ ConvolutionAlgorithm = Literal[
     "auto", "direct", "gemm", "implicit-gemm", "winograd", "fft", "cudnn-5.0"
 ]
 Optimizer = Literal[
-    "adam", "adam-bf16", "adam-8bit", "adafactor", "adagrad", "lbfgs", "momentum", "muon", "sgd"
+    "adam",
+    "adam-bf16",
+    "adam-8bit",
+    "adam-4bit",
+    "adafactor",
+    "adagrad",
+    "lbfgs",
+    "momentum",
+    "muon",
+    "sgd",
 ]
 Schedule = Literal[
     "1f1b", "gpipe", "interleaved", "zb-h1", "zb-h2", "zb-v", "zb-auto", "dualpipe", "dualpipe-v"

@@ -99,6 +99,7 @@ KEY_SYNONYMS: dict[str, tuple[str, ...]] = {
     "cluster.switch_sums": ("nccl_nvls_enable", "sharp"),
     "training.offload": ("cpu_offload",),
     "training.ema": ("use_ema", "model_ema", "ema_decay"),
+    "training.optimizer_in_backward": ("optimizer_in_bwd",),
     "model.num_labels": ("num_classes", "labels"),
 }
 
@@ -173,6 +174,7 @@ VALUE_SYNONYMS: dict[str, dict[str, str]] = {
         **dict.fromkeys(("adamw", "fusedadam", "fused_adam"), "adam"),
         **dict.fromkeys(("adamw_torch", "adamw_torch_fused"), "adam"),
         **dict.fromkeys(("adamw_8bit", "adamw_bnb_8bit", "paged_adamw_8bit"), "adam-8bit"),
+        **dict.fromkeys(("adamw_4bit", "adamw_torch_4bit"), "adam-4bit"),
     },
     "library": {
         **dict.fromkeys(("megatron", "megatron_core", "mcore"), "megatron-lm"),
