@@ -29,7 +29,10 @@ TRAINING_CONFIG = (
 )
 TRAINING_MARKERS = {
     **dict.fromkeys((".yaml", ".yml", ".toml"), TRAINING_CONFIG),
-    ".sh": r"^[^#\n]*((swift|megatron)[\s\\]+(sft|pt|rlhf)|cli/sft\.py|cli train|pretrain_\w+\.py)",
+    ".sh": (
+        r"^[^#\n]*((swift|megatron)[\s\\]+(sft|pt|rlhf)|cli/sft\.py|cli train|SBATCH\.sh"
+        r"|(pretrain_\w+|finetune_gpt|multimodal/train)\.py)"
+    ),
 }
 """What marks a file as a training job, by its suffix."""
 DOCSTRING_COMMAND = re.compile(
@@ -71,7 +74,7 @@ def list_examples() -> Iterator[Example]:
                 yield Example(f"{path}:{recipe}", command)
         elif path.suffix == ".py":
             for index, command in enumerate(DOCSTRING_COMMAND.findall(text), 1):
-                if "--model_name_or_path" in command:
+                if "--model_name_or_path" in command and "eval" not in path.name:
                     yield Example(f"{path}:{index}", command)
         elif re.search(TRAINING_MARKERS[path.suffix], text, re.MULTILINE):
             yield Example(str(path), text, path)
@@ -117,7 +120,7 @@ def judge(example: Example, folder: Path, *, predicts_all: bool) -> Outcome:
     except PlanError as error:
         keys = {issue.key for issue in error.faults}
         status = "refused"
-        if "training.objective" in keys:
+        if "training.objective" in keys or "(RL) job" in str(error):
             status = "unsupported objective"
         elif keys & {"model", "model.name", "training.reference_model"}:
             status = "unknown model"

@@ -33,11 +33,11 @@ def test_quantization_is_inferred_from_the_checkpoint_name(tmp_path, suffix, met
     assert has_warning(result, "model.quantization")
 
 
-def test_multimodal_checkpoint_imports_as_its_language_model(tmp_path):
+def test_multimodal_checkpoint_imports_with_its_encoder(tmp_path):
     config = LLAMA_FACTORY_TEMPLATE.format("/models/Qwen3-VL-4B-Instruct", "lora")
     result = import_files(tmp_path, {"job.yaml": config})
-    assert result.plan.model.name == "qwen3-4b"
-    assert has_warning(result, "without the encoders")
+    assert result.plan.model.name == "qwen3-vl-4b"
+    assert has_warning(result, "model.images_per_sample = 1 is assumed")
 
 
 @pytest.mark.parametrize(

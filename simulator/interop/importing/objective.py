@@ -38,12 +38,11 @@ _REFERENCE_FREE = {"orpo", "simpo", "cpo"}
 _REWARD_MODELS = {"rm", "reward"}
 _DISTILLATION = {"gkd", "kd", "distill", "distillation"}
 _METHOD_PATTERN = re.compile(
-    r"(?<![a-z])(online[_-]?dpo|grpo|gspo|dapo|rloo|ppo|xpo|nash|kto|bco|orpo|simpo|cpo|dpo|ipo"
-    r"|reward|rm|gkd|kd|distillation|distill)(?:trainer|train)?(?![a-z])"
+    r"(?<![a-z])(online[_-]?dpo|grpo|gspo|dapo|rloo|ppo|xpo|nash|sdpo|sdft|tpo|kto|bco|orpo|simpo"
+    r"|cpo|dpo|ipo|mpo|reward|rm|gkd|kd|distillation|distill)(?:trainer|train)?(?![a-z])"
 )
 _TEACHER_OPTIONS = (
     *("teacher_model_name_or_path", "teacher_model", "teacher_model_path", "teacher_name_or_path"),
-    "teacher_model._component_",
 )
 _REFERENCE_OPTIONS = ("ref_model_name_or_path", "ref_model", "ref_pretrain")
 _PRECOMPUTE_OPTION = TRAINER_OPTIONS["training.reference_model=precomputed"]
@@ -54,7 +53,7 @@ _CONVERGENCE_OPTIONS = (
     *("simpo_gamma", "orpo_alpha", "cpo_alpha", "rpo_alpha", "ld_alpha", "loss_weights"),
     *("dpo_label_smoothing", "temperature", "kd_temperature", "kd_alpha", "kd_ce_alpha"),
     *("kd_ratio", "truncation_mode", "max_prompt_length", "max_prompt_len", "loss.beta"),
-    "loss.label_smoothing",
+    *("loss.label_smoothing", "kd_loss._component_", "sft_alpha", "center_rewards_coefficient"),
 )
 
 
@@ -249,8 +248,6 @@ def _find_model(name: str, files: JobFiles) -> str | None:
         return str(folder.absolute() / "config.json")
     if catalogue.is_builtin_model(name):
         return name
-    if name.startswith("torchtune."):  # a builder, such as `torchtune.models.llama3_1.llama3_1_8b`
-        name = re.sub(r"(?<=\d)_(?=\d_)", ".", name.rpartition(".")[2]).replace("_", "-")
     return catalogue_name(name) or guess_catalogue_name(name)
 
 

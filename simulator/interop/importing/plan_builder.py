@@ -47,15 +47,16 @@ REASON_UNRECOGNIZED = "not recognized; may change the model, batch, layout or pr
 REASON_UNKNOWN_VALUE = "the value is only known when the script runs, so it is ignored"
 
 
-def find_reason(name: str, patterns_by_reason: Mapping[str, str]) -> str | None:
-    """Return the first reason that has a glob pattern for an option's name.
+def find_reason(name: str, patterns_by_reason: Mapping[str, str], value: str = "") -> str | None:
+    """Return the first reason that has a glob pattern for an option's name, or for `name=value`.
 
     >>> find_reason("lr_decay", {"logging": "log* wandb_*", "convergence": "lr lr_*"})
     'convergence'
     """
     for reason, patterns in patterns_by_reason.items():
-        if any(fnmatchcase(name, pattern) for pattern in patterns.split()):
-            return reason
+        for pattern in patterns.split():
+            if fnmatchcase(f"{name}={value}" if "=" in pattern else name, pattern):
+                return reason
     return None
 
 
@@ -163,7 +164,7 @@ class PlanBuilder:
         """Whether the user named a model with `--set`, overriding the one in the job's files."""
         return bool({"model.name", "model.file"} & self.user_keys)
 
-    def _build_shape(self) -> TransformerShape | None:
+    def build_shape(self) -> TransformerShape | None:
         """Return the shape of the plan's model; None if it is no transformer, or is invalid."""
         # A config.json needs a length, which an RL plan leaves to its rollout.
         keys: dict[str, Any] = {"sequence_length": 1, **self.to_mapping().get("model", {})}
@@ -176,12 +177,12 @@ class PlanBuilder:
     def has_experts(self) -> bool:
         """Return whether the plan's model, by its dimensions or its name, has MoE layers."""
         return "model.experts" in self.values or bool(
-            (shape := self._build_shape()) and shape.experts
+            (shape := self.build_shape()) and shape.experts
         )
 
     def count_layers(self) -> int:
         """Return the layers of the plan's model, or 1 if they are unknown."""
-        shape = None if "model.layers" in self.values else self._build_shape()
+        shape = None if "model.layers" in self.values else self.build_shape()
         return shape.layers if shape else self.get_int("model.layers")
 
     def report_unknown_model(self, problem: str) -> None:

@@ -15,6 +15,8 @@ from rehearsal.simulator.planning.libraries.registry import LIBRARIES, TOOLS
 from rehearsal.simulator.planning.libraries.tool_record import Tool
 
 Version = tuple[int, ...]
+STACKED_EXPERTS_SINCE = (5,)
+"""The release of transformers that stacks the experts of a layer, and runs a grouped GEMM."""
 _UNRELEASED: Version = (sys.maxsize,)
 _NUMBER = r"\d{1,6}(?:\.\d{1,6}){0,2}"
 _RELEASE = r"\d{1,6}(?:\.\d{1,6}){1,2}"

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import re
 from collections.abc import Mapping
 
 from rehearsal.simulator.interop.importing.plan_builder import (
@@ -11,27 +10,40 @@ from rehearsal.simulator.interop.importing.plan_builder import (
     REASON_LAUNCHER,
     REASON_NEGLIGIBLE,
     REASON_OUTSIDE_STEP,
-    REASON_UNRECOGNIZED,
-    PlanBuilder,
-    find_reason,
 )
+from rehearsal.simulator.interop.importing.unread_options import UnreadOptions
 
 _UNMODELLED_PATTERNS: Mapping[str, str] = {
     "modules that are trained besides the LoRA adapters are not modelled": (
-        "*modules_to_save additional_target"
+        "*modules_to_save additional_target trainable_parameters*"
+    ),
+    "the plan has no encoder for this model": (
+        "freeze_vi* freeze_aligner freeze_multi_modal_projector freeze_mm_modules image_max_*"
+        " max_pixels"
     ),
     "partly frozen models are not modelled; all weights are trained": (
-        "unfrozen_parameters freeze_* lisa_* *layers_to_transform"
+        "unfrozen_parameters freeze_* lisa_* *layers_to_transform *badam* use_llama_pro llamapro_*"
     ),
     "DoRA is modelled as LoRA": "*use_dora",
+    "this optimizer is modelled as Adam, which has more state": "*galore* *apollo* use_adam_mini",
     "these kernels are not modelled, and need less time or memory": (
-        "unsloth_* lora_*_kernel cut_cross_entropy chunked_cross_entropy"
-        " tiled_mlp liger_cross_entropy"
+        "unsloth_* lora_*_kernel tiled_mlp* use_*kernels fused_attn_kernel flash_attn_*"
+        " torch_compile torch_compile_mode shift_attn *float8_all_gather"
+    ),
+    "these plugins are not modelled": "plugins",
+    "KTransformers is not modelled; the experts stay on the GPU": "use_kt kt_*",
+    "these tensors are modelled in the compute precision": (
+        "upcast_* fp32_norms bnb_4bit_compute_dtype=float32"
+    ),
+    "the encoder is checkpointed like the language model": "vit_gradient_checkpointing=?*",
+    "FSDP is modelled with one unit per layer, and with prefetching": (
+        "fsdp_auto_wrap_policy=[ns]* fsdp_min_num_params fsdp_backward_prefetch*=no_*"
+        " fsdp_limit_all_gathers=false fsdp_ignored_modules"
     ),
     "not modelled, so gradients need more memory than in the job": "optimizer_in_bwd",
     "this FSDP config was not found; pass it with --with FILE": "fsdp_config",
     "micro-batches of a token budget are modelled with a fixed number of samples": (
-        "*use_dynamic_bsz auto_find_batch_size"
+        "*use_dynamic_bsz auto_find_batch_size batching_strategy"
     ),
     "this file is not read, and may change the job": (
         "*_config_file *_cfg_file *args_file *params_file hparams_file"
@@ -39,73 +51,71 @@ _UNMODELLED_PATTERNS: Mapping[str, str] = {
 }
 _HARMLESS_PATTERNS: Mapping[str, str] = {
     REASON_CONVERGENCE: (
-        "learning_rate lr lr_* *_lr warmup_* weight_decay adam_* max_grad_norm *seed clip_grad_norm"
-        " gradient_clipping *epochs lora_alpha *dropout use_rslora loraplus_* neftune_* train_on_*"
-        " label_smoothing* optimizer.* cosine_* shuffle loss_watchdog_* max_steps_per_epoch"
-        " model.lora_alpha lora_fan_in_fan_out lora_bias early_stopping_* rope_* mask_history"
-        " optim.* *.lora_alpha loss_scale"
-        " min_lr* pref_* *_loss_only completion_only_* average_tokens_* pissa_*"
-        " ema_decay model_ema_decay"
+        "learning_rate lr lr_* *_lr warmup_* weight_decay adam_beta* adam_eps* max_grad_norm *seed"
+        " clip_grad_norm gradient_clipping *epochs *lora_alpha *dropout *use_rslora loraplus_*"
+        " lorap_lr_ratio neftune_* train_on_* label_smoothing* optim*.lr* optim*.weight_decay"
+        " optim*.*betas optim*.*eps optim*.warmup_* optim*.clip_grad optim*.wd optim*.momentum"
+        " optim*.nesterov optim*.ns_steps=5 cosine_* shuffle loss_watchdog_* max_steps_per_epoch"
+        " lora_fan_in_fan_out lora_bias early_stop* rope_* mask_history loss_scale min_lr* eta_min"
+        " pref_* *_loss_only *_only_loss average_tokens_* pissa_* ema_decay model_ema_decay"
+        " *aux_loss_coef problem_type jagged_restart_* embedding_lr_scale fipo_* *_dft_loss"
     ),
     REASON_DATA_LOADING: (
         "data data_[!p]* data_path dataloader* *_tag formatting messages *_data *_data_* *dataset*"
-        " *_file *_files *tokenizer* *template* special_tokens tokens *num_workers preprocessing_*"
-        " overwrite_cache *cache_dir max_samples max_train_samples lazy_* streaming"
-        " remove_unused_columns val_* validation_* group_by_length system default_system_message"
-        " is_*_derived_model sample_packing_* *split *splits *_file_dir processor_type *_column"
-        " *_token *_tokens task_name *_key *_keys *_truncation data.truncation data.multiturn.*"
-        " data.custom_cls.* data.*max_samples data.pad_mode *multiturn load_from_cache_file"
-        " split_dataset_ratio *num_proc truncation_strategy"
+        " *_file *_files *tokenizer* *template* *special_tokens tokens eot_tokens add_tokens"
+        " *num_workers preprocessing_* overwrite_cache *cache_dir max_samples max_train_samples"
+        " lazy_* streaming* *remove_unused_columns val_* validation_* default_system* system"
+        " is_*_derived_model sample_packing_* split *train_split* *test_split* *_file_dir"
+        " processor_type *_column columns *_token task_name *_key *_keys *_truncation"
+        " data.truncation data.multiturn.* data.custom_cls.* data.*max_samples data.pad_mode"
+        " *multiturn load_from_cache_file *num_proc truncation_strategy tokenized_path media_dir"
+        " *buffer_size label_names collate_fn min_sample_len curriculum_sampling *_thinking*"
+        " excess_length_strategy mix_strategy interleave_prob* disable_shuffling padding_side"
+        " image_resize_algorithm *min_pixels"
     ),
     REASON_OUTSIDE_STEP: (
-        "output* overwrite_output_dir log* save* *eval* wandb_* mlflow_* swanlab_* report_to"
-        " run_name plot_loss hub_* push_to_hub hf_* do_* resume_* debug auto_resume_* load_best_*"
-        " metric* greater_is_better checkpointer.* profiler* disable_tqdm lora_model_dir include_*"
-        " use_wandb use_tensorboard predict_* with_tracking checkpointing_steps skip_memory_metrics"
-        " trainer.* ckpt_* checkpoint.* load_checkpoint"
-        " model_author zero3_save_16bit_model exp_name project*"
+        "output output_dir output_path overwrite_output_dir log log_* logg* save* *eval* *wandb*"
+        " *mlflow* *swanlab* *comet* *trackio* *otel_metrics* report_to name *run_name plot_loss"
+        " hub_* push_to_hub hf_* do_train do_predict do_sample resume_* debug auto_resume_*"
+        " load_best_* metric* greater_is_better *checkpointer.* profiler* disable_tqdm"
+        " lora_model_dir include_* use_tensorboard predict_* with_tracking checkpointing_steps"
+        " skip_memory_metrics trainer.* ckpt_* checkpoint.* load_checkpoint model_author"
+        " zero3_save_16bit_model exp_name project* batch_size_val run_val_* merge_lora export_*"
+        " sample_backend *max_new_tokens fsdp_*state_dict_type relora* add_version"
     ),
     REASON_LAUNCHER: (
-        "compute_environment machine_rank main_* rdzv_* same_network tpu_* use_cpu num_machines"
-        " num_processes gpu_ids downcast_bf16 enable_cpu_affinity master_* node_rank local_rank"
-        " ddp_* deepspeed_*_launcher deepspeed_hostfile zero3_init_flag multi_gpu trust_remote_code"
-        " *revision model_type base_model_config strict device config config_file standalone"
-        " max_restarts tee role hostfile jobid wait low_cpu_mem_usage use_auth_token token"
-        " model._component_ kill_on_* ntasks* container_* mpi cpus_per_task cpu_bind nodes gres"
-        " gpus* use_env use_hf module *.trust_remote_code"
+        "compute_environment machine_rank main_* rdzv_* same_network tpu_* num_machines"
+        " num_processes gpu_ids downcast_bf16 enable_cpu_affinity master_addr master_port node_rank"
+        " local_rank ddp_timeout ddp_backend=nccl deepspeed_*_launcher deepspeed_hostfile"
+        " zero3_init_flag multi_gpu *trust_remote_code *revision* model_type base_model_config"
+        " strict device config config_file standalone max_restarts tee role hostfile jobid wait"
+        " low_cpu_* use_auth_token token model._component_ kill_on_* ntasks* container_* mpi"
+        " cpus_per_task cpu_bind nodes gres gpus* use_env use_hf module use_ray init_config.*"
+        " fsdp_cpu_ram_efficient_loading fsdp_sync_module_states experimental_skip_move_to_device"
+        " qlora_sharded_model_loading *init_weights peft_init_lora_weights lora_ga_* peft=*loftq*"
+        " train_from_scratch cls_model_config base_model_ignore_patterns *.dcp_path max_model_len"
+        " _description _requires _note _param_docs"
     ),
     REASON_NEGLIGIBLE: (
-        "fsdp_* gradient_checkpointing_kwargs use_reentrant bnb_4bit_* plugins offload_*_device"
-        " custom_sharded_layers* tensor_parallel_plan.* sdp_attention"
-        " flash_attn_* use_cache pure_bf16 double_quant* heads_k_stride use_bnb_nested_quant"
-        " use_nested_quant upcast_layernorm"
+        "fsdp_auto_wrap_policy fsdp_transformer_* fsdp_*_prefetch* fsdp_limit_all_gathers"
+        " fsdp_use_orig_params ddp_find_unused_parameters ddp_broadcast_buffers ddp_static_graph"
+        " tensor_parallel_plan.* use_cache heads_k_stride resize_token_embeddings_to_32x"
+        " resize_vocab flex_attn_compile_kwargs fp8_backend torch_compile_backend=inductor"
+        " gptq_disable_exllama model_config={?output_router_logits?:?true} optimizer.fused"
+    ),
+    "samples are assumed to have no video": "video_*",
+    "has no effect with these settings": (
+        "bnb_4bit_* double_quant* use_bnb_nested_quant use_nested_quant offload_*_device"
+        " fsdp_version fsdp_offload_params packing_strategy"
+    ),
+    "only matters with batch.mean_length, which assumes randomly drawn micro-batches": (
+        "group_by_length"
     ),
 }
-"""Space-separated glob patterns of option names, by the reason to ignore them."""
-_STRUCTURAL_SWITCH = re.compile(
+_STRUCTURAL_SWITCH = (
     r"^(use|enable)_(?!.*(reentrant|rslora|fast|cache)).*(lora|galore|badam|apollo|muon|pro$|moe)"
     r"|offload|^adafactor$|^split_batches$"
 )
-
-
-def report_unused_setting(
-    name: str, line: str, builder: PlanBuilder, *, is_printed: bool = False
-) -> None:
-    """Record a fine-tuning setting that has no plan key, with a warning if it may matter.
-
-    Args:
-        is_printed: Whether it comes from a log. A log mostly prints defaults, which are not listed.
-    """
-    is_off = line.lower().endswith(("= false", "= 0", "= 0.0") if is_printed else "= false")
-    unmodelled_reason = find_reason(name, _UNMODELLED_PATTERNS)
-    if unmodelled_reason and not is_off:
-        builder.warn(line, unmodelled_reason)
-    elif is_printed:
-        if line.endswith("= True") and _STRUCTURAL_SWITCH.search(name):
-            builder.warn(line, REASON_UNRECOGNIZED)
-    elif harmless_reason := find_reason(name, _HARMLESS_PATTERNS):
-        builder.ignore(line, harmless_reason)
-    elif is_off:
-        builder.ignore(line, "switched off")
-    else:
-        builder.warn(line, REASON_UNRECOGNIZED)
+report_unused_setting = UnreadOptions(
+    _UNMODELLED_PATTERNS, _HARMLESS_PATTERNS, _STRUCTURAL_SWITCH
+).report

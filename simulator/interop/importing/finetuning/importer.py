@@ -3,10 +3,8 @@
 from __future__ import annotations
 
 import re
-from collections.abc import Mapping
 from dataclasses import replace
 from math import ceil
-from typing import Any
 
 from rehearsal.simulator.interop.importing.cluster_inference import (
     ClusterSize,
@@ -18,12 +16,12 @@ from rehearsal.simulator.interop.importing.deepspeed import (
     configured_batch_sizes,
     configured_precision,
 )
+from rehearsal.simulator.interop.importing.finetuning.adapters import read_stacked_experts
 from rehearsal.simulator.interop.importing.finetuning.ignored_settings import report_unused_setting
+from rehearsal.simulator.interop.importing.finetuning.job_settings import collect_settings
 from rehearsal.simulator.interop.importing.finetuning.model import (
     read_model,
-)
-from rehearsal.simulator.interop.importing.finetuning.rlhf_libraries import (
-    translate_rlhf_library,
+    refuse_diffusion,
 )
 from rehearsal.simulator.interop.importing.finetuning.sharding import (
     find_deepspeed_config,
@@ -36,14 +34,14 @@ from rehearsal.simulator.interop.importing.finetuning.spellings import (
     GLOBAL_BATCH_OPTIONS,
     MICRO_BATCH_OPTIONS,
     STEP_OPTIONS,
-    flatten_sections,
     note_spellings,
-    translate_spellings,
 )
-from rehearsal.simulator.interop.importing.finetuning.tool_detection import detect_tool, read_tool
-from rehearsal.simulator.interop.importing.finetuning.torchtune import translate_torchtune_config
+from rehearsal.simulator.interop.importing.finetuning.tool_detection import (
+    guess_trl_defaults,
+    read_tool,
+)
 from rehearsal.simulator.interop.importing.finetuning.variants import read_variants
-from rehearsal.simulator.interop.importing.job_files import JobFiles, is_torchtune
+from rehearsal.simulator.interop.importing.job_files import JobFiles
 from rehearsal.simulator.interop.importing.launch_command import (
     LaunchCommand,
     count_visible_gpus,
@@ -58,9 +56,13 @@ from rehearsal.simulator.interop.importing.rl.grpo_trainer import (
 )
 from rehearsal.simulator.interop.importing.rl.tool_options import ToolOptions
 from rehearsal.simulator.interop.importing.shell.expansion import display_text
-from rehearsal.simulator.interop.importing.tracked_settings import TrackedSettings, flatten_config
+from rehearsal.simulator.interop.importing.tracked_settings import TrackedSettings
 from rehearsal.simulator.interop.importing.value_parsing import match_first, parse_bool, parse_int
-from rehearsal.simulator.interop.importing.versions import find_tool_releases
+from rehearsal.simulator.interop.importing.versions import (
+    STACKED_EXPERTS_SINCE,
+    find_releases,
+    find_tool_releases,
+)
 from rehearsal.simulator.interop.logs.printed_job import PrintedJob
 from rehearsal.simulator.planning.libraries.families.huggingface import (
     ACCELERATE_OPTIONS,
@@ -88,66 +90,23 @@ _OPTIMIZERS = {
 """The plan's optimizer by name pattern, or None if unsupported. The first match wins."""
 _BATCH_DIVISION_PATTERN = re.compile(r"\(\([\s(]*\$?\{?(\w*(?:batch|bs)\w*)\}?\s*/", re.IGNORECASE)
 
-_NESTED_CONFIG_SECTIONS = ("deepspeed_config", "parallelism_config", "bnb_config_kwargs")
 
 _DEVICE_MAPS = {"auto", "balanced", "balanced_low_0", "sequential"}
-_GROUPED_GEMMS = {"eager": "loop", "grouped_mm": "torch", "scattermoe": "triton"}
-
-
-def _merge_settings(files: JobFiles, launch: LaunchCommand | None) -> dict[str, Any]:
-    """Merge a job's settings under the names of the `accelerate launch` options.
-
-    The job's log overrides the command line, which overrides the training config, which
-    overrides the accelerate config.
-    """
-    values: dict[str, Any] = {}
-    if accelerate_config := files.get("accelerate"):
-        accelerate_values = _flatten_config(accelerate_config.content)
-        values = {key: value for key, value in accelerate_values.items() if value != "auto"}
-        # Leftover FSDP keys have no effect under another backend, and must not select FSDP.
-        if str(values.get(ACCELERATE_OPTIONS["backend"])).upper() != "FSDP":
-            values = {key: value for key, value in values.items() if not key.startswith("fsdp_")}
-    config = files.get("fine-tuning")
-    content = config.content if config else {}
-    cli_values = launch.overrides | launch.options.consume_unread() if launch else {}
-    if is_torchtune(content):
-        dotted_values = dict(flatten_config(content)) | cli_values
-        return translate_torchtune_config(dotted_values)
-    cli_values = translate_rlhf_library(cli_values, launch.words if launch else ())
-    values |= _flatten_config(content) | cli_values | _flatten_config(files.printed.settings)
-    name = values.get("fsdp_config")
-    if fsdp_config := files.add(name, "fsdp") if isinstance(name, str) else files.get("fsdp"):
-        values.pop("fsdp_config", None)
-        values |= _flatten_config({"fsdp_config": fsdp_config.content})
-    return values
-
-
-def _flatten_config(content: Mapping[str, Any]) -> dict[str, Any]:
-    """Move the keys of a config's FSDP, DeepSpeed and similar subsections to the top level."""
-    values: dict[str, Any] = {}
-    for name, value in content.items():
-        if name == "fsdp_config" and isinstance(value, Mapping):
-            values |= {f"fsdp_{str(key).removeprefix('fsdp_')}": value[key] for key in value}
-        elif name in _NESTED_CONFIG_SECTIONS and isinstance(value, Mapping):
-            values |= {str(key): nested_value for key, nested_value in value.items()}
-        else:
-            values[name] = value
-    return values
+_GROUPED_GEMMS = {
+    "eager": "loop",
+    "grouped_mm": "torch",
+    "scattermoe": "triton",
+    "sonicmoe": "triton",
+}
 
 
 def read_finetuning(files: JobFiles, launch: LaunchCommand | None, builder: PlanBuilder) -> None:
     """Fill in a plan from the files of a fine-tuning job."""
     # Read the launcher's options first, because merging consumes all unread ones.
     stated_size = _infer_launch_size(files, launch, builder)
-    values = TrackedSettings(_merge_settings(files, launch)).values
-    tool = detect_tool(values, files, launch)
+    settings, tool, renamed = collect_settings(files, launch)
+    refuse_diffusion(settings.values, launch, builder)
     defaults = tool.finetuning if tool else FinetuningDefaults()
-    renamed: dict[str, str] = {}
-    if not defaults.has_fixed_option_names:
-        if not files.printed.settings:
-            values = TrackedSettings(flatten_sections(values)).values
-        renamed = translate_spellings(values)
-    settings = TrackedSettings(values, _flatten_config(files.printed.settings).keys())
     builder.may_resize = False
     grpo = None
     if (tool is SWIFT or not defaults.is_config_driven) and is_grpo_job(settings, launch, builder):
@@ -158,6 +117,10 @@ def read_finetuning(files: JobFiles, launch: LaunchCommand | None, builder: Plan
         read_grpo_objective(grpo)
     read_model(settings, defaults, files, builder)
     _read_grouped_gemm(settings, builder)
+    if find_releases("transformers", files, launch).end > STACKED_EXPERTS_SINCE:
+        read_stacked_experts(settings, defaults, builder)
+    if tool is TRL:
+        guess_trl_defaults(find_tool_releases(tool, files, launch, builder), settings, builder)
     read_objective(settings, defaults, launch, files, builder)
     _read_precision(settings, defaults, files, builder)
     _read_optimizer(settings, builder)
@@ -240,6 +203,8 @@ def _read_device_map(
         return stated_size
     num_stages = num_gpus // num_processes
     builder.set("parallelism.pipeline", num_stages, "device_map")
+    if builder.count_layers() % num_stages:
+        builder.set("parallelism.balance", "time")
     builder.warn(
         f"device_map spreads the layers over {num_stages} GPUs",
         f"modelled as a pipeline, but they take turns: a step may be {num_stages} times as long",
@@ -278,10 +243,8 @@ def _check_printed_job(files: JobFiles, builder: PlanBuilder) -> None:
 
 
 def _read_grouped_gemm(settings: TrackedSettings, builder: PlanBuilder) -> None:
-    options = ("experts_implementation", "experts_impl")
+    options = ("experts_implementation", "experts_impl", "expert_backend")
     name = settings.get_text(*options)
-    if settings.get_bool("use_scattermoe"):
-        name = "scattermoe"
     if grouped_gemm := _GROUPED_GEMMS.get(name):
         builder.set("training.grouped_gemm", grouped_gemm)
     elif name not in {"", "auto"}:
@@ -302,9 +265,9 @@ def _read_precision(
     config = find_deepspeed_config(settings, files)
     deepspeed_dtype = configured_precision(config.content) if config else None
     precision = launcher_dtype if launcher_dtype != "fp32" else None
-    if settings.get_bool("fp8") or launcher_dtype == "fp8":
+    if settings.get_bool("fp8", "enable_fp8_training") or launcher_dtype == "fp8":
         precision = "fp8"
-    elif has_bf16 or settings.get_bool("pure_bf16") or settings.get_bool("bfloat16"):
+    elif any([has_bf16, settings.get_bool("pure_bf16"), settings.get_bool("bfloat16")]):
         precision = "bf16"
     elif has_fp16 or settings.get_bool("float16"):
         precision = "fp16"
@@ -330,6 +293,8 @@ def _read_optimizer(settings: TrackedSettings, builder: PlanBuilder) -> None:
         reason = "unsupported optimizer, modelled as Adam"
         builder.warn(settings.describe(*options), reason)
     builder.set("training.optimizer", optimizer)
+    if name.startswith("torch.optim.adam") and not settings.get_bool("optimizer.fused"):
+        builder.set("training.foreach", True)
     if "cpuoffload" in name:
         builder.set("training.offload", True)
     if "paged" in name:
@@ -352,9 +317,19 @@ def _read_checkpointing(
     if is_checkpointing_enabled is not None:
         builder.set("parallelism.recompute", "full" if is_checkpointing_enabled else "none")
     builder.guess("parallelism.recompute", "none", "gradient_checkpointing is not set")
+    _read_reentrant(settings, builder)
     is_offloaded = "offload" in mode or mode == "unsloth"
     if is_offloaded or settings.get_bool("use_unsloth_gc") or offload not in {"", "false"}:
         builder.set("training.offload_activations", True)
+
+
+def _read_reentrant(settings: TrackedSettings, builder: PlanBuilder) -> None:
+    text = settings.get_text("gradient_checkpointing_kwargs", "activation_checkpointing_kwargs")
+    is_reentrant = settings.get_bool("use_reentrant", "use_reentrant_gc")
+    if match := re.search(r"use_reentrant\W+(true|false)", text):
+        is_reentrant = match[1] == "true"
+    if is_reentrant is not None and builder.values.get("parallelism.recompute") == "full":
+        builder.set("parallelism.recompute_stops", not is_reentrant)
 
 
 def _infer_cluster(
@@ -372,6 +347,8 @@ def _infer_cluster(
     if dp_shard_size and not stated_size.gpus_per_node:
         num_gpus = dp_shard_size * (dp_replicate_size or 1) * gpus_per_replica
         stated_size = ClusterSize.from_gpu_count(num_gpus)
+    if (num_workers := settings.get_int("ray_num_workers")) and not stated_size.gpus_per_node:
+        stated_size = ClusterSize.from_gpu_count(num_workers)
     global_batch_size = settings.get_int(*GLOBAL_BATCH_OPTIONS)
     micro_batch_size = settings.get_int(*MICRO_BATCH_OPTIONS) or 0
     samples_per_rank = micro_batch_size * (settings.get_int(ACCUMULATION_OPTION) or 0)

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import json
 import re
 from collections.abc import Mapping
 from pathlib import Path
@@ -42,7 +43,10 @@ _SWIFT_PRESET = re.compile(r"zero([0-3])(_offload)?")
 def read_parallel_sizes(settings: TrackedSettings, builder: PlanBuilder) -> None:
     """Fill in the tensor, context and expert parallel sizes of a fine-tuning job."""
     tp_size = settings.get_int(
-        "tensor_parallel_size", "tp_size", ACCELERATE_OPTIONS["parallelism.tensor"]
+        "tensor_parallel_size",
+        "tp_size",
+        "deepspeed_autotp_size",
+        ACCELERATE_OPTIONS["parallelism.tensor"],
     )
     ring_cp_size = settings.get_int(
         *("context_parallel_size", "sequence_parallel_degree"),
@@ -60,6 +64,9 @@ def read_parallel_sizes(settings: TrackedSettings, builder: PlanBuilder) -> None
     elif ring_cp_size and ring_cp_size > 1:
         builder.set("parallelism.context", ring_cp_size)
         builder.set("parallelism.context_method", to_plan_value(TORCH_CP_METHODS, method))
+    length, cp_size = builder.get_int("model.sequence_length", 0), ulysses_size or ring_cp_size or 1
+    if padding := -length % cp_size:
+        builder.set("model.sequence_length", length + padding, "padded for context parallelism")
 
 
 def read_data_parallel_backend(
@@ -106,8 +113,11 @@ def read_data_parallel_backend(
         builder.set("parallelism.reshard", False)
     # An accelerator config with other contents stays unread, and so gets a warning.
     option = TRAINER_OPTIONS["parallelism.reduce_each"]
-    if settings.values.get(option) == SYNC_EACH_BATCH:
+    if settings.values.get(option) in (SYNC_EACH_BATCH, json.loads(SYNC_EACH_BATCH)):
         builder.set("parallelism.reduce_each", bool(settings.get_raw(option)))
+    # torchtune wraps the embedding and the head only if the config lists them.
+    if "model._component_" in settings.values and not settings.get_raw("custom_sharded_layers"):
+        builder.set("parallelism.root_embeddings", True)
     if not defaults.has_master_weights and builder.values.get("training.precision") == "bf16":
         builder.set("training.master_weights", False)
         builder.set("training.parameter_precision", "bf16")
@@ -125,6 +135,8 @@ def _read_ddp(
 ) -> None:
     """Choose the `hf-ddp` or `hf-ddp-5` library by whether weights load in fp32 or 16 bits."""
     dtype = settings.get_text("torch_dtype", "dtype")
+    if bucket_mib := settings.get_int("ddp_bucket_cap_mb"):
+        builder.set("synchronization.bucket", f"{bucket_mib} MiB")
     is_16_bit = defaults.loads_16_bit
     if dtype:
         is_16_bit = dtype not in {"float32", "fp32"}

@@ -12,7 +12,7 @@ from typing import Any, NamedTuple
 
 from rehearsal.simulator.interop.importing.plan_builder import PlanBuilder
 from rehearsal.simulator.interop.importing.tracked_settings import flatten_config
-from rehearsal.simulator.interop.importing.value_parsing import parse_bool
+from rehearsal.simulator.interop.importing.value_parsing import parse_bool, parse_int
 from rehearsal.simulator.planning.libraries.families.huggingface import (
     TRAINER_OPTIONS,
 )
@@ -198,10 +198,17 @@ def flatten_sections(config: Mapping[str, Any]) -> dict[str, Any]:
     return values
 
 
-def translate_spellings(values: dict[str, Any]) -> dict[str, str]:
+def translate_spellings(values: dict[str, Any], programs: Iterable[str] = ()) -> dict[str, str]:
     """Rename settings to the names that the importer reads; return the old names by plan key."""
     renamed = {}
     _translate_indirect_settings(values)
+    # Without a sign of LoRA, `rank` is that of the process.
+    has_lora_sign = "alpha" in values or "lora" in " ".join([*programs, *values]).lower()
+    rank_name = next((name for name in ("r", "rank") if parse_int(values.get(name))), None)
+    if rank_name and has_lora_sign and not values.keys() & {*LORA_RANK_OPTIONS, "world_size"}:
+        values[LORA_RANK_OPTIONS[0]] = values.pop(rank_name)
+        values.setdefault("lora_alpha", values.pop("alpha", None))
+        renamed["model.adapter_rank"] = rank_name
     for known_names, plan_key, pattern in _SPELLINGS:
         # A bare `--deepspeed` flag names no config, so another option may.
         stated = [name for name in known_names if name in values]

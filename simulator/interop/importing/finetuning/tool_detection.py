@@ -5,7 +5,9 @@ from __future__ import annotations
 import re
 from collections.abc import Mapping
 
+from rehearsal.simulator.interop.importing.finetuning.llama_factory import V1_MARKERS
 from rehearsal.simulator.interop.importing.finetuning.rlhf_libraries import find_rlhf_tool
+from rehearsal.simulator.interop.importing.finetuning.spellings import LORA_TARGET_OPTIONS
 from rehearsal.simulator.interop.importing.job_files import JobFiles
 from rehearsal.simulator.interop.importing.launch_command import LaunchCommand
 from rehearsal.simulator.interop.importing.plan_builder import PlanBuilder
@@ -37,7 +39,9 @@ _AXOLOTL_NAMES = {
     "datasets",
 }
 _TRL_NAMES = {"dataset_text_field", "packing", "use_peft", "max_length", "beta", "loss_type"}
-_TRL_SCRIPT = re.compile(r"\btrl[./]scripts[./]")
+_TRL_SCRIPT = re.compile(r"\btrl[./]scripts[./]|^examples/scripts/")
+_TRL_CHECKPOINTING_SINCE = (0, 22)
+_TRL_MAX_LENGTH = 1024
 
 
 def detect_tool(
@@ -56,6 +60,7 @@ def detect_tool(
     if (
         launchers & {"llamafactory-cli", "lmf"}
         or has_stage
+        or names >= V1_MARKERS
         or len(names & _LLAMA_FACTORY_NAMES) > 2
     ):
         return LLAMA_FACTORY
@@ -71,6 +76,27 @@ def detect_tool(
     ):
         return TRL
     return find_rlhf_tool(words)
+
+
+def guess_trl_defaults(releases: Releases, settings: TrackedSettings, builder: PlanBuilder) -> None:
+    """Guess the keys for which TRL's defaults differ from the Trainer's.
+
+    Call this after reading the model, and before reading the precision and checkpointing.
+    """
+    remark = "the default of recent TRL versions"
+    builder.guess("training.precision", "bf16", remark)
+    if releases.end > _TRL_CHECKPOINTING_SINCE:
+        builder.guess("parallelism.recompute", "full", remark)
+    if builder.is_guess("model.sequence_length"):
+        builder.replace_with_guess("model.sequence_length", _TRL_MAX_LENGTH, remark)
+    key, shape = "model.adapter_matrices", builder.build_shape()
+    has_default_targets = builder.is_guess(key) and not settings.values.keys() & LORA_TARGET_OPTIONS
+    if has_default_targets and shape and shape.family == "llama":
+        builder.replace_with_guess(key, ["q_proj", "v_proj"], "PEFT's default for most models")
+    is_unquantized_lora = key in builder.values and "model.quantization" not in builder.values
+    if is_unquantized_lora and settings.get_text("torch_dtype", "dtype") in {"", "float32"}:
+        reason = "the frozen weights are modelled in 16 bits, but TRL's scripts then load fp32"
+        builder.warn("the job sets no 16-bit --dtype", reason, "training.parameter_precision")
 
 
 def read_tool(

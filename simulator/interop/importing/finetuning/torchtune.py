@@ -22,7 +22,7 @@ _BUILDER_NAME_REWRITES = (
     (r"^(qwen[\d.]+)[_-](\d)_(\d)b$", r"\1-\2.\3b"),
     (r"^qwen3_moe_", "qwen3-"),
     (r"^mistral_7b$", "mistral-7b-v0.1"),
-    (r"^llama4_scout_17b_16e$", "llama4-scout"),
+    (r"^llama4_(scout|maverick)_.*", r"llama4-\1"),
     (r"^phi4_14b$", "phi4"),
     (r"^code_llama2_", "codellama-"),
     (r"_", "-"),
@@ -40,18 +40,27 @@ def translate_torchtune_config(config: Mapping[str, Any]) -> dict[str, Any]:
             resolved = config.get(reference[1], value) if reference else value
             values[TORCHTUNE.finetuning.trainer_names.get(name, name)] = resolved
     model_builder_name = str(values.get("model._component_")).rpartition(".")[2]
-    name = model_builder_name
-    for pattern, replacement in _BUILDER_NAME_REWRITES:
-        name = re.sub(pattern, replacement, name)
-    values["model_name_or_path"] = name if catalogue.is_builtin_model(name) else model_builder_name
-    if "lora_" in model_builder_name:
+    values["model_name_or_path"] = _find_model_name(model_builder_name)
+    if teacher := values.pop("teacher_model._component_", None):
+        values["teacher_model"] = _find_model_name(str(teacher).rpartition(".")[2])
+    if "dora_" in model_builder_name:
+        values["use_dora"] = True
+    if re.search("[ld]ora_", model_builder_name):
         values["use_lora"] = True
         values["target_modules"] = _pop_lora_targets(values)
     if parse_bool(values.pop("model.quantize_base", False)) or model_builder_name.startswith(
-        "qlora_"
+        ("qlora_", "qdora_")
     ):
         values["load_in_4bit"] = True
     return values
+
+
+def _find_model_name(builder_name: str) -> str:
+    """Return the catalogue's name for a model builder, or else the builder's own."""
+    name = builder_name
+    for pattern, replacement in _BUILDER_NAME_REWRITES:
+        name = re.sub(pattern, replacement, name)
+    return name if catalogue.is_builtin_model(name) else builder_name
 
 
 def _pop_lora_targets(values: dict[str, Any]) -> list[str]:

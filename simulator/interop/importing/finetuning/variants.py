@@ -19,11 +19,12 @@ from rehearsal.simulator.planning.libraries.families.huggingface import (
 )
 
 _HEAD_BY_PATTERN: Mapping[str, tuple[Task, int | None]] = {
+    r"^(embedding|reranker) ": ("sequence-classification", 1),
     r"seq_cls|sequenceclassification|run_(glue|xnli|classification)": (
         "sequence-classification",
         None,
     ),
-    r"token_cls|tokenclassification|run_ner": ("token-classification", None),
+    r"token_cls|tokenclassification|run_ner|\bprm\.py": ("token-classification", None),
     r"question_ans|questionanswering|run_qa": ("token-classification", 2),
 }
 """The task, and any fixed number of labels, by PEFT task type, model class or program name."""
@@ -59,6 +60,9 @@ def _read_classifier(
         if task:
             builder.warn(task, "an encoder-decoder is modelled with its language-modelling head")
         return
+    if re.match("embedding |(generative_)?reranker ", text):
+        reason = "each sample is modelled as one sequence, but has one for each of its documents"
+        builder.warn(settings.describe("task_type"), reason)
     builder.set("model.task", task)
     num_labels = fixed_labels or settings.get_int("num_labels")
     if task and not num_labels:

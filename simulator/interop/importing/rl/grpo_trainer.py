@@ -35,6 +35,7 @@ _IGNORED_OPTIONS = {
         *("epsilon_high", "loss_type", "scale_rewards", "mask_truncated_completions"),
         *("importance_sampling_level", "system_prompt", "num_completions_to_print"),
         *("overlong_filter", "advantage_estimator", "kl_in_reward", "log_completions"),
+        *("delta", "tau_pos", "tau_neg", "top_entropy_quantile", "stop_words"),
     ),
     "rewards are assumed to take no time": ("reward_funcs", "reward_weights", "external_plugins"),
     "options of the vLLM engine that the plan does not need": (
@@ -43,7 +44,7 @@ _IGNORED_OPTIONS = {
         *("vllm_enable_prefix_caching", "vllm_enable_lora", "move_model_batches"),
     ),
 }
-_NO_KL_TERM_SINCE, _CHECKPOINTING_SINCE, _COLOCATED_SINCE = (0, 19), (0, 22), (1,)  # TRL's defaults
+_NO_KL_TERM_SINCE, _COLOCATED_SINCE = (0, 19), (1,)  # TRL's defaults
 _SERVER_MEMORY_FRACTION = 0.9
 _MIN_SAMPLES_WITH_FULL_LENGTH = 16  # per rank; the longest of so many is usually near the limit
 
@@ -85,9 +86,6 @@ def _guess_trl_defaults(options: ToolOptions) -> None:
         builder.guess("training.reference_model", False, remark)
     if not options.is_stated(key):
         builder.guess(key, options.get_int(key), "TRL's default; older versions have 256")
-    builder.guess("training.precision", "bf16", "the default of recent TRL versions")
-    if options.releases.end > _CHECKPOINTING_SINCE:
-        builder.guess("parallelism.recompute", "full", "the default of recent TRL versions")
 
 
 def read_grpo_rollout(

@@ -10,10 +10,8 @@ from rehearsal.simulator.interop.importing.plan_builder import (
     REASON_LAUNCHER,
     REASON_NEGLIGIBLE,
     REASON_OUTSIDE_STEP,
-    REASON_UNRECOGNIZED,
-    PlanBuilder,
-    find_reason,
 )
+from rehearsal.simulator.interop.importing.unread_options import UnreadOptions
 
 _UNMODELLED_PATTERNS: Mapping[str, str] = {
     "reward models, tools and further turns are not modelled": (
@@ -72,19 +70,4 @@ _HARMLESS_PATTERNS: Mapping[str, str] = {
         " *rollout.dtype *pad_bshd_to_minibatch_max *multi_stage_wake_up *buffer_size"
     ),
 }
-"""Space-separated glob patterns of option names, by the reason to ignore them."""
-
-
-def report_unused_setting(name: str, line: str, builder: PlanBuilder, *, is_printed: bool) -> None:
-    """Record a setting that has no plan key. Those of a log or full config may be defaults."""
-    is_off = line.lower().endswith(("= false", "= 0"))
-    if (reason := find_reason(name, _UNMODELLED_PATTERNS)) and not is_off:
-        builder.warn(line, reason)
-    elif is_printed:
-        return
-    elif reason := find_reason(name, _HARMLESS_PATTERNS):
-        builder.ignore(line, reason)
-    elif is_off:
-        builder.ignore(line, "switched off")
-    else:
-        builder.warn(line, REASON_UNRECOGNIZED)
+report_unused_setting = UnreadOptions(_UNMODELLED_PATTERNS, _HARMLESS_PATTERNS).report

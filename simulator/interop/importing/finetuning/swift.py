@@ -1,0 +1,36 @@
+"""Translate the options and environment variables of ms-swift.
+
+Source: modelscope/ms-swift @3602360a, `swift/arguments/`, `swift/config/` and `swift/trainers/`.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Mapping
+from typing import Any
+
+from rehearsal.simulator.interop.importing.value_parsing import parse_bool
+
+_OPTION_BY_VARIABLE = {
+    "MAX_PIXELS": "image_max_pixels",
+    "IMAGE_MAX_TOKEN_NUM": "image_max_tokens",
+    "CELOSS_PARALLEL_SIZE": "celoss_parallel_size",
+}
+
+
+def translate_swift(values: dict[str, Any], environment: Mapping[str, str]) -> None:
+    """Rewrite ms-swift's settings in place, to those that the importer reads."""
+    values |= {name: environment[v] for v, name in _OPTION_BY_VARIABLE.items() if v in environment}
+    values.pop("model_name", None)  # what the trained model calls itself
+    if (length := values.pop("packing_length", None)) and parse_bool(values.get("packing")):
+        values["max_length"] = length
+    if values.get("fsdp") == "fsdp2":
+        values["fsdp_activation_checkpointing"] = True
+    elif str(values.get("fsdp")).endswith(".json"):
+        values["fsdp_config"] = values["fsdp"]
+    if values.pop("tuner_backend", None) == "unsloth":
+        values["use_unsloth"] = True
+    if dtype := values.pop("lora_dtype", None):
+        values["autocast_adapter_dtype"] = dtype == "float32"
+    has_checkpointing = parse_bool(values.get("gradient_checkpointing", True))
+    if parse_bool(values.get("vit_gradient_checkpointing", "")) == has_checkpointing:
+        values.pop("vit_gradient_checkpointing", None)

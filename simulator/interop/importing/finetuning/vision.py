@@ -1,0 +1,96 @@
+"""Import the images of a vision-language job, and which parts of its model are frozen.
+
+Source: hiyouga/LLaMA-Factory @ff6d4d12, `hparams/`; modelscope/ms-swift @3602360a,
+`swift/arguments/`; axolotl-ai-cloud/axolotl @067b021c, `utils/schemas/`.
+"""
+
+from __future__ import annotations
+
+import re
+
+from rehearsal.simulator.interop.importing.finetuning.spellings import (
+    LORA_TARGET_OPTIONS,
+    MODEL_NAME_OPTIONS,
+)
+from rehearsal.simulator.interop.importing.plan_builder import PlanBuilder
+from rehearsal.simulator.interop.importing.tracked_settings import TrackedSettings
+from rehearsal.simulator.planning.libraries.tool_record import FinetuningDefaults
+
+_IMAGES, _PIXELS = "model.images_per_sample", "model.image_pixels"
+_ENCODER, _PROJECTOR = "model.freeze_vision_encoder", "model.freeze_projector"
+_LANGUAGE_MODEL = "model.freeze_language_model"
+_FREEZE_OPTIONS = {
+    _ENCODER: ("freeze_vision_tower", "freeze_vit", "freeze_backbone", "freeze_mm_modules"),
+    _PROJECTOR: (
+        *("freeze_multi_modal_projector", "freeze_aligner", "freeze_merger", "freeze_mlp"),
+        "freeze_mm_modules",
+    ),
+    _LANGUAGE_MODEL: ("freeze_language_model", "freeze_llm"),
+}
+_TUNE_OPTIONS = {
+    _ENCODER: "tune_mm_vision",
+    _PROJECTOR: "tune_mm_mlp",
+    _LANGUAGE_MODEL: "tune_mm_llm",
+}
+_IMAGE_WORD = re.compile(
+    r"vlm?(?![a-z])|llava|vision|mllm|multi.?modal|image|ocr|coco|vqa|processor$|_v$"
+)
+"""Marks a model, data set or processor as one for images. Other jobs may train on text alone."""
+
+
+def read_vision(
+    settings: TrackedSettings, defaults: FinetuningDefaults, builder: PlanBuilder
+) -> None:
+    """Set the images and the frozen parts, if the plan's model has an encoder."""
+    shape = builder.build_shape()
+    if not (shape and shape.vision):
+        return
+    limits = (
+        settings.get_int("image_max_pixels"),
+        settings.get_int("max_pixels"),
+        (settings.get_int("image_max_tokens") or 0) * shape.vision.pixels_per_token,
+        (settings.get_int("image_size") or 0) ** 2,
+    )
+    max_pixels = min(filter(None, limits), default=None)
+    is_frozen = _read_frozen_parts(settings, defaults)
+    names = (*MODEL_NAME_OPTIONS, "dataset", "dataset_name", "train_dataset", "processor_type")
+    texts = (builder.source, *(str(settings.values.get(name, "")) for name in names))
+    if (
+        max_pixels
+        or is_frozen[_LANGUAGE_MODEL]
+        or any(_IMAGE_WORD.search(t.lower()) for t in texts)
+    ):
+        builder.guess(_IMAGES, 1, "the data set decides it; 0 means text alone")
+    if _IMAGES not in builder.values:
+        return
+    for key in filter(is_frozen.get, is_frozen):
+        builder.set(key, True)
+    builder.set(_PIXELS, max_pixels, "the job's limit; smaller images take less")
+    pixels = builder.get_int(_PIXELS, shape.vision.default_pixels)
+    num_images = builder.get_int(_IMAGES)
+    num_tokens = num_images * shape.vision.count_tokens(pixels)
+    for key in ("model.sequence_length", "rollout.prompt_length", "batch.mean_length"):
+        length = builder.get_int(key, 0)
+        if not 0 < length <= num_tokens:
+            continue
+        if builder.is_guess(key):
+            remark = f"{length} tokens of text, and {num_tokens} of images"
+            builder.replace_with_guess(key, length + num_tokens, remark)
+        else:
+            builder.unset(_PIXELS)
+            pixels = length // 2 // num_images * shape.vision.pixels_per_token
+            builder.guess(
+                _PIXELS, pixels, f"half of a sample, which cannot hold {num_tokens} tokens"
+            )
+
+
+def _read_frozen_parts(settings: TrackedSettings, defaults: FinetuningDefaults) -> dict[str, bool]:
+    targets = settings.get_text(*LORA_TARGET_OPTIONS)
+    targets_text_only = re.search(r"(language_)?model\\?\.layers", targets) and "vis" not in targets
+    freezes_vision = defaults.freezes_vision or bool(targets_text_only)
+    is_frozen = {}
+    for key, options in _FREEZE_OPTIONS.items():
+        flag, is_tuned = settings.get_bool(*options), settings.get_bool(_TUNE_OPTIONS[key])
+        default = (freezes_vision and key != _LANGUAGE_MODEL) if is_tuned is None else not is_tuned
+        is_frozen[key] = default if flag is None else flag
+    return is_frozen
