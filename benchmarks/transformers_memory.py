@@ -169,7 +169,7 @@ def fsdp_error(config: HfConfig, recompute: str = "none") -> float:
     return predicted / _fsdp_peak(config, is_checkpointed=recompute == "full") - 1
 
 
-class _MemoryTracker(TorchDispatchMode):
+class StorageTracker(TorchDispatchMode):
     """Tracks the bytes of all storages that operators return."""
 
     def __init__(self) -> None:
@@ -190,6 +190,7 @@ class _MemoryTracker(TorchDispatchMode):
         self.live_bytes -= self.sizes.pop(key)
 
     def __torch_dispatch__(self, op: Any, types: Any, args: Any = (), kwargs: Any = None) -> Any:
+        """Run an operator, and track its outputs."""
         if DTensor in types:  # DTensor redispatches with its local shards
             return NotImplemented
         result = op(*args, **(kwargs or {}))
@@ -204,7 +205,7 @@ def _fsdp_peak(config: HfConfig, *, is_checkpointed: bool) -> int:
         module = _build_module(config).train()
     if is_checkpointed:
         module.activation_checkpointing_enable()
-    tracker = _MemoryTracker()
+    tracker = StorageTracker()
     with _fake_distributed(tracker) as mesh:
         _make_fake(module)
         _apply_fsdp(module, mesh)
@@ -246,7 +247,7 @@ def _make_fake(module: torch.nn.Module) -> None:
 
 
 @contextmanager
-def _fake_distributed(tracker: _MemoryTracker) -> Iterator[DeviceMesh]:
+def _fake_distributed(tracker: StorageTracker) -> Iterator[DeviceMesh]:
     """Set up a fake process group and fake tensors, with CUDA's kernel choices."""
     resize = torch.UntypedStorage.resize_
 

@@ -4,9 +4,9 @@ They run after the token embedding, on the first pipeline stage. Transformers ha
 these encoders, so each TP rank runs them whole. Other libraries shard the blocks.
 
 Limits: images are square, and all samples have as many. Windows are one batched attention call, as
-with FlashAttention; under SDPA, transformers loops over them. RoPE runs in the compute dtype.
-Parameters that get no gradient count as frozen, although DeepSpeed allocates states for them. The
-language model stays causal, although Gemma 3 attends both ways within an image.
+with FlashAttention; under SDPA, transformers loops over them.
+Parameters that get no gradient count as frozen, although DeepSpeed allocates states for them.
+LLaVA's last block, whose output is not used, saves no activations.
 
 Source: the modeling files of transformers 5.27; pytorch/torchtitan,
 `models/common/vision_encoder_sharding.py`.
@@ -20,10 +20,11 @@ from itertools import groupby
 
 from rehearsal.models.attention import build_core_attention
 from rehearsal.models.elementwise_costs import ElementwiseCost
+from rehearsal.models.hf_implementation import LLAMA
 from rehearsal.models.lora import freeze_layer
 from rehearsal.models.model import Layer, Model, ModelPart
 from rehearsal.models.operators import Elementwise, Linear, Operator, Split
-from rehearsal.models.transformer import build_block
+from rehearsal.models.transformer import build_block, build_transformer
 from rehearsal.models.transformer_elementwise import (
     build_activation,
     build_hidden_norm,
@@ -32,20 +33,33 @@ from rehearsal.models.transformer_elementwise import (
 from rehearsal.models.transformer_shape import HF_KERNELS, TransformerShape
 from rehearsal.models.vision_shape import VisionInput
 
+PIXEL_VALUES = "pixel values"
+"""The name of the operator that holds the images of a batch."""
 _ADD = ElementwiseCost(6.0, 2.0, 0.0, (1, 1))
 # A product with a learned vector, whose gradient needs the input.
 _LAYER_SCALE = ElementwiseCost(4.0, 12.0, 2.0, (1, 3), wgrad_saved_bytes=2.0)
 # A transposing copy, which the average pooling reads and saves.
 _POOLING = ElementwiseCost(6.0, 6.0, 2.0, (2, 2))
+# Per query or key element: two casts, and RoPE's traffic once more. Five fp32 tensors and the
+# output of the QKV projection are live at once.
+_ROPE_UPCAST = ElementwiseCost(32.0, 44.0, 0.0, (4, 4), temporary_bytes=13.0)
+_HELD_IN_FP32 = ElementwiseCost(0.0, 0.0, 4.0, (0, 0))
 _UNUSED_BLOCK = "unused vision block"
 
 
 def add_vision_encoder(model: Model, vision: VisionInput) -> Model:
     """Return the model with the encoder's and the projector's layers after its embedding."""
-    assert model.shape is not None
-    layers = tuple(build_vision_layers(model.shape, vision))
-    embedding, *other_layers = model.layers
-    return replace(model, layers=(embedding, *layers, *other_layers), vision=vision)
+    shape, layers = model.shape, model.layers
+    assert shape is not None
+    if vision.images and vision.encoder.has_bidirectional_tokens:
+        shape = replace(shape, modeling=replace(shape.modeling or LLAMA, always_masks=True))
+        layers = build_transformer(model.name, shape).layers
+    # The batch holds its images in fp32 until the backward pass ends, even if nothing saves them.
+    num_values = vision.patches * vision.encoder.patch_features
+    images = _HELD_IN_FP32.to_operator(PIXEL_VALUES, num_values, scales_with_dtype=False)
+    embedding = replace(layers[0], operators=(images, *layers[0].operators))
+    layers = (embedding, *build_vision_layers(shape, vision), *layers[1:])
+    return replace(model, layers=layers, shape=shape, vision=vision)
 
 
 def build_vision_layers(language: TransformerShape, vision: VisionInput) -> Iterator[Layer]:
@@ -59,7 +73,11 @@ def build_vision_layers(language: TransformerShape, vision: VisionInput) -> Iter
         return
     shape = _build_encoder_shape(language, vision)
     yield _build_layer("patch embedding", _iter_patch_operators(shape, vision), shape, "encoder")
-    yield from _iter_blocks(shape, vision)
+    merger = _build_merger(shape, vision, language.hidden)
+    for index, block in enumerate(_iter_blocks(shape, vision)):
+        yield block
+        if index in vision.encoder.deepstack_blocks:
+            yield merger
     if shape.traits.has_final_norm:
         norm = build_hidden_norm("final norm", shape)
         yield _build_layer("vision norm", [norm], shape, "encoder")
@@ -79,8 +97,10 @@ def skip_frozen_backward(model: Model, *, has_input_grads: bool = False) -> Mode
         nonlocal needs_grad
         if not layer.is_vision or not layer.has_forward or layer.name == _UNUSED_BLOCK:
             return layer
-        needs_grad = needs_grad or layer.parameters > 0
-        return replace(layer, has_backward=needs_grad)
+        has_backward = needs_grad or layer.parameters > 0
+        if layer.part == "encoder":  # no block reads a merger's output
+            needs_grad = has_backward
+        return replace(layer, has_backward=has_backward)
 
     return model.map_layers(mark_layer)
 
@@ -119,7 +139,7 @@ def _iter_patch_operators(shape: TransformerShape, vision: VisionInput) -> Itera
     yield Linear(
         "patches",
         vision.patches,
-        encoder.channels * encoder.patch_size**2,
+        encoder.patch_features,
         shape.hidden,
         bias=encoder.has_patch_bias,
         needs_input_gradient=False,
@@ -127,6 +147,9 @@ def _iter_patch_operators(shape: TransformerShape, vision: VisionInput) -> Itera
     if num_vectors := encoder.positions + encoder.has_class_token:
         elements = shape.sequence_length * shape.hidden
         yield _ADD.to_operator("positions", elements, parameters=num_vectors * shape.hidden)
+    if shape.traits.is_rotary:
+        num_values = 2 * vision.patches * shape.head_dim
+        yield _HELD_IN_FP32.to_operator("cosines and sines", num_values, scales_with_dtype=False)
     if shape.traits.has_embedding_norm:
         yield build_hidden_norm("embedding norm", shape)
     if encoder.unused_parameters:
@@ -161,6 +184,8 @@ def _iter_block_operators(
     )
     elements = shape.sequence_length * shape.hidden
     for op in build_block(shape):
+        if op.name == "qkv layout" and shape.traits.is_rotary and shape.kernels in HF_KERNELS:
+            yield _ROPE_UPCAST.to_operator("rope upcast", 2 * elements)
         if op.name == "context layout":
             yield from build_core_attention(windows, head_dim, head_dim)
         if has_scale and op.name.endswith("residual"):
@@ -173,36 +198,47 @@ def _replicate(op: Operator) -> Operator:
     return replace(op, split=Split.NONE) if isinstance(op, Linear | Elementwise) else op
 
 
+def _build_merger(shape: TransformerShape, vision: VisionInput, out_features: int) -> Layer:
+    """Build a merger of DeepStack, which normalises the patches after joining them."""
+    merged = _merge_patches(shape, vision)
+    mlp = _build_mlp(vision, merged.hidden, merged.hidden, out_features)
+    operators = build_hidden_norm("projector norm", merged), *mlp
+    return _build_layer("deepstack merger", operators, shape, "projector")
+
+
 def _iter_projector_operators(
     shape: TransformerShape, vision: VisionInput, out_features: int
 ) -> Iterator[Operator]:
-    encoder, tokens = vision.encoder, vision.tokens
-    merged = replace(shape, sequence_length=tokens, hidden=shape.hidden * encoder.merged_patches)
-
-    def build_mlp(in_features: int, width: int) -> tuple[Operator, ...]:
-        bias = encoder.has_projector_bias
-        return (
-            Linear("projector fc1", tokens, in_features, width, bias=bias),
-            build_activation("projector gelu", tokens * width, Split.NONE),
-            Linear("projector fc2", tokens, width, out_features, bias=bias),
-        )
-
-    match encoder.projector:
+    merged = _merge_patches(shape, vision)
+    match vision.encoder.projector:
         case "merger":
-            # DeepStack's mergers normalise the patches after joining them.
-            for norm_shape in [merged] * (encoder.feature_layers - 1) + [shape]:
-                yield build_hidden_norm("projector norm", norm_shape)
-                yield from build_mlp(merged.hidden, merged.hidden)
+            yield build_hidden_norm("projector norm", shape)
+            yield from _build_mlp(vision, merged.hidden, merged.hidden, out_features)
         case "pixel shuffle":
             traits = replace(shape.traits, norm="layer")
             yield build_hidden_norm("projector norm", replace(merged, variant=traits))
-            yield from build_mlp(merged.hidden, out_features)
+            yield from _build_mlp(vision, merged.hidden, out_features, out_features)
         case "pooling":
-            pooled = replace(
-                shape, sequence_length=tokens, variant=replace(shape.traits, norm="rms")
-            )
+            pooled = replace(merged, hidden=shape.hidden, variant=replace(shape.traits, norm="rms"))
             yield _POOLING.to_operator("pooling", vision.patches * shape.hidden)
             yield build_hidden_norm("projector norm", pooled)
-            yield Linear("projector matrix", tokens, shape.hidden, out_features, bias=False)
+            yield Linear("projector matrix", vision.tokens, shape.hidden, out_features, bias=False)
         case "mlp":
-            yield from build_mlp(encoder.feature_layers * shape.hidden, out_features)
+            in_features = vision.encoder.feature_layers * shape.hidden
+            yield from _build_mlp(vision, in_features, out_features, out_features)
+
+
+def _merge_patches(shape: TransformerShape, vision: VisionInput) -> TransformerShape:
+    hidden = shape.hidden * vision.encoder.merged_patches
+    return replace(shape, sequence_length=vision.tokens, hidden=hidden)
+
+
+def _build_mlp(
+    vision: VisionInput, in_features: int, width: int, out_features: int
+) -> tuple[Operator, ...]:
+    tokens, bias = vision.tokens, vision.encoder.has_projector_bias
+    return (
+        Linear("projector fc1", tokens, in_features, width, bias=bias),
+        build_activation("projector gelu", tokens * width, Split.NONE),
+        Linear("projector fc2", tokens, width, out_features, bias=bias),
+    )

@@ -30,8 +30,10 @@ class VisionShape:
         unused_blocks: Final blocks whose output the projector does not read.
         unused_parameters: Those of a pooling head, whose output is not read either.
         projector: Qwen's `merger`, Gemma's `pooling`, InternVL's `pixel shuffle` or LLaVA's `mlp`.
-        feature_layers: Blocks whose outputs are projected. LLaVA concatenates them, and Qwen3-VL
-            has a merger for each (DeepStack).
+        feature_layers: Blocks whose outputs LLaVA concatenates for its projector.
+        deepstack_blocks: Indices of the blocks whose output has a merger of its own (Qwen3-VL).
+        has_input_hook: Whether `enable_input_require_grads` finds the patch embedding.
+        has_bidirectional_tokens: Whether the language model attends both ways within an image.
     """
 
     layers: int
@@ -58,6 +60,14 @@ class VisionShape:
     projector: Literal["merger", "pooling", "pixel shuffle", "mlp"] = "mlp"
     has_projector_bias: bool = True
     feature_layers: int = 1
+    deepstack_blocks: tuple[int, ...] = ()
+    has_input_hook: bool = True
+    has_bidirectional_tokens: bool = False
+
+    @property
+    def patch_features(self) -> int:
+        """Input values of one patch."""
+        return self.channels * self.patch_size**2
 
     @property
     def pixels_per_token(self) -> int:

@@ -14,6 +14,7 @@ from rehearsal.models.huggingface.model_types import (
     PARSERS,
     architecture_classes,
     detect_model_type,
+    find_missing_layers,
     first_match,
     language_model_config,
 )
@@ -25,8 +26,8 @@ from rehearsal.models.transformer import build_transformer
 from rehearsal.models.transformer_shape import Task, TransformerShape
 
 _ENCODER_KEYS = {
-    "vision": ("vision_config", "mm_vision_tower"),
-    "audio": ("audio_config",),
+    "vision": ("vision_config", "mm_vision_tower", "embd_layer"),
+    "audio": ("audio_config", "audio_processor"),
 }
 _VISION_MODEL_KEYS = ("image_size", "num_channels", "patch_size", "backbone")
 _MTP_KEYS = ("num_nextn_predict_layers", "mtp_num_hidden_layers")
@@ -132,6 +133,11 @@ def _require_model_type(config: HfConfig) -> str:
         )
     if not declared_type:
         raise ConfigError(f"model_type: is missing; {_CAPTURE_HINT}; supported: {supported}")
+    if layers := find_missing_layers(config):
+        raise ConfigError(
+            f"model_type: {declared_type[:40]!r} is not supported, because {layers} are not"
+            f" modelled; {_CAPTURE_HINT}"
+        )
     if any(key in config.content for key in _VISION_MODEL_KEYS):
         raise ConfigError(
             f"model_type: {declared_type[:40]!r} is a vision model, whose config files are"

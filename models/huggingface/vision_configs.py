@@ -108,6 +108,7 @@ def _parse_qwen3_5(config: HfConfig, root: HfConfig) -> VisionShape:
         modeling=_QWEN_CODE,
         module_names=tuple(_QWEN3_NAMES.items()),
         has_patch_bias=True,
+        has_input_hook=False,
         positions=config.get_int("num_position_embeddings", 2304),
     )
 
@@ -115,7 +116,7 @@ def _parse_qwen3_5(config: HfConfig, root: HfConfig) -> VisionShape:
 def _parse_qwen3(config: HfConfig, root: HfConfig) -> VisionShape:
     key = "deepstack_visual_indexes"
     deepstack_blocks = config.with_defaults({key: [8, 16, 24]}).get_int_list(key)
-    return replace(_parse_qwen3_5(config, root), feature_layers=1 + len(deepstack_blocks))
+    return replace(_parse_qwen3_5(config, root), deepstack_blocks=tuple(deepstack_blocks))
 
 
 def _parse_vit(config: HfConfig, *, has_class_token: bool) -> VisionShape:
@@ -160,7 +161,9 @@ def _parse_clip(config: HfConfig) -> VisionShape:
 def _parse_gemma3(config: HfConfig, root: HfConfig) -> VisionShape:
     shape = _parse_siglip(config)
     merged_patches = max(shape.positions // root.get_int("mm_tokens_per_image", 256), 1)
-    return replace(shape, projector="pooling", merged_patches=merged_patches)
+    return replace(
+        shape, projector="pooling", merged_patches=merged_patches, has_bidirectional_tokens=True
+    )
 
 
 def _parse_llava(config: HfConfig, root: HfConfig) -> VisionShape | None:

@@ -27,6 +27,7 @@ from rehearsal.models.moe import ExpertLinear, TokenExchange, gathered_tp_size
 from rehearsal.models.moe_routing import pooled_imbalance
 from rehearsal.models.operators import Elementwise, Embedding, EmbeddingBag, Linear, Operator, Split
 from rehearsal.models.quantization import Dequantize
+from rehearsal.models.vision_encoder import PIXEL_VALUES
 from rehearsal.simulator.lowering.layers.context_parallel import ulysses_bytes
 from rehearsal.simulator.lowering.layers.expert_parallel import iter_operator_shards
 from rehearsal.simulator.lowering.layers.offload import weight_shard_bytes
@@ -250,8 +251,8 @@ def activation_grad_bytes(operator: Operator, shard: ShardSpec, cp_method: str) 
         return _exchange_grad_bytes(operator, shard)
     if isinstance(operator, Elementwise):
         transient_bytes = operator.saved_bytes(shard) + operator.transient_bytes(shard)
-        # `logits_memory` counts the temporaries of the loss.
-        return 0.0 if operator.kind == "loss" else transient_bytes
+        # `logits_memory` counts the temporaries of the loss, and images have no gradient.
+        return 0.0 if operator.kind == "loss" or operator.name == PIXEL_VALUES else transient_bytes
     gemms = (kernel for kernel in operator.forward(shard) if kernel.kind == "matrix")
     output_sizes = (kernel.rows * kernel.columns * kernel.batch for kernel in gemms)
     return operator.saved_bytes(shard) + shard.dtype_bytes * sum(output_sizes)

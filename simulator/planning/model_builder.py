@@ -64,12 +64,12 @@ def _build_model_cached(section: ModelSection, source: ModelSource, precision: P
     if source.is_capture:
         return build_captured_model(section, source, precision)
     model = _build_base_model(section, source)
+    if section.images_per_sample is not None:
+        model = _add_vision(model, section, section.images_per_sample)
     if section.mtp_layers:
         if model.shape and model.shape.is_classifier:
             raise ValueError("mtp_layers: a classifier predicts no tokens; remove the key")
         model = add_mtp_layers(model, section.mtp_layers)
-    if section.images_per_sample is not None:
-        model = _add_vision(model, section, section.images_per_sample)
     if section.adapter_rank is not None:
         model = apply_lora(
             model,

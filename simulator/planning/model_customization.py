@@ -16,6 +16,7 @@ from rehearsal.models.lstm import apply_lstm_kernels
 from rehearsal.models.model import Model
 from rehearsal.models.objective_heads import HeadSpec, with_objective_head, without_adapters
 from rehearsal.models.selective_recompute import set_recompute_modules
+from rehearsal.models.vision_encoder import skip_frozen_backward
 from rehearsal.simulator.planning.block_selection import with_block_selection
 from rehearsal.simulator.planning.model_builder import build_model
 from rehearsal.simulator.planning.objectives import Role
@@ -43,6 +44,7 @@ class _ModelCacheKey:
     layer_settings: tuple[object, ...]
     head: HeadSpec | None
     parallelism: ParallelismSection = field(compare=False)
+    has_input_grads: bool = False
 
 
 def build_customized_model(
@@ -63,7 +65,14 @@ def build_customized_model(
     partition = (parallelism.num_stages, parallelism.stages) if depends_on_stages else None
     layer_settings = (parallelism.recompute_modules, rules, partition)
     head = None if training.objective == "supervised" else _select_head(training, None)
-    return _customize_model(_ModelCacheKey(model, fusions, layer_settings, head, parallelism))
+    has_input_grads = (
+        model.vision is not None
+        and model.vision.encoder.has_input_hook
+        and parallelism.recompute == "full"
+        and training.traits.enables_input_grads
+    )
+    key = _ModelCacheKey(model, fusions, layer_settings, head, parallelism, has_input_grads)
+    return _customize_model(key)
 
 
 def _select_trace_precision(training: TrainingSection) -> Precision:
@@ -133,6 +142,8 @@ def _customize_model(key: _ModelCacheKey) -> Model:
         model = fuse_norms_into_convolutions(model)
     if "library-pooling" in key.fusions:
         model = use_library_pooling(model)
+    if key.has_input_grads:
+        model = skip_frozen_backward(model, has_input_grads=True)
     if key.head:
         model = with_objective_head(model, key.head)
         if key.head.use == "score":

@@ -5,7 +5,7 @@ from __future__ import annotations
 from typing import Literal
 
 from rehearsal.simulator.planning.libraries.computed_defaults import RL_OBJECTIVES
-from rehearsal.simulator.planning.model_builder import LORA_KEYS
+from rehearsal.simulator.planning.model_builder import LORA_KEYS, build_model
 from rehearsal.simulator.planning.tables.model import ModelSection
 from rehearsal.simulator.planning.tables.training import TrainingSection, is_model_path
 
@@ -55,12 +55,22 @@ def other_reference_name(training: TrainingSection) -> str | None:
     return name if isinstance(name, str) and name not in {"copy", "precomputed"} else None
 
 
+def _has_vision_encoder(section: ModelSection) -> bool:
+    try:
+        shape = build_model(section).shape
+    except ValueError:  # validation reports it
+        return False
+    return shape is not None and shape.vision is not None
+
+
 def build_reference_section(model: ModelSection, training: TrainingSection) -> ModelSection:
     """Build the `[model]` table of the reference; it is the policy's if they share weights."""
     name = other_reference_name(training)
     if name is not None:
         values = {key: getattr(model, key) for key in _SHARED_KEYS}
         values["file" if is_model_path(name) else "name"] = name
+        if model.images_per_sample is not None and _has_vision_encoder(ModelSection(**values)):
+            values |= model.model_dump(include={"images_per_sample", "image_pixels"})
         return ModelSection(**values)
     if model.adapter_rank is None or reference_shares_weights(model, training):
         return model

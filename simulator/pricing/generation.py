@@ -21,6 +21,7 @@ ai-dynamo/aiconfigurator @095f58a5, `generation_attention_perf` (9 to 13 us) and
 
 from __future__ import annotations
 
+from collections import Counter
 from collections.abc import Iterator
 from dataclasses import dataclass, replace
 from typing import NamedTuple
@@ -41,6 +42,7 @@ from rehearsal.models.quantization import BLOCKWISE_4_BIT, Dequantize, WeightFor
 from rehearsal.models.state_space_scan import ChunkedScan
 from rehearsal.models.transformer import build_transformer
 from rehearsal.models.transformer_shape import TransformerShape
+from rehearsal.models.vision_encoder import build_vision_layers
 from rehearsal.simulator.lowering.stage_partition import count_operator_params
 from rehearsal.simulator.planning.specs.expert_shard import estimate_router_imbalance
 from rehearsal.simulator.pricing.cost_model import CostModel
@@ -119,6 +121,7 @@ class GeneratorCosts:
         prefill_attention_time: Per prefilled token and token of its context.
         cache_bytes: Per cached token.
         state_bytes: Per sequence.
+        encoder_time: For the images of one prompt.
     """
 
     iterations: tuple[IterationTime, ...]
@@ -131,6 +134,7 @@ class GeneratorCosts:
     prefill_attention_time: PerToken
     cache_bytes: PerToken
     state_bytes: Bytes
+    encoder_time: Seconds = 0.0
 
     def time_iteration(self, num_sequences: int) -> IterationTime:
         """Interpolate the time of an iteration between the batch sizes that were estimated."""
@@ -144,7 +148,7 @@ class GeneratorCosts:
         in_window = min(num_tokens, self.window)
         every, windowed = self.prefill_attention_time
         attention = every * num_tokens**2 / 2 + windowed * in_window * (num_tokens - in_window / 2)
-        return self.prefill_time * num_tokens + attention
+        return self.encoder_time + self.prefill_time * num_tokens + attention
 
     def sequence_bytes(self, num_tokens: float) -> Bytes:
         """Return the cache of one sequence with `num_tokens` tokens."""
@@ -157,8 +161,13 @@ def get_parameter(profile: Profile, name: str) -> float:
     return profile.parameters.get(name, layer_parameters()[name].value)
 
 
-def build_generator_model(name: str, shape: TransformerShape) -> Model:
-    """Build the model as an inference engine runs it, with one token per sample."""
+def build_generator_model(trained: Model) -> Model:
+    """Build the model as an inference engine runs it, with one token per sample.
+
+    A vision encoder is not among its layers, because it runs only once for each prompt.
+    """
+    shape = trained.shape
+    assert shape is not None
     experts = shape.experts and replace(shape.experts, capacity_factor=1.0)
     fused_shape = replace(
         shape,
@@ -169,14 +178,20 @@ def build_generator_model(name: str, shape: TransformerShape) -> Model:
         loss_metrics=0,
         experts=experts,
     )
-    return build_transformer(name, fused_shape)
+    return replace(build_transformer(trained.name, fused_shape), vision=trained.vision)
+
+
+def _count_vision_layers(model: Model) -> Counter[Layer]:
+    if model.shape is None or model.vision is None:
+        return Counter()
+    return Counter(build_vision_layers(model.shape, model.vision))
 
 
 def count_weight_bytes(model: Model, engine: EngineSettings) -> Bytes:
     """Return the bytes of the weights on one GPU of a generator."""
     num_sharing, total = max(engine.ep_size / engine.tp_size, 1), 0.0
-    for layer, count in model.layer_counts.items():
-        for operator in layer.operators:
+    for layer, count in (model.layer_counts + _count_vision_layers(model)).items():
+        for operator in (*layer.operators, *layer.frozen_operators):
             quantization = engine.find_quantization(layer, operator)
             size = quantization.stored_bytes if quantization else engine.dtype_bytes
             total += count * size * count_operator_params(operator, engine.tp_size, num_sharing)
@@ -233,6 +248,7 @@ def estimate_generator_costs(
         prefill_attention_time=sum_by_window(flop_times),
         cache_bytes=sum_by_window([engine.cache_dtype_bytes * kind.stored for kind in tokens]),
         state_bytes=state_bytes,
+        encoder_time=timer.time_encoder(),
     )
 
 
@@ -264,6 +280,18 @@ class _IterationTimer:
             if layer.role == "block"
         )
         return self.slowdown * chunk_time / self.engine.chunk_tokens
+
+    def time_encoder(self) -> Seconds:
+        """Return the time of the vision encoder's kernels for one prompt, without collectives."""
+        engine = self.engine
+        shard = ShardSpec(samples=1, tp_size=engine.tp_size, dtype_bytes=engine.dtype_bytes)
+        return self.slowdown * sum(
+            count * self.cost_model.kernel_time(kernel)
+            for layer, count in _count_vision_layers(self.model).items()
+            if layer.has_forward
+            for operator in layer.operators
+            for kernel in operator.forward(shard)
+        )
 
     def time_launches(self) -> Seconds:
         """Return the host time to launch an iteration's kernels and collectives one by one."""

@@ -36,6 +36,7 @@ from rehearsal.simulator.planning.libraries.application import (
 from rehearsal.simulator.planning.libraries.layout_support_check import LAYOUT_FEATURES
 from rehearsal.simulator.planning.libraries.registry import LIBRARIES, find_backend
 from rehearsal.simulator.planning.libraries.tools.verl import VERL
+from rehearsal.simulator.planning.model_builder import VISION_KEYS
 from rehearsal.simulator.planning.moe_implementation import has_experts
 from rehearsal.simulator.planning.plan import Plan
 from rehearsal.simulator.planning.plan_source import PlanSource, to_plan
@@ -200,6 +201,7 @@ def create_job(plan: Plan, to: str | None = None, *, slurm: bool = False) -> Exp
     if not export_format.is_script:  # the user's own code builds the model
         job.add_note(*_model_notes(job))
     _export_grouped_gemm(job, export_format)
+    _export_vision(job, export_format)
     check_objective(job)
     if resolved.built_model.shape and (library := job.library.trainer_library):
         job.add_note(
@@ -237,6 +239,21 @@ def _model_notes(job: ExportJob) -> Iterator[str]:
         yield "Apply Liger's kernels in your code: use_liger_kernel in Transformers."
     if job.plan.batch.padding == "packed":
         yield "Pack the samples into full sequences in your data pipeline."
+
+
+def _export_vision(job: ExportJob, export_format: _ExportFormat) -> None:
+    """List the plan's image settings, or reject them if the script builds only a language model."""
+    if job.model.vision is None:
+        return
+    if export_format.is_script and job.target != "verl":  # verl loads the whole checkpoint
+        hint = (
+            "the script builds no vision encoder; remove the key, or export to accelerate or"
+            " deepspeed, which take any model"
+        )
+        job.reject("model.images_per_sample", hint)
+    for name in VISION_KEYS:
+        if (value := getattr(job.plan.model, name)) is not None:
+            job.assumed_values[f"model.{name}"] = value
 
 
 def _export_grouped_gemm(job: ExportJob, export_format: _ExportFormat) -> None:

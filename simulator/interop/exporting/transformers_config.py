@@ -9,6 +9,7 @@ from typing import Any
 
 from rehearsal.models.huggingface import build_from_config
 from rehearsal.models.huggingface.config import HfConfig
+from rehearsal.models.huggingface.model_types import language_model_config
 from rehearsal.models.model import Model
 from rehearsal.models.open_weight_models import OPEN_WEIGHT_MODELS, build_config
 from rehearsal.models.transformer import build_transformer
@@ -64,7 +65,7 @@ def build_transformers_config(section: ModelSection, model: Model) -> Config:
     if source.config is not None:
         config = _language_model_config(json.loads(source.config))
     elif any(source.name == published.name for published in OPEN_WEIGHT_MODELS):
-        config = build_config(source.name)
+        config = _language_model_config(build_config(source.name))
     else:
         config = _config_of_family(shape)
     original = _parse(config, shape).shape
@@ -106,16 +107,14 @@ def _parse(config: Config, shape: TransformerShape) -> Model:
 
 def _language_model_config(config: Config) -> Config:
     """Return the language model's part of a config, without the keys of its checkpoint."""
-    if "hidden_size" not in config and isinstance(config.get("text_config"), dict):
-        inherited = {k: config[k] for k in ("model_type", "tie_word_embeddings") if k in config}
-        config = config["text_config"] | inherited | _only(config["text_config"], "model_type")
-    if "model_type" not in config:
+    content = language_model_config(HfConfig(config)).content
+    if content is not config:
+        # Transformers tells a null from a missing key, and needs no class for a sub-config.
+        config = {**HfConfig(config).get_subconfig("text_config").content, **content}
+        config.pop("architectures", None)
+    if not config.get("model_type"):
         raise ValueError("its config has no model_type")
     return {key: value for key, value in config.items() if key not in _CHECKPOINT_KEYS}
-
-
-def _only(config: Config, key: str) -> Config:
-    return {key: config[key]} if key in config else {}
 
 
 def _config_of_family(shape: TransformerShape) -> Config:

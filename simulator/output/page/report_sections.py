@@ -55,6 +55,7 @@ from rehearsal.simulator.output.reporting.summary import (
 )
 from rehearsal.simulator.output.reporting.table_formatting import format_rate, format_seconds
 from rehearsal.simulator.output.reporting.text_layout import label_lines
+from rehearsal.simulator.output.reporting.vision_notes import describe_vision
 from rehearsal.simulator.prediction.assumptions.effects import rank_assumptions, select_leading
 from rehearsal.simulator.prediction.results.phased_step import PHASE_LABELS
 from rehearsal.simulator.prediction.results.prediction import (
@@ -143,6 +144,8 @@ def _iter_context_rows(result: Prediction) -> Iterator[tuple[str, ...]]:
     if site_rows := list(iter_site_rows(result)):
         yield "sites", "; ".join(text for _, text in site_rows)
     yield "layout", "; ".join(list_layout_lines(result))
+    if lines := describe_vision(get_resolved_plan(result).built_model):
+        yield "vision", "; ".join(lines)
     yield from label_lines("assumed", list_assumption_lines(result, select_leading(result)))
     if guesses := format_other_guesses(result):
         yield "also guessed", guesses

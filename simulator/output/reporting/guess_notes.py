@@ -4,8 +4,10 @@ from __future__ import annotations
 
 from typing import Any
 
+from rehearsal.simulator.output.reporting.vision_notes import omitted_encoder_warnings
 from rehearsal.simulator.planning.calibrated_settings import get_calibrated_settings
 from rehearsal.simulator.planning.guesses import FAST_ETHERNET, LINK_KEY, NICS_KEY, SLOW_ETHERNET
+from rehearsal.simulator.planning.model_builder import build_model
 from rehearsal.simulator.planning.plan import Plan
 from rehearsal.simulator.planning.text.toml_writer import toml_comment
 from rehearsal.simulator.planning.variants import Variant
@@ -19,17 +21,18 @@ _MAX_SETTING_LENGTH = 200  # characters; the plan has the whole text
 
 
 def describe_guesses(*plans: Plan) -> list[str]:
-    """Return a line for each guess and dropped setting of imported plans, without duplicates."""
+    """Return a line for each guess of imported plans and each omission, without duplicates."""
     lines = [guess.description for plan in plans for guess in iter_guesses(plan)]
-    lines += [line for plan in plans for line in _describe_dropped_settings(plan)]
+    lines += [line for plan in plans for line in _describe_omissions(plan)]
     return list(dict.fromkeys(lines))
 
 
-def _describe_dropped_settings(plan: Plan) -> list[str]:
+def _describe_omissions(plan: Plan) -> list[str]:
+    """Return a line for each encoder and each imported setting that the plan leaves out."""
     guessed_keys = {guess.key for guess in iter_guesses(plan)}
     guessed_keys |= get_calibrated_settings(dict(plan)).keys()
     # Comments have no control characters, which a terminal would interpret.
-    return [
+    return omitted_encoder_warnings(build_model(plan.model)) + [
         toml_comment(f"not in the plan: {_shorten(entry.setting)}: {entry.reason}")[2:]
         for entry in (plan.imported.dropped if plan.imported else ())
         if entry.key not in guessed_keys
@@ -47,7 +50,7 @@ def guess_warnings(result: Prediction) -> list[str]:
         for guess in iter_guesses(result.plan)
         if not any(iter_variants(result, guess))
     ]
-    return [*guesses, *_describe_dropped_settings(result.plan)]
+    return [*guesses, *_describe_omissions(result.plan)]
 
 
 def guesses_to_json(result: Prediction) -> dict[str, Any]:

@@ -38,6 +38,7 @@ from rehearsal.simulator.output.reporting.text_layout import (
     label_lines,
     wrap_line,
 )
+from rehearsal.simulator.output.reporting.vision_notes import describe_vision
 from rehearsal.simulator.output.reporting.workers import summarize_workers
 from rehearsal.simulator.planning.layer_settings import format_layer_rule
 from rehearsal.simulator.planning.low_precision import LOW_PRECISION_FORMATS
@@ -90,6 +91,7 @@ def format_summary(result: Prediction) -> str:
         ("bottleneck", format_bottleneck(result)),
         *iter_site_rows(result),
         *label_lines("layout", list_layout_lines(result)),
+        *label_lines("vision", describe_vision(get_resolved_plan(result).built_model)),
         ("accuracy", format_accuracy(result)),
         ("narrow it", suggest_measurement(get_resolved_plan(result))),
     ]

@@ -175,6 +175,13 @@ def _check_model(
             f"use at least {rollout.max_sample_length}, or remove it",
             related_keys=("rollout.prompt_length", "rollout.max_response_length"),
         )
+    if model.vision and rollout.prompt_length < model.vision.tokens:
+        yield PlanIssue(
+            "rollout.prompt_length",
+            f"{rollout.prompt_length:g} is below the {model.vision.tokens:,} tokens of its images",
+            "include them, or lower model.images_per_sample or model.image_pixels",
+            related_keys=("model.images_per_sample",),
+        )
     if cluster is None:
         return
     num_gpus = count_generator_gpus(rollout, cluster)

@@ -23,7 +23,12 @@ _FLAGS = frozenset(
         *("training.cuda_graph", "training.master_weights", "training.reference_model"),
         *("training.offload", "training.offload_parameters", "training.offload_activations"),
         *("synchronization.overlap", "cluster.peer_to_peer", "rollout.cuda_graph"),
-        *("training.permute_fusion", "rollout.sleep"),
+        *(
+            "training.permute_fusion",
+            "rollout.sleep",
+            "model.freeze_vision_encoder",
+            "model.freeze_projector",
+        ),
     }
 )
 """Keys whose alternative is the opposite value."""
@@ -35,6 +40,7 @@ _FACTORS: Mapping[str, Sequence[float]] = {
     "batch.length_deviation": (2,),
     "model.sequence_length": (2, 1 / 2),
     "model.adapter_rank": (4,),
+    "model.image_pixels": (2, 1 / 2),
     "model.top_k": (2,),
     "synchronization.period": (16,),
     "cluster.nodes": (2, 1 / 2),
@@ -58,6 +64,7 @@ _CHOICES: Mapping[str, Sequence[Any]] = {
     "model.adapter_matrices": ("all", "attention"),
     "model.quantization": ("none",),
     "model.loss_chunks": (1,),
+    "model.images_per_sample": (1, 2, 0),
     "parallelism.recompute": ("full", "none"),
     "parallelism.expert_imbalance": (1.0,),  # forced balance
     "training.precision": ("bf16", "fp32"),

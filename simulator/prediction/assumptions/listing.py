@@ -44,6 +44,7 @@ def list_assumptions(result: Prediction) -> list[Assumption]:
     source, from_library = plan.source, library_defaults(dict(plan.source))
     defaults = chain(
         _iter_rollout_defaults(result.rollout) if result.rollout else _iter_sample_lengths(plan),
+        _iter_vision_defaults(plan),
         _iter_software_defaults(plan),
     )
     assumptions = chain(
@@ -107,6 +108,15 @@ def _iter_sample_lengths(plan: ResolvedPlan) -> Iterator[_Default]:
     if mean_length := plan.batch.mean_length:
         description = "sample lengths whose standard deviation is half of their mean"
         yield "batch.length_deviation", mean_length / 2, description
+
+
+def _iter_vision_defaults(plan: ResolvedPlan) -> Iterator[_Default]:
+    vision = plan.built_model.vision
+    if vision is None or not vision.images:
+        return
+    if not vision.encoder.has_fixed_resolution:
+        yield "model.image_pixels", vision.pixels, f"images of {vision.pixels:,} pixels"
+    yield "model.freeze_vision_encoder", False, "the vision encoder is not frozen"
 
 
 def _has_varying_samples(plan: Plan) -> bool:

@@ -37,6 +37,7 @@ from rehearsal.simulator.prediction.results.site_traffic import (
 )
 from rehearsal.simulator.prediction.results.step_breakdown import Breakdown, CommTableRow
 from rehearsal.simulator.prediction.results.timeline import Timeline
+from rehearsal.simulator.prediction.results.vision_summary import summarize_vision
 from rehearsal.simulator.prediction.rollout.record import RolloutRecord
 from rehearsal.simulator.prediction.step.job import Job
 from rehearsal.simulator.version import SCHEMA_VERSION
@@ -212,6 +213,7 @@ class Prediction:
         network, rollout, step = {}, {}, self
         messages, slowdown_time = self.messages
         sites = get_site_traffic(self)
+        vision = summarize_vision(get_resolved_plan(self).built_model)
         if self.rollout:
             step = self.rollout.update
             rollout = {"phases": self.rollout.phases._asdict(), "rollout": self.rollout.to_json()}
@@ -257,6 +259,7 @@ class Prediction:
             **({"sites": sites.to_json(list_site_nodes(self.plan.cluster))} if sites else {}),
             **({"run": self.run.to_json()} if self.run else {}),
             **rollout,
+            **({"vision": vision._asdict()} if vision else {}),
             **({"cost": cost.to_json()} if (cost := self.cost) else {}),
             "calibrated_settings": get_calibrated_settings(dict(self.plan)),
             "provenance": self.provenance,

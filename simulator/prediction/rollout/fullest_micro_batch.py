@@ -22,6 +22,7 @@ from rehearsal.simulator.planning.tables.rollout import RolloutSection
 from rehearsal.simulator.prediction.rollout.generators import get_rollout
 from rehearsal.simulator.prediction.rollout.lengths import SHARED_VARIANCE, summarize_sample_lengths
 from rehearsal.simulator.prediction.rollout.micro_batches import (
+    count_tokens_per_prompt,
     get_padding,
     round_up_to_schedule,
     shape_micro_batch,
@@ -61,9 +62,14 @@ def build_fullest_plan(plan: ResolvedPlan) -> ResolvedPlan:
     else:
         tokens = batch.micro * max_length
     size, length = shape_micro_batch(plan, tokens)
-    sections = {
-        "model": plan.model.with_derived(sequence_length=length),
-        "batch": batch.with_derived(micro=size, global_=count * size * dp_size, mean_length=None),
-    }
+    batch = batch.with_derived(micro=size, global_=count * size * dp_size, mean_length=None)
+    if plan.model.images_per_sample:
+        # Without packing, the number of samples is fixed, however long they are.
+        is_packed = get_padding(plan) == "packed"
+        mean = (
+            count_tokens_per_prompt(plan, length) if is_packed else size * length / plan.batch.micro
+        )
+        batch = batch.with_derived(padding="packed", mean_length=mean, length_deviation=0)
+    sections = {"model": plan.model.with_derived(sequence_length=length), "batch": batch}
     source = plan.source.model_copy(update=sections)
     return replace(plan, source=source, built_model=source.build_model())

@@ -132,7 +132,7 @@ def size_generators(plan: ResolvedPlan) -> GeneratorMemory:
     """Choose the unset TP size and memory fraction, and return the generators' memory."""
     rollout, shape = get_rollout(plan), plan.built_model.shape
     assert shape is not None
-    model = build_generator_model(plan.built_model.name, shape)
+    model = build_generator_model(plan.built_model)
     num_gpus = count_generator_gpus(rollout, plan.cluster)
     fraction = rollout.memory_fraction or (
         _SEPARATE_MEMORY_FRACTION if rollout.gpus else _COLOCATED_MEMORY_FRACTION
@@ -175,9 +175,8 @@ def _select_engine_settings(plan: ResolvedPlan, tp_size: int) -> EngineSettings:
 
 def lay_out_generators(plan: ResolvedPlan) -> GeneratorLayout:
     """Size the generators, and estimate their costs."""
-    rollout, shape, memory = get_rollout(plan), plan.built_model.shape, size_generators(plan)
-    assert shape is not None
-    model = build_generator_model(plan.built_model.name, shape)
+    rollout, memory = get_rollout(plan), size_generators(plan)
+    model = build_generator_model(plan.built_model)
     num_responses = ceil(rollout.num_generated_prompts * rollout.samples_per_prompt / memory.count)
     num_sharing = max(rollout.expert // memory.tp_size, 1)
     dims = ParallelDims(memory.tp_size, memory.count, 1, expert=num_sharing)

@@ -26,6 +26,7 @@ from rehearsal.simulator.planning.resolved_plan import ResolvedPlan
 from rehearsal.simulator.planning.rollout_layout import get_token_budget, round_up_tokens
 from rehearsal.simulator.planning.rules.pipeline import check_batch
 from rehearsal.simulator.prediction.rollout.generators import get_rl_traits, get_rollout
+from rehearsal.simulator.prediction.rollout.lengths import summarize_sample_lengths
 from rehearsal.topologies.units import Ratio
 
 _MAX_SAMPLES = 4096  # average over the first updates with this many samples; at least one
@@ -89,7 +90,16 @@ def shape_micro_batch(plan: ResolvedPlan, tokens: float) -> tuple[int, int]:
     max_length = plan.built_model.tokens_per_sample
     is_padded = get_padding(plan) in {"longest", "max-length"}
     size = plan.batch.micro if is_padded else ceil(tokens / max_length)
-    return size, min(round_up_tokens(tokens / size, plan.parallelism), max_length)
+    image_tokens = plan.built_model.vision.tokens if plan.built_model.vision else 0
+    length = round_up_tokens(max(tokens / size, image_tokens), plan.parallelism)
+    return size, min(length, max_length)
+
+
+def count_tokens_per_prompt(plan: ResolvedPlan, length: int) -> float:
+    """Return the tokens that come with each prompt's images in a sequence of `length` tokens."""
+    if get_padding(plan) in {"longest", "max-length"}:
+        return length
+    return min(summarize_sample_lengths(get_rollout(plan)).mean, length)
 
 
 def mean_attended_length(lengths: Sequence[int]) -> float:

@@ -165,13 +165,11 @@ def _count_sample_flop(plan: ResolvedPlan, sample_lengths: Sequence[int]) -> Flo
         samples=fmean(sample_lengths) / model.tokens_per_sample,
         attended_fraction=mean_attended_length(sample_lengths) / model.tokens_per_sample,
     )
-    operators = [(op, n) for layer, n in model.layer_counts.items() for op in layer.operators]
-    forward = sum(n * kernel.flop for op, n in operators for kernel in op.forward(shard))
-    backward = sum(
-        n * kernel.flop
-        for op, n in operators
-        for kernel in (*op.backward_input(shard), *op.backward_weight(shard))
-    )
+    forward = backward = 0.0
+    for layer, count in model.layer_counts.items():
+        work = ShardSpec(samples=1) if layer.is_vision else shard
+        forward += count * layer.forward_flop(work)
+        backward += count * layer.backward_flop(work)
     policy_flop = forward_flop(plan, "policy")
     relative_flop = {role: forward_flop(plan, role) / policy_flop for role in scoring_roles(plan)}
     num_forwards = get_rollout(plan).oversampling + sum(relative_flop.values())

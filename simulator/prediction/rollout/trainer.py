@@ -29,6 +29,7 @@ from rehearsal.simulator.prediction.rollout.generators import get_rl_traits, get
 from rehearsal.simulator.prediction.rollout.memory import RolloutMemory
 from rehearsal.simulator.prediction.rollout.micro_batches import (
     MicroBatches,
+    count_tokens_per_prompt,
     get_padding,
     shape_micro_batch,
 )
@@ -58,6 +59,10 @@ def build_update_plan(plan: ResolvedPlan, micro_batches: MicroBatches) -> Resolv
         "batch.mean_length": min(micro_batches.attended_length, length),
         "batch.length_deviation": 0,
     }
+    if plan.model.images_per_sample:  # the number of samples must be right too
+        mean = count_tokens_per_prompt(plan, length)
+        variance = mean * max(changes["batch.mean_length"] - mean, 0.0)
+        changes |= {"batch.mean_length": mean, "batch.length_deviation": variance**0.5}
     cluster = trainer_cluster(plan.cluster, plan.source.rollout)
     for name in ("nodes", "devices_per_node"):
         if getattr(cluster, name) != getattr(plan.cluster, name):
