@@ -46,6 +46,7 @@ class MemorySavers:
         self._library = resolve_library(library, plan.training.tool) if library else None
         self._is_own_library = library == plan.training.library
         self._options = self._library.get_memory_options(plan) if self._library else None
+        self.alternatives = self._options.alternatives if self._options else ()
 
     def _supported(self, ladders: Iterable[Iterable[Change]]) -> list[Ladder]:
         """Return the non-empty ladders, each with the rungs that the library has options for."""
@@ -121,6 +122,16 @@ class MemorySavers:
         ladders = self._supported([[{"parallelism.zero": stage} for stage in stages]])
         return ladders[0] if ladders else []
 
+    def list_full_shardings(self) -> Ladder:
+        """Return ZeRO-3 over all GPUs and within each node (HSDP, hpZ), if it is a higher stage."""
+        layout, zero_3 = self._plan.parallelism, {"parallelism.zero": 3}
+        if zero_3 not in self.list_zero_stages():
+            return []
+        size = self._resolved.built_cluster.devices_per_node // layout.tensor
+        in_node = {"parallelism.shard": size}
+        is_hybrid = 1 < size < layout.num_replicas and self._has_options(in_node)
+        return [zero_3, zero_3 | in_node] if is_hybrid else [zero_3]
+
     def list_parallel_sizes(self) -> list[Ladder]:
         """Return a ladder for each of TP, PP, CP and EP, which take GPUs from data parallelism."""
         parallelism = self._plan.parallelism
@@ -155,7 +166,9 @@ class MemorySavers:
         training, zero = self._plan.training, self._plan.parallelism.zero
         has_replicas = self._plan.parallelism.num_replicas > 1
         can_shard = has_replicas or (self._options and self._options.offloads_on_one_gpu)
-        activations = {"training.offload_activations": True}
+        activations: dict[str, Any] = {"training.offload_activations": True}
+        if training.tool and self._plan.parallelism.recompute != "full":
+            activations["parallelism.recompute"] = "full"  # most tools offload only checkpoints
         changes: Ladder = [] if training.offload_activations else [activations]
         stages = [zero] if zero or not self._library else []
         stages += [s for s in (2, 3) if s > zero and can_shard]

@@ -5,7 +5,8 @@ smaller micro-batches, checkpointing and so on. It is first tried with all adjus
 strength. If that fits, they are weakened one by one, the most costly first.
 
 The structural changes are a higher ZeRO stage and larger parallel sizes. Offloading, another
-library and changes to the training follow only if adjustments alone are not enough.
+library and changes to the training follow only if adjustments alone are not enough. ZeRO-3 alone,
+over all GPUs or within each node, is always tried, since it needs no other decision.
 
 To keep this quick, a candidate's step is timed only once it fits, and no schedule is built if its
 model states alone do not fit.
@@ -23,8 +24,6 @@ from rehearsal.simulator.memory.host_memory import estimate_host_memory
 from rehearsal.simulator.memory.oom_risk import PEAK_ERROR, FitVerdict, fit_verdict
 from rehearsal.simulator.memory.peak import min_required_bytes
 from rehearsal.simulator.planning.libraries.application import check_library_support
-from rehearsal.simulator.planning.libraries.memory_options import MemoryOptions
-from rehearsal.simulator.planning.libraries.registry import resolve_library
 from rehearsal.simulator.planning.non_blocking_network import with_ideal_switch
 from rehearsal.simulator.planning.plan import Plan
 from rehearsal.simulator.planning.resolved_plan import ResolvedPlan
@@ -37,6 +36,7 @@ from rehearsal.simulator.prediction.memory_savers import (
     Ladder,
     MemorySavers,
 )
+from rehearsal.simulator.prediction.option_changes import list_option_changes
 from rehearsal.simulator.prediction.peak_memory import (
     find_step_peak,
     find_worst_device,
@@ -63,7 +63,7 @@ class Remedy(NamedTuple):
 
     Fields:
         change: Overrides of the plan's keys.
-        options: The same in the option names of the training library, if it is known.
+        options: The same in the option names of the tool or training library, if they are known.
         host_memory_bytes: The RAM that offloading takes on one node.
         fits: `close` if the new peak is within the prediction error of the capacity.
         step_time_ratio: The new step time over the one that the plan would have if it fit, both on
@@ -97,7 +97,7 @@ class Remedy(NamedTuple):
 
 
 def find_remedies(plan: ResolvedPlan) -> list[Remedy]:
-    """Return ways to avoid a plan's OOM, in three groups that are each sorted by step time.
+    """Return ways to avoid a plan's OOM, in three groups with the safe and then the fast first.
 
     The first group keeps the training and the library, the second needs another library, and the
     third changes the training. For a plan that only risks an OOM, each leaves a safe margin.
@@ -159,24 +159,38 @@ class _RemedySearch:
         is_cheap = any("parallelism.recompute" not in change for change in adjusted)
         layouts = self._iter_first_fits([zero_stages, *sizes], [] if is_cheap else adjustments)
         changes = [*adjusted, *layouts]
+        changes += self._iter_adjusted_rungs(savers.list_full_shardings(), [])
+        # In a tool, another library is only one more option.
+        has_tool = self._plan.training.tool is not None
         if adjusted:
             yield [*changes, *self._iter_first_fits(adjustments, [])]
+            yield [
+                fit
+                for name in savers.alternatives
+                if has_tool
+                for fit in self._iter_full_shardings(name)
+            ]
             return
         # What does not fit alone may fit on top of ZeRO, or of the first parallel size.
         sharded = [zero_stages, *adjustments] if zero_stages else adjustments
         changes = changes or [*self._iter_first_fits(sizes, sharded)]
         changes = changes or [*self._iter_first_fits(sizes[1:], [*sizes[:1], *adjustments])]
         yield [*changes, *self._iter_first_fits([savers.list_offloads()], adjustments)]
-        alternatives = _get_memory_options(self._plan, library).alternatives if library else ()
-        switches = (fit for name in alternatives for fit in self._iter_fits_under_library(name))
-        yield [] if changes else list(switches)
+        alternatives = savers.alternatives if has_tool or not changes else ()
+        yield [fit for name in alternatives for fit in self._iter_fits_under_library(name)]
         yield [*self._iter_first_fits(savers.list_training_changes(), sharded)]
+
+    def _iter_full_shardings(self, library: str) -> Iterator[Change]:
+        """Yield the changes that fit with nothing but ZeRO-3 under another library."""
+        rungs = self._build_savers(library).list_full_shardings()
+        return self._iter_adjusted_rungs(_under_library(library, rungs), [])
 
     def _iter_fits_under_library(self, library: str) -> Iterator[Change]:
         """Yield the changes that fit under another library, without offloading if possible."""
+        yield from self._iter_full_shardings(library)
         savers = self._build_savers(library)
         for ladder in (savers.list_zero_stages(), savers.list_offloads()):
-            rungs: Ladder = [{"training.library": library, **rung} for rung in ladder]
+            rungs = _under_library(library, ladder)
             if changes := [*self._iter_first_fits([rungs], savers.list_adjustments())]:
                 yield from changes
                 return
@@ -236,15 +250,15 @@ class _RemedySearch:
         return highest
 
     def rank(self, changes: Iterable[Change]) -> list[Remedy]:
-        """Return the fastest remedies among `changes`, without those that only add to another."""
+        """Return the best remedies and ZeRO-3 alone, without those that only add to another."""
         distinct = {frozenset(change.items()): change for change in changes}
         remedies = filter(None, map(self._evaluate, distinct.values()))
         ranked: list[Remedy] = []
-        for remedy in sorted(remedies, key=lambda r: (r.step_time_ratio or 1.0, len(r.change))):
-            faster = (other for other in ranked if other.fits == "yes" or remedy.fits != "yes")
-            if not any(other.change.items() <= remedy.change.items() for other in faster):
+        for remedy in sorted(remedies, key=_rank_key):
+            if not any(other.change.items() <= remedy.change.items() for other in ranked):
                 ranked.append(remedy)
-        return ranked[:_MAX_PER_GROUP]
+        best, plain = ranked[:_MAX_PER_GROUP], next(filter(_is_zero_3_alone, ranked), None)
+        return best if plain is None or plain in best else [*best[:-1], plain]
 
     def _evaluate(self, change: Change) -> Remedy | None:
         # The user's edited plan would get new automatic defaults, so this one must too.
@@ -264,7 +278,7 @@ class _RemedySearch:
             host_bytes = estimate_host_memory(add_schedule(partition_plan(plan))).total
         return Remedy(
             dict(change),
-            _format_options(change, plan.source),
+            list_option_changes(self._resolved, plan, change),
             peak.breakdown.total,
             host_bytes,
             verdict,
@@ -310,21 +324,21 @@ def _time_ideal_step(plan: ResolvedPlan) -> Seconds:
         return inf
 
 
+def _rank_key(remedy: Remedy) -> tuple[bool, Ratio, int]:
+    return remedy.fits != "yes", remedy.step_time_ratio or 1.0, len(remedy.change)
+
+
+def _is_zero_3_alone(remedy: Remedy) -> bool:
+    keys = remedy.change.keys() - {"training.library"}
+    return keys == {"parallelism.zero"} and remedy.change["parallelism.zero"] == 3
+
+
+def _under_library(library: str, ladder: Ladder) -> Ladder:
+    return [{"training.library": library, **rung} for rung in ladder]
+
+
 def _merge(rung: Change, adjustments: Iterable[Change]) -> Change:
     merged = dict(rung)
     for adjustment in adjustments:
         merged |= {key: value for key, value in adjustment.items() if key not in rung}
     return merged
-
-
-def _get_memory_options(plan: Plan, library: str) -> MemoryOptions:
-    return resolve_library(library, plan.training.tool).get_memory_options(plan)
-
-
-def _format_options(change: Change, plan: Plan) -> tuple[str, ...]:
-    """Return a change in the option names of the changed plan's tool or library."""
-    if plan.training.library is None:
-        return ()
-    options = _get_memory_options(plan, plan.training.library)
-    texts = (options.format_option(key, value, plan) for key, value in change.items())
-    return tuple(dict.fromkeys(filter(None, texts)))

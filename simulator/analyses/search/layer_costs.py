@@ -147,7 +147,7 @@ def _compute_cost_rows(
             *(
                 plan.batch.micro,
                 shard_spec.samples,
-                layer.role == "block" and parallelism.recompute,
+                layer.is_block and parallelism.recompute,
             ),
             parallelism.context > 1 and parallelism.context_method,
             plan.training.offload_parameters and parallelism.shard,
@@ -172,6 +172,7 @@ def _add_reference_costs(
     if not reference_shares_weights(plan.model, plan.training):
         dtype_bytes = get_dtype_bytes(plan.training.precision)
         extra[:, CostColumn.FROZEN_BYTES] = dtype_bytes * rows[:, CostColumn.PARAMETERS]
+        extra[:, CostColumn.FROZEN_BYTES] += rows[:, CostColumn.FROZEN_BYTES]
         expert_params = rows[:, CostColumn.EXPERT_PARAMETERS]
         extra[:, CostColumn.FROZEN_EXPERT_BYTES] = dtype_bytes * expert_params
     for role in ("embedding", "block", "head"):

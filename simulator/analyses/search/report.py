@@ -84,7 +84,7 @@ def format_title(search: SearchData) -> str:
     name = plan_name(plan)
     if not plan.title and len(request.nodes) == 1:
         name += f" on {format_gpu_count(request.nodes[0] * plan.cluster.devices_per_node)}"
-    library = f" for {request.library}" if request.library else ""
+    library = f" for {request.launcher}" if request.library else ""
     return f"{name}: layouts{library} by {OBJECTIVE_LABELS[request.objective]}"
 
 

@@ -16,6 +16,7 @@ from rehearsal.simulator.analyses.search.training_budget import (
 )
 from rehearsal.simulator.errors import PlanError, PlanIssue
 from rehearsal.simulator.memory.oom_risk import PEAK_ERROR
+from rehearsal.simulator.planning.libraries.registry import resolve_library
 from rehearsal.simulator.planning.moe_implementation import has_experts, list_other_dispatchers
 from rehearsal.simulator.planning.plan import Plan
 from rehearsal.simulator.planning.resolved_plan import ResolvedPlan
@@ -78,6 +79,11 @@ class SearchRequest:
     def plan(self) -> Plan:
         """The user's plan with its automatic defaults chosen."""
         return self.resolved.source
+
+    @property
+    def launcher(self) -> str | None:
+        """The name of `library` in reports, with the tool if that limits the layouts."""
+        return self.library and resolve_library(self.library, self.plan.training.tool).name
 
     @property
     def has_energy(self) -> bool:

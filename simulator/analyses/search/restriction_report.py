@@ -50,7 +50,9 @@ def format_left_out(searches: Sequence[SearchData]) -> list[str]:
     kept = {
         key: {layout.get(key) for layout in layouts} for item in restrictions for key in item.kept
     }
-    libraries = dict.fromkeys(item.library for item in restrictions if item.library)
+    libraries = dict.fromkeys(
+        filter(None, (search.request.launcher for search in searches if search.restrictions))
+    )
     parts = []
     if kept:
         names = ", ".join(_format_kept_key(key, values) for key, values in kept.items())
@@ -107,7 +109,7 @@ def _format_gain(search: SearchData, restriction: Restriction) -> str:
     )
     features = [problem.partition(UNSUPPORTED)[2] for problem in _list_launch_problems(restriction)]
     if features:
-        text += f", but {restriction.library}{UNSUPPORTED}{', or '.join(features)}"
+        text += f", but {search.request.launcher}{UNSUPPORTED}{', or '.join(features)}"
     return f"{text}."
 
 

@@ -11,9 +11,14 @@ from rehearsal.simulator.analyses.search.layout_optimizer import NUM_ALTERNATIVE
 from rehearsal.simulator.analyses.search.parallel_layout import (
     Layout,
     first_of_each_family,
+    get_layout,
+    get_resolved_point_plan,
 )
 from rehearsal.simulator.analyses.search.request import SearchRequest
 from rehearsal.simulator.analyses.search.restrictions import Restriction
+from rehearsal.simulator.planning.libraries.application import check_library_support
+from rehearsal.simulator.planning.libraries.registry import find_backend
+from rehearsal.simulator.prediction.option_changes import list_option_changes
 from rehearsal.simulator.prediction.sweeping.points import SweepPoint
 
 
@@ -46,6 +51,19 @@ class SearchData:
         layouts = [*map(Layout.from_point, self.ranked)]
         alternatives = first_of_each_family(layouts)[:NUM_ALTERNATIVES]
         return tuple(self.ranked[layouts.index(layout)] for layout in alternatives)
+
+    @property
+    def options(self) -> tuple[str, ...]:
+        """What to set in the plan's tool to get the best layout; empty if no tool can run it."""
+        plan, best = self.request.plan, self.ranked[0].plan if self.ranked else None
+        backend = find_backend(plan.training.library, plan.training.tool)
+        if not (backend and best) or check_library_support(best):
+            return ()
+        old, new = get_layout(plan).settings, get_layout(best).settings
+        keys = (key for key in new if new[key] != old[key])
+        return list_option_changes(
+            self.request.resolved, get_resolved_point_plan(self.ranked[0]), keys
+        )
 
     @property
     def front(self) -> tuple[SweepPoint, ...]:

@@ -124,6 +124,7 @@ class Search(SearchData, Tabular):
             "is_complete": self.is_complete and not self.is_interrupted,
             "is_interrupted": self.is_interrupted,
             "plans": build_json_rows(self, self.points),
+            "options": list(self.options),
             "risky": build_json_rows(self, self.risky),
             "num_priced": self.num_priced,
             "left_out": [

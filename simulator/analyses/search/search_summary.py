@@ -31,6 +31,7 @@ from rehearsal.simulator.output.reporting.guess_notes import describe_guesses
 from rehearsal.simulator.output.reporting.labels import format_stage_sizes, pluralize
 from rehearsal.simulator.output.reporting.table_formatting import format_rate
 from rehearsal.simulator.planning.libraries.application import check_library_support
+from rehearsal.simulator.planning.libraries.memory_options import join_options
 from rehearsal.simulator.prediction.sweeping.points import PointMetrics, SweepPoint, format_settings
 from rehearsal.topologies.units import Ratio, format_memory, format_quantity
 
@@ -133,6 +134,8 @@ def _format_best_layout(search: SearchData) -> list[str]:
         f" {format_memory(best.memory_capacity_bytes)}."
     )
     lines = [f"Best layout: {_describe_point(search, search.ranked[0])}.", summary]
+    if options := search.options:
+        lines.append(f"In {search.request.plan.training.tool}: {join_options(*options)}")
     if best.run and best.run.goodput:
         totals = describe_run_totals(search.ranked[0])
         interval = describe_run_interval(

@@ -22,6 +22,7 @@ from rehearsal.simulator.interop.importing.plan_builder import (
     PlanBuilder,
 )
 from rehearsal.simulator.interop.importing.shell.expansion import abbreviate
+from rehearsal.simulator.interop.importing.unread_options import UnreadOptions
 from rehearsal.simulator.interop.importing.value_parsing import parse_bool, parse_int
 from rehearsal.simulator.planning.libraries.families.deepspeed import (
     DEEPSPEED_OPTIMIZERS,
@@ -54,7 +55,6 @@ _IGNORED_REASONS: Mapping[str, str] = {
         ),
         REASON_OUTSIDE_STEP,
     ),
-    "zero_optimization": "this ZeRO option is not modelled",
     "activation_checkpointing": (
         "activation checkpointing is enabled in the model's code, not in this file;"
         ' for full recomputation use --set parallelism.recompute="full"'
@@ -79,12 +79,27 @@ _UNMODELLED_REASONS: Mapping[str, str] = {
     "sparse_attention": "sparse attention is modelled as dense attention",
     "communication_data_type": "gradients are assumed to be reduced in their own dtype",
     "activation_checkpointing.cpu_checkpointing": "checkpoints stay on the GPU",
-    **{
-        f"zero_optimization.zero_{name}": "ZeRO++ is modelled as ZeRO-3"
-        for name in ("hpz_partition_size", "quantized_weights", "quantized_gradients")
-    },
 }
 """Settings that change the job unless they are switched off."""
+_UNREAD_ZERO_OPTIONS = UnreadOptions(
+    unmodelled={
+        "ZeRO++'s quantization is not modelled": "zero_quantized_*",
+        "DeepSpeed's default is assumed": "contiguous_gradients=false reduce_scatter=false"
+        " *use_all_reduce_for_fetch_params *module_granularity_threshold",
+    },
+    harmless={
+        "DeepSpeed's usual buffer sizes are assumed": "reduce_bucket_size allgather_bucket_size"
+        " *prefetch_bucket_size sub_group_size *_persistence_threshold *max_live_parameters"
+        " *max_reuse_distance",
+        REASON_OUTSIDE_STEP: "*_weights_on_model_save load_from_fp32_weights elastic_checkpoint"
+        " pipeline_loading_checkpoint log_trace_cache_warnings",
+        "as the plan assumes": "contiguous_gradients reduce_scatter allgather_partitions"
+        " memory_efficient_linear ignore_unused_parameters use_multi_rank_bucket_allreduce"
+        " round_robin_gradients cpu_offload_use_pin_memory",
+        "no effect with this value or ZeRO stage": "overlap_comm offload_param cpu_offload_param*"
+        " zero_hpz_partition_size mics_*",
+    },
+)
 
 
 def read_deepspeed(config: InputFile, stated_size: ClusterSize, builder: PlanBuilder) -> None:
@@ -153,7 +168,10 @@ def _read_engine_settings(
         setting_text = f"{key} = {value}"
         if key in used_keys or (key.endswith(".enabled") and is_off):
             continue
-        if unmodelled_reason and not is_off:
+        if key.startswith("zero_optimization."):
+            name = key.partition(".")[2]
+            _UNREAD_ZERO_OPTIONS.report(name, setting_text, builder, is_printed=value == "None")
+        elif unmodelled_reason and not is_off:
             builder.warn(setting_text, unmodelled_reason)
         elif section_name in _IGNORED_REASONS or is_off:
             builder.ignore(setting_text, _IGNORED_REASONS.get(section_name, "switched off"))
@@ -206,8 +224,10 @@ def _read_zero(config_json: Mapping[str, Any], builder: PlanBuilder) -> set[str]
     if stage or "parallelism.zero" not in builder.notes:  # keep the BF16 optimizer's stage
         builder.set("parallelism.zero", stage)
     used_keys |= _read_offload(zero_config, stage, builder)
-    if stage == 3 and (shard_size := _positive_int_or_zero(zero_config.get("mics_shard_size"))):
-        builder.set("parallelism.shard", shard_size, "MiCS")
+    if read_hpz_size(_get_setting(config_json, "parallelism.shard"), builder):
+        used_keys.add(DEEPSPEED_OPTIONS["parallelism.shard"])
+    if read_hpz_size(zero_config.get("mics_shard_size"), builder):
+        builder.warn("MiCS", "modelled as hpZ, which shards the optimizer state over all GPUs")
         used_keys.add("zero_optimization.mics_shard_size")
     overlap_comm = parse_bool(_get_setting(config_json, "synchronization.overlap"))
     if stage and overlap_comm is not None:
@@ -220,6 +240,19 @@ def _read_zero(config_json: Mapping[str, Any], builder: PlanBuilder) -> set[str]
         builder.set_bucket(bucket_numel)
         used_keys.add(DEEPSPEED_OPTIONS["synchronization.bucket"])
     return used_keys
+
+
+def read_hpz_size(value: object, builder: PlanBuilder) -> bool:
+    """Read the size of ZeRO-3's secondary partition (hpZ); return whether the job has one."""
+    size = _positive_int_or_zero(value)
+    if size < 2 or builder.get_int("parallelism.zero", 0) != 3:
+        return False
+    has_cluster = {"cluster.nodes", "cluster.devices_per_node"} <= builder.values.keys()
+    if has_cluster and builder.num_gpus % size:
+        builder.warn(f"a shard group of {size}", "does not divide the GPU count, so it is ignored")
+    else:
+        builder.set("parallelism.shard", size, "hpZ")
+    return True
 
 
 def _read_offload(zero_config: Mapping[str, Any], stage: int, builder: PlanBuilder) -> set[str]:

@@ -102,3 +102,15 @@ ZERO_2_WITH_OTHER_PARALLELISM = LayoutConflict(
     "use zero = 3",
     lambda _, layout: layout.zero == 2 and (is_hybrid_sharded(layout) or is_model_parallel(layout)),
 )
+TP_WITH_LORA = LayoutConflict(
+    "tensor",
+    "tensor parallelism with LoRA",
+    "remove the key",
+    lambda plan, layout: layout.tensor > 1 and bool(plan.model.adapter_rank),
+)
+TP_WITH_EXPERTS = LayoutConflict(
+    "tensor",
+    "tensor parallelism of MoE layers, whose experts Transformers replicates",
+    "remove the key",
+    lambda plan, layout: layout.tensor > 1 and has_experts(plan),
+)

@@ -12,6 +12,7 @@ from rehearsal.simulator.planning.tables.batch import BatchSection
 from rehearsal.simulator.planning.tables.cluster import ClusterSection
 from rehearsal.simulator.planning.tables.model import ModelSection
 from rehearsal.simulator.planning.tables.parallelism import LayerSection, ParallelismSection
+from rehearsal.simulator.planning.tables.rollout import RolloutSection
 from rehearsal.simulator.planning.tables.synchronization import SynchronizationSection
 from rehearsal.simulator.planning.tables.value_types import AmaxReductionGroup, Precision
 from rehearsal.simulator.planning.text.toml_writer import toml_value
@@ -28,6 +29,8 @@ class TrainingKeys(Protocol):
     precision: Precision
     scale_group: AmaxReductionGroup
     precision_aware_optimizer: bool
+    offload: bool
+    offload_parameters: bool
 
     @property
     def objective(self) -> str:
@@ -42,6 +45,7 @@ class PlanSections(Protocol):
     parallelism: ParallelismSection
     synchronization: SynchronizationSection
     cluster: ClusterSection
+    rollout: RolloutSection | None
 
     @property
     def training(self) -> TrainingKeys:

@@ -1,4 +1,4 @@
-"""The settings with which a training library saves GPU memory, in its own option names.
+"""The settings with which a training library saves memory or changes its layout, by their names.
 
 A plan key that a library's table lacks has no option there, and is never suggested for it.
 """
@@ -10,8 +10,18 @@ from typing import Any, NamedTuple
 
 from rehearsal.simulator.planning.libraries.layout_support_check import PlanSections
 
-Spelling = str | Mapping[Any, str] | Callable[[PlanSections], str]
-"""A format string, one for each value, or a function. The fields are those of `format_option`."""
+Spelling = str | Mapping[Any, str] | Callable[[PlanSections], str | None]
+"""A format string, one for each value, or a function that gives None if a job lacks the option.
+
+The fields are `value`, the `accumulation` steps and the number of `shard_groups`.
+"""
+SEPARATOR = "; "
+"""What separates the options of one spelling."""
+
+
+def join_options(*options: str) -> str:
+    """Return one spelling of several options, without the empty ones."""
+    return SEPARATOR.join(filter(None, options))
 
 
 class MemoryOptions(NamedTuple):
@@ -36,9 +46,13 @@ class MemoryOptions(NamedTuple):
         if isinstance(spelling, Mapping):
             spelling = spelling.get(value, "")
         if callable(spelling):
-            return spelling(plan)
-        accumulation = plan.batch.global_ // (plan.batch.micro * plan.parallelism.data)
-        return spelling.format(value=value, accumulation=accumulation)
+            return spelling(plan) or ""
+        layout = plan.parallelism
+        return spelling.format(
+            value=str(value).lower() if isinstance(value, bool) else value,
+            accumulation=plan.batch.global_ // (plan.batch.micro * layout.data),
+            shard_groups=layout.num_replicas // layout.shard,
+        )
 
     def has_option(self, key: str, value: object) -> bool:
         """Return whether the library has an option that gives a plan key this value."""

@@ -47,6 +47,10 @@ class OptionNames:
         """Return the spellings in OOM advice of options that take their plan key's value."""
         return {key: self.format(key) for key in keys}
 
+    def spell_checkpointing(self, key: str = "parallelism.recompute") -> dict[str, str]:
+        """Return the spelling of `parallelism.recompute` by an option that is true or false."""
+        return {"full": self.format(key, "true"), "none": self.format(key, "false")}
+
 
 def to_plan_value(names: Mapping[_Value, tuple[str, ...]], name: str) -> _Value | None:
     """Translate a library's name for a setting's value to the plan's; None if unknown.

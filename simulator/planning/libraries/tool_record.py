@@ -21,11 +21,11 @@ class Backend:
     Fields:
         defaults: The values of unset plan keys, which override the library's.
         support: The layouts that it can launch, if they are not the library's.
-        memory_options: Its spellings in OOM advice, which override the library's. None means that
-            it lacks an option of the library.
+        memory_options: Its spellings in OOM advice and search, which replace the library's. None
+            means that it has no such option.
         rl_defaults: Further defaults of plans with GRPO or PPO.
         rl_memory_options: The spellings for such plans, in place of `memory_options`.
-        has_library_options: Whether the library's own options, and its alternatives, apply too.
+        alternatives: Its other backends that a job can select, and that shard or offload more.
     """
 
     defaults: LibraryDefaults = field(default_factory=dict)
@@ -33,7 +33,7 @@ class Backend:
     memory_options: Mapping[str, Spelling | None] = field(default_factory=dict)
     rl_defaults: LibraryDefaults = field(default_factory=dict)
     rl_memory_options: Mapping[str, Spelling | None] = field(default_factory=dict)
-    has_library_options: bool = True
+    alternatives: tuple[str, ...] = ()
 
     def get_defaults(self, sections: Mapping[str, Any]) -> LibraryDefaults:
         """Return the defaults for a plan's objective, except those of sections that it lacks."""
@@ -44,27 +44,17 @@ class Backend:
 
     def extend_options(self, options: MemoryOptions, plan: PlanSections) -> MemoryOptions:
         """Return the options that save memory in this tool, given those of the library."""
-        if not self.has_library_options:
-            options = MemoryOptions({}, offloads_on_one_gpu=options.offloads_on_one_gpu)
         is_rl = plan.training.objective in RL_OBJECTIVES
-        merged = {**options.spellings, **(self.rl_memory_options if is_rl else self.memory_options)}
-        return options._replace(spellings={k: v for k, v in merged.items() if v is not None})
+        spellings = {
+            key: spelling
+            for key, spelling in (self.rl_memory_options if is_rl else self.memory_options).items()
+            if spelling is not None and not (callable(spelling) and spelling(plan) is None)
+        }
+        return options._replace(spellings=spellings, alternatives=self.alternatives)
 
-
-TRAINER_BACKENDS: Mapping[str, Backend] = dict.fromkeys(
-    ("hf-ddp", "hf-ddp-5", "hf-fsdp", "deepspeed", "deepspeed-0.20", "unsloth"), Backend()
-)
-"""The libraries that run a tool that is built on Hugging Face's Trainer."""
 
 RESIDENT_DEFAULTS: LibraryDefaults = {"rollout.sleep": False, "rollout.offload": ()}
 """The defaults of an RL tool that keeps its generator and all of its models on the GPU."""
-
-
-def list_grpo_trainer_backends(backend: Backend) -> dict[str, Backend]:
-    """Return `backend` for each library under TRL's `GRPOTrainer`, or a subclass of it."""
-    deferred = {**backend.rl_defaults, "parallelism.reduce_each": False}
-    fsdp = replace(backend, rl_defaults=deferred)
-    return {**dict.fromkeys(TRAINER_BACKENDS, backend), "hf-fsdp": fsdp}
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -112,6 +102,9 @@ class FinetuningDefaults:
     """Whether the scales of 4-bit weights are quantized too."""
     has_quantization_methods: bool = True
     """Whether an option can select another 4-bit format than that of bitsandbytes."""
+
+    freezes_vision: bool = False
+    """Whether the encoder and projector of a vision-language model are frozen."""
 
     fsdp_library: str = "hf-fsdp"
     always_uses_fsdp: bool = False
@@ -194,11 +187,10 @@ class Tool:
 
     def extend(self, library: Library, backend: Backend) -> Library:
         """Return the record of a library as this tool runs it."""
-        label = f"{self.family} {self.version}".rstrip()
         return replace(
             library,
             # Errors about the layout name whoever limits it.
-            name=f"{label} on {library.name}" if backend.support else library.name,
+            name=f"{self.name} on {library.name}" if backend.support else library.name,
             defaults=lambda sections: {
                 **library.get_defaults(sections),
                 **backend.get_defaults(sections),

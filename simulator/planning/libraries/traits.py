@@ -50,6 +50,8 @@ class Traits:
     """How experts run, if neither the router nor `model.kernels` decides."""
     stacks_experts: bool = False
     """Whether it is known to store all experts in one tensor, as transformers 5 does."""
+    enables_input_grads: bool = False
+    """Whether checkpointing makes all embeddings require gradients, even a frozen encoder's."""
     attention_kernel: str | None = None
     """The fused attention kernel that it calls, if `model.kernels` does not decide."""
     prefers_cudnn_attention: bool = False

@@ -21,11 +21,15 @@ from rehearsal.simulator.planning.libraries.computed_defaults import (
 from rehearsal.simulator.planning.libraries.families.huggingface import TRAINER_MEMORY_OPTIONS
 from rehearsal.simulator.planning.libraries.families.megatron import MEGATRON_OPTIONS
 from rehearsal.simulator.planning.libraries.families.pytorch import TORCH_DEFAULTS
-from rehearsal.simulator.planning.libraries.layout_rules import ZERO_WITH_PIPELINE
+from rehearsal.simulator.planning.libraries.layout_rules import (
+    ZERO_WITH_PIPELINE,
+    is_model_parallel,
+)
 from rehearsal.simulator.planning.libraries.layout_support_check import (
     LayoutConflict,
     LibrarySupport,
     PlanSections,
+    is_hybrid_sharded,
 )
 from rehearsal.simulator.planning.libraries.memory_options import MemoryOptions
 from rehearsal.simulator.planning.libraries.option_names import OptionNames
@@ -45,8 +49,14 @@ def _deepspeed_attention(values: SectionValues) -> str | None:
 
 
 def _deepspeed_kernels(values: SectionValues) -> str:
-    """Select Megatron-DeepSpeed's kernels with TP, otherwise Hugging Face's."""
-    return "fused-norm" if uses_tensor_parallelism(values) else "huggingface"
+    """Select Megatron-DeepSpeed's kernels with TP, unless a tool runs Hugging Face's."""
+    is_megatron = uses_tensor_parallelism(values) and not values["training"]["tool"]
+    return "fused-norm" if is_megatron else "huggingface"
+
+
+def _default_loss_parallel(values: SectionValues) -> bool | None:
+    """Return False for a tool's AutoTP, whose model computes the loss from all logits."""
+    return False if uses_tensor_parallelism(values) and values["training"]["tool"] else None
 
 
 def _is_fp16(values: SectionValues) -> bool | None:
@@ -75,6 +85,7 @@ _DEEPSPEED: LibraryDefaults = {
     **TORCH_DEFAULTS,
     "model.kernels": _deepspeed_kernels,
     "model.attention": _deepspeed_attention,
+    "training.loss_parallel": _default_loss_parallel,
     "training.gradient_copies": True,
     "synchronization.bucket": parse_quantity("1 GB", "B"),
 }
@@ -146,8 +157,10 @@ def _last_weight_numel(model: object) -> float:
     """
     if not isinstance(model, ModelSection) or not is_transformer(model):
         return 0
-    numels = [op.parameters for op in build_model(model).layers[1].operators]
-    min_matrix_numel = max(numels) / 16  # smaller ones are vectors, such as norms
+    blocks = (layer for layer in build_model(model).layers if layer.role == "block")
+    operators = next((block.operators for block in blocks if block.parameters), ())
+    numels = [op.parameters for op in operators]
+    min_matrix_numel = max(numels, default=0) / 16  # smaller ones are vectors, such as norms
     return next((numel for numel in reversed(numels) if numel > min_matrix_numel), 0)
 
 
@@ -157,6 +170,7 @@ DEEPSPEED_OPTIONS = OptionNames(
         "batch.global": "train_batch_size",
         "batch.micro": "train_micro_batch_size_per_gpu",
         "parallelism.zero": "zero_optimization.stage",
+        "parallelism.shard": "zero_optimization.zero_hpz_partition_size",
         "parallelism.tensor": "tensor_parallel.autotp_size",
         "parallelism.pipeline": "pipeline.stages",
         "parallelism.context": "sequence_parallel_size",
@@ -180,19 +194,26 @@ DEEPSPEED_OPTIMIZERS: Mapping[str, tuple[str, ...]] = {
     "muon": ("Muon",),
 }
 
+
+def get_hpz_size(plan: PlanSections) -> int:
+    """Return the size of ZeRO++'s secondary partition (hpZ); 1 switches it off."""
+    return plan.parallelism.shard if is_hybrid_sharded(plan.parallelism) else 1
+
+
 _setting, _flag = DEEPSPEED_OPTIONS.format, MEGATRON_OPTIONS.format
-_CPU_OPTIMIZER = f"{DEEPSPEED_OPTIONS['training.offload']}.device: cpu"
+CPU_OPTIMIZER = f"{DEEPSPEED_OPTIONS['training.offload']}.device: cpu"
 _AUTO_EP = _setting("expert_parallelism", "true")
-_CPU_PARAMETERS = f"{DEEPSPEED_OPTIONS['training.offload_parameters']}.device: cpu"
+CPU_PARAMETERS = f"{DEEPSPEED_OPTIONS['training.offload_parameters']}.device: cpu"
 _MEMORY_OPTIONS = MemoryOptions(
     {
         **TRAINER_MEMORY_OPTIONS,
         "training.library": "--deepspeed CONFIG",
         "parallelism.zero": _setting("parallelism.zero"),
+        "parallelism.shard": lambda plan: _setting("parallelism.shard", get_hpz_size(plan)),
         "parallelism.context": _setting("parallelism.context"),
         "parallelism.expert": f"{_AUTO_EP}, {_setting('parallelism.expert')}",
-        "training.offload": _CPU_OPTIMIZER,
-        "training.offload_parameters": f"{_CPU_PARAMETERS}, {_CPU_OPTIMIZER}",
+        "training.offload": CPU_OPTIMIZER,
+        "training.offload_parameters": f"{CPU_PARAMETERS}, {CPU_OPTIMIZER}",
     },
     offloads_on_one_gpu=True,
 )
@@ -206,7 +227,7 @@ _MEGATRON_DEEPSPEED_OPTIONS = MemoryOptions(
         "parallelism.pipeline": _flag("parallelism.pipeline"),
         "model.attention": _flag("model.attention=flash", ""),
         "model.sequence_length": _flag("model.sequence_length"),
-        "training.offload": f"--{_OLD_OFFLOAD_FLAG}, {_CPU_OPTIMIZER}",
+        "training.offload": f"--{_OLD_OFFLOAD_FLAG}, {CPU_OPTIMIZER}",
     },
     offloads_on_one_gpu=True,
 )
@@ -217,6 +238,52 @@ def _select_memory_options(plan: PlanSections) -> MemoryOptions:
     return _MEGATRON_DEEPSPEED_OPTIONS if is_megatron else _MEMORY_OPTIONS
 
 
+DEEPSPEED_SUPPORT = LibrarySupport(
+    version="DeepSpeed 0.20.3",
+    source="deepspeed/runtime/: engine.py, pipe/engine.py, pipe/module.py,"
+    " zero/config.py; module_inject/auto_ep_folding.py",
+    zero_stages=(0, 1, 2, 3),
+    features=(
+        *("tensor", "pipeline", "context", "expert", "expert_tensor"),
+        *("shard", "recompute_divided"),
+    ),
+    schedules=("1f1b",),
+    context_methods=("ulysses",),
+    conflicts=(
+        ZERO_WITH_PIPELINE,
+        LayoutConflict(
+            "shard",
+            "hybrid sharding (hpZ) except with ZeRO-3 on the GPUs and no other parallelism",
+            "remove the key",
+            lambda plan, layout: (
+                is_hybrid_sharded(layout)
+                and (
+                    layout.zero < 3
+                    or layout.shard == 1
+                    or is_model_parallel(layout)
+                    or plan.training.offload_parameters
+                )
+            ),
+        ),
+        LayoutConflict(
+            "context",
+            "Ulysses with tensor, pipeline or expert parallelism",
+            "remove context",
+            lambda _, layout: (
+                layout.context > 1 and layout.tensor * layout.pipeline * layout.expert > 1
+            ),
+        ),
+        LayoutConflict(
+            "expert",
+            "expert and tensor parallelism with sharded experts or a pipeline",
+            "use tensor = 1, or expert_tensor = 1 without a pipeline",
+            lambda _, layout: (
+                min(layout.expert, layout.tensor) > 1
+                and (not layout.has_unsharded_experts or layout.pipeline > 1)
+            ),
+        ),
+    ),
+)
 _LIBRARY = Library(
     name="deepspeed",
     defaults=_select_defaults,
@@ -227,38 +294,7 @@ _LIBRARY = Library(
         upcasts_head_outputs=False,
         has_zero_3_hooks=True,
     ),
-    support=LibrarySupport(
-        version="DeepSpeed 0.20.3",
-        source="deepspeed/runtime/: engine.py, pipe/engine.py, pipe/module.py,"
-        " zero/config.py; module_inject/auto_ep_folding.py",
-        zero_stages=(0, 1, 2, 3),
-        features=(
-            *("tensor", "pipeline", "context", "expert", "expert_tensor"),
-            "recompute_divided",
-        ),
-        schedules=("1f1b",),
-        context_methods=("ulysses",),
-        conflicts=(
-            ZERO_WITH_PIPELINE,
-            LayoutConflict(
-                "context",
-                "Ulysses with tensor, pipeline or expert parallelism",
-                "remove context",
-                lambda _, layout: (
-                    layout.context > 1 and layout.tensor * layout.pipeline * layout.expert > 1
-                ),
-            ),
-            LayoutConflict(
-                "expert",
-                "expert and tensor parallelism with sharded experts or a pipeline",
-                "use tensor = 1, or expert_tensor = 1 without a pipeline",
-                lambda _, layout: (
-                    min(layout.expert, layout.tensor) > 1
-                    and (not layout.has_unsharded_experts or layout.pipeline > 1)
-                ),
-            ),
-        ),
-    ),
+    support=DEEPSPEED_SUPPORT,
     option_names=(DEEPSPEED_OPTIONS,),
     memory_options=_select_memory_options,
     export_formats=("deepspeed", "transformers"),

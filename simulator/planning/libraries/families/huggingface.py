@@ -24,8 +24,8 @@ from rehearsal.simulator.planning.libraries.families.pytorch import (
 )
 from rehearsal.simulator.planning.libraries.layout_rules import (
     SHARD_GROUP_SPLITS_CP,
+    TP_WITH_EXPERTS,
     ZERO_2_WITH_OTHER_PARALLELISM,
-    has_experts,
 )
 from rehearsal.simulator.planning.libraries.layout_support_check import (
     LayoutConflict,
@@ -113,6 +113,7 @@ TRAINER_OPTIONS = OptionNames(
         "run.steps": "max_steps",
         "accumulation_steps": "gradient_accumulation_steps",
         "lora": "use_peft",
+        "4_bit_storage": "bnb_4bit_quant_storage",
         "4_bit_format": "bnb_4bit_quant_type",
     },
 )
@@ -131,14 +132,17 @@ ACCELERATE_OPTIONS = OptionNames(
         "parallelism.tensor": "parallelism_config_tp_size",
         "parallelism.context": "parallelism_config_cp_size",
         "parallelism.context_method": "parallelism_config_cp_comm_strategy",
+        "wrap_policy": "fsdp_auto_wrap_policy",
+        "ulysses_size": "parallelism_config_sp_size",
         "backend": "distributed_type",
     },
 )
 
 _flag, _setting = TRAINER_OPTIONS.format, ACCELERATE_OPTIONS.format
+SYNC_EACH_BATCH_FLAG = _flag("parallelism.reduce_each", f"'{SYNC_EACH_BATCH}'")
 TRAINER_MEMORY_OPTIONS: Mapping[str, Spelling] = {
     "batch.micro": f"{_flag('batch.micro')} {_flag('accumulation_steps', '{accumulation}')}",
-    "parallelism.recompute": {"full": _flag("parallelism.recompute", "true")},
+    "parallelism.recompute": TRAINER_OPTIONS.spell_checkpointing(),
     "model.attention": _flag("training.attention_kernel", "flash_attention_2"),
     "model.kernels": _flag("model.kernels=liger", "true"),
     "model.adapter_rank": f"{_flag('lora', 'true')} {_flag('model.adapter_rank')}"
@@ -151,19 +155,24 @@ TRAINER_MEMORY_OPTIONS: Mapping[str, Spelling] = {
         "precomputed": _flag("training.reference_model=precomputed", "true")
     },
 }
-# Only for unsharded weights, because bitsandbytes' optimizers do not take DTensors.
-_8_BIT_ADAM = {"training.optimizer": {"adam-8bit": _flag("training.optimizer", "adamw_bnb_8bit")}}
-_DDP_OPTIONS = MemoryOptions({**TRAINER_MEMORY_OPTIONS, **_8_BIT_ADAM}, ("hf-fsdp", "deepspeed"))
+
+
+def spell_8_bit_adam(options: OptionNames) -> dict[str, Spelling]:
+    """Return the spelling of bitsandbytes' Adam, which does not take sharded DTensors."""
+    key = "training.optimizer"
+    return {key: {"adam-8bit": options.format(key, "adamw_bnb_8bit")}}
+
+
+ADAM_8_BIT = spell_8_bit_adam(TRAINER_OPTIONS)
+_DDP_OPTIONS = MemoryOptions({**TRAINER_MEMORY_OPTIONS, **ADAM_8_BIT}, ("hf-fsdp", "deepspeed"))
 _FSDP_OPTIONS = MemoryOptions(
     {
         **TRAINER_MEMORY_OPTIONS,
         "training.library": _setting("backend", "FSDP"),
         "parallelism.zero": {3: _setting("parallelism.reshard", "true")},
         "parallelism.reshard": _setting("parallelism.reshard", "true"),
-        "parallelism.shard": _setting("parallelism.data", 1),
-        "parallelism.reduce_each": lambda _: TRAINER_OPTIONS.format(
-            "parallelism.reduce_each", f"'{SYNC_EACH_BATCH}'"
-        ),
+        "parallelism.shard": _setting("parallelism.data", "{shard_groups}"),
+        "parallelism.reduce_each": lambda _: SYNC_EACH_BATCH_FLAG,
         "parallelism.tensor": _setting("parallelism.tensor"),
         "parallelism.context": _setting("parallelism.context"),
         "training.offload_parameters": _setting("training.offload_parameters", "true"),
@@ -172,7 +181,7 @@ _FSDP_OPTIONS = MemoryOptions(
 )
 _UNSLOTH_OPTIONS = MemoryOptions(
     {
-        **_8_BIT_ADAM,
+        **ADAM_8_BIT,
         "batch.micro": TRAINER_MEMORY_OPTIONS["batch.micro"],
         "parallelism.recompute": {"full": 'use_gradient_checkpointing="unsloth"'},
         "training.offload_activations": 'use_gradient_checkpointing="unsloth"',
@@ -182,25 +191,20 @@ _UNSLOTH_OPTIONS = MemoryOptions(
     },
     _DDP_OPTIONS.alternatives,
 )
-_SUPPORT = LibrarySupport(
+DDP_SUPPORT = LibrarySupport(
     version="accelerate 1.16.0, transformers 5.27.1",
     source="accelerate/: parallelism_config.py, utils/dataclasses.py;"
     " transformers/training_args.py",
     zero_stages=(0,),
 )
-_FSDP_SUPPORT = replace(
-    _SUPPORT,
+FSDP_SUPPORT = replace(
+    DDP_SUPPORT,
     zero_stages=(2, 3),
     features=("tensor", "context", "shard", "reshard"),
     conflicts=(
         ZERO_2_WITH_OTHER_PARALLELISM,
         SHARD_GROUP_SPLITS_CP,
-        LayoutConflict(
-            "tensor",
-            "tensor parallelism of MoE layers, whose experts Transformers replicates",
-            "remove the key",
-            lambda plan, layout: layout.tensor > 1 and has_experts(plan),
-        ),
+        TP_WITH_EXPERTS,
         LayoutConflict(
             "shard",
             "replicating over all data-parallel ranks under FSDP",
@@ -222,7 +226,7 @@ LIBRARIES = (
         },
         # Transformers 4 has one module per expert.
         traits=Traits(runs_hf_trainer=True, has_small_first_bucket=True, grouped_gemm="loop"),
-        support=_SUPPORT,
+        support=DDP_SUPPORT,
         option_names=(TRAINER_OPTIONS,),
         memory_options=_DDP_OPTIONS,
         export_formats=_EXPORT_FORMATS,
@@ -234,9 +238,10 @@ LIBRARIES = (
             runs_hf_trainer=True,
             has_small_first_bucket=True,
             stacks_experts=True,
+            enables_input_grads=True,
             prefers_cudnn_attention=True,
         ),
-        support=_SUPPORT,
+        support=DDP_SUPPORT,
         option_names=(TRAINER_OPTIONS,),
         memory_options=_DDP_OPTIONS,
         export_formats=_EXPORT_FORMATS,
@@ -251,7 +256,9 @@ LIBRARIES = (
             "training.offload_activations": _unsloth_offloads_checkpoints,
         },
         traits=Traits(attention_kernel="flash-2"),  # or the same kernel in xFormers
-        support=replace(_SUPPORT, version="Unsloth (015bdef0)", source="unsloth/models/llama.py"),
+        support=replace(
+            DDP_SUPPORT, version="Unsloth (015bdef0)", source="unsloth/models/llama.py"
+        ),
         memory_options=_UNSLOTH_OPTIONS,
         export_formats=("accelerate",),
     ),
@@ -272,7 +279,7 @@ LIBRARIES = (
             "training.loss_parallel": _default_loss_parallel,
         },
         traits=Traits(runs_hf_trainer=True, casts_parameters=True, gathers_whole_reference=True),
-        support=_FSDP_SUPPORT,
+        support=FSDP_SUPPORT,
         option_names=(TRAINER_OPTIONS, ACCELERATE_OPTIONS),
         memory_options=_FSDP_OPTIONS,
         export_formats=_EXPORT_FORMATS,

@@ -8,6 +8,7 @@ from __future__ import annotations
 
 from collections.abc import Mapping
 from dataclasses import replace
+from itertools import groupby
 
 from rehearsal.simulator.planning.libraries.computed_defaults import (
     LibraryDefaults,
@@ -122,7 +123,7 @@ _NEMO_PERFORMANCE: LibraryDefaults = {
     "synchronization.bucket": 268e6,
 }
 
-_SUPPORT = LibrarySupport(
+MEGATRON_SUPPORT = LibrarySupport(
     version="Megatron-LM 0.20.0 (d98e8a64)",
     source="megatron/training/arguments.py, core/transformer/transformer_config.py,"
     " core/transformer/moe/moe_layer.py",
@@ -346,6 +347,22 @@ MEGATRON_OPTIMIZERS: Mapping[str, tuple[str, ...]] = {
 MEGATRON_MOMENT_OPTIONS = ("exp-avg-dtype", "exp-avg-sq-dtype")
 """The dtypes of Adam's moments under `--use-precision-aware-optimizer`."""
 
+
+def format_pipeline_layout(layers_per_stage: tuple[int, ...], num_mtp_layers: int = 0) -> str:
+    """Format Megatron's pipeline layout: E embedding, t layer, m MTP, L loss, | stage end.
+
+    >>> format_pipeline_layout((3, 4, 4, 0))
+    'Et*3|(t*4|)*2L'
+    """
+    *earlier_stages, last_stage = (f"t*{count}" if count else "" for count in layers_per_stage)
+    equal_stage_runs = [(stage, len(list(group))) for stage, group in groupby(earlier_stages)]
+    text = "".join(
+        f"({stage}|)*{repeats}" if repeats > 1 else f"{stage}|"
+        for stage, repeats in equal_stage_runs
+    )
+    return f"E{text}{last_stage}{'m' * num_mtp_layers}L"
+
+
 _option = MEGATRON_OPTIONS.format
 _PRECISION_AWARE = _option("training.precision_aware_optimizer", "")
 _MEMORY_OPTIONS = MemoryOptions(
@@ -370,7 +387,7 @@ _MEMORY_OPTIONS = MemoryOptions(
                 if stage > 1
             },
         },
-        "parallelism.shard": _option("parallelism.shard", 1),
+        "parallelism.shard": _option("parallelism.shard", "{shard_groups}"),
         "parallelism.balance": _option("parallelism.stages", "from `simulate export`"),
         "parallelism.sequence": _option("parallelism.sequence", ""),
         "model.attention": _option("training.attention_kernel", "flash"),
@@ -390,7 +407,7 @@ _RECIPE = Library(
         moe_router="megatron",
         moe_dispatchers=("hybridep", "deepep", "nccl", "allgather"),
     ),
-    support=_SUPPORT,
+    support=MEGATRON_SUPPORT,
     option_names=(MEGATRON_OPTIONS,),
     memory_options=_MEMORY_OPTIONS,
     export_formats=("megatron-lm",),

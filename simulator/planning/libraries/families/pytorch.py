@@ -98,7 +98,7 @@ LIBRARIES = (
                 "training.library": "fully_shard on each layer",
                 "parallelism.zero": {3: "fully_shard(reshard_after_forward=True)"},
                 "parallelism.reshard": "fully_shard(reshard_after_forward=True)",
-                "parallelism.shard": "fully_shard on a 1-D mesh",
+                "parallelism.shard": "fully_shard on a mesh of {shard_groups} x {value} GPUs",
                 "parallelism.reduce_each": "set_requires_gradient_sync(True)",
                 "training.offload_parameters": "fully_shard(offload_policy=CPUOffloadPolicy())",
             }

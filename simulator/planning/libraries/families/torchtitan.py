@@ -164,9 +164,19 @@ _SUPPORT_2026_08 = replace(
     version="torchtitan (b5bcd76c)",
     source="torchtitan/: config/configs.py, distributed/activation_checkpoint.py,"
     " models/common/decoder.py",
+    features=(*_SUPPORT_0_2.features, "async_tensor"),
+    recompute_modes=("none", "operators", "compiled-operators", "full"),
     allows_overrides=lambda _: False,
     conflicts=(
         *_TORCHTITAN_CONFLICTS,
+        LayoutConflict(
+            "recompute",
+            'recompute = "compiled-operators" without compilation',
+            'use "operators"',
+            lambda plan, layout: (
+                layout.recompute == "compiled-operators" and plan.model.kernels != "compiled"
+            ),
+        ),
         LayoutConflict(
             "expert_tensor",
             "sharding experts over both expert and tensor ranks",
@@ -271,7 +281,7 @@ TORCHTITAN_SCHEDULES: Mapping[str, tuple[str, ...]] = {
 _option = TORCHTITAN_OPTIONS.format
 _OPTIONS: Mapping[str, Spelling] = {
     "parallelism.zero": {3: _option("parallelism.shard", -1)},
-    "parallelism.shard": _option("parallelism.data", 1),
+    "parallelism.shard": _option("parallelism.data", "{shard_groups}"),
     "parallelism.reshard": _option("parallelism.reshard", '"always"'),
     **{
         f"parallelism.{axis}": _option(f"parallelism.{axis}")

@@ -1,31 +1,180 @@
 """Axolotl.
 
-Source: Axolotl, `utils/schemas/`.
+Source: Axolotl 0.18, `utils/schemas/`, `utils/distributed.py` and `integrations/`.
 """
 
 from __future__ import annotations
 
+from dataclasses import replace
+
+from rehearsal.simulator.planning.libraries.families.huggingface import (
+    TRAINER_OPTIONS,
+    spell_8_bit_adam,
+)
+from rehearsal.simulator.planning.libraries.layout_support_check import (
+    LayoutConflict,
+    PlanSections,
+)
+from rehearsal.simulator.planning.libraries.memory_options import join_options
 from rehearsal.simulator.planning.libraries.option_names import OptionNames
 from rehearsal.simulator.planning.libraries.tool_record import (
-    TRAINER_BACKENDS,
+    Backend,
     FinetuningDefaults,
     Tool,
 )
+from rehearsal.simulator.planning.libraries.trainer_backends import (
+    DEEPSPEED_SPELLINGS,
+    TRAINER_DEEPSPEED_SUPPORT,
+    TRAINER_FSDP_SUPPORT,
+    find_fsdp1_strategy,
+    list_trainer_backends,
+    spell_mesh,
+    spell_micro_batch,
+    spell_sync_each_batch,
+)
 
+_OPTIONS = OptionNames(
+    "{name}: {value}",
+    {
+        "model.name": "base_model",
+        "model.sequence_length": "sequence_len",
+        "model.adapter_matrices=all": "lora_target_linear",
+        "batch.micro": "micro_batch_size",
+        "batch.padding=packed": "sample_packing",
+        "batch.padding=none": "batch_flattening",
+        "parallelism.data": "dp_replicate_size",
+        "parallelism.shard": "dp_shard_size",
+        "parallelism.tensor": "tensor_parallel_size",
+        "parallelism.context": ("context_parallel_size", "sequence_parallel_degree"),
+        "parallelism.expert": "expert_parallel_size",
+        "parallelism.fsdp_version": "fsdp_version",
+        "parallelism.reshard": "fsdp_config.reshard_after_forward",
+        "training.offload_parameters": "fsdp_config.offload_params",
+        "training.optimizer": "optimizer",
+        "method": "adapter",
+    },
+)
+_KEYS = replace(_OPTIONS, names={**TRAINER_OPTIONS.names, **_OPTIONS.names})
+_key = _KEYS.format
+_FLASH_ATTENTION = _key("training.attention_kernel", "flash_attention_2")
+
+
+def _spell_plugin(name: str) -> str:
+    return f"add axolotl.integrations.{name} to plugins"
+
+
+def _spell_liger(plan: PlanSections) -> str | None:
+    """Return None outside supervised training without TP, where Liger's loss does not run."""
+    if plan.training.objective != "supervised" or plan.parallelism.tensor > 1:
+        return None
+    # Only one patch of the loss is allowed.
+    loss = [] if plan.model.fused_loss else ["fused_linear_cross_entropy"]
+    switches = (f"liger_{name}: true" for name in ("rope", "rms_norm", "glu_activation", *loss))
+    return join_options(_spell_plugin("liger.LigerPlugin"), *switches)
+
+
+def _spell_fsdp(plan: PlanSections) -> str:
+    if strategy := find_fsdp1_strategy(plan):
+        return join_options(
+            _key("parallelism.fsdp_version", 1), f"fsdp: [{strategy.lower()}, auto_wrap]"
+        )
+    return join_options(
+        _key("parallelism.fsdp_version", 2),
+        _key("parallelism.reshard", str(plan.parallelism.reshard).lower()),
+        spell_mesh(_KEYS, plan),
+    )
+
+
+def _spell_deepspeed(plan: PlanSections) -> str:
+    # Its `zero2.json` offloads the optimizer.
+    return f"deepspeed: deepspeed_configs/zero{3 if plan.parallelism.zero == 3 else 1}.json"
+
+
+_CONFLICTS = (
+    LayoutConflict(
+        "tensor",
+        "tensor parallelism with Liger",
+        "remove the key",
+        lambda plan, layout: layout.tensor > 1 and plan.model.kernels == "liger",
+    ),
+    LayoutConflict(
+        "context",
+        "context parallelism with several packed sequences in a micro-batch",
+        "use batch.micro = 1",
+        lambda plan, layout: (
+            layout.context > 1 and plan.batch.padding == "packed" and plan.batch.micro > 1
+        ),
+    ),
+)
+_COMMON = Backend(
+    memory_options={
+        **_KEYS.spell("model.sequence_length"),
+        # With `true`, offloading would replace checkpointing under LoRA.
+        "training.offload_activations": _key("training.offload_activations", "hidden_states"),
+        "batch.micro": spell_micro_batch(_KEYS),
+        "parallelism.recompute": _KEYS.spell_checkpointing(),
+        "parallelism.context": join_options(_key("parallelism.context"), _FLASH_ATTENTION),
+        "model.attention": _FLASH_ATTENTION,
+        "model.kernels": _spell_liger,
+        "model.adapter_rank": lambda plan: join_options(
+            _key("method", "qlora" if plan.model.quantization == "nf4" else "lora"),
+            _key("model.adapter_rank", plan.model.adapter_rank),
+            f"lora_alpha: {plan.model.adapter_rank}",  # it has no default
+            _key("model.adapter_matrices=all", "true"),
+        ),
+        "model.quantization": join_options(
+            _key("method", "qlora"),
+            _key("model.quantization=nf4", "true"),
+            _key("model.quantization=int8", "false"),
+        ),
+        "training.precision": "{value}: true",
+        "training.reference_model": {
+            "precomputed": _key("training.reference_model=precomputed", "true")
+        },
+    }
+)
+_DDP = Backend(memory_options=spell_8_bit_adam(_KEYS))
+_FSDP = Backend(
+    support=replace(
+        TRAINER_FSDP_SUPPORT,
+        features=(*TRAINER_FSDP_SUPPORT.features, "expert"),
+        context_methods=("ring",),
+        conflicts=(*TRAINER_FSDP_SUPPORT.conflicts, *_CONFLICTS),
+    ),
+    memory_options={
+        **_KEYS.spell("parallelism.tensor", "parallelism.reshard", "training.offload_parameters"),
+        "training.library": "fsdp_config.auto_wrap_policy: TRANSFORMER_BASED_WRAP",
+        "parallelism.zero": _spell_fsdp,
+        "parallelism.shard": _spell_fsdp,
+        "parallelism.expert": join_options(
+            _spell_plugin("expert_parallel.ExpertParallelPlugin"), _key("parallelism.expert")
+        ),
+        "parallelism.recompute": {
+            "full": _key("parallelism.recompute", "true"),
+            "none": join_options(
+                _key("parallelism.recompute", "false"),
+                "fsdp_config.activation_checkpointing: false",
+            ),
+        },
+        "parallelism.reduce_each": spell_sync_each_batch,
+    },
+)
+_DEEPSPEED = Backend(
+    support=replace(
+        TRAINER_DEEPSPEED_SUPPORT,
+        context_methods=("ring",),
+        conflicts=(*TRAINER_DEEPSPEED_SUPPORT.conflicts, *_CONFLICTS),
+    ),
+    memory_options={
+        **DEEPSPEED_SPELLINGS,
+        **_KEYS.spell("parallelism.tensor"),
+        "training.library": _spell_deepspeed,
+    },
+)
 AXOLOTL = Tool(
     name="axolotl",
-    backends=TRAINER_BACKENDS,
-    option_names=OptionNames(
-        "{name}: {value}",
-        {
-            "model.name": "base_model",
-            "model.sequence_length": "sequence_len",
-            "batch.micro": "micro_batch_size",
-            "batch.padding=packed": "sample_packing",
-            "batch.padding=none": "batch_flattening",
-            "method": "adapter",
-        },
-    ),
+    backends=list_trainer_backends(_COMMON, ddp=_DDP, fsdp=_FSDP, deepspeed=_DEEPSPEED),
+    option_names=_OPTIONS,
     finetuning=FinetuningDefaults(
         owner="Axolotl",
         is_config_driven=True,

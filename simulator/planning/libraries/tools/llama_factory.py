@@ -1,36 +1,101 @@
 """LLaMA-Factory.
 
-Source: LLaMA-Factory, `hparams/`.
+Source: hiyouga/LLaMA-Factory @ff6d4d12, `hparams/`, `model/loader.py` and `examples/deepspeed/`.
 """
 
 from __future__ import annotations
 
+from dataclasses import replace
+
+from rehearsal.simulator.planning.libraries.families.huggingface import (
+    spell_8_bit_adam,
+)
+from rehearsal.simulator.planning.libraries.layout_support_check import (
+    PlanSections,
+)
+from rehearsal.simulator.planning.libraries.memory_options import join_options
 from rehearsal.simulator.planning.libraries.option_names import OptionNames
 from rehearsal.simulator.planning.libraries.tool_record import (
-    TRAINER_BACKENDS,
+    Backend,
     FinetuningDefaults,
     Tool,
 )
+from rehearsal.simulator.planning.libraries.trainer_backends import (
+    ACCELERATE_SPELLINGS,
+    DEEPSPEED_SPELLINGS,
+    TRAINER_DEEPSPEED_SUPPORT,
+    TRAINER_FSDP_SUPPORT,
+    TRAINER_YAML,
+    list_trainer_backends,
+    spell_micro_batch,
+    spell_sync_each_batch,
+)
 
+_OPTIONS = OptionNames(
+    "{name}: {value}",
+    {
+        "model.sequence_length": "cutoff_len",
+        "model.adapter_rank": "lora_rank",
+        "model.adapter_matrices": "lora_target",
+        "model.quantization": "quantization_bit",
+        "model.kernels=liger": "enable_liger_kernel",
+        "batch.padding=packed": "neat_packing",
+        "parallelism.recompute=none": "disable_gradient_checkpointing",
+        "training.attention_kernel": "flash_attn",
+        "training.offload_activations": "use_unsloth_gc",
+        "method": "finetuning_type",
+    },
+)
+_key = _OPTIONS.format
+
+
+def _spell_liger(plan: PlanSections) -> str | None:
+    """Return None for the stages that keep their logits even with Liger."""
+    return _key("model.kernels=liger", "true") if plan.training.objective == "supervised" else None
+
+
+def _spell_deepspeed(plan: PlanSections) -> str:
+    return f"deepspeed: examples/deepspeed/ds_z{max(plan.parallelism.zero, 2)}_config.json"
+
+
+_COMMON = Backend(
+    memory_options={
+        **_OPTIONS.spell("model.sequence_length", "training.offload_activations"),
+        "batch.micro": spell_micro_batch(TRAINER_YAML),
+        "parallelism.recompute": {
+            "full": _key("parallelism.recompute=none", "false"),
+            "none": join_options(
+                _key("parallelism.recompute=none", "true"),
+                TRAINER_YAML.format("parallelism.recompute", "false"),
+            ),
+        },
+        "model.attention": _key("training.attention_kernel", "fa2"),
+        "model.kernels": _spell_liger,
+        "model.adapter_rank": join_options(_key("method", "lora"), _key("model.adapter_rank")),
+        "model.quantization": _key("model.quantization", 4),
+        "training.precision": "{value}: true",
+    }
+)
+_DDP = Backend(memory_options=spell_8_bit_adam(TRAINER_YAML))
+_FSDP = Backend(
+    support=replace(TRAINER_FSDP_SUPPORT, features=("shard", "reshard")),
+    memory_options={**ACCELERATE_SPELLINGS, "parallelism.reduce_each": spell_sync_each_batch},
+)
+_DEEPSPEED = Backend(
+    support=replace(TRAINER_DEEPSPEED_SUPPORT, features=("tensor", "shard")),
+    memory_options={**DEEPSPEED_SPELLINGS, "training.library": _spell_deepspeed},
+)
 LLAMA_FACTORY = Tool(
     name="llama-factory",
-    backends=TRAINER_BACKENDS,
-    option_names=OptionNames(
-        "{name}: {value}",
-        {
-            "model.sequence_length": "cutoff_len",
-            "model.adapter_matrices": "lora_target",
-            "model.quantization": "quantization_bit",
-            "batch.padding=packed": "neat_packing",
-            "method": "finetuning_type",
-        },
-    ),
+    backends=list_trainer_backends(_COMMON, ddp=_DDP, fsdp=_FSDP, deepspeed=_DEEPSPEED),
+    option_names=_OPTIONS,
     finetuning=FinetuningDefaults(
         owner="LLaMA-Factory",
         is_config_driven=True,
         has_fixed_option_names=True,
         has_checkpointing=True,
         loads_16_bit=False,
+        freezes_vision=True,
         has_lora=True,
         lora_rank=8,
         lora_targets="all",

@@ -6,7 +6,22 @@ Source: NVIDIA-NeMo/RL @7ea279ab, `examples/configs/grpo_math_1B.yaml` and
 
 from __future__ import annotations
 
+from dataclasses import replace
+
 from rehearsal.simulator.planning.libraries.computed_defaults import SectionValues
+from rehearsal.simulator.planning.libraries.families.huggingface import (
+    FSDP_SUPPORT,
+)
+from rehearsal.simulator.planning.libraries.layout_support_check import (
+    LayoutConflict,
+    PlanSections,
+)
+from rehearsal.simulator.planning.libraries.megatron_fields import (
+    MEGATRON_CORE_SUPPORT,
+    format_hydra_value,
+    spell_megatron_fields,
+)
+from rehearsal.simulator.planning.libraries.memory_options import Spelling, join_options
 from rehearsal.simulator.planning.libraries.option_names import OptionNames
 from rehearsal.simulator.planning.libraries.tool_record import Backend, RlTraits, Tool
 
@@ -52,6 +67,7 @@ NEMO_RL_OPTIONS = OptionNames(
         "rollout.samples_per_prompt": _in_each_algorithm("num_generations_per_prompt"),
         "training.offload_parameters": f"{DTENSOR}cpu_offload",
         "training.precision": "policy.precision",
+        "shard_groups": f"{DTENSOR}dp_replicate_size",
         "dynamic_batches": "policy.sequence_packing.enabled",
         "sorted_batches": "policy.dynamic_batching.enabled",
         "sorted_batch_tokens": "policy.dynamic_batching.train_mb_tokens",
@@ -71,33 +87,114 @@ def _default_offload(values: SectionValues) -> tuple[str, ...]:
     return ("reference",) if values["rollout"]["gpus"] else ("weights", "optimizer", "reference")
 
 
-_MEMORY_OPTIONS = NEMO_RL_OPTIONS.spell(
-    *("batch.micro", "batch.max_tokens"),
-    *("rollout.tensor", "rollout.memory_fraction", "rollout.max_response_length"),
-)
+def _format_megatron_field(field: str, value: object) -> str:
+    table = f"{MEGATRON}optimizer." if "optimizer" in field else MEGATRON
+    return f"{table}{field}={format_hydra_value(value)}"
+
+
+def _spell_end_stages(plan: PlanSections) -> str:
+    stages = plan.parallelism.stages or ()
+    first, last = (stages[0], stages[-1]) if len(set(stages)) > 1 else (None, None)
+    return join_options(
+        _format_megatron_field("num_layers_in_first_pipeline_stage", first),
+        _format_megatron_field("num_layers_in_last_pipeline_stage", last),
+    )
+
+
+def _spell_placement(plan: PlanSections) -> str:
+    table, num_gpus = f"{GENERATION}colocated.", plan.rollout.gpus if plan.rollout else 0
+    if not num_gpus:
+        return f"{table}enabled=true"
+    gpus_per_node = min(num_gpus, plan.cluster.devices_per_node)
+    return join_options(
+        f"{table}enabled=false",
+        f"{table}resources.num_nodes={num_gpus // gpus_per_node}",
+        f"{table}resources.gpus_per_node={gpus_per_node}",
+    )
+
+
+def _spell_lora(table: str) -> str:
+    return join_options(f"{table}.enabled=true", f"{table}.dim={{value}}")
+
+
+def _is_packed(plan: PlanSections) -> bool:
+    return bool(plan.batch.max_tokens) or plan.batch.padding in {None, "packed"}
+
+
+_MEMORY_OPTIONS: dict[str, Spelling] = {
+    **NEMO_RL_OPTIONS.spell(
+        *("batch.micro", "batch.max_tokens"),
+        *("rollout.tensor", "rollout.memory_fraction", "rollout.max_response_length"),
+    ),
+    "rollout.gpus": _spell_placement,
+}
 _DTENSOR = Backend(
-    has_library_options=False,
+    support=replace(
+        FSDP_SUPPORT,
+        zero_stages=(3,),
+        features=("tensor", "sequence", "context", "expert", "shard"),
+        conflicts=(
+            *FSDP_SUPPORT.conflicts,
+            LayoutConflict(
+                "context",
+                "context parallelism with sequence packing",
+                "remove the key, or use Megatron",
+                lambda plan, layout: layout.context > 1 and _is_packed(plan),
+            ),
+        ),
+    ),
     rl_defaults={"parallelism.reduce_each": True, "rollout.offload": _default_offload},
     rl_memory_options={
         **_MEMORY_OPTIONS,
         **NEMO_RL_OPTIONS.spell("parallelism.sequence", "training.offload_parameters"),
-        "parallelism.recompute": {"full": NEMO_RL_OPTIONS.format("parallelism.recompute", "True")},
+        "model.adapter_rank": _spell_lora(f"{DTENSOR}lora_cfg"),
+        "parallelism.recompute": NEMO_RL_OPTIONS.spell_checkpointing(),
         "parallelism.tensor": f"{DTENSOR}tensor_parallel_size={{value}}",
         "parallelism.context": f"{DTENSOR}context_parallel_size={{value}}",
+        # The example configs lack these two keys.
+        "parallelism.expert": f"++{DTENSOR}expert_parallel_size={{value}}",
+        "parallelism.shard": "++" + NEMO_RL_OPTIONS.format("shard_groups", "{shard_groups}"),
     },
 )
+_CHECKPOINTING = join_options(
+    f"{MEGATRON}activation_checkpointing=true", f"{MEGATRON}recompute_granularity={{value}}"
+)
 _MEGATRON = Backend(
-    has_library_options=False,
+    support=replace(
+        MEGATRON_CORE_SUPPORT,
+        schedules=("1f1b",),
+        context_methods=("ring",),
+        conflicts=(
+            *MEGATRON_CORE_SUPPORT.conflicts,
+            LayoutConflict(
+                "context",
+                "context parallelism without sequence packing",
+                "set batch.max_tokens",
+                lambda plan, layout: layout.context > 1 and not _is_packed(plan),
+            ),
+            LayoutConflict(
+                "stages",
+                "uneven pipeline stages other than the first and the last",
+                "give the others equally many layers",
+                lambda _, layout: (
+                    len(set(layout.stages[1:-1])) > 1
+                    if layout.stages
+                    else layout.balance == "time" and layout.pipeline > 3
+                ),
+            ),
+        ),
+    ),
     rl_defaults={"rollout.offload": _default_offload},
     rl_memory_options={
         **_MEMORY_OPTIONS,
-        **{
-            f"parallelism.{axis}": f"{MEGATRON}{axis}_model_parallel_size={{value}}"
-            for axis in ("tensor", "pipeline", "expert")
+        **spell_megatron_fields(_format_megatron_field),
+        "model.adapter_rank": _spell_lora(f"{MEGATRON}peft"),
+        "parallelism.context_method": None,
+        "parallelism.stages": _spell_end_stages,
+        "parallelism.recompute": {
+            "none": f"{MEGATRON}activation_checkpointing=false",
+            **dict.fromkeys(("selective", "full"), _CHECKPOINTING),
         },
-        "parallelism.context": f"{MEGATRON}context_parallel_size={{value}}",
-        "parallelism.sequence": f"{MEGATRON}sequence_parallel=True",
-        "parallelism.recompute": {"full": f"{MEGATRON}activation_checkpointing=True"},
     },
 )
 NEMO_RL = Tool(

@@ -6,6 +6,13 @@ flat option names.
 
 from __future__ import annotations
 
+from dataclasses import replace
+
+from rehearsal.simulator.planning.libraries.families.deepspeed import get_hpz_size
+from rehearsal.simulator.planning.libraries.layout_support_check import (
+    PlanSections,
+)
+from rehearsal.simulator.planning.libraries.memory_options import Spelling, join_options
 from rehearsal.simulator.planning.libraries.option_names import OptionNames
 from rehearsal.simulator.planning.libraries.tool_record import (
     RESIDENT_DEFAULTS,
@@ -14,6 +21,10 @@ from rehearsal.simulator.planning.libraries.tool_record import (
     RlTraits,
     Tool,
 )
+from rehearsal.simulator.planning.libraries.trainer_backends import (
+    TRAINER_DEEPSPEED_SUPPORT,
+)
+from rehearsal.simulator.planning.rollout_layout import trainer_cluster
 
 _OPTIONS = OptionNames(
     "--{name} {value}",
@@ -28,6 +39,7 @@ _OPTIONS = OptionNames(
         "batch.max_tokens": ("train.max_tokens_per_gpu", "train_max_tokens_per_gpu"),
         "batch.padding=none": ("ds.packing_samples", "packing_samples"),
         "parallelism.zero": ("ds.zero_stage", "zero_stage"),
+        "parallelism.shard": ("ds.zpg", "zpg"),
         "parallelism.tensor": ("ds.tensor_parallel_size", "ds_tensor_parallel_size"),
         "parallelism.context": ("ds.ring_attn_size", "ring_attn_size"),
         "parallelism.recompute": ("actor.gradient_checkpointing_enable", "gradient_checkpointing"),
@@ -90,41 +102,68 @@ _DEFAULTS = {
 GROUPED_RL_DEFAULTS = {"data.max_len": 2048}
 FLAT_RL_DEFAULTS = {"prompt_max_len": 1024, "generate_max_len": 1024, "micro_train_batch_size": 4}
 """The defaults that differ between the releases with grouped names and those with flat ones."""
-_MEMORY_OPTIONS = {
-    **_OPTIONS.spell("batch.micro", "model.adapter_rank", "parallelism.zero"),
-    "training.offload": _OPTIONS.format("training.offload", ""),
-}
-_DEEPSPEED = Backend(
-    has_library_options=False,
-    memory_options={
-        **_MEMORY_OPTIONS,
-        "model.kernels": "--ds.use_liger_kernel",
-        "model.sequence_length": "--data.max_len {value}",
-        "parallelism.recompute": {"full": "--model.gradient_checkpointing_enable"},
-    },
-    rl_defaults=RESIDENT_DEFAULTS,
-    rl_memory_options={
-        **_MEMORY_OPTIONS,
-        **_OPTIONS.spell(
-            "rollout.tensor", "rollout.memory_fraction", "rollout.max_response_length"
+
+
+def _spell_placement(names: OptionNames, plan: PlanSections) -> str:
+    assert plan.rollout
+    trainer, tp_size = trainer_cluster(plan.cluster, plan.rollout), plan.rollout.tensor or 1
+    return join_options(
+        names.format("trainer_nodes", trainer.nodes),
+        names.format("trainer_gpus_per_node", trainer.devices_per_node),
+        names.format("colocate_reference" if plan.rollout.gpus else "colocate", ""),
+        names.format("engines", (plan.rollout.gpus or trainer.num_devices) // tp_size),
+    )
+
+
+def _list_backends(names: OptionNames, sft_checkpointing: str) -> dict[str, Backend]:
+    """Return the backends of a release with these option names."""
+    flag = names.format
+    common: dict[str, Spelling] = {
+        **names.spell(
+            "batch.micro", "model.adapter_rank", "parallelism.zero", "parallelism.tensor"
         ),
-        "batch.max_tokens": lambda plan: _OPTIONS.format(
-            "batch.max_tokens",
-            (plan.batch.max_tokens or 0) // (plan.parallelism.context * plan.parallelism.tensor),
+        "parallelism.shard": lambda plan: flag("parallelism.shard", get_hpz_size(plan)),
+        "parallelism.context": join_options(
+            flag("parallelism.context"), flag("batch.padding=none", "")
         ),
-        "parallelism.recompute": {"full": _OPTIONS.format("parallelism.recompute", "")},
-        "rollout.sleep": _OPTIONS.format("rollout.sleep", ""),
-        "rollout.offload": {
-            state: _OPTIONS.format(f"rollout.offload={state}", "")
-            for state in ("optimizer", "reference")
+        "training.offload": flag("training.offload", ""),
+    }
+    backend = Backend(
+        support=replace(TRAINER_DEEPSPEED_SUPPORT, context_methods=("ring",)),
+        memory_options={
+            **common,
+            "model.kernels": flag("model.kernels=liger", ""),
+            "model.sequence_length": flag("sample_limit"),
+            "parallelism.recompute": {"full": sft_checkpointing},
         },
-    },
-)
+        rl_defaults=RESIDENT_DEFAULTS,
+        rl_memory_options={
+            **common,
+            **names.spell(
+                "rollout.tensor", "rollout.memory_fraction", "rollout.max_response_length"
+            ),
+            "batch.max_tokens": lambda plan: flag(
+                "batch.max_tokens",
+                (plan.batch.max_tokens or 0)
+                // (plan.parallelism.context * plan.parallelism.tensor),
+            ),
+            "batch.padding": flag("batch.padding=none", ""),
+            "parallelism.recompute": {"full": flag("parallelism.recompute", "")},
+            "rollout.gpus": lambda plan: _spell_placement(names, plan) if plan.rollout else None,
+            "rollout.sleep": flag("rollout.sleep", ""),
+            "rollout.offload": {
+                state: flag(f"rollout.offload={state}", "") for state in ("optimizer", "reference")
+            },
+        },
+    )
+    return dict.fromkeys(("deepspeed", "deepspeed-0.20"), backend)
+
+
 OPENRLHF = Tool(
     name="openrlhf",
     version="3c3be623",
     rl=RlTraits(serializes_batch=False),
-    backends={"deepspeed": _DEEPSPEED, "deepspeed-0.20": _DEEPSPEED},
+    backends=_list_backends(_OPTIONS, "--model.gradient_checkpointing_enable"),
     option_names=_OPTIONS,
     option_defaults={_OPTIONS[key]: value for key, value in _DEFAULTS.items()},
     finetuning=FinetuningDefaults(
@@ -151,4 +190,10 @@ OPENRLHF = Tool(
         },
     ),
 )
-TOOLS = (OPENRLHF,)
+_FLAT_OPTIONS = replace(_OPTIONS, names={key: _OPTIONS.accepted(key)[-1] for key in _OPTIONS.names})
+FLAT_OPENRLHF = OPENRLHF.derive_earlier(
+    "0.10.1",
+    (0, 10, 2),
+    backends=_list_backends(_FLAT_OPTIONS, _FLAT_OPTIONS.format("parallelism.recompute", "")),
+)
+TOOLS = (OPENRLHF, FLAT_OPENRLHF)

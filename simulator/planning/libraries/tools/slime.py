@@ -5,10 +5,27 @@ Source: THUDM/slime @624b824a, `slime/utils/arguments.py`.
 
 from __future__ import annotations
 
+from dataclasses import replace
+
 from rehearsal.simulator.planning.libraries.computed_defaults import SectionValues
-from rehearsal.simulator.planning.libraries.layout_support_check import PlanSections
+from rehearsal.simulator.planning.libraries.families.huggingface import (
+    FSDP_SUPPORT,
+)
+from rehearsal.simulator.planning.libraries.families.megatron import (
+    MEGATRON_OPTIONS,
+)
+from rehearsal.simulator.planning.libraries.layout_support_check import (
+    PlanSections,
+)
+from rehearsal.simulator.planning.libraries.megatron_fields import (
+    MEGATRON_CORE_SUPPORT,
+    VPP_FIELD,
+    spell_megatron_fields,
+)
+from rehearsal.simulator.planning.libraries.memory_options import Spelling, join_options
 from rehearsal.simulator.planning.libraries.option_names import OptionNames
 from rehearsal.simulator.planning.libraries.tool_record import Backend, RlTraits, Tool
+from rehearsal.simulator.planning.rollout_layout import trainer_cluster
 
 SLIME_OPTIONS = OptionNames(
     "--{name} {value}",
@@ -64,28 +81,61 @@ def _spell_token_budget(plan: PlanSections) -> str:
     return SLIME_OPTIONS.format("batch.max_tokens", tokens_per_gpu)
 
 
-def _build_backend(*, has_library_options: bool) -> Backend:
-    return Backend(
-        has_library_options=has_library_options,
-        rl_defaults={"rollout.offload": _default_offload},
-        rl_memory_options={
-            **SLIME_OPTIONS.spell(
-                "rollout.tensor", "rollout.memory_fraction", "rollout.max_response_length"
-            ),
-            "batch.max_tokens": _spell_token_budget,
-            "model.fused_loss": None,
-        },
+def _spell_placement(plan: PlanSections) -> str:
+    trainer, flag = trainer_cluster(plan.cluster, plan.rollout), SLIME_OPTIONS.format
+    num_gpus = plan.cluster.num_devices - trainer.num_devices
+    return join_options(
+        flag("trainer_nodes", trainer.nodes),
+        flag("trainer_gpus_per_node", trainer.devices_per_node),
+        flag("rollout.gpus", num_gpus) if num_gpus else flag("colocate", ""),
     )
 
 
+def _format_megatron_field(field: str, value: object) -> str:
+    """Return Megatron-LM's flag for a field; empty if its absence gives the value."""
+    name = MEGATRON_OPTIONS["parallelism.virtual_stages"] if field == VPP_FIELD else field
+    flag = f"--{name.replace('_', '-')}"
+    if value is None or isinstance(value, bool):
+        return flag if value else ""
+    return f"{flag} {' '.join(value) if isinstance(value, tuple) else value}"
+
+
+_RL_FLAGS: dict[str, Spelling] = {
+    **MEGATRON_OPTIONS.spell("batch.micro"),
+    **SLIME_OPTIONS.spell(
+        "rollout.tensor", "rollout.memory_fraction", "rollout.max_response_length"
+    ),
+    "batch.max_tokens": _spell_token_budget,
+    "rollout.gpus": _spell_placement,
+}
+_MEGATRON_FLAGS = {
+    **spell_megatron_fields(_format_megatron_field, layout_sets_vpp=True),
+    **MEGATRON_OPTIONS.spell("batch.micro"),
+}
+_MEGATRON = Backend(
+    support=replace(
+        MEGATRON_CORE_SUPPORT,
+        zero_stages=(1,),  # it always switches the distributed optimizer on
+    ),
+    defaults={"parallelism.zero": 1},
+    memory_options=_MEGATRON_FLAGS,
+    rl_defaults={"rollout.offload": _default_offload},
+    rl_memory_options={**_MEGATRON_FLAGS, **_RL_FLAGS},
+)
+_FSDP = Backend(
+    support=replace(FSDP_SUPPORT, zero_stages=(3,), features=("context",)),
+    rl_defaults=_MEGATRON.rl_defaults,
+    rl_memory_options={
+        **_RL_FLAGS,
+        **MEGATRON_OPTIONS.spell("parallelism.context"),
+        "parallelism.recompute": {"full": "--gradient-checkpointing"},
+    },
+)
 SLIME = Tool(
     name="slime",
     version="624b824a",
     rl=RlTraits(serializes_batch=False),
-    backends={
-        "megatron-lm": _build_backend(has_library_options=True),
-        "hf-fsdp": _build_backend(has_library_options=False),
-    },
+    backends={"megatron-lm": _MEGATRON, "hf-fsdp": _FSDP},
     option_names=SLIME_OPTIONS,
     option_defaults={SLIME_OPTIONS[key]: value for key, value in _DEFAULTS.items()},
 )

@@ -6,6 +6,28 @@ Source: modelscope/ms-swift @3602360a, `swift/arguments/` and
 
 from __future__ import annotations
 
+from dataclasses import replace
+
+from rehearsal.simulator.planning.libraries.families.deepspeed import get_hpz_size
+from rehearsal.simulator.planning.libraries.families.huggingface import (
+    DDP_SUPPORT,
+    FSDP_SUPPORT,
+    SYNC_EACH_BATCH_FLAG,
+    TRAINER_OPTIONS,
+)
+from rehearsal.simulator.planning.libraries.families.megatron import (
+    MEGATRON_MOMENT_OPTIONS,
+    MEGATRON_SHARDING_BY_ZERO_STAGE,
+    MEGATRON_SUPPORT,
+)
+from rehearsal.simulator.planning.libraries.layout_support_check import (
+    PlanSections,
+)
+from rehearsal.simulator.planning.libraries.megatron_fields import (
+    MEGATRON_CORE_SUPPORT,
+    spell_megatron_fields,
+)
+from rehearsal.simulator.planning.libraries.memory_options import Spelling, join_options
 from rehearsal.simulator.planning.libraries.option_names import OptionNames
 from rehearsal.simulator.planning.libraries.tool_record import (
     RESIDENT_DEFAULTS,
@@ -13,15 +35,31 @@ from rehearsal.simulator.planning.libraries.tool_record import (
     FinetuningDefaults,
     RlTraits,
     Tool,
-    list_grpo_trainer_backends,
 )
-from rehearsal.simulator.planning.libraries.tools.trl import TRL_OPTIONS
+from rehearsal.simulator.planning.libraries.tools.hf_trainer import (
+    DDP,
+    DEEPSPEED,
+    FSDP,
+    TRAINER_FLAGS,
+)
+from rehearsal.simulator.planning.libraries.tools.trl import TRL_OPTIONS, spell_vllm_mode
+from rehearsal.simulator.planning.libraries.trainer_backends import (
+    DEEPSPEED_FILE,
+    OPTIMIZER_OFFLOAD,
+    list_trainer_backends,
+    spell_4_bit_storage,
+)
 
 _OPTIONS = OptionNames(
     "--{name} {value}",
     {
         **TRL_OPTIONS.names,
         "model.name": ("model", "model_id_or_path"),
+        "model.adapter_rank": "lora_rank",
+        "model.quantization": "quant_bits",
+        "parallelism.context": "sequence_parallel_size",
+        "parallelism.shard": "zero_hpz_partition_size",
+        "parallelism.tensor": "deepspeed_autotp_size",
         "batch.padding=none": "padding_free",
         "training.attention_kernel": "attn_impl",
         "rollout.cuda_graph=false": "vllm_enforce_eager",
@@ -30,7 +68,7 @@ _OPTIONS = OptionNames(
         "rollout.sleep": "sleep_level",
         "rollout.offload=weights": "offload_model",
         "rollout.offload=optimizer": "offload_optimizer",
-        "method": ("train_type", "tuner_type", "sft_type"),
+        "method": ("tuner_type", "train_type", "sft_type"),
         "asynchronous": "async_generate",
         "dynamic_sampling": "dynamic_sample",
         "engine_dp_size": "vllm_data_parallel_size",
@@ -56,14 +94,61 @@ MEGATRON_DEFAULTS = {
     "moe_grouped_gemm": True,
     "moe_token_dispatcher_type": "alltoall",
     "padding_free": True,
+    "attention_backend": "flash",
 }
 """The defaults of the `megatron` launcher, whose other options are Megatron-LM's."""
-_BACKEND = Backend(
+_flag = _OPTIONS.format
+
+
+def _spell_deepspeed(plan: PlanSections) -> str:
+    """Return the included DeepSpeed config of a layout, or the keys of one that it lacks."""
+    stage, training = plan.parallelism.zero, plan.training
+    if training.offload_parameters or (training.offload and stage == 2):
+        return f"--deepspeed zero{stage}_offload"
+    if not training.offload:
+        return f"--deepspeed zero{stage}"
+    return join_options(
+        "--deepspeed CONFIG", DEEPSPEED_FILE.format("parallelism.zero", stage), OPTIMIZER_OFFLOAD
+    )
+
+
+def _spell_quantization(plan: PlanSections) -> str:
+    return join_options(
+        "--quant_method bnb", _flag("model.quantization", 4), spell_4_bit_storage(plan)
+    )
+
+
+def _format_megatron_field(field: str, value: object) -> str:
+    text = " ".join(value) if isinstance(value, tuple) else str(value)
+    return f"--{field} {text if isinstance(value, str) else text.lower()}"
+
+
+def _spell_megatron_sharding(plan: PlanSections) -> str:
+    stage = plan.parallelism.zero
+    (strategy,) = MEGATRON_SHARDING_BY_ZERO_STAGE[stage]
+    fsdp = ("--use_megatron_fsdp true", f"--data_parallel_sharding_strategy {strategy}")
+    return join_options(
+        _format_megatron_field("use_distributed_optimizer", stage > 0), *(fsdp if stage > 1 else ())
+    )
+
+
+_MODEL_FLAGS = {
+    "model.adapter_rank": join_options(_flag("method", "lora"), _flag("model.adapter_rank")),
+    **TRAINER_OPTIONS.spell("model.sequence_length"),
+}
+_COMMON = Backend(
+    memory_options={
+        **TRAINER_FLAGS,
+        **_MODEL_FLAGS,
+        **_OPTIONS.spell("parallelism.context"),
+        "model.attention": _flag("training.attention_kernel", "flash_attn"),
+        "model.quantization": _spell_quantization,
+        "training.precision": {"bf16": "--torch_dtype bfloat16", "fp16": "--torch_dtype float16"},
+    },
     rl_defaults=RESIDENT_DEFAULTS,
     rl_memory_options={
-        "model.adapter_rank": "--tuner_type lora --lora_rank {value}",
         "model.quantization": None,
-        "training.offload_activations": None,
+        "rollout.gpus": spell_vllm_mode,
         **_OPTIONS.spell(
             "rollout.tensor", "rollout.memory_fraction", "rollout.max_response_length"
         ),
@@ -74,11 +159,65 @@ _BACKEND = Backend(
         },
     },
 )
+_DDP = replace(
+    DDP, support=replace(DDP_SUPPORT, features=("context",), context_methods=("ulysses",))
+)
+_FSDP = replace(
+    FSDP,
+    support=replace(
+        FSDP_SUPPORT,
+        zero_stages=(3,),
+        features=("context", "reshard"),
+        context_methods=("ulysses",),
+    ),
+    memory_options={
+        "parallelism.reshard": "fsdp_config.reshard_after_forward: true (FSDP config)",
+        "parallelism.recompute": {
+            "full": "fsdp_config.activation_checkpointing: true (FSDP config)",
+            "none": join_options(
+                "fsdp_config.activation_checkpointing: false (FSDP config)",
+                TRAINER_OPTIONS.format("parallelism.recompute", "false"),
+            ),
+        },
+        "parallelism.reduce_each": lambda _: SYNC_EACH_BATCH_FLAG,
+    },
+)
+_DEEPSPEED = replace(
+    DEEPSPEED,
+    memory_options={
+        **dict.fromkeys(("training.library", "parallelism.zero"), _spell_deepspeed),
+        **dict.fromkeys(("training.offload", "training.offload_parameters"), _spell_deepspeed),
+        **_OPTIONS.spell("parallelism.tensor"),
+        "parallelism.shard": lambda plan: _flag("parallelism.shard", get_hpz_size(plan)),
+    },
+)
+_MEGATRON_FLAGS: dict[str, Spelling] = {
+    **spell_megatron_fields(_format_megatron_field),
+    **_MODEL_FLAGS,
+    "batch.micro": "--micro_batch_size {value}",
+    "parallelism.zero": _spell_megatron_sharding,
+    "model.attention": "--attention_backend flash",
+    "training.optimizer": {
+        "adam-bf16": join_options(
+            "--use_precision_aware_optimizer true",
+            *(f"--{name.replace('-', '_')} bf16" for name in MEGATRON_MOMENT_OPTIONS),
+        )
+    },
+}
+_MEGATRON = Backend(
+    support=replace(MEGATRON_SUPPORT, features=(*MEGATRON_CORE_SUPPORT.features, "async_tensor")),
+    memory_options=_MEGATRON_FLAGS,
+    rl_defaults=RESIDENT_DEFAULTS,
+    rl_memory_options={**_MEGATRON_FLAGS, **_COMMON.rl_memory_options},
+)
 SWIFT = Tool(
     name="ms-swift",
     version="3602360a",
     rl=RlTraits(serializes_batch=False),
-    backends={**list_grpo_trainer_backends(_BACKEND), "megatron-lm": _BACKEND},
+    backends={
+        **list_trainer_backends(_COMMON, ddp=_DDP, fsdp=_FSDP, deepspeed=_DEEPSPEED),
+        "megatron-lm": _MEGATRON,
+    },
     option_names=_OPTIONS,
     option_defaults={_OPTIONS[key]: value for key, value in _GRPO_DEFAULTS.items()},
     finetuning=FinetuningDefaults(
@@ -90,6 +229,7 @@ SWIFT = Tool(
         has_checkpointing=True,
         likely_precision="bf16",
         loads_16_bit=True,
+        freezes_vision=True,
         has_lora=True,
         lora_rank=8,
         lora_targets="all",

@@ -7,13 +7,30 @@ for changed defaults; 1.6 to 1.20 for the losses.
 from __future__ import annotations
 
 from rehearsal.simulator.planning.libraries.computed_defaults import SectionValues
+from rehearsal.simulator.planning.libraries.families.huggingface import (
+    TRAINER_MEMORY_OPTIONS,
+    TRAINER_OPTIONS,
+)
+from rehearsal.simulator.planning.libraries.layout_support_check import (
+    PlanSections,
+)
+from rehearsal.simulator.planning.libraries.memory_options import join_options
 from rehearsal.simulator.planning.libraries.option_names import OptionNames
 from rehearsal.simulator.planning.libraries.tool_record import (
     RESIDENT_DEFAULTS,
     Backend,
     RlTraits,
     Tool,
-    list_grpo_trainer_backends,
+)
+from rehearsal.simulator.planning.libraries.tools.hf_trainer import (
+    DDP,
+    DEEPSPEED,
+    FSDP,
+    TRAINER_FLAGS,
+)
+from rehearsal.simulator.planning.libraries.trainer_backends import (
+    list_trainer_backends,
+    spell_4_bit_storage,
 )
 
 TRL_OPTIONS = OptionNames(
@@ -35,6 +52,20 @@ TRL_OPTIONS = OptionNames(
 )
 
 
+def spell_vllm_mode(plan: PlanSections) -> str:
+    """Return whether vLLM shares the trainer's GPUs, or runs as a server on its own."""
+    num_gpus = plan.rollout.gpus if plan.rollout else 0
+    return TRL_OPTIONS.format(
+        "vllm_mode", f"server (on {num_gpus} of the GPUs)" if num_gpus else "colocate"
+    )
+
+
+def _spell_quantization(plan: PlanSections) -> str:
+    return join_options(
+        TRAINER_OPTIONS.format("model.quantization=nf4", "true"), spell_4_bit_storage(plan)
+    )
+
+
 def _list_backends(*chunked_objectives: str) -> dict[str, Backend]:
     """Return the backends of a release whose trainers for these objectives hold no logits."""
 
@@ -45,12 +76,21 @@ def _list_backends(*chunked_objectives: str) -> dict[str, Backend]:
     backend = Backend(
         defaults={"model.fused_loss": default_fused_loss},
         rl_defaults=RESIDENT_DEFAULTS,
-        rl_memory_options=TRL_OPTIONS.spell(
-            *("rollout.tensor", "rollout.memory_fraction"),
-            *("rollout.sleep", "rollout.max_response_length"),
-        ),
+        memory_options={
+            **TRAINER_MEMORY_OPTIONS,
+            **TRAINER_FLAGS,
+            "model.quantization": _spell_quantization,
+        },
+        rl_memory_options={
+            **TRL_OPTIONS.spell(
+                *("rollout.tensor", "rollout.memory_fraction"),
+                *("rollout.sleep", "rollout.max_response_length"),
+            ),
+            "rollout.gpus": spell_vllm_mode,
+            "training.offload_activations": None,
+        },
     )
-    return list_grpo_trainer_backends(backend)
+    return list_trainer_backends(backend, ddp=DDP, fsdp=FSDP, deepspeed=DEEPSPEED)
 
 
 TRL = Tool(

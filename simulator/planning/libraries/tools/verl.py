@@ -11,8 +11,16 @@ from collections.abc import Mapping
 from dataclasses import replace
 
 from rehearsal.simulator.planning.libraries.computed_defaults import SectionValues
-from rehearsal.simulator.planning.libraries.families import megatron
-from rehearsal.simulator.planning.libraries.layout_support_check import LibrarySupport, PlanSections
+from rehearsal.simulator.planning.libraries.layout_support_check import (
+    LibrarySupport,
+    PlanSections,
+    is_hybrid_sharded,
+)
+from rehearsal.simulator.planning.libraries.megatron_fields import (
+    MEGATRON_CORE_SUPPORT,
+    format_hydra_value,
+    spell_megatron_fields,
+)
 from rehearsal.simulator.planning.libraries.memory_options import Spelling
 from rehearsal.simulator.planning.libraries.option_names import OptionNames
 from rehearsal.simulator.planning.libraries.tool_record import (
@@ -162,11 +170,24 @@ def _spell_token_budget(plan: PlanSections) -> str:
     return _override("batch.max_tokens", (plan.batch.max_tokens or 0) // plan.parallelism.context)
 
 
+def _get_fsdp_size(plan: PlanSections) -> int:
+    return plan.parallelism.shard if is_hybrid_sharded(plan.parallelism) else -1
+
+
+def _format_megatron_field(field: str, value: object) -> str:
+    """Return the override of a field. Those that its config lacks are added to an open table."""
+    if field.endswith("parallel_size") or field in MEGATRON_DEFAULTS:
+        table = MEGATRON
+    else:
+        table = f"++{OPTIMIZER if 'optimizer' in field else TRANSFORMER}"
+    return f"{table}{field}={format_hydra_value(value)}"
+
+
 def _spell_offload(engine: str) -> Spelling:
     return {
-        "weights": f"{ACTOR}{engine}.param_offload=True",
-        "optimizer": f"{ACTOR}{engine}.optimizer_offload=True",
-        "reference": f"actor_rollout_ref.ref.{engine}.param_offload=True",
+        "weights": f"{ACTOR}{engine}.param_offload=true",
+        "optimizer": f"{ACTOR}{engine}.optimizer_offload=true",
+        "reference": f"actor_rollout_ref.ref.{engine}.param_offload=true",
     }
 
 
@@ -176,6 +197,7 @@ _MEMORY_OPTIONS: Mapping[str, Spelling] = {
         *("rollout.tensor", "rollout.memory_fraction", "rollout.sleep"),
     ),
     "batch.max_tokens": _spell_token_budget,
+    "rollout.gpus": "the trainer mode and GPU counts from `simulate export`",
 }
 _FSDP = Backend(
     defaults={"parallelism.reduce_each": True},
@@ -191,57 +213,41 @@ _FSDP = Backend(
         features=("context", "shard", "reshard"),
         context_methods=("ulysses",),
     ),
-    has_library_options=False,
     memory_options={
         "batch.micro": "data.micro_batch_size_per_gpu={value}",
         "model.adapter_rank": "model.lora_rank={value}",
-        "model.kernels": "model.use_liger=True",
+        "model.kernels": "model.use_liger=true",
         "model.sequence_length": "data.max_length={value}",
-        "parallelism.recompute": {"full": "model.enable_gradient_checkpointing=True"},
+        "parallelism.recompute": {
+            "full": "model.enable_gradient_checkpointing=true",
+            "none": "model.enable_gradient_checkpointing=false",
+        },
+        "parallelism.shard": lambda plan: f"engine.fsdp_size={_get_fsdp_size(plan)}",
         "parallelism.context": "engine.ulysses_sequence_parallel_size={value}",
-        "training.offload_activations": "model.enable_activation_offload=True",
+        "training.offload_activations": "model.enable_activation_offload=true",
     },
     rl_memory_options={
         **_MEMORY_OPTIONS,
         **VERL_OPTIONS.spell(
             *("model.adapter_rank", "training.offload_activations"),
-            *("parallelism.shard", "parallelism.reshard", "parallelism.context"),
+            *("parallelism.reshard", "parallelism.context"),
         ),
-        "batch.padding": _override("batch.padding=none", "True"),
-        "parallelism.recompute": {"full": _override("parallelism.recompute", "True")},
-        "parallelism.reduce_each": _override("parallelism.reduce_each=false", "False"),
+        "batch.padding": _override("batch.padding=none", "true"),
+        "parallelism.recompute": VERL_OPTIONS.spell_checkpointing(),
+        "parallelism.shard": lambda plan: _override("parallelism.shard", _get_fsdp_size(plan)),
+        "parallelism.reduce_each": _override("parallelism.reduce_each=false", "false"),
         "training.offload_parameters": f"{ACTOR}strategy=fsdp2 "
         + _override("training.offload_parameters"),
         "rollout.offload": _spell_offload("fsdp_config"),
     },
 )
-_RECOMPUTE = f"++{TRANSFORMER}recompute_"
-_MEGATRON_LM = next(library for library in megatron.LIBRARIES if library.name == "megatron-lm")
 _MEGATRON = Backend(
     support=replace(
-        _MEGATRON_LM.support,
-        version="verl 0.9.1",
-        source="verl/workers/engine/megatron/",
-        zero_stages=(0, 1),
-        features=(
-            *("tensor", "pipeline", "context", "expert", "sequence", "expert_tensor"),
-            *("expert_neighbours", "overlap_gather", "stages", "balance", "recompute_modules"),
-        ),
+        MEGATRON_CORE_SUPPORT, version="verl 0.9.1", source="verl/workers/engine/megatron/"
     ),
-    has_library_options=False,
     rl_memory_options={
         **_MEMORY_OPTIONS,
-        **{
-            f"parallelism.{axis}": f"{MEGATRON}{axis}_model_parallel_size={{value}}"
-            for axis in ("tensor", "pipeline", "expert")
-        },
-        "parallelism.context": f"{MEGATRON}context_parallel_size={{value}}",
-        "parallelism.sequence": f"{MEGATRON}sequence_parallel=True",
-        "parallelism.zero": {1: f"{MEGATRON}use_distributed_optimizer=True"},
-        "parallelism.recompute": {
-            "full": f"{_RECOMPUTE}granularity=full {_RECOMPUTE}method=uniform"
-            f" {_RECOMPUTE}num_layers=1"
-        },
+        **spell_megatron_fields(_format_megatron_field),
         "rollout.offload": _spell_offload("megatron"),
     },
 )

@@ -1,0 +1,102 @@
+"""Spell a layout for the tools that pass their options on to the fields of Megatron-Core."""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from dataclasses import replace
+
+from rehearsal.simulator.planning.libraries.families.megatron import (
+    MEGATRON_CP_METHODS,
+    MEGATRON_OPTIONS,
+    MEGATRON_SUPPORT,
+    format_pipeline_layout,
+)
+from rehearsal.simulator.planning.libraries.layout_rules import has_experts
+from rehearsal.simulator.planning.libraries.layout_support_check import PlanSections
+from rehearsal.simulator.planning.libraries.memory_options import Spelling, join_options
+
+MEGATRON_CORE_SUPPORT = replace(
+    MEGATRON_SUPPORT,
+    zero_stages=(0, 1),
+    features=(
+        *("tensor", "pipeline", "context", "expert", "sequence", "expert_tensor"),
+        *("expert_neighbours", "overlap_gather", "stages", "balance", "recompute_modules"),
+    ),
+)
+"""The layouts that do not depend on Megatron-LM's own training loop."""
+VPP_FIELD = "virtual_pipeline_model_parallel_size"
+
+
+def spell_megatron_fields(
+    format_field: Callable[[str, object], str], *, layout_sets_vpp: bool = False
+) -> dict[str, Spelling]:
+    """Return a tool's spellings, given how it sets a field to a value.
+
+    Args:
+        layout_sets_vpp: Whether it rejects a number of virtual stages next to a pipeline layout.
+    """
+
+    def option(key: str, value: object = "{value}") -> str:
+        return format_field(MEGATRON_OPTIONS[key].replace("-", "_"), value)
+
+    def spell_expert_tensor(plan: PlanSections) -> str:
+        size = 1 if plan.parallelism.has_unsharded_experts else plan.parallelism.tensor
+        return option("parallelism.expert_tensor", size) if has_experts(plan) else ""
+
+    def spell_stages(plan: PlanSections) -> str:
+        layout, num_mtp_layers = plan.parallelism, plan.model.mtp_layers or 0
+        *earlier, last = layout.stages or (0,)
+        stages = (*earlier, last - num_mtp_layers)
+        is_uneven = len(set(stages)) > 1
+        has_vpp = layout.virtual_stages > 1 and not (is_uneven and layout_sets_vpp)
+        return join_options(
+            option("parallelism.stages", f"'{format_pipeline_layout(stages, num_mtp_layers)}'")
+            if is_uneven
+            else "",
+            format_field(VPP_FIELD, layout.virtual_stages) if has_vpp else "",
+        )
+
+    def spell_modules(plan: PlanSections) -> str:
+        modules = plan.parallelism.recompute_modules
+        return option("parallelism.recompute_modules", modules) if modules else ""
+
+    sizes = (f"parallelism.{axis}" for axis in ("tensor", "pipeline", "context", "expert"))
+    return {
+        **{key: option(key) for key in sizes},
+        "parallelism.expert_tensor": spell_expert_tensor,
+        "parallelism.stages": spell_stages,
+        "parallelism.sequence": {on: option("parallelism.sequence", on) for on in (False, True)},
+        "parallelism.zero": {stage: option("parallelism.zero=1", bool(stage)) for stage in (0, 1)},
+        "parallelism.context_method": {
+            method: option("parallelism.context_method", names[0])
+            for method, names in MEGATRON_CP_METHODS.items()
+        },
+        "parallelism.recompute": {
+            "none": option("parallelism.recompute", None),
+            "selective": option("parallelism.recompute"),
+            "full": join_options(
+                option("parallelism.recompute"),
+                option("recompute_method", "uniform"),
+                option("recomputed_layers", 1),
+            ),
+        },
+        "parallelism.recompute_modules": spell_modules,
+        "training.offload": join_options(
+            option("training.offload", True),
+            format_field("optimizer_offload_fraction", 1.0),
+            option("training.precision_aware_optimizer", True),
+        ),
+    }
+
+
+def format_hydra_value(value: object) -> str:
+    """Return the value of a field as Hydra reads it from a shell.
+
+    >>> print(*map(format_hydra_value, [None, True, ("mlp", "moe"), "'Et|tL'"]))
+    null true [mlp,moe] "'Et|tL'"
+    """
+    if isinstance(value, tuple):
+        return f"[{','.join(value)}]"
+    if isinstance(value, str):
+        return f'"{value}"' if value.startswith("'") else value
+    return "null" if value is None else str(value).lower()

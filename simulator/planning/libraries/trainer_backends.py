@@ -1,0 +1,173 @@
+"""What the tools that are built on Hugging Face's Trainer share: its backends and config files.
+
+Source: accelerate 1.16, `commands/launch.py`; DeepSpeed 0.20.3, `runtime/zero/config.py`.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Mapping
+from dataclasses import replace
+
+from rehearsal.simulator.planning.libraries.families.deepspeed import (
+    CPU_OPTIMIZER,
+    CPU_PARAMETERS,
+    DEEPSPEED_OPTIONS,
+    DEEPSPEED_SUPPORT,
+    get_hpz_size,
+)
+from rehearsal.simulator.planning.libraries.families.huggingface import (
+    ACCELERATE_OPTIONS,
+    FSDP_SUPPORT,
+    SYNC_EACH_BATCH,
+    TRAINER_OPTIONS,
+)
+from rehearsal.simulator.planning.libraries.layout_rules import (
+    TP_WITH_EXPERTS,
+    TP_WITH_LORA,
+    is_model_parallel,
+)
+from rehearsal.simulator.planning.libraries.layout_support_check import (
+    LayoutConflict,
+    PlanSections,
+    is_hybrid_sharded,
+)
+from rehearsal.simulator.planning.libraries.memory_options import Spelling, join_options
+from rehearsal.simulator.planning.libraries.option_names import OptionNames
+from rehearsal.simulator.planning.libraries.tool_record import Backend
+
+Spellings = Mapping[str, Spelling | None]
+
+_IN_DEEPSPEED = " (DeepSpeed config)"
+DEEPSPEED_FILE = replace(DEEPSPEED_OPTIONS, template=DEEPSPEED_OPTIONS.template + _IN_DEEPSPEED)
+ACCELERATE_FILE = replace(ACCELERATE_OPTIONS, template="{name}: {value} (accelerate config)")
+TRAINER_YAML = replace(TRAINER_OPTIONS, template="{name}: {value}")
+
+
+def spell_micro_batch(options: OptionNames) -> str:
+    """Return the spelling of a micro-batch size that keeps the global batch."""
+    accumulation = options.format("accumulation_steps", "{accumulation}")
+    return join_options(options.format("batch.micro"), accumulation)
+
+
+def spell_sync_each_batch(_: PlanSections) -> str:
+    """Return the YAML with which FSDP reduce-scatters gradients after every micro-batch."""
+    return TRAINER_YAML.format("parallelism.reduce_each", SYNC_EACH_BATCH)
+
+
+def spell_4_bit_storage(plan: PlanSections) -> str:
+    """Return the flag that stores 4-bit weights in a dtype that ZeRO-3 and FSDP can shard."""
+    dtype = "float16" if plan.training.precision == "fp16" else "bfloat16"
+    return TRAINER_OPTIONS.format("4_bit_storage", dtype) if plan.parallelism.zero == 3 else ""
+
+
+def find_fsdp1_strategy(plan: PlanSections) -> str | None:
+    """Return FSDP1's sharding strategy for a layout, or None if it runs on FSDP2."""
+    layout = plan.parallelism
+    if layout.zero == 2:
+        return "SHARD_GRAD_OP"
+    if layout.fsdp_version == 2:
+        return None
+    return "HYBRID_SHARD" if is_hybrid_sharded(layout) else "FULL_SHARD"
+
+
+def spell_mesh(options: OptionNames, plan: PlanSections) -> str:
+    """Return the data-parallel sizes of FSDP2's device mesh; empty if it has only one axis."""
+    layout = plan.parallelism
+    if not (is_hybrid_sharded(layout) or is_model_parallel(layout)):
+        return ""
+    return join_options(
+        options.format("parallelism.data", layout.num_replicas // layout.shard),
+        options.format("parallelism.shard", layout.shard // (layout.context * layout.expert)),
+    )
+
+
+def _spell_accelerate_sharding(plan: PlanSections) -> str:
+    setting, strategy = ACCELERATE_FILE.format, find_fsdp1_strategy(plan)
+    if strategy:
+        return join_options(
+            setting("parallelism.fsdp_version", 1), setting("parallelism.zero", strategy)
+        )
+    return join_options(
+        setting("parallelism.fsdp_version", 2),
+        setting("parallelism.reshard", str(plan.parallelism.reshard).lower()),
+        spell_mesh(ACCELERATE_FILE, plan),
+    )
+
+
+ACCELERATE_SPELLINGS: Spellings = {
+    "training.library": join_options(
+        ACCELERATE_FILE.format("backend", "FSDP"),
+        ACCELERATE_FILE.format("wrap_policy", "TRANSFORMER_BASED_WRAP"),
+    ),
+    "parallelism.zero": _spell_accelerate_sharding,
+    "parallelism.shard": _spell_accelerate_sharding,
+    **ACCELERATE_FILE.spell("parallelism.reshard", "training.offload_parameters"),
+}
+OPTIMIZER_OFFLOAD = CPU_OPTIMIZER + _IN_DEEPSPEED
+DEEPSPEED_SPELLINGS: Spellings = {
+    **DEEPSPEED_FILE.spell("parallelism.zero", "parallelism.tensor"),
+    "parallelism.shard": lambda plan: DEEPSPEED_FILE.format(
+        "parallelism.shard", get_hpz_size(plan)
+    ),
+    "training.offload": OPTIMIZER_OFFLOAD,
+    "training.offload_parameters": join_options(CPU_PARAMETERS + _IN_DEEPSPEED, OPTIMIZER_OFFLOAD),
+}
+
+# Source: ms-swift @3602360a, the manual of `deepspeed_autotp_size`.
+_AUTO_TP_WITH_ZERO_3 = LayoutConflict(
+    "zero",
+    "AutoTP with ZeRO stage 3",
+    "use zero = 2",
+    lambda _, layout: layout.tensor > 1 and layout.zero == 3,
+)
+TRAINER_DEEPSPEED_SUPPORT = replace(
+    DEEPSPEED_SUPPORT,
+    features=("tensor", "context", "shard"),
+    conflicts=(*DEEPSPEED_SUPPORT.conflicts, TP_WITH_LORA, TP_WITH_EXPERTS, _AUTO_TP_WITH_ZERO_3),
+)
+"""Pipelines need a model that is written for them, which those of transformers are not."""
+_FSDP1_WITH_MESH = LayoutConflict(
+    "shard",
+    "FSDP1 with other parallelism, or with a shard group other than a node",
+    "use fsdp_version = 2",
+    lambda plan, layout: (
+        layout.fsdp_version == 1
+        and (
+            is_model_parallel(layout)
+            or layout.shard not in {layout.num_replicas, plan.cluster.devices_per_node}
+        )
+    ),
+)
+TRAINER_FSDP_SUPPORT = replace(FSDP_SUPPORT, conflicts=(*FSDP_SUPPORT.conflicts, _FSDP1_WITH_MESH))
+
+
+def list_trainer_backends(
+    common: Backend, *, ddp: Backend, fsdp: Backend, deepspeed: Backend
+) -> dict[str, Backend]:
+    """Return a tool's backends by library.
+
+    Args:
+        common: The defaults and options of all backends. Its RL options add to the others.
+        ddp, fsdp, deepspeed: The layouts and further options of each backend.
+    """
+
+    def merge(own: Backend) -> Backend:
+        options = {**common.memory_options, **own.memory_options}
+        return replace(
+            own,
+            defaults=common.defaults,
+            rl_defaults={**common.rl_defaults, **own.rl_defaults},
+            memory_options=options,
+            rl_memory_options={**options, **common.rl_memory_options},
+        )
+
+    sharded = {"hf-fsdp": fsdp, "deepspeed": deepspeed}
+    selectable = tuple(
+        name for name in sharded if "training.library" in sharded[name].memory_options
+    )
+    return {
+        **dict.fromkeys(("hf-ddp", "hf-ddp-5"), merge(replace(ddp, alternatives=selectable))),
+        "hf-fsdp": merge(fsdp),
+        **dict.fromkeys(("deepspeed", "deepspeed-0.20"), merge(deepspeed)),
+        "unsloth": merge(ddp),
+    }
