@@ -75,6 +75,55 @@ def parse_nemotron_h(config: HfConfig) -> ParsedConfig:
     )
 
 
+def parse_granite_hybrid(config: HfConfig) -> ParsedConfig:
+    """Read a Granite 4 config.json; each block has Mamba-2 or attention, and a shared MLP."""
+    llama_config = config.without_keys("layer_types", "layers_block_type")
+    if not config.get_int("num_local_experts", minimum=0):
+        llama_config = llama_config.without_keys("num_local_experts")
+        llama_config = llama_config.with_aliases({"intermediate_size": "shared_intermediate_size"})
+    parsed = parse_llama_variant("granitemoehybrid", llama_config)
+    is_rotary = config.get_str("position_embedding_type") == "rope"
+    shape = replace(parsed.shape, variant=replace(parsed.shape.traits, is_rotary=is_rotary))
+    types_key = config.resolve_key("layer_types", "layers_block_type")
+    layer_types = parse_layer_types(config.with_defaults({types_key: ["mamba"]}), shape.layers)
+    mamba_overrides = {"recurrence": _parse_mamba2_mixer(config)}
+    block_overrides = [
+        mamba_overrides if _LAYER_TYPE_ALIASES.get(name, name) == "mamba" else {}
+        for name in layer_types
+    ]
+    return parsed._replace(shape=apply_block_overrides(shape, block_overrides))
+
+
+def parse_falcon_h1(config: HfConfig) -> ParsedConfig:
+    """Read a Falcon-H1 config.json, splitting each block into Mamba-2 and a Llama block.
+
+    Limits: this adds a norm and a residual to each block, and doubles the checkpointed inputs.
+    """
+    parsed = parse_llama_variant("falcon_h1", config)
+    num_layers = parsed.shape.layers
+    mamba_overrides = {"half": "mixer", "recurrence": _parse_mamba2_mixer(config)}
+    shape = replace(parsed.shape, layers=2 * num_layers)
+    return parsed._replace(shape=apply_block_overrides(shape, [mamba_overrides, {}] * num_layers))
+
+
+def _parse_mamba2_mixer(config: HfConfig) -> ChunkedScanShape:
+    """Read the `mamba_*` keys that Granite 4 and Falcon-H1 share."""
+    expanded_dim = config.get_int("mamba_expand", 2) * config.get_int("hidden_size")
+    inner_dim = config.get_int("mamba_d_ssm", expanded_dim)
+    heads = config.get_int("mamba_n_heads", maximum=inner_dim)
+    return ChunkedScanShape(
+        rule="decay",
+        heads=heads,
+        head_dim=inner_dim // heads,
+        num_groups=config.get_int("mamba_n_groups", 1),
+        state_dim=config.get_int("mamba_d_state"),
+        conv_kernel=config.get_int("mamba_d_conv", 4),
+        has_conv_bias=config.get_bool("mamba_conv_bias", default=True),
+        projection_bias=config.get_bool("mamba_proj_bias", default=False),
+        chunk_size=config.get_int("mamba_chunk_size", 256),
+    )
+
+
 def parse_mamba2(config: HfConfig) -> ParsedConfig:
     """Parse a Mamba-2 config."""
     recurrence = ChunkedScanShape(
@@ -194,6 +243,11 @@ def parse_gemma4(config: HfConfig) -> ParsedConfig:
     kv_sharing = [kv_shared_overrides if i >= first_kv_shared_layer else {} for i in indices]
     shape = apply_block_overrides(shape, block_overrides, per_layer, kv_sharing)
     return parsed._replace(shape=shape)
+
+
+def parse_gemma4_unified(config: HfConfig) -> ParsedConfig:
+    """Read the config.json of an encoder-free Gemma 4, which has no per-layer embeddings."""
+    return parse_gemma4(config.with_values({"hidden_size_per_layer_input": 0}))
 
 
 _DEFAULT_COMPRESSION_RATIOS = {

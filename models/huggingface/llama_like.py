@@ -11,7 +11,7 @@ from dataclasses import replace
 from typing import Any, NamedTuple
 
 from rehearsal.models.huggingface.common_keys import ParsedConfig, num_heads, parse_common_keys
-from rehearsal.models.huggingface.config import HfConfig
+from rehearsal.models.huggingface.config import ConfigError, HfConfig
 from rehearsal.models.huggingface.per_block_overrides import (
     BlockOverrides,
     apply_block_overrides,
@@ -38,6 +38,7 @@ class LlamaVariant(NamedTuple):
         full_attention_period: Every n-th block has full attention; 0 if all do.
         moe_fields: `MoeShape` fields that no config key sets.
         required_keys: Config keys that must be set, because their default fits only one model.
+        notes: How the modelled layers differ from the real ones.
     """
 
     traits: Mapping[str, Any] = {}
@@ -46,6 +47,7 @@ class LlamaVariant(NamedTuple):
     full_attention_period: int = 0
     moe_fields: Mapping[str, Any] = {}
     required_keys: tuple[str, ...] = ()
+    notes: tuple[str, ...] = ()
 
 
 _KV_HEADS_KEY = ("num_key_value_heads",)
@@ -61,6 +63,10 @@ _OPTIONAL_QK_NORMS = {"cohere": "has_wide_norms", "glm4_moe": "has_head_norms"}
 """By model type, the trait that `use_qk_norm` enables."""
 
 LLAMA_VARIANTS: Mapping[str, LlamaVariant] = {
+    "apertus": LlamaVariant(
+        {"is_gated": False, "has_head_norms": True},
+        notes=("xIELU is modelled as one fused kernel; its PyTorch fallback saves more tensors",),
+    ),
     "arcee": LlamaVariant({"is_gated": False}),
     "cohere": LlamaVariant({**_BIAS_FREE_LAYER_NORM, "norms": 1}, {"tie_word_embeddings": True}),
     "cohere2": LlamaVariant(
@@ -74,7 +80,17 @@ LLAMA_VARIANTS: Mapping[str, LlamaVariant] = {
     "deepseek_v32": LlamaVariant({"label": "llama"}),
     "deepseek_v4": LlamaVariant(),
     "ernie4_5": LlamaVariant(defaults={"tie_word_embeddings": True}),
+    "ernie4_5_moe": LlamaVariant(
+        defaults={
+            "tie_word_embeddings": True,
+            "moe_num_shared_experts": 2,
+            "moe_layer_start_index": 1,
+        }
+    ),
     "exaone4": LlamaVariant({"has_head_norms": True}),
+    "falcon_h1": LlamaVariant(
+        notes=("each block's parallel Mamba-2 and attention layers are modelled as two blocks",)
+    ),
     "gemma": LlamaVariant({}, _GEMMA_DEFAULTS, required_keys=_KV_HEADS_KEY),
     "gemma2": LlamaVariant(
         {"norms": 4}, _GEMMA_DEFAULTS, full_attention_period=2, required_keys=_KV_HEADS_KEY
@@ -88,12 +104,21 @@ LLAMA_VARIANTS: Mapping[str, LlamaVariant] = {
     "glm": LlamaVariant({"projection_bias": False}),
     "glm4": LlamaVariant({"norms": 4, "projection_bias": False}),
     "glm4_moe": LlamaVariant({"projection_bias": False}),
+    "glm4v": LlamaVariant(
+        {"label": "glm4", "norms": 4, "qkv_bias": True, "projection_bias": False}
+    ),
+    "glm4v_moe": LlamaVariant(
+        {"label": "glm4_moe", "projection_bias": False}, {"attention_bias": True}
+    ),
     "glm_moe_dsa": LlamaVariant(),
     "gpt_oss": LlamaVariant(
         {"has_sinks": True}, full_attention_period=2, moe_fields={"has_bias": True}
     ),
     "granite": LlamaVariant(defaults={"tie_word_embeddings": True}),
     "granitemoe": LlamaVariant(defaults={"tie_word_embeddings": True}),
+    "granitemoehybrid": LlamaVariant(required_keys=("shared_intermediate_size",)),
+    "hunyuan_v1_dense": LlamaVariant({"has_head_norms": True}),
+    "hunyuan_v1_moe": LlamaVariant({"has_head_norms": True}, {"n_shared_experts": 1}),
     "kimi_k2": LlamaVariant({"label": "llama"}),
     "kimi_linear": LlamaVariant(defaults={"num_experts_per_token": 8}),
     "llama": LlamaVariant(),
@@ -108,8 +133,14 @@ LLAMA_VARIANTS: Mapping[str, LlamaVariant] = {
     "minimax_m3": LlamaVariant({"has_head_norms": True}, dense_ffn_key="dense_intermediate_size"),
     "ministral3": LlamaVariant(),
     "mistral": LlamaVariant({"label": "llama"}, required_keys=_KV_HEADS_KEY),
+    "mistral4": LlamaVariant({"label": "llama"}, {"n_shared_experts": 1}),
     "mixtral": LlamaVariant(
         {"label": "llama"}, required_keys=(*_KV_HEADS_KEY, "num_local_experts")
+    ),
+    "mllama": LlamaVariant(
+        {"label": "llama"},
+        required_keys=_KV_HEADS_KEY,
+        notes=("cross-attention to the image is modelled as self-attention over the text",),
     ),
     "olmo2": LlamaVariant({"has_wide_norms": True}),
     "olmo3": LlamaVariant({"has_wide_norms": True}, full_attention_period=4),
@@ -180,13 +211,27 @@ def parse_llama_variant(model_type: str, raw_config: HfConfig) -> ParsedConfig:
     if has_experts:
         shape = replace(shape, experts=parse_moe(config, **variant.moe_fields))
         block_overrides.append(dense_block_overrides(shape, parse_moe_layers(config, shape.layers)))
-    return parsed._replace(shape=apply_block_overrides(shape, *block_overrides))
+    return parsed._replace(
+        shape=apply_block_overrides(shape, *block_overrides), notes=variant.notes
+    )
+
+
+def parse_hunyuan_moe(config: HfConfig) -> ParsedConfig:
+    """Read a Hunyuan MoE config.json, which may repeat an MoE dimension for every block."""
+    for key in ("num_experts", "moe_topk", "moe_intermediate_size"):
+        if isinstance(config.content.get(key), list):
+            values = set(config.get_int_list(key))
+            if len(values) != 1:
+                raise ConfigError(f"{key}: must be the same for all layers")
+            config = config.with_values({key: values.pop()})
+    return parse_llama_variant("hunyuan_v1_moe", config)
 
 
 def parse_head_dim(config: HfConfig, model_type: str) -> int:
     """Return the head dimension, or 0 for hidden / heads."""
     rounded_down = config.get_int("hidden_size") // num_heads(config)
-    return config.get_int("head_dim", rounded_down if model_type == "glm4_moe" else 0, minimum=0)
+    default = rounded_down if model_type in {"glm4_moe", "glm4v_moe"} else 0
+    return config.get_int("head_dim", default, minimum=0)
 
 
 def parse_dense_ffn_hidden(config: HfConfig, variant: LlamaVariant) -> int:
@@ -315,8 +360,11 @@ def parse_gated_delta_rule(config: HfConfig) -> ChunkedScanShape:
 
 
 _NUM_EXPERTS_KEYS = ("num_local_experts", "n_routed_experts", "num_experts")
-_TOP_K_KEYS = ("num_experts_per_tok", "num_experts_per_token", "top_k_experts", "moe_top_k")
-_SHARED_EXPERTS_KEYS = ("n_shared_experts", "num_shared_experts")
+_TOP_K_KEYS = (
+    *("num_experts_per_tok", "num_experts_per_token", "top_k_experts"),
+    *("moe_top_k", "moe_topk", "moe_k"),
+)
+_SHARED_EXPERTS_KEYS = ("n_shared_experts", "num_shared_experts", "moe_num_shared_experts")
 _SHARED_FFN_KEYS = (
     "shared_expert_intermediate_size",
     "moe_shared_expert_intermediate_size",

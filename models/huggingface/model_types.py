@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import re
 from collections.abc import Callable, Iterable, Mapping
 from functools import partial
 
@@ -9,10 +10,14 @@ from rehearsal.models.huggingface import encoder_decoders, gpt_like, hybrid_mode
 from rehearsal.models.huggingface.common_keys import ParsedConfig
 from rehearsal.models.huggingface.config import HfConfig
 from rehearsal.models.huggingface.gpt_like import GPT_VARIANTS, parse_gpt_variant
-from rehearsal.models.huggingface.llama_like import LLAMA_VARIANTS, parse_llama_variant
+from rehearsal.models.huggingface.llama_like import (
+    LLAMA_VARIANTS,
+    parse_hunyuan_moe,
+    parse_llama_variant,
+)
 from rehearsal.models.transformer_shape import Task
 
-_TEXT_CONFIG_KEYS = ("text_config", "llm_config", "language_config", "thinker_config")
+_TEXT_CONFIG_KEYS = ("text_config", "llm_config", "language_config")
 HEAD_BY_CLASS_SUFFIX: Mapping[str, tuple[Task, int | None]] = {
     "ForSequenceClassification": ("sequence-classification", None),
     "ForTokenClassification": ("token-classification", None),
@@ -43,7 +48,11 @@ PARSERS: Mapping[str, Callable[[HfConfig], ParsedConfig]] = {
     **{name: partial(encoder_decoders.parse_bart, name) for name in encoder_decoders.BART_VARIANTS},
     **dict.fromkeys(("t5", "mt5", "umt5", "switch_transformers"), encoder_decoders.parse_t5),
     "deepseek_v4": hybrid_models.parse_deepseek_v4,
+    "falcon_h1": hybrid_models.parse_falcon_h1,
     "gemma4": hybrid_models.parse_gemma4,
+    "gemma4_unified": hybrid_models.parse_gemma4_unified,
+    "granitemoehybrid": hybrid_models.parse_granite_hybrid,
+    "hunyuan_v1_moe": parse_hunyuan_moe,
     "kimi_linear": hybrid_models.parse_kimi_linear,
     "mamba": hybrid_models.parse_mamba,
     "mamba2": hybrid_models.parse_mamba2,
@@ -58,33 +67,66 @@ _MODEL_TYPE_ALIASES = {
     "falcon_mamba": "mamba",
     "glm4_moe_lite": "deepseek_v3",
     "kimi_k3": "kimi_linear",
+    "phi4_multimodal": "phi3",
+    "phi4mm": "phi3",
     "qwen2_5": "qwen2",
     "step3p7": "step3p5",
 }
 """Model types that have the same architecture as a supported type."""
+_MODALITY_WORDS = re.compile(r"_(text_model|text|vl|omni|thinker)")
+_MISSING_LAYERS = {
+    "gemma3n": "AltUp's parallel residual streams and LAuReL's low-rank residual branch",
+    **dict.fromkeys(("lfm2", "lfm2_moe"), "gated short convolutions"),
+}
+_LLAMA_7B = {
+    "num_hidden_layers": 32,
+    "hidden_size": 4096,
+    "num_attention_heads": 32,
+    "intermediate_size": 11008,
+    "vocab_size": 32000,
+}
+_OMITTED_TEXT_KEYS = {
+    "gemma3_text": {"num_attention_heads": 8, "num_key_value_heads": 4, "vocab_size": 262208},
+    "llama": _LLAMA_7B,
+    "mistral": _LLAMA_7B | {"num_key_value_heads": 8, "intermediate_size": 14336},
+}
+"""Defaults of the configuration classes, which Gemma 3 and LLaVA omit from their `text_config`."""
 
 
 def language_model_config(config: HfConfig) -> HfConfig:
     """Return the language model's sub-config of a multimodal model."""
+    if (thinker_config := config.get_subconfig("thinker_config")).content:
+        config = thinker_config.with_defaults({"model_type": config.get_str("model_type")})
     subconfigs = map(config.get_subconfig, _TEXT_CONFIG_KEYS)
     text_config = next((subconfig for subconfig in subconfigs if subconfig.content), None)
-    if text_config is None or "hidden_size" in config.content:
+    # InternVL repeats only the hidden size at the top level.
+    if text_config is None or {"hidden_size", "num_hidden_layers"} <= config.content.keys():
         return config
     inherited_keys = ("model_type", "architectures")
     tied = {_TIED_EMBEDDINGS_KEY: config.content.get(_TIED_EMBEDDINGS_KEY)}
     tied_override = {key: value for key, value in tied.items() if value is not None}
     inherited = {name: config.content.get(name) for name in inherited_keys}
-    return text_config.with_defaults(inherited).with_values(tied_override)
+    defaults = {**inherited, **_OMITTED_TEXT_KEYS.get(text_config.get_str("model_type"), {})}
+    return text_config.with_defaults(defaults).with_values(tied_override)
 
 
 def detect_model_type(config: HfConfig) -> str | None:
     """Return the key of `PARSERS` for a config, or None if it is not supported."""
-    name = config.get_str("model_type").replace("_text", "").replace("_vl", "")
+    name = _get_text_model_type(config)
     candidates = [_MODEL_TYPE_ALIASES.get(name, name)]
     for name in architecture_classes(config):
         suffix = next(filter(name.endswith, _CLASS_SUFFIXES), "")
         candidates.append(name.removesuffix(suffix))
     return first_match(candidates, PARSERS)
+
+
+def find_missing_layers(config: HfConfig) -> str | None:
+    """Return the layers that keep a known model type from being supported."""
+    return _MISSING_LAYERS.get(_get_text_model_type(config))
+
+
+def _get_text_model_type(config: HfConfig) -> str:
+    return _MODALITY_WORDS.sub("", config.get_str("model_type"))
 
 
 def first_match(candidates: Iterable[str], names: Iterable[str]) -> str | None:

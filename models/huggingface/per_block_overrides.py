@@ -51,13 +51,16 @@ def parse_moe_layers(config: HfConfig, num_layers: int) -> list[bool]:
     moe_indices = config.get_int_list("moe_layers", "moe_layers_enum")
     if moe_indices:
         return [index in moe_indices for index in range(num_layers)]
-    first_moe_layer = config.get_int("first_k_dense_replace", 0, minimum=0)
-    step = config.get_int("decoder_sparse_step", 1)
+    first_key = config.resolve_key("first_k_dense_replace", "moe_layer_start_index")
+    first_moe_layer = config.get_int(first_key, 0, minimum=0)
+    last_moe_layer = config.get_int("moe_layer_end_index", -1, minimum=-1)
+    moe_range = range(first_moe_layer, num_layers if last_moe_layer < 0 else last_moe_layer + 1)
+    step = config.get_int(config.resolve_key("decoder_sparse_step", "moe_layer_interval"), 1)
     step = config.get_int("interleave_moe_layer_step", step)
     step = config.get_int("moe_layer_freq", step)
     dense_indices = config.get_int_list("mlp_only_layers")
     return [
-        index >= first_moe_layer and (index + 1) % step == 0 and index not in dense_indices
+        index in moe_range and (index + 1) % step == 0 and index not in dense_indices
         for index in range(num_layers)
     ]
 

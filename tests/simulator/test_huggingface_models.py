@@ -114,7 +114,7 @@ def hub_requests(tmp_path, monkeypatch):
         ("microsoft/Phi-3.5-MoE-instruct", None),
         ("microsoft/Phi-3-small-8k-instruct", None),
         ("Qwen/Qwen2.5-7B-Instruct-AWQ", None),
-        ("Qwen/Qwen2.5-VL-7B-Instruct", None),
+        ("Qwen/Qwen2.5-VL-7B-Instruct", "qwen2.5-vl-7b"),
         ("somebody/Llama-3.1-8B", None),
     ],
 )
@@ -135,7 +135,7 @@ def test_hugging_face_repository_ids_map_to_built_in_model_names(repository, nam
         ("somebody/phi-4-14b-tuned", "phi4"),
         ("deepseek-ai/DeepSeek-R1-Distill-Qwen-7B", "qwen2.5-7b"),
         ("deepseek-ai/DeepSeek-R1-0528-Qwen3-8B", "qwen3-8b"),
-        ("Qwen/Qwen2.5-VL-7B-Instruct", "qwen2.5-7b"),
+        ("Qwen/Qwen2.5-VL-7B-Instruct", "qwen2.5-vl-7b"),
         ("/models/qwen2_5_7b/checkpoint-500", "qwen2.5-7b"),
         ("/models/llama3_2_3b", "llama3.2-3b"),
         ("/cache/models--Qwen--Qwen3-4B/snapshots/0a1b", "qwen3-4b"),
@@ -144,8 +144,8 @@ def test_hugging_face_repository_ids_map_to_built_in_model_names(repository, nam
         ("/code/DeepSeek-V3/output/ours", None),
         ("/runs/llama3-8b/student-500m", None),
         ("somebody/Llama-3.1-Pruned-4B", None),
-        ("Qwen/Qwen1.5-MoE-A2.7B", None),
-        ("meta-llama/Llama-3.2-11B-Vision", None),
+        ("Qwen/Qwen1.5-MoE-A2.7B", "qwen1.5-moe-a2.7b"),
+        ("meta-llama/Llama-3.2-11B-Vision", "llama3.2-11b-vision"),
     ],
 )
 def test_built_in_model_name_is_guessed_from_a_checkpoint_path(path, name):
