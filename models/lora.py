@@ -14,15 +14,20 @@ torch.compile fuses them. PEFT keeps adapters in fp32 on a 16-bit model, and cas
 input to fp32. Under autocast it is cast back at once. Otherwise the adapter's GEMMs, the scaling
 and the sum run in fp32, and the sum is cast back.
 
-Unsloth adds x A B, and the input gradient, within the GEMMs. It casts A and B instead of x, and
-recomputes the input of the MLP's down projection in the backward pass.
+The fused LoRA layers of Unsloth and Axolotl add x A B, and the input gradient, within the GEMMs.
+They cast A and B instead of x. Their SwiGLU is one kernel, whose backward pass recomputes the input
+of the MLP's down projection.
 
-Limits: adapters run without dropout. Those of experts and embeddings run in the compute precision.
+With dropout, each adapter saves a mask and its own copy of the input. Axolotl's fused layers share
+both among Q, K and V, and between gate and up, and have none in the down projection.
+
+Limits: the adapters of experts and embeddings run in the compute precision, without dropout.
 The casts of the adapters' own weights are free.
 
 Source: Hu et al., LoRA, arXiv:2106.09685, section 4.1, from memory; for the kernels,
 huggingface/peft, `src/peft/tuners/lora/layer.py`, `Linear.forward`, whose
-operators were recorded with PEFT 0.22; unslothai/unsloth @015bdef0, `kernels/fast_lora.py`.
+operators were recorded with PEFT 0.22; unslothai/unsloth @015bdef0, `kernels/fast_lora.py`;
+axolotl-ai-cloud/axolotl, `src/axolotl/kernels/lora.py`.
 """
 
 from __future__ import annotations
@@ -33,7 +38,7 @@ from typing import Literal
 
 from typing_extensions import override
 
-from rehearsal.models.elementwise_costs import ElementwiseCost
+from rehearsal.models.elementwise_costs import GATE, ElementwiseCost
 from rehearsal.models.kernel_work import KernelWork, ShardSpec
 from rehearsal.models.linear_module_names import (
     FEED_FORWARD_KINDS,
@@ -55,6 +60,8 @@ LoraTargets = LoraTargetGroup | tuple[str, ...]
 """A group, or a list of groups and module names."""
 AdapterPrecision = Literal["base", "autocast", "fp32"]
 """Adapters in the base model's dtype, in fp32 under autocast, or in fp32 throughout."""
+SavedModule = Literal["embed_tokens", "lm_head"]
+"""Modules of which PEFT can train a full copy, while it keeps the frozen original."""
 
 _FP32_BYTES = 4
 _UPCAST = build_passes("strided", 6)
@@ -75,12 +82,34 @@ _COMPILED_OUTPUT_COST = ElementwiseCost(6.0, 0.0, 0.0, (1, 0))
 # `addmm_` also reads the tensor that it adds to. The launches cast A and B, in both passes.
 _ADDMM_COST = ElementwiseCost(2.0, 0.0, 0.0, (2, 0))
 _ADDMM_GRADIENT_COST = ElementwiseCost(0.0, 2.0, 0.0, (0, 2))
+# Without the one-byte mask. PEFT applies dropout after its cast to fp32.
+_DROPOUT_COST = ElementwiseCost(4.0, 4.0, 0.0, (1, 1), 0.0, build_passes("strided", 4))
+_FP32_DROPOUT_COST = ElementwiseCost(8.0, 8.0, 0.0, (1, 1), 0.0, build_passes("strided", 8))
+# A fused layer also saves the input itself, and leaves adding the two gradients (6) to autograd.
+_FUSED_DROPOUT_COST = _DROPOUT_COST.followed_by(ElementwiseCost(0.0, 6.0, 2.0, (0, 1)))
 
 ALL_LINEAR_GROUPS = ("all", "all-linear")
 """The groups that target every linear layer of a block."""
 _TARGETS_OUTSIDE_BLOCKS = ("mlm transform", "projector fc1", "projector fc2")
 _EXPERTS = "experts"
 _EMBEDDING = "embed_tokens"
+_SAVED_MODULES = {"word embedding": _EMBEDDING, "logits": "lm_head"}
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class LoraOptions:
+    """How the adapters run, and what is trained with them.
+
+    Fields:
+        kernels: The plan's `model.kernels`. With `engine`, QKV, and gate and up, are one module
+            each, as in Megatron-Core.
+    """
+
+    kernels: str | None = None
+    precision: AdapterPrecision = "base"
+    has_dropout: bool = False
+    has_fused_layers: bool = False
+    modules_to_save: tuple[SavedModule, ...] = ()
 
 
 @dataclass(frozen=True, slots=True)
@@ -112,21 +141,10 @@ def _mark_fp32(gemms: tuple[KernelWork, ...]) -> tuple[KernelWork, ...]:
     return tuple(replace(gemm, is_fp32=True) for gemm in gemms)
 
 
-def apply_lora(
-    model: Model,
-    rank: int,
-    target_modules: LoraTargets = "all",
-    *,
-    kernels: str | None = None,
-    precision: AdapterPrecision = "base",
-) -> Model:
+def apply_lora(model: Model, rank: int, target_modules: LoraTargets, options: LoraOptions) -> Model:
     """Return the model with frozen weights and LoRA adapters on `target_modules`.
 
     As in PEFT, a name that matches no module is no error if another one does.
-
-    Args:
-        kernels: The plan's `model.kernels`. With `engine`, QKV, and gate and up, are one module
-            each, as in Megatron-Core.
 
     Raises:
         ValueError: The model is not a transformer, or no module matches.
@@ -134,7 +152,7 @@ def apply_lora(
     if model.shape is None:
         raise ValueError(f"adapter_rank: LoRA is supported only for transformers, not {model.name}")
     targets = (target_modules,) if isinstance(target_modules, str) else target_modules
-    lora = _LoraInjector(model, rank, frozenset(targets), kernels, precision)
+    lora = _LoraInjector(model, rank, frozenset(targets), options)
     lora_model = model.map_layers(lora.adapt_layer)
     unmatched_targets = ", ".join(
         repr(name[:40]) for name in targets if name not in lora.matched_targets
@@ -162,15 +180,14 @@ class _LoraInjector:
     model: Model
     rank: int
     targets: frozenset[str]
-    kernels: str | None
-    precision: AdapterPrecision
+    options: LoraOptions
     seen_modules: dict[str, None] = field(default_factory=dict)
     matched_targets: set[str] = field(default_factory=set)
 
     @property
     def is_fused(self) -> bool:
         """Whether QKV, and gate and up, are one module each."""
-        return self.kernels == "engine"
+        return self.options.kernels == "engine"
 
     def adapt_layer(self, layer: Layer) -> Layer:
         """Return the layer with frozen weights and its adapters."""
@@ -181,6 +198,13 @@ class _LoraInjector:
             if op.name == "classifier":  # PEFT trains the new head in full
                 operators.append(op)
                 continue
+            if _SAVED_MODULES.get(op.name) in self.options.modules_to_save:
+                # The copy of a tied head has its own weight, which MTP's heads still share.
+                is_head = layer is self.model.layers[-1]
+                operators.append(
+                    replace(op, owns_weight=True) if is_head and isinstance(op, Linear) else op
+                )
+                continue
             operators.append(_freeze(op))
             if isinstance(op, Linear):
                 operators += self._linear_adapters(op, layer)
@@ -189,6 +213,8 @@ class _LoraInjector:
             elif op.name == "word embedding" and self._record_and_match_module(_EMBEDDING):
                 assert isinstance(op, Embedding)
                 operators += _build_embedding_adapter(op, self.rank)
+        if self._has_fused_layers(layer) and any(op.name == "down adapter up" for op in operators):
+            operators = list(map(_fuse_swiglu, operators))
         # Kept for memory accounting, since the frozen copies report no parameters.
         frozen_operators = tuple(
             op for op in layer.operators if op.parameters and op.name != "classifier"
@@ -196,6 +222,9 @@ class _LoraInjector:
         return replace(
             layer, operators=tuple(operators), frozen_operators=frozen_operators, tied_to=None
         )
+
+    def _has_fused_layers(self, layer: Layer) -> bool:
+        return self.options.has_fused_layers and layer.role == "block"
 
     def _record_and_match_module(self, module: str, *groups: str) -> bool:
         """Record a module's name, and return whether LoRA targets it or one of its groups."""
@@ -243,20 +272,31 @@ class _LoraInjector:
             covers_all_columns = module.out_features == linear.out_features
             name = linear.name if covers_all_columns else prefix + module.name
             base_linear = replace(linear, name=name, out_features=module.out_features)
-            if self.kernels == "unsloth" and layer.role == "block":
+            if self._has_fused_layers(layer):
                 saves_input = index == 0 and linear_kind(linear) != "down"
-                yield from _build_adapter(Linear, base_linear, self.rank, saves_input=saves_input)
-                yield from _build_adapter_adds(base_linear, _ADDMM_COST, _ADDMM_GRADIENT_COST)
-                continue
-            # A cast gives each adapter its own copy of an input that it shares.
-            is_compiled = self.kernels == "compiled"
-            saves_input = index == 0 or (self.precision != "base" and not is_compiled)
-            layer_type = _Fp32Linear if self.precision == "fp32" else Linear
-            yield from _build_adapter(layer_type, base_linear, self.rank, saves_input=saves_input)
-            costs = _OUTPUT_COST[self.precision], _INPUT_COST[self.precision]
-            yield from _build_adapter_adds(
-                base_linear, *((_COMPILED_OUTPUT_COST, None) if is_compiled else costs)
-            )
+                yield from self._fused_adapter(base_linear, saves_input=saves_input)
+            else:
+                yield from self._unfused_adapter(base_linear, is_first_reader=index == 0)
+
+    def _fused_adapter(self, base_linear: Linear, *, saves_input: bool) -> Iterator[Operator]:
+        if self.options.has_dropout and saves_input:
+            yield _build_dropout(base_linear, _FUSED_DROPOUT_COST)
+        yield from _build_adapter(Linear, base_linear, self.rank, saves_input=saves_input)
+        yield from _build_adapter_adds(base_linear, _ADDMM_COST, _ADDMM_GRADIENT_COST)
+
+    def _unfused_adapter(self, base_linear: Linear, *, is_first_reader: bool) -> Iterator[Operator]:
+        precision, is_compiled = self.options.precision, self.options.kernels == "compiled"
+        is_cast = precision != "base" and not is_compiled
+        if self.options.has_dropout:
+            yield _build_dropout(base_linear, _FP32_DROPOUT_COST if is_cast else _DROPOUT_COST)
+        # A cast or dropout gives each adapter its own copy of an input that it shares.
+        saves_input = is_first_reader or is_cast or self.options.has_dropout
+        layer_type = _Fp32Linear if precision == "fp32" else Linear
+        yield from _build_adapter(layer_type, base_linear, self.rank, saves_input=saves_input)
+        costs = _OUTPUT_COST[precision], _INPUT_COST[precision]
+        yield from _build_adapter_adds(
+            base_linear, *((_COMPILED_OUTPUT_COST, None) if is_compiled else costs)
+        )
 
 
 def freeze_layer(layer: Layer) -> Layer:
@@ -280,6 +320,22 @@ def _freeze(operator: Operator) -> Operator:
                 operator, parameters=0, activation_bytes=saved_bytes, wgrad_activation_bytes=0.0
             )
     return operator
+
+
+def _fuse_swiglu(operator: Operator) -> Operator:
+    if not isinstance(operator, Elementwise) or operator.name != "swiglu":
+        return operator
+    elements = int(operator.cast_elements)
+    return GATE["engine"].to_operator(
+        "swiglu", elements, split=operator.split, cast_elements=elements, function=operator.function
+    )
+
+
+def _build_dropout(base_linear: Linear, cost: ElementwiseCost) -> Elementwise:
+    elements = base_linear.rows_per_sample * base_linear.in_features
+    split = Split.INNER if base_linear.split is Split.ROW else Split.NONE
+    name = f"{base_linear.name} adapter dropout"
+    return cost.to_operator(name, elements, split=split, mask_bytes=elements)
 
 
 def _build_adapter(

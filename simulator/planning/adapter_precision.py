@@ -21,7 +21,10 @@ def with_adapter_precision(sections: Mapping[str, Any]) -> dict[str, Any]:
     precision = model.adapter_precision or ("autocast" if is_peft else "base")
     if training.precision in FULL_PRECISIONS:  # there is nothing to cast
         precision = "base"
-    if precision != "base":
+    # A plan has one dtype for all that it trains. PEFT does not upcast `modules_to_save`, which
+    # outweigh the adapters; fp16 scripts must do so for the loss scaler.
+    has_16_bit_copies = model.modules_to_save and training.precision != "fp16"
+    if precision != "base" and not has_16_bit_copies:
         unset_keys = {"parameter_precision", "gradient_precision"} - training.model_fields_set
         training = training.with_derived(**dict.fromkeys(unset_keys, "fp32"))
     if precision != (model.adapter_precision or "base"):

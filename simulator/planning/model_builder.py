@@ -8,11 +8,12 @@ from math import gcd
 
 from rehearsal.models import catalogue as model_catalogue
 from rehearsal.models.captured.file_format import Precision
+from rehearsal.models.fake_quantization import add_fake_quantization
 from rehearsal.models.flash_attention import FlashAttention
 from rehearsal.models.huggingface import build_from_config
 from rehearsal.models.huggingface.config import ConfigError, HfConfig
 from rehearsal.models.huggingface.vision_configs import VISION_MODEL_TYPES
-from rehearsal.models.lora import apply_lora, freeze_layer
+from rehearsal.models.lora import LoraOptions, apply_lora, freeze_layer
 from rehearsal.models.model import Layer, Model, ModelPart
 from rehearsal.models.moe import ExpertLinear
 from rehearsal.models.multi_token_prediction import add_mtp_layers
@@ -25,13 +26,22 @@ from rehearsal.simulator.planning.captured_models import build_captured_model
 from rehearsal.simulator.planning.model_source import ModelSource, resolve_model_source
 from rehearsal.simulator.planning.tables.model import ModelSection
 
-LORA_KEYS = (
+_ADAPTER_KEYS = {
+    "adapter_precision": "LoRA adapters",
+    "adapter_matrices": "LoRA targets",
+    "lora_dropout": "LoRA adapters",
+    "fused_lora": "fused LoRA layers",
+    "modules_to_save": "trained copies of frozen modules",
+}
+"""The keys that require `lora_rank`, and what each describes."""
+FINETUNING_KEYS = (
     "adapter_rank",
-    "adapter_matrices",
-    "adapter_precision",
+    *_ADAPTER_KEYS,
     "quantization",
     "double_quantization",
+    "fake_quantization",
 )
+"""The keys that a frozen copy of the base model does not have."""
 FREEZE_KEYS: dict[ModelPart, str] = {
     "encoder": "freeze_vision_encoder",
     "projector": "freeze_projector",
@@ -41,7 +51,7 @@ VISION_KEYS = ("images_per_sample", "image_pixels", *FREEZE_KEYS.values())
 _DIMENSION_KEYS = tuple(
     name
     for name in ModelSection.model_fields
-    if name not in {"name", "family", "file", "mtp_layers", *LORA_KEYS, *VISION_KEYS}
+    if name not in {"name", "family", "file", "mtp_layers", *FINETUNING_KEYS, *VISION_KEYS}
 )
 
 
@@ -70,18 +80,9 @@ def _build_model_cached(section: ModelSection, source: ModelSource, precision: P
         if model.shape and model.shape.is_classifier:
             raise ValueError("mtp_layers: a classifier predicts no tokens; remove the key")
         model = add_mtp_layers(model, section.mtp_layers)
-    if section.adapter_rank is not None:
-        model = apply_lora(
-            model,
-            section.adapter_rank,
-            section.adapter_matrices or "all",
-            kernels=section.kernels,
-            precision=section.adapter_precision or "base",
-        )
-    elif section.adapter_precision is not None:
-        raise ValueError("adapter_precision: LoRA adapters require lora_rank")
-    elif section.adapter_matrices is not None:
-        raise ValueError("adapter_matrices: LoRA targets require lora_rank")
+    model = _add_adapters(model, section)
+    if section.fake_quantization:
+        model = add_fake_quantization(model, section.fake_quantization)
     if model.vision:
         model = skip_frozen_backward(model)
     try:
@@ -138,6 +139,28 @@ def _add_vision(model: Model, section: ModelSection, num_images: int) -> Model:
     return model
 
 
+def _add_adapters(model: Model, section: ModelSection) -> Model:
+    """Apply LoRA, if the section sets a rank."""
+    if section.adapter_rank is None:
+        for key, feature in _ADAPTER_KEYS.items():
+            if getattr(section, key):
+                raise ValueError(f"{key}: {feature} require lora_rank")
+        return model
+    if section.fused_lora and section.kernels in {"engine", "xla"}:
+        raise ValueError(
+            f'fused_lora: cannot replace the layers of kernels = "{section.kernels}"; remove it, or'
+            ' use kernels = "huggingface"'
+        )
+    options = LoraOptions(
+        kernels=section.kernels,
+        precision=section.adapter_precision or "base",
+        has_dropout=bool(section.lora_dropout),
+        has_fused_layers=section.has_fused_lora,
+        modules_to_save=section.modules_to_save or (),
+    )
+    return apply_lora(model, section.adapter_rank, section.adapter_matrices or "all", options)
+
+
 def _apply_quantization(model: Model, section: ModelSection, source: ModelSource) -> Model:
     """Apply the plan's weight quantization, or else that of the checkpoint."""
     weight_format, double_quantization = section.quantization, section.double_quantization
@@ -170,6 +193,11 @@ def _apply_quantization(model: Model, section: ModelSection, source: ModelSource
         raise ValueError(
             "quantization: quantized weights cannot be trained; set lora_rank"
             " to train LoRA adapters on them"
+        )
+    if section.fake_quantization:
+        raise ValueError(
+            f"fake_quantization: the weights are already stored in {weight_format}; remove it, or"
+            ' set quantization = "none"'
         )
     return quantize_frozen_weights(
         model, weight_format, is_double_quantized=bool(double_quantization)

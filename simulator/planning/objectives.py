@@ -5,7 +5,7 @@ from __future__ import annotations
 from typing import Literal
 
 from rehearsal.simulator.planning.libraries.computed_defaults import RL_OBJECTIVES
-from rehearsal.simulator.planning.model_builder import LORA_KEYS, build_model
+from rehearsal.simulator.planning.model_builder import FINETUNING_KEYS, build_model
 from rehearsal.simulator.planning.tables.model import ModelSection
 from rehearsal.simulator.planning.tables.training import TrainingSection, is_model_path
 
@@ -72,6 +72,7 @@ def build_reference_section(model: ModelSection, training: TrainingSection) -> M
         if model.images_per_sample is not None and _has_vision_encoder(ModelSection(**values)):
             values |= model.model_dump(include={"images_per_sample", "image_pixels"})
         return ModelSection(**values)
-    if model.adapter_rank is None or reference_shares_weights(model, training):
+    is_base_model = not (model.adapter_rank or model.fake_quantization)
+    if is_base_model or reference_shares_weights(model, training):
         return model
-    return model.with_derived(**dict.fromkeys(LORA_KEYS))
+    return model.with_derived(**dict.fromkeys(FINETUNING_KEYS))

@@ -148,7 +148,7 @@ def test_json_schema_accepts_aliases_but_not_two_names_for_one_key():
         ("cluster.gpus=16", "cluster.gpus_per_node", "did you mean"),
         ("batch.tokens=4000000", "model.sequence_length", "[run]"),
         ("training.lora_rank=8", "[model]", "query_rank"),
-        ("model.lora_dropout=0.1", "allowed", "did you mean"),
+        ("model.lora_variant=1", "allowed", "did you mean"),
         ("model.rope_theta=10000", "allowed", "did you mean"),
         ("training.profile_steps=3", "allowed", "did you mean"),
         ("cluster.gpus_per_nod=8", "'gpus_per_node'", "devices_per_node'"),

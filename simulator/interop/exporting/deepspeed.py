@@ -17,6 +17,7 @@ from rehearsal.simulator.planning.libraries.families.deepspeed import (
 )
 
 SUPPORTED_KEYS = (
+    *("model.modules_to_save", "model.fake_quantization"),
     *("model.adapter_rank", "training.offload", "training.offload_parameters"),
     *("synchronization.overlap", "synchronization.bucket", "training.attention_kernel"),
     "training.offload_activations",

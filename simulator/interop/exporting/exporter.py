@@ -140,7 +140,14 @@ _COMMON_KEYS = {
     *("training.precision", "training.optimizer", "training.grouped_gemm"),
 }
 """Keys that the library's record or every writer checks."""
-_MODEL_OPTIONS = ("mtp_layers", "adapter_rank", "fused_loss", "loss_chunks")
+_MODEL_OPTIONS = (
+    "mtp_layers",
+    "adapter_rank",
+    "modules_to_save",
+    "fake_quantization",
+    "fused_loss",
+    "loss_chunks",
+)
 
 
 def export_plan(
@@ -232,6 +239,11 @@ def _model_notes(job: ExportJob) -> Iterator[str]:
     if targets := model.adapter_matrices:
         names = targets if isinstance(targets, str) else ", ".join(targets)
         yield f"LoRA target modules: {re.sub(r'[^-0-9A-Z_a-z, ]', '?', names)}."
+    if modules := model.modules_to_save:
+        yield f"LoRA modules to save: {', '.join(modules)}."
+    if operands := model.fake_quantization:
+        yield "Prepare the model for QAT in your code, with torchao's QATConfig."
+        job.assumed_values["model.fake_quantization"] = operands
     if dequantize_op := find_dequantization(job):
         suffix = " with double quantization" if dequantize_op.is_double_quantized else ""
         yield f"Load the base weights in {dequantize_op.format}{suffix} in your code."

@@ -150,6 +150,10 @@ def model_arguments(job: ExportJob) -> Iterator[str]:
         yield format_trainer_option("lora", "true")
         yield format_trainer_option("model.adapter_rank", model.adapter_rank)
         yield format_trainer_option("model.adapter_matrices", *lora_targets(job))
+        job.applied_keys.add("model.lora_dropout")
+        yield format_option("lora_dropout", model.lora_dropout or 0)  # TRL's default is 0.05
+        if model.modules_to_save:
+            yield format_option("lora_modules_to_save", *model.modules_to_save)
         if task_type := PEFT_TASK_TYPES.get(job.model.shape.task):
             yield format_trainer_option("model.task", task_type)
         yield from _quantization_arguments(job)

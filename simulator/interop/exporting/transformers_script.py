@@ -113,6 +113,8 @@ def _model_settings(job: ExportJob) -> _Settings:
         job.reject(
             "model.kernels", 'Unsloth needs a checkpoint: export to accelerate, or use "liger"'
         )
+    if plan.model.fake_quantization:
+        job.reject("model.fake_quantization", "export to accelerate, or remove the key")
     options = {"attn_implementation": trainer_arguments.attention_implementation(job)}
     if has_experts(job.model):
         # Liger replaces the experts with its Triton kernel.
@@ -157,7 +159,14 @@ def _lora_settings(job: ExportJob) -> _Settings:
         yield "task_type", trainer_arguments.PEFT_TASK_TYPES[job.model.shape.task]
     targets = trainer_arguments.lora_targets(job)
     yield "target_modules", "all-linear" if targets == ["all-linear"] else targets
+    if model.lora_dropout:
+        job.applied_keys.add("model.lora_dropout")
+        yield "lora_dropout", model.lora_dropout
+    if model.modules_to_save:
+        yield "modules_to_save", list(model.modules_to_save)
     yield "autocast_adapter_dtype", model.adapter_precision in {"autocast", "fp32"}
+    if model.modules_to_save and job.plan.param_precision != "fp32":
+        yield "upcast_modules_to_save", False
 
 
 def _quantization_settings(job: ExportJob) -> _Settings:

@@ -123,7 +123,7 @@ def _count_module_calls(plan: ResolvedPlan, layer: Layer) -> CallCounts:
     return {
         # The time per launch covers Python's modules only where they launch many small kernels.
         "fused_block": kernels not in {None, "eager", "engine", *HF_KERNELS},
-        "lora_adapter": block.adapters * (kernels != "unsloth"),
+        "lora_adapter": block.adapters * (not plan.model.has_fused_lora),
         "dtensor_sp_linear" if has_sp else "dtensor_linear": num_dtensor_linears,
         # Norms of Q and K keep RoPE and attention on DTensors too.
         "dtensor_attention": has_sp and block.has_head_norms,

@@ -9,7 +9,8 @@ from pydantic import Field
 from typing_extensions import override
 
 from rehearsal.models.catalogue import Family, Kernels
-from rehearsal.models.lora import AdapterPrecision, LoraTargetGroup, LoraTargets
+from rehearsal.models.fake_quantization import FakeQuantization
+from rehearsal.models.lora import AdapterPrecision, LoraTargetGroup, LoraTargets, SavedModule
 from rehearsal.models.quantization import WeightFormat
 from rehearsal.models.transformer_shape import AttentionKind, Task
 from rehearsal.simulator.planning.tables.section import Dimension, DimensionOrZero, Section
@@ -124,8 +125,8 @@ class ModelSection(Section):
         " PyTorch kernel per operator), `fused-norm` (eager with the fused norm of PyTorch since"
         " 2025), `huggingface`, `huggingface-autocast` (residuals, norms and softmax in fp32, as"
         " under torch.autocast), `compiled` (torch.compile), `liger` (Hugging Face with Liger's"
-        " norms, RoPE, SwiGLU and fused linear cross-entropy), `unsloth` (the same, and fused LoRA"
-        " layers), `xla` or `engine` (Transformer"
+        " norms, RoPE, SwiGLU and fused linear cross-entropy), `unsloth` (the same, and"
+        " `fused_lora`), `xla` or `engine` (Transformer"
         " Engine). CNNs: `eager`, `fused-norm` (cuDNN batch norm fused with ReLU and the residual),"
         " `fused-statistics` (the preceding convolution also computes the statistics) or"
         " `compiled`; the default is fused-norm in 16-bit precision, and eager otherwise or with"
@@ -268,6 +269,31 @@ class ModelSection(Section):
         " Default: autocast with Hugging Face, Liger or Unsloth kernels, unless DeepSpeed or FSDP"
         " casts the adapters; otherwise base.",
     )
+    lora_dropout: Annotated[float, Field(ge=0, lt=1)] | None = Field(
+        default=None,
+        description="Dropout probability of the LoRA adapters' inputs. All values above 0 cost the"
+        " same: a kernel, a mask and a copy of the input. Default: 0.",
+        examples=[0.05],
+    )
+    fused_lora: bool | None = Field(
+        default=None,
+        description="Whether the LoRA layers and their SwiGLU are fused, as with Axolotl's"
+        " `lora_mlp_kernel`, `lora_qkv_kernel` and `lora_o_kernel`. Default: only with Unsloth's"
+        " kernels and no `lora_dropout`.",
+    )
+    modules_to_save: Annotated[tuple[SavedModule, ...], Field(strict=False)] | None = Field(
+        default=None,
+        min_length=1,
+        description="Modules of which LoRA trains a full, untied copy and keeps the frozen"
+        " original, as in PEFT: `embed_tokens`, `lm_head`. The copies of a bf16 model stay in bf16,"
+        " unless `training.parameter_precision` or the library makes them fp32. Default: none.",
+        examples=[["embed_tokens", "lm_head"]],
+    )
+    fake_quantization: FakeQuantization | None = Field(
+        default=None,
+        description="Operands of the linear layers that quantization-aware training (torchao's QAT)"
+        " rounds in each forward pass. Under LoRA, only in layers with an adapter. Default: none.",
+    )
     quantization: WeightFormat | None = Field(
         default=None,
         description="Storage format of the frozen weights under LoRA: bitsandbytes' `nf4` (QLoRA),"
@@ -297,3 +323,10 @@ class ModelSection(Section):
         " VGG, ResNet and the locally connected models are reduced.",
         examples=[8],
     )
+
+    @property
+    def has_fused_lora(self) -> bool:
+        """Whether the LoRA layers are fused. With dropout, Unsloth falls back to PEFT's."""
+        if self.fused_lora is None:
+            return self.kernels == "unsloth" and not self.lora_dropout
+        return self.fused_lora
