@@ -1,6 +1,6 @@
 """The models of torchtitan by name and flavor, shared by import and export.
 
-Source: `torchtitan/models/*/__init__.py` of pytorch/torchtitan, February 2026 and, for
+Source: `torchtitan/models/*/__init__.py` of pytorch/torchtitan, February and August 2026 and, for
 Llama 2, May 2024.
 """
 
@@ -13,26 +13,39 @@ from rehearsal.models import catalogue
 from rehearsal.models.transformer_shape import TransformerShape
 
 _ModelConfig = Mapping[str, Any]
-CATALOGUE_FLAVORS: Mapping[str, tuple[str, int]] = {
-    "llama2 7b": ("llama2-7b", 32),
-    "llama2 13b": ("llama2-13b", 40),
-    "llama2 70b": ("llama2-70b", 80),
-    "llama3 8b": ("llama3-8b", 32),
-    "llama3 70b": ("llama3-70b", 80),
-    "llama3 405b": ("llama3-405b", 126),
-    "deepseek_v3 16b": ("deepseek-v2-lite", 27),
-    "deepseek_v3 236b": ("deepseek-v2", 60),
-    "deepseek_v3 671b": ("deepseek-v3", 61),
-    "qwen3 0.6b": ("qwen3-0.6b", 28),
-    "qwen3 1.7b": ("qwen3-1.7b", 28),
-    "qwen3 4b": ("qwen3-4b", 36),
-    "qwen3 8b": ("qwen3-8b", 36),
-    "qwen3 14b": ("qwen3-14b", 40),
-    "qwen3 32b": ("qwen3-32b", 64),
-    "qwen3 30b-a3b": ("qwen3-30b-a3b", 48),
-    "qwen3 235b-a22b": ("qwen3-235b-a22b", 94),
+CATALOGUE_FLAVORS: Mapping[str, str] = {
+    "llama2 7b": "llama2-7b",
+    "llama2 13b": "llama2-13b",
+    "llama2 70b": "llama2-70b",
+    "llama3 8b": "llama3-8b",
+    "llama3 70b": "llama3-70b",
+    "llama3 405b": "llama3-405b",
+    "deepseek_v3 16b": "deepseek-v2-lite",
+    "deepseek_v3 236b": "deepseek-v2",
+    "deepseek_v3 671b": "deepseek-v3",
+    "qwen3 0.6b": "qwen3-0.6b",
+    "qwen3 1.7b": "qwen3-1.7b",
+    "qwen3 4b": "qwen3-4b",
+    "qwen3 8b": "qwen3-8b",
+    "qwen3 14b": "qwen3-14b",
+    "qwen3 32b": "qwen3-32b",
+    "qwen3 30b-a3b": "qwen3-30b-a3b",
+    "qwen3 235b-a22b": "qwen3-235b-a22b",
+    "gpt_oss 20b": "gpt-oss-20b",
+    "gpt_oss 120b": "gpt-oss-120b",
 }
-"""Names in the catalogue, and their layer counts."""
+"""Names in the catalogue."""
+LATER_FLAVORS: Mapping[str, str] = {
+    "llama3 1b": "llama3.2-1b",
+    "llama3 3b": "llama3.2-3b",
+    "kimi_k2_7 moonlight-16b-a3b": "moonshotai/Moonlight-16B-A3B",
+    "kimi_k2_7 kimi-k2.5": "moonshotai/Kimi-K2.5",
+    **{
+        f"qwen3_5 {size.lower()}": f"Qwen/Qwen3.5-{size}"
+        for size in ("0.8B", "2B", "4B", "9B", "27B", "35B-A3B", "122B-A10B", "397B-A17B")
+    },
+}
+"""The models that torchtitan 0.2.2 lacks."""
 
 
 def _llama_config(
@@ -61,17 +74,43 @@ def _moe_config(
 
 
 DEBUG_MODEL = {**_llama_config(6, 256, 16, 16, 768), "vocabulary": 2048}
-DEBUG_MOE_MODEL = _moe_config(DEBUG_MODEL, 8, 2, 256, 1)
+_QWEN3_DEBUG_MODEL = {
+    "layers": 8,
+    "hidden": 256,
+    "heads": 16,
+    "kv_heads": 8,
+    "head_width": 128,
+    "feed_forward": 3072,
+    "vocabulary": 2048,
+}
+DEBUG_FLAVORS: Mapping[str, _ModelConfig] = {
+    "llama2 debugmodel": DEBUG_MODEL,
+    "llama3 debugmodel": DEBUG_MODEL,
+    "llama4 debugmodel": _moe_config(DEBUG_MODEL, 8, 2, 256, 1),
+    "qwen3 debugmodel": {"name": "qwen3-0.6b", **_QWEN3_DEBUG_MODEL},
+    "qwen3 debugmodel_moe": {"name": "qwen3-30b-a3b", **_QWEN3_DEBUG_MODEL, "experts": 64},
+    "deepseek_v3 debugmodel": {
+        "name": "deepseek-v2-lite",
+        **_moe_config(
+            {"layers": 6, "hidden": 256, "feed_forward": 1024, "vocabulary": 2048}, 8, 3, 256, 2
+        ),
+    },
+    "gpt_oss debugmodel": {
+        "name": "gpt-oss-20b",
+        "layers": 4,
+        "feed_forward": 2880,
+        "hidden": 256,
+        "vocabulary": 2048,
+        "experts": 8,
+    },
+}
 _LLAMA4 = {**_llama_config(48, 5120, 40, 8, 16384), "vocabulary": 202048}
-_GPT_OSS = {**_llama_config(24, 2880, 64, 8, 2880), "head_width": 64, "vocabulary": 201088}
 CUSTOM_FLAVORS: Mapping[str, _ModelConfig] = {
     "llama2 271m": {**_llama_config(16, 1024, 8, 8, 2816), "vocabulary": 32000},
     "llama2 1b": {**_llama_config(18, 2048, 16, 16, 5632), "vocabulary": 32000},
     "llama2 26b": {**_llama_config(80, 5120, 40, 40, 13824), "vocabulary": 32000},
     "llama4 17bx16e": _moe_config(_LLAMA4, 16, 1, 8192, 1),
     "llama4 17bx128e": _moe_config(_LLAMA4, 128, 1, 8192, 1),
-    "gpt_oss 20b": _moe_config(_GPT_OSS, 32, 4, 2880, 0),
-    "gpt_oss 120b": _moe_config({**_GPT_OSS, "layers": 36}, 128, 4, 2880, 0),
 }
 
 
@@ -83,7 +122,7 @@ def find_flavor(shape: TransformerShape) -> tuple[str, str] | None:
         if name == "llama2":  # removed before that release
             continue
         if name_and_flavor in CATALOGUE_FLAVORS:
-            flavor_shape = catalogue.create_model(CATALOGUE_FLAVORS[name_and_flavor][0]).shape
+            flavor_shape = catalogue.create_model(CATALOGUE_FLAVORS[name_and_flavor]).shape
         else:
             flavor_shape = catalogue.create_model(
                 name, {**configs[name_and_flavor], "sequence_length": 1}
@@ -91,7 +130,8 @@ def find_flavor(shape: TransformerShape) -> tuple[str, str] | None:
         if flavor_shape is not None and _architecture_dimensions(
             flavor_shape
         ) == _architecture_dimensions(shape):
-            return name, flavor if name_and_flavor in configs else flavor.upper()
+            is_lower_case = name_and_flavor in configs or name == "gpt_oss"
+            return name, flavor if is_lower_case else flavor.upper()
     return None
 
 

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import os
 import tomllib
-from collections.abc import Iterable, Iterator, Sequence
+from collections.abc import Iterable, Iterator, Mapping, Sequence
 from contextlib import suppress
 from dataclasses import dataclass
 from pathlib import Path
@@ -46,13 +46,25 @@ from rehearsal.simulator.interop.importing.launch_command import (
 )
 from rehearsal.simulator.interop.importing.megatron.command_options import CommandOptions
 from rehearsal.simulator.interop.importing.megatron.importer import read_megatron
-from rehearsal.simulator.interop.importing.megatron.swift import read_megatron_swift
+from rehearsal.simulator.interop.importing.megatron.llama_factory import (
+    is_llama_factory_on_megatron,
+    read_llama_factory_on_megatron,
+)
+from rehearsal.simulator.interop.importing.megatron.swift import (
+    is_megatron_swift,
+    read_megatron_swift,
+)
 from rehearsal.simulator.interop.importing.plan_builder import PlanBuilder
 from rehearsal.simulator.interop.importing.rl.importer import read_rl_tool, refuse_unread_rl
 from rehearsal.simulator.interop.importing.shell.expansion import abbreviate
 from rehearsal.simulator.interop.importing.slurm import read_gpu_type
-from rehearsal.simulator.interop.importing.torchtitan import read_torchtitan
-from rehearsal.simulator.interop.importing.versions import find_releases, select_library_release
+from rehearsal.simulator.interop.importing.torchtitan.importer import read_torchtitan
+from rehearsal.simulator.interop.importing.torchtitan.recipe import load_recipe, selects_recipe
+from rehearsal.simulator.interop.importing.versions import (
+    STACKED_EXPERTS_SINCE,
+    find_releases,
+    select_library_release,
+)
 from rehearsal.simulator.interop.logs.megatron import to_options
 from rehearsal.simulator.planning.libraries.registry import LIBRARIES
 from rehearsal.simulator.planning.libraries.traits import Traits
@@ -69,7 +81,6 @@ _PARALLEL_SIZE_KEYS = {
 _OPTIONAL_KEYS = {"model.adapter_matrices", "rollout.tensor", "rollout.expert"}
 _MAX_DROPPED_KEYS = 12
 
-_GROUPED_GEMM_SINCE = (5,)  # of transformers
 _PASS_FILE_HINT = "pass it with --with FILE"
 
 _FALLBACK_MODELS = ("gpt2-medium", "gpt2", "bert-base")
@@ -180,16 +191,18 @@ def _dispatch_reader(
 
     if printed.megatron or printed.torchtitan:
         return _read_pretraining_log(files, launch, builder)
-    if launch and "megatron" in launch.launchers:
-        read_megatron_swift(launch, files, builder)
+    if is_megatron_swift(files, launch):
+        read_megatron_swift(files, launch, builder)
+        return ("fine-tuning",)
+    if is_llama_factory_on_megatron(files, launch):
+        read_llama_factory_on_megatron(files, launch, builder)
         return ("fine-tuning",)
     if launch and options.mentions(*MEGATRON_MARKER_OPTIONS):
         _add_written_config(launch, files)
         read_megatron(options, launch_size(), files, builder)
         return ("deepspeed",)
-    if (torchtitan_config := files.get("torchtitan")) or options.mentions("model.flavor"):
-        content = torchtitan_config.content if torchtitan_config else {}
-        is_saved = bool(torchtitan_config and torchtitan_config.path.suffix == ".json")
+    if torchtitan_config := _find_torchtitan_config(files, launch):
+        content, is_saved = torchtitan_config
         read_torchtitan(content, options, launch_size(), builder, has_defaults=is_saved)
         return ("torchtitan",)
     kinds: tuple[FileKind, ...] = ("fine-tuning", "accelerate", "fsdp")
@@ -206,6 +219,17 @@ def _dispatch_reader(
     return ()
 
 
+def _find_torchtitan_config(
+    files: JobFiles, launch: LaunchCommand | None
+) -> tuple[Mapping[str, Any], bool] | None:
+    """Return a torchtitan job's config and whether the job saved it; None for other jobs."""
+    if config := files.get("torchtitan"):
+        return config.content, config.path.suffix == ".json"
+    if launch and (script := files.get("script")) and selects_recipe(launch):
+        return load_recipe(launch, script.path), False
+    return ({}, False) if launch and launch.options.mentions("model.flavor") else None
+
+
 def _read_expert_loop(files: JobFiles, launch: LaunchCommand | None, builder: PlanBuilder) -> None:
     """Run the experts of a Hugging Face model in a loop if the job has transformers 4."""
     traits = _get_traits(builder)
@@ -216,9 +240,9 @@ def _read_expert_loop(files: JobFiles, launch: LaunchCommand | None, builder: Pl
     if not runs_transformers or is_megatron or not builder.has_experts():
         return
     key, releases = "training.grouped_gemm", find_releases("transformers", files, launch)
-    if releases.end <= _GROUPED_GEMM_SINCE:
+    if releases.end <= STACKED_EXPERTS_SINCE:
         builder.set_default(key, "loop", "transformers 4 runs the experts one after another")
-    elif releases.first < _GROUPED_GEMM_SINCE:
+    elif releases.first < STACKED_EXPERTS_SINCE:
         reason = f"5 is assumed; for 4, whose experts are much slower, use --set {key}=loop"
         builder.warn("the job names no version of transformers", reason, key)
 
@@ -271,7 +295,7 @@ def _add_referenced_configs(launch: LaunchCommand, files: JobFiles) -> list[str]
     unreferenced_files = [
         file for file in files if file.kind not in {"script", "deepspeed", "log", "wandb"}
     ]
-    names = launch.configs
+    names = [] if selects_recipe(launch) else launch.configs
     if not names and (name := launch.environment.get("CONFIG_FILE")):
         names = [name]  # torchtitan's run_train.sh reads it
     missing_configs = []

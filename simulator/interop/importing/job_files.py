@@ -31,7 +31,7 @@ from rehearsal.simulator.interop.importing.shell.expansion import (
     display_text,
     strip_unknown,
 )
-from rehearsal.simulator.interop.importing.torchtitan_recipe import is_recipe_config
+from rehearsal.simulator.interop.importing.torchtitan.printed_config import is_recipe_config
 from rehearsal.simulator.interop.importing.tracked_settings import flatten_config
 from rehearsal.simulator.interop.importing.wandb_config import (
     is_wandb_config,
@@ -333,8 +333,8 @@ def parse_input_file(text: str, path: Path, kind: FileKind | None = None) -> Inp
         return InputFile(kind, path, text, content)
     if path.suffix == ".py" or (_PYTHON_PATTERN.search(text) and not re.search("--|<<", text)):
         hint = (
-            "import the job's log instead; torchtitan configs are Python since 2026, and it"
-            " logs them with debug.print_config"
+            "import the job's log or launch script instead; for a recipe of torchtitan, a script"
+            " with `MODULE=… CONFIG=… ./run_train.sh`"
         )
         raise file_error(path, "is a Python file, and the importer never executes code", hint)
     toml_content = _parse_toml_tables(text, path)

@@ -155,6 +155,9 @@ def parse_launch_script(
             builder.warn("the script has several training commands", reason)
     for line, reason in trace.warnings:
         builder.warn(line, reason)
+    submissions = [command for command in trace.commands if command[:1] == ["sbatch"]]
+    if len(submissions) == 1:
+        slurm = slurm.with_step(submissions[0])
     for command in trace.commands:
         if (
             command[:1] == ["srun"]

@@ -14,6 +14,8 @@ from rehearsal.simulator.interop.importing.shell.expansion import ShellVariables
 _GPU_TYPE = re.compile(
     r"(?:--gres[= ]\S*?gpu:|--gpus(?:-per-node|-per-task)?[= ]+|-G ?)[\"']?(?!\d{1,3}\b)(\w[\w.-]*)"
 )
+_COUNT_PLACEHOLDER = re.compile(r"(?i)gpu:[a-z_]{0,40}(?:gpu|num)[a-z_]{0,40}(?!\S)")
+"""A template's `--gres=gpu:NUM_GPUS`, which would otherwise mean one GPU of that type."""
 _CONSTRAINT = re.compile(r"(?<!\S)(?:--constraint[= ]+|-C ?)[\"']?([^\s\"']+)")
 _SBATCH_LINE = re.compile(r"^#SBATCH[ \t]+([^#\r\n]*)", re.MULTILINE)
 
@@ -45,9 +47,10 @@ class SlurmAllocation(NamedTuple):
         return {name: str(value) for name, value in values.items() if value}
 
     def with_step(self, command: Sequence[str]) -> SlurmAllocation:
-        """Return the resources of an `srun` command within this allocation."""
+        """Return the resources of an `srun` or `sbatch` command within this allocation."""
         srun_options = takewhile(lambda word: word[:1] == "-" or word[:1].isdigit(), command[1:])
-        srun_allocation = _parse_slurm_options(" ".join(srun_options), self.num_nodes)
+        options = command[1:] if command[0] == "sbatch" else srun_options
+        srun_allocation = _parse_slurm_options(" ".join(options), self.num_nodes)
         return SlurmAllocation(
             *(new or old for new, old in zip(srun_allocation, self, strict=True))
         )
@@ -93,7 +96,7 @@ def _parse_slurm_options(options: str, num_nodes: int) -> SlurmAllocation:
     )
     tasks_per_node = tasks_per_node or (num_tasks // num_nodes if num_nodes else 0)
     gres_pattern = r"--gres[= ]\S*?gpu(?::(?!\d{1,3}\b)[\w.-]+)?(?::(\d{1,3})\b|(?![^\s,]))"
-    gres_counts = re.findall(gres_pattern, options)
+    gres_counts = re.findall(gres_pattern, _COUNT_PLACEHOLDER.sub("", options))
     gpus_per_node = (
         (int(gres_counts[-1] or 1) if gres_counts else 0)
         or parse_int_option("gpus-per-node")

@@ -18,6 +18,7 @@ _RENAMED_OPTIONS = {
     "fp4": MEGATRON_OPTIONS["fp4_format"],
 }
 _NEGATED_OPTIONS = {
+    "bias_activation_fusion": "no-bias-activation-fusion",
     "gradient_accumulation_fusion": MEGATRON_OPTIONS["training.fused_accumulation"],
     "overlap_p2p_comm": MEGATRON_OPTIONS["parallelism.overlap_sends"],
 }

@@ -1,9 +1,9 @@
-"""Explain why an imported Megatron-LM option is ignored, and what is assumed instead."""
+"""Explain why an imported Megatron-LM option is ignored, and what is assumed instead.
+
+Source: NVIDIA/Megatron-LM @d98e8a64, `training/arguments.py` and the config classes behind it.
+"""
 
 from __future__ import annotations
-
-import re
-from collections.abc import Mapping
 
 from rehearsal.simulator.interop.importing.megatron.command_options import CommandOptions
 from rehearsal.simulator.interop.importing.plan_builder import (
@@ -12,102 +12,140 @@ from rehearsal.simulator.interop.importing.plan_builder import (
     REASON_LAUNCHER,
     REASON_NEGLIGIBLE,
     REASON_OUTSIDE_STEP,
-    REASON_UNRECOGNIZED,
     PlanBuilder,
     find_reason,
 )
+from rehearsal.simulator.interop.importing.unread_options import UnreadOptions
 
-_HARMLESS_PATTERNS: Mapping[str, str] = {
+_REASON_NO_EFFECT = "has no effect with these settings"
+_UNMODELLED_PATTERNS = {
+    "batch size ramp-up is not modelled; the full batch is used from the first step": (
+        "rampup-batch-size step-batch-size-schedule"
+    ),
+    "sliding-window attention is modelled as full attention": "window-size sliding-window",
+    "attention is modelled across whole sequences": "dataloader-inter-document-masking",
+    "the norms of queries and keys are only modelled with --set model.name=…": "qk-layernorm",
+    "custom layer specs are not modelled; the default GPT layer is assumed": "spec",
+    "the checkpoint, which may change the model or layout, is not read": (
+        "use-checkpoint-args use-mp-args-from-checkpoint-args"
+    ),
+    "all layers are modelled in the same precision": "first-last-layers-bf16",
+    "parameters are modelled as stored and gathered in 16 bits": "fp[48]-param-gather",
+    "attention, residuals and the output layer are modelled in 16 bits": (
+        "fp8-*-attention fp8-output-proj fp32-residual-connection"
+    ),
+    "offloading some layers' activations is not modelled": "cpu-offloading-num-layers",
+    "saved activations are modelled on the GPU": "checkpoint-in-cpu",
+    "shared experts are modelled without overlap, which takes longer": "moe-shared-expert-overlap",
+    "fused kernels are assumed, which need less time and memory": (
+        "no-bias-*-fusion no-rope-fusion no-masked-softmax-fusion"
+    ),
+    "registered and persistent communication buffers are not modelled": (
+        "use-nccl-ub fsdp-double-buffer fsdp-manual-registration"
+    ),
+    "the time to free and reallocate memory is not modelled": "empty-unused-memory-level",
+    "Megatron-LM's YAML configs are not read": "yaml-cfg",
+}
+_HARMLESS_PATTERNS = {
     REASON_CONVERGENCE: (
-        "lr lr-* min-lr decoupled-* weight-decay* start-weight-* end-weight-* adam-* sgd-* muon-*"
-        " clip-grad init-method-* seed loss-scale* initial-loss-* min-loss-* hysteresis override-*"
-        " use-checkpoint-* warmup moe-*-coeff moe-router-* bert-no-binary-head rotary-*"
-        " norm-epsilon layernorm-epsilon use-rope-scaling rope-* mscale* beta-* yarn-*"
-        " *-loss-coeff moe-z-loss* mtp-loss-* calculate-per-token-loss reset-* eod-mask-loss"
-        " no-weight-decay* warmup-* mup* lora-alpha skip-train-* universal-checkpoint finetune"
-        " norm-target-loss"
+        "lr lr-* min-lr decoupled-* weight-decay* start-weight-* end-weight-* adam-* sgd-*"
+        " muon-momentum muon-*nesterov muon-*scale-* muon-coefficient-type clip-grad *init-method*"
+        " seed loss-scale* initial-loss-* min-loss-* hysteresis override-*-scheduler"
+        " use-checkpoint-*-scheduler warmup warmup-* moe-*-coeff moe-z-loss* mtp-loss-*"
+        " moe-router-load-balancing-type moe-router-score-function moe-router-pre-softmax"
+        " moe-router-*-scaling-factor moe-router-bias-update-rate moe-router-enable-expert-bias"
+        " moe-token-drop-policy bert-no-binary-head rotary-* norm-epsilon layernorm-epsilon"
+        " use-rope-scaling rope-* mscale* beta-* yarn-* calculate-per-token-loss reset-*"
+        " eod-mask-loss no-weight-decay* apply-wd-* mup* lora-alpha skip-train-*"
+        " universal-checkpoint finetune norm-target-loss"
     ),
     REASON_DATA_LOADING: (
         "data-[!p]* data-parallel-random-init *data-path split vocab-file merge-file tokenizer-*"
-        " num-workers *-num-workers mock-data dataloader-* *-split-* *mmap* no-create-* tiktoken-*"
-        " mask-prob short-seq-* vocab-extra-ids fim-* train-data valid-data legacy-tokenizer"
-        " trust-remote-code train-data-* valid-data-* test-data-* dataset-* blend* per-split-*"
-        " *-idx-path num-dataset-* loss-on-targets-only reweight-*"
+        " num-workers *-num-workers mock-data dataloader-* *-weighted-split-* *mmap* no-create-*"
+        " tiktoken-* mask-prob short-seq-* vocab-extra-ids fim-* train-data valid-data"
+        " legacy-tokenizer trust-remote-code train-data-* valid-data-* test-data-* dataset-* blend*"
+        " per-split-* *-idx-path num-dataset-* loss-on-targets-only reweight-* no-data-sharding"
+        " data-path[0-9]"
     ),
     REASON_OUTSIDE_STEP: (
-        "log-* tensorboard-* wandb-* eval-* save* load* ckpt-* exit-* timing-* profile* no-load-*"
-        " no-save-* dist-ckpt-* auto-detect-* async-save check-for-* no-check-* logging-*"
-        " kill-switch-* partial-* codecarbon* use-dist-ckpt one-logger* no-log-* enable-one-logger"
-        " record-* use-pytorch-profiler non-persistent-* pretrained-checkpoint checkpoint-*"
-        " skip-casting-* straggler-* enable-ft-package calc-ft-timeouts error-injection-*"
-        " inspect-* deepscale* structured-logs* epochs fully-parallel-* verify-* ignore-unused-*"
+        "log-* tensorboard-* wandb-* eval-* save* load load-safetensors load-main-params-* ckpt-*"
+        " exit-* timing-* profile* no-load-* no-save-* dist-ckpt-* auto-detect-* async-save"
+        " check-for-* no-check-* logging-* kill-switch-* codecarbon* use-dist-ckpt *one-logger*"
+        " no-log-* record-* use-pytorch-profiler non-persistent-* pretrained-checkpoint"
+        " straggler-* enable-ft-package calc-ft-timeouts error-injection-* inspect-*"
+        " structured-logs* epochs fully-parallel-* verify-* use-persistent-ckpt-worker"
     ),
     REASON_LAUNCHER: (
-        "master-* rdzv-* node-rank max-restarts tee local-rank distributed-* jobid wait kill-on-*"
-        " ntasks* container-* mpi hostfile include exclude launcher* standalone role"
-        " use-mcore-models use-legacy-models transformer-impl no-python membind cpunodebind"
-        " physcpubind use-cpu-* lazy-mpu-* nccl-communicator-* high-priority-* deepspeed-config"
-        " no-requeue label output* enable-experimental init-model-with-* nodes gres gpus* cpus-*"
-        " cpu-bind export nv bind* allow-run-as-root mca no-container-* rm gpus module"
-        " te-rng-tracker force no-local-rank"
+        "master-* rdzv-* node-rank max-restarts tee local-rank distributed-timeout-* jobid wait"
+        " kill-on-* ntasks* container-* mpi hostfile include launcher* standalone role"
+        " use-mcore-models no-python membind cpunodebind physcpubind use-cpu-initialization"
+        " lazy-mpu-* deepspeed-config no-requeue label output output-dir output-filename"
+        " enable-experimental init-model-with-* nodes gres gpus* cpus-* cpu-bind export nv bind*"
+        " allow-run-as-root mca no-container-* rm module te-rng-tracker force no-local-rank"
     ),
     REASON_NEGLIGIBLE: (
         "position-embedding-* no-position-* use-rotary-* embed-layernorm apply-layernorm-*"
-        " apply-query-key-* qk-layernorm disable-bias-* add-qkv-bias no-bias-* no-masked-*"
-        " masked-softmax-* *-fusion attention-softmax-* manual-gc* empty-unused-* fp8-* fp4-*"
-        " no-persist-* distribute-* sync-tp-* abort-on-* openai-gelu squared-relu onnx-safe"
-        " fp32-residual-* no-rope-fusion gelu attention-backend cross-entropy-* use-nccl-ub"
-        " no-scatter-* normalization softmax-type no-async-tensor-*"
-        " no-query-key-* use-fused-* no-contiguous-* contigious-* contiguous-*"
-        " synchronize-each-layer moe-per-layer-logging align-* overlap-p2p-* use-ring-*"
+        " apply-query-key-* no-query-key-* disable-bias-* add-qkv-bias attention-softmax-*"
+        " manual-gc* fp8-amax-* fp8-margin fp8-interval no-persist-* sync-tp-* abort-on-*"
+        " openai-gelu squared-relu gelu normalization softmax-type moe-per-layer-logging"
+        " moe-router-dtype moe-router-padding-* ddp-average-in-collective ddp-pad-buckets-*"
+    ),
+    "the library's usual kernels and overlap are assumed": (
+        "bias-*-fusion masked-softmax-fusion apply-rope-fusion gradient-accumulation-fusion"
+        " cross-entropy-loss-fusion use-fused-rmsnorm use-fused-swiglu use-fused-rotary-pos-emb"
+        " align-* overlap-p2p-comm overlap-p2p-communication distributed-backend=nccl"
+        " transformer-impl=transformer_engine main-params-dtype=fp32"
+    ),
+    "has no effect without the distributed optimizer": "overlap-param-gather",
+    "has no effect without tensor parallelism": "sequence-parallel",
+    "the number of position embeddings is taken to be the sequence length": (
+        "max-position-embeddings"
+    ),
+    "has no effect without --group-query-attention": "num-query-groups",
+    "has no effect without tensor and sequence parallelism": "tp-comm-overlap",
+    _REASON_NO_EFFECT: (
+        "recompute-modules deepspeed-activation-checkpointing partition-activations fp[48]-recipe"
+        " no-overlap-p2p-communication distribute-*-activations no-gradient-accumulation-fusion"
     ),
 }
-"""Space-separated glob patterns of option names, by the reason to ignore them."""
-
-_NO_EFFECT_REASONS: Mapping[str, str] = {
-    "overlap-param-gather": "has no effect without the distributed optimizer",
-    "sequence-parallel": "has no effect without tensor parallelism",
-    "max-position-embeddings": (
-        "the number of position embeddings is taken to be the sequence length"
-    ),
-    "num-query-groups": "has no effect without --group-query-attention",
-    "tp-comm-overlap": "has no effect without tensor and sequence parallelism",
-    **dict.fromkeys(
-        (
-            "recompute-modules",
-            "deepspeed-activation-checkpointing",
-            "partition-activations",
-            "no-overlap-p2p-communication",
-        ),
-        "has no effect with these settings",
-    ),
-}
-_UNMODELLED_REASONS: Mapping[str, str] = {
-    "step-batch-size-schedule": (
-        "batch size ramp-up is not modelled; the full batch is used from the first step"
-    ),
-    **dict.fromkeys(
-        ("window-size", "sliding-window"), "sliding-window attention is modelled as full attention"
-    ),
-    "spec": "custom layer specs are not modelled; the default GPT layer is assumed",
-    "first-last-layers-bf16": "all layers are modelled in the same precision",
-    "cpu-offloading-num-layers": "offloading some layers' activations is not modelled",
-    "yaml-cfg": "Megatron-LM's YAML configs are not read",
-}
-_STRUCTURAL_OPTION = re.compile(r"moe|expert|lora|freeze|offload|glu|attention-|fsdp|zero")
-"""In a log, only switches with such names can matter; the rest are mostly defaults."""
+_UNREAD_OPTIONS = UnreadOptions(
+    _UNMODELLED_PATTERNS,
+    _HARMLESS_PATTERNS,
+    "moe|expert|lora|freeze|offload|glu|attention-|fsdp|zero",
+)
 
 
-def report_unused_option(name: str, options: CommandOptions, builder: PlanBuilder) -> None:
-    """Record a Megatron-LM option that has no plan key, with a warning if it may matter."""
-    option_text = options.describe(name)
-    reason = _NO_EFFECT_REASONS.get(name) or find_reason(name, _HARMLESS_PATTERNS)
-    if name in _UNMODELLED_REASONS and not option_text.endswith(" 0"):
-        builder.warn(option_text, _UNMODELLED_REASONS[name])
-    elif options.has_defaults:
-        if not reason and " " not in option_text and _STRUCTURAL_OPTION.search(name):
-            builder.warn(option_text, REASON_UNRECOGNIZED)
-    elif reason:
-        builder.ignore(option_text, reason)
-    else:
-        builder.warn(option_text, REASON_UNRECOGNIZED)
+def is_listed_option(name: str) -> bool:
+    """Return whether this module has a reason to ignore an option."""
+    return find_reason(name, _UNMODELLED_PATTERNS | _HARMLESS_PATTERNS) is not None
+
+
+def report_unused_options(options: CommandOptions, builder: PlanBuilder) -> None:
+    """Record the options that have no plan key, with a warning for those that may matter."""
+    for name in options.unread_names():
+        line = options.describe(name)
+        if not _has_no_effect(name, options.peek(name), builder):
+            _UNREAD_OPTIONS.report(name, line, builder, is_printed=options.has_defaults)
+        elif not options.has_defaults:
+            builder.ignore(line, _REASON_NO_EFFECT)
+
+
+def _has_no_effect(name: str, value: str, builder: PlanBuilder) -> bool:
+    """Return whether an option that matters elsewhere leaves this job as the plan describes it."""
+    match name:
+        case "moe-shared-expert-overlap":
+            shape = builder.build_shape()
+            has_dispatch = "training.moe_dispatcher" in builder.values
+            return not (
+                has_dispatch and shape and shape.experts and shape.experts.shared_ffn_hidden
+            )
+        case "moe-expert-capacity-factor" | "moe-router-topk":
+            return not builder.has_experts()
+        case "no-masked-softmax-fusion":
+            default = "flash" if "training.library" in builder.values else "materialized"
+            return bool(builder.values.get("model.attention", default) == "flash")
+        case "megatron-fsdp-grad-comm-dtype":
+            return value == builder.values.get("training.gradient_precision")
+        case "qk-layernorm":
+            return "model.kv_rank" in builder.values or builder.has_user_model
+    return False

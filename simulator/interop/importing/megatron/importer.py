@@ -6,7 +6,7 @@ from rehearsal.simulator.interop.importing.cluster_inference import ClusterSize,
 from rehearsal.simulator.interop.importing.deepspeed import apply_deepspeed_config
 from rehearsal.simulator.interop.importing.job_files import JobFiles
 from rehearsal.simulator.interop.importing.megatron.command_options import CommandOptions
-from rehearsal.simulator.interop.importing.megatron.ignored_options import report_unused_option
+from rehearsal.simulator.interop.importing.megatron.ignored_options import report_unused_options
 from rehearsal.simulator.interop.importing.megatron.kernel_options import (
     read_cuda_graphs,
     read_moe_software,
@@ -32,7 +32,12 @@ _LEGACY_OPTIONS = (
     *("data-impl", "deepspeed", "model-parallel-size", "batch-size"),
     *("scaled-upper-triang-masked-softmax-fusion", "checkpoint-num-layers"),
 )
-_KERNEL_BY_BACKEND = {"flash": "flash-2", "fused": "cudnn"}
+_KERNEL_BY_BACKEND = {
+    "flash": "flash-2",
+    "flash_2": "flash-2",
+    "flash_3": "flash-3",
+    "fused": "cudnn",
+}
 
 
 def _read_batch(options: CommandOptions, builder: PlanBuilder) -> None:
@@ -50,9 +55,6 @@ def _read_batch(options: CommandOptions, builder: PlanBuilder) -> None:
         run_length = options.get_int(option)
         if run_length and not any(name.startswith("run.") for name in builder.values):
             builder.set(f"run.{key}", run_length)
-    if options.has("rampup-batch-size"):
-        reason = "batch size ramp-up is not modelled; the full batch is used from the first step"
-        builder.warn(options.describe("rampup-batch-size"), reason)
 
 
 def _read_training(options: CommandOptions, builder: PlanBuilder) -> None:
@@ -63,8 +65,6 @@ def _read_training(options: CommandOptions, builder: PlanBuilder) -> None:
         builder.set("training.library", "megatron-lm")
     _read_precision(options, builder)
     _read_optimizer(options, builder)
-    if options.has(*MEGATRON_OPTIONS.accepted("training.offload")):
-        builder.set("training.offload", True)
     read_cuda_graphs(options, builder)
     if not is_legacy and options.has(*MEGATRON_OPTIONS.accepted("training.fused_accumulation")):
         builder.set("training.fused_accumulation", False)
@@ -94,6 +94,14 @@ def _read_optimizer(options: CommandOptions, builder: PlanBuilder) -> None:
     builder.set("training.optimizer", optimizer or "adam")
     if optimizer == "adam":
         read_precision_aware_adam(options, builder)
+    if name == "dist_muon":
+        builder.set_default("parallelism.zero", 1, "dist_muon shards its state by layer")
+    fraction = options.get_float("optimizer-offload-fraction")
+    if options.has(*MEGATRON_OPTIONS.accepted("training.offload")) and fraction != 0:
+        builder.set("training.offload", True)
+        if fraction not in {None, 1}:
+            reason = "modelled as a full offload, which needs less GPU memory and more time"
+            builder.warn(options.describe("optimizer-offload-fraction"), reason)
 
 
 def _read_precision(options: CommandOptions, builder: PlanBuilder) -> None:
@@ -173,5 +181,4 @@ def read_megatron_job(
     infer_cluster(builder, stated_size)
     read_group_sizes(options, builder)
     options.warn_about_unknown(builder)
-    for name in options.unread_names():
-        report_unused_option(name, options, builder)
+    report_unused_options(options, builder)

@@ -40,7 +40,7 @@ _VOCAB_SIZE_BY_MODEL = {
 """Vocabulary sizes by model name pattern, from the models' configs. The first match wins."""
 _MLA_DEFAULTS = {
     "model.query_rank": 0,
-    "model.kv_rank": 512,
+    "model.kv_rank": 32,
     "model.plain_width": 128,
     "model.rotary_width": 64,
     "model.value_width": 128,
@@ -209,7 +209,8 @@ def _read_experts(
         num_shared_experts = max(1, round(shared_hidden_size / ffn_hidden_size))
         builder.set("model.shared_experts", num_shared_experts, note)
     chosen_groups = options.get_int("moe-router-group-topk") or 0
-    if 0 < chosen_groups < (options.get_int("moe-router-num-groups") or 0):
+    num_groups = options.get_int("moe-router-num-groups") or 0
+    if 0 < chosen_groups < num_groups:
         builder.set("model.node_limit", chosen_groups)
     pattern = options.get_text(*MEGATRON_OPTIONS.accepted("model.dense_layers"))
     if pattern is None and default_top_k == 1:

@@ -35,6 +35,12 @@ def read_parallel_sizes(options: CommandOptions, builder: PlanBuilder) -> None:
     has_ep_and_tp = {"parallelism.expert", "parallelism.tensor"} <= builder.values.keys()
     if etp_size == 1 and has_ep_and_tp:
         builder.set("parallelism.expert_tensor", 1)
+    elif "parallelism.expert" in builder.values and etp_size not in {
+        None,
+        builder.get_int("parallelism.tensor"),
+    }:
+        line = options.describe(MEGATRON_OPTIONS["parallelism.expert_tensor"])
+        builder.warn(line, "experts are modelled as sharded over the TP ranks")
 
 
 def read_parallelism(options: CommandOptions, builder: PlanBuilder) -> None:
@@ -60,6 +66,8 @@ def read_parallelism(options: CommandOptions, builder: PlanBuilder) -> None:
     )
     if can_overlap_passes and options.has(*MEGATRON_OPTIONS.accepted("parallelism.overlap_passes")):
         builder.set("parallelism.overlap_passes", True)
+    if options.has("no-async-tensor-model-parallel-allreduce") and has_tp:
+        builder.set("parallelism.overlap_tensor", False)
     if options.has(*MEGATRON_OPTIONS.accepted("parallelism.order")):
         builder.set("parallelism.order", "tensor-pipeline-data")
 
@@ -72,9 +80,12 @@ def _read_pipeline(options: CommandOptions, builder: PlanBuilder) -> None:
         options.has(f"account-for-{component}-in-pipeline-split")
         for component in ("embedding", "loss")
     )
+    sends_whole_tensors = options.has("no-scatter-gather-tensors-in-pipeline")
     # Return only now: reading the options above keeps them from being reported as unused.
     if pp_size <= 1:
         return
+    if sends_whole_tensors:
+        builder.set("parallelism.scatter_sends", False)
     # The embedding and the loss may count as layers.
     num_effective_layers = num_layers + sum(counts_embedding_and_loss)
     if (
@@ -155,6 +166,8 @@ def _read_zero_stage(options: CommandOptions, builder: PlanBuilder) -> None:
         stage = 1
     if options.has("use-torch-fsdp2"):
         stage = 3
+        if options.has("torch-fsdp2-no-reshard-after-forward"):
+            builder.set("parallelism.reshard", False)
     elif options.has(*MEGATRON_OPTIONS.accepted("fsdp")):
         strategy = options.get_text(*MEGATRON_OPTIONS.accepted("parallelism.zero"))
         strategy_stage = to_plan_value(MEGATRON_SHARDING_BY_ZERO_STAGE, strategy or "")
@@ -198,5 +211,7 @@ def _read_recomputation(options: CommandOptions, builder: PlanBuilder) -> None:
         reason = "modelled with one activation checkpoint per layer"
         builder.warn(f"{num_blocks} layers per activation checkpoint", reason)
     distribute_options = MEGATRON_OPTIONS.accepted("parallelism.recompute_divided")
+    if options.mentions("deepspeed-activation-checkpointing"):
+        distribute_options = (*distribute_options, "partition-activations")
     if builder.get_int("parallelism.tensor") > 1 and options.has(*distribute_options):
         builder.set("parallelism.recompute_divided", True)

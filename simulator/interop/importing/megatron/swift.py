@@ -1,4 +1,7 @@
-"""Import ms-swift's `megatron sft`: a Hugging Face checkpoint with Megatron-LM's options."""
+"""Import ms-swift's `megatron sft`: a Hugging Face checkpoint with Megatron-LM's options.
+
+Source: modelscope/ms-swift @3602360a, `swift/megatron/arguments/` and `examples/ray/`.
+"""
 
 from __future__ import annotations
 
@@ -6,68 +9,93 @@ import re
 from dataclasses import replace
 from typing import Any
 
+from rehearsal.simulator.interop.importing.cluster_inference import ClusterSize
 from rehearsal.simulator.interop.importing.finetuning.ignored_settings import report_unused_setting
-from rehearsal.simulator.interop.importing.finetuning.model import (
-    read_model,
-)
+from rehearsal.simulator.interop.importing.finetuning.swift import translate_swift
+from rehearsal.simulator.interop.importing.finetuning.variants import read_variants
 from rehearsal.simulator.interop.importing.job_files import JobFiles
 from rehearsal.simulator.interop.importing.launch_command import LaunchCommand, infer_launch_size
-from rehearsal.simulator.interop.importing.megatron.fields import (
-    to_megatron_options,
+from rehearsal.simulator.interop.importing.megatron.finetuning import (
+    merge_values,
+    read_checkpoint_model,
+    split_values,
 )
 from rehearsal.simulator.interop.importing.megatron.importer import read_megatron_job
-from rehearsal.simulator.interop.importing.megatron.parallelism import read_parallel_sizes
 from rehearsal.simulator.interop.importing.objective import read_objective
 from rehearsal.simulator.interop.importing.plan_builder import PlanBuilder
 from rehearsal.simulator.interop.importing.rl.grpo_trainer import (
-    list_grpo_options,
     read_grpo_objective,
     read_grpo_rollout,
 )
 from rehearsal.simulator.interop.importing.rl.tool_options import ToolOptions
-from rehearsal.simulator.interop.importing.tracked_settings import TrackedSettings
+from rehearsal.simulator.interop.importing.tracked_settings import flatten_config
+from rehearsal.simulator.interop.importing.value_parsing import parse_bool, parse_int
 from rehearsal.simulator.planning.libraries.tools.swift import MEGATRON_DEFAULTS, SWIFT
 
-_SWIFT_OPTION = re.compile(
-    r"model.*|.*dataset.*|(max_)?length|pa(cking|dding_free)|lora_.*|target_.*|(train|tuner)_type"
-    r"|freeze_.*|modules_to_save|.*epochs|system|template|use_hf|loss_scale|load_from_cache_file"
-    r"|merge_lora|report_to|truncation_strategy|lazy_tokenize|streaming|rlhf_type"
-)
-"""The options that `swift sft` has too. The others are Megatron-LM's."""
+_ADAPTER_OPTIONS = ("adapters", "ref_adapters", "mcore_adapter", "mcore_ref_adapter")
+_CONFIG_MARKERS = {"model", "dataset", "micro_batch_size", "global_batch_size"}
 
 
-def read_megatron_swift(launch: LaunchCommand, files: JobFiles, builder: PlanBuilder) -> None:
-    """Fill in a plan from a `megatron sft`, `megatron pt` or `megatron rlhf` command."""
-    stated_size = infer_launch_size(launch, builder)
+def is_megatron_swift(files: JobFiles, launch: LaunchCommand | None) -> bool:
+    """Return whether a job has the `megatron` launcher, or is a config for it."""
+    if launch:
+        return "megatron" in launch.launchers
     config = files.get("fine-tuning")
-    values: dict[str, Any] = {
-        **MEGATRON_DEFAULTS,
-        **(config.content if config else {}),
-        **launch.options.consume_unread(),
-    }
-    # A converted checkpoint is named after its model.
-    values.setdefault("model", values.pop("mcore_model", None) or values.get("load"))
-    is_fp16 = str(values.pop("torch_dtype", "")) == "float16" or _is_on(values.get("fp16"))
-    values["fp16" if is_fp16 else "bf16"] = True
+    return config is not None and config.content.keys() >= _CONFIG_MARKERS
+
+
+def read_megatron_swift(
+    files: JobFiles, launch: LaunchCommand | None, builder: PlanBuilder
+) -> None:
+    """Fill in a plan from a `megatron sft`, `megatron pt` or `megatron rlhf` job."""
+    stated_size = infer_launch_size(launch, builder) if launch else ClusterSize()
+    values = {**MEGATRON_DEFAULTS, **merge_values(files, launch)}
     is_grpo = values.get("rlhf_type") == builder.values.get("training.objective", "grpo") == "grpo"
-    grpo_names = list_grpo_options(SWIFT) if is_grpo else ()
-    names = [name for name in values if _SWIFT_OPTION.fullmatch(name) or name in grpo_names]
-    settings = TrackedSettings({name: values.pop(name) for name in names})
-    options, grpo = to_megatron_options(values), ToolOptions(settings, SWIFT, builder)
+    if isinstance(values.get("train"), dict):
+        stated_size = _read_ray_groups(values, builder, is_grpo=is_grpo)
+    _derive_options(values)
+    variables = values.pop("ENV") if isinstance(values.get("ENV"), dict) else {}
+    translate_swift(values, {**variables, **(launch.environment if launch else {})})
+    settings, options = split_values(values)
+    grpo = ToolOptions(settings, SWIFT, builder)
     if is_grpo:
         settings.values.setdefault(SWIFT.option_names["vllm"], True)
         read_grpo_objective(grpo)
-    read_parallel_sizes(options, builder)
-    read_model(settings, replace(SWIFT.finetuning, has_lora=False), files, builder)
-    read_objective(settings, SWIFT.finetuning, launch, files, builder)
-    builder.may_resize = False
+    defaults = replace(SWIFT.finetuning, has_lora=any(map(values.get, _ADAPTER_OPTIONS)))
+    read_checkpoint_model(settings, options, defaults, files, builder)
+    read_objective(settings, defaults, launch, files, builder)
     read_megatron_job(options, stated_size, files, builder)
+    read_variants(settings, launch, builder)
     if is_grpo:
         read_grpo_rollout(grpo, launch, has_global_batch=True)
     builder.set("training.tool", SWIFT.name)
     settings.report_unused(builder, report_unused_setting)
-    launch.options.warn_about_unknown(builder)
+    if launch:
+        launch.options.warn_about_unknown(builder)
 
 
-def _is_on(value: object) -> bool:
-    return str(value).lower() == "true"
+def _derive_options(values: dict[str, Any]) -> None:
+    """Set the options that ms-swift derives from others."""
+    # A converted checkpoint is named after its model.
+    values.setdefault("model", values.pop("mcore_model", None) or values.get("load"))
+    dtype = values.pop("torch_dtype", None)
+    if dtype != "float32":
+        values["fp16" if dtype == "float16" or parse_bool(values.get("fp16")) else "bf16"] = True
+    if values.get("optimizer") == "muon":
+        values["use_distributed_optimizer"] = False
+
+
+def _read_ray_groups(values: dict[str, Any], builder: PlanBuilder, *, is_grpo: bool) -> ClusterSize:
+    """Move the options of a Ray job's worker groups to the top level; return the trainer's size."""
+    values.pop("use_ray", None)
+    values |= flatten_config(values.pop("train"))
+    size = ClusterSize.from_gpu_count(max(0, parse_int(values.pop("gpus", 0)) or 0))
+    if is_grpo and isinstance(values.get("rollout"), dict):
+        values |= flatten_config(values.pop("rollout"))
+        values["vllm_mode"] = "colocate"  # the mode in which the job has the engine's options
+        num_gpus = parse_int(values.pop("gpus", None))
+        if not re.search(
+            r"train[^]]*rollout|rollout[^]]*train", str(values.pop("colocate_groups", ""))
+        ):
+            builder.set("rollout.gpus", num_gpus)
+    return size

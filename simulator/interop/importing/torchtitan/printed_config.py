@@ -1,4 +1,4 @@
-"""Translate the config that torchtitan 0.4 prints to the TOML keys of earlier versions.
+"""Import the model, checkpointing and loss from the config that torchtitan 0.4 prints.
 
 Source: torchtitan 0.4.0, `Trainer.Config.to_dict`, which gives values but no class names.
 """
@@ -11,10 +11,9 @@ from typing import Any
 from rehearsal.models.hf_model_ids import catalogue_shapes
 from rehearsal.simulator.interop.importing.plan_builder import PlanBuilder
 from rehearsal.simulator.interop.importing.tracked_settings import flatten_config
-from rehearsal.simulator.interop.importing.value_parsing import parse_bool, parse_int
+from rehearsal.simulator.interop.importing.value_parsing import parse_int
 from rehearsal.simulator.planning.libraries.families.torchtitan import (
     TORCHTITAN_0_4_OPTIONS,
-    TORCHTITAN_OPTIONS,
 )
 
 _DENSE_KEYS = {
@@ -31,46 +30,18 @@ def is_recipe_config(config: Mapping[str, Any]) -> bool:
     return TORCHTITAN_0_4_OPTIONS["micro_batch_tokens"] in dict(flatten_config(config))
 
 
-def read_recipe_config(config: Mapping[str, Any], builder: PlanBuilder) -> dict[str, Any]:
-    """Set the plan keys that only recipes have; return the other settings by dotted key."""
-    values = {key: value for key, value in flatten_config(config) if value is not None}
+def read_printed_config(values: Mapping[str, Any], builder: PlanBuilder) -> None:
+    """Set the plan keys that version 0.4 states differently, given its values by dotted key."""
     builder.set("training.library", "torchtitan-0.4")
     _read_model(values, builder)
-    length = max(1, parse_int(values.get(TORCHTITAN_0_4_OPTIONS["model.sequence_length"])) or 1)
-    micro_tokens, step_tokens = (
-        parse_int(values.get(TORCHTITAN_0_4_OPTIONS[label])) or 0
-        for label in ("micro_batch_tokens", "step_tokens")
-    )
-    if micro_tokens % length:
-        builder.warn(f"micro-batches of {micro_tokens} tokens", "rounded to whole sequences")
-    micro_batch_size = max(1, micro_tokens // length)
-    has_pipeline = (parse_int(values.get(TORCHTITAN_OPTIONS["parallelism.pipeline"])) or 1) > 1
-    num_microbatches = parse_int(values.get(TORCHTITAN_0_4_OPTIONS["num_microbatches"])) or 1
     saved_regions = values.get("activation_remat.save_regions")
     if saved_regions is None:
         builder.set("parallelism.recompute", "none")
     else:
         builder.set("parallelism.recompute", "elementwise" if saved_regions else "full")
     builder.set("model.loss_chunks", parse_int(values.get("loss.num_chunks")) or 1)
-    if parse_bool(values.get(TORCHTITAN_0_4_OPTIONS["training.cuda_graph=false"])):
-        builder.set("training.cuda_graph", False)
-    if parse_bool(values.get(TORCHTITAN_0_4_OPTIONS["parallelism.sequence"])) is False:
-        builder.set("parallelism.sequence", False)
     reason = "FP8, LoRA and the optimizer's type would not show"
     builder.warn("torchtitan 0.4 prints no class names", reason)
-    return {key: value for key, value in values.items() if not key.startswith("model.")} | {
-        TORCHTITAN_OPTIONS["model.sequence_length"]: length,
-        TORCHTITAN_OPTIONS["local_batch_size"]: micro_batch_size
-        * (num_microbatches if has_pipeline else 1),
-        TORCHTITAN_OPTIONS["batch.global"]: step_tokens // length,
-        TORCHTITAN_OPTIONS["batch.micro"]: micro_batch_size,
-    }
-
-
-def count_layers(config: Mapping[str, Any]) -> int:
-    """Return the number of layers of a recipe's model."""
-    layers = dict(flatten_config(config)).get("model.layers")
-    return len(layers) if isinstance(layers, list) else 0
 
 
 def _read_model(values: Mapping[str, Any], builder: PlanBuilder) -> None:

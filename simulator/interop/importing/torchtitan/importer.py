@@ -1,13 +1,12 @@
-"""Import a torchtitan config: TOML, as used until February 2026, or one that a job printed."""
+"""Import a torchtitan config: TOML, a Python recipe, or one that a job printed."""
 
 from __future__ import annotations
 
 import re
 from collections.abc import Mapping
-from math import ceil
+from math import ceil, lcm
 from typing import Any
 
-from rehearsal.models import catalogue
 from rehearsal.models.hf_model_ids import guess_catalogue_name
 from rehearsal.simulator.interop.importing.cluster_inference import (
     DEFAULT_GPUS_PER_NODE,
@@ -16,154 +15,60 @@ from rehearsal.simulator.interop.importing.cluster_inference import (
 )
 from rehearsal.simulator.interop.importing.megatron.command_options import CommandOptions
 from rehearsal.simulator.interop.importing.plan_builder import (
-    REASON_CONVERGENCE,
-    REASON_DATA_LOADING,
     REASON_DENSE_LAYERS_FIRST,
-    REASON_LAUNCHER,
-    REASON_OUTSIDE_STEP,
     REASON_UNRECOGNIZED,
     PlanBuilder,
 )
 from rehearsal.simulator.interop.importing.shell.expansion import abbreviate
 from rehearsal.simulator.interop.importing.stage_partition import partition_blocks
-from rehearsal.simulator.interop.importing.torchtitan_recipe import (
-    count_layers,
-    is_recipe_config,
-    read_recipe_config,
-)
-from rehearsal.simulator.interop.importing.tracked_settings import flatten_config
-from rehearsal.simulator.interop.importing.value_parsing import parse_bool, parse_int
+from rehearsal.simulator.interop.importing.torchtitan.printed_config import read_printed_config
+from rehearsal.simulator.interop.importing.torchtitan.recipe import read_recipe
+from rehearsal.simulator.interop.importing.torchtitan.recipe_source import CALLEE
+from rehearsal.simulator.interop.importing.torchtitan.settings import TorchtitanSettings
+from rehearsal.simulator.interop.importing.value_parsing import parse_int
 from rehearsal.simulator.interop.torchtitan_models import (
     CATALOGUE_FLAVORS,
     CUSTOM_FLAVORS,
-    DEBUG_MODEL,
-    DEBUG_MOE_MODEL,
+    DEBUG_FLAVORS,
+    LATER_FLAVORS,
 )
 from rehearsal.simulator.planning.libraries.families.pytorch import TORCH_CP_METHODS
 from rehearsal.simulator.planning.libraries.families.torchtitan import (
+    TORCHTITAN_0_4_OPTIONS,
     TORCHTITAN_OPTIONS,
     TORCHTITAN_SCHEDULES,
 )
 from rehearsal.simulator.planning.libraries.option_names import to_plan_value
-from rehearsal.simulator.planning.text.toml_writer import toml_value
 from rehearsal.topologies.moe_software import DEEPEP_DISPATCHERS
 
 _GPU_COUNT_PATTERN = re.compile(r"\b(\d{1,6})\s*x?\s*(?:[A-Z]{1,2}\d{3}\w*\s+)?GPUs?\b")
 _DEFAULT_VIRTUAL_STAGES = 2  # per rank, in the interleaved schedule
-_IGNORED_REASONS: Mapping[str, str] = {
-    **dict.fromkeys(
-        (
-            *("optimizer", "lr_scheduler", "training.max_norm", "training.warmup_steps"),
-            *("training.seed", "training.deterministic", "debug"),
-        ),
-        REASON_CONVERGENCE,
-    ),
-    **dict.fromkeys(
-        (
-            *("job", "profiling", "metrics", "checkpoint", "validation", "comm"),
-            *("experimental.custom_import", "fault_tolerance", "memory_estimation"),
-            *("training.gc_freq", "model.print_after_conversion"),
-        ),
-        REASON_OUTSIDE_STEP,
-    ),
-    **dict.fromkeys(
-        (
-            *("training.dataset", "training.dataset_path", "training.dataloader"),
-            *("model.tokenizer_path", "model.hf_assets_path", "training.data"),
-        ),
-        REASON_DATA_LOADING,
-    ),
-    **dict.fromkeys(("float8", "quantize", "mx"), "details of the FP8 recipe are not modelled"),
-    "model.norm_type": "the library's default normalization kernel is assumed",
-    "compile": "the default torch.compile settings are assumed",
-    "activation_checkpoint": (
-        "the default options of selective activation checkpointing are assumed"
-    ),
-    **dict.fromkeys(
-        (
-            *("rdzv_backend", "rdzv_endpoint", "rdzv_id", "local_ranks_filter", "role"),
-            *("tee", "node_rank", "master_addr", "master_port", "standalone"),
-        ),
-        REASON_LAUNCHER,
-    ),
-}
-_STRUCTURAL_SWITCH = re.compile(
-    r"disable_loss_parallel|in_backward|^fault_tolerance\.enable$|defer"
-)
-_PRECISION_BY_CONVERTER = {"float8": "fp8", "mx": "mxfp8"}
-
-_DEBUG_MODEL_BY_FAMILY = {
-    **dict.fromkeys(("llama2", "llama3", "qwen3"), DEBUG_MODEL),
-    **dict.fromkeys(("deepseek_v3", "llama4", "gpt_oss"), DEBUG_MOE_MODEL),
-}
+_PRECISION_BY_CONVERTER = {"float8": "fp8", "mx": "mxfp8", "mxfp8": "mxfp8", "nvfp4": "nvfp4"}
 
 
-def _read_model_flavor(name: str, flavor: str, builder: PlanBuilder) -> int:
-    """Fill in `[model]` from a model name and flavor; return its number of layers."""
-    family = name.lower().partition("_ft")[0]
-    name_and_flavor = f"{family} {flavor.lower()}"
-    name_and_flavor = (
-        name_and_flavor.removesuffix("_irope").removesuffix("_flex").removesuffix("_varlen")
-    )
+def _read_model_flavor(settings: TorchtitanSettings, builder: PlanBuilder) -> None:
+    """Fill in `[model]` from a model name and flavor."""
+    name = settings.get_by_path("model.name", "llama3")
+    flavor = settings.get_by_path("model.flavor", "debugmodel")
+    key = f"{name.partition('_ft')[0]} {flavor}".lower()
+    key = re.sub("_(irope|(flex|varlen)(_attn)?|non_fused_qkv)$", "", key)
     if builder.has_user_model:
-        return builder.get_int("model.layers", 0)
-    if name_and_flavor in CATALOGUE_FLAVORS:
-        model_name, num_layers = CATALOGUE_FLAVORS[name_and_flavor]
-        builder.set("model.name", model_name)
-        return num_layers
+        return
     setting_text = f'model.name = "{abbreviate(name)}", flavor = "{abbreviate(flavor)}"'
-    shape = CUSTOM_FLAVORS.get(name_and_flavor)
-    if shape is None and flavor.startswith("debugmodel") and family in _DEBUG_MODEL_BY_FAMILY:
-        shape = DEBUG_MOE_MODEL if "moe" in flavor else _DEBUG_MODEL_BY_FAMILY[family]
-        builder.warn(setting_text, "debug models change between releases; check the dimensions")
-    is_size_flavor = shape is None and flavor[:1].isdigit()
-    if is_size_flavor and (similar_name := guess_catalogue_name(name_and_flavor.replace(" ", "-"))):
+    if model_name := CATALOGUE_FLAVORS.get(key) or LATER_FLAVORS.get(key):
+        builder.set("model.name", model_name)
+    elif shape := CUSTOM_FLAVORS.get(key) or DEBUG_FLAVORS.get(key):
+        for dimension, value in shape.items():
+            builder.set(f"model.{dimension}", value)
+        if key in DEBUG_FLAVORS and not settings.counts_tokens:
+            builder.warn(setting_text, "debug models change between releases; check the dimensions")
+        if key == "llama4 17bx128e":
+            builder.set("model.dense_layers", shape["layers"] // 2)
+            builder.warn(setting_text, REASON_DENSE_LAYERS_FIRST)
+    elif flavor[:1].isdigit() and (similar_name := guess_catalogue_name(key.replace(" ", "-"))):
         builder.guess("model.name", similar_name, f"torchtitan itself has no {setting_text}")
-        return catalogue.describe_model(similar_name).layers
-    if shape is None:
+    else:
         builder.report_unknown_model(f"{setting_text} is not a known architecture")
-        return 0
-    for dimension, value in shape.items():
-        builder.set(f"model.{dimension}", value)
-    if name_and_flavor == "llama4 17bx128e":
-        builder.set("model.dense_layers", shape["layers"] // 2)
-        builder.warn(setting_text, REASON_DENSE_LAYERS_FIRST)
-    return int(shape["layers"])
-
-
-class _TorchtitanSettings:
-    """A torchtitan config's values by dotted key, with a record of those that were read."""
-
-    def __init__(self, config: Mapping[str, Any]) -> None:
-        self.values = {key: value for key, value in flatten_config(config) if value is not None}
-        self.used: set[str] = set()
-        self.unreadable: dict[str, Any] = {}  # maps a key to the default that was used
-
-    def get_by_name(self, name: str, default: Any) -> Any:
-        """Return a torchtitan option from whichever config section holds it, or `default`."""
-        for section_name in ("parallelism", "training", "experimental"):
-            key = f"{section_name}.{name}"
-            if key in self.values:
-                return self.get_by_path(key, default)
-        return default
-
-    def get_option(self, key: str, default: Any) -> Any:
-        """Return the option that `TORCHTITAN_OPTIONS` lists under a key, or `default`."""
-        return self.get_by_name(TORCHTITAN_OPTIONS[key].partition(".")[2], default)
-
-    def get_by_path(self, key: str, default: Any) -> Any:
-        """Return the value of a dotted key as the type of `default`, or `default`."""
-        self.used.add(key)
-        value = self.values.get(key, default)
-        # Command-line values are strings. `bool` is a subclass of `int`, so it is handled here.
-        if isinstance(default, int):
-            value = parse_bool(value) if isinstance(default, bool) else parse_int(value)
-        elif isinstance(default, list) and isinstance(value, str):
-            value = value.split(",")
-        if isinstance(value, type(default)):
-            return value
-        self.unreadable[key] = default
-        return default
 
 
 def read_torchtitan(
@@ -179,42 +84,67 @@ def read_torchtitan(
     Args:
         has_defaults: Whether the job wrote the config, which then lists every default.
     """
-    is_recipe = is_recipe_config(tables)
-    settings = _TorchtitanSettings(read_recipe_config(tables, builder) if is_recipe else tables)
-    for name, value in options.consume_unread().items():
-        is_negated = ".no_" in name and value is True
-        key = name.replace(".no_", ".") if is_negated else name
-        settings.values[key] = False if is_negated else value
+    settings = TorchtitanSettings(tables)
+    _apply_overrides(options, settings)
     builder.title = settings.get_by_path("job.description", "")[:200]
-    name = settings.get_by_path("model.name", "llama3")
-    flavor = settings.get_by_path("model.flavor", "debugmodel")
-    num_layers = count_layers(tables) if is_recipe else _read_model_flavor(name, flavor, builder)
+    if has_defaults and settings.counts_tokens:
+        read_printed_config(settings.values, builder)
+    else:
+        if CALLEE in tables:
+            read_recipe(settings, builder)
+        _read_model_flavor(settings, builder)
+        _read_recomputation(settings, builder)
+    if settings.counts_tokens:
+        _convert_token_counts(settings, builder)
     builder.set("model.sequence_length", settings.get_option("model.sequence_length", 2048))
+    _read_images(settings, builder)
     _read_library(settings, builder)
     _read_parallel_degrees(settings, builder)
-    _read_schedule(settings, builder, num_layers)
-    if not is_recipe:
-        _read_recomputation(settings, builder)
+    _read_schedule(settings, builder, builder.count_layers())
     _read_batch(settings, builder, stated_size)
     _read_token_dispatch(settings, builder)
     num_steps = settings.get_option("run.steps", 0)
     builder.set("run.steps", num_steps if num_steps > 0 else None)
-    for key, value in settings.values.items():
-        if key in settings.unreadable:
-            default = toml_value(settings.unreadable[key])
-            reason = f"wrong type; the default {default} is used"
-            builder.warn(f"{key} = {abbreviate(value)}", reason)
-        elif has_defaults:
-            if key not in settings.used and value is True and _STRUCTURAL_SWITCH.search(key):
-                builder.warn(f"{key} = true", REASON_UNRECOGNIZED)
-        elif key not in settings.used:
-            reason = _ignored_reason(key)
-            needs_warning = reason == REASON_UNRECOGNIZED and value not in (False, [], "")
-            record_setting = builder.warn if needs_warning else builder.ignore
-            record_setting(f"{key} = {abbreviate(value)}", reason)
+    settings.report_unused(builder, is_printed=has_defaults)
 
 
-def _read_library(settings: _TorchtitanSettings, builder: PlanBuilder) -> None:
+def _read_images(settings: TorchtitanSettings, builder: PlanBuilder) -> None:
+    is_multimodal = "MultiModal" in settings.get_by_path(f"tokenizer.{CALLEE}", "")
+    if is_multimodal and (shape := builder.build_shape()) and shape.vision:
+        builder.guess("model.images_per_sample", 1, "the data set decides it; 0 means text alone")
+
+
+def _apply_overrides(options: CommandOptions, settings: TorchtitanSettings) -> None:
+    for name, stated in options.consume_unread().items():
+        # A subcommand, which `load_recipe` reads, looks like a value of the option before it.
+        words = stated if isinstance(stated, list) else [stated]
+        words = [word for word in words if "checkpoint:" not in str(word)] or [True]
+        if ".no_" in name and words == [True]:
+            settings.values[name.replace(".no_", ".")] = False
+        else:
+            settings.values[name] = words if len(words) > 1 else words[0]
+
+
+def _convert_token_counts(settings: TorchtitanSettings, builder: PlanBuilder) -> None:
+    """Restate batch sizes in tokens as the options of earlier versions, which count sequences."""
+    names = TORCHTITAN_0_4_OPTIONS
+    length = max(1, settings.get_by_path(names["model.sequence_length"], 2048))
+    micro_tokens = settings.get_by_path(names["micro_batch_tokens"], 16384)
+    if micro_tokens % length:
+        builder.warn(f"micro-batches of {micro_tokens} tokens", "rounded to whole sequences")
+    micro_batch_size = max(1, micro_tokens // length)
+    num_microbatches = settings.get_by_path(names["num_microbatches"], 1)
+    has_pipeline = settings.get_option("parallelism.pipeline", 1) > 1
+    for label, value in {
+        "model.sequence_length": length,
+        "local_batch_size": micro_batch_size * (num_microbatches if has_pipeline else 1),
+        "batch.global": settings.get_by_path(names["step_tokens"], -1) // length,
+        "batch.micro": micro_batch_size,
+    }.items():
+        settings.values[TORCHTITAN_OPTIONS[label]] = value
+
+
+def _read_library(settings: TorchtitanSettings, builder: PlanBuilder) -> None:
     compiled_components = settings.get_by_path(
         TORCHTITAN_OPTIONS["compiled_components"], ["model", "loss"]
     )
@@ -224,22 +154,40 @@ def _read_library(settings: _TorchtitanSettings, builder: PlanBuilder) -> None:
     builder.set_default(
         "training.library", "torchtitan-compiled" if is_compiled else "torchtitan", ""
     )
+    if is_compiled and settings.counts_tokens:  # this version has no record of a compiled variant
+        builder.set("model.kernels", "compiled")
+        builder.set_default("parallelism.recompute", "compiled-operators", "")
     if is_compiled and "loss" not in compiled_components:
         builder.set("model.fused_loss", False)
     elif is_enabled and not is_compiled and "loss" in compiled_components:
         builder.set("model.fused_loss", True)
+    if settings.get_by_path(TORCHTITAN_0_4_OPTIONS["training.cuda_graph=false"], default=False):
+        builder.set("training.cuda_graph", False)
     _read_precision(settings, builder)
+    _read_optimizer(settings, builder)
+
+
+def _read_optimizer(settings: TorchtitanSettings, builder: PlanBuilder) -> None:
+    implementation = settings.get_by_path("optimizer.implementation", "fused")
     optimizer = settings.get_by_path("optimizer.name", "AdamW")
-    if optimizer.lower() not in {"adam", "adamw"}:
+    if optimizer.endswith("Muon"):
+        builder.set("training.optimizer", "muon")
+    elif optimizer.lower() not in {"adam", "adamw"}:
         reason = "unsupported optimizer, modelled as Adam"
         builder.warn(f"optimizer.name = {abbreviate(optimizer)}", reason)
-    elif settings.get_by_path("optimizer.implementation", "fused") == "fused_opt_states_bf16":
+    elif implementation == "fused_opt_states_bf16":
         builder.set("training.optimizer", "adam-bf16")
+    elif implementation == "foreach" or not settings.get_by_path("optimizer.fused", default=True):
+        builder.set("training.foreach", True)
+    elif implementation != "fused":
+        builder.warn(
+            f"optimizer.implementation = {abbreviate(implementation)}", "modelled as fused"
+        )
     if settings.get_option("training.offload", default=False):
         builder.set("training.offload_parameters", True)
 
 
-def _read_precision(settings: _TorchtitanSettings, builder: PlanBuilder) -> None:
+def _read_precision(settings: TorchtitanSettings, builder: PlanBuilder) -> None:
     converters = [str(name) for name in settings.get_by_path(TORCHTITAN_OPTIONS["converters"], [])]
     if settings.get_by_path("float8.enable_float8_linear", default=False):
         converters.append("float8")
@@ -250,9 +198,11 @@ def _read_precision(settings: _TorchtitanSettings, builder: PlanBuilder) -> None
             quantized_gemm_kinds.add("experts" if "grouped_mm" in name else "dense")
         else:
             builder.warn(f"model.converters: {abbreviate(name)}", REASON_UNRECOGNIZED)
-    if quantized_gemm_kinds == {"experts"}:
+    if not quantized_gemm_kinds:  # these sections only configure the converters
+        settings.used.update(filter(re.compile(r"(quantize|float8|mx)\.").match, settings.values))
+    elif quantized_gemm_kinds == {"experts"}:
         builder.set("training.quantized", "experts")
-    elif quantized_gemm_kinds == {"dense"} and _has_experts(builder):
+    elif quantized_gemm_kinds == {"dense"} and builder.has_experts():
         builder.set("training.quantized", "dense")
     if (
         settings.get_option("training.precision", "bfloat16") == "float32"
@@ -266,13 +216,7 @@ def _read_precision(settings: _TorchtitanSettings, builder: PlanBuilder) -> None
         builder.set("training.parameter_precision", "bf16")
 
 
-def _has_experts(builder: PlanBuilder) -> bool:
-    name = str(builder.values.get("model.name"))
-    shape = catalogue.create_model(name).shape if catalogue.is_builtin_model(name) else None
-    return "model.experts" in builder.values or bool(shape and shape.experts)
-
-
-def _read_parallel_degrees(settings: _TorchtitanSettings, builder: PlanBuilder) -> None:
+def _read_parallel_degrees(settings: TorchtitanSettings, builder: PlanBuilder) -> None:
     for dimension in ("tensor", "pipeline", "context", "expert"):
         builder.set_parallel_size(dimension, settings.get_option(f"parallelism.{dimension}", 1))
     has_ep_and_tp = {"parallelism.expert", "parallelism.tensor"} <= builder.values.keys()
@@ -281,6 +225,10 @@ def _read_parallel_degrees(settings: _TorchtitanSettings, builder: PlanBuilder) 
     has_async_tp = settings.get_option("parallelism.async_tensor", default=False)
     if has_async_tp and builder.get_int("parallelism.tensor") > 1:
         builder.set("parallelism.async_tensor", True)
+    if not settings.get_by_path(TORCHTITAN_0_4_OPTIONS["parallelism.sequence"], default=True):
+        builder.set("parallelism.sequence", False)
+    if settings.get_by_name("disable_loss_parallel", default=False):
+        builder.set("training.loss_parallel", False)
     if settings.get_option("parallelism.reshard", "default") == "never":
         builder.set("parallelism.reshard", False)
     rotation = settings.get_option("parallelism.context_method", "allgather")
@@ -292,7 +240,7 @@ def _read_parallel_degrees(settings: _TorchtitanSettings, builder: PlanBuilder) 
         builder.set("parallelism.context_balanced", False)
 
 
-def _read_token_dispatch(settings: _TorchtitanSettings, builder: PlanBuilder) -> None:
+def _read_token_dispatch(settings: TorchtitanSettings, builder: PlanBuilder) -> None:
     """Read whether DeepEP dispatches the tokens, and whether balance is forced."""
     backend = settings.get_option("parallelism.expert_neighbours", "standard")
     has_ep = builder.get_int("parallelism.expert") > 1
@@ -305,7 +253,7 @@ def _read_token_dispatch(settings: _TorchtitanSettings, builder: PlanBuilder) ->
         builder.set("training.moe_dispatcher", backend)
 
 
-def _read_schedule(settings: _TorchtitanSettings, builder: PlanBuilder, num_layers: int) -> None:
+def _read_schedule(settings: TorchtitanSettings, builder: PlanBuilder, num_layers: int) -> None:
     name = settings.get_option("parallelism.schedule", "1F1B")
     if builder.get_int("parallelism.pipeline") == 1:
         return
@@ -324,10 +272,12 @@ def _read_schedule(settings: _TorchtitanSettings, builder: PlanBuilder, num_laye
         partition_blocks(builder, num_layers, (True, True))
 
 
-def _read_recomputation(settings: _TorchtitanSettings, builder: PlanBuilder) -> None:
+def _read_recomputation(settings: TorchtitanSettings, builder: PlanBuilder) -> None:
     mode = settings.get_by_path(TORCHTITAN_OPTIONS["parallelism.recompute"], "selective")
     interval = parse_int(settings.values.get(TORCHTITAN_OPTIONS["parallelism.layers"], 2))
     settings.used.add(TORCHTITAN_OPTIONS["parallelism.layers"])
+    if settings.get_by_path("activation_checkpoint.early_stop", default=False):
+        builder.set("parallelism.recompute_stops", True)
     if mode in {"none", "full"}:
         builder.set("parallelism.recompute", mode)
     elif mode == "selective" and interval is not None and interval > 0:
@@ -340,7 +290,7 @@ def _read_recomputation(settings: _TorchtitanSettings, builder: PlanBuilder) -> 
 
 
 def _read_batch(
-    settings: _TorchtitanSettings, builder: PlanBuilder, stated_size: ClusterSize
+    settings: TorchtitanSettings, builder: PlanBuilder, stated_size: ClusterSize
 ) -> None:
     """Read the batch sizes and DP degrees, and infer the number of GPUs."""
     local_batch_size = max(
@@ -361,10 +311,13 @@ def _read_batch(
         num_gpus = dp_replicate * dp_shard * gpus_per_replica
     elif num_gpus % (gpus_per_replica * dp_replicate):
         num_gpus = 0
-    if not num_gpus:
-        min_gpus = gpus_per_replica * dp_replicate
+    min_gpus = lcm(gpus_per_replica, _count_expert_gpus(builder)) * dp_replicate
+    if not num_gpus or (num_gpus < min_gpus and "cluster.nodes" not in builder.user_keys):
         num_gpus = min_gpus * max(1, (gpus_per_node or DEFAULT_GPUS_PER_NODE) // min_gpus)
     dp_size = max(1, num_gpus // gpus_per_replica)
+    if dp_shard > 0 and dp_shard * dp_replicate != dp_size:
+        reason = f"does not match the {num_gpus} GPUs, so it is ignored"
+        builder.warn(TORCHTITAN_OPTIONS.format("parallelism.shard", dp_shard), reason)
     # FSDP shards over the context-parallel ranks too.
     shard_size = max(1, dp_size // dp_replicate) * builder.get_int("parallelism.context")
     if shard_size == 1 and (dp_shard == 1 or dp_replicate > 1):
@@ -384,19 +337,19 @@ def _read_batch(
     infer_cluster(builder, stated_size, [ClusterSize.from_gpu_count(num_gpus, gpus_per_node)])
 
 
+def _count_expert_gpus(builder: PlanBuilder) -> int:
+    """Return the number of GPUs that hold one copy of all experts."""
+    etp_size = builder.get_int("parallelism.expert_tensor", builder.get_int("parallelism.tensor"))
+    ep_size, pp_size = (builder.get_int(f"parallelism.{axis}") for axis in ("expert", "pipeline"))
+    return max(1, etp_size * ep_size * pp_size)
+
+
 def _read_micro_batch_size(
-    settings: _TorchtitanSettings, builder: PlanBuilder, local_size: int
+    settings: TorchtitanSettings, builder: PlanBuilder, local_size: int
 ) -> int:
     """Return the micro-batch size; only a pipeline splits the local batch."""
+    stated_size: int = settings.get_option("batch.micro", 1)
     if builder.get_int("parallelism.pipeline") <= 1:
         return local_size
-    stated_size: int = settings.get_option("batch.micro", 1)
     num_microbatches: int = settings.get_by_name("pipeline_parallel_microbatches", 0)
     return max(1, local_size // num_microbatches if num_microbatches else stated_size)
-
-
-def _ignored_reason(key: str) -> str:
-    key_parts = key.split(".")
-    prefixes = (".".join(key_parts[:count]) for count in range(len(key_parts), 0, -1))
-    reasons = (_IGNORED_REASONS[prefix] for prefix in prefixes if prefix in _IGNORED_REASONS)
-    return next(reasons, REASON_UNRECOGNIZED)

@@ -1,0 +1,1 @@
+"""Import the TOML configs, Python recipes and logs of torchtitan."""
