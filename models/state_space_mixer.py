@@ -125,7 +125,7 @@ def _build_output_projection(
     shape: TransformerShape, inner_dim: int, mixer: ChunkedScanShape | SelectiveScanShape
 ) -> Linear:
     return Linear(
-        "projection",
+        "state output",
         shape.sequence_length,
         inner_dim,
         shape.hidden,

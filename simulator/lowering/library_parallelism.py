@@ -27,6 +27,27 @@ def uses_transformers_tp(plan: ResolvedPlan) -> bool:
     return is_plain_tp and has_modules and plan.has_dtensor_parameters
 
 
+def find_gathered_linears(plan: ResolvedPlan) -> tuple[tuple[str, str], ...]:
+    """Return the pairs of linear layers between which Transformers' TP does not shard tensors.
+
+    It cannot split a shard of a fused projection, or normalise across sharded heads.
+
+    Limits: the output projection of linear attention really all-gathers in the forward pass and
+    all-reduces in the backward pass, which is the reverse order.
+
+    Source: `colwise_gather_output` in each `base_model_tp_plan`.
+    """
+    shape = plan.built_model.shape
+    if not uses_transformers_tp(plan) or shape is None or shape.family != "llama":
+        return ()
+    pairs = [("state projection", "state output")]
+    if not shape.has_unfused_qkv or shape.traits.has_wide_norms:
+        pairs.append(("qkv", "projection"))
+    if not shape.has_unfused_gate_up:
+        pairs.append(("gate up", "down"))
+    return tuple(pairs)
+
+
 def has_projection_modules(plan: ResolvedPlan) -> bool:
     """Return whether unfused Q, K, V, gate and up projections each have their own parameters."""
     return plan.model.kernels in HF_MODULE_KERNELS or plan.traits.has_projection_modules

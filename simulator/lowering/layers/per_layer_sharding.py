@@ -18,6 +18,7 @@ from dataclasses import replace
 from rehearsal.models.kernel_work import ShardSpec
 from rehearsal.models.model import Layer
 from rehearsal.models.operators import Split
+from rehearsal.simulator.lowering.library_parallelism import find_gathered_linears
 from rehearsal.simulator.planning.resolved_plan import ResolvedPlan
 from rehearsal.simulator.planning.sample_lengths import samples_per_sequence
 from rehearsal.simulator.primitives.workload import Message, Pattern, SequenceItem
@@ -25,10 +26,12 @@ from rehearsal.topologies.units import Bytes
 
 
 def apply_layer_overrides(plan: ResolvedPlan, layer: Layer, shard: ShardSpec) -> ShardSpec:
-    """Return `shard` adjusted to the expert- and context-parallel sizes of one layer."""
+    """Return `shard` adjusted to the way in which one layer is parallelized."""
     parallelism = plan.parallelism
     if layer.is_vision:
         return _shard_vision_layer(plan, layer, shard)
+    if gathered_linears := find_gathered_linears(plan):
+        shard = replace(shard, gathered_linears=gathered_linears)
     if not parallelism.layers:
         return shard
     settings = plan.layer_settings(layer)

@@ -107,9 +107,11 @@ def tp_forward(
     if operator.split is Split.COLUMN and isinstance(operator, Linear):
         items = _column_forward(operator, shard, options)
         if is_head and options.gathers_logits:
-            logits = _tp_message(operator.name, "all-gather", _output_bytes(operator, shard))
-            # The shards are columns, which a copy interleaves.
-            items += [logits, memory_kernel(f"{logits.name} order", 2.0 * logits.num_bytes)]
+            items += _gather_columns(operator.name, _output_bytes(operator, shard))
+        elif operator.name in dict(shard.gathered_linears):
+            for width in operator.split_sizes if operator.is_unfused else (operator.out_features,):
+                module = replace(operator, out_features=width)
+                items += _gather_columns(operator.name, _output_bytes(module, shard))
         elif is_head:
             loss_bytes = _FP32_BYTES * shard.samples * operator.rows_per_sample
             items += [_tp_message("loss", "all-reduce", loss_bytes)] * _NUM_LOSS_ALL_REDUCES
@@ -121,6 +123,12 @@ def tp_forward(
     if options.async_tp and is_sequence_parallel and isinstance(operator, Linear):
         return async_gemm_reduce_scatter(message, operator.forward, shard)
     return [*operator.forward(shard), *reduce_with_reorder(message, shard, options)]
+
+
+def _gather_columns(name: str, size: Bytes) -> list[SequenceItem]:
+    """Return the all-gather of a tensor's columns, and the copy that interleaves the shards."""
+    message = _tp_message(name, "all-gather", size)
+    return [message, memory_kernel(f"{message.name} order", 2.0 * size)]
 
 
 def _column_forward(operator: Linear, shard: ShardSpec, options: PassOptions) -> list[SequenceItem]:
@@ -145,6 +153,9 @@ def tp_backward_input(
     if operator.split is Split.COLUMN and isinstance(operator, Linear):
         return _column_backward_input(operator, shard, options)
     dgrad_kernels = operator.backward_input(shard)
+    if isinstance(operator, Linear) and operator.name in dict(shard.gathered_linears).values():
+        gather = _gather_columns(f"{operator.name} gradient", _input_bytes(operator, shard))
+        return [*dgrad_kernels, *gather]
     is_frozen_table = isinstance(operator, Embedding) and operator.is_frozen
     if shard.sp_size <= 1 or is_frozen_table:  # no gradient reaches a frozen table
         return [*dgrad_kernels]
