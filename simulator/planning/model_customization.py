@@ -18,6 +18,7 @@ from rehearsal.models.objective_heads import HeadSpec, with_objective_head, with
 from rehearsal.models.selective_recompute import set_recompute_modules
 from rehearsal.models.vision_encoder import skip_frozen_backward
 from rehearsal.simulator.planning.block_selection import with_block_selection
+from rehearsal.simulator.planning.libraries.registry import TOOLS
 from rehearsal.simulator.planning.model_builder import build_model
 from rehearsal.simulator.planning.objectives import Role
 from rehearsal.simulator.planning.replicated_layers import with_replicated_layers
@@ -69,10 +70,19 @@ def build_customized_model(
         model.vision is not None
         and model.vision.encoder.has_input_hook
         and parallelism.recompute == "full"
-        and training.traits.enables_input_grads
+        and _enables_input_grads(training)
     )
     key = _ModelCacheKey(model, fusions, layer_settings, head, parallelism, has_input_grads)
     return _customize_model(key)
+
+
+def _enables_input_grads(training: TrainingSection) -> bool:
+    """Return whether checkpointing backpropagates through a frozen vision encoder.
+
+    Tools that freeze the encoder by default also exclude it from checkpointing.
+    """
+    tool = TOOLS.get(training.tool or "")
+    return training.traits.enables_input_grads and not (tool and tool.finetuning.freezes_vision)
 
 
 def _select_trace_precision(training: TrainingSection) -> Precision:

@@ -116,8 +116,8 @@ def test_unmodelled_config_features_produce_notes():
     text_config = HYBRID_CONFIG | {"num_nextn_predict_layers": 1}
     config = {"text_config": text_config, "vision_config": {"hidden_size": 8}}
     model = build_from_config(json.dumps(config), {"sequence_length": 64})
+    assert model.shape.unmodelled_encoders == ("vision",)
     assert model.notes == (
-        "vision_config not modelled: only the language model is counted",
         "num_nextn_predict_layers = 1 is not applied: set mtp_layers to train them",
     )
 
