@@ -10,7 +10,7 @@ from collections.abc import Iterable, Iterator, Mapping
 from typing import Any
 
 from rehearsal.models.transformer_shape import HF_KERNELS
-from rehearsal.simulator.planning.libraries.registry import resolve_library
+from rehearsal.simulator.planning.libraries.registry import TOOLS, resolve_library
 from rehearsal.simulator.planning.low_precision import supports_precision
 from rehearsal.simulator.planning.model_builder import materializes_attention_scores
 from rehearsal.simulator.planning.moe_implementation import has_experts
@@ -155,6 +155,9 @@ class MemorySavers:
         num_blocks = self._resolved.built_model.num_blocks
         if axis == "pipeline" and num_blocks % (parallelism.num_stages * factor):
             change["parallelism.balance"] = "time"
+        sequence = {"parallelism.sequence": True}
+        if axis == "tensor" and self._plan.training.tool and self._has_options(sequence):
+            change |= {} if parallelism.sequence else sequence  # MoE layers need it
         if axis == "context" and self._library:
             methods = self._library.support.context_methods
             if parallelism.context_method not in methods:
@@ -196,10 +199,23 @@ class MemorySavers:
             yield [{"training.optimizer": name} for name in ("adam-bf16", "adam-8bit")]
         if shape is None:
             return
-        lora: Change = {} if plan.model.adapter_rank else {"model.adapter_rank": _LORA_RANK}
-        qlora: Ladder = [{**lora, "model.quantization": "nf4"}]
-        yield [lora] * bool(lora) + qlora * (plan.model.quantization in {None, "none", "int8"})
+        yield list(self._iter_adapters())
         yield self._list_shorter_samples()
+
+    def _iter_adapters(self) -> Iterator[Change]:
+        """Yield LoRA and QLoRA, with what the tool changes along with them."""
+        model, tool = self._plan.model, TOOLS.get(self._plan.training.tool or "")
+        lora: dict[str, Any] = {}
+        if not model.adapter_rank:
+            lora["model.adapter_rank"] = _LORA_RANK
+            if tool and self._library and self._library.lora_library:
+                lora["training.library"] = self._library.lora_library
+            yield lora
+        quantized: dict[str, Any] = {"model.quantization": "nf4"}
+        if tool and tool.finetuning.has_double_quantization:
+            quantized["model.double_quantization"] = True
+        if model.quantization in {None, "none", "int8"} and self._has_options(quantized):
+            yield lora | quantized
 
     def _list_shorter_samples(self) -> Ladder:
         shape = self._resolved.built_model.shape

@@ -28,8 +28,10 @@ def list_option_changes(
     old, new = _with_stages(before), _with_stages(after)
     options = resolve_library(library, tool).get_memory_options(new)
     changed_keys = list(keys)
-    if new.parallelism.context > old.parallelism.context == 1:
-        changed_keys.append("parallelism.context_method")  # the tool may have another default
+    # A tool may have other defaults than the plan for a parallelism that was off.
+    for axis, name in (("tensor", "sequence"), ("context", "context_method")):
+        if tool and getattr(new.parallelism, axis) > getattr(old.parallelism, axis) == 1:
+            changed_keys.append(f"parallelism.{name}")
     added: list[str] = []
     replaced: list[str] = []
     for key in dict.fromkeys([*changed_keys, *_DEPENDENT_KEYS]):

@@ -171,7 +171,7 @@ def test_torchtitan_export_then_import_keeps_dispatch_and_balancing(parallelism,
     [
         ("trl sft --model_name_or_path Qwen/Qwen3-1.7B", "trl"),
         ("swift sft --model Qwen/Qwen3-1.7B", "ms-swift"),
-        ("python train.py --model_name_or_path Qwen/Qwen3-1.7B --bf16", None),
+        ("python train.py --model_name_or_path Qwen/Qwen3-1.7B --bf16", "hf-trainer"),
         (MEGATRON_COMMAND, None),
     ],
 )

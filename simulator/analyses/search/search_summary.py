@@ -32,6 +32,7 @@ from rehearsal.simulator.output.reporting.labels import format_stage_sizes, plur
 from rehearsal.simulator.output.reporting.table_formatting import format_rate
 from rehearsal.simulator.planning.libraries.application import check_library_support
 from rehearsal.simulator.planning.libraries.memory_options import join_options
+from rehearsal.simulator.planning.libraries.registry import find_backend
 from rehearsal.simulator.prediction.sweeping.points import PointMetrics, SweepPoint, format_settings
 from rehearsal.topologies.units import Ratio, format_memory, format_quantity
 
@@ -68,9 +69,20 @@ def format_conclusion(search: SearchData) -> list[str]:
         *(_format_best_layout(search) if search.ranked else _format_no_result(search)),
         *_format_user_layout(search),
         *format_left_out([search]),
+        *_format_other_backends(search),
         *format_gains(search),
         *format_fabric_check(search.fabric),
     ]
+
+
+def _format_other_backends(search: SearchData) -> list[str]:
+    """Name the libraries with which the plan's tool could shard the model."""
+    tool = search.request.plan.training.tool
+    backend = find_backend(search.request.library, tool)
+    if not (backend and backend.alternatives):
+        return []
+    names = " or ".join(backend.alternatives)
+    return [f"For the sharded layouts of {tool}, search with --set training.library={names}."]
 
 
 def format_details(search: SearchData) -> list[str]:

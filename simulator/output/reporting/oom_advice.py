@@ -38,8 +38,8 @@ def _format_remedy(remedy: Remedy) -> str:
         details.append(f"{format_memory(remedy.host_memory_bytes)} of host RAM per node")
     if remedy.step_time_ratio is not None:
         details.append(f"step time x {remedy.step_time_ratio:.2f}")
-    if remedy.other_library:
-        details.append("needs another library")
     if remedy.changes_training:
         details.append("changes the training")
+    elif remedy.other_library:
+        details.append("needs another library")
     return f"{format_settings(remedy.change)} ({', '.join(details)})"

@@ -47,6 +47,8 @@ class MemoryOptions(NamedTuple):
             spelling = spelling.get(value, "")
         if callable(spelling):
             return spelling(plan) or ""
+        if value is None:
+            return ""
         layout = plan.parallelism
         return spelling.format(
             value=str(value).lower() if isinstance(value, bool) else value,

@@ -35,6 +35,7 @@ class Library:
         memory_options: Its options that save GPU memory, or a function that selects them.
         export_formats: The formats of `simulate export` that launch it; the first is the default.
         trainer_library: The library that an export runs instead, if that has other kernels.
+        lora_library: The library of a tool's job with LoRA, which loads the model in 16 bits.
         sharded_recipe: The library that adds the distributed optimizer, which large runs use.
         has_tuning_flags: Whether large runs commonly add Megatron-LM's flags for a fused loss and
             the interleaved schedule.
@@ -50,6 +51,7 @@ class Library:
     memory_options: MemoryOptions | Callable[[PlanSections], MemoryOptions] = LAYOUT_ONLY
     export_formats: tuple[str, ...] = ()
     trainer_library: str | None = None
+    lora_library: str | None = None
     sharded_recipe: str | None = None
     has_tuning_flags: bool = False
     successor: Successor | None = None

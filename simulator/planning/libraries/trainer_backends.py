@@ -41,6 +41,7 @@ _IN_DEEPSPEED = " (DeepSpeed config)"
 DEEPSPEED_FILE = replace(DEEPSPEED_OPTIONS, template=DEEPSPEED_OPTIONS.template + _IN_DEEPSPEED)
 ACCELERATE_FILE = replace(ACCELERATE_OPTIONS, template="{name}: {value} (accelerate config)")
 TRAINER_YAML = replace(TRAINER_OPTIONS, template="{name}: {value}")
+YAML_PRECISION = dict.fromkeys(("bf16", "fp16"), "{value}: true")
 
 
 def spell_micro_batch(options: OptionNames) -> str:
@@ -54,9 +55,14 @@ def spell_sync_each_batch(_: PlanSections) -> str:
     return TRAINER_YAML.format("parallelism.reduce_each", SYNC_EACH_BATCH)
 
 
+def get_16_bit_dtype(plan: PlanSections) -> str:
+    """Return PyTorch's name for the dtype of frozen weights."""
+    return "float16" if plan.training.precision == "fp16" else "bfloat16"
+
+
 def spell_4_bit_storage(plan: PlanSections) -> str:
     """Return the flag that stores 4-bit weights in a dtype that ZeRO-3 and FSDP can shard."""
-    dtype = "float16" if plan.training.precision == "fp16" else "bfloat16"
+    dtype = get_16_bit_dtype(plan)
     return TRAINER_OPTIONS.format("4_bit_storage", dtype) if plan.parallelism.zero == 3 else ""
 
 

@@ -8,7 +8,7 @@ from typing import Any
 
 from rehearsal.simulator.interop.importing.value_parsing import parse_bool, parse_int
 from rehearsal.simulator.planning.libraries.tool_record import Tool
-from rehearsal.simulator.planning.libraries.tools.openrlhf import OPENRLHF
+from rehearsal.simulator.planning.libraries.tools.openrlhf import FLAT_OPENRLHF, OPENRLHF
 from rehearsal.simulator.planning.libraries.tools.verl import VERL
 
 _OPENRLHF_PROGRAM = re.compile(r"(openrlhf[./]cli[./])?train_(sft|dpo|kto|rm|prm|kd)\b")
@@ -19,7 +19,8 @@ _VERL_PROGRAM = re.compile(r"verl[./]trainer[./](fsdp_)?sft_trainer")
 def find_rlhf_tool(words: Sequence[str]) -> Tool | None:
     """Return OpenRLHF or verl if a command starts one of their offline trainers."""
     if _find_openrlhf_stage(words):
-        return OPENRLHF
+        is_flat = any(word.partition("=")[0] == "--pretrain" for word in words)
+        return FLAT_OPENRLHF if is_flat else OPENRLHF
     return VERL if _VERL_PROGRAM.search(" ".join(words)) else None
 
 

@@ -85,6 +85,8 @@ def read_nemo_rl(
     _read_micro_batches(options)
     _read_engine(options)
     _read_placement(options, objective)
+    if not is_megatron:
+        _read_shard_group(options)
     settings.report_unused(builder, report_unused_setting)
 
 
@@ -153,6 +155,14 @@ def _read_dtensor(settings: OmegaConfSettings, builder: PlanBuilder) -> None:
         builder.set("training.offload", True)
         builder.set("training.offload_parameters", True)
     _read_dtensor_optimizer(settings, builder)
+
+
+def _read_shard_group(options: ToolOptions) -> None:
+    builder, num_groups = options.builder, options.get_int("shard_groups") or 1
+    if num_groups > 1:
+        num_gpus = builder.num_gpus - builder.get_int("rollout.gpus", 0)
+        num_replicas = num_gpus // builder.get_int("parallelism.tensor")
+        builder.set("parallelism.shard", num_replicas // num_groups)
 
 
 def _read_dtensor_optimizer(settings: OmegaConfSettings, builder: PlanBuilder) -> None:

@@ -12,7 +12,7 @@ from pathlib import Path
 from typing import Any
 
 from rehearsal.simulator.interop.importing.cluster_inference import ClusterSize
-from rehearsal.simulator.interop.importing.deepspeed import apply_deepspeed_config
+from rehearsal.simulator.interop.importing.deepspeed import apply_deepspeed_config, read_hpz_size
 from rehearsal.simulator.interop.importing.job_files import InputFile, JobFiles
 from rehearsal.simulator.interop.importing.launch_command import LaunchCommand, infer_launch_size
 from rehearsal.simulator.interop.importing.plan_builder import PlanBuilder
@@ -21,6 +21,7 @@ from rehearsal.simulator.interop.importing.rl.ignored_settings import report_unu
 from rehearsal.simulator.interop.importing.rl.tool_options import ToolOptions, consume_with_flags
 from rehearsal.simulator.interop.importing.tracked_settings import TrackedSettings
 from rehearsal.simulator.planning.libraries.tools.openrlhf import (
+    FLAT_OPENRLHF,
     FLAT_RL_DEFAULTS,
     GROUPED_RL_DEFAULTS,
     OPENRLHF,
@@ -50,7 +51,8 @@ def read_openrlhf(files: JobFiles, launch: LaunchCommand, builder: PlanBuilder) 
     # Early releases could also run all models in the processes of DeepSpeed's launcher.
     launch_size = infer_launch_size(launch, builder) if "deepspeed" in launch.launchers else None
     values = consume_with_flags(launch.options, _FLAG)
-    defaults = FLAT_RL_DEFAULTS if "pretrain" in values else GROUPED_RL_DEFAULTS
+    is_flat = "pretrain" in values
+    defaults = FLAT_RL_DEFAULTS if is_flat else GROUPED_RL_DEFAULTS
     settings = TrackedSettings({**defaults, **values}, defaults.keys() - values.keys())
     options = ToolOptions(settings, OPENRLHF, builder)
     plan_keys.read_step_size(options)
@@ -64,7 +66,7 @@ def read_openrlhf(files: JobFiles, launch: LaunchCommand, builder: PlanBuilder) 
     _read_trainer(options)
     trainer = generators.read_size(options, "trainer")
     _read_generators(options, launch_size if launch_size and all(launch_size) else trainer, launch)
-    builder.set("training.tool", OPENRLHF.name)
+    builder.set("training.tool", (FLAT_OPENRLHF if is_flat else OPENRLHF).name)
     settings.report_unused(builder, report_unused_setting)
     launch.options.warn_about_unknown(builder)
 
@@ -95,6 +97,7 @@ def _read_trainer(options: ToolOptions) -> None:
     if options.get_bool("training.offload"):
         zero["offload_optimizer"] = {"device": "cpu"}
     apply_deepspeed_config(InputFile("deepspeed", Path(), "", {"zero_optimization": zero}), builder)
+    read_hpz_size(options.get_raw("parallelism.shard"), builder)
     is_checkpointed = options.get_bool("parallelism.recompute")
     builder.set("parallelism.recompute", "full" if is_checkpointed else "none")
     for axis in ("tensor", "context"):

@@ -140,17 +140,20 @@ ACCELERATE_OPTIONS = OptionNames(
 
 _flag, _setting = TRAINER_OPTIONS.format, ACCELERATE_OPTIONS.format
 SYNC_EACH_BATCH_FLAG = _flag("parallelism.reduce_each", f"'{SYNC_EACH_BATCH}'")
+LORA_FLAGS = (
+    f"{_flag('lora', 'true')} {_flag('model.adapter_rank')}"
+    f" {_flag('model.adapter_matrices', 'all-linear')}"
+)
 TRAINER_MEMORY_OPTIONS: Mapping[str, Spelling] = {
     "batch.micro": f"{_flag('batch.micro')} {_flag('accumulation_steps', '{accumulation}')}",
     "parallelism.recompute": TRAINER_OPTIONS.spell_checkpointing(),
     "model.attention": _flag("training.attention_kernel", "flash_attention_2"),
     "model.kernels": _flag("model.kernels=liger", "true"),
-    "model.adapter_rank": f"{_flag('lora', 'true')} {_flag('model.adapter_rank')}"
-    f" {_flag('model.adapter_matrices', 'all-linear')}",
+    "model.adapter_rank": LORA_FLAGS,
     "model.quantization": _flag("model.quantization=nf4", "true"),
     "model.sequence_length": _flag("model.sequence_length"),
     "training.offload_activations": _flag("training.offload_activations", "true"),
-    "training.precision": "--{value} true",
+    "training.precision": dict.fromkeys(("bf16", "fp16"), "--{value} true"),
     "training.reference_model": {
         "precomputed": _flag("training.reference_model=precomputed", "true")
     },
@@ -229,6 +232,7 @@ LIBRARIES = (
         support=DDP_SUPPORT,
         option_names=(TRAINER_OPTIONS,),
         memory_options=_DDP_OPTIONS,
+        lora_library="hf-ddp-5",
         export_formats=_EXPORT_FORMATS,
     ),
     Library(

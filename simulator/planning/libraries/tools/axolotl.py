@@ -26,6 +26,7 @@ from rehearsal.simulator.planning.libraries.trainer_backends import (
     DEEPSPEED_SPELLINGS,
     TRAINER_DEEPSPEED_SUPPORT,
     TRAINER_FSDP_SUPPORT,
+    YAML_PRECISION,
     find_fsdp1_strategy,
     list_trainer_backends,
     spell_mesh,
@@ -127,7 +128,7 @@ _COMMON = Backend(
             _key("model.quantization=nf4", "true"),
             _key("model.quantization=int8", "false"),
         ),
-        "training.precision": "{value}: true",
+        "training.precision": YAML_PRECISION,
         "training.reference_model": {
             "precomputed": _key("training.reference_model=precomputed", "true")
         },

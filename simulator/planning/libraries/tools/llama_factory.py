@@ -26,6 +26,7 @@ from rehearsal.simulator.planning.libraries.trainer_backends import (
     TRAINER_DEEPSPEED_SUPPORT,
     TRAINER_FSDP_SUPPORT,
     TRAINER_YAML,
+    YAML_PRECISION,
     list_trainer_backends,
     spell_micro_batch,
     spell_sync_each_batch,
@@ -73,7 +74,7 @@ _COMMON = Backend(
         "model.kernels": _spell_liger,
         "model.adapter_rank": join_options(_key("method", "lora"), _key("model.adapter_rank")),
         "model.quantization": _key("model.quantization", 4),
-        "training.precision": "{value}: true",
+        "training.precision": YAML_PRECISION,
     }
 )
 _DDP = Backend(memory_options=spell_8_bit_adam(TRAINER_YAML))

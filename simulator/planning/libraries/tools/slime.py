@@ -108,8 +108,9 @@ _RL_FLAGS: dict[str, Spelling] = {
     "batch.max_tokens": _spell_token_budget,
     "rollout.gpus": _spell_placement,
 }
-_MEGATRON_FLAGS = {
+_MEGATRON_FLAGS: dict[str, Spelling | None] = {
     **spell_megatron_fields(_format_megatron_field, layout_sets_vpp=True),
+    "parallelism.zero": None,
     **MEGATRON_OPTIONS.spell("batch.micro"),
 }
 _MEGATRON = Backend(

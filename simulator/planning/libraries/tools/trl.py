@@ -8,6 +8,7 @@ from __future__ import annotations
 
 from rehearsal.simulator.planning.libraries.computed_defaults import SectionValues
 from rehearsal.simulator.planning.libraries.families.huggingface import (
+    LORA_FLAGS,
     TRAINER_MEMORY_OPTIONS,
     TRAINER_OPTIONS,
 )
@@ -29,6 +30,7 @@ from rehearsal.simulator.planning.libraries.tools.hf_trainer import (
     TRAINER_FLAGS,
 )
 from rehearsal.simulator.planning.libraries.trainer_backends import (
+    get_16_bit_dtype,
     list_trainer_backends,
     spell_4_bit_storage,
 )
@@ -60,6 +62,11 @@ def spell_vllm_mode(plan: PlanSections) -> str:
     )
 
 
+def _spell_lora(plan: PlanSections) -> str:
+    flags = LORA_FLAGS.format(value=plan.model.adapter_rank)
+    return join_options(flags, f"--dtype {get_16_bit_dtype(plan)}")  # its scripts load fp32
+
+
 def _spell_quantization(plan: PlanSections) -> str:
     return join_options(
         TRAINER_OPTIONS.format("model.quantization=nf4", "true"), spell_4_bit_storage(plan)
@@ -79,6 +86,7 @@ def _list_backends(*chunked_objectives: str) -> dict[str, Backend]:
         memory_options={
             **TRAINER_MEMORY_OPTIONS,
             **TRAINER_FLAGS,
+            "model.adapter_rank": _spell_lora,
             "model.quantization": _spell_quantization,
         },
         rl_memory_options={
