@@ -31,6 +31,25 @@ def test_benchmark_runs_to_completion(name):
 
 
 @pytest.mark.slow
+def test_tool_examples_counts_refusals_oom_verdicts_and_unread_options(tmp_path):
+    job = "base_model: Qwen/Qwen3-14B\nsequence_len: 512\n"
+    examples = {
+        "lora.yml": f"{job}adapter: lora",
+        "full.yml": f"# Runs on 1 x A100.\n{job}tiled_mlp: true",
+        "kto.yml": f"{job}rl: kto",
+        "not-a-job.yml": "port: 8000",
+    }
+    (tmp_path / "examples").mkdir()
+    for name, text in examples.items():
+        (tmp_path / "examples" / name).write_text(text)
+    command = [sys.executable, str(BENCHMARKS / "tool_examples.py"), str(tmp_path)]
+    output = subprocess.check_output(command, encoding="utf-8")
+    assert "    1 tiled_mlp\n" in output
+    assert "3 examples: 1 OOM on its GPUs, 1 unsupported objective, 1 imported" in output
+    assert "1 of 2 with a supported model and objective are fully read" in output
+
+
+@pytest.mark.slow
 def test_measured_order_keeps_stored_runs_and_counts_a_reversed_pair(tmp_path):
     stored = (BENCHMARKS / "results" / "measured-order-seed-1.jsonl").read_text("utf-8")
     pairs = [json.loads(line) for line in stored.splitlines()]

@@ -240,7 +240,7 @@ def test_import_reads_file_arguments_after_a_config_as_additional_configs(tmp_pa
     [
         ("", "cluster.gpus_per_node = 1 is assumed"),
         ("deepspeed: elsewhere/zero3.json", "parallelism.zero = 3 is assumed"),
-        ("lora_modules_to_save: [lm_head]", "lora_modules_to_save"),
+        ("lora_modules_to_save: [o_proj]", "lora_modules_to_save"),
         ("micro_batch_size: two", "micro_batch_size = two: not an integer"),
         ("sample_packing: false", "batch.mean_length"),
         ("base_model: /models/Qwen2.5-7B-Instruct", '"qwen2.5-7b" is assumed'),

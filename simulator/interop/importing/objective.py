@@ -153,6 +153,8 @@ def read_objective(
     elif _OBJECTIVE not in builder.values:
         builder.issues.append(_describe_unsupported(method))
         return
+    if settings.get_bool("disable_dropout") is not False:
+        builder.unset("model.lora_dropout")
     for option in _CONVERGENCE_OPTIONS:
         if settings.get_raw(option) is not None:
             builder.ignore(settings.describe(option), REASON_CONVERGENCE)

@@ -40,12 +40,12 @@ def read_packing(settings: TrackedSettings, builder: PlanBuilder) -> None:
         for option in options
         if settings.get_bool(option)
     ]
-    # LLaMA-Factory's pretraining stage and the Transformers examples concatenate their texts.
-    is_pretraining = str(settings.values.get("stage")) == "pt" and "packing" not in settings.values
-    if is_pretraining or "block_size" in settings.values:
+    if "block_size" in settings.values:  # the Transformers examples concatenate their texts
         paddings.insert(0, "packed")
     padding = next(iter(paddings), None)
     builder.set("batch.padding", padding)
+    if settings.get_text("packing_strategy") == "wrapped" or "block_size" in settings.values:
+        builder.set("batch.attends_across_samples", padding == "packed" or None)
     length = builder.get_int("model.sequence_length", 0)
     if padding in {None, "none"} and length and not builder.is_guess("model.sequence_length"):
         reason = (

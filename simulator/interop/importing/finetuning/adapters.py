@@ -32,6 +32,10 @@ _OTHER_ADAPTERS = {
     *("adapter", "llama-adapter"),
 }
 """Methods that freeze the language model too, so that LoRA is the nearest plan."""
+_SAVED_MODULES = {
+    **dict.fromkeys(("embed_tokens", "word_embeddings", "wte", "embed_in"), "embed_tokens"),
+    **dict.fromkeys(("lm_head", "output_layer", "embed_out"), "lm_head"),
+}
 _NAME_IN_PATTERN = re.compile(r"\(([\w|]{1,200})\)_proj|\b(\w{1,40}_proj\w{0,40})")
 _GPT2_MODULE_NAMES = {
     **dict.fromkeys(("query_key_value", "qkv_proj"), "c_attn"),
@@ -61,7 +65,7 @@ def read_lora(
     targets = settings.get_list(
         "target_regex", *LORA_TARGET_OPTIONS, "lora_targets", "lora_modules", "trainable"
     )
-    if settings.get_bool("lora_target_linear"):
+    if settings.get_bool(AXOLOTL.option_names["model.adapter_matrices=all"]):
         targets.append("all")
     quantization = _read_quantization(settings, defaults, builder, is_qlora=method == "qlora")
     if method in _OTHER_ADAPTERS:
@@ -87,6 +91,9 @@ def read_lora(
     builder.guess("model.adapter_rank", 16, "the job sets no LoRA rank")
     _set_lora_targets(targets, defaults, builder)
     _add_expert_targets(settings, builder)
+    _read_saved_modules(settings, builder)
+    _read_fused_lora(settings, builder)
+    builder.set("model.lora_dropout", settings.get_float("lora_dropout", "model.lora_dropout"))
     keeps_fp32 = settings.get_bool("autocast_adapter_dtype", "peft_autocast_adapter_dtype")
     builder.set(
         "model.adapter_precision", "base" if keeps_fp32 is False else defaults.adapter_precision
@@ -154,6 +161,27 @@ def _add_expert_targets(settings: TrackedSettings, builder: PlanBuilder) -> None
         builder.warn(settings.describe(*options), "only the experts' parameters can be targets")
 
 
+def _read_saved_modules(settings: TrackedSettings, builder: PlanBuilder) -> None:
+    options = ("lora_modules_to_save", "modules_to_save", "additional_target")
+    names = [name.rpartition(".")[2] for name in settings.get_list(*options)]
+    modules = {_SAVED_MODULES[name] for name in names if name in _SAVED_MODULES}
+    builder.set("model.modules_to_save", sorted(modules) or None)
+    if any(name not in {*_SAVED_MODULES, "score"} and "norm" not in name for name in names):
+        reason = "besides the adapters, only the embedding and the head are modelled as trained"
+        builder.warn(settings.describe(*options), reason)
+
+
+def _read_fused_lora(settings: TrackedSettings, builder: PlanBuilder) -> None:
+    """Read Axolotl's LoRA kernels. Setting one of them switches off the others' default."""
+    options = [f"lora_{name}_kernel" for name in ("mlp", "qkv", "o")]
+    flags = [settings.get_bool(option) for option in options]
+    if set(flags) != {None}:
+        builder.set("model.fused_lora", all(flags))
+    if any(flags) and not all(flags):
+        reason = "modelled as unfused, because only some adapters are fused"
+        builder.warn(settings.describe(options[flags.index(True)]), reason)
+
+
 def read_stacked_experts(
     settings: TrackedSettings, defaults: FinetuningDefaults, builder: PlanBuilder
 ) -> None:
@@ -186,7 +214,7 @@ def _read_quantization(
     """Return the storage format of quantized base weights, or None."""
     names = (
         LLAMA_FACTORY.option_names["model.quantization"],
-        "quant_bits",
+        SWIFT.option_names["model.quantization"],
         "bits",
         "load_in_kbits",
     )

@@ -14,20 +14,18 @@ from rehearsal.simulator.interop.importing.plan_builder import (
 from rehearsal.simulator.interop.importing.unread_options import UnreadOptions
 
 _UNMODELLED_PATTERNS: Mapping[str, str] = {
-    "modules that are trained besides the LoRA adapters are not modelled": (
-        "*modules_to_save additional_target trainable_parameters*"
-    ),
     "the plan has no encoder for this model": (
         "freeze_vi* freeze_aligner freeze_multi_modal_projector freeze_mm_modules image_max_*"
         " max_pixels"
     ),
     "partly frozen models are not modelled; all weights are trained": (
         "unfrozen_parameters freeze_* lisa_* *layers_to_transform *badam* use_llama_pro llamapro_*"
+        " trainable_parameters*"
     ),
     "DoRA is modelled as LoRA": "*use_dora",
     "this optimizer is modelled as Adam, which has more state": "*galore* *apollo* use_adam_mini",
     "these kernels are not modelled, and need less time or memory": (
-        "unsloth_* lora_*_kernel tiled_mlp* use_*kernels fused_attn_kernel flash_attn_*"
+        "unsloth_* tiled_mlp* use_*kernels fused_attn_kernel flash_attn_*"
         " torch_compile torch_compile_mode shift_attn *float8_all_gather"
     ),
     "these plugins are not modelled": "plugins",
@@ -40,7 +38,6 @@ _UNMODELLED_PATTERNS: Mapping[str, str] = {
         "fsdp_auto_wrap_policy=[ns]* fsdp_min_num_params fsdp_backward_prefetch*=no_*"
         " fsdp_limit_all_gathers=false fsdp_ignored_modules"
     ),
-    "not modelled, so gradients need more memory than in the job": "optimizer_in_bwd",
     "this FSDP config was not found; pass it with --with FILE": "fsdp_config",
     "micro-batches of a token budget are modelled with a fixed number of samples": (
         "*use_dynamic_bsz auto_find_batch_size batching_strategy"
@@ -93,20 +90,21 @@ _HARMLESS_PATTERNS: Mapping[str, str] = {
         " cpus_per_task cpu_bind nodes gres gpus* use_env use_hf module use_ray init_config.*"
         " fsdp_cpu_ram_efficient_loading fsdp_sync_module_states experimental_skip_move_to_device"
         " qlora_sharded_model_loading *init_weights peft_init_lora_weights lora_ga_* peft=*loftq*"
-        " train_from_scratch cls_model_config base_model_ignore_patterns *.dcp_path max_model_len"
+        " cls_model_config base_model_ignore_patterns *.dcp_path max_model_len"
         " _description _requires _note _param_docs"
     ),
     REASON_NEGLIGIBLE: (
         "fsdp_auto_wrap_policy fsdp_transformer_* fsdp_*_prefetch* fsdp_limit_all_gathers"
         " fsdp_use_orig_params ddp_find_unused_parameters ddp_broadcast_buffers ddp_static_graph"
         " tensor_parallel_plan.* use_cache heads_k_stride resize_token_embeddings_to_32x"
-        " resize_vocab flex_attn_compile_kwargs fp8_backend torch_compile_backend=inductor"
+        " resize_vocab flex_attn_compile_kwargs fp8_backend=torchao torch_compile_backend=inductor"
         " gptq_disable_exllama model_config={?output_router_logits?:?true} optimizer.fused"
+        " quantizer.groupsize"
     ),
     "samples are assumed to have no video": "video_*",
     "has no effect with these settings": (
         "bnb_4bit_* double_quant* use_bnb_nested_quant use_nested_quant offload_*_device"
-        " fsdp_version fsdp_offload_params packing_strategy"
+        " fsdp_version fsdp_offload_params lora_*_kernel *modules_to_save additional_target"
     ),
     "only matters with batch.mean_length, which assumes randomly drawn micro-batches": (
         "group_by_length"

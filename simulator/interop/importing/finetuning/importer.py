@@ -69,6 +69,9 @@ from rehearsal.simulator.planning.libraries.families.huggingface import (
     TRAINER_OPTIONS,
 )
 from rehearsal.simulator.planning.libraries.tool_record import FinetuningDefaults
+from rehearsal.simulator.planning.libraries.tools.axolotl import AXOLOTL
+from rehearsal.simulator.planning.libraries.tools.hf_trainer import HF_TRAINER
+from rehearsal.simulator.planning.libraries.tools.llama_factory import LLAMA_FACTORY
 from rehearsal.simulator.planning.libraries.tools.swift import SWIFT
 from rehearsal.simulator.planning.libraries.tools.trl import TRL
 
@@ -79,7 +82,8 @@ _DTYPES = {
     "fp8": "fp8",
 }
 _OPTIMIZERS = {
-    r"galore|apollo|lomo|4bit|lion|schedule_free|ademamix|came": None,
+    r"galore|apollo|lomo|lion|schedule_free|ademamix|came": None,
+    r"4bit": "adam-4bit",
     r"8bit|bnb": "adam-8bit",
     r"adafactor": "adafactor",
     r"adagrad": "adagrad",
@@ -131,6 +135,8 @@ def read_finetuning(files: JobFiles, launch: LaunchCommand | None, builder: Plan
     read_variants(settings, launch, builder)
     if tool:
         read_tool(tool, find_tool_releases(tool, files, launch, builder), settings, builder)
+    elif not files.get("accelerate") or len(list(files)) > 1:
+        builder.set_default("training.tool", HF_TRAINER.name, "")
     if launch:
         stated_size = _read_device_map(settings, defaults, launch, stated_size, builder)
     stated_size = _read_printed_size(files.printed, settings, stated_size, builder)
@@ -286,6 +292,7 @@ def _read_precision(
 def _read_optimizer(settings: TrackedSettings, builder: PlanBuilder) -> None:
     options = (TRAINER_OPTIONS["training.optimizer"], "optimizer")
     name = settings.get_text(*options)
+    builder.set("training.optimizer_in_backward", settings.get_bool("optimizer_in_bwd") or None)
     if not name:
         return
     optimizer = match_first(_OPTIMIZERS, name)
@@ -310,7 +317,7 @@ def _read_checkpointing(
     is_checkpointing_enabled = (
         (parse_bool(mode) is not False) if mode else defaults.has_checkpointing
     )
-    if settings.get_bool("disable_gradient_checkpointing"):
+    if settings.get_bool(LLAMA_FACTORY.option_names["parallelism.recompute=none"]):
         is_checkpointing_enabled = False
     if settings.get_bool(ACCELERATE_OPTIONS["parallelism.recompute"]):
         is_checkpointing_enabled = True
@@ -319,7 +326,8 @@ def _read_checkpointing(
     builder.guess("parallelism.recompute", "none", "gradient_checkpointing is not set")
     _read_reentrant(settings, builder)
     is_offloaded = "offload" in mode or mode == "unsloth"
-    if is_offloaded or settings.get_bool("use_unsloth_gc") or offload not in {"", "false"}:
+    has_unsloth = settings.get_bool(LLAMA_FACTORY.option_names["training.offload_activations"])
+    if is_offloaded or has_unsloth or offload not in {"", "false"}:
         builder.set("training.offload_activations", True)
 
 
@@ -340,9 +348,11 @@ def _infer_cluster(
 ) -> None:
     """Set the node and GPU counts from the launcher, or guess them from the parallel sizes."""
     gpus_per_replica = builder.gpus_per_replica
-    dp_shard_size = settings.get_int("dp_shard_size", ACCELERATE_OPTIONS["parallelism.shard"])
+    dp_shard_size = settings.get_int(
+        AXOLOTL.option_names["parallelism.shard"], ACCELERATE_OPTIONS["parallelism.shard"]
+    )
     dp_replicate_size = settings.get_int(
-        "dp_replicate_size", ACCELERATE_OPTIONS["parallelism.data"]
+        AXOLOTL.option_names["parallelism.data"], ACCELERATE_OPTIONS["parallelism.data"]
     )
     if dp_shard_size and not stated_size.gpus_per_node:
         num_gpus = dp_shard_size * (dp_replicate_size or 1) * gpus_per_replica
@@ -373,12 +383,15 @@ def _infer_cluster(
             default_gpus_per_node, remark = 1, "the config is for a single device"
     if "cluster.devices_per_node" in builder.user_keys and defaults.is_config_driven:
         builder.set_default("cluster.nodes", 1, "")
-    builder.guess("cluster.nodes", 1, "the job sets no node count")
+    num_nodes = ceil(builder.get_int("parallelism.shard") / max(1, default_gpus_per_node))
+    builder.guess("cluster.nodes", max(1, num_nodes), "the job sets no node count")
     builder.guess("cluster.devices_per_node", default_gpus_per_node, remark)
     add_default_network(builder)
     if dp_replicate_size and dp_replicate_size > 1 and is_sharded:
         num_ranks = builder.dp_size * builder.get_int("parallelism.context")
         builder.set("parallelism.shard", max(1, num_ranks // dp_replicate_size))
+    if (shard_size := settings.get_int("engine.fsdp_size")) and shard_size < builder.num_gpus:
+        builder.set("parallelism.shard", shard_size)
 
 
 def _read_batch(

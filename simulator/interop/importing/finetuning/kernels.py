@@ -10,6 +10,7 @@ from rehearsal.simulator.interop.importing.value_parsing import match_first, par
 from rehearsal.simulator.planning.libraries.families.huggingface import (
     TRAINER_OPTIONS,
 )
+from rehearsal.simulator.planning.libraries.tools.llama_factory import LLAMA_FACTORY
 from rehearsal.simulator.planning.libraries.tools.swift import SWIFT
 
 _ATTENTION_KERNELS = {
@@ -31,7 +32,9 @@ def read_kernels(settings: TrackedSettings, builder: PlanBuilder) -> None:
     liger_flags = [settings.get_bool(f"liger_{name}") for name in _LIGER_LAYERS]
     has_fused_loss = settings.get_bool("liger_fused_linear_cross_entropy")
     if settings.get_bool(
-        TRAINER_OPTIONS["model.kernels=liger"], "enable_liger_kernel", "use_liger"
+        TRAINER_OPTIONS["model.kernels=liger"],
+        LLAMA_FACTORY.option_names["model.kernels=liger"],
+        "use_liger",
     ):
         builder.set("model.kernels", "liger")
     elif any(liger_flags) or has_fused_loss:
@@ -63,7 +66,8 @@ def _read_attention(settings: TrackedSettings, builder: PlanBuilder) -> None:
     options = (
         TRAINER_OPTIONS["training.attention_kernel"],
         SWIFT.option_names["training.attention_kernel"],
-        *("flash_attn", "flash_attention", "use_flash_attn", "use_flash_attention_2"),
+        LLAMA_FACTORY.option_names["training.attention_kernel"],
+        *("flash_attention", "use_flash_attn", "use_flash_attention_2"),
     )
     kernel = settings.get_text(*options)
     for name in ("xformers", "sdp", "flex", "eager"):  # Axolotl's switches

@@ -8,7 +8,7 @@ from collections.abc import Mapping
 from pathlib import Path
 from typing import Any
 
-from rehearsal.simulator.interop.importing.deepspeed import apply_deepspeed_config
+from rehearsal.simulator.interop.importing.deepspeed import apply_deepspeed_config, read_hpz_size
 from rehearsal.simulator.interop.importing.finetuning.spellings import (
     DEEPSPEED_FILE_OPTIONS,
     ZERO_STAGE_OPTIONS,
@@ -26,6 +26,8 @@ from rehearsal.simulator.planning.libraries.families.huggingface import (
 from rehearsal.simulator.planning.libraries.families.pytorch import TORCH_CP_METHODS
 from rehearsal.simulator.planning.libraries.option_names import to_plan_value
 from rehearsal.simulator.planning.libraries.tool_record import FinetuningDefaults
+from rehearsal.simulator.planning.libraries.tools.axolotl import AXOLOTL
+from rehearsal.simulator.planning.libraries.tools.swift import SWIFT
 from rehearsal.topologies.hardware import FULL_PRECISIONS
 
 _FSDP_STRATEGIES = {
@@ -43,20 +45,22 @@ _SWIFT_PRESET = re.compile(r"zero([0-3])(_offload)?")
 def read_parallel_sizes(settings: TrackedSettings, builder: PlanBuilder) -> None:
     """Fill in the tensor, context and expert parallel sizes of a fine-tuning job."""
     tp_size = settings.get_int(
-        "tensor_parallel_size",
+        AXOLOTL.option_names["parallelism.tensor"],
         "tp_size",
-        "deepspeed_autotp_size",
+        SWIFT.option_names["parallelism.tensor"],
         ACCELERATE_OPTIONS["parallelism.tensor"],
     )
     ring_cp_size = settings.get_int(
-        *("context_parallel_size", "sequence_parallel_degree"),
+        *AXOLOTL.option_names.accepted("parallelism.context"),
         *("cp_size", ACCELERATE_OPTIONS["parallelism.context"]),
     )
     ulysses_size = settings.get_int(
-        "sequence_parallel_size", "sp_size", "parallelism_config_sp_size"
+        SWIFT.option_names["parallelism.context"], "sp_size", ACCELERATE_OPTIONS["ulysses_size"]
     )
     method = settings.get_text(ACCELERATE_OPTIONS["parallelism.context_method"])
-    builder.set_parallel_size("expert", settings.get_int("expert_parallel_size", "ep_size"))
+    builder.set_parallel_size(
+        "expert", settings.get_int(AXOLOTL.option_names["parallelism.expert"], "ep_size")
+    )
     builder.set_parallel_size("tensor", tp_size)
     if ulysses_size and ulysses_size > 1:
         builder.set("parallelism.context", ulysses_size)
@@ -79,6 +83,7 @@ def read_data_parallel_backend(
     if _read_deepspeed(
         settings, defaults, files, builder, is_selected=distributed_type == "deepspeed"
     ):
+        read_hpz_size(settings.get_raw(SWIFT.option_names["parallelism.shard"], "zpg"), builder)
         return False
     fsdp_options = settings.get_list("fsdp")
     strategy_names = settings.get_list(ACCELERATE_OPTIONS["parallelism.zero"])

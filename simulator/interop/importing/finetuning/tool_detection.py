@@ -103,7 +103,7 @@ def read_tool(
     tool: Tool, releases: Releases, settings: TrackedSettings, builder: PlanBuilder
 ) -> None:
     """Set `training.tool` to the job's release, which in TRL decides whether it holds logits."""
-    newest, *earlier = list_records(tool, releases)
+    newest, *earlier = [tool] if tool.superseded_in else list_records(tool, releases)
     key, has_liger = "model.fused_loss", builder.values.get("model.kernels") == "liger"
     if tool is TRL:
         if builder.is_guess(key):

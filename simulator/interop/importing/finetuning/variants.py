@@ -1,4 +1,4 @@
-"""Import a fine-tuning job's classification head, EMA, Adam dtypes and use of Unsloth.
+"""Import a fine-tuning job's classification head, QAT, EMA, Adam dtypes and use of Unsloth.
 
 Source: the example programs of transformers 5.27 and diffusers 0.43; the options of TRL, Axolotl,
 LLaMA-Factory and ms-swift.
@@ -34,9 +34,10 @@ _GLUE_LABELS = {"mnli": 3, "stsb": 1}
 def read_variants(
     settings: TrackedSettings, launch: LaunchCommand | None, builder: PlanBuilder
 ) -> None:
-    """Read the task head, Unsloth, EMA and Adam's dtypes. Call this after setting the library."""
+    """Read the task head, Unsloth, QAT, EMA and Adam's dtypes, once the library is set."""
     _read_classifier(settings, launch, builder)
     _read_unsloth(settings, builder)
+    _read_fake_quantization(settings, builder)
     has_ema = settings.get_bool("use_ema", "model_ema", "ema")
     if has_ema and not settings.get_bool("offload_ema", "model_ema_force_cpu"):
         builder.set("training.ema", True)
@@ -70,6 +71,18 @@ def _read_classifier(
     # A model config in a log always has `num_labels`, even without a classification head.
     if task or "num_labels" not in settings.printed_names:
         builder.set("model.num_labels", num_labels)
+
+
+def _read_fake_quantization(settings: TrackedSettings, builder: PlanBuilder) -> None:
+    """Read the quantization-aware training (QAT) of torchtune and Axolotl."""
+    quantizer, config = settings.get_text("quantizer._component_"), settings.get_text("qat")
+    if "qat" in quantizer or config.startswith("{"):
+        has_activations = "dynact" in quantizer or "activation_dtype': '" in config
+        scope = "weights-and-activations" if has_activations else "weights"
+        builder.set("model.fake_quantization", scope)
+    if config not in {"", "false"}:
+        reason = "modelled as torchtune's int4 quantizer; others may need much more memory"
+        builder.warn(settings.describe("qat"), reason)
 
 
 def _read_unsloth(settings: TrackedSettings, builder: PlanBuilder) -> None:

@@ -60,7 +60,7 @@ def read_vision(
         or is_frozen[_LANGUAGE_MODEL]
         or any(_IMAGE_WORD.search(t.lower()) for t in texts)
     ):
-        builder.guess(_IMAGES, 1, "the data set decides it; 0 means text alone")
+        builder.guess(_IMAGES, 1, "the data set decides it, and videos are not modelled")
     if _IMAGES not in builder.values:
         return
     for key in filter(is_frozen.get, is_frozen):

@@ -23,7 +23,6 @@ from rehearsal.simulator.interop.importing.plan_builder import REASON_CONVERGENC
 from rehearsal.simulator.interop.importing.rl import generators, plan_keys
 from rehearsal.simulator.interop.importing.rl.tool_options import ToolOptions
 from rehearsal.simulator.interop.importing.tracked_settings import TrackedSettings
-from rehearsal.simulator.planning.libraries.tool_record import Tool
 from rehearsal.simulator.planning.libraries.tools.swift import SWIFT
 from rehearsal.simulator.planning.libraries.tools.trl import TRL, TRL_OPTIONS
 
@@ -56,13 +55,6 @@ def is_grpo_job(
     method = detect_method(settings, launch, builder.source)
     is_grpo = method is not None and method.name in {"grpo", "gspo", "dapo"}
     return is_grpo and builder.values.get("training.objective", "grpo") == "grpo"
-
-
-def list_grpo_options(tool: Tool) -> set[str]:
-    """Return the names of all options that this module reads for a tool."""
-    names = tool.option_names
-    ignored = (name for group in _IGNORED_OPTIONS.values() for name in group)
-    return {*ignored, *(name for key in names.names for name in names.accepted(key))}
 
 
 def read_grpo_objective(options: ToolOptions) -> None:

@@ -20,6 +20,7 @@ from rehearsal.simulator.interop.importing.rl.verl import is_verl_job, read_verl
 from rehearsal.simulator.interop.importing.tracked_settings import flatten_config
 from rehearsal.simulator.interop.logs.megatron import to_options
 from rehearsal.simulator.planning.libraries.registry import TOOLS
+from rehearsal.simulator.planning.libraries.tools.hf_trainer import HF_TRAINER
 from rehearsal.simulator.planning.libraries.tools.trl import TRL
 
 _TRL_GRPO_OPTION = re.compile(r"num.generations|max.completion.length|reward.funcs|use.vllm")
@@ -62,8 +63,10 @@ def refuse_unread_rl(files: JobFiles, launch: LaunchCommand | None, builder: Pla
     A known tool's own options state its method, and so does the user's `training.objective`.
     TRL is also assumed from a pin or a program's name, so its GRPO options have to confirm it.
     """
-    tool = TOOLS.get(str(builder.values.get("training.tool")))
-    is_known = tool and (tool.family != TRL.family or _TRL_GRPO_OPTION.search(builder.source_text))
+    tool = TOOLS.get(str(builder.values.get("training.tool")), HF_TRAINER)
+    is_known = tool is not HF_TRAINER and (
+        tool.family != TRL.family or _TRL_GRPO_OPTION.search(builder.source_text)
+    )
     is_refused = any(issue.key == "training.objective" for issue in builder.issues)
     if "training.objective" in builder.user_keys or is_known or is_refused:
         return
