@@ -35,12 +35,12 @@ _EAGER_COST = ElementwiseCost(
     backward_bytes=62.0,
     saved_bytes=4.0,
     launches=(25, 11),
-    temporary_bytes=4.0,
+    temporary_bytes=8.0,  # two fp32 tensors, also during recomputation
     forward_passes=build_passes("reduction", 2, 2) + build_passes("strided", 6, 8, 4, 6),
     backward_passes=build_passes("strided", 6, 8, 6, 8),
 )
-# Assumed: one kernel finds the range and one quantizes; backward recomputes the clamp's input.
-_COMPILED_COST = ElementwiseCost(6.0, 6.0, 0.0, (2, 1)).as_fused()
+# torch.compile saves the clamp's boolean mask. Two forward kernels are assumed: range and rounding.
+_COMPILED_COST = ElementwiseCost(7.0, 5.0, 1.0, (2, 1)).as_fused()
 
 
 @dataclass(frozen=True, slots=True)
