@@ -130,9 +130,9 @@ def judge(example: Example, folder: Path, *, predicts_all: bool) -> Outcome:
     unread = tuple(dict.fromkeys(list_unread_options(plan)))
     if result is None:
         return Outcome("imported", "", unread)
-    status = VERDICTS[result.fits] if gpu else "imported"
+    verdict = VERDICTS["no" if result.status == "out_of_memory" else result.fits]
     details = f"{result.memory_peak_bytes / GIB:.1f} GiB, {result.step_time_s:.3g} s {gpu}"
-    return Outcome(status, details, unread)
+    return Outcome(verdict if gpu else "imported", details, unread)
 
 
 def print_summary(outcomes: list[Outcome]) -> None:

@@ -190,7 +190,9 @@ def read_stacked_experts(
     is_converted = settings.get_bool("quantize_moe_experts", "llama4_linearized_experts")
     if not (shape and (moe := shape.experts)):
         return
-    if builder.values.get("model.quantization") in {*BLOCKWISE_4_BIT, "int8"} and not is_converted:
+    uses_bitsandbytes = builder.values.get("model.quantization") in {*BLOCKWISE_4_BIT, "int8"}
+    # A guessed format is that of a checkpoint which is quantized already.
+    if uses_bitsandbytes and not is_converted and not builder.is_guess("model.quantization"):
         reason = (
             "modelled as quantized, but with transformers 5 bitsandbytes leaves them in 16 bits"
         )

@@ -42,6 +42,8 @@ def translate_axolotl(values: dict[str, Any]) -> None:
         values["gradient_checkpointing"] = offload == "hidden_states" or "adapter" not in values
     if "adapter" in values and parse_bool(values.get("trust_remote_code")):
         values.setdefault("lora_mlp_kernel", False)  # so none of the LoRA kernels is automatic
+    if parse_bool(values.pop("pretrain_multipack_attn", True)) is False:
+        values["packing_strategy"] = "wrapped"
     for backend in ("scattermoe", "sonicmoe"):
         if parse_bool(values.pop(f"use_{backend}", False)):
             values["experts_implementation"] = backend

@@ -43,8 +43,13 @@ def read_vision(
 ) -> None:
     """Set the images and the frozen parts, if the plan's model has an encoder."""
     shape = builder.build_shape()
-    if not (shape and shape.vision):
+    if shape is None or "vision" in shape.unmodelled_encoders:
+        return  # the options stay unread, and so get a warning
+    if shape.vision is None:
+        if defaults.is_config_driven:  # in a custom script, they may freeze a text model
+            _read_frozen_parts(settings, defaults)
         return
+    is_frozen = _read_frozen_parts(settings, defaults)
     limits = (
         settings.get_int("image_max_pixels"),
         settings.get_int("max_pixels"),
@@ -52,7 +57,6 @@ def read_vision(
         (settings.get_int("image_size") or 0) ** 2,
     )
     max_pixels = min(filter(None, limits), default=None)
-    is_frozen = _read_frozen_parts(settings, defaults)
     names = (*MODEL_NAME_OPTIONS, "dataset", "dataset_name", "train_dataset", "processor_type")
     texts = (builder.source, *(str(settings.values.get(name, "")) for name in names))
     if (
