@@ -108,9 +108,9 @@ def create_model(name: str, overrides: Mapping[str, object] | None = None) -> Mo
         if is_builtin_model(name):
             raise ValueError(f"family: {name} is a catalogue model; remove family")
         return _build_custom_model(name, family, remaining_overrides)
-    if name in _TRANSFORMERS:
-        shape = override_shape(name, _TRANSFORMERS[name].shape, remaining_overrides)
-        return replace(build_transformer(name, shape), notes=_TRANSFORMERS[name].notes)
+    if record := _TRANSFORMERS.get(name):
+        model = build_transformer(name, override_shape(name, record.shape, remaining_overrides))
+        return replace(model, notes=record.notes, model_type=record.model_type)
     if name not in NON_TRANSFORMERS:
         raise UnknownModel(_unknown_model_message(name))
     catalogue_entry, kernels = NON_TRANSFORMERS[name], remaining_overrides.pop("kernels", None)

@@ -91,6 +91,7 @@ _FUZZY_NAME_REWRITE_RULES = (
     (r"qwen([23])5(?=[-_]|vl)", r"qwen\1.5"),
     (r"(?<=\d)(vl|omni)", r"-\1"),
     (r"(?<=[-_][01])_(?=\db)|(?<=v0)_(?=\d)", "."),
+    (r"vision[-_](11b|90b)", r"\1-vision"),
     (r"glm4\.6v[-_]flash", "glm4.1v-9b"),
     (r"glm4\.6", "glm4.5"),
     (r"(magistral|devstral)-small-250[5-7]", "mistral-small-24b"),
@@ -105,7 +106,7 @@ _FUZZY_NAME_REWRITE_RULES = (
 )
 """Further substitutions for names that only hint at the architecture, as a fine-tune's does."""
 _OTHER_ARCHITECTURES = re.compile(
-    r"llava|internvl|ovis|mplug|vision|multimodal|(?<![a-z])(?:vl|moe|omni|audio|asr|tts)(?![a-z])"
+    r"llava|internvl|ovis|mplug|mamba|vision|multimodal|(?<![a-z])(?:vl|moe|omni|audio|asr|tts)(?![a-z])"
 )
 """Words that the matching catalogue name must have too."""
 _SIZE_CLASSES = frozenset({"air", "flash", "lite", "mini"})
@@ -189,7 +190,9 @@ def _iter_phrases(words: list[str], size_words: list[str]) -> Iterator[list[str]
     for size in size_words[:1]:
         for start in range(words.index(size)):
             yield [*words[start : start + 2], size]
-            yield [words[start], size]
+            # A version after a bare family name, as in `falcon-3`, must not be skipped.
+            if not words[start].isalpha() or words[start + 1].isalpha():
+                yield [words[start], size]
 
 
 def _matches_size(name: str, size_words: list[str]) -> bool:

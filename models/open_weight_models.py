@@ -38,6 +38,11 @@ class OpenWeightModel:
         """Where the dimensions come from."""
         return str(_load_table(self.name)["source"])
 
+    @cached_property
+    def model_type(self) -> str:
+        """The `model_type` of the config, which determines the names of LoRA targets."""
+        return str(_load_table(self.name)["model_type"])
+
     @property
     def notes(self) -> tuple[str, ...]:
         """The settings of the config that affect cost but are not modelled."""

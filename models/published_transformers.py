@@ -32,6 +32,7 @@ class PublishedTransformer(NamedTuple):
     shape: TransformerShape
     source: str
     notes: tuple[str, ...] = ()
+    model_type: str = ""
 
 
 def gpt_shape(  # noqa: PLR0913 - the dimensions of a table row, in its order

@@ -6,9 +6,9 @@ Missing keys get the default of their configuration class, unless that default i
 one particular model.
 
 Limits: the sequence length is read only if a learned position table fixes it. Soft caps are not
-modelled, nor are sliding windows with materialized scores. Multi-token prediction and vision
-encoders only produce notes. BERT has its pre-training heads. Attention defaults to `materialized`
-with a learned position table and to `flash` without.
+modelled, nor are sliding windows with materialized scores. Multi-token prediction only produces a
+note. BERT has its pre-training heads. Attention defaults to `materialized` with a learned position
+table and to `flash` without.
 
 Source: the configuration classes of huggingface/transformers 5.27. Tests compare the counts with
 the models that it builds, and with published checkpoints.

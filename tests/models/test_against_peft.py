@@ -4,8 +4,6 @@ import json
 
 import pytest
 
-from rehearsal.models.catalogue import create_model
-from rehearsal.models.open_weight_models import OPEN_WEIGHT_MODELS, build_config
 from rehearsal.simulator.lowering.stage_partition import frozen_weight_bytes
 from rehearsal.simulator.planning.model_builder import build_model
 from rehearsal.simulator.planning.tables.model import ModelSection
@@ -46,13 +44,12 @@ CONFIGS = {
     | MLA
     | {"n_routed_experts": 8, "n_shared_experts": 1, "first_k_dense_replace": 1},
 }
-HF_MODEL_TYPES = {"gemma3": "gemma3_text", "llama4": "llama4_text", "kimi_k2": "deepseek_v3"}
 
 
 def build_hf_model(model_type, **config):
     torch = pytest.importorskip("torch")
     transformers = pytest.importorskip("transformers")
-    config = transformers.AutoConfig.for_model(HF_MODEL_TYPES.get(model_type, model_type), **config)
+    config = transformers.AutoConfig.for_model(model_type, **config)
     with torch.device("meta"):
         return transformers.AutoModelForCausalLM.from_config(config)
 
@@ -129,11 +126,3 @@ def test_quantized_weight_bytes_match_bitsandbytes(tmp_path, weight_format, is_d
     block = build_rehearsal_model(tmp_path, "llama", adapter_rank=4, **keys).layers[1]
     weight_bytes, _ = frozen_weight_bytes(block, 1, 1, 2, include_tied=False)
     assert weight_bytes == pytest.approx(sum(tensor.nbytes for tensor in tensors), rel=1e-3)
-
-
-@pytest.mark.parametrize("name", [record.name for record in OPEN_WEIGHT_MODELS])
-def test_catalogue_parameter_counts_match_hugging_face_transformers(name):
-    hf_model = build_hf_model(**build_config(name))
-    assert create_model(name).parameters == sum(
-        parameter.numel() for parameter in hf_model.parameters()
-    )

@@ -132,8 +132,9 @@ BRANCHING_MODELS = ("unet", "amoebanet", "dlrm", "le2012", "coates", "lstm-imdb"
 def test_each_layers_output_size_equals_the_next_layers_input_size(name):
     model = create_model(name)
     if model.tokens_per_sample > 1:
-        hidden_elements = model.layers[1].output_elements
-        assert {hidden_elements} == {layer.output_elements for layer in model.layers[:-1]}
+        streams = model.shape.streams if model.shape else 1
+        hidden_elements = model.layers[0].output_elements * streams
+        assert {hidden_elements} == {layer.output_elements for layer in model.layers[1:-1]}
         return
     for layer, next_layer in zip(model.layers, model.layers[1:], strict=False):
         reader = next(

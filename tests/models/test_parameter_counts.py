@@ -175,5 +175,5 @@ def test_mlp_parameter_count_matches_a_manual_count():
 def test_every_catalogue_model_has_a_reference_parameter_count():
     # Models that torchvision lacks are counted in test_non_transformers.py.
     counted = {*PUBLISHED_PARAMETERS, *MEGATRON_SC21, "bert-base", "bert-large"}
-    counted |= {record.name for record in OPEN_WEIGHT_MODELS}  # see test_against_peft.py
+    counted |= {record.name for record in OPEN_WEIGHT_MODELS}  # see test_open_weight_models.py
     assert counted | set(NON_TRANSFORMERS) == set(model_names())

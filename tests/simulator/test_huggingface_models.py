@@ -137,6 +137,7 @@ def test_hugging_face_repository_ids_map_to_built_in_model_names(repository, nam
         ("deepseek-ai/DeepSeek-R1-0528-Qwen3-8B", "qwen3-8b"),
         ("Qwen/Qwen2.5-VL-7B-Instruct", "qwen2.5-vl-7b"),
         ("/models/qwen2_5_7b/checkpoint-500", "qwen2.5-7b"),
+        ("lora_llama3_2_vision_11b", "llama3.2-11b-vision"),
         ("/models/llama3_2_3b", "llama3.2-3b"),
         ("/cache/models--Qwen--Qwen3-4B/snapshots/0a1b", "qwen3-4b"),
         ("somebody/DeepSeek-R1-Tuned-9B", None),

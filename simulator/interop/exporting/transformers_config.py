@@ -41,8 +41,19 @@ _CONFIG_KEYS = {
     "latent.value_width": ("v_head_dim",),
 }
 """The config keys that can hold each field of a shape. The first is the default."""
-_MODEL_TYPES = {"gemma3": "gemma3_text", "llama4": "llama4_text", "kimi_k2": "deepseek_v3"}
-"""Transformers' names for the language models of the catalogue's types."""
+_MODEL_TYPES = {
+    "gemma3": "gemma3_text",
+    "llama4": "llama4_text",
+    "glm4v_text": "glm4",
+    "glm4v_moe_text": "glm4_moe",
+    "mllama_text_model": "llama",
+    "qwen3_vl_text": "qwen3",
+    **dict.fromkeys(("kimi_k2", "mistral4"), "deepseek_v3"),
+    **dict.fromkeys(("phi4_multimodal", "phi4mm"), "phi3"),
+    **dict.fromkeys(("qwen2_vl_text", "qwen2_5_vl_text", "qwen2_5_omni_text"), "qwen2"),
+    **dict.fromkeys(("qwen3_vl_moe_text", "qwen3_omni_moe_text"), "qwen3_moe"),
+}
+"""The types with which `AutoModelForCausalLM` builds the modelled layers of other types."""
 _DROPOUT_KEYS = {
     "gpt2": ("resid_pdrop", "attn_pdrop", "embd_pdrop"),
     "bert": ("hidden_dropout_prob", "attention_probs_dropout_prob"),
