@@ -256,23 +256,17 @@ def _tp_sharded_dimensions_cached(model: Model) -> dict[str, int]:
         for name, size in _operator_tp_dimensions(operator, is_transformer=is_transformer).items():
             sizes[name] = gcd(sizes.get(name, size), size)  # blocks may differ
     if "qkv" in sizes and is_transformer:
-        num_kv_heads = gcd(*map(_num_kv_heads, operators))
-        sizes["kv_heads"] = num_kv_heads or _num_kv_heads_in_fused_qkv(operators, sizes)
+        sizes["kv_heads"] = _common_kv_heads(model) or sizes["heads"]
     implied_dimensions = _IMPLIED_TP_DIMENSIONS if is_transformer else ()
     return {name: size for name, size in sizes.items() if name not in implied_dimensions}
 
 
-def _num_kv_heads(operator: Operator) -> int:
-    """Return the number of KV heads of a FlashAttention operator, otherwise 0."""
-    if not isinstance(operator, FlashAttention):
+def _common_kv_heads(model: Model) -> int:
+    """Return the greatest common divisor of the blocks' KV heads; 0 if the model has no shape."""
+    if (shape := model.shape) is None:
         return 0
-    return operator.kv_heads or operator.heads
-
-
-def _num_kv_heads_in_fused_qkv(operators: list[Operator], sizes: dict[str, int]) -> int:
-    """Derive the number of KV heads from the width of the fused `qkv` projection."""
-    head_dim = next(filter(None, map(_head_dim, operators)))
-    return (sizes["qkv"] - sizes["heads"] * head_dim) // (2 * head_dim)
+    blocks = [*map(shape.block_shape, shape.kinds)] or [shape]
+    return gcd(*(block.kv_heads for block in blocks))
 
 
 # Column-parallel matrices whose sizes follow from the heads, vocabulary and widths.

@@ -17,7 +17,7 @@ from rehearsal.models.huggingface.config import HfConfig
 from rehearsal.models.huggingface.model_types import language_model_config
 from rehearsal.models.open_weight_models import DATA_FILE, OPEN_WEIGHT_MODELS, build_config
 from rehearsal.simulator.interop.exporting.transformers_config import build_transformers_config
-from rehearsal.simulator.planning.model_builder import build_model
+from rehearsal.simulator.planning.model_builder import build_model, tp_sharded_dimensions
 from rehearsal.simulator.planning.tables.model import ModelSection
 
 NAMES = [record.name for record in OPEN_WEIGHT_MODELS]
@@ -171,6 +171,13 @@ def test_exported_language_model_is_a_causal_lm_of_transformers(name):
     auto = pytest.importorskip("transformers.models.auto.modeling_auto")
     config = build_transformers_config(ModelSection(name=name), create_model(name))
     assert config["model_type"] in auto.MODEL_FOR_CAUSAL_LM_MAPPING_NAMES
+
+
+@pytest.mark.parametrize("attention", ["flash", "materialized"])
+@pytest.mark.parametrize(("name", "kv_heads"), [("gemma4-12b", 1), ("qwen3.5-9b", 4)])
+def test_tp_splits_the_kv_heads_that_all_blocks_have(name, kv_heads, attention):
+    model = create_model(name, {"attention": attention})
+    assert tp_sharded_dimensions(model)["kv_heads"] == kv_heads
 
 
 if __name__ == "__main__":
