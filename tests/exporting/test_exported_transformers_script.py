@@ -34,7 +34,12 @@ PLAN = {
 FSDP = {"training.library": "hf-fsdp"}
 JOBS = {
     "ddp": {},
-    "ddp-lora": {"model.adapter_rank": 4, "parallelism.recompute": "full"},
+    "ddp-lora": {
+        "model.adapter_rank": 4,
+        "model.lora_dropout": 0.1,
+        "model.modules_to_save": ["lm_head"],
+        "parallelism.recompute": "full",
+    },
     "classifier-lora": {"model.num_labels": 3, "model.adapter_rank": 4},
     "fsdp2-ema": FSDP | {"training.ema": True, "model.task": "token-classification"},
     "fsdp1": FSDP | {"parallelism.fsdp_version": 1},

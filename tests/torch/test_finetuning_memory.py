@@ -5,8 +5,10 @@ from unittest.mock import patch
 import pytest
 import torch
 
-transformers = pytest.importorskip("transformers")
-peft = pytest.importorskip("peft")
+pytest.importorskip("peft")
+
+import peft
+import transformers
 
 from benchmarks.transformers_memory import StorageTracker
 from rehearsal.simulator.planning.plan import Plan
