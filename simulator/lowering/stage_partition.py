@@ -182,7 +182,8 @@ def frozen_shard_bytes(plan: ResolvedPlan, layer: Layer, dtype_bytes: float) -> 
     if sharding is None or settings.zero_stage < 3:
         return total_bytes
     dense_bytes = total_bytes - expert_bytes
-    return dense_bytes / sharding.num_shards + expert_bytes / sharding.num_expert_shards
+    shard_bytes = dense_bytes / sharding.num_shards + expert_bytes / sharding.num_expert_shards
+    return shard_bytes * sharding.weight_copies
 
 
 def count_tied_params(layer: Layer, tp_size: float) -> float:

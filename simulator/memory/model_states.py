@@ -121,8 +121,9 @@ def sharded_state_bytes(
         return states
     weight_bytes, grad_bytes, optimizer_bytes = states
     num_shards = sharding.num_expert_shards if for_experts else sharding.num_shards
+    if zero_stage > 2:
+        weight_bytes = weight_bytes * sharding.weight_copies / num_shards
+    num_shards *= sharding.num_primary_groups
     if zero_stage > 1 and grad_bytes:  # offloaded gradients take none
         grad_bytes = max(get_dtype_bytes(plan.param_precision), grad_bytes) / num_shards
-    if zero_stage > 2:
-        weight_bytes /= num_shards
     return ModelStateBytes(weight_bytes, grad_bytes, optimizer_bytes / num_shards)

@@ -14,6 +14,7 @@ from rehearsal.simulator.interop.exporting.objective import describe_script
 from rehearsal.simulator.planning.libraries.families.deepspeed import (
     DEEPSPEED_OPTIMIZERS,
     DEEPSPEED_OPTIONS,
+    get_hpz_size,
 )
 
 SUPPORTED_KEYS = (
@@ -127,6 +128,8 @@ def _zero_settings(job: ExportJob) -> _Settings:
         yield DEEPSPEED_OPTIONS["synchronization.overlap"], job.plan.synchronization.overlap
     if zero_stage and job.plan.parallelism.pipeline == 1:
         yield DEEPSPEED_OPTIONS["synchronization.bucket"], job.bucket_elements
+    if (hpz_size := get_hpz_size(job.plan.source)) > 1:
+        yield DEEPSPEED_OPTIONS["parallelism.shard"], hpz_size
     cpu_offload = {"device": "cpu", "pin_memory": True}
     if job.plan.training.offload_parameters:
         yield DEEPSPEED_OPTIONS["training.offload_parameters"], cpu_offload

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Iterator
-from itertools import groupby, pairwise
+from itertools import pairwise
 
 from rehearsal.models.transformer_shape import MoeShape, TransformerShape
 from rehearsal.simulator.interop.exporting.export_job import ExportJob
@@ -25,6 +25,7 @@ from rehearsal.simulator.planning.libraries.families.megatron import (
     MEGATRON_OPTIMIZERS,
     MEGATRON_OPTIONS,
     MEGATRON_SHARDING_BY_ZERO_STAGE,
+    format_pipeline_layout,
 )
 from rehearsal.simulator.planning.libraries.layout_rules import checkpointed_blocks_per_stage
 from rehearsal.simulator.planning.low_precision import LOW_PRECISION_FORMATS, high_precision_dtype
@@ -239,28 +240,15 @@ def _pipeline_options(job: ExportJob) -> Iterator[str]:
     if last_stage < num_mtp_layers:
         job.reject("model.mtp_layers", "put all MTP layers on the last stage")
     elif len({*earlier_stages, last_stage - num_mtp_layers}) > 1:
-        layout = _pipeline_layout((*earlier_stages, last_stage - num_mtp_layers), num_mtp_layers)
+        layout = format_pipeline_layout(
+            (*earlier_stages, last_stage - num_mtp_layers), num_mtp_layers
+        )
         yield _format_key_option("parallelism.stages", layout)
     elif parallelism.virtual_stages > 1:
         yield _format_key_option("parallelism.virtual_stages", parallelism.virtual_stages)
     if parallelism.virtual_stages > 1 and parallelism.overlap_sends is False:
         yield _format_key_option("parallelism.overlap_sends")
     yield from _boolean_options(job, "parallelism.overlap_passes")
-
-
-def _pipeline_layout(layers_per_stage: tuple[int, ...], num_mtp_layers: int = 0) -> str:
-    """Format Megatron's pipeline layout: E embedding, t layer, m MTP, L loss, | stage end.
-
-    >>> _pipeline_layout((3, 4, 4, 0))
-    'Et*3|(t*4|)*2L'
-    """
-    *earlier_stages, last_stage = (f"t*{count}" if count else "" for count in layers_per_stage)
-    equal_stage_runs = [(stage, len(list(group))) for stage, group in groupby(earlier_stages)]
-    text = "".join(
-        f"({stage}|)*{repeats}" if repeats > 1 else f"{stage}|"
-        for stage, repeats in equal_stage_runs
-    )
-    return f"E{text}{last_stage}{'m' * num_mtp_layers}L"
 
 
 def _moe_dispatch_options(job: ExportJob) -> Iterator[str]:

@@ -93,4 +93,4 @@ def count_optimizer_shard_params(
         else:
             dense_shard = (num_params - num_expert_params) / sharding.num_shards
             num_updated_params += dense_shard + num_expert_params / sharding.num_expert_shards
-    return num_updated_params
+    return num_updated_params / sharding.num_primary_groups

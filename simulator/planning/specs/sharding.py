@@ -33,6 +33,8 @@ class ShardingConfig:
     Fields:
         zero_stage: 1, 2 or 3, for layers without an override.
         num_shard_replicas: Ranks that hold the same shard (HSDP).
+        num_primary_groups: The shard groups over which DeepSpeed's hpZ spreads all states, besides
+            the copy of the weights that each group gathers from; 1 without hpZ.
         prefetch: FSDP units that are all-gathered ahead of the current one.
         keeps_params_until_step_end: Whether units without `reshard_after_forward` stay gathered for
             the whole step, not only while a micro-batch is in flight.
@@ -50,6 +52,7 @@ class ShardingConfig:
     zero_stage: int
     num_shards: int
     num_shard_replicas: int
+    num_primary_groups: int
     num_expert_shards: int
     param_dtype_bytes: Bytes
     grad_dtype_bytes: Bytes
@@ -74,6 +77,11 @@ class ShardingConfig:
         """The process group that shards an expert's weights and optimizer state."""
         return "expert-data" if self.num_shard_replicas == 1 else "expert-shard"
 
+    @property
+    def weight_copies(self) -> float:
+        """The weights that a shard group stores, as a multiple of the model's."""
+        return 1 + 1 / self.num_primary_groups if self.num_primary_groups > 1 else 1
+
     def has_reduce_buffers(self, zero_stage: int) -> bool:
         """Return whether gradients are copied to a buffer for their reduction."""
         return zero_stage == 3 or not self.accumulates_unsharded(zero_stage)
@@ -90,10 +98,13 @@ def build_sharding_config(plan: Plan) -> ShardingConfig | None:
     reduces_every_microbatch = parallelism.zero > 1 and (reduce_each or plan.num_microbatches == 1)
     is_default_pipeline = has_pipeline and parallelism.reduce_each is None
     is_cast = plan.synchronization.compression in CAST_COMPRESSIONS
+    num_groups = parallelism.num_replicas // parallelism.shard
+    is_hpz = training.traits.has_zero_3_hooks and parallelism.zero == 3
     return ShardingConfig(
         zero_stage=parallelism.zero,
         num_shards=parallelism.shard,
-        num_shard_replicas=parallelism.num_replicas // parallelism.shard,
+        num_shard_replicas=num_groups,
+        num_primary_groups=num_groups if is_hpz else 1,
         num_expert_shards=parallelism.shard // parallelism.ep_replicas,
         param_dtype_bytes=get_dtype_bytes(training.precision),
         grad_dtype_bytes=grad_dtype_bytes,
