@@ -48,7 +48,7 @@ def _build_recompute(lowered: LoweredStage) -> KernelSequence:
     items = (
         Repeat(passes.forward, count)
         for (passes, count), (layer, _) in zip(*passes_and_layers, strict=True)
-        if layer.role == "block"
+        if layer.is_block and layer.has_backward
     )
     name = f"recomputation of stage {lowered.stage.index}"
     return KernelSequence(name, "forward", tuple(items))

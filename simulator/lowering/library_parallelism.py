@@ -32,8 +32,8 @@ def find_gathered_linears(plan: ResolvedPlan) -> tuple[tuple[str, str], ...]:
 
     It cannot split a shard of a fused projection, or normalise across sharded heads.
 
-    Limits: the output projection of linear attention really all-gathers in the forward pass and
-    all-reduces in the backward pass, which is the reverse order.
+    Limits: the input projections of linear attention count as one module, and its output projection
+    as row-parallel. Qwen3.5 really makes more calls, and all-reduces about 40 % more bytes.
 
     Source: `colwise_gather_output` in each `base_model_tp_plan`.
     """
