@@ -46,6 +46,10 @@ class MemorySavers:
         self._library = resolve_library(library, plan.training.tool) if library else None
         self._is_own_library = library == plan.training.library
         self._options = self._library.get_memory_options(plan) if self._library else None
+        # An optimizer that steps in the backward pass rules out gradient accumulation.
+        self._accumulating = (
+            {"training.optimizer_in_backward": False} if plan.training.optimizer_in_backward else {}
+        )
         self.alternatives = self._options.alternatives if self._options else ()
 
     def _supported(self, ladders: Iterable[Iterable[Change]]) -> list[Ladder]:
@@ -91,7 +95,11 @@ class MemorySavers:
         micro = self._resolved.batch.micro
         per_replica = self._plan.batch.global_ // self._plan.parallelism.data
         sizes = {1, *(micro >> shift for shift in range(1, micro.bit_length()))} - {micro}
-        return [{"batch.micro": n} for n in sorted(sizes, reverse=True) if per_replica % n == 0]
+        return [
+            {"batch.micro": n, **self._accumulating}
+            for n in sorted(sizes, reverse=True)
+            if per_replica % n == 0
+        ]
 
     def _defers_gradient_reduction(self) -> bool:
         """Return whether unsharded gradients accumulate, now or after the switch of library."""
@@ -162,7 +170,7 @@ class MemorySavers:
             methods = self._library.support.context_methods
             if parallelism.context_method not in methods:
                 change["parallelism.context_method"] = methods[0]
-        return change
+        return change | self._accumulating
 
     def list_offloads(self) -> Ladder:
         """Return the offloads to host memory, each with the ZeRO stage that it needs."""

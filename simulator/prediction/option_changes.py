@@ -12,7 +12,7 @@ from rehearsal.simulator.planning.resolved_plan import ResolvedPlan
 from rehearsal.simulator.prediction.step.job import partition_plan
 
 _DEPENDENT_KEYS = (
-    *("batch.micro", "batch.max_tokens", "rollout.gpus"),
+    *("batch.micro", "batch.max_tokens", "rollout.gpus", "training.optimizer_in_backward"),
     *("parallelism.shard", "parallelism.expert_tensor", "parallelism.stages"),
 )
 """Keys whose options also follow others, as the accumulation steps follow the DP size."""

@@ -5,6 +5,7 @@ import json
 import pytest
 
 from rehearsal import export_plan, search, simulate
+from rehearsal.simulator.analyses.search.parallel_layout import get_layout
 from rehearsal.simulator.planning.libraries.application import check_library_support
 from rehearsal.simulator.planning.variants import Variant
 from rehearsal.simulator.prediction.memory_savers import MemorySavers
@@ -30,8 +31,15 @@ def check_edited_job(job, plan, change, options, folder):
     assert utilization == pytest.approx(find_utilization(resolve_plan(promised)), rel=1e-3)
 
 
-@pytest.mark.parametrize("job", JOBS.values(), ids=JOBS)
-def test_following_each_remedy_gives_its_plan_and_peak(job, tmp_path):
+@pytest.mark.parametrize(
+    "name",
+    [
+        *("axolotl", "llama-factory", "trl", "hf-trainer", "ms-swift", "ms-swift-megatron"),
+        *("torchtune", "verl", "nemo-rl-megatron", "openrlhf-flat", "slime"),
+    ],
+)
+def test_following_each_remedy_gives_its_plan_and_peak(name, tmp_path):
+    job = JOBS[name]
     plan = job.import_(tmp_path).plan
 
     remedies = find_remedies(resolve_plan(plan))
@@ -44,7 +52,10 @@ def test_following_each_remedy_gives_its_plan_and_peak(job, tmp_path):
 @pytest.mark.parametrize(
     ("name", "change"),
     [
-        ("ms-swift-deepspeed", HPZ),
+        *((f"{tool}-deepspeed", HPZ) for tool in ("axolotl", "llama-factory", "ms-swift")),
+        ("trl-fsdp", {"parallelism.tensor": 2}),
+        ("trl-grpo", {"rollout.sleep": True}),
+        ("verl-megatron", {"parallelism.tensor": 2, "parallelism.sequence": False}),
         ("openrlhf-flat", {**HPZ, "parallelism.recompute": "full"}),
         ("nemo-rl", {"parallelism.shard": 4}),
         ("verl-sft", {"parallelism.shard": 4}),
@@ -95,6 +106,25 @@ def test_tool_without_qlora_is_not_told_to_quantize(name, tmp_path):
     assert [{"model.adapter_rank": 16}] in ladders
 
 
+@pytest.mark.parametrize(
+    ("name", "expected"),
+    [
+        ("axolotl", [True, None, False]),
+        ("llama-factory-fsdp1", [None, None, False]),
+        ("ms-swift", [None, 0.05, None]),
+        ("ms-swift-deepspeed", [None, 0.05, False]),
+        ("trl", [None, 0.05, None]),
+    ],
+)
+def test_lora_and_checkpointing_get_the_defaults_of_the_tool(name, expected, tmp_path):
+    change = {"model.adapter_rank": 8, "parallelism.recompute": "full"}
+    keys = ("model.fused_lora", "model.lora_dropout", "parallelism.recompute_stops")
+
+    plan = JOBS[name].import_(tmp_path).plan.replace(change)
+
+    assert list(plan_values(plan, keys).values()) == expected
+
+
 def import_zero_job(folder, command, *overrides, **zero):
     config = json.dumps({"bf16": {"enabled": True}, "zero_optimization": zero})
     command += " --deepspeed ds/zero.json --bf16 --per_device_train_batch_size 1"
@@ -142,7 +172,19 @@ def test_search_on_a_slow_network_offers_hpz_and_no_pipeline(tmp_path):
     result = search(import_zero_job(tmp_path, command, *hardware, stage=3), fresh=True)
 
     option = "zero_optimization.zero_hpz_partition_size: 8 (DeepSpeed config)"
-    assert result.to_json()["options"] == [option]
-    assert option in result.text()
-    assert result.ranked[0].measures.step_time_s == pytest.approx(46.7, rel=0.02)
+    # The second copy of the weights leaves less than a safe margin.
+    lead = result.answer.partition("Best layout")[0]
+    assert option in lead
+    assert "enable_liger_kernel: true" in lead
+    assert result.risky[0].measures.step_time_s == pytest.approx(46.7, rel=0.02)
     assert {point.plan.parallelism.pipeline for point in result.ranked} == {1}
+
+
+def test_following_a_search_gives_its_winner(tmp_path):
+    job = JOBS["torchtune"].edit("optimizer_in_bwd=true", "batch_size=16")
+
+    result = search(job.import_(tmp_path).plan, fresh=True)
+
+    edited = job.edit(*result.to_json()["options"]).import_(tmp_path).plan
+    assert "optimizer_in_bwd=false" in result.answer
+    assert get_layout(edited) == get_layout(result.best)

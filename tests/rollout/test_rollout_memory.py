@@ -181,8 +181,8 @@ def test_small_job_syncs_quickly_and_reports_the_peak_of_generation():
         ("verl", {"batch.micro": 640}, "actor.ppo_micro_batch_size_per_gpu="),
         ("verl", {"batch.micro": 1, "batch.max_tokens": 200_000}, "ppo_max_token_len_per_gpu="),
         ("verl", {"rollout.memory_fraction": 0.03}, "rollout.gpu_memory_utilization=0.1"),
-        ("verl", {"rollout.memory_fraction": 0.96, "rollout.offload": []}, "param_offload=True"),
-        ("trl", {"rollout.memory_fraction": 0.85}, "--vllm_enable_sleep_mode True"),
+        ("verl", {"rollout.memory_fraction": 0.96, "rollout.offload": []}, "param_offload=true"),
+        ("trl", {"rollout.memory_fraction": 0.85}, "--vllm_enable_sleep_mode true"),
         ("nemo-rl", {"batch.micro": 640}, "policy.train_micro_batch_size="),
     ],
 )
@@ -206,7 +206,7 @@ def import_verl(folder, options, gpu="h100", preamble=""):
 def test_verls_tested_72b_job_fits_on_32_h800(tmp_path):
     options = (
         ".model.path=Qwen/Qwen2.5-72B-Instruct .actor.use_dynamic_bsz=True .actor.use_kl_loss=True"
-        " .actor.ppo_max_token_len_per_gpu=24000 .actor.fsdp_config.param_offload=True"
+        " .actor.ppo_max_token_len_per_gpu=24000 .actor.fsdp_config.param_offload=true"
         " .actor.fsdp_config.optimizer_offload=True .rollout.tensor_model_parallel_size=16"
         " .rollout.n=5 trainer.nnodes=4"
     )
@@ -219,7 +219,7 @@ def test_verls_tested_7b_job_fits_on_one_h100(tmp_path):
     options = (
         ".model.path=Qwen/Qwen2.5-7B-Instruct .model.lora_rank=32 data.train_batch_size=16"
         " data.max_response_length=1024 .actor.ppo_mini_batch_size=16 .actor.use_kl_loss=True"
-        " .actor.ppo_micro_batch_size_per_gpu=16 .actor.fsdp_config.param_offload=True"
+        " .actor.ppo_micro_batch_size_per_gpu=16 .actor.fsdp_config.param_offload=true"
         " .rollout.n=5 .rollout.tensor_model_parallel_size=1 .rollout.gpu_memory_utilization=0.2"
         " .rollout.max_num_batched_tokens=1536 trainer.n_gpus_per_node=1"
     )

@@ -88,7 +88,10 @@ def test_every_remedy_fits_can_be_launched_and_is_sorted_by_step_time(library):
     remedies = remedies_of(plan)
 
     assert remedies
-    ranks = [(r.changes_training, bool(r.other_library), r.step_time_ratio) for r in remedies]
+    ranks = [
+        (r.changes_training, bool(r.other_library), r.fits != "yes", r.step_time_ratio)
+        for r in remedies
+    ]
     assert ranks == sorted(ranks)
     for remedy in remedies:
         changed = plan.replace(remedy.change)

@@ -110,6 +110,7 @@ class ShardingEstimate:
         dense_shards, expert_shards = self._shard_sizes if self._zero_stage == 3 else (1, 1)
         dense_bytes = rank.frozen_bytes - rank.frozen_expert_bytes
         shard_bytes = dense_bytes / dense_shards + rank.frozen_expert_bytes / expert_shards
+        shard_bytes *= self._sharding.weight_copies if self._sharding else 1
         if self._plan.model.quantization not in {None, "none"}:
             return shard_bytes
         return shard_bytes * self._plan.frozen_dtype_bytes / self._plan.dtype_bytes

@@ -219,6 +219,10 @@ def layout_overrides(plan: Plan, layout: Layout) -> dict[str, Any]:
     }
     if layout.shard == layout.data * layout.context and not _has_default_shard(plan):
         overrides[LAYOUT_KEYS["shard"]] = None
+    is_unsharded = layout.zero < 3 and layout.data * layout.context > 1
+    accumulates = plan.batch.global_ > layout.micro * layout.data or layout.pipeline > 1
+    if plan.training.optimizer_in_backward and (is_unsharded or accumulates):
+        overrides["training.optimizer_in_backward"] = False
     worker_count = num_workers(plan, layout.nodes)
     if plan.synchronization.spec.has_independent_workers and worker_count != layout.data:
         overrides["synchronization.workers"] = worker_count

@@ -55,15 +55,7 @@ class SearchData:
     @property
     def options(self) -> tuple[str, ...]:
         """What to set in the plan's tool to get the best layout; empty if no tool can run it."""
-        plan, best = self.request.plan, self.ranked[0].plan if self.ranked else None
-        backend = find_backend(plan.training.library, plan.training.tool)
-        if not (backend and best) or check_library_support(best):
-            return ()
-        old, new = get_layout(plan).settings, get_layout(best).settings
-        keys = (key for key in new if new[key] != old[key])
-        return list_option_changes(
-            self.request.resolved, get_resolved_point_plan(self.ranked[0]), keys
-        )
+        return list_tool_options(self, self.ranked[0]) if self.ranked else ()
 
     @property
     def front(self) -> tuple[SweepPoint, ...]:
@@ -81,6 +73,17 @@ class SearchData:
         """The ranked layouts, followed by the user's own layout if it is not among them."""
         is_ranked = any(point is self.own for point in self.ranked)
         return self.ranked if is_ranked else (*self.ranked, self.own)
+
+
+def list_tool_options(search: SearchData, point: SweepPoint) -> tuple[str, ...]:
+    """Return the options that turn the user's job into a layout; empty if no tool can run it."""
+    plan = search.request.plan
+    backend = find_backend(plan.training.library, plan.training.tool)
+    if not (backend and point.plan) or check_library_support(point.plan):
+        return ()
+    old, new = get_layout(plan).settings, get_layout(point.plan).settings
+    keys = (key for key in new if new[key] != old[key])
+    return list_option_changes(search.request.resolved, get_resolved_point_plan(point), keys)
 
 
 def get_rank(search: SearchData, point: SweepPoint) -> int | None:

@@ -13,6 +13,7 @@ from rehearsal.simulator.analyses.search.layout_evaluation import (
     fits_memory,
     fits_with_error_margin,
     is_launchable,
+    objective_sort_key,
 )
 from rehearsal.simulator.analyses.search.layout_formatting import (
     describe_layout,
@@ -20,15 +21,16 @@ from rehearsal.simulator.analyses.search.layout_formatting import (
     format_step_time,
     get_layers_per_stage,
 )
-from rehearsal.simulator.analyses.search.parallel_layout import Layout
+from rehearsal.simulator.analyses.search.parallel_layout import Layout, get_resolved_point_plan
 from rehearsal.simulator.analyses.search.restriction_report import (
     format_gains,
     format_left_out,
 )
-from rehearsal.simulator.analyses.search.search_data import SearchData, get_rank
+from rehearsal.simulator.analyses.search.search_data import SearchData, get_rank, list_tool_options
 from rehearsal.simulator.analyses.search.training_budget import describe_run_totals
 from rehearsal.simulator.output.reporting.guess_notes import describe_guesses
 from rehearsal.simulator.output.reporting.labels import format_stage_sizes, pluralize
+from rehearsal.simulator.output.reporting.oom_advice import list_oom_advice
 from rehearsal.simulator.output.reporting.table_formatting import format_rate
 from rehearsal.simulator.planning.libraries.application import check_library_support
 from rehearsal.simulator.planning.libraries.memory_options import join_options
@@ -37,6 +39,7 @@ from rehearsal.simulator.prediction.sweeping.points import PointMetrics, SweepPo
 from rehearsal.topologies.units import Ratio, format_memory, format_quantity
 
 _TIE_TOLERANCE: Ratio = 5e-4  # below the precision of the table
+_RETRY_SLOWDOWN: Ratio = 2  # of a step near OOM, from allocator retries
 _SHORT_NAMES = {
     "compute_s": "compute",
     "exposed_communication_s": "comm.",
@@ -66,6 +69,7 @@ def format_conclusion(search: SearchData) -> list[str]:
     """Return what precedes the table: the best layout, what it depends on, and the user's own."""
     return [
         *format_incomplete_warning(search),
+        *_format_worthwhile_risk(search),
         *(_format_best_layout(search) if search.ranked else _format_no_result(search)),
         *_format_user_layout(search),
         *format_left_out([search]),
@@ -131,6 +135,27 @@ def _format_near_oom(search: SearchData) -> list[str]:
     return [heading, *items, *list_retry_warnings(search.risky)]
 
 
+def _format_tool_options(search: SearchData, point: SweepPoint) -> list[str]:
+    options = join_options(*list_tool_options(search, point))
+    return [f"In {search.request.plan.training.tool}: {options}"] if options else []
+
+
+def _format_worthwhile_risk(search: SearchData) -> list[str]:
+    """Describe a layout near OOM that beats the best safe one even with allocator retries."""
+    if not (search.risky and search.ranked):
+        return []
+    point = search.risky[0]
+    risky, safe = (objective_sort_key(p, search.request)[0] for p in (point, search.ranked[0]))
+    if _RETRY_SLOWDOWN * risky >= safe:
+        return []
+    return [
+        "Try this first. It is close to OOM, but far ahead of the best safe layout:",
+        _format_list_item(search, point, " -"),
+        *(f"     {line}" for line in _format_tool_options(search, point)),
+        *(f"     {line}" for line in list_oom_advice(get_resolved_point_plan(point), limit=1)),
+    ]
+
+
 def _format_best_layout(search: SearchData) -> list[str]:
     best = search.ranked[0].measures
     assert best
@@ -146,8 +171,7 @@ def _format_best_layout(search: SearchData) -> list[str]:
         f" {format_memory(best.memory_capacity_bytes)}."
     )
     lines = [f"Best layout: {_describe_point(search, search.ranked[0])}.", summary]
-    if options := search.options:
-        lines.append(f"In {search.request.plan.training.tool}: {join_options(*options)}")
+    lines += _format_tool_options(search, search.ranked[0])
     if best.run and best.run.goodput:
         totals = describe_run_totals(search.ranked[0])
         interval = describe_run_interval(

@@ -15,12 +15,12 @@ def format_oom_hint(plan: ResolvedPlan) -> str:
     return next(iter(list_oom_advice(plan)), "")
 
 
-def list_oom_advice(plan: ResolvedPlan) -> list[str]:
+def list_oom_advice(plan: ResolvedPlan, limit: int | None = None) -> list[str]:
     """Return a line for each remedy, followed by an indented one with the library's options."""
     is_oom = not fits_in_memory(plan)
     first_words = "it would fit" if is_oom else "it would be safe"
     lines: list[str] = []
-    for remedy in find_remedies(plan):
+    for remedy in find_remedies(plan)[:limit]:
         lines.append(f"{'or' if lines else first_words} with {_format_remedy(remedy)}")
         if remedy.options:
             lines.append(f"  {'; '.join(remedy.options)}")

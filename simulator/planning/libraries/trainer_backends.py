@@ -5,9 +5,10 @@ Source: accelerate 1.16, `commands/launch.py`; DeepSpeed 0.20.3, `runtime/zero/c
 
 from __future__ import annotations
 
-from collections.abc import Mapping
+from collections.abc import Callable, Mapping
 from dataclasses import replace
 
+from rehearsal.simulator.planning.libraries.computed_defaults import LibraryDefaults, SectionValues
 from rehearsal.simulator.planning.libraries.families.deepspeed import (
     CPU_OPTIMIZER,
     CPU_PARAMETERS,
@@ -42,6 +43,27 @@ DEEPSPEED_FILE = replace(DEEPSPEED_OPTIONS, template=DEEPSPEED_OPTIONS.template 
 ACCELERATE_FILE = replace(ACCELERATE_OPTIONS, template="{name}: {value} (accelerate config)")
 TRAINER_YAML = replace(TRAINER_OPTIONS, template="{name}: {value}")
 YAML_PRECISION = dict.fromkeys(("bf16", "fp16"), "{value}: true")
+
+
+def is_supervised(values: SectionValues) -> bool:
+    """Return whether a job runs a tool's SFT trainer."""
+    return bool(values["training"]["objective"] == "supervised")
+
+
+def default_lora_dropout(values: SectionValues) -> float | None:
+    """Return the dropout of TRL's and ms-swift's adapters in supervised training."""
+    return 0.05 if values["model"]["adapter_rank"] and is_supervised(values) else None
+
+
+def default_to_reentrant(
+    applies: Callable[[SectionValues], bool] = lambda _: True,
+) -> LibraryDefaults:
+    """Return the defaults of a tool that checkpoints with `use_reentrant=True` where `applies`."""
+
+    def default_stops(values: SectionValues) -> bool | None:
+        return False if values["parallelism"]["recompute"] == "full" and applies(values) else None
+
+    return {"parallelism.recompute_stops": default_stops}
 
 
 def spell_micro_batch(options: OptionNames) -> str:
@@ -154,14 +176,14 @@ def list_trainer_backends(
 
     Args:
         common: The defaults and options of all backends. Its RL options add to the others.
-        ddp, fsdp, deepspeed: The layouts and further options of each backend.
+        ddp, fsdp, deepspeed: The layouts, and the further defaults and options, of each backend.
     """
 
     def merge(own: Backend) -> Backend:
         options = {**common.memory_options, **own.memory_options}
         return replace(
             own,
-            defaults=common.defaults,
+            defaults={**common.defaults, **own.defaults},
             rl_defaults={**common.rl_defaults, **own.rl_defaults},
             memory_options=options,
             rl_memory_options={**options, **common.rl_memory_options},

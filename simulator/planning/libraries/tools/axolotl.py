@@ -7,6 +7,7 @@ from __future__ import annotations
 
 from dataclasses import replace
 
+from rehearsal.simulator.planning.libraries.computed_defaults import SectionValues
 from rehearsal.simulator.planning.libraries.families.huggingface import (
     TRAINER_OPTIONS,
     spell_8_bit_adam,
@@ -27,7 +28,9 @@ from rehearsal.simulator.planning.libraries.trainer_backends import (
     TRAINER_DEEPSPEED_SUPPORT,
     TRAINER_FSDP_SUPPORT,
     YAML_PRECISION,
+    default_to_reentrant,
     find_fsdp1_strategy,
+    is_supervised,
     list_trainer_backends,
     spell_mesh,
     spell_micro_batch,
@@ -58,6 +61,13 @@ _OPTIONS = OptionNames(
 _KEYS = replace(_OPTIONS, names={**TRAINER_OPTIONS.names, **_OPTIONS.names})
 _key = _KEYS.format
 _FLASH_ATTENTION = _key("training.attention_kernel", "flash_attention_2")
+
+
+def _default_fused_lora(values: SectionValues) -> bool | None:
+    """Return True where `check_auto_enable_lora_kernels` switches its LoRA kernels on."""
+    model = values["model"]
+    is_supported = model["quantization"] != "int8" and values["parallelism"]["fsdp_version"] == 2
+    return True if model["adapter_rank"] and is_supported and is_supervised(values) else None
 
 
 def _spell_plugin(name: str) -> str:
@@ -108,6 +118,7 @@ _CONFLICTS = (
     ),
 )
 _COMMON = Backend(
+    defaults={"model.fused_lora": _default_fused_lora, **default_to_reentrant(is_supervised)},
     memory_options={
         **_KEYS.spell("model.sequence_length"),
         # With `true`, offloading would replace checkpointing under LoRA.
@@ -132,7 +143,7 @@ _COMMON = Backend(
         "training.reference_model": {
             "precomputed": _key("training.reference_model=precomputed", "true")
         },
-    }
+    },
 )
 _DDP = Backend(memory_options=spell_8_bit_adam(_KEYS))
 _FSDP = Backend(

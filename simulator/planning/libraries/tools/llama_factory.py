@@ -27,6 +27,7 @@ from rehearsal.simulator.planning.libraries.trainer_backends import (
     TRAINER_FSDP_SUPPORT,
     TRAINER_YAML,
     YAML_PRECISION,
+    default_to_reentrant,
     list_trainer_backends,
     spell_micro_batch,
     spell_sync_each_batch,
@@ -60,6 +61,7 @@ def _spell_deepspeed(plan: PlanSections) -> str:
 
 
 _COMMON = Backend(
+    defaults=default_to_reentrant(),
     memory_options={
         **_OPTIONS.spell("model.sequence_length", "training.offload_activations"),
         "batch.micro": spell_micro_batch(TRAINER_YAML),
@@ -75,10 +77,11 @@ _COMMON = Backend(
         "model.adapter_rank": join_options(_key("method", "lora"), _key("model.adapter_rank")),
         "model.quantization": _key("model.quantization", 4),
         "training.precision": YAML_PRECISION,
-    }
+    },
 )
 _DDP = Backend(memory_options=spell_8_bit_adam(TRAINER_YAML))
 _FSDP = Backend(
+    defaults=default_to_reentrant(lambda values: values["parallelism"]["fsdp_version"] == 1),
     support=replace(TRAINER_FSDP_SUPPORT, features=("shard", "reshard")),
     memory_options={**ACCELERATE_SPELLINGS, "parallelism.reduce_each": spell_sync_each_batch},
 )

@@ -46,6 +46,8 @@ from rehearsal.simulator.planning.libraries.tools.trl import TRL_OPTIONS, spell_
 from rehearsal.simulator.planning.libraries.trainer_backends import (
     DEEPSPEED_FILE,
     OPTIMIZER_OFFLOAD,
+    default_lora_dropout,
+    default_to_reentrant,
     list_trainer_backends,
     spell_4_bit_storage,
 )
@@ -137,6 +139,7 @@ _MODEL_FLAGS = {
     **TRAINER_OPTIONS.spell("model.sequence_length"),
 }
 _COMMON = Backend(
+    defaults={"model.lora_dropout": default_lora_dropout, **default_to_reentrant()},
     memory_options={
         **TRAINER_FLAGS,
         **_MODEL_FLAGS,
@@ -160,7 +163,11 @@ _COMMON = Backend(
     },
 )
 _DDP = replace(
-    DDP, support=replace(DDP_SUPPORT, features=("context",), context_methods=("ulysses",))
+    DDP,
+    defaults=default_to_reentrant(
+        lambda values: values["cluster"]["nodes"] * values["cluster"]["devices_per_node"] == 1
+    ),
+    support=replace(DDP_SUPPORT, features=("context",), context_methods=("ulysses",)),
 )
 _FSDP = replace(
     FSDP,

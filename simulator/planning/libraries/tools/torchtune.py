@@ -42,6 +42,7 @@ _OPTIONS = OptionNames(
         "training.offload_activations": "enable_activation_offloading",
         "training.offload_parameters": "fsdp_cpu_offload",
         "training.optimizer": "optimizer._component_",
+        "training.optimizer_in_backward": "optimizer_in_bwd",
         "training.precision": "dtype",
     },
 )
@@ -98,7 +99,7 @@ _FSDP = Backend(
     memory_options={
         **_OPTIONS.spell(
             *("model.sequence_length", "parallelism.context", "parallelism.reshard"),
-            "training.offload_activations",
+            *("training.offload_activations", "training.optimizer_in_backward"),
         ),
         "batch.micro": spell_micro_batch(_OPTIONS),
         "parallelism.recompute": _OPTIONS.spell_checkpointing(),

@@ -30,6 +30,7 @@ from rehearsal.simulator.planning.libraries.tools.hf_trainer import (
     TRAINER_FLAGS,
 )
 from rehearsal.simulator.planning.libraries.trainer_backends import (
+    default_lora_dropout,
     get_16_bit_dtype,
     list_trainer_backends,
     spell_4_bit_storage,
@@ -81,7 +82,10 @@ def _list_backends(*chunked_objectives: str) -> dict[str, Backend]:
         return True if is_chunked and not values["model"]["num_labels"] else None
 
     backend = Backend(
-        defaults={"model.fused_loss": default_fused_loss},
+        defaults={
+            "model.fused_loss": default_fused_loss,
+            "model.lora_dropout": default_lora_dropout,
+        },
         rl_defaults=RESIDENT_DEFAULTS,
         memory_options={
             **TRAINER_MEMORY_OPTIONS,
