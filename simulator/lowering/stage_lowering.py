@@ -23,6 +23,7 @@ from rehearsal.simulator.lowering.layers.offload import add_offload_copies
 from rehearsal.simulator.lowering.layers.pass_options import PassOptions
 from rehearsal.simulator.lowering.layers.per_layer_sharding import apply_layer_overrides
 from rehearsal.simulator.lowering.layers.recompute_early_stop import uses_early_stop
+from rehearsal.simulator.lowering.layers.shared_experts import overlap_shared_experts
 from rehearsal.simulator.lowering.layers.tensor_parallel import activation_all_gather
 from rehearsal.simulator.lowering.library_parallelism import (
     resends_moe_tokens,
@@ -302,6 +303,13 @@ def lower_layer(
     shard = apply_layer_overrides(plan, layer, shard)
     recompute = recompute or settings.recompute
     passes = build_layer_passes(layer, shard, recompute, options)
+    if plan.training.shared_expert_overlap and not parallelism.overlaps_passes:
+        passes = replace(
+            passes,
+            forward=overlap_shared_experts(passes.forward),
+            backward=overlap_shared_experts(passes.backward),
+            backward_input=overlap_shared_experts(passes.backward_input),
+        )
     passes = add_offload_copies(plan, layer, shard, passes)
     return add_library_calls(plan, layer, recompute, passes)
 

@@ -59,12 +59,12 @@ def _rank_host_memory(job: ScheduledPlan, rank: int) -> HostMemory:
     plan, rank_stages = job.resolved, get_rank_stages(job.stages, rank)
     training, precision = plan.training, plan.optimizer.state_precision
     num_updated = select_scheme(plan).num_updated_params(count_params_by_zero_stage(rank_stages))
-    num_updated *= training.has_cpu_optimizer
     state_bytes = plan.optimizer.cpu_state_bytes
     layer_runs = [layer_run for lowered in rank_stages for layer_run in lowered.stage.layer_runs()]
     weight_bytes = sum(count * weight_shard_bytes(plan, layer) for layer, count in layer_runs)
     weight_bytes += ema_bytes(plan) * num_updated
     weight_bytes += reference_shard_bytes(plan, job.stages, rank)
+    num_updated *= training.cpu_update_fraction
     # Without master weights, offloaded parameters are the optimizer's own copy.
     is_shared = training.offload_parameters and precision != "fp32"
     return HostMemory(

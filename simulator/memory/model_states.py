@@ -75,7 +75,6 @@ def unsharded_state_bytes(plan: ResolvedPlan) -> ModelStateBytes:
     is_explicit = "gradient_buffers" in training.model_fields_set
     if plan.parallelism.num_replicas == 1 and plan.traits.uses_torch_ddp and not is_explicit:
         buffer_precision = None
-    on_device = not training.has_cpu_optimizer
     weight_bytes = get_dtype_bytes(stored_precision) + cast_bytes + quantized_copy_bytes(plan)
     weight_bytes += ema_bytes(plan)
     grad_bytes = plan.grad_dtype_bytes
@@ -83,7 +82,7 @@ def unsharded_state_bytes(plan: ResolvedPlan) -> ModelStateBytes:
     return ModelStateBytes(
         0 if training.offload_parameters else weight_bytes,
         grad_bytes if stores_gradients(plan) else 0,
-        on_device * plan.optimizer.state_bytes,
+        plan.optimizer.gpu_state_bytes,
     )
 
 

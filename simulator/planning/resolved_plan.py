@@ -132,7 +132,7 @@ class ResolvedPlan:
     @cached_property
     def sharding(self) -> ShardingConfig | None:
         """The ZeRO and FSDP settings, or None if nothing is sharded."""
-        return build_sharding_config(self.source)
+        return build_sharding_config(self.source, self.built_model)
 
     @cached_property
     def data_parallel(self) -> DataParallelSpec:

@@ -189,6 +189,8 @@ class MemorySavers:
 
         if not training.has_cpu_optimizer:
             changes += [at_stage("training.offload", stage) for stage in stages]
+        elif training.offload_fraction < 1:
+            changes.append({"training.offload_fraction": 1.0})
         if not training.offload_parameters and 3 in stages:
             changes.append(at_stage("training.offload_parameters", 3))
         ladders = self._supported([changes])

@@ -28,6 +28,7 @@ from rehearsal.simulator.planning.plan import Plan
 from rehearsal.simulator.planning.plan_file import PlanFile
 from rehearsal.simulator.planning.resolved_plan import ResolvedPlan
 from rehearsal.simulator.planning.sites import count_sites
+from rehearsal.simulator.planning.specs.sharding import stores_fp8_params
 from rehearsal.simulator.planning.tables.cluster import ClusterSection
 from rehearsal.simulator.planning.tables.section_registry import ARRAY_TABLES, SECTIONS
 from rehearsal.simulator.prediction.predict import predict
@@ -93,7 +94,12 @@ _REQUIREMENTS = (
     _Requirement(
         lambda plan: plan.parallelism.expert > 1,
         "there is no expert parallelism",
-        {"training": "dispatch_precision"},
+        {"training": "dispatch_precision shared_expert_overlap"},
+    ),
+    _Requirement(
+        lambda plan: stores_fp8_params(plan.source),
+        "it is modelled only for FP8 with ZeRO-1 and without LoRA",
+        {"training": "fp8_param_gather"},
     ),
     _Requirement(
         lambda plan: plan.parallelism.expert > 1 or plan.parallelism.tensor > 1,

@@ -49,6 +49,15 @@ def import_command(folder, command):
         ("--optimizer muon", {"parallelism.zero": 0}),
         ("--optimizer dist_muon", {"parallelism.zero": 1}),
         ("--optimizer_cpu_offload true --optimizer_offload_fraction 1", {"training.offload": True}),
+        (
+            "--optimizer_cpu_offload true --optimizer_offload_fraction 0.5",
+            {"training.offload_fraction": 0.5},
+        ),
+        ("--fp8_format e4m3 --fp8_param_gather true", {"training.fp8_param_gather": True}),
+        (
+            "--model deepseek-v2-lite --moe_shared_expert_overlap true",
+            {"training.shared_expert_overlap": True},
+        ),
         ("--task_type seq_cls --num_labels 3", {"model.num_labels": 3}),
         ("--rlhf_type dpo --beta 0.1 --loss_type sigmoid", {"training.objective": "dpo"}),
         ("--attention_backend flash_3", {"training.attention_kernel": "flash-3"}),
@@ -64,8 +73,7 @@ def test_megatron_swift_options_are_read(tmp_path, options, expected):
 @pytest.mark.parametrize(
     ("command", "option"),
     [
-        (f"{SWIFT} --model deepseek-v2-lite", "--moe-shared-expert-overlap"),
-        (f"{SWIFT} --optimizer_cpu_offload true", "--optimizer-offload-fraction 0.5"),
+        (f"{SWIFT} --fp8_format e4m3 --tuner_type lora", "--fp8-param-gather"),
         (SWIFT, "--expert-tensor-parallel-size 2"),
         *(
             (MEGATRON_COMMAND, option)

@@ -259,10 +259,12 @@ class ShardingEstimate:
     @cached_property
     def _update_time_per_param(self) -> Seconds:
         plan, cost_model = self._plan, self._get_cost_model()
+        gpu_fraction = 1 - plan.training.cpu_update_fraction
+        time = gpu_fraction * plan.optimizer.bytes_accessed / cost_model.copy_bandwidth
         if plan.training.has_cpu_optimizer:
             step = build_cpu_optimizer_step(plan, self._params_per_collective)
-            return cost_model.item_timing(step, "step").device_time / self._params_per_collective
-        return plan.optimizer.bytes_accessed / cost_model.copy_bandwidth
+            time += cost_model.item_timing(step, "step").device_time / self._params_per_collective
+        return time
 
     def _collective_times_for_rank(self, rank: RankMemory) -> list[Seconds]:
         """Return each collective's time per parameter for a rank's mix of dense and expert ones."""

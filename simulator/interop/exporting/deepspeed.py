@@ -21,7 +21,7 @@ SUPPORTED_KEYS = (
     *("model.modules_to_save", "model.fake_quantization"),
     *("model.adapter_rank", "training.offload", "training.offload_parameters"),
     *("synchronization.overlap", "synchronization.bucket", "training.attention_kernel"),
-    "training.offload_activations",
+    *("training.offload_activations", "training.offload_fraction"),
 )
 """Keys that this format expresses, in addition to the layout."""
 _TRAINER_OPTIMIZERS = {
@@ -137,6 +137,9 @@ def _zero_settings(job: ExportJob) -> _Settings:
         if not zero_stage:
             job.reject("training.offload", "it needs parallelism.zero >= 1")
         yield DEEPSPEED_OPTIONS["training.offload"], dict(cpu_offload)
+        if (fraction := job.plan.training.offload_fraction) < 1:
+            yield DEEPSPEED_OPTIONS["training.offload_fraction"], fraction
+            job.add_note("DeepSpeed offloads whole sub-groups: lower sub_group_size to match.")
 
 
 def _parallelism_settings(job: ExportJob) -> _Settings:

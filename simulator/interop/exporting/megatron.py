@@ -32,6 +32,7 @@ from rehearsal.simulator.planning.low_precision import LOW_PRECISION_FORMATS, hi
 from rehearsal.simulator.planning.model_builder import materializes_attention_scores
 from rehearsal.simulator.planning.moe_implementation import has_permute_fusion
 from rehearsal.simulator.planning.specs.expert_shard import assumes_real_router
+from rehearsal.simulator.planning.specs.sharding import stores_fp8_params
 from rehearsal.topologies.moe_software import DEEPEP_DISPATCHERS
 
 SUPPORTED_KEYS = (
@@ -40,7 +41,8 @@ SUPPORTED_KEYS = (
     *("training.cuda_graph", "training.fused_accumulation", "training.attention_kernel"),
     *("training.moe_dispatcher", "synchronization.overlap", "synchronization.bucket"),
     *("training.permute_fusion", "training.router_fusion", "training.cuda_graph_modules"),
-    "training.precision_aware_optimizer",
+    *("training.precision_aware_optimizer", "training.offload_fraction"),
+    *("training.shared_expert_overlap", "training.fp8_param_gather"),
 )
 """Keys that this format expresses, in addition to the layout."""
 
@@ -90,6 +92,8 @@ def _model_options(job: ExportJob) -> Iterator[str]:
             yield _format_key_option("training.permute_fusion")
         if job.plan.training.router_fusion:
             yield _format_key_option("training.router_fusion")
+        if job.plan.training.shared_expert_overlap and job.plan.parallelism.expert > 1:
+            yield _format_key_option("training.shared_expert_overlap")
 
 
 def _unsupported_features(shape: TransformerShape) -> list[str]:
@@ -330,6 +334,8 @@ def _training_options(job: ExportJob) -> Iterator[str]:
         if not zero_stage or training.optimizer != "adam":
             job.reject("training.offload", "it needs Adam and parallelism.zero >= 1")
         yield _format_key_option("training.offload")
+        if training.offload_fraction < 1:
+            yield _format_key_option("training.offload_fraction", training.offload_fraction)
     if training.optimizer == "adam-bf16":
         if not zero_stage:
             job.reject("training.optimizer", "it needs parallelism.zero >= 1")
@@ -359,6 +365,12 @@ def _precision_options(job: ExportJob) -> Iterator[str]:
         # Block scales keep gradients within the range of E4M3.
         yield _format_key_option("fp8_format", "hybrid" if training.precision == "fp8" else "e4m3")
         yield _format_key_option("fp8_recipe", "delayed" if is_delayed else recipes[0])
+        if stores_fp8_params(job.plan.source):
+            if training.offload and not is_delayed:
+                job.reject("training.fp8_param_gather", "with offload, it needs delayed scaling")
+            yield _format_key_option("training.fp8_param_gather")
+            if training.precision == "mxfp8":
+                yield format_option("reuse-grad-buf-for-mxfp8-param-ag")
     elif training.precision == "nvfp4":
         yield _format_key_option("fp4_format", "e2m1")
         yield format_option("fp4-recipe", "nvfp4")

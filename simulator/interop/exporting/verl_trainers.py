@@ -44,6 +44,7 @@ FSDP_KEYS = (
     *("training.offload_parameters", "training.offload_activations"),
 )
 MEGATRON_KEYS = (
+    *("training.offload_fraction", "training.shared_expert_overlap"),
     *("training.moe_dispatcher", "training.permute_fusion", "training.router_fusion"),
     *("training.fused_accumulation", "training.precision_aware_optimizer"),
     *("parallelism.overlap_sends", "synchronization.overlap", "synchronization.bucket"),
@@ -173,7 +174,7 @@ def _list_megatron_training(job: ExportJob) -> Settings:
         job.require("parallelism.zero", 1)
     if training.offload:
         yield _get_field("training.offload", OPTIMIZER), True
-        yield f"{OPTIMIZER}optimizer_offload_fraction", 1
+        yield _get_field("training.offload_fraction", OPTIMIZER), training.offload_fraction
     if training.offload or (is_precision_aware and training.optimizer == "adam"):
         yield _get_field("training.precision_aware_optimizer", OPTIMIZER), True
     if training.optimizer == "adam-bf16":
@@ -194,3 +195,5 @@ def _list_moe_software(job: ExportJob) -> Settings:
     yield _get_field("training.permute_fusion"), training.permute_fusion is not False
     if training.router_fusion:
         yield _get_field("training.router_fusion"), True
+    if training.shared_expert_overlap:
+        yield _get_field("training.shared_expert_overlap"), True

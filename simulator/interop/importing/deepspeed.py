@@ -268,7 +268,13 @@ def _read_offload(zero_config: Mapping[str, Any], stage: int, builder: PlanBuild
         setting_text = f"{option} = {abbreviate(offload_config)}"
         if device in {"cpu", "nvme"} or parse_bool(zero_config.get(legacy_name)):
             builder.set(key, True)
-        if device == "nvme" or offload_config.get("ratio", 1) != 1:
+        ratio = offload_config.get("ratio", 1)
+        if (key, device, stage) == ("training.offload", "cpu", 3) and ratio not in (0, 1):
+            builder.set("training.offload_fraction", ratio)
+            builder.warn(
+                setting_text, "DeepSpeed rounds the ratio to whole sub-groups; the plan does not"
+            )
+        elif device == "nvme" or ratio != 1:
             builder.warn(setting_text, "modelled as full offload to host RAM")
         elif device not in {"cpu", "none"}:
             builder.warn(setting_text, "not a device (cpu, nvme or none), so nothing is offloaded")

@@ -212,8 +212,8 @@ def _build_optimizer_items(
     items: list[SequenceItem] = [HostTask("step", "step")]
     if scheme.updates_on_devices and training.has_cpu_optimizer:
         items.append(build_cpu_optimizer_step(plan, num_params))
-    elif scheme.updates_on_devices:
-        bytes_accessed = plan.optimizer.bytes_accessed * num_params
+    if scheme.updates_on_devices and (gpu_fraction := 1 - training.cpu_update_fraction):
+        bytes_accessed = plan.optimizer.bytes_accessed * num_params * gpu_fraction
         function = f"{training.optimizer} optimizer"
         items.append(memory_kernel("optimizer", bytes_accessed, function=function))
         if training.optimizer == "muon":
@@ -250,8 +250,9 @@ def ema_bytes(plan: ResolvedPlan) -> Bytes:
 
 
 def build_cpu_optimizer_step(plan: ResolvedPlan, num_params: Count) -> HostTask:
-    """Build the CPU update of one GPU's parameters, including both transfers."""
+    """Build the CPU update of the offloaded share of `num_params`, including both transfers."""
     training = plan.training
+    num_params *= training.offload_fraction
     num_copied_back = 0.0 if training.offload_parameters else num_params
     return HostTask(
         "CPU optimizer step",

@@ -81,9 +81,10 @@ def spell_megatron_fields(
             ),
         },
         "parallelism.recompute_modules": spell_modules,
+        "training.offload_fraction": option("training.offload_fraction"),
         "training.offload": join_options(
             option("training.offload", True),
-            format_field("optimizer_offload_fraction", 1.0),
+            option("training.offload_fraction", 1.0),
             option("training.precision_aware_optimizer", True),
         ),
     }

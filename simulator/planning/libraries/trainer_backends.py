@@ -133,7 +133,7 @@ ACCELERATE_SPELLINGS: Spellings = {
 }
 OPTIMIZER_OFFLOAD = CPU_OPTIMIZER + _IN_DEEPSPEED
 DEEPSPEED_SPELLINGS: Spellings = {
-    **DEEPSPEED_FILE.spell("parallelism.zero", "parallelism.tensor"),
+    **DEEPSPEED_FILE.spell("parallelism.zero", "parallelism.tensor", "training.offload_fraction"),
     "parallelism.shard": lambda plan: DEEPSPEED_FILE.format(
         "parallelism.shard", get_hpz_size(plan)
     ),

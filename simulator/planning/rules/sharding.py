@@ -102,6 +102,12 @@ def check_offload(
             "set parallelism.zero = 3, or offload only the optimizer (offload = true)",
             related_keys=("parallelism.zero",),
         )
+    if parallelism and 0 < training.cpu_update_fraction < 1:
+        traits = training.traits
+        if parallelism.zero != 3 if traits.has_zero_3_hooks else traits.uses_torch_sharding:
+            problem = "a partial offload requires Megatron-LM, or DeepSpeed with ZeRO-3"
+            keys = ("training.library", "parallelism.zero")
+            yield PlanIssue("training.offload_fraction", problem, "remove it", related_keys=keys)
     if training.has_cpu_optimizer and training.optimizer == "muon":
         key = "offload" if training.offload else "offload_parameters"
         problem = "CPU offload is not supported with Muon, whose step runs GEMMs on the GPU"

@@ -223,6 +223,13 @@ def _check_training(training: TrainingSection, sections: ValidSections) -> Itera
         problem = "the allgather dispatcher sends every token to all EP ranks, so it has no groups"
         hint, related_keys = "remove expert_neighbours", ("training.moe_dispatcher",)
         yield PlanIssue("parallelism.expert_neighbours", problem, hint, related_keys=related_keys)
+    if training.moe_dispatcher == "allgather" and training.shared_expert_overlap:
+        problem, hint = "requires an all-to-all dispatcher", 'set moe_dispatcher = "nccl"'
+        yield PlanIssue("training.shared_expert_overlap", problem, hint)
+    for name in ("shared_expert_overlap", "fp8_param_gather"):
+        if getattr(training, name) and training.traits.uses_torch_sharding:
+            hint = 'set library = "megatron-lm", or remove it'
+            yield PlanIssue(f"training.{name}", "is modelled only for Megatron-Core", hint)
     uses_all_reduce = (
         not sections.synchronization or sections.synchronization.scheme == "all-reduce"
     )

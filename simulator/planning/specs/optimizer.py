@@ -126,6 +126,7 @@ class OptimizerSpec:
         rule: For updates in another dtype, as on parameter servers.
         state_precision: The dtype of the state, and of the CPU optimizer's weights and gradients.
         state_bytes: The state on a GPU or in a checkpoint, including any master weight.
+        gpu_state_bytes: What stays on the GPU after any offload.
         bytes_accessed: What a step on a GPU reads and writes.
         temp_bytes: The GPU memory that a step needs temporarily.
         foreach_temp_bytes: What foreach Adam adds to `temp_bytes`.
@@ -135,6 +136,7 @@ class OptimizerSpec:
     rule: UpdateRule
     state_precision: str
     state_bytes: Bytes
+    gpu_state_bytes: Bytes
     bytes_accessed: Bytes
     temp_bytes: Bytes
     foreach_temp_bytes: Bytes
@@ -147,11 +149,11 @@ def build_optimizer_spec(plan: Plan, param_precision: str) -> OptimizerSpec:
 
     Updating fp32 master weights takes an fp32 copy of a 16-bit gradient. DeepSpeed makes another
     copy in the gradient's own dtype. Foreach Adam takes the square root of all second moments at
-    once.
+    once. The part that an offload leaves on the GPU keeps whole master weights and fp32 gradients.
 
-    Source: Megatron-LM, `_copy_model_grads_to_main_grads` and `store_param_remainders`; DeepSpeed
-    of February 2022, runtime/zero/stage_1_and_2.py, `step`; torch 2.13, `torch/optim/adam.py`,
-    `_multi_tensor_adam`.
+    Source: Megatron-LM, `_copy_model_grads_to_main_grads`, `store_param_remainders` and
+    `HybridDeviceOptimizer`; DeepSpeed of February 2022, runtime/zero/stage_1_and_2.py, `step`, and
+    0.20, `subgroup_to_device`; torch 2.13, `torch/optim/adam.py`, `_multi_tensor_adam`.
     """
     training = plan.training
     rule = get_update_rule(training.optimizer, training.history)
@@ -170,6 +172,8 @@ def build_optimizer_spec(plan: Plan, param_precision: str) -> OptimizerSpec:
 
     grad_bytes = get_dtype_bytes(training.gradient_precision)
     state_bytes = rule.state_bytes(param_precision, has_master=has_master)
+    has_own_gradients = grad_bytes < 4 or plan.parallelism.zero > 1
+    remaining_bytes = (1 - training.offload_fraction) * (state_bytes + 4 * has_own_gradients)
     if training.precision_aware_optimizer and training.optimizer in {"adam", "adam-bf16"}:
         state_bytes -= 2 * (has_master and param_precision == "bf16")
         grad_copy_bytes = 0
@@ -182,6 +186,7 @@ def build_optimizer_spec(plan: Plan, param_precision: str) -> OptimizerSpec:
         rule=rule,
         state_precision=state_precision,
         state_bytes=state_bytes,
+        gpu_state_bytes=remaining_bytes if training.has_cpu_optimizer else state_bytes,
         bytes_accessed=bytes_accessed + _FOREACH_ADAM_EXTRA_PASSES * foreach_pass_bytes,
         temp_bytes=0.0 if training.has_cpu_optimizer else rule.scratch_bytes + grad_copy_bytes,
         foreach_temp_bytes=0.0 if training.has_cpu_optimizer else foreach_pass_bytes,

@@ -19,7 +19,9 @@ from __future__ import annotations
 
 from dataclasses import dataclass
 
+from rehearsal.models.model import Model
 from rehearsal.simulator.planning.dtype_sizes import get_dtype_bytes
+from rehearsal.simulator.planning.low_precision import peak_dtype_for
 from rehearsal.simulator.planning.plan import Plan
 from rehearsal.simulator.planning.tables.value_types import CAST_COMPRESSIONS
 from rehearsal.simulator.primitives.workload import Axis
@@ -87,7 +89,7 @@ class ShardingConfig:
         return zero_stage == 3 or not self.accumulates_unsharded(zero_stage)
 
 
-def build_sharding_config(plan: Plan) -> ShardingConfig | None:
+def build_sharding_config(plan: Plan, model: Model) -> ShardingConfig | None:
     """Return the plan's sharding settings, or None if nothing is sharded."""
     parallelism, training = plan.parallelism, plan.training
     grad_dtype_bytes = get_dtype_bytes(training.gradient_precision)
@@ -100,13 +102,17 @@ def build_sharding_config(plan: Plan) -> ShardingConfig | None:
     is_cast = plan.synchronization.compression in CAST_COMPRESSIONS
     num_groups = parallelism.num_replicas // parallelism.shard
     is_hpz = training.traits.has_zero_3_hooks and parallelism.zero == 3
+    param_dtype_bytes: Bytes = get_dtype_bytes(training.precision)
+    # MXFP8 weights are gathered in bf16, through the gradient buffer.
+    if stores_fp8_params(plan) and training.precision != "mxfp8":
+        param_dtype_bytes -= quantized_param_fraction(plan, model)
     return ShardingConfig(
         zero_stage=parallelism.zero,
         num_shards=parallelism.shard,
         num_shard_replicas=num_groups,
         num_primary_groups=num_groups if is_hpz else 1,
         num_expert_shards=parallelism.shard // parallelism.ep_replicas,
-        param_dtype_bytes=get_dtype_bytes(training.precision),
+        param_dtype_bytes=param_dtype_bytes,
         grad_dtype_bytes=grad_dtype_bytes,
         reduce_dtype_bytes=get_dtype_bytes("bf16") if is_cast else grad_dtype_bytes,
         prefetch=parallelism.prefetch,
@@ -120,6 +126,25 @@ def build_sharding_config(plan: Plan) -> ShardingConfig | None:
         gathers_in_forward=parallelism.overlap_gather,
         has_copy_out=plan.model.kernels != "xla",
     )
+
+
+def stores_fp8_params(plan: Plan) -> bool:
+    """Return whether `training.fp8_param_gather` is set and applies."""
+    is_fp8 = plan.training.fp8_param_gather and peak_dtype_for(plan.training.precision) == "fp8"
+    return is_fp8 and plan.parallelism.zero == 1 and not plan.model.adapter_rank
+
+
+def quantized_param_fraction(plan: Plan, model: Model) -> float:
+    """Return the share of a model's parameters that `training.quantized` selects."""
+    blocks = [layer for layer in model.layers if layer.role == "block"]
+    expert_params = sum(layer.expert_parameters for layer in blocks)
+    block_params = sum(layer.parameters for layer in blocks)
+    params_by_scope = {
+        "all": block_params,
+        "experts": expert_params,
+        "dense": block_params - expert_params,
+    }
+    return params_by_scope[plan.training.quantized] / model.parameters
 
 
 def has_dtensor_parameters(plan: Plan) -> bool:

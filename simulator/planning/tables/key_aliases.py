@@ -65,6 +65,8 @@ ALIASES: Mapping[str, tuple[str, ...]] = {
     "training.router_fusion": ("moe_router_fusion",),
     "training.cuda_graph_modules": ("cuda_graph_scope",),
     "training.offload": ("offload_optimizer",),
+    "training.offload_fraction": ("optimizer_offload_fraction",),
+    "training.shared_expert_overlap": ("moe_shared_expert_overlap",),
     "training.offload_parameters": ("offload_param",),
     "training.offload_activations": ("activation_offloading",),
     "training.precision_aware_optimizer": ("use_precision_aware_optimizer",),

@@ -122,6 +122,11 @@ class TrainingSection(Section):
         description="Which GEMMs of the transformer layers run in FP8 or FP4: all,"
         " only the routed `experts`, or only the `dense` ones.",
     )
+    fp8_param_gather: bool = Field(
+        default=False,
+        description="Whether Megatron-LM stores quantized weights only in FP8, in two layouts, and"
+        " all-gathers them in FP8 (mxfp8: in bf16). Modelled for zero = 1 without LoRA.",
+    )
     fraction: Annotated[int, Field(ge=0, le=15)] | None = Field(
         default=None,
         description="Number of fractional bits of a fixed-point format. It affects"
@@ -188,6 +193,11 @@ class TrainingSection(Section):
         description="Whether Transformer Engine fuses the MoE router's top-k selection and"
         " auxiliary loss, which saves host time.",
     )
+    shared_expert_overlap: bool = Field(
+        default=False,
+        description="Whether Megatron-LM overlaps the shared experts' first GEMM with the token"
+        " dispatch, and their second GEMM with the combine.",
+    )
     parameter_precision: GradientPrecision | None = Field(
         default=None,
         description="Data type in which parameters are stored, and in which workers and parameter"
@@ -226,6 +236,12 @@ class TrainingSection(Section):
         default=False,
         description="Whether the optimizer state and step are offloaded to the CPU, which copies"
         " updated parameters back after each step (DeepSpeed ZeRO-Offload).",
+    )
+    offload_fraction: Annotated[float, Field(gt=0, le=1)] = Field(
+        default=1.0,
+        description="Share of the parameters that an offloaded optimizer updates on the CPU. The"
+        " rest keeps its state and fp32 gradients on the GPU. Requires Megatron-LM, or DeepSpeed"
+        " ZeRO-3 (`ratio`).",
     )
     foreach: bool = Field(
         default=False,
@@ -336,6 +352,11 @@ class TrainingSection(Section):
     def has_cpu_optimizer(self) -> bool:
         """Whether the optimizer's state and step are on the host."""
         return self.offload or self.offload_parameters
+
+    @property
+    def cpu_update_fraction(self) -> float:
+        """The share of the parameters whose optimizer state and step are on the host."""
+        return self.offload_fraction if self.has_cpu_optimizer else 0.0
 
     @property
     def offloads(self) -> bool:

@@ -6,6 +6,7 @@ Source: NVIDIA/Megatron-LM @d98e8a64, `training/arguments.py` and the config cla
 from __future__ import annotations
 
 from rehearsal.simulator.interop.importing.megatron.command_options import CommandOptions
+from rehearsal.simulator.interop.importing.megatron.kernel_options import has_shared_experts
 from rehearsal.simulator.interop.importing.plan_builder import (
     REASON_CONVERGENCE,
     REASON_DATA_LOADING,
@@ -134,11 +135,7 @@ def _has_no_effect(name: str, value: str, builder: PlanBuilder) -> bool:
     """Return whether an option that matters elsewhere leaves this job as the plan describes it."""
     match name:
         case "moe-shared-expert-overlap":
-            shape = builder.build_shape()
-            has_dispatch = "training.moe_dispatcher" in builder.values
-            return not (
-                has_dispatch and shape and shape.experts and shape.experts.shared_ffn_hidden
-            )
+            return not ("training.moe_dispatcher" in builder.values and has_shared_experts(builder))
         case "moe-expert-capacity-factor" | "moe-router-topk":
             return not builder.has_experts()
         case "no-masked-softmax-fusion":

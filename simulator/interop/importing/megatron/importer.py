@@ -9,7 +9,9 @@ from rehearsal.simulator.interop.importing.megatron.command_options import Comma
 from rehearsal.simulator.interop.importing.megatron.ignored_options import report_unused_options
 from rehearsal.simulator.interop.importing.megatron.kernel_options import (
     read_cuda_graphs,
+    read_fp8_param_gather,
     read_moe_software,
+    read_optimizer_offload,
     read_precision_aware_adam,
 )
 from rehearsal.simulator.interop.importing.megatron.model import read_model
@@ -65,6 +67,7 @@ def _read_training(options: CommandOptions, builder: PlanBuilder) -> None:
         builder.set("training.library", "megatron-lm")
     _read_precision(options, builder)
     _read_optimizer(options, builder)
+    read_fp8_param_gather(options, builder)
     read_cuda_graphs(options, builder)
     if not is_legacy and options.has(*MEGATRON_OPTIONS.accepted("training.fused_accumulation")):
         builder.set("training.fused_accumulation", False)
@@ -96,12 +99,7 @@ def _read_optimizer(options: CommandOptions, builder: PlanBuilder) -> None:
         read_precision_aware_adam(options, builder)
     if name == "dist_muon":
         builder.set_default("parallelism.zero", 1, "dist_muon shards its state by layer")
-    fraction = options.get_float("optimizer-offload-fraction")
-    if options.has(*MEGATRON_OPTIONS.accepted("training.offload")) and fraction != 0:
-        builder.set("training.offload", True)
-        if fraction not in {None, 1}:
-            reason = "modelled as a full offload, which needs less GPU memory and more time"
-            builder.warn(options.describe("optimizer-offload-fraction"), reason)
+    read_optimizer_offload(options, builder)
 
 
 def _read_precision(options: CommandOptions, builder: PlanBuilder) -> None:

@@ -1,10 +1,11 @@
-"""Import Megatron-LM's options for MoE layers, CUDA graphs and Adam's kernel."""
+"""Import Megatron-LM's options for MoE layers, CUDA graphs and the optimizer's states."""
 
 from __future__ import annotations
 
 from rehearsal.simulator.interop.importing.megatron.command_options import CommandOptions
 from rehearsal.simulator.interop.importing.plan_builder import PlanBuilder
 from rehearsal.simulator.planning.libraries.families.megatron import (
+    MEGATRON_FP8_RECIPES,
     MEGATRON_GRAPH_MODULES,
     MEGATRON_MOMENT_OPTIONS,
     MEGATRON_OPTIONS,
@@ -46,6 +47,17 @@ def read_moe_software(options: CommandOptions, builder: PlanBuilder, *, is_legac
         if not is_legacy:
             remark = "the default of Megatron-Core up to 0.19; 0.21 has the all-to-all"
             builder.guess("training.moe_dispatcher", "allgather", remark)
+    key = "training.shared_expert_overlap"
+    if has_ep and dispatcher != "allgather" and options.has(MEGATRON_OPTIONS[key]):
+        builder.set(key, has_shared_experts(builder) or None)
+        if key in builder.values and not dispatcher:
+            builder.set("training.moe_dispatcher", "nccl", "shared experts overlap only with it")
+
+
+def has_shared_experts(builder: PlanBuilder) -> bool:
+    """Return whether the imported model has shared experts."""
+    shape = builder.build_shape()
+    return bool(shape and shape.experts and shape.experts.shared_ffn_hidden)
 
 
 def _read_dispatcher(options: CommandOptions, builder: PlanBuilder) -> str | None:
@@ -79,6 +91,23 @@ def read_cuda_graphs(options: CommandOptions, builder: PlanBuilder) -> None:
         return
     modules = filter(None, (to_plan_value(MEGATRON_GRAPH_MODULES, name) for name in scope))
     builder.set("training.cuda_graph_modules", list(dict.fromkeys(modules) or _WHOLE_LAYER))
+
+
+def read_optimizer_offload(options: CommandOptions, builder: PlanBuilder) -> None:
+    """Read the share of the optimizer that runs on the CPU."""
+    fraction = options.get_float(MEGATRON_OPTIONS["training.offload_fraction"])
+    if options.has(*MEGATRON_OPTIONS.accepted("training.offload")) and fraction != 0:
+        builder.set("training.offload", True)
+        builder.set("training.offload_fraction", None if fraction == 1 else fraction)
+
+
+def read_fp8_param_gather(options: CommandOptions, builder: PlanBuilder) -> None:
+    """Read whether weights are stored in FP8; leave the option unread where it is not modelled."""
+    key, values = "training.fp8_param_gather", builder.values
+    is_fp8 = values.get("training.precision") in MEGATRON_FP8_RECIPES
+    if is_fp8 and values.get("parallelism.zero") == 1 and "model.adapter_rank" not in values:
+        builder.set(key, options.has(MEGATRON_OPTIONS[key]) or None)
+        options.has("reuse-grad-buf-for-mxfp8-param-ag")  # which the key implies
 
 
 def read_precision_aware_adam(options: CommandOptions, builder: PlanBuilder) -> None:

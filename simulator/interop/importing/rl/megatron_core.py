@@ -15,6 +15,7 @@ from rehearsal.simulator.interop.importing.megatron.fields import (
 )
 from rehearsal.simulator.interop.importing.megatron.kernel_options import (
     read_moe_software,
+    read_optimizer_offload,
     read_precision_aware_adam,
 )
 from rehearsal.simulator.interop.importing.megatron.parallelism import (
@@ -81,8 +82,7 @@ def _read_training(options: CommandOptions, builder: PlanBuilder) -> None:
     if options.get_text("fp8-format"):
         recipe = to_plan_value(MEGATRON_FP8_RECIPES, options.get_text("fp8-recipe") or "")
         builder.set("training.precision", recipe or "fp8")
-    if options.has("optimizer-cpu-offload"):
-        builder.set("training.offload", True)
+    read_optimizer_offload(options, builder)
     if options.has("no-gradient-accumulation-fusion"):
         builder.set("training.fused_accumulation", False)
     read_precision_aware_adam(options, builder)

@@ -223,6 +223,22 @@ MEGATRON_SUPPORT = LibrarySupport(
             ),
         ),
         LayoutConflict(
+            "overlap_passes",
+            "overlapping both passes and shared experts",
+            "remove the key, or training.shared_expert_overlap",
+            lambda plan, layout: (
+                bool(layout.overlap_passes) and plan.training.shared_expert_overlap
+            ),
+        ),
+        LayoutConflict(
+            "recompute_modules",
+            "recomputing shared experts that overlap with the dispatch",
+            "remove shared_experts, or training.shared_expert_overlap",
+            lambda plan, _: (
+                plan.training.shared_expert_overlap and _recomputes_any(plan, "shared_experts")
+            ),
+        ),
+        LayoutConflict(
             "recompute_modules",
             "recomputing moe_act or layernorm with delayed FP8 scaling",
             "remove them, or training.amax_reduction_group",
@@ -274,6 +290,9 @@ MEGATRON_OPTIONS = OptionNames(
         "training.moe_dispatcher": "moe-token-dispatcher-type",
         "training.permute_fusion": "moe-permute-fusion",
         "training.router_fusion": "moe-router-fusion",
+        "training.shared_expert_overlap": "moe-shared-expert-overlap",
+        "training.fp8_param_gather": "fp8-param-gather",
+        "training.offload_fraction": "optimizer-offload-fraction",
         "training.cuda_graph_modules": ("cuda-graph-scope", "cuda-graph-modules"),
         "parallelism.expert_tensor": "expert-tensor-parallel-size",
         "parallelism.expert_neighbours": ("moe-flex-dispatcher-backend", "moe-enable-deepep"),
@@ -392,6 +411,7 @@ _MEMORY_OPTIONS = MemoryOptions(
         "parallelism.sequence": _option("parallelism.sequence", ""),
         "model.attention": _option("training.attention_kernel", "flash"),
         "training.offload": f"{_option('training.offload', '')} {_PRECISION_AWARE}",
+        "training.offload_fraction": _option("training.offload_fraction"),
         "training.optimizer": {
             "adam-bf16": " ".join(
                 [_PRECISION_AWARE, *(f"--{name} bf16" for name in MEGATRON_MOMENT_OPTIONS)]
