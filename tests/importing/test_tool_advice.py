@@ -188,3 +188,16 @@ def test_following_a_search_gives_its_winner(tmp_path):
     edited = job.edit(*result.to_json()["options"]).import_(tmp_path).plan
     assert "optimizer_in_bwd=false" in result.answer
     assert get_layout(edited) == get_layout(result.best)
+
+
+@pytest.mark.parametrize("name", ["llama-factory", "llama-factory-deepspeed"])
+def test_export_keeps_the_reentrant_checkpointing_of_a_tool(name, tmp_path):
+    text = export_plan(JOBS[name].import_(tmp_path).plan)
+
+    assert '"use_reentrant": true' in text.replace("\\", "")
+
+
+def test_non_reentrant_checkpointing_does_not_rule_out_zero_3(tmp_path):
+    plan = import_zero_job(tmp_path, MOE_SCRIPT, "parallelism.recompute_stops=true", stage=2)
+
+    assert Variant({"parallelism.zero": 3}).apply(plan).parallelism.gather == "weight"

@@ -206,7 +206,7 @@ def import_verl(folder, options, gpu="h100", preamble=""):
 def test_verls_tested_72b_job_fits_on_32_h800(tmp_path):
     options = (
         ".model.path=Qwen/Qwen2.5-72B-Instruct .actor.use_dynamic_bsz=True .actor.use_kl_loss=True"
-        " .actor.ppo_max_token_len_per_gpu=24000 .actor.fsdp_config.param_offload=true"
+        " .actor.ppo_max_token_len_per_gpu=24000 .actor.fsdp_config.param_offload=True"
         " .actor.fsdp_config.optimizer_offload=True .rollout.tensor_model_parallel_size=16"
         " .rollout.n=5 trainer.nnodes=4"
     )
@@ -219,7 +219,7 @@ def test_verls_tested_7b_job_fits_on_one_h100(tmp_path):
     options = (
         ".model.path=Qwen/Qwen2.5-7B-Instruct .model.lora_rank=32 data.train_batch_size=16"
         " data.max_response_length=1024 .actor.ppo_mini_batch_size=16 .actor.use_kl_loss=True"
-        " .actor.ppo_micro_batch_size_per_gpu=16 .actor.fsdp_config.param_offload=true"
+        " .actor.ppo_micro_batch_size_per_gpu=16 .actor.fsdp_config.param_offload=True"
         " .rollout.n=5 .rollout.tensor_model_parallel_size=1 .rollout.gpu_memory_utilization=0.2"
         " .rollout.max_num_batched_tokens=1536 trainer.n_gpus_per_node=1"
     )

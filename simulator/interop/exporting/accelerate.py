@@ -19,6 +19,7 @@ from rehearsal.simulator.planning.libraries.registry import LIBRARIES
 from rehearsal.topologies.units import parse_quantity
 
 SUPPORTED_KEYS = (
+    "parallelism.recompute_stops",
     *("model.modules_to_save", "model.fake_quantization"),
     *("model.adapter_rank", "parallelism.reduce_each", "training.offload"),
     *("training.offload_parameters", "training.offload_activations"),

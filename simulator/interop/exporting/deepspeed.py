@@ -18,6 +18,7 @@ from rehearsal.simulator.planning.libraries.families.deepspeed import (
 )
 
 SUPPORTED_KEYS = (
+    "parallelism.recompute_stops",
     *("model.modules_to_save", "model.fake_quantization"),
     *("model.adapter_rank", "training.offload", "training.offload_parameters"),
     *("synchronization.overlap", "synchronization.bucket", "training.attention_kernel"),

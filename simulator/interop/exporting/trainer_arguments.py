@@ -97,6 +97,9 @@ def common_arguments(job: ExportJob) -> Iterator[str]:
         yield format_option("bf16", "false")
     if training.precision != "fp32":
         yield format_option(training.precision, "true")
+    if (stops := plan.parallelism.recompute_stops) is not None:
+        kwargs = json.dumps({"use_reentrant": not stops})
+        yield format_option("gradient_checkpointing_kwargs", kwargs)
     if plan.built_cluster.device.is_cpu:
         yield format_option("use_cpu", "true")
     if plan.model.kernels in {"liger", "compiled"}:

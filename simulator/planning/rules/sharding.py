@@ -153,6 +153,8 @@ def overrides_for_zero_stage(parallelism: ParallelismSection, zero_stage: int) -
     changes: dict[str, Any] = {
         f"parallelism.{name}": None for name in _ineffective_keys(parallelism, zero_stage)
     }
+    if zero_stage == 3 > parallelism.zero and parallelism.recompute_stops:
+        changes["parallelism.recompute_stops"] = None  # FSDP2's default, and invalid in DeepSpeed
     rules = [_rule_values_at_stage(rule, zero_stage) for rule in parallelism.layers]
     if rules != [rule.model_dump(exclude_none=True) for rule in parallelism.layers]:
         changes["parallelism.layers"] = [rule for rule in rules if rule.keys() - _SELECTOR_KEYS]
