@@ -24,6 +24,7 @@ MOE_SOFTWARE = (
     ("megatron-lm", {"training.moe_dispatcher": "allgather", "training.permute_fusion": False}),
     ("megatron-lm", {"training.moe_dispatcher": "deepep", "parallelism.expert_imbalance": 1.0}),
     ("megatron-lm", {"training.moe_dispatcher": "hybridep", "training.router_fusion": True}),
+    ("megatron-lm", {"training.shared_expert_overlap": True}),
     ("megatron-lm", {"training.cuda_graph_modules": ["attention", "router", "preprocess"]}),
     ("megatron-lm", {"training.cuda_graph_modules": ["mlp", "moe"], "model.capacity_factor": 1.0}),
     ("torchtitan", {"training.moe_dispatcher": "deepep", "parallelism.expert_imbalance": 1.0}),

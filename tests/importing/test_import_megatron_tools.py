@@ -65,9 +65,34 @@ def import_command(folder, command):
     ],
 )
 def test_megatron_swift_options_are_read(tmp_path, options, expected):
-    result = import_command(tmp_path, f"{SWIFT} {options}")
+    kernels = "--apply_rope_fusion true --cross_entropy_fusion_impl te"
+    result = import_command(tmp_path, f"{SWIFT} {kernels} {options}")
     assert plan_values(result.plan, expected) == expected
     assert not result.warnings
+
+
+def test_megatron_swift_default_kernels_are_named(tmp_path):
+    result = import_command(tmp_path, SWIFT)
+    assert has_warning(result, "RoPE is modelled as fused")
+    assert has_warning(result, "cross-entropy is modelled as unfused")
+
+
+def test_torchtitan_optimizer_steps_in_backward(tmp_path):
+    config = """
+        [model]
+        name = "llama3"
+        flavor = "8B"
+        [training]
+        seq_len = 8192
+        [optimizer]
+        early_step_in_backward = true
+    """
+    assert import_files(tmp_path, {"job.toml": config}).plan.training.optimizer_in_backward
+
+
+def test_model_kwargs_limit_the_pixels(tmp_path):
+    options = """--model Qwen/Qwen3-VL-30B-A3B-Instruct --model_kwargs '{"max_pixels": 262144}'"""
+    assert import_command(tmp_path, f"{SWIFT} {options}").plan.model.image_pixels == 262144
 
 
 @pytest.mark.parametrize(

@@ -29,6 +29,7 @@ class TrainingKeys(Protocol):
     precision: Precision
     scale_group: AmaxReductionGroup
     precision_aware_optimizer: bool
+    shared_expert_overlap: bool
     offload: bool
     offload_parameters: bool
 

@@ -5,7 +5,9 @@ Source: modelscope/ms-swift @3602360a, `swift/arguments/`, `swift/config/` and `
 
 from __future__ import annotations
 
+import json
 from collections.abc import Mapping
+from contextlib import suppress
 from typing import Any
 
 from rehearsal.simulator.interop.importing.value_parsing import parse_bool
@@ -20,6 +22,13 @@ _OPTION_BY_VARIABLE = {
 def translate_swift(values: dict[str, Any], environment: Mapping[str, str]) -> None:
     """Rewrite ms-swift's settings in place, to those that the importer reads."""
     values |= {name: environment[v] for v, name in _OPTION_BY_VARIABLE.items() if v in environment}
+    with suppress(ValueError):  # text that is not JSON stays an unread option
+        stated = values.get("model_kwargs")
+        variables = json.loads(stated) if isinstance(stated, str) else stated
+        if isinstance(variables, dict):  # ms-swift exports them to the environment
+            del values["model_kwargs"]
+            for name, value in variables.items():
+                values[_OPTION_BY_VARIABLE.get(str(name).upper(), f"model_kwargs.{name}")] = value
     values.pop("model_name", None)  # what the trained model calls itself
     if (length := values.pop("packing_length", None)) and parse_bool(values.get("packing")):
         values["max_length"] = length

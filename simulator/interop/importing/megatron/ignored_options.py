@@ -93,7 +93,7 @@ _HARMLESS_PATTERNS = {
     ),
     "the library's usual kernels and overlap are assumed": (
         "bias-*-fusion masked-softmax-fusion apply-rope-fusion gradient-accumulation-fusion"
-        " cross-entropy-loss-fusion use-fused-rmsnorm use-fused-swiglu use-fused-rotary-pos-emb"
+        " use-fused-rmsnorm use-fused-swiglu use-fused-rotary-pos-emb"
         " align-* overlap-p2p-comm overlap-p2p-communication distributed-backend=nccl"
         " transformer-impl=transformer_engine main-params-dtype=fp32"
     ),

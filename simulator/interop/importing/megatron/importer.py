@@ -73,6 +73,9 @@ def _read_training(options: CommandOptions, builder: PlanBuilder) -> None:
         builder.set("training.fused_accumulation", False)
     if options.get_text("cross-entropy-fusion-impl") == "te":
         builder.set("model.fused_loss", True)
+    if options.has("cross-entropy-loss-fusion"):
+        remark = "the native fused cross-entropy is modelled as unfused, which takes longer"
+        builder.guess("model.fused_loss", False, remark)
     backend = options.get_text(MEGATRON_OPTIONS["training.attention_kernel"])
     if options.has(*MEGATRON_OPTIONS.accepted("model.attention=flash")):
         builder.set("model.attention", "flash")

@@ -65,6 +65,9 @@ def read_megatron_swift(
     read_checkpoint_model(settings, options, defaults, files, builder)
     read_objective(settings, defaults, launch, files, builder)
     read_megatron_job(options, stated_size, files, builder)
+    if not options.has("apply-rope-fusion"):
+        remark = "RoPE is modelled as fused, but is slower without --apply_rope_fusion true"
+        builder.guess("model.kernels", "engine", remark)
     read_variants(settings, launch, builder)
     if is_grpo:
         read_grpo_rollout(grpo, launch, has_global_batch=True)

@@ -183,6 +183,8 @@ def _read_optimizer(settings: TorchtitanSettings, builder: PlanBuilder) -> None:
         builder.warn(
             f"optimizer.implementation = {abbreviate(implementation)}", "modelled as fused"
         )
+    if settings.get_by_path("optimizer.early_step_in_backward", default=False):
+        builder.set("training.optimizer_in_backward", True)
     if settings.get_option("training.offload", default=False):
         builder.set("training.offload_parameters", True)
 

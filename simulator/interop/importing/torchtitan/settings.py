@@ -33,7 +33,6 @@ _UNMODELLED_PATTERNS = {
     "deterministic kernels and debugging checks are slower than modelled": (
         "*.deterministic debug.detect_anomaly debug.spmd_typechecking training.gc_debug *.emulate"
     ),
-    "not modelled, so gradients need more memory than in the job": "optimizer.*_in_backward",
     "only one replica group is modelled": "fault_tolerance.enable",
     "modelled with one FP8 scale per tensor": "*.recipe_name=rowwise*",
     "the dispatcher's buffers of fixed size are not modelled": "*.non_blocking_capacity_factor",

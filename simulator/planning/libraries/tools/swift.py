@@ -97,6 +97,7 @@ MEGATRON_DEFAULTS = {
     "moe_token_dispatcher_type": "alltoall",
     "padding_free": True,
     "attention_backend": "flash",
+    "cross_entropy_loss_fusion": True,
 }
 """The defaults of the `megatron` launcher, whose other options are Megatron-LM's."""
 _flag = _OPTIONS.format
