@@ -8,7 +8,8 @@ PIP := $(BIN)/python -m pip install --quiet --disable-pip-version-check -c const
 PYTEST := $(BIN)/pytest --dist loadfile --no-loadscope-reorder
 LIBRARY_TESTS := tests/exporting/against_libraries.py \
   tests/exporting/one_rank_against_libraries.py tests/torch/test_library_validation.py \
-  tests/torch/test_one_rank_job.py tests/exporting/against_verl.py
+  tests/torch/test_one_rank_job.py tests/exporting/against_verl.py \
+  tests/torch/test_finetuning_memory.py
 
 # On Linux, PyPI's torch brings CUDA, several GB. The CPU build is another version,
 # taken from the indexes that pip is set up for or else from PyTorch's own.
