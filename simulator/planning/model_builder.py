@@ -121,12 +121,11 @@ def _add_vision(model: Model, section: ModelSection, num_images: int) -> Model:
         )
     vision = VisionInput(encoder, num_images, section.image_pixels or encoder.default_pixels)
     if vision.tokens > model.tokens_per_sample:
+        keys = "images_per_sample" + ("" if encoder.has_fixed_resolution else " or image_pixels")
         raise ValueError(
             f"images_per_sample: {num_images} x {encoder.count_tokens(vision.pixels):,} image"
             f" tokens exceed the sequence length of {model.tokens_per_sample:,}, which includes"
-            " them; raise sequence_length, or lower images_per_sample"
-            + " or image_pixels"
-            * (not encoder.has_fixed_resolution)
+            f" them; raise sequence_length, or lower {keys}"
         )
     model = add_vision_encoder(model, vision).map_layers(
         lambda layer: freeze_layer(layer) if getattr(section, FREEZE_KEYS[layer.part]) else layer

@@ -77,12 +77,9 @@ def build_customized_model(
 
 
 def _enables_input_grads(training: TrainingSection) -> bool:
-    """Return whether checkpointing backpropagates through a frozen vision encoder.
-
-    Tools that freeze the encoder by default also exclude it from checkpointing.
-    """
+    """Return whether checkpointing backpropagates through a frozen vision encoder."""
     tool = TOOLS.get(training.tool or "")
-    return training.traits.enables_input_grads and not (tool and tool.finetuning.freezes_vision)
+    return training.traits.enables_input_grads and (not tool or tool.checkpoints_frozen_layers)
 
 
 def _select_trace_precision(training: TrainingSection) -> Precision:

@@ -116,8 +116,10 @@ def test_encoder_work_on_one_gpu(changes, ratio):
     assert count_block_flop(IMAGE | changes) == pytest.approx(ratio * count_block_flop(IMAGE))
 
 
-def test_frozen_encoder_runs_backward_only_under_the_checkpointing_of_transformers():
-    checkpointed = FROZEN | {"parallelism.recompute": "full", "training.library": "hf-ddp-5"}
+@pytest.mark.parametrize("library", ["hf-ddp-5", "hf-fsdp", "deepspeed"])
+def test_frozen_encoder_runs_backward_only_under_the_checkpointing_of_transformers(library):
+    checkpointed = FROZEN | {"parallelism.recompute": "full", "training.library": library}
+    assert count_block_flop(checkpointed | {"training.tool": "ms-swift"}, "B") > 0
     assert count_block_flop(checkpointed, "B") > 0
     assert count_block_flop(checkpointed | {"parallelism.recompute": "none"}, "B") == 0
     assert count_block_flop(checkpointed | {"training.tool": "llama-factory"}, "B") == 0

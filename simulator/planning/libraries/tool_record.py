@@ -146,6 +146,7 @@ class Tool:
         option_defaults: The values of those options that a job leaves unset, by their names.
         superseded_in: The first release that this record no longer describes; empty if current.
         always_has_reference: Whether RL runs a reference model even without a KL term.
+        checkpoints_frozen_layers: Whether checkpointing also covers a frozen vision encoder.
     """
 
     name: str
@@ -157,6 +158,7 @@ class Tool:
     rl: RlTraits = field(default_factory=RlTraits)
     superseded_in: tuple[int, ...] = ()
     always_has_reference: bool = False
+    checkpoints_frozen_layers: bool = True
 
     @property
     def family(self) -> str:

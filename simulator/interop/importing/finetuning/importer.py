@@ -132,6 +132,7 @@ def read_finetuning(files: JobFiles, launch: LaunchCommand | None, builder: Plan
     read_parallel_sizes(settings, builder)
     # The backend depends on the precision and LoRA, and the default GPU count on the backend.
     is_hybrid = read_data_parallel_backend(settings, defaults, files, builder)
+    _read_reentrant(settings, builder)
     read_variants(settings, launch, builder)
     if tool:
         read_tool(tool, find_tool_releases(tool, files, launch, builder), settings, builder)
@@ -324,7 +325,6 @@ def _read_checkpointing(
     if is_checkpointing_enabled is not None:
         builder.set("parallelism.recompute", "full" if is_checkpointing_enabled else "none")
     builder.guess("parallelism.recompute", "none", "gradient_checkpointing is not set")
-    _read_reentrant(settings, builder)
     is_offloaded = "offload" in mode or mode == "unsloth"
     has_unsloth = settings.get_bool(LLAMA_FACTORY.option_names["training.offload_activations"])
     if is_offloaded or has_unsloth or offload not in {"", "false"}:
@@ -336,7 +336,10 @@ def _read_reentrant(settings: TrackedSettings, builder: PlanBuilder) -> None:
     is_reentrant = settings.get_bool("use_reentrant", "use_reentrant_gc")
     if match := re.search(r"use_reentrant\W+(true|false)", text):
         is_reentrant = match[1] == "true"
-    if is_reentrant is not None and builder.values.get("parallelism.recompute") == "full":
+    values = builder.values
+    if (values.get("training.library"), values.get("parallelism.zero")) == ("deepspeed", 3):
+        return  # ZeRO-3 is always modelled as recomputing whole layers
+    if is_reentrant is not None and values.get("parallelism.recompute") == "full":
         builder.set("parallelism.recompute_stops", not is_reentrant)
 
 

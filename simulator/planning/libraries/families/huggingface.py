@@ -282,7 +282,12 @@ LIBRARIES = (
             "parallelism.recompute_stops": _rl_stops_recompute,
             "training.loss_parallel": _default_loss_parallel,
         },
-        traits=Traits(runs_hf_trainer=True, casts_parameters=True, gathers_whole_reference=True),
+        traits=Traits(
+            runs_hf_trainer=True,
+            casts_parameters=True,
+            gathers_whole_reference=True,
+            enables_input_grads=True,
+        ),
         support=FSDP_SUPPORT,
         option_names=(TRAINER_OPTIONS, ACCELERATE_OPTIONS),
         memory_options=_FSDP_OPTIONS,

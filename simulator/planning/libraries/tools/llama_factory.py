@@ -93,6 +93,7 @@ LLAMA_FACTORY = Tool(
     name="llama-factory",
     backends=list_trainer_backends(_COMMON, ddp=_DDP, fsdp=_FSDP, deepspeed=_DEEPSPEED),
     option_names=_OPTIONS,
+    checkpoints_frozen_layers=False,
     finetuning=FinetuningDefaults(
         owner="LLaMA-Factory",
         is_config_driven=True,
