@@ -77,6 +77,7 @@ _T5: ModuleNames = {
 _QWEN3_5: ModuleNames = {"state projection": "in_proj_qkv in_proj_z in_proj_b in_proj_a"}
 _STACKED_EXPERTS = {"experts gate up": "", "experts down": ""}
 """Experts that were always one tensor, which PEFT does not match by module name."""
+_STACKED_MOE = {**_STACKED_EXPERTS, "router": ""}
 _ARCHITECTURES: Mapping[str, ModuleNames] = {
     **dict.fromkeys(("gpt", "gpt2", "gpt_bigcode", "openai-gpt"), _GPT2),
     **dict.fromkeys(("gpt_neox", "falcon", "bloom"), _NEOX),
@@ -91,13 +92,14 @@ _ARCHITECTURES: Mapping[str, ModuleNames] = {
         "fc2": "lin2",
     },
     "gpt_neo": {"projection": "out_proj", "fc1": "c_fc", "fc2": "c_proj"},
-    "gpt_oss": {**_STACKED_EXPERTS, "router": ""},
+    **dict.fromkeys(("gpt_oss", "mistral3", "mistral4", "qwen3_vl_moe"), _STACKED_MOE),
+    "gemma4": {**_STACKED_EXPERTS, "router": "proj"},
     "granitemoehybrid": {**_STACKED_EXPERTS, "gate up": "input_linear", "down": "output_linear"},
     "kimi_linear": {"state output": "o_proj"},
     "llama4": {**_STACKED_EXPERTS, "router": "router"},
     "mixtral": {"experts gate up": "w1 w3", "experts down": "w2"},
     "qwen3_next": {"state projection": "in_proj_qkvz in_proj_ba"},
-    **dict.fromkeys(("qwen3_5", "qwen3_5_moe"), _QWEN3_5),
+    **dict.fromkeys(("qwen3_5", "qwen3_5_moe"), {**_QWEN3_5, **_STACKED_MOE}),  # noqa: RUF024
     "gptj": {"projection": "out_proj", "fc1": "fc_in", "fc2": "fc_out"},
     "pegasus": _OPT,
     "phi": {**_OPT, "projection": "dense"},
