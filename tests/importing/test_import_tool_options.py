@@ -40,6 +40,14 @@ READ_OPTIONS = {
         {"training.attention_kernel": "flash-3", "model.attention": "flash"},
     ),
     "FSDP1 by default": (f"{LORA}fsdp: [full_shard]", {"parallelism.fsdp_version": 1}),
+    "FSDP2 without master weights": (
+        f"{AXOLOTL}fsdp_version: 2",
+        {"training.master_weights": False},
+    ),
+    "FSDP1 with master weights": (
+        f"{AXOLOTL}fsdp: [full_shard]",
+        {"training.master_weights": True},
+    ),
     "non-reentrant checkpointing": (
         f"{LORA}gradient_checkpointing_kwargs: {{use_reentrant: false}}",
         {"parallelism.recompute_stops": True},
@@ -103,6 +111,14 @@ READ_OPTIONS = {
     "packing length": (
         f"{SWIFT} --packing true --packing_length 8192 --model_name robot",
         {"model.sequence_length": 8192},
+    ),
+    "weighted loss that bypasses Liger's": (
+        f"{SWIFT} --use_liger_kernel true --loss_scale react",
+        {"model.kernels": "liger", "model.fused_loss": False},
+    ),
+    "sequence parallelism that bypasses Liger's loss": (
+        f"{SWIFT} --use_liger_kernel true --sequence_parallel_size 2",
+        {"model.kernels": "liger", "model.fused_loss": False},
     ),
     "length that CP does not divide": (
         f"{SWIFT} --max_length 4095 --sequence_parallel_size 4",
@@ -180,6 +196,8 @@ def test_option_sets_its_plan_keys(name, tmp_path):
         (f"{LORA}fsdp_config: {{new_option: 3}}", "fsdp_new_option"),
         (f"{LORA}attn_implementation: sage", "sage"),
         (f"{MOE_LORA}load_in_4bit: true", "leaves them in 16 bits"),
+        (f"{AXOLOTL}optimizer: paged_adamw_32bit", "paging is not modelled"),
+        (f"# accelerate launch --config_file fsdp2.yaml\n{FACTORY}", "fsdp2.yaml: DDP is assumed"),
         (f"{FACTORY}finetuning_type: oft", "modelled as LoRA"),
         (f"{FACTORY}upcast_layernorm: true", "upcast_layernorm"),
         (f"{SWIFT} --task_type embedding", "one for each of its documents"),
@@ -191,6 +209,22 @@ def test_option_sets_its_plan_keys(name, tmp_path):
 )
 def test_option_that_changes_the_job_without_a_plan_key_gets_a_warning(text, warning, tmp_path):
     assert has_warning(import_job(tmp_path, text), warning)
+
+
+@pytest.mark.parametrize(
+    ("name", "num_parameters"),
+    [
+        ("qwen3.5-35b-a3b", 11_238_720),
+        ("qwen3-vl-30b-a3b", 6_684_672),
+        ("gemma4-26b-a4b", 9_999_360),
+        ("mistral-small4-119b", 13_879_296 - 147_456),  # less its projector
+        ("minimax-m2", 13_205_504),
+    ],
+)
+def test_all_linear_leaves_out_the_experts_that_peft_cannot_match(name, num_parameters, tmp_path):
+    """The counts are PEFT 0.22's, given the names of the linear modules of transformers 5.27."""
+    plan = import_job(tmp_path, FACTORY.replace("Qwen/Qwen3-8B", name)).plan
+    assert plan.build_model().parameters == num_parameters
 
 
 @pytest.mark.slow

@@ -108,4 +108,6 @@ def test_axolotl_job_stays_packed(tmp_path):
     overrides = ("cluster.gpus_per_node=8", "run.dataset=100000")
     plan = import_files(tmp_path, {"job.yml": AXOLOTL}, *overrides).plan
     assert simulate(plan.replace(mean_length=1200)).cost.steps == 1374
-    assert "Pack the samples" in export_plan(plan, "accelerate")
+    exported = export_plan(plan, "accelerate")
+    assert "Pack the samples" in exported
+    assert "Unlike axolotl, this job keeps fp32 master weights" in exported

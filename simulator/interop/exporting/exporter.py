@@ -204,6 +204,8 @@ def create_job(plan: Plan, to: str | None = None, *, slurm: bool = False) -> Exp
         job.issues.extend(check_library_support(target_plan))
     elif plan.training.tool != VERL.name:
         job.add_note('For the timing of verl\'s own loop, predict with training.tool = "verl".')
+    if plan.training.tool and resolved.training.master_weights > plan.training.master_weights:
+        job.add_note(f"Unlike {plan.training.tool}, this job keeps fp32 master weights.")
     job.applied_keys.update(export_format.applied_keys)
     if not export_format.is_script:  # the user's own code builds the model
         job.add_note(*_model_notes(job))
@@ -346,6 +348,7 @@ def _without_tool(plan: Plan) -> dict[str, Any]:
         for key in backend.get_defaults(dict(plan)).keys() & library_defaults(dict(plan)).keys():
             section, name = key.split(".")
             changes[key] = tables[section][name]
+    changes.pop("training.master_weights", None)  # only a tool's patch of accelerate omits them
     return changes
 
 

@@ -307,7 +307,10 @@ def _read_optimizer(settings: TrackedSettings, builder: PlanBuilder) -> None:
         builder.set("training.offload", True)
     if "paged" in name:
         reason = "paging is not modelled; the optimizer state stays on the GPU"
-        builder.ignore(settings.describe(*options), reason)
+        if optimizer == "adam":
+            reason += ", in 16 bits unless the plan has fp32 weights"
+        report = builder.ignore if "model.adapter_rank" in builder.values else builder.warn
+        report(settings.describe(*options), reason)
 
 
 def _read_checkpointing(

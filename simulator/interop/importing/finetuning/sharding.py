@@ -38,6 +38,7 @@ _FSDP_STRATEGIES = {
     "5": "hybrid_shard_zero2",
 }
 """FSDP's sharding strategies, which older accelerate configs give by number."""
+_CONFIG_IN_COMMENT = re.compile(r"--(?:config_file|deepspeed)[ =](\S+)")
 _SWIFT_PRESET = re.compile(r"zero([0-3])(_offload)?")
 """The DeepSpeed configs that ms-swift includes, in `swift/config`."""
 
@@ -104,6 +105,10 @@ def read_data_parallel_backend(
     strategy = next((name for name in names if name in _FSDP_STRATEGIES.values()), "full_shard")
     if not is_fsdp or strategy == "no_shard":
         _read_ddp(settings, defaults, builder)
+        match = _CONFIG_IN_COMMENT.search(builder.source_text)
+        if match and not (files.get("script") or files.get("accelerate")):
+            reason = "DDP is assumed, but a comment names this config; pass it with --with FILE"
+            builder.warn(abbreviate(match[1]), reason, "parallelism.zero")
         return False
     builder.set("training.library", defaults.fsdp_library)
     is_zero_2 = strategy in {"shard_grad_op", "hybrid_shard_zero2"}

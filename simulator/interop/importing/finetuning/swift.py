@@ -6,12 +6,14 @@ Source: modelscope/ms-swift @3602360a, `swift/arguments/`, `swift/config/` and `
 from __future__ import annotations
 
 import json
+import re
 from collections.abc import Mapping
 from contextlib import suppress
 from typing import Any
 
 from rehearsal.simulator.interop.importing.value_parsing import parse_bool
 
+_WEIGHTED_LOSS_SCALE = re.compile("react|hermes|qwen|agentflan|alpha_umi")
 _OPTION_BY_VARIABLE = {
     "MAX_PIXELS": "image_max_pixels",
     "IMAGE_MAX_TOKEN_NUM": "image_max_tokens",
@@ -40,6 +42,11 @@ def translate_swift(values: dict[str, Any], environment: Mapping[str, str]) -> N
         values["use_unsloth"] = True
     if dtype := values.pop("lora_dtype", None):
         values["autocast_adapter_dtype"] = dtype == "float32"
+    has_own_loss = _WEIGHTED_LOSS_SCALE.search(str(values.get("loss_scale"))) or any(
+        parse_bool(values.get(f"enable_{name}_loss")) for name in ("dft", "channel")
+    )
+    if has_own_loss and parse_bool(values.pop("use_liger_kernel", False)):
+        values["liger_rms_norm"] = True  # Liger's layers without its loss
     has_checkpointing = parse_bool(values.get("gradient_checkpointing", True))
     if parse_bool(values.get("vit_gradient_checkpointing", "")) == has_checkpointing:
         values.pop("vit_gradient_checkpointing", None)

@@ -70,6 +70,13 @@ def _default_fused_lora(values: SectionValues) -> bool | None:
     return True if model["adapter_rank"] and is_supported and is_supervised(values) else None
 
 
+def _default_master_weights(values: SectionValues) -> bool | None:
+    """Return False under FSDP2, whose patch in Axolotl omits accelerate's upcast to fp32."""
+    layout, is_bf16 = values["parallelism"], values["training"]["precision"] in {"bf16", "fp8"}
+    is_fsdp2 = layout["fsdp_version"] == 2 and layout["zero"] != 2
+    return False if is_fsdp2 and is_bf16 and not values["model"]["adapter_rank"] else None
+
+
 def _spell_plugin(name: str) -> str:
     return f"add axolotl.integrations.{name} to plugins"
 
@@ -147,6 +154,7 @@ _COMMON = Backend(
 )
 _DDP = Backend(memory_options=spell_8_bit_adam(_KEYS))
 _FSDP = Backend(
+    defaults={"training.master_weights": _default_master_weights},
     support=replace(
         TRAINER_FSDP_SUPPORT,
         features=(*TRAINER_FSDP_SUPPORT.features, "expert"),

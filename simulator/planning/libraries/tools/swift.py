@@ -8,6 +8,7 @@ from __future__ import annotations
 
 from dataclasses import replace
 
+from rehearsal.simulator.planning.libraries.computed_defaults import SectionValues
 from rehearsal.simulator.planning.libraries.families.deepspeed import get_hpz_size
 from rehearsal.simulator.planning.libraries.families.huggingface import (
     DDP_SUPPORT,
@@ -103,6 +104,12 @@ MEGATRON_DEFAULTS = {
 _flag = _OPTIONS.format
 
 
+def _default_fused_loss(values: SectionValues) -> bool | None:
+    """Return False with sequence parallelism, under which its trainer bypasses Liger's loss."""
+    has_liger = values["model"]["kernels"] == "liger"
+    return False if has_liger and values["parallelism"]["context"] > 1 else None
+
+
 def _spell_deepspeed(plan: PlanSections) -> str:
     """Return the included DeepSpeed config of a layout, or the keys of one that it lacks."""
     stage, training = plan.parallelism.zero, plan.training
@@ -140,7 +147,11 @@ _MODEL_FLAGS = {
     **TRAINER_OPTIONS.spell("model.sequence_length"),
 }
 _COMMON = Backend(
-    defaults={"model.lora_dropout": default_lora_dropout, **default_to_reentrant()},
+    defaults={
+        "model.fused_loss": _default_fused_loss,
+        "model.lora_dropout": default_lora_dropout,
+        **default_to_reentrant(),
+    },
     memory_options={
         **TRAINER_FLAGS,
         **_MODEL_FLAGS,
