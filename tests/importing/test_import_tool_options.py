@@ -2,7 +2,7 @@
 
 import pytest
 
-from rehearsal import PlanError, simulate
+from rehearsal import PlanError, export_plan, simulate
 from tests.importing.helpers import has_warning, import_files, plan_values
 
 AXOLOTL = "base_model: Qwen/Qwen3-8B\nsequence_len: 2048\ngradient_checkpointing: true\n"
@@ -17,6 +17,10 @@ FACTORY_V1 = (
 )
 SWIFT = "NPROC_PER_NODE=4 swift sft --model Qwen/Qwen3-8B --max_length 2048"
 SWIFT_VL = SWIFT.replace("Qwen3-8B", "Qwen3-VL-8B-Instruct")
+SWIFT_GRPO = (
+    "NPROC_PER_NODE=8 swift rlhf --rlhf_type grpo --model Qwen/Qwen3-0.6B --tuner_type full"
+    " --use_vllm true --vllm_mode colocate --sleep_level 1"
+)
 TRL = "trl sft --model_name_or_path Qwen/Qwen3-8B"
 TUNE = "model: {_component_: torchtune.models.qwen2.qwen2_0_5b}\ndtype: bf16\n"
 SCRIPT = "torchrun --nproc_per_node 2 {} --model_name_or_path Qwen/Qwen3-14B --bf16"
@@ -225,6 +229,19 @@ def test_all_linear_leaves_out_the_experts_that_peft_cannot_match(name, num_para
     """The counts are PEFT 0.22's, given the names of the linear modules of transformers 5.27."""
     plan = import_job(tmp_path, FACTORY.replace("Qwen/Qwen3-8B", name)).plan
     assert plan.build_model().parameters == num_parameters
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize(
+    ("text", "expected"),
+    [
+        (f"{LORA}{CUT_LOSS}", "--lora_r 16"),
+        (f"{SWIFT_GRPO} --deepspeed zero3", "verl.trainer.main_ppo"),
+        (SWIFT_GRPO.replace("swift", "megatron"), "model_engine=megatron"),
+    ],
+)
+def test_kernels_of_a_tool_do_not_prevent_an_export(text, expected, tmp_path):
+    assert expected in export_plan(import_job(tmp_path, text).plan)
 
 
 @pytest.mark.slow

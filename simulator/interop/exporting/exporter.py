@@ -327,6 +327,8 @@ def _select_verl_engine(plan: ResolvedPlan) -> dict[str, Any]:
     """Return the changes that put an RL plan on the engine of verl that is nearest to its own."""
     parallelism, library = plan.parallelism, plan.training.library
     changes: dict[str, Any] = {}
+    if plan.training.tool and plan.training.tool != VERL.name:
+        changes["parallelism.recompute_stops"] = None  # verl's checkpointing is never reentrant
     if get_token_budget(plan.batch, plan.built_model.tokens_per_sample):
         changes["batch.padding"] = "packed"  # an explicit micro-batch would count samples
     if library not in VERL.backends:
@@ -364,6 +366,8 @@ def _unsupported_keys(plan: ResolvedPlan, target: str) -> list[str]:
     handled_keys = {*_COMMON_KEYS, *DESCRIPTIVE_KEYS, *_FORMATS[target].supported_keys}
     if plan.training.objective == "dpo" or target in TRL_FORMATS:  # TRL's own head
         handled_keys.add("model.fused_loss")
+    if plan.model.fused_loss and target in TRL_FORMATS:  # which chooses its own chunks
+        handled_keys.add("model.loss_chunks")
     keys = [
         key
         for key in _iter_explicit_keys(plan)

@@ -27,7 +27,7 @@ _FEATURE_NAMES = {
     "norms": "placement of norms",
     "is_chunked": "chunked attention",
     "has_liger": "Liger or Unsloth kernels",
-    "task": "a classification head",
+    "task": "classification head",
     "has_wide_norms": "QK norms across heads",
     "has_sinks": "attention sinks",
     "has_bias": "expert biases",

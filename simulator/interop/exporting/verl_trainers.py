@@ -107,7 +107,9 @@ def _list_fsdp_precisions(job: ExportJob) -> Settings:
 
 def list_megatron_settings(job: ExportJob) -> Settings:
     """Yield the options of the Megatron engine, and record what it cannot run."""
-    _reject_changed(job, FSDP_KEYS, "only verl's FSDP engine has it")
+    has_own_default = job.plan.training.attention_kernel == "flash-2"
+    keys = tuple(k for k in FSDP_KEYS if not (has_own_default and k == "training.attention_kernel"))
+    _reject_changed(job, keys, "only verl's FSDP engine has it")
     yield "model_engine", "megatron"
     yield from _list_megatron_layout(job)
     for option, *values in map(str.split, list_recompute_options(job)):
