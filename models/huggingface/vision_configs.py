@@ -14,7 +14,7 @@ from rehearsal.models.huggingface.config import ConfigError, HfConfig
 from rehearsal.models.transformer_traits import TransformerTraits
 from rehearsal.models.vision_shape import VisionShape
 
-_MAX_LAYERS = 1024
+_MAX_LAYERS = 1000
 _VIT = TransformerTraits(
     label="vit",
     norm="layer",

@@ -324,8 +324,10 @@ def _time_ideal_step(plan: ResolvedPlan) -> Seconds:
         return inf
 
 
-def _rank_key(remedy: Remedy) -> tuple[bool, Ratio, int]:
-    return remedy.fits != "yes", remedy.step_time_ratio or 1.0, len(remedy.change)
+def _rank_key(remedy: Remedy) -> tuple[bool, bool, Ratio, int]:
+    # Offloading comes last, because it needs host memory that the user may not have.
+    offloads = any(key.startswith("training.offload") for key in remedy.change)
+    return offloads, remedy.fits != "yes", remedy.step_time_ratio or 1.0, len(remedy.change)
 
 
 def _is_zero_3_alone(remedy: Remedy) -> bool:

@@ -112,7 +112,7 @@ def test_repeatedly_modified_plan_predicts_the_same_as_one_freshly_loaded(base):
     rng, plan = Random(f"{base} edits"), Plan.from_mapping(small_plan_sections(**options))
     paths = [path for path in schemas_by_key() if path[0] in SECTIONS and 0 not in path]
     warm_results = {}
-    for _ in range(80):
+    for _ in range(100):
         plan = mutate_plan(plan, rng.choice(paths), rng)
         rate = f"{rng.randint(1, 50)} GB/s"
         plan = plan.replace({"cluster.network.bandwidth": rate})

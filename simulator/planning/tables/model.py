@@ -228,7 +228,7 @@ class ModelSection(Section):
         default=None,
         description="Pixels per image after resizing. InternVL cuts them into tiles; Gemma 3 and"
         " LLaVA have a fixed resolution. Default: 768 x 768.",
-        examples=[1048576],
+        examples=[262144],
     )
     freeze_vision_encoder: bool | None = Field(
         default=None,

@@ -74,6 +74,7 @@ _ARRAY_EXAMPLES = {
     "parallelism.recompute_modules": '["mlp", "layernorm"]',
     "training.cuda_graph_modules": '["attention", "router"]',
     "rollout.offload": '["optimizer", "reference"]',
+    "model.modules_to_save": '["embed_tokens", "lm_head"]',
     "model.widths": "[784, 512, 10]",
     "cluster.stragglers.nodes": "[0, 3]",
     "cluster.sites.nodes": "[16, 8]",

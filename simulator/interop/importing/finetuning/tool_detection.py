@@ -41,7 +41,6 @@ _AXOLOTL_NAMES = {
 _TRL_NAMES = {"dataset_text_field", "packing", "use_peft", "max_length", "beta", "loss_type"}
 _TRL_SCRIPT = re.compile(r"\btrl[./]scripts[./]|^examples/scripts/")
 _TRL_CHECKPOINTING_SINCE = (0, 22)
-_TRL_MAX_LENGTH = 1024
 
 
 def detect_tool(
@@ -88,7 +87,7 @@ def guess_trl_defaults(releases: Releases, settings: TrackedSettings, builder: P
     if releases.end > _TRL_CHECKPOINTING_SINCE:
         builder.guess("parallelism.recompute", "full", remark)
     if builder.is_guess("model.sequence_length"):
-        builder.replace_with_guess("model.sequence_length", _TRL_MAX_LENGTH, remark)
+        builder.replace_with_guess("model.sequence_length", 1024, remark)
     key, shape = "model.adapter_matrices", builder.build_shape()
     has_default_targets = builder.is_guess(key) and not settings.values.keys() & LORA_TARGET_OPTIONS
     if has_default_targets and shape and shape.family == "llama":

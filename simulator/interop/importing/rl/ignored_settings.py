@@ -33,7 +33,7 @@ _UNMODELLED_PATTERNS: Mapping[str, str] = {
     "in the plan, every step finishes its responses": "partial_rollout",
     "the tool's default is assumed": (
         "*balance_batch=false *rope_fusion=false *activation_fusion=false *prefix_caching=false"
-        " *use_torch_compile=false *chunked_prefill=false *rollout.dtype=float32 *min_num_params"
+        " *chunked_prefill=false *rollout.dtype=float32 *min_num_params"
         " *optim*.optimizer_impl=[!t]* *optim*.optimizer_impl=torchao* *layer_wise_distributed*"
     ),
     "these kernels are not modelled, and need less memory": (
