@@ -62,7 +62,7 @@ def test_contradictory_model_keys_are_errors(keys, message):
 
 
 def test_megatron_export_refuses_a_classifier():
-    with pytest.raises(PlanError, match="a classification head"):
+    with pytest.raises(PlanError, match="its classification head"):
         export_plan(make_plan("megatron-lm", SMALL | {"num_labels": 3}))
 
 
