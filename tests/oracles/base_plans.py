@@ -1,4 +1,4 @@
-"""Draw the plain data-parallel, collective and CPU plans to which features are added."""
+"""Draw the plain data-parallel, CPU and benchmark plans to which features are added."""
 
 from tests.oracles.data_sheets import (
     CONVNETS,
@@ -7,6 +7,7 @@ from tests.oracles.data_sheets import (
     PEAK_TFLOPS,
 )
 
+BOTH = [True, False]
 SLOW_LINKS = [name for name, rate in LINE_RATE_GBITS.items() if rate <= 25]
 FAST_LINKS = [name for name, rate in LINE_RATE_GBITS.items() if rate > 25]
 _ALL_REDUCE = """ring bidirectional-ring multi-ring tree double-binary-tree torus-2d
@@ -74,6 +75,34 @@ def draw_collective_plan(rng):
     plan["collective.pattern"] = pattern
     plan["collective.size"] = f"{rng.choice([1, 64, 4096, 65536, 1048576])} KiB"
     return plan
+
+
+def draw_similarity_search_plan(rng):
+    """Draw an IVF-PQ index that fits on any of the GPUs."""
+    plan = _random_cluster(rng, list(LINE_RATE_GBITS), [(1, 1), (1, 4), (2, 2)])
+    index = {
+        "vectors": rng.choice([1e6, 1e8]),
+        "dimension": 64,
+        "code_bytes": rng.choice([8, 32]),
+        "cells": 4096,
+        "probes": rng.choice([1, 32]),
+    }
+    plan |= {f"similarity_search.{key}": value for key, value in index.items()}
+    return plan | draw_keys(
+        rng,
+        "similarity_search",
+        0.5,
+        multi_index=[True],
+        imbalance=[1.5],
+        max_codes=[10_000],
+        passing=[0.1],
+        batch=[100],
+        k=[100],
+        shards=list_divisors(count_devices(plan)),
+        id_bytes=[0, 4],
+        tables=[True],
+        scan_rate=["95 GB/s"],
+    )
 
 
 def draw_training_plan(rng):

@@ -16,9 +16,9 @@ from tests.oracles.data_sheets import (
     NODE_LINKS,
     RDMA_FOR_TCP,
 )
+from tests.oracles.features.hardware import default_node_file
 from tests.oracles.fixed_layout import on_other_hardware, with_fixed_layout
 from tests.oracles.physical_laws import RTOL
-from tests.oracles.plan_features import default_node_file
 from tests.oracles.simulator_access import is_collective
 
 COMPARISONS = []

@@ -1,6 +1,11 @@
 """Vendor peak FLOP/s, link rates and model sizes, independent of the simulator's own data."""
 
 from itertools import pairwise
+from pathlib import Path
+
+FILES = Path(__file__).parent
+CAPTURES = FILES / "captures"
+DEVICE_FILE = str(FILES / "inputs" / "device.toml")
 
 
 def _peaks(*tflops):
@@ -44,6 +49,9 @@ FABRICS = {
 
 # Superchips of NVL72 racks; only one feature of the generator draws them.
 RACK_PEAK_TFLOPS = {"gb200": _peaks(80, 1250, 2500, 2500, 5000) | {"mxfp8": 5000, "nvfp4": 10000}}
+
+# A user's own data sheet, and an accelerator for fixed point; one feature draws each.
+OTHER_PEAK_TFLOPS = {DEVICE_FILE: _peaks(15, 120, 240, 240), "diannao": {"fixed16": 0.452}}
 
 # Cores x base clock x fp32 FLOP per cycle (SSE: 8, AVX: 16).
 CPU_PEAK_TFLOPS = {"xeon-x5670": _peaks(6 * 2.934 * 8e-3), "xeon-e5-2450l": _peaks(8 * 1.8 * 16e-3)}
@@ -90,7 +98,7 @@ BETTER_GPUS = [
 ]
 
 DTYPE_BYTES = {"fp32": 4, "tf32": 4, "fp16": 2, "bf16": 2, "fp8": 1, "int8": 1, "int4": 0.5}
-DTYPE_BYTES |= {"fp8-block": 1, "mxfp8": 1, "nvfp4": 0.5}
+DTYPE_BYTES |= {"fp8-block": 1, "mxfp8": 1, "nvfp4": 0.5, "fixed16": 2}
 
 # Parameters and multiply-adds of a 224 x 224 image, rounded down from torchvision's
 # model table.

@@ -3,7 +3,8 @@
 A plan is a dict of dotted keys. It starts as a data-parallel job, and each feature then proposes
 keys. A proposal that fails plan validation is dropped, so a combination is generated as soon as it
 is supported. Rare features would seldom meet by chance, so the odd seeds take the pairs of major
-features in turn, and draw plans until one has both.
+features in turn, and draw plans until one has both. Fixed shares of the even seeds are training
+on CPUs and similarity searches.
 """
 
 from functools import partial
@@ -14,13 +15,19 @@ from rehearsal import PlanError
 from tests.oracles.base_plans import (
     draw_collective_plan,
     draw_cpu_plan,
+    draw_similarity_search_plan,
     draw_training_plan,
 )
 from tests.oracles.plan_features import FEATURES
 from tests.oracles.simulator_access import validate
 
 COLLECTIVE_PROBABILITY = 0.12
-FIRST_CPU_SEED = 1_000_000  # from this seed on, plans are Hogwild or Project Adam on CPUs
+CPU_PERIOD, SIMILARITY_SEARCH_PERIOD = 8, 48  # one of so many consecutive seeds is of that kind
+BASE_PLANS = {
+    "training": draw_training_plan,
+    "collective": draw_collective_plan,
+    "cpu": draw_cpu_plan,
+}
 
 MAX_ATTEMPTS = 60  # to draw a plan with a pair of features
 MIN_MAJOR_PROBABILITY = 0.25  # of the other major features in such a plan
@@ -51,13 +58,17 @@ MAJOR_PAIRS = [
 def generate_plan(seed, num_features=None):
     """Return the random plan of a seed and the names of the features that it enables.
 
-    With `num_features`, no pair is required, and features that were appended later do not change
-    the plan.
+    With `num_features`, the plan is for GPUs, no pair is required, and features that were appended
+    later do not change it.
     """
-    if seed >= FIRST_CPU_SEED:
-        return draw_cpu_plan(Random(seed)), []
-    if num_features is not None or seed % 2 == 0:
+    if num_features is not None:
         return _draw_plan(seed, FEATURES[:num_features])
+    if seed % CPU_PERIOD == CPU_PERIOD - 2:
+        return _draw_plan(seed, FEATURES, kind="cpu")
+    if seed % SIMILARITY_SEARCH_PERIOD == SIMILARITY_SEARCH_PERIOD - 4:
+        return draw_similarity_search_plan(Random(seed)), []
+    if seed % 2 == 0:
+        return _draw_plan(seed, FEATURES)
     pair = MAJOR_PAIRS[seed // 2 % len(MAJOR_PAIRS)]
     return draw_plan_with(pair, seed) or _draw_plan(seed, FEATURES)
 
@@ -65,7 +76,7 @@ def generate_plan(seed, num_features=None):
 def draw_plan_with(names, seed):
     """Return a training plan that has the named features, as `generate_plan` does, or None."""
     required = {*names, *(PREREQUISITES[name] for name in names if name in PREREQUISITES)}
-    required_features = [entry for entry in FEATURES if entry[0].__name__ in required]
+    required_features = [entry for entry in FEATURES if entry.propose.__name__ in required]
     for attempt in range(MAX_ATTEMPTS):
         # Most attempts fail on the required features alone, which are cheaper to validate.
         draw = partial(_draw_plan, f"{seed} {attempt}", required=required)
@@ -74,20 +85,21 @@ def draw_plan_with(names, seed):
     return None
 
 
-def _draw_plan(seed, features, required=()):
+def _draw_plan(seed, features, required=(), kind="training"):
     """Return a plan and the names of its features; None if it cannot have a `required` one."""
     rng = Random(seed)
-    is_collective = rng.random() < COLLECTIVE_PROBABILITY and not required
-    plan = draw_collective_plan(rng) if is_collective else draw_training_plan(rng)
+    if kind == "training" and rng.random() < COLLECTIVE_PROBABILITY and not required:
+        kind = "collective"
+    plan = BASE_PLANS[kind](rng)
     feature_names = []
-    for propose, probability, collectives in features:
+    for propose, probability, kinds in features:
         name = propose.__name__
         # The function's name seeds its stream, so renaming a feature changes the plans.
         rng = Random(f"{seed} {name}")
         floor = MIN_MAJOR_PROBABILITY if required and name in MAJOR_FEATURES else 0
         if required and name in PREREQUISITES.values():
             floor = 2 * MIN_MAJOR_PROBABILITY
-        is_drawn = rng.random() < max(probability, floor) and (collectives or not is_collective)
+        is_drawn = rng.random() < max(probability, floor) and kind in kinds
         if name not in required and (not is_drawn or _excludes_any(name, required)):
             continue
         keys = propose(rng, plan)

@@ -16,7 +16,9 @@ def to_toml(plan):
     for dotted_key, value in plan.items():
         section, _, key = dotted_key.rpartition(".")
         lines_by_section.setdefault(section, []).append(f"{key} = {_toml_value(value)}\n")
-    return "\n".join(f"[{name}]\n{''.join(keys)}" for name, keys in lines_by_section.items())
+    top_level = "".join(lines_by_section.pop("", ()))
+    tables = (f"[{name}]\n{''.join(keys)}" for name, keys in lines_by_section.items())
+    return top_level + "\n".join(tables)
 
 
 def _toml_value(value):
@@ -29,6 +31,11 @@ def _toml_value(value):
 
 def is_collective(plan):
     return "collective.pattern" in plan
+
+
+def is_benchmark(plan):
+    """Whether the plan is a collective benchmark or a similarity search, and trains nothing."""
+    return "batch.global" not in plan
 
 
 def _to_tables(plan):
@@ -49,14 +56,14 @@ def load(plan):
 
 def validate(plan):
     """Raise `PlanError` if the simulator rejects the plan."""
-    if is_collective(plan):
+    if is_benchmark(plan):
         _check_with_cli(plan)
     else:
         load(plan)
 
 
 def collective_json(plan):
-    """Predict a `[collective]` plan."""
+    """Predict a `[collective]` or `[similarity_search]` plan."""
     return simulate(_to_tables(plan)).to_json()
 
 

@@ -7,8 +7,8 @@ import pytest
 
 from tests.oracles import comparison_laws as laws
 from tests.oracles import physical_laws, transfer_bounds
+from tests.oracles.features.hardware import default_node_file
 from tests.oracles.physical_laws import PlanCase
-from tests.oracles.plan_features import default_node_file
 from tests.oracles.simulator_access import load
 
 LINK, NICS, SCHEME = laws.LINK, laws.NICS, "synchronization.scheme"
