@@ -18,6 +18,8 @@ from tests.oracles.data_sheets import (
     CPU_PEAK_TFLOPS,
     DTYPE_BYTES,
     LINE_RATE_GBITS,
+    MAX_MEMORY_BANDWIDTH,
+    OTHER_PEAK_TFLOPS,
     PEAK_TFLOPS,
     RACK_PEAK_TFLOPS,
 )
@@ -43,8 +45,12 @@ def with_dimensions(plan):
     return plan | {f"model.{key}": value for key, value in CAPTURED_LLAMA.items()}
 
 
+def _model_keys(plan):
+    return {key[6:]: value for key, value in plan.items() if key.startswith("model.")}
+
+
 def model_size(plan):
-    model = {key[6:]: value for key, value in plan.items() if key.startswith("model.")}
+    model = _model_keys(plan)
     if "heads" in model:
         # An encoder-decoder has at least the weights of a GPT with its dimensions.
         length = {"sequence_length": _min_tokens(plan)}
@@ -53,7 +59,10 @@ def model_size(plan):
         parameters, multiply_adds = CAPTURED_UNET
         return ModelSize(parameters, 0, 6 * multiply_adds / WINOGRAD_SAVING)
     if "name" in model:
-        parameters, multiply_adds = CONVNETS[model["name"]]
+        # Thinning divides both channel counts of a layer; a larger image only adds work.
+        parameters, multiply_adds = (
+            n / model.get("thinning", 1) ** 2 for n in CONVNETS[model["name"]]
+        )
         # The first layer, under a tenth of the work, needs no input gradient.
         return ModelSize(parameters, 0, 5.8 * multiply_adds / WINOGRAD_SAVING)
     widths = model["widths"]
@@ -74,34 +83,65 @@ def _attention_share(model_file):
     return 0.5 if model_file.endswith("qwen3_5.json") else 1
 
 
+class AttentionSize(NamedTuple):
+    """A block's attention: weights before and after it, and features per token."""
+
+    input_params: float
+    output_params: float
+    score_width: float  # of the queries and the outputs together
+    kv_width: float  # of the least that stands for the keys and values
+
+
+def _attention_size(model):
+    hidden, heads = model["hidden"], model["heads"]
+    if "kv_rank" not in model:
+        width = model.get("head_width", hidden / heads)
+        query, key_value = heads * width, 2 * model.get("kv_heads", heads) * width
+        return AttentionSize(hidden * (query + key_value), query * hidden, 2 * query, key_value)
+    query, value = (
+        heads * (model["plain_width"] + model["rotary_width"]),
+        heads * model["value_width"],
+    )
+    latent = model["kv_rank"] + model["rotary_width"]
+    params = model["query_rank"] * (hidden + query) or hidden * query
+    params += hidden * latent + model["kv_rank"] * (heads * model["plain_width"] + value)
+    return AttentionSize(params, value * hidden, query + value, latent)
+
+
 def _transformer_size(model):
     hidden, layers, tokens = model["hidden"], model["layers"], model["sequence_length"]
-    qkv_width = hidden + 2 * hidden * model.get("kv_heads", model["heads"]) / model["heads"]
+    attention = _attention_size(model)
     ffn_matrices = 3 if model["family"] == "llama" else 2
-    block_params = hidden * (qkv_width + hidden)
+    moe_layers = layers - model.get("dense_layers", 0) if "experts" in model else 0
     params_per_expert = ffn_matrices * hidden * model.get("expert_feed_forward", 0)
-    if "experts" in model:
-        block_params += params_per_expert * model.get("shared_experts", 0)
-    else:
-        block_params += ffn_matrices * hidden * model["feed_forward"]
+    block_params = layers * (attention.input_params + attention.output_params)
+    block_params += moe_layers * params_per_expert * model.get("shared_experts", 0)
+    block_params += (layers - moe_layers) * ffn_matrices * hidden * model["feed_forward"]
     head_params = hidden * model["vocabulary"]
-    active_params = layers * (block_params + params_per_expert * model.get("top_k", 0))
+    active_params = block_params + moe_layers * params_per_expert * model.get("top_k", 0)
     is_classifier = model.get("task", "").endswith("classification")
     active_params += 0 if is_classifier else head_params
     # QK^T and PV, forward and twice that backward; a causal mask skips half.
-    attention_flop = 12 * layers * tokens * hidden / (1 if model["family"] == "bert" else 2)
+    attention_flop = (
+        6 * layers * tokens * attention.score_width / (1 if model["family"] == "bert" else 2)
+    )
     attention_flop *= _attention_share(model.get("file", ""))
+    if model.get("freeze_language_model"):
+        return ModelSize(0, 0, tokens * (2 * active_params + attention_flop / 3))
     if "adapter_rank" in model:
         # Frozen weights get no gradient, and the first block's input needs none.
-        flop = 4 * active_params - 2 * hidden * qkv_width + attention_flop
-        lora_params = layers * model["adapter_rank"] * (hidden + qkv_width)
+        flop = 4 * active_params - 2 * attention.input_params + attention_flop
+        lora_params = (
+            layers
+            * model["adapter_rank"]
+            * (hidden + attention.score_width / 2 + attention.kv_width)
+        )
         return ModelSize(lora_params, 0, tokens * flop)
-    embeddings = head_params * (2 if model["family"] == "llama" and not is_classifier else 1)
-    expert_params = layers * params_per_expert * model.get("experts", 0)
+    is_tied = model.get("tied_embeddings", model["family"] != "llama")
+    embeddings = head_params * (1 if is_tied or is_classifier else 2)
+    expert_params = moe_layers * params_per_expert * model.get("experts", 0)
     return ModelSize(
-        layers * block_params + embeddings,
-        expert_params,
-        tokens * (6 * active_params + attention_flop),
+        block_params + embeddings, expert_params, tokens * (6 * active_params + attention_flop)
     )
 
 
@@ -109,10 +149,10 @@ def compute_seconds(plan, settings):
     """Return the step's FLOP divided by the peak FLOP/s of its GPUs."""
     plan = with_dimensions(plan)
     precision = settings.training.precision.removesuffix("-block")
-    peaks_by_device = PEAK_TFLOPS | CPU_PEAK_TFLOPS | RACK_PEAK_TFLOPS
+    peaks_by_device = PEAK_TFLOPS | CPU_PEAK_TFLOPS | RACK_PEAK_TFLOPS | OTHER_PEAK_TFLOPS
     peaks = [peaks_by_device[plan["cluster.device"]][precision]] * plan["cluster.nodes"]
     for straggler in plan.get("cluster.stragglers", ()):
-        for node in straggler["nodes"]:
+        for node in straggler.get("nodes", ()):  # a share of the nodes is only slower
             device_peaks = peaks_by_device[straggler.get("device", plan["cluster.device"])]
             peaks[node] = device_peaks[precision] / straggler.get("slowdown", 1)
     splits_batch_evenly = (
@@ -195,9 +235,11 @@ def _max_links_per_node(plan):
             return [2] * nodes
         case "wheel":
             return [max(nodes - 1, 1)] + [3] * (nodes - 1)
+        case "random-regular":
+            return [plan["cluster.network.degree"]] * nodes
         case "full" | "random":
             return [max(nodes - 1, 1)] * nodes
-        case "torus":
+        case "torus" | "mesh":
             return [2 * len(plan["cluster.network.shape"])] * nodes
         case "hypercube":
             return [max(plan["cluster.network.dimension"], 1)] * nodes
@@ -214,12 +256,26 @@ def collective_bytes(plan):
     return 1024 * int(plan["collective.size"].removesuffix(" KiB"))
 
 
+def collective_ranks(plan):
+    return plan.get("collective.ranks", plan["cluster.nodes"] * plan["cluster.devices_per_node"])
+
+
 def collective_seconds(plan):
     """Return a lower bound on a collective benchmark's time: its bytes over the line rate."""
     traffic = MinNicTraffic(plan)
-    ranks = range(plan["cluster.nodes"] * plan["cluster.devices_per_node"])
+    ranks = range(collective_ranks(plan))
     traffic.add(plan["collective.pattern"], ranks, collective_bytes(plan))
     return traffic.seconds()
+
+
+def scan_seconds(plan):
+    """Return the time in which all GPUs read the codes of a similarity search's batch."""
+    index = {key.removeprefix("similarity_search."): value for key, value in plan.items()}
+    codes = min(index["vectors"] * index["probes"] / index["cells"], index.get("max_codes", inf))
+    size = index.get("batch", 10_000) * codes * index.get("passing", 1) * index["code_bytes"]
+    rate = float(index["scan_rate"].removesuffix(" GB/s")) * 1e9 if "scan_rate" in index else None
+    num_gpus = plan["cluster.nodes"] * plan["cluster.devices_per_node"]
+    return size / (num_gpus * (rate or MAX_MEMORY_BANDWIDTH))
 
 
 class RankCoordinates(NamedTuple):
@@ -266,10 +322,7 @@ def network_seconds(plan, settings):
     if plan.get("cluster.nvlink_domain", 0) > plan["cluster.devices_per_node"]:
         plan = _domains_as_nodes(plan)
     plan = with_dimensions(plan)
-    if "model.file" in plan and "model.layers" in plan:
-        # Stages can be uneven; the one with the fewest blocks bounds them all.
-        stages = settings.parallelism.pipeline
-        plan = plan | {"model.layers": plan["model.layers"] // stages * stages}
+    plan = with_equal_blocks(plan, settings)
     traffic, ranks = MinNicTraffic(plan), _rank_coordinates(settings)
     is_synchronous = settings.synchronization.scheme in SYNCHRONOUS_SCHEMES
     if "model.heads" in plan:
@@ -286,6 +339,28 @@ def network_seconds(plan, settings):
         num_model_shards = settings.parallelism.tensor * settings.parallelism.pipeline
         _add_servers(traffic, plan, settings, num_pushes=plan["cluster.nodes"] / num_model_shards)
     return traffic.seconds()
+
+
+def with_equal_blocks(plan, settings):
+    """Return the plan with only the layers that every stage has, and that communicate as usual.
+
+    Stages can be uneven, and the one with the fewest blocks bounds them all. A layer that is split
+    by neurons, dense among MoE layers or laid out by a rule of its own sends other messages.
+    """
+    (rule,) = plan.get("parallelism.layers", [{}])
+    if rule.get("split") == "neurons":
+        return plan | {"model.widths": plan["model.widths"][:-1]}
+    if "model.layers" not in plan:
+        return plan
+    stages = settings.parallelism.pipeline
+    chunks = settings.parallelism.num_stages // stages
+    blocks = plan["model.layers"] // stages
+    if "parallelism.balance" in plan:  # the embedding or the head may take the place of blocks
+        blocks = min(settings.parallelism.stages or [0]) * chunks
+    blocks -= plan.get("model.dense_layers", 0)
+    if rule.get("match") == "block" and "recompute" not in rule:
+        blocks -= chunks if "stage_blocks" in rule else 1
+    return plan | {"model.layers": max(blocks, 0) * stages, "model.dense_layers": 0}
 
 
 def _domains_as_nodes(plan):
@@ -310,12 +385,17 @@ def _add_activations(traffic, ranks, plan, settings):
     size = tokens * plan["model.hidden"] * max(DTYPE_BYTES[training.precision], 2)
     layers = plan["model.layers"] / parallelism.pipeline
     # Two all-reduces forward and two backward; the experts' pair can be all-to-alls.
-    num_calls = layers * (2 if "model.experts" in plan else 4) - ("model.adapter_rank" in plan)
+    num_calls = layers * (2 if "model.experts" in plan else 4)
+    num_calls = max(num_calls - ("model.adapter_rank" in plan), 0)
     for group in _group_ranks_by(ranks, lambda rank: rank._replace(tensor=0)):
         traffic.add("all-reduce", group, num_calls * size)
 
-    heads = plan["model.heads"]
-    kv_bytes = 2 * size * plan.get("model.kv_heads", heads) / heads / parallelism.tensor
+    kv_bytes = (
+        size
+        / plan["model.hidden"]
+        * _attention_size(_model_keys(plan)).kv_width
+        / parallelism.tensor
+    )
     # A pipeline stage may have only the blocks with linear attention.
     kv_bytes *= _attention_share(plan.get("model.file", "")) == 1
     for group in _group_ranks_by(
@@ -347,6 +427,8 @@ def _add_activations(traffic, ranks, plan, settings):
             "all-to-all", group, layers * num_calls * copies_per_token * size / parallelism.tensor
         )
 
+    if "stage_times.transfer" in plan:
+        return  # the plan states the time of a send
     for group in _group_ranks_by(ranks, lambda rank: rank._replace(stage=0)):
         for pair in zip(group, group[1:], strict=False):  # noqa: RUF007
             traffic.add("broadcast", pair, size / parallelism.tensor)
@@ -435,11 +517,15 @@ def _add_exchanges(traffic, ranks, plan, settings):
     parameters = model_totals.dense_params + model_totals.expert_params
     weight_bytes = parameters * DTYPE_BYTES[sync.payload or settings.training.precision]
     if sync.scheme in {"local-sgd", "diloco"}:
-        traffic.total_bytes += 2 * (min(workers, nodes) - 1) * weight_bytes / sync.period
+        traffic.total_bytes += (
+            2 * (min(workers, nodes) - 1) * weight_bytes / (sync.period * sync.global_period)
+        )
     elif sync.scheme == "gossip":
         # AD-PSGD exchanges as often as the links allow, however fast the steps are.
         if sync.exchange != "ad-psgd" and min(workers, nodes) > 1:
             traffic.total_bytes += min(workers, nodes) * weight_bytes
+    elif sync.centre == "neighbors":
+        traffic.total_bytes += (nodes > 1) * weight_bytes / sync.period
     elif sync.scheme == "project-adam":
         # Workers may push each layer's inputs and errors instead of its gradient.
         widths = plan["model.widths"]

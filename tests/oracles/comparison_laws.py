@@ -19,13 +19,15 @@ from tests.oracles.data_sheets import (
 from tests.oracles.features.hardware import default_node_file
 from tests.oracles.fixed_layout import on_other_hardware, with_fixed_layout
 from tests.oracles.physical_laws import RTOL
-from tests.oracles.simulator_access import is_collective
+from tests.oracles.simulator_access import is_benchmark, is_collective
 
 COMPARISONS = []
 
 
 def choose_laws(plan, seed):
     """Return the upper bounds and one of the comparisons that apply, as each costs a prediction."""
+    if is_benchmark(plan) and not is_collective(plan):
+        return []  # a similarity search reports no transfers
     rng = Random(f"{seed} comparison")
     laws = [law for build_law in COMPARISONS if (law := build_law(plan, rng))]
     return [transfers_within_bound, *rng.sample(laws, min(len(laws), 1))]
@@ -114,6 +116,8 @@ def better_stated_fabric(plan, rng):
 
 @never_slower
 def better_gpu(plan, rng):
+    if "device_step.time" in plan:
+        return None  # a measured step belongs to one GPU
     pair = _neighbour(rng, "cluster.device", plan["cluster.device"], BETTER_GPUS)
     for keys in filter(None, pair or ()):
         keys.update(dict.fromkeys(key for key in plan if key.startswith("run.")))  # no price

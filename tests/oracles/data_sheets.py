@@ -56,6 +56,8 @@ OTHER_PEAK_TFLOPS = {DEVICE_FILE: _peaks(15, 120, 240, 240), "diannao": {"fixed1
 # Cores x base clock x fp32 FLOP per cycle (SSE: 8, AVX: 16).
 CPU_PEAK_TFLOPS = {"xeon-x5670": _peaks(6 * 2.934 * 8e-3), "xeon-e5-2450l": _peaks(8 * 1.8 * 16e-3)}
 
+MAX_MEMORY_BANDWIDTH = 8e12  # of the GPUs above, in B/s: the B200's
+
 # Line rate of one NIC in Gbit/s, each way.
 LINE_RATE_GBITS = {
     "ethernet-1": 1,

@@ -15,7 +15,8 @@ from random import Random
 
 from rehearsal import Plan, PlanError, simulate
 from tests.oracles import bounds, rollout_bounds, site_bounds
-from tests.oracles.simulator_access import collective_json, is_collective, load
+from tests.oracles.data_sheets import FILES
+from tests.oracles.simulator_access import collective_json, is_benchmark, is_collective, load
 
 RTOL = 1e-9
 # Exception: asynchronous workers have no common step. Their rate is a mean over a few thousand
@@ -24,7 +25,7 @@ SAMPLING_RTOL = 2e-3
 FOLDED_OVERLAP_RTOL, FOLDED_ROUTES_RTOL, FOLDED_PLACEMENT_RTOL = 0.02, 0.01, 0.1
 STAR_RTOL, CONVOY_RTOL = 0.02, 0.03
 STALENESS_RTOL = 0.05
-TRAINING_LAWS, COLLECTIVE_LAWS, ROLLOUT_LAWS = [], [], []
+TRAINING_LAWS, COLLECTIVE_LAWS, ROLLOUT_LAWS, SIMILARITY_SEARCH_LAWS = [], [], [], []
 
 
 class PlanCase:
@@ -44,7 +45,7 @@ class PlanCase:
 
     @cached_property
     def json(self):
-        if is_collective(self.plan):
+        if is_benchmark(self.plan):
             return collective_json(self.plan)
         return self.result.to_json()
 
@@ -52,7 +53,7 @@ class PlanCase:
     def time(self):
         if is_collective(self.plan):
             return self.json["collective_time_s"]
-        return self.result.step_time_s
+        return self.json["batch_time_s"] if is_benchmark(self.plan) else self.result.step_time_s
 
     @property
     def settings(self):
@@ -62,7 +63,8 @@ class PlanCase:
     @property
     def is_communication_bound(self):
         """Whether exposed communication is over half of the step."""
-        return self.json["breakdown"]["exposed_communication_s"] > self.time / 2
+        part = "exchange_s" if is_benchmark(self.plan) else "exposed_communication_s"
+        return self.json["breakdown"][part] > self.time / 2
 
     def with_overrides(self, overrides):
         """Return a `PlanCase` with changed plan keys; using an invalid one raises `PlanError`."""
@@ -91,6 +93,8 @@ def find_violations(case, more_laws=()):
 def _applicable_laws(case):
     if is_collective(case.plan):
         return COLLECTIVE_LAWS
+    if is_benchmark(case.plan):
+        return SIMILARITY_SEARCH_LAWS
     if case.result.rollout:
         return ROLLOUT_LAWS
     if case.result.run is None and case.result.routed is None:
@@ -102,7 +106,7 @@ def _applicable_laws(case):
     # `[run]` does not affect a step, and so does not affect the choice either.
     ignored = ("model.file", "cluster.topology_file", "run.")
     portable_keys = {key: value for key, value in case.plan.items() if not key.startswith(ignored)}
-    rng = Random(str(portable_keys))
+    rng = Random(str(portable_keys).replace(str(FILES), ""))
     for _ in range(1 if case.result.run else 2):
         comparisons.remove(rng.choice(comparisons))
     return [candidate for candidate in TRAINING_LAWS if candidate not in comparisons]
@@ -604,6 +608,13 @@ def dump_and_load(case):
         before, after = getattr(case.result, name), getattr(result, name)
         if before != after:
             yield f"{name} is {before:.6g}, but {after:.6g} after dump and load"
+
+
+@law(SIMILARITY_SEARCH_LAWS)
+def codes_over_memory_bandwidth(case):
+    """Check that a batch of queries takes at least as long as reading the codes that it scans."""
+    if _is_below(case.time, bound := bounds.scan_seconds(case.plan)):
+        yield f"a batch takes {case.time:.6g} s, its codes need {bound:.6g} s"
 
 
 @law(ROLLOUT_LAWS)

@@ -29,6 +29,13 @@ BASE_PLANS = {
     "cpu": draw_cpu_plan,
 }
 
+# Their plans have every plan key; `key_coverage.py` chooses them.
+COVERING_SEEDS = [
+    27, 31, 33, 40, 41, 42, 60, 61, 76, 77, 83, 86, 89, 91, 95, 113, 116, 117, 121, 122, 128, 129,
+    159, 171, 177, 180, 188, 189, 199, 276, 292, 316, 329, 353, 367, 398, 401, 408, 410, 412, 413,
+    418, 432, 460, 472, 492, 505, 513, 521, 524, 552, 563, 626, 632, 663,
+]  # fmt: skip
+
 MAX_ATTEMPTS = 60  # to draw a plan with a pair of features
 MIN_MAJOR_PROBABILITY = 0.25  # of the other major features in such a plan
 

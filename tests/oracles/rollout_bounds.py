@@ -1,8 +1,15 @@
 """Lower bounds on the phases of an RL step; see `bounds.py` for the arguments."""
 
+from pathlib import Path
+from statistics import mean
+
 from tests.oracles import bounds
 
 MIN_LENGTH_FRACTION = 0.9  # of the mean, in the updates that stand for all
+
+
+def _mean_length(file):
+    return mean(map(int, Path(file).read_text().split()))
 
 
 def phase_seconds(plan, settings):
@@ -18,7 +25,9 @@ def phase_seconds(plan, settings):
         }
         return bounds.compute_seconds(plan | samples, settings) / 3
 
-    response_length = plan["rollout.response_length"]
+    response_length = plan.get("rollout.response_length") or _mean_length(
+        plan["rollout.lengths_file"]
+    )
     training = forward_seconds(plan["rollout.prompt_length"] + response_length)
     training *= num_gpus / (num_gpus - generator_gpus)
     # Responses to one prompt may share its prefill.

@@ -47,7 +47,7 @@ def collective_seconds(plan):
     """Return a collective benchmark's bytes between sites over their bandwidth."""
     traffic = MinSiteTraffic(plan, _consecutive_sites(plan))
     size = bounds.collective_bytes(plan)
-    traffic.add(plan["collective.pattern"], range(len(traffic.site_of_rank)), size)
+    traffic.add(plan["collective.pattern"], range(bounds.collective_ranks(plan)), size)
     return traffic.seconds()
 
 
@@ -56,6 +56,7 @@ def step_seconds(plan, settings):
     parallelism, sync = settings.parallelism, settings.synchronization
     if "model.file" in plan or sync.dedicated_servers:
         return 0.0
+    plan = bounds.with_equal_blocks(plan, settings)
     ranks, num_sites = bounds._rank_coordinates(settings), plan["cluster.sites.count"]
     sites = _consecutive_sites(plan)
     is_synchronous = sync.scheme in bounds.SYNCHRONOUS_SCHEMES

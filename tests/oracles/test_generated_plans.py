@@ -8,16 +8,19 @@ import pytest
 
 from tests.oracles import bounds
 from tests.oracles.__main__ import check_seed, format_failure, main
+from tests.oracles.data_sheets import CPU_PEAK_TFLOPS
+from tests.oracles.key_coverage import NUM_SEARCHED_SEEDS, find_undrawn_keys, list_schema_keys
 from tests.oracles.physical_laws import PlanCase, find_violations
 from tests.oracles.plan_features import FEATURES
 from tests.oracles.plan_generator import (
-    FIRST_CPU_SEED,
+    COVERING_SEEDS,
+    CPU_PERIOD,
     IMPOSSIBLE_PAIRS,
     MAJOR_PAIRS,
     draw_plan_with,
     generate_plan,
 )
-from tests.oracles.simulator_access import is_collective
+from tests.oracles.simulator_access import is_benchmark
 
 NUM_SEEDS, NUM_EVERYDAY_SEEDS = 400, 30
 # The seeds below were found with this many features. Later ones would change their plans.
@@ -71,7 +74,7 @@ def test_regression_seeds_violate_no_physical_bound_or_invariant(seed):
 
 @pytest.mark.slow
 def test_hogwild_and_project_adam_plans_violate_no_physical_bound():
-    seeds = range(FIRST_CPU_SEED, FIRST_CPU_SEED + 12)
+    seeds = range(1_000_006, 1_000_006 + 12 * CPU_PERIOD, CPU_PERIOD)
     schemes = {generate_plan(seed)[0]["synchronization.scheme"] for seed in seeds}
     assert schemes == {"hogwild", "project-adam"}
     failed = [format_failure(record) for record in map(check_seed, seeds) if record["violations"]]
@@ -82,7 +85,7 @@ def test_hogwild_and_project_adam_plans_violate_no_physical_bound():
 def test_about_half_of_the_training_plans_are_communication_bound():
     plans = [generate_plan(seed)[0] for seed in range(150)]
     comm_bound_flags = [
-        PlanCase(plan).is_communication_bound for plan in plans if not is_collective(plan)
+        PlanCase(plan).is_communication_bound for plan in plans if not is_benchmark(plan)
     ]
     assert 0.4 < sum(comm_bound_flags) / len(comm_bound_flags) < 0.6
 
@@ -98,6 +101,25 @@ def test_generator_uses_every_feature_and_draws_every_pair_of_major_ones_often()
 @pytest.mark.slow
 def test_generator_skips_only_pairs_of_features_that_no_plan_can_have():
     assert not [pair for pair in IMPOSSIBLE_PAIRS if draw_plan_with(pair, seed=0)]
+
+
+def test_generator_draws_every_plan_key():
+    # The covering seeds only save time: others are searched for a key that they have lost.
+    assert find_undrawn_keys([*COVERING_SEEDS, *range(NUM_SEARCHED_SEEDS)]) == set()
+
+
+def test_keys_of_nested_tables_count_as_undrawn_and_aliases_as_their_key():
+    nested = {"title", "cluster.network.degraded.factor", "imported.guesses.reason"}
+    assert nested <= find_undrawn_keys([0])
+    assert list_schema_keys() & {"parallelism.tp", "parallelism.tensor"} == {"parallelism.tensor"}
+
+
+@pytest.mark.parametrize("first", [0, 9_100_000])
+def test_any_range_of_seeds_draws_gpu_and_cpu_plans(first):
+    devices = [
+        generate_plan(seed)[0]["cluster.device"] for seed in range(first, first + CPU_PERIOD)
+    ]
+    assert sum(device in CPU_PEAK_TFLOPS for device in devices) == 1
 
 
 def test_a_seed_gives_the_same_plan_again():

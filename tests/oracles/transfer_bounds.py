@@ -5,11 +5,12 @@ and its bytes through the busiest link of each level: within a node, between nod
 Each link has the lowest rate that its kind reaches in practice.
 """
 
+from itertools import pairwise
 from math import ceil, inf, log2
 from typing import NamedTuple
 
 from tests.oracles import bounds
-from tests.oracles.data_sheets import DTYPE_BYTES, LINE_RATE_GBITS, NODE_LINKS
+from tests.oracles.data_sheets import CPU_PEAK_TFLOPS, DTYPE_BYTES, LINE_RATE_GBITS, NODE_LINKS
 
 GBIT = 1e9 / 8
 MIN_NVLINK_RATE, MIN_PCIE_RATE = 20e9, 3e9  # one NVLink; a host that stages copies in its memory
@@ -21,6 +22,8 @@ TCP_WINDOW_BYTES = 4 * 2**20
 MAX_CHUNK_BYTES = 4 * 2**20  # NCCL_BUFFSIZE
 MIN_TREE_CORRECTION = 0.4  # of the bandwidth: treeCorrectionFactor in NCCL's src/graph/tuning.cc
 GRPC_FRACTION = 0.25
+MIN_LL_FRACTION = 0.25  # of the bandwidth, with NCCL's LL protocol between nodes
+MIN_SERVER_PEAK_FRACTION = 0.25  # that a CPU reaches in a GEMM whose operands are in its caches
 MAX_STEP_LATENCY, MAX_LIBFABRIC_STEP_LATENCY = 50e-6, 200e-6
 # These pass a group's data on from rank to rank, and cross a boundary once in each direction.
 CHAINED_ALGORITHMS = {"", "ring", "chain"}
@@ -79,8 +82,19 @@ def stated_bandwidths(plan):
 
 def _max_hops(plan):
     """Return the most cables on a route, and so the most routes that a ring lays on one cable."""
-    is_direct = plan.get("cluster.network.topology") in {"ring", "wheel", "random", "torus"}
-    is_direct |= plan.get("cluster.network.topology") == "hypercube"
+    topology = plan.get("cluster.network.topology")
+    if topology in {"dragonfly", "file"}:  # one cable joins two groups of hosts
+        return plan["cluster.nodes"]
+    is_direct = topology in {
+        "ring",
+        "wheel",
+        "random",
+        "random-regular",
+        "torus",
+        "mesh",
+        "hypercube",
+    }
+    is_direct |= "cluster.network.failed" in plan
     return max(plan["cluster.nodes"] - 1, 1) if is_direct else 1
 
 
@@ -89,6 +103,7 @@ def transfer_seconds(plan, transfer):
     gpus_per_node, nodes = plan["cluster.devices_per_node"], plan["cluster.nodes"]
     size, num_steps = _bytes_per_rank(transfer), 2 * transfer.ranks
     has_pcie = NODE_LINKS.get(plan["cluster.device"]) == "pcie" or "cluster.node.topology" in plan
+    has_pcie |= plan["cluster.device"] == "diannao" or plan.get("cluster.peer_to_peer") is False
     time = size * (gpus_per_node / MIN_PCIE_RATE if has_pcie else 1 / MIN_NVLINK_RATE)
     if transfer.is_within_node or "cluster.network.link" not in plan:
         return time + num_steps * MAX_STEP_LATENCY
@@ -108,6 +123,8 @@ def transfer_seconds(plan, transfer):
     if plan.get("synchronization.whole_variables"):
         rate = min(rate, GRPC_FRACTION * min(line_rate, MIN_SLOT_RATE))
     sharing = _max_hops(plan) * plan.get("cluster.network.oversubscription", 1)
+    sharing *= plan.get("cluster.network.core_oversubscription", 1)
+    sharing /= min((link["factor"] for link in plan.get("cluster.network.degraded", ())), default=1)
     if plan.get("cluster.network.multipath") == "hashed":
         sharing *= plan["cluster.network.spines"]
     time += size * num_senders(gpus_per_node) * sharing / rate
@@ -121,9 +138,15 @@ def transfer_seconds(plan, transfer):
 
 def collective_seconds(plan, algorithm):
     """Return an upper bound on a collective benchmark's time."""
-    ranks = plan["cluster.nodes"] * plan["cluster.devices_per_node"]
-    size = bounds.collective_bytes(plan)
-    return transfer_seconds(plan, Transfer(plan["collective.pattern"], algorithm, ranks, size))
+    ranks, calls = bounds.collective_ranks(plan), plan.get("collective.calls", 1)
+    size = bounds.collective_bytes(plan) / calls
+    if "collective.servers" in plan:  # each of few servers receives from all ranks
+        algorithm = "parameter-server"
+    if plan.get("collective.protocol") == "ll":
+        size /= MIN_LL_FRACTION
+    return calls * transfer_seconds(
+        plan, Transfer(plan["collective.pattern"], algorithm, ranks, size)
+    )
 
 
 def message_seconds(plan, settings, row):
@@ -131,6 +154,10 @@ def message_seconds(plan, settings, row):
     plan = plan | {"synchronization.whole_variables": settings.synchronization.whole_variables}
     if "each_s" in row and "synchronization.latency" in plan:  # between workers
         plan["cluster.network.latency"] = plan["synchronization.latency"]
+    if "each_s" in row and "synchronization.bandwidth" in plan:  # below any NIC's
+        plan["cluster.network.bandwidth"] = plan["synchronization.bandwidth"]
+    if row["op"] == "send" and "stage_times.transfer" in plan:
+        return _seconds(plan["stage_times.transfer"]) * (1 + 1e-9)
     is_local = row["axis"] == "tensor" and plan["cluster.devices_per_node"] % row["ranks"] == 0
     # The rows of exchanges between workers do not name their algorithm.
     algorithm = row["algorithm"] or (row["op"] == "all-reduce") * settings.synchronization.algorithm
@@ -144,17 +171,48 @@ def message_seconds(plan, settings, row):
     if row["op"] == "push" and settings.synchronization.compression:
         # Hosts copy and add what a compressed message stands for: at most the model, in fp32.
         size = num_messages * DTYPE_BYTES["fp32"] * max_params(plan)
+    if row["op"] == "push" and settings.synchronization.scheme == "project-adam":
+        time += _server_gemm_seconds(plan)
     return time + size * plan["cluster.devices_per_node"] / MIN_HOST_RATE
+
+
+def _server_gemm_seconds(plan):
+    """Return an upper bound on the time in which Project Adam's servers apply a push.
+
+    A push has k (m + n) inputs and errors for a layer of m x n weights. Its size thus bounds
+    neither the 2 k m n FLOP of the gradient nor the update of m n weights, which the servers share.
+    """
+    samples = (
+        plan.get("synchronization.n_push", 1)
+        * plan["batch.global"]
+        / plan["synchronization.workers"]
+    )
+    weights = (
+        sum(m * n for m, n in pairwise(plan["model.widths"])) / plan["synchronization.servers"]
+    )
+    peak = CPU_PEAK_TFLOPS[plan["synchronization.server_device"]]["fp32"] * 1e12
+    gemm_time = 2 * samples * weights / (MIN_SERVER_PEAK_FRACTION * peak)
+    return gemm_time + DTYPE_BYTES["fp32"] * weights / MIN_HOST_RATE
 
 
 def max_params(plan):
     """Return an upper bound on the parameters that a plan trains."""
     plan = bounds.with_dimensions(plan)
     if "model.heads" not in plan:
-        return MAX_OMITTED_PARAMS * bounds.model_size(plan).dense_params
+        # The first linear layer of a CNN may grow with the image.
+        growth = (plan.get("model.image", 224) / 224) ** 2
+        return (
+            MAX_OMITTED_PARAMS
+            * growth
+            * bounds.model_size(plan | {"model.thinning": 1}).dense_params
+        )
     # LoRA trains less than the model; a T5 has cross-attention, and MTP adds blocks.
     layers = plan["model.layers"] * (1 + ("model.file" in plan)) + plan.get("model.mtp_layers", 0)
-    dimensions = {key: value for key, value in plan.items() if key != "model.adapter_rank"}
+    dimensions = {
+        key: value
+        for key, value in plan.items()
+        if key not in {"model.adapter_rank", "model.freeze_language_model"}
+    }
     model = bounds.model_size(dimensions | {"model.layers": layers})
     positions = plan["model.sequence_length"] * plan["model.hidden"]
     return MAX_OMITTED_PARAMS * (model.dense_params + model.expert_params) + positions

@@ -169,7 +169,7 @@ def background_job(_rng, plan):
 def pcie_tree(rng, plan):
     if "cluster.topology_file" in plan or plan["cluster.devices_per_node"] == 1:
         return {}
-    keys = {"cluster.node.topology": "pcie-dual-root", "cluster.node.pcie": "pcie-4-x16"}
+    keys = {"cluster.node.topology": "pcie-dual-root", "cluster.node.pcie": None}
     options = {"bridge": ["pcie-3-x16"], "switches": [2], "adapters_on": ["switch", "socket"]}
     return keys | draw_keys(rng, "cluster.node", 0.6, socket=["upi"], **options)
 

@@ -1,6 +1,13 @@
 """Features of the parallel layout and activation checkpointing."""
 
-from tests.oracles.base_plans import BOTH, dp_size, draw_keys, list_divisors, split_off_axis
+from tests.oracles.base_plans import (
+    BOTH,
+    count_devices,
+    dp_size,
+    draw_keys,
+    list_divisors,
+    split_off_axis,
+)
 
 
 def tensor(rng, plan):
@@ -172,7 +179,7 @@ def node_limited_dispatch(rng, plan):
 
 
 def block_override(rng, plan):
-    """Give the first block of the model, or of each stage, another setting than the others."""
+    """Give the first block of the model, or of each stage, or the head a setting of its own."""
     if plan.get("model.family") not in {"gpt", "llama", "bert"}:
         return {}
     settings = [
@@ -187,7 +194,10 @@ def block_override(rng, plan):
     if not settings or rng.random() < 0.15:
         settings = [{"recompute": rng.choice(["none", "full"])}]
     rule = {"match": "block", rng.choice(["blocks", "stage_blocks"]): "0"}
-    return {"parallelism.layers": [rule | rng.choice(settings)]}
+    setting = rng.choice(settings)
+    if "tensor" in setting:  # attention is always sharded, and so are tied weights
+        return {"parallelism.layers": [{"match": "head"} | setting], "model.tied_embeddings": False}
+    return {"parallelism.layers": [rule | setting]}
 
 
 def neuron_split(rng, plan):
@@ -197,7 +207,9 @@ def neuron_split(rng, plan):
     scheme = rng.choice(["all-at-once", "in-turn", "in-slices"])
     updates = "once" if scheme == "all-at-once" else rng.choice(["once", "each-portion"])
     rule = {"match": f"fc{len(plan['model.widths']) - 1}", "split": "neurons"}
-    return {"parallelism.layers": [rule | {"scheme": scheme, "updates": updates}]}
+    keys = dict.fromkeys(key for key in plan if key.startswith("parallelism."))
+    keys["parallelism.layers"] = [rule | {"scheme": scheme, "updates": updates}]
+    return dp_size(plan) == count_devices(plan) and keys
 
 
 def stated_data_size(_rng, plan):
