@@ -88,7 +88,7 @@ def build_run_context(plan: ResolvedPlan, *, engine: Engine, seed: int) -> RunCo
         worker_steps=tuple(step_by_plan[placed_plan] for placed_plan in worker_plans),
         seed=seed,
         node_slowdowns=compute_node_slowdowns(
-            plan.cluster, worker_plans[0], step_by_plan[worker_plans[0]], predict
+            plan, worker_plans[0], step_by_plan[worker_plans[0]], predict
         ),
     )
 

@@ -32,7 +32,7 @@ from rehearsal.simulator.planning.nvlink_domains import requested_nodes_per_doma
 from rehearsal.simulator.planning.plan import Plan
 from rehearsal.simulator.planning.resolved_plan import ResolvedPlan
 from rehearsal.simulator.planning.sites import one_site
-from rehearsal.simulator.planning.tables.cluster import NIC_KEYS, ClusterSection
+from rehearsal.simulator.planning.tables.cluster import NIC_KEYS
 from rehearsal.simulator.planning.worker_layout import WorkerLayout
 from rehearsal.simulator.prediction.resolve import resolve_plan
 from rehearsal.simulator.prediction.results.prediction import Engine, Prediction
@@ -96,7 +96,7 @@ def independent_worker_plans(
 
 
 def compute_node_slowdowns(
-    cluster: ClusterSection,
+    job_plan: ResolvedPlan,
     placed_plan: PlacedWorkerPlan,
     step: Prediction,
     predict: WorkerStepPredictor,
@@ -107,13 +107,18 @@ def compute_node_slowdowns(
     a cluster of them. A slowdown also stretches the host work and copies that `step` hides behind
     its messages, so it applies to the step on an ideal network.
     """
+    cluster = job_plan.cluster
     device_names = node_device_names(cluster)
     steps = {cluster.device: step}
     for name in set(device_names).difference(steps):
         plan = placed_plan.plan
         if "fabric" not in cluster.model_fields_set:  # another GPU lacks a topology file's links
             plan = plan.replace({"cluster.fabric": None})
-        steps[name] = predict(replace(placed_plan, plan=with_uniform_device(plan, name)))
+        other = PlacedWorkerPlan(with_uniform_device(plan, name))
+        if placed_plan.placement is not None:  # its links depend on the GPU's slots and profile
+            uniform = resolve_plan(with_uniform_device(job_plan.source, name), predict.profile)
+            other = place_workers(uniform, other.plan, uniform.profile, predict.seed)[0]
+        steps[name] = predict(other)
     delays = [steps[name].step_time_s - step.step_time_s for name in device_names]
     for straggler, nodes in iter_straggler_nodes(cluster):
         if straggler.slowdown == 1:
