@@ -11,6 +11,7 @@ from rehearsal.topologies.step_components import RlPhase, TimedComponent
 from rehearsal.topologies.toml_section import InvalidValueError, Section
 from rehearsal.topologies.validation_errors import format_choices
 
+SettingValue = bool | int | float | str
 _Positive = Annotated[float, Field(gt=0)]
 _NonNegative = Annotated[float, Field(ge=0)]
 _Probability = Annotated[float, Field(ge=0, le=1)]
@@ -76,7 +77,7 @@ class CalibratedSetting(Section):
 
     library: str | None = None
     key: str
-    value: bool | int | float | str
+    value: SettingValue
 
 
 class Scenario(Section):
@@ -131,6 +132,14 @@ class CalibratedRuns(Section):
         if not (self.runs or self.rl_runs):
             raise InvalidValueError("has no runs", _REPAIR_HINT)
         return self
+
+    @field_validator("start")
+    @classmethod
+    def _check_start(cls, values: dict[str, float]) -> dict[str, float]:
+        for name in values.keys() & layer_parameters().keys():
+            if values[name] == 0 and layer_parameters()[name].off > 0:
+                raise InvalidValueError(f"'{name}' must be above 0", _REPAIR_HINT)
+        return values
 
     @field_validator("covariance")
     @classmethod

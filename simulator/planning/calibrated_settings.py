@@ -14,6 +14,7 @@ from pydantic import TypeAdapter, ValidationError
 
 from rehearsal.simulator.errors import PlanError, PlanIssue
 from rehearsal.simulator.planning.tables.section_registry import SECTIONS
+from rehearsal.topologies.calibrated_runs import SettingValue
 from rehearsal.topologies.profile_file import UnknownProfileError, is_toml_path, load_profile
 from rehearsal.topologies.toml_section import format_value
 
@@ -29,6 +30,17 @@ def get_calibrated_settings(sections: _Sections) -> dict[str, Any]:
         for section, name, value in _list_offered_settings(sections)
         if getattr(sections[section], name) == value
     }
+
+
+def can_store(changes: Mapping[str, Any]) -> bool:
+    """Return whether a profile can hold a change of a plan: one software key with a scalar value.
+
+    >>> can_store({"training.grouped_gemm": "loop"}), can_store({"rollout.offload": ()})
+    (True, False)
+    """
+    (key, value), *others = changes.items()
+    section, _, name = key.partition(".")
+    return not others and isinstance(value, SettingValue) and _is_valid(section, name, value)
 
 
 def with_calibrated_settings(

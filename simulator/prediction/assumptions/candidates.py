@@ -7,6 +7,7 @@ from itertools import islice
 from operator import attrgetter
 from typing import Literal, NamedTuple
 
+from rehearsal.simulator.planning.calibrated_settings import can_store
 from rehearsal.simulator.planning.variants import Variant
 from rehearsal.simulator.prediction.assumptions.effects import iter_variants
 from rehearsal.simulator.prediction.assumptions.listing import list_assumptions
@@ -42,8 +43,8 @@ class Candidate(NamedTuple):
 
     Fields:
         cause: The dotted key, or the name of a common mistake.
-        kind: The alternative to an assumption about the user's `software`, which other jobs share,
-            or about this `job`; or a `mistake` in one launch.
+        kind: The alternative to an assumption about the user's `software`, which other jobs share
+            and a profile can store, or about this `job`; or a `mistake` in one launch.
         variant: Its label follows "run N" in a sentence.
     """
 
@@ -64,13 +65,13 @@ def iter_candidates(result: Prediction) -> Iterator[Candidate]:
         # Calibration has parameters for the speed of the hardware.
         if assumption.origin == "hardware" or assumption.key == "cluster.profile":
             continue
-        kind = _classify(assumption)
         for variant, _ in islice(iter_variants(result, assumption), _MAX_VARIANTS):
+            kind = _classify(assumption, variant)
             label = f"has {format_settings(dict(variant.changes))}, not the assumed value"
             candidate = Candidate(assumption.key, kind, variant._replace(label=label))
             yield mistakes.get(variant.key, candidate)._replace(kind=kind)
 
 
-def _classify(assumption: Assumption) -> CandidateKind:
-    is_of_job = assumption.origin in {"guess", "automatic"}
+def _classify(assumption: Assumption, variant: Variant) -> CandidateKind:
+    is_of_job = assumption.origin in {"guess", "automatic"} or not can_store(variant.changes)
     return "job" if is_of_job or assumption.key.startswith(_JOB_KEY_PREFIXES) else "software"
