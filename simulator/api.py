@@ -25,6 +25,7 @@ from rehearsal.simulator.planning.text.overrides import Overrides
 from rehearsal.simulator.prediction.any_plan import to_any_plan
 from rehearsal.simulator.prediction.assumptions.effects import rank_assumptions
 from rehearsal.simulator.prediction.assumptions.record import Assumption
+from rehearsal.simulator.prediction.oom_remedies import remedies_to_json
 from rehearsal.simulator.prediction.predict import predict
 from rehearsal.simulator.prediction.results.lazy_fields import Unread
 from rehearsal.simulator.prediction.results.prediction import (
@@ -101,7 +102,7 @@ class Result(Unread, Prediction):
         Args:
             assumptions: add `assumptions`, as `--json` does. It takes several more predictions.
         """
-        content = super().to_json() | guesses_to_json(self)
+        content = super().to_json() | remedies_to_json(self) | guesses_to_json(self)
         if assumptions:
             content["assumptions"] = [asdict(assumption) for assumption in self.assumptions]
         return content | ({"replicas": self.trials} if self.trials else {})

@@ -42,12 +42,14 @@ from rehearsal.simulator.prediction.peak_memory import (
     find_worst_device,
     iter_plans_by_device,
 )
+from rehearsal.simulator.prediction.predict import predict
 from rehearsal.simulator.prediction.resolve import (
     automatic_values,
     find_rl_memory,
     find_utilization,
     resolve_plan,
 )
+from rehearsal.simulator.prediction.results.prediction import Prediction, get_memory_plan
 from rehearsal.simulator.prediction.results.timed_step import time_step
 from rehearsal.simulator.prediction.step.job import add_schedule, partition_plan
 from rehearsal.topologies.units import Bytes, Ratio, Seconds
@@ -67,7 +69,7 @@ class Remedy(NamedTuple):
         host_memory_bytes: The RAM that offloading takes on one node.
         fits: `close` if the new peak is within the prediction error of the capacity.
         step_time_ratio: The new step time over the one that the plan would have if it fit, both on
-            a non-blocking network; None for asynchronous training and for RL.
+            a non-blocking network; None for asynchronous training. An RL step includes generation.
     """
 
     change: dict[str, Any]
@@ -113,14 +115,15 @@ def find_remedies(plan: ResolvedPlan) -> list[Remedy]:
             for change in changes
             if not any(remedy.change.items() <= change.items() for remedy in remedies)
         )
-    if plan.source.rollout:  # they are ranked by the update, which is only a part of the step
-        return [remedy._replace(step_time_ratio=None) for remedy in remedies]
     return remedies
 
 
-def remedies_to_json(plan: ResolvedPlan, *, is_oom: bool = True) -> dict[str, Any]:
+def remedies_to_json(result: Prediction) -> dict[str, Any]:
     """Return the JSON keys of all remedies and, for an OOM, of the first on its own."""
-    remedies = [remedy.to_json() for remedy in find_remedies(plan)]
+    is_oom = result.status == "out_of_memory"
+    if not (is_oom or result.fits == "close"):
+        return {}
+    remedies = [remedy.to_json() for remedy in find_remedies(get_memory_plan(result))]
     return {**({"remedy": next(iter(remedies), None)} if is_oom else {}), "remedies": remedies}
 
 
@@ -317,9 +320,14 @@ def _time_ideal_step(plan: ResolvedPlan) -> Seconds:
     if plan.synchronization.spec.has_independent_workers:
         return inf
     noise = dict.fromkeys(("cluster.stragglers", "cluster.jitter", "cluster.pauses"))
+    choices = automatic_values(plan)
+    size = choices.pop("batch.micro")  # once written, it would count RL's samples, not sequences
     try:
-        ideal_plan = with_ideal_switch(plan.source.replace(automatic_values(plan) | noise))
-        return time_step(partition_plan(freeze_plan(ideal_plan, plan.explicit_profile))).step_time
+        source = with_ideal_switch(plan.source.replace(choices | noise)).with_micro_batches(size)
+        ideal = freeze_plan(source, plan.explicit_profile)
+        if source.rollout:
+            return predict(ideal, engine="analytical").step_time_s
+        return time_step(partition_plan(ideal)).step_time
     except RehearsalError:
         return inf
 

@@ -195,6 +195,17 @@ def test_advice_names_the_tools_option_for_the_phase_at_fault(tool, changes, opt
     assert all(find_memory(plan, remedy.change).utilization < 1 for remedy in remedies)
 
 
+@pytest.mark.slow
+def test_remedys_ratio_is_that_of_whole_rl_steps():
+    plan = LORA.replace({"batch.micro": 640})
+    result = simulate(plan)
+    remedies = result.to_json()["remedies"]
+    assert remedies
+    for remedy in remedies:
+        ratio = simulate(plan.replace(remedy["change"])).step_time_s / result.step_time_s
+        assert remedy["step_time_ratio"] == pytest.approx(ratio)
+
+
 def import_verl(folder, options, gpu="h100", preamble=""):
     """Import a GRPO job; an option that starts with a dot is one of `actor_rollout_ref`."""
     command = f"python3 -m verl.trainer.main_ppo algorithm.adv_estimator=grpo {options}"

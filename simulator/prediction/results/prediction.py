@@ -22,7 +22,6 @@ from rehearsal.simulator.planning.resolved_plan import ResolvedPlan
 from rehearsal.simulator.planning.sites import list_site_nodes, locate_sites
 from rehearsal.simulator.prediction.budget.run_cost import RunCost, estimate_run_cost
 from rehearsal.simulator.prediction.intervals.kinds import IntervalKind
-from rehearsal.simulator.prediction.oom_remedies import remedies_to_json
 from rehearsal.simulator.prediction.results.extrapolation import StepExtrapolation
 from rehearsal.simulator.prediction.results.flops_utilization import causal_flop_fraction
 from rehearsal.simulator.prediction.results.message_stats import (
@@ -209,7 +208,7 @@ class Prediction:
         return [*message_stats, *(self.run.messages if self.run else ())], slowdown_time
 
     def to_json(self) -> dict[str, Any]:
-        """Return the object that `--json` prints, in SI base units."""
+        """Return the JSON keys that need no further prediction, in SI base units."""
         network, rollout, step = {}, {}, self
         messages, slowdown_time = self.messages
         sites = get_site_traffic(self)
@@ -246,7 +245,6 @@ class Prediction:
             "memory_when": self.memory_when,
             "host_memory_bytes": self.host_memory.total,
             "host_memory": asdict(self.host_memory),
-            **self._oom_fix_json(),
             "breakdown": asdict(self.breakdown),
             "ledger": [asdict(row) for row in self.ledger],
             "staleness": self._staleness_json(),
@@ -272,13 +270,6 @@ class Prediction:
         if self.run is None:
             return {"mean": 0.0, "p50": 0.0, "p99": 0.0, "max": 0.0}
         return self.run.all_staleness._asdict()
-
-    def _oom_fix_json(self) -> dict[str, Any]:
-        """Return the changes that avoid an OOM."""
-        if self.status != "out_of_memory":
-            is_risky = self.fits == "close"
-            return remedies_to_json(get_memory_plan(self), is_oom=False) if is_risky else {}
-        return remedies_to_json(get_memory_plan(self))
 
     @override
     def __repr__(self) -> str:
