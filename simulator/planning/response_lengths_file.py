@@ -1,7 +1,7 @@
 """Read the measured response lengths that `rollout.lengths_file` names.
 
 The file is a list of numbers or a table. A table's header names the column of lengths. Without a
-header, every number is a length, except a first column of row numbers.
+header, every number is a length, except a first column of row numbers. A histogram is refused.
 """
 
 from __future__ import annotations
@@ -28,7 +28,14 @@ _LIKELY_THOUSANDS = re.compile(r"(?<![0-9,])[1-9][0-9]?,[0-9]{3}(?!,?[0-9])")
 _LENGTH_NAME = re.compile(r"len|token", re.IGNORECASE)
 _RESPONSE_NAME = re.compile(r"resp|complet|output|gen|answer", re.IGNORECASE)
 _OTHER_NAME = re.compile(r"prompt|input|total|max", re.IGNORECASE)
-_COUNT_NAME = re.compile(r"counts?|freq(uency)?", re.IGNORECASE)
+_COUNT_NAME = re.compile(r"n|num|counts?|freq(uency)?|weights?", re.IGNORECASE)
+_ROW_NAME = re.compile(
+    r"(?<![a-z])(u?id|idx|index|step|row|epoch|time|date|seed|rank|reward|score)s?(?![a-z])"
+    r"|prompt|input|question|total|max|^(sample|example)$|^unnamed",
+    re.IGNORECASE,
+)
+"""Columns that describe one response, and so cannot count responses."""
+_HISTOGRAM = "it looks like a histogram, but each response needs its own row"
 _SUMMARY_NAME = re.compile(r"(total|sum|mean|average):?", re.IGNORECASE)
 
 
@@ -63,10 +70,12 @@ def _parse_lengths(text: str) -> Sequence[int]:
     is_one_name = header == heading.split() and any(len(row.cells) == 1 for row in rows)
     if len(header) > 1 and not is_one_name:
         rows = _select_column(header, rows)
-    elif _has_row_numbers(rows):
-        rows = [row._replace(cells=row.cells[1:]) for row in rows]
-    elif "[" not in text:
-        rows = _join_thousands(rows, is_column=len(header) == 1)
+    else:
+        if _has_row_numbers(rows):
+            rows = [row._replace(cells=row.cells[1:]) for row in rows]
+        elif "[" not in text:
+            rows = _join_thousands(rows, is_column=len(header) == 1)
+        _check_unnamed_columns(rows, text)
     cells = [(row.line_number, cell) for row in rows for cell in row.cells if cell]
     if not cells:
         raise ValueError("it holds no lengths")
@@ -105,24 +114,66 @@ def _has_row_numbers(rows: Sequence[_Row]) -> bool:
     return any(numbers == [*range(first, first + len(rows))] for first in (0, 1))
 
 
+def _check_unnamed_columns(rows: Sequence[_Row], text: str) -> None:
+    """Refuse pairs of numbers without a header: the second may be a count or another length."""
+    widths = {sum(map(bool, row.cells)) for row in rows}
+    is_nested = re.search(r"\[\s*\[[^][,]+,[^][,]+\]", text)
+    # With three columns, a histogram gives both edges of each bin.
+    is_binned = widths == {3} and all(_is_sorted(_list_numbers(rows, k)) for k in (0, 1))
+    if is_nested or (len(rows) > 1 and (widths == {2} or is_binned)):
+        raise ValueError("its columns have no names, so it may be a histogram")
+
+
+def _list_numbers(rows: Sequence[_Row], column: int) -> list[float]:
+    """Return the numbers in a column; none if any of its cells is not a number."""
+    cells = [re.sub(r"[,%]", "", "".join(row.cells[column : column + 1])) for row in rows]
+    return [*map(float, cells)] if all(map(_NUMBER.fullmatch, cells)) else []
+
+
+def _is_sorted(numbers: list[float]) -> bool:
+    return sorted(numbers) in (numbers, numbers[::-1])
+
+
+def _is_histogram(header: list[str], rows: Sequence[_Row], column: int) -> bool:
+    """Return whether another column may count the responses that have each length.
+
+    A histogram lists each length once, and is sorted by length or by count.
+    """
+    lengths = _list_numbers(rows, column)
+    if len(set(lengths)) < len(lengths):
+        return False
+    for index, name in enumerate(header):
+        counts = _list_numbers(rows, index)
+        is_row_number = index == 0 and (not name or _has_row_numbers(rows))
+        is_known = _ROW_NAME.search(name) and name.lower() != "total"
+        if index == column or is_row_number or is_known or not counts:
+            continue
+        if len(header) == 2 or _is_sorted(lengths) or _is_sorted(counts):
+            return True
+    return False
+
+
 def _select_column(header: list[str], rows: Sequence[_Row]) -> list[_Row]:
     """Return the rows with only the column that their header names as the responses' lengths."""
     if _has_row_numbers(rows) and all(len(row.cells) == len(header) + 1 for row in rows):
         header = header if not rows[0].cells[-1] else ["", *header]  # R and pandas omit that name
-    if any(map(_COUNT_NAME.fullmatch, header)):
-        raise ValueError("it looks like a histogram, but each response needs its own row")
+    names = header[1:] if _has_row_numbers(rows) else header  # `n` may number the rows
+    if any(map(_COUNT_NAME.fullmatch, names)):
+        raise ValueError(_HISTOGRAM)
     columns = [index for index, name in enumerate(header) if name and not _OTHER_NAME.search(name)]
     columns = [index for index in columns if index or not _has_row_numbers(rows)]
     for pattern in (_LENGTH_NAME, _RESPONSE_NAME):
         columns = [index for index in columns if pattern.search(header[index])] or columns
     if len(columns) != 1:
-        names = ", ".join(map(format_value, header))
-        raise ValueError(f"exactly one of its columns must be named response_length, not {names}")
+        listed = ", ".join(map(format_value, header))
+        raise ValueError(f"exactly one of its columns must be named response_length, not {listed}")
     (column,) = columns
     for row in rows:
         if len(row.cells) <= column or any(row.cells[len(header) :]):
             problem = f"{len(row.cells)} values do not match the {len(header)} columns"
             raise ValueError(f"line {row.line_number}: {problem}")
+    if _is_histogram(header, rows, column):
+        raise ValueError(f"{_HISTOGRAM}; if it is not, keep only the column {header[column]}")
     return [row._replace(cells=[row.cells[column]]) for row in rows]
 
 

@@ -58,3 +58,38 @@ def test_lists_and_tables_give_the_same_lengths(read, text):
 def test_ambiguous_or_invalid_file_is_refused(read, text, message):
     with pytest.raises(ValueError, match=message):
         read(text)
+
+
+BINS = [(100, 900), (200, 90), (1000, 10)]
+COUNT_NAMES = ["n", "Freq", "frequency", "weight", "num", "counts", "total", "size", "Anzahl", "0"]
+
+
+@pytest.mark.parametrize(
+    "text",
+    [
+        "# Written by dplyr's count().\nlength,n\n100,900\n200,90\n1000,10\n",
+        *(f"length,{name}\n" + "".join(f"{a},{b}\n" for a, b in BINS) for name in COUNT_NAMES),
+        *("".join(f"{a}{mark}{b}\n" for a, b in BINS) for mark in (",", " ", "\t", ";")),
+        "    900 100\n     90 200\n     10 1000",  # from `uniq -c`
+        "num_responses,response_length\n90,200\n900,100\n10,1000",
+        ",length,how_many\n0,100,900\n1,200,90\n2,1000,10",
+        "length,share\n100,0.9\n200,0.09\n1000,0.01",
+        "length,hits,percent\n100,900,90%\n200,90,9%\n1000,10,1%",
+        "0,100,900\n1,200,90\n2,1000,10",
+        "100 200 900\n200 300 90\n300 400 10",
+        "[[100, 900], [200, 90], [1000, 10]]",
+        "length\n100 900\n200 90\n1000 10",
+    ],
+)
+def test_histogram_is_refused_under_any_column_name(read, text):
+    with pytest.raises(ValueError, match=r"histogram|named response_length"):
+        read(text)
+
+
+@pytest.mark.parametrize("name", ["id", "sample_id", "prompt_length", "input_tokens", "reward"])
+def test_sorted_lengths_beside_a_property_of_each_response_are_read(read, name):
+    assert read(f"{name},length\n900,100\n90,200\n10,1000") == [100, 200, 1000]
+
+
+def test_repeated_lengths_cannot_be_a_histogram(read):
+    assert read("length,turns\n100,2\n100,3\n200,1") == [100, 100, 200]
