@@ -77,6 +77,8 @@ def load_device_file(path: Path, get_link: Callable[[str], object]) -> Device:
         toml_data = parse_toml_cached(text)
         if _PROFILE_KEYS & toml_data.keys():
             if device_table := parse_profile_keys(text).device:
+                if issues := [*_iter_reference_issues(toml_data["device"], get_link, "device")]:
+                    raise InvalidKeysError(issues)  # noqa: TRY301 - located like all the others
                 return device_table.to_device(str(path))
             problem = "does not define a device: 'device' is missing"
         elif toml_data.keys() & _REQUIRED_KEYS:
@@ -111,17 +113,19 @@ def _validate_data_sheet(
 
 
 def _iter_reference_issues(
-    toml_data: Mapping[str, Any], get_link: Callable[[str], object]
+    toml_data: Mapping[str, Any], get_link: Callable[[str], object], *table: str
 ) -> Iterator[KeyIssue]:
     """Yield an error for each link or calibration profile a data sheet misnames or lacks."""
     for link_field in ("fabric", "host", "pcie", "network"):
-        if isinstance(name := toml_data.get(link_field), str):
+        if isinstance(name := toml_data.get(link_field), str) and (name or link_field == "fabric"):
             try:
                 get_link(name)
             except UnknownHardwareError as error:
-                yield KeyIssue((link_field,), str(error))
+                yield KeyIssue((*table, link_field), str(error))
     if isinstance(name := toml_data.get("profile"), str) and name not in profile_names():
-        yield KeyIssue(("profile",), "unknown profile", format_choices(name, profile_names()))
-    if toml_data.get("peer_to_peer") is False and "host" not in toml_data:
+        yield KeyIssue(
+            (*table, "profile"), "unknown profile", format_choices(name, profile_names())
+        )
+    if toml_data.get("peer_to_peer") is False and "host" not in toml_data and not table:
         problem = "without P2P, transfers go through the host, but the host link is not set"
         yield KeyIssue(("peer_to_peer",), problem, 'add host = "pcie-4-x16"')

@@ -33,6 +33,7 @@ from rehearsal.topologies.validation_errors import (
     InvalidFileError,
     InvalidKeysError,
     KeyIssue,
+    format_choices,
     iter_unknown_keys,
     validate_section,
 )
@@ -151,6 +152,9 @@ def parse_profile(name: str, table: Mapping[str, Any]) -> Profile:
 
 
 def _build_profile(name: str, keys: ProfileKeys) -> Profile:
+    if keys.base and not is_toml_path(keys.base) and keys.base not in _PROFILE_NAMES:
+        problem, hint = f"unknown profile '{keys.base}'", format_choices(keys.base, _PROFILE_NAMES)
+        raise InvalidKeysError([KeyIssue(("base",), problem, hint)])
     if keys.base:
         return _derive_profile(name, keys, load_profile(keys.base))
     values = _explicit_profile_fields(keys)

@@ -11,9 +11,9 @@ from dataclasses import MISSING, fields
 from typing import Annotated, Any, get_type_hints
 
 from pydantic import (
+    AfterValidator,
     Field,
     TypeAdapter,
-    ValidationError,
     ValidationInfo,
     create_model,
     field_validator,
@@ -26,7 +26,7 @@ from rehearsal.topologies.layers import AttentionKernel, layer_parameters
 from rehearsal.topologies.measured_kernels import KernelMeasurement, KernelTable
 from rehearsal.topologies.profile import HostFit, LinkFit, Profile
 from rehearsal.topologies.toml_section import InvalidValueError, Quantity, Section, StringTuple
-from rehearsal.topologies.validation_errors import explain_error, format_choices
+from rehearsal.topologies.validation_errors import format_choices
 
 PROFILE_FORMAT_VERSION = 2
 """The version that is written. It adds the components, scenarios and files of `[calibration]`."""
@@ -68,14 +68,31 @@ OPTIONAL_LINK_UNITS = _field_units(LinkFit, required=False)
 """The units of a link's optional constants, by name."""
 
 
-def _constant_quantity(unit: str) -> Quantity:
-    return Quantity(unit, is_positive=False, accepts_bare_numbers=True)
+_MAY_BE_ZERO = frozenset(
+    {
+        *("wave_rounding", "attention_tail", "attention_backward_ramp", "maps_host"),
+        "device_overhead",
+        *(
+            field.name
+            for owner in (Profile, LinkFit)
+            for field in fields(owner)
+            if not field.default
+        ),
+    }
+)
+"""The constants that may be 0, besides times. The others are rates, factors and divisors."""
+
+
+def _constant_quantity(unit: str, name: str = "") -> Quantity:
+    is_positive = unit != "s" and name not in _MAY_BE_ZERO
+    return Quantity(unit, is_positive=is_positive, accepts_bare_numbers=True)
 
 
 def _field_definitions(units: Mapping[str, str], default: Any = ...) -> dict[str, Any]:
     """Return `create_model` fields for constants, required unless `default` is set."""
     return {
-        name: (Annotated[float, _constant_quantity(unit)], default) for name, unit in units.items()
+        name: (Annotated[float, _constant_quantity(unit, name)], default)
+        for name, unit in units.items()
     }
 
 
@@ -105,9 +122,16 @@ class ErrorTable(Section):
     """The `[error]` table. See `StepErrors`."""
 
     families: StringTuple
-    low: _LenientFloat
+    low: Annotated[_LenientFloat, Field(gt=-1)]
     high: _LenientFloat
     source: Any = ""
+
+    @field_validator("high")
+    @classmethod
+    def _check_order(cls, high: float, info: ValidationInfo) -> float:
+        if high < info.data.get("low", high):
+            raise InvalidValueError(f"must be at least low = {info.data['low']}, got {high}")
+        return high
 
 
 class SoftwareTable(Section):
@@ -115,6 +139,17 @@ class SoftwareTable(Section):
 
     attention_kernel: AttentionKernel | None = None
     is_older: bool = False
+
+
+def _check_point(point: list[float]) -> list[float]:
+    *dims, flop, num_bytes, time = point
+    if min((*dims, time, flop + num_bytes)) <= 0 or min(flop, num_bytes) < 0:
+        problem = "expected positive dimensions, FLOP, bytes and seconds"
+        raise InvalidValueError(f"{problem}, got {point}", "one of FLOP and bytes may be 0")
+    return point
+
+
+_KernelPoint = Annotated[list[_LenientFloat], Field(min_length=3), AfterValidator(_check_point)]
 
 
 class KernelsTable(Section):
@@ -125,7 +160,7 @@ class KernelsTable(Section):
     bandwidth: Annotated[float, _constant_quantity("B/s")]
     spread: Any = None
     columns: Any = None
-    points: dict[str, list[Annotated[list[_LenientFloat], Field(min_length=3)]]]
+    points: dict[str, list[_KernelPoint]]
     slowdowns: dict[str, list[Annotated[float, Field(strict=False, gt=0)]]] = Field(
         default_factory=dict
     )
@@ -163,11 +198,9 @@ def _parse_parameter(name: str, value: Any) -> float:
         is_positive=known_parameters[name].off > 0,
         accepts_bare_numbers=True,
     )
-    try:
-        return TypeAdapter[float](Annotated[float, quantity]).validate_python(value)
-    except ValidationError as error:
-        problem, hint = explain_error(error.errors()[0])
-        raise InvalidValueError(f"'{name}' {problem}", hint) from None
+    # As an entry of a table, so that an error has the parameter's key and line.
+    table_type: Any = dict[str, Annotated[float, quantity]]
+    return TypeAdapter[dict[str, float]](table_type).validate_python({name: value})[name]
 
 
 class ProfileKeys(Section):

@@ -27,6 +27,7 @@ from rehearsal.topologies.graphs.network import Cable, GraphError, Network, buil
 from rehearsal.topologies.graphs.random_graphs import is_connected
 from rehearsal.topologies.long_numbers import find_long_number
 from rehearsal.topologies.text_files import decode_text, read_bytes
+from rehearsal.topologies.toml_section import format_value
 from rehearsal.topologies.units import BytesPerSecond, Seconds, UnitError, parse_quantity
 
 _NODE_KINDS = ("host", "switch")
@@ -92,10 +93,12 @@ def _read_json(path: Path) -> _ParsedGraph:
                 key in json_object for key in required_keys
             ):
                 raise GraphError(f"{json.dumps(json_object)} lacks {' or '.join(required_keys)}")
+    if (is_directed := data.get("directed", False)) not in (True, False):
+        raise GraphError(f"directed: expected true or false, got {format_value(is_directed)}")
     return _ParsedGraph(
         [(str(node["id"]), node) for node in data["nodes"]],
         [(str(link["source"]), str(link["target"]), link) for link in links],
-        is_directed=bool(data.get("directed", False)),
+        is_directed=bool(is_directed),
     )
 
 
@@ -220,7 +223,9 @@ def parse_bandwidth_attribute(
     >>> parse_bandwidth_attribute({"capacity": "10 Gbit/s"}, 1.0)
     1250000000.0
     """
-    by_lowercase_name = {name.lower(): (name, value) for name, value in attributes.items() if value}
+    by_lowercase_name = {
+        name.lower(): (name, value) for name, value in attributes.items() if value not in (None, "")
+    }
     if _ZOO_RAW_SPEED in by_lowercase_name:
         name, value = by_lowercase_name[_ZOO_RAW_SPEED]
         return _parse_attribute(name, f"{value} bit/s")

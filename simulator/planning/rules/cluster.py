@@ -209,10 +209,11 @@ def _file_error_to_issues(key: str, error: DeviceTomlError | InvalidFileError) -
         issues = [explain_syntax_error(error.text, error.reason)]
     else:
         locate = build_key_locator(error.text)
-        issues = [
-            PlanIssue(issue.key, issue.problem, issue.hint, *locate(split_key(issue.key))[0])
-            for issue in error.issues
-        ]
+        issues = []
+        for issue in error.issues:
+            # A dot may be part of a name, as in "site.host", or join a link and its protocol.
+            position, _ = max(locate(issue.path), locate(split_key(issue.key)))
+            issues.append(PlanIssue(issue.key, issue.problem, issue.hint, *position))
     issues.sort(key=lambda issue: (issue.line, issue.column))
     return [PlanIssue(key, issue.format(error.file.name)) for issue in issues]
 
