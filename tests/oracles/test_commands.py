@@ -1,0 +1,34 @@
+"""Generated plans go through the report, `calibrate`, `compare` and `export` without a failure."""
+
+import pytest
+
+from rehearsal.calibration.from_run import calibrate_runs
+from tests.oracles.__main__ import check_commands, format_failure, format_summary
+from tests.oracles.command_checks import find_command_failures
+
+pytestmark = pytest.mark.slow
+
+SEEDS = range(4)
+COMMANDS = ("report", "json", "calibrate", "compare plans", "compare trace", "export")
+SMALL_PLAN = {
+    "model.family": "mlp",
+    "model.widths": [256, 10],
+    "batch.global": 8,
+    "batch.micro": 8,
+    "cluster.device": "a100-sxm4-80gb",
+    "cluster.devices_per_node": 1,
+}
+
+
+def test_sample_of_generated_plans_passes_every_command():
+    records = [check_commands(seed) for seed in SEEDS]
+    assert "".join(format_failure(record) for record in records if record["violations"]) == ""
+    summary = format_summary(records)
+    assert [name for name in COMMANDS if f"{name} ran" not in summary] == []
+
+
+def test_planted_internal_error_is_reported_with_its_command(monkeypatch):
+    monkeypatch.setattr(calibrate_runs, "infer_settings", lambda *_: 1 / 0)
+    failures, outcomes = find_command_failures(SMALL_PLAN, seed=0)
+    assert "internal error: ZeroDivisionError" in dict(failures)["calibrate"]
+    assert (outcomes["calibrate failed"], outcomes["report ran"]) == (1, 1)
