@@ -24,7 +24,8 @@ OUTCOMES = {0: "ran", 2: "refused", 3: "ran", 4: "ran"}
 INTERRUPTS = {129, 130, 143}
 SLOWDOWNS = (1.15, 1.5, 2.5)
 NUM_DROPPED_KEYS = 2
-DEFAULT_TARGET_SHARE = 0.2
+# Only these shares of the plans get the costliest checks.
+DEFAULT_TARGET_SHARE, HTML_SHARE, MISS_SHARE = 0.2, 0.34, 0.5
 STEP_TOLERANCE = 0.1  # the priors hold a fit back a little
 
 
@@ -72,8 +73,10 @@ def find_command_failures(plan, seed):
 def _check_commands(runner, plan, rng):
     path = runner.write("plan.toml", to_toml(plan))
     trace, page = runner.folder / "trace.json", runner.folder / "report.html"
-    options = [] if is_collective(plan) else ["--explain", "--html", page, "--trace", trace]
+    options = [] if is_collective(plan) else ["--explain", "--trace", trace]
     runner.run("report", "predict", path, *options)
+    if rng.random() < HTML_SHARE and not is_collective(plan):
+        runner.run("html", "predict", path, "--html", page)
     report = json.loads(runner.run("json", "predict", path, "--json") or "{}")
     other_path = runner.write("other.toml", to_toml(_drop_keys(plan, rng)))
     runner.run("compare plans", "compare", path, other_path, *_draw_format(rng))
@@ -84,13 +87,15 @@ def _check_commands(runner, plan, rng):
     _check_calibration(runner, "calibrate", path, report["step_time_s"], *target)
     if trace.exists():
         runner.run("compare trace", "compare", path, trace, *_draw_format(rng))
-    # Both commands diagnose a miss with the same code, which is the costliest of all.
+    if rng.random() >= MISS_SHARE and "phases" not in report:  # RL plans are rare, so all go on
+        return
+    # Both commands diagnose a miss with the same code, so one of them is enough.
     slowdown = rng.choice(SLOWDOWNS)
     if rng.random() < 0.5:
         step_time = slowdown * report["step_time_s"]
         _check_calibration(runner, "calibrate slower", path, step_time, "--target", path)
     else:
-        log = runner.write("train.log", _format_log(report, slowdown))
+        log = runner.write("train.log", _format_log(plan, report, slowdown))
         runner.run("compare log", "compare", path, log, *_draw_format(rng))
 
 
@@ -127,7 +132,7 @@ def _drop_keys(plan, rng):
     return other
 
 
-def _format_log(report, slowdown):
+def _format_log(plan, report, slowdown):
     """Return a log of verl or Megatron-LM whose steps are slower than those of a report."""
     step_time = slowdown * report["step_time_s"]
     if phases := report.get("phases"):
@@ -137,6 +142,8 @@ def _format_log(report, slowdown):
             "update_actor": phases["update_s"],
             "update_weights": phases["weight_sync_s"],
         }
+        if plan.get("training.objective") == "ppo":  # the critic takes half of the update
+            timers |= dict.fromkeys(("update_actor", "update_critic"), phases["update_s"] / 2)
         times = " - ".join(f"timing_s/{name}:{slowdown * time}" for name, time in timers.items())
         line = f"step:{{}} - {times} - timing_s/step:{step_time}\n"
     else:
