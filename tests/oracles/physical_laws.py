@@ -569,12 +569,31 @@ def zero_stage_holds_less(case):
         lower_stage_bytes, higher_stage_bytes = (
             variant.result.memory.states for variant in without_copies
         )
+    if _is_below(lower_stage_bytes, higher_stage_bytes) and (keys := _without_fp32_shards(pair[1])):
+        case.exceptions["fp32_shards"] = higher_stage_bytes / lower_stage_bytes
+        lower_stage_bytes, higher_stage_bytes = (
+            variant.with_overrides(keys).result.memory.states for variant in pair
+        )
     if _is_below(lower_stage_bytes, higher_stage_bytes):
         higher_stage = max(stage, other_stage)
         yield (
             f"ZeRO-{higher_stage} holds {higher_stage_bytes:.6g} B,"
             f" ZeRO-{higher_stage - 1} {lower_stage_bytes:.6g} B"
         )
+
+
+def _without_fp32_shards(case):
+    """Return the keys that remove what only ZeRO-3 holds in fp32, if there is any.
+
+    Exception: ZeRO-3 stores fp32 shards. Lower stages keep no fp32 copy in fixed point, and their
+    EMA has 16 bits, which is less if a rule leaves most layers unsharded.
+    """
+    if case.settings.parallelism.zero < 3:
+        return {}
+    if case.plan.get("training.precision") == "fixed16":
+        return {"training.parameter_precision": "fixed16"}
+    has_rule = any("zero" in rule for rule in case.plan.get("parallelism.layers", ()))
+    return {"training.ema": None} if has_rule and "training.ema" in case.plan else {}
 
 
 @law(TRAINING_LAWS)

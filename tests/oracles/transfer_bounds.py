@@ -15,6 +15,7 @@ from tests.oracles.data_sheets import CPU_PEAK_TFLOPS, DTYPE_BYTES, LINE_RATE_GB
 GBIT = 1e9 / 8
 MIN_NVLINK_RATE, MIN_PCIE_RATE = 20e9, 3e9  # one NVLink; a host that stages copies in its memory
 MIN_HOST_RATE = 1e9  # of a server's copies and optimizer step, in bytes of gradients
+MIN_MPI_RATE = 0.5e9  # of one process that copies GPU tensors to the host and reduces them there
 MIN_LINE_RATE_FRACTION = 0.6
 MIN_SLOT_RATE = 10e9  # PCIe 3 x16, between a GPU and its NIC
 MIN_TCP_HOST_RATE = 8 * GBIT  # what one connection reaches on one core
@@ -23,7 +24,7 @@ MAX_CHUNK_BYTES = 4 * 2**20  # NCCL_BUFFSIZE
 MIN_TREE_CORRECTION = 0.4  # of the bandwidth: treeCorrectionFactor in NCCL's src/graph/tuning.cc
 GRPC_FRACTION = 0.25
 MIN_LL_FRACTION = 0.25  # of the bandwidth, with NCCL's LL protocol between nodes
-MIN_SERVER_PEAK_FRACTION = 0.25  # that a CPU reaches in a GEMM whose operands are in its caches
+MIN_SERVER_PEAK_FRACTION = 0.25  # in a GEMM; its memory traffic counts with `MIN_HOST_RATE`
 MAX_STEP_LATENCY, MAX_LIBFABRIC_STEP_LATENCY = 50e-6, 200e-6
 # These pass a group's data on from rank to rank, and cross a boundary once in each direction.
 CHAINED_ALGORITHMS = {"", "ring", "chain"}
@@ -105,6 +106,8 @@ def transfer_seconds(plan, transfer):
     has_pcie = NODE_LINKS.get(plan["cluster.device"]) == "pcie" or "cluster.node.topology" in plan
     has_pcie |= plan["cluster.device"] == "diannao" or plan.get("cluster.peer_to_peer") is False
     time = size * (gpus_per_node / MIN_PCIE_RATE if has_pcie else 1 / MIN_NVLINK_RATE)
+    if "cluster.backend" in plan:
+        time += size / MIN_MPI_RATE
     if transfer.is_within_node or "cluster.network.link" not in plan:
         return time + num_steps * MAX_STEP_LATENCY
 

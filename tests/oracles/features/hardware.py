@@ -1,5 +1,6 @@
 """Features of devices, nodes, networks and sites."""
 
+from tests.oracles import bounds
 from tests.oracles.base_plans import count_devices, draw_keys, list_divisors
 from tests.oracles.data_sheets import DEVICE_FILE, FILES, NODE_LINKS, PEAK_TFLOPS
 
@@ -147,7 +148,7 @@ def broken_link(rng, plan):
     if plan.get("cluster.network.topology") not in {"ring", "wheel", "full", "hypercube"}:
         return {}
     link = ["host 0", "host 1"]
-    if plan["cluster.nodes"] > 2 and rng.random() < 0.6:
+    if min(bounds.nodes_by_site(plan)) > 2 and rng.random() < 0.6:
         return {"cluster.network.failed": [link]}
     return {"cluster.network.degraded": [{"link": link, "factor": 0.5}]}
 
