@@ -208,6 +208,8 @@ class TrafficBuilder:
 
         If `has_switched_nodes`, links within a node count as free of contention.
         """
+        if placed_message.message.time is not None:  # a measured time already includes contention
+            return False
         if placed_message.message.pattern in SERVER_PATTERNS:
             return self.servers is not None and self.servers.cluster.num_nodes > 1
         # Without a route, a group within a node would take the time of its axis's worst group.
