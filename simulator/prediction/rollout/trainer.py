@@ -67,6 +67,8 @@ def build_update_plan(plan: ResolvedPlan, micro_batches: MicroBatches) -> Resolv
     for name in ("nodes", "devices_per_node"):
         if getattr(cluster, name) != getattr(plan.cluster, name):
             changes[f"cluster.{name}"] = getattr(cluster, name)
+    if plan.cluster.nvlink_domain == plan.cluster.devices_per_node:  # it still ends at the node
+        changes["cluster.nvlink_domain"] = cluster.devices_per_node
     if cluster.sites != plan.cluster.sites:
         changes["cluster.sites.nodes"] = list_site_nodes(cluster)
         if count_sites(cluster) == 1:
