@@ -57,6 +57,12 @@ def _iter_causes(worse, better):
         # with a profile of that node's host CPU and software. On the same node, the law holds.
         # A topology file counts the links of one generation, so both plans go without it.
         yield "other_platform", platform | {"cluster.topology_file": None}
+    if worse.plan.get("cluster.peer_to_peer") is False and _differ_in(
+        "cluster.device", worse, better
+    ):
+        # Exception: the rate through host memory is fitted to logs of PCIe cards, and is a default
+        # on NVLink boards, which no log covers. With P2P in both plans, the law holds.
+        yield "host_memory_rate", {"cluster.peer_to_peer": None}
     if _is_only_first_routed(worse, better):
         # Exception: the non-blocking model assumes that messages which may share a NIC always do
         # (see `star_equals_switch`). With both plans on a star, the law holds.
