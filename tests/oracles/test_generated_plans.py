@@ -2,13 +2,12 @@
 
 import ast
 import json
-from pathlib import Path
 
 import pytest
 
 from tests.oracles import bounds
 from tests.oracles.__main__ import check_seed, format_failure, main
-from tests.oracles.data_sheets import CPU_PEAK_TFLOPS
+from tests.oracles.data_sheets import CPU_PEAK_TFLOPS, FILES
 from tests.oracles.key_coverage import NUM_SEARCHED_SEEDS, find_undrawn_keys, list_schema_keys
 from tests.oracles.physical_laws import PlanCase, find_violations
 from tests.oracles.plan_features import FEATURES
@@ -127,7 +126,7 @@ def test_a_seed_gives_the_same_plan_again():
 
 
 def _imports(module):
-    tree = ast.parse(Path(__file__).with_name(f"{module}.py").read_text())
+    tree = ast.parse((FILES / f"{module}.py").read_text())
     for node in ast.walk(tree):
         if isinstance(node, ast.Import):
             yield from (alias.name for alias in node.names)
@@ -146,7 +145,8 @@ def test_invariant_checker_imports_only_the_simulators_public_api(start, allowed
         for name in _imports(module):
             name_parts = name.split(".")
             if name_parts[:2] == ["tests", "oracles"]:
-                modules += {name_parts[2]} - set(modules)
+                depth = 4 if (FILES / name_parts[2]).is_dir() else 3
+                modules += {"/".join(name_parts[2:depth])} - set(modules)
             elif name_parts[0] in project_packages:
                 imported.add(name)
     assert imported == allowed
