@@ -33,6 +33,10 @@ NUM_PAIR_SEEDS, MIN_PAIR_RATE = 6 * len(MAJOR_PAIRS), 0.007  # odd seeds take ea
 PUBLIC_IMPORTS = {
     "rehearsal.Plan",
     "rehearsal.PlanError",
+    "rehearsal.RehearsalError",
+    "rehearsal.export_one_rank",
+    "rehearsal.export_plan",
+    "rehearsal.import_plan",
     "rehearsal.simulate",
     "rehearsal.simulator.cli.main",
 }
