@@ -57,7 +57,7 @@ def test_megatron_export_then_import_keeps_parallel_layout_and_parameter_count(l
         reimported = import_text(script, tmp_path / "launch.sh")
 
         assert summarize_parallel_layout(reimported) == summarize_parallel_layout(plan), script
-        assert reimported.cluster.device == plan.build_cluster().device.name
+        assert reimported.build_cluster().device == plan.build_cluster().device
         # Import has no key for QK norms or position tables, which are tiny.
         expected = pytest.approx(plan.build_model().parameters, rel=1e-5)
         assert reimported.build_model().parameters == expected

@@ -1,70 +1,70 @@
 """Check that exporting and importing a plan gives the same job, or names each key that it loses.
 
-The check knows nothing of how an export finds those keys. It reads the names in the file's header,
-restores them in the imported plan, and compares predictions.
+The check knows nothing of how an export finds those keys. The importer restores the keys that
+the file's header names, so the imported plan must predict the same step time and memory.
 """
 
 import re
 import traceback
+from contextlib import suppress
 from math import isclose
 
 from rehearsal import PlanError, RehearsalError, export_one_rank, export_plan, import_plan, simulate
 from tests.oracles.simulator_access import is_collective, load
 
-TARGETS = {
-    "megatron-lm": ("job.sh", "megatron-lm"),
-    "torchtitan": ("job.sh", "torchtitan"),
-    "torchtitan-0.4": ("job.py", "torchtitan-0.4"),
-    "deepspeed": ("job.json", "deepspeed"),
-    "accelerate": ("job.yaml", "hf-fsdp"),
-    "transformers": ("job.py", "hf-fsdp"),
-    "verl": ("job.sh", None),
-}
-"""The name of each target's file, and a library that it launches."""
+TARGETS = "megatron-lm torchtitan torchtitan-0.4 deepspeed accelerate transformers verl".split()  # noqa: SIM905
 MAX_RETRIES = 6
 TOLERANCE = 1e-6
-NAMED_KEY = re.compile(r"  (\w+(?:\.\w+)+) = ")
+NAMED_KEY = re.compile(r'^(?:# | +")  (\w+(?:\.\w+)+) = ', re.MULTILINE)
+HEADLINE_LIBRARY = re.compile(r'with the settings of library = \\?"([\w.-]+)')
 
 
 def find_round_trip_failures(plan, folder):
     """Return the failures of a plan's exports, and the number that were not refused."""
     if is_collective(plan):
         return [], 0
-    failures, num_exports = [], 0
+    failures, texts = [], set()
     for target in (None, *TARGETS):
         try:
-            if exported := _export_accepted_part(plan, target):
-                num_exports += 1
+            exported = _export_accepted_part(plan, target)
+            if exported and exported[1] not in texts:
+                texts.add(exported[1])
                 found = _check_export(*exported, folder)
                 failures += [f"export to {target or 'its library'}: {text}" for text in found]
         except Exception:  # noqa: BLE001 - any other error than a refusal is the finding
             failures.append(f"export to {target}: internal error\n{traceback.format_exc()}")
     try:
-        export_one_rank(load(plan))
-    except RehearsalError:
-        pass
+        with suppress(RehearsalError):
+            export_one_rank(load(plan))
     except Exception:  # noqa: BLE001 - as above
         failures.append(f"export of one rank: internal error\n{traceback.format_exc()}")
-    return failures, num_exports
+    return failures, len(texts)
 
 
 def _export_accepted_part(plan, target):
     """Return a plan without the keys that the target refuses, and its export; or None."""
     for _ in range(MAX_RETRIES):
         try:
-            return plan, export_plan(load(plan), target)
-        except PlanError as error:
-            refused = {key for fault in error.faults for key in (fault.key, *fault.related_keys)}
-        if not refused & plan.keys():
-            break
-        plan = {key: value for key, value in plan.items() if key not in refused}
+            text = export_plan(load(plan), target)
+        except RehearsalError as error:
+            refused = {fault.key for fault in getattr(error, "faults", ())} & plan.keys()
+            if not refused:
+                break
+            plan = {key: value for key, value in plan.items() if key not in refused}
+            continue
+        # Another library has other defaults, so only a plan of that library is the same job.
+        library = HEADLINE_LIBRARY.search(text)[1]
+        if plan.get("training.library") == library:
+            return plan, text
+        plan = plan | {"training.library": library}
     return None
 
 
 def _check_export(plan, text, folder):
     """Yield the differences between a plan and the import of its export."""
-    if text.startswith("#!/usr/bin/env python") or "-m torchtitan.train" in text:
-        return  # the importer reads no Python, and torchtitan's script lacks the user's TOML
+    if text.startswith("#!/usr/bin/env python"):
+        compile(text, "job.py", "exec")  # the importer reads no Python
+        return
     suffix = "json" if text.startswith("{") else "sh" if text.startswith("#!") else "yaml"
     path = folder / f"job.{suffix}"
     path.write_text(text)
@@ -74,10 +74,15 @@ def _check_export(plan, text, folder):
         yield f"the import is refused: {error}"
         return
     source = load(plan)
-    if imported.training.library == source.training.library:
-        expected, found = _predict(source), _predict(imported)
-        if not _is_same(expected, found):
-            yield f"step time and memory are {expected}, but {found} after the import"
+    if source.training.tool is None:
+        # The importer names the program that the file starts, which the plan left open.
+        imported = imported.replace({"training.tool": None})
+    expected, found = _predict(source), _predict(imported)
+    if not _is_same(expected, found):
+        yield (
+            f"step time and memory are {expected}, but {found} after the import,"
+            f" with the named keys {NAMED_KEY.findall(text)}"
+        )
 
 
 def _predict(plan):

@@ -170,7 +170,6 @@ def _trainer_arguments(job: ExportJob) -> Iterator[str]:
     plan, parallelism, training = job.plan, job.plan.parallelism, job.plan.training
     yield from trainer_arguments.common_arguments(job)
     optimizer = job.library_value("training.optimizer", _OPTIMIZERS)
-    job.applied_keys.add("training.foreach")
     yield format_trainer_option(
         "training.optimizer", optimizer.removesuffix("_fused" * training.foreach)
     )

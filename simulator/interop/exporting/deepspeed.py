@@ -97,7 +97,6 @@ def _batch_settings(job: ExportJob) -> _Settings:
 def _precision_settings(job: ExportJob) -> _Settings:
     precision, gradient_dtype = (job.plan.training.precision, job.plan.training.gradient_precision)
     job.require("training.precision", "bf16", "fp16", "fp32")
-    job.applied_keys.add("training.gradient_precision")
     if precision in {"bf16", "fp16"}:
         job.require("training.gradient_precision", precision, "fp32")
         yield f"{precision}.enabled", True

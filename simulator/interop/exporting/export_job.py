@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import tomllib
 from collections.abc import Mapping
 from dataclasses import dataclass, field
 from itertools import groupby
@@ -17,6 +18,7 @@ from rehearsal.simulator.planning.libraries.registry import LIBRARIES
 from rehearsal.simulator.planning.plan import Plan
 from rehearsal.simulator.planning.resolved_plan import ResolvedPlan
 from rehearsal.simulator.planning.sites import locate_sites
+from rehearsal.simulator.planning.text.short_toml import to_short_toml
 from rehearsal.simulator.planning.text.toml_writer import toml_value
 from rehearsal.simulator.prediction.budget.run_cost import count_run_steps
 
@@ -34,7 +36,7 @@ DESCRIPTIVE_KEYS = (
 )
 """Keys that may describe the data, the user's code or NCCL, and so need not be launch options.
 
-An export lists those that the plan changes and that it does not apply.
+A format that lacks one lists it in its header, instead of refusing the plan.
 """
 
 
@@ -49,8 +51,7 @@ class ExportJob:
         has_slurm: Whether a script gets a Slurm header.
         issues: Settings that the format cannot express.
         notes: Comments for the exported file.
-        applied_keys: The keys of `DESCRIPTIVE_KEYS` whose values the file sets.
-        assumed_values: Other plan keys that no option states, which the comments list for import.
+        assumed_values: The plan keys that no option states, which the comments list for import.
     """
 
     plan: ResolvedPlan
@@ -59,7 +60,6 @@ class ExportJob:
     has_slurm: bool = False
     issues: list[PlanIssue] = field(default_factory=list)
     notes: list[str] = field(default_factory=list)
-    applied_keys: set[str] = field(default_factory=set)
     assumed_values: dict[str, Any] = field(default_factory=dict)
 
     @property
@@ -145,13 +145,9 @@ class ExportJob:
             counts = ", ".join(map(str, self.layers_per_stage))
             lines += wrap(f"Layers per stage: {counts}.", _COMMENT_WIDTH)
         lines += [*self._site_comments(), *self.notes]
-        unapplied_values = {key: self.get_value(key) for key in self._unapplied_keys()}
-        successors = {record.successor.name for record in LIBRARIES.values() if record.successor}
-        if plan.training.library in successors:  # no option tells an import which release runs
-            unapplied_values["training.library"] = plan.training.library
-        if values := unapplied_values | self.assumed_values:
+        if self.assumed_values:
             lines.append(ASSUMED_KEYS_HEADER)
-            lines += [f"  {usual_key(key)} = {toml_value(value)}" for key, value in values.items()]
+            lines += [_format_key(key, value) for key, value in self.assumed_values.items()]
         return [one_line(line) for line in lines]
 
     def _site_comments(self) -> list[str]:
@@ -172,15 +168,11 @@ class ExportJob:
             lines += wrap(text, _COMMENT_WIDTH, initial_indent="  ", subsequent_indent="    ")
         return lines
 
-    def _unapplied_keys(self) -> list[str]:
-        source = self.plan.source
-        return [
-            key
-            for key in DESCRIPTIVE_KEYS
-            if key not in self.applied_keys
-            and source.is_written(key)
-            and differs_from_default(source, key)
-        ]
+
+def _format_key(key: str, value: Any) -> str:
+    """Format a line of the header, with quantities in handy units."""
+    short_value = tomllib.loads(to_short_toml({"value": value}))["value"]
+    return f"  {usual_key(key)} = {toml_value(short_value)}"
 
 
 def get_plan_value(plan: Plan | ResolvedPlan, key: str) -> Any:

@@ -4,6 +4,9 @@ from __future__ import annotations
 
 import re
 from collections.abc import Callable, Iterator, Mapping
+from contextlib import suppress
+from dataclasses import replace
+from functools import partial
 from typing import Any, NamedTuple
 
 from rehearsal.simulator.errors import PlanError, PlanIssue
@@ -22,6 +25,11 @@ from rehearsal.simulator.interop.exporting.export_job import (
     differs_from_default,
     get_plan_value,
 )
+from rehearsal.simulator.interop.exporting.lost_keys import (
+    PlanValues,
+    find_lost_on_import,
+    find_unread_values,
+)
 from rehearsal.simulator.interop.exporting.objective import (
     OBJECTIVE_KEYS,
     TRL_FORMATS,
@@ -36,7 +44,6 @@ from rehearsal.simulator.planning.libraries.application import (
 from rehearsal.simulator.planning.libraries.layout_support_check import LAYOUT_FEATURES
 from rehearsal.simulator.planning.libraries.registry import LIBRARIES, find_backend
 from rehearsal.simulator.planning.libraries.tools.verl import FSDP_LIBRARY, MEGATRON_LIBRARY, VERL
-from rehearsal.simulator.planning.model_builder import VISION_KEYS
 from rehearsal.simulator.planning.moe_implementation import has_experts
 from rehearsal.simulator.planning.plan import Plan
 from rehearsal.simulator.planning.plan_source import PlanSource, to_plan
@@ -60,7 +67,7 @@ class _ExportFormat(NamedTuple):
     Fields:
         render: Returns the file's text, and adds errors to `job.issues`.
         supported_keys: The plan keys that it can express, besides `_COMMON_KEYS`.
-        applied_keys: The keys of `DESCRIPTIVE_KEYS` that it sets whatever their value.
+        file_name: The name under which the importer reads it; empty for a Python script.
         carried_keys: Plan keys that keep their value when exporting from another library, instead
             of taking the target's default.
         is_script: Whether it launches the job, and so can have a Slurm header.
@@ -69,7 +76,7 @@ class _ExportFormat(NamedTuple):
 
     render: Callable[[ExportJob], str]
     supported_keys: tuple[str, ...]
-    applied_keys: tuple[str, ...] = ()
+    file_name: str = ""
     carried_keys: tuple[str, ...] = ()
     is_script: bool = False
     grouped_gemms: Mapping[str, str] = _TRANSFORMERS_GROUPED_GEMMS
@@ -80,12 +87,7 @@ _FORMATS: Mapping[str, _ExportFormat] = {
     "megatron-lm": _ExportFormat(
         megatron.render,
         megatron.SUPPORTED_KEYS,
-        (
-            "training.gradient_precision",
-            "model.attention",
-            "model.dropout",
-            "model.capacity_factor",
-        ),
+        "job.sh",
         carried_keys=(*_GRADIENT_KEYS, "parallelism.overlap_gather"),
         is_script=True,
         grouped_gemms={"transformer-engine": "", "loop": ""},
@@ -93,35 +95,34 @@ _FORMATS: Mapping[str, _ExportFormat] = {
     "torchtitan": _ExportFormat(
         torchtitan.render,
         torchtitan.SUPPORTED_KEYS,
-        ("training.gradient_precision",),
+        "job.sh",
         is_script=True,
         grouped_gemms={"torch": ""},
     ),
     "torchtitan-0.4": _ExportFormat(
         torchtitan_recipe.render,
         torchtitan_recipe.SUPPORTED_KEYS,
-        ("training.gradient_precision", "training.foreach"),
         is_script=True,
         grouped_gemms={"torch": ""},
     ),
     "deepspeed": _ExportFormat(
-        deepspeed.render, deepspeed.SUPPORTED_KEYS, carried_keys=_GRADIENT_KEYS
+        deepspeed.render, deepspeed.SUPPORTED_KEYS, "job.json", carried_keys=_GRADIENT_KEYS
     ),
     "accelerate": _ExportFormat(
         accelerate.render,
         accelerate.SUPPORTED_KEYS,
+        "job.yaml",
     ),
     "transformers": _ExportFormat(
         transformers_script.render,
         transformers_script.SUPPORTED_KEYS,
-        ("model.attention", "batch.mean_length", "batch.padding"),
         is_script=True,
         grouped_gemms={"torch": "", "loop": ""},
     ),
     "verl": _ExportFormat(
         verl.render,
         verl.SUPPORTED_KEYS,
-        ("training.gradient_precision", "batch.padding"),
+        "job.sh",
         is_script=True,
         grouped_gemms={
             "torch": "",
@@ -175,10 +176,43 @@ def export_plan(
 
     >>> print(export_plan("plan.toml", "deepspeed"))  # doctest: +SKIP
     """
-    job = create_job(to_plan(plan, overrides), to, slurm=slurm)
-    text = _FORMATS[job.target].render(job)
-    raise_issues(job)
-    return text
+    source = to_plan(plan, overrides)
+    job = create_job(source, to, slurm=slurm)
+    checked_job = replace(job, notes=[])
+    _FORMATS[job.target].render(checked_job)
+    raise_issues(checked_job)
+    return _render(job, _find_lost_values(job, source))
+
+
+def _render(job: ExportJob, lost_values: PlanValues) -> str:
+    """Return the text of the file. Writers add notes and errors, so they get a copy of the job."""
+    values = lost_values | job.assumed_values
+    copy = replace(job, issues=[], notes=list(job.notes), assumed_values=values)
+    return _FORMATS[job.target].render(copy)
+
+
+def _find_lost_values(job: ExportJob, source: Plan) -> PlanValues:
+    """Return the values of the user's plan, under the job's library, that the file lacks."""
+    plan, tool = job.plan.source, source.training.tool
+    if not (file_name := _FORMATS[job.target].file_name):
+        unread = find_unread_values(plan, lambda other: _render(_with_plan(job, other), {}))
+        return unread | ({"training.tool": tool} if tool else {})
+    changes: dict[str, Any] = {"training.tool": tool}
+    if get_token_budget(source.batch, job.model.tokens_per_sample) and source.rollout:
+        # The script has a token budget, not the micro-batch size that the job derived from it.
+        keys = ("batch.micro", "batch.padding")
+        changes |= {key: None for key in keys if not source.is_written(key)}
+    with suppress(PlanError):
+        plan = plan.replace(changes)
+    return find_lost_on_import(plan, partial(_render, job), file_name)
+
+
+def _with_plan(job: ExportJob, plan: Plan) -> ExportJob:
+    """Return the job of another plan on the same cluster, without choosing its unset keys."""
+    resolved = replace(job.plan, source=plan, built_model=plan.build_model())
+    has_stages = plan.parallelism.num_stages > 1
+    layers = _layers_per_stage(resolved) if has_stages else job.layers_per_stage[:1]
+    return replace(job, plan=resolved, layers_per_stage=layers)
 
 
 def create_job(plan: Plan, to: str | None = None, *, slurm: bool = False) -> ExportJob:
@@ -206,11 +240,10 @@ def create_job(plan: Plan, to: str | None = None, *, slurm: bool = False) -> Exp
         job.add_note('For the timing of verl\'s own loop, predict with training.tool = "verl".')
     if plan.training.tool and resolved.training.master_weights > plan.training.master_weights:
         job.add_note(f"Unlike {plan.training.tool}, this job keeps fp32 master weights.")
-    job.applied_keys.update(export_format.applied_keys)
     if not export_format.is_script:  # the user's own code builds the model
         job.add_note(*_model_notes(job))
     _export_grouped_gemm(job, export_format)
-    _export_vision(job, export_format)
+    _check_vision(job, export_format)
     check_objective(job)
     if resolved.built_model.shape and (library := job.library.trainer_library):
         job.add_note(
@@ -243,9 +276,8 @@ def _model_notes(job: ExportJob) -> Iterator[str]:
         yield f"LoRA target modules: {re.sub(r'[^-0-9A-Z_a-z, ]', '?', names)}."
     if modules := model.modules_to_save:
         yield f"LoRA modules to save: {', '.join(modules)}."
-    if operands := model.fake_quantization:
+    if model.fake_quantization:
         yield "Prepare the model for QAT in your code, with torchao's QATConfig."
-        job.assumed_values["model.fake_quantization"] = operands
     if dequantize_op := find_dequantization(job):
         suffix = " with double quantization" if dequantize_op.is_double_quantized else ""
         yield f"Load the base weights in {dequantize_op.format}{suffix} in your code."
@@ -255,8 +287,8 @@ def _model_notes(job: ExportJob) -> Iterator[str]:
         yield "Pack the samples into full sequences in your data pipeline."
 
 
-def _export_vision(job: ExportJob, export_format: _ExportFormat) -> None:
-    """List the plan's image settings, or reject them if the script builds only a language model."""
+def _check_vision(job: ExportJob, export_format: _ExportFormat) -> None:
+    """Reject the plan's images if the script builds only a language model."""
     if job.model.vision is None:
         return
     if export_format.is_script and job.target != "verl":  # verl loads the whole checkpoint
@@ -265,9 +297,6 @@ def _export_vision(job: ExportJob, export_format: _ExportFormat) -> None:
             " deepspeed, which take any model"
         )
         job.reject("model.images_per_sample", hint)
-    for name in VISION_KEYS:
-        if (value := getattr(job.plan.model, name)) is not None:
-            job.assumed_values[f"model.{name}"] = value
 
 
 def _export_grouped_gemm(job: ExportJob, export_format: _ExportFormat) -> None:

@@ -21,6 +21,5 @@ def apply_forced_balance(job: ExportJob) -> bool:
     parallelism = job.plan.parallelism
     if parallelism.expert_imbalance != 1 or parallelism.expert == 1:
         return False
-    job.applied_keys.add("parallelism.expert_imbalance")
     job.add_note("It forces the router's balance, as the plan says. Remove that option to train.")
     return True

@@ -45,7 +45,7 @@ def check_objective(job: ExportJob) -> None:
             )
         job.issues.append(PlanIssue("training.objective", problem, hint))
         return
-    job.assumed_values["training.objective"] = "dpo"
+    # Unset, it would take the default of the newest TRL on import.
     job.assumed_values["model.fused_loss"] = bool(model.fused_loss or model.kernels == "liger")
     is_copy = training.reference_model == "copy" and model.adapter_rank is not None
     if training.reference_model is False or is_copy or other_reference_name(training):

@@ -17,6 +17,7 @@ from typing import Any, NamedTuple
 from rehearsal.simulator.errors import PlanError, PlanIssue
 from rehearsal.simulator.interop.exporting.export_job import ExportJob
 from rehearsal.simulator.interop.exporting.exporter import create_job, export_plan
+from rehearsal.simulator.interop.exporting.lost_keys import find_changed_values
 from rehearsal.simulator.interop.exporting.objective import refuse_rollout
 from rehearsal.simulator.interop.exporting.one_rank_plans import (
     build_host_probe,
@@ -133,7 +134,8 @@ def build_one_rank_job(plan: Plan, to: str | None = None, module: str | None = N
         for note in _iter_notes(export.plan, stage_plan, depths, module)
         for line in wrap(note, _COMMENT_WIDTH)
     ]
-    comments = replace(export, layers_per_stage=(), notes=notes).comments()
+    changed = find_changed_values(export.plan.source, stage_plan.source)
+    comments = replace(export, layers_per_stage=(), notes=notes, assumed_values=changed).comments()
     return OneRankJob(description, programs, comments)
 
 

@@ -90,7 +90,7 @@ def list_requirements(export: ExportJob) -> list[Requirement]:
         "torchtitan-0.4": _iter_torchtitan_recipe,
     }.get(export.target, _iter_transformers)
     # Reading a program's settings adds notes to its job.
-    scratch = replace(export, issues=[], notes=[], applied_keys=set(), assumed_values={})
+    scratch = replace(export, issues=[], notes=[], assumed_values={})
     return list(iter_requirements(scratch))
 
 

@@ -58,8 +58,6 @@ def recipe_settings(job: ExportJob) -> dict[str, Any]:
     parallelism, training = job.plan.parallelism, job.plan.training
     context_method = parallelism.context_method if parallelism.context > 1 else None
     job.require("training.optimizer", "adam", "adam-bf16")
-    if job.plan.model.kernels == "fused-norm":  # what remains if nothing is compiled
-        job.applied_keys.add("model.kernels")
     if assumes_real_router(job.plan.source):
         job.add_note("With `balance_experts`, predict it with parallelism.expert_imbalance = 1.")
     apply_forced_balance(job)

@@ -103,7 +103,6 @@ def common_arguments(job: ExportJob) -> Iterator[str]:
     if plan.built_cluster.device.is_cpu:
         yield format_option("use_cpu", "true")
     if plan.model.kernels in {"liger", "compiled"}:
-        job.applied_keys.add("model.kernels")
         yield format_trainer_option(f"model.kernels={plan.model.kernels}", "true")
 
 
@@ -120,22 +119,15 @@ def model_arguments(job: ExportJob) -> Iterator[str]:
     yield format_trainer_option("model.sequence_length", job.model.shape.sequence_length)
     yield from objective_arguments(job)
     if plan.source.is_written("model.attention") or plan.training.attention_kernel:
-        job.applied_keys.add("model.attention")
         yield format_trainer_option("training.attention_kernel", attention_implementation(job))
     if plan.batch.padding in {"packed", "none"}:
-        job.applied_keys.add("batch.padding")
         yield format_trainer_option(f"batch.padding={plan.batch.padding}", "true")
     if plan.batch.padding == "packed" and plan.batch.attends_across_samples:
-        job.applied_keys.add("batch.attends_across_samples")
         yield format_option("packing_strategy", "wrapped")
     if job.model.shape.is_classifier:
         model_class, num_labels = get_class_suffix(job.model.shape), job.model.shape.num_labels
         job.add_note(f"Load the model as AutoModelFor{model_class} with num_labels={num_labels}.")
-        job.assumed_values.update(
-            {"model.task": job.model.shape.task, "model.num_labels": num_labels}
-        )
     if model.kernels == "unsloth":
-        job.applied_keys.add("model.kernels")
         is_checkpointed = plan.parallelism.recompute == "full"
         mode = (
             '"unsloth"'
@@ -153,7 +145,6 @@ def model_arguments(job: ExportJob) -> Iterator[str]:
         yield format_trainer_option("lora", "true")
         yield format_trainer_option("model.adapter_rank", model.adapter_rank)
         yield format_trainer_option("model.adapter_matrices", *lora_targets(job))
-        job.applied_keys.add("model.lora_dropout")
         yield format_option("lora_dropout", model.lora_dropout or 0)  # TRL's default is 0.05
         if model.modules_to_save:
             yield format_option("lora_modules_to_save", *model.modules_to_save)

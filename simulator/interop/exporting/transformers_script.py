@@ -122,10 +122,6 @@ def _model_settings(job: ExportJob) -> _Settings:
         options["experts_implementation"] = trainer_arguments.EXPERTS_IMPLEMENTATIONS.get(
             grouped_gemm
         )
-    if shape.has_liger or shape.kernels == "compiled":
-        job.applied_keys.add("model.kernels")
-    if shape.family != "llama":
-        job.applied_keys.add("model.dropout")
     yield "model_options", options
     fuses_loss = plan.model.fused_loss is not False and not shape.is_classifier
     yield "liger", {"fused_linear_cross_entropy": fuses_loss} if shape.has_liger else {}
@@ -160,7 +156,6 @@ def _lora_settings(job: ExportJob) -> _Settings:
     targets = trainer_arguments.lora_targets(job)
     yield "target_modules", "all-linear" if targets == ["all-linear"] else targets
     if model.lora_dropout:
-        job.applied_keys.add("model.lora_dropout")
         yield "lora_dropout", model.lora_dropout
     if model.modules_to_save:
         yield "modules_to_save", list(model.modules_to_save)
@@ -193,8 +188,6 @@ def _optimizer_settings(job: ExportJob) -> _Settings:
     optimizer = {**_OPTIMIZERS.get(training.optimizer, {}), "lr": _LEARNING_RATE}
     if training.foreach and optimizer.pop("fused", False):
         optimizer["foreach"] = True
-    if not job.uses_deepspeed:
-        job.applied_keys.update(("training.foreach", "training.set_to_none"))
     yield "optimizer", {} if job.uses_deepspeed else optimizer
     if training.ema and job.plan.parallelism.zero == 3 and job.uses_deepspeed:
         job.reject("training.ema", "DeepSpeed's ZeRO-3 hides the weights' shards")
@@ -247,5 +240,4 @@ def _fsdp_settings(job: ExportJob) -> _Settings:
         }
         if version == 1:
             policy["buffer_dtype"] = dtype
-        job.applied_keys.add("training.gradient_precision")
         yield "mixed_precision_policy", policy

@@ -8,7 +8,6 @@ from __future__ import annotations
 
 import re
 import shlex
-import tomllib
 from collections.abc import Mapping
 from typing import Any
 
@@ -23,7 +22,6 @@ from rehearsal.simulator.interop.exporting.verl_trainers import (
     list_fsdp_settings,
     list_megatron_settings,
 )
-from rehearsal.simulator.interop.importing.tracked_settings import flatten_config
 from rehearsal.simulator.planning.libraries.application import check_library_support
 from rehearsal.simulator.planning.libraries.tools.verl import (
     ACTOR,
@@ -67,12 +65,6 @@ _CRITIC_TABLES = {
     MODEL: "critic.model.",
     ACTOR: "critic.",
 }
-_DATA_KEYS = ("prompt_length", "response_length", "length_spread", "lengths_file", "oversampling")
-_STATED_KEYS = {
-    *("cluster.nodes", "cluster.devices_per_node", "model.name", "model.file", "model.kernels"),
-    *("model.sequence_length", "model.adapter_rank", "model.adapter_matrices", "model.fused_loss"),
-}
-"""The keys of `[model]` and `[cluster]` that follow from the script's options."""
 _MAX_TO_MEAN_PROMPT = 4
 _MAX_LORA_RANK = 512  # of vLLM
 
@@ -145,18 +137,11 @@ def _check_job(job: ExportJob) -> None:
 
 
 def _describe_job(job: ExportJob) -> None:
-    """Add the instructions, and the plan's facts about its data, checkpoint and hardware."""
+    """Add the instructions for running the script."""
     job.add_note(
         f"It is written for verl {VERL.version} with vLLM. Set MODEL_PATH to the checkpoint and",
         "TRAIN_FILES to your prompts, and add your reward function and learning rate.",
     )
-    plan = job.plan.source
-    for key, value in flatten_config(tomllib.loads(plan.dump())):
-        section, _, name = key.partition(".")
-        is_described = section in {"model", "cluster"} and key not in _STATED_KEYS
-        is_data = section == "rollout" and name in _DATA_KEYS
-        if (is_described or is_data) and plan.is_written(key):
-            job.assumed_values[key] = value
 
 
 def _format_model_path(job: ExportJob) -> list[str]:

@@ -75,15 +75,11 @@ def list_fsdp_settings(job: ExportJob) -> Settings:
     for key in ("training.offload_parameters", "training.offload_activations"):
         if job.get_value(key):
             yield key, True
-    job.applied_keys.add("training.foreach")
     if not training.foreach:
         yield "training.foreach=false", True
-    if training.grouped_gemm:  # the release of transformers decides
-        job.assumed_values["training.grouped_gemm"] = training.grouped_gemm
     if training.attention_kernel:
         yield "training.attention_kernel", attention_implementation(job)
     if job.plan.model.kernels == "liger":
-        job.applied_keys.add("model.kernels")
         yield "model.kernels=liger", True
     if rank := job.plan.model.adapter_rank:
         targets = lora_targets(job)

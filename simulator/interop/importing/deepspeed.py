@@ -204,7 +204,7 @@ def _iter_leaves(config_json: Mapping[str, Any], depth: int = 2) -> Iterator[tup
 
 def _guess_model(builder: PlanBuilder, file_name: str) -> None:
     """Guess the model from the config's file name."""
-    if builder.has_user_model or "model.family" in builder.user_keys:
+    if builder.has_user_architecture:
         return
     match = re.search("|".join(_MODEL_BY_FILE_NAME), file_name.lower())
     model = _MODEL_BY_FILE_NAME[match[0]] if match else "gpt2-medium"

@@ -15,14 +15,18 @@ _KEY_LINE = re.compile(r"  \w+(\.\w+)+ = .+")
 
 def read_exported_keys(files: JobFiles, builder: PlanBuilder) -> None:
     """Set these keys as if the user had given them, but before those of `--set`."""
+    is_exported = False
     for comments in map(_list_comments, files):
         if ASSUMED_KEYS_HEADER not in comments:
             continue
+        is_exported = True
         lines = takewhile(_KEY_LINE.fullmatch, comments[comments.index(ASSUMED_KEYS_HEADER) + 1 :])
         for change in to_overrides([line.strip().replace(" = ", "=", 1) for line in lines]):
             if not _is_replaced(change.key, builder):
                 builder.set(change.key, change.value, "from the exported file's comments")
     builder.user_keys = frozenset(builder.values)
+    if builder.user_keys & {"run.tokens", "run.samples", "run.epochs"} and is_exported:
+        builder.user_keys |= {"run.steps"}  # the file's steps were derived from that length
 
 
 def _is_replaced(key: str, builder: PlanBuilder) -> bool:

@@ -194,7 +194,7 @@ def _dispatch_reader(
         _add_written_config(launch, files)
         read_megatron(options, launch_size(), files, builder)
         return ("deepspeed",)
-    if torchtitan_config := _find_torchtitan_config(files, launch):
+    if torchtitan_config := _find_torchtitan_config(files, launch, builder):
         content, is_saved = torchtitan_config
         read_torchtitan(content, options, launch_size(), builder, has_defaults=is_saved)
         return ("torchtitan",)
@@ -213,14 +213,18 @@ def _dispatch_reader(
 
 
 def _find_torchtitan_config(
-    files: JobFiles, launch: LaunchCommand | None
+    files: JobFiles, launch: LaunchCommand | None, builder: PlanBuilder
 ) -> tuple[Mapping[str, Any], bool] | None:
     """Return a torchtitan job's config and whether the job saved it; None for other jobs."""
     if config := files.get("torchtitan"):
         return config.content, config.path.suffix == ".json"
     if launch and (script := files.get("script")) and selects_recipe(launch):
         return load_recipe(launch, script.path), False
-    return ({}, False) if launch and launch.options.mentions("model.flavor") else None
+    # Without its TOML file, a command must name the model, or else the user or an export's header.
+    markers = ["model.flavor"]
+    if builder.has_user_architecture:
+        markers.append("parallelism.data-parallel-shard-degree")
+    return ({}, False) if launch and launch.options.mentions(*markers) else None
 
 
 def _read_expert_loop(files: JobFiles, launch: LaunchCommand | None, builder: PlanBuilder) -> None:

@@ -166,6 +166,11 @@ class PlanBuilder:
         """Whether the user named a model with `--set`, overriding the one in the job's files."""
         return bool({"model.name", "model.file"} & self.user_keys)
 
+    @property
+    def has_user_architecture(self) -> bool:
+        """Whether the user named a model or a model family."""
+        return self.has_user_model or "model.family" in self.user_keys
+
     def build_shape(self) -> TransformerShape | None:
         """Return the shape of the plan's model; None if it is no transformer, or is invalid."""
         # A config.json needs a length, which an RL plan leaves to its rollout.
@@ -189,7 +194,7 @@ class PlanBuilder:
 
     def report_unknown_model(self, problem: str) -> None:
         """Record that the architecture is unknown, unless the user has given it."""
-        if not self.has_user_model and "model.family" not in self.user_keys:
+        if not self.has_user_architecture:
             hint = (
                 "add --set model.name=… with a repository id or a name from `simulate"
                 " list models`, or --set model.file=config.json"

@@ -60,7 +60,9 @@ def read_model(
 ) -> None:
     """Fill in the plan's `[model]` section from the settings of a fine-tuning job."""
     _read_checkpoint(settings, files, builder)
-    if "rollout.max_response_length" not in builder.values:  # an RL plan derives its length
+    has_no_tokens = builder.has_user_architecture and builder.build_shape() is None
+    # An RL plan derives its length.
+    if "rollout.max_response_length" not in builder.values and not has_no_tokens:
         _read_sequence_length(settings, builder)
     guess_lora_from_count(settings, files.printed, builder)
     read_lora(settings, defaults, builder)
@@ -71,7 +73,7 @@ def read_model(
 
 def _read_checkpoint(settings: TrackedSettings, files: JobFiles, builder: PlanBuilder) -> None:
     raw_name = settings.get_raw(*MODEL_NAME_OPTIONS)
-    if builder.has_user_model or "model.family" in builder.user_keys:
+    if builder.has_user_architecture:
         return
     name = str(raw_name or "").strip("'\"").rstrip("/")
     folder = files.find(name)

@@ -52,7 +52,7 @@ def _read_model_flavor(settings: TorchtitanSettings, builder: PlanBuilder) -> No
     flavor = settings.get_by_path("model.flavor", "debugmodel")
     key = f"{name.partition('_ft')[0]} {flavor}".lower()
     key = re.sub("_(irope|(flex|varlen)(_attn)?|non_fused_qkv)$", "", key)
-    if builder.has_user_model:
+    if builder.has_user_architecture:
         return
     setting_text = f'model.name = "{abbreviate(name)}", flavor = "{abbreviate(flavor)}"'
     if model_name := CATALOGUE_FLAVORS.get(key) or LATER_FLAVORS.get(key):
