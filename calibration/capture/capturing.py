@@ -89,7 +89,7 @@ def capture(  # noqa: PLR0913 - the options of `simulate capture`
         MissingOptional: torch, or the model's library, is not installed.
     """
     if find_spec("torch") is None:
-        raise MissingOptional("torch", "pip install 'rehearsal[capture]'")
+        raise MissingOptional("torch", "pip install torch")
     from rehearsal.calibration.capture import pretrained, tracer, user_module  # noqa: PLC0415
 
     _check_arguments(batch_size, sequence_length, precisions, device)

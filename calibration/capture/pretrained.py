@@ -71,8 +71,7 @@ def _import_input_builders(library: str) -> ModuleType:
 
 def _require_library(library: str) -> None:
     if find_spec(library) is None:
-        extra = "diffusers" if library == "diffusers" else "capture"
-        raise MissingOptional(library, f"pip install 'rehearsal[{extra}]'")
+        raise MissingOptional(library, f"pip install {library}")
 
 
 def _find_local_config(path: Path) -> Path:

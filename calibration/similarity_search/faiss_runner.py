@@ -89,7 +89,7 @@ def run_search(plan: SimilaritySearchPlan, *, repeats: int = 5, seed: int = 0) -
     try:
         faiss: Any = import_module("faiss")
     except ImportError:
-        raise MissingOptional("Faiss", "pip install 'rehearsal[faiss]'") from None
+        raise MissingOptional("Faiss", "pip install faiss-cpu") from None
     search, rng = plan.similarity_search, np.random.default_rng(seed)
     previous_num_threads = faiss.omp_get_max_threads()
     faiss.omp_set_num_threads(1)

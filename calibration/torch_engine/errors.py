@@ -35,7 +35,7 @@ class RankError(RunError):
 def require_torch() -> None:
     """Raise `MissingOptional` if torch is not installed."""
     if not has_torch():
-        raise MissingOptional("torch", "pip install 'rehearsal[run]'")
+        raise MissingOptional("torch", "pip install torch")
 
 
 def has_torch() -> bool:

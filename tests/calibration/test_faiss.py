@@ -33,7 +33,7 @@ def plan():
 
 @pytest.mark.slow
 def test_scan_rate_measured_in_one_search_predicts_the_query_time_of_another(plan):
-    pytest.importorskip("faiss", reason="pip install 'rehearsal[faiss]'")
+    pytest.importorskip("faiss", reason="pip install faiss-cpu")
     rate = run_search(plan).scan_rate
     overrides = {"code_bytes": 8, "probes": 48}
     other_plan = plan.replace({f"similarity_search.{k}": v for k, v in overrides.items()})
@@ -47,7 +47,7 @@ def test_scan_rate_measured_in_one_search_predicts_the_query_time_of_another(pla
 
 @pytest.mark.slow
 def test_sharded_replicated_index_scans_as_many_codes_per_query_as_a_single_index(plan):
-    pytest.importorskip("faiss", reason="pip install 'rehearsal[faiss]'")
+    pytest.importorskip("faiss", reason="pip install faiss-cpu")
     plan = plan.replace({"similarity_search.vectors": 5000})
     four_devices = {"cluster.devices_per_node": 4, "similarity_search.shards": 2}
     unsharded, sharded = (
@@ -58,7 +58,7 @@ def test_sharded_replicated_index_scans_as_many_codes_per_query_as_a_single_inde
 
 def test_missing_faiss_error_names_the_extra_to_install(plan, monkeypatch):
     monkeypatch.setitem(sys.modules, "faiss", None)
-    with pytest.raises(MissingOptional, match=r"rehearsal\[faiss\]"):
+    with pytest.raises(MissingOptional, match="pip install faiss-cpu"):
         run_search(plan)
 
 

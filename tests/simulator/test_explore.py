@@ -344,5 +344,5 @@ def test_unknown_key_and_missing_extra_are_our_errors(monkeypatch):
     with pytest.raises(PlanError, match="optimiser"):
         explore(SMALL_PLAN, keys=["optimiser"])
     monkeypatch.setitem(sys.modules, "ipywidgets", None)
-    with pytest.raises(MissingOptional, match=r"rehearsal\[notebook\]"):
+    with pytest.raises(MissingOptional, match="pip install ipywidgets"):
         explore(SMALL_PLAN)

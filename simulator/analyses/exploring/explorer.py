@@ -68,7 +68,7 @@ def explore(
     >>> simulate(panel.plan)  # doctest: +SKIP
     """
     if find_spec("ipywidgets") is None:
-        raise MissingOptional("ipywidgets", "pip install 'rehearsal[notebook]'")
+        raise MissingOptional("ipywidgets", "pip install ipywidgets")
     from rehearsal.simulator.analyses.exploring.panel import Panel  # noqa: PLC0415 - ipywidgets is optional
 
     plan = to_plan(plan, overrides)

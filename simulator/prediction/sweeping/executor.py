@@ -198,7 +198,7 @@ def local_backend() -> Iterator[SweepBackend]:
     Raises:
         MissingOptional: joblib is not installed.
     """
-    joblib = _import_optional("joblib", "rehearsal[sweep]")
+    joblib = _import_optional("joblib")
     options = {"backend": "loky", "initializer": _initialize_worker, "initargs": (os.getpid(),)}
     yield SweepBackend(joblib.cpu_count(), options)
 
@@ -224,8 +224,8 @@ def _exit_with_parent(parent_pid: int) -> None:
 
 @contextmanager
 def _dask_backend(address: str) -> Iterator[SweepBackend]:
-    distributed = _import_optional("distributed", "rehearsal[cluster]")
-    _import_optional("joblib", "rehearsal[cluster]")
+    distributed = _import_optional("distributed", "dask[distributed]")
+    _import_optional("joblib")
     try:
         client = distributed.Client(f"tcp://{address}", set_as_default=False)
     except OSError:  # includes timeouts
@@ -241,7 +241,7 @@ def _dask_backend(address: str) -> Iterator[SweepBackend]:
 @contextmanager
 def _ray_backend(address: str) -> Iterator[SweepBackend]:
     ray = _import_optional("ray", "ray[client]")
-    _import_optional("joblib", "rehearsal[sweep]")
+    _import_optional("joblib")
     try:
         ray.init(address=f"ray://{address}", log_to_driver=False)
     # Also raised: ValueError without the client extra, RuntimeError on other versions.
@@ -286,8 +286,8 @@ def _check_worker_versions(address: str, get_versions: Callable[[], Iterable[str
         raise NoCluster(f"{problem}; install the same version there")
 
 
-def _import_optional(name: str, package: str) -> Any:
+def _import_optional(name: str, package: str = "") -> Any:
     try:
         return import_module(name)
     except ImportError:
-        raise MissingOptional(name, f"pip install '{package}'") from None
+        raise MissingOptional(name, f"pip install '{package or name}'") from None
