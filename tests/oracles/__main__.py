@@ -18,7 +18,7 @@ from tests.oracles.command_checks import find_command_failures
 from tests.oracles.comparison_laws import choose_laws
 from tests.oracles.physical_laws import PlanCase, find_violations
 from tests.oracles.plan_generator import generate_plan
-from tests.oracles.simulator_access import is_collective, to_toml
+from tests.oracles.simulator_access import is_benchmark, to_toml
 
 
 def check_seed(seed, num_features=None):
@@ -30,7 +30,7 @@ def check_seed(seed, num_features=None):
     record = {"seed": seed, "features": features, "violations": law_violations}
     if law_violations:
         record["plan"] = to_toml(plan)
-    elif not is_collective(plan):
+    elif not is_benchmark(plan):
         record["is_communication_bound"] = case.is_communication_bound
     if case.exceptions and not law_violations:
         record["exceptions"] = case.exceptions

@@ -17,7 +17,7 @@ from traceback import format_exc
 from rehearsal import PlanError, simulate
 from rehearsal.simulator.cli import main
 from tests.oracles.round_trip import find_round_trip_failures
-from tests.oracles.simulator_access import is_collective, to_toml, validate
+from tests.oracles.simulator_access import is_benchmark, to_toml, validate
 
 OUTCOMES = {0: "ran", 2: "refused", 3: "ran", 4: "ran"}
 """By exit code. A plan that is out of memory or misses an expectation still gets its report."""
@@ -73,9 +73,9 @@ def find_command_failures(plan, seed):
 def _check_commands(runner, plan, rng):
     path = runner.write("plan.toml", to_toml(plan))
     trace, page = runner.folder / "trace.json", runner.folder / "report.html"
-    options = [] if is_collective(plan) else ["--explain", "--trace", trace]
+    options = [] if is_benchmark(plan) else ["--explain", "--trace", trace]
     runner.run("report", "predict", path, *options)
-    if rng.random() < HTML_SHARE and not is_collective(plan):
+    if rng.random() < HTML_SHARE and not is_benchmark(plan):
         runner.run("html", "predict", path, "--html", page)
     report = json.loads(runner.run("json", "predict", path, "--json") or "{}")
     other_path = runner.write("other.toml", to_toml(_drop_keys(plan, rng)))
