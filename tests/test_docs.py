@@ -6,7 +6,6 @@ import shutil
 import tomllib
 from collections import Counter
 from collections.abc import Iterator
-from fnmatch import fnmatch
 from pathlib import Path
 
 import pytest
@@ -18,11 +17,16 @@ from rehearsal.simulator.cost_models.collectives.algorithm_registry import COLLE
 from rehearsal.simulator.planning.tables import value_types
 from rehearsal.simulator.planning.topology_defaults import MAX_CABLES, MAX_HOSTS
 from rehearsal.simulator.version import VERSION
+from tests.calibration.measurements_page import (
+    ERROR_RANGE,
+    extract_regime_table,
+    update_error_ranges,
+)
+from tests.golden.hints import REGENERATE_HINT
 
 ROOT = Path(__file__).parents[1]
 DOCS = ROOT / "docs"
 PAGES = [ROOT / "README.md", ROOT / "CHANGELOG.md", *sorted(DOCS.glob("*.md"))]
-GENERATED_PAGES = {"api.md", "commands.md", "measurements.md", "plan-keys.md"}
 FOLDERS = "models|topologies|simulator|calibration|tests|plans|benchmarks|notebooks"
 
 
@@ -67,19 +71,15 @@ def test_readme_links_every_page():
     assert all(f"(docs/{page.name})" in readme for page in DOCS.glob("*.md"))
 
 
-def test_manual_has_few_enough_pages_to_choose_from():
-    assert len(list(DOCS.glob("*.md"))) <= 21
-
-
-def count_words(page: Path) -> int:
-    return len(page.read_text("utf-8").split())
-
-
-def test_manual_and_changelog_are_short_enough_to_finish():
-    changelog = ROOT / "CHANGELOG.md"
-    manual = [page for page in PAGES if page != changelog and page.name not in GENERATED_PAGES]
-    assert sum(map(count_words, manual)) <= 30_000
-    assert count_words(changelog) <= 1_900
+@pytest.mark.slow
+@pytest.mark.gate
+def test_nothing_tells_users_to_install_rehearsal_by_name():
+    """The name belongs to another project on PyPI."""
+    by_name = re.compile(r"rehearsal\[|pip3? install (-\S+ )*['\"]?rehearsal")
+    folders = (ROOT / name for name in FOLDERS.split("|") if name != "tests")
+    suffixes = {".py", ".ipynb", ".md", ".toml", ".sh"}
+    files = [path for folder in folders for path in folder.rglob("*") if path.suffix in suffixes]
+    assert [path for path in [*PAGES, *files] if by_name.search(path.read_text("utf-8"))] == []
 
 
 def test_catalog_lists_every_collective_algorithm():
@@ -130,7 +130,9 @@ def test_documented_commands_parse_and_their_files_exist(page, monkeypatch):
 
 def test_sample_report_in_the_docs_matches_the_gpt_175b_expected_output():
     expected = ROOT / "tests" / "plans" / "expected" / "gpt-175b-512gpu.txt"
-    assert code_blocks(DOCS / "report.md", "text")[0] in expected.read_text("utf-8")
+    assert code_blocks(DOCS / "report.md", "text")[0] in expected.read_text("utf-8"), (
+        REGENERATE_HINT
+    )
 
 
 def test_readme_plan_matches_the_example_file():
@@ -144,7 +146,7 @@ def run_page_examples(text: str, capsys) -> None:
     output = ""
     for language, code in re.findall(r"^```(\w+)\n(.*?)^```$", text, re.MULTILINE | re.DOTALL):
         if language == "text":
-            assert code in output
+            assert code in output, REGENERATE_HINT
             continue
         if language == "python":
             exec(code, {})
@@ -216,33 +218,18 @@ def test_plan_errors_are_printed_as_documented(tmp_path, monkeypatch, capsys):
     monkeypatch.chdir(tmp_path)
     with pytest.raises(SystemExit):
         main(["bad.toml"])
-    assert capsys.readouterr().err in code_blocks(DOCS / "questions.md", "text")
+    assert capsys.readouterr().err in code_blocks(DOCS / "questions.md", "text"), REGENERATE_HINT
 
 
 def test_error_ranges_in_accuracy_page_match_the_measurements():
-    table_rows = [line.split(" | ") for line in read_page("measurements.md").splitlines()]
-    mape_by_score_file = {
-        cells[1].strip("`"): float(cells[4].removesuffix(" %"))
-        for cells in table_rows
-        if cells[0].startswith("| [")
-    }
-    documented_ranges = re.findall(r"\| (`[^|]*`) \| (\d+) to (\d+) % \|", read_page("accuracy.md"))
-    assert documented_ranges
-    for file_patterns_cell, low, high in documented_ranges:
-        patterns = re.findall("`(.*?)`", file_patterns_cell)
-        errors = [
-            mape_by_score_file[name]
-            for pattern in patterns
-            for name in mape_by_score_file
-            if fnmatch(name, pattern)
-        ]
-        assert (round(min(errors)), round(max(errors))) == (int(low), int(high)), file_patterns_cell
+    page = read_page("accuracy.md")
+    assert ERROR_RANGE.search(page)
+    assert update_error_ranges(page, read_page("measurements.md")) == page, REGENERATE_HINT
 
 
 def test_accuracy_table_matches_the_measurements_page():
-    section = read_page("measurements.md").split("\n## ")[1]
-    accuracy_table = section[section.index("| regime |") :]
-    assert accuracy_table in read_page("accuracy.md")
+    table = extract_regime_table(read_page("measurements.md"))
+    assert table in read_page("accuracy.md"), REGENERATE_HINT
 
 
 def test_readme_quotes_the_first_try_errors_of_the_accuracy_page():

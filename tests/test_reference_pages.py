@@ -9,6 +9,7 @@ import rehearsal
 from rehearsal.simulator.cli.api_reference import api_reference
 from rehearsal.simulator.cli.command_reference import command_reference
 from rehearsal.simulator.cli.commands import cli
+from tests.golden.hints import REGENERATE_HINT
 
 DOCS = Path(__file__).parents[1] / "docs"
 
@@ -18,7 +19,7 @@ DOCS = Path(__file__).parents[1] / "docs"
 )
 def test_committed_reference_page_equals_the_generated_one(page, generate):
     is_current = (DOCS / page).read_text("utf-8") == generate()
-    assert is_current, f"run: python -m {generate.__module__} > docs/{page}"
+    assert is_current, REGENERATE_HINT
 
 
 @pytest.mark.parametrize("name", cli.commands)

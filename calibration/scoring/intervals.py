@@ -3,7 +3,7 @@
     python -m rehearsal.calibration.scoring.intervals
 
 writes `prediction/intervals/published.json` in about two CPU minutes, and prints the table of
-`docs/accuracy.md`. `fitting.joint` runs it too. Afterwards, run `python -m tests.plans` to update
+`docs/accuracy.md`. `fitting.joint` runs it too. Afterwards, run `make regenerate` to update
 the reports that show intervals.
 
 A transformer run is predicted with parameters fitted without its organisation. Other runs count

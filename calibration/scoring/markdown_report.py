@@ -1,6 +1,6 @@
 """Format the prediction accuracy report as Markdown.
 
-`python -m tests.calibration.measurements_page` writes this report to `docs/measurements.md`, and
+`make regenerate` writes this report to `docs/measurements.md`, and
 `tests/calibration/test_published_accuracy.py` checks that the page is current.
 """
 

@@ -1,17 +1,19 @@
-"""Regenerate `docs/measurements.md`, and list the tables whose errors have grown.
+"""Write `docs/measurements.md` and the figures that `accuracy.md` repeats from it."""
 
-    python -m tests.calibration.measurements_page
-
-takes about one CPU minute. The commit that updates the page explains every table that is listed.
-"""
-
-import subprocess
+import re
+from fnmatch import fnmatch
 from pathlib import Path
 
 import rehearsal
+from rehearsal.calibration.fitting.after_calibration import format_error_table
+from rehearsal.calibration.scoring.calibrated_errors import load_calibrated_errors
+from rehearsal.calibration.scoring.intervals import format_intervals_table
+from rehearsal.calibration.scoring.ratio_ranges import format_ranges_table, load_ratios
 
 MEASUREMENTS_PAGE = Path(__file__).parents[2] / "docs" / "measurements.md"
+ACCURACY_PAGE = MEASUREMENTS_PAGE.with_name("accuracy.md")
 MAX_UNEXPLAINED_POINTS = 3
+ERROR_RANGE = re.compile(r"\| (`[^|]*`) \| \d+ to \d+ % \|")  # file patterns, and their errors
 
 
 def read_mean_errors(page):
@@ -40,22 +42,51 @@ def list_regressions(old_page, new_page):
     ]
 
 
-def main():
-    # Compare with the last commit, so that a second run lists the same tables.
-    committed_page = subprocess.check_output(
-        ["git", "show", f"HEAD:./{MEASUREMENTS_PAGE.name}"],
-        cwd=MEASUREMENTS_PAGE.parent,
-        encoding="utf-8",
-    )
+def extract_regime_table(measurements):
+    section = measurements.split("\n## ")[1]
+    return section[section.index("| regime |") :]
+
+
+def update_error_ranges(accuracy, measurements):
+    """Return the accuracy page with the range of mean errors of each group of tables."""
+    rows = (line.split(" | ") for line in measurements.splitlines() if line.startswith("| ["))
+    mean_errors = {cells[1].strip("`"): float(cells[4].removesuffix(" %")) for cells in rows}
+
+    def format_range(match):
+        patterns = re.findall("`(.*?)`", match[1])
+        errors = [
+            error
+            for pattern in patterns
+            for name, error in mean_errors.items()
+            if fnmatch(name, pattern)
+        ]
+        return f"| {match[1]} | {round(min(errors))} to {round(max(errors))} % |"
+
+    return ERROR_RANGE.sub(format_range, accuracy)
+
+
+def replace_table(page, table):
+    """Replace the table of a page that has the same header, and any paragraphs that go with it."""
+    paragraphs, new = page.split("\n\n"), table.rstrip("\n").split("\n\n")
+    header = table.splitlines()[0]
+    (start,) = (index for index, text in enumerate(paragraphs) if text.startswith(header))
+    paragraphs[start : start + len(new)] = new
+    return "\n\n".join(paragraphs).rstrip("\n") + "\n"
+
+
+def write_accuracy_pages():
+    """Score the published tables, which takes about one CPU minute, and write both pages."""
     report = rehearsal.score()
     if report.is_interrupted:
         raise KeyboardInterrupt
-    page = report.markdown()
-    MEASUREMENTS_PAGE.write_text(page, "utf-8")
-    regressions = list_regressions(committed_page, page)
-    heading = f"Tables more than {MAX_UNEXPLAINED_POINTS} points worse than in the last commit:"
-    print(heading, *(regressions or ["none"]), sep="\n  ")  # noqa: T201
-
-
-if __name__ == "__main__":
-    main()
+    measurements = report.markdown()
+    accuracy = update_error_ranges(ACCURACY_PAGE.read_text("utf-8"), measurements)
+    for table in (
+        extract_regime_table(measurements),
+        format_intervals_table(),
+        format_ranges_table(load_ratios()),
+        format_error_table(load_calibrated_errors()),
+    ):
+        accuracy = replace_table(accuracy, table)
+    MEASUREMENTS_PAGE.write_text(measurements, "utf-8")
+    ACCURACY_PAGE.write_text(accuracy, "utf-8")

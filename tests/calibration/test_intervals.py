@@ -27,6 +27,7 @@ from rehearsal.simulator.prediction.intervals.published import (
 )
 from rehearsal.simulator.prediction.intervals.rollout import rollout_interval
 from rehearsal.simulator.prediction.intervals.workload_categories import REGIMES
+from tests.golden.hints import REGENERATE_HINT
 
 ROOT = Path(__file__).parents[2]
 STORED = json.loads(INTERVALS_FILE.read_text("utf-8"))
@@ -173,6 +174,5 @@ def test_fallback_interval_is_much_narrower_than_that_for_pre_2016_gpus():
 
 
 def test_accuracy_docs_contain_the_stored_intervals():
-    # `python -m rehearsal.calibration.scoring.intervals` prints the table.
     page = ROOT / "docs" / "accuracy.md"
-    assert format_intervals_table() in page.read_text("utf-8")
+    assert format_intervals_table() in page.read_text("utf-8"), REGENERATE_HINT

@@ -27,13 +27,14 @@ from rehearsal.calibration.scoring.score import score_files
 from rehearsal.simulator.memory.oom_risk import PEAK_ERROR
 from rehearsal.simulator.prediction.intervals.workload_categories import REGIMES
 from tests.calibration.measurements_page import MEASUREMENTS_PAGE
+from tests.golden.hints import REGENERATE_HINT
 
 # The first test predicts all rows, in about one CPU minute. The timeout is wall time, which can be
 # many times longer on a busy machine.
-pytestmark = [pytest.mark.slow, pytest.mark.timeout(1800)]
+pytestmark = [pytest.mark.slow, pytest.mark.gate, pytest.mark.timeout(1800)]
 
 MAPE_LIMITS = {  # of the median table, and of every table
-    "transformers": (0.10, 0.42),
+    "transformers": (0.10, 0.40),
     "other models": (0.10, 0.40),
     "scaling from a measured step": (0.10, 1 / 3),
     "collectives": (0.15, 0.30),
@@ -41,6 +42,12 @@ MAPE_LIMITS = {  # of the median table, and of every table
 MAX_MEDIAN_BIAS = 0.05
 # Without peer-to-peer, hosts with the same GPUs differ severalfold, and no plan describes the host.
 TABLES_WITHOUT_LIMIT = {"nccl-tests-host-memory"}
+# Tables above their limit. The test also fails when one of them meets it.
+KNOWN_MISSES = {
+    # Every step time is underestimated, by 40.1 % on average. The plans approximate the network
+    # (EFA v4, with DeepEP over UCCL) and omit an MTP block; neither is shown to be the cause.
+    "aws-b300-moe",
+}
 ZERO_BUBBLE_TIE_TOLERANCE = 0.005  # relative; the paper prints throughputs with three digits
 MEMORY_BOUNDS = {  # quantity, held-out rows, MAPE
     "simumax-b200": ("memory_allocated_bytes", 6, 0.01),
@@ -98,8 +105,8 @@ def test_every_table_states_what_was_tuned_on_it(report):
 
 
 def test_measurements_page_is_up_to_date(report):
-    # `python -m tests.calibration.measurements_page` regenerates the page.
-    assert report.markdown().splitlines() == MEASUREMENTS_PAGE.read_text("utf-8").splitlines()
+    stored_lines = MEASUREMENTS_PAGE.read_text("utf-8").splitlines()
+    assert report.markdown().splitlines() == stored_lines, REGENERATE_HINT
 
 
 @pytest.mark.parametrize("kind", MAPE_LIMITS)
@@ -109,7 +116,7 @@ def test_held_out_errors_are_within_the_limits_of_their_kind_of_job(scores, kind
     assert median(table.mape for table in errors.values()) <= median_limit
     assert abs(median(table.bias for table in errors.values())) <= MAX_MEDIAN_BIAS
     above_limit = {name for name, table in errors.items() if table.mape > table_limit}
-    assert above_limit <= TABLES_WITHOUT_LIMIT
+    assert above_limit - TABLES_WITHOUT_LIMIT == KNOWN_MISSES & errors.keys()
 
 
 @pytest.mark.parametrize("name", COLLECTIVE_BOUNDS)

@@ -15,6 +15,7 @@ from rehearsal.calibration.scoring.ratio_ranges import (
     score_held_out,
 )
 from rehearsal.simulator.analyses.ratio_range import FITTED_WEIGHTS, Differences, SlowdownBound
+from tests.golden.hints import REGENERATE_HINT
 
 NO_DIFFERENCES = Differences(*[0] * len(Differences._fields))
 
@@ -45,9 +46,10 @@ def test_weights_are_those_of_the_stored_ratios():
 
 
 @pytest.mark.slow
+@pytest.mark.gate
 def test_manual_states_the_held_out_scores():
     page = Path(__file__).parents[2] / "docs" / "accuracy.md"
-    assert format_ranges_table(load_ratios()) in page.read_text("utf-8")
+    assert format_ranges_table(load_ratios()) in page.read_text("utf-8"), REGENERATE_HINT
 
 
 @pytest.mark.slow

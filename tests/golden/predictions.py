@@ -11,7 +11,7 @@ ROOT = Path(__file__).parents[2]
 GOLDEN_FILE = Path(__file__).parent / "predictions.toml"
 HEADER = """\
 # What the reference plans are predicted to take. The commit that moves a
-# number says why; `python -m tests.golden` then writes it here.
+# number says why; `make regenerate` then writes it here.
 """
 INPUT_KEYS = ("name", "plan", "set")
 BREAKDOWN_KEYS = ("compute_s", "exposed_communication_s", "bubble_s", "host_s")

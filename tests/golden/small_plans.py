@@ -58,11 +58,14 @@ def _format_value(value):
     return str(value) or "-"
 
 
+def parse_reports(text):
+    """Return the lines of each report, by the name of its plan."""
+    return {name.strip("[]"): lines for name, *lines in map(str.splitlines, text.split("\n\n"))}
+
+
 @cache
 def load_reports():
-    """Return the stored lines of each report, by the name of its plan."""
-    blocks = REPORTS_FILE.read_text("utf-8").split("\n\n")
-    return {name.strip("[]"): lines for name, *lines in map(str.splitlines, blocks)}
+    return parse_reports(REPORTS_FILE.read_text("utf-8"))
 
 
 def write_reports():

@@ -1,128 +1,28 @@
 """Plots match their reference images within a tolerance.
 
-`python -m tests.golden.test_plot_images` regenerates the references. Inspect each file in
-`tests/golden/pictures` before committing it. The HTML report is compared only if a browser is
-installed.
+The HTML report is compared only if a browser is installed.
 """
 
-import shutil
-import subprocess
-from collections.abc import Callable, Iterator
-from functools import cache
-from pathlib import Path
-
-import numpy as np
 import pytest
-from matplotlib.image import imread, imsave
 
-import rehearsal
-from rehearsal import Plan, Result
-from rehearsal.simulator.output.plot import plot_breakdown, plot_network, plot_timeline
-from rehearsal.simulator.prediction.results.links import utilization
-
-ROOT = Path(__file__).parents[2]
-REFERENCE_DIR = Path(__file__).parent / "pictures"
-BROWSER = shutil.which("chromium") or shutil.which("google-chrome")
-THUMBNAIL_WIDTH = 360  # pixels
-TOLERANCE = 0.05  # mean grey difference, from 0 to 1, over non-white pixels
-
-
-@cache
-def cached_result(name: str) -> Result:
-    return rehearsal.simulate(load_example_plan(name))
+from tests.golden.hints import REGENERATE_HINT
+from tests.golden.plot_images import (
+    BROWSER,
+    PLOTS,
+    TOLERANCE,
+    image_difference,
+    load_reference,
+    page,
+    render_thumbnail,
+)
 
 
-def load_example_plan(name: str) -> Plan:
-    return Plan.load(ROOT / "plans" / f"{name}.toml")
-
-
-def breakdown(path: Path) -> None:
-    plot_breakdown(cached_result("gpt-175b-512gpu"), path)
-
-
-def timeline(path: Path) -> None:
-    plot_timeline(cached_result("gpt-175b-512gpu"), path)
-
-
-def network(path: Path) -> None:
-    result = cached_result("gpt-1.3b-leaf-spine")
-    plot_network(result.plan, path, utilization=utilization(result))
-
-
-def comparison(path: Path) -> None:
-    plan = load_example_plan("llama3-8b-8gpu")
-    rehearsal.compare(plan, plan.replace({"parallelism.tensor": 4})).plot(path)
-
-
-def scaling(path: Path) -> None:
-    plan = load_example_plan("resnet50-16gpu-ethernet")
-    rehearsal.scale(plan, {"cluster.nodes": [1, 2, 4, 8]}).plot(path)
-
-
-def splits(path: Path) -> None:
-    sweep_axes = {"parallelism.tensor": [4, 8], "parallelism.pipeline": [8, 16]}
-    rehearsal.scale(load_example_plan("gpt-175b-512gpu"), sweep_axes).plot(path)
-
-
-def learning(path: Path) -> None:
-    plan = load_example_plan("resnet50-16gpu-ethernet")
-    local_sgd_plan = plan.replace({"synchronization": {"scheme": "local-sgd", "period": 8}})
-    rehearsal.learn([plan, local_sgd_plan], batches=20, rates=[0.5]).plot(path)
-
-
-# Each function's name is also the name of its reference image.
-PLOTS = (breakdown, timeline, network, comparison, scaling, splits, learning)
-
-
-def page(path: Path) -> None:
-    """Take a screenshot of the HTML report."""
-    source = path.with_suffix(".html")
-    cached_result("mlp-1gpu-small").to_html(source)
-    subprocess.run(
-        [
-            *(str(BROWSER), "--headless", "--disable-gpu", "--no-first-run"),
-            *("--disable-background-networking", "--disable-sync", "--disable-quic"),
-            *("--disable-component-update", f"--user-data-dir={path.parent / 'user'}"),
-            *("--hide-scrollbars", "--window-size=900,2400", f"--screenshot={path}"),
-            *(["--no-sandbox"] if Path.home() == Path("/root") else []),
-            source.as_uri(),
-        ],
-        check=True,
-        capture_output=True,
-        timeout=120,
-    )
-
-
-def thumbnail(path: Path) -> np.ndarray:
-    """Downsample an image to greyscale by averaging square blocks."""
-    grey = imread(path)[..., :3].mean(axis=2)
-    block_size = grey.shape[1] // THUMBNAIL_WIDTH
-    height, width = (length // block_size for length in grey.shape)
-    blocks = grey[: height * block_size, : width * block_size].reshape(
-        height, block_size, width, block_size
-    )
-    return blocks.mean(axis=(1, 3))
-
-
-def render_thumbnail(draw: Callable[[Path], None], folder: Path) -> np.ndarray:
-    path = folder / f"{draw.__name__}.png"
-    draw(path)
-    return thumbnail(path)
-
-
-def image_difference(actual: np.ndarray, reference: np.ndarray) -> float:
-    """Return the mean difference over pixels that are non-white in either image."""
-    assert actual.shape == reference.shape
-    non_white = np.minimum(actual, reference) < 0.98
-    return float(np.abs(actual - reference)[non_white].mean())
-
-
-def assert_matches_reference(actual: np.ndarray, name: str) -> None:
-    reference = imread(REFERENCE_DIR / f"{name}.png")[..., 0]
-    assert image_difference(actual, reference) < TOLERANCE, f"look at {name}, then draw it anew"
+def assert_matches_reference(actual, name):
+    assert image_difference(actual, load_reference(name)) < TOLERANCE, REGENERATE_HINT
 
 
 @pytest.mark.slow
+@pytest.mark.gate
 @pytest.mark.parametrize("draw", PLOTS, ids=lambda draw: draw.__name__)
 def test_plot_matches_its_reference_image(draw, tmp_path):
     assert_matches_reference(render_thumbnail(draw, tmp_path), draw.__name__)
@@ -135,24 +35,7 @@ def test_html_report_matches_its_reference_image(tmp_path):
 
 
 def test_image_comparison_tells_two_different_plots_apart():
-    scaling_image, splits_image = (
-        imread(REFERENCE_DIR / f"{name}.png")[..., 0] for name in ("scaling", "splits")
-    )
+    scaling_image, splits_image = (load_reference(name) for name in ("scaling", "splits"))
     height, width = map(min, scaling_image.shape, splits_image.shape)
     overlap = slice(height), slice(width)
     assert image_difference(scaling_image[overlap], splits_image[overlap]) > 2 * TOLERANCE
-
-
-def regenerate_references(folder: Path) -> Iterator[Path]:
-    for draw in (*PLOTS, page) if BROWSER else PLOTS:
-        path = REFERENCE_DIR / f"{draw.__name__}.png"
-        imsave(path, render_thumbnail(draw, folder), cmap="gray", vmin=0, vmax=1)
-        yield path
-
-
-if __name__ == "__main__":
-    import tempfile
-
-    with tempfile.TemporaryDirectory() as temp_dir:
-        for written_path in regenerate_references(Path(temp_dir)):
-            print(written_path)  # noqa: T201

@@ -2,12 +2,8 @@
 
 import pytest
 
+from tests.golden.hints import REGENERATE_HINT
 from tests.golden.predictions import load_golden_entries, predict_golden_case
-
-FAILURE_HINT = (
-    "a headline number moved. If that is meant, say why in the commit, and run"
-    " `python -m tests.golden`"
-)
 
 
 @pytest.mark.parametrize("entry", load_golden_entries(), ids=lambda entry: entry["name"])
@@ -16,6 +12,6 @@ def test_prediction_matches_golden_values(entry):
         expected = entry[name]
         if isinstance(value, float):
             # Only the last bits may differ between machines.
-            assert value == pytest.approx(expected, rel=1e-6, abs=1e-12), FAILURE_HINT
+            assert value == pytest.approx(expected, rel=1e-6, abs=1e-12), REGENERATE_HINT
         else:
-            assert value == expected, FAILURE_HINT
+            assert value == expected, REGENERATE_HINT

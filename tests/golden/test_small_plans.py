@@ -5,11 +5,8 @@ These tests show that a number moved, not that it is right. The laws and referen
 
 import pytest
 
+from tests.golden.hints import REGENERATE_HINT
 from tests.golden.small_plans import PLANS, load_reports, predict_report
-
-FAILURE_HINT = (
-    "a number moved. If that is meant, say why in the commit, and run `python -m tests.golden`"
-)
 
 
 def parse_words(line):
@@ -31,8 +28,8 @@ def test_report_of_a_small_plan_matches_its_golden_values(name):
                 word if isinstance(word, str) else pytest.approx(word, rel=1e-7, abs=2e-12)
                 for word in parse_words(golden_line)
             ]
-            assert list(parse_words(line)) == expected, f"{FAILURE_HINT}\n{golden_line}\n{line}"
-    assert len(lines) == len(golden_lines), FAILURE_HINT
+            assert list(parse_words(line)) == expected, f"{REGENERATE_HINT}\n{golden_line}\n{line}"
+    assert len(lines) == len(golden_lines), REGENERATE_HINT
 
 
 def test_every_golden_report_belongs_to_a_plan():

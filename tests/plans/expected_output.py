@@ -34,3 +34,12 @@ def run_cli(plan):
     finally:
         os.chdir(previous_dir)
     return f"$ simulate {command}\nexit code {code}\n\n{report.getvalue()}"
+
+
+def write_expected_output():
+    """Rewrite the expected output, and delete that of removed plans."""
+    reports = {expected_output_path(plan): run_cli(plan) for plan in example_plans()}
+    for path in set(EXPECTED_DIR.glob("*.txt")) - reports.keys():
+        path.unlink()
+    for path, report in reports.items():
+        path.write_text(report, "utf-8")

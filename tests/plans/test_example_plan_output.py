@@ -3,17 +3,15 @@
 import pytest
 
 from rehearsal import Plan, simulate
+from tests.golden.hints import REGENERATE_HINT
 from tests.plans.expected_output import EXPECTED_DIR, example_plans, expected_output_path, run_cli
-
-FAILURE_HINT = (
-    "the report changed. If that is meant, say why in the commit, and run `python -m tests.plans`"
-)
 
 
 @pytest.mark.slow
+@pytest.mark.gate
 @pytest.mark.parametrize("plan", example_plans(), ids=lambda plan: plan.stem)
 def test_example_plan_report_matches_expected_output(plan):
-    assert run_cli(plan) == expected_output_path(plan).read_text("utf-8"), FAILURE_HINT
+    assert run_cli(plan) == expected_output_path(plan).read_text("utf-8"), REGENERATE_HINT
 
 
 @pytest.mark.parametrize("plan", example_plans(), ids=lambda plan: plan.stem)

@@ -1,6 +1,5 @@
 """A plan that names its library gets that library's defaults for unset keys."""
 
-import re
 import tomllib
 from pathlib import Path
 
@@ -16,6 +15,15 @@ from rehearsal.simulator.prediction.assumptions.listing import iter_library_defa
 from rehearsal.simulator.prediction.freeze import freeze_plan
 from rehearsal.simulator.prediction.step.job import partition_plan
 from rehearsal.simulator.pricing.profile_layers import resolve_attention_kernel
+from tests.golden.hints import REGENERATE_HINT
+from tests.golden.library_table import (
+    EIGHT_GPU_SECTIONS,
+    SEQ_LEN,
+    TABLE_FILE,
+    format_defaults_row,
+    format_prediction_row,
+    library_plan,
+)
 
 ROOT = Path(__file__).parents[2]
 PARAMETER_SERVER_LIBRARIES = {"mxnet", "tensorflow"}
@@ -26,17 +34,6 @@ EXAMPLE_PLAN_NAMES = (
     "llama3-8b-128gpu-fsdp",
     "mixtral-8x7b-64gpu",
 )
-SEQ_LEN = 8192
-EIGHT_GPU_SECTIONS = {
-    "model": {"name": "llama3-8b", "sequence_length": SEQ_LEN},
-    "batch": {"global": 8, "micro": 1},
-    "cluster": {"device": "h100", "devices_per_node": 8, "fabric": "nvlink-4"},
-}
-
-
-def library_plan(library, **tables):
-    training = {"library": library, **tables.pop("training", {})}
-    return Plan.from_mapping({**EIGHT_GPU_SECTIONS, "training": training, **tables})
 
 
 @pytest.mark.parametrize("library", LIBRARIES)
@@ -206,11 +203,7 @@ def test_example_plans_accept_every_library_except_parameter_servers_with_shardi
 
 @pytest.mark.parametrize("library", LIBRARIES)
 def test_defaults_of_each_library_match_the_golden_table(library):
-    page = (ROOT / "tests" / "golden" / "libraries.md").read_text("utf-8")
-    descriptions = (each.description for each in iter_library_defaults(library_plan(library)))
-    settings = ", ".join(text.partition(".")[2].partition(", from")[0] for text in descriptions)
-
-    assert f"| `{library}` | {settings} |" in page
+    assert format_defaults_row(library) in TABLE_FILE.read_text("utf-8"), REGENERATE_HINT
 
 
 def test_defaults_that_the_library_sets_are_assumptions():
@@ -299,16 +292,7 @@ def test_megatron_lm_exposes_the_whole_gradient_all_reduce_time():
 
 @pytest.mark.parametrize("library", LIBRARIES)
 def test_memory_and_step_time_of_each_library_match_the_golden_table(library):
-    page = (ROOT / "tests" / "golden" / "libraries.md").read_text("utf-8")
-    row = re.search(rf"^\| `{library}` \| ([\d.]+) \| ([\d.]+) \| ([\d.]+) \|$", page, re.MULTILINE)
-
-    result = simulate(library_plan(library))
-
-    assert row
-    state_gib, total_gib, step_time = map(float, row.groups())
-    assert result.memory.states / 2**30 == pytest.approx(state_gib, abs=0.1)
-    assert result.memory.total / 2**30 == pytest.approx(total_gib, rel=0.1)
-    assert result.step_time_s == pytest.approx(step_time, rel=0.1)
+    assert format_prediction_row(library) in TABLE_FILE.read_text("utf-8"), REGENERATE_HINT
 
 
 def test_bert_under_autocast_matches_the_measured_memory():

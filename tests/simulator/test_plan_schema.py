@@ -18,6 +18,7 @@ from rehearsal.simulator.planning.tables.section_registry import (
     plan_keys,
     table_keys,
 )
+from tests.golden.hints import REGENERATE_HINT
 
 ROOT = Path(__file__).parents[2]
 PLANS = sorted((ROOT / "plans").glob("*.toml"))
@@ -212,16 +213,15 @@ def test_schema_regexes_accept_only_quantities_with_the_right_unit(validator, ke
 
 
 def test_committed_schema_is_up_to_date() -> None:
-    # Editors read the file; regenerate with: simulate schema > plans/plan.schema.json
     committed = (ROOT / "plans" / "plan.schema.json").read_text("utf-8")
-    assert json_schema() == json.loads(committed)
+    assert json_schema() == json.loads(committed), REGENERATE_HINT
 
 
 @pytest.mark.slow
+@pytest.mark.gate
 def test_committed_key_reference_is_up_to_date() -> None:
-    # Regenerate with: simulate schema --markdown > docs/plan-keys.md
     committed = (ROOT / "docs" / "plan-keys.md").read_text("utf-8")
-    assert key_reference() == committed
+    assert key_reference() == committed, REGENERATE_HINT
 
 
 @pytest.mark.slow

@@ -25,6 +25,7 @@ from rehearsal.simulator.prediction.freeze import freeze_plan
 from rehearsal.topologies import price_and_carbon
 from rehearsal.topologies.catalogue import get_device
 from rehearsal.topologies.units import format_duration
+from tests.golden.hints import REGENERATE_HINT
 from tests.laws.small_plans import make_small_plan
 
 MINUTE, HOUR, DAY = 60.0, 3600.0, 86400.0
@@ -278,7 +279,7 @@ def test_run_report_in_docs_matches_cli_output(simulate):
     command = re.search(r"`simulate (plans/\S+ --set [^`]*run\.[^`]*)`", page)
     (documented,) = re.findall(r"```text\n(  full run.*?)```", page, re.DOTALL)
     assert command
-    assert documented in simulate(*command[1].split())[1]
+    assert documented in simulate(*command[1].split())[1], REGENERATE_HINT
 
 
 def test_monte_carlo_run_times_vary_with_seed_around_expected_time(simulate):

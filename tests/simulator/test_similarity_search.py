@@ -17,6 +17,7 @@ from rehearsal.simulator.prediction.similarity_search.search_prediction import (
     SCAN_EFFICIENCY,
     predict_search,
 )
+from tests.golden.hints import REGENERATE_HINT
 
 PLAN_PATH = Path(__file__).parents[2] / "plans" / "deep1b-4-titan-x.toml"
 PROBES = (1, 2, 4, 8, 16, 32, 64, 128, 256)
@@ -213,4 +214,4 @@ def test_implausible_time_gets_a_warning(deep1b):
 
 def test_documented_report_matches_the_example_plan(deep1b):
     page = (PLAN_PATH.parents[1] / "docs" / "similarity-search.md").read_text("utf-8")
-    assert format_similarity_search_report(predict_search(deep1b)) in page
+    assert format_similarity_search_report(predict_search(deep1b)) in page, REGENERATE_HINT

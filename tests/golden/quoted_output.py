@@ -1,0 +1,100 @@
+"""Compare the `text` blocks of the manual with the output that they quote, and update them."""
+
+import io
+import re
+import shlex
+import shutil
+from contextlib import chdir, redirect_stderr, redirect_stdout, suppress
+from difflib import SequenceMatcher
+from functools import partial
+from pathlib import Path
+from tempfile import TemporaryDirectory
+
+from rehearsal import simulate
+from rehearsal.calibration.torch_engine.validation import format_comm_table
+from rehearsal.simulator.cli import main
+
+ROOT = Path(__file__).parents[2]
+TEXT_BLOCK = re.compile(r"(?<=^```text\n).*?(?=^```$)", re.MULTILINE | re.DOTALL)
+README_PLAN, GPT_PLAN = "plans/llama3-70b-64gpu.toml", "plans/gpt-175b-512gpu.toml"
+
+
+def run_command(arguments):
+    """Run `simulate` in the current folder, and return everything that it prints."""
+    output = io.StringIO()
+    with redirect_stdout(output), redirect_stderr(output), suppress(SystemExit):
+        main(shlex.split(arguments, comments=True))
+    return output.getvalue()
+
+
+def run_last_command(preceding_text):
+    """Run the last `simulate` command that a page shows before a block."""
+    arguments = re.findall(r"(?:^|`)simulate ([^`\n]+)", preceding_text, re.MULTILINE)[-1]
+    return run_command(arguments.partition(" --plot ")[0])
+
+
+def predict_misspelled_plan(_):
+    plan = Path(GPT_PLAN).read_text("utf-8")
+    misspelled = plan.replace("micro = 2", "mirco = 2").replace("infiniband", "infinband")
+    Path("bad.toml").write_text(misspelled, "utf-8")
+    return run_command("bad.toml")
+
+
+def format_predicted_ledger(_):
+    """Format what `validate` prints for the example. A real run checks the same block."""
+    return "\n".join(format_comm_table(simulate("plans/gpt-small-2cpu.toml").ledger, [])) + "\n"
+
+
+def run_fixed_command(arguments, _):
+    return run_command(arguments)
+
+
+# For each block of a page, a function from the text before the block to the quoted output.
+SOURCES = {
+    "README.md": [run_last_command] * 2,
+    "docs/tutorial.md": [run_last_command] * 3,
+    "docs/report.md": [partial(run_fixed_command, GPT_PLAN), run_last_command],
+    "docs/calibration.md": [run_last_command],
+    "docs/questions.md": [predict_misspelled_plan],
+    "docs/real-runs.md": [format_predicted_ledger],
+    "docs/similarity-search.md": [run_last_command],
+}
+
+
+def update_excerpt(excerpt, output):
+    """Return the lines of `output` from the excerpt's first line to its last, or their like."""
+    if excerpt in output:
+        return excerpt
+    old, lines = excerpt.splitlines(keepends=True), output.splitlines(keepends=True)
+    start = max(range(len(lines)), key=lambda index: rate_similarity(old[0], lines[index]))
+    ends = sorted(range(start, len(lines)), key=lambda index: abs(index + 1 - start - len(old)))
+    end = max(ends, key=lambda index: rate_similarity(old[-1], lines[index]))
+    return "".join(lines[start : end + 1])
+
+
+def rate_similarity(first, second):
+    """Compare the words of two lines, since their figures may have changed."""
+    return SequenceMatcher(
+        None, *(re.findall("[A-Za-z]+", line) for line in (first, second))
+    ).ratio()
+
+
+def update_quotes(page):
+    """Return the text of a page with the current output in each of its blocks."""
+    text, sources = (ROOT / page).read_text("utf-8"), iter(SOURCES[page])
+    with TemporaryDirectory() as folder, chdir(folder):
+        shutil.copytree(ROOT / "plans", "plans")
+        shutil.copy(README_PLAN, ".")  # as after `simulate init`
+        return TEXT_BLOCK.sub(
+            lambda block: update_excerpt(block[0], next(sources)(text[: block.start()])), text
+        )
+
+
+def write_quotes():
+    for page in SOURCES:
+        text = update_quotes(page)
+        if page == "README.md" and text != (ROOT / page).read_text("utf-8"):
+            run_command(
+                shlex.join([str(ROOT / README_PLAN), "--plot", f"{ROOT}/docs/breakdown.svg"])
+            )
+        (ROOT / page).write_text(text, "utf-8")
