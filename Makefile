@@ -1,11 +1,12 @@
-# `make demo` predicts a plan. `make test` is the everyday suite and `make test-slow` the
-# rest. `make check` is what CI runs: lint, types and both suites.
+# `make demo` predicts a plan. `make test` is the everyday suite. Run `make gate` before each commit,
+# and `make test-all` before a release. `make check` is what CI runs: the gate, then `test-slow`.
 PYTHON ?= $(shell command -v python3.11 || command -v python3)
 VENV := .venv
 BIN := $(VENV)/bin
 PIP := $(BIN)/python -m pip install --quiet --disable-pip-version-check -c constraints.txt $(PIP_ARGS)
 # A file stays on one worker, so that its tests share their fixtures and cached predictions.
-PYTEST := $(BIN)/pytest --dist loadfile --no-loadscope-reorder
+PYTEST := $(BIN)/pytest -p tests.cpu_report --dist loadfile --no-loadscope-reorder
+NOTEBOOK_TESTS := --nbmake --nbmake-timeout=300 notebooks
 LIBRARY_TESTS := tests/exporting/against_libraries.py \
   tests/exporting/one_rank_against_libraries.py tests/torch/test_library_validation.py \
   tests/torch/test_one_rank_job.py tests/exporting/against_verl.py \
@@ -24,9 +25,10 @@ unexport PYTHONDONTWRITEBYTECODE
 # Exported launch scripts read this variable too, and must run in the virtual environment.
 unexport PYTHON
 # The workers already use all cores, and idle BLAS threads spin.
-test test-slow: export OMP_NUM_THREADS := 1
+test test-gate test-slow test-all regenerate: export OMP_NUM_THREADS := 1
 
-.PHONY: demo study notebooks test test-slow test-export browser check lint types clean
+.PHONY: demo study notebooks regenerate test test-gate test-slow test-all test-export browser
+.PHONY: gate check lint types clean
 
 demo: $(VENV)/core.stamp
 	$(BIN)/simulate plans/llama3-70b-64gpu.toml
@@ -44,14 +46,26 @@ study: $(VENV)/core.stamp
 notebooks: $(VENV)/dev.stamp
 	$(BIN)/python notebooks/regenerate.py notebooks/*.ipynb
 
+# Rewrites the snapshots, reference pages and quoted output, and prints what moved.
+regenerate: $(VENV)/dev.stamp
+	@$(BIN)/python -m tests.golden
+
 # Tests of up to about 0.1 s each, without torch.
 test: $(VENV)/dev.stamp
 	$(PYTEST) -n 2 -m 'not slow' tests $(PYTEST_ARGS)
 
-# Searches, fits, published tables, real torch.distributed runs, emulated networks, installs, the
+# The slow comparisons with generated files. Collecting all tests also finds broken imports.
+test-gate: $(VENV)/dev.stamp
+	$(PYTEST) -q -m 'slow and gate' --continue-on-collection-errors tests $(PYTEST_ARGS)
+
+# Searches, fits, real torch.distributed runs, emulated networks, installs, the
 # notebooks and JupyterLab. Many of them wait, so it takes three workers to keep two cores busy.
 test-slow: $(VENV)/dev.stamp browser
-	$(PYTEST) -n 3 -m slow --durations=40 --nbmake --nbmake-timeout=300 tests notebooks $(PYTEST_ARGS)
+	$(PYTEST) -n 3 -m 'slow and not gate and not exhaustive' tests $(NOTEBOOK_TESTS) $(PYTEST_ARGS)
+
+# Every case of every test, and the benchmarks' smoke tests.
+test-all: $(VENV)/dev.stamp browser
+	$(PYTEST) -n 3 tests $(NOTEBOOK_TESTS) $(PYTEST_ARGS)
 
 # Chromium for the JupyterLab test: the one on PATH, Debian's for root, or else Playwright's own.
 browser: $(VENV)/dev.stamp
@@ -78,14 +92,32 @@ endif
 	PYTHONPATH="$(if $(TORCH_2_15),$(abspath $(TORCH_2_15)):)$(CURDIR)/$(VENV)/torchtitan-0.4:$(CURDIR)/$(VENV)/libraries" \
 	  $(BIN)/pytest $(LIBRARY_TESTS) -k '0.4' $(PYTEST_ARGS)
 
-# mypy uses one core and the browser's download none, so they run alongside the tests.
-check: lint
-	$(MAKE) -j 3 types browser test
+# Everything that a small edit is likely to break. The parts run side by side and all finish, and
+# then the failures of each are listed.
+GATE_PARTS := lint types test test-gate
+gate: $(VENV)/dev.stamp
+	@rm -rf build/gate && mkdir -p build/gate
+	@for part in $(GATE_PARTS); do \
+	  if $(MAKE) --no-print-directory $$part >build/gate/$$part.log 2>&1; \
+	  then echo "make $$part passed"; tail -n 1 build/gate/$$part.log; \
+	  else echo "make $$part FAILED"; touch build/gate/$$part.failed; fi & \
+	done; wait
+	@status=0; for part in $(GATE_PARTS); do \
+	  test -e build/gate/$$part.failed || continue; status=1; \
+	  echo "==== make $$part, from build/gate/$$part.log"; \
+	  grep -E '^(FAILED|ERROR) ' build/gate/$$part.log || cat build/gate/$$part.log; \
+	done; exit $$status
+
+check: gate
 	$(MAKE) test-slow
+	@$(BIN)/python -m tests.cpu_report
 
 lint: $(VENV)/dev.stamp
-	$(BIN)/ruff format --check .
-	$(BIN)/ruff check .
+	status=0; \
+	$(BIN)/ruff format --check . || status=1; \
+	$(BIN)/ruff check . || status=1; \
+	$(BIN)/pytest -q -m slow tests/test_unit_literals.py || status=1; \
+	exit $$status
 
 types: $(VENV)/dev.stamp
 	$(BIN)/mypy

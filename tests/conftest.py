@@ -30,10 +30,9 @@ MULTI_PROCESS_PATHS = (
     "simulator/test_sweeping.py",
 )
 
-# Everything in these folders and files belongs to `make test-slow`, and `make test` does not even
+# Everything in these folders and files is marked slow, and `make test` does not even
 # import them. They run first and in this order, so that no worker is left alone with a long file.
 SLOW_PATHS = (
-    "torch/test_shrunk_plans.py",
     "../notebooks",
     "calibration/test_published_accuracy.py",
     "torch",
@@ -67,6 +66,10 @@ def is_everyday_suite(config):
     return config.option.markexpr == "not slow" and config.args == ["tests"]
 
 
+def pytest_addoption(parser):
+    parser.addoption("--store-ledgers", action="store_true", help="store what real runs measure")
+
+
 def pytest_ignore_collect(collection_path, config):
     is_slow = find_position(collection_path, SLOW_PATHS) is not None
     return (is_slow and is_everyday_suite(config)) or None  # False would overrule other plugins
@@ -82,6 +85,21 @@ def pytest_collection_modifyitems(items):
         if find_position(item.path, MULTI_PROCESS_PATHS) is not None:
             item.add_marker(pytest.mark.flaky(reruns=1, only_rerun=TIMEOUT_PATTERNS))
     items.sort(key=lambda item: positions.get(item, len(SLOW_PATHS)))
+
+
+@pytest.hookimpl(wrapper=True)
+def pytest_pycollect_makeitem():
+    """Mark the cases of a test that its `ci_cases` leaves out as exhaustive."""
+    made = yield
+    cases = made if isinstance(made, list) else []
+    if cases and (mark := cases[0].get_closest_marker("ci_cases")):
+        unknown_ids = set(mark.args) - {case.callspec.id for case in cases}
+        assert mark.args, "CI runs every test function"
+        assert not unknown_ids, f"{cases[0].originalname} has no cases {unknown_ids}"
+        for case in cases:
+            if case.callspec.id not in mark.args:
+                case.add_marker(pytest.mark.exhaustive)
+    return made
 
 
 def pytest_collection_finish():

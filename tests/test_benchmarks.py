@@ -7,6 +7,8 @@ from pathlib import Path
 
 import pytest
 
+pytestmark = pytest.mark.exhaustive
+
 BENCHMARKS = Path(__file__).parents[1] / "benchmarks"
 SMALL_RUNS = {
     "algorithm_selection": ("--repeats 1 --hosts 16", "auto / ring"),

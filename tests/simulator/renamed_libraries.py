@@ -1,8 +1,12 @@
-"""Add a file with renamed copies of all library records, and print the answers of both as JSON."""
+"""Add a file with renamed copies of all library records, and print the answers of both as JSON.
+
+Each argument names a job and a library, as in `moe-nemo`.
+"""
 
 import gc
 import json
 import sys
+from importlib import import_module
 from pathlib import Path
 from tempfile import TemporaryDirectory
 
@@ -60,10 +64,10 @@ if __name__ == "__main__":
     with TemporaryDirectory() as folder:
         Path(folder, "copies.py").write_text(NEW_FAMILY)
         families.__path__.append(folder)
-        from rehearsal.simulator.planning.libraries.registry import LIBRARIES
+        import_module("rehearsal.simulator.planning.libraries.registry")
     answers = {
-        library: {job: answer_under_both_names(model, library) for job, model in MODELS.items()}
-        for library in LIBRARIES
-        if library.encode().hex() in LIBRARIES
+        case: answer_under_both_names(MODELS[job], library)
+        for case in sys.argv[1:]
+        for job, _, library in [case.partition("-")]
     }
     json.dump(answers, sys.stdout)

@@ -3,6 +3,7 @@
 import json
 import subprocess
 import sys
+from itertools import cycle
 from pathlib import Path
 
 import pytest
@@ -11,23 +12,30 @@ from rehearsal.simulator.planning.libraries.registry import LIBRARIES
 
 pytestmark = pytest.mark.slow
 
+JOBS = ["dense", "lora", "moe"]
+CI_CASES = [f"{job}-{library}" for job, library in zip(cycle(JOBS), sorted(LIBRARIES))]
+
 
 @pytest.fixture(scope="module")
-def answers():
+def answers(request):
     """Run `renamed_libraries.py` in a new process, since the plan's schema is fixed at import."""
+    is_reduced = "not exhaustive" in request.config.option.markexpr
+    cases = CI_CASES if is_reduced else [f"{job}-{name}" for job in JOBS for name in LIBRARIES]
     program = Path(__file__).with_name("renamed_libraries.py")
-    return json.loads(subprocess.check_output([sys.executable, "-P", program]))
+    return json.loads(subprocess.check_output([sys.executable, "-P", program, *cases]))
 
 
 @pytest.mark.parametrize("library", LIBRARIES)
-@pytest.mark.parametrize("job", ["dense", "lora", "moe"])
+@pytest.mark.parametrize("job", JOBS)
+@pytest.mark.ci_cases(*CI_CASES)
 def test_renamed_copy_predicts_advises_and_searches_the_same(answers, library, job):
-    original, copy = answers[library][job]
+    original, copy = answers[f"{job}-{library}"]
     assert copy == original
     assert original["oom"]["remedies"]
 
 
 def test_the_compared_answers_depend_on_the_library(answers):
-    for job in ("dense", "lora", "moe"):
-        originals = [answers[library][job][0] for library in LIBRARIES]
-        assert len({answer["prediction"]["step_time_s"] for answer in originals}) > 20
+    for job in JOBS:
+        originals = [pair[0] for case, pair in answers.items() if case.startswith(job)]
+        times = {answer["prediction"]["step_time_s"] for answer in originals}
+        assert len(times) > 0.77 * len(originals)

@@ -5,6 +5,7 @@ import sys
 import pytest
 
 from rehearsal.calibration.torch_engine.errors import has_torch
+from tests.ledgers.stored_ledgers import StoredLedger
 
 # Without torch, Python would import this directory, as `tests` is on the path.
 if not has_torch():
@@ -19,6 +20,11 @@ def _one_thread():
     torch.set_num_threads(1)
     yield
     torch.set_num_threads(num_threads)
+
+
+@pytest.fixture
+def stored_ledger(request):
+    return StoredLedger(request)
 
 
 @pytest.fixture(scope="module")

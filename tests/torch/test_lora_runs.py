@@ -39,7 +39,10 @@ CASES = {
 
 @pytest.mark.slow
 @pytest.mark.parametrize("case", CASES)
-def test_lora_and_chunked_loss_learn_like_one_process_and_send_the_predicted_messages(case, worlds):
+@pytest.mark.ci_cases("ZeRO-1", "PP, tied", "EP, frozen experts", "chunked loss, FSDP")
+def test_lora_and_chunked_loss_learn_like_one_process_and_send_the_predicted_messages(
+    case, worlds, stored_ledger
+):
     plan_toml, overrides = CASES[case]
     plan = apply_backend_overrides(shorten(make_plan(plan_toml, **overrides)))
     assert plan.model.loss_chunks == overrides.get("model__loss_chunks")
@@ -47,6 +50,7 @@ def test_lora_and_chunked_loss_learn_like_one_process_and_send_the_predicted_mes
     reports, expected = worlds.train_with_reference(plan)
     assert max(max_relative_error(report.trained_parameters, expected) for report in reports) < 2e-5
     assert simulate(plan).ledger == build_comm_table(reports)
+    stored_ledger.check(plan, build_comm_table(reports))
     initial = params_to_numpy(build_module(plan.build_model()))
     changed_names = {name for name in initial if not np.array_equal(initial[name], expected[name])}
     if plan.model.adapter_rank:

@@ -170,10 +170,19 @@ def build_named_plan(name):
 @pytest.mark.parametrize(
     "name", [pytest.param(n, marks=() if n in FAST_PLANS else pytest.mark.slow) for n in PLANS]
 )
-def test_plan_runs_without_nccl_deadlocks_or_device_mismatches(worlds, name):
+@pytest.mark.ci_cases(
+    "fp16 with experts",
+    "ulysses, fsdp, muon",
+    "schedule dualpipe",
+    "downpour, 2 devices",
+    "diloco, fsdp, int8",
+    "sgp",
+)
+def test_plan_runs_without_nccl_deadlocks_or_device_mismatches(worlds, name, stored_ledger):
     result = check_nccl_rules(build_named_plan(name), worlds=worlds)
     assert result.violations == []
     assert result.comparison.comm_mismatches == []
+    stored_ledger.check_comparison(result.comparison)
     # --backend gloo must reject exactly the plans that Gloo cannot run.
     plan = build_named_plan(name)
     is_async = plan.synchronization.spec.has_independent_workers

@@ -418,7 +418,17 @@ CASES = {
 
 
 @pytest.mark.parametrize("case", CASES)
-def test_parallel_layout_learns_like_one_process_and_sends_the_predicted_messages(worlds, case):
+@pytest.mark.ci_cases(
+    "DP x SP",
+    "EP x PP, zb-v, small buckets",
+    "CP, ring of 2, selective recompute",
+    "Ulysses in one block, a balanced ring in the other",
+    "ZeRO-2 x PP, interleaved, tied embedding",
+    "HSDP of blocks only, one not resharded",
+)
+def test_parallel_layout_learns_like_one_process_and_sends_the_predicted_messages(
+    worlds, case, stored_ledger
+):
     plan_toml, overrides = CASES[case]
     plan = shorten(make_plan(plan_toml, **overrides))
     reports, expected = worlds.train_with_reference(plan)
@@ -428,6 +438,7 @@ def test_parallel_layout_learns_like_one_process_and_sends_the_predicted_message
     tied_name = f"layers.{len(plan.build_model().layers) - 1}.logits.weight"
     assert set(expected) - trained_names <= {tied_name}
     assert simulate(plan).ledger == build_comm_table(reports)
+    stored_ledger.check(plan, build_comm_table(reports))
 
 
 THREE_RANKS = {"cluster__devices_per_node": 3, "batch__global": 6}

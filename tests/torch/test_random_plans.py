@@ -45,7 +45,15 @@ UNSUPPORTED_PLANS = {
 
 
 @pytest.mark.parametrize(("generator", "seed"), REGRESSION_SEEDS)
-def test_random_plan_matches_one_process_and_predicted_communication(worlds, generator, seed):
+@pytest.mark.ci_cases(
+    "random_plan-118",
+    "random_catalogue_plan-225",
+    "random_catalogue_plan-29",
+    "random_catalogue_plan-35",
+)
+def test_random_plan_matches_one_process_and_predicted_communication(
+    worlds, generator, seed, stored_ledger
+):
     plan = generator(seed)
     check_runnable(freeze_plan(plan))
     reports, expected = worlds.train_with_reference(plan)
@@ -54,6 +62,7 @@ def test_random_plan_matches_one_process_and_predicted_communication(worlds, gen
         < TOLERANCE
     )
     assert simulate(plan).ledger == build_comm_table(reports)
+    stored_ledger.check(plan, build_comm_table(reports))
 
 
 @pytest.mark.parametrize("key", UNSUPPORTED_PLANS)

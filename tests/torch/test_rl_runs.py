@@ -48,12 +48,20 @@ def make_rl_plan(plan_toml, **changes):
 
 @pytest.mark.slow
 @pytest.mark.parametrize("case", CASES)
-def test_an_rl_step_sends_the_predicted_messages_within_the_staleness_bound(case, use_ranks):  # noqa: F811
+@pytest.mark.ci_cases(
+    "colocated, EP, PP", "lockstep, PP, tied", "one-step-off, DDP", "asynchronous, ZeRO-2"
+)
+def test_an_rl_step_sends_the_predicted_messages_within_the_staleness_bound(
+    case,
+    use_ranks,  # noqa: F811
+    stored_ledger,
+):
     use_ranks()
     plan = make_rl_plan(CASES[case][0], **TWO_SMALL_UPDATES, **CASES[case][1])
     comparison = predict_and_run(case, plan, SHORT_RUN)
     measured = comparison.measured
     assert comparison.comm_mismatches == []
+    stored_ledger.check_comparison(comparison)
     assert any(row.axis.startswith("sync-") for row in measured.comm_table)
     assert case.startswith(measured.to_json()["rollout"]["scheme"])
     assert max(measured.staleness) <= plan.rollout.max_staleness

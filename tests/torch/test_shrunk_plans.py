@@ -47,7 +47,15 @@ def keep_one_replica(plan):
 
 
 @pytest.mark.parametrize("path", PLANS, ids=lambda path: path.stem)
-def test_scaled_down_example_plan_sends_the_predicted_messages(path, worlds):
+@pytest.mark.ci_cases(
+    "all-reduce-8-a100",
+    "deep1b-4-titan-x",
+    "gpt-175b-512gpu",
+    "hogwild-rcv1-10threads",
+    "coates-11b-64gpu",
+    "easgd-facebook-128gpu",
+)
+def test_scaled_down_example_plan_sends_the_predicted_messages(path, worlds, stored_ledger):
     plan = shrink_plan(load_plan(str(path), ()), Hardware("cpu", 2)).plan
     if isinstance(plan, SimilaritySearchPlan):
         pytest.importorskip("faiss")
@@ -58,6 +66,7 @@ def test_scaled_down_example_plan_sends_the_predicted_messages(path, worlds):
         plan = keep_one_replica(plan)
     comparison, violations = run_and_check(plan.replace(title="", description=""), worlds)
     assert comparison.comm_mismatches == []
+    stored_ledger.check_comparison(comparison)
     assert comparison.measured.losses
     assert all(map(math.isfinite, comparison.measured.losses))
     assert violations == []

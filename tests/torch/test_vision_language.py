@@ -74,6 +74,7 @@ def test_adapters_equal_those_of_peft(name, targets):
         ("gemma3", True, "none"),
     ],
 )
+@pytest.mark.ci_cases("qwen2_5_vl-True-full", "gemma3-False-none")
 def test_flop_and_peak_tensors_match_a_real_step(model_type, is_frozen, recompute):
     errors = compare_step(model_type, is_frozen=is_frozen, recompute=recompute)
     assert abs(errors.flop) < 0.02
