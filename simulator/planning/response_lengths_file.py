@@ -120,7 +120,8 @@ def _check_unnamed_columns(rows: Sequence[_Row], text: str) -> None:
     is_nested = re.search(r"\[\s*\[[^][,]+,[^][,]+\]", text)
     # With three columns, a histogram gives both edges of each bin.
     is_binned = widths == {3} and all(_is_sorted(_list_numbers(rows, k)) for k in (0, 1))
-    if is_nested or (len(rows) > 1 and (widths == {2} or is_binned)):
+    is_table = len(rows) > 1 and "[" not in text  # a flat list may wrap at any width
+    if is_nested or (is_table and (widths == {2} or is_binned)):
         raise ValueError("its columns have no names, so it may be a histogram")
 
 
