@@ -52,7 +52,10 @@ def test_dumped_plan_keeps_the_tool_and_its_defaults(plan):
 def test_export_states_the_defaults(plan):
     explicit = plan.replace({**WITHOUT_TOOL, "parallelism.recompute": "full"})
 
-    assert export_plan(plan) == export_plan(explicit) != export_plan(plan.replace(WITHOUT_TOOL))
+    # Only the header differs, which names the tool because no option carries it.
+    exported = export_plan(plan).replace('#   training.tool = "trl"\n', "")
+
+    assert exported == export_plan(explicit) != export_plan(plan.replace(WITHOUT_TOOL))
 
 
 def test_layout_limits_reach_the_support_check(plan):
