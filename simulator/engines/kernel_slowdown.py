@@ -224,6 +224,8 @@ class SharedCoreTracker(OverlapTracker):
             total_delay = self._expected_end[op_index] - self._nominal_end[op_index]
             super().check_completion(op_index)
             if total_delay > 0:
+                # Gaps between launches absorb part of the time that kernels lose.
+                contention_delay = min(contention_delay, total_delay)
                 self.contention_delay[op_index] = contention_delay
                 self.overlap_delay[op_index] = total_delay - contention_delay
             self._schedule_rebalance()

@@ -204,7 +204,6 @@ class CostModel:
 
     def item_timing(self, item: SequenceItem, phase: Phase) -> OpTiming:
         """Return the timing of one kernel, message, host task or repeated group of them."""
-        host_slowdown = self.profile.components.host
         if isinstance(item, KernelWork):
             time = self.kernel_time(item, phase)
             if item.is_graphed:
@@ -212,28 +211,37 @@ class CostModel:
             elif item.expert_direction:
                 timing = expert_gemm_timing(item, time, phase, self.profile)
             else:
-                timing = kernel_timing(time, host_slowdown * self.kernel_host_time(item, phase))
+                host_time = self.profile.components.host * self.kernel_host_time(item, phase)
+                timing = kernel_timing(time, host_time)
             return make_blocking(timing) if self.profile.is_blocking else timing
         if isinstance(item, Message):
-            host_time = host_slowdown * self.message_host_time(item)
-            timing = message_timing(self.message_time(item), host_time)
-            if not self.profile.is_blocking:
-                return timing
-            if phase != "message" or (item.needs_stream and self.cluster.device.is_cpu):
-                return make_blocking(timing)
-            # On a CPU, the core time that a message takes delays Python as it does kernels.
-            slowdown = self.cluster.device.is_cpu * self.profile.overlap_slowdown
-            lost_time = timing.device_time * slowdown / (1 + slowdown)
-            return replace(timing, host_time=timing.host_time + lost_time)
+            return self.time_message(item, self.message_time(item), phase)
         if isinstance(item, Repeat):
             return self._cached_timing(item.items, item.phase or phase).repeat(item.count)
         if isinstance(item, OverlappedMessage):
             compute_timing = self.items_timing(item.kernels, phase)
-            comm_timing = self.item_timing(item.message, phase)
-            return comm_timing.overlapped_with(compute_timing, self.profile.overlap_slowdown)
+            return self.time_overlap(self.item_timing(item.message, phase), compute_timing)
         if isinstance(item, HostTask):
             return self._host_task_timing(item, phase)
         return kernel_timing(item.time, 0.0)
+
+    def time_message(self, message: Message, device_time: Seconds, phase: Phase) -> OpTiming:
+        """Return the timing of a message that takes `device_time`, with the host's part in it."""
+        host_time = self.profile.components.host * self.message_host_time(message)
+        timing = message_timing(device_time, host_time)
+        if not self.profile.is_blocking:
+            return timing
+        if phase != "message" or (message.needs_stream and self.cluster.device.is_cpu):
+            return make_blocking(timing)
+        # On a CPU, the core time that a message takes delays Python as it does kernels.
+        slowdown = self.cluster.device.is_cpu * self.profile.overlap_slowdown
+        return replace(timing, host_time=host_time + device_time * slowdown / (1 + slowdown))
+
+    def time_overlap(self, message: OpTiming, kernels: OpTiming) -> OpTiming:
+        """Return the timing of a message and of the kernels that are meant to overlap it."""
+        if self.profile.is_blocking:  # the kernels are launched only after the message ends
+            return message.followed_by(kernels)
+        return message.overlapped_with(kernels, self.profile.overlap_slowdown)
 
     def _host_task_timing(self, task: HostTask, phase: Phase) -> OpTiming:
         profile = self.profile

@@ -9,7 +9,13 @@ from rehearsal.models.kernel_work import ShardSpec, gemm_kernel, memory_kernel
 from rehearsal.simulator.prediction.freeze import freeze_plan
 from rehearsal.simulator.prediction.step.job import build_job
 from rehearsal.simulator.pricing.price import OpTiming
-from rehearsal.simulator.primitives.workload import HostTask, KernelSequence, Message, Repeat
+from rehearsal.simulator.primitives.workload import (
+    HostTask,
+    KernelSequence,
+    Message,
+    OverlappedMessage,
+    Repeat,
+)
 from rehearsal.topologies.profile_file import load_profile
 from rehearsal.topologies.profile_schema import CONSTANT_UNITS
 from tests.laws.small_plans import make_small_plan
@@ -112,6 +118,13 @@ def test_launch_blocking_adds_every_device_time_to_the_host_time(cost_model):
         timing.device_time
         == cost_model.items_timing([COPY_KERNEL, COPY_KERNEL, gather], "forward").device_time
     )
+
+
+def test_launch_blocking_runs_an_overlapped_message_before_its_kernels(cost_model):
+    blocking_model = replace(cost_model, profile=replace(cost_model.profile, is_blocking=True))
+    gather = Message("gather", "all-gather", "tensor", 10.0)
+    timing = blocking_model.item_timing(OverlappedMessage(gather, (COPY_KERNEL,)), "forward")
+    assert timing == blocking_model.items_timing([gather, COPY_KERNEL], "forward")
 
 
 def test_launch_blocking_does_not_change_the_timing_of_pipeline_sends(cost_model):

@@ -12,7 +12,7 @@ from typing import TYPE_CHECKING, NamedTuple
 from weakref import WeakKeyDictionary
 
 from rehearsal.simulator.pricing.cost_model import CostModel
-from rehearsal.simulator.pricing.price import OpTiming, concat_timings, message_timing
+from rehearsal.simulator.pricing.price import OpTiming, concat_timings
 from rehearsal.simulator.primitives.workload import (
     KernelSequence,
     Message,
@@ -58,7 +58,7 @@ def estimate_routed_timings(
     for sequence, traffic in routed.traffic.items():
         message, _, num_calls = routed.messages[sequence]
         time = traffic.isolated_time() / num_calls
-        timing_per_call[sequence] = message_timing(time, cost_model.message_host_time(message))
+        timing_per_call[sequence] = cost_model.time_message(message, time, sequence.phase)
         timings[sequence] = timing_per_call[sequence].repeat(num_calls)
     if offloads:  # host copies hide behind a layer's messages, for as long as their routes take
         cost_model = with_routed_times(cost_model, routed)
@@ -98,8 +98,7 @@ def _time_items(
             return once.repeat(item.count)
         if isinstance(item, OverlappedMessage):
             kernel_timing = cost_model.items_timing(item.kernels, phase)
-            slowdown = cost_model.profile.overlap_slowdown
-            return time_item(item.message).overlapped_with(kernel_timing, slowdown)
+            return cost_model.time_overlap(time_item(item.message), kernel_timing)
         return timing_by_message_id.get(id(item)) or cost_model.item_timing(item, phase)
 
     return concat_timings(map(time_item, items))
