@@ -120,12 +120,25 @@ def predict_collective(
         # A network fit reproduces its log only with its base profile's NVLink fits.
         if f"links.{cluster.network.name}" not in profile.stated:
             profile = with_measured_links(profile, cluster.device)
-    if plan.cluster.has_graph:
-        from rehearsal.simulator.prediction.collective_benchmark.topology_prediction import (  # noqa: PLC0415 - NumPy
-            predict_on_topology,
-        )
+    if not (plan.cluster.has_graph or _has_unequal_nodes(plan)):
+        predictions = predict_on_non_blocking_network(plan, profile)
+        return CollectiveResult(plan=plan, profile=profile, parts=predictions)
+    from rehearsal.simulator.prediction.collective_benchmark.topology_prediction import (  # noqa: PLC0415 - NumPy
+        predict_on_topology,
+    )
 
+    if plan.cluster.has_graph:
         predictions, link_load = predict_on_topology(plan, profile, seed)
         return CollectiveResult(plan=plan, profile=profile, parts=predictions, network=link_load)
-    predictions = predict_on_non_blocking_network(plan, profile)
+    # The last node's ranks reach only their own NICs, and the formulas assume equal nodes.
+    star = plan.replace({"cluster.network.topology": "star"})
+    predictions, _ = predict_on_topology(star, profile, seed)
     return CollectiveResult(plan=plan, profile=profile, parts=predictions)
+
+
+def _has_unequal_nodes(plan: CollectivePlan) -> bool:
+    """Return whether the ranks fill at least one node, and only a part of the last."""
+    num_full_nodes, num_remaining = divmod(plan.num_ranks, plan.cluster.devices_per_node)
+    return bool(num_full_nodes and num_remaining) and (
+        plan.num_ranks > plan.build_cluster().devices_per_node  # an NVLink domain needs no NIC
+    )
