@@ -23,6 +23,7 @@ from tests.calibration.measurements_page import (
     update_error_ranges,
 )
 from tests.golden.hints import REGENERATE_HINT
+from tests.golden.quoted_output import write_misspelled_plan
 
 ROOT = Path(__file__).parents[1]
 DOCS = ROOT / "docs"
@@ -212,10 +213,8 @@ def test_custom_device_example_in_the_docs_can_be_simulated(tmp_path):
 
 
 def test_plan_errors_are_printed_as_documented(tmp_path, monkeypatch, capsys):
-    plan = (ROOT / "plans" / "gpt-175b-512gpu.toml").read_text("utf-8")
-    misspelled = plan.replace("micro = 2", "mirco = 2").replace("infiniband", "infinband")
-    (tmp_path / "bad.toml").write_text(misspelled, "utf-8")
     monkeypatch.chdir(tmp_path)
+    write_misspelled_plan()
     with pytest.raises(SystemExit):
         main(["bad.toml"])
     assert capsys.readouterr().err in code_blocks(DOCS / "questions.md", "text"), REGENERATE_HINT

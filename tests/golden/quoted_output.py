@@ -33,10 +33,14 @@ def run_last_command(preceding_text):
     return run_command(arguments.partition(" --plot ")[0])
 
 
-def predict_misspelled_plan(_):
-    plan = Path(GPT_PLAN).read_text("utf-8")
+def write_misspelled_plan():
+    plan = (ROOT / GPT_PLAN).read_text("utf-8")
     misspelled = plan.replace("micro = 2", "mirco = 2").replace("infiniband", "infinband")
     Path("bad.toml").write_text(misspelled, "utf-8")
+
+
+def predict_misspelled_plan(_):
+    write_misspelled_plan()
     return run_command("bad.toml")
 
 
