@@ -15,3 +15,6 @@ DEEPSPEED_COMMENT_KEY = "_comment"
 
 ASSUMED_KEYS_HEADER = "The prediction also assumes these settings, which this file does not apply:"
 """In an exported file, the comment above the plan keys that no option states."""
+
+UNSET_VALUE = "(unset)"
+"""Under that comment, the value of a key that the file's job sets, but the plan does not."""

@@ -94,3 +94,45 @@ def test_one_rank_job_lists_the_keys_that_it_changes():
     plan = Plan.from_mapping(FOUR_LAYERS).replace({"cluster.read_rate": 500.0})
 
     assert "#   cluster.read_rate = 500.0\n" in export_one_rank(plan).partition("set -e")[0]
+
+
+@pytest.mark.parametrize(
+    ("keys", "stages"),
+    [
+        ({}, (1, 1, 1, 1)),
+        ({"stages": [2, 1, 1, 0]}, (2, 1, 1, 0)),
+        ({"pipeline": 2, "schedule": "interleaved", "virtual_stages": 2}, (1, 1, 1, 1)),
+    ],
+)
+def test_torchtitan_import_reads_the_modules_of_each_stage(keys, stages, tmp_path):
+    tables = {"training": {"library": "torchtitan"}, "parallelism": {"pipeline": 4} | keys}
+    plan = Plan.from_mapping(FOUR_LAYERS | tables)
+
+    text = export_plan(plan)
+
+    assert "parallelism.stages" not in text
+    assert import_text(text, tmp_path / "job.sh").parallelism.stages == stages
+
+
+def test_key_that_only_the_launched_job_sets_is_listed_as_unset(tmp_path):
+    plan = Plan.from_mapping(GRPO).replace({"training.tool": None})
+
+    script = export_plan(plan)
+
+    # verl offloads the reference model even if it fits. The other choices are the plan's own.
+    assert [line for line in script.splitlines() if "(unset)" in line] == [
+        "#   rollout.offload = (unset)"
+    ]
+    assert import_text(script, tmp_path / "job.sh").rollout.offload is None
+
+
+def test_verl_script_with_a_token_budget_lists_no_micro_batch_size():
+    assert "#   batch." not in export_plan("plans/grpo-qwen3-32b-128gpu.toml")
+
+
+def test_dpo_export_keeps_the_fused_loss_of_unsloth():
+    plan = Plan.from_mapping(FOUR_LAYERS).replace(
+        {"model.kernels": "unsloth", "training.objective": "dpo", "training.library": "deepspeed"}
+    )
+
+    assert "  model.fused_loss = true" in export_plan(plan)

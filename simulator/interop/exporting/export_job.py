@@ -11,7 +11,7 @@ from typing import Any
 
 from rehearsal.models.model import Model
 from rehearsal.simulator.errors import PlanError, PlanIssue
-from rehearsal.simulator.interop.conventions import ASSUMED_KEYS_HEADER
+from rehearsal.simulator.interop.conventions import ASSUMED_KEYS_HEADER, UNSET_VALUE
 from rehearsal.simulator.key_names import usual_key
 from rehearsal.simulator.planning.libraries.record import Library
 from rehearsal.simulator.planning.libraries.registry import LIBRARIES
@@ -171,6 +171,8 @@ class ExportJob:
 
 def _format_key(key: str, value: Any) -> str:
     """Format a line of the header, with quantities in handy units."""
+    if value is None:
+        return f"  {usual_key(key)} = {UNSET_VALUE}"
     short_value = tomllib.loads(to_short_toml({"value": value}))["value"]
     return f"  {usual_key(key)} = {toml_value(short_value)}"
 

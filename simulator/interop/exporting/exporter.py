@@ -149,6 +149,7 @@ _MODEL_OPTIONS = (
     "fused_loss",
     "loss_chunks",
 )
+_MICRO_BATCH_KEYS = ("batch.micro", "batch.padding")
 
 
 def export_plan(
@@ -194,17 +195,21 @@ def _render(job: ExportJob, lost_values: PlanValues) -> str:
 def _find_lost_values(job: ExportJob, source: Plan) -> PlanValues:
     """Return the values of the user's plan, under the job's library, that the file lacks."""
     plan, tool = job.plan.source, source.training.tool
+
+    def write_plan(other: Plan) -> str:
+        return _render(_with_plan(job, other), {})
+
     if not (file_name := _FORMATS[job.target].file_name):
-        unread = find_unread_values(plan, lambda other: _render(_with_plan(job, other), {}))
+        unread = find_unread_values(plan, write_plan)
         return unread | ({"training.tool": tool} if tool else {})
     changes: dict[str, Any] = {"training.tool": tool}
-    if get_token_budget(source.batch, job.model.tokens_per_sample) and source.rollout:
+    budget = get_token_budget(job.plan.batch, job.model.tokens_per_sample)
+    if budget and source.rollout and not any(map(source.is_written, _MICRO_BATCH_KEYS)):
         # The script has a token budget, not the micro-batch size that the job derived from it.
-        keys = ("batch.micro", "batch.padding")
-        changes |= {key: None for key in keys if not source.is_written(key)}
+        changes |= dict.fromkeys(_MICRO_BATCH_KEYS) | {"batch.max_tokens": budget}
     with suppress(PlanError):
         plan = plan.replace(changes)
-    return find_lost_on_import(plan, partial(_render, job), file_name)
+    return find_lost_on_import(plan, partial(_render, job), write_plan, file_name)
 
 
 def _with_plan(job: ExportJob, plan: Plan) -> ExportJob:

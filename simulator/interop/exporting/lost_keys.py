@@ -20,7 +20,7 @@ from rehearsal.simulator.planning.plan import Plan
 from rehearsal.simulator.planning.tables.section_registry import SECTIONS
 
 PlanValues = dict[str, Any]
-"""TOML values by dotted key."""
+"""TOML values by dotted key. None stands for a key that must stay unset."""
 
 _MODEL_SOURCES = ("model.name", "model.file", "model.family")
 _DEFAULT_SOURCES = (*_MODEL_SOURCES, "training.library", "training.tool")
@@ -56,30 +56,34 @@ def find_changed_values(plan: Plan, other: Plan, *, with_defaults: bool = False)
 
 
 def find_lost_on_import(
-    plan: Plan, write: Callable[[PlanValues], str], file_name: str
+    plan: Plan, write: Callable[[PlanValues], str], write_plan: Callable[[Plan], str], name: str
 ) -> PlanValues:
     """Return the values that a file's header must list for its import to be the plan's job.
 
     Args:
         write: Returns the file's text, with the given values in its header.
+        write_plan: Returns the text for another plan.
+        name: The file's name.
     """
     lost: PlanValues = {}
     with TemporaryDirectory() as folder:
-        path = Path(folder, file_name)
+        path = Path(folder, name)
         # A listed key changes the defaults of others, so each round lists only the first causes.
         while True:
             path.write_text(write(lost), "utf-8")
             rounds = (
                 {key: value for key, value in values.items() if key not in lost}
-                for values in _compare_with_import(plan, path)
+                for values in _compare_with_import(plan, path, write_plan)
             )
             if not (found := next(filter(None, rounds), None)):
                 return lost
             lost |= found
 
 
-def _compare_with_import(plan: Plan, path: Path) -> Iterator[PlanValues]:
-    """Yield the values that the import lacks: the sources of defaults, set keys, then defaults."""
+def _compare_with_import(
+    plan: Plan, path: Path, write_plan: Callable[[Plan], str]
+) -> Iterator[PlanValues]:
+    """Yield what the import lacks: sources of defaults, set keys, defaults, then unset keys."""
     read_values: PlanValues = {}
     try:
         result = import_plan(path)
@@ -111,6 +115,22 @@ def _compare_with_import(plan: Plan, path: Path) -> Iterator[PlanValues]:
         for key, value in changed.items()
         if key not in chosen_keys and _try_replace(imported, key, value)
     }
+    yield dict.fromkeys(_find_added_keys(plan, imported, write_plan))
+
+
+def _find_added_keys(
+    plan: Plan, imported: Plan, write_plan: Callable[[Plan], str]
+) -> Iterator[str]:
+    """Yield the keys that only the import sets, unless the file spells out the plan's own choice.
+
+    Setting a key to the value that the plan chooses anyway leaves the file unchanged.
+    """
+    values = list_values(plan, with_defaults=True)
+    for key, value in list_values(imported).items():
+        if key in values or key in _DEFAULT_SOURCES:
+            continue
+        if (other := _try_replace(plan, key, value)) and write_plan(other) != write_plan(plan):
+            yield key
 
 
 def _has_same_shape(plan: Plan, imported: Plan) -> bool:

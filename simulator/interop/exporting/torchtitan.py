@@ -162,7 +162,7 @@ def _pipeline_options(job: ExportJob) -> Iterator[str]:
     key = "parallelism.schedule"
     yield _format_key_option(key, job.library_value(key, TORCHTITAN_SCHEDULES))
     yield _format_key_option("batch.micro", job.plan.batch.micro)
-    yield format_option("parallelism.module_fqns_per_model_part")
+    yield _format_key_option("stage_modules")
     yield from (f"    {','.join(names)}" for names in module_names_by_stage(job, head="output"))
 
 

@@ -242,6 +242,6 @@ def _parallelism_settings(job: ExportJob) -> _Settings:
                 "parallelism.schedule", TORCHTITAN_SCHEDULES
             ),
             _field("num_microbatches"): job.plan.num_microbatches,
-            "pipeline_parallel_module_fqns_per_model_part": modules,
+            _field("stage_modules"): modules,
         }
     return settings

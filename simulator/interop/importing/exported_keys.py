@@ -5,7 +5,11 @@ from __future__ import annotations
 import re
 from itertools import takewhile
 
-from rehearsal.simulator.interop.conventions import ASSUMED_KEYS_HEADER, DEEPSPEED_COMMENT_KEY
+from rehearsal.simulator.interop.conventions import (
+    ASSUMED_KEYS_HEADER,
+    DEEPSPEED_COMMENT_KEY,
+    UNSET_VALUE,
+)
 from rehearsal.simulator.interop.importing.job_files import InputFile, JobFiles
 from rehearsal.simulator.interop.importing.plan_builder import PlanBuilder
 from rehearsal.simulator.planning.text.overrides import to_overrides
@@ -15,16 +19,18 @@ _KEY_LINE = re.compile(r"  \w+(\.\w+)+ = .+")
 
 def read_exported_keys(files: JobFiles, builder: PlanBuilder) -> None:
     """Set these keys as if the user had given them, but before those of `--set`."""
-    is_exported = False
+    is_exported, unset_keys = False, set()
     for comments in map(_list_comments, files):
         if ASSUMED_KEYS_HEADER not in comments:
             continue
         is_exported = True
         lines = takewhile(_KEY_LINE.fullmatch, comments[comments.index(ASSUMED_KEYS_HEADER) + 1 :])
         for change in to_overrides([line.strip().replace(" = ", "=", 1) for line in lines]):
-            if not _is_replaced(change.key, builder):
+            if change.value == UNSET_VALUE:
+                unset_keys.add(change.key)
+            elif not _is_replaced(change.key, builder):
                 builder.set(change.key, change.value, "from the exported file's comments")
-    builder.user_keys = frozenset(builder.values)
+    builder.user_keys = frozenset(builder.values) | unset_keys
     if builder.user_keys & {"run.tokens", "run.samples", "run.epochs"} and is_exported:
         builder.user_keys |= {"run.steps"}  # the file's steps were derived from that length
 

@@ -264,7 +264,12 @@ def _read_schedule(settings: TorchtitanSettings, builder: PlanBuilder, num_layer
         reason = "unsupported pipeline schedule, modelled as 1F1B"
         builder.warn(f"pipeline_parallel_schedule = {abbreviate(name)}", reason)
     builder.set("parallelism.schedule", schedule or "1f1b")
-    if schedule == "interleaved":
+    if stages := _read_stage_modules(settings):
+        builder.set("parallelism.stages", stages)
+        if schedule == "interleaved":
+            num_ranks = builder.get_int("parallelism.pipeline")
+            builder.set("parallelism.virtual_stages", len(stages) // num_ranks)
+    elif schedule == "interleaved":
         layers_per_stage = settings.get_by_name("pipeline_parallel_layers_per_stage", 0)
         # torchtitan counts the embedding and the output head as one layer each.
         num_stages = ceil((num_layers + 2) / layers_per_stage) if layers_per_stage > 0 else 0
@@ -272,6 +277,19 @@ def _read_schedule(settings: TorchtitanSettings, builder: PlanBuilder, num_layer
         builder.set("parallelism.virtual_stages", num_virtual_stages or _DEFAULT_VIRTUAL_STAGES)
     if schedule in {"1f1b", "gpipe", "interleaved", None}:
         partition_blocks(builder, num_layers, (True, True))
+
+
+def _read_stage_modules(settings: TorchtitanSettings) -> list[int]:
+    """Return the number of layers in each stage's list of modules, if the job has such lists."""
+    for options in (TORCHTITAN_OPTIONS, TORCHTITAN_0_4_OPTIONS):
+        key = options["stage_modules"]
+        stages = settings.values.get(key)
+        if isinstance(stages, str):  # on a command line, each stage is one word
+            stages = stages.split()
+        if isinstance(stages, list):
+            settings.used.add(key)
+            return [len(re.findall(r"\blayers\.\d", str(modules))) for modules in stages]
+    return []
 
 
 def _read_recomputation(settings: TorchtitanSettings, builder: PlanBuilder) -> None:
