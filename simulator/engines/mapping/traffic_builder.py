@@ -492,7 +492,10 @@ class TrafficBuilder:
         # Across sites, the two levels of a hierarchical all-reduce are sites and not nodes.
         is_hierarchical = (pattern, algorithm) == ("all-reduce", "hierarchical")
         ranks_by_site = self._common_ranks_by_site(groups) if is_hierarchical else ()
-        if algorithm in _RING_ALGORITHMS or ranks_by_site:
+        # Without the same number of ranks on every node, it is a flat ring.
+        local_rank_counts = set(Counter(self.endpoint_costs.node_indices(groups[0])).values())
+        is_flat_ring = is_hierarchical and len(local_rank_counts) > 1
+        if algorithm in _RING_ALGORITHMS or ranks_by_site or is_flat_ring:
             orders = self.ring_planner.order_groups(groups)
             if self.sites and ranks_by_site:
                 orders = [tuple(sorted(order, key=self.sites.site_of)) for order in orders]
