@@ -1,7 +1,10 @@
 """Write `docs/measurements.md` and the figures that `accuracy.md` repeats from it."""
 
 import re
+import sys
+from contextlib import redirect_stderr
 from fnmatch import fnmatch
+from io import StringIO
 from pathlib import Path
 
 import rehearsal
@@ -76,7 +79,8 @@ def replace_table(page, table):
 
 def write_accuracy_pages():
     """Score the published tables, which takes about one CPU minute, and write both pages."""
-    report = rehearsal.score()
+    with redirect_stderr(sys.stderr if sys.stderr.isatty() else StringIO()):  # a line per table
+        report = rehearsal.score()
     if report.is_interrupted:
         raise KeyboardInterrupt
     measurements = report.markdown()
