@@ -60,6 +60,7 @@ test-gate: $(VENV)/dev.stamp
 
 # Searches, fits, real torch.distributed runs, emulated networks, installs, the
 # notebooks and JupyterLab. Many of them wait, so it takes three workers to keep two cores busy.
+test-slow: export PYTHONPATH := $(CURDIR)/tests/startup$(if $(PYTHONPATH),:$(PYTHONPATH))
 test-slow: $(VENV)/dev.stamp browser
 	$(PYTEST) -n 3 -m 'slow and not gate and not exhaustive' tests $(NOTEBOOK_TESTS) $(PYTEST_ARGS)
 
@@ -108,7 +109,8 @@ gate: $(VENV)/dev.stamp
 	  grep -E '^(FAILED|ERROR) ' build/gate/$$part.log || cat build/gate/$$part.log; \
 	done; exit $$status
 
-check: gate
+check:
+	$(MAKE) -j 2 gate browser
 	$(MAKE) test-slow
 	@$(BIN)/python -m tests.cpu_report
 

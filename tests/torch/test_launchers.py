@@ -5,13 +5,11 @@ Slurm is not installed; its variables are set as its manual describes.
 """
 
 import json
-import os
 import socket
 import subprocess
 import sys
 import time
 import tomllib
-from pathlib import Path
 from types import SimpleNamespace
 
 import pytest
@@ -19,7 +17,7 @@ import pytest
 pytest.importorskip("torch")
 
 from small_plans import MLP, make_plan
-from worlds import launch
+from worlds import build_child_environment, launch
 
 from rehearsal.calibration.torch_engine.async_training.connections import create_connection
 from rehearsal.calibration.torch_engine.errors import UnrunnableError
@@ -32,7 +30,6 @@ from rehearsal.simulator.prediction.freeze import freeze_plan
 from rehearsal.topologies.profile_file import load_profile
 
 TIMEOUT = 2
-ROOT = Path(__file__).parents[2]
 TWO_NODES = {"cluster__nodes": 2, "cluster__network__link": "ethernet-10"}
 SRUN_ENV = {
     "SLURM_JOB_ID": "4711",
@@ -136,7 +133,7 @@ def free_port():
 
 def run_concurrently(commands):
     """Run `(Python arguments, environment)` commands together; return their stdout."""
-    base_env = {**os.environ, "PYTHONPATH": str(ROOT), "GLOO_SOCKET_IFNAME": "lo"}
+    base_env = build_child_environment()
     processes = [
         subprocess.Popen(
             [sys.executable, *args], env=base_env | extra_env, stdout=subprocess.PIPE, text=True

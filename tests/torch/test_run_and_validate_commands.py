@@ -4,19 +4,17 @@ import json
 import os
 import subprocess
 import sys
-from pathlib import Path
 
 import pytest
 
 torch = pytest.importorskip("torch")
 
 from small_plans import GPT, MLP, make_plan  # noqa: E402
+from worlds import build_child_environment  # noqa: E402
 
 from rehearsal.calibration.torch_engine import validation  # noqa: E402
 from rehearsal.calibration.torch_engine.validation import RunComparison  # noqa: E402
 from rehearsal.simulator.cli import main  # noqa: E402
-
-ROOT = Path(__file__).parents[2]
 
 
 @pytest.fixture
@@ -124,7 +122,7 @@ def test_only_rank_0_prints_under_torchrun(plan_file):
     run_args = ["run", plan_file, "--steps", "1", "--json"]
     process = subprocess.run(
         [sys.executable, "-m", "torch.distributed.run", *torchrun_args, *run_args],
-        env={**os.environ, "PYTHONPATH": str(ROOT), "GLOO_SOCKET_IFNAME": "lo"},
+        env=build_child_environment(),
         capture_output=True,
         text=True,
         check=False,

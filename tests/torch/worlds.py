@@ -15,6 +15,12 @@ from rehearsal.calibration.torch_engine.timed.task import create_stream_groups
 from rehearsal.calibration.torch_engine.trainer import train
 
 
+def build_child_environment():
+    """Return the environment of a command that imports the tests and keeps Gloo on loopback."""
+    paths = filter(None, [str(Path(__file__).parents[2]), os.environ.get("PYTHONPATH")])
+    return {**os.environ, "PYTHONPATH": os.pathsep.join(paths), "GLOO_SOCKET_IFNAME": "lo"}
+
+
 def launch(task, world_size, **world_kwargs):
     """Run `task` on `world_size` new local rank processes, and return their results."""
     with LocalWorld(local_slots(world_size), **world_kwargs) as world:
