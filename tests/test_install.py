@@ -56,6 +56,7 @@ def run_python(folder, *argv, site=None, python=sys.executable):
 
 
 @pytest.mark.parametrize("layout", ["files", "folders", "packages"])
+@pytest.mark.ci_cases("folders")
 def test_wheel_does_not_conflict_with_user_modules_of_the_same_name(wheel_site, tmp_path, layout):
     for name in PACKAGE_NAMES:
         path = tmp_path / (f"{name}.py" if layout == "files" else f"{name}/mine.py")

@@ -33,6 +33,7 @@ def assert_matches_real_step(name, file, micro_batch, num_microbatches, seq_len=
 
 
 @pytest.mark.parametrize("name", [*TORCH_MODULES, *HF_MODULES])
+@pytest.mark.ci_cases("shared_block", "reentrant", "unet", "recommender", "qwen3_moe", "lora")
 def test_parameters_flop_and_peak_memory_match_a_real_step_at_untraced_batch_sizes(name, tmp_path):
     file = capture_to_file(name, tmp_path)
     assert_matches_real_step(name, file, micro_batch=1, num_microbatches=1)

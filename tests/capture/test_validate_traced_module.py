@@ -36,6 +36,9 @@ def validate_module(name, folder, sections, num_microbatches=1):
         ("dit", FSDP, 2),
     ],
 )
+@pytest.mark.ci_cases(
+    "gpt-sections0-2", "resnet-sections1-2", "preference-sections2-1", "shared_block-sections3-1"
+)
 def test_collectives_and_peak_memory_match_real_ddp_and_fsdp_at_an_untraced_batch_size(
     name, sections, num_microbatches, tmp_path
 ):

@@ -271,6 +271,12 @@ def slow_param(*values):
         ("ddp", inject_default_timeout, "ignores --timeout"),
     ],
 )
+@pytest.mark.ci_cases(
+    "ring attention-inject_host_positions-mixes host and GPU",
+    "d-psgd-fault4-deadlock",
+    "schedule dualpipe-inject_host_grad_norm-some ranks call NCCL",
+    "ddp-inject_default_timeout-ignores --timeout",
+)
 def test_nccl_rule_checker_detects_an_injected_bug(worlds, name, fault, message):
     violations = check_nccl_rules(
         build_named_plan(name), worlds=worlds, inject_bug=fault

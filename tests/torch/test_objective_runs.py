@@ -1,8 +1,8 @@
 """DPO and distillation train as one process does, and send the predicted messages."""
 
-import json
 from functools import partial
 from math import log
+from pathlib import Path
 
 import pytest
 
@@ -21,17 +21,13 @@ from rehearsal.simulator.prediction.freeze import freeze_plan  # noqa: E402
 from rehearsal.simulator.prediction.results.flops_utilization import hardware_flop  # noqa: E402
 from rehearsal.simulator.prediction.step.job import build_job  # noqa: E402
 
-DPO, DISTILLATION = {"training__objective": "dpo"}, {"training__objective": "distillation"}
+DPO = {"training__objective": "dpo"}
+DISTILLATION = {
+    "training__objective": "distillation",
+    "training__reference_model": str(Path(__file__).with_name("teacher.json")),
+}
 LORA, FSDP = {"model__adapter_rank": 4}, {"parallelism__zero": 3}
 PP, TP = {"parallelism__pipeline": 2}, {"parallelism__tensor": 2}
-TEACHER = {
-    "model_type": "llama",
-    "num_hidden_layers": 3,
-    "hidden_size": 48,
-    "num_attention_heads": 4,
-    "intermediate_size": 64,
-    "vocab_size": 64,
-}
 CASES = {
     "DPO, FSDP": (LLAMA, DPO | FSDP),
     "DPO, FSDP, LoRA, tied": (GPT, DPO | FSDP | LORA),
@@ -49,11 +45,8 @@ CASES = {
 }
 
 
-def build_plan(case, folder):
+def build_plan(case):
     plan_toml, overrides = CASES[case]
-    if case.startswith("teacher"):
-        (folder / "teacher.json").write_text(json.dumps(TEACHER))
-        overrides = overrides | {"training__reference_model": str(folder / "teacher.json")}
     if "CP" not in case:  # the recorder has no FLOP formula for the CPU's fused attention
         overrides = overrides | {"model__attention": "materialized"}
     return apply_backend_overrides(make_plan(plan_toml, **overrides))
@@ -61,12 +54,19 @@ def build_plan(case, folder):
 
 @pytest.mark.slow
 @pytest.mark.parametrize("case", CASES)
-def test_ranks_match_the_predicted_messages_and_a_single_process(case, worlds, use_ranks, tmp_path):  # noqa: F811
-    plan = build_plan(case, tmp_path)
+@pytest.mark.ci_cases("DPO, PP, LoRA", "DPO, SP", "DPO, ZeRO-2, precomputed", "teacher, FSDP")
+def test_ranks_match_the_predicted_messages_and_a_single_process(
+    case,
+    worlds,
+    use_ranks,  # noqa: F811
+    stored_ledger,
+):
+    plan = build_plan(case)
     # DDP rebuilds its buckets in the second step, so the third one is recorded.
     task, result = build_task(build_job(freeze_plan(plan)), warm_up=2, steps=0), simulate(plan)
     reports = worlds.run(partial(train, task), plan.world_size)
     assert result.ledger == build_comm_table(reports)
+    stored_ledger.check(plan, build_comm_table(reports))
     if "LoRA" not in case and "CP" not in case:
         assert sum(report.flop for report in reports) == pytest.approx(hardware_flop(result.job))
     use_ranks()
@@ -78,8 +78,8 @@ def test_ranks_match_the_predicted_messages_and_a_single_process(case, worlds, u
 
 
 @pytest.mark.slow
-def test_a_dry_run_passes_the_teachers_activations_between_stages(tmp_path):
-    run = dry_run("teacher", build_plan("teacher, PP", tmp_path))
+def test_a_dry_run_passes_the_teachers_activations_between_stages():
+    run = dry_run("teacher", build_plan("teacher, PP"))
     assert run.is_comm_as_predicted
     assert all(abs(states.error) < 0.01 for states in run.model_state_memory)
 

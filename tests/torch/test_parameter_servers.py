@@ -129,7 +129,16 @@ def make_server_plan(plan_toml, **overrides):
 
 
 @pytest.mark.parametrize("case", CASES)
-def test_parameter_servers_match_one_process_and_predicted_communication(worlds, case):
+@pytest.mark.ci_cases(
+    "pulled layer by layer",
+    "two nodes, whole variables, pulled before use",
+    "dedicated servers, device reduction",
+    "device reduction of 3, pulled before use",
+    "TP, experts",
+)
+def test_parameter_servers_match_one_process_and_predicted_communication(
+    worlds, case, stored_ledger
+):
     plan_toml, overrides, expected_processes = CASES[case]
     plan = make_server_plan(plan_toml, **overrides)
     assert num_processes(freeze_plan(plan)) == expected_processes
@@ -138,6 +147,7 @@ def test_parameter_servers_match_one_process_and_predicted_communication(worlds,
         assert set(expected) - set(report.trained_parameters) <= {"layers.5.logits.weight"}
         assert max_relative_error(report.trained_parameters, expected) < TOLERANCE
     assert simulate(plan).ledger == build_comm_table(reports)
+    stored_ledger.check(plan, build_comm_table(reports))
 
 
 def total_transport_bytes(reports):

@@ -27,6 +27,12 @@ FAMILIES = [
 @pytest.mark.slow
 @pytest.mark.parametrize(("family", "parameters"), FAMILIES)
 @pytest.mark.parametrize("suffix", ["svg", "png"])
+@pytest.mark.ci_cases(
+    "svg-random-regular-parameters2",
+    "svg-fat-tree-parameters5",
+    "png-wheel-parameters1",
+    "png-torus-parameters4",
+)
 def test_drawing_is_byte_identical_across_runs(tmp_path, family, parameters, suffix):
     network = build_topology(family, **parameters, **LINK)
     load = compute_routes(network, [(0, 1), (2, 0)]).link_loads(1.0, network.num_links)
