@@ -56,6 +56,21 @@ def test_hierarchical_all_reduce_on_unequally_filled_nodes_is_a_flat_ring(ranks)
     assert hierarchical == pytest.approx(ring, rel=0.01)
 
 
+@pytest.mark.parametrize(
+    "keys", [{"pattern": "all-to-all"}, {"pattern": "all-gather", "algorithm": "direct"}]
+)
+def test_large_direct_exchange_takes_as_long_on_unequally_filled_nodes_as_on_full_ones(keys):
+    keys = keys | {"size": ONE_GIB, "cluster": a100_cluster() | {"nodes": 12_500}}
+
+    assert predict(ranks=99_994, **keys).time_s == pytest.approx(predict(**keys).time_s, rel=0.01)
+
+
+def test_switch_reduces_in_the_network_for_unequally_filled_nodes():
+    result = predict(size=ONE_GIB, algorithm="in-network", ranks=12, cluster=a100_cluster())
+
+    assert [part.algorithm for part in result.parts] == ["in-network"]
+
+
 def test_small_all_reduce_on_uncalibrated_links_includes_nccl_latency():
     time = predict(size="8 B", algorithm="ring", cluster=a100_cluster()).time_s
 

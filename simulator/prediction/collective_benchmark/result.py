@@ -23,6 +23,10 @@ if TYPE_CHECKING:
         CollectiveLinkLoad,
     )
 
+# These spread a node's traffic over all its NICs, and take little time to route at any size.
+_MULTI_NIC_ALGORITHMS = {"ring", "bidirectional-ring", "double-binary-tree", "nvls-tree", "chain"}
+_MAX_ROUTED_RANKS = 1200  # for other algorithms, whose messages may number the ranks squared
+
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class CollectiveResult:
@@ -120,9 +124,10 @@ def predict_collective(
         # A network fit reproduces its log only with its base profile's NVLink fits.
         if f"links.{cluster.network.name}" not in profile.stated:
             profile = with_measured_links(profile, cluster.device)
-    if not (plan.cluster.has_graph or _has_unequal_nodes(plan)):
+    if not plan.cluster.has_graph:
         predictions = predict_on_non_blocking_network(plan, profile)
-        return CollectiveResult(plan=plan, profile=profile, parts=predictions)
+        if not (_has_unequal_nodes(plan) and _can_route(plan, predictions)):
+            return CollectiveResult(plan=plan, profile=profile, parts=predictions)
     from rehearsal.simulator.prediction.collective_benchmark.topology_prediction import (  # noqa: PLC0415 - NumPy
         predict_on_topology,
     )
@@ -142,3 +147,10 @@ def _has_unequal_nodes(plan: CollectivePlan) -> bool:
     return bool(num_full_nodes and num_remaining) and (
         plan.num_ranks > plan.build_cluster().devices_per_node  # an NVLink domain needs no NIC
     )
+
+
+def _can_route(plan: CollectivePlan, parts: tuple[PatternPrediction, ...]) -> bool:
+    """Return whether a star can run the selected algorithms, and is quick to simulate."""
+    algorithms = {part.algorithm for part in parts}
+    is_quick = plan.num_ranks <= _MAX_ROUTED_RANKS or algorithms <= _MULTI_NIC_ALGORITHMS
+    return is_quick and "in-network" not in algorithms
