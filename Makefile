@@ -109,7 +109,7 @@ gate: $(VENV)/dev.stamp
 	  grep -E '^(FAILED|ERROR) ' build/gate/$$part.log || cat build/gate/$$part.log; \
 	done; exit $$status
 
-check:
+check: $(VENV)/dev.stamp
 	$(MAKE) -j 2 gate browser
 	$(MAKE) test-slow
 	@$(BIN)/python -m tests.cpu_report
