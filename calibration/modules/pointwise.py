@@ -58,7 +58,10 @@ class LayerNormModule(nn.LayerNorm):
 
 
 class RmsNormModule(nn.RMSNorm):
-    """RMSNorm over a slice of the last dimension."""
+    """RMSNorm over a slice of the last dimension, with one kernel per operator.
+
+    Runs are predicted with such eager kernels, whereas `nn.RMSNorm` is fused on a GPU.
+    """
 
     def __init__(self, function: Normalisation, tensor_options: TensorOptions) -> None:
         super().__init__(function.width, eps=1e-6, **tensor_options._asdict())
@@ -69,7 +72,9 @@ class RmsNormModule(nn.RMSNorm):
         """Select the norm's slice of the features and normalise it."""
         if inputs.shape[-1] != self.function.width:
             inputs = inputs.narrow(-1, self.function.start, self.function.width)
-        return super().forward(inputs.to(self.weight.dtype))  # fp32 under autocast
+        upcast = inputs.to(torch.promote_types(self.weight.dtype, torch.float32))
+        normalised = upcast * upcast.pow(2).mean(-1, keepdim=True).add_(self.eps).rsqrt()
+        return (normalised * self.weight).to(self.weight.dtype)  # fp32 under autocast
 
 
 class AdditionModule(nn.Module):

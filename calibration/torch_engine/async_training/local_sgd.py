@@ -192,7 +192,7 @@ class PeriodicAverager:
     ) -> tuple[torch.Tensor, PendingReduction]:
         """Start the all-reduce that averages the workers' weight changes since the last one."""
         delta = fragment.global_weights.detach() - local_weights
-        return self._start_all_reduce(delta / self._group.size())
+        return self._start_all_reduce(delta.div_(self._group.size()))
 
     def _apply_average(self, fragment_index: int, local_weights: torch.Tensor) -> None:
         """Step the outer optimizer, and move `local_weights` to the new global weights."""
@@ -203,7 +203,7 @@ class PeriodicAverager:
         pending.wait()
         fragment.global_weights.grad = mean_delta.to(local_weights.dtype)
         fragment.outer_optimizer.step()
+        fragment.outer_optimizer.zero_grad()
+        # In place, as each temporary would be another copy of the weights.
         global_weights = fragment.global_weights.detach()
-        local_weights.copy_(
-            global_weights + self._local_mix_weight * (local_weights - global_weights)
-        )
+        local_weights.sub_(global_weights).mul_(self._local_mix_weight).add_(global_weights)

@@ -122,11 +122,9 @@ class Zero2Optimizer:
 
     @property
     def gradients_for_norm(self) -> Iterator[Tensor]:
-        """The local gradient shards, zeroed where another rank counts them in the global norm."""
+        """The local gradient shards, without what another rank counts in the global norm."""
         for bucket in self.buckets:
-            for part, elements in bucket.optimizer_parts:
-                if part.grad is not None:
-                    yield part.grad * bucket.norm_mask[elements]
+            yield from bucket.iter_norm_gradients()
 
     def zero_grad(self) -> None:
         """Drop the gradients, and start the all-gathers for the next forward pass."""
@@ -190,6 +188,7 @@ class Zero2Optimizer:
                     grad_norm_ids,
                     tied_embedding=self._tied_embedding,
                     keeps_matrices=plan.training.optimizer == "muon",
+                    gather_dtype=self._gather_dtype,
                 )
                 for layers, parameters in layer_groups
             ]

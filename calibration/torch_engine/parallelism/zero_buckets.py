@@ -9,6 +9,7 @@ alike although their buckets differ.
 from __future__ import annotations
 
 from collections.abc import Collection, Iterator, Sequence
+from itertools import accumulate, pairwise
 from math import prod
 
 import torch
@@ -48,12 +49,11 @@ class Zero2Bucket:
     Fields:
         layers: The layers that own the parameters, in forward order.
         shard: This rank's part of the flattened, padded parameters.
-        norm_mask: 1 for the elements of `shard` that this rank counts in the gradient norm, else 0.
         optimizer_parts: The views of `shard` that the optimizer updates, with their positions.
         grad_shard: The gradient of `shard` accumulated so far, if any.
     """
 
-    def __init__(  # noqa: PLR0913 - two are keyword-only
+    def __init__(  # noqa: PLR0913 - three are keyword-only
         self,
         layers: list[LayerModule],
         parameters: list[nn.Parameter],
@@ -62,13 +62,15 @@ class Zero2Bucket:
         *,
         tied_embedding: nn.Parameter | None,
         keeps_matrices: bool,
+        gather_dtype: torch.dtype,
     ) -> None:
-        """Copy this rank's shard of `parameters`.
+        """Flatten `parameters`, and take this rank's shard.
 
         Args:
             grad_norm_ids: The `id` of each parameter that only this rank adds to the norm.
             tied_embedding: The weight of which another pipeline rank has a copy, if any.
             keeps_matrices: Whether the optimizer needs the shard of each matrix separately.
+            gather_dtype: The type in which updated shards are all-gathered.
         """
         self.layers, self._group = layers, group
         self.parameters = sorted(parameters, key=lambda tensor: tensor is not tied_embedding)
@@ -76,12 +78,20 @@ class Zero2Bucket:
         keeps_matrices = keeps_matrices and any(map(is_block_matrix, parameters))
         self._is_interleaved = keeps_matrices or self._has_tied_embedding
         values = [parameter.detach() for parameter in self.parameters]
-        self.shard = self.split_by_rank(values)[group.rank()].clone()
-        masks = [
-            torch.full_like(parameter, float(id(parameter) in grad_norm_ids))
-            for parameter in self.parameters
+        shards = self.split_by_rank(values)
+        self.shard = shards[group.rank()]
+        bounds = list(pairwise(accumulate(map(Tensor.numel, values), initial=0)))
+        # The shard needs its own memory if it is not contiguous, or if a gather would round it.
+        if self._is_interleaved or shards.dtype != gather_dtype:
+            self.shard = self.shard.clone()
+        else:
+            for parameter, (start, end) in zip(self.parameters, bounds, strict=True):
+                parameter.data = shards.view(-1)[start:end].view_as(parameter)
+        self._norm_ranges = [
+            (self._count_local(start), self._count_local(end))
+            for parameter, (start, end) in zip(self.parameters, bounds, strict=True)
+            if id(parameter) in grad_norm_ids
         ]
-        self.norm_mask = self.split_by_rank(masks)[group.rank()].clone()
         self.optimizer_parts = (
             list(self._iter_tensor_parts())
             if keeps_matrices
@@ -101,6 +111,14 @@ class Zero2Bucket:
         if not self._has_tied_embedding:
             return None
         return self.unpadded_grad_shard[: self._count_local(self.parameters[0].numel())]
+
+    def iter_norm_gradients(self) -> Iterator[Tensor]:
+        """Yield views of the assigned gradients that this rank counts in the global norm."""
+        for part, elements in self.optimizer_parts:
+            offset, stop, _ = elements.indices(len(self.shard))
+            for start, end in self._norm_ranges if part.grad is not None else ():
+                if max(start, offset) < min(end, stop):
+                    yield part.grad[max(start - offset, 0) : end - offset]
 
     def split_by_rank(self, tensors: Sequence[Tensor]) -> Tensor:
         """Concatenate and pad one tensor per parameter; return one row per rank."""
