@@ -114,11 +114,12 @@ _ENGINE_NORM = ElementwiseCost(4.0, 6.0, 2.0, (1, 2)).as_fused()
 _TORCH_RMS_NORM = _FUSED_NORM._replace(forward_passes=_reductions(4))
 _TORCH_LAYER_NORM = _FUSED_NORM._replace(forward_passes=build_passes("layer-norm", 4))
 # Upcast (6), square (8), mean (4), scale by rsqrt (8), apply the weight (8), downcast (6). Backward
-# reverses each step with both operands, and reduces the weight gradient.
+# reverses each step with both operands, and reduces the weight gradient. It saves the input and the
+# normalised input, both in fp32.
 _RMS_UNFUSED = ElementwiseCost(
     40.0,
     84.0,
-    12.0,
+    8.0,
     (8, 14),
     forward_passes=_strided(6, 8, 8) + _reductions(4),
     backward_passes=_strided(6, 8, 8, 4) + _reductions(4),

@@ -104,7 +104,7 @@ def build_moe(shape: TransformerShape, experts: MoeShape) -> tuple[Operator, ...
     latent_norm = build_norm("latent norm", seq_len * expert_features, expert_features, None)
     output_norm = build_hidden_norm("mlp output norm", shape, is_cast=False, num_readers=0)
     upcast_elements = seq_len * hidden if hf_impl and hf_impl.has_fp32_router else 0
-    is_unfused = hf_impl is not None and not shape.has_liger
+    is_unfused = shape.kernels == "eager" or (hf_impl is not None and not shape.has_liger)
     permutation: MoePermutation = "weighted-sum" if is_unfused else "fused"
     return (
         Linear("router", seq_len, hidden, experts.experts, bias=experts.has_bias),

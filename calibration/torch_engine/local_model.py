@@ -347,8 +347,7 @@ def _apply_mixed_precision(chunks: Iterable[StageModule], plan: ResolvedPlan) ->
     """Set the compute and gradient dtypes, as `MixedPrecisionPolicy` does for FSDP."""
     compute_dtype = TORCH_DTYPES[plan.training.precision]
     for chunk in chunks:
-        if not plan.data_parallel.uses_servers:  # parameter-server workers cast when they push
-            set_grad_dtype(TORCH_DTYPES[plan.training.gradient_precision], chunk.parameters())
+        set_grad_dtype(TORCH_DTYPES[plan.training.gradient_precision], chunk.parameters())
         if compute_dtype != TORCH_DTYPES[plan.param_precision]:
             for layer in get_layers(chunk):
                 layer.autocast_dtype = compute_dtype

@@ -104,9 +104,12 @@ def _build_sharded_table(
     live_buffers: Iterable[LiveBuffers | None] = [None] * len(segments)
     if sharding.zero_stage < 3:
         # ZeRO-2 holds two buckets, but never more gradients than ZeRO-1.
-        buckets = [0.0, *filter(None, _reduce_buffer_sizes(sharding, segments))]
+        reduced_params = _reduce_buffer_sizes(sharding, segments)
+        buckets = [0.0, *filter(None, reduced_params)]
         bucket_bytes = sharding.grad_dtype_bytes * max(map(add, buckets, buckets[1:]), default=0.0)
         sizes = [min(bucket_bytes + held_bytes, savings) for held_bytes in held_sizes]
+        if sharding.zero_stage == 2:
+            live_buffers = _iter_live_buckets(sharding, reduced_params, held_sizes, sizes)
     else:
         if has_root_embeddings(plan) or plan.parallelism.fsdp_version == 1:
             held_sizes = list(map(add, held_sizes, _iter_retained_bytes(plan, segments, stages[0])))
@@ -199,6 +202,24 @@ def _iter_zero3_buffer_bytes(
             buffer_bytes += sharding.param_dtype_bytes * reduced_params
         yield buffer_bytes
         previous_params = reduced_params
+
+
+def _iter_live_buckets(
+    sharding: ShardingConfig,
+    reduced_params: Sequence[Count],
+    held_sizes: Sequence[Bytes],
+    sizes: Sequence[Bytes],
+) -> Iterator[LiveBuffers]:
+    """Yield how much of `sizes` is in use when, for ZeRO-2.
+
+    A bucket stays in flight until the next one is full, even in the next micro-batch.
+    """
+    in_flight = 0.0
+    for num_params, held_bytes, size in zip(reduced_params, held_sizes, sizes, strict=True):
+        filling = sharding.grad_dtype_bytes * num_params
+        before, during = (min(held_bytes + in_flight + added, size) for added in (0.0, filling))
+        yield LiveBuffers(before, during, during)
+        in_flight = filling or in_flight
 
 
 def _iter_live_buffers(

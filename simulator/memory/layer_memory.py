@@ -37,12 +37,14 @@ from rehearsal.simulator.lowering.layers.per_layer_sharding import (
     block_input_bytes,
 )
 from rehearsal.simulator.lowering.layers.saved_activations import (
+    retained_graph_bytes,
     saved_activation_bytes,
     wgrad_saved_bytes,
 )
 from rehearsal.simulator.lowering.stage_partition import count_operator_params
 from rehearsal.simulator.memory.loss_memory import LossSetup, get_loss_setup, logits_memory
 from rehearsal.simulator.planning.resolved_plan import ResolvedPlan
+from rehearsal.simulator.primitives.schedules.registry import SCHEDULES
 from rehearsal.topologies.units import Bytes, Count
 
 _LIVE_HIDDEN_STATES = 4
@@ -101,6 +103,12 @@ def get_layer_memory(plan: ResolvedPlan, layer: Layer, recompute: str | None = N
             saved_for_wgrad=pooled.saved_for_wgrad,
             recomputed=memory.recomputed + memory.saved - pooled.saved,
         )
+    splits_backward = SCHEDULES[plan.parallelism.schedule].splits_backward
+    if splits_backward and plan.traits.retains_graph_for_wgrad and layer.has_backward:
+        block = layer if layer.is_block else plan.built_model.first_block
+        hidden_bytes = block_input_bytes(block, shard)
+        retained_bytes = retained_graph_bytes(layer, shard, memory.saved, hidden_bytes)
+        memory = memory._replace(saved_for_wgrad=max(memory.saved_for_wgrad, retained_bytes))
     if training.offload_parameters and plan.parallelism.num_replicas == 1:
         weight_bytes = 2 * weight_shard_bytes(plan, layer)
         memory = memory._replace(

@@ -41,9 +41,13 @@ def state_bytes_per_param(
     """
     scheme, sync = plan.data_parallel, plan.synchronization
     if scheme.uses_servers:  # they hold the optimizer state
-        weight_bytes, grad_bytes, _ = unsharded_state_bytes(plan)
+        weight_bytes, grad_bytes, optimizer_bytes = unsharded_state_bytes(plan)
         error_ratio = error_buffer_ratio(sync, 1) * gpu_compressed_fraction(plan)
-        return ModelStateBytes(weight_bytes, (1 + error_ratio) * grad_bytes, 0.0)
+        served_bytes = 0.0
+        if scheme.serves_on_devices:  # a server has its own copy of its parameters
+            server_bytes = get_dtype_bytes(plan.param_precision) + optimizer_bytes
+            served_bytes = server_bytes / plan.parallelism.num_replicas
+        return ModelStateBytes(weight_bytes, (1 + error_ratio) * grad_bytes, served_bytes)
     if plan.sharding is None:
         states = unsharded_state_bytes(plan)
     else:

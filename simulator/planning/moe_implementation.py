@@ -76,7 +76,13 @@ def resolve_permutation(plan: Plan) -> MoePermutation | None:
         return "transformer-engine" if is_engine else "fused"
     if plan.moe_dispatcher != "nccl" and plan.parallelism.expert > 1:
         return "atomic-scatter"  # the libraries' own permutations belong to their all-to-all
-    return None if kernels in HF_KERNELS else unfused or "atomic-scatter"
+    return None if _permutes_in_model_code(plan) else unfused or "atomic-scatter"
+
+
+def _permutes_in_model_code(plan: Plan) -> bool:
+    """Return whether the model permutes tokens with eager operators of its own."""
+    kernels, has_own = plan.model.kernels, plan.training.traits.moe_permutation is not None
+    return kernels in HF_KERNELS or (kernels == "eager" and not has_own)
 
 
 def has_permute_fusion(plan: Plan) -> bool:
@@ -91,7 +97,7 @@ def has_permute_fusion(plan: Plan) -> bool:
         return plan.training.permute_fusion
     if kernels == "engine" or (kernels == "compiled" and traits.compiles_moe_dispatch):
         return True
-    return kernels not in HF_KERNELS and traits.moe_permutation is None
+    return not _permutes_in_model_code(plan) and traits.moe_permutation is None
 
 
 def resolve_grouped_gemm(plan: Plan) -> GroupedGemm:

@@ -42,6 +42,14 @@ def test_model_state_sizes_match_the_zero_paper(zero, expected):
     assert states == tuple(size * PARAMETERS for size in expected)
 
 
+@pytest.mark.parametrize(("sum_on", "served_bytes"), [("host", 0), ("device", 2 + ADAM_BYTES)])
+def test_gpus_that_are_parameter_servers_share_the_optimizer_state(sum_on, served_bytes):
+    sync = {"synchronization.scheme": "parameter-server", "synchronization.sum_on": sum_on}
+    one_node = {"cluster.nodes": 1, "cluster.devices_per_node": DP_SIZE}
+    breakdown = memory_breakdown(0, **sync, **one_node)
+    assert breakdown.optimizer == served_bytes * PARAMETERS / DP_SIZE
+
+
 def test_fsdp_keeps_all_states_in_fp32():
     # Parameters, gradients and both Adam moments in fp32, all sharded: 16 Ψ / N.
     breakdown = memory_breakdown(3, **{"training.parameter_precision": None})

@@ -56,7 +56,7 @@ def build_process_layout(plan: ResolvedPlan) -> ProcessLayout:
                 num_nodes, num_devices, num_nodes + num_servers, num_servers, num_nodes
             )
         return ProcessLayout(num_nodes, num_devices, num_nodes, num_servers)
-    if num_nodes == 1 and not sync.dedicated_servers:
+    if plan.data_parallel.serves_on_devices:
         return ProcessLayout(num_nodes, num_devices, 0, 0)
     return ProcessLayout(num_nodes, num_devices, num_servers, num_servers)
 

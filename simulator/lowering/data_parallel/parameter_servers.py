@@ -3,7 +3,7 @@
 Each bucket is pushed after its backward pass. Parameters are pulled as soon as they are updated, or
 before the next forward pass needs them. Pulls have their own stream, but alternate with pushes if
 the servers run on several worker nodes. Servers keep the fp32 parameters and the optimizer state in
-host memory. GPUs keep parameters and gradients.
+host memory, unless the GPUs of a single node sum the gradients and serve each other.
 
 Inter-node traffic can be compressed where a node's gradients are summed: on the host, or shard by
 shard on its GPUs. A GPU compresses all of its own gradients if it is the node's only replica, or if

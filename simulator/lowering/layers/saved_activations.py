@@ -5,10 +5,10 @@ gradients of operators with weights from the input-gradient pass (I) to the weig
 (W). For a 16-bit GPT block without tensor parallelism, these take (14 + 18) s b h bytes, with
 sequence length s, micro-batch size b and hidden size h.
 
-Limits: output gradients are counted only for GEMMs.
+Limits: output gradients are counted only for GEMMs, except in PyTorch's pipelines.
 
 Source: Korthikanti et al., arXiv:2205.05198, section 4; Qi et al., arXiv:2401.10241, table 1, for
-the split backward pass.
+the split backward pass; torch 2.16, `pipelining/_backward.py`, `stage_backward_input`.
 """
 
 from __future__ import annotations
@@ -16,7 +16,7 @@ from __future__ import annotations
 from rehearsal.models.kernel_work import ShardSpec
 from rehearsal.models.model import Layer
 from rehearsal.models.moe import ExpertLinear
-from rehearsal.models.operators import Linear, Operator, Split
+from rehearsal.models.operators import Elementwise, Linear, Operator, Split
 from rehearsal.models.selective_recompute import select_recomputed
 from rehearsal.simulator.lowering.layers.checkpoint_policy import policy_saved_bytes
 from rehearsal.simulator.lowering.layers.expert_parallel import iter_operator_shards
@@ -56,6 +56,25 @@ def wgrad_saved_bytes(layer: Layer, shard: ShardSpec) -> Bytes:
         for operator, operator_shard in iter_operator_shards(layer, shard)
         if operator.backward_weight(operator_shard)
     )
+
+
+def retained_graph_bytes(
+    layer: Layer, shard: ShardSpec, saved_bytes: Bytes, hidden_bytes: Bytes
+) -> Bytes:
+    """Return what PyTorch's pipelines keep between a layer's input- and weight-gradient passes.
+
+    They retain the graph below the last operator with weights, and the output gradient of each such
+    operator. That of a norm has the size of the hidden states, `hidden_bytes`.
+    """
+    for operator, operator_shard in iter_operator_shards(layer, shard):
+        if isinstance(operator, Elementwise) and operator.kind == "loss":
+            saved_bytes -= operator.saved_bytes(operator_shard)
+        elif isinstance(operator, Linear | ExpertLinear) and not operator.is_frozen:
+            saved_bytes += _wgrad_operand_bytes(operator, operator_shard)
+            saved_bytes -= operator.saved_bytes(operator_shard)
+        elif operator.parameters:
+            saved_bytes += hidden_bytes
+    return saved_bytes
 
 
 def _wgrad_operand_bytes(operator: Operator, shard: ShardSpec) -> Bytes:

@@ -84,6 +84,8 @@ class Traits:
     """Whether each TP rank can send just its slice of an activation to the next stage."""
     allocates_gradients_lazily: bool = False
     """Whether autograd allocates each gradient, so that `zero_grad` can free it."""
+    retains_graph_for_wgrad: bool = False
+    """Whether a split backward pass frees no activations until its weight-gradient pass."""
 
     # Set by `training.gradient_copies`, which stands for DeepSpeed's engine.
     retains_stage_outputs: bool = False
@@ -108,6 +110,7 @@ def with_native_pytorch(traits: Traits) -> Traits:
         stops_recompute_early=True,
         scatters_sends=False,
         allocates_gradients_lazily=True,
+        retains_graph_for_wgrad=True,
     )
 
 

@@ -12,12 +12,15 @@ class DataParallelSpec(NamedTuple):
 
     Fields:
         uses_servers: Whether the weights live on synchronous parameter servers.
+        serves_on_devices: Whether the GPUs of a single node are those servers, each for the
+            tensors whose gradients it sums.
         uses_zero_redundancy: Whether ZeRO-1 runs as torch's `ZeroRedundancyOptimizer` does.
         uses_compression: Whether gradients are compressed and have peers to be sent to.
         uncompressed_group_size: How many replicas reduce their gradients before compression.
     """
 
     uses_servers: bool
+    serves_on_devices: bool
     uses_zero_redundancy: bool
     uses_compression: bool
     uncompressed_group_size: int
@@ -32,8 +35,11 @@ def build_data_parallel_spec(plan: Plan) -> DataParallelSpec:
     # `ZeroRedundancyOptimizer` assigns whole tensors to ranks, whereas these keys shard buckets.
     shards_buckets = parallelism.overlap_gather or parallelism.sum_whole
     group_size = parallelism.shard if sync.compression_between_nodes else 1
+    uses_servers = needs_servers and sync.scheme == "parameter-server"
+    has_host_servers = sync.sum_on == "host" or sync.dedicated_servers or plan.cluster.nodes > 1
     return DataParallelSpec(
-        uses_servers=needs_servers and sync.scheme == "parameter-server",
+        uses_servers=uses_servers,
+        serves_on_devices=uses_servers and not has_host_servers,
         uses_zero_redundancy=is_torch_zero_1 and not shards_buckets,
         uses_compression=sync.compression is not None and parallelism.num_replicas > group_size,
         uncompressed_group_size=group_size,
