@@ -11,7 +11,8 @@ import os
 import pickle
 import traceback
 import warnings
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Iterator, Sequence
+from contextlib import contextmanager
 from contextvars import ContextVar
 from dataclasses import dataclass
 from datetime import timedelta
@@ -115,19 +116,33 @@ def run_in_process_group(
     store, timeout = group_config.store, timedelta(seconds=group_config.timeout)
     if isinstance(store, str):
         store = dist.FileStore(store, rank_context.world_size)
-    dist.init_process_group(
-        group_config.backend,
-        store=store,
-        rank=rank_context.rank,
-        world_size=rank_context.world_size,
-        timeout=timeout,
-    )
-    _TIMEOUT.set(timeout)
-    result = task(rank_context)
+    # Since torch 2.15, each new NCCL group binds the GPU of LOCAL_RANK, which only torchrun sets.
+    with _set_variable("LOCAL_RANK", str(rank_context.device_index)):
+        dist.init_process_group(
+            group_config.backend,
+            store=store,
+            rank=rank_context.rank,
+            world_size=rank_context.world_size,
+            timeout=timeout,
+        )
+        _TIMEOUT.set(timeout)
+        result = task(rank_context)
     # Collect first: a model that outlives its process group hangs at exit.
     gc.collect()
     dist.destroy_process_group()
     return result
+
+
+@contextmanager
+def _set_variable(name: str, value: str) -> Iterator[None]:
+    """Set an environment variable, and restore it, since a launched rank is the user's process."""
+    previous, os.environ[name] = os.environ.get(name), value
+    try:
+        yield
+    finally:
+        del os.environ[name]
+        if previous is not None:
+            os.environ[name] = previous
 
 
 def run_with_servers(
