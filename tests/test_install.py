@@ -55,6 +55,14 @@ def run_python(folder, *argv, site=None, python=sys.executable):
     assert completed.returncode == 0, completed.stdout + completed.stderr
 
 
+def test_wheel_has_the_sources_of_the_mock_gpu(wheel_site):
+    installed, checked_in = (
+        {path.name for path in folder.glob("calibration/mock_gpu/*.[ch]")}
+        for folder in (wheel_site / "rehearsal", ROOT)
+    )
+    assert installed == checked_in >= {"mock.h", "nccl.c"}
+
+
 @pytest.mark.parametrize("layout", ["files", "folders", "packages"])
 @pytest.mark.ci_cases("folders")
 def test_wheel_does_not_conflict_with_user_modules_of_the_same_name(wheel_site, tmp_path, layout):

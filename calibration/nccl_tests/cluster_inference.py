@@ -13,7 +13,7 @@ from rehearsal.topologies import catalogue
 from rehearsal.topologies.device_file import UnknownHardwareError
 
 # Words in a driver's GPU name that do not distinguish models.
-_IGNORED_NAME_WORDS = re.compile(r"nvidia|tesla|quadro|geforce|amd|instinct|oam|hbm\d\w?")
+_IGNORED_NAME_WORDS = re.compile(r"nvidia|tesla|quadro|geforce|amd|instinct|oam|mock|hbm\d\w?")
 _DEFAULT_NETWORK = "infiniband-hdr"  # for GPUs without a typical network
 _DEVICE_HINT = (
     "add --set cluster.device=NAME with the closest entry of `simulate list devices`,"

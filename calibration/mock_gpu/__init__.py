@@ -1,0 +1,16 @@
+"""A mock GPU, on which an unchanged CUDA build of torch runs without a GPU or a driver.
+
+A small C library is preloaded in place of the CUDA runtime, cuBLAS, cuDNN, NCCL and CUPTI. Torch's
+caching allocator, argument checks, choice of kernels and NCCL backend are the real ones, so peak
+memory and the collectives are too. Kernels do nothing, so values and times mean nothing.
+
+The mock's name marks every result that ran on it, as each result records the name of its device.
+"""
+
+MOCK_SUFFIX = " (mock)"
+MOCK_NOTE = "ran on the mock GPU, on which times and losses mean nothing"
+
+
+def is_mock_device(name: str) -> bool:
+    """Return whether a device name, as torch reports it, is that of the mock GPU."""
+    return name.endswith(MOCK_SUFFIX)

@@ -1,0 +1,90 @@
+"""Compile the mock GPU for the installed torch on first use, and keep it in the user's cache."""
+
+from __future__ import annotations
+
+import hashlib
+import os
+import re
+import shutil
+import subprocess
+from collections.abc import Sequence
+from importlib import metadata
+from pathlib import Path
+from tempfile import TemporaryDirectory
+
+from rehearsal.calibration.torch_engine.errors import RunError, UnrunnableError, require_torch
+from rehearsal.simulator.prediction.sweeping.cache import user_cache_dir
+
+_LIBRARY_NAME = "libcuda.so.1"  # torch opens the driver by this name, and then gets the mock
+_SOURCE_FOLDER = Path(__file__).parent
+_TORCH_LIBRARIES = ("c10_cuda", "torch_cpu", "torch_cuda", "torch_python")
+_INCLUDE_FOLDERS = ("cu13", "cudnn", "nccl")  # in NVIDIA's wheels
+_REPLACED_FUNCTION = re.compile(r"\bU ((?:__cuda|cuda|cublas|cudnn|nccl|cupti)\w+)")
+_WORKS_WITHOUT_GPU = re.compile(
+    r"(cudnn|cublasLt|nccl)Get(Version|CudartVersion|Property|ErrorString|LastError)$"
+    r"|cudnn(Create|Destroy|Set|Get)[A-Za-z]*Descriptor|cudnnGetRNNWeight"
+)
+"""The functions that stay with the real libraries: versions, messages and descriptors."""
+
+
+def build_library() -> Path:
+    """Return the path of the mock's shared library, which is compiled unless it is cached.
+
+    Raises:
+        MissingOptional: torch is not installed.
+        UnrunnableError: A compiler, a CUDA 13 build of torch or NVIDIA's headers are missing.
+        RunError: The compiler failed.
+    """
+    require_torch()
+    packages = Path(str(metadata.distribution("torch").locate_file("")))
+    _check_prerequisites(packages)
+    sources = sorted(_SOURCE_FOLDER.glob("*.[ch]"))
+    digest = hashlib.sha256(metadata.version("torch").encode())
+    for path in (*sources, Path(__file__)):
+        digest.update(path.read_bytes())
+    library = user_cache_dir() / "mock-gpu" / digest.hexdigest()[:16] / _LIBRARY_NAME
+    if library.exists():
+        return library
+    library.parent.mkdir(parents=True, exist_ok=True)
+    # The ranks of a job may all build at once, so none may see an unfinished file.
+    with TemporaryDirectory(dir=library.parent) as folder:
+        no_ops, output = Path(folder, "no_ops.c"), Path(folder, _LIBRARY_NAME)
+        no_ops.write_text(_format_no_ops(packages), encoding="utf-8")
+        includes = [f"-isystem{packages}/nvidia/{name}/include" for name in _INCLUDE_FOLDERS]
+        flags = ["-O1", "-Wall", "-shared", "-fPIC", f"-Wl,-soname,{_LIBRARY_NAME}", *includes]
+        c_files = [path for path in sources if path.suffix == ".c"]
+        _run_tool(["cc", *flags, *c_files, no_ops, "-o", output])
+        output.replace(library)
+    return library
+
+
+def _check_prerequisites(packages: Path) -> None:
+    headers = packages / "nvidia" / "cu13" / "include"
+    for is_present, problem in (
+        (
+            (headers / "cuda_runtime_api.h").exists(),
+            "PyPI's CUDA 13 build of torch for Linux: pip install --force-reinstall torch",
+        ),
+        ((headers / "crt").is_dir(), "NVIDIA's headers: pip install nvidia-cuda-crt"),
+        (shutil.which("cc") and shutil.which("nm"), "cc and nm: install gcc and binutils"),
+    ):
+        if not is_present:
+            raise UnrunnableError(f"the mock GPU needs {problem}")
+
+
+def _format_no_ops(packages: Path) -> str:
+    """Return C that defines every function that torch imports from the replaced libraries.
+
+    Each returns 0, which means success in all of them. They are weak, so the sources override them.
+    """
+    libraries = [packages / "torch" / "lib" / f"lib{name}.so" for name in _TORCH_LIBRARIES]
+    imported = _REPLACED_FUNCTION.findall(_run_tool(["nm", "-D", "-u", *libraries]))
+    names = sorted({name for name in imported if not _WORKS_WITHOUT_GPU.match(name)})
+    return "".join(f"__attribute__((weak)) int {name}(void) {{ return 0; }}\n" for name in names)
+
+
+def _run_tool(command: Sequence[str | os.PathLike[str]]) -> str:
+    process = subprocess.run(command, capture_output=True, text=True, check=False)  # noqa: S603 - fixed commands
+    if process.returncode:
+        raise RunError(f"cannot build the mock GPU: {command[0]} failed:\n{process.stderr.strip()}")
+    return process.stdout

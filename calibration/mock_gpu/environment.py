@@ -1,0 +1,57 @@
+"""The environment variables with which a process runs on the mock GPU."""
+
+from __future__ import annotations
+
+import os
+
+from rehearsal.calibration.mock_gpu import MOCK_SUFFIX
+from rehearsal.calibration.mock_gpu.build import build_library
+from rehearsal.calibration.torch_engine.errors import UnrunnableError
+from rehearsal.topologies import catalogue
+from rehearsal.topologies.device_file import UnknownHardwareError
+from rehearsal.topologies.profile_file import load_profile
+
+MAX_GPUS = 128  # `MAX_DEVICES` in memory.c
+# The compute capability of each architecture's data-centre chip. Torch selects kernels by it.
+_CAPABILITIES = {"turing": 75, "ampere": 80, "ada": 89, "hopper": 90}
+
+
+def build_mock_environment(device: str = "h100", gpus: int = 8, node: int = 0) -> dict[str, str]:
+    """Build the mock if necessary, and return the variables that a new process needs for it.
+
+    Args:
+        device: The GPU of the catalogue whose name, memory and number of SMs the mock has.
+        gpus: The number of GPUs in the node.
+        node: The node's index. The GPUs of different nodes have different UUIDs.
+
+    Raises:
+        UnrunnableError: The mock cannot be built, or cannot stand for this GPU.
+    """
+    try:
+        gpu = catalogue.get_device(device)
+    except UnknownHardwareError as error:
+        raise UnrunnableError(f"--device: {error}") from None
+    if gpu.architecture not in _CAPABILITIES:
+        allowed = ", ".join(_CAPABILITIES)
+        raise UnrunnableError(f"--device {device}: allowed are the architectures {allowed}")
+    library = build_library()
+    messages = library.with_name("messages")
+    messages.mkdir(exist_ok=True)
+    settings = {
+        "NAME": catalogue.read_catalogue_file("devices", gpu.name)["title"] + MOCK_SUFFIX,
+        "CAPABILITY": _CAPABILITIES[gpu.architecture],
+        "SMS": gpu.num_units,
+        "MEMORY_BYTES": int(gpu.memory),
+        "CONTEXT_BYTES": int(load_profile(gpu.profile).device_overhead),
+        "GPUS": gpus,
+        "NODE": node,
+        "MESSAGES": messages,
+    }
+    return {
+        **{f"REHEARSAL_MOCK_{name}": str(value) for name, value in settings.items()},
+        "LD_PRELOAD": f"{library} {os.environ.get('LD_PRELOAD', '')}".strip(),
+        # Sharing segments between processes, and torch's Triton and CuTe kernels, need a driver.
+        "TORCH_CUDA_EXPANDABLE_SEGMENTS_IPC": "0",
+        "TORCH_DISABLE_NATIVE_JIT": "1",
+        "TORCH_DISABLE_NATIVE_AOT": "1",
+    }
