@@ -1,7 +1,7 @@
 """One interface for everything that differs between a CPU and a CUDA GPU.
 
 No other module calls `torch.cuda`, so the code that cannot run without a GPU is all
-here. `tests/torch/test_cuda_device.py` checks these calls against torch's signatures.
+here. `make test-cuda` runs it on the mock GPU.
 """
 
 from __future__ import annotations
@@ -22,6 +22,19 @@ from torch.nn.attention import SDPBackend
 from torch.profiler import ProfilerActivity
 from typing_extensions import override
 
+from rehearsal.calibration.mock_gpu import is_mock_device
+from rehearsal.calibration.private_api.torch_api import (
+    choose_sdpa_backend,
+    cpu_attention,
+    cpu_attention_backward,
+    cudnn_attention,
+    cudnn_attention_backward,
+    efficient_attention,
+    efficient_attention_backward,
+    flash_attention,
+    flash_attention_backward,
+    sleep_on_gpu,
+)
 from rehearsal.topologies.units import Bytes, Seconds, parse_quantity
 
 _MILLISECOND = parse_quantity("1 ms", "s")
@@ -37,7 +50,7 @@ _KERNEL_BY_SDPA_BACKEND = {
 }
 
 QKV = tuple[Tensor, Tensor, Tensor]
-"""Queries, keys and values: batch x heads x tokens x one common head dimension."""
+"""Queries, keys and values: batch x heads x tokens x one common head dimension, a multiple of 8."""
 
 
 class AttentionOutput(NamedTuple):
@@ -155,8 +168,7 @@ class Device:
 
     def attention(self, qkv: QKV, *, is_causal: bool, scale: float) -> AttentionOutput:
         """Run fused attention. Unlike the public SDPA, also return the log-sum-exp."""
-        kernel = torch.ops.aten._scaled_dot_product_flash_attention_for_cpu  # noqa: SLF001
-        return AttentionOutput(*kernel(*qkv, is_causal=is_causal, scale=scale))
+        return AttentionOutput(*cpu_attention(*qkv, is_causal=is_causal, scale=scale))
 
     def attention_backward(
         self,
@@ -171,16 +183,16 @@ class Device:
 
         `forward_output` may have been merged over several blocks of keys.
         """
-        kernel = torch.ops.aten._scaled_dot_product_flash_attention_for_cpu_backward  # noqa: SLF001
-        return tuple(
-            kernel(
-                grad, *qkv, forward_output.output, forward_output.lse, 0.0, is_causal, scale=scale
-            )
-        )
+        tensors = (grad, *qkv, forward_output.output, forward_output.lse)
+        return tuple(cpu_attention_backward(*tensors, 0.0, is_causal, scale=scale))
 
     def name(self) -> str:
         """Return the product name."""
         return f"one thread of {platform.machine()}"
+
+    def is_mock(self) -> bool:
+        """Return whether this is the mock GPU, which computes no values."""
+        return is_mock_device(self.name())
 
     def total_memory(self) -> Bytes:
         """Return the memory capacity [B]."""
@@ -221,7 +233,7 @@ class Cuda(Device):
         start, end = (torch.cuda.Event(enable_timing=True) for _ in range(2))
         self.synchronize()
         if delay:
-            torch.cuda._sleep(int(delay * _CYCLES_PER_SECOND))  # noqa: SLF001 - no public equivalent
+            sleep_on_gpu(int(delay * _CYCLES_PER_SECOND))
         align()
         start.record()
         fn()
@@ -318,24 +330,21 @@ class Cuda(Device):
 
     @override
     def attention_kernel(self, queries: Tensor) -> str:
-        backend = torch._fused_sdp_choice(queries, queries, queries, is_causal=True)  # noqa: SLF001 - no public equivalent
+        backend = choose_sdpa_backend(queries, queries, queries, is_causal=True)
         return "sdpa" if torch.version.hip else _KERNEL_BY_SDPA_BACKEND.get(backend, "sdpa")
 
     @override
     def attention(self, qkv: QKV, *, is_causal: bool, scale: float) -> AttentionOutput:
-        aten = torch.ops.aten
         if _prefers_cudnn(qkv, is_causal=is_causal):
-            output, lse, *state, _ = aten._scaled_dot_product_cudnn_attention(  # noqa: SLF001
+            output, lse, *state, _ = cudnn_attention(
                 *qkv, None, compute_log_sumexp=True, is_causal=is_causal, scale=scale
             )
             # Recent versions of torch give the log-sum-exp a fourth dimension of size 1.
             return AttentionOutput(output, lse.flatten(2), (lse.shape, *state))
         if _supports_flash_attention(qkv[0]):
-            output, lse, *state, _ = aten._scaled_dot_product_flash_attention(  # noqa: SLF001
-                *qkv, is_causal=is_causal, scale=scale
-            )
+            output, lse, *state, _ = flash_attention(*qkv, is_causal=is_causal, scale=scale)
         else:
-            output, lse, *state = aten._scaled_dot_product_efficient_attention(  # noqa: SLF001
+            output, lse, *state = efficient_attention(
                 *qkv, None, compute_log_sumexp=True, is_causal=is_causal, scale=scale
             )
         return AttentionOutput(output, lse[..., : output.shape[2]], tuple(state))
@@ -350,22 +359,22 @@ class Cuda(Device):
         is_causal: bool,
         scale: float,
     ) -> Sequence[Tensor]:
-        aten, lse = torch.ops.aten, forward_output.lse
+        lse = forward_output.lse
         if _prefers_cudnn(qkv, is_causal=is_causal):
             lse_shape, *lengths, seed, offset = forward_output.backward_args
-            kernel = aten._scaled_dot_product_cudnn_attention_backward  # noqa: SLF001
+            kernel = cudnn_attention_backward
             tensors = (grad, *qkv, forward_output.output, lse.view(lse_shape), seed, offset)
             return tuple(kernel(*tensors, None, *lengths, 0.0, is_causal, scale=scale))
         if _supports_flash_attention(qkv[0]):
             *lengths, seed, offset = forward_output.backward_args
-            kernel = aten._scaled_dot_product_flash_attention_backward  # noqa: SLF001
+            kernel = flash_attention_backward
             extra_args = (*lengths, 0.0, is_causal, seed, offset)
             return tuple(kernel(grad, *qkv, forward_output.output, lse, *extra_args, scale=scale))
         if not torch.version.hip:
             # `attention` trimmed the padding of the log-sum-exp, which the CUDA kernel expects.
             padding = -lse.shape[-1] % _LSE_ALIGNMENT
             lse = functional.pad(lse, (0, padding), value=float("inf"))
-        kernel = aten._scaled_dot_product_efficient_attention_backward  # noqa: SLF001
+        kernel = efficient_attention_backward
         extra_args = (*forward_output.backward_args, 0.0, [True, True, True, False], is_causal)
         return tuple(
             kernel(grad, *qkv, None, forward_output.output, lse, *extra_args, scale=scale)[:3]
@@ -407,7 +416,7 @@ def _prefers_cudnn(qkv: QKV, *, is_causal: bool) -> bool:
     """Return whether SDPA would train on these tensors with cuDNN's kernel."""
     with torch.enable_grad():  # the backward kernel supports fewer shapes
         inputs = (tensor.detach().requires_grad_() for tensor in qkv)
-        backend = torch._fused_sdp_choice(*inputs, is_causal=is_causal)  # noqa: SLF001 - no public equivalent
+        backend = choose_sdpa_backend(*inputs, is_causal=is_causal)
     return bool(backend == SDPBackend.CUDNN_ATTENTION.value)
 
 

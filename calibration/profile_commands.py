@@ -12,6 +12,7 @@ from importlib.util import find_spec
 from pathlib import Path
 from typing import TYPE_CHECKING
 
+from rehearsal.calibration.private_api import name_untested_releases
 from rehearsal.simulator.errors import MissingOptional
 from rehearsal.simulator.planning.text.overrides import Overrides, to_overrides
 from rehearsal.simulator.planning.text.toml_writer import toml_value
@@ -24,6 +25,7 @@ if TYPE_CHECKING:
 _KERNELS_HEADER, _RUNS_HEADER, _LINKS_HEADER = b"[kernels.", b"[[calibration.runs]]", b"[links."
 
 
+@name_untested_releases("torch")
 def calibrate_machine(  # noqa: PLR0913 - public API
     out: str | os.PathLike[str] = "machine.toml",
     *,

@@ -14,6 +14,7 @@ from typing import TYPE_CHECKING, Any, get_args
 from typing_extensions import override
 
 from rehearsal.calibration.capture.errors import CaptureError
+from rehearsal.calibration.private_api import name_untested_releases
 from rehearsal.models.captured.file_format import (
     CAPTURE_FORMAT_NAME,
     MAX_FILE_SIZE,
@@ -59,6 +60,7 @@ class Capture:
         return "\n".join(_iter_summary_lines(self.model))
 
 
+@name_untested_releases("torch", "transformers")
 def capture(  # noqa: PLR0913 - the options of `simulate capture`
     build: BuildFunction | str | os.PathLike[str],
     *,

@@ -78,8 +78,9 @@ class CudaEmulationMode(TorchFunctionMode):
         if "device" in kwargs:
             kwargs = {**kwargs, "device": _cuda_to_cpu(kwargs["device"])}
         if function is functional.multi_head_attention_forward:
-            with self:  # its body calls the functions that are substituted
-                return torch.overrides.redispatch_function(function, types, args, kwargs)
+            # Its body calls the functions that are substituted, and must not return here first.
+            with self, patch.object(functional, "has_torch_function", lambda _: False):
+                return function(*args, **kwargs)
         is_in_place = full_name == f"{name}_"
         function = _FUSED_REPLACEMENTS.get(function, function)
         # Autocast does not apply to in-place operators.

@@ -9,7 +9,7 @@ Limits: the size of cuDNN's RNN reserve space is not documented. It is taken to 
 gates and the cell state of every time step.
 """
 
-# ruff: noqa: SLF001, PLR0913, PLR0917 - PyTorch's names and signatures
+# ruff: noqa: PLR0913, PLR0917 - PyTorch's signatures
 
 from __future__ import annotations
 
@@ -21,8 +21,8 @@ from torch import Tensor
 from torch.nn import functional
 
 from rehearsal.calibration.capture.errors import DataDependentError
+from rehearsal.calibration.private_api.torch_api import math_attention
 
-aten = torch.ops.aten
 _MAX_FLASH_HEAD_DIM = 256
 """The largest head dimension of PyTorch's FlashAttention."""
 
@@ -152,9 +152,7 @@ def attention(
         masked_value = query.new_full((), -torch.inf)
         attn_mask = torch.where(attn_mask, query.new_zeros(()), masked_value)
     if not is_fused:
-        return aten._scaled_dot_product_attention_math(
-            query, key, value, attn_mask, dropout_p, is_causal, **options
-        )[0]
+        return math_attention(query, key, value, attn_mask, dropout_p, is_causal, **options)[0]
     return _Attention.apply(query, key, value, attn_mask, is_causal)
 
 

@@ -1,7 +1,5 @@
 """Record a module's forward and backward pass as a `ModuleTrace`."""
 
-# ruff: noqa: SLF001 - PyTorch has no public names for these
-
 from __future__ import annotations
 
 import warnings
@@ -14,7 +12,6 @@ from typing import Any, Literal
 
 import torch
 from torch import nn
-from torch.utils._pytree import tree_leaves, tree_map_only
 from typing_extensions import override
 
 from rehearsal.calibration.capture.blocks import find_blocks
@@ -37,6 +34,18 @@ from rehearsal.calibration.capture.trace import (
     TraceSegment,
 )
 from rehearsal.calibration.capture.user_module import BuildFunction, call_build, compute_loss
+from rehearsal.calibration.private_api.torch_api import (
+    get_autograd_node,
+    get_buffer_dict,
+    get_node_number,
+    get_parameter_dict,
+    get_schema,
+    get_sequence_number,
+    get_storage_id,
+    run_backward,
+    tree_leaves,
+    tree_map_only,
+)
 from rehearsal.models.captured.file_format import Precision
 
 CaptureDevice = Literal["cuda", "cpu"]
@@ -122,12 +131,12 @@ def _parameters_without_data(root: nn.Module, dtype: Any) -> Iterator[None]:
     replacements: dict[int, torch.Tensor] = {}
     originals = []
     for module in root.modules():
-        for tensors in (module._parameters, module._buffers):
+        for tensors in (get_parameter_dict(module), get_buffer_dict(module)):
             originals.append((tensors, dict(tensors)))
             for name, tensor in tensors.items():
                 if tensor is not None:
                     if id(tensor) not in replacements:
-                        is_parameter = tensors is module._parameters
+                        is_parameter = tensors is get_parameter_dict(module)
                         new_tensor = _make_replacement(tensor, dtype, is_parameter=is_parameter)
                         replacements[id(tensor)] = new_tensor
                     tensors[name] = replacements[id(tensor)]
@@ -157,7 +166,7 @@ def _describe_op(op: Any) -> tuple[str, Any, tuple[tuple[int, str], ...], int | 
         "pointwise": torch.Tag.pointwise in op.tags,
         "reduction": torch.Tag.reduction in op.tags,
     }
-    names = [argument.name for argument in op._schema.arguments]
+    names = [argument.name for argument in get_schema(op).arguments]
     has_options = "conv" in name or "attention" in name
     return (
         name if op.namespace in {"aten", "rehearsal"} else f"{op.namespace}::{name}",
@@ -218,7 +227,7 @@ class _TraceRecorder(ShapeOnlyMode):
         gradient = torch.ones_like(loss)
         self.trace.num_forward_calls = len(self.trace.calls)
         self._current_forward_call = self.trace.calls[-1]
-        torch.autograd.graph._engine_run_backward(
+        run_backward(
             (loss,), (gradient,), False, False, (), allow_unreachable=True, accumulate_grad=True
         )
 
@@ -251,7 +260,7 @@ class _TraceRecorder(ShapeOnlyMode):
     ) -> TracedStorage:
         untyped_storage = tensor.untyped_storage()
         # Views have distinct tensor objects but share the storage's C++ object.
-        storage_id = untyped_storage._cdata
+        storage_id = get_storage_id(untyped_storage)
         if storage_id not in self._live_storages:
             shape, dtype = tuple(tensor.shape), _dtype_name(tensor.dtype)
             storage = TracedStorage(
@@ -291,7 +300,7 @@ class _TraceRecorder(ShapeOnlyMode):
         result = super().run(op, args, kwargs)
         if name in _RANDOM_OPS and not isinstance(result, ShapeOnly) and result.numel() == 1:
             result.fill_(1.0)  # LayerDrop then keeps every layer
-        sequence_number = torch.autograd._get_sequence_nr() - 1
+        sequence_number = get_sequence_number() - 1
         is_new_node = not self._sequence_numbers or sequence_number > self._sequence_numbers[-1]
         # A view is recorded only if it creates an autograd node that backward calls can refer to.
         if kind == "view" and (self._current_forward_call is not None or not is_new_node):
@@ -322,10 +331,10 @@ class _TraceRecorder(ShapeOnlyMode):
 
     def _find_forward_call(self) -> TracedCall | None:
         """Return the forward call whose backward is running; None in forward."""
-        node = self._current_forward_call and torch._C._current_autograd_node()
+        node = self._current_forward_call and get_autograd_node()
         # AccumulateGrad and the nodes of a reentrant checkpoint are newer than all.
-        if node and node._sequence_nr() <= self._sequence_numbers[-1]:
-            position = bisect_right(self._sequence_numbers, node._sequence_nr()) - 1
+        if node and get_node_number(node) <= self._sequence_numbers[-1]:
+            position = bisect_right(self._sequence_numbers, get_node_number(node)) - 1
             self._current_forward_call = self._forward_calls[position]
         return self._current_forward_call
 

@@ -6,8 +6,6 @@ which it does not under `FakeTensorMode`, where transformers builds a dense mask
 shapes come from PyTorch's meta kernels, once per distinct call.
 """
 
-# ruff: noqa: SLF001 - PyTorch has no public names for these
-
 from __future__ import annotations
 
 from collections.abc import Iterator
@@ -16,11 +14,22 @@ from typing import Any, NamedTuple, NoReturn
 from weakref import WeakSet
 
 import torch
-from torch.utils._python_dispatch import TorchDispatchMode
-from torch.utils._pytree import tree_map_only
 from typing_extensions import override
 
 from rehearsal.calibration.capture.errors import CaptureError, DataDependentError
+from rehearsal.calibration.private_api.torch_api import (
+    GROUPED_MM_OP,
+    ITEM_OP,
+    UNSAFE_VIEW_OP,
+    DisableTorchDispatch,
+    DisableTorchFunction,
+    TorchDispatchMode,
+    disabled_torch_function,
+    get_schema,
+    make_subclass,
+    make_wrapper_subclass,
+    tree_map_only,
+)
 
 aten = torch.ops.aten
 _MAX_FLOAT_ELEMENTS = 2**16
@@ -34,7 +43,7 @@ _LAYOUT_CACHE: dict[tuple[Any, ...], Any] = {}
 class ShapeOnly(torch.Tensor):
     """A CPU tensor whose storage has a size and no memory."""
 
-    __torch_function__ = torch._C._disabled_torch_function_impl
+    __torch_function__ = disabled_torch_function
 
     @classmethod
     def __torch_dispatch__(cls, op: Any, types: Any, args: Any = (), kwargs: Any = None) -> Any:
@@ -63,7 +72,7 @@ class _TensorLayout(NamedTuple):
     dtype: Any
 
     def empty(self) -> ShapeOnly:
-        tensor: ShapeOnly = torch.Tensor._make_wrapper_subclass(
+        tensor: ShapeOnly = make_wrapper_subclass(
             ShapeOnly, self.shape, strides=self.stride, dtype=self.dtype, device="cpu"
         )
         return tensor
@@ -71,7 +80,7 @@ class _TensorLayout(NamedTuple):
 
 def to_shape_only(tensor: torch.Tensor, dtype: Any = None) -> ShapeOnly:
     """Return a contiguous tensor of the same shape, without data."""
-    with torch._C._DisableTorchDispatch():
+    with DisableTorchDispatch():
         meta_tensor = torch.empty(tensor.shape, device="meta")
     return _TensorLayout(meta_tensor.shape, meta_tensor.stride(), dtype or tensor.dtype).empty()
 
@@ -93,7 +102,7 @@ def is_view(op: Any) -> bool:
     return bool(
         op.is_view
         or torch.Tag.inplace_view in op.tags
-        or op in {aten._unsafe_view.default, aten.unsafe_split.Tensor}
+        or op in {UNSAFE_VIEW_OP, aten.unsafe_split.Tensor}
     )
 
 
@@ -117,7 +126,7 @@ class ShapeOnlyMode(TorchDispatchMode):
 
     def __torch_dispatch__(self, op: Any, types: Any, args: Any = (), kwargs: Any = None) -> Any:
         """Intercept a PyTorch operator and compute its result, or only its shapes, in `run`."""
-        with torch._C.DisableTorchFunction():
+        with DisableTorchFunction():
             return self.run(op, args, kwargs or {})
 
     def run(self, op: Any, args: Any, kwargs: dict[str, Any]) -> Any:
@@ -130,7 +139,7 @@ class ShapeOnlyMode(TorchDispatchMode):
         if is_data_dependent(op):
             if has_values:
                 return op(*args, **kwargs)
-            if op is aten._local_scalar_dense.default and self._is_building:
+            if op is ITEM_OP and self._is_building:
                 return torch.zeros((), dtype=inputs[0].dtype).item()
             if op is aten.index.Tensor:
                 args = (args[0], self._masks_to_indices(args[1]))
@@ -186,13 +195,13 @@ def _run_view_op(op: Any, args: Any, kwargs: dict[str, Any]) -> Any:
     """Run a view operator. CPU view kernels read no data and keep the storage."""
     if not isinstance(args[0], ShapeOnly):
         return op(*args, **kwargs)
-    with torch._C._DisableTorchDispatch():
+    with DisableTorchDispatch():
         result = op(*args, **kwargs)
         if result is args[0]:
             return result
         if isinstance(result, torch.Tensor):
-            return torch.Tensor._make_subclass(ShapeOnly, result)
-        return [torch.Tensor._make_subclass(ShapeOnly, tensor) for tensor in result]
+            return make_subclass(ShapeOnly, result)
+        return [make_subclass(ShapeOnly, tensor) for tensor in result]
 
 
 def _raise_shape_error(op: Any, error: Exception) -> NoReturn:
@@ -245,9 +254,9 @@ def _run_meta_kernel(op: Any, args: Any, kwargs: dict[str, Any], inputs: list[to
         return tuple(map(to_layouts, result)) if isinstance(result, tuple) else result
 
     args, kwargs = tree_map_only(torch.Tensor, to_meta, (args, kwargs))
-    if any(argument.name == "device" for argument in op._schema.arguments):
+    if any(argument.name == "device" for argument in get_schema(op).arguments):
         kwargs = {**kwargs, "device": torch.device("meta")}
-    if op is aten._grouped_mm.default:
+    if op is GROUPED_MM_OP:
         return to_layouts(_grouped_mm_meta(*args[:2], *args[2:3] or [kwargs.get("offs")]))
     return to_layouts(op(*args, **kwargs))
 

@@ -7,7 +7,6 @@ from dataclasses import dataclass
 from typing import Any
 
 import torch
-from torch.utils._pytree import tree_leaves
 
 from rehearsal.calibration.capture.errors import CaptureError, DataDependentError
 from rehearsal.calibration.capture.layer_grouping import TracedLayer
@@ -20,6 +19,7 @@ from rehearsal.calibration.capture.user_module import (
     accepts_sequence_length,
     default_sequence_length,
 )
+from rehearsal.calibration.private_api.torch_api import tree_leaves
 from rehearsal.models.captured.file_format import Precision
 from rehearsal.models.captured.symbolic_size import SYMBOLIC_BATCH_SIZE, SYMBOLIC_SEQ_LEN
 from rehearsal.simulator.process.garbage_collection import gc_disabled

@@ -12,6 +12,7 @@ import transformers
 from torch import nn
 
 from rehearsal.calibration.capture.errors import CaptureError
+from rehearsal.calibration.private_api.transformers_api import build_from_config, get_model_classes
 
 _AUTO_CLASSES = (
     *("AutoModelForImageTextToText", "AutoModelForSpeechSeq2Seq"),
@@ -64,7 +65,7 @@ class Recipe:
     def build(self, batch_size: int, sequence_length: int | None) -> tuple[Any, Any]:
         """Return the transformers model and synthetic inputs of this batch size and length."""
         if self._module is None:
-            self._module = self._class._from_config(copy.deepcopy(self._config)).train()  # noqa: SLF001
+            self._module = build_from_config(self._class, copy.deepcopy(self._config)).train()
         inputs = {**self._build_image_inputs(batch_size), **self._build_audio_inputs(batch_size)}
         if sequence_length:
             inputs |= self._build_token_inputs(batch_size, sequence_length, inputs)
@@ -218,7 +219,7 @@ def _find_model_class(source: str, config: Any) -> Any:
     for name in _AUTO_CLASSES:
         if "ImageClassification" in name and hasattr(config, "text_config"):
             continue  # CLIP's classifier would drop the text tower
-        mapping = getattr(transformers, name)._model_mapping  # noqa: SLF001
+        mapping = get_model_classes(getattr(transformers, name))
         if type(config) in mapping:
             auto_class = mapping[type(config)]
             return auto_class[0] if isinstance(auto_class, tuple) else auto_class

@@ -15,10 +15,11 @@ from torch.distributed.device_mesh import init_device_mesh
 from torch.distributed.fsdp import FullyShardedDataParallel, MixedPrecisionPolicy, fully_shard
 from torch.distributed.fsdp.wrap import ModuleWrapPolicy
 from torch.distributed.tensor.parallel import ColwiseParallel, RowwiseParallel, parallelize_module
-from torch.testing._internal.distributed.fake_pg import FakeStore
 
 from rehearsal.calibration.host_time.configurations import ZERO_3_LIBRARIES, Configuration
 from rehearsal.calibration.host_time.cpu_substitutes import substitute_gpu_kernels
+from rehearsal.calibration.private_api.torch_api import FakeStore
+from rehearsal.calibration.private_api.transformers_api import apply_tp_plan
 
 _TP_SIZE, _DP_SIZE = 2, 2
 _WIDTH, _HEAD_DIM, _VOCABULARY, _NUM_TOKENS = 16, 8, 16, 4
@@ -85,7 +86,7 @@ def _build_transformers(configuration: Configuration, num_blocks: int, mesh: Any
         is_reentrant = configuration.checkpointing == "reentrant"
         model.gradient_checkpointing_enable({"use_reentrant": is_reentrant})
     if configuration.tensor == "tp-plan":
-        _apply_tp_plan(model, mesh["tp"])
+        apply_tp_plan(model, mesh["tp"])
     elif configuration.tensor:
         styles = {name: ColwiseParallel() for name in _COLUMN_LINEARS}
         styles |= {name: RowwiseParallel() for name in _ROW_LINEARS}
@@ -96,15 +97,6 @@ def _build_transformers(configuration: Configuration, num_blocks: int, mesh: Any
         lora = peft.LoraConfig(r=4, target_modules="all-linear")
         model = peft.get_peft_model(model, lora, autocast_adapter_dtype=False)
     return _shard(model, blocks, configuration.sharding, mesh["dp"])
-
-
-def _apply_tp_plan(model: Any, mesh: Any) -> None:
-    """Apply the model's own TP plan, as `from_pretrained` does."""
-    config = import_module("transformers.distributed").DistributedConfig(tp_size=_TP_SIZE)
-    tp_plan, *_ = model._resolve_parallel_plans(config)  # noqa: SLF001 - has no public form
-    model._mesh_manager = None  # noqa: SLF001 - the mesh is passed instead
-    tensor_parallel = import_module("transformers.distributed.tensor_parallel")
-    tensor_parallel.apply_tensor_parallelism(model, mesh, tp_plan)
 
 
 def _shard(model: Any, blocks: list[Any], sharding: str, mesh: Any) -> Any:

@@ -11,6 +11,7 @@ from torch import Tensor
 
 from rehearsal.calibration.devices import get_device
 from rehearsal.calibration.machine.timer import BenchmarkTimer
+from rehearsal.calibration.private_api.torch_api import scaled_mm
 from rehearsal.topologies.units import format_quantity, parse_quantity
 
 _COPY_SIZES = ("4 KiB", "1 MiB", "256 MiB")
@@ -61,7 +62,7 @@ def benchmark_fp8_gemms(device: str) -> Iterator[dict[str, Any]]:
         right = torch.randn(n, n, device=device).to(torch.float8_e4m3fn).t()
 
         def call(left: Tensor = left, right: Tensor = right) -> object:
-            return torch._scaled_mm(  # noqa: SLF001 - no public FP8 GEMM
+            return scaled_mm(
                 left, right, scale_a=unit_scale, scale_b=unit_scale, out_dtype=torch.bfloat16
             )
 

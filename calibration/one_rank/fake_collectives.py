@@ -24,9 +24,13 @@ import torch.distributed as dist
 from torch import Tensor
 
 from rehearsal.calibration.devices import Device
+from rehearsal.calibration.private_api.torch_api import (
+    FakeWork,
+    create_work_from_future,
+    get_schema,
+)
 from rehearsal.calibration.torch_engine.dispatch_recorder import COMM_OPS
 
-_C10D = torch._C._distributed_c10d  # noqa: SLF001 - no public API
 _RECEIVES = ("recv_", "recv_any_source_")
 _UNCOUNTED_OPS = (*_RECEIVES, "allgather_coalesced_", "gather_", "scatter_")
 _NUM_RANDOM_VALUES = 65_521  # a prime, so that the rows of a matrix differ
@@ -86,10 +90,10 @@ class _FakeCollectives:
             self._counts = None
 
     def _build_kernel(self, name: str) -> Callable[..., Any]:
-        schema = getattr(torch.ops.c10d, name).default._schema  # noqa: SLF001 - no public API
+        schema = get_schema(getattr(torch.ops.c10d, name).default)
         argument_names = [argument.name for argument in schema.arguments]
         has_outputs, returns_tensors = "output" in argument_names[0], len(schema.returns) > 1
-        finished_work = _C10D.FakeWork().boxed()
+        finished_work = FakeWork().boxed()
 
         def kernel(*args: Any) -> Any:
             arguments, tensors = dict(zip(argument_names, args, strict=False)), _flatten(args[0])
@@ -150,4 +154,4 @@ def _make_work_with_result(tensors: list[Tensor]) -> Any:
     """Return a finished handle whose future holds the tensors, which DDP reads from it."""
     future: torch.futures.Future[list[Tensor]] = torch.futures.Future()
     future.set_result(tensors)
-    return _C10D._create_work_from_future(future).boxed()  # noqa: SLF001 - no public API
+    return create_work_from_future(future).boxed()

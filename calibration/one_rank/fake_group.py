@@ -8,13 +8,13 @@ from __future__ import annotations
 import os
 from collections.abc import Callable
 from functools import wraps
-from importlib import import_module
 from typing import Any
 
 import torch
 import torch.distributed as dist
 
 from rehearsal.calibration.one_rank.fake_collectives import FAKE_COLLECTIVES
+from rehearsal.calibration.private_api.torch_api import FakeStore
 
 
 def join_fake_group(world_size: int, ranks_per_node: int) -> None:
@@ -29,7 +29,7 @@ def prepare_fake_group(world_size: int, ranks_per_node: int) -> None:
     os.environ.update(LOCAL_WORLD_SIZE=str(ranks_per_node))
     # Libraries read these, but nothing connects to them.
     os.environ.update(MASTER_ADDR="127.0.0.1", MASTER_PORT="29500")
-    store = import_module("torch.testing._internal.distributed.fake_pg").FakeStore()
+    store = FakeStore()
     init_process_group = dist.init_process_group
 
     @wraps(init_process_group)

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import os
-import re
 import shutil
 import sys
 import tomllib
@@ -13,6 +12,7 @@ from importlib.machinery import PathFinder
 from importlib.util import find_spec
 from pathlib import Path
 
+from rehearsal.calibration.private_api import parse_release
 from rehearsal.calibration.torch_engine.errors import UnrunnableError
 from rehearsal.simulator.interop.exporting.requirements import Requirement
 
@@ -47,7 +47,7 @@ def _has_module(name: str, text: str = "") -> bool:
 
 def _has_release(package: str, minimum: str = "") -> bool:
     try:
-        return _parse_release(metadata.version(package)) >= _parse_release(minimum)
+        return parse_release(metadata.version(package)) >= parse_release(minimum)
     except metadata.PackageNotFoundError:
         return False
 
@@ -62,12 +62,7 @@ def _has_required_python(pyproject: str) -> bool:
         required = tomllib.loads(Path(pyproject).read_text("utf-8"))["project"]["requires-python"]
     except (OSError, ValueError, KeyError):
         return True
-    return sys.version_info[:2] >= _parse_release(required.partition(">=")[2])
-
-
-def _parse_release(version: str) -> tuple[int, ...]:
-    """Return the major and minor number, so that a nightly build counts as its release."""
-    return tuple(map(int, re.findall(r"\d+", version)[:2]))
+    return sys.version_info[:2] >= parse_release(required.partition(">=")[2])
 
 
 _CONDITIONS: dict[str, Callable[..., bool]] = {

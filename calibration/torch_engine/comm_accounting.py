@@ -7,8 +7,8 @@ from contextlib import contextmanager
 from fractions import Fraction
 
 import torch.distributed as dist
-from torch.utils._python_dispatch import _get_current_dispatch_mode_stack
 
+from rehearsal.calibration.private_api.torch_api import get_dispatch_mode_stack
 from rehearsal.calibration.torch_engine.dispatch_recorder import Recorder
 from rehearsal.simulator.primitives.workload import Axis, Pattern
 
@@ -43,5 +43,5 @@ def make_rollback() -> Callable[[], None]:
 
 
 def _active_recorder() -> Recorder | None:
-    modes = _get_current_dispatch_mode_stack()
+    modes = get_dispatch_mode_stack()
     return next((mode for mode in modes if isinstance(mode, Recorder)), None)

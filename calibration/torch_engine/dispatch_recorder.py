@@ -16,13 +16,21 @@ from typing import Any, Protocol
 
 import torch
 import torch.distributed as dist
-from torch._guards import active_fake_mode
 from torch.distributed.tensor import DTensor
-from torch.utils._python_dispatch import TorchDispatchMode
-from torch.utils._pytree import tree_leaves
 from torch.utils.flop_counter import flop_registry
 from typing_extensions import override
 
+from rehearsal.calibration.private_api.torch_api import (
+    TorchDispatchMode,
+    active_fake_mode,
+    get_graph_task_id,
+    get_local_tensor,
+    get_overload_packet,
+    get_schema,
+    get_storage_id,
+    resolve_process_group,
+    tree_leaves,
+)
 from rehearsal.calibration.torch_engine.errors import RunError
 from rehearsal.calibration.torch_engine.training_task import CommStats
 from rehearsal.simulator.primitives.workload import Axis
@@ -128,7 +136,7 @@ class Recorder(TorchDispatchMode):
         result = func(*args, **kwargs)
         if active_fake_mode():  # DTensor infers a shape, on tensors of the global size
             return result
-        overload_packet = getattr(func, "_overloadpacket", func)
+        overload_packet = get_overload_packet(func)
         op_name = str(overload_packet)
         if overload_packet in flop_registry:
             self.flop += flop_registry[overload_packet](*args, **kwargs, out_val=result)
@@ -143,7 +151,7 @@ class Recorder(TorchDispatchMode):
         NCCL has no such copies. Gloo makes them on its own threads, or inside a
         collective, where they first show as the base of a view.
         """
-        is_backward = torch._C._current_graph_task_id() >= 0  # noqa: SLF001 - no public API
+        is_backward = get_graph_task_id() >= 0
         # On CUDA, the backward pass runs on autograd's own thread.
         if get_ident() != self._thread_id and not is_backward:
             return
@@ -158,11 +166,11 @@ class Recorder(TorchDispatchMode):
     def _record_communication(
         self, name: str, func: Any, args: Any, kwargs: Any, result: Any
     ) -> None:
-        argument_names = [argument.name for argument in func._schema.arguments]  # noqa: SLF001 - no public API
+        argument_names = [argument.name for argument in get_schema(func).arguments]
         arguments = {**dict(zip(argument_names, args, strict=False)), **kwargs}
         if (
             name in _PARAMETER_SERVER_OPS
-            and _resolve_process_group(arguments).group_name in self.server_group_names
+            and _get_call_group(arguments).group_name in self.server_group_names
         ):
             self.record_message(
                 _PARAMETER_SERVER_OPS[name], "data", 1, _nbytes(arguments["tensors"])
@@ -173,7 +181,7 @@ class Recorder(TorchDispatchMode):
         if name not in COMM_OPS:
             raise RunError(f"cannot record the communication of {name}")
         pattern, message_argument = COMM_OPS[name]
-        group = _resolve_process_group(arguments)
+        group = _get_call_group(arguments)
         if group.group_name in self.transport_group_names:
             self.transport_bytes += _nbytes(arguments[message_argument])
             return
@@ -234,7 +242,7 @@ class Recorder(TorchDispatchMode):
 
     def _track_storage(self, storage: torch.UntypedStorage) -> None:
         """Count a storage's current size as live memory until the storage is freed."""
-        address = storage._cdata  # noqa: SLF001 - the same for all views of a storage
+        address = get_storage_id(storage)
         # A strong reference would keep the storage alive and inflate the peak.
         if address not in self._storage_bytes:
             weakref.finalize(storage, self._untrack_storage, address)
@@ -260,7 +268,7 @@ class RecordingSender(Protocol):
 def get_storage(tensor: torch.Tensor) -> torch.UntypedStorage:
     """Return the storage of a tensor, or of a DTensor's local shard."""
     if isinstance(tensor, DTensor):
-        tensor = tensor._local_tensor  # noqa: SLF001 - `to_local` would dispatch an op
+        tensor = get_local_tensor(tensor)
     return tensor.untyped_storage()
 
 
@@ -270,16 +278,16 @@ def _nbytes(tensors: Any) -> int:
 
 def _is_in_place(func: Any) -> bool:
     """Return whether an operation writes its result into one of its arguments."""
-    returns = func._schema.returns if hasattr(func, "_schema") else ()  # noqa: SLF001 - no public API
+    returns = schema.returns if (schema := get_schema(func)) else ()
     is_written = (result.alias_info and result.alias_info.is_write for result in returns)
     return bool(returns) and all(is_written) and "resize" not in func.__name__
 
 
-def _resolve_process_group(arguments: Mapping[str, Any]) -> dist.ProcessGroup:
+def _get_call_group(arguments: Mapping[str, Any]) -> dist.ProcessGroup:
     """Return a call's process group, which may be passed boxed or by name."""
     group = arguments.get("process_group", arguments.get("group_name"))
     if isinstance(group, str):
-        return dist.distributed_c10d._resolve_process_group(group)  # noqa: SLF001 - no public API
+        return resolve_process_group(group)
     if isinstance(group, dist.ProcessGroup):
         return group
     return dist.ProcessGroup.unbox(group)

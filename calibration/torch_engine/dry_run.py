@@ -6,9 +6,10 @@ from collections.abc import Sequence
 from contextlib import suppress
 from dataclasses import asdict, dataclass, replace
 from importlib import import_module
-from typing import Any, Generic, Literal, NamedTuple, Protocol, TypeVar
+from typing import Any, Generic, Literal, Protocol, TypeVar
 
 from rehearsal.calibration.torch_engine.errors import require_torch
+from rehearsal.calibration.torch_engine.memory_comparison import MemoryComparison
 from rehearsal.calibration.torch_engine.plan_checks import check_runnable
 from rehearsal.calibration.torch_engine.plan_key_support import (
     KeyChange,
@@ -27,32 +28,7 @@ from rehearsal.simulator.prediction.freeze import freeze_plan
 from rehearsal.simulator.prediction.resolve import automatic_values, resolve_plan
 from rehearsal.simulator.prediction.results.step_breakdown import CommTableRow
 from rehearsal.simulator.prediction.step.job import build_job
-from rehearsal.topologies.units import Bytes, format_memory
-
-
-class MemoryComparison(NamedTuple):
-    """Predicted and measured tensor memory of one rank [B]."""
-
-    predicted: Bytes
-    measured: Bytes
-
-    @property
-    def error(self) -> float:
-        """Relative error, `predicted / measured - 1`."""
-        return self.predicted / self.measured - 1
-
-    def to_json(self) -> dict[str, float]:
-        """Return the comparison as JSON-serializable data."""
-        return {
-            "predicted_bytes": self.predicted,
-            "measured_bytes": self.measured,
-            "error": self.error,
-        }
-
-    def __str__(self) -> str:
-        """Format the predicted, measured and error columns of the report."""
-        predicted, measured = map(format_memory, self)
-        return f"{predicted:>12}{measured:>12}{100 * self.error:>+8.1f} %"
+from rehearsal.topologies.units import Bytes
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)

@@ -13,6 +13,7 @@ from typing import Any
 
 from typing_extensions import override
 
+from rehearsal.calibration.private_api import name_untested_releases
 from rehearsal.calibration.torch_engine import runner
 from rehearsal.calibration.torch_engine.processes.gpus import Backend
 from rehearsal.calibration.torch_engine.runner import ComputeMode, NetworkMode, RunOptions
@@ -52,6 +53,7 @@ class Execution:
         return self._text
 
 
+@name_untested_releases("torch")
 def run(  # noqa: PLR0913 - public API
     plan: PlanSource,
     *,
@@ -103,6 +105,7 @@ def run(  # noqa: PLR0913 - public API
     return Execution(benchmark, benchmark.text())
 
 
+@name_untested_releases("torch")
 def validate(  # noqa: PLR0913 - public API
     plans: PlanSource | Iterable[PlanSource],
     *,
@@ -203,7 +206,8 @@ def _run_on_fake_tensors(named_plans: list[tuple[str, Plan]], *, library: bool) 
     if library:
         from rehearsal.calibration.torch_engine.library_runs.validation import validate_plans
 
-        return validate_plans(named_plans)
+        with name_untested_releases("transformers"):
+            return validate_plans(named_plans)
     from rehearsal.calibration.torch_engine.dry_run import dry_run_plans
 
     return dry_run_plans(named_plans)

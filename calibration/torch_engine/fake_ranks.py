@@ -10,20 +10,24 @@ import warnings
 from collections.abc import Iterator
 from contextlib import contextmanager
 from dataclasses import replace
-from importlib import import_module
 from operator import add
 from typing import Any, NamedTuple
 
 import torch
 import torch.distributed as dist
-from torch._guards import active_fake_mode
-from torch._subclasses.fake_tensor import FakeTensorMode
 from torch.distributed.tensor import DTensor
-from torch.utils._python_dispatch import TorchDispatchMode
 from typing_extensions import override
 
 from rehearsal.calibration.modules import StageModule, build_module, make_random_batch
 from rehearsal.calibration.modules.initialization import allocate_parameters, iter_init_specs
+from rehearsal.calibration.private_api import torch_api
+from rehearsal.calibration.private_api.torch_api import (
+    ITEM_OP,
+    FakeStore,
+    FakeTensorMode,
+    TorchDispatchMode,
+    active_fake_mode,
+)
 from rehearsal.calibration.torch_engine.batches import as_tuple, cast_inputs
 from rehearsal.calibration.torch_engine.dispatch_recorder import get_storage
 from rehearsal.calibration.torch_engine.local_model import (
@@ -65,8 +69,7 @@ class FakeAllocationMode(TorchDispatchMode):
 
     def __init__(self) -> None:
         super().__init__()
-        # Registers shape functions of the collectives.
-        import_module("torch.distributed._tools.fake_collectives")
+        _ = torch_api.fake_collective_kernels  # importing them registers them
         self.fake_mode = FakeTensorMode(allow_non_fake_inputs=True)
 
     @override
@@ -74,7 +77,7 @@ class FakeAllocationMode(TorchDispatchMode):
         if any(issubclass(tensor_type, DTensor) for tensor_type in types):
             return NotImplemented  # DTensor redispatches on the local tensors
         kwargs = kwargs or {}
-        if func is torch.ops.aten._local_scalar_dense.default and types:  # noqa: SLF001 - `item`
+        if func is ITEM_OP and types:
             return 1.0  # for the loss and the gradient norm, which decide nothing
         device = kwargs.get("device")
         is_factory_call = device is not None and device.type == "cpu" and not types
@@ -96,7 +99,7 @@ def _creates_index_tensor(func: Any, args: Any, kwargs: Any) -> bool:
 @contextmanager
 def fake_world(world_size: int, rank: int) -> Iterator[None]:
     """Initialize a fake process group as `rank`, and destroy it after the context."""
-    store = import_module("torch.testing._internal.distributed.fake_pg").FakeStore()
+    store = FakeStore()
     dist.init_process_group("fake", rank=rank, world_size=world_size, store=store)
     try:
         yield

@@ -18,10 +18,10 @@ from typing import Any
 import torch
 import torch.distributed as dist
 from torch import Tensor, nn
-from torch.utils._pytree import tree_map_only
 from typing_extensions import override
 
 from rehearsal.calibration.modules import LayerModule
+from rehearsal.calibration.private_api.torch_api import tree_map_only
 from rehearsal.calibration.torch_engine.comm_accounting import record_message
 from rehearsal.calibration.torch_engine.compression.codecs import as_bytes, from_bytes
 from rehearsal.calibration.torch_engine.compression.reductions import (

@@ -12,7 +12,6 @@ import torch.distributed as dist
 from torch import nn
 from torch.distributed.fsdp import FSDPModule, MixedPrecisionPolicy, fully_shard
 from torch.nn.parallel import DistributedDataParallel
-from torch.utils._pytree import tree_map_only
 from torch.utils.checkpoint import checkpoint
 
 from rehearsal.calibration.capture.errors import CaptureError
@@ -20,6 +19,7 @@ from rehearsal.calibration.capture.layer_grouping import group_into_layers
 from rehearsal.calibration.capture.recorder import record_trace
 from rehearsal.calibration.capture.user_module import call_build, compute_loss, load_build
 from rehearsal.calibration.devices import get_device
+from rehearsal.calibration.private_api.torch_api import tree_map_only
 from rehearsal.calibration.torch_engine.dispatch_recorder import Recorder
 from rehearsal.calibration.torch_engine.errors import UnrunnableError
 from rehearsal.calibration.torch_engine.local_model import TORCH_DTYPES

@@ -24,10 +24,10 @@ import torch.distributed as dist
 from torch import Tensor
 from torch.distributed.tensor import DTensor, Shard
 from torch.nn import functional
-from torch.optim import _muon as torch_muon
 from typing_extensions import override
 
 from rehearsal.calibration.modules.initialization import is_block_matrix
+from rehearsal.calibration.private_api.torch_api import adjust_muon_lr, orthogonalize, torch_muon
 from rehearsal.calibration.torch_engine.parallelism.gradient_reduction import to_local_tensor
 
 _MOMENTUM = 0.95  # the default of `torch.optim.Muon`
@@ -185,12 +185,10 @@ def _update_sharded(matrices: list[_LocalMatrix], lr: float) -> None:
     dist.all_to_all_single(owned.flatten(0, 1), shards, group=group)
     for index, sharding in enumerate(shardings[group.rank() * share :][:share]):
         # `torch.optim.Muon` has no public way to orthogonalize without updating.
-        update = torch_muon._zeropower_via_newtonschulz(  # noqa: SLF001
-            sharding.join(owned[:, index]), **_NEWTON_SCHULZ
-        )
+        update = orthogonalize(sharding.join(owned[:, index]), **_NEWTON_SCHULZ)
         owned[:, index] = sharding.split(update)
     dist.all_to_all_single(shards, owned.flatten(0, 1), group=group)
-    step_size = torch_muon._adjust_lr(lr, _LR_ADJUSTMENT, torch.Size(shardings[0].shape))  # noqa: SLF001
+    step_size = adjust_muon_lr(lr, _LR_ADJUSTMENT, torch.Size(shardings[0].shape))
     for shard, (weight, *_) in zip(shards, matrices, strict=False):
         weight.add_(shard[: weight.numel()].view(weight.shape), alpha=-step_size)
 

@@ -7,8 +7,12 @@ from torch.utils.flop_counter import FlopCounterMode
 
 from rehearsal import Plan
 from rehearsal.calibration.capture.user_module import call_build, compute_loss
+from tests.releases import has_recent_transformers
 
 aten = torch.ops.aten
+
+# The first releases of transformers 5 compute the rotary frequencies with a small GEMM.
+FLOP_TOLERANCE = 1e-12 if has_recent_transformers() else 1e-4
 
 
 def _attention_flop(query, key, value, *_, **__):

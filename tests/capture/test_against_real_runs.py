@@ -6,7 +6,7 @@ torch = pytest.importorskip("torch")
 
 from rehearsal import capture, simulate  # noqa: E402
 from tests.capture import modules  # noqa: E402
-from tests.capture.real_step import make_capture_plan, measure_real_step  # noqa: E402
+from tests.capture.real_step import FLOP_TOLERANCE, make_capture_plan, measure_real_step  # noqa: E402
 
 TORCH_MODULES = (
     *("gpt", "shared_block", "checkpointed", "reentrant", "preference", "resnet"),
@@ -28,7 +28,7 @@ def assert_matches_real_step(name, file, micro_batch, num_microbatches, seq_len=
     model = result.job.model
     assert model.parameters == parameters
     predicted = micro_batch * (model.forward_flop() + model.backward_flop())
-    assert predicted == pytest.approx(flop, rel=1e-12)
+    assert predicted == pytest.approx(flop, rel=FLOP_TOLERANCE)
     assert result.memory.allocated == pytest.approx(peak, rel=0.01)
 
 

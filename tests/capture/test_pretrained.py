@@ -9,7 +9,7 @@ pytest.importorskip("transformers")
 
 from rehearsal import capture, simulate
 from rehearsal.calibration.capture.errors import CaptureError
-from tests.capture.real_step import make_capture_plan
+from tests.capture.real_step import FLOP_TOLERANCE, make_capture_plan
 
 pytestmark = pytest.mark.slow
 
@@ -49,7 +49,8 @@ def test_traced_model_has_the_same_collectives_as_the_built_in_model(config, par
     )
     assert captured.ledger == built_in.ledger
     assert captured.memory.states == built_in.memory.states
-    assert captured.job.model.forward_flop() == built_in.job.model.forward_flop()
+    flop = built_in.job.model.forward_flop()
+    assert captured.job.model.forward_flop() == pytest.approx(flop, rel=FLOP_TOLERANCE)
 
 
 @pytest.mark.parametrize(

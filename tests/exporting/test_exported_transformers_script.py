@@ -10,6 +10,7 @@ import pytest
 
 from rehearsal import Plan, export_plan
 from tests.exporting.helpers import load_script, loopback_environment, make_plan
+from tests.releases import needs_transformers_tp
 
 pytestmark = [
     pytest.mark.slow,
@@ -48,6 +49,7 @@ JOBS = {
 }
 
 
+@needs_transformers_tp
 def test_exported_scripts_train_on_two_ranks(tmp_path):
     for name, changes in JOBS.items():
         text = export_plan(Plan.from_mapping(PLAN).replace(changes), "transformers")

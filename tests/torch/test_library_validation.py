@@ -12,6 +12,7 @@ from rehearsal import Plan, PlanError, RehearsalError, validate_in_library
 from rehearsal.calibration.torch_engine.library_runs import validation
 from rehearsal.simulator.cli.run import validate
 from rehearsal.simulator.errors import ExpectationFailed, MissingOptional
+from tests.releases import needs_transformers_tp
 from tests.torch.library_plans import generate_tables, is_as_predicted
 
 PLAN = """
@@ -48,6 +49,7 @@ def has_version(package, version):
 
 
 @pytest.mark.slow
+@needs_transformers_tp
 def test_command_reports_the_collectives_of_transformers(plan_path):
     world_size = os.environ.get("WORLD_SIZE")
 
@@ -65,6 +67,7 @@ def test_command_reports_the_collectives_of_transformers(plan_path):
 
 
 @pytest.mark.slow
+@needs_transformers_tp
 def test_a_job_that_sends_other_collectives_fails(plan_path, monkeypatch):
     export_plan = validation.export_plan
     monkeypatch.setattr(
@@ -150,6 +153,7 @@ def test_a_missing_or_old_library_names_the_install_command(plan_path, monkeypat
 
 def test_a_failure_of_the_library_is_one_message(plan_path, monkeypatch):
     monkeypatch.setattr(validation, "export_plan", lambda *_: "raise ValueError('first\\nsecond')")
+    plan_path.write_text(PLAN.replace("tensor = 2", "tensor = 1"))  # runs on every transformers
 
     with pytest.raises(RehearsalError, match=r"transformers failed .*ValueError: first$"):
         validate_in_library(plan_path)
@@ -161,3 +165,11 @@ def test_options_of_other_runs_are_rejected(plan_path, option):
 
     assert result.exit_code == 2
     assert "has no effect with --library" in result.output
+
+
+def test_tp_on_an_old_transformers_names_the_release_that_it_needs(plan_path, monkeypatch):
+    releases = {"transformers": "5.0.0", "accelerate": "1.16.0"}
+    monkeypatch.setattr(metadata, "version", releases.get)
+
+    with pytest.raises(MissingOptional, match=r"TP needs.*transformers>=5\.27"):
+        validate_in_library(Plan.load(plan_path))

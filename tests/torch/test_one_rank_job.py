@@ -16,6 +16,7 @@ from rehearsal import Plan, PlanError, calibrate, capture, export_one_rank, simu
 from rehearsal.calibration.from_run.measurement_reader import read_measurement
 from rehearsal.simulator.interop.torchtitan_models import DEBUG_MODEL
 from rehearsal.simulator.prediction.resolve import resolve_plan
+from tests.releases import needs_transformers_tp
 
 pytestmark = pytest.mark.slow
 
@@ -177,6 +178,7 @@ def test_job_with_varying_lengths_keeps_the_worst_case_peak():
 
 
 @needs("accelerate")
+@needs_transformers_tp
 def test_deep_job_with_a_sharded_embedding_stays_finite():
     # With tokens of other ranks' shards, this job has NaNs after its first step.
     sizes = {"hidden": 256, "heads": 8, "kv_heads": 8, "head_width": 32, "feed_forward": 256}

@@ -10,14 +10,19 @@ from typing import Any
 from unittest.mock import patch
 
 import torch
-from torch._subclasses.fake_tensor import FakeTensor
 from torch.distributed.tensor import DTensor, Partial
 from torch.nn import functional
 from torch.nn.parallel import DistributedDataParallel
-from torch.utils._pytree import tree_map_only
 from typing_extensions import override
 
 from rehearsal.calibration.capture.cuda_emulation import CudaEmulationMode
+from rehearsal.calibration.private_api.torch_api import (
+    FakeTensor,
+    allow_fake_parameter_copies,
+    register_ddp_hook,
+    run_backward,
+    tree_map_only,
+)
 from rehearsal.calibration.torch_engine.fake_ranks import FakeAllocationMode
 
 aten = torch.ops.aten
@@ -64,15 +69,13 @@ class _TrainingEmulationMode(CudaEmulationMode):
     @contextmanager
     def activate(self) -> Iterator[None]:
         # torch leaves a function mode while it handles `backward`, which recomputes activations.
-        run_backward = torch.autograd._engine_run_backward  # noqa: SLF001 - no public API
-
         def run_backward_in_mode(*args: Any, **kwargs: Any) -> Any:
             with self:
                 return run_backward(*args, **kwargs)
 
         with (
             super().activate(),
-            patch.object(torch.autograd, "_engine_run_backward", run_backward_in_mode),
+            patch.object(torch.autograd, run_backward.__name__, run_backward_in_mode),
         ):
             yield
 
@@ -103,7 +106,8 @@ def _init_ddp_with_hook(ddp: DistributedDataParallel, *args: Any, **kwargs: Any)
         return future
 
     _INIT_DDP(ddp, *args, **{**kwargs, "init_sync": False})
-    torch.distributed._register_comm_hook(ddp.reducer, ddp.process_group, all_reduce)  # noqa: SLF001 - the public method rejects postponed annotations
+    # The public method rejects a hook with postponed annotations.
+    register_ddp_hook(ddp.reducer, ddp.process_group, all_reduce)
 
 
 @contextmanager
@@ -114,6 +118,7 @@ def fake_gpu() -> Iterator[None]:
     with (
         patch.object(torch.utils, "weakref", no_references),
         patch.object(DistributedDataParallel, "__init__", _init_ddp_with_hook),
+        allow_fake_parameter_copies(),
         _LibraryAllocationMode(),
         _TrainingEmulationMode().activate(),
     ):

@@ -14,9 +14,9 @@ from typing import Any, NamedTuple, cast
 from unittest.mock import patch
 
 import torch.distributed as dist
-from torch.distributed.tensor.debug import _clear_sharding_prop_cache
 from typing_extensions import override
 
+from rehearsal.calibration.private_api.torch_api import clear_sharding_cache, resolve_process_group
 from rehearsal.calibration.torch_engine.dispatch_recorder import Recorder
 from rehearsal.calibration.torch_engine.fake_ranks import fake_world
 from rehearsal.calibration.torch_engine.library_runs.collectives import find_axis
@@ -52,7 +52,7 @@ class _AxisByGroupName(dict[str, Axis | None]):
     @override
     def get(self, name: str, default: Any = None) -> Any:
         if name not in self:
-            group = dist.distributed_c10d._resolve_process_group(name)  # noqa: SLF001 - no public API
+            group = resolve_process_group(name)
             ranks = tuple(dist.get_process_group_ranks(group))
             self[name] = find_axis(ranks, self._dims) if len(ranks) > 1 else "stage"
         return self[name]
@@ -120,6 +120,6 @@ def _isolated_rank(plan: ResolvedPlan) -> Iterator[None]:
         logging.disable(logging.WARNING)
         stack.callback(gc.enable if gc.isenabled() else gc.disable)
         # Cached decisions hold meshes, whose process groups are about to be destroyed.
-        stack.callback(_clear_sharding_prop_cache)
+        stack.callback(clear_sharding_cache)
         stack.enter_context(fake_world(plan.world_size, 0))
         yield

@@ -6,10 +6,12 @@ from collections.abc import Iterator, Mapping
 from importlib import metadata
 from typing import NamedTuple
 
+from rehearsal.calibration.private_api import parse_release
 from rehearsal.calibration.torch_engine.errors import require_torch
 from rehearsal.models.transformer_shape import TransformerShape
 from rehearsal.simulator.errors import MissingOptional, PlanError, PlanIssue
 from rehearsal.simulator.interop.exporting.export_job import get_plan_value
+from rehearsal.simulator.interop.exporting.requirements import RECENT_TRANSFORMERS
 from rehearsal.simulator.planning.resolved_plan import ResolvedPlan
 
 
@@ -121,4 +123,8 @@ def find_versions(plan: ResolvedPlan, runner: LibraryRunner) -> dict[str, str]:
             raise MissingOptional(package, command) from None
         if not versions[package].startswith(prefix):
             raise MissingOptional(f"{package} {wanted}", command)
+    has_tp = runner is _TRANSFORMERS and plan.parallelism.tensor > 1
+    if has_tp and parse_release(versions["transformers"]) < parse_release(RECENT_TRANSFORMERS):
+        command = f"pip install 'transformers>={RECENT_TRANSFORMERS}'"
+        raise MissingOptional(f"transformers {RECENT_TRANSFORMERS}, which TP needs,", command)
     return {**versions, "torch": metadata.version("torch")}

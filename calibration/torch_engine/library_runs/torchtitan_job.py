@@ -20,10 +20,15 @@ from typing import Any
 from unittest.mock import MagicMock, patch
 
 import torch
-from torch.distributed.fsdp._fully_shard._fsdp_param_group import FSDPParamGroup
 from torch.utils import checkpoint
-from torch.utils._python_dispatch import _get_current_dispatch_mode, _pop_mode_temporarily
 
+from rehearsal.calibration.private_api.torch_api import (
+    RANGE_ENTER_OP,
+    RANGE_EXIT_OP,
+    FSDPParamGroup,
+    get_dispatch_mode,
+    pop_dispatch_mode,
+)
 from rehearsal.calibration.torch_engine.library_runs.recording import (
     RecordedStep,
     call_after,
@@ -156,12 +161,8 @@ def _without_gpu_or_data(config: Any, custom_shape: TransformerShape | None) -> 
     parallelize = import_module(spec.parallelize_fn.__module__)
     # Selective checkpointing saves attention, which has another operator here.
     saved_ops = {*parallelize._op_sac_save_list, torch.ops.rehearsal.attention.default}  # noqa: SLF001 - no public API
-    profiler = torch.ops.profiler  # FSDP's ranges differ between forward and recomputation
-    ignored_ops = {
-        *checkpoint.SAC_IGNORED_OPS,
-        profiler._record_function_enter_new.default,  # noqa: SLF001 - no public API
-        profiler._record_function_exit._RecordFunction,  # noqa: SLF001 - no public API
-    }
+    # FSDP's profiler ranges differ between the forward pass and recomputation.
+    ignored_ops = {*checkpoint.SAC_IGNORED_OPS, RANGE_ENTER_OP, RANGE_EXIT_OP}
     with ExitStack() as stack:
         for target, replacement in replacements.items():
             stack.enter_context(patch(f"torchtitan.{target}", replacement))
@@ -182,8 +183,8 @@ def _unchecked(function: Callable[..., Any]) -> Callable[..., Any]:
     """
 
     def call(*args: Any, **kwargs: Any) -> Any:
-        is_checkpointed = type(_get_current_dispatch_mode()).__module__ == checkpoint.__name__
-        with _pop_mode_temporarily() if is_checkpointed else nullcontext():
+        is_checkpointed = type(get_dispatch_mode()).__module__ == checkpoint.__name__
+        with pop_dispatch_mode() if is_checkpointed else nullcontext():
             return function(*args, **kwargs)
 
     return call

@@ -10,6 +10,7 @@ from unittest.mock import patch
 
 import torch
 
+from rehearsal.calibration.private_api.transformers_api import reset_accelerate
 from rehearsal.calibration.torch_engine.library_runs.recording import (
     RecordedStep,
     call_after,
@@ -37,6 +38,4 @@ def run_job(plan: ResolvedPlan, script: str) -> RecordedStep:
     try:
         return record_step(plan, train)
     finally:
-        state = import_module("accelerate.state")
-        state.AcceleratorState._reset_state(reset_partial_state=True)  # noqa: SLF001 - no public API
-        state.GradientState._reset_state()  # noqa: SLF001 - no public API
+        reset_accelerate()

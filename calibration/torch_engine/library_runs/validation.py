@@ -9,11 +9,7 @@ from dataclasses import asdict, dataclass
 from importlib import import_module
 from typing import Any, NamedTuple
 
-from rehearsal.calibration.torch_engine.dry_run import (
-    DryRunValidation,
-    MemoryComparison,
-    shorten_step,
-)
+from rehearsal.calibration.torch_engine.dry_run import DryRunValidation, shorten_step
 from rehearsal.calibration.torch_engine.errors import RunError
 from rehearsal.calibration.torch_engine.library_runs.collectives import (
     CollectiveComparison,
@@ -22,6 +18,7 @@ from rehearsal.calibration.torch_engine.library_runs.collectives import (
     small_message_limit,
 )
 from rehearsal.calibration.torch_engine.library_runs.support import find_versions, select_runner
+from rehearsal.calibration.torch_engine.memory_comparison import MemoryComparison
 from rehearsal.calibration.torch_engine.plan_key_support import (
     KeyChange,
     format_key_changes,

@@ -14,6 +14,7 @@ import torch.distributed as dist
 from torch import nn
 from torch.nn.parallel import DistributedDataParallel
 
+from rehearsal.calibration.private_api.torch_api import set_ddp_ignored_parameters
 from rehearsal.calibration.torch_engine.parallelism.p2p_all_reduce import GradientTransport
 from rehearsal.topologies.units import Bytes, convert_to_unit
 
@@ -48,8 +49,7 @@ def wrap_in_ddp(
         for name, tensor in module.named_parameters()
         if any(tensor is ignored for ignored in ignored_parameters)
     ]
-    set_ignored = DistributedDataParallel._set_params_and_buffers_to_ignore_for_model  # noqa: SLF001 - no public API
-    set_ignored(module, ignored_names)
+    set_ddp_ignored_parameters(module, ignored_names)
     ddp_module = DistributedDataParallel(
         module,
         process_group=replica_group.group,

@@ -19,7 +19,6 @@ from typing import NamedTuple
 import torch
 import torch.distributed as dist
 from torch import Tensor, nn
-from torch.distributed._functional_collectives import all_to_all_single_autograd
 from torch.distributed.device_mesh import DeviceMesh
 from torch.distributed.tensor import DTensor, Partial, Placement, Replicate, Shard
 
@@ -32,6 +31,7 @@ from rehearsal.calibration.modules.pointwise import (
     DispatchModule,
     SwiGluModule,
 )
+from rehearsal.calibration.private_api.torch_api import all_to_all_single_autograd
 from rehearsal.models.operators import Split
 
 _TP_SHARD_DIMS = {Split.COLUMN: 2, Split.ROW: 1}  # weights are (expert, in, out)

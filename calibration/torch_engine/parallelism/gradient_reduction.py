@@ -11,6 +11,7 @@ from torch import nn
 from torch.distributed.tensor import DTensor
 from torch.futures import Future
 
+from rehearsal.calibration.private_api.torch_api import foreach_norm
 from rehearsal.calibration.torch_engine.flat_tensors import copy_from_flat
 from rehearsal.calibration.torch_engine.parallelism.ddp import ReplicaGroup, start_all_reduce
 
@@ -71,7 +72,7 @@ def sum_squares(gradients: Iterable[torch.Tensor], device: str) -> torch.Tensor:
         return torch.zeros((), device=device)
     # As in `clip_grad_norm_`: one read of each gradient, and few launches.
     dtype = torch.promote_types(tensors[0].dtype, torch.float32)
-    norms = torch._foreach_norm(tensors, 2, dtype=dtype)  # noqa: SLF001 - the public one rounds to 16 bits
+    norms = foreach_norm(tensors, 2, dtype=dtype)  # the public function rounds to 16 bits
     return torch.stack(norms).float().square().sum()
 
 

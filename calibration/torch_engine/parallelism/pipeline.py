@@ -9,18 +9,20 @@ neighbours.
 from __future__ import annotations
 
 from collections.abc import Callable, Iterator, Mapping, Sequence
-from contextlib import nullcontext
+from functools import partial
 from typing import Any, NamedTuple
 
 import torch
 import torch.distributed as dist
 from torch import Tensor, nn
-from torch.distributed.pipelining import PipelineStage
-from torch.distributed.pipelining._utils import InferenceMode
-from torch.distributed.pipelining.schedules import _Action, _PipelineScheduleRuntime
-from torch.nn.parallel import DistributedDataParallel
-from typing_extensions import override
 
+from rehearsal.calibration.private_api.pipelining import (
+    PathRuntime,
+    PathStage,
+    StagePosition,
+    TorchAction,
+    parse_action,
+)
 from rehearsal.calibration.torch_engine.training_task import StageBoundary
 from rehearsal.simulator.primitives.schedules.actions import (
     Action,
@@ -29,7 +31,7 @@ from rehearsal.simulator.primitives.schedules.actions import (
     Schedule,
 )
 
-TorchActionsByRank = dict[int, list[_Action]]
+TorchActionsByRank = dict[int, list[TorchAction]]
 
 
 class MicrobatchPaths(NamedTuple):
@@ -61,12 +63,12 @@ class MicrobatchPaths(NamedTuple):
         ]
 
     def rank_by_torch_stage(self) -> dict[int, int]:
-        """Map torch's stage indices to ranks."""
-        return {
-            self.torch_stage_index(stage, path): rank
-            for path, stage_ranks in enumerate(self.ranks_by_path)
-            for stage, rank in enumerate(stage_ranks)
-        }
+        """Map torch's stage indices to ranks.
+
+        Torch needs a rank for every index, so a gap gets that of the stage before it.
+        """
+        ranks = [rank for path in self.ranks_by_path for rank in (*path, path[-1])]
+        return dict(enumerate(ranks[:-1]))
 
 
 def find_microbatch_paths(schedule: Schedule) -> MicrobatchPaths:
@@ -113,7 +115,7 @@ def to_torch_actions(schedule: Schedule, paths: MicrobatchPaths) -> TorchActions
 
 def _with_fsdp_actions(
     rank_schedule: RankSchedule, paths: MicrobatchPaths
-) -> Iterator[Action | _Action]:
+) -> Iterator[Action | TorchAction]:
     """Add the unshard, gradient reduction and reshard actions to a rank's schedule.
 
     All stages unshard first, as torch does for up to three stages per rank. Each reduces its
@@ -127,16 +129,18 @@ def _with_fsdp_actions(
         stage_by_action[action]: action for action in rank_schedule if action.kind in {"B", "W"}
     }
     for torch_stage in dict.fromkeys(stage_by_action.values()):
-        yield _Action.from_str(f"{torch_stage}UNSHARD")
+        yield parse_action(f"{torch_stage}UNSHARD")
     for action in rank_schedule:
         yield action
         if last_backward[stage_by_action[action]] == action:
-            yield _Action.from_str(f"{stage_by_action[action]}REDUCE_GRAD")
+            yield parse_action(f"{stage_by_action[action]}REDUCE_GRAD")
     for torch_stage in last_backward:
-        yield _Action.from_str(f"{torch_stage}RESHARD")
+        yield parse_action(f"{torch_stage}RESHARD")
 
 
-def _is_ready(action: Action | _Action, done_actions: set[Action], paths: MicrobatchPaths) -> bool:
+def _is_ready(
+    action: Action | TorchAction, done_actions: set[Action], paths: MicrobatchPaths
+) -> bool:
     """Return whether the forward or backward pass that `action` depends on is done."""
     if not isinstance(action, Action) or action.kind == "W":
         return True
@@ -149,7 +153,7 @@ def _is_ready(action: Action | _Action, done_actions: set[Action], paths: Microb
 
 def _send_recv_actions(
     action: Action, rank: int, paths: MicrobatchPaths
-) -> Iterator[tuple[int, _Action]]:
+) -> Iterator[tuple[int, TorchAction]]:
     """Yield `(rank, action)` for the send that follows a pass, and for its receive."""
     if action.kind == "W":
         return
@@ -165,9 +169,9 @@ def _send_recv_actions(
         yield dst_rank, _to_torch_action(next_action, paths, f"RECV_{direction}")
 
 
-def _to_torch_action(action: Action, paths: MicrobatchPaths, action_type: str) -> _Action:
+def _to_torch_action(action: Action, paths: MicrobatchPaths, action_type: str) -> TorchAction:
     torch_stage = paths.torch_stage_index(action.stage, paths.path_by_microbatch[action.microbatch])
-    return _Action.from_str(f"{torch_stage}{action_type}{action.microbatch}")
+    return parse_action(f"{torch_stage}{action_type}{action.microbatch}")
 
 
 def build_pipeline_runtime(  # noqa: PLR0913 - keyword-only
@@ -180,7 +184,7 @@ def build_pipeline_runtime(  # noqa: PLR0913 - keyword-only
     grad_ready_callbacks: Mapping[int, Callable[[], None]],
     after_backward: Callable[[int], None] | None = None,
     boundaries: Sequence[StageBoundary] = (),
-) -> _PipelineScheduleRuntime:
+) -> PathRuntime:
     """Build the runtime that executes this rank's part of `schedule`.
 
     Args:
@@ -191,103 +195,22 @@ def build_pipeline_runtime(  # noqa: PLR0913 - keyword-only
         boundaries: Shapes and dtypes of each stage's inputs and of the final output. If empty,
             torch infers them in the first step.
     """
-    paths = find_microbatch_paths(schedule)
-    stages = [
-        _PathStage(
-            modules[stage], paths, paths.torch_stage_index(stage, path), device, group, boundaries
+    paths, stages = find_microbatch_paths(schedule), []
+    rank_by_stage = paths.rank_by_torch_stage()
+    for path, index in paths.local_stages(group.rank()):
+        position = StagePosition(
+            paths.torch_stage_index(index, path),
+            len(rank_by_stage),
+            is_first=index == 0,
+            is_last=index == paths.num_stages - 1,
         )
-        for path, stage in paths.local_stages(group.rank())
-    ]
-    # `loss_fn` already divides by the number of micro-batches, so torch must not scale again.
-    runtime = _MultiPathRuntime(
-        stages, len(paths.path_by_microbatch), loss_fn=loss_fn, scale_grads=False
-    )
-    runtime.stage_index_to_group_rank = paths.rank_by_torch_stage()
-    for pipeline_stage in stages:
-        pipeline_stage.on_gradients_ready = grad_ready_callbacks.get(
-            pipeline_stage.model_stage_index
-        )
-        pipeline_stage.after_backward = after_backward
-        pipeline_stage.stage_index_to_group_rank = runtime.stage_index_to_group_rank
-    runtime.pipeline_order_with_comms = to_torch_actions(schedule, paths)
-    return runtime
-
-
-class _PathStage(PipelineStage):
-    """A pipeline stage for one direction of DualPipe, which has its own first and last stage.
-
-    Fields:
-        is_static: Whether the shapes of its inputs and outputs were given.
-    """
-
-    def __init__(  # noqa: PLR0913, PLR0917 - torch's arguments
-        self,
-        module: nn.Module,
-        paths: MicrobatchPaths,
-        torch_index: int,
-        device: torch.device,
-        group: dist.ProcessGroup,
-        boundaries: Sequence[StageBoundary],
-    ) -> None:
-        self.stage_index: int = torch_index
-        self.model_stage_index = torch_index % (paths.num_stages + 1)
-        self.path_length = paths.num_stages
-        self.on_gradients_ready: Callable[[], None] | None = None
-        self.after_backward: Callable[[int], None] | None = None
-        num_torch_stages = paths.torch_stage_index(paths.num_stages, len(paths.ranks_by_path))
-        self.is_static = bool(boundaries)
-        example_tensors = [
-            _make_example_tensors(boundaries[index], device)
-            for index in (self.model_stage_index, self.model_stage_index + 1)
-            if boundaries
-        ]
-        super().__init__(
-            module, torch_index, num_torch_stages, device, *example_tensors, group=group
-        )
-
-    @property
-    @override
-    def is_first(self) -> bool:
-        """Whether this is the first stage that its micro-batches pass through."""
-        return self.model_stage_index == 0
-
-    @property
-    @override
-    def is_last(self) -> bool:
-        """Whether this stage computes the loss."""
-        return self.model_stage_index == self.path_length - 1
-
-    @override
-    def backward_one_chunk(self, *args: Any, full_backward: bool = True, **kwargs: Any) -> None:
-        """Run a backward pass, and then `after_backward` if it computed weight gradients."""
-        super().backward_one_chunk(*args, full_backward=full_backward, **kwargs)
-        if full_backward and self.after_backward is not None:
-            self.after_backward(self.model_stage_index)
-
-    @override
-    def backward_weight_one_chunk(self, bwd_chunk_id: int, last_backward: bool = False) -> None:
-        """Compute weight gradients; torch expects a first stage to have index 0."""
-        torch_index = self.stage_index
-        if self.is_first:
-            self.stage_index = 0
-        super().backward_weight_one_chunk(bwd_chunk_id, last_backward)
-        self.stage_index = torch_index
-        if self.after_backward is not None:
-            self.after_backward(self.model_stage_index)
-
-    @override
-    def perform_reduce_grad(self, grad_scale_factor: int) -> None:
-        """Reduce the complete gradients across replicas, and run the callback."""
-        super().perform_reduce_grad(grad_scale_factor)
-        if self.on_gradients_ready is not None:
-            self.on_gradients_ready()
-
-    @override
-    def _prepare_forward_infra(self, *args: Any, **kwargs: Any) -> Any:
-        """Infer shapes under `no_sync`, or DDP would expect a backward pass."""
-        is_ddp = isinstance(self.submod, DistributedDataParallel)
-        with self.submod.no_sync() if is_ddp else nullcontext():
-            return super()._prepare_forward_infra(*args, **kwargs)
+        examples = [_make_example_tensors(each, device) for each in boundaries[index : index + 2]]
+        stage = PathStage(modules[index], position, device, group, examples)
+        stage.on_gradients_ready = grad_ready_callbacks.get(index)
+        stage.after_backward = partial(after_backward, index) if after_backward else None
+        stages.append(stage)
+    actions = to_torch_actions(schedule, paths)
+    return PathRuntime(stages, actions, rank_by_stage, len(paths.path_by_microbatch), loss_fn)
 
 
 def _make_example_tensors(boundary: StageBoundary, device: torch.device) -> tuple[Tensor, ...]:
@@ -295,38 +218,3 @@ def _make_example_tensors(boundary: StageBoundary, device: torch.device) -> tupl
         torch.empty(shape, dtype=dtype, device=device, requires_grad=requires_grad)
         for shape, dtype, requires_grad in boundary
     )
-
-
-class _MultiPathRuntime(_PipelineScheduleRuntime):
-    """Torch's pipeline runtime, extended to ranks that compute only some micro-batch losses."""
-
-    def __init__(self, *args: Any, **kwargs: Any) -> None:
-        super().__init__(*args, **kwargs)
-        self.loss_by_microbatch: dict[int, Tensor] = {}
-
-    @override
-    def _warmup_p2p(self, stages: list[Any], *args: Any, **kwargs: Any) -> None:
-        """Skip torch's shape-inference handshake if all stages were given their tensor shapes."""
-        if not stages[0].is_static:
-            super()._warmup_p2p(stages, *args, **kwargs)
-            return
-        for stage in stages:
-            stage._inference_mode = InferenceMode.STATIC  # noqa: SLF001 - as torch's vote does
-
-    @override
-    def _maybe_compute_loss(
-        self, stage: Any, output: Any, target_mbs: Any, mb_index: int, loss_kwargs: Any = None
-    ) -> None:
-        if stage.is_last:
-            loss = self._compute_loss(output, target_mbs[mb_index], loss_kwargs)
-            self.loss_by_microbatch[mb_index] = loss
-
-    @override
-    def _maybe_get_loss(self, stage: Any, mb_index: int) -> Tensor | None:
-        return self.loss_by_microbatch[mb_index] if stage.is_last else None
-
-    @override
-    def _update_losses(self, stages: Any, losses: list[Tensor] | None) -> None:
-        if losses is not None:
-            losses[:] = self.loss_by_microbatch.values()
-        self.loss_by_microbatch.clear()

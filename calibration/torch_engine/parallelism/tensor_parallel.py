@@ -29,6 +29,7 @@ from torch.distributed.tensor import DTensor, Partial, Placement, Replicate, Sha
 from rehearsal.calibration.modules import LayerModule
 from rehearsal.calibration.modules.attention import MlaLayout
 from rehearsal.calibration.modules.initialization import keep_chunk
+from rehearsal.calibration.private_api.torch_api import get_parameter_dict
 from rehearsal.models.moe import ExpertLinear
 from rehearsal.models.operators import Embedding, Split
 
@@ -148,8 +149,8 @@ def _parameters_as_dtensors(
     local_parameters = {name: getattr(module, name) for name in placements}
     for name, placement in placements.items():
         distributed = DTensor.from_local(local_parameters[name], mesh, [placement], run_check=False)
-        module._parameters[name] = distributed  # noqa: SLF001 - as `functional_call` does
+        get_parameter_dict(module)[name] = distributed
     try:
         yield
     finally:
-        module._parameters.update(local_parameters)  # noqa: SLF001 - restores the above
+        get_parameter_dict(module).update(local_parameters)

@@ -14,11 +14,11 @@ from math import gcd
 import torch
 import torch.distributed as dist
 from torch import Tensor
-from torch.distributed._functional_collectives import all_to_all_single_autograd
 
 from rehearsal.calibration.modules import LayerModule
 from rehearsal.calibration.modules.attention import FlashAttentionModule, QkvTensors
 from rehearsal.calibration.modules.model_module import set_token_positions
+from rehearsal.calibration.private_api.torch_api import all_to_all_single_autograd
 
 _HEAD_DIM, _TOKEN_DIM = 1, 2  # tensors are (batch, heads, tokens, head dim)
 

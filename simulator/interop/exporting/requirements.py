@@ -17,6 +17,9 @@ from rehearsal.simulator.interop.exporting.transformers_script import script_set
 from rehearsal.simulator.planning.low_precision import LOW_PRECISION_FORMATS
 from rehearsal.simulator.planning.model_builder import materializes_attention_scores
 
+RECENT_TRANSFORMERS = "5.27"
+"""A release with the TP plans and the choice of expert kernels that exported scripts use."""
+
 
 class Requirement(TypedDict):
     """One thing that must be installed.
@@ -108,12 +111,11 @@ def _iter_transformers(export: ExportJob) -> Iterator[Requirement]:
     yield _require_package("transformers")
     yield _require_package("accelerate", "accelerate.parallelism_config")
     for is_used, module, text in (
-        (job.get("gradient_checkpointing"), "modeling_utils", "activation_checkpointing_enable"),
         (options.get("experts_implementation"), "modeling_utils", "experts_implementation"),
         (job["mesh"].get("tp_size", 1) > 1, "distributed.mixin", "prepare_distribute_model"),
     ):
         if is_used:
-            yield _require_release("transformers", "5.27", module, text)
+            yield _require_release("transformers", RECENT_TRANSFORMERS, module, text)
     packages = {"lora": "peft", "quantization": "bitsandbytes", "liger": "liger-kernel"}
     yield from (_require_package(name) for key, name in packages.items() if job.get(key))
     if optimizer := job["optimizer"].get("class"):

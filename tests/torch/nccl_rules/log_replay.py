@@ -4,11 +4,13 @@
 * Under `cuda:nccl,cpu:gloo` a tensor's device selects the backend, so all ranks of a
   call must pass the same kind.
 * NCCL has no tags: the k-th send to a rank meets that rank's k-th receive.
-* A group has one communicator for collectives and batches, and one per pair of ranks
-  for unbatched sends and receives. Each runs its kernels in order, and a kernel ends
-  only when its peers' kernels run. Buffering, which can hide a deadlock at small sizes,
-  is not assumed.
-* The first use of a communicator blocks until all its ranks use it.
+* Up to torch 2.14, a group has one communicator for collectives and batches, and one per pair of
+  ranks for unbatched sends and receives. The first use of a communicator blocks until all its ranks
+  use it.
+* Since 2.15, a group has a single communicator, which is created with the group. A plan must pass
+  under both rules.
+* Each communicator runs its kernels in order, and a kernel ends only when its peers' kernels run.
+  Buffering, which can hide a deadlock at small sizes, is not assumed.
 
 Sources: NCCL user guide, "Point-to-point communication"; ProcessGroupNCCL.hpp; the
 docstring of `torch.distributed.batch_isend_irecv`; pytorch/pytorch#108378.
@@ -36,7 +38,10 @@ def find_violations(logs, backend="nccl"):
         elif HOST not in placements:
             nccl_messages.append(calls)
             violations |= set(_find_mismatches(calls))
-    return violations or _DeadlockReplay(logs, nccl_messages).find_deadlocks()
+    for has_pair_communicators in (True, False):
+        replay = _DeadlockReplay(logs, nccl_messages, has_pair_communicators)
+        violations = violations or replay.find_deadlocks()
+    return violations
 
 
 def _match_calls(logs):
@@ -62,9 +67,9 @@ def _find_mismatches(calls):
         yield f"{call.source}: only one side is batched, so the communicators differ"
 
 
-def _communicator(rank, call):
+def _communicator(rank, call, has_pair_communicators):
     """Identify a call's communicator by group, ranks and whether it is per pair."""
-    if call.peer is None or call.is_batched:
+    if call.peer is None or call.is_batched or not has_pair_communicators:
         return call.group, call.ranks, False
     return call.group, tuple(sorted((rank, call.peer))), True
 
@@ -72,7 +77,8 @@ def _communicator(rank, call):
 class _DeadlockReplay:
     """Finds deadlocks by replaying the ranks' NCCL calls until no rank can advance."""
 
-    def __init__(self, logs, messages):
+    def __init__(self, logs, messages, has_pair_communicators):
+        self.has_pair_communicators = has_pair_communicators
         self.calls, self.peer_kernels = {}, defaultdict(list)
         for calls in messages:
             kernels = [(rank, call.call_id) for rank, call in calls.items()]
@@ -112,9 +118,10 @@ class _DeadlockReplay:
         kernel = rank, event.call_id
         if isinstance(event, LoggedWait):
             return kernel in self.done
-        communicator = _communicator(rank, event)
+        communicator = _communicator(rank, event, self.has_pair_communicators)
         self.joined_ranks[communicator].add(rank)
-        if len(self.joined_ranks[communicator]) < len(communicator[1]):
+        is_complete = len(self.joined_ranks[communicator]) == len(communicator[1])
+        if self.has_pair_communicators and not is_complete:
             return False
         if kernel not in self.launched:
             self.launched.add(kernel)
