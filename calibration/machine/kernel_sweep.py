@@ -44,6 +44,7 @@ from rehearsal.topologies.units import Ratio, Seconds, parse_quantity
 
 _CALLS_PER_ROUND = 64  # timed round-robin
 _CALLS_PER_MODEL_ROUND = 10_000  # in effect, all calls of a model
+_MAX_MEMORY_SHARE: Ratio = 0.5  # for the tensors of a round; its calls allocate more
 _COPY_BYTES = int(parse_quantity("256 MiB", "B"))  # larger than any cache
 LogFn = Callable[[str], None]
 
@@ -151,9 +152,7 @@ class KernelSweep:
         calls = (
             call for replay in operator_replays for call in iter_operator_calls(replay, dtype_bytes)
         )
-        while round_calls := list(
-            itertools.islice(itertools.chain(calls, extra_calls), calls_per_round)
-        ):
+        while round_calls := self._take_round(itertools.chain(calls, extra_calls), calls_per_round):
             if time.monotonic() > self.deadline:
                 self.is_complete = False
                 break
@@ -161,9 +160,20 @@ class KernelSweep:
                 self.build_kernel_table() if any(map(_runs_multiple_kernels, round_calls)) else None
             )
             self.measurements += time_operator_calls(round_calls, self.timer, kernel_table)
+            round_calls.clear()  # frees their tensors before the next round allocates its own
         elapsed = time.monotonic() - start
         num_points = len(self.measurements) - num_before
         self.log(f"{self.dtype_name} {label}: {num_points} points in {elapsed:.0f} s")
+
+    def _take_round(self, calls: Iterator[OperatorCall], max_calls: int) -> list[OperatorCall]:
+        """Return the next calls, and fewer if their tensors would fill the GPU."""
+        device, round_calls = get_device(self.timer.device), []
+        device.reset_peak_memory()
+        for call in itertools.islice(calls, max_calls):
+            round_calls.append(call)
+            if (peak := device.peak_memory()) and peak > _MAX_MEMORY_SHARE * device.total_memory():
+                break
+        return round_calls
 
     def _iter_gemm_replays(self, grid: BenchmarkGrid) -> Iterator[OperatorReplay]:
         for operator, num_rows in iter_gemms(grid):
