@@ -15,7 +15,7 @@ from __future__ import annotations
 
 import sys
 import time
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Mapping, Sequence
 from functools import partial
 from pathlib import Path
 from typing import Any
@@ -35,6 +35,8 @@ from rehearsal.calibration.machine.step_comparison import (
     summarize_comparisons,
 )
 from rehearsal.calibration.machine.validation_models import STUDIES
+from rehearsal.calibration.mock_gpu import MOCK_NOTE
+from rehearsal.calibration.private_api import describe_untested
 from rehearsal.calibration.torch_engine.errors import UnrunnableError
 from rehearsal.calibration.torch_engine.processes.launch import detect_launch
 from rehearsal.calibration.torch_engine.training_task import DeviceName
@@ -44,6 +46,7 @@ from rehearsal.simulator.process.atomic_write import write_text
 from rehearsal.topologies.units import Seconds
 
 PROFILE_FILE, SCORES_FILE, RESULTS_FILE = "gpu.toml", "scores.toml", "results.toml"
+_RESULTS_VERSION = 2  # files without a version count the CUDA context and cache in `predicted_peak`
 _BUDGET_FRACTIONS = {"profile": 0.35, "splits": 0.4, "steps": 0.25}
 _NUM_TOY_PLANS = 2
 
@@ -58,6 +61,7 @@ class _GpuSuite:
         self._start_time = time.monotonic()
         self._scores: list[dict[str, Any]] = []
         self.results: dict[str, Any] = {
+            "version": _RESULTS_VERSION,
             "conditions": describe_environment(device),
             "skipped": [],
             "failed": [],
@@ -144,6 +148,10 @@ def run_suite(
     def run_copy_benchmarks() -> None:
         results["copies"] = list(benchmark_copies(device))
         results["copies"] += benchmark_fp8_gemms(device)
+        if get_device(device).is_mock():
+            results["copies"] = [
+                {key: row[key] for key in ("kind", "size")} for row in results["copies"]
+            ]
 
     def run_step_benchmarks() -> None:
         deadline, results["steps"] = time.monotonic() + phase_budgets["steps"], []
@@ -155,6 +163,21 @@ def run_suite(
     suite.run_task("copies", run_copy_benchmarks)
     suite.run_task("steps", run_step_benchmarks)
     return results
+
+
+def _format_layout_line(row: Mapping[str, Any]) -> str:
+    """Format a plan's step time and memory peaks, each with its prediction if there is one."""
+    quantities = (
+        ("step", "step", "predicted"),
+        ("allocated", "peak", "predicted_peak"),
+        ("reserved", "reserved", "predicted_reserved"),
+    )
+    parts = [
+        f"{label} {row[key]}" + (f" (predicted {row[predicted]})" if predicted in row else "")
+        for label, key, predicted in quantities
+        if key in row
+    ]
+    return f"{row['split']} on {row['backend']}: {', '.join(parts)}"
 
 
 def main(arguments: Sequence[str] | None = None) -> int:
@@ -198,12 +221,15 @@ def _suite_command(
     except OSError as error:
         raise click.UsageError(f"{folder}: {error.strerror}") from None
     for row in results.get("splits", []):
-        predicted = f", predicted {row['predicted']}" if "predicted" in row else ""
-        click.echo(f"{row['split']}: {row['step']} on {row['backend']}{predicted}")
+        click.echo(_format_layout_line(row))
     for row in results["summary"]:
         click.echo(f"{row['of']}: median error {row['median_error']:.1%} of {row['rows']}")
+    if get_device(device).is_mock():
+        click.echo(MOCK_NOTE)
     for line in results["failed"]:
         click.echo(f"FAILED {line}")
+    if results["failed"] and (note := describe_untested("torch")):
+        click.echo(note)
     click.echo(f"details and {len(results['skipped'])} skipped items: {folder / RESULTS_FILE}")
     return 1 if results["failed"] else 0
 

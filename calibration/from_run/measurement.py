@@ -5,6 +5,7 @@ from __future__ import annotations
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, field
 
+from rehearsal.calibration.mock_gpu import MOCK_NOTE, is_mock_device
 from rehearsal.simulator.errors import PlanIssue
 from rehearsal.simulator.interop.logs.step_records import LoggedSetting
 from rehearsal.simulator.planning.resolved_plan import ResolvedPlan
@@ -17,6 +18,12 @@ _LOGGED_ROLLOUT_KEYS = ("prompts", "samples_per_prompt", "max_response_length", 
 
 class UnusableMeasurementError(Exception):
     """The input has no usable step time. The arguments are a message and a hint."""
+
+
+def reject_mock_device(device_name: str) -> None:
+    """Raise `UnusableMeasurementError` if a result is from the mock GPU."""
+    if is_mock_device(device_name):
+        raise UnusableMeasurementError(MOCK_NOTE, "run the job on a real GPU")
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)

@@ -18,6 +18,7 @@ from rehearsal.calibration.from_run.measurement import (
     RunMeasurement,
     UnusableMeasurementError,
     find_contradictions,
+    reject_mock_device,
 )
 from rehearsal.calibration.from_run.one_rank_measurement import read_one_rank_measurement
 from rehearsal.calibration.from_run.trace_measurement import measure_trace
@@ -199,6 +200,7 @@ def _with_phases(
 def _parse_run_json(run: Mapping[str, Any], plan: ResolvedPlan) -> RunMeasurement:
     if run.get("engine") != "torch":
         raise UnusableMeasurementError("is a prediction", "pass the JSON of `simulate run`")
+    reject_mock_device(run.get("environment", {}).get("device", ""))
     step_time, reserved = float(run["step_time_s"]), run.get("memory_reserved_bytes")
     measurement = RunMeasurement(
         step_time=step_time,

@@ -2,11 +2,15 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterator, Sequence
+from collections.abc import Callable, Iterator, Mapping, Sequence
 from statistics import quantiles
 from typing import Any
 
-from rehearsal.calibration.from_run.measurement import RunMeasurement, UnusableMeasurementError
+from rehearsal.calibration.from_run.measurement import (
+    RunMeasurement,
+    UnusableMeasurementError,
+    reject_mock_device,
+)
 from rehearsal.calibration.from_run.one_rank_traffic import (
     Traffic,
     Volume,
@@ -34,6 +38,8 @@ from rehearsal.simulator.interop.exporting.one_rank_plans import (
     count_layers,
     describe_job,
 )
+from rehearsal.simulator.planning.low_precision import peak_flops
+from rehearsal.simulator.planning.objectives import sequences_per_sample
 from rehearsal.simulator.planning.resolved_plan import ResolvedPlan
 from rehearsal.simulator.planning.sample_lengths import has_varying_shapes
 from rehearsal.topologies.step_components import TimedComponent
@@ -41,6 +47,7 @@ from rehearsal.topologies.units import Ratio, Seconds
 
 _MAX_QUIET_SPREAD: Ratio = 0.1  # interquartile range of the step times over their median
 _MIN_STEPS_FOR_SPREAD = 4
+_MIN_EXECUTED_SHARE: Ratio = 0.5  # of the model's FLOP, as causal attention skips half of its own
 
 
 def read_one_rank_measurement(content: bytes, plan: ResolvedPlan, source: str) -> RunMeasurement:
@@ -54,6 +61,7 @@ def read_one_rank_measurement(content: bytes, plan: ResolvedPlan, source: str) -
         result = parse_result(content)
     except DamagedResultError as error:
         raise UnusableMeasurementError(*error.args) from None
+    reject_mock_device(result.environment.get("device", ""))
     if defect := result.find_defect():
         raise UnusableMeasurementError(defect, "remove the cause, and run the job again")
     # Only the Transformers script of a job of version 1 drew random lengths.
@@ -77,6 +85,11 @@ def read_one_rank_measurement(content: bytes, plan: ResolvedPlan, source: str) -
         problem = "has a shorter step with more layers, so other work disturbed the run"
         raise UnusableMeasurementError(problem, "run the job again on an idle machine")
     kernels = _extrapolate_kernels(runs, num_layers)
+    notes = [*result.describe_failures(), *_check_validity(result, runs)]
+    if kernels and not has_random_lengths and _beats_peak_rate(kernels, stage_plan):
+        # Up to version 0.5, a job stored the host's operators if the profiler saw no GPU kernel.
+        notes.append("its kernel times are ignored, as they are faster than the GPU's peak rate")
+        kernels = {}
     # The host and the GPU work in parallel. Each is linear in the depth, but the step may not be.
     probe_time = _extrapolate(probes, num_layers, _step_time) if probes else 0.0
     step_time = max(_extrapolate(runs, num_layers, _step_time), sum(kernels.values()), probe_time)
@@ -98,7 +111,6 @@ def read_one_rank_measurement(content: bytes, plan: ResolvedPlan, source: str) -
         _extrapolate(runs, num_layers, lambda run: run.optimizer_peak_bytes),
     )
     cached = _extrapolate(runs, num_layers, _cached_bytes)
-    notes = [*result.describe_failures(), *_check_validity(result, runs)]
     if not any("collectives" in run.failures for run in runs):
         traffic = _extrapolate_traffic(runs, num_layers)
         notes += describe_differences(traffic, predict_traffic(stage_plan))
@@ -172,6 +184,15 @@ def _extrapolate_kernels(
     if "elementwise" in times:
         times["elementwise"] -= _extrapolate(runs, num_layers, lambda run: run.collective_copies_s)
     return {name: time for name, time in times.items() if time > 0}
+
+
+def _beats_peak_rate(kernels: Mapping[TimedComponent, Seconds], plan: ResolvedPlan) -> bool:
+    """Return whether the GEMMs, attention and convolutions take less time than is possible."""
+    model, device = plan.built_model, plan.built_cluster.device
+    num_sequences = plan.batch.global_ * sequences_per_sample(plan.training)
+    flop = (model.forward_flop() + model.backward_flop()) * num_sequences / plan.world_size
+    math_time = sum(t for name, t in kernels.items() if name not in {"elementwise", "optimizer"})
+    return math_time < _MIN_EXECUTED_SHARE * flop / peak_flops(device, plan.training.precision)
 
 
 def _extrapolate_traffic(runs: Sequence[MeasuredDepth], num_layers: int) -> Traffic:

@@ -16,6 +16,7 @@ from datetime import timedelta
 from itertools import groupby
 from multiprocessing.synchronize import Semaphore
 from pathlib import Path
+from typing import Any
 
 from rehearsal.calibration.devices import get_device
 from rehearsal.calibration.environment import describe_environment, reduce_timing_noise
@@ -37,6 +38,7 @@ from rehearsal.calibration.machine.link_fitting import (
 )
 from rehearsal.calibration.machine.profile_writer import MachineMeasurements, format_machine_profile
 from rehearsal.calibration.machine.timer import BenchmarkTimer
+from rehearsal.calibration.mock_gpu import MOCK_NOTE, is_mock_device
 from rehearsal.calibration.nccl_tests.cluster_inference import match_catalogue_device
 from rehearsal.calibration.torch_engine.errors import RunError
 from rehearsal.calibration.torch_engine.processes.cpu_load import check_cpu_load
@@ -207,13 +209,15 @@ class _MachineCalibration:
         except BaseException:  # Ctrl-C or OOM: keep the measured kernels
             if self._nonempty_sweeps():
                 partial_path = self._partial_file.destination(is_complete=False)
-                self._partial_file.finish(self._format_profile(), is_complete=False)
+                self._partial_file.finish(self._format_file(), is_complete=False)
                 self._log(f"interrupted; completed measurements were written to {partial_path}")
             raise
         all_sweeps_complete = all(sweep.is_complete for sweep in self._sweeps.values())
-        text = self._format_profile(is_complete=all_sweeps_complete and self._machine.is_complete)
+        text = self._format_file(is_complete=all_sweeps_complete and self._machine.is_complete)
         back_up(self._out, self._log)
         self._partial_file.finish(text, is_complete=True)
+        if is_mock_device(self._machine.name):
+            self._log(f"{MOCK_NOTE}; {self._out} holds no measurement")
 
     def _measure_overheads(self) -> None:
         """Measure host overheads. Those of collectives need two local ranks and their link."""
@@ -250,10 +254,21 @@ class _MachineCalibration:
             machine = machine._replace(overhead_constants=overheads)
         return format_machine_profile(machine._replace(is_complete=is_complete))
 
+    def _format_file(self, *, is_complete: bool = False) -> str:
+        """Format the profile to store. That of the mock GPU holds nothing that it measured."""
+        if not is_mock_device(self._machine.name):
+            return self._format_profile(is_complete=is_complete)
+        nothing: dict[str, Any] = {
+            "link_timings": (),
+            "memory_overhead": 0.0,
+            "overhead_constants": None,
+        }
+        return format_machine_profile(self._machine._replace(is_complete=is_complete, **nothing))
+
     def _log_and_save(self, line: str) -> None:
         self._log(line)
         if self._nonempty_sweeps():
-            self._partial_file.autosave(self._format_profile)
+            self._partial_file.autosave(self._format_file)
 
 
 @contextmanager

@@ -15,6 +15,7 @@ from typing import Any, NamedTuple
 
 from rehearsal.calibration.devices import get_device
 from rehearsal.calibration.machine.benchmark_grids import transformer_config
+from rehearsal.calibration.machine.step_comparison import format_peak_columns
 from rehearsal.calibration.torch_engine.runner import RunOptions
 from rehearsal.calibration.torch_engine.training_task import DeviceName
 from rehearsal.calibration.torch_engine.validation import validate_training
@@ -127,7 +128,7 @@ def validate_plan(
     """Run a plan with all its ranks on this machine and compare it with its prediction.
 
     `profile`, this machine's calibration, replaces the plan's `[cluster]`. Without it, or if ranks
-    share GPUs, only communication volumes are compared.
+    share GPUs, the step time is not compared. Nor is it on the mock GPU.
     """
     num_ranks = _count_ranks(plan)
     if profile is not None:
@@ -137,18 +138,20 @@ def validate_plan(
     options = RunOptions(device=device, backend="gloo" if is_shared else None)
     comparison = validate_training(name, plan, options)
     measured, step_comparison = comparison.measured, comparison.metrics[0]
+    step_time = format_quantity(measured.step_time_s, "s", _REPORT_DIGITS)
     result = {
         "split": name,
         "ranks": num_ranks,
         "backend": measured.environment["backend"],
-        "step": format_quantity(measured.step_time_s, "s", _REPORT_DIGITS),
+        **({} if measured.is_mock else {"step": step_time}),
         "bytes": sum(row.bytes for row in measured.comm_table),
         "is_ledger_predicted": comparison.is_comm_as_predicted,
         "is_loss_finite": all(map(math.isfinite, measured.losses)),
+        **format_peak_columns(comparison.memory),
     }
     if comparison.losses.is_equal is not None:
         result["is_loss_of_single_process"] = comparison.losses.is_equal
-    if is_shared or profile is None:
+    if is_shared or profile is None or measured.is_mock:
         return ValidationOutcome(result)
     result["predicted"] = format_quantity(step_comparison.predicted, "s", _REPORT_DIGITS)
     result["error"] = round(step_comparison.error or 0.0, _REPORT_DIGITS)

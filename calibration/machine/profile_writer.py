@@ -14,6 +14,7 @@ from typing import Any, NamedTuple
 from rehearsal.calibration.machine.built_in_times import build_benchmark_plan, compute_slowdowns
 from rehearsal.calibration.machine.kernel_sweep import KernelSweep
 from rehearsal.calibration.machine.link_benchmark import CollectiveTiming
+from rehearsal.calibration.mock_gpu import MOCK_NOTE, is_mock_device
 from rehearsal.simulator.planning.text.toml_writer import TomlMatrix, to_toml
 from rehearsal.topologies import catalogue
 from rehearsal.topologies.measured_kernels import KernelTable
@@ -153,6 +154,8 @@ _CPU_ERROR_INTERVAL = {
 
 
 def _describe_basis(machine: MachineMeasurements) -> str:
+    if is_mock_device(machine.name):
+        return f"the built-in profile alone, since calibration {MOCK_NOTE}"
     num_kernels = sum(len(sweep.measurements) for sweep in machine.sweeps.values())
     suffix = "not fitted to full training steps"
     if machine.overhead_constants:

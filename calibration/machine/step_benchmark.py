@@ -36,12 +36,14 @@ class StepMeasurement(NamedTuple):
         wall_time: Median wall-clock time [s].
         spread: Half the interquartile range, relative to the median.
         peak_memory: The allocator's peak on a GPU, NaN on a CPU [B].
+        peak_reserved_memory: That peak including the allocator's cache; None on a CPU [B].
     """
 
     time: Seconds
     wall_time: Seconds
     spread: Ratio
     peak_memory: Bytes
+    peak_reserved_memory: Bytes | None = None
 
 
 def build_update_fn(
@@ -89,17 +91,26 @@ def measure_step(
     """Warm up a single-device plan, then time `num_steps` steps."""
     hardware = get_device(device)
     thread_times, wall_times = [], []
+    # What earlier benchmarks have left on the GPU is no part of this step.
+    gc.collect()
+    hardware.empty_cache()
+    hardware.reset_peak_memory()
+    earlier_allocated, earlier_reserved = hardware.peak_memory(), hardware.peak_reserved_memory()
     with hardware.tf32(enabled=plan.training.precision == "tf32"):
         step = build_step_fn(plan, device, mode)
         for _ in range(_WARMUP_STEPS):
             step()
         gc.collect()  # unreachable tensors must not count towards the peak
-        hardware.reset_peak_memory()
+        if mode != "graph":  # a replay allocates nothing, so its peak is that of the capture
+            hardware.reset_peak_memory()
         for _ in range(num_steps):
             start = time.thread_time()
             wall_times.append(hardware.measure_time(step))
             thread_times.append(time.thread_time() - start)
     step_times = wall_times if hardware.is_asynchronous else thread_times
-    peak = hardware.peak_memory() or math.nan
+    allocated = (hardware.peak_memory() or math.nan) - (earlier_allocated or 0.0)
+    reserved = (hardware.peak_reserved_memory() or 0.0) - (earlier_reserved or 0.0)
     median, spread = statistics.median(step_times), relative_spread(step_times)
-    return StepMeasurement(median, statistics.median(wall_times), spread, peak)
+    return StepMeasurement(
+        median, statistics.median(wall_times), spread, allocated, reserved or None
+    )

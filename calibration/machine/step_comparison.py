@@ -16,6 +16,10 @@ from rehearsal.calibration.devices import get_device
 from rehearsal.calibration.machine.step_benchmark import ExecutionMode, measure_step
 from rehearsal.calibration.machine.study import build_single_device_plan, format_model_name
 from rehearsal.calibration.machine.validation_models import STUDIES
+from rehearsal.calibration.torch_engine.memory_comparison import (
+    MemoryComparison,
+    compare_allocator_peaks,
+)
 from rehearsal.calibration.torch_engine.plan_key_support import apply_backend_overrides
 from rehearsal.simulator.planning.resolved_plan import ResolvedPlan
 from rehearsal.simulator.prediction.predict import predict
@@ -28,6 +32,14 @@ MODES_BY_DEVICE: Mapping[str, tuple[ExecutionMode, ...]] = {
     "cpu": ("eager",),
 }
 _REPORT_DIGITS = 4
+_PEAK_KEYS = {"allocated": "peak", "reserved": "reserved"}
+_SUMMARIES = (
+    ("eager", "error", "steps"),
+    ("graph", "error", "steps"),
+    ("eager", "peak_error", "peak memory"),
+    ("eager", "reserved_error", "reserved memory"),
+)
+"""The execution mode, the column and the name of each summarized error."""
 
 
 def iter_step_comparisons(
@@ -47,6 +59,9 @@ def iter_step_comparisons(
     """
     precision = get_device(device).supported_dtypes()[0]
     for mode in MODES_BY_DEVICE[device]:
+        if mode == "compiled" and get_device(device).is_mock():
+            skipped.append("steps: compiled: Triton needs a driver, which the mock GPU lacks")
+            continue
         for model, batch_size in _iter_cases_round_robin(study):
             case_label = f"steps: {mode} {format_model_name(model)} x {batch_size}"
             if time.monotonic() > deadline:
@@ -80,26 +95,32 @@ def _compare_step(
     profile = _without_launch_overhead(plan.profile) if mode == "graph" else plan.profile
     predicted = predict(plan, profile=profile)
     step = measure_step(plan, device, mode=mode)
-    comparison = {
+    comparison: dict[str, Any] = {
         "model": name,
         "samples": plan.batch.global_,
         "format": plan.training.precision,
         "mode": mode,
-        "measured": format_quantity(step.time, "s", _REPORT_DIGITS),
-        "spread": round(step.spread, _REPORT_DIGITS),
     }
-    if mode != "compiled":
-        comparison["predicted"] = format_quantity(predicted.step_time_s, "s", _REPORT_DIGITS)
-        comparison["error"] = round(predicted.step_time_s / step.time - 1, _REPORT_DIGITS)
-    if not math.isnan(step.peak_memory):
-        comparison["peak"] = format_quantity(step.peak_memory, "B", _REPORT_DIGITS)
-        comparison["predicted_peak"] = format_quantity(
-            predicted.memory_peak_bytes, "B", _REPORT_DIGITS
-        )
-        comparison["peak_error"] = round(
-            predicted.memory_peak_bytes / step.peak_memory - 1, _REPORT_DIGITS
-        )
-    return comparison
+    if not get_device(device).is_mock():
+        comparison["measured"] = format_quantity(step.time, "s", _REPORT_DIGITS)
+        comparison["spread"] = round(step.spread, _REPORT_DIGITS)
+        if mode != "compiled":
+            comparison["predicted"] = format_quantity(predicted.step_time_s, "s", _REPORT_DIGITS)
+            comparison["error"] = round(predicted.step_time_s / step.time - 1, _REPORT_DIGITS)
+    allocated = None if math.isnan(step.peak_memory) else step.peak_memory
+    peaks = compare_allocator_peaks(predicted.memory, allocated, step.peak_reserved_memory)
+    return comparison | format_peak_columns(peaks)
+
+
+def format_peak_columns(peaks: Mapping[str, MemoryComparison]) -> dict[str, Any]:
+    """Return the keys of `results.toml` for the allocated and the reserved peak."""
+    columns: dict[str, Any] = {}
+    for name, peak in peaks.items():
+        key = _PEAK_KEYS[name]
+        columns[key] = format_quantity(peak.measured, "B", _REPORT_DIGITS)
+        columns[f"predicted_{key}"] = format_quantity(peak.predicted, "B", _REPORT_DIGITS)
+        columns[f"{key}_error"] = round(peak.error, _REPORT_DIGITS)
+    return columns
 
 
 def _without_launch_overhead(profile: Profile) -> Profile:
@@ -110,7 +131,7 @@ def _without_launch_overhead(profile: Profile) -> Profile:
 def summarize_comparisons(rows: Sequence[Mapping[str, Any]]) -> list[dict[str, Any]]:
     """Return the median and worst errors of step time and eager peak memory."""
     summary = []
-    for mode, error_key in (("eager", "error"), ("graph", "error"), ("eager", "peak_error")):
+    for mode, error_key, name in _SUMMARIES:
         compared = [
             comparison
             for comparison in rows
@@ -121,7 +142,7 @@ def summarize_comparisons(rows: Sequence[Mapping[str, Any]]) -> list[dict[str, A
         worst = max(compared, key=lambda row: abs(row[error_key]))
         summary.append(
             {
-                "of": f"{mode} {'peak memory' if error_key == 'peak_error' else 'steps'}",
+                "of": f"{mode} {name}",
                 "rows": len(compared),
                 "median_error": round(
                     statistics.median(abs(comparison[error_key]) for comparison in compared), 4

@@ -19,6 +19,7 @@ import torch
 from torch import Tensor, nn
 from torch.distributed.tensor import DTensor, Shard
 
+from rehearsal.calibration.devices import get_device
 from rehearsal.calibration.modules.lora import adapter_role
 from rehearsal.calibration.modules.matmul import (
     EmbeddingBagModule,
@@ -157,7 +158,8 @@ def fill_parameters(
     filled_ids: set[int] = set()
     for init_spec in init_specs:
         parameter = getattr(init_spec.module, init_spec.name)
-        if id(parameter) not in filled_ids:
+        # The mock GPU keeps no values, and drawing them would take most of its time.
+        if id(parameter) not in filled_ids and not get_device(parameter.device).is_mock():
             filled_ids.add(id(parameter))
             progress(f"initializing layer {init_spec.layer_index}")
             _fill_shard(init_spec, *_to_local_shard(parameter, init_spec.window), seed)

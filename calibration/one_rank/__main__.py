@@ -12,9 +12,11 @@ from pathlib import Path
 import click
 
 from rehearsal.calibration.command_runner import run_program
+from rehearsal.calibration.mock_gpu import MOCK_NOTE, is_mock_device
 from rehearsal.calibration.one_rank.launching import JobRunner
 from rehearsal.calibration.one_rank.requirements import check_requirements
 from rehearsal.calibration.one_rank.turns import DEFAULT_STEPS
+from rehearsal.calibration.private_api import name_untested_releases
 from rehearsal.calibration.torch_engine.errors import RunError, UnrunnableError, require_torch
 from rehearsal.simulator.interop.exporting.one_rank import JOB_FILE, JOB_VERSION, MAX_TIMED_STEPS
 
@@ -39,6 +41,7 @@ from rehearsal.simulator.interop.exporting.one_rank import JOB_FILE, JOB_VERSION
     is_flag=True,
     help="Run one depth at a time. Otherwise a depth runs alone only after it has failed.",
 )
+@name_untested_releases("torch", "transformers")
 def command(
     folder: Path, arguments: Sequence[str], out: Path, steps: int, *, sequential: bool
 ) -> None:
@@ -74,7 +77,10 @@ def command(
         raise RunError(defect)
     for failure in runner.result.describe_failures():
         click.echo(f"warning: {failure}", err=True)
-    click.echo(f"Wrote {out}. Next: simulate calibrate --from-run PLAN.toml {out}")
+    if is_mock_device(runner.result.environment.get("device", "")):
+        click.echo(f"Wrote {out}. The job {MOCK_NOTE}.")
+    else:
+        click.echo(f"Wrote {out}. Next: simulate calibrate --from-run PLAN.toml {out}")
 
 
 if __name__ == "__main__":

@@ -11,16 +11,18 @@ from tempfile import TemporaryDirectory
 from typing import Any
 
 import torch
-from torch._dynamo.utils import counters
-from torch._subclasses.fake_tensor import FakeTensor
-from torch.utils._python_dispatch import is_traceable_wrapper_subclass
 from typing_extensions import override
 
 from rehearsal.calibration.devices import get_device
 from rehearsal.calibration.one_rank.fake_collectives import FAKE_COLLECTIVES, CollectiveCounts
 from rehearsal.calibration.one_rank.result_file import Collective, Observation
+from rehearsal.calibration.private_api.torch_api import (
+    FakeTensor,
+    dynamo_counters,
+    is_wrapper_subclass,
+)
 from rehearsal.calibration.torch_engine.dispatch_recorder import Recorder
-from rehearsal.calibration.torch_engine.errors import RunError
+from rehearsal.calibration.torch_engine.errors import NO_GPU_KERNELS, RunError
 from rehearsal.simulator.analyses.traces.loader import read_trace
 from rehearsal.simulator.prediction.results.kernel_classes import coarsen_classes
 from rehearsal.topologies.units import Seconds, parse_quantity
@@ -98,6 +100,8 @@ class Observers:
         copy_times = {False: 0.0, True: 0.0}
         for (num_bytes, is_on_side_stream), calls in counts.copies.items():
             copy_times[is_on_side_stream] += calls * _time_copy(num_bytes, self._device_name)
+        if self._device.is_mock():  # its made-up times could exceed the step's wall time
+            copy_times = dict.fromkeys(copy_times, 0.0)
         return {
             "collectives": [
                 Collective(op=op, group_size=group_size, bytes=size, calls=calls)
@@ -128,7 +132,7 @@ class _TensorTracker(Recorder):
 def _track_tensors() -> Observer:
     """Return the peak bytes of a CPU's live tensors in the passes and the optimizer."""
     # Under a dispatch mode, compiled code either fails or falls back to eager kernels.
-    if counters["stats"]["unique_graphs"]:
+    if dynamo_counters["stats"]["unique_graphs"]:
         raise RunError("the tensors of compiled code can be measured only on a GPU")
     tracker = _TensorTracker({})
     gc.collect()
@@ -148,7 +152,7 @@ def _iter_live_tensors() -> Iterator[torch.Tensor]:
         if issubclass(type(candidate), torch.Tensor) and not isinstance(candidate, FakeTensor):
             for tensor in (candidate, candidate.grad if candidate.is_leaf else None):
                 is_dense = tensor is not None and tensor.layout == torch.strided
-                if is_dense and not is_traceable_wrapper_subclass(tensor):
+                if is_dense and not is_wrapper_subclass(tensor):
                     yield tensor
 
 
@@ -173,6 +177,8 @@ def _profile_kernels(device_name: str) -> Observer:
         path = Path(folder, "trace.json")
         profiler.export_chrome_trace(str(path))
         trace = read_trace(path)
+    if device.is_asynchronous and not trace.device.is_gpu:  # its classes are host operators
+        raise RunError(NO_GPU_KERNELS)
     if not trace.kernel_classes_s:
         raise RunError("; ".join(trace.notes) or "the trace has no kernels")
     times = coarsen_classes(trace.kernel_classes_s)

@@ -22,6 +22,7 @@ from rehearsal.calibration.devices import Cuda, Device, get_device
 from rehearsal.calibration.one_rank.observers import Observer, Observers
 from rehearsal.calibration.one_rank.result_file import to_one_line
 from rehearsal.calibration.one_rank.turns import Reply
+from rehearsal.calibration.private_api.torch_api import get_graph_task_id
 
 _LIBRARIES = ("transformers", "accelerate", "peft", "deepspeed", "torchtitan", "megatron.core")
 
@@ -89,7 +90,8 @@ class StepProbe:
     def _report_and_wait(self, optimizer: Optimizer) -> None:
         device = get_device(self._device)
         reply = self._reply or Reply(_describe_machine(device))  # after the first step
-        reply = reply._replace(has_finite_weights=_has_finite_weights(optimizer))
+        if not device.is_mock():
+            reply = reply._replace(has_finite_weights=_has_finite_weights(optimizer))
         if reply.has_finite_weights is False:
             reply = reply._replace(error="the weights are not finite", has_ended=True)
         device.synchronize()
@@ -135,7 +137,7 @@ def _count_backward_passes() -> int:
     numbers = []
     with torch.enable_grad():
         leaf = torch.zeros((), requires_grad=True, device="cpu")
-        leaf.register_hook(lambda _: numbers.append(torch._C._current_graph_task_id()))  # noqa: SLF001 - no public API
+        leaf.register_hook(lambda _: numbers.append(get_graph_task_id()))
         leaf.backward()
     return int(numbers[0])
 

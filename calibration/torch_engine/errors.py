@@ -7,6 +7,8 @@ from typing import ClassVar
 
 from rehearsal.simulator.errors import MissingOptional, RehearsalError
 
+NO_GPU_KERNELS = "the profiler recorded no GPU kernel; look for CUPTI errors in the job's output"
+
 
 class RunError(RehearsalError):
     """The processes of a run could not start, or one of them failed."""

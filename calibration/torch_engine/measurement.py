@@ -10,7 +10,9 @@ from itertools import accumulate
 from statistics import fmean, harmonic_mean, median
 from typing import Any, NamedTuple
 
+from rehearsal.calibration.mock_gpu import is_mock_device
 from rehearsal.calibration.torch_engine.async_training.worker_plans import devices_per_worker
+from rehearsal.calibration.torch_engine.errors import NO_GPU_KERNELS
 from rehearsal.calibration.torch_engine.plan_key_support import KeyChange
 from rehearsal.calibration.torch_engine.processes.failures import WorkerExit
 from rehearsal.calibration.torch_engine.training_task import (
@@ -67,9 +69,12 @@ class RunMeasurement:
         parameters: Parameter count, summed over all ranks.
         memory_peak_bytes: Maximum over ranks of the allocator's peak (GPU) or of the live tensors
             (CPU). None if no kernels ran.
-        memory_reserved_bytes: The allocator's peak including its cache. None on CPU.
+        memory_allocated_bytes: That peak if it is the allocator's; None on a CPU. In RL it is the
+            peak of the update, without the weights of a colocated generator.
+        memory_reserved_bytes: The allocator's peak including its cache. None on a CPU and in RL.
         environment: Device name, backend and library versions on rank 0.
         breakdown: The median step time by activity. None if no step was profiled.
+        failures: Why an observation is missing, by its name in a one-rank job.
         spans: Compute and communication intervals of one profiled step, by rank.
         period: Steps between parameter exchanges.
         failed_workers: Workers that died while the others continued.
@@ -89,9 +94,11 @@ class RunMeasurement:
     flop: Flop | None = None
     parameters: Count | None = None
     memory_peak_bytes: Bytes | None = None
+    memory_allocated_bytes: Bytes | None = None
     memory_reserved_bytes: Bytes | None = None
     environment: Mapping[str, str] = field(default_factory=dict)
     breakdown: MeasuredBreakdown | None = None
+    failures: Mapping[str, str] = field(default_factory=dict)
     losses: tuple[float, ...] = ()
     spans: tuple[ProfiledSpans, ...] = ()
     period: int = 1
@@ -101,6 +108,11 @@ class RunMeasurement:
     dropped_fraction: Ratio = 0.0
     changes: tuple[KeyChange, ...] = ()
     rollout: RolloutMeasurement | None = None
+
+    @property
+    def is_mock(self) -> bool:
+        """Whether the run was on the mock GPU, so that its times mean nothing."""
+        return is_mock_device(self.environment.get("device", ""))
 
     @property
     def step_time_s(self) -> Seconds:
@@ -127,6 +139,7 @@ class RunMeasurement:
         document: dict[str, Any] = {
             "status": "completed",
             "engine": "torch",
+            "is_mock": self.is_mock,
             "step_time_s": self.step_time_s,
             "interval_s": list(self.interval_s),
             "step_times_s": list(self.step_times),
@@ -135,11 +148,13 @@ class RunMeasurement:
             "tokens_per_s": self.tokens / self.step_time_s,
             "world_size": self.world_size,
             "memory_peak_bytes": self.memory_peak_bytes,
+            "memory_allocated_bytes": self.memory_allocated_bytes,
             "memory_reserved_bytes": self.memory_reserved_bytes,
             "environment": dict(self.environment),
             "flop": self.flop,
             "parameters": self.parameters,
             "breakdown": self.breakdown._asdict() if self.breakdown else None,
+            "failures": dict(self.failures),
             "changed_keys": [change._asdict() for change in self.changes],
             "losses": losses_to_json(self.losses),
             "ledger": [asdict(row) for row in self.comm_table],
@@ -199,6 +214,8 @@ def aggregate_reports(
         times_by_step = zip(*(report.times for report in reports), strict=True)
         step_times = tuple(max(rank_times) for rank_times in times_by_step)
     losses = next((report.losses for report in reports if report.losses), ())
+    has_failed_profile = any(report.has_failed_profile for report in worker_reports)
+    spans = tuple(report.spans for report in worker_reports)
     return RunMeasurement(
         step_times=step_times,
         warm_up=warm_up,
@@ -211,13 +228,13 @@ def aggregate_reports(
         memory_peak_bytes=max(
             report.allocated_peak or report.memory_peak for report in worker_reports
         ),
+        memory_allocated_bytes=max(report.allocated_peak or 0 for report in worker_reports) or None,
         memory_reserved_bytes=max(report.reserved_peak or 0 for report in worker_reports) or None,
         environment=worker_reports[0].environment,
-        breakdown=_compute_breakdown(
-            [report.spans for report in worker_reports], median(step_times)
-        ),
+        breakdown=None if has_failed_profile else _compute_breakdown(spans, median(step_times)),
+        failures={"kernels": NO_GPU_KERNELS} if has_failed_profile else {},
         losses=losses,
-        spans=tuple(report.spans for report in worker_reports),
+        spans=spans,
         period=plan.synchronization.cycle_steps,
         failed_workers=failed_workers,
         worker_steps_per_s=step_rates,

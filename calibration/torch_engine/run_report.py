@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from rehearsal.calibration.mock_gpu import MOCK_NOTE
 from rehearsal.calibration.torch_engine.measurement import RunMeasurement
 from rehearsal.calibration.torch_engine.plan_key_support import format_key_changes
 from rehearsal.simulator.prediction.results.step_breakdown import CommTableRow
@@ -9,17 +10,20 @@ from rehearsal.topologies.units import format_memory, format_quantity
 
 
 def format_environment(measured: RunMeasurement) -> list[str]:
-    """Format a line with the run's device, backend and versions; empty if no kernels ran."""
+    """Format the run's device, backend and versions, and what it could not measure."""
     description = ", ".join(
         value if key == "device" else f"{key} {value}"
         for key, value in measured.environment.items()
     )
-    return [f"{'measured on':<24}{description}"] if description else []
+    lines = [f"{'measured on':<24}{description}"] if description else []
+    if measured.is_mock:  # which never has kernels to profile
+        return [*lines, MOCK_NOTE]
+    return [*lines, *(f"warning: no breakdown, as {why}" for why in measured.failures.values())]
 
 
 def format_rollout(measured: RunMeasurement, predicted_staleness: float | None = None) -> list[str]:
     """Format the phases, the staleness and the weight check of an RL run; empty for other runs."""
-    if measured.rollout is None:
+    if measured.rollout is None or measured.is_mock:
         return []
     scheme, phases, logprob_gap = measured.rollout
     names = ("generation", "log-probabilities", "update", "weight sync")
@@ -47,9 +51,12 @@ def format_run_report(measured: RunMeasurement) -> str:
     period = measured.period
     timed_steps = f"{len(measured.step_times) * period} steps"
     steps_note = f"{timed_steps} after {measured.warm_up} warm-up steps"
-    lines = [
+    time_lines = [
         f"{'step time':<24}{step_time}  ({min_step_time} … {max_step_time}, {steps_note})",
         f"{'samples/s':<24}{measured.samples_per_s:.4g}",
+    ]
+    lines = [
+        *(() if measured.is_mock else time_lines),
         f"{'ranks':<24}{measured.world_size}",
         *format_environment(measured),
         *format_rollout(measured),

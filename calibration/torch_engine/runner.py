@@ -272,7 +272,8 @@ def run_resolved(user_plan: Plan, plan: ResolvedPlan, options: RunOptions) -> Ru
     if replays_messages(user_plan, options):
         return _run_timed(plan, options)
     run_plan = _run_training if user_plan.rollout is None else _run_rollout
-    return replace(run_plan(plan, options), changes=list_backend_overrides(user_plan))
+    measured = replace(run_plan(plan, options), changes=list_backend_overrides(user_plan))
+    return replace(measured, losses=()) if measured.is_mock else measured
 
 
 def _run_rollout(plan: ResolvedPlan, options: RunOptions) -> RunMeasurement:

@@ -21,6 +21,7 @@ from rehearsal.topologies.units import parse_quantity
 _HOST_COMM_PREFIXES = ("gloo:", "served:")  # the second is from parameter-server workers
 _COLLECTIVE_KERNELS = ("nccl", "rccl", "msccl")
 _HOST_COPIES = ("Memcpy HtoD", "Memcpy DtoH")
+_DEVICE_COPIES = ("Memcpy", "Memset")
 _WAIT_KEYWORDS = ("send", "recv", "barrier")
 _MICROSECOND = parse_quantity("1 us", "s")
 
@@ -32,6 +33,12 @@ def profile_spans(step: Callable[[], None], device: Device = Device()) -> Profil
         step()
         device.synchronize()
     return events_to_spans(profiler.events(), device)
+
+
+def lacks_gpu_kernels(spans: ProfiledSpans, device: Device) -> bool:
+    """Return whether a GPU's profile has no kernel. Torch raises nothing if CUPTI records none."""
+    kernels = (span for span in spans if not span.name.startswith(_DEVICE_COPIES))
+    return device.is_asynchronous and not any(span.stream == "compute" for span in kernels)
 
 
 def events_to_spans(events: Sequence[Any], device: Device) -> ProfiledSpans:

@@ -13,14 +13,15 @@ import torch
 import torch.distributed as dist
 from torch import nn
 from torch.distributed.tensor.parallel import loss_parallel
-from torch.utils._pytree import tree_leaves
 
 from rehearsal.calibration.devices import get_device
 from rehearsal.calibration.environment import reduce_timing_noise
+from rehearsal.calibration.private_api.torch_api import tree_leaves
 from rehearsal.calibration.torch_engine.attention_choice import find_attention_kernel
 from rehearsal.calibration.torch_engine.batches import get_local_batch
 from rehearsal.calibration.torch_engine.chunked_loss import build_chunked_loss
 from rehearsal.calibration.torch_engine.dispatch_recorder import Recorder, RecordingSender
+from rehearsal.calibration.torch_engine.errors import UnrunnableError
 from rehearsal.calibration.torch_engine.fixed_point import (
     FIXED_POINT_DTYPES,
     FixedPointFormat,
@@ -64,7 +65,7 @@ from rehearsal.calibration.torch_engine.process_groups import (
     create_process_groups,
 )
 from rehearsal.calibration.torch_engine.processes.rank_loop import RankContext
-from rehearsal.calibration.torch_engine.step_profiler import profile_spans
+from rehearsal.calibration.torch_engine.step_profiler import lacks_gpu_kernels, profile_spans
 from rehearsal.calibration.torch_engine.training_task import ProfiledSpans, RankReport, TrainingTask
 from rehearsal.simulator.planning.layer_settings import first_neuron_split_rule
 from rehearsal.simulator.primitives.workload import Axis
@@ -80,7 +81,10 @@ def train(task: TrainingTask, rank_context: RankContext) -> RankReport:
 def select_device(task: TrainingTask, rank_context: RankContext, num_workers: int) -> None:
     """Set this rank's device; ranks from `num_workers` on are CPU parameter servers."""
     if rank_context.rank < num_workers:
-        get_device(task.device).set_device(rank_context.device_index)
+        device = get_device(task.device)
+        device.set_device(rank_context.device_index)
+        if task.checkpoint_path and device.is_mock():
+            raise UnrunnableError("--checkpoint: the mock GPU has no weights to save")
     if task.device == "cpu":
         reduce_timing_noise()  # same conditions as during calibration
 
@@ -108,13 +112,15 @@ def measure_steps(
         rank_context.report_progress("the profiled step")
         profiled_index = task.warm_up + 1 + task.steps
         spans = trainer.profile_step(profiled_index) if task.is_profiled else ()
+    has_failed_profile = task.is_profiled and lacks_gpu_kernels(spans, device)
     rank_context.report_progress("the end")
     trainer.close()
     environment = {"device": device.name(), "backend": str(dist.get_backend())}
     if isinstance(trainer, Trainer) and (kernel := find_attention_kernel(task)):
         environment["attention"] = kernel
     return replace(
-        trainer.build_report(recorder, tuple(step_times), spans),
+        trainer.build_report(recorder, tuple(step_times), () if has_failed_profile else spans),
+        has_failed_profile=has_failed_profile,
         allocated_peak=allocated,
         reserved_peak=reserved,
         environment=environment | device.versions(),

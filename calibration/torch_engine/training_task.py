@@ -154,6 +154,7 @@ class RankReport:
         allocated_peak, reserved_peak: GPU allocator peaks in the timed steps [B].
         environment: Device name, backend and library versions.
         spans: Profiler timeline of one untimed step.
+        has_failed_profile: Whether that timeline was discarded, because it had no GPU kernel.
         losses: Mean loss of each step; empty on ranks that compute no loss.
         gradient_norm: Global norm in the last step, without other ranks' shards of experts and of
             layers split by output feature.
@@ -173,6 +174,7 @@ class RankReport:
     environment: Mapping[str, str] = field(default_factory=dict)
     transport_bytes: Bytes = 0
     spans: ProfiledSpans = ()
+    has_failed_profile: bool = False
     losses: tuple[float, ...] = ()
     gradient_norm: float = 0.0
     trained_parameters: Mapping[str, Any] = field(default_factory=dict)

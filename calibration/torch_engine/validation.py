@@ -2,12 +2,16 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Sequence
+from collections.abc import Iterable, Iterator, Sequence
 from dataclasses import dataclass, replace
 from typing import Any, NamedTuple
 
 from rehearsal.calibration.torch_engine.loss_check import LossComparison, compare_losses
 from rehearsal.calibration.torch_engine.measurement import RunMeasurement
+from rehearsal.calibration.torch_engine.memory_comparison import (
+    MemoryComparison,
+    compare_allocator_peaks,
+)
 from rehearsal.calibration.torch_engine.plan_key_support import format_key_changes
 from rehearsal.calibration.torch_engine.rl.task import iter_predicted_rows
 from rehearsal.calibration.torch_engine.run_report import (
@@ -27,7 +31,7 @@ from rehearsal.simulator.planning.plan import Plan
 from rehearsal.simulator.prediction.resolve import resolve_plan
 from rehearsal.simulator.prediction.results.prediction import get_resolved_plan
 from rehearsal.simulator.prediction.results.step_breakdown import CommTableRow
-from rehearsal.topologies.units import Bytes, Ratio, format_quantity
+from rehearsal.topologies.units import Bytes, Ratio, format_memory, format_quantity
 
 _RELATIVE_TOLERANCE = 1e-13  # floating-point error from the order of summation
 
@@ -128,7 +132,7 @@ class RunComparison:
             breakdown.bubble_s + breakdown.synchronization_s + breakdown.host_s + breakdown.other_s
         )
         other_time = other_time if other_time > _RELATIVE_TOLERANCE * predicted.step_time_s else 0.0
-        return [
+        metrics = [
             MetricComparison("step_time_s", predicted.step_time_s, measured.step_time_s, "s"),
             MetricComparison("compute_s", breakdown.compute_s, compute, "s"),
             MetricComparison(
@@ -137,6 +141,16 @@ class RunComparison:
             MetricComparison("other_s", other_time, other, "s"),
             MetricComparison("samples_per_s", predicted.samples_per_s, measured.samples_per_s, "1"),
         ]
+        return [each._replace(measured=None) for each in metrics] if measured.is_mock else metrics
+
+    @property
+    def memory(self) -> dict[str, MemoryComparison]:
+        """The `allocated` and `reserved` peaks of a GPU; in RL, those of the update."""
+        rollout, measured = self.predicted.rollout, self.measured
+        predicted = rollout.memory.peaks["update"].breakdown if rollout else self.predicted.memory
+        return compare_allocator_peaks(
+            predicted, measured.memory_allocated_bytes, measured.memory_reserved_bytes
+        )
 
     def format_rollout(self) -> list[str]:
         """Format an RL run's phases and staleness, with the predicted mean; else nothing."""
@@ -154,6 +168,7 @@ class RunComparison:
             "predicted": predicted,
             "measured": self.measured.to_json(),
             "error": {metric.name: metric.error for metric in self.metrics},
+            "memory": {name: peak.to_json() for name, peak in self.memory.items()},
         }
 
 
@@ -194,6 +209,8 @@ def validate_training(name: str, plan: Plan, options: RunOptions) -> RunComparis
     """Predict and execute a plan, and compare its losses with those of a single process."""
     comparison = predict_and_run(name, plan, options)
     as_run = resolve_plan(plan_for_backend(plan, options))
+    if comparison.measured.is_mock:
+        return replace(comparison, losses=LossComparison(skip_reason="the mock GPU computes none"))
     losses = compare_losses(as_run, options, comparison.measured.step_time_s)
     return replace(comparison, losses=losses)
 
@@ -234,11 +251,13 @@ class Validation:
             return _format_comparison_table(self.comparisons[0])
         width = max(len(comparison.name) for comparison in self.comparisons)
         header = f"{'plan':<{width}}  {'predicted':>11}  {'measured':>11}  {'error':>8}"
+        memory_names = dict.fromkeys(name for each in self.comparisons for name in each.memory)
+        header += "".join(f"  {name:>9}" for name in memory_names)
         lines = [f"{header}  communication  losses"]
-        lines += [_format_summary_line(comparison, width) for comparison in self.comparisons]
+        lines += [_format_summary_line(each, width, memory_names) for each in self.comparisons]
         environments = []
         for comparison in self.comparisons:
-            if not comparison.losses.is_equal:
+            if not (comparison.losses.is_equal or comparison.measured.is_mock):
                 first_line, *series = comparison.losses.format_lines()
                 lines += [f"{comparison.name}, {first_line}", *series]
             scope = f"the run and prediction of {comparison.name}"
@@ -252,39 +271,46 @@ def validate(plans: Sequence[tuple[str, Plan]], options: RunOptions) -> Validati
     return Validation([validate_training(name, plan, options) for name, plan in plans])
 
 
-def _format_summary_line(comparison: RunComparison, width: int) -> str:
+def _format_summary_line(comparison: RunComparison, width: int, memory_names: Iterable[str]) -> str:
     step_time = comparison.metrics[0]
     predicted, measured = _format_values(step_time)
     step_time_columns = f"{predicted:>11}  {measured:>11}"
     verdict = "equal" if comparison.is_comm_as_predicted else "UNEQUAL"
     loss_verdict = {True: "equal", False: "UNEQUAL", None: "-"}[comparison.losses.is_equal]
+    errors = {name: peak.error for name, peak in comparison.memory.items()}
+    memory_columns = "".join(f"  {_format_percent(errors.get(name)):>9}" for name in memory_names)
     return (
         f"{comparison.name:<{width}}  {step_time_columns} "
-        f" {_format_percent(step_time.error):>8}  {verdict:<13}  {loss_verdict}"
+        f" {_format_percent(step_time.error):>8}{memory_columns}  {verdict:<13}  {loss_verdict}"
     )
 
 
 def _format_comparison_table(comparison: RunComparison) -> str:
-    """Format one plan's predicted and measured times, throughput and communication."""
+    """Format one plan's predicted and measured times, throughput, memory and communication."""
     header = f"{'':<24}{'predicted':>14}{'measured':>14}{'error':>10}"
     lines = [comparison.name, "", header]
-    for metric in comparison.metrics:
+    is_timed = not comparison.measured.is_mock
+    for metric in comparison.metrics if is_timed else ():
         name = metric.name.removesuffix("_s").replace("_", " ")
         if metric.name == "samples_per_s":
             name = "samples/s"
         predicted, measured = _format_values(metric)
         lines.append(f"{name:<24}{predicted:>14}{measured:>14}{_format_percent(metric.error):>10}")
+    lines += _format_memory_rows(comparison)
     intervals = (comparison.predicted.interval_s, comparison.measured.interval_s)
     interval_texts = [
         " … ".join(format_quantity(end, "s") for end in interval) for interval in intervals
     ]
     num_steps = len(comparison.measured.step_times) * comparison.measured.period
     interval_kind = "90 % interval" if comparison.predicted.is_interval_measured else "assumed"
+    interval_lines = [
+        f"predicted interval      {interval_texts[0]} ({interval_kind})",
+        f"measured interval       {interval_texts[1]} ({num_steps} steps)",
+    ]
     lines += [
         "error = predicted / measured - 1",
         "",
-        f"predicted interval      {interval_texts[0]} ({interval_kind})",
-        f"measured interval       {interval_texts[1]} ({num_steps} steps)",
+        *(interval_lines if is_timed else ()),
         *format_environment(comparison.measured),
         *comparison.format_rollout(),
         "",
@@ -297,6 +323,14 @@ def _format_comparison_table(comparison: RunComparison) -> str:
         for worker in comparison.measured.failed_workers
     ]
     return "\n".join(lines)
+
+
+def _format_memory_rows(comparison: RunComparison) -> Iterator[str]:
+    """Yield a row with the prediction, the measurement and the error of each of a GPU's peaks."""
+    for name, peak in comparison.memory.items():
+        predicted, measured = map(format_memory, peak)
+        label = f"peak {name} memory"
+        yield f"{label:<24}{predicted:>14}{measured:>14}{_format_percent(peak.error):>10}"
 
 
 def _format_comm_comparison(comparison: RunComparison) -> list[str]:

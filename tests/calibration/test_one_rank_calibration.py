@@ -85,6 +85,19 @@ def test_one_rank_run_predicts_time_and_memory_of_the_planted_site(folder, chang
     assert fitted.memory.reserved == pytest.approx(truth.memory.reserved, rel=0.02)
 
 
+def test_host_times_that_version_0_5_stored_as_kernel_times_are_ignored(folder, tmp_path):
+    def store_host_times(document):
+        # Launching a GEMM takes the host about a fiftieth of the time that the GPU needs for it.
+        for run in document["runs"]:
+            run["kernels_s"] = {name: time / 50 for name, time in run["kernels_s"].items()}
+
+    whole, damaged = (read_edited(folder, tmp_path, edit) for edit in (len, store_host_times))
+
+    assert whole.components
+    assert (damaged.components, damaged.step_time) == ({}, pytest.approx(whole.step_time))
+    assert any("faster than the GPU's peak rate" in note for note in damaged.notes)
+
+
 @pytest.mark.slow
 def test_one_rank_run_leaves_communication_to_the_site_layer(folder, calibration):
     before, after = (resolve_plan(p) for p in (PLAN, with_profile(PLAN, folder / "site.toml")))

@@ -1,5 +1,6 @@
 """GPU measurements of a run, with a mock device and mock profiler events."""
 
+from dataclasses import replace
 from functools import partial
 from unittest import mock
 
@@ -12,12 +13,15 @@ from torch.autograd import DeviceType  # noqa: E402
 from torch.autograd.profiler_util import FunctionEvent  # noqa: E402
 from worlds import launch  # noqa: E402
 
+from rehearsal import simulate  # noqa: E402
 from rehearsal.calibration.devices import Cuda, Device  # noqa: E402
 from rehearsal.calibration.torch_engine import trainer  # noqa: E402
+from rehearsal.calibration.torch_engine.errors import NO_GPU_KERNELS  # noqa: E402
 from rehearsal.calibration.torch_engine.measurement import aggregate_reports  # noqa: E402
 from rehearsal.calibration.torch_engine.run_report import format_run_report  # noqa: E402
-from rehearsal.calibration.torch_engine.step_profiler import events_to_spans  # noqa: E402
-from rehearsal.calibration.torch_engine.training_task import build_task  # noqa: E402
+from rehearsal.calibration.torch_engine.step_profiler import events_to_spans, lacks_gpu_kernels  # noqa: E402
+from rehearsal.calibration.torch_engine.training_task import ProfiledSpan, RankReport, build_task  # noqa: E402
+from rehearsal.calibration.torch_engine.validation import RunComparison, Validation  # noqa: E402
 from rehearsal.simulator.prediction.freeze import freeze_plan  # noqa: E402
 from rehearsal.simulator.prediction.step.job import build_job  # noqa: E402
 
@@ -45,8 +49,29 @@ def test_gpu_profiler_spans_include_kernels_but_not_their_cpu_launches():
     assert spans[0][2:] == pytest.approx((40e-6, 45e-6))
 
 
+def test_gpu_profile_without_a_kernel_is_a_failed_observation():
+    copy = ProfiledSpan("Memcpy DtoD (Device -> Device)", "compute", 0.0, 1.0)
+    spans = copy, copy._replace(name="gloo:all_reduce", stream="communication")
+    assert lacks_gpu_kernels(spans, Cuda())
+    assert not lacks_gpu_kernels((*spans, copy._replace(name="nvjet_gemm")), Cuda())
+    assert not lacks_gpu_kernels((), Device())
+
+    report = RankReport(comm_stats=(), flop=1, parameters=1, memory_peak=1, times=(1.0,))
+    reports = [replace(report, spans=spans), replace(report, has_failed_profile=True)]
+    plan = make_plan(MLP)
+    measured = aggregate_reports(freeze_plan(plan), 1, reports)
+    comparison = RunComparison("plan", simulate(plan), measured)
+
+    assert measured.to_json()["failures"] == {"kernels": NO_GPU_KERNELS}
+    assert comparison.to_json()["error"]["compute_s"] is None
+    for text in (format_run_report(measured), Validation([comparison]).text()):
+        assert f"warning: no breakdown, as {NO_GPU_KERNELS}" in text
+    assert "compute" not in format_run_report(measured)
+
+
 def train_with_mock_device(task, rank_context):
     spy = mock.Mock(wraps=Device())
+    spy.is_asynchronous = False
     spy.peak_memory.return_value, spy.peak_reserved_memory.return_value = 3e9, 4e9
     spy.measure_time.side_effect = lambda step: step() or 0.25
     with mock.patch.object(trainer, "get_device", return_value=spy):

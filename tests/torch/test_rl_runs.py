@@ -7,6 +7,7 @@ import pytest
 
 pytest.importorskip("torch")
 
+import torch
 from small_plans import GPT, LLAMA, MOE, make_plan, with_grpo
 from test_loss_check import use_ranks  # noqa: F401 - a fixture
 
@@ -14,6 +15,7 @@ from rehearsal.calibration.modules import StageModule, build_module
 from rehearsal.calibration.torch_engine.dispatch_recorder import Recorder
 from rehearsal.calibration.torch_engine.errors import RunError
 from rehearsal.calibration.torch_engine.rl.generation import Generator
+from rehearsal.calibration.torch_engine.rl.log_probabilities import compute_log_probabilities
 from rehearsal.calibration.torch_engine.rl.weight_sync import WeightGatherer
 from rehearsal.calibration.torch_engine.runner import RunOptions, run
 from rehearsal.calibration.torch_engine.validation import Validation, predict_and_run
@@ -118,3 +120,18 @@ def test_weight_sync_allocates_nothing_per_parameter_beyond_the_weights():
 def test_ppo_is_refused_before_any_rank_starts():
     with pytest.raises(PlanError, match="PPO's critic is not supported in real runs"):
         run(make_rl_plan(LLAMA, training__objective="ppo"))
+
+
+def test_log_probabilities_and_their_gradient_equal_those_of_log_softmax():
+    generator = torch.Generator().manual_seed(0)
+    logits = torch.randn(3, 100, 17, generator=generator).mul(9).requires_grad_()  # three chunks
+    targets = torch.randint(17, (3, 100), generator=generator)
+    scales = torch.randn(3, 100, generator=generator)
+
+    actual = compute_log_probabilities(None, logits, targets)
+
+    expected = logits.log_softmax(-1).gather(-1, targets[..., None]).squeeze(-1)
+    torch.testing.assert_close(actual, expected)
+    torch.testing.assert_close(
+        *(torch.autograd.grad(y, logits, scales) for y in (actual, expected))
+    )

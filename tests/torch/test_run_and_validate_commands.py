@@ -56,7 +56,8 @@ def test_validate_reports_matching_communication_and_writes_a_chrome_trace(
     (plan,) = document["plans"]
     assert plan["ledger_equal"] is True
     assert set(plan) == {
-        *("plan", "ledger_equal", "losses_equal", "loss_check", "predicted", "measured", "error")
+        *("plan", "ledger_equal", "losses_equal", "loss_check"),
+        *("predicted", "measured", "error", "memory"),
     }
     assert plan["losses_equal"] is True
     assert plan["error"]["step_time_s"] == pytest.approx(

@@ -61,7 +61,8 @@ def _measure_operation(
         run_collective(),
         _expected_result(operation.pattern, make_data, rank_context),
     )
-    num_wrong = None if expected is None else int((result != expected).sum())
+    is_checked = expected is not None and not device.is_mock()
+    num_wrong = int((result != expected).sum()) if is_checked else None
     # Read the counter now, while it covers exactly one call.
     wire_bytes = task.num_calls * peers.wire_bytes
     del result, expected

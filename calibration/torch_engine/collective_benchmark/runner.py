@@ -8,6 +8,7 @@ from functools import partial
 from statistics import median
 from typing import Any
 
+from rehearsal.calibration.mock_gpu import MOCK_NOTE, is_mock_device
 from rehearsal.calibration.torch_engine.collective_benchmark.task import (
     DTYPE_BYTES,
     TORCH_NATIVE_COLLECTIVES,
@@ -102,6 +103,11 @@ class MeasuredCollective:
     environment: Mapping[str, str]
 
     @property
+    def is_mock(self) -> bool:
+        """Whether it ran on the mock GPU, so that its times mean nothing."""
+        return is_mock_device(self.environment.get("device", ""))
+
+    @property
     def time_s(self) -> Seconds:
         """Total measured time of all collectives in the plan [s]."""
         return sum(operation.time_s for operation in self.operations)
@@ -129,9 +135,10 @@ class MeasuredCollective:
             "busbw_bytes_per_s": algbw * busbw_factor,
             "parts": [asdict(operation) for operation in self.operations],
             "environment": dict(self.environment),
+            "is_mock": self.is_mock,
             "ledger_equal": self.is_comm_as_predicted,
             "predicted": self.predicted.to_json(),
-            "error": {"collective_time_s": time_ratio - 1},
+            "error": {"collective_time_s": None if self.is_mock else time_ratio - 1},
         }
 
     def text(self) -> str:
@@ -140,6 +147,8 @@ class MeasuredCollective:
             f"{property_name} {value}" for property_name, value in self.environment.items()
         )
         lines = [f"# nRanks {self.predicted.plan.num_ranks}, {environment}"]
+        if self.is_mock:  # without rows, nothing can be calibrated on it
+            return f"{lines[0]}\n# {MOCK_NOTE}"
         for operation in self.operations:
             test_name = operation.pattern.replace("all-to-all", "alltoall").replace("-", "_")
             algorithm = operation.algorithm or "chosen by the backend"
@@ -156,6 +165,8 @@ class MeasuredCollective:
             verdict = "results are correct"
         if not self.is_comm_as_predicted:
             verdict = "UNEQUAL: a result is wrong, or sends differ from the prediction"
+        elif self.is_mock:
+            return f"{self.text()}\n\ncommunication: equal to the prediction"
         return (
             f"{self.text()}\n\n"
             f"predicted {format_quantity(predicted, 's')}, measured"

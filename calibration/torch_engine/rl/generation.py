@@ -108,6 +108,11 @@ class Generator:
                 module.register_forward_hook(self._extend_cache)
 
     @property
+    def weight_bytes(self) -> int:
+        """The memory of this copy of the model, with its frozen weights."""
+        return sum(weight.nbytes for weight in self._module.parameters())
+
+    @property
     def is_idle(self) -> bool:
         """Whether the responses of all submitted steps are complete."""
         return not self._samples_by_step

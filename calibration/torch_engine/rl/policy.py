@@ -18,6 +18,7 @@ import torch.distributed as dist
 from torch import Tensor
 from torch.distributed.fsdp import FSDPModule
 
+from rehearsal.calibration.private_api.torch_api import clear_forward_order
 from rehearsal.calibration.torch_engine.local_model import (
     TORCH_DTYPES,
     LocalModel,
@@ -26,9 +27,9 @@ from rehearsal.calibration.torch_engine.local_model import (
     get_cp_token_indices,
     get_layers,
 )
-from rehearsal.calibration.torch_engine.objective_training import ObjectiveLossFn
 from rehearsal.calibration.torch_engine.process_groups import ProcessGroups
 from rehearsal.calibration.torch_engine.rl.generation import Sample
+from rehearsal.calibration.torch_engine.rl.log_probabilities import compute_log_probabilities
 from rehearsal.calibration.torch_engine.rl.task import RolloutTask
 from rehearsal.calibration.torch_engine.trainer import Trainer
 from rehearsal.simulator.prediction.rollout.generators import get_rollout
@@ -46,7 +47,7 @@ def compute_grpo_loss(
 ) -> Tensor:
     """Return a micro-batch's clipped surrogate loss plus its KL penalty."""
     tokens, mask, advantages, _, old, reference = targets.unbind(-1)
-    logprobs = logprob_fn(logits.float(), tokens.long())
+    logprobs = logprob_fn(logits, tokens.long())
     ratios = (mask * (logprobs - old)).exp()
     reference_log_ratios = mask * (reference - logprobs)
     clipped = ratios.clamp(1 - _CLIP_RANGE, 1 + _CLIP_RANGE)
@@ -64,7 +65,7 @@ class Policy:
         self._rollout, self._groups, self._plan = get_rollout(task.plan), groups, task.update.plan
         self._has_reference = bool(task.reference_layer_ranges)
         tp_group = groups.group("tensor") if groups.has_group("tensor") else None
-        self._logprob_fn = ObjectiveLossFn("grpo", tp_group).log_probabilities
+        self._logprob_fn = partial(compute_log_probabilities, tp_group)
         loss_fn = partial(compute_grpo_loss, self._logprob_fn, _KL_WEIGHT * self._has_reference)
         self.trainer = Trainer(task.update, groups, None, progress, loss_fn)
         reference_task = build_reference_task(
@@ -144,12 +145,11 @@ class Policy:
             *(tensor.flatten(0, 1).split(micro_batch_size) for tensor in tensors), strict=True
         ):
             if (logits := self._run_stages(model, tokens)) is not None:
-                out.copy_(self._logprob_fn(logits.float(), labels))
+                out.copy_(self._logprob_fn(logits, labels))
         for module in (module for stage in model.stages for module in stage.chunk.modules()):
             if isinstance(module, FSDPModule):  # no backward pass will free the root
                 module.reshard()
-                # Otherwise the next backward pass would prefetch a layer of these passes.
-                module._get_fsdp_state()._comm_ctx.post_forward_order.clear()  # noqa: SLF001 - no public API
+                clear_forward_order(module)
         if self._groups.has_group("pipeline"):
             last_rank = self._plan.parallelism.placement[-1][0]
             dist.broadcast(logprobs, group=self._groups.group("pipeline"), group_src=last_rank)

@@ -18,6 +18,7 @@ import torch
 import torch.distributed as dist
 
 from rehearsal.calibration.devices import get_device
+from rehearsal.calibration.private_api.torch_api import get_default_store
 from rehearsal.calibration.torch_engine.dispatch_recorder import Recorder
 from rehearsal.calibration.torch_engine.local_model import TORCH_DTYPES, gather_full_parameters
 from rehearsal.calibration.torch_engine.process_groups import (
@@ -32,7 +33,7 @@ from rehearsal.calibration.torch_engine.trainer import select_device
 from rehearsal.calibration.torch_engine.training_task import RankReport
 from rehearsal.simulator.engines.rollout_schemes import TrainerTimes
 from rehearsal.simulator.prediction.rollout.generators import get_rollout
-from rehearsal.topologies.units import Seconds
+from rehearsal.topologies.units import Bytes, Seconds
 
 _NUM_DDP_WARMUP_STEPS = 2  # DDP rebuilds its buckets in the second step
 _POLL_INTERVAL: Seconds = 0.01
@@ -57,7 +58,7 @@ class _Rank:
         self._sync_group = new_group()
         groups.axis_by_group_name[self._sync_group.group_name] = sync_axis("generators")
         self._recorder = Recorder(groups.axis_by_group_name)
-        store = dist.distributed_c10d._get_default_store()  # noqa: SLF001 - no public API
+        store = get_default_store()
         self._store = dist.PrefixStore("rollout", store)
         self._policy = self._gatherer = self._generator = None
         if context.rank < task.plan.world_size:
@@ -73,6 +74,7 @@ class _Rank:
         }
         self._staleness: list[Counter[int]] = []
         self._logprob_gaps: list[float] = []
+        self._update_peak: Bytes | None = None
 
     def run(self) -> RolloutReport:
         """Run all steps, and record the collectives of the last."""
@@ -128,8 +130,10 @@ class _Rank:
                 for _ in range(_NUM_DDP_WARMUP_STEPS * is_timed):
                     policy.update(*batch)
                 self._recorder.track_tensors(policy.trainer.model_state_tensors())
+                self._device.reset_peak_memory()
                 with self._recorder, self._recorder.track_resizes():
                     policy.update(*batch)
+                self._update_peak = self._device.peak_memory()
             elif not is_timed:
                 policy.update(*batch)
         if self._context.rank == 0:
@@ -169,7 +173,10 @@ class _Rank:
         self._times[phase].append(time.perf_counter() - start)
 
     def _build_report(self) -> RolloutReport:
-        times, recorder = self._times, self._recorder
+        times, recorder, allocated_peak = self._times, self._recorder, self._update_peak
+        if allocated_peak and self._generator is not None:
+            # A production engine releases its weights while the trainer runs.
+            allocated_peak -= self._generator.weight_bytes
         report = RolloutReport(
             rank_report=RankReport(
                 comm_stats=recorder.comm_stats,
@@ -177,23 +184,25 @@ class _Rank:
                 parameters=0,
                 memory_peak=recorder.peak_bytes,
                 times=tuple(times["step"]),
+                allocated_peak=allocated_peak,
                 environment={"device": self._device.name(), **self._device.versions()},
             ),
             generation_times=times["generation"],
         )
-        if self._generator is not None:
+        has_values = not self._device.is_mock()
+        if self._generator is not None and has_values:
             checksums = compute_checksums(self._generator.weights, self._dtype)
             report = replace(report, generator_checksums=checksums)
         if self._policy is None:
             return report
         trainer = self._policy.trainer
         # This gathers tensor by tensor, and shares no code with the weight sync that it checks.
-        weights = gather_full_parameters(trainer.local_model, trainer.groups)
+        weights = gather_full_parameters(trainer.local_model, trainer.groups) if has_values else {}
         return replace(
             report,
             rank_report=replace(report.rank_report, losses=tuple(trainer.losses)),
             trainer_times=list(map(TrainerTimes, *(times[name] for name in TrainerTimes._fields))),
             staleness=self._staleness,
             trainer_checksums=compute_checksums(weights, self._dtype),
-            logprob_gap=max(self._logprob_gaps, default=None),
+            logprob_gap=max(self._logprob_gaps, default=None) if has_values else None,
         )

@@ -83,7 +83,10 @@ def aggregate_rollout_reports(
         samples=rollout.num_samples,
         tokens=rollout.num_samples * (round(rollout.prompt_length) + fmean(lengths)),
         comm_table=build_comm_table(rank_reports),
-        memory_peak_bytes=max(report.memory_peak for report in rank_reports),
+        memory_peak_bytes=max(
+            report.allocated_peak or report.memory_peak for report in rank_reports
+        ),
+        memory_allocated_bytes=max(report.allocated_peak or 0 for report in rank_reports) or None,
         environment={**rank0_report.rank_report.environment, "backend": backend},
         losses=tuple(map(fmean, losses)),
         staleness=sum(rank0_report.staleness[timed_steps], Counter()),

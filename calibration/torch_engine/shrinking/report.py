@@ -201,8 +201,9 @@ def _format_without_prediction(result: RunComparison | BenchmarkResult) -> list[
         verdict = "equal" if result.is_comm_as_predicted else "UNEQUAL"
         return [result.text(), f"communication: {verdict} to the prediction"]
     measured = result.measured
+    step_time = f"{'measured step time':<24}{format_quantity(measured.step_time_s, 's')}"
     return [
-        f"{'measured step time':<24}{format_quantity(measured.step_time_s, 's')}",
+        *(() if measured.is_mock else (step_time,)),
         *format_environment(measured),
         *result.format_rollout(),
         *format_key_changes(measured.changes),
