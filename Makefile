@@ -1,5 +1,6 @@
 # `make demo` predicts a plan. `make test` is the everyday suite. Run `make gate` before each commit,
-# and `make test-all` before a release. `make check` is what CI runs: the gate, then `test-slow`.
+# and `make test-all` before a release. `make check` is what CI runs: the gate, then `test-slow` and
+# `test-cuda`.
 PYTHON ?= $(shell command -v python3.11 || command -v python3)
 VENV := .venv
 BIN := $(VENV)/bin
@@ -11,6 +12,11 @@ LIBRARY_TESTS := tests/exporting/against_libraries.py \
   tests/exporting/one_rank_against_libraries.py tests/torch/test_library_validation.py \
   tests/torch/test_one_rank_job.py tests/exporting/against_verl.py \
   tests/torch/test_finetuning_memory.py tests/exporting/one_rank_on_cpu.py
+RELEASE_TESTS := tests/torch/test_layouts_validate.py tests/torch/test_private_api.py
+MOCK_GPU_TESTS := $(wildcard tests/torch/test_mock_gpu_*.py)
+TRANSFORMERS_TESTS := tests/capture tests/torch/test_library_validation.py \
+  tests/torch/test_one_rank_job.py tests/exporting/test_exported_transformers_script.py \
+  tests/exporting/test_exported_accelerate_training.py
 
 # On Linux, PyPI's torch brings CUDA, several GB. The CPU build is another version,
 # taken from the indexes that pip is set up for or else from PyTorch's own.
@@ -25,10 +31,10 @@ unexport PYTHONDONTWRITEBYTECODE
 # Exported launch scripts read this variable too, and must run in the virtual environment.
 unexport PYTHON
 # The workers already use all cores, and idle BLAS threads spin.
-test test-gate test-slow test-all regenerate: export OMP_NUM_THREADS := 1
+test test-gate test-slow test-cuda test-oldest test-all regenerate: export OMP_NUM_THREADS := 1
 
 .PHONY: demo study notebooks regenerate test test-gate test-slow test-all test-export browser
-.PHONY: gate check lint types clean
+.PHONY: test-cuda test-oldest compiler gate check lint types clean
 
 demo: $(VENV)/core.stamp
 	$(BIN)/simulate plans/llama3-70b-64gpu.toml
@@ -64,9 +70,25 @@ test-slow: export PYTHONPATH := $(CURDIR)/tests/startup$(if $(PYTHONPATH),:$(PYT
 test-slow: $(VENV)/dev.stamp browser
 	$(PYTEST) -n 3 -m 'slow and not gate and not exhaustive' tests $(NOTEBOOK_TESTS) $(PYTEST_ARGS)
 
-# Every case of every test, and the benchmarks' smoke tests.
+# The newest torch, as PyPI's CUDA build for Linux: every layout on the CPU, then the CUDA path on
+# the mock GPU. Most of these tests are in two files, so the workers share them case by case.
+test-cuda: export PYTHONPATH := $(CURDIR)/tests/startup$(if $(PYTHONPATH),:$(PYTHONPATH))
+test-cuda: $(VENV)/newest.stamp compiler
+	$(VENV)/newest/bin/pytest -n 2 $(RELEASE_TESTS) $(PYTEST_ARGS)
+	$(VENV)/newest/bin/python -m rehearsal.calibration.mock_gpu \
+	  $(VENV)/newest/bin/pytest -n 2 --dist worksteal $(MOCK_GPU_TESTS) $(PYTEST_ARGS)
+
+# The oldest torch and transformers that pyproject.toml allows. PEFT warns about that transformers.
+test-oldest: $(VENV)/oldest.stamp
+	$(VENV)/oldest/bin/pytest -n 2 -W 'ignore:Support for Transformers:FutureWarning' \
+	  $(RELEASE_TESTS) $(TRANSFORMERS_TESTS) $(PYTEST_ARGS)
+
+# Every case of every test, and the benchmarks' smoke tests. On Linux, also the other releases.
 test-all: $(VENV)/dev.stamp browser
 	$(PYTEST) -n 3 tests $(NOTEBOOK_TESTS) $(PYTEST_ARGS)
+ifdef TORCH_INDEX
+	$(MAKE) test-cuda test-oldest
+endif
 
 # Chromium for the JupyterLab test: the one on PATH, Debian's for root, or else Playwright's own.
 browser: $(VENV)/dev.stamp
@@ -77,6 +99,12 @@ browser: $(VENV)/dev.stamp
 	else \
 	  $(BIN)/playwright install --only-shell chromium; \
 	fi
+
+# A C compiler for the mock GPU: the one on PATH, or Debian's for root.
+compiler:
+	@command -v cc >/dev/null || [ "$$(id -u)" != 0 ] || ! grep -qsx ID=debian /etc/os-release || \
+	{ apt-get update -qq && DEBIAN_FRONTEND=noninteractive \
+	  apt-get install -qq --no-install-recommends gcc libc6-dev >/dev/null; }
 
 # Exports against the libraries' own validators. These need 2 GB, so CI leaves this out.
 # MEGATRON_LM=DIRECTORY tests a Megatron-LM checkout instead of the wheel.
@@ -110,8 +138,9 @@ gate: $(VENV)/dev.stamp
 	done; exit $$status
 
 check: $(VENV)/dev.stamp
-	$(MAKE) -j 2 gate browser
+	$(MAKE) -j 3 gate browser $(VENV)/newest.stamp
 	$(MAKE) test-slow
+	$(MAKE) test-cuda
 	@$(BIN)/python -m tests.cpu_report
 
 lint: $(VENV)/dev.stamp
@@ -141,6 +170,16 @@ endif
 # For those who run pytest itself under PYTHONDONTWRITEBYTECODE.
 	$(BIN)/python -m compileall -q -j 0 simulator models topologies calibration
 	touch $@ $(VENV)/core.stamp
+
+# An environment of its own for each end of the tested range, about 6 GB.
+$(VENV)/newest.stamp $(VENV)/oldest.stamp: $(VENV)/%.stamp: tests/releases/requirements-%.txt \
+  $(BIN)/python pyproject.toml constraints.txt
+	@echo "installing Rehearsal and the $* tested torch into $(VENV)/$*"
+	$(BIN)/python -m venv --clear $(VENV)/$*
+	grep -vE '^(torch|transformers|huggingface-hub)==' constraints.txt >$(VENV)/$*/constraints.txt
+	$(VENV)/$*/bin/python -m pip install --quiet --disable-pip-version-check --no-compile \
+	  -c $(VENV)/$*/constraints.txt -r $< -r tests/releases/requirements.txt -e '.[capture,mock-gpu]'
+	touch $@
 
 $(VENV)/libraries.stamp: $(VENV)/dev.stamp tests/exporting/libraries.txt
 	rm -rf $(VENV)/libraries $(VENV)/torchtitan-0.4

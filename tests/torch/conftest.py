@@ -1,5 +1,6 @@
 """Skip these tests without torch, and run them on one thread."""
 
+import os
 import sys
 
 import pytest
@@ -10,6 +11,11 @@ from tests.ledgers.stored_ledgers import StoredLedger
 # Without torch, Python would import this directory, as `tests` is on the path.
 if not has_torch():
     sys.modules["torch"] = None
+
+
+def pytest_runtest_setup(item):
+    if item.get_closest_marker("mock_gpu") and "REHEARSAL_MOCK_NAME" not in os.environ:
+        pytest.skip("needs the mock GPU and a CUDA build of torch: make test-cuda")
 
 
 @pytest.fixture(autouse=True)
