@@ -153,7 +153,8 @@ def test_a_missing_or_old_library_names_the_install_command(plan_path, monkeypat
 
 def test_a_failure_of_the_library_is_one_message(plan_path, monkeypatch):
     monkeypatch.setattr(validation, "export_plan", lambda *_: "raise ValueError('first\\nsecond')")
-    plan_path.write_text(PLAN.replace("tensor = 2", "tensor = 1"))  # runs on every transformers
+    without_tp = PLAN.replace("tensor = 2", "").replace("global = 4", "global = 8")
+    plan_path.write_text(without_tp)  # as the oldest transformers has no TP
 
     with pytest.raises(RehearsalError, match=r"transformers failed .*ValueError: first$"):
         validate_in_library(plan_path)
