@@ -76,7 +76,7 @@ test-cuda: export PYTHONPATH := $(CURDIR)/tests/startup$(if $(PYTHONPATH),:$(PYT
 test-cuda: $(VENV)/newest.stamp compiler
 	$(VENV)/newest/bin/pytest -n 2 $(RELEASE_TESTS) $(PYTEST_ARGS)
 	$(VENV)/newest/bin/python -m rehearsal.calibration.mock_gpu \
-	  $(VENV)/newest/bin/pytest -n 2 --dist worksteal $(MOCK_GPU_TESTS) $(PYTEST_ARGS)
+	  $(VENV)/newest/bin/pytest -n 2 --dist worksteal $(MOCK_GPU_TESTS) $(MOCK_GPU_ARGS) $(PYTEST_ARGS)
 
 # The oldest torch and transformers that pyproject.toml allows. PEFT warns about that transformers.
 test-oldest: $(VENV)/oldest.stamp
@@ -137,10 +137,11 @@ gate: $(VENV)/dev.stamp
 	  grep -E '^(FAILED|ERROR) ' build/gate/$$part.log || cat build/gate/$$part.log; \
 	done; exit $$status
 
-check: $(VENV)/dev.stamp
+# The nested makes do not see PYTHON, so the environment is created here. Both installs then overlap.
+check: $(BIN)/python
 	$(MAKE) -j 3 gate browser $(VENV)/newest.stamp
 	$(MAKE) test-slow
-	$(MAKE) test-cuda
+	$(MAKE) test-cuda MOCK_GPU_ARGS="-m 'not exhaustive'"
 	@$(BIN)/python -m tests.cpu_report
 
 lint: $(VENV)/dev.stamp

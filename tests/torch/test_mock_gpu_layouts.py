@@ -34,6 +34,10 @@ def get_suite_plan(name):
 
 
 @pytest.mark.parametrize("name", PARALLEL_LAYOUTS)
+@pytest.mark.ci_cases(
+    *("sequence", "pipeline, zb-h1", "zero 2", "Muon", "context, ring", "expert"),
+    *("GRPO, separate", "parameter servers"),
+)
 def test_layout_of_the_gpu_suite_has_the_predicted_ledger_and_allocated_peak(name):
     assert abs(run_on_mock(get_suite_plan(name)).memory["allocated"].error) < MAX_PEAK_ERROR
 
