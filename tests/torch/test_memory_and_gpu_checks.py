@@ -9,6 +9,7 @@ torch = pytest.importorskip("torch")
 
 from small_plans import MLP, make_plan  # noqa: E402
 from test_run_and_validate_commands import plan_file, run_cli  # noqa: E402, F401 - a fixture
+from worlds import fail_in_driver, find_no_gpu, find_one_gpu  # noqa: E402
 
 from rehearsal.calibration.torch_engine import runner  # noqa: E402
 from rehearsal.calibration.torch_engine.errors import UnrunnableError  # noqa: E402
@@ -126,9 +127,19 @@ def test_hogwild_is_rejected_on_gpus():
 
 def test_rocm_build_counts_as_a_gpu_build(monkeypatch):
     monkeypatch.setattr(gpus, "run_path", lambda _: {"cuda": None, "hip": "6.4"})
-    completed_process = SimpleNamespace(returncode=0, stdout='[["GPU-0", 1e9]]\n')
-    monkeypatch.setattr(gpus.subprocess, "run", lambda *_, **__: completed_process)
+    monkeypatch.setattr(gpus, "query_all", find_one_gpu)
     assert gpus.local_gpus() == [("GPU-0", 1e9)]
+
+
+@pytest.mark.parametrize(
+    ("query", "reason"),
+    [(find_no_gpu, "torch finds no GPU"), (fail_in_driver, "driver is too old")],
+)
+def test_gpu_build_without_a_usable_gpu_gives_the_reason(monkeypatch, query, reason):
+    monkeypatch.setattr(gpus, "_require_gpu_build", list)
+    monkeypatch.setattr(gpus, "query_all", query)
+    with pytest.raises(UnrunnableError, match=f"{reason}; use --device cpu"):
+        gpus.local_gpus()
 
 
 def test_rank_under_a_launcher_queries_only_its_own_gpu(monkeypatch):

@@ -27,6 +27,18 @@ def launch(task, world_size, **world_kwargs):
         return world.run(task)
 
 
+def find_one_gpu(_):
+    return [("GPU-0", 1e9)]
+
+
+def find_no_gpu(_):
+    return []
+
+
+def fail_in_driver(_):
+    raise RuntimeError("the NVIDIA driver is too old")
+
+
 def sum_of_ranks(rank_context):
     value = torch.tensor(float(rank_context.rank))
     dist.all_reduce(value)

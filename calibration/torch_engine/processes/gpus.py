@@ -5,9 +5,6 @@ Gloo is used for GPU tensors only on request, because its times say nothing abou
 
 from __future__ import annotations
 
-import json
-import subprocess
-import sys
 from collections import Counter
 from collections.abc import Sequence
 from importlib import import_module
@@ -16,7 +13,10 @@ from pathlib import Path
 from runpy import run_path
 from typing import Literal, NamedTuple
 
-from rehearsal.calibration.torch_engine.errors import UnrunnableError
+from rehearsal.calibration.torch_engine.errors import RunError, UnrunnableError
+from rehearsal.calibration.torch_engine.processes.local_world import LocalWorld
+from rehearsal.calibration.torch_engine.processes.rank_loop import RankContext
+from rehearsal.calibration.torch_engine.processes.rank_placement import local_slots
 from rehearsal.calibration.torch_engine.processes.torchrun import LaunchedWorld
 from rehearsal.topologies.units import Bytes
 
@@ -26,7 +26,6 @@ NCCL_BACKEND = "cuda:nccl,cpu:gloo"
 """NCCL for GPU tensors. Barriers, results and parameter servers use host tensors."""
 
 _DEVICES_MODULE = "rehearsal.calibration.devices"
-_QUERY_SCRIPT = f"import json, {__name__} as gpus; print(json.dumps(gpus.query_all()))"
 
 
 class GpuInfo(NamedTuple):
@@ -85,22 +84,20 @@ def select_gpu_backend(gpus: Sequence[GpuInfo], requested: Backend | None = None
 
 
 def local_gpus() -> list[GpuInfo]:
-    """List this machine's GPUs from a subprocess, so that no CUDA context is created here.
+    """List this machine's GPUs from a temporary rank, so that no CUDA context is created here.
 
     Raises:
         UnrunnableError: There is no GPU that torch can use.
     """
     _require_gpu_build()
-    process = subprocess.run(  # noqa: S603 - a fixed command
-        [sys.executable, "-c", _QUERY_SCRIPT], capture_output=True, text=True, check=False
-    )
-    # Only the last line is the result; imports may print before it.
-    gpu_records = json.loads(process.stdout.splitlines()[-1]) if not process.returncode else []
-    if not gpu_records:
-        error_lines = process.stderr.strip().splitlines() if process.returncode else []
-        reason = error_lines[-1] if error_lines else "torch finds no GPU"
-        raise UnrunnableError(f"--device cuda: {reason}; use --device cpu")
-    return [GpuInfo(*gpu_record) for gpu_record in gpu_records]
+    try:
+        with LocalWorld(local_slots(1)) as world:
+            gpus: list[GpuInfo] = world.run(query_all)[0]
+    except RunError as error:
+        raise UnrunnableError(f"--device cuda: {error}; use --device cpu") from None
+    if not gpus:
+        raise UnrunnableError("--device cuda: torch finds no GPU; use --device cpu")
+    return gpus
 
 
 def query_gpu(local_rank: int) -> GpuInfo | None:
@@ -112,7 +109,7 @@ def query_gpu(local_rank: int) -> GpuInfo | None:
     return GpuInfo(device.uuid(), device.free_memory())
 
 
-def query_all() -> list[GpuInfo | None]:
+def query_all(_: RankContext) -> list[GpuInfo | None]:
     """Return the UUID and free memory of every visible GPU."""
     num_gpus = import_module(_DEVICES_MODULE).get_device("cuda").device_count()
     return [query_gpu(local_rank) for local_rank in range(num_gpus)]
