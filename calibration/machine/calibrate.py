@@ -198,11 +198,7 @@ class _MachineCalibration:
             if not self._machine.memory_overhead:
                 overhead = get_device(device).memory_overhead()
                 self._machine = self._machine._replace(memory_overhead=overhead)
-            # Intra-node timings come first, and their fit is part of the inter-node fit's profile.
-            for _, group_timings in groupby(self._machine.link_timings, lambda row: row.nodes):
-                self._link_tables |= fit_link_tables(
-                    list(group_timings), cluster, self._format_profile(), self._log
-                )
+            self._fit_links(cluster)
             has_time_left = time.monotonic() < deadline
             if has_time_left and num_processes == 1 and grid != "toy":
                 self._measure_overheads()
@@ -218,6 +214,15 @@ class _MachineCalibration:
         self._partial_file.finish(text, is_complete=True)
         if is_mock_device(self._machine.name):
             self._log(f"{MOCK_NOTE}; {self._out} holds no measurement")
+
+    def _fit_links(self, cluster: TomlTable) -> None:
+        """Fit the measured links, and log the errors of each fit unless its times are made up."""
+        log: LogFn = (lambda _: None) if is_mock_device(self._machine.name) else self._log
+        # Intra-node timings come first, and their fit is part of the inter-node fit's profile.
+        for _, group_timings in groupby(self._machine.link_timings, lambda row: row.nodes):
+            self._link_tables |= fit_link_tables(
+                list(group_timings), cluster, self._format_profile(), log
+            )
 
     def _measure_overheads(self) -> None:
         """Measure host overheads. Those of collectives need two local ranks and their link."""

@@ -161,6 +161,7 @@ def test_calibration_runs_every_benchmark_and_stores_none(monkeypatch, two_gpus)
     log = "\n".join(lines)
     for part in ("nccl timings", "fp16 convolutions", "operators of lstm", "host times and"):
         assert part in log
+    assert "median error" not in log  # of a fit to made-up times
     profile = tomllib.loads(Path("machine.toml").read_text())
     assert MOCK_NOTE in profile["basis"]
     assert not any(map(profile.get, ("kernels", "links", "exchanges", "constants", "parameters")))
