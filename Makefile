@@ -68,7 +68,8 @@ test-gate: $(VENV)/dev.stamp
 # notebooks and JupyterLab. Many of them wait, so it takes three workers to keep two cores busy.
 test-slow: export PYTHONPATH := $(CURDIR)/tests/startup$(if $(PYTHONPATH),:$(PYTHONPATH))
 test-slow: $(VENV)/dev.stamp browser
-	$(PYTEST) -n 3 -m 'slow and not gate and not exhaustive' tests $(NOTEBOOK_TESTS) $(PYTEST_ARGS)
+	$(PYTEST) -n 3 -m 'slow and not gate and not exhaustive' --reduced \
+	  tests $(NOTEBOOK_TESTS) $(PYTEST_ARGS)
 
 # The newest torch, as PyPI's CUDA build for Linux: every layout on the CPU, then the CUDA path on
 # the mock GPU. Most of these tests are in two files, so the workers share them case by case.
@@ -82,6 +83,12 @@ test-cuda: $(VENV)/newest.stamp compiler
 test-oldest: $(VENV)/oldest.stamp
 	$(VENV)/oldest/bin/pytest -n 2 -W 'ignore:Support for Transformers:FutureWarning' \
 	  $(RELEASE_TESTS) $(TRANSFORMERS_TESTS) $(PYTEST_ARGS)
+
+# Every layout on any release of torch, as in `make test-torch-2.12`.
+test-torch-%: export OMP_NUM_THREADS := 1
+test-torch-%: $(BIN)/python
+	$(call install_release,$(VENV)/other,'torch==$*.*')
+	$(VENV)/other/bin/pytest -n 2 $(RELEASE_TESTS) $(PYTEST_ARGS)
 
 # Every case of every test, and the benchmarks' smoke tests. On Linux, also the other releases.
 test-all: $(VENV)/dev.stamp browser
@@ -141,7 +148,7 @@ gate: $(VENV)/dev.stamp
 check: $(BIN)/python
 	$(MAKE) -j 3 gate browser $(VENV)/newest.stamp
 	$(MAKE) test-slow
-	$(MAKE) test-cuda MOCK_GPU_ARGS="-m 'not exhaustive'"
+	$(MAKE) test-cuda MOCK_GPU_ARGS="-m 'not exhaustive'" PYTEST_ARGS=--reduced
 	@$(BIN)/python -m tests.cpu_report
 
 lint: $(VENV)/dev.stamp
@@ -154,8 +161,10 @@ lint: $(VENV)/dev.stamp
 types: $(VENV)/dev.stamp
 	$(BIN)/mypy
 
+# The pip that comes with Python 3.11 takes twice as long to resolve the test tools.
 $(BIN)/python:
 	$(PYTHON) -m venv $(VENV)
+	$(PIP) pip
 
 $(VENV)/core.stamp: $(BIN)/python pyproject.toml constraints.txt
 	@echo "installing Rehearsal into $(VENV), without torch"
@@ -172,14 +181,19 @@ endif
 	$(BIN)/python -m compileall -q -j 0 simulator models topologies calibration
 	touch $@ $(VENV)/core.stamp
 
-# An environment of its own for each end of the tested range, about 6 GB.
+# Each other release of torch gets an environment of its own, about 6 GB. The arguments are its
+# folder and the releases to install.
+define install_release
+	@echo "installing Rehearsal and $(2) into $(1)"
+	$(BIN)/python -m venv --clear --without-pip $(1)
+	grep -vE '^(torch|transformers|huggingface-hub)==' constraints.txt >$(1)/constraints.txt
+	$(BIN)/python -m pip --python $(1) install --quiet --disable-pip-version-check --no-compile \
+	  -c $(1)/constraints.txt $(2) -r tests/releases/requirements.txt -e '.[capture,mock-gpu]'
+endef
+
 $(VENV)/newest.stamp $(VENV)/oldest.stamp: $(VENV)/%.stamp: tests/releases/requirements-%.txt \
   $(BIN)/python pyproject.toml constraints.txt
-	@echo "installing Rehearsal and the $* tested torch into $(VENV)/$*"
-	$(BIN)/python -m venv --clear $(VENV)/$*
-	grep -vE '^(torch|transformers|huggingface-hub)==' constraints.txt >$(VENV)/$*/constraints.txt
-	$(VENV)/$*/bin/python -m pip install --quiet --disable-pip-version-check --no-compile \
-	  -c $(VENV)/$*/constraints.txt -r $< -r tests/releases/requirements.txt -e '.[capture,mock-gpu]'
+	$(call install_release,$(VENV)/$*,-r $<)
 	touch $@
 
 $(VENV)/libraries.stamp: $(VENV)/dev.stamp tests/exporting/libraries.txt

@@ -11,6 +11,7 @@ import pytest
 from hypothesis import settings
 
 from rehearsal.simulator.pricing.nccl import topology
+from tests import sample_sizes
 
 # Match the CLI's GC settings: plans create many objects but few cycles.
 gc.set_threshold(200_000, 50, 50)
@@ -68,6 +69,11 @@ def is_everyday_suite(config):
 
 def pytest_addoption(parser):
     parser.addoption("--store-ledgers", action="store_true", help="store what real runs measure")
+    parser.addoption("--reduced", action="store_true", help="use CI's smaller samples")
+
+
+def pytest_configure(config):
+    sample_sizes.is_reduced = config.option.reduced
 
 
 def pytest_ignore_collect(collection_path, config):

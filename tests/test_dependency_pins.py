@@ -4,6 +4,7 @@ import tomllib
 from pathlib import Path
 
 from packaging.requirements import Requirement
+from packaging.specifiers import SpecifierSet
 
 ROOT = Path(__file__).parents[1]
 
@@ -16,6 +17,7 @@ def test_pinned_versions_satisfy_the_declared_ranges():
         for group in groups
         for requirement in map(Requirement, group)
     }
+    ranges["pip"] = SpecifierSet(">=22.3")  # the Makefile uses its option `--python`
     lines = (ROOT / "constraints.txt").read_text().splitlines()
     pins = [Requirement(line) for line in lines if line and line[0] != "#"]
 

@@ -2,6 +2,7 @@
 
 import ast
 import json
+from functools import cache
 
 import pytest
 
@@ -19,9 +20,9 @@ from tests.oracles.plan_generator import (
     draw_plan_with,
     generate_plan,
 )
-from tests.oracles.simulator_access import is_benchmark
+from tests.sample_sizes import get_sample_size
 
-NUM_SEEDS, NUM_EVERYDAY_SEEDS = 400, 30
+NUM_SEEDS, NUM_EVERYDAY_SEEDS = get_sample_size(400), 30
 # The seeds below were found with this many features. Later ones would change their plans.
 NUM_PINNED_FEATURES = 39
 REGRESSION_SEEDS = [979, 6955, 7614, 7830, 8208, 8709, 9385, 13440, 13499, 13609]
@@ -56,6 +57,10 @@ HSDP = {
 }
 
 
+# Several tests read the records of the same seeds.
+get_record = cache(check_seed)
+
+
 @pytest.mark.parametrize(
     "seed",
     [
@@ -64,7 +69,7 @@ HSDP = {
     ],
 )
 def test_random_plan_violates_no_physical_bound_or_invariant(seed):
-    record = check_seed(seed)
+    record = get_record(seed)
     assert not record["violations"], format_failure(record)
 
 
@@ -86,10 +91,8 @@ def test_hogwild_and_project_adam_plans_violate_no_physical_bound():
 
 @pytest.mark.slow
 def test_about_half_of_the_training_plans_are_communication_bound():
-    plans = [generate_plan(seed)[0] for seed in range(150)]
-    comm_bound_flags = [
-        PlanCase(plan).is_communication_bound for plan in plans if not is_benchmark(plan)
-    ]
+    key, records = "is_communication_bound", map(get_record, range(150))
+    comm_bound_flags = [record[key] for record in records if key in record]
     assert 0.4 < sum(comm_bound_flags) / len(comm_bound_flags) < 0.6
 
 

@@ -13,6 +13,7 @@ from rehearsal.simulator.pricing.price import kernel_timing
 from rehearsal.simulator.primitives.workload import KernelSequence, Op, SimulatedRank, Workload
 from tests.laws.small_plans import random_plans
 from tests.oracles.reference_engine import simulate_reference
+from tests.sample_sizes import get_sample_size
 
 STREAMS = ["compute", "data", "send-forward"]
 durations = st.integers(0, 40).map(lambda quarter: quarter / 4)
@@ -74,7 +75,7 @@ def assert_end_times_equal(reference_ends, longest_path_ends, event_ends):
 
 @pytest.mark.slow
 @given(random_workloads())
-@settings(derandomize=True, deadline=None, max_examples=400)
+@settings(max_examples=get_sample_size(400))
 def test_op_end_times_equal_the_reference_engine_on_random_workloads(case):
     reference_ends, longest_path_ends, event_ends = run_all_engines(*case)
     assert min(reference_ends) >= 0
@@ -83,7 +84,7 @@ def test_op_end_times_equal_the_reference_engine_on_random_workloads(case):
 
 @pytest.mark.slow
 @given(random_workloads(may_deadlock=True))
-@settings(derandomize=True, deadline=None, max_examples=400)
+@settings(max_examples=get_sample_size(400))
 def test_engines_deadlock_where_the_reference_does(case):
     assert_end_times_equal(*run_all_engines(*case))
 

@@ -14,6 +14,7 @@ from rehearsal.simulator.prediction.results import fast_step_estimate
 from rehearsal.simulator.prediction.sweeping.methods import FastEstimate, predict_metrics
 from rehearsal.topologies.units import format_quantity
 from tests.oracles.plan_generator import generate_plan
+from tests.sample_sizes import get_sample_size
 
 SLOW_HOST = [{"link": ["host 13", "switch 3"], "factor": 0.1}]
 CROSS_TRAFFIC = [{"from": 0, "to": 13, "rate": "50 Gbit/s"}]
@@ -167,7 +168,7 @@ def test_pipeline_stages_that_share_nics_get_no_fast_estimate():
 @pytest.mark.slow
 def test_fast_estimate_of_random_plans_is_not_far_below_analytical_step_time():
     num_compared = 0
-    for seed in range(500):
+    for seed in range(get_sample_size(500)):
         overrides, _ = generate_plan(seed)
         if "cluster.network.topology" not in overrides or "batch.global" not in overrides:
             continue
@@ -179,4 +180,4 @@ def test_fast_estimate_of_random_plans_is_not_far_below_analytical_step_time():
                 uncontended_time = simulate(plan, engine="analytical").step_time_s
                 assert estimate.step_time_s > 0.95 * uncontended_time, seed
                 num_compared += 1
-    assert num_compared > 30
+    assert num_compared > get_sample_size(30)

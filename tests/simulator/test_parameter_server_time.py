@@ -101,10 +101,9 @@ def test_pull_time_is_set_by_the_busiest_device_if_variables_stay_whole():
     assert servers.time("pull", 1e9) == pytest.approx(1e9 / rate + 5.7e-6)
 
 
-@pytest.mark.slow
 def test_pull_sends_three_quarters_of_the_bytes_if_sharded_over_four_devices():
     """Each of four devices owns a quarter of every variable and receives 3 · S / 4."""
-    server_plan = make_plan(1, 4, **{"synchronization.sum_on": "devices"})
+    server_plan = make_plan(1, 4, **{"synchronization.sum_on": "devices", "bucket": "1 MB"})
     rate = 0.914 * 15.75e9
     servers = simulate(server_plan).job.cost_model.servers
     assert servers.time("pull", 1e9) == pytest.approx(0.75e9 / rate + 5.7e-6)

@@ -12,6 +12,7 @@ from rehearsal.calibration.torch_engine.loss_check import find_inexact_feature
 from rehearsal.calibration.torch_engine.runner import RunOptions
 from rehearsal.calibration.torch_engine.validation import validate_training
 from rehearsal.simulator.prediction.freeze import freeze_plan
+from tests import sample_sizes
 from tests.torch.layout_plans import ONE_UPDATE, PLANS, build_named_plan, layout_case, scheme_case
 from tests.torch.small_plans import GPT, LLAMA, make_plan, with_grpo
 
@@ -26,6 +27,8 @@ CASES = PLANS | {
     "grpo x pipeline": layout_case(with_grpo(LLAMA), 2, ONE_UPDATE, pipeline=2),
     "tensor x pipeline": layout_case(LLAMA, 4, tensor=2, sequence=True, pipeline=2),
 }
+# Reading a profile takes a quarter of a run, so CI profiles one plan of each kind of trainer.
+PROFILED_IN_CI = {"fsdp x pipeline", "sequence", "parameter-server", "d-psgd", "grpo x pipeline"}
 
 
 @pytest.mark.parametrize("name", CASES)
@@ -33,9 +36,11 @@ CASES = PLANS | {
 def test_plan_has_the_predicted_ledger_and_the_losses_of_a_single_process(name):
     plan_toml, overrides = CASES[name]
     plan = make_plan(plan_toml, **overrides)
+    is_profiled = name in PROFILED_IN_CI or not sample_sizes.is_reduced
 
     # DDP rebuilds its buckets in the second step.
-    comparison = validate_training(name, plan, RunOptions(warm_up=2, steps=1))
+    options = RunOptions(warm_up=2, steps=1, is_profiled=is_profiled)
+    comparison = validate_training(name, plan, options)
 
     assert comparison.comm_mismatches == []
     is_exact = not find_inexact_feature(freeze_plan(plan))

@@ -8,8 +8,9 @@ from hypothesis import strategies as st
 from rehearsal.simulator.cost_models.collectives import COLLECTIVE_ALGORITHMS, CollectiveOptions
 from rehearsal.simulator.cost_models.formulas.collectives import num_doublings, num_hops
 from rehearsal.simulator.pricing.collective_estimates import _count_round_loads, _round_loads
+from tests.sample_sizes import get_sample_size
 
-property_settings = settings(derandomize=True, deadline=None, max_examples=25, database=None)
+property_settings = settings(max_examples=get_sample_size(25), database=None)
 for_each_algorithm = pytest.mark.parametrize(
     "row", COLLECTIVE_ALGORITHMS.values(), ids=lambda r: f"{r.pattern}-{r.name}"
 )

@@ -10,9 +10,10 @@ from hypothesis import strategies as st
 from rehearsal.simulator.engines.network.fair_rates import Flows, fair_rates, progressive_fill
 from rehearsal.simulator.engines.network.flow_table import connected_flows
 from rehearsal.topologies.graphs import build_topology, compute_routes
+from tests.sample_sizes import get_sample_size
 
 RTOL = 1e-12
-property_settings = settings(derandomize=True, deadline=None, max_examples=300, database=None)
+property_settings = settings(max_examples=get_sample_size(300), database=None)
 
 
 def make_flows(fractions, weights):

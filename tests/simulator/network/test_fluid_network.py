@@ -14,9 +14,10 @@ from rehearsal.simulator.engines.clock import Clock
 from rehearsal.simulator.engines.network import fluid, vector_solver
 from rehearsal.simulator.engines.network.background_traffic import ConstantStream
 from rehearsal.simulator.engines.network.fluid import FluidNetwork
+from tests.sample_sizes import get_sample_size
 from tests.simulator.network.test_fair_rates import make_flows, reference_rates
 
-property_settings = settings(derandomize=True, deadline=None, max_examples=150, database=None)
+property_settings = settings(max_examples=get_sample_size(150), database=None)
 
 
 def simulate_flows(flows, bandwidth, *, pass_uncontended_time=False):
