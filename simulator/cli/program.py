@@ -76,6 +76,15 @@ def _redirect_closed_terminal() -> None:
             os.dup2(os.open(os.devnull, os.O_WRONLY), descriptor)
 
 
+def _skip_final_collection() -> None:
+    """Skip the garbage collection at exit, which takes a second once torch is loaded.
+
+    Triton, which CUDA builds of torch import, would report its uncollected objects as leaks.
+    """
+    if "triton" not in sys.modules:
+        gc.freeze()
+
+
 def run_program(arguments: Sequence[str]) -> NoReturn:
     """Run `simulate` with `arguments` and exit the process with the command's exit code."""
     args = list(arguments)
@@ -83,8 +92,7 @@ def run_program(arguments: Sequence[str]) -> NoReturn:
     os.environ.setdefault("PYDANTIC_DISABLE_PLUGINS", "1")
     # Plans create many ops but no cyclic garbage, so collect rarely.
     gc.set_threshold(200_000, 50, 50)
-    # Skip the collection at exit, which takes a second once torch is loaded.
-    atexit.register(gc.freeze)
+    atexit.register(_skip_final_collection)
     for stream in (sys.stdout, sys.stderr):
         if isinstance(stream, io.TextIOWrapper) and "utf" not in stream.encoding:
             stream.reconfigure(errors=register_ascii_fallback())

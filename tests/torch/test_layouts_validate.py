@@ -3,6 +3,11 @@
 `make test-cuda` runs all cases on the newest torch, and `make test-all` also on the oldest.
 """
 
+import os
+import subprocess
+import sys
+from importlib.util import find_spec
+
 import pytest
 
 pytest.importorskip("torch")
@@ -51,3 +56,19 @@ def test_plan_has_the_predicted_ledger_and_the_losses_of_a_single_process(name):
 @pytest.mark.ci_cases("schedule dualpipe")
 def test_dry_run_has_the_predicted_ledger(name):
     assert dry_run(name, build_named_plan(name)).is_comm_as_predicted
+
+
+@pytest.mark.skipif(not find_spec("triton"), reason="needs a CUDA build of torch: make test-cuda")
+def test_command_that_loads_triton_exits_without_warnings(tmp_path):
+    path = tmp_path / "plan.toml"
+    path.write_text(build_named_plan("ddp").dump())
+
+    process = subprocess.run(
+        [sys.executable, "-m", "rehearsal", "validate", path, "--dry-run"],
+        env=os.environ | {"PYTHONPATH": ""},  # without CI's own settings of the collector
+        capture_output=True,
+        text=True,
+        check=False,
+    )
+
+    assert (process.returncode, process.stderr) == (0, "")
