@@ -9,7 +9,6 @@ from pathlib import Path
 import pytest
 
 from rehearsal.simulator.planning.libraries.registry import LIBRARIES
-from tests import sample_sizes
 
 pytestmark = pytest.mark.slow
 
@@ -18,10 +17,10 @@ CI_CASES = [f"{job}-{library}" for job, library in zip(cycle(JOBS), sorted(LIBRA
 
 
 @pytest.fixture(scope="module")
-def answers():
+def answers(request):
     """Run `renamed_libraries.py` in a new process, since the plan's schema is fixed at import."""
-    all_cases = [f"{job}-{name}" for job in JOBS for name in LIBRARIES]
-    cases = CI_CASES if sample_sizes.is_reduced else all_cases
+    is_reduced = "not exhaustive" in request.config.option.markexpr
+    cases = CI_CASES if is_reduced else [f"{job}-{name}" for job in JOBS for name in LIBRARIES]
     program = Path(__file__).with_name("renamed_libraries.py")
     return json.loads(subprocess.check_output([sys.executable, "-P", program, *cases]))
 
