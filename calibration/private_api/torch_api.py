@@ -8,6 +8,7 @@ from __future__ import annotations
 
 from collections.abc import Iterator
 from contextlib import contextmanager, nullcontext
+from functools import cache
 from pkgutil import resolve_name
 from typing import Any
 from unittest.mock import patch
@@ -102,6 +103,23 @@ def get_schema(op: Any) -> Any:
 def get_overload_packet(op: Any) -> Any:
     """Return the operator of which `op` is an overload, such as `aten.add` for `add.Tensor`."""
     return getattr(op, "_overloadpacket", op)
+
+
+@cache
+def keep_operators_alive() -> None:
+    """Never free an operator's Python object, so that dispatch modes can run in several threads.
+
+    `torch.ops` creates these objects on first use, without a lock, and the dispatcher caches a
+    borrowed pointer. If two threads call a new operator at once, the second object replaces the
+    first, and a later call crashes on the freed one.
+    """
+    initialize, operators = torch._ops.OpOverload.__init__, []
+
+    def initialize_and_keep(operator: Any, *args: Any, **kwargs: Any) -> None:
+        initialize(operator, *args, **kwargs)
+        operators.append(operator)
+
+    torch._ops.OpOverload.__init__ = initialize_and_keep
 
 
 def get_node_number(node: Any) -> int:

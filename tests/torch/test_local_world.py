@@ -13,11 +13,13 @@ import pytest
 torch = pytest.importorskip("torch.distributed")
 
 from worlds import (  # noqa: E402
+    count_connected_ranks,
     descendant_pids,
     hang_one_rank,
     kill_one_rank,
     launch,
     raise_on_one_rank,
+    replace_operator,
     sleep_all,
     stop_one_rank,
     stream_group_timeout,
@@ -53,6 +55,14 @@ def test_local_world_reuses_its_processes_across_tasks():
         assert [float(value) for value in world.run(sum_of_ranks)] == [1.0, 1.0]
         assert [float(value) for value in world.run(sum_of_ranks)] == [1.0, 1.0]
         assert initial_pids == world.pids
+
+
+def test_task_starts_only_after_all_ranks_have_connected():
+    assert launch(count_connected_ranks, 3) == [3, 3, 3]
+
+
+def test_operator_survives_its_replacement_by_another_thread():
+    assert launch(replace_operator, 1) == [True]
 
 
 def test_per_stream_process_groups_inherit_the_collective_timeout():

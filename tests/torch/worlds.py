@@ -1,8 +1,10 @@
 """Functions for test ranks to run, and helpers that launch and list processes."""
 
+import gc
 import os
 import signal
 import time
+import weakref
 from contextlib import suppress
 from pathlib import Path
 
@@ -49,6 +51,21 @@ def stream_group_timeout(_):
     """Return the timeout of a per-stream process group of `--compute timed`, in seconds."""
     (group,) = create_stream_groups(["data"]).values()
     return group._get_backend(torch.device("cpu")).options._timeout.total_seconds()
+
+
+def count_connected_ranks(_):
+    """Return how many ranks had connected when this one started its task."""
+    store = dist.distributed_c10d._get_default_store().underlying_store
+    return store.add(f"store_based_barrier_key:{dist.group.WORLD.group_name}", 0)
+
+
+def replace_operator(_):
+    """Replace an operator's object as a second thread does; return whether the first survives."""
+    torch.library.define("tests::unused", "() -> ()")
+    operator = weakref.ref(torch.ops.tests.unused.default)
+    del torch.ops.tests.unused.default
+    gc.collect()
+    return operator() is not None
 
 
 def kill_one_rank(rank_context, victim=0):

@@ -113,18 +113,22 @@ def run_in_process_group(
 
     warnings.simplefilter("ignore", FutureWarning)
     torch.set_num_threads(1)
+    import_module("rehearsal.calibration.private_api.torch_api").keep_operators_alive()
     store, timeout = group_config.store, timedelta(seconds=group_config.timeout)
     if isinstance(store, str):
         store = dist.FileStore(store, rank_context.world_size)
     # Since torch 2.15, each new NCCL group binds the GPU of LOCAL_RANK, which only torchrun sets.
     with _set_variable("LOCAL_RANK", str(rank_context.device_index)):
-        dist.init_process_group(
-            group_config.backend,
-            store=store,
-            rank=rank_context.rank,
-            world_size=rank_context.world_size,
-            timeout=timeout,
-        )
+        # Without the barrier, a rank that finishes or fails early closes its sockets while another
+        # is still connecting. Later groups omit it, since it would wait for their non-members too.
+        with _set_variable("TORCH_DIST_INIT_BARRIER", "1"):
+            dist.init_process_group(
+                group_config.backend,
+                store=store,
+                rank=rank_context.rank,
+                world_size=rank_context.world_size,
+                timeout=timeout,
+            )
         _TIMEOUT.set(timeout)
         result = task(rank_context)
     # Collect first: a model that outlives its process group hangs at exit.
