@@ -5,8 +5,10 @@ from __future__ import annotations
 import difflib
 import re
 from collections.abc import Iterable
+from functools import lru_cache
 
 
+@lru_cache(maxsize=4096)  # every plan compares its names with the whole catalogue
 def normalize_name(name: str) -> str:
     """Return `name` in lower case, without spaces, underscores and hyphens.
 
@@ -22,9 +24,8 @@ def match_name(name: str, candidates: Iterable[str]) -> str | None:
     >>> match_name("InfiniBand HDR", ["infiniband-hdr", "infiniband-ndr"])
     'infiniband-hdr'
     """
-    matches = [
-        candidate for candidate in candidates if normalize_name(candidate) == normalize_name(name)
-    ]
+    normalized = normalize_name(name)
+    matches = [candidate for candidate in candidates if normalize_name(candidate) == normalized]
     return matches[0] if len(matches) == 1 else None
 
 

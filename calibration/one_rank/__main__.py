@@ -63,9 +63,10 @@ def command(
             raise
         click.echo(f"warning: {error}", err=True)
     require_torch()
-    devices = import_module("rehearsal.calibration.devices")  # by name, because it loads torch
-    if not devices.get_device(job["device"]).device_count():
-        raise UnrunnableError("the job's plan has a GPU, but torch finds none on this machine")
+    if job["device"] != "cpu":
+        devices = import_module("rehearsal.calibration.devices")  # by name, because it loads torch
+        if not devices.get_device(job["device"]).device_count():
+            raise UnrunnableError("the job's plan has a GPU, but torch finds none on this machine")
     runner = JobRunner(folder.absolute(), job, arguments, out)
     try:
         runner.measure(steps, is_sequential=sequential)

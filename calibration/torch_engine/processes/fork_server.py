@@ -21,7 +21,10 @@ from rehearsal.calibration.torch_engine.processes.rank_loop import serve_tasks
 from rehearsal.simulator.process.garbage_collection import gc_disabled
 
 PRELOADED_MODULES = (
+    "rehearsal.calibration.torch_engine.runner",
     "rehearsal.calibration.torch_engine.trainer",
+    "rehearsal.calibration.torch_engine.async_training.rank_main",
+    "rehearsal.calibration.torch_engine.rl.rank_main",
     "rehearsal.calibration.torch_engine.timed.task",
     "torch._dynamo",
     "torch.distributed.optim",
