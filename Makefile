@@ -66,10 +66,11 @@ test-gate: $(VENV)/dev.stamp
 
 # Searches, fits, real torch.distributed runs, emulated networks, installs, the
 # notebooks and JupyterLab. Many of them wait, so it takes three workers to keep two cores busy.
+# One notebook benchmarks the whole machine, and runs only in `test-all`.
 test-slow: export PYTHONPATH := $(CURDIR)/tests/startup$(if $(PYTHONPATH),:$(PYTHONPATH))
 test-slow: $(VENV)/dev.stamp browser
 	$(PYTEST) -n 3 -m 'slow and not gate and not exhaustive' --reduced \
-	  tests $(NOTEBOOK_TESTS) $(PYTEST_ARGS)
+	  tests $(NOTEBOOK_TESTS) --ignore notebooks/calibrate-this-machine.ipynb $(PYTEST_ARGS)
 
 # The newest torch, as PyPI's CUDA build for Linux: every layout on the CPU, then the CUDA path on
 # the mock GPU. Most of these tests are in two files, so the workers share them case by case.
@@ -182,13 +183,14 @@ endif
 	touch $@ $(VENV)/core.stamp
 
 # Each other release of torch gets an environment of its own, about 6 GB. The arguments are its
-# folder and the releases to install.
+# folder and the releases to install. The import compiles torch once, instead of in every worker.
 define install_release
 	@echo "installing Rehearsal and $(2) into $(1)"
 	$(BIN)/python -m venv --clear --without-pip $(1)
 	grep -vE '^(torch|transformers|huggingface-hub)==' constraints.txt >$(1)/constraints.txt
 	$(BIN)/python -m pip --python $(1) install --quiet --disable-pip-version-check --no-compile \
 	  -c $(1)/constraints.txt $(2) -r tests/releases/requirements.txt -e '.[capture,mock-gpu]'
+	$(1)/bin/python -c 'import rehearsal.calibration.torch_engine.trainer'
 endef
 
 $(VENV)/newest.stamp $(VENV)/oldest.stamp: $(VENV)/%.stamp: tests/releases/requirements-%.txt \

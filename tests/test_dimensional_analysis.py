@@ -14,7 +14,7 @@ from dataclasses import fields, is_dataclass
 from typing import Literal, get_args, get_origin, get_type_hints
 
 import pytest
-from hypothesis import given, settings
+from hypothesis import Phase, given, settings
 from hypothesis import strategies as st
 
 import rehearsal.simulator.cost_models.formulas
@@ -128,7 +128,7 @@ def _to_floats(value):
     return [float(value)]
 
 
-def assert_homogeneous(function):
+def assert_homogeneous(function, phases=tuple(Phase)):
     """Raise AssertionError with a counterexample, if there is one."""
     hints = get_unit_hints(function)
     arguments = {
@@ -137,7 +137,7 @@ def assert_homogeneous(function):
     strategy_for_annotation(hints["return"])  # the result must have a unit too
 
     @given(st.fixed_dictionaries(arguments), unit_scale_factors())
-    @settings(derandomize=True, deadline=None, max_examples=40, database=None)
+    @settings(derandomize=True, deadline=None, max_examples=40, database=None, phases=phases)
     def check_example(example, factors):
         assert is_homogeneous(function, example, factors)
 
@@ -172,7 +172,7 @@ def adds_bytes_to_seconds(size: Bytes, latency: Seconds) -> Seconds:
 )
 def test_dimension_check_fails_for_formulas_with_inconsistent_units(formula):
     with pytest.raises(AssertionError):
-        assert_homogeneous(formula)
+        assert_homogeneous(formula, [Phase.generate])  # shrinking takes seconds
 
 
 def unitless_argument(size: float) -> Seconds:

@@ -143,7 +143,7 @@ def pip_arguments(source, checkout, folder):
 
 @pytest.mark.slow
 @pytest.mark.parametrize("source", ["folder", "editable", "git", "zip", "sdist"])
-@pytest.mark.ci_cases("editable", "git", "sdist")
+@pytest.mark.ci_cases("editable", "git")
 def test_install_without_symlinks_works_from_another_folder(source, checkout, tmp_path):
     environment = tmp_path / "venv"
     venv.create(environment, symlinks=os.name != "nt")

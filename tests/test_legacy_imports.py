@@ -67,6 +67,7 @@ def test_both_package_names_run_as_modules(name):
 
 @pytest.mark.slow
 @pytest.mark.parametrize("module", ["fitting.links", "torch_engine.studies"])
+@pytest.mark.ci_cases("fitting.links")
 def test_legacy_calibration_module_paths_print_their_usage(module):
     assert "Usage" in run_python("-m", f"calibration.{module}", "--help")
 

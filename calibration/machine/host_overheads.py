@@ -130,7 +130,7 @@ def measure_overheads(
         large = resolve_plan(build_probe_plan(path, {"batch.global": 12, "batch.micro": 12}))
         with LocalWorld(local_slots(2)) as world:
             contention = world.run(partial(_measure_contention, large))[0] if is_cpu else {}
-            ranks = world.run(partial(_time_probes, plans, device), backend=backend)
+            ranks = world.run(partial(_time_probes, plans, device, _NUM_ROUNDS), backend=backend)
     times = [max(by_rank) for by_rank in zip(*(rank.step_times for rank in ranks), strict=True)]
     if core_speed:
         reference_times = (time for rank in ranks for time in rank.reference_times)
@@ -147,7 +147,9 @@ class _ProbeTimes(NamedTuple):
     reference_times: list[Seconds]
 
 
-def _time_probes(plans: Sequence[ResolvedPlan], device: str, context: RankContext) -> _ProbeTimes:
+def _time_probes(
+    plans: Sequence[ResolvedPlan], device: str, num_rounds: int, context: RankContext
+) -> _ProbeTimes:
     """Run a step of each plan in turn. Rank 0 runs the first, single-rank plan alone."""
     hardware, reference = get_device(device), ReferenceKernel()
     lone_plan, *parallel_plans = plans
@@ -158,7 +160,7 @@ def _time_probes(plans: Sequence[ResolvedPlan], device: str, context: RankContex
     ]
     steps += [build_trainer(task, context).prepare_step(0) for task in tasks]
     rounds, reference_times = [], []
-    for index in range(_WARMUP_ROUNDS + _NUM_ROUNDS):
+    for index in range(_WARMUP_ROUNDS + num_rounds):
         context.report_progress(f"round {index} of the probes")
         times = []
         for step in steps:

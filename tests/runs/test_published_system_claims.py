@@ -54,12 +54,14 @@ SANDBLASTER = "sandblaster-distbelief-1000machines"
 STRAGGLERS = "cluster.stragglers=[{share=0.01, slowdown=10.0}]"
 
 
-def test_downpour_and_sandblaster_batch_time_barely_grows_with_stragglers():
+@pytest.mark.parametrize("name", [DOWNPOUR, SANDBLASTER])
+@pytest.mark.ci_cases(DOWNPOUR)
+def test_downpour_and_sandblaster_batch_time_barely_grows_with_stragglers(name):
     # Dean et al., section 4: replicas run independently or pull portions on demand.
-    for name in (DOWNPOUR, SANDBLASTER):
-        assert batch_time(name, STRAGGLERS) < 1.06 * batch_time(name)
-    without_backups = batch_time(SANDBLASTER, STRAGGLERS, "synchronization.backup_portions=0")
-    assert without_backups > 1.5 * batch_time(SANDBLASTER)
+    assert batch_time(name, STRAGGLERS) < 1.06 * batch_time(name)
+    if name == SANDBLASTER:
+        without_backups = batch_time(name, STRAGGLERS, "synchronization.backup_portions=0")
+        assert without_backups > 1.5 * batch_time(name)
 
 
 def test_sandblaster_is_less_network_bound_than_downpour():

@@ -49,7 +49,7 @@ def answer_questions(model, library):
     return {
         "prediction": rehearsal.simulate(plan).to_json() | {"provenance": None},
         "oom": {key: oom[key] for key in ("fits", "remedies")},
-        "winner": rehearsal.search(plan, keep=["batch.micro"], fresh=True).best.dump(),
+        "winner": rehearsal.search(plan, fresh=True).best.dump(),
     }
 
 

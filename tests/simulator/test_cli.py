@@ -279,7 +279,7 @@ def test_failed_expectation_exits_with_code_4(simulate):
 
 @pytest.mark.slow
 def test_out_of_memory_is_exit_code_3_with_a_report(simulate):
-    code, out, err = simulate(GPT, "--set", "cluster.device=v100-sxm2-16gb")
+    code, out, err = simulate(MLP, "--set", "model.widths=[100000, 100000, 100000]")
     assert code == 3
     assert out
     assert "out of memory" in err

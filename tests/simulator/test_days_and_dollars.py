@@ -13,6 +13,7 @@ from rehearsal import simulate as predict
 from rehearsal.simulator.analyses.ratio_range import error_range
 from rehearsal.simulator.analyses.scaling import run_study
 from rehearsal.simulator.analyses.search.parallel_layout import LAYOUT_KEYS
+from rehearsal.simulator.prediction.runs import run_simulation
 
 DAY = 86_400
 RUN_COLUMNS = ("duration_s", "cost_usd", "goodput")
@@ -203,8 +204,14 @@ def test_hardware_without_measured_rates_is_marked_in_the_table():
     assert len(result.plot().axes[0].get_yticklabels()) == 2
 
 
+@pytest.fixture
+def short_runs(monkeypatch):
+    """Simulate a tenth of the usual steps, which are only needed for a precise step time."""
+    monkeypatch.setattr(run_simulation, "_MIN_STEPS_WITH_NOISE", 2000)
+
+
 @pytest.mark.slow
-def test_asynchronous_rows_have_a_standard_error():
+def test_asynchronous_rows_have_a_standard_error(short_runs):
     plan = small_plan({"cluster.nodes": 4, "cluster.gpus_per_node": 1, "batch.global": 32})
     plan = plan.replace({"synchronization.scheme": "asynchronous"})
     result = search(plan, over={"cluster.jitter": [0.05, 0.5]}, keep=KEEP_LAYOUT)
@@ -247,7 +254,7 @@ def test_search_for_money_prints_the_days_and_dollars_of_each_gpu(simulate, tmp_
 
 
 @pytest.mark.slow
-def test_asynchronous_runs_have_a_standard_error_in_every_table():
+def test_asynchronous_runs_have_a_standard_error_in_every_table(short_runs):
     plan = small_plan({"nodes": 4, "gpus_per_node": 1, "gbs": 32, "scheme": "asynchronous"})
     noisy = plan.replace(jitter=0.5)
     sweep = scale(noisy, {"scheme": ["asynchronous", "all-reduce"], "jitter": [0.5]})

@@ -12,7 +12,7 @@ ROOT = Path(__file__).parents[2]
 
 @pytest.mark.slow
 def test_every_repr_html_is_kept_from_mathjax():
-    method = re.compile(r"(.*)\n +def _repr_html_")
+    method = re.compile(r"^(.*)\n +def _repr_html_", re.MULTILINE)
     paths = [path for name in ("simulator", "calibration") for path in (ROOT / name).rglob("*.py")]
     found = [(path, line) for path in paths for line in method.findall(path.read_text("utf-8"))]
     assert found

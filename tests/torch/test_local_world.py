@@ -118,6 +118,7 @@ with LocalWorld(local_slots(2)) as world:
 
 
 @pytest.mark.parametrize("signal_number", [signal.SIGKILL, signal.SIGINT])
+@pytest.mark.ci_cases("9")
 def test_no_rank_outlives_a_killed_parent(signal_number):
     test_dir = Path(__file__).parent
     paths = os.pathsep.join([str(test_dir), str(test_dir.parents[1])])

@@ -18,6 +18,7 @@ from rehearsal import Plan, PlanError
 from rehearsal.calibration import gpu_suite
 from rehearsal.calibration.devices import Cuda
 from rehearsal.calibration.machine import calibrate as machine_calibration
+from rehearsal.calibration.machine import host_overheads, link_benchmark, timer
 from rehearsal.calibration.machine.benchmark_grids import GRIDS, TOY_GRID, lstm_config
 from rehearsal.calibration.mock_gpu import MOCK_NOTE
 from rehearsal.calibration.torch_engine.errors import NO_GPU_KERNELS, UnrunnableError
@@ -46,9 +47,12 @@ def _in_empty_folder(tmp_path, monkeypatch):
 
 
 @pytest.fixture
-def two_gpus(monkeypatch):
-    """Benchmark the links of two GPUs, as each rank costs CPU time."""
+def short_benchmarks(monkeypatch):
+    """Benchmark two GPUs, three message sizes and few repetitions, as the times are made up."""
     monkeypatch.setattr(Cuda, "device_count", lambda _: 2)
+    monkeypatch.setattr(link_benchmark, "GPU_MESSAGE_SIZES", link_benchmark.GPU_MESSAGE_SIZES[::5])
+    monkeypatch.setattr(host_overheads, "_NUM_ROUNDS", 1)
+    monkeypatch.setattr(timer, "_MAX_QUEUED_CALLS", 2)
 
 
 def save_plan(name, overrides=None):
@@ -148,7 +152,7 @@ def test_nccl_needs_a_gpu_per_rank_and_gloo_runs_all_but_sends():
     assert result.details.is_comm_as_predicted
 
 
-def test_calibration_runs_every_benchmark_and_stores_none(monkeypatch, two_gpus):
+def test_calibration_runs_every_benchmark_and_stores_none(monkeypatch, short_benchmarks):
     models = (*TOY_GRID.models, (lstm_config(1, 16, 4, 20), (2,)))
     monkeypatch.setitem(GRIDS, "quick-gpu", TOY_GRID._replace(models=models))
     monkeypatch.setattr(machine_calibration, "check_cpu_load", str)  # other tests run beside it
@@ -170,7 +174,7 @@ def test_calibration_runs_every_benchmark_and_stores_none(monkeypatch, two_gpus)
     assert calibrated.step_time_s == pytest.approx(rehearsal.simulate(plan).step_time_s)
 
 
-def test_gpu_suite_compares_memory_and_scores_no_time(capsys, two_gpus):
+def test_gpu_suite_compares_memory_and_scores_no_time(capsys, short_benchmarks):
     assert gpu_suite.main(["suite", "--grid", "toy", "--budget", "3000"]) == 0
 
     results = tomllib.loads(Path("suite/results.toml").read_text())
