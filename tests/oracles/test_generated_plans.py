@@ -30,7 +30,7 @@ REGRESSION_SEEDS += [13652, 13944, 14429, 14799, 15788, 15850, 16266, 16420]
 REGRESSION_SEEDS += [3427, 3796, 16296, 16816, 4247, 11265, 11385, 11415, 6531, 12006, 12922]
 REGRESSION_SEEDS += [6101, 19953, 17536]
 REGRESSION_SEEDS += [1675, 11574, 12435, 15648, 17158, 19228, 19814, 19930]
-# Odd seeds take each pair 3 times, or once in CI.
+# Odd seeds take each pair 3 times, and at least once in CI.
 NUM_PAIR_SEEDS, MIN_PAIR_RATE = get_sample_size(6) * len(MAJOR_PAIRS), 0.007
 PUBLIC_IMPORTS = {
     "rehearsal.Plan",
