@@ -37,7 +37,6 @@ import torch.distributed as dist
 
 import rehearsal
 from rehearsal import Plan
-from rehearsal.calibration.emulation.network import EmulatedNetwork
 from rehearsal.calibration.emulation.setns import die_with_parent, enter_namespaces
 from rehearsal.calibration.from_run.free_communication import predict_isolated_step
 from rehearsal.calibration.one_rank.rank import run_probed, run_rank
@@ -49,8 +48,7 @@ from rehearsal.calibration.torch_engine.processes.rank_placement import (
     local_slots,
 )
 from rehearsal.calibration.torch_engine.timed.runner import (
-    build_emulated_topology,
-    default_link_shape,
+    create_network,
 )
 from rehearsal.calibration.trimmed_mean import trimmed_mean
 from rehearsal.simulator.interop.exporting.one_rank import build_one_rank_job
@@ -190,8 +188,7 @@ def measure(
     with ExitStack() as stack:
         worlds = [local_slots(2)]
         if slow_plan:
-            shape = default_link_shape(slow_plan.build_cluster().network.bandwidth)
-            network = EmulatedNetwork(build_emulated_topology(slow_plan.cluster), shape)
+            network = create_network(resolve_plan(slow_plan))
             worlds.append(emulated_slots(stack.enter_context(network), [0, 1]))
         for run in (*runs, {"program": full.name, "layers": plan.model.layers}):
             start = partial(run_rank, job.description | run, [str(folder / run["program"])])

@@ -22,7 +22,7 @@ from __future__ import annotations
 
 from collections import Counter
 from collections.abc import Iterable, Iterator, Sequence
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, replace
 from datetime import timedelta
 from functools import lru_cache
 from itertools import pairwise
@@ -33,8 +33,10 @@ from torch import Tensor, distributed
 from torch.distributed import ProcessGroup
 
 from rehearsal.simulator.cost_models.collectives.algorithm import CollectiveAlgorithm
+from rehearsal.simulator.cost_models.collectives.algorithm_registry import COLLECTIVE_ALGORITHMS
 from rehearsal.simulator.cost_models.collectives.options import DEFAULT_OPTIONS, CollectiveOptions
 from rehearsal.simulator.cost_models.collectives.rounds import NO_BLOCK, CollectiveStep
+from rehearsal.simulator.engines.mapping.traffic_builder import MessageLayout
 from rehearsal.topologies.units import Bytes, Seconds
 
 
@@ -289,6 +291,16 @@ def run_collective_algorithm(
     if pattern == "all-to-all":
         return buffer.reshape(num_ranks, num_ranks, -1)[:, rank].reshape(-1)
     return buffer
+
+
+def run_predicted_collective(layout: MessageLayout, tensor: Tensor, peers: P2PCommunicator) -> None:
+    """Run a collective with the algorithm and the options that the prediction chose."""
+    assert layout.pattern != "send"
+    algorithm = COLLECTIVE_ALGORITHMS[layout.pattern, layout.algorithm]
+    if layout.ranks_by_site:
+        algorithm = replace(algorithm, schedule_builder="hierarchical.site_all_reduce")
+    options = replace(layout.options, ranks_by_site=layout.ranks_by_site)
+    run_collective_algorithm(algorithm, tensor, peers, len(peers.group_ranks), options)
 
 
 def _allocate_exchange_rows(tensor: Tensor, rank: int, steps: Sequence[CollectiveStep]) -> Tensor:

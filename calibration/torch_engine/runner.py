@@ -27,6 +27,10 @@ from rehearsal.calibration.torch_engine.async_training.worker_plans import (
     threads_as_processes,
 )
 from rehearsal.calibration.torch_engine.datasets import load_dataset
+from rehearsal.calibration.torch_engine.emulated_cluster import (
+    list_unemulated_latencies,
+    with_switch_as_star,
+)
 from rehearsal.calibration.torch_engine.errors import UnrunnableError, require_torch
 from rehearsal.calibration.torch_engine.measurement import RunMeasurement, aggregate_reports
 from rehearsal.calibration.torch_engine.parameter_servers.process_layout import (
@@ -40,6 +44,7 @@ from rehearsal.calibration.torch_engine.plan_checks import (
     resolve_module_target,
 )
 from rehearsal.calibration.torch_engine.plan_key_support import (
+    KeyChange,
     apply_backend_overrides,
     list_backend_overrides,
 )
@@ -80,7 +85,6 @@ from rehearsal.simulator.api import simulate
 from rehearsal.simulator.planning.layer_settings import resolve_layer_settings
 from rehearsal.simulator.planning.plan import Plan
 from rehearsal.simulator.planning.resolved_plan import ResolvedPlan
-from rehearsal.simulator.planning.rules.network import num_network_nodes
 from rehearsal.simulator.prediction.resolve import resolve_plan
 from rehearsal.simulator.prediction.step.job import Job, build_job
 from rehearsal.simulator.pricing.parameter_servers import place_servers
@@ -248,8 +252,14 @@ def run(plan: Plan, options: RunOptions = RunOptions()) -> RunMeasurement:
 
 
 def plan_for_backend(plan: Plan, options: RunOptions) -> Plan:
-    """Return the plan with unsupported keys overridden, unless no model is trained."""
+    """Return the plan with the keys overridden that the network or the training backend lacks."""
+    if changes := _list_network_overrides(plan, options):
+        plan = plan.replace({change.key: change.used for change in changes})
     return plan if replays_messages(plan, options) else apply_backend_overrides(plan)
+
+
+def _list_network_overrides(plan: Plan, options: RunOptions) -> tuple[KeyChange, ...]:
+    return list_unemulated_latencies(plan) if options.network == "emulated" else ()
 
 
 def replays_messages(plan: Plan, options: RunOptions) -> bool:
@@ -270,10 +280,14 @@ def run_resolved(user_plan: Plan, plan: ResolvedPlan, options: RunOptions) -> Ru
         raise UnrunnableError(
             "--network emulated starts its own ranks; run it without torchrun or srun"
         )
+    changes = _list_network_overrides(user_plan, options)
+    if options.compute == "timed" and options.network == "emulated":
+        plan = with_switch_as_star(plan)  # so that collectives run as predicted
     if replays_messages(user_plan, options):
-        return _run_timed(plan, options)
+        return replace(_run_timed(plan, options), changes=changes)
+    changes += list_backend_overrides(user_plan)
     run_plan = _run_training if user_plan.rollout is None else _run_rollout
-    measured = replace(run_plan(plan, options), changes=list_backend_overrides(user_plan))
+    measured = replace(run_plan(plan, options), changes=changes)
     return replace(measured, losses=()) if measured.is_mock else measured
 
 
@@ -468,20 +482,11 @@ def start_world(plan: ResolvedPlan, options: RunOptions) -> Iterator[LocalWorld]
             yield world
         return
     timed_runner = import_module("rehearsal.calibration.torch_engine.timed.runner")
-    emulation = import_module("rehearsal.calibration.emulation.network")
     cluster = plan.built_cluster
     num_hosts, num_nodes = build_process_layout(plan).num_hosts, plan.cluster.nodes
     is_dedicated = plan.synchronization.dedicated_servers
     num_dedicated = build_process_layout(plan).num_servers if is_dedicated else 0
-    cluster_section = plan.cluster
-    if (
-        num_network_nodes(cluster_section) < num_nodes + num_dedicated
-    ):  # else the graph has spare hosts
-        cluster_section = cluster_section.model_copy(update={"nodes": num_nodes + num_dedicated})
-    # This rejects a single node, so it must precede the use of `cluster.network`.
-    topology = timed_runner.build_emulated_topology(cluster_section)
-    link_shape = timed_runner.default_link_shape(cluster.network.bandwidth)
-    with emulation.EmulatedNetwork(topology, link_shape) as network:
+    with timed_runner.create_network(plan) as network:
         host_by_rank = [rank // cluster.devices_per_node for rank in range(plan.world_size)]
         if num_dedicated:
             host_by_rank += range(num_hosts - num_dedicated)

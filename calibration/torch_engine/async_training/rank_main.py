@@ -58,8 +58,11 @@ def build_worker_or_server(
     groups.create_groups(("data",))
     local_groups = _create_local_groups(task, global_plan, groups)
     is_model_parallel = has_model_parallel_workers(global_plan)
-    worker_groups = _create_worker_groups(global_plan, groups) if is_model_parallel else None
     sync = global_plan.synchronization
+    # As predicted on a topology, a worker's replicas each average one shard.
+    has_replicas = task.all_reduce_specs and task.plan.world_size > 1
+    has_shards = is_model_parallel or (has_replicas and sync.all_reduces_parameters)
+    worker_groups = _create_worker_groups(global_plan, groups) if has_shards else None
     worker_class = SandblasterReplica if "portions" in sync.spec.keys else AsyncWorker
     build_worker = partial(
         worker_class, progress=rank_context.report_progress, worker_groups=worker_groups
@@ -93,7 +96,7 @@ def build_worker_or_server(
 
 
 def _create_worker_groups(global_plan: ResolvedPlan, groups: ProcessGroups) -> WorkerGroups | None:
-    """Create the process groups of one device of a model-parallel worker; None on a server."""
+    """Create the process groups of one device of a multi-device worker; None on a server."""
     control_group = create_intra_worker_group(global_plan, groups)
     intra_worker_group = create_intra_worker_group(global_plan, groups, None)
     num_devices = devices_per_worker(global_plan)

@@ -18,7 +18,10 @@ from rehearsal.calibration.torch_engine.async_training.local_sgd import (
     PeriodicAverager,
     PostLocalSgd,
 )
-from rehearsal.calibration.torch_engine.async_training.shard_ownership import OwnedParameters
+from rehearsal.calibration.torch_engine.async_training.shard_ownership import (
+    OwnedParameters,
+    WorkerGroups,
+)
 from rehearsal.calibration.torch_engine.async_training.update_policies import (
     UpdatePolicy,
     build_async_policy,
@@ -82,23 +85,17 @@ def _build_averager(
     sync: SynchronizationSection,
     parameters: _Parameters,
     groups: ProcessGroups,
-    transport: GradientTransport | None,
+    group: ReplicaGroup,
 ) -> ParameterExchange:
-    group = ReplicaGroup(
-        parameters.inter_worker_group
-        if isinstance(parameters, OwnedParameters)
-        else groups.group("data"),
-        transport,
-    )
     if sync.synchronous_share:
         every_step_sync = sync.model_copy(update={"period": 1, "global_period": 1})
         every_step_averager = PeriodicAverager(every_step_sync, parameters, group)
         periodic_sync = sync.model_copy(update={"synchronous_share": 0.0})
         return PostLocalSgd(
-            sync, every_step_averager, _build_averager(periodic_sync, parameters, groups, transport)
+            sync, every_step_averager, _build_averager(periodic_sync, parameters, groups, group)
         )
     if sync.global_period > 1 and sync.groups is not None:
-        subgroup = ReplicaGroup(groups.create_subgroups("data", sync.groups), transport)
+        subgroup = ReplicaGroup(groups.create_subgroups("data", sync.groups), group.transport)
         return HierarchicalAverager(sync, parameters, group, subgroup)
     return PeriodicAverager(sync, parameters, group)
 
@@ -120,18 +117,23 @@ SERVER_SCHEMES: Mapping[Scheme, ServerScheme] = {
 }
 
 
-def build_peer_exchange(
+def build_peer_exchange(  # noqa: PLR0913 - one argument per kind of connection
     plan: ResolvedPlan,
     parameters: _Parameters,
     groups: ProcessGroups,
     seed: int,
+    *,
     transport: GradientTransport | None,
+    worker_groups: WorkerGroups | None,
 ) -> ParameterExchange:
     """Build the callback that averages a worker's parameters with its peers after a step."""
     sync = plan.synchronization
-    group = parameters.inter_worker_group if isinstance(parameters, OwnedParameters) else None
+    group = worker_groups.inter_worker if worker_groups else None
     if 1 in {sync.workers, groups.group_size("data"), group and group.size()}:
         return _build_no_exchange()
     if sync.all_reduces_parameters:
-        return _build_averager(sync, parameters, groups, transport)
+        has_replicas = not isinstance(parameters, OwnedParameters)
+        replicas = worker_groups.intra_worker if worker_groups and has_replicas else None
+        workers = ReplicaGroup(group or groups.group("data"), transport, replicas)
+        return _build_averager(sync, parameters, groups, workers)
     return PEER_SCHEMES[sync.scheme](plan, parameters, groups, seed)

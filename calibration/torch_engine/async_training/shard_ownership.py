@@ -24,7 +24,7 @@ from rehearsal.models.model import Model
 
 
 class WorkerGroups(NamedTuple):
-    """Process groups of one device of a model-parallel worker.
+    """Process groups of one device of a multi-device worker.
 
     Fields:
         control: Gloo group of the worker's devices, for metadata.
@@ -52,7 +52,6 @@ class OwnedParameters(list[nn.Parameter]):
     ) -> None:
         """Choose an owning device per shard; all of the worker's devices must call this."""
         self._group, self.num_devices = groups.intra_worker, groups.intra_worker.size()
-        self.inter_worker_group = groups.inter_worker
         offsets, rank = _parameter_offsets(model), groups.intra_worker.rank()
         parameter_by_shard = {}
         for name, parameter in parameters.items():

@@ -56,9 +56,9 @@ def dynamic_worker_periods(plan: ResolvedPlan, seed: int) -> tuple[int, ...]:
 
 
 def list_averaging_specs(plan: ResolvedPlan, seed: int) -> tuple[MessageLayout, ...]:
-    """Return the algorithm and rank order of each all-reduce between workers on a topology."""
+    """Return the algorithm and rank order of each all-reduce between workers, if it has links."""
     sync = plan.synchronization
-    if not (sync.all_reduces_parameters and plan.cluster.has_graph) or sync.bandwidth:
+    if not (sync.all_reduces_parameters and (plan.cluster.has_graph or sync.bandwidth)):
         return ()
     context = build_run_context(plan, engine="event", seed=seed)
     payload_bytes = averaging_payload_bytes(context)

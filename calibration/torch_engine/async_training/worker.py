@@ -55,6 +55,7 @@ from rehearsal.calibration.torch_engine.async_training.step_timing import stagge
 from rehearsal.calibration.torch_engine.async_training.worker_exchanges import ServerWorker
 from rehearsal.calibration.torch_engine.async_training.worker_plans import (
     devices_per_worker,
+    has_model_parallel_workers,
     with_fixed_period,
 )
 from rehearsal.calibration.torch_engine.batches import get_local_batch
@@ -105,7 +106,7 @@ class AsyncWorker(Trainer):
             client: None if the scheme has no servers.
             thread_group: This worker's threads or devices. Defaults to all processes.
             progress: Heartbeat callback, called while the model is built.
-            worker_groups: Set only for a model-parallel worker.
+            worker_groups: Set only if the worker's devices exchange different parameters.
         """
         global_groups, local_groups = group_pair
         self._num_devices = devices_per_worker(global_plan)
@@ -156,7 +157,12 @@ class AsyncWorker(Trainer):
             )
         else:
             self._exchange = build_peer_exchange(
-                global_plan, parameters, global_groups, task.seed, self._averaging_transport
+                global_plan,
+                parameters,
+                global_groups,
+                task.seed,
+                transport=self._averaging_transport,
+                worker_groups=worker_groups,
             )
         if task.resume_checkpoint is not None:
             for optimizer_name, optimizers in self._optimizers_by_name().items():
@@ -177,7 +183,7 @@ class AsyncWorker(Trainer):
     def _select_exchanged_parameters(
         self, worker_groups: WorkerGroups | None
     ) -> list[nn.Parameter]:
-        if worker_groups is None:
+        if worker_groups is None or not has_model_parallel_workers(self.global_task.plan):
             return list(self.parameters.values())
         owned = OwnedParameters(self.parameters, self.local_model.model, worker_groups)
         if isinstance(self.client, ModelParallelClient):

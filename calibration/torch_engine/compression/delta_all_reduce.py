@@ -12,6 +12,7 @@ from __future__ import annotations
 from fractions import Fraction
 
 import torch
+import torch.distributed as dist
 from torch import Tensor
 
 from rehearsal.calibration.torch_engine.comm_accounting import record_message
@@ -42,20 +43,28 @@ def start_payload_all_reduce(
         devices_per_worker: Devices whose separate calls are recorded as one all-reduce.
         values: May be overwritten.
     """
-    group = workers.group
-    if payload in _INTEGER_PAYLOAD_BITS:
-        bits = _INTEGER_PAYLOAD_BITS[payload]
-        codec = BlockQuantizationCodec(bits)
-        steps = sum_by_all_to_all([codec] * group.size(), codec, group, values)
-    else:
-        values = values.to(_FLOAT_PAYLOADS[payload]) if payload else values
-        steps, bits = _all_reduce(workers, values), 8 * values.element_size()
-    payload_bytes = Fraction(bits * len(values), 8)
+    if payload in _FLOAT_PAYLOADS:
+        values = values.to(_FLOAT_PAYLOADS[payload])
+    bits = _INTEGER_PAYLOAD_BITS.get(payload or "", 8 * values.element_size())
+    num_copies = workers.copies.size() if workers.copies else 1
+    num_ranks = devices_per_worker * num_copies * workers.group.size()
     record_message(
-        "all-reduce", "data", devices_per_worker * group.size(), devices_per_worker * payload_bytes
+        "all-reduce", "data", num_ranks, devices_per_worker * Fraction(bits * len(values), 8)
     )
-    return values, PendingReduction(steps, transport_group=group)
+    return values, PendingReduction(_all_reduce(payload, workers, values), workers.group)
 
 
-def _all_reduce(workers: ReplicaGroup, values: Tensor) -> ReductionSteps:
-    yield start_all_reduce(values, workers)
+def _all_reduce(payload: str | None, workers: ReplicaGroup, values: Tensor) -> ReductionSteps:
+    group, _, copies = workers
+    shards = values.tensor_split(copies.size() if copies else 1)
+    shard = shards[copies.rank() if copies else 0]
+    if payload in _INTEGER_PAYLOAD_BITS:
+        codec = BlockQuantizationCodec(_INTEGER_PAYLOAD_BITS[payload])
+        yield from sum_by_all_to_all([codec] * group.size(), codec, group, shard)
+    else:
+        yield start_all_reduce(shard, workers)
+    if copies:  # an all-gather, which Gloo lacks for unequal shards
+        sizes = list(map(len, shards)), [len(shard)] * len(shards)
+        yield dist.all_to_all_single(
+            values, shard.repeat(len(shards)), *sizes, copies, async_op=True
+        )

@@ -24,10 +24,12 @@ class ReplicaGroup(NamedTuple):
 
     Fields:
         transport: A custom all-reduce. None uses the backend's.
+        copies: A worker's devices with equal parameters, which each average one shard.
     """
 
     group: dist.ProcessGroup
     transport: GradientTransport | None = None
+    copies: dist.ProcessGroup | None = None
 
 
 def wrap_in_ddp(
@@ -79,7 +81,7 @@ def start_all_reduce(
     tensor: torch.Tensor, replica_group: ReplicaGroup
 ) -> torch.futures.Future[Any]:
     """Start summing a tensor across the replicas, and return the future."""
-    group, transport = replica_group
+    group, transport, _ = replica_group
     if transport is not None and transport.handles(group):
         return transport.start_all_reduce(tensor, group)
     return dist.all_reduce(tensor, group=group, async_op=True).get_future()

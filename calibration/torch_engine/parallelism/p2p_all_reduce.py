@@ -24,12 +24,11 @@ from torch.futures import Future
 from rehearsal.calibration.devices import get_device
 from rehearsal.calibration.torch_engine.p2p_collectives import (
     P2PCommunicator,
-    run_collective_algorithm,
+    run_predicted_collective,
 )
 from rehearsal.calibration.torch_engine.process_groups import ProcessGroups
 from rehearsal.calibration.torch_engine.processes.rank_loop import new_group
 from rehearsal.calibration.torch_engine.training_task import ProfiledSpan
-from rehearsal.simulator.cost_models.collectives.algorithm_registry import COLLECTIVE_ALGORITHMS
 from rehearsal.simulator.engines.mapping.device_groups import DeviceGroup
 from rehearsal.simulator.engines.mapping.traffic_builder import MessageLayout
 from rehearsal.topologies.units import Seconds
@@ -108,11 +107,8 @@ class GradientTransport:
         )
         rank = group_ranks.index(self._rank)
         peers = P2PCommunicator(group_ranks=group_ranks, rank=rank, group=self._group, timeout=None)
-        algorithm = COLLECTIVE_ALGORITHMS["all-reduce", message_layout.algorithm]
         with torch.no_grad():
-            run_collective_algorithm(
-                algorithm, tensor, peers, len(group_ranks), message_layout.options
-            )
+            run_predicted_collective(message_layout, tensor, peers)
         if self.recorder is not None:
             axis = self._groups.axis_by_group_name[group.group_name]
             self.recorder.record_message("all-reduce", axis, len(group_ranks), tensor.nbytes)

@@ -97,7 +97,7 @@ def build_rank_programs(job: Job) -> list[RankProgram]:
         raise UnrunnableError("--compute timed requires one device per node")
     if job.routed is None:
         raise UnrunnableError(
-            "--compute timed requires an explicit network topology, not a single switch"
+            "--compute timed requires several nodes, and no dedicated servers on a switch"
         )
     message_layouts = [_get_message_layout(job, op) for op in job.workload.ops]
     receiver_by_op = {

@@ -12,19 +12,16 @@ from typing import NamedTuple
 
 from rehearsal.calibration.emulation.network import EmulatedNetwork
 from rehearsal.calibration.emulation.traffic_shaping import TrafficShaping
-from rehearsal.calibration.torch_engine.errors import RunError, UnrunnableError
+from rehearsal.calibration.torch_engine.emulated_cluster import build_emulated_topology
+from rehearsal.calibration.torch_engine.errors import RunError
 from rehearsal.calibration.torch_engine.processes.local_world import LocalWorld, WorldTimeouts
 from rehearsal.calibration.torch_engine.processes.rank_placement import emulated_slots
 from rehearsal.calibration.torch_engine.timed.rank_programs import MessageKind, build_rank_programs
 from rehearsal.calibration.torch_engine.timed.task import TimedRankResult, run_rank_program
-from rehearsal.simulator.planning.cluster_builder import build_cluster
-from rehearsal.simulator.planning.cluster_graph import LinkBandwidths, build_routed_network
-from rehearsal.simulator.planning.sites import count_sites
-from rehearsal.simulator.planning.tables.cluster import ClusterSection
+from rehearsal.simulator.planning.resolved_plan import ResolvedPlan
 from rehearsal.simulator.prediction.results.step_breakdown import CommTableRow
 from rehearsal.simulator.prediction.results.timeline import Span, Timeline
 from rehearsal.simulator.prediction.step.job import Job
-from rehearsal.topologies.graphs.routed_network import RoutedNetwork
 from rehearsal.topologies.units import Bytes, BytesPerSecond, Count, Ratio, Seconds
 
 _DEFAULT_TIMEOUT: Seconds = 60.0
@@ -82,9 +79,7 @@ def run_timed(
     """
     rank_programs = build_rank_programs(job)
     load_average = os.getloadavg()[0]
-    topology = build_emulated_topology(job.resolved.cluster)
-    link_shape = link_shape or default_link_shape(job.cluster.network.bandwidth)
-    with EmulatedNetwork(topology, link_shape) as network:
+    with create_network(job.resolved, link_shape) as network:
         rank_slots = emulated_slots(network, range(len(rank_programs)))
         timeouts = WorldTimeouts(collective=timeout)
         with LocalWorld(
@@ -99,31 +94,10 @@ def run_timed(
     return _aggregate_results(job, results, load_average)
 
 
-def build_emulated_topology(cluster_section: ClusterSection) -> RoutedNetwork:
-    """Build the inter-node network of a cluster for emulation.
-
-    Links get the plan's line rate; the profile accounts for protocol overhead.
-
-    Raises:
-        UnrunnableError: There is a single node or several sites, or routing is multipath.
-    """
-    if cluster_section.network is None or cluster_section.nodes == 1:
-        raise UnrunnableError(
-            "cluster.nodes: a single node has no network to emulate; use more nodes,"
-            " or remove --network emulated"
-        )
-    if count_sites(cluster_section) > 1:
-        raise UnrunnableError(
-            "cluster.sites: several sites cannot be emulated; describe them with"
-            ' topology = "file", or remove --network emulated'
-        )
-    if cluster_section.network.multipath != "one":
-        raise UnrunnableError(
-            "cluster.network.multipath: emulation supports one route per pair of"
-            ' hosts; set multipath = "one"'
-        )
-    bandwidth = build_cluster(cluster_section).network.bandwidth
-    return build_routed_network(cluster_section, LinkBandwidths(bandwidth, bandwidth))
+def create_network(plan: ResolvedPlan, shaping: TrafficShaping | None = None) -> EmulatedNetwork:
+    """Return a plan's emulated network, by default with the bursts of its slowest link."""
+    topology = build_emulated_topology(plan)
+    return EmulatedNetwork(topology, shaping or default_link_shape(topology.bandwidth.min()))
 
 
 def default_link_shape(bandwidth: BytesPerSecond) -> TrafficShaping:

@@ -26,7 +26,7 @@ from torch.distributed import ProcessGroup
 
 from rehearsal.calibration.torch_engine.p2p_collectives import (
     P2PCommunicator,
-    run_collective_algorithm,
+    run_predicted_collective,
 )
 from rehearsal.calibration.torch_engine.processes.rank_loop import RankContext, new_group
 from rehearsal.calibration.torch_engine.timed.clock import (
@@ -41,7 +41,6 @@ from rehearsal.calibration.torch_engine.timed.rank_programs import (
     RankOp,
     RankProgram,
 )
-from rehearsal.simulator.cost_models.collectives.algorithm_registry import COLLECTIVE_ALGORITHMS
 from rehearsal.simulator.primitives.workload import Stream
 from rehearsal.topologies.units import Bytes, Count, Seconds
 
@@ -307,10 +306,7 @@ class _StepExecution:
         if message_layout.pattern == "send":
             communicator.wait([communicator.isend(1, tensor)])
         else:
-            algorithm = COLLECTIVE_ALGORITHMS[message_layout.pattern, message_layout.algorithm]
-            run_collective_algorithm(
-                algorithm, tensor, communicator, len(call.group_ranks), message_layout.options
-            )
+            run_predicted_collective(message_layout, tensor, communicator)
         self.wire_bytes += communicator.wire_bytes
         if call.group_rank == 0:
             num_bytes = float(tensor.numel() * tensor.element_size())

@@ -7,6 +7,7 @@ from __future__ import annotations
 
 from collections.abc import Sequence
 from functools import partial
+from math import lcm
 
 import numpy as np
 
@@ -66,6 +67,25 @@ def build_site_all_reduce(ranks_by_site: Sequence[int], size: float) -> list[Rou
     slice_sizes = (size * np.diff(cuts) / len(sizes)).repeat(len(sizes))
     between = Round(owners.ravel(), np.roll(owners, -1, 1).ravel(), slice_sizes, 2 * len(sizes) - 2)
     return [round_ for round_ in (within, between, within) if round_.count]
+
+
+def site_all_reduce(
+    num_ranks: int, size: float, *, ranks_by_site: Sequence[int]
+) -> list[CollectiveStep]:
+    """Build the sends of `build_site_all_reduce` with the blocks that they carry."""
+    sites = np.split(np.arange(num_ranks), np.cumsum(ranks_by_site)[:-1])
+    num_slices = lcm(*ranks_by_site)
+    num_blocks = num_slices * len(sites)
+    owners = np.stack([site.repeat(num_slices // len(site)) for site in sites], axis=1)
+    ring_pass = partial(build_ring_pass, size=size, num_blocks=num_blocks)
+    within = [
+        partial(ring_pass, site[None], blocks_per_shard=num_blocks // len(site)) for site in sites
+    ]
+    passes = [*within, partial(ring_pass, owners, first_block=np.arange(0, num_blocks, len(sites)))]
+    return [
+        *(step for build in passes for step in build(accumulate=True)),
+        *(step for build in reversed(passes) for step in build(accumulate=False)),
+    ]
 
 
 def torus_all_reduce(num_ranks: int, size: float, *, columns: int) -> list[CollectiveStep]:

@@ -18,6 +18,7 @@ class CollectiveOptions:
     Attributes:
         root: Source or destination rank of a rooted collective.
         per_node: Ranks per node; ranks are numbered node by node.
+        ranks_by_site: Ranks at each site; ranks are numbered site by site.
         columns: Torus columns, ranks numbered row by row; None for the squarest torus.
         num_rings: Number of rings of multi-ring, unless `orders` is set.
         orders: Rank order of each ring of multi-ring.
@@ -30,6 +31,7 @@ class CollectiveOptions:
 
     root: int = 0
     per_node: int = 1
+    ranks_by_site: tuple[int, ...] = ()
     columns: int | None = None
     num_rings: int = 2
     orders: tuple[tuple[int, ...], ...] = ()

@@ -27,6 +27,7 @@ from typing import TYPE_CHECKING, NamedTuple
 
 import simpy
 
+from rehearsal.simulator.cost_models.collectives.options import CollectiveOptions
 from rehearsal.simulator.lowering.message_ops import SentMessage
 from rehearsal.simulator.lowering.stage_lowering import get_rank_stages
 from rehearsal.simulator.prediction.results.prediction import Prediction
@@ -180,7 +181,11 @@ class WorkerAllReduce:
         return self._cost_model.collective_estimate(message).algorithm
 
     def list_layouts(self, size: Bytes) -> list[MessageLayout]:
-        """Return the algorithm and device order of each group's all-reduce on a graph."""
+        """Return the algorithm and device order of each group's all-reduce, if it has links."""
+        if not self.within_groups and self.context.sync.bandwidth is not None:
+            return [self._uplink_layout(size)]
+        if not self.context.plan.cluster.has_graph:
+            return []
         layouts = map(self._traffic_builder.message_layout, self._group_messages(size))
         return [layout for layout in layouts if layout]
 
@@ -205,6 +210,17 @@ class WorkerAllReduce:
     def _intra_group(self) -> WorkerAllReduce:
         """The all-reduce within each group of workers, such as a site."""
         return WorkerAllReduce(self.context, within_groups=True)
+
+    def _uplink_layout(self, size: Bytes) -> MessageLayout:
+        """Return an all-reduce over uplinks, in which each group of workers reduces first."""
+        from rehearsal.simulator.engines.mapping.traffic_builder import MessageLayout  # noqa: PLC0415 - NumPy
+
+        stride, per_group = self.context.workers.devices_per_worker, self._intra_group.group_size
+        devices = range(stride * self.group_size)
+        groups = tuple(tuple(devices[first::stride]) for first in range(stride))
+        algorithm = "hierarchical" if per_group > 1 else self.algorithm(size)
+        options = CollectiveOptions(per_node=per_group)
+        return MessageLayout("all-reduce", algorithm, groups, size / stride, options)
 
     def _time_across_devices(self, size: Bytes) -> Seconds:
         """Return the time of an all-reduce in which all devices take part."""

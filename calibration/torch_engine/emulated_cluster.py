@@ -1,0 +1,95 @@
+"""Translate a plan's switch, topology, sites and uplinks into the network that is emulated."""
+
+from __future__ import annotations
+
+from dataclasses import replace
+from itertools import permutations
+
+import numpy as np
+
+from rehearsal.calibration.emulation.capabilities import probe_support
+from rehearsal.calibration.emulation.gateways import add_uplinks, connect_gateways
+from rehearsal.calibration.torch_engine.errors import UnrunnableError
+from rehearsal.calibration.torch_engine.plan_key_support import KeyChange
+from rehearsal.simulator.planning.cluster_graph import (
+    LinkBandwidths,
+    NodePlacement,
+    build_routed_network,
+)
+from rehearsal.simulator.planning.plan import Plan
+from rehearsal.simulator.planning.resolved_plan import ResolvedPlan
+from rehearsal.simulator.planning.rules.network import num_network_nodes
+from rehearsal.simulator.planning.sites import count_sites, locate_sites
+from rehearsal.topologies.graphs.routed_network import RoutedNetwork
+from rehearsal.topologies.graphs.site_network import SiteNetwork
+
+
+def list_unemulated_latencies(plan: Plan) -> tuple[KeyChange, ...]:
+    """Return the latencies between sites or workers that this machine's kernel cannot add."""
+    sites, sync = plan.cluster.sites, plan.synchronization
+    reason = "this Linux kernel has no netem to delay packets"
+    changes = [KeyChange("cluster.sites.latency", sites.latency, "0 s", reason)] if sites else []
+    if not sync.spec.shares_memory:
+        changes.append(KeyChange("synchronization.latency", sync.latency, None, reason))
+    return tuple(each for each in changes if each.planned and not probe_support().has_delay)
+
+
+def with_switch_as_star(plan: ResolvedPlan) -> ResolvedPlan:
+    """Return the plan with links on which messages can be routed, keeping its resolved keys."""
+    if plan.cluster.has_graph or plan.cluster.nodes == 1 or plan.synchronization.dedicated_servers:
+        return plan
+    star = {"cluster.network.topology": "star", "cluster.network.hop_latency": None}
+    cluster = plan.source.replace(star).cluster
+    return replace(plan, source=plan.source.model_copy(update={"cluster": cluster}))
+
+
+def build_emulated_topology(plan: ResolvedPlan) -> RoutedNetwork:
+    """Build the network between a plan's nodes, whose hosts the dedicated servers follow.
+
+    Links get the plan's line rate; the profile accounts for protocol overhead.
+
+    Raises:
+        UnrunnableError: There is a single node, routing is multipath, or a node has two uplinks.
+    """
+    cluster, sync = plan.cluster, plan.synchronization
+    if (network_section := cluster.network) is None or cluster.nodes == 1:
+        raise UnrunnableError(
+            "cluster.nodes: a single node has no network to emulate; use more nodes,"
+            " or remove --network emulated"
+        )
+    placement = NodePlacement.from_plan(plan, plan.profile)._replace(sites=locate_sites(plan))
+    num_hosts = cluster.nodes + placement.num_servers
+    if count_sites(cluster) == 1 and num_network_nodes(cluster) < num_hosts:
+        cluster = cluster.model_copy(update={"nodes": num_hosts})
+    bandwidths = LinkBandwidths(*[plan.built_cluster.network.bandwidth] * 2)
+    single_path = {"network": network_section.model_copy(update={"multipath": "one"})}
+    planned, network = (
+        build_routed_network(section, bandwidths, placement=placement)
+        for section in (cluster, cluster.model_copy(update=single_path))
+    )
+    pairs = list(permutations(range(network.num_endpoints), 2))
+    if not np.array_equal(planned.routes(pairs).link, network.routes(pairs).link):
+        raise UnrunnableError(
+            "cluster.network.multipath: emulation supports one route per pair of"
+            ' hosts; set multipath = "one"'
+        )
+    if isinstance(network, SiteNetwork):
+        return connect_gateways(network)
+    if sync.bandwidth is None:
+        return network
+    return add_uplinks(
+        network, _list_uplinks(plan, network.num_endpoints), sync.bandwidth, sync.latency or 0.0
+    )
+
+
+def _list_uplinks(plan: ResolvedPlan, num_hosts: int) -> list[int]:
+    """Return each host's uplink: that of its worker or group, or its own if it has no worker."""
+    sync, num_nodes = plan.synchronization, plan.cluster.nodes
+    num_uplinks = sync.groups or sync.workers or plan.parallelism.data
+    if num_nodes % num_uplinks:
+        raise UnrunnableError(
+            f"synchronization.bandwidth: an emulated node has one uplink, but {num_nodes} nodes"
+            f" have {num_uplinks}; give each worker or group whole nodes"
+        )
+    spare_uplinks = range(num_uplinks, num_uplinks + num_hosts - num_nodes)
+    return [*(node * num_uplinks // num_nodes for node in range(num_nodes)), *spare_uplinks]
