@@ -6,10 +6,10 @@ from __future__ import annotations
 
 import os
 import sys
-from collections.abc import Iterable
+from collections.abc import Callable, Iterable
 from dataclasses import dataclass
 from pathlib import Path
-from typing import Any
+from typing import TYPE_CHECKING, Any
 
 from typing_extensions import override
 
@@ -19,11 +19,18 @@ from rehearsal.calibration.torch_engine.processes.gpus import Backend
 from rehearsal.calibration.torch_engine.runner import ComputeMode, NetworkMode, RunOptions
 from rehearsal.calibration.torch_engine.training_task import DeviceName
 from rehearsal.simulator.errors import PlanError, PlanIssue
+from rehearsal.simulator.output.notebook import notebook_html
+from rehearsal.simulator.output.reporting.dataframes import Tabular
 from rehearsal.simulator.planning.plan import Plan
 from rehearsal.simulator.planning.plan_source import PlanSource, list_sources
 from rehearsal.simulator.planning.text.overrides import Overrides
-from rehearsal.simulator.prediction.any_plan import AnyPlan, to_any_plan
+from rehearsal.simulator.prediction.any_plan import TYPE_CHECKING, AnyPlan, to_any_plan
 from rehearsal.topologies.units import Seconds
+
+if TYPE_CHECKING:
+    from matplotlib.figure import Figure
+
+    from rehearsal.simulator.analyses.scaling.sweep import SweepValues
 
 _Path = str | os.PathLike[str]
 
@@ -51,6 +58,32 @@ class Execution:
     @override
     def __repr__(self) -> str:
         return self._text
+
+
+class EmulatedExecution(Execution, Tabular):
+    """Result of `validate` with `shrink` on an emulated network, with one row per point.
+
+    `details` has the `points`, their `median_error` and the `reversed_pairs`.
+    """
+
+    __slots__ = ()
+
+    @property
+    @override
+    def rows(self) -> list[dict[str, Any]]:
+        """One dictionary per point, in SI base units."""
+        return list(self.details.rows)
+
+    def plot(self, path: _Path | None = None) -> Figure:
+        """Plot predicted and measured step times, and save the figure to `path` if given."""
+        from rehearsal.calibration.torch_engine.shrinking.emulated_plot import draw_comparison
+        from rehearsal.simulator.output.plot.style import render_figure
+
+        return render_figure(lambda: draw_comparison(self.details), path)
+
+    @notebook_html
+    def _repr_html_(self) -> str:
+        return str(self.details.build_report().to_html())
 
 
 @name_untested_releases("torch")
@@ -124,6 +157,8 @@ def validate(  # noqa: PLR0913 - public API
     shrink: bool = False,
     profile: _Path | None = None,
     trace: _Path | None = None,
+    over: SweepValues | None = None,
+    keep: Callable[[EmulatedExecution], None] | None = None,
 ) -> Execution:
     """Run plans on this machine and compare them with their predictions.
 
@@ -135,9 +170,11 @@ def validate(  # noqa: PLR0913 - public API
         dry_run: execute one step at full size on fake tensors, and compare collectives and
             memory instead of times.
         library: like `dry_run`, but run the exported job in the plan's own library.
-        shrink: first reduce each plan to this machine.
+        shrink: first reduce each plan to this machine. With `network="emulated"`, keep its network
+            and time its compute; the result then also has `rows`, `to_csv`, `to_pandas` and `plot`.
         profile: with `shrink`, this machine's profile. Default: `machine.toml`.
         trace: save the predicted and measured timelines of one plan as a Chrome trace.
+        over, keep: as for `scale`; they require `shrink` and an emulated network.
 
     Raises:
         RehearsalError: a plan cannot run on this machine.
@@ -155,6 +192,8 @@ def validate(  # noqa: PLR0913 - public API
     )  # fmt: skip
     training_plans = [(name, plan) for name, plan in named_plans if isinstance(plan, Plan)]
     is_training, is_fake = len(training_plans) == len(named_plans), dry_run or library
+    is_scale_model = shrink and network == "emulated"
+    needs_kernels = device == "cuda" or backend == "nccl" or module or data or profile or trace
     for is_invalid, name, problem in (
         (
             dry_run + library + shrink > 1,
@@ -162,12 +201,27 @@ def validate(  # noqa: PLR0913 - public API
             "excludes library and shrink, as they do each other",
         ),
         (profile and not shrink, "profile", "requires shrink"),
-        (shrink and network == "emulated", "shrink", "drops the network that is to be emulated"),
+        (
+            over is not None and not is_scale_model,
+            "over",
+            "requires shrink and an emulated network",
+        ),
+        (
+            is_scale_model and needs_kernels,
+            "shrink",
+            "times the compute on an emulated network, so it takes no GPU, module, data, profile or trace",
+        ),
         (trace and (is_fake or len(named_plans) > 1), "trace", "requires a real run of one plan"),
-        ((is_fake or trace) and not is_training, "plans", "must be training plans for this mode"),
+        (
+            (is_fake or trace or is_scale_model) and not is_training,
+            "plans",
+            "must be training plans for this mode",
+        ),
     ):
         if is_invalid:
             raise PlanError([PlanIssue(name, problem)], "the request")
+    if is_scale_model:
+        return _run_emulated(training_plans, over, options, keep)
     report: Any
     if is_fake:
         report = _run_on_fake_tensors(training_plans, library=library)
@@ -211,6 +265,22 @@ def _run_on_fake_tensors(named_plans: list[tuple[str, Plan]], *, library: bool) 
     from rehearsal.calibration.torch_engine.dry_run import dry_run_plans
 
     return dry_run_plans(named_plans)
+
+
+def _run_emulated(
+    named_plans: list[tuple[str, Plan]],
+    over: SweepValues | None,
+    options: RunOptions,
+    keep: Callable[[EmulatedExecution], None] | None,
+) -> EmulatedExecution:
+    from rehearsal.calibration.torch_engine.shrinking.emulated_comparison import compare_emulated
+
+    def wrap(comparison: Any) -> EmulatedExecution:
+        return EmulatedExecution(comparison, comparison.text())
+
+    return wrap(
+        compare_emulated(named_plans, over, options, keep and (lambda part: keep(wrap(part))))
+    )
 
 
 def _run_shrunk(

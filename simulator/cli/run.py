@@ -12,7 +12,14 @@ from typing import TYPE_CHECKING, Any, TypeVar
 
 import click
 
-from rehearsal.simulator.cli.command_io import load_plan, output_file, print_report
+from rehearsal.simulator.cli.command_io import (
+    check_plot_path,
+    load_plan,
+    load_training_plan,
+    output_file,
+    print_report,
+    report_write,
+)
 from rehearsal.simulator.cli.options import (
     OUTPUT_FILE,
     check_output_paths,
@@ -20,12 +27,15 @@ from rehearsal.simulator.cli.options import (
     json_option,
     set_option,
 )
-from rehearsal.simulator.errors import ExpectationFailed
+from rehearsal.simulator.cli.sweep_arguments import parse_over_options
+from rehearsal.simulator.errors import ExpectationFailed, RehearsalError
 
 if TYPE_CHECKING:
     from rehearsal.simulator.planning.plan_file import PlanFile
 
 _ENGINE_PACKAGE = "rehearsal.calibration.torch_engine"
+_EMULATED_FLAGS = "--shrink --network emulated"
+_UNEQUAL_LEDGER = "the communication that ran differs from the prediction"
 _Function = TypeVar("_Function", bound=Callable[..., Any])
 
 
@@ -142,8 +152,17 @@ def run(plan: str, changes: Sequence[str], as_json: bool, **options: Any) -> Non
     "--shrink",
     is_flag=True,
     help="First reduce each plan to this machine, keeping each kind of parallelism and"
-    " the scheme. Runs on GPUs if there is one per rank, unless --device is given.",
+    " the scheme. Runs on GPUs if there is one per rank, unless --device is given. With"
+    " --network emulated, keeps the network and the ratio of communication to compute instead.",
 )
+@click.option(
+    "--over",
+    metavar="KEY=V1,V2,...",
+    multiple=True,
+    help="With --shrink --network emulated: run every point of this sweep, as `scale` takes it.",
+)
+@click.option("--csv", type=OUTPUT_FILE, help="With --shrink --network emulated: save the table.")
+@click.option("--plot", type=OUTPUT_FILE, help="With --shrink --network emulated: save a plot.")
 @click.option(
     "--profile",
     type=click.Path(exists=True, dir_okay=False, path_type=Path),
@@ -159,20 +178,29 @@ def validate(  # noqa: PLR0913, PLR0917 - one parameter per option
     dry_run: bool,
     library: bool,
     shrink: bool,
+    over: Sequence[str],
+    csv: Path | None,
+    plot: Path | None,
     profile: Path | None,
     **options: Any,
 ) -> None:
     """Run plans on this machine and compare them with their predictions.
 
-    Exits with code 4 if the communication that ran differs from the prediction, or if the
-    losses of an exact scheme differ from those of a single process.
+    Exits with code 4 if the communication that ran differs from the prediction, if the
+    losses of an exact scheme differ from those of a single process, or if two reduced plans
+    that were predicted 20 % apart run in the other order on an emulated network.
     """
     if trace and len(plans) > 1:
         raise click.UsageError("--trace requires exactly one plan")
     if profile and not shrink:
         raise click.UsageError("--profile requires --shrink; else set cluster.device")
     if shrink and options["network"] == "emulated":
-        raise click.UsageError("--shrink drops the network that --network emulates")
+        unused = ["dry_run", "library", "trace", "profile", "device", "backend", "module", "data"]
+        _reject_with(_EMULATED_FLAGS, [*unused, *["compute"] * (options["compute"] == "real")])
+        _validate_emulated(plans, changes, over, (csv, plot), options | {"as_json": as_json})
+        return
+    if over or csv or plot:
+        raise click.UsageError(f"--over, --csv and --plot require {_EMULATED_FLAGS}")
     is_fake = dry_run or library
     if library:
         _reject_with("--library", ["dry_run", "trace", "shrink", *options])
@@ -195,11 +223,51 @@ def validate(  # noqa: PLR0913, PLR0917 - one parameter per option
         with output_file(trace) as file:
             entry_points.save_overlay(report, file)
     if not report.is_comm_as_predicted:
-        raise ExpectationFailed("the communication that ran differs from the prediction")
+        raise ExpectationFailed(_UNEQUAL_LEDGER)
     if shrink and not report.is_finite:
         raise ExpectationFailed("a loss of the shrunk plan is not finite")
     if not is_fake and report.are_losses_equal is False:
         raise ExpectationFailed("the losses differ from those of a single process")
+
+
+def _validate_emulated(
+    plans: Sequence[str],
+    changes: Sequence[str],
+    over: Sequence[str],
+    outputs: tuple[Path | None, Path | None],
+    options: dict[str, Any],
+) -> None:
+    """Run the reduced points; print and save those that finish, even after Ctrl-C."""
+    from rehearsal.simulator.process.atomic_write import AutosavedFile
+
+    (csv, plot), as_json = outputs, options.pop("as_json")
+    for path in plans:
+        load_training_plan(path, changes, f"validate {_EMULATED_FLAGS}")
+    sweep_values = parse_over_options(over, allow_joined_keys=True) or None
+    check_plot_path(plot)
+    check_output_paths(plans, csv, plot)
+    csv_file = AutosavedFile(csv)
+    result = _import_torch_engine("entry_points").validate(
+        plans, overrides=changes, shrink=True, over=sweep_values,
+        keep=lambda partial: csv_file.autosave(partial.to_csv), **options,
+    )  # fmt: skip
+    print_report(result, as_json=as_json)
+    comparison = result.details
+    is_complete = not comparison.is_interrupted
+    if csv:
+        with report_write(csv_file.destination(is_complete=is_complete)):
+            csv_file.finish(result.to_csv(), is_complete=is_complete)
+    if plot:
+        with output_file(plot, is_complete=is_complete) as file:
+            result.plot(file)
+    if comparison.is_interrupted:
+        raise KeyboardInterrupt
+    if not comparison.is_comm_as_predicted:
+        raise ExpectationFailed(_UNEQUAL_LEDGER)
+    if comparison.reversed_pairs:
+        raise ExpectationFailed("two points predicted at least 20 % apart ran in the other order")
+    if comparison.has_failed_runs:
+        raise RehearsalError("a run failed")
 
 
 def _import_torch_engine(module: str) -> ModuleType:

@@ -1,0 +1,361 @@
+"""Reduce a plan to a few emulated hosts, and keep its ratio of communication to compute.
+
+The reduced plan is a scale model. Its compute is the full-size step on an ideal network, times a
+factor. Its links run at rates that the kernel can shape, and its model has as many bytes as make
+each transfer shorter by the same factor. A long period is shortened together with the bytes that
+it exchanges, which leaves the time per step unchanged.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Mapping, Sequence
+from dataclasses import dataclass
+from functools import cached_property
+from math import ceil, gcd, sqrt
+from pathlib import Path
+from statistics import median_high
+from typing import Any, NamedTuple
+
+from rehearsal.calibration.torch_engine.plan_checks import check_runnable
+from rehearsal.calibration.torch_engine.runner import RunOptions, plan_for_backend
+from rehearsal.calibration.torch_engine.shrinking.host_layout import (
+    HostLayout,
+    build_star,
+    count_devices_per_host,
+    count_expert_hosts,
+    count_servers,
+    find_full_layout,
+    find_site_axis,
+    list_site_shares,
+    shrink_layout,
+    shrink_network,
+    shrink_parallelism,
+)
+from rehearsal.simulator.api import simulate
+from rehearsal.simulator.errors import PlanError, PlanIssue
+from rehearsal.simulator.planning.node_devices import HOMOGENEOUS_OVERRIDES
+from rehearsal.simulator.planning.non_blocking_network import with_ideal_network
+from rehearsal.simulator.planning.plan import Plan
+from rehearsal.simulator.planning.resolved_plan import ResolvedPlan
+from rehearsal.simulator.planning.sites import locate_sites
+from rehearsal.simulator.prediction.resolve import automatic_values, resolve_plan
+from rehearsal.simulator.prediction.runs.context import RunContext
+from rehearsal.simulator.prediction.runs.run_prediction import build_run_context
+from rehearsal.simulator.prediction.runs.step_time_noise import non_communication_time
+from rehearsal.simulator.pricing.transport import node_bandwidth
+from rehearsal.topologies.units import BytesPerSecond, Ratio, Seconds, parse_quantity
+
+TIMED_RUN = RunOptions(network="emulated", compute="timed", warm_up=1)
+
+_DEVICE_FILE = Path(__file__).with_name("timed_host.toml")
+_MIN_RATE, _USUAL_RATE, _MAX_RATE = (parse_quantity(f"{n} Mbit/s", "B/s") for n in (10, 20, 200))
+# A layer is a gradient bucket. More buckets overlap better, but each message takes CPU time.
+_MAX_LAYERS, _LAYERS_OF_ALL_HOSTS = 8, 24
+_MIN_WIDTH, _MAX_TRAINED_WIDTH = 16, 400  # relaxed schemes compute real gradients while they wait
+_MAX_PERIOD = 4
+_MAX_MICROBATCHES, _MAX_PIPELINE_MICROBATCHES = 4, 16
+_BLOCK_MATRICES = 12  # a block has 12 hidden² parameters
+_PERIOD_KEYS = ("period", "n_push", "n_fetch")
+_HOST_KEYS = {"threads", "support", "whole_variables", "sum_on", "compression_between_nodes"}
+"""Keys of `[synchronization]` that the hosts' compute and links replace."""
+_OPTIONAL_TABLES = ("synchronization.", "parallelism.", "cluster.network.")
+_ESSENTIAL_KEYS = {"synchronization.scheme", *(f"parallelism.{n}" for n in HostLayout._fields)}
+
+Keys = dict[str, Any]
+
+
+class Factors(NamedTuple):
+    """The factors by which all plans of a comparison are reduced.
+
+    Fields:
+        time: Reduced time ÷ full-size time.
+        transfer: A further factor on transfer times, for what fewer hosts and messages change.
+    """
+
+    time: Ratio
+    transfer: Ratio = 1.0
+
+
+@dataclass(frozen=True, eq=False)
+class PlanReducer:
+    """Builds scale models of one full-size plan."""
+
+    plan: ResolvedPlan
+
+    @cached_property
+    def _context(self) -> RunContext:
+        return build_run_context(self.plan, engine="event", seed=0)
+
+    @cached_property
+    def full(self) -> HostLayout:
+        """The full-size layout across hosts."""
+        return find_full_layout(self.plan)
+
+    @cached_property
+    def small(self) -> HostLayout:
+        """The reduced layout across hosts."""
+        return shrink_layout(self.plan, self.full)
+
+    @cached_property
+    def compute_times(self) -> list[Seconds]:
+        """Each reduced host's step time at full size, without the traffic between hosts."""
+        plan, context, num_hosts = self.plan, self._context, self.small.num_hosts
+        times = [*map(context.noiseless_step_time, range(context.num_workers))]
+        if not plan.synchronization.spec.has_independent_workers:
+            uniform = plan.source.replace(HOMOGENEOUS_OVERRIDES | automatic_values(plan))
+            ideal = simulate(with_ideal_network(uniform))
+            is_one_node = count_devices_per_host(plan) < plan.built_cluster.devices_per_node
+            ideal_time = non_communication_time(ideal) if is_one_node else ideal.step_time_s
+            times = [time - max(context.step_time - ideal_time, 0.0) for time in times]
+        if len(times) == num_hosts:
+            return times
+        # The slowest of each quantile, so that even a single slow node remains.
+        return [
+            sorted(times)[ceil(n * len(times) / num_hosts) - 1] for n in range(1, num_hosts + 1)
+        ]
+
+    @cached_property
+    def period_factor(self) -> Ratio:
+        """The factor on periods, and so on the bytes of each exchange."""
+        sync = self.plan.synchronization
+        periods = [getattr(sync, name) for name in _PERIOD_KEYS if name in sync.spec.keys] or [1]
+        return 1.0 if sync.portions else min(max(_MAX_PERIOD / max(periods), 1 / min(periods)), 1.0)
+
+    @property
+    def _num_dedicated(self) -> int:
+        return count_servers(self.plan, self.small) * self.plan.synchronization.dedicated_servers
+
+    def reduce(self, factors: Factors) -> Plan:
+        """Return the reduced plan, without the settings that real runs do not support.
+
+        Raises:
+            PlanError: The plan has a single device, or a scheme that cannot run.
+        """
+        if self.full.num_hosts == 1:
+            problem = "there is only one host, and so no network to emulate"
+            hint = "use more nodes or workers, or remove --network emulated"
+            raise PlanError([PlanIssue("cluster.nodes", problem, hint)])
+        keys = self._shrink_scheme(factors.time) | self._scale_stragglers(factors.time)
+        keys |= self._scale_traffic(factors.time * factors.transfer * self.period_factor)
+        plan = self._drop_unsupported(keys | {"device_step.time": "1 s"})
+        # Micro-batches and the pipeline bubble decide how long a step takes per second of kernels.
+        unit_time = min(PlanReducer(resolve_plan(plan)).compute_times)
+        step_time = factors.time * min(self.compute_times) / unit_time
+        return plan.replace({"device_step.time": f"{step_time:.4g} s"})
+
+    def _drop_unsupported(self, keys: Keys) -> Plan:
+        """Build the plan; remove each key that is invalid at this size, or that cannot run."""
+        while True:
+            try:
+                plan = Plan.from_mapping({}, keys)
+                if plan.synchronization.spec.has_independent_workers:
+                    check_runnable(resolve_plan(plan_for_backend(plan, TIMED_RUN)), is_timed=True)
+            except PlanError as error:
+                faulty = {issue.key.partition("[")[0] for issue in error.faults}
+                faulty &= keys.keys() - _ESSENTIAL_KEYS
+                optional = {key for key in faulty if key.startswith(_OPTIONAL_TABLES)}
+                smaller = {key: value for key, value in keys.items() if key not in optional}
+                if optional == {"cluster.network.topology"}:  # it has no instance of this size
+                    star = build_star(self.small.num_hosts, self._num_dedicated)
+                    smaller |= _prefix("cluster.network", star)
+                if smaller == keys:
+                    raise
+                keys = smaller
+            else:
+                return plan
+
+    def _shrink_scheme(self, time_factor: Ratio) -> Keys:
+        """Return `[synchronization]`, with counts in proportion to the hosts and the period."""
+        sync, num_hosts = self.plan.synchronization, self.small.num_hosts
+        num_servers, share = count_servers(self.plan, self.small), num_hosts / self.full.num_hosts
+        periods = {
+            name: round(getattr(sync, name) * self.period_factor)
+            for name in (*_PERIOD_KEYS, "overlap_steps")
+        }
+        period = periods["period"]
+        values = periods | {
+            "overlap_steps": min(periods["overlap_steps"], period - 1),
+            "prefetch": ceil(sync.prefetch * self.period_factor),
+            "fragments": min(sync.fragments, period),
+            "global_period": min(sync.global_period, _MAX_PERIOD),
+            "bound": min(sync.bound, _MAX_PERIOD),
+            "synchronous_share": round(sync.synchronous_share * _MAX_PERIOD) / _MAX_PERIOD,
+            "grace": f"{sync.grace * time_factor * self.period_factor:.3g} s",
+            "backups": min(ceil(sync.backups * share), num_hosts - 1),
+            "quorum": ceil(sync.quorum * share),
+            "softsync": ceil((sync.softsync or 1) * share),
+            "groups": gcd(sync.groups or 1, num_hosts),
+            "portions": num_hosts * min(round((sync.portions or 0) * share / num_hosts), 4),
+        }
+        keys = sync.model_dump(exclude_unset=True, exclude_none=True, exclude=_HOST_KEYS)
+        keys |= {name: values[name] for name in keys.keys() & values.keys()}
+        keys["scheme"] = sync.scheme
+        if sync.workers:
+            keys["workers"] = num_hosts
+        if num_servers and sync.servers:
+            keys["servers"] = num_servers
+        if "copies" in sync.spec.keys:
+            keys["copies"] = min(sync.copies, num_servers)
+        return _prefix("synchronization", keys)
+
+    def _scale_stragglers(self, time_factor: Ratio) -> Keys:
+        """Return the slow hosts, the jitter and the pauses; another GPU type becomes a slowdown."""
+        cluster, times = self.plan.cluster, self.compute_times
+        slowdowns = [round(time / min(times), 3) for time in times]
+        keys: Keys = {"jitter": cluster.jitter}
+        keys["stragglers"] = [
+            {"nodes": [n for n, each in enumerate(slowdowns) if each == value], "slowdown": value}
+            for value in sorted(set(slowdowns) - {1})
+        ]
+        if cluster.pauses:
+            keys["pauses"] = {name: f"{time * time_factor:.3g} s" for name, time in cluster.pauses}
+        return _prefix("cluster", {name: value for name, value in keys.items() if value})
+
+    def _scale_traffic(self, time_factor: Ratio) -> Keys:
+        """Return the model, layout and links with which a transfer takes `time_factor` as long."""
+        plan, full, small = self.plan, self.full, self.small
+        sync, model = plan.synchronization, plan.built_model
+        layout = shrink_parallelism(plan, full, small)
+        num_microbatches = self._count_microbatches(layout)
+        microbatch_ratio = plan.num_microbatches / num_microbatches
+        # The parameters with which a reduced host would send as much as a full-size one.
+        experts = sum(layer.expert_parameters for layer in model.layers)
+        parameters = model.parameters - experts * (1 - 1 / count_expert_hosts(plan, full))
+        parameters *= small.tensor * small.pipeline / (full.tensor * full.pipeline)
+        parameters *= self._server_load * (microbatch_ratio if layout.get("zero", 0) > 1 else 1)
+        rates = self._find_rates()
+        rate = min(max(_MAX_RATE * min(rates) / max(rates), _MIN_RATE), _USUAL_RATE)
+        is_transformer = small.tensor * small.context * layout.get("expert", 1) > 1
+        num_layers = min(max(_LAYERS_OF_ALL_HOSTS // small.num_hosts, 2), _MAX_LAYERS)
+        if small.pipeline > 1:
+            num_layers = _round_to(num_layers, 2 * small.pipeline)  # two stages on each rank
+        num_matrices = num_layers * (_BLOCK_MATRICES if is_transformer else 1)
+        byte_factor = time_factor * rate / min(rates)
+        width = sqrt(byte_factor * parameters / num_matrices)
+        if sync.spec.has_independent_workers:
+            width = min(width, _MAX_TRAINED_WIDTH)
+        width = _round_to(max(width, _MIN_WIDTH), 2 * small.tensor * small.context)
+        # The links make up for a rounded width, but not for parameters too few to matter.
+        byte_factor = min(num_matrices * width**2 / parameters, 4 * byte_factor)
+        sample_elements = median_high(layer.output_elements for layer in model.layers)
+        host_samples = plan.batch.micro * microbatch_ratio * plan.parallelism.data / full.data
+        tokens = byte_factor * sample_elements * host_samples / width * small.context / full.context
+        keys: Keys = {"model.family": "mlp", "model.widths": [width] * (num_layers + 1)}
+        micro = max(round(tokens), 1) if small.pipeline > 1 else 1
+        if is_transformer:  # TP, CP and EP communicate in every block
+            tokens *= model.num_blocks / full.pipeline * small.pipeline / num_layers
+            keys, micro = (
+                self._build_transformer(width, num_layers, tokens, layout.get("expert", 1)),
+                1,
+            )
+        if sync.compression == "power-sgd":
+            hidden = model.shape.hidden if model.shape else sqrt(parameters / len(model.layers))
+            rank = round(sync.compression_rank * width / hidden)
+            keys["synchronization.compression_rank"] = max(rank, 1)
+        worker = self._context.median_step.job.resolved
+        bucket = max(
+            sync.bucket * byte_factor,
+            parameters * byte_factor / num_layers * worker.grad_dtype_bytes,
+        )
+        keys |= {
+            "batch.micro": micro,
+            "batch.global": micro * num_microbatches * small.data * (4 if sync.portions else 1),
+            "synchronization.bucket": f"{bucket:.0f} B",
+            "training.optimizer": "sgd",
+            "training.precision": _name_precision(worker.dtype_bytes),
+            "training.gradient_precision": _name_precision(worker.grad_dtype_bytes),
+            "training.parameter_precision": _name_precision(worker.param_dtype_bytes),
+        }
+        rates = [min(rate * byte_factor / time_factor, _MAX_RATE) for rate in rates]
+        return keys | _prefix("parallelism", layout) | self._build_cluster(rates, time_factor)
+
+    def _count_microbatches(self, layout: Keys) -> int:
+        """Return few micro-batches, but enough to keep the share of the pipeline's bubble."""
+        count, num_stages = self.plan.num_microbatches, self.small.pipeline
+        if num_stages == 1:
+            sends_each = layout.get("zero", 0) > 1 or self.plan.synchronization.portions
+            return min(count, 1 if sends_each else _MAX_MICROBATCHES)
+        if num_stages == self.full.pipeline and count <= _MAX_PIPELINE_MICROBATCHES:
+            return count
+        count = min(count * (num_stages - 1) / (self.full.pipeline - 1), _MAX_PIPELINE_MICROBATCHES)
+        return _round_to(count, num_stages)
+
+    @property
+    def _server_load(self) -> Ratio:
+        """The workers per server at full size ÷ those of the reduced plan."""
+        plan, num_servers = self.plan, count_servers(self.plan, self.small)
+        if not num_servers or plan.cluster.nodes == 1:
+            return 1.0
+        full_load = self.full.num_hosts / (plan.synchronization.servers or plan.cluster.nodes)
+        full_load = max(full_load, 1 / self._context.nodes_per_worker)
+        return full_load * num_servers / self.small.num_hosts
+
+    def _find_rates(self) -> list[BytesPerSecond]:
+        """Return the full-size rate of a host's link and, if any, of uplinks or between sites."""
+        plan, context, full, small = self.plan, self._context, self.full, self.small
+        sync, cluster = plan.synchronization, plan.built_cluster
+        rate = node_bandwidth(cluster, plan.profile)
+        if cluster.num_nodes == 1 and not sync.dedicated_servers:
+            rate = cluster.fabric.efficiency * cluster.fabric.bandwidth
+        elif not sync.uses_servers:
+            rate *= context.workers.nodes_per_worker
+        if sync.bandwidth:
+            return [max(rate, sync.bandwidth), sync.bandwidth]
+        if (sites := locate_sites(plan, plan.profile)) is None:
+            return [rate]
+        # Fewer process groups share the link between two sites.
+        axis = find_site_axis(plan, full)
+        share = small.num_hosts / full.num_hosts
+        if sync.uses_servers:
+            return [rate, sites.bandwidth * share * self._server_load]
+        return [rate, sites.bandwidth * share * getattr(full, axis) / getattr(small, axis)]
+
+    def _build_transformer(self, width: int, num_layers: int, tokens: float, ep_size: int) -> Keys:
+        """Return a transformer with the dense parameters of `width` on each EP rank."""
+        num_heads = self.small.tensor * self.small.context
+        keys: Keys = {"family": "llama", "layers": num_layers, "hidden": width, "heads": num_heads}
+        keys |= {"feed_forward": _round_to(8 / 3 * width, num_heads), "vocabulary": num_heads}
+        keys |= {"sequence_length": _round_to(tokens, 2 * num_heads), "attention": "flash"}
+        if ep_size > 1 and (shape := self.plan.built_model.shape) and shape.experts:
+            top_k = shape.experts.top_k
+            keys |= {"experts": top_k * ep_size, "top_k": top_k}
+            keys["expert_feed_forward"] = _round_to(8 / 3 * width / top_k, num_heads)
+        return _prefix("model", keys)
+
+    def _build_cluster(self, rates: Sequence[BytesPerSecond], time_factor: Ratio) -> Keys:
+        """Return `[cluster]`, given the reduced rates of `_find_rates`."""
+        plan, num_hosts = self.plan, self.small.num_hosts
+        sync, shares = plan.synchronization, list_site_shares(plan)
+        keys: Keys = {"device": str(_DEVICE_FILE)}
+        if sync.spec.shares_memory:
+            return _prefix("cluster", keys | {"cores": num_hosts})
+        site_nodes = [share * num_hosts // sum(shares) for share in shares]
+        network = shrink_network(plan, max(site_nodes), self._num_dedicated)
+        network.pop("hop_latency", None)  # microseconds, which Gloo's own latency exceeds
+        network |= {"link": "ethernet-1", "bandwidth": _format_rate(rates[0]), "multipath": "one"}
+        keys = _prefix("cluster", keys | {"nodes": num_hosts} | _prefix("network", network))
+        if (sites := plan.cluster.sites) and len(shares) > 1:
+            keys["cluster.sites.nodes"] = site_nodes
+            keys["cluster.sites.bandwidth"] = _format_rate(rates[-1])
+            keys["cluster.sites.latency"] = f"{sites.latency * time_factor:.3g} s"
+        if sync.bandwidth:
+            keys["synchronization.bandwidth"] = _format_rate(rates[-1])
+        if sync.latency:
+            keys["synchronization.latency"] = f"{sync.latency * time_factor:.3g} s"
+        return keys
+
+
+def _round_to(value: float, unit: int) -> int:
+    return unit * max(round(value / unit), 1)
+
+
+def _name_precision(num_bytes: int) -> str:
+    return "fp32" if num_bytes > 2 else "bf16"
+
+
+def _format_rate(rate: BytesPerSecond) -> str:
+    return f"{8e-6 * rate:.3g} Mbit/s"
+
+
+def _prefix(table: str, keys: Mapping[str, Any]) -> Keys:
+    return {f"{table}.{name}": value for name, value in keys.items()}
