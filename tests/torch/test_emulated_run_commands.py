@@ -87,15 +87,29 @@ def test_timed_async_worker_with_half_the_speed_takes_about_half_as_many_steps(c
 
 @pytest.mark.parametrize("compute", ["timed", "real"])
 def test_multipath_routing_cannot_be_emulated(capsys, tmp_path, compute):
-    plan = make_plan_mapping()
-    plan["cluster"]["network"] |= {"multipath": "split"}
+    plan = make_plan_mapping(hosts=4)  # opposite hosts of the ring have two shortest paths
+    plan["cluster"]["network"] |= {"routing": "shortest", "multipath": "split"}
     message = "cluster.network.multipath: emulation supports one route per pair"
     assert message in rejection_message(capsys, tmp_path, plan, compute)
 
 
-def test_compute_timed_option_requires_an_explicit_network_topology(capsys, tmp_path):
-    plan = make_plan_mapping(topology="switch")
-    assert "explicit network topology" in rejection_message(capsys, tmp_path, plan, "timed")
+@needs_emulation
+@pytest.mark.parametrize(
+    ("synchronization", "site_nodes"),
+    [({"algorithm": "hierarchical"}, [2, 1]), ({"scheme": "diloco", "period": 1}, [2, 2])],
+)
+def test_two_sites_of_switches_send_the_predicted_messages_between_them(
+    capsys, tmp_path, synchronization, site_nodes
+):
+    plan = make_plan_mapping("switch", sum(site_nodes), synchronization=synchronization)
+    plan["cluster"]["sites"] = {"nodes": site_nodes, "bandwidth": "1 MB/s", "latency": "1 ms"}
+    path = tmp_path / "sites.toml"
+    path.write_text(Plan.from_mapping(plan).dump())
+    code, out, _ = run_cli(capsys, "validate", str(path), *EMULATED_FLAGS, "--compute", "timed")
+    (document,) = json.loads(out)["plans"]
+    assert code == 0
+    assert document["ledger_equal"]
+    assert document["measured"]["step_time_s"] > GRADIENT_BYTES / 1e6 / 2
 
 
 def test_network_emulation_is_rejected_for_a_single_node(capsys, tmp_path):

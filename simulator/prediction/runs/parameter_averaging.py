@@ -6,8 +6,8 @@ chunk's all-reduce starts when the last worker arrives, and those of one group o
 a time.
 
 A worker's devices that hold the same parameters each reduce one shard, as in FSDP, so every NIC is
-used. If the plan sets a bandwidth between groups of workers, such as sites, each group reduces
-internally and then sends one message.
+used, and then all-gather the result. If the plan sets a bandwidth between groups of workers, such
+as sites, each group reduces internally and then sends one message.
 
 Assumes: the optimizer updates layer by layer without waiting for the global gradient norm, and
 finishes before the first layer is sent.
@@ -36,7 +36,7 @@ from rehearsal.simulator.prediction.runs.run_simulation import Barrier, SerialQu
 from rehearsal.simulator.prediction.runs.worker_transfers import WorkerTransfer
 from rehearsal.simulator.pricing.cost_model import CostModel
 from rehearsal.simulator.primitives.mesh import ParallelDims
-from rehearsal.simulator.primitives.workload import Message, SimulatedRank
+from rehearsal.simulator.primitives.workload import Axis, Message, SimulatedRank
 from rehearsal.topologies.hardware import Cluster
 from rehearsal.topologies.units import Bytes, Count, PerSecond, Ratio, Seconds
 
@@ -166,9 +166,13 @@ class WorkerAllReduce:
         if self.group_size == 1:
             return 0.0
         if self.within_groups or context.sync.bandwidth is None:
-            return self._time_across_devices(size)
-        message = Message("parameters", "all-reduce", "data", size)
-        return self._intra_group.time(size) + self._uplink_cost_model.message_time(message)
+            return self._time_across_devices(size) + self._all_gather_time(size)
+        uplink_time = self._uplink_cost_model.message_time(
+            Message("parameters", "all-reduce", "data", size)
+        )
+        if self._intra_group.group_size == 1:
+            return uplink_time + self._all_gather_time(size)
+        return uplink_time + self._intra_group.time(size)
 
     def algorithm(self, size: Bytes) -> str:
         """Return the algorithm of the all-reduce, or of its part between groups with uplinks."""
@@ -221,6 +225,15 @@ class WorkerAllReduce:
         algorithm = "hierarchical" if per_group > 1 else self.algorithm(size)
         options = CollectiveOptions(per_node=per_group)
         return MessageLayout("all-reduce", algorithm, groups, size / stride, options)
+
+    def _all_gather_time(self, size: Bytes) -> Seconds:
+        """Return the time in which a worker's devices with equal parameters share their shards."""
+        job = self.context.median_step.job
+        axis: Axis = "replicate" if job.plan.parallelism.zero == 3 else "data"
+        if job.cost_model.dims.group_layout(axis).ranks == 1:
+            return 0.0
+        size *= self.context.shard_fraction
+        return job.cost_model.message_time(Message("parameters", "all-gather", axis, size))
 
     def _time_across_devices(self, size: Bytes) -> Seconds:
         """Return the time of an all-reduce in which all devices take part."""

@@ -1,0 +1,60 @@
+"""The networks that are emulated for sites, uplinks and the default switch."""
+
+import pytest
+
+from rehearsal import Plan
+from rehearsal.calibration.emulation.namespace_config import build_routing_tables
+from rehearsal.calibration.torch_engine.emulated_cluster import build_emulated_topology
+from rehearsal.calibration.torch_engine.errors import UnrunnableError
+from rehearsal.simulator.prediction.resolve import resolve_plan
+
+NIC, WAN = 10e6, 1e6
+
+
+def build_topology(nodes, network=(), synchronization=(), **cluster):
+    cluster["network"] = {"link": "ethernet-1", "bandwidth": f"{NIC} B/s", **dict(network)}
+    plan = {
+        "model": {"family": "mlp", "widths": [8, 8]},
+        "batch": {"global": 2 * nodes, "micro": 1},
+        "training": {"precision": "fp32"},
+        "synchronization": dict(synchronization),
+        "cluster": {"device": "gtx-580", "nodes": nodes, **cluster},
+    }
+    return build_emulated_topology(resolve_plan(Plan.from_mapping(plan)))
+
+
+def follow_route(topology, tables, sender, receiver):
+    """Return the bandwidths of the links over which the routing tables forward a packet."""
+    rates = []
+    while sender != receiver:
+        link = tables.next_links[sender][receiver]
+        rates.append(topology.bandwidth[link])
+        sender = topology.network.target[link]
+        assert len(rates) < topology.network.num_nodes
+    return rates
+
+
+@pytest.mark.parametrize("family", ["switch", "ring", "leaf-spine", "fat-tree"])
+def test_only_packets_to_another_site_cross_one_wide_area_link(family):
+    sites = {"nodes": [4, 4, 4], "bandwidth": f"{WAN} B/s", "latency": "0 s"}
+    topology = build_topology(12, {"topology": family, "multipath": "one"}, sites=sites)
+    tables = build_routing_tables(topology)
+    for sender in range(12):
+        for receiver in range(12):
+            rates = follow_route(topology, tables, sender, receiver)
+            assert rates.count(WAN) == (sender // 4 != receiver // 4)
+
+
+def test_only_packets_to_another_group_cross_two_uplinks():
+    sync = {"scheme": "local-sgd", "period": 2, "groups": 2, "bandwidth": f"{WAN} B/s"}
+    topology = build_topology(4, synchronization=sync)
+    tables = build_routing_tables(topology)
+    assert follow_route(topology, tables, 0, 1) == [NIC, NIC]
+    assert sorted(follow_route(topology, tables, 0, 2))[:3] == [WAN, WAN, 10 * WAN]
+
+
+def test_workers_that_share_a_node_cannot_have_their_own_uplinks():
+    sync = {"scheme": "local-sgd", "period": 2, "bandwidth": f"{WAN} B/s"}
+    plan = {"synchronization": sync, "devices_per_node": 2, "fabric": "pcie-2-x16"}
+    with pytest.raises(UnrunnableError, match="2 nodes have 4"):
+        build_topology(2, **plan)
