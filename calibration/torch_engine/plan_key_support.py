@@ -24,6 +24,7 @@ from rehearsal.simulator.key_names import usual_key
 from rehearsal.simulator.planning.dtype_sizes import get_dtype_bytes
 from rehearsal.simulator.planning.model_builder import VISION_KEYS
 from rehearsal.simulator.planning.plan import Plan
+from rehearsal.simulator.planning.specs.outer_step import locate_outer_step
 from rehearsal.simulator.planning.tables.value_types import (
     CAST_COMPRESSIONS,
     PER_OP_RECOMPUTE_MODES,
@@ -313,6 +314,10 @@ KEY_HANDLING: Mapping[str, KeyHandling] = {
     ),
     "synchronization.algorithm": OverriddenKey(_override_algorithm, _TORCH_COLLECTIVES),
     "synchronization.ring_order": OverriddenKey(_override_ring_order, _TORCH_COLLECTIVES),
+    "synchronization.outer_step": OverriddenKey(
+        lambda plan, requested: requested if locate_outer_step(plan) == "device" else "device",
+        "the outer step keeps its state on the device",
+    ),
     "synchronization.support": OverriddenKey(1.0, "updates are dense"),
     **_assign_handling("synchronization", "server_device bandwidth latency", DescriptiveKey()),
     **_assign_handling(

@@ -111,11 +111,13 @@ def count_shares(cluster: ClusterSection) -> int:
 def with_default_workers(sections: Mapping[str, Any]) -> dict[str, Any]:
     """Give DiLoCo and local SGD across sites the fewest workers that each lie at one site.
 
-    `groups`, or a larger `quorum`, shows that the plan means several workers at each site.
+    `groups`, or a larger `quorum`, shows that the plan means several workers at each site. Local
+    SGD with a period of 1 keeps a worker per rank, or it would reduce twice in every step.
     """
     sync, cluster = sections.get("synchronization"), sections.get("cluster")
     if isinstance(sync, SynchronizationSection) and isinstance(cluster, ClusterSection):
-        is_unset = sync.spec.has_worker_per_site and not (sync.workers or sync.groups)
+        is_rare = sync.period > 1 or sync.spec.has_outer_step
+        is_unset = sync.spec.has_worker_per_site and is_rare and not (sync.workers or sync.groups)
         if is_unset and count_sites(cluster) > 1 and count_shares(cluster) >= sync.quorum:
             return {**sections, "synchronization": sync.with_derived(workers=count_shares(cluster))}
     return dict(sections)

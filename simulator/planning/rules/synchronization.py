@@ -60,6 +60,17 @@ def check_easgd_centre(synchronization: SynchronizationSection) -> Iterator[Plan
             yield PlanIssue(f"synchronization.{name}", problem, hint, related_keys=related_keys)
 
 
+def check_outer_step(synchronization: SynchronizationSection) -> Iterator[PlanIssue]:
+    """Report an outer step on the host that no implementation has."""
+    key, location = "synchronization.outer_step", synchronization.outer_step
+    if location in {"host", "host-backup"} and synchronization.by_layer:
+        problem = "by_layer averages during the passes, which requires parameters on the GPU"
+        yield PlanIssue(key, problem, "allowed: device", related_keys=("synchronization.by_layer",))
+    elif location == "host-backup" and synchronization.scheme == "local-sgd":
+        problem = "local SGD averages the parameters themselves, and keeps no backup"
+        yield PlanIssue(key, problem, "allowed: device, host", related_keys=(_SCHEME_KEY,))
+
+
 def check_fragments(synchronization: SynchronizationSection, model: Model) -> Iterator[PlanIssue]:
     """With `by_layer`, check that each Streaming DiLoCo fragment can get a weighted layer."""
     if not synchronization.by_layer:

@@ -62,6 +62,7 @@ from rehearsal.simulator.planning.rules.synchronization import (
     check_batch_portions,
     check_easgd_centre,
     check_fragments,
+    check_outer_step,
     check_scheme_keys,
     check_worker_groups,
     check_workers,
@@ -254,6 +255,7 @@ def _check_schemes_and_measured_times(sections: ValidSections) -> Iterator[PlanI
     if sync := sections.synchronization:
         yield from check_scheme_keys(sync)
         yield from check_easgd_centre(sync)
+        yield from check_outer_step(sync)
         yield from check_compression(sync, sections.parallelism, sections.training)
         yield from check_parameter_servers(
             sync, sections.parallelism, sections.cluster, sections.stage_times

@@ -21,6 +21,7 @@ from rehearsal.simulator.planning.tables.value_types import (
     EasgdCentre,
     GossipAlgorithm,
     NeighborGraph,
+    OuterStepLocation,
     PayloadDtype,
     PullTiming,
     Quantity,
@@ -46,7 +47,8 @@ class SynchronizationSection(Section):
         description="Number of workers. A worker is a group of consecutive"
         " data-parallel ranks that all-reduce gradients among themselves in every step."
         " Default: one worker per data-parallel rank. Across sites, DiLoCo and local SGD without"
-        " `groups` default to one per site, or to the fewest that unequal sites allow.",
+        " `groups` default to one per site, or to the fewest that unequal sites allow, except for"
+        " local SGD with a period of 1.",
     )
     servers: PositiveCount | None = Field(
         default=None,
@@ -160,6 +162,13 @@ class SynchronizationSection(Section):
         default=None,
         description="Data type in which parameter deltas are sent. Default: that of the"
         " stored parameters (`training.parameter_precision`), not the compute precision.",
+    )
+    outer_step: OuterStepLocation | None = Field(
+        default=None,
+        description="Where the outer step runs. `device`: on the GPU (PyTorch's model averaging)."
+        " `host-backup`: on the GPU, with the last common parameters in host memory (torchft's"
+        " DiLoCo). `host`: on the CPU, which also all-reduces (prime, hivemind). Default:"
+        " host-backup for DiLoCo without `by_layer`, and otherwise device.",
     )
     fragments: PositiveCount = Field(
         default=1,

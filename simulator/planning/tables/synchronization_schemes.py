@@ -145,7 +145,7 @@ _WORKER_KEYS = ("workers", "bandwidth", "latency")
 _SERVER_KEYS = ("servers", "dedicated_servers", "server_device", "whole_variables")
 _COMPRESSION_KEYS = ("compression", "compression_rank", "compression_share")
 _GRADIENT_PUSH_KEYS = (*_WORKER_KEYS, *_SERVER_KEYS, *_COMPRESSION_KEYS)
-_AVERAGING_KEYS = (*_WORKER_KEYS, "period", "payload", "by_layer")
+_AVERAGING_KEYS = (*_WORKER_KEYS, "period", "payload", "by_layer", "outer_step")
 
 SCHEME_SPECS: Mapping[Scheme, SchemeSpec] = {
     "all-reduce": SchemeSpec(

@@ -81,6 +81,7 @@ GossipAlgorithm = Literal["d-psgd", "sgp", "ad-psgd"]
 WritePolicy = Literal["free", "in-turn", "locked"]
 EasgdCentre = Literal["servers", "neighbors"]
 NeighborGraph = Literal["ring", "wheel", "exponential", "complete", "random", "topology"]
+OuterStepLocation = Literal["device", "host-backup", "host"]
 ReduceLocation = Literal["host", "device", "devices"]
 PullTiming = Literal["after-push", "before-use", "before-forward"]
 AllReduceAlgorithm = Literal[

@@ -72,6 +72,7 @@ _CHOICES: Mapping[str, Sequence[Any]] = {
     "training.gradient_precision": ("fp32", "bf16"),
     "training.grouped_gemm": ("loop", "torch"),  # transformers 4 and 5
     "synchronization.algorithm": ("library",),
+    "synchronization.outer_step": ("host",),
     "cluster.profile": ("deepspeed-2021",),
 }
 """Values, of which the first that differs and gives a valid plan is used."""

@@ -12,6 +12,7 @@ from rehearsal.simulator.planning.nvlink_domains import nodes_per_domain
 from rehearsal.simulator.planning.plan import Plan
 from rehearsal.simulator.planning.shm_transport import HOST_MEMORY_LINK_NAME
 from rehearsal.simulator.planning.sites import count_sites
+from rehearsal.simulator.planning.specs.outer_step import locate_outer_step
 from rehearsal.simulator.planning.tables.imported import Guess
 from rehearsal.simulator.planning.text.toml_writer import toml_comment
 from rehearsal.simulator.prediction.assumptions.record import Assumption, format_settings
@@ -61,6 +62,14 @@ def iter_automatic_choices(plan: Plan) -> Iterator[Assumption]:
     key = "synchronization.period"
     if "period" in sync.spec.keys and not plan.is_written(key):
         yield Assumption(key, 1, "default", f"{key} = 1, so {sync.scheme} averages in every step")
+    key, location = "synchronization.outer_step", locate_outer_step(plan)
+    if sync.all_reduces_parameters and not (plan.is_written(key) or sync.by_layer):
+        place = (
+            "on the GPU with a backup on the host, as in torchft"
+            if location != "device"
+            else "on the device"
+        )
+        yield Assumption(key, location, "default", f"the outer step runs {place} ({key})")
     key = "synchronization.workers"
     if sync.workers and not plan.is_written(key):
         is_equal = sync.workers == count_sites(plan.cluster)

@@ -158,6 +158,8 @@ class Prediction:
     @property
     def host_memory(self) -> HostMemory:
         """Host RAM per node that offloading takes, by kind of tensor."""
+        if self.run and self.run.host_memory:
+            return self.run.host_memory
         return estimate_host_memory(self.known_from.longer[0])
 
     @property

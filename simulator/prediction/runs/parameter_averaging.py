@@ -30,8 +30,10 @@ import simpy
 from rehearsal.simulator.cost_models.collectives.options import CollectiveOptions
 from rehearsal.simulator.lowering.message_ops import SentMessage
 from rehearsal.simulator.lowering.stage_lowering import get_rank_stages
+from rehearsal.simulator.planning.specs.outer_step import HOST_ALL_REDUCE_RATE, get_outer_step_spec
 from rehearsal.simulator.prediction.results.prediction import Prediction
 from rehearsal.simulator.prediction.runs.context import RunContext
+from rehearsal.simulator.prediction.runs.outer_step import OuterStep
 from rehearsal.simulator.prediction.runs.run_simulation import Barrier, SerialQueue, SimProcess
 from rehearsal.simulator.prediction.runs.worker_transfers import WorkerTransfer
 from rehearsal.simulator.pricing.cost_model import CostModel
@@ -46,7 +48,6 @@ if TYPE_CHECKING:
     from rehearsal.topologies.graphs.ragged_arrays import FloatArray
 
 PAYLOAD_BYTES = {"fp32": 4.0, "fp16": 2.0, "bf16": 2.0, "int8": 1.0, "int4": 0.5}
-_OUTER_STEP_MEMORY_PASSES = 7  # reads mean, momentum, outer and x; writes the last 3
 
 
 def averaging_payload_bytes(context: RunContext) -> Bytes:
@@ -58,11 +59,12 @@ def averaging_payload_bytes(context: RunContext) -> Bytes:
 
 
 class AveragingCost(NamedTuple):
-    """The time and bytes per worker of averaging one chunk of the parameters."""
+    """The time and bytes per worker of averaging a chunk, with the outer step's times around it."""
 
     all_reduce_time: Seconds
     bytes_sent: Bytes
-    outer_step_time: Seconds
+    time_before: Seconds
+    time_after: Seconds
 
 
 class ParameterAveraging:
@@ -72,7 +74,7 @@ class ParameterAveraging:
         self, context: RunContext, all_reduce: WorkerAllReduce, chunks: Sequence[ParameterChunk]
     ) -> None:
         payload_bytes = averaging_payload_bytes(context)
-        has_outer_step = context.sync.spec.has_outer_step
+        outer_step = OuterStep(context)
         self.group_size = all_reduce.group_size
         self._all_reduce = all_reduce
         self._chunk_bytes = [payload_bytes * chunk.fraction for chunk in chunks]
@@ -80,8 +82,8 @@ class ParameterAveraging:
             parameter_fraction: AveragingCost(
                 all_reduce.time(payload_bytes * parameter_fraction),
                 all_reduce.bytes_sent(payload_bytes * parameter_fraction),
-                context.memory_pass_time(_OUTER_STEP_MEMORY_PASSES, parameter_fraction)
-                * has_outer_step,
+                outer_step.time_before(parameter_fraction),
+                outer_step.time_after(parameter_fraction),
             )
             for parameter_fraction in {chunk.fraction for chunk in chunks}
         }
@@ -162,9 +164,15 @@ class WorkerAllReduce:
 
         `size` is that of all parameters, in the format in which they are sent.
         """
-        context = self.context
         if self.group_size == 1:
             return 0.0
+        if not get_outer_step_spec(self.context.plan.source).reduces_on_host:
+            return self._time_on_links(size)
+        bytes_sent = all_reduce_bytes(size * self._device_fraction, self.group_size)
+        return max(self._time_on_links(size), bytes_sent / HOST_ALL_REDUCE_RATE)
+
+    def _time_on_links(self, size: Bytes) -> Seconds:
+        context = self.context
         if self.within_groups or context.sync.bandwidth is None:
             return self._time_across_devices(size) + self._all_gather_time(size)
         uplink_time = self._uplink_cost_model.message_time(

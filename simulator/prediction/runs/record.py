@@ -9,6 +9,7 @@ from typing import TYPE_CHECKING, Any
 from typing_extensions import override
 
 from rehearsal.renamed_members import keep_old_names
+from rehearsal.simulator.memory.host_memory import HostMemory
 from rehearsal.simulator.planning.plan import Plan
 from rehearsal.simulator.planning.resolved_plan import ResolvedPlan
 from rehearsal.simulator.planning.worker_layout import WorkerLayout
@@ -85,6 +86,7 @@ class RunRecord:
         collisions: Weights in a HOGWILD! step that another thread touches concurrently.
         link_usage: Traffic on the plan's topology graph. None without one.
         messages: Messages between workers, per global step.
+        host_memory: A node's RAM for offloading, with that of the outer step.
     """
 
     resolved: ResolvedPlan
@@ -103,6 +105,7 @@ class RunRecord:
     collisions: Count | None = None
     link_usage: RunLinkUsage | None = None
     messages: tuple[WorkerMessageStats, ...] = ()
+    host_memory: HostMemory | None = None
 
     @property
     def plan(self) -> Plan:

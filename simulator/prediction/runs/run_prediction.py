@@ -26,6 +26,7 @@ from rehearsal.simulator.prediction.results.prediction import Engine, Prediction
 from rehearsal.simulator.prediction.results.step_breakdown import Breakdown
 from rehearsal.simulator.prediction.runs.context import RunContext
 from rehearsal.simulator.prediction.runs.link_usage import compute_link_usage
+from rehearsal.simulator.prediction.runs.outer_step import OuterStep
 from rehearsal.simulator.prediction.runs.record import RunRecord
 from rehearsal.simulator.prediction.runs.run_simulation import RunSimulation
 from rehearsal.simulator.prediction.runs.schemes.base import SchemeTiming
@@ -157,6 +158,13 @@ def _build_run_prediction(
     useful_steps_per_s = (1 - record.lost_fraction) * steps_per_s
     step_time = context.steps_per_batch / useful_steps_per_s
     exposed_time = max(1 - record.compute_fraction - record.wait_fraction, 0.0) * step_time
+    breakdown = _run_breakdown(context.worker_steps, record, step_time)
+    if context.sync.all_reduces_parameters:
+        outer_step = OuterStep(context)
+        exposed_time -= breakdown.exposed_communication_s
+        breakdown = outer_step.split_exchange_time(breakdown)
+        exposed_time = max(exposed_time + breakdown.exposed_communication_s, 0.0)
+        record = replace(record, host_memory=outer_step.add_host_memory(step.host_memory))
     message_stats = build_worker_message_stats(
         scheme.transfers(worker_rates), plan.world_size, step_time, exposed_time
     )
@@ -184,7 +192,7 @@ def _build_run_prediction(
         memory=memory,
         memory_rank=peak.rank,
         memory_when=peak.location,
-        breakdown=_run_breakdown(context.worker_steps, record, step_time),
+        breakdown=breakdown,
         interval_s=interval.around(step_time),
         interval_kind=interval.kind,
         is_interval_measured=interval.is_measured,

@@ -88,6 +88,8 @@ def scheme_options(rng, plan):
     if name not in options or workers == 1:
         return {}
     keys = {"scheme": name, **options[name]}
+    if name in {"local-sgd", "diloco"} and "synchronization.by_layer" not in plan:
+        keys["outer_step"] = "host"  # `scheme` alone leaves it at its default
     return {f"synchronization.{key}": value for key, value in keys.items()}
 
 

@@ -11,7 +11,7 @@ their own. The variants are:
 * Post-local: the run starts with a phase that averages in every step.
 
 Optimizer state stays local. An all-reduce starts when the last worker arrives, and all-reduces run
-one at a time.
+one at a time. `planning/specs/outer_step.py` describes the copies and updates around them.
 
 Source: Stich, arXiv:1805.09767; Lin et al., arXiv:1808.07217; Douillard et al.,
 arXiv:2311.08105 and arXiv:2501.18512, algorithm 2.
@@ -28,9 +28,11 @@ from typing import TYPE_CHECKING, ClassVar, NamedTuple
 import simpy
 from typing_extensions import override
 
+from rehearsal.simulator.planning.specs.outer_step import get_outer_step_spec
 from rehearsal.simulator.planning.tables.synchronization_schemes import synchronous_period_fraction
 from rehearsal.simulator.prediction.results.step_breakdown import CommTableRow
 from rehearsal.simulator.prediction.runs.context import RunContext
+from rehearsal.simulator.prediction.runs.outer_step import OuterStep
 from rehearsal.simulator.prediction.runs.parameter_averaging import (
     AveragingCost,
     ChunkAverager,
@@ -77,9 +79,7 @@ class LocalSgdScheme(SchemeTiming):
         cycle_steps, synchronous_fraction = sync.period * sync.global_period, sync.synchronous_share
         averages_per_cycle = cycle_steps * synchronous_fraction + 1 - synchronous_fraction
         self.steps_per_update = cycle_steps * context.num_workers / averages_per_cycle
-        num_parameter_copies = 2 if sync.spec.has_outer_step else 1  # outer parameters and momentum
-        buffer_bytes = num_parameter_copies * context.device_parameter_bytes
-        self.buffer_bytes = buffer_bytes / sync.fragments
+        self.buffer_bytes = OuterStep(context).gpu_bytes
 
     @override
     def simulate(self) -> RunSimulation:
@@ -173,6 +173,7 @@ def _worker_loop(
         averagers_by_period: The averager of each chunk, for each period of a cycle.
     """
     pending: dict[int, tuple[simpy.Event, simpy.Event, AveragingCost]] = {}
+    has_quorum = get_outer_step_spec(run.context.plan.source).has_coordinator
     while True:
         run.end_period(worker)
         for averagers in averagers_by_period:
@@ -184,7 +185,15 @@ def _worker_loop(
                 if not is_wait:
                     steps_done = ceil(period_start + progress)
                     run.record_event("join", worker.index, steps=steps_done, target=chunk)
-                    pending[chunk] = *averagers[chunk].join(), averagers[chunk].cost
+                    averager = averagers[chunk]
+                    if averager.cost.time_before:
+                        yield run.env.timeout(averager.cost.time_before)
+                    arrived, averaged = averager.join()
+                    pending[chunk] = arrived, averaged, averager.cost
+                    if has_quorum:  # even an overlapped average starts with a barrier
+                        wait_start = run.env.now
+                        yield arrived
+                        worker.record_wait(wait_start)
                 # In the first period, a wait that wraps around precedes its send and is skipped.
                 elif chunk in pending:
                     arrived, averaged, cost = pending.pop(chunk)
@@ -192,7 +201,7 @@ def _worker_loop(
                     yield arrived
                     worker.record_wait(wait_start)
                     yield averaged
-                    yield run.env.timeout(cost.outer_step_time)
+                    yield run.env.timeout(cost.time_after)
                     steps_done = floor(period_start + progress)
                     run.record_event("take", worker.index, steps=steps_done, target=chunk)
                     worker.record_exchange(cost.bytes_sent)

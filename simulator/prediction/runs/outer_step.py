@@ -1,0 +1,79 @@
+"""The time and memory that the outer step of DiLoCo or local SGD takes beside its all-reduce."""
+
+from __future__ import annotations
+
+from dataclasses import replace
+
+from rehearsal.simulator.memory.host_memory import HostMemory
+from rehearsal.simulator.planning.dtype_sizes import get_dtype_bytes
+from rehearsal.simulator.planning.sites import locate_sites
+from rehearsal.simulator.planning.specs.outer_step import (
+    COORDINATOR_CALL_TIME,
+    OuterWork,
+    get_outer_step_spec,
+)
+from rehearsal.simulator.prediction.results.step_breakdown import Breakdown
+from rehearsal.simulator.prediction.runs.context import RunContext
+from rehearsal.simulator.primitives.workload import HostTask
+from rehearsal.topologies.units import Bytes, Ratio, Seconds
+
+
+class OuterStep:
+    """The outer step of a worker's peak-memory device, with the rates of offloading."""
+
+    def __init__(self, context: RunContext) -> None:
+        self._context, self.spec = context, get_outer_step_spec(context.plan.source)
+        self._fp32_bytes = get_dtype_bytes("fp32") * context.num_parameters * context.shard_fraction
+        sites = locate_sites(context.plan, context.profile)
+        round_trip = 2 * (sites or context.inter_worker_link).latency
+        self._commit_time = self.spec.has_coordinator * COORDINATOR_CALL_TIME
+        self._quorum_time = self.spec.has_coordinator * (COORDINATOR_CALL_TIME + round_trip)
+
+    def time_before(self, fraction: Ratio) -> Seconds:
+        """Return the time until a `fraction` of the parameters can be sent."""
+        return self._quorum_time + self._work_time(self.spec.before, fraction)
+
+    def time_after(self, fraction: Ratio) -> Seconds:
+        """Return the time to apply the average of a `fraction` of the parameters."""
+        return self._commit_time + self._work_time(self.spec.after, fraction)
+
+    @property
+    def gpu_bytes(self) -> Bytes:
+        """The memory per device for the outer state and for the fragment in flight."""
+        num_copies = self.spec.gpu_copies + self.spec.gpu_fragments / self._context.sync.fragments
+        return num_copies * self._context.device_parameter_bytes
+
+    def add_host_memory(self, memory: HostMemory) -> HostMemory:
+        """Return a node's host memory, given that of a worker's local step."""
+        context, spec = self._context, self.spec
+        size = self._fp32_bytes if spec.reduces_on_host else context.device_parameter_bytes
+        size *= context.cluster.devices_per_node
+        return replace(
+            memory,
+            weights=memory.weights + spec.host_weights * size,
+            gradients=memory.gradients + spec.host_gradients * size,
+            optimizer=memory.optimizer + spec.host_momentum * size,
+        )
+
+    def split_exchange_time(self, breakdown: Breakdown) -> Breakdown:
+        """Move the host's copies and updates per step out of the exposed communication."""
+        sync, works = self._context.sync, (self.spec.before, self.spec.after)
+        per_step = sync.synchronous_share + (1 - sync.synchronous_share) / sync.period
+        copy_time = sum(self._work_time(work._replace(gpu=0, cpu=0), per_step) for work in works)
+        cpu_time = sum(self._work_time(OuterWork(cpu=work.cpu), per_step) for work in works)
+        return replace(
+            breakdown,
+            exposed_communication_s=breakdown.exposed_communication_s - copy_time - cpu_time,
+            cpu_optimizer_s=breakdown.cpu_optimizer_s + cpu_time,
+            host_copies_s=breakdown.host_copies_s + copy_time,
+        )
+
+    def _work_time(self, work: OuterWork, fraction: Ratio) -> Seconds:
+        context = self._context
+        size = fraction * context.device_parameter_bytes
+        host_bytes = work.cpu * fraction * self._fp32_bytes
+        task = HostTask("outer step", "update", work.to_host * size, work.to_gpu * size, host_bytes)
+        # The workers of a node exchange together, and so share its PCIe links and memory.
+        cost_model = replace(context.median_step.job.cost_model, cluster=context.cluster)
+        gpu_time = context.memory_pass_time(work.gpu, fraction) if work.gpu else 0.0
+        return gpu_time + cost_model.item_timing(task, "step").device_time
