@@ -110,12 +110,13 @@ def test_local_steps_default_to_one_worker_per_site(scheme):
         ({"cluster.sites": None}, None),
         ({"synchronization.groups": 2}, None),
         ({"scheme": "asynchronous-diloco", "quorum": 3}, None),
-        ({"scheme": "gossip"}, None),
+        ({"scheme": "gossip", "period": None}, None),
+        ({"period": 1}, None),
     ],
     ids=str,
 )
 def test_default_workers_follow_the_sites_and_the_other_keys(changes, num_workers):
-    plan = SMALL.replace(SITES | {"scheme": "local-sgd"}).replace(changes)
+    plan = SMALL.replace(SITES | {"scheme": "local-sgd", "period": 2}).replace(changes)
     assert plan.synchronization.workers == num_workers
     assert ("\nworkers = " in plan.dump()) == ("workers" in changes)
 

@@ -5,7 +5,8 @@ import pytest
 from rehearsal.simulator.pricing.link_calibration import get_link_fit
 
 SYNC = "synchronization__"
-WAN_LINK = {SYNC + "bandwidth": "1 Gbit/s", SYNC + "latency": "20 ms"}
+ON_DEVICE = {SYNC + "outer_step": "device"}  # without the copies of `test_outer_step.py`
+WAN_LINK = ON_DEVICE | {SYNC + "bandwidth": "1 Gbit/s", SYNC + "latency": "20 ms"}
 
 
 def test_low_precision_payload_saves_only_transfer_time(simulate_scheme):
@@ -45,7 +46,7 @@ def test_overlapping_with_later_steps_hides_the_all_reduce(simulate_scheme):
     )
 
 
-def test_streaming_buffers_hold_two_fragments_not_two_models(simulate_scheme):
+def test_streaming_buffers_hold_the_pseudo_gradient_of_one_fragment(simulate_scheme):
     model_bytes = 4 * simulate_scheme("diloco").job.model.parameters
     buffer_bytes = [
         simulate_scheme(
@@ -53,7 +54,7 @@ def test_streaming_buffers_hold_two_fragments_not_two_models(simulate_scheme):
         ).memory.buffers
         for num_fragments in (1, 8)
     ]
-    assert buffer_bytes[0] - buffer_bytes[1] == pytest.approx(2 * model_bytes * 7 / 8)
+    assert buffer_bytes[0] - buffer_bytes[1] == pytest.approx(model_bytes * 7 / 8)
 
 
 def test_diloco_equals_local_sgd_plus_outer_step(simulate_scheme):
@@ -80,7 +81,7 @@ def test_averaging_every_step_sends_as_much_as_synchronous_all_reduce(simulate_s
 
 
 def test_outer_optimizer_adds_two_model_copies(simulate_scheme):
-    # Weights, two AdamW moments, outer weights and outer momentum; no gradients.
+    # Weights, two AdamW moments, outer momentum and pseudo-gradient; no gradients.
     adam = {"training__optimizer": "adam"}
     diloco, synchronous = simulate_scheme("diloco", **adam), simulate_scheme("all-reduce", **adam)
     model_bytes = 4 * diloco.job.model.parameters
@@ -91,7 +92,7 @@ def test_outer_optimizer_adds_two_model_copies(simulate_scheme):
 
 
 def test_slowest_link_determines_all_reduce_time(simulate_scheme):
-    star = {"cluster__network__topology": "star", SYNC + "period": 4}
+    star = ON_DEVICE | {"cluster__network__topology": "star", SYNC + "period": 4}
     slow_link = {"link": ["host 3", "switch 0"], "factor": 0.25}
     healthy, slow = (
         simulate_scheme("diloco", **star, cluster__network__degraded=degraded)

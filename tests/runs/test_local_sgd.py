@@ -123,9 +123,8 @@ def test_one_message_per_site_crosses_the_uplink(simulate_scheme):
         simulate_scheme("local-sgd", **overrides, **{SYNC + "global_period": 2}), 2
     )
     intra_site_time -= averaging_time(two_sites)
-    inter_site_time = averaging_time(
-        simulate_scheme("local-sgd", **uplink, **{SYNC + "workers": 2})
-    )
+    sharded = {SYNC + "workers": 2, "parallelism__zero": 3}  # which need no all-gather
+    inter_site_time = averaging_time(simulate_scheme("local-sgd", **uplink, **sharded))
     assert averaging_time(two_sites) == pytest.approx(intra_site_time + inter_site_time, rel=1e-9)
     model_bytes = 4 * two_sites.job.model.parameters
     bytes_sent = two_sites.run.worker_rates[0].sent_bytes_per_s * two_sites.step_time_s
