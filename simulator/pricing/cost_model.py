@@ -64,7 +64,6 @@ from rehearsal.simulator.pricing.moe_host import (
     routing_timing,
 )
 from rehearsal.simulator.pricing.nccl.topology import nccl_generation
-from rehearsal.simulator.pricing.parameter_servers import ParameterServers
 from rehearsal.simulator.pricing.price import (
     OpTiming,
     concat_timings,
@@ -72,6 +71,7 @@ from rehearsal.simulator.pricing.price import (
     make_blocking,
     message_timing,
 )
+from rehearsal.simulator.pricing.server_exchange import ServerExchange
 from rehearsal.simulator.pricing.site_links import count_spanned_sites, site_transfer_time
 from rehearsal.simulator.pricing.transport import node_bandwidth
 from rehearsal.simulator.primitives.mesh import ParallelDims
@@ -144,7 +144,7 @@ class CostModel:
     dims: ParallelDims
     dp_algorithm: str
     low_precision_peak_flops: FlopPerSecond = 0.0
-    servers: ParameterServers | None = None
+    servers: ServerExchange | None = None
     kernel_table: KernelTable | None = None
     measured_scale: Ratio = 1.0
     straggler_factor: Ratio = 1.0

@@ -1,50 +1,47 @@
-"""Time to push gradients to parameter servers and to pull parameters from them.
+"""The parameter servers of every scheme: their shards, network ports, sums and optimizer step.
 
-Each node first sums its devices' gradients, on the host or on the devices. It then sends the sum to
-the servers, which run on the nodes' hosts or on dedicated hosts.
+Each server holds a shard of the parameters and of the optimizer state in host memory. A worker
+pushes one gradient bucket at a time. Once the pushes of an update have arrived, the servers sum
+them and take one optimizer step on that bucket, which workers then pull while they push the next.
 
-With tensor or pipeline parallelism, a node sums only across replicas of the same model shard. Every
-shard goes to all servers, because each parameter tensor is split among them.
+`server_exchange.py` times these stages as the ops of a synchronous step, and
+`prediction/runs/server_simulation.py` runs them for workers that do not step together.
 
-Gradients are always summed uncompressed. A host that holds its node's sum compresses it before
-sending.
-
-Limits: a tensor is fully summed before it is forwarded, and one message's reduction does not
-overlap another's copies. All workers push at once, and servers wait for all of them. While a rank
-sends S bytes, every other rank sends min(S, its own bytes).
+Limits: a worker copies and sends its next bucket only after the servers have acknowledged the
+last one. The servers act in lockstep, at the pace of the one with the largest shard.
 """
 
 from __future__ import annotations
 
-from collections.abc import Mapping
-from dataclasses import dataclass, field, replace
+from dataclasses import dataclass
+from functools import reduce
+from typing import NamedTuple
 
 from rehearsal.models.model import Model
-from rehearsal.simulator.cost_models.formulas.exchanges import server_exchange
-from rehearsal.simulator.cost_models.formulas.parameter_server import (
-    host_copy_time,
-    host_reduce_time,
-)
+from rehearsal.simulator.cost_models.formulas.parameter_server import host_copy_time
 from rehearsal.simulator.cost_models.formulas.scalar_or_array import maximum
-from rehearsal.simulator.lowering.data_parallel.gradient_compression import (
-    GradBuffer,
-    compressed_bytes,
-    compression_kernels,
-)
-from rehearsal.simulator.lowering.stage_lowering import LoweredStage, get_rank_stages
 from rehearsal.simulator.planning.resolved_plan import ResolvedPlan
-from rehearsal.simulator.planning.tables.value_types import ReduceLocation
-from rehearsal.simulator.pricing.group_placement import group_ranks_per_node
-from rehearsal.simulator.pricing.link_calibration import get_link_fit, nic_bandwidth
-from rehearsal.simulator.pricing.transport import node_bandwidth, peer_bandwidth
-from rehearsal.simulator.primitives.mesh import ParallelDims
+from rehearsal.simulator.pricing.link_calibration import get_link_fit
 from rehearsal.topologies.catalogue import get_device
 from rehearsal.topologies.hardware import Cluster
 from rehearsal.topologies.profile import Profile
 from rehearsal.topologies.profile_file import load_profile
 from rehearsal.topologies.units import Bytes, BytesPerSecond, Count, Ratio, Seconds
 
-_UPDATE_PASSES = 2  # a server also reads and writes its parameters
+# gRPC also serializes what stays on the node. Fitted on servers-resnet50-1024 of kungfu-v100.
+_GRPC_LOOPBACK_COST = 0.3
+
+
+class PortLoad(NamedTuple):
+    """The fractions of a push and of a pull that cross one direction of a node's NICs.
+
+    Fields:
+        per_worker: For every worker that is pushing or pulling.
+        own: In addition, for the worker on that node.
+    """
+
+    per_worker: tuple[Ratio, Ratio]
+    own: tuple[Ratio, Ratio] = (0.0, 0.0)
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -52,210 +49,125 @@ class ParameterServers:
     """The parameter servers of a plan.
 
     Fields:
-        reduce_location: Where a node sums the gradients of its devices.
+        cluster: The nodes and links over which workers reach the servers.
         shard_fractions: Fraction of all parameters on each server.
-        effective_servers: Total parameter count divided by the most loaded server's; the number of
-            servers if they are balanced.
-        effective_reducers: The same ratio for the devices that sum within a node.
-        compression_ratio: Gradient bytes divided by pushed bytes.
-        bytes_by_stage: Bytes of each PP rank for `push` and `pull`; empty without PP.
-        compression_traffic: Host memory traffic of compression per gradient byte.
         is_dedicated: Whether the servers have their own hosts.
-        reduce_bandwidth: Memory bandwidth of a server while it sums.
+        memory_bandwidth: The rate at which a server reads and writes its memory.
+        optimizer_bytes: Bytes that an optimizer step reads and writes per parameter.
+        loopback_cost: Load on a node's port of a byte for its own server, relative to a remote
+            one. Workers whose traffic is routed one by one do not pay it.
     """
 
-    reduce_location: ReduceLocation
     cluster: Cluster
-    dims: ParallelDims
     profile: Profile
     shard_fractions: tuple[Ratio, ...]
-    effective_servers: Count
-    effective_reducers: Count
-    parameter_dtype_bytes: Bytes
-    compression_ratio: Ratio = 1.0
-    bytes_by_stage: Mapping[str, tuple[Bytes, ...]] = field(default_factory=dict)
-    compression_traffic: Ratio = 0.0
-    is_dedicated: bool = False
-    reduce_bandwidth: BytesPerSecond
+    is_dedicated: bool
+    memory_bandwidth: BytesPerSecond
+    optimizer_bytes: Bytes
+    loopback_cost: Ratio
 
-    def time(self, pattern: str, size: Bytes, pp_rank: int = 0) -> Seconds:
-        """Return the time of one `push` or `pull` by all workers.
+    @property
+    def effective_servers(self) -> Count:
+        """All parameters divided by the largest shard, or the number of equal servers."""
+        return 1 / max(self.shard_fractions)
 
-        T = latencies + intra-node time + inter-node time + reductions of a push
-
-        `size` is the bytes of one device's parameters, or of its pushed gradients.
-        """
-        cluster = self.cluster
-        inter_node_time = 0.0
-        if self.is_remote and not self._is_local(pp_rank):
-            rate = node_bandwidth(cluster, self.profile, one_process=True)
-            if self.sends_from_gpus:
-                num_senders = min(cluster.adapters_per_node, cluster.devices_per_node)
-                rate = min(rate, num_senders * nic_bandwidth(cluster.fabric, self.profile))
-            # A port carries either the other nodes' traffic or the node's own.
-            num_remote_nodes = cluster.num_nodes - (not self.is_dedicated)
-            min_load = min(1, self.effective_servers / num_remote_nodes)
-            load = max(self._relative_load(pattern, pp_rank), min_load)
-            cost = server_exchange(
-                self.shards_per_node * load * size,
-                cluster.num_nodes,
-                self.effective_servers,
-                is_colocated=not self.is_dedicated,
-            )
-            shard_bytes = self.shards_per_node * size / self.effective_servers
-            connection_time = shard_bytes / peer_bandwidth(cluster, self.profile)
-            inter_node_time = maximum(cost.port_bytes / rate, connection_time)
-        return self.intra_node_time(pattern, size, pp_rank) + inter_node_time
-
-    def intra_node_time(self, pattern: str, size: Bytes, pp_rank: int = 0) -> Seconds:
-        """Return the time of one `push` or `pull`, without the transfers between nodes."""
-        if pattern == "pull":
-            return self._latency + self._intra_node_copy_time(size)
-        # `size` is compressed, but gradients that a node reduces first are copied uncompressed.
-        is_reduced_locally = self.is_remote and self.replicas_per_node > 1
-        copied_bytes = self.compression_ratio * size if is_reduced_locally else size
-        copy_time = self._intra_node_copy_time(copied_bytes)
-        reduced_bytes = self.compression_ratio * self._relative_load(pattern, pp_rank) * size
-        return self._latency + copy_time + self._reduce_time(reduced_bytes)
-
-    def with_stages(self, stages: tuple[LoweredStage, ...]) -> ParameterServers:
-        """Return a copy that accounts for PP ranks with different parameter counts."""
-        stages_by_rank = [get_rank_stages(stages, rank) for rank in range(int(self.dims.pipeline))]
-        if len(stages_by_rank) == 1:
-            return self
-        push_bytes = tuple(
-            sum(stage.grad_bytes for stage in rank_stages) / self.compression_ratio
-            for rank_stages in stages_by_rank
-        )
-        pull_bytes = tuple(
-            self.parameter_dtype_bytes * sum(stage.num_params for stage in rank_stages)
-            for rank_stages in stages_by_rank
-        )
-        return replace(self, bytes_by_stage={"push": push_bytes, "pull": pull_bytes})
-
-    def _is_local(self, pp_rank: int) -> bool:
-        """Return whether a whole pipeline stage is on node 0, with the only server."""
-        return (
-            len(self.shard_fractions) == 1
-            and not self.is_dedicated
-            and not self.dims.is_pp_before_dp
-            and (pp_rank + 1) * self.dims.ranks_per_stage <= self.cluster.devices_per_node
-        )
-
-    def _relative_load(self, pattern: str, pp_rank: int) -> Ratio:
-        """Return the PP ranks' mean concurrent push or pull bytes relative to this rank's."""
-        stage_bytes = self.bytes_by_stage.get(pattern)
-        if not stage_bytes or not stage_bytes[pp_rank]:  # under LoRA, a stage may train nothing
-            return 1.0
-        rank_bytes = stage_bytes[pp_rank]
-        concurrent_bytes = sum(min(rank_bytes, peer_bytes) for peer_bytes in stage_bytes)
-        return concurrent_bytes / (rank_bytes * len(stage_bytes))
+    @property
+    def nodes(self) -> list[int]:
+        """The node of each server."""
+        num_servers, num_nodes = len(self.shard_fractions), self.cluster.num_nodes
+        return place_servers(num_servers, num_nodes, is_dedicated=self.is_dedicated)
 
     @property
     def is_remote(self) -> bool:
-        """Whether gradients must leave their node to reach the parameter servers."""
+        """Whether gradients must leave their node to reach the servers."""
         return self.cluster.num_nodes > 1 or self.is_dedicated
 
-    @property
-    def sends_from_gpus(self) -> bool:
-        """Whether the sums are on GPUs, so that one GPU per NIC sends through its own port."""
-        return self.reduce_location != "host" and self.cluster.devices_per_node > 1
-
-    @property
-    def replicas_per_node(self) -> Count:
-        """The number of devices per node that hold the same model shard."""
-        return count_replicas_per_node(self.dims, self.cluster)
-
-    @property
-    def shards_per_node(self) -> Count:
-        """The number of distinct model shards per node."""
-        return self.cluster.devices_per_node / self.replicas_per_node
-
-    @property
-    def _latency(self) -> Seconds:
-        cluster = self.cluster
-        latency = get_link_fit(cluster.fabric, self.profile).transfer
+    def latency(self, pattern: str, route_latency: Seconds = 0.0) -> Seconds:
+        """Return the latency of one `push` or `pull`, given that of its route on a graph."""
         if self.is_remote:
-            latency += get_link_fit(cluster.network, self.profile).transfer
-        return latency
+            route_latency += get_link_fit(self.cluster.network, self.profile).transfer
+        copy_latency = get_link_fit(self.cluster.fabric, self.profile).transfer
+        return copy_latency + count_trips(pattern) * route_latency
 
-    def _intra_node_copy_time(self, size: Bytes) -> Seconds:
-        num_devices, host = self.cluster.devices_per_node, self.profile.host
-        if self.reduce_location == "host":
-            devices_per_root = min(num_devices, host.per_root)
-            return host_copy_time(size, devices_per_root, host.device, host.root)
-        if self.replicas_per_node == 1:
-            return 0.0
-        cost = server_exchange(
-            size, self.replicas_per_node, self.effective_reducers, is_colocated=True
+    def copy_time(self, size: Bytes, num_devices: Count) -> Seconds:
+        """Return the time in which a node's devices copy `size` bytes each to or from the host."""
+        host = self.profile.host
+        return host_copy_time(size, min(num_devices, host.per_root), host.device, host.root)
+
+    def memory_time(self, size: Bytes) -> Seconds:
+        """Return the time in which the servers together read or write `size` bytes."""
+        return size / self.effective_servers / self.memory_bandwidth
+
+    def sum_time(self, gradient_bytes: Bytes, pushes_per_update: Count) -> Seconds:
+        """Return the time to add one push to an update. The optimizer reads a lone push itself."""
+        return self.memory_time(gradient_bytes) if pushes_per_update > 1 else 0.0
+
+    def optimizer_time(self, num_parameters: Count) -> Seconds:
+        """Return the time of one optimizer step on `num_parameters` of the model's parameters."""
+        return self.memory_time(self.optimizer_bytes * num_parameters)
+
+    def port_loads(self, nodes_per_worker: Count = 1) -> list[PortLoad]:
+        """Return the load on each kind of port of a non-blocking network, in each direction.
+
+        Each of k servers gets 1/k of a message. A node's port carries its own worker's messages
+        and, if it hosts a server, 1/k of every remote worker's.
+        """
+        num_nodes, shard = self.cluster.num_nodes, 1 / self.effective_servers
+        if self.is_dedicated:
+            return [
+                PortLoad((shard, 0.0)),
+                PortLoad((0.0, shard)),
+                PortLoad((1 / num_nodes, 0.0)),
+                PortLoad((0.0, 1 / num_nodes)),
+                PortLoad((0.0, 0.0), (1 / nodes_per_worker, 0.0)),
+                PortLoad((0.0, 0.0), (0.0, 1 / nodes_per_worker)),
+            ]
+        saving = 1 - self.loopback_cost
+        served, remote = shard * (1 - saving / num_nodes), 1 - saving * shard
+        return [
+            PortLoad((0.0, served), (remote / nodes_per_worker, 0.0)),
+            PortLoad((served, 0.0), (0.0, remote / nodes_per_worker)),
+            PortLoad((remote / num_nodes, served)),
+            PortLoad((served, remote / num_nodes)),
+        ]
+
+    def busiest_port_bytes(self, push_bytes: Bytes, pull_bytes: Bytes) -> Bytes:
+        """Return the bytes on the busiest port if every node pushes and pulls at the same time."""
+        num_nodes = self.cluster.num_nodes
+        port_bytes = (
+            (num_nodes * push + own_push) * push_bytes + (num_nodes * pull + own_pull) * pull_bytes
+            for (push, pull), (own_push, own_pull) in self.port_loads()
         )
-        return cost.port_bytes / nic_bandwidth(self.cluster.fabric, self.profile)
-
-    def _reduce_time(self, size: Bytes) -> Seconds:
-        """Return the time for the busiest host to sum gradients, locally and as a server."""
-        dims, rate = self.dims, self.profile.host.sum
-        local_time = 0.0
-        if self.reduce_location == "host":
-            local_time = self.shards_per_node * host_reduce_time(size, self.replicas_per_node, rate)
-            if self.is_remote and self.replicas_per_node > 1:
-                local_time += self.shards_per_node * self.compression_traffic * size / rate
-        if not self.is_remote and self.reduce_location != "host":
-            return local_time
-        server_bytes = dims.tensor * dims.pipeline * size / self.effective_servers
-        num_senders = dims.replicas / self.replicas_per_node
-        return local_time + host_reduce_time(
-            server_bytes, num_senders + _UPDATE_PASSES, self.reduce_bandwidth
-        )
+        return reduce(maximum, port_bytes)
 
 
-def count_replicas_per_node(dims: ParallelDims, cluster: Cluster) -> Count:
-    """Return the number of devices per node that hold the same model shard."""
-    return group_ranks_per_node(dims.group_layout("data"), cluster.devices_per_node)
+def count_trips(pattern: str) -> int:
+    """Return how often a `push` or `pull` crosses the network: a push is acknowledged."""
+    return 2 if pattern == "push" else 1
 
 
-def build_parameter_servers(plan: ResolvedPlan, profile: Profile) -> ParameterServers | None:
-    """Build the parameter servers of a plan; None if it synchronizes in another way."""
-    synchronization, cluster = plan.synchronization, plan.built_cluster
-    if synchronization.scheme != "parameter-server":
-        return None
-    num_servers = synchronization.servers or cluster.num_nodes
-    variable_numels = variable_sizes(plan.built_model)
-    shard_fractions, effective_servers = (1 / num_servers,) * num_servers, float(num_servers)
-    if synchronization.whole_variables:
-        shard_fractions = server_fractions(variable_numels, num_servers)
-        effective_servers = effective_num_servers(variable_numels, num_servers)
-    dims = plan.parallelism.parallel_dims
-    replicas_per_node = count_replicas_per_node(dims, cluster)
-    gradients = GradBuffer(sum(variable_numels), plan.grad_dtype_bytes)
-    gradient_bytes = gradients.num_elements * gradients.dtype_bytes
-    kernels = compression_kernels(synchronization, gradients)
+def build_parameter_servers(
+    plan: ResolvedPlan, cluster: Cluster, profile: Profile
+) -> ParameterServers:
+    """Build the servers that a plan's workers reach over `cluster`."""
+    sync = plan.synchronization
+    num_servers = sync.servers or cluster.num_nodes
+    shard_fractions = (1 / num_servers,) * num_servers
+    if sync.whole_variables:
+        shard_fractions = server_fractions(variable_sizes(plan.built_model), num_servers)
+    memory_bandwidth = profile.host.sum
+    if sync.server_device is not None:
+        host = get_device(sync.server_device)
+        memory_bandwidth = host.memory_bandwidth * load_profile(host.profile).memory_efficiency
     return ParameterServers(
-        reduce_location=synchronization.sum_on,
         cluster=cluster,
-        dims=dims,
         profile=profile,
         shard_fractions=shard_fractions,
-        effective_servers=effective_servers,
-        effective_reducers=replicas_per_node
-        if synchronization.sum_on == "devices"
-        else effective_num_servers(variable_numels, int(replicas_per_node)),
-        parameter_dtype_bytes=plan.param_dtype_bytes,
-        compression_ratio=gradient_bytes / compressed_bytes(synchronization, gradients),
-        compression_traffic=sum(kernel.bytes_accessed for kernel in kernels) / gradient_bytes,
-        is_dedicated=synchronization.dedicated_servers,
-        reduce_bandwidth=server_reduce_bandwidth(synchronization.server_device, profile),
+        is_dedicated=sync.dedicated_servers,
+        memory_bandwidth=memory_bandwidth,
+        optimizer_bytes=plan.optimizer.rule.bytes_accessed("fp32"),
+        loopback_cost=_GRPC_LOOPBACK_COST if plan.source.has_grpc else 0.0,
     )
-
-
-def server_reduce_bandwidth(device_name: str | None, profile: Profile) -> BytesPerSecond:
-    """Return the memory bandwidth at which a parameter server sums gradients.
-
-    `device_name` is the server's CPU; None selects the host of the workers' profile.
-    """
-    if device_name is None:
-        return profile.host.sum
-    host = get_device(device_name)
-    return host.memory_bandwidth * load_profile(host.profile).memory_efficiency
 
 
 def place_servers(num_servers: int, num_nodes: int, *, is_dedicated: bool = False) -> list[int]:

@@ -79,7 +79,10 @@ class HostProcess:
 
     def _step(self) -> None:
         self.serve_pulls()
+        replies: list[PendingTransfer] = []
         for bucket_index in range(len(self._layout.buckets)):
+            # A bucket's parameters travel while the next bucket's gradients arrive.
+            previous_replies, replies = replies, []
             for endpoint, server in self._endpoints:
                 slices = endpoint.pushes[bucket_index]
                 push_steps = push(endpoint.route, None, slices, self._layout.push_dtype)
@@ -87,13 +90,17 @@ class HostProcess:
                 if grad_sum is not None:
                     server.update(bucket_index, grad_sum)
                 if not self._layout.segments:
-                    self._send_parameters(endpoint, server, slices)
+                    replies.append(self._start_pull(endpoint, server, slices))
+            for reply in previous_replies:
+                reply.finish()
+        for reply in replies:
+            reply.finish()
 
     def serve_pulls(self) -> None:
         """Send the parameters that workers pull before a forward pass."""
         for pull_index in range(len(self._layout.segments)):
             for endpoint, server in self._endpoints:
-                self._send_parameters(endpoint, server, endpoint.pulls[pull_index])
+                self._start_pull(endpoint, server, endpoint.pulls[pull_index]).finish()
 
     def record_step(self, step_index: int) -> Recorder:
         """Answer one step's pushes and pulls under a `Recorder`, and return the recorder."""
@@ -133,9 +140,9 @@ class HostProcess:
             spans=spans,
         )
 
-    def _send_parameters(
+    def _start_pull(
         self, endpoint: _RouteEndpoint, server: ParameterServer, slices: TensorSlices
-    ) -> None:
+    ) -> PendingTransfer:
         dtype = self._layout.pull_dtype
         values = server.read_slices(get_owned_slices(endpoint.route, slices), dtype)
-        PendingTransfer(pull(endpoint.route, values, slices, dtype)).finish()
+        return PendingTransfer(pull(endpoint.route, values, slices, dtype))

@@ -102,8 +102,9 @@ class ParameterServerWorker:
             if grad_sum is not None:
                 self._server.update(bucket_index, grad_sum)
             if not self._pulls and not is_send_only(self._route):
+                # A bucket's parameters travel while the next bucket's gradients arrive.
+                self._wait_for_pull()
                 self._start_pull(self._pushes[bucket_index])
-                self._finish_pull()
         self._pending_pushes = []
         while self._pending_pulls:
             self._finish_pull()

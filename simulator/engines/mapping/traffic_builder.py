@@ -50,10 +50,12 @@ from rehearsal.simulator.engines.mapping.ring_planning import (
 )
 from rehearsal.simulator.engines.network import Router, Traffic
 from rehearsal.simulator.engines.network.host_limits import NO_LIMITS, HostLimits
+from rehearsal.simulator.engines.network.traffic import busiest_link_time
 from rehearsal.simulator.lowering.message_ops import SentMessage
 from rehearsal.simulator.planning.sites import Sites
 from rehearsal.simulator.pricing.collective_estimates import ALL_PAIRS_PASSES, CollectiveEstimate
-from rehearsal.simulator.pricing.parameter_servers import ParameterServers, place_servers
+from rehearsal.simulator.pricing.parameter_servers import count_trips
+from rehearsal.simulator.pricing.server_exchange import ServerExchange
 from rehearsal.simulator.pricing.site_links import count_serial_crossings
 from rehearsal.simulator.primitives.workload import SERVER_PATTERNS, Message, Transfer
 from rehearsal.simulator.process.resource_limits import SimulationCost, check_limits
@@ -126,7 +128,7 @@ def build_server_round(
     message: Message,
     groups: Sequence[DeviceGroup],
     ring_planner: RingPlanner,
-    servers: ParameterServers,
+    exchange: ServerExchange,
     first_node: int,
 ) -> tuple[DeviceGroup, Round]:
     """Return the devices and sends of one push to, or pull from, parameter servers.
@@ -137,13 +139,10 @@ def build_server_round(
     endpoint_costs = ring_planner.endpoint_costs
     device_nodes = [node for group in groups for node in endpoint_costs.node_indices(group)]
     nodes, devices_on_node = np.unique(device_nodes, return_counts=True)
-    num_servers = len(servers.shard_fractions)
-    server_offsets = place_servers(
-        num_servers, servers.cluster.num_nodes, is_dedicated=servers.is_dedicated
-    )
-    server_nodes = first_node + np.array(server_offsets)
-    worker, server = np.repeat(nodes, num_servers), np.tile(server_nodes, len(nodes))
-    node_bytes = message.num_bytes * devices_on_node / servers.replicas_per_node
+    servers = exchange.servers
+    server_nodes = first_node + np.array(servers.nodes)
+    worker, server = np.repeat(nodes, len(server_nodes)), np.tile(server_nodes, len(nodes))
+    node_bytes = message.num_bytes * devices_on_node / exchange.replicas_per_node
     size = np.outer(node_bytes, servers.shard_fractions).ravel()
     is_remote = (worker != server) & (size > 0)
     num_nics = min(endpoint_costs.nics_per_node, endpoint_costs.devices_per_node)
@@ -206,7 +205,7 @@ class TrafficBuilder:
     ideal_estimate: Callable[[Message, str], CollectiveEstimate | None]
     host_limits: HostLimits = NO_LIMITS
     bundled: bool = False
-    servers: ParameterServers | None = None
+    exchange: ServerExchange | None = None
     sites: Sites | None = None
     options: CollectiveOptions = DEFAULT_OPTIONS
     traffic_by_collective: dict[Collective, Traffic] = field(default_factory=dict)
@@ -222,7 +221,7 @@ class TrafficBuilder:
         if placed_message.message.time is not None:  # a measured time already includes contention
             return False
         if placed_message.message.pattern in SERVER_PATTERNS:
-            return self.servers is not None and self.servers.cluster.num_nodes > 1
+            return self.exchange is not None and self.exchange.cluster.num_nodes > 1
         # Without a route, a group within a node would take the time of its axis's worst group.
         groups = self.mesh.groups(
             placed_message.message, placed_message.sim_ranks, whole_stage=True
@@ -493,7 +492,7 @@ class TrafficBuilder:
     @cached_property
     def _server_router(self) -> Router:
         router, limits = self.router, self.host_limits
-        if self.servers and not self.servers.sends_from_gpus and isinstance(router, ClusterGraph):
+        if self.exchange and not self.exchange.sends_from_gpus and isinstance(router, ClusterGraph):
             # Each GPU's own limit does not apply either.
             router = replace(router, from_host_memory=True)
             return limits.apply_to(router, one_process=True, within_node=True)
@@ -639,28 +638,33 @@ class TrafficBuilder:
         # This depends on the plan's servers, so it must stay out of the shared `traffic_cache`.
         cache_key = (message.pattern, message.num_bytes, groups)
         if cache_key not in self._server_traffic_cache:
-            assert self.servers is not None, "a push or pull needs parameter servers"
-            devices_per_node = self.endpoint_costs.devices_per_node
+            assert self.exchange is not None, "a push or pull needs parameter servers"
+            servers, devices_per_node = self.exchange.servers, self.endpoint_costs.devices_per_node
             first_node = self.mesh.first_device // devices_per_node
             devices, round_ = build_server_round(
-                message, groups, self.ring_planner, self.servers, first_node
+                message, groups, self.ring_planner, self.exchange, first_node
             )
-            intra_node_time = self.servers.intra_node_time(
+            intra_node_time = self.exchange.intra_node_time(
                 message.pattern, message.num_bytes, message.pair[0]
             )
             cpu_cost = self.endpoint_costs.cpu_cost(groups)
             # Each TP rank's shard competes for the links, as its pipeline sends do.
-            num_shards = min(len(groups), int(self.servers.dims.tensor), devices_per_node)
+            num_shards = min(len(groups), int(self.exchange.dims.tensor), devices_per_node)
             shard_round = round_._replace(size=round_.size / num_shards)
             # Nothing crosses the network if the only server is on the sender's node.
             senders = [devices or groups[0]] * num_shards
-            traffic = self._route_rounds(
-                senders, [shard_round], 0.0, intra_node_time, one_process=True
-            )
+            traffic = self._route_rounds(senders, [shard_round], 0.0, one_process=True)
+            # The routed messages include one trip.
+            route_latency = max((float(r.latency.max()) for r in traffic.rounds), default=0.0)
+            intra_node_time += (count_trips(message.pattern) - 1) * route_latency
+            traffic = replace(traffic, base_latency=intra_node_time)
             traffic = self._merge_across_sites(traffic, senders)
             connection_time = round_.size.max(initial=0.0) / self.endpoint_costs.connection_limit
             span_time = self.endpoint_costs.span_time([devices or groups[0]], [round_])
-            if self.servers.sends_from_gpus and devices:
+            if servers.loopback_cost and not servers.is_dedicated:
+                slowdown = 1 + servers.loopback_cost / (servers.cluster.num_nodes - 1)
+                span_time = max(span_time, slowdown * busiest_link_time([(traffic, 1)]))
+            if self.exchange.sends_from_gpus and devices:
                 ends = (round_.sender, round_.receiver)
                 port_bytes = max(float(np.bincount(end, round_.size).max()) for end in ends)
                 span_time = max(span_time, port_bytes / self.endpoint_costs.fabric_limit)

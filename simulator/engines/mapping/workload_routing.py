@@ -29,6 +29,7 @@ from rehearsal.simulator.engines.mapping.ring_planning import NodeOrder, RingPla
 from rehearsal.simulator.engines.mapping.traffic_builder import TrafficBuilder
 from rehearsal.simulator.engines.network import RingOrder, Router, Traffic
 from rehearsal.simulator.engines.network.host_limits import NO_LIMITS, HostLimits
+from rehearsal.simulator.engines.network.traffic import busiest_link_time
 from rehearsal.simulator.errors import Infeasible
 from rehearsal.simulator.lowering.message_ops import MergedSequence, SentMessage, split_message_ops
 from rehearsal.simulator.planning.cluster_graph import (
@@ -56,6 +57,7 @@ from rehearsal.simulator.primitives.workload import (
 from rehearsal.topologies.graphs import GraphError
 from rehearsal.topologies.hardware import Cluster
 from rehearsal.topologies.profile import Profile
+from rehearsal.topologies.units import Seconds
 
 _MAX_CACHED_TRAFFIC = 500  # per machine
 
@@ -154,6 +156,11 @@ class RoutedWorkload:
     builder: TrafficBuilder
     merged_passes: Sequence[MergedSequence] = ()
 
+    def busiest_link_time(self, sequences: Sequence[KernelSequence]) -> Seconds:
+        """Return the time that the messages of concurrent sequences need on their busiest link."""
+        calls = [(self.traffic[sequence], 1) for sequence in sequences if sequence in self.traffic]
+        return busiest_link_time(calls) if calls else 0.0
+
 
 class NetworkPlacement(NamedTuple):
     """A job's position on a network, and the host limits of its nodes."""
@@ -207,7 +214,9 @@ def route_workload(  # noqa: PLR0913 - five inputs and one option
     Raises:
         Infeasible: Failed links disconnect a group, or its switches cannot reduce.
     """
-    builder = replace(make_traffic_builder(plan, cost_model, placement), servers=cost_model.servers)
+    builder = replace(
+        make_traffic_builder(plan, cost_model, placement), exchange=cost_model.servers
+    )
     has_switched_nodes = plan.cluster.node is None
     inline_axes = _intra_node_axes(cost_model) if has_switched_nodes else ()
     microbatch_counts = num_microbatches, plan.num_microbatches

@@ -108,7 +108,7 @@ class RouteTableSolver:
                 self._virtual_bytes[route] = 0.0
         if finished_routes:
             self._schedule_solve()
-        else:
+        elif not self._is_solve_pending:  # else a new flow has no rate yet
             self._set_timer()
 
 

@@ -441,6 +441,11 @@ def total_link_bytes(calls: Sequence[tuple[Traffic, Count]]) -> FloatArray:
     return bytes_per_link[: first_traffic.num_physical_links]
 
 
+def busiest_link_time(calls: Sequence[tuple[Traffic, Count]]) -> Seconds:
+    """Return the time that the calls' bytes need on their busiest link, physical or virtual."""
+    return float((_sum_link_bytes(calls) / calls[0][0].bandwidth).max(initial=0.0))
+
+
 def busiest_host_time(calls: Sequence[tuple[Traffic, Count]]) -> Seconds:
     """Return the time that the calls' bytes need on the busiest virtual link of `HostLimits`."""
     first_traffic = calls[0][0]

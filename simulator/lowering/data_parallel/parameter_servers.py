@@ -1,9 +1,9 @@
 """Synchronous parameter servers: replicas push gradients and pull parameters.
 
 Each bucket is pushed after its backward pass. Parameters are pulled as soon as they are updated, or
-before the next forward pass needs them. Pulls have their own stream, but alternate with pushes if
-the servers run on several worker nodes. Servers keep the fp32 parameters and the optimizer state in
-host memory, unless the GPUs of a single node sum the gradients and serve each other.
+before the next forward pass needs them. Pulls have their own stream. Servers keep the fp32
+parameters and the optimizer state in host memory, unless the GPUs of a single node sum the
+gradients and serve each other.
 
 Inter-node traffic can be compressed where a node's gradients are summed: on the host, or shard by
 shard on its GPUs. A GPU compresses all of its own gradients if it is the node's only replica, or if
@@ -40,7 +40,7 @@ from rehearsal.simulator.lowering.stage_partition import ParamCounts, count_laye
 from rehearsal.simulator.planning.resolved_plan import ResolvedPlan
 from rehearsal.simulator.planning.rules.compression import replicas_per_node
 from rehearsal.simulator.primitives.schedules.actions import Action
-from rehearsal.simulator.primitives.workload import KernelSequence, Message, SequenceItem, Stream
+from rehearsal.simulator.primitives.workload import KernelSequence, Message, SequenceItem
 from rehearsal.topologies.units import Bytes, Count, Ratio
 
 
@@ -125,14 +125,10 @@ class ParameterServerScheme(ReplicatedScheme):
         """Emit the pull that directly follows the push of `size` gradient bytes."""
         if pulls_before_forward(self.plan):
             return
-        is_dedicated = self.plan.synchronization.dedicated_servers
         (rank,) = emitter.pending_ops[bucket_key].ranks
         message = _pull_for_gradients(self.plan, size, rank)
         sequence = KernelSequence("parameters", "message", (message,))
-        # Colocated servers reply through the same NICs that carry their node's pushes.
-        shares_nics = self.plan.cluster.nodes > 1 and not is_dedicated
-        stream: Stream = "data" if shares_nics else "pull"
-        op = PendingOp("pull", (rank,), stream, sequence, (bucket_key,))
+        op = PendingOp("pull", (rank,), "pull", sequence, (bucket_key,))
         emitter.emit(("pull", bucket_key), op)
 
     def post_backward_messages(self, stages: tuple[LoweredStage, ...]) -> tuple[SequenceItem, ...]:

@@ -27,6 +27,7 @@ from rehearsal.simulator.prediction.results.step_breakdown import (
 )
 from rehearsal.simulator.prediction.results.timeline import Span, Timeline, transfer_start
 from rehearsal.simulator.primitives.workload import (
+    SERVER_PATTERNS,
     Axis,
     KernelSequence,
     Message,
@@ -296,6 +297,8 @@ class _MessageClassifier:
                 continue
             if is_routed:
                 uncontended_time = float(self._job.timings[sequence].comm_time) / count
+                if message.pattern in SERVER_PATTERNS:  # see `share_server_links`
+                    uncontended_time = self._routed_traffic[sequence].isolated_time()
                 blocking_time = uncontended_time
             else:
                 uncontended_time = float(cost_model.message_time(message))

@@ -25,6 +25,7 @@ from rehearsal.simulator.planning.worker_layout import WorkerLayout
 from rehearsal.simulator.prediction.results.prediction import Prediction
 from rehearsal.simulator.prediction.runs.parameter_history import RunHistory
 from rehearsal.simulator.prediction.runs.step_time_noise import sample_step_times
+from rehearsal.simulator.pricing.parameter_servers import ParameterServers, build_parameter_servers
 from rehearsal.simulator.pricing.transport import node_bandwidth, peer_bandwidth
 from rehearsal.topologies.hardware import Cluster, Link
 from rehearsal.topologies.profile import Profile
@@ -162,6 +163,11 @@ class RunContext:
             placement,
             one_process=self._has_one_sender_per_node,
         )
+
+    @cached_property
+    def servers(self) -> ParameterServers:
+        """The parameter servers, for schemes that have them."""
+        return build_parameter_servers(self.plan, self.inter_worker_cluster, self.profile)
 
     @property
     def _has_one_sender_per_node(self) -> bool:

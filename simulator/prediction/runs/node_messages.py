@@ -9,12 +9,7 @@ import numpy as np
 from rehearsal.simulator.prediction.runs.context import RunContext
 from rehearsal.simulator.prediction.runs.gossip_graphs import NeighborLists
 from rehearsal.simulator.prediction.runs.node_links import NodeMessages
-from rehearsal.simulator.pricing.parameter_servers import (
-    assign_variables,
-    place_servers,
-    variable_sizes,
-)
-from rehearsal.topologies.graphs.ragged_arrays import FloatArray, IntArray, segment_sum
+from rehearsal.topologies.graphs.ragged_arrays import FloatArray, IntArray
 
 
 def server_messages(context: RunContext) -> NodeMessages:
@@ -23,21 +18,9 @@ def server_messages(context: RunContext) -> NodeMessages:
     Servers are spread evenly over the cluster's nodes, or over dedicated hosts that follow them. A
     multi-node worker sends equally from all its nodes.
     """
-    sync = context.sync
-    num_nodes = context.inter_worker_cluster.num_nodes
     nodes_per_worker = context.nodes_per_worker
-    num_servers = sync.servers or num_nodes
-    server_node_ids = np.array(
-        place_servers(num_servers, num_nodes, is_dedicated=sync.dedicated_servers)
-    )
-    shard_sizes = np.ones(num_servers)
-    if sync.whole_variables:
-        tensor_sizes = variable_sizes(context.median_step.job.model)
-        shard_sizes = segment_sum(
-            np.array(assign_variables(tensor_sizes, num_servers)),
-            np.array(tensor_sizes),
-            num_servers,
-        )
+    server_node_ids = np.array(context.servers.nodes)
+    shard_sizes = np.array(context.servers.shard_fractions)
     # With whole variables, a server may hold nothing and then gets no messages.
     server_node_ids, shard_sizes = server_node_ids[shard_sizes > 0], shard_sizes[shard_sizes > 0]
     senders = np.arange(context.num_workers * nodes_per_worker)
@@ -45,7 +28,7 @@ def server_messages(context: RunContext) -> NodeMessages:
         group=np.repeat(senders // nodes_per_worker, len(server_node_ids)),
         sender=np.repeat(senders // context.workers_per_port, len(server_node_ids)),
         receiver=np.tile(server_node_ids, len(senders)),
-        fraction=np.tile(shard_sizes / shard_sizes.sum() / nodes_per_worker, len(senders)),
+        fraction=np.tile(shard_sizes / nodes_per_worker, len(senders)),
     )
 
 

@@ -272,3 +272,24 @@ class SerialQueue:
         now = self.env.now
         self._free_at = max(self._free_at, now) + duration
         return self._free_at - now
+
+
+class ProgressCounter:
+    """A growing count, such as of applied pushes, that processes can wait for."""
+
+    def __init__(self, env: simpy.Environment) -> None:
+        self.value = 0
+        self._env = env
+        self._events: dict[int, simpy.Event] = {}
+
+    def wait_for(self, value: int) -> simpy.Event:
+        """Return the event that the count has reached `value`."""
+        if value <= self.value:
+            return self._env.event().succeed()
+        return self._events.setdefault(value, self._env.event())
+
+    def increment(self) -> None:
+        """Add one to the count."""
+        self.value += 1
+        if (event := self._events.pop(self.value, None)) is not None:
+            event.succeed()

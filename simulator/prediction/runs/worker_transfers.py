@@ -18,7 +18,6 @@ from rehearsal.simulator.prediction.runs.context import RunContext
 from rehearsal.simulator.prediction.runs.record import WorkerMessageStats
 from rehearsal.simulator.prediction.runs.run_simulation import RunSimulation
 from rehearsal.simulator.prediction.runs.worker import SimulatedWorker, WorkerRates
-from rehearsal.simulator.pricing.parameter_servers import place_servers
 from rehearsal.simulator.primitives.workload import Pattern
 from rehearsal.topologies.units import Bytes, BytesPerSecond, PerSecond, Seconds
 
@@ -66,9 +65,7 @@ def mean_server_transfer_time(
     A worker on a server's node or site finishes sooner and may send far more often, so each worker
     is weighted by its entry in `rates`.
     """
-    sync, num_nodes = context.sync, context.inter_worker_cluster.num_nodes
-    num_colocated = 0 if sync.dedicated_servers else sync.servers or num_nodes
-    server_hosts = set(place_servers(num_colocated, num_nodes))
+    server_hosts = set(context.servers.nodes)
     sites = locate_sites(context.plan)
     workers_by_local_servers: dict[tuple[int, int], list[int]] = defaultdict(list)
     for worker_index in range(len(rates)):

@@ -22,7 +22,11 @@ from rehearsal.simulator.lowering.stage_lowering import LoweredStage, lower_laye
 from rehearsal.simulator.planning.low_precision import high_precision_dtype, peak_flops
 from rehearsal.simulator.planning.resolved_plan import ResolvedPlan
 from rehearsal.simulator.planning.sites import locate_sites
-from rehearsal.simulator.prediction.step.op_timings import estimate_routed_timings, estimate_timings
+from rehearsal.simulator.prediction.step.op_timings import (
+    estimate_routed_timings,
+    estimate_timings,
+    share_server_links,
+)
 from rehearsal.simulator.prediction.step.rank_classes import find_rank_classes
 from rehearsal.simulator.prediction.step.schedule_choice import choose_schedule
 from rehearsal.simulator.pricing.cache import IdentityKey, override_profile
@@ -31,9 +35,9 @@ from rehearsal.simulator.pricing.measured_step_scaling import (
     node_contention_slowdown,
     scale_to_measured_step,
 )
-from rehearsal.simulator.pricing.parameter_servers import build_parameter_servers
 from rehearsal.simulator.pricing.price import OpTiming
 from rehearsal.simulator.pricing.scheduled_plan import ScheduledPlan
+from rehearsal.simulator.pricing.server_exchange import build_server_exchange
 from rehearsal.simulator.primitives.workload import KernelSequence, Workload
 from rehearsal.topologies.profile import Profile, with_blocking_launch, with_graph_launch
 from rehearsal.topologies.units import Count, Ratio
@@ -148,6 +152,8 @@ def lower_and_time(
         timings = estimate_routed_timings(
             cost_model, routed_workload, timings, offloads=plan.training.offloads
         )
+    if cost_model.servers:
+        timings = share_server_links(cost_model.servers, workload, routed_workload, timings)
     return Job(
         plan,
         cost_model,
@@ -248,7 +254,7 @@ def build_cost_model(plan: ResolvedPlan) -> CostModel:
         dims=plan.parallelism.parallel_dims,
         dp_algorithm=plan.synchronization.algorithm,
         kernel_table=None if plan.cluster.cores else profile.kernels.get(precision),
-        servers=build_parameter_servers(plan, profile),
+        servers=build_server_exchange(plan, profile),
         straggler_factor=plan_straggler_factor(plan, profile, num_microbatches),
         sites=locate_sites(plan, profile),
     )

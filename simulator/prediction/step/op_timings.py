@@ -12,7 +12,8 @@ from typing import TYPE_CHECKING, NamedTuple
 from weakref import WeakKeyDictionary
 
 from rehearsal.simulator.pricing.cost_model import CostModel
-from rehearsal.simulator.pricing.price import OpTiming, concat_timings
+from rehearsal.simulator.pricing.price import OpTiming, concat_timings, message_timing
+from rehearsal.simulator.pricing.server_exchange import ServerExchange
 from rehearsal.simulator.primitives.workload import (
     KernelSequence,
     Message,
@@ -82,6 +83,49 @@ def estimate_routed_timings(
         timings[merged_parts[0]] = replace(first_timing, end_if_idle=end_if_idle)
         timings[merged_parts[-1]] = replace(last_timing, host_time=unmerged_timing.host_time)
     return timings
+
+
+def share_server_links(
+    exchange: ServerExchange,
+    workload: Workload,
+    routed: RoutedWorkload | None,
+    timings: Mapping[KernelSequence, OpTiming],
+) -> dict[KernelSequence, OpTiming]:
+    """Return op timings in which a bucket's pull delays the next push as far as they share links.
+
+    Each op was timed alone, but the pull has its own stream. It has the links to itself while the
+    next bucket is copied to the host, and then contends with that push. This delay moves from the
+    pull to the bucket's own push. The bucket thus takes as long as before, but the next one follows
+    later. On a graph, the event engine shares the links itself and does not read these times.
+    """
+    ops, shared = workload.ops, dict(timings)
+    pairs = {
+        ops[op.dependencies[0]].sequence: op.sequence
+        for op in ops
+        if op.stream == "pull" and op.dependencies
+    }
+    for push, pull in pairs.items():
+        if routed is None:
+            (pushed,), (pulled,) = iter_messages(push.items), iter_messages(pull.items)
+            sizes = (
+                (pushed.num_bytes, 0),
+                (0, pulled.num_bytes),
+                (pushed.num_bytes, pulled.num_bytes),
+            )
+            link_times = [exchange.port_time(*size, pushed.pair[0]) for size in sizes]
+        else:
+            link_times = [routed.busiest_link_time(part) for part in ([push], [pull], [push, pull])]
+        push_time, pull_time, joint_time = link_times
+        if pull_time:
+            copy_time = timings[pull].device_time - pull_time
+            delay = (joint_time - push_time) * max(1 - copy_time / pull_time, 0.0)
+            shared[push] = _lengthen(timings[push], delay)
+            shared[pull] = _lengthen(timings[pull], -delay)
+    return shared
+
+
+def _lengthen(timing: OpTiming, time: Seconds) -> OpTiming:
+    return timing.followed_by(message_timing(time, 0.0))
 
 
 def _time_items(

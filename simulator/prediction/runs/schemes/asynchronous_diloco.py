@@ -23,9 +23,9 @@ import simpy
 from typing_extensions import override
 
 from rehearsal.simulator.prediction.runs.context import RunContext
-from rehearsal.simulator.prediction.runs.parameter_servers import ParameterServers
 from rehearsal.simulator.prediction.runs.run_simulation import RunSimulation, SimProcess
 from rehearsal.simulator.prediction.runs.schemes.base import ParameterServerScheme
+from rehearsal.simulator.prediction.runs.server_simulation import ServerSimulation
 from rehearsal.simulator.prediction.runs.worker import SimulatedWorker
 
 
@@ -43,7 +43,7 @@ class AsynchronousDilocoScheme(ParameterServerScheme):
     @override
     def simulate(self) -> RunSimulation:
         simulation = RunSimulation(self._context, self._context.sync.period)
-        servers = ParameterServers(simulation.env, self._context, has_optimizer=False)
+        servers = ServerSimulation(simulation.env, self._context, has_optimizer=False)
         outer_steps = OuterStepQuorum(simulation)
         simulation.run_workers(
             partial(self._worker_loop, simulation, servers, outer_steps), stagger=False
@@ -59,7 +59,7 @@ class AsynchronousDilocoScheme(ParameterServerScheme):
     def _worker_loop(
         self,
         run: RunSimulation,
-        servers: ParameterServers,
+        servers: ServerSimulation,
         outer_steps: OuterStepQuorum,
         worker: SimulatedWorker,
     ) -> SimProcess:

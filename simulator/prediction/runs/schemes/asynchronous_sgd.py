@@ -1,8 +1,9 @@
 """Asynchronous parameter servers: no worker waits for another.
 
 A worker pulls the parameters every `n_fetch` steps and pushes its accumulated updates every
-`n_push` steps. Both block. The servers apply each push on arrival or, under n-softsync, wait for
-workers / n pushes.
+`n_push` steps. It waits for both, but a bucket is pushed during the backward pass, and pulled as
+soon as it is applied. The servers apply each push on arrival or, under n-softsync, wait for workers
+/ n pushes.
 
 With `n_fetch` = `n_push` = 1 this is asynchronous SGD. Larger values give Downpour SGD, whose
 workers apply their own gradients in between.
@@ -19,9 +20,10 @@ from typing import ClassVar
 from typing_extensions import override
 
 from rehearsal.simulator.prediction.runs.context import RunContext
-from rehearsal.simulator.prediction.runs.parameter_servers import ParameterServers
+from rehearsal.simulator.prediction.runs.push_chunks import list_push_chunks
 from rehearsal.simulator.prediction.runs.run_simulation import RunSimulation, SimProcess
 from rehearsal.simulator.prediction.runs.schemes.base import ParameterServerScheme
+from rehearsal.simulator.prediction.runs.server_simulation import ServerSimulation
 from rehearsal.simulator.prediction.runs.worker import SimulatedWorker
 
 
@@ -33,16 +35,17 @@ class AsynchronousScheme(ParameterServerScheme):
     def __init__(self, context: RunContext) -> None:
         sync = context.sync
         super().__init__(context)
+        self._chunks = list_push_chunks(context.median_step.job)
         self._n_push, self._n_fetch = sync.n_push, sync.n_fetch
-        self._pushes_per_update = sync.spec.pushes_per_update(sync, context.num_workers)
-        self.steps_per_update = float(self._n_push * self._pushes_per_update)
+        self.pushes_per_update = sync.spec.pushes_per_update(sync, context.num_workers)
+        self.steps_per_update = float(self._n_push * self.pushes_per_update)
 
     @override
     def simulate(self) -> RunSimulation:
         cycle_steps = self._context.sync.cycle_steps
         simulation = RunSimulation(self._context, cycle_steps)
-        servers = ParameterServers(
-            simulation.env, self._context, pushes_per_update=self._pushes_per_update
+        servers = ServerSimulation(
+            simulation.env, self._context, pushes_per_update=self.pushes_per_update
         )
         simulation.run_workers(
             partial(self._worker_loop, simulation, servers), stagger=True, cycle_steps=cycle_steps
@@ -55,18 +58,33 @@ class AsynchronousScheme(ParameterServerScheme):
         return steps // self._n_fetch, steps // self._n_push
 
     def _worker_loop(
-        self, run: RunSimulation, servers: ParameterServers, worker: SimulatedWorker
+        self, run: RunSimulation, servers: ServerSimulation, worker: SimulatedWorker
     ) -> SimProcess:
-        pulled_version, n_push, n_fetch = 0, self._n_push, self._n_fetch
+        n_push, n_fetch = self._n_push, self._n_fetch
+        run.record_event("pull", worker.index)
+        pulled_version = yield from servers.pull(worker)
         while True:
-            if worker.steps % n_fetch == 0:
+            done = worker.steps
+            if done % n_fetch == 0:
                 run.end_period(worker)
-                run.record_event("pull", worker.index)
-                pulled_version = yield from servers.pull(worker)
-            steps_done = worker.steps
             # Run all steps up to the next push or pull as one event.
-            yield worker.compute(min(n_push - steps_done % n_push, n_fetch - steps_done % n_fetch))
-            if worker.steps % n_push == 0:
-                applied_version = yield from servers.push(worker)
+            computed = worker.compute(min(n_push - done % n_push, n_fetch - done % n_fetch))
+            step_end, _ = worker.current_compute
+            pushes, pulls = worker.steps % n_push == 0, worker.steps % n_fetch == 0
+            pulled = computed
+            if pushes:
+                for chunk in self._chunks:
+                    yield from servers.transfer(worker, chunk, step_end)
+                    yield servers.apply(chunk)
+                    if pulls:
+                        pulled = servers.start_pull(worker, chunk)
+                worker.record_staleness(servers.apply_gradient() - pulled_version)
                 run.record_event("add", worker.index)
-                worker.record_staleness(applied_version - pulled_version)
+            else:
+                yield computed
+                pulled = run.env.process(servers.pull(worker))
+            if pulls:
+                pulled_version = servers.version
+                run.record_event("pull", worker.index)
+            yield pulled
+            yield computed

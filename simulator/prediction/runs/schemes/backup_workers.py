@@ -1,8 +1,8 @@
 """Synchronous SGD with backup workers: an update does not wait for stragglers.
 
-A worker pulls parameters, computes, pushes its gradient and waits for the next update. The servers
-update without the last `backups` gradients. A late worker loses its batch and restarts from the new
-parameters.
+A worker pushes each gradient bucket, waits for its update and pulls it. The servers update without
+the `backups` workers whose first bucket arrives last. Those push and pull like the others, but lose
+their batch.
 
 Source: Chen et al., Revisiting Distributed Synchronous SGD, 2016;
 `SyncReplicasOptimizer` of TensorFlow.
@@ -15,13 +15,17 @@ from __future__ import annotations
 from functools import partial
 from typing import ClassVar
 
-import simpy
 from typing_extensions import override
 
 from rehearsal.simulator.prediction.runs.context import RunContext
-from rehearsal.simulator.prediction.runs.parameter_servers import ParameterServers
-from rehearsal.simulator.prediction.runs.run_simulation import RunSimulation, SimProcess
+from rehearsal.simulator.prediction.runs.push_chunks import list_push_chunks
+from rehearsal.simulator.prediction.runs.run_simulation import (
+    ProgressCounter,
+    RunSimulation,
+    SimProcess,
+)
 from rehearsal.simulator.prediction.runs.schemes.base import ParameterServerScheme
+from rehearsal.simulator.prediction.runs.server_simulation import ServerSimulation
 from rehearsal.simulator.prediction.runs.worker import SimulatedWorker
 
 
@@ -32,54 +36,52 @@ class BackupWorkersScheme(ParameterServerScheme):
 
     def __init__(self, context: RunContext) -> None:
         super().__init__(context)
-        self._gradients_per_update = context.num_workers - context.sync.backups
-        self.steps_per_update = float(self._gradients_per_update)
+        self._chunks = list_push_chunks(context.median_step.job)
+        self.pushes_per_update = context.num_workers - context.sync.backups
+        self.steps_per_update = float(self.pushes_per_update)
 
     @override
     def simulate(self) -> RunSimulation:
-        simulation = RunSimulation(self._context, 1)
-        servers = ParameterServers(
-            simulation.env, self._context, pushes_per_update=self._gradients_per_update
-        )
-        notifier = UpdateNotifier(simulation.env)
-        simulation.run_workers(partial(_worker_loop, simulation, servers, notifier), stagger=False)
+        simulation = RunSimulation(self._context, 1, is_lockstep=not self._context.sync.backups)
+        env = simulation.env
+        servers = ServerSimulation(env, self._context, pushes_per_update=self.pushes_per_update)
+        accepted, applied = ProgressCounter(env), [ProgressCounter(env) for _ in self._chunks]
+        worker_loop = partial(self._worker_loop, simulation, servers, accepted, applied)
+        simulation.run_workers(worker_loop, stagger=False)
         return simulation
 
-
-class UpdateNotifier:
-    """Wakes the workers that wait for new parameters."""
-
-    def __init__(self, env: simpy.Environment) -> None:
-        self._env = env
-        self.next_update = env.event()
-
-    def notify_all(self) -> None:
-        """Wake all workers that wait for the next update."""
-        updated, self.next_update = self.next_update, self._env.event()
-        updated.succeed()
-
-
-def _worker_loop(
-    run: RunSimulation, servers: ParameterServers, notifier: UpdateNotifier, worker: SimulatedWorker
-) -> SimProcess:
-    while True:
-        run.end_period(worker)
-        run.record_event("pull", worker.index)
-        pulled_version = yield from servers.pull(worker)
-        yield worker.compute()
-        yield from servers.send(worker)
-        # The servers have updated without this gradient.
-        if servers.version != pulled_version:
-            worker.record_lost_step()
-            run.record_event("drop", worker.index)
-            continue
-        servers.apply_gradient()
-        run.record_event("add", worker.index)
-        worker.record_staleness(0)
-        # This gradient completed the update.
-        if servers.version != pulled_version:
-            notifier.notify_all()
-            continue
-        wait_start = run.env.now
-        yield notifier.next_update
-        worker.record_wait(wait_start)
+    def _worker_loop(
+        self,
+        run: RunSimulation,
+        servers: ServerSimulation,
+        accepted: ProgressCounter,
+        applied: list[ProgressCounter],
+        worker: SimulatedWorker,
+    ) -> SimProcess:
+        """Run one worker. The counters hold the pushes of all workers, `applied` for each chunk."""
+        quorum, version, is_accepted = self.pushes_per_update, 0, True
+        while True:
+            run.end_period(worker)
+            computed = worker.compute()
+            step_end, _ = worker.current_compute
+            for chunk in self._chunks:
+                yield from servers.transfer(worker, chunk, step_end)
+                if chunk is self._chunks[0]:
+                    is_accepted = accepted.value // quorum == version
+                    if is_accepted:
+                        accepted.increment()
+                    version = max(version + 1, accepted.value // quorum)
+                if is_accepted:
+                    yield servers.apply(chunk)
+                    applied[chunk.position].increment()
+                if chunk is self._chunks[-1]:
+                    run.record_event("add" if is_accepted else "drop", worker.index)
+                yield from worker.wait_for(applied[chunk.position].wait_for(version * quorum))
+                pulled = servers.start_pull(worker, chunk)
+            run.record_event("pull", worker.index)
+            if is_accepted:
+                worker.record_staleness(0)
+            else:
+                worker.record_lost_step()
+            yield pulled
+            yield computed

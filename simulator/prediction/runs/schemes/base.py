@@ -13,8 +13,8 @@ from rehearsal.simulator.planning.worker_layout import is_model_parallel
 from rehearsal.simulator.prediction.results.step_breakdown import CommTableRow
 from rehearsal.simulator.prediction.runs.context import RunContext
 from rehearsal.simulator.prediction.runs.gossip_graphs import NeighborLists
-from rehearsal.simulator.prediction.runs.parameter_servers import ParameterServers, PushPayload
 from rehearsal.simulator.prediction.runs.run_simulation import RunSimulation
+from rehearsal.simulator.prediction.runs.server_simulation import PushPayload, ServerSimulation
 from rehearsal.simulator.prediction.runs.worker import WorkerRates
 from rehearsal.simulator.prediction.runs.worker_transfers import (
     WorkerTransfer,
@@ -71,7 +71,13 @@ class SchemeTiming(ABC):
 
 
 class ParameterServerScheme(SchemeTiming):
-    """A scheme with parameter servers."""
+    """A scheme with parameter servers.
+
+    Fields:
+        pushes_per_update: Pushes that the servers sum for one optimizer step.
+    """
+
+    pushes_per_update = 1
 
     @property
     def push_bytes(self) -> Bytes:
@@ -84,10 +90,15 @@ class ParameterServerScheme(SchemeTiming):
         context, num_workers = self._context, len(worker_rates)
         push_bytes, pull_bytes = self.push_bytes, context.parameter_bytes
 
-        def make_servers(run: RunSimulation) -> ParameterServers:
+        def make_servers(run: RunSimulation) -> ServerSimulation:
             # If the workers run the optimizer, the servers only add their updates.
-            has_optimizer, payload = not self.has_optimizer, PushPayload(push_bytes)
-            return ParameterServers(run.env, context, has_optimizer=has_optimizer, payload=payload)
+            return ServerSimulation(
+                run.env,
+                context,
+                pushes_per_update=self.pushes_per_update,
+                has_optimizer=not self.has_optimizer,
+                payload=PushPayload(push_bytes),
+            )
 
         push_time = mean_server_transfer_time(
             context,

@@ -23,7 +23,6 @@ from rehearsal.simulator.prediction.runs.context import RunContext
 from rehearsal.simulator.prediction.runs.gossip_graphs import to_undirected
 from rehearsal.simulator.prediction.runs.node_links import NeighborLinks, NodePorts
 from rehearsal.simulator.prediction.runs.node_messages import neighbor_messages
-from rehearsal.simulator.prediction.runs.parameter_servers import ParameterServers
 from rehearsal.simulator.prediction.runs.run_simulation import RunSimulation, SimProcess
 from rehearsal.simulator.prediction.runs.schemes.base import ParameterServerScheme
 from rehearsal.simulator.prediction.runs.schemes.gossip import (
@@ -32,6 +31,7 @@ from rehearsal.simulator.prediction.runs.schemes.gossip import (
     neighbor_transfers,
     worker_port_bandwidth,
 )
+from rehearsal.simulator.prediction.runs.server_simulation import ServerSimulation
 from rehearsal.simulator.prediction.runs.worker import SimulatedWorker, WorkerRates
 from rehearsal.simulator.prediction.runs.worker_transfers import WorkerTransfer
 from rehearsal.topologies.units import Seconds
@@ -121,7 +121,7 @@ class ServerCentre:
 
     def __init__(self, run: RunSimulation) -> None:
         self._run, self._env = run, run.env
-        self._servers = ParameterServers(run.env, run.context, has_optimizer=False)
+        self._servers = ServerSimulation(run.env, run.context, has_optimizer=False)
         self._update_time = run.context.memory_pass_time(_ELASTIC_UPDATE_PASSES)
 
     def pull(self, worker: SimulatedWorker) -> Generator[simpy.Event, Any, int]:

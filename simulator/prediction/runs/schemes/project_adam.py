@@ -25,14 +25,12 @@ from typing_extensions import override
 from rehearsal.models.kernel_work import ShardSpec
 from rehearsal.models.operators import Linear
 from rehearsal.simulator.prediction.runs.context import RunContext
-from rehearsal.simulator.prediction.runs.parameter_servers import (
-    ParameterServers,
-    PushPayload,
-    effective_server_count,
-    server_memory_rate,
-)
 from rehearsal.simulator.prediction.runs.run_simulation import RunSimulation, SimProcess
 from rehearsal.simulator.prediction.runs.schemes.base import ParameterServerScheme
+from rehearsal.simulator.prediction.runs.server_simulation import (
+    PushPayload,
+    ServerSimulation,
+)
 from rehearsal.simulator.prediction.runs.worker import SimulatedWorker
 from rehearsal.simulator.pricing.kernel_times.analytical import analytical_kernel_time
 from rehearsal.simulator.pricing.kernel_times.device_rates import DeviceRates
@@ -69,7 +67,7 @@ class ProjectAdamScheme(ParameterServerScheme):
     @override
     def simulate(self) -> RunSimulation:
         simulation = RunSimulation(self._context, self._n_push)
-        servers = ParameterServers(simulation.env, self._context, payload=self._payload)
+        servers = ServerSimulation(simulation.env, self._context, payload=self._payload)
         replicator = ParameterReplicator(simulation.env, self._context, servers)
         simulation.run_workers(
             partial(self._worker_loop, simulation, servers, replicator), stagger=True
@@ -79,7 +77,7 @@ class ProjectAdamScheme(ParameterServerScheme):
     def _worker_loop(
         self,
         run: RunSimulation,
-        servers: ParameterServers,
+        servers: ServerSimulation,
         replicator: ParameterReplicator,
         worker: SimulatedWorker,
     ) -> SimProcess:
@@ -107,7 +105,7 @@ class ProjectAdamScheme(ParameterServerScheme):
 
 def _push_in_background(
     run: RunSimulation,
-    servers: ParameterServers,
+    servers: ServerSimulation,
     replicator: ParameterReplicator,
     worker: SimulatedWorker,
     versions: list[int],
@@ -123,13 +121,13 @@ class ParameterReplicator:
     """Keeps the backup copies of the parameters on other servers up to date."""
 
     def __init__(
-        self, env: simpy.Environment, context: RunContext, servers: ParameterServers
+        self, env: simpy.Environment, context: RunContext, servers: ServerSimulation
     ) -> None:
         num_backups, parameter_bytes = context.sync.copies - 1, _FP32_BYTES * context.num_parameters
-        size = num_backups * parameter_bytes / effective_server_count(context)
+        size = num_backups * parameter_bytes / context.servers.effective_servers
         self._env, self._servers = env, servers
         self._send_time = size / context.node_bandwidth
-        self._memory_time = 2 * size / server_memory_rate(context)  # one read and one write
+        self._memory_time = 2 * size / context.servers.memory_bandwidth  # one read and one write
         self._is_writing = False
 
     def replicate(self) -> None:
@@ -171,7 +169,7 @@ def server_gemm_time(context: RunContext, num_images: Count) -> Seconds:
     layers = _fully_connected_layers(context)
     gemms = (kernel for layer in layers for kernel in layer.backward_weight(shard))
     total_time = sum(analytical_kernel_time(kernel, device_rates) for kernel in gemms)
-    return total_time / effective_server_count(context)
+    return total_time / context.servers.effective_servers
 
 
 def _fully_connected_layers(context: RunContext) -> list[Linear]:

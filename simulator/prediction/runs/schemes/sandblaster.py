@@ -20,16 +20,12 @@ from typing import ClassVar
 import simpy
 from typing_extensions import override
 
-from rehearsal.simulator.cost_models.formulas.parameter_server import host_reduce_time
 from rehearsal.simulator.prediction.runs.context import RunContext
-from rehearsal.simulator.prediction.runs.parameter_servers import (
-    ParameterServers,
-    effective_server_count,
-    is_single_node,
-    server_memory_rate,
-)
 from rehearsal.simulator.prediction.runs.run_simulation import RunSimulation, SimProcess
 from rehearsal.simulator.prediction.runs.schemes.base import ParameterServerScheme
+from rehearsal.simulator.prediction.runs.server_simulation import (
+    ServerSimulation,
+)
 from rehearsal.simulator.prediction.runs.worker import SimulatedWorker
 from rehearsal.simulator.pricing.link_calibration import get_link_fit
 from rehearsal.topologies.units import Seconds
@@ -49,7 +45,7 @@ class SandblasterScheme(ParameterServerScheme):
     def simulate(self) -> RunSimulation:
         period = self._num_portions // self._context.num_workers
         simulation = RunSimulation(self._context, period, is_lockstep=True)
-        servers = ParameterServers(simulation.env, self._context, has_optimizer=False)
+        servers = ServerSimulation(simulation.env, self._context, has_optimizer=False)
         coordinator = SandblasterCoordinator(simulation.env, self._context)
         simulation.run_workers(
             partial(self._worker_loop, simulation, servers, coordinator), stagger=False
@@ -63,7 +59,7 @@ class SandblasterScheme(ParameterServerScheme):
     def _worker_loop(
         self,
         run: RunSimulation,
-        servers: ParameterServers,
+        servers: ServerSimulation,
         coordinator: SandblasterCoordinator,
         worker: SimulatedWorker,
     ) -> SimProcess:
@@ -97,7 +93,7 @@ class SandblasterScheme(ParameterServerScheme):
 
 def _push_in_background(
     run: RunSimulation,
-    servers: ParameterServers,
+    servers: ServerSimulation,
     coordinator: SandblasterCoordinator,
     worker: SimulatedWorker,
     num_portions: int,
@@ -163,10 +159,7 @@ def sharded_optimizer_time(context: RunContext) -> Seconds:
     two per history pair, plus three. Other optimizers need one.
     """
     training, cluster = context.plan.training, context.inter_worker_cluster
-    bytes_per_parameter = context.plan.optimizer.rule.bytes_accessed("fp32")
-    shard_bytes = bytes_per_parameter * context.num_parameters / effective_server_count(context)
-    link = cluster.fabric if is_single_node(context) else cluster.network
+    link = cluster.network if context.servers.is_remote else cluster.fabric
     num_commands = 2 * training.history + 3 if training.optimizer == "lbfgs" else 1
     latency = get_link_fit(link, context.profile).transfer
-    update_time = host_reduce_time(shard_bytes, 0, server_memory_rate(context))
-    return update_time + 2 * latency * num_commands
+    return context.servers.optimizer_time(context.num_parameters) + 2 * latency * num_commands

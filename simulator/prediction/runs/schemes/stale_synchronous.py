@@ -2,7 +2,8 @@
 
 Step i may start once the worker's parameters contain all workers' updates up to step i - `bound`.
 The worker reuses its cached parameters while they do, and otherwise blocks on a pull. Pushes run in
-the background, one after another, and the next pull waits for the worker's own push.
+the background, one after another. A bucket is pulled once the worker's own push of it is applied.
+The servers sum one push per worker for each optimizer step.
 
 Staleness is counted in global steps.
 
@@ -12,17 +13,24 @@ Parameter Server, 2013; Petuum Bosen, `SSPConsistencyController::Get`.
 
 from __future__ import annotations
 
+from collections.abc import Generator
 from functools import partial
-from typing import ClassVar
+from typing import Any, ClassVar
 
 import simpy
 from typing_extensions import override
 
 from rehearsal.simulator.prediction.runs.context import RunContext
-from rehearsal.simulator.prediction.runs.parameter_servers import ParameterServers
-from rehearsal.simulator.prediction.runs.run_simulation import RunSimulation, SimProcess
+from rehearsal.simulator.prediction.runs.push_chunks import list_push_chunks
+from rehearsal.simulator.prediction.runs.run_simulation import (
+    ProgressCounter,
+    RunSimulation,
+    SimProcess,
+)
 from rehearsal.simulator.prediction.runs.schemes.base import ParameterServerScheme
+from rehearsal.simulator.prediction.runs.server_simulation import ServerSimulation
 from rehearsal.simulator.prediction.runs.worker import SimulatedWorker
+from rehearsal.topologies.units import Seconds
 
 
 class StaleSynchronousScheme(ParameterServerScheme):
@@ -33,88 +41,85 @@ class StaleSynchronousScheme(ParameterServerScheme):
     def __init__(self, context: RunContext) -> None:
         super().__init__(context)
         self._bound = context.sync.bound
+        self._chunks = list_push_chunks(context.median_step.job)
+        self.pushes_per_update = context.num_workers
         self.steps_per_update = float(context.num_workers)
 
     @override
     def simulate(self) -> RunSimulation:
-        simulation = RunSimulation(self._context, self._bound + 1)
-        servers = ParameterServers(simulation.env, self._context)
-        ssp_clock = SspClock(simulation.env, self._context.num_workers)
-        worker_loop = partial(self._worker_loop, simulation, servers, ssp_clock)
+        context = self._context
+        simulation = RunSimulation(context, self._bound + 1)
+        env = simulation.env
+        servers = ServerSimulation(env, context, pushes_per_update=self.pushes_per_update)
+        clocks = [SspClock(env, context.num_workers) for _ in self._chunks]
+        worker_loop = partial(self._worker_loop, simulation, servers, clocks)
         simulation.run_workers(worker_loop, stagger=False, cycle_steps=self._bound + 1)
         return simulation
 
     def _worker_loop(
         self,
         run: RunSimulation,
-        servers: ParameterServers,
-        ssp_clock: SspClock,
+        servers: ServerSimulation,
+        clocks: list[SspClock],
         worker: SimulatedWorker,
     ) -> SimProcess:
+        def exchange(
+            previous: simpy.Event, step_end: Seconds, needed_step: int | None
+        ) -> Generator[simpy.Event, Any, int]:
+            """Push a step's gradients. If asked to pull, return the global steps received."""
+            yield previous
+            pulled, pulled_steps = previous, []
+            for chunk, clock in zip(self._chunks, clocks, strict=True):
+                yield from servers.transfer(worker, chunk, step_end)
+                yield servers.apply(chunk)
+                if clock is clocks[-1]:
+                    run.record_event("add", worker.index)
+                clock.advance(worker.index)
+                if needed_step is not None:
+                    yield from worker.wait_for(clock.min_step.wait_for(needed_step))
+                    pulled_steps.append(clock.min_step.value)
+                    pulled = servers.start_pull(worker, chunk)
+            if needed_step is not None:
+                run.record_event("pull", worker.index)
+            yield pulled
+            return min(pulled_steps, default=0)
+
         cached_step = 0  # global steps that the cached parameters contain
-        pushed = run.env.event().succeed()
+        exchanged = run.env.event().succeed()
         while True:
             run.end_period(worker)
-            step = worker.steps
-            if step == 0 or cached_step < step - self._bound:
-                wait_start = run.env.now
-                yield ssp_clock.wait_for(step - self._bound)
-                worker.record_wait(wait_start)
-                yield pushed
-                cached_step = ssp_clock.min_step
-                run.record_event("pull", worker.index)
-                yield from servers.pull(worker)
-            worker.record_staleness(step - cached_step)
-            yield worker.compute()
+            worker.record_staleness(worker.steps - cached_step)
+            computed = worker.compute()
             run.record_event("push", worker.index)
-            pushed = run.env.process(_push_in_background(run, servers, ssp_clock, worker))
-
-
-def _push_in_background(
-    run: RunSimulation, servers: ParameterServers, ssp_clock: SspClock, worker: SimulatedWorker
-) -> SimProcess:
-    yield from servers.push(worker)
-    run.record_event("add", worker.index)
-    ssp_clock.advance(worker.index)
+            step_end, _ = worker.current_compute
+            needed_step = worker.steps - self._bound
+            is_stale = cached_step < needed_step
+            exchanged = run.env.process(
+                exchange(exchanged, step_end, needed_step if is_stale else None)
+            )
+            yield computed
+            if is_stale:
+                cached_step = yield exchanged
 
 
 class SspClock:
-    """The vector clock of the steps that the servers have applied.
+    """The vector clock of the steps that the servers have applied to one chunk.
 
     Fields:
         min_step: Number of steps that are applied for all workers.
     """
 
     def __init__(self, env: simpy.Environment, num_workers: int) -> None:
-        self.min_step = 0
-        self._env = env
+        self.min_step = ProgressCounter(env)
         self._steps_by_worker = [0] * num_workers
         self._num_slowest = num_workers  # workers still at `min_step`
-        self._waiters: list[tuple[int, simpy.Event]] = []
-
-    def wait_for(self, step: int) -> simpy.Event:
-        """Return the event that all workers' updates up to `step` are applied."""
-        event = self._env.event()
-        if step <= self.min_step:
-            event.succeed()
-        else:
-            self._waiters.append((step, event))
-        return event
 
     def advance(self, worker_index: int) -> None:
         """Record that one more step of a worker has been applied."""
         self._steps_by_worker[worker_index] += 1
         # Only one of the slowest workers can raise the minimum.
-        if self._steps_by_worker[worker_index] != self.min_step + 1:
-            return
-        self._num_slowest -= 1
-        if self._num_slowest:
-            return
-        self.min_step = min(self._steps_by_worker)
-        self._num_slowest = self._steps_by_worker.count(self.min_step)
-        waiters, self._waiters = self._waiters, []
-        for step, event in waiters:
-            if step <= self.min_step:
-                event.succeed()
-            else:
-                self._waiters.append((step, event))
+        if self._steps_by_worker[worker_index] == self.min_step.value + 1:
+            self._num_slowest -= 1
+        if not self._num_slowest:
+            self.min_step.increment()
+            self._num_slowest = self._steps_by_worker.count(self.min_step.value)

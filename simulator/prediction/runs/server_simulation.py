@@ -1,0 +1,223 @@
+"""Run the plan's parameter servers for workers that push and pull at their own pace.
+
+`pricing/parameter_servers.py` says what each stage costs. Here the workers contend for the links,
+and for one queue that represents all servers.
+
+A gradient push or parameter pull progresses equally to all servers. Each worker's traffic is routed
+separately on a network topology, and also if only a few nodes host a server, because workers on
+those nodes send less over the network.
+
+Limits: workers on one node get equal fractions of its NICs. A multi-node worker sends equally from
+all its nodes. Servers apply compressed gradients in the same time as dense ones.
+"""
+
+from __future__ import annotations
+
+from collections import Counter
+from collections.abc import Generator, Sequence
+from dataclasses import replace
+from typing import Any, NamedTuple, Protocol
+
+import simpy
+
+from rehearsal.simulator.engines.clock import Clock
+from rehearsal.simulator.engines.network.fixed_route_solvers import build_shared_routes
+from rehearsal.simulator.engines.network.flow_classes import ClassFlowSolver, SharedPort
+from rehearsal.simulator.planning.specs.optimizer import UpdateRule
+from rehearsal.simulator.prediction.runs.context import RunContext
+from rehearsal.simulator.prediction.runs.node_links import NodePorts
+from rehearsal.simulator.prediction.runs.node_messages import server_messages
+from rehearsal.simulator.prediction.runs.push_chunks import PushChunk
+from rehearsal.simulator.prediction.runs.run_simulation import SerialQueue, SimProcess
+from rehearsal.simulator.prediction.runs.worker import SimulatedWorker
+from rehearsal.topologies.units import Bytes, Seconds
+
+_PUSH, _PULL = 0, 1
+_MAX_FEW_SERVERS = 16  # with more, a colocated server saves little traffic
+_WHOLE = PushChunk()
+
+
+class PushPayload(NamedTuple):
+    """The data that a worker sends to the parameter servers for one update.
+
+    Fields:
+        gemm_time: Time that a server needs to compute its gradient shard from this data, if the
+            worker does not send finished gradients.
+    """
+
+    size: Bytes
+    gemm_time: Seconds = 0.0
+
+
+class ServerSimulation:
+    """The running parameter servers, which serve pulls and apply pushed gradients in order.
+
+    A scheme that overlaps its exchange with the backward pass calls `transfer`, `apply` and
+    `start_pull` for each `PushChunk`. The others `push` and `pull` everything at once.
+
+    Fields:
+        version: Number of updates so far.
+        update_time: Time of the optimizer step, which the last push of an update pays.
+        queue: The updates and other tasks that wait for the servers.
+    """
+
+    def __init__(
+        self,
+        env: Clock,
+        context: RunContext,
+        *,
+        pushes_per_update: int = 1,
+        has_optimizer: bool = True,
+        payload: PushPayload | None = None,
+    ) -> None:
+        """Create idle servers.
+
+        Args:
+            pushes_per_update: Gradients that are accumulated for one update.
+            has_optimizer: Whether an update runs the plan's optimizer, or only adds.
+            payload: What workers push. Defaults to all gradients or parameter deltas.
+        """
+        servers, gradients = context.servers, context.gradients
+        if not has_optimizer:
+            servers = replace(servers, optimizer_bytes=UpdateRule().bytes_accessed("fp32"))
+        self.version = 0
+        self.update_time = servers.optimizer_time(context.num_parameters)
+        self.queue = SerialQueue(env)
+        self._env, self._context, self._servers = env, context, servers
+        self._flows, self._routes = _build_flow_network(env, context)
+        self._push_bytes, gemm_time = payload or PushPayload(context.push_bytes)
+        gradient_bytes = gradients.num_elements * gradients.dtype_bytes
+        self._sum_time = gemm_time + servers.sum_time(gradient_bytes, pushes_per_update)
+        self._push_copy_time = context.compression_time + _copy_time(context, context.push_bytes)
+        self._pull_copy_time = _copy_time(context, context.parameter_bytes)
+        self._connection_rate = context.peer_bandwidth * servers.effective_servers
+        self._pushes_per_update = pushes_per_update
+        self._num_accumulated = 0
+        self._num_applied: Counter[int] = Counter()  # by chunk
+        self._last_push: dict[int, simpy.Event] = {}
+        self._last_pull: dict[int, simpy.Event] = {}
+
+    def pull(
+        self, worker: SimulatedWorker, chunk: PushChunk = _WHOLE
+    ) -> Generator[simpy.Event, Any, int]:
+        """Send parameters to a worker, and return their version."""
+        # Read the version before the transfer: later updates are not in these parameters.
+        size, version = chunk.pull_fraction * self._context.parameter_bytes, self.version
+        route = self._routes[worker.index]
+        yield self._start_flow(route.pull_flow, size)
+        worker.bytes_received += size
+        latency = chunk.num_buckets * self._servers.latency("pull", route.latency)
+        yield self._env.timeout(chunk.pull_fraction * self._pull_copy_time + latency)
+        return version
+
+    def start_pull(self, worker: SimulatedWorker, chunk: PushChunk) -> simpy.Event:
+        """Pull a chunk in the background, after the worker's earlier ones; return its end."""
+
+        def pull_after(previous: simpy.Event | None) -> SimProcess:
+            if previous is not None:
+                yield previous
+            yield from self.pull(worker, chunk)
+
+        pulled = self._env.process(pull_after(self._last_pull.get(worker.index)))
+        self._last_pull[worker.index] = pulled
+        return pulled
+
+    def push(self, worker: SimulatedWorker) -> Generator[simpy.Event, Any, int]:
+        """Send and apply a worker's gradients. Return the version they are applied to."""
+        yield from self.send(worker)
+        return self.apply_gradient()
+
+    def send(self, worker: SimulatedWorker) -> SimProcess:
+        """Send all of a worker's gradients, and wait until the servers have processed them."""
+        yield from self.transfer(worker, _WHOLE, self._env.now)
+        yield self.apply(_WHOLE)
+
+    def transfer(self, worker: SimulatedWorker, chunk: PushChunk, step_end: Seconds) -> SimProcess:
+        """Copy a chunk to the host once it is ready, and send it to the servers."""
+        size, route = chunk.push_fraction * self._push_bytes, self._routes[worker.index]
+        wait_time = max(step_end - chunk.lead_time - self._env.now, 0.0)
+        latency = chunk.num_buckets * self._servers.latency("push", route.latency)
+        yield self._env.timeout(wait_time + chunk.push_fraction * self._push_copy_time + latency)
+        # A worker's pushes use the same connections, so each waits for the one before it.
+        while (previous := self._last_push.get(worker.index)) and not previous.processed:
+            yield previous
+        self._last_push[worker.index] = self._start_flow(route.push_flow, size)
+        yield self._last_push[worker.index]
+        worker.bytes_sent += size
+
+    def apply(self, chunk: PushChunk) -> simpy.Event:
+        """Add a chunk that has arrived to its update, and return the event that this is done."""
+        self._num_applied[chunk.position] += 1
+        ends_update = self._num_applied[chunk.position] % self._pushes_per_update == 0
+        time = chunk.push_fraction * (self._sum_time + ends_update * self.update_time)
+        return self._env.timeout(self.queue.enqueue(time))
+
+    def _start_flow(self, flow: int, size: Bytes) -> simpy.Event:
+        """Start a push or pull, which is no faster than its connections to all servers."""
+        arrived: simpy.Event = self._flows.start(flow, size)
+        min_time = size / self._connection_rate
+        return arrived & self._env.timeout(min_time) if min_time else arrived
+
+    def apply_gradient(self) -> int:
+        """Count a push whose chunks are all applied, and return the version that it updates."""
+        version = self.version
+        self._num_accumulated += 1
+        if self._num_accumulated == self._pushes_per_update:
+            self._num_accumulated = 0
+            self.version += 1
+        return version
+
+
+class _ServerRoute(NamedTuple):
+    """The flow indices and the link latency between one worker and the servers."""
+
+    push_flow: int
+    pull_flow: int
+    latency: Seconds
+
+
+class _FlowNetwork(Protocol):
+    """A simulated network in which concurrent pushes and pulls share bandwidth."""
+
+    def start(self, kind: int, size: Bytes, /) -> Any:
+        """Start a message and return the event of its arrival."""
+
+
+def _build_flow_network(
+    env: Clock, context: RunContext
+) -> tuple[_FlowNetwork, Sequence[_ServerRoute]]:
+    """Build the network between workers and servers, and each worker's route in it."""
+    links, num_workers = context.node_links, context.num_workers
+    num_nodes = context.inter_worker_cluster.num_nodes
+    # If only a few worker nodes host a server, their workers send less over the network.
+    has_few_servers = len(context.servers.shard_fractions) < min(num_nodes, _MAX_FEW_SERVERS)
+    is_symmetric = context.sync.dedicated_servers or not has_few_servers
+    if is_symmetric and (links is None or links.is_non_blocking):
+        # Only the ports can saturate, so one route suffices, for its latency.
+        latency = 0.0
+        if links is not None:
+            _, (latency,) = links.routes(server_messages(context).first_group(), 1)
+        flows = ClassFlowSolver(env, _build_shared_ports(context))
+        return flows, [_ServerRoute(_PUSH, _PULL, latency)] * num_workers
+    network = links or NodePorts(num_nodes, context.node_bandwidth)
+    messages = server_messages(context).with_replies(num_workers)
+    routes, latencies = network.routes(messages, 2 * num_workers)
+    worker_routes = [
+        _ServerRoute(worker_index, num_workers + worker_index, latencies[worker_index])
+        for worker_index in range(num_workers)
+    ]
+    return build_shared_routes(env, routes, network.bandwidth), worker_routes
+
+
+def _build_shared_ports(context: RunContext) -> list[SharedPort]:
+    """Return the ports that the pushes and pulls of symmetric workers share."""
+    if not context.servers.is_remote:
+        return [SharedPort(context.profile.host.sum, (1.0, 1.0), (0.0, 0.0))]
+    loads = context.servers.port_loads(context.nodes_per_worker)
+    return [SharedPort(context.node_bandwidth, *load) for load in loads]
+
+
+def _copy_time(context: RunContext, size: Bytes) -> Seconds:
+    """Return the time to copy a worker's message of `size` bytes between devices and hosts."""
+    num_devices = min(context.cluster.devices_per_node, context.workers.devices_per_worker)
+    return context.servers.copy_time(size * context.shard_fraction, num_devices)
