@@ -17,6 +17,7 @@ from rehearsal.calibration.torch_engine.async_training.checkpoint import load_ch
 from rehearsal.calibration.torch_engine.async_training.step_timing import (
     dynamic_worker_periods,
     list_averaging_specs,
+    sample_slowdowns,
     sample_step_times,
 )
 from rehearsal.calibration.torch_engine.async_training.worker_plans import (
@@ -83,6 +84,7 @@ from rehearsal.calibration.torch_engine.training_task import (
 )
 from rehearsal.simulator.api import simulate
 from rehearsal.simulator.planning.layer_settings import resolve_layer_settings
+from rehearsal.simulator.planning.node_devices import HOMOGENEOUS_OVERRIDES
 from rehearsal.simulator.planning.plan import Plan
 from rehearsal.simulator.planning.resolved_plan import ResolvedPlan
 from rehearsal.simulator.prediction.resolve import resolve_plan
@@ -508,9 +510,13 @@ def _run_timed(plan: ResolvedPlan, options: RunOptions) -> RunMeasurement:
         raise UnrunnableError("--compute timed reads no data; remove --data")
     if options.network != "emulated":
         raise UnrunnableError("--compute timed requires --network emulated")
+    slowdowns = []
+    if plan.cluster.has_uneven_nodes:
+        slowdowns = sample_slowdowns(plan, options.seed, options.steps)
+        plan = resolve_plan(plan.source.replace(HOMOGENEOUS_OVERRIDES))
     job: Job = build_job(plan, is_folded=False)
     timed_runner = import_module("rehearsal.calibration.torch_engine.timed.runner")
-    timed_run = timed_runner.run_timed(job, repeats=options.steps)
+    timed_run = timed_runner.run_timed(job, repeats=options.steps, slowdowns=slowdowns)
     return RunMeasurement(
         step_times=timed_run.step_times,
         warm_up=1,

@@ -21,7 +21,7 @@ from rehearsal.simulator.prediction.runs.run_prediction import build_run_context
 from rehearsal.simulator.prediction.runs.schemes.asynchronous_diloco import local_steps_per_worker
 from rehearsal.simulator.prediction.runs.schemes.local_sgd import get_parameter_chunks
 from rehearsal.simulator.prediction.runs.step_time_noise import non_communication_time
-from rehearsal.topologies.units import Count, Seconds
+from rehearsal.topologies.units import Count, Ratio, Seconds
 
 _SEED_OFFSET = 1  # so that a run and its prediction draw different noise
 
@@ -46,6 +46,15 @@ def sample_step_times(
         )
         for worker in range(simulation.workers.num_workers)
     )
+
+
+def sample_slowdowns(plan: ResolvedPlan, seed: int, num_steps: Count) -> list[list[Ratio]]:
+    """Sample the factor on each node's compute in each step of a synchronous plan."""
+    compute_time = non_communication_time(
+        build_run_context(plan, engine="event", seed=seed).median_step
+    )
+    times_by_node = sample_step_times(plan, seed, num_steps, includes_communication=False)
+    return [[time / compute_time for time in times] for times in times_by_node]
 
 
 def dynamic_worker_periods(plan: ResolvedPlan, seed: int) -> tuple[int, ...]:

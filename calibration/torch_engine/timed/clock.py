@@ -3,8 +3,7 @@
 from __future__ import annotations
 
 import time
-from collections.abc import Callable
-from threading import Event, Lock
+from threading import Event
 
 from rehearsal.topologies.units import Seconds
 
@@ -33,18 +32,3 @@ class CompletionEvent:
         self._event.wait()
         if self._error is not None:
             raise self._error
-
-
-class PendingReceive:
-    """A receive in flight, which the first thread that waits for it completes."""
-
-    def __init__(self, complete: Callable[[], None]) -> None:
-        self._complete: Callable[[], None] | None = complete
-        self._lock = Lock()
-
-    def wait(self) -> None:
-        """Wait until the message has arrived."""
-        with self._lock:
-            if self._complete is not None:
-                self._complete()
-                self._complete = None

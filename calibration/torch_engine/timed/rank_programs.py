@@ -1,7 +1,7 @@
 """List the kernels and messages that each rank replays under `--compute timed`.
 
 Limits: one device per node. Messages with a fixed time from a calibration profile have no size, and
-are rejected. Parameter servers run on the workers and hold equal shards.
+are rejected. Parameter servers hold equal shards; dedicated ones are ranks after the workers.
 """
 
 from __future__ import annotations
@@ -13,6 +13,7 @@ from rehearsal.calibration.torch_engine.errors import UnrunnableError
 from rehearsal.simulator.cost_models.collectives.algorithm_registry import COLLECTIVE_ALGORITHMS
 from rehearsal.simulator.cost_models.collectives.options import CollectiveOptions
 from rehearsal.simulator.engines.mapping.traffic_builder import MessageLayout
+from rehearsal.simulator.planning.cluster_graph import NodePlacement
 from rehearsal.simulator.prediction.step.job import Job
 from rehearsal.simulator.pricing.parameter_servers import place_servers
 from rehearsal.simulator.primitives.workload import SERVER_PATTERNS, Axis, Op, Pattern, Stream
@@ -100,6 +101,7 @@ def build_rank_programs(job: Job) -> list[RankProgram]:
             "--compute timed requires several nodes, and no dedicated servers on a switch"
         )
     message_layouts = [_get_message_layout(job, op) for op in job.workload.ops]
+    num_dedicated = NodePlacement.from_plan(job.resolved, job.profile).num_servers
     receiver_by_op = {
         index: message_layout.groups[0][1]
         for index, message_layout in enumerate(message_layouts)
@@ -111,7 +113,7 @@ def build_rank_programs(job: Job) -> list[RankProgram]:
             tuple(_iter_rank_ops(job, rank, message_layouts, receiver_by_op)),
             tuple(_iter_incoming_sends(job.workload.ops, rank, message_layouts, receiver_by_op)),
         )
-        for rank in range(len(job.workload.sim_ranks))
+        for rank in range(len(job.workload.sim_ranks) + num_dedicated)
     ]
 
 
@@ -129,9 +131,14 @@ def _wire_bytes(message_layout: MessageLayout) -> Bytes:
     if message_layout.pattern == "send":
         return message_layout.size
     algorithm = COLLECTIVE_ALGORITHMS[message_layout.pattern, message_layout.algorithm]
-    return algorithm.wire_bytes(
-        message_layout.size, len(message_layout.groups[0]), message_layout.options
-    )
+    num_ranks = count_workers(message_layout)
+    return algorithm.wire_bytes(message_layout.size, num_ranks, message_layout.options)
+
+
+def count_workers(layout: MessageLayout) -> int:
+    """Return the participants of a collective, without dedicated servers."""
+    has_dedicated = layout.pattern in SERVER_PATTERNS and not layout.options.is_colocated
+    return len(layout.groups[0]) - has_dedicated * (layout.options.num_servers or 0)
 
 
 def _get_message_layout(job: Job, op: Op) -> MessageLayout | None:
@@ -158,15 +165,18 @@ def _get_message_layout(job: Job, op: Op) -> MessageLayout | None:
 
 
 def _place_on_servers(job: Job, layout: MessageLayout) -> MessageLayout:
-    """Return the layout of a push or pull with the plan's servers as its first participants."""
+    """Return the layout of a push or pull with colocated servers first, or dedicated ones last."""
     sync, (ranks,) = job.resolved.synchronization, layout.groups
     num_nodes = job.cluster.num_nodes
     num_servers = sync.servers or num_nodes
-    if sync.dedicated_servers or sync.whole_variables or not num_servers <= len(ranks) == num_nodes:
+    if sync.whole_variables or len(ranks) != num_nodes:
         raise UnrunnableError(
-            "--compute timed requires equal parameter servers on the workers, at most one on each,"
-            " and no model parallelism; use --compute real"
+            "--compute timed requires equal parameter servers and no model parallelism;"
+            " use --compute real"
         )
+    if sync.dedicated_servers:
+        group = (*ranks, *range(num_nodes, num_nodes + num_servers))
+        return layout._replace(groups=(group,), options=CollectiveOptions(num_servers=num_servers))
     servers = place_servers(num_servers, num_nodes)
     order = (*servers, *(rank for rank in ranks if rank not in servers))
     options = CollectiveOptions(num_servers=num_servers, is_colocated=True)
@@ -180,14 +190,18 @@ def _iter_rank_ops(
     receiver_by_op: dict[int, int],
 ) -> Iterator[RankOp]:
     ops = job.workload.ops
+    ranks_by_op = [
+        layout.groups[0] if layout and layout.pattern in SERVER_PATTERNS else op.ranks
+        for op, layout in zip(ops, message_layouts, strict=True)
+    ]
     for index, op in enumerate(ops):
-        if rank not in op.ranks:
+        if rank not in ranks_by_op[index]:
             continue
         timing, message_layout = job.timings[op.sequence], message_layouts[index]
         local_dependencies = [
             dependency
             for dependency in op.dependencies
-            if rank in ops[dependency].ranks or receiver_by_op.get(dependency) == rank
+            if rank in ranks_by_op[dependency] or receiver_by_op.get(dependency) == rank
         ]
         if len(local_dependencies) < len(op.dependencies) and len(op.ranks) == 1:
             raise UnrunnableError(

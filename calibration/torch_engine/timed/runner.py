@@ -53,10 +53,11 @@ class TimedRun(NamedTuple):
         return median(self.step_times)
 
 
-def run_timed(
+def run_timed(  # noqa: PLR0913 - all but the job are options
     job: Job,
     *,
     repeats: Count = 3,
+    slowdowns: Sequence[Sequence[Ratio]] = (),
     link_shape: TrafficShaping | None = None,
     timeout: Seconds = _DEFAULT_TIMEOUT,
     run_context: Callable[[EmulatedNetwork, LocalWorld], AbstractContextManager[object]]
@@ -67,6 +68,7 @@ def run_timed(
     Args:
         job: A job that simulates every rank, on an explicit network topology.
         repeats: Number of timed steps; an odd number has an exact median.
+        slowdowns: For each rank, the factor on its kernel times in each step. Default: 1.
         link_shape: Traffic shaping of the links. Defaults to `default_link_shape`.
         timeout: Per message [s].
         run_context: Builds a context around the run, for example to inject faults.
@@ -88,7 +90,11 @@ def run_timed(
             context = run_context(network, world) if run_context else nullcontext()
             with context:
                 task = partial(
-                    run_rank_program, rank_programs=rank_programs, repeats=repeats, timeout=timeout
+                    run_rank_program,
+                    rank_programs=rank_programs,
+                    repeats=repeats,
+                    timeout=timeout,
+                    slowdowns=slowdowns,
                 )
                 results: list[TimedRankResult] = world.run(task)
     return _aggregate_results(job, results, load_average)

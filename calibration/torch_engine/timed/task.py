@@ -15,7 +15,7 @@ import time
 from collections import defaultdict
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, field
-from functools import partial
+from itertools import cycle
 from queue import SimpleQueue
 from threading import Thread
 from typing import NamedTuple
@@ -31,7 +31,6 @@ from rehearsal.calibration.torch_engine.p2p_collectives import (
 from rehearsal.calibration.torch_engine.processes.rank_loop import RankContext, new_group
 from rehearsal.calibration.torch_engine.timed.clock import (
     CompletionEvent,
-    PendingReceive,
     sleep_until,
 )
 from rehearsal.calibration.torch_engine.timed.rank_programs import (
@@ -42,7 +41,7 @@ from rehearsal.calibration.torch_engine.timed.rank_programs import (
     RankProgram,
 )
 from rehearsal.simulator.primitives.workload import Stream
-from rehearsal.topologies.units import Bytes, Count, Seconds
+from rehearsal.topologies.units import Bytes, Count, Ratio, Seconds
 
 _DTYPE_BYTES = 4  # float32
 
@@ -72,11 +71,13 @@ def run_rank_program(
     rank_programs: Sequence[RankProgram],
     repeats: Count,
     timeout: Seconds,
+    slowdowns: Sequence[Sequence[Ratio]] = (),
 ) -> TimedRankResult:
     """Replay this rank's kernels and messages for `repeats` timed steps.
 
-    An untimed first step checks the received data.
+    An untimed first step checks the received data. `slowdowns` is that of `run_timed`.
     """
+    factors = cycle(slowdowns[rank_context.rank] if rank_context.rank < len(slowdowns) else [1.0])
     groups = create_stream_groups(list_comm_streams(rank_programs))
     executor = ProgramExecutor(
         program=rank_programs[rank_context.rank], groups=groups, timeout=timeout
@@ -88,6 +89,7 @@ def run_rank_program(
     cpu_time = 0.0
     for step_index in range(int(repeats)):
         rank_context.report_progress(f"step {step_index + 1}")
+        executor.slowdown = next(factors)
         # Post before the barrier, so that no send has to wait for its receive.
         receives = executor.post_receives()
         start_time = agree_on_start_time(rank_context)
@@ -135,6 +137,7 @@ class ProgramExecutor:
 
     Fields:
         timeout: Per message [s].
+        slowdown: The factor on the times of this rank's kernels.
         tensors: Message buffers, by op index.
         wire_bytes: Bytes sent in the last step.
         message_sizes: Bytes of the messages that this rank initiated in the last step, by pattern
@@ -144,6 +147,7 @@ class ProgramExecutor:
     program: RankProgram
     groups: Mapping[Stream, ProcessGroup]
     timeout: Seconds
+    slowdown: Ratio = 1.0
     tensors: dict[int, Tensor] = field(default_factory=dict)
     wire_bytes: Bytes = 0.0
     message_sizes: dict[MessageKind, list[Bytes]] = field(default_factory=dict)
@@ -156,12 +160,12 @@ class ProgramExecutor:
         for receive in self.program.receives:
             self.tensors[receive.op_index] = torch.zeros(_num_elements(receive.size))
 
-    def post_receives(self) -> dict[int, PendingReceive]:
+    def post_receives(self) -> dict[int, CompletionEvent]:
         """Post the receives for other ranks' sends, before the step starts."""
         return {receive.op_index: self._start_receive(receive) for receive in self.program.receives}
 
     def run_step(
-        self, receives: Mapping[int, PendingReceive], start_time: Seconds
+        self, receives: Mapping[int, CompletionEvent], start_time: Seconds
     ) -> dict[int, OpTimes]:
         """Replay the rank's ops once, and return when each became ready and when it ended.
 
@@ -197,12 +201,23 @@ class ProgramExecutor:
             size /= len(call.group_ranks)
         return torch.full((_num_elements(size),), float(self.program.rank + 1))
 
-    def _start_receive(self, receive: IncomingSend) -> PendingReceive:
+    def _start_receive(self, receive: IncomingSend) -> CompletionEvent:
         communicator = self.make_communicator(
             receive.stream, receive.op_index, (receive.sender, self.program.rank), 1
         )
         work = communicator.irecv(0, self.tensors[receive.op_index])
-        return PendingReceive(partial(communicator.wait, [work]))
+        arrival = CompletionEvent()
+
+        def acknowledge() -> None:
+            try:
+                communicator.wait([work])
+                arrival.set()
+                communicator.wait([communicator.isend(0, torch.zeros(1))])
+            except RuntimeError as error:
+                arrival.set(error)
+
+        Thread(target=acknowledge, daemon=True).start()
+        return arrival
 
     def make_communicator(
         self, stream: Stream, tag: int, group_ranks: Sequence[int], group_rank: int
@@ -221,11 +236,14 @@ class _StepExecution:
     """The stream queues, completion events and measurements of one step."""
 
     def __init__(
-        self, executor: ProgramExecutor, receives: Mapping[int, PendingReceive], start_time: Seconds
+        self,
+        executor: ProgramExecutor,
+        receives: Mapping[int, CompletionEvent],
+        start_time: Seconds,
     ) -> None:
         self.executor, self.start_time = executor, start_time
         rank_ops = executor.program.ops
-        self.completions: dict[int, CompletionEvent | PendingReceive] = {
+        self.completions: dict[int, CompletionEvent] = {
             **receives,
             **{rank_op.op_index: CompletionEvent() for rank_op in rank_ops},
         }
@@ -277,7 +295,6 @@ class _StepExecution:
         while (queued_op := queue.get()) is not None:
             rank_op, launch_time = queued_op
             completion = self.completions[rank_op.op_index]
-            assert isinstance(completion, CompletionEvent), "only remote ops are receives"
             try:
                 self._execute_op(rank_op, launch_time)
                 completion.set()
@@ -290,7 +307,8 @@ class _StepExecution:
         for dependency in rank_op.dependencies:
             self.completions[dependency].wait()
         ready = time.monotonic()
-        sleep_until(max(ready + rank_op.device_time, launch_time + rank_op.launch_bound_time))
+        device_time = self.executor.slowdown * rank_op.device_time
+        sleep_until(max(ready + device_time, launch_time + rank_op.launch_bound_time))
         if rank_op.call is not None:
             self._communicate(rank_op, rank_op.call)
         step_start = self.start_time
@@ -304,7 +322,9 @@ class _StepExecution:
         tensor = executor.tensors[rank_op.op_index]
         message_layout = call.spec
         if message_layout.pattern == "send":
-            communicator.wait([communicator.isend(1, tensor)])
+            # Gloo's send ends when the socket has buffered the bytes, long before they arrive.
+            acknowledgement = communicator.irecv(1, torch.zeros(1))
+            communicator.wait([communicator.isend(1, tensor), acknowledgement])
         else:
             run_predicted_collective(message_layout, tensor, communicator)
         self.wire_bytes += communicator.wire_bytes
