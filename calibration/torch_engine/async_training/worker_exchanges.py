@@ -187,7 +187,7 @@ class StaleSynchronousExchange:
         )
         if self._min_worker_step < steps - self._staleness_bound:
             self._min_worker_step = self._client.wait_for_step(steps - self._staleness_bound)
-            self._weights = self._client.pull(gradients)
+            self._weights = self._client.pull(self._weights)
         load_flat_parameters(self._parameters, self._weights)
 
 
