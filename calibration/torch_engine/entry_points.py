@@ -24,7 +24,7 @@ from rehearsal.simulator.output.reporting.dataframes import Tabular
 from rehearsal.simulator.planning.plan import Plan
 from rehearsal.simulator.planning.plan_source import PlanSource, list_sources
 from rehearsal.simulator.planning.text.overrides import Overrides
-from rehearsal.simulator.prediction.any_plan import TYPE_CHECKING, AnyPlan, to_any_plan
+from rehearsal.simulator.prediction.any_plan import AnyPlan, to_any_plan
 from rehearsal.topologies.units import Seconds
 
 if TYPE_CHECKING:
@@ -209,7 +209,7 @@ def validate(  # noqa: PLR0913 - public API
         (
             is_scale_model and needs_kernels,
             "shrink",
-            "times the compute on an emulated network, so it takes no GPU, module, data, profile or trace",
+            "on an emulated network takes no GPU, module, data, profile or trace",
         ),
         (trace and (is_fake or len(named_plans) > 1), "trace", "requires a real run of one plan"),
         (

@@ -49,8 +49,9 @@ _LINE_WIDTH = 88
 def api_reference() -> str:
     """Return a Markdown page of the public functions, then the public classes."""
     # Imported by name, because `calibration` is a layer above `simulator`.
-    execution = import_module("rehearsal.calibration.torch_engine.entry_points").Execution
-    returned_classes = sorted((*_RETURN_ONLY_CLASSES, execution), key=lambda cls: cls.__name__)
+    runs = import_module("rehearsal.calibration.torch_engine.entry_points")
+    executions = runs.Execution, runs.EmulatedExecution
+    returned_classes = sorted((*_RETURN_ONLY_CLASSES, *executions), key=lambda cls: cls.__name__)
     public_members = [
         *(getattr(rehearsal, name) for name in rehearsal.__all__),
         *returned_classes,

@@ -12,6 +12,7 @@ import pytest
 
 import rehearsal as rh
 from rehearsal import Plan, PlanError
+from rehearsal.calibration.torch_engine.entry_points import EmulatedExecution
 from rehearsal.simulator.analyses.learning import Learning
 from rehearsal.simulator.cli.commands import cli
 from rehearsal.simulator.planning.tables.key_aliases import ALIASES
@@ -74,6 +75,8 @@ MEMBERS = {
     "compare csv": rh.Comparison.to_csv,
     "compare plot": rh.Comparison.plot,
     "learn plot": Learning.plot,
+    "validate csv": EmulatedExecution.to_csv,
+    "validate plot": EmulatedExecution.plot,
     "score markdown": rh.score,
     "init is_list": rh.catalog,
     "schema markdown": rh.catalog,

@@ -4,14 +4,13 @@ from __future__ import annotations
 
 import sys
 from collections.abc import Callable, Mapping, Sequence
-from contextlib import suppress
 from dataclasses import replace
 from math import sqrt
 from statistics import fmean
 from typing import Any
 
 from rehearsal.calibration.emulation.capabilities import require_support
-from rehearsal.calibration.torch_engine.errors import RunError, require_torch
+from rehearsal.calibration.torch_engine.errors import require_torch
 from rehearsal.calibration.torch_engine.processes.cpu_load import check_cpu_load
 from rehearsal.calibration.torch_engine.runner import RunOptions, plan_for_backend
 from rehearsal.calibration.torch_engine.shrinking.emulated_plan import (
@@ -36,7 +35,7 @@ from rehearsal.topologies.units import Seconds
 
 _LONGEST_STEP: Seconds = 2.2
 _LONGEST_PERIOD: Seconds = 3.0
-_MIN_PERIODS = 3
+_MIN_PERIODS, _MIN_DRIFTING_PERIODS = 3, 10  # workers that never meet need longer to settle
 _MIN_SLOWDOWN = 1.1  # below it, a step time says little about the time of its transfers
 _MAX_TRANSFER_FACTOR, _MAX_BISECTIONS, _TOLERANCE = 32.0, 8, 0.03
 
@@ -186,10 +185,12 @@ def _run_point(point: EmulatedPoint, options: RunOptions) -> EmulatedPoint:
     if (plan := point.reduced) is None:
         return point
     sync = plan.synchronization
+    is_drifting = sync.has_central_servers or sync.exchanges_in_background
+    num_periods = _MIN_DRIFTING_PERIODS if is_drifting else _MIN_PERIODS
     options = replace(
         TIMED_RUN,
         network="host" if sync.spec.shares_memory else "emulated",
-        steps=max(options.steps, _MIN_PERIODS * sync.cycle_steps),
+        steps=max(options.steps, num_periods * sync.cycle_steps),
         warm_up=TIMED_RUN.warm_up + sync.bound,  # until fast workers have used up their lead
         seed=options.seed,
         timeout=options.timeout,

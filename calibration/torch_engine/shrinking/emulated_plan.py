@@ -38,7 +38,9 @@ from rehearsal.simulator.planning.non_blocking_network import with_ideal_network
 from rehearsal.simulator.planning.plan import Plan
 from rehearsal.simulator.planning.resolved_plan import ResolvedPlan
 from rehearsal.simulator.planning.sites import locate_sites
+from rehearsal.simulator.planning.unseen_links import has_unseen_links
 from rehearsal.simulator.prediction.resolve import automatic_values, resolve_plan
+from rehearsal.simulator.prediction.results.message_stats import find_main_algorithm
 from rehearsal.simulator.prediction.runs.context import RunContext
 from rehearsal.simulator.prediction.runs.run_prediction import build_run_context
 from rehearsal.simulator.prediction.runs.step_time_noise import non_communication_time
@@ -52,11 +54,18 @@ _MIN_RATE, _USUAL_RATE, _MAX_RATE = (parse_quantity(f"{n} Mbit/s", "B/s") for n 
 # A layer is a gradient bucket. More buckets overlap better, but each message takes CPU time.
 _MAX_LAYERS, _LAYERS_OF_ALL_HOSTS = 8, 24
 _MIN_WIDTH, _MAX_TRAINED_WIDTH = 16, 400  # relaxed schemes compute real gradients while they wait
-_MAX_PERIOD = 4
+_MAX_PERIOD, _MAX_PORTIONS = 4, 16
 _MAX_MICROBATCHES, _MAX_PIPELINE_MICROBATCHES = 4, 16
 _BLOCK_MATRICES = 12  # a block has 12 hidden² parameters
 _PERIOD_KEYS = ("period", "n_push", "n_fetch")
-_HOST_KEYS = {"threads", "support", "whole_variables", "sum_on", "compression_between_nodes"}
+_HOST_KEYS = {
+    "threads",
+    "support",
+    "whole_variables",
+    "sum_on",
+    "compression_between_nodes",
+    "outer_step",
+}
 """Keys of `[synchronization]` that the hosts' compute and links replace."""
 _OPTIONAL_TABLES = ("synchronization.", "parallelism.", "cluster.network.")
 _ESSENTIAL_KEYS = {"synchronization.scheme", *(f"parallelism.{n}" for n in HostLayout._fields)}
@@ -122,6 +131,24 @@ class PlanReducer:
         return 1.0 if sync.portions else min(max(_MAX_PERIOD / max(periods), 1 / min(periods)), 1.0)
 
     @property
+    def _portions_per_worker(self) -> int:
+        num_workers = self.full.num_hosts
+        portions = self.plan.synchronization.portions or num_workers
+        return min(round(portions / num_workers), _MAX_PORTIONS)
+
+    @cached_property
+    def _algorithm(self) -> Keys:
+        """The full-size all-reduce's algorithm, where `auto` would choose anew on other links."""
+        if not has_unseen_links(self.plan.cluster):
+            return {}
+        result = simulate(self.plan.source)
+        messages = result.run.messages if result.run and result.run.messages else result.messages[0]
+        all_reduces = (each for each in messages if each.kind.op == "all-reduce")
+        name = find_main_algorithm(each for each in all_reduces if each.kind.axis != "tensor")
+        # NVLS needs several GPUs in a node.
+        return {"algorithm": name} if name and "nvls" not in name else {}
+
+    @property
     def _num_dedicated(self) -> int:
         return count_servers(self.plan, self.small) * self.plan.synchronization.dedicated_servers
 
@@ -185,11 +212,11 @@ class PlanReducer:
             "quorum": ceil(sync.quorum * share),
             "softsync": ceil((sync.softsync or 1) * share),
             "groups": gcd(sync.groups or 1, num_hosts),
-            "portions": num_hosts * min(round((sync.portions or 0) * share / num_hosts), 4),
+            "portions": num_hosts * self._portions_per_worker,
         }
         keys = sync.model_dump(exclude_unset=True, exclude_none=True, exclude=_HOST_KEYS)
         keys |= {name: values[name] for name in keys.keys() & values.keys()}
-        keys["scheme"] = sync.scheme
+        keys |= {"scheme": sync.scheme, **self._algorithm}
         if sync.workers:
             keys["workers"] = num_hosts
         if num_servers and sync.servers:
@@ -259,7 +286,7 @@ class PlanReducer:
         )
         keys |= {
             "batch.micro": micro,
-            "batch.global": micro * num_microbatches * small.data * (4 if sync.portions else 1),
+            "batch.global": micro * num_microbatches * small.data * self._portions_per_worker,
             "synchronization.bucket": f"{bucket:.0f} B",
             "training.optimizer": "sgd",
             "training.precision": _name_precision(worker.dtype_bytes),
@@ -294,6 +321,8 @@ class PlanReducer:
         """Return the full-size rate of a host's link and, if any, of uplinks or between sites."""
         plan, context, full, small = self.plan, self._context, self.full, self.small
         sync, cluster = plan.synchronization, plan.built_cluster
+        if sync.spec.shares_memory:  # nothing is sent
+            return [_USUAL_RATE]
         rate = node_bandwidth(cluster, plan.profile)
         if cluster.num_nodes == 1 and not sync.dedicated_servers:
             rate = cluster.fabric.efficiency * cluster.fabric.bandwidth

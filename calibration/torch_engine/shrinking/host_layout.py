@@ -138,12 +138,14 @@ def shrink_parallelism(plan: ResolvedPlan, full: HostLayout, small: HostLayout) 
         keys["expert"] = ep_size
     if parallelism.zero and (num_shards := shrink_group(parallelism.shard)) > 1:
         keys |= {"zero": parallelism.zero, "shard": num_shards}
+    if small.pipeline > 1 and small.data > 1 and len(list_site_shares(plan)) > 1:
+        axis = find_site_axis(plan, full)  # the reduced plan has the default rank order
+        keys |= {"site_axis": axis} if axis == "data" else {}
     is_crossing = {
         ("zero", "reshard", "reduce_each", "overlap_gather", "prefetch"): "zero" in keys,
-        ("schedule", "virtual_stages", "overlap_sends", "order"): small.pipeline > 1,
+        ("schedule", "virtual_stages", "overlap_sends"): small.pipeline > 1,
         ("sequence",): small.tensor > 1,
         ("context_method",): small.context > 1,
-        ("site_axis",): not plan.synchronization.uses_servers,
     }
     kept = {name for names, is_kept in is_crossing.items() if is_kept for name in names}
     keys |= parallelism.model_dump(include=kept, exclude_defaults=True)
