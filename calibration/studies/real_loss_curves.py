@@ -17,7 +17,7 @@ import numpy as np
 import torch
 
 from rehearsal.calibration.torch_engine.async_training.flat_parameters import flatten_parameters
-from rehearsal.calibration.torch_engine.async_training.parameter_server import AsyncParameterServer
+from rehearsal.calibration.torch_engine.async_training.parameter_server import BucketServers
 from rehearsal.calibration.torch_engine.async_training.rank_main import build_worker_or_server
 from rehearsal.calibration.torch_engine.async_training.step_timing import sample_step_times
 from rehearsal.calibration.torch_engine.async_training.worker_plans import build_local_plan
@@ -124,8 +124,9 @@ def _run_async_process(
     """Run an asynchronous worker or a server, taking snapshots."""
     runner = build_worker_or_server(task, global_plan, context)
     snapshots: list[ParameterSnapshot] = []
-    if isinstance(runner, AsyncParameterServer):
-        runner.on_update = lambda flat_params: snapshots.append(_take_snapshot(flat_params))
+    if isinstance(runner, BucketServers):
+        (server,) = runner.servers
+        server.on_update = lambda flat_params: snapshots.append(_take_snapshot(flat_params))
         runner.serve()
         return snapshots
     parameters = list(runner.parameters.values())

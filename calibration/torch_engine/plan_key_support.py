@@ -136,6 +136,20 @@ def _override_overlap_passes(plan: Plan, requested: bool | None) -> bool | None:
     return False if parallelism.overlaps_passes and has_collectives else requested
 
 
+def can_push_buckets(plan: Plan) -> bool:
+    """Return whether real independent workers can push and pull their gradient buckets singly."""
+    sync = plan.synchronization
+    has_single_devices = (sync.workers or plan.parallelism.data) == plan.world_size
+    needs_whole_shards = plan.training.optimizer == "lbfgs" or (
+        sync.whole_variables and sync.compression
+    )
+    return sync.spec.pushes_buckets and has_single_devices and not needs_whole_shards
+
+
+def _override_overlap(plan: Plan, requested: bool) -> bool:
+    return requested and plan.synchronization.spec.pushes_buckets == can_push_buckets(plan)
+
+
 def _override_overlap_gather(plan: Plan, requested: bool) -> bool:
     # Workers of relaxed schemes exchange their parameters right after the step.
     is_relaxed = plan.synchronization.spec.has_independent_workers
@@ -147,9 +161,8 @@ def _override_gradient_buffers(plan: Plan, requested: str | None) -> str | None:
     parallelism, training = plan.parallelism, plan.training
     overlaps_gather = _override_overlap_gather(plan, parallelism.overlap_gather)
     has_full_gradients = parallelism.zero == 0 or (parallelism.zero == 1 and not overlaps_gather)
-    has_buckets = (
-        parallelism.num_replicas > 1 and has_full_gradients and plan.synchronization.overlap
-    )
+    overlaps = _override_overlap(plan, plan.synchronization.overlap)
+    has_buckets = parallelism.num_replicas > 1 and has_full_gradients and overlaps
     if not has_buckets or (requested is None and training.library is None):
         return None
     param_precision = training.parameter_precision or training.precision
@@ -309,8 +322,11 @@ KEY_HANDLING: Mapping[str, KeyHandling] = {
         groups global_period synchronous_share centre prefetch payload fragments
         by_layer overlap_steps quorum grace dynamic_steps exchange neighbors writes
         compression compression_rank compression_share compression_between_nodes
-        overlap bucket""",
+        bucket""",
         ExecutedKey(),
+    ),
+    "synchronization.overlap": OverriddenKey(
+        _override_overlap, "these workers push their gradients after the backward pass"
     ),
     "synchronization.algorithm": OverriddenKey(_override_algorithm, _TORCH_COLLECTIVES),
     "synchronization.ring_order": OverriddenKey(_override_ring_order, _TORCH_COLLECTIVES),

@@ -46,6 +46,7 @@ from rehearsal.calibration.torch_engine.plan_checks import (
 from rehearsal.calibration.torch_engine.plan_key_support import (
     KeyChange,
     apply_backend_overrides,
+    can_push_buckets,
     list_backend_overrides,
 )
 from rehearsal.calibration.torch_engine.processes.gpus import (
@@ -86,6 +87,7 @@ from rehearsal.simulator.planning.layer_settings import resolve_layer_settings
 from rehearsal.simulator.planning.plan import Plan
 from rehearsal.simulator.planning.resolved_plan import ResolvedPlan
 from rehearsal.simulator.prediction.resolve import resolve_plan
+from rehearsal.simulator.prediction.runs.push_chunks import list_push_buckets
 from rehearsal.simulator.prediction.step.job import Job, build_job
 from rehearsal.simulator.pricing.parameter_servers import place_servers
 from rehearsal.topologies.units import Seconds
@@ -356,6 +358,8 @@ def _run_training(plan: ResolvedPlan, options: RunOptions) -> RunMeasurement:
     )
     if is_async:
         task = replace(task, all_reduce_specs=list_averaging_specs(plan, options.seed))
+    if can_push_buckets(plan.source):
+        task = replace(task, push_buckets=tuple(list_push_buckets(job)))
     check_device_support(task, plan, options.backend)
     backend = ranks.select_backend(job)
     if options.module:

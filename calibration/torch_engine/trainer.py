@@ -58,6 +58,7 @@ from rehearsal.calibration.torch_engine.parallelism.zero import (
     Zero2Optimizer,
     build_zero1_optimizer,
 )
+from rehearsal.calibration.torch_engine.parameter_servers.hierarchical_push_pull import ServerGroups
 from rehearsal.calibration.torch_engine.parameter_servers.host import HostProcess
 from rehearsal.calibration.torch_engine.parameter_servers.worker import ParameterServerWorker
 from rehearsal.calibration.torch_engine.process_groups import (
@@ -131,12 +132,14 @@ def build_trainer(task: TrainingTask, rank_context: RankContext) -> Trainer | Ho
     """Build a worker's `Trainer`, or the host process of a parameter server."""
     plan = task.plan
     groups = create_process_groups(plan.parallelism, rank_context.rank, task.device)
-    transport_group = groups.create_transport_group() if plan.data_parallel.uses_servers else None
-    if transport_group is not None and plan.synchronization.sum_on == "device":
+    if not plan.data_parallel.uses_servers:
+        return Trainer(task, groups, None, rank_context.report_progress)
+    server_groups = ServerGroups(groups.create_transport_group(), groups.create_transport_group())
+    if plan.synchronization.sum_on == "device":
         groups.create_device_transport_group(plan.world_size)
-    if transport_group is not None and rank_context.rank >= plan.world_size:
-        return HostProcess(task, rank_context.rank, groups, transport_group)
-    return Trainer(task, groups, transport_group, rank_context.report_progress)
+    if rank_context.rank >= plan.world_size:
+        return HostProcess(task, rank_context.rank, groups, server_groups)
+    return Trainer(task, groups, server_groups, rank_context.report_progress)
 
 
 class Trainer:
@@ -146,14 +149,14 @@ class Trainer:
         self,
         task: TrainingTask,
         groups: ProcessGroups,
-        transport_group: dist.ProcessGroup | None,
+        server_groups: ServerGroups | None,
         progress: Callable[[str], None] = lambda _: None,
         loss_fn: LossFn | None = None,
     ) -> None:
         """Build this rank's part of the model and its optimizer.
 
         Args:
-            transport_group: Group for parameter-server messages, if there are servers.
+            server_groups: Groups for parameter-server messages, if there are servers.
             progress: Heartbeat callback, called while the model is built.
             loss_fn: Replaces the plan's loss.
         """
@@ -183,10 +186,10 @@ class Trainer:
             if plan.parallelism.expert > 1 or self.local_model.neuron_sharded_layers is not None:
                 self._overflow_group = groups.create_transport_group()
         self.server_worker: ParameterServerWorker | None = None
-        if transport_group is not None:
+        if server_groups is not None:
             (stage,) = self.local_model.stages
             self.server_worker = ParameterServerWorker(
-                task, groups.rank, stage.chunk, transport_group, groups.device_transport_group
+                task, groups.rank, stage.chunk, server_groups, groups.device_transport_group
             )
         self._grad_norm_ids = grad_norm_parameter_ids(self.local_model, self.groups)
         self.zero2_optimizer: Zero2Optimizer | None = None

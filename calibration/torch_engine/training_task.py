@@ -18,6 +18,7 @@ from rehearsal.simulator.lowering.stage_lowering import LoweredStage
 from rehearsal.simulator.planning.objectives import runs_reference_in_step, sequences_per_sample
 from rehearsal.simulator.planning.resolved_plan import ResolvedPlan
 from rehearsal.simulator.prediction.results.step_breakdown import CommTableRow
+from rehearsal.simulator.prediction.runs.push_chunks import PushBucket
 from rehearsal.simulator.prediction.step.job import Job
 from rehearsal.simulator.primitives.schedules.actions import Schedule
 from rehearsal.simulator.primitives.workload import Axis, Pattern
@@ -59,6 +60,7 @@ class TrainingTask:
         periods: Each worker's steps between parameter exchanges, if they differ.
         target_step_times: By worker, the durations to which its steps are padded by sleeping,
             repeated cyclically [s].
+        push_buckets: The gradient buckets of independent workers, if they push them singly.
         dropout: Dropout probability. Masks depend on the parallel layout, so only runs without
             dropout can be compared with a single process.
         is_dry_run: Whether tensors are fake, so that their values must not be read.
@@ -82,6 +84,7 @@ class TrainingTask:
     all_reduce_specs: tuple[MessageLayout, ...] = ()
     periods: tuple[int, ...] = ()
     target_step_times: tuple[tuple[Seconds, ...], ...] = ()
+    push_buckets: tuple[PushBucket, ...] = ()
     dropout: float = 0.0
     is_dry_run: bool = False
     boundaries: tuple[StageBoundary, ...] = ()

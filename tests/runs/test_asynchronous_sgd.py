@@ -68,8 +68,8 @@ def test_server_memory_bandwidth_limits_update_rate(simulate_scheme):
     changes["cluster__network__bandwidth"] = "1600 Gbit/s"
     for cpu, memory_bandwidth in (("xeon-x5570", 32e9), ("epyc-9654", 460.8e9)):
         result = simulate_scheme("asynchronous", **changes, **{SYNC + "server_device": cpu})
-        # SGD reads gradient and parameters and writes parameters, at 75 % of peak.
-        update_time = 3 * 4 * result.job.model.parameters / (0.75 * memory_bandwidth)
+        # SGD reads and writes the gradient and the parameters, at 75 % of peak.
+        update_time = 4 * 4 * result.job.model.parameters / (0.75 * memory_bandwidth)
         assert result.run.steps_per_s <= 1.001 / update_time
         if cpu == "xeon-x5570":
             assert result.run.steps_per_s == pytest.approx(1 / update_time, rel=0.01)

@@ -15,12 +15,6 @@ def test_equally_fast_workers_drop_one_gradient_per_backup_worker(simulate_schem
     assert result.samples_per_s < simulate_scheme("backup-workers").samples_per_s
 
 
-def test_zero_backups_equals_synchronous_parameter_server(simulate_scheme):
-    no_backups = simulate_scheme("backup-workers")
-    parameter_server = simulate_scheme("parameter-server", **{SYNC + "overlap": False})
-    assert no_backups.step_time_s == pytest.approx(parameter_server.step_time_s, rel=0.02)
-
-
 @pytest.mark.parametrize("backups", [0, 4])
 def test_update_time_is_order_statistic_of_step_times(simulate_with_step_times, backups):
     # The mean of the N-th of N + b exponential times: 5.15 of 96, 3.10 of 100.

@@ -26,7 +26,7 @@ def test_one_batch_portion_per_worker_takes_as_long_as_synchronous_step(simulate
     # All pull, compute once and push; then the shards step.
     no_backups = {SYNC + "backup_portions": 0, **FAST_NETWORK}
     result = simulate_scheme("sandblaster", **no_backups)
-    synchronous = simulate_scheme("backup-workers", **{SYNC + "backups": 0, **FAST_NETWORK})
+    synchronous = simulate_scheme("backup-workers", **{SYNC + "overlap": False, **FAST_NETWORK})
     assert result.run.staleness[0].keys() == {0}
     assert result.step_time_s == pytest.approx(synchronous.step_time_s, rel=0.01)
     with_straggler = simulate_scheme("sandblaster", **no_backups, **STRAGGLER)

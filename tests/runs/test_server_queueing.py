@@ -12,8 +12,8 @@ import pytest
 
 from rehearsal.simulator.engines.clock import Clock
 from rehearsal.simulator.prediction.freeze import freeze_plan
-from rehearsal.simulator.prediction.runs.parameter_servers import ParameterServers
 from rehearsal.simulator.prediction.runs.run_prediction import build_run_context
+from rehearsal.simulator.prediction.runs.server_simulation import ServerSimulation
 from rehearsal.simulator.prediction.runs.worker import SimulatedWorker
 
 SYNC = "synchronization__"
@@ -37,7 +37,7 @@ def sample_sojourn_times(context, push_counts, load):
     Each arrival pushes a number of gradients drawn from `push_counts`.
     """
     rng, env = Random(1), Clock()
-    servers, worker = ParameterServers(env, context), SimulatedWorker(env, 0, iter(()), 0)
+    servers, worker = ServerSimulation(env, context), SimulatedWorker(env, 0, iter(()), 0)
     times = []
 
     def push_and_record_time(num_pushes):

@@ -83,14 +83,14 @@ def test_push_and_pull_times_are_the_sum_of_copy_network_and_reduction_times():
     """Two nodes with two devices each, two servers, and S = 1 GB.
 
     Hosts copy 2 S at 11 GB/s. A NIC sends (2 - 1) / 2 S at 0.92 x 1.25 GB/s. A host sums 2 inputs
-    of S, then 2 of S / 2 with two more passes for the update: ((2 + 1) + (2 + 2 + 1) / 2) S at 40
-    GB/s.
+    of S, then reads 2 of S / 2, with four more passes for the update: ((2 + 1) + (2 + 4) / 2) S at
+    40 GB/s. A push also waits for its acknowledgement.
     """
     servers = simulate(make_plan()).job.cost_model.servers
     latency = 5.7e-6 + 42.4e-6
     pull_time = 2 / 11 + 0.5 / (0.92 * 1.25) + latency
     assert servers.time("pull", 1e9) == pytest.approx(pull_time)
-    assert servers.time("push", 1e9) == pytest.approx(pull_time + 5.5 / 40)
+    assert servers.time("push", 1e9) == pytest.approx(pull_time + 6 / 40 + 42.4e-6)
 
 
 def test_pull_time_is_set_by_the_busiest_device_if_variables_stay_whole():
@@ -114,7 +114,7 @@ def test_effective_server_count_follows_the_most_loaded_server():
     assert effective_num_servers((4.0, 1.0, 1.0, 1.0), 2) == 1.75
     server_plan = make_plan(**{"synchronization.whole_variables": True})
     assert variable_sizes(server_plan.build_model()) == (4160.0,) * 3
-    assert simulate(server_plan).job.cost_model.servers.effective_servers == 1.5
+    assert simulate(server_plan).job.cost_model.servers.servers.effective_servers == 1.5
 
 
 @settings(max_examples=20, deadline=None)
@@ -262,18 +262,18 @@ def test_pp4_step_with_one_server_takes_as_long_on_star_and_non_blocking_network
     assert times[0] == pytest.approx(times[1], rel=0.025)
 
 
-def test_small_stage_loads_the_server_only_with_its_own_gradients():
+def test_small_stage_loads_the_server_only_with_its_own_parameters():
     """With stages of 3 and 1 GB, 4 GB instead of 6 are sent while the first sends."""
     server_plan = gpt_server_plan(pipeline=2, data=4).replace({"synchronization.servers": 1})
     servers = simulate(server_plan).job.cost_model.servers
-    unequal = replace(servers, bytes_by_stage={"push": (3e9, 1e9)})
-    equal = replace(servers, bytes_by_stage={"push": (3e9, 3e9)})
+    unequal = replace(servers, bytes_by_stage={"pull": (3e9, 1e9)})
+    equal = replace(servers, bytes_by_stage={"pull": (3e9, 3e9)})
     intra_node_time = equal.intra_node_time("pull", 3e9)
     unequal_time, equal_time = (
-        variant.time("push", 3e9) - intra_node_time for variant in (unequal, equal)
+        variant.time("pull", 3e9) - intra_node_time for variant in (unequal, equal)
     )
     assert unequal_time == pytest.approx(4 / 6 * equal_time)
-    assert unequal.time("push", 1e9, 1) == pytest.approx(equal.time("push", 1e9, 1))
+    assert unequal.time("pull", 1e9, 1) == pytest.approx(equal.time("pull", 1e9, 1))
 
 
 def test_opposite_worker_on_a_ring_splits_its_push_over_both_directions():
@@ -324,7 +324,7 @@ def test_dedicated_server_push_and_pull_times_match_hand_calculation(num_servers
     assert servers.time("pull", 1e9) == pytest.approx(pull_time)
     host = catalogue.get_device("xeon-e5-2670")
     rate = host.memory_bandwidth * load_profile(host.profile).memory_efficiency
-    reduce_time = 3 / 40 + 5 / num_servers / (rate / 1e9)
+    reduce_time = 3 / 40 + 6 / num_servers / (rate / 1e9) + 42.4e-6
     assert servers.time("push", 1e9) == pytest.approx(pull_time + reduce_time)
 
 

@@ -45,6 +45,7 @@ from rehearsal.calibration.torch_engine.optimizers import make_optimizer  # noqa
 from rehearsal.calibration.torch_engine.parallelism.ddp import ReplicaGroup  # noqa: E402
 from rehearsal.calibration.torch_engine.parameter_servers.process_layout import num_processes  # noqa: E402
 from rehearsal.calibration.torch_engine.plan_checks import check_runnable  # noqa: E402
+from rehearsal.calibration.torch_engine.plan_key_support import can_push_buckets  # noqa: E402
 from rehearsal.calibration.torch_engine.process_groups import ProcessGroups  # noqa: E402
 from rehearsal.calibration.torch_engine.training_task import build_comm_table, build_task  # noqa: E402
 from rehearsal.calibration.torch_engine.validation import RunComparison  # noqa: E402
@@ -52,6 +53,7 @@ from rehearsal.simulator.errors import PlanError  # noqa: E402
 from rehearsal.simulator.planning.plan import Plan  # noqa: E402
 from rehearsal.simulator.prediction.freeze import freeze_plan  # noqa: E402
 from rehearsal.simulator.prediction.resolve import resolve_plan  # noqa: E402
+from rehearsal.simulator.prediction.runs.push_chunks import list_push_buckets  # noqa: E402
 from rehearsal.simulator.prediction.runs.worker_neighbors import find_neighbors  # noqa: E402
 from rehearsal.simulator.prediction.step.job import build_job  # noqa: E402
 from tests.oracles.reference_training import max_relative_error, params_to_numpy  # noqa: E402
@@ -279,6 +281,7 @@ PROJECT_ADAM = {
     "servers": 1,
     "copies": 1,
 }
+BUCKETS = {"bucket": "1 kB"}
 CASES = {
     "local-sgd": ({"period": 2}, {}, local_sgd_reference),
     "local-sgd, by layer": ({"period": 2, "by_layer": True}, {}, local_sgd_reference),
@@ -356,6 +359,22 @@ CASES = {
     "stale-synchronous, bound": ({"bound": 2}, THREE_DEVICES_SGD, None),
     "backup-workers": ({}, THREE_DEVICES_SGD, synchronous_reference),
     "backup-workers, one backup": ({"backups": 1}, THREE_DEVICES_SGD, None),
+    "backup-workers, buckets": (
+        BUCKETS | {"servers": 2},
+        THREE_NODES | {"training__optimizer": "sgd"},
+        synchronous_reference,
+    ),
+    "stale-synchronous, buckets": (
+        BUCKETS | {"servers": 2, "whole_variables": True},
+        THREE_NODES | {"training__optimizer": "sgd"},
+        synchronous_reference,
+    ),
+    "stale-synchronous, bound and buckets": (BUCKETS | {"bound": 2}, THREE_DEVICES_SGD, None),
+    "downpour, compressed buckets": (
+        BUCKETS | {"n_push": 2, "n_fetch": 3, "servers": 2, "compression": "top-k"},
+        THREE_NODES,
+        None,
+    ),
     "sandblaster": ({"portions": 9}, THREE_DEVICES_SGD, synchronous_reference),
     "sandblaster, two items per push": ({"portions": 9, "n_push": 2}, THREE_DEVICES, None),
     "project-adam": (PROJECT_ADAM, THREE_DEVICES_SGD | ONE_DEVICE, make_project_adam_reference()),
@@ -435,14 +454,17 @@ def test_async_scheme_learns_the_reference_weights_and_sends_the_predicted_messa
     plan = make_scheme_plan(case.partition(",")[0], sync_keys, overrides)
     check_runnable(freeze_plan(plan))
     is_nondeterministic = exchange is None  # depends on the order of pushes
+    job = build_job(build_local_plan(freeze_plan(plan)))
     task = build_task(
-        build_job(build_local_plan(freeze_plan(plan))),
+        job,
+        push_buckets=tuple(list_push_buckets(job)) if can_push_buckets(plan) else (),
         warm_up=WARM_UP,
         steps=1,
         return_parameters=True,
         is_profiled="bound" in sync_keys,  # profile with pushes in flight
     )
     task = replace(task, all_reduce_specs=list_averaging_specs(freeze_plan(plan), 0))
+    assert (len(task.push_buckets) > 1) == ("bucket" in sync_keys)
     assert bool(task.all_reduce_specs) == (case == "local-sgd, on cables")
     reports = worlds.run(
         partial(train_async, task, freeze_plan(plan)), num_processes(freeze_plan(plan))

@@ -95,6 +95,6 @@ def get_state_shard(
     return {
         name: array
         if name == _STEP_KEY
-        else sharding.split_by_server(torch.from_numpy(array))[shard_index].numpy()
+        else sharding.get_shard(torch.from_numpy(array), shard_index).numpy()
         for name, array in flat_state.items()
     }

@@ -9,10 +9,11 @@ from __future__ import annotations
 from collections import Counter, defaultdict
 from collections.abc import Callable, Iterator, Sequence
 from concurrent.futures import ThreadPoolExecutor
+from dataclasses import replace
 from functools import partial
 from math import sqrt
 from threading import Condition
-from typing import Protocol
+from typing import NamedTuple, Protocol
 
 import torch
 import torch.distributed as dist
@@ -26,6 +27,7 @@ from rehearsal.calibration.torch_engine.async_training.connections import (
     GET_OPTIMIZER_STATE,
     PULL,
     PUSH,
+    PUSH_AND_PULL,
     WAIT_FOR_STEP,
     PeerConnection,
     ServerConnections,
@@ -175,24 +177,21 @@ class AsyncParameterServer:
         connections: ServerConnections,
         replication: ReplicationConnections,
         *,
+        initial_weights: Tensor,
         partition_links: Sequence[PartitionLink] = (),
         server_group: dist.ProcessGroup | None = None,
     ) -> None:
-        """Initialize this server's shard to the same parameters that the workers start from.
+        """Initialize this server's shard.
 
         Args:
             task: The task of one worker.
+            initial_weights: All parameters, flattened.
             partition_links: Links to all devices, if workers are model parallel.
             server_group: Group of all servers, if they shard L-BFGS.
         """
         self.on_update: Callable[[torch.Tensor], None] | None = None
-        dtype = TORCH_DTYPES[task.plan.param_precision]
-        full_module = build_module(global_plan.built_model, dtype=dtype, seed=task.seed)
-        if task.resume_checkpoint is not None:
-            restore_parameters(task.resume_checkpoint, dict(full_module.named_parameters()))
         sharding, shard_index = connections.sharding, connections.shard_index
-        shards = sharding.split_by_server(flatten_parameters(list(full_module.parameters())))
-        self._shard = nn.Parameter(shards[shard_index].clone())
+        self._shard = nn.Parameter(sharding.get_shard(initial_weights, shard_index).clone())
         self._connections, sync = connections, global_plan.synchronization
         self._is_elastic_center = "centre" in sync.spec.keys
         self._is_lockstep = "bound" in sync.spec.keys and not sync.bound
@@ -215,7 +214,7 @@ class AsyncParameterServer:
         self._to_gradient: Callable[[Tensor], Tensor] = lambda values: values
         if sync.spec.servers_run_gemms:
             slices = assign_operators_to_servers(
-                global_plan.built_model, len(shards), is_greedy=sync.whole_variables
+                global_plan.built_model, len(sharding.shard_sizes), is_greedy=sync.whole_variables
             )[shard_index]
             samples_per_push = sync.n_push * global_plan.batch.global_ // len(connections.peers)
             push_size = factor_payload_size(slices, samples_per_push)
@@ -270,6 +269,10 @@ class AsyncParameterServer:
                 connection.send_control(0)
             elif request == PULL:
                 channel.send(self._handle_pull(worker, argument))
+            elif request == PUSH_AND_PULL:
+                self._handle_push(worker, channel.recv(), 1)
+                connection.send_control(self._wait_for_step(argument))
+                channel.send(self._handle_pull(worker, 0))
             elif request == WAIT_FOR_STEP:
                 connection.send_control(self._wait_for_step(argument))
             elif request == GET_OPTIMIZER_STATE:
@@ -388,6 +391,27 @@ class AsyncParameterServer:
         if not self._policy.active_workers:
             self._policy.active_workers |= self._connected_workers
             self._num_barriers += 1
+
+
+class BucketServers(NamedTuple):
+    """The servers of one process, each of which holds its shard of one gradient bucket."""
+
+    servers: Sequence[AsyncParameterServer]
+
+    def serve(self) -> RankReport:
+        """Serve all buckets concurrently. The last one's updates stand for those of all."""
+        with ThreadPoolExecutor(len(self.servers)) as pool:
+            reports = list(pool.map(AsyncParameterServer.serve, self.servers))
+        return replace(reports[-1], parameters=sum(report.parameters for report in reports))
+
+
+def build_initial_weights(task: TrainingTask, global_plan: ResolvedPlan) -> Tensor:
+    """Build the flattened parameters that the workers start from."""
+    dtype = TORCH_DTYPES[task.plan.param_precision]
+    full_module = build_module(global_plan.built_model, dtype=dtype, seed=task.seed)
+    if task.resume_checkpoint is not None:
+        restore_parameters(task.resume_checkpoint, dict(full_module.named_parameters()))
+    return flatten_parameters(list(full_module.parameters()))
 
 
 def _build_optimizer(

@@ -14,6 +14,7 @@ from rehearsal.calibration.torch_engine.async_training.connections import (
     GET_OPTIMIZER_STATE,
     PULL,
     PUSH,
+    PUSH_AND_PULL,
     TAKE_WORK_ITEM,
     WAIT_FOR_STEP,
     ServerConnections,
@@ -59,11 +60,49 @@ class ParameterServerClient:
         messages = [shard.to(self._connections.push_dtype) for shard in shards]
         for server, encoder in enumerate(self._encoders):
             messages[server] = encoder.encode(messages[server])
-        for connection, message in zip(self._connections.peers, messages, strict=True):
-            self._pending_works.append(connection.isend_control(PUSH, count, 0))
-            self._pending_works.append(connection.isend(message))
-            # Wait for an acknowledgement, because a Gloo send may complete early.
-            self._pending_works.append(connection.irecv_control(1)[1])
+        for server, message in enumerate(messages):
+            self._start_push(server, message, PUSH, count)
+
+    def _start_push(
+        self, server: int, message: torch.Tensor, request: int, argument: int
+    ) -> torch.Tensor:
+        """Start sending a request and its tensor, and return the buffer of the server's reply."""
+        connection = self._connections.peers[server]
+        self._pending_works.append(connection.isend_control(request, argument, 0))
+        self._pending_works.append(connection.isend(message))
+        # Wait for an acknowledgement, because a Gloo send may complete early.
+        reply, work = connection.irecv_control(1)
+        self._pending_works.append(work)
+        return reply
+
+    def exchange_bucket(
+        self, bucket: int, gradients: torch.Tensor, needed_step: int | None
+    ) -> list[torch.Tensor]:
+        """Start pushing one bucket of the flat `gradients`, and pulling it once it is updated.
+
+        Args:
+            needed_step: Steps of all workers that the parameters must include; None pulls nothing.
+
+        Returns:
+            For each server, a buffer that `finish_pull` fills with the slowest worker's step.
+        """
+        peers, _, sharding, push_dtype, pull_dtype = self._connections
+        if bucket == 0:
+            self.wait_pending()
+            self._pull_buffer = torch.empty(len(gradients), dtype=pull_dtype)
+        pulled_shards, steps = self._pull_buffer.split(sharding.shard_sizes), []
+        for server, connection in enumerate(peers):
+            if connection.tag != bucket:
+                continue
+            message = sharding.get_shard(gradients, server).to(push_dtype, copy=True)
+            if self._encoders:
+                message = self._encoders[server].encode(message)
+            if needed_step is None:
+                self._start_push(server, message, PUSH, 1)
+            else:
+                steps.append(self._start_push(server, message, PUSH_AND_PULL, needed_step))
+                self._pending_works.append(connection.irecv(pulled_shards[server]))
+        return steps
 
     def pull(self, template: torch.Tensor, min_updates: int = 0) -> torch.Tensor:
         """Wait for the last push, then pull all parameters when servers allow it.
@@ -118,12 +157,11 @@ class ParameterServerClient:
     def fetch_optimizer_state(self) -> FlatOptimizerState:
         """Return the servers' optimizer state for the full model."""
         self.wait_pending()
-        for connection in self._connections.peers:
+        states = []
+        for connection in self._connections.peers:  # one at a time: objects have no tag
             connection.send_control(GET_OPTIMIZER_STATE, 0, 0)
-        return merge_state_shards(
-            [connection.recv_object() for connection in self._connections.peers],
-            self._connections.sharding,
-        )
+            states.append(connection.recv_object())
+        return merge_state_shards(states, self._connections.sharding)
 
     def wait_pending(self) -> None:
         """Wait until all transfers have arrived and the servers have applied them."""

@@ -15,13 +15,21 @@ from rehearsal.calibration.torch_engine.async_training.multi_device_client impor
     connect_partitions,
     create_intra_worker_group,
 )
-from rehearsal.calibration.torch_engine.async_training.parameter_server import AsyncParameterServer
+from rehearsal.calibration.torch_engine.async_training.parameter_server import (
+    AsyncParameterServer,
+    BucketServers,
+    build_initial_weights,
+)
 from rehearsal.calibration.torch_engine.async_training.parameter_server_client import (
     ParameterServerClient,
 )
 from rehearsal.calibration.torch_engine.async_training.sandblaster import SandblasterReplica
 from rehearsal.calibration.torch_engine.async_training.server_replication import (
     connect_server_replicas,
+)
+from rehearsal.calibration.torch_engine.async_training.server_sharding import (
+    build_server_sharding,
+    list_bucket_ranges,
 )
 from rehearsal.calibration.torch_engine.async_training.shard_ownership import WorkerGroups
 from rehearsal.calibration.torch_engine.async_training.worker import AsyncWorker
@@ -43,14 +51,14 @@ def train_async(
 ) -> RankReport:
     """Run this process as an asynchronous worker or parameter server; return its report."""
     worker_or_server = build_worker_or_server(task, global_plan, rank_context)
-    if isinstance(worker_or_server, AsyncParameterServer):
+    if isinstance(worker_or_server, BucketServers):
         return worker_or_server.serve()
     return measure_steps(worker_or_server, task, rank_context)
 
 
 def build_worker_or_server(
     task: TrainingTask, global_plan: ResolvedPlan, rank_context: RankContext
-) -> AsyncWorker | AsyncParameterServer:
+) -> AsyncWorker | BucketServers:
     """Build this process's worker or server, with its groups and connections."""
     select_device(task, rank_context, global_plan.world_size)
     dims = ParallelDims(1, global_plan.world_size, 1)
@@ -69,23 +77,31 @@ def build_worker_or_server(
     )
     if not sync.has_central_servers:
         return build_worker(task, global_plan, (groups, local_groups), None)
-    connections = connect_workers_and_servers(global_plan, task.plan, groups)
+    connections = connect_workers_and_servers(global_plan, task, groups)
     replication = connect_server_replicas(global_plan, groups)
     is_multi_device = devices_per_worker(global_plan) > 1
     control_group = create_intra_worker_group(global_plan, groups) if is_multi_device else None
     partition_links = connect_partitions(global_plan, groups) if is_model_parallel else []
     server_group = _create_server_group(global_plan)
+    bucket_ranges = list_bucket_ranges(task.push_buckets, int(global_plan.built_model.parameters))
+    sharding = build_server_sharding(
+        global_plan, len(connections.sharding.shard_sizes), bucket_ranges
+    )
+    buckets = connections.split_by_bucket(sharding)
     # Branch only here: every process must take part in creating the groups above.
     if rank_context.rank >= global_plan.world_size:
-        return AsyncParameterServer(
-            task,
-            global_plan,
-            connections,
-            replication,
+        build_server = partial(
+            AsyncParameterServer,
+            initial_weights=build_initial_weights(task, global_plan),
             partition_links=partition_links,
             server_group=server_group,
         )
-    client = ParameterServerClient(connections)
+        return BucketServers(
+            [build_server(task, global_plan, each, replication) for each in buckets]
+        )
+    # To a client, each server's shard of each bucket is one more server.
+    peers = tuple(peer for bucket in buckets for peer in bucket.peers)
+    client = ParameterServerClient(connections._replace(peers=peers, sharding=sharding))
     if worker_groups is not None:
         client = ModelParallelClient(connections, worker_groups.control, partition_links)
     elif control_group is not None:

@@ -7,8 +7,8 @@ operators.
 
 from __future__ import annotations
 
-from collections.abc import Iterable
-from itertools import chain, pairwise
+from collections.abc import Iterable, Sequence
+from itertools import accumulate, chain, pairwise
 from typing import NamedTuple
 
 import torch
@@ -17,6 +17,7 @@ from rehearsal.calibration.torch_engine.async_training.gradient_factors import (
     assign_operators_to_servers,
 )
 from rehearsal.simulator.planning.resolved_plan import ResolvedPlan
+from rehearsal.simulator.prediction.runs.push_chunks import PushBucket
 
 IndexRange = tuple[int, int]
 """Start and end of a contiguous range of the flattened parameters."""
@@ -34,9 +35,11 @@ class ServerSharding(NamedTuple):
 
     def split_by_server(self, flat_tensor: torch.Tensor) -> list[torch.Tensor]:
         """Split a flat tensor into one shard per server."""
-        return [
-            _gather_ranges(flat_tensor, server_ranges) for server_ranges in self.ranges_by_server
-        ]
+        return [self.get_shard(flat_tensor, index) for index in range(len(self.ranges_by_server))]
+
+    def get_shard(self, flat_tensor: torch.Tensor, index: int) -> torch.Tensor:
+        """Return one shard of a flat tensor, as a view if it is contiguous."""
+        return _gather_ranges(flat_tensor, self.ranges_by_server[index])
 
     def to_model_order(self, concatenated: torch.Tensor) -> torch.Tensor:
         """Reorder the concatenated shards of all servers into parameter order."""
@@ -50,22 +53,38 @@ class ServerSharding(NamedTuple):
         return flat_tensor
 
 
-def build_server_sharding(global_plan: ResolvedPlan, num_servers: int) -> ServerSharding:
-    """Assign the plan's parameters to `num_servers` servers."""
+def build_server_sharding(
+    global_plan: ResolvedPlan, num_servers: int, buckets: Sequence[IndexRange] = ()
+) -> ServerSharding:
+    """Assign the plan's parameters to servers; with `buckets`, each has a shard of every bucket."""
     sync, model = global_plan.synchronization, global_plan.built_model
+    buckets = buckets or [(0, int(model.parameters))]
     if sync.whole_variables or sync.spec.servers_run_gemms:
         slices_by_server = assign_operators_to_servers(
             model, num_servers, is_greedy=sync.whole_variables
         )
         return ServerSharding(
             tuple(
-                _merge_adjacent(operator_slice[:2] for operator_slice in slices)
+                _merge_adjacent(
+                    (max(start, low), min(end, high))
+                    for start, end, _ in slices
+                    if start < high and end > low
+                )
+                for low, high in buckets
                 for slices in slices_by_server
             )
         )
-    num_parameters = int(model.parameters)
-    offsets = [-(-num_parameters * server // num_servers) for server in range(num_servers + 1)]
-    return ServerSharding(tuple((index_range,) for index_range in pairwise(offsets)))
+    ranges: list[IndexRange] = []
+    for low, high in buckets:
+        offsets = (low - (low - high) * server // num_servers for server in range(num_servers + 1))
+        ranges += pairwise(offsets)
+    return ServerSharding(tuple((index_range,) for index_range in ranges))
+
+
+def list_bucket_ranges(buckets: Sequence[PushBucket], num_parameters: int) -> list[IndexRange]:
+    """Return where each gradient bucket lies in the flattened parameters, the last layers first."""
+    offsets = accumulate((-round(bucket.size) for bucket in buckets[:-1]), initial=num_parameters)
+    return [(start, end) for end, start in pairwise([*offsets, 0])]
 
 
 def _merge_adjacent(ranges: Iterable[IndexRange]) -> tuple[IndexRange, ...]:

@@ -17,6 +17,7 @@ from typing_extensions import override
 
 from rehearsal.calibration.devices import get_device
 from rehearsal.calibration.torch_engine.async_training.ad_psgd import AdPsgdExchange
+from rehearsal.calibration.torch_engine.async_training.bucket_exchange import BucketExchange
 from rehearsal.calibration.torch_engine.async_training.checkpoint import (
     TrainingCheckpoint,
     save_checkpoint,
@@ -144,6 +145,10 @@ class AsyncWorker(Trainer):
         self._exchange: ParameterExchange
         if client is not None:
             build_exchange = SERVER_SCHEMES[sync.scheme].build_exchange
+            if task.push_buckets:
+                build_exchange = partial(
+                    BucketExchange, task=task, get_step_end=lambda: self._step_deadline
+                )
             self._exchange = build_exchange(
                 ServerWorker(global_plan, stage.chunk, parameters, client)
             )

@@ -7,7 +7,6 @@ from dataclasses import dataclass
 from functools import partial
 
 import torch
-import torch.distributed as dist
 from torch import nn
 
 from rehearsal.calibration.modules import LayerModule, StageModule
@@ -17,6 +16,7 @@ from rehearsal.calibration.torch_engine.parallelism.gradient_buckets import spli
 from rehearsal.calibration.torch_engine.parameter_servers.hierarchical_push_pull import (
     PushRoute,
     ReductionLevel,
+    ServerGroups,
 )
 from rehearsal.calibration.torch_engine.parameter_servers.process_layout import (
     ProcessLayout,
@@ -129,7 +129,6 @@ class RouteBuilder:
     Fields:
         ranks_by_node: Each node's workers that hold the same TP shard. Every shard has its own
             routes.
-        group: The group of all workers and servers.
         timeout: Per message [s].
         device_by_tensor: The device that sums each tensor within a node. None if the node's CPU
             process sums them.
@@ -140,7 +139,7 @@ class RouteBuilder:
     processes: ProcessLayout
     rank: int
     ranks_by_node: list[list[int]]
-    group: dist.ProcessGroup
+    groups: ServerGroups
     timeout: Seconds
     device_by_tensor: list[int] | None
     server_by_tensor: list[int] | None
@@ -205,13 +204,18 @@ class RouteBuilder:
     ) -> ReductionLevel:
         index = group_ranks.index(self.rank)
         communicator = P2PCommunicator(
-            group_ranks=group_ranks, rank=index, group=self.group, timeout=self.timeout
+            group_ranks=group_ranks, rank=index, group=self.groups.push, timeout=self.timeout
         )
         split_fn = partial(split_evenly, num_shards=num_servers)
         if owners is not None:
             split_fn = partial(split_by_owner, owners=owners, num_owners=num_servers)
         return ReductionLevel(
-            communicator, num_workers, num_servers, len(group_ranks) == num_workers, split_fn
+            communicator,
+            self.groups.pull,
+            num_workers,
+            num_servers,
+            len(group_ranks) == num_workers,
+            split_fn,
         )
 
 
@@ -220,7 +224,7 @@ def make_route_builder(  # noqa: PLR0913 - one is keyword-only
     rank: int,
     layout: PushPullLayout,
     chunk: StageModule,
-    group: dist.ProcessGroup,
+    groups: ServerGroups,
     *,
     tp_rank: int = 0,
 ) -> RouteBuilder:
@@ -238,5 +242,5 @@ def make_route_builder(  # noqa: PLR0913 - one is keyword-only
     if sync.whole_variables and processes.num_servers > 0:
         server_by_tensor = assign_tensor_owners(chunk, index_by_id, processes.num_servers)
     return RouteBuilder(
-        processes, rank, ranks_by_node, group, task.timeout, device_by_tensor, server_by_tensor
+        processes, rank, ranks_by_node, groups, task.timeout, device_by_tensor, server_by_tensor
     )

@@ -33,6 +33,17 @@ from rehearsal.simulator.cost_models.collectives import COLLECTIVE_ALGORITHMS, C
 from rehearsal.simulator.cost_models.collectives.algorithm import CollectivePattern
 
 
+class ServerGroups(NamedTuple):
+    """Two process groups of all workers and servers, so that a link is used in both directions.
+
+    A Gloo receiver announces itself to the sender. On one connection, that announcement would wait
+    behind the data that flows the other way.
+    """
+
+    push: ProcessGroup
+    pull: ProcessGroup
+
+
 class ReductionLevel(NamedTuple):
     """One stage of gradient reduction, within a node or across nodes, as a process sees it.
 
@@ -40,12 +51,14 @@ class ReductionLevel(NamedTuple):
 
     Fields:
         communicator: Connects the workers, followed by any dedicated servers.
+        pull_group: Replaces the communicator's process group for pulls.
         is_colocated: Whether the first `num_servers` workers are also the servers.
         split_by_server: Returns the slices that each server sums.
         device: Where the messages and sums are. Only a level among workers can be on their GPUs.
     """
 
     communicator: P2PCommunicator
+    pull_group: ProcessGroup
     num_workers: int
     num_servers: int
     is_colocated: bool
@@ -77,7 +90,10 @@ class ReductionLevel(NamedTuple):
         sends, receives = rounds[0] if rounds else P2PRound((), ())
         sends = _drop_empty(sends, slices_by_server)
         receives = _drop_empty(receives, slices_by_server)
-        return start_round(P2PRound(sends, receives), blocks, self.communicator)
+        communicator = self.communicator
+        if pattern == "pull":
+            communicator = replace(communicator, group=self.pull_group)
+        return start_round(P2PRound(sends, receives), blocks, communicator)
 
 
 PushRoute = Sequence[ReductionLevel]
@@ -89,7 +105,8 @@ def sum_on_devices(route: PushRoute, group: ProcessGroup, device: str) -> PushRo
     intra_node, *upper_levels = route
     # Under NCCL, a timeout of its own would block the host.
     communicator = replace(intra_node.communicator, group=group, timeout=None)
-    return intra_node._replace(communicator=communicator, device=device), *upper_levels
+    on_devices = intra_node._replace(communicator=communicator, pull_group=group, device=device)
+    return on_devices, *upper_levels
 
 
 class PendingTransfer:

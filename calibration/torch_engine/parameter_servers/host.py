@@ -20,6 +20,7 @@ from rehearsal.calibration.torch_engine.parameter_servers.bucket_layout import (
 from rehearsal.calibration.torch_engine.parameter_servers.hierarchical_push_pull import (
     PendingTransfer,
     PushRoute,
+    ServerGroups,
     get_owned_slices,
     pull,
     push,
@@ -45,13 +46,12 @@ class HostProcess:
     """A node's CPU process that sums gradients and stores parameters, but runs no model."""
 
     def __init__(
-        self, task: TrainingTask, rank: int, groups: ProcessGroups, group: dist.ProcessGroup
+        self, task: TrainingTask, rank: int, groups: ProcessGroups, server_groups: ServerGroups
     ) -> None:
         """Initialize this host's shard of the parameters.
 
         Args:
             groups: The workers' groups; this rank is in none of them.
-            group: The group of all workers and servers.
         """
         self._groups = groups
         self._endpoints: list[tuple[_RouteEndpoint, ParameterServer]] = []
@@ -59,7 +59,9 @@ class HostProcess:
             chunk = build_tp_shard(task, tp_rank)
             # The layouts of the TP shards differ only in their parameters' values.
             self._layout = layout = build_push_pull_layout(task.plan, chunk)
-            route_builder = make_route_builder(task, rank, layout, chunk, group, tp_rank=tp_rank)
+            route_builder = make_route_builder(
+                task, rank, layout, chunk, server_groups, tp_rank=tp_rank
+            )
             for route, device in route_builder.host_routes():
                 endpoint = _RouteEndpoint(
                     route,

@@ -26,6 +26,7 @@ from rehearsal.calibration.torch_engine.parameter_servers.bucket_layout import (
 )
 from rehearsal.calibration.torch_engine.parameter_servers.hierarchical_push_pull import (
     PendingTransfer,
+    ServerGroups,
     get_owned_slices,
     is_send_only,
     pull,
@@ -53,19 +54,18 @@ class ParameterServerWorker:
         task: TrainingTask,
         rank: int,
         chunk: StageModule,
-        group: dist.ProcessGroup,
+        groups: ServerGroups,
         device_group: dist.ProcessGroup | None = None,
     ) -> None:
         """Register the gradient and forward hooks; `chunk` must hold all layers.
 
         Args:
-            group: All workers and servers.
             device_group: All workers, if they sum gradients in device memory.
         """
         self.recorder: Recorder | None = None
         self._layout = build_push_pull_layout(task.plan, chunk)
         tp_rank = rank % task.plan.parallelism.tensor
-        route_builder = make_route_builder(task, rank, self._layout, chunk, group, tp_rank=tp_rank)
+        route_builder = make_route_builder(task, rank, self._layout, chunk, groups, tp_rank=tp_rank)
         self._route = route_builder.worker_route()
         if device_group is not None:
             self._route = sum_on_devices(self._route, device_group, task.device)

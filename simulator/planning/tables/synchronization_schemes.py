@@ -98,6 +98,7 @@ class SchemeSpec:
         shares_memory: Whether workers are threads that write the same weights.
         has_outer_step: Whether DiLoCo's outer optimizer applies the workers' parameter deltas.
         pushes_deltas: Whether workers push parameter differences to the servers, not gradients.
+        pushes_buckets: Whether independent workers push gradient buckets during the backward pass.
         averages_updates: Whether each update is divided by the number of workers.
         servers_run_gemms: Whether parameter servers compute the gradients of dense layers.
         supports_multi_device_workers: Whether a real PyTorch run supports several devices per
@@ -116,6 +117,7 @@ class SchemeSpec:
     shares_memory: bool = False
     has_outer_step: bool = False
     pushes_deltas: bool = False
+    pushes_buckets: bool = False
     averages_updates: bool = False
     servers_run_gemms: bool = False
     supports_multi_device_workers: bool = True
@@ -159,11 +161,15 @@ SCHEME_SPECS: Mapping[Scheme, SchemeSpec] = {
         pushes_per_update=lambda _, num_workers: num_workers,
     ),
     "asynchronous": SchemeSpec(
-        keys=(*_GRADIENT_PUSH_KEYS, "softsync"), survives_restart=_always, never_waits=_always
+        keys=(*_GRADIENT_PUSH_KEYS, "softsync"),
+        pushes_buckets=True,
+        survives_restart=_always,
+        never_waits=_always,
     ),
     "downpour": SchemeSpec(
         keys=(*_GRADIENT_PUSH_KEYS, "n_push", "n_fetch"),
         typical_settings={"n_push": 5, "n_fetch": 5},
+        pushes_buckets=True,
         cycle_steps=lambda settings: lcm(settings.n_push, settings.n_fetch),
         survives_restart=_always,
         never_waits=_always,
@@ -179,12 +185,14 @@ SCHEME_SPECS: Mapping[Scheme, SchemeSpec] = {
     "stale-synchronous": SchemeSpec(
         keys=(*_GRADIENT_PUSH_KEYS, "bound"),
         typical_settings={"bound": 3},
+        pushes_buckets=True,
         averages_updates=True,
         variable_messages=lambda settings: ("pull", "broadcast") if settings.bound else (),
     ),
     "backup-workers": SchemeSpec(
         keys=(*_GRADIENT_PUSH_KEYS, "backups"),
         typical_settings={"backups": 1},
+        pushes_buckets=True,
         pushes_per_update=lambda settings, num_workers: num_workers - settings.backups,
     ),
     "elastic-averaging": SchemeSpec(

@@ -11,12 +11,13 @@ Limits: a slow node's buckets are ready as long before the end of its step as an
 from __future__ import annotations
 
 from collections.abc import Iterator
+from itertools import accumulate
 from operator import attrgetter
 from typing import NamedTuple
 
 from rehearsal.simulator.lowering.data_parallel.gradient_buckets import assign_buckets
 from rehearsal.simulator.prediction.step.job import Job
-from rehearsal.topologies.units import Bytes, Ratio, Seconds
+from rehearsal.topologies.units import Count, Ratio, Seconds
 
 _MAX_CHUNK_FRACTION = 1 / 3
 
@@ -37,25 +38,32 @@ class PushChunk(NamedTuple):
     pull_fraction: Ratio = 1.0
 
 
-class _Bucket(NamedTuple):
+class PushBucket(NamedTuple):
+    """A gradient bucket, and how long before the end of the worker's step it is ready."""
+
     lead_time: Seconds
-    size: Bytes
+    size: Count  # in parameters
 
 
-def list_push_chunks(job: Job) -> tuple[PushChunk, ...]:
-    """Return the chunks in which a worker with the local step `job` pushes its gradients."""
+def list_push_buckets(job: Job) -> list[PushBucket]:
+    """Return the buckets of a worker with the local step `job`, in the order of their pushes."""
     # The servers run the optimizer, so no push waits for the worker's own update.
     updates = (timing for sequence, timing in job.timings.items() if sequence.phase == "optimizer")
     update_time = float(max((timing.device_time for timing in updates), default=0.0))
     if not job.resolved.synchronization.overlap:
-        return (PushChunk(lead_time=update_time),)
-    buckets = sorted(_iter_buckets(job), key=attrgetter("lead_time"), reverse=True)
+        return [PushBucket(update_time, job.model.parameters)]
+    return sorted(_iter_buckets(job, update_time), key=attrgetter("lead_time"), reverse=True)
+
+
+def list_push_chunks(job: Job) -> tuple[PushChunk, ...]:
+    """Return the chunks in which a worker with the local step `job` pushes its gradients."""
+    buckets = list_push_buckets(job)
     total_size = sum(bucket.size for bucket in buckets)
     groups = _group_buckets(buckets, _MAX_CHUNK_FRACTION * total_size)
     return tuple(
         PushChunk(
             position,
-            update_time + group[0].lead_time,
+            group[0].lead_time,
             len(group),
             sum(bucket.size for bucket in group) / total_size,
             sum(bucket.size for bucket in (group[-1], *next_group[:-1])) / total_size,
@@ -64,28 +72,23 @@ def list_push_chunks(job: Job) -> tuple[PushChunk, ...]:
     )
 
 
-def _iter_buckets(job: Job) -> Iterator[_Bucket]:
-    """Yield every stage's buckets, each with the rest of its stage's last backward pass."""
+def _iter_buckets(job: Job, update_time: Seconds) -> Iterator[PushBucket]:
+    """Yield every stage's buckets. The rest of the stage's last backward pass follows each."""
+    dtype_bytes = job.resolved.grad_dtype_bytes
     for lowered in job.stages:
-        passes = lowered.passes_per_layer()
+        layer_times: list[Seconds] = []
+        for passes, count in lowered.layer_passes:
+            timing = job.cost_model.items_timing(passes.backward, "backward")
+            layer_times += [float(max(timing.device_time, timing.host_time))] * count
+        lead_times = list(accumulate(layer_times[:-1], initial=update_time))
         buckets_by_layer = assign_buckets(job.resolved, lowered.stage.layers[::-1])
-        timings = {
-            id(layer): job.cost_model.items_timing(layer.backward, "backward")
-            for layer, _ in lowered.layer_passes
-        }
-        remaining_time = 0.0
-        stage_buckets: list[_Bucket] = []
-        for layer, buckets in zip(passes, reversed(buckets_by_layer), strict=True):
-            stage_buckets += (_Bucket(remaining_time, bucket.size) for bucket in reversed(buckets))
-            remaining_time += float(
-                max(timings[id(layer)].device_time, timings[id(layer)].host_time)
-            )
-        yield from reversed(stage_buckets)
+        for lead_time, buckets in zip(reversed(lead_times), buckets_by_layer, strict=True):
+            yield from (PushBucket(lead_time, bucket.size / dtype_bytes) for bucket in buckets)
 
 
-def _group_buckets(buckets: list[_Bucket], max_size: Bytes) -> list[list[_Bucket]]:
+def _group_buckets(buckets: list[PushBucket], max_size: Count) -> list[list[PushBucket]]:
     """Group consecutive buckets. The first and last stay alone, as they are the most exposed."""
-    groups: list[list[_Bucket]] = []
+    groups: list[list[PushBucket]] = []
     group_size = 0.0
     for index, bucket in enumerate(buckets):
         if index in {0, 1, len(buckets) - 1} or group_size + bucket.size > max_size:

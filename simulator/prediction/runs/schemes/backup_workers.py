@@ -42,12 +42,14 @@ class BackupWorkersScheme(ParameterServerScheme):
 
     @override
     def simulate(self) -> RunSimulation:
-        simulation = RunSimulation(self._context, 1, is_lockstep=not self._context.sync.backups)
+        simulation = RunSimulation(self._context, 1)
         env = simulation.env
         servers = ServerSimulation(env, self._context, pushes_per_update=self.pushes_per_update)
         accepted, applied = ProgressCounter(env), [ProgressCounter(env) for _ in self._chunks]
         worker_loop = partial(self._worker_loop, simulation, servers, accepted, applied)
-        simulation.run_workers(worker_loop, stagger=False)
+        # With backups, the workers that are late can change in cycles of any length.
+        cycle_steps = None if self._context.sync.backups else 1
+        simulation.run_workers(worker_loop, stagger=False, cycle_steps=cycle_steps)
         return simulation
 
     def _worker_loop(

@@ -13,6 +13,7 @@ from rehearsal.simulator.planning.worker_layout import is_model_parallel
 from rehearsal.simulator.prediction.results.step_breakdown import CommTableRow
 from rehearsal.simulator.prediction.runs.context import RunContext
 from rehearsal.simulator.prediction.runs.gossip_graphs import NeighborLists
+from rehearsal.simulator.prediction.runs.push_chunks import list_push_buckets
 from rehearsal.simulator.prediction.runs.run_simulation import RunSimulation
 from rehearsal.simulator.prediction.runs.server_simulation import PushPayload, ServerSimulation
 from rehearsal.simulator.prediction.runs.worker import WorkerRates
@@ -22,7 +23,6 @@ from rehearsal.simulator.prediction.runs.worker_transfers import (
     mean_send_rate,
     mean_server_transfer_time,
 )
-from rehearsal.simulator.pricing.parameter_servers import server_fractions, variable_sizes
 from rehearsal.topologies.units import Bytes, Count
 
 
@@ -124,7 +124,7 @@ class ParameterServerScheme(SchemeTiming):
 
     @override
     def _comm_table(self) -> Iterator[CommTableRow]:
-        """Yield one message per server. A multi-replica worker broadcasts each pull."""
+        """Yield one message per server and bucket. A multi-replica worker broadcasts each pull."""
         context = self._context
         num_servers = context.sync.servers or context.plan.cluster.nodes
         num_pulls, num_pushes = self._count_pulls_and_pushes()
@@ -132,19 +132,26 @@ class ParameterServerScheme(SchemeTiming):
         parallelism = context.plan.parallelism
         if context.replicas_per_worker > 1 and not is_model_parallel(parallelism):
             yield CommTableRow("broadcast", "data", pulled_bytes, num_pulls)
-        yield CommTableRow("pull", "data", pulled_bytes, num_pulls * num_servers)
-        bytes_per_push = self._compressed_push_bytes(num_servers)
-        yield CommTableRow("push", "data", num_pushes * bytes_per_push, num_pushes * num_servers)
+        bucket_sizes = [context.num_parameters]
+        if context.sync.spec.pushes_buckets:
+            bucket_sizes = [bucket.size for bucket in list_push_buckets(context.median_step.job)]
+        num_messages = num_servers * len(bucket_sizes)
+        yield CommTableRow("pull", "data", pulled_bytes, num_pulls * num_messages)
+        bytes_per_push = self.push_bytes
+        if context.sync.compression is not None:
+            scale = context.num_parameters / sum(
+                bucket_sizes
+            )  # TP ranks push their shards together
+            sizes = (round(scale * size) for size in bucket_sizes)
+            bytes_per_push = sum(self._compressed_bytes(size, num_servers) for size in sizes)
+        yield CommTableRow("push", "data", num_pushes * bytes_per_push, num_pushes * num_messages)
 
-    def _compressed_push_bytes(self, num_servers: int) -> Bytes:
-        """Return the size of a push whose shards are compressed separately."""
+    def _compressed_bytes(self, num_elements: int, num_servers: int) -> Bytes:
+        """Return the size of a bucket whose shards are compressed separately."""
         context, sync = self._context, self._context.sync
-        if sync.compression is None:
-            return self.push_bytes
-        base_size, remainder = divmod(int(context.num_parameters), num_servers)
+        base_size, remainder = divmod(num_elements, num_servers)
         shard_sizes = [base_size + 1] * remainder + [base_size] * (num_servers - remainder)
         if sync.whole_variables:
-            fractions = server_fractions(variable_sizes(context.median_step.job.model), num_servers)
-            shard_sizes = [round(fraction * context.num_parameters) for fraction in fractions]
+            shard_sizes = [round(share * num_elements) for share in context.servers.shard_fractions]
         shards = (context.gradients._replace(num_elements=shard_size) for shard_size in shard_sizes)
         return sum(compressed_bytes(sync, shard) for shard in shards)
