@@ -216,6 +216,7 @@ class KernelWork:
         is_fp32: Whether a GEMM runs in fp32 without tensor cores, whatever the plan's precision.
         expert_direction: Set for the grouped GEMMs of experts, whose time depends on the library.
         is_graphed: Whether a module's CUDA graph replays it, so that the host does not launch it.
+        is_compression: Whether it compresses gradients, which a step on one GPU does not.
     """
 
     name: str
@@ -235,6 +236,7 @@ class KernelWork:
     is_fp32: bool = False
     expert_direction: Direction | None = None
     is_graphed: bool = False
+    is_compression: bool = False
 
 
 def gemm_kernel(  # noqa: PLR0913 - the four dimensions of a batched matmul

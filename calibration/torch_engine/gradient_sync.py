@@ -68,22 +68,14 @@ class GradientReducer:
         self.transport, self.parameters = transport, local_model.parameters()
         self.grad_dtype = TORCH_DTYPES[plan.training.gradient_precision]
         self.is_sharded, self._rounding = has_sharded_gradients(plan), rounding
-        uses_custom_buckets = reduces_in_buckets(plan) and not uses_ddp(task)
+        self._overlaps_backward = reduces_in_buckets(plan) and not uses_ddp(task)
         self._is_encoded = encodes_gradients(plan)
-        # PowerSGD's factors are small, so all matrices share one exchange at the end.
-        self._overlaps_backward = (
-            uses_custom_buckets and plan.synchronization.compression != "power-sgd"
-        )
         self.buckets_by_stage = self._make_buckets() if self._overlaps_backward else {}
         if self._is_encoded and not self._overlaps_backward:
             trainable = [
                 parameter for parameter in self.parameters.values() if parameter.requires_grad
             ]
-            # `PowerSgdReduction` expects the matrices before the vectors.
-            matrices_first = sorted(trainable, key=lambda parameter: parameter.dim() == 1)
-            self.buckets_by_stage = {
-                0: self._wrap_buckets([matrices_first] if matrices_first else [])
-            }
+            self.buckets_by_stage = {0: self._wrap_buckets([trainable] if trainable else [])}
 
     def grad_ready_callbacks(self) -> dict[int, Callable[[], None]]:
         """Return, by stage, the callback that starts reducing its gradients.

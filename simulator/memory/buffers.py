@@ -58,19 +58,19 @@ def build_segment_table(
 ) -> SegmentTable:
     """Return the communication-buffer memory during each part of a rank's passes.
 
-    Parameter servers and compression hold two gradient buckets if they overlap the backward pass.
+    Parameter servers hold two gradient buckets if they overlap the backward pass.
     DDP's buckets are always allocated, so they count as model states.
     """
     scheme, sync = select_scheme(plan), plan.synchronization
-    has_buckets, receive_bytes = False, 0.0
+    has_buckets, compression_bytes = False, 0.0
     if plan.data_parallel.uses_servers:
         has_buckets = sync.overlap and plan.parallelism.num_replicas > 1
     elif isinstance(scheme, CompressedScheme):
-        has_buckets, receive_bytes = scheme.is_bucketed, scheme.receive_buffer_bytes(stages)
+        compression_bytes = scheme.buffer_bytes(stages) if sync.overlap else 0.0
     elif plan.sharding:
         return _build_sharded_table(plan, plan.sharding, rank_schedule, stages)
     bucket_bytes = 2 * sync.bucket if has_buckets else 0.0
-    sizes = [bucket_bytes] * (len(rank_schedule) - 1) + [bucket_bytes + receive_bytes]
+    sizes = [bucket_bytes] * (len(rank_schedule) - 1) + [bucket_bytes + compression_bytes]
     return SegmentTable.build(rank_schedule, [(None, size, True, None) for size in sizes])
 
 

@@ -59,7 +59,8 @@ def state_bytes_per_param(
         grad_bytes += ddp_bucket_bytes_per_param(plan)
     if scheme.uses_compression:
         group_size = scheme.uncompressed_group_size
-        grad_bytes *= 1 + error_buffer_ratio(sync, num_replicas // group_size) / group_size
+        error_ratio = error_buffer_ratio(sync, num_replicas // group_size) / group_size
+        grad_bytes += error_ratio * plan.grad_dtype_bytes
     return states._replace(gradients=grad_bytes)
 
 

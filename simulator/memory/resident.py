@@ -11,12 +11,13 @@ from typing import NamedTuple
 
 from rehearsal.models.model import Layer
 from rehearsal.simulator.lowering.cache import get_role_stages
+from rehearsal.simulator.lowering.data_parallel.compressed_all_reduce import CompressedScheme
 from rehearsal.simulator.lowering.data_parallel.embedding_tables import embedding_table_state_bytes
 from rehearsal.simulator.lowering.data_parallel.scheme_selection import select_scheme
 from rehearsal.simulator.lowering.data_parallel.sharding.fsdp_units import (
     count_stored_padding,
 )
-from rehearsal.simulator.lowering.layers.parameter_tensors import layer_param_sizes
+from rehearsal.simulator.lowering.layers.parameter_tensors import layer_param_tensors
 from rehearsal.simulator.lowering.stage_lowering import (
     LoweredStage,
     count_params_by_zero_stage,
@@ -71,7 +72,8 @@ class ResidentMemory(NamedTuple):
 def estimate_resident_memory(job: ScheduledPlan, rank: int) -> ResidentMemory:
     """Return the model states and optimizer temporaries on a GPU of a pipeline rank."""
     plan, stages = job.resolved, get_rank_stages(job.stages, rank)
-    num_updated = select_scheme(plan).num_updated_params(count_params_by_zero_stage(stages))
+    scheme = select_scheme(plan)
+    num_updated = scheme.num_updated_params(count_params_by_zero_stage(stages))
     if plan.traits.updates_in_sub_groups and plan.parallelism.zero > 2:
         num_updated = min(num_updated, _SUB_GROUP_SIZE)  # DeepSpeed's `sub_group_size`
     temp_bytes = plan.optimizer.temp_bytes + plan.optimizer.foreach_temp_bytes
@@ -79,9 +81,12 @@ def estimate_resident_memory(job: ScheduledPlan, rank: int) -> ResidentMemory:
         num_shards = plan.sharding.num_shards if plan.sharding else 1
         num_updated = _largest_tensor_size(plan, stages) / num_shards
         temp_bytes += plan.grad_dtype_bytes
+    temp_bytes *= num_updated
+    if isinstance(scheme, CompressedScheme) and not plan.synchronization.overlap:
+        temp_bytes = max(temp_bytes, scheme.buffer_bytes(stages))  # freed before the update
     return ResidentMemory(
         rank_state_bytes(job, rank),
-        temp_bytes * num_updated,
+        temp_bytes,
         _grad_copy_block_bytes(plan, stages, num_updated)
         if plan.training.gradient_copies
         else None,
@@ -156,11 +161,13 @@ def _adam_moment_bytes(plan: ResolvedPlan, stages: tuple[LoweredStage, ...]) -> 
 
 def _largest_tensor_size(plan: ResolvedPlan, stages: tuple[LoweredStage, ...]) -> Count:
     """Return the elements of the largest trainable tensor, before ZeRO sharding."""
-    sizes_by_layer = (
-        layer_param_sizes(layer, plan.parallelism.tensor, is_tied_copy=plan.has_tied_embedding_copy)
+    by_layer = (
+        layer_param_tensors(
+            layer, plan.parallelism.tensor, is_tied_copy=plan.has_tied_embedding_copy
+        )
         for layer in distinct_layers(stages)
     )
-    return max((size for sizes in sizes_by_layer for size in sizes), default=0.0)
+    return max((tensor.elements for tensors in by_layer for tensor in tensors), default=0.0)
 
 
 def _grad_copy_block_bytes(

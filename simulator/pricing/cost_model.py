@@ -133,6 +133,7 @@ class CostModel:
         low_precision_peak_flops: Dense peak of GEMMs with quantized inputs, such as FP8.
         kernel_table: Kernels measured in the plan's dtype, if the profile has any.
         measured_scale: Factor that scales kernel times to a measured step time.
+        unmeasured_launch_time: With a measured step, the host time of a kernel that it lacks.
         straggler_factor: Kernel time on the slowest device relative to the mean.
         sites: None if the cluster is at one site.
         routed_times: Times of messages on a topology, which replace their closed forms.
@@ -147,6 +148,7 @@ class CostModel:
     servers: ParameterServers | None = None
     kernel_table: KernelTable | None = None
     measured_scale: Ratio = 1.0
+    unmeasured_launch_time: Seconds = 0.0
     straggler_factor: Ratio = 1.0
     sites: Sites | None = None
     routed_times: Mapping[Message, Seconds] | None = None
@@ -287,6 +289,8 @@ class CostModel:
         time = _kernel_slowdown(kernel, self.profile) * self.unscaled_kernel_time(kernel)
         if kernel.expert_direction:
             time = time + kernel.batch * self.profile.expert_time
+        if kernel.is_compression:
+            time = time / self.measured_scale
         site_slowdown: Ratio = getattr(self.profile.components, classify_kernel(kernel, phase))
         return self._time_scale * site_slowdown * time
 
@@ -311,7 +315,9 @@ class CostModel:
         """Return the host time to dispatch a kernel in eager mode."""
         profile = self.profile
         per_launch = host_launch_time(phase, profile)
-        if kernel.conv_shape or kernel.kind == "maps":
+        if kernel.is_compression:
+            per_launch = per_launch + self.unmeasured_launch_time
+        elif kernel.conv_shape or kernel.kind == "maps":
             per_launch *= profile.maps_host
         elif kernel.kind == "matrix" and kernel.batch == 1:
             per_launch = per_launch + profile.host_gemm

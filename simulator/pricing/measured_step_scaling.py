@@ -1,7 +1,7 @@
 """Scale kernel times to match a single-device step time that the user measured.
 
 All estimated kernel times are multiplied by one factor, so that only the cost of adding devices is
-left to predict.
+left to predict. Gradient compression is such a cost, so it keeps its kernel and launch times.
 
 Limits: host overhead in the measured step counts as kernel time. With a parameter server, the
 initial parameter pull is subtracted, and the gradient push is assumed to overlap with compute.
@@ -48,7 +48,13 @@ def scale_to_measured_step(plan: ResolvedPlan, cost_model: CostModel) -> CostMod
         raise PlanError([PlanIssue("device_step.time", problem)])
     estimated_time = estimate_single_device_step(plan, single_device_model)
     scale = compute_time * node_contention_slowdown(plan) / estimated_time
-    return replace(cost_model, profile=no_host_profile, measured_scale=scale)
+    launch_time = cost_model.profile.host_backward
+    return replace(
+        cost_model,
+        profile=no_host_profile,
+        measured_scale=scale,
+        unmeasured_launch_time=launch_time,
+    )
 
 
 def node_contention_slowdown(plan: ResolvedPlan) -> Ratio:

@@ -5,6 +5,9 @@ random numbers are shared with the backend: the indices of random-k, and PowerSG
 first Q.
 """
 
+import random
+from itertools import count
+
 import numpy as np
 import torch
 
@@ -44,8 +47,10 @@ class ReferenceCompressor:
             return scaled_sign(grad)
         order = np.argsort(-np.abs(grad))
         if self.sync.compression == "random-k":
-            generator = torch.Generator().manual_seed(self.step)
-            order = torch.randperm(len(grad), generator=generator).numpy()
+            generator = random.Random(self.step)
+            start, stride = (int(len(grad) * generator.random()) + 1 for _ in range(2))
+            stride = next(each for each in count(stride) if np.gcd(each, len(grad)) == 1)
+            order = (start + stride * np.arange(len(grad))) % len(grad)
         kept_indices = order[: round(self.sync.compression_share * len(grad))]
         return np.where(np.isin(np.arange(len(grad)), kept_indices), grad, 0.0)
 
@@ -66,11 +71,11 @@ class ReferenceCompressor:
         self.error = np.zeros_like(rank_grads)
         for shape in self.shapes:
             param_slice, offset = slice(offset, offset + shape.numel()), offset + shape.numel()
-            if len(shape) == 1:
+            rank = min(self.sync.compression_rank, *shape)
+            if len(shape) == 1 or 2 * rank * sum(shape) >= shape.numel():
                 continue
             matrix = mean[param_slice].reshape(shape)
             if offset not in self.factors:
-                rank = self.sync.compression_rank
                 self.factors[offset] = torch.randn(shape[1], rank).numpy()
             left, _ = np.linalg.qr(matrix @ self.factors[offset])
             self.factors[offset] = matrix.T @ left

@@ -62,8 +62,7 @@ def assert_matches_reference(reports, expected, method):
 @pytest.mark.parametrize("method", METHODS)
 def test_compressed_all_reduce_learns_the_same_weights_as_the_numpy_reference(worlds, method):
     plan = make_compressed_plan(method)
-    parameter_order = list if method == "power-sgd" else backward_order
-    expected = compressed_training.train_reference(plan, STEPS, parameter_order)
+    expected = compressed_training.train_reference(plan, STEPS, backward_order)
     assert_matches_reference(train_and_check_communication(worlds, plan), expected, method)
 
 

@@ -8,6 +8,8 @@ arXiv:1809.07599, for top-k and random-k.
 from __future__ import annotations
 
 from dataclasses import dataclass
+from math import gcd
+from random import Random
 from typing import Protocol
 
 import torch
@@ -47,17 +49,20 @@ class CastCodec:
 
 
 class ScaledSignCodec:
-    """Compresses a vector to one sign bit per value, plus the mean magnitude."""
+    """Compresses a vector to one sign bit per value, plus the mean magnitude.
+
+    Each row of a matrix is such a vector.
+    """
 
     def encode(self, values: Tensor) -> Tensor:
         """Encode the mean magnitude of `values`, followed by their packed sign bits."""
-        scale = values.float().abs().sum() / max(len(values), 1)
-        return torch.cat([as_bytes(scale), _pack_bits(values >= 0, 1)])
+        scale = values.float().abs().sum(-1, keepdim=True) / max(values.shape[-1], 1)
+        return torch.cat([scale.view(torch.uint8), _pack_bits(values >= 0, 1)], -1)
 
     def decode(self, message: Tensor, length: int) -> Tensor:
         """Return plus or minus the mean magnitude, according to each value's sign bit."""
-        scale = from_bytes(message[:4], torch.float32)
-        return scale * (2.0 * _unpack_bits(message[4:], 1, length) - 1)
+        scale = from_bytes(message[..., :4], torch.float32)
+        return scale * (2.0 * _unpack_bits(message[..., 4:], 1, length) - 1)
 
 
 @dataclass(frozen=True, slots=True)
@@ -103,10 +108,17 @@ class RandomKCodec:
         return dense
 
     def _draw_indices(self, length: int, device: torch.device) -> Tensor:
-        # On the CPU, so that a worker's GPU and a server's CPU agree.
-        generator = torch.Generator().manual_seed(self._num_messages)
-        permutation = torch.randperm(length, generator=generator)
-        return permutation[: num_selected_elements(self._sync, length)].to(device)
+        """Return distinct indices with a random start and stride, so that all are equally likely.
+
+        A permutation would have to be drawn on the CPU for a GPU and a server to agree, which
+        takes longer than sending all gradients.
+        """
+        generator = Random(self._num_messages)  # noqa: S311 - no secret
+        start, stride = (int(length * generator.random()) + 1 for _ in range(2))
+        while gcd(stride, length) > 1:
+            stride += 1
+        stop = start + stride * num_selected_elements(self._sync, length)
+        return torch.arange(start, stop, stride, device=device) % length
 
 
 @dataclass(frozen=True, slots=True)
@@ -150,7 +162,7 @@ class ErrorFeedback:
         if self._error is not None:
             values = values + self._error
         message = self._codec.encode(values)
-        error = values - self._codec.decode(message, len(values))
+        error = values - self._codec.decode(message, values.shape[-1])
         # An fp16 overflow skips one step, and must not reach the later ones.
         self._error = error.nan_to_num(0.0, 0.0, 0.0).to(values.dtype)
         return message
@@ -189,20 +201,20 @@ def from_bytes(message: Tensor, dtype: torch.dtype) -> Tensor:
     """Reinterpret a uint8 tensor as `dtype`; it is copied, as a slice may be misaligned."""
     if not len(message):
         return message.new_empty(0, dtype=dtype)
-    return message.clone().view(dtype)
+    return message.clone(memory_format=torch.contiguous_format).view(dtype)
 
 
 def _pack_bits(codes: Tensor, bits: int) -> Tensor:
     """Pack unsigned integers of `bits` bits each into bytes."""
     codes_per_byte = 8 // bits
-    padded = functional.pad(codes.to(torch.uint8), (0, -len(codes) % codes_per_byte))
-    shifted = padded.view(-1, codes_per_byte) << _bit_offsets(bits, codes.device)
-    return shifted.sum(1, dtype=torch.uint8)
+    padded = functional.pad(codes.to(torch.uint8), (0, -codes.shape[-1] % codes_per_byte))
+    shifted = padded.unflatten(-1, (-1, codes_per_byte)) << _bit_offsets(bits, codes.device)
+    return shifted.sum(-1, dtype=torch.uint8)
 
 
 def _unpack_bits(packed: Tensor, bits: int, length: int) -> Tensor:
-    shifted = packed[:, None] >> _bit_offsets(bits, packed.device)
-    return (shifted & (1 << bits) - 1).flatten()[:length]
+    shifted = packed[..., None] >> _bit_offsets(bits, packed.device)
+    return (shifted & (1 << bits) - 1).flatten(-2)[..., :length]
 
 
 def _bit_offsets(bits: int, device: torch.device) -> Tensor:

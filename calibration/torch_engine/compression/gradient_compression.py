@@ -57,16 +57,12 @@ def sum_by_cast_hook(method: str, group: dist.ProcessGroup, values: Tensor) -> R
 
 
 class PowerSgdReduction:
-    """PowerSGD: all-reduces low-rank factors, with error feedback and warm start.
-
-    The bucket has its matrices first. Vectors follow, and are sent uncompressed.
-    """
+    """PowerSGD: all-reduces low-rank factors, with error feedback and warm start."""
 
     def __init__(self, rank: int, shapes: Sequence[torch.Size], group: dist.ProcessGroup) -> None:
-        self._group = group
-        self._matrix_shapes = [shape for shape in shapes if len(shape) > 1]
+        self._group, self._shapes = group, shapes
         self._state = powerSGD_hook.PowerSGDState(
-            _BlockingGroup(group), rank, min_compression_rate=0, orthogonalization_epsilon=_EPSILON
+            _BlockingGroup(group), rank, orthogonalization_epsilon=_EPSILON
         )
         # Torch starts late because DDP rebuilds its buckets; these never change.
         self._state.iter = self._state.start_powerSGD_iter
@@ -74,14 +70,9 @@ class PowerSgdReduction:
 
     def __call__(self, values: Tensor) -> ReductionSteps:
         """Sum a gradient bucket across ranks in place, using PowerSGD's low-rank approximation."""
-        matrix_numel = sum(shape.numel() for shape in self._matrix_shapes)
-        matrices, vectors = values[:matrix_numel], values[matrix_numel:]
-        if len(vectors):
-            yield dist.all_reduce(vectors, group=self._group, async_op=True)
-        if len(matrices):
-            bucket: Any = _HookBucket(matrices.mul_(self._group.size()), self._matrix_shapes)
-            yield powerSGD_hook.powerSGD_hook(self._state, bucket)
-            self._clear_overflow()
+        bucket: Any = _HookBucket(values.mul_(self._group.size()), self._shapes)
+        yield powerSGD_hook.powerSGD_hook(self._state, bucket)
+        self._clear_overflow()
 
     def _clear_overflow(self) -> None:
         """Replace inf and NaN in PowerSGD's error and Q, so an overflow affects only one step."""
@@ -107,7 +98,7 @@ class _BlockingGroup:
         return getattr(self._group, name)
 
     def allreduce(self, tensors: list[Tensor], options: Any) -> Any:
-        if tensors[0].numel():  # the hook's vector of uncompressed tensors is empty
+        if tensors[0].numel():  # a bucket may lack matrices or vectors
             self._group.allreduce(tensors, options).wait()
         return _CompletedWork(tensors)
 
@@ -147,7 +138,5 @@ def _build_group_reduction(
         case "random-k":
             return partial(reductions.sum_by_all_reduce, make_encoder(), dtype, group)
         case "one-bit":
-            # Each chunk, and the sum, needs its own error feedback.
-            chunk_encoders = [make_encoder() for _ in range(group.size())]
-            return partial(reductions.sum_by_all_to_all, chunk_encoders, make_encoder(), group)
+            return partial(reductions.sum_signs, make_encoder(), make_encoder(), group)
     return partial(reductions.sum_by_all_gather, make_encoder(), group)

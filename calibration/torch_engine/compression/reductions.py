@@ -90,6 +90,22 @@ def sum_by_all_to_all(
     values.copy_(torch.cat(chunk_sums)[: len(values)])
 
 
+def sum_signs(
+    chunk_codec: Codec, sum_codec: Codec, group: dist.ProcessGroup, values: Tensor
+) -> ReductionSteps:
+    """Run `sum_by_all_to_all` with codecs that take all chunks at once, as the rows of a matrix.
+
+    The number of kernels then does not grow with the group.
+    """
+    chunks = _pad_and_chunk(values, group.size())
+    messages = chunk_codec.encode(chunks)
+    received = torch.empty_like(messages)
+    yield dist.all_to_all_single(received, messages, group=group, async_op=True)
+    encoded_sum = sum_codec.encode(sum_codec.decode(received, chunks.shape[1]).sum(0))
+    yield dist.all_gather_into_tensor(received.view(-1), encoded_sum, group=group, async_op=True)
+    values.copy_(sum_codec.decode(received, chunks.shape[1]).flatten()[: len(values)])
+
+
 def sum_hierarchically(
     inter_node_reduction: Reduction, node_group: dist.ProcessGroup, values: Tensor
 ) -> ReductionSteps:

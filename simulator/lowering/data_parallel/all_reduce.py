@@ -6,7 +6,6 @@ from collections.abc import Hashable, Mapping
 from dataclasses import dataclass
 from typing import ClassVar
 
-from rehearsal.models.kernel_work import KernelWork
 from rehearsal.simulator.lowering.data_parallel.bucketed_passes import BucketedPassEmitter
 from rehearsal.simulator.lowering.data_parallel.gradient_buckets import (
     GradBucket,
@@ -36,7 +35,7 @@ class ReplicatedScheme:
         """False, because buckets are sent as soon as they are full."""
         return False
 
-    def bucket_kernels(self, bucket: GradBucket) -> tuple[KernelWork, ...]:
+    def bucket_kernels(self, bucket: GradBucket) -> tuple[SequenceItem, ...]:
         """Return no compression kernels, because a gradient bucket is sent unchanged."""
         del bucket
         return ()
@@ -77,7 +76,9 @@ class AllReduceScheme(ReplicatedScheme):
         """Return a bucket's all-reduces, with a separate group for expert gradients."""
         parallelism = self.plan.parallelism
         return build_grad_all_reduces(
-            *bucket, has_expert_replicas=parallelism.num_replicas > parallelism.ep_replicas
+            bucket.size,
+            bucket.expert_bytes,
+            has_expert_replicas=parallelism.num_replicas > parallelism.ep_replicas,
         )
 
     def emit_reply(self, emitter: OpEmitter, bucket_key: Hashable, size: Bytes) -> None:

@@ -2,11 +2,14 @@
 
 from __future__ import annotations
 
-from collections.abc import Hashable
+from collections.abc import Callable, Hashable
 from typing import NamedTuple, Protocol
 
-from rehearsal.models.kernel_work import KernelWork
-from rehearsal.simulator.lowering.data_parallel.gradient_buckets import GradBucket, assign_buckets
+from rehearsal.simulator.lowering.data_parallel.gradient_buckets import (
+    GradBucket,
+    assign_buckets,
+    merge_buckets,
+)
 from rehearsal.simulator.lowering.early_recomputation import (
     emit_early_recompute,
     has_early_or_skipped_recompute,
@@ -18,6 +21,8 @@ from rehearsal.simulator.primitives.schedules.actions import Action
 from rehearsal.simulator.primitives.workload import KernelSequence, SequenceItem
 from rehearsal.topologies.units import Bytes
 
+BucketCallback = Callable[[OpEmitter, Hashable, GradBucket], None]
+
 
 class BucketExchange(Protocol):
     """How replicas exchange a gradient bucket during the backward pass."""
@@ -26,7 +31,7 @@ class BucketExchange(Protocol):
     def defers_buckets(self) -> bool:
         """Whether buckets wait for the end of the backward pass."""
 
-    def bucket_kernels(self, bucket: GradBucket) -> tuple[KernelWork, ...]:
+    def bucket_kernels(self, bucket: GradBucket) -> tuple[SequenceItem, ...]:
         """Return the kernels that prepare a bucket for sending."""
 
     def bucket_messages(self, bucket: GradBucket) -> tuple[SequenceItem, ...]:
@@ -43,6 +48,7 @@ class BucketedPassEmitter(NamedTuple):
         exchange: Sends the buckets; None if no pass sends gradients.
         bucketed_passes: The last backward pass of each stage.
         has_standard_recompute: True if no pass starts recomputation early or skips it.
+        on_sent: Called with each bucket and the key of its messages.
     """
 
     step: StepContext
@@ -50,6 +56,7 @@ class BucketedPassEmitter(NamedTuple):
     exchange: BucketExchange | None
     bucketed_passes: frozenset[Action]
     has_standard_recompute: bool
+    on_sent: BucketCallback | None = None
 
     @classmethod
     def build(
@@ -81,7 +88,7 @@ class BucketedPassEmitter(NamedTuple):
     ) -> None:
         """Emit a pass, with any early recomputation or gradient buckets."""
         if self.exchange is not None and action in self.bucketed_passes:
-            _emit_bucketed_backward(emitter, self.step, action, deps, self.exchange)
+            _emit_bucketed_backward(emitter, self, action, deps, self.exchange)
             return
         lowered = self.step.stages[action.stage]
         sequence = lowered.sequences[action.kind]
@@ -99,7 +106,7 @@ class BucketedPassEmitter(NamedTuple):
 
 def _emit_bucketed_backward(
     emitter: OpEmitter,
-    step: StepContext,
+    passes: BucketedPassEmitter,
     action: Action,
     deps: tuple[Hashable, ...],
     exchange: BucketExchange,
@@ -108,9 +115,10 @@ def _emit_bucketed_backward(
 
     A pass with profiled times or deferred buckets is not split.
     """
+    step = passes.step
     plan, lowered = step.plan, step.stages[action.stage]
     parallelism = plan.parallelism
-    layer_items = [passes.items(action.kind) for passes in reversed(lowered.passes_per_layer())]
+    layer_items = [layer.items(action.kind) for layer in reversed(lowered.passes_per_layer())]
     buckets_by_layer = assign_buckets(plan, lowered.stage.layers[::-1])
     is_profiled = plan.stage_times is not None
     items = list(lowered.prologue(action.kind))
@@ -131,7 +139,7 @@ def _emit_bucketed_backward(
         host_waits = parallelism.pipeline > 1 and is_first and not parallelism.overlaps_sends
         emitter.emit(key, PendingOp(str(action), ranks, "compute", sequence, deps, host_waits))
         if is_profiled:
-            ready_buckets = [GradBucket(*map(sum, zip(*ready_buckets, strict=True)))]
+            ready_buckets = [merge_buckets(ready_buckets)] if ready_buckets else []
         for bucket in ready_buckets:
             ready_key = key
             if kernels := exchange.bucket_kernels(bucket):
@@ -147,6 +155,8 @@ def _emit_bucketed_backward(
             bucket_key = ("bucket", action, bucket_index)
             emitter.emit(bucket_key, PendingOp(name, ranks, "data", sequence, (ready_key,)))
             exchange.emit_reply(emitter, bucket_key, bucket.size)
+            if passes.on_sent:
+                passes.on_sent(emitter, bucket_key, bucket)
             bucket_index += 1
         # Only the first segment needs `deps`. The compute stream orders the others.
         items, ready_buckets, deps, is_first = [], [], (), False

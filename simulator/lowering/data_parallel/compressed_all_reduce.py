@@ -3,8 +3,11 @@
 Model states are replicated, or sharded as by `ZeroRedundancyOptimizer`.
 
 With `synchronization.overlap`, every bucket is compressed and sent during the backward pass, as in
-DDP's communication hooks and Bagua, so each pays the latency of every collective. Decompression
-follows the pass. PowerSGD sends little and runs entirely after the pass.
+DDP's communication hooks and Bagua, so each pays the latency of every collective. Buckets are
+decompressed after the pass, as they arrive. Without overlap, all gradients are one bucket.
+
+PowerSGD overlaps nothing. Under NCCL, the callbacks of PyTorch's hook run at once on the autograd
+thread, and the last one synchronizes the device. The backward pass thus stops for each bucket.
 
 With `compression_between_nodes`, a node first reduce-scatters a bucket, and each GPU compresses and
 sends only its shard, all in one op. In that mode PowerSGD approximates each GPU's rows of every
@@ -13,35 +16,38 @@ matrix.
 
 from __future__ import annotations
 
-from collections.abc import Hashable, Mapping
-from dataclasses import dataclass
+from collections.abc import Hashable, Mapping, Sequence
+from dataclasses import dataclass, field
 from math import ceil
-from typing import ClassVar, NamedTuple
+from typing import ClassVar
 
 from typing_extensions import override
 
-from rehearsal.models.kernel_work import KernelWork
 from rehearsal.simulator.lowering.data_parallel.all_reduce import AllReduceScheme
 from rehearsal.simulator.lowering.data_parallel.bucketed_passes import BucketedPassEmitter
 from rehearsal.simulator.lowering.data_parallel.gradient_buckets import (
     GradBucket,
     all_grads_as_bucket,
+    assign_buckets,
+    list_grad_tensors,
 )
 from rehearsal.simulator.lowering.data_parallel.gradient_compression import (
     CompressionRound,
     GradBuffer,
     build_compression_rounds,
-    iter_weight_matrices,
     make_hierarchical,
-    max_received_bytes,
+    message_buffer_bytes,
+    temporary_bytes,
 )
 from rehearsal.simulator.lowering.op_emitter import OpEmitter, PendingOp
 from rehearsal.simulator.lowering.pipeline_passes import StepContext
 from rehearsal.simulator.lowering.stage_lowering import LoweredStage, get_rank_stages
 from rehearsal.simulator.lowering.stage_partition import ParamCounts
 from rehearsal.simulator.primitives.schedules.actions import Action
-from rehearsal.simulator.primitives.workload import KernelSequence, SequenceItem
+from rehearsal.simulator.primitives.workload import Phase, SequenceItem
 from rehearsal.topologies.units import Bytes, Count
+
+_Rounds = Sequence[CompressionRound]
 
 
 @dataclass(frozen=True)
@@ -52,37 +58,31 @@ class CompressedScheme(AllReduceScheme):
     """
 
     base_scheme: AllReduceScheme
+    _rounds: dict[GradBucket, _Rounds] = field(default_factory=dict, compare=False)
 
     name: ClassVar[str] = "compressed-sums"
 
     @property
-    def is_bucketed(self) -> bool:
-        """Whether the collectives run during the backward pass."""
-        sync = self.plan.synchronization
-        return sync.overlap and sync.compression != "power-sgd"
+    def is_blocking(self) -> bool:
+        """Whether the host waits for each bucket's exchange, before the last kernel of it."""
+        return self.plan.synchronization.compression == "power-sgd"
 
     @override
     def build_pass_emitter(self, step: StepContext, rank: int) -> CompressedPassEmitter:  # type: ignore[override]  # also emits passes
         """Build the emitter of a rank's passes and of the compressed exchange."""
-        base_emitter = BucketedPassEmitter.build(step, rank, self if self.is_bucketed else None)
-        rank_stages = get_rank_stages(step.stages, rank)
-        exchange_rounds = self._build_rounds(self._rank_gradients(rank_stages))
-        if self.is_bucketed:
-            # The buckets run every round but the final decompression.
-            exchange_rounds = (CompressionRound(()), exchange_rounds[-1])
-        return CompressedPassEmitter(base_emitter, exchange_rounds)
+        return CompressedPassEmitter(self, step, rank)
 
     @override
-    def bucket_kernels(self, bucket: GradBucket) -> tuple[KernelWork, ...]:
+    def bucket_kernels(self, bucket: GradBucket) -> tuple[SequenceItem, ...]:
         """Return the kernels that compress a bucket before anything is sent."""
-        return self._bucket_rounds(bucket)[0].kernels
+        return self.get_rounds(bucket)[0].kernels
 
     @override
     def bucket_messages(self, bucket: GradBucket) -> tuple[SequenceItem, ...]:
-        """Return a bucket's collectives and the kernels between them."""
-        first_round, *middle_rounds, _ = self._bucket_rounds(bucket)
+        """Return the collectives that a bucket starts, and the kernels between them."""
+        first_round, *middle_rounds, _ = self.get_rounds(bucket)
         items: list[SequenceItem] = [*first_round.messages]
-        for kernels, messages in middle_rounds:
+        for kernels, messages in () if self.is_blocking else middle_rounds:
             items += [*kernels, *messages]
         return tuple(items)
 
@@ -103,90 +103,105 @@ class CompressedScheme(AllReduceScheme):
         """Emit the collectives that distribute the updated parameters."""
         self.base_scheme.emit_param_sync(emitter, stages, rank)
 
-    def receive_buffer_bytes(self, stages: tuple[LoweredStage, ...]) -> Bytes:
-        """Return the buffer into which a rank receives its peers' compressed gradients."""
-        return max_received_bytes(self._build_rounds(self._rank_gradients(stages)))
+    def buffer_bytes(self, stages: tuple[LoweredStage, ...]) -> Bytes:
+        """Return the message buffers of all buckets, plus the temporaries of the largest."""
+        buckets = [self.whole_bucket(stages)]
+        if self.plan.synchronization.overlap:
+            by_stage = (assign_buckets(self.plan, each.stage.layers[::-1]) for each in stages)
+            buckets = [bucket for by_layer in by_stage for filled in by_layer for bucket in filled]
+        sync, shards = self.plan.synchronization, map(self._shard_bucket, buckets)
+        largest = max((temporary_bytes(sync, shard) for shard in shards), default=0.0)
+        return largest + sum(message_buffer_bytes(self.get_rounds(each)) for each in buckets)
 
-    def _build_rounds(self, gradients: GradBuffer) -> tuple[CompressionRound, ...]:
-        plan, intra_node_size = self.plan, self.plan.data_parallel.uncompressed_group_size
-        matrices = tuple(matrix.row_shard(intra_node_size) for matrix in gradients.matrices)
-        shard_elements = ceil(gradients.num_elements / intra_node_size)
-        grad_shard = gradients._replace(num_elements=shard_elements, matrices=matrices)
-        num_ranks = plan.parallelism.num_replicas // intra_node_size
-        exchange_rounds = build_compression_rounds(plan.synchronization, grad_shard, num_ranks)
-        if intra_node_size == 1:
-            return exchange_rounds
-        padded_bytes = intra_node_size * shard_elements * gradients.dtype_bytes
-        return make_hierarchical(exchange_rounds, padded_bytes)
+    def whole_bucket(self, stages: tuple[LoweredStage, ...]) -> GradBucket:
+        """Return all gradients of `stages` as one bucket, with their tensors."""
+        layers = (layer for lowered in stages for layer in lowered.stage.layers)
+        tensors = (tensor for layer in layers for tensor in list_grad_tensors(self.plan, layer))
+        return all_grads_as_bucket(self.plan, stages)._replace(tensors=tuple(tensors))
 
-    def _bucket_rounds(self, bucket: GradBucket) -> tuple[CompressionRound, ...]:
-        dtype_bytes = self.plan.grad_dtype_bytes
-        return self._build_rounds(GradBuffer(bucket.size / dtype_bytes, dtype_bytes))
-
-    def _rank_gradients(self, stages: tuple[LoweredStage, ...]) -> GradBuffer:
-        plan = self.plan
-        dtype_bytes = plan.grad_dtype_bytes
-        matrices = (
-            matrix
-            for lowered in stages
-            for layer in lowered.stage.layers
-            for matrix in iter_weight_matrices(
-                layer, plan.parallelism.tensor, is_tied_copy=plan.has_tied_embedding_copy
+    def get_rounds(self, bucket: GradBucket) -> _Rounds:
+        """Return the rounds of a bucket's exchange, which equal buckets share."""
+        if bucket not in self._rounds:
+            plan, group_size = self.plan, self.plan.data_parallel.uncompressed_group_size
+            shard, num_ranks = (
+                self._shard_bucket(bucket),
+                plan.parallelism.num_replicas // group_size,
             )
+            rounds = build_compression_rounds(plan.synchronization, shard, num_ranks)
+            padded_bytes = group_size * shard.num_elements * shard.dtype_bytes
+            self._rounds[bucket] = (
+                make_hierarchical(rounds, padded_bytes) if group_size > 1 else rounds
+            )
+        return self._rounds[bucket]
+
+    def _shard_bucket(self, bucket: GradBucket) -> GradBuffer:
+        """Return the part of a bucket that one GPU compresses."""
+        size, num_shards = (
+            self.plan.grad_dtype_bytes,
+            self.plan.data_parallel.uncompressed_group_size,
         )
-        num_elements = all_grads_as_bucket(plan, stages).size / dtype_bytes
-        return GradBuffer(num_elements, dtype_bytes, tuple(matrices))
+        tensors = tuple(tensor.row_shard(num_shards) for tensor in bucket.tensors)
+        return GradBuffer(ceil(bucket.size / size / num_shards), size, tensors)
 
 
-class CompressedPassEmitter(NamedTuple):
-    """Emits a rank's passes, then compresses, exchanges and decompresses its gradients.
+class CompressedPassEmitter:
+    """Emits a rank's passes, and compresses, exchanges and decompresses its gradients."""
 
-    Fields:
-        rounds: The kernels and collectives that remain after the rank's last pass.
-    """
-
-    base_emitter: BucketedPassEmitter
-    rounds: tuple[CompressionRound, ...]
+    def __init__(self, scheme: CompressedScheme, step: StepContext, rank: int) -> None:
+        self._scheme, self._step, self._rank = scheme, step, rank
+        exchange = scheme if step.plan.synchronization.overlap else None
+        self._passes = BucketedPassEmitter.build(step, rank, exchange)._replace(
+            on_sent=self._on_sent
+        )
+        self._unfinished: list[tuple[Hashable, _Rounds]] = []
+        self.final_reduction_keys: tuple[Hashable, ...] = ()
 
     def skip_compute_only(self, start: int) -> int:
         """Return the index of the first pass from `start` that sends gradients or recomputes."""
-        rank_schedule = self.base_emitter.step.schedule[self.base_emitter.rank]
         # The last pass is never skipped, because `emit` appends the exchange to it.
-        return min(self.base_emitter.skip_compute_only(start), len(rank_schedule) - 1)
-
-    @property
-    def final_reduction_keys(self) -> tuple[Hashable, ...]:
-        """The dependency key of the last op of the gradient exchange."""
-        name = "compressed gradients" if self.rounds[-1].messages else "compression"
-        return ((name, self.base_emitter.rank, len(self.rounds) - 1),)
+        return min(self._passes.skip_compute_only(start), len(self._step.schedule[self._rank]) - 1)
 
     def emit(
         self, emitter: OpEmitter, action: Action, deps: tuple[Hashable, ...], *, host_waits: bool
     ) -> None:
-        """Emit a pass, followed by the exchange if it is the rank's last pass."""
-        self.base_emitter.emit(emitter, action, deps, host_waits=host_waits)
-        if action == self.base_emitter.step.schedule[self.base_emitter.rank][-1]:
-            self._emit_rounds(emitter, action)
+        """Emit a pass, followed by the rest of the exchange if it is the rank's last pass."""
+        self._passes.emit(emitter, action, deps, host_waits=host_waits)
+        if action != self._step.schedule[self._rank][-1]:
+            return
+        if self._passes.exchange is None:
+            bucket = self._scheme.whole_bucket(get_rank_stages(self._step.stages, self._rank))
+            self._unfinished.append((action, self._scheme.get_rounds(bucket)))
+        for key, rounds in self._unfinished:
+            self._emit_rounds(emitter, key, rounds, "step")
 
     def try_skip_pair(self, forward: Action, backward: Action) -> tuple[Hashable, ...] | None:
         """Return the extra deps if the next two passes can overlap, else None."""
-        return self.base_emitter.try_skip_pair(forward, backward)
+        return self._passes.try_skip_pair(forward, backward)
 
-    def _emit_rounds(self, emitter: OpEmitter, previous_key: Hashable) -> None:
-        ranks = (self.base_emitter.rank,)
-        for round_index, (kernels, messages) in enumerate(self.rounds):
+    def _on_sent(self, emitter: OpEmitter, key: Hashable, bucket: GradBucket) -> None:
+        rounds = self._scheme.get_rounds(bucket)
+        if self._scheme.is_blocking:
+            self._emit_rounds(emitter, key, rounds[1:], "backward")
+        else:
+            self._unfinished.append((key, rounds[-1:]))
+
+    def _emit_rounds(
+        self, emitter: OpEmitter, key: Hashable, rounds: _Rounds, phase: Phase
+    ) -> None:
+        """Emit rounds as a chain of ops that follows the op under `key`."""
+        ranks, first_key = (self._rank,), key
+        for index, (kernels, messages) in enumerate(rounds):
             if kernels:
-                key = ("compression", *ranks, round_index)
-                name = f"compression {round_index} of rank {ranks[0]}"
-                sequence = KernelSequence(name, "step", kernels)
-                op = PendingOp("compression", ranks, "compute", sequence, (previous_key,))
-                emitter.emit(key, op)
-                previous_key = key
-            # `final_reduction_keys` relies on these keys, and on which round has a message op.
-            if messages or round_index < len(self.rounds) - 1:
-                key = ("compressed gradients", *ranks, round_index)
-                name = f"compressed gradients {round_index} of rank {ranks[0]}"
-                sequence = KernelSequence(name, "message", messages)
-                op = PendingOp("compressed gradients", ranks, "data", sequence, (previous_key,))
-                emitter.emit(key, op)
-                previous_key = key
+                sequence = emitter.get_sequence(
+                    (phase, id(kernels)), "compression", phase, *kernels
+                )
+                host_waits = self._scheme.is_blocking and index == len(rounds) - 1
+                op = PendingOp("compression", ranks, "compute", sequence, (key,), host_waits)
+                emitter.emit(key := ("round", first_key, index), op)
+            if messages:
+                sequence = emitter.get_sequence(
+                    messages, "compressed gradients", "message", *messages
+                )
+                op = PendingOp(sequence.name, ranks, "data", sequence, (key,))
+                emitter.emit(key := ("compressed gradients", first_key, index), op)
+        self.final_reduction_keys = (key,)

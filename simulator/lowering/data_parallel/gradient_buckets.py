@@ -22,7 +22,7 @@ from collections.abc import Sequence
 from typing import NamedTuple
 
 from rehearsal.models.model import Layer
-from rehearsal.simulator.lowering.layers.parameter_tensors import layer_param_sizes
+from rehearsal.simulator.lowering.layers.parameter_tensors import ParamTensor, layer_param_tensors
 from rehearsal.simulator.lowering.library_parallelism import (
     first_bucket_bytes,
     has_projection_modules,
@@ -41,11 +41,19 @@ from rehearsal.topologies.units import Bytes
 class GradBucket(NamedTuple):
     """Gradients that are reduced together, in bytes as sent.
 
-    `expert_bytes` is the expert-parallel subset of `size`.
+    `expert_bytes` is the expert-parallel subset of `size`. `tensors` are those of a bucket that
+    the backward pass fills, and are not known for a partition of one.
     """
 
     size: Bytes
     expert_bytes: Bytes
+    tensors: tuple[ParamTensor, ...] = ()
+
+
+def merge_buckets(buckets: Sequence[GradBucket]) -> GradBucket:
+    """Return one bucket with the gradients of all."""
+    sizes, expert_sizes, tensors = zip(*buckets, strict=True)
+    return GradBucket(sum(sizes), sum(expert_sizes), sum(tensors, ()))
 
 
 def assign_buckets(plan: ResolvedPlan, layers: Sequence[Layer]) -> list[tuple[GradBucket, ...]]:
@@ -56,19 +64,21 @@ def assign_buckets(plan: ResolvedPlan, layers: Sequence[Layer]) -> list[tuple[Gr
     counted_dtype_bytes = get_dtype_bytes(param_precision) if is_ddp else grad_dtype_bytes
     buckets_by_layer: list[tuple[GradBucket, ...]] = []
     num_params, num_expert_params = 0.0, 0.0
+    tensors: tuple[ParamTensor, ...] = ()
     limit = first_bucket_bytes(plan)
     # Identical blocks are one `Layer`, so the groups are computed once for all of them.
     groups_by_layer = {layer: _list_param_groups(plan, layer) for layer in set(layers)}
     for layer in layers:
         layer_buckets: list[GradBucket] = []
-        for group_params, group_expert_params in groups_by_layer[layer]:
+        for (group_params, group_expert_params), group_tensors in groups_by_layer[layer]:
             num_params += group_params
             num_expert_params += group_expert_params
+            tensors += group_tensors
             if counted_dtype_bytes * num_params >= limit:
                 limit = plan.synchronization.bucket
                 bucket_bytes = grad_dtype_bytes * num_params, grad_dtype_bytes * num_expert_params
-                layer_buckets += _partition_bucket(plan, GradBucket(*bucket_bytes))
-                num_params, num_expert_params = 0.0, 0.0
+                layer_buckets += _partition_bucket(plan, GradBucket(*bucket_bytes, tensors))
+                num_params, num_expert_params, tensors = 0.0, 0.0, ()
         buckets_by_layer.append(tuple(layer_buckets))
     if is_ddp:
         tp_size = plan.parallelism.tensor
@@ -78,8 +88,8 @@ def assign_buckets(plan: ResolvedPlan, layers: Sequence[Layer]) -> list[tuple[Gr
         )
         num_params += num_expert_params
     if num_params:
-        remainder = GradBucket(grad_dtype_bytes * num_params, grad_dtype_bytes * num_expert_params)
-        buckets_by_layer[-1] += tuple(_partition_bucket(plan, remainder))
+        bucket_bytes = grad_dtype_bytes * num_params, grad_dtype_bytes * num_expert_params
+        buckets_by_layer[-1] += tuple(_partition_bucket(plan, GradBucket(*bucket_bytes, tensors)))
     return buckets_by_layer
 
 
@@ -101,15 +111,22 @@ def all_grads_as_bucket(plan: ResolvedPlan, stages: tuple[LoweredStage, ...]) ->
     )
 
 
-def _list_param_groups(plan: ResolvedPlan, layer: Layer) -> list[ParamCounts]:
-    """Return the parameters of each part of a layer that a bucket cannot split."""
-    if not plan.traits.uses_torch_ddp:
-        return [count_local_params(plan, layer)]
-    sizes = layer_param_sizes(
+def list_grad_tensors(plan: ResolvedPlan, layer: Layer) -> tuple[ParamTensor, ...]:
+    """Return the gradients of a layer that all replicas share, in backward order."""
+    return layer_param_tensors(
         layer,
         plan.parallelism.tensor,
         plan.layer_settings(layer).ep_size,
         is_tied_copy=plan.has_tied_embedding_copy,
         splits_projections=has_projection_modules(plan),
     )
-    return [ParamCounts(size) for size in sizes]
+
+
+def _list_param_groups(
+    plan: ResolvedPlan, layer: Layer
+) -> list[tuple[ParamCounts, tuple[ParamTensor, ...]]]:
+    """Return the parameters and tensors of each part of a layer that a bucket cannot split."""
+    tensors = list_grad_tensors(plan, layer)
+    if not plan.traits.uses_torch_ddp:
+        return [(count_local_params(plan, layer), tensors)]
+    return [(ParamCounts(tensor.elements), (tensor,)) for tensor in tensors]

@@ -8,8 +8,8 @@ method      messages                                    error feedback
 ==========  ==========================================  ===========================
 fp16, bf16  all-reduce of 2 N                           no
 random-k    all-reduce of c e N (common indices)        yes
-power-sgd   all-reduces of r n and of vectors, then     yes
-            one of r m, for each n x m matrix
+power-sgd   all-reduces of the small tensors, and of    yes
+            r n and r m for each n x m matrix
 top-k       all-gather of p c (e + 4) N (with indices)  yes
 sign        all-gather of p (N / 8 + 4) (with a scale)  yes
 one-bit     all-to-all of one rank's signs, then an     for the local gradient and
@@ -22,67 +22,53 @@ feedback, a rank compresses m = gradient + error and stores m - compress(m) as t
 With inter-node compression, each GPU compresses its shard of the node's reduced gradients. An
 intra-node all-gather ends the exchange.
 
-Each kernel reads and writes every element once. The exceptions are top-k selection, which makes one
-pass per byte of a value, and column-wise Gram-Schmidt.
-
 Source: Seide et al., 1-bit stochastic gradient descent, 2014, for error feedback;
-Vogels et al., arXiv:1905.13727, algorithms 1 and 2, and their code
-(epfml/powersgd, gradient_reducers.py); Tang et al., arXiv:2102.02888 (one-bit).
+Vogels et al., arXiv:1905.13727 (PowerSGD); Tang et al., arXiv:2102.02888 (one-bit).
 
-Limits: all gradients that are sent together share one scale. The memory of PowerSGD's warm-start
-factors is not counted. Libraries that launch a kernel per tensor and rank are slower.
+Limits: all gradients that are sent together share one scale.
 """
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Iterator, Sequence
+from collections import Counter
+from collections.abc import Iterable, Sequence
 from dataclasses import replace
 from math import ceil
 from typing import NamedTuple
 
-from rehearsal.models.kernel_work import KernelWork, memory_kernel
-from rehearsal.models.model import Layer
-from rehearsal.models.operators import Linear, Split
-from rehearsal.models.parameter_shapes import operator_parameter_shapes
+from rehearsal.models.kernel_work import KernelWork
+from rehearsal.simulator.lowering.data_parallel.compression_operators import (
+    decode_kernel,
+    eager_operators,
+    encode_kernels,
+    low_rank_gemm,
+    orthogonalize_kernel,
+)
+from rehearsal.simulator.lowering.layers.parameter_tensors import ParamTensor
 from rehearsal.simulator.planning.tables.section_registry import SynchronizationSection
 from rehearsal.simulator.planning.tables.value_types import CAST_COMPRESSIONS
-from rehearsal.simulator.primitives.workload import Message, Pattern
+from rehearsal.simulator.primitives.workload import Message, Pattern, Repeat, SequenceItem
 from rehearsal.topologies.units import Bytes, Count
 
 _HALF_BYTES: Bytes = 2
+_FP32_BYTES: Bytes = 4  # codecs decode and add in fp32
 _INDEX_BYTES: Bytes = 4  # also the size of a scale
 _SIGNS_PER_BYTE = 8
-_RADIX_PASSES = 4  # top-k selection makes one pass per byte
-_NORMALIZE_KERNELS = 5  # square, sum, root, add epsilon, divide
-_PROJECTION_KERNELS = 4  # multiply, sum, multiply, subtract
-
-
-class GradMatrix(NamedTuple):
-    """The shape of a gradient matrix on one GPU."""
-
-    rows: Count
-    columns: Count
-
-    def row_shard(self, num_devices: Count) -> GradMatrix:
-        """Return one GPU's shard of the rows, which has at least one row."""
-        return GradMatrix(max(self.rows / num_devices, 1), self.columns)
+_MIN_COMPRESSION_RATE = 2  # PowerSGD sends a tensor whole unless its factors are this much smaller
 
 
 class GradBuffer(NamedTuple):
-    """Gradients that are compressed together.
-
-    `matrices` are the tensors among them that PowerSGD approximates.
-    """
+    """Gradients that are compressed together. Only PowerSGD needs their `tensors`."""
 
     num_elements: Count
     dtype_bytes: Bytes
-    matrices: tuple[GradMatrix, ...] = ()
+    tensors: tuple[ParamTensor, ...] = ()
 
 
 class CompressionRound(NamedTuple):
     """One round of a compressed gradient exchange: kernels, then the messages they feed."""
 
-    kernels: tuple[KernelWork, ...]
+    kernels: tuple[SequenceItem, ...]
     messages: tuple[Message, ...] = ()
 
 
@@ -102,44 +88,46 @@ def build_compression_rounds(
     """Build the rounds that compress, exchange and finally decompress one GPU's gradients."""
     if sync.compression == "power-sgd":
         return _power_sgd_rounds(gradients, sync.compression_rank)
-    grad_bytes = gradients.num_elements * gradients.dtype_bytes
-    compressed_size = compressed_bytes(sync, gradients)
-    compress_kernels = compression_kernels(sync, gradients)
-    match sync.compression:
-        case "one-bit":
-            shard_size = grad_bytes / num_ranks
-            recompress = memory_kernel(
-                "1-bit recompression", compressed_size + 8 * shard_size, launches=3
-            )
-            grad_shard = gradients._replace(num_elements=ceil(gradients.num_elements / num_ranks))
-            exchanged_bytes = num_ranks * compressed_bytes(sync, grad_shard)
-            all_to_all = _compressed_message("signs", "all-to-all", exchanged_bytes)
-            all_gather = _compressed_message("averaged signs", "all-gather", exchanged_bytes)
-            return (
-                CompressionRound(compress_kernels, (all_to_all,)),
-                CompressionRound((recompress,), (all_gather,)),
-                CompressionRound(
-                    (memory_kernel("1-bit decompression", exchanged_bytes + grad_bytes),)
-                ),
-            )
-        case "top-k" | "sign":
-            add_bytes = (
-                2 * grad_bytes
-                if sync.compression == "sign"
-                else sync.compression_share * 2 * grad_bytes
-            )
-            accumulate_bytes = num_ranks * (compressed_size + add_bytes)
-            decompress = memory_kernel(
-                "decompress and sum", grad_bytes + accumulate_bytes, launches=1 + num_ranks
-            )
-            all_gather = _compressed_message(
-                "compressed gradients", "all-gather", num_ranks * compressed_size
-            )
-            first_round = CompressionRound(compress_kernels, (all_gather,))
-            return first_round, CompressionRound((decompress,))
-    decompress = memory_kernel("gradient decompression", compressed_size + grad_bytes)
-    all_reduce = _compressed_message("compressed gradients", "all-reduce", compressed_size)
-    return CompressionRound(compress_kernels, (all_reduce,)), CompressionRound((decompress,))
+    if sync.compression == "one-bit":
+        return _one_bit_rounds(sync, gradients, num_ranks)
+    length, size, _ = gradients
+    encode, num_bytes = compression_kernels(sync, gradients), compressed_bytes(sync, gradients)
+    message = _compressed_message("compressed gradients", "all-reduce", num_bytes)
+    decode: tuple[SequenceItem, ...]
+    if sync.compression in CAST_COMPRESSIONS:
+        encode += (eager_operators("division", length, 2 * _HALF_BYTES),)
+        decode = (eager_operators("gradient cast back", length, strided=(_HALF_BYTES + size,)),)
+    elif sync.compression == "random-k":
+        encode += (eager_operators("copy", num_bytes, 2),)
+        decode = _decode(sync, gradients), eager_operators("copy", length, _FP32_BYTES + size)
+    else:
+        message = replace(message, pattern="all-gather", num_bytes=num_ranks * num_bytes)
+        add = eager_operators("sum", length, 3 * _FP32_BYTES)
+        zero_and_copy = eager_operators("copy", length, _FP32_BYTES, _FP32_BYTES + size)
+        decode = Repeat((_decode(sync, gradients), add), num_ranks), zero_and_copy
+    return CompressionRound(encode, (message,)), CompressionRound(decode)
+
+
+def _one_bit_rounds(
+    sync: SynchronizationSection, gradients: GradBuffer, num_ranks: Count
+) -> tuple[CompressionRound, ...]:
+    """Build the rounds of 1-bit Adam's exchange, whose operators cover all shards at once."""
+    shard = GradBuffer(ceil(gradients.num_elements / num_ranks), _FP32_BYTES)
+    padded = gradients._replace(num_elements=num_ranks * shard.num_elements)
+    length, size, _ = padded
+    num_bytes, decode = num_ranks * compressed_bytes(sync, shard), _decode(sync, padded)
+    add = eager_operators("sum", length, _FP32_BYTES * (1 + 1 / num_ranks))
+    return (
+        CompressionRound(
+            (eager_operators("padding", length, 2 * size), *compression_kernels(sync, padded)),
+            (_compressed_message("signs", "all-to-all", num_bytes),),
+        ),
+        CompressionRound(
+            (decode, add, *compression_kernels(sync, shard)),
+            (_compressed_message("averaged signs", "all-gather", num_bytes),),
+        ),
+        CompressionRound((decode, eager_operators("copy", length, _FP32_BYTES + size))),
+    )
 
 
 def make_hierarchical(
@@ -188,86 +176,60 @@ def compression_kernels(
     sync: SynchronizationSection, gradients: GradBuffer
 ) -> tuple[KernelWork, ...]:
     """Return the kernels that compress gradients and update the error buffer."""
-    grad_bytes = gradients.num_elements * gradients.dtype_bytes
-    compressed_size = compressed_bytes(sync, gradients)
-    add_error = memory_kernel("error feedback", 3 * grad_bytes)
-    match sync.compression:
-        case None:
-            return ()
-        case "fp16" | "bf16":
-            return (memory_kernel("gradient cast", grad_bytes + compressed_size),)
-        case "random-k":
-            return add_error, memory_kernel("random selection", 3 * compressed_size, launches=2)
-        case "top-k":
-            select_bytes = (_RADIX_PASSES + 1) * grad_bytes + 2 * compressed_size
-            return add_error, memory_kernel("largest", select_bytes, launches=6)
-    sign_kernel = memory_kernel("sign compression", 2 * grad_bytes + compressed_size, launches=2)
-    return add_error, sign_kernel, memory_kernel("error update", 2 * grad_bytes)
+    length, size, _ = gradients
+    if sync.compression is None:
+        return ()
+    if sync.compression in CAST_COMPRESSIONS:
+        return (eager_operators("gradient cast", length, size + _HALF_BYTES),)
+    return (
+        eager_operators("error feedback", length, 3 * size),
+        *encode_kernels(sync.compression, length, size, sync.compression_share),
+        _decode(sync, gradients),
+        eager_operators("error update", length, size + 2 * _FP32_BYTES, 2 * _FP32_BYTES),
+    )
 
 
-def iter_weight_matrices(
-    layer: Layer, tp_size: Count, *, is_tied_copy: bool
-) -> Iterator[GradMatrix]:
-    """Yield a layer's weights on one TP rank as matrices, with dim 0 as rows.
+def _decode(sync: SynchronizationSection, gradients: GradBuffer) -> KernelWork:
+    length, size, _ = gradients
+    return decode_kernel(sync.compression, length, size, sync.compression_share)
 
-    With `is_tied_copy`, a tied layer includes its own copy of the embedding table.
+
+def _power_sgd_rounds(gradients: GradBuffer, max_rank: int) -> tuple[CompressionRound, ...]:
+    """Build the rounds of PyTorch's PowerSGD hook, which approximates each gradient M as P Q^T.
+
+    It orthogonalizes the previous Q, all-reduces P = M Q, orthogonalizes P, and all-reduces
+    Q = M^T P. Every matrix has its own kernels.
     """
-    for operator in layer.operators:
-        split = operator.split if tp_size > 1 else Split.NONE
-        for param in operator_parameter_shapes(operator):
-            if len(param.shape) == 1:
-                continue
-            num_rows, num_columns = param.shape[0], param.elements / param.shape[0]
-            if split in {Split.COLUMN, Split.VOCABULARY}:
-                yield GradMatrix(num_rows / tp_size, num_columns)
-            else:
-                yield GradMatrix(num_rows, num_columns / (1 if split is Split.NONE else tp_size))
-        if not is_tied_copy or layer.tied_to is None:
+    length, size, tensors = gradients
+    from_q, from_p, products, copies = (list[Repeat]() for _ in range(4))
+    p_length = q_length = uncompressed_length = 0.0
+    for tensor, count in Counter(tensors).items():
+        rows, columns = tensor.rows, tensor.columns
+        rank = min(max_rank, rows, columns)
+        if _MIN_COMPRESSION_RATE * rank * (rows + columns) >= tensor.elements:
+            uncompressed_length += count * tensor.elements
+            copies.append(Repeat((eager_operators("copy", tensor.elements, 2 * size),), count))
             continue
-        if isinstance(operator, Linear) and not operator.owns_weight:
-            yield GradMatrix(operator.out_features / tp_size, operator.in_features)
+        gemm = low_rank_gemm(tensor, rank, size)
+        from_q.append(Repeat((orthogonalize_kernel(columns, rank, size), gemm), count))
+        from_p.append(Repeat((orthogonalize_kernel(rows, rank, size), gemm), count))
+        products.append(Repeat((gemm,), count))
+        p_length, q_length = p_length + count * rank * rows, q_length + count * rank * columns
 
+    def all_reduce(name: str, num_elements: Count) -> tuple[Message, ...]:
+        message = _compressed_message(name, "all-reduce", size * num_elements)
+        return (message,) if num_elements else ()
 
-def _power_sgd_rounds(
-    gradients: GradBuffer, approximation_rank: int
-) -> tuple[CompressionRound, ...]:
-    """Build PowerSGD's kernels and all-reduces, which approximate each gradient M as P Q^T.
-
-    It all-reduces P = M Q, orthogonalizes P, and all-reduces Q = M^T P.
-    """
-    dtype_bytes = gradients.dtype_bytes
-    grad_bytes = dtype_bytes * gradients.num_elements
-    shapes = [(min(approximation_rank, *matrix), *matrix) for matrix in gradients.matrices]
-    matrix_bytes = dtype_bytes * sum(n * m for _, n, m in shapes)
-    p_bytes = dtype_bytes * sum(r * n for r, n, _ in shapes)
-    q_bytes = dtype_bytes * sum(r * m for r, _, m in shapes)
-    gemm = KernelWork(
-        "PowerSGD GEMM",
-        "local",
-        2.0 * sum(r * n * m for r, n, m in shapes),
-        matrix_bytes + p_bytes + q_bytes,
-        launches=len(shapes),
-    )
-    # Gram-Schmidt normalizes each column and projects it out of the later ones.
-    column_bytes = (dtype_bytes * n * r * (r + 1) / 2 for r, n, _ in shapes)
-    num_launches = sum(_NORMALIZE_KERNELS * r + _PROJECTION_KERNELS * (r - 1) for r, _, _ in shapes)
-    orthogonalize = memory_kernel("Gram-Schmidt", 3 * sum(column_bytes), launches=num_launches)
-    # Shards have at least one row, so the matrices can exceed an equal share of the gradients.
-    vector_bytes = max(grad_bytes - matrix_bytes, 0.0)
-    vector_messages = (
-        (_compressed_message("vectors", "all-reduce", vector_bytes),) if vector_bytes else ()
-    )
+    add_and_clone = eager_operators("error feedback", length, 3 * size, 2 * size)
+    pack, divide = (eager_operators(name, uncompressed_length, 2 * size) for name in ("cat", "div"))
     return (
         CompressionRound(
-            (memory_kernel("error feedback", 3 * grad_bytes), gemm),
-            (_compressed_message("PowerSGD P", "all-reduce", p_bytes), *vector_messages),
+            (add_and_clone, pack, *from_q), all_reduce("vectors", uncompressed_length)
         ),
-        CompressionRound(
-            (orthogonalize, gemm), (_compressed_message("PowerSGD Q", "all-reduce", q_bytes),)
-        ),
-        CompressionRound(
-            (gemm, memory_kernel("error update", 3 * matrix_bytes, launches=len(shapes)))
-        ),
+        CompressionRound((divide, *copies), all_reduce("PowerSGD P", p_length)),
+        CompressionRound(tuple(from_p), all_reduce("PowerSGD Q", q_length)),
+        CompressionRound((eager_operators("div", q_length, 2 * size), *products)),
+        CompressionRound((eager_operators("error update", length, 3 * size),)),
     )
 
 
@@ -275,10 +237,20 @@ def _compressed_message(name: str, pattern: Pattern, size: Bytes) -> Message:
     return Message(name, pattern, "data", size, is_compressed=True)
 
 
-def max_received_bytes(exchange_rounds: Iterable[CompressionRound]) -> Bytes:
-    """Return the size of the largest receive buffer of an exchange.
+def temporary_bytes(sync: SynchronizationSection, gradients: GradBuffer) -> Bytes:
+    """Return the dense tensors that are live while gradients are compressed."""
+    length, size, _ = gradients
+    if sync.compression in CAST_COMPRESSIONS:
+        return 0.0
+    if sync.compression == "power-sgd":
+        return 2 * size * length  # the input's clone, and the new error
+    return (size + 2 * _FP32_BYTES) * length  # the sum with the error, and two steps to the next
+
+
+def message_buffer_bytes(exchange_rounds: Iterable[CompressionRound]) -> Bytes:
+    """Return the size of the buffers that an exchange sends and receives.
 
     Intra-node collectives need no buffer, because they write the gradients in place.
     """
     messages = (message for _, round_messages in exchange_rounds for message in round_messages)
-    return max(message.num_bytes for message in messages if message.axis != "shard")
+    return sum(message.num_bytes for message in messages if message.axis != "shard")

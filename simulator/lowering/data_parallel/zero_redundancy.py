@@ -21,7 +21,7 @@ from rehearsal.simulator.lowering.data_parallel.all_reduce import (
     AllReduceScheme,
 )
 from rehearsal.simulator.lowering.data_parallel.zero_scheme import count_optimizer_shard_params
-from rehearsal.simulator.lowering.layers.parameter_tensors import layer_param_sizes
+from rehearsal.simulator.lowering.layers.parameter_tensors import layer_param_tensors
 from rehearsal.simulator.lowering.op_emitter import OpEmitter, PendingOp
 from rehearsal.simulator.lowering.stage_lowering import LoweredStage, get_rank_stages
 from rehearsal.simulator.lowering.stage_partition import ParamCounts, count_operator_params
@@ -71,7 +71,7 @@ def _iter_broadcast_tensors(plan: ResolvedPlan, layer: Layer) -> Iterator[tuple[
     """Yield the process group and element count of each of a layer's tensors."""
     parallelism, has_tied_copy = plan.parallelism, plan.has_tied_embedding_copy
     tp_size, ep_size = parallelism.tensor, plan.layer_settings(layer).ep_size
-    for num_elements in layer_param_sizes(layer, tp_size, ep_size, is_tied_copy=has_tied_copy):
+    for num_elements, _ in layer_param_tensors(layer, tp_size, ep_size, is_tied_copy=has_tied_copy):
         yield "shard", num_elements
     axis: Axis = "expert-data" if parallelism.shard == parallelism.num_replicas else "expert-shard"
     if 1 < ep_size < parallelism.shard:

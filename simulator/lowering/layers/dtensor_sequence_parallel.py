@@ -24,7 +24,7 @@ from __future__ import annotations
 
 from rehearsal.models.kernel_work import ShardSpec, memory_kernel
 from rehearsal.models.operators import Embedding, Operator, Split
-from rehearsal.simulator.lowering.layers.parameter_tensors import operator_param_sizes
+from rehearsal.simulator.lowering.layers.parameter_tensors import operator_param_tensors
 from rehearsal.simulator.lowering.layers.pass_options import PassOptions
 from rehearsal.simulator.primitives.workload import Message, Pattern, SequenceItem
 from rehearsal.topologies.units import Bytes, Ratio
@@ -75,7 +75,7 @@ def add_dtensor_collectives(
         return [*all_gather_with_reorder(message, shard, options), *dgrad_items]
     all_reduces = [
         _grad_message(operator, "all-reduce", shard.dtype_bytes * size)
-        for size in operator_param_sizes(operator, shard.tp_size)
+        for size, _ in operator_param_tensors(operator, shard.tp_size)
     ]
     return [*dgrad_items, *all_reduces]
 

@@ -1,4 +1,4 @@
-"""The sizes of a layer's parameter tensors, in the order their gradients become ready.
+"""The shapes of a layer's parameter tensors, in the order their gradients become ready.
 
 The backward pass visits operators in reverse. Autograd finishes a linear layer's bias before its
 weight, and a norm's weight before its bias.
@@ -7,6 +7,7 @@ weight, and a norm's weight before its bias.
 from __future__ import annotations
 
 from dataclasses import replace
+from typing import NamedTuple
 
 from rehearsal.models.model import Layer
 from rehearsal.models.moe import ExpertLinear
@@ -16,56 +17,88 @@ from rehearsal.simulator.lowering.stage_partition import count_operator_params, 
 from rehearsal.topologies.units import Count
 
 
-def layer_param_sizes(
+class ParamTensor(NamedTuple):
+    """A parameter tensor on one rank, viewed as a matrix with dimension 0 as its rows."""
+
+    elements: Count
+    rows: Count
+
+    @property
+    def columns(self) -> Count:
+        """The elements of a row; 1 for a vector."""
+        return self.elements / max(self.rows, 1)
+
+    def row_shard(self, num_shards: Count) -> ParamTensor:
+        """Return an equal share of the rows, but at least one."""
+        rows = max(self.rows / num_shards, 1)
+        return ParamTensor(rows * self.columns, rows)
+
+
+def layer_param_tensors(
     layer: Layer,
     tp_size: float,
     ep_size: float = 1,
     *,
     is_tied_copy: bool,
     splits_projections: bool = False,
-) -> tuple[Count, ...]:
-    """Return the element count of each parameter tensor on one TP rank.
+) -> tuple[ParamTensor, ...]:
+    """Return a layer's parameter tensors on one TP rank.
 
     Expert-parallel parameters are excluded. With `is_tied_copy`, a layer tied to another stage
     counts its own copy of the shared embedding table. With `splits_projections`, each unfused
     projection, such as Q, K or V, has its own tensors.
     """
+    has_copy = is_tied_copy and layer.tied_to is not None
+    tensors: list[ParamTensor] = []
     if layer.measurements:
-        recorded_sizes = tuple(
-            grad.elements / (tp_size if grad.is_sharded else 1)
-            for grad in layer.measurements.gradients
-            if ep_size == 1 or not grad.is_expert
-        )
-        if is_tied_copy and layer.tied_to is not None:
-            return (count_tied_params(layer, tp_size), *recorded_sizes)
-        return recorded_sizes
-    sizes: list[Count] = []
+        params = (param for each in layer.operators for param in operator_parameter_shapes(each))
+        rows_by_size = {param.elements: param.shape[0] for param in params if param.shape}
+        if has_copy:
+            tensors.append(_tied_tensor(layer, tp_size))
+        for grad in layer.measurements.gradients:
+            if ep_size == 1 or not grad.is_expert:
+                size = grad.elements / (tp_size if grad.is_sharded else 1)
+                tensors.append(ParamTensor(size, rows_by_size.get(grad.elements, size)))
+        return tuple(tensors)
     for operator in reversed(layer.operators):
         if ep_size > 1 and isinstance(operator, ExpertLinear):
             continue
         if splits_projections and isinstance(operator, Linear) and operator.is_unfused:
             for out_features in reversed(operator.split_sizes):
                 projection = replace(operator, out_features=out_features, split_sizes=())
-                sizes += operator_param_sizes(projection, tp_size)
+                tensors += operator_param_tensors(projection, tp_size)
             continue
-        sizes += operator_param_sizes(operator, tp_size)
-        is_tied = isinstance(operator, Linear) and not operator.owns_weight
-        if is_tied and is_tied_copy and layer.tied_to is not None:
-            sizes.append(count_tied_params(layer, tp_size))
-    return tuple(sizes)
+        tensors += operator_param_tensors(operator, tp_size)
+        if has_copy and isinstance(operator, Linear) and not operator.owns_weight:
+            tensors.append(_tied_tensor(layer, tp_size))
+    return tuple(tensors)
 
 
-def operator_param_sizes(operator: Operator, tp_size: float) -> tuple[Count, ...]:
-    """Return the element count of each of an operator's tensors on one TP rank."""
+def _tied_tensor(layer: Layer, tp_size: float) -> ParamTensor:
+    rows = sum(
+        each.out_features
+        for each in layer.operators
+        if isinstance(each, Linear) and not each.owns_weight
+    )
+    return ParamTensor(count_tied_params(layer, tp_size), rows / tp_size)
+
+
+def operator_param_tensors(operator: Operator, tp_size: float) -> tuple[ParamTensor, ...]:
+    """Return an operator's parameter tensors on one TP rank."""
     local_params = count_operator_params(operator, tp_size)
     if not local_params:
         return ()
+    params = operator_parameter_shapes(operator)[::-1]
+    unsharded_params = sum(param.elements for param in params)
+    sizes = [local_params * param.elements / unsharded_params for param in params]
     if isinstance(operator, Linear) and operator.bias:
         bias_size = operator.out_features / (tp_size if operator.split is Split.COLUMN else 1)
-        return (bias_size, local_params - bias_size) if operator.owns_weight else (bias_size,)
-    params = operator_parameter_shapes(operator)
-    unsharded_params = sum(param.elements for param in params)
-    return tuple(local_params * param.elements / unsharded_params for param in reversed(params))
+        sizes = [bias_size, local_params - bias_size][: len(params)]
+    row_shards = tp_size if operator.split in {Split.COLUMN, Split.VOCABULARY} else 1
+    return tuple(
+        ParamTensor(size, param.shape[0] / row_shards if len(param.shape) > 1 else size)
+        for param, size in zip(params, sizes, strict=True)
+    )
 
 
 def shard_padding(operator: Operator, tp_size: int, num_shards: int) -> Count:

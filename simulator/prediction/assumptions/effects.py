@@ -21,7 +21,7 @@ from rehearsal.simulator.planning.libraries.application import check_library_sup
 from rehearsal.simulator.planning.plan import Plan
 from rehearsal.simulator.planning.variants import Variant
 from rehearsal.simulator.prediction.assumptions.alternatives import iter_alternatives
-from rehearsal.simulator.prediction.assumptions.listing import list_assumptions
+from rehearsal.simulator.prediction.assumptions.listing import COMPRESSION_KEY, list_assumptions
 from rehearsal.simulator.prediction.assumptions.record import Assumption
 from rehearsal.simulator.prediction.budget.run_cost import count_run_steps
 from rehearsal.simulator.prediction.predict import estimate_if_large, predict_like
@@ -66,8 +66,11 @@ def select_leading(result: Prediction) -> list[Assumption]:
     # An automatic choice was made to fit, so its alternative is the least surprising OOM.
     decisive.sort(key=lambda assumption: assumption.origin == "automatic")
     if decisive and decisive[0] not in leading:
-        return [*leading[: NUM_LEADING - 1], decisive[0]]
-    return leading
+        leading = [*leading[: NUM_LEADING - 1], decisive[0]]
+    # No key selects another implementation of compression, so its effect cannot be ranked.
+    return leading + [
+        each for each in ranked if each.key == COMPRESSION_KEY and each not in leading
+    ]
 
 
 def _measure_effect(result: Prediction, assumption: Assumption) -> float:

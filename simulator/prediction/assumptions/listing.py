@@ -21,6 +21,7 @@ from rehearsal.simulator.planning.moe_implementation import (
 from rehearsal.simulator.planning.plan import Plan
 from rehearsal.simulator.planning.resolved_plan import ResolvedPlan
 from rehearsal.simulator.planning.specs.expert_shard import assumes_real_router
+from rehearsal.simulator.planning.tables.value_types import CAST_COMPRESSIONS
 from rehearsal.simulator.planning.unseen_links import has_unseen_links
 from rehearsal.simulator.prediction.assumptions.plan_defaults import (
     iter_automatic_choices,
@@ -39,6 +40,7 @@ from rehearsal.simulator.pricing.profile_layers import resolve_attention_kernel
 from rehearsal.topologies.profile_file import is_toml_path
 from rehearsal.topologies.units import format_quantity
 
+COMPRESSION_KEY = "synchronization.compression"
 _Default = tuple[str, object, str]
 """A dotted key, the value that it has if unset, and that value in words."""
 
@@ -60,6 +62,7 @@ def list_assumptions(result: Prediction) -> list[Assumption]:
         iter_default_hardware(source),
         iter_topology_defaults(source.cluster),
         _iter_fastest_algorithm(result),
+        _iter_compression(plan),
         (
             Assumption(key, value, "library" if key in from_library else "default", description)
             for key, value, description in defaults
@@ -100,6 +103,22 @@ def _iter_fastest_algorithm(result: Prediction) -> Iterator[Assumption]:
         library = "NCCL" if is_nccl else "the library"
         description = f"algorithms chosen for these links, not by {library}; mostly {algorithm}"
         yield Assumption("synchronization.algorithm", AUTO_ALGORITHM, "default", description)
+
+
+def _iter_compression(plan: ResolvedPlan) -> Iterator[Assumption]:
+    """Yield the implementation that gradient compression is taken to have."""
+    sync, key = plan.synchronization, "synchronization.overlap"
+    method = sync.compression
+    if method in {None, *CAST_COMPRESSIONS} or plan.parallelism.num_replicas == 1:
+        return
+    if method != "power-sgd":
+        description = (
+            f"{method} compression by unfused operators, a guess: PyTorch has no hook for it"
+        )
+        yield Assumption(COMPRESSION_KEY, method, "default", description)
+    elif sync.overlap and not plan.source.is_written(key):
+        description = "PyTorch's PowerSGD hook, which stops the backward pass for each bucket"
+        yield Assumption(key, True, "default", description)
 
 
 def _iter_rollout_defaults(record: RolloutRecord) -> Iterator[_Default]:

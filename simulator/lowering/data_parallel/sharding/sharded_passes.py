@@ -27,6 +27,7 @@ from functools import lru_cache, reduce
 from typing import NamedTuple
 
 from rehearsal.models.kernel_work import KernelWork, memory_kernel
+from rehearsal.simulator.lowering.data_parallel.compression_operators import eager_operators
 from rehearsal.simulator.lowering.data_parallel.sharding.collective_schedule import (
     PrefetchOrder,
     ShardedSegment,
@@ -149,8 +150,8 @@ def grad_downcast_kernels(sharding: ShardingConfig, unit: ShardingUnit) -> tuple
     """Return the kernels that downcast a unit's gradients before the reduction."""
     if sharding.reduce_dtype_bytes == sharding.grad_dtype_bytes:
         return ()
-    bytes_accessed = (sharding.grad_dtype_bytes + sharding.reduce_dtype_bytes) * unit.num_params
-    return (memory_kernel("gradient cast", bytes_accessed),)
+    size = sharding.grad_dtype_bytes + sharding.reduce_dtype_bytes
+    return (eager_operators("gradient cast", unit.num_params, size),)
 
 
 def grad_upcast_kernels(sharding: ShardingConfig, unit: ShardingUnit) -> tuple[KernelWork, ...]:
@@ -159,8 +160,8 @@ def grad_upcast_kernels(sharding: ShardingConfig, unit: ShardingUnit) -> tuple[K
     shard_params += unit.num_expert_params / sharding.num_expert_shards
     is_unsharded = unit.zero_stage == 0 or sharding.all_reduces_grads
     num_params = unit.num_params if is_unsharded else shard_params
-    bytes_accessed = (sharding.grad_dtype_bytes + sharding.reduce_dtype_bytes) * num_params
-    return (memory_kernel("gradient cast back", bytes_accessed),)
+    size = sharding.grad_dtype_bytes + sharding.reduce_dtype_bytes
+    return (eager_operators("gradient cast back", num_params, strided=(size,)),)
 
 
 @lru_cache(maxsize=1024)

@@ -1,0 +1,97 @@
+"""The PyTorch operators that gradient compression launches, as kernels.
+
+The 16-bit casts and PowerSGD follow PyTorch's DDP communication hooks with their default options.
+PyTorch has no other hooks, so the rest follows the eager codecs of this package's real backend.
+Each operator reads its inputs and writes its output once, unless a comment says otherwise.
+
+Source: torch 2.13, distributed/algorithms/ddp_comm_hooks/ (default_hooks.py, powerSGD_hook.py).
+
+Limits: libraries with fused kernels are faster. The codecs' extra casts of 16-bit gradients are
+not counted, nor are the backend's rescaling and overflow guards around the hooks.
+"""
+
+from __future__ import annotations
+
+from rehearsal.models.kernel_work import KernelWork
+from rehearsal.models.memory_passes import MemoryPass
+from rehearsal.simulator.lowering.layers.parameter_tensors import ParamTensor
+from rehearsal.topologies.units import Bytes, Count
+
+_COLUMNS_PER_QR_LAUNCH = 8
+
+
+def eager_operators(
+    name: str, num_elements: Count, *streamed: Bytes, strided: tuple[Bytes, ...] = ()
+) -> KernelWork:
+    """Return consecutive memory-bound operators, given the bytes per element of each.
+
+    The `strided` operators broadcast or mix dtypes.
+    """
+    return KernelWork(
+        name,
+        "memory",
+        0.0,
+        num_elements * sum((*streamed, *strided)),
+        launches=len(streamed) + len(strided),
+        passes=tuple(MemoryPass("strided", num_elements * size, num_elements) for size in strided),
+        is_compression=True,
+    )
+
+
+def encode_kernels(
+    method: str, num_elements: Count, size: Bytes, share: float
+) -> tuple[KernelWork, ...]:
+    """Return the operators that encode values of `size` bytes, of which top-k keeps `share`."""
+    if method == "random-k":  # arange, remainder, index
+        return (eager_operators("random selection", share * num_elements, 8, 16, 8 + 2 * size),)
+    if method == "top-k":
+        # For each byte of a value, torch.topk counts the digits and launches two small kernels.
+        # It then scans the counts and gathers (aten/src/ATen/native/cuda/TensorTopK.cu).
+        topk = (*(size, 0, 0) * int(size), 0, 0, 0, 0, size + share * (8 + size))
+        pack = 8 + 2 * size, 12, 2 * (4 + size)  # index, int, cat
+        return (
+            eager_operators("magnitudes", num_elements, 2 * size),
+            eager_operators("top-k selection", num_elements, *topk),
+            eager_operators("top-k packing", share * num_elements, *pack),
+        )
+    streamed = 8, 4, 0, size + 1, 2, 0, 1 / 4  # abs, sum, div, ge, pad, arange, cat
+    strided = 2, 2, 9 / 8  # the cast to bytes, shift, sum
+    return (eager_operators("sign packing", num_elements, *streamed, strided=strided),)
+
+
+def decode_kernel(method: str | None, num_elements: Count, size: Bytes, share: float) -> KernelWork:
+    """Return the operators that decode one message into a dense fp32 vector."""
+    if method in {"sign", "one-bit"}:  # clone, arange, and, sub; shift, mul, mul
+        return eager_operators("sign unpacking", num_elements, 0, 0, 2, 8, strided=(9 / 8, 5, 8))
+    # arange and remainder, or a clone of the indices; then a clone of the values and index_put
+    sparse = (8, 16, 2 * size, 16) if method == "random-k" else (8, 2 * size, 12)
+    return eager_operators("scatter", num_elements, 4, *(share * each for each in sparse))
+
+
+def orthogonalize_kernel(length: Count, rank: Count, size: Bytes) -> KernelWork:
+    """Return PowerSGD's orthogonalization of `rank` columns, each of `length` elements.
+
+    Source: torch.linalg.qr takes 110, 116, 179 and 259 us for 4, 8, 32 and 64 columns, almost
+    whatever their length (pytorch/pytorch #76673; flagos-ai/FlagGems #5586). That is the time of
+    five launches, and one more for every eight columns.
+    """
+    if rank > 2 and size > 2:
+        # geqrf and orgqr each apply every reflector to the remaining columns.
+        num_bytes = 2 * size * length * rank * (rank + 1)
+        launches = 5 + rank / _COLUMNS_PER_QR_LAUNCH
+        return KernelWork("QR", "memory", 0.0, num_bytes, launches=launches, is_compression=True)
+    columns: list[Count] = []
+    for num_later in reversed(range(int(rank))):
+        columns += 1, 2  # norm, div
+        if num_later:  # mul, sum, mul, sub
+            columns += 1 + 2 * num_later, num_later, 1 + num_later, 3 * num_later
+    return eager_operators("Gram-Schmidt", size * length, *columns)
+
+
+def low_rank_gemm(matrix: ParamTensor, rank: Count, size: Bytes) -> KernelWork:
+    """Return one of PowerSGD's three GEMMs, which all touch the matrix and both of its factors."""
+    num_bytes = size * (matrix.elements + rank * (matrix.rows + matrix.columns))
+    flop = 2.0 * rank * matrix.elements
+    return KernelWork(
+        "PowerSGD GEMM", "local", flop, num_bytes, is_fp32=size > 2, is_compression=True
+    )
