@@ -96,6 +96,9 @@ from rehearsal.topologies.profile import Profile
 from rehearsal.topologies.units import Bytes, BytesPerSecond, FlopPerSecond, Ratio, Seconds
 
 _SHARDED_PATTERNS = frozenset({"all-gather", "reduce-scatter"})
+_BARE_LAUNCH_SHARE: Ratio = 0.5
+"""The host time of an operator outside modules and autograd, relative to one of a layer. With
+CUDA's launch added, the mock GPU gives 0.4 to 0.7 for the PowerSGD hook and the sign codecs."""
 
 
 class PeakTraffic(NamedTuple):
@@ -316,7 +319,7 @@ class CostModel:
         profile = self.profile
         per_launch = host_launch_time(phase, profile)
         if kernel.is_compression:
-            per_launch = per_launch + self.unmeasured_launch_time
+            per_launch = _BARE_LAUNCH_SHARE * (per_launch + self.unmeasured_launch_time)
         elif kernel.conv_shape or kernel.kind == "maps":
             per_launch *= profile.maps_host
         elif kernel.kind == "matrix" and kernel.batch == 1:

@@ -48,13 +48,8 @@ def scale_to_measured_step(plan: ResolvedPlan, cost_model: CostModel) -> CostMod
         raise PlanError([PlanIssue("device_step.time", problem)])
     estimated_time = estimate_single_device_step(plan, single_device_model)
     scale = compute_time * node_contention_slowdown(plan) / estimated_time
-    launch_time = cost_model.profile.host_backward
-    return replace(
-        cost_model,
-        profile=no_host_profile,
-        measured_scale=scale,
-        unmeasured_launch_time=launch_time,
-    )
+    scaled_model = replace(cost_model, profile=no_host_profile, measured_scale=scale)
+    return replace(scaled_model, unmeasured_launch_time=cost_model.profile.host_backward)
 
 
 def node_contention_slowdown(plan: ResolvedPlan) -> Ratio:

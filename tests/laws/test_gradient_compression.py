@@ -7,6 +7,7 @@ from hypothesis import given, settings
 from hypothesis import strategies as st
 
 from rehearsal import Plan, simulate
+from rehearsal.simulator.prediction.assumptions.effects import select_leading
 from rehearsal.simulator.prediction.freeze import freeze_plan
 from rehearsal.simulator.prediction.results.step_breakdown import build_comm_table
 from rehearsal.simulator.prediction.results.step_prediction import simulate_timeline
@@ -410,3 +411,55 @@ def test_one_bit_adam_epoch_time_matches_bagua_measurements_at_each_latency(late
     plan = make_hierarchical_plan(16, 8, "one-bit", overlap=True, algorithm="ring")
     step_time = simulate(plan.replace(changes), engine="analytical").step_time_s
     assert 115 * step_time == pytest.approx(epoch_time, rel=0.3)
+
+
+def make_bert_plan(compression, **sync_keys):
+    """Build BERT-Base under DDP on four nodes, whose links have a long latency."""
+    changes = {"model": {"name": "bert-base"}, "training.library": "ddp"}
+    changes |= {"cluster.network.latency": "1 ms", "cluster.network.bandwidth": "1 TB/s"}
+    return make_dp_plan(4, compression, **sync_keys).replace(changes)
+
+
+def test_power_sgd_hides_none_of_its_all_reduces_behind_the_backward_pass():
+    """The hook synchronizes the device in every bucket, whereas a cast's all-reduce overlaps."""
+    hook, cast = (simulate(make_bert_plan(each, overlap=True)) for each in ("power-sgd", "fp16"))
+    num_calls, num_buckets = (comm_totals(each.plan)["all-reduce"][1] for each in (hook, cast))
+    assert num_buckets > 10
+    assert 2 * num_buckets < num_calls <= 3 * num_buckets  # a bucket may have no vectors
+    for result, is_exposed in ((hook, True), (cast, False)):
+        comm_time = sum(row.alone_s for row in result.messages[0])
+        assert (result.breakdown.exposed_communication_s > 0.99 * comm_time) == is_exposed
+
+
+@pytest.mark.parametrize("compression", ["power-sgd", "sign"])
+def test_compression_adds_the_same_time_to_any_measured_step(compression):
+    """A step on one GPU compresses nothing, so it says nothing about those kernels."""
+
+    def added_time(changes):
+        compressed, uncompressed = (
+            simulate(make_bert_plan(each).replace(changes)) for each in (compression, None)
+        )
+        return compressed.step_time_s - uncompressed.step_time_s
+
+    added = [added_time({"device_step": {"time": time}}) for time in ("0.5 s", "5 s")]
+    assert added[0] == pytest.approx(added[1])
+    assert added[0] == pytest.approx(added_time({}), rel=0.1)
+
+
+def test_compression_of_all_gradients_at_once_needs_more_temporaries_than_by_bucket():
+    """At its peak, the hook holds a clone of its input and the new error."""
+    changes = {"model.sequence_length": 8}
+    whole, bucketed = (
+        simulate(make_bert_plan("power-sgd", overlap=overlap).replace(changes))
+        for overlap in (False, True)
+    )
+    grad_bytes = 4 * whole.plan.build_model().parameters
+    assert whole.memory.working == pytest.approx(2 * grad_bytes, rel=0.01)
+    assert 0 < bucketed.memory.buffers < grad_bytes / 2
+
+
+@pytest.mark.parametrize("compression", COMPRESSION_METHODS)
+def test_report_shows_compression_without_a_pytorch_hook_as_an_assumption(compression):
+    leading = select_leading(simulate(make_dp_plan(4, compression)))
+    is_guess = any("PyTorch has no hook" in each.description for each in leading)
+    assert is_guess == (compression not in {"fp16", "power-sgd"})

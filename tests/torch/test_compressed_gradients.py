@@ -89,6 +89,7 @@ def test_compression_only_between_nodes_learns_the_reference_weights(worlds, met
     ("method", "sync_keys", "overrides"),
     [
         ("one-bit", {"bucket": "20 kB"}, {}),
+        ("power-sgd", {"bucket": "20 kB"}, {}),
         ("top-k", {"overlap": False}, {}),
         ("sign", {}, {"parallelism__zero": 1, "parallelism__overlap_gather": False}),
     ],
@@ -123,15 +124,15 @@ def test_compressed_pushes_to_a_parameter_server_learn_the_reference_weights(wor
 
 
 def reduce_after_overflow(rank_context):
-    reduction = PowerSgdReduction(2, [torch.Size((3, 2))], torch.distributed.group.WORLD)
-    for values in (torch.full((6,), torch.inf), torch.tensor([1.0, 0, 0, 2, 3, 1])):
+    reduction = PowerSgdReduction(2, [torch.Size((12, 12))], torch.distributed.group.WORLD)
+    for values in (torch.full((144,), torch.inf), torch.arange(144.0)):  # a matrix of rank 2
         PendingReduction(reduction(values)).wait()
     return values.tolist()
 
 
 def test_full_rank_power_sgd_is_exact_after_an_overflow(worlds):
     for values in worlds.run(reduce_after_overflow, 2):
-        assert values == pytest.approx([2, 0, 0, 4, 6, 2], abs=1e-4)
+        assert values == pytest.approx(range(0, 288, 2), abs=1e-2)
 
 
 def test_error_feedback_does_not_carry_an_infinite_gradient_into_the_next_step():

@@ -109,7 +109,7 @@ class CompressedScheme(AllReduceScheme):
         if self.plan.synchronization.overlap:
             by_stage = (assign_buckets(self.plan, each.stage.layers[::-1]) for each in stages)
             buckets = [bucket for by_layer in by_stage for filled in by_layer for bucket in filled]
-        sync, shards = self.plan.synchronization, map(self._shard_bucket, buckets)
+        sync, shards = self.plan.synchronization, map(self._shard, buckets)
         largest = max((temporary_bytes(sync, shard) for shard in shards), default=0.0)
         return largest + sum(message_buffer_bytes(self.get_rounds(each)) for each in buckets)
 
@@ -123,25 +123,19 @@ class CompressedScheme(AllReduceScheme):
         """Return the rounds of a bucket's exchange, which equal buckets share."""
         if bucket not in self._rounds:
             plan, group_size = self.plan, self.plan.data_parallel.uncompressed_group_size
-            shard, num_ranks = (
-                self._shard_bucket(bucket),
-                plan.parallelism.num_replicas // group_size,
-            )
+            shard, num_ranks = self._shard(bucket), plan.parallelism.num_replicas // group_size
             rounds = build_compression_rounds(plan.synchronization, shard, num_ranks)
-            padded_bytes = group_size * shard.num_elements * shard.dtype_bytes
-            self._rounds[bucket] = (
-                make_hierarchical(rounds, padded_bytes) if group_size > 1 else rounds
-            )
+            if group_size > 1:
+                padded_bytes = group_size * shard.num_elements * shard.dtype_bytes
+                rounds = make_hierarchical(rounds, padded_bytes)
+            self._rounds[bucket] = rounds
         return self._rounds[bucket]
 
-    def _shard_bucket(self, bucket: GradBucket) -> GradBuffer:
+    def _shard(self, bucket: GradBucket) -> GradBuffer:
         """Return the part of a bucket that one GPU compresses."""
-        size, num_shards = (
-            self.plan.grad_dtype_bytes,
-            self.plan.data_parallel.uncompressed_group_size,
-        )
-        tensors = tuple(tensor.row_shard(num_shards) for tensor in bucket.tensors)
-        return GradBuffer(ceil(bucket.size / size / num_shards), size, tensors)
+        size, count = self.plan.grad_dtype_bytes, self.plan.data_parallel.uncompressed_group_size
+        tensors = tuple(tensor.row_shard(count) for tensor in bucket.tensors)
+        return GradBuffer(ceil(bucket.size / size / count), size, tensors)
 
 
 class CompressedPassEmitter:
@@ -150,9 +144,8 @@ class CompressedPassEmitter:
     def __init__(self, scheme: CompressedScheme, step: StepContext, rank: int) -> None:
         self._scheme, self._step, self._rank = scheme, step, rank
         exchange = scheme if step.plan.synchronization.overlap else None
-        self._passes = BucketedPassEmitter.build(step, rank, exchange)._replace(
-            on_sent=self._on_sent
-        )
+        passes = BucketedPassEmitter.build(step, rank, exchange)
+        self._passes = passes._replace(on_sent=self._on_sent)
         self._unfinished: list[tuple[Hashable, _Rounds]] = []
         self.final_reduction_keys: tuple[Hashable, ...] = ()
 
@@ -192,16 +185,16 @@ class CompressedPassEmitter:
         ranks, first_key = (self._rank,), key
         for index, (kernels, messages) in enumerate(rounds):
             if kernels:
-                sequence = emitter.get_sequence(
-                    (phase, id(kernels)), "compression", phase, *kernels
-                )
+                name = "compression"
                 host_waits = self._scheme.is_blocking and index == len(rounds) - 1
-                op = PendingOp("compression", ranks, "compute", sequence, (key,), host_waits)
-                emitter.emit(key := ("round", first_key, index), op)
+                sequence = emitter.get_sequence((phase, id(kernels)), name, phase, *kernels)
+                op = PendingOp(name, ranks, "compute", sequence, (key,), host_waits)
+                key = (name, first_key, index)
+                emitter.emit(key, op)
             if messages:
-                sequence = emitter.get_sequence(
-                    messages, "compressed gradients", "message", *messages
-                )
-                op = PendingOp(sequence.name, ranks, "data", sequence, (key,))
-                emitter.emit(key := ("compressed gradients", first_key, index), op)
+                name = "compressed gradients"
+                sequence = emitter.get_sequence(messages, name, "message", *messages)
+                op = PendingOp(name, ranks, "data", sequence, (key,))
+                key = (name, first_key, index)
+                emitter.emit(key, op)
         self.final_reduction_keys = (key,)

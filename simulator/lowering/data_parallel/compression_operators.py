@@ -17,8 +17,6 @@ from rehearsal.models.memory_passes import MemoryPass
 from rehearsal.simulator.lowering.layers.parameter_tensors import ParamTensor
 from rehearsal.topologies.units import Bytes, Count
 
-_COLUMNS_PER_QR_LAUNCH = 8
-
 
 def eager_operators(
     name: str, num_elements: Count, *streamed: Bytes, strided: tuple[Bytes, ...] = ()
@@ -73,12 +71,12 @@ def orthogonalize_kernel(length: Count, rank: Count, size: Bytes) -> KernelWork:
 
     Source: torch.linalg.qr takes 110, 116, 179 and 259 us for 4, 8, 32 and 64 columns, almost
     whatever their length (pytorch/pytorch #76673; flagos-ai/FlagGems #5586). That is the time of
-    five launches, and one more for every eight columns.
+    ten launches, and one more for every four columns.
     """
     if rank > 2 and size > 2:
         # geqrf and orgqr each apply every reflector to the remaining columns.
         num_bytes = 2 * size * length * rank * (rank + 1)
-        launches = 5 + rank / _COLUMNS_PER_QR_LAUNCH
+        launches = 10 + rank / 4
         return KernelWork("QR", "memory", 0.0, num_bytes, launches=launches, is_compression=True)
     columns: list[Count] = []
     for num_later in reversed(range(int(rank))):

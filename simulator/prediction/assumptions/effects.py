@@ -68,9 +68,7 @@ def select_leading(result: Prediction) -> list[Assumption]:
     if decisive and decisive[0] not in leading:
         leading = [*leading[: NUM_LEADING - 1], decisive[0]]
     # No key selects another implementation of compression, so its effect cannot be ranked.
-    return leading + [
-        each for each in ranked if each.key == COMPRESSION_KEY and each not in leading
-    ]
+    return leading + [each for each in ranked if each.key == COMPRESSION_KEY]
 
 
 def _measure_effect(result: Prediction, assumption: Assumption) -> float:

@@ -112,9 +112,7 @@ def _iter_compression(plan: ResolvedPlan) -> Iterator[Assumption]:
     if method in {None, *CAST_COMPRESSIONS} or plan.parallelism.num_replicas == 1:
         return
     if method != "power-sgd":
-        description = (
-            f"{method} compression by unfused operators, a guess: PyTorch has no hook for it"
-        )
+        description = f"{method} compression by unfused operators; PyTorch has no hook for it"
         yield Assumption(COMPRESSION_KEY, method, "default", description)
     elif sync.overlap and not plan.source.is_written(key):
         description = "PyTorch's PowerSGD hook, which stops the backward pass for each bucket"
