@@ -6,8 +6,8 @@ chunk's all-reduce starts when the last worker arrives, and those of one group o
 a time.
 
 A worker's devices that hold the same parameters each reduce one shard, as in FSDP, so every NIC is
-used. If the plan sets a bandwidth between groups of workers, such as sites, each group reduces
-internally and then sends one message.
+used, and then all-gather the result. If the plan sets a bandwidth between groups of workers, such
+as sites, each group reduces internally and then sends one message.
 
 Assumes: the optimizer updates layer by layer without waiting for the global gradient norm, and
 finishes before the first layer is sent.
@@ -27,15 +27,18 @@ from typing import TYPE_CHECKING, NamedTuple
 
 import simpy
 
+from rehearsal.simulator.cost_models.collectives.options import CollectiveOptions
 from rehearsal.simulator.lowering.message_ops import SentMessage
 from rehearsal.simulator.lowering.stage_lowering import get_rank_stages
+from rehearsal.simulator.planning.specs.outer_step import HOST_ALL_REDUCE_RATE, get_outer_step_spec
 from rehearsal.simulator.prediction.results.prediction import Prediction
 from rehearsal.simulator.prediction.runs.context import RunContext
+from rehearsal.simulator.prediction.runs.outer_step import OuterStep
 from rehearsal.simulator.prediction.runs.run_simulation import Barrier, SerialQueue, SimProcess
 from rehearsal.simulator.prediction.runs.worker_transfers import WorkerTransfer
 from rehearsal.simulator.pricing.cost_model import CostModel
 from rehearsal.simulator.primitives.mesh import ParallelDims
-from rehearsal.simulator.primitives.workload import Message, SimulatedRank
+from rehearsal.simulator.primitives.workload import Axis, Message, SimulatedRank
 from rehearsal.topologies.hardware import Cluster
 from rehearsal.topologies.units import Bytes, Count, PerSecond, Ratio, Seconds
 
@@ -45,7 +48,6 @@ if TYPE_CHECKING:
     from rehearsal.topologies.graphs.ragged_arrays import FloatArray
 
 PAYLOAD_BYTES = {"fp32": 4.0, "fp16": 2.0, "bf16": 2.0, "int8": 1.0, "int4": 0.5}
-_OUTER_STEP_MEMORY_PASSES = 7  # reads mean, momentum, outer and x; writes the last 3
 
 
 def averaging_payload_bytes(context: RunContext) -> Bytes:
@@ -57,11 +59,12 @@ def averaging_payload_bytes(context: RunContext) -> Bytes:
 
 
 class AveragingCost(NamedTuple):
-    """The time and bytes per worker of averaging one chunk of the parameters."""
+    """The time and bytes per worker of averaging a chunk, with the outer step's times around it."""
 
     all_reduce_time: Seconds
     bytes_sent: Bytes
-    outer_step_time: Seconds
+    time_before: Seconds
+    time_after: Seconds
 
 
 class ParameterAveraging:
@@ -71,7 +74,7 @@ class ParameterAveraging:
         self, context: RunContext, all_reduce: WorkerAllReduce, chunks: Sequence[ParameterChunk]
     ) -> None:
         payload_bytes = averaging_payload_bytes(context)
-        has_outer_step = context.sync.spec.has_outer_step
+        outer_step = OuterStep(context)
         self.group_size = all_reduce.group_size
         self._all_reduce = all_reduce
         self._chunk_bytes = [payload_bytes * chunk.fraction for chunk in chunks]
@@ -79,8 +82,8 @@ class ParameterAveraging:
             parameter_fraction: AveragingCost(
                 all_reduce.time(payload_bytes * parameter_fraction),
                 all_reduce.bytes_sent(payload_bytes * parameter_fraction),
-                context.memory_pass_time(_OUTER_STEP_MEMORY_PASSES, parameter_fraction)
-                * has_outer_step,
+                outer_step.time_before(parameter_fraction),
+                outer_step.time_after(parameter_fraction),
             )
             for parameter_fraction in {chunk.fraction for chunk in chunks}
         }
@@ -161,13 +164,23 @@ class WorkerAllReduce:
 
         `size` is that of all parameters, in the format in which they are sent.
         """
-        context = self.context
         if self.group_size == 1:
             return 0.0
+        if not get_outer_step_spec(self.context.plan.source).reduces_on_host:
+            return self._time_on_links(size)
+        bytes_sent = all_reduce_bytes(size * self._device_fraction, self.group_size)
+        return max(self._time_on_links(size), bytes_sent / HOST_ALL_REDUCE_RATE)
+
+    def _time_on_links(self, size: Bytes) -> Seconds:
+        context = self.context
         if self.within_groups or context.sync.bandwidth is None:
-            return self._time_across_devices(size)
-        message = Message("parameters", "all-reduce", "data", size)
-        return self._intra_group.time(size) + self._uplink_cost_model.message_time(message)
+            return self._time_across_devices(size) + self._all_gather_time(size)
+        uplink_time = self._uplink_cost_model.message_time(
+            Message("parameters", "all-reduce", "data", size)
+        )
+        if self._intra_group.group_size == 1:
+            return uplink_time + self._all_gather_time(size)
+        return uplink_time + self._intra_group.time(size)
 
     def algorithm(self, size: Bytes) -> str:
         """Return the algorithm of the all-reduce, or of its part between groups with uplinks."""
@@ -180,7 +193,11 @@ class WorkerAllReduce:
         return self._cost_model.collective_estimate(message).algorithm
 
     def list_layouts(self, size: Bytes) -> list[MessageLayout]:
-        """Return the algorithm and device order of each group's all-reduce on a graph."""
+        """Return the algorithm and device order of each group's all-reduce, if it has links."""
+        if not self.within_groups and self.context.sync.bandwidth is not None:
+            return [self._uplink_layout(size)]
+        if not self.context.plan.cluster.has_graph:
+            return []
         layouts = map(self._traffic_builder.message_layout, self._group_messages(size))
         return [layout for layout in layouts if layout]
 
@@ -205,6 +222,26 @@ class WorkerAllReduce:
     def _intra_group(self) -> WorkerAllReduce:
         """The all-reduce within each group of workers, such as a site."""
         return WorkerAllReduce(self.context, within_groups=True)
+
+    def _uplink_layout(self, size: Bytes) -> MessageLayout:
+        """Return an all-reduce over uplinks, in which each group of workers reduces first."""
+        from rehearsal.simulator.engines.mapping.traffic_builder import MessageLayout  # noqa: PLC0415 - NumPy
+
+        stride, per_group = self.context.workers.devices_per_worker, self._intra_group.group_size
+        devices = range(stride * self.group_size)
+        groups = tuple(tuple(devices[first::stride]) for first in range(stride))
+        algorithm = "hierarchical" if per_group > 1 else self.algorithm(size)
+        options = CollectiveOptions(per_node=per_group)
+        return MessageLayout("all-reduce", algorithm, groups, size / stride, options)
+
+    def _all_gather_time(self, size: Bytes) -> Seconds:
+        """Return the time in which a worker's devices with equal parameters share their shards."""
+        job = self.context.median_step.job
+        axis: Axis = "replicate" if job.plan.parallelism.zero == 3 else "data"
+        if job.cost_model.dims.group_layout(axis).ranks == 1:
+            return 0.0
+        size *= self.context.shard_fraction
+        return job.cost_model.message_time(Message("parameters", "all-gather", axis, size))
 
     def _time_across_devices(self, size: Bytes) -> Seconds:
         """Return the time of an all-reduce in which all devices take part."""
