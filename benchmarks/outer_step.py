@@ -113,7 +113,7 @@ def main() -> None:
     """Start a lighthouse and the workers."""
     parser = argparse.ArgumentParser(description=__doc__.partition("\n")[0])
     parser.add_argument("--megabytes", type=int, default=512)
-    parser.add_argument("--tensors", type=int, default=8)
+    parser.add_argument("--tensors", type=int, default=128)
     parser.add_argument("--repeats", type=int, default=6)
     parser.add_argument("--bucketize", action="store_true")
     os.environ["GLOO_SOCKET_IFNAME"] = "lo"
