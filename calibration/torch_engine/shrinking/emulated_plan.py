@@ -222,7 +222,7 @@ class PlanReducer:
         if num_servers and sync.servers:
             keys["servers"] = num_servers
         if "copies" in sync.spec.keys:
-            keys["copies"] = min(sync.copies, num_servers)
+            keys["copies"] = 1  # an emulated server has no second NIC to replicate over
         return _prefix("synchronization", keys)
 
     def _scale_stragglers(self, time_factor: Ratio) -> Keys:
@@ -269,6 +269,8 @@ class PlanReducer:
         tokens = byte_factor * sample_elements * host_samples / width * small.context / full.context
         keys: Keys = {"model.family": "mlp", "model.widths": [width] * (num_layers + 1)}
         micro = max(round(tokens), 1) if small.pipeline > 1 else 1
+        if sync.spec.servers_run_gemms:  # workers push each layer's activations, not its gradients
+            micro = min(ceil(tokens * self._server_load * len(model.layers) / num_layers), width)
         if is_transformer:  # TP, CP and EP communicate in every block
             tokens *= model.num_blocks / full.pipeline * small.pipeline / num_layers
             keys, micro = (
@@ -304,8 +306,8 @@ class PlanReducer:
             return min(count, 1 if sends_each else _MAX_MICROBATCHES)
         if num_stages == self.full.pipeline and count <= _MAX_PIPELINE_MICROBATCHES:
             return count
-        count = min(count * (num_stages - 1) / (self.full.pipeline - 1), _MAX_PIPELINE_MICROBATCHES)
-        return _round_to(count, num_stages)
+        same_bubble = count * (num_stages - 1) / (self.full.pipeline - 1)
+        return _round_to(min(same_bubble, _MAX_PIPELINE_MICROBATCHES), num_stages)
 
     @property
     def _server_load(self) -> Ratio:

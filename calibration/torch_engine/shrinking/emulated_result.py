@@ -76,7 +76,8 @@ class EmulatedPoint:
             return []
         plans = self.requested, plan_for_backend(self.reduced, TIMED_RUN)
         planned, used = (dict(_iter_keys(_dump(plan))) for plan in plans)
-        written = (key for plan in plans for key, _ in _iter_keys(_dump(plan, is_written=True)))
+        tables = (_dump(plan, is_written=True) for plan in (self.requested, self.reduced))
+        written = (key for table in tables for key, _ in _iter_keys(table))
         changes = (
             KeyChange(key, planned.get(key), used.get(key), "") for key in dict.fromkeys(written)
         )
@@ -262,7 +263,7 @@ class EmulatedComparison:
 def _format_values(values: Iterable[Any]) -> str:
     """Format the distinct values of a key; of more than three, only the first and the last."""
     texts = [*dict.fromkeys(map(_format_value, values))]
-    return "/".join(texts if len(texts) <= 3 else (texts[0], "…", texts[-1]))
+    return " or ".join(texts if len(texts) <= 3 else (texts[0], "…", texts[-1]))
 
 
 def _format_value(value: Any) -> str:
