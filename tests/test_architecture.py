@@ -27,7 +27,8 @@ HEAVY_DEPENDENCIES = {
     "torch": "calibration",
     "simpy": "simulator/engines simulator/prediction/runs calibration",
     "networkx": "topologies",
-    "matplotlib": "simulator/output/plot simulator/analyses simulator/api.py",
+    "matplotlib": "simulator/output/plot simulator/analyses simulator/api.py"
+    " calibration/torch_engine/entry_points.py calibration/torch_engine/shrinking/emulated_plot.py",
     "pandas": "",
     "ipywidgets": "simulator/analyses/exploring/panel.py",
     "joblib": "simulator/prediction/sweeping",

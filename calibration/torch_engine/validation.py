@@ -34,6 +34,7 @@ from rehearsal.simulator.prediction.results.step_breakdown import CommTableRow
 from rehearsal.topologies.units import Bytes, Ratio, format_memory, format_quantity
 
 _RELATIVE_TOLERANCE = 1e-13  # floating-point error from the order of summation
+_HALF_ELEMENT_BYTES = 2
 
 CommMismatches = list[tuple[CommTableRow | None, CommTableRow | None]]
 """The `(predicted, measured)` rows that differ; None where a table lacks the row."""
@@ -92,10 +93,20 @@ class RunComparison:
     @property
     def comm_mismatches(self) -> CommMismatches:
         """Predicted and measured collectives that differ, ignoring those of random volume."""
-        return find_comm_mismatches(
+        mismatches = find_comm_mismatches(
             map(self._scale_to_survivors, _predicted_comm_table(self.predicted)),
             (row for row in self.measured.comm_table if row not in self.randomized_rows),
         )
+        return [pair for pair in mismatches if not self._is_replay_rounding(*pair)]
+
+    def _is_replay_rounding(
+        self, predicted: CommTableRow | None, sent: CommTableRow | None
+    ) -> bool:
+        """Return whether bytes differ only because a replay sends whole fp32 elements per rank."""
+        if self.measured.flop is not None or not (predicted and sent):
+            return False
+        max_rounding = sent.count * self.measured.world_size * _HALF_ELEMENT_BYTES
+        return predicted.count == sent.count and abs(predicted.bytes - sent.bytes) <= max_rounding
 
     def _scale_to_survivors(self, row: CommTableRow) -> CommTableRow:
         """Scale a collective's predicted bytes and calls by the fraction of surviving workers."""

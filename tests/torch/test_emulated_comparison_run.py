@@ -15,8 +15,13 @@ def test_reduced_runs_wait_for_a_straggler_and_send_what_was_predicted(monkeypat
     monkeypatch.setattr(emulated_comparison, "_LONGEST_STEP", 0.3)
     job = {"model.name": "gpt2-xl", "batch.global": 8, "batch.micro": 2, "device": "a100"}
     job |= {"nodes": 2, "stragglers": [{"share": 0.01, "slowdown": 4.0}]}
-    job |= {"training.precision": "bf16", "training.gradient_precision": "fp32"}
+    job |= {
+        "network.link": "ethernet-100",
+        "training.precision": "bf16",
+        "training.gradient_precision": "fp32",
+    }
     job |= {"servers": 1, "dedicated_servers": True, "scheme": "parameter-server"}
+    job |= {"compression": "top-k"}  # whose pushes are not whole fp32 elements
     over = {"scheme": ["parameter-server", "stale-synchronous"]}
     plan = Plan.from_mapping({}, job)
     result = validate(plan, shrink=True, network="emulated", over=over, steps=1).details

@@ -93,7 +93,7 @@ def test_pipeline_sends_activations_and_their_gradients():
 
 
 def test_timed_run_rejects_a_plan_without_an_explicit_network_topology():
-    with pytest.raises(UnrunnableError, match="explicit network topology"):
+    with pytest.raises(UnrunnableError, match="requires several nodes"):
         build_rank_programs(make_all_ranks_job(topology="switch"))
 
 

@@ -240,69 +240,84 @@ class PlanReducer:
 
     def _scale_traffic(self, time_factor: Ratio) -> Keys:
         """Return the model, layout and links with which a transfer takes `time_factor` as long."""
-        plan, full, small = self.plan, self.full, self.small
-        sync, model = plan.synchronization, plan.built_model
-        layout = shrink_parallelism(plan, full, small)
-        num_microbatches = self._count_microbatches(layout)
-        microbatch_ratio = plan.num_microbatches / num_microbatches
-        # The parameters with which a reduced host would send as much as a full-size one.
-        experts = sum(layer.expert_parameters for layer in model.layers)
-        parameters = model.parameters - experts * (1 - 1 / count_expert_hosts(plan, full))
-        parameters *= small.tensor * small.pipeline / (full.tensor * full.pipeline)
-        parameters *= self._server_load * (microbatch_ratio if layout.get("zero", 0) > 1 else 1)
+        sync, worker = self.plan.synchronization, self._context.median_step.job.resolved
         rates = self._find_rates()
-        rate = min(max(_MAX_RATE * min(rates) / max(rates), _MIN_RATE), _USUAL_RATE)
-        is_transformer = small.tensor * small.context * layout.get("expert", 1) > 1
-        num_layers = min(max(_LAYERS_OF_ALL_HOSTS // small.num_hosts, 2), _MAX_LAYERS)
-        if small.pipeline > 1:
-            num_layers = _round_to(num_layers, 2 * small.pipeline)  # two stages on each rank
-        num_matrices = num_layers * (_BLOCK_MATRICES if is_transformer else 1)
-        byte_factor = time_factor * rate / min(rates)
-        width = sqrt(byte_factor * parameters / num_matrices)
+        slowest_rate = min(max(_MAX_RATE * min(rates) / max(rates), _MIN_RATE), _USUAL_RATE)
+        byte_factor = time_factor * slowest_rate / min(rates)
+        num_matrices = self._num_layers * (_BLOCK_MATRICES if self._is_transformer else 1)
+        width = sqrt(byte_factor * self._parameters / num_matrices)
         if sync.spec.has_independent_workers:
             width = min(width, _MAX_TRAINED_WIDTH)
-        width = _round_to(max(width, _MIN_WIDTH), 2 * small.tensor * small.context)
+        width = _round_to(max(width, _MIN_WIDTH), 2 * self.small.tensor * self.small.context)
         # The links make up for a rounded width, but not for parameters too few to matter.
-        byte_factor = min(num_matrices * width**2 / parameters, 4 * byte_factor)
-        sample_elements = median_high(layer.output_elements for layer in model.layers)
-        host_samples = plan.batch.micro * microbatch_ratio * plan.parallelism.data / full.data
-        tokens = byte_factor * sample_elements * host_samples / width * small.context / full.context
-        keys: Keys = {"model.family": "mlp", "model.widths": [width] * (num_layers + 1)}
-        micro = max(round(tokens), 1) if small.pipeline > 1 else 1
-        if sync.spec.servers_run_gemms:  # workers push each layer's activations, not its gradients
-            micro = min(ceil(tokens * self._server_load * len(model.layers) / num_layers), width)
-        if is_transformer:  # TP, CP and EP communicate in every block
-            tokens *= model.num_blocks / full.pipeline * small.pipeline / num_layers
-            keys, micro = (
-                self._build_transformer(width, num_layers, tokens, layout.get("expert", 1)),
-                1,
-            )
-        if sync.compression == "power-sgd":
-            hidden = model.shape.hidden if model.shape else sqrt(parameters / len(model.layers))
-            rank = round(sync.compression_rank * width / hidden)
-            keys["synchronization.compression_rank"] = max(rank, 1)
-        worker = self._context.median_step.job.resolved
-        bucket = max(
-            sync.bucket * byte_factor,
-            parameters * byte_factor / num_layers * worker.grad_dtype_bytes,
-        )
-        keys |= {
-            "batch.micro": micro,
-            "batch.global": micro * num_microbatches * small.data * self._portions_per_worker,
-            "synchronization.bucket": f"{bucket:.0f} B",
+        byte_factor = min(num_matrices * width**2 / self._parameters, 4 * byte_factor)
+        layer_bytes = self._parameters / self._num_layers * worker.grad_dtype_bytes
+        keys = self._build_model(width, byte_factor) | {
+            "synchronization.bucket": f"{byte_factor * max(sync.bucket, layer_bytes):.0f} B",
             "training.optimizer": "sgd",
             "training.precision": _name_precision(worker.dtype_bytes),
             "training.gradient_precision": _name_precision(worker.grad_dtype_bytes),
             "training.parameter_precision": _name_precision(worker.param_dtype_bytes),
         }
         rates = [min(rate * byte_factor / time_factor, _MAX_RATE) for rate in rates]
-        return keys | _prefix("parallelism", layout) | self._build_cluster(rates, time_factor)
+        return keys | _prefix("parallelism", self._layout) | self._build_cluster(rates, time_factor)
 
-    def _count_microbatches(self, layout: Keys) -> int:
-        """Return few micro-batches, but enough to keep the share of the pipeline's bubble."""
+    def _build_model(self, width: int, byte_factor: Ratio) -> Keys:
+        """Return a model and a batch whose activations have `byte_factor` times the bytes."""
+        plan, full, small, num_layers = self.plan, self.full, self.small, self._num_layers
+        sync, model = plan.synchronization, plan.built_model
+        samples = plan.batch.global_ / full.data / self._num_microbatches
+        elements = samples * median_high(layer.output_elements for layer in model.layers)
+        tokens = byte_factor * elements / width * small.context / full.context
+        keys: Keys = {"model.family": "mlp", "model.widths": [width] * (num_layers + 1)}
+        micro = 1
+        if self._is_transformer:  # TP, CP and EP communicate in every block
+            tokens *= model.num_blocks / full.pipeline * small.pipeline / num_layers
+            keys = self._build_transformer(width, tokens)
+        elif small.pipeline > 1:
+            micro = _round_to(tokens, 1)
+        elif sync.spec.servers_run_gemms:  # workers push each layer's activations
+            micro = min(ceil(tokens * self._server_load * len(model.layers) / num_layers), width)
+        if sync.compression == "power-sgd":  # its ratio is that of the rank to the width
+            hidden = (
+                model.shape.hidden if model.shape else sqrt(model.parameters / len(model.layers))
+            )
+            rank = sync.compression_rank * width / hidden
+            keys["synchronization.compression_rank"] = _round_to(rank, 1)
+        num_microbatches = self._num_microbatches * small.data * self._portions_per_worker
+        return keys | {"batch.micro": micro, "batch.global": micro * num_microbatches}
+
+    @cached_property
+    def _layout(self) -> Keys:
+        return shrink_parallelism(self.plan, self.full, self.small)
+
+    @property
+    def _is_transformer(self) -> bool:
+        return self.small.tensor * self.small.context > 1 or "expert" in self._layout
+
+    @property
+    def _num_layers(self) -> int:
+        count = min(max(_LAYERS_OF_ALL_HOSTS // self.small.num_hosts, 2), _MAX_LAYERS)
+        num_stages = 2 * self.small.pipeline  # some schedules have two on each rank
+        return _round_to(count, num_stages) if self.small.pipeline > 1 else count
+
+    @cached_property
+    def _parameters(self) -> float:
+        """The parameters with which a reduced host would send as much as a full-size one."""
+        plan, full, small, model = self.plan, self.full, self.small, self.plan.built_model
+        experts = sum(layer.expert_parameters for layer in model.layers)
+        parameters = model.parameters - experts * (1 - 1 / count_expert_hosts(plan, full))
+        parameters *= small.tensor * small.pipeline / (full.tensor * full.pipeline)
+        if self._layout.get("zero", 0) > 1:  # which sends for every micro-batch
+            parameters *= plan.num_microbatches / self._num_microbatches
+        return parameters * self._server_load
+
+    @property
+    def _num_microbatches(self) -> int:
+        """Few micro-batches, but enough to keep the share of the pipeline's bubble."""
         count, num_stages = self.plan.num_microbatches, self.small.pipeline
         if num_stages == 1:
-            sends_each = layout.get("zero", 0) > 1 or self.plan.synchronization.portions
+            sends_each = self._layout.get("zero", 0) > 1 or self.plan.synchronization.portions
             return min(count, 1 if sends_each else _MAX_MICROBATCHES)
         if num_stages == self.full.pipeline and count <= _MAX_PIPELINE_MICROBATCHES:
             return count
@@ -341,9 +356,10 @@ class PlanReducer:
             return [rate, sites.bandwidth * share * self._server_load]
         return [rate, sites.bandwidth * share * getattr(full, axis) / getattr(small, axis)]
 
-    def _build_transformer(self, width: int, num_layers: int, tokens: float, ep_size: int) -> Keys:
+    def _build_transformer(self, width: int, tokens: float) -> Keys:
         """Return a transformer with the dense parameters of `width` on each EP rank."""
-        num_heads = self.small.tensor * self.small.context
+        num_heads, num_layers = self.small.tensor * self.small.context, self._num_layers
+        ep_size = self._layout.get("expert", 1)
         keys: Keys = {"family": "llama", "layers": num_layers, "hidden": width, "heads": num_heads}
         keys |= {"feed_forward": _round_to(8 / 3 * width, num_heads), "vocabulary": num_heads}
         keys |= {"sequence_length": _round_to(tokens, 2 * num_heads), "attention": "flash"}

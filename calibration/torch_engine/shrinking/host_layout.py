@@ -127,7 +127,7 @@ def shrink_parallelism(plan: ResolvedPlan, full: HostLayout, small: HostLayout) 
     def shrink_group(size: int) -> int:
         """Keep a group of replicas within one host, over all hosts, or over some of them."""
         num_hosts = _count_spanned_hosts(plan, full, size)
-        if num_hosts == full.data * full.context:
+        if 1 < num_hosts == full.data * full.context:
             return num_replicas
         sizes = range(1, min(num_hosts, max(num_replicas // 2, 2)) + 1)
         return max(size for size in sizes if num_replicas % size == 0)
