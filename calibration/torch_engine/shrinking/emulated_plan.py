@@ -26,6 +26,7 @@ from rehearsal.calibration.torch_engine.shrinking.host_layout import (
     count_servers,
     find_full_layout,
     find_site_axis,
+    has_stage_hosts,
     list_site_shares,
     shrink_layout,
     shrink_network,
@@ -57,6 +58,7 @@ _MIN_WIDTH, _MAX_TRAINED_WIDTH = 16, 400  # relaxed schemes compute real gradien
 _MAX_PERIOD, _MAX_PORTIONS = 4, 16
 _MAX_MICROBATCHES, _MAX_PIPELINE_MICROBATCHES = 4, 16
 _BLOCK_MATRICES = 12  # a block has 12 hidden² parameters
+_IDEAL_SITES = {"cluster.sites.bandwidth": "1000 TB/s", "cluster.sites.latency": "0 s"}
 _PERIOD_KEYS = ("period", "n_push", "n_fetch")
 _HOST_KEYS = {
     "threads",
@@ -112,7 +114,10 @@ class PlanReducer:
         times = [*map(context.noiseless_step_time, range(context.num_workers))]
         if not plan.synchronization.spec.has_independent_workers:
             uniform = plan.source.replace(HOMOGENEOUS_OVERRIDES | automatic_values(plan))
-            ideal = simulate(with_ideal_network(uniform))
+            is_stage = has_stage_hosts(plan, self.full) and plan.cluster.nodes > self.full.num_hosts
+            ideal = simulate(
+                uniform.replace(_IDEAL_SITES) if is_stage else with_ideal_network(uniform)
+            )
             is_one_node = count_devices_per_host(plan) < plan.built_cluster.devices_per_node
             ideal_time = non_communication_time(ideal) if is_one_node else ideal.step_time_s
             times = [time - max(context.step_time - ideal_time, 0.0) for time in times]
@@ -343,6 +348,8 @@ class PlanReducer:
         rate = node_bandwidth(cluster, plan.profile)
         if cluster.num_nodes == 1 and not sync.dedicated_servers:
             rate = cluster.fabric.efficiency * cluster.fabric.bandwidth
+        elif has_stage_hosts(plan, full):
+            rate *= cluster.num_nodes / full.num_hosts
         elif not sync.uses_servers:
             rate *= context.workers.nodes_per_worker
         if sync.bandwidth:

@@ -7,6 +7,7 @@ from dataclasses import dataclass
 from itertools import permutations
 from operator import attrgetter
 from statistics import median
+from textwrap import shorten
 from typing import Any
 
 from rehearsal.calibration.torch_engine.plan_key_support import KeyChange
@@ -24,7 +25,7 @@ from rehearsal.topologies.units import Ratio, Seconds, format_quantity, parse_qu
 
 DECISIVE_RATIO = 1.2  # a pair that is predicted this far apart must run in that order
 _TIE_RATIO = 1.05
-_MAX_LISTED = 8
+_MAX_LISTED, _MAX_VALUE_WIDTH = 8, 50
 _REPORT_TABLES = {"title", "description", "run", "expect", "imported"}
 # The report has one sentence for these.
 _REPLACED_TABLES = ("model.", "batch.", "training.", "device_step.", "stage_times.")
@@ -269,7 +270,8 @@ def _format_values(values: Iterable[Any]) -> str:
 def _format_value(value: Any) -> str:
     if isinstance(value, str) and value.endswith("B/s"):
         return format_quantity(parse_quantity(value, "B/s"), "B/s", 2)
-    return "unset" if value in (None, ()) else toml_value(value).strip('"')
+    text = "unset" if value in (None, ()) else toml_value(value).strip('"')
+    return shorten(text, _MAX_VALUE_WIDTH, placeholder=" …")
 
 
 def _format_pairs(subject: str, pairs: Sequence[Pair]) -> str:

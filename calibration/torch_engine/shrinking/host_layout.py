@@ -1,7 +1,7 @@
 """Choose the few emulated hosts that stand for a plan's nodes, and the network between them.
 
-A host runs one rank. It stands for a node, for a worker of a relaxed scheme, or for a GPU if the
-plan has only one node. Whatever happens inside it becomes part of its timed compute.
+A host runs one rank. It stands for a node, a worker of a relaxed scheme, a stage of a pipeline
+across sites, or a GPU of a single node. Whatever happens inside it is part of its timed compute.
 """
 
 from __future__ import annotations
@@ -13,7 +13,7 @@ from typing import Any, NamedTuple
 from rehearsal.calibration.torch_engine.async_training.worker_plans import count_workers
 from rehearsal.simulator.planning.cluster_graph import LinkBandwidths, build_network
 from rehearsal.simulator.planning.resolved_plan import ResolvedPlan
-from rehearsal.simulator.planning.sites import count_shares, list_site_nodes, one_site
+from rehearsal.simulator.planning.sites import count_shares, count_sites, list_site_nodes, one_site
 from rehearsal.simulator.planning.tables.cluster import NIC_KEYS
 from rehearsal.simulator.planning.topology_defaults import derive_topology_parameters
 
@@ -64,7 +64,18 @@ def find_full_layout(plan: ResolvedPlan) -> HostLayout:
         size = getattr(plan.parallelism, axis)
         inside = gcd(size, room)
         sizes[axis], room = size // inside, room // inside
-    return HostLayout(**sizes)
+    layout = HostLayout(**sizes)
+    return HostLayout(pipeline=layout.pipeline) if has_stage_hosts(plan, layout) else layout
+
+
+def has_stage_hosts(plan: ResolvedPlan, layout: HostLayout) -> bool:
+    """Return whether a host stands for a whole stage, because the pipeline crosses sites.
+
+    The reduced sends of separate replicas would be a few packets each. They would soon take turns
+    on the link between the sites, which large messages share.
+    """
+    is_crossing = count_sites(plan.cluster) > 1 and find_site_axis(plan, layout) == "pipeline"
+    return is_crossing and layout.pipeline > 1 and plan.synchronization.spec.reduces_in_step
 
 
 def list_site_shares(plan: ResolvedPlan) -> list[int]:

@@ -197,9 +197,11 @@ class ProgramExecutor:
 
     def _make_send_buffer(self, call: CommCall) -> Tensor:
         size, pattern = call.spec.size, call.spec.pattern
-        if pattern == "all-gather":
-            size /= len(call.group_ranks)
-        return torch.full((_num_elements(size),), float(self.program.rank + 1))
+        num_ranks = len(call.group_ranks)
+        if pattern in {"all-gather", "all-to-all"}:  # which need equal blocks
+            size /= num_ranks
+        num_elements = _num_elements(size) * (num_ranks if pattern == "all-to-all" else 1)
+        return torch.full((num_elements,), float(self.program.rank + 1))
 
     def _start_receive(self, receive: IncomingSend) -> CompletionEvent:
         communicator = self.make_communicator(
