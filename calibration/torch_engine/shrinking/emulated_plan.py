@@ -324,6 +324,8 @@ class PlanReducer:
         if num_stages == 1:
             sends_each = self._layout.get("zero", 0) > 1 or self.plan.synchronization.portions
             return min(count, 1 if sends_each else _MAX_MICROBATCHES)
+        if self._is_transformer:  # whose many small collectives would keep the CPUs busy
+            return 2 * num_stages
         if num_stages == self.full.pipeline and count <= _MAX_PIPELINE_MICROBATCHES:
             return count
         same_bubble = count * (num_stages - 1) / (self.full.pipeline - 1)
