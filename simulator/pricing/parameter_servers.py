@@ -28,7 +28,8 @@ from rehearsal.topologies.profile import Profile
 from rehearsal.topologies.profile_file import load_profile
 from rehearsal.topologies.units import Bytes, BytesPerSecond, Count, Ratio, Seconds
 
-# gRPC also serializes what stays on the node. Fitted on servers-resnet50-1024 of kungfu-v100.
+# The cost of a byte for a server on the same node, relative to a remote one. Fitted on
+# servers-resnet50-1024 of kungfu-v100.
 _GRPC_LOOPBACK_COST = 0.3
 
 
@@ -54,8 +55,7 @@ class ParameterServers:
         is_dedicated: Whether the servers have their own hosts.
         memory_bandwidth: The rate at which a server reads and writes its memory.
         optimizer_bytes: Bytes that an optimizer step reads and writes per parameter.
-        loopback_cost: Load on a node's port of a byte for its own server, relative to a remote
-            one. Workers whose traffic is routed one by one do not pay it.
+        link_slowdown: Factor on the time on links, as gRPC also serializes what stays on a node.
     """
 
     cluster: Cluster
@@ -64,7 +64,7 @@ class ParameterServers:
     is_dedicated: bool
     memory_bandwidth: BytesPerSecond
     optimizer_bytes: Bytes
-    loopback_cost: Ratio
+    link_slowdown: Ratio
 
     @property
     def effective_servers(self) -> Count:
@@ -122,8 +122,7 @@ class ParameterServers:
                 PortLoad((0.0, 0.0), (1 / nodes_per_worker, 0.0)),
                 PortLoad((0.0, 0.0), (0.0, 1 / nodes_per_worker)),
             ]
-        saving = 1 - self.loopback_cost
-        served, remote = shard * (1 - saving / num_nodes), 1 - saving * shard
+        served, remote = shard * (1 - 1 / num_nodes), 1 - shard
         return [
             PortLoad((0.0, served), (remote / nodes_per_worker, 0.0)),
             PortLoad((served, 0.0), (0.0, remote / nodes_per_worker)),
@@ -159,6 +158,9 @@ def build_parameter_servers(
     if sync.server_device is not None:
         host = get_device(sync.server_device)
         memory_bandwidth = host.memory_bandwidth * load_profile(host.profile).memory_efficiency
+    link_slowdown = 1.0
+    if plan.source.has_grpc and cluster.num_nodes > 1 and not sync.dedicated_servers:
+        link_slowdown += _GRPC_LOOPBACK_COST / (cluster.num_nodes - 1)
     return ParameterServers(
         cluster=cluster,
         profile=profile,
@@ -166,7 +168,7 @@ def build_parameter_servers(
         is_dedicated=sync.dedicated_servers,
         memory_bandwidth=memory_bandwidth,
         optimizer_bytes=plan.optimizer.rule.bytes_accessed("fp32"),
-        loopback_cost=_GRPC_LOOPBACK_COST if plan.source.has_grpc else 0.0,
+        link_slowdown=link_slowdown,
     )
 
 

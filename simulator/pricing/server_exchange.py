@@ -102,7 +102,7 @@ class ServerExchange:
             max(self._relative_load("push", pp_rank), min_load) * push_bytes,
             max(self._relative_load("pull", pp_rank), min_load) * pull_bytes,
         )
-        return self.shards_per_node * port_bytes / rate
+        return servers.link_slowdown * self.shards_per_node * port_bytes / rate
 
     def intra_node_time(self, pattern: str, size: Bytes, pp_rank: int = 0) -> Seconds:
         """Return the time of one `push` or `pull`, without the transfers between nodes."""

@@ -155,11 +155,10 @@ def test_workers_push_compressed_gradients(scheme):
 
 @pytest.mark.parametrize("compression", [None, *PARAMETER_SERVER_COMPRESSION_METHODS])
 def test_parameter_server_step_time_equals_backup_worker_scheme_with_no_backups(compression):
-    """In both schemes the servers add each gradient as it arrives."""
     bert_overrides = {"model": {"name": "bert-base"}, "batch.micro": 1, "batch.global": 4}
     overrides = bert_overrides | {"synchronization.scheme": "parameter-server"}
     synchronous = simulate(make_dp_plan(4, compression).replace(overrides))
-    overrides |= {"synchronization.scheme": "backup-workers", "synchronization.overlap": None}
+    overrides |= {"synchronization.scheme": "backup-workers"}
     backup_workers = simulate(make_dp_plan(4, compression).replace(overrides))
     assert synchronous.step_time_s == pytest.approx(backup_workers.step_time_s, rel=0.02)
 
@@ -201,7 +200,7 @@ def test_node_compresses_its_gradient_sum_once_before_the_push(sum_on):
         compressed.intra_node_time("push", size / 32),
     ]
     memory_passes = compressed.compression_traffic if sum_on == "host" else 0
-    compression_time = memory_passes * size / compressed.profile.host.sum
+    compression_time = memory_passes * size / compressed.servers.profile.host.sum
     assert intra_node_times[1] == pytest.approx(intra_node_times[0] + compression_time, rel=1e-6)
     error_fraction = {"host": 0, "device": 1 / 4}[sum_on]
     grad_bytes = [

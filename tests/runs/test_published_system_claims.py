@@ -78,7 +78,7 @@ def test_project_adam_activation_pushes_send_far_less_than_gradient_pushes():
     plan = Plan.load(PLANS_DIR / "project-adam-120machines.toml")
     vectors = simulate(plan).run
     changes = {"synchronization.scheme": "downpour", "synchronization.threads": None}
-    gradients = simulate(plan.replace(changes)).run
+    gradients = simulate(plan.replace(changes | {"synchronization.overlap": False})).run
     assert vectors.compute_fraction > 0.99
     assert gradients.compute_fraction < 0.9
     bytes_per_step = [

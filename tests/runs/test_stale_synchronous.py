@@ -20,8 +20,9 @@ def test_zero_staleness_bound_takes_as_long_as_synchronous_training(simulate_sch
 
 def test_large_staleness_bound_gives_higher_utilization_than_asynchronous_sgd(simulate_scheme):
     # Parameters are pulled less often, and pushes overlap the steps.
-    bounded = simulate_scheme("stale-synchronous", **{SYNC + "bound": 8}).run
-    assert bounded.compute_fraction > simulate_scheme("asynchronous").run.compute_fraction
+    link = {"cluster__network__link": "ethernet-10"}
+    bounded = simulate_scheme("stale-synchronous", **link, **{SYNC + "bound": 8}).run
+    assert bounded.compute_fraction > simulate_scheme("asynchronous", **link).run.compute_fraction
     assert bounded.all_staleness.max == 8
     received, sent = (
         sum(getattr(rates, field_name) for rates in bounded.worker_rates)

@@ -661,9 +661,7 @@ class TrafficBuilder:
             traffic = self._merge_across_sites(traffic, senders)
             connection_time = round_.size.max(initial=0.0) / self.endpoint_costs.connection_limit
             span_time = self.endpoint_costs.span_time([devices or groups[0]], [round_])
-            if servers.loopback_cost and not servers.is_dedicated:
-                slowdown = 1 + servers.loopback_cost / (servers.cluster.num_nodes - 1)
-                span_time = max(span_time, slowdown * busiest_link_time([(traffic, 1)]))
+            span_time = max(span_time, servers.link_slowdown * busiest_link_time([(traffic, 1)]))
             if self.exchange.sends_from_gpus and devices:
                 ends = (round_.sender, round_.receiver)
                 port_bytes = max(float(np.bincount(end, round_.size).max()) for end in ends)

@@ -48,7 +48,7 @@ class PushBucket(NamedTuple):
 def list_push_buckets(job: Job) -> list[PushBucket]:
     """Return the buckets of a worker with the local step `job`, in the order of their pushes."""
     # The servers run the optimizer, so no push waits for the worker's own update.
-    updates = (timing for sequence, timing in job.timings.items() if sequence.phase == "optimizer")
+    updates = (timing for sequence, timing in job.timings.items() if sequence.phase == "step")
     update_time = float(max((timing.device_time for timing in updates), default=0.0))
     if not job.resolved.synchronization.overlap:
         return [PushBucket(update_time, job.model.parameters)]

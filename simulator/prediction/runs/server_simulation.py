@@ -30,7 +30,7 @@ from rehearsal.simulator.prediction.runs.node_messages import server_messages
 from rehearsal.simulator.prediction.runs.push_chunks import PushChunk
 from rehearsal.simulator.prediction.runs.run_simulation import SerialQueue, SimProcess
 from rehearsal.simulator.prediction.runs.worker import SimulatedWorker
-from rehearsal.topologies.units import Bytes, Seconds
+from rehearsal.topologies.units import Bytes, Count, Seconds
 
 _PUSH, _PULL = 0, 1
 _MAX_FEW_SERVERS = 16  # with more, a colocated server saves little traffic
@@ -66,7 +66,7 @@ class ServerSimulation:
         env: Clock,
         context: RunContext,
         *,
-        pushes_per_update: int = 1,
+        pushes_per_update: Count = 1,
         has_optimizer: bool = True,
         payload: PushPayload | None = None,
     ) -> None:
@@ -154,7 +154,7 @@ class ServerSimulation:
 
     def _start_flow(self, flow: int, size: Bytes) -> simpy.Event:
         """Start a push or pull, which is no faster than its connections to all servers."""
-        arrived: simpy.Event = self._flows.start(flow, size)
+        arrived: simpy.Event = self._flows.start(flow, self._servers.link_slowdown * size)
         min_time = size / self._connection_rate
         return arrived & self._env.timeout(min_time) if min_time else arrived
 

@@ -8,6 +8,7 @@ from __future__ import annotations
 
 from collections.abc import Iterable, Mapping
 from dataclasses import replace
+from functools import partial
 from typing import TYPE_CHECKING, NamedTuple
 from weakref import WeakKeyDictionary
 
@@ -91,12 +92,12 @@ def share_server_links(
     routed: RoutedWorkload | None,
     timings: Mapping[KernelSequence, OpTiming],
 ) -> dict[KernelSequence, OpTiming]:
-    """Return op timings in which a bucket's pull delays the next push as far as they share links.
+    """Return op timings in which pushes and pulls delay each other as far as they share links.
 
-    Each op was timed alone, but the pull has its own stream. It has the links to itself while the
-    next bucket is copied to the host, and then contends with that push. This delay moves from the
-    pull to the bucket's own push. The bucket thus takes as long as before, but the next one follows
-    later. On a graph, the event engine shares the links itself and does not read these times.
+    Each op was timed alone, but pulls have their own stream. The longer of a bucket's push and pull
+    sets the pace, so it takes over the part of the shorter one that needs the same link, except
+    during its own copy to or from the host. A single bucket thus takes as long as before. On a
+    graph, the event engine shares the links itself and does not read these times.
     """
     ops, shared = workload.ops, dict(timings)
     pairs = {
@@ -107,20 +108,18 @@ def share_server_links(
     for push, pull in pairs.items():
         if routed is None:
             (pushed,), (pulled,) = iter_messages(push.items), iter_messages(pull.items)
-            sizes = (
-                (pushed.num_bytes, 0),
-                (0, pulled.num_bytes),
-                (pushed.num_bytes, pulled.num_bytes),
-            )
-            link_times = [exchange.port_time(*size, pushed.pair[0]) for size in sizes]
+            port_time = partial(exchange.port_time, pp_rank=pushed.pair[0])
+            push_time, pull_time = port_time(pushed.num_bytes, 0), port_time(0, pulled.num_bytes)
+            joint_time = port_time(pushed.num_bytes, pulled.num_bytes)
         else:
-            link_times = [routed.busiest_link_time(part) for part in ([push], [pull], [push, pull])]
-        push_time, pull_time, joint_time = link_times
-        if pull_time:
+            parts = [push], [pull], [push, pull]
+            push_time, pull_time, joint_time = map(routed.busiest_link_time, parts)
+        longer, shorter = (push, pull) if push_time >= pull_time else (pull, push)
+        if shorter_time := min(push_time, pull_time):
             copy_time = timings[pull].device_time - pull_time
-            delay = (joint_time - push_time) * max(1 - copy_time / pull_time, 0.0)
-            shared[push] = _lengthen(timings[push], delay)
-            shared[pull] = _lengthen(timings[pull], -delay)
+            delay = (joint_time - max(push_time, pull_time)) * max(1 - copy_time / shorter_time, 0)
+            shared[longer] = _lengthen(timings[longer], delay)
+            shared[shorter] = _lengthen(timings[shorter], -delay)
     return shared
 
 

@@ -61,10 +61,10 @@ class BackupWorkersScheme(ParameterServerScheme):
         worker: SimulatedWorker,
     ) -> SimProcess:
         """Run one worker. The counters hold the pushes of all workers, `applied` for each chunk."""
-        quorum, version, is_accepted = self.pushes_per_update, 0, True
+        quorum, version, is_accepted = int(self.pushes_per_update), 0, True
         while True:
             run.end_period(worker)
-            computed = worker.compute()
+            pulled = computed = worker.compute()
             step_end, _ = worker.current_compute
             for chunk in self._chunks:
                 yield from servers.transfer(worker, chunk, step_end)

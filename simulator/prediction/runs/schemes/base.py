@@ -77,7 +77,7 @@ class ParameterServerScheme(SchemeTiming):
         pushes_per_update: Pushes that the servers sum for one optimizer step.
     """
 
-    pushes_per_update = 1
+    pushes_per_update: Count = 1
 
     @property
     def push_bytes(self) -> Bytes:

@@ -15,6 +15,7 @@ gradients counts as more batches.
 from __future__ import annotations
 
 from functools import partial
+from math import inf
 from typing import ClassVar
 
 import simpy
@@ -40,12 +41,15 @@ class SandblasterScheme(ParameterServerScheme):
         super().__init__(context)
         self._num_portions = context.steps_per_batch
         self.steps_per_update = float(self._num_portions)
+        self.pushes_per_update = inf  # the coordinator starts each optimizer step
 
     @override
     def simulate(self) -> RunSimulation:
         period = self._num_portions // self._context.num_workers
         simulation = RunSimulation(self._context, period, is_lockstep=True)
-        servers = ServerSimulation(simulation.env, self._context, has_optimizer=False)
+        servers = ServerSimulation(
+            simulation.env, self._context, pushes_per_update=self.pushes_per_update
+        )
         coordinator = SandblasterCoordinator(simulation.env, self._context)
         simulation.run_workers(
             partial(self._worker_loop, simulation, servers, coordinator), stagger=False
