@@ -3,6 +3,7 @@
 import pytest
 
 from rehearsal import Plan, simulate
+from rehearsal.simulator.prediction.runs import push_chunks
 
 GPT = {
     "model": {
@@ -56,6 +57,23 @@ def test_one_asynchronous_worker_equals_a_synchronous_one():
         for scheme in ("parameter-server", "asynchronous")
     )
     assert asynchronous == pytest.approx(synchronous, rel=0.02)
+
+
+@pytest.mark.parametrize("link", [ETHERNET, INFINIBAND])
+def test_one_worker_per_node_equals_sums_on_the_devices(link):
+    nodes = {"cluster.devices_per_node": 8, "batch.global": 512}
+    synchronous = predict("parameter-server", link, nodes, sum_on="devices")
+    no_backups = predict("backup-workers", link, nodes, workers=8)
+    assert no_backups.step_time_s == pytest.approx(synchronous.step_time_s, rel=0.05)
+
+
+@pytest.mark.parametrize("placement", ["sharded", "dedicated"])
+def test_chunks_take_as_long_as_single_buckets(placement, monkeypatch):
+    sync, _ = PLACEMENTS[placement]
+    in_chunks = predict("asynchronous", ETHERNET, **sync)
+    monkeypatch.setattr(push_chunks, "_MAX_CHUNK_FRACTION", 0)
+    in_buckets = predict("asynchronous", ETHERNET, **sync)
+    assert in_chunks.step_time_s == pytest.approx(in_buckets.step_time_s, rel=0.03)
 
 
 @pytest.mark.parametrize("topology", ["switch", "star"])

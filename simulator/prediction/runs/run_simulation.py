@@ -39,13 +39,16 @@ class RunSimulation:
         num_periods: Periods measured so far, over all workers.
     """
 
-    def __init__(self, context: RunContext, period: int, *, is_lockstep: bool = False) -> None:
+    def __init__(
+        self, context: RunContext, period: int, *, is_lockstep: bool = False, num_chunks: int = 1
+    ) -> None:
         """Create idle workers.
 
         Args:
             period: Steps after which a worker's actions repeat.
             is_lockstep: Whether all workers synchronize in every period, so that equal step times
                 give identical periods.
+            num_chunks: Separate exchanges per step. The run has as many times fewer steps.
         """
         self.context = context
         self.env = Clock()
@@ -64,7 +67,8 @@ class RunSimulation:
             min_steps = _MIN_STEPS_WITH_NOISE
         elif is_lockstep:
             min_steps = 0
-        self._periods_left = max(_MIN_PERIODS_PER_WORKER * len(self.workers), min_steps // period)
+        min_periods = min_steps // (period * num_chunks)
+        self._periods_left = max(_MIN_PERIODS_PER_WORKER * len(self.workers), min_periods)
         self._finished = self.env.event()
         self._cycle_steps: int | None = None
         self._initial_phase: tuple[RunSimulation, Ratio] | None = None

@@ -218,6 +218,8 @@ def _build_shared_ports(context: RunContext) -> list[SharedPort]:
 
 
 def _copy_time(context: RunContext, size: Bytes) -> Seconds:
-    """Return the time to copy a worker's message of `size` bytes between devices and hosts."""
-    num_devices = min(context.cluster.devices_per_node, context.workers.devices_per_worker)
-    return context.servers.copy_time(size * context.shard_fraction, num_devices)
+    """Return the time in which a worker's devices copy equal parts of a message over PCIe."""
+    num_devices = context.workers.devices_per_worker
+    return context.servers.copy_time(
+        size / num_devices, min(context.cluster.devices_per_node, num_devices)
+    )

@@ -43,7 +43,7 @@ class AsynchronousScheme(ParameterServerScheme):
     @override
     def simulate(self) -> RunSimulation:
         cycle_steps = self._context.sync.cycle_steps
-        simulation = RunSimulation(self._context, cycle_steps)
+        simulation = RunSimulation(self._context, cycle_steps, num_chunks=len(self._chunks))
         servers = ServerSimulation(
             simulation.env, self._context, pushes_per_update=self.pushes_per_update
         )

@@ -42,7 +42,7 @@ class BackupWorkersScheme(ParameterServerScheme):
 
     @override
     def simulate(self) -> RunSimulation:
-        simulation = RunSimulation(self._context, 1)
+        simulation = RunSimulation(self._context, 1, num_chunks=len(self._chunks))
         env = simulation.env
         servers = ServerSimulation(env, self._context, pushes_per_update=self.pushes_per_update)
         accepted, applied = ProgressCounter(env), [ProgressCounter(env) for _ in self._chunks]

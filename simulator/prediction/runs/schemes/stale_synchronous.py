@@ -48,7 +48,7 @@ class StaleSynchronousScheme(ParameterServerScheme):
     @override
     def simulate(self) -> RunSimulation:
         context = self._context
-        simulation = RunSimulation(context, self._bound + 1)
+        simulation = RunSimulation(context, self._bound + 1, num_chunks=len(self._chunks))
         env = simulation.env
         servers = ServerSimulation(env, context, pushes_per_update=self.pushes_per_update)
         clocks = [SspClock(env, context.num_workers) for _ in self._chunks]
