@@ -21,6 +21,7 @@ from rehearsal.models.model import Model
 from rehearsal.simulator.cost_models.formulas.parameter_server import host_copy_time
 from rehearsal.simulator.cost_models.formulas.scalar_or_array import maximum
 from rehearsal.simulator.planning.resolved_plan import ResolvedPlan
+from rehearsal.simulator.planning.sites import count_sites
 from rehearsal.simulator.pricing.link_calibration import get_link_fit
 from rehearsal.topologies.catalogue import get_device
 from rehearsal.topologies.hardware import Cluster
@@ -159,7 +160,8 @@ def build_parameter_servers(
         host = get_device(sync.server_device)
         memory_bandwidth = host.memory_bandwidth * load_profile(host.profile).memory_efficiency
     link_slowdown = 1.0
-    if plan.source.has_grpc and cluster.num_nodes > 1 and not sync.dedicated_servers:
+    is_bound_by_nics = cluster.num_nodes > 1 and count_sites(plan.cluster) == 1
+    if plan.source.has_grpc and is_bound_by_nics and not sync.dedicated_servers:
         link_slowdown += _GRPC_LOOPBACK_COST / (cluster.num_nodes - 1)
     return ParameterServers(
         cluster=cluster,

@@ -241,7 +241,11 @@ def exposed_within_duration(case):
         return  # Exception: on shared links a message takes longer than it does alone.
     if case.plan.get("synchronization.compression"):
         return  # Exception: the wait for a compressed message includes its compression kernels.
-    for row in case.json["messages"]:
+    # Exception: pushes and pulls overlap on the same ports, so only their sum is bounded.
+    served = [row for row in case.json["messages"] if row["op"] in {"push", "pull"}]
+    total = {key: sum(row[key] for row in served) for key in ("exposed_s", "alone_s")}
+    others = [row for row in case.json["messages"] if row not in served]
+    for row in [*others, total | {"name": "push and pull"}]:
         if row["exposed_s"] > row["alone_s"] + RTOL * case.time:
             yield f"{row['name']} takes {row['alone_s']:.6g} s, but exposes {row['exposed_s']:.6g}"
 

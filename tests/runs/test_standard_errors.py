@@ -127,7 +127,7 @@ def test_standard_error_is_near_the_spread_over_seeds(simulate_scheme, scheme, o
 
 @pytest.mark.slow
 def test_standard_error_covers_the_gain_from_taking_perfect_turns_at_a_server(simulate_scheme):
-    overrides = ONE_SERVER | {NETWORK + "bandwidth": "13 Gbit/s"}
+    overrides = ONE_SERVER | {NETWORK + "bandwidth": "13 Gbit/s", SYNC + "overlap": False}
     in_lockstep = simulate_scheme("asynchronous", **overrides)
     drifting = simulate_scheme("asynchronous", **overrides, cluster__jitter=0.01)
     gain = drifting.step_time_s - in_lockstep.step_time_s
@@ -136,7 +136,7 @@ def test_standard_error_covers_the_gain_from_taking_perfect_turns_at_a_server(si
 
 @pytest.mark.slow
 def test_sweep_does_not_vouch_for_an_order_that_jitter_reverses(simulate_scheme):
-    plan = simulate_scheme("asynchronous", **ONE_SERVER).plan
+    plan = simulate_scheme("asynchronous", **ONE_SERVER, **{SYNC + "overlap": False}).plan
     over = {("synchronization.servers", "network.bandwidth"): [(1, "13 Gbit/s"), (8, "8 Gbit/s")]}
     sweep = scale(plan, over)
     one_server, many_servers = (point.measures.step_time_s for point in sweep.points)

@@ -649,7 +649,8 @@ class TrafficBuilder:
             )
             cpu_cost = self.endpoint_costs.cpu_cost(groups)
             # Each TP rank's shard competes for the links, as its pipeline sends do.
-            num_shards = min(len(groups), int(self.exchange.dims.tensor), devices_per_node)
+            shards_per_node = min(int(self.exchange.dims.tensor), devices_per_node)
+            num_shards = min(len(groups), shards_per_node)
             shard_round = round_._replace(size=round_.size / num_shards)
             # Nothing crosses the network if the only server is on the sender's node.
             senders = [devices or groups[0]] * num_shards
@@ -661,7 +662,9 @@ class TrafficBuilder:
             traffic = self._merge_across_sites(traffic, senders)
             connection_time = round_.size.max(initial=0.0) / self.endpoint_costs.connection_limit
             span_time = self.endpoint_costs.span_time([devices or groups[0]], [round_])
-            span_time = max(span_time, servers.link_slowdown * busiest_link_time([(traffic, 1)]))
+            if servers.link_slowdown > 1:  # for all TP ranks of a node, simulated together or not
+                calls = [(traffic, shards_per_node / num_shards)]
+                span_time = max(span_time, servers.link_slowdown * busiest_link_time(calls))
             if self.exchange.sends_from_gpus and devices:
                 ends = (round_.sender, round_.receiver)
                 port_bytes = max(float(np.bincount(end, round_.size).max()) for end in ends)
