@@ -163,6 +163,8 @@ def message_seconds(plan, settings, row):
         return _seconds(plan["stage_times.transfer"]) * (1 + 1e-9)
     is_local = row["axis"] == "tensor" and plan["cluster.devices_per_node"] % row["ranks"] == 0
     transfer = Transfer(row["op"], row["algorithm"], row["ranks"], row["bytes"], is_local)
+    if "each_s" in row and settings.synchronization.outer_step == "host":  # the CPU also reduces
+        return transfer_seconds(plan, transfer) + 2 * row["bytes"] / MIN_HOST_RATE
     is_fastest = settings.synchronization.algorithm == "auto" and "cluster.sites.bandwidth" in plan
     if is_fastest and row["op"] == "all-reduce":  # so a ring's bound holds too
         return min(

@@ -112,8 +112,10 @@ def share_server_links(
             push_time, pull_time = port_time(pushed.num_bytes, 0), port_time(0, pulled.num_bytes)
             joint_time = port_time(pushed.num_bytes, pulled.num_bytes)
         else:
-            parts = [push], [pull], [push, pull]
-            push_time, pull_time, joint_time = map(routed.busiest_link_time, parts)
+            push_time, pull_time, joint_time = (
+                exchange.servers.link_slowdown * routed.busiest_link_time(sequences)
+                for sequences in ([push], [pull], [push, pull])
+            )
         longer, shorter = (push, pull) if push_time >= pull_time else (pull, push)
         if shorter_time := min(push_time, pull_time):
             copy_time = timings[pull].device_time - pull_time
