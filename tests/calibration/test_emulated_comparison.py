@@ -124,8 +124,9 @@ def test_report_names_the_pairs_that_the_reduction_reordered():
     result = reduce({}, {"network.link": ["ethernet-100", "ethernet-10"]})
     fast, slow = result.points
     assert not result.reordered_pairs
-    swapped = replace(result, points=(replace(fast, predicted_s=2 * slow.predicted_s), slow))
-    assert "does not check: rows 1 < 2" in swapped.text()
+    for ratio in (2, 0.99):
+        changed = replace(fast, predicted_s=ratio * slow.predicted_s)
+        assert "does not check: rows 1 < 2" in replace(result, points=(changed, slow)).text()
 
 
 @pytest.mark.parametrize("seed", [9, 25, 41, 76, 85, 99])

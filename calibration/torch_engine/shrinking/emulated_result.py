@@ -150,8 +150,11 @@ class EmulatedComparison:
 
     @property
     def reordered_pairs(self) -> list[Pair]:
-        """The pairs, not tied at full size, whose predicted order the reduction reversed."""
-        return self._find_reversed("full_size_s", "predicted_s", _TIE_RATIO)
+        """The pairs that the reduction reversed, or made a tie although they were 20 % apart."""
+        distinct = self._list_pairs("predicted_s", "predicted_s", _TIE_RATIO)
+        decisive = self._list_pairs("full_size_s", "predicted_s", DECISIVE_RATIO)
+        reordered = self._find_reversed("full_size_s", "predicted_s", _TIE_RATIO)
+        return sorted({*reordered, *(decisive.keys() - distinct.keys())})
 
     def _list_pairs(self, expected: str, actual: str, ratio: Ratio) -> dict[Pair, bool]:
         """Return whether each pair that is expected `ratio` apart is actually in that order."""
@@ -238,7 +241,7 @@ class EmulatedComparison:
         if close := [pair for pair in close if pair not in self.reversed_pairs]:
             yield _format_pairs("Predicted 5 to 20 % apart, and reversed", close)
         if reordered := self.reordered_pairs:
-            yield _format_pairs("The reduction reversed, and so does not check", reordered)
+            yield _format_pairs("The reduction reversed or tied, and so does not check", reordered)
 
     def _describe_reduction(self) -> Iterator[str]:
         """List each changed key once, with the values that it has at any point."""
