@@ -3,14 +3,15 @@
 A prediction leaves out the links that never limit. The added cables follow the predicted ones, so
 every predicted link keeps its index.
 
-Limits: at a site without tiers, such as a ring, a host reaches the gateway over a cable of its own.
-The prediction sends that traffic over one of the host's other cables.
+At a site without tiers, such as a ring, a message to another site is predicted to use one cable of
+each of its two hosts. The nodes at the other ends of those cables then reach the gateways.
 """
 
 from __future__ import annotations
 
 from collections.abc import Sequence
 from dataclasses import dataclass
+from itertools import chain
 
 import numpy as np
 from numpy.typing import ArrayLike
@@ -43,23 +44,43 @@ class GatewayNetwork(RoutedNetwork):
         return routes.select(np.argsort(np.argsort(is_remote, kind="stable")))
 
 
+class FlatSites(GatewayNetwork):
+    """Sites without tiers, at which every node has a cable to the gateway."""
+
+    @override
+    def routes(self, pairs: ArrayLike, *, bundled: bool = False) -> Routes:
+        """Return the predicted routes, joined up by the cables to and from the gateways."""
+        network, predicted = self.network, self.local.routes(pairs)
+        ends = list(zip(network.source.tolist(), network.target.tolist(), strict=True))
+        paths = []
+        for index, (sender, receiver) in enumerate(np.reshape(pairs, (-1, 2)).tolist()):
+            links = predicted.for_pair(index)[0].tolist()
+            if self.gateway_of_host[sender] != self.gateway_of_host[receiver]:
+                out_gateway, in_gateway = ends[links[-1]]  # wide-area links are numbered last
+                first = next((ends[link][1] for link in links if ends[link][0] == sender), sender)
+                last = next(
+                    (ends[link][0] for link in links if ends[link][1] == receiver), receiver
+                )
+                links += ends.index((first, out_gateway)), ends.index((in_gateway, last))
+            paths.append(sorted(links))
+        offsets, link = np.cumsum([0, *map(len, paths)]), np.fromiter(chain(*paths), np.int64)
+        return Routes(offsets, link, np.ones(len(link)), predicted.latency)
+
+
 def connect_gateways(sites: SiteNetwork) -> GatewayNetwork:
-    """Connect each site's top tier, or all its hosts if it has no tiers, to its gateway."""
+    """Connect each site's top tier, or all its nodes if it has no tiers, to its gateway."""
     network, num_sites = sites.network, len(sites.sites)
     first_switch, first_gateway = network.num_hosts, network.num_nodes - num_sites
     rate = _SPARE_CAPACITY * (num_sites - 1) * network.bandwidth[sites.between_sites].max()
     cables = []
     for index, site in enumerate(site.network for site in sites.sites):
-        hosts, gateway = np.flatnonzero(sites.site_of_host == index), first_gateway + index
+        hosts = np.flatnonzero(sites.site_of_host == index)
+        nodes = np.append(hosts, first_switch + np.arange(site.num_switches))
         if site.levels:
-            nodes = np.append(hosts, first_switch + np.arange(site.num_switches))
-            cables.append(
-                CableArray(nodes[np.equal(site.levels, max(site.levels))], gateway, rate, 0)
-            )
-        else:
-            cables.append(CableArray(hosts, gateway, np.median(site.bandwidth), 0))
+            nodes = nodes[np.equal(site.levels, max(site.levels))]
+        cables.append(CableArray(nodes, first_gateway + index, rate, 0))
         first_switch += site.num_switches
-    return GatewayNetwork(
+    return (GatewayNetwork if sites.site.network.levels else FlatSites)(
         network=_extend(network, cables),
         spread="one",
         failed=sites.failed,

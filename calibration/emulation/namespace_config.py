@@ -23,6 +23,7 @@ from rehearsal.topologies.graphs.routed_network import RoutedNetwork
 
 HOST_INTERFACE = "eth0"  # the interface that has a node's address
 _NODES_PER_SUBNET = 250  # per /24, avoiding the addresses .0 and .255
+_OWN_TABLE = 100  # the routing table of the packets that a node itself sends
 
 
 class VethPair(NamedTuple):
@@ -79,10 +80,12 @@ class RoutingTables(NamedTuple):
     Fields:
         next_links: For each node, the outgoing link by destination host.
         pairs_by_link: For each link, the (sender, receiver) pairs that cross it.
+        own_links: For each node, the outgoing links of its own packets that differ from those.
     """
 
     next_links: list[dict[int, int]]
     pairs_by_link: list[list[tuple[int, int]]]
+    own_links: list[dict[int, int]]
 
 
 def build_routing_tables(routed_network: RoutedNetwork) -> RoutingTables:
@@ -90,24 +93,33 @@ def build_routing_tables(routed_network: RoutedNetwork) -> RoutingTables:
 
     Raises:
         CutError: Failed links disconnect a pair.
-        EmulationError: A node would need two routes to the same host.
+        EmulationError: A node would need two routes to one host for the same packets.
     """
     network = routed_network.network
     pairs = list(permutations(range(network.num_hosts), 2))
     routes = routed_network.routes(pairs)
     next_links: list[dict[int, int]] = [{} for _ in range(network.num_nodes)]
     pairs_by_link: list[list[tuple[int, int]]] = [[] for _ in range(network.num_links)]
+    first_links: list[dict[int, int]] = [{} for _ in range(network.num_nodes)]
     for pair_index, pair in enumerate(pairs):
         for link in routes.for_pair(pair_index)[0].tolist():
             pairs_by_link[link].append(pair)
-            existing_link = next_links[int(network.source[link])].setdefault(pair[1], link)
+            node = int(network.source[link])
+            existing_link = (first_links if node == pair[0] else next_links)[node].setdefault(
+                pair[1], link
+            )
             if existing_link != link:
                 raise EmulationError(
                     f"traffic to {network.labels[pair[1]]} is routed over both "
                     f"{network.link_name(existing_link)} and {network.link_name(link)}, but a"
                     " network namespace supports only one route per host"
                 )
-    return RoutingTables(next_links, pairs_by_link)
+    next_links = [own | forwarded for own, forwarded in zip(first_links, next_links, strict=True)]
+    own_links = [
+        dict(own.items() - shared.items())
+        for own, shared in zip(first_links, next_links, strict=True)
+    ]
+    return RoutingTables(next_links, pairs_by_link, own_links)
 
 
 def build_namespace_configs(
@@ -128,9 +140,7 @@ def build_namespace_configs(
         for link in range(network.num_links)
     ]
     return [
-        _build_namespace_config(
-            network, node, routing_tables.next_links[node], shaping, shaped_links
-        )
+        _build_namespace_config(network, node, routing_tables, shaping, shaped_links)
         for node in range(network.num_nodes)
     ]
 
@@ -138,13 +148,13 @@ def build_namespace_configs(
 def _build_namespace_config(
     network: Network,
     node: int,
-    next_links: dict[int, int],
+    tables: RoutingTables,
     shaping: TrafficShaping,
     shaped_links: list[ShapedLink],
 ) -> NamespaceConfig:
     outgoing_links = [link for link in range(network.num_links) if network.source[link] == node]
     link_up_commands = {
-        cable_name(link): list(_link_up_commands(network, link, next_links, shaping))
+        cable_name(link): list(_link_up_commands(network, link, tables, shaping))
         for link in outgoing_links
     }
     return NamespaceConfig(
@@ -163,6 +173,7 @@ def _build_namespace_config(
             f"address add {node_address(node)}/32 dev {HOST_INTERFACE}",
             f"link set {HOST_INTERFACE} up",
             "link set behind0 up",
+            *([f"rule add iif lo table {_OWN_TABLE}"] if tables.own_links[node] else []),
             *(line for lines in link_up_commands.values() for line in lines),
         ],
         tc_commands=[
@@ -175,7 +186,7 @@ def _build_namespace_config(
 
 
 def _link_up_commands(
-    network: Network, link: int, next_links: dict[int, int], shaping: TrafficShaping
+    network: Network, link: int, tables: RoutingTables, shaping: TrafficShaping
 ) -> Iterable[str]:
     """Yield the commands that bring up a link's interface and its routes."""
     name, local_address = cable_name(link), node_address(int(network.source[link]))
@@ -184,10 +195,11 @@ def _link_up_commands(
     frame_options = f"mtu {shaping.mtu} gso_max_segs 1 txqueuelen 1000"
     yield f"link set {name} address {_mac_address(link)} {frame_options} up"
     yield f"neighbour replace {peer_address} lladdr {_mac_address(link ^ 1)} dev {name}"
-    for host, next_link in next_links.items():
-        if next_link == link:
-            via = f"via {peer_address} dev {name} onlink src {local_address}"
-            yield f"route replace {node_address(host)}/32 {via}"
+    via = f"via {peer_address} dev {name} onlink src {local_address}"
+    for links, table in ((tables.next_links, ""), (tables.own_links, f" table {_OWN_TABLE}")):
+        for host, next_link in links[network.source[link]].items():
+            if next_link == link:
+                yield f"route replace {node_address(host)}/32 {via}{table}"
 
 
 def _mac_address(link: int) -> str:

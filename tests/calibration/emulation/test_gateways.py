@@ -1,5 +1,7 @@
 """The networks that are emulated for sites, uplinks and the default switch."""
 
+from itertools import permutations
+
 import pytest
 
 from rehearsal import Plan
@@ -23,15 +25,17 @@ def build_topology(nodes, network=(), synchronization=(), **cluster):
     return build_emulated_topology(resolve_plan(Plan.from_mapping(plan)))
 
 
+def follow_links(topology, tables, sender, receiver):
+    links = [(tables.next_links[sender] | tables.own_links[sender])[receiver]]
+    while (node := topology.network.target[links[-1]]) != receiver:
+        links.append(tables.next_links[node][receiver])
+        assert len(links) < topology.network.num_nodes
+    return links
+
+
 def follow_route(topology, tables, sender, receiver):
     """Return the bandwidths of the links over which the routing tables forward a packet."""
-    rates = []
-    while sender != receiver:
-        link = tables.next_links[sender][receiver]
-        rates.append(topology.bandwidth[link])
-        sender = topology.network.target[link]
-        assert len(rates) < topology.network.num_nodes
-    return rates
+    return [topology.bandwidth[link] for link in follow_links(topology, tables, sender, receiver)]
 
 
 @pytest.mark.parametrize("family", ["switch", "ring", "leaf-spine", "fat-tree"])
@@ -39,10 +43,21 @@ def test_only_packets_to_another_site_cross_one_wide_area_link(family):
     sites = {"nodes": [4, 4, 4], "bandwidth": f"{WAN} B/s", "latency": "0 s"}
     topology = build_topology(12, {"topology": family, "multipath": "one"}, sites=sites)
     tables = build_routing_tables(topology)
-    for sender in range(12):
-        for receiver in range(12):
-            rates = follow_route(topology, tables, sender, receiver)
-            assert rates.count(WAN) == (sender // 4 != receiver // 4)
+    for sender, receiver in permutations(range(12), 2):
+        rates = follow_route(topology, tables, sender, receiver)
+        assert rates.count(WAN) == (sender // 4 != receiver // 4)
+
+
+@pytest.mark.parametrize("family", ["switch", "ring", "wheel", "full", "dragonfly"])
+@pytest.mark.parametrize("nodes", [[4, 4], [5, 1]])
+def test_packets_between_sites_use_the_predicted_links(family, nodes):
+    sites = {"nodes": nodes, "bandwidth": f"{WAN} B/s", "latency": "0 s"}
+    topology = build_topology(sum(nodes), {"topology": family, "multipath": "one"}, sites=sites)
+    tables, predicted = build_routing_tables(topology), topology.local
+    for pair in permutations(range(sum(nodes)), 2):
+        links = follow_links(topology, tables, *pair)
+        shaped = sorted(link for link in links if link < predicted.network.num_links)
+        assert shaped == predicted.routes([pair]).link.tolist()
 
 
 def test_only_packets_to_another_group_cross_two_uplinks():
