@@ -35,6 +35,7 @@ from rehearsal.topologies.units import Seconds
 
 _LONGEST_STEP: Seconds = 2.2
 _LONGEST_PERIOD: Seconds = 3.0
+_MAX_STRETCHED_SHARE = 0.75  # of those limits
 _MIN_PERIODS, _MIN_DRIFTING_PERIODS = 3, 10  # workers that never meet need longer to settle
 _MIN_SLOWDOWN = 1.1  # below it, a step time says little about the time of its transfers
 _MAX_TRANSFER_FACTOR, _MAX_BISECTIONS, _TOLERANCE = 32.0, 8, 0.03
@@ -100,6 +101,8 @@ def reduce_comparison(
         raise PlanError([issue], "the request")
     if (fitted := _fit_transfers(reduced, reducers, factors)) != factors:
         reduced = _reduce_points(points, reducers, fitted)
+    for index, reducer in reducers.items():
+        reduced[index] = _stretch_point(reduced[index], reducer, fitted)
     return EmulatedComparison(", ".join(name for name, _ in plans), tuple(reduced), fitted)
 
 
@@ -148,6 +151,18 @@ def _reduce_points(
             except RehearsalError as error:
                 reduced[index] = replace(points[index], reason=describe_error(error))
     return reduced
+
+
+def _stretch_point(point: EmulatedPoint, reducer: PlanReducer, factors: Factors) -> EmulatedPoint:
+    """Slow down a point whose messages would be too short to time beside the slowest point's."""
+    if point.predicted_s is None:
+        return point
+    longest_factor = _find_time_factor(reducer, point.predicted_s / factors.time)
+    stretch = int(_MAX_STRETCHED_SHARE * longest_factor / factors.time)
+    if stretch < 2:
+        return point
+    plan = reducer.reduce(factors._replace(time=stretch * factors.time))
+    return replace(point, reduced=plan, predicted_s=_predict(plan) / stretch, stretch=stretch)
 
 
 def _predict(plan: Plan) -> Seconds:
@@ -207,4 +222,6 @@ def _run_point(point: EmulatedPoint, options: RunOptions) -> EmulatedPoint:
         step_time = len(measured.worker_steps_per_s) / useful_rate
     elif plan.cluster.jitter or plan.cluster.pauses:
         step_time = fmean(measured.step_times)
-    return replace(point, measured_s=step_time, is_ledger_equal=comparison.is_comm_as_predicted)
+    return replace(
+        point, measured_s=step_time / point.stretch, is_ledger_equal=comparison.is_comm_as_predicted
+    )

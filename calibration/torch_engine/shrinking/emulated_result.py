@@ -24,7 +24,7 @@ from rehearsal.simulator.version import SCHEMA_VERSION
 from rehearsal.topologies.units import Ratio, Seconds, format_quantity, parse_quantity
 
 DECISIVE_RATIO = 1.2  # a pair that is predicted this far apart must run in that order
-_TIE_RATIO = 1.05
+_TIE_RATIO, _MAX_DISTORTION = 1.05, 2
 _MAX_LISTED, _MAX_VALUE_WIDTH = 8, 50
 _REPORT_TABLES = {"title", "description", "run", "expect", "imported"}
 # The report has one sentence for these.
@@ -49,7 +49,8 @@ class EmulatedPoint:
         requested: The full-size plan; None if it is invalid.
         plan: The part of it that is reduced: the plan itself, or the update of an RL step.
         full_size_s: The predicted step time of `plan`.
-        predicted_s, measured_s: The step time of `reduced`.
+        predicted_s, measured_s: The step time of `reduced`, divided by `stretch`.
+        stretch: How many times slower than the common factor `reduced` runs.
         reason: Why the point could not be reduced or run, or empty.
     """
 
@@ -60,6 +61,7 @@ class EmulatedPoint:
     reduced: Plan | None = None
     predicted_s: Seconds | None = None
     measured_s: Seconds | None = None
+    stretch: int = 1
     is_ledger_equal: bool | None = None
     reason: str = ""
 
@@ -114,6 +116,7 @@ _COLUMNS: list[Column[EmulatedPoint]] = [
     ),
     Column("ledger_equal", None, attrgetter("is_ledger_equal")),
     Column("hosts", "hosts", lambda point: point.reduced and point.reduced.cluster.nodes),
+    Column("stretch", "stretch", attrgetter("stretch")),
     Column("reason", None, attrgetter("reason")),
 ]
 
@@ -217,6 +220,9 @@ class EmulatedComparison:
         problems["Communication UNEQUAL to the prediction"] = [
             p.is_ledger_equal is False for p in points
         ]
+        problems[f"The reduction changed the step by over {_MAX_DISTORTION} times"] = [
+            self._is_distorted(p) for p in points
+        ]
         return TableReport(
             title=f"{self.title}, reduced to an emulated network",
             conclusion=[*self._describe_order(), *describe_groups(labels, problems)],
@@ -224,6 +230,13 @@ class EmulatedComparison:
             table=table.hide_constants(),
             details=[*self._describe_reduction()],
         )
+
+    def _is_distorted(self, point: EmulatedPoint) -> bool:
+        """Return whether the reduced step is far from the full-size one times the time factor."""
+        if point.predicted_s is None:
+            return False
+        ratio = point.predicted_s / (self.factors.time * point.full_size_s)
+        return max(ratio, 1 / ratio) > _MAX_DISTORTION
 
     def _describe_order(self) -> Iterator[str]:
         num_done = sum(point.measured_s is not None for point in self.points)
@@ -254,6 +267,8 @@ class EmulatedComparison:
             f"Reduced: times × {time:g}{f', transfers × {transfer:.2g} more' * (transfer != 1)}."
             " A small model with timed compute replaces the model, the batch and the GPUs."
         )
+        if any(point.stretch > 1 for point in self.points):
+            yield "Short steps ran `stretch` times slower, and their times are divided by it."
         texts = [
             f"{display_key(key).removeprefix('cluster.').removeprefix('synchronization.')}"
             f" {_format_values(each.planned for each in changes)}"
