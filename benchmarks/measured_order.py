@@ -21,6 +21,7 @@ import os
 from collections.abc import Iterator, Sequence
 from contextlib import suppress
 from itertools import cycle
+from operator import lt
 from pathlib import Path
 from random import Random
 from statistics import median
@@ -201,7 +202,12 @@ def main() -> None:
     errors = [error for row in finished for error in list_errors(row)]
     if len(rows[0]["plans"]) == 2:
         num_in_order = sum(fast < slow for fast, slow in (row["measured_s"] for row in finished))
-        print(f"{num_in_order} of {len(rows)} pairs have the predicted order")
+        print(f"{num_in_order} of {len(rows)} pairs have the order that was predicted at full size")
+        apart = [
+            row for row in finished if max(row["predicted_s"]) >= 1.2 * min(row["predicted_s"])
+        ]
+        num_kept = sum(lt(*row["predicted_s"]) == lt(*row["measured_s"]) for row in apart)
+        print(f"{num_kept} of the {len(apart)} that are 20 % apart when reduced have that order")
     else:
         num_close = sum(abs(error) <= TOLERANCE for error in errors)
         print(f"{len(finished)} of {len(rows)} plans ran, and {num_close} are within 15 %")

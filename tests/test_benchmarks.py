@@ -55,10 +55,11 @@ def test_tool_examples_counts_refusals_oom_verdicts_and_unread_options(tmp_path)
 def test_measured_order_keeps_stored_runs_and_counts_a_reversed_pair(tmp_path):
     stored = (BENCHMARKS / "results" / "measured-order-seed-1.jsonl").read_text("utf-8")
     pairs = [json.loads(line) for line in stored.splitlines()]
-    assert all(slow >= 1.2 * fast for fast, slow in (pair["predicted_s"] for pair in pairs))
+    assert all(slow >= 1.2 * fast for fast, slow in (pair["full_size_s"] for pair in pairs))
     pairs[0]["measured_s"].reverse()
     path = tmp_path / "pairs.jsonl"
     path.write_text("\n".join(map(json.dumps, pairs)), "utf-8")
     command = [sys.executable, str(BENCHMARKS / "measured_order.py"), str(path)]
     completed = subprocess.run(command, capture_output=True, encoding="utf-8", check=False)
-    assert "14 of 15 pairs have the predicted order" in completed.stdout, completed.stderr
+    assert "11 of 15 pairs have the order" in completed.stdout, completed.stderr
+    assert "11 of the 12 that are 20 % apart" in completed.stdout

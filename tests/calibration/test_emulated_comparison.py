@@ -120,6 +120,17 @@ def test_points_keep_their_ratios_and_changes_are_listed_once():
     assert text.count("period 16 → 4") == text.count("network.topology switch → star") == 1
 
 
+def test_point_that_is_far_faster_than_the_slowest_is_stretched():
+    result = reduce({}, {"network.bandwidth": ["0.1 Gbit/s", "25 Gbit/s"]})
+    slow, fast = result.points
+    assert slow.stretch == 1
+    assert 0.5 < fast.stretch * fast.predicted_s < 2.2
+    assert fast.predicted_s == pytest.approx(result.factors.time * fast.full_size_s, rel=0.15)
+    assert "changed the step" not in result.text()
+    distorted = replace(fast, predicted_s=3 * fast.predicted_s)
+    assert "by over 2 times: row 2" in replace(result, points=(slow, distorted)).text()
+
+
 def test_report_names_the_pairs_that_the_reduction_reordered():
     result = reduce({}, {"network.link": ["ethernet-100", "ethernet-10"]})
     fast, slow = result.points
