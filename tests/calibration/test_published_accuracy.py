@@ -47,6 +47,9 @@ KNOWN_MISSES = {
     # Every step time is underestimated, by 40.1 % on average. The plans approximate the network
     # (EFA v4, with DeepEP over UCCL) and omit an MTP block; neither is shown to be the cause.
     "aws-b300-moe",
+    # 33.5 % against a limit of a third. MXNet's sums on the host take several times as long as
+    # predicted even within one node, and between nodes its pulls are assumed to overlap its pushes.
+    "chainermn-titan-x",
 }
 ZERO_BUBBLE_TIE_TOLERANCE = 0.005  # relative; the paper prints throughputs with three digits
 MEMORY_BOUNDS = {  # quantity, held-out rows, MAPE

@@ -101,8 +101,6 @@ def reduce_comparison(
         raise PlanError([issue], "the request")
     if (fitted := _fit_transfers(reduced, reducers, factors)) != factors:
         reduced = _reduce_points(points, reducers, fitted)
-    for index, reducer in reducers.items():
-        reduced[index] = _stretch_point(reduced[index], reducer, fitted)
     return EmulatedComparison(", ".join(name for name, _ in plans), tuple(reduced), fitted)
 
 
@@ -146,21 +144,20 @@ def _reduce_points(
         for index, reducer in reducers.items():
             progress.update(index)
             try:
-                plan = reducer.reduce(factors)
-                reduced[index] = replace(points[index], reduced=plan, predicted_s=_predict(plan))
+                reduced[index] = _reduce_point(points[index], reducer, factors)
             except RehearsalError as error:
                 reduced[index] = replace(points[index], reason=describe_error(error))
     return reduced
 
 
-def _stretch_point(point: EmulatedPoint, reducer: PlanReducer, factors: Factors) -> EmulatedPoint:
-    """Slow down a point whose messages would be too short to time beside the slowest point's."""
-    if point.predicted_s is None:
-        return point
-    longest_factor = _find_time_factor(reducer, point.predicted_s / factors.time)
+def _reduce_point(point: EmulatedPoint, reducer: PlanReducer, factors: Factors) -> EmulatedPoint:
+    """Reduce and predict a point; stretch it if its messages would be too short to time."""
+    plan = reducer.reduce(factors)
+    step_time = _predict(plan)
+    longest_factor = _find_time_factor(reducer, step_time / factors.time)
     stretch = int(_MAX_STRETCHED_SHARE * longest_factor / factors.time)
     if stretch < 2:
-        return point
+        return replace(point, reduced=plan, predicted_s=step_time)
     plan = reducer.reduce(factors._replace(time=stretch * factors.time))
     return replace(point, reduced=plan, predicted_s=_predict(plan) / stretch, stretch=stretch)
 
@@ -187,9 +184,9 @@ def _fit_transfers(
     while abs(ratio - 1) > _TOLERANCE and len(trials) <= _MAX_BISECTIONS:
         low, high = (low, factors.transfer) if ratio > 1 else (factors.transfer, high)
         factors = factors._replace(transfer=sqrt(low * high))
-        ratio = _predict(reducers[index].reduce(factors)) / (
-            factors.time * points[index].full_size_s
-        )
+        time = points[index].stretch * factors.time
+        plan = reducers[index].reduce(factors._replace(time=time))
+        ratio = _predict(plan) / (time * points[index].full_size_s)
         trials.append((abs(ratio - 1), factors))
     # A factor that gains nothing, as when stragglers decide the step, would only distort the rest.
     return next(each for miss, each in trials if miss <= min(trials)[0] + _TOLERANCE)
