@@ -94,13 +94,13 @@ class Differences(NamedTuple):
 
 # Source: `python -m rehearsal.calibration.scoring.ratio_ranges`.
 FITTED_WEIGHTS = Differences(
-    overhead=0.099,
-    more_gpus=0.314,
-    fewer_gpus=0.055,
-    other_network=0.427,
-    other_layout=0.118,
-    other_kernels=0.222,
-    other_gpu=0.365,
+    overhead=0.15,
+    more_gpus=0.311,
+    fewer_gpus=0.043,
+    other_network=0.442,
+    other_layout=0.119,
+    other_kernels=0.221,
+    other_gpu=0.364,
 )
 
 

@@ -18,6 +18,7 @@ from rehearsal.calibration.torch_engine.async_training.worker_plans import build
 from rehearsal.calibration.torch_engine.measurement import aggregate_reports  # noqa: E402
 from rehearsal.calibration.torch_engine.parameter_servers.process_layout import num_processes  # noqa: E402
 from rehearsal.calibration.torch_engine.plan_checks import check_runnable  # noqa: E402
+from rehearsal.calibration.torch_engine.runner import RunOptions, plan_for_backend  # noqa: E402
 from rehearsal.calibration.torch_engine.training_task import build_task  # noqa: E402
 from rehearsal.calibration.torch_engine.validation import RunComparison  # noqa: E402
 from rehearsal.simulator.prediction.freeze import freeze_plan  # noqa: E402
@@ -61,7 +62,9 @@ def train_and_check_communication(worlds, plan):
     )
     measured = aggregate_reports(freeze_plan(plan), 2, reports)
     assert measured.comm_table
-    assert not RunComparison("", simulate(plan), measured).comm_mismatches
+    assert not RunComparison(
+        "", simulate(plan_for_backend(plan, RunOptions())), measured
+    ).comm_mismatches
     return reports[: plan.world_size]
 
 

@@ -31,7 +31,7 @@ class BucketExchange:
         self._sync, self._num_workers = global_plan.synchronization, count_workers(global_plan)
         self._buckets, self._get_step_end = task.push_buckets, get_step_end
         self._weights = flatten_parameters(self._parameters)
-        self._grad_sum = torch.zeros_like(self._weights, device="cpu")
+        self._grad_sum = torch.zeros(len(self._weights), dtype=self._weights.dtype, device="cpu")
         self._step, self._min_worker_step = 1, 0
         self._pulled_steps: list[torch.Tensor] = []
         sizes = [parameter.numel() for parameter in self._parameters]
