@@ -259,7 +259,8 @@ class SynchronizationSection(Section):
     )
     overlap: bool = Field(
         default=True,
-        description="Whether the reduction of gradient buckets overlaps with the backward pass.",
+        description="Whether gradient buckets are reduced or pushed during the backward pass. With"
+        " parameter servers, each is then pulled as soon as it is updated.",
     )
     bucket: Annotated[float, Quantity("B")] = Field(
         default=25e6,
