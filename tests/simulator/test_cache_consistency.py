@@ -114,8 +114,10 @@ def test_repeatedly_modified_plan_predicts_the_same_as_one_freshly_loaded(base):
     warm_results = {}
     for _ in range(100):
         plan = mutate_plan(plan, rng.choice(paths), rng)
-        rate = f"{rng.randint(1, 50)} GB/s"
-        plan = plan.replace({"cluster.network.bandwidth": rate})
+        # The latency still matters after an edit that adds so many NICs that the rate does not.
+        number = rng.randint(1, 50)
+        link = {"bandwidth": f"{number} GB/s", "latency": f"{number} us"}
+        plan = plan.replace({f"cluster.network.{key}": value for key, value in link.items()})
         warm_results[plan.dump()] = exact_summary(plan)
     assert len(set(warm_results.values())) > 20
     for text in rng.sample(sorted(warm_results), 10):
