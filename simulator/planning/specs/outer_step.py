@@ -73,7 +73,8 @@ _AVERAGING = {
     ),
 }
 _DILOCO = {
-    "device": OuterStepSpec(after=OuterWork(gpu=_FUSED_STEP_PASSES), gpu_copies=2),
+    # The pseudo-gradient exists only between steps, in memory that the step has freed.
+    "device": OuterStepSpec(after=OuterWork(gpu=_FUSED_STEP_PASSES), gpu_copies=2, gpu_fragments=0),
     "host-backup": OuterStepSpec(
         OuterWork(gpu=_PSEUDO_GRADIENT_PASSES, to_gpu=1),
         OuterWork(gpu=_NESTEROV_PASSES + _MERGE_PASSES, to_gpu=1, to_host=1),
