@@ -32,7 +32,7 @@ import torch
 from torch import Tensor, distributed
 from torch.distributed import ProcessGroup
 
-from rehearsal.calibration.torch_engine.timed.rank_programs import count_workers
+from rehearsal.calibration.torch_engine.timed.rank_programs import count_participants
 from rehearsal.simulator.cost_models.collectives.algorithm import CollectiveAlgorithm
 from rehearsal.simulator.cost_models.collectives.algorithm_registry import COLLECTIVE_ALGORITHMS
 from rehearsal.simulator.cost_models.collectives.options import DEFAULT_OPTIONS, CollectiveOptions
@@ -301,7 +301,7 @@ def run_predicted_collective(layout: MessageLayout, tensor: Tensor, peers: P2PCo
     if layout.ranks_by_site:
         algorithm = replace(algorithm, schedule_builder="hierarchical.site_all_reduce")
     options = replace(layout.options, ranks_by_site=layout.ranks_by_site)
-    run_collective_algorithm(algorithm, tensor, peers, count_workers(layout), options)
+    run_collective_algorithm(algorithm, tensor, peers, count_participants(layout), options)
 
 
 def _allocate_exchange_rows(tensor: Tensor, rank: int, steps: Sequence[CollectiveStep]) -> Tensor:

@@ -21,6 +21,7 @@ if TYPE_CHECKING:
     from rehearsal.simulator.planning.plan import Plan
     from rehearsal.simulator.prediction.collective_benchmark.plan import CollectivePlan
     from rehearsal.simulator.prediction.similarity_search.plan import SimilaritySearchPlan
+    from rehearsal.simulator.process.atomic_write import AutosavedFile
 
 _CONTROL_CHARACTER = re.compile(r"[\0-\x08\x0b\x0c\x0e-\x1f\x7f-\x9f]|\r(?!\n)")
 
@@ -114,6 +115,18 @@ def output_file(path: Path, *, is_complete: bool = True) -> Iterator[Path]:
     destination = AutosavedFile(path).destination(is_complete=is_complete)
     with report_write(destination), atomic_write(destination) as file:
         yield file
+
+
+def save_sweep(
+    result: Any, csv: AutosavedFile | None, plot: Path | None, *, is_complete: bool
+) -> None:
+    """Write the table and the plot of a sweep, which may have been interrupted."""
+    if csv:
+        with report_write(csv.destination(is_complete=is_complete)):
+            csv.finish(result.to_csv(), is_complete=is_complete)
+    if plot:
+        with output_file(plot, is_complete=is_complete) as file:
+            result.plot(file)
 
 
 @contextmanager

@@ -18,7 +18,7 @@ from rehearsal.simulator.cli.command_io import (
     load_training_plan,
     output_file,
     print_report,
-    report_write,
+    save_sweep,
 )
 from rehearsal.simulator.cli.options import (
     OUTPUT_FILE,
@@ -253,13 +253,7 @@ def _validate_emulated(
     )  # fmt: skip
     print_report(result, as_json=as_json)
     comparison = result.details
-    is_complete = not comparison.is_interrupted
-    if csv:
-        with report_write(csv_file.destination(is_complete=is_complete)):
-            csv_file.finish(result.to_csv(), is_complete=is_complete)
-    if plot:
-        with output_file(plot, is_complete=is_complete) as file:
-            result.plot(file)
+    save_sweep(result, csv_file if csv else None, plot, is_complete=not comparison.is_interrupted)
     if comparison.is_interrupted:
         raise KeyboardInterrupt
     if not comparison.is_comm_as_predicted:

@@ -14,9 +14,8 @@ from rehearsal.simulator.cli.command_io import (
     check_plot_path,
     load_plan,
     load_training_plan,
-    output_file,
     print_report,
-    report_write,
+    save_sweep,
 )
 from rehearsal.simulator.cli.options import (
     OUTPUT_FILE,
@@ -107,13 +106,8 @@ def scale(  # noqa: PLR0913, PLR0917 - one parameter per option
     parts = scaling.scalings if isinstance(scaling, ScalingStudy) else (scaling,)
     points = [point for part in parts for point in part.points]
     print_report(scaling, as_json=as_json)
-    is_complete = not scaling.is_interrupted
-    if csv and points:
-        with report_write(csv_file.destination(is_complete=is_complete)):
-            csv_file.finish(scaling.to_csv(), is_complete=is_complete)
-    if plot:
-        with output_file(plot, is_complete=is_complete) as file:
-            scaling.plot(file)
+    table_file = csv_file if csv and points else None
+    save_sweep(scaling, table_file, plot, is_complete=not scaling.is_interrupted)
     if scaling.is_interrupted:
         raise KeyboardInterrupt
     if not any(point.is_feasible for point in points):

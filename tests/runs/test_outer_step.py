@@ -78,6 +78,10 @@ def test_outer_state_moves_from_gpu_memory_to_host_memory():
     assert host_bytes == [2 * 3 * PARAMETER_BYTES, 2 * PARAMETER_BYTES, 0]  # two GPUs per node
 
 
+def test_report_says_what_the_host_memory_is_for():
+    assert "per node for the outer step" in predict_diloco(outer_step="host").text()
+
+
 def test_a_cpu_limits_the_all_reduce_on_a_fast_network():
     fast = {"cluster.network.link": "infiniband-ndr"}
     (on_host,) = predict_diloco(fast, outer_step="host").run.messages

@@ -131,11 +131,11 @@ def _wire_bytes(message_layout: MessageLayout) -> Bytes:
     if message_layout.pattern == "send":
         return message_layout.size
     algorithm = COLLECTIVE_ALGORITHMS[message_layout.pattern, message_layout.algorithm]
-    num_ranks = count_workers(message_layout)
+    num_ranks = count_participants(message_layout)
     return algorithm.wire_bytes(message_layout.size, num_ranks, message_layout.options)
 
 
-def count_workers(layout: MessageLayout) -> int:
+def count_participants(layout: MessageLayout) -> int:
     """Return the participants of a collective, without dedicated servers."""
     has_dedicated = layout.pattern in SERVER_PATTERNS and not layout.options.is_colocated
     return len(layout.groups[0]) - has_dedicated * (layout.options.num_servers or 0)

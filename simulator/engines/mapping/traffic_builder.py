@@ -48,6 +48,7 @@ from rehearsal.simulator.engines.mapping.ring_planning import (
     grid_shape,
     iter_grid_layouts,
 )
+from rehearsal.simulator.engines.mapping.server_rounds import build_server_round
 from rehearsal.simulator.engines.network import Router, Traffic
 from rehearsal.simulator.engines.network.host_limits import NO_LIMITS, HostLimits
 from rehearsal.simulator.engines.network.traffic import busiest_link_time
@@ -122,39 +123,6 @@ def _check_message_count(
         num_concurrent * max(_ROUTING_BYTES_PER_MESSAGE, mean_hops * _ROUTING_BYTES_PER_HOP),
     )
     check_limits([routing_cost])
-
-
-def build_server_round(
-    message: Message,
-    groups: Sequence[DeviceGroup],
-    ring_planner: RingPlanner,
-    exchange: ServerExchange,
-    first_node: int,
-) -> tuple[DeviceGroup, Round]:
-    """Return the devices and sends of one push to, or pull from, parameter servers.
-
-    A node first reduces across its replicas. It then sends and receives through one device per NIC,
-    each with an equal fraction of the bytes.
-    """
-    endpoint_costs = ring_planner.endpoint_costs
-    device_nodes = [node for group in groups for node in endpoint_costs.node_indices(group)]
-    nodes, devices_on_node = np.unique(device_nodes, return_counts=True)
-    servers = exchange.servers
-    server_nodes = first_node + np.array(servers.nodes)
-    worker, server = np.repeat(nodes, len(server_nodes)), np.tile(server_nodes, len(nodes))
-    node_bytes = message.num_bytes * devices_on_node / exchange.replicas_per_node
-    size = np.outer(node_bytes, servers.shard_fractions).ravel()
-    is_remote = (worker != server) & (size > 0)
-    num_nics = min(endpoint_costs.nics_per_node, endpoint_costs.devices_per_node)
-    endpoints = np.stack([worker[is_remote], server[is_remote]]) * endpoint_costs.devices_per_node
-    nic_offsets = ring_planner.nic_ranks(endpoint_costs.devices_per_node, num_nics)
-    endpoints = (endpoints[:, :, np.newaxis] + nic_offsets).reshape(2, -1)
-    used_devices, indices = np.unique(endpoints, return_inverse=True)
-    sender, receiver = indices.reshape(2, -1)
-    if message.pattern == "pull":
-        sender, receiver = receiver, sender
-    sizes = np.repeat(size[is_remote] / num_nics, num_nics)
-    return tuple(used_devices.tolist()), Round(sender, receiver, sizes, 1)
 
 
 class MessageLayout(NamedTuple):

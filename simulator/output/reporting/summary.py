@@ -109,7 +109,9 @@ def _has_unusual_calibration(result: Prediction) -> bool:
 
 def _format_host_memory(result: Prediction) -> str:
     num_bytes = result.host_memory.total
-    return f"{format_memory(num_bytes)} per node for offloading" if num_bytes else ""
+    is_offloaded = result.plan.training.offloads or result.run is None
+    purpose = "offloading" if is_offloaded else "the outer step"
+    return f"{format_memory(num_bytes)} per node for {purpose}" if num_bytes else ""
 
 
 def _iter_run_rows(result: Prediction) -> Iterator[tuple[str, str]]:
