@@ -7,6 +7,8 @@ memory and the collectives are too. Kernels do nothing, so values and times mean
 The mock's name marks every result that ran on it, as each result records the name of its device.
 """
 
+import os
+
 MOCK_SUFFIX = " (mock)"
 MOCK_NOTE = "ran on the mock GPU, on which times and losses mean nothing"
 
@@ -14,3 +16,8 @@ MOCK_NOTE = "ran on the mock GPU, on which times and losses mean nothing"
 def is_mock_device(name: str) -> bool:
     """Return whether a device name, as torch reports it, is that of the mock GPU."""
     return name.endswith(MOCK_SUFFIX)
+
+
+def is_mock_process() -> bool:
+    """Return whether this process runs on the mock GPU, without initializing CUDA."""
+    return is_mock_device(os.environ.get("REHEARSAL_MOCK_NAME", ""))

@@ -12,7 +12,12 @@ from importlib import metadata
 from pathlib import Path
 from tempfile import TemporaryDirectory
 
-from rehearsal.calibration.torch_engine.errors import RunError, UnrunnableError, require_torch
+from rehearsal.calibration.torch_engine.errors import (
+    RunError,
+    UnrunnableError,
+    has_torch,
+    require_torch,
+)
 from rehearsal.simulator.prediction.sweeping.cache import user_cache_dir
 
 _LIBRARY_NAME = "libcuda.so.1"  # torch opens the driver by this name, and then gets the mock
@@ -36,8 +41,9 @@ def build_library() -> Path:
         RunError: The compiler failed.
     """
     require_torch()
-    packages = Path(str(metadata.distribution("torch").locate_file("")))
-    _check_prerequisites(packages)
+    if missing := find_missing_prerequisite():
+        raise UnrunnableError(f"the mock GPU needs {missing}")
+    packages = _locate_packages()
     sources = sorted(_SOURCE_FOLDER.glob("*.[ch]"))
     digest = hashlib.sha256(metadata.version("torch").encode())
     for path in (*sources, Path(__file__)):
@@ -58,18 +64,26 @@ def build_library() -> Path:
     return library
 
 
-def _check_prerequisites(packages: Path) -> None:
-    headers = packages / "nvidia" / "cu13" / "include"
+def _locate_packages() -> Path:
+    return Path(str(metadata.distribution("torch").locate_file("")))
+
+
+def find_missing_prerequisite() -> str | None:
+    """Return what the mock needs and how to install it, or None if it can be built."""
+    if not has_torch():
+        return "torch and NVIDIA's headers on Linux: pip install torch nvidia-cuda-crt"
+    headers = _locate_packages() / "nvidia" / "cu13" / "include"
     for is_present, problem in (
         (
             (headers / "cuda_runtime_api.h").exists(),
-            "PyPI's CUDA 13 build of torch for Linux: pip install --force-reinstall torch",
+            "torch for CUDA 13 on Linux: pip install --force-reinstall torch nvidia-cuda-crt",
         ),
         ((headers / "crt").is_dir(), "NVIDIA's headers: pip install nvidia-cuda-crt"),
         (shutil.which("cc") and shutil.which("nm"), "cc and nm: install gcc and binutils"),
     ):
         if not is_present:
-            raise UnrunnableError(f"the mock GPU needs {problem}")
+            return problem
+    return None
 
 
 def _format_no_ops(packages: Path) -> str:

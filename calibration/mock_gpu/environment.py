@@ -3,17 +3,47 @@
 from __future__ import annotations
 
 import os
+from collections.abc import Mapping
 
 from rehearsal.calibration.mock_gpu import MOCK_SUFFIX
 from rehearsal.calibration.mock_gpu.build import build_library
 from rehearsal.calibration.torch_engine.errors import UnrunnableError
 from rehearsal.topologies import catalogue
 from rehearsal.topologies.device_file import UnknownHardwareError
+from rehearsal.topologies.hardware import Device
 from rehearsal.topologies.profile_file import load_profile
+from rehearsal.topologies.units import Bytes
 
 MAX_GPUS = 128  # `MAX_DEVICES` in memory.c
 # The compute capability of each architecture's data-centre chip. Torch selects kernels by it.
 _CAPABILITIES = {"turing": 75, "ampere": 80, "ada": 89, "hopper": 90}
+
+_LAG_KERNELS = 1024  # about the length of CUDA's launch queue
+
+
+def can_mock(gpu: Device) -> bool:
+    """Return whether the mock can have a GPU's compute capability."""
+    return gpu.architecture in _CAPABILITIES
+
+
+def build_job_environment(gpu: Device, context_bytes: Bytes) -> dict[str, str]:
+    """Return the variables for a one-rank job on any GPU. An unknown architecture acts as Hopper.
+
+    Args:
+        context_bytes: The memory that torch's allocator cannot have.
+    """
+    settings = {
+        "NAME": gpu.name + MOCK_SUFFIX,
+        "CAPABILITY": _CAPABILITIES.get(gpu.architecture, _CAPABILITIES["hopper"]),
+        "MEMORY_BYTES": int(gpu.memory),
+        "CONTEXT_BYTES": int(context_bytes),
+        "LAG": _LAG_KERNELS,  # only without NCCL, whose watchdog would wait for the last events
+    }
+    return build_mock_environment() | _format_variables(settings)
+
+
+def _format_variables(settings: Mapping[str, object]) -> dict[str, str]:
+    return {f"REHEARSAL_MOCK_{name}": str(value) for name, value in settings.items()}
 
 
 def build_mock_environment(device: str = "h100", gpus: int = 8, node: int = 0) -> dict[str, str]:
@@ -31,7 +61,7 @@ def build_mock_environment(device: str = "h100", gpus: int = 8, node: int = 0) -
         gpu = catalogue.get_device(device)
     except UnknownHardwareError as error:
         raise UnrunnableError(f"--device: {error}") from None
-    if gpu.architecture not in _CAPABILITIES:
+    if not can_mock(gpu):
         allowed = ", ".join(_CAPABILITIES)
         raise UnrunnableError(f"--device {device}: allowed are the architectures {allowed}")
     library = build_library()
@@ -45,10 +75,11 @@ def build_mock_environment(device: str = "h100", gpus: int = 8, node: int = 0) -
         "CONTEXT_BYTES": int(load_profile(gpu.profile).device_overhead),
         "GPUS": gpus,
         "NODE": node,
+        "LAG": 0,
         "MESSAGES": messages,
     }
     return {
-        **{f"REHEARSAL_MOCK_{name}": str(value) for name, value in settings.items()},
+        **_format_variables(settings),
         "LD_PRELOAD": f"{library} {os.environ.get('LD_PRELOAD', '')}".strip(),
         # Sharing segments between processes, and torch's Triton and CuTe kernels, need a driver.
         "TORCH_CUDA_EXPANDABLE_SEGMENTS_IPC": "0",

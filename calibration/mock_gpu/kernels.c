@@ -1,6 +1,8 @@
 /* Kernels, streams, events and graphs. A kernel does nothing, and has finished once it is launched.
  *
- * Events read a made-up clock, which only gives benchmarks positive times to compute with.
+ * Events read a made-up clock, which only gives benchmarks positive times to compute with. With a
+ * lag, an event is pending until that many further kernels were launched or the host has waited.
+ * The allocator then reuses blocks between streams as late as on a GPU that is behind the host.
  */
 #include "mock.h"
 
@@ -9,15 +11,16 @@
 enum { KERNEL_NANOSECONDS = 10000, BYTES_PER_NANOSECOND = 100 };
 
 struct CUevent_st {
-  int64_t nanoseconds;
+  int64_t nanoseconds, num_launched;
 };
 
-static _Atomic int64_t clock_nanoseconds;
+static _Atomic int64_t clock_nanoseconds, num_launched, num_awaited;
 static cudaStream_t capturing_stream;
 static unsigned long long num_captures;
 
 void launch_kernel(size_t num_bytes) {
   clock_nanoseconds += KERNEL_NANOSECONDS + num_bytes / BYTES_PER_NANOSECOND;
+  num_launched++;
 }
 
 /* Defines a function that launches a kernel. Its C name differs from its symbol, so that it need
@@ -125,7 +128,13 @@ cudaError_t cudaEventDestroy(cudaEvent_t event) {
 
 cudaError_t cudaEventRecord(cudaEvent_t event, cudaStream_t stream) {
   event->nanoseconds = ++clock_nanoseconds; /* so that no two events are simultaneous */
+  event->num_launched = num_launched;
   return cudaSuccess;
+}
+
+cudaError_t cudaEventQuery(cudaEvent_t event) {
+  const bool is_recent = event->num_launched > num_launched - read_setting("REHEARSAL_MOCK_LAG");
+  return is_recent && event->num_launched > num_awaited ? cudaErrorNotReady : cudaSuccess;
 }
 
 cudaError_t cudaEventRecordWithFlags(cudaEvent_t event, cudaStream_t stream, unsigned int flags) {
@@ -139,13 +148,16 @@ cudaError_t cudaEventElapsedTime(float *milliseconds, cudaEvent_t start, cudaEve
 
 /* As on a GPU, the host must not wait while a graph is captured. */
 
-cudaError_t cudaDeviceSynchronize(void) {
+static cudaError_t await_kernels(int64_t count) {
+  if (count > num_awaited) num_awaited = count;
   return capturing_stream != NULL ? cudaErrorStreamCaptureUnsupported : cudaSuccess;
 }
 
+cudaError_t cudaDeviceSynchronize(void) { return await_kernels(num_launched); }
+
 cudaError_t cudaStreamSynchronize(cudaStream_t stream) { return cudaDeviceSynchronize(); }
 
-cudaError_t cudaEventSynchronize(cudaEvent_t event) { return cudaDeviceSynchronize(); }
+cudaError_t cudaEventSynchronize(cudaEvent_t event) { return await_kernels(event->num_launched); }
 
 /* CUDA graphs */
 

@@ -57,6 +57,9 @@ PRIVATE_NAMES = {
         "torch.nn.parallel:DistributedDataParallel._set_params_and_buffers_to_ignore_for_model"
     ),
     "FSDPParamGroup": "torch.distributed.fsdp._fully_shard._fsdp_param_group:FSDPParamGroup",
+    # The caching allocator
+    "record_memory_history": "torch.cuda.memory:_record_memory_history",
+    "take_memory_snapshot": "torch.cuda.memory:_snapshot",
     # Muon
     "torch_muon": "torch.optim._muon:",
     "adjust_muon_lr": "torch.optim._muon:_adjust_lr",
