@@ -198,7 +198,7 @@ def test_torchtitan_recipe_counts_tokens_and_names_the_modules_of_each_stage():
             {"synchronization.overlap": False},
             "synchronization.overlap",
         ),
-        ("transformers", "llama3-8b", {"model.fused_loss": True}, "model.fused_loss"),
+        ("transformers", "phi4", {"model.fused_loss": True, "training.ema": True}, "training.ema"),
     ],
 )
 def test_python_exports_refuse_what_their_library_cannot_run(to, model, changes, key):

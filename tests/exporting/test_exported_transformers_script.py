@@ -98,3 +98,20 @@ def test_exported_script_builds_a_model_with_the_predicted_parameters(model):
     parameters = script.build_model(script.JOB).parameters()
 
     assert sum(tensor.numel() for tensor in parameters) == plan.build_model().parameters
+
+
+@pytest.mark.ci_cases("dpo")
+@pytest.mark.parametrize("objective", ["supervised", "dpo"])
+def test_exported_script_trains_with_trl(objective, tmp_path):
+    pytest.importorskip("trl")
+    changes = {"training.objective": objective, "training.tool": "trl", "batch.global": 4}
+    plan = Plan.from_mapping(PLAN).replace(changes | {"cluster.devices_per_node": 1})
+    (tmp_path / "train.py").write_text(export_plan(plan, "transformers"))
+
+    process = subprocess.run(
+        [sys.executable, "train.py"], cwd=tmp_path, capture_output=True, text=True, check=False
+    )
+
+    assert process.returncode == 0, process.stderr
+    assert "'train_loss'" in process.stdout
+    assert ("rewards/margins" in process.stdout) == (objective == "dpo")

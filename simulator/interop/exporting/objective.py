@@ -35,9 +35,9 @@ def check_objective(job: ExportJob) -> None:
     training, model = job.plan.training, job.plan.model
     if training.objective == "supervised" or job.plan.source.rollout:
         return
-    if training.objective != "dpo" or job.target not in TRL_FORMATS:
+    if training.objective != "dpo" or job.target not in {*TRL_FORMATS, "transformers"}:
         problem = f"the export to {job.target} has no {training.objective} objective"
-        hint = "use --to trl, or --to deepspeed"
+        hint = "use --to trl, deepspeed or transformers"
         if training.objective != "dpo":
             hint = (
                 "only DPO, and GRPO and PPO with [rollout], are exported;"

@@ -112,19 +112,13 @@ def build_one_rank_job(plan: Plan, to: str | None = None, module: str | None = N
         for depth, variant in zip(depths, variants, strict=True):
             text = _write_module_program(variant, module, device) if module else _export(variant)
             stem = ("host-probe" if base is host_probe else "train") + f"-{depth}" * bool(depth)
-            name = stem + (".sh" if text.startswith("#!/bin/bash") else ".py")
+            name = _name_program(stem, text)
             programs[name] = text
             runs.append({"program": name, "layers": depth, "is_host_probe": base is host_probe})
         capacity = _SHARED_MEMORY_LIMIT * stage_plan.built_cluster.device.memory
         can_alternate = sum(map(predict_peak, variants)) <= capacity
         groups += [runs] if can_alternate else [[run] for run in runs]
-    description = {
-        "version": JOB_VERSION,
-        "device": device,
-        "world_size": stage_plan.world_size,
-        "ranks_per_node": stage_plan.cluster.devices_per_node,
-        "local_tokens": _describe_vocabulary(stage_plan),
-        **_library_options(export),
+    description = _describe_rank(export, stage_plan) | {
         "requirements": list_requirements(export),
         "groups": groups,
         "settings": describe_job(stage_plan),
@@ -137,6 +131,31 @@ def build_one_rank_job(plan: Plan, to: str | None = None, module: str | None = N
     changed = find_changed_values(export.plan.source, stage_plan.source)
     comments = replace(export, layers_per_stage=(), notes=notes, assumed_values=changed).comments()
     return OneRankJob(description, programs, comments)
+
+
+def build_full_depth_job(stage_plan: ResolvedPlan) -> OneRankJob:
+    """Return a one-rank job with one program of all layers, which only the mock GPU can afford."""
+    export, text = _create_library_job(stage_plan.source, None), _export(stage_plan)
+    requirements = list_requirements(export, runs_kernels=False)
+    description = _describe_rank(export, stage_plan)
+    description |= {"requirements": requirements, "layers": count_layers(stage_plan)}
+    return OneRankJob(description, {_name_program("train", text): text}, [])
+
+
+def _name_program(stem: str, text: str) -> str:
+    return stem + (".sh" if text.startswith("#!/bin/bash") else ".py")
+
+
+def _describe_rank(export: ExportJob, stage_plan: ResolvedPlan) -> dict[str, Any]:
+    """Return what a process needs to know to run as rank 0."""
+    return {
+        "version": JOB_VERSION,
+        "device": "cpu" if stage_plan.built_cluster.device.is_cpu else "cuda",
+        "world_size": stage_plan.world_size,
+        "ranks_per_node": stage_plan.cluster.devices_per_node,
+        "local_tokens": _describe_vocabulary(stage_plan),
+        **_library_options(export),
+    }
 
 
 def _create_library_job(plan: Plan, to: str | None) -> ExportJob:

@@ -61,6 +61,8 @@ _GPU_COMPILER = _require(
     "program nvcc $CUDA_HOME/bin/nvcc $CUDA_PATH/bin/nvcc /usr/local/cuda/bin/nvcc",
     "program hipcc $ROCM_HOME/bin/hipcc $ROCM_PATH/bin/hipcc /opt/rocm/bin/hipcc",
 )
+_NINJA = _require("ninja", "pip install ninja", "program ninja")
+_BUILD_TOOLS = (_CXX_COMPILER, _GPU_COMPILER, _NINJA)
 _FLASH_2 = _require(
     "FlashAttention 2", "pip install --no-build-isolation flash-attn", "module flash_attn"
 )
@@ -83,8 +85,12 @@ _TORCHAO_MODULES = {
 """What torchtitan 0.4 imports for each precision, and torchao 0.18 lacks."""
 
 
-def list_requirements(export: ExportJob) -> list[Requirement]:
-    """Return what the programs of a plan's one-rank job need, besides Rehearsal and torch."""
+def list_requirements(export: ExportJob, *, runs_kernels: bool = True) -> list[Requirement]:
+    """Return what the programs of a plan's one-rank job need, besides Rehearsal and torch.
+
+    Args:
+        runs_kernels: False on the mock GPU, for which no kernel is compiled.
+    """
     if export.target == "module":
         return []
     iter_requirements = {
@@ -94,7 +100,8 @@ def list_requirements(export: ExportJob) -> list[Requirement]:
     }.get(export.target, _iter_transformers)
     # Reading a program's settings adds notes to its job.
     scratch = replace(export, issues=[], notes=[], assumed_values={})
-    return list(iter_requirements(scratch))
+    skipped = () if runs_kernels else [tool["name"] for tool in _BUILD_TOOLS]
+    return [each for each in iter_requirements(scratch) if each["name"] not in skipped]
 
 
 def _iter_kernel_compilers(export: ExportJob) -> Iterator[Requirement]:
@@ -117,6 +124,7 @@ def _iter_transformers(export: ExportJob) -> Iterator[Requirement]:
         if is_used:
             yield _require_release("transformers", RECENT_TRANSFORMERS, module, text)
     packages = {"lora": "peft", "quantization": "bitsandbytes", "liger": "liger-kernel"}
+    packages["trl"] = "trl"
     yield from (_require_package(name) for key, name in packages.items() if job.get(key))
     if optimizer := job["optimizer"].get("class"):
         yield _require_package(optimizer.partition(".")[0])
@@ -135,7 +143,7 @@ def _iter_deepspeed(export: ExportJob) -> Iterator[Requirement]:
     if training.optimizer != "adam" or export.plan.built_cluster.device.is_cpu:
         return
     # It compiles its Adam at the first use, unless that was done at its installation.
-    tools = [_require("ninja", "pip install ninja", "program ninja"), _CXX_COMPILER]
+    tools = [_NINJA, _CXX_COMPILER]
     if not training.has_cpu_optimizer:
         tools.append(_GPU_COMPILER)
     extension = "cpu_adam_op" if training.has_cpu_optimizer else "fused_adam_op"

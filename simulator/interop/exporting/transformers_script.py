@@ -17,6 +17,7 @@ from rehearsal.simulator.interop.exporting.transformers_config import (
     build_transformers_config,
     get_class_suffix,
 )
+from rehearsal.simulator.interop.exporting.trl_script import build_trl_settings, uses_trl
 from rehearsal.simulator.planning.libraries.families.huggingface import (
     ACCELERATE_OPTIONS,
 )
@@ -57,7 +58,7 @@ def render(job: ExportJob) -> str:
 
 def script_settings(job: ExportJob) -> dict[str, Any]:
     """Return the script's `JOB`, and record in `job.issues` what it cannot express."""
-    return {
+    settings = {
         "world_size": job.plan.world_size,
         "steps": job.train_steps,
         **_batch_settings(job),
@@ -69,6 +70,7 @@ def script_settings(job: ExportJob) -> dict[str, Any]:
         **dict(_parallel_settings(job)),
         "environment": dict(nccl_variables(job)),
     }
+    return settings | {"trl": build_trl_settings(job, settings) if uses_trl(job.plan) else {}}
 
 
 def _batch_settings(job: ExportJob) -> dict[str, Any]:
@@ -125,8 +127,6 @@ def _model_settings(job: ExportJob) -> _Settings:
     yield "model_options", options
     fuses_loss = plan.model.fused_loss is not False and not shape.is_classifier
     yield "liger", {"fused_linear_cross_entropy": fuses_loss} if shape.has_liger else {}
-    if plan.model.fused_loss and not shape.has_liger and shape.kernels != "compiled":
-        job.reject("model.fused_loss", 'use kernels = "liger"')
     yield "compile", shape.kernels == "compiled"
     checkpointing = {"use_reentrant": plan.parallelism.recompute_stops is False}
     yield "gradient_checkpointing", checkpointing if plan.parallelism.recompute == "full" else {}
