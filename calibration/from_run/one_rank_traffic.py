@@ -6,14 +6,16 @@ from collections import defaultdict
 from collections.abc import Iterable, Iterator, Mapping
 from typing import NamedTuple
 
-from rehearsal.calibration.torch_engine.library_runs.collectives import count_rank_calls
+from rehearsal.calibration.torch_engine.library_runs.collectives import (
+    NEGLIGIBLE_SHARE,
+    count_rank_calls,
+    has_similar_bytes,
+)
 from rehearsal.simulator.planning.resolved_plan import ResolvedPlan
 from rehearsal.simulator.prediction.step.job import build_job
-from rehearsal.topologies.units import Bytes, Count, Ratio, format_quantity, parse_quantity
+from rehearsal.topologies.units import Bytes, Count, format_quantity, parse_quantity
 
 _MAX_SMALL_BYTES = parse_quantity("1 KiB", "B")  # losses, norms and token counts
-_BYTES_TOLERANCE: Ratio = 0.02
-_NEGLIGIBLE_SHARE: Ratio = 0.005  # of all bytes
 # Calls are extrapolated less exactly, because buckets do not follow the layers.
 _CALLS_TOLERANCE, _MIN_CALLS_DIFFERENCE = 0.25, 3
 
@@ -57,11 +59,10 @@ def describe_differences(measured: Traffic, planned: Traffic) -> Iterator[str]:
     total = sum(volume.bytes for volume in (*measured.values(), *planned.values())) / 2
     for op, group_size in sorted({*measured, *planned}):
         actual, expected = (side.get((op, group_size), Volume()) for side in (measured, planned))
-        bytes_tolerance = max(_BYTES_TOLERANCE * expected.bytes, _NEGLIGIBLE_SHARE * total)
         calls_tolerance = max(_CALLS_TOLERANCE * expected.calls, _MIN_CALLS_DIFFERENCE)
-        is_negligible = max(actual.bytes, expected.bytes) <= _NEGLIGIBLE_SHARE * total
+        is_negligible = max(actual.bytes, expected.bytes) <= NEGLIGIBLE_SHARE * total
         has_other_calls = abs(actual.calls - expected.calls) > calls_tolerance and not is_negligible
-        if abs(actual.bytes - expected.bytes) > bytes_tolerance or has_other_calls:
+        if has_other_calls or not has_similar_bytes(actual.bytes, expected.bytes, total):
             name = op if group_size == 1 else f"{op} among {group_size} ranks"
             yield (
                 f"{name}: the job has {_format_volume(actual)} per step, the plan"

@@ -42,18 +42,20 @@ class CollectiveCounts:
 
     Fields:
         calls: By pattern, group size and message size.
+        group_calls: The same, with the name of the process group in place of its size.
         copies: By the bytes written, and whether the copy ran on a side stream.
     """
 
     def __init__(self, device: Device) -> None:
         self.calls: Counter[tuple[str, int, int]] = Counter()
+        self.group_calls: Counter[tuple[str, str, int]] = Counter()
         self.copies: Counter[tuple[int, bool]] = Counter()
         self._device, self._compute_stream = device, device.current_stream()
 
     def record(self, name: str, arguments: dict[str, Any], written: list[int]) -> None:
         """Count a call of an operator, given the bytes that it wrote to each output."""
-        group_size = dist.ProcessGroup.unbox(arguments["process_group"]).size()
-        if group_size == 1:
+        group = dist.ProcessGroup.unbox(arguments["process_group"])
+        if (group_size := group.size()) == 1:
             return
         is_on_side_stream = self._device.current_stream() != self._compute_stream
         self.copies.update((num_bytes, is_on_side_stream) for num_bytes in written if num_bytes)
@@ -61,6 +63,7 @@ class CollectiveCounts:
             pattern, message = COMM_OPS[f"c10d.{name}"]
             num_bytes = sum(tensor.nbytes for tensor in _flatten(arguments[message]))
             self.calls[pattern, 1 if pattern == "send" else group_size, num_bytes] += 1
+            self.group_calls[pattern, group.group_name, num_bytes] += 1
 
 
 class _FakeCollectives:

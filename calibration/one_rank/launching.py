@@ -99,9 +99,9 @@ class JobRunner:
         loop = self._loops[run["program"]] = self._create_loop(run)
         loop.update(log=to_one_line(str(logs / log.name)))
         connection, process = stack.enter_context(
-            _start(program, {**self._job, **run}, self._arguments, log)
+            start_program(program, {**self._job, **run}, log, self._arguments)
         )
-        loop.connections, loop.describe_exit = [connection], partial(_describe_exit, process, log)
+        loop.connections, loop.describe_exit = [connection], partial(describe_exit, process, log)
         with show_elapsed_time(f"starting {program.name}"):
             loop.wait_for_start()
         return loop
@@ -116,7 +116,8 @@ class JobRunner:
             self.is_saved = True
 
 
-def _describe_exit(process: subprocess.Popen[bytes], log: Path) -> str:
+def describe_exit(process: subprocess.Popen[bytes], log: Path) -> str:
+    """Return why a program has ended without reporting an exception."""
     with suppress(subprocess.TimeoutExpired):
         process.wait(_EXIT_TIMEOUT)
     if (code := process.returncode) and code < 0:
@@ -129,8 +130,12 @@ def _describe_exit(process: subprocess.Popen[bytes], log: Path) -> str:
 
 
 @contextmanager
-def _start(
-    program: Path, run: _Run, arguments: Sequence[str], log_path: Path
+def start_program(
+    program: Path,
+    run: _Run,
+    log_path: Path,
+    arguments: Sequence[str] = (),
+    environment: Mapping[str, str] = {},
 ) -> Iterator[tuple[Connection, subprocess.Popen[bytes]]]:
     """Start one program. Closing its connection stops it."""
     arguments = [str(program), *run["arguments"], *arguments]
@@ -141,7 +146,7 @@ def _start(
     ours, theirs = Pipe()
     variables = {JOB_VARIABLE: json.dumps(run), CONNECTION_VARIABLE: str(theirs.fileno())}
     # What the scripts of several nodes, and of torchtitan 0.2.2, ask of their caller.
-    variables |= {"MASTER_ADDR": "127.0.0.1", "NODE_RANK": "0"}
+    variables |= {"MASTER_ADDR": "127.0.0.1", "NODE_RANK": "0", **environment}
     defaults = {"CONFIG_FILE": os.devnull, "OMP_NUM_THREADS": "1"}  # the second as under torchrun
     defaults |= {"PYTHONUNBUFFERED": "1", "PYTHONFAULTHANDLER": "1"}  # for the log of a crash
     if run["device"] == "cpu":

@@ -14,7 +14,9 @@ import torch
 from typing_extensions import override
 
 from rehearsal.calibration.devices import get_device
+from rehearsal.calibration.one_rank.allocator_history import inspect_step
 from rehearsal.calibration.one_rank.fake_collectives import FAKE_COLLECTIVES, CollectiveCounts
+from rehearsal.calibration.one_rank.memory_check import AllocatorRequest
 from rehearsal.calibration.one_rank.result_file import Collective, Observation
 from rehearsal.calibration.private_api.torch_api import (
     FakeTensor,
@@ -49,8 +51,10 @@ class Observers:
         self._device_name, self._device = device, get_device(device)
         self._eager_step: tuple[dict[str, Any], CollectiveCounts] | None = None
 
-    def start(self, observation: Observation) -> Observer:
+    def start(self, observation: Observation | AllocatorRequest) -> Observer:
         """Return the observer of the next step. The first step is a warm-up without findings."""
+        if isinstance(observation, AllocatorRequest):
+            return inspect_step(has_tensors=observation.has_tensors)
         if self._eager_step is None:
             return self._record_eager_step()
         match observation:

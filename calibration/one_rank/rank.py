@@ -20,6 +20,9 @@ from typing import Any
 
 from torch.distributed.run import get_args_parser
 
+from rehearsal.calibration.mock_gpu import is_mock_process
+from rehearsal.calibration.mock_gpu.values import install_values
+from rehearsal.calibration.one_rank.allocator_history import start_recording
 from rehearsal.calibration.one_rank.fake_group import (
     balance_routing,
     draw_local_tokens,
@@ -41,11 +44,16 @@ torchtitan's single autograd thread, without which recomputation omits its colle
 def run_rank(job: Mapping[str, Any], arguments: Sequence[str], connection: Connection) -> None:
     """Run a program in a fake world, until the driver closes the connection."""
     _adopt_arguments(arguments)  # torchtitan reads them as soon as it is imported
+    requirements = job.get("requirements", ())
     if _OWN_GROUP_OPTIONS.isdisjoint(arguments):
         join_fake_group(job["world_size"], job["ranks_per_node"])
     else:
         prepare_fake_group(job["world_size"], job["ranks_per_node"])
         os.environ["NGPU"] = str(job["world_size"])  # the size of torchtitan's fake world
+    if is_mock_process():
+        install_values(has_deepspeed=any(each["name"] == "deepspeed" for each in requirements))
+    if job.get("records_allocations"):
+        start_recording()
     if tokens := job.get("local_tokens"):
         draw_local_tokens(**tokens)
     if routing := job.get("routing"):

@@ -24,7 +24,10 @@ from rehearsal.calibration.one_rank.result_file import to_one_line
 from rehearsal.calibration.one_rank.turns import Reply
 from rehearsal.calibration.private_api.torch_api import get_graph_task_id
 
-_LIBRARIES = ("transformers", "accelerate", "peft", "deepspeed", "torchtitan", "megatron.core")
+_LIBRARIES = (
+    *("transformers", "accelerate", "peft", "trl"),
+    *("deepspeed", "torchtitan", "megatron.core"),
+)
 
 
 class MeasurementFinished(BaseException):

@@ -145,8 +145,9 @@ def run(plan: str, changes: Sequence[str], as_json: bool, **options: Any) -> Non
 @click.option(
     "--library",
     is_flag=True,
-    help="Like --dry-run, but run the exported job in the plan's own library: Transformers with"
-    " accelerate, or torchtitan.",
+    help="Run one rank of the exported job in the plan's own library, without a GPU, and compare"
+    " memory and collectives. On the mock GPU it shows whether the job is OOM; without that,"
+    " it runs on fake tensors.",
 )
 @click.option(
     "--shrink",
@@ -187,8 +188,9 @@ def validate(  # noqa: PLR0913, PLR0917 - one parameter per option
     """Run plans on this machine and compare them with their predictions.
 
     Exits with code 4 if the communication that ran differs from the prediction, if the
-    losses of an exact scheme differ from those of a single process, or if two reduced plans
-    that were predicted 20 % apart run in the other order on an emulated network.
+    losses of an exact scheme differ from those of a single process, if a job that "fits" is
+    OOM on the mock GPU, or if two reduced plans that were predicted 20 % apart run in the
+    other order on an emulated network.
     """
     if trace and len(plans) > 1:
         raise click.UsageError("--trace requires exactly one plan")
@@ -222,6 +224,8 @@ def validate(  # noqa: PLR0913, PLR0917 - one parameter per option
     if trace:
         with output_file(trace) as file:
             entry_points.save_overlay(report, file)
+    if library and any(run.mock and run.mock.is_unexpected_oom for run in report.runs):
+        raise ExpectationFailed("a job that was predicted to fit is OOM")
     if not report.is_comm_as_predicted:
         raise ExpectationFailed(_UNEQUAL_LEDGER)
     if shrink and not report.is_finite:

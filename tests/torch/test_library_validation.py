@@ -1,4 +1,4 @@
-"""`simulate validate --library`. The torchtitan cases run under `make test-export`."""
+"""`simulate validate --library` on fake tensors. The torchtitan cases need `make test-export`."""
 
 import json
 import os
@@ -37,6 +37,11 @@ devices_per_node = 8
 """
 
 
+@pytest.fixture(autouse=True)
+def _without_mock_gpu(monkeypatch):
+    monkeypatch.setattr(validation, "find_missing_prerequisite", lambda: "cc: install gcc")
+
+
 @pytest.fixture
 def plan_path(tmp_path):
     path = tmp_path / "plan.toml"
@@ -63,6 +68,8 @@ def test_command_reports_the_collectives_of_transformers(plan_path):
     assert (counts["all-reduce", "tensor"], counts["all-gather", "tensor"]) == (9, 1)
     assert abs(run["peak"]["error"]) < 0.01
     assert set(run["versions"]) == {"transformers", "accelerate", "torch"}
+    assert run["mock"] is None
+    assert run["notes"][0].endswith("the mock GPU needs cc: install gcc")
     assert os.environ.get("WORLD_SIZE") == world_size
 
 
@@ -113,7 +120,7 @@ def test_expert_parallel_job_is_both_run_and_predicted_with_forced_balance(monke
     job = validation._export(Plan.from_mapping(generate_tables("torchtitan", 1002)))
 
     assert job.plan.parallelism.expert_imbalance == 1
-    assert "moe_force_load_balance" in job.script
+    assert "moe_force_load_balance" in job.job.script
     assert job.changes[0].key == "parallelism.expert_imbalance"
 
 
@@ -135,6 +142,17 @@ def test_unsupported_plans_name_their_key(plan_path, changes, key):
     plan = Plan.load(plan_path).replace(changes)
 
     with pytest.raises(PlanError, match=rf"(?s){key}.*--library"):
+        validate_in_library(plan)
+
+
+@pytest.mark.parametrize(
+    "changes",
+    [{"training.library": "deepspeed-0.20"}, {"training.tool": "trl"}, {"training.offload": True}],
+)
+def test_plans_that_need_the_mock_gpu_say_how_to_get_it(plan_path, changes):
+    plan = Plan.load(plan_path).replace({"parallelism.tensor": 1, "batch.global": 8, **changes})
+
+    with pytest.raises(PlanError, match="the mock GPU needs cc: install gcc"):
         validate_in_library(plan)
 
 

@@ -21,13 +21,15 @@ from rehearsal.simulator.prediction.results.step_breakdown import (
 from rehearsal.simulator.prediction.step.job import Job
 from rehearsal.simulator.primitives.mesh import ParallelDims, find_group
 from rehearsal.simulator.primitives.workload import Axis, Pattern
-from rehearsal.topologies.units import Bytes
+from rehearsal.topologies.units import Bytes, Ratio
 
 _AXES: tuple[Axis, ...] = (
     *("tensor", "data", "shard", "replicate", "context"),
     *("expert", "expert-data", "expert-shard", "stage"),
 )
 _SMALL_BYTES_PER_ELEMENT = 8
+_BYTES_TOLERANCE: Ratio = 0.02
+NEGLIGIBLE_SHARE: Ratio = 0.005  # of all bytes
 _MAX_PADDING_PERCENT = 0.1
 """FSDP pads each parameter to a multiple of the shard group, which predictions ignore."""
 
@@ -44,6 +46,11 @@ class CollectiveComparison(NamedTuple):
         return self.predicted.count == self.measured.count and isclose(
             self.predicted.bytes, self.measured.bytes, rel_tol=_MAX_PADDING_PERCENT / 100
         )
+
+
+def has_similar_bytes(measured: Bytes, predicted: Bytes, total: Bytes) -> bool:
+    """Return whether a collective's bytes agree, or differ by little of all collectives' bytes."""
+    return abs(measured - predicted) <= max(_BYTES_TOLERANCE * predicted, NEGLIGIBLE_SHARE * total)
 
 
 def find_axis(ranks: tuple[int, ...], dims: ParallelDims) -> Axis | None:

@@ -1,4 +1,4 @@
-"""Which plans `simulate validate --library` can run, and the packages that each needs."""
+"""Which plans `simulate validate --library` can run on fake tensors, and what each needs."""
 
 from __future__ import annotations
 
@@ -12,6 +12,7 @@ from rehearsal.models.transformer_shape import TransformerShape
 from rehearsal.simulator.errors import MissingOptional, PlanError, PlanIssue
 from rehearsal.simulator.interop.exporting.export_job import get_plan_value
 from rehearsal.simulator.interop.exporting.requirements import RECENT_TRANSFORMERS
+from rehearsal.simulator.interop.exporting.trl_script import uses_trl
 from rehearsal.simulator.planning.resolved_plan import ResolvedPlan
 
 
@@ -54,29 +55,37 @@ _SUPPORTED_VALUES: Mapping[str, tuple[tuple[object, ...], str]] = {
 """The values of each key that run on fake CPU tensors, and why others do not."""
 
 
-def select_runner(plan: ResolvedPlan) -> LibraryRunner:
+def select_runner(plan: ResolvedPlan, hint: str = "") -> LibraryRunner:
     """Return the runner of a plan's library.
+
+    Args:
+        hint: How to get the mock GPU, if that could run the plan.
 
     Raises:
         PlanError: The plan cannot run on fake tensors.
     """
     library = plan.training.library
+    if hint and library not in _RUNNERS:
+        problem = f"--library runs {library} only on the mock GPU"
+        raise PlanError([PlanIssue("training.library", problem, hint)])
     if library not in _RUNNERS:
         problem = f"--library cannot run {library}" if library else "--library needs a library"
         raise PlanError([PlanIssue("training.library", problem, f"use {', '.join(_RUNNERS)}")])
     runner = _RUNNERS[library]
-    if issues := list(_find_issues(plan, runner)):
+    if issues := list(_find_issues(plan, runner, hint or "remove the key, or try --dry-run")):
         raise PlanError(issues)
     return runner
 
 
-def _find_issues(plan: ResolvedPlan, runner: LibraryRunner) -> Iterator[PlanIssue]:
-    hint = "remove the key, or try --dry-run"
+def _find_issues(plan: ResolvedPlan, runner: LibraryRunner, hint: str) -> Iterator[PlanIssue]:
     for key, (values, reason) in _SUPPORTED_VALUES.items():
         if get_plan_value(plan, key) not in values:
             yield PlanIssue(key, f"--library cannot run this value: {reason}", hint)
     if plan.model.kernels in {"liger", "unsloth", "compiled"}:
         yield PlanIssue("model.kernels", f"--library cannot run this value: {_NEEDS_GPU}", hint)
+    if runner is _TRANSFORMERS and uses_trl(plan):
+        key = "training.objective" if plan.training.objective == "dpo" else "model.fused_loss"
+        yield PlanIssue(key, f"--library cannot run TRL's loss: {_NEEDS_GPU}", hint)
     parallelism, shape = plan.parallelism, plan.built_model.shape
     if parallelism.zero == 2 or parallelism.fsdp_version == 1:
         key = "parallelism.zero" if parallelism.zero == 2 else "parallelism.fsdp_version"

@@ -5,17 +5,29 @@ from __future__ import annotations
 import os
 import warnings
 from collections.abc import Mapping, Sequence
+from contextlib import suppress
 from dataclasses import asdict, dataclass
 from importlib import import_module
 from typing import Any, NamedTuple
 
+from rehearsal.calibration.mock_gpu.build import find_missing_prerequisite
+from rehearsal.calibration.one_rank.memory_check import check_memory
+from rehearsal.calibration.one_rank.requirements import check_requirements
 from rehearsal.calibration.torch_engine.dry_run import DryRunValidation, shorten_step
-from rehearsal.calibration.torch_engine.errors import RunError
+from rehearsal.calibration.torch_engine.errors import RunError, UnrunnableError
 from rehearsal.calibration.torch_engine.library_runs.collectives import (
     CollectiveComparison,
     compare_large_collectives,
     count_rank_calls,
+    has_similar_bytes,
     small_message_limit,
+)
+from rehearsal.calibration.torch_engine.library_runs.mock_job import (
+    MockMemory,
+    build_mock_plan,
+    compare_memory,
+    count_measured_calls,
+    iter_notes,
 )
 from rehearsal.calibration.torch_engine.library_runs.support import find_versions, select_runner
 from rehearsal.calibration.torch_engine.memory_comparison import MemoryComparison
@@ -24,19 +36,22 @@ from rehearsal.calibration.torch_engine.plan_key_support import (
     format_key_changes,
     iter_key_overrides,
 )
-from rehearsal.simulator.errors import RehearsalError
+from rehearsal.simulator.errors import PlanError, RehearsalError
 from rehearsal.simulator.interop.exporting import export_plan
-from rehearsal.simulator.memory.peak import find_peak
+from rehearsal.simulator.interop.exporting.one_rank import OneRankJob, build_full_depth_job
+from rehearsal.simulator.output.reporting.narrowing_advice import can_check_on_mock
 from rehearsal.simulator.output.reporting.text_layout import wrap_line
 from rehearsal.simulator.planning.plan import Plan
 from rehearsal.simulator.planning.plan_source import PlanSource, to_plan
 from rehearsal.simulator.planning.resolved_plan import ResolvedPlan
+from rehearsal.simulator.prediction.predict import predict
 from rehearsal.simulator.prediction.resolve import automatic_values, resolve_plan
 from rehearsal.simulator.prediction.results.step_breakdown import CallCounts
 from rehearsal.simulator.prediction.step.job import build_job
 from rehearsal.simulator.process.progress import Progress
 from rehearsal.topologies.units import Bytes, format_memory, format_quantity
 
+_PACKAGES = ("torch", "transformers", "accelerate", "deepspeed", "trl", "peft", "torchtitan")
 _SCAN_FALLBACK_NOTE = (
     "the peaks are not comparable. The prediction assumes the fused GPU kernels of Mamba and linear"
     " attention. Without them, as here, Transformers runs a fallback that saves far more."
@@ -45,7 +60,7 @@ _SCAN_FALLBACK_NOTE = (
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class LibraryRun:
-    """A plan's prediction next to one rank's step in the real library, on fake tensors.
+    """A plan's prediction next to one rank's step in the real library.
 
     Fields:
         versions: Of the packages that ran.
@@ -53,6 +68,7 @@ class LibraryRun:
         small_limit: Collectives up to this size are counted but not compared [B].
         changes: Plan keys overridden in both the run and the prediction.
         notes: Known reasons why this run differs from one on GPUs.
+        mock: The allocator's results on the mock GPU; None on fake tensors.
     """
 
     name: str
@@ -63,6 +79,7 @@ class LibraryRun:
     peak_memory: MemoryComparison
     changes: tuple[KeyChange, ...]
     notes: tuple[str, ...] = ()
+    mock: MockMemory | None = None
 
     @property
     def collectives(self) -> tuple[CollectiveComparison, ...]:
@@ -71,8 +88,15 @@ class LibraryRun:
 
     @property
     def is_comm_as_predicted(self) -> bool:
-        """Whether the bytes and call counts of all large collectives equal the prediction."""
-        return all(comparison.is_equal for comparison in self.collectives)
+        """Whether all large collectives equal the prediction; on the mock GPU, within 2 %."""
+        return all(map(self._is_as_predicted, self.collectives))
+
+    def _is_as_predicted(self, comparison: CollectiveComparison) -> bool:
+        if self.mock is None:
+            return comparison.is_equal
+        # DeepSpeed groups its calls by the timing of its prefetches, so only bytes are compared.
+        total = sum(each.measured.bytes for each in self.collectives)
+        return has_similar_bytes(comparison.measured.bytes, comparison.predicted.bytes, total)
 
     def _count_small(self, calls: CallCounts) -> int:
         return sum(count for (*_, size), count in calls.items() if size <= self.small_limit)
@@ -93,16 +117,29 @@ class LibraryRun:
             "peak": self.peak_memory.to_json(),
             "changed_keys": [change._asdict() for change in self.changes],
             "notes": list(self.notes),
+            "mock": self.mock and self.mock.to_json(),
         }
 
     def text(self) -> str:
         """Format the report: peak memory, and each collective as predicted and as issued."""
         versions = ", ".join(f"{package} {version}" for package, version in self.versions.items())
-        peak = self.peak_memory
+        heading = [f"{self.name}: one step of rank 0 on fake tensors, in {versions}"]
+        peaks, tensors = {"peak tensor memory": self.peak_memory}, []
+        tolerance = "in bytes and call counts"
+        if mock := self.mock:
+            heading = [f"{self.name}: {mock.format_verdict()}", f"rank 0 in {versions}"]
+            peaks = {"peak allocated": self.peak_memory, "peak reserved": mock.reserved}
+            tensors, tolerance = [*mock.format_tensors(), ""], "in bytes, within 2 %"
         rows = [
             ("", "predicted", "measured", ""),
-            ("peak tensor memory", *map(format_memory, peak), f"{100 * peak.error:+.1f} %"),
-            *map(_format_collective, self.collectives),
+            *(
+                (label, *map(format_memory, peak), f"{100 * peak.error:+.1f} %")
+                for label, peak in peaks.items()
+            ),
+            *(
+                (*_format_collective(each), "" if self._is_as_predicted(each) else "UNEQUAL")
+                for each in self.collectives
+            ),
             (
                 f"collectives up to {format_quantity(self.small_limit, 'B')}",
                 *(str(self._count_small(calls)) for calls in (self.predicted, self.measured)),
@@ -111,13 +148,14 @@ class LibraryRun:
         ]
         verdict = "equal to" if self.is_comm_as_predicted else "UNEQUAL to"
         lines = [
-            f"{self.name}: one step of rank 0 on fake tensors, in {versions}",
+            *heading,
             "",
             *("{:<30}{:>20}{:>20}  {}".format(*row).rstrip() for row in rows),
             "",
+            *tensors,
             *format_key_changes(self.changes),
             *(wrap_line(note, "note: ") for note in self.notes),
-            f"large collectives: {verdict} the prediction in bytes and call counts",
+            f"large collectives: {verdict} the prediction {tolerance}",
         ]
         return "\n".join(lines)
 
@@ -131,32 +169,39 @@ def _format_collective(comparison: CollectiveComparison) -> tuple[str, ...]:
         f"{format_quantity(row.bytes, 'B')} in {row.count}" if row.count else "none"
         for row in comparison
     )
-    name = f"{comparison.measured.op} {comparison.measured.axis}"
-    return name, *totals, "" if comparison.is_equal else "UNEQUAL"
+    return f"{comparison.measured.op} {comparison.measured.axis}", *totals
 
 
-class _ExportedJob(NamedTuple):
-    """A plan that passed all checks, with its script and the module that runs it."""
+class _FakeTensorJob(NamedTuple):
+    """An exported script, and the sibling module that runs it on fake tensors."""
 
-    plan: ResolvedPlan
-    changes: tuple[KeyChange, ...]
     script: str
     module: str
     versions: Mapping[str, str]
 
 
-def validate_in_library(plan: PlanSource) -> LibraryRun:
-    """Run a plan's exported job in its training library on fake tensors, and compare.
+class _ExportedJob(NamedTuple):
+    """A plan that passed all checks, with its job for the mock GPU or for fake tensors."""
 
-    This is `simulate validate plan.toml --library`. One rank runs at full size, without a GPU.
-    Print the result, or read its `is_comm_as_predicted`, `peak_memory` or `to_json()`.
+    plan: ResolvedPlan
+    changes: tuple[KeyChange, ...]
+    job: OneRankJob | _FakeTensorJob
+    notes: tuple[str, ...] = ()
+
+
+def validate_in_library(plan: PlanSource) -> LibraryRun:
+    """Run a plan's exported job in its training library without a GPU, and compare.
+
+    This is `simulate validate plan.toml --library`. One rank runs at full size on the mock GPU, or
+    else on fake tensors. Print the result, or read its `is_comm_as_predicted`, `peak_memory`,
+    `mock.oom_step` or `to_json()`.
 
     Args:
         plan: as for `simulate`. Its `training.library` selects Transformers with
-            accelerate, or torchtitan.
+            accelerate or DeepSpeed, or torchtitan.
 
     Raises:
-        PlanError: names each key that cannot be exported or run on fake tensors.
+        PlanError: names each key that cannot be exported or run.
         RehearsalError: the library is not installed, or it failed.
 
     >>> validate_in_library("plan.toml").peak_memory.error  # doctest: +SKIP
@@ -178,44 +223,93 @@ def validate_plans(plans: Sequence[tuple[str, Plan]]) -> DryRunValidation[Librar
 
 def _export(plan: Plan) -> _ExportedJob:
     resolved = resolve_plan(plan)
-    runner = select_runner(resolved)
+    if not can_check_on_mock(resolved):
+        return _export_for_fake_tensors(plan, resolved)
+    if missing := find_missing_prerequisite():
+        remedy = f"the mock GPU needs {missing}"
+        job = _export_for_fake_tensors(plan, resolved, hint=remedy)
+        return job._replace(notes=(f"fake tensors have no allocator and cannot be OOM; {remedy}",))
+    try:
+        return _export_for_mock(resolved)
+    except (PlanError, UnrunnableError):
+        # Fake tensors need fewer packages, and run models that torchtitan has no flavor of.
+        with suppress(RehearsalError):
+            return _export_for_fake_tensors(plan, resolved)
+        raise
+
+
+def _export_for_mock(resolved: ResolvedPlan) -> _ExportedJob:
+    short_plan, changes = build_mock_plan(resolved), list[KeyChange]()
+    if short_plan.batch.global_ != resolved.batch.global_:
+        reason = f"{short_plan.num_microbatches} micro-batches have the same predicted memory"
+        sizes = resolved.batch.global_, short_plan.batch.global_
+        changes.append(KeyChange("batch.global", *sizes, reason))
+    mock_job = build_full_depth_job(short_plan)
+    check_requirements(mock_job.description["requirements"])
+    notes = ("all samples have the full length.",) * bool(resolved.batch.mean_length)
+    return _ExportedJob(short_plan, tuple(changes), mock_job, notes)
+
+
+def _export_for_fake_tensors(plan: Plan, resolved: ResolvedPlan, hint: str = "") -> _ExportedJob:
+    runner = select_runner(resolved, hint)
     router_changes: tuple[KeyChange, ...] = ()
     if resolved.parallelism.expert > 1:  # fake tensors have no scores to route by
         router_changes = tuple(iter_key_overrides(plan, ("parallelism.expert_imbalance",)))
         balanced = {change.key: change.used for change in router_changes}
         resolved = resolve_plan(plan.replace({**automatic_values(resolved), **balanced}))
     short_plan, batch_changes = shorten_step(resolved)
-    changes = router_changes + batch_changes
     script = export_plan(short_plan.source, runner.export_format)
-    return _ExportedJob(short_plan, changes, script, runner.module, find_versions(resolved, runner))
+    job = _FakeTensorJob(script, runner.module, find_versions(resolved, runner))
+    return _ExportedJob(short_plan, router_changes + batch_changes, job)
 
 
 def _run(name: str, exported: _ExportedJob) -> LibraryRun:
+    plan, notes, mock = exported.plan, exported.notes, None
+    prediction = predict(plan, engine="analytical")
+    memory = prediction.memory
+    if isinstance(exported.job, _FakeTensorJob):
+        versions = exported.job.versions
+        calls, peak_bytes = _run_on_fake_tensors(name, plan, exported.job)
+        peak = MemoryComparison(memory.allocated - memory.workspace, peak_bytes)
+    else:
+        try:
+            check = check_memory(exported.job, plan.built_cluster.device, memory.overhead)
+        except RunError as error:
+            raise RunError(f"{name}: the job failed on the mock GPU: {error}") from error
+        versions = {key: value for key, value in check.environment.items() if key in _PACKAGES}
+        calls = count_measured_calls(plan, check)
+        peak = MemoryComparison(memory.allocated, check.findings.allocated_bytes)
+        mock = compare_memory(plan, memory, prediction.fits, check)
+        notes += tuple(iter_notes(plan, mock))
+    return LibraryRun(
+        name=name,
+        versions=versions,
+        predicted=count_rank_calls(build_job(plan)),
+        measured=calls,
+        small_limit=small_message_limit(plan),
+        peak_memory=peak,
+        changes=exported.changes,
+        notes=notes + (_SCAN_FALLBACK_NOTE,) * _has_scan(plan),
+        mock=mock,
+    )
+
+
+def _run_on_fake_tensors(
+    name: str, plan: ResolvedPlan, job: _FakeTensorJob
+) -> tuple[CallCounts, Bytes]:
     try:
         # The libraries' warnings address authors of training code, not our users.
         with warnings.catch_warnings(action="ignore"):
             # Imported by name, because it loads torch.
-            runner = import_module(f"{__package__}.{exported.module}")
-            step = runner.run_job(exported.plan, exported.script)
+            step = import_module(f"{__package__}.{job.module}").run_job(plan, job.script)
     except RehearsalError:
         raise
     except Exception as error:
         reason = str(error).strip().partition("\n")[0]
-        library = next(iter(exported.versions))
+        library = next(iter(job.versions))
         message = f"{name}: {library} failed on fake tensors: {type(error).__name__}: {reason}"
         raise RunError(message) from error
-    job = build_job(exported.plan)
-    memory = find_peak(job, ranks=(0,)).breakdown
-    return LibraryRun(
-        name=name,
-        versions=exported.versions,
-        predicted=count_rank_calls(job),
-        measured=step.calls,
-        small_limit=small_message_limit(exported.plan),
-        peak_memory=MemoryComparison(memory.allocated - memory.workspace, step.peak_bytes),
-        changes=exported.changes,
-        notes=(_SCAN_FALLBACK_NOTE,) if _has_scan(exported.plan) else (),
-    )
+    return step.calls, step.peak_bytes
 
 
 def _has_scan(plan: ResolvedPlan) -> bool:

@@ -2,10 +2,12 @@
 
 from __future__ import annotations
 
+from rehearsal.simulator.planning.libraries.registry import LIBRARIES
 from rehearsal.simulator.planning.resolved_plan import ResolvedPlan
 from rehearsal.simulator.prediction.intervals.calibration_narrowing import get_calibration_runs
 
 ONE_RANK_ADVICE = "measure one rank on one GPU: simulate export PLAN --one-rank"
+MOCK_ADVICE = "check it in the real library, without a GPU: simulate validate PLAN --library"
 
 
 def suggest_measurement(plan: ResolvedPlan) -> str:
@@ -21,6 +23,24 @@ def suggest_measurement(plan: ResolvedPlan) -> str:
     has_links = any(name.startswith("links.") for name in plan.profile.stated)
     links_advice = "" if has_links else ", or at least its links with nccl-tests"
     return f"measure the job on {where}{links_advice}: simulate calibrate --help"
+
+
+def can_check_on_mock(plan: ResolvedPlan) -> bool:
+    """Return whether `validate --library` takes a plan to the mock GPU, if that is installed."""
+    library, shape = LIBRARIES.get(plan.training.library or ""), plan.built_model.shape
+    if library is None or shape is None:
+        return False
+    # torchtitan permutes the tokens of experts in a Triton kernel, whose values the mock lacks.
+    is_dense_torchtitan = "torchtitan" in library.export_formats and not shape.experts
+    return (
+        ("transformers" in library.export_formats or is_dense_torchtitan)
+        and not plan.traits.compiles_blocks
+        and plan.parallelism.pipeline == 1
+        and plan.model.kernels not in {"compiled", "unsloth"}
+        and plan.training.objective in {"supervised", "dpo"}
+        and not (plan.is_run or plan.built_model.vision)
+        and plan.built_cluster.device.is_cuda
+    )
 
 
 def can_measure_one_rank(plan: ResolvedPlan) -> bool:
