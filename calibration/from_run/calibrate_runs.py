@@ -12,6 +12,7 @@ from typing import NamedTuple
 from rehearsal.calibration.from_run.measurement import RunMeasurement
 from rehearsal.calibration.from_run.measurement_reader import MeasurementSource, read_measurement
 from rehearsal.calibration.from_run.memory_fit import fit_memory
+from rehearsal.calibration.from_run.mock_memory import calibrate_memory, read_mock_peak
 from rehearsal.calibration.from_run.next_run import suggest_next_run
 from rehearsal.calibration.from_run.parameter_fit import fit_parameters, record_fit
 from rehearsal.calibration.from_run.probe_runs import scale_up_plan
@@ -79,6 +80,7 @@ def calibrate(
             a text such as `"4.1 s"` or `"4.1 s, 62 GiB"`, or the path of a training
             log, a profiler trace, a folder of traces, or the JSON of `simulate run`
             or of a one-rank job. A plan with `[rollout]` takes a step time or verl's log.
+            The JSON of `simulate validate --library` calibrates only memory.
         overrides: as for `simulate`; they apply to every measured plan.
         target: the job to predict later, for which a next run is suggested. Default:
             the plan of a one-rank job, or else the largest run on 32 times the nodes.
@@ -97,8 +99,11 @@ def calibrate(
     ]
     resolved_target = None if target is None else check_and_resolve(to_plan(target))
     _check_plans([plan for plan, _ in plans_and_sources], resolved_target)
-    new_runs, notes = [], []
+    new_runs, notes, mock_peaks = [], [], []
     for plan, source in plans_and_sources:
+        if peak := read_mock_peak(source, plan):
+            mock_peaks.append(peak)
+            continue
         measurement = read_measurement(source, plan, num_steps=num_steps)
         _check_peak(plan, measurement, str(source))
         _check_rl_measurement(plan, measurement, str(source))
@@ -111,6 +116,8 @@ def calibrate(
             notes.append(run.notes)
         if measurement.is_one_rank:
             resolved_target = resolved_target or plan
+    if not new_runs:
+        return calibrate_memory(mock_peaks)
     first_plan = plans_and_sources[0][0]
     profile_name = get_profile_name(first_plan)
     earlier = load_profile(profile_name).calibration
@@ -124,7 +131,7 @@ def calibrate(
     runs_and_notes += zip(new_runs, notes, strict=True)
     runs_and_notes.sort(key=lambda pair: _is_rl(pair[0]))  # the order of the fits and the report
     numbered_notes = _number_notes([run_notes for _, run_notes in runs_and_notes])
-    all_runs = stored._replace(runs=[run for run, _ in runs_and_notes])
+    all_runs = stored._replace(runs=[run for run, _ in runs_and_notes], mock_peaks=mock_peaks)
     guesses = describe_guesses(*(plan.source for plan, _ in plans_and_sources))
     with show_elapsed_time("calibrating"):
         return _fit_runs(all_runs, resolved_target, [*numbered_notes, *guesses])
@@ -243,6 +250,7 @@ def _unchanged_site_fit(loaded: LoadedRuns, prior_means: ParameterValues) -> _Si
         runs=[run for run, _ in loaded.skipped],
         rl_runs=[run.record for run in loaded.runs],
     )
+    memory = fit_memory(loaded.mock_peaks)
     calibration = Calibration(
         runs=(),
         parameters={},
@@ -250,11 +258,11 @@ def _unchanged_site_fit(loaded: LoadedRuns, prior_means: ParameterValues) -> _Si
         unknown=(),
         target_gpus=max(run.plan.cluster.num_devices for run in loaded.runs),
         next_run=None,
-        memory=(),
+        memory=memory.lines,
         notes=(),
         profile="",
     )
-    return _SiteFit(calibration, stored, {})
+    return _SiteFit(calibration, stored, memory.constants)
 
 
 def _fit_site(
@@ -266,11 +274,12 @@ def _fit_site(
     runs, posterior = inference.runs, inference.posterior
     settings = merge_settings(_get_stored_settings(first_plan), inference.settings)
     target = target and apply_settings(target, inference.settings)
-    fit, memory = fit_parameters(posterior), fit_memory(runs)
+    fit = fit_parameters(posterior)
+    memory = fit_memory([*(run.peak for run in runs), *loaded.mock_peaks])
     record = record_fit(runs, fit, prior_means)
     records = [
         run.model_copy(update={"fitted_bytes": peak and float(round(peak))})
-        for run, peak in zip(record.runs, memory.peaks, strict=True)
+        for run, peak in zip(record.runs, memory.peaks, strict=False)
     ]
     all_records = records + [run for run, _ in loaded.skipped]
     stored = record.model_copy(update={"runs": all_records, "settings": settings})

@@ -23,7 +23,8 @@ class UnusableMeasurementError(Exception):
 def reject_mock_device(device_name: str) -> None:
     """Raise `UnusableMeasurementError` if a result is from the mock GPU."""
     if is_mock_device(device_name):
-        raise UnusableMeasurementError(MOCK_NOTE, "run the job on a real GPU")
+        hint = "use a real GPU, or calibrate only memory on `simulate validate --library --json`"
+        raise UnusableMeasurementError(MOCK_NOTE, hint)
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)

@@ -53,7 +53,7 @@ _RUN_KEYS = ("step_time_s", "samples_per_s", "world_size", "memory_reserved_byte
 _FORMAT_HINT = (
     "allowed: a step time such as '4.1 s', a step time and peak memory such as"
     " '4.1 s, 62 GiB', or the path of a log, a trace, a directory of traces or the JSON of"
-    " `simulate run` or of a one-rank job"
+    " `simulate run`, of a one-rank job or of `simulate validate --library`"
 )
 
 

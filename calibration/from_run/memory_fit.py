@@ -7,8 +7,8 @@ from dataclasses import replace
 from statistics import fmean
 from typing import Any, NamedTuple
 
-from rehearsal.calibration.from_run.stored_runs import MeasuredRun
 from rehearsal.simulator.memory.breakdown import MemoryBreakdown
+from rehearsal.simulator.planning.resolved_plan import ResolvedPlan
 from rehearsal.simulator.planning.sample_lengths import has_varying_shapes
 from rehearsal.simulator.prediction.peak_memory import find_step_peak
 from rehearsal.simulator.prediction.step.job import partition_plan
@@ -19,6 +19,15 @@ from rehearsal.topologies.units import Bytes, Ratio, format_memory
 _BOUNDS = {"transient_scale": (0.5, 2.0), "allocator_share": (0.0, 2.0)}
 _TOLERANCE: Ratio = 0.03
 _DECIMAL_PLACES = 4
+
+
+class MeasuredPeak(NamedTuple):
+    """A plan, and whichever of its peaks were measured, as in `RunMeasurement`."""
+
+    plan: ResolvedPlan
+    allocated_bytes: Bytes | None
+    reserved_bytes: Bytes | None
+    used_bytes: Bytes | None = None
 
 
 class MemoryFit(NamedTuple):
@@ -35,7 +44,7 @@ class MemoryFit(NamedTuple):
     lines: tuple[str, ...]
 
 
-def fit_memory(runs: Sequence[MeasuredRun]) -> MemoryFit:
+def fit_memory(runs: Sequence[MeasuredPeak]) -> MemoryFit:
     """Return the means of the constants that the runs' peaks imply.
 
     All memory beyond the predicted tensors counts as the allocator's, so that it grows with them.
@@ -62,19 +71,19 @@ def fit_memory(runs: Sequence[MeasuredRun]) -> MemoryFit:
     return MemoryFit(constants, peaks, (*_describe_tensors(runs, constants), *lines))
 
 
-def _get_peak(run: MeasuredRun) -> Bytes | None:
-    return run.record.reserved_bytes or run.record.used_bytes
+def _get_peak(run: MeasuredPeak) -> Bytes | None:
+    return run.reserved_bytes or run.used_bytes
 
 
-def _get_usual_value(run: MeasuredRun, name: str) -> Ratio:
+def _get_usual_value(run: MeasuredPeak, name: str) -> Ratio:
     """Return a constant of the device's own profile. The run's may have been fitted before."""
     return float(getattr(load_profile(run.plan.built_cluster.device.profile), name))
 
 
-def _solve(run: MeasuredRun, name: str, constants: Mapping[str, Ratio]) -> Ratio | None:
+def _solve(run: MeasuredPeak, name: str, constants: Mapping[str, Ratio]) -> Ratio | None:
     """Return the value of a constant that gives the run's peak, or None if it measured none."""
     is_scale = name == "transient_scale"
-    peak = run.record.allocated_bytes if is_scale else _get_peak(run)
+    peak = run.allocated_bytes if is_scale else _get_peak(run)
     if not peak:
         return None
     at_zero, at_one = (
@@ -84,9 +93,11 @@ def _solve(run: MeasuredRun, name: str, constants: Mapping[str, Ratio]) -> Ratio
     return (peak - at_zero) / (at_one - at_zero) if at_one > at_zero else None
 
 
-def _describe_tensors(runs: Sequence[MeasuredRun], constants: Mapping[str, Ratio]) -> Iterator[str]:
+def _describe_tensors(
+    runs: Sequence[MeasuredPeak], constants: Mapping[str, Ratio]
+) -> Iterator[str]:
     for number, run in enumerate(runs, start=1):
-        if measured := run.record.allocated_bytes:
+        if measured := run.allocated_bytes:
             before, after = (
                 _predict(run, c).allocated for c in ({"transient_scale": 1}, constants)
             )
@@ -98,12 +109,12 @@ def _describe_tensors(runs: Sequence[MeasuredRun], constants: Mapping[str, Ratio
             yield f"run {number}: {text}"
 
 
-def _predict_peak(run: MeasuredRun, constants: Mapping[str, Ratio]) -> Bytes:
+def _predict_peak(run: MeasuredPeak, constants: Mapping[str, Ratio]) -> Bytes:
     """Predict reserved or total memory, whichever the run measured [B]."""
     breakdown = _predict(run, constants)
-    return breakdown.reserved if run.record.reserved_bytes else breakdown.total
+    return breakdown.reserved if run.reserved_bytes else breakdown.total
 
 
-def _predict(run: MeasuredRun, constants: Mapping[str, Any]) -> MemoryBreakdown:
+def _predict(run: MeasuredPeak, constants: Mapping[str, Any]) -> MemoryBreakdown:
     profile = replace(run.plan.profile, **constants)
     return find_step_peak(partition_plan(run.plan.with_profile(profile))).breakdown

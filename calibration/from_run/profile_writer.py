@@ -46,23 +46,11 @@ def format_calibrated_profile(
     Raises:
         PlanError: The profile would be too large to load.
     """
-    name, profile = get_profile_name(plan), select_profile(plan.source, plan.built_cluster.device)
+    profile = select_profile(plan.source, plan.built_cluster.device)
     has_tcp_limit = profile.tcp_collective_rate < inf
     needs_tcp_format = has_tcp_limit or "site.tcp" in {*runs.start, *values}
     version = TCP_PROFILE_FORMAT_VERSION if needs_tcp_format else RUNS_PROFILE_FORMAT_VERSION
-    document: Any
-    if is_toml_path(name):
-        document = _read_document(Path(name))
-        if profile.bases and not is_toml_path(document["base"]):
-            document["base"] = profile.bases[-1]  # links may come from a log of another GPU
-        if _BASIS_NOTE not in document["basis"]:
-            document["basis"] += f", and {_BASIS_NOTE}"
-        # A file without a version may have unknown keys, which a version would turn into errors.
-        if "format" in document or not find_unknown_profile_keys(name):
-            document["format"] = version
-    else:
-        header_fields = {"format": version, "basis": _BASIS_NOTE, "base": name}
-        document = tomlkit.parse(to_toml(header_fields, _HEADER_LINES))
+    document = _open_profile(plan, version)
     for section in ("parameters", "calibration"):
         document.pop(section, None)
     if has_tcp_limit:  # an older format may only have implied it
@@ -87,6 +75,30 @@ def format_calibrated_profile(
         hint = "calibrate on fewer captured models, or start a new profile"
         raise PlanError([PlanIssue("calibration.files", problem, hint)], "the profile")
     return text
+
+
+def format_profile_with_constants(plan: ResolvedPlan, constants: Mapping[str, Ratio]) -> str:
+    """Format the plan's profile with other constants. Its parameters and runs stay."""
+    document = _open_profile(plan, None)
+    document.setdefault("constants", {}).update(constants)
+    return tomlkit.dumps(document)
+
+
+def _open_profile(plan: ResolvedPlan, version: int | None) -> Any:
+    """Return the plan's profile file, or a new one on a built-in base. None keeps its format."""
+    name, profile = get_profile_name(plan), select_profile(plan.source, plan.built_cluster.device)
+    if not is_toml_path(name):
+        header = {"format": version or RUNS_PROFILE_FORMAT_VERSION, "basis": _BASIS_NOTE}
+        return tomlkit.parse(to_toml(header | {"base": name}, _HEADER_LINES))
+    document = _read_document(Path(name))
+    if profile.bases and not is_toml_path(document["base"]):
+        document["base"] = profile.bases[-1]  # links may come from a log of another GPU
+    if _BASIS_NOTE not in document["basis"]:
+        document["basis"] += f", and {_BASIS_NOTE}"
+    # A file without a version may have unknown keys, which a version would turn into errors.
+    if version and ("format" in document or not find_unknown_profile_keys(name)):
+        document["format"] = version
+    return document
 
 
 def make_base_absolute(text: str, plan: ResolvedPlan) -> str:

@@ -115,12 +115,12 @@ class Calibration:
     def text(self) -> str:
         """Return the report that `simulate calibrate` prints for measured runs."""
         return join_sections(
-            self._format_runs(),
+            self._format_runs() if self.runs else (),
             self._format_components(),
             format_explanations(self.explanations) if self.explanations else (),
             map(_format_setting, self.settings),
             self._format_warnings(),
-            self._format_parameters(),
+            self._format_parameters() if self.runs else (),
             (f"Peak memory, {line}" for line in self.memory),
             self._format_unknown(),
             format_next_run(self.next_run, self.explanations, self.target_gpus)

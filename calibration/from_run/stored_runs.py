@@ -11,12 +11,13 @@ import hashlib
 import re
 import tomllib
 import zlib
-from collections.abc import Mapping
+from collections.abc import Mapping, Sequence
 from pathlib import Path
 from tempfile import TemporaryDirectory
 from typing import Any, NamedTuple
 
 from rehearsal.calibration.from_run.measurement import RunMeasurement
+from rehearsal.calibration.from_run.memory_fit import MeasuredPeak
 from rehearsal.simulator.errors import PlanError, PlanIssue
 from rehearsal.simulator.planning.model_source import resolve_config_path
 from rehearsal.simulator.planning.plan import Plan
@@ -44,12 +45,23 @@ class MeasuredRun(NamedTuple):
     record: CalibratedRun
     files: Mapping[str, str] = {}
 
+    @property
+    def peak(self) -> MeasuredPeak:
+        """The memory that the run measured."""
+        run = self.record
+        return MeasuredPeak(self.plan, run.allocated_bytes, run.reserved_bytes, run.used_bytes)
+
 
 class LoadedRuns(NamedTuple):
-    """The runs of a profile that can be fitted again, and the others with the reason."""
+    """The runs of a profile that can be fitted again, and the others with the reason.
+
+    Fields:
+        mock_peaks: Results of the mock GPU, which join the fit of memory but are not stored.
+    """
 
     runs: list[MeasuredRun]
     skipped: list[tuple[CalibratedRun, str]]
+    mock_peaks: Sequence[MeasuredPeak] = ()
 
 
 def check_and_resolve(plan: Plan) -> ResolvedPlan:
