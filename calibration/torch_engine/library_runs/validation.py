@@ -51,7 +51,6 @@ from rehearsal.simulator.prediction.step.job import build_job
 from rehearsal.simulator.process.progress import Progress
 from rehearsal.topologies.units import Bytes, format_memory, format_quantity
 
-_PACKAGES = ("torch", "transformers", "accelerate", "deepspeed", "trl", "peft", "torchtitan")
 _SCAN_FALLBACK_NOTE = (
     "the peaks are not comparable. The prediction assumes the fused GPU kernels of Mamba and linear"
     " attention. Without them, as here, Transformers runs a fallback that saves far more."
@@ -276,7 +275,9 @@ def _run(name: str, exported: _ExportedJob) -> LibraryRun:
             check = check_memory(exported.job, plan.built_cluster.device, memory.overhead)
         except RunError as error:
             raise RunError(f"{name}: the job failed on the mock GPU: {error}") from error
-        versions = {key: value for key, value in check.environment.items() if key in _PACKAGES}
+        required = (each["name"].split()[0] for each in exported.job.description["requirements"])
+        known = check.environment
+        versions = {name: known[name] for name in (*required, "torch") if name in known}
         calls = count_measured_calls(plan, check)
         peak = MemoryComparison(memory.allocated, check.findings.allocated_bytes)
         mock = compare_memory(plan, memory, prediction.fits, check)
