@@ -242,6 +242,20 @@ LOSS: dict[Kernels, ElementwiseCost] = {
     ),
 }
 
+
+def without_upcast(loss: ElementwiseCost) -> ElementwiseCost:
+    """Return the cost of an unfused loss on 16-bit logits: no casts (6), and half of the rest."""
+    return ElementwiseCost(
+        (loss.forward_bytes - 6) / 2,
+        (loss.backward_bytes - 6) / 2,
+        loss.saved_bytes / 2,
+        (loss.launches[0] - 1, loss.launches[1] - 1),
+        loss.temporary_bytes / 2,
+        scale_passes(loss.forward_passes[1:], 1.0, 1 / 2),
+        scale_passes(loss.backward_passes, 1.0, 1 / 2),
+    )
+
+
 TRANSFORMERS_NORM: dict[NormKind, ElementwiseCost] = {
     "native": _TORCH_LAYER_NORM,
     # As under autocast, with one more cast (6) in each direction.

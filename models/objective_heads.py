@@ -94,6 +94,8 @@ def with_objective_head(model: Model, spec: HeadSpec) -> Model:
     *backbone, head = model.layers
     if spec.use == "value":
         return replace(model, layers=(*backbone, _build_value_head(head, model.shape)))
+    if precision := model.shape.loss_precision:
+        spec = spec._replace(logit_bytes=_FP32_BYTES if precision == "fp32" else spec.dtype_bytes)
     operators = [op for op in head.operators if not _is_loss(op)]
     operators.append(_build_loss(model.shape, spec))
     return replace(model, layers=(*backbone, replace(head, operators=tuple(operators))))

@@ -90,6 +90,7 @@ TRANSFORMER_KEYS = (
     "attention",
     "kernels",
     "fused_loss",
+    "loss_precision",
     "loss_chunks",
     "loss_metrics",
     "dropout",
@@ -176,7 +177,7 @@ def _validate_overrides(overrides: Mapping[str, object]) -> dict[str, Any]:
 
 
 def _validate_override_value(key: str, value: object) -> object:
-    if key == "attention":  # `TransformerShape` validates it
+    if key in {"attention", "loss_precision"}:  # the shape or the plan validates them
         return value
     if key == "task":
         if value not in get_args(Task):

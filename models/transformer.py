@@ -38,7 +38,7 @@ from rehearsal.models.dataflow import (
     SEQUENTIAL,
     OperatorInputs,
 )
-from rehearsal.models.elementwise_costs import LOSS, SOFTCAP
+from rehearsal.models.elementwise_costs import LOSS, SOFTCAP, without_upcast
 from rehearsal.models.elementwise_functions import Activation, Addition, Loss
 from rehearsal.models.feed_forward import build_dense_mlp, build_moe
 from rehearsal.models.model import Layer, Model
@@ -349,6 +349,9 @@ def _build_head(shape: TransformerShape) -> Layer:
     )
     elements = float(seq_len * vocabulary)
     cost, hf_impl = LOSS[shape.loss_kernels], shape.hf_implementation
+    keeps_dtype = not (shape.upcasts_logits or shape.has_fused_loss)
+    if keeps_dtype:
+        cost = without_upcast(cost)
     if hf_impl and hf_impl.caps_logits and shape.loss_kernels == shape.kernels:
         cost = SOFTCAP.followed_by(cost)
     metrics = (_build_metric_losses(elements, shape.loss_metrics),) if shape.loss_metrics else ()
@@ -360,7 +363,7 @@ def _build_head(shape: TransformerShape) -> Layer:
         temporary_bytes=elements * cost.temporary_bytes / shape.loss_chunks,
         split=Split.INNER,
         launches=cost.launches,
-        scales_with_dtype=False,
+        scales_with_dtype=keeps_dtype,
         kind="loss",
         function=Loss("cross entropy", shape.loss_chunks, shape.loss_kernels == "engine"),
         passes=cost.passes(elements),

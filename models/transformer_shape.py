@@ -24,6 +24,7 @@ __all__ = [
     "Family",
     "IndexerShape",
     "Kernels",
+    "LossPrecision",
     "MlaShape",
     "MoeShape",
     "PatchedKernels",
@@ -32,6 +33,7 @@ __all__ = [
 ]
 
 AttentionKind = Literal["materialized", "flash", "masked"]
+LossPrecision = Literal["fp32", "bf16", "fp16"]
 Task = Literal["language-modeling", "sequence-classification", "token-classification"]
 Kernels = Literal[
     "library",
@@ -199,6 +201,7 @@ class TransformerShape:
         has_liger: Whether `PatchedKernels` replace Hugging Face's norms, RoPE and gates.
         fused_loss: Whether one kernel computes the loss and its gradient; None means only with
             Transformer Engine.
+        loss_precision: The dtype in which an unfused loss reads the logits; see `upcasts_logits`.
         loss_chunks: Chunks of logits that are processed in turn, each with its backward.
         loss_metrics: Extra cross-entropy passes over the logits, for logged metrics.
         task: What the output head predicts.
@@ -250,6 +253,7 @@ class TransformerShape:
     kernels: Kernels = "library"
     has_liger: bool = False
     fused_loss: bool | None = None
+    loss_precision: LossPrecision | None = None
     loss_chunks: int = 1
     loss_metrics: int = 0
     task: Task = "language-modeling"
@@ -311,6 +315,19 @@ class TransformerShape:
         if self.fused_loss or (self.fused_loss is None and self.kernels == "engine"):
             return "engine"
         return "library" if self.kernels == "engine" else self.kernels
+
+    @property
+    def has_fused_loss(self) -> bool:
+        """Whether the loss reads the logits as they are, without a copy."""
+        return self.loss_kernels in {"engine", "compiled", "xla"}
+
+    @property
+    def upcasts_logits(self) -> bool:
+        """Whether an unfused loss runs in fp32, as it does unless the code is known not to."""
+        if self.loss_precision:
+            return self.loss_precision == "fp32"
+        hf_impl = self.hf_implementation
+        return hf_impl is None or hf_impl.upcasts_logits or self.kernels == "huggingface-autocast"
 
     @property
     def decoder_shape(self) -> TransformerShape:

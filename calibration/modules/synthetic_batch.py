@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Callable
+from functools import partial
 from typing import Any
 
 import torch
@@ -86,7 +87,7 @@ def get_loss_function(model: Model) -> Callable[[Any, Any], Tensor]:
     """
     match loss_kind(model):
         case "cross entropy":
-            return _cross_entropy
+            return partial(_cross_entropy, upcasts=not model.shape or model.shape.upcasts_logits)
         case "binary cross entropy":
             return _binary_cross_entropy
         case "distance":
@@ -94,15 +95,17 @@ def get_loss_function(model: Model) -> Callable[[Any, Any], Tensor]:
     return _half_mean_square
 
 
-def _cross_entropy(outputs: Any, targets: Any) -> Tensor:
+def _cross_entropy(outputs: Any, targets: Any, *, upcasts: bool) -> Tensor:
     """Return the cross-entropy, summed over the heads if there are several."""
     if isinstance(outputs, tuple):
-        losses = [_cross_entropy(*pair) for pair in zip(outputs, targets, strict=True)]
+        losses = [
+            _cross_entropy(*pair, upcasts=upcasts) for pair in zip(outputs, targets, strict=True)
+        ]
         return torch.stack(losses).sum()
-    logits = outputs.flatten(0, -2).float()
+    logits = outputs.flatten(0, -2).float() if upcasts else outputs.flatten(0, -2)
     if logits.shape[1] == 1:  # a binary classifier: the softmax of one logit is constant
         return _binary_cross_entropy(logits, targets.reshape(-1, 1).float())
-    return functional.cross_entropy(logits, targets.flatten())
+    return functional.cross_entropy(logits, targets.flatten()).float()
 
 
 def _binary_cross_entropy(outputs: Tensor, targets: Tensor) -> Tensor:

@@ -24,7 +24,7 @@ from rehearsal.simulator.prediction.intervals.published import Interval, step_in
 from rehearsal.simulator.prediction.intervals.rollout import rollout_interval
 from rehearsal.simulator.prediction.peak_memory import find_step_peak
 from rehearsal.simulator.prediction.predict import predict
-from rehearsal.simulator.prediction.resolve import resolve_plan
+from rehearsal.simulator.prediction.resolve import qualify_verdict, resolve_plan
 from rehearsal.simulator.prediction.results.data_loading import data_loader_wait
 from rehearsal.simulator.prediction.results.flops_utilization import (
     hardware_flop,
@@ -193,7 +193,7 @@ def predict_training(
         memory_reserved_bytes=memory.reserved,
         staleness_mean=staleness,
         fits=memory.total <= job.cluster.device.memory,
-        verdict=fit_verdict(memory, job.cluster.device.memory),
+        verdict=qualify_verdict(job.resolved, fit_verdict(memory, job.cluster.device.memory)),
         interval=interval,
     )
 

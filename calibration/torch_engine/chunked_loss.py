@@ -16,9 +16,10 @@ from torch.nn import functional
 from typing_extensions import override
 
 from rehearsal.calibration.modules import LayerModule
+from rehearsal.models.transformer_shape import TransformerShape
 
 
-def build_chunked_loss(head: LayerModule, num_chunks: int) -> Callable[[Tensor, Tensor], Tensor]:
+def build_chunked_loss(head: LayerModule, shape: TransformerShape) -> Callable[..., Tensor]:
     """Remove the LM head's output projection; return a loss function that applies it."""
     output_projection = head.get_submodule(head.steps.pop().module_name)
 
@@ -26,9 +27,7 @@ def build_chunked_loss(head: LayerModule, num_chunks: int) -> Callable[[Tensor, 
         # Read at each call: FSDP swaps the parameters, and keeps the head's gathered.
         weights = (parameter.to(hidden.dtype) for parameter in output_projection.parameters())
         flat_hidden = hidden.flatten(0, -2)
-        loss: Tensor = _ChunkedCrossEntropy.apply(
-            num_chunks, targets.flatten(), flat_hidden, *weights
-        )
+        loss: Tensor = _ChunkedCrossEntropy.apply(shape, targets.flatten(), flat_hidden, *weights)
         return loss
 
     return loss_fn
@@ -40,21 +39,22 @@ class _ChunkedCrossEntropy(torch.autograd.Function):
     @staticmethod
     @override
     def forward(
-        ctx: Any, num_chunks: int, targets: Tensor, hidden: Tensor, *weights: Tensor
+        ctx: Any, shape: TransformerShape, targets: Tensor, hidden: Tensor, *weights: Tensor
     ) -> Tensor:
         """Return the loss, and save its gradients for the backward pass."""
         # Input 3 is the weight of the projection.
         is_trainable = ctx.needs_input_grad[3]
         leaf_weights = [weight.detach().requires_grad_(is_trainable) for weight in weights]
         total_loss = hidden.new_zeros((), dtype=torch.float32)
-        hidden_grads = []
+        hidden_grads, num_chunks = [], shape.loss_chunks
+        dtype = torch.float32 if shape.upcasts_logits else hidden.dtype
         for chunk, chunk_targets in zip(
             hidden.chunk(num_chunks), targets.chunk(num_chunks), strict=True
         ):
             leaf_chunk = chunk.detach().requires_grad_()
             with torch.enable_grad():
                 loss = functional.cross_entropy(
-                    functional.linear(leaf_chunk, *leaf_weights).float(),
+                    functional.linear(leaf_chunk, *leaf_weights).to(dtype),
                     chunk_targets,
                     reduction="sum",
                 ) / len(targets)

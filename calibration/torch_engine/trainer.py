@@ -170,9 +170,9 @@ class Trainer:
         self.local_model = build_local_model(task, groups, self.transport, progress)
         self._reference_weights = attach_reference(task, self.local_model, groups, progress)
         self.loss_fn = loss_fn or build_loss_fn(self.local_model.model, plan, self.groups)
-        if (plan.model.loss_chunks or 1) > 1:
+        if (shape := plan.built_model.shape) and shape.loss_chunks > 1:
             head = get_layers(self.local_model.stages[-1].chunk)[-1]
-            self.loss_fn = build_chunked_loss(head, plan.model.loss_chunks or 1)
+            self.loss_fn = build_chunked_loss(head, shape)
         _seed_dropout(task, groups)
         self.parameters = {
             name: parameter

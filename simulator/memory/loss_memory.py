@@ -2,7 +2,8 @@
 
 torch's `cross_entropy` saves the log-softmax in fp32. Its backward then holds two more
 fp32 tensors: the gradients of the log-softmax and of the logits. Megatron-LM's
-vocabulary-parallel loss overwrites a single fp32 copy, and then casts it.
+vocabulary-parallel loss overwrites a single fp32 copy, and then casts it. With a 16-bit
+`model.loss_precision`, all of these have the dtype of the logits.
 
 The kernels of Transformer Engine, Liger and FlashAttention write the gradient over the 16-bit
 logits, so these exist once. A compiled loss needs both tensors, because Inductor does not overwrite
@@ -47,12 +48,10 @@ class LossSetup(NamedTuple):
 
     Fields:
         is_gathered: Whether every TP rank has the logits of the whole vocabulary.
-        is_upcast: Whether the logits are cast to fp32 first.
         is_dtensor: Whether sharded logits go through DTensor's `loss_parallel`.
     """
 
     is_gathered: bool = False
-    is_upcast: bool = True
     is_dtensor: bool = False
 
 
@@ -78,20 +77,14 @@ class LogitsMemory(NamedTuple):
 
 
 def get_loss_setup(plan: ResolvedPlan) -> LossSetup:
-    """Return whether the plan's loss all-gathers the logits and upcasts them to fp32."""
+    """Return whether the plan's loss all-gathers the logits, or reads them as DTensors."""
     training, kernels = plan.training, plan.model.kernels
     is_parallel = training.loss_parallel
     if is_parallel is None:
         is_parallel = bool(
             plan.traits.uses_torch_tp or training.library or kernels not in UNFUSED_BACKENDS
         )
-    # Autocast and transformers' causal models upcast; a plain 16-bit script does not.
-    shape = plan.built_model.shape
-    hf_code = shape.hf_implementation if shape else None
-    has_fp32_weights = training.master_weights or plan.param_precision == "fp32"
-    is_pure_16bit = plan.traits.defaults_to_eager_kernels and not has_fp32_weights
-    is_upcast = hf_code.upcasts_logits if hf_code else not is_pure_16bit
-    return LossSetup(not is_parallel, is_upcast or training.autocast, plan.has_dtensor_parameters)
+    return LossSetup(not is_parallel, plan.has_dtensor_parameters)
 
 
 def logits_memory(
@@ -113,15 +106,15 @@ def logits_memory(
     transient_bytes = loss.transient_bytes(shard)
     # A fused loss has no temporaries and ignores `setup`.
     if loss.temporary_bytes:
-        size_factor = 1.0 if setup.is_upcast else shard.dtype_bytes / _FP32_BYTES
+        loss_bytes = shard.dtype_bytes if loss.scales_with_dtype else _FP32_BYTES
         if setup.is_gathered:
-            size_factor *= shard.tp_size
+            size_factor = shard.tp_size
             if shard.tp_size > 1:
                 gather_buffers = 2 * shard.dtype_bytes * logits_per_chunk * shard.tp_size
         elif setup.is_dtensor and shard.tp_size > 1:
-            transient_bytes = transient_bytes + _FP32_BYTES * logits_per_chunk
+            transient_bytes = transient_bytes + loss_bytes * logits_per_chunk
         local_logits = logits_per_chunk * (shard.tp_size if setup.is_gathered else 1)
-        is_cast = setup.is_upcast and shard.dtype_bytes < _FP32_BYTES
+        is_cast = shard.dtype_bytes < loss_bytes
         forward_temporaries = (shard.dtype_bytes + is_cast * _FP32_BYTES) * local_logits
     declared_bytes = _FP32_BYTES * (min_fp32_copies - 1) * num_logits
     return LogitsMemory(

@@ -60,6 +60,8 @@ def build_customized_model(
     model = build_model(section)
     if model.is_captured:
         model = build_model(section, _select_trace_precision(training))
+    elif training.autocast and model.shape and not model.shape.upcasts_logits:
+        model = build_model(section.with_derived(loss_precision=section.loss_precision or "fp32"))
     model = with_tp_plan(model, section, training, parallelism)
     fusions = _default_fusions(model, section, training, device)
     rules = parallelism.layers

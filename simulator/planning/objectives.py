@@ -18,6 +18,7 @@ _SHARED_KEYS = (
     "attention",
     "kernels",
     "fused_loss",
+    "loss_precision",
     "loss_chunks",
 )
 """The keys of `[model]` that also apply to a reference of another architecture."""

@@ -1,7 +1,8 @@
 """Choose the micro-batch size, ZeRO stage and recomputation that a plan leaves unset.
 
 A plan without `batch.micro` gets the fastest candidate that fits in memory with a margin for the
-prediction error or, failing that, the fastest that fits at all. The candidates are:
+prediction error, even with an unfused loss unless it is known to be fused. Failing that, it gets
+the fastest with that margin alone, or else the fastest that fits at all. The candidates are:
 
 * Every micro-batch size. The largest may be slower, as it enlarges the pipeline bubble and pads
   samples to the longest of more.
@@ -27,11 +28,14 @@ from bisect import bisect_left
 from collections.abc import Callable, Iterator
 from contextlib import suppress
 from dataclasses import replace
-from typing import TYPE_CHECKING, Any
+from functools import lru_cache
+from typing import TYPE_CHECKING, Any, get_args
 
+from rehearsal.models.transformer_shape import PatchedKernels
 from rehearsal.simulator.errors import PlanError
-from rehearsal.simulator.memory.oom_risk import PEAK_ERROR, fit_verdict
+from rehearsal.simulator.memory.oom_risk import PEAK_ERROR, FitVerdict, fit_verdict
 from rehearsal.simulator.memory.peak import min_required_bytes
+from rehearsal.simulator.planning.libraries.registry import find_backend
 from rehearsal.simulator.planning.micro_batches import iter_micro_batch_sizes
 from rehearsal.simulator.planning.plan import Plan
 from rehearsal.simulator.planning.resolved_plan import ResolvedPlan
@@ -122,7 +126,7 @@ def _find_fastest(plan: ResolvedPlan) -> ResolvedPlan:
     smallest_microbatch_plan = _with_micro_batches(plan, microbatch_sizes[-1])
     variants = list(_iter_low_memory_variants(plan))
     ranking = VariantRanking()
-    for fits in (_fits_safely, _fits_at_all):
+    for fits in (_fits_safely, _fits_with_margin, _fits_at_all):
         candidates = _select_fitting([_with_micro_batches(plan, n) for n in microbatch_sizes], fits)
         if variants and (not candidates or not _is_small(smallest_microbatch_plan)):
             for variant in variants:
@@ -211,7 +215,31 @@ def _is_certain_oom(plan: ResolvedPlan) -> bool:
     return fit_verdict(peak.breakdown, device.memory) == "no"
 
 
+def qualify_verdict(plan: ResolvedPlan, verdict: FitVerdict) -> FitVerdict:
+    """Return the verdict on a plan's peak, but "close" if it fits only by an assumed fused loss."""
+    return "close" if verdict == "yes" and needs_fused_loss(plan) else verdict
+
+
+@lru_cache(maxsize=16)
+def needs_fused_loss(plan: ResolvedPlan) -> bool:
+    """Return whether a plan's loss is only assumed to be fused, and an unfused one may not fit."""
+    model, built, key = plan.model, plan.built_model, "model.fused_loss"
+    is_compiled_capture = built.is_captured and model.kernels == "compiled"
+    is_fused = built.shape.has_fused_loss if built.shape else is_compiled_capture
+    backend = find_backend(plan.training.library, plan.training.tool)
+    is_tool_default = backend and key in backend.defaults and model.fused_loss
+    is_patched = model.kernels in get_args(PatchedKernels) and "kernels" in model.model_fields_set
+    if not is_fused or plan.source.is_written(key) or is_tool_default or is_patched:
+        return False
+    source = plan.source.model_copy(update={"model": model.with_derived(fused_loss=False)})
+    return not _fits_with_margin(replace(plan, source=source, built_model=source.build_model()))
+
+
 def _fits_safely(plan: ResolvedPlan) -> bool:
+    return _fits_with_margin(plan) and not needs_fused_loss(plan)
+
+
+def _fits_with_margin(plan: ResolvedPlan) -> bool:
     """Return whether a plan fits even if its peak is underestimated."""
     return _find_trainer_utilization(plan) * PEAK_ERROR[1] <= 1
 

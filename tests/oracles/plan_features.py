@@ -147,4 +147,5 @@ FEATURES = [
     Feature(run.annotations, 0.04, TRAINING_AND_CPU),
     Feature(run.expectations, 0.05, TRAINING_AND_CPU),
     Feature(run.import_notes, 0.04, TRAINING_AND_CPU),
+    Feature(model.loss_precision, 0.06),
 ]

@@ -40,7 +40,7 @@ def compiled():
 def test_job_that_fits_only_with_a_compiled_loss_says_so(compiled):
     first = compiled.assumptions[0]
 
-    assert compiled.fits == "yes"
+    assert (compiled.status, compiled.fits) == ("completed", "close")
     assert (first.key, first.value, first.fits) == ("model.fused_loss", True, "no")
     assert first.reverses_verdict
     assert first.memory_peak_bytes == pytest.approx(104 * GIB, rel=0.01)
@@ -58,7 +58,7 @@ def test_job_that_is_oom_only_with_an_unfused_loss_says_so():
 
 
 def test_short_name_of_a_gpu_assumes_its_memory():
-    result = simulate(COMPILED.replace({"cluster.device": "a100"}))
+    result = simulate(COMPILED.replace({"cluster.device": "a100", "model.fused_loss": True}))
     assumption = find_assumption(result, "cluster.device")
 
     assert assumption.alternative == {"cluster.device": "a100-sxm4-40gb"}

@@ -55,11 +55,12 @@ def test_libraries_with_a_parallel_loss_gather_no_logits(library):
     )
 
 
-def test_pure_bf16_script_does_not_upcast_its_logits():
+def test_pure_bf16_script_upcasts_its_logits_unless_the_plan_says_otherwise():
     overrides = {"training.library": "hf-ddp-5", "model.vocabulary": 2**20}
+    overrides |= {"model.kernels": "fused-norm"}
     upcast, not_upcast = (
         memory_breakdown(overrides),
-        memory_breakdown(overrides | {"model.kernels": "fused-norm"}),
+        memory_breakdown(overrides | {"model.loss_precision": "bf16"}),
     )
     assert upcast.working == pytest.approx(2 * not_upcast.working)
 

@@ -17,7 +17,7 @@ from rehearsal.simulator.planning.libraries.application import check_library_sup
 from rehearsal.simulator.planning.node_devices import HOMOGENEOUS_OVERRIDES
 from rehearsal.simulator.planning.plan import Plan
 from rehearsal.simulator.planning.worker_layout import even_worker_layout
-from rehearsal.simulator.prediction.resolve import find_utilization, resolve_plan
+from rehearsal.simulator.prediction.resolve import find_utilization, needs_fused_loss, resolve_plan
 from rehearsal.simulator.prediction.runs.worker_steps import build_worker_plan
 from rehearsal.simulator.prediction.step.steady_state import num_simulated_microbatches
 from rehearsal.simulator.prediction.sweeping.methods import FastEstimate, PredictionMethod
@@ -34,10 +34,11 @@ _PASSES_PER_OVERLAPPED_LAYER = 6  # when forward and backward passes overlap
 
 
 class LayoutCheck(NamedTuple):
-    """The reason for rejecting a layout, if any, and its peak memory if known."""
+    """The reason for rejecting a layout, if any, its peak memory, and whether that is safe."""
 
     problem: str
     memory: Bytes = inf
+    is_safe: bool = False
 
 
 class LayoutEvaluator:
@@ -72,11 +73,13 @@ class LayoutEvaluator:
                 return LayoutCheck(f"not launchable: {issues[0].problem}")
             worker_plan = resolve_plan(_single_worker_plan(plan))  # offloading may be automatic
             memory = find_utilization(worker_plan) * request.capacity
+            is_safe = memory <= request.safe_memory_limit and not needs_fused_loss(worker_plan)
         except PlanError as error:
             return LayoutCheck(f"invalid: {error.faults[0].key}")
         except RehearsalError as error:
             return LayoutCheck(f"cannot run: {' '.join(str(error).split())}")
-        return LayoutCheck("out of memory" if memory > request.memory_limit else "", memory)
+        problem = "out of memory" if memory > request.memory_limit else ""
+        return LayoutCheck(problem, memory, is_safe)
 
     def predict(self, layout: Layout) -> SweepPoint:
         """Predict a layout's step time; long simulations on a network topology are approximated."""
@@ -154,9 +157,8 @@ def fits_memory(point: SweepPoint, request: SearchRequest) -> bool:
 
 def fits_with_error_margin(point: SweepPoint, request: SearchRequest) -> bool:
     """Whether a layout fits in GPU memory even if its peak memory is underestimated."""
-    if request.plan.rollout and point.measures:  # a generator's memory needs no margin
-        return point.measures.memory_verdict == "yes" and fits_memory(point, request)
-    return _scaled_peak_memory(point, request) <= request.safe_memory_limit
+    is_safe = point.measures is not None and point.measures.memory_verdict == "yes"
+    return is_safe and fits_memory(point, request)
 
 
 def is_launchable(point: SweepPoint, request: SearchRequest) -> bool:

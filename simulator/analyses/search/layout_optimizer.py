@@ -380,7 +380,7 @@ class LayoutOptimizer:
         check = self._evaluator.check(layout)
         if check.memory < inf:
             memory_ratios.append(check.memory / pool_entry.estimate.memory)
-        is_near_oom = self._request.safe_memory_limit < check.memory <= self._request.memory_limit
+        is_near_oom = not check.is_safe and check.memory <= self._request.memory_limit
         if is_near_oom and not allows_near_oom:
             self._near_oom.append(pool_entry)
             return None

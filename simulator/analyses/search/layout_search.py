@@ -120,7 +120,7 @@ def suggest_first_change(
                 or evaluator.work_done + evaluator.estimate_work(layout) > _FIRST_CHANGE_WORK
             ):
                 continue
-            if evaluator.check(layout).memory > request.safe_memory_limit:
+            if not evaluator.check(layout).is_safe:
                 continue
             point = evaluator.predict(layout)
             if is_improvement(point):

@@ -30,7 +30,7 @@ from rehearsal.simulator.planning.non_blocking_network import with_ideal_switch
 from rehearsal.simulator.planning.rollout_layout import round_up_tokens, trainer_cluster
 from rehearsal.simulator.planning.tables.cluster import ClusterSection
 from rehearsal.simulator.prediction.predict import predict
-from rehearsal.simulator.prediction.resolve import resolve_plan
+from rehearsal.simulator.prediction.resolve import qualify_verdict, resolve_plan
 from rehearsal.simulator.prediction.rollout.generators import GeneratorLayout, get_rollout
 from rehearsal.simulator.prediction.rollout.micro_batches import get_padding, mean_attended_length
 from rehearsal.simulator.prediction.rollout.rollout_prediction import predict_trainer
@@ -150,7 +150,8 @@ class TrainerEvaluator(LayoutEvaluator):
             plan = base_plan.replace(layout_overrides(base_plan, self._with_generators(layout)))
             if plan.cluster.has_graph and plan.world_size > _MAX_ROUTED_GPUS:
                 plan = with_ideal_switch(plan)
-            trainer = predict_trainer(resolve_plan(plan), self._sample_lengths, predict, seed=0)
+            resolved = resolve_plan(plan)
+            trainer = predict_trainer(resolved, self._sample_lengths, predict, seed=0)
         except RehearsalError as error:
             return replace(point, reason=" ".join(str(error).split()))
         self.times[layout], time = trainer.times, sum(trainer.times)
@@ -161,6 +162,6 @@ class TrainerEvaluator(LayoutEvaluator):
             extract_metrics(trainer.update),
             step_time_s=time / self._time_ratio,
             memory_peak_bytes=trainer.memory.peak.breakdown.total,
-            memory_verdict=trainer.memory.verdict,
+            memory_verdict=qualify_verdict(resolved, trainer.memory.verdict),
         )
         return replace(point, plan=plan, status="completed", measures=metrics)

@@ -148,6 +148,7 @@ _MODEL_OPTIONS = (
     "modules_to_save",
     "fake_quantization",
     "fused_loss",
+    "loss_precision",
     "loss_chunks",
 )
 _MICRO_BATCH_KEYS = ("batch.micro", "batch.padding")
@@ -405,6 +406,10 @@ def _unsupported_keys(plan: ResolvedPlan, target: str) -> list[str]:
         handled_keys.add("model.fused_loss")
     if plan.model.fused_loss and target in TRL_FORMATS:  # which chooses its own chunks
         handled_keys.add("model.loss_chunks")
+    if plan.model.loss_precision:  # no format has an option for it
+        default_head = plan.source.replace({"model.loss_precision": None}).build_model().layers[-1]
+        if default_head.operators == plan.built_model.layers[-1].operators:
+            handled_keys.add("model.loss_precision")
     keys = [
         key
         for key in _iter_explicit_keys(plan)

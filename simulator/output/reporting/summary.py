@@ -57,6 +57,7 @@ from rehearsal.simulator.prediction.intervals.sensitivity import link_parameters
 from rehearsal.simulator.prediction.results.prediction import (
     Prediction,
     get_memory_plan,
+    get_peak_verdict,
     get_resolved_plan,
 )
 from rehearsal.simulator.pricing.profile_layers import has_measured_gemms, resolve_attention_kernel
@@ -130,7 +131,7 @@ def collect_warnings(result: Prediction) -> list[str]:
     """Return warnings on unsupported layouts, unlikely defaults and odd results."""
     plan = result.plan
     warnings = [*launch_warnings(plan), *hardware_default_warnings(plan)]
-    if risks_allocator_retries(get_memory_plan(result), result.fits):
+    if risks_allocator_retries(get_memory_plan(result), get_peak_verdict(result)):
         warnings.append(f"{RETRY_WARNING}; check num_alloc_retries")
     return [*warnings, *plausibility_warnings(result)]
 
@@ -139,6 +140,8 @@ def list_memory_advice(result: Prediction) -> list[str]:
     """Return the lines on how to avoid an OOM; none if the job fits safely."""
     if result.fits == "yes":
         return []
+    if get_peak_verdict(result) == "yes":
+        return ["it fits only with a fused loss: set model.fused_loss = true if the job has one"]
     return list_oom_advice(get_memory_plan(result))
 
 
@@ -237,6 +240,8 @@ def format_memory_fit(result: Prediction) -> str:
     device = result.memory_device
     peak, capacity = map(format_memory, (result.memory_peak_bytes, device.memory))
     text = f"{memory_verdict(result)}: peak {peak} of {capacity} per {device_noun(device)}"
+    if result.fits != get_peak_verdict(result):
+        return f"{text}, if the loss is fused"
     if result.rollout:
         return f"{text}, {rollout_text.format_memory_phase(result.rollout)}"
     if result.fits == "close":

@@ -50,6 +50,15 @@ def check_amax_reduction(model: ModelSection, training: TrainingSection) -> Iter
     )
 
 
+def check_loss_precision(model: ModelSection, training: TrainingSection) -> Iterator[PlanIssue]:
+    """Check that a 16-bit loss has the dtype of the logits."""
+    dtype = "bf16" if training.precision in LOW_PRECISION_FORMATS else training.precision
+    if model.loss_precision not in {None, "fp32", dtype}:
+        problem = f"the logits of {training.precision} training are not {model.loss_precision}"
+        hint = 'use "fp32"' + f' or "{dtype}"' * (dtype in {"bf16", "fp16"})
+        yield PlanIssue("model.loss_precision", problem, hint, related_keys=("training.precision",))
+
+
 def check_precision_support(
     training: TrainingSection, cluster: ClusterSection
 ) -> Iterator[PlanIssue]:

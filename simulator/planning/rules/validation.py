@@ -47,6 +47,7 @@ from rehearsal.simulator.planning.rules.pipeline import (
 from rehearsal.simulator.planning.rules.precision import (
     check_amax_reduction,
     check_fixed_point,
+    check_loss_precision,
     check_precision_support,
 )
 from rehearsal.simulator.planning.rules.rollout import check_rollout
@@ -247,6 +248,7 @@ def _check_training(training: TrainingSection, sections: ValidSections) -> Itera
     yield from check_fixed_point(training)
     if sections.model:
         yield from check_amax_reduction(sections.model, training)
+        yield from check_loss_precision(sections.model, training)
     if sections.parallelism:
         yield from check_scatter_sends(sections.parallelism, training)
 

@@ -12,7 +12,7 @@ from rehearsal.models.catalogue import Family, Kernels
 from rehearsal.models.fake_quantization import FakeQuantization
 from rehearsal.models.lora import AdapterPrecision, LoraTargetGroup, LoraTargets, SavedModule
 from rehearsal.models.quantization import WeightFormat
-from rehearsal.models.transformer_shape import AttentionKind, Task
+from rehearsal.models.transformer_shape import AttentionKind, LossPrecision, Task
 from rehearsal.simulator.planning.tables.section import Dimension, DimensionOrZero, Section
 from rehearsal.simulator.planning.tables.value_types import MAX_CAPACITY_FACTOR, MAX_LAYERS
 from rehearsal.topologies.toml_section import FieldCodec, InvalidValueError, format_value
@@ -138,7 +138,14 @@ class ModelSection(Section):
         default=None,
         description="Whether a fused cross-entropy kernel computes the loss and overwrites the"
         " logits with their gradient. Default: only with Transformer Engine, Liger and compiled"
-        " kernels. Set it to false if the loss is outside the compiled model.",
+        " kernels. Set it to false if the loss is outside the compiled model. If fusion is only"
+        " assumed, a job [fits](report.md#memory) only if it also does with an unfused loss.",
+    )
+    loss_precision: LossPrecision | None = Field(
+        default=None,
+        description="Precision of an unfused loss: `fp32` if the logits are upcast first, or the"
+        " logits' own `bf16` or `fp16`, which halves the loss's memory. Default: fp32, except"
+        " for transformers' models that do not upcast, such as BERT, and DPO under DeepSpeed.",
     )
     loss_chunks: Dimension | None = Field(
         default=None,

@@ -65,6 +65,7 @@ _CHOICES: Mapping[str, Sequence[Any]] = {
     "model.adapter_matrices": ("all", "attention"),
     "model.quantization": ("none",),
     "model.loss_chunks": (1,),
+    "model.loss_precision": ("bf16", "fp16"),
     "model.images_per_sample": (1, 2, 0),
     "parallelism.recompute": ("full", "none"),
     "parallelism.expert_imbalance": (1.0,),  # forced balance

@@ -219,3 +219,5 @@ def _iter_loss(plan: ResolvedPlan) -> Iterator[_Default]:
         is_trl = shape.hf_implementation and plan.training.objective in {"dpo", "distillation"}
         release = ", as in TRL until 1.14" if is_trl else ""
         yield key, False, f"an unfused loss that holds all logits{release}"
+        if shape.upcasts_logits and plan.dtype_bytes < 4 and plan.training.tool is None:
+            yield "model.loss_precision", "fp32", "the loss upcasts the logits to fp32"

@@ -22,6 +22,7 @@ from rehearsal.simulator.planning.resolved_plan import ResolvedPlan
 from rehearsal.simulator.planning.sites import list_site_nodes, locate_sites
 from rehearsal.simulator.prediction.budget.run_cost import RunCost, estimate_run_cost
 from rehearsal.simulator.prediction.intervals.kinds import IntervalKind
+from rehearsal.simulator.prediction.resolve import qualify_verdict
 from rehearsal.simulator.prediction.results.extrapolation import StepExtrapolation
 from rehearsal.simulator.prediction.results.flops_utilization import causal_flop_fraction
 from rehearsal.simulator.prediction.results.message_stats import (
@@ -144,10 +145,8 @@ class Prediction:
 
     @property
     def fits(self) -> FitVerdict:
-        """`yes`, `no` (OOM), or `close` if the capacity is within prediction error."""
-        if self.rollout:
-            return self.rollout.memory.verdict
-        return fit_verdict(self.memory, self.memory_device.memory)
+        """`yes`, `no` (OOM), or `close` if prediction error or an unfused loss may cause OOM."""
+        return qualify_verdict(get_memory_plan(self), get_peak_verdict(self))
 
     @property
     def rescaled_step_time_s(self) -> Seconds | None:
@@ -224,7 +223,9 @@ class Prediction:
             "schema_version": SCHEMA_VERSION,
             "status": self.status,
             "fits": self.fits,
-            "allocator_retry_risk": risks_allocator_retries(get_memory_plan(self), self.fits),
+            "allocator_retry_risk": risks_allocator_retries(
+                get_memory_plan(self), get_peak_verdict(self)
+            ),
             "engine": self.engine,
             "step_time_s": self.step_time_s,
             "rescaled_step_time_s": self.rescaled_step_time_s,
@@ -296,6 +297,13 @@ def get_resolved_plan(result: Prediction) -> ResolvedPlan:
     """Return the whole job's plan with all automatic defaults filled in."""
     record = result.rollout or result.run
     return record.resolved if record else result.job.resolved
+
+
+def get_peak_verdict(result: Prediction) -> FitVerdict:
+    """Return the verdict on the predicted peak alone, with the loss as it is assumed."""
+    if result.rollout:
+        return result.rollout.memory.verdict
+    return fit_verdict(result.memory, result.memory_device.memory)
 
 
 def get_memory_plan(result: Prediction) -> ResolvedPlan:

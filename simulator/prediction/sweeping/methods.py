@@ -20,6 +20,7 @@ from rehearsal.simulator.prediction.results.prediction import (
     Prediction,
     count_cross_site_bytes,
     get_memory_plan,
+    get_peak_verdict,
     get_resolved_plan,
 )
 from rehearsal.simulator.prediction.results.rescaling import find_unexplained_ratio
@@ -133,7 +134,9 @@ def extract_metrics(result: Prediction) -> PointMetrics:
         memory_peak_bytes=result.memory_peak_bytes,
         memory_capacity_bytes=result.memory_device.memory,
         memory_verdict=result.fits,
-        allocator_retry_risk=risks_allocator_retries(get_memory_plan(result), result.fits),
+        allocator_retry_risk=risks_allocator_retries(
+            get_memory_plan(result), get_peak_verdict(result)
+        ),
         cross_site_bytes=count_cross_site_bytes(result),
         has_measured_rates=has_measured_hardware(result.cluster, result.job.profile),
     )

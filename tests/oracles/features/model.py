@@ -132,6 +132,10 @@ def head_and_loss(rng, plan):
     return "model.heads" in plan and draw_keys(rng, "model", 0.5, **options)
 
 
+def loss_precision(rng, plan):
+    return "model.heads" in plan and {"model.loss_precision": rng.choice(["fp32", "bf16"])}
+
+
 def padding_mask(rng, plan):
     return plan.get("model.family") == "bert" and {"model.padding_mask": rng.choice(BOTH)}
 

@@ -159,7 +159,7 @@ def _read_library(settings: TorchtitanSettings, builder: PlanBuilder) -> None:
         builder.set_default("parallelism.recompute", "compiled-operators", "")
     if is_compiled and "loss" not in compiled_components:
         builder.set("model.fused_loss", False)
-    elif is_enabled and not is_compiled and "loss" in compiled_components:
+    elif is_enabled and "loss" in compiled_components:
         builder.set("model.fused_loss", True)
     if settings.get_by_path(TORCHTITAN_0_4_OPTIONS["training.cuda_graph=false"], default=False):
         builder.set("training.cuda_graph", False)
