@@ -39,6 +39,7 @@ from typing import Literal
 from typing_extensions import override
 
 from rehearsal.models.elementwise_costs import GATE, ElementwiseCost
+from rehearsal.models.flash_attention import FlashAttention
 from rehearsal.models.kernel_work import KernelWork, ShardSpec
 from rehearsal.models.linear_module_names import (
     FEED_FORWARD_KINDS,
@@ -66,9 +67,10 @@ SavedModule = Literal["embed_tokens", "lm_head"]
 _FP32_BYTES = 4
 _UPCAST = build_passes("strided", 6)
 # Per input element. Backward adds the two input gradients (6); each cast moves 6 bytes.
+# Under autocast, the input or its gradient is briefly live in both dtypes (6).
 _INPUT_COST: dict[AdapterPrecision, ElementwiseCost] = {
     "base": ElementwiseCost(0.0, 6.0, 0.0, (0, 1)),
-    "autocast": ElementwiseCost(12.0, 18.0, 0.0, (2, 3), 0.0, _UPCAST, _UPCAST),
+    "autocast": ElementwiseCost(12.0, 18.0, 0.0, (2, 3), 6.0, _UPCAST, _UPCAST),
     "fp32": ElementwiseCost(6.0, 12.0, 0.0, (1, 2), forward_passes=_UPCAST),
 }
 # Per output element: scale (4) and add (6); backward scales (4). In fp32: scale (8), add tensors of
@@ -194,7 +196,8 @@ class _LoraInjector:
         if layer.frozen_operators:  # the plan trains nothing in this part of the model
             return layer
         operators: list[Operator] = []
-        for op in layer.operators:
+        keeps_inputs = self._has_fused_layers(layer)
+        for op in layer.operators if keeps_inputs else _with_saved_output(layer.operators):
             if op.name == "classifier":  # PEFT trains the new head in full
                 operators.append(op)
                 continue
@@ -276,7 +279,8 @@ class _LoraInjector:
                 saves_input = index == 0 and linear_kind(linear) != "down"
                 yield from self._fused_adapter(base_linear, saves_input=saves_input)
             else:
-                yield from self._unfused_adapter(base_linear, is_first_reader=index == 0)
+                is_saved = index > 0 or (linear.split is Split.ROW and not linear.saves_input)
+                yield from self._unfused_adapter(base_linear, is_first_reader=not is_saved)
 
     def _fused_adapter(self, base_linear: Linear, *, saves_input: bool) -> Iterator[Operator]:
         if self.options.has_dropout and saves_input:
@@ -304,10 +308,22 @@ def freeze_layer(layer: Layer) -> Layer:
     owners = tuple(op for op in layer.operators if op.parameters)
     return replace(
         layer,
-        operators=tuple(map(_freeze, layer.operators)),
+        operators=tuple(map(_freeze, _with_saved_output(layer.operators))),
         frozen_operators=layer.frozen_operators + owners,
         tied_to=None,
     )
+
+
+def _with_saved_output(operators: tuple[Operator, ...]) -> list[Operator]:
+    """Count FlashAttention's saved output with its layout, not as a frozen projection's input."""
+    result = list(operators)
+    for index in range(2, len(operators)):
+        match operators[index - 2 : index + 1]:
+            case FlashAttention(), Elementwise(activation_bytes=0) as layout, Linear() as linear:
+                saved_bytes = 2.0 * linear.rows_per_sample * linear.in_features
+                result[index - 1] = replace(layout, activation_bytes=saved_bytes)
+                result[index] = replace(linear, saves_input=False)
+    return result
 
 
 def _freeze(operator: Operator) -> Operator:

@@ -29,6 +29,8 @@ WeightFormat = Literal["none", "nf4", "fp4", "int8", "int4", "fp8", "mxfp4"]
 
 BLOCKWISE_4_BIT = ("nf4", "fp4")
 """The formats whose scales can be quantized again."""
+PEFT_FORMATS = (*BLOCKWISE_4_BIT, "int8", "int4")
+"""The formats for which PEFT has LoRA layers of their own, such as `tuners/lora/bnb.py`."""
 
 _BYTES_PER_WEIGHT = {
     **dict.fromkeys(BLOCKWISE_4_BIT, 0.5 + 4 / 64),  # an fp32 scale per 64 weights

@@ -181,7 +181,6 @@ def _iter_snapshots(
         for layer in memory_by_layer
     }
     max_buffer_bytes = _max_buffer_bytes(plan, layers)
-    is_sharded = plan.parallelism.zero == 3 and plan.parallelism.num_replicas > 1
     # The output of the previous layer, or its gradient, waits while a unit is all-gathered.
     hidden_bytes = block_input_bytes(layers[0], plan.shard_spec)
     saved_bytes = allocated_grads = pending_tied_grads = 0.0
@@ -239,8 +238,7 @@ def _iter_snapshots(
                     )
             saved_bytes -= memory.saved
             allocated_grads += new_grad_bytes.get(layer, 0.0)
-            # It is reduced or applied together with the embedding's gradient.
-            if layer.tied_to and (is_sharded or plan.training.optimizer_in_backward):
+            if layer.tied_to:  # its gradient waits for that of the embedding
                 pending_tied_grads += peaks.wgrad_bytes
         if first_layer == 0:
             pending_tied_grads = 0.0
@@ -272,9 +270,12 @@ def _new_grad_bytes_by_layer(tracker: MemoryTracker) -> Mapping[Layer, Bytes]:
     """Return the gradient bytes, sharded or not, that each layer allocates."""
     plan, parallelism = tracker.plan, tracker.plan.parallelism
     is_one_pass = frees_gradients(plan) and plan.num_microbatches == 1
-    if tracker.new_grad_bytes or not is_one_pass or parallelism.zero != 3 or parallelism.layers:
-        return tracker.new_grad_bytes
-    if plan.traits.keeps_gradient_partitions:
+    if tracker.new_grad_bytes:  # which omit a tied table, as the tracker holds it throughout
+        table = tracker.stages[0].stage.layers[0]
+        num_params = count_layer_params(table, parallelism.tensor, 1, is_tied_copy=False)
+        return {table: plan.grad_dtype_bytes * num_params, **tracker.new_grad_bytes}
+    has_partitions = plan.traits.keeps_gradient_partitions
+    if not is_one_pass or parallelism.zero != 3 or parallelism.layers or has_partitions:
         return {}
     params_by_layer = {
         layer: count_layer_params(layer, parallelism.tensor, 1, is_tied_copy=False)

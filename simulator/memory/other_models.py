@@ -33,7 +33,6 @@ from rehearsal.simulator.lowering.stage_partition import frozen_shard_bytes
 from rehearsal.simulator.memory.layer_memory import no_grad_peak_bytes
 from rehearsal.simulator.memory.loss_memory import get_loss_setup, objective_loss_bytes
 from rehearsal.simulator.memory.pass_memory import MemorySnapshot
-from rehearsal.simulator.planning.dtype_sizes import get_dtype_bytes
 from rehearsal.simulator.planning.objectives import (
     has_reference,
     reference_shares_weights,
@@ -47,7 +46,18 @@ def reference_weight_bytes(
     plan: ResolvedPlan, stages: tuple[LoweredStage, ...], rank: int
 ) -> Bytes:
     """Return the bytes of the reference's own weights on one GPU of a pipeline rank."""
-    return 0.0 if plan.training.offload_parameters else reference_shard_bytes(plan, stages, rank)
+    size = 0.0 if plan.training.offload_parameters else reference_shard_bytes(plan, stages, rank)
+    if _is_trl_fsdp_copy(plan) and plan.parallelism.fsdp_version == 1 and plan.sharding:
+        # FSDP1 would free the root unit only after a backward pass.
+        root = (layer for layer in plan.built_model.layers if not layer.is_block)
+        size += plan.dtype_bytes * sum(layer.parameters for layer in root)
+    return size
+
+
+def _is_trl_fsdp_copy(plan: ResolvedPlan) -> bool:
+    """Return whether TRL loads the reference as it loads the policy, and wraps it in FSDP."""
+    is_copy = plan.training.reference_model in {None, True, "copy"} and not plan.model.adapter_rank
+    return is_copy and plan.training.objective == "dpo" and plan.traits.gathers_whole_reference
 
 
 def reference_shard_bytes(plan: ResolvedPlan, stages: tuple[LoweredStage, ...], rank: int) -> Bytes:
@@ -64,7 +74,8 @@ def reference_shard_bytes(plan: ResolvedPlan, stages: tuple[LoweredStage, ...], 
             num_params += experts / sharding.num_expert_shards
         else:
             num_params += total
-    dtype_bytes = get_dtype_bytes("fp32" if _is_cast(plan) else training.precision)
+    is_as_policy = _is_cast(plan) or _is_trl_fsdp_copy(plan)
+    dtype_bytes = plan.param_dtype_bytes if is_as_policy else plan.dtype_bytes
     layers = (layer for lowered in rank_stages for layer in lowered.stage.layers)
     frozen_bytes = sum(frozen_shard_bytes(reference_plan, layer, dtype_bytes) for layer in layers)
     return num_params * dtype_bytes + frozen_bytes

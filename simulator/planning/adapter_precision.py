@@ -25,8 +25,10 @@ def with_adapter_precision(sections: Mapping[str, Any]) -> dict[str, Any]:
     # outweigh the adapters; fp16 scripts must do so for the loss scaler.
     has_16_bit_copies = model.modules_to_save and training.precision != "fp16"
     if precision != "base" and not has_16_bit_copies:
-        unset_keys = {"parameter_precision", "gradient_precision"} - training.model_fields_set
-        training = training.with_derived(**dict.fromkeys(unset_keys, "fp32"))
+        keys = {"parameter_precision", "gradient_precision"}
+        if training.gradient_buffers:  # DDP's buckets have the dtype of the gradients
+            keys.add("gradient_buffers")
+        training = training.with_derived(**dict.fromkeys(keys - training.model_fields_set, "fp32"))
     if precision != (model.adapter_precision or "base"):
         model = model.with_derived(adapter_precision=precision)
     return {**sections, "model": model, "training": training}

@@ -18,7 +18,7 @@ from rehearsal.models.model import Layer, Model, ModelPart
 from rehearsal.models.moe import ExpertLinear
 from rehearsal.models.multi_token_prediction import add_mtp_layers
 from rehearsal.models.operators import BatchedMatmul, Embedding, Linear, Operator, Split
-from rehearsal.models.quantization import BLOCKWISE_4_BIT, quantize_frozen_weights
+from rehearsal.models.quantization import BLOCKWISE_4_BIT, PEFT_FORMATS, quantize_frozen_weights
 from rehearsal.models.state_space_scan import ChunkedScan
 from rehearsal.models.vision_encoder import add_vision_encoder, skip_frozen_backward
 from rehearsal.models.vision_shape import VisionInput
@@ -150,9 +150,11 @@ def _add_adapters(model: Model, section: ModelSection) -> Model:
             f'fused_lora: cannot replace the layers of kernels = "{section.kernels}"; remove it, or'
             ' use kernels = "huggingface"'
         )
+    # Under autocast, PEFT's layers for quantized weights do not cast their input to fp32.
+    skips_cast = section.adapter_precision == "autocast" and section.quantization in PEFT_FORMATS
     options = LoraOptions(
         kernels=section.kernels,
-        precision=section.adapter_precision or "base",
+        precision="base" if skips_cast else section.adapter_precision or "base",
         has_dropout=bool(section.lora_dropout),
         has_fused_layers=section.has_fused_lora,
         modules_to_save=section.modules_to_save or (),

@@ -17,6 +17,7 @@ from rehearsal.models.lstm import apply_lstm_kernels
 from rehearsal.models.model import Model
 from rehearsal.models.objective_heads import HeadSpec, with_objective_head, without_adapters
 from rehearsal.models.selective_recompute import set_recompute_modules
+from rehearsal.models.transformer_shape import HF_KERNELS
 from rehearsal.models.vision_encoder import skip_frozen_backward
 from rehearsal.simulator.planning.block_selection import with_block_selection
 from rehearsal.simulator.planning.libraries.registry import TOOLS
@@ -70,7 +71,9 @@ def build_customized_model(
     )
     partition = (parallelism.num_stages, parallelism.stages) if depends_on_stages else None
     layer_settings = (parallelism.recompute_modules, rules, partition)
-    head = None if training.objective == "supervised" else _select_head(training, None)
+    tool = TOOLS.get(training.tool or "")
+    is_tiled = tool and tool.tiles_logits and section.fused_loss and section.kernels in HF_KERNELS
+    head = _select_head(training, None) if is_tiled or training.objective != "supervised" else None
     has_input_grads = (
         model.vision is not None
         and model.vision.encoder.has_input_hook

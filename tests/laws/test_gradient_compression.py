@@ -447,7 +447,8 @@ def test_compression_adds_the_same_time_to_any_measured_step(compression):
 
 def test_compression_of_all_gradients_at_once_needs_more_temporaries_than_by_bucket():
     """At its peak, the hook holds a clone of its input and the new error."""
-    changes = {"model.sequence_length": 8}
+    # The pending gradient of a tied head would count among the buffers.
+    changes = {"model.sequence_length": 8, "model.tied_embeddings": False}
     whole, bucketed = (
         simulate(make_bert_plan("power-sgd", overlap=overlap).replace(changes))
         for overlap in (False, True)

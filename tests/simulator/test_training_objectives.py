@@ -78,7 +78,7 @@ def test_the_reference_costs_a_forward_pass_under_every_layout(layout):
     [
         ({"parallelism.zero": 2, "training.library": "deepspeed"}, 2),
         ({"training.library": "hf-ddp"}, 4),
-        (FSDP, 2 / 8),
+        (FSDP, 4 / 8),
         (FSDP | {"model.adapter_rank": 8}, 0),
         (FSDP | {"model.adapter_rank": 8, "training.reference_model": "copy"}, 2 / 8),
     ],
@@ -125,7 +125,7 @@ def test_the_report_names_the_objective_and_says_that_its_interval_is_assumed():
     result = simulate(BASE.replace(FSDP | DPO))
     text = unwrap(result.text())
     assert "DPO on pairs" in text
-    assert "a frozen copy, 667 MiB of weights per GPU" in text
+    assert "a frozen copy, 1.30 GiB of weights per GPU" in text
     assert "no DPO or distillation run has been scored" in text
     assert (result.interval_kind, result.is_interval_measured) == ("post-training", False)
 

@@ -149,6 +149,7 @@ class Tool:
         superseded_in: The first release that this record no longer describes; empty if current.
         always_has_reference: Whether RL runs a reference model even without a KL term.
         checkpoints_frozen_layers: Whether checkpointing also covers a frozen vision encoder.
+        tiles_logits: Whether its fused loss computes the logits in tiles, and again in backward.
     """
 
     name: str
@@ -161,6 +162,7 @@ class Tool:
     superseded_in: tuple[int, ...] = ()
     always_has_reference: bool = False
     checkpoints_frozen_layers: bool = True
+    tiles_logits: bool = False
 
     @property
     def family(self) -> str:

@@ -75,6 +75,12 @@ def _spell_quantization(plan: PlanSections) -> str:
     )
 
 
+def _default_adapter_precision(values: SectionValues) -> str | None:
+    """Return "base" for QLoRA in bf16, whose adapters the trainers cast to bf16."""
+    is_quantized = values["model"]["quantization"] not in {None, "none"}
+    return "base" if is_quantized and values["training"]["precision"] == "bf16" else None
+
+
 def _list_backends(*chunked_objectives: str) -> dict[str, Backend]:
     """Return the backends of a release whose trainers for these objectives hold no logits."""
 
@@ -86,6 +92,7 @@ def _list_backends(*chunked_objectives: str) -> dict[str, Backend]:
         defaults={
             "model.fused_loss": default_fused_loss,
             "model.lora_dropout": default_lora_dropout,
+            "model.adapter_precision": _default_adapter_precision,
         },
         rl_defaults=RESIDENT_DEFAULTS,
         memory_options={
@@ -110,6 +117,7 @@ TRL = Tool(
     name="trl",
     version="1.20",
     rl=RlTraits(serializes_batch=False),
+    tiles_logits=True,
     backends=_list_backends("supervised", "dpo", "grpo"),
     option_names=TRL_OPTIONS,
     option_defaults={
