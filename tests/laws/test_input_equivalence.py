@@ -12,6 +12,7 @@ import pytest
 from rehearsal import Plan, PlanError, learn, scale, search, simulate
 from rehearsal.simulator.prediction.sweeping import cache
 from tests.conftest import clear_caches
+from tests.sample_sizes import get_sample_size
 
 PLAN_SECTIONS = {
     "model": {"name": "gpt2"},
@@ -160,7 +161,7 @@ def random_plan_with_defaults(seed):
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("seed", range(24))
+@pytest.mark.parametrize("seed", range(get_sample_size(24)))
 def test_dumped_plan_gives_the_same_prediction(seed):
     plan = random_plan_with_defaults(seed)
     result = simulate(plan)

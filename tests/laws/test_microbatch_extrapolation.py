@@ -15,6 +15,7 @@ from rehearsal.simulator.prediction.step import steady_state
 from rehearsal.simulator.prediction.step.job import build_job
 from rehearsal.simulator.primitives.schedules.registry import SCHEDULES
 from tests.laws.small_plans import small_plan_sections
+from tests.sample_sizes import get_sample_size
 
 RTOL = 1e-9
 ENGINES = ("event", "analytical")
@@ -130,7 +131,7 @@ def test_hsdp_step_takes_at_least_the_nic_transfer_time_of_its_gradients():
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("seed", range(20))
+@pytest.mark.parametrize("seed", range(get_sample_size(20)))
 def test_step_extrapolated_from_few_microbatches_equals_the_full_simulation(seed):
     plan = random_plan(seed)
     for engine in ENGINES:

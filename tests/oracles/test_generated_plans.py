@@ -22,7 +22,7 @@ from tests.oracles.plan_generator import (
 )
 from tests.sample_sizes import get_sample_size
 
-NUM_SEEDS, NUM_EVERYDAY_SEEDS = get_sample_size(400), 30
+NUM_SEEDS, NUM_EVERYDAY_SEEDS = get_sample_size(400, divisor=4), 30
 # The seeds below were found with this many features. Later ones would change their plans.
 NUM_PINNED_FEATURES = 39
 REGRESSION_SEEDS = [979, 6955, 7614, 7830, 8208, 8709, 9385, 13440, 13499, 13609]
@@ -76,6 +76,7 @@ def test_random_plan_violates_no_physical_bound_or_invariant(seed):
 
 @pytest.mark.slow
 @pytest.mark.parametrize("seed", REGRESSION_SEEDS)
+@pytest.mark.ci_cases(*map(str, REGRESSION_SEEDS[::2]))
 def test_regression_seeds_violate_no_physical_bound_or_invariant(seed):
     record = check_seed(seed, NUM_PINNED_FEATURES)
     assert not record["violations"], format_failure(record)
@@ -92,7 +93,7 @@ def test_hogwild_and_project_adam_plans_violate_no_physical_bound():
 
 @pytest.mark.slow
 def test_about_half_of_the_training_plans_are_communication_bound():
-    key, records = "is_communication_bound", map(get_record, range(150))
+    key, records = "is_communication_bound", map(get_record, range(min(NUM_SEEDS, 150)))
     comm_bound_flags = [record[key] for record in records if key in record]
     assert 0.4 < sum(comm_bound_flags) / len(comm_bound_flags) < 0.6
 

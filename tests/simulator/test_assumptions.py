@@ -13,6 +13,7 @@ from rehearsal.simulator.prediction.assumptions.effects import select_leading, w
 from rehearsal.simulator.prediction.predict import predict_like
 from tests.oracles.plan_generator import generate_plan
 from tests.oracles.simulator_access import is_benchmark, load
+from tests.sample_sizes import get_sample_size
 from tests.simulator.reports import find_assumption, unwrap
 
 GIB = 2**30
@@ -141,7 +142,9 @@ def test_estimated_effects_on_a_large_graph_are_close_to_simulated_ones():
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("seed", [s for s in range(30) if not is_benchmark(generate_plan(s)[0])])
+@pytest.mark.parametrize(
+    "seed", [s for s in range(get_sample_size(30)) if not is_benchmark(generate_plan(s)[0])]
+)
 def test_effect_is_that_of_the_alternative_alone(seed):
     result = simulate(load(generate_plan(seed)[0]))
     plan = with_fixed_choices(result)
