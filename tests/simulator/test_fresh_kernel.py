@@ -39,35 +39,44 @@ with patch.multiple(progress, _INITIAL_DELAY=0, _REFRESH_INTERVAL=0):
     "error": "plan.replace(nodse=2)",
     "inline backend": "%matplotlib inline\nrh.simulate(plan).plot()",
 }
-# Each is true after the recipes of the guide.
-RECIPE_CHECKS = """
+# Each is true after the recipe of the guide that assigns this name.
+RECIPE_CHECKS = {
+    "clusters": """
 DAY = 86_400
 assert len({row["cluster.device"] for row in clusters.rows}) == 6
 cheapest = min(row["cost_usd"] for row in clusters.rows if row["duration_s"] <= 30 * DAY)
 assert abs(simulate(clusters.best).cost_usd / cheapest - 1) < 1e-6
-
+""",
+    "failures": """
 goodputs = [row["goodput"] for row in failures.rows]
 assert goodputs == sorted(set(goodputs), reverse=True)
-
+""",
+    "networks": """
 infiniband, ethernet = networks.rows
 assert infiniband["duration_s"] < ethernet["duration_s"]
 cost_ratio = 2.0 * ethernet["duration_s"] / (2.5 * infiniband["duration_s"])
 assert abs(ethernet["cost_usd"] / infiniband["cost_usd"] / cost_ratio - 1) < 1e-6
-
+""",
+    "contexts": """
 longest = max(row["model.sequence_length"] for row in contexts.rows)
 assert f"Largest sequence_length that fits: {longest:,}; {2 * longest:,} does" in contexts.answer
 assert simulate(contexts.results[lengths.index(longest)].search.best).fits == "yes"
-
+""",
+    "sites": """
 one, two = sites.rows
 assert one["cost_usd"] < two["cost_usd"] < 2 * one["cost_usd"]
 assert one["cross_site_bytes"] == 0 < two["cross_site_bytes"]
+""",
+    "axes": """
 dp, pp, diloco = axes.rows
 assert diloco["step_time_s"] < min(dp["step_time_s"], pp["step_time_s"])
 assert 100 * diloco["cross_site_bytes"] < dp["cross_site_bytes"]
-
+""",
+    "changes": """
 saving = simulate(changes.second).cost_usd - simulate(plan).cost_usd
 assert abs(sum(row["cost_usd"] for row in changes.rows) - saving) < 0.01
-"""
+""",
+}
 
 
 def run_cells(sources, folder):
@@ -112,11 +121,18 @@ def test_first_cells_give_readable_results(outputs):
     assert re.search(r"searching clusters: +50%\|.*\| 1/2 .*gpu = h200", bars)
 
 
-def test_recipes_answer_in_six_lines_each(tmp_path):
+@pytest.mark.parametrize(
+    "left_out", [(), ("clusters", "networks", "contexts")], ids=["all", "quick"]
+)
+@pytest.mark.ci_cases("quick")
+def test_recipes_answer_in_six_lines_each(tmp_path, left_out):
     page = (ROOT / "docs" / "questions.md").read_text("utf-8")
     setup, *recipes = re.findall(r"```python\n(.*?)```", page, re.DOTALL)
     assert max(len(recipe.splitlines()) for recipe in recipes) <= 6
-    cells = run_cells([setup, *recipes, RECIPE_CHECKS], tmp_path)
+    recipe_by_name = dict(zip(RECIPE_CHECKS, recipes, strict=True))
+    names = [name for name in RECIPE_CHECKS if name not in left_out]
+    checks = "".join(map(RECIPE_CHECKS.get, names))
+    cells = run_cells([setup, *map(recipe_by_name.get, names), checks], tmp_path)
     for cell_outputs in cells[1:-1]:
         assert any(output.get("name") != "stderr" for output in cell_outputs)
     assert not any(output.output_type == "error" for cell in cells for output in cell)

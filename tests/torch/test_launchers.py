@@ -176,7 +176,13 @@ def test_srun_validates_several_plans_and_only_rank_0_prints(tmp_path):
 
 
 @pytest.mark.slow
-def test_calibration_under_torchrun_measures_links_within_and_between_nodes(tmp_path):
+@pytest.mark.parametrize(
+    ("ranks_per_node", "groups", "links"),
+    [(1, {(2, 2)}, {"roce-200"}), (2, {(2, 1), (4, 2)}, {"loopback", "roce-200"})],
+    ids=["between nodes", "also within nodes"],
+)
+@pytest.mark.ci_cases("between nodes")
+def test_calibration_under_torchrun_measures_links(tmp_path, ranks_per_node, groups, links):
     script, profile_path = tmp_path / "toy.py", tmp_path / "machine.toml"
     script.write_text(
         "from pathlib import Path\n"
@@ -184,9 +190,9 @@ def test_calibration_under_torchrun_measures_links_within_and_between_nodes(tmp_
         f"calibrate(Path({str(profile_path)!r}), grid='toy',"
         " changes=['cluster.network.link=roce-200'])"
     )
-    run_concurrently(torchrun_commands(2, str(script)))
+    run_concurrently(torchrun_commands(ranks_per_node, str(script)))
     link_timings = tomllib.loads(profile_path.read_text())["exchanges"]
-    assert {(row["ranks"], row["nodes"]) for row in link_timings} == {(2, 1), (4, 2)}
-    assert {"loopback", "roce-200"} <= load_profile(str(profile_path)).links.keys()
+    assert {(row["ranks"], row["nodes"]) for row in link_timings} == groups
+    assert links <= load_profile(str(profile_path)).links.keys()
     sections = tomllib.loads(MLP) | {"cluster": {"device": str(profile_path), "nodes": 2}}
     assert Plan.from_mapping(sections).build_cluster().network.name == "roce-200"
