@@ -143,7 +143,7 @@ def pip_arguments(source, checkout, folder):
 
 @pytest.mark.slow
 @pytest.mark.parametrize("source", ["folder", "editable", "git", "zip", "sdist"])
-@pytest.mark.ci_cases("editable", "git")
+@pytest.mark.ci_cases("git")
 def test_install_without_symlinks_works_from_another_folder(source, checkout, tmp_path):
     environment = tmp_path / "venv"
     venv.create(environment, symlinks=os.name != "nt")
@@ -193,6 +193,10 @@ main(sys.argv[1:])
         "scale plans/scaling-alexnet.toml --over cluster.nodes=1,2",
         "score calibration/published/coates-2013.toml",
     ],
+)
+@pytest.mark.ci_cases(
+    "plans/diloco-intellect-1.toml --json",
+    "scale plans/scaling-alexnet.toml --over cluster.nodes=1,2",
 )
 def test_cli_commands_run_without_posix_only_modules_and_signals(command):
     run_python(ROOT, "-c", WITHOUT_POSIX, *command.split())

@@ -39,7 +39,9 @@ def step_time(plan, changes):
         (PLAN, SLOW_LINK, "wan", True),
         (LATENCY_BOUND, {"cluster.sites.latency": "16 ms"}, "wan_latency", False),
     ],
+    ids=["bandwidth", "trusted bandwidth", "latency"],
 )
+@pytest.mark.ci_cases("latency")
 def test_the_link_is_the_leading_cause_and_one_site_is_not_slowed(
     tmp_path, plan, truth, cause, is_trusted
 ):

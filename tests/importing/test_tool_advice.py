@@ -38,6 +38,7 @@ def check_edited_job(job, plan, change, options, folder):
         *("torchtune", "verl", "nemo-rl-megatron", "openrlhf-flat", "slime"),
     ],
 )
+@pytest.mark.ci_cases("axolotl", "trl", "ms-swift-megatron", "verl")
 def test_following_each_remedy_gives_its_plan_and_peak(name, tmp_path):
     job = JOBS[name]
     plan = job.import_(tmp_path).plan

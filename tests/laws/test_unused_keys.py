@@ -148,6 +148,7 @@ def any_value_has_effect(job_name, key):
 
 @pytest.mark.slow
 @pytest.mark.parametrize("job_name", PLAN_SECTIONS_BY_NAME)
+@pytest.mark.ci_cases("3d", "experts", "fsdp", "convolutions", "servers")
 def test_each_set_key_changes_the_prediction_or_is_reported_as_unused(job_name):
     rng = random.Random(job_name)
     problems = [find_violation(job_name, key, rng) for key in rng.sample(TRAINING_KEYS, 25)]

@@ -68,6 +68,7 @@ def count_in_transformers(name):
 @pytest.mark.slow
 @pytest.mark.filterwarnings("ignore")
 @pytest.mark.parametrize("name", NAME_BY_TYPE.values())
+@pytest.mark.ci_cases(*list(NAME_BY_TYPE.values())[::3])
 def test_stored_count_matches_the_installed_transformers(name):
     assert count_in_transformers(name) == STORED_COUNTS[name]
 

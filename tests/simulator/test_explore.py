@@ -68,6 +68,9 @@ class User:
         ("tokens to train", "run.tokens", 2e12),
     ],
 )
+@pytest.mark.ci_cases(
+    "GPU-cluster.device-b200-sxm-180gb", "TP-parallelism.tensor-8", "USD/GPU-hour-run.price-1.5"
+)
 def test_a_change_shows_what_simulate_predicts_beside_the_baseline(label, key, value):
     plan = README_PLAN.replace(tokens=1e12)
     user = User(plan)

@@ -94,6 +94,7 @@ def test_every_schedule_runs_each_pass_once_without_deadlock(case):
 
 @pytest.mark.slow
 @pytest.mark.parametrize("name", SCHEDULE_NAMES)
+@pytest.mark.ci_cases("1f1b", "interleaved", "zb-v", "dualpipe")
 @given(st.data(), st.sampled_from(PASS_TIMES), st.sampled_from([0.0, 0.5]))
 @settings(derandomize=True, deadline=None, max_examples=4)
 def test_op_end_times_of_every_schedule_equal_the_reference_engine(

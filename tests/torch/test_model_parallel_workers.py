@@ -84,6 +84,7 @@ SERVER_CASES = {
     "case",
     [pytest.param(name, marks=() if name == "downpour, tensor" else slow) for name in SERVER_CASES],
 )
+@pytest.mark.ci_cases("downpour, tensor", "downpour, fsdp", "sandblaster, data")
 def test_model_parallel_worker_with_parameter_servers_learns_like_one_process(worlds, case):
     plan_toml, scheme, parallelism, sync_keys = SERVER_CASES[case]
     plan = make_worker_plan(plan_toml, 1, 2, scheme, parallelism, **SERVERS, **sync_keys)

@@ -50,7 +50,6 @@ def keep_one_replica(plan):
 @pytest.mark.ci_cases(
     "all-reduce-8-a100",
     "deep1b-4-titan-x",
-    "gpt-1t-3072gpu",
     "hogwild-rcv1-10threads",
     "coates-11b-64gpu",
     "easgd-facebook-128gpu",

@@ -11,6 +11,7 @@ from tests.twins.twin import run_twin
     ("seed", "mode"),
     [(3, "own"), (5, "given"), (9, "given"), (2, "trace"), (1, "suggested")],
 )
+@pytest.mark.ci_cases("3-own", "2-trace")
 def test_twin_meets_the_targets(seed, mode):
     record = run_twin(seed, [mode])
     assert [text for text, is_met in check_targets([record]) if not is_met] == []

@@ -11,9 +11,9 @@ from rehearsal.simulator.pricing.collective_estimates import _count_round_loads,
 from tests.sample_sizes import get_sample_size
 
 property_settings = settings(max_examples=get_sample_size(25), database=None)
-for_each_algorithm = pytest.mark.parametrize(
-    "row", COLLECTIVE_ALGORITHMS.values(), ids=lambda r: f"{r.pattern}-{r.name}"
-)
+# In CI, each of the three costliest tests takes another third of the algorithms.
+IDS = [f"{row.pattern}-{row.name}" for row in COLLECTIVE_ALGORITHMS.values()]
+for_each_algorithm = pytest.mark.parametrize("row", COLLECTIVE_ALGORITHMS.values(), ids=IDS)
 
 SINGLE_ROUND_ALGORITHMS = {"direct", "central", "sharded", "parameter-server", "sharded-servers"}
 rank_counts = st.integers(1, 32)
@@ -57,6 +57,7 @@ def busiest_port_bytes(round_, num_participants):
 
 @pytest.mark.slow
 @for_each_algorithm
+@pytest.mark.ci_cases(*IDS[::3])
 @given(case=collective_cases())
 @property_settings
 def test_closed_form_time_and_bytes_equal_the_sum_over_scheduled_rounds(row, case):
@@ -80,6 +81,7 @@ def test_closed_form_time_and_bytes_equal_the_sum_over_scheduled_rounds(row, cas
 
 @pytest.mark.slow
 @for_each_algorithm
+@pytest.mark.ci_cases(*IDS[1::3])
 def test_closed_form_rounds_and_bytes_match_the_schedule_for_1_to_130_ranks(row):
     for num_ranks in range(1, 131):
         if not row.unsupported_reason(num_ranks):
@@ -95,6 +97,7 @@ def test_closed_form_rounds_and_bytes_match_the_schedule_for_1_to_130_ranks(row)
 
 @pytest.mark.slow
 @for_each_algorithm
+@pytest.mark.ci_cases(*IDS[2::3])
 @given(case=collective_cases())
 @property_settings
 def test_sends_have_valid_and_distinct_endpoints(row, case):

@@ -17,7 +17,8 @@ from rehearsal.topologies.graphs.routed_network import RoutedNetwork, default_pa
 TIME_RTOL = 1e-9
 TIGHT_RTOL = 1e-12
 property_settings = settings(derandomize=True, deadline=None, max_examples=3, database=None)
-for_each_algorithm = pytest.mark.parametrize("key", list(COLLECTIVE_ALGORITHMS), ids=" ".join)
+IDS = [*map(" ".join, COLLECTIVE_ALGORITHMS)]
+for_each_algorithm = pytest.mark.parametrize("key", list(COLLECTIVE_ALGORITHMS), ids=IDS)
 SIZES = st.floats(1.0, 1e9)
 LATENCIES = st.floats(0.0, 1e-3)
 FAMILIES = ("ring", "wheel", "random", "star", "full", "torus", "fat-tree")
@@ -67,6 +68,7 @@ def ring_all_reduce_rounds(num_ranks, size):
 
 @pytest.mark.slow
 @for_each_algorithm
+@pytest.mark.ci_cases(*IDS[::2])
 @given(st.integers(2, 32), SIZES, LATENCIES)
 @property_settings
 def test_flow_and_per_message_times_equal_the_closed_form_on_a_crossbar(
@@ -103,6 +105,7 @@ def test_double_binary_tree_matches_the_closed_form_with_few_chunks(num_chunks):
 
 @pytest.mark.slow
 @for_each_algorithm
+@pytest.mark.ci_cases(*IDS[1::2])
 @given(
     st.sampled_from(FAMILIES),
     st.tuples(st.integers(2, 32), SIZES),
