@@ -245,13 +245,16 @@ LOSS: dict[Kernels, ElementwiseCost] = {
 
 def without_upcast(loss: ElementwiseCost) -> ElementwiseCost:
     """Return the cost of an unfused loss on 16-bit logits: no casts (6), and half of the rest."""
+    forward_bytes = (loss.forward_bytes - 6) / 2
+    # In 16 bits, the SMs and not the bandwidth limit torch's log-softmax.
+    passes = scale_passes(loss.forward_passes[1:], 1.0, 1 / 2)
     return ElementwiseCost(
-        (loss.forward_bytes - 6) / 2,
+        forward_bytes,
         (loss.backward_bytes - 6) / 2,
         loss.saved_bytes / 2,
         (loss.launches[0] - 1, loss.launches[1] - 1),
         loss.temporary_bytes / 2,
-        scale_passes(loss.forward_passes[1:], 1.0, 1 / 2),
+        passes or build_passes("softmax", forward_bytes),
         scale_passes(loss.backward_passes, 1.0, 1 / 2),
     )
 

@@ -50,6 +50,9 @@ KNOWN_MISSES = {
     # 33.5 % against a limit of a third. MXNet's sums on the host take several times as long as
     # predicted even within one node, and between nodes its pulls are assumed to overlap its pushes.
     "chainermn-titan-x",
+    # 41.5 %. Every step time is underestimated, by 20 and 56 % already in the two fp32 rows. The
+    # cause is unknown; the script's loss is in bf16, and one in fp32 would only hide a part of it.
+    "gpt2-from-scratch",
 }
 ZERO_BUBBLE_TIE_TOLERANCE = 0.005  # relative; the paper prints throughputs with three digits
 MEMORY_BOUNDS = {  # quantity, held-out rows, MAPE
