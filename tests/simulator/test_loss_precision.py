@@ -68,6 +68,15 @@ def test_the_key_overrides_each_default_in_either_direction(changes, default, ot
     assert held["bf16"] < held["fp32"]
 
 
+def test_a_sharded_16_bit_loss_reduces_the_target_logits_in_16_bits():
+    plan = Plan.from_mapping(TORCHTITAN, {"parallelism.tensor": 2, "batch.global": 16})
+    upcast, plain = (
+        sum(row.bytes for row in simulate(plan.replace({PRECISION: precision})).ledger)
+        for precision in ("fp32", "bf16")
+    )
+    assert upcast - plain == 2 * plan.batch.global_ * 8192
+
+
 @pytest.mark.parametrize(("training", "loss"), [("fp32", "bf16"), ("bf16", "fp16")])
 def test_a_16_bit_loss_must_have_the_dtype_of_the_logits(training, loss):
     with pytest.raises(PlanError, match=f"logits of {training} training are not {loss}"):

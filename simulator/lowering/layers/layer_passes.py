@@ -242,7 +242,7 @@ def _operator_forward(
     if isinstance(operator, ChunkedScan) and shard.cp_size > 1:
         return cp_scan_forward(operator, shard, options.context)
     if isinstance(operator, Linear | Embedding) and is_tensor_parallel(operator, shard):
-        tp_items = tp_forward(operator, shard, options, is_head=layer.role == "head")
+        tp_items = tp_forward(operator, layer, shard, options)
         return [*_input_casts(operator, shard), *tp_items]
     items = rotary_key_collectives(operator, layer, shard, is_backward=False)
     items += [*_input_casts(operator, shard), *operator.forward(shard)]

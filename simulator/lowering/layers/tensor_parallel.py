@@ -10,8 +10,8 @@ They follow Megatron-LM (arXiv:1909.08053, section 3; arXiv:2205.05198, section 
   layer's input, except that it is not all-gathered again (d98e8a64, multi_latent_attention.py).
 
 If the producing kernel quantizes a GEMM operand, its all-gather is quantized too. The
-vocabulary-parallel loss adds three all-reduces of one fp32 value per token: the maximum, the target
-logit and the sum of exponentials. Without it, the logits are all-gathered.
+vocabulary-parallel loss adds three all-reduces of one fp32 value per token: the maximum, the sum of
+exponentials and the target logit (in the loss's dtype). Without it, the logits are all-gathered.
 
 Transformers wraps each linear layer on its own. Q, K, V, gate and up then all-reduce one input
 gradient each, so a Llama block has seven all-reduces instead of four.
@@ -40,7 +40,7 @@ from dataclasses import replace
 from rehearsal.models.elementwise_functions import LatentHeads
 from rehearsal.models.kernel_work import KernelWork, ShardSpec, memory_kernel
 from rehearsal.models.model import Layer
-from rehearsal.models.operators import Embedding, Linear, Operator, Split
+from rehearsal.models.operators import Elementwise, Embedding, Linear, Operator, Split
 from rehearsal.simulator.lowering.layers.dtensor_sequence_parallel import (
     all_gather_with_reorder,
     quantized_size_ratio,
@@ -55,7 +55,6 @@ from rehearsal.simulator.primitives.workload import (
 )
 from rehearsal.topologies.units import Bytes
 
-_NUM_LOSS_ALL_REDUCES = 3
 _FP32_BYTES = 4
 
 GemmBuilder = Callable[[ShardSpec], tuple[KernelWork, ...]]
@@ -101,20 +100,22 @@ def is_tensor_parallel(operator: Operator, shard: ShardSpec) -> bool:
 
 
 def tp_forward(
-    operator: Linear | Embedding, shard: ShardSpec, options: PassOptions, *, is_head: bool
+    operator: Linear | Embedding, layer: Layer, shard: ShardSpec, options: PassOptions
 ) -> list[SequenceItem]:
     """Return the forward kernels and collectives of a tensor-parallel operator."""
     if operator.split is Split.COLUMN and isinstance(operator, Linear):
         items = _column_forward(operator, shard, options)
-        if is_head and options.gathers_logits:
+        if layer.role == "head" and options.gathers_logits:
             items += _gather_columns(operator.name, _output_bytes(operator, shard))
         elif operator.is_gathered:
             for width in operator.split_sizes if operator.is_unfused else (operator.out_features,):
                 module = replace(operator, out_features=width)
                 items += _gather_columns(operator.name, _output_bytes(module, shard))
-        elif is_head:
-            loss_bytes = _FP32_BYTES * shard.samples * operator.rows_per_sample
-            items += [_tp_message("loss", "all-reduce", loss_bytes)] * _NUM_LOSS_ALL_REDUCES
+        elif layer.role == "head":
+            loss, num_tokens = layer.operators[-1], shard.samples * operator.rows_per_sample
+            keeps_dtype = isinstance(loss, Elementwise) and loss.scales_with_dtype
+            sizes = _FP32_BYTES, _FP32_BYTES, shard.dtype_bytes if keeps_dtype else _FP32_BYTES
+            items += [_tp_message("loss", "all-reduce", size * num_tokens) for size in sizes]
         return items
     is_sequence_parallel = shard.sp_size > 1
     pattern: Pattern = "reduce-scatter" if is_sequence_parallel else "all-reduce"
