@@ -13,6 +13,7 @@ from rehearsal.simulator.prediction.assumptions.effects import select_leading, w
 from rehearsal.simulator.prediction.predict import predict_like
 from tests.oracles.plan_generator import generate_plan
 from tests.oracles.simulator_access import is_benchmark, load
+from tests.sample_sizes import get_sample_size
 from tests.simulator.reports import find_assumption, unwrap
 
 GIB = 2**30
@@ -40,7 +41,7 @@ def compiled():
 def test_job_that_fits_only_with_a_compiled_loss_says_so(compiled):
     first = compiled.assumptions[0]
 
-    assert compiled.fits == "yes"
+    assert (compiled.status, compiled.fits) == ("completed", "close")
     assert (first.key, first.value, first.fits) == ("model.fused_loss", True, "no")
     assert first.reverses_verdict
     assert first.memory_peak_bytes == pytest.approx(104 * GIB, rel=0.01)
@@ -58,7 +59,7 @@ def test_job_that_is_oom_only_with_an_unfused_loss_says_so():
 
 
 def test_short_name_of_a_gpu_assumes_its_memory():
-    result = simulate(COMPILED.replace({"cluster.device": "a100"}))
+    result = simulate(COMPILED.replace({"cluster.device": "a100", "model.fused_loss": True}))
     assumption = find_assumption(result, "cluster.device")
 
     assert assumption.alternative == {"cluster.device": "a100-sxm4-40gb"}
@@ -141,7 +142,9 @@ def test_estimated_effects_on_a_large_graph_are_close_to_simulated_ones():
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("seed", [s for s in range(30) if not is_benchmark(generate_plan(s)[0])])
+@pytest.mark.parametrize(
+    "seed", [s for s in range(get_sample_size(30)) if not is_benchmark(generate_plan(s)[0])]
+)
 def test_effect_is_that_of_the_alternative_alone(seed):
     result = simulate(load(generate_plan(seed)[0]))
     plan = with_fixed_choices(result)
