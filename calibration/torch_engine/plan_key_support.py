@@ -224,6 +224,10 @@ KEY_HANDLING: Mapping[str, KeyHandling] = {
     "model.loss_chunks": OverriddenKey(
         _override_loss_chunks, "the loss is chunked only without TP, PP and fp16"
     ),
+    "model.loss_precision": OverriddenKey(
+        lambda plan, requested: requested if plan.training.objective == "supervised" else None,
+        "post-training losses run in fp32",
+    ),
     "model.loss_metrics": OverriddenKey(_override_if_set(0), "no metrics are computed"),
     "model.padding_mask": OverriddenKey(_override_padding_mask, "samples have no padding"),
     "training.framework": OverriddenKey("torch", "the run uses native PyTorch"),

@@ -74,7 +74,7 @@ class MemorySavers:
             has_liger = plan.model.kernels in HF_KERNELS and shape.family == "llama"
             if has_liger and self._has_options(liger):
                 yield [liger]
-            elif shape.loss_kernels not in {"engine", "compiled", "xla"}:
+            elif not shape.has_fused_loss:
                 yield [{"model.fused_loss": True}]
         if plan.training.objective == "dpo" and has_reference(plan.training):
             yield [{"training.reference_model": "precomputed"}]

@@ -47,6 +47,8 @@ from rehearsal.simulator.prediction.resolve import (
     automatic_values,
     find_rl_memory,
     find_utilization,
+    needs_fused_loss,
+    qualify_verdict,
     resolve_plan,
 )
 from rehearsal.simulator.prediction.results.prediction import Prediction, get_memory_plan
@@ -250,7 +252,8 @@ class _RemedySearch:
             if min_required_bytes(job, ranks) > capacity:
                 return inf
             highest = max(highest, find_step_peak(job, capacity, ranks).breakdown.total / capacity)
-        return highest
+        is_risky = highest < _SAFE_UTILIZATION and needs_fused_loss(frozen)
+        return _SAFE_UTILIZATION if is_risky else highest
 
     def rank(self, changes: Iterable[Change]) -> list[Remedy]:
         """Return the best remedies and ZeRO-3 alone, without those that only add to another."""
@@ -284,7 +287,7 @@ class _RemedySearch:
             list_option_changes(self._resolved, plan, change),
             peak.breakdown.total,
             host_bytes,
-            verdict,
+            qualify_verdict(plan, verdict),
             ratio if 0 < ratio < inf else None,
         )
 

@@ -228,7 +228,7 @@ def needs_fused_loss(plan: ResolvedPlan) -> bool:
     is_fused = built.shape.has_fused_loss if built.shape else is_compiled_capture
     backend = find_backend(plan.training.library, plan.training.tool)
     is_tool_default = backend and key in backend.defaults and model.fused_loss
-    is_patched = model.kernels in get_args(PatchedKernels) and "kernels" in model.model_fields_set
+    is_patched = model.kernels in get_args(PatchedKernels)  # these packages replace the loss too
     if not is_fused or plan.source.is_written(key) or is_tool_default or is_patched:
         return False
     source = plan.source.model_copy(update={"model": model.with_derived(fused_loss=False)})

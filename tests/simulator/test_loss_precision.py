@@ -116,8 +116,7 @@ def test_a_job_that_needs_an_assumed_fused_loss_is_close_and_names_the_key():
         ({"training.tool": "trl"}, "yes"),
         ({"model.kernels": "liger"}, "yes"),
         ({"model.kernels": "compiled"}, "close"),
-        ({"training.library": "unsloth"}, "close"),
-        ({"training.library": "unsloth", FUSED: True}, "yes"),
+        ({"training.library": "unsloth"}, "yes"),
     ],
     ids=str,
 )

@@ -84,8 +84,6 @@ def test_choice_for_samples_of_varying_length_is_as_fast_as_the_best_explicit_si
         training={"library": "unsloth"},
         cluster={"gpu": "rtx-4090"},
     ).replace(changes)
-    if plan.training.library == "unsloth":
-        plan = plan.replace(fused_loss=True)  # or few sizes would fit
     explicit = [simulate(plan.replace(micro=size)) for size in (1, 2, 4, 8)]
     times = [result.step_time_s for result in explicit if result.fits == "yes"]
 

@@ -29,7 +29,10 @@ from rehearsal.simulator.output.reporting.labels import (
     cluster_noun,
     device_noun,
 )
-from rehearsal.simulator.output.reporting.narrowing_advice import suggest_measurement
+from rehearsal.simulator.output.reporting.narrowing_advice import (
+    suggest_measurement,
+    suggest_memory_check,
+)
 from rehearsal.simulator.output.reporting.plan_notes import plan_notes
 from rehearsal.simulator.output.reporting.report import text_report
 from rehearsal.simulator.output.reporting.rollout import (
@@ -143,6 +146,8 @@ def _iter_key_metrics(result: Prediction) -> Iterator[tuple[str, ...]]:
 
 def _iter_context_rows(result: Prediction) -> Iterator[tuple[str, ...]]:
     yield from label_lines("advice", list_memory_advice(result))
+    if advice := suggest_memory_check(result):
+        yield "check it", advice
     yield "bottleneck", format_bottleneck(result)
     if site_rows := list(iter_site_rows(result)):
         yield "sites", "; ".join(text for _, text in site_rows)

@@ -1,13 +1,24 @@
-"""Name the cheapest measurement that would narrow a prediction's interval."""
+"""Name the cheapest measurement that would narrow an interval or settle a verdict."""
 
 from __future__ import annotations
 
 from rehearsal.simulator.planning.libraries.registry import LIBRARIES
 from rehearsal.simulator.planning.resolved_plan import ResolvedPlan
 from rehearsal.simulator.prediction.intervals.calibration_narrowing import get_calibration_runs
+from rehearsal.simulator.prediction.results.prediction import (
+    Prediction,
+    get_peak_verdict,
+    get_resolved_plan,
+)
 
 ONE_RANK_ADVICE = "measure one rank on one GPU: simulate export PLAN --one-rank"
-MOCK_ADVICE = "check it in the real library, without a GPU: simulate validate PLAN --library"
+_MOCK_ADVICE = "run it in the real library, without a GPU: simulate validate PLAN --library"
+
+
+def suggest_memory_check(result: Prediction) -> str:
+    """Return how to settle a close memory verdict; empty if there is none, or no way."""
+    is_close = get_peak_verdict(result) == "close"
+    return _MOCK_ADVICE * (is_close and can_check_on_mock(get_resolved_plan(result)))
 
 
 def suggest_measurement(plan: ResolvedPlan) -> str:

@@ -24,7 +24,10 @@ from rehearsal.simulator.output.reporting.labels import (
     format_verdict,
     pluralize,
 )
-from rehearsal.simulator.output.reporting.narrowing_advice import suggest_measurement
+from rehearsal.simulator.output.reporting.narrowing_advice import (
+    suggest_measurement,
+    suggest_memory_check,
+)
 from rehearsal.simulator.output.reporting.objective_notes import (
     describe_objective,
 )
@@ -82,6 +85,7 @@ def format_summary(result: Prediction) -> str:
     """Format the verdict, time and cost, then any warnings, the layout and the accuracy."""
     rows = [
         ("memory", format_memory_fit(result)),
+        ("check it", suggest_memory_check(result)),
         ("host RAM", _format_host_memory(result)),
         ("step time", format_step_time_interval(result)),
         *iter_calibration_rows(result),
