@@ -312,6 +312,7 @@ KEY_HANDLING: Mapping[str, KeyHandling] = {
     ),
     "training.permute_fusion": OverriddenKey(None, "tokens are permuted by PyTorch's operators"),
     "training.router_fusion": OverriddenKey(False, "the router runs PyTorch's operators"),
+    "training.expandable_segments": OverriddenKey(False, "the allocator keeps its defaults"),
     "training.cuda_graph_modules": OverriddenKey(None, "modules are not captured"),
     "training.cuda_graph": OverriddenKey(False, "steps are not captured"),
     "training.launch_blocking": OverriddenKey(False, "launches are asynchronous"),

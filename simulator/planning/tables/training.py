@@ -336,6 +336,12 @@ class TrainingSection(Section):
         description="Whether PyTorch frees gradients after each step, as `zero_grad` does since"
         " 2.0. It lowers the peak memory of a step with one micro-batch, no pipeline and no ZeRO.",
     )
+    expandable_segments: bool = Field(
+        default=False,
+        description="Whether PyTorch's caching allocator grows its segments instead of adding new"
+        " ones (`PYTORCH_CUDA_ALLOC_CONF=expandable_segments:True`). It reduces fragmentation, and"
+        " so the reserved memory.",
+    )
     post_validation: bool = Field(
         default=False,
         description="Whether each pipeline rank runs its optimizer step before the"
