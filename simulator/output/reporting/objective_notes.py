@@ -1,9 +1,8 @@
-"""Describe a plan's post-training objective, and where its trainer may differ."""
+"""Describe a plan's post-training objective and its frozen model."""
 
 from __future__ import annotations
 
 from rehearsal.simulator.memory.other_models import reference_weight_bytes
-from rehearsal.simulator.planning.dtype_sizes import get_dtype_bytes
 from rehearsal.simulator.planning.objectives import (
     has_reference,
     other_reference_name,
@@ -44,20 +43,3 @@ def describe_objective(plan: ResolvedPlan) -> list[str]:
         size = max(reference_weight_bytes(plan, stages, rank) for rank in ranks)
         reference = f"{noun}: {name}, {format_memory(size)} of weights per GPU"
     return [f"{_LABELS[training.objective]}; {reference}"]
-
-
-def reference_warnings(plan: ResolvedPlan) -> list[str]:
-    """Warn if the trainer of DPO holds more of its reference model than the prediction counts."""
-    training, parallelism = plan.training, plan.parallelism
-    is_trl = training.traits.gathers_whole_reference and training.objective == "dpo"
-    is_fsdp2 = parallelism.zero == 3 and parallelism.fsdp_version == 2
-    is_separate = has_reference(training) and not reference_shares_weights(plan.model, training)
-    if not (is_trl and is_fsdp2 and is_separate and parallelism.num_replicas > 1):
-        return []
-    model = derive_role_plan(plan, "reference").built_model
-    size = get_dtype_bytes(training.precision) * model.parameters / parallelism.tensor
-    warning = (
-        "the reference is all-gathered layer by layer; TRL under FSDP2 gathers it whole,"
-        f" which takes {format_memory(size)} more"
-    )
-    return [warning]

@@ -2,18 +2,19 @@
 
 from __future__ import annotations
 
-from dataclasses import asdict
+from dataclasses import asdict, replace
 from typing import TYPE_CHECKING
 
 from rehearsal.models.captured.unmodelled_kernels import find_unmodelled_kernels
 from rehearsal.models.operators import Split
 from rehearsal.models.transformer_shape import UNFUSED_BACKENDS
+from rehearsal.simulator.lowering.data_parallel.sharding.fsdp_units import count_stored_padding
 from rehearsal.simulator.output.reporting.calibration_notes import calibration_warnings
 from rehearsal.simulator.output.reporting.guess_notes import guess_warnings
-from rehearsal.simulator.output.reporting.objective_notes import reference_warnings
 from rehearsal.simulator.planning.captured_models import find_ignored_kernel_keys
 from rehearsal.simulator.planning.objectives import is_reinforcement_learning
 from rehearsal.simulator.planning.pcie_hosts import host_bandwidth_range
+from rehearsal.simulator.planning.resolved_plan import ResolvedPlan
 from rehearsal.simulator.prediction.results.prediction import Prediction, get_resolved_plan
 from rehearsal.simulator.pricing.link_calibration import nic_bandwidth
 from rehearsal.simulator.pricing.nccl.topology import nccl_generation
@@ -21,12 +22,13 @@ from rehearsal.simulator.pricing.transport import crosses_unmeasured_pcie, node_
 from rehearsal.topologies.hardware import Cluster
 from rehearsal.topologies.profile import Profile
 from rehearsal.topologies.profile_file import is_toml_path
-from rehearsal.topologies.units import Seconds, format_quantity, parse_quantity
+from rehearsal.topologies.units import Ratio, Seconds, format_quantity, parse_quantity
 
 if TYPE_CHECKING:
     from rehearsal.simulator.prediction.collective_benchmark.result import CollectiveResult
 
 
+MAX_UNREPORTED_PADDING: Ratio = 0.02
 MAX_PLAUSIBLE_TIME: Seconds = parse_quantity("30 d", "s")
 _NETWORK_CAUSES = "link bandwidth, link latency and message sizes"
 _CAUSES_BY_COMPONENT = {
@@ -97,7 +99,7 @@ def _replicated_layer_notes(result: Prediction) -> list[str]:
 
 def plausibility_warnings(result: Prediction) -> list[str]:
     """Return warnings about an implausible or approximate prediction, with causes."""
-    warnings = [*guess_warnings(result), *reference_warnings(get_resolved_plan(result))]
+    warnings = [*guess_warnings(result), *_padding_warnings(get_resolved_plan(result))]
     if is_reinforcement_learning(result.plan.training) and result.rollout is None:
         warnings.append(
             "without [rollout], this is only one policy update: generation and log-probabilities"
@@ -117,6 +119,23 @@ def plausibility_warnings(result: Prediction) -> list[str]:
         warnings += filter(None, [format_oversubscription(step)])
     warnings += [*_pcie_warnings(result), *calibration_warnings(result.job)]
     return [*warnings, *capture_notes(result)]
+
+
+def _padding_warnings(plan: ResolvedPlan) -> list[str]:
+    """Warn if FSDP2's padding noticeably enlarges the all-gathers."""
+    tp_size, padding, num_params = plan.parallelism.tensor, 0.0, 0.0
+    for layer, count in plan.built_model.layer_counts.items():
+        unfrozen = replace(layer, operators=layer.operators + layer.frozen_operators)
+        padding += count * count_stored_padding(plan, unfrozen)
+        num_params += count * unfrozen.parameters / tp_size
+    if padding <= MAX_UNREPORTED_PADDING * num_params:
+        return []
+    warning = (
+        f"padding adds {padding / num_params:.0%} to the sharded parameters and their all-gathers:"
+        f" FSDP2 splits dimension 0, such as that of stacked experts, into {plan.parallelism.shard}"
+        " equal shards; a smaller parallelism.shard needs less"
+    )
+    return [warning]
 
 
 def _pcie_warnings(result: Prediction) -> list[str]:
