@@ -69,6 +69,9 @@ class MemorySavers:
     def _iter_adjustments(self) -> Iterator[Iterable[Change]]:
         plan, model = self._plan, self._resolved.built_model
         parallelism, shape = plan.parallelism, model.shape
+        # vLLM's sleep mode refuses expandable segments.
+        if not (plan.training.expandable_segments or plan.rollout):
+            yield [{"training.expandable_segments": True}]
         if shape and not shape.is_classifier and not shape.has_liger:
             liger = {"model.kernels": "liger"}
             has_liger = plan.model.kernels in HF_KERNELS and shape.family == "llama"

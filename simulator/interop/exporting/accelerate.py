@@ -45,10 +45,10 @@ def render(job: ExportJob) -> str:
     arguments = [one_line(argument) for argument in _trainer_arguments(job)]
     multi_node_options = ' --machine_rank "$NODE_RANK" --main_process_ip "$MASTER_ADDR"'
     node_options = multi_node_options if job.num_nodes > 1 else ""
-    command = f"accelerate launch --config_file THIS_FILE{node_options} train.py"
+    command = job.add_environment(f"accelerate launch --config_file THIS_FILE{node_options}")
     lines = [f"# {comment}" for comment in job.comments()]
     lines += [*(f"# {line}" for line in describe_script(job, trainer_arguments.SCRIPT_NOTE)), "#"]
-    lines += [" \\\n#     ".join([f"#   {command}", *arguments])]
+    lines += [" \\\n#     ".join([f"#   {command} train.py", *arguments])]
     return "\n".join([*lines, *_yaml_lines(config), ""])
 
 

@@ -38,6 +38,7 @@ def render(job: ExportJob) -> str:
     """Return the text of the DeepSpeed JSON config for the exported plan."""
     parallelism = job.plan.parallelism
     launcher = f"deepspeed --num_nodes {job.num_nodes} --num_gpus {job.gpus_per_node} train.py"
+    launcher = job.add_environment(launcher)
     job.add_note(f"Launch with: {launcher} --deepspeed_config THIS_FILE. Set the learning rate.")
     if _uses_trainer(job):
         optimizer = _TRAINER_OPTIMIZERS.get(job.plan.training.optimizer)

@@ -14,6 +14,7 @@ from rehearsal.simulator.errors import PlanError, PlanIssue
 from rehearsal.simulator.interop.conventions import ASSUMED_KEYS_HEADER, UNSET_VALUE
 from rehearsal.simulator.interop.exporting.nccl_algorithm import NcclAlgorithm
 from rehearsal.simulator.key_names import usual_key
+from rehearsal.simulator.planning.libraries.memory_options import ALLOCATOR_VARIABLES, EXPANDABLE
 from rehearsal.simulator.planning.libraries.record import Library
 from rehearsal.simulator.planning.libraries.registry import LIBRARIES
 from rehearsal.simulator.planning.plan import Plan
@@ -69,6 +70,16 @@ class ExportJob:
         """The record of the library that the export launches."""
         assert self.plan.training.library is not None
         return LIBRARIES[self.plan.training.library]
+
+    @property
+    def allocator_variables(self) -> dict[str, str]:
+        """The environment that configures the caching allocator as the plan does."""
+        is_expandable = self.plan.training.expandable_segments
+        return {ALLOCATOR_VARIABLES[0]: EXPANDABLE} if is_expandable else {}
+
+    def add_environment(self, command: str) -> str:
+        """Return a launch command that begins with the allocator's variables."""
+        return " ".join([*map("=".join, self.allocator_variables.items()), command])
 
     @property
     def uses_deepspeed(self) -> bool:

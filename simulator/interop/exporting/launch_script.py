@@ -138,7 +138,8 @@ def _slurm_header(job: ExportJob) -> list[str]:
 
 
 def nccl_variables(job: ExportJob) -> Iterator[tuple[str, str]]:
-    """Yield the environment variables that configure NCCL as the plan does."""
+    """Yield the environment variables that configure NCCL and the allocator as the plan does."""
+    yield from job.allocator_variables.items()
     if algorithm := job.nccl_algorithm.value:
         yield "NCCL_ALGO", algorithm
     for key, variable in NCCL_DISABLE_VARIABLES.items():

@@ -66,6 +66,7 @@ from rehearsal.simulator.interop.importing.versions import (
     select_library_release,
 )
 from rehearsal.simulator.interop.logs.megatron import to_options
+from rehearsal.simulator.planning.libraries.memory_options import ALLOCATOR_VARIABLES, EXPANDABLE
 from rehearsal.simulator.planning.plan import Plan
 from rehearsal.simulator.planning.text.file_reader import file_error
 from rehearsal.simulator.planning.text.overrides import Overrides, to_overrides
@@ -168,6 +169,9 @@ def _read_job(files: JobFiles, arguments: Sequence[str], builder: PlanBuilder) -
             builder.warn(input_file.path.name, "this file is not used with the others")
     if launch:
         read_nccl_environment(launch.environment, builder)
+        if variable := next(filter(launch.environment.get, ALLOCATOR_VARIABLES), None):
+            settings = launch.environment[variable].replace(" ", "").split(",")
+            builder.set_default("training.expandable_segments", EXPANDABLE in settings, variable)
     guess_doubtful_keys(builder)
 
 

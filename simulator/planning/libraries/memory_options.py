@@ -17,6 +17,11 @@ The fields are `value`, the `accumulation` steps and the number of `shard_groups
 """
 SEPARATOR = "; "
 """What separates the options of one spelling."""
+ALLOCATOR_VARIABLES = ("PYTORCH_CUDA_ALLOC_CONF", "PYTORCH_ALLOC_CONF")
+"""The variables that configure the caching allocator. PyTorch reads the first that is set."""
+EXPANDABLE = "expandable_segments:True"
+_PYTORCH_SPELLINGS = {"training.expandable_segments": f"{ALLOCATOR_VARIABLES[0]}={EXPANDABLE}"}
+"""The settings of PyTorch itself, which every library has."""
 
 
 def join_options(*options: str) -> str:
@@ -42,7 +47,7 @@ class MemoryOptions(NamedTuple):
         if isinstance(value, tuple):  # each item has its own switch
             texts = (self.format_option(key, item, plan) for item in value)
             return " ".join(dict.fromkeys(texts))
-        spelling = self.spellings.get(key, "")
+        spelling = self.spellings.get(key, _PYTORCH_SPELLINGS.get(key, ""))
         if isinstance(spelling, Mapping):
             spelling = spelling.get(value, "")
         if callable(spelling):
@@ -60,7 +65,7 @@ class MemoryOptions(NamedTuple):
         """Return whether the library has an option that gives a plan key this value."""
         if isinstance(value, tuple):
             return all(self.has_option(key, item) for item in value)
-        spelling = self.spellings.get(key)
+        spelling = self.spellings.get(key, _PYTORCH_SPELLINGS.get(key))
         return value in spelling if isinstance(spelling, Mapping) else spelling is not None
 
 

@@ -125,7 +125,11 @@ _CONFLICTS = (
     ),
 )
 _COMMON = Backend(
-    defaults={"model.fused_lora": _default_fused_lora, **default_to_reentrant(is_supervised)},
+    defaults={
+        "model.fused_lora": _default_fused_lora,
+        "training.expandable_segments": True,  # `set_pytorch_cuda_alloc_conf`
+        **default_to_reentrant(is_supervised),
+    },
     memory_options={
         **_KEYS.spell("model.sequence_length"),
         # With `true`, offloading would replace checkpointing under LoRA.

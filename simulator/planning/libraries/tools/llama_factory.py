@@ -61,7 +61,13 @@ def _spell_deepspeed(plan: PlanSections) -> str:
 
 
 _COMMON = Backend(
-    defaults=default_to_reentrant(),
+    defaults={
+        **default_to_reentrant(),
+        # Its launcher sets the variable, but starts only jobs with several GPUs.
+        "training.expandable_segments": lambda values: (
+            values["cluster"]["nodes"] * values["cluster"]["devices_per_node"] > 1 or None
+        ),
+    },
     memory_options={
         **_OPTIONS.spell("model.sequence_length", "training.offload_activations"),
         "batch.micro": spell_micro_batch(TRAINER_YAML),
