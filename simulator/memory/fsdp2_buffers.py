@@ -4,6 +4,7 @@
   it until the next unit's copy-out. The backward pass frees it before it prefetches.
 * The root and then each unit prefetch the next units of the backward pass. A block that runs twice
   in a row does not prefetch itself. A block without a backward pass leaves its buffer unused.
+* TRL's tiled loss never calls the head, so the last block is prefetched before the loss's backward.
 * A unit is resharded before its reduce-scatter, also without `reshard_after_forward`.
 * A reduce-scatter's input lives until the next one starts. Expert-parallel weights are a unit of
   their own, which is reduced before the rest of its block.
@@ -24,15 +25,27 @@ from collections.abc import Iterator, Sequence
 from itertools import groupby
 
 from rehearsal.models.model import Layer
+from rehearsal.models.objective_heads import find_tiled_logits
 from rehearsal.simulator.lowering.data_parallel.sharding.collective_schedule import ShardedSegment
 from rehearsal.simulator.lowering.data_parallel.sharding.fsdp_units import ShardingUnit
 from rehearsal.simulator.memory.pass_buffers import LiveBuffers
 from rehearsal.simulator.planning.dtype_sizes import get_dtype_bytes
+from rehearsal.simulator.planning.objectives import has_reference, reference_shares_weights
 from rehearsal.simulator.planning.resolved_plan import ResolvedPlan
+from rehearsal.simulator.planning.role_plans import derive_role_plan
 from rehearsal.simulator.planning.specs.sharding import ShardingConfig
 from rehearsal.topologies.units import Bytes
 
 _NO_UNIT = ShardingUnit("", 0.0)
+
+
+def runs_torch_fsdp(plan: ResolvedPlan) -> bool:
+    """Return whether FSDP1 or FSDP2 shards the parameters of all layers."""
+    sharding = plan.sharding
+    if sharding is None or sharding.zero_stage < 3 or plan.parallelism.layers:
+        return False
+    is_other = sharding.gathers_per_weight or plan.traits.keeps_gradient_partitions
+    return plan.traits.uses_torch_sharding and sharding.has_copy_out and not is_other
 
 
 def is_captured_fsdp(plan: ResolvedPlan) -> bool:
@@ -41,11 +54,18 @@ def is_captured_fsdp(plan: ResolvedPlan) -> bool:
     if sharding is None or plan.built_model.layers[0].measurements is None:
         return False
     is_default = sharding.prefetch == 1 and sharding.reduces_every_microbatch
-    is_fsdp2 = sharding.zero_stage == 3 and sharding.has_copy_out
-    is_unsupported = (
-        sharding.gathers_per_weight or plan.traits.keeps_gradient_partitions or training.offload
-    )
-    return is_fsdp2 and is_default and not (is_unsupported or plan.parallelism.layers)
+    return runs_torch_fsdp(plan) and is_default and not training.offload
+
+
+def whole_reference_bytes(plan: ResolvedPlan) -> Bytes:
+    """Return the size of a reference that TRL's `prepare_fsdp` makes one FSDP2 unit, or else 0."""
+    training = plan.training
+    is_trl = plan.traits.gathers_whole_reference and training.objective == "dpo"
+    is_copy = has_reference(training) and not reference_shares_weights(plan.model, training)
+    if not (is_trl and is_copy and runs_torch_fsdp(plan) and plan.has_dtensor_parameters):
+        return 0.0
+    model = derive_role_plan(plan, "reference").built_model
+    return plan.dtype_bytes * model.parameters / plan.parallelism.tensor
 
 
 def get_gathered_unit(segment: ShardedSegment) -> ShardingUnit:
@@ -101,6 +121,7 @@ def _iter_backward_buffers(
     keeps_shards = is_cast if sharding.defers_all_reduce else is_shard_copied
     regathers_experts = plan.traits.gathers_moe_tokens and plan.parallelism.recompute != "none"
     divides_experts = plan.traits.gathers_moe_tokens and sharding.num_expert_shards == 1
+    is_head_bypassed = find_tiled_logits(layers[-1]) is not None
     prefetch_sizes = _iter_prefetch_bytes(sharding, layers, [segment for segment, _ in parts])
     kept_bytes, last_reduced = 0.0, _NO_UNIT
     for (segment, base_bytes), prefetched_bytes in zip(parts, prefetch_sizes, strict=True):
@@ -120,7 +141,8 @@ def _iter_backward_buffers(
             if sharding.num_shard_replicas > 1 and keeps_shards:
                 kept_bytes += _grad_shard_bytes(sharding, unit)
         during_copy_out = before_prefetch + _flat_buffer_bytes(sharding, gathered)
-        yield LiveBuffers(before_prefetch, during_compute, during_reduce, during_copy_out)
+        during_loss = during_compute if is_head_bypassed else before_prefetch
+        yield LiveBuffers(during_loss, during_compute, during_reduce, during_copy_out)
 
 
 def _iter_prefetch_bytes(

@@ -4,7 +4,7 @@ Weights, optimizer state and all but the lazily allocated gradients are always r
 `MemoryTracker` follows everything else along each rank's schedule.
 
 Limits: the caching allocator is not simulated. It reserves the tracked blocks plus a fixed
-fraction.
+fraction, and under FSDP the pools of further streams (`fsdp_pools.py`).
 
 Source: Rajbhandari et al., arXiv:1910.02054, section 3 (states); Korthikanti et al.,
 arXiv:2205.05198, section 4 (activations).
@@ -31,9 +31,11 @@ from rehearsal.simulator.lowering.stage_lowering import (
     get_stage_layers,
 )
 from rehearsal.simulator.memory.breakdown import MemoryBreakdown, PeakMemory
+from rehearsal.simulator.memory.fsdp2_buffers import runs_torch_fsdp
+from rehearsal.simulator.memory.fsdp_pools import estimate_fsdp_reserve
 from rehearsal.simulator.memory.graph_pool import idle_pool_bytes, pin_cached_blocks
 from rehearsal.simulator.memory.lazy_gradients import sum_layer_bytes
-from rehearsal.simulator.memory.live_tensors import find_live_peak, supports_live_peak
+from rehearsal.simulator.memory.live_tensors import list_live_snapshots, supports_live_peak
 from rehearsal.simulator.memory.oom_risk import release_cached_blocks
 from rehearsal.simulator.memory.pass_memory import MemorySnapshot
 from rehearsal.simulator.memory.resident import (
@@ -49,6 +51,8 @@ from rehearsal.simulator.primitives.schedules.registry import SCHEDULES
 from rehearsal.topologies.profile import Profile
 from rehearsal.topologies.units import Bytes, Ratio
 
+_EXPANDABLE_GAPS: Ratio = 0.25
+"""The part of the gaps that remains with expandable segments, as measured on the mock GPU."""
 _PASS_DESCRIPTIONS: Mapping[PassKind, str] = {
     "F": "forward pass",
     "B": "backward pass",
@@ -73,7 +77,8 @@ def find_peak(
     """
     profile = job.cost_model.profile
     conv_settings = job.cost_model.device_rates.convolution_rates, profile.convolutions
-    allocator_constants = profile.allocator_share, profile.transient_scale, profile.device_overhead
+    share = get_allocator_share(job.resolved, profile)
+    allocator_constants = share, profile.transient_scale, profile.device_overhead
     scheduled_plan = job.with_schedule(job.schedule)
     cache_key = _PeakKey(
         job.stages, job.schedule, conv_settings, allocator_constants, limit, scheduled_plan
@@ -82,7 +87,7 @@ def find_peak(
     capacity = job.cluster.device.memory
     if peak.breakdown.total <= capacity or not supports_live_peak(job.resolved):
         return peak
-    released = release_cached_blocks(peak.breakdown, capacity, profile.allocator_share)
+    released = release_cached_blocks(peak.breakdown, capacity, share)
     return peak._replace(breakdown=released)
 
 
@@ -93,7 +98,13 @@ def min_required_bytes(job: ScheduledPlan, ranks: tuple[int, ...] | None = None)
     """
     pipeline_ranks = ranks or range(job.resolved.parallelism.pipeline)
     state_bytes = max(sum(rank_state_bytes(job, rank)) for rank in pipeline_ranks)
-    return state_bytes * (1 + job.profile.allocator_share) + job.profile.device_overhead
+    share = get_allocator_share(job.resolved, job.profile)
+    return state_bytes * (1 + share) + job.profile.device_overhead
+
+
+def get_allocator_share(plan: ResolvedPlan, profile: Profile) -> Ratio:
+    """Return the gaps between the caching allocator's blocks, as a share of their size."""
+    return profile.allocator_share * (_EXPANDABLE_GAPS if plan.training.expandable_segments else 1)
 
 
 @dataclass(frozen=True, slots=True)
@@ -121,7 +132,7 @@ def _cached_peak(key: _PeakKey, ranks: tuple[int, ...] | None) -> PeakMemory:
     peaks = []
     for rank in ranks or candidate_ranks:
         peak = _find_rank_peak(key.job, rank, tracker, resident[rank])
-        peaks.append(_scale_transients(peak, key.job.profile))
+        peaks.append(_scale_transients(peak, *key.constants[:2]))
         if peaks[-1].breakdown.total > key.limit:
             break
     return max(peaks, key=lambda peak: peak.breakdown.total)
@@ -184,17 +195,21 @@ def _find_rank_peak(
     job: ScheduledPlan, rank: int, tracker: MemoryTracker, resident: ResidentMemory
 ) -> PeakMemory:
     """Return the peak of one rank: its tensors, and what the allocator reserves beyond them."""
-    plan, profile, rank_stages = job.resolved, job.profile, get_rank_stages(job.stages, rank)
+    plan, rank_stages = job.resolved, get_rank_stages(job.stages, rank)
+    profile = replace(job.profile, allocator_share=get_allocator_share(plan, job.profile))
     pass_peak = _cached_snapshot(tracker, rank_stages, job.schedule[rank])
     lazy_grad_bytes = sum_layer_bytes(tracker.new_grad_bytes, rank_stages)
     breakdown, snapshot = _build_breakdown(resident, pass_peak, lazy_grad_bytes, profile)
     if supports_live_peak(plan):
         # The tracked blocks are not all live at once. The others are in the allocator's cache.
-        live, snapshot = _build_breakdown(
-            resident, *find_live_peak(tracker, job.schedule[0]), profile
-        )
+        snapshots, live_grad_bytes = list_live_snapshots(tracker, job.schedule[0])
+        live_peak = max(snapshots, key=lambda snapshot: snapshot.total)
+        live, snapshot = _build_breakdown(resident, live_peak, live_grad_bytes, profile)
         live = replace(live, workspace=breakdown.workspace)
-        cached_bytes = max(breakdown.reserved - live.allocated, 0.0)
+        reserved_bytes = breakdown.reserved
+        if runs_torch_fsdp(plan):
+            reserved_bytes = estimate_fsdp_reserve(tracker, resident, snapshots, pass_peak, profile)
+        cached_bytes = max(reserved_bytes - live.allocated, 0.0)
         if plan.model.kernels == "xla":
             cached_bytes = profile.allocator_share * live.allocated
         breakdown = replace(live, allocator=cached_bytes)
@@ -237,9 +252,9 @@ def _build_breakdown(
     return breakdown, snapshot
 
 
-def _scale_transients(peak: PeakMemory, profile: Profile) -> PeakMemory:
+def _scale_transients(peak: PeakMemory, share: Ratio, scale: Ratio) -> PeakMemory:
     """Apply the calibrated factor to the tensors that depend on the library's implementation."""
-    scale, old = profile.transient_scale, peak.breakdown
+    old = peak.breakdown
     if scale == 1:
         return peak
     new = replace(
@@ -248,7 +263,7 @@ def _scale_transients(peak: PeakMemory, profile: Profile) -> PeakMemory:
         working=scale * old.working,
         buffers=scale * old.buffers,
     )
-    allocator = old.allocator + profile.allocator_share * (new.allocated - old.allocated)
+    allocator = old.allocator + share * (new.allocated - old.allocated)
     return peak._replace(breakdown=replace(new, allocator=allocator))
 
 

@@ -96,7 +96,7 @@ def test_local_steps_default_to_one_worker_per_site(scheme):
     result = simulate(plan.replace(scheme=scheme, period=100))
     assert result.run.workers.num_workers == 2
     assert result.step_time_s == pytest.approx(9.7, rel=0.02)
-    assert result.memory_peak_bytes == pytest.approx(42.5 * 2**30, rel=0.05)
+    assert result.memory_peak_bytes == pytest.approx(41 * 2**30, rel=0.05)
     assumed = {assumption.key: assumption.value for assumption in list_assumptions(result)}
     assert assumed["synchronization.workers"] == 2
 

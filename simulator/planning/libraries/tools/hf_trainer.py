@@ -5,6 +5,7 @@ Source: transformers 5.27, `training_args.py`.
 
 from __future__ import annotations
 
+from rehearsal.simulator.planning.libraries.computed_defaults import SectionValues
 from rehearsal.simulator.planning.libraries.families.huggingface import (
     ADAM_8_BIT,
     SYNC_EACH_BATCH_FLAG,
@@ -23,6 +24,13 @@ from rehearsal.simulator.planning.libraries.trainer_backends import (
     spell_micro_batch,
 )
 
+
+def _default_fsdp1_adapters(values: SectionValues) -> str | None:
+    """Return `autocast` under FSDP1, where PEFT casts inputs to its still sharded fp32 weights."""
+    is_fsdp1 = values["parallelism"]["fsdp_version"] == 1
+    return "autocast" if is_fsdp1 and values["model"]["adapter_rank"] else None
+
+
 TRAINER_FLAGS = {
     "batch.micro": spell_micro_batch(TRAINER_OPTIONS),
     **{
@@ -32,6 +40,7 @@ TRAINER_FLAGS = {
 }
 DDP = Backend(memory_options=ADAM_8_BIT)
 FSDP = Backend(
+    defaults={"model.adapter_precision": _default_fsdp1_adapters},
     support=TRAINER_FSDP_SUPPORT,
     rl_defaults={"parallelism.reduce_each": False},
     memory_options={
