@@ -33,6 +33,7 @@ from rehearsal.simulator.lowering.data_parallel.sharding.fsdp_units import (
 from rehearsal.simulator.lowering.layers.per_layer_sharding import block_input_bytes
 from rehearsal.simulator.lowering.stage_lowering import LoweredStage, count_params_by_zero_stage
 from rehearsal.simulator.lowering.stage_partition import count_layer_params
+from rehearsal.simulator.memory.deepspeed_buffers import build_zero_table, has_deepspeed_buffers
 from rehearsal.simulator.memory.fsdp2_buffers import (
     get_gathered_unit,
     is_captured_fsdp,
@@ -63,6 +64,8 @@ def build_segment_table(
     """
     scheme, sync = select_scheme(plan), plan.synchronization
     has_buckets, compression_bytes = False, 0.0
+    if has_deepspeed_buffers(plan):
+        return build_zero_table(plan, rank_schedule, stages)
     if plan.data_parallel.uses_servers:
         has_buckets = sync.overlap and plan.parallelism.num_replicas > 1
     elif isinstance(scheme, CompressedScheme):

@@ -5,8 +5,8 @@ reaches its layer, while activations are being freed. With gradient accumulation
 from the second micro-batch on. Megatron-LM, CUDA graphs and DDP's buckets keep their buffers across
 steps.
 
-Limits: with a pipeline or sharded gradients, all gradients count as allocated from the start. So
-does the gradient of a tied embedding table.
+Limits: with a pipeline or sharding other than DeepSpeed's ZeRO-1 and ZeRO-2, all gradients count as
+allocated from the start. So does the gradient of a tied embedding table.
 
 Source: torch 2.13, `Optimizer.zero_grad(set_to_none=True)`.
 """
@@ -18,6 +18,7 @@ from collections.abc import Mapping
 from rehearsal.models.model import Layer
 from rehearsal.simulator.lowering.stage_lowering import LoweredStage, distinct_layers
 from rehearsal.simulator.lowering.stage_partition import count_layer_params
+from rehearsal.simulator.memory.deepspeed_buffers import has_deepspeed_buffers, size_zero_buffers
 from rehearsal.simulator.memory.model_states import stores_gradients
 from rehearsal.simulator.planning.resolved_plan import ResolvedPlan
 from rehearsal.topologies.units import Bytes
@@ -37,12 +38,15 @@ def lazy_grad_bytes_by_layer(
     """Return the gradient bytes that each layer's backward pass allocates, if any."""
     parallelism = plan.parallelism
     is_one_pass = parallelism.pipeline == 1 and plan.num_microbatches == 1
-    if not (frees_gradients(plan) and is_one_pass) or plan.sharding:
+    is_deepspeed = has_deepspeed_buffers(plan) and parallelism.zero < 3
+    if not (frees_gradients(plan) and is_one_pass) or (plan.sharding and not is_deepspeed):
         return {}
+    if is_deepspeed and parallelism.zero == 2:  # the partition is allocated with its first gradient
+        return {stages[0].stage.layers[0]: size_zero_buffers(plan, stages).shard}
     if any(lowered.dense_chunks for lowered in stages):  # these accumulate over chunks
         return {}
     layers = distinct_layers(stages)
-    tied_names = {layer.tied_to for layer in layers if not layer.measurements}
+    tied_names = {layer.tied_to for layer in layers if not (layer.measurements or is_deepspeed)}
     bytes_by_layer = {}
     for layer in layers:
         if layer.name not in tied_names:

@@ -10,6 +10,7 @@ from operator import add
 from typing import NamedTuple
 
 from rehearsal.models.model import Layer
+from rehearsal.models.objective_heads import find_tiled_logits
 from rehearsal.simulator.lowering.cache import get_role_stages
 from rehearsal.simulator.lowering.data_parallel.compressed_all_reduce import CompressedScheme
 from rehearsal.simulator.lowering.data_parallel.embedding_tables import embedding_table_state_bytes
@@ -17,7 +18,6 @@ from rehearsal.simulator.lowering.data_parallel.scheme_selection import select_s
 from rehearsal.simulator.lowering.data_parallel.sharding.fsdp_units import (
     count_stored_padding,
 )
-from rehearsal.simulator.lowering.layers.parameter_tensors import layer_param_tensors
 from rehearsal.simulator.lowering.stage_lowering import (
     LoweredStage,
     count_params_by_zero_stage,
@@ -30,11 +30,17 @@ from rehearsal.simulator.lowering.stage_partition import (
     frozen_shard_bytes,
     sum_by_zero_stage,
 )
+from rehearsal.simulator.memory.deepspeed_buffers import (
+    ZeroBuffers,
+    count_largest_tensor,
+    has_deepspeed_buffers,
+    size_zero_buffers,
+)
 from rehearsal.simulator.memory.dispatcher_buffers import (
     DispatcherBuffers,
     estimate_dispatcher_buffers,
 )
-from rehearsal.simulator.memory.layer_memory import placeholder_grad_bytes
+from rehearsal.simulator.memory.layer_memory import get_layer_memory, placeholder_grad_bytes
 from rehearsal.simulator.memory.model_states import (
     ModelStateBytes,
     state_bytes_per_param,
@@ -59,6 +65,7 @@ class ResidentMemory(NamedTuple):
         optimizer_temp_bytes: The live temporaries of the optimizer step.
         grad_copy_bytes: The blocks that the allocator reserves for copies of the gradients; None if
             the library makes none.
+        dispatcher: Also has the buffers that DeepSpeed never frees.
         placeholder_bytes: Tensors that stand in for the weight gradients.
     """
 
@@ -79,20 +86,24 @@ def estimate_resident_memory(job: ScheduledPlan, rank: int) -> ResidentMemory:
     temp_bytes = plan.optimizer.temp_bytes + plan.optimizer.foreach_temp_bytes
     if plan.training.optimizer_in_backward:  # one tensor at a time, whose gradient is temporary too
         num_shards = plan.sharding.num_shards if plan.sharding else 1
-        num_updated = _largest_tensor_size(plan, stages) / num_shards
+        num_updated = count_largest_tensor(plan, stages) / num_shards
         temp_bytes += plan.grad_dtype_bytes
     temp_bytes *= num_updated
     if isinstance(scheme, CompressedScheme) and not plan.synchronization.overlap:
         temp_bytes = max(temp_bytes, scheme.buffer_bytes(stages))  # freed before the update
-    return ResidentMemory(
-        rank_state_bytes(job, rank),
-        temp_bytes,
-        _grad_copy_block_bytes(plan, stages, num_updated)
-        if plan.training.gradient_copies
-        else None,
-        estimate_dispatcher_buffers(plan, stages),
-        placeholder_grad_bytes(plan, distinct_layers(stages)),
-    )
+    states, buffers = rank_state_bytes(job, rank), estimate_dispatcher_buffers(plan, stages)
+    grad_copy_bytes = None
+    if has_deepspeed_buffers(plan):
+        sizes = size_zero_buffers(plan, stages)
+        buffers = buffers._replace(tensors=buffers.tensors + sizes.resident)
+        temp_bytes = max(temp_bytes, sizes.norm)
+        if sizes.partition:  # it has replaced the gradients
+            temp_bytes = max(temp_bytes + sizes.partition - states.gradients, 0.0)
+        grad_copy_bytes = _zero_block_bytes(job, sizes, num_updated, states.gradients)
+    elif plan.training.gradient_copies:
+        grad_copy_bytes = _grad_copy_block_bytes(plan, stages, num_updated)
+    placeholder_bytes = placeholder_grad_bytes(plan, distinct_layers(stages))
+    return ResidentMemory(states, temp_bytes, grad_copy_bytes, buffers, placeholder_bytes)
 
 
 def rank_state_bytes(job: ScheduledPlan, rank: int) -> ModelStateBytes:
@@ -159,62 +170,76 @@ def _adam_moment_bytes(plan: ResolvedPlan, stages: tuple[LoweredStage, ...]) -> 
     return moment_bytes * select_scheme(plan).num_updated_params(params_by_zero_stage)
 
 
-def _largest_tensor_size(plan: ResolvedPlan, stages: tuple[LoweredStage, ...]) -> Count:
-    """Return the elements of the largest trainable tensor, before ZeRO sharding."""
-    by_layer = (
-        layer_param_tensors(
-            layer, plan.parallelism.tensor, is_tied_copy=plan.has_tied_embedding_copy
-        )
-        for layer in distinct_layers(stages)
-    )
-    return max((tensor.elements for tensors in by_layer for tensor in tensors), default=0.0)
-
-
 def _grad_copy_block_bytes(
     plan: ResolvedPlan, stages: tuple[LoweredStage, ...], shard_params: Count
 ) -> Bytes:
-    """Return the memory reserved for DeepSpeed's gradient copies in an optimizer step [B].
+    """Return the memory reserved for the gradient copies of a pipeline or of another model [B].
 
-    At the end of a step, ZeRO-1 and ZeRO-2 copy gradients into buckets for the reduction. They then
-    copy each tensor of the local shard to fp32 for the fp16 overflow check, and to fp64 for the
-    norm. Finally they copy the whole shard into one flat buffer of its own dtype and one of fp32.
-    Each copy takes the smallest free block that fits, or a new one. Activation blocks are too
-    small, and torch releases none.
+    These are ZeRO-1's bucket, the largest tensor in fp32 for the fp16 overflow check and in fp64
+    for the norm, and the flat shard in its own dtype and in fp32. Activation blocks are too small.
 
-    Limits: the local shard is assumed to contain as much of the largest tensor as fits.
-
-    Source: DeepSpeed of February 2022, `runtime/zero/stage_1_and_2.py` (`allreduce_bucket`,
-    `_has_inf_or_nan`, `get_grad_norm_direct`, `step`), `stage3.py` and `config.py`.
+    Source: DeepSpeed of February 2022, `runtime/zero/stage_1_and_2.py` and `stage3.py`.
     """
-    parallelism, training = plan.parallelism, plan.training
-    dtype_bytes, max_tensor_size = plan.grad_dtype_bytes, _largest_tensor_size(plan, stages)
-    transient_sizes: list[Bytes] = []
-    if parallelism.zero == 1:  # ZeRO-2 and ZeRO-3 keep their buckets allocated
-        num_grads = sum(lowered.num_params for lowered in stages)
-        bucket_size = min(num_grads, max(_REDUCE_BUCKET_SIZE, max_tensor_size))
-        transient_sizes.append(dtype_bytes * bucket_size)
+    dtype_bytes, max_tensor_size = plan.grad_dtype_bytes, count_largest_tensor(plan, stages)
+    num_grads = sum(lowered.num_params for lowered in stages) if plan.parallelism.zero == 1 else 0
+    bucket_size = min(num_grads, max(_REDUCE_BUCKET_SIZE, max_tensor_size))
     tensor_size = min(max_tensor_size, shard_params)
-    transient_sizes += [4.0 * tensor_size] * (training.precision == "fp16") + [8.0 * tensor_size]
-    return _simulate_allocator(transient_sizes, (dtype_bytes * shard_params, 4.0 * shard_params))
+    check_bytes = 4.0 * tensor_size * (plan.training.precision == "fp16")
+    phases = [[dtype_bytes * bucket_size], [check_bytes], [8.0 * tensor_size]]
+    return _simulate_allocator([*phases, [dtype_bytes * shard_params, 4.0 * shard_params]])
 
 
-def _simulate_allocator(
-    transient_sizes: Iterable[Bytes], persistent_sizes: Iterable[Bytes]
+def flattens_on_device(job: ScheduledPlan) -> bool:
+    """Return whether DeepSpeed has room to copy the weights into their flat buffer on the GPU."""
+    plan = job.resolved
+    needed_bytes = 2 * plan.dtype_bytes * job.stages[0].num_params + job.profile.device_overhead
+    is_flattened = plan.traits.flattens_on_device and plan.parallelism.zero in {1, 2}
+    return is_flattened and needed_bytes <= job.cluster.device.memory
+
+
+def _zero_block_bytes(
+    job: ScheduledPlan, sizes: ZeroBuffers, shard_params: Count, grad_bytes: Bytes
 ) -> Bytes:
-    """Return the bytes that a best-fit allocator reserves.
+    """Return what the allocator reserves for DeepSpeed's ZeRO beyond the peak of the passes.
 
-    Each transient block is freed before the next. The persistent blocks follow and are live
-    together.
+    The loss, the buckets and the gradient copies take turns in the same large blocks. Those of the
+    unflattened weights are small, and serve only activations and ZeRO-1's gradients.
     """
-    free_blocks: list[Bytes] = []
-    allocated_bytes = 0.0
-    for size in transient_sizes:
-        if size > max(free_blocks, default=0.0):
-            free_blocks.append(size)
-    for size in persistent_sizes:
-        allocated_bytes += size
-        best_fit = min((block for block in free_blocks if block >= size), default=None)
-        if best_fit is not None:
-            free_blocks.remove(best_fit)
-            free_blocks.append(best_fit - size)
-    return allocated_bytes + sum(free_blocks)
+    plan, (*runs, (head_layer, _)) = job.resolved, job.stages[0].stage.layer_runs()
+    if plan.training.expandable_segments:
+        return 0.0
+    head = get_layer_memory(plan, head_layer)
+    loss_blocks = [(head.saved + head.activation_grads) / 3] * 3  # copies of the fp32 logits
+    if find_tiled_logits(head_layer):  # the weight gradient, in fp32 and in 16 bits
+        loss_blocks = [2 * head.backward_peak / 3, head.backward_peak / 3]
+    num_copied = 0.0 if plan.training.has_cpu_optimizer else shard_params
+    phases = [
+        loss_blocks,
+        [sizes.partition, sizes.buckets, sizes.message * (plan.parallelism.zero < 3)],
+        [sizes.partition, sizes.norm],
+        [sizes.partition, plan.grad_dtype_bytes * num_copied, 4.0 * num_copied],
+    ]
+    large_bytes = _simulate_allocator(sorted(phases, key=max, reverse=True))
+    saved_bytes = sum(count * get_layer_memory(plan, layer).saved for layer, count in runs)
+    small_bytes = plan.dtype_bytes * job.stages[0].num_params * flattens_on_device(job)
+    tracked_bytes = saved_bytes + head.saved + head.backward_peak
+    if plan.parallelism.zero == 1 and plan.num_microbatches == 1:
+        small_bytes, tracked_bytes = max(small_bytes, grad_bytes), max(tracked_bytes, grad_bytes)
+    elif plan.parallelism.zero == 1:
+        small_bytes -= grad_bytes
+    return max(max(small_bytes, saved_bytes) + large_bytes - tracked_bytes, 0.0)
+
+
+def _simulate_allocator(phases: Iterable[Iterable[Bytes]]) -> Bytes:
+    """Return the bytes that a best-fit allocator reserves if each phase frees its own tensors."""
+    segments: list[Bytes] = []
+    for sizes in phases:
+        free_blocks = list(segments)
+        for size in sizes:
+            best_fit = min((block for block in free_blocks if block >= size), default=None)
+            if best_fit is None:
+                segments.append(size)
+            else:
+                free_blocks.remove(best_fit)
+                free_blocks.append(best_fit - size)
+    return sum(segments)

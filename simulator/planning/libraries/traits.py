@@ -28,6 +28,8 @@ class Traits:
     """Whether ZeRO-3 runs DeepSpeed's Python hooks around each module."""
     binds_hook_arguments: bool = False
     """Whether those hooks define `setup_context`, so that each call inspects their signature."""
+    flattens_on_device: bool = False
+    """Whether ZeRO-1 and ZeRO-2 flatten the weights on the GPU, if it has room for two copies."""
     defers_hsdp_all_reduce: bool = False
     """Whether HSDP's replicas all-reduce only in the last micro-batch, and not in each."""
     has_projection_modules: bool = False

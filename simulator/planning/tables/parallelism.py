@@ -197,8 +197,8 @@ class ParallelismSection(SettledSection):
     gather: GatherGranularity = Field(
         default="layer",
         description="Granularity of ZeRO-3 all-gathers and reduce-scatters: one per"
-        " `layer` (FSDP), or one per `weight` (DeepSpeed), which is freed after every"
-        " use, including recomputation.",
+        " `layer` (FSDP), or one per `weight` (DeepSpeed), which keeps up to a billion"
+        " parameters gathered for their next use.",
     )
     overlap_gather: bool = Field(
         default=False,

@@ -31,6 +31,8 @@ from rehearsal.simulator.planning.specs.sharding import ShardingConfig
 from rehearsal.topologies.units import Count
 
 _PERSISTENCE_THRESHOLD: Count = 100_000
+MAX_LIVE_PARAMS: Count = 1_000_000_000
+"""The live parameters and the reuse distance of DeepSpeed's `PartitionedParameterCoordinator`."""
 
 
 @dataclass(frozen=True, slots=True, eq=False)
@@ -46,8 +48,8 @@ class ShardingUnit:
         weight_sizes, frozen_weight_sizes: Non-expert weights that are all-gathered one by one, if
             any.
         padding: Extra elements that make all shards equally large.
-        is_regathered: Whether backward gathers each weight twice: to recompute and for its
-            gradient.
+        is_regathered: Whether backward gathers a weight twice, to recompute and for its gradient,
+            if it is frozen or `MAX_LIVE_PARAMS` follow it in the unit.
         num_frozen: The bytes of the frozen weights divided by the size of the compute dtype.
     """
 
@@ -152,6 +154,8 @@ def _build_unit_spans(key: _SpansKey) -> Mapping[int, tuple[UnitSpan, ...]]:
         return {0: _captured_model_spans(plan, stages[0].stage.layers)}
     if key.has_root:
         return {0: _spans_with_root_embeddings(plan, stages[0])}
+    if sharding.gathers_per_weight and plan.parallelism.num_stages == 1:
+        return {0: _keep_last_units(_per_weight_spans(plan, stages[0]))}
     spans = {lowered.stage.index: _layer_spans(plan, lowered) for lowered in stages}
     return spans if plan.has_tied_embedding_copy else _merge_tied_units(spans, stages)
 
@@ -187,6 +191,42 @@ def _layer_spans(plan: ResolvedPlan, lowered: LoweredStage) -> tuple[UnitSpan, .
         else:
             spans.append(UnitSpan(unit, index, index))
     return tuple(spans)
+
+
+def _per_weight_spans(plan: ResolvedPlan, lowered: LoweredStage) -> tuple[UnitSpan, ...]:
+    """Give each layer its own unit, and gather a tied table as often as DeepSpeed does.
+
+    The table stays gathered from one use to the next if few parameters are used in between. A
+    fused loss reads it outside its module, so it is never released.
+    """
+    spans, layers, shape = _layer_spans(plan, lowered), lowered.stage.layers, plan.built_model.shape
+    if shape is None or layers[-1].tied_to != layers[0].name:
+        return _merge_tied_units({0: spans}, (lowered,))[0]
+    embedding, *blocks, head = spans
+    distance = sum(span.unit.num_gathered_params for span in blocks)
+    num_passes = 2 if plan.parallelism.recompute == "full" else 1
+    is_kept = shape.fused_loss or num_passes * distance < MAX_LIVE_PARAMS
+    size = 0.0 if is_kept else embedding.unit.num_gathered_params
+    head = head._replace(unit=replace(head.unit, num_frozen=size, frozen_weight_sizes=(size,)))
+    if is_kept:
+        return _merge_tied_units({0: (embedding, *blocks, head)}, (lowered,))[0]
+    unit = replace(embedding.unit, is_gathered_in_backward=distance >= MAX_LIVE_PARAMS)
+    return (embedding._replace(unit=unit), *blocks, head)
+
+
+def _keep_last_units(spans: tuple[UnitSpan, ...]) -> tuple[UnitSpan, ...]:
+    """Save the backward pass one all-gather of the last `MAX_LIVE_PARAMS` parameters."""
+    kept_spans, num_live = list(spans), 0.0
+    for index, span in reversed([*enumerate(spans)]):
+        unit = span.unit
+        if num_live + unit.num_gathered_params / 2 > MAX_LIVE_PARAMS:
+            break
+        num_live += unit.num_gathered_params
+        if not unit.is_root:
+            is_resharded = unit.reshard_after_forward and unit.is_regathered and unit.num_frozen > 0
+            unit = replace(unit, reshard_after_forward=is_resharded, is_regathered=False)
+            kept_spans[index] = span._replace(unit=unit)
+    return tuple(kept_spans)
 
 
 def _spans_with_root_embeddings(plan: ResolvedPlan, lowered: LoweredStage) -> tuple[UnitSpan, ...]:
@@ -333,6 +373,7 @@ def _layer_unit(plan: ResolvedPlan, layer: Layer) -> ShardingUnit:
     if ep_size == 1 and parallelism.has_unsharded_experts and plan.traits.gathers_moe_tokens:
         # The TP ranks alone form the EP group, and the experts are still a unit of their own.
         num_expert_params = layer.expert_parameters / tp_size
+    is_recomputed = layer.is_block and settings.recompute == "full"
     return ShardingUnit(
         layer.name,
         num_params,
@@ -341,7 +382,7 @@ def _layer_unit(plan: ResolvedPlan, layer: Layer) -> ShardingUnit:
         padding=_fsdp_padding(plan, layer, settings),
         zero_stage=settings.zero_stage,
         reshard_after_forward=settings.reshard,
-        is_regathered=parallelism.gather == "weight" and settings.recompute == "full",
+        is_regathered=is_recomputed and parallelism.gather == "weight",
         num_frozen=num_frozen,
         num_frozen_expert=num_frozen_expert,
         frozen_weight_sizes=_frozen_weight_sizes(

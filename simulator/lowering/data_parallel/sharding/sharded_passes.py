@@ -34,6 +34,7 @@ from rehearsal.simulator.lowering.data_parallel.sharding.collective_schedule imp
     build_sharded_segments,
 )
 from rehearsal.simulator.lowering.data_parallel.sharding.fsdp_units import (
+    MAX_LIVE_PARAMS,
     ShardingUnit,
     UnitSpan,
     get_unit_spans,
@@ -472,7 +473,9 @@ def _get_all_gather_sequence(
 ) -> KernelSequence:
     messages = all_gather_messages(sharding, unit)
     if is_backward and unit.is_regathered:
-        # Recomputation frees each weight after its use, except the last, which is used next.
-        messages += messages[:-1]
+        sizes = unit.weight_sizes
+        freed = tuple(size for i, size in enumerate(sizes, 1) if sum(sizes[i:]) >= MAX_LIVE_PARAMS)
+        regathered = replace(unit, weight_sizes=freed, num_expert_params=0.0)
+        messages += all_gather_messages(sharding, regathered)
     cache_key = ("gather", unit, len(messages))
     return emitter.get_sequence(cache_key, f"gather {unit.name}", "message", *messages)

@@ -308,7 +308,7 @@ LIBRARIES = (
     replace(
         _LIBRARY,
         name="deepspeed-0.20",
-        traits=replace(_LIBRARY.traits, binds_hook_arguments=True),
+        traits=replace(_LIBRARY.traits, binds_hook_arguments=True, flattens_on_device=True),
         successor=None,
     ),
 )

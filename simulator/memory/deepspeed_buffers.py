@@ -1,0 +1,169 @@
+"""The buffers that DeepSpeed's ZeRO holds during the forward and backward passes.
+
+* Gradients are copied into a bucket of `reduce_bucket_size`, however few there are. ZeRO-3 keeps
+  it for the whole run. ZeRO-2 frees it after each backward pass, and ZeRO-1 after the last one.
+* ZeRO-3 prefetches weights until `stage3_max_live_parameters` are gathered.
+* Autograd saves a view of stacked experts for their GEMM. It outlives ZeRO-3's release, so without
+  checkpointing the experts of all layers stay gathered until their backward pass.
+
+Limits: this is the first rank, whose partition has the embedding and is reduced last. Older
+releases allocate the bucket before the loss's backward pass.
+
+Source: DeepSpeed 0.20.3, `runtime/zero/`: `stage_1_and_2.py` (`setup_buckets`, `allreduce_bucket`,
+`copy_grads_in_partition`), `stage3.py` and `partitioned_param_coordinator.py`.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+from itertools import groupby
+from typing import NamedTuple
+
+from rehearsal.models.model import Layer
+from rehearsal.simulator.lowering.data_parallel.scheme_selection import select_scheme
+from rehearsal.simulator.lowering.data_parallel.sharding.fsdp_units import MAX_LIVE_PARAMS
+from rehearsal.simulator.lowering.layers.parameter_tensors import layer_param_tensors
+from rehearsal.simulator.lowering.stage_lowering import (
+    LoweredStage,
+    count_params_by_zero_stage,
+    distinct_layers,
+)
+from rehearsal.simulator.lowering.stage_partition import count_local_params, frozen_weight_bytes
+from rehearsal.simulator.memory.pass_buffers import LiveBuffers, SegmentFields, SegmentTable
+from rehearsal.simulator.planning.moe_implementation import resolve_grouped_gemm
+from rehearsal.simulator.planning.objectives import runs_reference_in_step
+from rehearsal.simulator.planning.resolved_plan import ResolvedPlan
+from rehearsal.simulator.primitives.schedules.actions import Action, RankSchedule
+from rehearsal.topologies.units import Bytes, Count
+
+
+def has_deepspeed_buffers(plan: ResolvedPlan) -> bool:
+    """Return whether DeepSpeed's ZeRO optimizer trains a transformer."""
+    traits, parallelism = plan.traits, plan.parallelism
+    is_zero = traits.has_zero_3_hooks and traits.keeps_gradient_partitions and parallelism.zero > 0
+    is_plain = parallelism.num_stages == 1 and parallelism.schedule == "1f1b"
+    is_custom = parallelism.layers or parallelism.overlaps_passes or plan.stage_times
+    return is_zero and is_plain and not is_custom and plan.built_model.shape is not None
+
+
+def count_largest_tensor(plan: ResolvedPlan, stages: tuple[LoweredStage, ...]) -> Count:
+    """Return the elements of the largest trainable tensor, before ZeRO sharding."""
+    by_layer = (
+        layer_param_tensors(
+            layer, plan.parallelism.tensor, is_tied_copy=plan.has_tied_embedding_copy
+        )
+        for layer in distinct_layers(stages)
+    )
+    return max((tensor.elements for tensors in by_layer for tensor in tensors), default=0.0)
+
+
+class ZeroBuffers(NamedTuple):
+    """The sizes of DeepSpeed's gradient buffers on one GPU.
+
+    Fields:
+        resident: ZeRO-3's bucket, or the buffer through which offloaded gradients accumulate.
+        buckets: The buckets of ZeRO-1 and ZeRO-2.
+        message: The copy of a bucket, or of a larger tensor, that a collective reduces.
+        norm: The fp64 copy of the rank's part of the largest gradient, for its norm.
+        partition: The reduced gradients of ZeRO-1 and ZeRO-2, which include whole tensors.
+        shard: The part of `partition` that counts as model state.
+    """
+
+    resident: Bytes
+    buckets: Bytes
+    message: Bytes
+    norm: Bytes
+    partition: Bytes = 0.0
+    shard: Bytes = 0.0
+
+
+def size_zero_buffers(plan: ResolvedPlan, stages: tuple[LoweredStage, ...]) -> ZeroBuffers:
+    """Return the sizes of the gradient buffers of a plan without a pipeline."""
+    zero, bucket, size = plan.parallelism.zero, plan.synchronization.bucket, plan.grad_dtype_bytes
+    largest, num_params = count_largest_tensor(plan, stages), stages[0].num_params
+    num_updated = select_scheme(plan).num_updated_params(count_params_by_zero_stage(stages))
+    if zero == 3:
+        norm = 8 * largest / plan.parallelism.num_replicas
+        return ZeroBuffers(bucket, 0.0, min(bucket, size * num_params), norm)
+    buckets, norm = bucket * (1 + plan.synchronization.overlap), 8 * min(largest, num_updated)
+    message = min(max(bucket, size * largest), size * num_params)
+    if plan.training.has_cpu_optimizer:
+        return ZeroBuffers(size * largest, buckets, message, norm)
+    partition, shard = size * max(num_updated, largest), size * num_updated * (zero == 2)
+    return ZeroBuffers(0.0, buckets, message, norm, partition, shard)
+
+
+def build_zero_table(
+    plan: ResolvedPlan, rank_schedule: RankSchedule, stages: tuple[LoweredStage, ...]
+) -> SegmentTable:
+    """Return the buffer memory during each part of the passes, without the resident buffers."""
+    sizes, layers = size_zero_buffers(plan, stages), stages[0].stage.layers
+    gathered, reference_bytes, reserved_bytes = [0.0] * len(layers), 0.0, 0.0
+    if plan.sharding and plan.sharding.zero_stage == 3:
+        gathered, largest_bytes = _estimate_gathered_bytes(plan, layers)
+        if runs_reference_in_step(plan.training) and not plan.model.adapter_rank:
+            reference_bytes = min(max(gathered), plan.dtype_bytes * MAX_LIVE_PARAMS)
+        # Each engine gathers and reduces on streams of its own, whose blocks serve nothing else.
+        # Several weights are gathered into one buffer, and then copied out of it.
+        reserved_bytes = max(gathered) + 2 * largest_bytes + reference_bytes + sizes.message
+        reference_bytes = max(reference_bytes - largest_bytes, 0.0)  # its pass counts one layer
+
+    def split_pass(action: Action) -> list[SegmentFields]:
+        grads = list(_iter_grad_buffers(plan, layers, sizes, action.microbatch))
+        if action.kind == "F":
+            grads = [(grads[-1][0] + reference_bytes,) * 3] * len(layers)
+        live = [
+            LiveBuffers(*(weight_bytes + size for size in layer_sizes))
+            for weight_bytes, layer_sizes in zip(gathered, grads, strict=True)
+        ]
+        runs = (list(run) for _, run in groupby(range(len(layers)), live.__getitem__))
+        parts = [((run[0], run[-1]), reserved_bytes, True, live[run[0]]) for run in runs]
+        return [*(parts if action.kind == "F" else reversed(parts))]
+
+    # The micro-batches between the first and the last need no more than the last.
+    actions = (each for each in rank_schedule if each.microbatch in {0, plan.num_microbatches - 1})
+    segments = ((action, fields) for action in actions for fields in split_pass(action))
+    return SegmentTable.build(*zip(*segments, strict=True))
+
+
+def _iter_grad_buffers(
+    plan: ResolvedPlan, layers: tuple[Layer, ...], sizes: ZeroBuffers, microbatch: int
+) -> Iterator[tuple[Bytes, Bytes, Bytes]]:
+    """Yield each layer's gradient buffers before, during and after its backward pass."""
+    zero, bucket = plan.parallelism.zero, plan.synchronization.bucket
+    counts = {layer: count_local_params(plan, layer).num_params for layer in set(layers)}
+    num_ready = sum(map(counts.__getitem__, layers))
+    held = sizes.partition - sizes.shard if zero == 2 and microbatch else 0.0
+    has_buckets = zero == 1 and microbatch > 0  # otherwise the first gradient allocates them
+    for index, layer in enumerate(layers):
+        is_reducing = zero > 1 and layer.is_block and plan.grad_dtype_bytes * num_ready > bucket
+        before = held + sizes.buckets * (has_buckets or index < len(layers) - 1)
+        after = held + sizes.buckets
+        if index == 0 and zero > 1:  # offloading takes a gradient's norm once it is reduced
+            after += max(sizes.message, sizes.norm * plan.training.has_cpu_optimizer)
+            after += sizes.partition - sizes.shard * (microbatch == 0)
+        elif index == 0 and microbatch == plan.num_microbatches - 1:  # the bucket frees gradients
+            after += max(sizes.partition - bucket, sizes.message * (sizes.message > bucket))
+        yield before, before + sizes.message * is_reducing, after
+        num_ready -= counts[layer]
+
+
+def _estimate_gathered_bytes(
+    plan: ResolvedPlan, layers: tuple[Layer, ...]
+) -> tuple[list[Bytes], Bytes]:
+    """Return ZeRO-3's gathered weights while each layer runs, and those of the largest layer."""
+    tp_size, ep_size, size = plan.parallelism.tensor, plan.parallelism.expert, plan.dtype_bytes
+    weights = {
+        layer: size * count_local_params(plan, layer).num_params
+        + frozen_weight_bytes(layer, tp_size, ep_size, size, include_tied=False)[0]
+        for layer in set(layers)
+    }
+    is_stacked = resolve_grouped_gemm(plan.source) != "loop"
+    saves_experts = is_stacked and plan.parallelism.recompute != "full"
+    gathered, total_bytes, saved_bytes = [], 0.0, 0.0
+    for layer in layers:
+        total_bytes += weights[layer]
+        prefetched_bytes = min(total_bytes, size * MAX_LIVE_PARAMS)
+        gathered.append(max(prefetched_bytes, saved_bytes + weights[layer]))
+        saved_bytes += saves_experts * size * layer.expert_parameters / (tp_size * ep_size)
+    return gathered, max(weights.values())
