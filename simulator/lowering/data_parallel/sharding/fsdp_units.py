@@ -199,8 +199,8 @@ def _per_weight_spans(plan: ResolvedPlan, lowered: LoweredStage) -> tuple[UnitSp
     The table stays gathered from one use to the next if few parameters are used in between. A
     fused loss reads it outside its module, so it is never released.
     """
-    spans, layers, shape = _layer_spans(plan, lowered), lowered.stage.layers, plan.built_model.shape
-    if shape is None or layers[-1].tied_to != layers[0].name:
+    spans, shape = _layer_spans(plan, lowered), plan.built_model.shape
+    if shape is None or not shape.tied or lowered.stage.layers[0].is_vision:
         return _merge_tied_units({0: spans}, (lowered,))[0]
     embedding, *blocks, head = spans
     distance = sum(span.unit.num_gathered_params for span in blocks)
@@ -209,7 +209,9 @@ def _per_weight_spans(plan: ResolvedPlan, lowered: LoweredStage) -> tuple[UnitSp
     size = 0.0 if is_kept else embedding.unit.num_gathered_params
     head = head._replace(unit=replace(head.unit, num_frozen=size, frozen_weight_sizes=(size,)))
     if is_kept:
-        return _merge_tied_units({0: (embedding, *blocks, head)}, (lowered,))[0]
+        root = embedding.unit.merge(head.unit, "root", is_root=True)
+        head = head._replace(unit=root, completes_grads=False)
+        return (embedding._replace(unit=root), *blocks, head)
     unit = replace(embedding.unit, is_gathered_in_backward=distance >= MAX_LIVE_PARAMS)
     return (embedding._replace(unit=unit), *blocks, head)
 
