@@ -96,7 +96,7 @@ def estimate_resident_memory(job: ScheduledPlan, rank: int) -> ResidentMemory:
     if has_deepspeed_buffers(plan):
         sizes = size_zero_buffers(plan, stages)
         buffers = buffers._replace(tensors=buffers.tensors + sizes.resident)
-        temp_bytes = max(temp_bytes, sizes.norm)
+        temp_bytes = max(temp_bytes, 0.0 if plan.training.has_cpu_optimizer else sizes.norm)
         if sizes.partition:  # it has replaced the gradients
             temp_bytes = max(temp_bytes + sizes.partition - states.gradients, 0.0)
         grad_copy_bytes = _zero_block_bytes(job, sizes, num_updated, states.gradients)

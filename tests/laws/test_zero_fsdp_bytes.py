@@ -260,18 +260,18 @@ def test_zero3_sends_1_5_times_as_much_as_ddp():
 
 
 @pytest.mark.parametrize("microbatches", [1, 2])
-def test_per_weight_gather_all_gathers_each_weight_at_every_use(microbatches):
+def test_per_weight_gather_all_gathers_each_weight_of_a_small_model_once(microbatches):
     """With h = 512, a block has four sharded weights of 12 h² + 9 h in total.
 
-    Norms and position embeddings are small and stay replicated. Each pass gathers a block's four
-    weights. Recomputation gathers three of them again for their gradients. The root is gathered
-    once per micro-batch. Each sharded weight has its own reduction, and the replicated tensors have
-    one per unit.
+    Norms and position embeddings are small and stay replicated. The other weights stay gathered
+    until their backward pass, with or without recomputation, since they are fewer than DeepSpeed's
+    live parameters. Each sharded weight has its own reduction, and the replicated tensors have one
+    per unit.
     """
     h, layers, m = 512, 2, microbatches
     model_keys = {"model.hidden": h, "model.heads": 4, "model.vocabulary": 512}
     changes = {"gather": "weight", "prefetch": 0}
-    embedding, block, last_weight = 512 * h, 12 * h * h + 9 * h, 4 * h * h + h
+    embedding, block = 512 * h, 12 * h * h + 9 * h
 
     def totals_with(recompute):
         overrides = {**changes, "recompute": recompute}
@@ -279,15 +279,8 @@ def test_per_weight_gather_all_gathers_each_weight_at_every_use(microbatches):
         return comm_totals(plan.replace(model_keys))
 
     full, no_recompute = totals_with("full"), totals_with("none")
-    base_gathered, regathered = embedding + layers * 2 * block, layers * (block - last_weight)
-    assert no_recompute["all-gather", "shard"] == (
-        m * PARAM_BYTES * base_gathered,
-        m * (1 + layers * 8),
-    )
-    assert full["all-gather", "shard"] == (
-        m * PARAM_BYTES * (base_gathered + regathered),
-        m * (1 + layers * 11),
-    )
+    gathered = (m * PARAM_BYTES * (embedding + layers * block), m * (1 + layers * 4))
+    assert full["all-gather", "shard"] == no_recompute["all-gather", "shard"] == gathered
     persistent_params = layers * 4 * h + SEQ_LEN * h + 2 * h
     num_params = embedding + layers * block + persistent_params
     reduced = (m * GRAD_BYTES * num_params, m * (2 + layers * 5))

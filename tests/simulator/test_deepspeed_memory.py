@@ -11,7 +11,8 @@ from rehearsal.simulator.planning.plan import Plan
 GIB = 2**30
 
 
-def predict(model, tokens, micro, accumulation, gpus, zero, **changes):
+def predict(job, **changes):
+    model, tokens, micro, accumulation, gpus, zero = job
     plan = {
         "model": {"name": model, "sequence_length": tokens},
         "batch": {"micro": micro, "global": micro * accumulation * gpus},
@@ -49,7 +50,7 @@ ALLOCATED_GIB = {
 
 @pytest.mark.parametrize(("job", "changes", "measured"), ALLOCATED_GIB.values(), ids=ALLOCATED_GIB)
 def test_allocated_peak_is_that_of_the_library(job, changes, measured):
-    allocated = predict(*job, **changes)["memory_allocated_bytes"]
+    allocated = predict(job, **changes)["memory_allocated_bytes"]
     assert allocated == pytest.approx(measured * GIB, rel=0.02)
 
 
@@ -61,7 +62,7 @@ def test_allocated_peak_is_that_of_the_library(job, changes, measured):
     ],
 )
 def test_reserved_peak_is_that_of_the_library(job, measured):
-    assert predict(*job)["memory_reserved_bytes"] == pytest.approx(measured * GIB, rel=0.05)
+    assert predict(job)["memory_reserved_bytes"] == pytest.approx(measured * GIB, rel=0.05)
 
 
 FROZEN = {"training__tool": "trl", "model__lora_rank": 8, "model__fused_loss": True}
@@ -86,11 +87,11 @@ GATHERED_BYTES = {
     ("job", "changes", "measured"), GATHERED_BYTES.values(), ids=GATHERED_BYTES
 )
 def test_zero_3_gathers(job, changes, measured):
-    assert gathered_bytes(predict(*job, **changes)) == pytest.approx(measured, rel=0.02)
+    assert gathered_bytes(predict(job, **changes)) == pytest.approx(measured, rel=0.02)
 
 
 def test_zero_3_without_checkpointing_keeps_all_experts_gathered():
-    result = predict("qwen3-30b-a3b", 1024, 1, 1, 16, 3, **NO_CHECKPOINTS)
+    result = predict(("qwen3-30b-a3b", 1024, 1, 1, 16, 3), **NO_CHECKPOINTS)
     assert result["fits"] == "no"
     assert result["memory_allocated_bytes"] == pytest.approx(96.5 * GIB, rel=0.02)
 
@@ -98,7 +99,7 @@ def test_zero_3_without_checkpointing_keeps_all_experts_gathered():
 def test_an_offloaded_optimizer_makes_no_flat_gradient_copies():
     """DeepSpeed's pull request 7309 reports little more than the 16-bit weights, 12.6 GiB."""
     large, small = (
-        predict("llama2-7b", 1024, 1, 1, 1, 2, cluster__device=device, **OFFLOAD)
+        predict(("llama2-7b", 1024, 1, 1, 1, 2), cluster__device=device, **OFFLOAD)
         for device in ("a100-sxm4-40gb", "rtx-4090")
     )
     assert large["fits"] == small["fits"] == "yes"

@@ -219,7 +219,7 @@ def test_defaults_that_the_library_sets_are_assumptions():
         ("megatron-lm", None, 2 + 4 + 12, 0),
         ("megatron-recipe", None, 2 + 2, 12 + 4),
         ("megatron-bridge", None, 2 + 4, 12),
-        ("deepspeed", 1, 2 + 2, 12 + 2 + 4),
+        ("deepspeed", 1, 2 + 2, 12),  # it frees the gradients before it flattens its own
         ("deepspeed", 2, 2, 2 + 12 + 2 + 4),
         ("deepspeed", 3, 0, 2 + 2 + 12 + 2 + 4),
         ("ddp", None, 4 + 2 + 4 + 4 + 8 + 4, 0),  # foreach Adam has a temporary

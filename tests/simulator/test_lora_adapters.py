@@ -130,11 +130,10 @@ def test_zero_3_shards_and_gathers_frozen_weights_but_reduces_only_adapters(gath
     comm_by_collective = comm_totals(sharded)
     assert comm_by_collective["reduce-scatter", "shard"][0] == 4 * num_trainable
     # Forward and backward, but the head stays gathered between them. DeepSpeed keeps
-    # tensors as small as these adapters on every GPU.
-    gathered = FROZEN_PARAMETERS + num_trainable * (gather == "layer")
-    assert comm_by_collective["all-gather", "shard"][0] == pytest.approx(
-        2 * (2 * gathered - (VOCAB * HIDDEN + HIDDEN))
-    )
+    # tensors as small as these adapters on every GPU, and so small a model gathered.
+    twice = 2 * (FROZEN_PARAMETERS + num_trainable) - (VOCAB * HIDDEN + HIDDEN)
+    gathered = twice if gather == "layer" else FROZEN_PARAMETERS
+    assert comm_by_collective["all-gather", "shard"][0] == pytest.approx(2 * gathered)
 
 
 def test_unmatched_lora_target_is_a_note_and_no_match_is_an_error():

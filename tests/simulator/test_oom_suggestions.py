@@ -120,7 +120,8 @@ def test_one_gpu_is_told_to_offload_before_it_is_told_to_use_lora():
     offload, *others = remedies_of(plan)
 
     assert offload.change == {"training.offload": True}
-    assert offload.memory_peak_bytes == pytest.approx(67 * GIB, rel=0.01)
+    # Besides 15 GiB of weights, it needs buffers of the embedding's size and no flat gradients.
+    assert offload.memory_peak_bytes == pytest.approx(22.2 * GIB, rel=0.01)
     assert offload.host_memory_bytes == 16 * plan.build_model().parameters
     assert [remedy.change for remedy in others] == [{"model.adapter_rank": 16}]
 
