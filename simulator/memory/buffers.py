@@ -27,6 +27,7 @@ from rehearsal.simulator.lowering.data_parallel.sharding.collective_schedule imp
 )
 from rehearsal.simulator.lowering.data_parallel.sharding.fsdp_units import (
     UnitSpan,
+    count_stored_padding,
     get_unit_spans,
     has_root_embeddings,
 )
@@ -38,6 +39,7 @@ from rehearsal.simulator.memory.fsdp2_buffers import (
     get_gathered_unit,
     is_captured_fsdp,
     iter_fsdp2_buffers,
+    runs_torch_fsdp,
 )
 from rehearsal.simulator.memory.model_states import (
     sharded_state_bytes,
@@ -121,7 +123,7 @@ def _build_sharded_table(
             live_buffers = (
                 iter_fsdp2_buffers(plan, stages[0].stage.layers, segments, held_sizes)
                 if is_fsdp2
-                else _iter_live_buffers(sharding, segments, sizes)
+                else _iter_live_buffers(plan, segments, sizes)
             )
     fields = (
         (
@@ -158,6 +160,8 @@ def _grad_sharding_savings(
     dense_bytes = sharded_state_bytes(plan, sharding, 2, for_experts=False).gradients
     expert_bytes = sharded_state_bytes(plan, sharding, 2, for_experts=True).gradients
     shard_bytes = dense_bytes * (num_params - num_expert_params) + expert_bytes * num_expert_params
+    runs = chain(*(lowered.stage.layer_runs() for lowered in stages))
+    shard_bytes += dense_bytes * sum(n * count_stored_padding(plan, layer) for layer, n in runs)
     return max(sharding.grad_dtype_bytes * num_params - shard_bytes, 0.0), num_params
 
 
@@ -166,8 +170,10 @@ def _iter_retained_bytes(
 ) -> Iterator[Bytes]:
     """Yield, as each FSDP unit runs, the bytes left allocated by earlier backward layers."""
     parallelism, has_root = plan.parallelism, has_root_embeddings(plan)
-    is_reentrant = parallelism.recompute == "full" and not parallelism.recompute_stops
+    stops = parallelism.recompute_stops  # a tool that is reentrant sets it to false
+    is_reentrant = stops is False or (stops is None and plan.training.tool is None)
     has_hooks = parallelism.fsdp_version == 1 and is_reentrant and parallelism.num_stages == 1
+    has_hooks = has_hooks and parallelism.recompute == "full"
     retained_by_layer = []
     for layer in lowered.stage.layers:
         layer_bytes = 0.0
@@ -226,13 +232,15 @@ def _iter_live_buckets(
 
 
 def _iter_live_buffers(
-    sharding: ShardingConfig, segments: tuple[ShardedSegment, ...], sizes: Sequence[Bytes]
+    plan: ResolvedPlan, segments: tuple[ShardedSegment, ...], sizes: Sequence[Bytes]
 ) -> Iterator[LiveBuffers | None]:
     """Yield how much of `sizes` is in use when, for ZeRO-3 other than FSDP2; None if all of it.
 
     A unit is resharded before its reduce-scatter, and the previous reduce-scatter's input lives
     until then.
     """
+    sharding, is_fsdp1 = plan.sharding, runs_torch_fsdp(plan)
+    assert sharding
     param_bytes, grad_bytes = sharding.param_dtype_bytes, sharding.grad_dtype_bytes
     previous_params = 0.0
     for index, segment in enumerate(segments):
@@ -247,6 +255,8 @@ def _iter_live_buffers(
         resharded_bytes = param_bytes * unit.num_gathered_params * unit.reshard_after_forward
         during_compute = base_bytes + grad_bytes * previous_params - param_bytes * unit.num_params
         during_reduce = base_bytes + grad_bytes * unit.num_params - resharded_bytes
+        if is_fsdp1:  # autograd first concatenates the gradients of the flat parameter's views
+            during_reduce = max(during_reduce, base_bytes + param_bytes * unit.num_params)
         yield LiveBuffers(during_compute - prefetched_bytes, during_compute, during_reduce)
         previous_params = unit.num_params
 

@@ -108,10 +108,10 @@ class _BackwardPeaks(NamedTuple):
     loss_forward_bytes: Bytes = 0.0
 
 
-def find_live_peak(
+def list_live_snapshots(
     tracker: MemoryTracker, rank_schedule: RankSchedule
-) -> tuple[MemorySnapshot, Bytes]:
-    """Return the live tensors at their peak, and the bytes of lazily allocated gradients."""
+) -> tuple[list[MemorySnapshot], Bytes]:
+    """Return the live tensors wherever they can peak, and the lazily allocated gradient bytes."""
     new_grad_bytes = _new_grad_bytes_by_layer(tracker)
     segments = build_segment_table(tracker.plan, rank_schedule, tracker.stages).iter_segments()
     if is_captured_fsdp(tracker.plan):
@@ -121,7 +121,7 @@ def find_live_peak(
     else:
         snapshots = _iter_snapshots(tracker, segments, new_grad_bytes)
     lazy_grad_bytes = sum_layer_bytes(new_grad_bytes, tracker.stages)
-    return max(snapshots, key=lambda snapshot: snapshot.total), lazy_grad_bytes
+    return list(snapshots), lazy_grad_bytes
 
 
 def _iter_captured_snapshots(

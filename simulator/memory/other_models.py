@@ -6,8 +6,7 @@ activations and logits are live.
 
 The reference is sharded like the policy under TP, PP, EP and ZeRO-3, and is otherwise replicated.
 
-Limits: trainers that score the whole batch before the policy runs need less. TRL under FSDP2 wraps
-the reference as a single unit, and needs more; the report says how much.
+Limits: trainers that score the whole batch before the policy runs need less.
 
 Source: TRL 1.20.0, `DPOTrainer._compute_loss`, `prepare_deepspeed` and `prepare_fsdp`.
 """
@@ -30,6 +29,7 @@ from rehearsal.simulator.lowering.stage_lowering import (
     get_rank_stages,
 )
 from rehearsal.simulator.lowering.stage_partition import frozen_shard_bytes
+from rehearsal.simulator.memory.fsdp2_buffers import whole_reference_bytes
 from rehearsal.simulator.memory.layer_memory import no_grad_peak_bytes
 from rehearsal.simulator.memory.loss_memory import get_loss_setup, objective_loss_bytes
 from rehearsal.simulator.memory.pass_memory import MemorySnapshot
@@ -111,7 +111,9 @@ def objective_bytes_by_stage(
         is_shared = reference_shares_weights(plan.model, plan.training)
         for index, snapshot in enumerate(forward_only_peaks(reference_plan, reference_stages)):
             # Shared weights use the policy's all-gather buffers.
-            reference_bytes[index] = snapshot.working + (0.0 if is_shared else snapshot.buffers)
+            # A single unit is held twice: as the all-gather's output, and copied out of it.
+            buffers = 2 * whole_reference_bytes(plan) or snapshot.buffers
+            reference_bytes[index] = snapshot.working + (0.0 if is_shared else buffers)
     head = stages[-1].stage.layers[-1]
     held_bytes, peak_bytes = objective_loss_bytes(head, plan.shard_spec, get_loss_setup(plan))
     reference_bytes[-1] = held_bytes + max(peak_bytes, reference_bytes[-1])

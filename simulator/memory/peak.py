@@ -41,6 +41,7 @@ from rehearsal.simulator.memory.pass_memory import MemorySnapshot
 from rehearsal.simulator.memory.resident import (
     ResidentMemory,
     estimate_resident_memory,
+    flattens_on_device,
     rank_state_bytes,
 )
 from rehearsal.simulator.memory.tracker import MemoryTracker
@@ -80,9 +81,8 @@ def find_peak(
     share = get_allocator_share(job.resolved, profile)
     allocator_constants = share, profile.transient_scale, profile.device_overhead
     scheduled_plan = job.with_schedule(job.schedule)
-    cache_key = _PeakKey(
-        job.stages, job.schedule, conv_settings, allocator_constants, limit, scheduled_plan
-    )
+    gpu_settings = conv_settings, allocator_constants, flattens_on_device(job)
+    cache_key = _PeakKey(job.stages, job.schedule, *gpu_settings, limit, scheduled_plan)
     peak = _cached_peak(cache_key, ranks)
     capacity = job.cluster.device.memory
     if peak.breakdown.total <= capacity or not supports_live_peak(job.resolved):
@@ -121,6 +121,7 @@ class _PeakKey:
     schedule: Schedule = field(hash=False)  # slow to hash, rarely differs
     algorithms: tuple[ConvRates, tuple[str, ...]]
     constants: tuple[Ratio, Ratio, Bytes]
+    flattens_on_device: bool
     limit: Bytes
     job: ScheduledPlan = field(compare=False)
 

@@ -140,6 +140,7 @@ _COMMON_KEYS = {
     *("parallelism.virtual_stages", "parallelism.context_method"),
     *("parallelism.recompute", "parallelism.layers", "training.library"),
     *("training.precision", "training.optimizer", "training.grouped_gemm"),
+    "training.expandable_segments",
 }
 """Keys that the library's record or every writer checks."""
 _MODEL_OPTIONS = (

@@ -18,8 +18,8 @@ class Traits:
     # Set by a library's record.
     has_dtensors: bool = True
     """Whether native sharding would be FSDP2's, and not FSDP1 or the library's own code."""
-    shards_evenly: bool = False
-    """Whether a compiler shards a dimension that divides evenly, so that no shard is padded."""
+    shards_experts_evenly: bool = False
+    """Whether FSDP2 shards dimension 1 of stacked experts, where they are fewer than the shards."""
     casts_parameters: bool = False
     """Whether mixed precision hands 16-bit parameters to every module, LoRA adapters included."""
     upcasts_head_outputs: bool = True

@@ -173,7 +173,7 @@ class ParallelismSection(SettledSection):
         description="PyTorch's FSDP implementation under zero = 3. With LoRA and"
         " reentrant checkpointing, FSDP1 keeps every layer's input and its gradient"
         " until the backward pass ends. It is taken to be reentrant, as in Transformers"
-        " 4, unless `recompute_stops` is true, as it is by default in RL.",
+        " 4, unless `recompute_stops` is true, as by default in RL, or `training.tool` decides.",
     )
     root_embeddings: bool | None = Field(
         default=None,

@@ -360,7 +360,7 @@ def _layer_unit(plan: ResolvedPlan, layer: Layer) -> ShardingUnit:
     tp_size, ep_size = parallelism.tensor, settings.ep_size
     dtype_bytes = plan.dtype_bytes
     # A frozen head all-gathers the tied embedding table separately, unless they share a unit.
-    is_separate = not (shares_frozen_table(plan) and has_root_embeddings(plan))
+    is_separate = not has_root_embeddings(plan)
     frozen_sizes = frozen_weight_bytes(
         layer, tp_size, ep_size, dtype_bytes, include_tied=is_separate
     )
@@ -368,7 +368,7 @@ def _layer_unit(plan: ResolvedPlan, layer: Layer) -> ShardingUnit:
         size / dtype_bytes * (settings.zero_stage == 3) for size in frozen_sizes
     )
     # `padding` is also reduced, which frozen weights are not.
-    if layer.measurements or (num_frozen and plan.has_dtensor_parameters):
+    if layer.measurements or num_frozen:
         frozen_layer = replace(layer, operators=layer.frozen_operators)
         num_frozen += _fsdp_padding(plan, frozen_layer, settings)
     num_params, num_expert_params = count_local_params(plan, layer)
@@ -407,29 +407,27 @@ def _frozen_weight_sizes(
 
 def count_stored_padding(plan: ResolvedPlan, layer: Layer) -> Count:
     """Return the padding of a layer's trainable tensors that FSDP2 stores, over all shards."""
-    if not plan.has_dtensor_parameters:
-        return 0.0
     return _fsdp_padding(plan, layer, plan.layer_settings(layer))
 
 
 def _fsdp_padding(plan: ResolvedPlan, layer: Layer, settings: LayerSettings) -> Count:
     """Return the elements that FSDP2 adds to a layer's tensors for equal shards.
 
-    Expert-parallel tensors are not padded. XLA shards a dimension that divides evenly.
+    Expert-parallel tensors are not padded. FSDP1 and DeepSpeed shard flattened tensors, and XLA
+    shards a dimension that divides evenly.
 
     Source: torch 2.13, `_fsdp_param.py`, `_init_sharded_param`: `torch.chunk` splits dimension 0,
     and every shard is padded to the size of the first.
     """
     parallelism = plan.parallelism
-    is_fsdp = settings.zero_stage == 3 and plan.traits.uses_torch_sharding
-    is_xla = plan.traits.shards_evenly or plan.model.kernels == "xla"
-    if not is_fsdp or is_xla or parallelism.num_replicas == 1:
+    if settings.zero_stage < 3 or not plan.has_dtensor_parameters or parallelism.num_replicas == 1:
         return 0.0
-    has_replicated_experts = settings.ep_size == 1
+    fewest_experts = parallelism.shard if plan.traits.shards_experts_evenly else 0
     operator_padding = sum(
         shard_padding(operator, parallelism.tensor, parallelism.shard)
         for operator in layer.operators
-        if has_replicated_experts or not isinstance(operator, ExpertLinear)
+        if not isinstance(operator, ExpertLinear)
+        or (settings.ep_size == 1 and operator.num_experts >= fewest_experts)
     )
     if plan.has_tied_embedding_copy and layer.tied_to is not None:
         return operator_padding + tied_shard_padding(layer, parallelism.tensor, parallelism.shard)

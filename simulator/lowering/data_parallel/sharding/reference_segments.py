@@ -39,7 +39,7 @@ def with_reference_segments(
     else:
         spans = get_unit_spans(references[0].plan, sharding, [each.lowered for each in references])
     gathers = {
-        stage: list(_iter_gathers(sharding, stage_spans, is_shared=is_shared))
+        stage: list(_iter_gathers(plan, sharding, stage_spans, is_shared=is_shared))
         for stage, stage_spans in spans.items()
     }
     # Only a pass that is a single segment may lack a span.
@@ -59,12 +59,14 @@ def with_reference_segments(
 
 
 def _iter_gathers(
-    sharding: ShardingConfig, spans: tuple[UnitSpan, ...], *, is_shared: bool
+    plan: ResolvedPlan, sharding: ShardingConfig, spans: tuple[UnitSpan, ...], *, is_shared: bool
 ) -> Iterator[tuple[UnitSpan, bool]]:
     """Yield each layer range of the reference, and whether its unit is all-gathered first."""
     for span in spans:
         unit = span.unit
         is_gathered = unit.zero_stage == 3 and span.completes_grads  # once for the root
+        if unit.is_root and plan.parallelism.fsdp_version == 1:
+            is_gathered = False  # only a backward pass would reshard it
         if is_shared:
             is_last = span is spans[-1] and not sharding.keeps_params_after_backward
             is_gathered &= unit.reshard_after_forward and not (unit.is_root or is_last)

@@ -303,6 +303,9 @@ LIBRARIES = (
             ),
             "parallelism.recompute_stops": _rl_stops_recompute,
             "training.loss_parallel": _default_loss_parallel,
+            "training.offload_parameters": lambda values: (  # FSDP offloads all states or none
+                (values["training"]["offload"] and values["parallelism"]["zero"] == 3) or None
+            ),
         },
         traits=Traits(
             runs_hf_trainer=True,

@@ -20,9 +20,7 @@ LIBRARIES = (
             "parallelism.recompute": "full",
             "parallelism.recompute_stops": True,
         },
-        traits=Traits(
-            has_dtensors=False, shards_evenly=True, attention_kernel="cudnn", offloads_to_fit=True
-        ),
+        traits=Traits(has_dtensors=False, attention_kernel="cudnn", offloads_to_fit=True),
         support=LibrarySupport(
             version="MaxText (000b810b)",
             source="src/maxtext/configs/base.yml",

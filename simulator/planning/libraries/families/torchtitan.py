@@ -329,6 +329,7 @@ _TRAITS = Traits(
     moe_dispatchers=("deepep", "nccl"),
     moe_permutation="sorted-scatter",
     balances_round_robin=True,
+    shards_experts_evenly=True,
 )
 _VERSION_0_2 = Library(
     name="torchtitan",
@@ -339,6 +340,7 @@ _VERSION_0_2 = Library(
         compiles_moe_dispatch=False,
         has_projection_modules=True,
         gathers_moe_tokens=True,
+        shards_experts_evenly=False,  # only under EP, in `apply_fsdp` of Llama 4
     ),
     support=_SUPPORT_0_2,
     option_names=(TORCHTITAN_OPTIONS,),
