@@ -12,6 +12,7 @@ exported jobs, but other code can silently take a wrong branch.
 from __future__ import annotations
 
 import ctypes
+import mmap
 import warnings
 from collections.abc import Callable, Iterator
 from contextlib import suppress
@@ -28,6 +29,8 @@ from rehearsal.calibration.private_api.torch_api import get_schema, tree_leaves,
 
 _MAX_INTEGERS = 2**22  # elements: more than the tokens of a micro-batch, fewer than a 4-D mask
 _MAX_HOST_FLOATS = 4096  # elements: more than any list of norms or losses
+_MIN_MAPPED_ELEMENTS = 2**29
+_MAP_NORESERVE = 0x4000  # on Linux; `mmap` has it from Python 3.13
 _COMPUTED_OPS = """
     arange fill zero add sub mul div floor_divide remainder eq ne lt le gt ge bitwise_and bitwise_or
     bitwise_not logical_and logical_or logical_not sum cumsum all any max min maximum minimum argmax
@@ -54,6 +57,7 @@ def install_values(*, has_deepspeed: bool) -> None:
             (("_local_scalar_dense",), "CUDA", _read_scalar),
             (("copy_",), "CUDA", _copy),
             (_SKIPPED_HOST_OPS, "CPU", _skip_large_floats),
+            (("empty", "empty_strided"), "CPU", _allocate_lazily),
         ):
             for op in (op for name in names for op in _iter_overloads(name, key)):
                 _replace_kernel(op, key, kernel)
@@ -159,3 +163,12 @@ def _skip_large_floats(_op: Any, kernel: Any, *args: Any, **kwargs: Any) -> Any:
         return None
     is_skipped = target.is_floating_point() and target.numel() > _MAX_HOST_FLOATS
     return target if is_skipped else kernel(*args, **kwargs)
+
+
+def _allocate_lazily(_op: Any, kernel: Any, size: list[int], *args: Any, **options: Any) -> Any:
+    """Map a flat host buffer without reserving RAM, since `malloc` refuses more than there is."""
+    if len(size) != 1 or size[0] < _MIN_MAPPED_ELEMENTS:
+        return kernel(size, *args, **options)
+    dtype = options.get("dtype") or torch.get_default_dtype()
+    memory = mmap.mmap(-1, size[0] * dtype.itemsize, mmap.MAP_PRIVATE | _MAP_NORESERVE)
+    return torch.frombuffer(memory, dtype=dtype)

@@ -38,7 +38,12 @@ def start_recording(*, has_trace: bool = False) -> None:
 
 
 def inspect_step(*, has_tensors: bool) -> Generator[None, None, AllocatorFindings]:
-    """Observe one step. The peaks count from the start of the process, as in users' logs."""
+    """Observe one step."""
+    earlier_peak, reserved_peak = (
+        torch.cuda.max_memory_allocated(),
+        torch.cuda.max_memory_reserved(),
+    )
+    torch.cuda.reset_peak_memory_stats()
     before = take_memory_snapshot() if has_tensors else None
     start_recording(has_trace=has_tensors)
     with FAKE_COLLECTIVES.count(get_device("cuda")) as counts:
@@ -51,10 +56,11 @@ def inspect_step(*, has_tensors: bool) -> Generator[None, None, AllocatorFinding
     blocks = _find_peak_blocks(before, take_memory_snapshot()) if before else ()
     return AllocatorFindings(
         allocated_bytes=torch.cuda.max_memory_allocated(),
-        reserved_bytes=torch.cuda.max_memory_reserved(),
+        reserved_bytes=max(reserved_peak, torch.cuda.max_memory_reserved()),
         num_retries=torch.cuda.memory_stats()["num_alloc_retries"],
         calls=calls,
         largest_tensors=_group_by_source(blocks),
+        earlier_bytes=earlier_peak,
     )
 
 

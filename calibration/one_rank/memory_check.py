@@ -36,9 +36,11 @@ class TensorGroup(NamedTuple):
 
 
 class AllocatorFindings(NamedTuple):
-    """The peaks of torch's allocator so far, and what the last step did.
+    """What torch's allocator and the collectives did in a step.
 
     Fields:
+        reserved_bytes: The peak since the process started.
+        earlier_bytes: The allocated peak before the step, as when the model is built.
         num_retries: How often the allocator had to release its cache to find memory.
         calls: The collectives by pattern, ranks of the group and message size.
     """
@@ -48,6 +50,7 @@ class AllocatorFindings(NamedTuple):
     num_retries: int
     calls: Mapping[tuple[str, tuple[int, ...], int], int]
     largest_tensors: tuple[TensorGroup, ...]
+    earlier_bytes: Bytes = 0.0
 
 
 class MemoryCheck(NamedTuple):
@@ -91,7 +94,7 @@ def _run_steps(job: OneRankJob, environment: Mapping[str, str]) -> MemoryCheck:
     with TemporaryDirectory() as folder:
         program, log = Path(folder, name), Path(folder, "output.log")
         program.write_text(text, encoding="utf-8")
-        variables = {**environment, **_OFFLINE}
+        variables = {**environment, **description["environment"], **_OFFLINE}
         with start_program(program, description, log, (), variables) as (connection, process):
             for step in (1, 2, 3):
                 try:
@@ -105,4 +108,7 @@ def _run_steps(job: OneRankJob, environment: Mapping[str, str]) -> MemoryCheck:
                 if reply.error:
                     raise RunError(reply.error)
                 findings.append(reply.findings)
-    return MemoryCheck(findings[-1], None, findings[0]["environment"])
+    machine, second, third = findings
+    peak_bytes = max(second.allocated_bytes, third.allocated_bytes)
+    peaks = third._replace(allocated_bytes=peak_bytes, earlier_bytes=second.earlier_bytes)
+    return MemoryCheck(peaks, None, machine["environment"])

@@ -141,7 +141,7 @@ def test_megatron_options_in_bash_arrays_import_as_model_batch_and_parallelism(t
         ("torchrun ", "mpirun -x NCCL_P2P_DISABLE=1 -x NCCL_NVLS_ENABLE=0 torchrun "),
     ],
 )
-def test_nccl_variables_disable_p2p_and_nvls(tmp_path, old_text, new_text):
+def test_iter_job_variables_disable_p2p_and_nvls(tmp_path, old_text, new_text):
     plan, text = import_as_toml(tmp_path, "run.sh", BASH_ARRAY_SCRIPT.replace(old_text, new_text))
     assert plan["cluster"]["peer_to_peer"] is False
     assert plan["cluster"]["switch_sums"] is False

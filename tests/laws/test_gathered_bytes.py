@@ -2,7 +2,7 @@
 
 import pytest
 
-from rehearsal import simulate
+from rehearsal import export_plan, simulate
 from rehearsal.simulator.output.reporting.plausibility_warnings import MAX_UNREPORTED_PADDING
 
 FSDP1 = {"parallelism.fsdp_version": 1}
@@ -47,7 +47,7 @@ def test_gathered_bytes_grow_only_by_padding_that_the_report_names(model, librar
         ("hf-fsdp", FSDP1, False),
         ("llm-foundry", {}, False),
         ("hf-fsdp", {}, True),
-        ("torchtitan", {}, True),  # 0.2.2 shards dimension 1 only under expert parallelism
+        ("torchtitan", {}, False),
     ],
 )
 def test_32_experts_on_128_gpus_are_padded_only_on_dimension_0(library, changes, is_padded):
@@ -55,3 +55,16 @@ def test_32_experts_on_128_gpus_are_padded_only_on_dimension_0(library, changes,
     (few, _), (many, is_named) = (gather("gpt-oss-20b", library, changes, n) for n in (4, 16))
     assert is_named == is_padded
     assert many / few == pytest.approx(3.8 if is_padded else 1, rel=0.02)
+
+
+@pytest.mark.parametrize(("num_nodes", "is_named"), [(4, False), (16, True)])
+def test_report_and_export_name_the_release_of_torchtitan_that_pads(num_nodes, is_named):
+    plan = {
+        "model": {"name": "gpt-oss-20b", "sequence_length": 4096},
+        "batch": {"global": 8 * num_nodes, "micro": 1},
+        "training": {"library": "torchtitan"},
+        "parallelism": {"zero": 3, "recompute": "full"},
+        "cluster": {"gpu": "h100", "nodes": num_nodes, "gpus_per_node": 8},
+    }
+    for text in (" ".join(simulate(plan).notes), export_plan(plan)):
+        assert ("torchtitan 0.2.2 pads the 32 experts to 128 shards" in text) == is_named

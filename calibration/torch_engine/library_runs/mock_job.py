@@ -18,10 +18,13 @@ from rehearsal.simulator.output.reporting.labels import format_verdict
 from rehearsal.simulator.planning.resolved_plan import ResolvedPlan
 from rehearsal.simulator.prediction.results.step_breakdown import CallCounts
 from rehearsal.simulator.primitives.workload import Axis, Pattern
-from rehearsal.topologies.units import Bytes, format_memory
+from rehearsal.topologies.units import Bytes, Ratio, format_memory
 
 FORMAT_NAME = "rehearsal-mock-memory"
 FORMAT_VERSION = 1
+
+_NOTABLE_EXCESS: Ratio = 1.02
+_NEARLY_FULL: Ratio = 0.9
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -124,14 +127,16 @@ def count_measured_calls(plan: ResolvedPlan, check: MemoryCheck) -> CallCounts:
     return calls
 
 
-def iter_notes(plan: ResolvedPlan, mock: MockMemory) -> Iterator[str]:
+def iter_notes(plan: ResolvedPlan, mock: MockMemory, check: MemoryCheck) -> Iterator[str]:
     """Yield the reasons why this run may differ from one on the plan's GPUs."""
     if mock.oom_step:
         yield "the peaks are from a second run, on a GPU without a memory limit."
-    elif mock.capacity - mock.context - mock.reserved.measured < mock.context:
+    elif mock.num_retries or check.findings.allocated_bytes > _NEARLY_FULL * mock.capacity:
         yield (
             f"the mock sets aside {format_memory(mock.context)} for the CUDA context and NCCL. If"
             " they need more, this job may not fit."
         )
+    if (earlier := check.findings.earlier_bytes) > _NOTABLE_EXCESS * check.findings.allocated_bytes:
+        yield f"start-up or the first step allocated more: {format_memory(earlier)}."
     if not can_mock(plan.built_cluster.device):
         yield "the mock has this GPU's memory, but torch selected the kernels of an H100."

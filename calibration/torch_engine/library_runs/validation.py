@@ -281,7 +281,7 @@ def _run(name: str, exported: _ExportedJob) -> LibraryRun:
         calls = count_measured_calls(plan, check)
         peak = MemoryComparison(memory.allocated, check.findings.allocated_bytes)
         mock = compare_memory(plan, memory, prediction.fits, check)
-        notes += tuple(iter_notes(plan, mock))
+        notes += tuple(iter_notes(plan, mock, check))
     return LibraryRun(
         name=name,
         versions=versions,

@@ -38,6 +38,7 @@ from rehearsal.simulator.interop.exporting.objective import (
     refuse_rollout,
 )
 from rehearsal.simulator.interop.exporting.trainer_arguments import find_dequantization
+from rehearsal.simulator.lowering.data_parallel.sharding.fsdp_units import describe_release_padding
 from rehearsal.simulator.planning.libraries.application import (
     check_library_support,
     library_defaults,
@@ -251,6 +252,8 @@ def create_job(plan: Plan, to: str | None = None, *, slurm: bool = False) -> Exp
         job.add_note(f"Unlike {plan.training.tool}, this job keeps fp32 master weights.")
     if not export_format.is_script:  # the user's own code builds the model
         job.add_note(*_model_notes(job))
+    if warning := describe_release_padding(resolved):
+        job.add_note(f"{warning}.")
     _export_grouped_gemm(job, export_format)
     _check_vision(job, export_format)
     check_objective(job)

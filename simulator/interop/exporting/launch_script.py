@@ -93,7 +93,7 @@ def _build_script(
     lines += [f"# {comment}" for comment in job.comments()]
     lines += ["# Arguments of this script are appended to the training command."]
     lines += ["set -euo pipefail", ""]
-    variables = dict(environment) | dict(nccl_variables(job))
+    variables = dict(environment) | dict(iter_job_variables(job))
     lines += [f"export {name}={shlex.quote(text)}" for name, text in variables.items()]
     lines += setup
     for name, options in bash_arrays.items():
@@ -137,7 +137,7 @@ def _slurm_header(job: ExportJob) -> list[str]:
     ]
 
 
-def nccl_variables(job: ExportJob) -> Iterator[tuple[str, str]]:
+def iter_job_variables(job: ExportJob) -> Iterator[tuple[str, str]]:
     """Yield the environment variables that configure NCCL and the allocator as the plan does."""
     yield from job.allocator_variables.items()
     if algorithm := job.nccl_algorithm.value:

@@ -30,6 +30,7 @@ from rehearsal.simulator.interop.exporting.one_rank_plans import (
 )
 from rehearsal.simulator.interop.exporting.requirements import list_requirements
 from rehearsal.simulator.interop.exporting.torchtitan import find_job_flavor
+from rehearsal.simulator.planning.libraries.memory_options import ALLOCATOR_VARIABLES
 from rehearsal.simulator.planning.plan import Plan
 from rehearsal.simulator.planning.plan_source import PlanSource, to_plan
 from rehearsal.simulator.planning.resolved_plan import ResolvedPlan
@@ -139,6 +140,8 @@ def build_full_depth_job(stage_plan: ResolvedPlan) -> OneRankJob:
     requirements = list_requirements(export, runs_kernels=False)
     description = _describe_rank(export, stage_plan)
     description |= {"requirements": requirements, "layers": count_layers(stage_plan)}
+    # The allocator is configured before the program starts, by the plan and not by the caller.
+    description["environment"] = dict.fromkeys(ALLOCATOR_VARIABLES, "") | export.allocator_variables
     return OneRankJob(description, {_name_program("train", text): text}, [])
 
 

@@ -11,7 +11,10 @@ from rehearsal.models.lora import ALL_LINEAR_GROUPS
 from rehearsal.models.transformer_shape import TransformerShape
 from rehearsal.simulator.interop.exporting import torchtitan
 from rehearsal.simulator.interop.exporting.export_job import ExportJob
-from rehearsal.simulator.interop.exporting.launch_script import build_python_script, nccl_variables
+from rehearsal.simulator.interop.exporting.launch_script import (
+    build_python_script,
+    iter_job_variables,
+)
 from rehearsal.simulator.interop.exporting.moe_router import apply_forced_balance
 from rehearsal.simulator.interop.exporting.python_source import fill_template
 from rehearsal.simulator.interop.exporting.shape_features import (
@@ -78,7 +81,7 @@ def recipe_settings(job: ExportJob) -> dict[str, Any]:
         "deepep": parallelism.expert > 1 and uses_deepep(job),
         "balance_experts": has_experts(job.model),
         "activation_remat": _REMAT_CONFIGS.get(parallelism.recompute),
-        "environment": dict(nccl_variables(job)),
+        "environment": dict(iter_job_variables(job)),
     }
 
 

@@ -11,7 +11,10 @@ from typing import Any
 from rehearsal.models.quantization import BLOCKWISE_4_BIT
 from rehearsal.simulator.interop.exporting import accelerate, deepspeed, trainer_arguments
 from rehearsal.simulator.interop.exporting.export_job import ExportJob
-from rehearsal.simulator.interop.exporting.launch_script import build_python_script, nccl_variables
+from rehearsal.simulator.interop.exporting.launch_script import (
+    build_python_script,
+    iter_job_variables,
+)
 from rehearsal.simulator.interop.exporting.python_source import fill_template
 from rehearsal.simulator.interop.exporting.transformers_config import (
     build_transformers_config,
@@ -68,7 +71,7 @@ def script_settings(job: ExportJob) -> dict[str, Any]:
         "quantization": dict(_quantization_settings(job)),
         **dict(_optimizer_settings(job)),
         **dict(_parallel_settings(job)),
-        "environment": dict(nccl_variables(job)),
+        "environment": dict(iter_job_variables(job)),
     }
     return settings | {"trl": build_trl_settings(job, settings) if uses_trl(job.plan) else {}}
 
@@ -188,6 +191,9 @@ def _optimizer_settings(job: ExportJob) -> _Settings:
     optimizer = {**_OPTIMIZERS.get(training.optimizer, {}), "lr": _LEARNING_RATE}
     if training.foreach and optimizer.pop("fused", False):
         optimizer["foreach"] = True
+    is_fsdp1 = job.plan.parallelism.zero > 1 and not job.plan.has_dtensor_parameters
+    if is_fsdp1 and training.precision == "fp16" and optimizer.pop("fused", False):
+        optimizer["foreach"] = False  # fused Adam fails on the flags of FSDP1's loss scaler
     yield "optimizer", {} if job.uses_deepspeed else optimizer
     if training.ema and job.plan.parallelism.zero == 3 and job.uses_deepspeed:
         job.reject("training.ema", "DeepSpeed's ZeRO-3 hides the weights' shards")

@@ -8,7 +8,10 @@ from typing import TYPE_CHECKING
 from rehearsal.models.captured.unmodelled_kernels import find_unmodelled_kernels
 from rehearsal.models.operators import Split
 from rehearsal.models.transformer_shape import UNFUSED_BACKENDS
-from rehearsal.simulator.lowering.data_parallel.sharding.fsdp_units import count_stored_padding
+from rehearsal.simulator.lowering.data_parallel.sharding.fsdp_units import (
+    count_stored_padding,
+    describe_release_padding,
+)
 from rehearsal.simulator.output.reporting.calibration_notes import calibration_warnings
 from rehearsal.simulator.output.reporting.guess_notes import guess_warnings
 from rehearsal.simulator.planning.captured_models import find_ignored_kernel_keys
@@ -123,6 +126,8 @@ def plausibility_warnings(result: Prediction) -> list[str]:
 
 def _padding_warnings(plan: ResolvedPlan) -> list[str]:
     """Warn if FSDP2's padding noticeably enlarges the all-gathers."""
+    if warning := describe_release_padding(plan):
+        return [warning]
     tp_size, padding, num_params = plan.parallelism.tensor, 0.0, 0.0
     for layer, count in plan.built_model.layer_counts.items():
         unfrozen = replace(layer, operators=layer.operators + layer.frozen_operators)

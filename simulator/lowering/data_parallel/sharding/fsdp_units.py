@@ -410,6 +410,19 @@ def count_stored_padding(plan: ResolvedPlan, layer: Layer) -> Count:
     return _fsdp_padding(plan, layer, plan.layer_settings(layer))
 
 
+def describe_release_padding(plan: ResolvedPlan) -> str:
+    """Return a warning if one release of the library pads experts that the prediction does not."""
+    parallelism, shape = plan.parallelism, plan.built_model.shape
+    release, moe = plan.traits.expert_padding_release, shape.experts if shape else None
+    if not (release and moe and plan.has_dtensor_parameters and parallelism.expert == 1):
+        return ""
+    return (
+        f"{release} pads the {moe.experts} experts to {parallelism.shard} shards, which multiplies"
+        " their memory and all-gathers; this prediction needs a later release, or else set"
+        " parallelism.expert"
+    ) * (parallelism.zero == 3 and moe.experts < parallelism.shard)
+
+
 def _fsdp_padding(plan: ResolvedPlan, layer: Layer, settings: LayerSettings) -> Count:
     """Return the elements that FSDP2 adds to a layer's tensors for equal shards.
 

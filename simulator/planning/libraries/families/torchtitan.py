@@ -340,7 +340,7 @@ _VERSION_0_2 = Library(
         compiles_moe_dispatch=False,
         has_projection_modules=True,
         gathers_moe_tokens=True,
-        shards_experts_evenly=False,  # only under EP, in `apply_fsdp` of Llama 4
+        expert_padding_release="torchtitan 0.2.2",  # `apply_fsdp` of Llama 4
     ),
     support=_SUPPORT_0_2,
     option_names=(TORCHTITAN_OPTIONS,),
