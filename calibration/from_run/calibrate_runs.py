@@ -80,7 +80,7 @@ def calibrate(
             a text such as `"4.1 s"` or `"4.1 s, 62 GiB"`, or the path of a training
             log, a profiler trace, a folder of traces, or the JSON of `simulate run`
             or of a one-rank job. A plan with `[rollout]` takes a step time or verl's log.
-            The JSON of `simulate validate --library` calibrates only memory.
+            The JSON of `validate --library` calibrates only memory.
         overrides: as for `simulate`; they apply to every measured plan.
         target: the job to predict later, for which a next run is suggested. Default:
             the plan of a one-rank job, or else the largest run on 32 times the nodes.

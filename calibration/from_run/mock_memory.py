@@ -27,11 +27,12 @@ from rehearsal.topologies.units import parse_quantity
 from rehearsal.topologies.validation_errors import InvalidKeysError, validate_section
 
 _MAX_FILE_BYTES = int(parse_quantity("1 MiB", "B"))
+_MAX_PEAK_BYTES = 1e18
 _REPAIR_HINT = "run `simulate validate PLAN --library --json` again, with this one plan"
 
 
 class _Peak(Section):
-    measured_bytes: Annotated[float, Field(gt=0, lt=1e18)]
+    measured_bytes: Annotated[float, Field(gt=0, lt=_MAX_PEAK_BYTES)]
 
 
 class _Allocator(Section):

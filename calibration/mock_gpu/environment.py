@@ -18,7 +18,7 @@ MAX_GPUS = 128  # `MAX_DEVICES` in memory.c
 # The compute capability of each architecture's data-centre chip. Torch selects kernels by it.
 _CAPABILITIES = {"turing": 75, "ampere": 80, "ada": 89, "hopper": 90}
 
-_LAG_KERNELS = 1024  # about the length of CUDA's launch queue
+_MAX_QUEUED_KERNELS = 1024  # about the length of CUDA's launch queue
 
 
 def can_mock(gpu: Device) -> bool:
@@ -37,7 +37,8 @@ def build_job_environment(gpu: Device, context_bytes: Bytes) -> dict[str, str]:
         "CAPABILITY": _CAPABILITIES.get(gpu.architecture, _CAPABILITIES["hopper"]),
         "MEMORY_BYTES": int(gpu.memory),
         "CONTEXT_BYTES": int(context_bytes),
-        "LAG": _LAG_KERNELS,  # only without NCCL, whose watchdog would wait for the last events
+        # Only a job without NCCL can lag: its watchdog would wait for the last events forever.
+        "LAG": _MAX_QUEUED_KERNELS,
     }
     return build_mock_environment() | _format_variables(settings)
 

@@ -107,7 +107,7 @@ def test_dpo_exports_the_arguments_of_trls_script(target):
     ("changes", "target", "message"),
     [
         ({}, "torchtitan", "has no dpo objective; use --to trl"),
-        ({}, "transformers", "has no dpo objective"),
+        ({}, "megatron-lm", "has no dpo objective"),
         ({"training.objective": "distillation"}, "trl", "has no distillation objective"),
         ({"training.reference_model": False}, "trl", 'takes true or "precomputed"'),
     ],

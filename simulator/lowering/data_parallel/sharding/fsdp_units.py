@@ -31,7 +31,7 @@ from rehearsal.simulator.planning.specs.sharding import ShardingConfig
 from rehearsal.topologies.units import Count
 
 _PERSISTENCE_THRESHOLD: Count = 100_000
-MAX_LIVE_PARAMS: Count = 1_000_000_000
+MAX_LIVE_PARAMS = 1_000_000_000
 """The live parameters and the reuse distance of DeepSpeed's `PartitionedParameterCoordinator`."""
 
 
@@ -212,7 +212,8 @@ def _per_weight_spans(plan: ResolvedPlan, lowered: LoweredStage) -> tuple[UnitSp
         root = embedding.unit.merge(head.unit, "root", is_root=True)
         head = head._replace(unit=root, completes_grads=False)
         return (embedding._replace(unit=root), *blocks, head)
-    unit = replace(embedding.unit, is_gathered_in_backward=distance >= MAX_LIVE_PARAMS)
+    is_regathered = distance >= MAX_LIVE_PARAMS and embedding.unit.num_params > 0  # unless frozen
+    unit = replace(embedding.unit, is_gathered_in_backward=is_regathered)
     return (embedding._replace(unit=unit), *blocks, head)
 
 
