@@ -212,7 +212,9 @@ def _per_weight_spans(plan: ResolvedPlan, lowered: LoweredStage) -> tuple[UnitSp
         root = embedding.unit.merge(head.unit, "root", is_root=True)
         head = head._replace(unit=root, completes_grads=False)
         return (embedding._replace(unit=root), *blocks, head)
-    is_regathered = distance >= MAX_LIVE_PARAMS and embedding.unit.num_params > 0  # unless frozen
+    # With checkpointing, Transformers makes the output of a frozen embedding require a gradient.
+    has_backward = embedding.unit.num_params > 0 or num_passes > 1
+    is_regathered = has_backward and distance >= MAX_LIVE_PARAMS
     unit = replace(embedding.unit, is_gathered_in_backward=is_regathered)
     return (embedding._replace(unit=unit), *blocks, head)
 
