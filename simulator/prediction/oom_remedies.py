@@ -4,9 +4,10 @@ A remedy is one structural change, or none, with the adjustments that it needs: 
 smaller micro-batches, checkpointing and so on. It is first tried with all adjustments at full
 strength. If that fits, they are weakened one by one, the most costly first.
 
-The structural changes are a higher ZeRO stage and larger parallel sizes. Offloading, another
-library and changes to the training follow only if adjustments alone are not enough. ZeRO-3 alone,
-over all GPUs or within each node, is always tried, since it needs no other decision.
+The structural changes are a higher ZeRO stage and larger parallel sizes. Offloading follows if
+none of them is safe, and another library and changes to the training only if adjustments alone are
+not enough. ZeRO-3 alone, over all GPUs or within each node, is always tried, since it needs no
+other decision.
 
 To keep this quick, a candidate's step is timed only once it fits, and no schedule is built if its
 model states alone do not fit.
@@ -168,6 +169,8 @@ class _RemedySearch:
         # In a tool, another library is only one more option.
         has_tool = self._plan.training.tool is not None
         if adjusted:
+            if all(self._utilization(change) >= _SAFE_UTILIZATION for change in changes):
+                changes += self._iter_first_fits([savers.list_offloads()], adjustments)
             yield [*changes, *self._iter_first_fits(adjustments, [])]
             yield [
                 fit

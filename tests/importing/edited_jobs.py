@@ -29,7 +29,7 @@ class Job:
 
     def __init__(self, syntax, options, command=""):
         self.syntax, self.command = syntax, command
-        self.files = {"main": {}, "DeepSpeed": {}, "accelerate": {}}
+        self.files = {"main": {}, "DeepSpeed": {}, "accelerate": {}, "environment": {}}
         self._apply(options)
 
     def edit(self, *options):
@@ -46,6 +46,8 @@ class Job:
                 main["plugins"] = f"{main.get('plugins', '')}\n- {plugin[1]}"
             elif text.startswith("tune run lora_"):
                 main["model._component_"] = ".lora_".join(main["model._component_"].rsplit(".", 1))
+            elif variable := re.fullmatch(r"([A-Z_]+)=(\S+)", text):
+                self.files["environment"][variable[1]] = variable[2]
             elif is_removed:
                 self.files[file or "main"].pop(re.search(r"\w[\w.-]*", text)[0], None)
             else:
@@ -55,7 +57,7 @@ class Job:
 
     def import_(self, folder):
         """Write the job's files and import them."""
-        main, deepspeed, accelerate = deepcopy(self.files).values()
+        main, deepspeed, accelerate, environment = deepcopy(self.files).values()
         files = {}
         if deepspeed:
             main["deepspeed"] = main["deepspeed"].replace("CONFIG", "ds/config.json")
@@ -65,6 +67,9 @@ class Job:
             files["job.sh"] = " ".join([self.command, *(template.format(*o) for o in main.items())])
         else:
             files["job.yaml"] = yaml.safe_dump(nest(main))
+        if environment:
+            exports = "".join(f"export {name}={value}\n" for name, value in environment.items())
+            files["job.sh"] = exports + files.get("job.sh", "")
         if accelerate:
             tables = {
                 re.sub(r"^(fsdp|parallelism)_", r"\1_config.\1_", name): value

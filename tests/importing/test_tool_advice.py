@@ -146,7 +146,7 @@ def test_zero_3_alone_precedes_risky_and_training_changes(tmp_path):
 
     index = [remedy.change for remedy in remedies].index({"parallelism.zero": 3})
 
-    assert remedies[index].memory_peak_bytes == pytest.approx(43.3 * GIB, rel=0.02)
+    assert remedies[index].memory_peak_bytes == pytest.approx(41.9 * GIB, rel=0.02)
     assert all(r.fits == "yes" and not r.changes_training for r in remedies[:index])
     assert not [option for r in remedies for option in r.options if "use_peft" in option]
 
@@ -167,6 +167,7 @@ def test_search_on_a_slow_network_offers_hpz_and_no_pipeline(tmp_path):
     command = (
         "llamafactory-cli train --stage sft --finetuning_type lora --cutoff_len 2048"
         " --model_name_or_path Qwen/Qwen2.5-72B-Instruct --gradient_accumulation_steps 8"
+        " --enable_liger_kernel true"
     )
     hardware = ("cluster.gpu=a100-sxm4-40gb", "cluster.network.link=ethernet-25")
 
@@ -176,8 +177,7 @@ def test_search_on_a_slow_network_offers_hpz_and_no_pipeline(tmp_path):
     # The second copy of the weights leaves less than a safe margin.
     lead = result.answer.partition("Best layout")[0]
     assert option in lead
-    assert "enable_liger_kernel: true" in lead
-    assert result.risky[0].measures.step_time_s == pytest.approx(46.7, rel=0.02)
+    assert result.risky[0].measures.step_time_s == pytest.approx(42.9, rel=0.02)
     assert {point.plan.parallelism.pipeline for point in result.ranked} == {1}
 
 

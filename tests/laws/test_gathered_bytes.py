@@ -48,6 +48,7 @@ def test_gathered_bytes_grow_only_by_padding_that_the_report_names(model, librar
         ("llm-foundry", {}, False),
         ("hf-fsdp", {}, True),
         ("torchtitan", {}, False),
+        ("torchtitan-0.2.2", {}, True),
     ],
 )
 def test_32_experts_on_128_gpus_are_padded_only_on_dimension_0(library, changes, is_padded):
@@ -67,4 +68,4 @@ def test_report_and_export_name_the_release_of_torchtitan_that_pads(num_nodes, i
         "cluster": {"gpu": "h100", "nodes": num_nodes, "gpus_per_node": 8},
     }
     for text in (" ".join(simulate(plan).notes), export_plan(plan)):
-        assert ("torchtitan 0.2.2 pads the 32 experts to 128 shards" in text) == is_named
+        assert ("to 128 shards, but torchtitan-0.2.2 pads them" in text) == is_named

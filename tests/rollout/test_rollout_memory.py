@@ -83,7 +83,7 @@ def test_fullest_micro_batch_agrees_with_the_draws_of_200_steps():
 def test_only_tools_that_defer_the_reduction_hold_whole_gradients(tool, verdict):
     memory = find_memory(FULL, {"training.tool": tool, "rollout.sleep": True})
     assert memory.verdict == verdict
-    assert (memory.by_phase.update_bytes < 46 * GIB) == (verdict == "yes")
+    assert (memory.peaks["update"].breakdown.allocated < 40 * GIB) == (verdict == "yes")
 
 
 @pytest.mark.slow

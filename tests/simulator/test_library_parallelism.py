@@ -178,7 +178,7 @@ def test_peak_tensor_memory_is_that_of_the_library(case):
 @pytest.mark.parametrize(
     ("library", "model", "options", "megabytes"),
     [
-        ("torchtitan", SHORT, {"micro": 2, "reshard": False}, 27270),
+        ("torchtitan-0.2.2", SHORT, {"micro": 2, "reshard": False}, 27270),
         (
             "hf-fsdp",
             {"layers": 3, "sequence_length": 2048, "vocabulary": 32000},

@@ -174,14 +174,24 @@ def test_the_allocator_frees_its_cache_before_it_runs_out(length, status):
 
 
 @pytest.mark.slow
-def test_a_plan_that_only_risks_an_oom_gets_safe_remedies():
+def test_offloading_is_offered_if_no_other_remedy_is_safe():
     # hiyouga/LlamaFactory, issue 5977: this job ran out of memory, and ran with offloading.
     plan = job("deepspeed", length=1024, device="rtx-3090", parallelism__zero=3, batch__global=16)
 
     remedies = find_remedies(resolve_plan(plan))
 
-    assert simulate(plan).status == "completed"
-    assert {"training.offload": True} in [remedy.change for remedy in remedies]
+    assert simulate(plan).status == "out_of_memory"
+    assert [each.change for each in remedies if each.fits == "yes"] == [{"training.offload": True}]
+
+
+@pytest.mark.slow
+def test_a_plan_that_only_risks_an_oom_gets_safe_remedies():
+    changes = {"parallelism__zero": 3, "batch__global": 16, "training__precision": "fp16"}
+    plan = job("deepspeed", length=1024, device="v100-sxm2-32gb", **changes)
+
+    remedies = find_remedies(resolve_plan(plan))
+
+    assert (simulate(plan).status, simulate(plan).fits) == ("completed", "close")
     assert {remedy.fits for remedy in remedies} == {"yes"}
     assert list_oom_advice(resolve_plan(plan))[0].startswith("it would be safe with")
 

@@ -135,7 +135,8 @@ def test_balanced_pipeline_moves_blocks_off_the_stage_with_the_encoder():
 @pytest.mark.slow
 def test_reference_model_holds_the_frozen_encoder_too():
     supervised, dpo = predict(FROZEN), predict(FROZEN | {"training.objective": "dpo"})
-    assert dpo.memory.weights - supervised.memory.weights == pytest.approx(2 * 8_292_166_656 / 8)
+    # Under FSDP, TRL loads it in fp32, like the policy.
+    assert dpo.memory.weights - supervised.memory.weights == pytest.approx(4 * 8_292_166_656 / 8)
 
 
 @pytest.mark.slow

@@ -36,7 +36,7 @@ _TRANSFORMERS = LibraryRunner(
 _TORCHTITAN = LibraryRunner("torchtitan", "torchtitan_job", {"torchtitan": "0.2.2"})
 _RUNNERS = {
     **dict.fromkeys(("hf-fsdp", "hf-ddp", "hf-ddp-5"), _TRANSFORMERS),
-    "torchtitan": _TORCHTITAN,
+    **dict.fromkeys(("torchtitan", "torchtitan-0.2.2"), _TORCHTITAN),
 }
 _NEEDS_GPU = "its kernels need a GPU"
 _SUPPORTED_VALUES: Mapping[str, tuple[tuple[object, ...], str]] = {

@@ -21,7 +21,7 @@ class Traits:
     shards_experts_evenly: bool = False
     """Whether FSDP2 shards dimension 1 of stacked experts, where they are fewer than the shards."""
     expert_padding_release: str = ""
-    """A release of this record that does so only under EP, unlike later ones. Reports name it."""
+    """The record of an exported release that does so only under EP. Reports name it."""
     casts_parameters: bool = False
     """Whether mixed precision hands 16-bit parameters to every module, LoRA adapters included."""
     upcasts_head_outputs: bool = True

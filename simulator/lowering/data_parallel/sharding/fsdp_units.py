@@ -420,9 +420,8 @@ def describe_release_padding(plan: ResolvedPlan) -> str:
     if not (release and moe and plan.has_dtensor_parameters and parallelism.expert == 1):
         return ""
     return (
-        f"{release} pads the {moe.experts} experts to {parallelism.shard} shards, which multiplies"
-        " their memory and all-gathers; this prediction needs a later release, or else set"
-        " parallelism.expert"
+        f"this assumes that the {moe.experts} experts are not padded to {parallelism.shard} shards,"
+        f' but {release} pads them; for that release, predict with library = "{release}"'
     ) * (parallelism.zero == 3 and moe.experts < parallelism.shard)
 
 

@@ -340,7 +340,7 @@ _VERSION_0_2 = Library(
         compiles_moe_dispatch=False,
         has_projection_modules=True,
         gathers_moe_tokens=True,
-        expert_padding_release="torchtitan 0.2.2",  # `apply_fsdp` of Llama 4
+        expert_padding_release="torchtitan-0.2.2",
     ),
     support=_SUPPORT_0_2,
     option_names=(TORCHTITAN_OPTIONS,),
@@ -349,6 +349,12 @@ _VERSION_0_2 = Library(
 )
 LIBRARIES = (
     _VERSION_0_2,
+    replace(
+        _VERSION_0_2,
+        name="torchtitan-0.2.2",
+        # Its `apply_fsdp` shards dimension 1 only under EP, which later commits corrected.
+        traits=replace(_VERSION_0_2.traits, shards_experts_evenly=False, expert_padding_release=""),
+    ),
     Library(
         name="torchtitan-0.4",
         defaults={
