@@ -186,8 +186,7 @@ def test_offloading_is_offered_if_no_other_remedy_is_safe():
 
 @pytest.mark.slow
 def test_a_plan_that_only_risks_an_oom_gets_safe_remedies():
-    changes = {"parallelism__zero": 3, "batch__global": 16, "training__precision": "fp16"}
-    plan = job("deepspeed", length=1024, device="v100-sxm2-32gb", **changes)
+    plan = job("deepspeed", length=1024, device="rtx-5090", parallelism__zero=3, batch__global=16)
 
     remedies = find_remedies(resolve_plan(plan))
 

@@ -1,6 +1,8 @@
 """`simulate validate --library` runs real training libraries on the mock GPU."""
 
 import json
+import os
+import shutil
 import subprocess
 import sys
 from pathlib import Path
@@ -16,13 +18,13 @@ from tests.library_jobs.measured_jobs import measure_job, read_jobs
 pytestmark = pytest.mark.mock_gpu
 
 GIB = 2**30
-# Few layers keep the run short. Their experts stay gathered, and overflow a small GPU.
+# Without checkpointing, ZeRO-3 keeps the 54 GiB of this job's experts gathered.
 MOE_JOB = {
-    "model": {"name": "qwen3-30b-a3b", "sequence_length": 1024, "layers": 8},
-    "batch": {"micro": 1, "global": 8},
+    "model": {"name": "qwen3-30b-a3b", "sequence_length": 1024},
+    "batch": {"micro": 1, "global": 16},
     "parallelism": {"zero": 3, "recompute": "none"},
     "training": {"library": "deepspeed-0.20", "tool": "hf-trainer"},
-    "cluster": {"device": "rtx-4090", "devices_per_node": 8},
+    "cluster": {"device": "h100", "nodes": 2, "devices_per_node": 8},
 }
 VALUES = """
 import torch
@@ -56,8 +58,14 @@ def test_integer_tensors_have_the_values_of_the_cpu():
     assert process.returncode == 0, process.stderr
 
 
-def test_oom_names_the_gathered_experts_and_calibrates_only_memory(tmp_path, monkeypatch):
+def test_wheel_finds_an_oom_whose_result_calibrates_only_memory(tmp_path, monkeypatch):
     pytest.importorskip("deepspeed")
+    monkeypatch.chdir(Path(__file__).parents[2])
+    run_python("-m", "hatchling", "build", "-t", "wheel", "-d", str(tmp_path))
+    (wheel,) = tmp_path.glob("*.whl")
+    shutil.unpack_archive(wheel, tmp_path / "installed", "zip")
+    monkeypatch.setenv("PYTHONPATH", str(tmp_path / "installed"), prepend=os.pathsep)
+    monkeypatch.delenv("LD_PRELOAD")  # the command must start the mock by itself
     monkeypatch.chdir(tmp_path)
     Path("plan.toml").write_text(tomlkit.dumps(MOE_JOB))
 
@@ -65,10 +73,11 @@ def test_oom_names_the_gathered_experts_and_calibrates_only_memory(tmp_path, mon
 
     assert process.returncode == 0, process.stderr
     (run,) = json.loads(process.stdout)["plans"]
-    assert run["mock"]["oom_step"] is not None
+    assert (run["mock"]["oom_step"], run["mock"]["predicted_fit"]) == (1, "no")
     assert abs(run["peak"]["error"]) < 0.05
-    gathered = [group for group in run["mock"]["largest_tensors"] if "gather" in group["source"]]
-    assert sum(group["bytes"] for group in gathered) > 8 * GIB  # 8 layers of 1.125 GiB
+    tensors = run["mock"]["largest_tensors"]
+    gathered = [each["bytes"] for each in tensors if "partition_parameters" in each["source"]]
+    assert sum(gathered) > 54 * GIB
     Path("mock.json").write_text(process.stdout)
     calibrate([("plan.toml", "mock.json")]).save("site.toml")
     before, after = (simulate("plan.toml", overrides=o) for o in ({}, {"profile": "site.toml"}))
