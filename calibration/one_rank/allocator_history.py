@@ -1,4 +1,4 @@
-"""Read a step's peaks, collectives and largest tensors from a process on a GPU or the mock."""
+"""Read a step's peaks, collectives and largest tensors from torch's caching allocator."""
 
 from __future__ import annotations
 
@@ -6,6 +6,7 @@ import re
 from collections import Counter
 from collections.abc import Generator, Iterable, Mapping
 from itertools import accumulate
+from pathlib import PurePath
 from typing import Any
 
 import torch
@@ -22,7 +23,7 @@ from rehearsal.calibration.private_api.torch_api import (
 
 _NUM_TENSOR_GROUPS = 5
 _SIGNS = {"alloc": 1, "free_requested": -1}
-_PACKAGE_PATH = re.compile(r".*/(?:site|dist)-packages/")
+_PACKAGE = re.compile(r"/(?:site|dist)-packages/(\w+)/")
 # Frames that allocate on behalf of their caller.
 _HELPER_FRAME = re.compile(
     r"/torch/(?!distributed/fsdp/|optim/|autograd/graph)|/calibration/|/nvtx"
@@ -39,10 +40,8 @@ def start_recording(*, has_trace: bool = False) -> None:
 
 def inspect_step(*, has_tensors: bool) -> Generator[None, None, AllocatorFindings]:
     """Observe one step."""
-    earlier_peak, reserved_peak = (
-        torch.cuda.max_memory_allocated(),
-        torch.cuda.max_memory_reserved(),
-    )
+    earlier_peak = torch.cuda.max_memory_allocated()
+    reserved_peak = torch.cuda.max_memory_reserved()
     torch.cuda.reset_peak_memory_stats()
     before = take_memory_snapshot() if has_tensors else None
     start_recording(has_trace=has_tensors)
@@ -95,6 +94,7 @@ def _describe_source(frames: Iterable[Mapping[str, Any]]) -> str:
     frame = next((frame for frame in frames if not _HELPER_FRAME.search(frame["filename"])), None)
     if frame is None or frame["filename"].endswith("autograd/graph.py"):
         return "autograd's backward kernels"
-    path, is_installed = _PACKAGE_PATH.subn("", frame["filename"])
-    package, *_, name = ["", *path.split("/")][is_installed:]
-    return f"{frame['name']} ({f'{package}, ' * is_installed}{name}:{frame['line']})"
+    place = f"{PurePath(frame['filename']).name}:{frame['line']}"
+    if package := _PACKAGE.search(frame["filename"]):
+        place = f"{package[1]}, {place}"
+    return f"{frame['name']} ({place})"

@@ -85,7 +85,7 @@ def test_result_of_another_job_or_a_damaged_one_is_refused(validate):
 
 def test_close_verdict_recommends_the_check_where_it_can_run():
     close = PLAN.replace({"cluster.device": "rtx-4090"})
-    results = simulate(PLAN), simulate(close), simulate(close.replace({"training.library": None}))
+    results = simulate(PLAN), simulate(close), simulate(close.replace({"training.library": "fsdp"}))
 
     assert [result.fits for result in results[:2]] == ["yes", "close"]
     assert ["validate PLAN --library" in result.text() for result in results] == [

@@ -192,3 +192,13 @@ def test_tp_on_an_old_transformers_names_the_release_that_it_needs(plan_path, mo
 
     with pytest.raises(MissingOptional, match=r"TP needs.*transformers>=5\.27"):
         validate_in_library(Plan.load(plan_path))
+
+
+def test_fake_tensors_say_why_they_stand_in_for_an_installed_mock_gpu(plan_path, monkeypatch):
+    monkeypatch.setattr(validation, "find_missing_prerequisite", lambda: None)
+    monkeypatch.setattr(validation, "find_versions", lambda *_: {})
+    plan = Plan.load(plan_path).replace({"training.library": "torchtitan", "model.kv_heads": 4})
+
+    (note,) = validation._export(plan).notes
+
+    assert "for the mock GPU, training.library: torchtitan 0.2.2 has no built-in" in note

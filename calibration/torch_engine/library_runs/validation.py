@@ -51,6 +51,7 @@ from rehearsal.simulator.prediction.step.job import build_job
 from rehearsal.simulator.process.progress import Progress
 from rehearsal.topologies.units import Bytes, format_memory, format_quantity
 
+_NO_ALLOCATOR_NOTE = "fake tensors have no allocator and cannot be OOM"
 _SCAN_FALLBACK_NOTE = (
     "the peaks are not comparable. The prediction assumes the fused GPU kernels of Mamba and linear"
     " attention. Without them, as here, Transformers runs a fallback that saves far more."
@@ -227,13 +228,14 @@ def _export(plan: Plan) -> _ExportedJob:
     if missing := find_missing_prerequisite():
         remedy = f"the mock GPU needs {missing}"
         job = _export_for_fake_tensors(plan, resolved, hint=remedy)
-        return job._replace(notes=(f"fake tensors have no allocator and cannot be OOM; {remedy}",))
+        return job._replace(notes=(f"{_NO_ALLOCATOR_NOTE}; {remedy}",))
     try:
         return _export_for_mock(resolved)
-    except (PlanError, UnrunnableError):
+    except (PlanError, UnrunnableError) as error:
         # Fake tensors need fewer packages, and run models that torchtitan has no flavor of.
         with suppress(RehearsalError):
-            return _export_for_fake_tensors(plan, resolved)
+            note = f"{_NO_ALLOCATOR_NOTE}; for the mock GPU, {' '.join(str(error).split())}"
+            return _export_for_fake_tensors(plan, resolved)._replace(notes=(note,))
         raise
 
 

@@ -39,7 +39,8 @@ def suggest_measurement(plan: ResolvedPlan) -> str:
 def can_check_on_mock(plan: ResolvedPlan) -> bool:
     """Return whether `validate --library` takes a plan to the mock GPU, if that is installed."""
     library, shape = LIBRARIES.get(plan.training.library or ""), plan.built_model.shape
-    if library is None or shape is None:
+    # With a `trainer_library`, the exported script has other kernels than the plan.
+    if library is None or library.trainer_library or shape is None:
         return False
     # torchtitan permutes the tokens of experts in a Triton kernel, whose values the mock lacks.
     is_dense_torchtitan = "torchtitan" in library.export_formats and not shape.experts
