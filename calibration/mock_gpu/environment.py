@@ -12,13 +12,13 @@ from rehearsal.topologies import catalogue
 from rehearsal.topologies.device_file import UnknownHardwareError
 from rehearsal.topologies.hardware import Device
 from rehearsal.topologies.profile_file import load_profile
-from rehearsal.topologies.units import Bytes
+from rehearsal.topologies.units import Bytes, Count
 
 MAX_GPUS = 128  # `MAX_DEVICES` in memory.c
 # The compute capability of each architecture's data-centre chip. Torch selects kernels by it.
 _CAPABILITIES = {"turing": 75, "ampere": 80, "ada": 89, "hopper": 90}
 
-_MAX_QUEUED_KERNELS = 1024  # about the length of CUDA's launch queue
+_MAX_QUEUED_KERNELS: Count = 1024  # about the length of CUDA's launch queue
 
 
 def can_mock(gpu: Device) -> bool:
