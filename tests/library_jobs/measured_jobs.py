@@ -69,13 +69,13 @@ def score_job(job):
 
 
 def format_summary(scores):
-    reserved = [abs(score.reserved) for score in scores if not score.is_oom]
+    reserved = [abs(score.reserved) for score in scores if not score.is_oom] or [0]
     verdicts = [score.fits for score in scores if score.is_oom]
     return (
         f"{len(scores)} jobs: {sum(abs(score.allocated) <= 0.05 for score in scores)} allocated"
         f" peaks within 5 % (mean {fmean(abs(score.allocated) for score in scores):.1%}),"
         f" {sum(abs(score.bytes) <= 0.02 for score in scores)} byte counts within 2 %, reserved"
-        f" peaks {fmean(reserved or [0]):.1%} off; {verdicts.count('yes')} of {len(verdicts)} OOMs fit"
+        f" peaks {fmean(reserved):.1%} off; {verdicts.count('yes')} of {len(verdicts)} OOMs fit"
     )
 
 
