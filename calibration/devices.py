@@ -388,6 +388,10 @@ class Cuda(Device):
         """Return the number of SMs, or of AMD's compute units."""
         return int(torch.cuda.get_device_properties().multi_processor_count)
 
+    def num_allocator_retries(self) -> int:
+        """Return how often the allocator has released its cache to find memory."""
+        return int(torch.cuda.memory_stats()["num_alloc_retries"])
+
     def free_memory(self) -> Bytes:
         """Return the memory that this process can still allocate [B]."""
         self.empty_cache()

@@ -9,10 +9,9 @@ from itertools import accumulate
 from pathlib import PurePath
 from typing import Any
 
-import torch
 import torch.distributed as dist
 
-from rehearsal.calibration.devices import get_device
+from rehearsal.calibration.devices import Cuda
 from rehearsal.calibration.one_rank.fake_collectives import FAKE_COLLECTIVES
 from rehearsal.calibration.one_rank.memory_check import AllocatorFindings, TensorGroup
 from rehearsal.calibration.private_api.torch_api import (
@@ -40,12 +39,12 @@ def start_recording(*, has_trace: bool = False) -> None:
 
 def inspect_step(*, has_tensors: bool) -> Generator[None, None, AllocatorFindings]:
     """Observe one step."""
-    earlier_peak = torch.cuda.max_memory_allocated()
-    reserved_peak = torch.cuda.max_memory_reserved()
-    torch.cuda.reset_peak_memory_stats()
+    gpu = Cuda()
+    earlier_peak, reserved_peak = gpu.peak_memory(), gpu.peak_reserved_memory()
+    gpu.reset_peak_memory()
     before = take_memory_snapshot() if has_tensors else None
     start_recording(has_trace=has_tensors)
-    with FAKE_COLLECTIVES.count(get_device("cuda")) as counts:
+    with FAKE_COLLECTIVES.count(gpu) as counts:
         yield
         yield
     calls = Counter[tuple[str, tuple[int, ...], int]]()
@@ -54,9 +53,9 @@ def inspect_step(*, has_tensors: bool) -> Generator[None, None, AllocatorFinding
         calls[pattern, tuple(ranks), size] += count
     blocks = _find_peak_blocks(before, take_memory_snapshot()) if before else ()
     return AllocatorFindings(
-        allocated_bytes=torch.cuda.max_memory_allocated(),
-        reserved_bytes=max(reserved_peak, torch.cuda.max_memory_reserved()),
-        num_retries=torch.cuda.memory_stats()["num_alloc_retries"],
+        allocated_bytes=gpu.peak_memory(),
+        reserved_bytes=max(reserved_peak, gpu.peak_reserved_memory()),
+        num_retries=gpu.num_allocator_retries(),
         calls=calls,
         largest_tensors=_group_by_source(blocks),
         earlier_bytes=earlier_peak,

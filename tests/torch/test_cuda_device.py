@@ -39,7 +39,7 @@ def test_tf32_applies_to_gemms_and_convolutions_and_is_restored(enabled):
 @pytest.mark.skipif(torch.version.cuda is not None, reason="needs a CPU build of torch")
 def test_mock_gpu_asks_for_a_cuda_build_of_torch(capsys):
     assert run_on_mock(["true"]) == 2
-    assert "needs PyPI's CUDA 13 build of torch" in capsys.readouterr().err
+    assert "needs torch for CUDA 13 on Linux: pip install" in capsys.readouterr().err
 
 
 @pytest.mark.parametrize(("device", "message"), [("mi300x", "hopper"), ("h1000", "h100")])
