@@ -356,6 +356,7 @@ KEY_HANDLING: Mapping[str, KeyHandling] = {
     "rollout.quantization": OverriddenKey(None, "generators have the trainer's weights"),
     "rollout.fp8_cache": OverriddenKey(False, "the KV cache has the weights' dtype"),
     "rollout.max_batched_tokens": OverriddenKey(8192, "prefill is not chunked"),
+    "rollout.max_context_length": OverriddenKey(None, "the KV cache grows as needed"),
     "rollout.sleep": OverriddenKey(True, "the KV cache is freed after generation"),
     "rollout.offload": OverriddenKey(None, "nothing is offloaded"),
     "rollout.cuda_graph": OverriddenKey(False, "decoding is not captured"),

@@ -12,7 +12,9 @@ from rehearsal.models.hf_model_ids import (
     is_repository_id,
     is_stored_in_4_bits,
 )
+from rehearsal.models.huggingface.config import HfConfig
 from rehearsal.models.huggingface.hub import CONFIG_FILE, fetch_config
+from rehearsal.models.huggingface.model_types import language_model_config
 from rehearsal.models.huggingface.quantization_config import (
     CheckpointFormat,
     parse_checkpoint_format,
@@ -41,6 +43,16 @@ class ModelSource(NamedTuple):
     def is_capture(self) -> bool:
         """Whether the file was written by `simulate capture`."""
         return self.config is not None and is_capture(self.config)
+
+    @property
+    def context_length(self) -> int | None:
+        """The longest sequence that the model accepts; None for a catalogue model."""
+        if self.config is None or self.is_capture:
+            return None
+        config = language_model_config(HfConfig.parse(self.config))
+        return (
+            config.get_int(config.resolve_key("max_position_embeddings", "n_positions"), 0) or None
+        )
 
     @property
     def checkpoint_quantization(self) -> CheckpointFormat | None:

@@ -27,6 +27,7 @@ from rehearsal.simulator.planning.cluster_builder import build_cluster
 from rehearsal.simulator.planning.gradient_precision import resolve_gradient_precision
 from rehearsal.simulator.planning.libraries.application import (
     annotate_library_defaults,
+    list_job_keys,
     list_library_keys,
     with_library_defaults,
 )
@@ -175,7 +176,8 @@ class Plan(PlanFile):
             and not self.synchronization.spec.pushes_in_step,
             "parallelism.recompute": library is not None
             and parallelism.recompute == "none"
-            and not parallelism.layers,
+            and not parallelism.layers
+            and "parallelism.recompute" not in list_job_keys(vars(self)),
             "training.offload_activations": self.training.traits.offloads_to_fit,
         }
         return frozenset(

@@ -89,7 +89,7 @@ def test_verl_grpo_counts_its_mini_batch_in_prompts(tmp_path):
     assert (rollout.max_response_length, rollout.tensor, rollout.memory_fraction) == (2048, 2, 0.5)
     assert (plan.training.objective, plan.training.reference_model) == ("grpo", False)
     assert (plan.parallelism.zero, plan.parallelism.recompute, plan.batch.micro) == (3, "full", 2)
-    assert not plan.imported.dropped
+    assert [entry.key for entry in plan.imported.dropped] == ["rollout.max_context_length"]
     assert predict(plan).rollout.section.scheme == "colocated"
 
 
@@ -110,7 +110,7 @@ def test_verl_ppo_under_megatron_with_a_token_budget(tmp_path):
     )
     plan = import_verl(tmp_path, more).plan
     assert (plan.training.library, plan.training.objective) == ("megatron-lm", "ppo")
-    assert plan.training.reference_model is None
+    assert plan.training.reference_model is True
     assert (plan.parallelism.tensor, plan.parallelism.context, plan.parallelism.data) == (2, 2, 4)
     assert plan.batch.max_tokens == 8192
 
@@ -155,7 +155,8 @@ def test_verl_trainer_modes_give_the_scheme_and_its_gpus(tmp_path, program, more
     [f"{ACTOR}ppo_epochs=4", "reward_model.enable=True", f"{ACTOR}new_option=3", "$(more_flags)"],
 )
 def test_verl_settings_that_the_plan_lacks_are_reported(tmp_path, setting):
-    (entry,) = import_verl(tmp_path, setting).plan.imported.dropped
+    context = "actor_rollout_ref.rollout.max_model_len=4096"
+    (entry,) = import_verl(tmp_path, f"{context} {setting}").plan.imported.dropped
     assert setting.partition("=")[0] in entry.setting
 
 
@@ -233,7 +234,7 @@ def test_nemo_rl_command_overrides_a_config_that_inherits(tmp_path):
         plan = run_import(tmp_path, "run.sh", script).plan
         rollout = plan.rollout
         assert (rollout.gpus, plan.world_size, rollout.max_staleness) == (8, 16, 2)
-        assert (rollout.tensor, rollout.memory_fraction, rollout.cuda_graph) == (4, None, True)
+        assert (rollout.tensor, rollout.memory_fraction, rollout.cuda_graph) == (4, 0.6, True)
         assert (plan.batch.max_tokens, plan.parallelism.stages) == (4096, (6, 8, 8, 6))
 
 
@@ -314,8 +315,8 @@ def test_trl_colocates_vllm_and_generates_for_several_updates(tmp_path):
     rollout = plan.rollout
     assert (plan.batch.global_, rollout.prompts, rollout.samples_per_prompt) == (32, 32, 4)
     assert (rollout.gpus, rollout.memory_fraction, plan.run.steps) == (0, 0.3, 25)
-    assert (plan.training.objective, plan.training.reference_model) == ("grpo", None)
-    assert not plan.imported.dropped
+    assert (plan.training.objective, plan.training.reference_model) == ("grpo", True)
+    assert [entry.key for entry in plan.imported.dropped] == ["rollout.max_context_length"]
     assert predict(plan).rollout.num_updates == 4
 
 

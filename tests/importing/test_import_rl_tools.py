@@ -112,7 +112,7 @@ def test_jobs_import_with_all_their_options(name, tmp_path):
     script, expected = JOBS[name]
     plan = import_files(tmp_path, {"run.sh": script}).plan
     assert plan_values(plan, expected) == expected
-    assert not plan.imported.dropped
+    assert {entry.key for entry in plan.imported.dropped} <= {"rollout.max_context_length"}
 
 
 @pytest.mark.slow

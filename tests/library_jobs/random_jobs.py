@@ -69,7 +69,7 @@ def _try_job(rng, backend, is_moe, is_offloaded):
     if gpus > 8:
         cluster["network"] = {"link": "infiniband-hdr"}
     if method != "full":
-        model["lora_rank"] = rng.choice([8, 16, 64])
+        model |= {"lora_rank": rng.choice([8, 16, 64]), "adapter_matrices": "all"}
     if method == "qlora":
         model["quantization"] = "nf4"
     if objective == "dpo":

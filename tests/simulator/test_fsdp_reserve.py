@@ -6,6 +6,7 @@ from rehearsal import simulate
 
 GIB = 2**30
 FSDP1 = {"parallelism.fsdp_version": 1}
+LORA = {"model.lora_rank": 8, "model.adapter_matrices": "all"}
 SFT = {"training.tool": "trl"}
 DPO = SFT | {"training.objective": "dpo"}
 EXPANDABLE = {"training.expandable_segments": True}
@@ -45,7 +46,7 @@ def test_peaks_match_the_mock_gpu(name):
     ("job", "gathered_bytes"),
     [
         (("phi4-mini", 1024, 1, 2, 16, FSDP1 | DPO), 41_115_466_368),
-        (("qwen2.5-3b", 4096, 1, 2, 4, FSDP1 | DPO | {"model.lora_rank": 8}), 34_719_171_232),
+        (("qwen2.5-3b", 4096, 1, 2, 4, FSDP1 | DPO | LORA), 34_719_171_232),
     ],
 )
 def test_fsdp1_gathers_its_root_and_a_tied_table_once(job, gathered_bytes):

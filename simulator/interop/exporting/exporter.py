@@ -42,6 +42,7 @@ from rehearsal.simulator.lowering.data_parallel.sharding.fsdp_units import descr
 from rehearsal.simulator.planning.libraries.application import (
     check_library_support,
     library_defaults,
+    list_job_keys,
 )
 from rehearsal.simulator.planning.libraries.layout_support_check import LAYOUT_FEATURES
 from rehearsal.simulator.planning.libraries.registry import LIBRARIES, find_backend
@@ -389,8 +390,8 @@ def _without_tool(plan: Plan) -> dict[str, Any]:
     changes: dict[str, Any] = {"training.tool": None}
     if backend := find_backend(plan.training.library, plan.training.tool):
         tables = plan.model_dump(by_alias=True)
-        keys = backend.get_defaults(dict(plan)).keys() & library_defaults(dict(plan)).keys()
-        for key in keys - backend.patched_keys:
+        keys = {*backend.get_defaults(dict(plan)), *list_job_keys(dict(plan))}
+        for key in (keys & library_defaults(dict(plan)).keys()) - backend.patched_keys:
             section, name = key.split(".")
             changes[key] = tables[section][name]
     return changes

@@ -231,7 +231,7 @@ class PlanBuilder:
 
     def _iter_imported_lines(self) -> Iterator[str]:
         """Yield the `[imported]` table, with one line per entry so that each is easy to delete."""
-        yield from ("", *map(toml_comment, _IMPORTED_HEADER), "[imported]", "format = 1")
+        yield from ("", *map(toml_comment, _IMPORTED_HEADER), "[imported]", "format = 2")
         if self.transport:
             yield f"transport = {toml_value(self.transport)}"
         for name, entries in (

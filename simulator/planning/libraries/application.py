@@ -13,8 +13,9 @@ from rehearsal.simulator.planning.libraries.computed_defaults import (
     device_fuses_kernels,
     is_transformer,
 )
+from rehearsal.simulator.planning.libraries.job_defaults import list_job_defaults, select_library
 from rehearsal.simulator.planning.libraries.layout_support_check import PlanSections
-from rehearsal.simulator.planning.libraries.registry import find_backend, resolve_library
+from rehearsal.simulator.planning.libraries.registry import TOOLS, find_backend, resolve_library
 from rehearsal.simulator.planning.rules.sharding import has_effect_at_zero_stage
 from rehearsal.simulator.planning.tables.section_registry import (
     ClusterSection,
@@ -34,14 +35,19 @@ def library_defaults(sections: Mapping[str, Any]) -> dict[str, Any]:
     The library's overrides are included. `sections` may have the defaults applied already.
     """
     training = sections.get("training")
-    if not isinstance(training, TrainingSection) or training.library is None:
+    if not isinstance(training, TrainingSection) or not (training.library or training.tool):
         return {}
-    values = {
-        name: dict(section) for name, section in sections.items() if isinstance(section, Section)
+    values = _list_values(sections)
+    # A job's options come first, because the library's computed defaults depend on them.
+    job_defaults = _list_job_defaults(sections, values)
+    applied_defaults = dict(_iter_applicable_defaults(job_defaults, sections, values))
+    if (name := values["training"]["library"]) is None:
+        return {}
+    library = resolve_library(name, training.tool)
+    defaults = {
+        k: v for k, v in library.get_defaults(sections).items() if k not in applied_defaults
     }
-    library = resolve_library(training.library, training.tool)
-    defaults = library.get_defaults(sections)
-    applied_defaults = dict(_iter_applicable_defaults(defaults, sections, values))
+    applied_defaults |= _iter_applicable_defaults(defaults, sections, values)
     for key, override in library.overrides.items():
         if (value := _evaluate_default(override, values)) is not None:
             applied_defaults[key] = value
@@ -54,7 +60,33 @@ def list_library_keys(sections: Mapping[str, Any]) -> list[str]:
     if training.library is None:
         return []
     library = resolve_library(training.library, training.tool)
-    return [*library.get_defaults(sections), *library.overrides]
+    return [*list_job_keys(sections), *library.get_defaults(sections), *library.overrides]
+
+
+def list_job_keys(sections: Mapping[str, Any]) -> list[str]:
+    """Return the keys whose defaults come from the options of the plan's tool."""
+    if sections["training"].tool is None:
+        return []
+    defaults = _list_job_defaults(sections, _list_values(sections))
+    return [key for key, value in defaults.items() if value is not None]
+
+
+def _list_values(sections: Mapping[str, Any]) -> dict[str, dict[str, Any]]:
+    return {name: dict(table) for name, table in sections.items() if isinstance(table, Section)}
+
+
+def _list_job_defaults(sections: Mapping[str, Any], values: SectionValues) -> LibraryDefaults:
+    """Return the library and the option values of a job that leaves them to its tool."""
+    training, imported = sections["training"], sections.get("imported")
+    if training.tool is None or (imported and imported.omits_tool_options):
+        return {}
+    if not values.keys() >= {"model", "batch", "parallelism", "cluster"}:  # validation reports it
+        return {}
+    tool = TOOLS[training.tool]
+    library = training.library or select_library(tool, sections["parallelism"], values)
+    backend = tool.backends.get(library)
+    defaults = list_job_defaults(tool, backend, values) if backend else {}
+    return {"training.library": library, **defaults}
 
 
 def with_library_defaults(sections: Mapping[str, Any]) -> dict[str, Any]:
@@ -75,8 +107,7 @@ def with_library_defaults(sections: Mapping[str, Any]) -> dict[str, Any]:
 def describe_default_source(training: TrainingSection) -> str:
     """Return the keys that select a plan's defaults, for messages."""
     backend = find_backend(training.library, training.tool)
-    has_defaults = backend and (backend.defaults or backend.rl_defaults)
-    tool_text = f' with tool = "{training.tool}"' if has_defaults else ""
+    tool_text = f' with tool = "{training.tool}"' if backend else ""
     return f'library = "{training.library}"{tool_text}'
 
 

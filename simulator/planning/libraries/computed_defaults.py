@@ -5,6 +5,7 @@ from __future__ import annotations
 from collections.abc import Mapping
 from typing import Any
 
+from rehearsal.models.transformer_shape import TransformerShape
 from rehearsal.simulator.planning.model_builder import build_model
 from rehearsal.simulator.planning.tables.model import ModelSection
 from rehearsal.topologies import catalogue
@@ -64,6 +65,12 @@ def transformers_attention(values: SectionValues) -> str:
         return "materialized"
     is_masked = shape.masked_block_fraction and values["parallelism"]["context"] == 1
     return "masked" if is_masked else "flash"
+
+
+def lookup_shape(values: SectionValues) -> TransformerShape | None:
+    """Return the shape of the plan's model; None if it is no transformer, or is invalid."""
+    model = ModelSection.model_construct(**values["model"])
+    return build_model(model).shape if is_transformer(model) else None
 
 
 def is_transformer(model: object) -> bool:

@@ -2,9 +2,15 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable
+from collections.abc import Callable, Mapping
 from dataclasses import replace
 
+from rehearsal.simulator.planning.libraries.computed_defaults import (
+    LibraryDefaults,
+    SectionValues,
+    lookup_shape,
+    uses_tensor_parallelism,
+)
 from rehearsal.simulator.planning.libraries.families.megatron import (
     MEGATRON_CP_METHODS,
     MEGATRON_OPTIONS,
@@ -24,6 +30,8 @@ MEGATRON_CORE_SUPPORT = replace(
     ),
 )
 """The layouts that do not depend on Megatron-LM's own training loop."""
+BRIDGE_DEFAULTS = {"moe_grouped_gemm": True, "moe_permute_fusion": True}
+"""What the RL tools' converters of Hugging Face configs are assumed to switch on."""
 VPP_FIELD = "virtual_pipeline_model_parallel_size"
 
 
@@ -87,6 +95,18 @@ def spell_megatron_fields(
             option("training.offload_fraction", 1.0),
             option("training.precision_aware_optimizer", True),
         ),
+    }
+
+
+def list_field_defaults(fields: Mapping[str, object], values: SectionValues) -> LibraryDefaults:
+    """Return the plan values of a tool's defaults for Megatron-Core's fields."""
+    has_tp, shape = uses_tensor_parallelism(values), lookup_shape(values)
+    is_permutation_fused = bool(fields.get("moe_permute_fusion"))
+    return {
+        "parallelism.zero": 1 if fields.get("use_distributed_optimizer") else 0,
+        "parallelism.recompute": fields.get("recompute_granularity", "none"),
+        "parallelism.sequence": has_tp and bool(fields.get("sequence_parallel")),
+        "training.permute_fusion": is_permutation_fused if shape and shape.experts else None,
     }
 
 

@@ -2,16 +2,22 @@
 
 from __future__ import annotations
 
-from collections.abc import Mapping
+from collections.abc import Callable, Mapping
 from dataclasses import dataclass, field, replace
 from typing import Any
 
-from rehearsal.models.lora import AdapterPrecision
-from rehearsal.simulator.planning.libraries.computed_defaults import RL_OBJECTIVES, LibraryDefaults
+from rehearsal.models.lora import AdapterPrecision, LoraTargets
+from rehearsal.models.transformer_shape import TransformerShape
+from rehearsal.simulator.planning.libraries.computed_defaults import (
+    RL_OBJECTIVES,
+    LibraryDefaults,
+    SectionValues,
+)
 from rehearsal.simulator.planning.libraries.layout_support_check import LibrarySupport, PlanSections
 from rehearsal.simulator.planning.libraries.memory_options import MemoryOptions, Spelling
 from rehearsal.simulator.planning.libraries.option_names import OptionNames
 from rehearsal.simulator.planning.libraries.record import Library
+from rehearsal.topologies.hardware import FULL_PRECISIONS
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -20,6 +26,8 @@ class Backend:
 
     Fields:
         defaults: The values of unset plan keys, which override the library's.
+        job_defaults: Returns the plan values of this backend's options, where a job leaves them
+            unset. They add to those that `job_defaults.py` derives from the tool's record.
         patched_keys: The keys whose defaults need its patches of the library, which exports lack.
         support: The layouts that it can launch, if they are not the library's.
         memory_options: Its spellings in OOM advice and search, which replace the library's. None
@@ -30,6 +38,7 @@ class Backend:
     """
 
     defaults: LibraryDefaults = field(default_factory=dict)
+    job_defaults: Callable[[Tool, SectionValues], LibraryDefaults] | None = None
     patched_keys: frozenset[str] = frozenset()
     support: LibrarySupport | None = None
     memory_options: Mapping[str, Spelling | None] = field(default_factory=dict)
@@ -61,7 +70,7 @@ RESIDENT_DEFAULTS: LibraryDefaults = {"rollout.sleep": False, "rollout.offload":
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class FinetuningDefaults:
-    """What a fine-tuning job does where its config is silent. Import writes it into the plan.
+    """What a fine-tuning job does where its config is silent.
 
     The default values describe a script that uses Hugging Face's Trainer.
     """
@@ -98,7 +107,9 @@ class FinetuningDefaults:
 
     has_lora: bool = False
     lora_rank: int | None = None
-    lora_targets: str | None = None
+    lora_targets: LoraTargets | None = None
+    has_peft_targets: bool = False
+    """Whether unset targets are left to PEFT, which has a default for each architecture."""
     adapter_precision: AdapterPrecision | None = None
     has_double_quantization: bool = False
     """Whether the scales of 4-bit weights are quantized too."""
@@ -119,6 +130,30 @@ class FinetuningDefaults:
     has_command_in_comments: bool = False
     """Whether its configs begin with a comment that holds their launch command."""
 
+    def selects_16_bit_weights(self, precision: str | None, *, is_forced: bool) -> bool | None:
+        """Return whether a job with DDP loads 16-bit weights; None if the script decides.
+
+        Args:
+            is_forced: Whether the job has LoRA, or an option that asks for them.
+        """
+        if precision in FULL_PRECISIONS:
+            return False
+        # The gradient scaler of fp16 needs fp32 weights.
+        return is_forced or (precision != "fp16" and self.loads_16_bit)
+
+    def select_lora_targets(self, shape: TransformerShape) -> LoraTargets | None:
+        """Return the layers that get adapters in a job that lists none; None if unknown."""
+        if self.has_peft_targets:
+            return ("q_proj", "v_proj") if shape.family == "llama" else None
+        return "attention" if self.skips_experts(shape) else self.lora_targets
+
+    def skips_experts(self, shape: TransformerShape) -> bool:
+        """Return whether "all" finds only attention, as transformers 5 stacks the experts."""
+        # These tools pass PEFT the names of the model's linear modules instead of `all-linear`.
+        moe = shape.experts
+        has_mlp_modules = not moe or moe.shared_experts or moe.shared_width or moe.dense_layers
+        return self.is_config_driven and not has_mlp_modules
+
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class RlTraits:
@@ -134,6 +169,8 @@ class RlTraits:
     """Whether an offloaded reference overwrites the policy's weights, which wait on the host."""
     slices_logits: bool = False
     """Whether the loss runs on a slice of the logits for each sample of a packed micro-batch."""
+    serves_whole_context: bool = False
+    """Whether vLLM's `max_model_len` defaults to the model's context, not to the job's limits."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -169,9 +206,15 @@ class Tool:
         """The name without the version that the records of earlier releases have as a suffix."""
         return self.name.rpartition("-")[0] if self.superseded_in else self.name
 
+    @property
+    def has_default_reference(self) -> bool:
+        """Whether an RL job that sets no option runs a reference model."""
+        return self.always_has_reference or bool(self.get_default("kl_coefficient"))
+
     def get_default(self, key: str) -> Any:
-        """Return the default of the option that `option_names` lists under `key`."""
-        return self.option_defaults[self.option_names[key]]
+        """Return the default of the option that `option_names` lists under `key`, if any."""
+        names = self.option_names
+        return self.option_defaults.get(names[key]) if key in names.names else None
 
     def derive_earlier(
         self,

@@ -55,6 +55,27 @@ def default_lora_dropout(values: SectionValues) -> float | None:
     return 0.05 if values["model"]["adapter_rank"] and is_supervised(values) else None
 
 
+def default_to_padding(values: SectionValues, padding: object) -> LibraryDefaults:
+    """Return a tool's default of `batch.padding`, which a token budget replaces."""
+    return {"batch.padding": None if values["batch"]["max_tokens"] else padding}
+
+
+def default_to_flash_attention(values: SectionValues) -> LibraryDefaults:
+    """Return the default of a tool that asks for FlashAttention 2, unless attention is eager."""
+    is_eager = values["model"]["attention"] == "materialized"
+    return {"training.attention_kernel": None if is_eager else "flash-2"}
+
+
+FP32_MODEL_DEFAULTS: LibraryDefaults = {
+    "training.parameter_precision": lambda values: (
+        "fp32" if values["training"]["master_weights"] else None  # FSDP keeps no other copy
+    ),
+    "training.gradient_precision": "fp32",
+    "training.foreach": True,
+}
+"""The defaults of an RL trainer that runs an fp32 model under FSDP's mixed precision."""
+
+
 def default_to_reentrant(
     applies: Callable[[SectionValues], bool] = lambda _: True,
 ) -> LibraryDefaults:
@@ -184,6 +205,7 @@ def list_trainer_backends(
         return replace(
             own,
             defaults={**common.defaults, **own.defaults},
+            job_defaults=own.job_defaults or common.job_defaults,
             rl_defaults={**common.rl_defaults, **own.rl_defaults},
             memory_options=options,
             rl_memory_options={**options, **common.rl_memory_options},

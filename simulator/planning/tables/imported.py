@@ -84,7 +84,11 @@ class _Records(FieldCodec):
 class ImportedSection(Section):
     """What `simulate import` guessed or dropped. Reports repeat it until you set the keys."""
 
-    format: Literal[1] = Field(default=1, description="Version of this table's format.")
+    format: Literal[1, 2] = Field(
+        default=1,
+        description="Version of this table's format. In version 1, unset keys do not take the"
+        " defaults of the tool's options, because the plan omitted those that the job turned off.",
+    )
     transport: Transport | None = Field(
         default=None,
         description="The transport between nodes that the job's environment selects, such as `tcp`"
@@ -100,3 +104,8 @@ class ImportedSection(Section):
         description="Settings of the job that the plan lacks, each with `setting` and `reason`."
         " An entry ends when its optional `key` is set.",
     )
+
+    @property
+    def omits_tool_options(self) -> bool:
+        """Whether an unset key means that the job turned an option off, not its tool's default."""
+        return self.format == 1

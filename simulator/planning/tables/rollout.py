@@ -96,6 +96,12 @@ class RolloutSection(Section):
         description="Most tokens in one iteration of a generator, which reserves memory for their"
         " activations (vLLM's `max_num_batched_tokens`).",
     )
+    max_context_length: Annotated[int, Field(ge=1, le=_MAX_TOKENS)] | None = Field(
+        default=None,
+        description="Tokens of one sequence that a generator's KV cache must hold before it starts"
+        " (vLLM's `max_model_len`). Default: those of a prompt with the longest response.",
+        examples=[32768],
+    )
     sleep: bool = Field(
         default=True,
         description="Whether a colocated generator frees its weights and KV cache while the trainer"

@@ -124,7 +124,9 @@ def _iter_rollout_defaults(record: RolloutRecord) -> Iterator[_Default]:
         description = f"log-normal response lengths with a spread of {DEFAULT_SPREAD}"
         yield "rollout.length_spread", DEFAULT_SPREAD, f"{description} (see rollout.lengths_file)"
     tp_size, fraction = record.generators.tp_size, record.generators.memory_fraction
-    yield "rollout.tensor", tp_size, f"generator TP {tp_size}, which leaves room for the KV cache"
+    if record.section.tensor is None:
+        description = f"generator TP {tp_size}, which leaves room for the KV cache"
+        yield "rollout.tensor", tp_size, description
     yield "rollout.memory_fraction", fraction, f"generators take {fraction:.0%} of GPU memory"
     if record.section.cuda_graph:
         yield "rollout.cuda_graph", True, "generators decode with CUDA graphs"

@@ -44,8 +44,10 @@ from rehearsal.simulator.pricing.generation import (
 from rehearsal.simulator.primitives.mesh import ParallelDims
 from rehearsal.topologies.units import Bytes, Ratio
 
-_COLOCATED_MEMORY_FRACTION, _SEPARATE_MEMORY_FRACTION = 0.6, 0.8  # as in NeMo-RL's recipes
-_MAX_MEMORY_FRACTION: Ratio = 0.9  # vLLM's own default
+COLOCATED_MEMORY_FRACTION, _SEPARATE_MEMORY_FRACTION = 0.6, 0.8  # as in NeMo-RL's recipes
+_MAX_MEMORY_FRACTION: Ratio = (
+    0.9  # leaves room for CUDA graphs and the context, which vLLM does not count
+)
 _FRACTION_STEPS = 20  # suggested memory fractions are multiples of 0.05
 _MIN_CACHE_FRACTION: Ratio = 0.05  # of the GPU, beyond the least with which a generator starts
 _MAX_WEIGHT_FRACTION: Ratio = 0.5  # of a generator's memory, at the default TP size
@@ -135,7 +137,7 @@ def size_generators(plan: ResolvedPlan) -> GeneratorMemory:
     model = build_generator_model(plan.built_model)
     num_gpus = count_generator_gpus(rollout, plan.cluster)
     fraction = rollout.memory_fraction or (
-        _SEPARATE_MEMORY_FRACTION if rollout.gpus else _COLOCATED_MEMORY_FRACTION
+        _SEPARATE_MEMORY_FRACTION if rollout.gpus else COLOCATED_MEMORY_FRACTION
     )
     budget = fraction * plan.built_cluster.device.memory
     sizes = list_generator_tp_sizes(shape, num_gpus, rollout.expert)
@@ -144,6 +146,7 @@ def size_generators(plan: ResolvedPlan) -> GeneratorMemory:
     with_cache_space = (e for e in engines if count_weight_bytes(model, e) <= max_weight_bytes)
     engine = next(with_cache_space, engines[-1])
     chunk_features = 4 * shape.hidden + 3 * shape.feed_forward / engine.tp_size
+    context_length = max(rollout.max_sample_length, rollout.max_context_length or 0)
     return GeneratorMemory(
         count=num_gpus // engine.tp_size,
         engine=engine,
@@ -154,7 +157,7 @@ def size_generators(plan: ResolvedPlan) -> GeneratorMemory:
             _LOGIT_BYTES * min(rollout.max_sequences, engine.chunk_tokens) * shape.vocabulary,
         ),
         budget_bytes=budget,
-        min_cache_bytes=count_cache_bytes(shape, engine, rollout.max_sample_length),
+        min_cache_bytes=count_cache_bytes(shape, engine, context_length),
     )
 
 
@@ -192,9 +195,16 @@ def lay_out_generators(plan: ResolvedPlan) -> GeneratorLayout:
 
 
 def suggest_generator_fix(plan: ResolvedPlan) -> tuple[dict[str, Any], Bytes] | None:
-    """Return overrides for the smallest TP size at which generators fit, and their budget."""
+    """Return overrides with which generators fit, and their budget.
+
+    They are a shorter context, or else the smallest TP size and memory fraction.
+    """
     rollout, shape, current = get_rollout(plan), plan.built_model.shape, size_generators(plan)
     assert shape is not None
+    length = rollout.max_context_length or 0
+    while (length := length // 2) >= rollout.max_sample_length:
+        if size_generators(with_rollout(plan, max_context_length=length)).fits:
+            return {"rollout.max_context_length": length}, current.budget_bytes
     num_gpus = count_generator_gpus(rollout, plan.cluster)
     sizes = list_generator_tp_sizes(shape, num_gpus, rollout.expert)
     for tp_size in sizes[sizes.index(current.tp_size) :]:

@@ -41,6 +41,8 @@ def rl_engines(rng, plan):
     keys = draw_keys(rng, "rollout", offload=[[], ["weights", "optimizer"]], **options)
     if "rollout.gpus" not in plan and rng.random() < 0.4:
         keys |= {"rollout.max_staleness": 1, "rollout.in_flight_updates": True}
+    if "rollout.fp8_cache" in keys:
+        keys["rollout.max_context_length"] = 4 * plan["rollout.max_response_length"]
     return keys
 
 

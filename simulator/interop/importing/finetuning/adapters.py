@@ -188,7 +188,7 @@ def read_stacked_experts(
     """Account for transformers 5, whose experts are no `nn.Linear` modules."""
     key, shape = "model.adapter_matrices", builder.build_shape()
     is_converted = settings.get_bool("quantize_moe_experts", "llama4_linearized_experts")
-    if not (shape and (moe := shape.experts)):
+    if not (shape and shape.experts):
         return
     uses_bitsandbytes = builder.values.get("model.quantization") in {*BLOCKWISE_4_BIT, "int8"}
     # A guessed format is that of a checkpoint which is quantized already.
@@ -202,10 +202,7 @@ def read_stacked_experts(
         names = [name for name in targets if name not in {"gate_proj", "up_proj", "down_proj"}]
         remark = "the shared expert's adapters are left out, as its names select all experts"
         builder.replace_with_guess(key, names or targets, remark)
-    # These tools pass PEFT the names of the model's linear modules instead of `all-linear`.
-    has_mlp_modules = moe.shared_experts or moe.shared_width or moe.dense_layers
-    lists_all = targets == "all" and key not in builder.user_keys
-    if defaults.is_config_driven and lists_all and not has_mlp_modules:
+    if targets == "all" and key not in builder.user_keys and defaults.skips_experts(shape):
         remark = f"with transformers 5, {defaults.owner} finds no linear modules in the experts"
         builder.replace_with_guess(key, "attention", remark)
 

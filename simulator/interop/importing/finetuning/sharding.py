@@ -5,6 +5,7 @@ from __future__ import annotations
 import json
 import re
 from collections.abc import Mapping
+from dataclasses import replace
 from pathlib import Path
 from typing import Any
 
@@ -28,7 +29,6 @@ from rehearsal.simulator.planning.libraries.option_names import to_plan_value
 from rehearsal.simulator.planning.libraries.tool_record import FinetuningDefaults
 from rehearsal.simulator.planning.libraries.tools.axolotl import AXOLOTL
 from rehearsal.simulator.planning.libraries.tools.swift import SWIFT
-from rehearsal.topologies.hardware import FULL_PRECISIONS
 
 _FSDP_STRATEGIES = {
     "1": "full_shard",
@@ -117,17 +117,16 @@ def read_data_parallel_backend(
     version = settings.get_int(ACCELERATE_OPTIONS["parallelism.fsdp_version"]) or (
         1 if distributed_type == "fsdp" else 2
     )
-    if version == 1 and not is_zero_2:
-        builder.set("parallelism.fsdp_version", 1)
+    if not is_zero_2:
+        builder.set("parallelism.fsdp_version", 1 if version == 1 else 2)
     if reshard == "false" and not is_zero_2:
         builder.set("parallelism.reshard", False)
     # An accelerator config with other contents stays unread, and so gets a warning.
     option = TRAINER_OPTIONS["parallelism.reduce_each"]
     if settings.values.get(option) in (SYNC_EACH_BATCH, json.loads(SYNC_EACH_BATCH)):
         builder.set("parallelism.reduce_each", bool(settings.get_raw(option)))
-    # torchtune wraps the embedding and the head only if the config lists them.
-    if "model._component_" in settings.values and not settings.get_raw("custom_sharded_layers"):
-        builder.set("parallelism.root_embeddings", True)
+    if "model._component_" in settings.values:  # torchtune
+        builder.set("parallelism.root_embeddings", not settings.get_raw("custom_sharded_layers"))
     if not defaults.has_master_weights and builder.values.get("training.precision") == "bf16":
         builder.set("training.master_weights", False)
         builder.set("training.parameter_precision", "bf16")
@@ -147,15 +146,12 @@ def _read_ddp(
     dtype = settings.get_text("torch_dtype", "dtype")
     if bucket_mib := settings.get_int("ddp_bucket_cap_mb"):
         builder.set("synchronization.bucket", f"{bucket_mib} MiB")
-    is_16_bit = defaults.loads_16_bit
     if dtype:
-        is_16_bit = dtype not in {"float32", "fp32"}
-    if "model.adapter_rank" in builder.values or settings.get_bool("pure_bf16"):
-        is_16_bit = True
-    elif builder.values.get("training.precision") == "fp16":
-        is_16_bit = False  # the gradient scaler needs fp32 weights
-    if builder.values.get("training.precision") in FULL_PRECISIONS:
-        is_16_bit = False
+        defaults = replace(defaults, loads_16_bit=dtype not in {"float32", "fp32"})
+    is_forced = bool("model.adapter_rank" in builder.values or settings.get_bool("pure_bf16"))
+    is_16_bit = defaults.selects_16_bit_weights(
+        builder.values.get("training.precision"), is_forced=is_forced
+    )
     if is_16_bit is None:
         remark = "the script loads fp32 weights; if they are bf16, use hf-ddp-5"
         builder.guess("training.library", "hf-ddp", remark)

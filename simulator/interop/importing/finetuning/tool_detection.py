@@ -91,8 +91,8 @@ def guess_trl_defaults(releases: Releases, settings: TrackedSettings, builder: P
         builder.replace_with_guess("model.sequence_length", length, remark)
     key, shape = "model.adapter_matrices", builder.build_shape()
     has_default_targets = builder.is_guess(key) and not settings.values.keys() & LORA_TARGET_OPTIONS
-    if has_default_targets and shape and shape.family == "llama":
-        builder.replace_with_guess(key, ["q_proj", "v_proj"], "PEFT's default for most models")
+    if has_default_targets and shape and (targets := TRL.finetuning.select_lora_targets(shape)):
+        builder.replace_with_guess(key, list(targets), "PEFT's default for most models")
     is_unquantized_lora = key in builder.values and "model.quantization" not in builder.values
     if is_unquantized_lora and settings.get_text("torch_dtype", "dtype") in {"", "float32"}:
         reason = "the frozen weights are modelled in 16 bits, but TRL's scripts then load fp32"

@@ -34,6 +34,12 @@ from rehearsal.simulator.planning.libraries.tools.swift import MEGATRON_DEFAULTS
 
 _ADAPTER_OPTIONS = ("adapters", "ref_adapters", "mcore_adapter", "mcore_ref_adapter")
 _CONFIG_MARKERS = {"model", "dataset", "micro_batch_size", "global_batch_size"}
+_WITHOUT_OPTIONS = {
+    "batch.padding": "longest",
+    "parallelism.zero": 0,
+    "parallelism.recompute": "none",
+}
+"""The plan values of a job that turns off options which ms-swift has on by default."""
 
 
 def is_megatron_swift(files: JobFiles, launch: LaunchCommand | None) -> bool:
@@ -65,6 +71,8 @@ def read_megatron_swift(
     read_checkpoint_model(settings, options, defaults, files, builder)
     read_objective(settings, defaults, launch, files, builder)
     read_megatron_job(options, stated_size, files, builder)
+    for key, value in _WITHOUT_OPTIONS.items():
+        builder.set_default(key, value, "")
     if not options.has("apply-rope-fusion"):
         remark = "RoPE is modelled as fused, but is slower without --apply_rope_fusion true"
         builder.guess("model.kernels", "engine", remark)
@@ -84,6 +92,8 @@ def _derive_options(values: dict[str, Any]) -> None:
     dtype = values.pop("torch_dtype", None)
     if dtype != "float32":
         values["fp16" if dtype == "float16" or parse_bool(values.get("fp16")) else "bf16"] = True
+    if values["attention_backend"] == "auto":  # Transformer Engine then prefers cuDNN
+        values["attention_backend"] = "fused"
     if values.get("optimizer") == "muon":
         values["use_distributed_optimizer"] = False
 

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from contextlib import suppress
 from math import gcd, prod
 
 from rehearsal.simulator.interop.importing.cluster_inference import (
@@ -15,6 +16,9 @@ from rehearsal.simulator.interop.importing.megatron.command_options import Comma
 from rehearsal.simulator.interop.importing.plan_builder import PlanBuilder
 from rehearsal.simulator.interop.importing.rl.tool_options import ToolOptions
 from rehearsal.simulator.interop.importing.value_parsing import match_first, parse_int
+from rehearsal.simulator.planning.model_source import resolve_model_source
+from rehearsal.simulator.planning.tables.model import ModelSection
+from rehearsal.simulator.prediction.rollout.generators import COLOCATED_MEMORY_FRACTION
 
 _QUANTIZATIONS = {
     "fp8": "fp8",
@@ -49,12 +53,32 @@ def read_engine(options: ToolOptions) -> None:
     if "fp8" in options.get_text("rollout.fp8_cache"):
         builder.set("rollout.fp8_cache", True)
     options.warn_if_above_one("engine_pp_size", "generators are modelled without a pipeline")
+    _read_context_length(options)
+
+
+def _read_context_length(options: ToolOptions) -> None:
+    """Set the length that vLLM's KV cache must hold, or warn that it is unknown."""
+    builder, key = options.builder, "rollout.max_context_length"
+    length, uses_vllm = options.get_int(key), options.get_text("engine") in {"", "vllm"}
+    builder.set(key, length if uses_vllm else None)
+    if length or not uses_vllm or not options.tool.rl.serves_whole_context:
+        return
+    setting = f"{options.tool.option_names[key].rpartition('.')[2]} is not set"
+    with suppress(ValueError):  # validation explains an invalid model
+        source = resolve_model_source(ModelSection(**builder.to_mapping().get("model", {})))
+        builder.set(key, source.context_length, f"the model's context, as {setting}")
+    reason = (
+        "vLLM starts only if its KV cache holds the model's whole context, which is not checked;"
+        f" give max_position_embeddings with --set {key}=…"
+    )
+    builder.warn(setting, reason, key)
 
 
 def set_eager_generation(setting: str, builder: PlanBuilder) -> None:
     """Model a job that generates with the trained model itself, because of `setting`."""
     builder.set("rollout.tensor", 1)
     builder.set("rollout.cuda_graph", False)
+    builder.set("rollout.memory_fraction", COLOCATED_MEMORY_FRACTION, "generate has no such limit")
     builder.set("rollout.sleep", True, "generate frees its KV cache")
     reason = "transformers' generate is modelled as vLLM without CUDA graphs, which is faster"
     builder.warn(setting, reason)

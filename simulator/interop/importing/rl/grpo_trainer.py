@@ -24,7 +24,12 @@ from rehearsal.simulator.interop.importing.rl import generators, plan_keys
 from rehearsal.simulator.interop.importing.rl.tool_options import ToolOptions
 from rehearsal.simulator.interop.importing.tracked_settings import TrackedSettings
 from rehearsal.simulator.planning.libraries.tools.swift import SWIFT
-from rehearsal.simulator.planning.libraries.tools.trl import TRL, TRL_OPTIONS
+from rehearsal.simulator.planning.libraries.tools.trl import (
+    SERVER_MEMORY_FRACTION,
+    TRL,
+    TRL_OPTIONS,
+    select_grpo_padding,
+)
 
 _SIZE_KEYS = ("cluster.nodes", "cluster.devices_per_node")
 _SERVER_OPTIONS = ("vllm_server_host", "vllm_server_base_url", "vllm_server_port", "vllm_device")
@@ -39,13 +44,11 @@ _IGNORED_OPTIONS = {
     "rewards are assumed to take no time": ("reward_funcs", "reward_weights", "external_plugins"),
     "options of the vLLM engine that the plan does not need": (
         *_SERVER_OPTIONS,
-        *("vllm_server_timeout", "vllm_max_model_len", "vllm_max_model_length"),
-        *("vllm_enable_prefix_caching", "vllm_enable_lora", "move_model_batches"),
+        *("vllm_server_timeout", "vllm_enable_prefix_caching", "vllm_enable_lora"),
+        "move_model_batches",
     ),
 }
 _NO_KL_TERM_SINCE, _COLOCATED_SINCE = (0, 19), (1,)  # TRL's defaults
-_SERVER_MEMORY_FRACTION = 0.9
-_MIN_SAMPLES_WITH_FULL_LENGTH = 16  # per rank; the longest of so many is usually near the limit
 
 
 def is_grpo_job(
@@ -61,8 +64,8 @@ def read_grpo_objective(options: ToolOptions) -> None:
     """Set the objective, the lengths and TRL's defaults. Call this before the other readers."""
     builder = options.builder
     builder.set("training.objective", "grpo")
-    if options.get_float("kl_coefficient") == 0:
-        builder.set("training.reference_model", False, plan_keys.NOTE_NO_KL_TERM)
+    if (beta := options.get_float("kl_coefficient")) is not None:
+        plan_keys.set_reference(options, has_kl_term=beta != 0)
     if options.tool.family == TRL.family:
         _guess_trl_defaults(options)
     plan_keys.read_lengths(options)
@@ -76,6 +79,7 @@ def _guess_trl_defaults(options: ToolOptions) -> None:
     if options.get_float("kl_coefficient") is None and options.releases.end > _NO_KL_TERM_SINCE:
         remark = "TRL's default beta is 0 in recent versions; in 0.18, it was 0.04"
         builder.guess("training.reference_model", False, remark)
+    builder.set_default("training.reference_model", True, "for the default KL term")
     if not options.is_stated(key):
         builder.guess(key, options.get_int(key), "TRL's default; older versions have 256")
 
@@ -130,7 +134,7 @@ def read_grpo_rollout(
 
 def _read_padding(options: ToolOptions, samples_per_rank: int) -> None:
     padding, note = "none" if options.get_bool("batch.padding=none") else "longest", ""
-    if options.tool.family == TRL.family and samples_per_rank >= _MIN_SAMPLES_WITH_FULL_LENGTH:
+    if options.tool.family == TRL.family and select_grpo_padding(samples_per_rank) == "max-length":
         padding, note = "max-length", "each rank pads all its responses to their longest"
     options.builder.set("batch.padding", padding, note)
 
@@ -182,7 +186,7 @@ def _read_vllm(options: ToolOptions, launch: LaunchCommand | None) -> None:
             builder.guess("rollout.gpus", 0, remark)
         generators.read_engine(options)
         return
-    for key in ("rollout.tensor", "rollout.memory_fraction"):
+    for key in ("rollout.tensor", "rollout.memory_fraction", "rollout.max_context_length"):
         options.get_raw(key)  # mark as read: the server has its own
     if options.get_bool("asynchronous"):
         builder.set("rollout.max_staleness", 1, "one step off")
@@ -195,7 +199,7 @@ def _read_vllm(options: ToolOptions, launch: LaunchCommand | None) -> None:
     needs_node = prod(size) >= DEFAULT_GPUS_PER_NODE and not is_node_size_set
     num_gpus = size.gpus_per_node if needs_node or size.num_nodes > 1 else 1
     builder.guess("rollout.gpus", num_gpus, "the job does not show the command of its vLLM server")
-    builder.set("rollout.memory_fraction", _SERVER_MEMORY_FRACTION)
+    builder.set("rollout.memory_fraction", SERVER_MEMORY_FRACTION)
 
 
 def _read_server(server: CommandOptions, builder: PlanBuilder) -> int:

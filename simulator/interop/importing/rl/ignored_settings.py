@@ -65,7 +65,7 @@ _HARMLESS_PATTERNS: Mapping[str, str] = {
         " vllm?sync_* *checkpoint_engine.* *fault_tolerance"
     ),
     REASON_NEGLIGIBLE: (
-        "*rollout.name *rollout.mode *chunked_prefill *max_model_len"
+        "*rollout.mode *chunked_prefill"
         " *prefix_caching *calculate_log_probs *layered_summon *bucket_megabytes *_fusion"
         " *use_torch_compile *entropy_checkpointing *entropy_from_logits* *forward_prefetch"
         " *wrap_policy* *router_dtype *use_orig_params *recompute_method *recompute_num_layers"

@@ -30,9 +30,6 @@ from rehearsal.simulator.planning.libraries.families.megatron import (
 )
 from rehearsal.simulator.planning.libraries.option_names import to_plan_value
 
-_BRIDGE_DEFAULTS = {"moe_grouped_gemm": True, "moe_permute_fusion": True}
-"""What the tools' converters of Hugging Face configs are assumed to switch on."""
-
 
 def read_megatron_core(
     settings: TrackedSettings,
@@ -55,7 +52,7 @@ def read_megatron_core(
     values = {**defaults, **{field: settings.values[name] for name, field in fields.items()}}
     has_deepep = parse_bool(values.get("moe_enable_deepep"))
     values.setdefault("moe_token_dispatcher_type", "flex" if has_deepep else "alltoall")
-    options = to_megatron_options({**_BRIDGE_DEFAULTS, **values})
+    options = to_megatron_options(values)
     read_parallel_sizes(options, builder)
     read_parallelism(options, builder)
     read_moe_software(options, builder, is_legacy=False)

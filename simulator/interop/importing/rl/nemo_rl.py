@@ -31,6 +31,7 @@ from rehearsal.simulator.planning.libraries.tools.nemo_rl import (
     DTENSOR,
     GENERATION,
     MEGATRON,
+    MEGATRON_DEFAULTS,
     NEMO_RL,
     NEMO_RL_OPTIONS,
 )
@@ -178,10 +179,7 @@ def _read_dtensor_optimizer(settings: OmegaConfSettings, builder: PlanBuilder) -
 
 def _read_megatron(settings: OmegaConfSettings, builder: PlanBuilder) -> None:
     builder.set("training.library", "nemo")
-    defaults: dict[str, Any] = {
-        "use_distributed_optimizer": True,
-        "sequence_parallel": True,
-    }
+    defaults: dict[str, Any] = dict(MEGATRON_DEFAULTS)
     if settings.get_bool(f"{MEGATRON}activation_checkpointing"):
         defaults["recompute_granularity"] = "full"
     else:
@@ -191,6 +189,9 @@ def _read_megatron(settings: OmegaConfSettings, builder: PlanBuilder) -> None:
         tables.append(f"{MEGATRON}fp8_cfg.")
         defaults["fp8"] = "e4m3"
     read_megatron_core(settings, tables, defaults, builder)
+    # The example config, and so the record, differs from Megatron-Core in these two.
+    builder.set_default("training.precision_aware_optimizer", False, "")
+    builder.set_default("training.fused_accumulation", True, "")
     if settings.get_bool(f"{MEGATRON}use_fused_linear_logprobs"):
         builder.set("model.fused_loss", True)
 

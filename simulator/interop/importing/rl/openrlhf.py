@@ -124,7 +124,6 @@ def _read_generators(options: ToolOptions, trainer: ClusterSize, launch: LaunchC
     generators.set_cluster(trainer, builder)
     builder.set("rollout.sleep", sleeps)
     if not num_gpus:
-        builder.unset("rollout.memory_fraction")
         generators.set_eager_generation("the job has no known number of vLLM engines", builder)
     elif num_gpus != prod(trainer):
         builder.warn(options.describe("engines"), "the generators get the trainer's GPUs")

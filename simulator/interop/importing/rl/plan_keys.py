@@ -65,6 +65,14 @@ def _guess_response_length(builder: PlanBuilder) -> None:
         builder.guess("rollout.response_length", max(limit // _MAX_TO_MEAN_RATIO, 1), remark)
 
 
+def set_reference(options: ToolOptions, *, has_kl_term: bool) -> None:
+    """Set whether a reference model runs, unless both the job and its tool's default have one."""
+    if not has_kl_term:
+        options.builder.set("training.reference_model", False, NOTE_NO_KL_TERM)
+    elif not options.tool.has_default_reference:
+        options.builder.set("training.reference_model", True, "for the job's KL term")
+
+
 def guess_oversampling(ratio: float, builder: PlanBuilder) -> None:
     """Guess dynamic sampling's prompts per trained prompt, from those of one generation batch."""
     remark = "one generation batch per step; dynamic sampling may need several"

@@ -27,7 +27,7 @@ from rehearsal.simulator.interop.importing.rl import generators, plan_keys
 from rehearsal.simulator.interop.importing.rl.ignored_settings import report_unused_setting
 from rehearsal.simulator.interop.importing.rl.tool_options import ToolOptions, consume_with_flags
 from rehearsal.simulator.interop.importing.tracked_settings import TrackedSettings
-from rehearsal.simulator.planning.libraries.tools.slime import SLIME, SLIME_OPTIONS
+from rehearsal.simulator.planning.libraries.tools.slime import FIXED_FIELDS, SLIME, SLIME_OPTIONS
 
 _SLIME_OPTION = re.compile(
     r"rollout|sglang|^(actor|critic|ref|hf|rm|custom|router|update_weights?|debug|opd|tis)_|kl_"
@@ -71,7 +71,7 @@ def read_slime(
 
 def _apply_fixed_options(values: Mapping[str, Any]) -> dict[str, Any]:
     """Return Megatron-LM's options with those that slime sets itself."""
-    fixed: dict[str, Any] = {"use_distributed_optimizer": True, "bf16": "fp16" not in values}
+    fixed: dict[str, Any] = {**FIXED_FIELDS, "bf16": "fp16" not in values}
     if values.get("moe_token_dispatcher_type", "allgather") == "allgather":
         fixed["moe_token_dispatcher_type"] = "alltoall"
     return {"micro_batch_size": 1, **values, **fixed}
@@ -124,8 +124,8 @@ def _read_objective(options: ToolOptions) -> None:
     builder, estimator = options.builder, options.get_text("estimator")
     objective = "ppo" if estimator == "ppo" else "grpo"
     builder.set("training.objective", objective, f"advantages by {estimator}")
-    if not any((options.get_bool("kl_loss"), options.get_float("kl_coefficient"))):
-        builder.set("training.reference_model", False, plan_keys.NOTE_NO_KL_TERM)
+    kl_terms = (options.get_bool("kl_loss"), options.get_float("kl_coefficient"))
+    plan_keys.set_reference(options, has_kl_term=any(kl_terms))
     plan_keys.warn_about_passes(options)
 
 

@@ -39,26 +39,26 @@ class ToolOptions:
 
     def get_int(self, key: str) -> int | None:
         """Return an option as a positive integer."""
-        return self.settings.get_int(*self._list_names(key)) or self._get_default(key)
+        return self.settings.get_int(*self._list_names(key)) or self.tool.get_default(key)
 
     def get_float(self, key: str) -> float | None:
         """Return an option as a number."""
         value = self.settings.get_float(*self._list_names(key))
-        return self._get_default(key) if value is None else value
+        return self.tool.get_default(key) if value is None else value
 
     def get_bool(self, key: str) -> bool | None:
         """Return an option as a boolean."""
         value = self.settings.get_bool(*self._list_names(key))
-        return self._get_default(key) if value is None else value
+        return self.tool.get_default(key) if value is None else value
 
     def get_text(self, key: str) -> str:
         """Return an option in lower case; empty if it has no value."""
-        return self.settings.get_text(*self._list_names(key)) or self._get_default(key) or ""
+        return self.settings.get_text(*self._list_names(key)) or self.tool.get_default(key) or ""
 
     def get_raw(self, key: str) -> Any:
         """Return an option as the job states it."""
         value = self.settings.get_raw(*self._list_names(key))
-        return self._get_default(key) if value is None else value
+        return self.tool.get_default(key) if value is None else value
 
     def get_count(self, key: str) -> int:
         """Return an option as a positive integer, or record a plan error if it is none."""
@@ -82,7 +82,7 @@ class ToolOptions:
     def set(self, key: str, value: Any) -> None:
         """Set an option's plan key; as a guess if it is a default that depends on the release."""
         plan_key = key.partition("=")[0]
-        earlier = self.find_earlier(lambda record: self._get_default(key, record))
+        earlier = self.find_earlier(lambda record: record.get_default(key))
         if earlier is None or self.is_stated(key):
             self.builder.set(plan_key, value)
             return
@@ -106,11 +106,6 @@ class ToolOptions:
         names = self.tool.option_names
         accepted = names.accepted(key) if key in names.names else ()
         return tuple(name.replace("-", "_") for name in accepted)
-
-    def _get_default(self, key: str, record: Tool | None = None) -> Any:
-        record = record or self.tool
-        names = record.option_names
-        return record.option_defaults.get(names[key]) if key in names.names else None
 
 
 def consume_with_flags(command: CommandOptions, flag_pattern: re.Pattern[str]) -> dict[str, Any]:

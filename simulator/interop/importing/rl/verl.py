@@ -29,6 +29,7 @@ from rehearsal.simulator.interop.importing.versions import find_tool_releases
 from rehearsal.simulator.planning.libraries.tools.verl import (
     ACTOR,
     FSDP,
+    FSDP_LIBRARY,
     MEGATRON,
     MEGATRON_DEFAULTS,
     MEGATRON_LIBRARY,
@@ -39,7 +40,6 @@ from rehearsal.simulator.planning.libraries.tools.verl import (
 
 _BUILTIN_CONFIG = re.compile(r"(one_step_off_|fully_async_)?(ppo|dapo)(_megatron)?_trainer")
 _SLEEP_OPTION_SINCE = (0, 5)  # before, vLLM slept whatever `free_cache_engine` said
-_REFERENCE_ON_HOST_SINCE = (0, 2)
 _MODEL_ENGINE_SINCE = (0, 8)  # it pads to a micro-batch's longest sample, and runs the critic too
 
 
@@ -149,7 +149,9 @@ def _read_objective(options: ToolOptions) -> None:
     has_critic = estimator == "gae" if has_critic is None else has_critic
     builder.set("training.objective", "ppo" if has_critic else "grpo", f"advantages by {estimator}")
     kl_terms = [options.get_bool(key) for key in ("kl_loss", "kl_reward")]
-    if not any(kl_terms) and not options.tool.always_has_reference:
+    if any(kl_terms) or options.tool.always_has_reference:
+        plan_keys.set_reference(options, has_kl_term=True)
+    else:
         if earlier := options.find_earlier(lambda record: record.always_has_reference):
             remark = f"{plan_keys.NOTE_NO_KL_TERM}, but verl up to {earlier.version} always has one"
             builder.guess("training.reference_model", False, remark)
@@ -249,8 +251,10 @@ def _read_fsdp(options: ToolOptions, strategy: str) -> None:
     if options.get_float("entropy_coefficient"):
         is_compiled = options.get_bool("compiles_entropy")
         builder.set("training.entropy_bonus", "compiled" if is_compiled else "eager")
+    elif options.tool.get_default("entropy_coefficient"):
+        builder.set("training.entropy_bonus", "none")
     _read_reduction(options)
-    is_reference_on_host = options.releases.end > _REFERENCE_ON_HOST_SINCE
+    is_reference_on_host = options.tool.backends[FSDP_LIBRARY].rl_defaults["rollout.offload"]
     plan_keys.read_offload(options, *(["reference"] if is_reference_on_host else []))
 
 

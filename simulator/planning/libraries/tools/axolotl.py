@@ -159,6 +159,7 @@ _COMMON = Backend(
 _DDP = Backend(memory_options=spell_8_bit_adam(_KEYS))
 _FSDP = Backend(
     defaults={"training.master_weights": _default_master_weights},
+    job_defaults=lambda *_: {"parallelism.zero": 3, "parallelism.fsdp_version": 1},
     patched_keys=frozenset({"training.master_weights"}),
     support=replace(
         TRAINER_FSDP_SUPPORT,

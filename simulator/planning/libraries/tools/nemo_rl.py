@@ -1,4 +1,4 @@
-"""NeMo-RL. Its jobs inherit every value from an example config, so it has no option defaults.
+"""NeMo-RL. Its jobs inherit their values from an example config, which stands for its defaults.
 
 Source: NVIDIA-NeMo/RL @7ea279ab, `examples/configs/grpo_math_1B.yaml` and
 `nemo_rl/models/policy/workers/`.
@@ -8,7 +8,11 @@ from __future__ import annotations
 
 from dataclasses import replace
 
-from rehearsal.simulator.planning.libraries.computed_defaults import SectionValues
+from rehearsal.simulator.planning.libraries.computed_defaults import (
+    LibraryDefaults,
+    SectionValues,
+    compute_dtype,
+)
 from rehearsal.simulator.planning.libraries.families.huggingface import (
     FSDP_SUPPORT,
 )
@@ -17,13 +21,17 @@ from rehearsal.simulator.planning.libraries.layout_support_check import (
     PlanSections,
 )
 from rehearsal.simulator.planning.libraries.megatron_fields import (
+    BRIDGE_DEFAULTS,
     MEGATRON_CORE_SUPPORT,
     format_hydra_value,
+    list_field_defaults,
     spell_megatron_fields,
 )
 from rehearsal.simulator.planning.libraries.memory_options import Spelling, join_options
 from rehearsal.simulator.planning.libraries.option_names import OptionNames
 from rehearsal.simulator.planning.libraries.tool_record import Backend, RlTraits, Tool
+from rehearsal.simulator.planning.libraries.trainer_backends import FP32_MODEL_DEFAULTS
+from rehearsal.topologies.hardware import FULL_PRECISIONS
 
 DTENSOR, MEGATRON, GENERATION = (
     f"policy.{name}." for name in ("dtensor_cfg", "megatron_cfg", "generation")
@@ -59,6 +67,7 @@ NEMO_RL_OPTIONS = OptionNames(
             f"{_TRTLLM}tensor_parallel_size",
             f"{_SGLANG}tp_size",
         ),
+        "rollout.max_context_length": f"{_VLLM}max_model_len",
         "rollout.expert": f"{_VLLM}expert_parallel_size",
         "rollout.quantization": f"{_VLLM}precision",
         "rollout.fp8_cache": f"{_VLLM}kv_cache_dtype",
@@ -80,6 +89,29 @@ NEMO_RL_OPTIONS = OptionNames(
         "prompt_limit": "data.max_input_seq_length",
     },
 )
+_DEFAULTS = {
+    "rollout.samples_per_prompt": 16,
+    "rollout.tensor": 1,
+    "rollout.memory_fraction": 0.6,
+    "kl_coefficient": 0.01,
+}
+MEGATRON_DEFAULTS = {
+    **BRIDGE_DEFAULTS,
+    "use_distributed_optimizer": True,
+    "sequence_parallel": False,
+}
+
+
+def _list_megatron_job_defaults(_: Tool, values: SectionValues) -> LibraryDefaults:
+    training = values["training"]
+    is_mixed = training["precision"] not in FULL_PRECISIONS and training["master_weights"]
+    has_gpu_adam = training["optimizer"] == "adam" and not training["offload"]
+    return {
+        **list_field_defaults(MEGATRON_DEFAULTS, values),
+        "training.gradient_precision": compute_dtype(values) or "bf16",
+        "training.precision_aware_optimizer": is_mixed and has_gpu_adam,
+        "training.fused_accumulation": False,
+    }
 
 
 def _default_offload(values: SectionValues) -> tuple[str, ...]:
@@ -125,6 +157,7 @@ _MEMORY_OPTIONS: dict[str, Spelling] = {
     **NEMO_RL_OPTIONS.spell(
         *("batch.micro", "batch.max_tokens"),
         *("rollout.tensor", "rollout.memory_fraction", "rollout.max_response_length"),
+        "rollout.max_context_length",
     ),
     "rollout.gpus": _spell_placement,
 }
@@ -143,7 +176,12 @@ _DTENSOR = Backend(
             ),
         ),
     ),
-    rl_defaults={"parallelism.reduce_each": True, "rollout.offload": _default_offload},
+    job_defaults=lambda *_: {"parallelism.recompute": "none"},
+    rl_defaults={
+        **FP32_MODEL_DEFAULTS,
+        "parallelism.reduce_each": True,
+        "rollout.offload": _default_offload,
+    },
     rl_memory_options={
         **_MEMORY_OPTIONS,
         **NEMO_RL_OPTIONS.spell("parallelism.sequence", "training.offload_parameters"),
@@ -184,6 +222,7 @@ _MEGATRON = Backend(
             ),
         ),
     ),
+    job_defaults=_list_megatron_job_defaults,
     rl_defaults={"rollout.offload": _default_offload},
     rl_memory_options={
         **_MEMORY_OPTIONS,
@@ -203,5 +242,6 @@ NEMO_RL = Tool(
     rl=RlTraits(balances_updates=True, swaps_reference=True, slices_logits=True),
     backends={"hf-fsdp": _DTENSOR, "nemo": _MEGATRON},
     option_names=NEMO_RL_OPTIONS,
+    option_defaults={NEMO_RL_OPTIONS[key]: value for key, value in _DEFAULTS.items()},
 )
 TOOLS = (NEMO_RL,)

@@ -8,6 +8,11 @@ from __future__ import annotations
 
 from dataclasses import replace
 
+from rehearsal.simulator.planning.libraries.computed_defaults import (
+    RL_OBJECTIVES,
+    LibraryDefaults,
+    SectionValues,
+)
 from rehearsal.simulator.planning.libraries.families.deepspeed import get_hpz_size
 from rehearsal.simulator.planning.libraries.layout_support_check import (
     PlanSections,
@@ -23,6 +28,8 @@ from rehearsal.simulator.planning.libraries.tool_record import (
 )
 from rehearsal.simulator.planning.libraries.trainer_backends import (
     TRAINER_DEEPSPEED_SUPPORT,
+    default_to_flash_attention,
+    default_to_padding,
 )
 from rehearsal.simulator.planning.rollout_layout import trainer_cluster
 
@@ -104,6 +111,16 @@ FLAT_RL_DEFAULTS = {"prompt_max_len": 1024, "generate_max_len": 1024, "micro_tra
 """The defaults that differ between the releases with grouped names and those with flat ones."""
 
 
+def _list_job_defaults(tool: Tool, values: SectionValues) -> LibraryDefaults:
+    is_rl = values["training"]["objective"] in RL_OBJECTIVES
+    return {
+        "parallelism.zero": tool.get_default("parallelism.zero"),
+        **(default_to_padding(values, "longest") if is_rl else {}),
+        # With the flat names, the other trainers need a flag for it.
+        **(default_to_flash_attention(values) if is_rl or not tool.superseded_in else {}),
+    }
+
+
 def _spell_placement(names: OptionNames, plan: PlanSections) -> str:
     assert plan.rollout
     trainer, tp_size = trainer_cluster(plan.cluster, plan.rollout), plan.rollout.tensor or 1
@@ -136,6 +153,7 @@ def _list_backends(names: OptionNames, sft_checkpointing: str) -> dict[str, Back
             "model.sequence_length": flag("sample_limit"),
             "parallelism.recompute": {"full": sft_checkpointing},
         },
+        job_defaults=_list_job_defaults,
         rl_defaults=RESIDENT_DEFAULTS,
         rl_memory_options={
             **common,
@@ -168,6 +186,7 @@ OPENRLHF = Tool(
     option_defaults={_OPTIONS[key]: value for key, value in _DEFAULTS.items()},
     finetuning=FinetuningDefaults(
         has_fixed_option_names=True,
+        has_checkpointing=False,
         trainer_names={
             "pretrain": "model_name_or_path",
             "train_batch_size": "global_batch_size",
@@ -184,8 +203,7 @@ OPENRLHF = Tool(
             "micro_train_batch_size": 8,
             "global_batch_size": 128,
             "max_len": 2048,
-            "zero_stage": 2,
-            "gradient_checkpointing": False,
+            "zero_stage": _DEFAULTS["parallelism.zero"],
             "target_modules": "all-linear",
         },
     ),

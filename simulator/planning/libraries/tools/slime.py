@@ -20,11 +20,13 @@ from rehearsal.simulator.planning.libraries.layout_support_check import (
 from rehearsal.simulator.planning.libraries.megatron_fields import (
     MEGATRON_CORE_SUPPORT,
     VPP_FIELD,
+    list_field_defaults,
     spell_megatron_fields,
 )
 from rehearsal.simulator.planning.libraries.memory_options import Spelling, join_options
 from rehearsal.simulator.planning.libraries.option_names import OptionNames
 from rehearsal.simulator.planning.libraries.tool_record import Backend, RlTraits, Tool
+from rehearsal.simulator.planning.libraries.trainer_backends import FP32_MODEL_DEFAULTS
 from rehearsal.simulator.planning.rollout_layout import trainer_cluster
 
 SLIME_OPTIONS = OptionNames(
@@ -68,6 +70,8 @@ _DEFAULTS = {
     "trainer_nodes": 1,
     "trainer_gpus_per_node": 8,
 }
+FIXED_FIELDS = {"use_distributed_optimizer": True}
+"""The fields of Megatron-Core that slime sets whatever the job says."""
 
 
 def _default_offload(values: SectionValues) -> tuple[str, ...]:
@@ -116,16 +120,17 @@ _MEGATRON_FLAGS: dict[str, Spelling | None] = {
 _MEGATRON = Backend(
     support=replace(
         MEGATRON_CORE_SUPPORT,
-        zero_stages=(1,),  # it always switches the distributed optimizer on
+        zero_stages=(1,),
     ),
-    defaults={"parallelism.zero": 1},
+    job_defaults=lambda _, values: list_field_defaults(FIXED_FIELDS, values),
     memory_options=_MEGATRON_FLAGS,
     rl_defaults={"rollout.offload": _default_offload},
     rl_memory_options={**_MEGATRON_FLAGS, **_RL_FLAGS},
 )
 _FSDP = Backend(
     support=replace(FSDP_SUPPORT, zero_stages=(3,), features=("context",)),
-    rl_defaults=_MEGATRON.rl_defaults,
+    job_defaults=lambda *_: {"parallelism.recompute": "none"},
+    rl_defaults={**_MEGATRON.rl_defaults, **FP32_MODEL_DEFAULTS},
     rl_memory_options={
         **_RL_FLAGS,
         **MEGATRON_OPTIONS.spell("parallelism.context"),

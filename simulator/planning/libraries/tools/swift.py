@@ -8,7 +8,11 @@ from __future__ import annotations
 
 from dataclasses import replace
 
-from rehearsal.simulator.planning.libraries.computed_defaults import SectionValues
+from rehearsal.simulator.planning.libraries.computed_defaults import (
+    LibraryDefaults,
+    SectionValues,
+    lookup_shape,
+)
 from rehearsal.simulator.planning.libraries.families.deepspeed import get_hpz_size
 from rehearsal.simulator.planning.libraries.families.huggingface import (
     DDP_SUPPORT,
@@ -26,6 +30,7 @@ from rehearsal.simulator.planning.libraries.layout_support_check import (
 )
 from rehearsal.simulator.planning.libraries.megatron_fields import (
     MEGATRON_CORE_SUPPORT,
+    list_field_defaults,
     spell_megatron_fields,
 )
 from rehearsal.simulator.planning.libraries.memory_options import Spelling, join_options
@@ -48,6 +53,8 @@ from rehearsal.simulator.planning.libraries.trainer_backends import (
     DEEPSPEED_FILE,
     OPTIMIZER_OFFLOAD,
     default_lora_dropout,
+    default_to_flash_attention,
+    default_to_padding,
     default_to_reentrant,
     list_trainer_backends,
     spell_4_bit_storage,
@@ -67,6 +74,7 @@ _OPTIONS = OptionNames(
         "training.attention_kernel": "attn_impl",
         "rollout.cuda_graph=false": "vllm_enforce_eager",
         "rollout.max_sequences": "vllm_max_num_seqs",
+        "rollout.max_context_length": "vllm_max_model_len",
         "rollout.quantization": "vllm_quantization",
         "rollout.sleep": "sleep_level",
         "rollout.offload=weights": "offload_model",
@@ -108,6 +116,17 @@ def _default_fused_loss(values: SectionValues) -> bool | None:
     """Return False with sequence parallelism, under which its trainer bypasses Liger's loss."""
     has_liger = values["model"]["kernels"] == "liger"
     return False if has_liger and values["parallelism"]["context"] > 1 else None
+
+
+def _list_megatron_job_defaults(_: Tool, values: SectionValues) -> LibraryDefaults:
+    shape = lookup_shape(values) if values["model"]["adapter_rank"] else None
+    return {
+        **list_field_defaults(MEGATRON_DEFAULTS, values),
+        **default_to_padding(values, "none"),
+        **default_to_flash_attention(values),
+        # The experts are linear layers in Megatron-Core.
+        "model.adapter_matrices": ("all", "experts") if shape and shape.experts else None,
+    }
 
 
 def _spell_deepspeed(plan: PlanSections) -> str:
@@ -160,12 +179,16 @@ _COMMON = Backend(
         "model.quantization": _spell_quantization,
         "training.precision": {"bf16": "--torch_dtype bfloat16", "fp16": "--torch_dtype float16"},
     },
+    job_defaults=lambda _, values: (
+        default_to_padding(values, "longest") if "rollout" in values else {}
+    ),
     rl_defaults=RESIDENT_DEFAULTS,
     rl_memory_options={
         "model.quantization": None,
         "rollout.gpus": spell_vllm_mode,
         **_OPTIONS.spell(
-            "rollout.tensor", "rollout.memory_fraction", "rollout.max_response_length"
+            *("rollout.tensor", "rollout.memory_fraction"),
+            *("rollout.max_response_length", "rollout.max_context_length"),
         ),
         "rollout.sleep": _OPTIONS.format("rollout.sleep", 1),
         "rollout.offload": {
@@ -225,6 +248,7 @@ _MEGATRON_FLAGS: dict[str, Spelling] = {
 }
 _MEGATRON = Backend(
     support=replace(MEGATRON_SUPPORT, features=(*MEGATRON_CORE_SUPPORT.features, "async_tensor")),
+    job_defaults=_list_megatron_job_defaults,
     memory_options=_MEGATRON_FLAGS,
     rl_defaults=RESIDENT_DEFAULTS,
     rl_memory_options={**_MEGATRON_FLAGS, **_COMMON.rl_memory_options},
@@ -232,7 +256,7 @@ _MEGATRON = Backend(
 SWIFT = Tool(
     name="ms-swift",
     version="3602360a",
-    rl=RlTraits(serializes_batch=False),
+    rl=RlTraits(serializes_batch=False, serves_whole_context=True),
     backends={
         **list_trainer_backends(_COMMON, ddp=_DDP, fsdp=_FSDP, deepspeed=_DEEPSPEED),
         "megatron-lm": _MEGATRON,

@@ -68,6 +68,8 @@ def _spell_tensor_parallelism(plan: PlanSections) -> str:
 
 
 _FSDP = Backend(
+    # It wraps the embedding and the head only if the config lists them.
+    job_defaults=lambda *_: {"parallelism.zero": 3, "parallelism.root_embeddings": True},
     support=LibrarySupport(
         version="torchtune 0.6",
         source="recipes/",

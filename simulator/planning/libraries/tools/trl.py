@@ -6,7 +6,7 @@ for changed defaults; 1.6 to 1.20 for the losses.
 
 from __future__ import annotations
 
-from rehearsal.simulator.planning.libraries.computed_defaults import SectionValues
+from rehearsal.simulator.planning.libraries.computed_defaults import LibraryDefaults, SectionValues
 from rehearsal.simulator.planning.libraries.families.huggingface import (
     LORA_FLAGS,
     TRAINER_MEMORY_OPTIONS,
@@ -20,6 +20,7 @@ from rehearsal.simulator.planning.libraries.option_names import OptionNames
 from rehearsal.simulator.planning.libraries.tool_record import (
     RESIDENT_DEFAULTS,
     Backend,
+    FinetuningDefaults,
     RlTraits,
     Tool,
 )
@@ -31,6 +32,7 @@ from rehearsal.simulator.planning.libraries.tools.hf_trainer import (
 )
 from rehearsal.simulator.planning.libraries.trainer_backends import (
     default_lora_dropout,
+    default_to_padding,
     get_16_bit_dtype,
     list_trainer_backends,
     spell_4_bit_storage,
@@ -44,6 +46,7 @@ TRL_OPTIONS = OptionNames(
         "rollout.max_response_length": "max_completion_length",
         "rollout.tensor": "vllm_tensor_parallel_size",
         "rollout.memory_fraction": "vllm_gpu_memory_utilization",
+        "rollout.max_context_length": "vllm_max_model_length",
         "rollout.sleep": "vllm_enable_sleep_mode",
         "epochs": "num_iterations",
         "kl_coefficient": "beta",
@@ -54,6 +57,29 @@ TRL_OPTIONS = OptionNames(
         "prompt_limit": "max_prompt_length",
     },
 )
+SERVER_MEMORY_FRACTION = 0.9
+"""The default of a vLLM server, as opposed to that of a colocated engine."""
+_MIN_SAMPLES_WITH_FULL_LENGTH = 16  # per rank; the longest of so many is usually near the limit
+
+
+def select_grpo_padding(samples_per_rank: int) -> str:
+    """Return `batch.padding` for GRPO, where each rank pads all its responses to their longest."""
+    return "max-length" if samples_per_rank >= _MIN_SAMPLES_WITH_FULL_LENGTH else "longest"
+
+
+def _default_padding(values: SectionValues) -> str:
+    rollout, cluster, layout = values["rollout"], values["cluster"], values["parallelism"]
+    num_gpus = cluster["nodes"] * cluster["devices_per_node"] - rollout["gpus"]
+    num_ranks = max(num_gpus // (layout["tensor"] * layout["context"]), 1)
+    return select_grpo_padding(rollout["prompts"] * rollout["samples_per_prompt"] // num_ranks)
+
+
+def _list_job_defaults(_: Tool, values: SectionValues) -> LibraryDefaults:
+    if not (rollout := values.get("rollout")):
+        return {}
+    # A server has its own command, whose TP size the trainer's options do not decide.
+    server = {"rollout.memory_fraction": SERVER_MEMORY_FRACTION, "rollout.tensor": None}
+    return {**default_to_padding(values, _default_padding), **(server if rollout["gpus"] else {})}
 
 
 def spell_vllm_mode(plan: PlanSections) -> str:
@@ -94,6 +120,7 @@ def _list_backends(*chunked_objectives: str) -> dict[str, Backend]:
             "model.lora_dropout": default_lora_dropout,
             "model.adapter_precision": _default_adapter_precision,
         },
+        job_defaults=_list_job_defaults,
         rl_defaults=RESIDENT_DEFAULTS,
         memory_options={
             **TRAINER_MEMORY_OPTIONS,
@@ -103,7 +130,7 @@ def _list_backends(*chunked_objectives: str) -> dict[str, Backend]:
         },
         rl_memory_options={
             **TRL_OPTIONS.spell(
-                *("rollout.tensor", "rollout.memory_fraction"),
+                *("rollout.tensor", "rollout.memory_fraction", "rollout.max_context_length"),
                 *("rollout.sleep", "rollout.max_response_length"),
             ),
             "rollout.gpus": spell_vllm_mode,
@@ -116,7 +143,7 @@ def _list_backends(*chunked_objectives: str) -> dict[str, Backend]:
 TRL = Tool(
     name="trl",
     version="1.20",
-    rl=RlTraits(serializes_batch=False),
+    rl=RlTraits(serializes_batch=False, serves_whole_context=True),
     tiles_logits=True,
     backends=_list_backends("supervised", "dpo", "grpo"),
     option_names=TRL_OPTIONS,
@@ -127,6 +154,7 @@ TRL = Tool(
         TRL_OPTIONS["rollout.tensor"]: 1,
         TRL_OPTIONS["rollout.memory_fraction"]: 0.3,
     },
+    finetuning=FinetuningDefaults(has_checkpointing=True, has_peft_targets=True),
 )
 TOOLS = (
     TRL,

@@ -10,15 +10,21 @@ from __future__ import annotations
 from collections.abc import Mapping
 from dataclasses import replace
 
-from rehearsal.simulator.planning.libraries.computed_defaults import SectionValues
+from rehearsal.simulator.planning.libraries.computed_defaults import (
+    RL_OBJECTIVES,
+    LibraryDefaults,
+    SectionValues,
+)
 from rehearsal.simulator.planning.libraries.layout_support_check import (
     LibrarySupport,
     PlanSections,
     is_hybrid_sharded,
 )
 from rehearsal.simulator.planning.libraries.megatron_fields import (
+    BRIDGE_DEFAULTS,
     MEGATRON_CORE_SUPPORT,
     format_hydra_value,
+    list_field_defaults,
     spell_megatron_fields,
 )
 from rehearsal.simulator.planning.libraries.memory_options import Spelling
@@ -29,6 +35,11 @@ from rehearsal.simulator.planning.libraries.tool_record import (
     RlTraits,
     Tool,
 )
+from rehearsal.simulator.planning.libraries.trainer_backends import (
+    FP32_MODEL_DEFAULTS,
+    default_to_flash_attention,
+    default_to_padding,
+)
 
 ACTOR, MODEL, ROLLOUT = (f"actor_rollout_ref.{name}." for name in ("actor", "model", "rollout"))
 FSDP, MEGATRON, REFERENCE = f"{ACTOR}fsdp_config.", f"{ACTOR}megatron.", "actor_rollout_ref.ref."
@@ -37,6 +48,7 @@ OPTIMIZER = f"{ACTOR}optim.override_optimizer_config."
 MEGATRON_TABLES = (MEGATRON, TRANSFORMER, DDP, f"{ACTOR}optim.", OPTIMIZER)
 """The tables whose options are fields of Megatron-Core."""
 MEGATRON_DEFAULTS = {
+    **BRIDGE_DEFAULTS,
     "sequence_parallel": True,
     "use_distributed_optimizer": True,
     "grad_reduce_in_fp32": True,
@@ -72,6 +84,7 @@ VERL_OPTIONS = OptionNames(
         "rollout.cuda_graph=false": f"{ROLLOUT}enforce_eager",
         "rollout.max_sequences": f"{ROLLOUT}max_num_seqs",
         "rollout.max_batched_tokens": f"{ROLLOUT}max_num_batched_tokens",
+        "rollout.max_context_length": f"{ROLLOUT}max_model_len",
         "rollout.expert": f"{ROLLOUT}expert_parallel_size",
         "rollout.quantization": f"{ROLLOUT}quantization",
         "rollout.sleep": f"{ROLLOUT}free_cache_engine",
@@ -103,6 +116,7 @@ VERL_OPTIONS = OptionNames(
         "dynamic_batches": f"{ACTOR}use_dynamic_bsz",
         "dynamic_sampling": "algorithm.filter_groups.enable",
         "generated_prompts": "data.gen_batch_size",
+        "engine": f"{ROLLOUT}name",
         "engine_dp_size": f"{ROLLOUT}data_parallel_size",
         "engine_has_ep": f"{ROLLOUT}engine_kwargs.vllm.enable_expert_parallel",
         "engine_pp_size": f"{ROLLOUT}pipeline_model_parallel_size",
@@ -163,9 +177,22 @@ FSDP_LIBRARY, MEGATRON_LIBRARY = "hf-fsdp", "megatron-lm"
 _override = VERL_OPTIONS.format
 
 
-def _default_parameter_precision(values: SectionValues) -> str | None:
-    """Return fp32 if the model has master weights, since FSDP keeps no other copy."""
-    return "fp32" if values["training"]["master_weights"] else None
+def _list_fsdp_job_defaults(tool: Tool, values: SectionValues) -> LibraryDefaults:
+    sharding = {"parallelism.zero": 3, "parallelism.fsdp_version": 1}
+    if values["training"]["objective"] not in RL_OBJECTIVES:
+        return {
+            **sharding,
+            **default_to_padding(values, "none"),
+            **default_to_flash_attention(values),
+        }
+    is_padded = not tool.get_default("batch.padding=none")
+    entropy = "compiled" if tool.get_default("compiles_entropy") else "eager"
+    return {
+        **sharding,
+        **(default_to_padding(values, "max-length") if is_padded else {}),
+        "parallelism.recompute": "full" if tool.get_default("parallelism.recompute") else "none",
+        "training.entropy_bonus": entropy if tool.get_default("entropy_coefficient") else None,
+    }
 
 
 def _spell_token_budget(plan: PlanSections) -> str:
@@ -178,7 +205,7 @@ def _get_fsdp_size(plan: PlanSections) -> int:
 
 def _format_megatron_field(field: str, value: object) -> str:
     """Return the override of a field. Those that its config lacks are added to an open table."""
-    if field.endswith("parallel_size") or field in MEGATRON_DEFAULTS:
+    if field.endswith("parallel_size") or field in MEGATRON_DEFAULTS.keys() - BRIDGE_DEFAULTS:
         table = MEGATRON
     else:
         table = f"++{OPTIMIZER if 'optimizer' in field else TRANSFORMER}"
@@ -197,16 +224,17 @@ _MEMORY_OPTIONS: Mapping[str, Spelling] = {
     **VERL_OPTIONS.spell(
         *("batch.micro", "model.fused_loss", "rollout.max_response_length"),
         *("rollout.tensor", "rollout.memory_fraction", "rollout.sleep"),
+        "rollout.max_context_length",
     ),
     "batch.max_tokens": _spell_token_budget,
     "rollout.gpus": "the trainer mode and GPU counts from `simulate export`",
 }
 _FSDP = Backend(
     defaults={"parallelism.reduce_each": True},
+    job_defaults=_list_fsdp_job_defaults,
     rl_defaults={
-        "training.parameter_precision": _default_parameter_precision,
-        "training.gradient_precision": "fp32",
-        "training.foreach": True,
+        **FP32_MODEL_DEFAULTS,
+        "rollout.offload": ("reference",),  # whatever its `param_offload` says
     },
     support=LibrarySupport(
         version="verl 0.9.1",
@@ -244,6 +272,8 @@ _FSDP = Backend(
     },
 )
 _MEGATRON = Backend(
+    job_defaults=lambda _, values: list_field_defaults(MEGATRON_DEFAULTS, values),
+    rl_defaults={"rollout.offload": ()},
     support=replace(
         MEGATRON_CORE_SUPPORT, version="verl 0.9.1", source="verl/workers/engine/megatron/"
     ),
@@ -255,9 +285,8 @@ _MEGATRON = Backend(
 )
 
 
-def _list_backends(*missing_options: str, reduce_each: bool = True) -> dict[str, Backend]:
+def _list_backends(*missing_options: str, fsdp: Backend = _FSDP) -> dict[str, Backend]:
     """Return the backends of a release that has no options for some plan keys."""
-    fsdp = replace(_FSDP, defaults={"parallelism.reduce_each": reduce_each})
     missing = dict.fromkeys(missing_options)
     return {
         name: replace(backend, rl_memory_options={**backend.rl_memory_options, **missing})
@@ -268,12 +297,13 @@ def _list_backends(*missing_options: str, reduce_each: bool = True) -> dict[str,
 VERL = Tool(
     name="verl",
     version="0.9.1",
-    rl=RlTraits(serializes_batch=False, offloads_after_each_phase=True),
+    rl=RlTraits(serializes_batch=False, offloads_after_each_phase=True, serves_whole_context=True),
     backends=_list_backends(),
     option_names=VERL_OPTIONS,
     option_defaults={VERL_OPTIONS[key]: value for key, value in _DEFAULTS.items()},
     finetuning=FinetuningDefaults(
         has_fixed_option_names=True,
+        has_checkpointing=True,
         trainer_names={
             "model.partial_pretrain": "model_name_or_path",
             "model.path": "model_name_or_path",
@@ -299,7 +329,6 @@ VERL = Tool(
             "global_batch_size": 256,
             "per_device_train_batch_size": 4,
             "max_length": 1024,
-            "gradient_checkpointing": True,
             "target_modules": "all-linear",
             "mixed_precision": "bf16",
             "attn_implementation": "flash_attention_2",
@@ -318,14 +347,21 @@ _VERL_0_9_0 = VERL.derive_earlier(
     "0.9.0",
     (0, 9, 1),
     {"parallelism.reduce_each=false": True},
-    backends=_list_backends("parallelism.reduce_each", reduce_each=False),
+    backends=_list_backends(
+        "parallelism.reduce_each", fsdp=replace(_FSDP, defaults={"parallelism.reduce_each": False})
+    ),
 )
 # Until 0.8, batches pass through Ray. 0.7 and 0.8 sort each rank's samples by length.
 _RAY_TRAITS = replace(VERL.rl, serializes_batch=True)
 _VERL_0_8 = VERL.derive_earlier(
     "0.8", (0, 9), {"rollout.max_sequences": 1024}, rl=replace(_RAY_TRAITS, balances_updates=True)
 )
-_VERL_0_6 = _VERL_0_8.derive_earlier("0.6", (0, 7), {"batch.padding=none": False}, rl=_RAY_TRAITS)
+_VERL_0_6 = _VERL_0_8.derive_earlier(
+    "0.6",
+    (0, 7),
+    {"batch.padding=none": False},
+    rl=replace(_RAY_TRAITS, serves_whole_context=False),
+)
 _VERL_0_5 = _VERL_0_6.derive_earlier("0.5", (0, 6), {"rollout.cuda_graph=false": True})
 _VERL_0_3 = _VERL_0_5.derive_earlier(
     "0.3",
@@ -338,6 +374,8 @@ _VERL_0_1 = _VERL_0_3.derive_earlier(
     "0.1",
     (0, 2),
     {"parallelism.recompute": False, "compiles_entropy": False},
-    backends=_list_backends(*_SINCE_0_2),
+    backends=_list_backends(
+        *_SINCE_0_2, fsdp=replace(_FSDP, rl_defaults={**_FSDP.rl_defaults, "rollout.offload": ()})
+    ),
 )
 TOOLS = (VERL, _VERL_0_9_0, _VERL_0_8, _VERL_0_6, _VERL_0_5, _VERL_0_3, _VERL_0_1)
