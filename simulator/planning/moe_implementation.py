@@ -101,10 +101,7 @@ def has_permute_fusion(plan: Plan) -> bool:
 
 
 def resolve_grouped_gemm(plan: Plan) -> GroupedGemm:
-    """Return `training.grouped_gemm`, or else the library's default.
-
-    Megatron-LM loops without `--moe-grouped-gemm`, but its recipes set that option.
-    """
+    """Return `training.grouped_gemm`, or else the library's default."""
     if grouped_gemm := plan.training.grouped_gemm or plan.training.traits.grouped_gemm:
         return grouped_gemm
     if _select_router(plan) == "megatron":

@@ -18,6 +18,7 @@ from rehearsal import export_plan, search
 from rehearsal.simulator.planning.libraries.application import check_library_support
 from tests.exporting import validators
 from tests.exporting.helpers import MOE_SOFTWARE, make_moe_plan, make_plan, random_supported_plans
+from tests.exporting.test_start_up_checks import MEGATRON_REMEDIES, make_small_plan
 from tests.exporting.torchtitan_on_cpu import train_recipe
 
 pytestmark = pytest.mark.filterwarnings("ignore")  # about missing GPU libraries
@@ -177,6 +178,23 @@ def test_hugging_face_models_pass_megatron_validation(model_type, tmp_path):
     plan = make_plan("nemo", {"file": str(path), "sequence_length": 8192})
 
     validators.check_megatron_lm(plan, export_plan(plan), tmp_path)
+
+
+@pytest.mark.parametrize("changes", [changes for changes, _ in MEGATRON_REMEDIES], ids=str)
+def test_megatron_accepts_the_options_that_it_requires(changes, tmp_path):
+    plan = make_small_plan("megatron-lm", changes)
+
+    validators.check_megatron_lm(plan, export_plan(plan), tmp_path)
+
+
+@pytest.mark.parametrize("dispatcher", ["deepep", "hybridep"], ids="0.4-{}".format)
+def test_recipe_replaces_the_token_dispatcher(dispatcher):
+    changes = {"parallelism.expert": 8, "training.moe_dispatcher": dispatcher}
+    script = validators.load_recipe(export_plan(make_small_plan("torchtitan-0.4", changes)))
+
+    config = script.recipe().model.layers[0].feed_forward.routed_experts.token_dispatcher
+
+    assert type(config).__qualname__.lower().startswith(dispatcher)
 
 
 @cache

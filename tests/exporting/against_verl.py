@@ -37,7 +37,11 @@ def compose_config(program, *overrides):
 
 
 def validate(plan, folder):
-    words = list_command_words(export_plan(plan))
+    check_script(plan, export_plan(plan), folder)
+
+
+def check_script(plan, script, folder):
+    words = list_command_words(script)
     Qwen2Config(architectures=["Qwen2ForCausalLM"]).save_pretrained(folder)
     words += [f"critic.model.path={folder}", "+critic.model.load_tokenizer=False"]
     config = compose_config(*words[words.index("-m") + 1 :])
@@ -49,6 +53,17 @@ def validate(plan, folder):
     if plan.model.adapter_rank:  # the check of the rank imports vLLM
         config.actor_rollout_ref.rollout.name = "sglang"
     validate_config(config, need_reference_policy(config), need_critic(config))
+    if need_critic(config):
+        critic = omega_conf_to_dataclass(config.critic)
+        # The experimental trainers read this attribute, and the V1 trainer this budget.
+        assert MAIN in words or critic.model.fsdp_config
+        assert critic.ppo_infer_max_token_len_per_gpu == critic.ppo_max_token_len_per_gpu
+    # vLLM and verl's workers check these, but need GPUs.
+    assert rollout.max_num_seqs <= rollout.max_num_batched_tokens
+    assert rollout.prompt_length < rollout.max_model_len
+    if config.actor_rollout_ref.actor.use_dynamic_bsz:
+        budget = config.actor_rollout_ref.actor.ppo_max_token_len_per_gpu
+        assert rollout.max_model_len <= budget * plan.parallelism.context
 
 
 def test_the_record_has_verls_defaults():
@@ -81,6 +96,7 @@ def test_generated_plans_are_accepted_and_import_again(seed, tmp_path):
         export_plan(plan)
     except PlanError as error:
         remedies = {"batch.padding": "longest", "rollout.oversampling": 1}
+        remedies["training.objective"] = "grpo"
         plan = plan.replace({issue.key: remedies[issue.key] for issue in error.faults})
     validate(plan, tmp_path)
     check_round_trip(plan, tmp_path)

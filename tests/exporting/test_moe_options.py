@@ -14,7 +14,7 @@ FLEX = "--moe-token-dispatcher-type flex"
 @pytest.mark.parametrize(
     ("options", "expected"),
     [
-        ("", {"training.moe_dispatcher": "allgather", "training.permute_fusion": False}),
+        ("", {"training.moe_dispatcher": "nccl", "training.permute_fusion": False}),
         ("", {"parallelism.expert_imbalance": None}),
         ("--moe-token-dispatcher-type alltoall", {"training.moe_dispatcher": "nccl"}),
         (FLEX, {"training.moe_dispatcher": "deepep", "parallelism.expert_neighbours": 8}),
@@ -38,6 +38,19 @@ def test_megatron_options_are_imported(options, expected, tmp_path):
     result = import_files(tmp_path, {"job.sh": f"{MOE_COMMAND} {options}"})
     assert plan_values(result.plan, expected) == expected
     assert not has_warning(result, "not recognized")
+
+
+@pytest.mark.parametrize(
+    ("setup", "expected", "num_guesses"),
+    [
+        ("", ["transformer-engine", "nccl"], 2),
+        ("pip install megatron-core==0.20.1", ["loop", "allgather"], 0),
+    ],
+)
+def test_one_release_gives_both_of_megatrons_defaults(setup, expected, num_guesses, tmp_path):
+    plan = import_files(tmp_path, {"job.sh": f"{setup}\n{MOE_COMMAND}"}).plan
+    assert [plan.training.grouped_gemm, plan.training.moe_dispatcher] == expected
+    assert sum("Megatron-Core 0.21" in str(guess) for guess in plan.imported.guesses) == num_guesses
 
 
 def test_swift_has_megatrons_moe_options_but_its_own_dispatcher(tmp_path):

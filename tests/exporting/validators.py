@@ -5,16 +5,19 @@
 import argparse
 import json
 import os
+import re
 import sys
 import typing
+from contextlib import contextmanager
 from copy import deepcopy
 from functools import cache
 from itertools import product
 from types import SimpleNamespace
-from unittest.mock import patch
+from unittest.mock import MagicMock, patch
 
 import pytest
 import typing_extensions
+from packaging.version import Version
 
 from tests.exporting.helpers import layers_per_stage, load_script, run_script, script_arguments
 
@@ -27,6 +30,37 @@ def _program_arguments(script, folder, program):
     words = run_script(script, folder)
     world_size = int(words[1]) * int(words[3])
     return world_size, words[words.index(program) + 1 :]
+
+
+@contextmanager
+def _join_fake_group(world_size):
+    import torch.distributed as dist
+    from torch.testing._internal.distributed.fake_pg import FakeStore
+
+    dist.init_process_group("fake", store=FakeStore(), rank=0, world_size=world_size)
+    try:
+        yield
+    finally:
+        dist.destroy_process_group()
+
+
+def _check_megatron_groups(args):
+    from megatron.core import parallel_state
+
+    with _join_fake_group(args.world_size):
+        try:
+            parallel_state.initialize_model_parallel(
+                args.tensor_model_parallel_size,
+                args.pipeline_model_parallel_size,
+                context_parallel_size=args.context_parallel_size,
+                expert_model_parallel_size=args.expert_model_parallel_size,
+                expert_tensor_parallel_size=args.expert_tensor_parallel_size,
+                num_distributed_optimizer_instances=args.num_distributed_optimizer_instances,
+                order="tp-cp-ep-pp-dp" if args.use_tp_pp_dp_mapping else "tp-cp-ep-dp-pp",
+                create_gloo_process_groups=False,
+            )
+        finally:
+            parallel_state.destroy_model_parallel()
 
 
 def _check_megatron_stages(config, plan):
@@ -42,6 +76,7 @@ def _check_megatron_stages(config, plan):
         layer_counts.append(
             get_num_layers_to_build(config, chunk if num_chunks > 1 else None, rank)
         )
+    layer_counts[-1] += config.mtp_num_layers or 0
     assert layer_counts == layers_per_stage(plan)
 
 
@@ -63,13 +98,13 @@ def check_megatron_lm(plan, script, folder):
     words = run_script(script, folder, **variables)
     args = deepcopy(parser.parse_args(words[words.index(program) + 1 :]))  # of shared defaults
     args.rank, args.world_size = 0, int(words[1]) * int(words[3])
-    max_connections = script.partition("CUDA_DEVICE_MAX_CONNECTIONS=")[2].split()[0]
+    environment = dict(re.findall(r"^export (\w+)=(.*)", script, re.MULTILINE))
+    major = 7 if "v100" in plan.cluster.device else 9
     with (
-        patch.dict(
-            os.environ, CUDA_DEVICE_MAX_CONNECTIONS=max_connections, WORLD_SIZE=str(args.world_size)
-        ),
-        patch.object(arguments, "get_device_arch_version", return_value=9),  # H100
-        patch("torch.cuda.get_device_capability", return_value=(9, 0)),
+        patch.dict(os.environ, environment, WORLD_SIZE=str(args.world_size)),
+        patch.object(arguments, "get_device_arch_version", return_value=major),
+        patch("torch.cuda.get_device_capability", return_value=(major, 0)),
+        patch("megatron.core.utils.get_te_version", return_value=Version("2.19")),
     ):
         arguments.validate_args(args)
         # These fused kernels are part of Transformer Engine, which needs a GPU.
@@ -82,14 +117,33 @@ def check_megatron_lm(plan, script, folder):
                 stubs.setitem(sys.modules, "transformer_engine.pytorch.optimizers", _TE_OPTIMIZERS)
                 container.validate()
                 container.finalize()
+    if config.num_moe_experts:  # the experts' constructors check these, but need a GPU
+        assert config.moe_grouped_gemm == (plan.training.grouped_gemm != "loop" and major > 7)
+        fuses_bias = config.add_bias_linear and config.bias_dropout_fusion
+        assert not (config.moe_grouped_gemm and fuses_bias)
+        assert not (config.moe_shared_expert_intermediate_size and config.add_bias_linear)
+    _check_megatron_groups(args)
     assert args.data_parallel_size == plan.parallelism.data
     assert args.create_attention_mask_in_dataloader == (plan.build_model().attention != "causal")
     _check_megatron_stages(config, plan)
 
 
+def _check_torch_schedule(name, plan):
+    """Construct PyTorch's schedule for the stages of the first rank."""
+    from torch.distributed.pipelining import schedules
+
+    schedule_class, layout = schedules.get_schedule_class(name), plan.parallelism
+    sizes = {"num_stages": layout.num_stages, "group_size": layout.pipeline, "group_rank": 0}
+    indices = range(0, layout.num_stages, layout.pipeline)
+    if layout.schedule.endswith("-v"):
+        indices = (0, layout.num_stages - 1)
+    stages = [MagicMock(stage_index=index, submod=None, **sizes) for index in indices]
+    is_single = issubclass(schedule_class, schedules.PipelineScheduleSingle)
+    schedule_class(stages[0] if is_single else stages, plan.num_microbatches)
+
+
 def check_torchtitan(plan, script, folder):
     """Check an exported script with torchtitan's argument parser and `ParallelDims`."""
-    from torch.distributed.pipelining.schedules import get_schedule_class
     from torchtitan.config import ConfigManager
     from torchtitan.distributed import ParallelDims
 
@@ -106,7 +160,6 @@ def check_torchtitan(plan, script, folder):
         etp=parallelism.expert_tensor_parallel_degree,
         world_size=world_size,
     )
-    get_schedule_class(parallelism.pipeline_parallel_schedule)
     dp_size = dims.dp_replicate * dims.dp_shard
     assert dp_size == plan.parallelism.data
     assert training.global_batch_size % (training.local_batch_size * dp_size) == 0
@@ -114,6 +167,7 @@ def check_torchtitan(plan, script, folder):
     if dims.fsdp_enabled:
         assert dims.dp_shard * dims.cp == plan.parallelism.shard
     if dims.pp > 1:
+        _check_torch_schedule(parallelism.pipeline_parallel_schedule, plan)
         stage_modules = parallelism.module_fqns_per_model_part
         layer_counts = [
             sum("layers." in name for name in module_names) for module_names in stage_modules
@@ -144,6 +198,7 @@ def check_torchtitan_recipe(plan, text, _):
     )
     assert training.num_tokens_per_train_step == tokens_per_pass * plan.num_microbatches
     if stages := parallelism.pipeline_parallel_module_fqns_per_model_part:
+        _check_torch_schedule(parallelism.pipeline_parallel_schedule, plan)
         layer_counts = [sum("layers." in name for name in names) for names in stages]
         assert layer_counts == layers_per_stage(plan)
 
@@ -179,9 +234,11 @@ def check_deepspeed(plan, text, _):
     from deepspeed.runtime.config import DeepSpeedConfig
 
     parallelism = plan.parallelism
+    # A pipeline's topology gives the DP size. Otherwise AutoTP's ranks count too.
+    world_size = parallelism.num_replicas if parallelism.pipeline > 1 else plan.world_size
     with (
         patch("deepspeed.comm.get_rank", return_value=0),
-        patch("deepspeed.comm.get_world_size", return_value=parallelism.num_replicas),
+        patch("deepspeed.comm.get_world_size", return_value=world_size),
     ):
         config = DeepSpeedConfig(json.loads(text))
     validate_autoep_config(
@@ -195,7 +252,7 @@ def check_deepspeed(plan, text, _):
     assert config.gradient_accumulation_steps == plan.num_microbatches
     assert config.zero_optimization_stage == parallelism.zero
     assert config.bfloat16_config.enabled == (plan.training.precision == "bf16")
-    assert config.grad_accum_dtype == plan.training.gradient_precision
+    assert (config.grad_accum_dtype or "fp32") == plan.training.gradient_precision
     assert max(1, config.tensor_parallel_config.autotp_size) == parallelism.tensor
     assert config.expert_parallel_config.autoep_size == parallelism.expert
     assert config.pipeline["stages"] == (

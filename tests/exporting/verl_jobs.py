@@ -75,6 +75,7 @@ FEATURES = {
         "synchronization.overlap": True,
         "rollout.gpus": 2,
         "rollout.max_staleness": 1,
+        "rollout.in_flight_updates": True,
         "rollout.offload": ["optimizer"],
     },
 }

@@ -224,12 +224,14 @@ def test_key_is_reported_as_unused_in_a_dense_model():
     assert find_unused_keys(plan)[KEY] == "the model has no routed experts"
 
 
-@pytest.mark.parametrize(("flag", "expected"), [("--moe-grouped-gemm", None), ("", "loop")])
+@pytest.mark.parametrize(
+    ("flag", "expected"), [("--moe-grouped-gemm", None), ("--no-moe-grouped-gemm", "loop")]
+)
 def test_megatron_option_survives_import_and_export(flag, expected, tmp_path):
     script = f"{MEGATRON_COMMAND} --swiglu --bf16 --num-experts 8 {flag}"
     plan = import_files(tmp_path, {"a.sh": script}).plan
     assert plan.training.grouped_gemm == expected
-    assert ("--moe-grouped-gemm" in export_plan(plan)) == bool(flag)
+    assert flag in export_plan(plan).split()
     with pytest.raises(PlanError, match="use transformer-engine or loop"):
         export_plan(plan.replace({KEY: "triton"}))
 

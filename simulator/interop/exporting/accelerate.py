@@ -58,6 +58,9 @@ def check_layout(job: ExportJob) -> None:
         job.issues.extend(LIBRARIES[trainer].support.check(job.plan.source, job.target))
     if job.plan.training.has_cpu_optimizer and not is_sharded(job):
         job.reject("training.offload", "it needs FSDP")
+    has_cp = job.plan.parallelism.context > 1
+    if has_cp and (name := trainer_arguments.attention_implementation(job)) != "sdpa":
+        job.reject("parallelism.context", f"PyTorch shards only SDPA, but the attention is {name}")
 
 
 def bucket_megabytes(job: ExportJob) -> int:

@@ -90,8 +90,9 @@ def build_config(job: ExportJob) -> dict[str, Any]:
 
 
 def _batch_settings(job: ExportJob) -> _Settings:
-    for key in ("batch.global", "batch.micro"):
-        yield DEEPSPEED_OPTIONS[key], job.get_value(key)
+    if job.plan.parallelism.tensor == 1:  # its check of this size counts AutoTP's ranks as replicas
+        yield DEEPSPEED_OPTIONS["batch.global"], job.plan.batch.global_
+    yield DEEPSPEED_OPTIONS["batch.micro"], job.plan.batch.micro
     yield DEEPSPEED_OPTIONS["accumulation_steps"], job.plan.num_microbatches
 
 
@@ -100,6 +101,8 @@ def _precision_settings(job: ExportJob) -> _Settings:
     job.require("training.precision", "bf16", "fp16", "fp32")
     if precision in {"bf16", "fp16"}:
         job.require("training.gradient_precision", precision, "fp32")
+        if gradient_dtype != precision and not job.plan.parallelism.zero:
+            job.reject("training.gradient_precision", "it needs parallelism.zero >= 1")
         yield f"{precision}.enabled", True
         yield DEEPSPEED_OPTIONS["training.gradient_precision"], gradient_dtype
         yield "communication_data_type", gradient_dtype
@@ -118,6 +121,9 @@ def _optimizer_settings(job: ExportJob) -> _Settings:
     yield "optimizer.params.lr", 0.0001
     if optimizer == "momentum":
         yield "optimizer.params.momentum", 0.9
+    if optimizer == "muon" and job.plan.parallelism.zero == 3:
+        yield "zero_optimization.reduce_scatter", False  # Muon needs whole gradients
+        job.add_note("Muon under ZeRO-3 all-reduces the gradients: twice the predicted bytes.")
     if optimizer in {"sgd", "momentum"}:
         yield "zero_allow_untested_optimizer", True
 
@@ -139,6 +145,8 @@ def _zero_settings(job: ExportJob) -> _Settings:
             job.reject("training.offload", "it needs parallelism.zero >= 1")
         yield DEEPSPEED_OPTIONS["training.offload"], dict(cpu_offload)
         if (fraction := job.plan.training.offload_fraction) < 1:
+            if job.plan.training.optimizer != "adam":
+                job.reject("training.offload_fraction", "it needs Adam")
             yield DEEPSPEED_OPTIONS["training.offload_fraction"], fraction
             job.add_note("DeepSpeed offloads whole sub-groups: lower sub_group_size to match.")
 

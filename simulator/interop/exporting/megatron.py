@@ -83,9 +83,10 @@ def _model_options(job: ExportJob) -> Iterator[str]:
         yield _format_key_option("model.mtp_layers", num_mtp_layers)
     if shape.experts:
         yield from _expert_options(shape.experts, shape.layers)
-        if job.plan.training.grouped_gemm != "loop":
-            yield _format_key_option("training.grouped_gemm")
+        yield from _grouped_gemm_options(job, shape)
         if capacity_factor := job.plan.model.capacity_factor:
+            if job.plan.moe_dispatcher == "deepep" and job.plan.parallelism.expert > 1:
+                job.reject("model.capacity_factor", "DeepEP cannot pad the experts' inputs")
             yield _format_key_option("model.capacity_factor", capacity_factor)
             yield format_option("moe-pad-expert-input-to-capacity")
         if has_permute_fusion(job.plan.source):
@@ -96,8 +97,20 @@ def _model_options(job: ExportJob) -> Iterator[str]:
             yield _format_key_option("training.shared_expert_overlap")
 
 
+def _grouped_gemm_options(job: ExportJob, shape: TransformerShape) -> Iterator[str]:
+    is_loop = job.plan.training.grouped_gemm == "loop"
+    if not is_loop and "bf16" not in job.plan.built_cluster.device.peak:
+        job.add_note('Grouped GEMMs need Ampere: predict with training.grouped_gemm = "loop".')
+        is_loop = True
+    yield _format_key_option("training.grouped_gemm=loop" if is_loop else "training.grouped_gemm")
+    if shape.traits.projection_bias and not is_loop:
+        yield format_option("no-bias-dropout-fusion")  # grouped experts add their own biases
+
+
 def _unsupported_features(shape: TransformerShape) -> list[str]:
     """Return the names of the model's features that cannot be exported to Megatron-LM."""
+    if shape.traits.projection_bias and shape.experts and shape.experts.shared_ffn_hidden:
+        return ["shared experts with biases"]
     if is_gpt_oss(shape):
         return find_unsupported_features(shape, _EXPORTED_FIELDS | GPT_OSS_FIELDS)
     features = find_unsupported_features(shape, _EXPORTED_FIELDS)
@@ -183,7 +196,7 @@ def render(job: ExportJob) -> str:
     """Return the text of the Megatron-LM launch script for the exported plan."""
     shape, parallelism = job.model.shape, job.plan.parallelism
     is_bert = shape is not None and shape.family == "bert"
-    job.add_note("Run it from a Megatron-LM checkout, with your own learning rate.")
+    job.add_note("Run it from a checkout of Megatron-LM 0.21, with your own learning rate.")
     if is_bert:
         data_args = [
             '--data-path "${DATA_PATH:?BERT has no mock data}"',
@@ -214,6 +227,8 @@ def render(job: ExportJob) -> str:
     # the overlap of expert all-to-alls need several.
     needs_multiple_cuda_queues = parallelism.zero > 1 or parallelism.overlap_passes
     environment = {"CUDA_DEVICE_MAX_CONNECTIONS": "32" if needs_multiple_cuda_queues else "1"}
+    if job.plan.training.cuda_graph_modules and job.plan.training.expandable_segments:
+        environment["NCCL_GRAPH_REGISTER"] = "0"  # Megatron-LM requires it for this pair
     program = "examples/bert/pretrain_bert.py" if is_bert else "pretrain_gpt.py"
     return build_launch_script(job, program, argument_groups, environment)
 

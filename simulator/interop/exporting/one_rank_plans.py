@@ -13,6 +13,7 @@ from math import ceil, gcd, lcm
 from typing import Any
 
 from rehearsal.simulator.errors import PlanError, PlanIssue
+from rehearsal.simulator.planning.libraries.families.torchtitan import FLEX_BLOCK_TOKENS
 from rehearsal.simulator.planning.resolved_plan import ResolvedPlan
 from rehearsal.simulator.planning.sample_lengths import pads_to_longest
 from rehearsal.simulator.prediction.peak_memory import find_step_peak
@@ -27,7 +28,6 @@ _MAX_MICROBATCHES = 8  # more would only lengthen the run and its trace
 _LOW_DEPTH, _MIN_HIGH_DEPTH, _MAX_HIGH_DEPTH = 2, 4, 8
 _MAX_WINDOW_PERIOD = 16
 _PROBE_TOKENS = 64  # per rank
-_FLEX_BLOCK_TOKENS = 128  # torchtitan gives each CP rank whole blocks of FlexAttention
 _UNUSED_LINK = "infiniband-hdr"  # several nodes need a network, although nothing is sent
 _LENGTH_KEYS = ("batch.mean_length", "batch.length_deviation", "batch.padding")
 _PIPELINE_KEYS = (
@@ -118,7 +118,7 @@ def build_host_probe(plan: ResolvedPlan) -> ResolvedPlan | None:
     parallelism = plan.parallelism
     seq_len = _PROBE_TOKENS * parallelism.tensor
     if parallelism.context > 1:
-        seq_len = lcm(seq_len, _FLEX_BLOCK_TOKENS) * parallelism.context
+        seq_len = lcm(seq_len, FLEX_BLOCK_TOKENS) * parallelism.context
     changes: dict[str, Any] = {
         "batch.micro": 1,
         "batch.global": plan.num_microbatches * parallelism.data,

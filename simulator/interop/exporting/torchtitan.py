@@ -140,7 +140,7 @@ def _parallel_degree_options(job: ExportJob) -> Iterator[str]:
         yield _format_key_option(f"parallelism.{name}", getattr(parallelism, name))
     if parallelism.expert > 1:
         etp_degree = 1 if parallelism.has_unsharded_experts else parallelism.tensor
-        backend = "deepep" if uses_deepep(job) else "standard"
+        backend = "deepep" if get_dispatcher(job) == "deepep" else "standard"
         yield _format_key_option("parallelism.expert_tensor", etp_degree)
         yield _format_key_option("parallelism.expert_neighbours", backend)
     if apply_forced_balance(job):
@@ -186,8 +186,10 @@ def _checkpointing_options(job: ExportJob) -> Iterator[str]:
         yield format_option("activation_checkpoint.early_stop")
 
 
-def uses_deepep(job: ExportJob) -> bool:
-    """Return whether DeepEP dispatches the tokens; record an error for unsupported dispatchers."""
+def get_dispatcher(job: ExportJob) -> str:
+    """Return the plan's token dispatcher, and record an error if the library lacks it."""
+    if job.plan.parallelism.expert == 1:
+        return "nccl"
     if job.plan.training.moe_dispatcher:
         job.require("training.moe_dispatcher", *job.library.traits.moe_dispatchers)
-    return job.plan.moe_dispatcher == "deepep"
+    return job.plan.moe_dispatcher

@@ -22,7 +22,6 @@ from rehearsal.simulator.interop.exporting.shape_features import (
     find_unsupported_features,
     is_gpt_oss,
 )
-from rehearsal.simulator.interop.exporting.torchtitan import uses_deepep
 from rehearsal.simulator.planning.libraries.families.torchtitan import (
     TORCHTITAN_0_4_OPTIONS,
     TORCHTITAN_OPTIONS,
@@ -46,6 +45,7 @@ _REMAT_CONFIGS = {
     "full": "FullActivationRematConfig",
 }
 _CONVERTER_PREFIXES = {"mxfp8": "MXFP8", "nvfp4": "NVFP4"}
+_DISPATCHERS = {"deepep": "DeepEPTokenDispatcher", "hybridep": "HybridEPTokenDispatcher"}
 _LORA_MODULES = {"qkv": ["wqkv"], "attention": ["wqkv", "wo"], "mlp": ["w13", "w2"]}
 _LEARNING_RATE = 3e-4  # that of its Llama 3 8B recipe
 
@@ -71,18 +71,25 @@ def recipe_settings(job: ExportJob) -> dict[str, Any]:
         "compile": job.plan.model.kernels == "compiled",
         "converters": _converters(job),
         "lora": _lora_settings(job),
-        "loss_chunks": job.plan.model.loss_chunks or 1,
+        "loss_chunks": _count_loss_chunks(job),
         "training": _training_settings(job),
         "adamw": _adamw_settings(job),
         "ema": training.ema,
         "parallelism": _parallelism_settings(job),
         "context_method": context_method,
         "async_tensor_parallel": parallelism.async_tensor,
-        "deepep": parallelism.expert > 1 and uses_deepep(job),
+        "token_dispatcher": _DISPATCHERS.get(torchtitan.get_dispatcher(job)),
         "balance_experts": has_experts(job.model),
         "activation_remat": _REMAT_CONFIGS.get(parallelism.recompute),
         "environment": dict(iter_job_variables(job)),
     }
+
+
+def _count_loss_chunks(job: ExportJob) -> int:
+    """Return the fewest chunks, from the plan's on, that divide a rank's tokens equally."""
+    num_tokens = job.plan.batch.micro * job.model.tokens_per_sample // job.plan.parallelism.context
+    least = min(job.plan.model.loss_chunks or 1, num_tokens)
+    return next(count for count in range(least, num_tokens + 1) if num_tokens % count == 0)
 
 
 def _adamw_settings(job: ExportJob) -> _Settings:
@@ -171,6 +178,8 @@ def _converters(job: ExportJob) -> _Settings:
             converters[f"{prefix}LinearConverter"] = {"fqns": modules}
         if training.quantized != "dense" and has_experts(job.model):
             converters[f"{prefix}GroupedLinearConverter"] = {}
+            if torchtitan.get_dispatcher(job) == "deepep":
+                job.reject("training.quantized", 'DeepEP cannot pad: use "dense" or HybridEP')
     return converters
 
 

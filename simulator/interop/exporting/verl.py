@@ -1,14 +1,17 @@
 """Export an RL plan as a Bash script that starts one of verl's trainers with Hydra overrides.
 
 Source: verl 0.9.1, `trainer/config/`, `trainer/ppo/v1/`, `utils/config.py`, and the trainers in
-`experimental/one_step_off_policy` and `fully_async_policy`.
+`experimental/one_step_off_policy` and `fully_async_policy`; vLLM 0.24, which it pins, `config/`.
 """
 
 from __future__ import annotations
 
 import re
 import shlex
+from bisect import bisect
 from collections.abc import Mapping
+from functools import partial
+from math import gcd
 from typing import Any
 
 from rehearsal.simulator.errors import PlanIssue
@@ -33,6 +36,7 @@ from rehearsal.simulator.planning.libraries.tools.verl import (
     VERL,
     VERL_OPTIONS,
 )
+from rehearsal.simulator.planning.model_source import resolve_model_source
 from rehearsal.simulator.planning.objectives import has_reference, other_reference_name
 from rehearsal.simulator.planning.rollout_layout import get_token_budget, trainer_cluster
 from rehearsal.simulator.planning.tables.rollout import RolloutSection
@@ -42,6 +46,8 @@ from rehearsal.simulator.prediction.rollout.generators import (
     size_generators,
 )
 from rehearsal.simulator.prediction.rollout.memory import find_rollout_memory
+from rehearsal.simulator.pricing.generation import count_cache_bytes
+from rehearsal.topologies.units import Ratio
 
 SUPPORTED_KEYS = (
     *FSDP_KEYS,
@@ -57,8 +63,8 @@ _PROGRAMS = {
     "fully_async": "verl.experimental.fully_async_policy.fully_async_main",
 }
 _MAIN_PROGRAM = "verl.trainer.main_ppo"
-_OPEN_TABLE = re.compile(r"\.(override_\w+|mixed_precision|engine_kwargs)\.")
-"""The tables whose keys are not in verl's config, so that Hydra needs `++` before them."""
+_OPEN_TABLE = re.compile(r"\.(override_\w+|mixed_precision|engine_kwargs)\.|\.ppo_infer_")
+"""The tables and keys that are not in verl's config, so that Hydra needs `++` before them."""
 _CRITIC_TABLES = {
     FSDP: "critic.fsdp.",
     MEGATRON: "critic.megatron.",
@@ -66,6 +72,9 @@ _CRITIC_TABLES = {
     ACTOR: "critic.",
 }
 _MAX_TO_MEAN_PROMPT = 4
+_MIN_CONTEXT = 2048  # of the catalogue's models with rotary positions
+_MAX_CACHE_SHARE: Ratio = 0.5  # for one sample, as the size of the cache is only an estimate
+_AGENT_WORKERS = 8  # verl's default
 _MAX_LORA_RANK = 512  # of vLLM
 
 
@@ -77,7 +86,9 @@ def render(job: ExportJob) -> str:
     engine = list_megatron_settings(job) if _uses_megatron(job) else list_fsdp_settings(job)
     actor = _name_options(engine, _list_micro_batches(job), _list_offload(job))
     groups = {
-        "STEP_ARGS": _name_options(_list_step(job, mode), _list_placement(job, mode)),
+        "STEP_ARGS": _name_options(
+            _list_step(job, mode), _list_lengths(job, layout), _list_placement(job, mode)
+        ),
         "ACTOR_ARGS": actor,
         "ROLLOUT_ARGS": _name_options(_list_generators(job, layout)),
     }
@@ -177,6 +188,8 @@ def _mirror_for_critic(actor: Mapping[str, Any]) -> Settings:
     for name, value in actor.items():
         if table := next(filter(name.startswith, _CRITIC_TABLES), None):
             yield _CRITIC_TABLES[table] + name.removeprefix(table), value
+        if name == VERL_OPTIONS["batch.max_tokens"]:  # the V1 trainer reads only this budget
+            yield "critic.ppo_infer_max_token_len_per_gpu", value
 
 
 def _list_step(job: ExportJob, mode: str) -> Settings:
@@ -194,8 +207,9 @@ def _list_step(job: ExportJob, mode: str) -> Settings:
     yield "rollout.prompts", 0 if mode == "fully_async" else rollout.prompts
     yield "rollout.samples_per_prompt", rollout.samples_per_prompt
     yield "prompts_per_update", mini_batch
-    yield "prompt_limit", _MAX_TO_MEAN_PROMPT * round(rollout.prompt_length)
-    yield "rollout.max_response_length", rollout.max_response_length
+    if training.objective == "ppo" and mode in _PROGRAMS:
+        hint = f"verl's {mode} trainer cannot build a critic: set rollout.in_flight_updates = true"
+        job.reject("training.objective", hint)
     if mode == "fully_async":
         yield "total_prompts", job.train_steps * rollout.prompts
     else:
@@ -204,6 +218,30 @@ def _list_step(job: ExportJob, mode: str) -> Settings:
         if mode in _PROGRAMS:
             job.reject("rollout.oversampling", f"verl's {mode} trainer has no dynamic sampling")
         yield "dynamic_sampling", True
+
+
+def _list_lengths(job: ExportJob, layout: GeneratorMemory) -> Settings:
+    """Yield the limits of a sample. Without `max_model_len`, vLLM takes the model's context."""
+    rollout, shape = get_rollout(job.plan), job.model.shape
+    assert shape is not None
+    prompt_limit = _MAX_TO_MEAN_PROMPT * round(rollout.prompt_length)
+    wanted = rollout.max_context_length or prompt_limit + rollout.max_response_length
+    least = rollout.max_sample_length
+    context = resolve_model_source(job.plan.model).context_length or shape.positions
+    # The catalogue states no contexts, but nearly all are powers of two.
+    context = context or max(1 << (least - 1).bit_length(), _MIN_CONTEXT)
+    if least > context:
+        job.reject("rollout.max_response_length", f"the model's context has {context} tokens")
+    cache_bytes = partial(count_cache_bytes, shape, layout.engine)
+    cached = bisect(range(1, wanted + 1), _MAX_CACHE_SHARE * layout.cache_bytes, key=cache_bytes)
+    budget = get_token_budget(job.plan.batch, job.model.tokens_per_sample) or wanted
+    length = max(min(wanted, context, cached, budget), least)
+    if length < wanted:
+        job.add_note("max_model_len shortens the responses to long prompts. Raise it only within")
+        job.add_note("the model's context, the KV cache and the token budget of a micro-batch.")
+    yield "prompt_limit", min(prompt_limit, length - 1)
+    yield "rollout.max_response_length", rollout.max_response_length
+    yield "rollout.max_context_length", length
 
 
 def _list_placement(job: ExportJob, mode: str) -> Settings:
@@ -233,6 +271,8 @@ def _list_placement(job: ExportJob, mode: str) -> Settings:
         yield "rollout.in_flight_updates", False
     elif mode == "one_step_off":
         yield "hydra.searchpath", ["pkg://verl.trainer.config"]  # its own works only in a checkout
+        if rollout.num_samples % _AGENT_WORKERS:  # each takes an equal share
+            yield f"{ROLLOUT}agent.num_workers", gcd(rollout.num_samples, _AGENT_WORKERS)
 
 
 def _count_generator_gpus_per_node(job: ExportJob) -> int:
@@ -246,11 +286,6 @@ def _list_micro_batches(job: ExportJob) -> Settings:
     if budget := get_token_budget(batch, job.model.tokens_per_sample):
         yield "dynamic_batches", True
         yield "batch.max_tokens", -(-budget // cp_size)
-        longest_prompt = budget - get_rollout(plan).max_response_length
-        if longest_prompt < _MAX_TO_MEAN_PROMPT * get_rollout(plan).prompt_length:
-            job.add_note(
-                f"Raise the token budget if a prompt has more than {longest_prompt} tokens."
-            )
         return
     if batch.padding == "max-length":
         job.reject(
@@ -289,7 +324,8 @@ def _list_generators(job: ExportJob, layout: GeneratorMemory) -> Settings:
         max(layout.tp_size, rollout.expert),
         _count_generator_gpus_per_node(job),
     )
-    if engine_size % gpus_per_node and gpus_per_node % engine_size:
+    splits_tp_group = engine_size > layout.tp_size and gpus_per_node % layout.tp_size
+    if splits_tp_group or (engine_size % gpus_per_node and gpus_per_node % engine_size):
         problem = f"verl cannot place generators of {engine_size} GPUs on nodes of {gpus_per_node}"
         job.issues.append(PlanIssue("rollout.tensor", problem, "use a divisor or a multiple"))
     yield f"{ROLLOUT}name", "vllm"
@@ -301,7 +337,8 @@ def _list_generators(job: ExportJob, layout: GeneratorMemory) -> Settings:
         yield "rollout.expert", rollout.expert
     yield "rollout.memory_fraction", layout.memory_fraction
     yield "rollout.cuda_graph=false", not rollout.cuda_graph
-    yield "rollout.max_sequences", rollout.max_sequences
+    # vLLM rejects more sequences than tokens in an iteration.
+    yield "rollout.max_sequences", min(rollout.max_sequences, rollout.max_batched_tokens)
     yield "rollout.max_batched_tokens", rollout.max_batched_tokens
     if not rollout.gpus:
         yield "rollout.sleep", rollout.sleep

@@ -14,8 +14,13 @@ from rehearsal.simulator.planning.tables.model import ModelSection
 from rehearsal.simulator.planning.tables.parallelism import LayerSection, ParallelismSection
 from rehearsal.simulator.planning.tables.rollout import RolloutSection
 from rehearsal.simulator.planning.tables.synchronization import SynchronizationSection
-from rehearsal.simulator.planning.tables.value_types import AmaxReductionGroup, Precision
+from rehearsal.simulator.planning.tables.value_types import (
+    AmaxReductionGroup,
+    Precision,
+    QuantizedGemms,
+)
 from rehearsal.simulator.planning.text.toml_writer import toml_value
+from rehearsal.topologies.moe_software import GraphedModule, GroupedGemm, MoeDispatcher
 
 UNSUPPORTED = " does not support "
 """What separates the library from the feature in the problem of an issue."""
@@ -30,6 +35,11 @@ class TrainingKeys(Protocol):
     scale_group: AmaxReductionGroup
     precision_aware_optimizer: bool
     shared_expert_overlap: bool
+    moe_dispatcher: MoeDispatcher | None
+    grouped_gemm: GroupedGemm | None
+    cuda_graph: bool
+    cuda_graph_modules: tuple[GraphedModule, ...] | None
+    quantized: QuantizedGemms
     offload: bool
     offload_parameters: bool
 

@@ -20,6 +20,7 @@ _RENAMED_OPTIONS = {
 _NEGATED_OPTIONS = {
     "bias_activation_fusion": "no-bias-activation-fusion",
     "gradient_accumulation_fusion": MEGATRON_OPTIONS["training.fused_accumulation"],
+    "moe_grouped_gemm": MEGATRON_OPTIONS["training.grouped_gemm=loop"],
     "overlap_p2p_comm": MEGATRON_OPTIONS["parallelism.overlap_sends"],
 }
 

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from rehearsal.simulator.interop.importing.megatron.command_options import CommandOptions
 from rehearsal.simulator.interop.importing.plan_builder import PlanBuilder
+from rehearsal.simulator.interop.importing.versions import Releases
 from rehearsal.simulator.planning.libraries.families.megatron import (
     MEGATRON_FP8_RECIPES,
     MEGATRON_GRAPH_MODULES,
@@ -14,10 +15,13 @@ from rehearsal.simulator.planning.libraries.option_names import to_plan_value
 from rehearsal.topologies.moe_software import DEEPEP_DISPATCHERS
 
 _WHOLE_LAYER = ("attention", "mlp", "moe")
+_NEW_DEFAULTS_SINCE = (0, 21)
+_OLD_DEFAULTS = {"training.grouped_gemm": "loop", "training.moe_dispatcher": "allgather"}
 
 
 def read_moe_software(options: CommandOptions, builder: PlanBuilder, *, is_legacy: bool) -> None:
     """Fill in how the experts, the router and the dispatcher of an MoE model run."""
+    has_loop = options.has(*MEGATRON_OPTIONS.accepted("training.grouped_gemm=loop"))
     has_grouped_gemm, has_permute_fusion, has_router_fusion, is_balanced = (
         options.has(MEGATRON_OPTIONS[key])
         for key in (
@@ -34,9 +38,10 @@ def read_moe_software(options: CommandOptions, builder: PlanBuilder, *, is_legac
     capacity_factor = options.get_float(MEGATRON_OPTIONS["model.capacity_factor"])
     if capacity_factor and capacity_factor > 0:
         builder.set("model.capacity_factor", capacity_factor)
-    if not has_grouped_gemm:
-        note = "without --moe-grouped-gemm, the experts run one after another"
-        builder.set("training.grouped_gemm", "loop", note)
+    if has_loop or (not has_grouped_gemm and (is_legacy or options.has_defaults)):
+        builder.set("training.grouped_gemm", "loop", "the experts run one after another")
+    elif not has_grouped_gemm:
+        _guess_default("training.grouped_gemm", "transformer-engine", builder)
     if dispatcher != "hybridep":
         builder.set("training.permute_fusion", has_permute_fusion)
     builder.set("training.router_fusion", has_router_fusion or None)
@@ -45,13 +50,24 @@ def read_moe_software(options: CommandOptions, builder: PlanBuilder, *, is_legac
     if has_ep or builder.get_int("parallelism.tensor") > 1:
         builder.set("training.moe_dispatcher", dispatcher)
         if not is_legacy:
-            remark = "the default of Megatron-Core up to 0.19; 0.21 has the all-to-all"
-            builder.guess("training.moe_dispatcher", "allgather", remark)
+            _guess_default("training.moe_dispatcher", "nccl", builder)
     key = "training.shared_expert_overlap"
     if has_ep and dispatcher != "allgather" and options.has(MEGATRON_OPTIONS[key]):
         builder.set(key, has_shared_experts(builder) or None)
         if key in builder.values and not dispatcher:
             builder.set("training.moe_dispatcher", "nccl", "shared experts overlap only with it")
+
+
+def _guess_default(key: str, value: str, builder: PlanBuilder) -> None:
+    remark = f'the default of Megatron-Core 0.21; earlier releases have "{_OLD_DEFAULTS[key]}"'
+    builder.guess(key, value, remark)
+
+
+def apply_megatron_release(releases: Releases, builder: PlanBuilder) -> None:
+    """Replace the guessed MoE defaults if the job is known to run an earlier Megatron-Core."""
+    for key, value in _OLD_DEFAULTS.items():
+        if builder.is_guess(key) and releases.end <= _NEW_DEFAULTS_SINCE:
+            builder.set(key, value, "the default of the job's Megatron-Core")
 
 
 def has_shared_experts(builder: PlanBuilder) -> bool:

@@ -33,6 +33,7 @@ from rehearsal.simulator.planning.libraries.option_names import OptionNames
 from rehearsal.simulator.planning.libraries.record import Library
 from rehearsal.simulator.planning.libraries.traits import Traits
 from rehearsal.simulator.planning.model_builder import build_model
+from rehearsal.simulator.planning.tables.parallelism import ParallelismSection
 from rehearsal.topologies.units import parse_quantity
 
 
@@ -88,6 +89,28 @@ def _recomputes_any(plan: PlanSections, *modules: str) -> bool:
         parallelism.recompute_modules if parallelism.recompute == "selective" else None
     )
     return any(module in modules for module in recomputed_modules or ())
+
+
+def _recomputes_around_graph(plan: PlanSections, layout: ParallelismSection) -> bool:
+    """Return whether recomputation encloses a module's CUDA graph, or a graph has its dropout."""
+    training, graphs = plan.training, plan.training.cuda_graph_modules or ()
+    if layout.recompute != "selective":
+        return bool(graphs) and (layout.recompute == "full" or bool(layout.layers))
+    shape, recomputed = build_model(plan.model).shape, layout.recompute_modules or ("core_attn",)
+    graphs_dropout = any(
+        name in recomputed and (training.cuda_graph or graph in graphs)
+        for name, graph in (("core_attn", "attention"), ("mlp", "mlp"), ("moe", "moe"))
+    )
+    has_dropout = shape is not None and shape.traits.has_dropout
+    return ("moe" in recomputed and "router" in graphs) or (graphs_dropout and has_dropout)
+
+
+def _can_overlap_passes(plan: PlanSections) -> bool:
+    training = plan.training
+    graphs_mlp = {"mlp", "moe"} & {*(training.cuda_graph_modules or ())}
+    return not (
+        graphs_mlp or training.moe_dispatcher == "allgather" or training.precision == "fp32"
+    )
 
 
 _MEGATRON: LibraryDefaults = {
@@ -164,6 +187,26 @@ MEGATRON_SUPPORT = LibrarySupport(
             ),
         ),
         ULYSSES_SPLITS_KV_HEADS,
+        LayoutConflict(
+            "recompute",
+            "CUDA graphs inside recomputed modules, or of recomputed dropout",
+            "recompute less, or remove the CUDA graphs",
+            _recomputes_around_graph,
+        ),
+        LayoutConflict(
+            "overlap_passes",
+            "overlapping passes in fp32, with the all-gather dispatcher or CUDA graphs of MLPs",
+            "remove the key",
+            lambda plan, layout: bool(layout.overlap_passes) and not _can_overlap_passes(plan),
+        ),
+        LayoutConflict(
+            "recompute_modules",
+            "recomputing moe_act without a grouped GEMM",
+            "remove moe_act, or training.grouped_gemm",
+            lambda plan, _: (
+                plan.training.grouped_gemm == "loop" and _recomputes_any(plan, "moe_act")
+            ),
+        ),
         LayoutConflict(
             "zero",
             "the precision-aware optimizer without the distributed optimizer",
@@ -326,6 +369,7 @@ MEGATRON_OPTIONS = OptionNames(
         "parallelism.recompute=full": "checkpoint-activations",  # only in old versions and forks
         "training.attention_kernel": "attention-backend",
         "training.grouped_gemm": "moe-grouped-gemm",
+        "training.grouped_gemm=loop": ("no-moe-grouped-gemm", "disable-moe-grouped-gemm"),
         "training.gradient_precision=bf16": "grad-reduce-in-bf16",
         "training.gradient_precision=fp32": (
             "accumulate-allreduce-grads-in-fp32",

@@ -34,6 +34,9 @@ from rehearsal.simulator.planning.libraries.record import Library
 from rehearsal.simulator.planning.libraries.traits import Traits
 from rehearsal.simulator.planning.model_builder import build_model
 
+FLEX_BLOCK_TOKENS = 128
+"""Version 0.4 gives each CP rank whole blocks of FlexAttention."""
+
 
 def _has_no_pipeline(values: SectionValues) -> bool | None:
     """Return True without a pipeline, when torchtitan can use CUDA graphs; otherwise None."""
@@ -114,6 +117,27 @@ _TORCHTITAN_CONFLICTS = (
     ),
 )
 _TORCHTITAN_0_2_CONFLICTS = (
+    LayoutConflict(
+        "pipeline",
+        "FP8 experts with pipeline or context parallelism",
+        'set training.quantized = "dense"',
+        lambda plan, layout: (
+            layout.pipeline * layout.context > 1
+            and plan.training.precision == "fp8"
+            and plan.training.quantized != "dense"
+            and has_experts(plan)
+        ),
+    ),
+    LayoutConflict(
+        "tensor",
+        "tensor parallelism with compiled MXFP8 layers",
+        "remove the key",
+        lambda plan, layout: (
+            layout.tensor > 1
+            and plan.training.precision == "mxfp8"
+            and plan.model.kernels == "compiled"
+        ),
+    ),
     LayoutConflict(
         "sequence",
         "tensor parallelism without sequence parallelism",
@@ -211,6 +235,17 @@ _SUPPORT_0_4 = replace(
             "remove the key",
             lambda plan, layout: (
                 layout.pipeline > 1 and (bool(plan.model.mtp_layers) or _has_tied_embeddings(plan))
+            ),
+        ),
+        LayoutConflict(
+            "context",
+            f"all-gather context parallelism without whole blocks of {FLEX_BLOCK_TOKENS} tokens",
+            'lower context, or use context_method = "ulysses"',
+            lambda plan, layout: (
+                layout.context > 1
+                and layout.context_method == "all-gather"
+                and plan.batch.micro * sequence_length(plan) % (FLEX_BLOCK_TOKENS * layout.context)
+                > 0
             ),
         ),
         LayoutConflict(
@@ -373,6 +408,7 @@ LIBRARIES = (
         traits=replace(
             _TRAITS,
             compiles_moe_dispatch=False,
+            moe_dispatchers=("hybridep", *_TRAITS.moe_dispatchers),
             attention_kernel="flash-3",
             defers_hsdp_all_reduce=True,  # `set_requires_all_reduce` in `training_engine.py`
         ),
