@@ -223,6 +223,8 @@ class MemorySavers:
             lora["model.adapter_rank"] = _LORA_RANK
             if tool and self._library and self._library.lora_library:
                 lora["training.library"] = self._library.lora_library
+            if tool and tool.finetuning.has_peft_targets:  # the advice names the targets
+                lora["model.adapter_matrices"] = "all"
             yield lora
         quantized: dict[str, Any] = {"model.quantization": "nf4"}
         if tool and tool.finetuning.has_double_quantization:

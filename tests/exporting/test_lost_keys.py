@@ -123,7 +123,7 @@ def test_key_that_only_the_launched_job_sets_is_listed_as_unset(tmp_path):
     assert [line for line in script.splitlines() if "(unset)" in line] == [
         "#   rollout.offload = (unset)"
     ]
-    assert import_text(script, tmp_path / "job.sh").rollout.offload is None
+    assert not import_text(script, tmp_path / "job.sh").is_written("rollout.offload")
 
 
 def test_verl_script_with_a_token_budget_lists_no_micro_batch_size():

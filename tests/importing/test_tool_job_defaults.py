@@ -5,7 +5,7 @@ import tomllib
 
 import pytest
 
-from rehearsal import Plan, simulate
+from rehearsal import Plan, search, simulate
 from rehearsal.simulator.planning.libraries.registry import TOOLS
 from tests.importing.helpers import has_warning, import_files, plan_value
 
@@ -168,6 +168,17 @@ def test_a_tool_selects_a_library_that_has_the_layout(tool, layout, library):
     tables = {"batch": {"global": 8}, "parallelism": layout, "training": {"tool": tool}}
     plan = Plan.from_mapping({name: VERL_PLAN[name] for name in ("model", "cluster")} | tables)
     assert plan.training.library == library
+
+
+@pytest.mark.slow
+def test_a_search_keeps_the_library_that_the_tool_selected():
+    plan = {
+        "model": {"name": "qwen2.5-0.5b", "sequence_length": 512},
+        "batch": {"global": 4},
+        "training": {"tool": "trl"},
+        "cluster": {"device": "h100", "gpus_per_node": 2},
+    }
+    assert set(search(plan).to_pandas()["parallelism.zero"]) == {0}
 
 
 def test_verl_gives_generators_its_own_limit_of_sequences():

@@ -106,6 +106,8 @@ def with_library_defaults(sections: Mapping[str, Any]) -> dict[str, Any]:
 
 def describe_default_source(training: TrainingSection) -> str:
     """Return the keys that select a plan's defaults, for messages."""
+    if "library" not in training.model_fields_set:
+        return f'tool = "{training.tool}"'
     backend = find_backend(training.library, training.tool)
     tool_text = f' with tool = "{training.tool}"' if backend else ""
     return f'library = "{training.library}"{tool_text}'

@@ -87,7 +87,8 @@ class TrainingSection(Section):
     tool: ToolName | None = Field(
         default=None,
         description="[Tool](libraries.md#tools) that launches the job on top of `library`;"
-        " `simulate import` sets it. It has no effect with a library that it does not run on.",
+        " unset keys, including `library`, take its defaults. It has no effect with a library that"
+        " it does not run on.",
         examples=["axolotl"],
     )
     objective: Objective = Field(

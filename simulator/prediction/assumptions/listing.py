@@ -172,7 +172,8 @@ def _iter_software_defaults(plan: ResolvedPlan) -> Iterator[_Default]:
     model, parallelism, device = plan.built_model, plan.parallelism, plan.built_cluster.device
     if not has_attention(model):
         return
-    yield "training.library", None, "generic framework settings (training.library is not set)"
+    if plan.training.library is None:
+        yield "training.library", None, "generic framework settings (training.library is not set)"
     yield from _iter_loss(plan)
     if parallelism.recompute == "none" and not parallelism.layers:
         yield "parallelism.recompute", "none", "no activation checkpointing"

@@ -5,6 +5,7 @@ from __future__ import annotations
 from contextlib import suppress
 from math import gcd, prod
 
+from rehearsal.models.huggingface.config import ConfigError
 from rehearsal.simulator.interop.importing.cluster_inference import (
     DEFAULT_GPUS_PER_NODE,
     ClusterSize,
@@ -64,9 +65,10 @@ def _read_context_length(options: ToolOptions) -> None:
     if length or not uses_vllm or not options.tool.rl.serves_whole_context:
         return
     setting = f"{options.tool.option_names[key].rpartition('.')[2]} is not set"
-    with suppress(ValueError):  # validation explains an invalid model
-        source = resolve_model_source(ModelSection(**builder.to_mapping().get("model", {})))
-        builder.set(key, source.context_length, f"the model's context, as {setting}")
+    if builder.build_shape():
+        source = resolve_model_source(ModelSection(**builder.to_mapping()["model"]))
+        with suppress(ConfigError):  # its value is no integer
+            builder.set(key, source.context_length, f"the model's context, as {setting}")
     reason = (
         "vLLM starts only if its KV cache holds the model's whole context, which is not checked;"
         f" give max_position_embeddings with --set {key}=…"

@@ -7,7 +7,7 @@ from __future__ import annotations
 
 from dataclasses import replace
 
-from rehearsal.simulator.planning.libraries.computed_defaults import SectionValues
+from rehearsal.simulator.planning.libraries.computed_defaults import LibraryDefaults, SectionValues
 from rehearsal.simulator.planning.libraries.families.huggingface import (
     TRAINER_OPTIONS,
     spell_8_bit_adam,
@@ -36,6 +36,7 @@ from rehearsal.simulator.planning.libraries.trainer_backends import (
     spell_micro_batch,
     spell_sync_each_batch,
 )
+from rehearsal.simulator.planning.tables.section import DERIVED
 
 _OPTIONS = OptionNames(
     "{name}: {value}",
@@ -75,6 +76,16 @@ def _default_master_weights(values: SectionValues) -> bool | None:
     layout, is_bf16 = values["parallelism"], values["training"]["precision"] in {"bf16", "fp8"}
     is_fsdp2 = layout["fsdp_version"] == 2 and layout["zero"] != 2
     return False if is_fsdp2 and is_bf16 and not values["model"]["adapter_rank"] else None
+
+
+def _list_fsdp_job_defaults(_: Tool, values: SectionValues) -> LibraryDefaults:
+    """Return FSDP1, unless the layout needs the device mesh of FSDP2."""
+    layout, cluster = values["parallelism"], values["cluster"]
+    node_size = cluster["devices_per_node"]
+    has_mesh = layout["shard"] not in {DERIVED, node_size, cluster["nodes"] * node_size} or any(
+        layout[axis] > 1 for axis in ("tensor", "context", "expert")
+    )
+    return {"parallelism.zero": 3, "parallelism.fsdp_version": 2 if has_mesh else 1}
 
 
 def _spell_plugin(name: str) -> str:
@@ -159,7 +170,7 @@ _COMMON = Backend(
 _DDP = Backend(memory_options=spell_8_bit_adam(_KEYS))
 _FSDP = Backend(
     defaults={"training.master_weights": _default_master_weights},
-    job_defaults=lambda *_: {"parallelism.zero": 3, "parallelism.fsdp_version": 1},
+    job_defaults=_list_fsdp_job_defaults,
     patched_keys=frozenset({"training.master_weights"}),
     support=replace(
         TRAINER_FSDP_SUPPORT,

@@ -178,7 +178,9 @@ _override = VERL_OPTIONS.format
 
 
 def _list_fsdp_job_defaults(tool: Tool, values: SectionValues) -> LibraryDefaults:
-    sharding = {"parallelism.zero": 3, "parallelism.fsdp_version": 1}
+    """Return the defaults of the FSDP engine, which is FSDP1 unless it offloads the optimizer."""
+    offloads = values["training"]["offload"] or values["training"]["offload_parameters"]
+    sharding = {"parallelism.zero": 3, "parallelism.fsdp_version": 2 if offloads else 1}
     if values["training"]["objective"] not in RL_OBJECTIVES:
         return {
             **sharding,
