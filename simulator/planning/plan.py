@@ -29,6 +29,7 @@ from rehearsal.simulator.planning.libraries.application import (
     annotate_library_defaults,
     list_job_keys,
     list_library_keys,
+    settle_job_defaults,
     with_library_defaults,
 )
 from rehearsal.simulator.planning.micro_batches import (
@@ -118,8 +119,9 @@ class Plan(PlanFile):
     @override
     def _derive_values(self) -> None:
         """Validate the sections against each other, and derive unset values."""
-        tables = dict(vars(self))
+        tables: Mapping[str, Any] = dict(vars(self))
         object.__setattr__(self, "read_tables", tables)
+        tables = settle_job_defaults(tables, _check_with_defaults)
         sections = with_calibrated_settings(tables, _add_defaults, check_sections)
         issues = check_sections(sections)
         if issues:

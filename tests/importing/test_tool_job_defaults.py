@@ -193,6 +193,28 @@ def test_a_default_tp_size_that_does_not_divide_the_gpus_is_not_applied():
     assert plan.replace({"cluster.gpus_per_node": 1}).rollout.tensor is None
 
 
+@pytest.mark.parametrize(
+    ("changes", "key", "value"),
+    [
+        (
+            {"model.name": "t5-base", "model.sequence_length": 512, "model.lora_rank": 8},
+            "model.adapter_matrices",
+            None,
+        ),
+        (
+            {"training.tool": "verl", "training.optimizer_in_backward": True},
+            "parallelism.fsdp_version",
+            2,
+        ),
+    ],
+)
+def test_a_default_that_would_make_the_plan_invalid_is_not_applied(changes, key, value):
+    tables = {"batch": {"global": 4, "micro": 1}, "training": {"tool": "trl"}}
+    plan = Plan.from_mapping({n: VERL_PLAN[n] for n in ("model", "cluster")} | tables, changes)
+    assert (plan_value(plan, key), plan.parallelism.recompute) == (value, "full")
+    assert plan.replace({"model.layers": 2}).model.layers == 2
+
+
 def test_checkpointing_stays_off_where_that_is_the_tools_default():
     plan = {
         "model": {"name": "llama3-8b", "sequence_length": 8192, "adapter_rank": 8},

@@ -2,8 +2,9 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Iterator, Mapping
+from collections.abc import Callable, Iterable, Iterator, Mapping
 from dataclasses import replace
+from math import inf
 from typing import Any
 
 from rehearsal.simulator.errors import PlanIssue
@@ -71,6 +72,33 @@ def list_job_keys(sections: Mapping[str, Any]) -> list[str]:
     return [key for key, value in defaults.items() if value is not None]
 
 
+def settle_job_defaults(
+    tables: Mapping[str, Any], check: Callable[[Mapping[str, Any]], list[PlanIssue]]
+) -> Mapping[str, Any]:
+    """Add the library that a tool selects, and keep out its defaults that make the plan invalid.
+
+    Such a key counts as set to the value that it has without a tool.
+    """
+
+    def count_issues(candidate: Mapping[str, Any]) -> float:
+        try:
+            return len(check(candidate))
+        except ValueError:  # a default of `[model]` that the model lacks
+            return inf
+
+    if not (keys := list_job_keys(tables)):
+        return tables
+    library = _list_job_defaults(tables, _list_values(tables))["training.library"]
+    tables = {**tables, "training": tables["training"].with_derived(library=library)}
+    num_issues = count_issues(tables)
+    for section, _, name in (key.partition(".") for key in keys):
+        if num_issues and (table := tables.get(section)):
+            changed = {**tables, section: table.model_copy(update={name: getattr(table, name)})}
+            if (count := count_issues(changed)) < num_issues:
+                tables, num_issues = changed, count
+    return tables
+
+
 def _list_values(sections: Mapping[str, Any]) -> dict[str, dict[str, Any]]:
     return {name: dict(table) for name, table in sections.items() if isinstance(table, Section)}
 
@@ -80,7 +108,13 @@ def _list_job_defaults(sections: Mapping[str, Any], values: SectionValues) -> Li
     training, imported = sections["training"], sections.get("imported")
     if training.tool is None or (imported and imported.omits_tool_options):
         return {}
-    if not values.keys() >= {"model", "batch", "parallelism", "cluster"}:  # validation reports it
+    if not values.keys() >= {
+        "model",
+        "batch",
+        "parallelism",
+        "synchronization",
+        "cluster",
+    }:  # validation reports it
         return {}
     tool = TOOLS[training.tool]
     library = training.library or select_library(tool, sections["parallelism"], values)

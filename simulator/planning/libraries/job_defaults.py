@@ -63,7 +63,7 @@ def _list_finetuning_defaults(
         defaults["model.adapter_precision"] = record.adapter_precision
     if record.has_double_quantization and model["quantization"] in BLOCKWISE_4_BIT:
         defaults["model.double_quantization"] = True
-    if record.freezes_vision and model["images_per_sample"]:
+    if record.freezes_vision and model["images_per_sample"] and not model["freeze_language_model"]:
         defaults |= {"model.freeze_vision_encoder": True, "model.freeze_projector": True}
     if not record.has_master_weights and values["training"]["precision"] == "bf16":
         defaults |= {"training.master_weights": False, "training.parameter_precision": "bf16"}
