@@ -18,7 +18,7 @@ from rehearsal.simulator.planning.rules.parallel_sizes import (
     exact_quotient_or_zero,
     nearest_divisor,
 )
-from rehearsal.simulator.planning.tables.section_registry import ParallelismSection
+from rehearsal.simulator.planning.tables.section_registry import ParallelismSection, TrainingSection
 
 _MODEL_SOURCE_KEYS = ("model.name", "model.family", "model.file")
 
@@ -149,6 +149,20 @@ def check_expert_parallelism(
         common_divisor = gcd(expert_count, _num_replicas(parallelism, num_devices))
         hint = f"try expert = {nearest_divisor(common_divisor, ep_size)}"
         yield PlanIssue(key, problem, hint, related_keys=("model.experts", *_MODEL_SOURCE_KEYS))
+
+
+def check_expert_dispatch(
+    parallelism: ParallelismSection, model: Model, training: TrainingSection | None
+) -> Iterator[PlanIssue]:
+    """Check that the code which runs the experts routes tokens, as EP requires."""
+    shape = model.shape
+    if not (shape and shape.modeling and shape.modeling.runs_all_experts):
+        return
+    is_transformers = shape.hf_implementation or (training and training.traits.runs_hf_trainer)
+    if is_transformers and parallelism.expert > 1:
+        problem = f"Transformers gives every expert of {model.name} all tokens, so it has no EP"
+        hint = "remove expert, or use a library with its own MoE layer, such as torchtitan"
+        yield PlanIssue("parallelism.expert", problem, hint, related_keys=("model.kernels",))
 
 
 def _check_expert_tensor_size(parallelism: ParallelismSection) -> Iterator[PlanIssue]:

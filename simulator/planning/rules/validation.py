@@ -20,6 +20,7 @@ from rehearsal.simulator.planning.rules.compression import (
 )
 from rehearsal.simulator.planning.rules.context_expert_parallelism import (
     check_context_parallelism,
+    check_expert_dispatch,
     check_expert_parallelism,
 )
 from rehearsal.simulator.planning.rules.layer_overrides import check_layer_overrides
@@ -201,6 +202,7 @@ def _check_sections(sections: ValidSections, load_job: JobLoader) -> Iterator[Pl
     yield from check_recompute(parallelism, model)
     yield from check_context_parallelism(parallelism, model, num_devices)
     yield from check_expert_parallelism(parallelism, model, num_devices)
+    yield from check_expert_dispatch(parallelism, model, sections.training)
     dp_size = derive_dp_size(parallelism, cluster) if cluster else None
     if batch:
         yield from check_sample_lengths(batch, model)
