@@ -6,7 +6,9 @@ import os
 import tomllib
 from collections.abc import Iterable, Iterator, Mapping, Sequence
 from contextlib import suppress
-from dataclasses import dataclass
+from copy import deepcopy
+from dataclasses import dataclass, replace
+from functools import partial
 from pathlib import Path
 from typing import Any
 
@@ -29,6 +31,7 @@ from rehearsal.simulator.interop.importing.exported_keys import read_exported_ke
 from rehearsal.simulator.interop.importing.finetuning.importer import read_finetuning
 from rehearsal.simulator.interop.importing.finetuning.rlhf_libraries import find_rlhf_tool
 from rehearsal.simulator.interop.importing.finetuning.spellings import looks_like_training
+from rehearsal.simulator.interop.importing.guess_revision import revise_invalid_guesses
 from rehearsal.simulator.interop.importing.impossible_counts import check_counts
 from rehearsal.simulator.interop.importing.job_files import (
     CONFIG_SUFFIXES,
@@ -79,6 +82,7 @@ _PARALLEL_SIZE_KEYS = {
 }
 _OPTIONAL_KEYS = {"model.adapter_matrices", "rollout.tensor", "rollout.expert"}
 _MAX_DROPPED_KEYS = 12
+_PRECISION = "training.precision"
 
 _PASS_FILE_HINT = "pass it with --with FILE"
 
@@ -145,7 +149,7 @@ def _read_job(files: JobFiles, arguments: Sequence[str], builder: PlanBuilder) -
     builder.source_text = "\n".join(f"{file.path.name}\n{file.text}" for file in files)
     check_counts(files, launch, builder)
     read_device_name(files.printed.gpu_name, "the job's output", builder)
-    read_gpu_type(script.text if script else "", builder)
+    read_gpu_type(launch.slurm.options if launch else "", builder)
     used_kinds = read_rl_tool(files, launch, builder) or _dispatch_reader(files, launch, builder)
     refuse_unread_rl(files, launch, builder)
     if not used_kinds and script:
@@ -368,23 +372,38 @@ def import_plan(
     >>> import_plan("pretrain.sh", ["cluster.nodes=4"]).text  # doctest: +SKIP
     """
     paths = [Path(file_path) for file_path in (path, *others)]
-    parsed_overrides = to_overrides(overrides)
-    builder = PlanBuilder(paths[0].name)
-    for change in parsed_overrides:
-        builder.set(change.key, change.value)
-    # From here on, no reader can replace a value that the user set.
-    builder.user_keys = frozenset(builder.values)
+    changes = {change.key: change.value for change in to_overrides(overrides)}
     try:
-        _read_job(_collect_files(paths, arguments), arguments, builder)
+        files = _collect_files(paths, arguments)
+        read = partial(_read_plan, files, paths[0].name, arguments, changes)
+        builder = revise_invalid_guesses(read)
     except RecursionError:
         raise file_error(path, "is nested too deeply") from None
+    if not builder.issues and builder.may_resize:
+        builder = _resize_to_fit(replace(builder, revisions={}))
+    return Imported(builder.to_text(), tuple(builder.issues), builder.warnings())
+
+
+def _read_plan(
+    files: JobFiles,
+    source: str,
+    arguments: Sequence[str],
+    changes: Mapping[str, Any],
+    revisions: dict[str, Any],
+) -> PlanBuilder:
+    """Read a job with the user's changes and some revised guesses, and validate its plan."""
+    builder = PlanBuilder(source, revisions=revisions)
+    for key, value in changes.items():
+        builder.set(key, value)
+    # From here on, no reader can replace a value that the user set.
+    builder.user_keys = frozenset(builder.values)
+    _read_job(deepcopy(files), arguments, builder)  # readers add the files that they find
     # `builder.set` ignores None, so removals can only be applied after reading.
-    removed_keys = [change.key for change in parsed_overrides if change.value is None]
-    builder = builder.copy_without(*removed_keys)
-    issues = tuple(builder.issues) or _drop_invalid_keys(builder)
-    if not issues and builder.may_resize:
-        builder = _resize_to_fit(builder)
-    return Imported(builder.to_text(), issues, builder.warnings())
+    builder = builder.copy_without(*(key for key, value in changes.items() if value is None))
+    for key in [key for key in builder.values if revisions.get(key, True) is None]:
+        builder.drop(key, "this guess was removed because the plan would be invalid")
+    builder.issues = builder.issues or list(_drop_invalid_keys(builder))
+    return builder
 
 
 def _collect_files(paths: Sequence[Path], arguments: Sequence[str]) -> JobFiles:
@@ -404,6 +423,9 @@ def _drop_invalid_keys(builder: PlanBuilder) -> tuple[PlanIssue, ...]:
     # Drop one key at a time, because removing it may resolve other issues too.
     for _ in range(_MAX_DROPPED_KEYS):
         issues = _validate(builder.to_mapping())
+        if _PRECISION not in builder.values and any(issue.key == _PRECISION for issue in issues):
+            builder.guess(_PRECISION, "fp16", "the GPU has no bf16, which is the default")
+            continue
         key = next((key for issue in issues for key in _droppable_keys(issue, builder)), None)
         if key is None:
             return issues

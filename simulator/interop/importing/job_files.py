@@ -193,7 +193,8 @@ class JobFiles:
 
     def read_sourced_script(self, name: str) -> str | None:
         """Return the text of a script that another one sources or starts, if found."""
-        path = self.find(name) if name[:1] != "/" else None
+        # An absolute path is one of the cluster or a container, so only its last part is used.
+        path = self.find(name if name[:1] != "/" else Path(name).name)
         if path is None or not os.path.isfile(path):  # noqa: PTH113
             return None
         try:

@@ -123,8 +123,7 @@ def parse_launch_script(
     Raises:
         PlanError: If the script or one of its values exceeds the size limits.
     """
-    slurm = parse_sbatch_header(script.text)
-    variables = positional_variables(script_args) | slurm.variables
+    variables = positional_variables(script_args)
     try:
         trace = interpret_script(script.text, variables, read_script_text)
     except ShellLimitError as error:
@@ -134,7 +133,9 @@ def parse_launch_script(
         for command, context in zip(trace.commands, trace.contexts, strict=True)
         if _may_train(command) and not context.is_wrapper
     ]
-    final_context = CommandContext(trace.variables, frozenset(trace.variables), {})
+    final_context = CommandContext(
+        trace.variables, frozenset(trace.variables), {}, parse_sbatch_header(script.text)
+    )
     training_command, context = max(
         candidates, key=lambda pair: _training_command_score(pair[0]), default=([], final_context)
     )
@@ -155,15 +156,6 @@ def parse_launch_script(
             builder.warn("the script has several training commands", reason)
     for line, reason in trace.warnings:
         builder.warn(line, reason)
-    submissions = [command for command in trace.commands if command[:1] == ["sbatch"]]
-    if len(submissions) == 1:
-        slurm = slurm.with_step(submissions[0])
-    for command in trace.commands:
-        if (
-            command[:1] == ["srun"]
-            and _training_command_score(list(_split_option_words(command)))[0]
-        ):
-            slurm = slurm.with_step(command)
     for word in training_command:
         name = word.rpartition("=")[2]
         is_edited = context.written_files.get(normpath(name), "") is None
@@ -175,6 +167,7 @@ def parse_launch_script(
         for name, value in context.variables.items()
         if isinstance(value, str) and not is_unknown(value)
     }
+    slurm = context.slurm
     return LaunchCommand(training_command, options, environment, context, slurm, trace.commands)
 
 

@@ -78,6 +78,8 @@ class PlanBuilder:
         source_text: The text of all files, searched for GPU names and counts.
         is_batch_local: Whether the global batch size grows with the DP size.
         may_resize: Whether guesses may change so that the job fits in memory.
+        guesses: The value that a reader guessed for each key, even if it was changed later.
+        revisions: What replaces each guess that made the plan invalid; None if it is removed.
     """
 
     source: str
@@ -92,6 +94,8 @@ class PlanBuilder:
     source_text: str = ""
     is_batch_local: bool = False
     may_resize: bool = True
+    guesses: dict[str, Any] = field(default_factory=dict)
+    revisions: dict[str, Any] = field(default_factory=dict)
 
     def set(self, key: str, value: Any, note: str = "") -> None:
         """Set a plan key and its comment, unless the user set the key or `value` is None."""
@@ -115,9 +119,13 @@ class PlanBuilder:
 
     def guess(self, key: str, value: Any, remark: str) -> None:
         """Set an unset plan key to a guess, with a warning that the job's files omit it."""
-        self.set_default(
-            key, value, f"{_GUESS_PREFIX}: {remark}; change with --set {usual_key(key)}=…"
-        )
+        if key in self.values or value is None:
+            return
+        self.guesses[key] = value
+        if self.revisions.get(key) is not None:
+            remark += f", but {toml_value(value)} would make the plan invalid"
+            value = self.revisions[key]
+        self.set(key, value, f"{_GUESS_PREFIX}: {remark}; change with --set {usual_key(key)}=…")
 
     def replace_with_guess(self, key: str, value: Any, remark: str) -> None:
         """Set a plan key to a guess in place of its current value."""
@@ -175,6 +183,7 @@ class PlanBuilder:
         """Return the shape of the plan's model; None if it is no transformer, or is invalid."""
         # A config.json needs a length, which an RL plan leaves to its rollout.
         keys: dict[str, Any] = {"sequence_length": 1, **self.to_mapping().get("model", {})}
+        keys.pop("images_per_sample", None)  # they may not fit that length
         try:
             section = ModelSection(**keys)
             return None if any(check_model(section)) else build_model(section).shape

@@ -3,8 +3,8 @@
 from __future__ import annotations
 
 import re
-from collections.abc import Sequence
-from itertools import takewhile
+from collections.abc import Iterator, Sequence
+from itertools import pairwise
 from typing import NamedTuple
 
 from rehearsal.simulator.interop.importing.device_names import read_device_name
@@ -18,6 +18,7 @@ _COUNT_PLACEHOLDER = re.compile(r"(?i)gpu:[a-z_]{0,40}(?:gpu|num)[a-z_]{0,40}(?!
 """A template's `--gres=gpu:NUM_GPUS`, which would otherwise mean one GPU of that type."""
 _CONSTRAINT = re.compile(r"(?<!\S)(?:--constraint[= ]+|-C ?)[\"']?([^\s\"']+)")
 _SBATCH_LINE = re.compile(r"^#SBATCH[ \t]+([^#\r\n]*)", re.MULTILINE)
+_SLURM_COMMANDS = {"salloc", "sbatch", "srun"}
 
 
 class SlurmAllocation(NamedTuple):
@@ -25,12 +26,14 @@ class SlurmAllocation(NamedTuple):
 
     Fields:
         segment: The number of nodes that share an NVLink domain.
+        options: All options that led to it, in the order in which they override each other.
     """
 
     num_nodes: int = 0
     gpus_per_node: int = 0
     tasks_per_node: int = 0
     segment: int = 0
+    options: str = ""
 
     @property
     def variables(self) -> ShellVariables:
@@ -46,26 +49,45 @@ class SlurmAllocation(NamedTuple):
         }
         return {name: str(value) for name, value in values.items() if value}
 
-    def with_step(self, command: Sequence[str]) -> SlurmAllocation:
-        """Return the resources of an `srun` or `sbatch` command within this allocation."""
-        srun_options = takewhile(lambda word: word[:1] == "-" or word[:1].isdigit(), command[1:])
-        options = command[1:] if command[0] == "sbatch" else srun_options
-        srun_allocation = _parse_slurm_options(" ".join(options), self.num_nodes)
-        return SlurmAllocation(
-            *(new or old for new, old in zip(srun_allocation, self, strict=True))
-        )
+    def with_command(self, command: Sequence[str], script: str) -> SlurmAllocation:
+        """Return the resources of what a command such as `salloc … srun …` starts.
+
+        Args:
+            script: The text of the script that it starts, whose `#SBATCH` lines only sbatch reads.
+        """
+        allocation = self
+        for index, word in enumerate(command):
+            if (program := word.rpartition("/")[2]) in _SLURM_COMMANDS:
+                options = " ".join(_iter_options(command[index:]))
+                if program == "srun":
+                    request = _parse_slurm_options(options, allocation.num_nodes)
+                else:
+                    request = parse_sbatch_header(script if program == "sbatch" else "", options)
+                stated = {name: value for name, value in request._asdict().items() if value}
+                stated["options"] = f"{allocation.options} {request.options}"
+                allocation = allocation._replace(**stated)
+        return allocation
 
 
-def parse_sbatch_header(script: str) -> SlurmAllocation:
-    """Return the resources that the `#SBATCH` lines of a script request."""
-    requested = _parse_slurm_options(" ".join(_SBATCH_LINE.findall(script)), 0)
+def parse_sbatch_header(script: str, options: str = "") -> SlurmAllocation:
+    """Return the resources that a script's `#SBATCH` lines request, unless `options` differ."""
+    requested = _parse_slurm_options(" ".join([*_SBATCH_LINE.findall(script), options]), 0)
     is_single_node = not requested.num_nodes and requested.gpus_per_node
     return requested._replace(num_nodes=1) if is_single_node else requested  # Slurm's default
 
 
-def read_gpu_type(script: str, builder: PlanBuilder) -> None:
-    """Set the plan's GPU to the type or node feature that the `#SBATCH` lines request."""
-    options = " ".join(_SBATCH_LINE.findall(script))
+def _iter_options(command: Sequence[str]) -> Iterator[str]:
+    """Yield the words of a Slurm command that precede the program which it starts."""
+    for previous, word in pairwise(command):
+        may_be_value = previous.startswith("-") and "=" not in previous
+        if word.endswith((".py", ".sh")) or not (word.startswith("-") or may_be_value):
+            return
+        if " " not in word:  # the command of `--wrap` has options of its own
+            yield word
+
+
+def read_gpu_type(options: str, builder: PlanBuilder) -> None:
+    """Set the plan's GPU to the type or node feature that Slurm's options request."""
     # A constraint with `|` leaves the choice to Slurm.
     constraints = [text for text in _CONSTRAINT.findall(options)[-1:] if "|" not in text]
     gpu_types = _GPU_TYPE.findall(options)[-1:]
@@ -103,4 +125,5 @@ def _parse_slurm_options(options: str, num_nodes: int) -> SlurmAllocation:
         or parse_int_option("gpus", "G") // (num_nodes or 1)
         or parse_int_option("gpus-per-task") * tasks_per_node
     )
-    return SlurmAllocation(num_nodes, gpus_per_node, tasks_per_node, parse_int_option("segment"))
+    segment = parse_int_option("segment")
+    return SlurmAllocation(num_nodes, gpus_per_node, tasks_per_node, segment, options)

@@ -60,7 +60,8 @@ def read_model(
 ) -> None:
     """Fill in the plan's `[model]` section from the settings of a fine-tuning job."""
     _read_checkpoint(settings, files, builder)
-    has_no_tokens = builder.has_user_architecture and builder.build_shape() is None
+    is_builtin = catalogue.is_builtin_model(str(builder.values.get("model.name")))
+    has_no_tokens = (is_builtin or builder.has_user_architecture) and builder.build_shape() is None
     # An RL plan derives its length.
     if "rollout.max_response_length" not in builder.values and not has_no_tokens:
         _read_sequence_length(settings, builder)

@@ -33,6 +33,7 @@ from rehearsal.simulator.interop.importing.shell.expansion import (
 )
 from rehearsal.simulator.interop.importing.shell.scope import ShellScope
 from rehearsal.simulator.interop.importing.shell.tokenizer import ShellToken, tokenize
+from rehearsal.simulator.interop.importing.slurm import SlurmAllocation, parse_sbatch_header
 
 _COMMAND_TERMINATORS = {"\n", ";", "&", "&&", "||", "|", ";;", ";&", ";;&", ")", "("}
 _STDOUT_REDIRECTIONS = {">", ">>", ">|", "1>", "1>>", "&>", "&>>"}
@@ -46,7 +47,8 @@ _PLAIN_WORD = re.compile(r"[\w.,/:-]+")
 _COMPARISONS = {"=", "==", "!=", "-eq", "-ne", "-lt", "-le", "-gt", "-ge"}
 _CONSTANT_COMMANDS = {"true", "false", ":"}
 _FILE_TESTS = {"-e", "-f", "-d", "-s"}
-_SHELLS = {"sbatch", "bash", "sh", "srun", "salloc"}
+_SCRIPT_RUNNERS = {"sbatch", "bash", "sh", "srun", "salloc", "singularity", "apptainer", "docker"}
+_COMMAND_FLAG = re.compile(r"-[eluix]*c")
 _ENVIRONMENT_SETUP_FILES = re.compile(r"activate|conda|rc$|profile|set_env|lmod|modules")
 """Sourced files that set up software, not the job."""
 _MAX_COMMANDS = 20_000
@@ -60,12 +62,14 @@ class CommandContext(NamedTuple):
         exported: The names of the variables that are in its environment.
         written_files: The text of each file that the script has written by then; None if it comes
             from another program.
+        slurm: The resources that the script, the commands around this one and itself request.
         is_wrapper: Whether the command only starts shell code, whose commands follow it.
     """
 
     variables: ShellVariables
     exported: frozenset[str]
     written_files: Mapping[str, str | None]
+    slurm: SlurmAllocation
     is_wrapper: bool = False
 
 
@@ -99,9 +103,10 @@ def interpret_script(
     Raises:
         ShellLimitError: If the script or one of its values exceeds the size limits.
     """
-    trace = ScriptTrace([], [], dict(variables or {}), [])
+    slurm = parse_sbatch_header(text)
+    trace = ScriptTrace([], [], (variables or {}) | slurm.variables, [])
     scope = ShellScope(trace.variables, set(trace.variables))
-    shell = _Shell(trace, scope, read_script_text, {}, {}, [], [])
+    shell = _Shell(trace, scope, read_script_text, {}, {}, [], [], slurm)
     _ShellInterpreter(tokenize(text), shell, 0).run()
     return trace
 
@@ -121,6 +126,7 @@ class _Shell(NamedTuple):
     written_files: dict[str, str | None]
     stdout: list[str | None]
     unknown_conditions: list[str]
+    slurm: SlurmAllocation
 
 
 class _ShellInterpreter:
@@ -452,19 +458,22 @@ class _ShellInterpreter:
         # Wrappers such as mpirun, srun and docker pass variables on as `NAME=VALUE` words.
         passed = dict(pair for word in words for pair in _PASSED_VARIABLE.findall(word))
         scope, files = self.scope, self.shell.written_files
+        script, arguments = self._find_script(words, stdin)
+        slurm = self.shell.slurm.with_command(words, script)
         with scope.enter_command(passed):
             index = len(commands)
             commands.append(words)
-            context = CommandContext(dict(scope.variables), frozenset(scope.exported), dict(files))
+            variables, exported = dict(scope.variables), frozenset(scope.exported)
+            context = CommandContext(variables, exported, dict(files), slurm)
             self.trace.contexts.append(context)
             # The limit ends recursive functions and scripts that source each other.
-            if words and self.depth < _MAX_DEPTH:
-                self._follow_call(words, stdin)
+            if words and self.depth < _MAX_DEPTH and not self._follow_call(words):
+                self._interpret_process(script, arguments, slurm)
             if len(commands) > index + 1:
                 self.trace.contexts[index] = context._replace(is_wrapper=True)
 
-    def _follow_call(self, words: list[str], stdin: str | None) -> None:
-        """Interpret the function, file or string that a command runs as shell code."""
+    def _follow_call(self, words: list[str]) -> bool:
+        """Interpret the function, file or string that this shell runs; False if there is none."""
         program = words[0].rpartition("/")[2]
         if program in self.shell.functions:
             saved_arguments = set_arguments(self.trace.variables, words[1:])
@@ -479,28 +488,38 @@ class _ShellInterpreter:
             self._interpret_nested(tokenize(text or ""))
         elif program == "eval":
             self._interpret_nested(tokenize(" ".join(words[1:])))
-        elif "-c" in words and {"bash", "sh"} & {word.rpartition("/")[2] for word in words}:
-            shell_index = next(i for i, word in enumerate(words) if word.endswith("sh"))
-            if "-c" in words[shell_index:]:  # srun has a -c of its own
-                shell_arguments = words[words.index("-c", shell_index) + 1 :]
-                self._interpret_process("".join(shell_arguments[:1]), shell_arguments[2:])
-        elif program in _SHELLS or program.endswith(_SCRIPT_SUFFIXES):
-            index = next(
-                (i for i, word in enumerate(words) if word.endswith(_SCRIPT_SUFFIXES)), None
-            )
-            if index is None:
-                self._interpret_process(stdin or "", [])
-            else:
-                self._interpret_process(self._read_script(words[index]) or "", words[index + 1 :])
+        else:
+            return False
+        return True
+
+    def _find_script(self, words: list[str], stdin: str | None) -> tuple[str, list[str]]:
+        """Return the shell code that a command runs in another process, and its arguments."""
+        names, has_shell = [word.rpartition("/")[2] for word in words], False
+        for index, word in enumerate(words):
+            has_shell = has_shell or names[index] in {"bash", "sh"}  # srun has a -c of its own
+            if word == "--wrap" or (has_shell and _COMMAND_FLAG.fullmatch(word)):
+                return "".join(words[index + 1 : index + 2]), words[index + 3 :]
+            if word.startswith("--wrap="):
+                return word.partition("=")[2], []
+            may_run = index == 0 or names[0] in _SCRIPT_RUNNERS
+            if may_run and word.endswith(_SCRIPT_SUFFIXES) and (text := self._read_script(word)):
+                return text, words[index + 1 :]
+        return (stdin or "") if _SCRIPT_RUNNERS.intersection(names[:1]) else "", []
 
     def _read_script(self, name: str) -> str | None:
         return self.shell.written_files.get(normpath(name)) or self.shell.read_script_text(name)
 
-    def _interpret_process(self, text: str, arguments: Sequence[str]) -> None:
-        """Interpret a script that another shell runs."""
-        with self.scope.enter_subshell(is_new_process=True):
+    def _interpret_process(self, text: str, arguments: list[str], slurm: SlurmAllocation) -> None:
+        """Interpret a script that another shell runs, with the variables that Slurm sets for it."""
+        if not text:
+            return
+        variables = {} if slurm == self.shell.slurm else slurm.variables
+        if self.shell.slurm.num_nodes:  # a step may use a part of the job's nodes
+            variables.pop("SLURM_JOB_NUM_NODES", None)
+        with self.scope.enter_subshell(is_new_process=True), self.scope.enter_command(variables):
             set_arguments(self.trace.variables, arguments)
-            self._interpret_nested(tokenize(text))
+            shell = self.shell._replace(slurm=slurm)
+            _ShellInterpreter(tokenize(text), shell, self.depth + 1).run()
 
     def _interpret_nested(self, script: Sequence[ShellToken]) -> None:
         _ShellInterpreter(script, self.shell, self.depth + 1).run()
