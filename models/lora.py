@@ -61,7 +61,7 @@ LoraTargets = LoraTargetGroup | tuple[str, ...]
 """A group, or a list of groups and module names."""
 AdapterPrecision = Literal["base", "autocast", "fp32"]
 """Adapters in the base model's dtype, in fp32 under autocast, or in fp32 throughout."""
-SavedModule = Literal["embed_tokens", "lm_head"]
+SavedModule = Literal["embed_tokens", "lm_head", "multi_modal_projector"]
 """Modules of which PEFT can train a full copy, while it keeps the frozen original."""
 
 _FP32_BYTES = 4
@@ -194,6 +194,8 @@ class _LoraInjector:
     def adapt_layer(self, layer: Layer) -> Layer:
         """Return the layer with frozen weights and its adapters."""
         if layer.frozen_operators:  # the plan trains nothing in this part of the model
+            return layer
+        if layer.part == "projector" and "multi_modal_projector" in self.options.modules_to_save:
             return layer
         operators: list[Operator] = []
         keeps_inputs = self._has_fused_layers(layer)

@@ -10,6 +10,7 @@ from rehearsal.models.hf_implementation import HfImplementation
 from rehearsal.models.transformer_traits import TransformerTraits
 
 _DEFAULT_PIXELS = 768 * 768  # LLaMA-Factory's `image_max_pixels`
+_PHOTO_RATIO = 4 / 3
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -85,10 +86,23 @@ class VisionShape:
         return self.tile_size**2 if self.has_fixed_resolution else _DEFAULT_PIXELS
 
     def count_tiles(self, pixels: int) -> int:
-        """Return the tiles of an image. InternVL adds a thumbnail if there are several."""
-        if not self.tile_size:
-            return 1
-        num_tiles = min(round(pixels / self.tile_size**2), self.max_tiles)
+        """Return the tiles of an image: a square if `pixels` can be one, and else a photo of 4:3.
+
+        InternVL takes the grid with the nearest aspect ratio, and adds a thumbnail to several
+        tiles. Of equally near grids, it takes the largest that has under twice the image's area.
+
+        Source: transformers 5.27, `get_optimal_tiled_canvas`.
+        """
+        ratio = 1 if sqrt(pixels).is_integer() else _PHOTO_RATIO
+
+        def rank(columns: int, rows: int) -> tuple[float, int]:
+            size = columns * rows
+            is_filled = size * self.tile_size**2 < 2 * pixels
+            return abs(columns / rows - ratio), -size if is_filled else size
+
+        sides = range(1, self.max_tiles + 1)
+        ranks = (rank(columns, rows) for rows in sides for columns in sides[: len(sides) // rows])
+        num_tiles = abs(min(ranks)[1])
         return num_tiles + 1 if num_tiles > 1 else 1
 
     def count_tile_patches(self, pixels: int) -> int:
@@ -99,8 +113,7 @@ class VisionShape:
 
     def count_tokens(self, pixels: int) -> int:
         """Return the tokens that an image takes in the language model's sequence."""
-        tile_tokens = max(self.count_tile_patches(pixels) // self.merged_patches, 1)
-        return self.count_tiles(pixels) * (tile_tokens + self.keeps_class_token)
+        return VisionInput(self, 1, pixels).tokens
 
     def count_window_keys(self, pixels: int) -> int:
         """Return the mean keys per query in a square image, whose last windows are cut off."""
@@ -111,21 +124,34 @@ class VisionShape:
 
 @dataclass(frozen=True, slots=True)
 class VisionInput:
-    """The images of one sample, each of `pixels`, and the encoder that reads them."""
+    """The images of one sample, each of `pixels`, and the encoder that reads them.
+
+    Fields:
+        stated_tiles: The tiles of each image; 0 if the processor chooses them.
+    """
 
     encoder: VisionShape
     images: int
     pixels: int
+    stated_tiles: int = 0
+
+    def describe_tiles(self) -> str:
+        """Return the tiles of each image, and what is assumed of its aspect ratio."""
+        form = "square image" if sqrt(self.pixels).is_integer() else "4:3 photo"
+        cause = "" if self.stated_tiles else f", assuming a {form} of {self.pixels:,} pixels"
+        return f"tiles per image: {self.tiles // self.images}{cause}"
 
     @property
     def tokens(self) -> int:
         """Image tokens in the language model's sequence."""
-        return self.images * self.encoder.count_tokens(self.pixels)
+        encoder = self.encoder
+        tile_tokens = max(encoder.count_tile_patches(self.pixels) // encoder.merged_patches, 1)
+        return self.tiles * (tile_tokens + encoder.keeps_class_token)
 
     @property
     def tiles(self) -> int:
         """Sequences that the encoder reads."""
-        return self.images * self.encoder.count_tiles(self.pixels)
+        return self.images * (self.stated_tiles or self.encoder.count_tiles(self.pixels))
 
     @property
     def patches(self) -> int:

@@ -14,7 +14,7 @@ from rehearsal.models.huggingface.config import ConfigError, HfConfig
 from rehearsal.models.transformer_traits import TransformerTraits
 from rehearsal.models.vision_shape import VisionShape
 
-_MAX_LAYERS = 1000
+_MAX_LAYERS = _MAX_TILES = 1000
 _VIT = TransformerTraits(
     label="vit",
     norm="layer",
@@ -215,7 +215,7 @@ def _parse_internvl(config: HfConfig, root: HfConfig) -> VisionShape:
         traits=traits,
         modeling=replace(shape.modeling, norm="rms" if is_rms else "native"),
         module_names=tuple(_INTERNVL_NAMES.items()),
-        max_tiles=root.get_int("max_dynamic_patch", 12) if is_tiled else 1,
+        max_tiles=root.get_int("max_dynamic_patch", 12, maximum=_MAX_TILES) if is_tiled else 1,
         merged_patches=int(1 / ratio) ** 2,
         has_layer_scale=True,
         projector="pixel shuffle",

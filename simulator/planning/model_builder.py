@@ -47,7 +47,7 @@ FREEZE_KEYS: dict[ModelPart, str] = {
     "projector": "freeze_projector",
     "language": "freeze_language_model",
 }
-VISION_KEYS = ("images_per_sample", "image_pixels", *FREEZE_KEYS.values())
+VISION_KEYS = ("images_per_sample", "image_pixels", "image_tiles", *FREEZE_KEYS.values())
 _DIMENSION_KEYS = tuple(
     name
     for name in ModelSection.model_fields
@@ -119,14 +119,10 @@ def _add_vision(model: Model, section: ModelSection, num_images: int) -> Model:
             f"images_per_sample: {model.name} has no supported vision encoder; remove the key, or"
             f" use a model of type {', '.join(VISION_MODEL_TYPES)}"
         )
-    vision = VisionInput(encoder, num_images, section.image_pixels or encoder.default_pixels)
-    if vision.tokens > model.tokens_per_sample:
-        keys = "images_per_sample" + ("" if encoder.has_fixed_resolution else " or image_pixels")
-        raise ValueError(
-            f"images_per_sample: {num_images} x {encoder.count_tokens(vision.pixels):,} image"
-            f" tokens exceed the sequence length of {model.tokens_per_sample:,}, which includes"
-            f" them; raise sequence_length, or lower {keys}"
-        )
+    if section.image_tiles and not encoder.tile_size:
+        raise ValueError(f"image_tiles: {model.name} reads images whole; use image_pixels")
+    pixels = section.image_pixels or encoder.default_pixels
+    vision = VisionInput(encoder, num_images, pixels, section.image_tiles or 0)
     model = add_vision_encoder(model, vision).map_layers(
         lambda layer: freeze_layer(layer) if getattr(section, FREEZE_KEYS[layer.part]) else layer
     )

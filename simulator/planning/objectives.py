@@ -71,7 +71,7 @@ def build_reference_section(model: ModelSection, training: TrainingSection) -> M
         values = {key: getattr(model, key) for key in _SHARED_KEYS}
         values["file" if is_model_path(name) else "name"] = name
         if model.images_per_sample is not None and _has_vision_encoder(ModelSection(**values)):
-            values |= model.model_dump(include={"images_per_sample", "image_pixels"})
+            values |= model.model_dump(include={"images_per_sample", "image_pixels", "image_tiles"})
         return ModelSection(**values)
     is_base_model = not (model.adapter_rank or model.fake_quantization)
     if is_base_model or reference_shares_weights(model, training):

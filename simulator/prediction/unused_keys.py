@@ -22,6 +22,7 @@ from rehearsal.simulator.errors import RehearsalError
 from rehearsal.simulator.planning.libraries.application import list_library_keys
 from rehearsal.simulator.planning.libraries.registry import find_backend
 from rehearsal.simulator.planning.low_precision import LOW_PRECISION_FORMATS
+from rehearsal.simulator.planning.model_builder import VISION_KEYS
 from rehearsal.simulator.planning.moe_implementation import has_experts
 from rehearsal.simulator.planning.non_blocking_network import with_ideal_switch
 from rehearsal.simulator.planning.plan import Plan
@@ -162,7 +163,7 @@ _REQUIREMENTS = (
     _Requirement(
         lambda plan: bool(plan.model.images_per_sample),
         "there are no images (model.images_per_sample)",
-        {"model": "image_pixels freeze_vision_encoder freeze_projector freeze_language_model"},
+        {"model": " ".join(VISION_KEYS[1:])},
     ),
     _Requirement(
         lambda plan: plan.training.optimizer == "lbfgs",

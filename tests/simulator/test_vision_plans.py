@@ -52,11 +52,34 @@ def count_block_flop(changes, kind="F"):
         ("llava1.5-7b", 1, 576),
         ("internvl3-2b", 448**2, 256),
         ("internvl3-2b", 896**2, 5 * 256),
-        ("internvl3-2b", 10**8, 13 * 256),
+        ("internvl3-2b", 10**8, 10 * 256),  # a square
+        ("internvl3-2b", 640 * 480, 13 * 256),
     ],
 )
 def test_tokens_of_an_image(name, pixels, tokens):
     assert create_model(name).shape.vision.count_tokens(pixels) == tokens
+
+
+INTERNVL = {"model.name": "internvl3-1b", "model.images_per_sample": 1}
+
+
+def test_report_states_the_aspect_ratio_that_gives_the_tiles():
+    photo = INTERNVL | {"model.image_pixels": 640 * 480, "model.sequence_length": 4096}
+    summary = format_summary(predict(photo))
+    assert "3,328 of the 4,096 tokens" in summary
+    assert "tiles per image: 13, assuming a 4:3 photo" in summary
+
+
+@pytest.mark.parametrize(
+    ("changes", "tokens"),
+    [
+        ({}, 5 * 256),
+        ({"model.image_tiles": 7, "model.image_pixels": 640 * 480}, 7 * 256),
+        ({"model.image_tiles": 3, "model.name": "gemma3-4b"}, 3 * 256),
+    ],
+)
+def test_tiles_of_an_image(changes, tokens):
+    assert make_plan(INTERNVL | changes).build_model().vision.tokens == tokens
 
 
 def test_both_formats_of_internvl_have_the_same_parameters(tmp_path):
@@ -159,6 +182,8 @@ def test_rl_encodes_images_in_generation_and_once_for_each_packed_sample():
     ("changes", "message"),
     [
         ({"model.images_per_sample": 3}, "3 x 1,024 image tokens exceed the sequence length"),
+        ({"model.image_tiles": 2}, "reads images whole"),
+        (INTERNVL | {"model.image_tiles": 9}, "1 x 2,304 image tokens exceed"),
         ({"model.name": "llama3-8b"}, "has no supported vision encoder"),
         ({"batch.mean_length": 500}, "below the 1,024 image tokens"),
         ({"model.freeze_projector": True, "model.freeze_language_model": True}, "nothing to train"),

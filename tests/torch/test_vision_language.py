@@ -1,6 +1,7 @@
 """Vision-language plans match the modules of transformers and the adapters of PEFT."""
 
 import json
+from dataclasses import replace
 
 import pytest
 
@@ -10,6 +11,7 @@ import torch
 import transformers
 
 from benchmarks.vision_language import compare_step
+from rehearsal.models.catalogue import create_model
 from rehearsal.models.open_weight_models import build_config
 from rehearsal.simulator.planning.model_builder import build_model
 from rehearsal.simulator.planning.tables.model import ModelSection
@@ -79,3 +81,16 @@ def test_flop_and_peak_tensors_match_a_real_step(model_type, is_frozen, recomput
     errors = compare_step(model_type, is_frozen=is_frozen, recompute=recompute)
     assert abs(errors.flop) < 0.02
     assert abs(errors.peak) < 0.05
+
+
+SIZES = [(side, side) for side in (224, 448, 640, 768, 1024, 2048)]
+SIZES += [(240, 320), (480, 640), (768, 1024), (1200, 1600), (3024, 4032)]
+
+
+@pytest.mark.parametrize("max_tiles", [1, 4, 6, 12, 24, 48])
+def test_tiles_equal_those_of_the_image_processor(max_tiles):
+    encoder = replace(create_model("internvl3-1b").shape.vision, max_tiles=max_tiles)
+    processor = transformers.GotOcr2ImageProcessorPil(size={"height": 448, "width": 448})
+    options = {"crop_to_patches": True, "max_patches": max_tiles}
+    expected = [processor.get_number_of_image_patches(*size, options) for size in SIZES]
+    assert [encoder.count_tiles(height * width) for height, width in SIZES] == expected

@@ -36,6 +36,8 @@ def describe_vision(model: Model) -> list[str]:
         f" {summary.image_tokens:,} of the {model.tokens_per_sample:,} tokens"
     )
     lines = [images, f"{size}, {summary.flop_share:.0%} of the FLOPs"]
+    if model.vision and model.vision.encoder.max_tiles > 1:
+        lines.insert(1, model.vision.describe_tiles())
     if frozen := summary.frozen_parts:
         lines.append(f"frozen: {', '.join(frozen)}")
     if "encoder" in frozen and summary.has_encoder_backward:

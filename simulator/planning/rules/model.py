@@ -36,7 +36,7 @@ def check_sample_lengths(batch: BatchSection, model: Model) -> Iterator[PlanIssu
         yield PlanIssue("batch.mean_length", problem, hint, related_keys=("model.sequence_length",))
     elif model.vision and mean_length < model.vision.tokens:
         problem = f"{mean_length:g} is below the {model.vision.tokens:,} image tokens of a sample"
-        hint = "include them, or lower model.images_per_sample or model.image_pixels"
+        hint = "include them, or lower model.images_per_sample, image_pixels or image_tiles"
         yield PlanIssue(
             "batch.mean_length", problem, hint, related_keys=("model.images_per_sample",)
         )
@@ -78,7 +78,7 @@ def check_model(model: ModelSection) -> Iterator[PlanIssue]:
 def _check_dimensions(model: ModelSection) -> Iterator[PlanIssue]:
     """Build the model and report a failure as an error at the plan key that it names."""
     try:
-        build_model(model)
+        built_model = build_model(model)
     except ValueError as error:
         name, colon, problem = str(error).partition(": ")
         if colon and name in ModelSection.model_fields:
@@ -86,3 +86,13 @@ def _check_dimensions(model: ModelSection) -> Iterator[PlanIssue]:
             yield PlanIssue(f"model.{name}", problem, related_keys=source_keys)
         else:
             yield PlanIssue("model", str(error), related_keys=("model.name", "model.family"))
+        return
+    # This is no error of the build, because a tool's defaults need the model and may change it.
+    if (vision := built_model.vision) and vision.tokens > built_model.tokens_per_sample:
+        problem = (
+            f"{vision.images} x {vision.tokens // vision.images:,} image tokens exceed the sequence"
+            f" length of {built_model.tokens_per_sample:,}, which includes them"
+        )
+        hint = "raise sequence_length, or lower images_per_sample, image_pixels or image_tiles"
+        related_keys = ("model.sequence_length",)
+        yield PlanIssue("model.images_per_sample", problem, hint, related_keys=related_keys)

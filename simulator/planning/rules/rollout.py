@@ -179,7 +179,7 @@ def _check_model(
         yield PlanIssue(
             "rollout.prompt_length",
             f"{rollout.prompt_length:g} is below the {model.vision.tokens:,} tokens of its images",
-            "include them, or lower model.images_per_sample or model.image_pixels",
+            "include them, or lower model.images_per_sample, image_pixels or image_tiles",
             related_keys=("model.images_per_sample",),
         )
     if cluster is None:

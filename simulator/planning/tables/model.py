@@ -233,9 +233,16 @@ class ModelSection(Section):
     )
     image_pixels: Dimension | None = Field(
         default=None,
-        description="Pixels per image after resizing. InternVL cuts them into tiles; Gemma 3 and"
-        " LLaVA have a fixed resolution. Default: 768 x 768.",
+        description="Pixels per image after resizing. Gemma 3 and LLaVA have a fixed resolution."
+        " Default: 768 x 768.",
         examples=[262144],
+    )
+    image_tiles: Dimension | None = Field(
+        default=None,
+        description="Tiles per image, with the thumbnail, for InternVL, Gemma 3 and LLaVA. Default:"
+        " the tool's, or those that InternVL cuts `image_pixels` into, as a square if the number"
+        " allows it and otherwise as a photo of 4:3; 1 for the other models.",
+        examples=[13],
     )
     freeze_vision_encoder: bool | None = Field(
         default=None,
@@ -292,8 +299,9 @@ class ModelSection(Section):
         default=None,
         min_length=1,
         description="Modules of which LoRA trains a full, untied copy and keeps the frozen"
-        " original, as in PEFT: `embed_tokens`, `lm_head`. The copies of a bf16 model stay in bf16,"
-        " unless `training.parameter_precision` or the library makes them fp32. Default: none.",
+        " original, as in PEFT: `embed_tokens`, `lm_head`. With `multi_modal_projector`, the"
+        " projector itself is trained. The copies of a bf16 model stay in bf16, unless"
+        " `training.parameter_precision` or the library makes them fp32. Default: none.",
         examples=[["embed_tokens", "lm_head"]],
     )
     fake_quantization: FakeQuantization | None = Field(

@@ -66,6 +66,7 @@ _CHOICES: Mapping[str, Sequence[Any]] = {
     "model.quantization": ("none",),
     "model.loss_chunks": (1,),
     "model.loss_precision": ("bf16", "fp16"),
+    "model.image_tiles": (13, 7, 1),  # InternVL's for photos of 4:3 and 3:2, and without tiling
     "model.images_per_sample": (1, 2, 0),
     "parallelism.recompute": ("full", "none"),
     "parallelism.expert_imbalance": (1.0,),  # forced balance

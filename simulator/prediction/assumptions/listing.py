@@ -149,7 +149,9 @@ def _iter_vision_defaults(plan: ResolvedPlan) -> Iterator[_Default]:
     vision = plan.built_model.vision
     if vision is None or not vision.images:
         return
-    if not vision.encoder.has_fixed_resolution:
+    if vision.encoder.max_tiles > 1:
+        yield "model.image_tiles", vision.tiles // vision.images, vision.describe_tiles()
+    elif not vision.encoder.has_fixed_resolution:
         yield "model.image_pixels", vision.pixels, f"images of {vision.pixels:,} pixels"
     yield "model.freeze_vision_encoder", False, "the vision encoder is not frozen"
 

@@ -73,7 +73,7 @@ def linear_attention(rng, plan):
 
 
 def vision(rng, plan):
-    """Replace a dense Llama with a Qwen2-VL whose images have four tokens each."""
+    """Replace a dense Llama with a Qwen2-VL or InternVL whose images have up to four tokens."""
     if plan.get("model.family") != "llama" or "model.experts" in plan:
         return {}
     keys = {
@@ -82,6 +82,9 @@ def vision(rng, plan):
         "model.images_per_sample": rng.choice([0, 1, 1, 4]),
         "model.image_pixels": 56 * 56,
     }
+    if rng.random() < 0.4:
+        del keys["model.image_pixels"]
+        keys |= {"model.file": str(FILES / "internvl.json"), "model.image_tiles": rng.randint(1, 4)}
     return keys | draw_keys(rng, "model", 0.5, freeze_vision_encoder=[True])
 
 

@@ -68,7 +68,7 @@ _HARMLESS_PATTERNS: Mapping[str, str] = {
         " *multiturn load_from_cache_file *num_proc truncation_strategy tokenized_path media_dir"
         " *buffer_size label_names collate_fn min_sample_len curriculum_sampling *_thinking*"
         " excess_length_strategy mix_strategy interleave_prob* disable_shuffling padding_side"
-        " image_resize_algorithm *min_pixels"
+        " image_resize_algorithm *min_pixels image_folder image_aspect_ratio=[ps]* version=[pv]*"
     ),
     REASON_OUTSIDE_STEP: (
         "output output_dir output_path overwrite_output_dir log log_* logg* save* *eval* *wandb*"
@@ -91,7 +91,7 @@ _HARMLESS_PATTERNS: Mapping[str, str] = {
         " fsdp_cpu_ram_efficient_loading fsdp_sync_module_states experimental_skip_move_to_device"
         " qlora_sharded_model_loading *init_weights peft_init_lora_weights lora_ga_* peft=*loftq*"
         " cls_model_config base_model_ignore_patterns *.dcp_path max_model_len"
-        " _description _requires _note _param_docs"
+        " pretrain_mm_mlp_adapter _description _requires _note _param_docs"
     ),
     REASON_NEGLIGIBLE: (
         "fsdp_auto_wrap_policy fsdp_transformer_* fsdp_*_prefetch* fsdp_limit_all_gathers"
@@ -99,7 +99,7 @@ _HARMLESS_PATTERNS: Mapping[str, str] = {
         " tensor_parallel_plan.* use_cache heads_k_stride resize_token_embeddings_to_32x"
         " resize_vocab flex_attn_compile_kwargs fp8_backend=torchao torch_compile_backend=inductor"
         " gptq_disable_exllama model_config={?output_router_logits?:?true} optimizer.fused"
-        " quantizer.groupsize"
+        " quantizer.groupsize mm_vision_select_layer=-[12] mm_use_im_*"
     ),
     "samples are assumed to have no video": "video_*",
     "has no effect with these settings": (
@@ -107,7 +107,7 @@ _HARMLESS_PATTERNS: Mapping[str, str] = {
         " fsdp_version fsdp_offload_params lora_*_kernel *modules_to_save additional_target"
     ),
     "only matters with batch.mean_length, which assumes randomly drawn micro-batches": (
-        "group_by_length"
+        "group_by_length group_by_modality_length"
     ),
 }
 _STRUCTURAL_SWITCH = (

@@ -7,6 +7,7 @@ from typing import Any
 
 from rehearsal.simulator.interop.importing.finetuning.axolotl import translate_axolotl
 from rehearsal.simulator.interop.importing.finetuning.llama_factory import translate_llama_factory
+from rehearsal.simulator.interop.importing.finetuning.llava import translate_llava
 from rehearsal.simulator.interop.importing.finetuning.rlhf_libraries import (
     translate_rlhf_library,
 )
@@ -85,6 +86,8 @@ def _translate_settings(
         translate_llama_factory(values)
     elif tool is SWIFT:
         translate_swift(values, launch.environment if launch else {})
+    elif "vision_tower" in values:
+        translate_llava(values)
     name = values.get("fsdp_config")
     if config := files.add(name, "fsdp") if isinstance(name, str) else files.get("fsdp"):
         values.pop("fsdp_config", None)

@@ -17,6 +17,7 @@ _WEIGHTED_LOSS_SCALE = re.compile("react|hermes|qwen|agentflan|alpha_umi")
 _OPTION_BY_VARIABLE = {
     "MAX_PIXELS": "image_max_pixels",
     "IMAGE_MAX_TOKEN_NUM": "image_max_tokens",
+    "MAX_NUM": "max_num",
     "CELOSS_PARALLEL_SIZE": "celoss_parallel_size",
 }
 
@@ -31,6 +32,8 @@ def translate_swift(values: dict[str, Any], environment: Mapping[str, str]) -> N
             del values["model_kwargs"]
             for name, value in variables.items():
                 values[_OPTION_BY_VARIABLE.get(str(name).upper(), f"model_kwargs.{name}")] = value
+    if str(values.get("model")).rstrip("/").lower().endswith("-hf"):
+        values.pop("max_num", None)  # only the template of InternVL's original format reads it
     values.pop("model_name", None)  # what the trained model calls itself
     if (length := values.pop("packing_length", None)) and parse_bool(values.get("packing")):
         values["max_length"] = length

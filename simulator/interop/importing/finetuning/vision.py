@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import re
 
+from rehearsal.models.vision_shape import VisionInput
 from rehearsal.simulator.interop.importing.finetuning.spellings import (
     LORA_TARGET_OPTIONS,
     MODEL_NAME_OPTIONS,
@@ -16,7 +17,7 @@ from rehearsal.simulator.interop.importing.plan_builder import PlanBuilder
 from rehearsal.simulator.interop.importing.tracked_settings import TrackedSettings
 from rehearsal.simulator.planning.libraries.tool_record import FinetuningDefaults
 
-_IMAGES, _PIXELS = "model.images_per_sample", "model.image_pixels"
+_IMAGES, _PIXELS, _TILES = "model.images_per_sample", "model.image_pixels", "model.image_tiles"
 _ENCODER, _PROJECTOR = "model.freeze_vision_encoder", "model.freeze_projector"
 _LANGUAGE_MODEL = "model.freeze_language_model"
 _FREEZE_OPTIONS = {
@@ -43,6 +44,7 @@ def read_vision(
 ) -> None:
     """Set the images and the frozen parts, if the plan's model has an encoder."""
     shape = builder.build_shape()
+    is_tiled = settings.get_bool("crop_to_patches", "dynamic_image_size")
     if shape is None or "vision" in shape.unmodelled_encoders:
         return  # the options stay unread, and so get a warning
     if shape.vision is None:
@@ -69,10 +71,17 @@ def read_vision(
         return
     for key in filter(is_frozen.get, is_frozen):
         builder.set(key, True)
-    builder.set(_PIXELS, max_pixels, "the job's limit; smaller images take less")
-    pixels = builder.get_int(_PIXELS, shape.vision.default_pixels)
-    num_images = builder.get_int(_IMAGES)
-    num_tokens = num_images * shape.vision.count_tokens(pixels)
+    encoder, limit = shape.vision, settings.get_int("max_num", "max_dynamic_patch", "max_patches")
+    if encoder.max_tiles == 1:
+        builder.set(_PIXELS, max_pixels, "the job's limit; smaller images take less")
+    elif is_tiled is False:
+        builder.set(_TILES, 1, "the job does not cut images into tiles")
+    elif limit or is_tiled:
+        limit = limit or encoder.max_tiles
+        note = "the job's limit, with the thumbnail; the aspect ratio may give fewer"
+        builder.set(_TILES, limit + (limit > 1), note)
+    num_images, pixels = builder.get_int(_IMAGES), builder.get_int(_PIXELS, encoder.default_pixels)
+    num_tokens = VisionInput(encoder, num_images, pixels, builder.get_int(_TILES, 0)).tokens
     for key in ("model.sequence_length", "rollout.prompt_length", "batch.mean_length"):
         length = builder.get_int(key, 0)
         if not 0 < length <= num_tokens:
@@ -80,12 +89,12 @@ def read_vision(
         if builder.is_guess(key):
             remark = f"{length} tokens of text, and {num_tokens} of images"
             builder.replace_with_guess(key, length + num_tokens, remark)
-        else:
-            builder.unset(_PIXELS)
-            pixels = length // 2 // num_images * shape.vision.pixels_per_token
-            builder.guess(
-                _PIXELS, pixels, f"half of a sample, which cannot hold {num_tokens} tokens"
-            )
+            continue
+        size_key, size = _PIXELS, length // 2 // num_images * encoder.pixels_per_token
+        if encoder.max_tiles > 1:
+            size_key, size = _TILES, max(1, size // encoder.tile_size**2)
+        builder.unset(size_key)
+        builder.guess(size_key, size, f"half of a sample, which cannot hold {num_tokens} tokens")
 
 
 def _read_frozen_parts(settings: TrackedSettings, defaults: FinetuningDefaults) -> dict[str, bool]:
