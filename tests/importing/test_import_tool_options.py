@@ -164,7 +164,7 @@ READ_OPTIONS = {
         f"IMAGE_MAX_TOKEN_NUM=256 {SWIFT_VL} --freeze_vit false",
         {
             "model.image_pixels": 256 * 32**2,
-            "model.freeze_vision_encoder": None,
+            "model.freeze_vision_encoder": False,
             "model.freeze_projector": True,
         },
     ),

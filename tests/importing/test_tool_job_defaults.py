@@ -77,6 +77,7 @@ SCRIPTS = {
     "ms-swift Megatron GRPO": f"{SWIFT} megatron {SWIFT_GRPO}",
     "llama-factory": f"{LLAMA_FACTORY} {DENSE} --finetuning_type full",
     "llama-factory vision": f"{LLAMA_FACTORY} {VISION} --quantization_bit 4",
+    "llama-factory tiles": f"{LLAMA_FACTORY} OpenGVLab/InternVL3-8B-hf",
     "verl": f"{VERL}{DENSE}",
     "verl Megatron": f"{VERL}{MOE} --config-name ppo_megatron_trainer {VERL_TP}",
     "verl SFT": f"{TORCHRUN} -m verl.trainer.sft_trainer model.path={DENSE}",
@@ -212,7 +213,7 @@ def test_a_default_that_would_make_the_plan_invalid_is_not_applied(changes, key,
     tables = {"batch": {"global": 4, "micro": 1}, "training": {"tool": "trl"}}
     plan = Plan.from_mapping({n: VERL_PLAN[n] for n in ("model", "cluster")} | tables, changes)
     assert (plan_value(plan, key), plan.parallelism.recompute) == (value, "full")
-    assert plan.replace({"model.layers": 2}).model.layers == 2
+    assert plan_value(plan.replace({"model.fused_loss": False, "parallelism.zero": 3}), key) == value
 
 
 def test_checkpointing_stays_off_where_that_is_the_tools_default():

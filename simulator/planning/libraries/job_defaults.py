@@ -65,6 +65,9 @@ def _list_finetuning_defaults(
         defaults["model.double_quantization"] = True
     if record.freezes_vision and model["images_per_sample"] and not model["freeze_language_model"]:
         defaults |= {"model.freeze_vision_encoder": True, "model.freeze_projector": True}
+    is_tiled = shape and shape.vision and shape.vision.max_tiles > 1 and model["images_per_sample"]
+    if is_tiled and record.tiles_images is False:
+        defaults["model.image_tiles"] = 1
     if not record.has_master_weights and values["training"]["precision"] == "bf16":
         defaults |= {"training.master_weights": False, "training.parameter_precision": "bf16"}
     return defaults

@@ -118,6 +118,8 @@ class FinetuningDefaults:
 
     freezes_vision: bool = False
     """Whether the encoder and projector of a vision-language model are frozen."""
+    tiles_images: bool | None = None
+    """Whether InternVL's images are cut into tiles; None if its processor decides."""
 
     fsdp_library: str = "hf-fsdp"
     always_uses_fsdp: bool = False

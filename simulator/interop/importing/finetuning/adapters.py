@@ -35,6 +35,7 @@ _OTHER_ADAPTERS = {
 _SAVED_MODULES = {
     **dict.fromkeys(("embed_tokens", "word_embeddings", "wte", "embed_in"), "embed_tokens"),
     **dict.fromkeys(("lm_head", "output_layer", "embed_out"), "lm_head"),
+    "multi_modal_projector": "multi_modal_projector",
 }
 _NAME_IN_PATTERN = re.compile(r"\(([\w|]{1,200})\)_proj|\b(\w{1,40}_proj\w{0,40})")
 _GPT2_MODULE_NAMES = {

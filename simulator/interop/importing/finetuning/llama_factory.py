@@ -52,7 +52,6 @@ def translate_llama_factory(values: dict[str, Any]) -> None:
         for name, value in settings.items():
             renamed = {_V1_NAMES.get(name, name.removeprefix("peft_config.")): value}
             values |= _V1_CHOICES.get(name, {}).get(str(value), renamed)
-    values.setdefault("crop_to_patches", False)
     if parse_bool(values.pop("use_muon", False)):
         values["optim"] = "muon"
     is_packed = parse_bool(values.get("packing", values.get("stage") == "pt"))

@@ -45,6 +45,7 @@ def read_vision(
     """Set the images and the frozen parts, if the plan's model has an encoder."""
     shape = builder.build_shape()
     is_tiled = settings.get_bool("crop_to_patches", "dynamic_image_size")
+    is_tiled = defaults.tiles_images if is_tiled is None else is_tiled
     if shape is None or "vision" in shape.unmodelled_encoders:
         return  # the options stay unread, and so get a warning
     if shape.vision is None:
@@ -69,8 +70,9 @@ def read_vision(
         builder.guess(_IMAGES, 1, "the data set decides it, and videos are not modelled")
     if _IMAGES not in builder.values:
         return
-    for key in filter(is_frozen.get, is_frozen):
-        builder.set(key, True)
+    for key, value in is_frozen.items():
+        if value or (defaults.freezes_vision and key != _LANGUAGE_MODEL):
+            builder.set(key, value)
     encoder, limit = shape.vision, settings.get_int("max_num", "max_dynamic_patch", "max_patches")
     if encoder.max_tiles == 1:
         builder.set(_PIXELS, max_pixels, "the job's limit; smaller images take less")

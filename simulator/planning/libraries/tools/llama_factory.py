@@ -107,6 +107,7 @@ LLAMA_FACTORY = Tool(
         has_checkpointing=True,
         loads_16_bit=False,
         freezes_vision=True,
+        tiles_images=False,
         has_lora=True,
         lora_rank=8,
         lora_targets="all",
