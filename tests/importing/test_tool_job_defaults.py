@@ -5,7 +5,7 @@ import tomllib
 
 import pytest
 
-from rehearsal import Plan, simulate
+from rehearsal import Plan, search, simulate
 from rehearsal.simulator.planning.libraries.registry import TOOLS
 from tests.importing.helpers import has_warning, import_files, plan_value
 
@@ -77,6 +77,7 @@ SCRIPTS = {
     "ms-swift Megatron GRPO": f"{SWIFT} megatron {SWIFT_GRPO}",
     "llama-factory": f"{LLAMA_FACTORY} {DENSE} --finetuning_type full",
     "llama-factory vision": f"{LLAMA_FACTORY} {VISION} --quantization_bit 4",
+    "llama-factory tiles": f"{LLAMA_FACTORY} OpenGVLab/InternVL3-8B-hf",
     "verl": f"{VERL}{DENSE}",
     "verl Megatron": f"{VERL}{MOE} --config-name ppo_megatron_trainer {VERL_TP}",
     "verl SFT": f"{TORCHRUN} -m verl.trainer.sft_trainer model.path={DENSE}",
@@ -170,6 +171,17 @@ def test_a_tool_selects_a_library_that_has_the_layout(tool, layout, library):
     assert plan.training.library == library
 
 
+@pytest.mark.slow
+def test_a_search_keeps_the_library_that_the_tool_selected():
+    plan = {
+        "model": {"name": "qwen2.5-0.5b", "sequence_length": 512},
+        "batch": {"global": 4},
+        "training": {"tool": "trl"},
+        "cluster": {"device": "h100", "gpus_per_node": 2},
+    }
+    assert set(search(plan).to_pandas()["parallelism.zero"]) == {0}
+
+
 def test_verl_gives_generators_its_own_limit_of_sequences():
     plan = Plan.from_mapping(VERL_PLAN)
     assert (plan.rollout.max_sequences, plan.parallelism.recompute) == (256, "full")
@@ -180,6 +192,28 @@ def test_a_default_tp_size_that_does_not_divide_the_gpus_is_not_applied():
     plan = Plan.from_mapping(VERL_PLAN).replace({"rollout.tensor": None})
     assert plan.rollout.tensor == 2
     assert plan.replace({"cluster.gpus_per_node": 1}).rollout.tensor is None
+
+
+@pytest.mark.parametrize(
+    ("changes", "key", "value"),
+    [
+        (
+            {"model.name": "t5-base", "model.sequence_length": 512, "model.lora_rank": 8},
+            "model.adapter_matrices",
+            None,
+        ),
+        (
+            {"training.tool": "verl", "training.optimizer_in_backward": True},
+            "parallelism.fsdp_version",
+            2,
+        ),
+    ],
+)
+def test_a_default_that_would_make_the_plan_invalid_is_not_applied(changes, key, value):
+    tables = {"batch": {"global": 4, "micro": 1}, "training": {"tool": "trl"}}
+    plan = Plan.from_mapping({n: VERL_PLAN[n] for n in ("model", "cluster")} | tables, changes)
+    assert (plan_value(plan, key), plan.parallelism.recompute) == (value, "full")
+    assert plan_value(plan.replace({"model.fused_loss": False, "parallelism.zero": 3}), key) == value
 
 
 def test_checkpointing_stays_off_where_that_is_the_tools_default():

@@ -151,7 +151,9 @@ def _iter_vision_defaults(plan: ResolvedPlan) -> Iterator[_Default]:
     vision = plan.built_model.vision
     if vision is None or not vision.images:
         return
-    if not vision.encoder.has_fixed_resolution:
+    if vision.encoder.max_tiles > 1:
+        yield "model.image_tiles", vision.tiles // vision.images, vision.describe_tiles()
+    elif not vision.encoder.has_fixed_resolution:
         yield "model.image_pixels", vision.pixels, f"images of {vision.pixels:,} pixels"
     yield "model.freeze_vision_encoder", False, "the vision encoder is not frozen"
 
@@ -172,7 +174,8 @@ def _iter_software_defaults(plan: ResolvedPlan) -> Iterator[_Default]:
     model, parallelism, device = plan.built_model, plan.parallelism, plan.built_cluster.device
     if not has_attention(model):
         return
-    yield "training.library", None, "generic framework settings (training.library is not set)"
+    if plan.training.library is None:
+        yield "training.library", None, "generic framework settings (training.library is not set)"
     yield from _iter_loss(plan)
     if parallelism.recompute == "none" and not parallelism.layers:
         yield "parallelism.recompute", "none", "no activation checkpointing"
