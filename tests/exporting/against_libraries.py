@@ -17,7 +17,13 @@ from transformers import AutoConfig
 from rehearsal import export_plan, search
 from rehearsal.simulator.planning.libraries.application import check_library_support
 from tests.exporting import validators
-from tests.exporting.helpers import MOE_SOFTWARE, make_moe_plan, make_plan, random_supported_plans
+from tests.exporting.helpers import (
+    MOE_SOFTWARE,
+    has_default_export,
+    make_moe_plan,
+    make_plan,
+    random_supported_plans,
+)
 from tests.exporting.test_start_up_checks import MEGATRON_REMEDIES, make_small_plan
 from tests.exporting.torchtitan_on_cpu import train_recipe
 
@@ -45,7 +51,7 @@ LIBRARY_CHECKS = [
 
 @pytest.mark.parametrize(("library", "check"), LIBRARY_CHECKS)
 def test_random_supported_layouts_pass_library_validation(library, check, tmp_path):
-    for plan in random_supported_plans(library, NUM_RANDOM_PLANS):
+    for plan in filter(has_default_export, random_supported_plans(library, NUM_RANDOM_PLANS)):
         text = export_plan(plan)
         print(text)  # noqa: T201 - pytest shows the last one on failure
 
@@ -213,7 +219,7 @@ def top_search_plans(library):
 @pytest.mark.parametrize(("library", "check"), LIBRARY_CHECKS)
 def test_top_search_results_pass_library_validation(library, check, tmp_path):
     assert top_search_plans(library)
-    for plan in top_search_plans(library):
+    for plan in filter(has_default_export, top_search_plans(library)):
         text = export_plan(plan)
         print(text)  # noqa: T201 - pytest shows the last one on failure
 

@@ -73,6 +73,12 @@ def random_supported_plans(library, count):
     return tuple(plans)
 
 
+def has_default_export(plan):
+    """Return whether a supported plan needs no `--to`: accelerate's config lacks TP with FSDP."""
+    is_accelerate = LIBRARIES[plan.training.library].export_formats[0] == "accelerate"
+    return not (is_accelerate and min(plan.parallelism.tensor, plan.parallelism.num_replicas) > 1)
+
+
 def _random_parallelism(rng, support, models):
     def maybe_set(key, *values):
         if key in support.features and rng.random() < 0.5:

@@ -145,6 +145,7 @@ def test_megatron_gets_the_option_that_it_requires(changes, line):
                 "training.gradient_precision": "fp32",
             },
         ),
+        ("hf-fsdp", "parallelism.tensor", {"model.name": "llama3-8b", "parallelism.tensor": 2}),
         (
             "hf-fsdp",
             "parallelism.context",

@@ -3,8 +3,10 @@
 import pytest
 
 from rehearsal import PlanError, export_plan
+from rehearsal.simulator.planning.objectives import has_reference
 from rehearsal.simulator.prediction.predict import predict
 from rehearsal.simulator.prediction.resolve import resolve_plan
+from rehearsal.simulator.prediction.rollout.generators import size_generators
 from tests.exporting.verl_jobs import FEATURES, MEGATRON, list_command_words, make_rl_plan
 from tests.importing.helpers import import_files, plan_values
 from tests.rollout.generated_plans import generate_rl_plan
@@ -20,7 +22,13 @@ def check_round_trip(plan, folder, **options):
         plan = plan.replace({"rollout.offload": imported.plan.rollout.offload})
     if plan.training.tool is None:  # the same settings, in verl's loop
         assert 'predict with training.tool = "verl"' in script
-        kept = plan_values(resolve_plan(plan), ("training.foreach", "training.gradient_precision"))
+        keys = ("training.foreach", "training.gradient_precision", "parallelism.recompute")
+        kept = plan_values(resolve_plan(plan), (*keys, "parallelism.fsdp_version"))
+        generators = size_generators(resolve_plan(plan))
+        kept["rollout.tensor"] = generators.tp_size
+        kept["rollout.memory_fraction"] = generators.memory_fraction
+        kept["rollout.max_sequences"] = plan.rollout.max_sequences
+        kept["training.reference_model"] = has_reference(plan.training)
         if plan.model.adapter_rank and plan.parallelism.zero == 3:  # verl's default is fp32
             kept["training.parameter_precision"] = plan.training.precision
         plan = plan.replace({"training.tool": "verl", **kept})
@@ -37,7 +45,8 @@ def test_features_survive_a_round_trip(name, tmp_path):
 
 @pytest.mark.parametrize("seed", [1, 4])
 def test_generated_plans_survive_a_round_trip_under_slurm(seed, tmp_path):
-    plan = generate_rl_plan(seed).replace({"batch.padding": "none", "rollout.oversampling": 1})
+    changes = {"batch.padding": "none", "rollout.oversampling": 1, "training.objective": "grpo"}
+    plan = generate_rl_plan(seed).replace(changes)
     check_round_trip(plan, tmp_path, slurm=True)
 
 

@@ -109,10 +109,8 @@ def _launcher_settings(job: ExportJob) -> Iterator[tuple[str, Any]]:
         if plan.parallelism.tensor > 1:
             job.add_note("Load the model for tensor parallelism, on the device mesh of accelerate.")
         if plan.parallelism.tensor > 1 and is_sharded(job):
-            job.add_note(
-                "With TP and FSDP, accelerate 1.16 imports a class that Transformers 5.27 lacks.",
-                "The script of `--to transformers` avoids that.",
-            )
+            reason = "with FSDP, accelerate 1.16 imports a class that Transformers 5.27 lacks"
+            job.reject("parallelism.tensor", f"{reason}: use --to transformers")
 
 
 def fsdp_settings(job: ExportJob) -> dict[str, Any]:
