@@ -13,6 +13,7 @@ from __future__ import annotations
 
 import sys
 from collections.abc import Sequence
+from functools import partial
 
 import click
 
@@ -20,6 +21,7 @@ from rehearsal.calibration.command_runner import run_program
 from rehearsal.calibration.host_time.configurations import (
     FITTED,
     HELD_OUT,
+    STACKS,
     ZERO_3_LIBRARIES,
 )
 from rehearsal.calibration.host_time.files import (
@@ -30,7 +32,8 @@ from rehearsal.calibration.host_time.files import (
 )
 from rehearsal.calibration.host_time.fit import compute_errors, fit_call_costs, scale_to_gpu_host
 
-_NAMES = (*FITTED, *HELD_OUT)
+_BLOCKS = (*FITTED, *HELD_OUT)
+_NAMES = (*_BLOCKS, *(stack.name for stack in STACKS))
 
 
 @click.command("host_time")
@@ -45,13 +48,18 @@ def _host_time_command(measure: bool, only: str, rounds: int, dry_run: bool) -> 
     measured = {name: times for name, times in read_block_times().items() if name in _NAMES}
     if measure:
         versions = find_library_versions()
-        from rehearsal.calibration.host_time.timing import measure_blocks  # noqa: PLC0415 - torch
+        from rehearsal.calibration.host_time import timing, tiny_models  # noqa: PLC0415 - torch
 
         absent = {
             variant for variant, library in ZERO_3_LIBRARIES.items() if library not in versions
         }
-        selected = [name for name in _NAMES if only in name and absent.isdisjoint(name.split())]
-        for name, times, unit in measure_blocks(selected, rounds):
+        selected = [name for name in _BLOCKS if only in name and absent.isdisjoint(name.split())]
+        for stack in (stack for stack in STACKS if only in stack.name):
+            build = partial(tiny_models.build_stack, stack)
+            measured[stack.name] = timing.measure_fsdp(build, stack.sharding, rounds)
+            if not dry_run:
+                write_block_times(measured, versions)
+        for name, times, unit in timing.measure_blocks(selected, rounds):
             click.echo(f"{name}: {times} x {1e3 * unit:.2f} ms", err=True)
             measured[name] = times
             if not dry_run:

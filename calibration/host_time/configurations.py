@@ -126,3 +126,32 @@ def draw_configurations(seed: int) -> tuple[str, ...]:
 
 HELD_OUT = draw_configurations(seed=4)
 """The configurations that only test the constants. Draw new ones after a change of the model."""
+
+
+class Stack(NamedTuple):
+    """Linear layers under FSDP, which show how its time grows with units and tensors.
+
+    Fields:
+        num_blocks: The units below the root, which share the tensors equally.
+    """
+
+    sharding: str
+    num_blocks: int
+    num_trained: int
+    num_frozen: int
+
+    @property
+    def name(self) -> str:
+        """The key of the measurement."""
+        return "{} blocks={} trained={} frozen={}".format(*self)
+
+
+_STACK_SIZES = (
+    *((0, 16, 0), (0, 128, 0), (0, 512, 0), (0, 128, 128)),
+    *((4, 512, 0), (12, 192, 0), (32, 64, 0), (12, 96, 96)),
+)
+STACKS = tuple(
+    Stack(f"{fsdp}{variant}", *sizes)
+    for fsdp, variant, sizes in product(("fsdp1", "fsdp2"), ("", "-no-reshard"), _STACK_SIZES)
+)
+"""The stacks that the constants are fitted to as well."""

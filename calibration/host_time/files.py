@@ -43,6 +43,7 @@ def write_block_times(measured: BlockTimes, versions: Mapping[str, str]) -> None
     """Store measurements with the versions of the libraries."""
     meaning = (
         "CPU time of forward, backward and no_grad forward, over both passes of a plain block."
+        "\n# For a stack of linear layers: what FSDP adds to its forward and backward pass."
     )
     versions = {**_read_table("versions"), **versions}
     _write_tables(_BLOCK_TIMES_FILE, meaning, {"versions": versions, "blocks": measured})

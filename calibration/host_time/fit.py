@@ -6,9 +6,10 @@ then remains of the plain block's prediction is the unit of all measurements.
 
 from __future__ import annotations
 
+from collections import Counter
 from collections.abc import Mapping, Sequence
 from dataclasses import replace
-from functools import cache
+from functools import cache, partial
 from typing import Any
 
 import numpy as np
@@ -18,16 +19,19 @@ from scipy.optimize import nnls
 from rehearsal.calibration.host_time.configurations import (
     FITTED,
     PLAIN,
+    STACKS,
     ZERO_3_LIBRARIES,
     Configuration,
+    Stack,
 )
 from rehearsal.simulator.lowering.layers.layer_passes import LayerPasses
+from rehearsal.simulator.lowering.layers.library_calls import build_library_task, count_fsdp_calls
 from rehearsal.simulator.lowering.stage_lowering import lower_layer
 from rehearsal.simulator.planning.plan import Plan
 from rehearsal.simulator.prediction.resolve import resolve_plan
 from rehearsal.simulator.prediction.step.job import build_cost_model
 from rehearsal.simulator.pricing.cost_model import CostModel
-from rehearsal.simulator.pricing.library_host import CallCosts
+from rehearsal.simulator.pricing.library_host import CallCosts, library_host_time
 from rehearsal.simulator.primitives.workload import HostTask
 from rehearsal.topologies.units import Ratio, Seconds
 
@@ -105,6 +109,17 @@ def predict_python_times(name: str, costs: CallCosts) -> NDArray[np.float64]:
     return np.array([forward + backward, forward, frozen])
 
 
+def predict_stack_times(stack: Stack, costs: CallCosts) -> NDArray[np.float64]:
+    """Predict what FSDP adds to a stack's forward and backward pass [s]."""
+    fsdp, _, variant = stack.sharding.partition("-")
+    count = partial(count_fsdp_calls, fsdp, reshards=not variant)
+    tensors = stack.num_trained, stack.num_frozen
+    calls = Counter(count(stack.num_blocks, tensors, is_root=not stack.num_blocks))
+    task = build_library_task(calls + Counter(count(1, (0, 0), is_root=True)))
+    profile = replace(_lower_block(PLAIN)[0].profile, host_calls=costs)
+    return np.array([library_host_time(task, phase, profile) for phase in ("forward", "backward")])
+
+
 def scale_to_gpu_host(times: Sequence[Ratio]) -> NDArray[np.float64]:
     """Convert a block's measurements to the three times of `predict_python_times` [s]."""
     forward, backward, frozen = times
@@ -113,11 +128,12 @@ def scale_to_gpu_host(times: Sequence[Ratio]) -> NDArray[np.float64]:
 
 
 def fit_call_costs(measured: BlockTimes) -> CallCosts:
-    """Return the non-negative costs with the least squared relative error on `FITTED`."""
+    """Return the non-negative costs with the least squared relative error on blocks and stacks."""
     items = (item for name in FITTED for item in _lower_block(name)[1].forward)
     names = {call for item in items if isinstance(item, HostTask) for call, _ in item.calls}
+    names |= {"fsdp1_root", "fsdp2_root"}  # which only stacks have
     calls = [(phase, name) for phase in ("forward", "backward") for name in sorted(names)]
-    rows, targets = [], []
+    rows, targets, unit = [], [], predict_python_times(PLAIN, {})[0]
     for name in FITTED:
         actual, launches = scale_to_gpu_host(measured[name]), predict_python_times(name, {})
         weights = _WEIGHTS / actual
@@ -126,6 +142,11 @@ def fit_call_costs(measured: BlockTimes) -> CallCosts:
         slopes = np.array([predict_python_times(name, {call: 1.0}) - launches for call in calls])
         rows.append((slopes * weights).T)
         targets.append((actual - launches) * weights)
+    for stack in STACKS:
+        actual = unit * np.array(measured[stack.name])
+        slopes = np.array([predict_stack_times(stack, {call: 1.0}) for call in calls])
+        rows.append((slopes / actual).T)
+        targets.append(np.ones_like(actual))
     costs, _ = nnls(np.vstack(rows), np.concatenate(targets))
     return dict(zip(calls, costs.round(2).tolist(), strict=True))
 

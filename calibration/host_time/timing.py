@@ -8,15 +8,22 @@ from __future__ import annotations
 
 import time
 import warnings
-from collections.abc import Iterable, Iterator, Sequence
+from collections.abc import Callable, Iterable, Iterator, Sequence
+from typing import Any
 
 import numpy as np
 import torch
 from numpy.typing import NDArray
 from scipy.stats import trim_mean
 
+from rehearsal.calibration.capture.user_module import compute_loss
 from rehearsal.calibration.host_time.configurations import PLAIN, Configuration
-from rehearsal.calibration.host_time.tiny_models import TinyModel, build_tiny_model, fake_mesh
+from rehearsal.calibration.host_time.tiny_models import (
+    TinyModel,
+    apply_sharding,
+    build_tiny_model,
+    fake_mesh,
+)
 from rehearsal.simulator.process.garbage_collection import gc_disabled
 from rehearsal.topologies.units import Ratio, Seconds
 
@@ -49,6 +56,31 @@ def measure_blocks(
                 ]
             unit, *times = trim_mean(rounds[_WARMUP_ROUNDS:], 0.2).tolist()
             yield name, [round(each / unit, 3) for each in times], unit
+
+
+def measure_fsdp(
+    build: Callable[[], tuple[torch.nn.Module, list[Any], Any]], sharding: str, num_rounds: int
+) -> list[Ratio]:
+    """Return what FSDP adds to a model's forward and backward pass, in `measure_blocks`' unit.
+
+    `build` returns the model, the blocks to wrap and the inputs.
+    """
+    torch.set_num_threads(1)
+    with fake_mesh() as mesh, warnings.catch_warnings(record=True):
+        plain = [build_tiny_model(Configuration.parse(PLAIN), depth, mesh) for depth in _DEPTHS]
+        (unsharded, _, inputs), (model, blocks, _) = build(), build()
+        sharded = apply_sharding(model, blocks, sharding, mesh["dp"])
+
+        def time_passes(module: torch.nn.Module) -> NDArray[np.float64]:
+            return np.array(_time_passes(TinyModel(lambda: compute_loss(module, inputs)[0])))
+
+        rounds = []
+        with gc_disabled():
+            for _ in range(_WARMUP_ROUNDS + num_rounds):
+                shallow, deep = _time_each_depth(plain, needs_gradients=True).sum(axis=1)
+                unit = (deep - shallow) / (_DEPTHS[1] - _DEPTHS[0])
+                rounds.append((time_passes(sharded) - time_passes(unsharded)) / unit)
+    return list(np.median(rounds[_WARMUP_ROUNDS:], axis=0).round(3).tolist())
 
 
 def _time_round(

@@ -12,11 +12,16 @@ from unittest.mock import patch
 import torch
 import torch.distributed as dist
 from torch.distributed.device_mesh import init_device_mesh
-from torch.distributed.fsdp import FullyShardedDataParallel, MixedPrecisionPolicy, fully_shard
-from torch.distributed.fsdp.wrap import ModuleWrapPolicy
+from torch.distributed.fsdp import (
+    FullyShardedDataParallel,
+    MixedPrecisionPolicy,
+    ShardingStrategy,
+    fully_shard,
+)
+from torch.distributed.fsdp.wrap import CustomPolicy
 from torch.distributed.tensor.parallel import ColwiseParallel, RowwiseParallel, parallelize_module
 
-from rehearsal.calibration.host_time.configurations import ZERO_3_LIBRARIES, Configuration
+from rehearsal.calibration.host_time.configurations import ZERO_3_LIBRARIES, Configuration, Stack
 from rehearsal.calibration.host_time.cpu_substitutes import substitute_gpu_kernels
 from rehearsal.calibration.private_api.torch_api import FakeStore
 from rehearsal.calibration.private_api.transformers_api import apply_tp_plan
@@ -96,24 +101,36 @@ def _build_transformers(configuration: Configuration, num_blocks: int, mesh: Any
         peft = import_module("peft")
         lora = peft.LoraConfig(r=4, target_modules="all-linear")
         model = peft.get_peft_model(model, lora, autocast_adapter_dtype=False)
-    return _shard(model, blocks, configuration.sharding, mesh["dp"])
+    return apply_sharding(model, blocks, configuration.sharding, mesh["dp"])
 
 
-def _shard(model: Any, blocks: list[Any], sharding: str, mesh: Any) -> Any:
-    """Apply any FSDP block by block, and return the module to call."""
-    if sharding == "fsdp1":
+def build_stack(stack: Stack) -> tuple[torch.nn.Module, list[Any], Any]:
+    """Return a stack's unsharded model, its blocks and its inputs."""
+    num_tensors = stack.num_trained + stack.num_frozen
+    linears = [torch.nn.Linear(_HEAD_DIM, _HEAD_DIM) for _ in range(num_tensors // 2)]
+    for linear in linears[1::2] if stack.num_frozen else ():
+        linear.requires_grad_(False)
+    blocks = [torch.nn.Sequential(*linears[i :: stack.num_blocks]) for i in range(stack.num_blocks)]
+    return torch.nn.Sequential(*(blocks or linears)), blocks, (torch.ones(_NUM_TOKENS, _HEAD_DIM),)
+
+
+def apply_sharding(model: Any, blocks: list[Any], sharding: str, mesh: Any) -> Any:
+    """Apply any FSDP to the blocks and the root, and return the module to call."""
+    reshards = not sharding.endswith("no-reshard")
+    if sharding.startswith("fsdp1"):
         return FullyShardedDataParallel(
             model,
             mesh.get_group(),
-            auto_wrap_policy=ModuleWrapPolicy({type(blocks[0])}),
+            ShardingStrategy.FULL_SHARD if reshards else ShardingStrategy.SHARD_GRAD_OP,
+            auto_wrap_policy=CustomPolicy(lambda module: module in blocks),
             device_id=torch.device("cpu"),
             use_orig_params=True,
         )
     if sharding.startswith("fsdp2"):
-        policy = MixedPrecisionPolicy(torch.bfloat16, torch.float32)
+        policy = MixedPrecisionPolicy(next(model.parameters()).dtype, torch.float32)
         for module in (*blocks, model):
-            reshards = sharding == "fsdp2"
-            fully_shard(module.float(), mesh=mesh, mp_policy=policy, reshard_after_forward=reshards)
+            is_freed = reshards and module is not model
+            fully_shard(module.float(), mesh=mesh, mp_policy=policy, reshard_after_forward=is_freed)
     return model
 
 
@@ -178,7 +195,7 @@ def _build_torchtitan(configuration: Configuration, num_blocks: int, mesh: Any) 
         import_module("torchtitan.models.llama3.infra.parallelize").apply_compile(
             model, job.compile
         )
-    return _shard(model, list(model.layers.values()), configuration.sharding, mesh["dp"])
+    return apply_sharding(model, list(model.layers.values()), configuration.sharding, mesh["dp"])
 
 
 def _create_torchtitan_model(configuration: Configuration, num_blocks: int) -> Any:

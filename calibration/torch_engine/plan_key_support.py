@@ -119,6 +119,13 @@ def _override_loss_chunks(plan: Plan, requested: int | None) -> int | None:
     return requested if not requested or (is_supported and plan.training.precision != "fp16") else 1
 
 
+def _override_gather(plan: Plan, requested: str) -> str:
+    """Keep a root-only wrapping for FSDP2 without a pipeline, EP or per-layer settings."""
+    parallelism = plan.parallelism
+    is_plain = parallelism.num_stages * parallelism.expert == 1 and not parallelism.layers
+    return "model" if requested == "model" and parallelism.zero == 3 and is_plain else "layer"
+
+
 def _override_padding_mask(plan: Plan, requested: bool | None) -> bool | None:
     shape = plan.build_model().shape
     is_masked = shape and shape.traits.has_padding_mask and not shape.traits.is_causal
@@ -258,7 +265,7 @@ KEY_HANDLING: Mapping[str, KeyHandling] = {
     "parallelism.recompute_all": OverriddenKey(True, "every micro-batch is checkpointed"),
     "parallelism.recompute_divided": OverriddenKey(False, "checkpoints are not sharded"),
     "parallelism.prefetch": OverriddenKey(1, "FSDP prefetches one layer"),
-    "parallelism.gather": OverriddenKey("layer", "FSDP gathers whole layers"),
+    "parallelism.gather": OverriddenKey(_override_gather, "FSDP gathers whole layers"),
     "parallelism.sum_whole": OverriddenKey(False, "PyTorch's ZeRO decides the reduction"),
     "parallelism.overlap_gather": OverriddenKey(
         _override_overlap_gather,

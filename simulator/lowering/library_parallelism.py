@@ -9,7 +9,7 @@ from __future__ import annotations
 from dataclasses import replace
 from itertools import takewhile
 
-from rehearsal.models.model import Model
+from rehearsal.models.model import Layer, Model
 from rehearsal.models.operators import Linear
 from rehearsal.models.transformer_shape import HF_MODULE_KERNELS
 from rehearsal.simulator.planning.resolved_plan import ResolvedPlan
@@ -32,6 +32,11 @@ def first_bucket_bytes(plan: ResolvedPlan) -> Bytes:
     bucket = plan.synchronization.bucket
     is_default = round(bucket / _MIB) == _DDP_DEFAULT_BUCKET_MIB
     return _MIB if is_default and plan.traits.has_small_first_bucket else bucket
+
+
+def is_fsdp_block(plan: ResolvedPlan, layer: Layer) -> bool:
+    """Return whether a layer is a block that FSDP wraps on its own, outside the root unit."""
+    return (layer.measurements or layer).is_block and plan.parallelism.gather != "model"
 
 
 def shares_frozen_table(plan: ResolvedPlan) -> bool:

@@ -2,7 +2,7 @@
 
 FSDP also keeps some tensors alive while the backward pass runs through the blocks:
 
-* The root unit is reduce-scattered last, so the gradient of a head in it waits.
+* The root unit is reduce-scattered last, so the gradients of a head or blocks in it wait.
 * FSDP1 reshards a frozen unit from a hook on the unit's inputs, and removes the hooks
   only after the backward pass. Under reentrant checkpointing the inputs are leaves, so
   every block's input and its gradient stay alive.
@@ -32,10 +32,12 @@ from rehearsal.simulator.lowering.data_parallel.sharding.fsdp_units import (
     has_root_embeddings,
 )
 from rehearsal.simulator.lowering.layers.per_layer_sharding import block_input_bytes
+from rehearsal.simulator.lowering.library_parallelism import is_fsdp_block
 from rehearsal.simulator.lowering.stage_lowering import LoweredStage, count_params_by_zero_stage
 from rehearsal.simulator.lowering.stage_partition import count_layer_params
 from rehearsal.simulator.memory.deepspeed_buffers import build_zero_table, has_deepspeed_buffers
 from rehearsal.simulator.memory.fsdp2_buffers import (
+    accumulates_in_place,
     get_gathered_unit,
     is_captured_fsdp,
     iter_fsdp2_buffers,
@@ -116,7 +118,7 @@ def _build_sharded_table(
         if sharding.zero_stage == 2:
             live_buffers = _iter_live_buckets(sharding, reduced_params, held_sizes, sizes)
     else:
-        if has_root_embeddings(plan) or plan.parallelism.fsdp_version == 1:
+        if has_root_embeddings(plan) or plan.parallelism.fsdp_version == 1 or _retains_all(plan):
             held_sizes = list(map(add, held_sizes, _iter_retained_bytes(plan, segments, stages[0])))
         sizes = list(_iter_zero3_buffer_bytes(sharding, segments, held_sizes))
         if plan.parallelism.num_stages == 1:  # live tensors are not followed in a pipeline
@@ -174,19 +176,28 @@ def _iter_retained_bytes(
     is_reentrant = stops is False or (stops is None and plan.training.tool is None)
     has_hooks = parallelism.fsdp_version == 1 and is_reentrant and parallelism.num_stages == 1
     has_hooks = has_hooks and parallelism.recompute == "full"
-    retained_by_layer = []
+    retained_by_layer, retains_all = [], _retains_all(plan)
     for layer in lowered.stage.layers:
         layer_bytes = 0.0
-        if layer.is_block and layer.has_backward and layer.frozen_operators and has_hooks:
-            layer_bytes = 2 * block_input_bytes(layer, plan.shard_spec)
-        elif layer.role == "head" and has_root and not layer.tied_to:
+        if is_fsdp_block(plan, layer) and layer.has_backward and layer.frozen_operators:
+            layer_bytes = 2 * block_input_bytes(layer, plan.shard_spec) * has_hooks
+        elif (retains_all or (layer.role == "head" and has_root)) and not layer.tied_to:
             num_params = count_layer_params(layer, parallelism.tensor, 1, is_tied_copy=False)
             layer_bytes = plan.dtype_bytes * num_params
         retained_by_layer.append(layer_bytes)
     for segment in segments:
         span = segment.span
-        is_block = span and segment.action.kind == "B" and not span.unit.is_root
-        yield sum(retained_by_layer[span.last_layer + 1 :]) if span and is_block else 0.0
+        # The buffers of the root's reduction include its gradients.
+        is_waiting = span and (not span.unit.is_root or (retains_all and not span.completes_grads))
+        is_retained = is_waiting and segment.action.kind == "B"
+        yield sum(retained_by_layer[span.last_layer + 1 :]) if span and is_retained else 0.0
+
+
+def _retains_all(plan: ResolvedPlan) -> bool:
+    """Return whether the new gradients of all layers wait for the root unit's reduction."""
+    is_root_only = plan.parallelism.gather == "model" and plan.parallelism.num_stages == 1
+    # The live tensors of a captured model already include them.
+    return is_root_only and not (accumulates_in_place(plan) or is_captured_fsdp(plan))
 
 
 def _iter_zero3_buffer_bytes(

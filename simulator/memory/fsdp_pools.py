@@ -45,12 +45,12 @@ def estimate_fsdp_reserve(
     units = list(dict.fromkeys(span.unit for span in spans))
     sizes = [sharding.param_dtype_bytes * (u.num_gathered_params + u.padding) for u in units]
     # In an expandable segment, the head takes the place of the slightly smaller embedding.
-    gather_pool = _sum_cached(sizes[:-1] if plan.training.expandable_segments else sizes)
+    gather_pool = _sum_cached((plan.training.expandable_segments and sizes[:-1]) or sizes)
     reference_pool = whole_reference_bytes(plan)
     steady_bytes = states.weights + states.optimizer + resident.dispatcher.tensors
     is_deferred = not sharding.reduces_every_microbatch
     if plan.has_dtensor_parameters:
-        prefetched_bytes = sizes[len(sizes) // 2]  # one block
+        prefetched_bytes = sizes[len(sizes) // 2] * (len(units) > 1)  # one block
         # The buffers count only what unsharded gradients take beyond their shards.
         steady_bytes += states.gradients * is_deferred
     else:

@@ -34,6 +34,7 @@ from rehearsal.simulator.lowering.layers.per_layer_sharding import (
     apply_layer_overrides,
     block_input_bytes,
 )
+from rehearsal.simulator.lowering.library_parallelism import is_fsdp_block
 from rehearsal.simulator.lowering.stage_partition import count_layer_params, count_operator_params
 from rehearsal.simulator.memory.buffers import build_segment_table
 from rehearsal.simulator.memory.fsdp2_buffers import accumulates_in_place, is_captured_fsdp
@@ -161,11 +162,11 @@ def _iter_captured_snapshots(
                 yield snapshot(working, buffers.during_compute)
             saved_bytes += saved_bytes_change(memory, action.kind)
             if not has_separate_wgrads:  # the unit is reduced, and its buffers hold its gradients
-                if not measurements.is_block:
+                if not is_fsdp_block(plan, layer):
                     root_grads = 0.0
                 yield snapshot(output_sizes[index - 1] if index else 0.0, buffers.during_reduce)
                 grad_shards += new_grad_bytes.get(layer, 0.0)
-            elif not measurements.is_block:
+            elif not is_fsdp_block(plan, layer):
                 num_params = count_layer_params(layer, tp_size, ep_size, is_tied_copy=False)
                 root_grads += plan.dtype_bytes * num_params
 

@@ -17,7 +17,7 @@ def has_dtensor_parameters(
 ) -> bool:
     """Return whether a plan's sharded parameters are DTensors, as under FSDP2 and torch's TP."""
     is_native = training.traits.uses_torch_sharding and model.kernels != "xla"
-    is_fsdp2 = parallelism.fsdp_version == 2 and parallelism.gather == "layer"
+    is_fsdp2 = parallelism.fsdp_version == 2 and parallelism.gather != "weight"
     return is_native and is_fsdp2 and training.traits.has_dtensors
 
 

@@ -84,9 +84,9 @@ def build_layered_profile(
     profile = select_profile(plan, device)
     own_values = _workload_values(plan, model, profile)
     if not uses_profile_layers(plan, model, device, profile):
-        return _compose_profile(
-            IdentityKey(profile), IdentityKey(device), None, *own_values.items()
-        )
+        keys = IdentityKey(profile), IdentityKey(device)
+        has_calls = _predicts_gpu_kernels(plan, device, profile) and plan.parallelism.zero > 1
+        return _compose_profile(*keys, None, *own_values.items(), has_library_calls=has_calls)
     parallelism, training = plan.parallelism, plan.training
     software_stack = _SoftwareStack(
         precision=training.precision,
@@ -132,13 +132,12 @@ def scale_profile(profile: Profile, values: ParameterValues) -> Profile:
 
 def uses_profile_layers(plan: Plan, model: Model, device: Device, profile: Profile) -> bool:
     """Return whether the software and site calibration constants apply to a plan."""
-    return (
-        profile.takes_layers
-        and plan.device_step is None
-        and plan.stage_times is None
-        and not device.is_cpu
-        and model.attention != "none"
-    )
+    return _predicts_gpu_kernels(plan, device, profile) and model.attention != "none"
+
+
+def _predicts_gpu_kernels(plan: Plan, device: Device, profile: Profile) -> bool:
+    is_measured = plan.device_step is not None or plan.stage_times is not None
+    return profile.takes_layers and not is_measured and not device.is_cpu
 
 
 def _default_attention_kernel(plan: Plan, device: Device) -> str:
@@ -180,10 +179,12 @@ def _compose_profile(
     device_key: IdentityKey,
     software_stack: _SoftwareStack | None,
     *overrides: tuple[str, float],
+    has_library_calls: bool = False,
 ) -> Profile:
     """Apply hardware, software and site constants to a calibration profile.
 
-    If `software_stack` is None, only the rates of access patterns and `scale_profile` apply.
+    If `software_stack` is None, only the rates of access patterns and `scale_profile` apply,
+    and FSDP's host time with `has_library_calls`.
     """
     profile: Profile = profile_key.value
     device = with_architecture(device_key.value)
@@ -191,6 +192,9 @@ def _compose_profile(
         profile = replace(profile, memory_passes=pass_rates)
     if software_stack is None:
         values = {**profile.parameters, **dict(overrides)}
+        if has_library_calls:
+            costs = select_call_costs(profile, {**default_parameter_values(), **values})
+            profile = replace(profile, host_calls=costs)
         return scale_profile(replace(profile, parameters={}), values) if values else profile
     profile = select_machine_measurements(
         profile, software_stack.precision, is_eager=software_stack.is_plain_pytorch

@@ -1,4 +1,4 @@
-"""Apply FSDP2 with one unit per layer, as the simulator assumes.
+"""Apply FSDP2 with one unit per layer or with only the root, as the simulator assumes.
 
 Layers that the plan leaves unsharded are not units, and the root ignores them. Their gradients are
 all-reduced after the passes, one message per layer.
@@ -73,7 +73,7 @@ def apply_fsdp(chunk: StageModule, config: FsdpConfig) -> nn.Module:
         and resolve_layer_settings(parallelism, layer.layer).zero_stage
     ]
     last_layer = next((layer for layer in reversed(layers) if _parameter_ids(layer)), None)
-    for unit in units:
+    for unit in () if parallelism.gather == "model" else units:
         stays_gathered = unit is last_layer and parallelism.pipeline == 1
         reshards = resolve_layer_settings(parallelism, unit.layer).reshard and not stays_gathered
         if config.experts is not None:

@@ -1,12 +1,15 @@
 """Count the calls of PyTorch's wrappers in a block, which take host time but launch no kernels.
 
 `calibration/host_time` measures what each call costs. The counts follow the block's linear layers
-and norms, since the wrappers hook modules and parameters.
+and norms, since the wrappers hook modules and parameters. FSDP's work grows with its units and
+their tensors, and is larger for those that it reshards after the forward pass.
 
-Limits: embeddings and heads have no such calls. FSDP costs the same in micro-batches that skip the
-reduction, and nothing in a pipeline, which gathers once per step. Compiled kernels are taken to
-mean a compiled block. Passes without gradients run DTensor's TP, which transformers bypasses.
-An expert's own modules cost as much as dense ones, even inside a leaf module of ZeRO-3.
+Limits: embeddings and heads have only FSDP's calls, and count as a part of its root unit. FSDP1 has
+`use_orig_params`, as in the Trainer; without it, a tensor costs a quarter as much. FSDP costs the
+same in micro-batches that skip the reduction, and nothing in a pipeline, which gathers once per
+step. Compiled kernels are taken to mean a compiled block. Passes without gradients run DTensor's
+TP, which transformers bypasses. An expert's own modules cost as much as dense ones, even inside a
+leaf module of ZeRO-3.
 """
 
 from __future__ import annotations
@@ -15,6 +18,7 @@ from dataclasses import replace
 from functools import lru_cache
 from typing import NamedTuple
 
+from rehearsal.models.captured.operators import CapturedWithWeights
 from rehearsal.models.model import Layer
 from rehearsal.models.moe import ExpertLinear
 from rehearsal.models.operators import Linear, Operator, Split
@@ -22,7 +26,7 @@ from rehearsal.models.parameter_shapes import operator_parameter_shapes
 from rehearsal.models.transformer_shape import HF_KERNELS, HF_MODULE_KERNELS
 from rehearsal.simulator.lowering.layers.layer_passes import LayerPasses
 from rehearsal.simulator.lowering.layers.recompute_early_stop import uses_early_stop
-from rehearsal.simulator.lowering.library_parallelism import is_lora_a
+from rehearsal.simulator.lowering.library_parallelism import is_fsdp_block, is_lora_a
 from rehearsal.simulator.planning.moe_implementation import resolve_grouped_gemm
 from rehearsal.simulator.planning.resolved_plan import ResolvedPlan
 from rehearsal.simulator.planning.tables.value_types import PER_OP_RECOMPUTE_MODES, Recompute
@@ -42,6 +46,7 @@ class _BlockModules(NamedTuple):
 
     modules: int
     parameters: int
+    frozen_parameters: int
     tp_linears: int
     expert_linears: int
     adapters: int
@@ -55,17 +60,17 @@ def add_library_calls(
 
     It is really spread over the block. At the end, it delays the GPU only if the host is slower.
     """
-    if not _has_wrappers(plan, layer):
-        return passes
-    inner_calls = _count_module_calls(plan, layer)
-    calls = inner_calls | count_sharding_calls(plan, layer, recompute)
-    task = build_library_task(calls | _count_checkpoint_calls(plan, layer, recompute))
+    inner_calls, calls = {}, count_sharding_calls(plan, layer, recompute)
+    if has_wrappers := _has_wrappers(plan, layer):
+        inner_calls = _count_module_calls(plan, layer)
+        calls = inner_calls | calls | _count_checkpoint_calls(plan, layer, recompute)
+    task = build_library_task(calls)
     if not task.calls:
         return passes
     if not layer.has_backward:
         return replace(passes, forward=(*passes.forward, task))
     backward: tuple[SequenceItem, ...] = (task,)
-    if _reruns_block(plan, recompute):
+    if has_wrappers and _reruns_block(plan, recompute):
         backward += (Repeat((build_library_task(inner_calls),), 1, "forward"),)
     return replace(
         passes,
@@ -85,11 +90,11 @@ def build_library_task(calls: CallCounts) -> HostTask:
 def count_sharding_calls(plan: ResolvedPlan, layer: Layer, recompute: str) -> CallCounts:
     """Count the hooks that FSDP or DeepSpeed's ZeRO-3 runs in each pass of a layer."""
     settings, traits = plan.layer_settings(layer), plan.traits
-    if settings.zero_stage < 2 or not _has_wrappers(plan, layer):
+    if settings.zero_stage < 2 or not _runs_in_pytorch(plan, layer):
         return {}
     block, has_sharded_parameters = _get_modules(plan, layer), settings.zero_stage == 3
     if traits.has_zero_3_hooks:  # they also run on a single GPU
-        num_hooked = block.modules * has_sharded_parameters
+        num_hooked = block.modules * (has_sharded_parameters and _has_wrappers(plan, layer))
         prefix = "zero3_binding" if traits.binds_hook_arguments else "zero3"
         return {
             f"{prefix}_module": num_hooked,
@@ -97,20 +102,41 @@ def count_sharding_calls(plan: ResolvedPlan, layer: Layer, recompute: str) -> Ca
         }
     if plan.sharding is None or plan.sharding.keeps_params_until_step_end:
         return {}
-    if not plan.has_dtensor_parameters:
-        return {"fsdp1_unit": 1, "fsdp1_parameter": block.parameters}
+    is_block = is_fsdp_block(plan, layer)
+    calls = count_fsdp_calls(
+        "fsdp2" if plan.has_dtensor_parameters else "fsdp1",
+        # The last layer stands for the root unit.
+        (is_block and block.parameters > 0) + (layer is plan.built_model.layers[-1]),
+        (block.parameters - block.frozen_parameters, block.frozen_parameters),
+        is_root=not is_block,
+        reshards=has_sharded_parameters and settings.reshard,
+    )
+    num_tp_parameters = _count_dtensor_linears(plan, block) * plan.has_dtensor_parameters
+    return calls | {"fsdp2_tp_parameter": num_tp_parameters}
+
+
+def count_fsdp_calls(
+    fsdp: str, num_units: int, num_tensors: tuple[int, int], *, is_root: bool, reshards: bool
+) -> CallCounts:
+    """Count the calls of `fsdp1` or `fsdp2` for units with trained and frozen `num_tensors`."""
+    # FSDP1 keeps the root's memory, but still switches its tensors to their shards and back.
+    is_resharded = reshards and (fsdp == "fsdp1" or not is_root)
     return {
-        "fsdp2_unit": 1,
-        "fsdp2_parameter": block.parameters,
-        "fsdp2_resharded_parameter": block.parameters * has_sharded_parameters * settings.reshard,
-        "fsdp2_tp_parameter": _count_dtensor_linears(plan, block),
+        f"{fsdp}_root": num_units * is_root,
+        f"{fsdp}_unit": num_units,
+        f"{fsdp}_resharded_unit": num_units * is_resharded,
+        f"{fsdp}_parameter": sum(num_tensors),
+        f"{fsdp}_resharded_parameter": sum(num_tensors) * is_resharded,
+        "fsdp2_gradient": num_tensors[0] * (fsdp == "fsdp2"),  # FSDP1 has one flat gradient
     }
 
 
+def _runs_in_pytorch(plan: ResolvedPlan, layer: Layer) -> bool:
+    return plan.traits.uses_torch_sharding and plan.model.kernels != "xla" and layer.has_forward
+
+
 def _has_wrappers(plan: ResolvedPlan, layer: Layer) -> bool:
-    is_pytorch = plan.traits.uses_torch_sharding and plan.model.kernels != "xla"
-    runs_block = layer.is_block and layer.has_forward
-    return is_pytorch and runs_block and plan.built_model.attention != "none"
+    return _runs_in_pytorch(plan, layer) and layer.is_block and plan.built_model.attention != "none"
 
 
 def _count_module_calls(plan: ResolvedPlan, layer: Layer) -> CallCounts:
@@ -153,6 +179,8 @@ def _count_dtensor_linears(plan: ResolvedPlan, block: _BlockModules) -> int:
 
 def _get_modules(plan: ResolvedPlan, layer: Layer) -> _BlockModules:
     """Return a block's modules. In the loop of transformers 4, each expert has its own."""
+    if layer.measurements and layer.measurements.reused_layer:
+        layer = plan.built_model.layers[layer.measurements.reused_layer]
     block = _count_modules(layer)
     if not block.expert_linears or plan.traits.stacks_experts:
         return block
@@ -171,14 +199,19 @@ def _count_modules(layer: Layer) -> _BlockModules:
     num_experts = max((op.num_experts for op in owners if isinstance(op, ExpertLinear)), default=0)
     return _BlockModules(
         modules=sum(map(_count_projections, owners)),
-        parameters=sum(
-            _count_projections(op) * len(operator_parameter_shapes(op)) for op in owners
-        ),
+        parameters=sum(map(_count_tensors, owners)),
+        frozen_parameters=sum(map(_count_tensors, layer.frozen_operators)),
         tp_linears=sum(_count_projections(op) for op in linears if op.split is not Split.NONE),
         expert_linears=3 * num_experts,
         adapters=sum(map(is_lora_a, linears)),
         has_head_norms=any(op.name == "head norms" for op in layer.operators),
     )
+
+
+def _count_tensors(operator: Operator) -> int:
+    """Return the number of an operator's parameter tensors, all of which a capture lists."""
+    num_copies = 1 if isinstance(operator, CapturedWithWeights) else _count_projections(operator)
+    return num_copies * len(operator_parameter_shapes(operator))
 
 
 def _count_projections(operator: Operator) -> int:

@@ -36,7 +36,7 @@ def uses_early_stop(plan: ResolvedPlan) -> bool:
     parallelism = plan.parallelism
     if parallelism.recompute_stops is not None:
         return parallelism.recompute_stops
-    is_standard_checkpoint = parallelism.gather == "layer" and not parallelism.recompute_early
+    is_standard_checkpoint = parallelism.gather != "weight" and not parallelism.recompute_early
     return is_standard_checkpoint and plan.traits.stops_recompute_early
 
 

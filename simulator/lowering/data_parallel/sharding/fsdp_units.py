@@ -5,7 +5,8 @@ embedding and head form the root unit, which stays gathered from forward to back
 and ZeRO-2 a unit is a gradient bucket, filled in backward order.
 
 In a model captured from PyTorch code, or a transformer with `root_embeddings`, each block is a unit
-and the root holds everything else, as is usual with FSDP2.
+and the root holds everything else, as is usual with FSDP2. With `gather = "model"`, the root holds
+the blocks too.
 """
 
 from __future__ import annotations
@@ -18,7 +19,7 @@ from typing import NamedTuple
 from rehearsal.models.model import Layer
 from rehearsal.models.moe import ExpertLinear
 from rehearsal.simulator.lowering.layers.parameter_tensors import shard_padding, tied_shard_padding
-from rehearsal.simulator.lowering.library_parallelism import shares_frozen_table
+from rehearsal.simulator.lowering.library_parallelism import is_fsdp_block, shares_frozen_table
 from rehearsal.simulator.lowering.stage_lowering import LoweredStage
 from rehearsal.simulator.lowering.stage_partition import (
     count_local_params,
@@ -124,6 +125,7 @@ def has_root_embeddings(plan: ResolvedPlan) -> bool:
         parallelism.fsdp_version == 1 or shares_frozen_table(plan) if setting is None else setting
     )
     is_fsdp = parallelism.zero == 3 and parallelism.num_stages == 1 and not parallelism.layers
+    is_root = is_root or parallelism.gather == "model"
     return is_root and is_fsdp and plan.built_model.shape is not None
 
 
@@ -142,8 +144,10 @@ def _build_unit_spans(key: _SpansKey) -> Mapping[int, tuple[UnitSpan, ...]]:
     stages, sharding, plan = key.stages, key.sharding, key.plan
     if plan.stage_times is not None:
         return {lowered.stage.index: (_whole_stage_span(plan, lowered),) for lowered in stages}
+    is_root_only = plan.parallelism.gather == "model"
     if sharding.zero_stage < 3:
-        bucket_bytes = plan.synchronization.bucket if sharding.overlaps_reduction else float("inf")
+        has_buckets = sharding.overlaps_reduction and not is_root_only
+        bucket_bytes = plan.synchronization.bucket if has_buckets else float("inf")
         units = _units_by_layer(plan, stages)
         bucket_params = bucket_bytes / sharding.grad_dtype_bytes
         return {
@@ -152,8 +156,8 @@ def _build_unit_spans(key: _SpansKey) -> Mapping[int, tuple[UnitSpan, ...]]:
         }
     if len(stages) == plan.parallelism.num_stages == 1 and stages[0].stage.layers[0].measurements:
         return {0: _captured_model_spans(plan, stages[0].stage.layers)}
-    if key.has_root:
-        return {0: _spans_with_root_embeddings(plan, stages[0])}
+    if key.has_root or is_root_only:
+        return {lowered.stage.index: _spans_with_root(plan, lowered) for lowered in stages}
     if sharding.gathers_per_weight and plan.parallelism.num_stages == 1:
         return {0: _keep_last_units(_per_weight_spans(plan, stages[0]))}
     spans = {lowered.stage.index: _layer_spans(plan, lowered) for lowered in stages}
@@ -234,10 +238,10 @@ def _keep_last_units(spans: tuple[UnitSpan, ...]) -> tuple[UnitSpan, ...]:
     return tuple(kept_spans)
 
 
-def _spans_with_root_embeddings(plan: ResolvedPlan, lowered: LoweredStage) -> tuple[UnitSpan, ...]:
-    """Give each transformer block its own FSDP unit, and put other layers in the root unit."""
+def _spans_with_root(plan: ResolvedPlan, lowered: LoweredStage) -> tuple[UnitSpan, ...]:
+    """Give each wrapped block its own FSDP unit, and put other layers in the root unit."""
     spans, layers = _layer_spans(plan, lowered), lowered.stage.layers
-    non_block_spans = [span for span in spans if not layers[span.first_layer].is_block]
+    non_block_spans = [span for span in spans if not is_fsdp_block(plan, layers[span.first_layer])]
     root = ShardingUnit("root", 0.0, is_root=True)
     for span in non_block_spans:
         root = root.merge(span.unit, "root", is_root=True)
@@ -272,7 +276,7 @@ def _captured_model_spans(plan: ResolvedPlan, layers: tuple[Layer, ...]) -> tupl
     for index, layer in reversed([*enumerate(layers)]):
         measurements = layer.measurements
         assert measurements
-        if measurements.is_block:
+        if is_fsdp_block(plan, layer):
             unit = _layer_unit(plan, layers[measurements.reused_layer or index])
             if measurements.reused_layer:
                 unit = _as_frozen(unit)
@@ -459,7 +463,7 @@ def _gathered_weight_sizes(
     Source: DeepSpeed, `stage3_param_persistence_threshold`, 100 000 by default.
     """
     parallelism = plan.parallelism
-    if parallelism.gather == "layer" or settings.zero_stage < 3:
+    if parallelism.gather != "weight" or settings.zero_stage < 3:
         return ()
     # Expert-parallel weights have a separate message in another group.
     param_counts = (
