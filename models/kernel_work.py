@@ -217,6 +217,7 @@ class KernelWork:
         expert_direction: Set for the grouped GEMMs of experts, whose time depends on the library.
         is_graphed: Whether a module's CUDA graph replays it, so that the host does not launch it.
         is_compression: Whether it compresses gradients, which a step on one GPU does not.
+        scan, serial_chunks: The kind of a chunked scan, and the chunks of its longest sequence.
     """
 
     name: str
@@ -237,6 +238,8 @@ class KernelWork:
     expert_direction: Direction | None = None
     is_graphed: bool = False
     is_compression: bool = False
+    scan: str = ""
+    serial_chunks: float = 0
 
 
 def gemm_kernel(  # noqa: PLR0913 - the four dimensions of a batched matmul

@@ -28,6 +28,7 @@ AccessPattern = Literal[
     "index-backward",
     "atomic-add",
     "thin-bmm",
+    "selective-scan",
 ]
 """Kinds of kernel whose rates were measured.
 
@@ -46,6 +47,7 @@ AccessPattern = Literal[
     index-backward: The backward pass of `x[indices]`, which sorts the indices and sums rows.
     atomic-add: `scatter_add_` or `index_add_` of rows.
     thin-bmm: The backward pass of an fp32 `bmm` whose left matrices have one row.
+    selective-scan: The scan of Mamba-1, per element of its state.
 """
 
 

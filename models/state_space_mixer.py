@@ -13,6 +13,7 @@ huggingface/transformers, which the tests count.
 from __future__ import annotations
 
 from rehearsal.models.elementwise_costs import GATING, STRIDED_COPY
+from rehearsal.models.memory_passes import MemoryPass, scale_passes
 from rehearsal.models.operators import Elementwise, Linear, Operator, Split
 from rehearsal.models.state_space_scan import (
     ChunkedScan,
@@ -86,6 +87,8 @@ def _build_mamba1_mixer(shape: TransformerShape, scan: SelectiveScanShape) -> tu
     selection_features = scan.dt_rank + 2 * scan.state_dim
     elements, cost = seq_len * selection_features, inner_norm_cost(shape)
     norms = build_norm("selection norms", elements, selection_features, None, cost=cost)
+    scan_pass = MemoryPass("selective-scan", _SCAN_BYTES, scan.state_dim)
+    scan_passes = scale_passes((scan_pass,), seq_len * inner_dim)
     return (
         _build_input_projection(shape, 2 * inner_dim, scan),
         _build_causal_conv(seq_len, inner_dim, scan),
@@ -100,6 +103,7 @@ def _build_mamba1_mixer(shape: TransformerShape, scan: SelectiveScanShape) -> tu
             backward_bytes=2 * _SCAN_BYTES * seq_len * inner_dim,
             activation_bytes=6.0 * seq_len * inner_dim,
             split=Split.INNER,
+            passes=(scan_passes, scale_passes(scan_passes, 2)),
         ),
         _build_output_projection(shape, inner_dim, scan),
     )

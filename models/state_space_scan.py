@@ -8,8 +8,8 @@ The scan runs attention within chunks of c = `chunk_size` tokens, and passes a s
 where w, v and d count the key, value and state matmuls: 1, 1, 2 for Mamba-2, and 3, 2, 3 for the
 gated delta rule. Backward recomputes each forward matmul and runs two more for it.
 
-Limits: the masked half of a chunk is computed, as in real kernels. Heads that share keys each read
-them. Mamba-1 is elementwise and has no matmuls.
+Limits: the masked half of a chunk is computed, as in real kernels. Mamba-1 is elementwise and has
+no matmuls.
 
 Source: Dao and Gu, arXiv:2405.21060, section 6; Yang et al., arXiv:2412.06464,
 section 3, both from memory.
@@ -25,6 +25,9 @@ from rehearsal.models.operators.operator import ParameterFree, Split
 
 _MATMUL_COUNTS = {"decay": (1, 1, 2), "delta": (3, 2, 3)}
 """The factors (w, v, d) of the formula above, by update rule."""
+_PASS_COUNTS = {"decay": (4, 3, 6), "delta": (5, 10, 2), "feature-delta": (7, 24, 2)}
+"""How often the forward kernels move tensors of the size of the keys, values and chunks' states."""
+_FORWARD_LAUNCHES = 5
 
 
 class ChunkedScanShape(NamedTuple):
@@ -118,11 +121,19 @@ class ChunkedScan(ParameterFree):
             / (chunk_size * head_dim * state_dim),
             dtype_bytes=shard.dtype_bytes,
         )
-        bytes_accessed = (
-            executed_factor * shard.dtype_bytes * num_token_heads * 2 * (head_dim + state_dim)
+        rule = "feature-delta" if self.recurrence.decay_rank else self.recurrence.rule
+        key_passes, value_passes, state_passes = _PASS_COUNTS[rule]
+        elements = key_passes * state_dim * self.recurrence.num_groups / self.recurrence.heads
+        elements += (value_passes + state_passes * state_dim / chunk_size) * head_dim
+        return replace(
+            gemm,
+            kind="grouped",
+            flop=gemm.flop * model_factor / executed_factor,
+            bytes_accessed=executed_factor * shard.dtype_bytes * num_token_heads * elements,
+            launches=executed_factor * _FORWARD_LAUNCHES,
+            scan=f"{rule} {pass_letter}",
+            serial_chunks=shard.attended_fraction * self.seq_len / chunk_size,
         )
-        flop = gemm.flop * model_factor / executed_factor
-        return replace(gemm, flop=flop, bytes_accessed=bytes_accessed, kind="grouped")
 
     def forward(self, shard: ShardSpec) -> tuple[KernelWork, ...]:
         """Return the forward scan kernel."""

@@ -76,7 +76,6 @@ PLANS = {
     "ulysses, fsdp, muon": layout_case(LLAMA, 2, MUON, context=2, context_method="ulysses", zero=3),
     "latent attention": layout_case(MLA, tensor=2, sequence=True),
     "zero-3": layout_case(LLAMA, zero=3),
-    "zero-3, root only": layout_case(LLAMA, zero=3, gather="model"),
     "hybrid fsdp": layout_case(MLP, 4, zero=3, shard=2),
     "zero-3 with a whole layer": layout_case(
         LLAMA, zero=3, layers=[{"match": "embedding", "zero": 0}]

@@ -26,7 +26,7 @@ STREAMING_SECTION = "elementwise"
 PATTERN_PREFIX = "elementwise-"
 _OLDER_NVIDIA_ARCHS = frozenset({"volta", "turing"})
 """PyTorch runs the same kernels on these, although their GEMMs were not measured."""
-_MOE_PASS_RATES = {
+_SINGLE_SOURCE_RATES = {
     # B200 (MooreThreads/SimuMax @4dcaae5, `permute_fwd`).
     "permute": MemoryPassRate(efficiency=0.5),
     # 1.85 ms for 196,608 x 2,048 on B200, with the fill of its output (pytorch/ao #4623).
@@ -37,6 +37,8 @@ _MOE_PASS_RATES = {
     # 6 to 9 ms for Qwen3-30B-A3B at batch 16 on B200, with 4,096 tokens assumed
     # (pytorch/torchtitan #2466).
     "thin-bmm": MemoryPassRate(cycles=2.05),
+    # Both passes take 5 to 7.6 ps on RTX 4090 (Eppie/mamba_melee, `scripts/bench_ssd.py`).
+    "selective-scan": MemoryPassRate(cycles=0.62),
 }
 """Rates that each rest on one published timing, and apply to all GPUs."""
 
@@ -70,7 +72,7 @@ def memory_pass_rates(device: Device, rates: KernelRates) -> Mapping[str, Memory
         )
 
     nearest_last = sorted(get_devices(*rates), key=dissimilarity, reverse=True)
-    pass_rates = _MOE_PASS_RATES | {
+    pass_rates = _SINGLE_SOURCE_RATES | {
         name.removeprefix(PATTERN_PREFIX): MemoryPassRate(
             **{key: value for key, value in section.items() if key != "source"}
         )

@@ -37,6 +37,7 @@ from rehearsal.models.context_parallel import ScoreBlock, full_score_block, ring
 from rehearsal.models.flash_attention import FlashAttention
 from rehearsal.models.kernel_work import KernelWork, ShardSpec
 from rehearsal.models.state_space_scan import ChunkedScan
+from rehearsal.simulator.cost_models.formulas.scalar_or_array import minimum
 from rehearsal.simulator.planning.tables.value_types import ContextMethod
 from rehearsal.simulator.primitives.workload import (
     Message,
@@ -115,7 +116,7 @@ def cp_scan_forward(
 ) -> list[SequenceItem]:
     """Return the forward kernel and messages of a context-parallel recurrent layer."""
     if options.is_eager:
-        return [_state_all_gather(scan, shard, options), *scan.forward(shard)]
+        return [_state_all_gather(scan, shard, options), *scan.forward(_shorten_chain(shard))]
     *inputs, output = _scan_all_to_alls(scan, shard)
     return [*inputs, *scan.forward(shard), output]
 
@@ -125,9 +126,17 @@ def cp_scan_backward(
 ) -> list[SequenceItem]:
     """Return the backward kernel and messages of a context-parallel recurrent layer."""
     if options.is_eager:
-        return [_state_all_gather(scan, shard, options), *scan.backward_input(shard)]
+        return [
+            _state_all_gather(scan, shard, options),
+            *scan.backward_input(_shorten_chain(shard)),
+        ]
     *inputs, output = _scan_all_to_alls(scan, shard)
     return [output, *scan.backward_input(shard), *inputs]
+
+
+def _shorten_chain(shard: ShardSpec) -> ShardSpec:
+    """Return the shard of a scan that passes states only along the rank's own tokens."""
+    return replace(shard, attended_fraction=minimum(shard.attended_fraction, 1 / shard.cp_size))
 
 
 def _state_all_gather(

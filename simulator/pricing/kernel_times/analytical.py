@@ -12,6 +12,7 @@ from rehearsal.simulator.pricing.kernel_times.device_rates import DeviceRates
 from rehearsal.simulator.pricing.kernel_times.gemm import gemm_kernel_time
 from rehearsal.simulator.pricing.kernel_times.grouped import expert_gemm_time
 from rehearsal.simulator.pricing.kernel_times.memory_bound import memory_bound_time
+from rehearsal.simulator.pricing.kernel_times.scan import SCAN_RATES, scan_time
 from rehearsal.topologies.units import (
     Seconds,
 )
@@ -27,6 +28,8 @@ def analytical_kernel_time(kernel: KernelWork, device_rates: DeviceRates) -> Sec
     launch_time = kernel.launches * profile.kernel_time
     if kernel.attention:
         return launch_time + fused_attention_time(kernel, kernel.attention, device_rates)
+    if kernel.scan and not device_rates.device.is_cpu:
+        return launch_time + scan_time(kernel, device_rates, SCAN_RATES[kernel.scan])
     if kernel.expert_direction:
         return launch_time + expert_gemm_time(kernel, device_rates)
     if kernel.kind in _GEMM_KINDS and not kernel.is_fp32:

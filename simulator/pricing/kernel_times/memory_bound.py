@@ -10,7 +10,6 @@ from rehearsal.simulator.pricing.kernel_times.device_rates import DeviceRates
 from rehearsal.topologies.kernel_rates.references import peak_16_bit
 from rehearsal.topologies.units import BytesPerSecond, Seconds
 
-_EXPONENTIALS_PER_SM_CYCLE = 16
 _EFFICIENCY_BY_KIND = {
     "memory": "memory_efficiency",
     "maps": "maps_efficiency",
@@ -49,9 +48,8 @@ def _excess_time(
     rate = device_rates.profile.memory_passes.get(memory_pass.pattern)
     if rate is None or (rate.is_16_bit_only and device_rates.peak_flops < peak_16_bit(device)):
         return 0.0
-    sm_cycle_rate = device_rates.exp_rate / _EXPONENTIALS_PER_SM_CYCLE
     time = maximum(
         memory_time(memory_pass.bytes_accessed, rate.efficiency * device.memory_bandwidth),
-        memory_pass.elements * rate.cycles / sm_cycle_rate,
+        memory_pass.elements * rate.cycles / device_rates.sm_cycle_rate,
     )
     return maximum(time - memory_time(memory_pass.bytes_accessed, streaming_bandwidth), 0.0)
