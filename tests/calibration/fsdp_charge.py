@@ -1,5 +1,6 @@
 """The host time that a prediction charges for FSDP's calls in a captured model."""
 
+import json
 from dataclasses import replace
 from pathlib import Path
 
@@ -21,6 +22,10 @@ WRAPPINGS = ("layer", "model")
 def to_seconds(times):
     """Return the sum of a measurement's passes on a GPU's host."""
     return sum(times) * predict_python_times(PLAIN, {})[0]
+
+
+def read_measured_time(model, sharding, gather):
+    return to_seconds(json.loads(MEASUREMENTS_FILE.read_text())[f"{model} {sharding} {gather}"])
 
 
 def charge_fsdp(capture_path, sharding, gather):

@@ -13,6 +13,7 @@ from tests.capture.real_step import make_capture_plan
 
 DDP = {"synchronization": {"bucket": "20 kB"}}
 FSDP = {"parallelism": {"zero": 3}}
+ROOT_ONLY = {"parallelism": {"zero": 3, "gather": "model"}}
 
 
 def validate_module(name, folder, sections, num_microbatches=1):
@@ -34,6 +35,8 @@ def validate_module(name, folder, sections, num_microbatches=1):
         ("preference", FSDP, 1),
         ("shared_block", {"parallelism": {"zero": 3, "recompute": "full"}}, 1),
         ("dit", FSDP, 2),
+        ("gpt", ROOT_ONLY, 1),
+        ("resnet", ROOT_ONLY, 2),
     ],
 )
 @pytest.mark.ci_cases(

@@ -2,8 +2,8 @@
 
     python -m tests.torch.fsdp_host_models
 
-takes five CPU minutes, and rewrites the measurements that `test_fsdp_host_time.py` checks. The
-models have their usual modules but tiny tensors, so that their time is that of Python and dispatch.
+takes five CPU minutes, and rewrites the measurements that the tests compare with. The models
+have their usual modules but tiny tensors, so that their time is that of Python and dispatch.
 Choose new models after a change of the constants.
 """
 
@@ -29,7 +29,7 @@ from tests.calibration.fsdp_charge import (
     to_seconds,
 )
 
-NUM_ROUNDS = 30
+NUM_ROUNDS, NUM_SHORT_ROUNDS = 30, 200  # a pass of a few milliseconds is noisy
 
 
 def resnet_50(batch_size):
@@ -82,15 +82,20 @@ def build_with_blocks(build, gather):
     return model.train(), [*find_blocks(model).values()] if gather == "layer" else [], inputs
 
 
+def write_measurements(measurements):
+    lines = (f"{json.dumps(name)}: {times}" for name, times in measurements.items())
+    MEASUREMENTS_FILE.write_text("{\n" + ",\n".join(lines) + "\n}\n")
+
+
 def main():
     measurements = {}
     for build in MODELS:
         with tempfile.TemporaryDirectory() as folder:
             path = capture(build, precisions=["bf16"]).save(Path(folder) / "model.json")
             for sharding, gather in product(SHARDINGS, WRAPPINGS):
-                times = measure_fsdp(
-                    partial(build_with_blocks, build, gather), sharding, NUM_ROUNDS
-                )
+                num_rounds = NUM_SHORT_ROUNDS if build is mlp else NUM_ROUNDS
+                build_wrapped = partial(build_with_blocks, build, gather)
+                times = measure_fsdp(build_wrapped, sharding, num_rounds)
                 measurements[f"{build.__name__} {sharding} {gather}"] = times
                 charged, measured = charge_fsdp(path, sharding, gather), to_seconds(times)
                 print(  # noqa: T201 - the script's output
@@ -98,7 +103,7 @@ def main():
                     f" measured {1e3 * measured:6.1f} ms: {charged / measured - 1:+.0%}",
                     flush=True,
                 )
-    MEASUREMENTS_FILE.write_text(json.dumps(measurements, indent=1) + "\n")
+    write_measurements(measurements)
 
 
 if __name__ == "__main__":

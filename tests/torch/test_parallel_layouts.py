@@ -319,6 +319,7 @@ CASES = {
             ],
         },
     ),
+    "FSDP, root only": (GPT, {"parallelism__zero": 3, "parallelism__gather": "model"}),
     "FSDP, MLP": (MLP, {"parallelism__zero": 3}),
     "FSDP of 4, uneven shards": (MLP, {"cluster__devices_per_node": 4, "parallelism__zero": 3}),
     "FSDP of 3 x TP, uneven shards": (
