@@ -123,7 +123,7 @@ def _override_gather(plan: Plan, requested: str) -> str:
     """Keep a root-only wrapping for FSDP2 without a pipeline, EP or per-layer settings."""
     parallelism = plan.parallelism
     is_plain = parallelism.num_stages * parallelism.expert == 1 and not parallelism.layers
-    return "model" if requested == "model" and parallelism.zero == 3 and is_plain else "layer"
+    return "model" if requested == "model" and is_plain else "layer"
 
 
 def _override_padding_mask(plan: Plan, requested: bool | None) -> bool | None:

@@ -13,7 +13,7 @@ from rehearsal.simulator.prediction.step.job import partition_plan
 MEASUREMENTS_FILE = Path(__file__).with_name("fsdp_host_times.json")
 SHARDINGS = {
     "fsdp1": {"zero": 3, "fsdp_version": 1},
-    "fsdp1-no-reshard": {"zero": 2, "fsdp_version": 1},
+    "fsdp1-no-reshard": {"zero": 3, "fsdp_version": 1, "reshard": False},
     "fsdp2": {"zero": 3},
 }
 WRAPPINGS = ("layer", "model")

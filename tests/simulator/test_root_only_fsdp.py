@@ -26,7 +26,7 @@ def count_collectives(result):
     "changes",
     [
         {},
-        {"parallelism.zero": 2},
+        {"parallelism.reshard": False},
         {"parallelism.fsdp_version": 1},
         {"model.name": "resnet-50", "model.sequence_length": None},
     ],
@@ -52,8 +52,6 @@ def test_it_is_faster_if_the_host_limits_the_step_and_slower_if_the_network_does
     assert speedup(network | {"cluster.network.link": "infiniband-ndr"}) < 0.95
 
 
-@pytest.mark.parametrize(("zero", "gather"), [(1, "model"), (2, "weight")])
-def test_a_granularity_without_effect_is_rejected(zero, gather):
-    changes = {"parallelism.zero": zero, "parallelism.gather": gather, "training.library": None}
-    with pytest.raises(PlanError, match="has no effect"):
-        Plan.from_mapping(TABLES, changes)
+def test_it_needs_zero_3():
+    with pytest.raises(PlanError, match="set zero = 3"):
+        Plan.from_mapping(TABLES, ROOT_ONLY | {"parallelism.zero": 2})

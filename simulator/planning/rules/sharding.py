@@ -185,5 +185,4 @@ def _ineffective_keys(parallelism: ParallelismSection, zero_stage: int) -> list[
         and name in parallelism.model_fields_set
         and getattr(parallelism, name) != fields[name].default
         and not (name in {"reduce_each", "all_reduce_each"} and not getattr(parallelism, name))
-        and (name, parallelism.gather, zero_stage) != ("gather", "model", 2)
     ]

@@ -198,8 +198,8 @@ class ParallelismSection(SettledSection):
         default="layer",
         description="Granularity of ZeRO-3 all-gathers and reduce-scatters: one per"
         " `layer` (FSDP), or one per `weight` (DeepSpeed), which keeps up to a billion"
-        " parameters gathered for their next use. `model` is FSDP with only the root wrapped, also"
-        " under zero = 2: one all-gather and one reduce-scatter, which nothing overlaps.",
+        " parameters gathered for their next use. `model` is FSDP with only the root wrapped: one"
+        " all-gather and one reduce-scatter, which nothing overlaps.",
     )
     overlap_gather: bool = Field(
         default=False,

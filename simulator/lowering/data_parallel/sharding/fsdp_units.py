@@ -144,10 +144,8 @@ def _build_unit_spans(key: _SpansKey) -> Mapping[int, tuple[UnitSpan, ...]]:
     stages, sharding, plan = key.stages, key.sharding, key.plan
     if plan.stage_times is not None:
         return {lowered.stage.index: (_whole_stage_span(plan, lowered),) for lowered in stages}
-    is_root_only = plan.parallelism.gather == "model"
     if sharding.zero_stage < 3:
-        has_buckets = sharding.overlaps_reduction and not is_root_only
-        bucket_bytes = plan.synchronization.bucket if has_buckets else float("inf")
+        bucket_bytes = plan.synchronization.bucket if sharding.overlaps_reduction else float("inf")
         units = _units_by_layer(plan, stages)
         bucket_params = bucket_bytes / sharding.grad_dtype_bytes
         return {
@@ -156,7 +154,7 @@ def _build_unit_spans(key: _SpansKey) -> Mapping[int, tuple[UnitSpan, ...]]:
         }
     if len(stages) == plan.parallelism.num_stages == 1 and stages[0].stage.layers[0].measurements:
         return {0: _captured_model_spans(plan, stages[0].stage.layers)}
-    if key.has_root or is_root_only:
+    if key.has_root or plan.parallelism.gather == "model":
         return {lowered.stage.index: _spans_with_root(plan, lowered) for lowered in stages}
     if sharding.gathers_per_weight and plan.parallelism.num_stages == 1:
         return {0: _keep_last_units(_per_weight_spans(plan, stages[0]))}
