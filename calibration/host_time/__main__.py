@@ -57,13 +57,11 @@ def _host_time_command(measure: bool, only: str, rounds: int, dry_run: bool) -> 
         for stack in (stack for stack in STACKS if only in stack.name):
             build = partial(tiny_models.build_stack, stack)
             measured[stack.name] = timing.measure_fsdp(build, stack.sharding, rounds)
-            if not dry_run:
-                write_block_times(measured, versions)
         for name, times, unit in timing.measure_blocks(selected, rounds):
             click.echo(f"{name}: {times} x {1e3 * unit:.2f} ms", err=True)
             measured[name] = times
-            if not dry_run:
-                write_block_times(measured, versions)
+        if not dry_run:
+            write_block_times(measured, versions)
     if missing := [name for name in _NAMES if name not in measured]:
         raise click.UsageError(f"these blocks still need --measure: {', '.join(missing)}")
     costs = fit_call_costs(measured)

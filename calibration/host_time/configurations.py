@@ -129,11 +129,7 @@ HELD_OUT = draw_configurations(seed=4)
 
 
 class Stack(NamedTuple):
-    """Linear layers under FSDP, which show how its time grows with units and tensors.
-
-    Fields:
-        num_blocks: The units below the root, which share the tensors equally.
-    """
+    """Linear layers under FSDP. The blocks are the units below the root, if any."""
 
     sharding: str
     num_blocks: int

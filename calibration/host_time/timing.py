@@ -17,13 +17,9 @@ from numpy.typing import NDArray
 from scipy.stats import trim_mean
 
 from rehearsal.calibration.capture.user_module import compute_loss
+from rehearsal.calibration.host_time import tiny_models
 from rehearsal.calibration.host_time.configurations import PLAIN, Configuration
-from rehearsal.calibration.host_time.tiny_models import (
-    TinyModel,
-    apply_sharding,
-    build_tiny_model,
-    fake_mesh,
-)
+from rehearsal.calibration.host_time.tiny_models import TinyModel, build_tiny_model, fake_mesh
 from rehearsal.simulator.process.garbage_collection import gc_disabled
 from rehearsal.topologies.units import Ratio, Seconds
 
@@ -58,18 +54,13 @@ def measure_blocks(
             yield name, [round(each / unit, 3) for each in times], unit
 
 
-def measure_fsdp(
-    build: Callable[[], tuple[torch.nn.Module, list[Any], Any]], sharding: str, num_rounds: int
-) -> list[Ratio]:
-    """Return what FSDP adds to a model's forward and backward pass, in `measure_blocks`' unit.
-
-    `build` returns the model, the blocks to wrap and the inputs.
-    """
+def measure_fsdp(build: Callable[[], Any], sharding: str, num_rounds: int) -> list[Ratio]:
+    """Return what FSDP adds to a model's forward and backward pass, in `measure_blocks`' unit."""
     torch.set_num_threads(1)
     with fake_mesh() as mesh, warnings.catch_warnings(record=True):
         plain = [build_tiny_model(Configuration.parse(PLAIN), depth, mesh) for depth in _DEPTHS]
         (unsharded, _, inputs), (model, blocks, _) = build(), build()
-        sharded = apply_sharding(model, blocks, sharding, mesh["dp"])
+        sharded = tiny_models.apply_fsdp(model, blocks, sharding, mesh["dp"])
 
         def time_passes(module: torch.nn.Module) -> NDArray[np.float64]:
             return np.array(_time_passes(TinyModel(lambda: compute_loss(module, inputs)[0])))

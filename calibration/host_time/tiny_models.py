@@ -11,13 +11,8 @@ from unittest.mock import patch
 
 import torch
 import torch.distributed as dist
+from torch.distributed import fsdp
 from torch.distributed.device_mesh import init_device_mesh
-from torch.distributed.fsdp import (
-    FullyShardedDataParallel,
-    MixedPrecisionPolicy,
-    ShardingStrategy,
-    fully_shard,
-)
 from torch.distributed.fsdp.wrap import CustomPolicy
 from torch.distributed.tensor.parallel import ColwiseParallel, RowwiseParallel, parallelize_module
 
@@ -101,7 +96,7 @@ def _build_transformers(configuration: Configuration, num_blocks: int, mesh: Any
         peft = import_module("peft")
         lora = peft.LoraConfig(r=4, target_modules="all-linear")
         model = peft.get_peft_model(model, lora, autocast_adapter_dtype=False)
-    return apply_sharding(model, blocks, configuration.sharding, mesh["dp"])
+    return apply_fsdp(model, blocks, configuration.sharding, mesh["dp"])
 
 
 def build_stack(stack: Stack) -> tuple[torch.nn.Module, list[Any], Any]:
@@ -114,23 +109,23 @@ def build_stack(stack: Stack) -> tuple[torch.nn.Module, list[Any], Any]:
     return torch.nn.Sequential(*(blocks or linears)), blocks, (torch.ones(_NUM_TOKENS, _HEAD_DIM),)
 
 
-def apply_sharding(model: Any, blocks: list[Any], sharding: str, mesh: Any) -> Any:
+def apply_fsdp(model: Any, blocks: list[Any], sharding: str, mesh: Any) -> Any:
     """Apply any FSDP to the blocks and the root, and return the module to call."""
     reshards = not sharding.endswith("no-reshard")
     if sharding.startswith("fsdp1"):
-        return FullyShardedDataParallel(
+        return fsdp.FullyShardedDataParallel(
             model,
             mesh.get_group(),
-            ShardingStrategy.FULL_SHARD if reshards else ShardingStrategy.SHARD_GRAD_OP,
+            fsdp.ShardingStrategy.FULL_SHARD if reshards else fsdp.ShardingStrategy.SHARD_GRAD_OP,
             auto_wrap_policy=CustomPolicy(lambda module: module in blocks),
             device_id=torch.device("cpu"),
             use_orig_params=True,
         )
     if sharding.startswith("fsdp2"):
-        policy = MixedPrecisionPolicy(next(model.parameters()).dtype, torch.float32)
-        for module in (*blocks, model):
-            is_freed = reshards and module is not model
-            fully_shard(module.float(), mesh=mesh, mp_policy=policy, reshard_after_forward=is_freed)
+        policy = fsdp.MixedPrecisionPolicy(next(model.parameters()).dtype, torch.float32)
+        for module in (*blocks, model.float()):
+            frees = reshards and module is not model
+            fsdp.fully_shard(module, mesh=mesh, mp_policy=policy, reshard_after_forward=frees)
     return model
 
 
@@ -195,7 +190,7 @@ def _build_torchtitan(configuration: Configuration, num_blocks: int, mesh: Any) 
         import_module("torchtitan.models.llama3.infra.parallelize").apply_compile(
             model, job.compile
         )
-    return apply_sharding(model, list(model.layers.values()), configuration.sharding, mesh["dp"])
+    return apply_fsdp(model, list(model.layers.values()), configuration.sharding, mesh["dp"])
 
 
 def _create_torchtitan_model(configuration: Configuration, num_blocks: int) -> Any:

@@ -121,9 +121,8 @@ def _override_loss_chunks(plan: Plan, requested: int | None) -> int | None:
 
 def _override_gather(plan: Plan, requested: str) -> str:
     """Keep a root-only wrapping for FSDP2 without a pipeline, EP or per-layer settings."""
-    parallelism = plan.parallelism
-    is_plain = parallelism.num_stages * parallelism.expert == 1 and not parallelism.layers
-    return "model" if requested == "model" and is_plain else "layer"
+    is_plain = plan.parallelism.num_stages * plan.parallelism.expert == 1
+    return "model" if requested == "model" and is_plain and not plan.parallelism.layers else "layer"
 
 
 def _override_padding_mask(plan: Plan, requested: bool | None) -> bool | None:

@@ -6,7 +6,6 @@ from pathlib import Path
 import pytest
 
 from rehearsal import Plan
-from rehearsal.calibration.fitting.microbenchmarks.scans import score_scan
 from rehearsal.models.kernel_work import ShardSpec
 from rehearsal.models.state_space_scan import ChunkedScan, ChunkedScanShape
 from rehearsal.simulator.lowering.layers.context_parallel import (
@@ -15,6 +14,7 @@ from rehearsal.simulator.lowering.layers.context_parallel import (
 )
 from rehearsal.simulator.prediction.resolve import resolve_plan
 from rehearsal.simulator.prediction.step.job import build_cost_model
+from tests.calibration.scan_scores import GPU, SHAPE, compute_held_out_errors
 
 MAMBA_1 = Path(__file__).parents[1] / "golden" / "configs" / "mamba.json"
 
@@ -106,7 +106,7 @@ def test_the_fit_scores_each_shape_and_gpu_without_its_rows():
         for device in times
         for (heads, lengths), time in zip(shapes, times[device], strict=True)
     ]
-    assert "10 of 10" in [*score_scan(rows)][1]
+    assert max(compute_held_out_errors(rows, SHAPE)) < 0.25
     for row in rows[:5]:
         row["time_us"] = str(2 * int(row["time_us"]))
-    assert " 0 of 10" in [*score_scan(rows)][2]  # a fit to both GPUs would match one of them
+    assert min(compute_held_out_errors(rows, GPU)) > 0.25  # a fit to both would match one of them

@@ -1,8 +1,7 @@
 """Count the calls of PyTorch's wrappers in a block, which take host time but launch no kernels.
 
 `calibration/host_time` measures what each call costs. The counts follow the block's linear layers
-and norms, since the wrappers hook modules and parameters. FSDP's work grows with its units and
-their tensors, and is larger for those that it reshards after the forward pass.
+and norms, since the wrappers hook modules and parameters.
 
 Limits: embeddings and heads have only FSDP's calls, and count as a part of its root unit. FSDP1 has
 `use_orig_params`, as in the Trainer; without it, a tensor costs a quarter as much. FSDP costs the

@@ -101,15 +101,10 @@ class DeviceRates:
 
     @cached_property
     def exp_rate(self) -> PerSecond:
-        """The exponentials per second of all special function units, of which an SM has 16."""
-        return 16 * self.sm_cycle_rate
+        """The exponentials per second of all special function units.
 
-    @cached_property
-    def sm_cycle_rate(self) -> PerSecond:
-        """The clock cycles per second, summed over the SMs.
-
-        The rate follows from the fp32 peak: an SM has 64 fp32 lanes (128 after the A100) that each
-        do 2 FLOP per cycle. It is infinite if the device lists no fp32 peak.
+        The rate follows from the fp32 peak: an SM has 16 such units, and 64 fp32 lanes (128 after
+        the A100) that each do 2 FLOP per cycle. It is infinite if the device lists no fp32 peak.
 
         Source: NVIDIA, CUDA C++ Programming Guide, throughput of native arithmetic.
         """
@@ -118,7 +113,12 @@ class DeviceRates:
             device.peak.get("fp16", 0.0) > _GA100_MIN_FP16_RATIO * fp32_peak
         )
         num_fp32_lanes = 64 if is_ga100 or device.architecture in _ARCHS_WITH_64_FP32_LANES else 128
-        return fp32_peak / (2 * num_fp32_lanes)
+        return 16 * fp32_peak / (2 * num_fp32_lanes)
+
+    @cached_property
+    def sm_cycle_rate(self) -> PerSecond:
+        """The clock cycles per second, summed over the SMs."""
+        return self.exp_rate / 16
 
     @cached_property
     def convolution_rates(self) -> ConvRates:

@@ -42,10 +42,8 @@ SCAN_RATES = {
 
 def scan_time(kernel: KernelWork, device_rates: DeviceRates, rate: ScanRate) -> Seconds:
     """Return the time of a scan's kernels, without their launches."""
-    sm_cycle_rate = device_rates.sm_cycle_rate
-    busy_time = maximum(
-        (kernel.bytes_accessed - _CACHED_BYTES) / device_rates.bandwidth,
-        kernel.flop / (rate.flop_per_cycle * sm_cycle_rate),
-    )
-    chain_time = kernel.serial_chunks * rate.chain_cycles * device_rates.num_sms / sm_cycle_rate
+    cycle_rate = device_rates.sm_cycle_rate
+    memory_time = (kernel.bytes_accessed - _CACHED_BYTES) / device_rates.bandwidth
+    busy_time = maximum(memory_time, kernel.flop / (rate.flop_per_cycle * cycle_rate))
+    chain_time = kernel.serial_chunks * rate.chain_cycles * device_rates.num_sms / cycle_rate
     return maximum(busy_time, chain_time + (1 - rate.chain_share) * busy_time)
