@@ -140,7 +140,7 @@ LOGS = {
     "Trainer with DeepSpeed": (trainer_log(DEEPSPEED_LOG), TRAINER_JOB | DEEPSPEED_JOB),
     "Trainer with FSDP": (
         trainer_log(fsdp="[<FSDPOption.SHARD_GRAD_OP: 'shard_grad_op'>]"),
-        {"training.library": "hf-fsdp", "parallelism.zero": 2},
+        {"training.library": "hf-fsdp", "parallelism.zero": 3, "parallelism.gather": "model"},
     ),
     "LLaMA-Factory": (
         trainer_log(

@@ -19,7 +19,7 @@ from rehearsal.simulator.planning.libraries.registry import LIBRARIES
 from rehearsal.topologies.units import parse_quantity
 
 SUPPORTED_KEYS = (
-    "parallelism.recompute_stops",
+    *("parallelism.recompute_stops", "parallelism.gather"),
     *("model.modules_to_save", "model.fake_quantization"),
     *("model.adapter_rank", "parallelism.reduce_each", "training.offload"),
     *("training.offload_parameters", "training.offload_activations"),
@@ -115,6 +115,9 @@ def _launcher_settings(job: ExportJob) -> Iterator[tuple[str, Any]]:
 def fsdp_settings(job: ExportJob) -> dict[str, Any]:
     """Return the contents of `fsdp_config`."""
     parallelism = job.plan.parallelism
+    # The Trainer wraps the layers of a model with LoRA in any case.
+    job.require("parallelism.gather", "layer", *("model",) * (not job.plan.model.adapter_rank))
+    policy = "NO_WRAP" if parallelism.gather == "model" else "TRANSFORMER_BASED_WRAP"
     strategy = None  # only FSDP1 has one
     if parallelism.zero == 2:
         strategy = "SHARD_GRAD_OP"
@@ -128,7 +131,7 @@ def fsdp_settings(job: ExportJob) -> dict[str, Any]:
         ACCELERATE_OPTIONS["parallelism.fsdp_version"]: 1 if strategy else 2,
         **({ACCELERATE_OPTIONS["parallelism.zero"]: strategy} if strategy else {}),
         ACCELERATE_OPTIONS["parallelism.reshard"]: strategy or parallelism.reshard,
-        "fsdp_auto_wrap_policy": "TRANSFORMER_BASED_WRAP",
+        "fsdp_auto_wrap_policy": policy,
         "fsdp_state_dict_type": "SHARDED_STATE_DICT",
         ACCELERATE_OPTIONS["parallelism.recompute"]: parallelism.recompute == "full",
         ACCELERATE_OPTIONS["training.offload_parameters"]: job.plan.training.has_cpu_optimizer,

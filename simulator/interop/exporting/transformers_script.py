@@ -234,7 +234,7 @@ def _fsdp_settings(job: ExportJob) -> _Settings:
     version = settings[ACCELERATE_OPTIONS["parallelism.fsdp_version"]]
     yield "fsdp_version", version
     yield "reshard_after_forward", settings[ACCELERATE_OPTIONS["parallelism.reshard"]]
-    yield "auto_wrap_policy", "transformer_based_wrap"
+    yield "auto_wrap_policy", settings[ACCELERATE_OPTIONS["wrap_policy"]].lower()
     yield "cpu_offload", training.has_cpu_optimizer
     if version == 1:
         yield "use_orig_params", True

@@ -121,7 +121,7 @@ def read_finetuning(files: JobFiles, launch: LaunchCommand | None, builder: Plan
         read_grpo_objective(grpo)
     read_model(settings, defaults, files, builder)
     _read_grouped_gemm(settings, builder)
-    if find_releases("transformers", files, launch).end > STACKED_EXPERTS_SINCE:
+    if (transformers := find_releases("transformers", files, launch)).end > STACKED_EXPERTS_SINCE:
         read_stacked_experts(settings, defaults, builder)
     if tool is TRL:
         guess_trl_defaults(find_tool_releases(tool, files, launch, builder), settings, builder)
@@ -131,7 +131,7 @@ def read_finetuning(files: JobFiles, launch: LaunchCommand | None, builder: Plan
     _read_checkpointing(settings, defaults, builder)
     read_parallel_sizes(settings, builder)
     # The backend depends on the precision and LoRA, and the default GPU count on the backend.
-    is_hybrid = read_data_parallel_backend(settings, defaults, files, builder)
+    is_hybrid = read_data_parallel_backend(settings, defaults, files, builder, transformers)
     _read_reentrant(settings, builder)
     read_variants(settings, launch, builder)
     if tool:

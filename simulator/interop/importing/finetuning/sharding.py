@@ -19,6 +19,7 @@ from rehearsal.simulator.interop.importing.plan_builder import PlanBuilder
 from rehearsal.simulator.interop.importing.shell.expansion import abbreviate
 from rehearsal.simulator.interop.importing.tracked_settings import TrackedSettings
 from rehearsal.simulator.interop.importing.value_parsing import parse_bool, parse_int
+from rehearsal.simulator.interop.importing.versions import Releases
 from rehearsal.simulator.planning.libraries.families.huggingface import (
     ACCELERATE_OPTIONS,
     SYNC_EACH_BATCH,
@@ -75,7 +76,11 @@ def read_parallel_sizes(settings: TrackedSettings, builder: PlanBuilder) -> None
 
 
 def read_data_parallel_backend(
-    settings: TrackedSettings, defaults: FinetuningDefaults, files: JobFiles, builder: PlanBuilder
+    settings: TrackedSettings,
+    defaults: FinetuningDefaults,
+    files: JobFiles,
+    builder: PlanBuilder,
+    transformers: Releases,
 ) -> bool:
     """Import the DDP, FSDP or DeepSpeed setup; return whether it is hybrid sharded (HSDP)."""
     distributed_type = settings.get_text(ACCELERATE_OPTIONS["backend"])
@@ -112,6 +117,11 @@ def read_data_parallel_backend(
         return False
     builder.set("training.library", defaults.fsdp_library)
     is_zero_2 = strategy in {"shard_grad_op", "hybrid_shard_zero2"}
+    if "model.adapter_rank" not in builder.values and _wraps_only_root(settings, transformers):
+        builder.set("parallelism.gather", "model", "FSDP has no auto-wrap policy")
+        if is_zero_2:  # the root is sharded between steps, as under ZeRO-3
+            builder.set("parallelism.fsdp_version", 1)
+            is_zero_2, reshard = False, "false"
     builder.set("parallelism.zero", 2 if is_zero_2 else 3)
     # An accelerate config without a version gets FSDP1.
     version = settings.get_int(ACCELERATE_OPTIONS["parallelism.fsdp_version"]) or (
@@ -137,6 +147,16 @@ def read_data_parallel_backend(
         key = "training.offload" if is_zero_2 else "training.offload_parameters"
         builder.set(key, True)
     return strategy.startswith("hybrid")
+
+
+def _wraps_only_root(settings: TrackedSettings, transformers: Releases) -> bool:
+    """Return whether FSDP lacks a policy. Before 5.10, the Trainer set one only for `auto_wrap`."""
+    name, options = ACCELERATE_OPTIONS["wrap_policy"], settings.get_text("fsdp")
+    if policy := settings.values.get(name):  # another policy stays unread, and may get a warning
+        return str(policy).lower() == "no_wrap" and bool(settings.get_text(name))
+    if options:
+        return transformers.end <= (5, 10) and "auto_wrap" not in options
+    return settings.get_text(ACCELERATE_OPTIONS["backend"]) == "fsdp"
 
 
 def _read_ddp(

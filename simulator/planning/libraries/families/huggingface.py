@@ -62,7 +62,7 @@ def _without_fsdp(value: object, otherwise: object = None) -> Callable[[SectionV
 def _rl_stops_recompute(values: SectionValues) -> bool | None:
     """Return True for RL trainers under FSDP1, which pass `use_reentrant=False`; otherwise None."""
     parallelism = values["parallelism"]
-    is_standard = parallelism["gather"] == "layer" and not parallelism["recompute_early"]
+    is_standard = parallelism["gather"] != "weight" and not parallelism["recompute_early"]
     is_rl = values["training"]["objective"] in RL_OBJECTIVES
     return (is_rl and is_standard and parallelism["fsdp_version"] == 1) or None
 
