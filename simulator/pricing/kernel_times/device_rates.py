@@ -116,6 +116,11 @@ class DeviceRates:
         return 16 * fp32_peak / (2 * num_fp32_lanes)
 
     @cached_property
+    def sm_cycle_rate(self) -> PerSecond:
+        """The clock cycles per second, summed over the SMs."""
+        return self.exp_rate / 16
+
+    @cached_property
     def convolution_rates(self) -> ConvRates:
         """The FLOP rates and memory bandwidth that the device achieves on convolutions."""
         profile, device = self.profile, with_architecture(self.device)
