@@ -7,6 +7,7 @@ from rehearsal.simulator.planning.objectives import has_reference
 from rehearsal.simulator.prediction.predict import predict
 from rehearsal.simulator.prediction.resolve import resolve_plan
 from rehearsal.simulator.prediction.rollout.generators import size_generators
+from rehearsal.simulator.prediction.rollout.memory import find_rollout_memory
 from tests.exporting.verl_jobs import FEATURES, MEGATRON, list_command_words, make_rl_plan
 from tests.importing.helpers import import_files, plan_values
 from tests.rollout.generated_plans import generate_rl_plan
@@ -23,10 +24,12 @@ def check_round_trip(plan, folder, **options):
     if plan.training.tool is None:  # the same settings, in verl's loop
         assert 'predict with training.tool = "verl"' in script
         keys = ("training.foreach", "training.gradient_precision", "parallelism.recompute")
-        kept = plan_values(resolve_plan(plan), (*keys, "parallelism.fsdp_version"))
+        layout = (f"parallelism.{name}" for name in ("fsdp_version", "zero", "sequence"))
+        kept = plan_values(resolve_plan(plan), (*keys, *layout))
         generators = size_generators(resolve_plan(plan))
         kept["rollout.tensor"] = generators.tp_size
         kept["rollout.memory_fraction"] = generators.memory_fraction
+        kept["rollout.offload"] = sorted(find_rollout_memory(resolve_plan(plan)).offloaded)
         kept["rollout.max_sequences"] = plan.rollout.max_sequences
         kept["training.reference_model"] = has_reference(plan.training)
         if plan.model.adapter_rank and plan.parallelism.zero == 3:  # verl's default is fp32
