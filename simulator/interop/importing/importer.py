@@ -49,6 +49,7 @@ from rehearsal.simulator.interop.importing.launch_command import (
 )
 from rehearsal.simulator.interop.importing.megatron.command_options import CommandOptions
 from rehearsal.simulator.interop.importing.megatron.importer import read_megatron
+from rehearsal.simulator.interop.importing.megatron.kernel_options import apply_megatron_release
 from rehearsal.simulator.interop.importing.megatron.llama_factory import (
     is_llama_factory_on_megatron,
     read_llama_factory_on_megatron,
@@ -201,6 +202,7 @@ def _dispatch_reader(
     if launch and options.mentions(*MEGATRON_MARKER_OPTIONS):
         _add_written_config(launch, files)
         read_megatron(options, launch_size(), files, builder)
+        apply_megatron_release(find_releases("megatron-core", files, launch), builder)
         return ("deepspeed",)
     if torchtitan_config := _find_torchtitan_config(files, launch, builder):
         content, is_saved = torchtitan_config
