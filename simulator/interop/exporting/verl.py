@@ -208,8 +208,8 @@ def _list_step(job: ExportJob, mode: str) -> Settings:
     yield "rollout.samples_per_prompt", rollout.samples_per_prompt
     yield "prompts_per_update", mini_batch
     if training.objective == "ppo" and mode in _PROGRAMS:
-        hint = f"verl's {mode} trainer cannot build a critic: set rollout.in_flight_updates = true"
-        job.reject("training.objective", hint)
+        remedy = "colocate, or set rollout.in_flight_updates with a max_staleness above 0"
+        job.reject("training.objective", f"verl's {mode} trainer cannot build a critic: {remedy}")
     if mode == "fully_async":
         yield "total_prompts", job.train_steps * rollout.prompts
     else:
