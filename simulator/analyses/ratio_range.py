@@ -94,12 +94,12 @@ class Differences(NamedTuple):
 
 # Source: `python -m rehearsal.calibration.scoring.ratio_ranges`.
 FITTED_WEIGHTS = Differences(
-    overhead=0.15,
-    more_gpus=0.311,
-    fewer_gpus=0.043,
-    other_network=0.442,
-    other_layout=0.119,
-    other_kernels=0.221,
+    overhead=0.169,
+    more_gpus=0.31,
+    fewer_gpus=0.04,
+    other_network=0.43,
+    other_layout=0.118,
+    other_kernels=0.223,
     other_gpu=0.364,
 )
 

@@ -213,7 +213,8 @@ def test_a_default_that_would_make_the_plan_invalid_is_not_applied(changes, key,
     tables = {"batch": {"global": 4, "micro": 1}, "training": {"tool": "trl"}}
     plan = Plan.from_mapping({n: VERL_PLAN[n] for n in ("model", "cluster")} | tables, changes)
     assert (plan_value(plan, key), plan.parallelism.recompute) == (value, "full")
-    assert plan_value(plan.replace({"model.fused_loss": False, "parallelism.zero": 3}), key) == value
+    variant = plan.replace({"model.fused_loss": False, "parallelism.zero": 3})
+    assert plan_value(variant, key) == value
 
 
 def test_checkpointing_stays_off_where_that_is_the_tools_default():
