@@ -462,6 +462,7 @@ def _formula_key(layout: Layout) -> tuple[bool, ...]:
     return (
         *(layout.pipeline > 1, splits_backward, layout.is_paired),
         *(layout.zero == 3, splits_backward and layout.zero == 2),
+        layout.zero == 0 and layout.pipeline == 1,  # one all-reduce, without sharded collectives
     )
 
 
