@@ -246,6 +246,12 @@ def test_an_import_states_where_its_job_departs_from_the_tool(tmp_path, name, op
     assert plan_value(imported.plan, key) == value
 
 
+@pytest.mark.parametrize(("release", "recompute"), [("0.18", "none"), ("1.20", "full")])
+def test_trls_checkpointing_is_guessed_from_its_release(tmp_path, release, recompute):
+    imported = import_files(tmp_path, {"job.sh": f"pip install trl=={release}\n{TRL}"})
+    assert has_warning(imported, f'parallelism.recompute = "{recompute}" is assumed')
+
+
 def test_an_import_of_format_1_keeps_its_meaning():
     """Those plans omitted the reference model of a job with a KL term, and FSDP2."""
     old, new = (Plan.from_mapping({**VERL_PLAN, "imported": {"format": n}}) for n in (1, 2))

@@ -29,7 +29,7 @@ VERL_SCRIPT = """python3 -m verl.trainer.main_ppo algorithm.adv_estimator=grpo \
   data.max_prompt_length=1024 data.max_response_length=4096 \\
   actor_rollout_ref.actor.ppo_mini_batch_size=32 \\
   actor_rollout_ref.actor.ppo_micro_batch_size_per_gpu=2 actor_rollout_ref.rollout.n=8 \\
-  trainer.nnodes=2 trainer.n_gpus_per_node=8
+  actor_rollout_ref.rollout.max_model_len=5120 trainer.nnodes=2 trainer.n_gpus_per_node=8
 """
 
 

@@ -90,10 +90,14 @@ def settle_job_defaults(
         return tables
     library = _list_job_defaults(tables, _list_values(tables))["training.library"]
     tables = {**tables, "training": tables["training"].with_derived(library=library)}
-    num_issues = count_issues(tables)
-    for section, _, name in (key.partition(".") for key in keys):
-        if num_issues and (table := tables.get(section)):
-            changed = {**tables, section: table.model_copy(update={name: getattr(table, name)})}
+    if not (num_issues := count_issues(tables)):
+        return tables
+    fallbacks = library_defaults({**tables, "training": tables["training"].with_derived(tool=None)})
+    for key in keys:
+        section, _, name = key.partition(".")
+        if num_issues and (table := tables.get(section)) and name not in table.model_fields_set:
+            value = fallbacks.get(key, getattr(table, name))
+            changed = {**tables, section: table.model_copy(update={name: value})}
             if (count := count_issues(changed)) < num_issues:
                 tables, num_issues = changed, count
     return tables
@@ -108,13 +112,7 @@ def _list_job_defaults(sections: Mapping[str, Any], values: SectionValues) -> Li
     training, imported = sections["training"], sections.get("imported")
     if training.tool is None or (imported and imported.omits_tool_options):
         return {}
-    if not values.keys() >= {
-        "model",
-        "batch",
-        "parallelism",
-        "synchronization",
-        "cluster",
-    }:  # validation reports it
+    if not values.keys() >= {"model", "batch", "parallelism", "cluster"}:  # one is invalid
         return {}
     tool = TOOLS[training.tool]
     library = training.library or select_library(tool, sections["parallelism"], values)

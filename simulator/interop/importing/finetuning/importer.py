@@ -125,6 +125,7 @@ def read_finetuning(files: JobFiles, launch: LaunchCommand | None, builder: Plan
         read_stacked_experts(settings, defaults, builder)
     if tool is TRL:
         guess_trl_defaults(find_tool_releases(tool, files, launch, builder), settings, builder)
+        defaults = replace(defaults, has_checkpointing=None)  # guessed, since releases differ
     read_objective(settings, defaults, launch, files, builder)
     _read_precision(settings, defaults, files, builder)
     _read_optimizer(settings, builder)

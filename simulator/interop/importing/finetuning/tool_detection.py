@@ -84,7 +84,7 @@ def guess_trl_defaults(releases: Releases, settings: TrackedSettings, builder: P
     """
     remark = "the default of recent TRL versions"
     builder.guess("training.precision", "bf16", remark)
-    if releases.end > _TRL_CHECKPOINTING_SINCE:
+    if TRL.finetuning.has_checkpointing and releases.end > _TRL_CHECKPOINTING_SINCE:
         builder.guess("parallelism.recompute", "full", remark)
     if builder.is_guess("model.sequence_length"):
         length = TRL.get_default("model.sequence_length")

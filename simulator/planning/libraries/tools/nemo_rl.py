@@ -106,10 +106,9 @@ def _list_megatron_job_defaults(_: Tool, values: SectionValues) -> LibraryDefaul
     training = values["training"]
     is_mixed = training["precision"] not in FULL_PRECISIONS and training["master_weights"]
     has_gpu_adam = training["optimizer"] == "adam" and not training["offload"]
-    is_compressed = values["synchronization"]["compression"]
     return {
         **list_field_defaults(MEGATRON_DEFAULTS, values),
-        "training.gradient_precision": None if is_compressed else compute_dtype(values) or "bf16",
+        "training.gradient_precision": compute_dtype(values) or "bf16",
         "training.precision_aware_optimizer": is_mixed and has_gpu_adam,
         "training.fused_accumulation": False,
     }
