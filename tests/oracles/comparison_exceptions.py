@@ -206,7 +206,9 @@ def _repeats(case, kind):
         return 1
     trainer = case.json["rollout"]["trainer"]
     # The forward pass that scores a model has at most the messages of its update.
-    num_passes = len(trainer["update_s"]) * RL_UPDATE_SLOWDOWN + len(trainer["logprob_s"])
+    num_passes = len(trainer["update_s"]) * RL_UPDATE_SLOWDOWN + sum(
+        map(bool, trainer["logprob_s"].values())
+    )
     return trainer["updates"] * num_passes
 
 

@@ -145,7 +145,7 @@ class RolloutRecord:
                 "micro_batch_tokens": self.micro_batches.tokens,
                 "offload": list(self.memory.offloaded),
                 "offloaded_reference_bytes": self.memory.offloaded_reference,
-                "logprob_s": self.trainer.scoring,
+                "logprob_s": {"policy": 0.0, "reference": 0.0} | self.trainer.scoring,
                 "update_s": self.trainer.updates,
             },
             "weight_sync": {
