@@ -111,10 +111,6 @@ class VisionShape:
             return (self.tile_size // self.patch_size) ** 2
         return max(pixels // self.pixels_per_token, 1) * self.merged_patches
 
-    def count_tokens(self, pixels: int) -> int:
-        """Return the tokens that an image takes in the language model's sequence."""
-        return VisionInput(self, 1, pixels).tokens
-
     def count_window_keys(self, pixels: int) -> int:
         """Return the mean keys per query in a square image, whose last windows are cut off."""
         side = sqrt(self.count_tile_patches(pixels))

@@ -23,7 +23,7 @@ SIZE = "--nodes 2 --gpus-per-node 4"
     [
         f'srun {SIZE} --ntasks-per-node 1 bash -c "./train.sh"',
         "srun -p gpu -l -N2 -c 8 --gres gpu:4 bash middle.sh --nodes 7",
-        f"srun --container-image my.sqsh --container-mounts .:/work {SIZE} bash /work/train.sh",
+        f"srun --container-image my.sqsh --container-mounts .:/app {SIZE} bash /app/train.sh",
         f"srun {SIZE} apptainer exec --nv my.sif bash -lc 'cd /work && bash train.sh'",
         f"{HEADER}srun bash middle.sh",
         f"{HEADER}srun -N1 -n1 bash node.sh",

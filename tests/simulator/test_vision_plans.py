@@ -6,6 +6,7 @@ import pytest
 
 from rehearsal import simulate
 from rehearsal.models.catalogue import create_model
+from rehearsal.models.vision_shape import VisionInput
 from rehearsal.simulator.errors import PlanError
 from rehearsal.simulator.interop.exporting.exporter import export_plan
 from rehearsal.simulator.lowering.stage_lowering import lower_layer
@@ -57,7 +58,7 @@ def count_block_flop(changes, kind="F"):
     ],
 )
 def test_tokens_of_an_image(name, pixels, tokens):
-    assert create_model(name).shape.vision.count_tokens(pixels) == tokens
+    assert VisionInput(create_model(name).shape.vision, 1, pixels).tokens == tokens
 
 
 INTERNVL = {"model.name": "internvl3-1b", "model.images_per_sample": 1}

@@ -20,6 +20,7 @@ from rehearsal.topologies.units import (
     Ratio,
 )
 
+_EXPONENTIALS_PER_SM_CYCLE = 16
 _HALF2_PACKING = 2  # 16-bit values that an fp32 lane may process at once
 _FIRST_TENSOR_CORE_ARCHS = frozenset({"volta", "turing"})
 _ARCHS_WITH_64_FP32_LANES = _FIRST_TENSOR_CORE_ARCHS | {"cdna-2"}  # 64 fp32 lanes per SM
@@ -113,12 +114,12 @@ class DeviceRates:
             device.peak.get("fp16", 0.0) > _GA100_MIN_FP16_RATIO * fp32_peak
         )
         num_fp32_lanes = 64 if is_ga100 or device.architecture in _ARCHS_WITH_64_FP32_LANES else 128
-        return 16 * fp32_peak / (2 * num_fp32_lanes)
+        return _EXPONENTIALS_PER_SM_CYCLE * fp32_peak / (2 * num_fp32_lanes)
 
     @cached_property
     def sm_cycle_rate(self) -> PerSecond:
         """The clock cycles per second, summed over the SMs."""
-        return self.exp_rate / 16
+        return self.exp_rate / _EXPONENTIALS_PER_SM_CYCLE
 
     @cached_property
     def convolution_rates(self) -> ConvRates:

@@ -85,7 +85,10 @@ def zero(rng, plan):
         options = {"prefetch": [0, 2], "reshard": [False], "gather": ["weight"]}
     if stage > 1:
         options["reduce_each"] = [True, False]
-    return {"parallelism.zero": stage} | draw_keys(rng, "parallelism", 0.2, **options)
+    keys = draw_keys(rng, "parallelism", 0.2, **options)
+    if keys.get("parallelism.prefetch") == 0:  # a further draw would change every seed's plan
+        keys.setdefault("parallelism.gather", "model")
+    return {"parallelism.zero": stage} | keys
 
 
 def fsdp_wrapping(rng, plan):
