@@ -12,6 +12,7 @@ from rehearsal.simulator.analyses.search.layout_formatting import (
     format_step_time,
 )
 from rehearsal.simulator.analyses.search.parallel_layout import Layout
+from rehearsal.simulator.analyses.search.search_data import SearchData
 from rehearsal.simulator.output.table import Column, build_row
 from rehearsal.simulator.prediction.sweeping.points import SweepPoint
 
@@ -52,9 +53,9 @@ def build_fabric_row(check: FabricCheck | None) -> dict[str, Any]:
     return build_row(_COLUMNS, check) if check else {str(column.key): None for column in _COLUMNS}
 
 
-def build_fabric_json(check: FabricCheck) -> dict[str, Any]:
+def build_fabric_json(check: FabricCheck, search: SearchData) -> dict[str, Any]:
     """Return the same columns, and the plan keys that select the robust layout."""
-    settings = {key: value for key, value in check.robust.settings.items() if value is not None}
+    settings = search.list_overrides(check.robust)
     return build_fabric_row(check) | {"robust_set": settings if check.has_alternative else None}
 
 

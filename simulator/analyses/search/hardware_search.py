@@ -11,7 +11,7 @@ from rehearsal.simulator.analyses.scaling.sweep import SweepValues, expand_sweep
 from rehearsal.simulator.analyses.search.hardware_data import HardwareResult
 from rehearsal.simulator.analyses.search.hardware_result import HardwareSearch
 from rehearsal.simulator.analyses.search.layout_search import search_layouts
-from rehearsal.simulator.analyses.search.parallel_layout import GENERATOR_KEYS, LAYOUT_KEYS
+from rehearsal.simulator.analyses.search.parallel_layout import LAYOUT_KEYS
 from rehearsal.simulator.analyses.search.request import SearchOptions
 from rehearsal.simulator.analyses.search.search_data import get_shown_layout
 from rehearsal.simulator.analyses.search.search_input import SearchInput
@@ -45,7 +45,8 @@ def search_hardware(
     if LAYOUT_KEYS["nodes"] in all_settings[0] and options.nodes is not None:
         issue = PlanIssue("nodes", "cannot be both searched and swept", "remove one of the two")
         raise PlanError([issue], "the request")
-    keep = [*options.keep, *(key for key in GENERATOR_KEYS if key in all_settings[0])]
+    searched_keys = {*LAYOUT_KEYS.values()} - {LAYOUT_KEYS["nodes"]}
+    keep = [*options.keep, *(key for key in all_settings[0] if key in searched_keys)]
     variants = [_apply_settings(search_input, settings, keep) for settings in all_settings]
     plans = [variant.plan for variant in variants if isinstance(variant, SearchInput)]
     # If no plan has a price, the layout search raises the error that asks for one.

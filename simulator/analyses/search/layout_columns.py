@@ -218,14 +218,10 @@ def build_json_rows(search: SearchData, points: Sequence[SweepPoint]) -> list[di
         Column("is_measured", None, lambda point: not is_unvalidated(point)),
         membership_column("is_to_try", search.to_try),
         _IS_ESTIMATE,
-        Column("set", None, _get_applicable_settings),
+        Column("set", None, search.list_overrides),
         *list_outcome_columns(peers=points),
         *list_verdict_columns(has_run=search.request.plan.run is not None),
         BREAKDOWN,
         Column("layers_per_stage", None, get_layers_per_stage),
     ]
     return [build_row(columns, point) for point in points]
-
-
-def _get_applicable_settings(point: SweepPoint) -> dict[str, Any]:
-    return {key: value for key, value in point.settings.items() if value is not None}

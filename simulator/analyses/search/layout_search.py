@@ -8,7 +8,7 @@ from __future__ import annotations
 
 import time
 from collections import Counter
-from collections.abc import Iterable, Iterator, Sequence
+from collections.abc import Iterable, Iterator, Mapping
 from contextlib import suppress
 from dataclasses import replace
 from itertools import combinations
@@ -60,10 +60,12 @@ from rehearsal.simulator.analyses.search.training_budget import (
     is_within_limits,
 )
 from rehearsal.simulator.planning.tables.value_types import MAX_DEVICES
+from rehearsal.simulator.planning.variants import Variant
 from rehearsal.simulator.prediction.freeze import freeze_plan
 from rehearsal.simulator.prediction.resolve import resolve_plan
 from rehearsal.simulator.prediction.simulation_cost import check_search_cost
 from rehearsal.simulator.prediction.sweeping.executor import SweepExecutor
+from rehearsal.simulator.prediction.sweeping.methods import FastEstimate, PredictionMethod
 from rehearsal.simulator.prediction.sweeping.point_evaluation import PointEvaluator, PointRequest
 from rehearsal.simulator.prediction.sweeping.points import SweepPoint
 from rehearsal.simulator.process.garbage_collection import gc_disabled
@@ -101,65 +103,43 @@ def suggest_first_change(
     differing_fields.sort(key=lambda name: LAYOUT_KEYS[name] not in GENERATOR_KEYS)
     evaluator = LayoutEvaluator(request, predictions)
 
+    def predict(settings: Mapping[str, Any], method: PredictionMethod) -> SweepPoint:
+        point_request = PointRequest(request.plan, settings, settings, method, None)
+        ((_, point),) = predictions.evaluate([point_request])
+        return point
+
     def is_improvement(point: SweepPoint) -> bool:
-        return fits_with_error_margin(point, request) and (
+        is_allowed = fits_with_error_margin(point, request) and is_launchable(point, request)
+        return is_allowed and (
             not fits_with_error_margin(user_point, request)
             or objective_sort_key(point, request) < objective_sort_key(user_point, request)
         )
 
-    def find_improvements(
-        choices: Sequence[tuple[str, ...]],
-    ) -> list[tuple[SweepPoint, dict[str, Any]]]:
-        points = []
-        for combination in choices:
-            has_modules = "recompute" in combination and best_layout.recompute_modules
-            field_names = (*combination, "recompute_modules") if has_modules else combination
-            layout = _copy_settings(user_layout, best_layout, field_names)
-            if (
-                layout is None
-                or evaluator.work_done + evaluator.estimate_work(layout) > _FIRST_CHANGE_WORK
-            ):
+    def iter_improvements(choices: Iterable[tuple[str, ...]]) -> Iterator[SweepPoint]:
+        for names in choices:
+            has_modules = "recompute" in names and best_layout.recompute_modules
+            field_names = (*names, "recompute_modules") if has_modules else names
+            values = {name: getattr(best_layout, name) for name in field_names}
+            work = evaluator.estimate_work(user_layout._replace(**values))
+            if evaluator.work_done + work > _FIRST_CHANGE_WORK:
                 continue
-            if not evaluator.check(layout).is_safe:
-                continue
-            point = evaluator.predict(layout)
+            variant = Variant({LAYOUT_KEYS[name]: value for name, value in values.items()})
+            point = predict({**request.changes, **variant.overrides(request.plan)}, FastEstimate())
+            evaluator.work_done += work * bool(point.measures)
             if is_improvement(point):
-                settings = {LAYOUT_KEYS[name]: getattr(best_layout, name) for name in field_names}
-                points.append((point, settings))
-        return points
+                yield point
 
-    improvements = find_improvements([(name,) for name in differing_fields])
+    improvements = [*iter_improvements((name,) for name in differing_fields)]
     total_gain = step_time(user_point) - step_time(best)
     target_time = step_time(user_point) - _MIN_GAIN_FRACTION * total_gain
-    if not any(step_time(point) < target_time for point, _ in improvements):
-        improvements += find_improvements(
-            [
-                pair
-                for pair in combinations(differing_fields, 2)
-                if not _ENABLING_FIELDS.isdisjoint(pair)
-            ]
-        )
-    if not improvements:
-        return None
-    point, settings = min(improvements, key=lambda pair: objective_sort_key(pair[0], request))
+    if not any(step_time(point) < target_time for point in improvements):
+        pairs = combinations(differing_fields, 2)
+        improvements += iter_improvements(p for p in pairs if not _ENABLING_FIELDS.isdisjoint(p))
+    point = min(improvements, key=lambda point: objective_sort_key(point, request), default=None)
     # An estimate ignores contention, so confirm the gain with a full simulation.
-    if is_estimate(point):
-        point = evaluator.simulate(Layout.from_point(point))
-    return replace(point, settings=settings) if is_improvement(point) else None
-
-
-def _copy_settings(user_layout: Layout, target: Layout, names: Sequence[str]) -> Layout | None:
-    """Copy the named layout fields from `target`; None if the parallel sizes are invalid."""
-    layout = user_layout._replace(**{name: getattr(target, name) for name in names})
-    num_gpus = user_layout.tensor * user_layout.pipeline * user_layout.context * user_layout.data
-    num_gpus += user_layout.generator_gpus or 0
-    num_gpus = num_gpus // user_layout.nodes * layout.nodes - (layout.generator_gpus or 0)
-    dp_size, remainder = divmod(num_gpus, layout.tensor * layout.pipeline * layout.context)
-    if remainder or dp_size < 1:
-        return None
-    is_fully_sharded = user_layout.shard in {None, user_layout.data * user_layout.context}
-    shard_size = dp_size * layout.context if is_fully_sharded else user_layout.shard
-    return layout._replace(data=dp_size, shard=shard_size if layout.zero else None)
+    if point and is_estimate(point):
+        point = predict(point.settings, "event")
+    return point if point and is_improvement(point) else None
 
 
 def iter_relaxations(
@@ -201,7 +181,7 @@ def search_layouts(search_input: SearchInput, options: SearchOptions) -> Search:
     check_search_cost(search_input.plan)
     # A placeholder layout is never predicted, so there is nothing to choose for it.
     resolve = freeze_plan if search_input.layout_error else resolve_plan
-    request = make_search_request(resolve(search_input.plan), options)
+    request = make_search_request(resolve(search_input.plan), options, search_input.changes)
     deadline = start_time + (request.budget or inf)
     with SweepExecutor(options.on) as executor:
         predictions = PointEvaluator(request.plan, executor, is_fresh=options.fresh)

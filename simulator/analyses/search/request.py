@@ -3,9 +3,9 @@
 from __future__ import annotations
 
 from collections.abc import Iterator, Mapping, Sequence
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from math import inf
-from typing import Literal, get_args
+from typing import Any, Literal, get_args
 
 from rehearsal.renamed_members import keep_old_names
 from rehearsal.simulator.analyses.search.parallel_layout import LAYOUT_KEYS, list_layout_keys
@@ -62,6 +62,7 @@ class SearchRequest:
         swept: The fields of `pinned` whose value comes from `over`.
         is_rough: Whether only a sample of the schedules and layer layouts is tried.
         other_dispatcher: An MoE dispatcher to compare with the plan's.
+        changes: The overrides that turn the user's plan into `plan`, such as swept values.
     """
 
     resolved: ResolvedPlan
@@ -75,6 +76,7 @@ class SearchRequest:
     swept: frozenset[str] = frozenset()
     is_rough: bool = False
     other_dispatcher: str | None = None
+    changes: Mapping[str, Any] = field(default_factory=dict)
 
     @property
     def plan(self) -> Plan:
@@ -107,7 +109,9 @@ class SearchRequest:
         return min(self.memory_limit, self.capacity / PEAK_ERROR[1])
 
 
-def make_search_request(plan: ResolvedPlan, options: SearchOptions) -> SearchRequest:
+def make_search_request(
+    plan: ResolvedPlan, options: SearchOptions, changes: Mapping[str, Any]
+) -> SearchRequest:
     """Validate the arguments of `search`, and raise one `PlanError` that lists all errors."""
     nodes, keep, margin, budget = options.nodes, options.keep, options.margin, options.budget
     objective = "money" if options.objective == "cost" else options.objective
@@ -133,7 +137,8 @@ def make_search_request(plan: ResolvedPlan, options: SearchOptions) -> SearchReq
         raise PlanError(issues, "the request")
     if plan.training.library and not plan.source.is_written("training.library"):
         # Otherwise the tool would select a library for each layout.
-        plan = resolve_plan(plan.source.replace({"training.library": plan.training.library}))
+        library = {"training.library": plan.training.library}
+        plan, changes = resolve_plan(plan.source.replace(library)), {**changes, **library}
     return SearchRequest(
         resolved=plan,
         nodes=tuple(sorted(set(nodes))) if nodes else (plan.cluster.nodes,),
@@ -147,6 +152,7 @@ def make_search_request(plan: ResolvedPlan, options: SearchOptions) -> SearchReq
             name for name, key in LAYOUT_KEYS.items() if key in keep and key in options.swept
         ),
         other_dispatcher=_choose_other_dispatcher(plan, options),
+        changes=changes,
     )
 
 

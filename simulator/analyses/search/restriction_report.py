@@ -121,10 +121,11 @@ def _list_launch_problems(restriction: Restriction) -> list[str]:
     )
 
 
-def build_restriction_json(restriction: Restriction) -> dict[str, Any]:
+def build_restriction_json(restriction: Restriction, search: SearchData) -> dict[str, Any]:
     """Return a restriction and the layout that it excludes, in SI base units."""
     better = restriction.better
-    settings = {**better.settings, DISPATCHER_KEY: restriction.dispatcher} if better else {}
+    settings = search.list_overrides(better) if better else {}
+    dispatcher = {DISPATCHER_KEY: restriction.dispatcher} if restriction.dispatcher else {}
     return {
         "kept": list(restriction.kept),
         "library": restriction.library,
@@ -133,7 +134,7 @@ def build_restriction_json(restriction: Restriction) -> dict[str, Any]:
         "gain": restriction.gain,
         "better": better
         and {
-            "set": {key: value for key, value in settings.items() if value is not None},
+            "set": settings | dispatcher,
             **build_row(_FIGURES, better),
             "launch_problems": _list_launch_problems(restriction),
         },

@@ -5,14 +5,17 @@ from __future__ import annotations
 from collections.abc import Iterable, Mapping
 from dataclasses import dataclass
 from operator import le
+from typing import Any
 
 from rehearsal.simulator.analyses.search.fabric_check import FabricCheck
 from rehearsal.simulator.analyses.search.layout_optimizer import NUM_ALTERNATIVES
 from rehearsal.simulator.analyses.search.parallel_layout import (
+    LAYOUT_KEYS,
     Layout,
     first_of_each_family,
     get_layout,
     get_resolved_point_plan,
+    layout_overrides,
 )
 from rehearsal.simulator.analyses.search.request import SearchRequest
 from rehearsal.simulator.analyses.search.restrictions import Restriction
@@ -73,6 +76,15 @@ class SearchData:
         """The ranked layouts, followed by the user's own layout if it is not among them."""
         is_ranked = any(point is self.own for point in self.ranked)
         return self.ranked if is_ranked else (*self.ranked, self.own)
+
+    def list_overrides(self, point: SweepPoint) -> dict[str, Any]:
+        """Return the overrides that give the user's plan a point's layout; None unsets one."""
+        plan, layout = self.request.plan, Layout.from_point(point)
+        overrides = layout_overrides(plan, layout) if point.plan else dict(point.settings)
+        if not plan.synchronization.spec.has_independent_workers:  # else it may exceed a worker
+            overrides[LAYOUT_KEYS["shard"]] = layout.shard
+        needed = {k: v for k, v in overrides.items() if v is not None or plan.is_written(k)}
+        return {**self.request.changes, **needed}
 
 
 def list_tool_options(search: SearchData, point: SweepPoint) -> tuple[str, ...]:

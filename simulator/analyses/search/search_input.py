@@ -8,6 +8,7 @@ from contextlib import suppress
 from pathlib import Path
 from typing import Any, NamedTuple
 
+from rehearsal.simulator.analyses.dotted_keys import get_by_dotted_key
 from rehearsal.simulator.analyses.search.parallel_layout import (
     EXPERT_PARALLEL_OPTIONS,
     LAYOUT_KEYS,
@@ -41,10 +42,12 @@ class SearchInput(NamedTuple):
     Fields:
         plan: If `layout_error` is set, the plan's layout is only a placeholder.
         layout_error: Why the user's layout is invalid. Empty if it is valid.
+        changes: The overrides that turn the user's plan into `plan`.
     """
 
     plan: Plan
     layout_error: str = ""
+    changes: Mapping[str, Any] = {}
 
     @classmethod
     def from_source(
@@ -89,14 +92,16 @@ class SearchInput(NamedTuple):
     def replace(self, changes: Mapping[str, Any], keep: Sequence[str]) -> SearchInput:
         """Return a copy with `changes` applied; see `Plan.replace`."""
         try:
-            return SearchInput(self.plan.replace(changes), self.layout_error)
+            changed = SearchInput(self.plan.replace(changes), self.layout_error)
         except PlanError as error:
             plan_sections = self.plan.model_dump(
                 by_alias=True, exclude_unset=True, exclude_none=True
             )
-            return _with_placeholder_layout(
+            changed = _with_placeholder_layout(
                 plan_sections, overrides_from_mapping(changes), keep, error
             )
+        applied = {request.key: request.value for request in overrides_from_mapping(changes)}
+        return changed._replace(changes={**self.changes, **applied, **changed.changes})
 
 
 def _with_placeholder_layout(
@@ -134,7 +139,8 @@ def _with_placeholder_layout(
             actual_sections = {"batch": actual_batch} | ({"rollout": rollout} if rollout else {})
             plan = valid_plan.model_copy(update=actual_sections)
             issue = error.faults[0]
-            return SearchInput(plan, f"{issue.shown_key or issue.key}: {issue.problem}")
+            made = {k: v for k, v in changes.items() if v != get_by_dotted_key(content, k)}
+            return SearchInput(plan, f"{issue.shown_key or issue.key}: {issue.problem}", made)
     raise error
 
 

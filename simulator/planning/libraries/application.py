@@ -51,7 +51,9 @@ def library_defaults(sections: Mapping[str, Any]) -> dict[str, Any]:
     applied_defaults |= _iter_applicable_defaults(defaults, sections, values)
     for key, override in library.overrides.items():
         if (value := _evaluate_default(override, values)) is not None:
-            applied_defaults[key] = value
+            section, _, name = key.partition(".")  # the other defaults follow the value in use
+            changed = {**sections, section: sections[section].with_derived(**{name: value})}
+            return {**library_defaults(changed), key: value}
     return applied_defaults
 
 

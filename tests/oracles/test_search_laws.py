@@ -1,0 +1,45 @@
+"""A search keeps its swept keys, and each layout that it proposes does what it promises."""
+
+import pytest
+
+from rehearsal import Plan, search
+from tests.oracles.command_checks import CommandRunner
+from tests.oracles.search_laws import check_search, iter_checks
+
+pytestmark = pytest.mark.slow
+
+NODE = {"model": "llama3-8b", "batch": {"global": 8}, "device": "h100", "gpus_per_node": 8}
+
+
+def test_swept_checkpointing_is_not_chosen_again():
+    rows = search(NODE, over={"recompute": ["none", "full"]}).rows
+    kept = search(NODE, overrides={"recompute": "full"}, keep=["recompute"]).rows[0]
+    assert [row["parallelism.recompute"] for row in rows] == ["none", "full"]
+    assert rows[1]["step_time_s"] == kept["step_time_s"] > 1.2 * rows[0]["step_time_s"]
+
+
+@pytest.mark.ci_cases("deepspeed")
+@pytest.mark.parametrize(
+    ("key", "values", "changes"),
+    [
+        pytest.param("expert", [2, 8], {"experts": 8, "top_k": 2}, id="expert"),
+        pytest.param("tensor", [1, 2, 8], {}, id="tensor"),
+        # DeepSpeed's optimizer turns ZeRO stage 0 into 1.
+        pytest.param("pipeline", [2], {"library": "deepspeed", "zero": 0}, id="deepspeed"),
+    ],
+)
+def test_rows_of_a_swept_size_are_those_of_the_kept_size(tmp_path, key, values, changes):
+    plan = Plan(**NODE, **changes, sequence_length=1024).replace({"model.layers": 2})
+    runner = CommandRunner(tmp_path)
+    checks = [*iter_checks(runner, runner.write("plan.toml", str(plan)), {key: values})]
+    assert [text for _, text in checks + runner.failures if text] == []
+    assert [law for law, _ in checks].count("kept") == len(values)
+    assert {"row", "written"} <= {law for law, _ in checks}
+
+
+@pytest.mark.ci_cases("6")
+@pytest.mark.parametrize("seed", [3, 6, 18, 19])
+def test_proposals_for_generated_plans_hold_as_printed(seed):
+    checks = check_search(seed)
+    assert [text for _, text in checks if text] == []
+    assert {"kept", "row"} <= {law for law, _ in checks}
