@@ -9,7 +9,7 @@ from rehearsal.simulator.prediction.sweeping.points import (
     SweepPoint,
     get_non_size_settings,
     group_by_curve_label,
-    have_same_sample_flop,
+    is_comparable,
 )
 from rehearsal.topologies.units import Ratio
 
@@ -32,7 +32,7 @@ class Baselines:
         baseline = self._find_baseline(point)
         if not (baseline and baseline.measures and point.measures):
             return None, None
-        speedup = point.measures.samples_per_s / baseline.measures.samples_per_s
+        speedup = point.measures.throughput / baseline.measures.throughput
         return speedup, speedup * baseline.measures.devices / point.measures.devices
 
     def estimate_ranges(self, point: SweepPoint) -> tuple[Range | None, Range | None]:
@@ -49,14 +49,10 @@ class Baselines:
         return tuple(get_non_size_settings(point).items()) if self._has_several_curves else ()
 
     def _find_baseline(self, point: SweepPoint) -> SweepPoint | None:
-        metrics = point.measures
-        if metrics is None:
-            return None
-        return find_reference(
-            other
-            for other in self._curves.get(self._get_curve_key(point), ())
-            if other.measures and have_same_sample_flop(other.measures, metrics)
-        )
+        curve = [p for p in self._curves.get(self._get_curve_key(point), ()) if p.measures]
+        peers = [other for other in curve if is_comparable(other, point)]
+        # The only point of its model would show a speedup of 1, as if it tied with the others.
+        return None if len(peers) == 1 < len(curve) else find_reference(peers)
 
 
 def find_reference(points: Iterable[SweepPoint]) -> SweepPoint | None:

@@ -82,7 +82,7 @@ def fastest_per_size(points: Iterable[SweepPoint]) -> list[tuple[SweepPoint, Poi
         if metrics is None or not point.is_feasible:
             continue
         incumbent = best.get(metrics.devices)
-        if incumbent is None or metrics.samples_per_s > incumbent[1].samples_per_s:
+        if incumbent is None or metrics.throughput > incumbent[1].throughput:
             best[metrics.devices] = (point, metrics)
     return [best[devices] for devices in sorted(best)]
 

@@ -258,7 +258,7 @@ def _format_device_axis(axes: Axes, devices: list[int], device_noun: str) -> Non
 def draw_bars(scalings: Sequence[ScalingData]) -> Figure:
     """Draw each sweep in a panel, with a stacked bar per point and the fastest on top."""
     ranked = [
-        sorted(_predicted_points(scaling), key=lambda pair: -pair[1].flop_per_s)
+        sorted(_predicted_points(scaling), key=lambda pair: -pair[1].throughput)
         for scaling in scalings
     ]
     heights = [1.1 + 0.34 * min(len(series), _MAX_BARS) for series in ranked]

@@ -198,4 +198,4 @@ def _row_sort_key(point: SweepPoint) -> tuple[float, float]:
     """Sort by device count, then by throughput, with failed points last."""
     if point.measures is None:
         return inf, 0
-    return point.devices or inf, -point.measures.samples_per_s
+    return point.devices or inf, -point.measures.throughput

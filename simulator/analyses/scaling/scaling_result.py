@@ -42,12 +42,11 @@ if TYPE_CHECKING:
 class Scaling(ScalingData, Tabular):
     """Result of `scale`: one prediction per combination of the swept values.
 
-    Speedup is throughput relative to a baseline point, and efficiency is speedup
-    divided by the ratio of GPU counts. If the GPU count varies, a point's baseline has
-    the fewest GPUs and the same values for all other keys. Otherwise the baseline is
-    the first point that can run. Models with different FLOPs per sample are never
-    compared. Rows give the 90 % range of each ratio as `speedup_low`, `speedup_high`,
-    `efficiency_low` and `efficiency_high`.
+    Speedup is tokens/s, or else samples/s, relative to a baseline point, and efficiency is
+    speedup divided by the ratio of GPU counts. If the GPU count varies, a point's baseline has
+    the fewest GPUs and the same values for all other keys. Otherwise the baseline is the first
+    point of the same model that can run. Rows give the 90 % range of each ratio as
+    `speedup_low`, `speedup_high`, `efficiency_low` and `efficiency_high`.
 
     A sweep over names or `[synchronization]` keys adds `bytes_per_step` (sent per GPU),
     `cables_per_node`, `period`, `workers`, the mean `staleness`, `tie` (why a step

@@ -6,7 +6,7 @@ from collections.abc import Sequence
 from dataclasses import replace
 from math import isclose
 
-from rehearsal.simulator.analyses.ratio_range import is_too_close, speedup_range
+from rehearsal.simulator.analyses.ratio_range import error_range, is_too_close
 from rehearsal.simulator.analyses.scaling.scaling_limit import (
     MIN_SPEEDUP_PER_DOUBLING,
     SizeIncrease,
@@ -75,9 +75,8 @@ def format_conclusion(points: Sequence[SweepPoint], *, is_interrupted: bool = Fa
             f"{curve_label}: {' '.join(format_curve_conclusion(size_only_points).splitlines())}"
         )
     if fastest_per_size(points):
-        lines.append(
-            _format_fastest(points) if are_comparable(points) else _format_highest_mfu(points)
-        )
+        has_one_model = are_comparable(points, on_any_size=True)
+        lines.append(_format_fastest(points) if has_one_model else _format_highest_mfu(points))
     text = "\n".join(lines)
     return f"{_INTERRUPTED_PREFIX}\n{text}" if is_interrupted else text
 
@@ -212,7 +211,7 @@ def _format_fastest(points: Sequence[SweepPoint]) -> str:
     tied_points = [
         point
         for point, metrics in ranked[1:]
-        if isclose(metrics.flop_per_s, fastest.flop_per_s, rel_tol=_TIE_TOLERANCE)
+        if isclose(metrics.throughput, fastest.throughput, rel_tol=_TIE_TOLERANCE)
     ]
 
     def format_change(point: SweepPoint) -> str:
@@ -233,9 +232,12 @@ def _format_fastest(points: Sequence[SweepPoint]) -> str:
         text += f"; {'same throughput as' if fastest.run else 'tied with'}: {names}"
     if len(ranked) > 1 + len(tied_points):
         runner_up_point, runner_up = ranked[1 + len(tied_points)]
-        advantage = fastest.samples_per_s / runner_up.samples_per_s - 1
+        advantage = fastest.throughput / runner_up.throughput - 1
         text += f"; {format_speedup(advantage)} {format_change(runner_up_point)}"
-        text += f" (speedup's {speedup_range(runner_up_point, fastest_point).describe('.2f')})"
+        ends = error_range(runner_up_point, fastest_point).times(1 + advantage)
+        per_sample = fastest.samples_per_s / runner_up.samples_per_s
+        text += " per token" * (not isclose(per_sample, 1 + advantage, rel_tol=_TIE_TOLERANCE))
+        text += f" (speedup's {ends.describe('.2f')})"
         if is_too_close(fastest_point, runner_up_point, 1, 1 + advantage):
             text += ", which is too close to call"
     return f"{text}."
@@ -252,9 +254,10 @@ def _format_highest_mfu(points: Sequence[SweepPoint]) -> str:
 
 
 def rank_points(points: Sequence[SweepPoint]) -> list[tuple[SweepPoint, PointMetrics]]:
-    """Return the feasible points, sorted by model FLOP/s in descending order."""
+    """Return the feasible points, the fastest first; different models by their FLOP/s."""
+    rate = "throughput" if are_comparable(points, on_any_size=True) else "flop_per_s"
     feasible = [(point, point.measures) for point in points if point.measures and point.is_feasible]
-    return sorted(feasible, key=lambda pair: -pair[1].flop_per_s)
+    return sorted(feasible, key=lambda pair: -getattr(pair[1], rate))
 
 
 def _describe_point(point: SweepPoint) -> str:

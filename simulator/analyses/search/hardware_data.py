@@ -100,7 +100,7 @@ def cluster_sort_key(result: HardwareResult) -> tuple[float, float]:
     assert result.search and result.point and result.point.measures  # noqa: PT018 - narrows types
     request, metrics = result.search.request, result.point.measures
     # Per token or sample, because a swept batch size or sequence length changes a step's work.
-    time = 1 / (metrics.tokens_per_s or metrics.samples_per_s)
+    time = 1 / metrics.throughput
     match request.objective:
         case "time":
             return time, metrics.devices

@@ -5,6 +5,7 @@ from __future__ import annotations
 from collections.abc import Iterable, Mapping, Sequence
 from dataclasses import astuple, dataclass, replace
 from math import isclose
+from operator import attrgetter
 from typing import Any, Literal, NamedTuple
 
 from rehearsal.renamed_members import keep_old_names
@@ -18,6 +19,7 @@ from rehearsal.topologies.units import Bytes, Flop, FlopPerSecond, Joules, PerSe
 
 CLUSTER_SIZE_KEYS = frozenset({"cluster.nodes", "cluster.devices_per_node", "cluster.sites.nodes"})
 """Keys that change the number of devices."""
+_get_model = attrgetter("model.name", "model.family", "model.file")
 
 PointStatus = Status | Literal["invalid", "infeasible"]
 
@@ -98,6 +100,11 @@ class PointMetrics:
         return self.memory_peak_bytes <= self.memory_capacity_bytes and self.memory_verdict != "no"
 
     @property
+    def throughput(self) -> PerSecond:
+        """Tokens per second, or samples per second if they have no tokens."""
+        return self.tokens_per_s or self.samples_per_s
+
+    @property
     def flop_per_s(self) -> FlopPerSecond:
         """The model FLOP/s of the whole job, which is comparable across models."""
         return self.samples_per_s * self.sample_flop
@@ -153,15 +160,23 @@ class SweepPoint:
         return self.status == "completed"
 
 
-def have_same_sample_flop(a: PointMetrics, b: PointMetrics) -> bool:
-    """Return whether samples cost the same FLOP, so that samples/s are comparable."""
-    return isclose(a.sample_flop, b.sample_flop)
+def is_comparable(a: SweepPoint, b: SweepPoint, *, on_any_size: bool = False) -> bool:
+    """Return whether the ratio of two throughputs is a speedup.
+
+    Keys such as a LoRA rank change the FLOP per sample of one model, which is their speedup.
+    Between two cluster sizes, that change would pass for scaling, unless `on_any_size`.
+    """
+    if not (a.measures and b.measures):
+        return False
+    is_same_model = bool(a.plan and b.plan and _get_model(a.plan) == _get_model(b.plan))
+    is_variant = is_same_model and (on_any_size or a.devices == b.devices)
+    return is_variant or isclose(a.measures.sample_flop, b.measures.sample_flop)
 
 
-def are_comparable(points: Iterable[SweepPoint]) -> bool:
-    """Return whether all feasible sweep points have the same FLOP per sample."""
-    feasible = [point.measures for point in points if point.measures and point.is_feasible]
-    return all(have_same_sample_flop(feasible[0], metrics) for metrics in feasible[1:])
+def are_comparable(points: Iterable[SweepPoint], *, on_any_size: bool = False) -> bool:
+    """Return whether `is_comparable` holds for all feasible sweep points."""
+    feasible = [point for point in points if point.measures and point.is_feasible]
+    return all(is_comparable(feasible[0], other, on_any_size=on_any_size) for other in feasible)
 
 
 def get_run(point: SweepPoint) -> RunFigures | None:
@@ -204,4 +219,4 @@ def short_names(keys: tuple[str, ...]) -> dict[str, str]:
 def format_settings(settings: Mapping[str, Any]) -> str:
     """Format settings as `nodes = 8, micro = 2`."""
     names = short_names(tuple(settings))
-    return ", ".join(f"{names[key]} = {value}" for key, value in settings.items())
+    return ", ".join(f"{names[k]} = {'unset' if v is None else v}" for k, v in settings.items())
