@@ -134,13 +134,8 @@ def _read_file(path: Path, plan: ResolvedPlan, num_steps: int | None) -> RunMeas
     try:
         if is_json and (measurement := _parse_json(text, plan)):
             return measurement
-        if STEP_TIMER in text:
+        if STEP_TIMER in text or plan.source.rollout:
             return measure_verl_log(text, plan)
-        if plan.source.rollout:
-            problem = f"has no step of verl ({STEP_TIMER}...), whose log an RL plan needs"
-            raise UnusableMeasurementError(
-                problem, "or give the time of an RL step, such as '95 s'"
-            )
         return measure_log(text, plan)
     except (OverflowError, UnitError):
         # Not checked in advance, since a log may print training samples with any digits.

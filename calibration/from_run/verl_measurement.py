@@ -11,9 +11,7 @@ from rehearsal.calibration.from_run.measurement import (
 )
 from rehearsal.simulator.interop.logs import verl
 from rehearsal.simulator.interop.logs.lines import iter_lines
-from rehearsal.simulator.interop.logs.verl import (
-    VerlLog,
-)
+from rehearsal.simulator.interop.logs.verl import VerlLog
 from rehearsal.simulator.key_names import usual_key
 from rehearsal.simulator.planning.resolved_plan import ResolvedPlan
 from rehearsal.simulator.planning.rollout_layout import round_up_tokens
@@ -26,10 +24,10 @@ _MAX_UNNOTICED_RATIO: Ratio = 1.5  # of lengths over the run, or of the critic's
 
 
 def measure_verl_log(text: str, plan: ResolvedPlan) -> RunMeasurement:
-    """Return the median times of the steps after the first, and the plan at the log's lengths.
+    """Return the median times of the steps after the warm-up, and the plan at the log's lengths.
 
     Raises:
-        UnusableMeasurementError: The log has no such step, or is of another kind of job.
+        UnusableMeasurementError: The log has no timed step, or is of another kind of job.
     """
     log = verl.read_verl_log(list(iter_lines(text)))
     _check_log(log, plan)
@@ -52,9 +50,9 @@ def measure_verl_log(text: str, plan: ResolvedPlan) -> RunMeasurement:
 
 def _check_log(log: VerlLog, plan: ResolvedPlan) -> None:
     hint = "the plan must describe the measured run; `simulate import` writes one from the log"
-    if not log.steps:
-        problem = "has no step of verl after the first, which includes the warm-up"
-        raise UnusableMeasurementError(problem, "run more steps with `console` in trainer.logger")
+    if not any(map(verl.is_timed, log.steps)):
+        problem = f"has no step of verl ({verl.STEP_TIMER}...), whose log an RL plan needs"
+        raise UnusableMeasurementError(problem, "or give the time of an RL step, such as '95 s'")
     if plan.source.rollout is None:
         raise UnusableMeasurementError("is a log of RL, but the plan has no [rollout]", hint)
     _, critic_time = log.update_times
@@ -85,6 +83,10 @@ def _list_length_changes(log: VerlLog, plan: ResolvedPlan) -> dict[str, float]:
 
 
 def _iter_notes(log: VerlLog, changes: dict[str, float], other_share: Ratio) -> Iterator[str]:
+    if log.has_warm_up:
+        yield "the log has only the first step, which includes the warm-up; later ones are faster"
+    if not log.list_values("timing_s/step"):
+        yield "the log has no timer of the whole step, so its phases are summed"
     if changes:
         flags = " ".join(f"--set {usual_key(key)}={value}" for key, value in changes.items())
         yield f"fitted at the log's lengths, which the profile does not hold; predict with {flags}"

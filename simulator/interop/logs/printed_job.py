@@ -6,6 +6,8 @@ from collections.abc import Mapping
 from dataclasses import dataclass, field, fields
 from typing import Any
 
+from rehearsal.simulator.interop.logs.verl import VerlLog
+
 
 @dataclass(frozen=True, slots=True)
 class PrintedJob:
@@ -16,7 +18,7 @@ class PrintedJob:
         model_config: The model's `config.json`.
         megatron: Megatron-LM's arguments, with their values as it prints them.
         verl: verl's settings, by dotted name.
-        rollout_lengths: The measured lengths of an RL job, by their keys in `[rollout]`.
+        verl_log: verl's metrics, which give the lengths of the samples.
         dp_size: The number of data-parallel replicas.
         gpus_per_node: The processes that the launcher started on each node.
         num_node_gpus: The GPUs that the node has, whether or not the job uses them.
@@ -30,7 +32,7 @@ class PrintedJob:
     torchtitan: Mapping[str, Any] = field(default_factory=dict)
     megatron: Mapping[str, str] = field(default_factory=dict)
     verl: Mapping[str, Any] = field(default_factory=dict)
-    rollout_lengths: Mapping[str, float] = field(default_factory=dict)
+    verl_log: VerlLog | None = None
     world_size: int = 0
     dp_size: int = 0
     gpus_per_node: int = 0

@@ -29,8 +29,9 @@ _MAX_JOBS = 4  # whose configurations are read
 def parse_log(text: str) -> PrintedJob | None:
     """Return the last job whose configuration is in a log, or None if there is none."""
     lines = list(iter_lines(text))
-    if verl.CONFIG_START in text and (job := verl.parse_verl_job(lines)).verl:
-        return replace(job, gpu_name=_find_gpu_name(lines))
+    log = verl.read_verl_log(lines)
+    if log.config or log.steps:
+        return PrintedJob(verl=log.config, verl_log=log, gpu_name=_find_gpu_name(lines))
     if not search_lines(lines, _CONFIGURATION):
         return None
     launches = _split_launches(lines)[-_MAX_JOBS:]

@@ -6,6 +6,7 @@ verl's timers do not mean what their names suggest:
   ahead of the trainer, it is only the trainer's wait for samples.
 * `step` includes validation and checkpoints in some versions. The fully asynchronous trainer's
   excludes the synchronization.
+* v0.1 writes `timing/` for `timing_s/`, and has no timer of the step.
 
 Source: volcengine/verl @b178a3cd, `trainer/main_ppo.py`, `trainer/ppo/ray_trainer.py` and
 `metric_utils.py`, `utils/logger/aggregate_logger.py`, and the trainers in
@@ -17,13 +18,12 @@ from __future__ import annotations
 import re
 from collections.abc import Mapping, Sequence
 from itertools import islice
-from math import exp, log
+from math import exp, inf, log
 from statistics import NormalDist, median
 from typing import Any, NamedTuple
 
 from rehearsal.simulator.interop.importing.value_parsing import parse_int
 from rehearsal.simulator.interop.logs.lines import LogLine, parse_value
-from rehearsal.simulator.interop.logs.printed_job import PrintedJob
 from rehearsal.simulator.interop.logs.step_records import LoggedSetting
 from rehearsal.topologies.step_components import RlPhase
 from rehearsal.topologies.units import Seconds
@@ -37,8 +37,12 @@ _SYNC_TIMERS = ("update_weights", "sync_rollout_weights", "param_sync")
 _STREAMING_KEY = "async_training.require_batches"  # of the fully asynchronous trainer
 _TOKEN = re.compile(r"""'((?:[^'\\\n]|\\.)*)'(:)?|"(?:[^"\\\n]|\\.)*"|[][{}]|[\w.+-]+""")
 _CONFIG_LINE = re.compile(r"""['"{\[\]}]|(?:-?[\d.e+-]+|True|False|None)[,\]}]+$""")
-_STEP = re.compile(r"(?<![\w/])step:(\d{1,9}) - ")
-_METRIC = re.compile(r"(?<= )([\w/]+):(?:np\.\w+\()?(-?\d{1,15}(?:\.\d+)?(?:e[+-]\d\d)?)(?![\w.])")
+_STEP = re.compile(r"(?<![\w/])step: ?(\d{1,9}) -(?: |$)")
+_METRIC = re.compile(r"([a-z][\w/]{0,80}):(?:np\.\w+\()?(\d{1,15}(?:\.\d+)?(?:e-\d\d)?)(?![\d.])")
+_METRIC_LINE = re.compile(r"(?:timing(?:_s)?|_length)/\w+: ?(?:np\.|\d)")
+_WRAPPED_LINE = re.compile(r"(?:\S*(?:(?:^| )- \S+)+|\S*[\d.)])(?: -)?")
+# verl prints times and lengths with a decimal point, so a last value without one was cut off.
+_CUT_VALUE = re.compile(r"(?<!/step):\d+$")
 _MAX_CONFIG_LINES = 5000
 _MAX_SPREAD = 3.0
 _NUM_BISECTIONS = 20
@@ -51,12 +55,14 @@ class VerlLog(NamedTuple):
 
     Fields:
         config: Its settings by dotted name; empty if the log lacks them.
-        steps: The metrics of each timed step after the first, which includes the warm-up.
+        steps: The metrics of each step, without the first one unless `has_warm_up`.
+        has_warm_up: Whether the log has only the job's first step, which includes the warm-up.
     """
 
     config: Mapping[str, Any]
     config_line: int
     steps: Sequence[StepMetrics]
+    has_warm_up: bool = False
 
     @property
     def settings(self) -> dict[str, LoggedSetting]:
@@ -85,10 +91,9 @@ class VerlLog(NamedTuple):
     def estimate_lengths(self, num_samples: int) -> dict[str, float]:
         """Return the keys of `[rollout]` that describe a typical step of `num_samples`."""
         prompt, mean = (self.get_median(f"{name}_length/mean") for name in ("prompt", "response"))
-        if min(prompt, mean) < 1:
-            return {}
-        lengths: dict[str, float] = {"prompt_length": round(prompt), "response_length": round(mean)}
-        if (longest := self.get_median("response_length/max")) >= mean:
+        means = {"prompt_length": prompt, "response_length": mean}
+        lengths: dict[str, float] = {key: round(size) for key, size in means.items() if size >= 1}
+        if (longest := self.get_median("response_length/max")) >= mean >= 1:
             # In half of the steps, the longest response is beyond this share of the distribution.
             share = max(self.get_median("response_length/clip_ratio"), log(2) / max(num_samples, 2))
             lengths["length_spread"] = _solve_spread(mean / longest, min(share, 0.999))
@@ -110,16 +115,31 @@ def read_verl_log(lines: Sequence[LogLine]) -> VerlLog:
     """Return the configuration and the steps of the last verl job in a log."""
     starts = [index for index, line in enumerate(lines) if line.text.startswith(CONFIG_START)]
     lines = lines[starts[-1] :] if starts else lines
-    by_number: dict[str, dict[str, float]] = {}
+    by_number: dict[float, dict[str, float]] = {}
+    for number, parts in _list_records(lines):
+        text = _CUT_VALUE.sub("", "".join(parts).replace(" ", "").replace("timing/", "timing_s/"))
+        # The asynchronous trainer prints a step in several lines.
+        metrics = by_number.setdefault(number, {})
+        metrics |= {name: float(value) for name, value in _METRIC.findall(text)}
+    timed = [number for number, step in by_number.items() if is_timed(step)]
+    numbers = sorted(timed or (n for n in by_number if "response_length/mean" in by_number[n]))
+    # A whole log starts with a warm-up even if the job was resumed, but an excerpt need not.
+    later = [number for number in numbers[bool(starts and numbers[1:]) :] if number > 1]
+    config, config_line = (_parse_config(lines), lines[0].number) if starts else ({}, 1)
+    return VerlLog(config, config_line, [by_number[n] for n in later or numbers[-1:]], not later)
+
+
+def _list_records(lines: Sequence[LogLine]) -> list[tuple[float, list[str]]]:
+    """Return each printed step's number, inf if that was cut off, and the parts of its line."""
+    records: list[tuple[float, list[str]]] = []
+    is_open = False
     for line in lines:
-        if step := _STEP.search(line.text):
-            # The asynchronous trainer prints a step in several lines.
-            metrics = by_number.setdefault(step[1], {})
-            metrics |= {name: float(value) for name, value in _METRIC.findall(line.text)}
-    steps = [metrics for metrics in by_number.values() if "timing_s/step" in metrics]
-    if not starts:
-        return VerlLog({}, 1, steps[1:])
-    return VerlLog(_parse_config(lines), lines[0].number, steps[1:])
+        step = _STEP.search(line.text)
+        if is_open and not step and _WRAPPED_LINE.fullmatch(line.text):
+            records[-1][1].append(line.text)
+        elif is_open := bool(step or _METRIC_LINE.search(line.text)):
+            records.append((int(step[1]) if step else inf, [line.text]))
+    return records
 
 
 def _parse_config(lines: Sequence[LogLine]) -> dict[str, Any]:
@@ -171,15 +191,9 @@ def _read_sizes(config: Mapping[str, Any]) -> dict[str, int]:
     }
 
 
-def parse_verl_job(lines: Sequence[LogLine]) -> PrintedJob:
-    """Return the job that verl printed, with the lengths of its samples."""
-    verl_log = read_verl_log(lines)
-    sizes = _read_sizes(verl_log.config)
-    if _STREAMING_KEY in verl_log.config:  # its metrics are those of one mini-batch
-        num_samples = sizes["batch.global"]
-    else:
-        num_samples = sizes["rollout.prompts"] * sizes["rollout.samples_per_prompt"]
-    return PrintedJob(verl=verl_log.config, rollout_lengths=verl_log.estimate_lengths(num_samples))
+def is_timed(step: StepMetrics) -> bool:
+    """Return whether a step has its own timer, or that of its last phase."""
+    return "timing_s/step" in step or "timing_s/update_actor" in step
 
 
 def _sum_timers(step: StepMetrics, *names: str) -> Seconds:
@@ -196,7 +210,7 @@ def find_step_time(step: StepMetrics) -> Seconds:
     time, pauses = _sum_timers(step, "step", "param_sync"), sum_pauses(step)
     work = _sum_timers(step, "gen", *_SCORING_TIMERS, *_UPDATE_TIMERS, *_SYNC_TIMERS)
     # The pauses were inside the timer if the rest of the step leaves room for them.
-    return time - pauses if time - work >= pauses else time
+    return time - pauses if time - work >= pauses else max(time, work)  # it may have been cut off
 
 
 def split_step(step: StepMetrics, *, is_asynchronous: bool) -> dict[RlPhase, Seconds]:

@@ -22,6 +22,7 @@ from rehearsal.simulator.interop.logs.megatron import to_options
 from rehearsal.simulator.planning.libraries.registry import TOOLS
 from rehearsal.simulator.planning.libraries.tools.hf_trainer import HF_TRAINER
 from rehearsal.simulator.planning.libraries.tools.trl import TRL
+from rehearsal.simulator.planning.text.file_reader import file_error
 
 _TRL_GRPO_OPTION = re.compile(r"num.generations|max.completion.length|reward.funcs|use.vllm")
 
@@ -39,6 +40,9 @@ def read_rl_tool(
     if is_verl_job(files, launch):
         read_verl(files, launch, builder)
         return ("verl",)
+    if files.printed.verl_log and (log := files.get("log")):
+        hint = "import verl's script or config, and pass this log with --with"
+        raise file_error(log.path, "has verl's metrics, but no printed configuration", hint)
     if config := find_nemo_rl_config(files, launch):
         read_nemo_rl(config, files, launch, builder)
         return ("nemo-rl",)

@@ -134,7 +134,10 @@ def _read_samples(options: ToolOptions, mode: str, files: JobFiles) -> None:
         builder.warn(options.describe("mode"), reason)
     note = f"mini-batch of {mini_batch} prompts x {group_size} responses"
     builder.set("batch.global", mini_batch * group_size, note)
-    for key, value in files.printed.rollout_lengths.items():
+    # The metrics of the fully asynchronous trainer are those of one mini-batch.
+    num_samples = group_size * (mini_batch if mode == "fully_async" else num_prompts)
+    log = files.printed.verl_log
+    for key, value in (log.estimate_lengths(num_samples) if log else {}).items():
         if key == "prompt_length" or "rollout.lengths_file" not in builder.values:
             builder.set(f"rollout.{key}", value, "from the steps in the log")
     plan_keys.read_lengths(options)
