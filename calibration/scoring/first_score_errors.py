@@ -63,13 +63,11 @@ def first_score_bounds(kind: IntervalKind) -> tuple[float, float]:
     It is (0, 0) for kinds that the first scores say nothing about, such as single collectives.
     """
     scores = load_first_scores()
-    job_kind = scores.find(kind)
+    job_kind = next((other for other in scores if kind in other.regimes), None)
     if job_kind is None and kind not in _KINDS_WITHOUT_TABLES:
         return 0.0, 0.0
     pool = {
-        table: errors
-        for other in scores.kinds
-        for table, errors in reconstruct_errors(other).items()
+        table: errors for other in scores for table, errors in reconstruct_errors(other).items()
     }
     errors = reconstruct_errors(job_kind) if job_kind else pool
     return shortest_interval(errors, pool, _MIN_TABLES, COVERAGE_LEVEL)

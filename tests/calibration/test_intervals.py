@@ -81,7 +81,7 @@ def test_transformer_intervals_cover_90_percent_of_held_out_organisations_runs()
     assert np.average(covered, weights=weights) >= 0.9
 
 
-@pytest.mark.parametrize("kind", load_first_scores().kinds, ids=lambda kind: kind.title)
+@pytest.mark.parametrize("kind", load_first_scores(), ids=lambda kind: kind.title)
 def test_intervals_cover_the_first_scores_of_their_kind_of_job(kind):
     errors = np.concatenate([*reconstruct_errors(kind).values()])
     for regime in kind.regimes:
@@ -102,7 +102,7 @@ def test_intervals_cover_the_first_scores_of_their_kind_of_job(kind):
 def test_reconstructed_errors_give_the_coverage_that_was_measured(regime, interval_then):
     # For these kinds the reconstruction does not use the coverage, so this checks it
     # independently. The tolerance is one standard error of a coverage measured on 30 runs.
-    kind = load_first_scores().find(regime)
+    (kind,) = (kind for kind in load_first_scores() if regime in kind.regimes)
     errors, (low, high) = np.concatenate([*reconstruct_errors(kind).values()]), interval_then
     assert np.mean((low <= errors) & (errors <= high)) == pytest.approx(kind.coverage, abs=0.08)
 

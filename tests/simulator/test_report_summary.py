@@ -1,14 +1,10 @@
 """The summary at the top of the text report."""
 
-import re
-from pathlib import Path
-
 import pytest
 
 from rehearsal import Plan, simulate
 from rehearsal.simulator.output.reporting import summary
 from rehearsal.simulator.output.reporting.citations import format_sources
-from rehearsal.simulator.prediction.intervals.first_scores import load_first_scores
 
 NODE = {"device": "h100", "devices_per_node": 8}
 
@@ -106,13 +102,3 @@ def test_citations_list_each_inherited_calibration_profile_and_no_unused_link():
     assert inherited.startswith("profile generic: default constants")
     assert "h100" not in inherited
     assert not any(line.startswith("inter-node") for line in lines)
-
-
-def test_manual_and_report_state_the_stored_first_try_errors():
-    page = (Path(__file__).parents[2] / "docs" / "accuracy.md").read_text("utf-8")
-    scores = load_first_scores()
-    for title, score in [*((kind.title, kind) for kind in scores.kinds), ("all", scores)]:
-        cells = f"{100 * score.median_error:.0f} % | {100 * score.coverage:.0f} %"
-        assert re.search(rf"\| {title} \| \d+ \| {re.escape(cells)}", page)
-    line = summary_by_label(predict({**NODE, "device": "mi300x"}))["accuracy"]
-    assert line == "17% median error on unseen jobs (AMD and TPU)"

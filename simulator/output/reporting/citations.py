@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from rehearsal.simulator.output.reporting.accuracy import format_accuracy
 from rehearsal.simulator.output.reporting.critical_path import compute_contributions
 from rehearsal.simulator.prediction.intervals.first_scores import load_first_scores
 from rehearsal.simulator.prediction.intervals.kinds import WORDS
@@ -15,9 +16,7 @@ _INTERVAL_SOURCES = {
     "profile": "the [error] table of the profile",
     "calibrated": "errors on published runs, narrowed by the profile's runs and their explanations",
     "rollout": "errors on the few published RL steps of NeMo-RL and verl, widened by judgement",
-    "post-training": (
-        "errors on published supervised runs, because no DPO or distillation run was scored"
-    ),
+    "post-training": "errors on published supervised runs, for lack of DPO and distillation runs",
     "assumed": "errors on all published steps, because few resemble this job",
 }
 """The kinds of interval that do not come from published runs of their own kind."""
@@ -42,6 +41,7 @@ def format_sources(result: Prediction) -> str:
         *(f"profile {name}: {basis}" for name, basis in get_profile_origins(profile)),
         *_format_grouped_gemm(result),
         *_format_profile_parameters(result),
+        f"accuracy: {format_accuracy(result)}",
         f"interval: {_interval_source(result)}",
         *(f"formula: {source}" for source in formula_citations),
         *(f"price or carbon intensity: {source}" for source in rate_sources if source),
@@ -81,7 +81,6 @@ def _interval_source(result: Prediction) -> str:
     """Name the measurements from which the step time's prediction interval is derived."""
     if result.interval_kind in _INTERVAL_SOURCES:
         return _INTERVAL_SOURCES[result.interval_kind]
-    source = f"errors on published {WORDS[result.interval_kind]}"
-    if job_kind := load_first_scores().find(result.interval_kind):
-        return f"{source}, widened to cover the first-try errors on {job_kind.title}"
-    return source
+    is_widened = any(result.interval_kind in kind.regimes for kind in load_first_scores())
+    widening = ", widened to cover first-try errors" * is_widened
+    return f"errors on published {WORDS[result.interval_kind]}{widening}"

@@ -1,7 +1,7 @@
 """The results of a blind test: errors on published tables before anything was fitted to them.
 
-Cross-validation is optimistic, because its tables shaped the model. Reports therefore quote these
-"first scores", and the prediction intervals are sized to cover them.
+Cross-validation is optimistic, because its tables shaped the model. The prediction intervals are
+therefore sized to cover these "first scores" of version 0.4.
 """
 
 from __future__ import annotations
@@ -36,22 +36,7 @@ class JobKindScore(NamedTuple):
     slow_pcie_biases: Sequence[float] = ()
 
 
-class FirstScores(NamedTuple):
-    """The first scores of all tables at one commit; the fields are as in `JobKindScore`."""
-
-    commit: str
-    runs: int
-    median_error: Ratio
-    coverage: Ratio
-    kinds: Sequence[JobKindScore]
-
-    def find(self, regime: str) -> JobKindScore | None:
-        """Return the scores of the kind of job that an interval kind belongs to, if any."""
-        return next((kind for kind in self.kinds if regime in kind.regimes), None)
-
-
-def load_first_scores() -> FirstScores:
-    """Load the latest first scores."""
+def load_first_scores() -> list[JobKindScore]:
+    """Load the first scores of each kind of job."""
     content = tomllib.loads(FIRST_SCORES_FILE.read_text("utf-8"))
-    del content["format"]
-    return FirstScores(**content | {"kinds": [JobKindScore(**kind) for kind in content["kinds"]]})
+    return [JobKindScore(**kind) for kind in content["kinds"]]

@@ -54,8 +54,12 @@ def has_workload_category(plan: ResolvedPlan, profile: Profile) -> bool:
 
 def classify_workload(job: ScheduledPlan) -> Regime:
     """Return a job's workload category, such as `moe` or `long-context`; `dense` by default."""
+    return next(iter(list_workloads(job)), "dense")
+
+
+def list_workloads(job: ScheduledPlan) -> list[Regime]:
+    """Return all categories but `dense` that a job belongs to, the decisive one first."""
     plan = job.plan
-    # The order matters: a job often meets several conditions.
     conditions: Mapping[Regime, bool] = {
         "other-vendor": with_architecture(job.cluster.device).is_other_vendor,
         "captured": job.model.is_captured,
@@ -67,7 +71,7 @@ def classify_workload(job: ScheduledPlan) -> Regime:
         "fine-tuning": plan.model.adapter_rank is not None or plan.training.traits.runs_hf_trainer,
         "very-large": plan.world_size >= 1024,
     }
-    return next((category for category, applies in conditions.items() if applies), "dense")
+    return [category for category, applies in conditions.items() if applies]
 
 
 def has_measured_hardware(cluster: Cluster, profile: Profile) -> bool:
