@@ -8,6 +8,7 @@ from __future__ import annotations
 import re
 import tomllib
 from dataclasses import dataclass, replace
+from fnmatch import fnmatchcase
 from functools import cached_property
 from pathlib import Path
 from typing import Any
@@ -56,6 +57,20 @@ class OpenWeightModel:
 def build_config(name: str) -> dict[str, Any]:
     """Return the `config.json` contents of a model in this catalogue."""
     return {key: value for key, value in _load_table(name).items() if key != "source"}
+
+
+def find_context_length(name: str) -> int:
+    """Return the longest sequence that a catalogue model may accept.
+
+    >>> find_context_length("qwen2-vl-7b"), find_context_length("llama3-8b")
+    (32768, 131072)
+    """
+    lengths = tomllib.loads(DATA_FILE.with_name("context_lengths.toml").read_text("utf-8"))
+    return next(
+        int(length)
+        for patterns, length in lengths.items()
+        if any(fnmatchcase(name, pattern) for pattern in patterns.split("|"))
+    )
 
 
 def _load_table(name: str) -> dict[str, Any]:

@@ -38,6 +38,17 @@ def hourly_price(device: str) -> CitedRate | None:
     return CitedRate(price_entry["price"], prices_file["date"], source)
 
 
+def get_price_spread() -> float:
+    """Return the highest on-demand prices over those of `hourly_price`."""
+    return float(read_catalogue_file("prices")["spread"])
+
+
+def find_rented_network(device: str) -> tuple[str, float] | None:
+    """Return the link and the NICs per GPU of a slow cloud offer for a device, if one is known."""
+    offer = read_catalogue_file("prices")["network"].get(device.partition("-")[0])
+    return (offer["link"], offer["nics_per_gpu"]) if offer else None
+
+
 def carbon_intensity(region: str) -> CitedRate:
     """Return the carbon intensity of a region's electricity.
 

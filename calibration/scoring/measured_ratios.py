@@ -18,10 +18,11 @@ from rehearsal.calibration.scoring.row_scores import timed_quantity
 from rehearsal.calibration.scoring.score import build_row_plan
 from rehearsal.simulator.analyses.ratio_range import SERIES_SIZE_RATIO
 from rehearsal.simulator.planning.plan import Plan
+from rehearsal.simulator.planning.variants import CLUSTER_SIZE_KEYS
 from rehearsal.simulator.prediction.freeze import build_plan_profile
 from rehearsal.simulator.prediction.resolve import resolve_plan
 from rehearsal.simulator.prediction.sweeping.methods import predict_metrics, with_fabric_slowdown
-from rehearsal.simulator.prediction.sweeping.points import CLUSTER_SIZE_KEYS, SweepPoint
+from rehearsal.simulator.prediction.sweeping.points import SweepPoint
 
 RatioKind = Literal["series", "pairs"]
 

@@ -68,7 +68,7 @@ def update_guesses(
     guesses = {
         guess.key: guess
         for guess in imported.guesses
-        if guess.key not in overridden_keys and _look_up(tables, guess.key) == guess.value
+        if guess.key not in overridden_keys and get_written_value(tables, guess.key) == guess.value
     }
     updated = dict(tables)
     cluster = tables.get("cluster")
@@ -86,12 +86,12 @@ def update_guesses(
             network[guess.key.rpartition(".")[2]] = guess.value
         updated["cluster"] = {name: value for name, value in cluster.items() if name != "network"}
         updated["cluster"] |= {"network": network} if network else {}
-    dropped = [entry for entry in imported.dropped if _look_up(tables, entry.key) is None]
+    dropped = [entry for entry in imported.dropped if get_written_value(tables, entry.key) is None]
     changes = {"guesses": tuple(guesses.values()), "dropped": tuple(dropped)}
     return updated | {"imported": imported.model_copy(update=changes)}
 
 
-def _look_up(tables: Mapping[str, Any], key: str) -> Any:
+def get_written_value(tables: Mapping[str, Any], key: str) -> Any:
     """Return the value that is written for a dotted key, or None."""
     value: Any = tables
     for name in key.split("."):

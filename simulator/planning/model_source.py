@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from contextlib import suppress
 from pathlib import Path
 from typing import NamedTuple
 
@@ -12,13 +13,14 @@ from rehearsal.models.hf_model_ids import (
     is_repository_id,
     is_stored_in_4_bits,
 )
-from rehearsal.models.huggingface.config import HfConfig
+from rehearsal.models.huggingface.config import ConfigError, HfConfig
 from rehearsal.models.huggingface.hub import CONFIG_FILE, fetch_config
 from rehearsal.models.huggingface.model_types import language_model_config
 from rehearsal.models.huggingface.quantization_config import (
     CheckpointFormat,
     parse_checkpoint_format,
 )
+from rehearsal.models.open_weight_models import find_context_length
 from rehearsal.simulator.planning.tables.model import ModelSection
 from rehearsal.topologies.text_files import FileTooLargeError, decode_text, read_bytes
 from rehearsal.topologies.units import parse_quantity
@@ -89,6 +91,15 @@ def resolve_model_source(section: ModelSection) -> ModelSource:
         raise
     text = _read_config_text(path, f"name: the {CONFIG_FILE} of {name}")
     return ModelSource(name, text, name)
+
+
+def find_longest_context(section: ModelSection) -> int:
+    """Return the longest sequence that a model may accept, even if it is from the catalogue."""
+    source = resolve_model_source(section)
+    with suppress(ConfigError):  # the config's value is no integer
+        if length := source.context_length:
+            return length
+    return find_context_length(source.name)
 
 
 def resolve_config_path(file: str) -> str:

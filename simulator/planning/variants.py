@@ -1,21 +1,62 @@
-"""Variants of a plan: labelled changes, applied without the keys that they make obsolete.
+"""Variants of a plan: changes, and the overrides that must go with them.
 
-The HTML report's sensitivity chart and sliders, the OOM remedies, the suggested calibration runs
-and the assumptions of a prediction all ask what would happen with other settings. Each lists its
-`Variant`s. `prediction.predict.predict_variant` predicts one.
+Assumptions, OOM remedies, sliders, `explore`, sweeps, searches and suggested calibration runs all
+ask what would happen with other settings. `find_dependent_overrides` decides for all of them what
+else changes with a key. `--set` and `Plan.replace` change nothing else, so whoever proposes a
+variant prints all of its overrides.
 """
 
 from __future__ import annotations
 
 from collections.abc import Mapping
-from typing import Any, NamedTuple
+from contextlib import suppress
+from typing import Any, NamedTuple, get_args
 
+from rehearsal.simulator.planning.guesses import LINK_KEY, get_written_value
 from rehearsal.simulator.planning.plan import Plan
+from rehearsal.simulator.planning.plan_file import PlanFile
+from rehearsal.simulator.planning.rules.network import get_family_parameters
 from rehearsal.simulator.planning.rules.sharding import overrides_for_zero_stage
+from rehearsal.simulator.planning.tables.network_value_types import Topology
+from rehearsal.simulator.planning.tables.synchronization_schemes import SCHEME_SPECS
+from rehearsal.simulator.planning.topology_defaults import TOPOLOGY_KEYS
+from rehearsal.topologies import catalogue
+from rehearsal.topologies.device_file import UnknownHardwareError
 
-DP_SIZE_KEY = "parallelism.data"
-DEVICE_KEYS = ("cluster.profile", "cluster.fabric")
-"""Keys that describe one kind of GPU, and that default to the right value for another."""
+DP_SIZE_KEY, _DEVICE_KEY = "parallelism.data", "cluster.device"
+CLUSTER_SIZE_KEYS = frozenset({"cluster.nodes", "cluster.devices_per_node", "cluster.sites.nodes"})
+"""Keys that change the number of devices."""
+DP_DECIDING_KEYS = CLUSTER_SIZE_KEYS | {
+    *("parallelism.tensor", "parallelism.pipeline", "parallelism.context", "rollout.gpus")
+}
+
+_ARCHITECTURE_KEYS = tuple(
+    f"model.{name}"
+    for name in (
+        *("family", "file", "layers", "hidden", "heads", "kv_heads", "head_width", "feed_forward"),
+        *("decoder_length", "vocabulary", "tied_embeddings", "experts", "top_k", "node_limit"),
+        *("expert_feed_forward", "shared_experts", "dense_layers", "query_rank", "kv_rank"),
+        *("plain_width", "rotary_width", "value_width", "mtp_layers", "widths", "thinning"),
+    )
+)
+_MEASUREMENTS = ("stage_times", "device_step")
+OBSOLETE_KEYS: Mapping[str, tuple[str, ...]] = {
+    "model.name": (*_ARCHITECTURE_KEYS, *_MEASUREMENTS),
+    "model.sequence_length": _MEASUREMENTS,
+    "training.precision": _MEASUREMENTS,
+    "batch.micro": ("stage_times",),
+    _DEVICE_KEY: (
+        *("cluster.profile", "cluster.fabric", "cluster.topology_file", "run.price", "run.power"),
+        *_MEASUREMENTS,
+    ),
+    LINK_KEY: ("cluster.network.bandwidth", "cluster.network.latency"),
+    "run.price": ("run.prices",),
+    **{
+        f"parallelism.{name}": ("stage_times",)
+        for name in ("tensor", "pipeline", "context", "expert", "recompute")
+    },
+}
+"""By key, the keys that would stay valid if it changed, but that describe its old value."""
 
 
 class Variant(NamedTuple):
@@ -24,26 +65,26 @@ class Variant(NamedTuple):
     Fields:
         changes: New values by dotted key, as a user would set them. None unsets a key.
         label: What a report calls the change.
+        is_correction: Whether the job may have had the new values all along. The plan's prices and
+            measurements then describe them, and stay.
     """
 
     changes: Mapping[str, Any]
     label: str = ""
+    is_correction: bool = False
 
     @property
     def key(self) -> frozenset[tuple[str, Any]]:
         """A dictionary key that is equal for variants with the same changes."""
         return frozenset(self.changes.items())
 
-    def overrides(self, plan: Plan) -> dict[str, Any]:
-        """Return the changes, after those that unset the keys of `plan` that they make obsolete."""
-        resets: dict[str, Any] = {}
-        if self.changes and plan.is_written(DP_SIZE_KEY):
-            resets[DP_SIZE_KEY] = None  # it is derived again from the other sizes
-        if "cluster.device" in self.changes:
-            resets |= dict.fromkeys(DEVICE_KEYS)
-        if (zero_stage := self.changes.get("parallelism.zero")) is not None:
-            resets |= overrides_for_zero_stage(plan.parallelism, zero_stage)
-        return {**resets, **self.changes}
+    def overrides(self, plan: PlanFile) -> dict[str, Any]:
+        """Return the changes, followed by the overrides that must go with them in `plan`."""
+        overrides = dict(self.changes)
+        by_cause = find_dependent_overrides(plan, self.changes, is_correction=self.is_correction)
+        for dependents in by_cause.values():
+            overrides |= dependents
+        return overrides
 
     def apply(self, plan: Plan) -> Plan:
         """Return the changed plan. Its automatic defaults are not yet chosen.
@@ -52,3 +93,58 @@ class Variant(NamedTuple):
             PlanError: The changed plan is invalid.
         """
         return plan.replace(self.overrides(plan))
+
+
+def find_dependent_overrides(
+    plan: PlanFile, changes: Mapping[str, Any], *, is_correction: bool = False
+) -> dict[str, dict[str, Any]]:
+    """Return what else changes in a plan with each changed key; None unsets a key.
+
+    A changed key is itself unset only if the new scheme or topology does not have it. The new
+    values need not be valid.
+    """
+    tables, by_cause = dict(plan), {}
+    for key, value in changes.items():
+        stale = [DP_SIZE_KEY] if key in DP_DECIDING_KEYS else []
+        if key == "rollout.gpus" and value == 0:  # colocated generation has no staleness
+            stale.append("rollout.max_staleness")
+        if key in OBSOLETE_KEYS and not is_correction and _is_new_value(plan, key, value):
+            stale += OBSOLETE_KEYS[key]
+        dependents: dict[str, Any] = {
+            other: None for other in stale if get_written_value(tables, other) is not None
+        }
+        if "cluster.topology_file" in dependents:  # the file also gave the size of a node
+            dependents["cluster.devices_per_node"] = tables["cluster"].devices_per_node
+        if key == "parallelism.zero" and type(value) is int and isinstance(plan, Plan):
+            dependents |= overrides_for_zero_stage(plan.parallelism, value)
+        by_cause[key] = {other: new for other, new in dependents.items() if other not in changes}
+        by_cause[key] |= {
+            other: None
+            for other in list_foreign_keys(key, value)
+            if other in changes or get_written_value(tables, other) is not None
+        }
+    return by_cause
+
+
+def _is_new_value(plan: PlanFile, key: str, value: Any) -> bool:
+    """Return whether a value differs from the plan's, and is not only another name for it."""
+    old: Any = plan
+    for name in key.split("."):
+        old = getattr(old, name, None)
+    with suppress(UnknownHardwareError):
+        if key == _DEVICE_KEY:
+            return catalogue.get_device(str(value)) != catalogue.get_device(old)
+        if key == LINK_KEY:
+            return catalogue.get_link(str(value)) != catalogue.get_link(str(old))
+    return bool(value != old)
+
+
+def list_foreign_keys(key: str, value: Any) -> list[str]:
+    """Return the keys that only other schemes or topologies than `value` have."""
+    if key == "synchronization.scheme" and str(value) in SCHEME_SPECS:
+        names = {name for spec in SCHEME_SPECS.values() for name in spec.keys}
+        return [f"synchronization.{name}" for name in sorted(names - {*SCHEME_SPECS[value].keys})]
+    if key == "cluster.network.topology" and value in get_args(Topology):
+        own_names = get_family_parameters(value)
+        return [f"cluster.network.{name}" for name in TOPOLOGY_KEYS if name not in own_names]
+    return []

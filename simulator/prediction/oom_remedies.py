@@ -16,18 +16,15 @@ model states alone do not fit.
 from __future__ import annotations
 
 from collections.abc import Iterable, Iterator, Sequence
-from functools import cached_property
 from math import inf
+from operator import attrgetter
 from typing import Any, NamedTuple
 
 from rehearsal.simulator.errors import RehearsalError
-from rehearsal.simulator.memory.host_memory import estimate_host_memory
-from rehearsal.simulator.memory.oom_risk import PEAK_ERROR, FitVerdict, fit_verdict
+from rehearsal.simulator.memory.oom_risk import PEAK_ERROR, FitVerdict
 from rehearsal.simulator.memory.peak import min_required_bytes
 from rehearsal.simulator.planning.libraries.application import check_library_support
-from rehearsal.simulator.planning.non_blocking_network import with_ideal_switch
 from rehearsal.simulator.planning.plan import Plan
-from rehearsal.simulator.planning.resolved_plan import ResolvedPlan
 from rehearsal.simulator.planning.rollout_layout import get_token_budget
 from rehearsal.simulator.planning.variants import Variant
 from rehearsal.simulator.prediction.freeze import freeze_plan
@@ -40,22 +37,15 @@ from rehearsal.simulator.prediction.memory_savers import (
 from rehearsal.simulator.prediction.option_changes import list_option_changes
 from rehearsal.simulator.prediction.peak_memory import (
     find_step_peak,
-    find_worst_device,
     iter_plans_by_device,
 )
-from rehearsal.simulator.prediction.predict import predict
+from rehearsal.simulator.prediction.proposals import predict_proposal, resolve_proposal
 from rehearsal.simulator.prediction.resolve import (
-    automatic_values,
-    find_rl_memory,
     find_utilization,
     needs_fused_loss,
-    qualify_verdict,
-    resolve_plan,
 )
 from rehearsal.simulator.prediction.results.prediction import Prediction, get_memory_plan
-from rehearsal.simulator.prediction.results.timed_step import time_step
-from rehearsal.simulator.prediction.step.job import add_schedule, partition_plan
-from rehearsal.topologies.units import Bytes, Ratio, Seconds
+from rehearsal.topologies.units import Bytes, Ratio
 
 _SAFE_UTILIZATION: Ratio = 1 / PEAK_ERROR[1]
 _MAX_UTILIZATION: Ratio = 0.999
@@ -67,12 +57,13 @@ class Remedy(NamedTuple):
     """A change that makes a plan fit in GPU memory.
 
     Fields:
-        change: Overrides of the plan's keys.
+        change: Overrides of the plan's keys; None unsets a key.
         options: The same in the option names of the tool or training library, if they are known.
         host_memory_bytes: The RAM that offloading takes on one node.
         fits: `close` if the new peak is within the prediction error of the capacity.
-        step_time_ratio: The new step time over the one that the plan would have if it fit, both on
-            a non-blocking network; None for asynchronous training. An RL step includes generation.
+        step_time_ratio: The new step time over the one that the plan would have if it fit. An RL
+            step includes generation.
+        is_estimate: Whether that ratio is estimated, as on a large topology graph.
     """
 
     change: dict[str, Any]
@@ -80,12 +71,13 @@ class Remedy(NamedTuple):
     memory_peak_bytes: Bytes
     host_memory_bytes: Bytes
     fits: FitVerdict
-    step_time_ratio: Ratio | None
+    step_time_ratio: Ratio
+    is_estimate: bool
 
     @property
     def changes_training(self) -> bool:
         """Whether the model would learn differently, as with LoRA or shorter samples."""
-        keys = self.change.keys() & TRAINING_KEYS
+        keys = {key for key, value in self.change.items() if value is not None} & TRAINING_KEYS
         if "batch.max_tokens" in self.change:  # a sequence length was the old token budget
             keys.discard("model.sequence_length")
         return bool(keys)
@@ -101,24 +93,24 @@ class Remedy(NamedTuple):
         return {**self._asdict(), "options": options, "changes_training": self.changes_training}
 
 
-def find_remedies(plan: ResolvedPlan) -> list[Remedy]:
+def find_remedies(result: Prediction) -> list[Remedy]:
     """Return ways to avoid a plan's OOM, in three groups with the safe and then the fast first.
 
     The first group keeps the training and the library, the second needs another library, and the
     third changes the training. For a plan that only risks an OOM, each leaves a safe margin.
     """
-    utilization = find_utilization(plan)
+    utilization = find_utilization(get_memory_plan(result))
     if utilization <= _SAFE_UTILIZATION:
         return []
-    search = _RemedySearch(plan, _MAX_UTILIZATION if utilization > 1 else _SAFE_UTILIZATION)
-    remedies: list[Remedy] = []
+    search = _RemedySearch(result, _MAX_UTILIZATION if utilization > 1 else _SAFE_UTILIZATION)
+    remedies: list[tuple[Change, Remedy]] = []
     for changes in search.iter_groups():
         remedies += search.rank(
             change
             for change in changes
-            if not any(remedy.change.items() <= change.items() for remedy in remedies)
+            if not any(other.items() <= change.items() for other, _ in remedies)
         )
-    return remedies
+    return [remedy for _, remedy in remedies]
 
 
 def remedies_to_json(result: Prediction) -> dict[str, Any]:
@@ -126,26 +118,24 @@ def remedies_to_json(result: Prediction) -> dict[str, Any]:
     is_oom = result.status == "out_of_memory"
     if not (is_oom or result.fits == "close"):
         return {}
-    remedies = [remedy.to_json() for remedy in find_remedies(get_memory_plan(result))]
+    remedies = [remedy.to_json() for remedy in find_remedies(result)]
     return {**({"remedy": next(iter(remedies), None)} if is_oom else {}), "remedies": remedies}
 
 
 class _RemedySearch:
     """Tries changes to one plan, and remembers the memory that each needs."""
 
-    def __init__(self, plan: ResolvedPlan, max_utilization: Ratio) -> None:
-        self._resolved, self._max_utilization = plan, max_utilization
+    def __init__(self, result: Prediction, max_utilization: Ratio) -> None:
+        self._result, self._max_utilization = result, max_utilization
+        self._resolved = plan = get_memory_plan(result)
         # `replace` drops the automatic choices.
-        self._plan = _without_written_defaults(plan.source.replace())
+        self._redundant = dict.fromkeys(_list_written_defaults(plan.source.replace()))
+        self._plan = plan.source.replace(self._redundant)
         self._kept: dict[str, Any] = {"batch.micro": plan.batch.micro}
         if plan.source.rollout and get_token_budget(plan.batch, plan.built_model.tokens_per_sample):
             self._kept["batch.padding"] = "packed"  # or `batch.micro` would count samples
         self._known_issues = {issue.problem for issue in check_library_support(plan.source)}
         self._utilizations: dict[frozenset[tuple[str, Any]], Ratio] = {}
-
-    @cached_property
-    def _step_time(self) -> Seconds:
-        return _time_ideal_step(self._resolved)
 
     def _build_savers(self, library: str | None) -> MemorySavers:
         if self._plan.rollout is None:
@@ -258,45 +248,56 @@ class _RemedySearch:
         is_risky = highest < _SAFE_UTILIZATION and needs_fused_loss(frozen)
         return _SAFE_UTILIZATION if is_risky else highest
 
-    def rank(self, changes: Iterable[Change]) -> list[Remedy]:
+    def rank(self, changes: Iterable[Change]) -> list[tuple[Change, Remedy]]:
         """Return the best remedies and ZeRO-3 alone, without those that only add to another."""
-        distinct = {frozenset(change.items()): change for change in changes}
-        remedies = filter(None, map(self._evaluate, distinct.values()))
-        ranked: list[Remedy] = []
-        for remedy in sorted(remedies, key=_rank_key):
-            if not any(other.change.items() <= remedy.change.items() for other in ranked):
-                ranked.append(remedy)
-        best, plain = ranked[:_MAX_PER_GROUP], next(filter(_is_zero_3_alone, ranked), None)
+        distinct = {frozenset(change.items()): change for change in changes}.values()
+        remedies = [(change, remedy) for change in distinct if (remedy := self._evaluate(change))]
+        ranked: list[tuple[Change, Remedy]] = []
+        for change, remedy in sorted(remedies, key=lambda pair: _rank_key(*pair)):
+            if not any(other.items() <= change.items() for other, _ in ranked):
+                ranked.append((change, remedy))
+        best = ranked[:_MAX_PER_GROUP]
+        plain = next((pair for pair in ranked if _is_zero_3_alone(pair[0])), None)
         return best if plain is None or plain in best else [*best[:-1], plain]
 
     def _evaluate(self, change: Change) -> Remedy | None:
-        # The user's edited plan would get new automatic defaults, so this one must too.
-        plan = resolve_plan(Variant(change).apply(self._plan), self._resolved.explicit_profile)
-        if plan.source.rollout:
-            memory = find_rl_memory(plan)
-            peak, utilization, verdict = memory.peak, memory.utilization, memory.verdict
-        else:
-            worst = find_worst_device(plan)
-            peak, utilization = worst.peak, worst.utilization
-            verdict = fit_verdict(peak.breakdown, worst.device.memory)
-        if utilization >= self._max_utilization:
+        """Predict the user's plan with a change, which gets new automatic defaults."""
+        result = self._result
+        try:
+            overrides = self._list_overrides(change)
+            other, step_time, is_estimate = predict_proposal(
+                result, resolve_proposal(result, overrides)
+            )
+        except RehearsalError:
             return None
-        ratio = _time_ideal_step(plan) / self._step_time
-        host_bytes = 0.0
-        if plan.training.offloads:
-            host_bytes = estimate_host_memory(add_schedule(partition_plan(plan))).total
+        plan = get_memory_plan(other)
+        if find_utilization(plan) >= self._max_utilization:
+            return None
         return Remedy(
-            dict(change),
+            overrides,
             list_option_changes(self._resolved, plan, change),
-            peak.breakdown.total,
-            host_bytes,
-            qualify_verdict(plan, verdict),
-            ratio if 0 < ratio < inf else None,
+            other.memory_peak_bytes,
+            other.host_memory.total if plan.training.offloads else 0.0,
+            other.fits,
+            step_time / result.step_time_s,
+            is_estimate,
         )
 
+    def _list_overrides(self, change: Change) -> dict[str, Any]:
+        """Return a change's overrides, which also unset the written defaults that it replaces."""
+        plan = self._result.plan
+        overrides = Variant(change).overrides(plan)
+        bare = plan.replace(self._redundant | overrides)
+        return overrides | {
+            key: None
+            for key in self._redundant
+            if key not in overrides
+            and (key in bare.automatic_keys or attrgetter(key)(bare) != attrgetter(key)(plan))
+        }
 
-def _without_written_defaults(plan: Plan) -> Plan:
-    """Return the same plan without keys that only repeat a default, as a dumped plan has them.
+
+def _list_written_defaults(plan: Plan) -> list[str]:
+    """Return the keys that only repeat a default, as a dumped plan has them.
 
     They would hide the defaults that another library or ZeRO stage brings.
     """
@@ -315,38 +316,21 @@ def _without_written_defaults(plan: Plan) -> Plan:
             for name, key in written
             if getattr(getattr(bare, name), key) == getattr(getattr(plan, name), key)
         }
-        stripped = plan.replace(dict.fromkeys(redundant_keys - bare.automatic_keys))
+        keys = sorted(redundant_keys - bare.automatic_keys)
+        return keys if plan.replace(dict.fromkeys(keys)) == plan else []
     except RehearsalError:
-        return plan
-    return stripped if stripped == plan else plan
+        return []
 
 
-def _time_ideal_step(plan: ResolvedPlan) -> Seconds:
-    """Return the step time on identical nodes and a non-blocking network; infinite if unknown."""
-    if plan.synchronization.spec.has_independent_workers:
-        return inf
-    noise = dict.fromkeys(("cluster.stragglers", "cluster.jitter", "cluster.pauses"))
-    choices = automatic_values(plan)
-    size = choices.pop("batch.micro")  # once written, it would count RL's samples, not sequences
-    try:
-        source = with_ideal_switch(plan.source.replace(choices | noise)).with_micro_batches(size)
-        ideal = freeze_plan(source, plan.explicit_profile)
-        if source.rollout:
-            return predict(ideal, engine="analytical").step_time_s
-        return time_step(partition_plan(ideal)).step_time
-    except RehearsalError:
-        return inf
-
-
-def _rank_key(remedy: Remedy) -> tuple[bool, bool, Ratio, int]:
+def _rank_key(change: Change, remedy: Remedy) -> tuple[bool, bool, Ratio, int]:
     # Offloading comes last, because it needs host memory that the user may not have.
-    offloads = any(key.startswith("training.offload") for key in remedy.change)
-    return offloads, remedy.fits != "yes", remedy.step_time_ratio or 1.0, len(remedy.change)
+    offloads = any(key.startswith("training.offload") for key in change)
+    return offloads, remedy.fits != "yes", remedy.step_time_ratio, len(change)
 
 
-def _is_zero_3_alone(remedy: Remedy) -> bool:
-    keys = remedy.change.keys() - {"training.library"}
-    return keys == {"parallelism.zero"} and remedy.change["parallelism.zero"] == 3
+def _is_zero_3_alone(change: Change) -> bool:
+    keys = change.keys() - {"training.library"}
+    return keys == {"parallelism.zero"} and change["parallelism.zero"] == 3
 
 
 def _under_library(library: str, ladder: Ladder) -> Ladder:

@@ -104,12 +104,12 @@ def with_activation_offload(plan: Plan) -> Plan:
 
 def automatic_values(plan: ResolvedPlan) -> dict[str, Any]:
     """Return the automatically chosen settings, such as `batch.micro`, by dotted plan key."""
-    parallelism, base_parallelism = plan.parallelism, plan.source.replace().parallelism
+    parallelism, base = plan.parallelism, plan.source.replace()
     values_by_key: dict[str, Any] = {"batch.micro": plan.batch.micro}
     for name in ("zero", "shard", "recompute"):
-        if getattr(parallelism, name) != getattr(base_parallelism, name):
+        if getattr(parallelism, name) != getattr(base.parallelism, name):
             values_by_key[f"parallelism.{name}"] = getattr(parallelism, name)
-    if plan.training.offload_activations and not plan.source.is_written(_OFFLOAD_KEY):
+    if plan.training.offload_activations and not base.training.offload_activations:
         values_by_key[_OFFLOAD_KEY] = True
     return values_by_key
 
@@ -213,6 +213,14 @@ def _is_certain_oom(plan: ResolvedPlan) -> bool:
         return fit_verdict(memory.trainer_peak.breakdown, memory.capacity) == "no"
     peak, device = find_worst_device(plan)
     return fit_verdict(peak.breakdown, device.memory) == "no"
+
+
+def find_verdict(plan: ResolvedPlan) -> FitVerdict:
+    """Return the memory verdict of a synchronous plan without timing its step."""
+    if plan.source.rollout:
+        return qualify_verdict(plan, find_rl_memory(plan).verdict)
+    peak, device = find_worst_device(plan)
+    return qualify_verdict(plan, fit_verdict(peak.breakdown, device.memory))
 
 
 def qualify_verdict(plan: ResolvedPlan, verdict: FitVerdict) -> FitVerdict:

@@ -11,6 +11,7 @@ from rehearsal.simulator.planning.variants import Variant
 from rehearsal.simulator.prediction.memory_savers import MemorySavers
 from rehearsal.simulator.prediction.oom_remedies import find_remedies
 from rehearsal.simulator.prediction.option_changes import list_option_changes
+from rehearsal.simulator.prediction.predict import predict
 from rehearsal.simulator.prediction.resolve import find_utilization, resolve_plan
 from tests.importing.edited_jobs import JOBS
 from tests.importing.helpers import has_warning, import_files, plan_values
@@ -43,7 +44,7 @@ def test_following_each_remedy_gives_its_plan_and_peak(name, tmp_path):
     job = JOBS[name]
     plan = job.import_(tmp_path).plan
 
-    remedies = find_remedies(resolve_plan(plan))
+    remedies = find_remedies(predict(plan))
 
     assert remedies
     for remedy in remedies:
@@ -76,7 +77,7 @@ def test_following_a_change_of_layout_gives_it(name, change, tmp_path):
 
 
 def list_options(plan):
-    return [option for remedy in find_remedies(resolve_plan(plan)) for option in remedy.options]
+    return [option for remedy in find_remedies(predict(plan)) for option in remedy.options]
 
 
 def test_llama_factory_is_advised_in_its_keys(tmp_path):
@@ -142,7 +143,7 @@ MOE_SCRIPT = (
 
 
 def test_zero_3_alone_precedes_risky_and_training_changes(tmp_path):
-    remedies = find_remedies(resolve_plan(import_zero_job(tmp_path, MOE_SCRIPT, stage=2)))
+    remedies = find_remedies(predict(import_zero_job(tmp_path, MOE_SCRIPT, stage=2)))
 
     index = [remedy.change for remedy in remedies].index({"parallelism.zero": 3})
 

@@ -8,6 +8,7 @@ import pytest
 from rehearsal import Plan, simulate
 from rehearsal.simulator.output.reporting.summary import format_memory_fit
 from rehearsal.simulator.prediction.oom_remedies import find_remedies
+from rehearsal.simulator.prediction.predict import predict
 from rehearsal.simulator.prediction.resolve import resolve_plan
 from rehearsal.simulator.prediction.rollout.fullest_micro_batch import estimate_most_tokens
 from rehearsal.simulator.prediction.rollout.lengths import draw_response_lengths
@@ -188,7 +189,7 @@ def test_small_job_syncs_quickly_and_reports_the_peak_of_generation():
 )
 def test_advice_names_the_tools_option_for_the_phase_at_fault(tool, changes, option):
     plan = LORA.replace({"training.tool": tool, **changes})
-    remedies = find_remedies(resolve_plan(plan))
+    remedies = find_remedies(predict(plan))
     options = " ".join(text for remedy in remedies for text in remedy.options)
     assert option in options
     assert ("--" in options) == (tool == "trl")
@@ -244,7 +245,7 @@ def test_imported_verl_job_gets_advice_in_verls_options(tmp_path):
         " data.max_response_length=4096 .actor.ppo_mini_batch_size=64 .rollout.n=8"
         " .actor.ppo_micro_batch_size_per_gpu=32"
     )
-    remedies = find_remedies(resolve_plan(import_verl(tmp_path, options)))
+    remedies = find_remedies(predict(import_verl(tmp_path, options)))
     texts = [text for remedy in remedies for text in remedy.options]
     assert any("ppo_micro_batch_size_per_gpu=" in text for text in texts)
     assert all(text.startswith("actor_rollout_ref.") for text in texts)

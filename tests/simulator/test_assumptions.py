@@ -9,7 +9,7 @@ import pytest
 from rehearsal import Plan, import_plan, scale, simulate
 from rehearsal.simulator.planning.variants import Variant
 from rehearsal.simulator.prediction.assumptions import effects
-from rehearsal.simulator.prediction.assumptions.effects import select_leading, with_fixed_choices
+from rehearsal.simulator.prediction.assumptions.effects import select_leading
 from rehearsal.simulator.prediction.predict import predict_like
 from tests.oracles.plan_generator import generate_plan
 from tests.oracles.simulator_access import is_benchmark, load

@@ -6,7 +6,7 @@ from rehearsal import search
 from rehearsal.simulator.errors import PlanError
 from rehearsal.simulator.planning.plan import Plan
 from rehearsal.simulator.prediction.oom_remedies import find_remedies
-from rehearsal.simulator.prediction.resolve import resolve_plan
+from rehearsal.simulator.prediction.predict import predict
 
 TABLES = {
     "model": {"name": "llama4-scout", "layers": 4, "sequence_length": 1024},
@@ -49,7 +49,7 @@ def test_search_does_not_offer_it():
 def test_oom_advice_offers_it_only_where_it_runs():
     def offers_expert_parallelism(library):
         changes = {"training.library": library, "training.tool": None, "parallelism.zero": 1}
-        remedies = find_remedies(resolve_plan(PLAN.replace(changes | {"model.layers": 12})))
+        remedies = find_remedies(predict(PLAN.replace(changes | {"model.layers": 12})))
         assert remedies
         return any("parallelism.expert" in remedy.change for remedy in remedies)
 

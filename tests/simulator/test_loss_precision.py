@@ -4,7 +4,7 @@ import pytest
 
 from rehearsal import Plan, PlanError, export_plan, scale, search, simulate
 from rehearsal.simulator.prediction.oom_remedies import find_remedies
-from rehearsal.simulator.prediction.resolve import resolve_plan
+from rehearsal.simulator.prediction.predict import predict
 from tests.simulator.reports import find_assumption, unwrap
 
 GIB = 2**30
@@ -145,7 +145,7 @@ def test_search_ranks_only_layouts_that_also_fit_with_an_unfused_loss():
 
 def test_a_remedy_is_called_safe_only_if_it_also_fits_with_an_unfused_loss():
     plan = COMPILED.replace({"batch.global": 128, "batch.micro": 16})
-    safe = [remedy for remedy in find_remedies(resolve_plan(plan)) if remedy.fits == "yes"]
+    safe = [remedy for remedy in find_remedies(predict(plan)) if remedy.fits == "yes"]
     assert safe
     for remedy in safe:
         assert simulate(plan.replace({**remedy.change, FUSED: False})).fits == "yes"

@@ -9,7 +9,7 @@ from rehearsal.simulator.output.reporting.oom_advice import list_oom_advice
 from rehearsal.simulator.planning.libraries.application import check_library_support
 from rehearsal.simulator.prediction import oom_remedies
 from rehearsal.simulator.prediction.oom_remedies import find_remedies
-from rehearsal.simulator.prediction.resolve import resolve_plan
+from rehearsal.simulator.prediction.predict import predict
 from tests.laws.small_plans import small_plan_sections
 
 GIB = 2**30
@@ -39,7 +39,7 @@ def job(library, model="llama3-8b", length=2048, *, micro=1, gpus=8, device="h10
 
 def remedies_of(plan):
     assert simulate(plan, engine="analytical").status == "out_of_memory"
-    return find_remedies(resolve_plan(plan))
+    return find_remedies(predict(plan))
 
 
 @pytest.mark.parametrize(
@@ -72,7 +72,7 @@ def test_no_remedy_if_the_model_cannot_fit():
     plan = large_plan(layers=512, hidden=16384, data=1)
 
     assert simulate(plan).to_json()["remedy"] is None
-    assert list_oom_advice(resolve_plan(plan)) == [
+    assert list_oom_advice(predict(plan)) == [
         "no setting tried avoids OOM: use more GPUs or a smaller model"
     ]
 
@@ -107,7 +107,7 @@ def test_every_remedy_fits_can_be_launched_and_is_sorted_by_step_time(library):
 def test_ddp_is_told_that_sharding_needs_another_library():
     plan = job("hf-ddp-5", "qwen3-8b", micro=2, batch__global=64)
 
-    first_line, options, *_ = list_oom_advice(resolve_plan(plan))
+    first_line, options, *_ = list_oom_advice(predict(plan))
 
     assert first_line.startswith('it would fit with training.library = "deepspeed"')
     assert "needs another library" in first_line
@@ -178,7 +178,7 @@ def test_offloading_is_offered_if_no_other_remedy_is_safe():
     # hiyouga/LlamaFactory, issue 5977: this job ran out of memory, and ran with offloading.
     plan = job("deepspeed", length=1024, device="rtx-3090", parallelism__zero=3, batch__global=16)
 
-    remedies = find_remedies(resolve_plan(plan))
+    remedies = find_remedies(predict(plan))
 
     assert simulate(plan).status == "out_of_memory"
     assert [each.change for each in remedies if each.fits == "yes"] == [{"training.offload": True}]
@@ -188,15 +188,15 @@ def test_offloading_is_offered_if_no_other_remedy_is_safe():
 def test_a_plan_that_only_risks_an_oom_gets_safe_remedies():
     plan = job("deepspeed", length=1024, device="rtx-5090", parallelism__zero=3, batch__global=16)
 
-    remedies = find_remedies(resolve_plan(plan))
+    remedies = find_remedies(predict(plan))
 
     assert (simulate(plan).status, simulate(plan).fits) == ("completed", "close")
     assert {remedy.fits for remedy in remedies} == {"yes"}
-    assert list_oom_advice(resolve_plan(plan))[0].startswith("it would be safe with")
+    assert list_oom_advice(predict(plan))[0].startswith("it would be safe with")
 
 
 def test_a_plan_that_fits_safely_gets_no_advice():
-    assert list_oom_advice(resolve_plan(job("hf-fsdp"))) == []
+    assert list_oom_advice(predict(job("hf-fsdp"))) == []
 
 
 @pytest.mark.slow

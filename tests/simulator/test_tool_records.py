@@ -12,6 +12,7 @@ from rehearsal.simulator.planning.libraries.registry import LIBRARIES, TOOLS
 from rehearsal.simulator.planning.libraries.tool_record import Backend, Tool
 from rehearsal.simulator.prediction.assumptions.listing import iter_library_defaults
 from rehearsal.simulator.prediction.oom_remedies import find_remedies
+from rehearsal.simulator.prediction.predict import predict
 from rehearsal.simulator.prediction.resolve import resolve_plan
 from rehearsal.simulator.prediction.unused_keys import find_unused_keys
 
@@ -79,7 +80,7 @@ def test_layout_limits_reach_search(plan):
 @pytest.mark.slow
 def test_option_names_reach_oom_advice(plan):
     def list_options(advised):
-        remedies = find_remedies(resolve_plan(advised))
+        remedies = find_remedies(predict(advised))
         return " ".join(option for remedy in remedies for option in remedy.options)
 
     plan = plan.replace({"batch.micro": 8, "parallelism.recompute": "full"})

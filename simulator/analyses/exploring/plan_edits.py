@@ -1,8 +1,8 @@
 """Apply the edits of a panel to a plan, and unset the keys that they make obsolete.
 
 Edits always apply to the original plan, so undoing one brings back every key that it unset.
-An edit unsets more than a `Variant` does, because the user adopts the edited plan and is told
-which keys it lost or gained.
+Besides the overrides of a `Variant`, an edit unsets the keys that it conflicts with, because the
+user adopts the edited plan and is told which keys it lost or gained.
 """
 
 from __future__ import annotations
@@ -21,47 +21,20 @@ from rehearsal.simulator.analyses.exploring.suggested_settings import suggest_se
 from rehearsal.simulator.errors import PlanError
 from rehearsal.simulator.planning.plan import Plan
 from rehearsal.simulator.planning.tables.key_aliases import display_key
-from rehearsal.simulator.planning.tables.synchronization_schemes import SCHEME_SPECS
-from rehearsal.simulator.planning.topology_defaults import TOPOLOGY_KEYS
-from rehearsal.simulator.planning.variants import DEVICE_KEYS, DP_SIZE_KEY
-
-_ARCHITECTURE_KEYS = tuple(
-    f"model.{name}"
-    for name in (
-        *("family", "file", "layers", "hidden", "heads", "kv_heads", "head_width", "feed_forward"),
-        *("decoder_length", "vocabulary", "tied_embeddings", "experts", "top_k"),
-        "node_limit",
-        *("expert_feed_forward", "shared_experts", "dense_layers", "query_rank", "kv_rank"),
-        *("plain_width", "rotary_width", "value_width", "mtp_layers", "widths", "thinning"),
-    )
+from rehearsal.simulator.planning.variants import (
+    DP_SIZE_KEY,
+    OBSOLETE_KEYS,
+    Variant,
+    find_dependent_overrides,
+    list_foreign_keys,
 )
-_MEASUREMENTS = ("stage_times", "device_step")
-# Keys that would stay valid after an edit, but describe the old value.
-_OBSOLETE_KEYS = {
-    "model.name": (*_ARCHITECTURE_KEYS, *_MEASUREMENTS),
-    "model.sequence_length": _MEASUREMENTS,
-    "training.precision": _MEASUREMENTS,
-    "batch.micro": ("stage_times",),
-    "cluster.device": (
-        *DEVICE_KEYS,
-        *("cluster.topology_file", "run.price", "run.power"),
-        *_MEASUREMENTS,
-    ),
-    TOPOLOGY_KEY: tuple(
-        f"cluster.network.{name}" for name in (*TOPOLOGY_KEYS, "routing", "failed", "degraded")
-    ),
-    "run.price": ("run.prices",),
-    "cluster.network.link": ("cluster.network.bandwidth", "cluster.network.latency"),
-    **{
-        f"parallelism.{name}": ("stage_times",)
-        for name in ("tensor", "pipeline", "context", "expert", "recompute")
-    },
-}
+
 # The tables whose keys give way to an edit that they conflict with, besides `[parallelism]`.
 _YIELDING_TABLES = {
     "model.name": "model",
     SCHEME_KEY: "synchronization",
     "cluster.nodes": "cluster.network",
+    TOPOLOGY_KEY: "cluster.network",
 }
 # Edits of these tables may be invalid without their suggested settings.
 _COMPLETED_TABLES = ("synchronization.", "cluster.network.", "run.")
@@ -91,10 +64,7 @@ class EditedPlan(NamedTuple):
 
 def drop_obsolete_edits(edits: Mapping[str, Any], key: str, value: Any) -> dict[str, Any]:
     """Return the earlier edits of other keys that still apply once `key` has a new value."""
-    obsolete = {key, *_OBSOLETE_KEYS.get(key, ())}
-    if key == SCHEME_KEY:
-        names = {name for spec in SCHEME_SPECS.values() for name in spec.keys}
-        obsolete |= {f"synchronization.{name}" for name in names - {*SCHEME_SPECS[value].keys}}
+    obsolete = {key, *OBSOLETE_KEYS.get(key, ()), *list_foreign_keys(key, value)}
     return {other: edits[other] for other in edits if other not in obsolete}
 
 
@@ -105,11 +75,10 @@ def apply_edits(original: Plan, edits: Mapping[str, Any]) -> EditedPlan:
         return _override(original, edits)
     resized = _override(original, size_edits).plan
     suggestions = suggest_settings(original if isinstance(resized, PlanError) else resized, edits)
-    obsolete = {key for edited_key in edits for key in _OBSOLETE_KEYS.get(edited_key, ())}
     suggested = {
         key: value
         for key, value in suggestions.items()
-        if key not in edits and (key in obsolete or not original.is_written(key))
+        if key not in edits and not original.is_written(key)
     }
     return _override(original, {**edits, **suggested})._replace(suggested=suggested)
 
@@ -124,12 +93,14 @@ def _override(original: Plan, edits: Mapping[str, Any]) -> EditedPlan:
         return not is_handled and get_by_dotted_key(written, key) is not None
 
     unset: dict[str, str] = {}
-    for edited_key in edits:
+    for edited_key, dependents in find_dependent_overrides(original, edits).items():
         reason = f"it belongs to the previous {display_key(edited_key)}"
-        unset |= dict.fromkeys(filter(may_unset, _OBSOLETE_KEYS.get(edited_key, ())), reason)
+        unset |= {key: reason for key, value in dependents.items() if value is None}
     tables = {"parallelism", *(_YIELDING_TABLES.get(key, "") for key in edits)} - {""}
     while True:
-        overrides = _drop_emptied_tables(written, {**dict.fromkeys(unset), **edits})
+        overrides = _drop_emptied_tables(
+            written, Variant(edits).overrides(original) | dict.fromkeys(unset)
+        )
         try:
             plan = original.replace(overrides)
         except PlanError as error:
@@ -148,7 +119,6 @@ def _override(original: Plan, edits: Mapping[str, Any]) -> EditedPlan:
 
 def _iter_conflicts(error: PlanError) -> Iterator[tuple[str, str]]:
     """Yield the keys that may cause an error, each with its problem; the likeliest first."""
-    yield DP_SIZE_KEY, ""
     yield from ((issue.key, issue.problem) for issue in error.faults)
     yield from ((key, issue.problem) for issue in error.faults for key in issue.related_keys)
 

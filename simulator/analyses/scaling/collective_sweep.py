@@ -12,12 +12,12 @@ from rehearsal.simulator.analyses.scaling.collective_result import (
 )
 from rehearsal.simulator.analyses.scaling.sweep import (
     SweepValues,
-    drop_other_topologies_options,
     dropped_option_notes,
     expand_sweep,
 )
 from rehearsal.simulator.errors import PlanError, RehearsalError
 from rehearsal.simulator.output.reporting.plausibility_warnings import collective_warnings
+from rehearsal.simulator.planning.variants import Variant
 from rehearsal.simulator.prediction.assumptions.topology_parameters import (
     describe_topology_defaults,
 )
@@ -79,7 +79,7 @@ def _predict_point(request: _Request) -> CollectivePoint:
     """Predict one point; an error becomes its status."""
     base_plan, number, settings = request
     try:
-        plan = base_plan.replace({**settings, **drop_other_topologies_options(base_plan, settings)})
+        plan = base_plan.replace(Variant(settings).overrides(base_plan))
         result = predict_collective(plan)
         interval = result.interval.around(result.time_s)
     except RehearsalError as error:

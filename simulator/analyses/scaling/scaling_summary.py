@@ -18,9 +18,9 @@ from rehearsal.simulator.analyses.scaling.scaling_limit import (
 from rehearsal.simulator.output.reporting.labels import cluster_noun, format_speedup, pluralize
 from rehearsal.simulator.output.reporting.report import format_oom_hint
 from rehearsal.simulator.output.reporting.table_formatting import format_rate, format_seconds
+from rehearsal.simulator.planning.variants import CLUSTER_SIZE_KEYS
 from rehearsal.simulator.prediction.freeze import freeze_plan
 from rehearsal.simulator.prediction.sweeping.points import (
-    CLUSTER_SIZE_KEYS,
     PointMetrics,
     SweepPoint,
     are_comparable,

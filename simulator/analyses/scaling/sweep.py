@@ -6,7 +6,7 @@ from collections.abc import Callable, Collection, Container, Iterable, Iterator,
 from contextlib import suppress
 from fractions import Fraction
 from itertools import chain, product
-from typing import Any, get_args
+from typing import Any
 
 from rehearsal.simulator.analyses.ratio_range import list_fabric_notes
 from rehearsal.simulator.analyses.scaling.scaling_result import Scaling
@@ -16,25 +16,23 @@ from rehearsal.simulator.errors import PlanError, PlanIssue
 from rehearsal.simulator.output.reporting.guess_notes import describe_guesses
 from rehearsal.simulator.output.reporting.plan_notes import automatic_default_notes
 from rehearsal.simulator.planning.plan import Plan
-from rehearsal.simulator.planning.rules.network import get_family_parameters
-from rehearsal.simulator.planning.rules.sharding import overrides_for_zero_stage
 from rehearsal.simulator.planning.tables.key_aliases import WrittenKey
-from rehearsal.simulator.planning.tables.network_value_types import Topology
 from rehearsal.simulator.planning.tables.short_keys import expand_value_key, is_plan_key
-from rehearsal.simulator.planning.tables.synchronization_schemes import (
-    SCHEME_SPECS,
-    schemes_accepting,
-)
 from rehearsal.simulator.planning.text.builtin_types import to_builtin_types
 from rehearsal.simulator.planning.text.suggestions import unknown_dotted_key_issue
-from rehearsal.simulator.planning.topology_defaults import TOPOLOGY_KEYS
+from rehearsal.simulator.planning.variants import (
+    CLUSTER_SIZE_KEYS,
+    DP_DECIDING_KEYS,
+    DP_SIZE_KEY,
+    Variant,
+    find_dependent_overrides,
+)
 from rehearsal.simulator.prediction.collective_benchmark.plan import CollectivePlan
 from rehearsal.simulator.prediction.results.prediction import Engine
 from rehearsal.simulator.prediction.sweeping.executor import SweepExecutor
 from rehearsal.simulator.prediction.sweeping.methods import PredictionMethod, WithExchange
 from rehearsal.simulator.prediction.sweeping.point_evaluation import PointEvaluator, PointRequest
 from rehearsal.simulator.prediction.sweeping.points import (
-    CLUSTER_SIZE_KEYS,
     SweepPoint,
     format_settings,
 )
@@ -43,15 +41,7 @@ from rehearsal.simulator.process.progress import Progress
 SweepValues = Mapping[Any, Sequence[Any]]
 """Values by key, or by a tuple of keys that change together."""
 
-_ZERO_KEY, _SCHEME_KEY = "parallelism.zero", "synchronization.scheme"
-_TOPOLOGY_KEY = "cluster.network.topology"
-_SCHEME_PREFIX = "synchronization."
-_DP_SIZE_KEY, _GLOBAL_BATCH_KEY = "parallelism.data", "batch.global"
-_DP_DECIDING_KEYS = CLUSTER_SIZE_KEYS | {
-    "parallelism.tensor",
-    "parallelism.pipeline",
-    "rollout.gpus",
-}
+_GLOBAL_BATCH_KEY = "batch.global"
 
 
 def sweep_plan(  # noqa: PLR0913 - the arguments of `scale`
@@ -68,15 +58,13 @@ def sweep_plan(  # noqa: PLR0913 - the arguments of `scale`
     """Predict one plan for every combination of the values in `over`; see `scale`."""
     settings = expand_sweep(over, weak=weak)
     swept_keys = tuple(settings[0])
-    common_changes, notes = _common_plan_overrides(plan, swept_keys, weak=weak)
-    notes += dropped_option_notes(plan, settings)
+    notes = _list_size_notes(plan, swept_keys, weak=weak) + dropped_option_notes(plan, settings)
     compares_exchanges = plan.is_run or any(
-        key.startswith(_SCHEME_PREFIX) or is_categorical(key, settings) for key in swept_keys
+        key.startswith("synchronization.") or is_categorical(key, settings) for key in swept_keys
     )
     method = WithExchange(engine) if compares_exchanges else engine
     requests_or_points = [
-        _build_request(plan, point_settings, common_changes, method, weak=weak)
-        for point_settings in settings
+        _build_request(plan, point_settings, method, weak=weak) for point_settings in settings
     ]
     points = {
         i: entry for i, entry in enumerate(requests_or_points) if isinstance(entry, SweepPoint)
@@ -193,25 +181,21 @@ def _iter_sweep_issues(
         yield PlanIssue(_GLOBAL_BATCH_KEY, problem, hint)
 
 
-def _common_plan_overrides(
-    plan: Plan, keys: tuple[str, ...], *, weak: bool
-) -> tuple[dict[str, Any], list[str]]:
-    """Return the plan overrides shared by all sweep points, and notes that explain them."""
+def _list_size_notes(plan: Plan, keys: tuple[str, ...], *, weak: bool) -> list[str]:
+    """Return notes on how the DP size and the batch size follow the swept keys."""
     notes = []
-    changes: dict[str, Any] = {}
     varies_world_size = not CLUSTER_SIZE_KEYS.isdisjoint(keys)
-    if _DP_SIZE_KEY not in keys and not _DP_DECIDING_KEYS.isdisjoint(keys):
+    if DP_SIZE_KEY not in keys and not DP_DECIDING_KEYS.isdisjoint(keys):
         if "data" in plan.parallelism.model_fields_set:
-            changes[_DP_SIZE_KEY] = None
             notes.append(
-                f"the plan's {_DP_SIZE_KEY} = {plan.parallelism.data} is ignored: it is"
+                f"the plan's {DP_SIZE_KEY} = {plan.parallelism.data} is ignored: it is"
                 " derived from the GPU count"
             )
         else:
-            notes.append(f"{_DP_SIZE_KEY} is derived from the GPU count")
-    if _DP_SIZE_KEY in keys and not varies_world_size:
+            notes.append(f"{DP_SIZE_KEY} is derived from the GPU count")
+    if DP_SIZE_KEY in keys and not varies_world_size:
         notes.append(
-            f"the cluster stays at {plan.world_size} GPUs, which {_DP_SIZE_KEY} must match;"
+            f"the cluster stays at {plan.world_size} GPUs, which {DP_SIZE_KEY} must match;"
             " sweep cluster.nodes to vary the GPU count"
         )
     if weak:
@@ -227,7 +211,7 @@ def _common_plan_overrides(
             notes.append(
                 f"rollout.gpus = {plan.rollout.gpus} at every point: only the trainer grows"
             )
-    return changes, notes
+    return notes
 
 
 def _weak_scaling_rates(plan: Plan, swept_keys: Container[str]) -> dict[str, Fraction]:
@@ -246,58 +230,14 @@ def _weak_scaling_rates(plan: Plan, swept_keys: Container[str]) -> dict[str, Fra
     }
 
 
-def _drop_inapplicable_zero_options(plan: Plan, settings: Mapping[str, Any]) -> dict[str, Any]:
-    """Return plan overrides that unset the options unused at the point's ZeRO stage."""
-    zero_stage = settings.get(_ZERO_KEY)
-    # Swept values are not validated yet; the plan reports a wrong type later.
-    if not isinstance(zero_stage, int) or isinstance(zero_stage, bool):
-        return {}
-    changes = overrides_for_zero_stage(plan.parallelism, zero_stage)
-    return {key: value for key, value in changes.items() if key not in settings}
-
-
-def _drop_other_schemes_options(plan: Plan, settings: Mapping[str, Any]) -> dict[str, Any]:
-    """Return plan overrides that unset the options which the point's swept scheme lacks."""
-    scheme = str(settings.get(_SCHEME_KEY))
-    if scheme not in SCHEME_SPECS:
-        return {}
-    written = (_SCHEME_PREFIX + name for name in sorted(plan.synchronization.model_fields_set))
-    return {
-        key: None
-        for key in (*written, *settings)
-        if scheme not in (schemes_accepting(key.removeprefix(_SCHEME_PREFIX)) or SCHEME_SPECS)
-    }
-
-
-def drop_other_topologies_options(
-    plan: Plan | CollectivePlan, settings: Mapping[str, Any]
-) -> dict[str, Any]:
-    """Return plan overrides that unset the parameters which the point's swept topology lacks."""
-    family = str(settings.get(_TOPOLOGY_KEY))
-    if family not in get_args(Topology):
-        return {}
-    written = plan.cluster.network.model_fields_set if plan.cluster.network else set()
-    keys = {name: f"cluster.network.{name}" for name in TOPOLOGY_KEYS}
-    return {
-        key: None
-        for name, key in keys.items()
-        if (key in settings or name in written) and name not in get_family_parameters(family)
-    }
-
-
 def dropped_option_notes(
     plan: Plan | CollectivePlan, settings: Iterable[Mapping[str, Any]]
 ) -> list[str]:
-    """Return one note for each key that is ignored at some ZeRO stage, scheme or topology."""
+    """Return one note for each key that is ignored at some values of a swept key."""
     values_by_note: dict[str, dict[str, None]] = {}
     for setting in settings:
-        dropped_by_cause = {}
-        if isinstance(plan, Plan):
-            dropped_by_cause[_ZERO_KEY] = _drop_inapplicable_zero_options(plan, setting)
-            dropped_by_cause[_SCHEME_KEY] = _drop_other_schemes_options(plan, setting)
-        dropped_by_cause[_TOPOLOGY_KEY] = drop_other_topologies_options(plan, setting)
-        for cause, dropped in dropped_by_cause.items():
-            for key in dropped:
+        for cause, dependents in find_dependent_overrides(plan, setting).items():
+            for key in (k for k in dependents if k not in {DP_SIZE_KEY, *CLUSTER_SIZE_KEYS}):
                 subject = key if key in setting else f"the plan's {key}"
                 note = f"{subject} is ignored where it does not apply, at {cause.split('.')[-1]}"
                 values_by_note.setdefault(note, {})[str(setting[cause])] = None
@@ -305,20 +245,11 @@ def dropped_option_notes(
 
 
 def _build_request(
-    plan: Plan,
-    settings: Mapping[str, Any],
-    common_changes: Mapping[str, Any],
-    method: PredictionMethod,
-    *,
-    weak: bool,
+    plan: Plan, settings: Mapping[str, Any], method: PredictionMethod, *, weak: bool
 ) -> PointRequest | SweepPoint:
     """Return the prediction request for a sweep point, or the point itself if it is invalid."""
     num_devices = _num_devices(plan, settings)
-    changes = {**common_changes, **_drop_inapplicable_zero_options(plan, settings), **settings}
-    changes |= _drop_other_schemes_options(plan, settings)
-    changes |= drop_other_topologies_options(plan, settings)
-    if settings.get("rollout.gpus") == 0:  # colocated generation has no staleness
-        changes.setdefault("rollout.max_staleness", None)
+    changes = Variant(settings).overrides(plan)
     if weak and num_devices is not None:
         for key, per_device in _weak_scaling_rates(plan, settings).items():
             if (per_device * num_devices).denominator != 1:

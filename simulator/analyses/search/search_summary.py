@@ -30,7 +30,7 @@ from rehearsal.simulator.analyses.search.search_data import SearchData, get_rank
 from rehearsal.simulator.analyses.search.training_budget import describe_run_totals
 from rehearsal.simulator.output.reporting.guess_notes import describe_guesses
 from rehearsal.simulator.output.reporting.labels import format_stage_sizes, pluralize
-from rehearsal.simulator.output.reporting.oom_advice import list_oom_advice
+from rehearsal.simulator.output.reporting.oom_advice import list_plan_advice
 from rehearsal.simulator.output.reporting.table_formatting import format_rate
 from rehearsal.simulator.planning.libraries.application import check_library_support
 from rehearsal.simulator.planning.libraries.memory_options import join_options
@@ -152,7 +152,7 @@ def _format_worthwhile_risk(search: SearchData) -> list[str]:
         "Try this first. It is close to OOM, but far ahead of the best safe layout:",
         _format_list_item(search, point, " -"),
         *(f"     {line}" for line in _format_tool_options(search, point)),
-        *(f"     {line}" for line in list_oom_advice(get_resolved_point_plan(point), limit=1)),
+        *(f"     {line}" for line in list_plan_advice(get_resolved_point_plan(point))),
     ]
 
 

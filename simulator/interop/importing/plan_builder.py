@@ -74,6 +74,7 @@ class PlanBuilder:
         ignored: Settings without a plan key, each with the reason.
         dropped: The ignored settings that may change the job.
         transport: The transport between nodes that the job's environment selects.
+        max_prompt_length: The longest prompt that an RL job accepts.
         issues: Errors that leave the plan incomplete.
         source_text: The text of all files, searched for GPU names and counts.
         is_batch_local: Whether the global batch size grows with the DP size.
@@ -89,6 +90,7 @@ class PlanBuilder:
     ignored: list[tuple[str, str]] = field(default_factory=list)
     dropped: list[DroppedSetting] = field(default_factory=list)
     transport: Transport | None = None
+    max_prompt_length: int | None = None
     issues: list[PlanIssue] = field(default_factory=list)
     title: str = ""
     source_text: str = ""
@@ -240,9 +242,11 @@ class PlanBuilder:
 
     def _iter_imported_lines(self) -> Iterator[str]:
         """Yield the `[imported]` table, with one line per entry so that each is easy to delete."""
-        yield from ("", *map(toml_comment, _IMPORTED_HEADER), "[imported]", "format = 2")
+        yield from ("", *map(toml_comment, _IMPORTED_HEADER), "[imported]", "format = 3")
         if self.transport:
             yield f"transport = {toml_value(self.transport)}"
+        if self.max_prompt_length and self.is_guess("rollout.prompt_length"):
+            yield f"max_prompt_length = {self.max_prompt_length}"
         for name, entries in (
             ("guesses", self._list_guesses()),
             ("dropped", self._group_dropped()),

@@ -22,6 +22,7 @@ from rehearsal.simulator.output.page.what_if_sliders import (
     list_slider_variants,
 )
 from rehearsal.simulator.planning.variants import Variant
+from rehearsal.simulator.prediction.proposals import list_fixed_choices
 from rehearsal.simulator.prediction.results.prediction import Prediction, get_resolved_plan
 from rehearsal.simulator.prediction.sweeping.executor import SweepExecutor
 from rehearsal.simulator.prediction.sweeping.methods import (
@@ -102,10 +103,13 @@ def _predict_points(
         measures=extract_metrics(result),
     )
     pending = list({variant.key: variant for variant in variants if variant.changes}.values())
-    requests = [
-        PointRequest(plan, variant.changes, variant.overrides(plan), method, None)
-        for variant in pending
-    ]
+    choices = list_fixed_choices(get_resolved_plan(result))
+    requests = []
+    for variant in pending:
+        overrides = variant.overrides(plan)
+        if "batch.micro" in overrides:  # stating it would end an automatic ZeRO stage
+            overrides |= {k: v for k, v in choices.items() if k not in overrides}
+        requests.append(PointRequest(plan, overrides, overrides, method, None))
     points = {}
     with Progress("simulating variants", len(pending)) as progress, SweepExecutor() as worker_pool:
         for index, point in PointEvaluator(plan, worker_pool).evaluate(requests):

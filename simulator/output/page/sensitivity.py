@@ -10,6 +10,7 @@ from typing import Any
 
 from rehearsal.simulator.planning.resolved_plan import ResolvedPlan
 from rehearsal.simulator.planning.variants import Variant
+from rehearsal.simulator.prediction.assumptions.record import format_settings
 from rehearsal.simulator.prediction.results.prediction import Prediction, get_resolved_plan
 from rehearsal.simulator.prediction.sweeping.points import SweepPoint
 from rehearsal.topologies import catalogue
@@ -51,7 +52,7 @@ class Sensitivity:
     """The change in training time caused by changing one plan key.
 
     Fields:
-        before, after: The formatted values of the key.
+        before, after: The formatted values of the key; `after` also has any further overrides.
         time_change: Relative change in the time per sample.
         fits: Whether the changed plan fits in memory.
     """
@@ -135,6 +136,8 @@ def rank_sensitivities(
             continue
         ((key, value),) = variant.changes.items()
         before, after = map(_format_value, (get_plan_value(get_resolved_plan(result), key), value))
+        if others := {k: v for k, v in point.settings.items() if k != key}:
+            after += f", with {format_settings(others)}"
         time_change = result.samples_per_s / point.measures.samples_per_s - 1
         if abs(time_change) >= _MIN_RELATIVE_CHANGE:
             sensitivity = Sensitivity(variant.label, before, after, time_change, point.is_feasible)

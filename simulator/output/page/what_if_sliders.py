@@ -13,10 +13,12 @@ from rehearsal.simulator.output.page.sensitivity import (
     CLOUD_GPUS,
     candidate_links,
     get_plan_value,
+    key_label,
 )
-from rehearsal.simulator.output.reporting.labels import cluster_noun
+from rehearsal.simulator.output.reporting.labels import cluster_noun, format_verdict
 from rehearsal.simulator.output.reporting.table_formatting import format_rate
 from rehearsal.simulator.planning.resolved_plan import ResolvedPlan
+from rehearsal.simulator.planning.text.overrides import format_set_options
 from rehearsal.simulator.planning.variants import Variant
 from rehearsal.simulator.prediction.budget.run_cost import estimate_run_cost
 from rehearsal.simulator.prediction.freeze import freeze_plan
@@ -45,7 +47,7 @@ class SliderGrid:
 
     Fields:
         initial_positions: Index of the plan's own value in each slider.
-        cells: Per combination, one text per metric, then an OOM or error message, if any.
+        cells: Per combination, one text per metric, then a remark with the verdict and overrides.
     """
 
     sliders: tuple[Slider, ...]
@@ -107,16 +109,32 @@ def build_slider_grid(
             slider.values.index(get_plan_value(plan, slider.key)) for slider in sliders
         ),
         metric_names=tuple(metric_names),
-        cells=tuple(_format_variant_metrics(point, len(metric_names)) for point in points),
+        cells=tuple(
+            _format_variant_metrics(point, len(metric_names), _format_remarks(plan, sliders, point))
+            for point in points
+        ),
     )
 
 
-def _format_variant_metrics(point: SweepPoint, num_metrics: int) -> tuple[str, ...]:
-    """Format a plan variant's step time, throughput, memory and cost, then a remark."""
+def _format_remarks(plan: ResolvedPlan, sliders: Sequence[Slider], point: SweepPoint) -> str:
+    """Name a variant's overrides, and each unmoved slider whose default has changed with them."""
+    overrides = point.settings
+    remarks = [format_set_options(overrides)] if overrides else []
+    for key in (slider.key for slider in sliders if slider.key not in overrides):
+        value = point.plan and get_plan_value(freeze_plan(point.plan), key)
+        if value not in {None, get_plan_value(plan, key)}:
+            remarks.append(f"the {key_label(key)} becomes {value}")
+    return "; ".join(remarks)
+
+
+def _format_variant_metrics(point: SweepPoint, num_metrics: int, remark: str) -> tuple[str, ...]:
+    """Format a plan variant's step time, throughput, memory and cost, then its verdict."""
     metrics, plan = point.measures, point.plan
     if metrics is None or plan is None:
         return (*["–"] * num_metrics, f"cannot run: {point.reason}")
-    remark = "" if point.is_feasible else "out of memory (OOM)"
+    if metrics.memory_verdict != "yes":
+        verdict = format_verdict(metrics.memory_verdict, is_oom=not point.is_feasible)
+        remark = f"{verdict}; {remark}".removesuffix("; ")
     metric_texts = [
         format_quantity(metrics.step_time_s, "s"),
         f"{format_rate(metrics.samples_per_s)} samples/s",

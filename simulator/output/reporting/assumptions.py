@@ -9,13 +9,19 @@ from rehearsal.simulator.output.reporting.labels import format_verdict
 from rehearsal.simulator.output.reporting.text_layout import wrap_line
 from rehearsal.simulator.planning.tables.key_aliases import shortest_name
 from rehearsal.simulator.prediction.assumptions.effects import (
-    MIN_CHANGE,
+    find_cost_ratio,
+    list_fit_limits,
     rank_assumptions,
+    rank_unknowns,
     select_leading,
 )
+from rehearsal.simulator.prediction.assumptions.ranges import UNITS, count_units
 from rehearsal.simulator.prediction.assumptions.record import Assumption, format_settings
 from rehearsal.simulator.prediction.results.prediction import Prediction
-from rehearsal.topologies.units import Ratio, format_memory
+from rehearsal.topologies.units import Ratio, format_dollars, format_memory
+
+_MIN_CHANGE: Ratio = 0.005  # smaller changes round to 0 %
+_MIN_COST_GAP: Ratio = 0.05
 
 
 def format_alternative(result: Prediction, assumption: Assumption) -> str:
@@ -31,15 +37,19 @@ def format_alternative(result: Prediction, assumption: Assumption) -> str:
 def _format_effect(result: Prediction, assumption: Assumption) -> str:
     """Format the changes of time and memory, such as `time +4%, peak 104 GiB, OOM`."""
     time_ratio, peak = assumption.time_ratio, assumption.memory_peak_bytes
-    phrases = []
-    if time_ratio and not isclose(time_ratio, 1, abs_tol=MIN_CHANGE):
-        phrases.append(f"time {_format_ratio(time_ratio)}")
-    if peak and not isclose(peak, result.memory_peak_bytes, rel_tol=MIN_CHANGE):
+    phrases, about = [], "about " * assumption.is_estimate
+    if time_ratio and not isclose(time_ratio, 1, abs_tol=_MIN_CHANGE):
+        phrases.append(f"time {about}{_format_ratio(time_ratio)}")
+    cost_ratio = find_cost_ratio(result, assumption)
+    # Otherwise, the cost follows the time.
+    if assumption.cost_usd and not isclose(cost_ratio or 1, time_ratio or 1, rel_tol=_MIN_COST_GAP):
+        phrases.append(f"cost {about}{format_dollars(assumption.cost_usd)}")
+    if peak and not isclose(peak, result.memory_peak_bytes, rel_tol=_MIN_CHANGE):
         phrases.append(f"peak {format_memory(peak)}")
     if assumption.reverses_verdict or assumption.fits != result.fits:
         is_oom = (result.status == "out_of_memory") != assumption.reverses_verdict
         phrases.append(format_verdict(assumption.fits, is_oom=is_oom))
-    return ", ".join(phrases) or "no effect"
+    return ", ".join(phrases) or f"{about}no effect"
 
 
 def _format_ratio(ratio: Ratio) -> str:
@@ -49,6 +59,16 @@ def _format_ratio(ratio: Ratio) -> str:
     ('-20%', '+5%', 'x 2.8')
     """
     return f"{ratio - 1:+.0%}" if ratio < 2 else f"x {ratio:.1f}"
+
+
+def format_fit_limits(result: Prediction) -> str:
+    """Name where a guess turns the memory verdict, as in `fits up to 9,216 tokens per sample`."""
+    amounts: dict[str, int] = {}
+    for key, overrides in list_fit_limits(result).items():
+        amount = count_units(result, key, overrides)
+        amounts[UNITS[key]] = min(amount, amounts.get(UNITS[key], amount))
+    limits = " or ".join(f"{amount:,} {unit}" for unit, amount in amounts.items())
+    return limits and f"fits up to {limits}"
 
 
 def list_assumption_lines(result: Prediction, assumptions: Iterable[Assumption]) -> list[str]:
@@ -66,7 +86,7 @@ def format_other_guesses(result: Prediction) -> str:
     leading = select_leading(result)
     return ", ".join(
         f"{shortest_name(each.key)} ({_format_effect(result, each)})"
-        for each in rank_assumptions(result)
+        for each in rank_unknowns(result)
         if each.origin == "guess" and each.alternative and each not in leading
     )
 

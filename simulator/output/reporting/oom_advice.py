@@ -2,25 +2,35 @@
 
 from __future__ import annotations
 
+from math import inf
+
 from rehearsal.simulator.output.reporting.labels import cluster_noun
 from rehearsal.simulator.planning.resolved_plan import ResolvedPlan
 from rehearsal.simulator.prediction.assumptions.record import format_settings
 from rehearsal.simulator.prediction.oom_remedies import Remedy, find_remedies
+from rehearsal.simulator.prediction.predict import estimate_if_large, predict
 from rehearsal.simulator.prediction.resolve import fits_in_memory
+from rehearsal.simulator.prediction.results.prediction import Prediction, get_memory_plan
 from rehearsal.topologies.units import format_memory
 
 
 def format_oom_hint(plan: ResolvedPlan) -> str:
     """Describe the first change that avoids OOM."""
-    return next(iter(list_oom_advice(plan)), "")
+    return next(iter(list_plan_advice(plan)), "")
 
 
-def list_oom_advice(plan: ResolvedPlan, limit: int | None = None) -> list[str]:
+def list_plan_advice(plan: ResolvedPlan) -> list[str]:
+    """Return the lines on the first remedy for a plan that has not been predicted."""
+    return list_oom_advice(estimate_if_large(plan, max_overlap=inf) or predict(plan), limit=1)
+
+
+def list_oom_advice(result: Prediction, limit: int | None = None) -> list[str]:
     """Return a line for each remedy, followed by an indented one with the library's options."""
+    plan = get_memory_plan(result)
     is_oom = not fits_in_memory(plan)
     first_words = "it would fit" if is_oom else "it would be safe"
     lines: list[str] = []
-    for remedy in find_remedies(plan)[:limit]:
+    for remedy in find_remedies(result)[:limit]:
         lines.append(f"{'or' if lines else first_words} with {_format_remedy(remedy)}")
         if remedy.options:
             lines.append(f"  {'; '.join(remedy.options)}")
@@ -36,8 +46,7 @@ def _format_remedy(remedy: Remedy) -> str:
         details.append("OOM risk")
     if remedy.host_memory_bytes:
         details.append(f"{format_memory(remedy.host_memory_bytes)} of host RAM per node")
-    if remedy.step_time_ratio is not None:
-        details.append(f"step time x {remedy.step_time_ratio:.2f}")
+    details.append(f"step time {'about ' * remedy.is_estimate}x {remedy.step_time_ratio:.2f}")
     if remedy.changes_training:
         details.append("changes the training")
     elif remedy.other_library:

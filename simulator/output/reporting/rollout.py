@@ -73,7 +73,7 @@ def format_bottleneck(record: RolloutRecord) -> str:
 
 
 def format_memory_phase(record: RolloutRecord) -> str:
-    """Name the phase of the peak and, if there is an OOM risk, the phase that has it."""
+    """Name the phase of the peak, the other side's peak, and the phase that risks an OOM."""
     memory, fullest = record.memory, record.step.fullest_phase
     text = f"in the {PHASE_LABELS[fullest]} phase"
     if memory.verdict == "close":
@@ -81,7 +81,9 @@ def format_memory_phase(record: RolloutRecord) -> str:
         low, high = map(format_memory, peak_interval(memory.peaks[phase].breakdown))
         owner_text = "" if phase == fullest else f" of the {PHASE_LABELS[phase]} phase"
         text += f" (90% interval{owner_text}: {low} … {high})"
-    return text
+    if fullest == "generation":
+        return f"{text}; the trainer's peak is {format_memory(memory.trainer_peak.breakdown.total)}"
+    return f"{text}; the generator's peak is {format_memory(memory.by_phase.generation_bytes)}"
 
 
 def format_generator_oom(record: RolloutRecord) -> str:
@@ -90,7 +92,8 @@ def format_generator_oom(record: RolloutRecord) -> str:
     return (
         f"OOM: a generator needs {format_memory(generators.required_bytes)} per GPU for its weights"
         f" and one full sequence, but memory_fraction = {generators.memory_fraction:g} gives it"
-        f" {format_memory(generators.budget_bytes)}"
+        f" {format_memory(generators.budget_bytes)}; the trainer's peak is"
+        f" {format_memory(record.memory.trainer_peak.breakdown.total)}"
     )
 
 

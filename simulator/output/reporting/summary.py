@@ -9,6 +9,7 @@ from dataclasses import asdict
 from rehearsal.models.model import Model
 from rehearsal.simulator.memory.oom_risk import peak_interval, risks_allocator_retries
 from rehearsal.simulator.output.reporting import rollout as rollout_text
+from rehearsal.simulator.output.reporting.assumptions import format_fit_limits
 from rehearsal.simulator.output.reporting.calibration_notes import iter_calibration_rows
 from rehearsal.simulator.output.reporting.communication_table import format_collective_name
 from rehearsal.simulator.output.reporting.default_notes import (
@@ -47,7 +48,9 @@ from rehearsal.simulator.planning.layer_settings import format_layer_rule
 from rehearsal.simulator.planning.low_precision import LOW_PRECISION_FORMATS
 from rehearsal.simulator.planning.model_builder import materializes_attention_scores
 from rehearsal.simulator.planning.node_devices import count_nodes_by_device
+from rehearsal.simulator.planning.tables.key_aliases import display_key
 from rehearsal.simulator.planning.tables.section_registry import ParallelismSection
+from rehearsal.simulator.prediction.assumptions.plan_defaults import iter_automatic_choices
 from rehearsal.simulator.prediction.intervals.calibration_narrowing import get_calibration_runs
 from rehearsal.simulator.prediction.intervals.first_scores import load_first_scores
 from rehearsal.simulator.prediction.intervals.kinds import (
@@ -146,7 +149,7 @@ def list_memory_advice(result: Prediction) -> list[str]:
         return []
     if get_peak_verdict(result) == "yes":
         return ["it fits only with a fused loss: set model.fused_loss = true if the job has one"]
-    return list_oom_advice(get_memory_plan(result))
+    return list_oom_advice(result)
 
 
 def format_heading(result: Prediction) -> str:
@@ -174,6 +177,8 @@ def list_layout_lines(result: Prediction) -> list[str]:
     schedule_text = f", {parallelism.schedule} schedule" if parallelism.pipeline > 1 else ""
     microbatches_text = pluralize(plan.num_microbatches, "micro-batch", "micro-batches")
     microbatches_text += f" of size {plan.batch.micro}"
+    if (length := result.job.model.tokens_per_sample) > 1:
+        microbatches_text = microbatches_text.replace("size ", "") + f" x {length:,} tokens"
     if result.rollout:
         microbatches_text = rollout_text.format_micro_batches(result.rollout)
     recompute_labels = {"none": "no", "selective": "selective", "full": "full"}
@@ -185,10 +190,23 @@ def list_layout_lines(result: Prediction) -> list[str]:
         format_layout(result) + schedule_text,
         f"{microbatches_text}, {recompute} activation checkpointing, {precision}",
         *map(format_layer_rule, parallelism.layers),
+        *_list_automatic_choices(result),
         *describe_objective(result.job.resolved),
         *rollout_text.list_layout_lines(result.rollout),
         *([summarize_workers(result.run)] if result.run else []),
     ]
+
+
+def _list_automatic_choices(result: Prediction) -> list[str]:
+    """Return a line with the keys whose values were chosen for speed and memory, if any."""
+    keys = [each.key for each in iter_automatic_choices(result.plan) if each.origin == "automatic"]
+    if (
+        result.rollout
+        and result.rollout.section.offload is None
+        and result.rollout.memory.offloaded
+    ):
+        keys.append("rollout.offload")
+    return [f"chosen automatically: {', '.join(map(display_key, keys))}"] if keys else []
 
 
 def format_layout(result: Prediction) -> str:
@@ -233,8 +251,11 @@ def format_parameter_count(model: Model) -> str:
 
 
 def memory_verdict(result: Prediction) -> str:
-    """Return the memory verdict of a prediction in words."""
-    return format_verdict(result.fits, is_oom=result.status == "out_of_memory")
+    """Return the memory verdict in words, with the point at which a guess turns it."""
+    verdict = format_verdict(result.fits, is_oom=result.status == "out_of_memory")
+    if limits := format_fit_limits(result):
+        return limits if result.fits == "yes" else f"{verdict} ({limits})"
+    return verdict
 
 
 def format_memory_fit(result: Prediction) -> str:
@@ -244,6 +265,8 @@ def format_memory_fit(result: Prediction) -> str:
     device = result.memory_device
     peak, capacity = map(format_memory, (result.memory_peak_bytes, device.memory))
     text = f"{memory_verdict(result)}: peak {peak} of {capacity} per {device_noun(device)}"
+    if format_fit_limits(result):
+        text += " at the guessed size"
     if result.fits != get_peak_verdict(result):
         return f"{text}, if the loss is fused"
     if result.rollout:

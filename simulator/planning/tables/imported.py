@@ -84,15 +84,20 @@ class _Records(FieldCodec):
 class ImportedSection(Section):
     """What `simulate import` guessed or dropped. Reports repeat it until you set the keys."""
 
-    format: Literal[1, 2] = Field(
+    format: Literal[1, 2, 3] = Field(
         default=1,
         description="Version of this table's format. In version 1, unset keys do not take the"
-        " defaults of the tool's options, because the plan omitted those that the job turned off.",
+        " defaults of the tool's options, because the plan omitted those that the job turned off."
+        " Version 3 adds `max_prompt_length`.",
     )
     transport: Transport | None = Field(
         default=None,
         description="The transport between nodes that the job's environment selects, such as `tcp`"
         " for NCCL_IB_DISABLE=1. It decides which network is guessed.",
+    )
+    max_prompt_length: Annotated[int, Field(ge=1)] | None = Field(
+        default=None,
+        description="The longest prompt that an RL job accepts. It bounds a guessed mean length.",
     )
     guesses: Annotated[tuple[Guess, ...], _Records(Guess)] = Field(
         default=(),

@@ -2,17 +2,19 @@
 
 from __future__ import annotations
 
+import shlex
 import tomllib
 from collections.abc import Iterable, Mapping, Sequence
 from dataclasses import replace
 from typing import Any, NamedTuple, TypeAlias
 
 from rehearsal.simulator.errors import PlanError, PlanIssue
-from rehearsal.simulator.planning.tables.key_aliases import WrittenKey, resolve_aliases
+from rehearsal.simulator.planning.tables.key_aliases import WrittenKey, display_key, resolve_aliases
 from rehearsal.simulator.planning.tables.short_keys import expand_key, expand_value_key
 from rehearsal.simulator.planning.tables.value_types import format_value
 from rehearsal.simulator.planning.text.builtin_types import to_builtin_types
 from rehearsal.simulator.planning.text.site_overrides import follow_site_overrides
+from rehearsal.simulator.planning.text.toml_writer import toml_value
 
 Overrides: TypeAlias = Mapping[str, Any] | Iterable[str]
 """Values by key, or `KEY=VALUE` strings as for `--set`."""
@@ -58,6 +60,20 @@ def parse_override(text: str, option: str = "--set") -> Override:
         issue = PlanIssue("", "is not of the form KEY=VALUE", hint, override=origin)
         raise PlanError([issue], "the command line")
     return _make_override(key.strip(), parse_value(value), origin)
+
+
+def format_set_options(values: Mapping[str, Any]) -> str:
+    """Format values by dotted key as options of a shell command.
+
+    >>> format_set_options({"cluster.device": "h100", "model.adapter_rank": 8, "run.price": None})
+    '--set cluster.device=h100 --set model.lora_rank=8 --set run.price='
+    """
+    options = []
+    for key, value in values.items():
+        is_plain = isinstance(value, str) and parse_value(value) == value
+        text = "" if value is None else value if is_plain else toml_value(value)
+        options.append(f"--set {shlex.quote(f'{display_key(key)}={text}')}")
+    return " ".join(options)
 
 
 def overrides_from_mapping(values: Mapping[str, Any]) -> list[Override]:

@@ -1,20 +1,24 @@
 """Propose what a user's job may have instead of an assumed value.
 
-The alternatives are common choices, not extremes, and none is fitted to a measurement. A key has
+Sizes of the data come from their `ranges`, and prices and networks from those of cloud providers.
+The other alternatives are common choices, and none is fitted to a measurement. A key has
 none if it describes how a library is implemented, or which job this is, as the model's name does.
 """
 
 from __future__ import annotations
 
 from collections.abc import Iterator, Mapping, Sequence
+from math import ceil
 from typing import Any
 
 from rehearsal.simulator.planning.guesses import FAST_ETHERNET, LINK_KEY, NICS_KEY, SLOW_ETHERNET
 from rehearsal.simulator.planning.libraries.registry import LIBRARIES, USUAL_LIBRARIES
 from rehearsal.simulator.planning.moe_implementation import list_other_dispatchers
 from rehearsal.simulator.planning.resolved_plan import ResolvedPlan
+from rehearsal.simulator.prediction.assumptions.ranges import find_range
 from rehearsal.simulator.prediction.assumptions.record import Assumption
-from rehearsal.topologies import catalogue
+from rehearsal.simulator.pricing.link_calibration import RDMA_KINDS
+from rehearsal.topologies import catalogue, price_and_carbon
 from rehearsal.topologies.kernel_rates.attention import attention_kernels
 
 _FLAGS = frozenset(
@@ -33,41 +37,27 @@ _FLAGS = frozenset(
 )
 """Keys whose alternative is the opposite value."""
 
-_FACTORS: Mapping[str, Sequence[float]] = {
-    "batch.micro": (2, 1 / 2),
-    "batch.global": (2,),
-    "batch.mean_length": (1 / 4,),
-    "batch.length_deviation": (2,),
-    "model.sequence_length": (2, 1 / 2),
-    "model.adapter_rank": (4,),
-    "model.image_pixels": (2, 1 / 2),
-    "model.top_k": (2,),
-    "synchronization.period": (16,),
-    "synchronization.workers": (2,),
-    "cluster.nodes": (2, 1 / 2),
-    "cluster.devices_per_node": (1 / 2, 8, 2),
-    "rollout.prompt_length": (2, 1 / 2),
-    "rollout.response_length": (1 / 4,),
-    "rollout.max_response_length": (1 / 2, 2),
-    "rollout.length_spread": (1 / 2,),
-    "rollout.oversampling": (2,),
-    "rollout.max_sequences": (4,),
-    "rollout.max_staleness": (2,),
-    "rollout.memory_fraction": (3 / 4,),
-    "rollout.tensor": (2, 1 / 2),
-    "rollout.gpus": (2, 1 / 2),
-}
-"""Factors on a number, of which the first that gives a valid plan is used."""
+_SIZES = frozenset(
+    {
+        *("batch.micro", "batch.global", "batch.length_deviation", "model.top_k", "cluster.nodes"),
+        *("synchronization.workers", "rollout.max_response_length", "rollout.oversampling"),
+        *("rollout.max_sequences", "rollout.max_staleness", "rollout.tensor", "rollout.gpus"),
+    }
+)
+"""Keys without a range, whose alternatives are the next size up and down."""
 
 _CHOICES: Mapping[str, Sequence[Any]] = {
     "rollout.offload": ((), ("weights", "optimizer", "reference")),
+    "rollout.length_spread": (0.4,),
+    "rollout.memory_fraction": (0.45, 0.6),
+    "synchronization.period": (16,),
+    "cluster.devices_per_node": (8, 4),
     "batch.padding": ("none", "max-length"),
     "model.adapter_matrices": ("all", "attention"),
     "model.quantization": ("none",),
     "model.loss_chunks": (1,),
     "model.loss_precision": ("bf16", "fp16"),
-    "model.image_tiles": (13, 7, 1),  # InternVL's for photos of 4:3 and 3:2, and without tiling
-    "model.images_per_sample": (1, 2, 0),
+    "model.adapter_rank": (64, 16),
     "parallelism.recompute": ("full", "none"),
     "parallelism.expert_imbalance": (1.0,),  # forced balance
     "training.precision": ("bf16", "fp32"),
@@ -92,10 +82,7 @@ def iter_alternatives(
     key, value = assumption.key, assumption.value
     library = LIBRARIES.get(plan.training.library or "")
     if key == LINK_KEY:
-        if plan.built_cluster.network.kind != "ici":  # TPUs have no other network
-            link = SLOW_ETHERNET if value == FAST_ETHERNET else FAST_ETHERNET
-            yield {key: link, NICS_KEY: 1}
-            yield {key: link}  # rails need all their NICs
+        yield from _iter_networks(plan)
     elif key == "parallelism.schedule":
         yield {key: "interleaved", "parallelism.virtual_stages": 2}
     elif key == "parallelism.zero" and not value and library and library.sharded_recipe:
@@ -105,12 +92,34 @@ def iter_alternatives(
         yield from ({key: other} for other in values if other != value)
 
 
+def _iter_networks(plan: ResolvedPlan) -> Iterator[dict[str, Any]]:
+    """Yield another network that nodes with the plan's GPU are rented with."""
+    network, cluster = plan.cluster.network, plan.built_cluster
+    if network is None or cluster.network.kind == "ici":  # TPUs have no other network
+        return
+    num_nics = network.adapters_per_node
+    if cluster.network.kind not in RDMA_KINDS:
+        link, num_nics = SLOW_ETHERNET if network.link == FAST_ETHERNET else FAST_ETHERNET, 1
+    elif (rented := price_and_carbon.find_rented_network(cluster.device.name)) is not None:
+        link, num_nics = rented[0], ceil(rented[1] * plan.cluster.devices_per_node)
+    else:
+        link = network.link
+    if link == network.link:  # some providers give two GPUs one NIC
+        num_nics = max(min(num_nics, network.adapters_per_node // 2), 1)
+    yield {LINK_KEY: link, NICS_KEY: num_nics}
+    yield {LINK_KEY: link}  # rails need all their NICs
+
+
 def _list_values(plan: ResolvedPlan, assumption: Assumption, *, is_oom: bool) -> Sequence[Any]:
     key, value = assumption.key, assumption.value
     if key in _FLAGS:
         return (not value,)
-    if key in _FACTORS and isinstance(value, int | float):
-        scaled = [type(value)(round(factor * value, 2)) for factor in _FACTORS[key]]
+    if value_range := find_range(plan, key, value):
+        return sorted(value_range.list_midpoints(), reverse=not is_oom)
+    if key == "run.price":
+        return (round(price_and_carbon.get_price_spread() * value, 2),)
+    if key in _SIZES and isinstance(value, int | float):
+        scaled = [type(value)(factor * value) for factor in (2, 1 / 2)]
         # Of a job that is OOM, users ask whether it would fit with less, or on more GPUs.
         return sorted(scaled, reverse=key.startswith("cluster.")) if is_oom else scaled
     if key in _CHOICES:

@@ -62,8 +62,8 @@ def iter_candidates(result: Prediction) -> Iterator[Candidate]:
             mistakes[variant.key] = Candidate(cause, "mistake", variant)
     yield from mistakes.values()
     for assumption in list_assumptions(result):
-        # Calibration has parameters for the speed of the hardware.
-        if assumption.origin == "hardware" or assumption.key == "cluster.profile":
+        # Calibration has parameters for the speed of the hardware, and a price changes no time.
+        if assumption.origin == "hardware" or assumption.key in {"cluster.profile", "run.price"}:
             continue
         for variant, _ in islice(iter_variants(result, assumption), _MAX_VARIANTS):
             kind = _classify(assumption, variant)

@@ -1,131 +1,171 @@
-"""Predict the alternative of each assumption, and rank the assumptions by their effect.
-
-Each alternative is applied alone to the job that was predicted. Automatic choices stay as they
-are, or a smaller micro-batch would hide that this job no longer fits.
-
-On a large topology graph, a simulation takes seconds. There, an effect is the ratio of two
-estimates that time each collective alone on the network.
-"""
+"""Predict the alternative of each assumption, and rank the assumptions by their effect."""
 
 from __future__ import annotations
 
-from collections.abc import Iterator
+from collections.abc import Iterable, Iterator
 from contextlib import suppress
 from dataclasses import replace
-from math import inf, log
+from itertools import chain
+from math import log
+from operator import attrgetter
+from typing import Any
 from weakref import WeakKeyDictionary
 
 from rehearsal.simulator.errors import RehearsalError
-from rehearsal.simulator.planning.calibrated_settings import get_calibrated_settings
 from rehearsal.simulator.planning.libraries.application import check_library_support
 from rehearsal.simulator.planning.plan import Plan
+from rehearsal.simulator.planning.resolved_plan import ResolvedPlan
 from rehearsal.simulator.planning.variants import Variant
 from rehearsal.simulator.prediction.assumptions.alternatives import iter_alternatives
-from rehearsal.simulator.prediction.assumptions.listing import COMPRESSION_KEY, list_assumptions
+from rehearsal.simulator.prediction.assumptions.listing import (
+    COMPRESSION_KEY,
+    is_unknown,
+    list_assumptions,
+)
+from rehearsal.simulator.prediction.assumptions.ranges import UNITS, find_fit_limit, find_upper_end
 from rehearsal.simulator.prediction.assumptions.record import Assumption
-from rehearsal.simulator.prediction.budget.run_cost import count_run_steps
-from rehearsal.simulator.prediction.predict import estimate_if_large, predict_like
-from rehearsal.simulator.prediction.resolve import automatic_values, resolve_plan
+from rehearsal.simulator.prediction.budget.run_cost import estimate_run_cost
+from rehearsal.simulator.prediction.proposals import (
+    list_fixed_choices,
+    predict_proposal,
+    resolve_proposal,
+)
+from rehearsal.simulator.prediction.resolve import find_verdict
 from rehearsal.simulator.prediction.results.prediction import Prediction, get_resolved_plan
-from rehearsal.simulator.prediction.simulation_cost import check_simulation_cost
 from rehearsal.simulator.process.garbage_collection import gc_disabled
 from rehearsal.simulator.process.progress import show_elapsed_time
 from rehearsal.topologies.units import Ratio
 
 NUM_LEADING = 3
-MIN_CHANGE: Ratio = 0.005
-"""Smaller changes of time and memory round to 0 %."""
+_MIN_LEADING_EFFECT: Ratio = 0.02
 _MEMORY_WEIGHT: Ratio = 0.25  # memory matters less than time, as long as the verdict stays
 
-_ASSUMPTIONS_BY_RESULT: WeakKeyDictionary[Prediction, list[Assumption]] = WeakKeyDictionary()
+_PREDICTED_BY_RESULT: WeakKeyDictionary[Prediction, dict[str, Assumption]] = WeakKeyDictionary()
 
 
 @gc_disabled()
-def rank_assumptions(result: Prediction) -> list[Assumption]:
-    """Return a prediction's assumptions with their effects, the largest first.
+def rank_assumptions(
+    result: Prediction, assumptions: Iterable[Assumption] | None = None
+) -> list[Assumption]:
+    """Return some or all of a prediction's assumptions with their effects, the largest first.
 
-    The first call for a result takes one prediction for each assumption that has an alternative.
+    Each assumption with an alternative takes one prediction, the first time that it is asked for.
     """
-    if result not in _ASSUMPTIONS_BY_RESULT:
-        with show_elapsed_time("predicting the effects of assumptions"):
-            baseline = estimate_if_large(get_resolved_plan(result), max_overlap=inf) or result
-            assumptions = [
-                _with_effect(result, baseline, each) for each in list_assumptions(result)
-            ]
-        assumptions.sort(key=lambda assumption: -_measure_effect(result, assumption))
-        _ASSUMPTIONS_BY_RESULT[result] = assumptions
-    return list(_ASSUMPTIONS_BY_RESULT[result])
+    predicted, ranked = _PREDICTED_BY_RESULT.setdefault(result, {}), []
+    with show_elapsed_time("predicting the effects of assumptions"):
+        for each in list_assumptions(result) if assumptions is None else assumptions:
+            if each.key not in predicted:
+                predicted[each.key] = _with_effect(result, each)
+            ranked.append(predicted[each.key])
+    return sorted(ranked, key=lambda assumption: -_measure_effect(result, assumption))
+
+
+def rank_unknowns(result: Prediction) -> list[Assumption]:
+    """Return the assumptions about what is not known, without those that the user can choose.
+
+    A written plan may omit what its job overrides, so its library's checkpointing counts as unknown
+    if the job would run out of memory without it.
+    """
+    assumptions = list_assumptions(result)
+    unknowns = [each for each in assumptions if is_unknown(each)]
+    if result.plan.imported is None and result.status != "out_of_memory":
+        defaults = (
+            a for a in assumptions if (a.key, a.origin) == ("parallelism.recompute", "library")
+        )
+        unknowns += [each for each in rank_assumptions(result, defaults) if each.reverses_verdict]
+    return rank_assumptions(result, unknowns)
 
 
 def select_leading(result: Prediction) -> list[Assumption]:
-    """Return the assumptions that matter most, with one that changes the verdict if any does."""
-    ranked = rank_assumptions(result)
-    leading = [each for each in ranked[:NUM_LEADING] if _measure_effect(result, each) >= MIN_CHANGE]
+    """Return the unknowns that matter most, with one that changes the verdict if any does."""
+    ranked = rank_unknowns(result)
+    leading = [a for a in ranked[:NUM_LEADING] if _measure_effect(result, a) >= _MIN_LEADING_EFFECT]
     decisive = [each for each in ranked if each.reverses_verdict]
     decisive = decisive or [each for each in ranked if each.fits not in {None, result.fits}]
-    # An automatic choice was made to fit, so its alternative is the least surprising OOM.
-    decisive.sort(key=lambda assumption: assumption.origin == "automatic")
     if decisive and decisive[0] not in leading:
         leading = [*leading[: NUM_LEADING - 1], decisive[0]]
     # No key selects another implementation of compression, so its effect cannot be ranked.
     return leading + [each for each in ranked if each.key == COMPRESSION_KEY]
 
 
+def list_fit_limits(result: Prediction) -> dict[str, dict[str, Any]]:
+    """Return `fits_up_to` of the assumptions in whose range the memory verdict turns, by key."""
+    ranked = rank_assumptions(result, (a for a in list_assumptions(result) if a.key in UNITS))
+    return {each.key: each.fits_up_to for each in ranked if each.fits_up_to}
+
+
 def _measure_effect(result: Prediction, assumption: Assumption) -> float:
-    """Return the size of an effect on a log scale, on which halving and doubling are equal."""
+    """Return the size of an effect as a logarithm; negative if it is unknown."""
     if assumption.time_ratio is None or assumption.memory_peak_bytes is None:
         return -1.0
     memory_change = abs(log(assumption.memory_peak_bytes / result.memory_peak_bytes))
     weight = _MEMORY_WEIGHT if assumption.fits == result.fits else 1.0
-    return max(abs(log(assumption.time_ratio)), weight * memory_change)
+    cost_change = abs(log(find_cost_ratio(result, assumption) or 1))
+    return max(abs(log(assumption.time_ratio)), weight * memory_change, cost_change)
 
 
-def iter_variants(result: Prediction, assumption: Assumption) -> Iterator[tuple[Variant, Plan]]:
+def find_cost_ratio(result: Prediction, assumption: Assumption) -> Ratio | None:
+    """Return the cost of the run with an alternative over the predicted one, if both are known."""
+    cost = result.cost.money if assumption.cost_usd and result.cost else None
+    return assumption.cost_usd / cost if assumption.cost_usd and cost else None
+
+
+def iter_variants(
+    result: Prediction, assumption: Assumption, first: dict[str, Any] | None = None
+) -> Iterator[tuple[Variant, Plan]]:
     """Yield the alternatives that are valid and that the library can launch, with their plans."""
     plan, is_oom = get_resolved_plan(result), result.status == "out_of_memory"
-    kept = get_calibrated_settings(dict(plan.source))  # another GPU drops the profile
-    for variant in map(Variant, iter_alternatives(plan, assumption, is_oom=is_oom)):
+    for changes in chain(filter(None, [first]), iter_alternatives(plan, assumption, is_oom=is_oom)):
+        variant = Variant(changes, is_correction=True)
         try:
-            changed_plan = Variant({**kept, **variant.changes}).apply(with_fixed_choices(result))
+            changed_plan = variant.apply(plan.source)
         except RehearsalError:
             continue
         if len(check_library_support(changed_plan)) <= len(check_library_support(plan.source)):
             yield variant, changed_plan
 
 
-def _with_effect(result: Prediction, baseline: Prediction, assumption: Assumption) -> Assumption:
-    """Add the first alternative that can run, and its effect relative to `baseline`."""
-    profile = get_resolved_plan(result).explicit_profile
-    for variant, plan in iter_variants(result, assumption):
+def _with_effect(result: Prediction, assumption: Assumption) -> Assumption:
+    """Add the first alternative that can run, its effect, and where the verdict turns."""
+    limit = find_fit_limit(result, assumption)
+    upper_end = find_upper_end(get_resolved_plan(result), assumption)
+    # Of a job that may not fit, users ask how much less would.
+    for variant, _ in iter_variants(
+        result, assumption, upper_end if result.fits == "yes" else limit
+    ):
         with suppress(RehearsalError):
-            check_simulation_cost(plan)
-            resolved = resolve_plan(plan, profile)
-            other = estimate_if_large(resolved, max_overlap=inf) or predict_like(result, resolved)
-            step_ratio = other.step_time_s / baseline.step_time_s
+            overrides, plan = _settle_choices(result, variant)
+            other, step_time, is_estimate = predict_proposal(result, plan)
+            cost = estimate_run_cost(plan, step_time) if plan.run else None
+            steps_ratio = cost.steps / result.cost.steps if cost and result.cost else 1
             return replace(
                 assumption,
-                alternative=dict(variant.changes),
-                step_time_s=step_ratio * result.step_time_s,
-                time_ratio=step_ratio * _count_steps(other) / _count_steps(result),
+                alternative=overrides,
+                step_time_s=step_time,
+                time_ratio=steps_ratio * step_time / result.step_time_s,
                 memory_peak_bytes=other.memory_peak_bytes,
                 fits=other.fits,
                 reverses_verdict=other.status != result.status,
+                cost_usd=cost.money if cost else None,
+                is_estimate=is_estimate,
+                fits_up_to=limit,
             )
-    return assumption
+    return replace(assumption, fits_up_to=limit)
 
 
-def with_fixed_choices(result: Prediction) -> Plan:
-    """Return the plan of a prediction with its automatic choices written out, if it can be."""
-    plan = get_resolved_plan(result)
-    if plan.synchronization.spec.has_independent_workers:
-        return plan.source  # each worker makes its own choices
-    if result.rollout and not plan.source.is_written("batch.micro"):
-        return plan.source  # a stated size would count samples instead of packed sequences
-    choices = automatic_values(plan)
-    if "parallelism.recompute" in plan.source.automatic_keys:
-        choices["parallelism.recompute"] = plan.parallelism.recompute
-    return plan.source.replace(choices)
+def _settle_choices(result: Prediction, variant: Variant) -> tuple[dict[str, Any], ResolvedPlan]:
+    """Return a variant's overrides and plan, with the automatic choices that must stay fixed.
 
-
-def _count_steps(result: Prediction) -> int:
-    return count_run_steps(get_resolved_plan(result)) if result.plan.run else 1
+    Other choices, such as a smaller micro-batch, could hide that this job no longer fits. And
+    stating one choice would end the others, so that a sharded job is replicated again.
+    """
+    overrides = variant.overrides(result.plan)
+    plan = resolve_proposal(result, overrides)
+    choices = list_fixed_choices(get_resolved_plan(result))
+    kept = {key: value for key, value in choices.items() if key not in overrides}
+    if any(attrgetter(key)(plan) != value for key, value in kept.items()):
+        with suppress(RehearsalError):
+            fixed_plan = resolve_proposal(result, overrides | kept)
+            if kept != choices or (result.fits == "yes" != find_verdict(fixed_plan)):
+                return overrides | kept, fixed_plan
+    return overrides, plan

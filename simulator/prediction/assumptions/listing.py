@@ -31,6 +31,7 @@ from rehearsal.simulator.prediction.assumptions.plan_defaults import (
 )
 from rehearsal.simulator.prediction.assumptions.record import Assumption, format_settings
 from rehearsal.simulator.prediction.assumptions.topology_parameters import iter_topology_defaults
+from rehearsal.simulator.prediction.budget.price_and_power import mean_device_price
 from rehearsal.simulator.prediction.results.message_stats import find_main_algorithm
 from rehearsal.simulator.prediction.results.prediction import Prediction, get_resolved_plan
 from rehearsal.simulator.prediction.rollout.lengths import DEFAULT_SPREAD
@@ -45,6 +46,24 @@ _Default = tuple[str, object, str]
 """A dotted key, the value that it has if unset, and that value in words."""
 
 
+_UNKNOWN_KEYS = frozenset(
+    {
+        *("batch.mean_length", "batch.length_deviation", "rollout.length_spread"),
+        *("model.image_pixels", "model.image_tiles", "run.price", "parallelism.expert_imbalance"),
+        *("model.fused_loss", "model.loss_precision", "training.grouped_gemm", "cluster.profile"),
+        *("synchronization.algorithm", "synchronization.outer_step", COMPRESSION_KEY),
+    }
+)
+"""Defaults for what the data, the market or a library's release decides, and not the user."""
+
+
+def is_unknown(assumption: Assumption) -> bool:
+    """Return whether an assumption is about a fact, and not a setting that the user can choose."""
+    is_hook = (assumption.key, assumption.origin) == ("synchronization.overlap", "default")
+    is_fact = assumption.origin in {"guess", "hardware", "calibration"}
+    return is_fact or is_hook or assumption.key in _UNKNOWN_KEYS
+
+
 def list_assumptions(result: Prediction) -> list[Assumption]:
     """Return one assumption for each key that the prediction used, but the user did not state."""
     plan = get_resolved_plan(result)
@@ -53,6 +72,7 @@ def list_assumptions(result: Prediction) -> list[Assumption]:
         _iter_rollout_defaults(result.rollout) if result.rollout else _iter_sample_lengths(plan),
         _iter_vision_defaults(plan),
         _iter_software_defaults(plan),
+        _iter_list_price(plan),
     )
     assumptions = chain(
         iter_guesses(source),
@@ -117,6 +137,12 @@ def _iter_compression(plan: ResolvedPlan) -> Iterator[Assumption]:
     elif sync.overlap and not plan.source.is_written(key):
         description = "PyTorch's PowerSGD hook, which stops the backward pass for each bucket"
         yield Assumption(key, True, "default", description)
+
+
+def _iter_list_price(plan: ResolvedPlan) -> Iterator[_Default]:
+    if plan.run and not plan.run.prices and (price := mean_device_price(plan)):
+        description = f"the list price of a low-cost cloud, ${price.value:.2f} per GPU-hour"
+        yield "run.price", price.value, description
 
 
 def _iter_rollout_defaults(record: RolloutRecord) -> Iterator[_Default]:

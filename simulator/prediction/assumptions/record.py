@@ -24,13 +24,17 @@ class Assumption:
         origin: an import's `guess`, an `automatic` choice, default `hardware`, a default of the
             `library`, a setting that `calibration` found, or another `default`.
         description: the assumption in words.
-        alternative: other values by dotted key, as for `Plan.replace`.
+        alternative: overrides by dotted key, as for `Plan.replace`; None unsets a key.
         step_time_s: the step time with the alternative [s].
         time_ratio: the time with the alternative over the predicted one. With `[run]`, it also
             counts a change in the number of steps.
         memory_peak_bytes: the peak memory with the alternative [B].
         fits: the memory verdict with the alternative, as in `Result.fits`.
         reverses_verdict: whether only one of the two peaks exceeds the GPU's memory.
+        cost_usd: the cost of the run with the alternative, in US dollars.
+        is_estimate: whether time and cost are estimated, as on a large topology graph.
+        fits_up_to: overrides for the most at which the job fits safely, if the memory verdict
+            turns within the range of a guessed length or image size.
     """
 
     key: str
@@ -43,12 +47,18 @@ class Assumption:
     memory_peak_bytes: Bytes | None = None
     fits: FitVerdict | None = None
     reverses_verdict: bool = False
+    cost_usd: float | None = None
+    is_estimate: bool = False
+    fits_up_to: dict[str, Any] | None = None
 
 
 def format_settings(settings: dict[str, Any]) -> str:
     """Format values by dotted key as a plan would state them.
 
-    >>> format_settings({"model.adapter_rank": 16, "training.precision": "bf16"})
-    'model.lora_rank = 16, training.precision = "bf16"'
+    >>> format_settings({"model.adapter_rank": 16, "training.precision": "bf16", "run.price": None})
+    'model.lora_rank = 16, training.precision = "bf16", run.price unset'
     """
-    return ", ".join(f"{display_key(key)} = {toml_value(value)}" for key, value in settings.items())
+    return ", ".join(
+        f"{display_key(key)} {'unset' if value is None else f'= {toml_value(value)}'}"
+        for key, value in settings.items()
+    )

@@ -12,6 +12,7 @@ from rehearsal.simulator.errors import PlanError, PlanIssue, RehearsalError
 from rehearsal.simulator.planning.plan import Plan
 from rehearsal.simulator.planning.text.file_references import has_files, with_file_digests
 from rehearsal.simulator.planning.text.overrides import apply_overrides, overrides_from_mapping
+from rehearsal.simulator.planning.variants import CLUSTER_SIZE_KEYS
 from rehearsal.simulator.prediction.resolve import resolve_plan, with_activation_offload
 from rehearsal.simulator.prediction.results.exchange import Exchange
 from rehearsal.simulator.prediction.results.step_breakdown import Breakdown
@@ -24,7 +25,6 @@ from rehearsal.simulator.prediction.sweeping.methods import (
     with_fabric_slowdown,
 )
 from rehearsal.simulator.prediction.sweeping.points import (
-    CLUSTER_SIZE_KEYS,
     PointMetrics,
     PointStatus,
     RunFigures,

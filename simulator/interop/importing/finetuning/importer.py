@@ -119,7 +119,7 @@ def read_finetuning(files: JobFiles, launch: LaunchCommand | None, builder: Plan
         releases = find_tool_releases(tool, files, launch, builder)
         grpo = ToolOptions(settings, tool, builder, releases)
         read_grpo_objective(grpo)
-    read_model(settings, defaults, files, builder)
+    read_model(settings, defaults, files, builder, tool)
     _read_grouped_gemm(settings, builder)
     if (transformers := find_releases("transformers", files, launch)).end > STACKED_EXPERTS_SINCE:
         read_stacked_experts(settings, defaults, builder)

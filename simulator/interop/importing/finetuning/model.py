@@ -26,7 +26,7 @@ from rehearsal.simulator.interop.importing.plan_builder import PlanBuilder
 from rehearsal.simulator.interop.importing.shell.expansion import abbreviate, strip_unknown
 from rehearsal.simulator.interop.importing.tracked_settings import TrackedSettings
 from rehearsal.simulator.interop.importing.value_parsing import match_first
-from rehearsal.simulator.planning.libraries.tool_record import FinetuningDefaults
+from rehearsal.simulator.planning.libraries.tool_record import FinetuningDefaults, Tool
 from rehearsal.simulator.planning.libraries.tools.trl import TRL_OPTIONS
 from rehearsal.simulator.planning.text.file_reader import file_error
 
@@ -56,7 +56,11 @@ def refuse_diffusion(
 
 
 def read_model(
-    settings: TrackedSettings, defaults: FinetuningDefaults, files: JobFiles, builder: PlanBuilder
+    settings: TrackedSettings,
+    defaults: FinetuningDefaults,
+    files: JobFiles,
+    builder: PlanBuilder,
+    tool: Tool | None = None,
 ) -> None:
     """Fill in the plan's `[model]` section from the settings of a fine-tuning job."""
     _read_checkpoint(settings, files, builder)
@@ -64,7 +68,7 @@ def read_model(
     has_no_tokens = (is_builtin or builder.has_user_architecture) and builder.build_shape() is None
     # An RL plan derives its length.
     if "rollout.max_response_length" not in builder.values and not has_no_tokens:
-        _read_sequence_length(settings, builder)
+        _read_sequence_length(settings, tool, builder)
     guess_lora_from_count(settings, files.printed, builder)
     read_lora(settings, defaults, builder)
     guess_quantization(settings, builder)
@@ -120,7 +124,9 @@ def can_fetch_config(repository: str) -> bool:
     return True
 
 
-def _read_sequence_length(settings: TrackedSettings, builder: PlanBuilder) -> None:
+def _read_sequence_length(
+    settings: TrackedSettings, tool: Tool | None, builder: PlanBuilder
+) -> None:
     length = settings.get_int(*LENGTH_OPTIONS)
     model_name = str(builder.values.get("model.name")).lower()
     source_length = settings.get_int("max_source_length", "source_max_len")
@@ -137,6 +143,9 @@ def _read_sequence_length(settings: TrackedSettings, builder: PlanBuilder) -> No
     elif source_length and not length:
         length = source_length + (target_length or 0)
     builder.set("model.sequence_length", length)
+    if tool:
+        remark = "the default of the tool's recent versions"
+        builder.guess("model.sequence_length", tool.get_default("model.sequence_length"), remark)
     default_length = match_first({"bert|t5|bart": 512, "gpt2": 1024}, model_name) or 2048
     builder.guess("model.sequence_length", default_length, "the job sets no maximum length")
     read_packing(settings, builder)

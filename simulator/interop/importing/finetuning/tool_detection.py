@@ -86,9 +86,6 @@ def guess_trl_defaults(releases: Releases, settings: TrackedSettings, builder: P
     builder.guess("training.precision", "bf16", remark)
     if TRL.finetuning.has_checkpointing and releases.end > _TRL_CHECKPOINTING_SINCE:
         builder.guess("parallelism.recompute", "full", remark)
-    if builder.is_guess("model.sequence_length"):
-        length = TRL.get_default("model.sequence_length")
-        builder.replace_with_guess("model.sequence_length", length, remark)
     key, shape = "model.adapter_matrices", builder.build_shape()
     has_default_targets = builder.is_guess(key) and not settings.values.keys() & LORA_TARGET_OPTIONS
     if has_default_targets and shape and (targets := TRL.finetuning.select_lora_targets(shape)):

@@ -41,8 +41,10 @@ def read_lengths(options: ToolOptions) -> None:
     if sample_limit:
         limit = min(options.get_int(key) or sample_limit, sample_limit - prompt_length)
         builder.set(key, limit, f"a sample has at most {sample_limit} tokens")
+        prompt_limit = min(prompt_limit or sample_limit, sample_limit - limit)
     else:
         builder.set_default(key, options.get_count(key), "")
+    builder.max_prompt_length = prompt_limit if prompt_limit and prompt_limit > 0 else None
     _guess_response_length(builder)
 
 

@@ -212,6 +212,7 @@ AXOLOTL = Tool(
     name="axolotl",
     backends=list_trainer_backends(_COMMON, ddp=_DDP, fsdp=_FSDP, deepspeed=_DEEPSPEED),
     option_names=_OPTIONS,
+    option_defaults={_OPTIONS["model.sequence_length"]: 512},
     finetuning=FinetuningDefaults(
         owner="Axolotl",
         is_config_driven=True,

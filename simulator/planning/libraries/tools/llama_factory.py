@@ -99,6 +99,7 @@ LLAMA_FACTORY = Tool(
     name="llama-factory",
     backends=list_trainer_backends(_COMMON, ddp=_DDP, fsdp=_FSDP, deepspeed=_DEEPSPEED),
     option_names=_OPTIONS,
+    option_defaults={_OPTIONS["model.sequence_length"]: 2048},
     checkpoints_frozen_layers=False,
     finetuning=FinetuningDefaults(
         owner="LLaMA-Factory",

@@ -1,0 +1,154 @@
+"""The range of an unknown size of the data, and the point in it at which the memory verdict turns.
+
+The upper end is the most that the job, its tool or its model accepts. Nothing bounds lengths from
+below, so their ranges start at that of short instructions.
+"""
+
+from __future__ import annotations
+
+from bisect import bisect_left
+from collections.abc import Mapping
+from math import log2
+from typing import Any, NamedTuple
+
+from rehearsal.simulator.errors import RehearsalError
+from rehearsal.simulator.planning.libraries.registry import TOOLS
+from rehearsal.simulator.planning.model_source import find_longest_context
+from rehearsal.simulator.planning.resolved_plan import ResolvedPlan
+from rehearsal.simulator.prediction.assumptions.record import Assumption
+from rehearsal.simulator.prediction.predict import predict_like
+from rehearsal.simulator.prediction.proposals import list_fixed_choices, resolve_proposal
+from rehearsal.simulator.prediction.resolve import find_verdict
+from rehearsal.simulator.prediction.results.prediction import Prediction, get_resolved_plan
+
+_PROMPT_KEY, _RESPONSE_KEY = "rollout.prompt_length", "rollout.response_length"
+UNITS = {
+    **dict.fromkeys(("model.sequence_length", _PROMPT_KEY, _RESPONSE_KEY), "tokens per sample"),
+    "batch.mean_length": "tokens per sample on average",
+    "model.images_per_sample": "images per sample",
+    "model.image_pixels": "pixels per image",
+    "model.image_tiles": "tiles per image",
+}
+"""What each key with a range counts."""
+
+_MIN_TOKENS = 128
+_ROUND_NUMBERS = sorted({digits << shift for digits in range(1, 32) for shift in range(24)})
+"""Numbers at most 6 % apart. Long lengths among them are divisible by the usual TP and CP sizes."""
+
+
+class Range(NamedTuple):
+    """The guessed value of a key, and the least and most that it may be."""
+
+    value: int
+    low: int
+    high: int
+
+    def list_midpoints(self) -> list[int]:
+        """Return the powers of two about halfway to each end, on a logarithmic scale.
+
+        >>> Range(2048, 128, 32768).list_midpoints(), Range(1, 1, 2).list_midpoints()
+        ([8192, 512], [2])
+        """
+        above = min(2 ** int(log2(self.value * self.high) / 2 + 1 / 2), self.high)
+        below = 2 ** int(log2(self.value * self.low) / 2)
+        points = (above if above > self.value else self.high, max(below, self.low))
+        return [point for point in points if point != self.value]
+
+
+def find_range(plan: ResolvedPlan, key: str, value: Any) -> Range | None:
+    """Return the range of a key whose value is unknown; None if nothing bounds it."""
+    if key not in UNITS or not isinstance(value, int | float) or value < 1:
+        return None
+    rollout, vision = plan.source.rollout, plan.built_model.vision
+    length = plan.built_model.tokens_per_sample
+    low, image_tokens = _MIN_TOKENS, vision.tokens if vision else 0
+    if rollout and key == _RESPONSE_KEY:
+        high = rollout.max_response_length
+    elif rollout and key == _PROMPT_KEY:
+        context = rollout.max_context_length or find_longest_context(plan.model)
+        high = _get_prompt_limit(plan) or context - rollout.max_response_length
+        low += image_tokens
+    elif key == "model.sequence_length":
+        tool = TOOLS.get(plan.training.tool or "")
+        positions = plan.built_model.shape.positions if plan.built_model.shape else 0
+        high = (tool and tool.get_default(key)) or positions or find_longest_context(plan.model)
+        low = max(low + image_tokens, round(plan.batch.mean_length or 0))
+    elif key == "batch.mean_length":
+        low, high = low + image_tokens, length
+    elif vision and image_tokens:
+        room = (rollout.prompt_length if rollout else plan.batch.mean_length or length) - 1
+        low, high = 1, int(value * room / image_tokens)
+        if key == "model.image_tiles":
+            high = min(high, vision.encoder.max_tiles + 1)  # with the thumbnail
+        elif key == "model.image_pixels":
+            low = _MIN_TOKENS * vision.encoder.pixels_per_token
+    else:
+        return None
+    return Range(round(value), min(low, round(value)), max(high, round(value)))
+
+
+def _get_prompt_limit(plan: ResolvedPlan) -> int | None:
+    return plan.source.imported.max_prompt_length if plan.source.imported else None
+
+
+def _find_joint_ranges(plan: ResolvedPlan, assumption: Assumption) -> dict[str, Range]:
+    """Return an assumption's range. An RL job's prompts and responses may both reach its limits."""
+    values = {assumption.key: assumption.value}
+    if plan.source.imported and assumption.key == _RESPONSE_KEY and _get_prompt_limit(plan):
+        values |= {g.key: g.value for g in plan.source.imported.guesses if g.key == _PROMPT_KEY}
+    return {key: found for key, value in values.items() if (found := find_range(plan, key, value))}
+
+
+def find_upper_end(plan: ResolvedPlan, assumption: Assumption) -> dict[str, int]:
+    """Return the overrides for the upper end of a range; none if that end is no plausible job."""
+    if assumption.key == _PROMPT_KEY and not _get_prompt_limit(plan):
+        return {}  # data sets for RL have no prompts that fill a model's context
+    ranges = _find_joint_ranges(plan, assumption)
+    return {key: each.high for key, each in ranges.items() if each.high > each.value}
+
+
+def find_fit_limit(result: Prediction, assumption: Assumption) -> dict[str, Any] | None:
+    """Return the overrides for the most at which a job fits safely, by bisection.
+
+    Returns:
+        None if the verdict is the same in the whole range.
+    """
+    plan = get_resolved_plan(result)
+    ranges = _find_joint_ranges(plan, assumption)
+    if not ranges:
+        return None
+    fits, choices = result.fits == "yes", list_fixed_choices(plan)
+    spans = {k: (r.value, r.high) if fits else (r.low, r.value) for k, r in ranges.items()}
+    first, last = map(sum, zip(*spans.values(), strict=True))
+
+    def build_overrides(total: int) -> dict[str, Any]:
+        fraction = (total - first) / (last - first)
+        return {key: round(a + fraction * (b - a)) for key, (a, b) in spans.items()} | choices
+
+    def is_too_much(total: int) -> bool:
+        return not _fits_safely(result, build_overrides(total))
+
+    if first == last or is_too_much(last if fits else first) != fits:
+        return None
+    totals = [first, *(total for total in _ROUND_NUMBERS if first < total < last)]
+    return build_overrides(totals[bisect_left(totals, True, lo=1, key=is_too_much) - 1])
+
+
+def _fits_safely(result: Prediction, overrides: Mapping[str, Any]) -> bool:
+    try:
+        plan = resolve_proposal(result, overrides)
+        return (predict_like(result, plan).fits if plan.is_run else find_verdict(plan)) == "yes"
+    except RehearsalError:
+        return False
+
+
+def count_units(result: Prediction, key: str, overrides: Mapping[str, Any]) -> int:
+    """Return the amount of `UNITS[key]` that a job has with some overrides."""
+    if result.rollout is None or key not in {_PROMPT_KEY, _RESPONSE_KEY}:
+        return int(overrides[key])
+    prompt_length = result.rollout.section.prompt_length
+    means = {
+        _PROMPT_KEY: prompt_length,
+        _RESPONSE_KEY: result.rollout.sample_length - prompt_length,
+    }
+    return round(sum(float(overrides.get(name, mean)) for name, mean in means.items()))

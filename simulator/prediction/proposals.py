@@ -1,0 +1,59 @@
+"""Predict a proposal: a set of overrides, whose effect is the prediction of the overridden plan.
+
+On a large topology graph, a simulation takes seconds. There, the time is scaled by the ratio of two
+estimates that time each collective alone on the network, and is marked as an estimate.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Mapping
+from math import inf
+from typing import Any, NamedTuple
+
+from rehearsal.simulator.planning.resolved_plan import ResolvedPlan
+from rehearsal.simulator.prediction.predict import estimate_if_large, predict_like
+from rehearsal.simulator.prediction.resolve import automatic_values, resolve_plan
+from rehearsal.simulator.prediction.results.prediction import Prediction, get_resolved_plan
+from rehearsal.simulator.prediction.simulation_cost import check_simulation_cost
+from rehearsal.topologies.units import Seconds
+
+
+class Outcome(NamedTuple):
+    """The prediction of a proposal. Read its step time here, because it may be corrected."""
+
+    prediction: Prediction
+    step_time_s: Seconds
+    is_estimate: bool
+
+
+def resolve_proposal(result: Prediction, overrides: Mapping[str, Any]) -> ResolvedPlan:
+    """Return the plan of `result` with exactly these overrides, as `--set` would.
+
+    Raises:
+        PlanError: That plan is invalid, or too costly to simulate.
+    """
+    plan = result.plan.replace(overrides)
+    check_simulation_cost(plan)  # first, because choosing defaults is slow on such a plan too
+    return resolve_plan(plan, get_resolved_plan(result).explicit_profile)
+
+
+def predict_proposal(result: Prediction, plan: ResolvedPlan) -> Outcome:
+    """Predict a plan from `resolve_proposal` in the same way as `result`."""
+    baseline = estimate_if_large(get_resolved_plan(result), max_overlap=inf)
+    if baseline and (estimate := estimate_if_large(plan, max_overlap=inf)):
+        ratio = estimate.step_time_s / baseline.step_time_s
+        return Outcome(estimate, ratio * result.step_time_s, is_estimate=True)
+    prediction = predict_like(result, plan)
+    return Outcome(prediction, prediction.step_time_s, is_estimate=False)
+
+
+def list_fixed_choices(plan: ResolvedPlan) -> dict[str, Any]:
+    """Return the overrides that keep a plan's automatic choices, if overrides can."""
+    if plan.synchronization.spec.has_independent_workers:
+        return {}  # each worker makes its own choices
+    if plan.source.rollout and not plan.source.is_written("batch.micro"):
+        return {}  # a stated size would count samples instead of packed sequences
+    choices = automatic_values(plan)
+    if "parallelism.recompute" in plan.source.automatic_keys:
+        choices["parallelism.recompute"] = plan.parallelism.recompute
+    return {key: value for key, value in choices.items() if not plan.source.is_written(key)}

@@ -1,0 +1,139 @@
+"""Every proposal, applied as printed, gives the promised time, peak, verdict and cost.
+
+    python -m tests.oracles.proposal_law FIRST STOP
+
+The overrides are read from the text that users see, and are applied with `--set`'s syntax to a plan
+that is loaded anew. Each generated plan is also tried on a GPU that it does not fit on.
+"""
+
+import re
+import shlex
+import sys
+from collections import Counter
+from contextlib import suppress
+
+import pytest
+
+from rehearsal import PlanError, simulate
+from rehearsal.simulator.analyses.exploring.plan_edits import apply_edits
+from rehearsal.simulator.errors import RehearsalError
+from rehearsal.simulator.output.page.html_report import predict_variants
+from rehearsal.simulator.output.reporting.assumptions import format_alternative
+from rehearsal.simulator.output.reporting.oom_advice import list_oom_advice
+from rehearsal.simulator.planning.variants import Variant
+from rehearsal.simulator.prediction.oom_remedies import find_remedies
+from rehearsal.topologies.units import format_dollars, format_memory, format_quantity
+from tests.oracles.plan_generator import generate_plan
+from tests.oracles.simulator_access import is_benchmark, load
+
+_SETTING = re.compile(r"([a-z_.0-9]+) (?:unset|= (\[.*?\](?!\])|\"[^\"]*\"|[^,]+))(?:, |$)")
+_NUM_CELLS = 4  # of the sliders' grid
+_EDITS = ({"cluster.device": "h200"}, {"parallelism.zero": 1}, {"parallelism.tensor": 2})
+
+
+def parse_settings(text):
+    """Convert `a = 1, b unset` to the arguments of `--set`."""
+    return [f"{key}={value}" for key, value in _SETTING.findall(text)]
+
+
+def _approx(value, is_estimate):
+    return value and pytest.approx(value, rel=0.05 if is_estimate else 1e-6)
+
+
+def iter_assumptions(plan, result):
+    for each in result.assumptions:
+        if each.fits_up_to:
+            yield "limit", each.fits_up_to, simulate(plan.replace(each.fits_up_to)).fits, "yes"
+        if line := format_alternative(result, each):
+            other = simulate(plan.replace(parse_settings(line[5:].rpartition(": ")[0])))
+            time, peak = _approx(each.step_time_s, each.is_estimate), each.memory_peak_bytes
+            promised = (
+                time,
+                _approx(peak, False),
+                each.fits,
+                _approx(each.cost_usd, each.is_estimate),
+            )
+            actual = (other.step_time_s, other.memory_peak_bytes, other.fits, other.cost_usd)
+            yield "assumption", line, actual, promised
+
+
+def iter_remedies(plan, result):
+    lines = [line for line in list_oom_advice(result) if " (peak " in line]
+    for line, remedy in zip(lines, find_remedies(result), strict=True):
+        other = simulate(
+            plan.replace(parse_settings(line.partition(" with ")[2].split(" (peak")[0]))
+        )
+        ratio = _approx(remedy.step_time_ratio, remedy.is_estimate)
+        actual = (other.step_time_s / result.step_time_s, other.memory_peak_bytes, other.fits)
+        yield "remedy", line, actual, (ratio, _approx(remedy.memory_peak_bytes, False), remedy.fits)
+
+
+def iter_sliders(plan, result):
+    cells = [cell for cell in predict_variants(result).grid.cells if "--set" in cell[-1]]
+    for cell in cells[:: len(cells) // _NUM_CELLS or 1]:
+        options = next(part for part in cell[-1].split("; ") if part.startswith("--set"))
+        other = simulate(plan.replace(shlex.split(options)[1::2]))
+        cost = "unknown" if other.cost_usd is None else format_dollars(other.cost_usd)
+        time, peak = format_quantity(other.step_time_s, "s"), format_memory(other.memory_peak_bytes)
+        actual = (time, peak, other.fits != "yes", cost if plan.run else None)
+        yield (
+            "slider",
+            options,
+            actual,
+            (cell[0], cell[2], "OOM" in cell[-1], cell[4] if plan.run else None),
+        )
+
+
+def iter_edits(plan, _):
+    """Check that `explore` changes a plan as every other what-if does, wherever that is valid."""
+    for edits in _EDITS:
+        with suppress(PlanError):
+            yield "edit", edits, Variant(edits).apply(plan), apply_edits(plan, edits).plan
+
+
+def check_proposals(seed, sources=(iter_assumptions, iter_remedies, iter_sliders, iter_edits)):
+    """Yield the kind and text of each proposal for a plan, and what it gave and promised."""
+    tables = generate_plan(seed)[0]
+    if is_benchmark(tables):
+        return
+    plan = load(tables)
+    result = simulate(plan)
+    for source in sources:
+        yield from source(plan, result)
+    # Most generated plans fit, so the batch grows until there are remedies to check.
+    for factor in (16, 256, 4096) if result.fits == "yes" and iter_remedies in sources else ():
+        sizes = {
+            "batch.micro": factor * plan.batch.micro,
+            "batch.global": factor * plan.batch.global_,
+        }
+        try:
+            larger = simulate(plan.replace(sizes))
+        except RehearsalError:
+            return
+        if larger.fits != "yes":
+            yield from iter_remedies(plan.replace(sizes), larger)
+            return
+
+
+def main(first, stop):
+    counts, failed_seeds = Counter(), set()
+    for seed in range(first, stop):
+        counts["plan", True] += not is_benchmark(generate_plan(seed)[0])
+        try:
+            for kind, text, actual, promised in check_proposals(seed):
+                counts[kind, actual == promised] += 1
+                if actual != promised:
+                    failed_seeds.add(seed)
+                    sys.stdout.write(f"seed {seed}: {text}: {actual}, not {promised}\n")
+        except RehearsalError as error:
+            failed_seeds.add(seed)
+            sys.stdout.write(f"seed {seed}: {error}\n")
+        sys.stdout.flush()
+    for kind in dict.fromkeys(kind for kind, _ in counts):
+        sys.stdout.write(f"{kind}: {counts[kind, True]} right, {counts[kind, False]} wrong\n")
+    sys.stdout.write(f"{len(failed_seeds)} plans failed\n")
+    return int(bool(failed_seeds))
+
+
+if __name__ == "__main__":
+    sys.exit(main(*map(int, sys.argv[1:])))
