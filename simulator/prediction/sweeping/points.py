@@ -12,13 +12,12 @@ from rehearsal.renamed_members import keep_old_names
 from rehearsal.simulator.memory.oom_risk import FitVerdict
 from rehearsal.simulator.planning.plan import Plan
 from rehearsal.simulator.planning.tables.key_aliases import display_key, shortest_name
+from rehearsal.simulator.planning.variants import CLUSTER_SIZE_KEYS
 from rehearsal.simulator.prediction.results.exchange import Exchange
 from rehearsal.simulator.prediction.results.prediction import Status
 from rehearsal.simulator.prediction.results.step_breakdown import Breakdown
 from rehearsal.topologies.units import Bytes, Flop, FlopPerSecond, Joules, PerSecond, Ratio, Seconds
 
-CLUSTER_SIZE_KEYS = frozenset({"cluster.nodes", "cluster.devices_per_node", "cluster.sites.nodes"})
-"""Keys that change the number of devices."""
 _get_model = attrgetter("model.name", "model.family", "model.file")
 
 PointStatus = Status | Literal["invalid", "infeasible"]
@@ -219,4 +218,4 @@ def short_names(keys: tuple[str, ...]) -> dict[str, str]:
 def format_settings(settings: Mapping[str, Any]) -> str:
     """Format settings as `nodes = 8, micro = 2`."""
     names = short_names(tuple(settings))
-    return ", ".join(f"{names[k]} = {'unset' if v is None else v}" for k, v in settings.items())
+    return ", ".join(f"{names[key]} = {value}" for key, value in settings.items())
