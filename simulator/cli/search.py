@@ -144,11 +144,10 @@ def search(  # noqa: PLR0913, PLR0917 - one parameter per option
     settings = {override.key: override.value for override in overrides}
     result: Search | HardwareSearch
     if sweep_values:
-        clusters = run_search(search_input, objective, over=sweep_values, **options)
-        settings |= {str(key): value for key, value in clusters.best_settings.items()}
-        result = clusters
+        result = clusters = run_search(search_input, objective, over=sweep_values, **options)
+        winner = clusters.ranked[0].search if clusters.ranked else None
     else:
-        result = run_search(search_input, objective, **options)
+        result = winner = run_search(search_input, objective, **options)
     if as_json:
         print_json(result.to_json())
     else:
@@ -160,9 +159,12 @@ def search(  # noqa: PLR0913, PLR0917 - one parameter per option
     if plot:
         with output_file(plot, is_complete=is_complete) as file:
             result.plot(file)
-    if write and result.best:
+    if write and winner and result.best:
+        from rehearsal.simulator.analyses.search.parallel_layout import LAYOUT_KEYS
         from rehearsal.simulator.analyses.search.plan_editing import apply_layout_to_text
 
+        needed = winner.list_overrides(winner.ranked[0])
+        settings |= {key: value for key, value in needed.items() if key not in LAYOUT_KEYS.values()}
         new_text = apply_layout_to_text(text, result.best, settings, Path(plan), write)
         with output_file(write, is_complete=is_complete) as file:
             file.write_text(new_text, encoding="utf-8", newline="")

@@ -132,7 +132,7 @@ def test_suggested_first_change_applies_one_setting_of_the_best_layout():
     assert change.settings == {LAYOUT_KEYS["recompute"]: "none"}
     direct = predict(user_plan.replace(change.settings))
     assert change.measures.step_time_s == direct.step_time_s
-    assert "First change to try: recompute = none" in result.text()
+    assert "First change to try: --set parallelism.recompute=none" in result.text()
 
 
 def test_keys_passed_as_keep_have_the_plans_value_in_every_layout():

@@ -563,7 +563,7 @@ def test_sweep_gives_no_speedup_between_models_with_different_flops_per_sample(r
     assert "samples/s are not comparable" in scaling.answer
     assert scaling.stop is None
     at_one_size = scale(resnet, {"model.name": names})
-    assert [row["speedup"] for row in at_one_size.rows] == [1.0, 1.0]
+    assert [row["speedup"] for row in at_one_size.rows] == [None, None]
     best = max(at_one_size.points, key=lambda point: point.measures.mfu)
     assert f"highest at name = {best.settings['model.name']}" in at_one_size.answer
 

@@ -35,7 +35,8 @@ from rehearsal.simulator.output.reporting.table_formatting import format_rate
 from rehearsal.simulator.planning.libraries.application import check_library_support
 from rehearsal.simulator.planning.libraries.memory_options import join_options
 from rehearsal.simulator.planning.libraries.registry import find_backend
-from rehearsal.simulator.prediction.sweeping.points import PointMetrics, SweepPoint, format_settings
+from rehearsal.simulator.planning.text.overrides import format_set_options
+from rehearsal.simulator.prediction.sweeping.points import PointMetrics, SweepPoint
 from rehearsal.topologies.units import Ratio, format_memory, format_quantity
 
 _TIE_TOLERANCE: Ratio = 5e-4  # below the precision of the table
@@ -206,7 +207,8 @@ def _format_user_layout(search: SearchData) -> list[str]:
     lines, change = [f"{text}."], search.first_change
     if change and change.measures and not _is_tie(change.measures, user_point.measures):
         time = format_quantity(change.measures.step_time_s, "s")
-        lines.append(f"First change to try: {format_settings(change.settings)} ({time} per step).")
+        options = format_set_options(change.settings)
+        lines.append(f"First change to try: {options} ({time} per step).")
     return lines
 
 

@@ -117,7 +117,8 @@ def read_verl_log(lines: Sequence[LogLine]) -> VerlLog:
     lines = lines[starts[-1] :] if starts else lines
     by_number: dict[float, dict[str, float]] = {}
     for number, parts in _list_records(lines):
-        text = _CUT_VALUE.sub("", "".join(parts).replace(" ", "").replace("timing/", "timing_s/"))
+        text = "".join(parts).replace(" ", "").replace("timing/", "timing_s/")
+        text = _CUT_VALUE.sub("", text) if "." in text else text  # people retype whole numbers
         # The asynchronous trainer prints a step in several lines.
         metrics = by_number.setdefault(number, {})
         metrics |= {name: float(value) for name, value in _METRIC.findall(text)}
