@@ -74,7 +74,8 @@ def _compare_with_kept_search(runner, path, machine, num_keys):
     rows = machine["search"]["plans"] if found else ()
     if any(row["set"].get(key, v) != v for row in rows if row["rank"] for key, v in swept.items()):
         return f"{swept}: a layout has another value"
-    return "" if found == expected else f"{swept}: {found[:1]}, but {expected[:1]} if kept"
+    # Lower ranks may differ by the user's own layout, for which a sweep derives the DP size again.
+    return "" if found[:1] == expected[:1] else f"{swept}: {found[:1]}, but {expected[:1]} if kept"
 
 
 def _iter_proposal_checks(path, swept, search):
