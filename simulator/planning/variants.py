@@ -22,8 +22,9 @@ from rehearsal.simulator.planning.tables.synchronization_schemes import SCHEME_S
 from rehearsal.simulator.planning.topology_defaults import TOPOLOGY_KEYS
 from rehearsal.topologies import catalogue
 from rehearsal.topologies.device_file import UnknownHardwareError
+from rehearsal.topologies.profile_file import is_toml_path, load_profile
 
-DP_SIZE_KEY, _DEVICE_KEY = "parallelism.data", "cluster.device"
+DP_SIZE_KEY, _DEVICE_KEY, _PROFILE_KEY = "parallelism.data", "cluster.device", "cluster.profile"
 CLUSTER_SIZE_KEYS = frozenset({"cluster.nodes", "cluster.devices_per_node", "cluster.sites.nodes"})
 """Keys that change the number of devices."""
 DP_DECIDING_KEYS = CLUSTER_SIZE_KEYS | {
@@ -46,7 +47,7 @@ OBSOLETE_KEYS: Mapping[str, tuple[str, ...]] = {
     "training.precision": _MEASUREMENTS,
     "batch.micro": ("stage_times",),
     _DEVICE_KEY: (
-        *("cluster.profile", "cluster.fabric", "cluster.topology_file", "run.price", "run.power"),
+        *(_PROFILE_KEY, "cluster.fabric", "cluster.topology_file", "run.price", "run.power"),
         *_MEASUREMENTS,
     ),
     LINK_KEY: ("cluster.network.bandwidth", "cluster.network.latency"),
@@ -110,6 +111,8 @@ def find_dependent_overrides(
             stale.append("rollout.max_staleness")
         if key in OBSOLETE_KEYS and not is_correction and _is_new_value(plan, key, value):
             stale += OBSOLETE_KEYS[key]
+        if _PROFILE_KEY in stale and _describes_site(tables["cluster"].profile):
+            stale.remove(_PROFILE_KEY)
         dependents: dict[str, Any] = {
             other: None for other in stale if get_written_value(tables, other) is not None
         }
@@ -124,6 +127,11 @@ def find_dependent_overrides(
             if other in changes or get_written_value(tables, other) is not None
         }
     return by_cause
+
+
+def _describes_site(profile: str | None) -> bool:
+    """Return whether a profile was fitted on top of a GPU's own, and carries over to other GPUs."""
+    return bool(profile and is_toml_path(profile) and load_profile(profile).bases)
 
 
 def _is_new_value(plan: PlanFile, key: str, value: Any) -> bool:

@@ -22,6 +22,8 @@ from rehearsal.topologies.profile import Profile
 from rehearsal.topologies.units import Ratio
 
 _MAX_GPUS_FOR_FULL_SIMULATION = 128  # up to here it is about as fast as an estimate
+MAX_OVERLAP: Ratio = 0.05
+"""The share of a step in which an estimate's messages may overlap, which bounds its error."""
 
 
 @gc_disabled()

@@ -1,17 +1,16 @@
 """Predict a proposal: a set of overrides, whose effect is the prediction of the overridden plan.
 
-On a large topology graph, a simulation takes seconds. There, the time is scaled by the ratio of two
-estimates that time each collective alone on the network, and is marked as an estimate.
+On a large topology graph, a simulation takes seconds. If messages seldom overlap there, the time is
+scaled by the ratio of two estimates that time each collective alone, and is marked as an estimate.
 """
 
 from __future__ import annotations
 
 from collections.abc import Mapping
-from math import inf
 from typing import Any, NamedTuple
 
 from rehearsal.simulator.planning.resolved_plan import ResolvedPlan
-from rehearsal.simulator.prediction.predict import estimate_if_large, predict_like
+from rehearsal.simulator.prediction.predict import MAX_OVERLAP, estimate_if_large, predict_like
 from rehearsal.simulator.prediction.resolve import automatic_values, resolve_plan
 from rehearsal.simulator.prediction.results.prediction import Prediction, get_resolved_plan
 from rehearsal.simulator.prediction.simulation_cost import check_simulation_cost
@@ -39,8 +38,8 @@ def resolve_proposal(result: Prediction, overrides: Mapping[str, Any]) -> Resolv
 
 def predict_proposal(result: Prediction, plan: ResolvedPlan) -> Outcome:
     """Predict a plan from `resolve_proposal` in the same way as `result`."""
-    baseline = estimate_if_large(get_resolved_plan(result), max_overlap=inf)
-    if baseline and (estimate := estimate_if_large(plan, max_overlap=inf)):
+    baseline = estimate_if_large(get_resolved_plan(result), MAX_OVERLAP)
+    if baseline and (estimate := estimate_if_large(plan, MAX_OVERLAP)):
         ratio = estimate.step_time_s / baseline.step_time_s
         return Outcome(estimate, ratio * result.step_time_s, is_estimate=True)
     prediction = predict_like(result, plan)

@@ -104,9 +104,9 @@ def test_guessed_network_comes_with_the_step_time_on_ethernet(tmp_path):
     result, on_ethernet = simulate(plan), simulate(plan.replace({LINK: "ethernet-10"}))
     step_times = result.to_json()["imported"]["ethernet_step_time_s"]
     assert step_times["ethernet-10"] == on_ethernet.step_time_s > 10 * result.step_time_s
-    assert 'link = "ethernet-100"' in text_report(result)
-    assert 'link = "ethernet-100"' not in text_report(on_ethernet)
-    assert 'link = "ethernet-100"' not in text_report(simulate(plan.replace(nodes=1)))
+    assert 'link = "tcpxo-200"' in text_report(result)
+    assert "with cluster.network.link" not in text_report(on_ethernet)
+    assert "with cluster.network.link" not in text_report(simulate(plan.replace(nodes=1)))
 
 
 def test_a_guess_ends_when_its_key_is_set(tmp_path):

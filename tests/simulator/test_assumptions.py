@@ -7,13 +7,11 @@ from math import log
 import pytest
 
 from rehearsal import Plan, import_plan, scale, simulate
-from rehearsal.simulator.planning.variants import Variant
-from rehearsal.simulator.prediction.assumptions import effects
+from rehearsal.simulator.output.reporting.assumptions import format_alternative
+from rehearsal.simulator.prediction import proposals
 from rehearsal.simulator.prediction.assumptions.effects import select_leading
 from rehearsal.simulator.prediction.predict import predict_like
-from tests.oracles.plan_generator import generate_plan
-from tests.oracles.simulator_access import is_benchmark, load
-from tests.sample_sizes import get_sample_size
+from rehearsal.topologies.units import format_dollars
 from tests.simulator.reports import find_assumption, unwrap
 
 GIB = 2**30
@@ -100,7 +98,7 @@ def test_every_assumption_is_in_the_json_and_in_the_explanation(compiled):
 def test_effects_are_predicted_once_and_only_when_read(monkeypatch):
     plans = []
     monkeypatch.setattr(
-        effects, "predict_like", lambda *args: plans.append(args[1]) or predict_like(*args)
+        proposals, "predict_like", lambda *args: plans.append(args[1]) or predict_like(*args)
     )
     result = simulate(COMPILED)
     result.to_json()
@@ -108,7 +106,9 @@ def test_effects_are_predicted_once_and_only_when_read(monkeypatch):
     assert plans == []
 
     result.text()
-    assert len(plans) == sum(each.alternative is not None for each in result.assumptions) > 0
+    num_unknowns = len(plans)
+    num_alternatives = sum(each.alternative is not None for each in result.assumptions)
+    assert 0 < num_unknowns < num_alternatives == len(plans)
 
 
 @pytest.mark.slow
@@ -129,31 +129,83 @@ def test_imported_job_gives_its_verdict_first_and_its_guesses_by_effect(tmp_path
 
 
 @pytest.mark.slow
-def test_estimated_effects_on_a_large_graph_are_close_to_simulated_ones():
-    network = {"link": "roce-100", "topology": "leaf-spine", "leaves": 4, "spines": 2}
+@pytest.mark.parametrize("topology", ["leaf-spine", "ring"])
+def test_estimated_effects_on_a_large_graph_are_marked_and_within_5_percent(topology):
+    network = {"topology": topology}
     plan = COMPILED.replace({"cluster.nodes": 32, "batch.global": 256, "cluster.network": network})
-    assumptions = [each for each in simulate(plan).assumptions if each.alternative]
+    result = simulate(plan.replace({"parallelism.zero": 0, "model.layers": 4}))
+    assumptions = [each for each in result.assumptions if each.alternative]
 
-    assert len(assumptions) >= 3
-    for assumption in assumptions:
-        simulated = simulate(plan.replace(assumption.alternative))
-        assert assumption.step_time_s == pytest.approx(simulated.step_time_s, rel=0.1)
-        assert assumption.memory_peak_bytes == simulated.memory_peak_bytes
+    assert any(each.is_estimate for each in assumptions)
+    for each in assumptions:
+        simulated = simulate(result.plan.replace(each.alternative))
+        tolerance = 0.05 if each.is_estimate else 1e-6
+        assert each.step_time_s == pytest.approx(simulated.step_time_s, rel=tolerance)
+        assert each.memory_peak_bytes == simulated.memory_peak_bytes
+        if "time" in (line := format_alternative(result, each)):
+            assert ("time about" in line) == each.is_estimate
 
 
-@pytest.mark.slow
+def test_alternative_without_checkpointing_also_loses_the_offloading_that_needs_it():
+    plan = Plan(
+        model={
+            "name": "qwen3-14b",
+            "sequence_length": 4096,
+            "lora_rank": 16,
+            "quantization": "nf4",
+        },
+        batch={"global": 16, "mean_length": 1200},
+        training={"library": "unsloth"},
+        cluster={"device": "rtx-5090"},
+    )
+    result, changed = simulate(plan), simulate(plan.replace(recompute="none"))
+    first = select_leading(result)[0]
+
+    assert first.alternative == {"parallelism.recompute": "none"}
+    assert (first.memory_peak_bytes, first.fits) == (changed.memory_peak_bytes, "no")
+    assert "peak 38.7 GiB, OOM" in result.text()
+
+
+def test_automatic_choices_are_printed_where_others_would_hide_an_oom():
+    plan = Plan(model="llama3-8b", batch={"global": 64}, device="a100", gpus_per_node=8)
+    plan = plan.replace(sequence_length=2048)
+    result = simulate(plan)
+    smaller_gpu = find_assumption(result, "cluster.device")
+
+    assert simulate(plan.replace(device="a100-sxm4-40gb")).fits == "yes" != smaller_gpu.fits
+    assert smaller_gpu.alternative["batch.micro"] == result.plan.batch.micro
+    assert simulate(plan.replace(smaller_gpu.alternative)).fits == smaller_gpu.fits
+
+
+def test_first_screen_has_the_unknowns_and_the_layout_has_the_choices():
+    plan = Plan(
+        model="qwen3-30b-a3b", batch={"global": 64}, device="h100", gpus_per_node=8, nodes=2
+    )
+    result = simulate(plan.replace({"model.layers": 4, "expert": 16, "run.steps": 1000}))
+    text, price = unwrap(result.text()), find_assumption(result, "run.price")
+    keys = {each.key for each in select_leading(result)}
+
+    assert keys == {"run.price", "cluster.network.link", "parallelism.expert_imbalance"}
+    assert price.cost_usd == pytest.approx(4 * result.cost_usd)
+    assert f"with run.price = 10.76: cost {format_dollars(price.cost_usd)}" in text
+    assert f"x {result.job.model.tokens_per_sample:,} tokens" in text
+    assert "chosen automatically: batch.micro" in text
+    assert "with batch.micro" not in text
+    assert "with batch.micro" in unwrap(result.text(explain=True))
+
+
 @pytest.mark.parametrize(
-    "seed", [s for s in range(get_sample_size(30)) if not is_benchmark(generate_plan(s)[0])]
+    ("device", "network"),
+    [
+        ("a100-sxm4-80gb", ("ethernet-100", 1)),
+        ("h100", ("tcpxo-200", 4)),
+        ("b200", ("efav3-400", 8)),
+        ("mi300x", ("roce-400", 4)),
+    ],
 )
-def test_effect_is_that_of_the_alternative_alone(seed):
-    result = simulate(load(generate_plan(seed)[0]))
-    plan = with_fixed_choices(result)
-    unchanged = predict_like(result, plan)
+def test_alternative_network_is_one_that_the_gpu_is_rented_with(device, network):
+    result = simulate(
+        Plan(model="gpt2", batch={"global": 16}, device=device, gpus_per_node=8, nodes=2)
+    )
 
-    assert unchanged.step_time_s == pytest.approx(result.step_time_s)
-    assert unchanged.memory_peak_bytes == pytest.approx(result.memory_peak_bytes)
-    for assumption in select_leading(result)[:1]:
-        changed = simulate(Variant(assumption.alternative).apply(plan))
-        assert assumption.step_time_s == pytest.approx(changed.step_time_s)
-        assert assumption.fits == changed.fits
-    assert max(map(len, result.text().splitlines())) <= 100
+    assert tuple(find_assumption(result, "cluster.network.link").alternative.values()) == network

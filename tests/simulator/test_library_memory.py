@@ -110,4 +110,4 @@ def test_maxtext_offloads_activations_only_to_avoid_oom():
     )
     assert not small.plan.training.offload_activations
     assert (offloaded.status, oom.status) == ("completed", "out_of_memory")
-    assert "activations offloaded to the host" in text_report(offloaded)
+    assert "chosen automatically: training.offload_activations" in text_report(offloaded)

@@ -10,6 +10,7 @@ from rehearsal.simulator.planning.libraries.application import check_library_sup
 from rehearsal.simulator.prediction import oom_remedies
 from rehearsal.simulator.prediction.oom_remedies import find_remedies
 from rehearsal.simulator.prediction.predict import predict
+from rehearsal.simulator.prediction.proposals import predict_proposal
 from tests.laws.small_plans import small_plan_sections
 
 GIB = 2**30
@@ -155,7 +156,11 @@ def test_options_are_spelled_as_the_export_spells_them(library):
 @pytest.mark.slow
 def test_search_times_only_the_candidates_that_fit(monkeypatch):
     timed = []
-    monkeypatch.setattr(oom_remedies, "_time_ideal_step", lambda plan: timed.append(plan) or 1.0)
+    monkeypatch.setattr(
+        oom_remedies,
+        "predict_proposal",
+        lambda *args: timed.append(args) or predict_proposal(*args),
+    )
 
     remedies_of(job("nemo", "llama3-70b", micro=4, cluster__nodes=8, batch__global=256))
 

@@ -2,10 +2,16 @@
 
 import pytest
 
-from rehearsal import Plan, simulate
+from rehearsal import Plan, scale, simulate
+from rehearsal.simulator.analyses.exploring.plan_edits import apply_edits
 from rehearsal.simulator.output.page.html_report import predict_variants
 from rehearsal.simulator.planning.variants import Variant
 from rehearsal.simulator.prediction.predict import predict_variant
+from rehearsal.topologies.units import format_dollars
+from tests.oracles.plan_generator import generate_plan
+from tests.oracles.proposal_law import check_proposals
+from tests.oracles.simulator_access import is_benchmark
+from tests.sample_sizes import get_sample_size
 
 PLAN = Plan.from_mapping(
     {
@@ -34,6 +40,50 @@ def test_variant_keeps_unrelated_keys_and_the_keys_that_it_sets():
     changes = {"cluster.device": "h100", "cluster.profile": "a100", "parallelism.data": 4}
     assert Variant(changes).apply(PLAN) == PLAN.replace(changes)
     assert Variant({}).overrides(PLAN) == {}
+
+
+def test_price_and_measurement_belong_to_one_gpu_under_any_of_its_names():
+    plan = PLAN.replace({"run.steps": 10, "run.price": 2.5, "device_step.time": "1 s"})
+    dropped = dict.fromkeys(("cluster.profile", "run.price", "device_step"))
+    other, same = {"cluster.device": "h100"}, {"cluster.device": "a100-sxm4-80gb"}
+
+    assert Variant(other).overrides(plan) == other | dropped
+    assert Variant(same).overrides(plan) == same
+    assert Variant(other, is_correction=True).overrides(plan) == other
+    assert apply_edits(plan, other).overrides == other | dropped
+    sweep = scale(plan, {"device": ["a100", "h100"]})
+    assert [point.plan.run.price for point in sweep.points] == [2.5, None]
+    assert (
+        "the plan's run.price is ignored where it does not apply, at device = h100" in sweep.notes
+    )
+
+
+def test_profile_of_a_site_stays_with_another_gpu():
+    plan = PLAN.replace({"cluster.profile": "tests/golden/calibrated-h100.toml"})
+
+    assert Variant({"cluster.device": "h200"}).apply(plan).cluster.profile == plan.cluster.profile
+
+
+@pytest.mark.slow
+def test_slider_prices_another_gpu_at_its_own_rate_and_prints_that():
+    plan = Plan(model="gpt2", batch={"global": 8, "micro": 1}, device="h100", gpus_per_node=8)
+    plan = plan.replace({"run.tokens": 100e9, "run.price": 2.5})
+    on_b200 = simulate(plan.replace({"device": "b200", "run.price": None}))
+    cells = {cell[-1]: cell for cell in predict_variants(simulate(plan)).grid.cells}
+
+    cost = cells["--set cluster.device=b200-sxm-180gb --set run.price="][-2]
+    assert (cost, on_b200.cost.price) == (format_dollars(on_b200.cost_usd), 5.98)
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("seed", range(get_sample_size(12, divisor=4)))
+def test_proposals_give_what_they_promise(seed):
+    checks = list(check_proposals(seed))
+
+    assert checks or is_benchmark(generate_plan(seed)[0])
+    assert [(text, actual) for _, text, actual, _ in checks] == [
+        (text, promised) for _, text, _, promised in checks
+    ]
 
 
 def test_variant_is_predicted_with_the_engine_of_the_result():

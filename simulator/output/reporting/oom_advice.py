@@ -2,13 +2,11 @@
 
 from __future__ import annotations
 
-from math import inf
-
 from rehearsal.simulator.output.reporting.labels import cluster_noun
 from rehearsal.simulator.planning.resolved_plan import ResolvedPlan
 from rehearsal.simulator.prediction.assumptions.record import format_settings
 from rehearsal.simulator.prediction.oom_remedies import Remedy, find_remedies
-from rehearsal.simulator.prediction.predict import estimate_if_large, predict
+from rehearsal.simulator.prediction.predict import predict
 from rehearsal.simulator.prediction.resolve import fits_in_memory
 from rehearsal.simulator.prediction.results.prediction import Prediction, get_memory_plan
 from rehearsal.topologies.units import format_memory
@@ -21,7 +19,7 @@ def format_oom_hint(plan: ResolvedPlan) -> str:
 
 def list_plan_advice(plan: ResolvedPlan) -> list[str]:
     """Return the lines on the first remedy for a plan that has not been predicted."""
-    return list_oom_advice(estimate_if_large(plan, max_overlap=inf) or predict(plan), limit=1)
+    return list_oom_advice(predict(plan), limit=1)
 
 
 def list_oom_advice(result: Prediction, limit: int | None = None) -> list[str]:

@@ -13,7 +13,7 @@ from rehearsal.simulator.prediction.budget.run_cost import estimate_run_cost
 from rehearsal.simulator.prediction.intervals.sensitivity import step_time_with_profile
 from rehearsal.simulator.prediction.intervals.shared_fabric import on_shared_fabric
 from rehearsal.simulator.prediction.intervals.workload_categories import has_measured_hardware
-from rehearsal.simulator.prediction.predict import estimate_if_large, predict
+from rehearsal.simulator.prediction.predict import MAX_OVERLAP, estimate_if_large, predict
 from rehearsal.simulator.prediction.results.flops_utilization import model_flop
 from rehearsal.simulator.prediction.results.prediction import (
     Engine,
@@ -38,7 +38,7 @@ class FastEstimate(NamedTuple):
     """
 
     correction: Ratio = 1.0
-    max_overlap: Ratio = 0.05
+    max_overlap: Ratio = MAX_OVERLAP
 
     def try_estimate(self, plan: ResolvedPlan) -> PointMetrics | None:
         """Return a plan's quickly estimated metrics, or None if it needs a full simulation."""

@@ -106,4 +106,6 @@ def import_notes(rng, plan):
     guess = {"key": "cluster.nodes", "value": plan["cluster.nodes"], "reason": "no launcher says"}
     dropped = {"setting": "--data-rate", "reason": "not read", "key": "cluster.read_rate"}
     keys = {"imported.format": 1, "imported.guesses": [guess], "imported.dropped": [dropped]}
+    if "rollout.prompt_length" in plan:
+        keys |= {"imported.format": 3, "imported.max_prompt_length": 32768}
     return keys | draw_keys(rng, "imported", 0.6, transport=["tcp", "efa"])
