@@ -1,5 +1,7 @@
 """A variant unsets the keys that its change makes obsolete, and is predicted like its plan."""
 
+from dataclasses import replace
+
 import pytest
 
 from rehearsal import Plan, scale, simulate
@@ -7,7 +9,8 @@ from rehearsal.simulator.analyses.exploring.plan_edits import apply_edits
 from rehearsal.simulator.output.page.html_report import predict_variants
 from rehearsal.simulator.planning.variants import Variant
 from rehearsal.simulator.prediction.predict import predict_variant
-from rehearsal.topologies.units import format_dollars
+from rehearsal.topologies.profile_file import load_profile
+from rehearsal.topologies.units import format_dollars, format_memory
 from tests.oracles.plan_generator import generate_plan
 from tests.oracles.proposal_law import check_proposals
 from tests.oracles.simulator_access import is_benchmark
@@ -73,6 +76,16 @@ def test_slider_prices_another_gpu_at_its_own_rate_and_prints_that():
 
     cost = cells["--set cluster.device=b200-sxm-180gb --set run.price="][-2]
     assert (cost, on_b200.cost.price) == (format_dollars(on_b200.cost_usd), 5.98)
+
+
+@pytest.mark.slow
+def test_sliders_use_the_profile_of_the_result():
+    plan = Plan(model="gpt2", batch={"global": 2, "micro": 1}, device="rtx-4090")
+    profile = replace(load_profile("generic"), device_overhead=9e9)
+    cells = {c[-1]: c for c in predict_variants(simulate(plan, profile=profile)).grid.cells}
+
+    expected = simulate(plan.replace(micro=2), profile=profile).memory_peak_bytes
+    assert cells["--set batch.micro=2"][2] == format_memory(expected)
 
 
 @pytest.mark.slow

@@ -103,13 +103,14 @@ def _predict_points(
         measures=extract_metrics(result),
     )
     pending = list({variant.key: variant for variant in variants if variant.changes}.values())
-    choices = list_fixed_choices(get_resolved_plan(result))
+    resolved = get_resolved_plan(result)
+    choices, profile = list_fixed_choices(resolved), resolved.explicit_profile
     requests = []
     for variant in pending:
         overrides = variant.overrides(plan)
         if "batch.micro" in overrides:  # stating it would end an automatic ZeRO stage
             overrides |= {k: v for k, v in choices.items() if k not in overrides}
-        requests.append(PointRequest(plan, overrides, overrides, method, None))
+        requests.append(PointRequest(plan, overrides, overrides, method, None, profile=profile))
     points = {}
     with Progress("simulating variants", len(pending)) as progress, SweepExecutor() as worker_pool:
         for index, point in PointEvaluator(plan, worker_pool).evaluate(requests):

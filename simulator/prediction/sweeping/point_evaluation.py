@@ -31,6 +31,7 @@ from rehearsal.simulator.prediction.sweeping.points import (
     SweepPoint,
 )
 from rehearsal.simulator.process.garbage_collection import gc_disabled
+from rehearsal.topologies.profile import Profile
 
 _SHARED_LOWERING_KEYS = ("cluster.", "run.", "batch.global")
 
@@ -43,6 +44,7 @@ class PointRequest(NamedTuple):
         changes: All overrides of `plan` by dotted key, including `settings`.
         devices: Devices in the cluster. None if the settings do not determine it.
         needs_range: Whether to estimate `fabric_slowdown` now, while the lowering is cached.
+        profile: Replaces the plan's own calibration profile.
     """
 
     plan: Plan
@@ -51,6 +53,7 @@ class PointRequest(NamedTuple):
     method: PredictionMethod
     devices: int | None
     needs_range: bool = False
+    profile: Profile | None = None
 
 
 class PointEvaluator:
@@ -128,7 +131,9 @@ def _cache_key(request: PointRequest) -> str:
     """Return a sweep point's cache key, including hashes of the files its overrides name."""
     override_data, _ = apply_overrides({}, overrides_from_mapping(request.changes))
     file_digests = with_file_digests(override_data) if has_files(override_data) else None
-    return json.dumps([request.method, request.changes, file_digests], default=repr)
+    return json.dumps(
+        [request.method, request.changes, file_digests, request.profile], default=repr
+    )
 
 
 def _to_cache_entry(point: SweepPoint) -> dict[str, Any]:
@@ -200,7 +205,7 @@ def predict_point(request: PointRequest) -> SweepPoint:
     try:
         point_plan = request.plan.replace(request.changes) if request.changes else request.plan
         check_simulation_cost(point_plan)  # choosing defaults is slow on such a plan, too
-        resolved = resolve_plan(point_plan)
+        resolved = resolve_plan(point_plan, request.profile)
         point_plan = resolved.source
         metrics = predict_metrics(resolved, request.method)
         if request.needs_range:
