@@ -13,6 +13,7 @@ from typing_extensions import override
 
 from rehearsal.simulator.errors import PlanError, PlanIssue
 from rehearsal.simulator.output.notebook import notebook_html
+from rehearsal.simulator.output.reporting.accuracy import format_accuracy
 from rehearsal.simulator.output.reporting.dataframes import to_data_frame
 from rehearsal.simulator.output.reporting.guess_notes import guesses_to_json
 from rehearsal.simulator.output.reporting.plan_notes import plan_notes
@@ -103,6 +104,7 @@ class Result(Unread, Prediction):
             assumptions: add `assumptions`, as `--json` does. It takes several more predictions.
         """
         content = super().to_json() | remedies_to_json(self) | guesses_to_json(self)
+        content["accuracy"] = format_accuracy(self)
         if assumptions:
             content["assumptions"] = [asdict(assumption) for assumption in self.assumptions]
         return content | ({"replicas": self.trials} if self.trials else {})

@@ -235,7 +235,7 @@ def test_readme_quotes_the_first_try_errors_of_the_accuracy_page():
     readme = (ROOT / "README.md").read_text("utf-8")
     ((time, ratio, memory),) = re.findall(r"\| (\d+ %) \| (\d+ %) \| (\d+ %) \|", readme)
     first_try = read_page("accuracy.md").split("\n## ")[1]
-    assert re.search(rf"\| all \| \d+ \| {time} \|", first_try)
+    assert f"the median table is {time} off" in first_try
     assert f"one changed setting is {ratio} off" in first_try
     assert f"**Peak memory** is {memory} off" in first_try
 

@@ -4,7 +4,7 @@ from dataclasses import replace
 
 import pytest
 
-from rehearsal import Plan, scale, simulate
+from rehearsal import Plan, scale, search, simulate
 from rehearsal.simulator.analyses.exploring.plan_edits import apply_edits
 from rehearsal.simulator.output.page.html_report import predict_variants
 from rehearsal.simulator.planning.variants import Variant
@@ -59,6 +59,15 @@ def test_price_and_measurement_belong_to_one_gpu_under_any_of_its_names():
     assert (
         "the plan's run.price is ignored where it does not apply, at device = h100" in sweep.notes
     )
+
+
+@pytest.mark.slow
+def test_search_prices_each_swept_gpu_at_its_own_rate():
+    plan = Plan(model="gpt2", batch={"global": 2}, device="h100", run={"steps": 9, "price": 2.5})
+    clusters = search(plan, over={"device": ["h100", "b200"]})
+
+    assert [each.point.plan.run.price for each in clusters.results] == [2.5, None]
+    assert "run.price is ignored where it does not apply, at device = b200" in clusters.answer
 
 
 def test_profile_of_a_site_stays_with_another_gpu():

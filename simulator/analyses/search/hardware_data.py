@@ -45,6 +45,7 @@ class HardwareSearchData:
     results: tuple[HardwareResult, ...]
     limits: Mapping[str, float]
     shows_energy: bool = False
+    notes: tuple[str, ...] = ()
 
     @property
     def is_interrupted(self) -> bool:

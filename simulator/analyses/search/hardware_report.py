@@ -166,13 +166,15 @@ def _build_table(
         ]
     settings = [result.settings for result in results]
     nodes = [replace(NODES, is_redundant=None)] if len(request.nodes) > 1 else []
+    swept_columns = list_setting_columns(settings)
+    layout = [c for c in SETTING_COLUMNS if all(c.heading != s.heading for s in swept_columns)]
     return (
-        Table.build(list_setting_columns(settings), settings)
+        Table.build(swept_columns, settings)
         | Table.build(nodes, points)
         | Table.build(
             [Column(None, "verdict", format_verdict, role="answer", is_text=True)], results
         )
-        | Table.build([*totals, RELATIVE_ERROR, MEMORY_GIB, FITS, *SETTING_COLUMNS], points)
+        | Table.build([*totals, RELATIVE_ERROR, MEMORY_GIB, FITS, *layout], points)
     )
 
 
@@ -224,12 +226,12 @@ def format_hardware_conclusion(search: HardwareSearchData) -> list[str]:
 
 
 def format_hardware_details(search: HardwareSearchData) -> list[str]:
-    """Return what follows the table: further gains, a hint on fabrics, an import's guesses."""
+    """Return what follows the table: further gains, a hint on fabrics, and notes on the plan."""
     plans = [result.point.plan for result in search.results if result.point and result.point.plan]
     return [
         *_list_gains(search)[_MAX_LEADING_GAINS:],
         *([FABRIC_HINT] if search.ranked and _format_shared_fabric(search) else []),
-        *(f"Note: {line}." for line in describe_guesses(*plans)),
+        *(f"Note: {line}." for line in (*search.notes, *describe_guesses(*plans))),
     ]
 
 

@@ -33,6 +33,7 @@ class HardwareSearch(HardwareSearchData, Tabular):
         results: one for each configuration, in the requested order.
         limits: maximum `days` [s], `money` [$] or `energy` [J] of the training run.
         shows_energy: whether the report has the energy of each run.
+        notes: the plan's keys that some swept values unset, such as the price of another GPU.
     """
 
     @property

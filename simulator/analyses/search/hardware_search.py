@@ -7,7 +7,11 @@ from collections.abc import Mapping
 from dataclasses import replace
 from typing import Any
 
-from rehearsal.simulator.analyses.scaling.sweep import SweepValues, expand_sweep
+from rehearsal.simulator.analyses.scaling.sweep import (
+    SweepValues,
+    dropped_option_notes,
+    expand_sweep,
+)
 from rehearsal.simulator.analyses.search.hardware_data import HardwareResult
 from rehearsal.simulator.analyses.search.hardware_result import HardwareSearch
 from rehearsal.simulator.analyses.search.layout_search import search_layouts
@@ -22,6 +26,7 @@ from rehearsal.simulator.analyses.search.training_budget import (
 )
 from rehearsal.simulator.analyses.standard_errors import add_standard_errors
 from rehearsal.simulator.errors import PlanError, PlanIssue
+from rehearsal.simulator.planning.variants import Variant
 from rehearsal.simulator.prediction.budget.price_and_power import list_unpriced_devices
 from rehearsal.simulator.prediction.sweeping.executor import SweepExecutor
 from rehearsal.simulator.prediction.sweeping.points import format_settings, get_run
@@ -76,18 +81,16 @@ def search_hardware(
             results.append(_with_standard_error(result, is_fresh=options.fresh))
             if results[-1].search and results[-1].search.is_interrupted:
                 break
-    return HardwareSearch(results=tuple(results), limits=limits)
+    notes = tuple(dropped_option_notes(search_input.plan, all_settings))
+    return HardwareSearch(results=tuple(results), limits=limits, notes=notes)
 
 
 def _apply_settings(
     search_input: SearchInput, settings: Mapping[str, Any], keep: list[str]
 ) -> SearchInput | str:
     """Return the input with the swept values, or why they make it invalid."""
-    unset_keys = [LAYOUT_KEYS["data"]]
-    if settings.get(LAYOUT_KEYS["generator_gpus"]) == 0:  # colocated generation has no staleness
-        unset_keys.append("rollout.max_staleness")
     try:
-        return search_input.replace({**dict.fromkeys(unset_keys), **settings}, keep)
+        return search_input.replace(Variant(settings).overrides(search_input.plan), keep)
     except PlanError as error:
         return "; ".join(
             f"{issue.shown_key or issue.key}: {issue.problem}" for issue in error.faults

@@ -15,6 +15,7 @@ from rehearsal.simulator.output.page.html_elements import (
     render_section,
 )
 from rehearsal.simulator.output.page.sensitivity import Sensitivity
+from rehearsal.simulator.output.reporting.accuracy import format_accuracy
 from rehearsal.simulator.output.reporting.assumptions import (
     format_alternative,
     format_other_guesses,
@@ -43,7 +44,6 @@ from rehearsal.simulator.output.reporting.run_cost_report import format_cost_row
 from rehearsal.simulator.output.reporting.sites import iter_site_rows
 from rehearsal.simulator.output.reporting.summary import (
     collect_warnings,
-    format_accuracy,
     format_bottleneck,
     format_calibration,
     format_causal_mfu,

@@ -9,6 +9,7 @@ from dataclasses import asdict
 from rehearsal.models.model import Model
 from rehearsal.simulator.memory.oom_risk import peak_interval, risks_allocator_retries
 from rehearsal.simulator.output.reporting import rollout as rollout_text
+from rehearsal.simulator.output.reporting.accuracy import format_accuracy
 from rehearsal.simulator.output.reporting.assumptions import format_fit_limits
 from rehearsal.simulator.output.reporting.calibration_notes import iter_calibration_rows
 from rehearsal.simulator.output.reporting.communication_table import format_collective_name
@@ -52,7 +53,6 @@ from rehearsal.simulator.planning.tables.key_aliases import display_key
 from rehearsal.simulator.planning.tables.section_registry import ParallelismSection
 from rehearsal.simulator.prediction.assumptions.plan_defaults import iter_automatic_choices
 from rehearsal.simulator.prediction.intervals.calibration_narrowing import get_calibration_runs
-from rehearsal.simulator.prediction.intervals.first_scores import load_first_scores
 from rehearsal.simulator.prediction.intervals.kinds import (
     has_fitted_kernels,
     has_measured_compute_time,
@@ -360,24 +360,6 @@ def _format_component(result: Prediction, key: str, detail: str) -> str:
         if exposed_time_by_name[largest] > 0:
             detail += f"; largest: {largest}"
     return f"{COMPONENT_LABELS[key]} ({detail})"
-
-
-def format_accuracy(result: Prediction) -> str:
-    """State the step time error on unseen jobs of this kind, or where the interval comes from."""
-    if result.interval_kind == "profile":
-        qualifier = "" if result.is_interval_measured else ", measured on other model types"
-        return f"the interval is the profile's own error range{qualifier}"
-    if result.interval_kind == "calibrated":
-        return (
-            "the interval spans each explanation of the measured runs,"
-            " and narrows as far as they resemble this job"
-        )
-    if result.interval_kind == "post-training":
-        return "no DPO or distillation run has been scored; the interval spans supervised errors"
-    scores = load_first_scores()
-    if job_kind := scores.find("rollout" if result.rollout else result.interval_kind):
-        return f"{job_kind.median_error:.0%} median error on unseen jobs ({job_kind.title})"
-    return f"{scores.median_error:.0%} median error on unseen jobs, but none was of this kind"
 
 
 def format_calibration(result: Prediction) -> str:
