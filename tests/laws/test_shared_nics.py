@@ -4,7 +4,8 @@ import pytest
 
 from rehearsal import Plan, simulate
 from rehearsal.simulator.prediction.freeze import freeze_plan
-from rehearsal.simulator.prediction.step.job import partition_plan
+from rehearsal.simulator.prediction.step import nic_contention
+from rehearsal.simulator.prediction.step.job import build_job, partition_plan
 from rehearsal.simulator.prediction.step.steady_state import analytical_step_time
 
 LINE_RATE = 1e9 / 8
@@ -35,6 +36,12 @@ def test_hsdp_across_nodes_is_bound_by_its_total_nic_bytes(micro_batches):
     )
     components = result.to_json()["breakdown"].values()
     assert sum(components) == pytest.approx(result.step_time_s)
+
+
+def test_nic_bytes_are_counted_without_lowering_the_step_again(monkeypatch):
+    monkeypatch.delattr(nic_contention, "get_workload")
+    job = build_job(freeze_plan(make_plan(3, 4, zero=2, shard=2)))
+    assert nic_contention.nic_wait_time(job, 0.0) > 0
 
 
 def test_middle_pipeline_stage_is_bound_by_both_directions_sharing_one_nic():

@@ -107,7 +107,10 @@ def _max_serial_message_time(job: Job) -> Seconds:
 
 def _port_bytes(scheduled_plan: ScheduledPlan) -> dict[_Port, Bytes]:
     """Return the NIC bytes per step by `(node, direction)`, for each stage's first nodes."""
-    workload = get_workload(scheduled_plan.resolved, scheduled_plan.stages, scheduled_plan.schedule)
+    plan, schedule = scheduled_plan.resolved, scheduled_plan.schedule
+    workload = scheduled_plan.workload if isinstance(scheduled_plan, Job) else None
+    if workload is None or len(workload.sim_ranks) > len(schedule):  # needs one rank per stage
+        workload = get_workload(plan, scheduled_plan.stages, schedule)
     bytes_by_kind: dict[tuple[int, _MessageKind], Bytes] = defaultdict(float)
     for sequence, (stage, *_), num_ops in workload.iter_calls():
         for item, _, count in iter_leaf_items(sequence.items, sequence.phase):
