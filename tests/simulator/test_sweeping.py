@@ -69,6 +69,17 @@ def test_cached_points_are_not_predicted_again(cache_dir, forbid_prediction):
         scale(small_plan().replace({"model.hidden": 512}), SWEEP_GRID)
 
 
+def test_fresh_sweep_predicts_a_repeated_point_once(cache_dir, forbid_prediction):
+    plan, changes = small_plan(), {"batch.micro": 2}
+    request = point_evaluation.PointRequest(plan, changes, changes, "analytical", 4)
+    with SweepExecutor() as serial:
+        evaluator = point_evaluation.PointEvaluator(plan, serial, is_fresh=True)
+        first = list(evaluator.evaluate([request]))
+        forbid_prediction()
+        assert list(evaluator.evaluate([request])) == first
+    assert first[0][1].status == "completed"
+
+
 def test_cache_restores_automatically_chosen_settings(cache_dir, forbid_prediction):
     unset_keys = {"batch.micro": None, "parallelism.zero": None}
     large = small_plan().replace({**unset_keys, "model.hidden": 8192, "model.layers": 8})

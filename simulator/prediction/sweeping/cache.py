@@ -46,7 +46,8 @@ class SweepCache:
         return self._results.get(key)
 
     def put(self, key: str, result: Any) -> None:
-        """Queue a JSON-serializable result, and write to disk if the sweep has run over 1 s."""
+        """Keep a JSON-serializable result, and write to disk if the sweep has run over 1 s."""
+        self._results[key] = result
         self._pending_lines.append(json.dumps([key, result]))
         if time.monotonic() - self._start_time > _MIN_SWEEP_TIME:
             self.flush()
