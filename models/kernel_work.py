@@ -13,6 +13,7 @@ from dataclasses import dataclass
 from typing import Literal
 
 from rehearsal.models.memory_passes import MemoryPasses
+from rehearsal.models.records import record
 
 KernelKind = Literal["matrix", "grouped", "local", "attention", "memory", "maps", "scores", "loss"]
 Direction = Literal["forward", "input", "weight"]
@@ -53,7 +54,7 @@ class QuantizationSpec:
     saves_quantized_inputs: bool = False
 
 
-@dataclass(frozen=True, slots=True)
+@record()
 class ExpertShardSpec:
     """How the experts of an MoE layer are spread over GPUs, and how tokens reach them.
 
@@ -89,7 +90,7 @@ class ExpertShardSpec:
     permutation: MoePermutation | None = None
 
 
-@dataclass(frozen=True, slots=True)
+@record()
 class ShardSpec:
     """The batch size, parallel sizes and dtypes with which one GPU runs a layer.
 
@@ -194,7 +195,7 @@ class AttentionWork:
     masked_fraction: float = 0.0
 
 
-@dataclass(frozen=True, slots=True)
+@record()
 class KernelWork:
     """The FLOP, memory traffic and shape of one kernel on one GPU.
 

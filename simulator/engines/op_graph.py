@@ -16,11 +16,12 @@ messages leave free.
 from __future__ import annotations
 
 from collections.abc import Mapping, Sequence
-from dataclasses import dataclass, field
+from dataclasses import field
 from math import inf
 from operator import add
 from typing import NamedTuple
 
+from rehearsal.models.records import record
 from rehearsal.simulator.engines.op_dependencies import MessageBurst, get_workload_order
 from rehearsal.simulator.errors import Infeasible
 from rehearsal.simulator.pricing.price import OpTiming
@@ -54,7 +55,7 @@ class OverlapModel(NamedTuple):
     message_bursts: Sequence[MessageBurst] = ()
 
 
-@dataclass(frozen=True, slots=True, eq=False)
+@record(eq=False)
 class OpGraph:
     """Dependencies and durations by op index; op i is `workload.ops[i]`.
 
@@ -82,7 +83,7 @@ class OpGraph:
         return list(map(add, self.num_predecessors, map(len, self.ranks)))
 
 
-@dataclass(frozen=True, slots=True, eq=False)
+@record(eq=False)
 class OpTimes:
     """The simulated times of each op, by op index.
 

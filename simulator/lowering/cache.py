@@ -7,10 +7,11 @@ extrapolated. The cache keys are the plan sections that define the workload.
 
 from __future__ import annotations
 
-from dataclasses import dataclass, field
+from dataclasses import field
 from functools import lru_cache
 
 from rehearsal.models.model import Model
+from rehearsal.models.records import record
 from rehearsal.simulator.lowering.data_parallel.embedding_tables import has_embedding_tables
 from rehearsal.simulator.lowering.lower import lower
 from rehearsal.simulator.lowering.stage_lowering import LoweredStage, lower_stages, match_partition
@@ -29,7 +30,7 @@ _COST_PER_PIPELINED_PASS = 10e-6, 1.1e3
 _COST_PER_ALL_GATHER = 20e-6, 1.5e3
 
 
-@dataclass(frozen=True, slots=True)
+@record()
 class _StagesKey:
     """Cache key of `lower_stages`.
 
@@ -47,7 +48,7 @@ class _StagesKey:
     plan: ResolvedPlan = field(compare=False)
 
 
-@dataclass(frozen=True, slots=True)
+@record()
 class _WorkloadKey:
     """Cache key of `lower`; the identity of `stages` stands in for the plan."""
 

@@ -35,6 +35,7 @@ from itertools import groupby
 from operator import itemgetter
 from typing import NamedTuple
 
+from rehearsal.models.records import record
 from rehearsal.simulator.lowering.layers.fp8_amax_reduction import build_amax_all_reduces
 from rehearsal.simulator.lowering.layers.layer_passes import OperatorBackward
 from rehearsal.simulator.lowering.op_emitter import OpEmitter, PendingOp
@@ -138,7 +139,7 @@ class OverlappedPass(NamedTuple):
         return "forward" if self.action.kind == "F" else "backward"
 
 
-@dataclass(frozen=True, slots=True)
+@record()
 class PassChunkCache:
     """Caches each stage's forward and backward pass, split into chunks at its messages."""
 

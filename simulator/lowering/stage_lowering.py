@@ -3,12 +3,13 @@
 from __future__ import annotations
 
 from collections.abc import Mapping
-from dataclasses import dataclass, replace
+from dataclasses import replace
 from functools import reduce
 from typing import NamedTuple
 
 from rehearsal.models.kernel_work import ShardSpec
 from rehearsal.models.model import Layer, Model
+from rehearsal.models.records import record
 from rehearsal.simulator.lowering.data_parallel.embedding_tables import shard_embedding_tables
 from rehearsal.simulator.lowering.data_parallel.model_parallel_dense import (
     DenseChunks,
@@ -82,7 +83,7 @@ def build_profiled_pass(plan: ResolvedPlan, stage: PipelineStage, kind: PassKind
     return replace(sequence, items=(MeasuredKernels(sequence.name, pass_time),))
 
 
-@dataclass(frozen=True, slots=True, eq=False)
+@record(eq=False)
 class LoweredStage:
     """The work and the parameters of one virtual stage on one GPU.
 

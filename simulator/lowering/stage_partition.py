@@ -7,7 +7,6 @@ head and any MTP layers outside the partition join the last.
 from __future__ import annotations
 
 from collections.abc import Iterable
-from dataclasses import dataclass
 from itertools import groupby
 from typing import NamedTuple
 
@@ -23,11 +22,12 @@ from rehearsal.models.operators import (
     Split,
 )
 from rehearsal.models.quantization import Dequantize
+from rehearsal.models.records import record
 from rehearsal.simulator.planning.resolved_plan import ResolvedPlan
 from rehearsal.topologies.units import Count
 
 
-@dataclass(frozen=True, slots=True, eq=False)
+@record(eq=False)
 class PipelineStage:
     """The consecutive layers of one virtual pipeline stage, in forward order."""
 

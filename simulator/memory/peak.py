@@ -13,7 +13,7 @@ arXiv:2205.05198, section 4 (activations).
 from __future__ import annotations
 
 from collections.abc import Iterable, Mapping, Sequence
-from dataclasses import dataclass, field, replace
+from dataclasses import field, replace
 from functools import lru_cache
 from itertools import chain
 from math import inf
@@ -21,6 +21,7 @@ from math import inf
 from rehearsal.models.kernel_work import KernelWork
 from rehearsal.models.model import Layer
 from rehearsal.models.operators import Convolution
+from rehearsal.models.records import record
 from rehearsal.simulator.cost_models.convolutions.algorithm_selection import conv_workspace_bytes
 from rehearsal.simulator.cost_models.convolutions.rates import ConvRates
 from rehearsal.simulator.lowering.layers.per_layer_sharding import apply_layer_overrides
@@ -107,7 +108,7 @@ def get_allocator_share(plan: ResolvedPlan, profile: Profile) -> Ratio:
     return profile.allocator_share * (_EXPANDABLE_GAPS if plan.training.expandable_segments else 1)
 
 
-@dataclass(frozen=True, slots=True)
+@record()
 class _PeakKey:
     """Cache key with everything that a plan's memory depends on.
 
@@ -156,7 +157,7 @@ def _build_footprints(key: _PeakKey) -> tuple[MemoryTracker, list[ResidentMemory
     return tracker, resident, tuple(ranks)
 
 
-@dataclass(frozen=True, slots=True)
+@record()
 class _TrackerKey:
     """Cache key of a tracker, which depends on the GPU only through convolution workspaces."""
 

@@ -2,12 +2,13 @@
 
 from __future__ import annotations
 
-from dataclasses import dataclass, replace
+from dataclasses import replace
 from functools import lru_cache
 from typing import Any
 
 from typing_extensions import override
 
+from rehearsal.models.records import record
 from rehearsal.simulator.cost_models.formulas.scalar_or_array import is_scalar
 from rehearsal.simulator.pricing.group_placement import CommGroup, GroupPlacement
 from rehearsal.simulator.pricing.kernel_times.device_rates import DeviceRates
@@ -30,7 +31,7 @@ class TimingCache(dict[tuple[int, Phase], tuple[SequenceItem, OpTiming]]):
         return TimingCache, ()
 
 
-@dataclass(frozen=True, slots=True, eq=False)
+@record(eq=False)
 class IdentityKey:
     """A cache key that compares and hashes its value by identity."""
 

@@ -14,11 +14,12 @@ from __future__ import annotations
 
 from collections import Counter
 from collections.abc import Sequence
-from dataclasses import dataclass, replace
+from dataclasses import replace
 from functools import reduce
 from math import ceil, floor
 from typing import NamedTuple
 
+from rehearsal.models.records import record
 from rehearsal.simulator.cost_models.formulas.scalar_or_array import maximum, minimum
 from rehearsal.simulator.planning.pcie_hosts import PCIE_KINDS
 from rehearsal.simulator.pricing.link_calibration import (
@@ -134,7 +135,7 @@ class NicBandwidths(NamedTuple):
     per_nic: BytesPerSecond
 
 
-@dataclass(frozen=True, slots=True)
+@record()
 class CommGroup:
     """A process group with the latencies and bandwidth of its default protocol.
 

@@ -25,9 +25,9 @@ Ranks map to devices in order, except with Megatron-LM's `--use-tp-pp-dp-mapping
 
 from __future__ import annotations
 
-from dataclasses import dataclass
 from typing import NamedTuple
 
+from rehearsal.models.records import record
 from rehearsal.simulator.primitives.workload import Axis, SimulatedRank
 from rehearsal.topologies.units import Count
 
@@ -39,7 +39,7 @@ class GroupLayout(NamedTuple):
     stride: Count
 
 
-@dataclass(frozen=True, slots=True)
+@record()
 class ParallelDims:
     """The size of each dimension of the device mesh.
 

@@ -16,6 +16,7 @@ from functools import cached_property
 from typing import Literal, NamedTuple
 
 from rehearsal.models.kernel_work import KernelWork
+from rehearsal.models.records import record
 from rehearsal.simulator.primitives.schedules.actions import Action
 from rehearsal.topologies.units import Bytes, Seconds
 
@@ -76,7 +77,7 @@ class Transfer(NamedTuple):
     size: Bytes
 
 
-@dataclass(frozen=True, slots=True)
+@record()
 class Message:
     """One collective or point-to-point transfer, as one participating rank sees it.
 
@@ -109,7 +110,7 @@ class Message:
     is_graphed: bool = False
 
 
-@dataclass(frozen=True, slots=True)
+@record()
 class Repeat:
     """Kernels and messages that run `count` times in a row, such as a stage's equal blocks.
 
@@ -123,7 +124,7 @@ class Repeat:
     phase: Phase | None = None
 
 
-@dataclass(frozen=True, slots=True)
+@record()
 class HostTask:
     """Work on the host that launches no kernels.
 
@@ -176,7 +177,7 @@ class OverlappedMessage:
 SequenceItem = LeafItem | OverlappedMessage | Repeat
 
 
-@dataclass(frozen=True, slots=True, eq=False)
+@record(eq=False)
 class KernelSequence:
     """The kernels and blocking communications that one op runs in order on its stream.
 

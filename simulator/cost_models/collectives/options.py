@@ -4,14 +4,14 @@ from __future__ import annotations
 
 from collections import Counter
 from collections.abc import Callable, Iterable
-from dataclasses import dataclass
 from math import isqrt
 from typing import Any
 
+from rehearsal.models.records import record
 from rehearsal.topologies.units import Bytes, Count
 
 
-@dataclass(frozen=True, slots=True, kw_only=True)
+@record(kw_only=True)
 class CollectiveOptions:
     """Options of collective algorithms; each algorithm uses only some.
 

@@ -9,9 +9,9 @@ network simulation.
 
 from __future__ import annotations
 
-from dataclasses import dataclass
 from sys import float_info
 
+from rehearsal.models.records import record
 from rehearsal.simulator.cost_models.formulas.scalar_or_array import (
     ceil,
     is_any_above_one,
@@ -24,7 +24,7 @@ from rehearsal.topologies.units import Bytes, BytesPerSecond, Count, Seconds
 _MIN_BANDWIDTH_DELAY_BYTES: Bytes = 1.0
 
 
-@dataclass(frozen=True, slots=True, kw_only=True)
+@record(kw_only=True)
 class CollectiveCost:
     """The number of rounds and the bytes sent by one collective.
 

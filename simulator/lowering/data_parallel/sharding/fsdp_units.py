@@ -18,6 +18,7 @@ from typing import NamedTuple
 
 from rehearsal.models.model import Layer
 from rehearsal.models.moe import ExpertLinear
+from rehearsal.models.records import record
 from rehearsal.simulator.lowering.layers.parameter_tensors import shard_padding, tied_shard_padding
 from rehearsal.simulator.lowering.library_parallelism import is_fsdp_block, shares_frozen_table
 from rehearsal.simulator.lowering.stage_lowering import LoweredStage
@@ -36,7 +37,7 @@ MAX_LIVE_PARAMS = 1_000_000_000
 """The live parameters and the reuse distance of DeepSpeed's `PartitionedParameterCoordinator`."""
 
 
-@dataclass(frozen=True, slots=True, eq=False)
+@record(eq=False)
 class ShardingUnit:
     """An FSDP unit or ZeRO bucket: parameters that are all-gathered and reduced together.
 
