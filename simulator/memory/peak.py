@@ -47,6 +47,7 @@ from rehearsal.simulator.memory.resident import (
 )
 from rehearsal.simulator.memory.tracker import MemoryTracker
 from rehearsal.simulator.planning.resolved_plan import ResolvedPlan
+from rehearsal.simulator.pricing.cache import override_profile
 from rehearsal.simulator.pricing.scheduled_plan import ScheduledPlan
 from rehearsal.simulator.primitives.schedules.actions import PassKind, Schedule
 from rehearsal.simulator.primitives.schedules.registry import SCHEDULES
@@ -198,7 +199,7 @@ def _find_rank_peak(
 ) -> PeakMemory:
     """Return the peak of one rank: its tensors, and what the allocator reserves beyond them."""
     plan, rank_stages = job.resolved, get_rank_stages(job.stages, rank)
-    profile = replace(job.profile, allocator_share=get_allocator_share(plan, job.profile))
+    profile = override_profile(job.profile, allocator_share=get_allocator_share(plan, job.profile))
     pass_peak = _cached_snapshot(tracker, rank_stages, job.schedule[rank])
     lazy_grad_bytes = sum_layer_bytes(tracker.new_grad_bytes, rank_stages)
     breakdown, snapshot = _build_breakdown(resident, pass_peak, lazy_grad_bytes, profile)
