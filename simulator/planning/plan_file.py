@@ -18,8 +18,8 @@ from rehearsal.simulator.planning.tables.section_registry import SECTIONS, TEXT_
 from rehearsal.simulator.planning.tables.short_keys import expand_key, is_plan_key
 from rehearsal.simulator.planning.text.builtin_types import to_builtin_types
 from rehearsal.simulator.planning.text.file_references import (
+    has_files,
     resolve_paths,
-    section_files,
     snapshot_files,
 )
 from rehearsal.simulator.planning.text.key_spelling import respell_issues
@@ -212,7 +212,7 @@ class PlanFile(SettledSection):
             for name, table in getattr(self, "read_tables", {}).items()
             if name in unchanged_sections
             and isinstance(table, Section)
-            and not section_files(name, table)
+            and not has_files({name: table})
         }
         dumped_tables = self.model_dump(
             by_alias=True, exclude=set(reused_tables), exclude_unset=True, exclude_none=True

@@ -16,7 +16,6 @@ from rehearsal.simulator.planning.tables.key_aliases import canonical_key
 from rehearsal.simulator.planning.tables.training import is_model_path
 from rehearsal.topologies.profile_file import is_toml_path, parse_toml_cached
 from rehearsal.topologies.text_files import PinnedFile, decode_text, pin_file, read_bytes
-from rehearsal.topologies.toml_section import Section
 
 RawSections = dict[str, Any]
 _PathTransform = Callable[[str], str]
@@ -77,13 +76,22 @@ def with_file_digests(tables: Mapping[str, Any]) -> RawSections:
 
 def referenced_files(tables: Mapping[str, Any]) -> list[str]:
     """Return the paths of all files that a plan's sections refer to."""
-    paths: list[str] = []
+    return _list_paths(tables, _PATH_KEYS)
 
-    def collect_path(name: str) -> str:
-        paths.append(name)
-        return name
 
-    map_paths(tables, collect_path)
+def _list_paths(table: Any, path_keys: Mapping[str, Any]) -> list[str]:
+    """Return the paths in a table, which may be raw or validated."""
+    values = table if isinstance(table, Mapping) else getattr(table, "__dict__", {})
+    paths = []
+    for name, entry in path_keys.items():
+        if (value := values.get(name)) is None:
+            continue
+        if callable(entry):
+            paths += [value] if isinstance(value, str) and entry(value) else []
+        elif isinstance(entry, dict):
+            paths += _list_paths(value, entry)
+        elif isinstance(value, list | tuple):
+            paths += [path for item in value for path in _list_paths(item, entry[0])]
     return paths
 
 
@@ -92,24 +100,10 @@ def has_files(tables: Mapping[str, Any]) -> bool:
     return bool(referenced_files(tables))
 
 
-def section_files(name: str, table: object) -> tuple[str, ...]:
-    """Return the file paths that one validated plan section refers to."""
-    if name not in _PATH_KEYS or not isinstance(table, Section):
-        return ()
-    # Every `Plan.replace` gets here, and `vars` is much faster than `model_dump`.
-    values = dict(vars(table))
-    if name == "cluster":
-        values["network"] = values["network"] and vars(values["network"])
-        for key in ("stragglers", "background"):
-            values[key] = [vars(entry) for entry in values[key]]
-    return tuple(referenced_files({name: values}))
-
-
 def snapshot_files(tables: Mapping[str, object]) -> tuple[PinnedFile, ...]:
     """Snapshot the files that a plan refers to, so that it can read them after deletion."""
     snapshots = []
-    names = [file for key in _PATH_KEYS for file in section_files(key, tables.get(key))]
-    for name in names:
+    for name in referenced_files(tables):
         with suppress(OSError, ValueError):
             snapshots.append(pin_file(Path(resolve_config_path(name)), _MAX_FILE_SIZE))
     return tuple(snapshots)
