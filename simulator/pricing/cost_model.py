@@ -43,6 +43,7 @@ from rehearsal.simulator.pricing.collective_estimates import (
 )
 from rehearsal.simulator.pricing.group_placement import (
     CommGroup,
+    GroupPlacement,
     build_all_to_all_group,
     build_comm_group,
     compute_placement,
@@ -162,6 +163,7 @@ class CostModel:
         default_factory=TimingCache, init=False, repr=False, compare=False
     )
     _kernel_cache: TimingCache = field(init=False, repr=False, compare=False)
+    _group_cache: dict[GroupPlacement, CommGroup] = field(init=False, repr=False, compare=False)
     _time_scale: Ratio = field(init=False, repr=False, compare=False)
     _collective_times: dict[tuple[object, ...], Seconds] = field(
         default_factory=dict, init=False, repr=False, compare=False
@@ -184,10 +186,12 @@ class CostModel:
         device_rates, kernel_cache = get_kernel_cache(
             cluster.device, profile, peak_flops_pair, self.kernel_table, time_scale
         )
+        group_cache = get_group_cache(IdentityKey(cluster), IdentityKey(profile))
         # The dataclass is frozen, so derived fields need `object.__setattr__`.
         object.__setattr__(self, "device_rates", device_rates)
         object.__setattr__(self, "_time_scale", time_scale)
         object.__setattr__(self, "_kernel_cache", kernel_cache)
+        object.__setattr__(self, "_group_cache", group_cache)
 
     def sequence_timing(self, sequence: KernelSequence) -> OpTiming:
         """Return the timing of a kernel sequence on one rank."""
@@ -501,14 +505,13 @@ class CostModel:
         if pattern == "all-to-all":
             return build_all_to_all_group(axis, self.dims, self.cluster, self.profile)
         placement = compute_placement(axis, self.dims, self.cluster.devices_per_node, pair)
-        group_cache = get_group_cache(IdentityKey(self.cluster), IdentityKey(self.profile))
-        if placement not in group_cache:
+        if (group := self._group_cache.get(placement)) is None:
             group = build_comm_group(placement, self.cluster, self.profile)
             # Without a model of the library's selection, tiny messages use the default protocol.
             if placement.axis in SMALL_MESSAGE_AXES and not self._has_selection_model:
                 group = replace(group, protocol_params=())
-            group_cache[placement] = group
-        return group_cache[placement]
+            self._group_cache[placement] = group
+        return group
 
 
 def _kernel_slowdown(kernel: KernelWork, profile: Profile) -> Ratio:
