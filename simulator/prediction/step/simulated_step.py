@@ -63,7 +63,7 @@ def run_ops(job: Job, engine: Callable[[OpGraph], OpTimes] = compute_longest_pat
 def _run_graph(key: _GraphKey, engine: Callable[[OpGraph], OpTimes]) -> tuple[OpGraph, OpTimes]:
     graph = build_job_graph(key.job)
     times = engine(graph)
-    # An op that never ran has a negative end time.
-    if min(times.end) < 0:
+    # An op that never ran has a negative end time. With a topological order, all ops run.
+    if len(graph.topological_order) < len(times.end) and min(times.end) < 0:
         raise_deadlock(key.workload, times.end)
     return graph, times
