@@ -109,19 +109,20 @@ def _build_sharded_table(
         for segment in segments
     ]
     live_buffers: Iterable[LiveBuffers | None] = [None] * len(segments)
+    is_one_stage = plan.parallelism.num_stages == 1  # live tensors are not followed in a pipeline
     if sharding.zero_stage < 3:
         # ZeRO-2 holds two buckets, but never more gradients than ZeRO-1.
         reduced_params = _reduce_buffer_sizes(sharding, segments)
         buckets = [0.0, *filter(None, reduced_params)]
         bucket_bytes = sharding.grad_dtype_bytes * max(map(add, buckets, buckets[1:]), default=0.0)
         sizes = [min(bucket_bytes + held_bytes, savings) for held_bytes in held_sizes]
-        if sharding.zero_stage == 2:
+        if sharding.zero_stage == 2 and is_one_stage:
             live_buffers = _iter_live_buckets(sharding, reduced_params, held_sizes, sizes)
     else:
         if has_root_embeddings(plan) or plan.parallelism.fsdp_version == 1 or _retains_all(plan):
             held_sizes = list(map(add, held_sizes, _iter_retained_bytes(plan, segments, stages[0])))
         sizes = list(_iter_zero3_buffer_bytes(sharding, segments, held_sizes))
-        if plan.parallelism.num_stages == 1:  # live tensors are not followed in a pipeline
+        if is_one_stage:
             live_buffers = (
                 iter_fsdp2_buffers(plan, stages[0].stage.layers, segments, held_sizes)
                 if is_fsdp2
