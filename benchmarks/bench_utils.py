@@ -55,6 +55,14 @@ def time_process(command: Sequence[str], *, environment: Mapping[str, str]) -> B
     )
 
 
+def checkout_environment(root: Path) -> dict[str, str]:
+    """Return the environment in which `python -P`, or a script, imports a checkout's code."""
+    # Python would silently fall back to the installed package.
+    if not (root / "rehearsal" / "__init__.py").is_file():
+        raise SystemExit(f"{root} is not a checkout of Rehearsal")
+    return {"PYTHONPATH": str(root.resolve()), "PYTHONDONTWRITEBYTECODE": ""}
+
+
 def time_baseline() -> BenchmarkSample:
     """Time a process that runs `BASELINE`.
 

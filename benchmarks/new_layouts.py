@@ -6,17 +6,21 @@ step time and peak memory. Figures are means over the layouts. As in a search, l
 that differ only in TP size and micro-batch size (four at a time) share their schedule.
 
 With `--calculon`, Calculon predicts each layout right after Rehearsal, so that both see the same
-load. It runs unmodified, and also without its debug calls.
+load. It runs unmodified, and also without its debug calls. With `--against`, the processes
+alternate with those of another checkout of Rehearsal.
 
-    python benchmarks/new_layouts.py [--repeats 5] [--engine event] [--calculon PATH]
+    python benchmarks/new_layouts.py [--engine event] [--calculon PATH] [--against CHECKOUT]
 """
 
 from __future__ import annotations
 
 import argparse
 import gc
+import json
+import os
+import subprocess
+import sys
 from collections.abc import Callable, Iterator
-from concurrent.futures import ProcessPoolExecutor
 from functools import partial
 from itertools import product
 from pathlib import Path
@@ -25,11 +29,12 @@ from time import process_time
 from typing import Any
 
 import calculon_model
-from bench_utils import format_median_range, format_ratio
+from bench_utils import checkout_environment, format_median_range, format_ratio
 
 from rehearsal import Plan, simulate
 
-PLAN = Path(__file__).parent.parent / "plans" / "gpt-175b-512gpu.toml"
+ROOT = Path(__file__).parent.parent
+PLAN = ROOT / "plans" / "gpt-175b-512gpu.toml"
 VIRTUAL_STAGES = {"1f1b": (1,), "interleaved": (2, 3)}
 REHEARSAL = "Rehearsal"
 BASELINES = {"Calculon": True, "Calculon without debug calls": False}
@@ -83,27 +88,40 @@ def cpu_time(run: Callable[[], None]) -> float:
     return process_time() - start
 
 
+def measure_in_new_process(schedule: str, root: Path) -> dict[str, float]:
+    """Run `measure` with this command's options and a checkout's code, so that no cache is warm."""
+    command = [sys.executable, __file__, *sys.argv[1:], "--once", schedule]
+    environment = os.environ | checkout_environment(root)
+    times: dict[str, float] = json.loads(subprocess.check_output(command, env=environment))
+    return times
+
+
 def main() -> None:
-    """Print the CPU time per prediction for each pipeline schedule, against Calculon."""
+    """Print the CPU time per prediction for each pipeline schedule, and its ratios to baselines."""
     parser = argparse.ArgumentParser(description=__doc__)
-    parser.add_argument("--repeats", type=int, default=5)
+    parser.add_argument("--repeats", type=int, default=9)
     parser.add_argument("--engine", choices=["analytical", "event"], default="analytical")
     parser.add_argument("--calculon", type=Path, help="a checkout of Calculon")
+    parser.add_argument("--against", type=Path, help="another checkout of Rehearsal")
+    parser.add_argument("--once", choices=VIRTUAL_STAGES, help=argparse.SUPPRESS)
     options = parser.parse_args()
+    if options.once:
+        print(json.dumps(measure(options.once, options.engine, options.calculon)))
+        return
     print(f"{options.repeats} repeats, median (min … max)")
-    # One process per repeat, so that no cache survives from an earlier one.
-    with ProcessPoolExecutor(1, max_tasks_per_child=1) as pool:
-        for schedule in VIRTUAL_STAGES:
-            repeats = [
-                pool.submit(measure, schedule, options.engine, options.calculon).result()
-                for _ in range(options.repeats)
-            ]
-            times = {name: [repeat[name] for repeat in repeats] for name in repeats[0]}
-            rehearsal_times = times.pop(REHEARSAL)
-            print(f"{schedule:<32} {format_median_range(rehearsal_times, '.1f')} ms", flush=True)
-            for name, baseline_times in times.items():
-                ratio = format_ratio(rehearsal_times, baseline_times, ".1f")
-                print(f"  {name:<30} {format_median_range(baseline_times, '.2f')} ms   x {ratio}")
+    for schedule in VIRTUAL_STAGES:
+        repeats = []
+        for _ in range(options.repeats):
+            repeats.append(measure_in_new_process(schedule, ROOT))
+            if options.against:
+                other = measure_in_new_process(schedule, options.against)
+                repeats[-1]["the other checkout"] = other[REHEARSAL]
+        times = {name: [repeat[name] for repeat in repeats] for name in repeats[0]}
+        rehearsal_times = times.pop(REHEARSAL)
+        print(f"{schedule:<32} {format_median_range(rehearsal_times, '.1f')} ms", flush=True)
+        for name, baseline_times in times.items():
+            ratio = format_ratio(rehearsal_times, baseline_times, ".2f")
+            print(f"  {name:<30} {format_median_range(baseline_times, '.2f')} ms   x {ratio}")
 
 
 if __name__ == "__main__":

@@ -1,6 +1,6 @@
 """Measure the CPU time of the README's command, against the same in another checkout.
 
-A checkout of version 0.4 shows what the effects of the assumptions cost.
+The time includes the imports, and one prediction for each assumption that the report ranks.
 
     python benchmarks/report_time.py CHECKOUT [--repeats 9] [--plan FILE]
 """
@@ -13,6 +13,7 @@ from functools import partial
 from pathlib import Path
 
 from bench_utils import (
+    checkout_environment,
     cpu_times_by_run,
     format_median_range,
     format_ratio,
@@ -34,8 +35,7 @@ def main() -> None:
     command = [sys.executable, "-P", "-m", "rehearsal", str(options.plan)]
     runs = {}
     for name, root in {"other": options.checkout, "this": ROOT}.items():
-        environment = {"PYTHONPATH": str(root), "PYTHONDONTWRITEBYTECODE": ""}
-        runs[name] = partial(time_process, command, environment=environment)
+        runs[name] = partial(time_process, command, environment=checkout_environment(root))
     times = cpu_times_by_run(run_interleaved(runs, options.repeats))
     print(f"{options.plan.name}: CPU seconds, x the other checkout")
     for name, values in times.items():

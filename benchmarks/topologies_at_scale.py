@@ -1,8 +1,9 @@
 """Measure CPU time and peak RSS of commands on large topologies, caches empty.
 
-Each command alternates with `python -c "import numpy, simpy"`, its baseline.
+Each command alternates with `python -c "import numpy, simpy"`, its baseline. With `--against`, the
+baseline is the same command in another checkout.
 
-    python benchmarks/topologies_at_scale.py [--repeats 3] [--write FILE] [CASE ...]
+    python benchmarks/topologies_at_scale.py [--repeats 3] [--against CHECKOUT] [CASE ...]
 """
 
 from __future__ import annotations
@@ -10,11 +11,13 @@ from __future__ import annotations
 import argparse
 import sys
 import tempfile
+from functools import partial
 from pathlib import Path
 from typing import Any, NamedTuple
 
 from bench_utils import (
     BenchmarkSample,
+    checkout_environment,
     cpu_times_by_run,
     format_median_range,
     format_ratio,
@@ -100,6 +103,9 @@ CASES = {
         60,
         ("search", "{plan}", "--fresh"),
     ),
+    "search-on-a-leaf-spine": CommandCase(
+        Plan.load(ROOT / "plans" / "llama3-405b-2048gpu.toml"), 60, ("search", "{plan}", "--fresh")
+    ),
     "html-on-a-graph": CommandCase(
         Plan.load(ROOT / "plans" / "llama3-405b-2048gpu.toml"),
         30,
@@ -111,33 +117,31 @@ CASES = {
 }
 
 
-def run_cold(command: list[str]) -> BenchmarkSample:
-    """Run a command with this checkout's code and an empty cache folder."""
+def run_cold(command: list[str], root: Path) -> BenchmarkSample:
+    """Run a command with a checkout's code and an empty cache folder."""
     with tempfile.TemporaryDirectory() as cache:
-        environment = {
-            "PYTHONPATH": str(ROOT),
-            "PYTHONDONTWRITEBYTECODE": "",
-            "XDG_CACHE_HOME": cache,
-        }
+        environment = checkout_environment(root) | {"XDG_CACHE_HOME": cache}
         return time_process(command, environment=environment)
 
 
-def measure_case(name: str, repeats: int) -> str:
+def measure_case(name: str, repeats: int, other: Path | None) -> str:
     """Measure one command's CPU time and peak RSS, and return them as a line of text."""
     case = CASES[name]
     with tempfile.TemporaryDirectory() as folder:
         plan = Path(folder) / "plan.toml"
-        plan.write_text(case.plan.dump())
+        case.plan.save(plan)  # only the keys that are set, which an older checkout knows too
         arguments = [argument.format(plan=plan, folder=folder) for argument in case.arguments]
-        command = [sys.executable, "-m", "rehearsal", *arguments]
-        runs = {"ours": lambda: run_cold(command), "baseline": time_baseline}
+        command = [sys.executable, "-P", "-m", "rehearsal", *arguments]
+        baseline = partial(run_cold, command, other) if other else time_baseline
+        runs = {"ours": partial(run_cold, command, ROOT), "baseline": baseline}
         samples = run_interleaved(runs, repeats)
     command_times, baseline_times = cpu_times_by_run(samples).values()
     ratio = format_ratio(command_times, baseline_times)
     peak = max(sample.peak_rss for sample in samples["ours"])
+    goal = "-" if other else f"{case.max_time_ratio:g}"
     return (
-        f"{name:<22}{format_median_range(command_times):<24}{ratio:<24}"
-        f"{case.max_time_ratio:>4g}{peak / 1e6:>9.0f} MB"
+        f"{name:<24}{format_median_range(command_times):<24}{ratio:<24}"
+        f"{goal:>4}{peak / 1e6:>9.0f} MB"
     )
 
 
@@ -146,14 +150,15 @@ def main() -> None:
     parser = argparse.ArgumentParser(description=__doc__)
     parser.add_argument("cases", nargs="*", metavar="CASE", help=", ".join(CASES))
     parser.add_argument("--repeats", type=int, default=3)
+    parser.add_argument("--against", type=Path, help="another checkout, as the baseline")
     parser.add_argument("--write", type=Path, help="also save the table")
     options = parser.parse_args()
     if unknown := set(options.cases) - set(CASES):
         parser.error(f"unknown case {min(unknown)}; allowed: {', '.join(CASES)}")
-    lines = [f"{'case':<22}{'CPU s':<24}{'over the baseline':<24}goal    peak RSS"]
+    lines = [f"{'case':<24}{'CPU s':<24}{'over the baseline':<24}goal    peak RSS"]
     print(lines[0])
     for name in options.cases or CASES:
-        lines.append(measure_case(name, options.repeats))
+        lines.append(measure_case(name, options.repeats, options.against))
         print(lines[-1], flush=True)
     if options.write:
         options.write.write_text("\n".join(lines) + "\n")

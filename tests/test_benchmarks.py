@@ -15,7 +15,7 @@ SMALL_RUNS = {
     "collectives": ("--repeats 1 --ranks 8", "ring of 8"),
     "max_min_fairness": ("--repeats 1 --flows 50 --ports 4", "round ÷ product"),
     "notebook_questions": ("--repeats 1 explore-median", "ratio"),
-    "new_layouts": ("--repeats 1", "interleaved"),
+    "new_layouts": ("--repeats 1 --against .", "the other checkout"),
     "heterogeneous_links": ("--repeats 1 --ranks 16", "random of 16"),
     "rl_step": ("--repeats 1 --nodes 2 --schemes colocated", "search, colocated"),
     "variant_estimates": ("--plans 1", "error: median"),
@@ -27,7 +27,9 @@ SMALL_RUNS = {
 def test_benchmark_runs_to_completion(name):
     arguments, expected = SMALL_RUNS[name]
     command = [sys.executable, str(BENCHMARKS / f"{name}.py"), *arguments.split()]
-    completed = subprocess.run(command, capture_output=True, encoding="utf-8", check=False)
+    completed = subprocess.run(
+        command, cwd=BENCHMARKS.parent, capture_output=True, encoding="utf-8", check=False
+    )
     assert completed.returncode == 0, completed.stderr
     assert expected in completed.stdout
 
