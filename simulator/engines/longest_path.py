@@ -9,7 +9,7 @@ handles graphs in which an op waits for one that its host launches later.
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Sequence
+from collections.abc import Sequence
 from heapq import heappop, heappush
 from itertools import islice
 from math import inf
@@ -65,8 +65,7 @@ class MessageIntervals:
             intervals += rank_intervals
         if not intervals:
             return 0.0
-        if len(intervals) > 1:
-            intervals = _merge_intervals(span for span in intervals if span[1] > start_time)
+        intervals.sort()
         slowdown = self._overlap.slowdown * self._overlap.compute_fraction[op_index]
         duration = self._graph.device_time[op_index]
         return _delay_from_intervals(start_time, duration, slowdown, intervals)
@@ -75,7 +74,7 @@ class MessageIntervals:
 def _delay_from_intervals(
     start_time: Seconds, duration: Seconds, slowdown: Ratio, intervals: Sequence[TimeInterval]
 ) -> Seconds:
-    """Return the delay of work that is slowed during sorted, disjoint time intervals."""
+    """Return the delay of work that is slowed during sorted time intervals, which may overlap."""
     now, remaining_work, delay = start_time, duration, 0.0
     lost_fraction = slowdown / (1.0 + slowdown)
     for interval_start, interval_end in intervals:
@@ -91,16 +90,6 @@ def _delay_from_intervals(
         remaining_work -= overlap_time - lost_fraction * overlap_time
         now = interval_end
     return delay
-
-
-def _merge_intervals(intervals: Iterable[TimeInterval]) -> list[TimeInterval]:
-    merged: list[TimeInterval] = []
-    for start, end in sorted(intervals):
-        if merged and start <= merged[-1][1]:
-            merged[-1] = (merged[-1][0], max(end, merged[-1][1]))
-        else:
-            merged.append((start, end))
-    return merged
 
 
 def compute_longest_path(graph: OpGraph) -> OpTimes:
