@@ -294,15 +294,7 @@ class Plan(PlanFile):
     @property
     def has_files(self) -> bool:
         """Whether the plan may depend on external files, which can change."""
-        cluster, network = self.cluster, self.cluster.network
-        tables = {
-            "model": vars(self.model),
-            "training": vars(self.training),
-            "synchronization": vars(self.synchronization),
-            "rollout": self.rollout and vars(self.rollout),
-            "cluster": {**vars(cluster), "network": network and vars(network)},
-        }
-        return bool(cluster.stragglers or cluster.background) or has_files(tables)
+        return bool(self.cluster.stragglers or self.cluster.background) or has_files(vars(self))
 
     def _tables_without_derived_values(self) -> dict[str, Any]:
         """Return the plan's sections as dicts, with defaults but without derived values."""
