@@ -90,7 +90,7 @@ def evaluate_site(runs: Sequence[Observation]) -> Iterator[CalibratedError]:
     ]
     prior_values = {**default_parameter_values(), **initial_values}
     inference = infer_settings(measurements, prior_values)
-    responses, fit = inference.before, fit_parameters(inference.posterior)
+    responses, fit = inference.given.responses, fit_parameters(inference.posterior)
     record = record_fit(inference.runs, fit, initial_values)
     measured_times = [run.record.step_time_s for run in measurements]
     scale = geometric_mean(measured_times) / geometric_mean(run.times[0] for run in responses)

@@ -271,10 +271,9 @@ def _fit_site(
     first_plan = loaded.runs[0].plan
     prior_values = {**default_parameter_values(), **prior_means}
     inference = infer_settings(loaded.runs, prior_values)
-    runs, posterior = inference.runs, inference.posterior
+    runs = inference.runs
     settings = merge_settings(_get_stored_settings(first_plan), inference.settings)
-    target = target and apply_settings(target, inference.settings)
-    fit = fit_parameters(posterior)
+    fit = fit_parameters(inference.posterior)
     memory = fit_memory([*(run.peak for run in runs), *loaded.mock_peaks])
     record = record_fit(runs, fit, prior_means)
     records = [
@@ -286,8 +285,9 @@ def _fit_site(
     # Largest by GPU time, so that a suggested probe run is not mistaken for the user's job.
     gpu_times = [run.plan.world_size * run.record.step_time_s for run in runs]
     largest = gpu_times.index(max(gpu_times))
-    base = (target, "the target") if target else (runs[largest].plan, f"run {largest + 1}")
+    base = (target, "the target") if target else (loaded.runs[largest].plan, f"run {largest + 1}")
     target = target or scale_up_plan(base[0])
+    adapted_target = apply_settings(target, inference.settings)
     peaks = (describe_peak(run, memory.constants.get("allocator_share", 0.0)) for run in records)
     peak_lines = _number_notes([[peak.text] if peak else [] for peak in peaks])
     calibration = Calibration(
@@ -299,9 +299,9 @@ def _fit_site(
         },
         cautious_parameters=fit.values,
         usual={name: prior_values[name] for name in fit.values},
-        unknown=_uncertain_parameters(target, {**prior_values, **fit.values}, record),
+        unknown=_uncertain_parameters(adapted_target, {**prior_values, **fit.values}, record),
         target_gpus=target.world_size,
-        next_run=suggest_next_run(posterior, *base, Response(target, prior_values)),
+        next_run=suggest_next_run(inference, *base, Response(target, prior_values)),
         memory=(*peak_lines, *memory.lines),
         notes=(*fit.notes, *_number_notes([_describe_miss(run) for run in records])),
         profile=format_calibrated_profile(first_plan, fit.values, stored, memory.constants),

@@ -16,6 +16,7 @@ from rehearsal.topologies.units import Ratio
 
 NO_CAUSE = "none"
 NO_CAUSE_PRIOR = 0.45
+NETWORK = "network"
 
 
 class SiteCause(NamedTuple):
@@ -45,7 +46,9 @@ SITE_CAUSES = {
     "cpu_optimizer": SiteCause("CPU optimizer steps", ("site.cpu_optimizer",), 2.0),
     "pcie": SiteCause("transfers over PCIe", ("site.host_copy", "site.fabric"), 2.0),
     "nvlink": SiteCause("transfers over NVLink", ("site.nvlink",), 2.0),
-    "network": SiteCause("transfers between nodes", ("site.network", "site.tcp"), 2.0),
+    # At Alibaba, congestion slowed 40 % of multi-node jobs, and a GPU or CPU under 2 % of jobs
+    # (Wu et al., "Greyhound", ATC 2025). A still slower network is a fault (`faults.py`).
+    NETWORK: SiteCause("transfers between nodes", ("site.network", "site.tcp"), 3.0, prior=0.1),
     # A plan's figures for a wide-area link are rarely measured, and other traffic shares the link.
     "wan": SiteCause("transfers over the link between sites", ("site.wan",), 1.6, prior=0.3),
     "wan_latency": SiteCause("round trips between sites", ("site.wan_latency",), 1.6, prior=0.15),

@@ -37,9 +37,7 @@ class Diagnosis(NamedTuple):
         """Return the part of the report of `simulate compare` that names causes."""
         return join_sections(
             format_explanations(self.explanations),
-            format_next_run(self.next_run, self.explanations, self.target_gpus)
-            if self.target_gpus
-            else (),
+            format_next_run(self.next_run, self.target_gpus) if self.target_gpus else (),
         )
 
     def to_json(self) -> dict[str, Any]:
@@ -60,7 +58,6 @@ def diagnose(plan: ResolvedPlan, measurement: RunMeasurement) -> Diagnosis | Non
     inference = infer_settings([run], values)
     if plan.source.rollout:
         return Diagnosis(inference.explanations, None, None)
-    base = inference.runs[0].plan
-    target = scale_up_plan(base)
-    next_run = suggest_next_run(inference.posterior, base, "run 1", Response(target, values))
+    target = scale_up_plan(run.plan)
+    next_run = suggest_next_run(inference, run.plan, "run 1", Response(target, values))
     return Diagnosis(inference.explanations, next_run, target.world_size)

@@ -9,24 +9,26 @@ from typing import Any, NamedTuple
 
 import numpy as np
 
-from rehearsal.calibration.from_run.causes import NO_CAUSE, SITE_CAUSES
+from rehearsal.calibration.from_run.causes import NETWORK, NO_CAUSE, SITE_CAUSES
 from rehearsal.calibration.from_run.faults import (
     CATCH_ALL_FAULTS,
     FAULT_DESCRIPTIONS,
     MIN_EFFECT,
     PlanChanges,
+    find_network_run,
     stall_changes,
     straggler_changes,
 )
 from rehearsal.calibration.from_run.posterior import Draw, Posterior, cause_direction
-from rehearsal.calibration.from_run.responses import Response, stack_log_ratios
+from rehearsal.calibration.from_run.responses import Response, parameter_values_at, stack_log_ratios
 from rehearsal.topologies.graphs.ragged_arrays import FloatArray
-from rehearsal.topologies.units import Ratio
+from rehearsal.topologies.units import BytesPerSecond, Ratio, convert_to_unit
 
 MIN_VISIBLE_EFFECT: Ratio = 0.025
 """The smallest change of a log time for which an anomalous component is reported."""
 
 _MIN_WEIGHT = 0.01
+_MIN_NETWORK_SHARE: Ratio = 2 / 3
 _CERTAIN_WEIGHT = 0.9
 _MIN_SHARE_OF_FAULT = 0.25  # of a fault's weight, to list it with an anomaly as a separate entry
 
@@ -36,13 +38,13 @@ class Explanation(NamedTuple):
 
     Fields:
         cause: An anomalous component, such as `gemm` or `network`; a fault of a run, such as
-            `tcp_fallback`; the dotted key of a wrong assumption; or `none` for a site that differs
+            `slow_node`; the dotted key of a wrong assumption; or `none` for a site that differs
             a little in everything.
         weight: Its probability, given the runs.
         description: The explanation in words.
-        parameters: The values of an anomalous component's parameters.
+        parameters: The values of an anomalous component's parameters, or else of all that differ.
         runs: The numbers of the runs that had the fault, from 1. A setting of the software is none.
-        plan_changes: The plan keys that express the fault in the first of these runs.
+        plan_changes: The plan keys that express a slow network, or the fault in its first run.
     """
 
     cause: str
@@ -78,6 +80,8 @@ def list_explanations(posterior: Posterior) -> tuple[Explanation, ...]:
         share = weights[groups[fault_cause, site_cause]].sum() / fault_weights[fault_cause]
         if fault_cause and site_cause != NO_CAUSE and share < _MIN_SHARE_OF_FAULT:
             groups[fault_cause, NO_CAUSE] += groups.pop((fault_cause, site_cause))
+    for site_cause in (NO_CAUSE, NETWORK):  # one explanation, be it of the site or of some runs
+        groups["", NETWORK] += groups.pop((NETWORK, site_cause), [])
     explanations = (
         _explain(posterior, site_cause, indices, faults)
         for (_, site_cause), indices in groups.items()
@@ -101,9 +105,16 @@ def visible_site_causes(posterior: Posterior, responses: Sequence[Response]) -> 
         [draw.log_factor * directions[draw.site_cause] for draw in posterior.draws]
     )
     effects = np.abs(stack_log_ratios(responses, positions)).max(axis=1)
+    # A background that slows a run mostly through the network is a slow network too.
+    total = stack_log_ratios(posterior.responses, posterior.positions)
+    network = stack_log_ratios(posterior.responses, posterior.positions * directions[NETWORK])
+    is_network = network > np.maximum(_MIN_NETWORK_SHARE * total, MIN_EFFECT)
+    is_network &= np.outer(
+        [not draw.placement.fault for draw in posterior.draws], posterior.observations.is_step
+    )
     return [
-        draw.site_cause if effect > MIN_VISIBLE_EFFECT else NO_CAUSE
-        for draw, effect in zip(posterior.draws, effects, strict=True)
+        draw.site_cause if effect > MIN_VISIBLE_EFFECT else NETWORK if any(flags) else NO_CAUSE
+        for draw, effect, flags in zip(posterior.draws, effects, is_network, strict=True)
     ]
 
 
@@ -168,23 +179,41 @@ def _explain(
     draws = [posterior.draws[index] for index in indices]
     weight, sentences, parameters = round(float(sum(draw.weight for draw in draws)), 3), [], {}
     fault = _typical_fault(draws, [faults[index] for index in indices])
+    cause, changes = (fault.cause, fault.changes) if fault else (site_cause, {})
+    position = np.array([_weighted_median(draws, x) for x in posterior.positions[indices].T])
+    prior_values = posterior.responses[0].prior_values
+    run = find_network_run(posterior.responses) if cause == NETWORK else None
+    if run and (rate := _solve_bus_bandwidth(run, position)):
+        gbits, changes = convert_to_unit(rate, "Gbit/s"), run.bus_bandwidth_changes(rate)
+        sentences.append(f"the network between nodes achieves only {gbits:.3g} Gbit/s")
+        site_cause = NO_CAUSE if site_cause == NETWORK else site_cause
     if fault:
         sentences.append(describe_fault(fault))
     if site_cause != NO_CAUSE:
         factor = exp(_weighted_median(draws, [draw.log_factor for draw in draws]))
-        cause, prior_values = SITE_CAUSES[site_cause], posterior.responses[0].prior_values
-        sentences.append(f"{cause.subject} take {factor:.2g} times their usual time")
-        parameters = {
-            name: float(f"{factor * prior_values[name]:.3g}") for name in cause.parameters
-        }
+        subject, names, *_ = SITE_CAUSES[site_cause]
+        sentences.append(f"{subject} take {factor:.2g} times their usual time")
+        parameters = {name: float(f"{factor * prior_values[name]:.3g}") for name in names}
+    elif not fault:
+        values = parameter_values_at(position, prior_values)
+        parameters = {name: x for name, x in values.items() if x != prior_values[name]}
     return Explanation(
-        cause=fault.cause if fault else site_cause,
+        cause=cause,
         weight=weight,
         description="; ".join(sentences) or "the site differs a little in everything",
         parameters=parameters,
         runs=tuple(index + 1 for index in fault.runs) if fault and not fault.is_software else (),
-        plan_changes=fault.changes if fault else {},
+        plan_changes=changes,
     )
+
+
+def _solve_bus_bandwidth(run: Response, position: FloatArray) -> BytesPerSecond | None:
+    """Return the rate that explains what the other parameters leave of a run's delay, if any."""
+    others = run.log_ratios(position[None] * (1 - cause_direction(NETWORK)))[0, 0]
+    delay = run.measured[0] / run.times[0] - exp(others)  # in predicted steps
+    if delay <= 0 or (curve := run.network_curve) is None:
+        return None
+    return 1 / float(np.interp(1 + delay, np.maximum.accumulate(curve.ratios[:, 0]), curve.factors))
 
 
 def _typical_fault(draws: Sequence[Draw], faults: Sequence[RunFault | None]) -> RunFault | None:

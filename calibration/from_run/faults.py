@@ -10,11 +10,12 @@ from typing import Any, NamedTuple
 
 import numpy as np
 
-from rehearsal.calibration.from_run.causes import slowdown_prior
+from rehearsal.calibration.from_run.causes import NETWORK, slowdown_prior
 from rehearsal.calibration.from_run.responses import STEP, Response
+from rehearsal.simulator.planning.guesses import LINK_KEY, NICS_KEY
 from rehearsal.simulator.planning.resolved_plan import ResolvedPlan
 from rehearsal.simulator.prediction.assumptions.candidates import Candidate, CandidateKind
-from rehearsal.simulator.pricing.link_calibration import RDMA_KINDS
+from rehearsal.simulator.prediction.assumptions.listing import list_assumptions
 from rehearsal.topologies.calibrated_runs import CalibratedSetting
 from rehearsal.topologies.graphs.ragged_arrays import FloatArray
 from rehearsal.topologies.units import Ratio
@@ -27,8 +28,7 @@ MIN_EFFECT: Ratio = 0.05
 FAULT_DESCRIPTIONS = {
     "input_stalls": "waits for its data loader",
     "slow_node": "waits for one slow rank or node (a throttled GPU, or a busy host)",
-    "tcp_fallback": "fell back to TCP (NCCL_DEBUG=INFO prints 'Using network Socket')",
-    "one_nic": "uses one NIC per node (check NCCL_IB_HCA)",
+    NETWORK: "probably uses a slower link, fewer NICs or TCP (NCCL_DEBUG=INFO shows which)",
     "no_nvlink": "uses PCIe, not NVLink (check NCCL_P2P_DISABLE, nvidia-smi topo -m)",
     "profiler": "is slowed by the profiler (an unprofiled log would settle it)",
     "other_job": "is not the job of its plan (another model, precision or sample length, or the"
@@ -43,9 +43,13 @@ _GRID_STEP = 0.03  # in log slowdown
 _LOG_SLOWDOWNS = np.arange(2 * _GRID_STEP, 2.5, _GRID_STEP)
 _TYPICAL_SLOWDOWN: Ratio = 1.45
 _READ_RATE_RANGE = 3.0  # width of the uniform prior on the log of a loader's rate
-_TCP_LINKS = {"ethernet-100": 0.55, "ethernet-200": 0.1, "ethernet-25": 0.2, "ethernet-10": 0.15}
+# The prior of each halving of the network's rate. A stated network may be misconfigured, and a
+# default or guessed one may also not be there: rented GPUs come with anything from 10 GbE upwards.
+_STATED_NETWORK_PRIOR, _ASSUMED_NETWORK_PRIOR = 0.02, 0.04
+_NETWORK_KEYS = (LINK_KEY, NICS_KEY)
+_SITE_RATE_SHARE = 0.1  # of these priors, at rates that the site's parameters describe too
 _NODE_PARAMETERS = ("site.compute", "site.host", "site.cpu_optimizer")
-_ONE_NIC = {"cluster.network.adapters_per_node": 1}
+_PCIE = {"cluster.fabric": "pcie-4-x16"}
 _PLAN_JITTER: Ratio = 0.05
 _MISCONFIGURATION_PRIOR = 0.004
 _SETTING_PRIORS: dict[CandidateKind, float] = {
@@ -79,7 +83,7 @@ class Fault(NamedTuple):
     size_priors: FloatArray
     jitter: Ratio
     shifts: Callable[[Response], FloatArray | None]
-    changes: Callable[[Response, int], PlanChanges]
+    changes: Callable[[Response, int], PlanChanges] = lambda *_: {}
     is_persistent: bool = False
     description: str = ""
     setting: CalibratedSetting | None = None
@@ -87,7 +91,7 @@ class Fault(NamedTuple):
 
 def iter_faults(responses: Sequence[Response], *, tries_assumptions: bool) -> Iterator[Fault]:
     """Yield the faults to consider for some runs, and optionally their plans' assumptions."""
-    yield Fault("other_job", 0.01, np.ones(1), 0.7, _other_job_shifts, lambda *_: {})
+    yield Fault("other_job", 0.01, np.ones(1), 0.7, _other_job_shifts)
     errors = np.concatenate([np.log(r.measured / r.times)[r.is_wall_time] for r in responses])
     if tries_assumptions and np.ptp([0.0, *errors]) >= MIN_EFFECT:
         yield from _iter_setting_faults(responses, ("software", "job"))
@@ -95,19 +99,10 @@ def iter_faults(responses: Sequence[Response], *, tries_assumptions: bool) -> It
         return  # no run is slow, so the simulations below would be wasted
     if not responses[0].plan.source.rollout:  # RL has no loader, and no plan key for a slow node
         yield from _iter_waits(responses)
-    tcp_variants = [{"cluster.network.link": link, **_ONE_NIC} for link in _TCP_LINKS]
-    tcp_priors = np.array([*_TCP_LINKS.values()])
-    tcp = _plan_fault("tcp_fallback", 0.03, _has_rdma, lambda _: tcp_variants)
-    # The small jitter is for TCP at the rate of a catalogue link, the large one for other rates.
-    yield from (tcp._replace(size_priors=tcp_priors, jitter=jitter) for jitter in (0.02, 0.2))
-    yield _plan_fault(
-        "one_nic",
-        0.01,
-        _has_rdma,
-        lambda plan: [{"cluster.network.link": plan.built_cluster.network.name, **_ONE_NIC}],
-    )
-    pcie = [{"cluster.fabric": "pcie-4-x16"}]
-    yield _plan_fault("no_nvlink", _MISCONFIGURATION_PRIOR, _has_nvlink, lambda _: pcie)
+    if tries_assumptions:  # the rate of the network is one
+        yield from _iter_slow_network(responses)
+    prior = _MISCONFIGURATION_PRIOR
+    yield Fault("no_nvlink", prior, np.ones(1), _PLAN_JITTER, _pcie_shifts, lambda *_: _PCIE)
     yield from _iter_setting_faults(responses, ("mistake",))
 
 
@@ -120,6 +115,31 @@ def _iter_waits(responses: Sequence[Response]) -> Iterator[Fault]:
     yield Fault("slow_node", 0.005, sizes, 0.02, _slow_gpu_shifts, _slow_node_changes)
 
 
+def find_network_run(responses: Sequence[Response]) -> Response | None:
+    """Return the run with a network that exceeds its predicted time by the largest factor."""
+    by_slowdown = sorted(responses, key=lambda run: run.times[0] / run.measured[0])
+    return next((run for run in by_slowdown if run.network_curve), None)
+
+
+def _iter_slow_network(responses: Sequence[Response]) -> Iterator[Fault]:
+    """Yield the fault whose sizes are all the bus bandwidths that would slow a run."""
+    if not (run := find_network_run(responses)) or not (curve := run.network_curve):
+        return
+    times_per_byte = np.exp(np.arange(*np.log(curve.factors[[0, -1]]), _GRID_STEP))
+    effects = curve.log_ratios(times_per_byte)[:, run.is_wall_time].max(axis=1)
+    times_per_byte = times_per_byte[effects >= MIN_EFFECT]
+
+    def shifts(response: Response) -> FloatArray | None:
+        curve = response.network_curve
+        return curve.log_ratios(times_per_byte).clip(min=0) if curve else None
+
+    is_assumed = any(each.key == LINK_KEY for each in list_assumptions(run.prediction))
+    prior = (_ASSUMED_NETWORK_PRIOR if is_assumed else _STATED_NETWORK_PRIOR) / np.log(2)
+    weights = np.where(1 / times_per_byte > run.slowed_node_bandwidth(), _SITE_RATE_SHARE, 1.0)
+    if total := weights.sum():
+        yield Fault(NETWORK, prior * total * _GRID_STEP, weights / total, 0.02, shifts)
+
+
 def _iter_setting_faults(
     responses: Sequence[Response], kinds: Sequence[CandidateKind]
 ) -> Iterator[Fault]:
@@ -129,7 +149,9 @@ def _iter_setting_faults(
         # A one-rank job is generated from its plan, so it has the plan's settings.
         for candidate in () if response.run and response.run.is_one_rank else response.candidates:
             library = response.plan.training.library if candidate.kind == "software" else None
-            if candidate.kind in kinds:
+            # The rate of a slower network is solved for, but a guessed one may also be too slow.
+            is_slow = response.measured[0] > response.times[0]
+            if candidate.kind in kinds and not (is_slow and candidate.cause in _NETWORK_KEYS):
                 candidates[candidate.variant.key, candidate.kind, library] = candidate, library
     for candidate, library in candidates.values():
         yield from _iter_sizes_of_setting(candidate, library, responses)
@@ -147,7 +169,7 @@ def _iter_sizes_of_setting(
         is_other_library = setting and response.plan.training.library != library
         if is_other_library or candidate not in response.candidates:
             return None
-        return _simulate_shifts(response, [changes], may_be_faster=candidate.kind != "mistake")
+        return _simulate_shifts(response, changes, may_be_faster=candidate.kind != "mistake")
 
     effects = (abs(shift[0, 0]) for shift in map(shifts, runs) if shift is not None)
     effect = 0.0 if candidate.kind == "mistake" else max(effects, default=0.0)
@@ -233,40 +255,18 @@ def _slow_node_changes(_response: Response, size: int) -> PlanChanges:
     return straggler_changes(np.exp(_LOG_SLOWDOWNS[size]))
 
 
-def _plan_fault(
-    cause: str,
-    prior: float,
-    applies: Callable[[ResolvedPlan], bool],
-    variants: Callable[[ResolvedPlan], Sequence[PlanChanges]],
-) -> Fault:
-    """Return a fault that is simulated by changing plan keys, with one size per variant."""
-
-    def shifts(response: Response) -> FloatArray | None:
-        plan = response.plan
-        return _simulate_shifts(response, variants(plan)) if applies(plan) else None
-
-    return Fault(
-        cause, prior, np.ones(1), _PLAN_JITTER, shifts, lambda run, size: variants(run.plan)[size]
-    )
+def _pcie_shifts(response: Response) -> FloatArray | None:
+    cluster = response.plan.built_cluster
+    has_nvlink = cluster.devices_per_node > 1 and cluster.fabric.kind == "nvlink"
+    return _simulate_shifts(response, _PCIE) if has_nvlink else None
 
 
 def _simulate_shifts(
-    response: Response, variants: Sequence[PlanChanges], *, may_be_faster: bool = False
+    response: Response, changes: PlanChanges, *, may_be_faster: bool = False
 ) -> FloatArray | None:
-    """Return the shifts by variant; None if the job does not allow one, or if none matters."""
-    rows = [response.simulate_changes(changes) for changes in variants]
-    if any(row is None for row in rows):
+    """Return the shifts by other plan keys; None if the job refuses or hardly notices them."""
+    shifts = response.simulate_changes(changes)
+    if shifts is None:
         return None
-    shifts = np.array(rows)
-    effects = (np.abs(shifts) if may_be_faster else shifts)[:, response.is_wall_time]
-    return shifts if effects.max() >= MIN_EFFECT else None
-
-
-def _has_rdma(plan: ResolvedPlan) -> bool:
-    cluster = plan.built_cluster
-    return cluster.num_nodes > 1 and cluster.network.kind in RDMA_KINDS
-
-
-def _has_nvlink(plan: ResolvedPlan) -> bool:
-    cluster = plan.built_cluster
-    return cluster.devices_per_node > 1 and cluster.fabric.kind == "nvlink"
+    effects = (np.abs(shifts) if may_be_faster else shifts)[response.is_wall_time]
+    return shifts[None] if effects.max() >= MIN_EFFECT else None

@@ -8,14 +8,19 @@ from typing import Any, NamedTuple
 
 import numpy as np
 
-from rehearsal.calibration.from_run.explanations import visible_site_causes
+from rehearsal.calibration.from_run.explanations import Explanation, visible_site_causes
 from rehearsal.calibration.from_run.posterior import Posterior
 from rehearsal.calibration.from_run.probe_runs import Probe, iter_probes
 from rehearsal.calibration.from_run.responses import Response
+from rehearsal.calibration.from_run.setting_inference import Inference
 from rehearsal.simulator.errors import RehearsalError
 from rehearsal.simulator.output.reporting.narrowing_advice import can_measure_one_rank
 from rehearsal.simulator.planning.plan import Plan
 from rehearsal.simulator.planning.resolved_plan import ResolvedPlan
+from rehearsal.simulator.planning.variants import Variant
+from rehearsal.simulator.prediction.intervals.sensitivity import profile_with_parameters
+from rehearsal.simulator.prediction.predict import predict
+from rehearsal.simulator.prediction.resolve import resolve_plan
 from rehearsal.topologies.graphs.ragged_arrays import FloatArray
 from rehearsal.topologies.units import Ratio, Seconds
 
@@ -26,6 +31,8 @@ _RECURRENCE_PROBABILITY = 0.5  # probability that a fault of a single run recurs
 _MODEL_ERROR: Ratio = 0.04  # of the target's log time, which no small run removes
 _COST_PER_DOUBLING = 0.005  # information that twice the GPUs must add [nat]
 _MIN_GAIN = 0.01  # [nat]
+_MAX_LEADING, _MIN_RIVAL_WEIGHT = 3, 0.1
+_MIN_SEPARATION = 2.0  # standard deviations of the noise
 
 
 class NextRun(NamedTuple):
@@ -37,7 +44,7 @@ class NextRun(NamedTuple):
         base: Names the plan to change: the target if one was given, else the largest run.
         plan: The plan with these changes.
         purpose: What sets the run apart, in words.
-        expected_s: Its step time under the cause of each explanation [s].
+        expected_s: Its step time with each leading explanation's parameters and keys, by cause [s].
         one_rank_first: Whether the target's one-rank job should come before it.
     """
 
@@ -59,42 +66,58 @@ class _Forecast(NamedTuple):
 
 
 def suggest_next_run(
-    posterior: Posterior, base: ResolvedPlan, base_name: str, target: Response
+    inference: Inference, base: ResolvedPlan, base_name: str, target: Response
 ) -> NextRun | None:
-    """Return the most informative small variant of `base`, or None if none is informative.
+    """Return the most informative small variant of `base` that separates the leading causes.
+
+    Its time under the first cause must differ by more than the noise from that under each other
+    one, or else under the most probable that any run separates. Return None if no run does so.
+    """
+    posterior, (first, *others) = inference.given, inference.explanations[:_MAX_LEADING]
+    rivals = [e for e in others if e.weight >= _MIN_RIVAL_WEIGHT and e.cause != first.cause]
+    noise = posterior.weights @ [draw.background.noise for draw in posterior.draws]
+    has_one_rank = any(run.run and run.run.is_one_rank for run in posterior.responses)
+    one_rank_first = can_measure_one_rank(target.plan) and not has_one_rank
+    best, best_separated = None, [False] * len(rivals)
+    gains = sorted(_iter_gains(posterior, base, target), key=lambda row: -row[0])
+    for _, width, (variant, plan) in gains:
+        try:
+            times = {each.cause: _predict_probe(plan, each, target) for each in (first, *rivals)}
+        except RehearsalError:  # the run does not allow an explanation's keys
+            continue
+        changes, purpose = dict(variant.changes), variant.label
+        run = NextRun(changes, width, base_name, plan.source, purpose, times, one_rank_first)
+        gaps = (abs(np.log(times[each.cause] / times[first.cause])) for each in rivals)
+        separated = [gap > _MIN_SEPARATION * noise for gap in gaps]
+        if all(separated):
+            return run
+        if separated > best_separated:
+            best, best_separated = run, separated
+    return best
+
+
+def _iter_gains(
+    posterior: Posterior, base: ResolvedPlan, target: Response
+) -> Iterator[tuple[float, Ratio, Probe]]:
+    """Yield the informative probes, each after its gain and the target's relative width.
 
     A run's gain is its mutual information with the cause, plus the log of the factor by which it
     narrows the target's interval.
     """
     site_causes = visible_site_causes(posterior, [*posterior.responses, target])
-    causes = [
-        draw.placement.fault.cause if draw.placement.fault else site_cause
+    # A hypothesis can have both a fault and an anomalous component.
+    labels = [
+        f"{draw.placement.fault and draw.placement.fault.cause} {site_cause}"
         for draw, site_cause in zip(posterior.draws, site_causes, strict=True)
     ]
-    # A hypothesis can have both a fault and an anomalous component.
-    labels = [f"{cause} {site}" for cause, site in zip(causes, site_causes, strict=True)]
     target_forecast = _forecast(posterior, target, target)
-    has_one_rank = any(run.run and run.run.is_one_rank for run in posterior.responses)
-    one_rank_first = can_measure_one_rank(target.plan) and not has_one_rank
-    best, best_gain = None, _MIN_GAIN
     for probe, response in _iter_new_probes(posterior, base, target.plan):
         forecast = _forecast(posterior, response, target)
         outcomes = _list_outcomes(posterior, response)
         information, width = _evaluate_probe(outcomes, forecast, target_forecast, labels)
         gain = information - np.log(width) - _COST_PER_DOUBLING * np.log2(probe.plan.world_size)
-        if gain > best_gain:
-            expected = _expected_times(posterior, response, forecast, causes)
-            best = NextRun(
-                dict(probe.variant.changes),
-                min(width, 1.0),
-                base_name,
-                probe.plan.source,
-                probe.variant.label,
-                expected,
-                one_rank_first,
-            )
-            best_gain = gain
-    return best
+        if gain > _MIN_GAIN:
+            yield gain, min(width, 1.0), probe
 
 
 def _iter_new_probes(
@@ -185,15 +208,9 @@ def _evaluate_probe(
     return float(information), float(width)
 
 
-def _expected_times(
-    posterior: Posterior, response: Response, forecast: _Forecast, causes: Sequence[str]
-) -> dict[str, Seconds]:
-    """Return the probe's step time by cause, assuming that it has no fault."""
-    weights, cause_array = posterior.weights, np.array(causes)
-    return {
-        cause: float(
-            response.times[0]
-            * np.exp(np.average(forecast.means, weights=weights * (cause_array == cause)))
-        )
-        for cause in dict.fromkeys(causes)
-    }
+def _predict_probe(probe: ResolvedPlan, explanation: Explanation, target: Response) -> Seconds:
+    """Return a probe's step time under an explanation. It may not get the node that is slow."""
+    changes = {} if explanation.cause == "slow_node" else explanation.plan_changes
+    plan = resolve_plan(Variant(changes).apply(probe.source))
+    profile = profile_with_parameters(plan, {**target.prior_values, **explanation.parameters})
+    return predict(plan, profile=profile).step_time_s

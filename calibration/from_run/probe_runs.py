@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Iterator, Mapping
 from contextlib import suppress
+from operator import attrgetter
 from typing import Any, NamedTuple
 
 from rehearsal.simulator.errors import RehearsalError
@@ -24,6 +25,7 @@ _UNSHARDED_KEYS = (
     *("tensor", "context", "expert", "sequence", "async_tensor", "shard"),
     *("pipeline", "virtual_stages", "schedule"),
 )
+_CHOICE_KEYS = ("batch.micro", "parallelism.zero", "parallelism.shard", "parallelism.recompute")
 
 _Changes = dict[str, Any]
 _DEPTHS: tuple[_Changes, ...] = ({}, {"model.layers": 4}, {"model.layers": 2})  # until one fits
@@ -119,7 +121,9 @@ def _make_probe(
 ) -> Probe | None:
     """Return a variant, by default with one micro-batch per stage; None if it cannot run."""
     # Only keys that differ are listed, so that the user has few to type.
-    changes = automatic_values(plan) | changes | {"parallelism.data": None}
+    changes = (
+        automatic_values(plan) | _get_written_choices(plan) | changes | {"parallelism.data": None}
+    )
     changes |= {"cluster.sites": None, "parallelism.site_axis": None}  # a probe runs at one site
     changes = {key: value for key, value in changes.items() if _differs(plan, key, value)}
     try:
@@ -133,8 +137,8 @@ def _make_probe(
         num_replicas = max(changes["cluster.nodes"] * num_gpus // replica_size, 1)
         batch = changes.get("batch.micro", plan.batch.micro) * num_replicas
         changes["batch.global"] = batch * (num_microbatches or degrees["pipeline"])
-        variant = Variant(changes, purpose)
-        changed_plan = freeze_plan(variant.apply(plan.source))
+        variant = Variant(Variant(changes).overrides(plan.source), purpose)
+        changed_plan = resolve_plan(variant.apply(plan.source))  # as the user's command will
         job = partition_plan(changed_plan)
     except RehearsalError:
         return None
@@ -142,12 +146,15 @@ def _make_probe(
     return Probe(variant, changed_plan) if fits else None
 
 
+def _get_written_choices(plan: ResolvedPlan) -> _Changes:
+    """Return the settings that a stored run states, although the user's file may not."""
+    return {key: attrgetter(key)(plan) for key in _CHOICE_KEYS if plan.source.is_written(key)}
+
+
 def _differs(plan: ResolvedPlan, key: str, value: object) -> bool:
-    """Return whether a change must be stated. The node count always is."""
+    """Return whether a change must be stated. The node count and the choices always are."""
     is_written = plan.source.is_written(key)
     if value is None:
         return is_written
-    section, _, name = key.partition(".")
-    return (
-        key == "cluster.nodes" or not is_written or getattr(getattr(plan, section), name) != value
-    )
+    is_always_stated = key in {"cluster.nodes", *_CHOICE_KEYS}
+    return is_always_stated or not is_written or attrgetter(key)(plan) != value

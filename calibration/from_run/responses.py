@@ -7,21 +7,24 @@ vector of log(value / prior value) over `calibrated_parameter_names`.
 
 from __future__ import annotations
 
-from collections.abc import Iterator, Mapping, Sequence
+from collections.abc import Callable, Iterator, Mapping, Sequence
 from functools import cached_property
-from math import exp
+from math import ceil, exp, log
 from typing import Any, NamedTuple, get_args
 
 import numpy as np
 
-from rehearsal.calibration.from_run.causes import SITE_CAUSES
+from rehearsal.calibration.from_run.causes import NETWORK, SITE_CAUSES
 from rehearsal.calibration.from_run.free_communication import (
     predict_isolated_kernels,
     predict_isolated_step,
 )
 from rehearsal.calibration.from_run.probe_runs import vary_plan
 from rehearsal.simulator.errors import RehearsalError
+from rehearsal.simulator.planning.nvlink_domains import nodes_per_domain
 from rehearsal.simulator.planning.resolved_plan import ResolvedPlan
+from rehearsal.simulator.planning.sites import count_sites
+from rehearsal.simulator.planning.tables.short_keys import BUS_BANDWIDTH_KEY
 from rehearsal.simulator.prediction.assumptions.candidates import Candidate, iter_candidates
 from rehearsal.simulator.prediction.intervals.sensitivity import (
     profile_with_parameters,
@@ -32,11 +35,13 @@ from rehearsal.simulator.prediction.predict import predict
 from rehearsal.simulator.prediction.results.component_times import predict_component_times
 from rehearsal.simulator.prediction.results.phased_step import PHASE_LABELS, PHASE_PARAMETERS
 from rehearsal.simulator.prediction.results.prediction import Prediction
+from rehearsal.simulator.pricing.transport import node_bandwidth
+from rehearsal.topologies import catalogue
 from rehearsal.topologies.calibrated_runs import CalibratedRun
 from rehearsal.topologies.graphs.ragged_arrays import FloatArray
 from rehearsal.topologies.layers import ParameterValues, layer_parameters
 from rehearsal.topologies.step_components import KernelClass, TimedComponent
-from rehearsal.topologies.units import Ratio, Seconds
+from rehearsal.topologies.units import BytesPerSecond, Ratio, Seconds, format_quantity
 
 STEP = "step"
 
@@ -44,6 +49,8 @@ _ANOMALY_PARAMETERS = frozenset(name for cause in SITE_CAUSES.values() for name 
 _ALL_KERNELS = "site.compute"
 _FLAT_TOLERANCE: Ratio = 1e-6
 _LARGEST_FACTOR: Ratio = 6.0
+_SLOWEST_LINK = "ethernet-1"
+_RATE_SPACING: Ratio = 4.0  # between the first simulated rates of the network
 _MAX_CURVE_ERROR: Ratio = 0.01
 _MAX_BISECTIONS = 2
 _MIN_TIME_RATIO: Ratio = 0.05  # floor, as a curve is extrapolated below factor 1
@@ -87,12 +94,20 @@ class Curve(NamedTuple):
     """A piecewise-linear response to one parameter.
 
     Fields:
-        factors: Increasing factors on the parameter, from 1.
+        factors: Increasing factors on the parameter, from 1; or times per byte [s/B].
         ratios: The factor on each quantity, with one row per entry of `factors`.
     """
 
     factors: FloatArray
     ratios: FloatArray
+
+    def log_ratios(self, points: FloatArray) -> FloatArray:
+        """Return the log of each quantity's ratio, with one row per factor in `points`."""
+        factors, ratios = self
+        segments = np.searchsorted(factors, points).clip(1, len(factors) - 1)
+        shares = (points - factors[segments - 1]) / np.diff(factors)[segments - 1]
+        curve = ratios[segments - 1] + shares[:, None] * np.diff(ratios, axis=0)[segments - 1]
+        return np.asarray(np.log(curve.clip(min=_MIN_TIME_RATIO)))
 
 
 class Response:
@@ -132,6 +147,36 @@ class Response:
         """The settings that the run may have had, unlike its plan."""
         return list(iter_candidates(self.prediction))
 
+    @cached_property
+    def network_curve(self) -> Curve | None:
+        """The response to the inverse of the bus bandwidth; None if no site has two nodes."""
+        is_isolated = self.run and self.run.is_one_rank
+        if is_isolated or self.plan.built_cluster.num_nodes <= count_sites(self.plan.cluster):
+            return None
+
+        def ratios_at(time_per_byte: float) -> FloatArray:
+            plan = vary_plan(self.plan, self.bus_bandwidth_changes(1 / time_per_byte))
+            return self.simulate(self.prior_values, plan) / self.times
+
+        fastest = 2 * self.slowed_node_bandwidth(1.0)  # a tree on two nodes reaches twice its NICs
+        slowest = min(catalogue.get_link(_SLOWEST_LINK).bandwidth, fastest / _RATE_SPACING**2)
+        num_knots = ceil(log(fastest / slowest, _RATE_SPACING)) + 1
+        knots = {time: ratios_at(time) for time in 1 / np.geomspace(fastest, slowest, num_knots)}
+        return self._refine_curve(knots, ratios_at)
+
+    def slowed_node_bandwidth(self, factor: Ratio = _LARGEST_FACTOR) -> BytesPerSecond:
+        """Return a node's bandwidth with a factor on the network's parameters."""
+        slowed = {key: factor * self.prior_values[key] for key in SITE_CAUSES[NETWORK].parameters}
+        profile = profile_with_parameters(self.plan, {**self.prior_values, **slowed})
+        return node_bandwidth(self.plan.built_cluster, profile)
+
+    def bus_bandwidth_changes(self, rate: BytesPerSecond) -> dict[str, Any]:
+        """Return the plan key that gives the network a bus bandwidth."""
+        cluster, text = self.plan.source.cluster, format_quantity(rate, "B/s")
+        # A value without a node count is of two nodes, and so would be within one NVLink domain.
+        is_rack = nodes_per_domain(cluster) > 1
+        return {BUS_BANDWIDTH_KEY: {str(cluster.nodes): text} if is_rack else text}
+
     @property
     def is_wall_time(self) -> list[bool]:
         """Whether each quantity is the step or a phase, in which a fault must show."""
@@ -156,12 +201,8 @@ class Response:
     def log_ratios(self, positions: FloatArray) -> FloatArray:
         """Return log(time / time at the prior values), by position and quantity."""
         total = np.zeros((len(positions), len(self.quantities)))
-        for index, (factors, ratios) in self._curves.items():
-            points = np.exp(positions[:, index])
-            segments = np.searchsorted(factors, points).clip(1, len(factors) - 1)
-            shares = (points - factors[segments - 1]) / np.diff(factors)[segments - 1]
-            curve = ratios[segments - 1] + shares[:, None] * np.diff(ratios, axis=0)[segments - 1]
-            total += np.log(curve.clip(min=_MIN_TIME_RATIO))
+        for index, curve in self._curves.items():
+            total += curve.log_ratios(np.exp(positions[:, index]))
         return total
 
     def slopes(self, position: FloatArray) -> FloatArray:
@@ -264,6 +305,12 @@ class Response:
             return None
         if max_factor != one_std:
             knots[one_std] = ratios_at(one_std)
+        return self._refine_curve(knots, ratios_at)
+
+    def _refine_curve(
+        self, knots: dict[float, FloatArray], ratios_at: Callable[[float], FloatArray]
+    ) -> Curve:
+        """Return the curve through some knots, with more of them where it bends."""
         for _ in range(_MAX_BISECTIONS if self.run else 1):
             for low, high in _find_kinked_segments(knots):
                 middle = (low * high) ** 0.5

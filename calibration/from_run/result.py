@@ -11,6 +11,7 @@ from math import log
 from pathlib import Path
 from typing import Any, NamedTuple
 
+from rehearsal.calibration.from_run.causes import NETWORK
 from rehearsal.calibration.from_run.explanations import Explanation
 from rehearsal.calibration.from_run.next_run import NextRun
 from rehearsal.calibration.from_run.parameter_fit import ParameterFit
@@ -36,6 +37,8 @@ _MIN_SHOWN_CHANGE: Ratio = 0.005
 _MIN_SHOWN_WEIGHT = 0.02
 _MIN_WIDTH_CHANGE: Ratio = 0.03
 _MAX_CAUSES = 3
+_FAULT_ADVICE = "rule faults out with --trust-runs"
+_NETWORK_ADVICE = "state the network's rate in your plans"
 _COMPONENT_LABELS = {
     "gemm": "GEMM",
     "elementwise": "element-wise",
@@ -123,7 +126,7 @@ class Calibration:
             self._format_parameters() if self.runs else (),
             (f"Peak memory, {line}" for line in self.memory),
             self._format_unknown(),
-            format_next_run(self.next_run, self.explanations, self.target_gpus)
+            format_next_run(self.next_run, self.target_gpus)
             if not all(run.is_rl for run in self.runs)
             else (),
             (f"Note: {note}" for note in self.notes),
@@ -183,7 +186,7 @@ class Calibration:
                 yield (
                     f"{opening} It probably had a fault, so the profile predicts"
                     f" {format_quantity(run.after_s, 's')} for it. Add the next run to find"
-                    " the cause, or rule faults out with --trust-runs."
+                    f" the cause, or {_NETWORK_ADVICE if run.fault == NETWORK else _FAULT_ADVICE}."
                 )
             elif run.causes and not (run.fault or self.settings):
                 yield f"{opening} Check that the plan describes the run."
@@ -228,7 +231,7 @@ def describe_steps(inference: Inference, fit: ParameterFit) -> tuple[CalibratedS
     """Return each run's measured, predicted and fitted times."""
     steps, responses = [], inference.posterior.responses
     for given, response, after, fault in zip(
-        inference.before, responses, fit.times, fit.faults, strict=True
+        inference.given.responses, responses, fit.times, fit.faults, strict=True
     ):
         run = response.run
         assert run is not None
@@ -264,9 +267,7 @@ def format_explanations(explanations: Sequence[Explanation]) -> Iterator[str]:
                 yield f"        as a plan: {_format_flags(explanation.plan_changes)}"
 
 
-def format_next_run(
-    next_run: NextRun | None, explanations: Sequence[Explanation], target_gpus: int
-) -> Iterator[str]:
+def format_next_run(next_run: NextRun | None, target_gpus: int) -> Iterator[str]:
     """Yield the lines that suggest a run, with the times that the main explanations expect."""
     if next_run is None:
         yield "No small run would tell more. Name another job with --target."
@@ -275,14 +276,12 @@ def format_next_run(
         yield f"To pin down compute, host and memory, {ONE_RANK_ADVICE}"
     yield f"Most useful next run ({next_run.purpose}):"
     yield f"  {next_run.base} with {_format_flags(next_run.changes)}"
-    causes = dict.fromkeys(explanation.cause for explanation in explanations[:_MAX_CAUSES])
     expected = [
-        f"{format_quantity(next_run.expected_s[cause], 's')} ({cause.replace('_', ' ')})"
-        for cause in causes
-        if cause in next_run.expected_s
+        f"{format_quantity(time, 's')} ({cause.replace('_', ' ')})"
+        for cause, time in next_run.expected_s.items()
     ]
     if len(expected) > 1:
-        yield f"  Without a fault of its own it takes, by cause: {', '.join(expected)}."
+        yield f"  Without a slow node it takes, by cause: {', '.join(expected)}."
     if next_run.width < 1 - _MIN_WIDTH_CHANGE:
         gpus = _format_gpus(target_gpus)
         yield f"  It narrows the interval on {gpus} by {1 - next_run.width:.0%}."

@@ -76,7 +76,7 @@ def fit_rl_phases(
         return _predict_runs(plans, format_profile(_get_values(groups, position, prior_values)))
 
     start = np.zeros(len(groups))
-    before = simulate([response.plan.source for response in inference.before], start)
+    before = simulate([response.plan.source for response in inference.given.responses], start)
     targets = [_list_targets(run.record) for run in runs]
     if not has_phases and len(groups) == len(PHASE_PARAMETERS):
         ratios = [
@@ -104,7 +104,7 @@ def fit_rl_phases(
 def _is_wan_bound(inference: Inference) -> bool:
     is_wan = np.isin(calibrated_parameter_names(), WAN_PARAMETERS)
     origin = np.zeros(len(is_wan))
-    return any(run.slopes(origin)[0] @ is_wan > _MIN_WAN_SHARE for run in inference.before)
+    return any(run.slopes(origin)[0] @ is_wan > _MIN_WAN_SHARE for run in inference.given.responses)
 
 
 def _solve(

@@ -7,6 +7,7 @@ from collections.abc import Iterable, Sequence
 from contextlib import suppress
 from typing import NamedTuple
 
+from rehearsal.calibration.from_run.causes import NETWORK
 from rehearsal.calibration.from_run.explanations import Explanation, list_explanations
 from rehearsal.calibration.from_run.phase_responses import PhaseResponse
 from rehearsal.calibration.from_run.posterior import Posterior, infer_posterior
@@ -26,13 +27,13 @@ class Inference(NamedTuple):
     """What explains some runs, and what is left for the parameters to fit.
 
     Fields:
-        explanations, before: The explanations and responses of the plans as they were given.
+        explanations, given: The explanations and the posterior of the plans as they were given.
         settings: The settings of the user's software that probably explain the runs.
         runs, posterior: The runs with those settings, and what explains their remaining errors.
     """
 
     explanations: tuple[Explanation, ...]
-    before: Sequence[Response]
+    given: Posterior
     settings: list[CalibratedSetting]
     runs: Sequence[MeasuredRun]
     posterior: Posterior
@@ -55,10 +56,10 @@ def infer_settings(runs: Sequence[MeasuredRun], prior_values: ParameterValues) -
         runs = [_with_setting(run, setting) for run in runs]
         posterior = explain(runs)
     leading = list_explanations(posterior)[0]
-    if not (leading.runs and leading.weight > _MIN_ADOPTED_WEIGHT):
+    if not (leading.runs and (leading.weight > _MIN_ADOPTED_WEIGHT or leading.cause == NETWORK)):
         # An assumption that stays open recurs in later jobs. Unlike a fault, it must be fitted.
         posterior = infer_posterior(posterior.responses)
-    return Inference(list_explanations(first), first.responses, settings, runs, posterior)
+    return Inference(list_explanations(first), first, settings, runs, posterior)
 
 
 def apply_settings(plan: ResolvedPlan, settings: Iterable[CalibratedSetting]) -> ResolvedPlan:
