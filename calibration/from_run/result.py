@@ -327,13 +327,6 @@ def _format_flags(changes: Mapping[str, Any]) -> str:
 
 def _format_value(value: Any) -> str:
     """Format a value as `--set` reads it."""
-    match value:
-        case None:
-            return ""
-        case str():
-            return value
-        case list():
-            return f"[{','.join(map(_format_value, value))}]"
-        case dict():
-            return f"{{{','.join(f'{key}={_format_value(item)}' for key, item in value.items())}}}"
-    return toml_value(value)
+    if value is None:
+        return ""
+    return value if isinstance(value, str) else toml_value(value)

@@ -59,9 +59,11 @@ def measure_bus_bandwidth(job, network):
     cluster = {key: value for key, value in job.items() if key.startswith("cluster.")}
     benchmark = {"model.name": "resnet50", "batch.global": 64, "batch.micro": 1}
     plan = resolve_plan(load(benchmark | cluster | network))
-    is_sharded = resolve_plan(load(job)).parallelism.zero > 0
-    message = Message("test", "all-gather" if is_sharded else "all-reduce", "data", _MESSAGE_BYTES)
-    sent_bytes = (1 if is_sharded else 2) * (1 - 1 / plan.world_size) * _MESSAGE_BYTES
+    sharding = resolve_plan(load(job)).sharding
+    is_all_reduce = sharding is None or sharding.all_reduces_grads
+    pattern = "all-reduce" if is_all_reduce else "reduce-scatter"
+    message = Message("test", pattern, "data", _MESSAGE_BYTES)
+    sent_bytes = (2 if is_all_reduce else 1) * (1 - 1 / plan.world_size) * _MESSAGE_BYTES
     return sent_bytes / build_cost_model(plan).message_time(message)
 
 
