@@ -17,7 +17,6 @@ from rehearsal.simulator.errors import RehearsalError
 from rehearsal.simulator.output.reporting.narrowing_advice import can_measure_one_rank
 from rehearsal.simulator.planning.plan import Plan
 from rehearsal.simulator.planning.resolved_plan import ResolvedPlan
-from rehearsal.simulator.planning.variants import Variant
 from rehearsal.simulator.prediction.intervals.sensitivity import profile_with_parameters
 from rehearsal.simulator.prediction.predict import predict
 from rehearsal.simulator.prediction.resolve import resolve_plan
@@ -211,6 +210,6 @@ def _evaluate_probe(
 def _predict_probe(probe: ResolvedPlan, explanation: Explanation, target: Response) -> Seconds:
     """Return a probe's step time under an explanation. It may not get the node that is slow."""
     changes = {} if explanation.cause == "slow_node" else explanation.plan_changes
-    plan = resolve_plan(Variant(changes).apply(probe.source))
+    plan = resolve_plan(probe.source.replace(changes))
     profile = profile_with_parameters(plan, {**target.prior_values, **explanation.parameters})
     return predict(plan, profile=profile).step_time_s

@@ -40,10 +40,11 @@ class Probe(NamedTuple):
 
 def vary_plan(plan: ResolvedPlan, overrides: Mapping[str, Any]) -> ResolvedPlan:
     """Return a variant with the same micro-batch size and other automatic defaults."""
+    variant = Variant(overrides, is_correction=True)
     if plan.source.rollout:  # a written micro-batch size would count samples, not sequences
-        return resolve_plan(Variant(overrides).apply(plan.source))
+        return resolve_plan(variant.apply(plan.source))
     # Not resolved again: new choices would make it another job than the measured one.
-    return freeze_plan(Variant({**automatic_values(plan), **overrides}).apply(plan.source))
+    return freeze_plan(plan.source.replace(automatic_values(plan) | variant.overrides(plan.source)))
 
 
 def scale_up_plan(plan: ResolvedPlan) -> ResolvedPlan:

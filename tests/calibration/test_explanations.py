@@ -90,14 +90,14 @@ def test_tcp_fallback_is_named_with_its_plan_keys_and_not_learnt(site):
     calibration = calibrate([(plan, "18 s")])
     calibration.save(site)
     first = calibration.explanations[0]
-    assert (first.cause, first.runs) == ("tcp_fallback", (1,))
-    assert step_time(plan.replace(first.plan_changes)) == pytest.approx(18, rel=0.15)
-    assert "fell back to TCP" in calibration.runs[0].causes[0]
+    assert (first.cause, first.runs) == ("network", (1,))
+    assert step_time(plan.replace(first.plan_changes)) == pytest.approx(18, rel=0.03)
+    assert "fewer NICs or TCP" in calibration.runs[0].causes[0]
     one_node = plan.replace({"cluster.nodes": 1})
     result = predict(with_profile(one_node, site))
     assert result.step_time_s == pytest.approx(step_time(one_node), rel=0.01)
     assert result.interval_s[1] > 1.15 * result.step_time_s
-    assert "suspected fault (tcp fallback)" in text_report(result)
+    assert "suspected fault (network)" in text_report(result)
 
 
 @pytest.mark.slow

@@ -34,6 +34,9 @@ SLOWDOWN_RANGES = {
 FAULTS = ("tcp_fallback", "slow_node", "input_stalls")
 """Causes that belong to a run. The site's other jobs do not have them."""
 
+REPORTED_AS = {"tcp_fallback": "network"}
+"""The causes that calibration names differently: it knows a slow network only by its rate."""
+
 _RATES = {
     "gemm": ("matrix_efficiency", "sustained_efficiency", "bf16_efficiency"),
     "attention": ("attention_efficiency", "attention_sustained"),

@@ -3,6 +3,7 @@
 from collections import defaultdict
 from statistics import fmean, median
 
+from tests.twins.sites import REPORTED_AS
 from tests.twins.twin import MODES
 
 MAX_OWN_MOVE = 0.01
@@ -27,7 +28,7 @@ def compute_figures(records, mode):
         "held": fmean(job["interval"][0] <= 0 <= job["interval"][1] for job in jobs),
         "width": median(job["interval"][1] - job["interval"][0] for job in jobs),
         "worse": fmean(abs(job["after"]) > abs(job["before"]) + WORSE_BY for job in jobs),
-        "first": fmean(cause == result["first_cause"] for cause, result in results),
+        "first": fmean(REPORTED_AS.get(cause, cause) == r["first_cause"] for cause, r in results),
     }
 
 
