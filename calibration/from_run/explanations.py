@@ -24,11 +24,9 @@ from rehearsal.calibration.from_run.responses import Response, parameter_values_
 from rehearsal.topologies.graphs.ragged_arrays import FloatArray
 from rehearsal.topologies.units import BytesPerSecond, Ratio, convert_to_unit
 
-MIN_VISIBLE_EFFECT: Ratio = 0.025
-"""The smallest change of a log time for which an anomalous component is reported."""
-
+_MIN_VISIBLE_EFFECT: Ratio = 0.025  # in log time; from it, an anomalous component is reported
 _MIN_WEIGHT = 0.01
-_MIN_NETWORK_SHARE: Ratio = 2 / 3
+_MIN_NETWORK_SHARE: Ratio = 2 / 3  # of a log slowdown
 _CERTAIN_WEIGHT = 0.9
 _MIN_SHARE_OF_FAULT = 0.25  # of a fault's weight, to list it with an anomaly as a separate entry
 
@@ -113,7 +111,7 @@ def visible_site_causes(posterior: Posterior, responses: Sequence[Response]) -> 
         [not draw.placement.fault for draw in posterior.draws], posterior.observations.is_step
     )
     return [
-        draw.site_cause if effect > MIN_VISIBLE_EFFECT else NETWORK if any(flags) else NO_CAUSE
+        draw.site_cause if effect > _MIN_VISIBLE_EFFECT else NETWORK if any(flags) else NO_CAUSE
         for draw, effect, flags in zip(posterior.draws, effects, is_network, strict=True)
     ]
 
@@ -160,17 +158,12 @@ def _find_faults(posterior: Posterior) -> list[RunFault | None]:
             )
             continue
         candidates = list(observed)
-        if draw.has_profiler_overhead and (
-            runs := _to_indices(is_profiled & (residuals > MIN_EFFECT))
-        ):
+        runs = tuple(np.flatnonzero(is_profiled & (residuals > MIN_EFFECT)).tolist())
+        if draw.has_profiler_overhead and runs:
             share = 1 - exp(-residuals[list(runs)].max())
             candidates.append((share, RunFault("profiler", runs, {})))
         faults.append(max(candidates, key=lambda pair: pair[0])[1] if candidates else None)
     return faults
-
-
-def _to_indices(flags: FloatArray | Sequence[bool]) -> tuple[int, ...]:
-    return tuple(np.flatnonzero(flags).tolist())
 
 
 def _explain(
@@ -184,8 +177,8 @@ def _explain(
     prior_values = posterior.responses[0].prior_values
     run = find_network_run(posterior.responses) if cause == NETWORK else None
     if run and (rate := _solve_bus_bandwidth(run, position)):
-        gbits, changes = convert_to_unit(rate, "Gbit/s"), run.bus_bandwidth_changes(rate)
-        sentences.append(f"the network between nodes achieves only {gbits:.3g} Gbit/s")
+        gbits, changes = round(convert_to_unit(rate, "Gbit/s"), 1), run.bus_bandwidth_changes(rate)
+        sentences.append(f"the network between nodes has a bus bandwidth of only {gbits:g} Gbit/s")
         site_cause = NO_CAUSE if site_cause == NETWORK else site_cause
     if fault:
         sentences.append(describe_fault(fault))

@@ -8,6 +8,7 @@ from typing import Any, NamedTuple
 
 import numpy as np
 
+from rehearsal.calibration.from_run.causes import NO_CAUSE
 from rehearsal.calibration.from_run.explanations import Explanation, visible_site_causes
 from rehearsal.calibration.from_run.posterior import Posterior
 from rehearsal.calibration.from_run.probe_runs import Probe, iter_probes
@@ -30,8 +31,8 @@ _RECURRENCE_PROBABILITY = 0.5  # probability that a fault of a single run recurs
 _MODEL_ERROR: Ratio = 0.04  # of the target's log time, which no small run removes
 _COST_PER_DOUBLING = 0.005  # information that twice the GPUs must add [nat]
 _MIN_GAIN = 0.01  # [nat]
-_MAX_LEADING, _MIN_RIVAL_WEIGHT = 3, 0.1
-_MIN_SEPARATION = 2.0  # standard deviations of the noise
+_MAX_LEADING, _MIN_LEADING_WEIGHT = 3, 0.1
+_MIN_SEPARATION: Ratio = 0.05  # in log time; repeated runs of a job differ by a few percent
 
 
 class NextRun(NamedTuple):
@@ -69,12 +70,10 @@ def suggest_next_run(
 ) -> NextRun | None:
     """Return the most informative small variant of `base` that separates the leading causes.
 
-    Its time under the first cause must differ by more than the noise from that under each other
-    one, or else under the most probable that any run separates. Return None if no run does so.
+    A run separates two causes if its times under them differ by more than the noise. Separating
+    the first from a more probable rival takes precedence. Return None if no run separates any.
     """
-    posterior, (first, *others) = inference.given, inference.explanations[:_MAX_LEADING]
-    rivals = [e for e in others if e.weight >= _MIN_RIVAL_WEIGHT and e.cause != first.cause]
-    noise = posterior.weights @ [draw.background.noise for draw in posterior.draws]
+    posterior, (first, *rivals) = inference.given, _list_leading(inference.explanations)
     has_one_rank = any(run.run and run.run.is_one_rank for run in posterior.responses)
     one_rank_first = can_measure_one_rank(target.plan) and not has_one_rank
     best, best_separated = None, [False] * len(rivals)
@@ -87,12 +86,26 @@ def suggest_next_run(
         changes, purpose = dict(variant.changes), variant.label
         run = NextRun(changes, width, base_name, plan.source, purpose, times, one_rank_first)
         gaps = (abs(np.log(times[each.cause] / times[first.cause])) for each in rivals)
-        separated = [gap > _MIN_SEPARATION * noise for gap in gaps]
+        separated = [gap > _MIN_SEPARATION for gap in gaps]
         if all(separated):
             return run
         if separated > best_separated:
             best, best_separated = run, separated
     return best
+
+
+def _list_leading(explanations: Sequence[Explanation]) -> list[Explanation]:
+    """Return the best explanation of each probable cause.
+
+    Small deviations of everything can mimic any cause, so they count only as the sole rival.
+    """
+    leading = {explanations[0].cause: explanations[0]}
+    for each in explanations:
+        if each.weight >= _MIN_LEADING_WEIGHT:
+            leading.setdefault(each.cause, each)
+    if len(leading) > 2:
+        leading.pop(NO_CAUSE, None)
+    return [*leading.values()][:_MAX_LEADING]
 
 
 def _iter_gains(
