@@ -204,7 +204,7 @@ def _solve_bus_bandwidth(run: Response, position: FloatArray) -> BytesPerSecond 
     """Return the rate that explains what the other parameters leave of a run's delay, if any."""
     others = run.log_ratios(position[None] * (1 - cause_direction(NETWORK)))[0, 0]
     delay = run.measured[0] / run.times[0] - exp(others)  # in predicted steps
-    if delay <= 0 or (curve := run.network_curve) is None:
+    if delay < _MIN_VISIBLE_EFFECT or (curve := run.network_curve) is None:
         return None
     return 1 / float(np.interp(1 + delay, np.maximum.accumulate(curve.ratios[:, 0]), curve.factors))
 

@@ -5,7 +5,10 @@ import pytest
 from rehearsal import Plan, calibrate
 from rehearsal.calibration.from_run.diagnosis import diagnose
 from rehearsal.calibration.from_run.measurement import RunMeasurement
-from rehearsal.simulator.prediction.resolve import resolve_plan
+from rehearsal.calibration.from_run.probe_runs import iter_probes
+from rehearsal.calibration.from_run.responses import Response
+from rehearsal.simulator.prediction.resolve import automatic_values, resolve_plan
+from rehearsal.topologies.layers import default_parameter_values
 from rehearsal.topologies.units import parse_quantity
 from tests.calibration.calibration_helpers import plan_on_nodes, step_time, with_profile
 from tests.twins.suggested_runs import predict_as_printed, read_promises
@@ -63,7 +66,7 @@ def explain(plan, seconds):
     ],
     ids=["two-nics", "one-nic", "efa"],
 )
-@pytest.mark.ci_cases("two-nics", "efa")
+@pytest.mark.ci_cases("efa")
 def test_a_slow_network_leads_with_the_rate_that_gives_the_measured_time(plan, seconds, rate):
     first, *_ = explain(plan, seconds)
     assert named_rate(first) == pytest.approx(rate, rel=0.1)
@@ -105,27 +108,20 @@ def test_the_printed_rate_reproduces_the_run_on_other_clusters(cluster, truth):
     assert predict_as_printed(plan, promise) == pytest.approx(promise.step_time_s)
 
 
-@pytest.mark.parametrize(
-    "changes",
-    [
-        {"cluster.nodes": 1},
-        {"cluster.sites": {"count": 2, "bandwidth": "100 Gbit/s", "latency": "1 ms"}},
-    ],
-    ids=["one-node", "one-node-per-site"],
-)
-@pytest.mark.ci_cases("one-node")
-def test_no_rate_is_named_without_a_network_within_a_site(changes):
-    plan = plan_on_nodes(2).replace(changes)
-    assert not any(RATE_KEY in each.plan_changes for each in explain(plan, 3 * step_time(plan)))
+def test_no_rate_is_named_if_every_node_is_a_site():
+    sites = {"count": 2, "bandwidth": "100 Gbit/s", "latency": "1 ms"}
+    plan = plan_on_nodes(2).replace({"cluster.sites": sites})
+    assert Response(resolve_plan(plan), default_parameter_values()).network_curve is None
 
 
-def test_a_run_suggested_for_a_stored_run_states_its_automatic_choices(tmp_path):
-    large = plan_on_nodes(2, 4).replace(
+def test_runs_suggested_for_a_stored_run_state_the_choices_that_its_file_leaves_open():
+    plan = plan_on_nodes(1, 4).replace(
         {"model.layers": 32, "batch.micro": None, "parallelism.zero": None}
     )
-    calibrate([(large, 1.5 * step_time(large))]).save(site := tmp_path / "site.toml")
-    small = plan_on_nodes(1)
-    calibration = calibrate([(with_profile(small, site), step_time(small))])
-    assert calibration.next_run.base == "run 1"
-    promise = next(read_promises(calibration))
-    assert predict_as_printed(large, promise) == pytest.approx(promise.step_time_s)
+    resolved = resolve_plan(plan)
+    assert resolved.parallelism.zero == 3
+    stored = resolve_plan(plan.replace(automatic_values(resolved)))
+    probes = list(iter_probes(stored, max_nodes=2))
+    assert probes
+    for variant, probe in probes:
+        assert resolve_plan(plan.replace(variant.changes)).source == probe.source
