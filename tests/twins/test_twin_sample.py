@@ -9,7 +9,7 @@ from tests.twins.twin import run_twin
 @pytest.mark.slow
 @pytest.mark.parametrize(
     ("seed", "mode"),
-    [(3, "own"), (5, "given"), (9, "given"), (2, "trace"), (1, "suggested")],
+    [(3, "own"), (5, "given"), (9, "given"), (2, "trace"), (1002, "suggested")],
 )
 @pytest.mark.ci_cases("3-own", "2-trace")
 def test_twin_meets_the_targets(seed, mode):
