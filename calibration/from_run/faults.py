@@ -125,7 +125,8 @@ def _iter_slow_network(responses: Sequence[Response]) -> Iterator[Fault]:
     """Yield the fault whose sizes are all the bus bandwidths that would slow a run."""
     if not (run := find_network_run(responses)) or not (curve := run.network_curve):
         return
-    times_per_byte = np.exp(np.arange(*np.log(curve.factors[[0, -1]]), _GRID_STEP))
+    shortest, longest = np.log(curve.factors[[0, -1]])
+    times_per_byte = np.exp(np.arange(shortest, longest, _GRID_STEP))
     effects = curve.log_ratios(times_per_byte)[:, run.is_wall_time].max(axis=1)
     times_per_byte = times_per_byte[effects >= MIN_EFFECT]
 
