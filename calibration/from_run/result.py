@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import os
-import shlex
 from collections.abc import Iterator, Mapping, Sequence
 from dataclasses import dataclass, field
 from html import escape
@@ -16,11 +15,10 @@ from rehearsal.calibration.from_run.explanations import Explanation
 from rehearsal.calibration.from_run.next_run import NextRun
 from rehearsal.calibration.from_run.parameter_fit import ParameterFit
 from rehearsal.calibration.from_run.setting_inference import Inference
-from rehearsal.simulator.key_names import usual_key
 from rehearsal.simulator.output.notebook import notebook_html
 from rehearsal.simulator.output.reporting.narrowing_advice import ONE_RANK_ADVICE
 from rehearsal.simulator.output.reporting.table_formatting import align_columns
-from rehearsal.simulator.planning.text.toml_writer import toml_value
+from rehearsal.simulator.planning.text.overrides import format_set_options
 from rehearsal.simulator.prediction.assumptions.record import format_settings
 from rehearsal.simulator.prediction.results.phased_step import PHASE_LABELS
 from rehearsal.simulator.process.atomic_write import write_text
@@ -264,7 +262,7 @@ def format_explanations(explanations: Sequence[Explanation]) -> Iterator[str]:
         if explanation.weight >= _MIN_SHOWN_WEIGHT:
             yield f"  {explanation.weight:4.0%}  {explanation.description}"
             if explanation.plan_changes:
-                yield f"        as a plan: {_format_flags(explanation.plan_changes)}"
+                yield f"        as a plan: {format_set_options(explanation.plan_changes)}"
 
 
 def format_next_run(next_run: NextRun | None, target_gpus: int) -> Iterator[str]:
@@ -275,7 +273,7 @@ def format_next_run(next_run: NextRun | None, target_gpus: int) -> Iterator[str]
     if next_run.one_rank_first:
         yield f"To pin down compute, host and memory, {ONE_RANK_ADVICE}"
     yield f"Most useful next run ({next_run.purpose}):"
-    yield f"  {next_run.base} with {_format_flags(next_run.changes)}"
+    yield f"  {next_run.base} with {format_set_options(next_run.changes)}"
     expected = [
         f"{format_quantity(time, 's')} ({cause.replace('_', ' ')})"
         for cause, time in next_run.expected_s.items()
@@ -316,17 +314,3 @@ def _format_times(*times: Seconds) -> Iterator[str]:
 
 def _format_gpus(count: int) -> str:
     return f"{count:,} GPU{'s' * (count > 1)}"
-
-
-def _format_flags(changes: Mapping[str, Any]) -> str:
-    return " ".join(
-        f"--set {shlex.quote(f'{usual_key(key)}={_format_value(value)}')}"
-        for key, value in changes.items()
-    )
-
-
-def _format_value(value: Any) -> str:
-    """Format a value as `--set` reads it."""
-    if value is None:
-        return ""
-    return value if isinstance(value, str) else toml_value(value)

@@ -12,9 +12,9 @@ from rehearsal.calibration.from_run.measurement import (
 from rehearsal.simulator.interop.logs import verl
 from rehearsal.simulator.interop.logs.lines import iter_lines
 from rehearsal.simulator.interop.logs.verl import VerlLog
-from rehearsal.simulator.key_names import usual_key
 from rehearsal.simulator.planning.resolved_plan import ResolvedPlan
 from rehearsal.simulator.planning.rollout_layout import round_up_tokens
+from rehearsal.simulator.planning.text.overrides import format_set_options
 from rehearsal.simulator.prediction.resolve import resolve_plan
 from rehearsal.simulator.prediction.rollout.generators import get_rollout
 from rehearsal.topologies.units import Ratio
@@ -88,7 +88,7 @@ def _iter_notes(log: VerlLog, changes: dict[str, float], other_share: Ratio) -> 
     if not log.list_values("timing_s/step"):
         yield "the log has no timer of the whole step, so its phases are summed"
     if changes:
-        flags = " ".join(f"--set {usual_key(key)}={value}" for key, value in changes.items())
+        flags = format_set_options(changes)
         yield f"fitted at the log's lengths, which the profile does not hold; predict with {flags}"
     lengths = log.list_values("response_length/mean")
     if lengths and max(lengths) > _MAX_UNNOTICED_RATIO * min(lengths):

@@ -3,7 +3,7 @@
     python -m tests.oracles.proposal_law FIRST STOP
 
 The overrides are read from the text that users see, and are applied with `--set`'s syntax to a plan
-that is loaded anew. Each generated plan is also tried on a GPU that it does not fit on.
+that is loaded anew. `search_laws` does the same for the layouts that a search proposes.
 """
 
 import re
@@ -25,8 +25,10 @@ from rehearsal.simulator.prediction.oom_remedies import find_remedies
 from rehearsal.topologies.units import format_dollars, format_memory, format_quantity
 from tests.oracles.plan_generator import generate_plan
 from tests.oracles.simulator_access import is_benchmark, load
+from tests.twins.suggested_runs import iter_promises, predict_as_printed
 
 _SETTING = re.compile(r"([a-z_.0-9]+) (?:unset|= (\[.*?\](?!\])|\"[^\"]*\"|[^,]+))(?:, |$)")
+_DIAGNOSIS_PERIOD = 5  # in seeds
 _NUM_CELLS = 4  # of the sliders' grid
 _EDITS = ({"cluster.device": "h200"}, {"parallelism.zero": 1}, {"parallelism.tensor": 2})
 
@@ -91,17 +93,29 @@ def iter_edits(plan, _):
             yield "edit", edits, Variant(edits).apply(plan), apply_edits(plan, edits).plan
 
 
-def check_proposals(seed, sources=(iter_assumptions, iter_remedies, iter_sliders, iter_edits)):
+def iter_suggested_runs(plan, result):
+    """Diagnose a step that takes twice its prediction, if the plan can be calibrated."""
+    try:
+        promises = list(iter_promises(plan, format_quantity(2 * result.step_time_s, "s")))
+    except RehearsalError:
+        return
+    for each in promises:
+        promised = pytest.approx(each.step_time_s)
+        yield "suggested run", each.overrides, predict_as_printed(plan, each), promised
+
+
+def check_proposals(seed):
     """Yield the kind and text of each proposal for a plan, and what it gave and promised."""
     tables = generate_plan(seed)[0]
     if is_benchmark(tables):
         return
     plan = load(tables)
     result = simulate(plan)
-    for source in sources:
+    costly_sources = [iter_suggested_runs] if seed % _DIAGNOSIS_PERIOD == 3 else []
+    for source in (iter_assumptions, iter_remedies, iter_sliders, iter_edits, *costly_sources):
         yield from source(plan, result)
     # Most generated plans fit, so the batch grows until there are remedies to check.
-    for factor in (16, 256, 4096) if result.fits == "yes" and iter_remedies in sources else ():
+    for factor in (16, 256, 4096) if result.fits == "yes" else ():
         sizes = {
             "batch.micro": factor * plan.batch.micro,
             "batch.global": factor * plan.batch.global_,
