@@ -129,8 +129,8 @@ def test_documented_commands_parse_and_their_files_exist(page, monkeypatch):
             command.make_context("simulate", arguments)
 
 
-def test_sample_report_in_the_docs_matches_the_gpt_175b_expected_output():
-    expected = ROOT / "tests" / "plans" / "expected" / "gpt-175b-512gpu.txt"
+def test_sample_report_in_the_docs_matches_the_expected_output():
+    expected = ROOT / "tests" / "plans" / "expected" / "llama3-70b-64gpu.txt"
     assert code_blocks(DOCS / "report.md", "text")[0] in expected.read_text("utf-8"), (
         REGENERATE_HINT
     )

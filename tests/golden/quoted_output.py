@@ -57,7 +57,7 @@ def run_fixed_command(arguments, _):
 SOURCES = {
     "README.md": [run_last_command] * 2,
     "docs/tutorial.md": [run_last_command] * 3,
-    "docs/report.md": [partial(run_fixed_command, GPT_PLAN), run_last_command],
+    "docs/report.md": [partial(run_fixed_command, README_PLAN), run_last_command],
     "docs/calibration.md": [run_last_command],
     "docs/questions.md": [predict_misspelled_plan],
     "docs/real-runs.md": [format_predicted_ledger],
