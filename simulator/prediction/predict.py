@@ -70,11 +70,14 @@ def estimate_if_large(plan: ResolvedPlan, max_overlap: Ratio) -> Prediction | No
 def predict_like(result: Prediction, plan: Plan | ResolvedPlan) -> Prediction:
     """Predict another plan with the engine, seed and calibration profile of `result`."""
     profile, seed = get_resolved_plan(result).explicit_profile, int(result.provenance["seed"])
-    # The engines agree on a step in which nothing is shared, and the analytical one is faster.
-    needs_events = plan.is_run or plan.cluster.has_graph or plan.cluster.shared_cores
-    return predict(
-        plan, engine=result.engine if needs_events else "analytical", seed=seed, profile=profile
-    )
+    return predict(plan, engine=select_engine(result, plan), seed=seed, profile=profile)
+
+
+def select_engine(result: Prediction, plan: Plan | ResolvedPlan) -> Engine:
+    """Return the engine of `result`, or the faster analytical one if both agree on a plan."""
+    cluster, network = plan.cluster, plan.cluster.network
+    may_share_links = cluster.has_graph or (network and network.topology != "switch")
+    return result.engine if plan.is_run or may_share_links or cluster.shared_cores else "analytical"
 
 
 def predict_variant(result: Prediction, variant: Variant) -> Prediction | None:

@@ -22,6 +22,7 @@ from rehearsal.simulator.output.page.what_if_sliders import (
     list_slider_variants,
 )
 from rehearsal.simulator.planning.variants import Variant
+from rehearsal.simulator.prediction.predict import select_engine
 from rehearsal.simulator.prediction.proposals import list_fixed_choices
 from rehearsal.simulator.prediction.results.prediction import Prediction, get_resolved_plan
 from rehearsal.simulator.prediction.sweeping.executor import SweepExecutor
@@ -81,7 +82,7 @@ def predict_variants(result: Prediction) -> PlanVariants:
 def choose_variant_method(result: Prediction) -> PredictionMethod:
     """Return the fastest method for plan variants that reproduces the step time of `result`."""
     if not result.routed:
-        return "analytical"  # both engines agree where no link is shared
+        return select_engine(result, result.plan)
     if estimate := FastEstimate().try_estimate(get_resolved_plan(result)):
         correction = result.step_time_s / estimate.step_time_s
         if abs(correction - 1) <= _ESTIMATE_TOLERANCE:
