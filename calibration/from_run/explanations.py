@@ -21,6 +21,7 @@ from rehearsal.calibration.from_run.faults import (
 )
 from rehearsal.calibration.from_run.posterior import Draw, Posterior, cause_direction
 from rehearsal.calibration.from_run.responses import Response, parameter_values_at, stack_log_ratios
+from rehearsal.simulator.planning.guesses import LINK_KEY, NICS_KEY
 from rehearsal.topologies.graphs.ragged_arrays import FloatArray
 from rehearsal.topologies.units import BytesPerSecond, Ratio, convert_to_unit
 
@@ -43,6 +44,7 @@ class Explanation(NamedTuple):
         parameters: The values of an anomalous component's parameters, or else of all that differ.
         runs: The numbers of the runs that had the fault, from 1. A setting of the software is none.
         plan_changes: The plan keys that express a slow network, or the fault in its first run.
+            Those of a network also repeat the link and the NICs whose rate they limit.
     """
 
     cause: str
@@ -51,6 +53,12 @@ class Explanation(NamedTuple):
     parameters: Mapping[str, float]
     runs: tuple[int, ...]
     plan_changes: Mapping[str, Any]
+
+    @property
+    def overrides(self) -> dict[str, Any]:
+        """The `plan_changes` that do not repeat the plan."""
+        repeated = (LINK_KEY, NICS_KEY) if self.cause == NETWORK else ()
+        return {key: value for key, value in self.plan_changes.items() if key not in repeated}
 
 
 class RunFault(NamedTuple):
@@ -63,8 +71,10 @@ class RunFault(NamedTuple):
     is_software: bool = False
 
 
-def list_explanations(posterior: Posterior) -> tuple[Explanation, ...]:
-    """Return the explanations with a weight of at least 1 %, the most probable first."""
+def list_explanations(
+    posterior: Posterior, min_weight: float = _MIN_WEIGHT
+) -> tuple[Explanation, ...]:
+    """Return the explanations with more than some weight, the most probable first."""
     faults = _find_faults(posterior)
     site_causes = visible_site_causes(posterior, posterior.responses)
     fault_weights: dict[str, float] = defaultdict(float)
@@ -83,7 +93,7 @@ def list_explanations(posterior: Posterior) -> tuple[Explanation, ...]:
     explanations = (
         _explain(posterior, site_cause, indices, faults)
         for (_, site_cause), indices in groups.items()
-        if weights[indices].sum() >= _MIN_WEIGHT
+        if weights[indices].sum() > min_weight
     )
     return tuple(sorted(explanations, key=lambda explanation: -explanation.weight))
 
@@ -178,6 +188,9 @@ def _explain(
     run = find_network_run(posterior.responses) if cause == NETWORK else None
     if run and (rate := _solve_bus_bandwidth(run, position)):
         gbits, changes = round(convert_to_unit(rate, "Gbit/s"), 1), run.bus_bandwidth_changes(rate)
+        cluster = run.plan.cluster
+        if (network := cluster.network) and not (network.bandwidth or cluster.topology_file):
+            changes |= {LINK_KEY: network.link, NICS_KEY: network.adapters_per_node}
         sentences.append(f"the network between nodes has a bus bandwidth of only {gbits:g} Gbit/s")
         site_cause = NO_CAUSE if site_cause == NETWORK else site_cause
     if fault:

@@ -4,12 +4,17 @@ from __future__ import annotations
 
 from collections import defaultdict
 from collections.abc import Iterator, Sequence
+from contextlib import suppress
 from typing import Any, NamedTuple
 
 import numpy as np
 
-from rehearsal.calibration.from_run.causes import NO_CAUSE
-from rehearsal.calibration.from_run.explanations import Explanation, visible_site_causes
+from rehearsal.calibration.from_run.causes import NETWORK, NO_CAUSE
+from rehearsal.calibration.from_run.explanations import (
+    Explanation,
+    list_explanations,
+    visible_site_causes,
+)
 from rehearsal.calibration.from_run.posterior import Posterior
 from rehearsal.calibration.from_run.probe_runs import Probe, iter_probes
 from rehearsal.calibration.from_run.responses import Response
@@ -44,8 +49,9 @@ class NextRun(NamedTuple):
         base: Names the plan to change: the target if one was given, else the largest run.
         plan: The plan with these changes.
         purpose: What sets the run apart, in words.
-        expected_s: Its step time with each leading explanation's parameters and keys, by cause [s].
+        expected_s: Its step time with the parameters and keys of each cause's explanation [s].
         one_rank_first: Whether the target's one-rank job should come before it.
+        leading_causes: The most probable causes, which the run is meant to separate.
     """
 
     changes: dict[str, Any]
@@ -55,6 +61,7 @@ class NextRun(NamedTuple):
     purpose: str
     expected_s: dict[str, Seconds]
     one_rank_first: bool
+    leading_causes: tuple[str, ...] = ()
 
 
 class _Forecast(NamedTuple):
@@ -84,14 +91,30 @@ def suggest_next_run(
         except RehearsalError:  # the run does not allow an explanation's keys
             continue
         changes, purpose = dict(variant.changes), variant.label
-        run = NextRun(changes, width, base_name, plan.source, purpose, times, one_rank_first)
+        run = NextRun(
+            changes, width, base_name, plan.source, purpose, times, one_rank_first, tuple(times)
+        )
         gaps = (abs(np.log(times[each.cause] / times[first.cause])) for each in rivals)
         separated = [gap > _MIN_SEPARATION for gap in gaps]
         if all(separated):
-            return run
+            return _with_other_causes(run, plan, posterior, target)
         if separated > best_separated:
-            best, best_separated = run, separated
-    return best
+            best, best_separated = (run, plan), separated
+    return best and _with_other_causes(*best, posterior, target)
+
+
+def _with_other_causes(
+    run: NextRun, plan: ResolvedPlan, posterior: Posterior, target: Response
+) -> NextRun:
+    """Add a run's times under the less probable causes, which only programs read."""
+    times = dict(run.expected_s)
+    for each in list_explanations(posterior, min_weight=0):
+        if each.cause not in times:
+            with suppress(RehearsalError):
+                times[each.cause] = _predict_probe(plan, each, target)
+    if NETWORK in times:  # the names of a slow network until version 0.5
+        times |= dict.fromkeys(("tcp_fallback", "one_nic"), times[NETWORK])
+    return run._replace(expected_s=times)
 
 
 def _list_leading(explanations: Sequence[Explanation]) -> list[Explanation]:
@@ -222,7 +245,7 @@ def _evaluate_probe(
 
 def _predict_probe(probe: ResolvedPlan, explanation: Explanation, target: Response) -> Seconds:
     """Return a probe's step time under an explanation. It may not get the node that is slow."""
-    changes = {} if explanation.cause == "slow_node" else explanation.plan_changes
+    changes = {} if explanation.cause == "slow_node" else explanation.overrides
     plan = resolve_plan(probe.source.replace(changes))
     profile = profile_with_parameters(plan, {**target.prior_values, **explanation.parameters})
     return predict(plan, profile=profile).step_time_s

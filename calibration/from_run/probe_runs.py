@@ -10,7 +10,7 @@ from typing import Any, NamedTuple
 from rehearsal.simulator.errors import RehearsalError
 from rehearsal.simulator.memory.oom_risk import fit_verdict
 from rehearsal.simulator.planning.resolved_plan import ResolvedPlan
-from rehearsal.simulator.planning.variants import Variant
+from rehearsal.simulator.planning.variants import CLUSTER_SIZE_KEYS, Variant
 from rehearsal.simulator.prediction.freeze import freeze_plan
 from rehearsal.simulator.prediction.peak_memory import find_step_peak
 from rehearsal.simulator.prediction.resolve import automatic_values, resolve_plan
@@ -70,7 +70,10 @@ def _iter_smaller_jobs(plan: ResolvedPlan, max_nodes: int) -> Iterator[Probe]:
     for _ in range(_MAX_NODE_DOUBLINGS):
         if nodes > max_nodes or num_sizes == 2:
             return
-        changes = {"cluster.nodes": nodes}
+        changes = {
+            "cluster.nodes": nodes,
+            "cluster.devices_per_node": plan.cluster.devices_per_node,
+        }
         whole = _make_probe(plan, changes, "the same job at another size", plan.num_microbatches)
         short = _make_probe(plan, changes, "few micro-batches expose communication")
         yield from filter(None, (whole, short))
@@ -153,9 +156,9 @@ def _get_written_choices(plan: ResolvedPlan) -> _Changes:
 
 
 def _differs(plan: ResolvedPlan, key: str, value: object) -> bool:
-    """Return whether a change must be stated. The node count and the choices always are."""
+    """Return whether a change must be stated. The size and the choices always are."""
     is_written = plan.source.is_written(key)
     if value is None:
         return is_written
-    is_always_stated = key in {"cluster.nodes", *_CHOICE_KEYS}
+    is_always_stated = key in {*CLUSTER_SIZE_KEYS, *_CHOICE_KEYS}
     return is_always_stated or not is_written or attrgetter(key)(plan) != value

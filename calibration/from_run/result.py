@@ -262,7 +262,7 @@ def format_explanations(explanations: Sequence[Explanation]) -> Iterator[str]:
         if explanation.weight >= _MIN_SHOWN_WEIGHT:
             yield f"  {explanation.weight:4.0%}  {explanation.description}"
             if explanation.plan_changes:
-                yield f"        as a plan: {format_set_options(explanation.plan_changes)}"
+                yield f"        as a plan: {format_set_options(explanation.overrides)}"
 
 
 def format_next_run(next_run: NextRun | None, target_gpus: int) -> Iterator[str]:
@@ -275,8 +275,8 @@ def format_next_run(next_run: NextRun | None, target_gpus: int) -> Iterator[str]
     yield f"Most useful next run ({next_run.purpose}):"
     yield f"  {next_run.base} with {format_set_options(next_run.changes)}"
     expected = [
-        f"{format_quantity(time, 's')} ({cause.replace('_', ' ')})"
-        for cause, time in next_run.expected_s.items()
+        f"{format_quantity(next_run.expected_s[cause], 's')} ({cause.replace('_', ' ')})"
+        for cause in next_run.leading_causes
     ]
     if len(expected) > 1:
         yield f"  Without a slow node it takes, by cause: {', '.join(expected)}."
