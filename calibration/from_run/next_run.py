@@ -61,7 +61,7 @@ class NextRun(NamedTuple):
     purpose: str
     expected_s: dict[str, Seconds]
     one_rank_first: bool
-    leading_causes: tuple[str, ...] = ()
+    leading_causes: Sequence[str] = ()
 
 
 class _Forecast(NamedTuple):
@@ -92,7 +92,7 @@ def suggest_next_run(
             continue
         changes, purpose = dict(variant.changes), variant.label
         run = NextRun(
-            changes, width, base_name, plan.source, purpose, times, one_rank_first, tuple(times)
+            changes, width, base_name, plan.source, purpose, times, one_rank_first, [*times]
         )
         gaps = (abs(np.log(times[each.cause] / times[first.cause])) for each in rivals)
         separated = [gap > _MIN_SEPARATION for gap in gaps]

@@ -168,7 +168,16 @@ def test_dumped_plan_gives_the_same_prediction(seed):
     for dumped in (plan, result.plan):
         reloaded = Plan.from_mapping(tomllib.loads(dumped.dump()))
         assert reloaded == plan
-        assert simulate(reloaded).to_json() == result.to_json()
+        assert without_unset_keys(simulate(reloaded).to_json()) == without_unset_keys(
+            result.to_json()
+        )
+
+
+def without_unset_keys(report):
+    """Drop the keys that a remedy unsets: only a dumped plan states the defaults among them."""
+    for remedy in report.get("remedies", ()):
+        remedy["change"] = {k: v for k, v in remedy["change"].items() if v is not None}
+    return report
 
 
 @pytest.mark.parametrize(

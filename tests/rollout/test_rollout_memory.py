@@ -172,7 +172,7 @@ def test_small_job_syncs_quickly_and_reports_the_peak_of_generation():
     assert result.rollout.phases.weight_sync_s < 0.15 * result.step_time_s
     assert result.memory_peak_bytes == max(result.rollout.memory.by_phase) > 14 * GIB
     assert sum(result.memory.parts().values()) == pytest.approx(result.memory_peak_bytes)
-    assert format_memory_fit(result).endswith("in the generation phase")
+    assert "in the generation phase; the trainer's peak is" in format_memory_fit(result)
 
 
 @pytest.mark.slow

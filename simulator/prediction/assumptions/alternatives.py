@@ -1,8 +1,8 @@
 """Propose what a user's job may have instead of an assumed value.
 
 Sizes of the data come from their `ranges`, and prices and networks from those of cloud providers.
-The other alternatives are common choices, and none is fitted to a measurement. A key has
-none if it describes how a library is implemented, or which job this is, as the model's name does.
+The other alternatives are common choices, and none is fitted to a measurement. A key has none if it
+describes how a library is implemented, or which job this is, as the model's name does.
 """
 
 from __future__ import annotations
@@ -58,6 +58,7 @@ _CHOICES: Mapping[str, Sequence[Any]] = {
     "model.loss_chunks": (1,),
     "model.loss_precision": ("bf16", "fp16"),
     "model.adapter_rank": (64, 16),
+    "model.images_per_sample": (0,),
     "parallelism.recompute": ("full", "none"),
     "parallelism.expert_imbalance": (1.0,),  # forced balance
     "training.precision": ("bf16", "fp32"),
@@ -106,8 +107,10 @@ def _iter_networks(plan: ResolvedPlan) -> Iterator[dict[str, Any]]:
         link = network.link
     if link == network.link:  # some providers give two GPUs one NIC
         num_nics = max(min(num_nics, network.adapters_per_node // 2), 1)
-    yield {LINK_KEY: link, NICS_KEY: num_nics}
-    yield {LINK_KEY: link}  # rails need all their NICs
+    if (link, num_nics) != (network.link, network.adapters_per_node):
+        yield {LINK_KEY: link, NICS_KEY: num_nics}
+    if link != network.link:
+        yield {LINK_KEY: link}  # rails need all their NICs
 
 
 def _list_values(plan: ResolvedPlan, assumption: Assumption, *, is_oom: bool) -> Sequence[Any]:
@@ -115,7 +118,7 @@ def _list_values(plan: ResolvedPlan, assumption: Assumption, *, is_oom: bool) ->
     if key in _FLAGS:
         return (not value,)
     if value_range := find_range(plan, key, value):
-        return sorted(value_range.list_midpoints(), reverse=not is_oom)
+        return [*sorted(value_range.list_midpoints(), reverse=not is_oom), *_CHOICES.get(key, ())]
     if key == "run.price":
         return (round(price_and_carbon.get_price_spread() * value, 2),)
     if key in _SIZES and isinstance(value, int | float):
