@@ -1,10 +1,11 @@
 """Check swept searches of generated plans: `python -m tests.oracles.search_laws FIRST STOP`.
 
-A swept key gives each row what `--set KEY=VALUE --keep KEY` gives. Every layout that a search
-proposes, applied to the user's file as printed, gives the figures that the search promised.
+A swept key gives each row what `--keep KEY` gives with that value's overrides. Every layout that a
+search proposes, applied to the user's file as printed, gives the figures that the search promised.
 """
 
 import json
+import shlex
 import sys
 from collections import Counter
 from math import isclose
@@ -12,7 +13,9 @@ from pathlib import Path
 from random import Random
 from tempfile import TemporaryDirectory
 
-from rehearsal import PlanError, simulate
+from rehearsal import Plan, PlanError, simulate
+from rehearsal.simulator.planning.text.overrides import format_set_options
+from rehearsal.simulator.planning.variants import Variant
 from tests.oracles.command_checks import CommandRunner
 from tests.oracles.plan_generator import generate_plan
 from tests.oracles.simulator_access import is_benchmark, to_toml
@@ -64,7 +67,7 @@ def iter_checks(runner, path, over):
 
 def _compare_with_kept_search(runner, path, machine, num_keys):
     swept = dict([*machine["set"].items()][-num_keys:])
-    options = [f"--set={key}={'' if v is None else v}" for key, v in machine["set"].items()]
+    options = shlex.split(format_set_options(Variant(machine["set"]).overrides(Plan.load(path))))
     options += [f"--keep={key}" for key in swept if key != "training.library"]
     kept = json.loads(runner.run("search", "search", path, *options, "--json") or "null")
     found, expected = (
@@ -74,8 +77,7 @@ def _compare_with_kept_search(runner, path, machine, num_keys):
     rows = machine["search"]["plans"] if found else ()
     if any(row["set"].get(key, v) != v for row in rows if row["rank"] for key, v in swept.items()):
         return f"{swept}: a layout has another value"
-    # Lower ranks may differ by the user's own layout, for which a sweep derives the DP size again.
-    return "" if found[:1] == expected[:1] else f"{swept}: {found[:1]}, but {expected[:1]} if kept"
+    return "" if found == expected else f"{swept}: {found[:3]}, but {expected[:3]} if kept"
 
 
 def _iter_proposal_checks(path, swept, search):
