@@ -15,8 +15,11 @@ from rehearsal.simulator.planning.plan import Plan
 from rehearsal.simulator.planning.plan_source import PlanSource
 from rehearsal.simulator.planning.tables.key_aliases import display_key
 from rehearsal.simulator.planning.tables.section_registry import plan_keys
-from rehearsal.simulator.planning.text.overrides import Overrides, parse_value, to_overrides
-from rehearsal.simulator.planning.text.toml_writer import toml_value
+from rehearsal.simulator.planning.text.overrides import (
+    Overrides,
+    format_assignments,
+    to_overrides,
+)
 
 _TABLE = "synchronization"
 
@@ -70,7 +73,7 @@ def build_learn_command(
         if get_by_dotted_key(before, key) != get_by_dotted_key(after, key)
     }
     # `--scheme` replaces the whole table.
-    settings = _format_assignments(
+    settings = format_assignments(
         {display_key(str(k)): v for k, v in changes.items() if not k.startswith(_TABLE)}
     )
     options = [
@@ -102,14 +105,7 @@ def _iter_schemes(winner: Plan, rivals: Iterable[Plan]) -> Iterator[str]:
     for table in tables:
         with suppress(PlanError):
             if not _find_unsupported_setting(winner.replace({_TABLE: table})):
-                yield " ".join([table.pop("scheme", "all-reduce"), *_format_assignments(table)])
-
-
-def _format_assignments(values: Mapping[str, Any]) -> Iterator[str]:
-    """Yield each `KEY=VALUE` as one word of a shell, which `parse_override` reads back."""
-    for key, value in values.items():
-        plain = "" if value is None else str(value)
-        yield shlex.quote(f"{key}={plain if parse_value(plain) == value else toml_value(value)}")
+                yield " ".join([table.pop("scheme", "all-reduce"), *format_assignments(table)])
 
 
 def _find_unsupported_setting(plan: Plan) -> str:

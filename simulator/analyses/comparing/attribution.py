@@ -26,6 +26,7 @@ from rehearsal.simulator.planning.plan import Plan
 from rehearsal.simulator.planning.plan_source import PlanSource, to_plan
 from rehearsal.simulator.planning.resolved_plan import ResolvedPlan
 from rehearsal.simulator.planning.text.overrides import Overrides
+from rehearsal.simulator.planning.variants import DP_SIZE_KEY
 from rehearsal.simulator.prediction.budget.run_cost import estimate_run_cost
 from rehearsal.simulator.prediction.predict import predict
 from rehearsal.simulator.prediction.resolve import automatic_values, resolve_plan
@@ -42,7 +43,6 @@ _PHASE_DECIMAL_PLACES = 9
 _PHASES = slice(_NUM_STEP_METRICS, _NUM_STEP_METRICS + len(Phases._fields))
 
 _METADATA_KEYS = {"title", "description", "expect", "imported"}
-_DP_SIZE_KEY = "parallelism.data"  # derived from the other parallel sizes
 _AUTOMATIC_KEYS = {
     "batch.micro": ("parallelism.zero", "parallelism.shard", "parallelism.recompute"),
     "parallelism.zero": ("parallelism.shard",),
@@ -120,7 +120,7 @@ def diff_plans(first: ResolvedPlan, second: ResolvedPlan) -> dict[str, KeyChange
             explicit,
         )
         for key, explicit in _iter_unequal_values(first_explicit, second_explicit, "")
-        if key.partition(".")[0] not in ignored_sections and key != _DP_SIZE_KEY
+        if key.partition(".")[0] not in ignored_sections and key != DP_SIZE_KEY
     }
     return {key: change for key, change in changes.items() if change.before != change.after}
 
@@ -298,7 +298,7 @@ class _SubsetEvaluator:
         values = {key: self._changes[key].explicit for key in keys}
         try:
             # The DP size is derived again, since other sizes may have changed.
-            plan = self._first.source.replace({_DP_SIZE_KEY: None, **values})
+            plan = self._first.source.replace({DP_SIZE_KEY: None, **values})
             return self._compute_metrics(_check_cost_and_resolve(plan), keys)
         except PlanError as error:
             blamed_keys = {

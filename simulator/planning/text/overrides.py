@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import shlex
 import tomllib
-from collections.abc import Iterable, Mapping, Sequence
+from collections.abc import Iterable, Iterator, Mapping, Sequence
 from dataclasses import replace
 from typing import Any, NamedTuple, TypeAlias
 
@@ -68,12 +68,15 @@ def format_set_options(values: Mapping[str, Any]) -> str:
     >>> format_set_options({"cluster.device": "h100", "model.adapter_rank": 8, "run.price": None})
     '--set cluster.device=h100 --set model.lora_rank=8 --set run.price='
     """
-    options = []
+    by_name = {display_key(key): value for key, value in values.items()}
+    return " ".join(f"--set {word}" for word in format_assignments(by_name))
+
+
+def format_assignments(values: Mapping[str, Any]) -> Iterator[str]:
+    """Yield each `KEY=VALUE` as one word of a shell, which `parse_override` reads back."""
     for key, value in values.items():
-        is_plain = isinstance(value, str) and parse_value(value) == value
-        text = "" if value is None else value if is_plain else toml_value(value)
-        options.append(f"--set {shlex.quote(f'{display_key(key)}={text}')}")
-    return " ".join(options)
+        plain = "" if value is None else str(value)
+        yield shlex.quote(f"{key}={plain if parse_value(plain) == value else toml_value(value)}")
 
 
 def overrides_from_mapping(values: Mapping[str, Any]) -> list[Override]:

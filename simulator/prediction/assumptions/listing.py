@@ -141,7 +141,7 @@ def _iter_compression(plan: ResolvedPlan) -> Iterator[Assumption]:
 
 def _iter_list_price(plan: ResolvedPlan) -> Iterator[_Default]:
     if plan.run and not plan.run.prices and (price := mean_device_price(plan)):
-        description = f"the list price of a low-cost cloud, ${price.value:.2f} per GPU-hour"
+        description = f"a low on-demand price, ${price.value:.2f} per GPU-hour"
         yield "run.price", price.value, description
 
 
