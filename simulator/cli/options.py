@@ -73,6 +73,9 @@ set_option = click.option(
     " default. Repeatable.",
 )
 json_option = click.option("--json", "as_json", is_flag=True, help="Print the result as JSON.")
+explain_option = click.option(
+    "--explain", is_flag=True, help="Add all columns, and the details behind the conclusion."
+)
 
 engine_option = click.option(
     "--engine",

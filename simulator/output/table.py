@@ -33,7 +33,7 @@ class Column(Generic[Item]):
         is_redundant: Whether a report omits it without a word, given the set of its cells.
         priority: A table that is too wide keeps the highest priorities. None always has room.
         role: What a report does with it. A `figure` or `setting` that is the same in every row is
-            stated once, below the table. So is a `setting` for which the table has no room. A
+            left out, and stated in `Table.notes`. A
             `label` names its row, and stays like an `answer` even if it is constant.
         is_text: Whether its cells are left-aligned.
     """
@@ -134,7 +134,7 @@ class Table:
     """The displayed columns of a result, with a cell of one or more lines for each item.
 
     Fields:
-        notes: Sentences that stand for columns which are not displayed.
+        notes: Sentences that state the constant columns, for the details of a report.
     """
 
     columns: Sequence[_FormattedColumn]
@@ -210,19 +210,16 @@ class Table:
         return Table(columns, [*self.notes, *describe_constants(constants)])
 
     def fit(self, width: int) -> Table:
-        """Keep the most important columns that fit; other settings become notes."""
+        """Keep the most important columns that fit."""
         optional = [column for column in self.columns if column.declaration.priority]
         room = width - Table([column for column in self.columns if column not in optional]).width
-        columns, notes = [*self.columns], [*self.notes]
+        columns = [*self.columns]
         for column in sorted(optional, key=lambda column: -(column.declaration.priority or 0)):
             if column.width + len(_GAP) <= room:
                 room -= column.width + len(_GAP)
-                continue
-            columns.remove(column)
-            if column.declaration.role == "setting":
-                cells = dict(zip(self.columns[0].cells, column.cells, strict=True))
-                notes.append(describe_column(column.heading, cells))
-        return Table(columns, notes)
+            else:
+                columns.remove(column)
+        return Table(columns, self.notes)
 
     def split(self, width: int) -> list[Table]:
         """Return the table or, if it is too wide, blocks of its columns that repeat the labels."""

@@ -6,8 +6,14 @@ from collections.abc import Sequence
 from dataclasses import dataclass
 from html import escape
 
-from rehearsal.simulator.output.reporting.text_layout import REPORT_WIDTH, wrap_paragraphs
+from rehearsal.simulator.output.reporting.text_layout import (
+    REPORT_WIDTH,
+    wrap_line,
+    wrap_paragraphs,
+)
 from rehearsal.simulator.output.table import Table
+
+MAX_NOTES = 3
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -15,29 +21,25 @@ class TableReport:
     """The parts of a report, in the order in which text and HTML show them.
 
     Fields:
-        conclusion: The answer, one paragraph per item.
-        command: The lines of a shell command that the conclusion recommends.
-        caption: What the table's cells are, if its headings do not say so.
-        legend: What is needed to read the table, besides its own `notes`.
-        details: Further findings, and the defaults and guesses behind the figures.
+        conclusion: The answer, in one or two sentences.
+        notes: What could change the decision, the most important first. The report shows
+            `MAX_NOTES` of them, and all if it has details.
+        details: What `--explain` adds, one paragraph per item; otherwise empty.
     """
 
     title: str
     conclusion: Sequence[str]
-    command: Sequence[str] = ()
-    caption: str = ""
     table: Table
-    legend: Sequence[str] = ()
+    notes: Sequence[str] = ()
     details: Sequence[str] = ()
 
     def text(self) -> str:
         """Return the report for a terminal of `REPORT_WIDTH` columns."""
         sections = (
             wrap_paragraphs([self.title]),
-            wrap_paragraphs(self.conclusion),
-            self.command,
-            [*wrap_paragraphs([self.caption]), *self.table.wrap(REPORT_WIDTH)],
-            wrap_paragraphs([*self.table.notes, *self.legend]),
+            wrap_line(" ".join(self.conclusion)).splitlines(),
+            self.table.wrap(REPORT_WIDTH),
+            wrap_paragraphs(self._select_notes()),
             wrap_paragraphs(self.details),
         )
         return "\n\n".join("\n".join(lines) for lines in sections if lines)
@@ -46,14 +48,15 @@ class TableReport:
         """Return the same report for a notebook."""
         sections = (
             _render_lines("<p><b>{}</b></p>", [self.title]),
-            *(_render_lines("<p>{}</p>", [paragraph]) for paragraph in self.conclusion),
-            _render_lines("<pre>{}</pre>", self.command),
-            _render_lines("<p>{}</p>", [self.caption]),
-            *(block.to_html() for block in self.table.split(REPORT_WIDTH)),
-            _render_lines("<p><small>{}</small></p>", [*self.table.notes, *self.legend]),
+            _render_lines("<p>{}</p>", [" ".join(self.conclusion)]),
+            self.table.to_html() if self.table.num_rows else "",
+            _render_lines("<p><small>{}</small></p>", self._select_notes()),
             _render_lines("<p><small>{}</small></p>", self.details),
         )
         return "".join(sections)
+
+    def _select_notes(self) -> Sequence[str]:
+        return self.notes if self.details else self.notes[:MAX_NOTES]
 
 
 def _render_lines(template: str, lines: Sequence[str]) -> str:

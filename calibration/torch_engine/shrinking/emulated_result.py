@@ -224,11 +224,11 @@ class EmulatedComparison:
             self._is_distorted(p) for p in points
         ]
         return TableReport(
-            title=f"{self.title}, reduced to an emulated network",
-            conclusion=[*self._describe_order(), *describe_groups(labels, problems)],
-            caption="Step time at full size (predicted), and of the reduced plan:",
-            table=table.hide_constants(),
-            details=[*self._describe_reduction()],
+            title=f"{self.title}: step time at full size, and reduced to an emulated network",
+            conclusion=self._describe_order(),
+            table=table,
+            notes=describe_groups(labels, problems),
+            details=[*table.notes, *self._describe_reduction()],
         )
 
     def _is_distorted(self, point: EmulatedPoint) -> bool:

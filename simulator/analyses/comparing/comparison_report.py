@@ -125,7 +125,7 @@ def build_comparison_report(
     return TableReport(
         title="",
         conclusion=[*_format_conclusion(comparison, points), *list_retry_warnings(points)],
-        command=wrap_command(comparison.learn_command),
+        notes=wrap_command(comparison.learn_command),
         table=_build_table(comparison).fit(REPORT_WIDTH),
         details=[f"Note: {note}." for note in dict.fromkeys(notes) if note],
     )

@@ -183,7 +183,7 @@ class CollectiveScaling(Tabular):
             title=self.title,
             conclusion=self.answer.splitlines(),
             table=table.hide_constants(failed_rows).fit(REPORT_WIDTH),
-            legend=[f"[{number}] {reason}." for number, reason in enumerate(reasons, 1)],
+            notes=[f"[{number}] {reason}." for number, reason in enumerate(reasons, 1)],
             details=[f"Note: {note}." for note in self.notes],
         )
 

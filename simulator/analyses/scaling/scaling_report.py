@@ -7,7 +7,6 @@ from dataclasses import replace
 from math import inf
 from operator import attrgetter
 
-from rehearsal.simulator.analyses.learn_command import wrap_command
 from rehearsal.simulator.analyses.point_columns import (
     DEVICES,
     DP_SIZE,
@@ -79,10 +78,8 @@ def build_scaling_report(
     return TableReport(
         title=first.title.replace(plan_name(first.plan), ", ".join(names), 1),
         conclusion=_merge_lines(names, [*map(_format_conclusion, views)]),
-        command=[line for scaling in scalings for line in wrap_command(scaling.learn_command)],
-        caption=caption,
         table=table,
-        legend=views[-1].footnotes,
+        notes=views[-1].footnotes,
         details=[f"Note: {note}." for note in notes],
     )
 

@@ -127,7 +127,7 @@ def build_hardware_report(search: HardwareSearchData, *, has_energy: bool = Fals
         title=format_hardware_title(search),
         conclusion=format_hardware_conclusion(search),
         table=table.hide_constants().fit(REPORT_WIDTH),
-        legend=_format_legend(search, results, labels),
+        notes=_format_legend(search, results, labels),
         details=format_hardware_details(search),
     )
 

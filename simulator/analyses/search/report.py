@@ -72,7 +72,7 @@ def build_search_report(search: SearchData, *, has_energy: bool = False) -> Tabl
         title=format_title(search),
         conclusion=format_conclusion(search),
         table=Table.build(columns, points).hide_constants().fit(REPORT_WIDTH),
-        legend=_format_legend(search, points),
+        notes=_format_legend(search, points),
         details=format_details(search),
     )
 
