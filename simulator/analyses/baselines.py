@@ -5,27 +5,25 @@ from __future__ import annotations
 from collections.abc import Iterable, Sequence
 
 from rehearsal.simulator.analyses.ratio_range import Range, error_range
+from rehearsal.simulator.planning.variants import CLUSTER_SIZE_KEYS
 from rehearsal.simulator.prediction.sweeping.points import (
     SweepPoint,
-    get_non_size_settings,
-    group_by_curve_label,
     is_comparable,
 )
 from rehearsal.topologies.units import Ratio
 
 
 class Baselines:
-    """Compares a point with its baseline among `points`; `Scaling` documents the choice."""
+    """Compares a point with its baseline in the same sweep; `Scaling` documents the choice."""
 
-    def __init__(self, points: Sequence[SweepPoint]) -> None:
-        self._has_several_curves = False
+    def __init__(self, *sweeps: Sequence[SweepPoint]) -> None:
         self._ranges: dict[int, tuple[Range, Range]] = {}  # by the id of a point
-        if len({point.measures.devices for point in points if point.measures}) > 1:
-            self._has_several_curves = len(group_by_curve_label(points)) > 1
-            points = sorted(points, key=lambda point: point.devices or 0)
-        self._curves: dict[tuple[object, ...], list[SweepPoint]] = {}
-        for point in points:
-            self._curves.setdefault(self._get_curve_key(point), []).append(point)
+        self._curves = {
+            id(point): curve
+            for points in sweeps
+            for curve in _group_into_curves(points)
+            for point in curve
+        }
 
     def compare(self, point: SweepPoint) -> tuple[Ratio | None, Ratio | None]:
         """Return a point's speedup and scaling efficiency; None for both without a baseline."""
@@ -45,14 +43,27 @@ class Baselines:
             self._ranges[id(point)] = error.times(speedup), error.times(efficiency)
         return self._ranges[id(point)]
 
-    def _get_curve_key(self, point: SweepPoint) -> tuple[object, ...]:
-        return tuple(get_non_size_settings(point).items()) if self._has_several_curves else ()
-
     def _find_baseline(self, point: SweepPoint) -> SweepPoint | None:
-        curve = [p for p in self._curves.get(self._get_curve_key(point), ()) if p.measures]
+        curve = [other for other in self._curves.get(id(point), ()) if other.measures]
         peers = [other for other in curve if is_comparable(other, point)]
         # The only point of its model would show a speedup of 1, as if it tied with the others.
         return None if len(peers) == 1 < len(curve) else find_reference(peers)
+
+
+def _group_into_curves(points: Sequence[SweepPoint]) -> list[list[SweepPoint]]:
+    """Group the points that differ only in their device count, with the fewest devices first.
+
+    Keys that change in step with the device count would leave one point per curve;
+    those points form a single curve.
+    """
+    if len({point.measures.devices for point in points if point.measures}) < 2:
+        return [[*points]]
+    ascending = sorted(points, key=lambda point: point.devices or 0)
+    curves: dict[tuple[object, ...], list[SweepPoint]] = {}
+    for point in ascending:
+        others = (value for key, value in point.settings.items() if key not in CLUSTER_SIZE_KEYS)
+        curves.setdefault(tuple(others), []).append(point)
+    return [ascending] if len(curves) == len(points) else [*curves.values()]
 
 
 def find_reference(points: Iterable[SweepPoint]) -> SweepPoint | None:

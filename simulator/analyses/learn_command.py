@@ -44,13 +44,10 @@ def format_step_warning(plan: Plan) -> str:
     """Warn that the step time of a relaxed scheme overstates its progress; empty for others."""
     if not plan.synchronization.spec.has_independent_workers:
         return ""
-    warning = (
-        f"A step of {plan.synchronization.scheme} is not worth as much as a synchronous one,"
-        " because workers use stale or diverging weights."
-    )
-    if problem := _find_unsupported_setting(plan):
-        return f"{warning} {problem}, so it cannot compare the time to a loss."
-    return f"{warning} `simulate learn` compares the time to a loss."
+    warning = f"A step of {plan.synchronization.scheme} may teach the model less"
+    if _find_unsupported_setting(plan):
+        return f"{warning} than a synchronous one."
+    return f"{warning}; `simulate learn` compares the time to a loss."
 
 
 def build_learn_command(

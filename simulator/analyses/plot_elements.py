@@ -12,7 +12,6 @@ from matplotlib.figure import Figure
 from matplotlib.patches import Patch
 from matplotlib.ticker import LogLocator, NullLocator
 
-from rehearsal.simulator.analyses.baselines import Baselines
 from rehearsal.simulator.analyses.point_columns import COST, DURATION
 from rehearsal.simulator.output.plot.style import (
     ALERT_COLOUR,
@@ -34,6 +33,7 @@ REFERENCE_LINE_STYLE: dict[str, Any] = {
 }
 BAND_STYLE: dict[str, Any] = {"alpha": 0.13, "linewidth": 0}
 
+_MIN_NAMED_SHARE: Ratio = 0.003  # of a bar; about a pixel
 _OUTLIER_RATIO: Ratio = 3  # to the next smaller value
 _CUT_BAR_RATIO: Ratio = 1.3  # of the length of a cut bar to that of the longest whole one
 _MAX_LINEAR_RATIO: Ratio = 5  # of the values that a linear axis still shows well
@@ -53,20 +53,6 @@ def set_device_ticks(axes: Axes, device_counts: Sequence[int]) -> None:
     axes.set_xticks([], minor=True)
     draw_grid(axes)
     axes.set_axisbelow(True)
-
-
-def draw_efficiency_band(
-    axes: Axes, points: Sequence[SweepPoint], baselines: Baselines, colour: str
-) -> None:
-    """Shade the 90 % range of the scaling efficiency along a curve, in percent."""
-    band = sorted(
-        (point.devices, *(convert_to_unit(end, "%") for end in ends))
-        for point in points
-        if (ends := baselines.estimate_ranges(point)[1])
-    )
-    if band:
-        devices, low, high = zip(*band, strict=True)
-        axes.fill_between(devices, low, high, color=colour, **BAND_STYLE)
 
 
 def label_by_values(settings: Sequence[Mapping[str, Any]]) -> list[str]:
@@ -179,6 +165,6 @@ def add_step_legend(figure: Figure, rows: Sequence[PointMetrics], num_columns: i
     handles = [
         Patch(color=colour, label=name)
         for component, (name, colour) in COMPONENT_STYLES.items()
-        if any(metrics.share(component) >= MIN_VISIBLE_FRACTION for metrics in rows)
+        if any(metrics.share(component) >= _MIN_NAMED_SHARE for metrics in rows)
     ]
     figure.legend(handles=handles, loc="outside lower left", ncols=num_columns, handlelength=0.9)

@@ -109,6 +109,15 @@ GLOBAL_BATCH: PointColumn = Column(
     is_redundant=is_constant,
     priority=14,
 )
+STEP_TIME = metric_column("step_time_s", "step time", format=format_seconds, role="answer")
+TOKENS_PER_S = metric_column(
+    "tokens_per_s", "tokens/s", format=format_rate, is_optional=True, priority=10
+)
+MFU = metric_column("mfu", "MFU", format=_format_percent, priority=9)
+COMMUNICATION_SHARE = _share_column(
+    "exposed_communication_share", "comm", "exposed_communication_s", priority=8
+)
+BUBBLE_SHARE = _share_column("bubble_share", "bubble", "bubble_s", priority=4)
 SAMPLES_PER_S = metric_column("samples_per_s", "samples/s", format=format_rate, priority=5)
 MEMORY = metric_column("memory_peak_bytes", "memory", format=format_memory, priority=13)
 FITS = metric_column("fits", "fits", attrgetter("memory_verdict"), is_redundant=all_are("yes"))
@@ -193,25 +202,23 @@ def _list_range_columns(
     ]
 
 
-def list_step_columns(peers: Sequence[SweepPoint]) -> list[PointColumn]:
+def list_step_columns(*peers: Sequence[SweepPoint]) -> list[PointColumn]:
     """Return the columns of a step's time, throughput and memory.
 
     Args:
-        peers: The points among which the baselines of the speedup are chosen.
+        peers: The points of each sweep, among which the baselines of the speedup are chosen.
     """
-    baselines = Baselines(peers)
+    baselines = Baselines(*peers)
     # On one cluster size, the efficiency only repeats the speedup.
-    has_one_size = len({point.devices for point in peers} - {None}) == 1
+    has_one_size = len({point.devices for points in peers for point in points} - {None}) == 1
     return [
-        metric_column("step_time_s", "step time", format=format_seconds, role="answer"),
+        STEP_TIME,
         RESCALED_STEP,
         RELATIVE_ERROR,
         metric_column("interval_low_s", get=lambda metrics: metrics.interval_s[0]),
         metric_column("interval_high_s", get=lambda metrics: metrics.interval_s[1]),
         SAMPLES_PER_S,
-        metric_column(
-            "tokens_per_s", "tokens/s", format=format_rate, is_optional=True, priority=10
-        ),
+        TOKENS_PER_S,
         Column(
             "speedup",
             "speedup" if has_one_size else None,
@@ -238,9 +245,9 @@ def list_step_columns(peers: Sequence[SweepPoint]) -> list[PointColumn]:
             "{:.0%}".format,
             is_shown=not has_one_size,
         ),
-        metric_column("mfu", "MFU", format=_format_percent, priority=9),
-        _share_column("exposed_communication_share", "comm", "exposed_communication_s", priority=8),
-        _share_column("bubble_share", "bubble", "bubble_s", priority=4),
+        MFU,
+        COMMUNICATION_SHARE,
+        BUBBLE_SHARE,
         _share_column("host_share", "host", "host_s", priority=2),
         MEMORY,
     ]

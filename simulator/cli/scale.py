@@ -14,7 +14,8 @@ from rehearsal.simulator.cli.command_io import (
     check_plot_path,
     load_plan,
     load_training_plan,
-    print_report,
+    print_json,
+    print_result,
     save_sweep,
 )
 from rehearsal.simulator.cli.options import (
@@ -22,6 +23,7 @@ from rehearsal.simulator.cli.options import (
     check_output_paths,
     debug_option,
     engine_option,
+    explain_option,
     fresh_option,
     json_option,
     on_option,
@@ -42,6 +44,7 @@ if TYPE_CHECKING:
 @engine_option
 @debug_option
 @json_option
+@explain_option
 @click.option(
     "--over",
     metavar="KEY=V1,V2,...",
@@ -54,8 +57,14 @@ if TYPE_CHECKING:
     "--weak", is_flag=True, help="Weak scaling: grow the global batch size with the number of GPUs."
 )
 @click.option("--energy", is_flag=True, help="Also show the energy of each whole run.")
+@click.option(
+    "--show",
+    metavar="QUANTITY",
+    help="The quantity in the table and the plot, such as throughput, efficiency, memory or cost."
+    " Default: one that the swept keys change.",
+)
 @click.option("--csv", type=OUTPUT_FILE, help="Save the table as CSV.")
-@click.option("--plot", type=OUTPUT_FILE, help="Save a plot of the scaling curves or the grid.")
+@click.option("--plot", type=OUTPUT_FILE, help="Save a plot: curves over a numeric key.")
 @on_option
 @fresh_option
 def scale(  # noqa: PLR0913, PLR0917 - one parameter per option
@@ -63,9 +72,11 @@ def scale(  # noqa: PLR0913, PLR0917 - one parameter per option
     changes: Sequence[str],
     engine: Engine,
     as_json: bool,
+    explain: bool,
     over: Sequence[str],
     weak: bool,
     energy: bool,
+    show: str | None,
     csv: Path | None,
     plot: Path | None,
     on: str | None,
@@ -73,8 +84,8 @@ def scale(  # noqa: PLR0913, PLR0917 - one parameter per option
 ) -> None:
     """Sweep plan keys, such as the node count, and report scaling efficiency.
 
-    Two or more keys whose values are names, such as topology and scheme, give a grid.
-    Several plans share one CSV table and one plot, which has a row of panels per plan.
+    Several keys give a table of one quantity, with a numeric key across its columns.
+    Several plans count as a further key.
     Plans with [collective] give the time and bandwidth of each point.
     """
     from rehearsal.simulator.analyses.scaling import CollectiveScaling, ScalingStudy
@@ -99,13 +110,24 @@ def scale(  # noqa: PLR0913, PLR0917 - one parameter per option
 
     source: Any = loaded_plans if len(loaded_plans) > 1 else loaded_plans[0]
     scaling: Scaling | ScalingStudy | CollectiveScaling = run_sweep(
-        source, sweep_values, engine, weak=weak, energy=energy, on=on, fresh=fresh, keep=autosave
+        source,
+        sweep_values,
+        engine,
+        weak=weak,
+        energy=energy,
+        show=show,
+        on=on,
+        fresh=fresh,
+        keep=autosave,
     )
     if not isinstance(scaling, CollectiveScaling):
         scaling = with_origins(scaling, plans, changes)
     parts = scaling.scalings if isinstance(scaling, ScalingStudy) else (scaling,)
     points = [point for part in parts for point in part.points]
-    print_report(scaling, as_json=as_json)
+    if as_json:
+        print_json(scaling.to_json())
+    else:
+        print_result(scaling.text(explain=explain))
     table_file = csv_file if csv and points else None
     save_sweep(scaling, table_file, plot, is_complete=not scaling.is_interrupted)
     if scaling.is_interrupted:

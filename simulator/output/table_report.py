@@ -25,6 +25,7 @@ class TableReport:
         notes: What could change the decision, the most important first. The report shows
             `MAX_NOTES` of them, and all if it has details.
         details: What `--explain` adds, one paragraph per item; otherwise empty.
+        commands: Shell commands that follow the details. They are never wrapped.
     """
 
     title: str
@@ -32,6 +33,7 @@ class TableReport:
     table: Table
     notes: Sequence[str] = ()
     details: Sequence[str] = ()
+    commands: Sequence[str] = ()
 
     def text(self) -> str:
         """Return the report for a terminal of `REPORT_WIDTH` columns."""
@@ -40,7 +42,7 @@ class TableReport:
             wrap_line(" ".join(self.conclusion)).splitlines(),
             self.table.wrap(REPORT_WIDTH),
             wrap_paragraphs(self._select_notes()),
-            wrap_paragraphs(self.details),
+            [*wrap_paragraphs(self.details), *self.commands],
         )
         return "\n\n".join("\n".join(lines) for lines in sections if lines)
 
@@ -52,6 +54,7 @@ class TableReport:
             self.table.to_html() if self.table.num_rows else "",
             _render_lines("<p><small>{}</small></p>", self._select_notes()),
             _render_lines("<p><small>{}</small></p>", self.details),
+            _render_lines("<pre>{}</pre>", self.commands),
         )
         return "".join(sections)
 

@@ -11,27 +11,27 @@ from typing import TYPE_CHECKING, Any
 
 from typing_extensions import override
 
-from rehearsal.simulator.analyses.point_columns import (
-    INTERVAL_HEADING,
-    format_interval,
-    list_setting_columns,
+from rehearsal.simulator.analyses.scaling.quantities import Quantity
+from rehearsal.simulator.analyses.scaling.sweep_axes import PLAN_KEY, build_grid
+from rehearsal.simulator.analyses.scaling.sweep_view import (
+    INTERRUPTED,
+    SweepView,
+    number_duplicates,
 )
 from rehearsal.simulator.output.notebook import notebook_html
 from rehearsal.simulator.output.reporting.dataframes import Tabular
 from rehearsal.simulator.output.reporting.table_formatting import format_seconds
-from rehearsal.simulator.output.reporting.text_layout import REPORT_WIDTH
-from rehearsal.simulator.output.table import Column, Table, all_are, build_row
+from rehearsal.simulator.output.table import Column, build_row
 from rehearsal.simulator.output.table_report import TableReport
-from rehearsal.simulator.planning.tables.key_aliases import display_key
+from rehearsal.simulator.planning.variants import CLUSTER_SIZE_KEYS
 from rehearsal.simulator.prediction.collective_benchmark.plan import CollectivePlan
-from rehearsal.simulator.prediction.sweeping.points import format_settings
 from rehearsal.simulator.version import SCHEMA_VERSION
-from rehearsal.topologies.units import BytesPerSecond, Ratio, Seconds, format_quantity
+from rehearsal.topologies.units import BytesPerSecond, Seconds, format_quantity
 
 if TYPE_CHECKING:
     from matplotlib.figure import Figure
 
-_TIE_TOLERANCE: Ratio = 0.01
+_SIZE_KEYS = {"collective.size", "collective.ranks", *CLUSTER_SIZE_KEYS}
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -68,23 +68,22 @@ class CollectivePoint:
 
 
 _format_rate = partial(format_quantity, unit="B/s")
+_TIME = Column("collective_time_s", "time", attrgetter("time_s"), format_seconds, role="answer")
+_ALGBW = Column("algbw_bytes_per_s", "algbw", attrgetter("algbw"), _format_rate)
+_BUSBW = Column("busbw_bytes_per_s", "busbw", attrgetter("busbw"), _format_rate)
+COLLECTIVE_QUANTITIES = {
+    "time": Quantity("time", _TIME, get_interval=attrgetter("interval_s")),
+    "algbw": Quantity("algorithm bandwidth", _ALGBW, "highest"),
+    "busbw": Quantity("bus bandwidth", _BUSBW, "highest"),
+}
 _COLUMNS: tuple[Column[CollectivePoint], ...] = (
     Column("ranks", "ranks", lambda point: point.plan and point.plan.num_ranks, priority=3),
     Column("size_bytes", None, lambda point: point.plan and point.plan.collective.size),
     Column("algorithm_run", "ran as", attrgetter("algorithm"), role="answer", is_text=True),
     Column("protocol_run", "protocol", attrgetter("protocol"), priority=2, is_text=True),
-    Column("collective_time_s", "time", attrgetter("time_s"), format_seconds, role="answer"),
-    Column("algbw_bytes_per_s", "algbw", attrgetter("algbw"), _format_rate, role="answer"),
-    Column("busbw_bytes_per_s", "busbw", attrgetter("busbw"), _format_rate, role="answer"),
+    *(_TIME, _ALGBW, _BUSBW),
     Column("interval_low_s", None, lambda point: point.interval_s and point.interval_s[0]),
     Column("interval_high_s", None, lambda point: point.interval_s and point.interval_s[1]),
-    Column(
-        None,
-        INTERVAL_HEADING,
-        attrgetter("interval_s"),
-        lambda interval: format_interval(interval, format_seconds),
-        priority=1,
-    ),
     Column("status", None, attrgetter("status")),
     Column("reason", None, attrgetter("reason")),
 )
@@ -103,6 +102,8 @@ class CollectiveScaling(Tabular):
         points: the predictions, in sweep order.
         notes: the keys that the sweep ignored or derived, and warnings.
         is_interrupted: whether Ctrl-C ended the sweep early.
+        key_groups: the swept keys, with those that vary together in one tuple.
+        quantity: what the table and the plot show. None if the sweep chooses.
     """
 
     plans: tuple[CollectivePlan, ...]
@@ -110,21 +111,22 @@ class CollectiveScaling(Tabular):
     points: tuple[CollectivePoint, ...]
     notes: tuple[str, ...]
     is_interrupted: bool
+    key_groups: tuple[tuple[str, ...], ...] = ()
+    quantity: str | None = None
 
     @property
     def title(self) -> str:
         """Heading of the report and the plot."""
-        return f"{', '.join(self._names)}: sweep over {', '.join(map(display_key, self.keys))}"
+        return self._build_view().title
 
     @property
     def _names(self) -> list[str]:
         """Each plan's name, numbered if another plan has the same."""
-        names = [plan.title or plan.collective.pattern for plan in self.plans]
-        return [f"{n} ({i})" if names.count(n) > 1 else n for i, n in enumerate(names, 1)]
+        return number_duplicates([plan.title or plan.collective.pattern for plan in self.plans])
 
     def _label(self, point: CollectivePoint) -> dict[str, Any]:
         """Return a point's swept values, after its plan's name if there are several plans."""
-        plan = {"plan": self._names[point.plan_number - 1]} if len(self.plans) > 1 else {}
+        plan = {PLAN_KEY: self._names[point.plan_number - 1]} if len(self.plans) > 1 else {}
         return {**plan, **point.settings}
 
     @property
@@ -135,61 +137,35 @@ class CollectiveScaling(Tabular):
 
     @property
     def answer(self) -> str:
-        """The fastest point of each pattern, size and number of ranks that has several."""
-        rivals: dict[str, list[CollectivePoint]] = {}
-        for point in self.points:
-            if plan := point.plan:
-                size = format_quantity(plan.collective.size, "B")
-                work = f"{plan.collective.pattern} of {size} on {plan.num_ranks:,} ranks"
-                rivals.setdefault(work, []).append(point)
-        if not rivals:
-            return "No configuration in the sweep can run."
-        lines = [
-            f"Fastest {work}: {self._describe_fastest(points)}."
-            for work, points in rivals.items()
-            if len(points) > 1
-        ]
-        best = max(self.points, key=lambda point: point.busbw or 0.0)
-        highest = f"{format_settings(self._label(best))}, {_format_rate(best.busbw or 0.0)}"
-        return "\n".join(lines) or f"Highest bus bandwidth: {highest}."
+        """The conclusion: which point is best at the largest size, and by how much."""
+        return " ".join(self._build_view().conclude())
 
-    def _describe_fastest(self, points: list[CollectivePoint]) -> str:
-        times = [point.time_s or 0.0 for point in points]
-        best, *ties = (
-            format_settings(self._label(point))
-            for point, time in zip(points, times, strict=True)
-            if time <= (1 + _TIE_TOLERANCE) * min(times)
-        )
-        tie_text = f"; tied with: {' | '.join(ties)}" if ties else ""
-        return f"{best}, {format_seconds(min(times))}{tie_text}"
+    def _build_view(self) -> SweepView:
+        groups = [*[(PLAN_KEY,)] * (len(self.plans) > 1), *(self.key_groups or zip(self.keys))]
+        grid = build_grid([(self._label(p), p) for p in self.points], groups, _SIZE_KEYS)
+        plans = [point.plan for point in self.points if point.plan]
+        jobs = {(plan.collective.pattern, plan.collective.size, plan.num_ranks) for plan in plans}
+        # Times of different jobs do not compare; their bus bandwidths do.
+        name = self.quantity or ("busbw" if len(jobs) > 1 else "time")
+        return SweepView(", ".join(self._names), grid, COLLECTIVE_QUANTITIES[name])
 
-    def _build_report(self) -> TableReport:
-        reasons = [*dict.fromkeys(point.reason for point in self.points if point.reason)]
-        status: Column[CollectivePoint] = Column(
-            None,
-            "status",
-            lambda point: point.reason and f"{point.status} [{reasons.index(point.reason) + 1}]",
-            is_redundant=all_are(""),
-            role="answer",
-            is_text=True,
-        )
-        labels = [*map(self._label, self.points)]
-        label_columns = list_setting_columns(labels)
-        swept = {column.heading for column in label_columns}
-        figures = [column for column in (*_COLUMNS, status) if column.heading not in swept]
-        table = Table.build(label_columns, labels) | Table.build(figures, self.points)
-        failed_rows = {row for row, point in enumerate(self.points) if not point.is_feasible}
+    def _build_report(self, *, explain: bool = False) -> TableReport:
+        view = self._build_view()
+        table = view.build_table(_COLUMNS, (), explain=explain)
+        warnings = dict.fromkeys(warning for point in self.points for warning in point.warnings)
+        notes = [*[INTERRUPTED] * self.is_interrupted, *view.describe_failures(explain=explain)]
+        notes += [f"Note: {note}." for note in self.notes if explain or note in warnings]
         return TableReport(
-            title=self.title,
-            conclusion=self.answer.splitlines(),
-            table=table.hide_constants(failed_rows).fit(REPORT_WIDTH),
-            notes=[f"[{number}] {reason}." for number, reason in enumerate(reasons, 1)],
-            details=[f"Note: {note}." for note in self.notes],
+            title=view.title,
+            conclusion=view.conclude(),
+            table=table,
+            notes=() if explain else notes,
+            details=[*notes, *table.notes] if explain else (),
         )
 
-    def text(self) -> str:
-        """Return the report that `simulate scale` prints: the conclusion, then one table."""
-        return self._build_report().text()
+    def text(self, *, explain: bool = False) -> str:
+        """Return the report that `simulate scale` prints; `explain` gives each point a row."""
+        return self._build_report(explain=explain).text()
 
     def to_json(self) -> dict[str, Any]:
         """Return the result as JSON-serializable data, in SI base units."""
@@ -204,16 +180,14 @@ class CollectiveScaling(Tabular):
         }
 
     def plot(self, path: str | os.PathLike[str] | None = None) -> Figure:
-        """Plot time and bus bandwidth, and save the figure to `path` if given.
+        """Plot the sweep as `Scaling.plot` does, and save the figure to `path` if given.
 
         Raises:
             UnknownFormat: the file extension of `path` is not supported.
         """
-        from rehearsal.simulator.analyses.scaling.collective_plot import draw_collectives  # noqa: PLC0415 - matplotlib is heavy
-        from rehearsal.simulator.output.plot.style import render_figure  # noqa: PLC0415 - matplotlib is heavy
-
-        labels = [*map(self._label, self.points)]
-        return render_figure(lambda: draw_collectives(self.title, labels, self.rows), path)
+        view = self._build_view()
+        is_default = self.quantity is None and view.quantity.column is _BUSBW
+        return view.plot(path, [COLLECTIVE_QUANTITIES["time"]] * is_default)
 
     @override
     def __repr__(self) -> str:

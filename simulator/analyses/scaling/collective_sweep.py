@@ -10,10 +10,12 @@ from rehearsal.simulator.analyses.scaling.collective_result import (
     CollectivePoint,
     CollectiveScaling,
 )
+from rehearsal.simulator.analyses.scaling.named_variants import expand_variant
 from rehearsal.simulator.analyses.scaling.sweep import (
     SweepValues,
     dropped_option_notes,
     expand_sweep,
+    list_key_groups,
 )
 from rehearsal.simulator.errors import PlanError, RehearsalError
 from rehearsal.simulator.output.reporting.plausibility_warnings import collective_warnings
@@ -39,19 +41,22 @@ def sweep_collectives(
     plans: Sequence[CollectivePlan],
     over: SweepValues,
     *,
+    show: str | None = None,
     on: str | None = None,
     keep: Callable[[CollectiveScaling], None] | None = None,
 ) -> CollectiveScaling:
     """Predict each plan for every combination of the values in `over`; see `scale`."""
-    settings = expand_sweep(over, tables=CollectivePlan.kind.required_tables)
+    tables = CollectivePlan.kind.required_tables
+    settings = expand_sweep(over, tables=tables)
     requests = [
         _Request(plan, number, each) for number, plan in enumerate(plans, 1) for each in settings
     ]
+    changes = [*map(expand_variant, settings)]
     points: dict[int, CollectivePoint] = {}
 
     def build_result() -> CollectiveScaling:
         done = tuple(points[index] for index in sorted(points))
-        notes = [note for plan in plans for note in dropped_option_notes(plan, settings)]
+        notes = [note for plan in plans for note in dropped_option_notes(plan, changes)]
         notes += [warning for point in done for warning in point.warnings]
         if defaults := describe_topology_defaults(*(p.plan.cluster for p in done if p.plan)):
             notes.append(f"defaults used: {'; '.join(defaults)}")
@@ -63,6 +68,8 @@ def sweep_collectives(
             points=done,
             notes=tuple(dict.fromkeys(notes)),
             is_interrupted=is_interrupted,
+            key_groups=list_key_groups(over, tables),
+            quantity=show,
         )
 
     progress = Progress("scaling", len(requests))
@@ -79,7 +86,7 @@ def _predict_point(request: _Request) -> CollectivePoint:
     """Predict one point; an error becomes its status."""
     base_plan, number, settings = request
     try:
-        plan = base_plan.replace(Variant(settings).overrides(base_plan))
+        plan = base_plan.replace(Variant(expand_variant(settings)).overrides(base_plan))
         result = predict_collective(plan)
         interval = result.interval.around(result.time_s)
     except RehearsalError as error:

@@ -8,11 +8,21 @@ from dataclasses import replace
 from typing import Any, overload
 
 from rehearsal.simulator.analyses.learn_command import PlanOrigin
-from rehearsal.simulator.analyses.scaling.collective_result import CollectiveScaling
+from rehearsal.simulator.analyses.scaling.collective_result import (
+    COLLECTIVE_QUANTITIES,
+    CollectiveScaling,
+)
 from rehearsal.simulator.analyses.scaling.collective_sweep import sweep_collectives
 from rehearsal.simulator.analyses.scaling.multi_plan_scaling import ScalingStudy, run_study
+from rehearsal.simulator.analyses.scaling.named_variants import (
+    VARIANT_KEY,
+    Variants,
+    expand_variant,
+    name_variants,
+)
+from rehearsal.simulator.analyses.scaling.quantities import check_quantity, list_quantities
 from rehearsal.simulator.analyses.scaling.scaling_result import Scaling
-from rehearsal.simulator.analyses.scaling.sweep import SweepValues, sweep_plan
+from rehearsal.simulator.analyses.scaling.sweep import SweepValues, expand_sweep, sweep_plan
 from rehearsal.simulator.errors import PlanError, PlanIssue
 from rehearsal.simulator.planning.plan import Plan
 from rehearsal.simulator.planning.plan_file import PlanFile
@@ -26,9 +36,11 @@ from rehearsal.simulator.prediction.results.prediction import Engine
 @overload
 def scale(
     plan: CollectivePlan,
-    over: SweepValues,
+    over: SweepValues | None = None,
     *,
+    variants: Variants | None = None,
     overrides: Overrides | None = None,
+    show: str | None = None,
     on: str | None = None,
     keep: Callable[[CollectiveScaling], None] | None = None,
 ) -> CollectiveScaling: ...
@@ -37,10 +49,12 @@ def scale(
 @overload
 def scale(
     plan: PlanSource,
-    over: SweepValues,
+    over: SweepValues | None = None,
     engine: Engine = "event",
     *,
+    variants: Variants | None = None,
     overrides: Overrides | None = None,
+    show: str | None = None,
     weak: bool = False,
     energy: bool = False,
     on: str | None = None,
@@ -52,10 +66,12 @@ def scale(
 @overload
 def scale(
     plan: list[Any] | tuple[PlanSource, ...],
-    over: SweepValues,
+    over: SweepValues | None = None,
     engine: Engine = "event",
     *,
+    variants: Variants | None = None,
     overrides: Overrides | None = None,
+    show: str | None = None,
     weak: bool = False,
     energy: bool = False,
     on: str | None = None,
@@ -66,10 +82,12 @@ def scale(
 
 def scale(  # noqa: PLR0913 - public API
     plan: PlanSource | CollectivePlan | list[Any] | tuple[PlanSource, ...],
-    over: SweepValues,
+    over: SweepValues | None = None,
     engine: Engine = "event",
     *,
+    variants: Variants | None = None,
     overrides: Overrides | None = None,
+    show: str | None = None,
     weak: bool = False,
     energy: bool = False,
     on: str | None = None,
@@ -81,8 +99,7 @@ def scale(  # noqa: PLR0913 - public API
     By default the global batch size is fixed (strong scaling). The plan's
     `parallelism.data` is ignored if the swept keys determine it, and options are ignored
     at swept ZeRO stages, schemes and topologies where they do not apply. An invalid
-    combination stays in the table with its error. Two or more keys whose values are names
-    give a grid, with the first of them across. Ctrl-C returns the completed points and sets
+    combination stays in the table with its error. Ctrl-C returns the completed points and sets
     `is_interrupted`.
 
     Args:
@@ -90,7 +107,13 @@ def scale(  # noqa: PLR0913 - public API
             `[collective]` give a `CollectiveScaling`.
         over: maps keys to the values to sweep; the last key varies fastest. A tuple of
             keys varies together and takes tuples of values.
+        variants: overrides by name, such as `{"DiLoCo": {"scheme": "diloco", "period": 100}}`.
+            The names are swept like the values of a first key, `variant`.
         engine, overrides: as for `simulate`.
+        show: the quantity in the table and the plot: `step_time`, `throughput`, `speedup`,
+            `efficiency`, `mfu`, `communication`, `traffic`, `memory`, `goodput`, `duration`, `cost`
+            or `energy`; for collectives, `time`, `algbw` or `busbw`. Default: one that the swept
+            keys change.
         weak: keep the batch size per GPU constant (weak scaling).
         energy: also show the energy of each run in the report; `rows` always has it.
         on: `dask://host:port` or `ray://host:port` to distribute the sweep. Default:
@@ -106,23 +129,27 @@ def scale(  # noqa: PLR0913 - public API
     """
     sources: list[Any] = [plan] if isinstance(plan, PlanFile) else list_sources(plan)
     loaded = [to_any_plan(source, overrides) for source in sources]
+    over = {} if over is None else over
+    if variants is not None and isinstance(over, Mapping):
+        over = {VARIANT_KEY: name_variants(variants), **over}
     if collectives := [each for each in loaded if isinstance(each, CollectivePlan)]:
         _check_collective_request(len(loaded) - len(collectives), weak=weak, energy=energy)
-        return sweep_collectives(collectives, over, on=on, keep=keep)
+        check_quantity(show, COLLECTIVE_QUANTITIES)
+        return sweep_collectives(collectives, over, show=show, on=on, keep=keep)
     # `to_plan` has the message for a similarity search.
     plans = [
         each if isinstance(each, Plan) else to_plan(source)
         for each, source in zip(loaded, sources, strict=True)
     ]
+    changed_keys = [key for settings in expand_sweep(over) for key in expand_variant(settings)]
+    has_run = any(each.run for each in plans) or any(key.startswith("run") for key in changed_keys)
+    check_quantity(show, list_quantities([]), has_run=has_run)
+    options: dict[str, Any] = {"weak": weak, "energy": energy, "show": show, "fresh": fresh}
     result: Scaling | ScalingStudy
     if isinstance(plan, Plan | str | os.PathLike | Mapping):
-        result = sweep_plan(
-            plans[0], over, engine, weak=weak, energy=energy, on=on, fresh=fresh, keep=keep
-        )
+        result = sweep_plan(plans[0], over, engine, on=on, keep=keep, **options)
     else:
-        result = run_study(
-            plans, over, engine, weak=weak, energy=energy, on=on, fresh=fresh, on_progress=keep
-        )
+        result = run_study(plans, over, engine, on=on, on_progress=keep, **options)
     return with_origins(result, sources, overrides)
 
 

@@ -9,7 +9,7 @@ from typing import TYPE_CHECKING, Any
 
 from typing_extensions import override
 
-from rehearsal.simulator.analyses.scaling.scaling_report import build_scaling_report
+from rehearsal.simulator.analyses.scaling.scaling_report import build_scaling_report, plot_scalings
 from rehearsal.simulator.analyses.scaling.scaling_result import Scaling
 from rehearsal.simulator.analyses.scaling.sweep import SweepValues, sweep_plan
 from rehearsal.simulator.output.notebook import notebook_html
@@ -51,9 +51,9 @@ class ScalingStudy(Tabular):
         empty_row = dict.fromkeys(name for row in rows for name in row)
         return [empty_row | row for row in rows]
 
-    def text(self, *, energy: bool = False) -> str:
-        """Return the conclusion for each plan, then one table of all plans."""
-        return build_scaling_report(self.scalings, has_energy=energy).text()
+    def text(self, *, energy: bool = False, explain: bool = False) -> str:
+        """Return one report of all plans, as `Scaling.text` does for one."""
+        return build_scaling_report(self.scalings, has_energy=energy, explain=explain).text()
 
     def to_json(self) -> dict[str, Any]:
         """Return the result as JSON-serializable data, in SI base units."""
@@ -64,15 +64,12 @@ class ScalingStudy(Tabular):
         }
 
     def plot(self, path: str | os.PathLike[str] | None = None) -> Figure:
-        """Plot each plan's scaling efficiency, and save the figure to `path` if given.
+        """Plot the sweep with the plan as a further key, and save the figure to `path` if given.
 
         Raises:
             UnknownFormat: the file extension of `path` is not supported.
         """
-        from rehearsal.simulator.analyses.scaling.multi_plan_plot import draw_scaling_study  # noqa: PLC0415 - matplotlib is heavy
-        from rehearsal.simulator.output.plot.style import render_figure  # noqa: PLC0415 - matplotlib is heavy
-
-        return render_figure(lambda: draw_scaling_study(self.scalings), path)
+        return plot_scalings(self.scalings, path)
 
     @override
     def __repr__(self) -> str:
@@ -91,6 +88,7 @@ def run_study(  # noqa: PLR0913 - as `scale`
     *,
     weak: bool = False,
     energy: bool = False,
+    show: str | None = None,
     on: str | None = None,
     fresh: bool = False,
     on_progress: Callable[[ScalingStudy], None] | None = None,
@@ -119,6 +117,7 @@ def run_study(  # noqa: PLR0913 - as `scale`
                 engine,
                 weak=weak,
                 energy=energy,
+                show=show,
                 on=on,
                 fresh=fresh,
                 keep=report_progress,

@@ -2,172 +2,143 @@
 
 from __future__ import annotations
 
-from collections.abc import Sequence
+import os
+from collections.abc import Iterator, Sequence
 from dataclasses import replace
-from math import inf
 from operator import attrgetter
+from typing import TYPE_CHECKING
 
-from rehearsal.simulator.analyses.point_columns import (
-    DEVICES,
-    DP_SIZE,
-    GLOBAL_BATCH,
-    INTERVAL_HEADING,
-    PointColumn,
-    format_interval,
-    format_label,
-    list_retry_warnings,
-    list_run_table_columns,
-    list_setting_columns,
-    list_step_columns,
-    metric_column,
-)
-from rehearsal.simulator.analyses.scaling.exchange_columns import ALGORITHM, list_exchange_columns
-from rehearsal.simulator.analyses.scaling.grid_tables import (
-    build_grid_table,
-    describe_cells,
+from rehearsal.simulator.analyses import point_columns as columns
+from rehearsal.simulator.analyses.learn_command import format_step_warning
+from rehearsal.simulator.analyses.run_summary import format_run_notes
+from rehearsal.simulator.analyses.scaling import exchange_columns
+from rehearsal.simulator.analyses.scaling.conclusion import describe_scaling, find_best
+from rehearsal.simulator.analyses.scaling.grid_table import CLOSE_MARK, is_close_to_oom
+from rehearsal.simulator.analyses.scaling.quantities import (
+    RUN_QUANTITIES,
+    choose_quantity,
+    list_quantities,
 )
 from rehearsal.simulator.analyses.scaling.scaling_data import ScalingData
-from rehearsal.simulator.analyses.scaling.scaling_summary import common_device_noun
-from rehearsal.simulator.analyses.scaling.sweep_view import SweepView
-from rehearsal.simulator.output.reporting.labels import plan_name
-from rehearsal.simulator.output.reporting.table_formatting import format_seconds
-from rehearsal.simulator.output.reporting.text_layout import REPORT_WIDTH
-from rehearsal.simulator.output.table import Column, Table, all_are, is_constant
-from rehearsal.simulator.output.table_report import TableReport
-from rehearsal.simulator.prediction.sweeping.points import (
-    SweepPoint,
-    format_settings,
-    get_run,
-    short_names,
+from rehearsal.simulator.analyses.scaling.sweep_axes import PLAN_KEY, SweepGrid, build_grid
+from rehearsal.simulator.analyses.scaling.sweep_view import (
+    INTERRUPTED,
+    SweepView,
+    number_duplicates,
 )
+from rehearsal.simulator.output.reporting.guess_notes import describe_guesses
+from rehearsal.simulator.output.reporting.labels import cluster_noun, plan_name
+from rehearsal.simulator.output.reporting.oom_advice import format_oom_hint
+from rehearsal.simulator.output.reporting.table_formatting import format_seconds
+from rehearsal.simulator.output.table import Column, is_constant
+from rehearsal.simulator.output.table_report import TableReport
+from rehearsal.simulator.planning.variants import CLUSTER_SIZE_KEYS
+from rehearsal.simulator.prediction.freeze import freeze_plan
+from rehearsal.simulator.prediction.sweeping.points import are_comparable, get_run
+from rehearsal.topologies.units import Ratio
 
+if TYPE_CHECKING:
+    from matplotlib.figure import Figure
+
+_MIN_NOTED_GAIN: Ratio = 1.1
+_SPEEDS = ("step time", "throughput", "duration", "speedup", "efficiency")
 # What a plan may leave open, and a sweep then chooses at each point.
 _CHOICE_HEADINGS = {
-    "batch.micro": "MBS",
+    "batch.micro": "micro-batch",
     "parallelism.zero": "ZeRO",
     "parallelism.recompute": "recompute",
 }
-_STEP_INTERVAL = metric_column(
+_STEP_INTERVAL = columns.metric_column(
     None,
-    f"step's {INTERVAL_HEADING}",
-    lambda metrics: format_interval(metrics.interval_s, format_seconds),
-    priority=1,
+    f"step's {columns.INTERVAL_HEADING}",
+    lambda metrics: columns.format_interval(metrics.interval_s, format_seconds),
 )
-_PLAN_NAME: Column[str] = Column(None, "plan", format_label, role="label", is_text=True)
+
+
+def arrange_points(scalings: Sequence[ScalingData]) -> SweepGrid:
+    """Return the grid of one sweep, or of the same sweep of several plans."""
+    first, names = scalings[0], number_duplicates([plan_name(each.plan) for each in scalings])
+    entries = [
+        ({PLAN_KEY: name, **point.settings}, point)
+        for name, scaling in zip(names, scalings, strict=True)
+        for point in scaling.points
+    ]
+    groups = [*[(PLAN_KEY,)] * (len(names) > 1), *(first.key_groups or zip(first.keys))]
+    return build_grid(entries, groups, CLUSTER_SIZE_KEYS)
+
+
+def build_view(scalings: Sequence[ScalingData], *, has_energy: bool = False) -> SweepView:
+    """Arrange the points, and choose the quantity unless the user has."""
+    first, grid, quantities = scalings[0], arrange_points(scalings), list_quantities(scalings)
+    name = first.quantity or choose_quantity(scalings, grid, quantities)
+    # A table of several keys has no room for a further column.
+    if (has_energy or first.shows_energy) and len(grid.axes) > 1 and not first.quantity:
+        name = "energy" if any(map(get_run, grid.points.values())) else name
+    remarks = ["weak scaling"] * first.is_weak
+    remarks += [f"{first.engine} engine"] * (first.engine != "event")
+    names = dict.fromkeys(plan_name(scaling.plan) for scaling in scalings)
+    return SweepView(", ".join(names), grid, quantities[name], remarks)
+
+
+def conclude(view: SweepView) -> list[str]:
+    """Say how far the job scales if only its size is swept, and otherwise which point is best."""
+    is_speed = view.quantity.name in _SPEEDS and are_comparable(view.grid.points.values())
+    return (is_speed and describe_scaling(view.grid)) or view.conclude()
 
 
 def build_scaling_report(
-    scalings: Sequence[ScalingData], *, has_energy: bool = False
+    scalings: Sequence[ScalingData], *, has_energy: bool = False, explain: bool = False
 ) -> TableReport:
-    """Return the conclusion of each sweep, and one table of all their points."""
+    """Return the conclusion of some sweeps, and one table of all their points."""
     has_energy = has_energy or scalings[0].shows_energy
-    numbers: dict[str, int] = {}
-    views = [SweepView(scaling, numbers) for scaling in scalings]
-    names, first = _name_plans(scalings), scalings[0]
-    caption = ""
-    if all(view.grid for view in views):
-        table = _stack_grids(views, names, has_energy=has_energy)
-        caption = max(
-            (f"{describe_cells(view, has_energy=has_energy)}:" for view in views), key=len
-        )
-    else:
-        table = _stack_points(views, names, has_energy=has_energy)
-    notes = _merge_lines(names, [scaling.notes for scaling in scalings])
-    if first.engine != "event":
-        notes.append(f"predicted with the {first.engine} engine")
+    view = build_view(scalings, has_energy=has_energy)
+    figures = _list_columns(scalings, view, has_energy=has_energy, explain=explain)
+    table = view.build_table(figures, [exchange_columns.BYTES_SENT], explain=explain)
+    notes = dict.fromkeys(note for scaling in scalings for note in scaling.notes)
+    details = [
+        *table.notes,
+        *columns.list_retry_warnings(view.grid.points.values()),
+        *(f"Note: {note}." for note in notes),
+    ]
     return TableReport(
-        title=first.title.replace(plan_name(first.plan), ", ".join(names), 1),
-        conclusion=_merge_lines(names, [*map(_format_conclusion, views)]),
+        title=view.title,
+        conclusion=conclude(view),
         table=table,
-        notes=views[-1].footnotes,
-        details=[f"Note: {note}." for note in notes],
+        notes=[*_iter_notes(scalings, view, explain=explain)],
+        details=details if explain else (),
+        commands=[each.learn_command for each in scalings if explain and each.learn_command],
     )
 
 
-def _name_plans(scalings: Sequence[ScalingData]) -> list[str]:
-    """Return each plan's name, numbered if another plan has the same."""
-    names = [plan_name(scaling.plan) for scaling in scalings]
-    return [
-        name if names.count(name) == 1 else f"{name} ({number})"
-        for number, name in enumerate(names, 1)
+def _list_columns(
+    scalings: Sequence[ScalingData], view: SweepView, *, has_energy: bool, explain: bool
+) -> list[columns.PointColumn]:
+    """Return the figures of a point's row."""
+    points, quantities = [*view.grid.points.values()], list_quantities(scalings)
+    keys, has_run = scalings[0].changed_keys, any(map(get_run, points))
+    nouns = {cluster_noun(point.plan.cluster) for point in points if point.plan}
+    devices = f"{nouns.pop() if len(nouns) == 1 else 'device'}s"
+    figures = [
+        replace(columns.DEVICES, heading=devices, is_redundant=is_constant, priority=None),
+        *(_declare_choice(key) for key in _CHOICE_HEADINGS if key not in keys),
     ]
+    if explain:
+        totals = columns.list_run_table_columns(has_energy=True) if has_run else [_STEP_INTERVAL]
+        steps = columns.list_step_columns(*(scaling.points for scaling in scalings))
+        exchange = exchange_columns.DISPLAYED_COLUMNS
+        return [*figures, columns.DP_SIZE, columns.GLOBAL_BATCH, *steps, *totals, *exchange]
+    has_sizes = len({point.devices for point in points} - {None}) > 1
+    names = ["step_time", *["throughput"] * (has_sizes or view.quantity.name == "throughput")]
+    names += ["efficiency" if has_sizes else "speedup", "communication", "memory"]
+    names += RUN_QUANTITIES[: None if has_energy else -1] if has_run else ()
+    figures += [replace(quantities[name].column, role="figure", is_optional=True) for name in names]
+    figures += [columns.BUBBLE_SHARE, columns.RESCALED_STEP, columns.RELATIVE_ERROR]
+    if not has_sizes:
+        figures += [exchange_columns.BYTES_SENT, exchange_columns.ALGORITHM]
+    return figures
 
 
-def _merge_lines(names: Sequence[str], lines_by_plan: Sequence[Sequence[str]]) -> list[str]:
-    """Return the lines of all plans: common ones once, the others after their plan's name."""
-    merged = (
-        line if all(line in others for others in lines_by_plan) else f"{name}: {line}"
-        for name, lines in zip(names, lines_by_plan, strict=True)
-        for line in lines
-    )
-    return list(dict.fromkeys(merged))
-
-
-def _stack_plans(tables: Sequence[Table], names: Sequence[str]) -> Table:
-    """Return the rows of all plans, with a column of their names if there are several."""
-    if len(tables) == 1:
-        return tables[0]
-    cells = [name for name, table in zip(names, tables, strict=True) for _ in range(table.num_rows)]
-    stacked = Table.build([_PLAN_NAME], cells) | Table.stack(tables)
-    return replace(stacked, notes=_merge_lines(names, [table.notes for table in tables]))
-
-
-def _stack_grids(views: Sequence[SweepView], names: Sequence[str], *, has_energy: bool) -> Table:
-    # Several grids would each put other figures beside their rows, so those all become notes.
-    width = REPORT_WIDTH if len(views) == 1 else 0
-    return _stack_plans(
-        [build_grid_table(view, width, has_energy=has_energy) for view in views], names
-    )
-
-
-def _stack_points(views: Sequence[SweepView], names: Sequence[str], *, has_energy: bool) -> Table:
-    """Return a row for each point, with the columns that vary and fit."""
-    tables, all_points = [], []
-    for view in views:
-        points = sorted(view.scaling.points, key=_row_sort_key)
-        settings = [point.settings for point in points]
-        figures = Table.build(_list_columns(view, has_energy=has_energy), points)
-        tables.append(Table.build(list_setting_columns(settings), settings) | figures)
-        all_points += points
-    failed_rows = {row for row, point in enumerate(all_points) if point.measures is None}
-    return _stack_plans(tables, names).hide_constants(failed_rows).fit(REPORT_WIDTH)
-
-
-def _list_columns(view: SweepView, *, has_energy: bool) -> list[PointColumn]:
-    """Return the columns that follow the swept values."""
-
-    def format_status(point: SweepPoint) -> str:
-        numbers = view.cite(point)
-        if point.is_feasible:
-            return numbers and f"tie{numbers}"
-        return point.status.replace("_", " ") + numbers
-
-    points, keys = view.scaling.points, view.scaling.keys
-    settings = {"batch.global": GLOBAL_BATCH}
-    if any(DP_SIZE.get(point) not in {None, point.devices} for point in points):
-        settings = {"parallelism.data": DP_SIZE} | settings
-    settings |= {key: _choice_column(key) for key in _CHOICE_HEADINGS}
-    step_columns = list_step_columns(points)
-    if len(points) > 1 and all(key.startswith("run.") for key in keys):  # every step is the same
-        step_columns = [replace(step_columns[0], role="figure")]
-    has_run, swept_names = any(map(get_run, points)), short_names(keys).values()
-    return [
-        replace(DEVICES, heading=f"{common_device_noun(points)}s"),
-        *(column for key, column in settings.items() if key not in keys),
-        *step_columns,
-        *(list_run_table_columns(has_energy=has_energy) if has_run else [_STEP_INTERVAL]),
-        *(
-            column
-            for column in (*list_exchange_columns(points), ALGORITHM)
-            if column.heading not in swept_names
-        ),
-        Column(
-            None, "status", format_status, is_redundant=all_are(""), role="answer", is_text=True
-        ),
-    ]
-
-
-def _choice_column(key: str) -> PointColumn:
+def _declare_choice(key: str) -> columns.PointColumn:
     return Column(
         None,
         _CHOICE_HEADINGS[key],
@@ -177,22 +148,59 @@ def _choice_column(key: str) -> PointColumn:
     )
 
 
-def _format_conclusion(view: SweepView) -> list[str]:
-    """Return the answer, and the points that fit only narrowly."""
-    lines = view.list_conclusions()
-    close_points = [
-        point
-        for point in view.scaling.points
-        if point.is_feasible and point.measures and point.measures.memory_verdict == "close"
-    ]
-    if not close_points:
-        return lines
-    names = " | ".join(format_settings(point.settings) for point in close_points)
-    return [*lines, f"Close to OOM: {names}.", *list_retry_warnings(close_points)]
+def _iter_notes(
+    scalings: Sequence[ScalingData], view: SweepView, *, explain: bool
+) -> Iterator[str]:
+    """Yield what could change the decision, the most important first."""
+    grid, points = view.grid, [*view.grid.points.values()]
+    feasible = [point for point in points if point.is_feasible]
+    if scalings[-1].is_interrupted:
+        yield INTERRUPTED
+    oom = [each for each, point in grid.points.items() if point.status == "out_of_memory"]
+    if oom and not feasible:
+        nearest = min(oom, key=lambda each: grid.points[each].measures.memory_peak_bytes)
+        if hint := format_oom_hint(freeze_plan(grid.points[nearest].plan)):  # it has its choices
+            yield f"With {grid.describe(nearest) or 'this plan'}, {hint}."
+    if close := [each for each, point in grid.points.items() if is_close_to_oom(point)]:
+        is_marked = len(grid.axes) > 1 and not explain
+        names = "; ".join(map(grid.describe, close)) or "this plan"
+        yield f"{CLOSE_MARK} Close to OOM." if is_marked else f"Close to OOM: {names}."
+    sections = {point.plan.synchronization for point in feasible}
+    if len(sections) > 1:
+        fastest_first = sorted(feasible, key=view.quantity.rank)
+        yield from [*filter(None, (format_step_warning(p.plan) for p in fastest_first))][:1]
+    yield from view.describe_failures(explain=explain)
+    if any(view.quantity.get(point) is None for point in feasible) or len(grid.axes) < 2:
+        yield from format_run_notes(feasible)[: None if explain else 1]
+    yield from _iter_fabric_warning(view)
+    if not explain and describe_guesses(*(scaling.plan for scaling in scalings)):
+        yield "The import guessed or dropped some settings; `--explain` lists them."
 
 
-def _row_sort_key(point: SweepPoint) -> tuple[float, float]:
-    """Sort by device count, then by throughput, with failed points last."""
-    if point.measures is None:
-        return inf, 0
-    return point.devices or inf, -point.measures.throughput
+def _iter_fabric_warning(view: SweepView) -> Iterator[str]:
+    """Warn if another point is clearly faster than the best one on a shared fabric."""
+    grid, best = view.grid, find_best(view.grid, view.quantity)
+    if best is None or view.quantity.name not in _SPEEDS[:3]:
+        return
+    rates = {
+        position: point.measures.throughput / (point.measures.fabric_slowdown or 1)
+        for position, point in grid.points.items()
+        if point.is_feasible and point.devices == grid.points[best].devices
+    }
+    robust = max(rates, key=rates.__getitem__)
+    if rates[robust] > _MIN_NOTED_GAIN * rates[best]:
+        yield f"The winner needs a tuned fabric; on a shared one, prefer {grid.describe(robust)}."
+
+
+def plot_scalings(scalings: Sequence[ScalingData], path: str | os.PathLike[str] | None) -> Figure:
+    """Plot what the report shows, but step times over the size as the throughput."""
+    view, quantities = build_view(scalings), list_quantities(scalings)
+    beside = []
+    if not scalings[0].quantity:
+        if view.grid.size_axis and view.quantity.name == "step time":
+            view = view._replace(quantity=quantities["throughput"])
+        if view.quantity.name == "duration" and any(
+            map(quantities["cost"].get, view.grid.points.values())
+        ):
+            beside = [quantities["cost"]]
+    return view.plot(path, beside)

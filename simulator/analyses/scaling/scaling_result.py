@@ -20,10 +20,16 @@ from rehearsal.simulator.analyses.scaling.exchange_columns import (
     EXCHANGE_COLUMNS,
     SPECTRAL_GAP,
 )
+from rehearsal.simulator.analyses.scaling.quantities import TIE_TOLERANCE, list_quantities
 from rehearsal.simulator.analyses.scaling.scaling_data import ScalingData
 from rehearsal.simulator.analyses.scaling.scaling_limit import SizeIncrease, find_scaling_limit
-from rehearsal.simulator.analyses.scaling.scaling_report import build_scaling_report
-from rehearsal.simulator.analyses.scaling.sweep_view import SweepView
+from rehearsal.simulator.analyses.scaling.scaling_report import (
+    arrange_points,
+    build_scaling_report,
+    build_view,
+    conclude,
+    plot_scalings,
+)
 from rehearsal.simulator.output.notebook import notebook_html
 from rehearsal.simulator.output.reporting.dataframes import Tabular
 from rehearsal.simulator.output.table import Column, build_row
@@ -49,8 +55,8 @@ class Scaling(ScalingData, Tabular):
     `speedup_low`, `speedup_high`, `efficiency_low` and `efficiency_high`.
 
     A sweep over names or `[synchronization]` keys adds `bytes_per_step` (sent per GPU),
-    `cables_per_node`, `period`, `workers`, the mean `staleness`, `tie` (why a step
-    time is within 1 % of another), gossip's `spectral_gap`, and the `algorithm` of the
+    `cables_per_node`, `period`, `workers`, the mean `staleness`, `tie` (the keys over
+    which a step time changes by less than 1 %), gossip's `spectral_gap`, and the `algorithm` of the
     collectives that take longest.
 
     Fields:
@@ -63,7 +69,18 @@ class Scaling(ScalingData, Tabular):
         is_interrupted: whether Ctrl-C ended the sweep early.
         key_groups: the swept keys, with those that vary together in one tuple.
         shows_energy: whether the report has the energy of each run.
+        quantity: what the table and the plot show. None if the sweep chooses.
     """
+
+    @property
+    def title(self) -> str:
+        """Heading of the report."""
+        return build_view([self]).title
+
+    @property
+    def answer(self) -> str:
+        """The conclusion: how far the job scales, or which point is best and by how much."""
+        return " ".join(conclude(build_view([self])))
 
     @property
     def reference(self) -> PointMetrics | None:
@@ -85,25 +102,45 @@ class Scaling(ScalingData, Tabular):
 
     def _list_columns(self) -> list[PointColumn]:
         """Return the columns that follow the swept values."""
-        has_run = self.plan.run is not None or any(key.startswith("run.") for key in self.keys)
+        has_run = self.plan.run is not None or any(
+            key.startswith("run") for key in self.changed_keys
+        )
         columns = [*list_outcome_columns(self.points), *list_verdict_columns(has_run=has_run)]
         if any(point.measures and point.measures.exchange for point in self.points):
-            tie = Column("tie", None, SweepView(self).explain_ties)
+            ties = self._find_ties()
+            tie: PointColumn = Column("tie", None, lambda point: ties.get(id(point), ""))
             columns += [*EXCHANGE_COLUMNS, tie, SPECTRAL_GAP, ALGORITHM]
         return columns
+
+    def _find_ties(self) -> dict[int, str]:
+        """Name the keys over which a point's step time ties with another's, by the point's id."""
+        grid, step_time, ties = arrange_points([self]), list_quantities([self])["step_time"], {}
+        for position, point in grid.points.items():
+            ties[id(point)] = ", ".join(
+                axis.name
+                for axis in grid.axes
+                if any(
+                    other is not point
+                    and point.is_feasible
+                    and other.is_feasible
+                    and step_time.measure_spread([point, other]) < TIE_TOLERANCE
+                    for other in grid.get_line(axis, position).values()
+                )
+            )
+        return ties
 
     def relative(self, point: SweepPoint) -> tuple[Ratio | None, Ratio | None]:
         """Return a point's speedup and scaling efficiency; None for both without a baseline."""
         return Baselines(self.points).compare(point)
 
-    def text(self, *, energy: bool = False) -> str:
+    def text(self, *, energy: bool = False, explain: bool = False) -> str:
         """Return the report that `simulate scale` prints: the conclusion, then one table.
 
-        It is at most 100 columns wide. Constant columns are stated once, and those that do not
-        fit are omitted; `rows` has all of them. Points are sorted by GPU count, then by
-        throughput. With `[run]`, `energy` adds that column.
+        Args:
+            energy: with `[run]`, show the energy of each run.
+            explain: give each point a row with all its figures, and add the `notes`.
         """
-        return build_scaling_report([self], has_energy=energy).text()
+        return build_scaling_report([self], has_energy=energy, explain=explain).text()
 
     def to_json(self) -> dict[str, Any]:
         """Return the result as JSON-serializable data, in SI base units."""
@@ -143,15 +180,14 @@ class Scaling(ScalingData, Tabular):
         }
 
     def plot(self, path: str | os.PathLike[str] | None = None) -> Figure:
-        """Plot the scaling curves or the grid, and save the figure to `path` if given.
+        """Plot the sweep, and save the figure to `path` if given.
+
+        A numeric key gives curves, one key with names gives bars, and several give a heatmap.
 
         Raises:
             UnknownFormat: the file extension of `path` is not supported.
         """
-        from rehearsal.simulator.analyses.scaling.scaling_plot import draw_scaling  # noqa: PLC0415 - matplotlib is heavy
-        from rehearsal.simulator.output.plot.style import render_figure  # noqa: PLC0415 - matplotlib is heavy
-
-        return render_figure(lambda: draw_scaling(self), path)
+        return plot_scalings([self], path)
 
     @override
     def __repr__(self) -> str:

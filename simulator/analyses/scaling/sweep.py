@@ -9,8 +9,12 @@ from itertools import chain, product
 from typing import Any
 
 from rehearsal.simulator.analyses.ratio_range import list_fabric_notes
+from rehearsal.simulator.analyses.scaling.named_variants import (
+    VARIANT_KEY,
+    VariantName,
+    expand_variant,
+)
 from rehearsal.simulator.analyses.scaling.scaling_result import Scaling
-from rehearsal.simulator.analyses.scaling.sweep_axes import is_categorical
 from rehearsal.simulator.analyses.standard_errors import add_standard_errors
 from rehearsal.simulator.errors import PlanError, PlanIssue
 from rehearsal.simulator.output.reporting.guess_notes import describe_guesses
@@ -51,6 +55,7 @@ def sweep_plan(  # noqa: PLR0913 - the arguments of `scale`
     *,
     weak: bool = False,
     energy: bool = False,
+    show: str | None = None,
     on: str | None = None,
     fresh: bool = False,
     keep: Callable[[Scaling], None] | None = None,
@@ -58,9 +63,14 @@ def sweep_plan(  # noqa: PLR0913 - the arguments of `scale`
     """Predict one plan for every combination of the values in `over`; see `scale`."""
     settings = expand_sweep(over, weak=weak)
     swept_keys = tuple(settings[0])
-    notes = _list_size_notes(plan, swept_keys, weak=weak) + dropped_option_notes(plan, settings)
-    compares_exchanges = plan.is_run or any(
-        key.startswith("synchronization.") or is_categorical(key, settings) for key in swept_keys
+    changes = [*map(expand_variant, settings)]
+    changed_keys = tuple(dict.fromkeys(chain(*changes)))
+    notes = _list_size_notes(plan, changed_keys, weak=weak) + dropped_option_notes(plan, changes)
+    compares_exchanges = (
+        plan.is_run
+        or show == "traffic"
+        or any(key.startswith("synchronization.") for key in changed_keys)
+        or any(_has_names({each[key] for each in settings}) for key in swept_keys)
     )
     method = WithExchange(engine) if compares_exchanges else engine
     requests_or_points = [
@@ -78,10 +88,11 @@ def sweep_plan(  # noqa: PLR0913 - the arguments of `scale`
         return Scaling(
             plan=plan,
             keys=swept_keys,
-            key_groups=tuple(map(_canonical_keys, over)),
+            key_groups=list_key_groups(over),
             engine=engine,
             is_weak=weak,
             shows_energy=energy,
+            quantity=show,
             notes=tuple(notes),
             points=tuple(points[index] for index in sorted(points)),
             is_interrupted=is_interrupted,
@@ -115,6 +126,10 @@ def sweep_plan(  # noqa: PLR0913 - the arguments of `scale`
     return build_result(is_interrupted=is_interrupted)
 
 
+def _has_names(values: Collection[Any]) -> bool:
+    return len(values) > 1 and any(isinstance(value, str | bool) for value in values)
+
+
 def expand_sweep(
     over: SweepValues, *, weak: bool = False, tables: Collection[str] | None = None
 ) -> list[dict[str, Any]]:
@@ -141,6 +156,13 @@ def expand_sweep(
     ]
 
 
+def list_key_groups(
+    over: SweepValues, tables: Collection[str] | None = None
+) -> tuple[tuple[str, ...], ...]:
+    """Return the swept keys by their canonical names; those that vary together share a tuple."""
+    return tuple(_canonical_keys(group, tables) for group in over)
+
+
 def _canonical_keys(
     group: str | Iterable[str], tables: Collection[str] | None = None
 ) -> tuple[str, ...]:
@@ -158,7 +180,11 @@ def _iter_sweep_issues(
         return
     swept_keys = [key for group in over for key in _canonical_keys(group, tables)]
     for key in dict.fromkeys(swept_keys):
-        if not is_plan_key(key):
+        if key == VARIANT_KEY and all(isinstance(each, VariantName) for each in over[key]):
+            for own in dict.fromkeys(chain(*(name.changes for name in over[key]))):
+                if own in swept_keys:
+                    yield PlanIssue(own, "is both swept and set by a variant", "remove one")
+        elif not is_plan_key(key):
             yield unknown_dotted_key_issue(key)
         elif tables and key.partition(".")[0] not in tables:
             hint = f"sweep keys of {' or '.join(f'[{table}]' for table in tables)}"
@@ -248,10 +274,10 @@ def _build_request(
     plan: Plan, settings: Mapping[str, Any], method: PredictionMethod, *, weak: bool
 ) -> PointRequest | SweepPoint:
     """Return the prediction request for a sweep point, or the point itself if it is invalid."""
-    num_devices = _num_devices(plan, settings)
-    changes = Variant(settings).overrides(plan)
+    changes = Variant(expand_variant(settings)).overrides(plan)
+    num_devices = _num_devices(plan, changes)
     if weak and num_devices is not None:
-        for key, per_device in _weak_scaling_rates(plan, settings).items():
+        for key, per_device in _weak_scaling_rates(plan, expand_variant(settings)).items():
             if (per_device * num_devices).denominator != 1:
                 amount = f"{per_device} samples" if key == _GLOBAL_BATCH_KEY else per_device
                 reason = f"{key}: {amount} per GPU x {num_devices} GPUs is not an integer"

@@ -1,87 +1,207 @@
-"""The axes of a sweep, and its points arranged as a grid."""
+"""The points of a sweep as a grid, with one axis for each key that varies."""
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Mapping, Sequence
+from collections.abc import Collection, Iterable, Mapping, Sequence
+from contextlib import suppress
+from dataclasses import dataclass
 from typing import Any, NamedTuple
 
-from rehearsal.simulator.prediction.sweeping.points import SweepPoint, short_names
+from rehearsal.simulator.analyses.scaling.named_variants import VARIANT_KEY, expand_variant
+from rehearsal.simulator.output.reporting.labels import pluralize
+from rehearsal.simulator.planning.variants import list_foreign_keys
+from rehearsal.simulator.prediction.sweeping.points import short_names
+from rehearsal.topologies.units import UnitError, parse_quantity
+
+PLAN_KEY = "plan"
+"""Stands for the base plan in a sweep of several."""
+
+_SELF_EXPLANATORY_KEYS = frozenset(
+    {PLAN_KEY, VARIANT_KEY, "model.name", "cluster.device", "synchronization.scheme"}
+    | {"cluster.network.link", "cluster.network.topology"}
+    | {"training.library", "training.tool", "training.precision", "training.optimizer"}
+)
+_NUMBERED_CHOICES = frozenset({"parallelism.zero"})
+
+Position = tuple[str, ...]
+"""A point's label on each axis."""
 
 
 class SweepAxis(NamedTuple):
     """A swept key, or several that vary together.
 
     Fields:
-        name: The keys' short names, joined by `+`.
-        is_categorical: Whether one of the keys is.
+        index: Its place in a `Position`.
+        phrases: How a sentence names each value, by its label in a table. Numbers ascend.
+        numbers: The value of each label in SI base units. Empty if the values are names.
+        is_size: Whether the number sets the size of the job, so that only equal ones compete.
     """
 
-    keys: tuple[str, ...]
+    index: int  # type: ignore[assignment]
     name: str
-    is_categorical: bool
+    phrases: Mapping[str, str]
+    numbers: Mapping[str, float]
+    is_size: bool
 
-    def label(self, point: SweepPoint) -> str:
-        """Return a point's values on this axis, joined by `+`."""
-        return "+".join(str(point.settings[key]) for key in self.keys)
-
-
-def list_axes(
-    key_groups: Sequence[tuple[str, ...]], points: Sequence[SweepPoint]
-) -> list[SweepAxis]:
-    """Return one axis for each group of keys that vary together."""
-    names = short_names(tuple(key for group in key_groups for key in group))
-    settings = [point.settings for point in points]
-    return [
-        SweepAxis(
-            keys,
-            "+".join(names[key] for key in keys),
-            any(is_categorical(key, settings) for key in keys),
-        )
-        for keys in key_groups
-    ]
+    def move(self, position: Position, label: str) -> Position:
+        """Return the position with another label on this axis."""
+        return (*position[: self.index], label, *position[self.index + 1 :])
 
 
-def is_categorical(key: str, settings: Iterable[Mapping[str, Any]]) -> bool:
-    """Return whether a swept key has several values, and they are not all numbers."""
-    values = [setting[key] for setting in settings]
-    has_names = any(isinstance(value, str | bool) for value in values)
-    return has_names and values.count(values[0]) < len(values)
-
-
-def group_points(
-    points: Iterable[SweepPoint], axes: Sequence[SweepAxis]
-) -> dict[tuple[str, ...], list[SweepPoint]]:
-    """Group points by their labels on `axes`, in the order of the sweep."""
-    groups: dict[tuple[str, ...], list[SweepPoint]] = {}
-    for point in points:
-        groups.setdefault(tuple(axis.label(point) for axis in axes), []).append(point)
-    return groups
-
-
-class Grid(NamedTuple):
-    """A sweep with the first categorical axis across, and the other axes that vary down.
+@dataclass(frozen=True, slots=True)
+class SweepGrid:
+    """The points of a sweep, by their position.
 
     Fields:
-        rows, columns: The points of each, by its labels; None where an interrupted sweep has none.
+        points: Sweep points of training plans or of collectives, in sweep order.
+        ignored: The index of each axis whose key does not apply, with the point's position.
+        constants: How a sentence names the swept values that are the same at every point.
     """
 
-    across: SweepAxis
-    down: list[SweepAxis]
-    rows: Mapping[tuple[str, ...], Sequence[SweepPoint | None]]
-    columns: Mapping[str, Sequence[SweepPoint | None]]
+    axes: Sequence[SweepAxis]
+    points: Mapping[Position, Any]
+    ignored: Collection[tuple[int, Position]]
+    constants: Sequence[str]
+
+    @property
+    def size_axis(self) -> SweepAxis | None:
+        """The first axis that sets the size of the job."""
+        return next((axis for axis in self.axes if axis.is_size), None)
+
+    @property
+    def numeric_axis(self) -> SweepAxis | None:
+        """The axis along which a plot has curves: the size, or else the last number."""
+        return self.size_axis or next((axis for axis in self.axes[::-1] if axis.numbers), None)
+
+    def get_line(self, axis: SweepAxis, position: Position) -> dict[str, Any]:
+        """Return the points that differ from a position only on one axis, by their label."""
+        moved = {label: axis.move(position, label) for label in axis.phrases}
+        return {label: self.points[other] for label, other in moved.items() if other in self.points}
+
+    def group(self, axes: Sequence[SweepAxis]) -> dict[tuple[str, ...], list[Position]]:
+        """Group the positions by their labels on some axes, in the order of those axes."""
+        groups: dict[tuple[str, ...], list[Position]] = {}
+        for position in sorted(
+            self.points, key=lambda each: [[*a.phrases].index(each[a.index]) for a in axes]
+        ):
+            groups.setdefault(tuple(position[axis.index] for axis in axes), []).append(position)
+        return groups
+
+    def describe(self, position: Position, axes: Iterable[SweepAxis] | None = None) -> str:
+        """Name a point by its values on some axes; by default, on all that apply to it."""
+        if axes is None:
+            axes = (axis for axis in self.axes if (axis.index, position) not in self.ignored)
+        return ", ".join(axis.phrases[position[axis.index]] for axis in axes)
 
 
-def build_grid(axes: Sequence[SweepAxis], points: Sequence[SweepPoint]) -> Grid | None:
-    """Arrange points as a grid; None for fewer than two categorical axes."""
-    categorical = [axis for axis in axes if axis.is_categorical]
-    if len(categorical) < 2:
-        return None
-    across = categorical[0]
-    down = [axis for axis in axes if axis != across and len(group_points(points, [axis])) > 1]
-    headings = dict.fromkeys(map(across.label, points))
-    rows = {
-        labels: list(map({across.label(point): point for point in row}.get, headings))
-        for labels, row in group_points(points, down).items()
+def build_grid(
+    entries: Sequence[tuple[Mapping[str, Any], Any]],
+    key_groups: Sequence[tuple[str, ...]],
+    size_keys: Collection[str],
+) -> SweepGrid:
+    """Arrange points, each given after its settings.
+
+    Args:
+        key_groups: The swept keys, with those that vary together in one tuple.
+        size_keys: The keys that set the size of the job.
+    """
+    settings = [each for each, _ in entries]
+    names = short_names(tuple(key for group in key_groups for key in group))
+    varying = {key for key in names if any(each[key] != settings[0][key] for each in settings)}
+    causes = [*map(_find_ignored_keys, settings)]
+    # A constant that only some schemes have, such as a period, goes into their labels.
+    owners = {key: cause for each in causes for key, cause in each.items() if key not in varying}
+    axes, columns, ignored = [], [], []
+    for group in (group for group in key_groups if varying.intersection(group)):
+        keys = [key for key in group if key in varying]
+        shown = keys + [key for key in names if owners.get(key) in keys]
+        labels = [
+            _format_label({k: each[k] for k in shown if cause.get(k) not in shown}, names, keys)
+            for each, cause in zip(settings, causes, strict=True)
+        ]
+        values = dict(zip(labels, settings, strict=True))
+        ignored += [(len(axes), row) for row, each in enumerate(causes) if {*keys} <= {*each}]
+        axes.append(_build_axis(len(axes), keys, names, values, size_keys))
+        columns.append(labels)
+    positions = [tuple(column[row] for column in columns) for row in range(len(entries))]
+    constants = [key for key in names if key not in varying and owners.get(key) not in varying]
+    return SweepGrid(
+        axes,
+        {position: point for position, (_, point) in zip(positions, entries, strict=True)},
+        {(index, positions[row]) for index, row in ignored},
+        [_format_phrase(key, names[key], each[key]) for each in settings[:1] for key in constants],
+    )
+
+
+def _find_ignored_keys(settings: Mapping[str, Any]) -> dict[str, str]:
+    """Map each swept key that does not apply to the swept key whose value rules it out."""
+    return {
+        key: cause if cause in settings else VARIANT_KEY
+        for cause, value in expand_variant(settings).items()
+        for key in list_foreign_keys(cause, value)
+        if key in settings
     }
-    columns = dict(zip(headings, zip(*rows.values(), strict=True), strict=True))
-    return Grid(across, down, rows, columns)
+
+
+def _build_axis(
+    index: int,
+    keys: Sequence[str],
+    names: Mapping[str, str],
+    settings: Mapping[str, Mapping[str, Any]],
+    size_keys: Collection[str],
+) -> SweepAxis:
+    """Build the axis of some keys, given the settings of a point for each of its labels."""
+    first = next((key for key in keys if key in size_keys), keys[0])
+    numbers: dict[str, float] = {}
+    if _NUMBERED_CHOICES.isdisjoint(keys) and all(
+        _to_number(each[key]) is not None for each in settings.values() for key in keys
+    ):
+        numbers = {label: _to_number(each[first]) or 0 for label, each in settings.items()}
+    if len({*numbers.values()}) < len(numbers):
+        numbers = {}
+    phrases = {
+        label: label if len(keys) > 1 else _format_phrase(first, names[first], label)
+        for label in (sorted(numbers, key=numbers.__getitem__) if numbers else settings)
+    }
+    name = "+".join(names[key] for key in keys) if len(keys) <= 2 else "setting"
+    return SweepAxis(index, name, phrases, numbers, is_size=bool(numbers) and first in size_keys)
+
+
+def _to_number(value: object) -> float | None:
+    """Return a number, or a quantity such as `30 min` in SI base units; None for a name."""
+    if isinstance(value, int | float) and not isinstance(value, bool):
+        return value
+    for unit in ("s", "B", "B/s", "FLOP/s", "W", "1"):
+        with suppress(UnitError):
+            return parse_quantity(str(value), unit)
+    return None
+
+
+def _format_label(values: Mapping[str, Any], names: Mapping[str, str], keys: Sequence[str]) -> str:
+    """Name the values of one axis, such as `diloco (workers 2, period 100)`."""
+    if [*values] == [*keys] == [keys[0]]:
+        return _format_value(values[keys[0]])
+    words, figures = [], []
+    for key, value in values.items():
+        if isinstance(value, str) and _to_number(value) is None:
+            words.append(value)
+        elif value is not None:
+            figures.append(f"{names[key]} {_format_value(value)}")
+    if words and figures:
+        return f"{', '.join(words)} ({', '.join(figures)})"
+    return ", ".join(words + figures) or _format_value(None)
+
+
+def _format_phrase(key: str, name: str, value: object) -> str:
+    label = _format_value(value)
+    if key == "cluster.nodes" and label.isdecimal():
+        return pluralize(int(label), "node")
+    return label if key in _SELF_EXPLANATORY_KEYS and label != "default" else f"{name} = {label}"
+
+
+def _format_value(value: object) -> str:
+    if isinstance(value, bool):
+        return str(value).lower()
+    if isinstance(value, float):
+        return f"{value:g}"
+    return "default" if value is None else str([*value] if isinstance(value, tuple) else value)

@@ -1,63 +1,108 @@
-"""The arrangement and the footnotes that the text, HTML and plot of a sweep share."""
+"""What the text, the HTML and the plot of a sweep share: its grid, quantity and title."""
 
 from __future__ import annotations
 
-from rehearsal.simulator.analyses.scaling.scaling_data import ScalingData
-from rehearsal.simulator.analyses.scaling.sweep_axes import build_grid, list_axes
-from rehearsal.simulator.analyses.scaling.ties import explain_ties
-from rehearsal.simulator.prediction.sweeping.points import SweepPoint, group_by_curve_label
+import os
+from collections.abc import Sequence
+from dataclasses import replace
+from typing import TYPE_CHECKING, Any, NamedTuple
 
-_MAX_CURVES = 6  # with more, a grid replaces their plot and the sentence on each
+from rehearsal.simulator.analyses.scaling.conclusion import describe_best, find_best
+from rehearsal.simulator.analyses.scaling.grid_table import build_grid_table, build_label_table
+from rehearsal.simulator.analyses.scaling.quantities import Quantity
+from rehearsal.simulator.analyses.scaling.sweep_axes import SweepGrid
+from rehearsal.simulator.output.reporting.labels import pluralize
+from rehearsal.simulator.output.reporting.text_layout import REPORT_WIDTH
+from rehearsal.simulator.output.table import Column, Table, all_are
+from rehearsal.simulator.planning.text.suggestions import join_names
+
+if TYPE_CHECKING:
+    from matplotlib.figure import Figure
+
+INTERRUPTED = "The sweep was interrupted; these are the points that had finished."
 
 
-class SweepView:
-    """A sweep's grid, and why its points fail or tie.
-
-    Args:
-        numbers: The number of each footnote, if several sweeps share a table. New ones are added.
+class SweepView(NamedTuple):
+    """A sweep of training plans or of collectives, as a reader sees it.
 
     Fields:
-        grid: None for fewer than two categorical axes.
-        has_curves: Whether there are several GPU counts, and few enough curves over them to plot.
-        footnotes: Each reason once, after its number.
+        subject: The names of the base plans.
+        remarks: What the title adds in parentheses, such as `weak scaling`.
     """
 
-    def __init__(self, scaling: ScalingData, numbers: dict[str, int] | None = None) -> None:
-        self.scaling, points = scaling, scaling.points
-        axes = list_axes(scaling.key_groups, points)
-        self.grid, self._ties = build_grid(axes, points), explain_ties(axes, points)
-        self._curves = group_by_curve_label(points)
-        num_sizes = len({point.measures.devices for point in points if point.measures})
-        self.has_curves = num_sizes > 1 and (not self.grid or len(self._curves) <= _MAX_CURVES)
-        self._numbers = {} if numbers is None else numbers
-        for point in points:
-            for reason in self._list_reasons(point):
-                self._numbers.setdefault(reason, len(self._numbers) + 1)
-        self.footnotes = [f"[{number}] {reason}" for reason, number in self._numbers.items()]
+    subject: str
+    grid: SweepGrid
+    quantity: Quantity
+    remarks: Sequence[str] = ()
 
-    def list_conclusions(self, *, of_each_curve: bool = True) -> list[str]:
-        """Return the overall answer, then that of each curve unless the grid replaces them."""
-        prefixes = tuple(f"{label}: " for label in self._curves)
-        lines = self.scaling.answer.splitlines()
-        overall = [line for line in lines if not line.startswith(prefixes)]
-        of_curves = [line for line in lines if line.startswith(prefixes)]
-        return (
-            overall + of_curves if (of_each_curve and self.has_curves) or not overall else overall
-        )
+    @property
+    def title(self) -> str:
+        """The heading, whose last key runs across a table of several keys."""
+        axes = self.grid.axes
+        if len(axes) > 1:
+            axes = build_grid_table(self.grid, self.quantity)[1]
+        keys = f" by {join_names([axis.name for axis in axes], 'and')}" if axes else ""
+        remarks = ", ".join([*self.remarks, *self.grid.constants])
+        return f"{self.subject}: {self.quantity.label}{keys}" + f" ({remarks})" * bool(remarks)
 
-    def list_headlines(self) -> list[str]:
-        """Return the few lines of the answer that caption a plot."""
-        lines = self.list_conclusions(of_each_curve=False)
-        return [line for line in lines if not line.startswith(("Shortest run", "Longest run"))]
+    def conclude(self) -> list[str]:
+        """Name the best point, or say why there is none."""
+        if (best := find_best(self.grid, self.quantity)) is not None:
+            return describe_best(self.grid, self.quantity, best)
+        if any(point.is_feasible for point in self.grid.points.values()):
+            return [f"No point has a known {self.quantity.name}."]
+        return ["No point can run."]
 
-    def explain_ties(self, point: SweepPoint) -> str:
-        """Return why a point ties with others; empty if it does not."""
-        return " | ".join(self._ties.get(id(point), ()))
+    def build_table(
+        self, figures: Sequence[Column[Any]], reasons: Sequence[Column[Any]], *, explain: bool
+    ) -> Table:
+        """Return the quantity over several keys, or else a row of figures for each point.
 
-    def cite(self, point: SweepPoint) -> str:
-        """Return the numbers of a point's footnotes, such as ` [1, 3]`."""
-        numbers = sorted(map(self._numbers.__getitem__, self._list_reasons(point)))
-        return f" {numbers}" if numbers else ""
+        Args:
+            figures: The columns of a point's row. Those that vary are shown, as far as they fit.
+            reasons: As for `build_grid_table`.
+            explain: Give every point a row, with all figures that vary.
+        """
+        grid = self.grid
+        if len(grid.axes) > 1 and not explain:
+            return build_grid_table(grid, self.quantity, reasons)[0]
+        positions = [*grid.group(grid.axes)]
+        points = [grid.points[position] for position in positions]
+        status = Column(None, "status", _get_status, is_redundant=all_are(""), is_text=True)
+        shown = self.quantity.column
+        columns = {column.heading: column for column in (*figures, shown, status)}
+        for column in (shown, status):
+            columns[column.heading] = replace(column, role="answer", priority=None)
+        swept = {axis.name for axis in grid.axes}
+        table = Table.build([c for c in columns.values() if c.heading not in swept], points)
+        failed = {row for row, point in enumerate(points) if point.reason}
+        table = build_label_table(grid.axes, positions) | table.hide_constants(failed)
+        return table if explain else table.fit(REPORT_WIDTH)
 
-    def _list_reasons(self, point: SweepPoint) -> list[str]:
-        return [*filter(None, (point.reason or self.explain_ties(point)).split(" | "))]
+    def describe_failures(self, *, explain: bool) -> list[str]:
+        """Say why the first point without a prediction has none; with `explain`, why each has."""
+        failed = {each: point for each, point in self.grid.points.items() if point.reason}
+        lines: dict[str, str] = {}
+        for position, point in failed.items():
+            name = self.grid.describe(position) or "the plan"
+            lines.setdefault(point.reason, f"With {name}: {point.reason.rstrip('.')}.")
+        if explain or len(lines) < 2:
+            return [*lines.values()]
+        others = pluralize(len(lines) - 1, "more reason")
+        return [f"{next(iter(lines.values()))} `--explain` has {others}."]
+
+    def plot(self, path: str | os.PathLike[str] | None, beside: Sequence[Quantity] = ()) -> Figure:
+        """Plot the quantity, with further ones beside its curves; `path` saves the figure."""
+        from rehearsal.simulator.analyses.scaling.sweep_plot import draw_sweep  # noqa: PLC0415 - matplotlib is heavy
+        from rehearsal.simulator.output.plot.style import render_figure  # noqa: PLC0415 - matplotlib is heavy
+
+        return render_figure(lambda: draw_sweep(self.title, self.grid, self.quantity, beside), path)
+
+
+def _get_status(point: Any) -> str:
+    return {"completed": "", "out_of_memory": "OOM"}.get(point.status, str(point.status))
+
+
+def number_duplicates(names: Sequence[str]) -> list[str]:
+    """Return the names of plans, numbered where several have the same."""
+    return [f"{name} ({i})" if names.count(name) > 1 else name for i, name in enumerate(names, 1)]

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Mapping, Sequence
+from collections.abc import Iterable, Mapping
 from dataclasses import astuple, dataclass, replace
 from math import isclose
 from operator import attrgetter
@@ -12,7 +12,6 @@ from rehearsal.renamed_members import keep_old_names
 from rehearsal.simulator.memory.oom_risk import FitVerdict
 from rehearsal.simulator.planning.plan import Plan
 from rehearsal.simulator.planning.tables.key_aliases import display_key, shortest_name
-from rehearsal.simulator.planning.variants import CLUSTER_SIZE_KEYS
 from rehearsal.simulator.prediction.results.exchange import Exchange
 from rehearsal.simulator.prediction.results.prediction import Status
 from rehearsal.simulator.prediction.results.step_breakdown import Breakdown
@@ -181,25 +180,6 @@ def are_comparable(points: Iterable[SweepPoint], *, on_any_size: bool = False) -
 def get_run(point: SweepPoint) -> RunFigures | None:
     """Return the figures of a point's whole run; None without `[run]` or a prediction."""
     return point.measures.run if point.measures else None
-
-
-def get_non_size_settings(point: SweepPoint) -> dict[str, Any]:
-    """Return the swept values of a point that do not set the device count."""
-    return {key: value for key, value in point.settings.items() if key not in CLUSTER_SIZE_KEYS}
-
-
-def group_by_curve_label(points: Sequence[SweepPoint]) -> dict[str, list[SweepPoint]]:
-    """Group sweep points into curves over the device count, labelled by the other swept keys.
-
-    Keys that change in step with the device count would leave one point per curve;
-    those points form a single curve.
-    """
-    curves: dict[tuple[tuple[str, Any], ...], list[SweepPoint]] = {}
-    for point in points:
-        curves.setdefault(tuple(get_non_size_settings(point).items()), []).append(point)
-    if len(curves) in {1, len(points)} or len({point.devices for point in points}) == 1:
-        return {"": list(points)}
-    return {format_settings(dict(settings)): curve for settings, curve in curves.items()}
 
 
 def short_names(keys: tuple[str, ...]) -> dict[str, str]:

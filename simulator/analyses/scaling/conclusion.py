@@ -1,0 +1,185 @@
+"""The conclusion of a sweep: one or two sentences whose figures are in its table."""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from itertools import product
+from math import isclose, log
+from statistics import fmean
+from typing import Any
+
+from rehearsal.simulator.analyses.ratio_range import Range, error_range
+from rehearsal.simulator.analyses.scaling.quantities import TIE_TOLERANCE, Quantity
+from rehearsal.simulator.analyses.scaling.scaling_limit import (
+    SizeIncrease,
+    compare_device_counts,
+    fastest_per_size,
+    size_increases,
+)
+from rehearsal.simulator.analyses.scaling.sweep_axes import Position, SweepAxis, SweepGrid
+from rehearsal.simulator.output.reporting.labels import COMPONENT_LABELS
+from rehearsal.simulator.planning.text.suggestions import join_names
+from rehearsal.simulator.prediction.sweeping.points import SweepPoint
+from rehearsal.topologies.units import Ratio
+
+_MAX_NAMED_TIES = 3
+_MIN_NOTABLE_RATIO: Ratio = 1.1
+_MAX_NOTED_EFFICIENCY: Ratio = 0.95
+
+
+def find_best(grid: SweepGrid, quantity: Quantity) -> Position | None:
+    """Return the best point; if the size is swept, at the largest size that can run."""
+    positions = [each for each, point in grid.points.items() if quantity.get(point) is not None]
+    if positions and (size := _get_fixed_axis(grid, quantity)):
+        largest = max((each[size.index] for each in positions), key=size.numbers.__getitem__)
+        positions = [each for each in positions if each[size.index] == largest]
+    return min(positions, key=lambda each: quantity.rank(grid.points[each]), default=None)
+
+
+def describe_best(grid: SweepGrid, quantity: Quantity, best: Position) -> list[str]:
+    """Name the best point and those that tie, and compare it on the axis that matters most."""
+    point, size = grid.points[best], _get_fixed_axis(grid, quantity)
+    axes = [axis for axis in grid.axes if axis is not size]
+    ties = _find_ties(grid, quantity, best, axes)
+    names = [_name_values(axis, ties[axis.index]) for axis in axes]
+    subject = f"At {grid.describe(best, [size])}, the" if size else "The"
+    value = quantity.column.format(quantity.get(point))
+    value += f" {quantity.label}" * (quantity.label != quantity.name)
+    comparison, has_range = _describe_rival(grid, quantity, best, axes)
+    if not has_range and (interval := quantity.get_interval(point)):
+        value += _format_range(*map(quantity.column.format, interval))
+    if any(names):
+        # Alternatives come last, so that `and` and `or` read correctly.
+        winner = " and ".join(sorted(filter(None, names), key=lambda name: " or " in name))
+        claim = f"{quantity.best} with {winner}: {value}"
+    else:
+        claim = f"{value}, within {TIE_TOLERANCE:.0%} for every setting" if axes else value
+    if size and isinstance(point, SweepPoint):
+        line = grid.get_line(size, best)
+        if limit := _find_final_limit([*line.values()]):
+            claim += f", but scaling stops paying beyond {_name_size(size, line, limit.before)}"
+    return [f"{subject} {quantity.name} is {claim}.", *filter(None, [comparison])]
+
+
+def describe_scaling(grid: SweepGrid) -> list[str]:
+    """Say how far a job scales and what it loses; empty unless only its size is swept."""
+    if not (size := grid.size_axis) or len(grid.axes) > 1:
+        return []
+    line = {label: point for (label,), point in grid.points.items()}
+    curve = fastest_per_size(line.values())
+    if len(curve) < 2:
+        return []
+    limit = _find_final_limit([*line.values()])
+    shown = limit or compare_device_counts(curve[0], curve[-1])
+    before, after = (_name_size(size, line, point) for point in (shown.before, shown.after))
+    gain = f"{_format_ratio(shown.gain)} times the throughput"
+    ends = _format_range(*map(_format_ratio, shown.gain_range))
+    dips = [step for step in size_increases(line.values()) if not step.is_efficient]
+    if limit:
+        sentence = f"Scaling stops paying beyond {before}: with {after} it has {gain}{ends}."
+    elif dips:
+        dip = min(dips, key=lambda step: step.gain_per_doubling)
+        start, end = (_name_size(size, line, point) for point in (dip.before, dip.after))
+        sentence = (
+            f"With {after} it has {gain} of {before}{ends}, although the step from {start} to"
+            f" {end} gives only {_format_ratio(dip.gain)} times."
+        )
+    else:
+        sentence = f"It scales to {after}, with {gain} of {before}{ends}."
+    efficiency = shown.gain * (shown.before.devices or 0) / (shown.after.devices or 1)
+    loss = COMPONENT_LABELS[shown.bottleneck].replace("compute", "in compute efficiency")
+    return [sentence, *[f"The largest loss is {loss}."] * (efficiency < _MAX_NOTED_EFFICIENCY)]
+
+
+def _get_fixed_axis(grid: SweepGrid, quantity: Quantity) -> SweepAxis | None:
+    return grid.size_axis if len(grid.axes) > 1 and not quantity.is_total else None
+
+
+def _find_ties(
+    grid: SweepGrid, quantity: Quantity, best: Position, axes: Sequence[SweepAxis]
+) -> list[list[str]]:
+    """Return labels for each axis, such that all their combinations tie with the best point."""
+    labels, target = [[label] for label in best], quantity.get(grid.points[best]) or 0.0
+    for axis in axes:
+        labels[axis.index] = [
+            label
+            for label in axis.phrases
+            if all(
+                (value := quantity.get(grid.points.get(axis.move(position, label)))) is not None
+                and isclose(value, target, rel_tol=TIE_TOLERANCE)
+                for position in product(*labels)
+            )
+        ]
+    return labels
+
+
+def _name_values(axis: SweepAxis, labels: list[str]) -> str:
+    """Name some values of an axis; empty if they are all of them."""
+    every = [*axis.phrases]
+    if labels == every:
+        return ""
+    if axis.numbers and len(labels) > 1 and labels == every[-len(labels) :]:
+        return f"{axis.phrases[labels[0]]} or more"
+    if axis.numbers and len(labels) > 1 and labels == every[: len(labels)]:
+        return f"{axis.phrases[labels[-1]]} or less"
+    return join_names([axis.phrases[labels[0]], *labels[1:_MAX_NAMED_TIES]], "or")
+
+
+def _describe_rival(
+    grid: SweepGrid, quantity: Quantity, best: Position, axes: Sequence[SweepAxis]
+) -> tuple[str, bool]:
+    """Say what one other value would cost, and whether that states the uncertainty.
+
+    The value is the first of its axis, which is usually the plain choice. If that is about as good
+    as the best, it is the worst.
+    """
+    point = grid.points[best]
+    spreads = [quantity.measure_spread(grid.get_line(a, best).values()) for a in axes]
+    if max(spreads, default=0) <= -log(1 - TIE_TOLERANCE):
+        return "", False
+    axis = axes[spreads.index(max(spreads))]
+    line = {k: p for k, p in grid.get_line(axis, best).items() if quantity.get(p) is not None}
+    label = next(iter(grid.points))[axis.index]
+    if quantity.measure_spread([point, line.get(label)]) < log(_MIN_NOTABLE_RATIO):
+        label = max(line, key=lambda each: quantity.rank(line[each]))
+    value, best_value = quantity.get(line[label]) or 0.0, quantity.get(point)
+    outcome, ends = quantity.column.format(value), ""
+    if best_value and not outcome.endswith("%"):
+        outcome = f"{_format_ratio(value / best_value)} times as high"
+        if quantity.time_exponent:
+            pair = (line[label], point)[:: quantity.time_exponent]
+            ratios: Range = error_range(*pair).times(value / best_value)
+            ends = _format_range(*map(_format_ratio, ratios))
+    is_main = len(axes) > 1 and axis is max(axes, key=lambda a: _measure_effect(grid, quantity, a))
+    start = f"With {axis.phrases[label]}"
+    if is_main and axis.phrases[label].startswith(f"{axis.name} = "):
+        start = f"What matters most is {axis.name}: with {label}"
+    elif is_main:
+        start = f"The {axis.name} matters most: with {axis.phrases[label]}"
+    return f"{start} it is {outcome}{ends}.", bool(ends)
+
+
+def _measure_effect(grid: SweepGrid, quantity: Quantity, axis: SweepAxis) -> float:
+    """Return the spread along an axis, averaged over all values of the others."""
+    lines = grid.group([other for other in grid.axes if other is not axis]).values()
+    return fmean(quantity.measure_spread(map(grid.points.get, line)) for line in lines)
+
+
+def _find_final_limit(points: Sequence[SweepPoint]) -> SizeIncrease | None:
+    """Return the first increase in size after which none is efficient."""
+    limit = None
+    for increase in size_increases(points):
+        limit = None if increase.is_efficient else limit or increase
+    return limit
+
+
+def _name_size(size: SweepAxis, line: dict[str, Any], point: SweepPoint) -> str:
+    return next(size.phrases[label] for label, other in line.items() if other is point)
+
+
+def _format_ratio(ratio: Ratio) -> str:
+    return f"{ratio:#.3g}".rstrip(".") if ratio < 100 else f"{ratio:,.0f}"
+
+
+def _format_range(low: str, high: str) -> str:
+    return "" if low == high else f" (90 %: {low} to {high})"

@@ -1,0 +1,107 @@
+"""The table of a sweep over several keys: one quantity, with one key across the columns."""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from operator import itemgetter
+from textwrap import fill
+from typing import Any
+
+from rehearsal.simulator.analyses.point_columns import format_label
+from rehearsal.simulator.analyses.scaling.quantities import Quantity
+from rehearsal.simulator.analyses.scaling.sweep_axes import Position, SweepAxis, SweepGrid
+from rehearsal.simulator.output.reporting.text_layout import REPORT_WIDTH
+from rehearsal.simulator.output.table import DASH, Column, Table
+
+CLOSE_MARK = "*"
+_MAX_LABEL_WIDTH = 44
+_MAX_PHRASE_WIDTH = 14  # of a heading such as `micro = 2`; a longer one drops the key
+
+
+def format_cell(quantity: Quantity, point: Any) -> str:
+    """Format a point's value, or say why it has none."""
+    if point is None:  # an interrupted sweep did not reach it
+        return ""
+    if not point.is_feasible:
+        return "OOM" if point.status == "out_of_memory" else str(point.status)
+    return quantity.column.format_cell(point) + CLOSE_MARK * is_close_to_oom(point)
+
+
+def is_close_to_oom(point: Any) -> bool:
+    """Return whether a point fits in memory only narrowly."""
+    metrics = getattr(point, "measures", None)  # collectives have no memory verdict
+    return bool(point.is_feasible and metrics and metrics.memory_verdict == "close")
+
+
+def build_grid_table(
+    grid: SweepGrid, quantity: Quantity, reasons: Sequence[Column[Any]] = ()
+) -> tuple[Table, list[SweepAxis]]:
+    """Return the table and its axes, of which the last runs across.
+
+    That is the numeric axis, or else the first. If its values do not fit, it is another.
+
+    Args:
+        reasons: Figures that stand beside the rows if they differ only from row to row.
+    """
+    candidates = []
+    for across in (grid.numeric_axis or grid.axes[0], *grid.axes[::-1]):
+        down = [axis for axis in grid.axes if axis is not across]
+        candidates.append((_build_table(grid, quantity, down, across, reasons), [*down, across]))
+        if candidates[-1][0].width <= REPORT_WIDTH:
+            break
+    return min(candidates, key=lambda candidate: candidate[0].width)
+
+
+def list_rows(grid: SweepGrid, down: Sequence[SweepAxis]) -> dict[tuple[str, ...], Position]:
+    """Return a position in each row by its labels; rows that differ in an ignored key are one."""
+    rows: dict[tuple[str, ...], Position] = {}
+    for labels, positions in grid.group(down).items():
+        shown = (
+            DASH if all((axis.index, each) in grid.ignored for each in positions) else label
+            for axis, label in zip(down, labels, strict=True)
+        )
+        rows.setdefault(tuple(shown), positions[0])
+    return rows
+
+
+def _build_table(
+    grid: SweepGrid,
+    quantity: Quantity,
+    down: Sequence[SweepAxis],
+    across: SweepAxis,
+    reasons: Sequence[Column[Any]],
+) -> Table:
+    rows = list_rows(grid, down)
+    lines = [grid.get_line(across, position) for position in rows.values()]
+    is_short = across.numbers and max(map(len, across.phrases.values())) <= _MAX_PHRASE_WIDTH
+    columns: list[Column[Any]] = [
+        Column(
+            None,
+            format_label(phrase if is_short else label),
+            lambda line, label=label: format_cell(quantity, line.get(label)),  # type: ignore[misc]
+            role="answer",
+        )
+        for label, phrase in across.phrases.items()
+    ]
+    table = Table.build(columns, lines)
+    for reason in reasons:
+        cells = [{*map(reason.format_cell, line.values())} - {DASH} or {DASH} for line in lines]
+        if all(len(each) == 1 for each in cells) and len(set().union(*cells) - {DASH}) > 1:
+            table |= Table.build([Column(None, reason.heading, min, priority=1)], cells)
+    return (build_label_table(down, [*rows]) | table).fit(REPORT_WIDTH)
+
+
+def build_label_table(axes: Sequence[SweepAxis], rows: Sequence[tuple[str, ...]]) -> Table:
+    """Return the labels of rows, without those that repeat the start of the row above."""
+    cells = [
+        [
+            "" if row[: i + 1] == above[: i + 1] else fill(cell, _MAX_LABEL_WIDTH)
+            for i, cell in enumerate(row)
+        ]
+        for row, above in zip(rows, [(), *rows], strict=False)
+    ]
+    columns: list[Column[list[str]]] = [
+        Column(None, axis.name, itemgetter(index), role="label", is_text=not axis.numbers)
+        for index, axis in enumerate(axes)
+    ]
+    return Table.build(columns, cells)

@@ -1,0 +1,51 @@
+"""Sets of overrides that a sweep treats as the named values of one key."""
+
+from __future__ import annotations
+
+from collections.abc import Mapping
+from typing import Any
+
+from rehearsal.simulator.errors import PlanError, PlanIssue
+from rehearsal.simulator.planning.tables.section_registry import SECTIONS
+from rehearsal.simulator.planning.tables.short_keys import is_plan_key
+from rehearsal.simulator.planning.text.overrides import Overrides, to_overrides
+from rehearsal.simulator.planning.text.suggestions import unknown_dotted_key_issue
+
+VARIANT_KEY = "variant"
+Variants = Mapping[str, Overrides]
+"""Overrides by the name of their variant."""
+
+
+class VariantName(str):  # noqa: SLOT000 - it has an attribute
+    """The name of a variant, which carries its overrides through the settings of a sweep."""
+
+    changes: Mapping[str, Any]
+
+
+def name_variants(variants: Variants) -> list[VariantName]:
+    """Return the values of `VARIANT_KEY`.
+
+    Raises:
+        PlanError: `variants` has another form, or an unknown key.
+    """
+    is_valid = isinstance(variants, Mapping) and all(
+        isinstance(overrides, Mapping | str | list) for overrides in variants.values()
+    )
+    if not (is_valid and variants):
+        hint = 'use e.g. {"plain": {}, "DiLoCo": {"scheme": "diloco", "period": 100}}'
+        issue = PlanIssue("variants", "must be a dict of overrides by name", hint)
+        raise PlanError([issue], "the request")
+    names = [*map(VariantName, variants)]
+    for name, overrides in zip(names, variants.values(), strict=True):
+        name.changes = {override.key: override.value for override in to_overrides(overrides)}
+    keys = dict.fromkeys(key for name in names for key in name.changes)
+    if unknown := [key for key in keys if not is_plan_key(key) and key not in SECTIONS]:
+        raise PlanError([*map(unknown_dotted_key_issue, unknown)], "the request")
+    return names
+
+
+def expand_variant(settings: Mapping[str, Any]) -> dict[str, Any]:
+    """Return the settings of a point, with its variant's overrides in place of the name."""
+    changes = dict(settings)
+    name = changes.pop(VARIANT_KEY, None)
+    return {**name.changes, **changes} if name is not None else changes

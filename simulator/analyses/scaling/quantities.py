@@ -1,0 +1,147 @@
+"""The quantities that the table and the plot of a sweep can show, and the choice among them."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Iterable, Sequence
+from math import isclose, log
+from operator import attrgetter
+from typing import Any, NamedTuple
+
+from rehearsal.simulator.analyses import point_columns as columns
+from rehearsal.simulator.analyses.baselines import Baselines
+from rehearsal.simulator.analyses.scaling.exchange_columns import BYTES_SENT
+from rehearsal.simulator.analyses.scaling.scaling_data import ScalingData
+from rehearsal.simulator.analyses.scaling.sweep_axes import SweepGrid
+from rehearsal.simulator.errors import PlanError, PlanIssue
+from rehearsal.simulator.output.table import Column
+from rehearsal.simulator.prediction.sweeping.points import SweepPoint, are_comparable, get_run
+from rehearsal.topologies.units import Ratio
+
+TIE_TOLERANCE: Ratio = 0.01
+RUN_QUANTITIES = ("goodput", "duration", "cost", "energy")
+_MIN_SHARE_OF_SPREAD: Ratio = 0.8
+
+
+class Quantity(NamedTuple):
+    """A figure of each point of a sweep.
+
+    Fields:
+        name: What a sentence calls it.
+        best: `lowest` or `highest`.
+        time_exponent: 1 if it is proportional to the step time, -1 if inversely, and otherwise 0.
+        get_interval: Returns the 90 % prediction interval of a point's value.
+        is_total: Whether jobs of different sizes compete in it, as they do in cost.
+    """
+
+    name: str
+    column: Column[Any]
+    best: str = "lowest"
+    time_exponent: int = 0
+    get_interval: Callable[[Any], Sequence[Any] | None] = lambda _: None
+    is_total: bool = False
+
+    @property
+    def label(self) -> str:
+        """The name for a title or an axis. The cells of a throughput need its unit there."""
+        return str(self.column.heading) if self.name == "throughput" else self.name
+
+    def get(self, point: Any) -> float | None:
+        """Return the value of a point that can run."""
+        return self.column.get(point) if point is not None and point.is_feasible else None
+
+    def rank(self, point: Any) -> float:
+        """Return a sort key that puts the best value first."""
+        value = self.get(point) or 0.0
+        return value if self.best == "lowest" else -value
+
+    def measure_spread(self, points: Iterable[Any]) -> float:
+        """Return the log of the ratio of the highest to the lowest positive value."""
+        values = [value for value in map(self.get, points) if value]
+        return log(max(values) / min(values)) if values else 0.0
+
+
+def list_quantities(scalings: Sequence[ScalingData]) -> dict[str, Quantity]:
+    """Return what `show` can name, for the points of some sweeps."""
+    baselines = Baselines(*(scaling.points for scaling in scalings))
+    metrics = [point.measures for s in scalings for point in s.points if point.measures]
+    has_tokens = all(each.tokens_per_s for each in metrics)
+    rate = columns.TOKENS_PER_S if has_tokens else columns.SAMPLES_PER_S
+
+    def get_rate_interval(point: Any) -> tuple[float, float]:
+        work, (low, high) = rate.get(point) * point.measures.step_time_s, point.measures.interval_s
+        return work / high, work / low
+
+    def declare_ratio(name: str, index: int, spec: str) -> Quantity:
+        column: Column[Any] = Column(None, name, lambda p: baselines.compare(p)[index], spec.format)
+        return Quantity(name, column, "highest")
+
+    step_interval = attrgetter("measures.interval_s")
+    return {
+        "step_time": Quantity("step time", columns.STEP_TIME, "lowest", 1, step_interval),
+        "throughput": Quantity("throughput", rate, "highest", -1, get_rate_interval),
+        "speedup": declare_ratio("speedup", 0, "{:.2f}"),
+        "efficiency": declare_ratio("efficiency", 1, "{:.1%}"),
+        "mfu": Quantity("MFU", columns.MFU, "highest"),
+        "communication": Quantity("exposed communication", columns.COMMUNICATION_SHARE),
+        "traffic": Quantity("traffic per GPU", BYTES_SENT),
+        "memory": Quantity("peak memory", columns.MEMORY),
+        "goodput": Quantity("goodput", columns.GOODPUT, "highest"),
+        "duration": Quantity(
+            "duration", columns.DURATION, get_interval=columns.DURATION_INTERVAL.get
+        ),
+        "cost": Quantity(
+            "cost", columns.COST, get_interval=columns.COST_INTERVAL.get, is_total=True
+        ),
+        "energy": Quantity("energy", columns.ENERGY, is_total=True),
+    }
+
+
+def check_quantity(show: str | None, allowed: Iterable[str], *, has_run: bool = True) -> None:
+    """Raise `PlanError` unless `show` is unset or names a quantity that the sweep will have."""
+    if show is not None and show not in allowed:
+        issue = PlanIssue("show", f"unknown quantity {show!r}", f"allowed: {', '.join(allowed)}")
+    elif show in RUN_QUANTITIES and not has_run:
+        issue = PlanIssue("show", f"{show} needs the length of the run", "set run.tokens")
+    else:
+        return
+    raise PlanError([issue], "the request")
+
+
+def choose_quantity(
+    scalings: Sequence[ScalingData], grid: SweepGrid, quantities: dict[str, Quantity]
+) -> str:
+    """Return the quantity that the swept keys change, and that is comparable between points."""
+    points = [point for point in grid.points.values() if point.is_feasible]
+    spreads = {
+        name: quantities[name].measure_spread(points) for name in ("memory", *RUN_QUANTITIES)
+    }
+    run_keys = [key for key in scalings[0].changed_keys if key.startswith("run.")]
+    if not are_comparable(points, on_any_size=True):
+        return "efficiency" if _share_a_baseline(grid) else "mfu"
+    if any(key.startswith("run.price") for key in run_keys) and spreads["cost"]:
+        return "cost"
+    if run_keys and (widest := max(spreads[name] for name in RUN_QUANTITIES)):
+        # A change of goodput also changes the others, by about as much.
+        return next(n for n in RUN_QUANTITIES if spreads[n] >= _MIN_SHARE_OF_SPREAD * widest)
+    if quantities["throughput"].measure_spread(points) < TIE_TOLERANCE < spreads["memory"]:
+        return "memory"
+    size_axes = [grid.size_axis] if grid.size_axis and scalings[0].is_weak else []
+    groups = ([grid.points[each] for each in group] for group in grid.group(size_axes).values())
+    if not all(map(_do_equal_work, groups)):
+        return "throughput"
+    # Weak scaling for a number of steps would train on more tokens at each size.
+    is_same_run = not (size_axes and scalings[0].plan.run and scalings[0].plan.run.steps)
+    has_durations = all(run and run.duration_s for run in map(get_run, points))
+    return "duration" if points and has_durations and is_same_run else "step_time"
+
+
+def _share_a_baseline(grid: SweepGrid) -> bool:
+    """Return whether the size is swept, and every curve starts at the smallest."""
+    smallest = next(iter(grid.group([grid.size_axis]).values())) if grid.size_axis else []
+    return bool(smallest) and all(grid.points[position].is_feasible for position in smallest)
+
+
+def _do_equal_work(points: Iterable[SweepPoint]) -> bool:
+    """Return whether the steps of all points train on equally many tokens or samples."""
+    work = [p.measures.throughput * p.measures.step_time_s for p in points if p.measures]
+    return not work or isclose(min(work), max(work), rel_tol=TIE_TOLERANCE / 10)

@@ -1,0 +1,277 @@
+"""Plot a sweep: curves over a numeric key, bars for one key with names, a heatmap for several."""
+
+from __future__ import annotations
+
+import re
+from collections.abc import Iterable, Sequence
+from dataclasses import replace
+from math import ceil
+from textwrap import fill
+from typing import Any
+
+import numpy as np
+from matplotlib import colormaps
+from matplotlib.axes import Axes
+from matplotlib.colors import to_hex
+from matplotlib.figure import Figure
+from matplotlib.lines import Line2D
+from matplotlib.patches import Patch
+from matplotlib.transforms import Bbox
+
+from rehearsal.simulator.analyses.plot_elements import (
+    BAND_STYLE,
+    REFERENCE_LINE_STYLE,
+    add_step_legend,
+    draw_grid,
+    draw_step_bars,
+    scale_to_spread,
+)
+from rehearsal.simulator.analyses.point_columns import INTERVAL_HEADING
+from rehearsal.simulator.analyses.scaling.grid_table import format_cell, list_rows
+from rehearsal.simulator.analyses.scaling.quantities import Quantity
+from rehearsal.simulator.analyses.scaling.sweep_axes import Position, SweepAxis, SweepGrid
+from rehearsal.simulator.output.plot.style import (
+    ALERT_COLOUR,
+    LINE_COLOURS,
+    MUTED_COLOUR,
+    contrasting_text_colour,
+    set_figure_title,
+)
+from rehearsal.simulator.output.table import DASH
+from rehearsal.simulator.prediction.sweeping.points import SweepPoint
+from rehearsal.topologies.units import convert_to_unit
+
+_PANEL_WIDTH, _PANEL_HEIGHT, _MIN_WIDTH = 2.7, 2.4, 7.0  # inches
+_ROW_HEIGHT, _CHAR_WIDTH, _TITLE_CHAR_WIDTH = 0.34, 0.075, 0.115  # inches
+_MAX_PANEL_COLUMNS = 5
+_MAX_BANDS = 2
+_MIN_COLOUR_RATIO = 3  # of the ends of the colour scale, so that near ties look alike
+_OOM_STYLE: dict[str, Any] = {"linestyle": "none", "markerfacecolor": "white"}
+
+
+def draw_sweep(
+    title: str, grid: SweepGrid, quantity: Quantity, beside: Sequence[Quantity]
+) -> Figure:
+    """Plot the quantity of a sweep.
+
+    Args:
+        beside: Further quantities for curves, if no key needs the panels.
+    """
+    figure = Figure(figsize=(_MIN_WIDTH, 1.0), layout="constrained")
+    if all(quantity.get(point) is None for point in grid.points.values()):
+        figure.text(
+            0.012, 0.2, f"No point that can run has a known {quantity.name}.", color=ALERT_COLOUR
+        )
+    elif axis := grid.numeric_axis:
+        _draw_curves(figure, grid, axis, [quantity, *beside])
+    elif len(grid.axes) > 1:
+        _draw_heatmap(figure, grid, quantity)
+    else:
+        _draw_bars(figure, grid, quantity)
+    title = fill(title, int(figure.get_figwidth() / _TITLE_CHAR_WIDTH))
+    figure.set_figheight(figure.get_figheight() + 0.2 * title.count("\n"))
+    set_figure_title(figure, title)
+    return figure
+
+
+def _draw_curves(
+    figure: Figure, grid: SweepGrid, x_axis: SweepAxis, quantities: Sequence[Quantity]
+) -> None:
+    """Draw a curve for each value of the last other key, in a panel for each of the rest."""
+    others = [axis for axis in grid.axes if axis is not x_axis]
+    panel_axes, curve_axes = others[:-1], others[-1:]
+    labels = [*curve_axes[0].phrases.values()] if curve_axes else [""]
+    panels = [
+        (_convert_for_axis(quantity, grid.points.values()), positions)
+        for quantity in (quantities[:1] if panel_axes else quantities)
+        for positions in grid.group(panel_axes).values()
+    ]
+    num_columns = len(panel_axes[-1].phrases) if panel_axes else len(panels)
+    num_columns = num_columns if num_columns <= _MAX_PANEL_COLUMNS else _MAX_PANEL_COLUMNS - 1
+    num_rows = ceil(len(panels) / num_columns)
+    width = max(_MIN_WIDTH, 0.9 + _PANEL_WIDTH * num_columns)
+    figure.set_size_inches(width, 0.8 + _PANEL_HEIGHT * num_rows)
+    subplots = figure.subplots(num_rows, num_columns, sharey=bool(panel_axes), squeeze=False).flat
+    legend: dict[str, Any] = {}
+    for index, (quantity, positions) in enumerate(panels):
+        axes = subplots[index]
+        curves = {grid.describe(position, curve_axes): position for position in positions}
+        for label, position in curves.items():
+            style = _get_line_style(labels.index(label), len(labels))
+            line = grid.get_line(x_axis, position)
+            points = {x_axis.numbers[key]: point for key, point in line.items()}
+            legend[label] = Line2D([], [], **style)
+            legend |= _draw_curve(axes, points, quantity, style, len(labels) <= _MAX_BANDS)
+        if x_axis.is_size and quantity.name == "throughput":
+            legend |= _draw_perfect_scaling(axes, grid, x_axis, positions, quantity)
+        title = grid.describe(positions[0], panel_axes)
+        axes.set_title(fill(title, int(_PANEL_WIDTH / _CHAR_WIDTH) - 6))
+        _format_x_axis(axes, x_axis, (width - 0.9) / num_columns - 0.7 * (not panel_axes))
+        if not (panel_axes and index % num_columns):
+            axes.set_ylabel(quantity.label)
+    for axes, (quantity, _) in zip(subplots, panels[:1] if panel_axes else panels, strict=False):
+        siblings = axes.get_shared_y_axes().get_siblings(axes)
+        axes.yaxis.set_data_interval(*Bbox.union([each.dataLim for each in siblings]).intervaly)
+        scale_to_spread(axes.yaxis, quantity.column.format)
+    for axes in figure.axes[len(panels) :]:
+        axes.remove()
+    _add_legend(
+        figure, {name: legend[name] for name in (*labels, *legend) if name and name in legend}
+    )
+
+
+def _get_line_style(index: int, num_curves: int) -> dict[str, Any]:
+    """Return a curve's style. Later curves are thinner, so that one does not hide its equal."""
+    size = 1 + 0.7 * (num_curves - 1 - index) / num_curves
+    return {
+        "color": LINE_COLOURS[index % len(LINE_COLOURS)],
+        "linestyle": ("-", "--", ":")[index // len(LINE_COLOURS) % 3],
+        "marker": "os^Dv"[index % 5],
+        "markersize": 4 * size,
+        "linewidth": 1.2 * size**2,
+    }
+
+
+def _add_legend(figure: Figure, handles: dict[str, Any]) -> None:
+    """Put the legend below the panels, in as few rows as fit, and make the figure taller."""
+    if not handles:
+        return
+    widths, room = [0.65 + _CHAR_WIDTH * len(name) for name in handles], figure.get_figwidth()
+    per_row = len(widths) if sum(widths) < room else max(1, int(room / max(widths)))
+    figure.set_figheight(figure.get_figheight() + 0.2 * ceil(len(widths) / per_row))
+    figure.legend(handles.values(), handles, loc="outside lower center", ncols=per_row)
+
+
+def _draw_curve(
+    axes: Axes, points: dict[float, Any], quantity: Quantity, style: dict[str, Any], has_band: bool
+) -> dict[str, Any]:
+    """Draw the points that can run as a line; return the legend's entries for the rest."""
+    values = {x: y for x, point in points.items() if (y := quantity.get(point)) is not None}
+    axes.plot([*values], [*values.values()], **style)
+    legend: dict[str, Any] = {}
+    bounds = {x: ends for x in values if has_band and (ends := quantity.get_interval(points[x]))}
+    if len(bounds) > 1:
+        low, high = zip(*bounds.values(), strict=True)
+        axes.fill_between([*bounds], low, high, color=style["color"], **BAND_STYLE)
+        legend[INTERVAL_HEADING] = Patch(color=MUTED_COLOUR, alpha=0.3)
+    for x, point in points.items():
+        if point.status == "out_of_memory" and (y := quantity.column.get(point)) is not None:
+            axes.plot(x, y, **style | _OOM_STYLE)
+            legend["OOM"] = Line2D([], [], color=MUTED_COLOUR, marker="o", **_OOM_STYLE)
+    return legend
+
+
+def _draw_perfect_scaling(
+    axes: Axes, grid: SweepGrid, size: SweepAxis, positions: Sequence[Position], rate: Quantity
+) -> dict[str, Any]:
+    """Draw the panel's best throughput per GPU at every size."""
+    rates = {
+        each: value / size.numbers[each[size.index]]
+        for each in positions
+        if (value := rate.get(grid.points[each]))
+    }
+    if not rates:
+        return {}
+    x = np.array(sorted(size.numbers.values()))
+    (line,) = axes.plot(x, x * max(rates.values()), zorder=1, **REFERENCE_LINE_STYLE)
+    return {"linear scaling": line}
+
+
+def _format_x_axis(axes: Axes, axis: SweepAxis, width: float) -> None:
+    """Put ticks at the swept values, as far as their labels have room in `width` inches."""
+    labels = [*axis.phrases]
+    x = np.array([axis.numbers[label] for label in labels], dtype=float)
+    is_log = x[0] > 0 and (axis.is_size or x[-1] >= 4 * x[0])
+    scaled = np.log(x) if is_log else x
+    places = 0.85 * width * (scaled - scaled[0]) / (scaled[-1] - scaled[0])
+    shown = [0]
+    for index in range(1, len(labels)):
+        room = _CHAR_WIDTH * (1.5 + (len(labels[index]) + len(labels[shown[-1]])) / 2)
+        if places[index] - places[shown[-1]] >= room:
+            shown.append(index)
+    axes.set_xscale("log" if is_log else "linear")
+    limits = scaled[[0, -1]] + 0.06 * (scaled[-1] - scaled[0]) * np.array([-1, 1])
+    axes.set_xlim(*(np.exp(limits) if is_log else limits))
+    axes.set_xticks(x[shown], [labels[index] for index in shown])
+    axes.set_xticks([], minor=True)
+    axes.set_xlabel(axis.name)
+    draw_grid(axes)
+
+
+def _convert_for_axis(quantity: Quantity, points: Iterable[Any]) -> Quantity:
+    """Return the quantity in the unit of its largest cell, so that ticks are round numbers."""
+    cell = quantity.column.format(max(filter(None, map(quantity.get, points)), default=0))
+    unit = re.sub(r"^[\d.,]+ ?", "", cell)
+    if not unit or cell.startswith("$"):
+        return quantity
+
+    def convert(value: float | None) -> float | None:
+        return value and convert_to_unit(value, unit)
+
+    column = replace(
+        quantity.column,
+        get=lambda point: convert(quantity.column.get(point)),
+        format="{:,g}".format,
+    )
+    return quantity._replace(
+        name=f"{quantity.name} [{unit}]",
+        column=column,
+        get_interval=lambda point: [*map(convert, quantity.get_interval(point) or ())],
+    )
+
+
+def _draw_bars(figure: Figure, grid: SweepGrid, quantity: Quantity) -> None:
+    """Draw a bar for each point, the best on top; a step's bar shows its components."""
+    known = {k: p for k, p in grid.points.items() if quantity.column.get(p) is not None}
+    order = sorted(known, key=lambda k: (not known[k].is_feasible, quantity.rank(known[k])))
+    points, labels = [known[each] for each in order], [fill("".join(k), 40) for k in order]
+    figure.set_size_inches(
+        _MIN_WIDTH + _CHAR_WIDTH * min(40, max(map(len, labels))), 1.4 + _ROW_HEIGHT * len(points)
+    )
+    axes = figure.subplots()
+    axes.set_ylabel("".join(axis.name for axis in grid.axes if len(points) > 3))
+    if isinstance(points[0], SweepPoint) and quantity.name in {"step time", "duration"}:
+        steps = [point.measures.step_time_s for point in points if point.is_feasible]
+        if steps == sorted(steps):  # otherwise the steps do not explain the durations
+            draw_step_bars(axes, points, labels)
+            add_step_legend(figure, [point.measures for point in points], num_columns=3)
+            return
+    colours = [LINE_COLOURS[0] if point.is_feasible else MUTED_COLOUR for point in points]
+    bars = axes.barh(labels, [quantity.column.get(point) for point in points], 0.7, color=colours)
+    axes.bar_label(bars, [format_cell(quantity, point) for point in points], padding=4)
+    axes.invert_yaxis()
+    axes.margins(x=0.15)
+    axes.set_xticks([])
+    axes.set_xlabel(quantity.label)
+
+
+def _draw_heatmap(figure: Figure, grid: SweepGrid, quantity: Quantity) -> None:
+    """Draw the table with the first key across; darker cells are worse, on a log scale."""
+    across, *down = grid.axes
+    rows = list_rows(grid, down)
+    values = [value for value in map(quantity.get, grid.points.values()) if value] or [1.0]
+    best = min(values) if quantity.best == "lowest" else max(values)
+    span = max(quantity.measure_spread(grid.points.values()), np.log(_MIN_COLOUR_RATIO))
+    axes = figure.subplots()
+    for row, position in enumerate(rows.values()):
+        line = grid.get_line(across, position)
+        for column, point in enumerate(map(line.get, across.phrases)):
+            colour, text_colour = "whitesmoke", ALERT_COLOUR
+            if value := quantity.get(point):
+                colour = to_hex(colormaps["Blues"](0.1 + 0.9 * abs(np.log(value / best)) / span))
+                text_colour = contrasting_text_colour(colour)
+            axes.bar(column, 0.94, 0.98, row - 0.47, color=colour)
+            text = format_cell(quantity, point)
+            axes.text(column, row, text, color=text_colour, ha="center", va="center")
+    names = [
+        ", ".join(a.phrases[label] for a, label in zip(down, labels, strict=True) if label != DASH)
+        for labels in rows
+    ]
+    headings = [fill(phrase, 20) for phrase in across.phrases.values()]
+    axes.set_yticks(range(len(names)), names)
+    axes.set_xticks(range(len(headings)), headings)
+    axes.set(xlim=(-0.5, len(headings) - 0.5), ylim=(len(names) - 0.5, -0.5), frame_on=False)
+    axes.tick_params(length=0, labeltop=True, labelbottom=False)
+    cell_width = _CHAR_WIDTH * (4 + max(10, *(len(x) for h in headings for x in h.splitlines())))
+    width = 0.4 + _CHAR_WIDTH * max(map(len, names)) + cell_width * len(headings)
+    figure.set_size_inches(max(_MIN_WIDTH, width), 1.0 + _ROW_HEIGHT * len(names))
