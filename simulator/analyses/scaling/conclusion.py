@@ -8,8 +8,8 @@ from math import isclose, log
 from statistics import fmean
 from typing import Any
 
-from rehearsal.simulator.analyses.ratio_range import Range, error_range
-from rehearsal.simulator.analyses.scaling.quantities import TIE_TOLERANCE, Quantity
+from rehearsal.simulator.analyses.ratio_range import error_range
+from rehearsal.simulator.analyses.scaling.quantities import SPEEDS, TIE_TOLERANCE, Quantity
 from rehearsal.simulator.analyses.scaling.scaling_limit import (
     SizeIncrease,
     compare_device_counts,
@@ -25,6 +25,12 @@ from rehearsal.topologies.units import Ratio
 _MAX_NAMED_TIES = 3
 _MIN_NOTABLE_RATIO: Ratio = 1.1
 _MAX_NOTED_EFFICIENCY: Ratio = 0.95
+_LOSS_NAMES = COMPONENT_LABELS | {
+    "compute_s": "less efficient compute",
+    "bubble_s": "the pipeline bubble",
+    "cpu_optimizer_s": "the CPU optimizer step",
+    "other_s": "other overhead",
+}
 
 
 def find_best(grid: SweepGrid, quantity: Quantity) -> Position | None:
@@ -49,12 +55,13 @@ def describe_best(grid: SweepGrid, quantity: Quantity, best: Position) -> list[s
     if not has_range and (interval := quantity.get_interval(point)):
         value += _format_range(*map(quantity.column.format, interval))
     if any(names):
-        # Alternatives come last, so that `and` and `or` read correctly.
-        winner = " and ".join(sorted(filter(None, names), key=lambda name: " or " in name))
+        # Alternatives come last, and `and` then sets them apart from the other values.
+        names = sorted(filter(None, names), key=lambda name: " or " in name)
+        winner = " and ".join(names) if " or " in names[-1] else join_names(names, "and")
         claim = f"{quantity.best} with {winner}: {value}"
     else:
         claim = f"{value}, within {TIE_TOLERANCE:.0%} for every setting" if axes else value
-    if size and isinstance(point, SweepPoint):
+    if size and quantity.name in SPEEDS:
         line = grid.get_line(size, best)
         if limit := _find_final_limit([*line.values()]):
             claim += f", but scaling stops paying beyond {_name_size(size, line, limit.before)}"
@@ -87,8 +94,11 @@ def describe_scaling(grid: SweepGrid) -> list[str]:
     else:
         sentence = f"It scales to {after}, with {gain} of {before}{ends}."
     efficiency = shown.gain * (shown.before.devices or 0) / (shown.after.devices or 1)
-    loss = COMPONENT_LABELS[shown.bottleneck].replace("compute", "in compute efficiency")
-    return [sentence, *[f"The largest loss is {loss}."] * (efficiency < _MAX_NOTED_EFFICIENCY)]
+    loss = _LOSS_NAMES[shown.bottleneck]
+    return [
+        sentence,
+        *[f"The largest loss comes from {loss}."] * (efficiency < _MAX_NOTED_EFFICIENCY),
+    ]
 
 
 def _get_fixed_axis(grid: SweepGrid, quantity: Quantity) -> SweepAxis | None:
@@ -142,21 +152,26 @@ def _describe_rival(
     label = next(iter(grid.points))[axis.index]
     if quantity.measure_spread([point, line.get(label)]) < log(_MIN_NOTABLE_RATIO):
         label = max(line, key=lambda each: quantity.rank(line[each]))
-    value, best_value = quantity.get(line[label]) or 0.0, quantity.get(point)
-    outcome, ends = quantity.column.format(value), ""
-    if best_value and not outcome.endswith("%"):
-        outcome = f"{_format_ratio(value / best_value)} times as high"
-        if quantity.time_exponent:
-            pair = (line[label], point)[:: quantity.time_exponent]
-            ratios: Range = error_range(*pair).times(value / best_value)
-            ends = _format_range(*map(_format_ratio, ratios))
-    is_main = len(axes) > 1 and axis is max(axes, key=lambda a: _measure_effect(grid, quantity, a))
-    start = f"With {axis.phrases[label]}"
-    if is_main and axis.phrases[label].startswith(f"{axis.name} = "):
-        start = f"What matters most is {axis.name}: with {label}"
-    elif is_main:
-        start = f"The {axis.name} matters most: with {axis.phrases[label]}"
-    return f"{start} it is {outcome}{ends}.", bool(ends)
+    name, start = axis.phrases[label], ""
+    if len(axes) > 1 and axis is max(axes, key=lambda each: _measure_effect(grid, quantity, each)):
+        start = f"The {axis.name} matters most: "
+        if name.startswith(f"{axis.name} = "):
+            name, start = label, f"What matters most is {axis.name}: "
+    clause, ends = _compare_points(quantity, point, line[label], name)
+    return f"{start}{clause if start else clause[0].upper() + clause[1:]}{ends}.", bool(ends)
+
+
+def _compare_points(quantity: Quantity, best: Any, rival: Any, name: str) -> tuple[str, str]:
+    """Return a clause on a rival of this name, and the range of their ratio if it has one."""
+    low, high = sorted(quantity.get(point) or 0.0 for point in (best, rival))
+    if (cell := quantity.column.format_cell(rival)).endswith("%") or not low:
+        return f"with {name} it is {cell}", ""
+    ends, ratio = "", f"{_format_ratio(high / low)} times as high"
+    if quantity.name in {"step time", "throughput"}:
+        ends = _format_range(*map(_format_ratio, error_range(rival, best).times(high / low)))
+    if quantity.best == "lowest":
+        return f"with {name} it is {ratio}", ends
+    return f"it is {ratio} as with {name}", ends
 
 
 def _measure_effect(grid: SweepGrid, quantity: Quantity, axis: SweepAxis) -> float:

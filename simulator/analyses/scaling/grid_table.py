@@ -7,7 +7,7 @@ from operator import itemgetter
 from textwrap import fill
 from typing import Any
 
-from rehearsal.simulator.analyses.point_columns import format_label
+from rehearsal.simulator.analyses.point_columns import MEMORY, format_label
 from rehearsal.simulator.analyses.scaling.quantities import Quantity
 from rehearsal.simulator.analyses.scaling.sweep_axes import Position, SweepAxis, SweepGrid
 from rehearsal.simulator.output.reporting.text_layout import REPORT_WIDTH
@@ -22,8 +22,10 @@ def format_cell(quantity: Quantity, point: Any) -> str:
     """Format a point's value, or say why it has none."""
     if point is None:  # an interrupted sweep did not reach it
         return ""
+    if point.status == "out_of_memory":
+        return f"OOM, {MEMORY.format_cell(point)}" if quantity.column is MEMORY else "OOM"
     if not point.is_feasible:
-        return "OOM" if point.status == "out_of_memory" else str(point.status)
+        return str(point.status)
     return quantity.column.format_cell(point) + CLOSE_MARK * is_close_to_oom(point)
 
 

@@ -19,6 +19,8 @@ from rehearsal.topologies.units import Ratio
 
 TIE_TOLERANCE: Ratio = 0.01
 RUN_QUANTITIES = ("goodput", "duration", "cost", "energy")
+SPEEDS = ("step time", "throughput", "duration", "speedup", "efficiency")
+"""The names of the quantities that say how a job scales."""
 _MIN_SHARE_OF_SPREAD: Ratio = 0.8
 
 
@@ -28,7 +30,6 @@ class Quantity(NamedTuple):
     Fields:
         name: What a sentence calls it.
         best: `lowest` or `highest`.
-        time_exponent: 1 if it is proportional to the step time, -1 if inversely, and otherwise 0.
         get_interval: Returns the 90 % prediction interval of a point's value.
         is_total: Whether jobs of different sizes compete in it, as they do in cost.
     """
@@ -36,7 +37,6 @@ class Quantity(NamedTuple):
     name: str
     column: Column[Any]
     best: str = "lowest"
-    time_exponent: int = 0
     get_interval: Callable[[Any], Sequence[Any] | None] = lambda _: None
     is_total: bool = False
 
@@ -77,8 +77,8 @@ def list_quantities(scalings: Sequence[ScalingData]) -> dict[str, Quantity]:
 
     step_interval = attrgetter("measures.interval_s")
     return {
-        "step_time": Quantity("step time", columns.STEP_TIME, "lowest", 1, step_interval),
-        "throughput": Quantity("throughput", rate, "highest", -1, get_rate_interval),
+        "step_time": Quantity("step time", columns.STEP_TIME, "lowest", step_interval),
+        "throughput": Quantity("throughput", rate, "highest", get_rate_interval),
         "speedup": declare_ratio("speedup", 0, "{:.2f}"),
         "efficiency": declare_ratio("efficiency", 1, "{:.1%}"),
         "mfu": Quantity("MFU", columns.MFU, "highest"),

@@ -16,6 +16,7 @@ from rehearsal.simulator.analyses.scaling.conclusion import describe_scaling, fi
 from rehearsal.simulator.analyses.scaling.grid_table import CLOSE_MARK, is_close_to_oom
 from rehearsal.simulator.analyses.scaling.quantities import (
     RUN_QUANTITIES,
+    SPEEDS,
     choose_quantity,
     list_quantities,
 )
@@ -41,7 +42,6 @@ if TYPE_CHECKING:
     from matplotlib.figure import Figure
 
 _MIN_NOTED_GAIN: Ratio = 1.1
-_SPEEDS = ("step time", "throughput", "duration", "speedup", "efficiency")
 # What a plan may leave open, and a sweep then chooses at each point.
 _CHOICE_HEADINGS = {
     "batch.micro": "micro-batch",
@@ -76,13 +76,15 @@ def build_view(scalings: Sequence[ScalingData], *, has_energy: bool = False) -> 
         name = "energy" if any(map(get_run, grid.points.values())) else name
     remarks = ["weak scaling"] * first.is_weak
     remarks += [f"{first.engine} engine"] * (first.engine != "event")
-    names = dict.fromkeys(plan_name(scaling.plan) for scaling in scalings)
+    # A swept model replaces the one after which an untitled plan is named.
+    named = (each.plan for each in scalings if each.plan.title or "model.name" not in each.keys)
+    names = dict.fromkeys(map(plan_name, named))
     return SweepView(", ".join(names), grid, quantities[name], remarks)
 
 
 def conclude(view: SweepView) -> list[str]:
     """Say how far the job scales if only its size is swept, and otherwise which point is best."""
-    is_speed = view.quantity.name in _SPEEDS and are_comparable(view.grid.points.values())
+    is_speed = view.quantity.name in SPEEDS and are_comparable(view.grid.points.values())
     return (is_speed and describe_scaling(view.grid)) or view.conclude()
 
 
@@ -97,7 +99,6 @@ def build_scaling_report(
     notes = dict.fromkeys(note for scaling in scalings for note in scaling.notes)
     details = [
         *table.notes,
-        *columns.list_retry_warnings(view.grid.points.values()),
         *(f"Note: {note}." for note in notes),
     ]
     return TableReport(
@@ -132,6 +133,8 @@ def _list_columns(
     names += ["efficiency" if has_sizes else "speedup", "communication", "memory"]
     names += RUN_QUANTITIES[: None if has_energy else -1] if has_run else ()
     figures += [replace(quantities[name].column, role="figure", is_optional=True) for name in names]
+    if any(point.status == "out_of_memory" for point in points):
+        figures.append(replace(columns.MEMORY, role="answer", priority=None))
     figures += [columns.BUBBLE_SHARE, columns.RESCALED_STEP, columns.RELATIVE_ERROR]
     if not has_sizes:
         figures += [exchange_columns.BYTES_SENT, exchange_columns.ALGORITHM]
@@ -158,13 +161,15 @@ def _iter_notes(
         yield INTERRUPTED
     oom = [each for each, point in grid.points.items() if point.status == "out_of_memory"]
     if oom and not feasible:
-        nearest = min(oom, key=lambda each: grid.points[each].measures.memory_peak_bytes)
+        metrics = {position: grid.points[position].measures for position in oom}
+        nearest = min(oom, key=lambda k: (-metrics[k].devices, metrics[k].memory_peak_bytes))
         if hint := format_oom_hint(freeze_plan(grid.points[nearest].plan)):  # it has its choices
             yield f"With {grid.describe(nearest) or 'this plan'}, {hint}."
     if close := [each for each, point in grid.points.items() if is_close_to_oom(point)]:
         is_marked = len(grid.axes) > 1 and not explain
         names = "; ".join(map(grid.describe, close)) or "this plan"
-        yield f"{CLOSE_MARK} Close to OOM." if is_marked else f"Close to OOM: {names}."
+        line = f"{CLOSE_MARK} Close to OOM." if is_marked else f"Close to OOM: {names}."
+        yield " ".join([line, *columns.list_retry_warnings(grid.points[each] for each in close)])
     sections = {point.plan.synchronization for point in feasible}
     if len(sections) > 1:
         fastest_first = sorted(feasible, key=view.quantity.rank)
@@ -180,15 +185,16 @@ def _iter_notes(
 def _iter_fabric_warning(view: SweepView) -> Iterator[str]:
     """Warn if another point is clearly faster than the best one on a shared fabric."""
     grid, best = view.grid, find_best(view.grid, view.quantity)
-    if best is None or view.quantity.name not in _SPEEDS[:3]:
+    if best is None or view.quantity.name not in {"step time", "duration", "throughput"}:
         return
-    rates = {
-        position: point.measures.throughput / (point.measures.fabric_slowdown or 1)
+    exponent = 1 if view.quantity.best == "lowest" else -1
+    times = {
+        position: value**exponent * (point.measures.fabric_slowdown or 1)
         for position, point in grid.points.items()
-        if point.is_feasible and point.devices == grid.points[best].devices
+        if (value := view.quantity.get(point)) and point.devices == grid.points[best].devices
     }
-    robust = max(rates, key=rates.__getitem__)
-    if rates[robust] > _MIN_NOTED_GAIN * rates[best]:
+    robust = min(times, key=times.__getitem__)
+    if times[best] > _MIN_NOTED_GAIN * times[robust]:
         yield f"The winner needs a tuned fabric; on a shared one, prefer {grid.describe(robust)}."
 
 

@@ -21,6 +21,7 @@ _SELF_EXPLANATORY_KEYS = frozenset(
     | {"cluster.network.link", "cluster.network.topology"}
     | {"training.library", "training.tool", "training.precision", "training.optimizer"}
 )
+_CLEARER_NAMES = {"model.name": "model", "batch.global": "batch.global"}
 _NUMBERED_CHOICES = frozenset({"parallelism.zero"})
 
 Position = tuple[str, ...]
@@ -107,6 +108,7 @@ def build_grid(
     """
     settings = [each for each, _ in entries]
     names = short_names(tuple(key for group in key_groups for key in group))
+    names |= {key: name for key, name in _CLEARER_NAMES.items() if key in names}
     varying = {key for key in names if any(each[key] != settings[0][key] for each in settings)}
     causes = [*map(_find_ignored_keys, settings)]
     # A constant that only some schemes have, such as a period, goes into their labels.

@@ -58,10 +58,9 @@ def draw_sweep(
         beside: Further quantities for curves, if no key needs the panels.
     """
     figure = Figure(figsize=(_MIN_WIDTH, 1.0), layout="constrained")
-    if all(quantity.get(point) is None for point in grid.points.values()):
-        figure.text(
-            0.012, 0.2, f"No point that can run has a known {quantity.name}.", color=ALERT_COLOUR
-        )
+    if all(quantity.column.get(point) is None for point in grid.points.values()):
+        figure.set_layout_engine("none")
+        figure.text(0.012, 0.2, f"No point has a known {quantity.name}.", color=ALERT_COLOUR)
     elif axis := grid.numeric_axis:
         _draw_curves(figure, grid, axis, [quantity, *beside])
     elif len(grid.axes) > 1:
@@ -100,18 +99,22 @@ def _draw_curves(
             style = _get_line_style(labels.index(label), len(labels))
             line = grid.get_line(x_axis, position)
             points = {x_axis.numbers[key]: point for key, point in line.items()}
-            legend[label] = Line2D([], [], **style)
+            if any(quantity.column.get(point) is not None for point in points.values()):
+                legend[label] = Line2D([], [], **style)
             legend |= _draw_curve(axes, points, quantity, style, len(labels) <= _MAX_BANDS)
         if x_axis.is_size and quantity.name == "throughput":
             legend |= _draw_perfect_scaling(axes, grid, x_axis, positions, quantity)
+        if not np.isfinite(axes.dataLim.y0):
+            axes.text(0.5, 0.5, "no prediction", ha="center", transform=axes.transAxes)
         title = grid.describe(positions[0], panel_axes)
-        axes.set_title(fill(title, int(_PANEL_WIDTH / _CHAR_WIDTH) - 6))
+        axes.set_title(fill(title, int(_PANEL_WIDTH / _CHAR_WIDTH) - 3))
         _format_x_axis(axes, x_axis, (width - 0.9) / num_columns - 0.7 * (not panel_axes))
         if not (panel_axes and index % num_columns):
             axes.set_ylabel(quantity.label)
     for axes, (quantity, _) in zip(subplots, panels[:1] if panel_axes else panels, strict=False):
         siblings = axes.get_shared_y_axes().get_siblings(axes)
-        axes.yaxis.set_data_interval(*Bbox.union([each.dataLim for each in siblings]).intervaly)
+        limits = [each.dataLim for each in siblings if np.isfinite(each.dataLim.y0)]
+        axes.yaxis.set_data_interval(*Bbox.union(limits).intervaly)
         scale_to_spread(axes.yaxis, quantity.column.format)
     for axes in figure.axes[len(panels) :]:
         axes.remove()
@@ -189,6 +192,8 @@ def _format_x_axis(axes: Axes, axis: SweepAxis, width: float) -> None:
         room = _CHAR_WIDTH * (1.5 + (len(labels[index]) + len(labels[shown[-1]])) / 2)
         if places[index] - places[shown[-1]] >= room:
             shown.append(index)
+        elif index == len(labels) - 1 and shown[-1]:
+            shown[-1] = index
     axes.set_xscale("log" if is_log else "linear")
     limits = scaled[[0, -1]] + 0.06 * (scaled[-1] - scaled[0]) * np.array([-1, 1])
     axes.set_xlim(*(np.exp(limits) if is_log else limits))
@@ -200,10 +205,11 @@ def _format_x_axis(axes: Axes, axis: SweepAxis, width: float) -> None:
 
 def _convert_for_axis(quantity: Quantity, points: Iterable[Any]) -> Quantity:
     """Return the quantity in the unit of its largest cell, so that ticks are round numbers."""
-    cell = quantity.column.format(max(filter(None, map(quantity.get, points)), default=0))
+    cell = quantity.column.format(max(filter(None, map(quantity.column.get, points)), default=0))
+    format_tick = ("$" * cell.startswith("$") + "{:,.10g}").format
     unit = re.sub(r"^[\d.,]+ ?", "", cell)
     if not unit or cell.startswith("$"):
-        return quantity
+        return quantity._replace(column=replace(quantity.column, format=format_tick))
 
     def convert(value: float | None) -> float | None:
         return value and convert_to_unit(value, unit)
@@ -211,7 +217,7 @@ def _convert_for_axis(quantity: Quantity, points: Iterable[Any]) -> Quantity:
     column = replace(
         quantity.column,
         get=lambda point: convert(quantity.column.get(point)),
-        format="{:,g}".format,
+        format=format_tick,
     )
     return quantity._replace(
         name=f"{quantity.name} [{unit}]",

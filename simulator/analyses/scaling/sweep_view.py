@@ -43,7 +43,8 @@ class SweepView(NamedTuple):
             axes = build_grid_table(self.grid, self.quantity)[1]
         keys = f" by {join_names([axis.name for axis in axes], 'and')}" if axes else ""
         remarks = ", ".join([*self.remarks, *self.grid.constants])
-        return f"{self.subject}: {self.quantity.label}{keys}" + f" ({remarks})" * bool(remarks)
+        title = f"{self.quantity.label}{keys}" + f" ({remarks})" * bool(remarks)
+        return f"{self.subject}: {title}" if self.subject else title[0].upper() + title[1:]
 
     def conclude(self) -> list[str]:
         """Name the best point, or say why there is none."""
@@ -51,7 +52,8 @@ class SweepView(NamedTuple):
             return describe_best(self.grid, self.quantity, best)
         if any(point.is_feasible for point in self.grid.points.values()):
             return [f"No point has a known {self.quantity.name}."]
-        return ["No point can run."]
+        is_oom = {point.status for point in self.grid.points.values()} == {"out_of_memory"}
+        return ["No point fits in memory." if is_oom else "No point can run."]
 
     def build_table(
         self, figures: Sequence[Column[Any]], reasons: Sequence[Column[Any]], *, explain: bool
@@ -85,7 +87,8 @@ class SweepView(NamedTuple):
         lines: dict[str, str] = {}
         for position, point in failed.items():
             name = self.grid.describe(position) or "the plan"
-            lines.setdefault(point.reason, f"With {name}: {point.reason.rstrip('.')}.")
+            for reason in point.reason.split(" | "):
+                lines.setdefault(reason, f"With {name}: {reason.rstrip('.')}.")
         if explain or len(lines) < 2:
             return [*lines.values()]
         others = pluralize(len(lines) - 1, "more reason")

@@ -1,0 +1,266 @@
+"""Generate sweeps, and check each claim of their conclusions against the printed table.
+
+Usage: python -m tests.oracles.sweep_claims FIRST_SEED END_SEED
+"""
+
+# ruff: noqa: T201 - a script
+
+import re
+import sys
+from html import unescape
+from itertools import pairwise, product
+from math import isclose, log, log2
+from random import Random
+from statistics import fmean, median
+
+from rehearsal import scale
+from rehearsal.simulator.errors import RehearsalError
+from rehearsal.topologies.units import UnitError, parse_quantity
+from tests.oracles.generated_questions import VALUES, draw_plan
+
+SWEPT_VALUES = VALUES | {
+    "cluster.nodes": [1, 2, 4, 8],
+    "cluster.network.topology": ["switch", "ring", "wheel"],
+    "synchronization.scheme": ["all-reduce", "parameter-server", "local-sgd"],
+    "cluster.network.bandwidth": ["1 Gbit/s", "100 Gbit/s", "800 Gbit/s", "1600 Gbit/s"],
+    "parallelism.zero": [0, 1, 3],
+    "parallelism.tensor": [1, 2],
+    "batch.global": [16, 64],
+    "model.name": ["llama3.2-1b", "qwen3-4b"],
+    "training.precision": ["bf16", "fp32"],
+    "run.node_mtbf": ["1 d", "100 d"],
+    ("cluster.network.link", "nics_per_node"): [("roce-100", 2), ("infiniband-hdr", 1)],
+}
+ROUNDING = 0.015  # of a ratio of two cells with three digits, itself with three digits
+HEADINGS = {"peak memory": "memory", "exposed communication": "comm"}
+SEPARATOR = r", (?![^(]*\))| and "
+RANGE = r"(?: \(90 %: (?P<low>.+?) to (?P<high>.+?)\))?"
+BEST = re.compile(
+    r"(?:At (?P<size>.+?), the|The) [\w ]+? is (?:(?P<best>lowest|highest) with (?P<names>.+?): )?"
+    rf"(?P<value>\$?[\d.,]+%?(?: \w+)?(?:/s)?){RANGE}(?P<all>, within 1% for every setting)?"
+    r"(?:, but scaling stops paying beyond (?P<limit>.+?))?\.(?: |$)"
+)
+RIVAL = re.compile(
+    r"(?:What matters most is (?P<key>\S+): |The (?P<main>\S+) matters most: )?"
+    r"(?:[Ww]ith (?P<name>.+) it is (?:(?P<ratio>[\d.,]+) times as high|(?P<value>.+?))"
+    rf"|[Ii]t is (?P<inverse>[\d.,]+) times as high as with (?P<lower>.+?)){RANGE}\."
+)
+SCALING = re.compile(
+    r"(?:Scaling stops paying beyond (?P<limit>.+?): with|With|It scales to) (?P<after>.+?)"
+    r"(?: it has|, with) (?P<gain>[\d.,]+) times the throughput(?: of (?P<before>.+?))?"
+    rf"{RANGE}(?:, although the step from (?P<start>.+?) to (?P<end>.+?) gives only"
+    r" (?P<dip>[\d.]+) times)?\.(?: The largest loss comes from .+\.)?"
+)
+
+
+def generate_sweep(seed):
+    """Return a sweep over one to three keys, in which some point has a prediction."""
+    rng = Random(f"{seed} sweep")
+    while True:
+        keys = rng.sample([*SWEPT_VALUES], 1 + seed % 3)
+        if rng.random() < 0.4 and "cluster.nodes" not in keys:
+            keys[-1] = "cluster.nodes"
+        over = {key: SWEPT_VALUES[key][: 3 if keys[2:] else None] for key in keys}
+        options = {
+            "weak": "cluster.nodes" in keys and rng.random() < 0.5,
+            "show": rng.choice([None] * 8 + ["memory", "mfu", "throughput", "cost"]),
+        }
+        try:
+            sweep = scale(draw_plan(rng), over, **options)
+        except RehearsalError:
+            continue
+        if any(point.measures for point in sweep.points):
+            return sweep
+
+
+def count_words(text):
+    """Return the words of a report outside its table, which is its third paragraph."""
+    title, conclusion, _, *notes = text.split("\n\n")
+    return len(" ".join([title, conclusion, *notes]).split())
+
+
+def read_table(result):
+    """Return the headings and rows of a result's HTML, with repeated labels filled in."""
+    headings, *rows = (
+        [
+            unescape(cell).replace("<br>", " ")
+            for cell in re.findall("<t[hd][^>]*>(.*?)</t[hd]>", row)
+        ]
+        for row in re.findall("<tr>(.*?)</tr>", result._repr_html_())
+    )
+    for above, row in pairwise(rows):
+        start = next(index for index, cell in enumerate(row) if cell)
+        row[:start] = above[:start]
+    return headings, rows
+
+
+def read_number(text):
+    """Return a cell's value in base units; None for `OOM` and the like."""
+    text = re.sub(r"[$,*]| (tokens|samples)/s", "", text)
+    for unit in ("1", "s", "B", "B/s", "J"):
+        try:
+            return parse_quantity(text, unit)
+        except UnitError:
+            continue
+    return None
+
+
+def read_label(phrase):
+    """Return the value in `micro = 2` or `2 nodes`."""
+    return re.sub(r"^\S+ = | nodes?$", "", phrase)
+
+
+class PrintedSweep:
+    """The cells of a report by their labels, read without the code that wrote it."""
+
+    def __init__(self, sweep):
+        title = " ".join(sweep.text().split("\n\n")[0].split())
+        self.is_weak = "(weak scaling" in title
+        self.quantity, keys = re.fullmatch(r"(?:.*: )?(.+?) by (.+?)(?: \(.*\))?", title).groups()
+        self.quantity = self.quantity if self.quantity == "MFU" else self.quantity.lower()
+        self.keys = re.split(", | and ", keys)
+        headings, rows = read_table(sweep)
+        num_down = len(self.keys) - 1
+        if num_down:
+            across = [h for h in headings[num_down:] if h != "sent/GPU/step"]
+            self.cells = {
+                (*row[:num_down], read_label(heading)): read_number(cell)
+                for row in rows
+                for heading, cell in zip(across, row[num_down:], strict=False)
+            }
+        else:
+            self.rows = {row[0]: dict(zip(headings, row, strict=True)) for row in rows}
+            self.rows = {label: row for label, row in self.rows.items() if not row.get("status")}
+            heading = HEADINGS.get(self.quantity, self.quantity)
+            self.cells = {(row[0],): None for row in rows}
+            self.cells |= {(k,): read_number(row[heading]) for k, row in self.rows.items()}
+        self.labels = [[*dict.fromkeys(labels)] for labels in zip(*self.cells, strict=True)]
+
+    def find_named(self, part):
+        """Return the key's index and the labels that a phrase such as `micro = 1 or 2` names."""
+        key = re.match(r"(\S+) = ", re.sub(r"^\d+ nodes?", "nodes = ", part))
+        text, _, tail = re.sub(r" or (more|less)$", r"|\1", part).partition("|")
+        named = [*map(read_label, re.split(r", (?![^(]*\))| or ", text))]
+        for index, labels in enumerate(self.labels):
+            if {*named} <= {*labels} and (not key or key[1] == self.keys[index]):
+                place = labels.index(named[0])
+                return index, {"more": labels[place:], "less": labels[: place + 1]}.get(tail, named)
+        raise AssertionError(f"the table has no row or column for {part!r}")
+
+    def get_line(self, index, position):
+        cells = {
+            k: self.cells[*position[:index], k, *position[index + 1 :]] for k in self.labels[index]
+        }
+        return {label: value for label, value in cells.items() if value is not None}
+
+    def measure_effect(self, index):
+        lines = [[*filter(None, self.get_line(index, each).values())] for each in self.cells]
+        return fmean(log(max(line) / min(line)) if line else 0 for line in lines)
+
+
+def assert_close(claim, figure, tolerance=ROUNDING):
+    assert isclose(claim, figure, rel_tol=tolerance, abs_tol=1e-3 * (figure < 0.1)), (claim, figure)
+
+
+def assert_within_range(match, value):
+    if match["low"]:
+        assert read_number(match["low"]) <= value <= read_number(match["high"])
+
+
+def list_gains_per_doubling(rates):
+    """Return the speedup per doubling after each node count, given the throughputs."""
+    return {a: (rates[b] / rates[a]) ** (1 / log2(int(b) / int(a))) for a, b in pairwise(rates)}
+
+
+def check_limit(rates, limit):
+    gains = [*list_gains_per_doubling(rates).values()]
+    place = [*rates].index(read_label(limit))
+    assert max(gains[place:]) < 1.5 * (1 + ROUNDING)
+    assert place == 0 or gains[place - 1] > 1.5 * (1 - ROUNDING)
+
+
+def check_scaling(table, match):
+    rates = {k: read_number(row["efficiency"]) * int(k) for k, row in table.rows.items()}
+    before, after = (
+        read_label(each) for each in (match["limit"] or match["before"], match["after"])
+    )
+    assert_close(read_number(match["gain"]), rates[after] / rates[before], 0.03)
+    assert_within_range(match, read_number(match["gain"]))
+    gains = list_gains_per_doubling(rates)
+    if match["limit"]:
+        check_limit(rates, match["limit"])
+    elif match["dip"]:
+        start, end = read_label(match["start"]), read_label(match["end"])
+        assert_close(float(match["dip"]), rates[end] / rates[start], 0.03)
+        assert gains[start] < 1.5 * (1 + ROUNDING)
+    else:
+        assert after == [*rates][-1]
+        assert min(gains.values()) > 1.5 * (1 - ROUNDING)
+
+
+def check_best(table, match, rest):
+    scope, value = [*table.labels], read_number(match["value"])
+    if match["size"]:
+        size, scope[size] = table.find_named(match["size"])
+    cells = [cell for each in product(*scope) if (cell := table.cells[each]) is not None]
+    assert value in cells
+    assert_within_range(match, value)
+    if match["best"]:
+        assert value == {"lowest": min, "highest": max}[match["best"]](cells)
+        for part in re.split(" and " if " or " in match["names"] else SEPARATOR, match["names"]):
+            index, scope[index] = table.find_named(part)
+    winners = [*product(*scope)]
+    for position in winners:
+        assert_close(value, table.cells[position], 0.01 + ROUNDING)
+    if match["limit"]:
+        exponent = 1 if table.quantity.endswith("/s") else -1
+        grows = table.is_weak and table.quantity == "step time"
+        lines = [table.get_line(size, each) for each in winners if table.cells[each] == value]
+        check_limit({k: v**exponent * int(k) ** grows for k, v in lines[0].items()}, match["limit"])
+    if rest:
+        check_rival(table, RIVAL.fullmatch(rest), [w for w in winners if table.cells[w] == value])
+
+
+def check_rival(table, match, winners):
+    name = match["name"] or match["lower"]
+    index, (label,) = table.find_named(f"{match['key']} = {name}" if match["key"] else name)
+    value, ratio = table.cells[winners[0]], read_number(match["ratio"] or match["inverse"] or "1")
+    claim = value / ratio if match["inverse"] else value * ratio
+    claim = read_number(match["value"]) if match["value"] else claim
+    rivals = [table.get_line(index, position).get(label, 0) for position in winners]
+    assert_close(claim, min(rivals, key=lambda rival: abs(rival - claim)))
+    assert_within_range(match, ratio)
+    if main := match["key"] or match["main"]:
+        assert main == table.keys[index]
+        others = [
+            i for i, key in enumerate(table.keys) if key != "nodes" or table.quantity == "cost"
+        ]
+        assert table.measure_effect(index) > max(map(table.measure_effect, others)) - ROUNDING
+
+
+def check_sweep(sweep):
+    """Assert the form of a sweep's report, and that its table bears out its conclusion."""
+    text, table = sweep.text(), PrintedSweep(sweep)
+    conclusion = " ".join(text.split("\n\n")[1].split())
+    assert conclusion == sweep.answer
+    assert max(map(len, text.splitlines())) <= 100
+    assert "None" not in text
+    if conclusion.startswith("No point"):
+        assert {*table.cells.values()} == {None}
+    elif match := SCALING.fullmatch(conclusion):
+        check_scaling(table, match)
+    else:
+        match = BEST.match(conclusion)
+        check_best(table, match, conclusion[match.end() :])
+
+
+if __name__ == "__main__":
+    counts = []
+    for seed in range(*map(int, sys.argv[1:])):
+        result = generate_sweep(seed)
+        counts.append(count_words(result.text()))
+        try:
+            check_sweep(result)
+        except Exception as error:  # noqa: BLE001 - the run goes on
+            print(f"seed {seed}: {error!r}\n{result.text()}\n", flush=True)
+    print(f"words outside the table: median {median(counts)}, most {max(counts)}")
