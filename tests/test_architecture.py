@@ -302,7 +302,7 @@ FREEZE_PLAN_CALLERS = {
     "simulator.prediction.peak_memory",
     "simulator.prediction.oom_remedies",
     "simulator.analyses.ratio_range",
-    "simulator.analyses.scaling.scaling_summary",
+    "simulator.analyses.scaling.scaling_report",
     *(
         f"simulator.analyses.search.{name}"
         for name in ("layout_search", "layout_estimator", "parallel_layout")

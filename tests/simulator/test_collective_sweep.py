@@ -49,7 +49,7 @@ def test_each_row_is_the_prediction_of_its_point(path):
 def test_command_prints_the_table_and_writes_csv(path, tmp_path, capsys):
     output = tmp_path / "rows.csv"
     run_scale(path, "--over", "collective.algorithm=ring,tree", "--csv", str(output))
-    assert "Fastest all-reduce of 100 MB on 8 ranks: algorithm = ring" in capsys.readouterr().out
+    assert "The time is lowest with algorithm = ring: " in capsys.readouterr().out
     ring, tree = csv.DictReader(output.read_text().splitlines())
     closed_form = 2 * 7 / 8 * 100e6 / 50e9
     assert closed_form < float(ring["collective_time_s"]) < 1.2 * closed_form
@@ -76,19 +76,22 @@ def test_topologies_ignore_the_keys_of_others_and_list_their_defaults(path):
 def test_several_plans_share_a_table_in_every_format(path):
     result = scale([path, path], {"size": ["1 MB", "2 MB"]})
     assert [row["plan"] for row in result.rows[::2]] == ["all-reduce (1)", "all-reduce (2)"]
-    assert result._repr_html_().count("<tr>") == 5
+    assert result._repr_html_().count("<tr>") == 3
     pytest.importorskip("pandas")
     assert list(result.to_pandas()["size"]) == ["1 MB", "2 MB"] * 2
 
 
 def test_plot_has_curves_over_the_size_and_otherwise_bars(path):
     over = {"algorithm": ["ring", "tree", "pat"]}
-    curves = scale(path, over | {"size": ["2 MB", "1 MB"]}).plot().axes[0].lines
-    assert [line.get_label() for line in curves] == ["ring", "tree"]
-    assert list(curves[0].get_xdata()) == [1e6, 2e6]
-    result = scale(path, over)
-    widths = [bar.get_width() for bar in result.plot().axes[1].patches]
-    assert widths == pytest.approx([(point.busbw or 0) / 1e9 for point in result.points])
+    figure = scale(path, over | {"size": ["2 MB", "1 MB"]}).plot()
+    assert [text.get_text() for text in figure.legends[0].texts][:2] == [
+        "algorithm = ring",
+        "algorithm = tree",
+    ]
+    assert list(figure.axes[0].lines[0].get_xdata()) == [1e6, 2e6]
+    result = scale(path, over, show="busbw")
+    widths = [bar.get_width() for bar in result.plot().axes[0].patches]
+    assert widths == [point.busbw for point in result.points if point.busbw]
 
 
 def test_interrupted_sweep_returns_the_finished_points(path):

@@ -60,23 +60,22 @@ def test_text_json_and_html_have_every_plan(study_result):
 
 
 @pytest.mark.slow
-def test_plot_has_a_panel_per_plan_and_link_and_a_line_per_topology(study_result, tmp_path):
+def test_plot_has_a_panel_per_plan_and_topology_and_a_curve_per_link(study_result, tmp_path):
     path = tmp_path / "study.svg"
     figure = study_result.plot(path)
-    assert len(figure.axes) == 4
-    titles = [axes.get_title("left") for axes in figure.axes[:2]]
-    assert titles == ["ethernet-10", "infiniband-hdr"]
-    for axes in figure.axes:
-        labels = [line.get_label() for line in axes.get_lines()]
-        assert [label for label in labels if not label.startswith("_")] == ["switch", "star"]
+    titles = [axes.get_title("left") for axes in figure.axes]
+    assert titles == ["AlexNet, switch", "AlexNet, star", "GPT 1.3B, switch", "GPT 1.3B, star"]
+    assert [text.get_text() for text in figure.legends[0].texts] == SWEEP["cluster.network.link"]
+    efficiency = [100 * row["efficiency"] for row in study_result.rows[:8:4]]
+    assert list(figure.axes[0].lines[0].get_ydata()) == pytest.approx(efficiency)
     first_bytes = path.read_bytes()
     study_result.plot(path)
     assert path.read_bytes() == first_bytes
 
 
-def test_sweep_over_only_the_node_count_plots_one_panel_per_plan():
+def test_sweep_over_only_the_node_count_plots_one_curve_per_plan():
     result = run_study([Plan.load(path) for path in PLANS[:2]], {"cluster.nodes": [1, 8]})
-    assert len(result.plot().axes) == 2
+    assert [len(axes.lines) for axes in result.plot().axes] == [2]
 
 
 @pytest.mark.slow
@@ -87,6 +86,6 @@ def test_scale_command_writes_one_table_and_plot_for_several_plans(tmp_path, cap
     with pytest.raises(SystemExit) as exit_info:
         cli.main(["scale", *arguments, "--csv", str(csv_file), "--plot", str(plot_file)])
     assert exit_info.value.code == 0
-    assert capsys.readouterr().out.count("  step time  ") == 1
+    assert capsys.readouterr().out.count("efficiency by plan and nodes") == 1
     assert len(csv_file.read_text("utf-8").splitlines()) == 1 + 3 * 2
     assert plot_file.stat().st_size > 0

@@ -11,19 +11,20 @@ import pytest
 
 from rehearsal import Plan, scale, simulate
 from rehearsal.simulator.analyses.scaling import PointMetrics, SweepPoint
+from rehearsal.simulator.analyses.scaling.conclusion import describe_scaling
 from rehearsal.simulator.analyses.scaling.scaling_limit import (
     TIME_COMPONENTS,
     fastest_per_size,
     find_scaling_limit,
     size_increases,
 )
-from rehearsal.simulator.analyses.scaling.scaling_summary import format_curve_conclusion
+from rehearsal.simulator.analyses.scaling.sweep_axes import build_grid
 from rehearsal.simulator.cli.sweep_arguments import parse_over_options
 from rehearsal.simulator.errors import MissingOptional, PlanError
 from rehearsal.simulator.prediction.results.step_breakdown import Breakdown
 from rehearsal.simulator.prediction.sweeping import point_evaluation
 from rehearsal.simulator.prediction.sweeping.methods import predict_metrics
-from rehearsal.simulator.prediction.sweeping.points import format_settings, short_names
+from rehearsal.simulator.prediction.sweeping.points import short_names
 from tests.laws.small_plans import make_small_plan
 
 ROOT = Path(__file__).parents[2]
@@ -64,6 +65,11 @@ def make_point(devices, samples_per_s, *, status="completed", **seconds_per_samp
     return SweepPoint(
         settings={NODES_KEY: devices}, devices=devices, plan=None, status=status, measures=metrics
     )
+
+
+def format_curve_conclusion(points):
+    grid = build_grid([(point.settings, point) for point in points], [(NODES_KEY,)], {NODES_KEY})
+    return " ".join(describe_scaling(grid))
 
 
 def test_sweeping_the_zero_stage_drops_inapplicable_options(gpt):
@@ -154,14 +160,14 @@ def test_sweep_covers_all_combinations_with_the_last_key_varying_fastest(gpt):
 def test_unset_dp_size_is_derived_at_each_point(gpt):
     scaling = scale(gpt, {NODES_KEY: [16, 32]})
     assert [row["data"] for row in scaling.rows] == [2, 4]
-    assert "parallelism.data is derived from the GPU count" in scaling.text()
+    assert "parallelism.data is derived from the GPU count" in scaling.text(explain=True)
 
 
 def test_explicit_dp_size_is_ignored_with_a_note(gpt):
     explicit = gpt.replace({"parallelism.data": 8})
     scaling = scale(explicit, {NODES_KEY: [16, 32]})
     assert [row["data"] for row in scaling.rows] == [2, 4]
-    assert "parallelism.data = 8 is ignored" in scaling.text()
+    assert "parallelism.data = 8 is ignored" in scaling.text(explain=True)
 
 
 def test_explicit_dp_size_is_kept_at_a_fixed_device_count(gpt):
@@ -220,12 +226,12 @@ def test_oom_point_is_listed_but_is_not_the_speedup_baseline(gpt):
     assert [point.status for point in scaling.points] == ["out_of_memory", "completed"]
     assert scaling.rows[0]["step_time_s"] > 0
     assert scaling.rows[1]["speedup"] == 1.0
-    assert "out of memory" in scaling.text()
+    assert " OOM\n" in scaling.text()
 
 
 def test_conclusion_says_when_no_point_can_run(gpt):
     scaling = scale(gpt, {NODES_KEY: [1, 3]})
-    assert scaling.answer == "No point can run; the table says why."
+    assert scaling.answer == "No point can run."
     assert scaling.reference is None
     assert scaling.to_json()["stops_paying"] is None
 
@@ -275,43 +281,30 @@ def test_scaling_limit_is_the_last_device_count_before_speedup_per_doubling_drop
     ]
     limit = find_scaling_limit(points)
     assert (limit.before.devices, limit.after.devices) == (16, 32)
+    # The last doubling pays again, so the conclusion does not say that scaling stops.
     conclusion = format_curve_conclusion(points)
-    assert conclusion.startswith("Compute efficiency drops beyond 16 devices (nodes = 16)")
-    assert "32 devices are 1.32x as fast as 16" in conclusion
-    assert "peaks at 64 devices with 2.53x that of 16, at 63% scaling" in conclusion
-
-
-def test_conclusion_names_the_device_count_that_recovers_from_a_slowdown():
-    points = [
-        make_point(8, 90.0),
-        make_point(16, 10.0),
-        make_point(32, 20.0),
-        make_point(256, 144.0),
-    ]
-    assert "16 devices are 9.0x slower than 8 (" in format_curve_conclusion(points)
-    assert "It takes 256 devices to beat 8, at 5% scaling efficiency" in format_curve_conclusion(
-        points
+    assert conclusion.startswith("With 64 nodes it has 4.80 times the throughput of 8 nodes (")
+    assert "the step from 16 nodes to 32 nodes gives only 1.32 times" in conclusion
+    assert format_curve_conclusion(points[:3]).startswith(
+        "Scaling stops paying beyond 16 nodes: with 32 nodes it has 1.32 times the throughput ("
     )
-    assert "No larger size in the sweep is faster" in format_curve_conclusion(points[:3])
 
 
 def test_keys_swept_together_with_the_node_count_form_one_scaling_curve(resnet):
     scaling = scale(resnet, {(NODES_KEY, "batch.global"): [(1, 256), (2, 512)]})
-    assert "Fastest" not in scaling.answer
     small, large = (row["samples_per_s"] for row in scaling.rows)
     assert scaling.rows[1]["efficiency"] == pytest.approx(large / small / 2)
-    assert "nodes = " in scaling.answer.splitlines()[0]
+    assert "times the throughput" in scaling.answer
 
 
 def test_scaling_plot_legend_names_one_curve_per_link(resnet):
     links = ["ethernet-100", "infiniband-hdr"]
     figure = scale(resnet, {NODES_KEY: [1, 2, 4], "cluster.network.link": links}).plot()
-    legend = figure.axes[1].get_legend()
-    names = [text.get_text() for text in legend.get_texts()]
-    assert names[:2] == list(links)
+    (legend,), (axes,) = figure.legends, figure.axes
+    assert [text.get_text() for text in legend.get_texts()][:2] == links
     for handle in legend.legend_handles[:2]:
-        lines = [line for line in figure.axes[0].lines if line.get_color() == handle.get_color()]
-        assert [len(line.get_xdata()) for line in lines] == [3]
+        lines = [line for line in axes.lines if line.get_color() == handle.get_color()]
+        assert [list(line.get_xdata()) for line in lines] == [[1, 2, 4]]
 
 
 def test_scaling_conclusion_does_not_depend_on_the_order_of_points():
@@ -343,10 +336,7 @@ def test_bottleneck_is_the_component_whose_cost_per_sample_grew_most():
     assert limit.bottleneck == "bubble_s"
     assert (limit.cost_before, limit.cost_after) == pytest.approx((0.1, 0.7))
     assert limit.loss_fraction == pytest.approx(0.6)
-    assert "the pipeline bubble, which grows from 100 ms to 700 ms" in format_curve_conclusion(
-        points
-    )
-    assert "60% of the efficiency loss" in format_curve_conclusion(points)
+    assert format_curve_conclusion(points).endswith("loss comes from the pipeline bubble.")
 
 
 def test_component_device_seconds_per_sample_sum_to_devices_over_throughput(resnet):
@@ -358,7 +348,7 @@ def test_component_device_seconds_per_sample_sum_to_devices_over_throughput(resn
 
 def test_linear_scaling_reports_no_bottleneck():
     conclusion = format_curve_conclusion([make_point(8, 100.0), make_point(16, 200.0)])
-    assert conclusion.startswith("Scales to the largest size, 16 devices")
+    assert conclusion.startswith("It scales to 16 nodes, with 2.00 times the throughput")
     assert "loss" not in conclusion
 
 
@@ -366,8 +356,8 @@ def test_conclusion_at_a_fixed_device_count_names_the_fastest_point(gpt):
     scaling = scale(gpt, {"parallelism.tensor": [4, 8], "parallelism.pipeline": [8, 16]})
     feasible = [point for point in scaling.points if point.is_feasible]
     best = max(feasible, key=lambda point: point.measures.samples_per_s)
-    assert scaling.answer.startswith("Fastest: ")
-    assert format_settings(best.settings) in scaling.answer.partition(";")[0]
+    tensor, pipeline = best.settings.values()
+    assert f"lowest with tensor = {tensor} and pipeline = {pipeline}: " in scaling.answer
     assert scaling.stop is None
 
 
@@ -396,7 +386,7 @@ def test_json_is_serializable_and_contains_the_scaling_limit(gpt):
 def test_the_table_is_aligned_and_shows_tokens_only_for_sequences(resnet, gpt):
     text = scale(resnet, {NODES_KEY: [1, 2]}).text()
     assert "tokens/s" not in text
-    assert "tokens/s" in scale(gpt, {NODES_KEY: [8]})._repr_html_()
+    assert "tokens/s" in scale(gpt, {NODES_KEY: [8, 16]})._repr_html_()
     heading, *rows = text.split("\n\n")[2].splitlines()
     assert {len(row) for row in rows} == {len(heading)}
 
@@ -406,7 +396,7 @@ def test_html_is_escaped_and_contains_the_conclusion(resnet):
     html = scaling._repr_html_()
     assert "&lt;b&gt;bold" in html
     assert "<b>bold" not in html
-    assert "per doubling" in html or "Fastest" in html
+    assert scaling.answer in html
 
 
 def test_scaling_result_repr_is_under_200_characters(resnet):
@@ -428,17 +418,11 @@ def test_short_key_names_keep_the_dotted_prefix_when_ambiguous():
     assert short_names(ambiguous) == dict(zip(ambiguous, ambiguous, strict=True))
 
 
-def test_scaling_report_fits_80_columns_and_lists_each_failure_reason_once(resnet):
+def test_scaling_report_fits_100_columns_and_lists_each_failure_reason_once(resnet):
     over = {NODES_KEY: [1, 3], "parallelism.tensor": [1, 2], "cluster.network.link": LINKS}
-    text = scale(resnet, over).text()
+    text = scale(resnet, over).text(explain=True)
     assert max(map(len, text.splitlines())) <= 100
     assert text.count("has no layer that") == 1
-
-
-def test_a_wide_scaling_report_keeps_the_column_of_a_swept_dp_size(resnet):
-    over = {(NODES_KEY, "parallelism.data"): [(2, 8), (4, 16)], "cluster.network.link": LINKS}
-    headings = scale(resnet, over).text().split("\n\n")[2].split()
-    assert headings[:3] == ["nodes", "data", "link"]
 
 
 def test_scaling_the_times_of_a_point_scales_its_interval_and_divides_its_rates():
@@ -455,28 +439,18 @@ def test_scaling_the_times_of_a_point_scales_its_interval_and_divides_its_rates(
     )
 
 
-def test_rows_are_sorted_by_device_count_then_throughput(resnet):
-    scaling = scale(resnet, {"cluster.network.link": LINKS, NODES_KEY: [4, 2]})
-    table = scaling.text().split("\n\n")[2].splitlines()
-    row_keys = [line.split()[:2] for line in table[1:]]
-    assert row_keys == [[link, nodes] for nodes in "24" for link in LINKS[::-1]]
-
-
 # -- several curves and joined keys ----------------------------------------------------
 
 
-def test_conclusion_has_a_line_per_link_and_ends_with_the_fastest_point(resnet):
-    conclusion = scale(resnet, {"cluster.network.link": LINKS, NODES_KEY: [1, 2, 4]}).answer
-    labels = [line.partition(":")[0] for line in conclusion.splitlines()]
-    assert [f"link = {link}" in labels for link in LINKS] == [True, True]
-    assert labels[-1] == "Fastest"
+def test_conclusion_compares_links_at_the_largest_size(resnet):
+    conclusion = scale(resnet, {"cluster.network.link": LINKS, NODES_KEY: [4, 1, 2]}).answer
+    assert conclusion.startswith("At 4 nodes, the step time is lowest with infiniband-hdr: ")
+    assert "With ethernet-10 it is " in conclusion
 
 
-def test_points_with_equal_throughput_are_reported_as_a_tie(resnet):
-    # Nodes of one device each have no fabric that could make a difference.
+def test_keys_without_an_effect_have_no_winner(resnet):
     conclusion = scale(resnet, {"training.loss_copies": [1, 2]}).answer
-    assert "tied with: loss_copies = 2" in conclusion
-    assert "ahead" not in conclusion
+    assert conclusion.endswith(", within 1% for every setting.")
 
 
 def test_keys_given_as_a_tuple_are_swept_together(resnet):
@@ -533,7 +507,8 @@ def test_interrupt_keeps_the_finished_points(resnet, monkeypatch):
     scaling = scale(resnet, {NODES_KEY: [1, 2, 4, 8]})
     assert scaling.is_interrupted
     assert [point.settings[NODES_KEY] for point in scaling.points] == [1, 2]
-    assert "interrupted after 2 of 4 points" in scaling.text()
+    assert "The sweep was interrupted" in scaling.text()
+    assert "interrupted after 2 of 4 points" in scaling.notes
     assert scaling.to_json()["is_interrupted"] is True
 
 
@@ -545,7 +520,7 @@ def test_sweep_interrupted_before_its_first_point_gives_an_empty_report(resnet, 
     scaling = scale(resnet, {NODES_KEY: [1]})
     assert scaling.points == ()
     assert scaling.to_csv() == ""
-    assert "interrupted after 0 of 1 points" in scaling.text()
+    assert "The sweep was interrupted" in scaling.text()
 
 
 def test_sweep_prints_nothing_without_a_terminal(resnet, capsys):
@@ -560,18 +535,18 @@ def test_sweep_gives_no_speedup_between_models_with_different_flops_per_sample(r
     names = ["resnet50", "vgg16"]
     scaling = scale(resnet, {"model.name": names, NODES_KEY: [1, 2]})
     assert [row["speedup"] for row in scaling.rows][::2] == [1.0, 1.0]
-    assert "samples/s are not comparable" in scaling.answer
+    assert scaling.answer.startswith("At 2 nodes, the efficiency is highest with resnet50")
     assert scaling.stop is None
     at_one_size = scale(resnet, {"model.name": names})
     assert [row["speedup"] for row in at_one_size.rows] == [None, None]
     best = max(at_one_size.points, key=lambda point: point.measures.mfu)
-    assert f"highest at name = {best.settings['model.name']}" in at_one_size.answer
+    assert f"The MFU is highest with {best.settings['model.name']}" in at_one_size.answer
 
 
 def test_sweep_gives_a_speedup_between_precisions_of_the_same_model(resnet):
     scaling = scale(resnet, {"training.precision": ["fp16", "fp32"]})
     assert scaling.rows[1]["speedup"] < 1
-    assert scaling.answer.startswith("Fastest")
+    assert scaling.answer.startswith("The step time is lowest with fp16")
 
 
 @pytest.mark.parametrize(

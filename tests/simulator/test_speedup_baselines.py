@@ -36,13 +36,15 @@ def test_less_work_per_sample_is_a_speedup(key, values):
     assert rows[1]["speedup"] != pytest.approx(1, abs=0.01)
     assert rows[1]["speedup_low"] < rows[1]["speedup"] < rows[1]["speedup_high"]
     fastest = min(rows, key=lambda row: row["step_time_s"])
-    assert result.answer.startswith(f"Fastest: {key} = {values[rows.index(fastest)]}")
+    assert f"lowest with {key} = {values[rows.index(fastest)]}: ".lower() in result.answer
+    ratio = max(rows[1]["speedup"], 1 / rows[1]["speedup"])
+    assert f"it is {ratio:.2f} times as high" in result.answer
 
 
 def test_sequence_lengths_are_compared_per_token():
     result = scale(JOB, {"sequence_length": [2048, 4096]})
     rows = result.rows
-    assert " per token " in result.answer
+    assert " tokens/s" in result.answer
     assert rows[1]["speedup"] == pytest.approx(2 / get_ratio(rows, "step_time_s"))
 
 

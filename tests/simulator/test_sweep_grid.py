@@ -1,7 +1,6 @@
-"""Sweeps over topologies and schemes: the grid, what differs between rows, ties and `learn`."""
+"""Sweeps over topologies and schemes: the grid, what differs between rows, and `learn`."""
 
 import json
-import re
 import shlex
 from pathlib import Path
 
@@ -9,6 +8,7 @@ import pytest
 
 from rehearsal import Plan, compare, scale
 from rehearsal.simulator.prediction.sweeping import cache
+from tests.oracles.sweep_claims import read_number, read_table
 
 SMALL = """
 model = { family = "gpt", layers = 2, hidden = 512, heads = 8, sequence_length = 32, vocabulary = 128 }
@@ -25,7 +25,7 @@ cluster = { gpu = "a100", nodes = 32, network = { link = "ethernet-10" } }
 TOPOLOGY = "network.topology"
 GRAPHS, SCHEMES = ["ring", "wheel", "star"], ["all-reduce", "local-sgd"]
 SLOW_NETWORK = 'cluster.network={link = "ethernet-1", latency = "20 us"}'
-WARNING = "is not worth as much as a synchronous one"
+WARNING = "may teach the model less"
 
 
 @pytest.fixture(scope="module")
@@ -55,34 +55,32 @@ def find_row(sweep, **settings):
     return row
 
 
-def split_table(text, first_heading):
-    """Return the cells of the printed table whose first column has this heading."""
-    table = re.search(rf"^{first_heading}  .*?(?=\n\n|\Z)", text, re.MULTILINE | re.DOTALL)[0]
-    return [re.split(" {2,}", line.strip()) for line in table.splitlines()]
-
-
 def extract_command(text):
-    command = text[text.rindex("  simulate learn ") :].partition("\n\n")[0]
-    return shlex.split(command.replace("\\\n", ""))[1:]
+    return shlex.split(text[text.rindex("\nsimulate learn ") :])[1:]
 
 
-def list_cells(figure):
-    return [
-        cell.get_text().get_text()
-        for axes in figure.axes
-        for cell in axes.tables[0].get_celld().values()
-        if cell.get_facecolor()[:3] != (1, 1, 1)
+def test_grid_has_a_numeric_key_across_and_each_step_time_in_its_cell(grid):
+    headings, rows = read_table(grid)
+    assert headings == ["topology", "scheme", "period = 1", "period = 8"]
+    assert [row[:2] for row in rows] == [[name, scheme] for name in GRAPHS for scheme in SCHEMES]
+    for topology, scheme, *cells in rows:
+        for period, cell in zip((1, 8), cells, strict=True):
+            row = find_row(grid, topology=topology, scheme=scheme, period=period)
+            assert read_number(cell) == pytest.approx(row["step_time_s"], rel=5e-3)
+
+
+def test_rows_that_differ_only_in_a_key_that_does_not_apply_are_one(plan):
+    sweep = scale(plan, {"scheme": SCHEMES, "period": [2, 8], "nodes": [1, 5]})
+    labels = [row[:2] for row in read_table(sweep)[1]]
+    assert labels == [["all-reduce", "-"], ["local-sgd", "2"], ["local-sgd", "8"]]
+
+
+def test_rows_are_named_without_unset_keys(plan):
+    over = {("scheme", "period", "micro"): [("all-reduce", None, 4), ("local-sgd", 8, 4)]}
+    assert [row[0] for row in read_table(scale(plan, over))[1]] == [
+        "all-reduce",
+        "local-sgd (period 8)",
     ]
-
-
-def test_grid_has_the_first_categorical_key_across_and_each_step_time_in_its_cell(grid):
-    heading, *rows = (row[:5] for row in split_table(grid.text(), "scheme")[:5])
-    assert heading == ["scheme", "period", *GRAPHS]
-    assert [row[:2] for row in rows] == [[name, period] for name in SCHEMES for period in "18"]
-    for scheme, period, *cells in rows:
-        for topology, cell in zip(GRAPHS, cells, strict=True):
-            row = find_row(grid, topology=topology, scheme=scheme, period=int(period))
-            assert float(cell.split(" ms")[0]) == pytest.approx(1e3 * row["step_time_s"], rel=5e-3)
 
 
 def test_rows_have_the_bytes_of_a_ring_all_reduce_divided_by_the_period(plan, grid):
@@ -96,7 +94,7 @@ def test_rows_have_the_bytes_of_a_ring_all_reduce_divided_by_the_period(plan, gr
 def test_cables_per_node_are_the_mean_degree_of_the_graph(grid):
     rows = [find_row(grid, topology=name, scheme="local-sgd", period=1) for name in GRAPHS]
     assert [row["cables_per_node"] for row in rows] == pytest.approx([2, (4 + 4 * 3) / 5, 1])
-    assert split_table(grid.text(), "scheme")[-1] == ["cables/node", "2", "3.2", "1"]
+    assert "cables/node" in grid.text(explain=True)
 
 
 def test_dedicated_servers_also_receive_the_shard_that_a_node_would_keep(plan):
@@ -106,12 +104,10 @@ def test_dedicated_servers_also_receive_the_shard_that_a_node_would_keep(plan):
     assert sent == pytest.approx([4 / 5 * push_and_pull, push_and_pull], rel=1e-3)
 
 
-def test_json_csv_and_html_have_the_differences_and_the_ties(grid):
+def test_json_and_csv_have_the_differences_and_the_ties(grid):
     names = {"bytes_per_step", "cables_per_node", "period", "workers", "staleness", "tie"}
     assert names <= json.loads(json.dumps(grid.to_json()))["points"][0].keys()
     assert names <= set(grid.to_csv().splitlines()[0].split(","))
-    html = grid._repr_html_()
-    assert all(part in html for part in (">wheel</th>", "cables/node", "a cycle", "<pre>"))
 
 
 def test_a_cached_point_keeps_its_exchange(plan, monkeypatch):
@@ -132,42 +128,12 @@ def test_a_swept_scheme_ignores_the_keys_that_it_lacks(grid):
     assert all(point.is_feasible for point in grid.points)
     assert "period is ignored where it does not apply, at scheme = all-reduce" in grid.notes[0]
     row = find_row(grid, topology="ring", scheme="all-reduce", period=8)
-    assert "Tie over period: it has no effect" in row["tie"]
+    assert row["tie"] == "topology, period"
 
 
 def test_a_period_that_defaults_to_one_is_stated(plan, grid):
     assert "synchronization.period = 1" in scale(plan, {"scheme": ["local-sgd"]}).notes[0]
     assert not any("period = 1" in note for note in grid.notes)
-
-
-@pytest.mark.parametrize(
-    ("changes", "over", "reason"),
-    [
-        ({"algorithm": "ring"}, {TOPOLOGY: ["ring", "wheel"]}, "the ring all-reduce finds a cycle"),
-        ({}, {TOPOLOGY: ["star", "fat-tree"]}, "a node's own port"),
-        (
-            {"scheme": "parameter-server", "servers": 1},
-            {TOPOLOGY: ["star", "fat-tree"]},
-            "a server's own port",
-        ),
-        ({"scheme": "gossip"}, {TOPOLOGY: ["ring", "full"]}, "other cables do not relieve it"),
-        (
-            {"global_": 20_480, "micro": 4096},
-            {"link": ["infiniband-hdr", "infiniband-ndr"]},
-            "bound by compute",
-        ),
-        (
-            {"cluster.network.latency": "1 s"},
-            {"cluster.network.bandwidth": ["100 Gbit/s", "200 Gbit/s"]},
-            "within the nodes or in the latency",
-        ),
-        ({"nodes": 1}, {"link": ["ethernet-1", "infiniband-ndr"]}, "it has no effect"),
-    ],
-)
-def test_a_tie_has_its_reason(plan, changes, over, reason):
-    sweep = scale(plan.replace(**changes), over)
-    assert [reason in row["tie"] for row in sweep.rows] == [True, True]
-    assert " ".join(sweep.text().split()).count(reason) == 1
 
 
 def test_different_step_times_are_no_tie(plan):
@@ -179,30 +145,28 @@ def test_grid_shows_refused_points_and_fits_100_columns(plan):
     links = ["ethernet-1", "ethernet-10", "ethernet-25", "infiniband-edr", "infiniband-hdr", "no"]
     text = scale(plan, {"link": links, "precision": ["fp16", "bf16"], "micro": [4]}).text()
     assert max(map(len, text.splitlines())) <= 100
-    assert (text.count("invalid ["), text.count("unknown link 'no'")) == (2, 1)
+    assert (text.count("invalid"), text.count("unknown link 'no'")) == (2, 1)
 
 
 def test_grid_marks_points_that_run_out_of_memory(plan):
     large = plan.replace(global_=400_000, micro=80_000)
     sweep = scale(large, {"gpu": ["l4", "a100"], "precision": ["fp16", "bf16"]})
-    assert split_table(sweep.text(), "precision")[1][:2] == ["fp16", "OOM"]
+    assert read_table(sweep)[1][0][:2] == ["fp16", "OOM"]
 
 
 def test_keys_that_vary_together_are_one_axis(plan):
     over = {("link", "nics_per_node"): [("ethernet-1", 1), ("ethernet-10", 2)]}
-    assert "Step time by" not in scale(plan, over).text()
-    text = scale(plan, over | {"precision": ["fp16", "bf16"]}).text()
-    assert split_table(text, "precision")[0][:3] == ["precision", "ethernet-1+1", "ethernet-10+2"]
+    headings, _ = read_table(scale(plan, over | {"precision": ["fp16", "bf16"]}))
+    assert headings[1:3] == ["ethernet-1 (nics_per_node 1)", "ethernet-10 (nics_per_node 2)"]
 
 
-def test_only_a_relaxed_winner_comes_with_the_warning_and_the_command(plan, grid):
-    assert "tied with: topology = " in grid.answer
-    assert grid.answer.count("scheme = local-sgd") == 1
-    assert WARNING in grid.answer
+def test_a_relaxed_scheme_comes_with_the_warning_and_the_command(plan, grid):
+    assert "lowest with local-sgd and period = 8: " in grid.answer
+    assert WARNING in grid.text()
     assert grid.to_json()["learn_command"].startswith("simulate learn PLAN.toml --set")
-    assert '# after plan.save("PLAN.toml")' in grid.text()
+    assert grid.learn_command in grid.text(explain=True).splitlines()
     synchronous = scale(plan, {"scheme": ["all-reduce", "parameter-server"]})
-    assert (synchronous.learn_command, WARNING in synchronous.answer) == (None, False)
+    assert (synchronous.learn_command, WARNING in synchronous.text()) == (None, False)
     relaxed = plan.replace(scheme="local-sgd", period=8)
     assert WARNING in compare(relaxed, plan).text()
     assert WARNING not in compare(relaxed, overrides={"link": "ethernet-10"}).text()
@@ -211,7 +175,7 @@ def test_only_a_relaxed_winner_comes_with_the_warning_and_the_command(plan, grid
 def test_no_command_is_given_for_an_optimizer_that_learn_lacks(plan):
     sweep = scale(plan.replace(optimizer="muon"), {"scheme": SCHEMES, "period": [8]})
     assert sweep.learn_command is None
-    assert "`simulate learn` does not support muon" in sweep.answer
+    assert (WARNING in sweep.text(), "simulate learn" in sweep.text()) == (True, False)
 
 
 @pytest.mark.slow
@@ -227,7 +191,7 @@ def test_the_printed_command_trains_the_fastest_point_with_each_scheme(simulate,
     nodes, batch = (2, 16) if command == "scale" else (4, 32)
     for change in (f"nodes={nodes}", f"batch.global={batch}", SLOW_NETWORK):
         options += ["--set", change]
-    _, text, _ = simulate(command, str(path), *options)
+    _, text, _ = simulate(command, str(path), *options, "--explain")
     learn = extract_command(text)
     assert {SLOW_NETWORK, "batch.global=32"} <= set(learn)
     exit_code, output, _ = simulate(*learn, "--batches", "32", "--rate", "0.5", "--json")
@@ -246,16 +210,7 @@ def test_each_of_several_plans_has_its_grid_and_its_command(path, plan):
     study = scale([path, plan.replace(title="other")], over)
     paths = [shlex.split(scaling.learn_command)[2] for scaling in study.scalings]
     assert paths == [str(path), "PLAN.toml"]
-    assert len(list_cells(study.plot())) == 8
-
-
-@pytest.mark.slow
-def test_many_curves_over_the_gpu_count_become_a_grid_with_their_efficiency(plan):
-    links = ["ethernet-1", "ethernet-10", "ethernet-25", "infiniband-edr"]
-    sweep = scale(plan, {"link": links, "precision": ["fp16", "bf16"], "nodes": [1, 5]})
-    assert "Step time, scaling efficiency (90 % range) by link" in sweep.text()
-    assert "link = ethernet-1, precision = fp16:" not in sweep.text()
-    assert sum("\n100%" in cell for cell in list_cells(sweep.plot())) == 8
+    assert len(study.plot().axes[0].texts) == 8
 
 
 @pytest.mark.slow
@@ -265,11 +220,12 @@ def test_the_recipe_of_the_manual_needs_no_checkout(simulate, tmp_path, monkeypa
     monkeypatch.chdir(tmp_path)
     outcomes = [simulate(*shlex.split(line)[1:]) for line in recipe.splitlines()[1:]]
     assert [exit_code for exit_code, _, _ in outcomes] == [0, 0]
-    assert "local-sgd period=16" in extract_command(outcomes[1][1])
+    assert "local-sgd (period 16)" in outcomes[1][1]
     assert (tmp_path / "schemes.png").exists()
 
 
 @pytest.mark.slow
+@pytest.mark.exhaustive
 def test_five_schemes_on_four_graphs_and_two_links_are_all_plotted(tmp_path):
     (tmp_path / "plan.toml").write_text(GPT2_XL, "utf-8")
     over = {
@@ -280,9 +236,8 @@ def test_five_schemes_on_four_graphs_and_two_links_are_all_plotted(tmp_path):
     sweep = scale(tmp_path / "plan.toml", over)
     text = sweep.text()
     assert max(len(line) for line in text.splitlines() if str(tmp_path) not in line) <= 100
-    assert "In every row: period = 1, workers = 32." in text
-    assert all(name in text for name in ("sent/GPU/step", "cables/node", "staleness"))
-    assert sum(" s" in cell for cell in list_cells(sweep.plot())) == 40
+    assert all(name in sweep.text(explain=True) for name in ("sent/GPU/step", "staleness"))
+    assert sum(" s" in cell.get_text() for cell in sweep.plot().axes[0].texts) == 40
     for row in sweep.rows:
         scheme = row["synchronization.scheme"]
         assert ("ring" in str(row["algorithm"])) == (scheme in {"all-reduce", "local-sgd"})

@@ -225,7 +225,7 @@ class EmulatedComparison:
         ]
         return TableReport(
             title=f"{self.title}: step time at full size, and reduced to an emulated network",
-            conclusion=self._describe_order(),
+            conclusion=[*self._describe_order()],
             table=table,
             notes=describe_groups(labels, problems),
             details=[*table.notes, *self._describe_reduction()],

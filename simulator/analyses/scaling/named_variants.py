@@ -22,8 +22,8 @@ class VariantName(str):  # noqa: SLOT000 - it has an attribute
     changes: Mapping[str, Any]
 
 
-def name_variants(variants: Variants) -> list[VariantName]:
-    """Return the values of `VARIANT_KEY`.
+def name_variants(variants: Any) -> list[VariantName]:
+    """Return the values of `VARIANT_KEY` for a user's `Variants`.
 
     Raises:
         PlanError: `variants` has another form, or an unknown key.

@@ -113,7 +113,8 @@ def build_grid(
     causes = [*map(_find_ignored_keys, settings)]
     # A constant that only some schemes have, such as a period, goes into their labels.
     owners = {key: cause for each in causes for key, cause in each.items() if key not in varying}
-    axes, columns, ignored = [], [], []
+    axes: list[SweepAxis] = []
+    columns, ignored = [], []
     for group in (group for group in key_groups if varying.intersection(group)):
         keys = [key for key in group if key in varying]
         shown = keys + [key for key in names if owners.get(key) in keys]
