@@ -212,6 +212,7 @@ class EmulatedComparison:
         table |= Table.build(list_setting_columns(settings), settings) | Table.build(
             _COLUMNS, points
         )
+        table = table.hide_constants()
         problems = {
             f"Not run: {p.reason}": [q.reason == p.reason for q in points]
             for p in points
