@@ -4,6 +4,10 @@
 
 writes the values in `topologies/layers`, `calibration/fits/cross-validation.json`, the prediction
 intervals and the errors after calibration. It is deterministic and takes about five CPU minutes.
+
+The fit has log-normal priors and a Cauchy loss on the log error. Each source is weighted by the
+square root of its number of tables, and each constant must stay within the range that measurements
+of its component allow. A constant at its limit probably absorbs kernels that are not counted.
 """
 
 from __future__ import annotations

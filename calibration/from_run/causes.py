@@ -1,7 +1,7 @@
 """The causes that can make a user's cluster (a *site*) differ from a prediction, and their priors.
 
-The priors are assumed, not fitted. `docs/accuracy.md` reports their accuracy on simulated sites
-and on published runs.
+The priors are assumed, not fitted. `tests/twins/` scores them on simulated sites, and
+`docs/accuracy.md` reports the errors on published runs.
 """
 
 from __future__ import annotations

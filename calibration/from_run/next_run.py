@@ -1,4 +1,9 @@
-"""Suggest the cheap run that best tells the explanations apart and narrows a job's interval."""
+"""Suggest the cheap run that best tells the explanations apart and narrows a job's interval.
+
+The run must separate the leading causes: its time under the first must differ from that under
+another, preferably under all. Otherwise none is suggested. A site that differs a little in
+everything can mimic any cause, so it counts only as the sole rival.
+"""
 
 from __future__ import annotations
 

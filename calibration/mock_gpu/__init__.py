@@ -5,6 +5,10 @@ caching allocator, argument checks, choice of kernels and NCCL backend are the r
 memory and the collectives are too. Kernels do nothing, so values and times mean nothing.
 
 The mock's name marks every result that ran on it, as each result records the name of its device.
+
+Limits: kernels finish at once, so the allocator reuses blocks between streams earlier than on a
+GPU, except under `validate --library`, which lets the GPU lag. cuDNN has no workspaces. cuSOLVER is
+not mocked, so PowerSGD above rank 2 fails with fp32 gradients. `torch.compile` does not run.
 """
 
 import os

@@ -1,4 +1,9 @@
-"""Torch modules built from a `Model`, so that real runs execute what is predicted."""
+"""Torch modules built from a `Model`, so that real runs execute what is predicted.
+
+They train, but differ from the originals in details: BERT is pre-norm, batch norm keeps no running
+statistics, Inception has no auxiliary heads, DLRM replicates its tables, and MoE routing is
+round-robin. External weights would need their columns permuted.
+"""
 
 from rehearsal.calibration.modules.layer import LayerModule
 from rehearsal.calibration.modules.model_module import (

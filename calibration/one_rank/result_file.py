@@ -1,4 +1,9 @@
-"""The JSON file that a one-rank job writes, and that `calibrate --from-run` reads."""
+"""The JSON file that a one-rank job writes, and that `calibrate --from-run` reads.
+
+It identifies the job, the libraries and the GPU, and each of its `runs` has step and kernel times,
+peak memory and collectives. It is saved after every observation. If one fails, `failures` holds its
+exception and calibration uses the others; only step times are required.
+"""
 
 from __future__ import annotations
 

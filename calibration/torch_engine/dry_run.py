@@ -1,4 +1,11 @@
-"""`simulate validate --dry-run`: check collectives and memory on fake tensors."""
+"""`simulate validate --dry-run`: check collectives and memory on fake tensors.
+
+Limits: DDP cannot run on fake tensors, so this package's own buckets stand in for it. The run has
+few micro-batches, and the pipelines of torch 2.14 and earlier keep a receive buffer for each, so a
+full step needs more memory there. Model states differ from the prediction under ZeRO-1, which
+assigns whole tensors, under ZeRO-2 with Muon or a tied embedding in a pipeline, and under autocast,
+whose casts the prediction counts as weights.
+"""
 
 from __future__ import annotations
 

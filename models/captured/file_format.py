@@ -1,6 +1,9 @@
 """The JSON file that holds a traced PyTorch model: its format version and size limits.
 
-docs/capture.md describes its keys.
+For each precision, `layers` lists the distinct layers and `order` their sequence. A layer has its
+`parameters`, and its `operators` with their `forward` and `backward` calls and `saved` tensors. A
+call's optional `tag` is `pointwise`, `strided` or `reduction`. A size is a number or a polynomial:
+`{"b*s/tp": 4096}` is 4096 x micro-batch size x sequence length / TP size.
 """
 
 from __future__ import annotations

@@ -2,6 +2,9 @@
 
 On a large topology graph, a simulation takes seconds. If messages seldom overlap there, the time is
 scaled by the ratio of two estimates that time each collective alone, and is marked as an estimate.
+
+Limits: contention between a blocking and an overlapped collective is not detected, so estimates for
+ZeRO-3 with TP or CP across nodes can be a quarter too short.
 """
 
 from __future__ import annotations

@@ -1,1 +1,8 @@
-"""Fit `rehearsal.topologies.kernel_rates` to microbenchmarks."""
+"""Fit `rehearsal.topologies.kernel_rates` to microbenchmarks.
+
+The fit has a soft L1 loss on log time, and needs extracts of the sources, most of which are not
+shipped. `simulate score calibration/components` gives the errors on the shipped samples.
+
+Limits: AMD's rates are those of ROCm 6.4 and later. No benchmark covers fp32 on AMD, FP8 grouped
+GEMMs, LoRA on experts, or scans on AMD.
+"""

@@ -4,6 +4,9 @@ The reduced plan is a scale model. Its compute is the full-size step on an ideal
 factor. Its links run at rates that the kernel can shape, and its model has as many bytes as make
 each transfer shorter by the same factor. A long period is shortened together with the bytes that
 it exchanges, which leaves the time per step unchanged.
+
+Limits: it keeps neither the work of servers nor the limits of hosts, and drops background traffic.
+With few gradient buckets, less communication overlaps than at full size.
 """
 
 from __future__ import annotations

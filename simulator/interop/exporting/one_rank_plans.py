@@ -2,6 +2,14 @@
 
 They keep every per-rank shape and the size of every group but the pipeline's. Export and
 calibration both derive them from the user's plan.
+
+To stay short, a step has few micro-batches and the model has two small depths, from which times,
+memory and collectives are extrapolated linearly. GPU and host work overlap, so a *host probe*
+repeats the job with one short sample per rank, whose step time is that of its launches.
+
+Limits: experts get equal loads, and samples their full length. Asynchronous TP and DeepEP need real
+peers, so the job uses plain collectives. It has the host to itself, which makes offloading faster
+than on a full node.
 """
 
 from __future__ import annotations

@@ -1,4 +1,9 @@
-"""ZeRO and FSDP: sharded optimizer state, gradients or parameters."""
+"""ZeRO and FSDP: sharded optimizer state, gradients or parameters.
+
+Limits: DeepSpeed's hpZ is timed like HSDP, with an all-reduce between nodes after each micro-batch,
+and its prefetch size and grouping of messages are not imitated. In a pipeline, the reduce-scatter
+overlaps the last backward pass, although PyTorch runs it afterwards.
+"""
 
 from __future__ import annotations
 

@@ -1,4 +1,8 @@
-"""The time and memory that the outer step of DiLoCo or local SGD takes beside its all-reduce."""
+"""The time and memory that the outer step of DiLoCo or local SGD takes beside its all-reduce.
+
+Limits: each fragment is one all-reduce, whereas torchft sends one per tensor by default. Quantizing
+a `payload`, page faults of host tensors, and hivemind's matchmaking take no time.
+"""
 
 from __future__ import annotations
 
