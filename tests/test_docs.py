@@ -14,14 +14,7 @@ from rehearsal import Plan, catalog, simulate
 from rehearsal.simulator.cli import main
 from rehearsal.simulator.cli.commands import cli
 from rehearsal.simulator.cost_models.collectives.algorithm_registry import COLLECTIVE_ALGORITHMS
-from rehearsal.simulator.planning.tables import value_types
-from rehearsal.simulator.planning.topology_defaults import MAX_CABLES, MAX_HOSTS
 from rehearsal.simulator.version import VERSION
-from tests.calibration.measurements_page import (
-    ERROR_RANGE,
-    extract_regime_table,
-    update_error_ranges,
-)
 from tests.golden.hints import REGENERATE_HINT
 from tests.golden.quoted_output import write_misspelled_plan
 
@@ -97,14 +90,6 @@ def test_every_json_report_key_is_documented(name):
     keys = {key for section in sections for key in section}
     page = read_page("report.md")
     assert {key for key in keys if f"`{key}`" not in page} == set()
-
-
-def test_documented_input_limits_match_the_code():
-    page = read_page("limits.md")
-    limits = (value_types.MAX_DEVICES, value_types.MAX_LAYERS, value_types.MAX_DIMENSION)
-    for limit in limits:
-        assert f"| {limit:,} |" in page
-    assert f"| {MAX_HOSTS:,} and {MAX_CABLES:,} |" in page
 
 
 def documented_commands(page: Path) -> list[str]:
@@ -185,7 +170,7 @@ def test_readme_examples_run_and_print_the_documented_output(work_dir, capsys):
     shutil.copytree(ROOT / "plans", work_dir / "plans")
     (work_dir / "docs").mkdir()
     run_page_examples((ROOT / "README.md").read_text("utf-8"), capsys)
-    assert (work_dir / "docs" / "breakdown.svg").exists()
+    assert {path.name for path in (work_dir / "docs").iterdir()} == {"breakdown.svg", "curves.svg"}
 
 
 @pytest.mark.slow
@@ -220,17 +205,6 @@ def test_plan_errors_are_printed_as_documented(tmp_path, monkeypatch, capsys):
     assert capsys.readouterr().err in code_blocks(DOCS / "questions.md", "text"), REGENERATE_HINT
 
 
-def test_error_ranges_in_accuracy_page_match_the_measurements():
-    page = read_page("accuracy.md")
-    assert ERROR_RANGE.search(page)
-    assert update_error_ranges(page, read_page("measurements.md")) == page, REGENERATE_HINT
-
-
-def test_accuracy_table_matches_the_measurements_page():
-    table = extract_regime_table(read_page("measurements.md"))
-    assert table in read_page("accuracy.md"), REGENERATE_HINT
-
-
 def test_readme_quotes_the_first_try_errors_of_the_accuracy_page():
     readme = (ROOT / "README.md").read_text("utf-8")
     ((time, ratio, memory),) = re.findall(r"\| (\d+ %) \| (\d+ %) \| (\d+ %) \|", readme)
@@ -238,6 +212,8 @@ def test_readme_quotes_the_first_try_errors_of_the_accuracy_page():
     assert f"the median table is {time} off" in first_try
     assert f"one changed setting is {ratio} off" in first_try
     assert f"**Peak memory** is {memory} off" in first_try
+    ((before, after),) = re.findall(r"runs from (\d+) % to (\d+) %", readme)
+    assert f"The median error fell from {before} to {after} %" in read_page("accuracy.md")
 
 
 def test_changelog_starts_with_the_current_version():

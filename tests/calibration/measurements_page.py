@@ -1,9 +1,7 @@
-"""Write `docs/measurements.md` and the figures that `accuracy.md` repeats from it."""
+"""Write `docs/measurements.md` and the generated tables of `accuracy.md`."""
 
-import re
 import sys
 from contextlib import redirect_stderr
-from fnmatch import fnmatch
 from io import StringIO
 from pathlib import Path
 
@@ -16,7 +14,6 @@ from rehearsal.calibration.scoring.ratio_ranges import format_ranges_table, load
 MEASUREMENTS_PAGE = Path(__file__).parents[2] / "docs" / "measurements.md"
 ACCURACY_PAGE = MEASUREMENTS_PAGE.with_name("accuracy.md")
 MAX_UNEXPLAINED_POINTS = 3
-ERROR_RANGE = re.compile(r"\| (`[^|]*`) \| \d+ to \d+ % \|")  # file patterns, and their errors
 
 
 def read_mean_errors(page):
@@ -45,29 +42,6 @@ def list_regressions(old_page, new_page):
     ]
 
 
-def extract_regime_table(measurements):
-    section = measurements.split("\n## ")[1]
-    return section[section.index("| regime |") :]
-
-
-def update_error_ranges(accuracy, measurements):
-    """Return the accuracy page with the range of mean errors of each group of tables."""
-    rows = (line.split(" | ") for line in measurements.splitlines() if line.startswith("| ["))
-    mean_errors = {cells[1].strip("`"): float(cells[4].removesuffix(" %")) for cells in rows}
-
-    def format_range(match):
-        patterns = re.findall("`(.*?)`", match[1])
-        errors = [
-            error
-            for pattern in patterns
-            for name, error in mean_errors.items()
-            if fnmatch(name, pattern)
-        ]
-        return f"| {match[1]} | {round(min(errors))} to {round(max(errors))} % |"
-
-    return ERROR_RANGE.sub(format_range, accuracy)
-
-
 def replace_table(page, table):
     """Replace the table of a page that has the same header, and any paragraphs that go with it."""
     paragraphs, new = page.split("\n\n"), table.rstrip("\n").split("\n\n")
@@ -83,14 +57,12 @@ def write_accuracy_pages():
         report = rehearsal.score()
     if report.is_interrupted:
         raise KeyboardInterrupt
-    measurements = report.markdown()
-    accuracy = update_error_ranges(ACCURACY_PAGE.read_text("utf-8"), measurements)
+    accuracy = ACCURACY_PAGE.read_text("utf-8")
     for table in (
-        extract_regime_table(measurements),
         format_intervals_table(),
         format_ranges_table(load_ratios()),
         format_error_table(load_calibrated_errors()),
     ):
         accuracy = replace_table(accuracy, table)
-    MEASUREMENTS_PAGE.write_text(measurements, "utf-8")
+    MEASUREMENTS_PAGE.write_text(report.markdown(), "utf-8")
     ACCURACY_PAGE.write_text(accuracy, "utf-8")

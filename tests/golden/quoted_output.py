@@ -44,6 +44,13 @@ def predict_misspelled_plan(_):
     return run_command("bad.toml")
 
 
+def predict_rl_plan(preceding_text):
+    """Predict the last plan that a page shows before a block."""
+    plan = re.findall(r"^```toml\n(.*?)^```$", preceding_text, re.MULTILINE | re.DOTALL)[-1]
+    Path("grpo.toml").write_text(plan, "utf-8")
+    return run_last_command(preceding_text)
+
+
 def format_predicted_ledger(_):
     """Format what `validate` prints for the example. A real run checks the same block."""
     return "\n".join(format_comm_table(simulate("plans/gpt-small-2cpu.toml").ledger, [])) + "\n"
@@ -55,10 +62,11 @@ def run_fixed_command(arguments, _):
 
 # For each block of a page, a function from the text before the block to the quoted output.
 SOURCES = {
-    "README.md": [run_last_command] * 2,
-    "docs/tutorial.md": [run_last_command] * 3,
+    "README.md": [run_last_command],
+    "docs/tutorial.md": [run_last_command] * 4,
     "docs/report.md": [partial(run_fixed_command, README_PLAN), run_last_command],
-    "docs/calibration.md": [run_last_command],
+    "docs/calibration.md": [run_last_command] * 2,
+    "docs/post-training.md": [predict_rl_plan],
     "docs/questions.md": [predict_misspelled_plan],
     "docs/real-runs.md": [format_predicted_ledger],
     "docs/similarity-search.md": [run_last_command],

@@ -337,7 +337,7 @@ DEEPSEEK = {
 
 @pytest.mark.slow
 def test_deepseek_v3_hides_most_of_its_all_to_alls():
-    """The figures for 1,024 GPUs in docs/accuracy.md; nothing was fitted to them.
+    """DeepSeek-V3 on 1,024 GPUs; nothing was fitted to these figures.
 
     The paper reports 180,000 GPU hours per trillion tokens (arXiv:2412.19437, table 1), which is
     1,543 tokens per second per GPU.

@@ -1,4 +1,4 @@
-"""Files beyond the limits in docs/limits.md are rejected before processing."""
+"""Files beyond their size limits are rejected before processing."""
 
 import time
 
