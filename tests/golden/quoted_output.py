@@ -51,6 +51,11 @@ def predict_rl_plan(preceding_text):
     return run_last_command(preceding_text)
 
 
+def predict_last_example(preceding_text):
+    """Run the last command on the example plan that `simulate init` would have written."""
+    return run_last_command(preceding_text.replace(" scale ", " scale plans/"))
+
+
 def format_predicted_ledger(_):
     """Format what `validate` prints for the example. A real run checks the same block."""
     return "\n".join(format_comm_table(simulate("plans/gpt-small-2cpu.toml").ledger, [])) + "\n"
@@ -67,7 +72,7 @@ SOURCES = {
     "docs/report.md": [partial(run_fixed_command, README_PLAN), run_last_command],
     "docs/calibration.md": [run_last_command] * 2,
     "docs/post-training.md": [predict_rl_plan],
-    "docs/questions.md": [predict_misspelled_plan],
+    "docs/questions.md": [predict_last_example, predict_misspelled_plan],
     "docs/real-runs.md": [format_predicted_ledger],
     "docs/similarity-search.md": [run_last_command],
 }
