@@ -9,14 +9,12 @@ By default, the weight sync waits until the generators have finished all submitt
 in-flight updates, the generators pause in the middle of their responses, and keep their KV cache.
 Colocated ones pause as soon as the trainer has its batch, and lose their cache.
 
-`FixedTimeGenerator` replaces the inference engine when the generation time is given.
-
 Source: NVIDIA-NeMo/RL v0.5.0, `algorithms/async_utils.py`; verl 0.9.1, `PPOTrainerColocateAsync`.
 """
 
 from __future__ import annotations
 
-from collections import Counter, defaultdict, deque
+from collections import Counter, defaultdict
 from collections.abc import Generator as Coroutine
 from collections.abc import Iterable, Iterator, Mapping, Sequence
 from dataclasses import dataclass
@@ -61,39 +59,6 @@ class Generator(Protocol):
 
     def drop_cache(self) -> None:
         """Free the KV cache, so that unfinished responses have to be prefilled again."""
-
-
-class FixedTimeGenerator:
-    """A `Generator` that produces one batch after another, each in `batch_time`."""
-
-    def __init__(self, batch_time: Seconds, num_samples: int = 1) -> None:
-        self._batch_time, self._num_samples = batch_time, num_samples
-        self._steps: deque[int] = deque()
-        self._remaining_time = batch_time
-        self._version: int | None = None
-
-    @property
-    def is_idle(self) -> bool:
-        """Whether all submitted batches are complete."""
-        return not self._steps
-
-    def submit(self, step: int) -> None:
-        """Queue a step's batch."""
-        self._steps.append(step)
-
-    def run(self, duration: Seconds, version: int) -> tuple[Seconds, list[GeneratedShard]]:
-        """Work on the oldest batch until it is complete, or for `duration`."""
-        if self._version is None:
-            self._version = version
-        if duration < self._remaining_time:
-            self._remaining_time -= duration
-            return duration, []
-        shard = GeneratedShard(self._steps.popleft(), {self._version: self._num_samples})
-        elapsed, self._remaining_time, self._version = self._remaining_time, self._batch_time, None
-        return elapsed, [shard]
-
-    def drop_cache(self) -> None:
-        """Do nothing, since the batch time is fixed."""
 
 
 class TrainerTimes(NamedTuple):

@@ -1,6 +1,6 @@
 """The RL schemes reach their closed forms, and staleness stays within its bound."""
 
-from collections import Counter
+from collections import Counter, deque
 from itertools import product
 from math import inf
 from random import Random
@@ -12,13 +12,46 @@ from rehearsal.simulator.engines.continuous_batching import (
     ContinuousBatchingGenerator,
 )
 from rehearsal.simulator.engines.rollout_schemes import (
-    FixedTimeGenerator,
+    GeneratedShard,
     TrainerTimes,
     simulate_scheme,
 )
 from tests.rollout.test_continuous_batching import FLAT
 
 TIMES = TrainerTimes(logprob=2.0, update=5.0, weight_sync=1.0)
+
+
+class FixedTimeGenerator:
+    """A `Generator` that produces one batch after another, each in `batch_time`."""
+
+    def __init__(self, batch_time: float, num_samples: int = 1) -> None:
+        self._batch_time, self._num_samples = batch_time, num_samples
+        self._steps: deque[int] = deque()
+        self._remaining_time = batch_time
+        self._version: int | None = None
+
+    @property
+    def is_idle(self) -> bool:
+        """Whether all submitted batches are complete."""
+        return not self._steps
+
+    def submit(self, step: int) -> None:
+        """Queue a step's batch."""
+        self._steps.append(step)
+
+    def run(self, duration: float, version: int) -> tuple[float, list[GeneratedShard]]:
+        """Work on the oldest batch until it is complete, or for `duration`."""
+        if self._version is None:
+            self._version = version
+        if duration < self._remaining_time:
+            self._remaining_time -= duration
+            return duration, []
+        shard = GeneratedShard(self._steps.popleft(), {self._version: self._num_samples})
+        elapsed, self._remaining_time, self._version = self._remaining_time, self._batch_time, None
+        return elapsed, [shard]
+
+    def drop_cache(self) -> None:
+        """Do nothing, since the batch time is fixed."""
 
 
 def run_fixed(generation_time, bound, *, in_flight=False, times=TIMES, warmup=60):
