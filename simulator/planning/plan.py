@@ -1,23 +1,25 @@
 """The input of every prediction: a model, a parallel layout and a cluster.
 
-    plan = Plan.load("plans/gpt-175b-512gpu.toml")
+    plan = Plan.load("gpt-175b-512gpu.toml")
     plan.replace({"parallelism.tensor": 4, "parallelism.pipeline": 16})
 
-Every `Plan` instance is valid. Invalid input raises a `PlanError` that lists all errors
-with their locations and fixes.
+Every `Plan` instance is valid, unless it `needs_layout`. Invalid input raises a `PlanError` that
+lists all errors with their locations and fixes.
 """
 
 from __future__ import annotations
 
 import hashlib
 from collections.abc import Mapping
+from contextlib import suppress
+from os import PathLike
 from typing import Any, ClassVar, Self
 
-from pydantic import Field
+from pydantic import Field, PrivateAttr
 from typing_extensions import override
 
 from rehearsal.models.model import Model
-from rehearsal.simulator.errors import PlanError, PlanIssue
+from rehearsal.simulator.errors import InvalidPlanError, PlanError, PlanIssue
 from rehearsal.simulator.planning.adapter_precision import with_adapter_precision
 from rehearsal.simulator.planning.calibrated_settings import (
     get_calibrated_settings,
@@ -38,7 +40,7 @@ from rehearsal.simulator.planning.micro_batches import (
 from rehearsal.simulator.planning.model_customization import build_customized_model
 from rehearsal.simulator.planning.moe_dispatcher import with_moe_dispatcher
 from rehearsal.simulator.planning.nvlink_domains import host_level_key
-from rehearsal.simulator.planning.plan_file import PlanFile
+from rehearsal.simulator.planning.plan_file import PlanFile, read_source
 from rehearsal.simulator.planning.rollout_layout import trainer_cluster, with_rollout_length
 from rehearsal.simulator.planning.rules.validation import resolve_parallelism, validate_sections
 from rehearsal.simulator.planning.sites import with_default_workers
@@ -57,11 +59,17 @@ from rehearsal.simulator.planning.tables.section_registry import (
     TrainingSection,
 )
 from rehearsal.simulator.planning.text.file_references import has_files, with_file_digests
-from rehearsal.simulator.planning.text.parser import PlanKind, load_toml
+from rehearsal.simulator.planning.text.overrides import Overrides, apply_overrides, to_overrides
+from rehearsal.simulator.planning.text.parser import PlanKind, load_toml, parse_sections
 from rehearsal.simulator.planning.text.toml_writer import to_toml
 from rehearsal.topologies.hardware import Cluster
 
 __all__ = ["Plan"]
+
+_LAYOUT_KEYS = (
+    "batch.micro",
+    *(f"parallelism.{key}" for key in ("tensor", "pipeline", "context", "data")),
+)
 
 
 def _check_with_defaults(sections: Mapping[str, Any]) -> list[PlanIssue]:
@@ -78,7 +86,8 @@ def _add_defaults(tables: Mapping[str, Any]) -> dict[str, Any]:
 class Plan(PlanFile):
     """An immutable, validated training job on a cluster, in SI base units.
 
-    Create one with `Plan.load` or `Plan.from_mapping`, and vary it with `replace`.
+    `Plan(...)` takes a path, a dict or a plan, then tables, or keys as `replace` takes them:
+    `Plan(model="llama3-8b", global_=64, device="h100")`. Its `PlanError` is also a `ValueError`.
 
     Fields:
         title, description: free text shown in reports.
@@ -115,6 +124,41 @@ class Plan(PlanFile):
     run: RunSection | None = None
     expect: ExpectSection = Field(default_factory=ExpectSection)
     imported: ImportedSection | None = None
+    _needs_layout: bool = PrivateAttr(default=False)
+
+    def __init__(
+        self, source: Plan | str | PathLike[str] | Mapping[str, Any] | None = None, /, **data: Any
+    ) -> None:
+        changes = {name.removesuffix("_"): value for name, value in data.items()}
+        arguments = (data, None) if source is None else (source, changes)
+        try:
+            if source is None:
+                super().__init__(**data)
+            else:
+                self.__setstate__(self._from_source(*arguments).__getstate__())
+        except PlanError as error:
+            plan = _build_without_layout(*arguments)
+            if plan is None:
+                raise InvalidPlanError(error.faults, error.source) from None
+            self.__setstate__(plan.__getstate__())
+            self._needs_layout = True
+
+    __init__.__pydantic_base_init__ = True  # type: ignore[attr-defined]
+
+    @property
+    def needs_layout(self) -> bool:
+        """Whether the plan states no layout and its batch is too small for pure data parallelism.
+
+        Only `Plan(...)` gives such a plan, for `search`. Other functions raise its `PlanError`.
+        """
+        return self._needs_layout
+
+    @override
+    def replace(self, overrides: Overrides | None = None, **named: Any) -> Self:
+        if not self._needs_layout:
+            return super().replace(overrides, **named)
+        changes = {request.raw_key: request.value for request in to_overrides(overrides)}
+        return type(self)(self, **changes | named)
 
     @override
     def _derive_values(self) -> None:
@@ -331,6 +375,40 @@ class Plan(PlanFile):
         if (self.training.library or has_default_link) and has_default_nics:
             tables["cluster"].get("network", {}).pop("adapters_per_node", None)
         return self.written(tables)
+
+
+def build_with_any_batch(tables: Mapping[str, Any], changes: Mapping[str, Any]) -> Plan | None:
+    """Return a plan whose layout need not divide its batch; None if it has another error."""
+    with suppress(PlanError):
+        sections = parse_sections(tables, to_overrides(changes), Plan.kind)
+        parallelism = sections.get("parallelism", ParallelismSection())
+        batch, rollout = sections["batch"], sections.get("rollout")
+        num_gpus = trainer_cluster(sections["cluster"], rollout).num_devices
+        replica_size = parallelism.tensor * parallelism.context * parallelism.pipeline
+        dp_size = max(num_gpus // replica_size, 1)
+        batch_size = 2 * parallelism.pipeline * dp_size * max(batch.micro, 1)
+        valid_sizes = {"batch.global": batch_size}
+        if rollout:
+            if rollout.num_samples % batch.global_:
+                return None
+            valid_sizes |= {"rollout.prompts": batch_size, "rollout.samples_per_prompt": 1}
+        plan = Plan.from_mapping(tables, {**changes, **valid_sizes})
+        actual_batch = plan.batch.with_derived(global_=batch.global_)
+        # A copy skips validation.
+        return plan.model_copy(
+            update={"batch": actual_batch} | ({"rollout": rollout} if rollout else {})
+        )
+    return None
+
+
+def _build_without_layout(source: object, changes: Overrides | None) -> Plan | None:
+    """Return the plan of a job that leaves its layout to a search; None if it is no such job."""
+    with suppress(PlanError):
+        tables, issues = apply_overrides(*read_source(source, changes))
+        plan = None if issues else build_with_any_batch(tables, {})
+        if plan and not any(map(plan.is_written, _LAYOUT_KEYS)):
+            return plan
+    return None
 
 
 def check_sections(sections: Mapping[str, Any]) -> list[PlanIssue]:

@@ -11,7 +11,7 @@ from typing import Any, ClassVar, Self
 from pydantic import Field, PrivateAttr
 from typing_extensions import override
 
-from rehearsal.simulator.errors import InvalidPlanError, PlanError
+from rehearsal.simulator.errors import InvalidPlanError, PlanError, PlanIssue
 from rehearsal.simulator.planning.tables.key_aliases import resolve_aliases
 from rehearsal.simulator.planning.tables.section import Section, SettledSection
 from rehearsal.simulator.planning.tables.section_registry import SECTIONS, TEXT_KEYS
@@ -61,17 +61,11 @@ class PlanFile(SettledSection):
     description: str = Field(default="", description="Free-form description of the plan.")
 
     def __init__(self, /, **data: Any) -> None:
-        """Build a plan from tables, or from keys as `replace` takes them.
-
-        Raises:
-            PlanError: with every error. It is also a `ValueError`.
-
-        >>> Plan(model="llama3-8b", batch={"global": 64}, device="h100")  # doctest: +SKIP
-        """
+        """Build a plan from tables, or from keys as `replace` takes them."""
         # A subclass may declare further fields, which pydantic validates.
         own_names = type(self).model_fields.keys() - {*TEXT_KEYS, *SECTIONS}
         own_values = {name: data.pop(name) for name in own_names & data.keys()}
-        tables, overrides = split_arguments(data)
+        tables, overrides = read_source(data)
         try:
             with ignore_pinned_files(), _describe_errors(tables, overrides):
                 super().__init__(**parse_sections(tables, overrides, self.kind), **own_values)
@@ -132,9 +126,11 @@ class PlanFile(SettledSection):
             return cls._from_tables(tables, to_overrides(overrides), tables)
 
     @classmethod
-    def _from_arguments(cls, arguments: Mapping[str, Any], overrides: Overrides | None) -> Self:
-        """Build a plan from a dict of the constructor's arguments."""
-        tables, requests = split_arguments(arguments, overrides)
+    def _from_source(cls, source: object, overrides: Overrides | None) -> Self:
+        """Build a plan from a file, a dict of the constructor's arguments, or a plan's keys."""
+        if isinstance(source, str | os.PathLike):
+            return cls.load(source, overrides or ())
+        tables, requests = read_source(source, overrides)
         with ignore_pinned_files():
             return cls._from_tables(tables, requests, tables)
 
@@ -232,12 +228,20 @@ class PlanFile(SettledSection):
         return {key: non_empty[key] for key in (*TEXT_KEYS, *non_empty) if key in non_empty}
 
 
-def split_arguments(
-    arguments: Mapping[str, Any], overrides: Overrides | None = None
+def read_source(
+    source: object, overrides: Overrides | None = None
 ) -> tuple[dict[str, Any], list[Override]]:
-    """Split the arguments of `Plan(...)` into tables and single keys, and add `overrides`."""
+    """Return the unchecked tables of a plan, file or dict, and its single keys and `overrides`."""
+    if isinstance(source, PlanFile):
+        source = source.model_dump(by_alias=True, exclude_unset=True, exclude_none=True)
+    elif isinstance(source, str | os.PathLike):
+        source = resolve_paths(resolve_aliases(load_toml(source)[1]), Path(source).parent)
+    elif not isinstance(source, Mapping):
+        problem = f"expected a Plan, the path of a plan file or a dict, got {type(source).__name__}"
+        hint = "pass its .plan" if hasattr(source, "plan") else ""
+        raise PlanError([PlanIssue("plan", problem, hint)], "the request")
     tables, single_keys = {}, {}
-    for name, value in to_builtin_types(arguments).items():
+    for name, value in to_builtin_types(source).items():
         (request,) = _overrides_from_keywords({str(name): value})
         if "." in request.key:
             single_keys[str(name)] = value

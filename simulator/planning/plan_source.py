@@ -20,20 +20,9 @@ def to_plan(source: PlanSource, overrides: Overrides | None = None) -> Plan:
     Raises:
         PlanError: the plan is invalid, or `source` is no plan.
     """
-    _check_type(source)
-    if isinstance(source, Plan):
+    if isinstance(source, Plan) and not source.needs_layout:
         return source.replace(overrides) if overrides else source
-    if isinstance(source, str | os.PathLike):
-        return Plan.load(source, overrides or ())
-    return Plan._from_arguments(source, overrides)  # noqa: SLF001 - not public API
-
-
-def _check_type(source: object) -> None:
-    if isinstance(source, Plan | str | os.PathLike | Mapping):
-        return
-    problem = f"expected a Plan, the path of a plan file or a dict, got {type(source).__name__}"
-    hint = "pass its .plan" if hasattr(source, "plan") else ""
-    raise PlanError([PlanIssue("plan", problem, hint)], "the request")
+    return Plan._from_source(source, overrides)  # noqa: SLF001 - not public API
 
 
 def list_sources(plans: PlanSource | Iterable[PlanSource]) -> list[PlanSource]:
