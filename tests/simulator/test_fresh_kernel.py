@@ -109,7 +109,7 @@ def test_first_cells_give_readable_results(outputs):
     assert shown("constructor")["text/plain"] == text
     summary, _, details = shown("result")["text/html"].partition("<details>")
     assert "One step takes" in summary
-    assert "<table" not in summary
+    assert "part of the step" not in summary
     assert "Step time breakdown" in details
     for name in ("short key", "over", "path", "catalog"):
         assert "<table>" in shown(name)["text/html"]

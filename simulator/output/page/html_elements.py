@@ -8,6 +8,8 @@ from html import escape
 
 from rehearsal.topologies.units import Ratio
 
+_LEFT = 'style="text-align:left"'  # JupyterLab aligns right, and drops untrusted style sheets
+
 
 @dataclass(frozen=True, slots=True)
 class BarRow:
@@ -59,8 +61,8 @@ def _render_bar_row(row: BarRow) -> str:
     )
 
 
-def render_definition_list(rows: Iterable[tuple[str, ...]], css_class: str) -> str:
-    """Render `(name, value)` or `(name, value, detail)` rows as a definition list.
+def render_fact_table(rows: Iterable[tuple[str, ...]], css_class: str) -> str:
+    """Render `(name, value)` or `(name, value, detail)` rows as a table without headings.
 
     An indented value without a name, such as a library's flags, is a detail of the row before it.
     """
@@ -70,15 +72,16 @@ def render_definition_list(rows: Iterable[tuple[str, ...]], css_class: str) -> s
             entries[-1] += [text.lstrip(), *details]
         else:
             entries.append([name, text, *details])
-    items_html = (
-        f"<div><dt>{escape(name)}</dt><dd>{escape(text)}{_render_small(*detail)}</dd></div>"
+    rows_html = (
+        f'<tr><th scope="row" {_LEFT}>{escape(name)}</th>'
+        f"<td {_LEFT}>{escape(text)}{_render_small(*detail)}</td></tr>"
         for name, text, *detail in entries
     )
-    return f'<dl class="{css_class}">{"".join(items_html)}</dl>'
+    return f'<table class="{css_class}"><tbody>{"".join(rows_html)}</tbody></table>'
 
 
 def _render_small(*lines: str) -> str:
-    return "".join(f"<small>{escape(line)}</small>" for line in lines if line)
+    return "".join(f"<br><small>{escape(line)}</small>" for line in lines if line)
 
 
 def render_collapsible(summary: str, text: str) -> str:

@@ -10,7 +10,7 @@ from rehearsal.simulator.output.page.html_elements import (
     BarRow,
     render_bar_table,
     render_collapsible,
-    render_definition_list,
+    render_fact_table,
     render_paragraph,
     render_section,
 )
@@ -94,12 +94,12 @@ def render_headline(result: Prediction) -> str:
             f"<header><h1>{escape(title)}</h1>{render_paragraph(hardware_line)}</header>",
             render_paragraph("" if result.fits == "yes" else format_memory_fit(result), "warning"),
             render_paragraph(lead_in, "what"),
-            render_paragraph(headline, "answer"),
+            f'<p class="answer"><strong>{escape(headline)}</strong></p>',
             render_paragraph(f"{interval_label}: {low} to {high}", "between"),
             *(render_paragraph(": ".join(row), "between") for row in iter_calibration_rows(result)),
-            render_definition_list(_iter_key_metrics(result), "figures"),
+            render_fact_table(_iter_key_metrics(result), "figures"),
             *(render_paragraph(f"Warning: {text}", "warning") for text in collect_warnings(result)),
-            render_definition_list(_iter_context_rows(result), "rows"),
+            render_fact_table(_iter_context_rows(result), "rows"),
         ]
     )
 
@@ -169,7 +169,7 @@ def render_assumptions(result: Prediction) -> str:
         (assumption.origin, assumption.description, format_alternative(result, assumption))
         for assumption in rank_assumptions(result)
     ]
-    return render_section("Assumptions", render_definition_list(rows, "rows") if rows else "")
+    return render_section("Assumptions", render_fact_table(rows, "rows") if rows else "")
 
 
 def render_run_cost(result: Prediction) -> str:
@@ -179,7 +179,7 @@ def render_run_cost(result: Prediction) -> str:
         return ""
     time_row = "time", format_duration(cost.time_s), f"{cost.steps:,} steps"
     detail_rows = format_cost_rows(cost, run_section, cluster_noun(result.plan.cluster))
-    return render_section("Full run", render_definition_list([time_row, *detail_rows], "rows"))
+    return render_section("Full run", render_fact_table([time_row, *detail_rows], "rows"))
 
 
 def render_phases(result: Prediction) -> str:
@@ -194,7 +194,7 @@ def render_phases(result: Prediction) -> str:
         bar_rows.append(BarRow(PHASE_LABELS[phase], cells, start, min(start + fraction, 1.0)))
         start += 0.0 if phase == "generation" and record.step.is_overlapped else fraction
     table_html = render_bar_table(["phase", "time", "share", "peak memory"], bar_rows)
-    details_html = render_definition_list(iter_rollout_rows(record), "rows")
+    details_html = render_fact_table(iter_rollout_rows(record), "rows")
     return render_section("Phases of an RL step", table_html, details_html)
 
 
@@ -295,7 +295,7 @@ def render_provenance(result: Prediction) -> str:
     notes_html = "".join(render_paragraph(f"Note: {note}.") for note in note_texts)
     return render_section(
         "Provenance",
-        render_definition_list(provenance_rows, "rows"),
+        render_fact_table(provenance_rows, "rows"),
         notes_html,
         render_collapsible("Sources", format_sources(result)),
         render_collapsible("Text report", text_report(result, explain=True)),
