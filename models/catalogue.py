@@ -86,6 +86,11 @@ def model_names() -> tuple[str, ...]:
     return (*NON_TRANSFORMERS, *_TRANSFORMERS)
 
 
+def get_release_year(name: str) -> int | None:
+    """Return when a published transformer was released; None for other models."""
+    return _TRANSFORMERS[name].year if name in _TRANSFORMERS else None
+
+
 def is_builtin_model(name: str) -> bool:
     """Return whether `name` is a published model in the built-in catalogue."""
     return name in _TRANSFORMERS or name in NON_TRANSFORMERS

@@ -39,6 +39,11 @@ class OpenWeightModel:
         """Where the dimensions come from."""
         return str(_load_table(self.name)["source"])
 
+    @property
+    def year(self) -> int:
+        """When the model was released."""
+        return int(_load_table(self.name)["year"])
+
     @cached_property
     def model_type(self) -> str:
         """The `model_type` of the config, which determines the names of LoRA targets."""
@@ -56,7 +61,7 @@ class OpenWeightModel:
 
 def build_config(name: str) -> dict[str, Any]:
     """Return the `config.json` contents of a model in this catalogue."""
-    return {key: value for key, value in _load_table(name).items() if key != "source"}
+    return {key: value for key, value in _load_table(name).items() if key not in {"source", "year"}}
 
 
 def find_context_length(name: str) -> int:

@@ -13,16 +13,17 @@ from rehearsal.models.hf_implementation import BERT, DEEPSEEK, GPT2
 from rehearsal.models.transformer_shape import MlaShape, MoeShape, TransformerShape
 from rehearsal.models.transformer_traits import QWEN3_TRAITS
 
-_NANOGPT = "GPT-2 dimensions as in karpathy/nanoGPT model.py, from_pretrained"
-_SC21 = "Narayanan et al., arXiv:2104.04473, table 1"
-_GPT3 = "Narayanan et al., arXiv:2104.04473, section 5.1 and table 2"
-_KORTHIKANTI = "Korthikanti et al., arXiv:2205.05198, table 3"
-_BERT = "google-research/bert README; counts the pooler and both pre-training heads"
-_LLAMA2 = "Llama 2; dimensions derived from the published parameter counts"
-_LLAMA3 = "pytorch/torchtitan llama3 configurations; published parameter counts"
-_MIXTRAL = "Mixtral's config.json on Hugging Face"
-_DEEPSEEK = "deepseek-ai/DeepSeek-V3 inference/configs; without multi-token prediction"
-_QWEN3 = "Qwen3's config.json on Hugging Face"
+# The source of a family's dimensions, and the year of its release.
+_NANOGPT = "GPT-2 dimensions as in karpathy/nanoGPT model.py, from_pretrained", 2019
+_SC21 = "Narayanan et al., arXiv:2104.04473, table 1", 2021
+_GPT3 = "Narayanan et al., arXiv:2104.04473, section 5.1 and table 2", 2020
+_KORTHIKANTI = "Korthikanti et al., arXiv:2205.05198, table 3", 2022
+_BERT = "google-research/bert README; counts the pooler and both pre-training heads", 2018
+_LLAMA2 = "Llama 2; dimensions derived from the published parameter counts", 2023
+_LLAMA3 = "pytorch/torchtitan llama3 configurations; published parameter counts", 2024
+_MIXTRAL = "Mixtral's config.json on Hugging Face", 2023
+_DEEPSEEK = "deepseek-ai/DeepSeek-V3 inference/configs; without multi-token prediction", 2024
+_QWEN3 = "Qwen3's config.json on Hugging Face", 2025
 
 
 class PublishedTransformer(NamedTuple):
@@ -31,6 +32,7 @@ class PublishedTransformer(NamedTuple):
     name: str
     shape: TransformerShape
     source: str
+    year: int
     notes: tuple[str, ...] = ()
     model_type: str = ""
 
@@ -141,53 +143,53 @@ _DEEPSEEK_V3_EXPERTS = MoeShape(
 )
 
 PUBLISHED_TRANSFORMERS: tuple[PublishedTransformer, ...] = (
-    PublishedTransformer("gpt2", gpt2_shape(12, 768, 12), _NANOGPT),
-    PublishedTransformer("gpt2-medium", gpt2_shape(24, 1024, 16), _NANOGPT),
-    PublishedTransformer("gpt2-large", gpt2_shape(36, 1280, 20), _NANOGPT),
-    PublishedTransformer("gpt2-xl", gpt2_shape(48, 1600, 25), _NANOGPT),
-    PublishedTransformer("gpt3-175b", gpt_shape(96, 12288, 96), _GPT3),
-    PublishedTransformer("megatron-1.7b", gpt_shape(24, 2304, 24), _SC21),
-    PublishedTransformer("megatron-3.6b", gpt_shape(30, 3072, 32), _SC21),
-    PublishedTransformer("megatron-7.5b", gpt_shape(36, 4096, 32), _SC21),
-    PublishedTransformer("megatron-18.4b", gpt_shape(40, 6144, 48), _SC21),
-    PublishedTransformer("megatron-39.1b", gpt_shape(48, 8192, 64), _SC21),
-    PublishedTransformer("megatron-76.1b", gpt_shape(60, 10240, 80), _SC21),
-    PublishedTransformer("megatron-145.6b", gpt_shape(80, 12288, 96), _SC21),
-    PublishedTransformer("megatron-310.1b", gpt_shape(96, 16384, 128), _SC21),
-    PublishedTransformer("megatron-529.6b", gpt_shape(105, 20480, 128), _SC21),
-    PublishedTransformer("megatron-1008b", gpt_shape(128, 25600, 160), _SC21),
-    PublishedTransformer("megatron-22b", gpt_shape(48, 6144, 64), _KORTHIKANTI),
-    PublishedTransformer("megatron-530b", gpt_shape(105, 20480, 128), _KORTHIKANTI),
-    PublishedTransformer("megatron-1t", gpt_shape(128, 25600, 160), _KORTHIKANTI),
-    PublishedTransformer("bert-base", bert_shape(12, 768, 12), _BERT),
-    PublishedTransformer("bert-large", bert_shape(24, 1024, 16), _BERT),
-    PublishedTransformer("llama2-7b", llama_shape(32, 4096, 32, 32, 11008, 4096, 32000), _LLAMA2),
-    PublishedTransformer("llama2-13b", llama_shape(40, 5120, 40, 40, 13824, 4096, 32000), _LLAMA2),
-    PublishedTransformer("llama2-70b", llama_shape(80, 8192, 64, 8, 28672, 4096, 32000), _LLAMA2),
-    PublishedTransformer("llama3-8b", llama_shape(32, 4096, 32, 8, 14336, 8192, 128256), _LLAMA3),
-    PublishedTransformer("llama3-70b", llama_shape(80, 8192, 64, 8, 28672, 8192, 128256), _LLAMA3),
+    PublishedTransformer("gpt2", gpt2_shape(12, 768, 12), *_NANOGPT),
+    PublishedTransformer("gpt2-medium", gpt2_shape(24, 1024, 16), *_NANOGPT),
+    PublishedTransformer("gpt2-large", gpt2_shape(36, 1280, 20), *_NANOGPT),
+    PublishedTransformer("gpt2-xl", gpt2_shape(48, 1600, 25), *_NANOGPT),
+    PublishedTransformer("gpt3-175b", gpt_shape(96, 12288, 96), *_GPT3),
+    PublishedTransformer("megatron-1.7b", gpt_shape(24, 2304, 24), *_SC21),
+    PublishedTransformer("megatron-3.6b", gpt_shape(30, 3072, 32), *_SC21),
+    PublishedTransformer("megatron-7.5b", gpt_shape(36, 4096, 32), *_SC21),
+    PublishedTransformer("megatron-18.4b", gpt_shape(40, 6144, 48), *_SC21),
+    PublishedTransformer("megatron-39.1b", gpt_shape(48, 8192, 64), *_SC21),
+    PublishedTransformer("megatron-76.1b", gpt_shape(60, 10240, 80), *_SC21),
+    PublishedTransformer("megatron-145.6b", gpt_shape(80, 12288, 96), *_SC21),
+    PublishedTransformer("megatron-310.1b", gpt_shape(96, 16384, 128), *_SC21),
+    PublishedTransformer("megatron-529.6b", gpt_shape(105, 20480, 128), *_SC21),
+    PublishedTransformer("megatron-1008b", gpt_shape(128, 25600, 160), *_SC21),
+    PublishedTransformer("megatron-22b", gpt_shape(48, 6144, 64), *_KORTHIKANTI),
+    PublishedTransformer("megatron-530b", gpt_shape(105, 20480, 128), *_KORTHIKANTI),
+    PublishedTransformer("megatron-1t", gpt_shape(128, 25600, 160), *_KORTHIKANTI),
+    PublishedTransformer("bert-base", bert_shape(12, 768, 12), *_BERT),
+    PublishedTransformer("bert-large", bert_shape(24, 1024, 16), *_BERT),
+    PublishedTransformer("llama2-7b", llama_shape(32, 4096, 32, 32, 11008, 4096, 32000), *_LLAMA2),
+    PublishedTransformer("llama2-13b", llama_shape(40, 5120, 40, 40, 13824, 4096, 32000), *_LLAMA2),
+    PublishedTransformer("llama2-70b", llama_shape(80, 8192, 64, 8, 28672, 4096, 32000), *_LLAMA2),
+    PublishedTransformer("llama3-8b", llama_shape(32, 4096, 32, 8, 14336, 8192, 128256), *_LLAMA3),
+    PublishedTransformer("llama3-70b", llama_shape(80, 8192, 64, 8, 28672, 8192, 128256), *_LLAMA3),
     PublishedTransformer(
-        "llama3-405b", llama_shape(126, 16384, 128, 8, 53248, 8192, 128256), _LLAMA3
+        "llama3-405b", llama_shape(126, 16384, 128, 8, 53248, 8192, 128256), *_LLAMA3
     ),
-    PublishedTransformer("mixtral-8x7b", mixtral_shape(32, 4096, 32, 14336, 32000), _MIXTRAL),
-    PublishedTransformer("mixtral-8x22b", mixtral_shape(56, 6144, 48, 16384, 32768), _MIXTRAL),
+    PublishedTransformer("mixtral-8x7b", mixtral_shape(32, 4096, 32, 14336, 32000), *_MIXTRAL),
+    PublishedTransformer("mixtral-8x22b", mixtral_shape(56, 6144, 48, 16384, 32768), *_MIXTRAL),
     PublishedTransformer(
         "deepseek-v2-lite",
         deepseek_shape(
             27, 2048, 16, 10944, 102400, query_rank=0, experts=_DEEPSEEK_V2_LITE_EXPERTS
         ),
-        _DEEPSEEK,
+        *_DEEPSEEK,
     ),
     PublishedTransformer(
         "deepseek-v2",
         deepseek_shape(60, 5120, 128, 12288, 102400, query_rank=1536, experts=_DEEPSEEK_V2_EXPERTS),
-        _DEEPSEEK,
+        *_DEEPSEEK,
     ),
     PublishedTransformer(
         "deepseek-v3",
         deepseek_shape(61, 7168, 128, 18432, 129280, query_rank=1536, experts=_DEEPSEEK_V3_EXPERTS),
-        _DEEPSEEK,
+        *_DEEPSEEK,
     ),
-    PublishedTransformer("qwen3-30b-a3b", qwen3_moe_shape(48, 2048, 32, 6144, 768), _QWEN3),
-    PublishedTransformer("qwen3-235b-a22b", qwen3_moe_shape(94, 4096, 64, 12288, 1536), _QWEN3),
+    PublishedTransformer("qwen3-30b-a3b", qwen3_moe_shape(48, 2048, 32, 6144, 768), *_QWEN3),
+    PublishedTransformer("qwen3-235b-a22b", qwen3_moe_shape(94, 4096, 64, 12288, 1536), *_QWEN3),
 )

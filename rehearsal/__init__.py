@@ -1,8 +1,8 @@
 """Predict the step time, memory and cost of distributed training jobs.
 
-    from rehearsal import Plan, scale, simulate
+    from rehearsal import load_example, scale, simulate
 
-    plan = Plan.load("plans/gpt-175b-512gpu.toml")
+    plan = load_example("gpt-175b-512gpu")
     print(simulate(plan).text())
     scale(plan, {"nodes": [16, 32, 64]}).plot("curve.svg")
 
@@ -40,6 +40,7 @@ if TYPE_CHECKING:
     from rehearsal.simulator.output.plot import plot_breakdown, plot_timeline
     from rehearsal.simulator.output.reporting.catalogue_listing import catalog
     from rehearsal.simulator.planning.plan import Plan
+    from rehearsal.simulator.prediction.any_plan import load_example
 else:
     _MODULE_BY_NAME = {
         "Calibration": "rehearsal.calibration.from_run.result",
@@ -64,6 +65,7 @@ else:
         "export_plan": "rehearsal.simulator.interop.exporting",
         "import_plan": "rehearsal.simulator.interop.importing.importer",
         "learn": "rehearsal.simulator.analyses.learning",
+        "load_example": "rehearsal.simulator.prediction.any_plan",
         "plot_breakdown": "rehearsal.simulator.output.plot",
         "plot_timeline": "rehearsal.simulator.output.plot",
         "run": "rehearsal.calibration.torch_engine.entry_points",
@@ -111,6 +113,7 @@ __all__ = [
     "export_plan",
     "import_plan",
     "learn",
+    "load_example",
     "plot_breakdown",
     "plot_timeline",
     "run",

@@ -266,14 +266,12 @@ def format_quantity(value: float, unit: str, digits: int = 3) -> str:
 def format_count(count: float) -> str:
     """Format a parameter count with a K, M, B or T suffix, as model cards do.
 
-    >>> format_count(8_030_261_248)
-    '8.03 B'
+    >>> format_count(8_030_261_248), format_count(999_885_952)
+    ('8.03 B', '1 B')
     """
-    scale, suffix = next(
-        (scale_and_suffix for scale_and_suffix in _COUNT_SUFFIXES if count >= scale_and_suffix[0]),
-        _COUNT_SUFFIXES[-1],
-    )
-    return f"{count / scale:.3g} {suffix}"
+    rounded = float(f"{count:.3g}")  # rounding can reach the next suffix
+    scale, suffix = next((row for row in _COUNT_SUFFIXES if rounded >= row[0]), _COUNT_SUFFIXES[-1])
+    return f"{rounded / scale:,g} {suffix}"
 
 
 def format_memory(value: Bytes, digits: int = 3) -> str:

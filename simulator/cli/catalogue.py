@@ -21,7 +21,7 @@ if TYPE_CHECKING:
 # Spelled out here so that `--help` need not import the catalogues.
 _CATEGORIES = (
     *("models", "devices", "links", "topologies", "schemes", "profiles", "regions"),
-    *("libraries", "algorithms", "examples", "keys"),
+    *("libraries", "algorithms", "examples", "notebooks", "keys"),
 )
 
 
@@ -83,7 +83,8 @@ def schema(markdown: bool) -> None:
 def list_(kind: str | None, as_json: bool) -> None:
     """List the built-in models, devices, links and other presets.
 
-    Without an argument, list the categories.
+    Current models and hardware come first, and --json has further columns. Without an argument,
+    list the categories.
     """
     from rehearsal.simulator.output.reporting.catalogue_listing import catalog
 

@@ -25,28 +25,17 @@ from rehearsal.simulator.version import VERSION
 
 # BLAS threads only spin in these commands. Those that run PyTorch keep their threads.
 _SINGLE_THREADED_COMMANDS = frozenset({"predict", "scale", "search", "compare", "learn"})
+_COMMANDS_BY_TASK = {
+    "Planning": [init, import_, capture, check, export],
+    "Prediction": [predict, scale, search, compare, learn],
+    "Measurement": [run, validate, calibrate, score],
+    "Reference": [list_, schema],
+}
 
 
 @click.group(
     cls=DefaultCommandGroup,
-    commands=[
-        init,
-        capture,
-        import_,
-        export,
-        predict,
-        check,
-        schema,
-        scale,
-        search,
-        compare,
-        learn,
-        score,
-        run,
-        validate,
-        calibrate,
-        list_,
-    ],
+    tasks=_COMMANDS_BY_TASK,
     context_settings={"help_option_names": ["-h", "--help"]},
 )
 @click.version_option(VERSION, message="simulate %(version)s")

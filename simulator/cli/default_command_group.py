@@ -1,14 +1,19 @@
-"""A click group that runs `predict` when its first argument is a plan file."""
+"""A click group that runs `predict` for a plan file, and lists its commands by task."""
 
 from __future__ import annotations
 
 import os
+import sys
+from collections.abc import Mapping, Sequence
 from difflib import get_close_matches
+from itertools import chain
 from pathlib import Path
-from typing import NoReturn
+from typing import Any
 
 import click
 from typing_extensions import override
+
+from rehearsal.simulator.planning.examples import find_example_plans
 
 DEFAULT_COMMAND = "predict"
 # Command names from other tools, for suggestions.
@@ -18,23 +23,24 @@ _SYNONYMS = {"sweep": "scale", "lint": "check", "simulate": "predict", "show": "
 class DefaultCommandGroup(click.Group):
     """A command group that defaults to `predict` for a plan file."""
 
+    def __init__(self, tasks: Mapping[str, Sequence[click.Command]], **options: Any) -> None:
+        super().__init__(commands=[*chain(*tasks.values())], **options)
+        self._commands_by_task = tasks
+
     @override
     def parse_args(self, ctx: click.Context, args: list[str]) -> list[str]:
         """Insert `predict` before a plan file or one of its options."""
         group_options = {name for param in self.get_params(ctx) for name in param.opts}
         if args and args[0] not in self.commands and args[0] not in group_options:
-            if args[0].startswith("-") or _is_file_name(args[0]):
-                args.insert(0, DEFAULT_COMMAND)
-            else:
-                self.fail_unknown_command(ctx, args[0])
+            if not (args[0].startswith("-") or _names_plan(args[0])):
+                suggestion = self._suggest_command(args[0])
+                ctx.fail(f"'{args[0]}' is neither a plan file nor a command{suggestion}")
+            args.insert(0, DEFAULT_COMMAND)
         return super().parse_args(ctx, args)
 
-    def fail_unknown_command(self, ctx: click.Context, word: str) -> NoReturn:
-        """Report that `word` is no command, and suggest the closest one."""
-        commands_by_word = {**{name: name for name in self.commands}, **_SYNONYMS}
-        matches = get_close_matches(word, commands_by_word, n=1)
-        suggestion = f"; did you mean '{commands_by_word[matches[0]]}'?" if matches else ""
-        ctx.fail(f"'{word}' is neither a plan file nor a command{suggestion}")
+    def _suggest_command(self, word: str) -> str:
+        matches = get_close_matches(word, [*self.commands, *_SYNONYMS], n=1)
+        return f"; did you mean '{_SYNONYMS.get(matches[0], matches[0])}'?" if matches else ""
 
     @override
     def format_usage(self, ctx: click.Context, formatter: click.HelpFormatter) -> None:
@@ -42,6 +48,16 @@ class DefaultCommandGroup(click.Group):
         formatter.write_usage(ctx.command_path, "PLAN.toml [OPTIONS]")
         formatter.write_usage(ctx.command_path, "COMMAND [ARGS]...", prefix="       ")
 
+    @override
+    def format_commands(self, ctx: click.Context, formatter: click.HelpFormatter) -> None:
+        """List the commands by task, each with its whole summary."""
+        width = max(map(len, self.commands))
+        for task, commands in self._commands_by_task.items():
+            rows = [(f"{c.name:{width}}", c.get_short_help_str(sys.maxsize)) for c in commands]
+            with formatter.section(f"{task} Commands"):
+                formatter.write_dl(rows)
 
-def _is_file_name(word: str) -> bool:
-    return word.endswith(".toml") or os.sep in word or Path(word).exists()
+
+def _names_plan(word: str) -> bool:
+    is_path = word.endswith(".toml") or os.sep in word or Path(word).exists()
+    return is_path or word in find_example_plans()

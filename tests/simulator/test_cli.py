@@ -1,6 +1,7 @@
 """The command line: subcommands, exit codes, stdout and stderr."""
 
 import json
+import re
 import subprocess
 import sys
 from pathlib import Path
@@ -8,9 +9,11 @@ from types import ModuleType
 
 import pytest
 
-from rehearsal import Plan
+from rehearsal import Plan, catalog
 from rehearsal.simulator import cli
+from rehearsal.simulator.cli.commands import cli as group
 from rehearsal.simulator.errors import MissingOptional
+from rehearsal.topologies.units import format_count
 
 ROOT = Path(__file__).parents[2]
 GPT = str(ROOT / "plans" / "gpt-175b-512gpu.toml")
@@ -142,24 +145,47 @@ def test_schema_command_prints_a_draft_2020_12_json_schema(simulate):
 
 @pytest.mark.slow
 @pytest.mark.parametrize("kind", ["models", "devices", "links", "topologies"])
-def test_list_command_prints_the_same_number_of_entries_as_text_and_json(simulate, kind):
+def test_list_command_prints_the_same_entries_as_text_and_json(simulate, kind):
     code, out, _ = simulate("list", kind)
     assert code == 0
     assert out.startswith("name")
     listed = json.loads(simulate("list", kind, "--json")[1])
     assert listed["kind"] == kind
-    assert len(listed[kind]) == len(out.splitlines()) - 1
+    first_lines = [line for line in out.splitlines()[1:] if not line.startswith(" ")]
+    assert [line.split()[0] for line in first_lines] == [row["name"] for row in listed[kind]]
 
 
 @pytest.mark.slow
-def test_list_without_an_argument_shows_each_category_with_its_entry_count(simulate):
+def test_list_without_an_argument_shows_each_category_with_its_entry_count_and_all_fit_the_terminal(
+    simulate,
+):
     code, out, _ = simulate("list")
     assert code == 0
     listed = json.loads(simulate("list", "--json")[1])["kinds"]
     assert len(out.splitlines()) == len(listed) + 1
     for kind in listed:
-        rows = json.loads(simulate("list", kind["name"], "--json")[1])[kind["name"]]
-        assert kind["entries"] == len(rows)
+        table = catalog(kind["name"])
+        assert kind["entries"] == len(table)
+        text = table.text()
+        assert max(map(len, text.splitlines())) <= 100, kind
+        assert "\n\n" not in text, kind  # one table, not blocks of columns
+        assert not re.search(r"\de\+\d", text), kind
+
+
+@pytest.mark.parametrize(
+    ("count", "text"),
+    [(999_885_952, "1 B"), (999_499, "999 K"), (999_500, "1 M"), (1.5e15, "1,500 T")],
+)
+def test_parameter_count_rounds_into_the_next_suffix(count, text):
+    assert format_count(count) == text
+
+
+def test_help_groups_every_command_by_task_with_its_whole_summary(simulate):
+    out = simulate("--help")[1]
+    groups = re.findall(r"^(\w+) Commands:\n  (\w+)", out, re.MULTILINE)
+    assert groups[:2] == [("Planning", "init"), ("Prediction", "predict")]
+    for name, command in group.commands.items():
+        assert f"{name} {command.help.splitlines()[0]}" in " ".join(out.split())
 
 
 def test_list_schemes_shows_their_implementation_status(simulate):

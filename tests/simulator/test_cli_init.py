@@ -1,14 +1,17 @@
 """`simulate init` writes example plans that run in the target directory."""
 
+import re
 from pathlib import Path
 
 import pytest
 
-from rehearsal import Plan
+from rehearsal import Plan, PlanError, load_example
 from rehearsal import simulate as predicted
 
 PLANS_DIR = Path(__file__).parents[2] / "plans"
 EXAMPLE_NAMES = sorted(path.stem for path in PLANS_DIR.glob("*.toml"))
+NOTEBOOKS_DIR = PLANS_DIR.with_name("notebooks")
+NOTEBOOK_NAMES = sorted(path.stem for path in NOTEBOOKS_DIR.glob("*.ipynb"))
 
 
 @pytest.fixture(autouse=True)
@@ -63,13 +66,57 @@ def test_init_does_not_overwrite_referenced_files(simulate, work_dir):
     assert schema.read_text() == "{}"
 
 
-def test_init_list_prints_every_example_plan_with_its_title(simulate):
+def test_init_list_prints_the_plans_and_then_the_notebooks(simulate):
     code, out, _ = simulate("init", "--list")
     assert code == 0
-    heading, *lines = out.splitlines()
-    assert heading.split() == ["name", "title"]
-    assert [line.split()[0] for line in lines] == EXAMPLE_NAMES
-    assert all(len(line.split()) > 1 for line in lines)
+    plans, notebooks = (
+        dict(re.findall(r"^(\S+) +(.+)", table, re.MULTILINE)) for table in out.split("\n\n")
+    )
+    assert (plans.pop("name"), notebooks.pop("name")) == ("title", "question")
+    assert (sorted(plans), sorted(notebooks)) == (EXAMPLE_NAMES, NOTEBOOK_NAMES)
+    assert not plans.keys() & notebooks.keys()
+
+
+@pytest.mark.parametrize("name", ["quickstart", "quickstart.ipynb"])
+def test_init_writes_a_notebook_once(simulate, work_dir, name):
+    code, _, err = simulate("init", name)
+    assert (code, err.splitlines()[-1]) == (0, "next: jupyter lab quickstart.ipynb")
+    (written,) = work_dir.iterdir()
+    assert written.read_bytes() == (NOTEBOOKS_DIR / "quickstart.ipynb").read_bytes()
+    assert simulate("init", name)[0] == 2
+
+
+def test_load_example_returns_a_plan_of_any_kind_by_its_name():
+    assert load_example("gpt-small-2cpu") == Plan.load(PLANS_DIR / "gpt-small-2cpu.toml")
+    assert load_example("all-reduce-8-a100").collective.pattern == "all-reduce"
+    with pytest.raises(PlanError, match="did you mean 'llama3-70b-64gpu'"):
+        load_example("llama3-70b-64")
+
+
+@pytest.mark.parametrize(
+    "command",
+    [
+        "plans/gpt-1.3b-leaf-spine.toml",
+        "gpt-1.3b-leaf-spine",
+        "check gpt-1.3b-leaf-spine.toml",
+        "search plans/gpt-1.3b-leaf-spine.toml",
+        "scale plans/gpt-1.3b-leaf-spine.toml --over nodes=1,2",
+        "compare plans/gpt-1.3b-leaf-spine.toml other.toml",
+        "export plans/gpt-1.3b-leaf-spine.toml --to megatron-lm",
+    ],
+)
+def test_missing_example_file_points_to_init(simulate, command):
+    code, _, err = simulate(*command.split())
+    assert code == 2
+    assert "`simulate init gpt-1.3b-leaf-spine`" in err
+
+
+def test_missing_example_points_to_init_in_python_and_then_to_the_written_file(simulate):
+    with pytest.raises(PlanError, match="`simulate init alexnet-k20`"):
+        predicted("../plans/alexnet-k20.toml")
+    simulate("init", "alexnet-k20")
+    with pytest.raises(PlanError, match=r"did you mean 'alexnet-k20\.toml'"):
+        Plan.load("plans/alexnet-k20.toml")
 
 
 def test_unknown_example_name_suggests_a_similar_one(simulate, work_dir):

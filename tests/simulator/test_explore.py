@@ -334,13 +334,23 @@ def test_a_price_needs_no_run_length_and_does_not_pass_to_another_gpu():
     ("label", "kind", "newest_first"),
     [
         ("GPU", "devices", ["b200-sxm-180gb", "h100-sxm5-80gb", "a100-sxm4-80gb", "k80", "anna"]),
-        ("network", "links", ["infiniband-xdr", "roce-400", "infiniband-edr", "ethernet-1"]),
+        (
+            "network",
+            "links",
+            ["infiniband-ndr", "roce-400", "infiniband-edr", "ethernet-1", "ici-v5p"],
+        ),
+        (
+            "model",
+            "models",
+            ["gemma4-31b", "qwen3-32b", "llama3-8b", "llama2-7b", "gpt2", "alexnet"],
+        ),
     ],
 )
 def test_menus_and_lists_put_current_hardware_first(label, kind, newest_first):
     menu = [name for name, _ in User(SMALL_PLAN).find(label).options]
     for names in (menu, catalog(kind).names):
         assert sorted(newest_first, key=names.index) == newest_first
+        assert names.index(newest_first[0]) < 8
 
 
 def test_unknown_key_and_missing_extra_are_our_errors(monkeypatch):

@@ -1,21 +1,26 @@
-"""The lists of models, devices, links and other presets that `simulate list` prints."""
+"""The lists of models, devices, links and other presets that `simulate list` prints.
+
+The order of each list, with what is current first, is also that of the menus of `explore`.
+"""
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterable, Iterator, Sequence
-from dataclasses import asdict, dataclass
-from pathlib import Path
+import json
+from collections.abc import Callable, Iterable, Iterator
+from dataclasses import asdict, dataclass, replace
+from operator import itemgetter
 from typing import Any, get_args
 
 from typing_extensions import override
 
 from rehearsal.models import catalogue as model_catalogue
-from rehearsal.models.non_transformer_catalogue import NON_TRANSFORMERS
 from rehearsal.simulator.cost_models.collectives import COLLECTIVE_ALGORITHMS
 from rehearsal.simulator.errors import PlanError, PlanIssue
 from rehearsal.simulator.output.notebook import notebook_html
 from rehearsal.simulator.output.reporting.dataframes import Tabular
-from rehearsal.simulator.output.reporting.table_formatting import align_columns, format_html_table
+from rehearsal.simulator.output.reporting.text_layout import REPORT_WIDTH, wrap_paragraphs
+from rehearsal.simulator.output.table import Column, Table
+from rehearsal.simulator.planning.examples import find_example_plans, find_notebooks
 from rehearsal.simulator.planning.libraries.registry import LIBRARIES
 from rehearsal.simulator.planning.plan import Plan
 from rehearsal.simulator.planning.tables.key_aliases import (
@@ -36,11 +41,10 @@ from rehearsal.topologies.hardware import Device
 from rehearsal.topologies.kernel_rates.gemm import gemm_reference_device
 from rehearsal.topologies.price_and_carbon import describe_regions, hourly_price
 from rehearsal.topologies.profile_file import profile_names
-from rehearsal.topologies.units import format_count
+from rehearsal.topologies.units import format_count, format_dollars, format_quantity
 
 CatalogueRow = dict[str, Any]
 NETWORK_KINDS = frozenset({"infiniband", "rdma", "tcp", "ici"})
-_EXAMPLES_DIR = Path(__file__).parents[3] / "plans"
 
 _CATEGORIES = {
     "models": "model presets, for model.name",
@@ -53,18 +57,22 @@ _CATEGORIES = {
     "libraries": "supported layouts, for training.library",
     "algorithms": "collective algorithms, for collective.algorithm",
     "examples": "example plans, for `simulate init`",
+    "notebooks": "example notebooks, for `simulate init`",
     "keys": "plan keys, the everyday ones first",
 }
-# Columns that are too wide for a terminal or redundant; `rows` has them.
-_DATA_ONLY_COLUMNS = frozenset(
-    {"source", "topology", "parameters", "bisection is", "path"}
-    | {"memory_bytes", "memory_bandwidth_bytes_per_s", "peak_flop_per_s", "power_w"}
-)
-# The model families that people train today, listed first and in this order.
-_CURRENT_MODELS = (
-    *("llama3", "llama4", "qwen3", "deepseek-v3", "gpt-oss", "kimi", "gemma3", "mistral"),
-    *("mixtral", "phi4", "qwen2.5"),
-)
+# The columns that text and HTML show, if `rows` has more.
+_SHOWN_COLUMNS = {
+    "models": ("name", "parameters", "family", "layers", "tokens_per_sample"),
+    "devices": ("name", "memory", "memory bandwidth", "peak", "usd_per_hour", "kernel_rates"),
+    "links": ("name", "link", "bandwidth", "latency", "efficiency"),
+    "topologies": ("name", "where", "hosts", "cables", "diameter", "bisection", "example"),
+    "regions": ("name", "CO2 per kWh", "of"),
+    "libraries": ("name", "checked_against", "zero", "parallelism"),
+    "examples": ("name", "title"),
+    "notebooks": ("name", "question"),
+    "keys": ("name", "description"),
+}
+_PARALLELISM_NAMES = {"tensor": "TP", "pipeline": "PP", "context": "CP", "expert": "EP"}
 
 
 @dataclass(frozen=True, slots=True, eq=False, repr=False)
@@ -91,7 +99,10 @@ class Catalog(Tabular):
 
     def text(self) -> str:
         """Return the table that `simulate list` prints."""
-        return format_catalogue(self._build_shown_rows())
+        *others, last = self._list_columns()
+        room = REPORT_WIDTH - Table.build(others, self._rows).width - len("  ")
+        wrapped = replace(last, format=lambda v: "\n".join(wrap_paragraphs([last.format(v)], room)))
+        return "\n".join(Table.build([*others, wrapped], self._rows).wrap(REPORT_WIDTH))
 
     def to_json(self) -> dict[str, Any]:
         """Return the table as JSON-serializable data."""
@@ -111,20 +122,14 @@ class Catalog(Tabular):
 
     @notebook_html
     def _repr_html_(self) -> str:
-        rows = self._build_shown_rows()
-        cells = [list(rows[0]), *([*map(_format_cell, row.values())] for row in rows)]
-        return format_html_table(self.kind, cells, ())
+        return Table.build(self._list_columns(), self._rows).to_html()
 
-    def _build_shown_rows(self) -> list[CatalogueRow]:
-        rows = self._rows
-        if self.kind == "models":
-            rows = [
-                {"name": row["name"], "params": format_count(row["parameters"])} | row
-                for row in rows
-            ]
-        if self.kind == "topologies":
-            rows = [row | {"also": respell_text(row["also"])} for row in rows]
-        return [{k: v for k, v in row.items() if k not in _DATA_ONLY_COLUMNS} for row in rows]
+    def _list_columns(self) -> list[Column[CatalogueRow]]:
+        keys = _SHOWN_COLUMNS.get(self.kind, self._rows[0])
+        return [
+            _FORMATTED_COLUMNS.get(key) or Column(key, key, itemgetter(key), is_text=True)
+            for key in keys
+        ]
 
 
 def catalog(kind: str | None = None) -> Catalog:
@@ -132,7 +137,8 @@ def catalog(kind: str | None = None) -> Catalog:
 
     Args:
         kind: `models`, `devices`, `links`, `topologies`, `schemes`, `profiles`, `regions`,
-            `libraries`, `algorithms`, `examples` or `keys`. Default: a table of these kinds.
+            `libraries`, `algorithms`, `examples`, `notebooks` or `keys`. Default: a table of
+            these kinds.
 
     Raises:
         PlanError: the kind is unknown.
@@ -145,36 +151,40 @@ def catalog(kind: str | None = None) -> Catalog:
         suggestion = "devices" if str(kind).lower().startswith("gpu") else None
         hint = format_choices(str(kind), tuple(_CATEGORIES), suggestion=suggestion)
         raise PlanError([PlanIssue("kind", f"unknown kind {kind!r}", hint)], "the request")
-    return Catalog(kind, get_catalogue_rows(kind))
+    return Catalog(kind, _ROW_BUILDERS[kind]())
 
 
-def get_catalogue_rows(kind: str) -> list[CatalogueRow]:
-    """Return one dictionary per catalogue entry of a kind, such as `models` or `devices`."""
-    return _ROW_BUILDERS[kind]()
+def _find_training_peak(row: CatalogueRow) -> tuple[float, str]:
+    """Return a device's highest FLOP/s in 16 or 32 bits, and the format that has it."""
+    peaks = row["peak_flop_per_s"]
+    dtypes = [dtype for dtype in ("bf16", "fp16", "fp32") if dtype in peaks] or peaks
+    dtype = max(dtypes, key=peaks.get)
+    return peaks[dtype], dtype
 
 
-def format_catalogue(rows: Sequence[CatalogueRow]) -> str:
-    """Format catalogue entries as a text table.
-
-    >>> print(format_catalogue([{"name": "ring", "status": "planned"}]))
-    name  status
-    ring  planned
-    """
-    if not rows:
-        return "none"
-    headings = list(rows[0])
-    lines = [headings, *([_format_cell(row[name]) for name in headings] for row in rows)]
-    return "\n".join(align_columns(lines, num_left=len(headings)))
+def _format_peak(peak: tuple[float, str]) -> str:
+    return f"{format_quantity(peak[0], 'FLOP/s')} {peak[1]}"
 
 
-def _format_cell(value: object) -> str:
-    match value:
-        case None:
-            return "–"
-        case float():
-            return f"{value:.4g}"
-        case _:
-            return str(value)
+def _describe_parallelism(row: CatalogueRow) -> str | None:
+    features = (row["features"] or "").split(", ")
+    return " ".join(name for key, name in _PARALLELISM_NAMES.items() if key in features) or None
+
+
+def _describe_key(row: CatalogueRow) -> str:
+    aliases = f" (also: {row['also']})" if row["also"] else ""
+    return f"{row['description']}{aliases}"
+
+
+_FORMATTED_COLUMNS: dict[str, Column[CatalogueRow]] = {
+    "parameters": Column(None, "parameters", itemgetter("parameters"), format_count),
+    "memory bandwidth": Column(None, "bandwidth", itemgetter("memory bandwidth")),
+    "peak": Column(None, "peak", _find_training_peak, _format_peak),
+    "usd_per_hour": Column(None, "per hour", itemgetter("usd_per_hour"), format_dollars),
+    "bisection": Column(None, "bisection", itemgetter("bisection"), "{:g}".format),
+    "parallelism": Column(None, "parallelism", _describe_parallelism, is_text=True),
+    "description": Column(None, "description", _describe_key, is_text=True),
+}
 
 
 def _category_rows() -> list[CatalogueRow]:
@@ -183,7 +193,7 @@ def _category_rows() -> list[CatalogueRow]:
     return [
         {
             "name": kind,
-            "entries": num_topologies if kind == "topologies" else len(get_catalogue_rows(kind)),
+            "entries": num_topologies if kind == "topologies" else len(_ROW_BUILDERS[kind]()),
             "holds": description,
         }
         for kind, description in _CATEGORIES.items()
@@ -191,13 +201,11 @@ def _category_rows() -> list[CatalogueRow]:
 
 
 def _model_rows() -> list[CatalogueRow]:
-    """List the current families first, then older language models, then all others."""
+    """List the newest transformers first, each family by size, and then the other models."""
 
-    def sort_key(row: CatalogueRow) -> tuple[int, int]:
-        for rank, prefix in enumerate(_CURRENT_MODELS):
-            if row["name"].startswith(prefix):
-                return rank, row["parameters"]
-        return len(_CURRENT_MODELS), row["name"] in NON_TRANSFORMERS
+    def sort_key(row: CatalogueRow) -> tuple[int, str, int]:
+        year = model_catalogue.get_release_year(row["name"])
+        return (-year, row["name"].partition("-")[0], row["parameters"]) if year else (0, "", 0)
 
     descriptions = map(model_catalogue.describe_model, model_catalogue.model_names())
     return sorted(map(asdict, descriptions), key=sort_key)
@@ -206,23 +214,22 @@ def _model_rows() -> list[CatalogueRow]:
 def _device_rows() -> list[CatalogueRow]:
     """Add what a plan assumes for each device: its kernel rates, usual network and price.
 
-    The fastest in mixed precision come first, which puts current hardware before old.
+    Those with a list price come first, since they can be rented today; then the fastest.
     """
 
-    def sort_key(row: CatalogueRow) -> tuple[bool, float, float]:
-        device = catalogue.get_device(row["name"])
-        peak = max(device.peak.get(dtype, 0.0) for dtype in ("bf16", "fp16", "fp32"))
-        return device.is_cpu, -peak, -device.memory
+    def sort_key(row: CatalogueRow) -> tuple[bool, bool, float, float]:
+        device, (peak, _) = catalogue.get_device(row["name"]), _find_training_peak(row)
+        return not row["usd_per_hour"], device.is_cpu, -peak, -device.memory
 
-    rows = sorted(catalogue.describe_devices(), key=sort_key)
+    rows = catalogue.describe_devices()
     for row in rows:
         device, price = catalogue.get_device(row["name"]), hourly_price(row["name"])
         row["kernel_rates"] = _describe_kernel_rates(device)
         row["network"] = device.network or None
         row["nics_per_gpu"] = float(device.adapters_per_device) if device.network else None
         row["usd_per_hour"] = price and price.value
-        row["also"] = row.pop("also")  # the widest column goes last
-    return rows
+        row["also"] = row.pop("also")  # its position in CSV
+    return sorted(rows, key=sort_key)
 
 
 def _describe_kernel_rates(device: Device) -> str:
@@ -232,11 +239,12 @@ def _describe_kernel_rates(device: Device) -> str:
 
 
 def _link_rows() -> list[CatalogueRow]:
-    """List the links between nodes, then those within a node; the fastest of each first."""
+    """List the links of NICs, then those that join accelerators; the fastest of each first."""
+    fabrics = {row["fabric"] for row in catalogue.describe_devices()}
 
     def sort_key(row: CatalogueRow) -> tuple[bool, float, float]:
         link = catalogue.get_link(row["name"])
-        return link.kind not in NETWORK_KINDS, -link.bandwidth, link.latency
+        return link.name in fabrics or link.kind not in NETWORK_KINDS, -link.bandwidth, link.latency
 
     return sorted(catalogue.describe_links(), key=sort_key)
 
@@ -268,11 +276,30 @@ def _algorithm_rows() -> list[CatalogueRow]:
     return [{"name": name, "patterns": ", ".join(names)} for name, names in patterns.items()]
 
 
+def _profile_rows() -> list[CatalogueRow]:
+    """List the default profiles in the order of their devices, and then the others."""
+    defaults = (row["profile"] for row in _device_rows())
+    return [{"name": name} for name in dict.fromkeys([*defaults, *profile_names()])]
+
+
 def _example_rows() -> list[CatalogueRow]:
-    return [
-        {"name": path.stem, "title": load_toml(path)[1]["title"], "path": str(path)}
-        for path in sorted(_EXAMPLES_DIR.glob("*.toml"))
-    ]
+    """List the examples in the order of their devices."""
+    files = {path: load_toml(path)[1] for path in find_example_plans().values()}
+    ranks = {
+        name: rank
+        for rank, row in enumerate(_device_rows())
+        for name in (row["name"], *row["also"].split(", "))
+    }
+    paths = sorted(files, key=lambda path: ranks.get(files[path]["cluster"]["device"], len(ranks)))
+    return [{"name": path.stem, "title": files[path]["title"], "path": str(path)} for path in paths]
+
+
+def _notebook_rows() -> list[CatalogueRow]:
+    rows = []
+    for name, path in find_notebooks().items():
+        heading = json.loads(path.read_bytes())["cells"][0]["source"][0]
+        rows.append({"name": name, "question": heading.strip("# \n"), "path": str(path)})
+    return rows
 
 
 def _key_rows() -> list[CatalogueRow]:
@@ -294,8 +321,9 @@ def _topology_rows() -> list[CatalogueRow]:
     return build_topology_rows()
 
 
-def _support_status_rows(literal_type: Any, key: str) -> list[CatalogueRow]:
-    implemented = [{"name": name, "status": "built"} for name in get_args(literal_type)]
+def _scheme_rows() -> list[CatalogueRow]:
+    key = "synchronization.scheme"
+    implemented = [{"name": name, "status": "built"} for name in get_args(Scheme)]
     under_other_keys = [
         {"name": name, "status": f"built, as {equivalent}"}
         for name, equivalent in EQUIVALENT_SETTINGS[key].items()
@@ -309,11 +337,12 @@ _ROW_BUILDERS: dict[str, Callable[[], list[CatalogueRow]]] = {
     "devices": _device_rows,
     "links": _link_rows,
     "topologies": _topology_rows,
-    "schemes": lambda: _support_status_rows(Scheme, "synchronization.scheme"),
-    "profiles": lambda: [{"name": name} for name in profile_names()],
+    "schemes": _scheme_rows,
+    "profiles": _profile_rows,
     "regions": describe_regions,
     "libraries": _library_rows,
     "algorithms": _algorithm_rows,
     "examples": _example_rows,
+    "notebooks": _notebook_rows,
     "keys": _key_rows,
 }

@@ -8,6 +8,7 @@ from collections.abc import Mapping
 from pathlib import Path
 
 from rehearsal.simulator.errors import PlanError, PlanIssue
+from rehearsal.simulator.planning.examples import find_example_plans
 from rehearsal.simulator.planning.text.suggestions import closest_name
 from rehearsal.simulator.planning.text.toml_positions import line_and_column
 from rehearsal.topologies.text_files import decode_text
@@ -153,7 +154,12 @@ def _unreadable_issue(path: Path, error: OSError | ValueError) -> PlanIssue:
 
 
 def _suggest_plan_file(path: Path) -> str:
-    """Suggest a plan in the same folder that the user may have meant."""
+    """Suggest the example of that name, or a plan in the same folder that may be meant."""
+    if (example := path.name.removesuffix(".toml")) in find_example_plans():
+        file = f"{example}.toml"
+        if Path(file).is_file():
+            return f"did you mean '{file}'?"
+        return f"`simulate init {example}` writes this example to {file}"
     try:
         plan_file_names = sorted(entry.name for entry in path.parent.glob("*.toml"))
         plan_file_names = [name for name in plan_file_names if name != "pyproject.toml"]
