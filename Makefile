@@ -66,11 +66,10 @@ test-gate: $(VENV)/dev.stamp
 
 # Searches, fits, real torch.distributed runs, emulated networks, installs, the
 # notebooks and JupyterLab. Many of them wait, so it takes three workers to keep two cores busy.
-# One notebook benchmarks the whole machine, and runs only in `test-all`.
 test-slow: export PYTHONPATH := $(CURDIR)/tests/startup$(if $(PYTHONPATH),:$(PYTHONPATH))
 test-slow: $(VENV)/dev.stamp browser
 	$(PYTEST) -n 3 -m 'slow and not gate and not exhaustive' --reduced \
-	  tests $(NOTEBOOK_TESTS) --ignore notebooks/calibrate-this-machine.ipynb $(PYTEST_ARGS)
+	  tests $(NOTEBOOK_TESTS) $(PYTEST_ARGS)
 
 # The newest torch, as PyPI's CUDA build for Linux: every layout on the CPU, then the CUDA path on
 # the mock GPU. Most of these tests are in two files, so the workers share them case by case.

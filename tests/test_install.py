@@ -1,5 +1,6 @@
 """Installation from every kind of source, alongside a user's own modules."""
 
+import json
 import os
 import shutil
 import subprocess
@@ -99,6 +100,20 @@ def test_wheel_includes_the_data_files(wheel_site, tmp_path):
         assert shipped == {path.name for path in source_dir.rglob("*.toml")}
     assert (package / "py.typed").exists()
     run_python(tmp_path, "-m", "rehearsal", "list", site=wheel_site)
+
+
+def test_notebook_from_the_wheel_runs_outside_the_checkout(wheel_site, tmp_path):
+    shipped, checked_in = (
+        {path.name for path in folder.glob("notebooks/*.ipynb")}
+        for folder in (wheel_site / "rehearsal", ROOT)
+    )
+    assert shipped == checked_in
+    run_python(tmp_path, "-m", "rehearsal", "init", "claims-of-the-first-talks", site=wheel_site)
+    (notebook,) = tmp_path.iterdir()
+    cells = json.loads(notebook.read_bytes())["cells"]
+    program = "\n".join("".join(cell["source"]) for cell in cells if cell["cell_type"] == "code")
+    check = f"import rehearsal; assert rehearsal.__file__.startswith({str(wheel_site)!r})"
+    run_python(tmp_path, "-c", f"{check}\n{program}", site=wheel_site)
 
 
 @pytest.fixture(scope="module")

@@ -18,6 +18,7 @@ from http.client import HTTPConnection
 from pathlib import Path
 
 import pytest
+from nbformat.v4 import new_code_cell
 from PIL import Image
 from playwright.sync_api import expect, sync_playwright
 
@@ -38,6 +39,7 @@ TITLE = r"From $5 to $7, 50% of \(x\) <i>"
 # Cells that follow those of the quickstart, by the name of their screenshot.
 EXTRA_CELLS = {
     "cost-sweep": f"""
+from rehearsal import Plan
 priced = Plan(
     title={TITLE!r},
     model={{"name": "gemma3-27b", "sequence_length": 8192}},
@@ -62,19 +64,15 @@ FOLDER_VARIABLES = (
 
 @pytest.fixture
 def quickstart_url(tmp_path):
-    """Serve the quickstart notebook with more cells and no stored outputs on loopback."""
+    """Serve the quickstart notebook with more cells on loopback, without a checkout."""
     served = tmp_path / "served"
-    shutil.copytree(ROOT / "plans", served / "plans")
     notebook = json.loads((ROOT / "notebooks" / "quickstart.ipynb").read_text(encoding="utf-8"))
     notebook["cells"] += [
-        {"cell_type": "code", "id": name, "metadata": {}, "source": source}
+        new_code_cell(source, id=name)
         for name, source in {**EXTRA_CELLS, "control": CONTROL_CELL}.items()
     ]
-    for cell in notebook["cells"]:
-        if cell["cell_type"] == "code":
-            cell.update(outputs=[], execution_count=None)
-    (served / "notebooks").mkdir()
-    (served / "notebooks" / "quickstart.ipynb").write_text(json.dumps(notebook))
+    served.mkdir()
+    (served / "quickstart.ipynb").write_text(json.dumps(notebook))
     for name, settings in LAB_SETTINGS.items():
         path = tmp_path / "JUPYTERLAB_SETTINGS_DIR" / f"@jupyterlab/{name}.jupyterlab-settings"
         path.parent.mkdir(parents=True)
@@ -93,7 +91,7 @@ def quickstart_url(tmp_path):
     ) as server:
         try:
             wait_for_server(server, port)
-            yield f"http://127.0.0.1:{port}/lab/tree/notebooks/quickstart.ipynb?token={token}"
+            yield f"http://127.0.0.1:{port}/lab/tree/quickstart.ipynb?token={token}"
         finally:
             server.terminate()  # it stops its kernels
 
@@ -148,6 +146,15 @@ def type_into(panel, label, text):
     field.press("Enter")
 
 
+def check_untrusted_outputs(page):
+    """Check the stored outputs, whose styles JupyterLab removes until the notebook has run."""
+    summary = page.locator(".rehearsal").first
+    expect(summary).to_contain_text("total")
+    assert page.locator(".jp-OutputArea style").count() == 0
+    assert re.search(r"\d\n[\d,]+ total", summary.inner_text())
+    save_screenshot(summary, "untrusted")
+
+
 def check_dollars_and_widths(page):
     """Check that results show their text as it is, and need no horizontal scrolling."""
     *cells, control = page.locator(".jp-CodeCell").all()[-len(EXTRA_CELLS) - 1 :]
@@ -168,6 +175,7 @@ def check_dollars_and_widths(page):
 
 def test_quickstart_runs_and_a_changed_control_changes_the_figures(quickstart_url, page):
     page.goto(quickstart_url)
+    check_untrusted_outputs(page)
     run_all_cells(page)
 
     outputs = page.locator(".jp-Notebook .jp-OutputArea-output")

@@ -8,7 +8,6 @@ from pathlib import Path
 import pytest
 
 NOTEBOOKS = sorted((Path(__file__).parents[2] / "notebooks").glob("*.ipynb"))
-NOTEBOOKS_THAT_TRAIN = {"calibrate-this-machine"}  # they run torch through the CLI
 
 
 def read_cells(path: Path, kind: str) -> list[dict]:
@@ -59,7 +58,20 @@ def test_notebook_ends_with_assertions(path):
 
 
 @pytest.mark.parametrize("path", NOTEBOOKS, ids=lambda path: path.stem)
-def test_notebook_needs_torch_only_to_train_or_capture(path):
+def test_notebook_imports_torch_only_to_capture(path):
     source = "".join("".join(cell["source"]) for cell in read_cells(path, "code"))
     assert ("import torch" in source) == ("capture(" in source)
-    assert ('"validate"' in source) == (path.stem in NOTEBOOKS_THAT_TRAIN)
+
+
+@pytest.mark.parametrize("path", NOTEBOOKS, ids=lambda path: path.stem)
+def test_notebook_refers_to_no_file_of_the_checkout(path):
+    cells = [*read_cells(path, "code"), *read_cells(path, "markdown")]
+    source = "".join("".join(cell["source"]) for cell in cells)
+    assert not re.search(r"\.\./|plans/|docs/|subprocess", source)
+
+
+@pytest.mark.parametrize("path", NOTEBOOKS, ids=lambda path: path.stem)
+def test_notebook_asks_one_question_and_concludes(path):
+    first, *_, last = read_cells(path, "markdown")
+    assert re.fullmatch(r"# [^?]+\?\n", first["source"][0])
+    assert last["source"][0] == "## Conclusion\n"

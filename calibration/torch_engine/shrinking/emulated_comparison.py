@@ -101,7 +101,8 @@ def reduce_comparison(
         raise PlanError([issue], "the request")
     if (fitted := _fit_transfers(reduced, reducers, factors)) != factors:
         reduced = _reduce_points(points, reducers, fitted)
-    return EmulatedComparison(", ".join(name for name, _ in plans), tuple(reduced), fitted)
+    title = ", ".join(dict.fromkeys(plan.title or name for name, plan in plans))
+    return EmulatedComparison(title, tuple(reduced), fitted)
 
 
 def _list_points(
