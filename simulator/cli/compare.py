@@ -24,6 +24,7 @@ from rehearsal.simulator.cli.options import (
     check_output_paths,
     debug_option,
     engine_option,
+    explain_option,
     json_option,
     set_option,
 )
@@ -48,6 +49,7 @@ if TYPE_CHECKING:
 @click.option("--plot", type=OUTPUT_FILE, help="Save a plot of the comparison.")
 @debug_option
 @json_option
+@explain_option
 def compare(  # noqa: PLR0913, PLR0917 - one parameter per option
     first: str,
     second: str | None,
@@ -57,6 +59,7 @@ def compare(  # noqa: PLR0913, PLR0917 - one parameter per option
     csv: Path | None,
     plot: Path | None,
     as_json: bool,
+    explain: bool,
 ) -> None:
     """Compare two plans, or a plan with a profiler trace.
 
@@ -64,9 +67,9 @@ def compare(  # noqa: PLR0913, PLR0917 - one parameter per option
     differs. With one plan, --set defines the second; with two, --set applies to both.
 
     For a PyTorch profiler trace, a trace of --trace, a Horovod Timeline or a training
-    log, measured and predicted times are shown side by side, with the causes that could
-    explain a difference. A profiler trace gives the time per kernel class, and a
-    directory with one trace per rank also separates waiting from transfer.
+    log, measured and predicted times are shown side by side, with the likeliest cause
+    of a difference. A profiler trace gives the time per kernel class, and a directory
+    with one trace per rank also separates waiting from transfer.
     """
     check_plot_path(plot)
     check_output_paths(filter(None, (first, second)), csv, plot)
@@ -94,7 +97,7 @@ def compare(  # noqa: PLR0913, PLR0917 - one parameter per option
     if as_json:
         print_json(comparison.to_json())
     else:
-        print_result(comparison.text())
+        print_result(comparison.text(explain=explain))
     if csv:
         with output_file(csv) as file:
             file.write_text(comparison.to_csv(), encoding="utf-8")

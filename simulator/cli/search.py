@@ -21,6 +21,7 @@ from rehearsal.simulator.cli.options import (
     OUTPUT_FILE,
     check_output_paths,
     debug_option,
+    explain_option,
     fresh_option,
     json_option,
     on_option,
@@ -39,6 +40,7 @@ if TYPE_CHECKING:
 @set_option
 @debug_option
 @json_option
+@explain_option
 @click.option(
     "--for",
     "objective",
@@ -87,9 +89,7 @@ if TYPE_CHECKING:
 )
 @click.option("--write", type=OUTPUT_FILE, help="Write the plan with the best layout.")
 @click.option("--csv", type=OUTPUT_FILE, help="Write the table as CSV.")
-@click.option(
-    "--plot", type=OUTPUT_FILE, help="Save a plot; with --over, of cost against duration."
-)
+@click.option("--plot", type=OUTPUT_FILE, help="Save a plot of the table.")
 @click.option("--energy", is_flag=True, help="Also show the energy of each whole run.")
 @on_option
 @fresh_option
@@ -97,6 +97,7 @@ def search(  # noqa: PLR0913, PLR0917 - one parameter per option
     plan: str,
     changes: Sequence[str],
     as_json: bool,
+    explain: bool,
     objective: Objective,
     within: Sequence[str],
     nodes: str | None,
@@ -151,7 +152,7 @@ def search(  # noqa: PLR0913, PLR0917 - one parameter per option
     if as_json:
         print_json(result.to_json())
     else:
-        print_result(result.text(energy=energy))
+        print_result(result.text(energy=energy, explain=explain))
     is_complete = not result.is_interrupted
     if csv:
         with output_file(csv, is_complete=is_complete) as file:

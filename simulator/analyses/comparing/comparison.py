@@ -47,9 +47,9 @@ class Comparison(ComparisonData, Tabular):
 
     _totals: tuple[SweepPoint, ...] = ()  # the complete predictions of both plans
 
-    def text(self) -> str:
-        """Return the conclusion and the table that `simulate compare` prints."""
-        return build_comparison_report(self, self._totals).text()
+    def text(self, *, explain: bool = False) -> str:
+        """Return what `simulate compare` prints; `explain` adds all columns and the caveats."""
+        return build_comparison_report(self, self._totals, explain=explain).text()
 
     @property
     @override

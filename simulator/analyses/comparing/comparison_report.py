@@ -2,8 +2,8 @@
 
 from __future__ import annotations
 
-from collections.abc import Mapping, Sequence
-from dataclasses import fields, replace
+from collections.abc import Callable, Mapping, Sequence
+from dataclasses import fields
 from functools import partial
 from operator import attrgetter
 from typing import Any
@@ -15,38 +15,25 @@ from rehearsal.simulator.analyses.comparing.comparison_data import (
     StepMetrics,
     find_winning_scheme,
 )
-from rehearsal.simulator.analyses.comparing.shapley import MAX_EXACT_CHANGES
-from rehearsal.simulator.analyses.learn_command import (
-    format_step_warning,
-    wrap_command,
-)
+from rehearsal.simulator.analyses.learn_command import format_step_warning, wrap_command
 from rehearsal.simulator.analyses.point_columns import (
-    DURATION_INTERVAL,
-    FITS,
     RELATIVE_ERROR,
     RESCALED_STEP,
     list_retry_warnings,
 )
-from rehearsal.simulator.analyses.ratio_range import is_too_close, list_fabric_notes, speedup_range
-from rehearsal.simulator.analyses.run_summary import (
-    describe_run,
-)
-from rehearsal.simulator.analyses.scaling.scaling_summary import COMPONENT_NAMES
+from rehearsal.simulator.analyses.ratio_range import list_fabric_notes, speedup_range
+from rehearsal.simulator.analyses.run_summary import format_run_notes
 from rehearsal.simulator.output.reporting.guess_notes import describe_guesses
-from rehearsal.simulator.output.reporting.labels import format_change
-from rehearsal.simulator.output.reporting.table_formatting import (
-    format_seconds,
-)
+from rehearsal.simulator.output.reporting.labels import format_change, plan_name, pluralize
+from rehearsal.simulator.output.reporting.table_formatting import format_seconds
 from rehearsal.simulator.output.reporting.text_layout import REPORT_WIDTH
 from rehearsal.simulator.output.table import Column, Item, Table, build_row
 from rehearsal.simulator.output.table_report import TableReport
-from rehearsal.simulator.planning.node_devices import has_mixed_devices
-from rehearsal.simulator.planning.plan import Plan
+from rehearsal.simulator.planning.tables.key_aliases import shortest_name
 from rehearsal.simulator.prediction.budget.run_cost import RunCost
-from rehearsal.simulator.prediction.predict import predict
 from rehearsal.simulator.prediction.results.phased_step import PHASE_LABELS, PHASE_PARAMETERS
 from rehearsal.simulator.prediction.rollout.record import Phases
-from rehearsal.simulator.prediction.sweeping.points import SweepPoint, get_run
+from rehearsal.simulator.prediction.sweeping.points import SweepPoint
 from rehearsal.topologies.units import (
     format_dollars,
     format_duration,
@@ -54,9 +41,7 @@ from rehearsal.topologies.units import (
     format_quantity,
 )
 
-_SHORT_NAMES = {"exposed_communication_s": "comm", "bubble_s": "bubble"}
-_SHORT_NAMES |= {"synchronization_s": "waiting", "host_s": "host"}
-_SHORT_NAMES |= {"cpu_optimizer_s": "CPU opt.", "host_copies_s": "offload"}
+_format_energy = partial(format_quantity, unit="J")
 _COMPONENTS = [
     field.name
     for field in fields(StepMetrics)
@@ -67,9 +52,7 @@ _COMPONENTS = [
 def _name_largest_component(metrics: StepMetrics, *, of_time: bool) -> str:
     names = (name for name in _COMPONENTS if name.endswith("_s") == of_time)
     name = max(names, key=lambda name: abs(getattr(metrics, name)))
-    if not getattr(metrics, name):
-        return ""
-    return _SHORT_NAMES.get(name, COMPONENT_NAMES.get(name, name))
+    return name.removesuffix("_s").replace("_", " ") if getattr(metrics, name) else ""
 
 
 # Each column describes a plan's total as well as a key's contribution to its change.
@@ -79,17 +62,19 @@ _STEP_COLUMNS: list[Column[StepMetrics]] = [
         None, "mainly", partial(_name_largest_component, of_time=True), priority=4, is_text=True
     ),
     Column(None, "memory", attrgetter("memory_peak_bytes"), format_memory),
-    Column(
-        None, "mainly", partial(_name_largest_component, of_time=False), priority=2, is_text=True
-    ),
 ]
+_MEMORY_PART: Column[StepMetrics] = Column(
+    None, "mainly", partial(_name_largest_component, of_time=False), is_text=True
+)
 _PHASE_COLUMNS: list[Column[Phases]] = [
     Column(None, PHASE_LABELS[phase], attrgetter(f"{phase}_s"), format_seconds, priority=5)
     for phase in PHASE_PARAMETERS
 ]
 
 
-def _list_run_columns(comparison: ComparisonData) -> list[Column[RunCost | RunTotals]]:
+def _list_run_columns(
+    comparison: ComparisonData, *, explain: bool = False
+) -> list[Column[RunCost | RunTotals]]:
     has_prices = all(cost.money is not None for cost in comparison.costs or ())
 
     def get_cost(run: RunCost | RunTotals) -> float | None:
@@ -99,14 +84,8 @@ def _list_run_columns(comparison: ComparisonData) -> list[Column[RunCost | RunTo
     return [
         Column("duration_s", "duration", attrgetter("time_s"), format_duration),
         Column("cost_usd", "cost", get_cost, format_dollars),
-        Column(
-            None,
-            "energy",
-            attrgetter("energy_j"),
-            lambda energy: format_quantity(energy, "J"),
-            priority=3,
-        ),
-        Column("goodput", "goodput", attrgetter("goodput"), "{:.1%}".format, priority=1),
+        Column(None, "energy" if explain else None, attrgetter("energy_j"), _format_energy),
+        Column("goodput", "goodput" if explain else None, attrgetter("goodput"), "{:.1%}".format),
     ]
 
 
@@ -116,19 +95,23 @@ def build_run_row(comparison: ComparisonData, difference: Difference) -> dict[st
 
 
 def build_comparison_report(
-    comparison: ComparisonData, points: Sequence[SweepPoint]
+    comparison: ComparisonData, points: Sequence[SweepPoint], *, explain: bool = False
 ) -> TableReport:
     """Return the conclusion and each key's effect; `points` are the two plans' predictions."""
-    notes = [run.run_note for run in map(get_run, points) if run]
-    notes += describe_guesses(comparison.first, comparison.second)
-    notes += list_fabric_notes(points)
+    table = _build_table(comparison, explain=explain)
     return TableReport(
-        title="",
-        conclusion=[*_format_conclusion(comparison, points), *list_retry_warnings(points)],
-        notes=wrap_command(comparison.learn_command),
-        table=_build_table(comparison).fit(REPORT_WIDTH),
-        details=[f"Note: {note}." for note in dict.fromkeys(notes) if note],
+        title=format_comparison_title(comparison),
+        conclusion=_conclude(comparison, points),
+        table=table if explain else table.fit(REPORT_WIDTH),
+        notes=_list_notes(comparison, points),
+        details=_list_details(comparison, points) if explain else (),
     )
+
+
+def format_comparison_title(comparison: ComparisonData) -> str:
+    """Name the plans that are compared."""
+    first, second = plan_name(comparison.first), plan_name(comparison.second)
+    return f"{first}: the effect of each change" if first == second else f"From {first} to {second}"
 
 
 def rank_differences(comparison: ComparisonData) -> list[Difference]:
@@ -161,7 +144,7 @@ def _list_changes(key: str, before: Any, after: Any) -> list[str]:
     ]
 
 
-def _build_table(comparison: ComparisonData) -> Table:
+def _build_table(comparison: ComparisonData, *, explain: bool) -> Table:
     """Return the first plan's totals, a row per changed key, and the second plan's totals."""
     differences = rank_differences(comparison)
     if not differences:
@@ -170,21 +153,24 @@ def _build_table(comparison: ComparisonData) -> Table:
     table = Table.build([Column(None, "", str, role="label", is_text=True)], labels)
     if any(difference.affects_step for difference in differences):
         steps = [difference.contribution for difference in differences]
-        table |= _build_changes(_STEP_COLUMNS, (comparison.before, comparison.after), steps)
+        columns = [*_STEP_COLUMNS, *[_MEMORY_PART] * explain]
+        table |= _build_changes(columns, (comparison.before, comparison.after), steps)
     if comparison.phases:
         phases = [difference.phases for difference in differences if difference.phases]
         table |= _build_changes(_PHASE_COLUMNS, comparison.phases, phases)
     if comparison.costs:
         runs = [difference.run for difference in differences if difference.run]
-        table |= _build_changes(_list_run_columns(comparison), comparison.costs, runs)
+        table |= _build_changes(
+            _list_run_columns(comparison, explain=explain), comparison.costs, runs
+        )
     return table
 
 
 def _build_changes(
     columns: Sequence[Column[Item]], totals: tuple[Item, Item], changes: Sequence[Item]
 ) -> Table:
-    """Return signed changes between two totals; a column that nothing changes becomes a note."""
-    table, constants = Table([]), []
+    """Return signed changes between two totals, without the columns that nothing changes."""
+    table = Table([])
     for column in columns:
         before, after = (_format_total(column, total) for total in totals)
         cells = [_format_contribution(column, change) for change in changes]
@@ -193,9 +179,7 @@ def _build_changes(
                 None, column.heading, str, priority=column.priority, is_text=column.is_text
             )
             table |= Table.build([shown], [before, *cells, after])
-        elif before:
-            constants.append(f"{column.heading} = {before}")
-    return replace(table, notes=[f"In both plans: {', '.join(constants)}."] if constants else [])
+    return table
 
 
 def _format_total(column: Column[Item], total: Item) -> str:
@@ -204,29 +188,15 @@ def _format_total(column: Column[Item], total: Item) -> str:
 
 
 def _format_contribution(column: Column[Item], change: Item) -> str:
-    """Format an amount with its sign."""
-    value = column.get(change)
-    if not isinstance(value, int | float):
-        return column.format_cell(change, "unknown")
-    text = column.format(abs(value))
-    return f"{'-' if value < 0 else '+'}{text}" if value and text != "0.0%" else "0"
+    if isinstance(value := column.get(change), int | float):
+        return format_signed(value, column.format)
+    return column.format_cell(change, "unknown")
 
 
-def _format_conclusion(comparison: ComparisonData, points: Sequence[SweepPoint]) -> list[str]:
-    lines = [_format_summary(comparison), *_format_speedup(comparison, points)]
-    if (winner := find_winning_scheme(comparison)) and (warning := format_step_warning(winner)):
-        lines.append(warning)
-    for name, point in zip(("before", "after"), points, strict=False):
-        if get_run(point):
-            lines.append(
-                f"The run {name}: {describe_run(point)}; fits: {FITS.format_cell(point)};"
-                f" 90 % interval: {DURATION_INTERVAL.format_cell(point)}."
-            )
-        if time := RESCALED_STEP.format_cell(point, dash=""):
-            lines.append(f"The step {name}, rescaled by a measured run's unexplained miss: {time}.")
-        if error := RELATIVE_ERROR.format_cell(point, dash=""):
-            lines.append(f"Standard error of the step time {name}: {error}.")
-    return lines
+def format_signed(change: float, format_value: Callable[[float], str]) -> str:
+    """Format a change with its sign, or as `0`."""
+    text = format_value(abs(change))
+    return f"{'-' if change < 0 else '+'}{text}" if change and text != "0.0%" else "0"
 
 
 def build_ratio_row(points: Sequence[SweepPoint]) -> dict[str, Any]:
@@ -246,46 +216,52 @@ def build_ratio_row(points: Sequence[SweepPoint]) -> dict[str, Any]:
     }
 
 
-def _format_speedup(comparison: ComparisonData, points: Sequence[SweepPoint]) -> list[str]:
-    """State the speedup with its range, and whether the faster plan may be the slower one."""
-    if not points or not any(difference.affects_step for difference in comparison.differences):
-        return []
-    speedup = build_ratio_row(points)["speedup"]
-    text = f"Speedup in samples/s: {speedup:.2f}x ({speedup_range(*points).describe('.2f')})"
-    best, other = points if speedup < 1 else reversed(points)
-    is_close = is_too_close(best, other, *sorted((1, speedup)))
-    return [f"{text}, too close to call." if is_close else f"{text}."]
-
-
-def _memory_capacity(plan: Plan) -> float:
-    """Return the capacity of the GPU that has the plan's peak memory [B]."""
-    if has_mixed_devices(plan.cluster):
-        return predict(plan, engine="analytical").memory_device.memory
-    return plan.build_cluster().device.memory
-
-
-def _format_summary(comparison: ComparisonData) -> str:
-    """State the relative change in step time, and which plan runs out of memory."""
-    before, after = comparison.before, comparison.after
-    if not any(difference.affects_step for difference in comparison.differences):
-        return "The plans do not differ in any key that affects the training step."
-    relative_change = after.step_time_s / before.step_time_s - 1
-    direction = "more" if relative_change > 0 else "less"
-    summary = f"A step takes {abs(relative_change):.1%} {direction} time."
-    if relative_change > 1:
-        summary = f"A step takes {1 + relative_change:.1f}x as long."
-    for name, plan, metrics in (
-        ("before", comparison.first, before),
-        ("after", comparison.second, after),
-    ):
-        capacity = _memory_capacity(plan)
-        if metrics.memory_peak_bytes > capacity:
-            summary += (
-                f" Out of memory {name} the change: GPU capacity is {format_memory(capacity)}."
-            )
-    if len(comparison.differences) > MAX_EXACT_CHANGES:
-        summary += (
-            f" Each key's contribution is averaged over {comparison.num_orders}"
-            " sampled orders of applying the changes."
+def _conclude(comparison: ComparisonData, points: Sequence[SweepPoint]) -> list[str]:
+    differences = rank_differences(comparison)
+    if not differences:
+        return ["The plans do not differ in any key that affects the prediction."]
+    before, after = (format_seconds(m.step_time_s) for m in (comparison.before, comparison.after))
+    step = f"The step stays at {before}."
+    if before != after or comparison.first.batch.global_ != comparison.second.batch.global_:
+        ratio = build_ratio_row(points)
+        speedup, low, high = (f"{ratio[f'speedup{end}']:#.3g}" for end in ("", "_low", "_high"))
+        step = (
+            f"The step goes from {before} to {after}, which gives {speedup} times the samples/s"
+            f" (90 %: {low} to {high})."
         )
-    return summary
+    if comparison.costs:
+        old, new = (
+            format_duration(cost.time_s)
+            + (f" and {format_dollars(cost.money)}" if cost.money else "")
+            for cost in comparison.costs
+        )
+        return [step, f"The run goes from {old} to {new}."] if old != new else [step]
+    if before == after or len(differences) == 1:
+        return [step]
+    keys = ", ".join(map(shortest_name, differences[0].values))
+    return [step, f"The change of {keys} has the largest effect."]
+
+
+def _list_notes(comparison: ComparisonData, points: Sequence[SweepPoint]) -> list[str]:
+    notes = []
+    for name, point in zip(("Before", "After"), points, strict=False):
+        if (metrics := point.measures) and metrics.memory_verdict != "yes":
+            verdict = "close to OOM" if metrics.fits else "out of memory"
+            peak, capacity = metrics.memory_peak_bytes, metrics.memory_capacity_bytes
+            usage = f"{format_memory(peak)} of {format_memory(capacity)}"
+            notes.append(f"{name} the change, the job is {verdict}, with {usage}.")
+        if time := RESCALED_STEP.format_cell(point, dash=""):
+            notes.append(f"{name} the change, a step takes {time} if the measured miss recurs.")
+    if (winner := find_winning_scheme(comparison)) and (warning := format_step_warning(winner)):
+        notes.append(warning)
+    return [*notes, *format_run_notes(points)]
+
+
+def _list_details(comparison: ComparisonData, points: Sequence[SweepPoint]) -> list[str]:
+    lines = [f"Each effect is a mean over {pluralize(comparison.num_orders, 'order')} of changes."]
+    for name, point in zip(("before", "after"), points, strict=False):
+        if error := RELATIVE_ERROR.format_cell(point, dash=""):
+            lines.append(f"Standard error of the step time {name}: {error}.")
+    notes = [*describe_guesses(comparison.first, comparison.second), *list_fabric_notes(points)]
+    lines += [*list_retry_warnings(points), *(f"Note: {note}." for note in notes)]
+    return [*lines, *wrap_command(comparison.learn_command)]

@@ -16,7 +16,6 @@ from rehearsal.simulator.analyses.plot_elements import (
 )
 from rehearsal.simulator.output.plot.style import LINE_COLOURS, set_figure_title
 from rehearsal.simulator.output.reporting.table_formatting import format_seconds
-from rehearsal.topologies.units import format_quantity
 
 _LINE_STYLES = ("-", "--", ":")
 
@@ -55,7 +54,6 @@ def _draw_panel(axes: Axes, panel: Mapping[str, LossCurve], target: float) -> No
 
     A dot marks where a run reaches the target, and a cross marks where it diverges.
     """
-    num_diverged = 0
     for index, (name, curve) in enumerate(panel.items()):
         points, colour = curve.points, LINE_COLOURS[index % len(LINE_COLOURS)]
         line_style = _LINE_STYLES[index // len(LINE_COLOURS) % len(_LINE_STYLES)]
@@ -67,14 +65,7 @@ def _draw_panel(axes: Axes, panel: Mapping[str, LossCurve], target: float) -> No
             axes.plot(target_point.time, target_point.loss, "o", color=colour, markersize=5)
         if diverged_at is not None:
             axes.plot(diverged_at, points[-1].loss, "x", color=colour)
-            time_text = format_quantity(diverged_at, "s")
-            axes.annotate(
-                f"{name} diverged at {time_text}", (0, 1), (6, -12 * (1 + num_diverged)),
-                xycoords="axes fraction", textcoords="offset points",
-                fontsize=8, color=colour,
-            )  # fmt: skip
-            num_diverged += 1
-    label = f"target loss {target:g} (dots: first reached)"
+    label = f"target loss {target:g} (dot: reached; cross: diverged)"
     axes.axhline(target, label=label, **REFERENCE_LINE_STYLE)
     axes.set_xscale("log")
     axes.set_yscale("log")

@@ -114,8 +114,14 @@ def cluster_sort_key(result: HardwareResult) -> tuple[float, float]:
 
 
 def list_shown_results(search: HardwareSearchData) -> list[HardwareResult]:
-    """Return the configurations in the order of the table: ranked ones, then excluded ones."""
-    return [*search.ranked, *(result for result in search.results if result.excluded)]
+    """Return the configurations in the order of the table: ranked, excluded, without a layout."""
+    unranked = (result for result in search.results if not result.best)
+    return [*search.ranked, *sorted(unranked, key=lambda result: result.point is None)]
+
+
+def get_point(result: HardwareResult) -> SweepPoint:
+    """Return a configuration's layout, or a point without a prediction if it has none."""
+    return result.point or SweepPoint(settings={}, devices=None, plan=None, status="infeasible")
 
 
 def _are_equal(best: HardwareResult, other: HardwareResult) -> bool:

@@ -13,8 +13,6 @@ from rehearsal.simulator.analyses.search.hardware_data import HardwareSearchData
 from rehearsal.simulator.analyses.search.hardware_report import (
     build_hardware_report,
     build_hardware_rows,
-    format_hardware_conclusion,
-    format_hardware_details,
 )
 from rehearsal.simulator.output.notebook import notebook_html
 from rehearsal.simulator.output.reporting.dataframes import Tabular
@@ -51,8 +49,9 @@ class HardwareSearch(HardwareSearchData, Tabular):
 
     @property
     def answer(self) -> str:
-        """The winner, its equals and what was left out, in words."""
-        return "\n".join([*format_hardware_conclusion(self), *format_hardware_details(self)])
+        """The conclusion of the report, and what could change it."""
+        report = build_hardware_report(self)
+        return "\n".join([*report.conclusion, *report.notes])
 
     @property
     @override
@@ -60,9 +59,9 @@ class HardwareSearch(HardwareSearchData, Tabular):
         """One dictionary per configuration with a layout that fits, in SI base units."""
         return build_hardware_rows(self)
 
-    def text(self, *, energy: bool = False) -> str:
-        """Return the report of `simulate search` with `--over`; `energy` adds that column."""
-        return build_hardware_report(self, has_energy=energy).text()
+    def text(self, *, energy: bool = False, explain: bool = False) -> str:
+        """Return the report of `simulate search` with `--over`; see `Search.text`."""
+        return build_hardware_report(self, has_energy=energy, explain=explain).text()
 
     def to_json(self) -> dict[str, Any]:
         """Return the result as JSON-serializable data, in SI base units."""
@@ -83,14 +82,14 @@ class HardwareSearch(HardwareSearchData, Tabular):
         }
 
     def plot(self, path: str | os.PathLike[str] | None = None) -> Figure:
-        """Plot cost against duration with the Pareto front, and save it to `path` if given.
+        """Plot each configuration's duration and cost, and save it to `path` if given.
 
-        Without `[run]` or any price, the plot shows each configuration's step time.
+        Without `[run]`, the plot shows step time and memory.
 
         Raises:
             UnknownFormat: the suffix of `path` is not a supported format.
         """
-        from rehearsal.simulator.analyses.search.hardware_plot import draw_hardware_search  # noqa: PLC0415 - matplotlib is heavy
+        from rehearsal.simulator.analyses.search.search_plot import draw_hardware_search  # noqa: PLC0415 - matplotlib is heavy
         from rehearsal.simulator.output.plot.style import render_figure  # noqa: PLC0415 - matplotlib is heavy
 
         return render_figure(lambda: draw_hardware_search(self), path)

@@ -3,15 +3,15 @@
 from __future__ import annotations
 
 from collections.abc import Callable, Sequence
-from dataclasses import replace
 from functools import partial
 from itertools import groupby
 from operator import attrgetter
-from textwrap import fill
 from typing import Any
 
 from rehearsal.simulator.analyses.point_columns import (
     BREAKDOWN,
+    GOODPUT,
+    RELATIVE_ERROR,
     PointColumn,
     list_outcome_columns,
     list_verdict_columns,
@@ -33,131 +33,90 @@ from rehearsal.simulator.analyses.search.parallel_layout import (
 )
 from rehearsal.simulator.analyses.search.search_data import SearchData, get_rank
 from rehearsal.simulator.analyses.search.validated_layouts import is_unvalidated
+from rehearsal.simulator.output.reporting.text_layout import REPORT_WIDTH
 from rehearsal.simulator.output.table import (
     DASH,
     Column,
+    Table,
     all_are,
     build_row,
     is_constant,
     membership_column,
 )
-from rehearsal.simulator.planning.tables.value_types import RANK_ORDERS
 from rehearsal.simulator.prediction.sweeping.points import SweepPoint
-from rehearsal.topologies.units import convert_to_unit
+from rehearsal.topologies.units import format_memory
 
 
-def _layout_column(heading: str, get: Callable[[Layout], Any], **options: Any) -> PointColumn:
-    """Declare a displayed column of a point's `Layout`."""
-    return Column(
-        None, heading, lambda point: get(Layout.from_point(point)), role="setting", **options
-    )
+def _layout_column(
+    field: str, heading: str, get: Callable[[Layout], Any] | None = None, **options: Any
+) -> PointColumn:
+    """Declare the column of a field of `Layout`; by default, it is hidden if no row sets it."""
+    get_value = get or attrgetter(field)
+    options = {"role": "setting", "is_redundant": all_are(DASH)} | options
+    key = LAYOUT_KEYS[field]
+    return Column(key, heading, lambda p: p.plan and get_value(Layout.from_point(p)), **options)
+
+
+def _size_column(field: str, heading: str) -> PointColumn:
+    """Declare a parallel size, which is shown unless it is 1 in every row."""
+    return _layout_column(field, heading, role="answer", is_redundant=all_are("1"), priority=30)
 
 
 def _format_generator_gpus(layout: Layout) -> int | str | None:
     return "all" if layout.generator_gpus == 0 else layout.generator_gpus
 
 
-def _format_generator_tp_size(layout: Layout) -> int | str | None:
-    return None if layout.generator_gpus is None else layout.generator_tensor or "auto"
-
-
-def _format_cp_size(layout: Layout) -> str:
-    is_ulysses = layout.context > 1 and layout.context_method == "ulysses"
-    return f"{layout.context}{' a2a' * is_ulysses}"
-
-
-def _format_ep_size(layout: Layout) -> str:
-    return f"{layout.expert}{' ovl' * bool(layout.overlap_passes)}"
-
-
-def _format_order(layout: Layout) -> str:
-    return "-" if layout.order == RANK_ORDERS[0] else "PP-DP"
-
-
-def _format_recompute(layout: Layout) -> str:
-    modules = layout.recompute_modules
-    return f"{len(modules)} mod." if modules else layout.recompute
-
-
-def _format_stages(point: SweepPoint) -> str:
+def _format_stages(point: SweepPoint) -> str | None:
     """Format the layers per stage as runs, such as `2 25x3 1`."""
     runs = ((size, len([*run])) for size, run in groupby(get_layers_per_stage(point) or []))
-    text = " ".join(f"{count}x{size}" if count > 1 else str(size) for size, count in runs)
-    return fill(text, _MAX_LIST_WIDTH)
+    return " ".join(f"{count}x{size}" if count > 1 else str(size) for size, count in runs) or None
 
 
-def _format_modules(layout: Layout) -> str | None:
-    return fill(" ".join(layout.recompute_modules or ()), _MAX_LIST_WIDTH) or None
-
-
-_MAX_LIST_WIDTH = 16
-_ALL_ONE, _ALL_UNSET = all_are("1"), all_are(DASH)
-
-NODES = _layout_column("nodes", attrgetter("nodes"), is_redundant=is_constant)
 SETTING_COLUMNS = (
-    _layout_column("gen", _format_generator_gpus, is_optional=True, priority=30),
-    _layout_column("gTP", _format_generator_tp_size, is_optional=True, priority=30),
-    _layout_column("TP", attrgetter("tensor"), is_redundant=_ALL_ONE, priority=30),
-    _layout_column(
-        "SP",
-        lambda layout: "yes" if layout.sequence else None,
-        is_redundant=_ALL_UNSET,
-        priority=22,
-    ),
-    _layout_column("PP", attrgetter("pipeline"), is_redundant=_ALL_ONE, priority=30),
-    _layout_column("CP", _format_cp_size, is_redundant=_ALL_ONE, priority=30),
-    _layout_column("DP", attrgetter("data"), priority=29),
-    _layout_column("EP", _format_ep_size, is_redundant=_ALL_ONE, priority=30),
-    _layout_column("ETP", attrgetter("expert_tensor"), is_redundant=_ALL_UNSET, priority=21),
-    _layout_column("order", _format_order, is_redundant=_ALL_UNSET, priority=20),
-    _layout_column(
-        "sites",
-        lambda layout: SITE_AXIS_LABELS.get(layout.site_axis or ""),
-        is_redundant=_ALL_UNSET,
-        priority=28,
-    ),
-    _layout_column("ZeRO", attrgetter("zero"), priority=27),
-    _layout_column("shard", partial_shard_size, is_redundant=_ALL_UNSET, priority=23),
-    _layout_column("MBS", attrgetter("micro"), priority=26),
-    _layout_column("schedule", format_schedule, is_redundant=_ALL_UNSET, priority=25),
-    _layout_column("recompute", _format_recompute, priority=24),
+    _layout_column("nodes", "nodes", is_redundant=is_constant),
+    _layout_column("generator_gpus", "gen. GPUs", _format_generator_gpus),
+    _layout_column("generator_tensor", "gen. TP", priority=30),
+    _size_column("tensor", "TP"),
+    _size_column("pipeline", "PP"),
+    _size_column("context", "CP"),
+    _size_column("data", "DP"),
+    _size_column("expert", "EP"),
+    _layout_column("site_axis", "across sites", format=SITE_AXIS_LABELS.get),
+    _layout_column("zero", "ZeRO", priority=27),
+    _layout_column("shard", "shard", partial_shard_size, priority=23),
+    _layout_column("micro", "MBS", priority=26),
+    _layout_column("schedule", "schedule", format_schedule, priority=24),
+    _layout_column("recompute", "recompute", priority=25),
 )
-"""What text and HTML show of a layout besides its node count."""
-_STAGES: PointColumn = Column(None, "stages x layers", _format_stages)
-_TIE_BREAKERS = (
-    _layout_column("modules", _format_modules),
-    _STAGES,
-    _layout_column("CP method", attrgetter("context_method")),
-    _layout_column("overlap", attrgetter("overlap_passes")),
-    _layout_column("balance", attrgetter("balance")),
+"""The main settings of a layout."""
+_DETAIL_COLUMNS: tuple[PointColumn, ...] = (
+    _layout_column("sequence", "SP"),
+    _layout_column("context_method", "CP method"),
+    _layout_column("expert_tensor", "expert TP"),
+    _layout_column("overlap_passes", "overlap passes"),
+    _layout_column("order", "rank order"),
+    _layout_column("recompute_modules", "modules", format=" ".join),
+    Column(None, "stages x layers", _format_stages),
+    metric_column(None, "MFU", attrgetter("mfu"), format="{:.1%}".format),
+    GOODPUT,
+    RELATIVE_ERROR,
+    Column(None, "validated", lambda point: point.plan and not is_unvalidated(point)),
+    metric_column(None, "measured rates", attrgetter("has_measured_rates")),
 )
-STEP_TIME = metric_column(None, "step", format_step_time, role="answer")
-MEMORY_GIB = metric_column(
-    None,
-    "GiB",
-    lambda metrics: f"{convert_to_unit(metrics.memory_peak_bytes, 'GiB'):.1f}",
-    role="answer",
-    priority=31,
-)
+STEP_TIME = metric_column(None, "step", format_step_time)
+PEAK_MEMORY = metric_column(None, "memory", attrgetter("memory_peak_bytes"), format=format_memory)
 
 
-def list_layout_columns(points: Sequence[SweepPoint]) -> list[PointColumn]:
-    """Return the settings to display, such that no two layouts look alike at any width."""
-
-    def count_distinct(columns: Sequence[PointColumn]) -> int:
-        return len({tuple(column.format_cell(point) for column in columns) for point in points})
-
-    shown = [NODES, *SETTING_COLUMNS]
-    for column in _TIE_BREAKERS:
-        num_distinct = count_distinct(shown)
-        if num_distinct < len(points) and count_distinct([*shown, column]) > num_distinct:
-            shown.append(column)
-    needed, num_distinct = shown, count_distinct(shown)
-    for column in sorted(SETTING_COLUMNS, key=lambda column: column.priority or 0):
-        others = [other for other in needed if other is not column]
-        if count_distinct(others) == num_distinct:
-            needed = others
-    return [replace(column, priority=None) if column in needed else column for column in shown]
+def build_layout_table(
+    labels: Table, points: Sequence[SweepPoint], figures: Sequence[PointColumn], *, explain: bool
+) -> Table:
+    """Put the settings that vary and the figures of layouts next to the labels of their rows."""
+    swept_keys = {column.declaration.key for column in labels.columns}
+    settings = [column for column in SETTING_COLUMNS if column.key not in swept_keys]
+    table = labels | Table.build([*settings, *figures, *_DETAIL_COLUMNS * explain], points)
+    failed_rows = [row for row, point in enumerate(points) if point.measures is None]
+    table = table.hide_constants(failed_rows)
+    return table if explain else table.fit(REPORT_WIDTH)
 
 
 def _setting_column(key: str) -> PointColumn:

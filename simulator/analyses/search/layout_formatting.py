@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+from collections.abc import Sequence
+
 from rehearsal.simulator.analyses.search.parallel_layout import Layout, get_resolved_point_plan
 from rehearsal.simulator.output.reporting.labels import pluralize
 from rehearsal.simulator.planning.tables.value_types import RANK_ORDERS
@@ -10,7 +12,6 @@ from rehearsal.simulator.prediction.sweeping.points import PointMetrics, SweepPo
 from rehearsal.topologies.units import format_quantity
 
 SITE_AXIS_LABELS = {"data": "DP", "pipeline": "PP"}
-GENERATOR_LEGEND = "gen: GPUs that generate (all: colocated). gTP: their TP size."
 
 
 def format_gpu_count(count: int) -> str:
@@ -19,9 +20,9 @@ def format_gpu_count(count: int) -> str:
 
 
 def format_parallel_sizes(layout: Layout) -> str:
-    """List the parallel sizes above 1, such as `TP 8, PP 4, DP 16`."""
+    """List the parallel sizes above 1, such as `TP 8 x PP 4 x DP 16`."""
     labelled_sizes = zip(("TP", "PP", "CP", "DP", "EP"), layout[1:6], strict=True)
-    return ", ".join(f"{name} {size}" for name, size in labelled_sizes if size > 1) or "one GPU"
+    return " x ".join(f"{name} {size}" for name, size in labelled_sizes if size > 1) or "one GPU"
 
 
 def format_schedule(layout: Layout) -> str:
@@ -36,43 +37,37 @@ def partial_shard_size(layout: Layout) -> int | None:
     return None if layout.shard == layout.data * layout.context else layout.shard
 
 
-def describe_layout(layout: Layout) -> str:
-    """Describe every setting of a layout except its layers per stage."""
-    phrases = [format_parallel_sizes(layout)]
-    if layout.sequence:
-        phrases.append("sequence parallel")
-    if layout.expert_tensor:
-        phrases.append("expert TP 1")
-    if layout.context > 1 and layout.context_method:
-        phrases.append(f"{layout.context_method} CP")
-    if layout.overlap_passes:
-        phrases.append("overlapped passes")
-    if layout.pipeline > 1:
-        virtual_stages_text = f" ({format_schedule(layout)})" if layout.chunks > 1 else ""
-        phrases.append(f"{layout.schedule}{virtual_stages_text}")
-    if layout.order != RANK_ORDERS[0]:
-        phrases.append("rank order TP-PP-DP")
-    if layout.site_axis:
-        phrases.append(f"{SITE_AXIS_LABELS[layout.site_axis]} across sites")
-    if layout.zero:
-        shard_group_size = partial_shard_size(layout)
-        phrases.append(
-            f"ZeRO-{layout.zero}"
-            + (f" in groups of {shard_group_size}" if shard_group_size else "")
-        )
-    recomputed = " + ".join(layout.recompute_modules or [layout.recompute])
-    phrases += [f"micro-batch {layout.micro}", f"recompute {recomputed}"]
+def name_layout(layout: Layout, peers: Sequence[Layout] | None = None) -> str:
+    """Name a layout by its parallel sizes and its other settings, except the layers per stage.
+
+    Given `peers`, it names only the settings that tell it from those with the same sizes.
+    """
+    sizes, phrases = format_parallel_sizes(layout), _list_settings(layout)
+    if peers is not None:
+        twins = [_list_settings(peer) for peer in peers if format_parallel_sizes(peer) == sizes]
+        phrases = [phrase for phrase in phrases if any(phrase not in twin for twin in twins)]
     if layout.generator_gpus is not None:
-        return f"{describe_generators(layout)}; trainer {', '.join(phrases)}"
-    return ", ".join(phrases)
+        gpus = layout.generator_gpus
+        place = f"generators on {format_gpu_count(gpus)}" if gpus else "colocated generators"
+        phrases.append(place + f" at TP {layout.generator_tensor}" * bool(layout.generator_tensor))
+    return f"{sizes} with {', '.join(phrases)}" if phrases else sizes
 
 
-def describe_generators(layout: Layout) -> str:
-    """Describe the split of an RL layout, such as `64 GPUs generate at TP 4`."""
-    tp_text = f" at TP {layout.generator_tensor}" if layout.generator_tensor else ""
-    if not layout.generator_gpus:
-        return f"colocated generators{tp_text}"
-    return f"generators on {format_gpu_count(layout.generator_gpus)}{tp_text}"
+def _list_settings(layout: Layout) -> list[str]:
+    shard_size = partial_shard_size(layout)
+    applies_by_phrase = {
+        "sequence parallel": layout.sequence,
+        "expert TP 1": layout.expert_tensor,
+        f"{layout.context_method} CP": layout.context > 1 and layout.context_method,
+        "overlapped passes": layout.overlap_passes,
+        format_schedule(layout): layout.pipeline > 1,
+        "rank order TP-PP-DP": layout.order != RANK_ORDERS[0],
+        f"{SITE_AXIS_LABELS.get(layout.site_axis or '')} across sites": layout.site_axis,
+        f"ZeRO-{layout.zero}" + f" in groups of {shard_size}" * bool(shard_size): layout.zero,
+    }
+    recomputed = " + ".join(layout.recompute_modules or [layout.recompute])
+    phrases = [phrase for phrase, applies in applies_by_phrase.items() if applies]
+    return [*phrases, f"micro-batch {layout.micro}", f"recompute {recomputed}"]
 
 
 def get_layers_per_stage(point: SweepPoint) -> list[int] | None:

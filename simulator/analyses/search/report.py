@@ -5,98 +5,179 @@ from __future__ import annotations
 from collections.abc import Sequence
 from functools import partial
 
-from rehearsal.simulator.analyses.point_columns import (
-    RELATIVE_ERROR,
-    RESCALED_STEP,
-    list_run_table_columns,
+from rehearsal.simulator.analyses.run_summary import format_run_notes
+from rehearsal.simulator.analyses.search.conclusion import (
+    WRITE_HINT,
+    describe_close_rows,
+    describe_incomplete,
+    describe_rival,
+    describe_scope,
+    describe_winner,
+    list_figure_columns,
+    select_goal,
 )
+from rehearsal.simulator.analyses.search.fabric_report import FABRIC_HINT, describe_fabric_risk
 from rehearsal.simulator.analyses.search.layout_columns import (
-    MEMORY_GIB,
-    STEP_TIME,
-    list_layout_columns,
+    SETTING_COLUMNS,
+    build_layout_table,
 )
-from rehearsal.simulator.analyses.search.layout_evaluation import is_estimate
-from rehearsal.simulator.analyses.search.layout_formatting import (
-    GENERATOR_LEGEND,
-    format_gpu_count,
+from rehearsal.simulator.analyses.search.layout_evaluation import (
+    fits_with_error_margin,
+    is_launchable,
+    objective_sort_key,
+    step_time,
 )
-from rehearsal.simulator.analyses.search.search_data import SearchData
-from rehearsal.simulator.analyses.search.search_summary import (
-    bottleneck_label,
-    format_conclusion,
-    format_details,
-    format_rank,
-)
-from rehearsal.simulator.analyses.search.validated_layouts import is_unvalidated
-from rehearsal.simulator.output.reporting.labels import plan_name
-from rehearsal.simulator.output.reporting.text_layout import REPORT_WIDTH
-from rehearsal.simulator.output.table import Column, Table, all_are, describe_groups
+from rehearsal.simulator.analyses.search.layout_formatting import format_gpu_count, name_layout
+from rehearsal.simulator.analyses.search.parallel_layout import Layout
+from rehearsal.simulator.analyses.search.restriction_report import describe_gain
+from rehearsal.simulator.analyses.search.search_data import SearchData, get_rank
+from rehearsal.simulator.output.reporting.guess_notes import describe_guesses
+from rehearsal.simulator.output.reporting.labels import RETRY_WARNING, plan_name, pluralize
+from rehearsal.simulator.output.reporting.table_formatting import format_seconds
+from rehearsal.simulator.output.table import Column, Table
 from rehearsal.simulator.output.table_report import TableReport
-from rehearsal.simulator.prediction.sweeping.points import SweepPoint, get_run
+from rehearsal.simulator.planning.libraries.memory_options import join_options
+from rehearsal.simulator.planning.libraries.registry import find_backend
+from rehearsal.simulator.planning.text.overrides import format_set_options
+from rehearsal.simulator.prediction.sweeping.points import SweepPoint
+from rehearsal.topologies.units import Ratio
 
-OBJECTIVE_LABELS = {
-    "time": "step time",
-    "throughput": "throughput per GPU",
-    "devices": "GPU count",
-    "days": "duration of the run",
-    "money": "cost of the run",
-    "energy": "energy of the run",
-}
+_RETRY_SLOWDOWN: Ratio = 2  # of a step near OOM, from allocator retries
+_CLOSE_RATIO: Ratio = 1.1  # within the range of the ratio of any two layouts; see `ratio_range`
 
 
-def build_search_report(search: SearchData, *, has_energy: bool = False) -> TableReport:
-    """Return the best layout, a table of all valid ones, and the alternatives."""
-    points = [point for point in search.points if point.plan]
-    has_energy = has_energy or search.shows_energy or search.request.has_energy
-    totals = list_run_table_columns(
-        has_energy=has_energy, is_by_cost=search.request.objective == "money"
-    )
-    columns = [
-        Column(None, "", partial(format_rank, search), role="label"),
-        *list_layout_columns(points),
-        STEP_TIME,
-        RESCALED_STEP,
-        RELATIVE_ERROR,
-        MEMORY_GIB,
-        *(totals if any(map(get_run, points)) else ()),
-        Column(
-            None,
-            "note",
-            partial(bottleneck_label, search),
-            is_redundant=all_are(""),
-            priority=12,
-            is_text=True,
-        ),
-    ]
+def build_search_report(
+    search: SearchData, *, has_energy: bool = False, explain: bool = False
+) -> TableReport:
+    """Return the best layout and a table of its rivals; `explain` adds all rows and columns."""
+    points, request = list_shown_layouts(search, explain=explain), search.request
+    has_energy = has_energy or search.shows_energy or request.has_energy
+    labels = Table.build([Column(None, "", partial(label_row, search), role="label")], points)
+    figures = list_figure_columns(select_goal(request), points, has_energy=has_energy)
+    table = build_layout_table(labels, points, figures, explain=explain)
     return TableReport(
         title=format_title(search),
-        conclusion=format_conclusion(search),
-        table=Table.build(columns, points).hide_constants().fit(REPORT_WIDTH),
-        notes=_format_legend(search, points),
-        details=format_details(search),
+        conclusion=[*filter(None, _conclude(search))],
+        table=table,
+        notes=[*filter(None, _list_notes(search, points))],
+        details=[*table.notes, *_list_details(search)] if explain else (),
     )
 
 
 def format_title(search: SearchData) -> str:
-    """Name the job and the objective that its layouts are ranked by."""
-    request = search.request
-    plan = request.plan
+    """Name the job and the layouts that were searched."""
+    plan, nodes = search.request.plan, search.request.nodes
     name = plan_name(plan)
-    if not plan.title and len(request.nodes) == 1:
-        name += f" on {format_gpu_count(request.nodes[0] * plan.cluster.devices_per_node)}"
-    library = f" for {request.launcher}" if request.library else ""
-    return f"{name}: layouts{library} by {OBJECTIVE_LABELS[request.objective]}"
+    if not plan.title and len(nodes) == 1:
+        name += f" on {format_gpu_count(nodes[0] * plan.cluster.devices_per_node)}"
+    return f"{name}: {describe_scope([search])}"
 
 
-def _format_legend(search: SearchData, points: Sequence[SweepPoint]) -> list[str]:
-    # A front of one layout would only repeat which is best.
-    front_ids = {*map(id, search.front)} if len(search.front) > 1 else set()
-    groups = {
-        "Pareto-optimal in step time, memory and GPU count": [id(p) in front_ids for p in points],
-        "Not validated, since no published run has this kind of layout": [
-            *map(is_unvalidated, points)
-        ],
-        "Estimated without contention between collectives": [*map(is_estimate, points)],
-    }
-    lines = describe_groups([format_rank(search, point) for point in points], groups)
-    return [GENERATOR_LEGEND, *lines] if search.request.plan.rollout and points else lines
+def list_shown_layouts(search: SearchData, *, explain: bool = False) -> list[SweepPoint]:
+    """Return the table's rows. Of layouts that differ only in details, it has the best."""
+    risky = search.risky if explain else search.risky[:1] * _is_risk_worthwhile(search)
+    rows: dict[object, SweepPoint] = {}
+    for point in filter(None, (*search.points, search.closest, *risky)):
+        is_yours = point is search.own and _has_own_layout(search)
+        if point.measures and (is_yours or label_row(search, point)):
+            is_merged = not (explain or is_yours) and get_rank(search, point)
+            cells = tuple(column.format_cell(point) for column in SETTING_COLUMNS)
+            rows.setdefault(cells if is_merged else id(point), point)
+    return [*rows.values()]
+
+
+def label_row(search: SearchData, point: SweepPoint) -> str:
+    """Return a layout's rank or the reason to show it; empty if there is neither."""
+    if point is search.own and _has_own_layout(search):
+        return "yours"
+    if any(point is other for other in search.risky):
+        return "near OOM"
+    return "closest" if point is search.closest else str(get_rank(search, point) or "")
+
+
+def _has_own_layout(search: SearchData) -> bool:
+    keys = search.own.settings.keys() - {"cluster.nodes"}
+    return any(map(search.request.plan.is_written, keys))
+
+
+def _is_risk_worthwhile(search: SearchData) -> bool:
+    """Whether a layout near OOM beats every safe one even with allocator retries."""
+    if not (search.risky and search.ranked):
+        return bool(search.risky)
+    risky, safe = (_rate(search, points[0]) for points in (search.risky, search.ranked))
+    return _RETRY_SLOWDOWN * risky < safe
+
+
+def _rate(search: SearchData, point: SweepPoint) -> float:
+    return objective_sort_key(point, search.request)[0]
+
+
+def _conclude(search: SearchData) -> list[str]:
+    request, own = search.request, _describe_own_layout(search) if _has_own_layout(search) else ""
+    if not search.ranked:
+        if search.nearest:
+            return ["No run is within the limits.", f"The closest {search.nearest}."]
+        if describe_incomplete([search]):
+            return ["No layout has been found so far."]
+        verdict = "No layout fits safely." if search.risky else "No layout fits."
+        return [verdict, own if search.relaxations else "Nor does one on 32 times the nodes."]
+    best, *others = map(Layout.from_point, list_shown_layouts(search))
+    name, goal = name_layout(best, others), select_goal(request)
+    return [describe_winner(name, search.ranked[0], goal, has_limits=bool(request.limits)), own]
+
+
+def _describe_own_layout(search: SearchData) -> str:
+    own, request = search.own, search.request
+    if get_rank(search, own) == 1:
+        return "That is your layout."
+    if get_rank(search, own):
+        values = _rate(search, search.ranked[0]), _rate(search, own)
+        return describe_rival("your layout", select_goal(request), *values)
+    if own.measures is None:
+        return "Your layout cannot run."
+    if not fits_with_error_margin(own, request):
+        return f"Your layout is {'close to OOM' if own.is_feasible else 'out of memory'}."
+    if not is_launchable(own, request):
+        return f"Your layout needs another library than {request.launcher}."
+    is_searched = request.plan.cluster.nodes in request.nodes
+    return "Your layout exceeds the limits." if is_searched else ""
+
+
+def _list_notes(search: SearchData, points: Sequence[SweepPoint]) -> list[str]:
+    training, goal = search.request.plan.training, select_goal(search.request)
+    notes = [describe_incomplete([search])]
+    if any(label_row(search, point) == "near OOM" for point in points):
+        notes.append(f"A layout near OOM is worth a try, but {RETRY_WARNING}.")
+    notes += [f"{hint[0].upper()}{hint[1:]}." for hint in search.relaxations]
+    notes += [f"{describe_gain(search, item, goal)}." for item in search.restrictions if item.gain]
+    notes.append(describe_fabric_risk(search.fabric))
+    if options := join_options(*search.options):
+        notes.append(f"In {training.tool}: {options}")
+    if (backend := find_backend(search.request.library, training.tool)) and backend.alternatives:
+        names = " or ".join(backend.alternatives)
+        notes.append(f"For sharded layouts, search with --set training.library={names}.")
+    notes.append(describe_close_rows(_label_close_rows(search, points)))
+    return [*notes, *format_run_notes(search.ranked[:1]), WRITE_HINT * bool(search.ranked)]
+
+
+def _label_close_rows(search: SearchData, points: Sequence[SweepPoint]) -> list[str]:
+    """Return the rows of `to_try` that are about as good as the winner."""
+    rate = step_time if search.request.objective == "devices" else partial(_rate, search)
+    return [
+        label_row(search, point)
+        for point in search.to_try
+        if point in points and rate(point) < _CLOSE_RATIO * rate(search.ranked[0])
+    ]
+
+
+def _list_details(search: SearchData) -> list[str]:
+    lines = [f"Your layout cannot run: {search.own.reason}"] if search.own.reason else []
+    if change := search.first_change:
+        options, time = format_set_options(change.settings), format_seconds(step_time(change))
+        lines.append(f"First change to try: {options} ({time} per step).")
+    if search.fabric and search.fabric.needs_tuned_fabric:
+        lines.append(FABRIC_HINT)
+    reasons = sorted(search.left_out.items(), key=lambda pair: -pair[1])
+    pruned = "; ".join(f"{num_pruned:,} {reason}" for reason, num_pruned in reasons)
+    lines.append(f"Predicted {pluralize(search.num_priced, 'layout')}. Pruned: {pruned or 'none'}.")
+    return [*lines, *(f"Note: {line}." for line in describe_guesses(search.request.plan))]

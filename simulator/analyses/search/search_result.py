@@ -20,10 +20,6 @@ from rehearsal.simulator.analyses.search.restriction_report import (
     build_restriction_row,
 )
 from rehearsal.simulator.analyses.search.search_data import SearchData
-from rehearsal.simulator.analyses.search.search_summary import (
-    format_conclusion,
-    format_details,
-)
 from rehearsal.simulator.output.notebook import notebook_html
 from rehearsal.simulator.output.reporting.dataframes import Tabular
 from rehearsal.simulator.output.reporting.labels import plan_name
@@ -97,15 +93,17 @@ class Search(SearchData, Tabular):
 
     @property
     def answer(self) -> str:
-        """The best layout, its alternatives and what was left out, in words."""
-        return "\n".join([*format_conclusion(self), *format_details(self)])
+        """The conclusion of the report, and what could change it."""
+        report = build_search_report(self)
+        return "\n".join([*report.conclusion, *report.notes])
 
-    def text(self, *, energy: bool = False) -> str:
+    def text(self, *, energy: bool = False, explain: bool = False) -> str:
         """Return the report that `simulate search` prints, at most 100 columns wide.
 
-        With `[run]`, `energy` adds that column to the table.
+        With `[run]`, `energy` adds that column to the table. `explain` adds all settings, the
+        layouts near OOM and what was pruned.
         """
-        return build_search_report(self, has_energy=energy).text()
+        return build_search_report(self, has_energy=energy, explain=explain).text()
 
     def to_json(self) -> dict[str, Any]:
         """Return the result as JSON-serializable data, in SI base units."""

@@ -8,15 +8,11 @@ from typing import Any
 from matplotlib.axes import Axes
 from matplotlib.figure import Figure
 
-from rehearsal.simulator.output.plot.style import (
-    LINE_COLOURS,
-    extract_unit,
-    set_figure_title,
-)
+from rehearsal.simulator.output.plot.style import LINE_COLOURS, extract_unit, set_figure_title
 from rehearsal.topologies.units import convert_to_unit, format_quantity
 
 _Rows = Sequence[tuple[str, Mapping[str, Any]]]
-_SERIES = (("trace", "trace_s", -0.2), ("predicted", "predicted_s", 0.2))  # label, key, offset
+_SERIES = (("measured", "trace_s", -0.2), ("predicted", "predicted_s", 0.2))  # label, key, offset
 _ROW_HEIGHT = 0.36  # inches
 
 
@@ -31,7 +27,7 @@ def draw_trace_comparison(title: str, rows_by_panel: Mapping[str, _Rows]) -> Fig
         _draw_panel(axes, name, rows)
         axes.set_ylim(num_rows - 0.4, -0.6)
     figure.legend(*all_axes[0].get_legend_handles_labels(), loc="outside lower center", ncols=2)
-    set_figure_title(figure, title.replace("$", r"\$"))
+    set_figure_title(figure, title)
     return figure
 
 

@@ -61,30 +61,21 @@ def iter_trace_notes(trace: TracedStep, plan: ResolvedPlan) -> Iterator[str]:
 def _describe_communication(trace: TracedStep, plan: ResolvedPlan) -> Iterator[str]:
     if trace.is_profiled and trace.exposed_s is not None and not trace.has_all_ranks:
         if trace.under_way_s:
-            yield (
-                "communication times include waiting for ranks that were not traced; to separate"
-                " it, pass a directory with the traces of all ranks"
-            )
+            yield "communication includes waiting; a directory with all ranks' traces separates it"
         elif plan.world_size > 1:
             yield f"the trace has no communication, but the plan has {plan.world_size} GPUs"
     late = next((rank for rank in trace.ranks if rank.rank == trace.late_rank), None)
     if late is None:
         return
-    text = (
-        f"rank {late.rank} is late: the collectives wait {_format_time(late.caused_wait_s)} per"
-        " step for it"
-    )
+    text = f"the others wait {_format_time(late.caused_wait_s)} per step for rank {late.rank}"
     slowdown = late.compute_s / (median(r.compute_s for r in trace.ranks if r is not late) or 1.0)
     if plan.parallelism.pipeline > 1:
         yield f"{text}; its pipeline stage may have more work"
     elif slowdown > _SLOW_GPU_RATIO:
         node = late.rank // plan.cluster.devices_per_node
-        yield (
-            f"{text}. Its kernels take {slowdown:.2f} times as long as the others'; a plan"
-            f" expresses that as [[cluster.stragglers]] nodes = [{node}], slowdown = {slowdown:.2f}"
-        )
+        yield f"{text}, as with [[cluster.stragglers]] nodes = [{node}], slowdown = {slowdown:.2f}"
     else:
-        yield f"{text}. Its kernels are no slower than the others', so its host is behind"
+        yield f"{text}, whose host is behind: its kernels are no slower"
 
 
 def measure_launch_wait(trace: TracedStep, plan: ResolvedPlan) -> Seconds:
@@ -97,22 +88,16 @@ def _describe_idle_time(trace: TracedStep, plan: ResolvedPlan) -> Iterator[str]:
     step_time, input_wait = trace.step_time_s, trace.input_wait_s
     samples_per_s = plan.batch.global_ / plan.cluster.nodes / step_time
     read_rate = f"cluster.read_rate = {float(f'{samples_per_s:.3g}'):g}"
-    is_loader_slow = input_wait > _MIN_SHARE * step_time
-    if is_loader_slow:
-        yield (
-            f"the GPU waits {_format_time(input_wait)} per step for the data loader; a plan"
-            f" expresses that as {read_rate}"
-        )
+    if input_wait > _MIN_SHARE * step_time:
+        yield f"the GPU waits {_format_time(input_wait)} per step for data, as with {read_rate}"
     host_time = measure_launch_wait(trace, plan)
     if host_time <= _MIN_SHARE * step_time or plan.parallelism.pipeline > 1:
         return
     free_time = step_time - host_time - (trace.rank_wait_s or 0.0)
-    text = (
-        f"the GPU waits {_format_time(host_time)} per step for the host, which the profiler slows"
-        f" down: the step takes {_format_time(step_time)} as recorded and"
-        f" {_format_time(free_time)} with a free host. An unprofiled step time decides between them"
+    yield (
+        f"the GPU waits {_format_time(host_time)} per step for the profiled host; with a free"
+        f" host, a step takes {_format_time(free_time)}"
     )
-    yield text if is_loader_slow else f"{text}; if the data loader is the limit, set {read_rate}"
 
 
 def _format_time(time: Seconds) -> str:

@@ -3,9 +3,8 @@
 from __future__ import annotations
 
 import os
-from collections.abc import Callable, Iterator, Mapping, Sequence
+from collections.abc import Callable, Iterator, Mapping
 from dataclasses import asdict, dataclass
-from html import escape
 from typing import TYPE_CHECKING, Any
 
 from typing_extensions import override
@@ -16,24 +15,44 @@ from rehearsal.simulator.api import Result
 from rehearsal.simulator.output.notebook import notebook_html
 from rehearsal.simulator.output.reporting.dataframes import Tabular
 from rehearsal.simulator.output.reporting.guess_notes import describe_guesses
-from rehearsal.simulator.output.reporting.table_formatting import align_columns
+from rehearsal.simulator.output.reporting.labels import plan_name
+from rehearsal.simulator.output.table import Column, Table
+from rehearsal.simulator.output.table_report import TableReport
+from rehearsal.simulator.planning.text.overrides import format_set_options
 from rehearsal.simulator.prediction.results.kernel_classes import DETAILED_CLASSES, SPLIT_CLASSES
 from rehearsal.simulator.prediction.results.phased_step import PHASE_LABELS
 from rehearsal.simulator.prediction.results.prediction import Prediction, get_resolved_plan
 from rehearsal.simulator.prediction.results.step_summary import summarize_step
-from rehearsal.topologies.units import Seconds, format_quantity
+from rehearsal.topologies.units import Ratio, Seconds, format_quantity
 
 if TYPE_CHECKING:
     from matplotlib.figure import Figure
 
 _SIGNIFICANT_DIGITS = 3
-_MAX_LISTED_RANKS = 16
 _CLASS_LABELS = {
     "gemm": "GEMM",
     "grouped_gemm": "grouped GEMM",
     "batch_norm": "batch norm",
     "elementwise": "element-wise",
 }
+_LEGEND = "Predictions are means over GPUs. Exposed time is not overlapped with compute."
+
+
+def _format_time(time: Seconds) -> str:
+    return format_quantity(time, "s", _SIGNIFICANT_DIGITS)
+
+
+def _get_error(times: Mapping[str, Any]) -> Ratio | None:
+    measured, predicted = times["trace_s"], times["predicted_s"]
+    return predicted / measured - 1 if predicted and measured else None
+
+
+_COLUMNS: list[Column[tuple[str, Mapping[str, Any]]]] = [
+    Column(None, "", lambda row: row[0], role="label", is_text=True),
+    Column(None, "measured", lambda row: row[1]["trace_s"], _format_time),
+    Column(None, "predicted", lambda row: row[1]["predicted_s"], _format_time),
+    Column(None, "error", lambda row: _get_error(row[1]), "{:+z.0%}".format),
+]
 
 
 @dataclass(frozen=True, slots=True, eq=False, repr=False)
@@ -88,29 +107,13 @@ class TraceComparison(Tabular):
             notes.append("nothing delimits the steps, so the trace counts as one; pass --steps")
         return [*notes, *iter_trace_notes(trace, plan)]
 
-    def text(self) -> str:
-        """Return the tables that `simulate compare` prints for a trace."""
-        trace = self.trace
-        tables = [
-            _format_table(name if index else "", rows)
-            for index, (name, rows) in enumerate(self._label_rows().items())
-            if rows
-        ]
-        if trace.ranks:
-            tables.append(_format_ranks(trace))
-        steps_text = f"{'median' if trace.is_median else 'mean'} of {trace.num_steps} steps"
-        legend = [
-            f"trace: {steps_text}; " * (trace.num_steps > 1)
-            + "prediction: mean over GPUs; error = predicted / trace - 1"
-        ]
-        if not (trace.is_median or trace.phases_s):
-            legend.append(
-                "exposed: not overlapped with compute; total: exposed and overlapped time"
-                + ", without waiting" * bool(trace.ranks)
-            )
-        notes = [f"note: {note}" for note in self.notes]
-        causes = [diagnosis.text()] if (diagnosis := self._diagnosis) else []
-        return "\n\n".join([self._heading, *tables, "\n".join([*notes, *legend]), *causes])
+    def text(self, *, explain: bool = False) -> str:
+        """Return what `simulate compare` prints for a trace.
+
+        `explain` adds overlapped communication, all causes that fit, and the most useful next run.
+        """
+        text = self._build_report(explain=explain).text()
+        return f"{text}\n\n{self._diagnosis.text()}" if explain and self._diagnosis else text
 
     def to_json(self) -> dict[str, Any]:
         """Return the result as JSON-serializable data, in SI base units."""
@@ -140,7 +143,7 @@ class TraceComparison(Tabular):
 
     @notebook_html
     def _repr_html_(self) -> str:
-        return f"<pre>{escape(self.text())}</pre>"
+        return self._build_report(explain=False).to_html()
 
     @property
     def _diagnosis(self) -> Any:
@@ -158,7 +161,37 @@ class TraceComparison(Tabular):
 
     @property
     def _heading(self) -> str:
-        return f"{self.prediction.plan.title or 'the plan'} vs. {self.trace.source}"
+        trace = self.trace
+        steps = f", {'median' if trace.is_median else 'mean'} of {trace.num_steps} steps"
+        title = f"{plan_name(self.prediction.plan)} vs. {trace.source}"
+        return title + steps * (trace.num_steps > 1)
+
+    def _build_report(self, *, explain: bool) -> TableReport:
+        measured, predicted = self.rows[0]["trace_s"], self.rows[0]["predicted_s"]
+        conclusion = [
+            f"A step takes {_format_time(measured)}, against {_format_time(predicted)} predicted."
+        ]
+        guesses = describe_guesses(get_resolved_plan(self.prediction).source)
+        notes = [f"{note[0].upper()}{note[1:]}." for note in self.notes if note not in guesses]
+        for cause in self._diagnosis.explanations[:1] if self._diagnosis else ():
+            conclusion.append(f"The likeliest cause ({cause.weight:.0%}): {cause.description}.")
+            if cause.overrides:
+                notes.append(f"That cause as a plan: {format_set_options(cause.overrides)}")
+        parts, classes = self._label_rows().values()
+        rows = [row for row in parts if explain or not row[0].endswith(" total")]
+        classes = [row for row in classes if explain or "backward" not in row[0]]
+        if "compute" in (labels := [label for label, _ in rows]):
+            position = labels.index("compute") + 1
+            rows[position:position] = [(f"  {label}", row) for label, row in classes]
+        else:  # an RL step, of which one update was profiled
+            rows += [(f"one update: {label}", row) for label, row in classes]
+        return TableReport(
+            title=self._heading,
+            conclusion=conclusion,
+            table=Table.build(_COLUMNS, rows),
+            notes=notes,
+            details=[_LEGEND, *(f"Note: {guess}." for guess in guesses)] if explain else (),
+        )
 
     def _label_rows(self) -> dict[str, list[tuple[str, dict[str, Any]]]]:
         """Return each table's rows with the labels that people read; `rows` keeps its names."""
@@ -211,31 +244,6 @@ def _pair_times(measured: Seconds | None, predicted: Seconds | None) -> dict[str
     return {"trace_s": measured, "predicted_s": predicted}
 
 
-def _format_table(title: str, rows: Sequence[tuple[str, Mapping[str, Any]]]) -> str:
-    cells = [(title, "trace", "predicted", "error")]
-    for label, row in rows:
-        measured, predicted = row["trace_s"], row["predicted_s"]
-        error_text = f"{predicted / measured - 1:+z.0%}" if predicted and measured else ""
-        cells.append((label, _format_time(measured), _format_time(predicted), error_text))
-    return "\n".join(align_columns(cells, num_left=1))
-
-
-def _format_ranks(trace: TracedStep) -> str:
-    """Format the times of each rank, or of those that cause the most waiting."""
-    latest = sorted(trace.ranks, key=lambda rank: -rank.caused_wait_s)[:_MAX_LISTED_RANKS]
-    cells: list[tuple[str, ...]] = [
-        ("rank", "step", "compute", "communication", "idle", "others wait")
-    ]
-    for rank in sorted(latest, key=lambda rank: rank.rank):
-        times = (rank.step_time_s, rank.compute_s, rank.communication_s, rank.idle_s)
-        label = f"{rank.rank}{' (late)' * (rank.rank == trace.late_rank)}"
-        cells.append((label, *map(_format_time, (*times, rank.caused_wait_s))))
-    lines = align_columns(cells, num_left=1)
-    if num_hidden := len(trace.ranks) - len(latest):
-        lines.append(f"and {num_hidden} more (--json)")
-    return "\n".join(lines)
-
-
 def _sort_collective_types(
     measured: Mapping[str, Seconds], predicted: Mapping[str, Seconds]
 ) -> list[str]:
@@ -245,7 +253,3 @@ def _sort_collective_types(
         for kind in {*measured, *predicted}
     }
     return sorted(max_time_by_kind, key=lambda kind: (-max_time_by_kind[kind], kind))
-
-
-def _format_time(time: Seconds | None) -> str:
-    return "–" if time is None else format_quantity(time, "s", _SIGNIFICANT_DIGITS)

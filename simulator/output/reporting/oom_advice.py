@@ -14,12 +14,7 @@ from rehearsal.topologies.units import format_memory
 
 def format_oom_hint(plan: ResolvedPlan) -> str:
     """Describe the first change that avoids OOM."""
-    return next(iter(list_plan_advice(plan)), "")
-
-
-def list_plan_advice(plan: ResolvedPlan) -> list[str]:
-    """Return the lines on the first remedy for a plan that has not been predicted."""
-    return list_oom_advice(predict(plan), limit=1)
+    return next(iter(list_oom_advice(predict(plan), limit=1)), "")
 
 
 def list_oom_advice(result: Prediction, limit: int | None = None) -> list[str]:

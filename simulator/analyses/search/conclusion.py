@@ -1,0 +1,134 @@
+"""The sentences and figures that the reports of layout searches and hardware searches share."""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from dataclasses import replace
+from math import inf
+from typing import NamedTuple
+
+from rehearsal.simulator.analyses.point_columns import (
+    COST,
+    DEVICES,
+    DURATION,
+    ENERGY,
+    RESCALED_STEP,
+    PointColumn,
+    metric_column,
+)
+from rehearsal.simulator.analyses.search.layout_columns import PEAK_MEMORY, STEP_TIME
+from rehearsal.simulator.analyses.search.request import SearchRequest
+from rehearsal.simulator.analyses.search.search_data import SearchData
+from rehearsal.simulator.output.reporting.table_formatting import format_rate, format_seconds
+from rehearsal.simulator.planning.tables.key_aliases import shortest_name
+from rehearsal.simulator.prediction.sweeping.points import SweepPoint, get_run
+
+WRITE_HINT = "`--write best.toml` saves the winner, with the settings that the table omits."
+
+_MAX_NAMED_KEYS = 3
+
+
+class Goal(NamedTuple):
+    """What a search minimizes: its name, the word for the winner, and the column that shows it."""
+
+    name: str
+    superlative: str
+    column: PointColumn
+    unit: str = ""
+
+
+_GOALS = {
+    "time": Goal("step time", "fastest", STEP_TIME, " per step"),
+    "devices": Goal("GPU count", "smallest", replace(DEVICES, heading="GPUs"), " GPUs"),
+    "days": Goal("duration", "fastest", DURATION),
+    "money": Goal("cost", "cheapest", COST),
+    "energy": Goal("energy", "most energy-efficient", ENERGY),
+}
+
+
+def select_goal(request: SearchRequest, points: Sequence[SweepPoint] = ()) -> Goal:
+    """Return the goal of a search. If the steps of `points` differ in work, speed is per token."""
+    rows = [point.measures for point in points if point.measures]
+    item = "token" if request.resolved.built_model.shape else "sample"
+    if request.objective == "throughput":
+        unit = f"{item}s/s/GPU"
+        rate = metric_column(None, unit, lambda row: format_rate(row.throughput / row.devices))
+        return Goal(f"GPU time per {item}", "most efficient", rate, f" {unit}")
+    if request.objective == "time" and len({round(r.throughput * r.step_time_s) for r in rows}) > 1:
+        rate = metric_column(None, f"{item}s/s", lambda row: format_rate(row.throughput))
+        return Goal(f"time per {item}", "fastest", rate, f" {item}s/s")
+    return _GOALS[request.objective]
+
+
+def list_figure_columns(
+    goal: Goal, points: Sequence[SweepPoint], *, has_energy: bool
+) -> list[PointColumn]:
+    """Return the figures of a search's table, which stay even if they are constant."""
+    totals = [DURATION, COST, *[ENERGY] * has_energy] if any(map(get_run, points)) else []
+    columns = dict.fromkeys([STEP_TIME, RESCALED_STEP, PEAK_MEMORY, *totals, goal.column])
+    return [replace(column, role="answer", priority=None) for column in columns]
+
+
+def describe_winner(name: str, point: SweepPoint, goal: Goal, *, has_limits: bool) -> str:
+    """Give the figures of the best row, one of them with its interval; no `name` means a tie."""
+    assert point.measures
+    run, uncertain = get_run(point), _GOALS["time"]
+    bounds = [*map(format_seconds, point.measures.interval_s)]
+    if run and run.cost_high_usd and goal.column is COST:
+        uncertain, bounds = goal, [*map(COST.format, (run.cost_low_usd, run.cost_high_usd))]
+    elif run and run.duration_high_s:
+        uncertain = _GOALS["days"]
+        bounds = [*map(DURATION.format, (run.duration_low_s, run.duration_high_s))]
+    interval = f" (90 %: {' to '.join(bounds)})"
+    figures = [
+        figure.column.format_cell(point) + figure.unit + interval * (figure is uncertain)
+        for figure in dict.fromkeys([goal, uncertain, _GOALS["days"], _GOALS["money"]])
+        if figure.column.get(point) is not None
+    ]
+    scope = " within the limits" * has_limits
+    subject = f"The {goal.superlative}{scope} is {name}" if name else f"The best rows{scope} tie"
+    return f"{subject}, at {join_words(figures)}."
+
+
+def describe_rival(name: str, goal: Goal, lowest: float, value: float) -> str:
+    """Compare another row's `value` of the goal with the winner's, which is `lowest`."""
+    ratio = value / lowest if 0 < lowest < value else 1.0
+    percent = f"{100 * (ratio - 1):.0f}"
+    if ratio == inf or lowest == 0 < value:
+        return ""
+    if ratio >= 2:
+        return f"With {name}, the {goal.name} is {ratio:,.1f} times as high."
+    excess = "about the same" if percent == "0" else f"{percent} % higher"
+    return f"With {name}, the {goal.name} is {excess}."
+
+
+def describe_scope(searches: Sequence[SearchData]) -> str:
+    """Say which layouts were searched, such as `layouts that nemo can launch, with zero kept`."""
+    libraries = dict.fromkeys(filter(None, (search.request.launcher for search in searches)))
+    restrictions = (item for search in searches for item in search.restrictions)
+    kept = [*dict.fromkeys(shortest_name(key) for item in restrictions for key in item.kept)]
+    text = f"layouts that {' or '.join(libraries)} can launch" if libraries else "the best layouts"
+    keys = join_words(kept) if len(kept) <= _MAX_NAMED_KEYS else f"{len(kept)} keys"
+    return f"{text}, with {keys} kept" if kept else text
+
+
+def describe_incomplete(searches: Sequence[SearchData]) -> str:
+    """Say how to finish searches that stopped early; empty if none did."""
+    if any(search.is_interrupted for search in searches):
+        return "Incomplete search: it was interrupted. Run it again to finish."
+    if all(search.is_complete for search in searches):
+        return ""
+    if searches[0].request.budget:
+        return "Incomplete search: the time ran out. A larger `--budget` may find a better layout."
+    return "Incomplete search: it reached its work limit. `--budget 600` lifts it for ten minutes."
+
+
+def describe_close_rows(labels: Sequence[str]) -> str:
+    """Advise to measure the winner and its close rivals; empty if it has none."""
+    advice = f"Rows {join_words(labels)} differ by less than the prediction's error: time them."
+    return advice if len(labels) > 1 else ""
+
+
+def join_words(words: Sequence[str]) -> str:
+    """Join words as in `1, 2 and 3`."""
+    return " and ".join(filter(None, [", ".join(words[:-1]), *words[-1:]]))
