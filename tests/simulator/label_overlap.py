@@ -38,7 +38,7 @@ def _measure_drawn_texts(figure):
 
     with mpl.rc_context(STYLE):
         canvas = FigureCanvasAgg(figure)
-        if layout_engine := figure.get_layout_engine():
+        if figure.axes and (layout_engine := figure.get_layout_engine()):
             layout_engine.execute(figure)
         with patch.object(Text, "draw", draw_and_measure):
             canvas.draw()

@@ -105,6 +105,7 @@ def build_comparison_report(
         table=table if explain else table.fit(REPORT_WIDTH),
         notes=_list_notes(comparison, points),
         details=_list_details(comparison, points) if explain else (),
+        commands=wrap_command(comparison.learn_command) if explain else (),
     )
 
 
@@ -263,5 +264,4 @@ def _list_details(comparison: ComparisonData, points: Sequence[SweepPoint]) -> l
         if error := RELATIVE_ERROR.format_cell(point, dash=""):
             lines.append(f"Standard error of the step time {name}: {error}.")
     notes = [*describe_guesses(comparison.first, comparison.second), *list_fabric_notes(points)]
-    lines += [*list_retry_warnings(points), *(f"Note: {note}." for note in notes)]
-    return [*lines, *wrap_command(comparison.learn_command)]
+    return [*lines, *list_retry_warnings(points), *(f"Note: {note}." for note in notes)]

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Callable, Mapping
+from textwrap import fill
 
 from matplotlib.axes import Axes
 from matplotlib.figure import Figure
@@ -10,13 +11,11 @@ from matplotlib.ticker import LogFormatter
 from typing_extensions import override
 
 from rehearsal.simulator.analyses.learning.loss_curve import LossCurve
-from rehearsal.simulator.analyses.plot_elements import (
-    REFERENCE_LINE_STYLE,
-    draw_grid,
-)
+from rehearsal.simulator.analyses.plot_elements import REFERENCE_LINE_STYLE, draw_grid
 from rehearsal.simulator.output.plot.style import LINE_COLOURS, set_figure_title
 from rehearsal.simulator.output.reporting.table_formatting import format_seconds
 
+_LABEL_WIDTH = 48  # characters
 _LINE_STYLES = ("-", "--", ":")
 
 
@@ -42,7 +41,8 @@ def draw_loss_curves(
         _draw_panel(axes, panel, target)
         axes.set_title(panel_title)
     axes_row[0].set_ylabel("loss")
-    handles, labels = axes_row[0].get_legend_handles_labels()
+    handles, names = axes_row[0].get_legend_handles_labels()
+    labels = [fill(name, _LABEL_WIDTH) for name in names]
     num_legend_columns = 2 if len(panels) == 1 else 3
     figure.legend(handles, labels, loc="outside lower center", ncols=num_legend_columns)
     set_figure_title(figure, f"{problem}: loss against simulated time", x=0.008)

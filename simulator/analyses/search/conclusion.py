@@ -21,6 +21,7 @@ from rehearsal.simulator.analyses.search.request import SearchRequest
 from rehearsal.simulator.analyses.search.search_data import SearchData
 from rehearsal.simulator.output.reporting.table_formatting import format_rate, format_seconds
 from rehearsal.simulator.planning.tables.key_aliases import shortest_name
+from rehearsal.simulator.planning.text.suggestions import join_names
 from rehearsal.simulator.prediction.sweeping.points import SweepPoint, get_run
 
 WRITE_HINT = "`--write best.toml` saves the winner, with the settings that the table omits."
@@ -87,7 +88,7 @@ def describe_winner(name: str, point: SweepPoint, goal: Goal, *, has_limits: boo
     ]
     scope = " within the limits" * has_limits
     subject = f"The {goal.superlative}{scope} is {name}" if name else f"The best rows{scope} tie"
-    return f"{subject}, at {join_words(figures)}."
+    return f"{subject}, at {join_names(figures, 'and')}."
 
 
 def describe_rival(name: str, goal: Goal, lowest: float, value: float) -> str:
@@ -108,8 +109,8 @@ def describe_scope(searches: Sequence[SearchData]) -> str:
     restrictions = (item for search in searches for item in search.restrictions)
     kept = [*dict.fromkeys(shortest_name(key) for item in restrictions for key in item.kept)]
     text = f"layouts that {' or '.join(libraries)} can launch" if libraries else "the best layouts"
-    keys = join_words(kept) if len(kept) <= _MAX_NAMED_KEYS else f"{len(kept)} keys"
-    return f"{text}, with {keys} kept" if kept else text
+    names = kept if len(kept) <= _MAX_NAMED_KEYS else [f"{len(kept)} keys"]
+    return f"{text}, with {join_names(names, 'and')} kept" if kept else text
 
 
 def describe_incomplete(searches: Sequence[SearchData]) -> str:
@@ -125,10 +126,6 @@ def describe_incomplete(searches: Sequence[SearchData]) -> str:
 
 def describe_close_rows(labels: Sequence[str]) -> str:
     """Advise to measure the winner and its close rivals; empty if it has none."""
-    advice = f"Rows {join_words(labels)} differ by less than the prediction's error: time them."
-    return advice if len(labels) > 1 else ""
-
-
-def join_words(words: Sequence[str]) -> str:
-    """Join words as in `1, 2 and 3`."""
-    return " and ".join(filter(None, [", ".join(words[:-1]), *words[-1:]]))
+    if len(labels) < 2:
+        return ""
+    return f"Rows {join_names(labels, 'and')} are within the prediction's error: time them."

@@ -21,7 +21,6 @@ from rehearsal.simulator.analyses.search.conclusion import (
     describe_rival,
     describe_scope,
     describe_winner,
-    join_words,
     list_figure_columns,
     select_goal,
 )
@@ -46,6 +45,7 @@ from rehearsal.simulator.output.reporting.guess_notes import describe_guesses
 from rehearsal.simulator.output.reporting.labels import pluralize
 from rehearsal.simulator.output.table import Column, Table, all_are, build_row, membership_column
 from rehearsal.simulator.output.table_report import TableReport
+from rehearsal.simulator.planning.text.suggestions import join_names
 from rehearsal.simulator.prediction.sweeping.points import format_settings, short_names
 
 
@@ -99,7 +99,7 @@ def build_hardware_report(
 
 def format_hardware_title(search: HardwareSearchData) -> str:
     """Name the model, the swept keys and the layouts that were searched."""
-    keys = join_words([*short_names(tuple(search.results[0].settings)).values()])
+    keys = join_names([*short_names(tuple(search.results[0].settings)).values()], "and")
     searches = _list_searches(search)
     # The plan's title may name one of the clusters.
     models = dict.fromkeys(each.request.resolved.built_model.name for each in searches)

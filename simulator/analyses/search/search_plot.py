@@ -3,16 +3,13 @@
 from __future__ import annotations
 
 from collections.abc import Mapping, Sequence
+from math import inf
 from textwrap import fill
 
 from matplotlib.axes import Axes
 from matplotlib.figure import Figure
 
-from rehearsal.simulator.analyses.plot_elements import (
-    add_step_legend,
-    draw_step_bars,
-    label_by_values,
-)
+from rehearsal.simulator.analyses.plot_elements import add_step_legend, draw_step_bars
 from rehearsal.simulator.analyses.point_columns import COST, DURATION, PointColumn
 from rehearsal.simulator.analyses.search.hardware_data import (
     HardwareSearchData,
@@ -31,7 +28,7 @@ from rehearsal.simulator.output.plot.style import (
     MUTED_COLOUR,
     set_figure_title,
 )
-from rehearsal.simulator.prediction.sweeping.points import SweepPoint, get_run
+from rehearsal.simulator.prediction.sweeping.points import SweepPoint, format_settings, get_run
 
 _LABEL_WIDTH = 44  # characters
 _LINE_HEIGHT = 0.17  # inches
@@ -47,67 +44,59 @@ def draw_search(search: SearchData) -> Figure:
         for point, layout in zip(points, layouts, strict=True)
     ]
     title = format_title(search) + " (incomplete search)" * (not search.is_complete)
-    return _draw_rows(title, points, labels, search.ranked[:1])
+    return _draw_rows(title, points, labels)
 
 
 def draw_hardware_search(search: HardwareSearchData) -> Figure:
     """Plot each configuration's duration and cost or, without a run, its step and memory."""
     results = [result for result in list_shown_results(search) if result.point]
-    points, labels = [*map(get_point, results)], label_by_values([r.settings for r in results])
+    points, labels = [*map(get_point, results)], [format_settings(r.settings) for r in results]
     title = format_hardware_title(search) + " (incomplete search)" * (not search.is_complete)
     limits = search.limits if any(map(get_run, points)) else None
-    return _draw_rows(title, points, labels, points[:1] if search.ranked else (), limits)
+    return _draw_rows(title, points, labels, limits)
 
 
 def _draw_rows(
     title: str,
     points: Sequence[SweepPoint],
     labels: Sequence[str],
-    winners: Sequence[SweepPoint],
     run_limits: Mapping[str, float] | None = None,
 ) -> Figure:
-    labels = [fill(label, _LABEL_WIDTH) for label in labels]
+    labels = [fill(label, _LABEL_WIDTH, break_on_hyphens=False) for label in labels]
     lines_per_row = 2 + max((label.count("\n") for label in labels), default=0)
     height = 1.8 + _LINE_HEIGHT * lines_per_row * len(points)
     figure = Figure(figsize=(11.0, height), layout="constrained")
     set_figure_title(figure, title)
     rows = [point.measures for point in points if point.measures]
-    colours = [LINE_COLOURS[0] if point in winners else MUTED_COLOUR for point in points]
     if not rows:
         figure.text(0.012, 0.4, "No layout fits.", color=ALERT_COLOUR)
     elif run_limits is None:
-        left, right = figure.subplots(1, 2, sharey=True, width_ratios=(4, 1))
-        capacities = {metrics.memory_capacity_bytes for metrics in rows}
-        capacity = min(capacities) if len(capacities) == 1 else None
-        _draw_bars(right, PEAK_MEMORY, points, colours, ("capacity", capacity))
+        left, right = figure.subplots(1, 2, sharey=True, width_ratios=(3, 1))
+        _draw_bars(right, PEAK_MEMORY, points, MUTED_COLOUR)
         draw_step_bars(left, points, labels)
         add_step_legend(figure, rows, num_columns=4)
     else:
         left, right = figure.subplots(1, 2, sharey=True)
-        _draw_bars(left, DURATION, points, colours, ("deadline", run_limits.get("days")))
-        _draw_bars(right, COST, points, colours, ("budget", run_limits.get("money")))
+        for axes, column, name in ((left, DURATION, "days"), (right, COST, "money")):
+            _draw_bars(axes, column, points, LINE_COLOURS[0], run_limits.get(name, inf))
         left.set_yticks(range(len(labels)), labels)
         left.invert_yaxis()
     return figure
 
 
 def _draw_bars(
-    axes: Axes,
-    column: PointColumn,
-    points: Sequence[SweepPoint],
-    colours: Sequence[str],
-    named_limit: tuple[str, float | None],
+    axes: Axes, column: PointColumn, points: Sequence[SweepPoint], colour: str, limit: float = inf
 ) -> None:
-    values, (name, limit) = [column.get(point) or 0.0 for point in points], named_limit
-    bars = axes.barh(range(len(points)), values, 0.7, color=colours)
+    values = [column.get(point) or 0.0 for point in points]
+    bars = axes.barh(range(len(points)), values, 0.7, color=colour)
     box = {"facecolor": "white", "edgecolor": "none", "pad": 1}  # hides the line of the limit
     axes.bar_label(bars, [*map(column.format_cell, points)], padding=4, bbox=box)
-    if limit and limit < _MAX_LIMIT_RATIO * max(values):
+    if limit < _MAX_LIMIT_RATIO * max(values):
         axes.axvline(limit, color=ALERT_COLOUR, linestyle="--", linewidth=1)
-        axes.set_xticks([limit], [f"{name} {column.format(limit)}"], color=ALERT_COLOUR)
+        axes.set_xticks([limit], [f"limit: {column.format(limit)}"], color=ALERT_COLOUR)
     else:
         axes.set_xticks([])  # each bar has its value
-    axes.margins(x=0.35)
+    axes.margins(x=0.4)
     axes.set_title(str(column.heading))
     axes.tick_params(length=0)
     axes.spines["bottom"].set_visible(False)

@@ -177,34 +177,27 @@ class TraceComparison(Tabular):
             conclusion.append(f"The likeliest cause ({cause.weight:.0%}): {cause.description}.")
             if cause.overrides:
                 notes.append(f"That cause as a plan: {format_set_options(cause.overrides)}")
-        parts, classes = self._label_rows().values()
-        rows = [row for row in parts if explain or not row[0].endswith(" total")]
-        classes = [row for row in classes if explain or "backward" not in row[0]]
-        if "compute" in (labels := [label for label, _ in rows]):
-            position = labels.index("compute") + 1
-            rows[position:position] = [(f"  {label}", row) for label, row in classes]
-        else:  # an RL step, of which one update was profiled
-            rows += [(f"one update: {label}", row) for label, row in classes]
         return TableReport(
             title=self._heading,
             conclusion=conclusion,
-            table=Table.build(_COLUMNS, rows),
+            table=Table.build(_COLUMNS, self._label_rows(explain=explain)),
             notes=notes,
             details=[_LEGEND, *(f"Note: {guess}." for guess in guesses)] if explain else (),
         )
 
-    def _label_rows(self) -> dict[str, list[tuple[str, dict[str, Any]]]]:
-        """Return each table's rows with the labels that people read; `rows` keeps its names."""
-        class_rows = []
+    def _label_rows(self, *, explain: bool = False) -> list[tuple[str, dict[str, Any]]]:
+        """Return the parts and kernel classes as people read them; `rows` keeps its names."""
+        parts = [row for row in self.rows if explain or not row["part"].endswith(" under way")]
+        labelled = [(row["part"].replace(" under way", " total"), row) for row in parts]
+        # The kernel classes of an RL job are those of one update, not of its whole step.
+        prefix, end = ("one update: ", len(parts)) if self.trace.phases_s else ("compute: ", None)
+        classes = []
         for row in self.kernel_classes:
-            label = _CLASS_LABELS.get(row["class"], row["class"])
-            class_rows.append((label, row))
-            if "backward" in row:
-                class_rows.append(("  of which backward", row["backward"]))
-        return {
-            "step": [(row["part"].replace(" under way", " total"), row) for row in self.rows],
-            "kernel class" + ", one update" * bool(self.trace.phases_s): class_rows,
-        }
+            classes.append((prefix + _CLASS_LABELS.get(row["class"], row["class"]), row))
+            if explain and "backward" in row:
+                classes.append(("  of which backward", row["backward"]))
+        end = end or 1 + next((i for i, row in enumerate(parts) if row["part"] == "compute"), 0)
+        return [*labelled[:end], *classes, *labelled[end:]]
 
     def _iter_components(self) -> Iterator[tuple[str, Seconds | None, Seconds | None]]:
         """Yield the name, measured time and predicted time of each component of the step."""

@@ -5,6 +5,7 @@ from __future__ import annotations
 import os
 from collections.abc import Callable
 from dataclasses import asdict, dataclass
+from textwrap import fill
 
 from matplotlib.axes import Axes
 from matplotlib.figure import Figure
@@ -18,6 +19,7 @@ from rehearsal.simulator.output.plot.style import (
     extract_unit,
     format_plot_title,
     render_figure,
+    set_figure_title,
 )
 from rehearsal.simulator.output.reporting.labels import (
     MEMORY_LABELS,
@@ -45,6 +47,7 @@ _MEMORY_COLOURS = {
     "overhead": "#c3c9d4",
     "generator": "#8fbf6a",
 }
+_TITLE_WIDTH = 110  # characters
 _MIN_LABELLED_FRACTION = 0.07  # of the axis; narrower segments get no label
 
 
@@ -76,14 +79,7 @@ def _draw_breakdown(result: Prediction) -> Figure:
     layout_engine = ConstrainedLayoutEngine(h_pad=0.09, w_pad=0.14, hspace=0.09)
     figure = Figure(figsize=(9.0, 5.2), layout=layout_engine)
     time_axes, memory_axes = figure.subplots(2, 1)
-    figure.suptitle(
-        f"{format_plot_title(result)}\n{format_layout(result)}",
-        x=0.018,
-        ha="left",
-        fontsize=11,
-        fontweight="bold",
-        color=TEXT_COLOUR,
-    )
+    set_figure_title(figure, f"{format_plot_title(result)}\n{format_layout(result)}", x=0.018)
     _draw_step_bar(time_axes, result)
     _draw_memory_bar(memory_axes, result)
     return figure
@@ -127,7 +123,7 @@ def _draw_memory_bar(axes: Axes, result: Prediction) -> None:
     title = format_memory_fit(result)
     if result.job.plan.parallelism.pipeline > 1:
         title += f", on pipeline rank {result.memory_rank}"
-    axes.set_title(title, color=colour)
+    axes.set_title(fill(title, _TITLE_WIDTH), color=colour)
     axis_max_bytes = max(capacity, result.memory_peak_bytes)
     _draw_bar(
         axes, _StackedBar(bar_segments, capacity, unit, format_memory), end=1.04 * axis_max_bytes
@@ -152,14 +148,13 @@ def _draw_bar(axes: Axes, bar: _StackedBar, *, end: float) -> None:
     left = 0.0
     for name, colour, amount in bar.segments:
         width = convert_to_unit(amount, bar.unit)
-        percentage = f"{amount / bar.total:.1%}"
         axes.barh(
             [0.0], [width], left=[left], height=0.8, color=colour, edgecolor="white",
-            linewidth=0.8, label=f"{name}  {bar.format_value(amount)}  {percentage}",
+            linewidth=0.8, label=f"{name}  {bar.format_value(amount)}",
         )  # fmt: skip
         if amount / end >= _MIN_LABELLED_FRACTION:
             axes.text(
-                left + width / 2, 0, percentage, ha="center", va="center",
+                left + width / 2, 0, f"{amount / bar.total:.1%}", ha="center", va="center",
                 color=contrasting_text_colour(colour), fontsize=9,
             )  # fmt: skip
         left += width
