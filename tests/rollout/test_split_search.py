@@ -66,9 +66,7 @@ def test_kept_generators_do_not_change_and_their_cost_is_reported():
     kept = result.restrictions[0]
     step_time = simulate(kept.better.plan).step_time_s
     assert result.rows[0]["step_time_s"] / step_time - 1 == pytest.approx(kept.gain)
-    assert (
-        f"rollout.gpus = {kept.better.plan.rollout.gpus}" in result.answer.partition("\nWith ")[2]
-    )
+    assert "Dropping `--keep rollout.gpus" in result.answer
 
 
 @pytest.mark.slow
@@ -105,7 +103,7 @@ def test_generators_that_do_not_fit_are_out_of_memory():
     assert [point.status for point in points] == ["out_of_memory", "completed"]
     result = search(plan, keep=[*KEEP, "rollout.tensor"])
     assert result.best is None
-    assert "with any rollout.tensor, a layout fits" in result.answer
+    assert "With any rollout.tensor, a layout fits" in result.answer
 
 
 @pytest.mark.parametrize("target", ["megatron", "deepspeed", "torchtitan", "trl"])

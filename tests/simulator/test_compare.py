@@ -10,6 +10,7 @@ from rehearsal import compare
 from rehearsal.simulator.analyses.comparing.shapley import MAX_EXACT_CHANGES, shapley_values
 from rehearsal.simulator.api import simulate as predict
 from tests.laws.small_plans import make_small_plan
+from tests.simulator.label_overlap import find_overlaps
 
 CHOICES = {
     "batch.micro": [1, 2],
@@ -88,7 +89,7 @@ def test_plans_differing_only_in_title_or_explicit_defaults_have_no_differences(
 def test_comparison_reports_out_of_memory():
     first = make_small_plan()
     comparison = compare(first, first.replace({"model.hidden": 32768, "model.layers": 8}))
-    assert "Out of memory after the change: GPU capacity is" in comparison.text()
+    assert "After the change, the job is out of memory" in comparison.text()
 
 
 def test_compare_command_with_set_option_reports_the_overridden_key(simulate):
@@ -111,5 +112,5 @@ def test_comparison_renders_html_a_dataframe_and_a_plot(tmp_path):
     assert ">micro 1 -&gt; 2</td>" in comparison._repr_html_()
     assert isinstance(comparison.to_pandas(), pandas.DataFrame)
     assert list(comparison.to_pandas()["keys"]) == ["batch.micro"]
-    assert comparison.plot(tmp_path / "moved.svg").axes
+    assert find_overlaps(comparison.plot(tmp_path / "moved.svg")) == []
     assert (tmp_path / "moved.svg").stat().st_size > 0

@@ -14,6 +14,7 @@ from rehearsal.simulator.analyses.ratio_range import error_range
 from rehearsal.simulator.analyses.scaling import run_study
 from rehearsal.simulator.analyses.search.parallel_layout import LAYOUT_KEYS
 from rehearsal.simulator.prediction.runs import run_simulation
+from tests.simulator.label_overlap import find_overlaps
 
 DAY = 86_400
 RUN_COLUMNS = ("duration_s", "cost_usd", "goodput")
@@ -96,7 +97,7 @@ def test_sweep_over_failure_rates_is_not_a_tie(simulate, tmp_path):
     code, text, _ = simulate(*arguments, "--csv", str(table))
     assert code == 0
     assert "tied" not in text
-    assert "Longest run: node_mtbf = 15d" in text
+    assert "The goodput is highest with node_mtbf = 264d" in text
     assert "Wh" in text
     calm, failing = (
         [*map(float, run_columns(row))] for row in csv.DictReader(table.read_text().splitlines())
@@ -111,8 +112,7 @@ def test_sweep_over_failure_rates_is_not_a_tie(simulate, tmp_path):
 def test_sweep_says_why_a_cost_or_duration_is_missing():
     unpriced = scale(small_plan(), {"cluster.gpu": ["h100", "mi350x"], "cluster.nodes": [1, 2]})
     assert [row["cost_usd"] is None for row in unpriced.rows] == [False, False, True, True]
-    assert "No price is known for mi350x" in unpriced.answer
-    assert "cost of the run" in [axes.get_title("left") for axes in unpriced.plot().axes]
+    assert "No price is known for mi350x" in scale(small_plan(), {"gpu": ["h100", "mi350x"]}).text()
     endless = scale(small_plan({"run.checkpoint_interval": "1 d"}), {"run.node_mtbf": ["1 min"]})
     assert endless.rows[0]["duration_s"] is None
     assert "never ends" in endless.answer
@@ -133,8 +133,8 @@ def test_layout_search_has_the_run_of_every_layout():
     assert run_columns(result.to_json()["plans"][0]) == run_totals(result.best)
     columns = list(result.rows[0])
     assert columns[columns.index("is_estimate") + 1] == "fits"  # new columns go last
-    assert "goodput" in result.text()
-    assert "goodput" in result._repr_html_()
+    assert "duration" in result._repr_html_()
+    assert "goodput" in result.text(explain=True)
 
 
 def test_comparison_splits_duration_cost_and_goodput():
@@ -147,7 +147,7 @@ def test_comparison_splits_duration_cost_and_goodput():
     assert len(comparison.plot().axes) == 3
     unpriced = compare(before, small_plan({"cluster.gpu": "mi350x"}))
     assert unpriced.rows[0]["cost_usd"] is None
-    assert "no price is known for mi350x" in unpriced.text()
+    assert "No price is known for mi350x" in unpriced.text()
 
 
 @pytest.mark.slow
@@ -166,8 +166,9 @@ def test_cluster_search_keeps_rows_that_cannot_win():
     assert "No price is known for mi350x" in result.answer
     assert max(map(len, result.text(energy=True).splitlines())) <= 100
     assert json.loads(json.dumps(result.to_json()))["rows"][1]["is_best"]
-    labels = {line.get_label() for line in result.plot().axes[0].get_lines()}
-    assert labels >= {"Pareto front", "best", "deadline", "budget"}
+    figure = result.plot()
+    assert [axes.get_xticklabels()[0].get_text()[:6] for axes in figure.axes] == ["limit:"] * 2
+    assert find_overlaps(figure) == []
 
 
 def test_cluster_search_without_any_price_asks_for_one():
@@ -200,7 +201,7 @@ def test_hardware_without_measured_rates_is_marked_in_the_table():
     result = search(plan, over={"cluster.gpu": ["h100", "v100-sxm2-32gb"]}, keep=KEEP_LAYOUT)
     assert [row["has_measured_rates"] for row in result.rows] == [True, False]
     assert re.search(r"\n2 +v100", result.text())
-    assert "No measured rates for the GPU or its links: row 2." in result.text()
+    assert "measured rates" in result.text(explain=True)
     assert len(result.plot().axes[0].get_yticklabels()) == 2
 
 
@@ -217,7 +218,7 @@ def test_asynchronous_rows_have_a_standard_error(short_runs):
     result = search(plan, over={"cluster.jitter": [0.05, 0.5]}, keep=KEEP_LAYOUT)
     for row in result.rows:
         assert 0 < row["standard_error_s"] < 0.2 * row["step_time_s"]
-    assert "std. error" in result.text()
+    assert "std. error" in result.text(explain=True)
 
 
 @pytest.mark.slow
@@ -228,12 +229,12 @@ def test_command_writes_the_plot_and_the_winner(simulate, tmp_path):
     options += [f"--keep={key}" for key in KEEP_LAYOUT]
     code, text, _ = simulate("search", str(path), *options, f"--plot={plot}", f"--write={best}")
     assert code == 0
-    assert "Best: gpu = b200" in text
+    assert "The cheapest is gpu = b200" in text
     assert predict(best).cost.price == 0.1
-    assert "Pareto front" in plot.read_text("utf-8")
+    assert "gpu = b200" in plot.read_text("utf-8")
     code, text, _ = simulate("search", str(path), *options, "--within", "cost=0.01")
     assert code == 3
-    assert "No cluster is within the limits" in text
+    assert "No row is within the limits" in text
 
 
 @pytest.mark.slow
@@ -265,8 +266,8 @@ def test_asynchronous_runs_have_a_standard_error_in_every_table(short_runs):
     assert layouts.rows[0]["standard_error_s"] == pytest.approx(error)
     assert comparison.to_json()["totals"][1]["standard_error_s"] == pytest.approx(error)
     assert "std. error" in sweep.text()
-    assert "std. error" in layouts.text()
-    assert "Standard error of the step time after" in comparison.text()
+    assert "std. error" in layouts.text(explain=True)
+    assert "Standard error of the step time after" in comparison.text(explain=True)
 
 
 def test_nics_without_a_link_are_those_of_the_gpu():
@@ -283,14 +284,6 @@ def test_nics_without_a_link_are_those_of_the_gpu():
     )
     with pytest.raises(PlanError, match="link: is missing, and rtx-4090 has no usual network"):
         small_plan({"gpu": "rtx-4090", "nodes": 2, "nics_per_node": 2})
-
-
-@pytest.mark.slow
-def test_sweep_names_the_largest_and_smallest_value_that_fits():
-    lengths = scale(small_plan({"model": "qwen3-4b", "mbs": 1}), {"seq_len": [512, 1024, 2**17]})
-    assert "Largest seq_len that fits: 1,024; 131,072 does not." in lengths.answer
-    large = small_plan({"model": "llama3-70b", "mbs": 1, "zero": 3, "recompute": "full"})
-    assert "Smallest nodes that fits: 4; 1 does not." in scale(large, {"nodes": [1, 4, 8]}).answer
 
 
 def test_clusters_with_different_batches_are_ranked_by_throughput():

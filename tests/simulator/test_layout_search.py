@@ -16,6 +16,9 @@ from rehearsal.simulator.errors import PlanError
 from rehearsal.simulator.planning.libraries.application import check_library_support
 from rehearsal.simulator.planning.tables.section_registry import plan_keys
 from tests.laws.small_plans import make_small_plan
+from tests.oracles.search_claims import Report
+from tests.simulator.label_overlap import find_overlaps
+from tests.simulator.reports import unwrap
 
 SMALL_MODEL = {
     "layers": 8,
@@ -85,8 +88,8 @@ def test_best_plan_has_the_same_step_time_after_dump_and_reload(search_result, t
 def test_the_table_fits_a_terminal_and_always_shows_memory_and_schedule(search_result):
     lines = search_result.text().splitlines()
     assert max(map(len, lines)) <= 100
-    assert lines[2].startswith("Best layout: ")
-    assert sum("  GiB" in line for line in lines) == 1
+    assert lines[2].startswith("The fastest is ")
+    assert sum("  memory" in line for line in lines) == 1
     assert sum(line.startswith("yours ") for line in lines) == 1
     assert [row["is_own"] for row in search_result.rows].count(True) == 1
     times = [row["step_time_s"] for row in search_result.rows if row["rank"]]
@@ -102,9 +105,11 @@ def test_search_offers_three_layouts_with_different_parallel_sizes_or_fsdp_use(s
 
 @pytest.mark.slow
 def test_notebooks_show_a_table_and_a_plot_with_short_labels(search_result):
-    assert search_result._repr_html_().count("<tr>") == 1 + len(search_result.points)
-    labels = [label.get_text() for label in search_result.plot().axes[0].get_yticklabels()]
-    assert len(labels) == len(search_result.points)
+    figure = search_result.plot()
+    labels = [label.get_text() for label in figure.axes[0].get_yticklabels()]
+    assert search_result._repr_html_().count("<tr>") == 1 + len(labels)
+    assert len(labels) == len(Report(search_result.text()).rows)
+    assert find_overlaps(figure) == []
     assert max(len(line) for label in labels for line in label.splitlines()) <= 48
 
 
@@ -122,7 +127,7 @@ def test_layouts_unlike_any_published_run_are_marked_not_validated():
     user_plan = small_plan().replace(pipeline=2, data=4, schedule="zb-h1")
     result = search(user_plan, keep=layout_keys("schedule", "tensor", "pipeline", "micro"))
     assert not any(entry["is_measured"] for entry in result.to_json()["plans"])
-    assert "Not validated, since" in result.text()
+    assert "validated = False" in unwrap(result.text(explain=True))
 
 
 def test_suggested_first_change_applies_one_setting_of_the_best_layout():
@@ -132,7 +137,13 @@ def test_suggested_first_change_applies_one_setting_of_the_best_layout():
     assert change.settings == {LAYOUT_KEYS["recompute"]: "none"}
     direct = predict(user_plan.replace(change.settings))
     assert change.measures.step_time_s == direct.step_time_s
-    assert "First change to try: --set parallelism.recompute=none" in result.text()
+    assert "First change to try: --set parallelism.recompute=none" in result.text(explain=True)
+
+
+def test_a_plan_without_a_layout_has_no_row_of_its_own():
+    plan = {"model": {"name": "gpt2"}, "batch": {"global": 4}, "cluster": {"device": "h100"}}
+    assert "your" not in search(plan).text().lower()
+    assert "\nyours " in search(plan, overrides={"recompute": "full"}).text()
 
 
 def test_keys_passed_as_keep_have_the_plans_value_in_every_layout():
@@ -153,7 +164,7 @@ def test_search_finds_uneven_pipeline_stages_for_an_indivisible_layer_count():
     sizes = result.to_json()["plans"][0]["layers_per_stage"]
     assert len(sizes) == result.best.parallelism.num_stages > 1
     assert sum(sizes) == 7
-    assert "layers per stage" in result.text()
+    assert "stages x layers" in result.text(explain=True)
 
 
 @pytest.mark.slow
@@ -200,8 +211,11 @@ def test_best_layout_is_never_close_to_oom(tmp_path):
     (risky,) = result.risky
     assert predict(risky.plan).fits == "close"
     assert risky.measures.step_time_s < best_time(result)
-    assert "Faster, but close to OOM" in result.text()
-    assert "allocator retries" in result.text()
+    # It gains too little to be worth the risk.
+    assert ["near OOM" in result.text(explain=explain) for explain in (False, True)] == [
+        False,
+        True,
+    ]
 
 
 def test_search_finds_a_layout_for_a_plan_whose_own_layout_is_invalid(tmp_path):
@@ -215,22 +229,25 @@ def test_search_finds_a_layout_for_a_plan_whose_own_layout_is_invalid(tmp_path):
     result = search(path, keep=layout_keys("recompute", "pipeline"))
     assert (result.best.parallelism.data, result.best.batch.global_) == (1, 1)
     assert result.own.status == "invalid"
-    assert "Your layout cannot run: batch.global" in result.text()
+    assert "Your layout cannot run: batch.global" in result.text(explain=True)
+    assert "our layout" not in result.text()  # the plan has none
+    written = search(path, keep=layout_keys("recompute", "pipeline"), overrides={"tp": 4})
+    assert "Your layout cannot run" in unwrap(written.text())
     path.write_text(path.read_text().replace("llama3-8b", "llama9"))
     with pytest.raises(PlanError, match="llama9"):
         search(path)
 
 
-def test_conclusion_starts_with_a_warning_when_the_time_budget_runs_out():
+def test_the_first_note_says_how_to_finish_when_the_time_budget_runs_out():
     result = search(small_plan(), budget=1e-6)
     assert result.best
-    assert result.text().splitlines()[2].startswith("Incomplete search: the time budget ran out")
+    assert "the time ran out. A larger `--budget`" in Report(result.text()).notes[0]
     assert not result.to_json()["is_complete"]
 
 
-def test_conclusion_starts_with_a_warning_when_the_work_limit_is_reached(monkeypatch):
+def test_the_first_note_says_how_to_finish_when_the_work_limit_is_reached(monkeypatch):
     monkeypatch.setattr(layout_search, "MAX_WORK", layout_optimizer.MAX_WORK / 10_000)
-    assert search(small_plan()).text().splitlines()[2].startswith("Incomplete search: work limit")
+    assert "work limit. `--budget 600`" in Report(search(small_plan()).text()).notes[0]
 
 
 @pytest.mark.slow
@@ -318,10 +335,11 @@ def test_hardware_search_ranks_gpu_types_by_the_step_time_of_their_best_layouts(
     assert result.results[0].best == search(user_plan, keep=pinned).ranked[0].measures
     text = " ".join(result.text().split())
     # So small a model gains less from the H100 than predictions for two architectures may err.
-    assert "so worth measuring too: device = a100-sxm4-80gb" in text
+    assert "Rows 1 and 2 are within the prediction's error" in text
     assert "bf16" in result.results[2].error
     clear = search(user_plan, over={"cluster.device": ["l4", "h100-sxm5-80gb"]}, keep=pinned)
-    assert "as fast as device = l4, among the layouts" in " ".join(clear.text().split())
+    assert "With device = l4, the step time is " in clear.answer
+    assert "prediction's error" not in clear.answer
 
 
 def test_non_numeric_nodes_option_exits_with_code_2(simulate):

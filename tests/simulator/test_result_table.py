@@ -1,17 +1,13 @@
 """One declaration of a column serves rows of data, text and HTML."""
 
 import re
-from dataclasses import replace
 from functools import partial
 from operator import itemgetter
 
 import pytest
 
 import rehearsal
-from rehearsal.simulator.analyses.search.layout_columns import list_layout_columns
-from rehearsal.simulator.analyses.search.parallel_layout import get_layout
 from rehearsal.simulator.output.table import Column, Table, all_are, build_row, membership_column
-from rehearsal.simulator.prediction.sweeping.points import SweepPoint
 
 JOB = {
     "model": {"name": "llama3.2-1b", "layers": 4, "sequence_length": 512},
@@ -71,11 +67,6 @@ def test_a_wide_table_omits_the_lowest_priorities_first():
     assert headings == [("name", "high", "low"), ("name", "high"), ("name",)]
 
 
-def test_a_setting_without_room_becomes_a_sentence():
-    table = Table.build([NAME, replace(SHARE, role="setting", priority=1)], ITEMS).fit(10)
-    assert (table.grid[0], table.notes) == (("name",), ["share: 50% (row first)."])
-
-
 def test_wrapped_text_repeats_the_labels():
     lines = Table.build([NAME, SHARE, constant_column("more")], ITEMS).wrap(15)
     assert [lines[0], lines[3], lines[4]] == ["    name  share", "", "    name  more"]
@@ -86,41 +77,22 @@ def test_stacked_tables_leave_the_cells_of_a_missing_column_empty():
     assert table.grid == [("name", "share"), ("<second>", ""), ("first", "50%")]
 
 
-@pytest.mark.parametrize(
-    ("first", "second", "heading"),
-    [
-        ({"stages": [1, 3]}, {"stages": [3, 1]}, "stages x layers"),
-        ({}, {"order": "tensor-pipeline-data"}, "order"),
-        (
-            {"recompute": "selective", "recompute_modules": ["mlp"]},
-            {"recompute": "selective", "recompute_modules": ["layernorm"]},
-            "modules",
-        ),
-    ],
-)
-def test_the_only_difference_of_two_layouts_is_shown_at_any_width(first, second, heading):
-    plans = [rehearsal.Plan(**JOB, parallelism={"pipeline": 2} | keys) for keys in (first, second)]
-    points = [
-        SweepPoint(settings=get_layout(plan).settings, devices=4, plan=plan, status="completed")
-        for plan in plans
-    ]
-    table = Table.build(list_layout_columns(points), points).hide_constants().fit(1)
-    assert table.grid[0] == (heading,)
-
-
 @pytest.mark.slow
 @pytest.mark.parametrize(
     ("call", "answer"),
     [
-        (partial(rehearsal.scale, JOB, {"link": LINKS, "nodes": [1, 2, 3]}), "Cheapest run"),
-        (partial(rehearsal.scale, JOB, {"link": LINKS, "gpu": ["a100", "h100"]}), "Cheapest run"),
+        (partial(rehearsal.scale, JOB, {"link": LINKS, "nodes": [1, 2, 3]}), "lowest with"),
+        (partial(rehearsal.scale, JOB, {"link": LINKS, "gpu": ["a100", "h100"]}), "lowest with"),
         (
             partial(rehearsal.scale, [JOB, JOB | {"title": "long " * 30}], {"link": LINKS}),
-            "Fastest",
+            "lowest with",
         ),
-        (partial(rehearsal.search, JOB, "cost", keep=KEEP), "Best layout"),
-        (partial(rehearsal.search, JOB, "cost", over={"link": LINKS}, keep=KEEP), "Best: "),
-        (partial(rehearsal.compare, JOB, overrides={"link": LINKS[0], "gpu": "a100"}), "A step"),
+        (partial(rehearsal.search, JOB, "cost", keep=KEEP), "The cheapest"),
+        (partial(rehearsal.search, JOB, "cost", over={"link": LINKS}, keep=KEEP), "The cheapest"),
+        (
+            partial(rehearsal.compare, JOB, overrides={"link": LINKS[0], "gpu": "a100"}),
+            "The step goes",
+        ),
     ],
 )
 def test_every_report_has_its_answer_then_one_narrow_table_then_its_notes(call, answer):
@@ -129,7 +101,7 @@ def test_every_report_has_its_answer_then_one_narrow_table_then_its_notes(call, 
     assert max(map(len, text.splitlines())) <= 100
     assert answer in above
     assert "Note:" not in above
-    assert "$" in table
+    assert " d</td>" in table
     assert not set(table) & set("*?~!")
     assert text.index(answer) < re.search(r"\S  +\S", text).start()
 

@@ -55,9 +55,9 @@ def test_every_format_names_the_layout_also_from_the_cache(result):
     winner, second, *_ = cached.rows
     assert second["robust_layout"] is None
     for text in (cached.answer, " ".join(cached.text().split()), cached._repr_html_()):
-        assert "depends on a tuned fabric" in text
-        assert winner["robust_layout"] in text
-        assert "cluster.network.bus_bandwidth" in text
+        assert "needs a tuned fabric" in text
+        assert winner["robust_layout"].partition(",")[0] in text
+    assert "cluster.network.bus_bandwidth" in cached.text(explain=True)
 
 
 def test_layout_that_hides_its_traffic_gets_no_warning():
@@ -70,10 +70,10 @@ def test_hardware_search_names_the_cluster_that_wins_on_a_shared_fabric():
     offers = {("nodes", "nics_per_node"): [(32, 8), (64, 4)]}
     clusters = search(PLAN, keep=[*KEEP, "zero", "shard"], over=offers)
     assert clusters.best_settings["cluster.nodes"] == 64
-    assert "On a shared fabric, nodes = 32, nics_per_node = 8 is the best" in clusters.answer
+    assert "on a shared one, nodes = 32, nics_per_node = 8 is best" in clusters.answer
 
 
 def test_hardware_search_reports_the_fabric_of_each_cluster(result):
     clusters = search(PLAN, keep=KEEP, over={"nodes": [2, 16]})
     assert [row["needs_tuned_fabric"] for row in clusters.rows] == [False, True]
-    assert result.rows[0]["robust_layout"] in clusters.answer
+    assert result.rows[0]["robust_layout"].partition(",")[0] in clusters.answer

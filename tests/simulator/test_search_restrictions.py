@@ -47,10 +47,10 @@ def test_a_cluster_search_says_what_a_kept_pipeline_size_costs_on_ethernet():
     assert cost < result.rows[0]["cost_usd"] / 4
     assert (infiniband["is_checked"], infiniband["better"]) == (True, None)
     assert [row["gain_without_keep"] for row in result.rows] == [ethernet["gain"], None]
+    saving = 100 - 100 * cost / result.rows[0]["cost_usd"]
+    assert "with pipeline and context kept" in result.text().splitlines()[0]
     for report in list_reports(result):
-        assert "a kept key (pipeline = 1, context = 1)" in report
-        assert f"would cost ${cost:,.0f} instead of" in report
-        assert "each with its best layout" not in report
+        assert f"would cut the cost by {saving:.0f} %" in report
 
 
 def test_a_search_says_that_a_pipeline_which_the_library_lacks_would_halve_the_cost():
@@ -69,8 +69,9 @@ def test_a_search_says_that_a_pipeline_which_the_library_lacks_would_halve_the_c
     (restriction,) = result.restrictions
     cost = restriction.better.measures.run.cost_usd
     assert cost < 0.6 * result.cost.money
+    saving = 100 - 100 * cost / result.cost.money
     for report in list_reports(result):
-        assert f"With --any-library, the run would cost ${cost:,.0f}" in report
+        assert f"`--any-library` would cut the cost by {saving:.0f} %" in report
         assert "pipeline parallelism for Qwen3" in report
 
 
@@ -80,8 +81,8 @@ def test_the_gain_is_that_of_a_search_without_the_kept_key(objective):
     (restriction,) = kept.restrictions
     ratio = kept.rows[0]["step_time_s"] / free.rows[0]["step_time_s"]
     assert 1 + restriction.gain == pytest.approx(ratio, rel=0.03)
-    assert "With recompute = " in kept.answer
-    assert (free.restrictions, "Left out" in free.answer) == ((), False)
+    assert "Dropping `--keep recompute` would cut the " in kept.answer
+    assert (free.restrictions, "kept" in free.text()) == ((), False)
 
 
 def test_lifting_a_kept_key_can_save_gpus():
@@ -89,7 +90,7 @@ def test_lifting_a_kept_key_can_save_gpus():
         model="llama3-8b", seq_len=512, global_=8, gpu="h100", gpus_per_node=1, nodes=8, pp=8
     )
     result = search(plan, "devices", nodes=[4, 8], keep=["pp"])
-    assert "the GPU count would be 4 instead of 8" in result.answer
+    assert "would cut the GPU count by 50 %" in result.answer
     assert simulate(result.restrictions[0].better.plan).fits == "yes"
 
 
@@ -101,19 +102,20 @@ def test_a_gain_that_needs_both_restrictions_lifted_is_found():
 
 
 def test_a_harmless_kept_key_is_named_without_a_figure():
-    answer = search(SMALL, keep=["zero"]).answer
-    assert "a kept key (zero = 0). A quick check found none" in answer
+    text = search(SMALL, keep=["zero"]).text()
+    assert "with zero kept" in text
+    assert "--keep" not in text
 
 
 def test_a_swept_key_is_no_restriction():
-    assert "Left out" not in search(SMALL, over={"recompute": ["full"]}, keep=["recompute"]).answer
+    assert "kept" not in search(SMALL, over={"recompute": ["full"]}, keep=["recompute"]).text()
 
 
 def test_a_cluster_that_misses_the_deadline_only_through_a_kept_key_is_named():
     days = 0.95 * search(SMALL, keep=["recompute"]).cost.time_s / 86_400
     result = search(SMALL, over={"gpu": ["h100"]}, keep=["recompute"], within={"days": days})
     assert result.best is None
-    assert "With those layouts, gpu = h100 would be the best." in result.answer
+    assert "Row 1 could win: dropping `--keep recompute`" in result.answer
 
 
 def test_a_check_that_was_cut_short_claims_nothing(monkeypatch):
@@ -126,7 +128,8 @@ def test_a_check_that_was_cut_short_claims_nothing(monkeypatch):
     assert interrupted.is_interrupted
     for result in (late, interrupted):
         assert result.best
-        assert "a kept key (zero = 0).\n" in result.answer
+        assert "with zero kept" in result.text()
+        assert not result.restrictions[0].is_checked
 
 
 def test_the_gain_of_another_dispatcher_is_that_of_a_search_with_it():
@@ -139,7 +142,7 @@ def test_the_gain_of_another_dispatcher_is_that_of_a_search_with_it():
     proposed = simulate(MOE.replace(restriction["better"]["set"]))
     assert proposed.step_time_s == pytest.approx(restriction["better"]["step_time_s"], rel=0.01)
     for report in list_reports(result):
-        assert "With moe_dispatcher = hybridep, a step would take" in report
+        assert "`--set moe_dispatcher=hybridep` would cut the step time" in report
     assert "dispatcher" not in tuned.answer
     cached = search(MOE, keep=MOE_KEYS)
     assert cached.restrictions[-1].better.plan.moe_dispatcher == "hybridep"

@@ -135,7 +135,7 @@ def test_copies_and_loader_stalls_are_reported_apart(path):
     )
     loader_note, host_note = measurement.notes
     assert loader_note.endswith("cluster.read_rate = 1600")
-    assert "20.0 ms as recorded and 17.6 ms with a free host" in host_note
+    assert "with a free host, a step takes 17.6 ms" in host_note
 
 
 def test_a_cpu_optimizer_and_its_copies_are_not_host_time(path):
@@ -220,7 +220,7 @@ def test_a_directory_of_ranks_separates_waiting_from_transfer(tmp_path):
         row["part"]: row["trace_s"] for row in comparison.rows if "under way" not in row["part"]
     }
     assert times.pop("step") == approx(sum(times.values()))
-    assert "rank 2 is late" in comparison.text()
+    assert "per step for rank 2" in comparison.text()
     assert PRIVATE_TEXT not in comparison.text() + json.dumps(comparison.to_json())
 
 
@@ -238,7 +238,7 @@ def test_a_late_rank_is_a_straggler_only_if_its_kernels_are_slower(tmp_path, is_
 def test_collectives_are_not_calibrated_without_all_ranks(tmp_path, ranks):
     measurement = read_measurement(write_ranks(tmp_path / "ranks", ranks), resolve_plan(PLAN_ON_4))
     assert "collectives" not in measurement.components
-    assert "include waiting" in measurement.notes[0]
+    assert "includes waiting" in measurement.notes[0]
 
 
 def test_collectives_are_matched_within_their_process_group(tmp_path):
@@ -411,7 +411,7 @@ def test_compare_shows_kernel_classes_in_text_json_and_plot(tmp_path, simulate):
     folder = write_ranks(tmp_path / "ranks")
     code, out, _ = simulate("compare", str(plan_file), str(folder), "--plot", str(plot))
     assert code == 0
-    assert "2 (late)" in out
+    assert "per step for rank 2" in out
     assert "GEMM" in out
     assert "GEMM" in plot.read_text()
     content = json.loads(simulate("compare", str(plan_file), str(folder), "--json")[1])
@@ -467,7 +467,7 @@ def test_compare_says_when_a_megatron_log_mixes_jobs(tmp_path, simulate):
     log.write_text("".join(line.format(k, time) for time in (100, 200) for k in range(1, 9)))
     code, out, _ = simulate("compare", str(plan_file), str(log))
     assert code == 0
-    assert "note: the log has 2 runs that may be the plan's" in out
+    assert "The log has 2 runs that may be the plan's" in out
 
 
 def test_compare_checks_the_json_of_a_real_run_against_its_plan(tmp_path, simulate):

@@ -70,8 +70,13 @@ def list_figure_columns(
     return [replace(column, role="answer", priority=None) for column in columns]
 
 
-def describe_winner(name: str, point: SweepPoint, goal: Goal, *, has_limits: bool) -> str:
-    """Give the figures of the best row, one of them with its interval; no `name` means a tie."""
+def describe_winner(name: str, point: SweepPoint, goal: Goal, scope: str) -> str:
+    """Give the figures of the best row, one of them with its interval.
+
+    Args:
+        name: Empty if several rows tie.
+        scope: What qualifies the claim, such as ` within the limits`.
+    """
     assert point.measures
     run, uncertain = get_run(point), _GOALS["time"]
     bounds = [*map(format_seconds, point.measures.interval_s)]
@@ -86,7 +91,6 @@ def describe_winner(name: str, point: SweepPoint, goal: Goal, *, has_limits: boo
         for figure in dict.fromkeys([goal, uncertain, _GOALS["days"], _GOALS["money"]])
         if figure.column.get(point) is not None
     ]
-    scope = " within the limits" * has_limits
     subject = f"The {goal.superlative}{scope} is {name}" if name else f"The best rows{scope} tie"
     return f"{subject}, at {join_names(figures, 'and')}."
 

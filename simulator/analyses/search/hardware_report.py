@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Iterator, Sequence
 from dataclasses import replace
+from math import inf
 from typing import Any
 
 from rehearsal.simulator.analyses.learn_command import format_step_warning
@@ -124,7 +125,8 @@ def _conclude(search: HardwareSearchData, goal: Goal | None) -> list[str]:
         return ["No row is within the limits." if has_fit else "No layout was found that fits."]
     winner, *others = search.ranked
     name = format_settings({k: v for k, v in winner.settings.items() if _matters(search, k)})
-    sentence = describe_winner(name, get_point(winner), goal, has_limits=bool(search.limits))
+    scope = " within the limits" if search.limits else ""
+    sentence = describe_winner(name, get_point(winner), goal, scope)
     # The best row with another value of a key shows how much that key matters.
     rivals = [
         next((other for other in others if other.settings[key] != value), winner)
@@ -170,14 +172,18 @@ def _list_notes(search: HardwareSearchData, row_notes: Sequence[str]) -> list[st
 def _list_gains(search: HardwareSearchData, goal: Goal) -> list[str]:
     """Describe the restrictions that are worth lifting, first those that give the best row."""
     gains = []
+    to_beat = cluster_sort_key(search.ranked[0]) if search.ranked else (inf, inf)
     for row, result in enumerate(list_shown_results(search), 1):
-        if result.search and result.excluded != "no price":
-            for item in result.search.restrictions:
-                if item.better:
-                    is_over = not is_within_limits(item.better, search.limits)
-                    key = is_over, cluster_sort_key(replace(result, point=item.better))
-                    gains.append((key, f"Row {row}: {describe_gain(result.search, item, goal)}."))
-    return [text for _, text in sorted(gains)]
+        if result.search is None or result.excluded == "no price":
+            continue
+        for item in result.search.restrictions:
+            if item.better:
+                key = cluster_sort_key(replace(result, point=item.better))
+                wins = key < to_beat and is_within_limits(item.better, search.limits)
+                is_news = wins and (row > 1 or not search.ranked)
+                text = describe_gain(result.search, item, goal)
+                gains.append((not wins, key, f"Row {row}{' could win' * is_news}: {text}."))
+    return [text for *_, text in sorted(gains)]
 
 
 def _iter_failures(results: Sequence[HardwareResult]) -> Iterator[str]:

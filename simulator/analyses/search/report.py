@@ -17,10 +17,7 @@ from rehearsal.simulator.analyses.search.conclusion import (
     select_goal,
 )
 from rehearsal.simulator.analyses.search.fabric_report import FABRIC_HINT, describe_fabric_risk
-from rehearsal.simulator.analyses.search.layout_columns import (
-    SETTING_COLUMNS,
-    build_layout_table,
-)
+from rehearsal.simulator.analyses.search.layout_columns import SETTING_COLUMNS, build_layout_table
 from rehearsal.simulator.analyses.search.layout_evaluation import (
     fits_with_error_margin,
     is_launchable,
@@ -30,7 +27,7 @@ from rehearsal.simulator.analyses.search.layout_evaluation import (
 from rehearsal.simulator.analyses.search.layout_formatting import format_gpu_count, name_layout
 from rehearsal.simulator.analyses.search.parallel_layout import Layout
 from rehearsal.simulator.analyses.search.restriction_report import describe_gain
-from rehearsal.simulator.analyses.search.search_data import SearchData, get_rank
+from rehearsal.simulator.analyses.search.search_data import SearchData, get_rank, list_tool_options
 from rehearsal.simulator.output.reporting.guess_notes import describe_guesses
 from rehearsal.simulator.output.reporting.labels import RETRY_WARNING, plan_name, pluralize
 from rehearsal.simulator.output.reporting.table_formatting import format_seconds
@@ -78,11 +75,9 @@ def list_shown_layouts(search: SearchData, *, explain: bool = False) -> list[Swe
     risky = search.risky if explain else search.risky[:1] * _is_risk_worthwhile(search)
     rows: dict[object, SweepPoint] = {}
     for point in filter(None, (*search.points, search.closest, *risky)):
-        is_yours = point is search.own and _has_own_layout(search)
-        if point.measures and (is_yours or label_row(search, point)):
-            is_merged = not (explain or is_yours) and get_rank(search, point)
+        if point.measures and (label := label_row(search, point)):
             cells = tuple(column.format_cell(point) for column in SETTING_COLUMNS)
-            rows.setdefault(cells if is_merged else id(point), point)
+            rows.setdefault(cells if label.isdecimal() and not explain else id(point), point)
     return [*rows.values()]
 
 
@@ -96,8 +91,9 @@ def label_row(search: SearchData, point: SweepPoint) -> str:
 
 
 def _has_own_layout(search: SearchData) -> bool:
-    keys = search.own.settings.keys() - {"cluster.nodes"}
-    return any(map(search.request.plan.is_written, keys))
+    """Whether the user wrote a layout; the keys of an invalid one are in `changes`."""
+    request, keys = search.request, search.own.settings.keys() - {"cluster.nodes"}
+    return any(request.plan.is_written(key) or key in request.changes for key in keys)
 
 
 def _is_risk_worthwhile(search: SearchData) -> bool:
@@ -123,7 +119,9 @@ def _conclude(search: SearchData) -> list[str]:
         return [verdict, own if search.relaxations else "Nor does one on 32 times the nodes."]
     best, *others = map(Layout.from_point, list_shown_layouts(search))
     name, goal = name_layout(best, others), select_goal(request)
-    return [describe_winner(name, search.ranked[0], goal, has_limits=bool(request.limits)), own]
+    scope = " that fits safely" if _is_risk_worthwhile(search) else ""
+    scope += " within the limits" if request.limits else ""
+    return [describe_winner(name, search.ranked[0], goal, scope), own]
 
 
 def _describe_own_layout(search: SearchData) -> str:
@@ -134,7 +132,7 @@ def _describe_own_layout(search: SearchData) -> str:
         values = _rate(search, search.ranked[0]), _rate(search, own)
         return describe_rival("your layout", select_goal(request), *values)
     if own.measures is None:
-        return "Your layout cannot run."
+        return "Your layout cannot run; `--explain` says why."
     if not fits_with_error_margin(own, request):
         return f"Your layout is {'close to OOM' if own.is_feasible else 'out of memory'}."
     if not is_launchable(own, request):
@@ -146,13 +144,15 @@ def _describe_own_layout(search: SearchData) -> str:
 def _list_notes(search: SearchData, points: Sequence[SweepPoint]) -> list[str]:
     training, goal = search.request.plan.training, select_goal(search.request)
     notes = [describe_incomplete([search])]
-    if any(label_row(search, point) == "near OOM" for point in points):
-        notes.append(f"A layout near OOM is worth a try, but {RETRY_WARNING}.")
-    notes += [f"{hint[0].upper()}{hint[1:]}." for hint in search.relaxations]
-    notes += [f"{describe_gain(search, item, goal)}." for item in search.restrictions if item.gain]
+    if _is_risk_worthwhile(search):
+        notes.append(f"The layout near OOM is worth a try, but {RETRY_WARNING}.")
+        if options := join_options(*list_tool_options(search, search.risky[0])):
+            notes.append(f"That layout in {training.tool}: {options}")
+    gains = (describe_gain(search, item, goal) for item in search.restrictions if item.better)
+    notes += [f"{hint[0].upper()}{hint[1:]}." for hint in (*search.relaxations, *gains)]
     notes.append(describe_fabric_risk(search.fabric))
     if options := join_options(*search.options):
-        notes.append(f"In {training.tool}: {options}")
+        notes.append(f"The winner in {training.tool}: {options}")
     if (backend := find_backend(search.request.library, training.tool)) and backend.alternatives:
         names = " or ".join(backend.alternatives)
         notes.append(f"For sharded layouts, search with --set training.library={names}.")

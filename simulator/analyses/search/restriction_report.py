@@ -28,17 +28,18 @@ def describe_gain(search: SearchData, restriction: Restriction, goal: Goal) -> s
     """Say which option lifts a restriction that has a better layout, and what that gains."""
     winner, better, gain = get_shown_layout(search), restriction.better, restriction.gain
     assert winner and better and gain  # noqa: PT018 - narrows types
-    changed = [key for key in restriction.kept if better.settings[key] != winner.settings[key]]
+    old = winner.settings
+    changed = [key for key in restriction.kept if better.settings.get(key) != old.get(key)]
     actions = ["`--any-library`"] if restriction.library else []
     if restriction.kept:
-        keys = ", ".join(map(shortest_name, changed or restriction.kept))
-        actions.append(f"dropping `--keep {keys}`")
+        options = (f"--keep {shortest_name(key)}" for key in changed or restriction.kept)
+        actions.append(f"dropping `{' '.join(options)}`")
     if restriction.dispatcher:
         actions.append(f"`--set {shortest_name(DISPATCHER_KEY)}={restriction.dispatcher}`")
     text = f"{' and '.join(actions)} would cut the {goal.name} by {100 - 100 / (1 + gain):.0f} %"
-    if problems := _list_launch_problems(restriction):
+    if not restriction.kept and (problems := _list_launch_problems(restriction)):
         text += f": {search.request.launcher} lacks {problems[0].partition(UNSUPPORTED)[2]}"
-    return text[0].upper() + text[1:]
+    return text
 
 
 def _list_launch_problems(restriction: Restriction) -> list[str]:

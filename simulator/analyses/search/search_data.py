@@ -58,14 +58,7 @@ class SearchData:
     @property
     def options(self) -> tuple[str, ...]:
         """What to set in the plan's tool to get the best layout; empty if no tool can run it."""
-        plan, best = self.request.plan, self.ranked[0].plan if self.ranked else None
-        backend = find_backend(plan.training.library, plan.training.tool)
-        if not (backend and best) or check_library_support(best):
-            return ()
-        old, new = get_layout(plan).settings, get_layout(best).settings
-        keys = (key for key in new if new[key] != old[key])
-        resolved = get_resolved_point_plan(self.ranked[0])
-        return list_option_changes(self.request.resolved, resolved, keys)
+        return list_tool_options(self, self.ranked[0]) if self.ranked else ()
 
     @property
     def front(self) -> tuple[SweepPoint, ...]:
@@ -92,6 +85,17 @@ class SearchData:
             overrides[LAYOUT_KEYS["shard"]] = layout.shard
         needed = {k: v for k, v in overrides.items() if v is not None or plan.is_written(k)}
         return {**self.request.changes, **needed}
+
+
+def list_tool_options(search: SearchData, point: SweepPoint) -> tuple[str, ...]:
+    """Return the options that turn the user's job into a layout; empty if no tool can run it."""
+    plan = search.request.plan
+    backend = find_backend(plan.training.library, plan.training.tool)
+    if not (backend and point.plan) or check_library_support(point.plan):
+        return ()
+    old, new = get_layout(plan).settings, get_layout(point.plan).settings
+    keys = (key for key in new if new[key] != old[key])
+    return list_option_changes(search.request.resolved, get_resolved_point_plan(point), keys)
 
 
 def get_rank(search: SearchData, point: SweepPoint) -> int | None:

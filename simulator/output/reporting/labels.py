@@ -12,7 +12,6 @@ from rehearsal.simulator.planning.tables.cluster import ClusterSection
 from rehearsal.simulator.planning.tables.key_aliases import shortest_name
 from rehearsal.simulator.planning.tables.value_types import format_value
 from rehearsal.topologies.hardware import Device
-from rehearsal.topologies.units import Ratio
 
 MIN_VISIBLE_FRACTION = 5e-4
 """Plots and the HTML page omit components below this fraction of the total."""
@@ -88,15 +87,6 @@ def _format_setting(value: object) -> str:
     if any(isinstance(item, dict) for item in value):
         return pluralize(len(value), "table")
     return str(list(value)) if value else "none"
-
-
-def format_speedup(gain: Ratio) -> str:
-    """Describe a relative gain in speed, as a factor once percentages get hard to read.
-
-    >>> format_speedup(0.25), format_speedup(32.9)
-    ('25.0% faster than', '33.9x as fast as')
-    """
-    return f"{gain:.1%} faster than" if gain < 1 else f"{1 + gain:.1f}x as fast as"
 
 
 def format_verdict(fits: str | None, *, is_oom: bool) -> str:

@@ -1,0 +1,196 @@
+"""Check the conclusions of generated searches and comparisons against their printed tables.
+
+Usage: python -m tests.oracles.search_claims FIRST_SEED END_SEED
+"""
+
+# ruff: noqa: T201 - a script
+
+import re
+import sys
+from math import isclose
+from statistics import median
+
+from rehearsal.topologies.units import parse_quantity
+from tests.oracles.generated_questions import generate_comparison, generate_search
+
+MAX_WORDS, MAX_MEDIAN_WORDS = 150, 80
+ROUNDING = 0.012  # of the ratio of two cells with three digits
+INTERVAL = r" \(90 %: (.+?) to (.+?)\)"
+WINNER = re.compile(
+    r"The (?:(?P<best>[\w -]+?)(?: that fits safely)?(?: within the limits)?"
+    r" is (?P<name>.+)|best rows.*? tie), at (?P<figures>.+)\."
+)
+RIVAL = re.compile(
+    r"With (?P<name>.+), the (?P<goal>[\w ]+) is"
+    r" (?:(?P<percent>\d+) % higher|(?P<ratio>[\d.,]+) times as high|about the same)\."
+)
+STEP_CHANGE = re.compile(
+    rf"The step goes from (.+) to (.+), which gives (\S+) times the samples/s{INTERVAL}\."
+)
+# The headings by which a row can be the best, in the order of their precedence.
+GOALS = {
+    "fastest": ("tokens/s", "samples/s", "step", "duration"),
+    "cheapest": ("cost",),
+    "smallest": ("GPUs",),
+    "most efficient": ("tokens/s/GPU", "samples/s/GPU"),
+    "most energy-efficient": ("energy",),
+}
+HEADINGS = {"step time": "step", "GPU count": "GPUs"}
+HEADINGS |= {f"time per {item}": f"{item}s/s" for item in ("token", "sample")}
+HEADINGS |= {f"GPU time per {item}": f"{item}s/s/GPU" for item in ("token", "sample")}
+
+
+class Report:
+    """The title, sentences, rows and notes of a printed report."""
+
+    def __init__(self, text):
+        self.text = text
+        self.title, conclusion, *others = text.split("\n\n")
+        self.sentences = re.split(r"(?<=\.) (?=[A-Z])", " ".join(conclusion.split()))
+        tables = [block for block in others if re.search(r"\S  +\S", block)]
+        self.rows = _read_rows(tables[0].splitlines()) if tables else []
+        self.num_tables = len(tables)
+        self.notes = "\n".join(block for block in others if block not in tables).splitlines()
+        self.num_words = len(" ".join([self.title, conclusion, *self.notes]).split())
+
+    def check_form(self):
+        assert len(self.sentences) <= 2
+        assert self.num_tables <= 1
+        assert len(self.notes) <= 3
+        assert max(map(len, self.text.splitlines())) <= 100
+        assert self.num_words <= MAX_WORDS
+        assert "None" not in self.text
+
+
+def _read_rows(lines):
+    """Cut lines where all have two spaces, and return each row's cells by heading."""
+    width = max(map(len, lines))
+    columns = zip(*(line.ljust(width) for line in lines), strict=True)
+    mask = "".join(" " if set(characters) == {" "} else "x" for characters in columns)
+    spans = [match.span() for match in re.finditer("x+(?: x+)*", mask)]
+    headings, *rows = ([line[start:end].strip() for start, end in spans] for line in lines)
+    return [dict(zip(headings, row, strict=True)) for row in rows]
+
+
+def read_number(cell):
+    """Return a time, an energy, a price or a count in base units."""
+    text = re.sub(r"[$,+]|about |^-", "", cell)
+    unit = "J" if text.endswith(("Wh", "J")) else "s" if " " in text else "1"
+    return parse_quantity(text, unit) * (-1 if cell.startswith("-") else 1)
+
+
+def _rate(row, heading):
+    """Return a row's figure, or its inverse if more is better."""
+    return read_number(row[heading]) ** (-1 if "/s" in heading else 1)
+
+
+def check_search(text):
+    """Assert that a search's report has the form, and that its table supports its conclusion."""
+    report = Report(text)
+    report.check_form()
+    ranked = [
+        row
+        for row in report.rows
+        if (row[""].isdecimal() and not row.get("excluded"))
+        or (row[""] == "yours" and re.search("That is your|With your", " ".join(report.sentences)))
+    ]
+    first, *second = report.sentences
+    if first.startswith("No "):
+        assert not ranked
+        return
+    claim, best = WINNER.fullmatch(first), ranked[0]
+    _check_figures(claim["figures"], best)
+    if claim["name"]:
+        _check_name(claim["name"], best)
+        # A search for the shortest run states no step.
+        headings = [h for h in GOALS[claim["best"]] if h != "step" or "per step" in first]
+        heading = next(heading for heading in headings if heading in best)
+        assert _rate(best, heading) == min(_rate(row, heading) for row in ranked)
+    else:
+        assert best["step"] == ranked[1]["step"]
+    if second == ["That is your layout."]:
+        assert best[""] == "yours"
+    elif second and not second[0].startswith("Your layout "):
+        _check_rival(RIVAL.fullmatch(second[0]), best, ranked)
+
+
+def _check_figures(figures, row):
+    ((value, low, high),) = re.findall(rf"(?:^|, | and )((?:(?!, | and ).)+?){INTERVAL}", figures)
+    assert read_number(low) <= read_number(value.removesuffix(" per step")) <= read_number(high)
+    for figure in re.split(", | and ", re.sub(INTERVAL, "", figures)):
+        cell, unit = re.fullmatch(r"(.+?)(?: (per step|GPUs|\w+s/s(?:/GPU)?))?", figure).groups()
+        heading = "step" if unit == "per step" else unit
+        assert cell in ([row[heading]] if unit else map(row.get, ("duration", "cost", "energy")))
+
+
+def _check_name(name, row):
+    if " = " in name:
+        assert _read_settings(name).items() <= row.items()
+        return
+    sizes = dict(re.findall(r"([TPCDE]P) (\d+)", name.partition(" with ")[0]))
+    assert sizes == {h: cell for h, cell in row.items() if re.fullmatch(".P", h) and cell != "1"}
+
+
+def _read_settings(name):
+    return dict(pair.split(" = ") for pair in name.split(", "))
+
+
+def _check_rival(claim, best, ranked):
+    if claim["name"] == "your layout":
+        cells = {"": "yours"}
+    else:  # the values that it does not name are the winner's
+        keys = [*best][1:]
+        keys = keys[: next(i for i, key in enumerate(keys) if key[0].isupper() or key == "step")]
+        cells = {key: best[key] for key in keys} | _read_settings(claim["name"])
+    (rival,) = (row for row in ranked if cells.items() <= row.items())
+    heading = HEADINGS.get(claim["goal"], claim["goal"])
+    ratio = _rate(rival, heading) / _rate(best, heading)
+    rounding = ROUNDING + (0.01 / _rate(best, heading) if heading == "cost" else 0)  # to cents
+    if claim["ratio"]:
+        assert isclose(ratio, read_number(claim["ratio"]), abs_tol=0.05 + rounding * ratio)
+    else:
+        assert isclose(ratio, 1 + int(claim["percent"] or 0) / 100, rel_tol=0.005 + rounding)
+
+
+def check_comparison(text):
+    """Assert the same of a comparison of two plans with equal batch sizes."""
+    report = Report(text)
+    report.check_form()
+    first, *second = report.sentences
+    if not report.rows:
+        assert first.startswith("The plans do not differ")
+        return
+    before, *changes, after = report.rows
+    if claim := STEP_CHANGE.fullmatch(first):
+        assert claim.groups()[:2] == (before["step"], after["step"])
+        speedup, low, high = map(read_number, claim.groups()[2:])
+        assert low <= speedup <= high
+        ratio = read_number(before["step"]) / read_number(after["step"])
+        assert isclose(speedup, ratio, rel_tol=ROUNDING)
+    else:
+        assert first == f"The step stays at {before['step']}."
+        assert before["step"] == after["step"]
+    for sentence in second:
+        if claim := re.fullmatch(r"The change of (.+) has the largest effect\.", sentence):
+            largest = max(changes, key=lambda row: abs(read_number(row["step"] or "0")))
+            assert largest[""].split()[0] == claim[1].split(", ")[0]
+        else:
+            runs = re.fullmatch(r"The run goes from (.+) to (.+)\.", sentence).groups()
+            for run, row in zip(runs, (before, after), strict=True):
+                assert run.split(" and ")[0] == row["duration"]
+                assert run.split(" and ")[1:] in ([], [row.get("cost")])
+
+
+CHECKS = {generate_search: check_search, generate_comparison: check_comparison}
+
+if __name__ == "__main__":
+    for generate, check in CHECKS.items():
+        counts = []
+        for seed in range(*map(int, sys.argv[1:])):
+            output = generate(seed).text()
+            counts.append(Report(output).num_words)
+            try:
+                check(output)
+            except Exception as error:  # noqa: BLE001 - report every seed
+                print(f"seed {seed}: {error!r}\n{output}\n")
+        print(f"{generate.__name__}: median {median(counts)} words, at most {max(counts)}")

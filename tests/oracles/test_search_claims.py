@@ -1,0 +1,41 @@
+"""The conclusions of generated searches and comparisons are short, and true of their tables."""
+
+from statistics import median
+
+import pytest
+
+from tests.oracles.generated_questions import generate_comparison, generate_search
+from tests.oracles.search_claims import MAX_MEDIAN_WORDS, Report, check_comparison, check_search
+from tests.sample_sizes import get_sample_size
+
+pytestmark = pytest.mark.slow
+
+
+@pytest.mark.parametrize(
+    ("generate", "check", "full_size"),
+    [(generate_search, check_search, 50), (generate_comparison, check_comparison, 40)],
+)
+def test_reports_are_short_and_their_conclusions_follow_from_their_tables(
+    generate, check, full_size
+):
+    # The first two of these are quick: a layout search and a hardware search with a winner.
+    seeds = range(42, 42 + get_sample_size(full_size, divisor=20))
+    texts = [generate(seed).text() for seed in seeds]
+    for text in texts:
+        check(text)
+    assert median(Report(text).num_words for text in texts) <= MAX_MEDIAN_WORDS
+
+
+@pytest.mark.parametrize(
+    ("true", "false"),
+    [("1.20 s", "0.90 s"), ("is TP 2", "is DP 2"), ("at 1.00 s", "at 1.10 s"), ("20 %", "25 %")],
+)
+def test_a_false_claim_is_found(true, false):
+    text = (
+        "A title\n\nThe fastest is TP 2, at 1.00 s per step (90 %: 700 ms to 1.60 s). With your"
+        " layout,\nthe step time is 20 % higher.\n\n"
+        "       TP  DP    step\n    1   2   1  1.00 s\nyours   1   2  1.20 s"
+    )
+    check_search(text)
+    with pytest.raises(AssertionError):
+        check_search(text.replace(true, false))
