@@ -115,7 +115,7 @@ def test_sweep_says_why_a_cost_or_duration_is_missing():
     assert "No price is known for mi350x" in scale(small_plan(), {"gpu": ["h100", "mi350x"]}).text()
     endless = scale(small_plan({"run.checkpoint_interval": "1 d"}), {"run.node_mtbf": ["1 min"]})
     assert endless.rows[0]["duration_s"] is None
-    assert "never ends" in endless.answer
+    assert "never ends" in endless.text()
 
 
 def test_only_plans_with_a_run_fill_its_columns():

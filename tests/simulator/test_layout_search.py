@@ -137,7 +137,7 @@ def test_suggested_first_change_applies_one_setting_of_the_best_layout():
     assert change.settings == {LAYOUT_KEYS["recompute"]: "none"}
     direct = predict(user_plan.replace(change.settings))
     assert change.measures.step_time_s == direct.step_time_s
-    assert "First change to try: --set parallelism.recompute=none" in result.text(explain=True)
+    assert result.to_json()["first_change"]["set"] == change.settings
 
 
 def test_a_plan_without_a_layout_has_no_row_of_its_own():

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 from collections.abc import Callable, Mapping, Sequence
-from dataclasses import fields
 from functools import partial
 from operator import attrgetter
 from typing import Any
@@ -24,7 +23,12 @@ from rehearsal.simulator.analyses.point_columns import (
 from rehearsal.simulator.analyses.ratio_range import list_fabric_notes, speedup_range
 from rehearsal.simulator.analyses.run_summary import format_run_notes
 from rehearsal.simulator.output.reporting.guess_notes import describe_guesses
-from rehearsal.simulator.output.reporting.labels import format_change, plan_name, pluralize
+from rehearsal.simulator.output.reporting.labels import (
+    COMPONENT_LABELS,
+    format_change,
+    plan_name,
+    pluralize,
+)
 from rehearsal.simulator.output.reporting.table_formatting import format_seconds
 from rehearsal.simulator.output.reporting.text_layout import REPORT_WIDTH
 from rehearsal.simulator.output.table import Column, Item, Table, build_row
@@ -42,30 +46,19 @@ from rehearsal.topologies.units import (
 )
 
 _format_energy = partial(format_quantity, unit="J")
-_COMPONENTS = [
-    field.name
-    for field in fields(StepMetrics)
-    if field.name not in {"step_time_s", "memory_peak_bytes"}
-]
 
 
-def _name_largest_component(metrics: StepMetrics, *, of_time: bool) -> str:
-    names = (name for name in _COMPONENTS if name.endswith("_s") == of_time)
-    name = max(names, key=lambda name: abs(getattr(metrics, name)))
-    return name.removesuffix("_s").replace("_", " ") if getattr(metrics, name) else ""
+def _name_largest_component(metrics: StepMetrics) -> str:
+    name = max(COMPONENT_LABELS, key=lambda name: abs(getattr(metrics, name)))
+    return COMPONENT_LABELS[name] if getattr(metrics, name) else ""
 
 
 # Each column describes a plan's total as well as a key's contribution to its change.
 _STEP_COLUMNS: list[Column[StepMetrics]] = [
     Column(None, "step", attrgetter("step_time_s"), format_seconds),
-    Column(
-        None, "mainly", partial(_name_largest_component, of_time=True), priority=4, is_text=True
-    ),
+    Column(None, "mainly", _name_largest_component, priority=4, is_text=True),
     Column(None, "memory", attrgetter("memory_peak_bytes"), format_memory),
 ]
-_MEMORY_PART: Column[StepMetrics] = Column(
-    None, "mainly", partial(_name_largest_component, of_time=False), is_text=True
-)
 _PHASE_COLUMNS: list[Column[Phases]] = [
     Column(None, PHASE_LABELS[phase], attrgetter(f"{phase}_s"), format_seconds, priority=5)
     for phase in PHASE_PARAMETERS
@@ -154,8 +147,7 @@ def _build_table(comparison: ComparisonData, *, explain: bool) -> Table:
     table = Table.build([Column(None, "", str, role="label", is_text=True)], labels)
     if any(difference.affects_step for difference in differences):
         steps = [difference.contribution for difference in differences]
-        columns = [*_STEP_COLUMNS, *[_MEMORY_PART] * explain]
-        table |= _build_changes(columns, (comparison.before, comparison.after), steps)
+        table |= _build_changes(_STEP_COLUMNS, (comparison.before, comparison.after), steps)
     if comparison.phases:
         phases = [difference.phases for difference in differences if difference.phases]
         table |= _build_changes(_PHASE_COLUMNS, comparison.phases, phases)

@@ -30,12 +30,10 @@ from rehearsal.simulator.analyses.search.restriction_report import describe_gain
 from rehearsal.simulator.analyses.search.search_data import SearchData, get_rank, list_tool_options
 from rehearsal.simulator.output.reporting.guess_notes import describe_guesses
 from rehearsal.simulator.output.reporting.labels import RETRY_WARNING, plan_name, pluralize
-from rehearsal.simulator.output.reporting.table_formatting import format_seconds
 from rehearsal.simulator.output.table import Column, Table
 from rehearsal.simulator.output.table_report import TableReport
 from rehearsal.simulator.planning.libraries.memory_options import join_options
 from rehearsal.simulator.planning.libraries.registry import find_backend
-from rehearsal.simulator.planning.text.overrides import format_set_options
 from rehearsal.simulator.prediction.sweeping.points import SweepPoint
 from rehearsal.topologies.units import Ratio
 
@@ -172,9 +170,6 @@ def _label_close_rows(search: SearchData, points: Sequence[SweepPoint]) -> list[
 
 def _list_details(search: SearchData) -> list[str]:
     lines = [f"Your layout cannot run: {search.own.reason}"] if search.own.reason else []
-    if change := search.first_change:
-        options, time = format_set_options(change.settings), format_seconds(step_time(change))
-        lines.append(f"First change to try: {options} ({time} per step).")
     if search.fabric and search.fabric.needs_tuned_fabric:
         lines.append(FABRIC_HINT)
     reasons = sorted(search.left_out.items(), key=lambda pair: -pair[1])

@@ -12,9 +12,10 @@ from rehearsal.simulator.analyses.traces.device_match import (
 )
 from rehearsal.simulator.analyses.traces.traced_step import TracedStep
 from rehearsal.simulator.errors import PlanIssue
+from rehearsal.simulator.output.reporting.table_formatting import format_seconds
 from rehearsal.simulator.planning.resolved_plan import ResolvedPlan
 from rehearsal.topologies import catalogue
-from rehearsal.topologies.units import Seconds, format_quantity
+from rehearsal.topologies.units import Seconds
 
 _MIN_SHARE = 0.03  # of the step, for a cause to be worth a note
 _SLOW_GPU_RATIO = 1.03  # compute time relative to the median rank
@@ -67,7 +68,7 @@ def _describe_communication(trace: TracedStep, plan: ResolvedPlan) -> Iterator[s
     late = next((rank for rank in trace.ranks if rank.rank == trace.late_rank), None)
     if late is None:
         return
-    text = f"the others wait {_format_time(late.caused_wait_s)} per step for rank {late.rank}"
+    text = f"the others wait {format_seconds(late.caused_wait_s)} per step for rank {late.rank}"
     slowdown = late.compute_s / (median(r.compute_s for r in trace.ranks if r is not late) or 1.0)
     if plan.parallelism.pipeline > 1:
         yield f"{text}; its pipeline stage may have more work"
@@ -89,16 +90,12 @@ def _describe_idle_time(trace: TracedStep, plan: ResolvedPlan) -> Iterator[str]:
     samples_per_s = plan.batch.global_ / plan.cluster.nodes / step_time
     read_rate = f"cluster.read_rate = {float(f'{samples_per_s:.3g}'):g}"
     if input_wait > _MIN_SHARE * step_time:
-        yield f"the GPU waits {_format_time(input_wait)} per step for data, as with {read_rate}"
+        yield f"the GPU waits {format_seconds(input_wait)} per step for data, as with {read_rate}"
     host_time = measure_launch_wait(trace, plan)
     if host_time <= _MIN_SHARE * step_time or plan.parallelism.pipeline > 1:
         return
     free_time = step_time - host_time - (trace.rank_wait_s or 0.0)
     yield (
-        f"the GPU waits {_format_time(host_time)} per step for the profiled host; with a free"
-        f" host, a step takes {_format_time(free_time)}"
+        f"the GPU waits {format_seconds(host_time)} per step for the profiled host; with a free"
+        f" host, a step takes {format_seconds(free_time)}"
     )
-
-
-def _format_time(time: Seconds) -> str:
-    return format_quantity(time, "s", 3)

@@ -16,6 +16,7 @@ from rehearsal.simulator.output.notebook import notebook_html
 from rehearsal.simulator.output.reporting.dataframes import Tabular
 from rehearsal.simulator.output.reporting.guess_notes import describe_guesses
 from rehearsal.simulator.output.reporting.labels import plan_name
+from rehearsal.simulator.output.reporting.table_formatting import format_seconds
 from rehearsal.simulator.output.table import Column, Table
 from rehearsal.simulator.output.table_report import TableReport
 from rehearsal.simulator.planning.text.overrides import format_set_options
@@ -23,12 +24,11 @@ from rehearsal.simulator.prediction.results.kernel_classes import DETAILED_CLASS
 from rehearsal.simulator.prediction.results.phased_step import PHASE_LABELS
 from rehearsal.simulator.prediction.results.prediction import Prediction, get_resolved_plan
 from rehearsal.simulator.prediction.results.step_summary import summarize_step
-from rehearsal.topologies.units import Ratio, Seconds, format_quantity
+from rehearsal.topologies.units import Ratio, Seconds
 
 if TYPE_CHECKING:
     from matplotlib.figure import Figure
 
-_SIGNIFICANT_DIGITS = 3
 _CLASS_LABELS = {
     "gemm": "GEMM",
     "grouped_gemm": "grouped GEMM",
@@ -38,10 +38,6 @@ _CLASS_LABELS = {
 _LEGEND = "Predictions are means over GPUs. Exposed time is not overlapped with compute."
 
 
-def _format_time(time: Seconds) -> str:
-    return format_quantity(time, "s", _SIGNIFICANT_DIGITS)
-
-
 def _get_error(times: Mapping[str, Any]) -> Ratio | None:
     measured, predicted = times["trace_s"], times["predicted_s"]
     return predicted / measured - 1 if predicted and measured else None
@@ -49,8 +45,8 @@ def _get_error(times: Mapping[str, Any]) -> Ratio | None:
 
 _COLUMNS: list[Column[tuple[str, Mapping[str, Any]]]] = [
     Column(None, "", lambda row: row[0], role="label", is_text=True),
-    Column(None, "measured", lambda row: row[1]["trace_s"], _format_time),
-    Column(None, "predicted", lambda row: row[1]["predicted_s"], _format_time),
+    Column(None, "measured", lambda row: row[1]["trace_s"], format_seconds),
+    Column(None, "predicted", lambda row: row[1]["predicted_s"], format_seconds),
     Column(None, "error", lambda row: _get_error(row[1]), "{:+z.0%}".format),
 ]
 
@@ -167,10 +163,8 @@ class TraceComparison(Tabular):
         return title + steps * (trace.num_steps > 1)
 
     def _build_report(self, *, explain: bool) -> TableReport:
-        measured, predicted = self.rows[0]["trace_s"], self.rows[0]["predicted_s"]
-        conclusion = [
-            f"A step takes {_format_time(measured)}, against {_format_time(predicted)} predicted."
-        ]
+        measured, predicted = (format_seconds(self.rows[0][k]) for k in ("trace_s", "predicted_s"))
+        conclusion = [f"A step takes {measured}, against {predicted} predicted."]
         guesses = describe_guesses(get_resolved_plan(self.prediction).source)
         notes = [f"{note[0].upper()}{note[1:]}." for note in self.notes if note not in guesses]
         for cause in self._diagnosis.explanations[:1] if self._diagnosis else ():

@@ -8,7 +8,6 @@ from math import ceil
 from pathlib import Path
 from typing import Any
 
-import matplotlib as mpl
 import numpy as np
 from matplotlib import colormaps
 from matplotlib.axes import Axes
@@ -19,13 +18,12 @@ from matplotlib.transforms import Bbox
 from numpy.typing import ArrayLike
 
 from rehearsal.simulator.errors import RehearsalError
-from rehearsal.simulator.output.plot.style import ALERT_COLOUR, TEXT_COLOUR
+from rehearsal.simulator.output.plot.style import ALERT_COLOUR, TEXT_COLOUR, render_figure
 from rehearsal.simulator.output.reporting.labels import pluralize
 from rehearsal.simulator.planning.cluster_graph import build_cluster_graph, build_routed_network
 from rehearsal.simulator.planning.plan import Plan
 from rehearsal.simulator.planning.sites import list_site_clusters, one_site
 from rehearsal.simulator.prediction.collective_benchmark.plan import CollectivePlan
-from rehearsal.simulator.process.atomic_write import atomic_write
 from rehearsal.simulator.process.resource_limits import SimulationCost, check_limits
 from rehearsal.topologies.cluster_graph import ClusterGraph
 from rehearsal.topologies.graphs.network import Network, PartitionError
@@ -40,8 +38,6 @@ FORMATS = (".svg", ".png")
 _MAX_SMALL_NODES = 64  # limit for large markers, and for the labels of a tier
 _LABEL_GAP = 1.5  # pixels
 _LABEL_OFFSET = (24, 11)  # points
-# A fixed salt makes the IDs in an SVG reproducible.
-_STYLE: dict[Any, Any] = {"svg.fonttype": "none", "svg.hashsalt": "rehearsal"}
 _HOST_COLOUR, _SWITCH_COLOUR, _LINK_COLOUR = "#3b6ea5", "#e08a3c", "#c3c9d4"
 _RAIL_TIERS = {"server": -1, "host": 0, "leaf": 1, "spine": 2}
 _WRAPAROUND_BEND, _POINTS_PER_LINK = 0.1, 13
@@ -73,7 +69,8 @@ def draw_network(
     link_loads = None if loads is None else np.asarray(loads, np.float64)
     if link_loads is not None and link_loads.shape != (network.num_links,):
         raise ValueError(f"expected one load for each of {network.num_links} links")
-    with mpl.rc_context(_STYLE):
+
+    def draw() -> Figure:
         has_tiers = bool(_get_node_tiers(network))
         figure = Figure(figsize=(10.0, 5.5) if has_tiers else (8.0, 7.0), layout="constrained")
         axes = figure.add_subplot()
@@ -85,13 +82,11 @@ def draw_network(
         _draw_links(axes, network, polylines, link_loads, label)
         _draw_nodes(axes, network, coordinates)
         _draw_failed_links(axes, list(polylines[sorted(failed)]))
-        figure.legend(loc="outside lower left", ncols=4, frameon=False, fontsize=9)
+        figure.legend(loc="outside lower left", ncols=4)
         _label_nodes(figure, axes, network, coordinates)
-        if output_path:
-            metadata: dict[str, Any] = {"Date": None} if output_path.suffix == ".svg" else {}
-            with atomic_write(output_path) as temp_path:
-                figure.savefig(temp_path, metadata=metadata, dpi=160)
-    return figure
+        return figure
+
+    return render_figure(draw, output_path)
 
 
 def _draw_failed_links(axes: Axes, polylines: list[FloatArray]) -> None:
