@@ -89,7 +89,7 @@ class HardwareSearch(HardwareSearchData, Tabular):
         Raises:
             UnknownFormat: the suffix of `path` is not a supported format.
         """
-        from rehearsal.simulator.analyses.search.search_plot import draw_hardware_search  # noqa: PLC0415 - matplotlib is heavy
+        from rehearsal.simulator.analyses.search.hardware_plot import draw_hardware_search  # noqa: PLC0415 - matplotlib is heavy
         from rehearsal.simulator.output.plot.style import render_figure  # noqa: PLC0415 - matplotlib is heavy
 
         return render_figure(lambda: draw_hardware_search(self), path)

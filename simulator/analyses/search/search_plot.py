@@ -11,12 +11,6 @@ from matplotlib.figure import Figure
 
 from rehearsal.simulator.analyses.plot_elements import add_step_legend, draw_step_bars
 from rehearsal.simulator.analyses.point_columns import COST, DURATION, PointColumn
-from rehearsal.simulator.analyses.search.hardware_data import (
-    HardwareSearchData,
-    get_point,
-    list_shown_results,
-)
-from rehearsal.simulator.analyses.search.hardware_report import format_hardware_title
 from rehearsal.simulator.analyses.search.layout_columns import PEAK_MEMORY
 from rehearsal.simulator.analyses.search.layout_formatting import name_layout
 from rehearsal.simulator.analyses.search.parallel_layout import Layout
@@ -28,7 +22,7 @@ from rehearsal.simulator.output.plot.style import (
     MUTED_COLOUR,
     set_figure_title,
 )
-from rehearsal.simulator.prediction.sweeping.points import SweepPoint, format_settings, get_run
+from rehearsal.simulator.prediction.sweeping.points import SweepPoint
 
 _LABEL_WIDTH = 44  # characters
 _LINE_HEIGHT = 0.17  # inches
@@ -44,24 +38,16 @@ def draw_search(search: SearchData) -> Figure:
         for point, layout in zip(points, layouts, strict=True)
     ]
     title = format_title(search) + " (incomplete search)" * (not search.is_complete)
-    return _draw_rows(title, points, labels)
+    return draw_rows(title, points, labels)
 
 
-def draw_hardware_search(search: HardwareSearchData) -> Figure:
-    """Plot each configuration's duration and cost or, without a run, its step and memory."""
-    results = [result for result in list_shown_results(search) if result.point]
-    points, labels = [*map(get_point, results)], [format_settings(r.settings) for r in results]
-    title = format_hardware_title(search) + " (incomplete search)" * (not search.is_complete)
-    limits = search.limits if any(map(get_run, points)) else None
-    return _draw_rows(title, points, labels, limits)
-
-
-def _draw_rows(
+def draw_rows(
     title: str,
     points: Sequence[SweepPoint],
     labels: Sequence[str],
     run_limits: Mapping[str, float] | None = None,
 ) -> Figure:
+    """Plot step time and memory or, given the limits of a run, its duration and cost."""
     labels = [fill(label, _LABEL_WIDTH, break_on_hyphens=False) for label in labels]
     lines_per_row = 2 + max((label.count("\n") for label in labels), default=0)
     height = 1.8 + _LINE_HEIGHT * lines_per_row * len(points)
