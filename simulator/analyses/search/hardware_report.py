@@ -49,6 +49,8 @@ from rehearsal.simulator.output.table_report import TableReport
 from rehearsal.simulator.planning.text.suggestions import join_names
 from rehearsal.simulator.prediction.sweeping.points import format_settings, short_names
 
+_PRICE_KEY = "run.price"  # if a row ignores it, its cost is not at the user's price
+
 
 def build_hardware_rows(search: HardwareSearchData) -> list[dict[str, Any]]:
     """Return the swept values, layout and verdicts of each configuration on which a layout fits."""
@@ -154,6 +156,7 @@ def _is_tie(first: HardwareResult, second: HardwareResult) -> bool:
 def _list_notes(search: HardwareSearchData, row_notes: Sequence[str]) -> list[str]:
     results, searches = list_shown_results(search), _list_searches(search)
     notes, run_notes = [describe_incomplete(searches)], format_run_notes(map(get_point, results))
+    run_notes += [f"Note: {note}." for note in search.notes if _PRICE_KEY in note]
     if not search.ranked:
         return [*notes, *row_notes, *run_notes]
     winner, plans = results[0], [plan for r in search.ranked if (plan := get_point(r).plan)]
@@ -197,4 +200,5 @@ def _list_details(search: HardwareSearchData) -> list[str]:
     searches = _list_searches(search)
     guesses = describe_guesses(*(each.request.plan for each in searches))
     count = f"Predicted {pluralize(sum(each.num_priced for each in searches), 'layout')}."
-    return [count, *(f"Note: {line}." for line in (*search.notes, *guesses))]
+    notes = [note for note in search.notes if _PRICE_KEY not in note]
+    return [count, *(f"Note: {line}." for line in (*notes, *guesses))]
