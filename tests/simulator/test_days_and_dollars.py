@@ -267,7 +267,6 @@ def test_asynchronous_runs_have_a_standard_error_in_every_table(short_runs):
     assert comparison.to_json()["totals"][1]["standard_error_s"] == pytest.approx(error)
     assert "std. error" in sweep.text()
     assert "std. error" in layouts.text(explain=True)
-    assert "Standard error of the step time after" in comparison.text(explain=True)
 
 
 def test_nics_without_a_link_are_those_of_the_gpu():

@@ -15,11 +15,7 @@ from rehearsal.simulator.analyses.comparing.comparison_data import (
     find_winning_scheme,
 )
 from rehearsal.simulator.analyses.learn_command import format_step_warning, wrap_command
-from rehearsal.simulator.analyses.point_columns import (
-    RELATIVE_ERROR,
-    RESCALED_STEP,
-    list_retry_warnings,
-)
+from rehearsal.simulator.analyses.point_columns import RESCALED_STEP, list_retry_warnings
 from rehearsal.simulator.analyses.ratio_range import list_fabric_notes, speedup_range
 from rehearsal.simulator.analyses.run_summary import format_run_notes
 from rehearsal.simulator.output.reporting.guess_notes import describe_guesses
@@ -252,8 +248,5 @@ def _list_notes(comparison: ComparisonData, points: Sequence[SweepPoint]) -> lis
 
 def _list_details(comparison: ComparisonData, points: Sequence[SweepPoint]) -> list[str]:
     lines = [f"Each effect is a mean over {pluralize(comparison.num_orders, 'order')} of changes."]
-    for name, point in zip(("before", "after"), points, strict=False):
-        if error := RELATIVE_ERROR.format_cell(point, dash=""):
-            lines.append(f"Standard error of the step time {name}: {error}.")
     notes = [*describe_guesses(comparison.first, comparison.second), *list_fabric_notes(points)]
     return [*lines, *list_retry_warnings(points), *(f"Note: {note}." for note in notes)]
