@@ -23,7 +23,7 @@ class TableReport:
     Fields:
         conclusion: The answer, in one or two sentences.
         notes: What could change the decision, the most important first. The report shows
-            `MAX_NOTES` of them, and all if it has details.
+            `MAX_NOTES` lines of them, and all if it has details.
         details: What `--explain` adds, one paragraph per item; otherwise empty.
         commands: Shell commands that follow the details. They are never wrapped.
     """
@@ -59,7 +59,11 @@ class TableReport:
         return "".join(sections)
 
     def _select_notes(self) -> Sequence[str]:
-        return self.notes if self.details else self.notes[:MAX_NOTES]
+        """Return the first note, and as many more as fit into `MAX_NOTES` lines."""
+        notes = [*self.notes]
+        while not self.details and notes[1:] and len(wrap_paragraphs(notes)) > MAX_NOTES:
+            notes.pop()
+        return notes
 
 
 def _render_lines(template: str, lines: Sequence[str]) -> str:

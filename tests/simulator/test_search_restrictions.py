@@ -31,7 +31,8 @@ MOE_KEYS = ["ep", "tp", "cp", "pp"]
 
 
 def list_reports(result):
-    return [" ".join(result.text().split()), result._repr_html_(), json.dumps(result.to_json())]
+    html = result._repr_html_().replace("<span>$</span>", "$")
+    return [" ".join(result.text().split()), html, json.dumps(result.to_json())]
 
 
 def test_a_cluster_search_says_what_a_kept_pipeline_size_costs_on_ethernet():

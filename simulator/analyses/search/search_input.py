@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import os
 from collections.abc import Iterator, Mapping, Sequence
-from contextlib import suppress
 from pathlib import Path
 from typing import Any, NamedTuple
 
@@ -15,12 +14,11 @@ from rehearsal.simulator.analyses.search.parallel_layout import (
     TRAINER_KEYS,
 )
 from rehearsal.simulator.errors import PlanError
-from rehearsal.simulator.planning.plan import Plan
-from rehearsal.simulator.planning.plan_file import split_arguments
+from rehearsal.simulator.planning.plan import Plan, build_with_any_batch
+from rehearsal.simulator.planning.plan_file import read_source
 from rehearsal.simulator.planning.plan_source import PlanSource, to_plan
-from rehearsal.simulator.planning.rollout_layout import list_generator_gpu_counts, trainer_cluster
+from rehearsal.simulator.planning.rollout_layout import list_generator_gpu_counts
 from rehearsal.simulator.planning.tables.key_aliases import resolve_aliases
-from rehearsal.simulator.planning.tables.section_registry import ParallelismSection
 from rehearsal.simulator.planning.tables.short_keys import expand_key
 from rehearsal.simulator.planning.text.file_references import resolve_paths
 from rehearsal.simulator.planning.text.overrides import (
@@ -60,11 +58,11 @@ class SearchInput(NamedTuple):
         """
         if isinstance(source, str | os.PathLike):
             return cls.from_text(*load_toml(source), source, to_overrides(overrides), keep)
-        if isinstance(source, Mapping):
+        if isinstance(source, Mapping) or (isinstance(source, Plan) and source.needs_layout):
             try:
                 return cls(to_plan(source, overrides))
             except PlanError as error:
-                return _with_placeholder_layout(*split_arguments(source, overrides), keep, error)
+                return _with_placeholder_layout(*read_source(source, overrides), keep, error)
         search_input = source if isinstance(source, SearchInput) else cls(to_plan(source))
         changes = {request.raw_key: request.value for request in to_overrides(overrides)}
         return search_input.replace(changes, keep) if changes else search_input
@@ -94,12 +92,7 @@ class SearchInput(NamedTuple):
         try:
             changed = SearchInput(self.plan.replace(changes), self.layout_error)
         except PlanError as error:
-            plan_sections = self.plan.model_dump(
-                by_alias=True, exclude_unset=True, exclude_none=True
-            )
-            changed = _with_placeholder_layout(
-                plan_sections, overrides_from_mapping(changes), keep, error
-            )
+            changed = _with_placeholder_layout(*read_source(self.plan, changes), keep, error)
         applied = {request.key: request.value for request in overrides_from_mapping(changes)}
         return changed._replace(changes={**self.changes, **applied, **changed.changes})
 
@@ -119,25 +112,7 @@ def _with_placeholder_layout(
         for split in _iter_placeholder_splits(content, pinned_keys)
     )
     for changes in () if issues else attempts:
-        with suppress(PlanError):
-            # The placeholder is validated with a batch that suits it.
-            sections = parse_sections(content, overrides_from_mapping(changes), Plan.kind)
-            parallelism = sections.get("parallelism", ParallelismSection())
-            batch, rollout = sections["batch"], sections.get("rollout")
-            num_gpus = trainer_cluster(sections["cluster"], rollout).num_devices
-            replica_size = parallelism.tensor * parallelism.context * parallelism.pipeline
-            dp_size = max(num_gpus // replica_size, 1)
-            batch_size = 2 * parallelism.pipeline * dp_size * max(batch.micro, 1)
-            valid_sizes = {"batch.global": batch_size}
-            if rollout:
-                if rollout.num_samples % batch.global_:
-                    break
-                valid_sizes |= {"rollout.prompts": batch_size, "rollout.samples_per_prompt": 1}
-            valid_plan = Plan.from_mapping(content, changes | valid_sizes)
-            actual_batch = valid_plan.batch.with_derived(global_=batch.global_)
-            # A copy skips validation.
-            actual_sections = {"batch": actual_batch} | ({"rollout": rollout} if rollout else {})
-            plan = valid_plan.model_copy(update=actual_sections)
+        if plan := build_with_any_batch(content, changes):
             issue = error.faults[0]
             made = {k: v for k, v in changes.items() if v != get_by_dotted_key(content, k)}
             return SearchInput(plan, f"{issue.shown_key or issue.key}: {issue.problem}", made)

@@ -7,6 +7,7 @@ import os
 from collections.abc import Callable
 from functools import partial
 from pathlib import Path
+from textwrap import fill
 from typing import Any, ClassVar
 
 import matplotlib as mpl
@@ -58,6 +59,7 @@ STYLE: dict[Any, Any] = {
     "ytick.labelcolor": TEXT_COLOUR,
 }
 _NOTEBOOK_DPI = 100
+_TITLE_CHAR_WIDTH = 0.105  # inches
 # Without the date, the same figure gives the same bytes.
 _METADATA_BY_SUFFIX: dict[str, dict[str, Any]] = {".svg": {"Date": None}, ".png": {}}
 
@@ -101,6 +103,9 @@ def _render_png(figure: Figure) -> bytes:
 
 def set_figure_title(figure: Figure, title: str, x: float = 0.012) -> None:
     """Set a bold title that starts at the fraction `x` of the figure's width."""
+    width = int(figure.get_figwidth() / _TITLE_CHAR_WIDTH)
+    title = "\n".join(fill(line, width) for line in title.splitlines())
+    figure.set_figheight(figure.get_figheight() + 0.2 * title.count("\n"))
     figure.suptitle(title, x=x, ha="left", fontsize=12, fontweight="bold", color=TEXT_COLOUR)
 
 
