@@ -13,7 +13,7 @@ from rehearsal.models.hf_implementation import BERT, DEEPSEEK, GPT2
 from rehearsal.models.transformer_shape import MlaShape, MoeShape, TransformerShape
 from rehearsal.models.transformer_traits import QWEN3_TRAITS
 
-# The source of a family's dimensions, and the year of its release.
+# The source of a family's dimensions, and about its year (model-labelled), which orders lists.
 _NANOGPT = "GPT-2 dimensions as in karpathy/nanoGPT model.py, from_pretrained", 2019
 _SC21 = "Narayanan et al., arXiv:2104.04473, table 1", 2021
 _GPT3 = "Narayanan et al., arXiv:2104.04473, section 5.1 and table 2", 2020

@@ -10,7 +10,6 @@ from typing import Any, NamedTuple
 
 from rehearsal.simulator.analyses.dotted_keys import get_by_dotted_key
 from rehearsal.simulator.errors import PlanError
-from rehearsal.simulator.output.reporting.text_layout import REPORT_WIDTH
 from rehearsal.simulator.planning.plan import Plan
 from rehearsal.simulator.planning.plan_source import PlanSource
 from rehearsal.simulator.planning.tables.key_aliases import display_key
@@ -78,19 +77,6 @@ def build_learn_command(
         *(f"--scheme {shlex.quote(s)}" for s in dict.fromkeys(_iter_schemes(winner, rivals))),
     ]
     return " ".join(["simulate learn", shlex.quote(origin.path), *options])
-
-
-def wrap_command(command: str | None) -> list[str]:
-    """Return a `learn` command, if there is one, as indented lines that a shell can run."""
-    if command is None:
-        return []
-    _, _, path, *words = map(shlex.quote, shlex.split(command))
-    lines = [f"  simulate learn {path}"]
-    for option, value in zip(words[::2], words[1::2], strict=True):
-        if len(f"{lines[-1]} {option} {value} \\") > REPORT_WIDTH:
-            lines[-1:] = f"{lines[-1]} \\", "   "
-        lines[-1] += f" {option} {value}"
-    return [f'  # after plan.save("{path}")', *lines] if path == UNSAVED.path else lines
 
 
 def _iter_schemes(winner: Plan, rivals: Iterable[Plan]) -> Iterator[str]:

@@ -1,16 +1,14 @@
-"""Axes, labels and step time bars that the plots of the analyses share."""
+"""Grid lines and step time bars that the plots of the analyses share."""
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterable, Mapping, Sequence
+from collections.abc import Iterable, Sequence
 from itertools import pairwise
 from typing import Any
 
 from matplotlib.axes import Axes
-from matplotlib.axis import Axis, XAxis
 from matplotlib.figure import Figure
 from matplotlib.patches import Patch
-from matplotlib.ticker import LogLocator, NullLocator
 
 from rehearsal.simulator.analyses.point_columns import COST, DURATION
 from rehearsal.simulator.output.plot.style import (
@@ -22,8 +20,7 @@ from rehearsal.simulator.output.plot.style import (
 )
 from rehearsal.simulator.output.reporting.labels import MIN_VISIBLE_FRACTION
 from rehearsal.simulator.output.reporting.table_formatting import format_seconds
-from rehearsal.simulator.output.reporting.text_layout import wrap_paragraphs
-from rehearsal.simulator.prediction.sweeping.points import PointMetrics, SweepPoint, short_names
+from rehearsal.simulator.prediction.sweeping.points import PointMetrics, SweepPoint
 from rehearsal.topologies.units import Ratio, convert_to_unit
 
 REFERENCE_LINE_STYLE: dict[str, Any] = {
@@ -31,60 +28,15 @@ REFERENCE_LINE_STYLE: dict[str, Any] = {
     "linestyle": (0, (4, 3)),
     "linewidth": 1,
 }
-BAND_STYLE: dict[str, Any] = {"alpha": 0.13, "linewidth": 0}
 
 _MIN_NAMED_SHARE: Ratio = 0.003  # of a bar; about a pixel
 _OUTLIER_RATIO: Ratio = 3  # to the next smaller value
 _CUT_BAR_RATIO: Ratio = 1.3  # of the length of a cut bar to that of the longest whole one
-_MAX_LINEAR_RATIO: Ratio = 5  # of the values that a linear axis still shows well
-_CAPTION_CHARS_PER_INCH = 14
-_CAPTION_LINE_HEIGHT = 0.16  # inches
 
 
 def draw_grid(axes: Axes) -> None:
     """Draw faint grid lines."""
     axes.grid(visible=True, color=MUTED_COLOUR, alpha=0.25, linewidth=0.6)
-
-
-def set_device_ticks(axes: Axes, device_counts: Sequence[int]) -> None:
-    """Make the x axis logarithmic, with ticks and grid lines only at `device_counts`."""
-    axes.set_xscale("log", base=2)
-    axes.set_xticks(device_counts, [f"{count:,}" for count in device_counts])
-    axes.set_xticks([], minor=True)
-    draw_grid(axes)
-    axes.set_axisbelow(True)
-
-
-def label_by_values(settings: Sequence[Mapping[str, Any]]) -> list[str]:
-    """Label rows by the swept values that vary; only those that are not names follow their key.
-
-    >>> label_by_values([{"link": "roce-100", "nodes": 2}, {"link": "roce-400", "nodes": 4}])
-    ['roce-100, nodes 2', 'roce-400, nodes 4']
-    """
-    names = short_names(tuple(settings[0]) if settings else ())
-    keys = [key for key in names if any(row[key] != settings[0][key] for row in settings)]
-    return [
-        ", ".join(
-            row[key] if isinstance(row[key], str) else f"{names[key]} {row[key]}"
-            for key in keys or names
-        )
-        for row in settings
-    ]
-
-
-def scale_to_spread(
-    axis: Axis, format_tick: Callable[[float], str], *, shows_zero: bool = True
-) -> None:
-    """Make an axis logarithmic if its data are far apart, and otherwise linear."""
-    axes, name = axis.axes, "x" if isinstance(axis, XAxis) else "y"
-    low, high = axis.get_data_interval()
-    if low > 0 and high > _MAX_LINEAR_RATIO * low:
-        axes.set(**{f"{name}scale": "log", f"{name}lim": (low / 1.5, high * 1.5)})
-        axis.set_major_locator(LogLocator(subs=(1, 2, 5) if high < 1000 * low else (1,)))
-        axis.set_minor_locator(NullLocator())
-    elif high > 0:
-        axes.set(**{f"{name}lim": (0 if shows_zero else 0.85 * low, 1.12 * high)})
-    axis.set_major_formatter(lambda value, _: format_tick(value) if value else "0")
 
 
 def find_bar_limit(lengths: Iterable[float]) -> float:
@@ -151,13 +103,6 @@ def _describe_bar(point: SweepPoint, metrics: PointMetrics) -> str:
     return (
         f"{time}; {DURATION.format_cell(point)}, {COST.format_cell(point)}" if metrics.run else time
     )
-
-
-def add_caption(figure: Figure, paragraphs: Iterable[str]) -> None:
-    """Put text below the plot, and make the figure taller by its height."""
-    lines = wrap_paragraphs(paragraphs, int(_CAPTION_CHARS_PER_INCH * figure.get_figwidth()))
-    figure.set_figheight(figure.get_figheight() + _CAPTION_LINE_HEIGHT * len(lines))
-    figure.supxlabel("\n".join(lines), x=0.012, ha="left", fontsize=9, color=TEXT_COLOUR)
 
 
 def add_step_legend(figure: Figure, rows: Sequence[PointMetrics], num_columns: int) -> None:

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Callable, Iterable, Mapping, Sequence
-from dataclasses import asdict, replace
+from dataclasses import asdict
 from operator import attrgetter, itemgetter
 from textwrap import fill
 from typing import Any
@@ -83,8 +83,9 @@ def _get_duration_interval(metrics: PointMetrics) -> tuple[float, float] | None:
     return None
 
 
-def _get_cost_interval(metrics: PointMetrics) -> tuple[float, float] | None:
-    run = metrics.run
+def get_cost_interval(point: SweepPoint) -> tuple[float, float] | None:
+    """Return the 90 % prediction interval of a run's cost, if it has a price."""
+    run = get_run(point)
     if run and run.cost_low_usd and run.cost_high_usd:
         return run.cost_low_usd, run.cost_high_usd
     return None
@@ -151,16 +152,6 @@ DURATION_INTERVAL = metric_column(
     INTERVAL_HEADING,
     _get_duration_interval,
     format=lambda bounds: format_interval(bounds, format_duration),
-    priority=7,
-    role="answer",
-)
-COST_INTERVAL = metric_column(
-    None,
-    INTERVAL_HEADING,
-    _get_cost_interval,
-    format=lambda bounds: format_interval(bounds, format_dollars),
-    priority=7,
-    role="answer",
 )
 ENERGY = _run_column(
     "energy_j",
@@ -284,12 +275,10 @@ def list_retry_warnings(points: Iterable[SweepPoint]) -> list[str]:
     return [f"Not in these times: {RETRY_WARNING}."] if is_at_risk else []
 
 
-def list_run_table_columns(*, has_energy: bool, is_by_cost: bool = False) -> list[PointColumn]:
-    """Return the columns that a table displays of whole runs, with the interval of one total."""
-    totals = [DURATION_INTERVAL, COST]
-    if is_by_cost:
-        totals = [replace(COST, role="answer"), COST_INTERVAL]
-    return [DURATION, *totals, *[ENERGY] * has_energy, GOODPUT]
+def format_run_notes(points: Iterable[SweepPoint]) -> list[str]:
+    """Return one sentence for each reason why a duration or cost is missing."""
+    notes = dict.fromkeys(run.run_note for run in map(get_run, points) if run and run.run_note)
+    return [f"{note[0].upper()}{note[1:]}." for note in notes]
 
 
 def list_setting_columns(settings: Sequence[Mapping[str, Any]]) -> list[Column[Mapping[str, Any]]]:

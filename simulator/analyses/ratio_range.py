@@ -60,14 +60,6 @@ class Range(NamedTuple):
         """Return the range of the ratio multiplied by `factor`."""
         return Range(factor * self.low, factor * self.high)
 
-    def describe(self, spec: str) -> str:
-        """Format the range for a sentence.
-
-        >>> Range(0.5, 0.912).describe(".0%")
-        '90 % range: 50% … 91%'
-        """
-        return f"{RANGE_HEADING}: {self.low:{spec}} … {self.high:{spec}}"
-
 
 class Differences(NamedTuple):
     """How a plan differs from its baseline, or the weight of each difference in the bound.

@@ -6,10 +6,10 @@ the formatted cells of the same columns, for text and HTML.
 
 from __future__ import annotations
 
-from collections.abc import Callable, Container, Iterable, Mapping, Sequence
+from collections.abc import Callable, Container, Iterable, Sequence
 from dataclasses import dataclass
 from html import escape
-from itertools import compress, zip_longest
+from itertools import zip_longest
 from typing import Any, Generic, Literal, NamedTuple, TypeVar
 
 DASH = "-"
@@ -78,47 +78,6 @@ def is_constant(cells: set[str]) -> bool:
     return len(cells) == 1
 
 
-def _name_rows(names: Sequence[str]) -> str:
-    """Refer to rows by their labels, as in `row 2` or `rows 1, 3`."""
-    return f"{'row' if len(names) == 1 else 'rows'} {', '.join(names)}"
-
-
-def describe_groups(labels: Sequence[str], groups: Mapping[str, Iterable[bool]]) -> list[str]:
-    """Name the rows that have each property, given by its description; skip those that none has.
-
-    >>> describe_groups(["1", "2"], {"Cheap": [False, True], "Fast": [False, False]})
-    ['Cheap: row 2.']
-    """
-    members = {text: list(compress(labels, flags)) for text, flags in groups.items()}
-    return [
-        f"{text}: {'all rows' if len(names) == len(labels) > 1 else _name_rows(names)}."
-        for text, names in members.items()
-        if names
-    ]
-
-
-def describe_column(
-    heading: str, cells: Mapping[str, str], name: Callable[[Sequence[str]], str] = _name_rows
-) -> str:
-    """Put a column into a sentence, given its cells by the label of their row.
-
-    >>> describe_column("ZeRO", {"1": "1", "2": "3", "3": "1"})
-    'ZeRO: 1 (rows 1, 3); 3 (row 2).'
-    """
-    labels_by_cell: dict[str, list[str]] = {}
-    for label, cell in cells.items():
-        if cell != DASH:
-            labels_by_cell.setdefault(cell, []).append(label)
-    groups = (f"{cell} ({name(labels)})" for cell, labels in labels_by_cell.items())
-    return f"{heading}: {'; '.join(groups)}."
-
-
-def describe_constants(cells: Mapping[str, str]) -> list[str]:
-    """State the constant columns once, given their cell by heading; empty if there are none."""
-    pairs = [f"{heading} = {cell}" for heading, cell in cells.items() if cell not in {"", DASH}]
-    return [f"In every row: {', '.join(pairs)}."] if pairs else []
-
-
 class _FormattedColumn(NamedTuple):
     heading: str
     cells: list[str]
@@ -150,22 +109,6 @@ class Table:
                 cells = [column.format_cell(item) for item in items]
                 formatted.append(_FormattedColumn(column.heading, cells, column))
         return cls(formatted)
-
-    @classmethod
-    def stack(cls, tables: Sequence[Table]) -> Table:
-        """Put tables below each other, with empty cells where one lacks a column of another."""
-        by_heading = [{column.heading: column for column in table.columns} for table in tables]
-        widest_first = sorted(by_heading, key=len, reverse=True)
-        stacked = {
-            heading: column._replace(cells=[])
-            for columns in widest_first
-            for heading, column in columns.items()
-        }
-        for table, columns in zip(tables, by_heading, strict=True):
-            for heading, column in stacked.items():
-                own = columns.get(heading)
-                column.cells.extend(own.cells if own else [""] * table.num_rows)
-        return cls([*stacked.values()], [note for table in tables for note in table.notes])
 
     def __or__(self, other: Table) -> Table:
         """Join two tables of the same rows side by side."""
@@ -207,7 +150,8 @@ class Table:
                 constants[column.heading] = cells[0]
             else:
                 columns.append(column)
-        return Table(columns, [*self.notes, *describe_constants(constants)])
+        pairs = [f"{name} = {cell}" for name, cell in constants.items() if cell not in {"", DASH}]
+        return Table(columns, [*self.notes, *[f"In every row: {', '.join(pairs)}."] * bool(pairs)])
 
     def fit(self, width: int) -> Table:
         """Keep the most important columns that fit."""

@@ -4,7 +4,7 @@ from statistics import median
 
 import pytest
 
-from rehearsal import Plan, PlanError, scale, simulate
+from rehearsal import Plan, PlanError, scale, search, simulate
 from tests.oracles.sweep_claims import (
     check_sweep,
     count_words,
@@ -138,3 +138,18 @@ def test_a_numeric_key_gives_curves_in_a_panel_for_each_value_of_a_further_key()
     assert [axes.get_title("left") for axes in figure.axes] == ["ring", "star"]
     rates = [y for axes in figure.axes for line in axes.lines[:2] for y in line.get_ydata()]
     assert rates == [row["tokens_per_s"] for row in sweep.rows]
+
+
+@pytest.mark.slow
+def test_search_takes_named_variants_and_keeps_their_layout_keys():
+    variants = {"free": {}, "sharded": {"zero": 3}}
+    result = search(SMALL.replace(nodes=2, library="fsdp"), variants=variants)
+    assert {row["variant"] for row in result.rows} == {*variants}
+    assert result.results[1].search.request.pinned == {"zero"}
+    assert result.results[0].search.request.pinned == set()
+
+
+@pytest.mark.slow
+def test_search_accepts_a_tool_without_a_library_and_a_batch_that_needs_a_layout():
+    job = {"model": "gpt2", "tool": "axolotl", "global": 4, "device": "a100", "gpus_per_node": 8}
+    assert search(job).request.plan.is_written("training.library")

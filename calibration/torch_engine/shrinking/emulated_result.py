@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Iterable, Iterator, Mapping, Sequence
 from dataclasses import dataclass
-from itertools import permutations
+from itertools import compress, permutations
 from operator import attrgetter
 from statistics import median
 from textwrap import shorten
@@ -15,7 +15,7 @@ from rehearsal.calibration.torch_engine.runner import plan_for_backend
 from rehearsal.calibration.torch_engine.shrinking.emulated_plan import TIMED_RUN, Factors
 from rehearsal.simulator.analyses.point_columns import list_setting_columns
 from rehearsal.simulator.output.reporting.labels import pluralize
-from rehearsal.simulator.output.table import Column, Table, build_row, describe_groups
+from rehearsal.simulator.output.table import Column, Table, build_row
 from rehearsal.simulator.output.table_report import TableReport
 from rehearsal.simulator.planning.plan import Plan
 from rehearsal.simulator.planning.tables.key_aliases import display_key
@@ -25,6 +25,7 @@ from rehearsal.topologies.units import Ratio, Seconds, format_quantity, parse_qu
 
 DECISIVE_RATIO = 1.2  # a pair that is predicted this far apart must run in that order
 _TIE_RATIO, _MAX_DISTORTION = 1.05, 2
+_DISTORTED = f"The reduction changed the step by over {_MAX_DISTORTION} times"
 _MAX_LISTED, _MAX_VALUE_WIDTH = 8, 50
 _REPORT_TABLES = {"title", "description", "run", "expect", "imported"}
 # The report has one sentence for these.
@@ -213,22 +214,23 @@ class EmulatedComparison:
             _COLUMNS, points
         )
         table = table.hide_constants()
-        problems = {
-            f"Not run: {p.reason}": [q.reason == p.reason for q in points]
-            for p in points
-            if p.reason
-        }
-        problems["Communication UNEQUAL to the prediction"] = [
-            p.is_ledger_equal is False for p in points
-        ]
-        problems[f"The reduction changed the step by over {_MAX_DISTORTION} times"] = [
-            self._is_distorted(p) for p in points
-        ]
+        rows_by_problem: dict[str, list[str]] = {}
+        for label, point in zip(labels, points, strict=True):
+            problems = {
+                f"Not run: {point.reason}": point.reason,
+                "Communication UNEQUAL to the prediction": point.is_ledger_equal is False,
+                _DISTORTED: self._is_distorted(point),
+            }
+            for problem in compress(problems, problems.values()):
+                rows_by_problem.setdefault(problem, []).append(label)
         return TableReport(
             title=f"{self.title}: step time at full size, and reduced to an emulated network",
             conclusion=[*self._describe_order()],
             table=table,
-            notes=describe_groups(labels, problems),
+            notes=[
+                f"{text}: {'rows' if rows[1:] else 'row'} {', '.join(rows)}."
+                for text, rows in rows_by_problem.items()
+            ],
             details=[*table.notes, *self._describe_reduction()],
         )
 

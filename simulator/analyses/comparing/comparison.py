@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import os
 from dataclasses import asdict, dataclass
 from operator import attrgetter
 from typing import TYPE_CHECKING, Any
@@ -16,10 +15,10 @@ from rehearsal.simulator.analyses.comparing.comparison_report import (
     build_run_row,
 )
 from rehearsal.simulator.analyses.point_columns import list_verdict_columns, metric_column
-from rehearsal.simulator.output.notebook import notebook_html
-from rehearsal.simulator.output.reporting.dataframes import Tabular
+from rehearsal.simulator.output.reported import Reported
 from rehearsal.simulator.output.reporting.guess_notes import describe_guesses
 from rehearsal.simulator.output.table import Column, build_row
+from rehearsal.simulator.output.table_report import TableReport
 from rehearsal.simulator.prediction.sweeping.points import SweepPoint, get_run
 from rehearsal.simulator.version import SCHEMA_VERSION
 
@@ -33,7 +32,7 @@ _RUN_TOTAL_COLUMNS: list[Column[RunTotals]] = [
 
 
 @dataclass(frozen=True, kw_only=True, eq=False, repr=False)
-class Comparison(ComparisonData, Tabular):
+class Comparison(ComparisonData, Reported):
     """Result of `compare`: how each differing key changes step time and memory.
 
     Fields:
@@ -66,16 +65,11 @@ class Comparison(ComparisonData, Tabular):
             for difference in self.differences
         ]
 
-    def plot(self, path: str | os.PathLike[str] | None = None) -> Figure:
-        """Plot each key's change in step time, duration and cost, and save it to `path` if given.
-
-        Raises:
-            UnknownFormat: the file extension of `path` is not supported.
-        """
+    @override
+    def _draw(self) -> Figure:
         from rehearsal.simulator.analyses.comparing.comparison_plot import draw_comparison  # noqa: PLC0415 - matplotlib is heavy
-        from rehearsal.simulator.output.plot.style import render_figure  # noqa: PLC0415 - matplotlib is heavy
 
-        return render_figure(lambda: draw_comparison(self), path)
+        return draw_comparison(self)
 
     def to_json(self) -> dict[str, Any]:
         """Return the result as JSON-serializable data, in SI base units."""
@@ -112,6 +106,6 @@ class Comparison(ComparisonData, Tabular):
     def __repr__(self) -> str:
         return f"<Comparison: {len(self.differences)} differences>"
 
-    @notebook_html
-    def _repr_html_(self) -> str:
-        return build_comparison_report(self, self._totals).to_html()
+    @override
+    def _build_report(self) -> TableReport:
+        return build_comparison_report(self, self._totals)

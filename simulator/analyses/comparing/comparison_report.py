@@ -14,10 +14,13 @@ from rehearsal.simulator.analyses.comparing.comparison_data import (
     StepMetrics,
     find_winning_scheme,
 )
-from rehearsal.simulator.analyses.learn_command import format_step_warning, wrap_command
-from rehearsal.simulator.analyses.point_columns import RESCALED_STEP, list_retry_warnings
+from rehearsal.simulator.analyses.learn_command import format_step_warning
+from rehearsal.simulator.analyses.point_columns import (
+    RESCALED_STEP,
+    format_run_notes,
+    list_retry_warnings,
+)
 from rehearsal.simulator.analyses.ratio_range import list_fabric_notes, speedup_range
-from rehearsal.simulator.analyses.run_summary import format_run_notes
 from rehearsal.simulator.output.reporting.guess_notes import describe_guesses
 from rehearsal.simulator.output.reporting.labels import (
     COMPONENT_LABELS,
@@ -94,7 +97,7 @@ def build_comparison_report(
         table=table if explain else table.fit(REPORT_WIDTH),
         notes=_list_notes(comparison, points),
         details=_list_details(comparison, points) if explain else (),
-        commands=wrap_command(comparison.learn_command) if explain else (),
+        commands=[comparison.learn_command] if explain and comparison.learn_command else (),
     )
 
 

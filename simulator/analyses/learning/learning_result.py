@@ -2,31 +2,54 @@
 
 from __future__ import annotations
 
-import os
 from collections.abc import Mapping
 from dataclasses import dataclass
-from html import escape
+from operator import itemgetter
 from typing import TYPE_CHECKING, Any
 
 from typing_extensions import override
 
 from rehearsal.renamed_members import keep_old_names
 from rehearsal.simulator.analyses.learning.loss_curve import LossCurve
-from rehearsal.simulator.output.notebook import notebook_html
-from rehearsal.simulator.output.reporting.dataframes import Tabular
-from rehearsal.simulator.output.reporting.table_formatting import align_columns, format_rate
+from rehearsal.simulator.analyses.point_columns import format_label
+from rehearsal.simulator.output.reported import Reported
+from rehearsal.simulator.output.reporting.table_formatting import format_rate, format_seconds
+from rehearsal.simulator.output.reporting.text_layout import REPORT_WIDTH
+from rehearsal.simulator.output.table import Column, Table, is_constant
+from rehearsal.simulator.output.table_report import TableReport
 from rehearsal.simulator.planning.plan import Plan
 from rehearsal.simulator.version import SCHEMA_VERSION
-from rehearsal.topologies.units import Ratio, format_quantity
+from rehearsal.topologies.units import Ratio
 
 if TYPE_CHECKING:
     from matplotlib.figure import Figure
 
-_EMPTY_CELL = "–"
-_HEADINGS = (
-    *("plan", "scheme", "workers", "lr", "loss", "time to target"),
-    *("updates/s", "updates to target", "samples to target", "spectral gap"),
-)
+
+def _format_loss(row: Mapping[str, Any]) -> str:
+    if row["diverged_at_s"] is None:
+        return f"{row['final_loss']:.3g}"
+    return f"diverged at {format_seconds(row['diverged_at_s'])}"
+
+
+def _declare_column(key: str, heading: str, format_value: Any, **options: Any) -> Column[Any]:
+    return Column(None, heading, itemgetter(key), format_value, role="answer", **options)
+
+
+_LABEL_COLUMNS: list[Column[Any]] = [
+    Column(None, "", itemgetter(0), is_redundant=is_constant, role="label", is_text=True),
+    Column(None, "plan", itemgetter(1), format_label, role="label", is_text=True),
+]
+_COLUMNS = [
+    _declare_column("scheme", "scheme", str, is_text=True, priority=5),
+    _declare_column("workers", "workers", "{:,}".format, priority=2),
+    _declare_column("rate", "lr", "{:.3g}".format),
+    Column(None, "loss", _format_loss, role="answer"),
+    _declare_column("time_to_target_s", "time to target", format_seconds),
+    _declare_column("updates_per_s", "updates/s", format_rate, priority=4),
+    _declare_column("updates_to_target", "updates to target", "{:,}".format, priority=6),
+    _declare_column("samples_to_target", "samples to target", "{:,}".format, priority=1),
+    _declare_column("spectral_gap", "spectral gap", "{:.3g}".format, is_optional=True, priority=3),
+]
 
 
 @keep_old_names
@@ -77,7 +100,7 @@ class TrainingResult:
 
 
 @dataclass(frozen=True, slots=True, kw_only=True, eq=False, repr=False)
-class Learning(Tabular):
+class Learning(Reported):
     """Result of `learn`: one loss curve per plan on the same task.
 
     Fields:
@@ -120,39 +143,17 @@ class Learning(Tabular):
 
     def text(self) -> str:
         """Return the table that `simulate learn` prints."""
-        table_rows: list[tuple[str, ...]] = [("", *_HEADINGS)]
-        for swept_values, panel in self.panels.items():
-            table_rows += [
-                (swept_values, *self._format_row(name, result)) for name, result in panel.items()
-            ]
-        # Left-align the plan, the scheme and, if present, the swept values.
-        num_left = 3
-        if len(self.panels) == 1:
-            table_rows, num_left = [row[1:] for row in table_rows], 2
-        if all(result.spectral_gap is None for result in self.plans):
-            table_rows = [row[:-1] for row in table_rows]
-        heading = f"{self.problem}: loss against simulated time, target {self.target:g}"
-        lines = align_columns(table_rows, num_left=num_left)
-        return "\n".join([heading, *(f"  {line}" for line in lines)])
+        return self._build_report().text()
 
-    def _format_row(self, name: str, result: TrainingResult) -> tuple[str, ...]:
-        curve, target_point = result.curve, result.curve.reaches(self.target)
-        loss, time_to_target = f"{curve.final_loss:.3g}", _EMPTY_CELL
-        if curve.diverged_at is not None:
-            loss = f"diverged at {format_quantity(curve.diverged_at, 's')}"
-        if target_point is not None:
-            time_to_target = format_quantity(target_point.time, "s")
-        return (
-            name,
-            result.plan.synchronization.scheme,
-            f"{result.workers:,}",
-            f"{result.lr:.3g}",
-            loss,
-            time_to_target,
-            format_rate(curve.updates_per_s),
-            f"{target_point.updates:,}" if target_point else _EMPTY_CELL,
-            f"{target_point.samples:,}" if target_point else _EMPTY_CELL,
-            _EMPTY_CELL if result.spectral_gap is None else f"{result.spectral_gap:.3g}",
+    @override
+    def _build_report(self) -> TableReport:
+        labels = [(values, name) for values, panel in self.panels.items() for name in panel]
+        results = [result for panel in self.panels.values() for result in panel.values()]
+        table = Table.build(_LABEL_COLUMNS, labels)
+        table |= Table.build(_COLUMNS, [result.to_json(self.target) for result in results])
+        title = f"{self.problem}: loss against simulated time, target {self.target:g}"
+        return TableReport(
+            title=title, conclusion=(), table=table.hide_constants().fit(REPORT_WIDTH)
         )
 
     def to_json(self) -> dict[str, Any]:
@@ -164,25 +165,16 @@ class Learning(Tabular):
             "plans": [result.to_json(self.target) for result in self.plans],
         }
 
-    def plot(self, path: str | os.PathLike[str] | None = None) -> Figure:
-        """Plot loss against simulated time, and save the figure to `path` if given.
-
-        Raises:
-            UnknownFormat: the file extension of `path` is not supported.
-        """
+    @override
+    def _draw(self) -> Figure:
         from rehearsal.simulator.analyses.learning.loss_plot import draw_loss_curves  # noqa: PLC0415 - matplotlib is heavy
-        from rehearsal.simulator.output.plot.style import render_figure  # noqa: PLC0415 - matplotlib is heavy
 
         curves = {title: _label_curves(panel) for title, panel in self.panels.items()}
-        return render_figure(lambda: draw_loss_curves(self.problem, curves, self.target), path)
+        return draw_loss_curves(self.problem, curves, self.target)
 
     @override
     def __repr__(self) -> str:
         return f"<Learning: {self.problem}, {len(self.plans)} plans>"
-
-    @notebook_html
-    def _repr_html_(self) -> str:
-        return f"<pre>{escape(self.text())}</pre>"
 
 
 def _label_curves(panel: Mapping[str, TrainingResult]) -> dict[str, LossCurve]:

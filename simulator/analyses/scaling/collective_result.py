@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import os
 from collections.abc import Mapping
 from dataclasses import dataclass
 from functools import partial
@@ -18,8 +17,7 @@ from rehearsal.simulator.analyses.scaling.sweep_view import (
     SweepView,
     number_duplicates,
 )
-from rehearsal.simulator.output.notebook import notebook_html
-from rehearsal.simulator.output.reporting.dataframes import Tabular
+from rehearsal.simulator.output.reported import Reported
 from rehearsal.simulator.output.reporting.table_formatting import format_seconds
 from rehearsal.simulator.output.table import Column, build_row
 from rehearsal.simulator.output.table_report import TableReport
@@ -90,7 +88,7 @@ _COLUMNS: tuple[Column[CollectivePoint], ...] = (
 
 
 @dataclass(frozen=True, slots=True, kw_only=True, eq=False, repr=False)
-class CollectiveScaling(Tabular):
+class CollectiveScaling(Reported):
     """Result of `scale` for plans with `[collective]`: one prediction per combination of values.
 
     Rows have the swept values, `algorithm_run`, `collective_time_s`, `algbw_bytes_per_s` and
@@ -149,6 +147,7 @@ class CollectiveScaling(Tabular):
         name = self.quantity or ("busbw" if len(jobs) > 1 else "time")
         return SweepView(", ".join(self._names), grid, COLLECTIVE_QUANTITIES[name])
 
+    @override
     def _build_report(self, *, explain: bool = False) -> TableReport:
         view = self._build_view()
         table = view.build_table(_COLUMNS, (), explain=explain)
@@ -179,20 +178,12 @@ class CollectiveScaling(Tabular):
             "answer": self.answer,
         }
 
-    def plot(self, path: str | os.PathLike[str] | None = None) -> Figure:
-        """Plot the sweep as `Scaling.plot` does, and save the figure to `path` if given.
-
-        Raises:
-            UnknownFormat: the file extension of `path` is not supported.
-        """
+    @override
+    def _draw(self) -> Figure:
         view = self._build_view()
         is_default = self.quantity is None and view.quantity.column is _BUSBW
-        return view.plot(path, [COLLECTIVE_QUANTITIES["time"]] * is_default)
+        return view.draw([COLLECTIVE_QUANTITIES["time"]] * is_default)
 
     @override
     def __repr__(self) -> str:
         return f"<CollectiveScaling: {self.title}, {len(self.points)} points>"
-
-    @notebook_html
-    def _repr_html_(self) -> str:
-        return self._build_report().to_html()

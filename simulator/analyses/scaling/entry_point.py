@@ -5,7 +5,7 @@ from __future__ import annotations
 import os
 from collections.abc import Callable, Mapping, Sequence
 from dataclasses import replace
-from typing import Any, overload
+from typing import Any, TypedDict, Unpack, overload
 
 from rehearsal.simulator.analyses.learn_command import PlanOrigin
 from rehearsal.simulator.analyses.scaling.collective_result import (
@@ -15,10 +15,9 @@ from rehearsal.simulator.analyses.scaling.collective_result import (
 from rehearsal.simulator.analyses.scaling.collective_sweep import sweep_collectives
 from rehearsal.simulator.analyses.scaling.multi_plan_scaling import ScalingStudy, run_study
 from rehearsal.simulator.analyses.scaling.named_variants import (
-    VARIANT_KEY,
     Variants,
+    add_variants,
     expand_variant,
-    name_variants,
 )
 from rehearsal.simulator.analyses.scaling.quantities import check_quantity, list_quantities
 from rehearsal.simulator.analyses.scaling.scaling_result import Scaling
@@ -33,16 +32,22 @@ from rehearsal.simulator.prediction.collective_benchmark.plan import CollectiveP
 from rehearsal.simulator.prediction.results.prediction import Engine
 
 
+class _Options(TypedDict, total=False):
+    """The keyword arguments of `scale` that do not decide the type of its result."""
+
+    variants: Variants | None
+    overrides: Overrides | None
+    show: str | None
+    weak: bool
+    energy: bool
+    on: str | None
+    fresh: bool
+    keep: Callable[[Any], None] | None
+
+
 @overload
 def scale(
-    plan: CollectivePlan,
-    over: SweepValues | None = None,
-    *,
-    variants: Variants | None = None,
-    overrides: Overrides | None = None,
-    show: str | None = None,
-    on: str | None = None,
-    keep: Callable[[CollectiveScaling], None] | None = None,
+    plan: CollectivePlan, over: SweepValues | None = None, **options: Unpack[_Options]
 ) -> CollectiveScaling: ...
 
 
@@ -51,15 +56,7 @@ def scale(
     plan: PlanSource,
     over: SweepValues | None = None,
     engine: Engine = "event",
-    *,
-    variants: Variants | None = None,
-    overrides: Overrides | None = None,
-    show: str | None = None,
-    weak: bool = False,
-    energy: bool = False,
-    on: str | None = None,
-    fresh: bool = False,
-    keep: Callable[[Scaling], None] | None = None,
+    **options: Unpack[_Options],
 ) -> Scaling: ...
 
 
@@ -68,15 +65,7 @@ def scale(
     plan: list[Any] | tuple[PlanSource, ...],
     over: SweepValues | None = None,
     engine: Engine = "event",
-    *,
-    variants: Variants | None = None,
-    overrides: Overrides | None = None,
-    show: str | None = None,
-    weak: bool = False,
-    energy: bool = False,
-    on: str | None = None,
-    fresh: bool = False,
-    keep: Callable[[ScalingStudy], None] | None = None,
+    **options: Unpack[_Options],
 ) -> ScalingStudy: ...
 
 
@@ -129,9 +118,7 @@ def scale(  # noqa: PLR0913 - public API
     """
     sources: list[Any] = [plan] if isinstance(plan, PlanFile) else list_sources(plan)
     loaded = [to_any_plan(source, overrides) for source in sources]
-    over = {} if over is None else over
-    if variants is not None and isinstance(over, Mapping):
-        over = {VARIANT_KEY: name_variants(variants), **over}
+    over = add_variants(over, variants)
     if collectives := [each for each in loaded if isinstance(each, CollectivePlan)]:
         _check_collective_request(len(loaded) - len(collectives), weak=weak, energy=energy)
         check_quantity(show, COLLECTIVE_QUANTITIES)

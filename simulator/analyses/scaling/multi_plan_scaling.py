@@ -2,19 +2,18 @@
 
 from __future__ import annotations
 
-import os
 from collections.abc import Callable, Iterable
 from dataclasses import dataclass
 from typing import TYPE_CHECKING, Any
 
 from typing_extensions import override
 
-from rehearsal.simulator.analyses.scaling.scaling_report import build_scaling_report, plot_scalings
+from rehearsal.simulator.analyses.scaling.scaling_report import build_scaling_report, draw_scalings
 from rehearsal.simulator.analyses.scaling.scaling_result import Scaling
 from rehearsal.simulator.analyses.scaling.sweep import SweepValues, sweep_plan
-from rehearsal.simulator.output.notebook import notebook_html
-from rehearsal.simulator.output.reporting.dataframes import Tabular
+from rehearsal.simulator.output.reported import Reported
 from rehearsal.simulator.output.reporting.labels import plan_name
+from rehearsal.simulator.output.table_report import TableReport
 from rehearsal.simulator.planning.plan import Plan
 from rehearsal.simulator.prediction.results.prediction import Engine
 from rehearsal.simulator.version import SCHEMA_VERSION
@@ -24,7 +23,7 @@ if TYPE_CHECKING:
 
 
 @dataclass(frozen=True, slots=True, kw_only=True, eq=False, repr=False)
-class ScalingStudy(Tabular):
+class ScalingStudy(Reported):
     """Result of `scale` for a list of plans: their scaling curves, each with its own baseline.
 
     Fields:
@@ -63,45 +62,31 @@ class ScalingStudy(Tabular):
             "scalings": [scaling.to_json() for scaling in self.scalings],
         }
 
-    def plot(self, path: str | os.PathLike[str] | None = None) -> Figure:
-        """Plot the sweep with the plan as a further key, and save the figure to `path` if given.
-
-        Raises:
-            UnknownFormat: the file extension of `path` is not supported.
-        """
-        return plot_scalings(self.scalings, path)
+    @override
+    def _draw(self) -> Figure:
+        return draw_scalings(self.scalings)
 
     @override
     def __repr__(self) -> str:
         names = ", ".join(plan_name(scaling.plan) for scaling in self.scalings)
         return f"<ScalingStudy: {names}, {len(self.rows)} points>"
 
-    @notebook_html
-    def _repr_html_(self) -> str:
-        return build_scaling_report(self.scalings).to_html()
+    @override
+    def _build_report(self) -> TableReport:
+        return build_scaling_report(self.scalings)
 
 
-def run_study(  # noqa: PLR0913 - as `scale`
+def run_study(
     plans: Iterable[Plan],
     over: SweepValues,
     engine: Engine = "event",
     *,
-    weak: bool = False,
-    energy: bool = False,
-    show: str | None = None,
-    on: str | None = None,
-    fresh: bool = False,
     on_progress: Callable[[ScalingStudy], None] | None = None,
+    **options: Any,
 ) -> ScalingStudy:
-    """Run the same `scale` sweep on each plan.
+    """Run the same sweep on each plan, with the `options` of `sweep_plan`.
 
     `on_progress` receives the partial result after each point.
-
-    Raises:
-        PlanError: a key is unknown or has no values.
-        NoCluster: the cluster at `on` cannot be reached.
-
-    >>> run_study([alexnet, resnet], {"cluster.nodes": [1, 8]})  # doctest: +SKIP
     """
     scalings: list[Scaling] = []
 
@@ -110,19 +95,7 @@ def run_study(  # noqa: PLR0913 - as `scale`
             on_progress(ScalingStudy(scalings=(*scalings, current)))
 
     for plan in plans:
-        scalings.append(
-            sweep_plan(
-                plan,
-                over,
-                engine,
-                weak=weak,
-                energy=energy,
-                show=show,
-                on=on,
-                fresh=fresh,
-                keep=report_progress,
-            )
-        )
+        scalings.append(sweep_plan(plan, over, engine, keep=report_progress, **options))
         if scalings[-1].is_interrupted:
             break
     return ScalingStudy(scalings=tuple(scalings))

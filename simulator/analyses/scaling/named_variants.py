@@ -22,12 +22,14 @@ class VariantName(str):  # noqa: SLOT000 - it has an attribute
     changes: Mapping[str, Any]
 
 
-def name_variants(variants: Any) -> list[VariantName]:
-    """Return the values of `VARIANT_KEY` for a user's `Variants`.
+def add_variants(over: Any, variants: Any) -> Any:
+    """Return a user's swept values by key, after the names of their `Variants`, if any.
 
     Raises:
         PlanError: `variants` has another form, or an unknown key.
     """
+    if variants is None or not isinstance(over, Mapping | None):
+        return over  # `expand_sweep` has the message
     is_valid = isinstance(variants, Mapping) and all(
         isinstance(overrides, Mapping | str | list) for overrides in variants.values()
     )
@@ -41,7 +43,7 @@ def name_variants(variants: Any) -> list[VariantName]:
     keys = dict.fromkeys(key for name in names for key in name.changes)
     if unknown := [key for key in keys if not is_plan_key(key) and key not in SECTIONS]:
         raise PlanError([*map(unknown_dotted_key_issue, unknown)], "the request")
-    return names
+    return {VARIANT_KEY: names, **(over or {})}
 
 
 def expand_variant(settings: Mapping[str, Any]) -> dict[str, Any]:

@@ -90,7 +90,7 @@ def list_quantities(scalings: Sequence[ScalingData]) -> dict[str, Quantity]:
             "duration", columns.DURATION, get_interval=columns.DURATION_INTERVAL.get
         ),
         "cost": Quantity(
-            "cost", columns.COST, get_interval=columns.COST_INTERVAL.get, is_total=True
+            "cost", columns.COST, get_interval=columns.get_cost_interval, is_total=True
         ),
         "energy": Quantity("energy", columns.ENERGY, is_total=True),
     }

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import os
 from collections.abc import Iterator, Sequence
 from dataclasses import replace
 from operator import attrgetter
@@ -10,7 +9,6 @@ from typing import TYPE_CHECKING
 
 from rehearsal.simulator.analyses import point_columns as columns
 from rehearsal.simulator.analyses.learn_command import format_step_warning
-from rehearsal.simulator.analyses.run_summary import format_run_notes
 from rehearsal.simulator.analyses.scaling import exchange_columns
 from rehearsal.simulator.analyses.scaling.conclusion import describe_scaling, find_best
 from rehearsal.simulator.analyses.scaling.grid_table import CLOSE_MARK, is_close_to_oom
@@ -48,6 +46,13 @@ _CHOICE_HEADINGS = {
     "parallelism.zero": "ZeRO",
     "parallelism.recompute": "recompute",
 }
+_RUN_COLUMNS = [
+    columns.DURATION,
+    columns.DURATION_INTERVAL,
+    columns.COST,
+    columns.ENERGY,
+    columns.GOODPUT,
+]
 _STEP_INTERVAL = columns.metric_column(
     None,
     f"step's {columns.INTERVAL_HEADING}",
@@ -124,7 +129,7 @@ def _list_columns(
         *(_declare_choice(key) for key in _CHOICE_HEADINGS if key not in keys),
     ]
     if explain:
-        totals = columns.list_run_table_columns(has_energy=True) if has_run else [_STEP_INTERVAL]
+        totals = _RUN_COLUMNS if has_run else [_STEP_INTERVAL]
         steps = columns.list_step_columns(*(scaling.points for scaling in scalings))
         exchange = exchange_columns.DISPLAYED_COLUMNS
         return [*figures, columns.DP_SIZE, columns.GLOBAL_BATCH, *steps, *totals, *exchange]
@@ -178,7 +183,7 @@ def _iter_notes(
         yield from [*filter(None, (format_step_warning(p.plan) for p in fastest_first))][:1]
     yield from view.describe_failures(explain=explain)
     if any(view.quantity.get(point) is None for point in feasible) or len(grid.axes) < 2:
-        yield from format_run_notes(feasible)[: None if explain else 1]
+        yield from columns.format_run_notes(feasible)[: None if explain else 1]
     yield from _iter_fabric_warning(view)
     if not explain and describe_guesses(*(scaling.plan for scaling in scalings)):
         yield "The import guessed or dropped some settings; `--explain` lists them."
@@ -217,7 +222,7 @@ def _iter_fabric_warning(view: SweepView) -> Iterator[str]:
         yield f"The winner needs a tuned fabric; on a shared one, prefer {grid.describe(robust)}."
 
 
-def plot_scalings(scalings: Sequence[ScalingData], path: str | os.PathLike[str] | None) -> Figure:
+def draw_scalings(scalings: Sequence[ScalingData]) -> Figure:
     """Plot what the report shows, but step times over the size as the throughput."""
     view, quantities = build_view(scalings), list_quantities(scalings)
     beside = []
@@ -228,4 +233,4 @@ def plot_scalings(scalings: Sequence[ScalingData], path: str | os.PathLike[str] 
             map(quantities["cost"].get, view.grid.points.values())
         ):
             beside = [quantities["cost"]]
-    return view.plot(path, beside)
+    return view.draw(beside)

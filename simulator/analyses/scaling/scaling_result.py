@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import os
 from dataclasses import dataclass
 from typing import TYPE_CHECKING, Any
 
@@ -28,11 +27,11 @@ from rehearsal.simulator.analyses.scaling.scaling_report import (
     build_scaling_report,
     build_view,
     conclude,
-    plot_scalings,
+    draw_scalings,
 )
-from rehearsal.simulator.output.notebook import notebook_html
-from rehearsal.simulator.output.reporting.dataframes import Tabular
+from rehearsal.simulator.output.reported import Reported
 from rehearsal.simulator.output.table import Column, build_row
+from rehearsal.simulator.output.table_report import TableReport
 from rehearsal.simulator.prediction.sweeping.points import (
     PointMetrics,
     SweepPoint,
@@ -45,7 +44,7 @@ if TYPE_CHECKING:
 
 
 @dataclass(frozen=True, slots=True, kw_only=True, eq=False, repr=False)
-class Scaling(ScalingData, Tabular):
+class Scaling(ScalingData, Reported):
     """Result of `scale`: one prediction per combination of the swept values.
 
     Speedup is tokens/s, or else samples/s, relative to a baseline point, and efficiency is
@@ -179,20 +178,14 @@ class Scaling(ScalingData, Tabular):
             "share_of_loss": limit.loss_fraction,
         }
 
-    def plot(self, path: str | os.PathLike[str] | None = None) -> Figure:
-        """Plot the sweep, and save the figure to `path` if given.
-
-        A numeric key gives curves, one key with names gives bars, and several give a heatmap.
-
-        Raises:
-            UnknownFormat: the file extension of `path` is not supported.
-        """
-        return plot_scalings([self], path)
+    @override
+    def _draw(self) -> Figure:
+        return draw_scalings([self])
 
     @override
     def __repr__(self) -> str:
         return f"<Scaling: {self.title}, {len(self.points)} points>"
 
-    @notebook_html
-    def _repr_html_(self) -> str:
-        return build_scaling_report([self]).to_html()
+    @override
+    def _build_report(self) -> TableReport:
+        return build_scaling_report([self])

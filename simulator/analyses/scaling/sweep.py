@@ -208,35 +208,25 @@ def _iter_sweep_issues(
 
 
 def _list_size_notes(plan: Plan, keys: tuple[str, ...], *, weak: bool) -> list[str]:
-    """Return notes on how the DP size and the batch size follow the swept keys."""
+    """Return notes on sizes that follow the swept keys in a way that may surprise."""
     notes = []
     varies_world_size = not CLUSTER_SIZE_KEYS.isdisjoint(keys)
-    if DP_SIZE_KEY not in keys and not DP_DECIDING_KEYS.isdisjoint(keys):
-        if "data" in plan.parallelism.model_fields_set:
-            notes.append(
-                f"the plan's {DP_SIZE_KEY} = {plan.parallelism.data} is ignored: it is"
-                " derived from the GPU count"
-            )
-        else:
-            notes.append(f"{DP_SIZE_KEY} is derived from the GPU count")
+    is_derived = DP_SIZE_KEY not in keys and not DP_DECIDING_KEYS.isdisjoint(keys)
+    if is_derived and "data" in plan.parallelism.model_fields_set:
+        notes.append(
+            f"the plan's {DP_SIZE_KEY} = {plan.parallelism.data} is ignored: it is"
+            " derived from the GPU count"
+        )
     if DP_SIZE_KEY in keys and not varies_world_size:
         notes.append(
             f"the cluster stays at {plan.world_size} GPUs, which {DP_SIZE_KEY} must match;"
             " sweep cluster.nodes to vary the GPU count"
         )
-    if weak:
-        notes += [
-            f"weak scaling: {key} is {per_device} per GPU, as in the plan"
-            for key, per_device in _weak_scaling_rates(plan, keys).items()
-        ]
-        if not varies_world_size:
-            notes.append("no swept key changes the GPU count, so the batch size is constant")
-    elif varies_world_size and _GLOBAL_BATCH_KEY not in keys:
-        notes.append(f"strong scaling: {_GLOBAL_BATCH_KEY} = {plan.batch.global_} at every point")
-        if plan.rollout and plan.rollout.gpus and "rollout.gpus" not in keys:
-            notes.append(
-                f"rollout.gpus = {plan.rollout.gpus} at every point: only the trainer grows"
-            )
+    if weak and not varies_world_size:
+        notes.append("no swept key changes the GPU count, so the batch size is constant")
+    has_fixed_generators = plan.rollout and plan.rollout.gpus and "rollout.gpus" not in keys
+    if has_fixed_generators and varies_world_size and not weak:
+        notes.append("rollout.gpus is the same at every point: only the trainer grows")
     return notes
 
 

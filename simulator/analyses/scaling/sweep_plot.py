@@ -16,15 +16,13 @@ from matplotlib.colors import to_hex
 from matplotlib.figure import Figure
 from matplotlib.lines import Line2D
 from matplotlib.patches import Patch
-from matplotlib.transforms import Bbox
+from matplotlib.ticker import LogLocator
 
 from rehearsal.simulator.analyses.plot_elements import (
-    BAND_STYLE,
     REFERENCE_LINE_STYLE,
     add_step_legend,
     draw_grid,
     draw_step_bars,
-    scale_to_spread,
 )
 from rehearsal.simulator.analyses.point_columns import INTERVAL_HEADING
 from rehearsal.simulator.analyses.scaling.grid_table import format_cell, list_rows
@@ -42,9 +40,10 @@ from rehearsal.simulator.prediction.sweeping.points import SweepPoint
 from rehearsal.topologies.units import convert_to_unit
 
 _PANEL_WIDTH, _PANEL_HEIGHT, _MIN_WIDTH = 2.7, 2.4, 7.0  # inches
-_ROW_HEIGHT, _CHAR_WIDTH, _TITLE_CHAR_WIDTH = 0.34, 0.075, 0.115  # inches
+_ROW_HEIGHT, _CHAR_WIDTH = 0.34, 0.075  # inches
 _MAX_PANEL_COLUMNS = 5
 _MAX_BANDS = 2
+_MAX_LINEAR_RATIO = 5  # of the values that a linear axis still shows well
 _MIN_COLOUR_RATIO = 3  # of the ends of the colour scale, so that near ties look alike
 _OOM_STYLE: dict[str, Any] = {"linestyle": "none", "markerfacecolor": "white"}
 
@@ -67,8 +66,6 @@ def draw_sweep(
         _draw_heatmap(figure, grid, quantity)
     else:
         _draw_bars(figure, grid, quantity)
-    title = fill(title, int(figure.get_figwidth() / _TITLE_CHAR_WIDTH))
-    figure.set_figheight(figure.get_figheight() + 0.2 * title.count("\n"))
     set_figure_title(figure, title)
     return figure
 
@@ -112,10 +109,7 @@ def _draw_curves(
         if not (panel_axes and index % num_columns):
             axes.set_ylabel(quantity.label)
     for axes, (quantity, _) in zip(subplots, panels[:1] if panel_axes else panels, strict=False):
-        siblings = axes.get_shared_y_axes().get_siblings(axes)
-        limits = [each.dataLim for each in siblings if np.isfinite(each.dataLim.y0)]
-        axes.yaxis.set_data_interval(*Bbox.union(limits).intervaly)
-        scale_to_spread(axes.yaxis, quantity.column.format)
+        _format_y_axis(axes, quantity)
     for axes in figure.axes[len(panels) :]:
         axes.remove()
     _add_legend(
@@ -155,7 +149,7 @@ def _draw_curve(
     bounds = {x: ends for x in values if has_band and (ends := quantity.get_interval(points[x]))}
     if len(bounds) > 1:
         low, high = zip(*bounds.values(), strict=True)
-        axes.fill_between([*bounds], low, high, color=style["color"], **BAND_STYLE)
+        axes.fill_between([*bounds], low, high, color=style["color"], alpha=0.13, linewidth=0)
         legend[INTERVAL_HEADING] = Patch(color=MUTED_COLOUR, alpha=0.3)
     for x, point in points.items():
         if point.status == "out_of_memory" and (y := quantity.column.get(point)) is not None:
@@ -201,6 +195,20 @@ def _format_x_axis(axes: Axes, axis: SweepAxis, width: float) -> None:
     axes.set_xticks([], minor=True)
     axes.set_xlabel(axis.name)
     draw_grid(axes)
+
+
+def _format_y_axis(axes: Axes, quantity: Quantity) -> None:
+    """Make the axis logarithmic if the values of its panels are far apart, else start it at 0."""
+    siblings = axes.get_shared_y_axes().get_siblings(axes)
+    ends = [y for each in siblings for y in each.dataLim.intervaly if np.isfinite(y)]
+    low, high = min(ends), max(ends)
+    if high > _MAX_LINEAR_RATIO * low > 0:
+        axes.set(yscale="log", ylim=(low / 1.5, high * 1.5))
+        axes.yaxis.set_major_locator(LogLocator(subs=(1, 2, 5) if high < 1000 * low else (1,)))
+        axes.set_yticks([], minor=True)
+    elif high > 0:
+        axes.set_ylim(0, 1.12 * high)
+    axes.yaxis.set_major_formatter(lambda value, _: quantity.column.format(value))
 
 
 def _convert_for_axis(quantity: Quantity, points: Iterable[Any]) -> Quantity:

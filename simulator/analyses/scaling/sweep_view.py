@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import os
 from collections.abc import Sequence
 from dataclasses import replace
 from typing import TYPE_CHECKING, Any, NamedTuple
@@ -94,12 +93,11 @@ class SweepView(NamedTuple):
         others = pluralize(len(lines) - 1, "more reason")
         return [f"{next(iter(lines.values()))} `--explain` has {others}."]
 
-    def plot(self, path: str | os.PathLike[str] | None, beside: Sequence[Quantity] = ()) -> Figure:
-        """Plot the quantity, with further ones beside its curves; `path` saves the figure."""
+    def draw(self, beside: Sequence[Quantity] = ()) -> Figure:
+        """Plot the quantity, with further ones beside its curves."""
         from rehearsal.simulator.analyses.scaling.sweep_plot import draw_sweep  # noqa: PLC0415 - matplotlib is heavy
-        from rehearsal.simulator.output.plot.style import render_figure  # noqa: PLC0415 - matplotlib is heavy
 
-        return render_figure(lambda: draw_sweep(self.title, self.grid, self.quantity, beside), path)
+        return draw_sweep(self.title, self.grid, self.quantity, beside)
 
 
 def _get_status(point: Any) -> str:

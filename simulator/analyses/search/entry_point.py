@@ -4,8 +4,9 @@ from __future__ import annotations
 
 from collections.abc import Mapping, Sequence
 from dataclasses import replace
-from typing import overload
+from typing import TypedDict, Unpack, overload
 
+from rehearsal.simulator.analyses.scaling.named_variants import Variants, add_variants
 from rehearsal.simulator.analyses.scaling.sweep import SweepValues
 from rehearsal.simulator.analyses.search.hardware_result import HardwareSearch
 from rehearsal.simulator.analyses.search.hardware_search import search_hardware
@@ -24,22 +25,29 @@ from rehearsal.topologies.units import Ratio, Seconds
 DEFAULT_MEMORY_MARGIN: Ratio = 0.05
 
 
+class _Options(TypedDict, total=False):
+    """The keyword arguments of `search` that do not decide the type of its result."""
+
+    overrides: Overrides | None
+    nodes: Sequence[int] | None
+    keep: Sequence[str]
+    margin: Ratio
+    within: Mapping[str, float | str] | None
+    budget: Seconds | None
+    any_library: bool
+    energy: bool
+    on: str | None
+    fresh: bool
+
+
 @overload
 def search(
     plan: PlanSource | SearchInput,
     objective: Objective = "time",
     *,
     over: None = None,
-    overrides: Overrides | None = None,
-    nodes: Sequence[int] | None = None,
-    keep: Sequence[str] = (),
-    margin: Ratio = DEFAULT_MEMORY_MARGIN,
-    within: Mapping[str, float | str] | None = None,
-    budget: Seconds | None = None,
-    any_library: bool = False,
-    energy: bool = False,
-    on: str | None = None,
-    fresh: bool = False,
+    variants: None = None,
+    **options: Unpack[_Options],
 ) -> Search: ...
 
 
@@ -48,17 +56,9 @@ def search(
     plan: PlanSource | SearchInput,
     objective: Objective = "time",
     *,
-    over: SweepValues,
-    overrides: Overrides | None = None,
-    nodes: Sequence[int] | None = None,
-    keep: Sequence[str] = (),
-    margin: Ratio = DEFAULT_MEMORY_MARGIN,
-    within: Mapping[str, float | str] | None = None,
-    budget: Seconds | None = None,
-    any_library: bool = False,
-    energy: bool = False,
-    on: str | None = None,
-    fresh: bool = False,
+    over: SweepValues | None = None,
+    variants: Variants | None = None,
+    **options: Unpack[_Options],
 ) -> HardwareSearch: ...
 
 
@@ -67,6 +67,7 @@ def search(  # noqa: PLR0913 - public API
     objective: Objective = "time",
     *,
     over: SweepValues | None = None,
+    variants: Variants | None = None,
     overrides: Overrides | None = None,
     nodes: Sequence[int] | None = None,
     keep: Sequence[str] = (),
@@ -88,7 +89,7 @@ def search(  # noqa: PLR0913 - public API
         objective: `time` (fastest step), `throughput` (most samples per second per GPU), `devices`
             (fewest GPUs), or the run with the least `days`, `cost` (or `money`) or
             `energy`.
-        over: values by key, as for `scale`. Each combination is searched, and the result
+        over, variants: as for `scale`. Each combination is searched, and the result
             is a `HardwareSearch` that compares their best layouts.
         nodes: node counts to try. Default: the plan's. With `over`, each row shows its best
             count; sweep `cluster.nodes` instead for a row per count.
@@ -121,7 +122,7 @@ def search(  # noqa: PLR0913 - public API
         on=on,
         fresh=fresh,
     )
-    if over is not None:
+    if (over := add_variants(over, variants)) is not None:
         return replace(search_hardware(search_input, over, options), shows_energy=energy)
     result = replace(search_layouts(search_input, options), shows_energy=energy)
     if result.is_interrupted or not search_input.plan.is_run:

@@ -11,9 +11,9 @@ from rehearsal.simulator.analyses.learn_command import format_step_warning
 from rehearsal.simulator.analyses.point_columns import (
     STANDARD_ERROR,
     PointColumn,
+    format_run_notes,
     list_setting_columns,
 )
-from rehearsal.simulator.analyses.run_summary import format_run_notes
 from rehearsal.simulator.analyses.search.conclusion import (
     WRITE_HINT,
     Goal,
@@ -139,7 +139,7 @@ def _conclude(search: HardwareSearchData, goal: Goal | None) -> list[str]:
         return [sentence]
     changes = {k: value for k, value in rival.settings.items() if value != winner.settings[k]}
     values = cluster_sort_key(winner)[0], cluster_sort_key(rival)[0]
-    return [sentence, describe_rival(format_settings(changes), goal, *values)]
+    return [sentence, describe_rival(format_settings(changes) or "the defaults", goal, *values)]
 
 
 def _matters(search: HardwareSearchData, key: str) -> bool:

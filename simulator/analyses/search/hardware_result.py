@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import os
 from collections.abc import Mapping
 from dataclasses import dataclass
 from typing import TYPE_CHECKING, Any
@@ -14,8 +13,8 @@ from rehearsal.simulator.analyses.search.hardware_report import (
     build_hardware_report,
     build_hardware_rows,
 )
-from rehearsal.simulator.output.notebook import notebook_html
-from rehearsal.simulator.output.reporting.dataframes import Tabular
+from rehearsal.simulator.output.reported import Reported
+from rehearsal.simulator.output.table_report import TableReport
 from rehearsal.simulator.planning.plan import Plan
 from rehearsal.simulator.version import SCHEMA_VERSION
 
@@ -24,7 +23,7 @@ if TYPE_CHECKING:
 
 
 @dataclass(frozen=True, slots=True, kw_only=True, eq=False, repr=False)
-class HardwareSearch(HardwareSearchData, Tabular):
+class HardwareSearch(HardwareSearchData, Reported):
     """Result of `search` with `over`: the best layout on each hardware configuration.
 
     Fields:
@@ -81,23 +80,16 @@ class HardwareSearch(HardwareSearchData, Tabular):
             "answer": self.answer,
         }
 
-    def plot(self, path: str | os.PathLike[str] | None = None) -> Figure:
-        """Plot each configuration's duration and cost, and save it to `path` if given.
+    @override
+    def _draw(self) -> Figure:
+        from rehearsal.simulator.analyses.search.search_plot import draw_hardware_search  # noqa: PLC0415 - matplotlib is heavy
 
-        Without `[run]`, the plot shows step time and memory.
-
-        Raises:
-            UnknownFormat: the suffix of `path` is not a supported format.
-        """
-        from rehearsal.simulator.analyses.search.hardware_plot import draw_hardware_search  # noqa: PLC0415 - matplotlib is heavy
-        from rehearsal.simulator.output.plot.style import render_figure  # noqa: PLC0415 - matplotlib is heavy
-
-        return render_figure(lambda: draw_hardware_search(self), path)
+        return draw_hardware_search(self)
 
     @override
     def __repr__(self) -> str:
         return f"<HardwareSearch: {len(self.results)} clusters>"
 
-    @notebook_html
-    def _repr_html_(self) -> str:
-        return build_hardware_report(self).to_html()
+    @override
+    def _build_report(self) -> TableReport:
+        return build_hardware_report(self)

@@ -5,8 +5,10 @@ from __future__ import annotations
 import time
 from collections.abc import Mapping
 from dataclasses import replace
+from functools import partial
 from typing import Any
 
+from rehearsal.simulator.analyses.scaling.named_variants import expand_variant
 from rehearsal.simulator.analyses.scaling.sweep import (
     SweepValues,
     dropped_option_notes,
@@ -47,12 +49,16 @@ def search_hardware(
         PlanError: an invalid argument or plan.
     """
     start_time, all_settings = time.monotonic(), expand_sweep(over)
-    if LAYOUT_KEYS["nodes"] in all_settings[0] and options.nodes is not None:
+    all_changes = [*map(expand_variant, all_settings)]
+    if (
+        any(LAYOUT_KEYS["nodes"] in changes for changes in all_changes)
+        and options.nodes is not None
+    ):
         issue = PlanIssue("nodes", "cannot be both searched and swept", "remove one of the two")
         raise PlanError([issue], "the request")
     searched_keys = {*LAYOUT_KEYS.values()} - {LAYOUT_KEYS["nodes"]}
-    keep = [*options.keep, *(key for key in all_settings[0] if key in searched_keys)]
-    variants = [_apply_settings(search_input, settings, keep) for settings in all_settings]
+    keeps = [[*options.keep, *filter(searched_keys.__contains__, each)] for each in all_changes]
+    variants = [*map(partial(_apply_settings, search_input), all_changes, keeps)]
     plans = [variant.plan for variant in variants if isinstance(variant, SearchInput)]
     # If no plan has a price, the layout search raises the error that asks for one.
     needs_price = "money" in map(canonical_metric, (options.objective, *options.within))
@@ -74,14 +80,15 @@ def search_hardware(
                 budget = max(remaining_time / (len(all_settings) - num_done), _MIN_BUDGET)
             lacks_price = tolerates_no_price and bool(list_unpriced_devices(variant.plan))
             own_options = _without_cost(options) if lacks_price else options
-            own_options = replace(own_options, keep=keep, swept=[*settings], budget=budget)
+            swept = [*all_changes[num_done]]
+            own_options = replace(own_options, keep=keeps[num_done], swept=swept, budget=budget)
             search = search_layouts(variant, own_options)
             limits |= search.request.limits
             result = _build_result(settings, search, lacks_price=lacks_price)
             results.append(_with_standard_error(result, is_fresh=options.fresh))
             if results[-1].search and results[-1].search.is_interrupted:
                 break
-    notes = tuple(dropped_option_notes(search_input.plan, all_settings))
+    notes = tuple(dropped_option_notes(search_input.plan, all_changes))
     return HardwareSearch(results=tuple(results), limits=limits, notes=notes)
 
 

@@ -179,6 +179,10 @@ def search_layouts(search_input: SearchInput, options: SearchOptions) -> Search:
     """Find the best layouts on the plan's own hardware."""
     start_time = time.monotonic()
     check_search_cost(search_input.plan)
+    library = search_input.plan.training.library
+    if library and not search_input.plan.is_written("training.library"):
+        # Otherwise the tool would select a library for each layout.
+        search_input = search_input.replace({"training.library": library}, options.keep)
     # A placeholder layout is never predicted, so there is nothing to choose for it.
     resolve = freeze_plan if search_input.layout_error else resolve_plan
     request = make_search_request(resolve(search_input.plan), options, search_input.changes)

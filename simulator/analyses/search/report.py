@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Sequence
 from functools import partial
 
-from rehearsal.simulator.analyses.run_summary import format_run_notes
+from rehearsal.simulator.analyses.point_columns import format_run_notes
 from rehearsal.simulator.analyses.search.conclusion import (
     WRITE_HINT,
     describe_close_rows,

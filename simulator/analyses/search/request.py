@@ -22,7 +22,6 @@ from rehearsal.simulator.planning.plan import Plan
 from rehearsal.simulator.planning.resolved_plan import ResolvedPlan
 from rehearsal.simulator.planning.tables.section_registry import plan_keys
 from rehearsal.simulator.planning.text.suggestions import unknown_dotted_key_issue
-from rehearsal.simulator.prediction.resolve import resolve_plan
 from rehearsal.topologies.moe_software import DEEPEP_DISPATCHERS
 from rehearsal.topologies.units import Bytes, Ratio, Seconds
 
@@ -135,10 +134,6 @@ def make_search_request(
         issues.append(PlanIssue("budget", problem))
     if issues:
         raise PlanError(issues, "the request")
-    if plan.training.library and not plan.source.is_written("training.library"):
-        # Otherwise the tool would select a library for each layout.
-        library = {"training.library": plan.training.library}
-        plan, changes = resolve_plan(plan.source.replace(library)), {**changes, **library}
     return SearchRequest(
         resolved=plan,
         nodes=tuple(sorted(set(nodes))) if nodes else (plan.cluster.nodes,),

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import os
 from dataclasses import dataclass
 from typing import TYPE_CHECKING, Any
 
@@ -20,9 +19,9 @@ from rehearsal.simulator.analyses.search.restriction_report import (
     build_restriction_row,
 )
 from rehearsal.simulator.analyses.search.search_data import SearchData
-from rehearsal.simulator.output.notebook import notebook_html
-from rehearsal.simulator.output.reporting.dataframes import Tabular
+from rehearsal.simulator.output.reported import Reported
 from rehearsal.simulator.output.reporting.labels import plan_name
+from rehearsal.simulator.output.table_report import TableReport
 from rehearsal.simulator.planning.plan import Plan
 from rehearsal.simulator.prediction.budget.run_cost import RunCost, estimate_run_cost
 from rehearsal.simulator.version import SCHEMA_VERSION
@@ -32,7 +31,7 @@ if TYPE_CHECKING:
 
 
 @dataclass(frozen=True, slots=True, kw_only=True, eq=False, repr=False)
-class Search(SearchData, Tabular):
+class Search(SearchData, Reported):
     """Result of `search`: the best parallel layouts, ranked, and what was pruned.
 
     Fields:
@@ -140,21 +139,16 @@ class Search(SearchData, Tabular):
             "answer": self.answer,
         }
 
-    def plot(self, path: str | os.PathLike[str] | None = None) -> Figure:
-        """Plot each layout's step time and memory, and save it to `path` if given.
-
-        Raises:
-            UnknownFormat: the suffix of `path` is not a supported format.
-        """
+    @override
+    def _draw(self) -> Figure:
         from rehearsal.simulator.analyses.search.search_plot import draw_search  # noqa: PLC0415 - matplotlib is heavy
-        from rehearsal.simulator.output.plot.style import render_figure  # noqa: PLC0415 - matplotlib is heavy
 
-        return render_figure(lambda: draw_search(self), path)
+        return draw_search(self)
 
     @override
     def __repr__(self) -> str:
         return f"<Search: {plan_name(self.request.plan)}, {len(self.ranked)} plans>"
 
-    @notebook_html
-    def _repr_html_(self) -> str:
-        return build_search_report(self).to_html()
+    @override
+    def _build_report(self) -> TableReport:
+        return build_search_report(self)

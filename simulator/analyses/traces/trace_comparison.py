@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import os
 from collections.abc import Callable, Iterator, Mapping
 from dataclasses import asdict, dataclass
 from typing import TYPE_CHECKING, Any
@@ -12,8 +11,7 @@ from typing_extensions import override
 from rehearsal.simulator.analyses.traces.findings import find_plan_contradictions, iter_trace_notes
 from rehearsal.simulator.analyses.traces.traced_step import TracedStep
 from rehearsal.simulator.api import Result
-from rehearsal.simulator.output.notebook import notebook_html
-from rehearsal.simulator.output.reporting.dataframes import Tabular
+from rehearsal.simulator.output.reported import Reported
 from rehearsal.simulator.output.reporting.guess_notes import describe_guesses
 from rehearsal.simulator.output.reporting.labels import plan_name
 from rehearsal.simulator.output.reporting.table_formatting import format_seconds
@@ -52,7 +50,7 @@ _COLUMNS: list[Column[tuple[str, Mapping[str, Any]]]] = [
 
 
 @dataclass(frozen=True, slots=True, eq=False, repr=False)
-class TraceComparison(Tabular):
+class TraceComparison(Reported):
     """Result of `compare_trace`: measured and predicted times of one step.
 
     Fields:
@@ -122,24 +120,15 @@ class TraceComparison(Tabular):
             **(diagnosis.to_json() if (diagnosis := self._diagnosis) else {}),
         }
 
-    def plot(self, path: str | os.PathLike[str] | None = None) -> Figure:
-        """Plot measured and predicted times, and save the figure to `path` if given.
-
-        Raises:
-            UnknownFormat: `path` does not end in `.svg` or `.png`.
-        """
+    @override
+    def _draw(self) -> Figure:
         from rehearsal.simulator.analyses.traces.comparison_plot import draw_trace_comparison  # noqa: PLC0415 - matplotlib is heavy
-        from rehearsal.simulator.output.plot.style import render_figure  # noqa: PLC0415 - matplotlib is heavy
 
-        return render_figure(lambda: draw_trace_comparison(self._heading, self._label_rows()), path)
+        return draw_trace_comparison(self._heading, self._label_rows())
 
     @override
     def __repr__(self) -> str:
         return f"<TraceComparison: {self.trace.source}>"
-
-    @notebook_html
-    def _repr_html_(self) -> str:
-        return self._build_report(explain=False).to_html()
 
     @property
     def _diagnosis(self) -> Any:
@@ -162,7 +151,8 @@ class TraceComparison(Tabular):
         title = f"{plan_name(self.prediction.plan)} vs. {trace.source}"
         return title + steps * (trace.num_steps > 1)
 
-    def _build_report(self, *, explain: bool) -> TableReport:
+    @override
+    def _build_report(self, *, explain: bool = False) -> TableReport:
         measured, predicted = (format_seconds(self.rows[0][k]) for k in ("trace_s", "predicted_s"))
         conclusion = [f"A step takes {measured}, against {predicted} predicted."]
         guesses = describe_guesses(get_resolved_plan(self.prediction).source)

@@ -2,9 +2,6 @@
 
 from __future__ import annotations
 
-from collections import defaultdict
-from math import isclose
-
 from rehearsal.simulator.prediction.collective_benchmark.result import bus_factor
 from rehearsal.simulator.prediction.results.exchange import Exchange
 from rehearsal.simulator.prediction.results.message_stats import find_main_algorithm
@@ -16,12 +13,10 @@ from rehearsal.topologies.units import Bytes
 
 def measure_exchange(result: Prediction) -> Exchange:
     """Return what a prediction's workers exchange, how often, and over which links."""
-    plan, run, cluster = result.plan, result.run, result.cluster
-    sync, sent = plan.synchronization, _count_sent_bytes(result)
+    plan, run, sync = result.plan, result.run, result.plan.synchronization
     staleness = result.rollout.staleness if result.rollout else run and run.all_staleness
     exchange = Exchange(
-        bytes_per_step=None if result.rollout else sum(sent.values()),
-        op=max(sent, key=sent.__getitem__, default=""),
+        bytes_per_step=None if result.rollout else _count_sent_bytes(result),
         period=max(sync.period, sync.n_push),
         workers=run.workers.num_workers
         if run and sync.spec.has_independent_workers
@@ -32,30 +27,30 @@ def measure_exchange(result: Prediction) -> Exchange:
     )
     if plan.cluster.nodes == 1:
         return exchange
-    bandwidth = cluster.adapters_per_node * cluster.network.bandwidth
-    return _add_link_load(exchange._replace(nic_bandwidth=bandwidth, cables_per_node=1.0), result)
+    return _add_link_load(exchange._replace(cables_per_node=1.0), result)
 
 
-def _count_sent_bytes(result: Prediction) -> dict[Pattern, Bytes]:
-    """Return the bytes per GPU and step by pattern, within workers and between them."""
+def _count_sent_bytes(result: Prediction) -> Bytes:
+    """Return the bytes per GPU and step, within workers and between them."""
     step_plan = result.job.plan
     dims = step_plan.parallelism.parallel_dims
     has_own_servers = not result.plan.synchronization.dedicated_servers
-    sent: dict[Pattern, Bytes] = defaultdict(float)
 
-    def add(op: Pattern, num_ranks: float, size: Bytes, num_devices: int) -> None:
+    def count(op: Pattern, num_ranks: float, size: Bytes, num_devices: int) -> Bytes:
         # A worker's shard for the server on its own node stays there, as in a reduce-scatter.
         pattern = "reduce-scatter" if op in SERVER_PATTERNS and has_own_servers else op
         factor = 1.0 if pattern == "send" else bus_factor(pattern, num_ranks)
-        sent[op] += num_ranks * size * factor / num_devices
+        return num_ranks * size * factor / num_devices
 
+    sent = 0.0
     for row in result.ledger:
-        add(row.op, dims.group_layout(row.axis).ranks, row.bytes, step_plan.world_size)
+        sent += count(row.op, dims.group_layout(row.axis).ranks, row.bytes, step_plan.world_size)
     if run := result.run:
         for stats in run.messages:
             kind = stats.kind
             num_groups = run.workers.num_workers / kind.ranks
-            add(kind.op, kind.ranks, num_groups * stats.count * kind.bytes, result.world_size)
+            size = num_groups * stats.count * kind.bytes
+            sent += count(kind.op, kind.ranks, size, result.world_size)
     return sent
 
 
@@ -76,12 +71,9 @@ def _add_link_load(exchange: Exchange, result: Prediction) -> Exchange:
         network, loads = get_whole_network(routed.builder.router).network, link_bytes
     times = loads[: network.num_links] / network.bandwidth
     cables = np.bincount(network.source)
-    is_port = (cables == 1)[network.source] | (cables == 1)[network.target]
     # The hosts of a rail-optimized graph are GPUs, which share their node's NICs.
     has_rails = network.name.startswith("rails,")
     return exchange._replace(
         cables_per_node=1.0 if has_rails else float(cables[: network.num_hosts].mean()),
         link_bytes=float(loads[times.argmax()]),
-        link_time_s=float(times.max()),
-        is_port_busiest=isclose(times.max(where=is_port, initial=0.0), times.max()),
     )

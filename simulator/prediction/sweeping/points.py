@@ -196,6 +196,8 @@ def short_names(keys: tuple[str, ...]) -> dict[str, str]:
 
 
 def format_settings(settings: Mapping[str, Any]) -> str:
-    """Format settings as `nodes = 8, micro = 2`."""
+    """Format settings as `nodes = 8, micro = 2`, without those that unset a key."""
     names = short_names(tuple(settings))
-    return ", ".join(f"{names[key]} = {value}" for key, value in settings.items())
+    return ", ".join(
+        f"{names[key]} = {value}" for key, value in settings.items() if value is not None
+    )

@@ -1,0 +1,41 @@
+"""The base class of results that have one table report and one plot."""
+
+from __future__ import annotations
+
+import os
+from abc import abstractmethod
+from typing import TYPE_CHECKING
+
+from rehearsal.simulator.output.notebook import notebook_html
+from rehearsal.simulator.output.reporting.dataframes import Tabular
+from rehearsal.simulator.output.table_report import TableReport
+
+if TYPE_CHECKING:
+    from matplotlib.figure import Figure
+
+
+class Reported(Tabular):
+    """A result that notebooks display as its report."""
+
+    __slots__ = ()
+
+    @abstractmethod
+    def _build_report(self) -> TableReport: ...
+
+    @abstractmethod
+    def _draw(self) -> Figure:
+        """Draw the figure; it imports matplotlib only now, since that is slow."""
+
+    def plot(self, path: str | os.PathLike[str] | None = None) -> Figure:
+        """Plot what the report shows, and save the figure to `path` if given.
+
+        Raises:
+            UnknownFormat: `path` does not end in `.svg` or `.png`.
+        """
+        from rehearsal.simulator.output.plot.style import render_figure  # noqa: PLC0415 - matplotlib is heavy
+
+        return render_figure(self._draw, path)
+
+    @notebook_html
+    def _repr_html_(self) -> str:
+        return self._build_report().to_html()
