@@ -35,7 +35,7 @@ def test_html_report_matches_its_reference_image(tmp_path):
 
 
 def test_image_comparison_tells_two_different_plots_apart():
-    scaling_image, splits_image = (load_reference(name) for name in ("scaling", "splits"))
-    height, width = map(min, scaling_image.shape, splits_image.shape)
+    curves, bars = (load_reference(name) for name in ("scaling", "comparison"))
+    height, width = map(min, curves.shape, bars.shape)
     overlap = slice(height), slice(width)
-    assert image_difference(scaling_image[overlap], splits_image[overlap]) > 2 * TOLERANCE
+    assert image_difference(curves[overlap], bars[overlap]) > 2 * TOLERANCE

@@ -118,9 +118,10 @@ def test_learn_and_scale_show_the_spectral_gap():
     plan, over = make_plan("wheel"), {"neighbors": ["ring", "topology"]}
     gaps = [compute_metropolis_gap(graph) for graph in (nx.cycle_graph(8), nx.wheel_graph(8))]
     learning = learn(plan, over=over, problem="quadratic", rates=[0.01], batches=2)
-    for result in (learning, scale(plan, over)):
+    sweep = scale(plan, over)
+    for result, text in ((learning, learning.text()), (sweep, sweep.text(explain=True))):
         assert [row["spectral_gap"] for row in result.rows] == pytest.approx(gaps)
-        assert f"{gaps[1]:.3g}" in result.text()
+        assert f"{gaps[1]:.3g}" in text
 
 
 def test_large_reordered_ring_has_the_spectral_gap_of_any_ring():

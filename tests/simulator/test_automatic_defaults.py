@@ -146,7 +146,7 @@ def test_hsdp_is_the_default_where_it_fits_and_is_faster(model, link, shard_size
 
 
 def test_scaling_report_lists_the_automatic_defaults():
-    report = scale(make_plan(parallelism={}), {"cluster.nodes": [2, 8]}).text()
+    report = scale(make_plan(parallelism={}), {"cluster.nodes": [2, 8]}).text(explain=True)
     text = " ".join(report.split())  # undo the line wrapping
 
     assert "parallelism.zero = 3, the fastest layout that fits" in text

@@ -40,7 +40,7 @@ FUNCTIONS = {
     "export": [rh.export_plan, rh.export_one_rank],
     "predict": [rh.simulate, rh.Result.text],
     "check": [Plan.load],
-    "scale": [rh.scale],
+    "scale": [rh.scale, rh.Scaling.text],
     "search": [rh.search, rh.Search.text],
     "compare": [rh.compare, rh.compare_trace, rh.Comparison.text],
     "learn": [rh.learn],
@@ -219,7 +219,7 @@ def test_exports_and_trace_comparisons_take_a_dict(simulate, path, tmp_path):
 def test_scale_takes_several_plans(path):
     study = rh.scale([path, TABLES | {"title": "other"}], {"nodes": [1, 2]})
     assert [row["plan"] for row in study.rows] == ["llama3.2-1b"] * 2 + ["other"] * 2
-    assert {"cost", "duration [days]"} < {axes.get_title("left") for axes in study.plot().axes}
+    assert [axes.get_ylabel().split()[0] for axes in study.plot().axes] == ["duration", "cost"]
 
 
 def test_search_takes_a_dict_without_a_valid_layout():

@@ -191,39 +191,18 @@ def test_timeline_with_hsdp_has_gather_and_reduce_streams_and_plots(resnet):
 
 
 @pytest.mark.slow
-def test_a_scaling_plot_has_time_and_efficiency_against_devices(resnet, tmp_path):
+def test_a_scaling_plot_has_the_throughput_against_the_size(resnet, tmp_path):
     scaling = scale(resnet, {"cluster.nodes": [1, 2, 4]})
-    figure = scaling.plot(tmp_path / "curve.svg")
-    assert len(figure.axes) == 2
-    text = svg_text(tmp_path / "curve.svg")
-    for expected in ("step time [ms]", "efficiency", "ideal", "GPUs"):
-        assert expected in text
-    assert scaling.answer.splitlines()[0][:40] in text
-
-
-@pytest.mark.slow
-def test_scaling_plot_marks_the_scaling_limit(gpt, tmp_path):
-    # Over 1 Gbit/s Ethernet, the gradient all-reduce soon outweighs the added compute.
-    plan = gpt.replace({"cluster.network.link": "ethernet-1"})
-    scaling = scale(plan, {"cluster.nodes": [64, 128, 256, 512]})
-    assert scaling.stop is not None
-    scaling.plot(tmp_path / "curve.svg")
-    limit_text = f"{scaling.stop.before.devices:,}"
-    assert f"beyond {limit_text} GPUs" in svg_text(tmp_path / "curve.svg")
-
-
-@pytest.mark.slow
-def test_sweep_at_a_fixed_device_count_is_plotted_as_bars(gpt, tmp_path):
-    over = {"parallelism.tensor": [4, 8], "parallelism.pipeline": [8, 16, 32]}
-    scaling = scale(gpt, over)
-    (axes,) = scaling.plot(tmp_path / "bars.svg").axes
-    assert len(axes.get_yticks()) == len(scaling.points)
-    assert "out of memory" in svg_text(tmp_path / "bars.svg")
+    (axes,) = scaling.plot(tmp_path / "curve.svg").axes
+    curve, linear = (list(line.get_ydata()) for line in axes.lines)
+    assert curve == [row["samples_per_s"] for row in scaling.rows]
+    assert linear == pytest.approx([curve[0] * nodes for nodes in (1, 2, 4)])
+    assert all(text in svg_text(tmp_path / "curve.svg") for text in ("samples/s", "nodes"))
 
 
 def test_scaling_plot_says_when_no_point_can_run(gpt, tmp_path):
     scale(gpt, {"cluster.nodes": [1, 3]}).plot(tmp_path / "none.svg")
-    assert "No point can run" in svg_text(tmp_path / "none.svg")
+    assert "No point has a known throughput" in svg_text(tmp_path / "none.svg")
 
 
 @pytest.mark.slow
@@ -233,7 +212,7 @@ def test_scaling_plot_marks_oom_points(gpt, tmp_path, weak):
     scaling = scale(gpt, over, weak=weak)
     assert {point.status for point in scaling.points} == {"out_of_memory", "completed"}
     scaling.plot(tmp_path / "curve.svg")
-    assert "out of memory" in svg_text(tmp_path / "curve.svg")
+    assert "OOM" in svg_text(tmp_path / "curve.svg")
 
 
 def test_timeline_draws_each_pass_as_one_box_even_on_an_explicit_network_topology(gpt):
@@ -269,7 +248,7 @@ def test_bars_are_labelled_by_value_and_an_outlier_is_cut_off():
     assert axes.texts[0].get_position()[0] > axes.get_xlim()[1] / 4
     assert all("$" in text.get_text() for text in axes.texts)
     assert not any(text.get_parse_math() for text in (*axes.texts, *figure.texts))
-    assert [len(panel.texts) for panel in scale([job, job], {"link": links}).plot().axes] == [3, 3]
+    assert len(scale([job, job], {"link": links}).plot().axes[0].texts) == 2 * 3
 
 
 @pytest.mark.slow

@@ -3,13 +3,12 @@
 import csv
 import io
 import json
+import re
 
 import pytest
 
 from rehearsal import Plan, compare, scale
 from rehearsal.simulator.analyses.ratio_range import error_range, is_too_close
-from rehearsal.simulator.analyses.scaling.scaling_summary import format_curve_conclusion
-from tests.simulator.test_scaling import make_point
 
 ENDS = ("speedup_low", "speedup_high", "efficiency_low", "efficiency_high")
 FSDP = {
@@ -55,12 +54,10 @@ def test_range_reaches_a_shared_fabric_unless_the_plan_states_its_own(scaling):
     unknown = scaling.rows[-1]
     shared = predict_efficiency("16 us", {"64": "33 GB/s"}).rows[-1]
     assert unknown["efficiency_low"] <= shared["efficiency"] < 0.5 * unknown["efficiency"]
-    assert scaling.answer.startswith("May scale to the largest size")
     assert "cluster.network.ring_step" in scaling.notes[-1]
     tuned = predict_efficiency("5 us", {"64": "350 GB/s"})
     assert tuned.rows[-1]["efficiency_low"] > 0.7 * tuned.rows[-1]["efficiency"]
-    assert "shared fabric" not in tuned.text()
-    assert tuned.answer.startswith("Scales to the largest size")
+    assert "shared fabric" not in tuned.text(explain=True)
 
 
 def test_compare_reaches_the_shared_fabric_as_scale_does(scaling):
@@ -72,9 +69,10 @@ def test_compare_reaches_the_shared_fabric_as_scale_does(scaling):
 def test_every_format_has_the_range(scaling):
     row = scaling.rows[-1]
     cell = f"{row['efficiency_low']:.0%} … {row['efficiency_high']:.0%}"
-    assert cell in scaling.answer
-    assert any("1,024" in line and cell in line for line in scaling.text().splitlines())
-    assert f"<td>{cell}</td>" in scaling._repr_html_()
+    assert cell in scaling.text(explain=True)
+    ends = re.search(r"\(90 %: (\S+) to (\S+)\)", scaling.answer).groups()
+    assert [*map(float, ends)] == pytest.approx([row[end] for end in ENDS[:2]], rel=5e-3)
+    assert scaling.answer in scaling._repr_html_()
     point = json.loads(json.dumps(scaling.to_json()))["points"][-1]
     *_, record = csv.DictReader(io.StringIO(scaling.to_csv()))
     for end in ENDS:
@@ -82,25 +80,13 @@ def test_every_format_has_the_range(scaling):
 
 
 @pytest.mark.slow
-def test_plots_shade_the_range(scaling):
-    study = scale([scaling.plan] * 2, {"cluster.nodes": [1, 16, 128]}, "analytical", weak=True)
-    for axes in (scaling.plot().axes[1], *study.plot().axes):
-        (band,) = axes.collections
-        ends = {y for x, y in band.get_paths()[0].vertices if x == 1024}
-        expected = [100 * scaling.rows[-1][end] for end in ENDS[2:]]
-        assert sorted(ends) == pytest.approx(expected)
-
-
-def test_conclusion_is_no_more_confident_than_the_range():
-    def conclude(rate):
-        larger = make_point(16, rate, exposed_communication=16 / rate - 0.08)
-        return format_curve_conclusion([make_point(8, 100.0), larger])
-
-    assert conclude(198).startswith("Scales to the largest size")
-    assert conclude(155).startswith("May scale to the largest size")
-    assert "It may stop paying off beyond 8:" in conclude(155)
-    assert "though the range reaches the threshold" in conclude(145)
-    assert "though" not in conclude(100)
+def test_a_curve_has_a_band_for_its_prediction_interval(scaling):
+    (band,) = scaling.plot().axes[0].collections
+    ends = {y for x, y in band.get_paths()[0].vertices if x == 128}
+    row = scaling.rows[-1]
+    tokens = row["tokens_per_s"] * row["step_time_s"]
+    expected = [tokens / row["interval_high_s"], tokens / row["interval_low_s"]]
+    assert sorted(ends) == pytest.approx(expected)
 
 
 @pytest.mark.parametrize(
@@ -155,6 +141,5 @@ def test_compare_and_scale_agree_on_the_range_and_the_verdict(key, values, is_cl
     data, row = comparison.to_json(), scaling.rows[1]
     assert [data[end] for end in ENDS] == pytest.approx([row[end] for end in ENDS])
     for text in (comparison.text(), comparison._repr_html_()):
-        assert f"{row['speedup_low']:.2f} … {row['speedup_high']:.2f}" in text
-    for text in (comparison.text(), scaling.answer):
-        assert ("too close to call" in text) == is_close
+        assert f"{row['speedup_low']:#.3g} to {row['speedup_high']:#.3g}" in " ".join(text.split())
+    assert (row["speedup_low"] <= 1 <= row["speedup_high"]) == is_close

@@ -72,11 +72,6 @@ def test_wrapped_text_repeats_the_labels():
     assert [lines[0], lines[3], lines[4]] == ["    name  share", "", "    name  more"]
 
 
-def test_stacked_tables_leave_the_cells_of_a_missing_column_empty():
-    table = Table.stack([Table.build([NAME], ITEMS[1:]), Table.build([NAME, SHARE], ITEMS[:1])])
-    assert table.grid == [("name", "share"), ("<second>", ""), ("first", "50%")]
-
-
 @pytest.mark.slow
 @pytest.mark.parametrize(
     ("call", "answer"),

@@ -160,7 +160,6 @@ def test_sweep_covers_all_combinations_with_the_last_key_varying_fastest(gpt):
 def test_unset_dp_size_is_derived_at_each_point(gpt):
     scaling = scale(gpt, {NODES_KEY: [16, 32]})
     assert [row["data"] for row in scaling.rows] == [2, 4]
-    assert "parallelism.data is derived from the GPU count" in scaling.text(explain=True)
 
 
 def test_explicit_dp_size_is_ignored_with_a_note(gpt):

@@ -15,7 +15,7 @@ from rehearsal.simulator.analyses.comparing.comparison_report import (
     build_run_row,
 )
 from rehearsal.simulator.analyses.point_columns import list_verdict_columns, metric_column
-from rehearsal.simulator.output.reported import Reported
+from rehearsal.simulator.analyses.reported import Reported
 from rehearsal.simulator.output.reporting.guess_notes import describe_guesses
 from rehearsal.simulator.output.table import Column, build_row
 from rehearsal.simulator.output.table_report import TableReport

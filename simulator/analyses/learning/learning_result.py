@@ -12,7 +12,7 @@ from typing_extensions import override
 from rehearsal.renamed_members import keep_old_names
 from rehearsal.simulator.analyses.learning.loss_curve import LossCurve
 from rehearsal.simulator.analyses.point_columns import format_label
-from rehearsal.simulator.output.reported import Reported
+from rehearsal.simulator.analyses.reported import Reported
 from rehearsal.simulator.output.reporting.table_formatting import format_rate, format_seconds
 from rehearsal.simulator.output.reporting.text_layout import REPORT_WIDTH
 from rehearsal.simulator.output.table import Column, Table, is_constant

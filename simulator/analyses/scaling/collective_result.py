@@ -10,6 +10,7 @@ from typing import TYPE_CHECKING, Any
 
 from typing_extensions import override
 
+from rehearsal.simulator.analyses.reported import Reported
 from rehearsal.simulator.analyses.scaling.quantities import Quantity
 from rehearsal.simulator.analyses.scaling.sweep_axes import PLAN_KEY, build_grid
 from rehearsal.simulator.analyses.scaling.sweep_view import (
@@ -17,7 +18,6 @@ from rehearsal.simulator.analyses.scaling.sweep_view import (
     SweepView,
     number_duplicates,
 )
-from rehearsal.simulator.output.reported import Reported
 from rehearsal.simulator.output.reporting.table_formatting import format_seconds
 from rehearsal.simulator.output.table import Column, build_row
 from rehearsal.simulator.output.table_report import TableReport

@@ -8,10 +8,10 @@ from typing import TYPE_CHECKING, Any
 
 from typing_extensions import override
 
+from rehearsal.simulator.analyses.reported import Reported
 from rehearsal.simulator.analyses.scaling.scaling_report import build_scaling_report, draw_scalings
 from rehearsal.simulator.analyses.scaling.scaling_result import Scaling
 from rehearsal.simulator.analyses.scaling.sweep import SweepValues, sweep_plan
-from rehearsal.simulator.output.reported import Reported
 from rehearsal.simulator.output.reporting.labels import plan_name
 from rehearsal.simulator.output.table_report import TableReport
 from rehearsal.simulator.planning.plan import Plan

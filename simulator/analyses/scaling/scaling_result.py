@@ -14,6 +14,7 @@ from rehearsal.simulator.analyses.point_columns import (
     list_outcome_columns,
     list_verdict_columns,
 )
+from rehearsal.simulator.analyses.reported import Reported
 from rehearsal.simulator.analyses.scaling.exchange_columns import (
     ALGORITHM,
     EXCHANGE_COLUMNS,
@@ -29,7 +30,6 @@ from rehearsal.simulator.analyses.scaling.scaling_report import (
     conclude,
     draw_scalings,
 )
-from rehearsal.simulator.output.reported import Reported
 from rehearsal.simulator.output.table import Column, build_row
 from rehearsal.simulator.output.table_report import TableReport
 from rehearsal.simulator.prediction.sweeping.points import (

@@ -8,12 +8,12 @@ from typing import TYPE_CHECKING, Any
 
 from typing_extensions import override
 
+from rehearsal.simulator.analyses.reported import Reported
 from rehearsal.simulator.analyses.search.hardware_data import HardwareSearchData
 from rehearsal.simulator.analyses.search.hardware_report import (
     build_hardware_report,
     build_hardware_rows,
 )
-from rehearsal.simulator.output.reported import Reported
 from rehearsal.simulator.output.table_report import TableReport
 from rehearsal.simulator.planning.plan import Plan
 from rehearsal.simulator.version import SCHEMA_VERSION
@@ -82,7 +82,7 @@ class HardwareSearch(HardwareSearchData, Reported):
 
     @override
     def _draw(self) -> Figure:
-        from rehearsal.simulator.analyses.search.search_plot import draw_hardware_search  # noqa: PLC0415 - matplotlib is heavy
+        from rehearsal.simulator.analyses.search.hardware_plot import draw_hardware_search  # noqa: PLC0415 - matplotlib is heavy
 
         return draw_hardware_search(self)
 

@@ -10,8 +10,6 @@ from matplotlib.figure import Figure
 
 from rehearsal.simulator.analyses.plot_elements import add_step_legend, draw_step_bars
 from rehearsal.simulator.analyses.point_columns import COST, DURATION, PointColumn
-from rehearsal.simulator.analyses.search.hardware_data import HardwareSearchData, list_shown_results
-from rehearsal.simulator.analyses.search.hardware_report import format_hardware_title
 from rehearsal.simulator.analyses.search.layout_columns import PEAK_MEMORY
 from rehearsal.simulator.analyses.search.layout_formatting import name_layout
 from rehearsal.simulator.analyses.search.parallel_layout import Layout
@@ -24,7 +22,7 @@ from rehearsal.simulator.output.plot.style import (
     set_figure_title,
 )
 from rehearsal.simulator.output.reporting.text_layout import wrap_paragraphs
-from rehearsal.simulator.prediction.sweeping.points import SweepPoint, format_settings, get_run
+from rehearsal.simulator.prediction.sweeping.points import SweepPoint
 
 _LABEL_WIDTH = 44  # characters
 _LINE_HEIGHT = 0.17  # inches
@@ -40,19 +38,10 @@ def draw_search(search: SearchData) -> Figure:
         for point, layout in zip(points, layouts, strict=True)
     ]
     title = format_title(search) + " (incomplete search)" * (not search.is_complete)
-    return _draw_rows(title, points, labels)
+    return draw_rows(title, points, labels)
 
 
-def draw_hardware_search(search: HardwareSearchData) -> Figure:
-    """Plot each configuration's duration and cost or, without a run, its step and memory."""
-    results = list_shown_results(search)
-    points = [result.point for result in results if result.point]
-    labels = [format_settings(result.settings) for result in results if result.point]
-    title = format_hardware_title(search) + " (incomplete search)" * (not search.is_complete)
-    return _draw_rows(title, points, labels, search.limits if any(map(get_run, points)) else None)
-
-
-def _draw_rows(
+def draw_rows(
     title: str,
     points: Sequence[SweepPoint],
     labels: Sequence[str],

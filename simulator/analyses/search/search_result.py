@@ -7,6 +7,7 @@ from typing import TYPE_CHECKING, Any
 
 from typing_extensions import override
 
+from rehearsal.simulator.analyses.reported import Reported
 from rehearsal.simulator.analyses.search.fabric_report import build_fabric_json, build_fabric_row
 from rehearsal.simulator.analyses.search.layout_columns import build_json_rows, build_layout_row
 from rehearsal.simulator.analyses.search.parallel_layout import (
@@ -19,7 +20,6 @@ from rehearsal.simulator.analyses.search.restriction_report import (
     build_restriction_row,
 )
 from rehearsal.simulator.analyses.search.search_data import SearchData
-from rehearsal.simulator.output.reported import Reported
 from rehearsal.simulator.output.reporting.labels import plan_name
 from rehearsal.simulator.output.table_report import TableReport
 from rehearsal.simulator.planning.plan import Plan

@@ -8,10 +8,10 @@ from typing import TYPE_CHECKING, Any
 
 from typing_extensions import override
 
+from rehearsal.simulator.analyses.reported import Reported
 from rehearsal.simulator.analyses.traces.findings import find_plan_contradictions, iter_trace_notes
 from rehearsal.simulator.analyses.traces.traced_step import TracedStep
 from rehearsal.simulator.api import Result
-from rehearsal.simulator.output.reported import Reported
 from rehearsal.simulator.output.reporting.guess_notes import describe_guesses
 from rehearsal.simulator.output.reporting.labels import plan_name
 from rehearsal.simulator.output.reporting.table_formatting import format_seconds
