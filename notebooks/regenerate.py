@@ -38,8 +38,12 @@ def regenerate_notebook(path: Path) -> None:
     for cell in notebook.cells:
         if cell.cell_type != "code":
             continue
-        # Progress messages on stderr depend on the machine's speed.
-        cell.outputs = [output for output in cell.outputs if output.get("name") != "stderr"]
+        # Whether a progress bar has left a blank line depends on the machine's speed.
+        cell.outputs = [
+            output
+            for output in cell.outputs
+            if output.get("name") != "stderr" and output.get("text", "data").strip()
+        ]
         for output in cell.outputs:
             data = output.get("data", {})
             if "image/png" in data:

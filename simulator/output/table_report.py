@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import re
 from collections.abc import Sequence
 from dataclasses import dataclass
 from html import escape
@@ -14,6 +15,11 @@ from rehearsal.simulator.output.reporting.text_layout import (
 from rehearsal.simulator.output.table import Table
 
 MAX_NOTES = 3
+_PYTHON_SPELLINGS = {
+    "--explain": ".text(explain=True)",
+    "--write best.toml": '.best.save("best.toml")',
+    "simulate learn": "learn()",
+}
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -67,4 +73,8 @@ class TableReport:
 
 
 def _render_lines(template: str, lines: Sequence[str]) -> str:
-    return template.format("<br>".join(map(escape, lines))) if any(lines) else ""
+    def render_code(match: re.Match[str]) -> str:
+        return f"<code>{_PYTHON_SPELLINGS.get(match[1], match[1])}</code>"
+
+    html = re.sub(r"`([^`]+)`", render_code, "<br>".join(map(escape, lines)))
+    return template.format(html) if any(lines) else ""

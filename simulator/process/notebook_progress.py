@@ -26,8 +26,8 @@ def is_notebook_stream(stream: TextIO | None) -> bool:
 class NotebookBar:
     """A bar that appears when it is first drawn. With a `total` of 0 it shows only the time."""
 
-    def __init__(self, label: str, total: int, stream: TextIO) -> None:
-        self._label, self._total, self._stream = label, total, stream
+    def __init__(self, label: str, total: int) -> None:
+        self._label, self._total = label, total
         self._bar: Any = None
 
     def draw(self, num_done: int, detail: str, elapsed: Seconds, num_cached: int = 0) -> None:
@@ -36,7 +36,7 @@ class NotebookBar:
             self._bar = import_module("tqdm").tqdm(
                 desc=self._label,
                 total=self._total or None,
-                file=self._stream,
+                file=sys.stdout,  # JupyterLab would keep a red box for stderr
                 leave=False,
                 ncols=_BAR_WIDTH,
                 smoothing=0,

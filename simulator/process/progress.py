@@ -55,7 +55,7 @@ class Progress:
         self._start_time = self._last_update_time = clock()
         self._line_width = 0
         is_notebook = is_notebook_stream(self._stream)
-        self._bar = NotebookBar(label, total, self._stream) if is_notebook else None
+        self._bar = NotebookBar(label, total) if is_notebook else None
         self._outer: Progress | None = None
         self._last_update = (0, "", 0)
 

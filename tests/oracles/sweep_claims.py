@@ -37,7 +37,7 @@ SEPARATOR = r", (?![^(]*\))| and "
 RANGE = r"(?: \(90 %: (?P<low>.+?) to (?P<high>.+?)\))?"
 BEST = re.compile(
     r"(?:At (?P<size>.+?), the|The) [\w ]+? is (?:(?P<best>lowest|highest) with (?P<names>.+?): )?"
-    rf"(?P<value>\$?[\d.,]+%?(?: \w+)?(?:/s)?){RANGE}(?P<all>, within 1% for every setting)?"
+    rf"(?P<value>\$?[\d.,]+%?(?: \w+)?(?:/s)?){RANGE}(?P<all>, within 1 % for every setting)?"
     r"(?:, but scaling stops paying beyond (?P<limit>.+?))?\.(?: |$)"
 )
 RIVAL = re.compile(

@@ -449,7 +449,7 @@ def test_conclusion_compares_links_at_the_largest_size(resnet):
 
 def test_keys_without_an_effect_have_no_winner(resnet):
     conclusion = scale(resnet, {"training.loss_copies": [1, 2]}).answer
-    assert conclusion.endswith(", within 1% for every setting.")
+    assert conclusion.endswith(", within 1 % for every setting.")
 
 
 def test_keys_given_as_a_tuple_are_swept_together(resnet):

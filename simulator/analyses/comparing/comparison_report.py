@@ -33,6 +33,7 @@ from rehearsal.simulator.output.reporting.text_layout import REPORT_WIDTH
 from rehearsal.simulator.output.table import Column, Item, Table, build_row
 from rehearsal.simulator.output.table_report import TableReport
 from rehearsal.simulator.planning.tables.key_aliases import shortest_name
+from rehearsal.simulator.planning.text.suggestions import join_names
 from rehearsal.simulator.prediction.budget.run_cost import RunCost
 from rehearsal.simulator.prediction.results.phased_step import PHASE_LABELS, PHASE_PARAMETERS
 from rehearsal.simulator.prediction.rollout.record import Phases
@@ -230,7 +231,7 @@ def _conclude(comparison: ComparisonData, points: Sequence[SweepPoint]) -> list[
         return [step, f"The run goes from {old} to {new}."] if old != new else [step]
     if before == after or len(differences) == 1:
         return [step]
-    keys = ", ".join(map(shortest_name, differences[0].values))
+    keys = join_names(map(shortest_name, differences[0].values), "and")
     return [step, f"The change of {keys} has the largest effect."]
 
 

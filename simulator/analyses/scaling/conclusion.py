@@ -60,7 +60,7 @@ def describe_best(grid: SweepGrid, quantity: Quantity, best: Position) -> list[s
         winner = " and ".join(names) if " or " in names[-1] else join_names(names, "and")
         claim = f"{quantity.best} with {winner}: {value}"
     else:
-        claim = f"{value}, within {TIE_TOLERANCE:.0%} for every setting" if axes else value
+        claim = f"{value}, within {100 * TIE_TOLERANCE:g} % for every setting" if axes else value
     if size and quantity.name in SPEEDS:
         line = grid.get_line(size, best)
         if limit := _find_final_limit([*line.values()]):
@@ -108,18 +108,24 @@ def _get_fixed_axis(grid: SweepGrid, quantity: Quantity) -> SweepAxis | None:
 def _find_ties(
     grid: SweepGrid, quantity: Quantity, best: Position, axes: Sequence[SweepAxis]
 ) -> list[list[str]]:
-    """Return labels for each axis, such that all their combinations tie with the best point."""
+    """Return labels for each axis, such that all their combinations tie with the best point.
+
+    If only some values of an axis tie, they must also have the same cell in the table.
+    """
     labels, target = [[label] for label in best], quantity.get(grid.points[best]) or 0.0
     for axis in axes:
-        labels[axis.index] = [
-            label
-            for label in axis.phrases
-            if all(
-                (value := quantity.get(grid.points.get(axis.move(position, label)))) is not None
-                and isclose(value, target, rel_tol=TIE_TOLERANCE)
-                for position in product(*labels)
-            )
-        ]
+        close, equal = [], []
+        for label in axis.phrases:
+            points = (grid.points.get(axis.move(position, label)) for position in product(*labels))
+            values = [*map(quantity.get, points)]
+            if all(v is not None and isclose(v, target, rel_tol=TIE_TOLERANCE) for v in values):
+                close.append(label)
+                if (
+                    label == best[axis.index]
+                    or len({*map(quantity.column.format, [*values, target])}) == 1
+                ):
+                    equal.append(label)
+        labels[axis.index] = close if len(close) == len(axis.phrases) else equal
     return labels
 
 

@@ -14,6 +14,7 @@ from rehearsal.simulator.output.reporting.text_layout import REPORT_WIDTH
 from rehearsal.simulator.output.table import DASH, Column, Table
 
 CLOSE_MARK = "*"
+_MIN_REASON_SPREAD = 0.1  # on a log scale
 _MAX_LABEL_WIDTH = 44
 _MAX_PHRASE_WIDTH = 14  # of a heading such as `micro = 2`; a longer one drops the key
 
@@ -88,7 +89,8 @@ def _build_table(
     table = Table.build(columns, lines)
     for reason in reasons:
         cells = [{*map(reason.format_cell, line.values())} - {DASH} or {DASH} for line in lines]
-        if all(len(each) == 1 for each in cells) and len(set().union(*cells) - {DASH}) > 1:
+        differs = Quantity("", reason).measure_spread(grid.points.values()) > _MIN_REASON_SPREAD
+        if differs and all(len(each) == 1 for each in cells):
             table |= Table.build([Column(None, reason.heading, min, priority=1)], cells)
     return (build_label_table(down, [*rows]) | table).fit(REPORT_WIDTH)
 

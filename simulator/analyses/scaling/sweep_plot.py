@@ -25,7 +25,7 @@ from rehearsal.simulator.analyses.plot_elements import (
     draw_step_bars,
 )
 from rehearsal.simulator.analyses.point_columns import INTERVAL_HEADING
-from rehearsal.simulator.analyses.scaling.grid_table import format_cell, list_rows
+from rehearsal.simulator.analyses.scaling.grid_table import build_grid_table, format_cell, list_rows
 from rehearsal.simulator.analyses.scaling.quantities import Quantity
 from rehearsal.simulator.analyses.scaling.sweep_axes import Position, SweepAxis, SweepGrid
 from rehearsal.simulator.output.plot.style import (
@@ -57,10 +57,11 @@ def draw_sweep(
         beside: Further quantities for curves, if no key needs the panels.
     """
     figure = Figure(figsize=(_MIN_WIDTH, 1.0), layout="constrained")
+    axis = grid.numeric_axis
     if all(quantity.column.get(point) is None for point in grid.points.values()):
         figure.set_layout_engine("none")
         figure.text(0.012, 0.2, f"No point has a known {quantity.name}.", color=ALERT_COLOUR)
-    elif axis := grid.numeric_axis:
+    elif axis and any(_has_curve(grid, axis, each, quantity) for each in grid.points):
         _draw_curves(figure, grid, axis, [quantity, *beside])
     elif len(grid.axes) > 1:
         _draw_heatmap(figure, grid, quantity)
@@ -68,6 +69,12 @@ def draw_sweep(
         _draw_bars(figure, grid, quantity)
     set_figure_title(figure, title)
     return figure
+
+
+def _has_curve(grid: SweepGrid, axis: SweepAxis, position: Position, quantity: Quantity) -> bool:
+    return (
+        sum(quantity.get(each) is not None for each in grid.get_line(axis, position).values()) > 1
+    )
 
 
 def _draw_curves(
@@ -260,8 +267,8 @@ def _draw_bars(figure: Figure, grid: SweepGrid, quantity: Quantity) -> None:
 
 
 def _draw_heatmap(figure: Figure, grid: SweepGrid, quantity: Quantity) -> None:
-    """Draw the table with the first key across; darker cells are worse, on a log scale."""
-    across, *down = grid.axes
+    """Draw the table; darker cells are worse, on a log scale."""
+    *down, across = build_grid_table(grid, quantity)[1]
     rows = list_rows(grid, down)
     values = [value for value in map(quantity.get, grid.points.values()) if value] or [1.0]
     best = min(values) if quantity.best == "lowest" else max(values)
