@@ -28,7 +28,7 @@ HEAVY_DEPENDENCIES = {
     "simpy": "simulator/engines simulator/prediction/runs calibration",
     "networkx": "topologies",
     "matplotlib": "simulator/output/plot simulator/analyses simulator/api.py"
-    " calibration/torch_engine/entry_points.py calibration/torch_engine/shrinking/emulated_plot.py",
+    " calibration/torch_engine/entry_points.py",
     "pandas": "",
     "ipywidgets": "simulator/analyses/exploring/panel.py",
     "joblib": "simulator/prediction/sweeping",

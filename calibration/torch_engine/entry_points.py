@@ -9,7 +9,7 @@ import sys
 from collections.abc import Callable, Iterable
 from dataclasses import dataclass
 from pathlib import Path
-from typing import TYPE_CHECKING, Any
+from typing import TYPE_CHECKING, Any, cast
 
 from typing_extensions import override
 
@@ -18,9 +18,9 @@ from rehearsal.calibration.torch_engine import runner
 from rehearsal.calibration.torch_engine.processes.gpus import Backend
 from rehearsal.calibration.torch_engine.runner import ComputeMode, NetworkMode, RunOptions
 from rehearsal.calibration.torch_engine.training_task import DeviceName
+from rehearsal.simulator.analyses.reported import Reported
 from rehearsal.simulator.errors import PlanError, PlanIssue
-from rehearsal.simulator.output.notebook import notebook_html
-from rehearsal.simulator.output.reporting.dataframes import Tabular
+from rehearsal.simulator.output.table_report import TableReport
 from rehearsal.simulator.planning.plan import Plan
 from rehearsal.simulator.planning.plan_source import PlanSource, list_sources
 from rehearsal.simulator.planning.text.overrides import Overrides
@@ -60,7 +60,7 @@ class Execution:
         return self._text
 
 
-class EmulatedExecution(Execution, Tabular):
+class EmulatedExecution(Execution, Reported):
     """Result of `validate` with `shrink` on an emulated network, with one row per point.
 
     `details` has the `points`, their `median_error` and the `reversed_pairs`.
@@ -74,16 +74,23 @@ class EmulatedExecution(Execution, Tabular):
         """One dictionary per point, in SI base units."""
         return list(self.details.rows)
 
-    def plot(self, path: _Path | None = None) -> Figure:
-        """Plot predicted and measured step times, and save the figure to `path` if given."""
-        from rehearsal.calibration.torch_engine.shrinking.emulated_plot import draw_comparison
-        from rehearsal.simulator.output.plot.style import render_figure
+    @override
+    def _draw(self) -> Figure:
+        from rehearsal.simulator.analyses.plot_elements import draw_time_groups
 
-        return render_figure(lambda: draw_comparison(self.details), path)
+        points = sorted((p for p in self.details.points if p.reduced), key=lambda p: p.full_size_s)
+        factor = self.details.factors.time
+        series = {
+            "measured": [point.measured_s for point in points],
+            "predicted": [point.predicted_s for point in points],
+            f"full size × {factor:g}": [factor * point.full_size_s for point in points],
+        }
+        labels = [", ".join(map(str, point.settings.values())) for point in points]
+        return draw_time_groups(f"{self.details.title}: reduced step times", labels, series)
 
-    @notebook_html
-    def _repr_html_(self) -> str:
-        return str(self.details.build_report().to_html())
+    @override
+    def _build_report(self) -> TableReport:
+        return cast(TableReport, self.details.build_report())
 
 
 @name_untested_releases("torch")

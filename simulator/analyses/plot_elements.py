@@ -1,8 +1,8 @@
-"""Grid lines and step time bars that the plots of the analyses share."""
+"""Grid lines and bars that the plots of the analyses share."""
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Sequence
+from collections.abc import Iterable, Mapping, Sequence
 from itertools import pairwise
 from typing import Any
 
@@ -14,14 +14,16 @@ from rehearsal.simulator.analyses.point_columns import COST, DURATION
 from rehearsal.simulator.output.plot.style import (
     ALERT_COLOUR,
     COMPONENT_STYLES,
+    LINE_COLOURS,
     MUTED_COLOUR,
     TEXT_COLOUR,
     extract_unit,
+    set_figure_title,
 )
 from rehearsal.simulator.output.reporting.labels import MIN_VISIBLE_FRACTION
 from rehearsal.simulator.output.reporting.table_formatting import format_seconds
 from rehearsal.simulator.prediction.sweeping.points import PointMetrics, SweepPoint
-from rehearsal.topologies.units import Ratio, convert_to_unit
+from rehearsal.topologies.units import Ratio, Seconds, convert_to_unit
 
 REFERENCE_LINE_STYLE: dict[str, Any] = {
     "color": MUTED_COLOUR,
@@ -37,6 +39,40 @@ _CUT_BAR_RATIO: Ratio = 1.3  # of the length of a cut bar to that of the longest
 def draw_grid(axes: Axes) -> None:
     """Draw faint grid lines."""
     axes.grid(visible=True, color=MUTED_COLOUR, alpha=0.25, linewidth=0.6)
+
+
+def draw_labelled_bars(
+    axes: Axes,
+    positions: Iterable[float],
+    values: Sequence[Any],
+    texts: Iterable[str],
+    **style: Any,
+) -> None:
+    """Draw horizontal bars, each with its text in place of an axis; a value may be None."""
+    bars = axes.barh([*positions], [value or 0 for value in values], **style)
+    box = {"facecolor": "white", "edgecolor": "none", "pad": 0.5}  # hides lines behind the text
+    axes.bar_label(bars, [*texts], padding=4, bbox=box)
+    axes.set_xticks([])
+    axes.tick_params(length=0)
+    axes.spines["bottom"].set_visible(False)
+
+
+def draw_time_groups(
+    title: str, labels: Sequence[str], series: Mapping[str, Sequence[Seconds | None]]
+) -> Figure:
+    """Plot a group of bars for each label, with one bar for each named series of times."""
+    figure = Figure(figsize=(9.0, 1.4 + 0.24 * len(series) * len(labels)), layout="constrained")
+    axes, height = figure.subplots(), 0.8 / len(series)
+    for index, (name, times) in enumerate(series.items()):
+        positions = (row - 0.4 + (index + 0.5) * height for row in range(len(labels)))
+        texts = ("" if time is None else format_seconds(time) for time in times)
+        style = {"height": height, "color": LINE_COLOURS[index], "label": name}
+        draw_labelled_bars(axes, positions, times, texts, **style)
+    axes.set_yticks(range(len(labels)), labels)
+    axes.set(xmargin=0.12, ylim=(len(labels) - 0.4, -0.6))
+    figure.legend(loc="outside lower center", ncols=len(series))
+    set_figure_title(figure, title)
+    return figure
 
 
 def find_bar_limit(lengths: Iterable[float]) -> float:

@@ -291,7 +291,7 @@ def list_setting_columns(settings: Sequence[Mapping[str, Any]]) -> list[Column[M
             name,
             itemgetter(key),
             format_label,
-            role="setting" if values.count(values[0]) == len(values) else "label",
+            role="figure" if values.count(values[0]) == len(values) else "label",
             is_text=isinstance(values[0], str),
         )
         columns.append(column)

@@ -57,12 +57,12 @@ def print_json(content: dict[str, Any]) -> None:
     print_result(json.dumps(versioned, indent=2, allow_nan=False))
 
 
-def print_report(result: Any, *, as_json: bool) -> None:
-    """Print a result's `to_json()` or its `text()`."""
+def print_report(result: Any, *, as_json: bool, **options: bool) -> None:
+    """Print a result's `to_json()` or its `text(**options)`."""
     if as_json:
         print_json(result.to_json())
     else:
-        print_result(result.text())
+        print_result(result.text(**options))
 
 
 def _to_terminal_line(text: str) -> str:
@@ -117,11 +117,14 @@ def output_file(path: Path, *, is_complete: bool = True) -> Iterator[Path]:
         yield file
 
 
-def save_sweep(
-    result: Any, csv: AutosavedFile | None, plot: Path | None, *, is_complete: bool
+def save_result(
+    result: Any, csv: AutosavedFile | Path | None, plot: Path | None, *, is_complete: bool = True
 ) -> None:
-    """Write the table and the plot of a sweep, which may have been interrupted."""
-    if csv:
+    """Write the table and the plot of a result, which may have been interrupted."""
+    if isinstance(csv, Path):
+        with output_file(csv, is_complete=is_complete) as file:
+            file.write_text(result.to_csv(), encoding="utf-8")
+    elif csv:
         with report_write(csv.destination(is_complete=is_complete)):
             csv.finish(result.to_csv(), is_complete=is_complete)
     if plot:

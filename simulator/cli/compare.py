@@ -15,9 +15,8 @@ import click
 from rehearsal.simulator.cli.command_io import (
     check_plot_path,
     load_training_plan,
-    output_file,
-    print_json,
-    print_result,
+    print_report,
+    save_result,
 )
 from rehearsal.simulator.cli.options import (
     OUTPUT_FILE,
@@ -94,16 +93,8 @@ def compare(  # noqa: PLR0913, PLR0917 - one parameter per option
         from rehearsal.simulator.analyses.comparing.attribution import with_origins
 
         comparison = with_origins(compare_plans(before, after, engine), first, second, changes)
-    if as_json:
-        print_json(comparison.to_json())
-    else:
-        print_result(comparison.text(explain=explain))
-    if csv:
-        with output_file(csv) as file:
-            file.write_text(comparison.to_csv(), encoding="utf-8")
-    if plot:
-        with output_file(plot) as file:
-            comparison.plot(file)
+    print_report(comparison, as_json=as_json, explain=explain)
+    save_result(comparison, csv, plot)
 
 
 def is_trace(path: str) -> bool:

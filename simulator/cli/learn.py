@@ -13,8 +13,8 @@ import click
 from rehearsal.simulator.cli.command_io import (
     check_plot_path,
     load_training_plan,
-    output_file,
     print_report,
+    save_result,
 )
 from rehearsal.simulator.cli.options import (
     OUTPUT_FILE,
@@ -117,6 +117,4 @@ def learn(  # noqa: PLR0913, PLR0917 - one parameter per option
     check_plot_path(plot)
     result = run_learning(loaded_plans, over=sweep_values, **options)
     print_report(result, as_json=as_json)
-    if plot:
-        with output_file(plot) as file:
-            result.plot(file)
+    save_result(result, None, plot)

@@ -18,7 +18,7 @@ from rehearsal.simulator.cli.command_io import (
     load_training_plan,
     output_file,
     print_report,
-    save_sweep,
+    save_result,
 )
 from rehearsal.simulator.cli.options import (
     OUTPUT_FILE,
@@ -257,7 +257,7 @@ def _validate_emulated(
     )  # fmt: skip
     print_report(result, as_json=as_json)
     comparison = result.details
-    save_sweep(result, csv_file if csv else None, plot, is_complete=not comparison.is_interrupted)
+    save_result(result, csv_file if csv else None, plot, is_complete=not comparison.is_interrupted)
     if comparison.is_interrupted:
         raise KeyboardInterrupt
     if not comparison.is_comm_as_predicted:

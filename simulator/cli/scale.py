@@ -14,9 +14,8 @@ from rehearsal.simulator.cli.command_io import (
     check_plot_path,
     load_plan,
     load_training_plan,
-    print_json,
-    print_result,
-    save_sweep,
+    print_report,
+    save_result,
 )
 from rehearsal.simulator.cli.options import (
     OUTPUT_FILE,
@@ -124,12 +123,9 @@ def scale(  # noqa: PLR0913, PLR0917 - one parameter per option
         scaling = with_origins(scaling, plans, changes)
     parts = scaling.scalings if isinstance(scaling, ScalingStudy) else (scaling,)
     points = [point for part in parts for point in part.points]
-    if as_json:
-        print_json(scaling.to_json())
-    else:
-        print_result(scaling.text(explain=explain))
+    print_report(scaling, as_json=as_json, explain=explain)
     table_file = csv_file if csv and points else None
-    save_sweep(scaling, table_file, plot, is_complete=not scaling.is_interrupted)
+    save_result(scaling, table_file, plot, is_complete=not scaling.is_interrupted)
     if scaling.is_interrupted:
         raise KeyboardInterrupt
     if not any(point.is_feasible for point in points):

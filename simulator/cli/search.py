@@ -14,8 +14,8 @@ from rehearsal.simulator.cli.command_io import (
     check_plot_path,
     load_training_plan,
     output_file,
-    print_json,
-    print_result,
+    print_report,
+    save_result,
 )
 from rehearsal.simulator.cli.options import (
     OUTPUT_FILE,
@@ -149,17 +149,9 @@ def search(  # noqa: PLR0913, PLR0917 - one parameter per option
         winner = clusters.ranked[0].search if clusters.ranked else None
     else:
         result = winner = run_search(search_input, objective, **options)
-    if as_json:
-        print_json(result.to_json())
-    else:
-        print_result(result.text(energy=energy, explain=explain))
+    print_report(result, as_json=as_json, energy=energy, explain=explain)
     is_complete = not result.is_interrupted
-    if csv:
-        with output_file(csv, is_complete=is_complete) as file:
-            file.write_text(result.to_csv(), encoding="utf-8")
-    if plot:
-        with output_file(plot, is_complete=is_complete) as file:
-            result.plot(file)
+    save_result(result, csv, plot, is_complete=is_complete)
     if write and winner and result.best:
         from rehearsal.simulator.analyses.search.parallel_layout import LAYOUT_KEYS
         from rehearsal.simulator.analyses.search.plan_editing import apply_layout_to_text

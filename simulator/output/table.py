@@ -32,7 +32,7 @@ class Column(Generic[Item]):
         is_optional: Whether it is displayed only if some item has a value.
         is_redundant: Whether a report omits it without a word, given the set of its cells.
         priority: A table that is too wide keeps the highest priorities. None always has room.
-        role: What a report does with it. A `figure` or `setting` that is the same in every row is
+        role: What a report does with it. A `figure` that is the same in every row is
             left out, and stated in `Table.notes`. A
             `label` names its row, and stays like an `answer` even if it is constant.
         is_text: Whether its cells are left-aligned.
@@ -46,7 +46,7 @@ class Column(Generic[Item]):
     is_optional: bool = False
     is_redundant: Callable[[set[str]], bool] | None = None
     priority: int | None = None
-    role: Literal["label", "answer", "setting", "figure"] = "figure"
+    role: Literal["label", "answer", "figure"] = "figure"
     is_text: bool = False
 
     def format_cell(self, item: Item, dash: str = DASH) -> str:
@@ -146,7 +146,7 @@ class Table:
             declaration = column.declaration
             if not cells or (declaration.is_redundant and declaration.is_redundant(set(cells))):
                 continue
-            if declaration.role in {"setting", "figure"} and len(cells) > len(set(cells)) == 1:
+            if declaration.role == "figure" and len(cells) > len(set(cells)) == 1:
                 constants[column.heading] = cells[0]
             else:
                 columns.append(column)

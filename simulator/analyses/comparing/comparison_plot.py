@@ -14,6 +14,7 @@ from rehearsal.simulator.analyses.comparing.comparison_report import (
     label_difference,
     rank_differences,
 )
+from rehearsal.simulator.analyses.plot_elements import draw_labelled_bars
 from rehearsal.simulator.output.plot.style import (
     ALERT_COLOUR,
     LINE_COLOURS,
@@ -57,12 +58,10 @@ def _draw_changes(
     axes: Axes, names: list[str], changes: list[float], format_value: Callable[[float], str]
 ) -> None:
     colours = [ALERT_COLOUR if change > 0 else LINE_COLOURS[0] for change in changes]
-    bars = axes.barh(range(len(names)), changes, color=colours)
-    axes.bar_label(bars, [format_signed(change, format_value) for change in changes], padding=4)
+    texts = (format_signed(change, format_value) for change in changes)
+    draw_labelled_bars(axes, range(len(names)), changes, texts, color=colours)
     axes.set_yticks(range(len(names)), names)
-    axes.set_xticks([])  # each bar has its value
-    axes.tick_params(axis="y", length=0)
-    axes.spines[["left", "bottom"]].set_visible(False)
+    axes.spines["left"].set_visible(False)
     # Otherwise the margins stop at zero and cut off the labels of short bars.
     axes.use_sticky_edges = False
     axes.margins(x=0.6)

@@ -22,6 +22,7 @@ from rehearsal.simulator.analyses.plot_elements import (
     REFERENCE_LINE_STYLE,
     add_step_legend,
     draw_grid,
+    draw_labelled_bars,
     draw_step_bars,
 )
 from rehearsal.simulator.analyses.point_columns import INTERVAL_HEADING
@@ -250,7 +251,6 @@ def _draw_bars(figure: Figure, grid: SweepGrid, quantity: Quantity) -> None:
         _MIN_WIDTH + _CHAR_WIDTH * min(40, max(map(len, labels))), 1.4 + _ROW_HEIGHT * len(points)
     )
     axes = figure.subplots()
-    axes.set_ylabel("".join(axis.name for axis in grid.axes if len(points) > 3))
     if isinstance(points[0], SweepPoint) and quantity.name in {"step time", "duration"}:
         steps = [point.measures.step_time_s for point in points if point.is_feasible]
         if steps == sorted(steps):  # otherwise the steps do not explain the durations
@@ -258,12 +258,10 @@ def _draw_bars(figure: Figure, grid: SweepGrid, quantity: Quantity) -> None:
             add_step_legend(figure, [point.measures for point in points], num_columns=3)
             return
     colours = [LINE_COLOURS[0] if point.is_feasible else MUTED_COLOUR for point in points]
-    bars = axes.barh(labels, [quantity.column.get(point) for point in points], 0.7, color=colours)
-    axes.bar_label(bars, [format_cell(quantity, point) for point in points], padding=4)
-    axes.invert_yaxis()
-    axes.margins(x=0.15)
-    axes.set_xticks([])
-    axes.set_xlabel(quantity.label)
+    values, texts = [*map(quantity.column.get, points)], (format_cell(quantity, p) for p in points)
+    draw_labelled_bars(axes, range(len(points)), values, texts, height=0.7, color=colours)
+    axes.set_yticks(range(len(labels)), labels)
+    axes.set(xmargin=0.2, ylim=(len(labels) - 0.5, -0.5))
 
 
 def _draw_heatmap(figure: Figure, grid: SweepGrid, quantity: Quantity) -> None:

@@ -52,7 +52,7 @@ def _layout_column(
 ) -> PointColumn:
     """Declare the column of a field of `Layout`; by default, it is hidden if no row sets it."""
     get_value = get or attrgetter(field)
-    options = {"role": "setting", "is_redundant": all_are(DASH), **options}
+    options = {"is_redundant": all_are(DASH), **options}
     key = LAYOUT_KEYS[field]
     return Column(key, heading, lambda p: p.plan and get_value(Layout.from_point(p)), **options)
 

@@ -8,7 +8,11 @@ from math import inf
 from matplotlib.axes import Axes
 from matplotlib.figure import Figure
 
-from rehearsal.simulator.analyses.plot_elements import add_step_legend, draw_step_bars
+from rehearsal.simulator.analyses.plot_elements import (
+    add_step_legend,
+    draw_labelled_bars,
+    draw_step_bars,
+)
 from rehearsal.simulator.analyses.point_columns import COST, DURATION, PointColumn
 from rehearsal.simulator.analyses.search.layout_columns import PEAK_MEMORY
 from rehearsal.simulator.analyses.search.layout_formatting import name_layout
@@ -74,15 +78,10 @@ def _draw_bars(
     axes: Axes, column: PointColumn, points: Sequence[SweepPoint], colour: str, limit: float = inf
 ) -> None:
     values = [column.get(point) or 0.0 for point in points]
-    bars = axes.barh(range(len(points)), values, 0.7, color=colour)
-    box = {"facecolor": "white", "edgecolor": "none", "pad": 1}  # hides the line of the limit
-    axes.bar_label(bars, [*map(column.format_cell, points)], padding=4, bbox=box)
+    texts = map(column.format_cell, points)
+    draw_labelled_bars(axes, range(len(points)), values, texts, height=0.7, color=colour)
     if limit < _MAX_LIMIT_RATIO * max(values):
         axes.axvline(limit, color=ALERT_COLOUR, linestyle="--", linewidth=1)
         axes.set_xticks([limit], [f"limit: {column.format(limit)}"], color=ALERT_COLOUR)
-    else:
-        axes.set_xticks([])  # each bar has its value
     axes.margins(x=0.4)
     axes.set_title(str(column.heading))
-    axes.tick_params(length=0)
-    axes.spines["bottom"].set_visible(False)

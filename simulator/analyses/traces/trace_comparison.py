@@ -122,9 +122,11 @@ class TraceComparison(Reported):
 
     @override
     def _draw(self) -> Figure:
-        from rehearsal.simulator.analyses.traces.comparison_plot import draw_trace_comparison  # noqa: PLC0415 - matplotlib is heavy
+        from rehearsal.simulator.analyses.plot_elements import draw_time_groups  # noqa: PLC0415 - matplotlib is heavy
 
-        return draw_trace_comparison(self._heading, self._label_rows())
+        rows = self._label_rows()
+        series = {str(column.heading): [*map(column.get, rows)] for column in _COLUMNS[1:3]}
+        return draw_time_groups(self._heading, [label for label, _ in rows], series)
 
     @override
     def __repr__(self) -> str:
