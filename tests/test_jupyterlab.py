@@ -48,7 +48,7 @@ priced = Plan(
     cluster={{"device": "h100", "nodes": 8, "gpus_per_node": 8}},
     run={{"tokens": 200e9}},
 )
-scale(priced, {{"node_mtbf": ["264 d", "12 h"], "device": ["h100", "b200"]}})""",
+scale(priced, {{"node_mtbf": ["264 d", "12 h"], "device": ["h100", "b200"]}}, show="cost")""",
     "cluster-search": """
 from rehearsal import search
 small = priced.replace(model="llama3.2-1b", global_=16, nodes=1, library="ddp")

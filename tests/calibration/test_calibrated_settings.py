@@ -127,7 +127,8 @@ def test_a_large_unexplained_miss_is_shown_beside_the_prediction(tmp_path):
     for row in (result.to_json(), sweep.rows[0]):
         assert row["rescaled_step_time_s"] == pytest.approx(measured, rel=0.01)
     comparison = compare(calibrated, overrides={"batch.global": 16})
-    for report in (calibration, result, sweep, comparison, search(calibrated)):
+    for report in (calibration, result, sweep, search(calibrated)):
         assert "rescaled" in report.text()
         assert "rescaled" in report._repr_html_()
+    assert "if the measured miss recurs" in comparison.text()
     assert predict(plan).rescaled_step_time_s is None

@@ -87,8 +87,9 @@ def test_every_report_of_the_saved_plan_shows_guesses_and_dropped_settings(tmp_p
         "notes": " ".join([*result.notes, *(each.description for each in result.assumptions)]),
         "page": result.to_html(),
         "notebook": result._repr_html_(),
-        "sweep": scale(plan, {"cluster.nodes": [2, 4]}).text(),
+        "sweep": scale(plan, {"cluster.nodes": [2, 4]}).text(explain=True),
     }
+    assert "guessed or not modelled" in scale(plan, {"cluster.nodes": [2]}).text()
     for name, report in reports.items():
         assert "guessed cluster.device" in report, name
         assert "not in the plan: odd_option = 3" in report, name

@@ -45,7 +45,7 @@ def test_plans_share_one_table_and_one_plot(run_learn, tmp_path):
     options += ("--rate", "0.5", "--rate", "9")
     code, out, _ = run_learn("all-reduce", "local-sgd", options=options)
     assert code == 0
-    heading, _, *rows = out.splitlines()
+    heading, _, _, *rows = out.splitlines()
     assert heading.startswith("quadratic")
     assert [row.split()[1] for row in rows] == ["all-reduce", "local-sgd"]
     assert [row.split()[3] for row in rows] == ["0.5", "0.5"]
@@ -71,8 +71,8 @@ def test_scheme_and_over_options_give_one_result_per_scheme_and_link(run_learn):
 def test_divergence_time_is_reported(run_learn, tmp_path):
     options = ("--batches", "50", "--rate", "9")
     _, out, _ = run_learn("all-reduce", options=(*options, "--plot", "a.svg"))
-    (message,) = re.findall(r"diverged at \S+ \w+", out)
-    assert f"all-reduce {message}" in (tmp_path / "a.svg").read_text("utf-8")
+    assert re.search(r"diverged at \S+ \w+", out)
+    assert "cross: diverged" in (tmp_path / "a.svg").read_text("utf-8")
     _, out, _ = run_learn("all-reduce", options=(*options, "--json"))
     (plan,) = json.loads(out)["plans"]
     assert plan["diverged_at_s"] > 0

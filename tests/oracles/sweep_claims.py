@@ -86,7 +86,7 @@ def read_table(result):
             unescape(cell).replace("<br>", " ")
             for cell in re.findall("<t[hd][^>]*>(.*?)</t[hd]>", row)
         ]
-        for row in re.findall("<tr>(.*?)</tr>", result._repr_html_())
+        for row in re.findall("<tr>(.*?)</tr>", re.sub("</?span>", "", result._repr_html_()))
     )
     for above, row in pairwise(rows):
         start = next(index for index, cell in enumerate(row) if cell)
@@ -173,14 +173,18 @@ def list_gains_per_doubling(rates):
 
 
 def check_limit(rates, limit):
-    gains = [*list_gains_per_doubling(rates).values()]
+    gains, values = [*list_gains_per_doubling(rates).values()], [*rates.values()]
     place = [*rates].index(read_label(limit))
-    assert max(gains[place:]) < 1.5 * (1 + ROUNDING)
+    for gain, rate in zip(gains[place:], values[place + 1 :], strict=True):
+        assert gain < 1.5 * (1 + ROUNDING) or rate < values[place] * (1 + ROUNDING)
     assert place == 0 or gains[place - 1] > 1.5 * (1 - ROUNDING)
 
 
 def check_scaling(table, match):
-    rates = {k: read_number(row["efficiency"]) * int(k) for k, row in table.rows.items()}
+    rates = {
+        k: read_number(row.get("tokens/s", "")) or read_number(row["efficiency"]) * int(k)
+        for k, row in table.rows.items()
+    }
     before, after = (
         read_label(each) for each in (match["limit"] or match["before"], match["after"])
     )
@@ -213,8 +217,8 @@ def check_best(table, match, rest):
     for position in winners:
         assert_close(value, table.cells[position], 0.01 + ROUNDING)
     if match["limit"]:
-        exponent = 1 if table.quantity.endswith("/s") else -1
-        grows = table.is_weak and table.quantity == "step time"
+        exponent = -1 if table.quantity in {"step time", "duration"} else 1
+        grows = table.quantity == "efficiency" or (table.is_weak and table.quantity == "step time")
         lines = [table.get_line(size, each) for each in winners if table.cells[each] == value]
         check_limit({k: v**exponent * int(k) ** grows for k, v in lines[0].items()}, match["limit"])
     if rest:

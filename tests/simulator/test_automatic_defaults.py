@@ -159,5 +159,5 @@ def test_scaling_report_suggests_a_fix_if_every_point_is_oom():
 
     text = scale(unsharded, {"cluster.nodes": [2, 8]}).text()
 
-    assert "No point can run" in text
-    assert "At 64 GPUs (nodes = 8) it would fit with parallelism.zero = " in text
+    assert "No point fits in memory." in text
+    assert "With 8 nodes, it would fit with parallelism.zero = " in text

@@ -289,6 +289,12 @@ def test_scaling_limit_is_the_last_device_count_before_speedup_per_doubling_drop
     )
 
 
+def test_an_efficient_doubling_that_stays_below_an_earlier_size_does_not_move_the_limit():
+    rates = {1: 100.0, 2: 4.0, 4: 8.0, 8: 8.0}
+    conclusion = format_curve_conclusion([make_point(*pair) for pair in rates.items()])
+    assert conclusion.startswith("Scaling stops paying beyond 1 node: ")
+
+
 def test_keys_swept_together_with_the_node_count_form_one_scaling_curve(resnet):
     scaling = scale(resnet, {(NODES_KEY, "batch.global"): [(1, 256), (2, 512)]})
     small, large = (row["samples_per_s"] for row in scaling.rows)

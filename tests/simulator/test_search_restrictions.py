@@ -1,6 +1,7 @@
 """A search names the layouts that it left out, and what they would gain."""
 
 import json
+import re
 
 import pytest
 
@@ -31,7 +32,7 @@ MOE_KEYS = ["ep", "tp", "cp", "pp"]
 
 
 def list_reports(result):
-    html = result._repr_html_().replace("<span>$</span>", "$")
+    html = re.sub("</?code>", "`", result._repr_html_().replace("<span>$</span>", "$"))
     return [" ".join(result.text().split()), html, json.dumps(result.to_json())]
 
 

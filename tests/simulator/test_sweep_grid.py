@@ -243,3 +243,9 @@ def test_five_schemes_on_four_graphs_and_two_links_are_all_plotted(tmp_path):
         assert ("ring" in str(row["algorithm"])) == (scheme in {"all-reduce", "local-sgd"})
         assert row["staleness"] == pytest.approx(31 * (scheme == "asynchronous"), abs=1)
         assert row["bytes_per_step"] == pytest.approx(2 * 4 * 1_557_611_200, rel=0.04)
+
+
+def test_a_graph_inside_the_nodes_adds_no_cables_between_them(plan):
+    workers = plan.replace({"node.topology": "nvlink-pairs"}, scheme="asynchronous", workers=5)
+    sweep = scale(workers, {"link": ["ethernet-1", "ethernet-10"]})
+    assert [row["cables_per_node"] for row in sweep.rows] == [1, 1]

@@ -21,7 +21,7 @@ from rehearsal.simulator.analyses.point_columns import (
     list_retry_warnings,
 )
 from rehearsal.simulator.analyses.ratio_range import list_fabric_notes, speedup_range
-from rehearsal.simulator.output.reporting.guess_notes import describe_guesses
+from rehearsal.simulator.output.reporting.guess_notes import describe_guesses, list_guess_hints
 from rehearsal.simulator.output.reporting.labels import (
     COMPONENT_LABELS,
     format_change,
@@ -247,7 +247,11 @@ def _list_notes(comparison: ComparisonData, points: Sequence[SweepPoint]) -> lis
             notes.append(f"{name} the change, a step takes {time} if the measured miss recurs.")
     if (winner := find_winning_scheme(comparison)) and (warning := format_step_warning(winner)):
         notes.append(warning)
-    return [*notes, *format_run_notes(points)]
+    return [
+        *notes,
+        *format_run_notes(points),
+        *list_guess_hints(comparison.first, comparison.second),
+    ]
 
 
 def _list_details(comparison: ComparisonData, points: Sequence[SweepPoint]) -> list[str]:

@@ -5,11 +5,17 @@ from __future__ import annotations
 from collections.abc import Sequence
 from itertools import product
 from math import isclose, log
+from operator import attrgetter
 from statistics import fmean
 from typing import Any
 
 from rehearsal.simulator.analyses.ratio_range import error_range
-from rehearsal.simulator.analyses.scaling.quantities import SPEEDS, TIE_TOLERANCE, Quantity
+from rehearsal.simulator.analyses.scaling.quantities import (
+    RUN_QUANTITIES,
+    SPEEDS,
+    TIE_TOLERANCE,
+    Quantity,
+)
 from rehearsal.simulator.analyses.scaling.scaling_limit import (
     SizeIncrease,
     compare_device_counts,
@@ -25,6 +31,7 @@ from rehearsal.topologies.units import Ratio
 _MAX_NAMED_TIES = 3
 _MIN_NOTABLE_RATIO: Ratio = 1.1
 _MAX_NOTED_EFFICIENCY: Ratio = 0.95
+_get_throughput = attrgetter("measures.throughput")
 _LOSS_NAMES = COMPONENT_LABELS | {
     "compute_s": "less efficient compute",
     "bubble_s": "the pipeline bubble",
@@ -161,7 +168,7 @@ def _describe_rival(
     name, start = axis.phrases[label], ""
     if len(axes) > 1 and axis is max(axes, key=lambda each: _measure_effect(grid, quantity, each)):
         start = f"The {axis.name} matters most: "
-        if name.startswith(f"{axis.name} = "):
+        if name != label:
             name, start = label, f"What matters most is {axis.name}: "
     clause, ends = _compare_points(quantity, point, line[label], name)
     return f"{start}{clause if start else clause[0].upper() + clause[1:]}{ends}.", bool(ends)
@@ -173,8 +180,11 @@ def _compare_points(quantity: Quantity, best: Any, rival: Any, name: str) -> tup
     if (cell := quantity.column.format_cell(rival)).endswith("%") or not low:
         return f"with {name} it is {cell}", ""
     ends, ratio = "", f"{_format_ratio(high / low)} times as high"
-    if quantity.name in {"step time", "throughput"}:
-        ends = _format_range(*map(_format_ratio, error_range(rival, best).times(high / low)))
+    if quantity.name in {"step time", "throughput", "duration", "cost"}:
+        ratios = error_range(rival, best).times(high / low)
+        # A run's own interval matters more, unless the order of the two is in doubt.
+        if ratios.low < 1 or quantity.name not in RUN_QUANTITIES:
+            ends = _format_range(*map(_format_ratio, ratios))
     if quantity.best == "lowest":
         return f"with {name} it is {ratio}", ends
     return f"it is {ratio} as with {name}", ends
@@ -187,10 +197,13 @@ def _measure_effect(grid: SweepGrid, quantity: Quantity, axis: SweepAxis) -> flo
 
 
 def _find_final_limit(points: Sequence[SweepPoint]) -> SizeIncrease | None:
-    """Return the first increase in size after which none is efficient."""
+    """Return the first inefficient increase in size, unless an efficient one later surpasses it."""
     limit = None
     for increase in size_increases(points):
-        limit = None if increase.is_efficient else limit or increase
+        if not increase.is_efficient:
+            limit = limit or increase
+        elif limit and _get_throughput(increase.after) > _get_throughput(limit.before):
+            limit = None
     return limit
 
 

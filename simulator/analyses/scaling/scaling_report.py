@@ -25,7 +25,7 @@ from rehearsal.simulator.analyses.scaling.sweep_view import (
     SweepView,
     number_duplicates,
 )
-from rehearsal.simulator.output.reporting.guess_notes import describe_guesses
+from rehearsal.simulator.output.reporting.guess_notes import list_guess_hints
 from rehearsal.simulator.output.reporting.labels import cluster_noun, plan_name
 from rehearsal.simulator.output.reporting.oom_advice import format_oom_hint
 from rehearsal.simulator.output.reporting.table_formatting import format_seconds
@@ -185,8 +185,8 @@ def _iter_notes(
     if any(view.quantity.get(point) is None for point in feasible) or len(grid.axes) < 2:
         yield from columns.format_run_notes(feasible)[: None if explain else 1]
     yield from _iter_fabric_warning(view)
-    if not explain and describe_guesses(*(scaling.plan for scaling in scalings)):
-        yield "The import guessed or dropped some settings; `--explain` lists them."
+    if not explain:
+        yield from list_guess_hints(*(scaling.plan for scaling in scalings))
 
 
 def _iter_memory_limit(grid: SweepGrid) -> Iterator[str]:

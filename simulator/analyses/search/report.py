@@ -28,7 +28,7 @@ from rehearsal.simulator.analyses.search.layout_formatting import format_gpu_cou
 from rehearsal.simulator.analyses.search.parallel_layout import Layout
 from rehearsal.simulator.analyses.search.restriction_report import describe_gain
 from rehearsal.simulator.analyses.search.search_data import SearchData, get_rank, list_tool_options
-from rehearsal.simulator.output.reporting.guess_notes import describe_guesses
+from rehearsal.simulator.output.reporting.guess_notes import describe_guesses, list_guess_hints
 from rehearsal.simulator.output.reporting.labels import RETRY_WARNING, plan_name, pluralize
 from rehearsal.simulator.output.table import Column, Table
 from rehearsal.simulator.output.table_report import TableReport
@@ -154,6 +154,7 @@ def _list_notes(search: SearchData, points: Sequence[SweepPoint]) -> list[str]:
     if (backend := find_backend(search.request.library, training.tool)) and backend.alternatives:
         names = " or ".join(backend.alternatives)
         notes.append(f"For sharded layouts, search with --set training.library={names}.")
+    notes += list_guess_hints(search.request.plan)
     notes.append(describe_close_rows(_label_close_rows(search, points)))
     return [*notes, *format_run_notes(search.ranked[:1]), WRITE_HINT * bool(search.ranked)]
 

@@ -27,6 +27,12 @@ def describe_guesses(*plans: Plan) -> list[str]:
     return list(dict.fromkeys(lines))
 
 
+def list_guess_hints(*plans: Plan) -> list[str]:
+    """Return one line that points to the details, if `describe_guesses` has any."""
+    hint = "Some settings are guessed or not modelled; `--explain` lists them."
+    return [hint] if describe_guesses(*plans) else []
+
+
 def _describe_omissions(plan: Plan) -> list[str]:
     """Return a line for each encoder and each imported setting that the plan leaves out."""
     guessed_keys = {guess.key for guess in iter_guesses(plan)}

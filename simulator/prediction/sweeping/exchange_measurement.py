@@ -69,6 +69,8 @@ def _add_link_load(exchange: Exchange, result: Prediction) -> Exchange:
         routed, link_bytes = result.routed, result.link_bytes
         assert routed and link_bytes is not None  # noqa: PT018 - narrows types
         network, loads = get_whole_network(routed.builder.router).network, link_bytes
+    if not network.num_links:  # the graph is inside a node, and a switch joins the nodes
+        return exchange
     times = loads[: network.num_links] / network.bandwidth
     cables = np.bincount(network.source)
     # The hosts of a rail-optimized graph are GPUs, which share their node's NICs.
