@@ -153,3 +153,9 @@ def test_search_takes_named_variants_and_keeps_their_layout_keys():
 def test_search_accepts_a_tool_without_a_library_and_a_batch_that_needs_a_layout():
     job = {"model": "gpt2", "tool": "axolotl", "global": 4, "device": "a100", "gpus_per_node": 8}
     assert search(job).request.plan.is_written("training.library")
+
+
+@pytest.mark.slow
+def test_search_passes_over_a_node_count_with_fewer_gpus_than_workers():
+    result = search(SMALL.replace(scheme="local-sgd", workers=4), nodes=[2, 4])
+    assert {point.devices for point in result.ranked} == {4}

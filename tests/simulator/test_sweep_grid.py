@@ -246,6 +246,7 @@ def test_five_schemes_on_four_graphs_and_two_links_are_all_plotted(tmp_path):
 
 
 def test_a_graph_inside_the_nodes_adds_no_cables_between_them(plan):
-    workers = plan.replace({"node.topology": "nvlink-pairs"}, scheme="asynchronous", workers=5)
+    node = {"topology": "nvlink-pairs", "pcie": "pcie-4-x16"}
+    workers = plan.replace({"cluster.node": node}, scheme="asynchronous", workers=5)
     sweep = scale(workers, {"link": ["ethernet-1", "ethernet-10"]})
     assert [row["cables_per_node"] for row in sweep.rows] == [1, 1]

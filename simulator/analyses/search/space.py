@@ -161,7 +161,9 @@ class SearchSpace:
         overrides = overrides_from_mapping({LAYOUT_KEYS["nodes"]: self._nodes})
         sections = parse_sections(self._tables, overrides, Plan.kind)
         cluster = self._select_trainer_gpus(sections["cluster"])
-        worker_layout, network = even_worker_layout(cluster, self._num_workers), cluster.network
+        # With more workers than GPUs, every layout is rejected later as invalid.
+        worker_layout = even_worker_layout(cluster, min(self._num_workers, cluster.num_devices))
+        network = cluster.network
         sections["cluster"] = cluster.with_derived(
             nodes=worker_layout.nodes_per_worker,
             devices_per_node=cluster.devices_per_node // worker_layout.workers_per_node,
