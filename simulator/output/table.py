@@ -32,9 +32,9 @@ class Column(Generic[Item]):
         is_optional: Whether it is displayed only if some item has a value.
         is_redundant: Whether a report omits it without a word, given the set of its cells.
         priority: A table that is too wide keeps the highest priorities. None always has room.
-        role: What a report does with it. A `figure` that is the same in every row is
-            left out, and stated in `Table.notes`. A
-            `label` names its row, and stays like an `answer` even if it is constant.
+        role: What a report does with it. A `figure` that is the same in every row is left out, and
+            stated in `Table.notes`. A `label` names its row, and stays like an `answer` even if it
+            is constant.
         is_text: Whether its cells are left-aligned.
     """
 

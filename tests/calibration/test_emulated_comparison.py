@@ -213,7 +213,7 @@ def test_python_result_has_rows_html_and_a_plot(plan_file, substitute):
     assert [row["measured_s"] for row in result.rows] == [None, None, 2.0, 1.0]
     assert result.rows[2]["error"] == result.rows[2]["predicted_s"] / 2.0 - 1
     assert "only one host" in result._repr_html_()
-    assert [bar.get_width() for bar in result.plot().axes[0].containers[-1]] == [1.0, 2.0]
+    assert [bar.get_width() for bar in result.plot().axes[0].containers[0]] == [1.0, 2.0]
 
 
 @pytest.mark.parametrize(

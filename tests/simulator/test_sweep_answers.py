@@ -91,6 +91,13 @@ def test_the_default_quantity_is_one_that_the_keys_change(changes, over, quantit
     assert f"{quantity} by " in scale(SMALL.replace(changes), over).title
 
 
+def test_numbers_are_labelled_as_people_write_them_and_stay_distinct():
+    sweep = scale(SMALL, {"tokens": [300e9, 1e9, 1.000001e9], "price": [0.5, 2.0]})
+    headings, rows = read_table(sweep)
+    assert headings[1:] == ["price = 0.5", "price = 2"]
+    assert [row[0] for row in rows] == ["1e9", "1.000001e9", "300e9"]
+
+
 def test_show_chooses_the_quantity_of_the_table_and_the_plot():
     sweep = scale(SMALL, {"precision": ["bf16", "fp32"], "micro": [1, 2]}, show="memory")
     peaks = [row["memory_peak_bytes"] for row in sweep.rows]

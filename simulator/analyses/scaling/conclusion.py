@@ -101,11 +101,9 @@ def describe_scaling(grid: SweepGrid) -> list[str]:
     else:
         sentence = f"It scales to {after}, with {gain} of {before}{ends}."
     efficiency = shown.gain * (shown.before.devices or 0) / (shown.after.devices or 1)
-    loss = _LOSS_NAMES[shown.bottleneck]
-    return [
-        sentence,
-        *[f"The largest loss comes from {loss}."] * (efficiency < _MAX_NOTED_EFFICIENCY),
-    ]
+    if efficiency >= _MAX_NOTED_EFFICIENCY:
+        return [sentence]
+    return [sentence, f"The largest loss comes from {_LOSS_NAMES[shown.bottleneck]}."]
 
 
 def _get_fixed_axis(grid: SweepGrid, quantity: Quantity) -> SweepAxis | None:
@@ -127,10 +125,8 @@ def _find_ties(
             values = [*map(quantity.get, points)]
             if all(v is not None and isclose(v, target, rel_tol=TIE_TOLERANCE) for v in values):
                 close.append(label)
-                if (
-                    label == best[axis.index]
-                    or len({*map(quantity.column.format, [*values, target])}) == 1
-                ):
+                cells = {*map(quantity.column.format, [*values, target])}
+                if label == best[axis.index] or len(cells) == 1:
                     equal.append(label)
         labels[axis.index] = close if len(close) == len(axis.phrases) else equal
     return labels

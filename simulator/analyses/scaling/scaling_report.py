@@ -101,17 +101,14 @@ def build_scaling_report(
     view = build_view(scalings, has_energy=has_energy)
     figures = _list_columns(scalings, view, has_energy=has_energy, explain=explain)
     table = view.build_table(figures, [exchange_columns.BYTES_SENT], explain=explain)
-    notes = dict.fromkeys(note for scaling in scalings for note in scaling.notes)
-    details = [
-        *table.notes,
-        *(f"Note: {note}." for note in notes),
-    ]
+    notes = [*_iter_notes(scalings, view, explain=explain)]
+    adjustments = dict.fromkeys(f"Note: {note}." for each in scalings for note in each.notes)
     return TableReport(
         title=view.title,
         conclusion=conclude(view),
         table=table,
-        notes=[*_iter_notes(scalings, view, explain=explain)],
-        details=details if explain else (),
+        notes=() if explain else notes,
+        details=[*notes, *table.notes, *adjustments] if explain else (),
         commands=[each.learn_command for each in scalings if explain and each.learn_command],
     )
 
@@ -199,10 +196,8 @@ def _iter_memory_limit(grid: SweepGrid) -> Iterator[str]:
         phrases = [*statuses]
         fitting = [index for index, each in enumerate(statuses.values()) if "completed" in each]
         for word, last, step in (("beyond", fitting[-1], 1), ("below", fitting[0], -1)):
-            if (
-                0 <= last + step < len(phrases)
-                and "out_of_memory" in statuses[phrases[last + step]]
-            ):
+            is_at_the_end = last + step in {-1, len(phrases)}
+            if not is_at_the_end and "out_of_memory" in statuses[phrases[last + step]]:
                 yield f"Nothing fits in memory {word} {phrases[last]}."
 
 
@@ -229,8 +224,7 @@ def draw_scalings(scalings: Sequence[ScalingData]) -> Figure:
     if not scalings[0].quantity:
         if view.grid.size_axis and view.quantity.name == "step time":
             view = view._replace(quantity=quantities["throughput"])
-        if view.quantity.name == "duration" and any(
-            map(quantities["cost"].get, view.grid.points.values())
-        ):
+        has_costs = any(map(quantities["cost"].get, view.grid.points.values()))
+        if view.quantity.name == "duration" and has_costs:
             beside = [quantities["cost"]]
     return view.draw(beside)

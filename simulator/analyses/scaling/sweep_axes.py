@@ -5,6 +5,7 @@ from __future__ import annotations
 from collections.abc import Collection, Iterable, Mapping, Sequence
 from contextlib import suppress
 from dataclasses import dataclass
+from decimal import Decimal
 from typing import Any, NamedTuple
 
 from rehearsal.simulator.analyses.scaling.named_variants import VARIANT_KEY, expand_variant
@@ -22,6 +23,7 @@ _SELF_EXPLANATORY_KEYS = frozenset(
     | {"training.library", "training.tool", "training.precision", "training.optimizer"}
 )
 _CLEARER_NAMES = {"model.name": "model", "batch.global": "batch.global"}
+_MIN_EXPONENT_FORM = 100_000  # so that token counts read as `300e9`
 _NUMBERED_CHOICES = frozenset({"parallelism.zero"})
 
 Position = tuple[str, ...]
@@ -205,6 +207,8 @@ def _format_phrase(key: str, name: str, value: object) -> str:
 def _format_value(value: object) -> str:
     if isinstance(value, bool):
         return str(value).lower()
+    if isinstance(value, float) and value >= _MIN_EXPONENT_FORM:
+        return Decimal(repr(value)).normalize().to_eng_string().replace("E+", "e")
     if isinstance(value, float):
-        return f"{value:g}"
+        return repr(value).removesuffix(".0")
     return "default" if value is None else str([*value] if isinstance(value, tuple) else value)
