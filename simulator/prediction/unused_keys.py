@@ -241,7 +241,7 @@ _ALWAYS_USED = {
     "cluster.network": "link",
     "cluster.sites": "count nodes bandwidth latency",
     "expect": "step_time memory_peak mfu samples_per_s tokens_per_s",
-    "imported": "format transport guesses dropped",
+    "imported": "format transport guesses dropped max_prompt_length",
 }
 
 

@@ -59,7 +59,7 @@ assert abs(ethernet["cost_usd"] / infiniband["cost_usd"] / cost_ratio - 1) < 1e-
 """,
     "contexts": """
 longest = max(row["model.sequence_length"] for row in contexts.rows)
-assert f"Largest sequence_length that fits: {longest:,}; {2 * longest:,} does" in contexts.answer
+assert f"Nothing fits in memory beyond sequence_length = {longest}." in contexts.answer
 assert simulate(contexts.results[lengths.index(longest)].search.best).fits == "yes"
 """,
     "sites": """

@@ -98,6 +98,14 @@ def test_numbers_are_labelled_as_people_write_them_and_stay_distinct():
     assert [row[0] for row in rows] == ["1e9", "1.000001e9", "300e9"]
 
 
+@pytest.mark.slow
+def test_sweeps_and_searches_name_the_last_value_that_fits():
+    plan, over = SMALL.replace(nodes=1, global_=4096), {"micro": [2, 8, 4096]}
+    keep = ["recompute", "zero"]
+    for result in (scale(plan, over), search(plan, over=over, keep=keep)):
+        assert "Nothing fits in memory beyond micro = 8." in result.text()
+
+
 def test_show_chooses_the_quantity_of_the_table_and_the_plot():
     sweep = scale(SMALL, {"precision": ["bf16", "fp32"], "micro": [1, 2]}, show="memory")
     peaks = [row["memory_peak_bytes"] for row in sweep.rows]

@@ -167,8 +167,7 @@ def _iter_notes(
         nearest = min(oom, key=lambda k: (-metrics[k].devices, metrics[k].memory_peak_bytes))
         if hint := format_oom_hint(freeze_plan(grid.points[nearest].plan)):  # it has its choices
             yield f"With {grid.describe(nearest) or 'this plan'}, {hint}."
-    if feasible and oom:
-        yield from _iter_memory_limit(grid)
+    yield from grid.iter_memory_limits()
     if close := [each for each, point in grid.points.items() if is_close_to_oom(point)]:
         is_marked = len(grid.axes) > 1 and not explain
         names = "; ".join(map(grid.describe, close)) or "this plan"
@@ -184,21 +183,6 @@ def _iter_notes(
     yield from _iter_fabric_warning(view)
     if not explain:
         yield from list_guess_hints(*(scaling.plan for scaling in scalings))
-
-
-def _iter_memory_limit(grid: SweepGrid) -> Iterator[str]:
-    """Name the last value of the numeric key that fits, if nothing fits at the next one."""
-    if axis := grid.numeric_axis:
-        statuses = {
-            axis.phrases[label]: {grid.points[position].status for position in positions}
-            for (label,), positions in grid.group([axis]).items()
-        }
-        phrases = [*statuses]
-        fitting = [index for index, each in enumerate(statuses.values()) if "completed" in each]
-        for word, last, step in (("beyond", fitting[-1], 1), ("below", fitting[0], -1)):
-            is_at_the_end = last + step in {-1, len(phrases)}
-            if not is_at_the_end and "out_of_memory" in statuses[phrases[last + step]]:
-                yield f"Nothing fits in memory {word} {phrases[last]}."
 
 
 def _iter_fabric_warning(view: SweepView) -> Iterator[str]:

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Collection, Iterable, Mapping, Sequence
+from collections.abc import Collection, Iterable, Iterator, Mapping, Sequence
 from contextlib import suppress
 from dataclasses import dataclass
 from decimal import Decimal
@@ -95,6 +95,18 @@ class SweepGrid:
         if axes is None:
             axes = (axis for axis in self.axes if (axis.index, position) not in self.ignored)
         return ", ".join(axis.phrases[position[axis.index]] for axis in axes)
+
+    def iter_memory_limits(self) -> Iterator[str]:
+        """Name the last value of the numeric key that fits, if nothing fits at the next one."""
+        if axis := self.numeric_axis:
+            statuses = {
+                axis.phrases[label]: {self.points[position].status for position in positions}
+                for (label,), positions in self.group([axis]).items()
+            }
+            for word, phrases in (("beyond", [*statuses][::-1]), ("below", [*statuses])):
+                fitting = [i for i, each in enumerate(phrases) if "completed" in statuses[each]]
+                if fitting and fitting[0] and "out_of_memory" in statuses[phrases[fitting[0] - 1]]:
+                    yield f"Nothing fits in memory {word} {phrases[fitting[0]]}."
 
 
 def build_grid(

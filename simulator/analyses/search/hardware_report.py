@@ -14,6 +14,7 @@ from rehearsal.simulator.analyses.point_columns import (
     format_run_notes,
     list_setting_columns,
 )
+from rehearsal.simulator.analyses.scaling.sweep_axes import build_grid
 from rehearsal.simulator.analyses.search.conclusion import (
     WRITE_HINT,
     Goal,
@@ -170,7 +171,17 @@ def _list_notes(search: HardwareSearchData, row_notes: Sequence[str]) -> list[st
     is_exact = searches[0].request.objective == "devices"
     close = [result for result in search.equal if not (is_exact or _is_tie(winner, result))]
     labels = [str(results.index(result) + 1) for result in (winner, *close)[:NUM_ALTERNATIVES]]
+    notes += _list_memory_limits(search)
     return [*notes, *row_notes, risk, describe_close_rows(labels), *run_notes, WRITE_HINT]
+
+
+def _list_memory_limits(search: HardwareSearchData) -> list[str]:
+    entries = [
+        (result.settings, result.point or replace(get_point(result), status="out_of_memory"))
+        for result in search.results
+        if result.point or _get_status(result) == "no fit"
+    ]
+    return [*build_grid(entries, [*zip(entries[0][0])], ()).iter_memory_limits()]
 
 
 def _list_gains(search: HardwareSearchData, goal: Goal) -> list[str]:
