@@ -46,8 +46,8 @@ _COLUMNS = [
     Column(None, "loss", _format_loss, role="answer"),
     _declare_column("time_to_target_s", "time to target", format_seconds),
     _declare_column("updates_per_s", "updates/s", format_rate, priority=4),
-    _declare_column("updates_to_target", "updates to target", "{:,}".format, priority=6),
-    _declare_column("samples_to_target", "samples to target", "{:,}".format, priority=1),
+    _declare_column("updates_to_target", "updates needed", "{:,}".format, priority=6),
+    _declare_column("samples_to_target", "samples needed", "{:,}".format, priority=1),
     _declare_column("spectral_gap", "spectral gap", "{:.3g}".format, is_optional=True, priority=3),
 ]
 
