@@ -173,7 +173,7 @@ def check_comparison(text):
     for sentence in second:
         if claim := re.fullmatch(r"The change of (.+) has the largest effect\.", sentence):
             largest = max(changes, key=lambda row: abs(read_number(row["step"] or "0")))
-            assert largest[""].split()[0] == claim[1].split(", ")[0]
+            assert largest[""].split()[0] == re.split(", | and ", claim[1])[0]
         else:
             runs = re.fullmatch(r"The run goes from (.+) to (.+)\.", sentence).groups()
             for run, row in zip(runs, (before, after), strict=True):

@@ -27,6 +27,7 @@ from rehearsal.simulator.prediction.sweeping.points import SweepPoint, get_run
 WRITE_HINT = "`--write best.toml` saves the winner, with the settings that the table omits."
 
 _MAX_NAMED_KEYS = 3
+_MEMORY_PRIORITY = 40  # above that of every setting
 
 
 class Goal(NamedTuple):
@@ -67,7 +68,11 @@ def list_figure_columns(
     """Return the figures of a search's table, which stay even if they are constant."""
     totals = [DURATION, COST, *[ENERGY] * has_energy] if any(map(get_run, points)) else []
     columns = dict.fromkeys([STEP_TIME, RESCALED_STEP, PEAK_MEMORY, *totals, goal.column])
-    return [replace(column, role="answer", priority=None) for column in columns]
+    # The memory is the last column to go if long labels would otherwise split the table.
+    return [
+        replace(column, role="answer", priority=_MEMORY_PRIORITY if column is PEAK_MEMORY else None)
+        for column in columns
+    ]
 
 
 def describe_winner(name: str, point: SweepPoint, goal: Goal, scope: str) -> str:
