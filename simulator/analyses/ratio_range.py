@@ -61,6 +61,20 @@ class Range(NamedTuple):
         return Range(factor * self.low, factor * self.high)
 
 
+def format_ratio(ratio: Ratio) -> str:
+    """Format a ratio with three digits, or as a whole number from 100.
+
+    >>> format_ratio(2), format_ratio(99.99), format_ratio(1234.5)
+    ('2.00', '100', '1,234')
+    """
+    return f"{ratio:#.3g}".rstrip(".") if ratio < 100 else f"{ratio:,.0f}"
+
+
+def format_uncertainty(low: str, high: str) -> str:
+    """Return what follows a figure in a conclusion, given the ends of its 90 % range."""
+    return "" if low == high else f" (90 %: {low} to {high})"
+
+
 class Differences(NamedTuple):
     """How a plan differs from its baseline, or the weight of each difference in the bound.
 

@@ -32,6 +32,7 @@ SWEPT_VALUES = VALUES | {
     ("cluster.network.link", "nics_per_node"): [("roce-100", 2), ("infiniband-hdr", 1)],
 }
 ROUNDING = 0.015  # of a ratio of two cells with three digits, itself with three digits
+EFFICIENCY_ROUNDING = 0.03  # an efficiency of a few percent has only two digits
 HEADINGS = {"peak memory": "memory", "exposed communication": "comm"}
 SEPARATOR = r", (?![^(]*\))| and "
 RANGE = r"(?: \(90 %: (?P<low>.+?) to (?P<high>.+?)\))?"
@@ -188,14 +189,14 @@ def check_scaling(table, match):
     before, after = (
         read_label(each) for each in (match["limit"] or match["before"], match["after"])
     )
-    assert_close(read_number(match["gain"]), rates[after] / rates[before], 0.03)
+    assert_close(read_number(match["gain"]), rates[after] / rates[before], EFFICIENCY_ROUNDING)
     assert_within_range(match, read_number(match["gain"]))
     gains = list_gains_per_doubling(rates)
     if match["limit"]:
         check_limit(rates, match["limit"])
     elif match["dip"]:
         start, end = read_label(match["start"]), read_label(match["end"])
-        assert_close(float(match["dip"]), rates[end] / rates[start], 0.03)
+        assert_close(float(match["dip"]), rates[end] / rates[start], EFFICIENCY_ROUNDING)
         assert gains[start] < 1.5 * (1 + ROUNDING)
     else:
         assert after == [*rates][-1]

@@ -94,6 +94,13 @@ def test_plot_has_curves_over_the_size_and_otherwise_bars(path):
     assert widths == [point.busbw for point in result.points if point.busbw]
 
 
+def test_short_keys_of_a_variant_are_those_of_the_collective(path):
+    named = scale(path, variants={"plain": {"algorithm": "ring"}, "other": {"algorithm": "tree"}})
+    swept = scale(path, {"algorithm": ["ring", "tree"]})
+    assert [point.time_s for point in named.points] == [point.time_s for point in swept.points]
+    assert all(point.is_feasible for point in named.points)
+
+
 def test_interrupted_sweep_returns_the_finished_points(path):
     def interrupt(_):
         raise KeyboardInterrupt

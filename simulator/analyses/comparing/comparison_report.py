@@ -20,7 +20,12 @@ from rehearsal.simulator.analyses.point_columns import (
     format_run_notes,
     list_retry_warnings,
 )
-from rehearsal.simulator.analyses.ratio_range import list_fabric_notes, speedup_range
+from rehearsal.simulator.analyses.ratio_range import (
+    format_ratio,
+    format_uncertainty,
+    list_fabric_notes,
+    speedup_range,
+)
 from rehearsal.simulator.output.reporting.guess_notes import describe_guesses, list_guess_hints
 from rehearsal.simulator.output.reporting.labels import (
     COMPONENT_LABELS,
@@ -217,10 +222,10 @@ def _conclude(comparison: ComparisonData, points: Sequence[SweepPoint]) -> list[
     step = f"The step stays at {before}."
     if before != after or comparison.first.batch.global_ != comparison.second.batch.global_:
         ratio = build_ratio_row(points)
-        speedup, low, high = (f"{ratio[f'speedup{end}']:#.3g}" for end in ("", "_low", "_high"))
+        speedup, low, high = (format_ratio(ratio[f"speedup{end}"]) for end in ("", "_low", "_high"))
         step = (
             f"The step goes from {before} to {after}, which gives {speedup} times the samples/s"
-            f" (90 %: {low} to {high})."
+            f"{format_uncertainty(low, high)}."
         )
     if comparison.costs:
         old, new = (

@@ -9,7 +9,7 @@ from operator import attrgetter
 from statistics import fmean
 from typing import Any
 
-from rehearsal.simulator.analyses.ratio_range import error_range
+from rehearsal.simulator.analyses.ratio_range import error_range, format_ratio, format_uncertainty
 from rehearsal.simulator.analyses.scaling.quantities import (
     RUN_QUANTITIES,
     SPEEDS,
@@ -60,7 +60,7 @@ def describe_best(grid: SweepGrid, quantity: Quantity, best: Position) -> list[s
     value += f" {quantity.label}" * (quantity.label != quantity.name)
     comparison, has_range = _describe_rival(grid, quantity, best, axes)
     if not has_range and (interval := quantity.get_interval(point)):
-        value += _format_range(*map(quantity.column.format, interval))
+        value += format_uncertainty(*map(quantity.column.format, interval))
     if any(names):
         # Alternatives come last, and `and` then sets them apart from the other values.
         names = sorted(filter(None, names), key=lambda name: " or " in name)
@@ -86,8 +86,8 @@ def describe_scaling(grid: SweepGrid) -> list[str]:
     limit = _find_final_limit([*line.values()])
     shown = limit or compare_device_counts(curve[0], curve[-1])
     before, after = (_name_size(size, line, point) for point in (shown.before, shown.after))
-    gain = f"{_format_ratio(shown.gain)} times the throughput"
-    ends = _format_range(*map(_format_ratio, shown.gain_range))
+    gain = f"{format_ratio(shown.gain)} times the throughput"
+    ends = format_uncertainty(*map(format_ratio, shown.gain_range))
     dips = [step for step in size_increases(line.values()) if not step.is_efficient]
     if limit:
         sentence = f"Scaling stops paying beyond {before}: with {after} it has {gain}{ends}."
@@ -96,7 +96,7 @@ def describe_scaling(grid: SweepGrid) -> list[str]:
         start, end = (_name_size(size, line, point) for point in (dip.before, dip.after))
         sentence = (
             f"With {after} it has {gain} of {before}{ends}, although the step from {start} to"
-            f" {end} gives only {_format_ratio(dip.gain)} times."
+            f" {end} gives only {format_ratio(dip.gain)} times."
         )
     else:
         sentence = f"It scales to {after}, with {gain} of {before}{ends}."
@@ -175,12 +175,12 @@ def _compare_points(quantity: Quantity, best: Any, rival: Any, name: str) -> tup
     low, high = sorted(quantity.get(point) or 0.0 for point in (best, rival))
     if (cell := quantity.column.format_cell(rival)).endswith("%") or not low:
         return f"with {name} it is {cell}", ""
-    ends, ratio = "", f"{_format_ratio(high / low)} times as high"
+    ends, ratio = "", f"{format_ratio(high / low)} times as high"
     if quantity.name in {"step time", "throughput", "duration", "cost"}:
         ratios = error_range(rival, best).times(high / low)
         # A run's own interval matters more, unless the order of the two is in doubt.
         if ratios.low < 1 or quantity.name not in RUN_QUANTITIES:
-            ends = _format_range(*map(_format_ratio, ratios))
+            ends = format_uncertainty(*map(format_ratio, ratios))
     if quantity.best == "lowest":
         return f"with {name} it is {ratio}", ends
     return f"it is {ratio} as with {name}", ends
@@ -205,11 +205,3 @@ def _find_final_limit(points: Sequence[SweepPoint]) -> SizeIncrease | None:
 
 def _name_size(size: SweepAxis, line: dict[str, Any], point: SweepPoint) -> str:
     return next(size.phrases[label] for label, other in line.items() if other is point)
-
-
-def _format_ratio(ratio: Ratio) -> str:
-    return f"{ratio:#.3g}".rstrip(".") if ratio < 100 else f"{ratio:,.0f}"
-
-
-def _format_range(low: str, high: str) -> str:
-    return "" if low == high else f" (90 %: {low} to {high})"

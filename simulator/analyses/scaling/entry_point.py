@@ -118,16 +118,17 @@ def scale(  # noqa: PLR0913 - public API
     """
     sources: list[Any] = [plan] if isinstance(plan, PlanFile) else list_sources(plan)
     loaded = [to_any_plan(source, overrides) for source in sources]
-    over = add_variants(over, variants)
     if collectives := [each for each in loaded if isinstance(each, CollectivePlan)]:
         _check_collective_request(len(loaded) - len(collectives), weak=weak, energy=energy)
         check_quantity(show, COLLECTIVE_QUANTITIES)
+        over = add_variants(over, variants, CollectivePlan.kind.required_tables)
         return sweep_collectives(collectives, over, show=show, on=on, keep=keep)
     # `to_plan` has the message for a similarity search.
     plans = [
         each if isinstance(each, Plan) else to_plan(source)
         for each, source in zip(loaded, sources, strict=True)
     ]
+    over = add_variants(over, variants)
     changed_keys = [key for settings in expand_sweep(over) for key in expand_variant(settings)]
     has_run = any(each.run for each in plans) or any(key.startswith("run") for key in changed_keys)
     check_quantity(show, list_quantities([]), has_run=has_run)

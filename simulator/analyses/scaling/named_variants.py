@@ -2,12 +2,12 @@
 
 from __future__ import annotations
 
-from collections.abc import Mapping
+from collections.abc import Collection, Mapping
 from typing import Any
 
 from rehearsal.simulator.errors import PlanError, PlanIssue
 from rehearsal.simulator.planning.tables.section_registry import SECTIONS
-from rehearsal.simulator.planning.tables.short_keys import is_plan_key
+from rehearsal.simulator.planning.tables.short_keys import expand_key, is_plan_key
 from rehearsal.simulator.planning.text.overrides import Overrides, to_overrides
 from rehearsal.simulator.planning.text.suggestions import unknown_dotted_key_issue
 
@@ -22,8 +22,11 @@ class VariantName(str):  # noqa: SLOT000 - it has an attribute
     changes: Mapping[str, Any]
 
 
-def add_variants(over: Any, variants: Any) -> Any:
+def add_variants(over: Any, variants: Any, tables: Collection[str] | None = None) -> Any:
     """Return a user's swept values by key, after the names of their `Variants`, if any.
+
+    Args:
+        tables: The top-level tables in which short keys are looked up. Default: all.
 
     Raises:
         PlanError: `variants` has another form, or an unknown key.
@@ -39,7 +42,10 @@ def add_variants(over: Any, variants: Any) -> Any:
         raise PlanError([issue], "the request")
     names = [*map(VariantName, variants)]
     for name, overrides in zip(names, variants.values(), strict=True):
-        name.changes = {override.key: override.value for override in to_overrides(overrides)}
+        name.changes = {
+            expand_key(override.raw_key, tables) if tables else override.key: override.value
+            for override in to_overrides(overrides)
+        }
     keys = dict.fromkeys(key for name in names for key in name.changes)
     if unknown := [key for key in keys if not is_plan_key(key) and key not in SECTIONS]:
         raise PlanError([*map(unknown_dotted_key_issue, unknown)], "the request")

@@ -16,6 +16,7 @@ from rehearsal.simulator.analyses.point_columns import (
     PointColumn,
     metric_column,
 )
+from rehearsal.simulator.analyses.ratio_range import format_uncertainty
 from rehearsal.simulator.analyses.search.layout_columns import PEAK_MEMORY, STEP_TIME
 from rehearsal.simulator.analyses.search.request import SearchRequest
 from rehearsal.simulator.analyses.search.search_data import SearchData
@@ -90,7 +91,7 @@ def describe_winner(name: str, point: SweepPoint, goal: Goal, scope: str) -> str
     elif run and run.duration_high_s:
         uncertain = _GOALS["days"]
         bounds = [*map(DURATION.format, (run.duration_low_s, run.duration_high_s))]
-    interval = f" (90 %: {' to '.join(bounds)})"
+    interval = format_uncertainty(*bounds)
     figures = [
         figure.column.format_cell(point) + figure.unit + interval * (figure is uncertain)
         for figure in dict.fromkeys([goal, uncertain, _GOALS["days"], _GOALS["money"]])
