@@ -9,6 +9,8 @@ the link type and is added by the cost model.
 from __future__ import annotations
 
 import difflib
+from collections.abc import Callable
+from dataclasses import replace
 from functools import lru_cache
 from math import ceil, isfinite
 from typing import Any, NamedTuple
@@ -60,10 +62,12 @@ class LinkBandwidths(NamedTuple):
     Fields:
         network: Per NIC and direction [B/s].
         fabric: From one GPU to all other GPUs of its node [B/s].
+        at_line_rate: Returns `network` for a NIC of another line rate. Default: in proportion.
     """
 
     network: BytesPerSecond
     fabric: BytesPerSecond
+    at_line_rate: Callable[[BytesPerSecond], BytesPerSecond] | None = None
 
 
 class NodePlacement(NamedTuple):
@@ -205,22 +209,39 @@ def build_network(
         GraphError: If the topology parameters are invalid.
     """
     family = topology_family(section)
+    if family == "file":
+        return _load_network_file(cluster, section, bandwidths)
     host_bandwidth = bandwidths.network * section.adapters_per_node
     if family == "switch":
         family = "star"
     parameters: dict[str, Any] = resolve_topology_parameters(cluster, section)
-    if family == "file":
-        parameters = {"path": section.file}
-    elif family == _RAIL_OPTIMIZED:
+    if family == _RAIL_OPTIMIZED:
         parameters |= {"servers": cluster.nodes, "rails": cluster.devices_per_node}
         parameters |= {"fabric_bandwidth": _fabric_bandwidth(bandwidths), "fabric_latency": 0.0}
         # The hosts of this graph are single GPUs, which share their node's NICs.
         host_bandwidth /= cluster.devices_per_node
     elif family in _FAMILIES_SIZED_BY_HOSTS:
         parameters["hosts"] = cluster.nodes
-    # A file may change between two calls.
-    builder = build_topology if family == "file" else _build_network_cached
-    return builder(family, bandwidth=host_bandwidth, latency=section.hop_latency, **parameters)
+    return _build_network_cached(
+        family, bandwidth=host_bandwidth, latency=section.hop_latency, **parameters
+    )
+
+
+def _load_network_file(
+    cluster: ClusterSection, section: NetworkSection, bandwidths: LinkBandwidths
+) -> Network:
+    """Load a graph file, whose edges state the line rate of all NICs of a cable together.
+
+    The result is not cached, because a file may change between two calls.
+    """
+    num_nics, line_rate = section.adapters_per_node, build_cluster(cluster).network.bandwidth
+    network = build_topology(
+        "file", path=section.file, bandwidth=num_nics * line_rate, latency=section.hop_latency
+    )
+    achieve = bandwidths.at_line_rate or (lambda rate: rate / line_rate * bandwidths.network)
+    rates, rate_index = np.unique(network.bandwidth / num_nics, return_inverse=True)
+    achieved_rates = np.array([achieve(rate) for rate in rates.tolist()])
+    return replace(network, bandwidth=num_nics * achieved_rates[rate_index])
 
 
 _build_network_cached = lru_cache(maxsize=8)(build_topology)

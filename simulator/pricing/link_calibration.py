@@ -133,8 +133,13 @@ def get_protocol_fits(link: Link, profile: Profile) -> list[LinkFit]:
     return [get_link_fit(link, profile), *extra_fits]
 
 
-def nic_bandwidth(link: Link, profile: Profile) -> BytesPerSecond:
-    """Return one link's bandwidth for large messages, before the limits of `transport`."""
+def nic_bandwidth(link: Link, profile: Profile, line_rate: BytesPerSecond = 0.0) -> BytesPerSecond:
+    """Return one link's bandwidth for large messages, before the limits of `transport`.
+
+    Args:
+        line_rate: Replaces the link's own, as for an edge of a graph file.
+    """
+    link = replace(link, bandwidth=line_rate) if line_rate else link
     return large_message_bandwidth(get_link_fit(link, profile), link)
 
 
