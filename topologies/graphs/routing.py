@@ -9,12 +9,13 @@ Regular topologies compute their routes in closed form. A pair that loses some p
 keeps the others. Other networks, and pairs that lose all their paths, use a breadth-first search.
 
 Dimension-order routes finish one dimension before the next, which is deadlock-free on meshes. Along
-a dimension that wraps around, they take the shorter direction, and ascend on a tie.
+a dimension that wraps around, they take the shorter direction. On a tie, `split` sends half each
+way, `hashed` picks by the hash, and `one` ascends from even coordinates and descends from odd ones.
 """
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Sequence
+from collections.abc import Iterable, Iterator, Sequence
 from dataclasses import dataclass, replace
 from functools import lru_cache
 from typing import Literal, NamedTuple, get_args
@@ -26,6 +27,7 @@ from rehearsal.topologies.graphs.closed_form_routing import (
     MultipathPolicy,
     RouteBlock,
     RouteRequest,
+    ecmp_index,
 )
 from rehearsal.topologies.graphs.network import GraphError, Network, PartitionError
 from rehearsal.topologies.graphs.path_tracing import (
@@ -114,8 +116,8 @@ def compute_routes(  # noqa: PLR0913 - two arguments and five options
 
     Args:
         pairs: Rows of (sender, receiver).
-        paths: The eligible paths. A pair whose dimension-order path has a failed link takes a
-            shortest path instead.
+        paths: The eligible paths. A pair whose dimension-order path has a failed link takes
+            shortest paths instead.
         spread: How traffic uses the eligible paths.
         seed: Seed of the ECMP hash.
         failed: Links that are down.
@@ -129,7 +131,8 @@ def compute_routes(  # noqa: PLR0913 - two arguments and five options
     failed_links = tuple(sorted(set(failed)))
     _check_routing_arguments(network, endpoints, paths, spread, failed_links)
     if paths == "dimension-order":
-        return _routes_in_dimension_order(network, endpoints, failed_links)
+        selection = PathSelection(spread, seed, endpoints[:, 0], endpoints[:, 1])
+        return _routes_in_dimension_order(network, selection, failed_links)
     if network.layout is None:
         return _routes_from_search(
             network, endpoints, failed_links, paths=paths, spread=spread, seed=seed
@@ -395,18 +398,21 @@ def _steps_to_routes(network: Network, num_pairs: int, steps: list[RouteStep]) -
 
 
 def _routes_in_dimension_order(
-    network: Network, endpoints: IntArray, failed: tuple[int, ...]
+    network: Network, selection: PathSelection, failed: tuple[int, ...]
 ) -> Routes:
-    """Route in dimension order, falling back to a shortest path around failures."""
-    pair, link = route_in_dimension_order(network, endpoints)
-    affected = np.unique(pair[np.isin(link, failed)])
-    keep = ~np.isin(pair, affected)
-    steps = [(pair[keep], link[keep], np.ones(int(keep.sum())))]
-    if len(affected):
-        detours = compute_routes(network, endpoints[affected], spread="one", failed=failed)
-        pair_index = np.repeat(affected, np.diff(detours.offsets))
-        steps.append((pair_index, detours.link, detours.fraction))
-    return _steps_to_routes(network, len(endpoints), steps)
+    """Route in dimension order, falling back to shortest paths around failures."""
+    spread, seed, sender, receiver = selection
+    steps = list(_iter_dimension_order_steps(network, selection))
+    routes = _steps_to_routes(network, len(sender), steps)
+    pair = np.repeat(np.arange(len(sender)), np.diff(routes.offsets))
+    affected = np.unique(pair[np.isin(routes.link, failed)])
+    if not len(affected):
+        return routes
+    endpoints = np.stack([sender, receiver], 1)[affected]
+    detours = compute_routes(network, endpoints, spread=spread, seed=seed, failed=failed)
+    route_index = np.arange(len(sender))
+    route_index[affected] = len(sender) + np.arange(len(affected))
+    return concat_routes([routes, detours]).select(route_index)
 
 
 def _check_routing_arguments(
@@ -459,12 +465,8 @@ def format_failed_links(failed: Iterable[int]) -> str:
     return f"{num_cables} failed link{'s' * (num_cables != 1)}"
 
 
-def route_in_dimension_order(network: Network, endpoints: IntArray) -> tuple[IntArray, IntArray]:
-    """Return the pair index and the link of every hop of every route.
-
-    Args:
-        network: A torus, mesh or hypercube.
-        endpoints: Rows of (sender, receiver).
+def _iter_dimension_order_steps(network: Network, selection: PathSelection) -> Iterator[RouteStep]:
+    """Yield the hops of all routes on a torus, mesh or hypercube.
 
     Raises:
         GraphError: The network is not a grid.
@@ -473,29 +475,31 @@ def route_in_dimension_order(network: Network, endpoints: IntArray) -> tuple[Int
         raise GraphError(f"dimension-order routing requires a torus or mesh, not {network.name}")
     # A grid has no switches, so its states are its hosts. Neighbours share exactly one cable.
     graph = build_reduced_graph(network, up_down=False, failed=()).graph
-    pair, node = np.arange(len(endpoints)), endpoints[:, 0].copy()
-    pairs: list[IntArray] = [np.zeros(0, np.int64)]
-    links: list[IntArray] = [np.zeros(0, np.int64)]
+    start = selection.sender
     for axis, size in enumerate(network.shape):
         stride = int(np.prod(network.shape[axis + 1 :]))
-        target_coord = endpoints[:, 1] // stride % size
-        direction = _direction(node // stride % size, target_coord, size, wraps=network.wraps)
-        while True:
-            coord = node // stride % size
-            is_moving = coord != target_coord
-            if not np.any(is_moving):
-                break
-            next_coord = np.where(is_moving, (coord + direction) % size, coord)
-            next_node = node + (next_coord - coord) * stride
-            pairs.append(pair[is_moving])
-            _, edge = graph.edges_between(node[is_moving], next_node[is_moving])
-            links.append(graph.link[edge])
-            node = next_node
-    return np.concatenate(pairs), np.concatenate(links)
+        coord = start // stride % size
+        offset = selection.receiver // stride % size - coord
+        ascending = (offset > 0).astype(np.float64)  # the fraction of each pair's bytes
+        if network.wraps and size > 2:
+            excess = 2 * (offset % size) - size
+            ascending = np.where(excess == 0, _break_ties(selection, start, coord), excess < 0)
+        end = start + offset * stride
+        for direction, fraction in ((1, ascending), (-1, 1 - ascending)):
+            pair = np.flatnonzero((offset != 0) & (fraction > 0))
+            node = start[pair]
+            while len(pair):
+                position = node // stride % size
+                next_node = node + ((position + direction) % size - position) * stride
+                yield pair, graph.link[graph.edges_between(node, next_node)[1]], fraction[pair]
+                in_transit = next_node != end[pair]
+                pair, node = pair[in_transit], next_node[in_transit]
+        start = end
 
 
-def _direction(coord: IntArray, target_coord: IntArray, size: int, *, wraps: bool) -> IntArray:
-    """Return the direction to travel along a dimension, +1 or -1."""
-    if not wraps:
-        return np.where(target_coord > coord, 1, -1)
-    return np.where((target_coord - coord) % size * 2 <= size, 1, -1)
+def _break_ties(selection: PathSelection, node: IntArray, coord: IntArray) -> ArrayLike:
+    """Return the fraction of each pair's bytes that ascends if both ways are equally long."""
+    spread, seed, sender, receiver = selection
+    if spread == "hashed":
+        return ecmp_index(2, (seed, sender, receiver, node))
+    return 0.5 if spread == "split" else 1 - coord % 2

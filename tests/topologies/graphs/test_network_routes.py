@@ -165,7 +165,7 @@ def test_failed_links_cause_detour_or_partition():
 def test_dimension_order_is_shortest_and_visits_axes_in_order(family, parameters):
     network = build_topology(family, **parameters, **LINK)
     pairs = all_pairs(network)
-    routes = compute_routes(network, pairs, paths="dimension-order")
+    routes = compute_routes(network, pairs, paths="dimension-order", spread="one")
     shortest = compute_routes(network, pairs, spread="one")
     assert np.array_equal(routes.offsets, shortest.offsets)
     coords = np.stack(np.unravel_index(np.arange(network.num_hosts), network.shape), 1)
@@ -184,8 +184,34 @@ def test_dimension_order_is_shortest_and_visits_axes_in_order(family, parameters
 def test_dimension_order_detours_around_failed_link():
     network = build_topology("torus", shape=[4, 4], **LINK)
     failed = network.links_between(0, 1)
-    routes = compute_routes(network, [(0, 1), (0, 4)], paths="dimension-order", failed=failed)
-    assert np.diff(routes.offsets).tolist() == [3, 1]
+    for spread in ("one", "hashed", "split"):
+        routes = compute_routes(
+            network, [(0, 1), (0, 4)], paths="dimension-order", spread=spread, failed=failed
+        )
+        assert [routes.for_pair(pair)[1].sum() for pair in (0, 1)] == pytest.approx([3, 1])
+        assert not np.isin(routes.link, failed).any()
+
+
+def all_to_all_loads(network, **options):
+    return compute_routes(network, all_pairs(network), **options).link_loads(1, network.num_links)
+
+
+@pytest.mark.parametrize("shape", [[4, 4], [6], [4, 6], [2, 4, 3], [4, 4, 4]])
+def test_dimension_order_splits_ties_on_a_torus_as_shortest_paths_do(shape):
+    network = build_topology("torus", shape=shape, **LINK)
+    loads = all_to_all_loads(network, paths="dimension-order")
+    assert loads == pytest.approx(all_to_all_loads(network, paths="shortest"))
+
+
+def test_single_paths_on_a_torus_take_both_ways_on_ties():
+    network = build_topology("torus", shape=[4, 4], **LINK)
+    assert set(all_to_all_loads(network, paths="dimension-order", spread="one")) == {8}
+    hashed = [
+        all_to_all_loads(network, paths="dimension-order", spread="hashed", seed=seed)
+        for seed in range(32)
+    ]
+    assert not np.array_equal(*hashed[:2])
+    assert np.mean(hashed, 0) == pytest.approx(8, abs=1)
 
 
 def test_link_load_is_sum_of_traffic_of_host_pairs_that_cross_it():
