@@ -3,6 +3,8 @@
 Each failing plan is printed as TOML, with its violations as comments. With `--log FILE`
 every finished seed is appended to FILE, and a second run skips the seeds that it holds.
 With `--commands`, the plans go through the report, `calibrate`, `compare`, `export` and `import`.
+With `--network`, network-bound plans on graphs are checked against `network_laws.py`. The graph
+files that a violation names stay in the folder for temporary files.
 """
 
 import argparse
@@ -12,10 +14,14 @@ import os
 import sys
 import time
 from collections import Counter
+from functools import partial
 from pathlib import Path
+from tempfile import gettempdir
 
 from tests.oracles.command_checks import find_command_failures
 from tests.oracles.comparison_laws import choose_laws
+from tests.oracles.network_laws import NETWORK_LAWS, NetworkCase, find_network_violations
+from tests.oracles.network_plans import generate_network_plan
 from tests.oracles.physical_laws import PlanCase, find_violations
 from tests.oracles.plan_generator import generate_plan
 from tests.oracles.simulator_access import is_benchmark, to_toml
@@ -48,6 +54,30 @@ def check_commands(seed):
     return record | {"cpu_s": round(time.process_time() - start_time, 4)}
 
 
+def check_network_seed(seed, folder=None, laws=None):
+    """Check the network-bound plan of a seed against all laws or the named ones."""
+    start_time = time.process_time()
+    folder = folder or Path(gettempdir(), "rehearsal-network-laws")
+    folder.mkdir(exist_ok=True)
+    plan, kind = generate_network_plan(seed)
+    checked, violations = find_network_violations(NetworkCase(plan, folder), seed, laws)
+    record = {"seed": seed, "features": [kind], "violations": violations, "checked": checked}
+    if violations:
+        record["plan"] = to_toml(plan)
+    return record | {"cpu_s": round(time.process_time() - start_time, 4)}
+
+
+def format_law_table(records):
+    """Format how many plans each network law checked, and how many of them broke it."""
+    checked = Counter(name for record in records for name in record["checked"])
+    broken = Counter(name for record in records for name in dict(record["violations"]))
+    rows = [("law", "checked", "broken")]
+    rows += [
+        (each.__name__, checked[each.__name__], broken[each.__name__]) for each in NETWORK_LAWS
+    ]
+    return "".join("{:<46}{:>8}{:>8}\n".format(*row) for row in rows)
+
+
 def format_failure(record):
     lines = [f"seed {record['seed']}"]
     for law, text in record["violations"]:
@@ -58,8 +88,12 @@ def format_failure(record):
 def format_summary(records):
     violations_by_law = Counter(law for record in records for law in dict(record["violations"]))
     num_failed = sum(bool(record["violations"]) for record in records)
+    cost = f"{len(records)} plans in {sum(record['cpu_s'] for record in records):.0f} CPU s"
+    if records and "checked" in records[0]:
+        share = num_failed / len(records)
+        return f"{format_law_table(records)}{cost}, {num_failed} break a law ({share:.1%})"
     return (
-        f"{len(records)} plans in {sum(record['cpu_s'] for record in records):.0f} CPU s, "
+        f"{cost}, "
         f"{_format_outcomes(records) or _format_law_coverage(records)},"
         f" {num_failed} failed {dict(violations_by_law) or ''}"
     )
@@ -81,11 +115,15 @@ def _format_law_coverage(records):
     )
 
 
-def load_finished(log, *, of_commands=False):
+def load_finished(log, *, of_commands=False, of_network=False):
     """Load the per-seed results of one kind from an earlier log, skipping a truncated line."""
     lines = log.read_text().splitlines() if log and log.exists() else []
     records = [json.loads(line) for line in lines if line.endswith("}")]
-    return {record["seed"]: record for record in records if ("outcomes" in record) == of_commands}
+    return {
+        record["seed"]: record
+        for record in records
+        if ("outcomes" in record, "checked" in record) == (of_commands, of_network)
+    }
 
 
 def main(arguments=None):
@@ -93,12 +131,24 @@ def main(arguments=None):
     parser.add_argument("first", type=int, help="first seed")
     parser.add_argument("stop", type=int, nargs="?", help="end of the range, excluded")
     parser.add_argument("--log", type=Path, help="JSON Lines file to append to")
-    parser.add_argument("--commands", action="store_true", help="check commands instead of laws")
+    kinds = parser.add_mutually_exclusive_group()
+    kinds.add_argument("--commands", action="store_true", help="check commands instead of laws")
+    kinds.add_argument("--network", action="store_true", help="check the laws of graphs")
+    names = [each.__name__ for each in NETWORK_LAWS]
+    parser.add_argument(
+        "--law",
+        action="append",
+        choices=names,
+        metavar="NAME",
+        help="with --network, only this law",
+    )
     options = parser.parse_args(arguments)
     gc.set_threshold(200_000, 50, 50)  # as in the CLI
     seeds = range(options.first, options.stop or options.first + 1)
-    finished, records = load_finished(options.log, of_commands=options.commands), []
-    check = check_commands if options.commands else check_seed
+    finished = load_finished(options.log, of_commands=options.commands, of_network=options.network)
+    records, check = [], check_commands if options.commands else check_seed
+    if options.network:
+        check = partial(check_network_seed, laws=options.law)
     with Path(options.log or os.devnull).open("a", buffering=1) as log:
         try:
             for seed in seeds:

@@ -315,15 +315,15 @@ def _group_ranks_by(ranks, key):
     return groups.values()
 
 
-def network_seconds(plan, settings):
-    """Return a step's inter-node bytes divided by the line rate."""
+def network_seconds(plan, settings, traffic=None):
+    """Return a step's inter-node bytes divided by the line rate, as `traffic` counts them."""
     if settings.synchronization.scheme == "hogwild":
         return 0.0  # threads of one machine
     if plan.get("cluster.nvlink_domain", 0) > plan["cluster.devices_per_node"]:
         plan = _domains_as_nodes(plan)
     plan = with_dimensions(plan)
     plan = with_equal_blocks(plan, settings)
-    traffic, ranks = MinNicTraffic(plan), _rank_coordinates(settings)
+    traffic, ranks = traffic or MinNicTraffic(plan), _rank_coordinates(settings)
     is_synchronous = settings.synchronization.scheme in SYNCHRONOUS_SCHEMES
     if "model.heads" in plan:
         _add_activations(traffic, ranks, plan, settings)

@@ -21,6 +21,14 @@ def to_toml(plan):
     return top_level + "\n".join(tables)
 
 
+def format_overrides(overrides):
+    """Format dotted keys on one line; a key without a value is removed from the plan."""
+    return ", ".join(
+        f"no {key}" if value is None else f"{key} = {_toml_value(value)}"
+        for key, value in overrides.items()
+    )
+
+
 def _toml_value(value):
     if isinstance(value, list):
         return f"[{', '.join(map(_toml_value, value))}]"

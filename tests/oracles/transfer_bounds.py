@@ -42,7 +42,7 @@ class Transfer(NamedTuple):
     is_within_node: bool = False
 
 
-def _seconds(quantity):
+def to_seconds(quantity):
     number, unit = quantity.split()
     return float(number) * {"s": 1, "ms": 1e-3, "us": 1e-6}[unit]
 
@@ -119,7 +119,7 @@ def transfer_seconds(plan, transfer):
     latency = (
         MAX_LIBFABRIC_STEP_LATENCY if link.startswith(("efa", "slingshot")) else MAX_STEP_LATENCY
     )
-    latency += _seconds(plan.get("cluster.network.latency", "0 s"))
+    latency += to_seconds(plan.get("cluster.network.latency", "0 s"))
     line_rate = to_rate(plan.get("cluster.network.bandwidth", f"{LINE_RATE_GBITS[link]} Gbit/s"))
     rate = min(MIN_LINE_RATE_FRACTION * line_rate, MIN_SLOT_RATE, _tcp_rate(plan, latency))
     rate = min([rate, *map(to_rate, stated_bandwidths(plan).values())])
@@ -132,7 +132,7 @@ def transfer_seconds(plan, transfer):
         sharing *= plan["cluster.network.spines"]
     time += size * num_senders(gpus_per_node) * sharing / rate
     if plan.get("cluster.sites.count", 1) > 1:
-        latency += _seconds(plan["cluster.sites.latency"])
+        latency += to_seconds(plan["cluster.sites.latency"])
         rate = MIN_LINE_RATE_FRACTION * to_rate(plan["cluster.sites.bandwidth"])
         gpus_per_site = max(bounds.nodes_by_site(plan)) * gpus_per_node
         time += size * num_senders(gpus_per_site) / min(rate, _tcp_rate(plan, latency))
@@ -160,7 +160,7 @@ def message_seconds(plan, settings, row):
     if "each_s" in row and "synchronization.bandwidth" in plan:  # below any NIC's
         plan["cluster.network.bandwidth"] = plan["synchronization.bandwidth"]
     if row["op"] == "send" and "stage_times.transfer" in plan:
-        return _seconds(plan["stage_times.transfer"]) * (1 + 1e-9)
+        return to_seconds(plan["stage_times.transfer"]) * (1 + 1e-9)
     is_local = row["axis"] == "tensor" and plan["cluster.devices_per_node"] % row["ranks"] == 0
     transfer = Transfer(row["op"], row["algorithm"], row["ranks"], row["bytes"], is_local)
     if "each_s" in row and settings.synchronization.outer_step == "host":  # the CPU also reduces

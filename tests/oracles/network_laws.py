@@ -1,0 +1,443 @@
+"""Laws for the layouts and schemes of `network_plans.py` on graphs, through the public API.
+
+    python -m tests.oracles --network FIRST STOP
+
+A law yields the outcome of each comparison that it makes: None, or what is wrong. It yields nothing
+if it does not apply, and every such condition has its physical reason beside it. A crash or a
+refusal breaks the law that met it.
+"""
+
+import json
+import traceback
+from functools import cached_property
+from hashlib import sha256
+from random import Random
+
+import networkx as nx
+
+from rehearsal import PlanError, simulate
+from tests.oracles.network_bounds import (
+    build_graph,
+    estimate_by_hand,
+    list_hosts,
+    lower_bound_seconds,
+)
+from tests.oracles.network_plans import MAX_GPUS, count_hosts, count_replicas
+from tests.oracles.physical_laws import PlanCase, law
+from tests.oracles.simulator_access import format_overrides
+from tests.oracles.transfer_bounds import GBIT, to_rate
+
+TIGHT_RTOL, LOOSE_RTOL = 0.05, 0.10
+MAX_UTILIZATION = 1.01  # a run's rates are means over a window with messages in flight at its ends
+TCP_HOST_RATE = 100 * GBIT
+MAX_EXPANDED_GPUS = 16  # only for the cost: messages grow with the square of a group
+NETWORK_LAWS = []
+_NETWORK = "cluster.network."
+_SIZE_KEYS = ("probability", "degree", "seed", "shape", "leaves", "hosts_per_leaf", "spines")
+
+
+class NetworkCase(PlanCase):
+    """A generated plan, its graph, and the variants with which laws compare it."""
+
+    def __init__(self, plan, folder, overrides=None):
+        super().__init__(plan)
+        self.folder, self.overrides, self.variants = folder, overrides or {}, {}
+
+    def __getitem__(self, key):
+        return self.plan[_NETWORK + key]
+
+    def vary(self, overrides=None, **network):
+        """Return the case with other plan keys, and other keys of `[cluster.network]`."""
+        overrides = (overrides or {}) | {_NETWORK + key: value for key, value in network.items()}
+        overrides = {key: new for key, new in overrides.items() if self.plan.get(key) != new}
+        if not overrides:
+            return self
+        plan = self.with_overrides(overrides).plan
+        variant = NetworkCase(plan, self.folder, self.overrides | overrides)
+        return self.variants.setdefault(repr(overrides), variant)
+
+    def on_topology(self, topology, **network):
+        unset = dict.fromkeys((*_SIZE_KEYS, "oversubscription"))
+        return self.vary(**unset | {"topology": topology} | network)
+
+    def on_file(self, graph, *, states_rates=False, **network):
+        """Return the case on a file with the vertices of `graph` in ascending order."""
+        nodes = [{"id": vertex, "kind": graph.nodes[vertex]["kind"]} for vertex in sorted(graph)]
+        edges = [
+            {"source": source, "target": target}
+            | ({"bandwidth": self.scale_rate(rate)} if states_rates or rate != 1 else {})
+            for source, target, rate in sorted(graph.edges(data="capacity"))
+        ]
+        text = json.dumps({"nodes": nodes, "edges": edges})
+        path = self.folder / f"{sha256(text.encode()).hexdigest()[:12]}.json"
+        path.write_text(text)
+        return self.on_topology("file", file=str(path), **network)
+
+    def scale_rate(self, factor):
+        return f"{factor * to_rate(self['bandwidth']) / GBIT:g} Gbit/s"
+
+    def get(self, key, default=None):
+        return self.plan.get(key, default)
+
+    @cached_property
+    def graph(self):
+        return build_graph(self.plan)
+
+    @property
+    def on_shortest_paths(self):
+        """The case with the routes of a file, which has no dimensions to take in order."""
+        return self.vary(routing="shortest") if self["topology"] == "torus" else self
+
+    @property
+    def scheme(self):
+        return self.get("synchronization.scheme", "all-reduce")
+
+    @property
+    def has_switches(self):
+        return self["topology"] in {"star", "leaf-spine"}
+
+    @property
+    def is_data_parallel(self):
+        """Whether only gradients and parameters are sent."""
+        world = self.plan["cluster.nodes"] * self.plan["cluster.devices_per_node"]
+        return count_replicas(self.plan) == world and self.get("parallelism.expert", 1) == 1
+
+    @property
+    def gossips_along_cables(self):
+        return self.get("synchronization.neighbors") == "topology"
+
+    @property
+    def is_below_host_limit(self):
+        """Whether a host's TCP stack, and so its PCIe slot, can fill all its cables."""
+        cables = max(self.graph.degree(host) for host in list_hosts(self.graph))
+        return cables * to_rate(self["bandwidth"]) <= TCP_HOST_RATE
+
+    @property
+    def has_equal_roles(self):
+        """Whether every node sends the same messages to a group that has all hosts."""
+        nodes, gpus = self.plan["cluster.nodes"], self.plan["cluster.devices_per_node"]
+        tensor, context, expert, shard = (
+            self.get(f"parallelism.{axis}", 1) for axis in ("tensor", "context", "expert", "shard")
+        )
+        spans = [tensor, tensor * context, tensor * expert, tensor * shard]
+        spans += [nodes * gpus // self.get("synchronization.workers", 1)]
+        spans += [nodes * gpus // self.get("synchronization.groups", 1)]
+        return (
+            all(gpus % span == 0 or span == nodes * gpus for span in spans)
+            and self.get("parallelism.pipeline", 1) == 1
+            and self.get("synchronization.servers", nodes) == nodes == len(list_hosts(self.graph))
+            and self.get("synchronization.neighbors") != "exponential"
+        )
+
+    @cached_property
+    def hand_estimate(self):
+        """The time of the step's bytes and that of its latencies."""
+        return estimate_by_hand(self.plan, self.graph, self.json["messages"])
+
+    @cached_property
+    def time_without_transfers(self):
+        """The step on a network of unlimited bandwidth: compute, copies, servers and latencies."""
+        fast = self.on_topology("switch", link="roce-800", bandwidth=None, hop_latency=None)
+        if self.gossips_along_cables:  # a switch has no cables to follow
+            fast = fast.vary({"synchronization.neighbors": "complete"})
+        return fast.time + self.hand_estimate[1]
+
+    def __str__(self):
+        changes = f"with {format_overrides(self.overrides)}" if self.overrides else "as it is"
+        return f"{self.time:.4g} s {changes}"
+
+
+def find_network_violations(case, seed, names=None):
+    """Return the names of the laws that apply, and `(law name, message)` for each violation."""
+    checked, violations = [], []
+    for each in NETWORK_LAWS:
+        if names and each.__name__ not in {*names, is_predicted.__name__}:
+            continue
+        try:
+            outcomes = list(each(case, Random(f"{seed} {each.__name__}")))
+        except PlanError as error:
+            outcomes = [f"refused: {error}"]
+        except Exception:  # noqa: BLE001 - any failure on a valid plan is a finding
+            outcomes = [traceback.format_exc(limit=-3)]
+        checked += [each.__name__] * bool(outcomes)
+        violations += [(each.__name__, text) for text in outcomes if text]
+        if violations and each is is_predicted:
+            break
+    return checked, violations
+
+
+def _at_most(case, other, rtol, factor=1.0, slack=0.0):
+    """Compare the time of `case` with `factor` times that of `other`, plus `slack` seconds."""
+    if case.time <= (factor * other.time + slack) * (1 + rtol):
+        return None
+    return f"x {case.time / other.time:.3f}: {case}, but {other}"
+
+
+def _equal(case, other, rtol, slack=0.0):
+    return _at_most(case, other, rtol, slack=slack) or _at_most(other, case, rtol, slack=slack)
+
+
+@law(NETWORK_LAWS)
+def is_predicted(case, _):
+    yield None if case.time > 0 else f"the step takes {case.time} s"
+
+
+@law(NETWORK_LAWS)
+def no_link_is_overfull(case, _):
+    shares = [link["utilization"] for link in case.json.get("network", {}).get("busiest_links", [])]
+    shares += case.json.get("run", {}).get("by_link", {}).get("utilization", [])
+    yield None if 0 < max(shares) <= MAX_UTILIZATION else f"a link is busy {max(shares):.1%}"
+
+
+@law(NETWORK_LAWS)
+def above_ports_and_cuts(case, _):
+    bound = lower_bound_seconds(case.plan, case.settings, case.graph)
+    yield None if case.time >= bound else f"{case}, but its bytes need {bound:.4g} s"
+
+
+@law(NETWORK_LAWS)
+def below_twice_the_hand_estimate(case, _):
+    estimate = case.hand_estimate[0] + case.time_without_transfers
+    yield None if case.time <= 2 * estimate else f"{case}, but {estimate:.4g} s by hand"
+
+
+@law(NETWORK_LAWS)
+def file_equals_built_in(case, rng):
+    file = case.on_file(case.graph, states_rates=rng.random() < 0.3)
+    yield _equal(file, case.on_shortest_paths, TIGHT_RTOL)
+
+
+@law(NETWORK_LAWS)
+def renumbering_costs_nothing(case, rng):
+    # Unequal roles on an irregular graph are a quadratic assignment problem, which no launcher
+    # solves. The cables of a ring or a wheel show where each role belongs.
+    if case.has_equal_roles or case["topology"] in {"ring", "wheel"}:
+        hosts = list_hosts(case.graph)
+        numbers = dict(zip(hosts, rng.sample(hosts, len(hosts)), strict=True))
+        renumbered = case.on_file(nx.relabel_nodes(case.graph, numbers))
+        yield _equal(renumbered, case.on_file(case.graph), LOOSE_RTOL)
+
+
+@law(NETWORK_LAWS)
+def torus_matches_shortest_paths(case, _):
+    # With unequal roles some links are idle, and only paths that leave dimension order reach them.
+    if case["topology"] == "torus" and case.has_equal_roles:
+        yield _equal(case, case.on_shortest_paths, LOOSE_RTOL)
+
+
+@law(NETWORK_LAWS)
+def gpus_per_node_do_not_matter(case, rng):
+    nodes, gpus = case.plan["cluster.nodes"], case.plan["cluster.devices_per_node"]
+    # A node sends more with more GPUs if they are workers of their own, or send activations or
+    # gradients that cannot be summed while compressed.
+    if (
+        not case.is_data_parallel
+        or case.get("synchronization.workers", 1) > nodes
+        or case.get("synchronization.compression") in {"sign", "one-bit", "top-k"}
+        or case.scheme == "project-adam"
+        or case.get("parallelism.shard", gpus) % gpus
+    ):
+        return
+    other_gpus = 1 if gpus > 1 else rng.choice([2, *(g for g in (4, 8) if g * nodes <= MAX_GPUS)])
+    overrides = {"cluster.devices_per_node": other_gpus, "batch.global": nodes * other_gpus}
+    if shard := case.get("parallelism.shard"):
+        overrides["parallelism.shard"] = shard * other_gpus // gpus
+    few, many = sorted([case, case.vary(overrides)], key=lambda c: c.plan["batch.global"])
+    # Behind switches NCCL runs one ring through all GPUs. It carries (r - 1) / r of a buffer for r
+    # ranks, where a ring of n nodes carries (n - 1) / n, and the smallest group has two nodes.
+    sizes = [row["ranks"] for row in few.json["messages"] if row["op"] not in {"push", "pull"}]
+    size = max(min(sizes, default=nodes), 2)
+    factor = size / (size - 1) if case.has_switches and sizes else 1
+    slack = many.time_without_transfers  # a node's own sums and copies
+    yield _at_most(many, few, LOOSE_RTOL, factor, slack) or _at_most(
+        few, many, LOOSE_RTOL, 1, slack
+    )
+
+
+@law(NETWORK_LAWS)
+def tcp_agrees_with_rdma(case, _):
+    if case.is_below_host_limit:
+        yield _equal(case.vary(link="ethernet-10"), case.vary(link="roce-10"), LOOSE_RTOL)
+
+
+@law(NETWORK_LAWS)
+def two_half_rate_nics_equal_one(case, _):
+    # A GPU sends through its nearest NIC, so two need two GPUs.
+    if case.plan["cluster.devices_per_node"] > 1:
+        halves = case.vary(adapters_per_node=2, bandwidth=case.scale_rate(0.5))
+        yield _equal(halves, case, LOOSE_RTOL)
+
+
+@law(NETWORK_LAWS)
+def star_equals_switch(case, _):
+    if not case.gossips_along_cables:  # the switch has none
+        star, switch = (case.on_topology(name, hop_latency=None) for name in ("star", "switch"))
+        yield _equal(switch, star, TIGHT_RTOL)
+
+
+def _iter_equal_schemes(case):
+    """Yield the keys of other schemes that send the same bytes between the same nodes."""
+    nodes = case.plan["cluster.nodes"]
+    sync = {key[16:]: new for key, new in case.plan.items() if key.startswith("synchronization.")}
+    if not case.is_data_parallel or "compression" in sync:
+        return
+    if not sync and case.plan["parallelism.zero"] == 0:
+        yield {"scheme": "local-sgd", "workers": nodes, "period": 1, "payload": "bf16"}
+    if case.scheme == "local-sgd" and "groups" in sync:
+        return
+    if case.scheme in {"local-sgd", "diloco"}:
+        yield {"scheme": "diloco" if case.scheme == "local-sgd" else "local-sgd"}
+    if case.scheme == "asynchronous":
+        yield {"scheme": "downpour", "n_push": 1, "n_fetch": 1}
+    if case.scheme == "downpour" and sync["n_push"] == 1:
+        yield {"scheme": "asynchronous", "n_push": None, "n_fetch": None}
+    if case.scheme == "parameter-server":
+        yield {"scheme": "backup-workers", "workers": nodes, "backups": 0}
+    if case.scheme == "sandblaster":
+        yield {"backup_portions": 0}  # equal workers never need a backup
+    neighbors = {"ring": "ring", "full": "complete"}.get(case["topology"])
+    if case.gossips_along_cables and sync["workers"] == nodes and neighbors:
+        yield {"neighbors": neighbors}
+
+
+@law(NETWORK_LAWS)
+def equal_schemes_are_equal(case, _):
+    nodes, gpus = case.plan["cluster.nodes"], case.plan["cluster.devices_per_node"]
+    is_synchronous = case.scheme == "all-reduce" and not case.get("synchronization.compression")
+    if is_synchronous and case.is_data_parallel:
+        case = case.vary({"parallelism.zero": 0, "parallelism.shard": None})
+    twins = [
+        case.vary({f"synchronization.{key}": value for key, value in keys.items()})
+        for keys in _iter_equal_schemes(case)
+    ]
+    if is_synchronous and case.is_data_parallel and gpus > 1:
+        twins.append(case.vary({"parallelism.zero": 3, "parallelism.shard": gpus}))
+    for twin in twins:
+        # Schemes differ in what they compute, copy and overlap, and in their number of messages.
+        slack = max(case.time_without_transfers, twin.time_without_transfers)
+        # NCCL's one ring through all GPUs carries up to n / (n - 1) times the bytes of a ring of
+        # the n nodes.
+        factor = nodes / (nodes - 1) if is_synchronous and case.has_switches and gpus > 1 else 1
+        yield _at_most(case, twin, LOOSE_RTOL, factor, slack)
+        yield _at_most(twin, case, LOOSE_RTOL, 1, slack)
+
+
+@law(NETWORK_LAWS)
+def half_the_bandwidth_doubles_the_transfer(case, _):
+    half = case.vary(bandwidth=case.scale_rate(0.5))
+    yield _at_most(half, case, TIGHT_RTOL, 2)
+    # A step of AD-PSGD waits for no exchange, and a host at its limit does not fill its cables.
+    if case.get("synchronization.exchange") != "ad-psgd" and case.is_below_host_limit:
+        yield _at_most(case, half, TIGHT_RTOL, 0.5, case.time_without_transfers)
+
+
+@law(NETWORK_LAWS)
+def complete_graph_is_never_slower(case, _):
+    # Several paths give a pair of hosts more than the one cable that it has in a complete graph.
+    # Gossip along the cables has more neighbors there.
+    if case["topology"] != "full" and not case.gossips_along_cables:
+        single = case.vary(multipath="one")
+        yield _at_most(single.on_topology("full"), single, LOOSE_RTOL)
+
+
+@law(NETWORK_LAWS)
+def leaf_spine_costs_at_most_its_oversubscription(case, _):
+    if case["topology"] == "leaf-spine":
+        # Its paths have two more hops.
+        slack = case.hand_estimate[1] if case.get(_NETWORK + "hop_latency") else 0.0
+        yield _at_most(case, case.on_topology("star"), LOOSE_RTOL, case["oversubscription"], slack)
+
+
+@law(NETWORK_LAWS)
+def two_sites_equal_a_file(case, _):
+    nodes, stages = case.plan["cluster.nodes"], case.get("parallelism.pipeline", 1)
+    outermost = case.get(
+        "synchronization.workers", stages if stages > 1 else count_replicas(case.plan)
+    )
+    # Each site needs half of the outermost axis, and a file does not say where a server belongs.
+    if nodes % 2 or outermost % 2 or count_hosts(case.plan) > nodes or case.gossips_along_cables:
+        return
+    # NCCL sees the switches of a file, but not the link between sites, so `auto` differs.
+    case = case.vary({"synchronization.algorithm": "ring"}, hop_latency=None)
+    graph = nx.Graph()
+    graph.add_nodes_from(range(nodes), kind="host")
+    graph.add_nodes_from([nodes, nodes + 1], kind="switch")
+    cables = [(host, nodes + 2 * host // nodes) for host in range(nodes)]
+    graph.add_edges_from([*cables, (nodes, nodes + 1)], capacity=1)
+    file = case.on_file(graph, degraded=[{"link": [nodes, nodes + 1], "factor": 0.5}])
+    # A plan states the rate of the payload between sites, which is 94 % of a cable's.
+    link = {"count": 2, "bandwidth": case.scale_rate(0.5 * 0.94), "latency": "1 us"}
+    sites = case.on_topology("switch").vary({f"cluster.sites.{k}": v for k, v in link.items()})
+    yield _at_most(file, sites, LOOSE_RTOL)
+    # With unequal roles, a file lets the placement choose which axis crosses the slow link.
+    if case.has_equal_roles:
+        yield _at_most(sites, file, LOOSE_RTOL)
+
+
+@law(NETWORK_LAWS)
+def failed_cable_equals_absent_one(case, rng):
+    bridges = {frozenset(cable) for cable in nx.bridges(case.graph)}
+    if cables := [cable for cable in case.graph.edges if frozenset(cable) not in bridges]:
+        cable, rest = rng.choice(cables), case.graph.copy()
+        rest.remove_edge(*cable)
+        failed = case.on_shortest_paths.vary(failed=[list(cable)])
+        yield _equal(failed, case.on_file(rest), TIGHT_RTOL)
+
+
+@law(NETWORK_LAWS)
+def half_rate_cable_at_most_doubles(case, rng):
+    cable = rng.choice(list(case.graph.edges))
+    yield _at_most(case.vary(degraded=[{"link": list(cable), "factor": 0.5}]), case, TIGHT_RTOL, 2)
+
+
+@law(NETWORK_LAWS)
+def stated_defaults_change_nothing(case, _):
+    routing = {"torus": "dimension-order", "leaf-spine": "up-down"}.get(
+        case["topology"], "shortest"
+    )
+    keys = {"synchronization.algorithm": "auto", "synchronization.ring_order": "auto"}
+    hop_latency = case.get(_NETWORK + "hop_latency", "0 s")
+    stated = case.vary(keys, routing=routing, multipath="split", hop_latency=hop_latency)
+    yield _equal(stated, case, 1e-9)
+
+
+def _compare_options(case, rtol, **options):
+    time = simulate(case.loaded, **options).step_time_s
+    is_equal = max(time / case.time, case.time / time) <= 1 + rtol
+    return (
+        None if is_equal else f"x {time / case.time:.3f}: {time:.4g} s with {options}, but {case}"
+    )
+
+
+@law(NETWORK_LAWS)
+def expanding_changes_nothing(case, _):
+    world = case.plan["cluster.nodes"] * case.plan["cluster.devices_per_node"]
+    if case.result.run is None and world <= MAX_EXPANDED_GPUS:  # a run has no such option
+        yield _compare_options(case, LOOSE_RTOL, is_expanded=True)
+
+
+@law(NETWORK_LAWS)
+def unfolding_changes_nothing(case, _):
+    if case.result.run is None:  # a run has no such option
+        yield _compare_options(case, TIGHT_RTOL, is_folded=False)
+
+
+@law(NETWORK_LAWS)
+def negligible_straggler_changes_nothing(case, rng):
+    straggler = {"nodes": [rng.randrange(case.plan["cluster.nodes"])], "slowdown": 1.0001}
+    yield _equal(case.vary({"cluster.stragglers": [straggler]}), case, TIGHT_RTOL)
+
+
+@law(NETWORK_LAWS)
+def auto_never_loses(case, rng):
+    # Behind switches `auto` is NCCL's choice, and NCCL lacks most of the named algorithms.
+    if not case.has_switches and any(row["op"] == "all-reduce" for row in case.json["messages"]):
+        names = ["library", "ring", "bidirectional-ring", "multi-ring", "hierarchical"]
+        name = rng.choice([*names, "double-binary-tree", "sharded-servers"])
+        yield _at_most(case, case.vary({"synchronization.algorithm": name}), TIGHT_RTOL)
+
+
+@law(NETWORK_LAWS)
+def overlap_never_loses(case, _):
+    if count_replicas(case.plan) > 1:  # or there are no gradients to send
+        yield _at_most(case, case.vary({"synchronization.overlap": False}), TIGHT_RTOL)
