@@ -37,7 +37,7 @@ from rehearsal.simulator.cost_models.collectives.algorithm import CollectiveAlgo
 from rehearsal.simulator.cost_models.collectives.algorithm_registry import COLLECTIVE_ALGORITHMS
 from rehearsal.simulator.cost_models.collectives.options import DEFAULT_OPTIONS, CollectiveOptions
 from rehearsal.simulator.cost_models.collectives.rounds import NO_BLOCK, CollectiveStep
-from rehearsal.simulator.engines.mapping.traffic_builder import MessageLayout
+from rehearsal.simulator.engines.mapping.message_layout import MessageLayout
 from rehearsal.topologies.units import Bytes, Seconds
 
 

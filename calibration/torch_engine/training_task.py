@@ -12,7 +12,7 @@ from typing import Any, Literal, NamedTuple, cast
 from rehearsal.calibration.torch_engine.async_training.checkpoint import TrainingCheckpoint
 from rehearsal.calibration.torch_engine.datasets import DiskDataset
 from rehearsal.simulator.cost_models.collectives.algorithm_choice import is_gradient_all_reduce
-from rehearsal.simulator.engines.mapping.traffic_builder import MessageLayout
+from rehearsal.simulator.engines.mapping.message_layout import MessageLayout
 from rehearsal.simulator.lowering.cache import get_role_stages
 from rehearsal.simulator.lowering.stage_lowering import LoweredStage
 from rehearsal.simulator.planning.objectives import runs_reference_in_step, sequences_per_sample

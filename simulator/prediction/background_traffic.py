@@ -148,11 +148,12 @@ def _simulate_with_background(
     tenant: NetworkTenant, background: Iterable[BackgroundSection], builder: TrafficBuilder
 ) -> OpTimes:
     router, devices_per_node = builder.router, builder.endpoint_costs.devices_per_node
-    placement = NetworkPlacement(router, host_limits=builder.host_limits)
+    host_limits = builder.layouts.message_router.host_limits
+    placement = NetworkPlacement(router, host_limits=host_limits)
     sections = list(background)
     return simulate_on_shared_network(
         tenant,
-        builder.host_limits.apply_to(router).bandwidth,
+        host_limits.apply_to(router).bandwidth,
         other_tenants=[
             _build_background_job(section, placement, devices_per_node)
             for section in sections

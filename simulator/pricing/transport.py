@@ -94,16 +94,23 @@ def forwarding_limit(cluster: Cluster, profile: Profile) -> BytesPerSecond:
     return minimum(copy_rate, _slot_limit(network, profile))
 
 
-def host_limit(cluster: Cluster, profile: Profile, *, one_process: bool = False) -> BytesPerSecond:
-    """Return the rate at which a node can send or receive, however many cables it has."""
-    network = cluster.network
+def cable_limit(cluster: Cluster, profile: Profile, *, one_process: bool = False) -> BytesPerSecond:
+    """Return the rate at which a host can feed one cable, which stands for a set of its NICs."""
     num_nics = limit_to_benchmarked_nics(cluster, profile).adapters_per_node
-    rate = forwarding_limit(cluster, profile)
-    if table := get_bus_bandwidths(network, profile):
-        rate = minimum(rate, max(bandwidth for _, bandwidth in table))
+    rate = nic_limit(cluster, profile, one_process=one_process)
     if num_nics < cluster.adapters_per_node:
-        rate = minimum(rate, num_nics * nic_bandwidth(network, profile))
-    return minimum(rate, num_nics * nic_limit(cluster, profile, one_process=one_process))
+        rate = minimum(rate, nic_bandwidth(cluster.network, profile))
+    return num_nics * rate
+
+
+def host_limit(
+    cluster: Cluster, profile: Profile, *, one_process: bool = False, num_cables: int = 1
+) -> BytesPerSecond:
+    """Return the rate at which a node can send or receive, however fast its cables are."""
+    rate = forwarding_limit(cluster, profile)
+    if table := get_bus_bandwidths(cluster.network, profile):
+        rate = minimum(rate, max(bandwidth for _, bandwidth in table))
+    return minimum(rate, num_cables * cable_limit(cluster, profile, one_process=one_process))
 
 
 def span_limit(cluster: Cluster, profile: Profile, num_nodes: Count) -> BytesPerSecond:

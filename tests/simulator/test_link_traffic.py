@@ -53,7 +53,7 @@ def iter_sends(message, group, builder):
     algorithm = COLLECTIVE_ALGORITHMS[message.pattern, name]
     ring = builder.ring_planner.order_groups([group])[0] if name == "ring" else group
     for round_ in algorithm.build_rounds(
-        len(ring), message.num_bytes, builder.group_options(group)
+        len(ring), message.num_bytes, builder.layouts.group_options(group)
     ):
         pairs = zip(round_.sender, round_.receiver, round_.size, strict=True)
         for sender, receiver, size in pairs:

@@ -11,7 +11,7 @@ from dataclasses import replace
 from itertools import islice, product
 
 from rehearsal.calibration.torch_engine.training_task import TrainingTask
-from rehearsal.simulator.engines.mapping.traffic_builder import MessageLayout
+from rehearsal.simulator.engines.mapping.message_layout import MessageLayout
 from rehearsal.simulator.planning.resolved_plan import ResolvedPlan
 from rehearsal.simulator.prediction.runs.parameter_averaging import (
     WorkerAllReduce,

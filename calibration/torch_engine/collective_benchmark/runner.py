@@ -257,7 +257,7 @@ def _select_operations(predicted: CollectiveResult) -> Iterator[CollectiveOperat
         elif network is None:
             yield CollectiveOperation(pattern, part.algorithm)
         else:
-            layout = network.builder.collective_layout(pattern, size, (ranks,), part.algorithm)
+            layout = network.builder.layouts.plan_layout(pattern, size, (ranks,), part.algorithm)
             yield CollectiveOperation(pattern, part.algorithm, layout.groups[0], layout.options)
 
 

@@ -30,7 +30,7 @@ from rehearsal.calibration.torch_engine.process_groups import ProcessGroups
 from rehearsal.calibration.torch_engine.processes.rank_loop import new_group
 from rehearsal.calibration.torch_engine.training_task import ProfiledSpan
 from rehearsal.simulator.engines.mapping.device_groups import DeviceGroup
-from rehearsal.simulator.engines.mapping.traffic_builder import MessageLayout
+from rehearsal.simulator.engines.mapping.message_layout import MessageLayout
 from rehearsal.topologies.units import Seconds
 
 if TYPE_CHECKING:

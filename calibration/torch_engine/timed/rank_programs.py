@@ -12,7 +12,7 @@ from typing import NamedTuple
 from rehearsal.calibration.torch_engine.errors import UnrunnableError
 from rehearsal.simulator.cost_models.collectives.algorithm_registry import COLLECTIVE_ALGORITHMS
 from rehearsal.simulator.cost_models.collectives.options import CollectiveOptions
-from rehearsal.simulator.engines.mapping.traffic_builder import MessageLayout
+from rehearsal.simulator.engines.mapping.message_layout import MessageLayout
 from rehearsal.simulator.planning.cluster_graph import NodePlacement
 from rehearsal.simulator.prediction.step.job import Job
 from rehearsal.simulator.pricing.parameter_servers import place_servers

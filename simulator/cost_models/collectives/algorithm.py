@@ -7,7 +7,7 @@ schedules use NumPy and are imported on demand.
 from __future__ import annotations
 
 from collections.abc import Callable
-from dataclasses import KW_ONLY, dataclass
+from dataclasses import KW_ONLY, dataclass, replace
 from functools import cache
 from importlib import import_module
 from inspect import signature
@@ -83,7 +83,12 @@ class CollectiveAlgorithm:
     ) -> CollectiveCost:
         """Return the collective's rounds and bytes sent; `size` and ranks may be arrays."""
         kwargs = resolve_options(_option_names(self.formula), num_ranks, options)
-        return self.formula(size, num_ranks, **kwargs)
+        cost = self.formula(size, num_ranks, **kwargs)
+        if not options.inter_node:
+            return cost
+        rounds = self.build_rounds(int(num_ranks), size, options)  # the formula assumes a ring
+        wire_bytes = sum(round_.count * float(round_.size.sum()) for round_ in rounds)
+        return replace(cost, steps=sum(round_.count for round_ in rounds), wire_bytes=wire_bytes)
 
     def time(
         self,

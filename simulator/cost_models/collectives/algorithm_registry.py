@@ -95,6 +95,13 @@ def _all_gather_and_reduce_scatter_algorithms() -> list[CollectiveAlgorithm]:
     all_gather = partial(CollectiveAlgorithm, "all-gather")
     doubling_cost = gather_scatter_broadcast.doubling_pass
     ring_cost, check_rings = gather_scatter_broadcast.ring_pass, constraints.check_rings
+    two_level = partial(
+        CollectiveAlgorithm,
+        name="hierarchical",
+        formula=gather_scatter_broadcast.two_level_pass,
+        validate=constraints.check_full_nodes,
+        is_explicit_only=True,
+    )
     return [
         reduce_scatter("ring", ring_cost, "rings.reduce_scatter"),
         reduce_scatter("bidirectional-ring", ring_cost, "rings.bidirectional_reduce_scatter"),
@@ -111,6 +118,7 @@ def _all_gather_and_reduce_scatter_algorithms() -> list[CollectiveAlgorithm]:
         reduce_scatter(
             "direct", gather_scatter_broadcast.direct_pass, "exchange.direct_reduce_scatter"
         ),
+        two_level("reduce-scatter", schedule_builder="hierarchical.reduce_scatter"),
         all_gather("ring", ring_cost, "rings.all_gather"),
         all_gather("bidirectional-ring", ring_cost, "rings.bidirectional_all_gather"),
         all_gather("multi-ring", ring_cost, "rings.multi_ring_all_gather", validate=check_rings),
@@ -123,6 +131,7 @@ def _all_gather_and_reduce_scatter_algorithms() -> list[CollectiveAlgorithm]:
         all_gather("pat", doubling_cost, "doubling.bruck_all_gather"),
         all_gather("bruck", doubling_cost, "doubling.bruck_all_gather"),
         all_gather("direct", gather_scatter_broadcast.direct_pass, "exchange.direct_all_gather"),
+        two_level("all-gather", schedule_builder="hierarchical.all_gather"),
     ]
 
 

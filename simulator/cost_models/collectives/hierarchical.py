@@ -11,9 +11,13 @@ from math import lcm
 
 import numpy as np
 
+from rehearsal.simulator.cost_models.collectives.algorithm import CollectivePattern
+from rehearsal.simulator.cost_models.collectives.algorithm_registry import COLLECTIVE_ALGORITHMS
 from rehearsal.simulator.cost_models.collectives.exchange import pairwise_partners
+from rehearsal.simulator.cost_models.collectives.options import DEFAULT_OPTIONS, InterNodeAlgorithm
 from rehearsal.simulator.cost_models.collectives.rings import build_ring_pass
 from rehearsal.simulator.cost_models.collectives.rounds import (
+    NO_BLOCK,
     CollectiveStep,
     IntArray,
     Round,
@@ -21,26 +25,77 @@ from rehearsal.simulator.cost_models.collectives.rounds import (
 )
 
 
-def all_reduce(num_ranks: int, size: float, *, per_node: int) -> list[CollectiveStep]:
-    """Build a two-level all-reduce from rings.
+def all_reduce(
+    num_ranks: int, size: float, *, per_node: int, inter_node: InterNodeAlgorithm | None
+) -> list[CollectiveStep]:
+    """Build an intra-node reduce-scatter, an all-reduce of each shard, and an all-gather."""
+    return _build_two_levels("all-reduce", num_ranks, size, per_node, inter_node)
 
-    The phases are an intra-node reduce-scatter, an inter-node all-reduce of each shard, and an
-    intra-node all-gather.
-    """
+
+def reduce_scatter(
+    num_ranks: int, size: float, *, per_node: int, inter_node: InterNodeAlgorithm | None
+) -> list[CollectiveStep]:
+    """Build a reduce-scatter within the nodes, and then one of each shard between them."""
+    return _build_two_levels("reduce-scatter", num_ranks, size, per_node, inter_node)
+
+
+def all_gather(
+    num_ranks: int, size: float, *, per_node: int, inter_node: InterNodeAlgorithm | None
+) -> list[CollectiveStep]:
+    """Build an all-gather among the same local ranks of all nodes, and then one within each."""
+    return _build_two_levels("all-gather", num_ranks, size, per_node, inter_node)
+
+
+def _build_two_levels(
+    pattern: CollectivePattern,
+    num_ranks: int,
+    size: float,
+    per_node: int,
+    inter_node: InterNodeAlgorithm | None,
+) -> list[CollectiveStep]:
+    """Build rings within the nodes around an algorithm between them, by default a ring too."""
     nodes = np.arange(num_ranks).reshape(-1, per_node)
-    shard_offsets = np.arange(0, num_ranks, len(nodes))
-    intra_node_pass = partial(
-        build_ring_pass, nodes, size, num_blocks=num_ranks, blocks_per_shard=len(nodes)
-    )
-    inter_node_pass = partial(
-        build_ring_pass, nodes.T, size, num_blocks=num_ranks, first_block=shard_offsets
-    )
+    name, options = inter_node or ("ring", DEFAULT_OPTIONS)
+    between = COLLECTIVE_ALGORITHMS[pattern, name].build_steps(len(nodes), size / per_node, options)
+    # Row j lists the blocks that local rank j exchanges with the other nodes.
+    shards = np.arange(per_node * (between[0].num_blocks if between else 1)).reshape(per_node, -1)
+    if pattern != "all-reduce":  # each rank owns consecutive blocks
+        shards = shards.reshape(len(nodes), per_node, -1).swapaxes(0, 1).reshape(per_node, -1)
+    within = partial(build_ring_pass, nodes, size, num_blocks=per_node)
+    before = [] if pattern == "all-gather" else within(accumulate=True)
+    after = [] if pattern == "reduce-scatter" else within(accumulate=False)
     return [
-        *intra_node_pass(accumulate=True),
-        *inter_node_pass(accumulate=True),
-        *inter_node_pass(accumulate=False),
-        *intra_node_pass(accumulate=False),
+        *(_send_whole_shards(step, shards) for step in before),
+        *(_repeat_for_local_ranks(step, shards) for step in between),
+        *(_send_whole_shards(step, shards) for step in after),
     ]
+
+
+def _send_whole_shards(step: CollectiveStep, shards: IntArray) -> CollectiveStep:
+    """Return an intra-node step in which each block becomes all blocks of that shard."""
+    blocks = step.blocks
+    return step._replace(blocks=lambda turn: shards[blocks(turn)[:, 0]], num_blocks=shards.size)
+
+
+def _repeat_for_local_ranks(step: CollectiveStep, shards: IntArray) -> CollectiveStep:
+    """Return a step between nodes in which every local rank sends the blocks of its shard."""
+    sender, receiver, size, count = step.round
+    per_node = len(shards)
+    local_rank = np.arange(per_node)[:, None]
+
+    def list_blocks(repetition: int) -> IntArray:
+        blocks = step.blocks(repetition)
+        return np.concatenate(np.where(blocks == NO_BLOCK, NO_BLOCK, shards[:, blocks]))
+
+    return make_step(
+        (sender * per_node + local_rank).ravel(),
+        (receiver * per_node + local_rank).ravel(),
+        np.tile(size, per_node),
+        list_blocks,
+        num_blocks=shards.size,
+        accumulate=np.tile(step.accumulate, per_node),
+        count=count,
+    )
 
 
 def build_site_all_reduce(ranks_by_site: Sequence[int], size: float) -> list[Round]:
@@ -90,7 +145,7 @@ def site_all_reduce(
 
 def torus_all_reduce(num_ranks: int, size: float, *, columns: int) -> list[CollectiveStep]:
     """Build a 2D-torus all-reduce: along rows, then columns, then rows."""
-    return all_reduce(num_ranks, size, per_node=columns)
+    return all_reduce(num_ranks, size, per_node=columns, inter_node=None)
 
 
 def all_to_all(num_ranks: int, size: float, *, per_node: int) -> list[CollectiveStep]:

@@ -18,6 +18,7 @@ class CollectiveOptions:
     Attributes:
         root: Source or destination rank of a rooted collective.
         per_node: Ranks per node; ranks are numbered node by node.
+        inter_node: What a hierarchical collective runs between the nodes; None for a ring.
         ranks_by_site: Ranks at each site; ranks are numbered site by site.
         columns: Torus columns, ranks numbered row by row; None for the squarest torus.
         num_rings: Number of rings of multi-ring, unless `orders` is set.
@@ -31,6 +32,7 @@ class CollectiveOptions:
 
     root: int = 0
     per_node: int = 1
+    inter_node: InterNodeAlgorithm | None = None
     ranks_by_site: tuple[int, ...] = ()
     columns: int | None = None
     num_rings: int = 2
@@ -41,6 +43,7 @@ class CollectiveOptions:
     pairs: tuple[tuple[int, int], ...] = ()
 
 
+InterNodeAlgorithm = tuple[str, CollectiveOptions]
 DEFAULT_OPTIONS = CollectiveOptions()
 
 

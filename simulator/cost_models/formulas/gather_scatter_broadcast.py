@@ -7,6 +7,8 @@ model and its limits.
 
 from __future__ import annotations
 
+from dataclasses import replace
+
 from rehearsal.simulator.cost_models.formulas.collectives import (
     CollectiveCost,
     num_doublings,
@@ -32,6 +34,21 @@ def ring_pass(size: Bytes, num_ranks: Count) -> CollectiveCost:
     """
     steps = num_ranks - 1
     return CollectiveCost(steps=steps, port_bytes=steps * size / num_ranks, wire_bytes=steps * size)
+
+
+def two_level_pass(size: Bytes, num_ranks: Count, per_node: Count) -> CollectiveCost:
+    """Cost of an all-gather or a reduce-scatter with intra-node and inter-node rings.
+
+    steps = (g - 1) + (n / g - 1), port = (n - 1) / n · S, wire = (n - 1) S
+
+    Assumes: each of a node's g ranks exchanges its own shard with the other nodes.
+
+    Source: half of the hierarchical all-reduce that the two make together.
+
+    >>> two_level_pass(800.0, 8, per_node=4).steps
+    4.0
+    """
+    return replace(ring_pass(size, num_ranks), steps=per_node + num_ranks / per_node - 2)
 
 
 def doubling_pass(size: Bytes, num_ranks: Count) -> CollectiveCost:

@@ -8,7 +8,7 @@ from math import inf
 
 import numpy as np
 
-from rehearsal.simulator.cost_models.collectives.rounds import Round
+from rehearsal.simulator.cost_models.collectives.rounds import BoolArray, Round
 from rehearsal.simulator.engines.mapping.device_groups import DeviceGroup
 from rehearsal.simulator.engines.network import CpuCost
 from rehearsal.simulator.pricing.link_calibration import (
@@ -17,7 +17,7 @@ from rehearsal.simulator.pricing.link_calibration import (
     get_ring_step,
     nic_bandwidth,
 )
-from rehearsal.simulator.pricing.transport import connection_bandwidth, rank_limit
+from rehearsal.simulator.pricing.transport import CHANNELS_PER_NIC, connection_bandwidth, rank_limit
 from rehearsal.topologies.bus_bandwidths import BusBandwidths, interpolate_bus_bandwidth
 from rehearsal.topologies.hardware import Cluster
 from rehearsal.topologies.profile import LinkFit, Profile
@@ -96,6 +96,28 @@ class EndpointCosts:
             num_bytes += count * float(max(loads))
         num_nodes = max(len(set(group_nodes)) for group_nodes in nodes.tolist())
         return num_bytes / interpolate_bus_bandwidth(self.bus_bandwidths, num_nodes)
+
+    def window_time(self, pattern: str, group: DeviceGroup, rounds: Sequence[Round]) -> Seconds:
+        """Return the time in which TCP windows pass each round's largest send between nodes."""
+        if self.connection_limit == inf:
+            return 0.0
+        num_connections = max(self.nics_per_node / self.devices_per_node, 1)
+        num_connections *= 1 if pattern == "all-to-all" else CHANNELS_PER_NIC
+        num_bytes = sum(
+            round_.count * round_.size.max(initial=0.0, where=self._leaves_node(group, round_))
+            for round_ in rounds
+        )
+        return float(num_bytes) / (num_connections * self.connection_limit)
+
+    def total_hop_latency(self, group: DeviceGroup, rounds: Sequence[Round]) -> Seconds:
+        """Return the latency of all rounds, each of which waits for its slowest hop."""
+        fits = self.fabric_fit, self.network_fit
+        return sum(r.count * fits[bool(self._leaves_node(group, r).any())].hop for r in rounds)
+
+    def _leaves_node(self, group: DeviceGroup, round_: Round) -> BoolArray:
+        """Return which sends of a round cross the network; the last participant is a switch."""
+        nodes = np.array([*self.node_indices(group), -1])
+        return np.not_equal(nodes[round_.sender], nodes[round_.receiver])
 
     def cpu_cost(self, groups: Sequence[DeviceGroup]) -> CpuCost:
         """Return the host CPU time per byte and per message for sends within `groups`."""

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Callable
 from dataclasses import replace
+from functools import partial
 from math import inf
 
 import numpy as np
@@ -18,7 +19,7 @@ from rehearsal.simulator.planning.pcie_hosts import get_transport
 from rehearsal.simulator.planning.tables.cluster import ClusterSection
 from rehearsal.simulator.pricing.collective_estimates import CollectiveEstimate
 from rehearsal.simulator.pricing.link_calibration import nic_bandwidth
-from rehearsal.simulator.pricing.transport import forwarding_limit, host_limit
+from rehearsal.simulator.pricing.transport import cable_limit, forwarding_limit, host_limit
 from rehearsal.topologies.catalogue import get_link
 from rehearsal.topologies.cluster_graph import ClusterGraph
 from rehearsal.topologies.graphs.routed_network import RoutedNetwork
@@ -26,7 +27,7 @@ from rehearsal.topologies.graphs.site_network import SiteNetwork
 from rehearsal.topologies.hardware import Cluster
 from rehearsal.topologies.nvlink_domains import NvlinkDomainGraph
 from rehearsal.topologies.profile import Profile
-from rehearsal.topologies.units import Ratio
+from rehearsal.topologies.units import BytesPerSecond, Ratio
 
 _RATE_TOLERANCE = 1 + 1e-9
 
@@ -44,21 +45,54 @@ def compute_host_limits(
     if _inter_node_network(router).num_endpoints == 1:
         return NO_LIMITS
     port_bandwidth = cluster.adapters_per_node * nic_bandwidth(cluster.network, profile)
-    link_bandwidth = port_bandwidth * _relative_link_bandwidths(router, cluster, profile)[1]
-    total_limit = host_limit(cluster, profile, one_process=True)
-    shared_limit = host_limit(cluster, profile)
+    fastest_ratio, total_ratio = _relative_link_bandwidths(router, cluster, profile)
+    num_cables = count_host_cables(router)
+    node_limit = partial(host_limit, cluster, profile, num_cables=num_cables)
     limits = HostLimits(
-        endpoints_per_node,
-        total_limit if total_limit * _RATE_TOLERANCE < link_bandwidth else inf,
-        shared_limit if shared_limit < min(total_limit, link_bandwidth) else inf,
+        endpoints_per_node, *_keep_tighter(node_limit, total_ratio * port_bandwidth)
     )
-    rate, network = forwarding_limit(cluster, profile), get_whole_network(router).network
-    if isinstance(router, NvlinkDomainGraph):  # `cluster` has the hosts of a whole domain
-        rate *= router.gpus_per_node / router.gpus_per_domain
-    # On rails, the second cable of a GPU is its NVLink.
-    if has_rails(router) or not len(find_limited_hosts(network, rate)):
+    if num_cables == 1:
         return limits
-    return limits._replace(all_cables=rate, network=network)
+    share = 1.0
+    if isinstance(router, NvlinkDomainGraph):  # `cluster` has the hosts of a whole domain
+        share = router.gpus_per_node / router.gpus_per_domain
+    rate, network = share * forwarding_limit(cluster, profile), get_whole_network(router).network
+    each_cable, each_shared_cable = _keep_tighter(
+        partial(cable_limit, cluster, profile), fastest_ratio * port_bandwidth
+    )
+    return limits._replace(
+        all_cables=rate if len(find_limited_hosts(network, rate)) else inf,
+        each_cable=share * each_cable,
+        each_shared_cable=share * each_shared_cable,
+        network=network,
+    )
+
+
+def _keep_tighter(
+    get_limit: Callable[..., BytesPerSecond], link_rate: BytesPerSecond
+) -> tuple[BytesPerSecond, BytesPerSecond]:
+    """Return a limit for one process and that for several, each infinite if it never binds."""
+    single, shared = get_limit(one_process=True), get_limit(one_process=False)
+    return (
+        single if single * _RATE_TOLERANCE < link_rate else inf,
+        shared if shared < min(single, link_rate) else inf,
+    )
+
+
+def count_host_cables(router: Router) -> int:
+    """Return the most cables of any host. On rails, the second cable of a GPU is its NVLink."""
+    network = _inter_node_network(router).network
+    return (
+        1
+        if has_rails(router)
+        else int(np.bincount(network.source, minlength=1)[: network.num_hosts].max(initial=1))
+    )
+
+
+def host_bandwidth(router: Router) -> BytesPerSecond:
+    """Return the highest total bandwidth of a host's cables."""
+    network = _inter_node_network(router).network
+    return float(np.bincount(network.source, network.bandwidth)[: network.num_hosts].max())
 
 
 def has_own_pcie(cluster_config: ClusterSection, cluster: Cluster) -> bool:
@@ -85,7 +119,8 @@ def non_blocking_clusters(
     if has_own_pcie(cluster_config, cluster):
         return None
     fastest_link_ratio, all_links_ratio = _relative_link_bandwidths(router, cluster, profile)
-    return _scale_network(cluster, fastest_link_ratio), _scale_network(cluster, all_links_ratio)
+    all_links = _scale_network(cluster, all_links_ratio, count_host_cables(router))
+    return _scale_network(cluster, fastest_link_ratio), all_links
 
 
 def lower_bound_estimate(
@@ -109,7 +144,7 @@ def lower_bound_estimate(
     )
 
 
-def _scale_network(cluster: Cluster, bandwidth_factor: Ratio) -> Cluster:
+def _scale_network(cluster: Cluster, bandwidth_factor: Ratio, num_cables: int = 1) -> Cluster:
     link = cluster.network
     if bandwidth_factor <= _RATE_TOLERANCE:
         return cluster
@@ -117,6 +152,7 @@ def _scale_network(cluster: Cluster, bandwidth_factor: Ratio) -> Cluster:
         link,
         bandwidth=bandwidth_factor * link.bandwidth,
         rated_bandwidth=bandwidth_factor * link.rated_bandwidth,
+        socket_rate=num_cables * link.socket_rate,
     )
     return replace(cluster, network=scaled_link)
 
@@ -132,9 +168,8 @@ def _relative_link_bandwidths(
     port_bandwidth = cluster.adapters_per_node * nic_bandwidth(cluster.network, profile)
     if isinstance(router, NvlinkDomainGraph):  # `cluster` has the NICs of a whole domain
         port_bandwidth *= router.gpus_per_node / router.gpus_per_domain
-    relative_bandwidths = network.bandwidth[is_host_link] / port_bandwidth
-    host_totals = np.bincount(network.source[is_host_link], relative_bandwidths)
-    return float(relative_bandwidths.max()), float(host_totals.max())
+    fastest_link = float(network.bandwidth[is_host_link].max())
+    return fastest_link / port_bandwidth, host_bandwidth(router) / port_bandwidth
 
 
 def has_rails(router: Router) -> bool:

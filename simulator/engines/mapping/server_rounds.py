@@ -1,24 +1,63 @@
-"""The sends between nodes that make up a push to parameter servers, or a pull from them."""
+"""The traffic between nodes of a push to parameter servers, or of a pull from them."""
 
 from __future__ import annotations
 
 from collections.abc import Sequence
+from dataclasses import replace
 
 import numpy as np
 
 from rehearsal.simulator.cost_models.collectives.rounds import Round
 from rehearsal.simulator.engines.mapping.device_groups import DeviceGroup
+from rehearsal.simulator.engines.mapping.message_routing import MessageRouter
 from rehearsal.simulator.engines.mapping.ring_planning import RingPlanner
+from rehearsal.simulator.engines.network.traffic import Traffic, busiest_link_time
+from rehearsal.simulator.pricing.parameter_servers import count_trips
 from rehearsal.simulator.pricing.server_exchange import ServerExchange
 from rehearsal.simulator.primitives.workload import Message
 
 
-def build_server_round(
+def route_server_message(
+    message: Message,
+    groups: Sequence[DeviceGroup],
+    exchange: ServerExchange,
+    ring_planner: RingPlanner,
+    router: MessageRouter,
+) -> Traffic:
+    """Return the inter-node traffic of a parameter-server push or pull."""
+    servers, costs = exchange.servers, router.endpoint_costs
+    devices, round_ = _build_server_round(message, groups, ring_planner, exchange)
+    intra_node_time = exchange.intra_node_time(message.pattern, message.num_bytes, message.pair[0])
+    # Each TP rank's shard competes for the links, as its pipeline sends do.
+    shards_per_node = min(int(exchange.dims.tensor), costs.devices_per_node)
+    num_shards = min(len(groups), shards_per_node)
+    shard_round = round_._replace(size=round_.size / num_shards)
+    # Nothing crosses the network if the only server is on the sender's node.
+    senders = [devices or groups[0]] * num_shards
+    links = router.server_router if exchange.sends_from_gpus else router.host_memory_router
+    traffic = router.route_rounds(senders, [shard_round], 0.0, router=links)
+    # The routed messages include one trip.
+    route_latency = max((float(r.latency.max()) for r in traffic.rounds), default=0.0)
+    intra_node_time += (count_trips(message.pattern) - 1) * route_latency
+    traffic = router.merge_across_sites(replace(traffic, base_latency=intra_node_time), senders)
+    connection_time = round_.size.max(initial=0.0) / costs.connection_limit
+    span_time = costs.span_time([devices or groups[0]], [round_])
+    if servers.link_slowdown > 1:  # for all TP ranks of a node, simulated together or not
+        calls = [(traffic, shards_per_node / num_shards)]
+        span_time = max(span_time, servers.link_slowdown * busiest_link_time(calls))
+    if exchange.sends_from_gpus and devices:
+        ends = (round_.sender, round_.receiver)
+        port_bytes = max(float(np.bincount(end, round_.size).max()) for end in ends)
+        span_time = max(span_time, port_bytes / costs.fabric_limit)
+    min_time = max(float(connection_time), span_time) + router.site_latency([devices])
+    return replace(traffic, cpu_cost=costs.cpu_cost(groups), min_time=intra_node_time + min_time)
+
+
+def _build_server_round(
     message: Message,
     groups: Sequence[DeviceGroup],
     ring_planner: RingPlanner,
     exchange: ServerExchange,
-    first_node: int,
 ) -> tuple[DeviceGroup, Round]:
     """Return the devices and sends of one push to, or pull from, parameter servers.
 
@@ -29,6 +68,7 @@ def build_server_round(
     device_nodes = [node for group in groups for node in endpoint_costs.node_indices(group)]
     nodes, devices_on_node = np.unique(device_nodes, return_counts=True)
     servers = exchange.servers
+    first_node = ring_planner.first_device // endpoint_costs.devices_per_node
     server_nodes = first_node + np.array(servers.nodes)
     worker, server = np.repeat(nodes, len(server_nodes)), np.tile(server_nodes, len(nodes))
     node_bytes = message.num_bytes * devices_on_node / exchange.replicas_per_node

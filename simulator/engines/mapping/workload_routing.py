@@ -9,15 +9,19 @@ non-blocking network. Other jobs on the network have the same devices as this pl
 from __future__ import annotations
 
 from collections import Counter
-from collections.abc import Mapping, Sequence
+from collections.abc import Hashable, Mapping, Sequence
 from dataclasses import dataclass, replace
 from functools import lru_cache, partial
 from math import inf
 from typing import NamedTuple
 
 from rehearsal.renamed_members import keep_old_names
+from rehearsal.simulator.cost_models.collectives.options import DEFAULT_OPTIONS, CollectiveOptions
 from rehearsal.simulator.engines.mapping.device_groups import DeviceGroup, PlacedMesh
 from rehearsal.simulator.engines.mapping.endpoint_costs import EndpointCosts
+from rehearsal.simulator.engines.mapping.layout_planning import LayoutPlanner
+from rehearsal.simulator.engines.mapping.message_layout import MessageLayout
+from rehearsal.simulator.engines.mapping.message_routing import MessageRouter
 from rehearsal.simulator.engines.mapping.node_bandwidth import (
     compute_host_limits,
     has_own_pcie,
@@ -163,11 +167,18 @@ class RoutedWorkload:
 
 
 class NetworkPlacement(NamedTuple):
-    """A job's position on a network, and the host limits of its nodes."""
+    """A job's position on a network, and the host limits of its nodes.
+
+    Fields:
+        copies: The device offsets of workers that run the job's step at the same time.
+        node_order: The ring order of all their nodes; None for that of the job's own plan.
+    """
 
     router: Router
     first_device: int = 0
     host_limits: HostLimits = NO_LIMITS
+    copies: tuple[int, ...] = (0,)
+    node_order: NodeOrder | None = None
 
 
 def build_network_placement(
@@ -264,20 +275,36 @@ def make_traffic_builder(
     plan: ResolvedPlan, cost_model: CostModel, placement: NetworkPlacement
 ) -> TrafficBuilder:
     """Build the `TrafficBuilder` for a plan's messages."""
+    if (sites := locate_sites(plan, plan.profile)) != cost_model.sites:
+        cost_model = replace(cost_model, sites=sites)
+    node_order = placement.node_order or plan.synchronization.ring_order
+    return build_traffic_builder(plan.cluster, cost_model, placement, node_order)
+
+
+def build_traffic_builder(
+    cluster_config: ClusterSection,
+    cost_model: CostModel,
+    placement: NetworkPlacement,
+    node_order: NodeOrder,
+    options: CollectiveOptions = DEFAULT_OPTIONS,
+) -> TrafficBuilder:
+    """Build the `TrafficBuilder` for the messages that `cost_model` times on an ideal switch."""
+    router, sites = placement.router, cost_model.sites
     endpoint_costs = EndpointCosts.from_cluster(cost_model.cluster, cost_model.profile)
-    if has_own_pcie(plan.cluster, cost_model.cluster):
+    if has_own_pcie(cluster_config, cost_model.cluster):
         endpoint_costs = replace(endpoint_costs, fabric_limit=inf)
-    node_order = plan.synchronization.ring_order
     # With shared CPU cores, the bytes on every link cost time.
-    bundled = not plan.cluster.shared_cores
-    topology_cache = _get_topology_cache(placement, endpoint_costs, node_order, bundled=bundled)
-    if len(topology_cache.traffic) > _MAX_CACHED_TRAFFIC:
-        topology_cache.traffic.clear()
-        topology_cache.fastest.clear()
-    ideal_clusters = non_blocking_clusters(
-        placement.router, plan.cluster, cost_model.cluster, cost_model.profile
+    bundled = not cluster_config.shared_cores
+    topology_cache = _get_topology_cache(
+        placement._replace(copies=()), endpoint_costs, node_order, options, bundled
     )
-    if cost_model.sites:  # the graph has the links between sites
+    if len(topology_cache.traffic) > _MAX_CACHED_TRAFFIC:
+        for cache in (topology_cache.traffic, topology_cache.fastest, topology_cache.inter_node):
+            cache.clear()
+    ideal_clusters = non_blocking_clusters(
+        router, cluster_config, cost_model.cluster, cost_model.profile
+    )
+    if sites:  # the graph has the links between sites
         cost_model = replace(cost_model, sites=None)
     ideal_cost_models = [
         cost_model if cluster is cost_model.cluster else replace(cost_model, cluster=cluster)
@@ -287,30 +314,39 @@ def make_traffic_builder(
     def ideal_estimate(message: Message, algorithm: str) -> CollectiveEstimate | None:
         if not ideal_cost_models:
             return None
-        return lower_bound_estimate(
-            algorithm,
-            lambda index: ideal_cost_models[index].estimate_with_algorithm(message, algorithm),
-        )
+        try:
+            return lower_bound_estimate(
+                algorithm,
+                lambda index: ideal_cost_models[index].estimate_with_algorithm(message, algorithm),
+            )
+        except ValueError:  # no protocol serves it there
+            return None
 
-    return TrafficBuilder(
-        router=placement.router,
-        mesh=PlacedMesh(cost_model.dims, placement.first_device),
+    message_router = MessageRouter(
+        router=router,
         endpoint_costs=endpoint_costs,
-        ring_planner=RingPlanner(
-            router=placement.router,
-            endpoint_costs=endpoint_costs,
-            node_order=node_order,
-            first_device=placement.first_device,
-            shared_orders=topology_cache.orders,
-        ),
-        dp_algorithm=plan.synchronization.algorithm,
-        library_algorithm=partial(
-            cost_model.algorithm_on_graph, has_switches=has_switches(placement.router)
-        ),
-        ideal_estimate=ideal_estimate,
         host_limits=placement.host_limits,
         bundled=bundled,
-        sites=locate_sites(plan, plan.profile),
+        sites=sites,
+    )
+    ring_planner = RingPlanner(
+        router=router,
+        endpoint_costs=endpoint_costs,
+        node_order=node_order,
+        first_device=placement.first_device,
+        shared_orders=topology_cache.orders,
+    )
+    return TrafficBuilder(
+        layouts=LayoutPlanner(
+            message_router=message_router,
+            ring_planner=ring_planner,
+            options=options,
+            inter_node_cache=topology_cache.inter_node,
+        ),
+        mesh=PlacedMesh(cost_model.dims, placement.first_device, placement.copies),
+        dp_algorithm=cost_model.dp_algorithm,
+        library_algorithm=partial(cost_model.algorithm_on_graph, has_switches=has_switches(router)),
+        ideal_estimate=ideal_estimate,
         traffic_cache=topology_cache.traffic,
         fastest_cache=topology_cache.fastest,
     )
@@ -322,16 +358,10 @@ class _TopologyCache(NamedTuple):
     orders: dict[DeviceGroup, RingOrder]
     traffic: dict[tuple[object, ...], Traffic]
     fastest: dict[tuple[object, ...], str]
+    inter_node: dict[tuple[object, ...], MessageLayout]
 
 
 @lru_cache(maxsize=2)
-def _get_topology_cache(
-    placement: NetworkPlacement,
-    endpoint_costs: EndpointCosts,
-    node_order: NodeOrder,
-    *,
-    bundled: bool,
-) -> _TopologyCache:
+def _get_topology_cache(*_hardware: Hashable) -> _TopologyCache:
     """Return the ring-order and traffic cache of this hardware; the arguments are its key."""
-    del placement, endpoint_costs, node_order, bundled
-    return _TopologyCache({}, {}, {})
+    return _TopologyCache({}, {}, {}, {})

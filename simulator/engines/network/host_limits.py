@@ -1,13 +1,14 @@
 """Bandwidth limits of a node that hold for any number of links: TCP and PCIe.
 
-Each limit adds two virtual links per node or GPU, one per direction, numbered after the graph's
-links. Messages cross them at the sender and at the receiver, and those of `all_cables` also at each
-host that forwards. Physical links keep their rates, so oversubscription and cross traffic still act
-on them.
+Each limit adds two virtual links per node, GPU or cable, one per direction, numbered after the
+graph's links. Messages cross them at the sender and at the receiver, and those of cables also at
+each host that forwards. Physical links keep their rates, so oversubscription and cross traffic
+still act on them.
 """
 
 from __future__ import annotations
 
+from collections.abc import Sequence
 from dataclasses import dataclass
 from functools import cached_property
 from math import inf
@@ -32,6 +33,7 @@ class HostLimits(NamedTuple):
         each_gpu: Limit for each GPU in a group that leaves the node, also towards its neighbours.
         all_cables: Limit for all bytes on the cables of a host that has several, which include
             forwarded messages and cross traffic.
+        each_cable, each_shared_cable: As `total` and `several_gpus`, for each of those cables.
         network: The graph of those cables, whose links the router numbers first.
     """
 
@@ -40,6 +42,8 @@ class HostLimits(NamedTuple):
     several_gpus: BytesPerSecond = inf
     each_gpu: BytesPerSecond = inf
     all_cables: BytesPerSecond = inf
+    each_cable: BytesPerSecond = inf
+    each_shared_cable: BytesPerSecond = inf
     network: Network | None = None
 
     def apply_to(
@@ -52,6 +56,9 @@ class HostLimits(NamedTuple):
             within_node: Whether the groups that send each stay within a node.
         """
         router = self.apply_to_cross_traffic(router, len(router.bandwidth))
+        for rate, applies in ((self.each_cable, True), (self.each_shared_cable, not one_process)):
+            if self.network and rate < inf:
+                router = _limit_each_cable(router, rate, self.network, applies=applies)
         for rate, block_size, applies in (
             (self.total, self.endpoints_per_node, True),
             (self.several_gpus, self.endpoints_per_node, not one_process),
@@ -68,9 +75,14 @@ class HostLimits(NamedTuple):
             router: The whole graph, or only its network between nodes.
             num_physical_links: The links of the whole graph.
         """
-        if self.network is None:
+        if self.network is None or self.all_cables == inf:
             return router
-        return _ForwardingRouter(router, self.all_cables, self.network, num_physical_links)
+        network, hosts = self.network, find_limited_hosts(self.network, self.all_cables)
+        outbound, inbound = np.full((2, network.num_nodes), -1)
+        outbound[hosts], inbound[hosts] = np.arange(2 * len(hosts)).reshape(2, -1)
+        limits_by_link = np.c_[outbound[network.source], inbound[network.target]]
+        names = [f"all cables of {network.labels[host]}" for host in hosts] * 2
+        return _CableRouter(router, self.all_cables, names, limits_by_link, num_physical_links)
 
 
 NO_LIMITS = HostLimits()
@@ -85,17 +97,32 @@ def find_limited_hosts(network: Network, rate: BytesPerSecond) -> IntArray:
     return np.flatnonzero((num_cables > 1) & (bandwidth > rate))
 
 
+def _limit_each_cable(
+    router: Router, rate: BytesPerSecond, network: Network, *, applies: bool
+) -> Router:
+    """Return a router that holds each direction of the hosts' cables to `rate`."""
+    links = np.flatnonzero(np.minimum(network.source, network.target) < network.num_hosts)
+    limits_by_link = np.full((network.num_links, 1), -1)
+    if applies:
+        limits_by_link[links, 0] = range(len(links))
+    names = [f"NICs of {network.link_name(link)}" for link in links]
+    return _CableRouter(router, rate, names, limits_by_link, len(router.bandwidth))
+
+
 @dataclass(frozen=True, eq=False)
-class _ForwardingRouter:
-    """A router that limits the bytes that leave, and that enter, each host over all its cables.
+class _CableRouter:
+    """A router in which the bytes on some cables also cross virtual links of one rate.
 
     Fields:
+        names: The name of each virtual link.
+        limits_by_link: For each link between nodes, the indices of its virtual links, or -1.
         first_link: The number of the first virtual link.
     """
 
     graph: Router
     rate: BytesPerSecond
-    network: Network
+    names: Sequence[str]
+    limits_by_link: IntArray
     first_link: int
 
     @property
@@ -103,32 +130,24 @@ class _ForwardingRouter:
         return self.graph.num_endpoints
 
     @cached_property
-    def _hosts(self) -> IntArray:
-        return find_limited_hosts(self.network, self.rate)
-
-    @cached_property
     def bandwidth(self) -> FloatArray:
-        return np.append(self.graph.bandwidth, np.full(2 * len(self._hosts), self.rate))
+        return np.append(self.graph.bandwidth, np.full(len(self.names), self.rate))
 
     @cached_property
     def representative(self) -> IntArray:
-        virtual_links = self.first_link + np.arange(2 * len(self._hosts))
-        return np.append(self.graph.representative, virtual_links)
+        return np.append(self.graph.representative, self.first_link + np.arange(len(self.names)))
 
     @cached_property
     def _virtual_links(self) -> IntArray:
-        """For each link, the virtual links of the hosts that it leaves and enters, or -1."""
-        network, num_hosts = self.network, len(self._hosts)
-        outbound, inbound = np.full((2, network.num_nodes), -1)
-        outbound[self._hosts] = self.first_link + np.arange(num_hosts)
-        inbound[self._hosts] = outbound[self._hosts] + num_hosts
-        links = np.full((self.first_link, 2), -1)
-        links[: network.num_links] = np.c_[outbound[network.source], inbound[network.target]]
+        """For each link of the graph, the numbers of its virtual links, or -1."""
+        limits = self.limits_by_link
+        links = np.full((self.first_link, limits.shape[1]), -1)
+        links[: len(limits)] = np.where(limits < 0, -1, self.first_link + limits)
         return links
 
     def routes(self, pairs: ArrayLike, *, bundled: bool = False) -> Routes:
         routes = self.graph.routes(pairs, bundled=bundled)
-        num_pairs, num_links = len(routes.latency), self.first_link + 2 * len(self._hosts)
+        num_pairs, num_links = len(routes.latency), self.first_link + len(self.names)
         virtual_links = self._virtual_links[routes.link]
         hop, end = np.nonzero(virtual_links >= 0)
         pair = np.repeat(np.arange(num_pairs), np.diff(routes.offsets))[hop]
@@ -150,8 +169,7 @@ class _ForwardingRouter:
     def link_name(self, link: int) -> str:
         if link < self.first_link:
             return self.graph.link_name(link)
-        host = self._hosts[(link - self.first_link) % len(self._hosts)]
-        return f"all cables of {self.network.labels[host]}"
+        return self.names[link - self.first_link]
 
 
 @dataclass(frozen=True, eq=False)

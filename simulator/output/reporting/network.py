@@ -75,8 +75,8 @@ def iter_network_lines(load: LinkLoad, time: Seconds) -> Iterator[str]:
     for link in load.busiest(time, 3):
         bytes_text = format_quantity(link.bytes, "B")
         yield f"  {link.name:<25}{bytes_text:>9}{link.utilization:>8.1%} utilization"
-    if builder.host_limits.network is not None:
-        rate_text = format_quantity(builder.host_limits.all_cables, "B/s")
+    if (host_limit := builder.layouts.message_router.host_limits.all_cables) < np.inf:
+        rate_text = format_quantity(host_limit, "B/s")
         yield f"  TCP or PCIe limits a host to {rate_text} over all its cables, forwarding included"
     for text in approximations[:_MAX_APPROXIMATION_NOTES]:
         yield f"  approximate: {text}"

@@ -7,10 +7,17 @@ from __future__ import annotations
 
 from dataclasses import dataclass
 
+from typing_extensions import override
+
 from rehearsal.simulator.cost_models.collectives.algorithm import CollectivePattern
-from rehearsal.simulator.cost_models.collectives.algorithm_choice import UNNAMED_ALGORITHMS
+from rehearsal.simulator.cost_models.collectives.algorithm_choice import (
+    AUTO_ALGORITHM,
+    UNNAMED_ALGORITHMS,
+)
 from rehearsal.simulator.cost_models.collectives.algorithm_registry import COLLECTIVE_ALGORITHMS
+from rehearsal.simulator.cost_models.collectives.options import CollectiveOptions
 from rehearsal.simulator.errors import PlanError, PlanIssue
+from rehearsal.simulator.planning.sites import locate_cluster_sites
 from rehearsal.simulator.prediction.collective_benchmark.plan import CollectivePlan
 from rehearsal.simulator.prediction.collective_benchmark.plan_validation import (
     collective_options,
@@ -19,12 +26,14 @@ from rehearsal.simulator.prediction.collective_benchmark.plan_validation import 
 from rehearsal.simulator.pricing.algorithm_selection import select_algorithm
 from rehearsal.simulator.pricing.collective_estimates import (
     AllowedAlgorithms,
+    CollectiveEstimate,
     default_algorithm,
     find_algorithms,
 )
+from rehearsal.simulator.pricing.cost_model import CostModel
 from rehearsal.simulator.pricing.group_placement import CommGroup, build_axis_group
 from rehearsal.simulator.primitives.mesh import ParallelDims
-from rehearsal.topologies.hardware import Cluster
+from rehearsal.simulator.primitives.workload import Message
 from rehearsal.topologies.profile import Profile
 from rehearsal.topologies.units import Bytes, Count, Seconds
 
@@ -61,10 +70,10 @@ def predict_on_non_blocking_network(
         return predict_single_rank(plan, profile)
     num_calls, predictions = plan.collective.calls, []
     size = plan.collective.size / num_calls
+    cost_model = build_benchmark_cost_model(plan, profile)
     for pattern, algorithm in parse_patterns(plan.collective):
-        group, allowed = resolve_group_and_algorithms(plan, profile, pattern, algorithm)
         try:
-            estimate = select_algorithm(pattern, size, group, allowed)
+            estimate = cost_model.estimate_with_algorithm(build_message(pattern, size), algorithm)
         except ValueError as error:
             hint = "remove the key to use the fastest protocol"
             raise PlanError([PlanIssue("collective.protocol", str(error), hint)]) from None
@@ -75,7 +84,7 @@ def predict_on_non_blocking_network(
             protocol=estimate.protocol,
             time_s=num_calls * estimate.time,
             steps=num_calls * estimate.steps,
-            wire_bytes=num_calls * selected.wire_bytes(size, plan.num_ranks, allowed.options),
+            wire_bytes=num_calls * selected.wire_bytes(size, plan.num_ranks, cost_model.options),
         )
         predictions.append(prediction)
     return tuple(predictions)
@@ -102,21 +111,47 @@ def predict_single_rank(plan: CollectivePlan, profile: Profile) -> tuple[Pattern
     return tuple(predictions)
 
 
-def resolve_group_and_algorithms(
-    plan: CollectivePlan,
-    profile: Profile,
-    pattern: CollectivePattern,
-    algorithm: str,
-    cluster: Cluster | None = None,
-) -> tuple[CommGroup, AllowedAlgorithms]:
-    """Return a collective's process group on a non-blocking network, and its algorithms.
+def build_benchmark_cost_model(plan: CollectivePlan, profile: Profile) -> BenchmarkCostModel:
+    """Return the cost model of a benchmark's ranks, which form one data-parallel group."""
+    return BenchmarkCostModel(
+        cluster=plan.build_cluster(),
+        profile=profile,
+        peak_flops=0.0,
+        dims=ParallelDims(1, plan.num_ranks, 1),
+        dp_algorithm=AUTO_ALGORITHM,
+        sites=locate_cluster_sites(plan.cluster, profile),
+        protocol=plan.collective.protocol or "",
+        options=collective_options(plan.collective, plan.cluster),
+    )
 
-    `cluster` overrides the plan's own.
-    """
-    cluster = cluster or plan.build_cluster()
-    group = build_axis_group("data", ParallelDims(1, plan.num_ranks, 1), cluster, profile)
-    if algorithm in UNNAMED_ALGORITHMS:
-        algorithm = default_algorithm(pattern, cluster, profile)
-    protocol = plan.collective.protocol or ""
-    options = collective_options(plan.collective, plan.cluster)
-    return group, AllowedAlgorithms(algorithm, protocol, profile.algorithms, options)
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class BenchmarkCostModel(CostModel):
+    """Times bare collectives, without the choices and the overheads of a training framework."""
+
+    protocol: str
+    options: CollectiveOptions
+
+    @override
+    def comm_group(self, message: Message) -> CommGroup:
+        """Return the group of all ranks."""
+        return build_axis_group("data", self.dims, self.cluster, self.profile)
+
+    @override
+    def allowed_algorithms(self, message: Message) -> AllowedAlgorithms:
+        """Return the library's algorithms, with the plan's protocol and options."""
+        algorithm = default_algorithm(message.pattern, self.cluster, self.profile)  # type: ignore[arg-type]  # never a send
+        return AllowedAlgorithms(algorithm, self.protocol, self.profile.algorithms, self.options)
+
+    @override
+    def estimate_with_algorithm(self, message: Message, algorithm: str) -> CollectiveEstimate:
+        """Return the time of a collective with the named algorithm, or else the library's."""
+        group, allowed = self.comm_group(message), self.allowed_algorithms(message)
+        if algorithm not in UNNAMED_ALGORITHMS:
+            allowed = allowed._replace(algorithm=algorithm)
+        return select_algorithm(message.pattern, message.num_bytes, group, allowed)  # type: ignore[arg-type]  # never a send
+
+
+def build_message(pattern: CollectivePattern, size: Bytes) -> Message:
+    """Return one call of a benchmark's collective."""
+    return Message(pattern, pattern, "data", size)  # type: ignore[arg-type]  # also gather and scatter

@@ -43,7 +43,8 @@ from rehearsal.topologies.hardware import Cluster
 from rehearsal.topologies.units import Bytes, Count, PerSecond, Ratio, Seconds
 
 if TYPE_CHECKING:
-    from rehearsal.simulator.engines.mapping.traffic_builder import MessageLayout, TrafficBuilder
+    from rehearsal.simulator.engines.mapping.message_layout import MessageLayout
+    from rehearsal.simulator.engines.mapping.traffic_builder import TrafficBuilder
     from rehearsal.simulator.engines.network import Traffic
     from rehearsal.topologies.graphs.ragged_arrays import FloatArray
 
@@ -225,7 +226,7 @@ class WorkerAllReduce:
 
     def _uplink_layout(self, size: Bytes) -> MessageLayout:
         """Return an all-reduce over uplinks, in which each group of workers reduces first."""
-        from rehearsal.simulator.engines.mapping.traffic_builder import MessageLayout  # noqa: PLC0415 - NumPy
+        from rehearsal.simulator.engines.mapping.message_layout import MessageLayout  # noqa: PLC0415 - NumPy
 
         stride, per_group = self.context.workers.devices_per_worker, self._intra_group.group_size
         devices = range(stride * self.group_size)
