@@ -20,12 +20,12 @@ class PlacedMesh:
     """A device mesh whose rank 0 is at `first_device`, possibly after another job.
 
     Fields:
-        copies: The offsets of equal meshes that send the same messages at the same time.
+        copies: If set, the offsets of equal meshes that send the same messages at the same time.
     """
 
     dims: ParallelDims
     first_device: int = 0
-    copies: tuple[int, ...] = (0,)
+    copies: tuple[int, ...] = ()
 
     def device(self, pp_rank: int, stage_rank: int) -> int:
         """Return the global device index for a PP rank and a rank within that stage."""
@@ -74,7 +74,7 @@ def _device_groups(
     stage_ranks = _list_stage_groups(layout, ranks_per_stage)
     stage_ranks = stage_ranks[is_sender[stage_ranks].any(axis=1)]
     devices = [mesh.first_device + mesh.dims.device_index(stage, stage_ranks) for stage in stages]  # type: ignore[arg-type]  # plain arithmetic, which takes arrays
-    groups = np.concatenate([offset + np.hstack(devices) for offset in mesh.copies])
+    groups = np.concatenate([offset + np.hstack(devices) for offset in mesh.copies or [0]])
     return tuple(map(tuple, groups.tolist()))
 
 

@@ -179,7 +179,7 @@ class LayoutPlanner:
                 for rings in ring_sets
             ]
             num_rings = min(map(len, rings_by_group))
-            layouts.append(_with_rings(layout, [rings[:num_rings] for rings in rings_by_group]))
+            layouts.append(layout.with_rings([rings[:num_rings] for rings in rings_by_group]))
         return self._fastest_layout(layouts)
 
     def _torus_layout(self, size: Bytes, groups: tuple[DeviceGroup, ...]) -> MessageLayout:
@@ -215,18 +215,3 @@ class LayoutPlanner:
         rate = nic_rate if costs.is_multi_node(group) else costs.intra_node_bandwidth
         grain = bandwidth_delay_product(costs.mean_hop_latency(group), rate)
         return replace(self.options, per_node=ranks_per_node, grain=grain)
-
-
-def _with_rings(layout: MessageLayout, rings_by_group: list[list[DeviceGroup]]) -> MessageLayout:
-    """Return a multi-ring layout with the given rings; each is a group unless all orders agree."""
-    orders = set()
-    for group, rings in zip(layout.groups, rings_by_group, strict=True):
-        position = {device: index for index, device in enumerate(group)}
-        orders.add(tuple(tuple(map(position.__getitem__, ring)) for ring in rings))
-    if len(orders) == 1:
-        return layout._replace(options=replace(layout.options, orders=orders.pop()))
-    return layout._replace(
-        groups=tuple(chain(*rings_by_group)),
-        size=layout.size / len(rings_by_group[0]),
-        options=replace(layout.options, num_rings=1),
-    )

@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+from collections.abc import Sequence
+from dataclasses import replace
 from itertools import chain
 from typing import Literal, NamedTuple
 
@@ -35,3 +37,30 @@ class MessageLayout(NamedTuple):
         """Whether several devices take part, each in only one group."""
         devices = [*chain(*self.groups)]
         return len(set(devices)) == len(devices) > 1
+
+    def split_groups(self) -> list[MessageLayout]:
+        """Return one layout per process group, in which multi-ring has all rings of that group."""
+        rings_by_devices: dict[frozenset[int], list[DeviceGroup]] = {}
+        for group in self.groups:
+            rings_by_devices.setdefault(frozenset(group), []).append(group)
+        layouts = [self._replace(groups=tuple(rings)) for rings in rings_by_devices.values()]
+        if self.algorithm != "multi-ring" or self.has_disjoint_groups:
+            return layouts
+        return [
+            self._replace(groups=rings[:1], size=self.size * len(rings)).with_rings([rings])
+            for rings in (layout.groups for layout in layouts)
+        ]
+
+    def with_rings(self, rings_by_group: Sequence[Sequence[DeviceGroup]]) -> MessageLayout:
+        """Return a multi-ring layout with these rings; each is a group unless all orders agree."""
+        orders = set()
+        for group, rings in zip(self.groups, rings_by_group, strict=True):
+            position = {device: index for index, device in enumerate(group)}
+            orders.add(tuple(tuple(map(position.__getitem__, ring)) for ring in rings))
+        if len(orders) == 1:
+            return self._replace(options=replace(self.options, orders=orders.pop()))
+        return self._replace(
+            groups=tuple(chain(*rings_by_group)),
+            size=self.size / len(rings_by_group[0]),
+            options=replace(self.options, num_rings=1),
+        )

@@ -59,7 +59,7 @@ from rehearsal.simulator.primitives.workload import (
     iter_leaf_items,
 )
 from rehearsal.topologies.graphs import GraphError
-from rehearsal.topologies.hardware import Cluster
+from rehearsal.topologies.hardware import Cluster, Link
 from rehearsal.topologies.profile import Profile
 from rehearsal.topologies.units import Seconds
 
@@ -177,7 +177,7 @@ class NetworkPlacement(NamedTuple):
     router: Router
     first_device: int = 0
     host_limits: HostLimits = NO_LIMITS
-    copies: tuple[int, ...] = (0,)
+    copies: tuple[int, ...] = ()
     node_order: NodeOrder | None = None
 
 
@@ -195,9 +195,7 @@ def build_network_placement(
     """
     # A described node's graph shows what larger groups share, so its links have a pair's rate.
     fabric = on_own_part_of_host(cluster, profile, 2) if cluster_config.node else cluster.fabric
-    link_bandwidths = LinkBandwidths(
-        nic_bandwidth(cluster.network, profile), nic_bandwidth(fabric, profile)
-    )
+    link_bandwidths = calibrate_bandwidths(cluster.network, fabric, profile)
     topology = build_cluster_graph(cluster_config, link_bandwidths, seed=seed, placement=nodes)
     assert topology is not None, "only plans with a graph come here"
     host_limits = compute_host_limits(topology, cluster, profile, cluster.devices_per_node)
@@ -205,6 +203,12 @@ def build_network_placement(
         # Groups that leave the node cross the whole host, as in `build_comm_group`.
         host_limits = host_limits._replace(each_gpu=nic_bandwidth(cluster.fabric, profile))
     return NetworkPlacement(topology, host_limits=host_limits)
+
+
+def calibrate_bandwidths(network: Link, fabric: Link, profile: Profile) -> LinkBandwidths:
+    """Return the rates that the links between and within nodes achieve."""
+    network_rate = partial(nic_bandwidth, network, profile)
+    return LinkBandwidths(network_rate(), nic_bandwidth(fabric, profile), network_rate)
 
 
 def route_workload(  # noqa: PLR0913 - five inputs and one option

@@ -11,6 +11,7 @@ from typing import Any, Protocol
 
 import numpy as np
 import simpy
+from numpy.typing import ArrayLike
 
 from rehearsal.simulator.engines.clock import Clock
 from rehearsal.simulator.engines.network.fair_rates import Flows
@@ -34,9 +35,11 @@ class RouteTableSolver:
     all.
     """
 
-    def __init__(self, clock: Clock, routes: Flows, bandwidth: FloatArray) -> None:
+    def __init__(
+        self, clock: Clock, routes: Flows, bandwidth: FloatArray, max_rate: ArrayLike = np.inf
+    ) -> None:
         self.clock = clock
-        self._rate_table = FairRateTable(routes, bandwidth)
+        self._rate_table = FairRateTable(routes, bandwidth, max_rate)
         num_routes = len(routes.weight)
         self._num_hops = np.diff(routes.offsets).tolist()  # 0: both ends are one host
         self._rate = np.zeros(num_routes)
@@ -62,6 +65,15 @@ class RouteTableSolver:
         self._rate_table.add_flows(route, 1)
         self._schedule_solve()
         return done
+
+    def cancel(self, route: int) -> Bytes:
+        """Stop all messages on a route, and return the bytes that they did not send."""
+        self._advance()
+        end_heap, self._end_heaps[route] = self._end_heaps[route], []
+        self._next_end[route] = np.inf
+        self._rate_table.add_flows(route, -len(end_heap))
+        self._schedule_solve()
+        return sum(end - float(self._virtual_bytes[route]) for end, _, _ in end_heap)
 
     def _advance(self) -> None:
         """Add the bytes that a flow on each route has sent since the last update."""
@@ -122,15 +134,15 @@ class FairRateTable:
     Source: Bertsekas and Gallager, Data Networks, 2nd edition, section 6.5.2.
     """
 
-    def __init__(self, routes: Flows, bandwidth: FloatArray) -> None:
-        """Find the links that can saturate."""
+    def __init__(self, routes: Flows, bandwidth: FloatArray, limit: ArrayLike = np.inf) -> None:
+        """Find the links that can saturate; `limit` is the highest total rate of each route."""
         num_routes, num_hops = len(routes.weight), np.diff(routes.offsets)
         route = np.repeat(np.arange(num_routes), num_hops)
         load_per_rate = routes.fraction / bandwidth[routes.link]  # link utilization per B/s
         max_load = np.zeros(num_routes)
         np.maximum.at(max_load, route, load_per_rate)
         with np.errstate(divide="ignore"):
-            max_rate: FloatArray = 1 / max_load
+            max_rate: FloatArray = np.minimum(1 / max_load, limit)
         load = segment_sum(routes.link, load_per_rate * max_rate[route], len(bandwidth))
         can_saturate = load > 1 + _TOLERANCE
         load_matrix = _build_load_table(route, routes.link, load_per_rate, can_saturate, num_routes)
@@ -212,19 +224,28 @@ class SharedRoutes(Protocol):
     def start(self, route: int, size: Bytes, /) -> simpy.Event:
         """Start a message and return the event of its arrival."""
 
+    def cancel(self, route: int, /) -> Bytes:
+        """Stop all messages on a route, and return the bytes that they did not send."""
 
-def build_shared_routes(clock: Clock, routes: Flows, bandwidth: FloatArray) -> SharedRoutes:
-    """Build a solver for fixed routes: a dense matrix if it fits in memory, else general."""
+
+def build_shared_routes(
+    clock: Clock, routes: Flows, bandwidth: FloatArray, max_rate: FloatArray
+) -> SharedRoutes:
+    """Build a solver for routes with rate limits: a dense matrix if it fits in memory."""
     if len(routes.weight) * len(bandwidth) <= _MAX_TABLE_ELEMENTS:
-        return RouteTableSolver(clock, routes, bandwidth)
-    return _FluidRoutes(FluidNetwork(clock, bandwidth), routes)
+        return RouteTableSolver(clock, routes, bandwidth, max_rate)
+    return _FluidRoutes(FluidNetwork(clock, bandwidth), routes, max_rate)
 
 
 class _FluidRoutes:
     """Simulates messages on fixed routes with a general `FluidNetwork`."""
 
-    def __init__(self, network: FluidNetwork, routes: Flows) -> None:
-        self._network, self._routes = network, routes
+    def __init__(self, network: FluidNetwork, routes: Flows, max_rate: FloatArray) -> None:
+        self._network, self._routes, self._max_rate = network, routes, max_rate
+
+    def cancel(self, _: int, /) -> Bytes:
+        """Return 0, since the general solver sends every message to its end."""
+        return 0.0
 
     def start(self, route: int, size: Bytes) -> simpy.Event:
         """Start a message and return the event of its arrival."""
@@ -236,5 +257,8 @@ class _FluidRoutes:
         # The general solver equalizes rates on each flow's busiest link. Weighting by the fraction
         # on that link equalizes the rates of whole messages instead.
         weight = float(fraction.max(initial=0.0)) or 1.0
-        arrived: simpy.Event = self._network.start(link, fraction * size, weight=weight)
+        limit = weight * float(self._max_rate[route])
+        arrived: simpy.Event = self._network.start(
+            link, fraction * size, weight=weight, limit=limit
+        )
         return arrived

@@ -7,7 +7,7 @@ All process groups run the same rounds. With n ranks per group, rank r of group 
 from __future__ import annotations
 
 from collections import Counter
-from collections.abc import Sequence
+from collections.abc import Iterator, Sequence
 from dataclasses import dataclass
 from functools import cached_property, lru_cache
 from itertools import chain, pairwise
@@ -210,17 +210,25 @@ class RoutedRounds(Sequence[RoutedRound]):
         self.is_cached = self.num_distinct_messages <= MAX_CACHED_MESSAGES
         self._cached_rounds = self._route(self._rounds) if self.is_cached else None
 
-    def shifted(self, offset: int) -> RoutedRounds:
-        """Return the same rounds with all endpoints shifted by `offset`."""
-        groups = (self._endpoints + offset).tolist()
-        return RoutedRounds(
-            self._router,
-            groups,
-            self._rounds,
-            self._latency,
-            bundled=self._bundled,
-            has_common_latency=self._has_common_latency,
-        )
+    @property
+    def num_steps(self) -> int:
+        """The number of rounds with their repetitions."""
+        return sum(round_.count for round_ in self._rounds)
+
+    def iter_sends(self) -> Iterator[tuple[IntArray, IntArray, FloatArray]]:
+        """Yield each round's sending and receiving endpoints, and the bytes of all repetitions.
+
+        A switch that reduces loads the links as if each rank sent its buffer to the next.
+        """
+        endpoints, switch = self._endpoints, self._endpoints.shape[1]
+        for sender, receiver, size, count in self._rounds:
+            is_sent = sender != switch
+            target = np.where(receiver == switch, (sender + 1) % switch, receiver)
+            yield (
+                endpoints[:, sender[is_sent]].ravel(),
+                endpoints[:, target[is_sent]].ravel(),
+                np.tile(count * size[is_sent], len(endpoints)),
+            )
 
     def expand_bundles(self, loads: FloatArray) -> FloatArray:
         """Copy each simulated link's load to the equally loaded links that it represents."""

@@ -316,10 +316,6 @@ class Traffic:
         """Return whether the traffic runs as consecutive flows rather than message by message."""
         return not (expanded or self.form == "expanded") or not self.rounds
 
-    def shifted(self, offset: int) -> Traffic:
-        """Return the same traffic with all endpoints shifted by `offset`."""
-        return replace(self, rounds=self.rounds.shifted(offset), single_flow=None)
-
     def run(self, network: FluidNetwork, *, expanded: bool = False) -> Any:
         """Start the traffic on `network` and return an event that triggers with its end time.
 

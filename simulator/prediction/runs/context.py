@@ -7,7 +7,6 @@ from dataclasses import dataclass, replace
 from functools import cached_property
 from math import inf
 from random import Random
-from typing import TYPE_CHECKING
 
 from rehearsal.models.kernel_work import memory_kernel
 from rehearsal.simulator.lowering.data_parallel.embedding_tables import embedding_table_state_bytes
@@ -23,16 +22,16 @@ from rehearsal.simulator.planning.sites import count_sites
 from rehearsal.simulator.planning.tables.section_registry import SynchronizationSection
 from rehearsal.simulator.planning.worker_layout import WorkerLayout
 from rehearsal.simulator.prediction.results.prediction import Prediction
+from rehearsal.simulator.prediction.runs.node_links import NodeLinks, NodeMessages, NodePorts
 from rehearsal.simulator.prediction.runs.parameter_history import RunHistory
+from rehearsal.simulator.prediction.runs.step_messages import list_step_messages
 from rehearsal.simulator.prediction.runs.step_time_noise import sample_step_times
+from rehearsal.simulator.pricing.link_calibration import nic_bandwidth
 from rehearsal.simulator.pricing.parameter_servers import ParameterServers, build_parameter_servers
 from rehearsal.simulator.pricing.transport import node_bandwidth, peer_bandwidth
 from rehearsal.topologies.hardware import Cluster, Link
 from rehearsal.topologies.profile import Profile
 from rehearsal.topologies.units import Bytes, BytesPerSecond, Count, Ratio, Seconds
-
-if TYPE_CHECKING:
-    from rehearsal.simulator.prediction.runs.node_links import NodeLinks
 
 _FP32_BYTES = 4  # workers apply an exchange to fp32 parameters or master weights
 
@@ -151,17 +150,37 @@ class RunContext:
         is_graph = is_graph or count_sites(section) > 1
         if section.nodes == 1 or not is_graph or self.sync.bandwidth is not None:
             return None
-        from rehearsal.simulator.planning.cluster_graph import NodePlacement  # noqa: PLC0415 - NumPy
-        from rehearsal.simulator.prediction.runs.node_links import NodeLinks  # noqa: PLC0415 - NumPy
+        one_process = self._has_one_sender_per_node
+        return NodeLinks.from_plan(
+            self.plan, self.cluster, self.profile, self.seed, one_process=one_process
+        )
 
-        placement = NodePlacement.from_plan(self.plan, self.profile)
-        return NodeLinks.from_cluster(
-            section,
-            self.cluster,
-            self.profile,
-            self.seed,
-            placement,
-            one_process=self._has_one_sender_per_node,
+    @cached_property
+    def links(self) -> NodeLinks | NodePorts:
+        """The topology between workers, or else the ports of their nodes and of the servers."""
+        if self.node_links:
+            return self.node_links
+        num_nodes = self.num_workers * self.nodes_per_worker // self.workers_per_port
+        if self.sync.dedicated_servers:
+            num_nodes = max(num_nodes, *self.servers.nodes) + 1
+        if self.inter_worker_cluster.num_nodes == 1 and not self.sync.dedicated_servers:
+            return NodePorts(num_nodes, self.fabric_bandwidth)
+        return NodePorts(num_nodes, self.node_bandwidth)
+
+    @cached_property
+    def step_messages(self) -> NodeMessages | None:
+        """The bytes of each worker's own collectives on `links`; None if there are none.
+
+        They count in proportion to the time that they keep a link busy, which is less than for the
+        same bytes between workers if those use gRPC or span more of a shared fabric.
+        """
+        if self.nodes_per_worker == 1:
+            return None
+        messages = list_step_messages(self.worker_steps, self.nodes_per_worker)
+        cluster = replace(self.cluster, network=self.median_step.job.cluster.network)
+        own_rate = node_bandwidth(cluster, self.profile, self.nodes_per_worker)
+        return messages._replace(
+            fraction=messages.fraction * min(self.node_bandwidth / own_rate, 1)
         )
 
     @cached_property
@@ -179,6 +198,11 @@ class RunContext:
         """The one-way rate of a node's NICs for the messages between workers or to servers."""
         cluster = self.inter_worker_cluster
         return node_bandwidth(cluster, self.profile, one_process=self._has_one_sender_per_node)
+
+    @property
+    def fabric_bandwidth(self) -> BytesPerSecond:
+        """The rate between the workers of one node."""
+        return nic_bandwidth(self.inter_worker_cluster.fabric, self.profile)
 
     @property
     def peer_bandwidth(self) -> BytesPerSecond:

@@ -7,30 +7,25 @@ from dataclasses import dataclass
 from typing import NamedTuple
 
 import numpy as np
-import simpy
 
-from rehearsal.simulator.engines.clock import Clock
 from rehearsal.simulator.engines.mapping.node_bandwidth import compute_host_limits
+from rehearsal.simulator.engines.mapping.workload_routing import calibrate_bandwidths
 from rehearsal.simulator.engines.network import Router
 from rehearsal.simulator.engines.network.fair_rates import Flows
-from rehearsal.simulator.engines.network.fixed_route_solvers import build_shared_routes
 from rehearsal.simulator.errors import Infeasible
 from rehearsal.simulator.planning.cluster_graph import (
-    DEFAULT_PLACEMENT,
-    LinkBandwidths,
     NodePlacement,
     build_routed_network,
 )
-from rehearsal.simulator.planning.tables.cluster import ClusterSection
-from rehearsal.simulator.pricing.link_calibration import nic_bandwidth
-from rehearsal.simulator.pricing.transport import peer_bandwidth, span_limit
+from rehearsal.simulator.planning.resolved_plan import ResolvedPlan
+from rehearsal.simulator.pricing.transport import span_limit
 from rehearsal.topologies.graphs.network import PartitionError
-from rehearsal.topologies.graphs.ragged_arrays import FloatArray, IntArray, segment_sum
+from rehearsal.topologies.graphs.ragged_arrays import BoolArray, FloatArray, IntArray, segment_sum
 from rehearsal.topologies.graphs.routed_network import RoutedNetwork, compute_link_loads
 from rehearsal.topologies.graphs.topology_metrics import compute_oversubscription
 from rehearsal.topologies.hardware import Cluster
 from rehearsal.topologies.profile import Profile
-from rehearsal.topologies.units import Bytes, BytesPerSecond, Seconds
+from rehearsal.topologies.units import BytesPerSecond, Seconds
 
 _MAX_PAIRS_PER_BATCH = 1 << 14  # bounds memory
 _EQUAL_RATE_TOLERANCE = 1 + 1e-9  # allows for rounding
@@ -52,18 +47,25 @@ class NodeMessages(NamedTuple):
         """The same messages from the receivers to the senders."""
         return self._replace(sender=self.receiver, receiver=self.sender)
 
-    def with_replies(self, group_offset: int) -> NodeMessages:
-        """Append the reverse messages, with `group_offset` added to their groups."""
-        return NodeMessages(
-            np.append(self.group, self.group + group_offset),
-            np.append(self.sender, self.receiver),
-            np.append(self.receiver, self.sender),
-            np.append(self.fraction, self.fraction),
-        )
+    def with_replies(self) -> NodeMessages:
+        """Append the reverse messages to their groups."""
+        return self.concatenate([self, self.replies])
 
-    def first_group(self) -> NodeMessages:
-        """Return the messages of group 0."""
-        return NodeMessages(*(values[self.group == 0] for values in self))
+    @classmethod
+    def concatenate(cls, parts: Sequence[NodeMessages]) -> NodeMessages:
+        """Return the messages of all parts, of which there is at least one."""
+        return cls(*map(np.concatenate, zip(*parts, strict=True)))
+
+    def sum_equal(self) -> NodeMessages:
+        """Return one message for all those of a group between the same two nodes."""
+        keys, inverse = np.unique(np.stack(self[:3]), axis=1, return_inverse=True)
+        group, sender, receiver = keys
+        fraction = segment_sum(inverse.ravel(), self.fraction, len(group))
+        return NodeMessages(group, sender, receiver, fraction)
+
+    def select(self, is_kept: BoolArray) -> NodeMessages:
+        """Return some of the messages."""
+        return NodeMessages(*(values[is_kept] for values in self))
 
 
 @dataclass(frozen=True, slots=True, kw_only=True, eq=False)
@@ -73,29 +75,25 @@ class NodeLinks:
     Fields:
         rails: Network endpoints per node: one per GPU if rail-optimized, otherwise 1.
         router: The links of `routed_network`, then virtual links for the per-node rate limits.
-        connection_rate: Maximum rate from one node to one other node.
     """
 
     routed_network: RoutedNetwork
     rails: int
     router: Router
-    connection_rate: BytesPerSecond
 
     @classmethod
-    def from_cluster(  # noqa: PLR0913 - five inputs and one option
+    def from_plan(
         cls,
-        cluster_section: ClusterSection,
+        plan: ResolvedPlan,
         cluster: Cluster,
         profile: Profile,
         seed: int,
-        placement: NodePlacement = DEFAULT_PLACEMENT,
         *,
         one_process: bool = False,
     ) -> NodeLinks:
         """Build a cluster's inter-node links with the calibration profile's achieved bandwidths."""
-        link_bandwidths = LinkBandwidths(
-            nic_bandwidth(cluster.network, profile), nic_bandwidth(cluster.fabric, profile)
-        )
+        cluster_section, placement = plan.cluster, NodePlacement.from_plan(plan, profile)
+        link_bandwidths = calibrate_bandwidths(cluster.network, cluster.fabric, profile)
         routed_network = build_routed_network(
             cluster_section, link_bandwidths, seed=seed, placement=placement
         )
@@ -110,7 +108,6 @@ class NodeLinks:
             routed_network=routed_network,
             rails=rails,
             router=host_limits.apply_to(routed_network, one_process=one_process),
-            connection_rate=peer_bandwidth(cluster, profile),
         )
 
     @property
@@ -177,16 +174,10 @@ class NodeLinks:
 
 
 class NodePorts(NamedTuple):
-    """Nodes with one full-duplex port each on a non-blocking switch.
-
-    Fields:
-        rate: Bandwidth of each port.
-        connection_rate: Maximum rate from one node to one other node.
-    """
+    """Nodes with one full-duplex port of the same `rate` each, on a non-blocking switch."""
 
     num_nodes: int
     rate: BytesPerSecond
-    connection_rate: BytesPerSecond = float("inf")
 
     @property
     def bandwidth(self) -> FloatArray:
@@ -197,7 +188,7 @@ class NodePorts(NamedTuple):
         """Return the fraction of each group's bytes on each port, and zero latencies."""
         num_ports = 2 * self.num_nodes
         is_remote = messages.sender != messages.receiver
-        group, sender, receiver, fraction = (values[is_remote] for values in messages)
+        group, sender, receiver, fraction = messages.select(is_remote)
         hop_ids = np.tile(group, 2) * num_ports + np.append(sender, self.num_nodes + receiver)
         flows = _build_flows(hop_ids, np.tile(fraction, 2), num_groups, num_ports)
         return flows, [0.0] * num_groups
@@ -219,42 +210,3 @@ def _sum_by_id(ids: IntArray, values: FloatArray) -> tuple[IntArray, FloatArray]
     """Return the sorted distinct ids and the sum of the values of each."""
     distinct_ids, inverse = np.unique(ids, return_inverse=True)
     return distinct_ids, segment_sum(inverse, values, len(distinct_ids))
-
-
-class NeighborLinks:
-    """Groups of inter-node messages that contend for one network.
-
-    Fields:
-        latencies: Latency of the slowest route of each group.
-    """
-
-    def __init__(
-        self, env: Clock, links: NodeLinks | NodePorts, messages: NodeMessages, num_groups: int
-    ) -> None:
-        """Route all message groups over idle links."""
-        routes, latencies = links.routes(messages, num_groups)
-        self.latencies: Sequence[Seconds] = latencies
-        self._routes = build_shared_routes(env, routes, links.bandwidth)
-        self._env = env
-        is_remote = messages.sender != messages.receiver
-        max_fraction = np.zeros(num_groups)
-        np.maximum.at(max_fraction, messages.group[is_remote], messages.fraction[is_remote])
-        # The shared routes limit links and ports, but not single connections.
-        self._min_time_per_byte = (max_fraction / links.connection_rate).tolist()
-        self._idle_time_per_byte = max_fraction / links.connection_rate
-        hop_groups = np.repeat(np.arange(num_groups), np.diff(routes.offsets))
-        hop_times = routes.fraction / links.bandwidth[routes.link]
-        np.maximum.at(self._idle_time_per_byte, hop_groups, hop_times)
-
-    def idle_time(self, group: int, size: Bytes) -> Seconds:
-        """Return the time of a group's messages on idle links, with the latency of its route."""
-        return size * float(self._idle_time_per_byte[group]) + self.latencies[group]
-
-    def start(self, group: int, size: Bytes) -> simpy.Event:
-        """Start a group's messages, which progress together, and return the end event.
-
-        The group takes at least as long as its largest message needs on one connection.
-        """
-        arrived = self._routes.start(group, size)
-        min_time = size * self._min_time_per_byte[group]
-        return arrived & self._env.timeout(min_time) if min_time else arrived

@@ -20,33 +20,39 @@ from __future__ import annotations
 from collections import Counter
 from collections.abc import Sequence
 from dataclasses import dataclass, replace
-from functools import cached_property, reduce
+from functools import cached_property
 from itertools import accumulate
-from operator import add
-from typing import TYPE_CHECKING, NamedTuple
+from typing import NamedTuple
 
 import simpy
 
 from rehearsal.simulator.cost_models.collectives.options import CollectiveOptions
+from rehearsal.simulator.engines.mapping.device_groups import DeviceGroup
+from rehearsal.simulator.engines.mapping.message_layout import MessageLayout
+from rehearsal.simulator.engines.mapping.traffic_builder import TrafficBuilder
+from rehearsal.simulator.engines.mapping.workload_routing import (
+    build_network_placement,
+    make_traffic_builder,
+)
+from rehearsal.simulator.engines.network import Traffic
 from rehearsal.simulator.lowering.message_ops import SentMessage
 from rehearsal.simulator.lowering.stage_lowering import get_rank_stages
+from rehearsal.simulator.planning.cluster_graph import NodePlacement
 from rehearsal.simulator.planning.specs.outer_step import HOST_ALL_REDUCE_RATE, get_outer_step_spec
 from rehearsal.simulator.prediction.results.prediction import Prediction
 from rehearsal.simulator.prediction.runs.context import RunContext
+from rehearsal.simulator.prediction.runs.node_links import NodeMessages
+from rehearsal.simulator.prediction.runs.node_messages import pair_messages
 from rehearsal.simulator.prediction.runs.outer_step import OuterStep
-from rehearsal.simulator.prediction.runs.run_simulation import Barrier, SerialQueue, SimProcess
+from rehearsal.simulator.prediction.runs.run_simulation import Barrier, RunSimulation, SimProcess
+from rehearsal.simulator.prediction.runs.step_messages import list_node_messages
+from rehearsal.simulator.prediction.runs.worker import SimulatedWorker
 from rehearsal.simulator.prediction.runs.worker_transfers import WorkerTransfer
 from rehearsal.simulator.pricing.cost_model import CostModel
 from rehearsal.simulator.primitives.mesh import ParallelDims
 from rehearsal.simulator.primitives.workload import Axis, Message, SimulatedRank
 from rehearsal.topologies.hardware import Cluster
 from rehearsal.topologies.units import Bytes, Count, PerSecond, Ratio, Seconds
-
-if TYPE_CHECKING:
-    from rehearsal.simulator.engines.mapping.message_layout import MessageLayout
-    from rehearsal.simulator.engines.mapping.traffic_builder import TrafficBuilder
-    from rehearsal.simulator.engines.network import Traffic
-    from rehearsal.topologies.graphs.ragged_arrays import FloatArray
 
 PAYLOAD_BYTES = {"fp32": 4.0, "fp16": 2.0, "bf16": 2.0, "int8": 1.0, "int4": 0.5}
 
@@ -89,11 +95,26 @@ class ParameterAveraging:
             for parameter_fraction in {chunk.fraction for chunk in chunks}
         }
         self._chunk_costs = [cost_by_fraction[chunk.fraction] for chunk in chunks]
+        self._calls = {
+            size: (all_reduce.list_messages(size), cost.all_reduce_time)
+            for size, cost in dict(zip(self._chunk_bytes, self._chunk_costs, strict=True)).items()
+        }
 
-    def create_averagers(self, env: simpy.Environment) -> list[ChunkAverager]:
-        """Return a worker group's averager for each parameter chunk, all on one serial channel."""
-        channel = SerialQueue(env)
-        return [ChunkAverager(channel, self.group_size, cost) for cost in self._chunk_costs]
+    def create_averagers(self, run: RunSimulation) -> list[list[ChunkAverager]]:
+        """Return each worker group's averager for each parameter chunk."""
+        num_groups = len(run.workers) // self.group_size
+        routes = {
+            size: run.links.add_collectives(messages, [time] * num_groups)
+            for size, (messages, time) in self._calls.items()
+        }
+        channels = [simpy.Resource(run.env) for _ in range(num_groups)]
+        return [
+            [
+                ChunkAverager(run, channel, self.group_size, cost, routes[size][group])
+                for size, cost in zip(self._chunk_bytes, self._chunk_costs, strict=True)
+            ]
+            for group, channel in enumerate(channels)
+        ]
 
     def transfers(self, rate: PerSecond) -> list[WorkerTransfer]:
         """Return the all-reduces by size, if every parameter chunk is averaged `rate` times/s."""
@@ -114,35 +135,44 @@ class ParameterAveraging:
             for (size, time), count in chunk_counts.items()
         ]
 
-    def link_bytes(self) -> FloatArray:
-        """Return the bytes on each inter-node link for averaging all chunks once."""
-        chunks_by_size = Counter(self._chunk_bytes)
-        return reduce(
-            add,
-            (count * self._all_reduce.link_bytes(size) for size, count in chunks_by_size.items()),
-        )
-
 
 class ChunkAverager:
     """Averages one parameter chunk each time all workers of a group have joined."""
 
-    def __init__(self, channel: SerialQueue, num_workers: int, cost: AveragingCost) -> None:
+    def __init__(
+        self,
+        run: RunSimulation,
+        channel: simpy.Resource,
+        size: int,
+        cost: AveragingCost,
+        route: int,
+    ) -> None:
+        """Prepare the all-reduces of `size` workers, which hold `channel` while they run."""
         self.cost = cost
-        self._channel = channel
-        self._barrier = Barrier(channel.env, num_workers)
-        self._done = channel.env.event()
+        self._run, self._channel, self._size, self._route = run, channel, size, route
+        self._barrier = Barrier(run.env, size)
+        self._done = run.env.event()
 
     def join(self) -> tuple[simpy.Event, simpy.Event]:
         """Join the next average; return SimPy events for all workers arriving and for its end."""
         arrived, done = self._barrier.arrive(), self._done
         # Only the last worker to arrive sees the event triggered, so one all-reduce starts.
         if arrived.triggered:
-            self._done = self._channel.env.event()
-            self._channel.env.process(self._run_all_reduce(done))
+            self._done = self._run.env.event()
+            self._run.env.process(self._run_all_reduce(done))
         return arrived, done
 
+    def record_average(self, worker: SimulatedWorker) -> None:
+        """Count a worker's part of the bytes of one average."""
+        worker.record_exchange(self.cost.bytes_sent)
+        worker.sent_by_route[self._route] += 1 / self._size
+
     def _run_all_reduce(self, done: simpy.Event) -> SimProcess:
-        yield self._channel.env.timeout(self._channel.enqueue(self.cost.all_reduce_time))
+        with self._channel.request() as turn:
+            yield turn
+            yield self._run.env.timeout(self.cost.all_reduce_time) & self._run.links.start(
+                self._route, 1
+            )
         done.succeed()
 
 
@@ -190,7 +220,8 @@ class WorkerAllReduce:
             message = replace(message, num_bytes=size)
             return self._uplink_cost_model.collective_estimate(message).algorithm
         if context.plan.cluster.has_graph:
-            return self._traffic_builder.select_algorithm(self._group_messages(size)[0])
+            sim_rank = SimulatedRank(0, 0, 0, 1)
+            return self._traffic_builder.select_algorithm(SentMessage(message, (sim_rank,)))
         return self._cost_model.collective_estimate(message).algorithm
 
     def list_layouts(self, size: Bytes) -> list[MessageLayout]:
@@ -199,8 +230,11 @@ class WorkerAllReduce:
             return [self._uplink_layout(size)]
         if not self.context.plan.cluster.has_graph:
             return []
-        layouts = map(self._traffic_builder.message_layout, self._group_messages(size))
-        return [layout for layout in layouts if layout]
+        size, algorithm = self._shard_message(size).num_bytes, self.algorithm(size)
+        layout = self._traffic_builder.layouts.plan_layout(
+            "all-reduce", size, self._groups, algorithm
+        )
+        return layout.split_groups()
 
     def bytes_sent(self, size: Bytes) -> Bytes:
         """Return the bytes that each worker sends, and receives, in one all-reduce."""
@@ -210,14 +244,22 @@ class WorkerAllReduce:
         inter_group_bytes = all_reduce_bytes(size, num_groups) / intra_group.group_size
         return intra_group.bytes_sent(size) + inter_group_bytes
 
-    def link_bytes(self, size: Bytes) -> FloatArray:
-        """Return the bytes on each inter-node link for one all-reduce of all groups."""
-        links = self.context.node_links
-        assert links is not None, "only a graph has links"
-        group_bytes = (traffic.bytes_on_links() for traffic in self._group_traffic(size))
-        bytes_per_link = reduce(add, group_bytes)
-        # Keep the inter-node links, which are numbered first.
-        return bytes_per_link[: links.routed_network.network.num_links]
+    def list_messages(self, size: Bytes) -> NodeMessages:
+        """Return the bytes between nodes of one all-reduce, for each group of workers."""
+        context, group_size = self.context, self.group_size
+        if context.node_links and group_size > 1:
+            calls = [self._route_all_reduce(size), *self._route_all_gather(size)]
+            devices_per_group = context.workers.devices_per_worker * group_size
+            devices_per_node = context.cluster.devices_per_node
+            return list_node_messages(Counter(calls), devices_per_node, devices_per_group)
+        # On a switch, it contends only with the workers' own collectives, and loads every port.
+        workers = range(context.num_workers if context.step_messages and group_size > 1 else 0)
+        ring = [
+            (worker, worker - worker % group_size + (worker + 1) % group_size) for worker in workers
+        ]
+        messages = pair_messages(context, ring)
+        num_bytes = messages.fraction * self.bytes_sent(size)
+        return messages._replace(group=messages.group // group_size, fraction=num_bytes)
 
     @property
     def _intra_group(self) -> WorkerAllReduce:
@@ -226,8 +268,6 @@ class WorkerAllReduce:
 
     def _uplink_layout(self, size: Bytes) -> MessageLayout:
         """Return an all-reduce over uplinks, in which each group of workers reduces first."""
-        from rehearsal.simulator.engines.mapping.message_layout import MessageLayout  # noqa: PLC0415 - NumPy
-
         stride, per_group = self.context.workers.devices_per_worker, self._intra_group.group_size
         devices = range(stride * self.group_size)
         groups = tuple(tuple(devices[first::stride]) for first in range(stride))
@@ -237,17 +277,33 @@ class WorkerAllReduce:
 
     def _all_gather_time(self, size: Bytes) -> Seconds:
         """Return the time in which a worker's devices with equal parameters share their shards."""
-        job = self.context.median_step.job
-        axis: Axis = "replicate" if job.plan.parallelism.zero == 3 else "data"
-        if job.cost_model.dims.group_layout(axis).ranks == 1:
-            return 0.0
-        size *= self.context.shard_fraction
-        return job.cost_model.message_time(Message("parameters", "all-gather", axis, size))
+        for traffic in self._route_all_gather(size):
+            return traffic.isolated_time()
+        return self.context.median_step.job.cost_model.message_time(self._gather_message(size))
+
+    def _gather_message(self, size: Bytes) -> Message:
+        context = self.context
+        axis: Axis = "replicate" if context.median_step.plan.parallelism.zero == 3 else "data"
+        return Message("parameters", "all-gather", axis, size * context.shard_fraction)
+
+    def _route_all_gather(self, size: Bytes) -> list[Traffic]:
+        """Return the traffic of that all-gather in all workers, if it crosses their topology."""
+        routed, workers = self.context.median_step.job.routed, self.context.workers
+        if routed is None or not routed.builder.mesh.copies:
+            return []
+        copies = tuple(range(0, self.context.plan.world_size, workers.devices_per_worker))
+        builder = replace(routed.builder, traffic_by_collective={})
+        builder = replace(builder, mesh=replace(builder.mesh, copies=copies))
+        sent = SentMessage(self._gather_message(size), (SimulatedRank(0, 0, 0, 1),))
+        if not builder.shares_links(sent, has_switched_nodes=True):
+            return []
+        groups = tuple(builder.mesh.groups_of_all_stages(sent.message))
+        return [builder.collective_traffic(sent.message, groups, builder.select_algorithm(sent))]
 
     def _time_across_devices(self, size: Bytes) -> Seconds:
         """Return the time of an all-reduce in which all devices take part."""
         if self.context.plan.cluster.has_graph:
-            return max(traffic.isolated_time() for traffic in self._group_traffic(size))
+            return self._route_all_reduce(size).isolated_time()
         return self._cost_model.message_time(self._shard_message(size))
 
     @cached_property
@@ -284,25 +340,17 @@ class WorkerAllReduce:
         # Experts have fewer replicas, and a worker sends every parameter at least once.
         return max(fraction, 1 / context.workers.devices_per_worker)
 
-    def _group_traffic(self, size: Bytes) -> list[Traffic]:
-        """Return the link traffic of each group's all-reduce."""
-        return list(map(self._traffic_builder.build_traffic, self._group_messages(size)))
+    def _route_all_reduce(self, size: Bytes) -> Traffic:
+        """Return the traffic of the all-reduces of all groups, which run at once."""
+        message, algorithm = self._shard_message(size), self.algorithm(size)
+        return self._traffic_builder.collective_traffic(message, self._groups, algorithm)
 
-    def _group_messages(self, size: Bytes) -> list[SentMessage]:
-        message, workers = self._shard_message(size), self.context.workers
-        devices_per_group = workers.devices_per_worker * self.group_size
-        num_groups = workers.num_workers // self.group_size
-        sim_ranks = (SimulatedRank(0, group, 0, devices_per_group) for group in range(num_groups))
-        return [SentMessage(message, (sim_rank,)) for sim_rank in sim_ranks]
+    @property
+    def _groups(self) -> tuple[DeviceGroup, ...]:
+        return tuple(self._traffic_builder.mesh.groups_of_all_stages(self._shard_message(0.0)))
 
     @cached_property
     def _traffic_builder(self) -> TrafficBuilder:
-        from rehearsal.simulator.engines.mapping.workload_routing import (  # noqa: PLC0415 - NumPy
-            build_network_placement,
-            make_traffic_builder,
-        )
-        from rehearsal.simulator.planning.cluster_graph import NodePlacement  # noqa: PLC0415 - NumPy
-
         context = self.context
         plan, cluster, profile = context.plan, context.cluster, context.profile
         nodes = NodePlacement.from_plan(plan, profile)

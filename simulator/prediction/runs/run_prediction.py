@@ -13,6 +13,7 @@ from rehearsal.simulator.planning.node_devices import (
     has_mixed_devices,
     mean_peak_flops,
     with_smallest_devices,
+    with_uniform_device,
 )
 from rehearsal.simulator.planning.objectives import sequences_per_sample
 from rehearsal.simulator.planning.plan import Plan
@@ -25,18 +26,18 @@ from rehearsal.simulator.prediction.resolve import resolve_plan
 from rehearsal.simulator.prediction.results.prediction import Engine, Prediction
 from rehearsal.simulator.prediction.results.step_breakdown import Breakdown
 from rehearsal.simulator.prediction.runs.context import RunContext
-from rehearsal.simulator.prediction.runs.link_usage import compute_link_usage
+from rehearsal.simulator.prediction.runs.node_links import NodeLinks
 from rehearsal.simulator.prediction.runs.outer_step import OuterStep
-from rehearsal.simulator.prediction.runs.record import RunRecord
+from rehearsal.simulator.prediction.runs.record import RunLinkUsage, RunRecord
 from rehearsal.simulator.prediction.runs.run_simulation import RunSimulation
 from rehearsal.simulator.prediction.runs.schemes.base import SchemeTiming
 from rehearsal.simulator.prediction.runs.schemes.scheme_registry import SCHEMES
+from rehearsal.simulator.prediction.runs.step_messages import find_slowest_workers
 from rehearsal.simulator.prediction.runs.worker_steps import (
     PlacedWorkerPlan,
     WorkerStepPredictor,
-    apply_memory_settings,
+    build_placed_worker_plan,
     compute_node_slowdowns,
-    independent_worker_plans,
 )
 from rehearsal.simulator.prediction.runs.worker_transfers import build_worker_message_stats
 from rehearsal.topologies.hardware import Device
@@ -70,28 +71,43 @@ def build_run_context(plan: ResolvedPlan, *, engine: Engine, seed: int) -> RunCo
     predict = WorkerStepPredictor(engine, seed, profile, simulate_run)
     if has_independent_workers:
         has_optimizer = SCHEMES[plan.synchronization.scheme].has_optimizer
-        worker_plans = independent_worker_plans(plan, workers, predict, has_optimizer=has_optimizer)
+        placed = build_placed_worker_plan(plan, workers, predict, has_optimizer=has_optimizer)
     else:  # all nodes step together, so each is a worker with the whole job's plan
-        homogeneous_plan = plan.source.replace(HOMOGENEOUS_OVERRIDES)
-        worker_plans = [PlacedWorkerPlan(homogeneous_plan)] * plan.cluster.nodes
-    if has_mixed_devices(plan.cluster):
-        worker_plans = apply_memory_settings(
-            worker_plans, _mixed_device_worker_plan(plan, worker_plans[0].plan).source
-        )
-    # Worker plans hash by identity, so workers that share one are predicted once.
-    step_by_plan = {
-        placed_plan: predict(placed_plan) for placed_plan in dict.fromkeys(worker_plans)
-    }
-    return RunContext(
+        placed = PlacedWorkerPlan(plan.source.replace(HOMOGENEOUS_OVERRIDES))
+    if has_mixed_devices(plan.cluster):  # every worker needs the memory settings of the smallest
+        mixed = _mixed_device_worker_plan(plan, placed.plan).source
+        placed = placed._replace(plan=with_uniform_device(placed.plan, mixed.cluster.device, mixed))
+    step = predict(placed)
+    context = RunContext(
         plan=plan,
         cluster=cluster,
         workers=workers,
-        worker_steps=tuple(step_by_plan[placed_plan] for placed_plan in worker_plans),
+        worker_steps=(step,) * workers.num_workers,
         seed=seed,
-        node_slowdowns=compute_node_slowdowns(
-            plan, worker_plans[0], step_by_plan[worker_plans[0]], predict
-        ),
+        node_slowdowns=compute_node_slowdowns(plan, placed, step, predict),
     )
+    return _predict_faster_workers(context, placed, predict)
+
+
+def _predict_faster_workers(
+    context: RunContext, placed: PlacedWorkerPlan, predict: WorkerStepPredictor
+) -> RunContext:
+    """Give their own step to the workers whose cables are faster or less shared than others'.
+
+    Workers that are routed together take the time of the slowest, so the rest are predicted again.
+    """
+    if placed.placement is None:
+        return context
+    links = NodeLinks.from_plan(context.plan, context.cluster, context.profile, context.seed)
+    steps, workers = list(context.worker_steps), list(range(context.num_workers))
+    while True:
+        slowest = set(find_slowest_workers(steps[workers[0]].job, links, workers))
+        if not (workers := [worker for worker in workers if worker not in slowest]):
+            return replace(context, worker_steps=tuple(steps))
+        copies = tuple(placed.placement.copies[worker] for worker in workers)
+        step = predict(placed._replace(placement=placed.placement._replace(copies=copies)))
+        for worker in workers:
+            steps[worker] = step
 
 
 def _mixed_device_worker_plan(plan: ResolvedPlan, worker_plan: Plan) -> ResolvedPlan:
@@ -137,7 +153,7 @@ def _build_run_prediction(
     link_usage = None
     # A synchronous all-reduce is part of the step, so only independent workers add traffic.
     if context.node_links is not None and context.sync.spec.has_independent_workers:
-        link_usage = compute_link_usage(context, scheme, context.node_links, worker_rates)
+        link_usage = RunLinkUsage(context.node_links, run.compute_link_rates())
     record = RunRecord(
         resolved=plan,
         cluster=context.cluster,

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from collections import defaultdict
 from collections.abc import Callable, Generator, Iterator
 from random import Random
 from time import process_time
@@ -13,9 +14,11 @@ from rehearsal.simulator.engines.clock import Clock
 from rehearsal.simulator.prediction.runs.context import RunContext
 from rehearsal.simulator.prediction.runs.cycle_log import CycleLog
 from rehearsal.simulator.prediction.runs.parameter_history import ParameterEvent, ParameterEventKind
+from rehearsal.simulator.prediction.runs.shared_links import SharedLinks
 from rehearsal.simulator.prediction.runs.worker import SimulatedWorker, WorkerRates, combine_phases
 from rehearsal.simulator.process.resource_limits import SimulationCost, check_limits, cpu_time_limit
-from rehearsal.topologies.units import Ratio, Seconds, format_duration
+from rehearsal.topologies.graphs.ragged_arrays import FloatArray
+from rehearsal.topologies.units import PerSecond, Ratio, Seconds, format_duration
 
 SimProcess = Generator[simpy.Event, Any, None]
 _WARMUP_PERIODS = 2
@@ -35,6 +38,7 @@ class RunSimulation:
     """A SimPy simulation of all workers under one synchronization scheme.
 
     Fields:
+        links: The network that all their messages share.
         cycles: The workers' progress after their warm-up.
         num_periods: Periods measured so far, over all workers.
     """
@@ -57,6 +61,12 @@ class RunSimulation:
             SimulatedWorker(self.env, index, context.iter_step_times(index), warmup_steps)
             for index in range(context.num_workers)
         ]
+        self.links = SharedLinks(self.env, context.links)
+        if context.step_messages is not None:
+            step_times = [step.step_time_s for step in context.worker_steps]
+            self.links.add_collectives(context.step_messages, step_times)
+            for worker in self.workers:
+                worker.step_links = self.links
         self.cycles = CycleLog(len(self.workers))
         self.num_periods = 0
         self._is_steady = False
@@ -82,6 +92,20 @@ class RunSimulation:
         initial_run, fraction = self._initial_phase
         phases = zip(initial_run.worker_rates, rates, strict=True)
         return tuple(combine_phases(first, second, fraction) for first, second in phases)
+
+    def compute_link_rates(self) -> FloatArray:
+        """Return the mean traffic that the workers put on every link of a graph [B/s]."""
+        route_rates: defaultdict[int, PerSecond] = defaultdict(float)
+        for worker in self.workers:
+            for route, rate in worker.iter_route_rates():
+                route_rates[route] += rate
+        link_rates = self.links.compute_link_rates(route_rates)
+        if self._initial_phase is None:
+            return link_rates
+        initial_run, fraction = self._initial_phase
+        time_share = fraction * self.worker_rates[0].steps_per_s
+        time_share /= initial_run.worker_rates[0].steps_per_s
+        return time_share * initial_run.compute_link_rates() + (1 - time_share) * link_rates
 
     def set_initial_phase(self, initial_run: RunSimulation, fraction: Ratio) -> None:
         """Let workers spend the first `fraction` of their steps as in `initial_run`."""

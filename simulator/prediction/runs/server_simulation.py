@@ -20,15 +20,16 @@ from typing import Any, NamedTuple, Protocol
 
 import simpy
 
-from rehearsal.simulator.engines.clock import Clock
-from rehearsal.simulator.engines.network.fixed_route_solvers import build_shared_routes
 from rehearsal.simulator.engines.network.flow_classes import ClassFlowSolver, SharedPort
 from rehearsal.simulator.planning.specs.optimizer import UpdateRule
 from rehearsal.simulator.prediction.runs.context import RunContext
-from rehearsal.simulator.prediction.runs.node_links import NodePorts
 from rehearsal.simulator.prediction.runs.node_messages import server_messages
 from rehearsal.simulator.prediction.runs.push_chunks import PushChunk
-from rehearsal.simulator.prediction.runs.run_simulation import SerialQueue, SimProcess
+from rehearsal.simulator.prediction.runs.run_simulation import (
+    RunSimulation,
+    SerialQueue,
+    SimProcess,
+)
 from rehearsal.simulator.prediction.runs.worker import SimulatedWorker
 from rehearsal.topologies.units import Bytes, Count, Seconds
 
@@ -63,8 +64,7 @@ class ServerSimulation:
 
     def __init__(
         self,
-        env: Clock,
-        context: RunContext,
+        run: RunSimulation,
         *,
         pushes_per_update: Count = 1,
         has_optimizer: bool = True,
@@ -77,6 +77,7 @@ class ServerSimulation:
             has_optimizer: Whether an update runs the plan's optimizer, or only adds.
             payload: What workers push. Defaults to all gradients or parameter deltas.
         """
+        env, context = run.env, run.context
         servers, gradients = context.servers, context.gradients
         if not has_optimizer:
             servers = replace(servers, optimizer_bytes=UpdateRule().bytes_accessed("fp32"))
@@ -84,7 +85,7 @@ class ServerSimulation:
         self.update_time = servers.optimizer_time(context.num_parameters)
         self.queue = SerialQueue(env)
         self._env, self._context, self._servers = env, context, servers
-        self._flows, self._routes = _build_flow_network(env, context)
+        self._flows, self._routes = _build_flow_network(run)
         self._push_bytes, gemm_time = payload or PushPayload(context.push_bytes)
         gradient_bytes = gradients.num_elements * gradients.dtype_bytes
         self._sum_time = gemm_time + servers.sum_time(gradient_bytes, pushes_per_update)
@@ -105,6 +106,7 @@ class ServerSimulation:
         size, version = chunk.pull_fraction * self._context.parameter_bytes, self.version
         route = self._routes[worker.index]
         yield self._start_flow(route.pull_flow, size)
+        worker.sent_by_route[route.pull] += size
         worker.bytes_received += size
         latency = chunk.num_buckets * self._servers.latency("pull", route.latency)
         yield self._env.timeout(chunk.pull_fraction * self._pull_copy_time + latency)
@@ -143,6 +145,7 @@ class ServerSimulation:
             yield previous
         self._last_push[worker.index] = self._start_flow(route.push_flow, size)
         yield self._last_push[worker.index]
+        worker.sent_by_route[route.push] += size
         worker.bytes_sent += size
 
     def apply(self, chunk: PushChunk) -> simpy.Event:
@@ -169,8 +172,15 @@ class ServerSimulation:
 
 
 class _ServerRoute(NamedTuple):
-    """The flow indices and the link latency between one worker and the servers."""
+    """The way between one worker and the servers.
 
+    Fields:
+        push, pull: Its routes in `SharedLinks`.
+        push_flow, pull_flow: The same, or the flow classes that stand for all workers' routes.
+    """
+
+    push: int
+    pull: int
     push_flow: int
     pull_flow: int
     latency: Seconds
@@ -183,30 +193,30 @@ class _FlowNetwork(Protocol):
         """Start a message and return the event of its arrival."""
 
 
-def _build_flow_network(
-    env: Clock, context: RunContext
-) -> tuple[_FlowNetwork, Sequence[_ServerRoute]]:
+def _build_flow_network(run: RunSimulation) -> tuple[_FlowNetwork, Sequence[_ServerRoute]]:
     """Build the network between workers and servers, and each worker's route in it."""
+    context = run.context
     links, num_workers = context.node_links, context.num_workers
     num_nodes = context.inter_worker_cluster.num_nodes
     # If only a few worker nodes host a server, their workers send less over the network.
     has_few_servers = len(context.servers.shard_fractions) < min(num_nodes, _MAX_FEW_SERVERS)
     is_symmetric = context.sync.dedicated_servers or not has_few_servers
-    if is_symmetric and (links is None or links.is_non_blocking):
-        # Only the ports can saturate, so one route suffices, for its latency.
-        latency = 0.0
-        if links is not None:
-            _, (latency,) = links.routes(server_messages(context).first_group(), 1)
-        flows = ClassFlowSolver(env, _build_shared_ports(context))
-        return flows, [_ServerRoute(_PUSH, _PULL, latency)] * num_workers
-    network = links or NodePorts(num_nodes, context.node_bandwidth)
-    messages = server_messages(context).with_replies(num_workers)
-    routes, latencies = network.routes(messages, 2 * num_workers)
-    worker_routes = [
-        _ServerRoute(worker_index, num_workers + worker_index, latencies[worker_index])
-        for worker_index in range(num_workers)
-    ]
-    return build_shared_routes(env, routes, network.bandwidth), worker_routes
+    has_classes = not context.servers.is_remote or (
+        is_symmetric and context.step_messages is None and (links is None or links.is_non_blocking)
+    )
+    if has_classes and links is None:  # nobody reads the account of a switch
+        routes = [_ServerRoute(_PUSH, _PULL, _PUSH, _PULL, 0.0)] * num_workers
+        return ClassFlowSolver(run.env, _build_shared_ports(context)), routes
+    messages = server_messages(context)
+    pushes = run.links.add_routes(messages, num_workers)
+    pulls = run.links.add_routes(messages.replies, num_workers)
+    pairs = zip(pushes, pulls, strict=True)
+    if not has_classes:
+        return run.links, [_ServerRoute(*pair, *pair, run.links.latency(pair[0])) for pair in pairs]
+    # Only the ports can saturate, so one route suffices, for its latency.
+    _, (latency,) = context.links.routes(messages.select(messages.group == 0), 1)
+    routes = [_ServerRoute(*pair, _PUSH, _PULL, latency) for pair in pairs]
+    return ClassFlowSolver(run.env, _build_shared_ports(context)), routes
 
 
 def _build_shared_ports(context: RunContext) -> list[SharedPort]:

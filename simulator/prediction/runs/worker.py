@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections import Counter
+from collections import Counter, defaultdict
 from collections.abc import Generator, Iterator
 from itertools import islice, repeat
 from math import ceil, fsum
@@ -10,9 +10,11 @@ from typing import Any, NamedTuple
 
 import simpy
 
+from rehearsal.simulator.prediction.runs.shared_links import SharedLinks
 from rehearsal.topologies.units import Bytes, BytesPerSecond, Count, PerSecond, Ratio, Seconds
 
 _STEP_TOLERANCE = 2.0**-20  # in steps
+_STEP_DIGITS = 6  # hides the rounding errors of the clock
 _MAX_IDLE_PERIODS = 4  # in a row; a starved worker then skips its warm-up
 
 
@@ -20,10 +22,10 @@ class WorkerSnapshot(NamedTuple):
     """A worker's cumulative counters at one point in time. See `WorkerRates`."""
 
     time: Seconds
-    steps: int
+    steps: Count
     compute_time: Seconds
     wait_time: Seconds
-    lost_steps: int
+    lost_steps: Count
     bytes_sent: Bytes
     bytes_received: Bytes
 
@@ -35,6 +37,8 @@ class SimulatedWorker:
         steps: Steps started so far.
         staleness: Histogram of the staleness of its gradients, in updates.
         bytes_sent, bytes_received: Totals of its exchanges so far.
+        sent_by_route: The amounts that it has put on the routes of `SharedLinks` so far.
+        step_links: The links that its local steps use, on the route with its own index.
     """
 
     def __init__(
@@ -45,17 +49,22 @@ class SimulatedWorker:
         self.steps = 0
         self.staleness: Counter[int] = Counter()
         self.bytes_sent = self.bytes_received = 0.0
+        self.sent_by_route: defaultdict[int, Count] = defaultdict(float)
+        self.step_links: SharedLinks | None = None
         self._env = env
         self._step_times = step_times
         self._warmup_steps = warmup_steps
         self._progress = self._current_step_time = 0.0
         self._compute_time = self._wait_time = 0.0
         self._lost_steps = 0
+        self._skipped_steps = 0.0  # the parts of aborted steps that never ran
         self._idle_periods = self._steps_at_last_period = 0
         self._busy_until = 0.0
         self._mean_step_time = 1.0  # of the last `compute`
         self._first_snapshot: WorkerSnapshot | None = None
         self._last_snapshot: WorkerSnapshot | None = None
+        self._first_sent: dict[int, Count] = {}  # `sent_by_route` at the two snapshots
+        self._last_sent: dict[int, Count] = {}
         self._period_staleness: list[int] = []  # since the last snapshot
 
     def compute(self, steps: int = 1) -> simpy.Event:
@@ -65,7 +74,14 @@ class SimulatedWorker:
         self._compute_time += duration
         self._busy_until = self._env.now + duration
         self._mean_step_time = duration / steps
-        return self._env.timeout(duration)
+        return self._run_steps(steps, duration)
+
+    def _run_steps(self, steps: Count, duration: Seconds) -> simpy.Event:
+        """Return the end of some steps, which other traffic may delay beyond their `duration`."""
+        if self.step_links is None:
+            return self._env.timeout(duration)
+        self.sent_by_route[self.index] += steps
+        return self._env.timeout(duration) & self.step_links.start(self.index, steps)
 
     def _draw_duration(self, steps: int) -> Seconds:
         """Return the total time of the next `steps` steps."""
@@ -81,9 +97,13 @@ class SimulatedWorker:
         return self._busy_until, self._mean_step_time
 
     def abort_step(self) -> None:
-        """Stop before the end of the current step and count it as lost."""
+        """Stop before the end of the current step, and count the part that ran as lost."""
         # `compute` counted the whole step in advance.
-        self._compute_time -= self._busy_until - self._env.now
+        time_left = max(self._busy_until - self._env.now, 0.0)
+        self._compute_time -= time_left
+        self._skipped_steps += round(time_left / self._mean_step_time, _STEP_DIGITS)
+        if self.step_links is not None:
+            self.sent_by_route[self.index] -= self.step_links.cancel(self.index)
         self.record_lost_step()
 
     @property
@@ -100,9 +120,10 @@ class SimulatedWorker:
             full_steps_time = self._draw_duration(steps_started - self.steps - 1)
             self._current_step_time = next(self._step_times)
             duration += full_steps_time + (1 - (steps_started - progress)) * self._current_step_time
+        steps = progress - self._progress
         self.steps, self._progress = steps_started, progress
         self._compute_time += duration
-        return self._env.timeout(duration)
+        return self._run_steps(steps, duration)
 
     def record_exchange(self, size: Bytes) -> None:
         """Count `size` bytes as both sent and received."""
@@ -151,10 +172,10 @@ class SimulatedWorker:
         """Snapshot the worker's counters at the end of a cycle of steps and exchanges."""
         snapshot = WorkerSnapshot(
             self._env.now,
-            self.steps,
+            self.steps - self._skipped_steps,
             self._compute_time,
             self._wait_time,
-            self._lost_steps,
+            self._lost_steps - self._skipped_steps,
             self.bytes_sent,
             self.bytes_received,
         )
@@ -162,10 +183,10 @@ class SimulatedWorker:
         self._idle_periods = self._idle_periods + 1 if was_idle else 0
         self._steps_at_last_period = self.steps
         if self._first_snapshot is not None:
-            self._last_snapshot = snapshot
+            self._last_snapshot, self._last_sent = snapshot, dict(self.sent_by_route)
             self.staleness.update(self._period_staleness)
         elif self.steps >= self._warmup_steps or self._idle_periods >= _MAX_IDLE_PERIODS:
-            self._first_snapshot = snapshot
+            self._first_snapshot, self._first_sent = snapshot, dict(self.sent_by_route)
         self._period_staleness.clear()
 
     def measure_rates(self) -> WorkerRates:
@@ -177,6 +198,14 @@ class SimulatedWorker:
         # This relies on `WorkerSnapshot` and `WorkerRates` having the same field order.
         counters = zip(first_snapshot[1:], last_snapshot[1:], strict=True)
         return WorkerRates(*((end - start) / elapsed for start, end in counters))
+
+    def iter_route_rates(self) -> Iterator[tuple[int, PerSecond]]:
+        """Yield each route and the amount per second that the worker put on it after warm-up."""
+        assert self._first_snapshot is not None
+        assert self._last_snapshot is not None
+        elapsed = self._last_snapshot.time - self._first_snapshot.time
+        for route, amount in self._last_sent.items():
+            yield route, (amount - self._first_sent.get(route, 0.0)) / elapsed
 
 
 class WorkerRates(NamedTuple):

@@ -1,26 +1,19 @@
 """Predict the local step of each worker as an ordinary, smaller plan.
 
-On a topology graph, a multi-node worker is placed on its own hosts. Workers whose hosts are
-connected differently have different step times.
-
-Limits: a worker's internal messages do not contend with other workers' traffic.
+On a topology graph, the steps of all multi-node workers are routed together, each on its own hosts.
 """
 
 from __future__ import annotations
 
 from collections.abc import Callable
-from dataclasses import dataclass, replace
+from dataclasses import replace
 from typing import Any, NamedTuple
 
-import numpy as np
-
-from rehearsal.simulator.engines.mapping.ring_planning import NodeOrder
 from rehearsal.simulator.engines.mapping.workload_routing import (
     NetworkPlacement,
     build_network_placement,
 )
-from rehearsal.simulator.engines.network import Router
-from rehearsal.simulator.errors import Infeasible
+from rehearsal.simulator.planning.cluster_graph import NodePlacement
 from rehearsal.simulator.planning.node_devices import (
     HOMOGENEOUS_OVERRIDES,
     iter_straggler_nodes,
@@ -39,15 +32,10 @@ from rehearsal.simulator.prediction.results.prediction import Engine, Prediction
 from rehearsal.simulator.prediction.results.step_prediction import predict_step, simulate_job
 from rehearsal.simulator.prediction.runs.step_time_noise import non_communication_time
 from rehearsal.simulator.prediction.step.job import build_job
-from rehearsal.topologies.cluster_graph import ClusterGraph
-from rehearsal.topologies.graphs.network import PartitionError
-from rehearsal.topologies.graphs.routed_network import RoutedNetwork, compute_link_loads
 from rehearsal.topologies.profile import Profile
 from rehearsal.topologies.units import Ratio
 
 _INTRA_WORKER_SYNC_KEYS = {"algorithm", "overlap", "bucket"}
-
-_LOAD_ROUNDING_DIGITS = 9  # hides the order of summation
 
 
 class WorkerStepPredictor(NamedTuple):
@@ -72,14 +60,14 @@ class WorkerStepPredictor(NamedTuple):
         return simulate_job(job, engine, seed)
 
 
-def independent_worker_plans(
+def build_placed_worker_plan(
     plan: ResolvedPlan,
     workers: WorkerLayout,
     predictor: WorkerStepPredictor,
     *,
     has_optimizer: bool,
-) -> list[PlacedWorkerPlan]:
-    """Return each worker's own plan and placement. Identical workers share one object.
+) -> PlacedWorkerPlan:
+    """Return the plan of a worker's local step, and where all workers run it.
 
     Args:
         has_optimizer: Whether workers run the plan's optimizer. Otherwise they only add their
@@ -90,7 +78,7 @@ def independent_worker_plans(
     )
     network = plan.cluster.network
     if workers.nodes_per_worker == 1 or network is None or network.topology == "switch":
-        return [PlacedWorkerPlan(single_worker_plan)] * workers.num_workers
+        return PlacedWorkerPlan(single_worker_plan)
     profile = predictor.profile or plan.profile
     return place_workers(plan, single_worker_plan, profile, predictor.seed)
 
@@ -117,7 +105,7 @@ def compute_node_slowdowns(
         other = PlacedWorkerPlan(with_uniform_device(plan, name))
         if placed_plan.placement is not None:  # its links depend on the GPU's slots and profile
             uniform = resolve_plan(with_uniform_device(job_plan.source, name), predict.profile)
-            other = place_workers(uniform, other.plan, uniform.profile, predict.seed)[0]
+            other = place_workers(uniform, other.plan, uniform.profile, predict.seed)
         steps[name] = predict(other)
     delays = [steps[name].step_time_s - step.step_time_s for name in device_names]
     for straggler, nodes in iter_straggler_nodes(cluster):
@@ -132,20 +120,6 @@ def compute_node_slowdowns(
             delays[node] += (straggler.slowdown - 1) * non_communication_time(ideal_step)
     compute_time = non_communication_time(step)
     return tuple(max(1 + delay / compute_time, 0.0) for delay in delays)
-
-
-def apply_memory_settings(
-    placed_plans: list[PlacedWorkerPlan], mixed_plan: Plan
-) -> list[PlacedWorkerPlan]:
-    """Apply the memory settings chosen for heterogeneous nodes to every worker's plan."""
-    name = mixed_plan.cluster.device
-    updated = {
-        placed_plan: replace(
-            placed_plan, plan=with_uniform_device(placed_plan.plan, name, reference_plan=mixed_plan)
-        )
-        for placed_plan in set(placed_plans)
-    }
-    return [updated[placed_plan] for placed_plan in placed_plans]
 
 
 def build_worker_plan(plan: Plan, workers: WorkerLayout, *, has_optimizer: bool) -> Plan:
@@ -193,65 +167,22 @@ def build_worker_plan(plan: Plan, workers: WorkerLayout, *, has_optimizer: bool)
     return plan.replace(overrides)
 
 
-@dataclass(frozen=True, slots=True, eq=False)
-class PlacedWorkerPlan:
-    """The plan of one worker's local step, and its location if it shares a network."""
+class PlacedWorkerPlan(NamedTuple):
+    """The plan of one worker's local step, and the places of all workers if they share a graph."""
 
     plan: Plan
     placement: NetworkPlacement | None = None
 
 
 def place_workers(
-    plan: ResolvedPlan, single_worker_plan: Plan, profile: Profile, seed: int
-) -> list[PlacedWorkerPlan]:
-    """Place each multi-node worker on its hosts of the plan's network topology.
-
-    Workers whose hosts are connected identically share one object.
-
-    Raises:
-        Infeasible: Failed links separate the hosts of a worker.
-    """
+    plan: ResolvedPlan, worker_plan: Plan, profile: Profile, seed: int
+) -> PlacedWorkerPlan:
+    """Place all multi-node workers on the plan's network topology."""
     # A worker's own messages do not use the parameter servers' transport (gRPC).
-    cluster = replace(plan.built_cluster, network=single_worker_plan.build_cluster().network)
-    cluster_placement = build_network_placement(plan.cluster, cluster, profile, seed)
-    plan_by_topology: dict[tuple[NodeOrder, bytes], PlacedWorkerPlan] = {}
-    placed_plans = []
-    for first_node in range(0, cluster.num_nodes, single_worker_plan.cluster.nodes):
-        nodes = range(first_node, first_node + single_worker_plan.cluster.nodes)
-        ring_order = plan.synchronization.ring_order
-        if not isinstance(ring_order, str):
-            ring_order = tuple(node - first_node for node in ring_order if node in nodes)
-        router = cluster_placement.router
-        topology_key = ring_order, _topology_fingerprint(router, nodes, cluster.devices_per_node)
-        if topology_key not in plan_by_topology:
-            worker_plan = single_worker_plan.replace({"synchronization.ring_order": ring_order})
-            first_device = first_node * cluster.devices_per_node
-            placement = cluster_placement._replace(first_device=first_device)
-            plan_by_topology[topology_key] = PlacedWorkerPlan(worker_plan, placement)
-        placed_plans.append(plan_by_topology[topology_key])
-    return placed_plans
-
-
-def _topology_fingerprint(router: Router, nodes: range, devices_per_node: int) -> bytes:
-    """Return a fingerprint of the links between some nodes, ignoring link indices.
-
-    Every host pair sends a distinct random amount, so a link's load identifies the pairs that share
-    it.
-    """
-    hosts = np.arange(nodes.start, nodes.stop)
-    if isinstance(router, ClusterGraph):
-        router = router.inter_node
-    else:  # its hosts are devices
-        hosts = np.arange(nodes.start * devices_per_node, nodes.stop * devices_per_node)
-    assert isinstance(router, RoutedNetwork)
-    endpoints = np.stack(np.meshgrid(hosts, hosts), -1).reshape(-1, 2)
-    amounts = np.random.default_rng(0).random(len(endpoints))
-    try:
-        load = compute_link_loads(router, endpoints, amounts)
-    except PartitionError as error:
-        raise Infeasible(str(error)) from None
-    network = router.network
-    link_table = np.stack([load.round(_LOAD_ROUNDING_DIGITS), network.bandwidth, network.latency])
-    used_links = link_table[:, load > 0]
-    # Sorting removes the dependence on link indices.
-    return used_links[:, np.lexsort(used_links)].tobytes()
+    cluster = replace(plan.built_cluster, network=worker_plan.build_cluster().network)
+    nodes = NodePlacement.from_plan(plan, profile)
+    placement = build_network_placement(plan.cluster, cluster, profile, seed, nodes)._replace(
+        copies=tuple(range(0, plan.cluster.num_devices, worker_plan.cluster.num_devices)),
+        node_order=plan.synchronization.ring_order,
+    )
+    return PlacedWorkerPlan(worker_plan, placement)

@@ -43,7 +43,7 @@ class AsynchronousDilocoScheme(ParameterServerScheme):
     @override
     def simulate(self) -> RunSimulation:
         simulation = RunSimulation(self._context, self._context.sync.period)
-        servers = ServerSimulation(simulation.env, self._context, has_optimizer=False)
+        servers = ServerSimulation(simulation, has_optimizer=False)
         outer_steps = OuterStepQuorum(simulation)
         simulation.run_workers(
             partial(self._worker_loop, simulation, servers, outer_steps), stagger=False

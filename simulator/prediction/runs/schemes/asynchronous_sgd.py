@@ -44,9 +44,7 @@ class AsynchronousScheme(ParameterServerScheme):
     def simulate(self) -> RunSimulation:
         cycle_steps = self._context.sync.cycle_steps
         simulation = RunSimulation(self._context, cycle_steps, num_chunks=len(self._chunks))
-        servers = ServerSimulation(
-            simulation.env, self._context, pushes_per_update=self.pushes_per_update
-        )
+        servers = ServerSimulation(simulation, pushes_per_update=self.pushes_per_update)
         simulation.run_workers(
             partial(self._worker_loop, simulation, servers), stagger=True, cycle_steps=cycle_steps
         )

@@ -44,7 +44,7 @@ class BackupWorkersScheme(ParameterServerScheme):
     def simulate(self) -> RunSimulation:
         simulation = RunSimulation(self._context, 1, num_chunks=len(self._chunks))
         env = simulation.env
-        servers = ServerSimulation(env, self._context, pushes_per_update=self.pushes_per_update)
+        servers = ServerSimulation(simulation, pushes_per_update=self.pushes_per_update)
         accepted, applied = ProgressCounter(env), [ProgressCounter(env) for _ in self._chunks]
         worker_loop = partial(self._worker_loop, simulation, servers, accepted, applied)
         # With backups, the workers that are late can change in cycles of any length.

@@ -93,8 +93,7 @@ class ParameterServerScheme(SchemeTiming):
         def make_servers(run: RunSimulation) -> ServerSimulation:
             # If the workers run the optimizer, the servers only add their updates.
             return ServerSimulation(
-                run.env,
-                context,
+                run,
                 pushes_per_update=self.pushes_per_update,
                 has_optimizer=not self.has_optimizer,
                 payload=PushPayload(push_bytes),

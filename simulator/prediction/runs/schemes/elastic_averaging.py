@@ -21,15 +21,12 @@ from typing_extensions import override
 from rehearsal.simulator.prediction.results.step_breakdown import CommTableRow
 from rehearsal.simulator.prediction.runs.context import RunContext
 from rehearsal.simulator.prediction.runs.gossip_graphs import to_undirected
-from rehearsal.simulator.prediction.runs.node_links import NeighborLinks, NodePorts
-from rehearsal.simulator.prediction.runs.node_messages import neighbor_messages
 from rehearsal.simulator.prediction.runs.run_simulation import RunSimulation, SimProcess
 from rehearsal.simulator.prediction.runs.schemes.base import ParameterServerScheme
 from rehearsal.simulator.prediction.runs.schemes.gossip import (
+    NeighborExchanges,
     build_gossip_graph,
-    message_latency,
     neighbor_transfers,
-    worker_port_bandwidth,
 )
 from rehearsal.simulator.prediction.runs.server_simulation import ServerSimulation
 from rehearsal.simulator.prediction.runs.worker import SimulatedWorker, WorkerRates
@@ -121,7 +118,7 @@ class ServerCentre:
 
     def __init__(self, run: RunSimulation) -> None:
         self._run, self._env = run, run.env
-        self._servers = ServerSimulation(run.env, run.context, has_optimizer=False)
+        self._servers = ServerSimulation(run, has_optimizer=False)
         self._update_time = run.context.memory_pass_time(_ELASTIC_UPDATE_PASSES)
 
     def pull(self, worker: SimulatedWorker) -> Generator[simpy.Event, Any, int]:
@@ -151,21 +148,10 @@ class NeighborCentre:
     """
 
     def __init__(self, run: RunSimulation) -> None:
-        """Route the workers' pulls over the network topology, or else over the nodes' ports."""
-        context, num_workers = run.context, run.context.num_workers
-        self._run, self._context = run, context
-        self._graph = to_undirected(build_gossip_graph(context))
-        self._latency = message_latency(context)
-        self._update_counts = [0] * num_workers
-        self._links: NeighborLinks | None = None
-        if num_workers > 1:
-            nodes_per_worker = context.nodes_per_worker
-            num_nodes = num_workers * nodes_per_worker // context.workers_per_port
-            rate = worker_port_bandwidth(context) / nodes_per_worker
-            ports = NodePorts(num_nodes, rate, context.peer_bandwidth / nodes_per_worker)
-            network = context.node_links or ports
-            messages = neighbor_messages(context, self._graph)
-            self._links = NeighborLinks(run.env, network, messages, num_workers)
+        self._run, self._context = run, run.context
+        self._graph = to_undirected(build_gossip_graph(run.context))
+        self._exchanges = NeighborExchanges(run, [self._graph])
+        self._update_counts = [0] * len(self._graph)
 
     def pull(self, worker: SimulatedWorker) -> Generator[simpy.Event, Any, int]:
         """Send the current parameters of all its neighbours to a worker."""
@@ -175,10 +161,7 @@ class NeighborCentre:
             steps_done = self._run.workers[neighbor].completed_steps
             self._run.record_event("show", neighbor, steps=steps_done)
         self._run.record_event("pull", worker_index)
-        if self._links is not None:
-            yield self._links.start(worker_index, len(neighbors) * size)
-            latency = self._links.latencies[worker_index] + self._latency
-            yield self._run.env.timeout(latency)
+        yield from self._exchanges.receive(0, worker)
         worker.bytes_received += len(neighbors) * size
         for neighbor in neighbors:
             self._run.workers[neighbor].bytes_sent += size

@@ -6,7 +6,7 @@
 * AD-PSGD: a background process repeatedly swaps a snapshot of x with one neighbour and sets x +=
   (their snapshot - own snapshot) / 2, which keeps the updates made in the meantime.
 
-On a topology graph, all messages that a worker receives in one exchange progress together.
+All messages that a worker receives in one exchange progress together.
 
 Source: Lian et al., arXiv:1705.09056 and arXiv:1710.06952; Assran et al., arXiv:1811.10792, and its
 authors' code; BaguaSys/bagua, `async_model_average`, for averaging copies during training.
@@ -14,13 +14,13 @@ authors' code; BaguaSys/bagua, `async_model_average`, for averaging copies durin
 
 from __future__ import annotations
 
-from collections import Counter, defaultdict
 from collections.abc import Iterator, Sequence
 from functools import partial
 from random import Random
 from statistics import fmean
 from typing import ClassVar
 
+import numpy as np
 import simpy
 from typing_extensions import override
 
@@ -31,18 +31,18 @@ from rehearsal.simulator.prediction.runs.gossip_graphs import (
     NeighborLists,
     gossip_rounds,
     list_swap_partners,
-    to_undirected,
 )
-from rehearsal.simulator.prediction.runs.node_links import NeighborLinks
+from rehearsal.simulator.prediction.runs.node_links import NodeMessages
 from rehearsal.simulator.prediction.runs.node_messages import neighbor_messages, pair_messages
 from rehearsal.simulator.prediction.runs.run_simulation import RunSimulation, SimProcess
 from rehearsal.simulator.prediction.runs.schemes.base import SchemeTiming
+from rehearsal.simulator.prediction.runs.shared_links import SharedLinks
 from rehearsal.simulator.prediction.runs.worker import SimulatedWorker, WorkerRates
 from rehearsal.simulator.prediction.runs.worker_neighbors import find_neighbors
 from rehearsal.simulator.prediction.runs.worker_transfers import WorkerTransfer, mean_receive_rate
-from rehearsal.simulator.pricing.link_calibration import get_link_fit, nic_bandwidth
+from rehearsal.simulator.pricing.link_calibration import get_link_fit
 from rehearsal.simulator.primitives.workload import Pattern
-from rehearsal.topologies.units import Bytes, BytesPerSecond, Count, Seconds
+from rehearsal.topologies.units import Bytes, Seconds
 
 _AVERAGING_MEMORY_PASSES = 3  # reads two models, writes one
 _MAX_TIMED_PAIRS: int = 1024  # a sample of them gives the mean time of a message
@@ -79,7 +79,7 @@ class GossipScheme(SchemeTiming):
             return simulation
         rounds = gossip_rounds(self._algorithm, self._graph)
         step_counter = StepCounter(simulation.env, self._context.num_workers)
-        exchanges = GossipExchanges(simulation.env, self._context, rounds)
+        exchanges = NeighborExchanges(simulation, rounds)
         worker_loop = partial(self._worker_loop, simulation, step_counter, exchanges)
         # Simultaneous events are logged in a changing order, so a history does not repeat.
         cycle_steps = None if self._context.history else len(rounds)
@@ -102,7 +102,7 @@ class GossipScheme(SchemeTiming):
         self,
         run: RunSimulation,
         step_counter: StepCounter,
-        exchanges: GossipExchanges,
+        exchanges: NeighborExchanges,
         worker: SimulatedWorker,
     ) -> SimProcess:
         context, worker_index, rounds = self._context, worker.index, exchanges.rounds
@@ -122,7 +122,7 @@ class GossipScheme(SchemeTiming):
                     yield step_counter.next_step[peer]
             if not self._overlaps_step:
                 worker.record_wait(wait_start)
-            yield from exchanges.receive(round_index, worker_index)
+            yield from exchanges.receive(round_index, worker)
             yield step_done
             yield run.env.timeout(context.memory_pass_time(1 + len(senders)))
             run.record_event("mix", worker_index)
@@ -130,136 +130,58 @@ class GossipScheme(SchemeTiming):
             worker.record_staleness(0)
 
 
-class GossipExchanges:
-    """The simulated parameter messages between gossip neighbours.
+class NeighborExchanges:
+    """The parameter messages between neighbours.
 
     Fields:
         rounds: Who sends to each worker. Successive steps cycle through the entries.
     """
 
-    def __init__(self, env: Clock, context: RunContext, rounds: Sequence[NeighborLists]) -> None:
-        """Precompute exchange times on an ideal network, or else route over the topology."""
+    def __init__(self, run: RunSimulation, rounds: Sequence[NeighborLists]) -> None:
+        """Add a route for the messages that each worker receives in each round."""
         self.rounds = rounds
-        self._env, self._context = env, context
-        self._latency = message_latency(context)
-        self._links: NeighborLinks | None = None
-        if context.node_links is None:
-            self._exchange_times = [_exchange_times(context, senders) for senders in rounds]
-            return
+        self._run, self._latency = run, message_latency(run.context)
         senders = [peers for round_senders in rounds for peers in round_senders]
-        messages = neighbor_messages(context, senders)
-        self._links = NeighborLinks(env, context.node_links, messages, len(senders))
+        messages = neighbor_messages(run.context, senders)
+        self._routes = _add_neighbor_routes(run.links, run.context, messages, len(senders))
 
-    def receive(self, round_index: int, worker_index: int) -> SimProcess:
-        """Wait until a worker has received its neighbours' parameters in one gossip round."""
-        if self._links is None:
-            yield self._env.timeout(self._exchange_times[round_index][worker_index])
-            return
-        context = self._context
-        group = round_index * context.num_workers + worker_index
-        size = len(self.rounds[round_index][worker_index]) * context.parameter_bytes
-        yield self._links.start(group, size)
-        yield self._env.timeout(self._links.latencies[group] + self._latency)
+    def receive(self, round_index: int, worker: SimulatedWorker) -> SimProcess:
+        """Wait until a worker has received its neighbours' parameters in one round."""
+        context, links = self._run.context, self._run.links
+        route = self._routes[round_index * context.num_workers + worker.index]
+        if size := len(self.rounds[round_index][worker.index]) * context.parameter_bytes:
+            yield links.start(route, size)
+            worker.sent_by_route[route] += size
+            yield self._run.env.timeout(links.latency(route) + self._latency)
 
 
 def neighbor_transfers(
     context: RunContext, op: Pattern, worker_rates: Sequence[WorkerRates]
 ) -> Sequence[WorkerTransfer]:
-    """Return the parameter messages from one worker to one neighbour."""
-    if len(worker_rates) == 1:
+    """Return the parameter messages from one worker to one neighbour, with their mean time."""
+    graph, size = build_gossip_graph(context), context.parameter_bytes
+    pairs = [(sender, receiver) for sender, peers in enumerate(graph) for receiver in peers]
+    if not pairs:
         return ()
-    # On idle links a message has the port of its node to itself.
-    size = context.parameter_bytes
-    time = parameter_message_time(context, 1 / context.workers_per_port)
-    if context.node_links is not None and (traffic := neighbor_traffic(context, worker_rates)):
-        # Routes differ, so this is the mean over all messages.
-        pairs = list(traffic)[:: 1 + len(traffic) // _MAX_TIMED_PAIRS]
-        messages = pair_messages(context, pairs)
-        links = NeighborLinks(Clock(), context.node_links, messages, len(pairs))
-        times = [links.idle_time(group, size) for group in range(len(pairs))]
-        time = fmean(times, [traffic[pair] for pair in pairs]) + message_latency(context)
+    pairs = pairs[:: 1 + len(pairs) // _MAX_TIMED_PAIRS]
+    links = SharedLinks(Clock(), context.links)
+    routes = _add_neighbor_routes(links, context, pair_messages(context, pairs), len(pairs))
+    time = fmean(links.idle_time(route, size) for route in routes) + message_latency(context)
     return (WorkerTransfer("parameter", op, 2, size, mean_receive_rate(worker_rates, size), time),)
 
 
-def neighbor_traffic(
-    context: RunContext, worker_rates: Sequence[WorkerRates]
-) -> dict[tuple[int, int], BytesPerSecond]:
-    """Return the mean traffic of each `(sender, receiver)` that exchanges parameters."""
-    graph, sync = build_gossip_graph(context), context.sync
-    weights: list[dict[int, float]] = [defaultdict(float) for _ in graph]  # by receiver and sender
-    if sync.exchange == "ad-psgd":
-        for initiator, peers in enumerate(list_swap_partners(graph)):
-            for peer in peers:
-                rate = worker_rates[initiator].received_bytes_per_s / len(peers)
-                weights[initiator][peer] = weights[peer][initiator] = rate
-    else:
-        is_gossip = sync.scheme == "gossip"
-        for senders in gossip_rounds(sync.exchange, graph) if is_gossip else [to_undirected(graph)]:
-            for receiver, peers in enumerate(senders):
-                for peer in peers:
-                    weights[receiver][peer] += 1
-    totals = [sum(row.values()) for row in weights]
-    return {
-        (sender, receiver): traffic / totals[receiver]
-        for receiver, row in enumerate(weights)
-        for sender, weight in row.items()
-        if (traffic := weight * worker_rates[receiver].received_bytes_per_s)
-    }
-
-
-def _exchange_times(context: RunContext, senders: NeighborLists) -> list[Seconds]:
-    """Return the time until each worker has received from all its senders.
-
-    Concurrent messages share the ports at both ends. Of the workers on a node, only those with
-    remote neighbours use its NICs.
-    """
-    workers_per_node = context.workers_per_port
-    pairs = [(sender, receiver) for receiver, peers in enumerate(senders) for sender in peers]
-    sends_by_worker = Counter(sender for sender, _ in pairs)
-    node_pairs = [
-        (sender // workers_per_node, receiver // workers_per_node) for sender, receiver in pairs
-    ]
-    egress_by_node = Counter(a for a, b in node_pairs if a != b)
-    ingress_by_node = Counter(b for a, b in node_pairs if a != b)
-    exchange_times = []
-    for worker_index, worker_senders in enumerate(senders):
-        if not worker_senders:
-            exchange_times.append(0.0)
-            continue
-        max_concurrent = max(
-            len(worker_senders), *(sends_by_worker[peer] for peer in worker_senders)
-        )
-        if workers_per_node == 1:
-            exchange_times.append(parameter_message_time(context, max_concurrent))
-            continue
-        local_node = worker_index // workers_per_node
-        remote_nodes = {sender // workers_per_node for sender in worker_senders} - {local_node}
-        max_node_messages = max(
-            [max(egress_by_node[node], ingress_by_node[local_node]) for node in remote_nodes],
-            default=0,
-        )
-        fabric_rate = nic_bandwidth(context.inter_worker_cluster.fabric, context.profile)
-        connection_time_per_byte = 1 / context.peer_bandwidth if remote_nodes else 0.0
-        nic_time_per_byte = max_node_messages / context.node_bandwidth
-        time_per_byte = max(
-            max_concurrent / fabric_rate, nic_time_per_byte, connection_time_per_byte
-        )
-        exchange_times.append(time_per_byte * context.parameter_bytes + message_latency(context))
-    return exchange_times
-
-
-def parameter_message_time(context: RunContext, num_concurrent: Count = 1.0) -> Seconds:
-    """Return the time to send a worker's parameters if `num_concurrent` share a port."""
-    worker_port_rate = worker_port_bandwidth(context) / context.workers_per_port
-    time_per_byte = max(num_concurrent / worker_port_rate, 1 / context.peer_bandwidth)
-    return time_per_byte * context.parameter_bytes + message_latency(context)
-
-
-def worker_port_bandwidth(context: RunContext) -> BytesPerSecond:
-    """Return a worker's total NIC bandwidth, or the fabric's in a one-node job."""
-    if context.inter_worker_cluster.num_nodes == 1:
-        return nic_bandwidth(context.inter_worker_cluster.fabric, context.profile)
-    return context.node_bandwidth * context.nodes_per_worker
+def _add_neighbor_routes(
+    links: SharedLinks, context: RunContext, messages: NodeMessages, num_routes: int
+) -> range:
+    """Add routes between workers, within the limits of a connection and of a node's fabric."""
+    time_per_byte = np.zeros(num_routes)
+    remote = messages.select(messages.sender != messages.receiver)
+    connection_rate = context.peer_bandwidth / context.nodes_per_worker
+    np.maximum.at(time_per_byte, remote.group, remote.fraction / connection_rate)
+    if context.workers_per_port > 1:
+        time_per_byte = np.maximum(time_per_byte, 1 / context.fabric_bandwidth)
+    with np.errstate(divide="ignore"):
+        return links.add_routes(messages, num_routes, 1 / time_per_byte)
 
 
 def message_latency(context: RunContext) -> Seconds:
@@ -304,38 +226,24 @@ class BackgroundAverager:
         self._uncounted_bytes: dict[int, Bytes] = {}
         self.versions = [0] * len(graph)
         self._env, self._context, self._run = env, context, run
-        self._latency = message_latency(context)
-        self._averaging_time = context.memory_pass_time(_AVERAGING_MEMORY_PASSES)
-        self._exchange_time = parameter_message_time(context) + self._averaging_time
-        self._idle_times = [self._exchange_time] * len(graph)  # of each worker's current exchange
+        averaging_time = context.memory_pass_time(_AVERAGING_MEMORY_PASSES)
+        self._fixed_time = message_latency(context) + averaging_time
+        self._current_routes = [0] * len(graph)  # of each worker's exchange
         partners = list_swap_partners(graph)
         pairs = [(initiator, peer) for initiator, peers in enumerate(partners) for peer in peers]
-        self._groups = {pair: group for group, pair in enumerate(pairs)}
-        self._links: NeighborLinks | None = None
-        if context.node_links is not None and pairs:
-            messages = pair_messages(context, pairs).with_replies(0)
-            self._links = NeighborLinks(env, context.node_links, messages, len(pairs))
+        messages = pair_messages(context, pairs).with_replies()
+        routes = _add_neighbor_routes(run.links, context, messages, len(pairs))
+        self._routes = dict(zip(pairs, routes, strict=True))
         for worker_index, peers in enumerate(partners):
             if peers:
                 rng = Random(f"{context.seed} {worker_index}")  # noqa: S311 - not cryptographic
                 env.process(self._exchange_loop(worker_index, peers, rng))
 
-    def _swap(self, pair: tuple[int, int]) -> SimProcess:
-        """Swap and average the parameters of a pair of workers."""
-        if self._links is None:
-            yield self._env.timeout(self._exchange_time)
-            return
-        context, group = self._context, self._groups[pair]
-        fixed_time = self._latency + self._averaging_time
-        idle_time = self._links.idle_time(group, context.parameter_bytes) + fixed_time
-        self._idle_times[pair[0]] = self._idle_times[pair[1]] = idle_time
-        yield self._links.start(group, context.parameter_bytes)
-        yield self._env.timeout(self._links.latencies[group] + fixed_time)
-
     def _exchange_loop(self, worker_index: int, peers: Sequence[int], rng: Random) -> SimProcess:
         while True:
             peer = rng.choice(peers)
             pair = worker_index, peer
+            route, links = self._routes[pair], self._run.links
             with self._locks[worker_index].request() as own_lock:
                 yield own_lock
                 with self._locks[peer].request() as peer_lock:
@@ -344,25 +252,31 @@ class BackgroundAverager:
                         self._run.record_event("show", member)
                         self._counted_until[member] = self._env.now
                         self._uncounted_bytes[member] = self._context.parameter_bytes
-                    yield from self._swap(pair)
+                        self._current_routes[member] = route
+                    yield links.start(route, self._context.parameter_bytes)
+                    yield self._env.timeout(links.latency(route) + self._fixed_time)
                     self._run.record_event("swap", worker_index, target=peer)
             for member in pair:
                 self.versions[member] += 1
-                self._run.workers[member].record_exchange(self._uncounted_bytes.pop(member))
+                self._record_bytes(self._run.workers[member], self._uncounted_bytes.pop(member))
 
     def count_in_flight(self, worker: SimulatedWorker) -> None:
         """Add the bytes sent so far in a worker's unfinished exchange to its traffic counters."""
         worker_index, now = worker.index, self._env.now
-        if worker_index not in self._uncounted_bytes or not self._exchange_time:
+        if worker_index not in self._uncounted_bytes:
             return
         elapsed_time = now - self._counted_until[worker_index]
-        elapsed_fraction = elapsed_time / self._idle_times[worker_index]
-        new_bytes = min(
-            elapsed_fraction * self._context.parameter_bytes, self._uncounted_bytes[worker_index]
-        )
+        size, route = self._context.parameter_bytes, self._current_routes[worker_index]
+        idle_time = self._run.links.idle_time(route, size) + self._fixed_time
+        new_bytes = min(elapsed_time / idle_time * size, self._uncounted_bytes[worker_index])
         self._counted_until[worker_index] = now
         self._uncounted_bytes[worker_index] -= new_bytes
-        worker.record_exchange(new_bytes)
+        self._record_bytes(worker, new_bytes)
+
+    def _record_bytes(self, worker: SimulatedWorker, size: Bytes) -> None:
+        worker.record_exchange(size)
+        # The route has both directions, and both workers charge it.
+        worker.sent_by_route[self._current_routes[worker.index]] += size / 2
 
 
 def _ad_psgd_worker_loop(

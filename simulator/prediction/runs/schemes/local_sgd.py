@@ -20,10 +20,8 @@ arXiv:2311.08105 and arXiv:2501.18512, algorithm 2.
 from __future__ import annotations
 
 from collections.abc import Iterator, Sequence
-from functools import reduce
 from math import ceil, floor
-from operator import add
-from typing import TYPE_CHECKING, ClassVar, NamedTuple
+from typing import ClassVar, NamedTuple
 
 import simpy
 from typing_extensions import override
@@ -34,7 +32,6 @@ from rehearsal.simulator.prediction.results.step_breakdown import CommTableRow
 from rehearsal.simulator.prediction.runs.context import RunContext
 from rehearsal.simulator.prediction.runs.outer_step import OuterStep
 from rehearsal.simulator.prediction.runs.parameter_averaging import (
-    AveragingCost,
     ChunkAverager,
     ParameterAveraging,
     ParameterChunk,
@@ -48,9 +45,6 @@ from rehearsal.simulator.prediction.runs.schemes.base import SchemeTiming
 from rehearsal.simulator.prediction.runs.worker import SimulatedWorker, WorkerRates
 from rehearsal.simulator.prediction.runs.worker_transfers import WorkerTransfer
 from rehearsal.topologies.units import Count, PerSecond
-
-if TYPE_CHECKING:
-    from rehearsal.topologies.graphs.ragged_arrays import FloatArray
 
 
 class AveragingAction(NamedTuple):
@@ -101,11 +95,6 @@ class LocalSgdScheme(SchemeTiming):
             for transfer in averaging.transfers(rate)
         ]
 
-    def link_rates(self, worker_rates: Sequence[WorkerRates]) -> FloatArray:
-        """Return the bytes per second on every inter-node link."""
-        averaging_rates = self._averaging_rates(worker_rates)
-        return reduce(add, (rate * averaging.link_bytes() for averaging, rate in averaging_rates))
-
     @override
     def _comm_table(self) -> Iterator[CommTableRow]:
         """Yield the count and bytes of the parameter all-reduces in one synchronization cycle."""
@@ -143,12 +132,10 @@ class LocalSgdScheme(SchemeTiming):
         schedule = build_averaging_schedule(
             period, sync.fragments, sync.overlap_steps, self._chunks
         )
-        global_averagers = self._global_averaging.create_averagers(simulation.env)
-        group_size = self._group_averaging.group_size
-        group_averagers = [
-            self._group_averaging.create_averagers(simulation.env)
-            for _ in range(self._context.num_workers // group_size)
-        ]
+        (global_averagers,) = self._global_averaging.create_averagers(simulation)
+        group_size, group_averagers = self._group_averaging.group_size, [global_averagers]
+        if self._group_averaging is not self._global_averaging:
+            group_averagers = self._group_averaging.create_averagers(simulation)
 
         def worker_loop(worker: SimulatedWorker) -> SimProcess:
             own_group = group_averagers[worker.index // group_size]
@@ -172,7 +159,7 @@ def _worker_loop(
         schedule: When in a period the worker sends and waits for each chunk.
         averagers_by_period: The averager of each chunk, for each period of a cycle.
     """
-    pending: dict[int, tuple[simpy.Event, simpy.Event, AveragingCost]] = {}
+    pending: dict[int, tuple[simpy.Event, simpy.Event, ChunkAverager]] = {}
     has_quorum = get_outer_step_spec(run.context.plan.source).has_coordinator
     while True:
         run.end_period(worker)
@@ -189,22 +176,22 @@ def _worker_loop(
                     if averager.cost.time_before:
                         yield run.env.timeout(averager.cost.time_before)
                     arrived, averaged = averager.join()
-                    pending[chunk] = arrived, averaged, averager.cost
+                    pending[chunk] = arrived, averaged, averager
                     if has_quorum:  # even an overlapped average starts with a barrier
                         wait_start = run.env.now
                         yield arrived
                         worker.record_wait(wait_start)
                 # In the first period, a wait that wraps around precedes its send and is skipped.
                 elif chunk in pending:
-                    arrived, averaged, cost = pending.pop(chunk)
+                    arrived, averaged, averager = pending.pop(chunk)
                     wait_start = run.env.now
                     yield arrived
                     worker.record_wait(wait_start)
                     yield averaged
-                    yield run.env.timeout(cost.time_after)
+                    yield run.env.timeout(averager.cost.time_after)
                     steps_done = floor(period_start + progress)
                     run.record_event("take", worker.index, steps=steps_done, target=chunk)
-                    worker.record_exchange(cost.bytes_sent)
+                    averager.record_average(worker)
                     worker.record_staleness(0)
             if completed < period:
                 yield worker.compute_until(period_start + period)

@@ -67,7 +67,7 @@ class ProjectAdamScheme(ParameterServerScheme):
     @override
     def simulate(self) -> RunSimulation:
         simulation = RunSimulation(self._context, self._n_push)
-        servers = ServerSimulation(simulation.env, self._context, payload=self._payload)
+        servers = ServerSimulation(simulation, payload=self._payload)
         replicator = ParameterReplicator(simulation.env, self._context, servers)
         simulation.run_workers(
             partial(self._worker_loop, simulation, servers, replicator), stagger=True

@@ -47,9 +47,7 @@ class SandblasterScheme(ParameterServerScheme):
     def simulate(self) -> RunSimulation:
         period = self._num_portions // self._context.num_workers
         simulation = RunSimulation(self._context, period, is_lockstep=True)
-        servers = ServerSimulation(
-            simulation.env, self._context, pushes_per_update=self.pushes_per_update
-        )
+        servers = ServerSimulation(simulation, pushes_per_update=self.pushes_per_update)
         coordinator = SandblasterCoordinator(simulation.env, self._context)
         simulation.run_workers(
             partial(self._worker_loop, simulation, servers, coordinator), stagger=False

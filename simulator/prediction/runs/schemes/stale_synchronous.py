@@ -50,7 +50,7 @@ class StaleSynchronousScheme(ParameterServerScheme):
         context = self._context
         simulation = RunSimulation(context, self._bound + 1, num_chunks=len(self._chunks))
         env = simulation.env
-        servers = ServerSimulation(env, context, pushes_per_update=self.pushes_per_update)
+        servers = ServerSimulation(simulation, pushes_per_update=self.pushes_per_update)
         clocks = [SspClock(env, context.num_workers) for _ in self._chunks]
         worker_loop = partial(self._worker_loop, simulation, servers, clocks)
         simulation.run_workers(worker_loop, stagger=False, cycle_steps=self._bound + 1)
