@@ -10,11 +10,10 @@ from statistics import fmean, stdev
 
 import pytest
 
-from rehearsal.simulator.engines.clock import Clock
 from rehearsal.simulator.prediction.freeze import freeze_plan
 from rehearsal.simulator.prediction.runs.run_prediction import build_run_context
+from rehearsal.simulator.prediction.runs.run_simulation import RunSimulation
 from rehearsal.simulator.prediction.runs.server_simulation import ServerSimulation
-from rehearsal.simulator.prediction.runs.worker import SimulatedWorker
 
 SYNC = "synchronization__"
 NUM_ARRIVALS, BATCH_MEANS_SIZE = 10_000, 500
@@ -36,8 +35,8 @@ def sample_sojourn_times(context, push_counts, load):
 
     Each arrival pushes a number of gradients drawn from `push_counts`.
     """
-    rng, env = Random(1), Clock()
-    servers, worker = ServerSimulation(env, context), SimulatedWorker(env, 0, iter(()), 0)
+    run = RunSimulation(context, 1)
+    rng, env, servers, worker = Random(1), run.env, ServerSimulation(run), run.workers[0]
     times = []
 
     def push_and_record_time(num_pushes):

@@ -163,6 +163,8 @@ def neighbor_transfers(
     pairs = [(sender, receiver) for sender, peers in enumerate(graph) for receiver in peers]
     if not pairs:
         return ()
+    per_node = context.workers_per_port  # messages within a node are negligible beside the others
+    pairs = [pair for pair in pairs if pair[0] // per_node != pair[1] // per_node] or pairs
     pairs = pairs[:: 1 + len(pairs) // _MAX_TIMED_PAIRS]
     links = SharedLinks(Clock(), context.links)
     routes = _add_neighbor_routes(links, context, pair_messages(context, pairs), len(pairs))
