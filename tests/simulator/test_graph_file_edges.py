@@ -5,13 +5,17 @@ import json
 import networkx as nx
 import pytest
 
+from rehearsal.simulator.errors import PlanError
+from rehearsal.simulator.output.reporting.collective import format_collective_report
 from rehearsal.simulator.prediction.collective_benchmark.plan import CollectivePlan
 from rehearsal.simulator.prediction.collective_benchmark.result import predict_collective
 
 
-def write_ring(path, graph_type=nx.Graph, **attributes):
+def write_ring(path, graph_type=nx.Graph, *, both_ways=False, **attributes):
     graph = graph_type()
     nx.add_cycle(graph, range(4), **attributes)
+    if both_ways:
+        nx.add_cycle(graph, reversed(range(4)), **attributes)
     if path.suffix == ".json":
         path.write_text(json.dumps(nx.node_link_data(graph, edges="edges")))
     else:
@@ -41,3 +45,27 @@ def test_edges_that_state_the_line_rate_change_nothing(tmp_path, name, attribute
     nics = {"link": link, "adapters_per_node": num_nics, "gpus_per_node": num_nics}
     from_file = all_reduce(**write_ring(tmp_path / name, **attributes), **nics)
     assert from_file.time_s == pytest.approx(all_reduce(topology="ring", **nics).time_s)
+
+
+def test_one_way_links_are_refused_with_what_to_write(tmp_path):
+    with pytest.raises(PlanError, match=r"'0' → '1' has no reverse edge(?s:.*)\"directed\": false"):
+        all_reduce(**write_ring(tmp_path / "ring.json", nx.DiGraph))
+
+
+@pytest.mark.parametrize(
+    ("name", "graph_type", "both_ways", "is_noted"),
+    [
+        ("ring.graphml", nx.DiGraph, False, True),  # as yEd writes it
+        ("ring.graphml", nx.MultiDiGraph, False, True),
+        ("ring.graphml", nx.Graph, False, False),
+        ("ring.graphml", nx.DiGraph, True, False),
+        ("ring.json", nx.DiGraph, True, False),
+    ],
+)
+def test_a_report_says_if_it_reads_arrows_as_duplex_cables(
+    tmp_path, name, graph_type, both_ways, is_noted
+):
+    result = all_reduce(**write_ring(tmp_path / name, graph_type, both_ways=both_ways))
+    assert result.time_s == pytest.approx(all_reduce(topology="ring").time_s)
+    note = "each directed edge of ring.graphml is a duplex cable"
+    assert (note in format_collective_report(result)) == is_noted

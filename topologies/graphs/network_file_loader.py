@@ -4,10 +4,10 @@ A node is a host unless it has `kind = "switch"`. An edge may override the defau
 `latency` with text that includes a unit. `speed`, `capacity` and the Internet Topology Zoo's
 `LinkSpeedRaw` are aliases of `bandwidth`.
 
-A directed graph lists both directions of each cable, and they may differ. If no edge has a reverse
-edge, as in files from graph editors and the Topology Zoo, each edge is a duplex cable. Nodes keep
-their order in the file, hosts first. Other attributes are ignored unless they look like a
-misspelling of a known one.
+A directed graph lists both directions of each cable, and they may differ. One-way links are
+refused. Graph editors and the Topology Zoo mark all GraphML as directed, so if no edge of such a
+file has a reverse edge, each is a duplex cable. Nodes keep their order in the file, hosts first.
+Other attributes are ignored unless they look like a misspelling of a known one.
 """
 
 from __future__ import annotations
@@ -44,11 +44,16 @@ _ZOO_SPEED_PREFIX = "linkspeedunits"  # the SI prefix of `LinkSpeed`, which is i
 
 
 class _ParsedGraph(NamedTuple):
-    """The nodes and edges read from a node-link JSON or GraphML file."""
+    """The nodes and edges read from a node-link JSON or GraphML file.
+
+    Fields:
+        ignores_arrows: Whether the file says that it is directed, but is read as undirected.
+    """
 
     nodes: list[tuple[str, Mapping[str, Any]]]
     edges: list[tuple[str, str, Mapping[str, Any]]]
     is_directed: bool
+    ignores_arrows: bool = False
 
 
 def from_file(*, path: str | Path, bandwidth: BytesPerSecond, latency: Seconds) -> Network:
@@ -75,6 +80,11 @@ def from_file(*, path: str | Path, bandwidth: BytesPerSecond, latency: Seconds) 
         raise GraphError(f"{path}: {error.strerror}") from None
     except (ValueError, ParseError) as error:
         raise GraphError(f"{path}: {error}") from None
+
+
+def ignores_arrows(path: str) -> bool:
+    """Return whether `from_file` reads the directed edges of a valid file as duplex cables."""
+    return path.lower().endswith(".graphml") and _read_graphml(Path(path)).ignores_arrows
 
 
 def _read_json(path: Path) -> _ParsedGraph:
@@ -109,10 +119,12 @@ def _read_graphml(path: Path) -> _ParsedGraph:
         graph = nx.read_graphml(io.BytesIO(_read_xml_bytes(path)))
     except (nx.NetworkXError, LookupError) as error:  # the latter for an unknown encoding
         raise GraphError(str(error)[:200]) from None
+    has_reverse_edges = any(graph.has_edge(b, a) for a, b in graph.edges())
     return _ParsedGraph(
         [(str(node), attributes) for node, attributes in graph.nodes(data=True)],
         [(str(a), str(b), attributes) for a, b, attributes in graph.edges(data=True)],
-        is_directed=graph.is_directed(),
+        is_directed=graph.is_directed() and has_reverse_edges,
+        ignores_arrows=graph.is_directed() and not has_reverse_edges,
     )
 
 
@@ -193,12 +205,14 @@ def _build_from_directed_links(
             pairs.append((reverse.pop(0), link))
         else:
             unpaired.setdefault((link.a, link.b), []).append(link)
-    if not pairs:
-        return build_network(name, num_hosts, links, num_switches=num_switches, labels=labels)
     for unpaired_links in unpaired.values():
         for link in unpaired_links:
             endpoints = f"{labels[link.a]!r} → {labels[link.b]!r}"
-            raise GraphError(f"edge {endpoints} has no reverse edge; links must be full duplex")
+            raise GraphError(
+                f"edge {endpoints} has no reverse edge, and one-way links are not modelled; list"
+                ' both directions of each cable, or write "directed": false'
+                ' (edgedefault="undirected" in GraphML)'
+            )
     forward_links = [pair[0] for pair in pairs]
     network = build_network(
         name, num_hosts, forward_links, num_switches=num_switches, labels=labels

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Iterator
+from pathlib import Path
 
 from rehearsal.simulator.planning.sites import list_site_clusters
 from rehearsal.simulator.planning.tables.cluster import ClusterSection
@@ -24,11 +25,24 @@ def iter_topology_defaults(cluster: ClusterSection) -> Iterator[Assumption]:
             description = _describe(topology, (name,), by_size)
             value = by_size[max(by_size)][name]
             yield Assumption(f"cluster.network.{name}", value, "hardware", description)
+    yield from _iter_duplex_cables(cluster)
 
 
 def describe_topology_defaults(*clusters: ClusterSection) -> list[str]:
     """Describe the derived parameters of clusters, with one phrase for each topology."""
-    return [_describe(*key, by_size) for key, by_size in _derive_by_topology(*clusters).items()]
+    phrases = [_describe(*key, by_size) for key, by_size in _derive_by_topology(*clusters).items()]
+    cables = (each.description for cluster in clusters for each in _iter_duplex_cables(cluster))
+    return [*phrases, *dict.fromkeys(cables)]
+
+
+def _iter_duplex_cables(cluster: ClusterSection) -> Iterator[Assumption]:
+    """Yield an assumption if the arrows of a graph file are read as cables."""
+    if cluster.nodes > 1 and (path := cluster.network and cluster.network.file):
+        from rehearsal.topologies.graphs.network_file_loader import ignores_arrows  # noqa: PLC0415 - NumPy
+
+        if ignores_arrows(path):
+            description = f"each directed edge of {Path(path).name} is a duplex cable"
+            yield Assumption("cluster.network.file", path, "hardware", description)
 
 
 def _derive_by_topology(*clusters: ClusterSection) -> dict[tuple[str, tuple[str, ...]], _BySize]:
