@@ -12,7 +12,9 @@ from typing import Any
 from rehearsal.simulator.errors import PlanError, PlanIssue
 
 _MAX_RANGE_LENGTH = 10_000
-RANGE_HELP = "4..64 means 4,8,16,32,64 and 4..64:4 means 4,8,12,...,64"
+RANGE_HELP = "4..64 means 4,8,16,32,64, 4..64:4 means 4,8,12,...,64, and 0..3 means 0,1,2,3"
+# The values of these keys are labels and not sizes, so that their ranges do not double.
+_LABEL_KEYS = frozenset({"cluster.network.seed", "parallelism.zero", "training.fraction"})
 
 
 def parse_over_options(
@@ -38,14 +40,14 @@ def parse_over_options(
         name, _, values = text.partition("=")
         names = tuple(name.split("+") if allow_joined_keys else [name])
         keys = tuple(expand_value_key(name, tables) for name in names)
-        option_text = f"--over {text}"
+        option_text, step = f"--over {text}", 1 if keys[0] in _LABEL_KEYS else None
         new_issues = [*_iter_key_issues(keys, earlier_keys, option_text)]
         if not new_issues:
-            new_issues = [*_iter_value_issues(names, values, option_text)]
+            new_issues = [*_iter_value_issues(names, values, step, option_text)]
         issues += new_issues
         earlier_keys += keys
         key = names[0] if len(names) == 1 else names
-        values_by_key[key] = [] if new_issues else list(_iter_values(values, len(keys)))
+        values_by_key[key] = [] if new_issues else list(_iter_values(values, len(keys), step))
     if issues:
         raise PlanError(issues, "the command line")
     return values_by_key
@@ -64,7 +66,9 @@ def _iter_key_issues(
             yield PlanIssue(key, "is given twice", override=option_text)
 
 
-def _iter_value_issues(keys: tuple[str, ...], values: str, option_text: str) -> Iterator[PlanIssue]:
+def _iter_value_issues(
+    keys: tuple[str, ...], values: str, step: int | None, option_text: str
+) -> Iterator[PlanIssue]:
     key, value_texts = "+".join(keys), _split_values(values)
     if not all(value_text.strip() for value_text in value_texts):
         example = ",".join("+".join(f"V{n}" for _ in keys) for n in (1, 2))
@@ -74,7 +78,7 @@ def _iter_value_issues(keys: tuple[str, ...], values: str, option_text: str) -> 
         if len(keys) > 1 and num_values != len(keys):
             problem = f"needs {len(keys)} values per point, got '{value_text}'"
             yield PlanIssue(key, problem, "separate them with +", override=option_text)
-        if len(keys) == 1 and _is_range(value_text) and parse_int_range(value_text) is None:
+        if len(keys) == 1 and _is_range(value_text) and parse_int_range(value_text, step) is None:
             yield PlanIssue(
                 key,
                 f"'{value_text}' is an empty or too long range",
@@ -83,7 +87,7 @@ def _iter_value_issues(keys: tuple[str, ...], values: str, option_text: str) -> 
             )
 
 
-def _iter_values(text: str, num_keys: int) -> Iterator[Any]:
+def _iter_values(text: str, num_keys: int, step: int | None) -> Iterator[Any]:
     """Yield the comma-separated values of an `--over` option, expanding ranges like `4..64`."""
     from rehearsal.simulator.planning.text.overrides import parse_value
 
@@ -91,7 +95,7 @@ def _iter_values(text: str, num_keys: int) -> Iterator[Any]:
         if num_keys > 1:
             yield tuple(parse_value(value.strip()) for value in value_text.split("+"))
         elif _is_range(value_text):
-            yield from parse_int_range(value_text) or ()
+            yield from parse_int_range(value_text, step) or ()
         else:
             yield parse_value(value_text)
 
@@ -109,8 +113,10 @@ def _is_range(text: str) -> bool:
     return fullmatch(r"\s*\d+\.\.\d+(:\d+)?\s*", text) is not None
 
 
-def parse_int_range(text: str) -> list[int] | None:
+def parse_int_range(text: str, default_step: int | None = None) -> list[int] | None:
     """Expand `4`, `4..64` or `4..64:4`; return None for an invalid or empty range.
+
+    Without a step, the values double, unless they start at 0.
 
     >>> parse_int_range("4..20"), parse_int_range("4..20:4")
     ([4, 8, 16], [4, 8, 12, 16, 20])
@@ -119,12 +125,12 @@ def parse_int_range(text: str) -> list[int] | None:
     if match is None:
         return None
     first, last = int(match[1]), int(match[2] or match[1])
-    step = None if match[3] is None else int(match[3])
-    if not first <= last or step == 0 or (step is None and not first < last * 2):
+    step = int(match[3]) if match[3] else default_step or (None if first else 1)
+    if first > last or step == 0:
         return None
     if step:
         return list(range(first, last + 1, step)) if last / step < _MAX_RANGE_LENGTH else None
     values = [first]
-    while 0 < 2 * values[-1] <= last:
+    while 2 * values[-1] <= last:
         values.append(2 * values[-1])
     return values

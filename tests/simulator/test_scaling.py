@@ -474,6 +474,11 @@ def test_keys_given_as_a_tuple_are_swept_together(resnet):
     ("text", "expected"),
     [
         ("batch.micro=4..20", {"batch.micro": [4, 8, 16]}),
+        ("network.seed=0..7", {"network.seed": [*range(8)]}),
+        ("network.seed=1..4", {"network.seed": [1, 2, 3, 4]}),
+        ("network.seed=1..5:2", {"network.seed": [1, 3, 5]}),
+        ("zero_stage=1..3", {"zero_stage": [1, 2, 3]}),
+        ("synchronization.bound=0..2", {"synchronization.bound": [0, 1, 2]}),
         ("batch.micro=1,4..12:4", {"batch.micro": [1, 4, 8, 12]}),
         ("batch.micro+model.name=1+a,2+b", {("batch.micro", "model.name"): [(1, "a"), (2, "b")]}),
     ],
