@@ -34,6 +34,7 @@ from rehearsal.simulator.prediction.results.prediction import (
     Prediction,
     get_link_load,
     get_resolved_plan,
+    list_node_hosts,
 )
 from rehearsal.simulator.process.atomic_write import write_text
 from rehearsal.simulator.process.progress import show_elapsed_time
@@ -132,8 +133,8 @@ class Result(Unread, Prediction):
         )
         if self.run is not None and self.run.link_usage is not None:
             link_utilization = self.run.link_usage.utilization
-        seed = int(self.provenance["seed"])
-        return plot_network(self.plan, path, utilization=link_utilization, seed=seed)
+        seed, hosts = int(self.provenance["seed"]), list_node_hosts(self)
+        return plot_network(self.plan, path, utilization=link_utilization, seed=seed, hosts=hosts)
 
     def save_trace(self, path: str | PathLike[str]) -> None:
         """Save the timeline as a Chrome trace for Perfetto, gzipped if `path` ends in `.gz`."""

@@ -18,8 +18,7 @@ from rehearsal.simulator.planning.cluster_graph import (
 )
 from rehearsal.simulator.planning.plan import Plan
 from rehearsal.simulator.planning.resolved_plan import ResolvedPlan
-from rehearsal.simulator.planning.rules.network import num_network_nodes
-from rehearsal.simulator.planning.sites import count_sites, locate_sites
+from rehearsal.simulator.planning.sites import locate_sites
 from rehearsal.topologies.graphs.routed_network import RoutedNetwork
 from rehearsal.topologies.graphs.site_network import SiteNetwork
 
@@ -58,9 +57,6 @@ def build_emulated_topology(plan: ResolvedPlan) -> RoutedNetwork:
             " or remove --network emulated"
         )
     placement = NodePlacement.from_plan(plan, plan.profile)._replace(sites=locate_sites(plan))
-    num_hosts = cluster.nodes + placement.num_servers
-    if count_sites(cluster) == 1 and num_network_nodes(cluster) < num_hosts:
-        cluster = cluster.model_copy(update={"nodes": num_hosts})
     bandwidths = LinkBandwidths(*[plan.built_cluster.network.bandwidth] * 2)
     single_path = {"network": network_section.model_copy(update={"multipath": "one"})}
     planned, network = (

@@ -88,10 +88,10 @@ from rehearsal.simulator.planning.layer_settings import resolve_layer_settings
 from rehearsal.simulator.planning.node_devices import HOMOGENEOUS_OVERRIDES
 from rehearsal.simulator.planning.plan import Plan
 from rehearsal.simulator.planning.resolved_plan import ResolvedPlan
+from rehearsal.simulator.planning.worker_layout import place_servers
 from rehearsal.simulator.prediction.resolve import resolve_plan
 from rehearsal.simulator.prediction.runs.push_chunks import list_push_buckets
 from rehearsal.simulator.prediction.step.job import Job, build_job
-from rehearsal.simulator.pricing.parameter_servers import place_servers
 from rehearsal.topologies.units import Seconds
 
 __all__ = ["RunOptions", "apply_backend_overrides", "check_process_count", "run", "start_world"]

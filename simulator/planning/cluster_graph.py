@@ -12,17 +12,19 @@ import difflib
 from collections.abc import Callable
 from dataclasses import replace
 from functools import lru_cache
-from math import ceil, isfinite
+from math import isfinite
 from typing import Any, NamedTuple
 
 import numpy as np
 
 from rehearsal.simulator.planning.cluster_builder import build_cluster
+from rehearsal.simulator.planning.node_traffic import SizedPlan, estimate_node_traffic
+from rehearsal.simulator.planning.nvlink_domains import nodes_per_domain
 from rehearsal.simulator.planning.pcie_hosts import on_typical_host
 from rehearsal.simulator.planning.shm_transport import HOST_MEMORY_LINK_NAME, build_host_memory_link
 from rehearsal.simulator.planning.sites import (
-    PlacedPlan,
     Sites,
+    count_dedicated_servers,
     list_site_clusters,
     locate_cluster_sites,
     locate_sites,
@@ -41,11 +43,12 @@ from rehearsal.simulator.planning.topology_defaults import (
 from rehearsal.simulator.planning.topology_file import TopologyFile
 from rehearsal.topologies import catalogue
 from rehearsal.topologies.cluster_graph import ClusterGraph, single_node_network
+from rehearsal.topologies.graphs.host_placement import MAX_PLACED_HOSTS, find_best_hosts
 from rehearsal.topologies.graphs.network import GraphError, Network
 from rehearsal.topologies.graphs.node_from_file import NodeBandwidths, build_node_from_topology
 from rehearsal.topologies.graphs.node_graph import NodeGraph
 from rehearsal.topologies.graphs.routed_network import RoutedNetwork, default_path_policy
-from rehearsal.topologies.graphs.site_network import connect_sites
+from rehearsal.topologies.graphs.site_network import SiteNetwork, connect_sites
 from rehearsal.topologies.graphs.topology_registry import build_node, build_topology
 from rehearsal.topologies.node_files.node_topology import connected_components
 from rehearsal.topologies.profile import Profile
@@ -75,21 +78,56 @@ class NodePlacement(NamedTuple):
 
     Fields:
         sites: None for consecutive nodes at each site, and the stated link between them.
-        num_servers: Dedicated parameter servers, on hosts that follow the job's nodes.
+        num_servers: Dedicated parameter servers, whose endpoints follow the job's nodes.
+        hosts: The host of each node and dedicated server. Empty for the plan's own list or, without
+            one, for node k on host k.
     """
 
     sites: Sites | None = None
     num_servers: int = 0
+    hosts: tuple[int, ...] = ()
 
     @classmethod
-    def from_plan(cls, plan: PlacedPlan, profile: Profile) -> NodePlacement:
+    def from_plan(cls, plan: SizedPlan, profile: Profile) -> NodePlacement:
         """Return the placement of a training plan's nodes and servers."""
-        sync = plan.synchronization
-        num_servers = (sync.servers or plan.cluster.nodes) if sync.dedicated_servers else 0
-        return cls(locate_sites(plan, profile), num_servers)
+        num_servers = count_dedicated_servers(plan.synchronization, plan.cluster)
+        given = cls(locate_sites(plan, profile), num_servers)
+        hosts = _choose_hosts(plan, given)
+        return given._replace(hosts=hosts) if hosts != tuple(range(len(hosts))) else given
 
 
 DEFAULT_PLACEMENT = NodePlacement()
+
+
+def _choose_hosts(plan: SizedPlan, given: NodePlacement) -> tuple[int, ...]:
+    """Return the hosts that `cluster.network.placement` asks for; none if no node may move.
+
+    Links have their data sheet rates, so that calibration does not move any node.
+    """
+    cluster, section = plan.cluster, plan.cluster.network
+    if section is None or section.topology == "switch" or cluster.nodes == 1:
+        return ()
+    if section.placement != "auto":
+        return () if section.placement == "rank" else section.placement
+    num_used = cluster.nodes + given.num_servers
+    # Rails and NVLink domains connect particular nodes, and a stated ring order is meant for them.
+    is_fixed = section.topology == _RAIL_OPTIMIZED or nodes_per_domain(cluster) > 1
+    if is_fixed or plan.synchronization.ring_order != "auto" or num_used > MAX_PLACED_HOSTS:
+        return ()
+    routed = build_routed_network(cluster, placement=given)
+    # A job does not evade the faults and the traffic that its plan puts on its hosts.
+    is_confined = section.failed or section.degraded or cluster.background
+    may_spread = not is_confined and routed.num_endpoints <= MAX_PLACED_HOSTS
+    hosts = np.arange(routed.num_endpoints if may_spread else num_used)
+    sites, site_of_host = (routed,), np.zeros_like(hosts)
+    if isinstance(routed, SiteNetwork):
+        sites, site_of_host = routed.sites, routed.site_of_host[hosts]
+    has_switches = sites[0].network.num_switches > 0
+    traffic = estimate_node_traffic(plan, max(len(hosts), num_used), has_switches=has_switches)
+    for index, site in enumerate(sites):
+        nodes = np.flatnonzero(site_of_host == index)
+        hosts[nodes] = nodes[find_best_hosts(site, traffic[:, nodes[:, None], nodes])]
+    return tuple(hosts[:num_used].tolist())
 
 
 def datasheet_bandwidths(cluster: ClusterSection) -> LinkBandwidths:
@@ -148,8 +186,8 @@ def build_routed_network(
 ) -> RoutedNetwork:
     """Build the inter-node network and its routes.
 
-    A plan without an inter-node topology gets a star at each site, or a single host. The arguments
-    are those of `build_cluster_graph`.
+    Endpoint k is node k, on whichever host it is placed. A plan without an inter-node topology gets
+    a star at each site, or a single host. The arguments are those of `build_cluster_graph`.
 
     Raises:
         GraphError: If the network is invalid, or lacks a named link or a path.
@@ -159,12 +197,31 @@ def build_routed_network(
         return single_node_network()
     bandwidths = bandwidths or datasheet_bandwidths(cluster)
     if (sites := placement.sites or locate_cluster_sites(cluster)) is None:
-        return _route_network_cached(build_network(cluster, section, bandwidths), section, seed)
+        routed = _route_network_cached(build_network(cluster, section, bandwidths), section, seed)
+    else:
+        routed = _build_site_network(cluster, section, bandwidths, sites, seed)
+    hosts = placement.hosts or section.placement
+    is_given = isinstance(hosts, str) or hosts == tuple(range(len(hosts)))
+    return routed if is_given or section.topology == "switch" else _place_cached(routed, hosts)
+
+
+@lru_cache(maxsize=8)
+def _place_cached(routed: RoutedNetwork, hosts: tuple[int, ...]) -> RoutedNetwork:
+    return routed.with_placement(hosts)
+
+
+def _build_site_network(
+    cluster: ClusterSection,
+    section: NetworkSection,
+    bandwidths: LinkBandwidths,
+    sites: Sites,
+    seed: int,
+) -> SiteNetwork:
     site_clusters = list_site_clusters(cluster)
     if section.topology == "switch":  # a star, with as many hosts as are needed
         section = section.with_derived(hop_latency=0.0, routing=None, multipath="split")
-        num_spare = ceil(placement.num_servers / sites.num_sites)
-        site_clusters = [s.with_derived(nodes=max(s.nodes + num_spare, 2)) for s in site_clusters]
+        min_nodes = 2 - section.spare_hosts
+        site_clusters = [s.with_derived(nodes=max(s.nodes, min_nodes)) for s in site_clusters]
     networks = {
         site.nodes: _route_network_cached(build_network(site, section, bandwidths), section, seed)
         for site in {site.nodes: site for site in site_clusters}.values()
@@ -215,13 +272,14 @@ def build_network(
     if family == "switch":
         family = "star"
     parameters: dict[str, Any] = resolve_topology_parameters(cluster, section)
+    num_hosts = cluster.nodes + section.spare_hosts
     if family == _RAIL_OPTIMIZED:
-        parameters |= {"servers": cluster.nodes, "rails": cluster.devices_per_node}
+        parameters |= {"servers": num_hosts, "rails": cluster.devices_per_node}
         parameters |= {"fabric_bandwidth": _fabric_bandwidth(bandwidths), "fabric_latency": 0.0}
         # The hosts of this graph are single GPUs, which share their node's NICs.
         host_bandwidth /= cluster.devices_per_node
-    elif family in _FAMILIES_SIZED_BY_HOSTS:
-        parameters["hosts"] = cluster.nodes
+    elif family in _FAMILIES_SIZED_BY_HOSTS and not section.dimension:
+        parameters["hosts"] = num_hosts
     return _build_network_cached(
         family, bandwidth=host_bandwidth, latency=section.hop_latency, **parameters
     )

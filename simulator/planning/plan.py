@@ -43,7 +43,7 @@ from rehearsal.simulator.planning.nvlink_domains import host_level_key
 from rehearsal.simulator.planning.plan_file import PlanFile, read_source
 from rehearsal.simulator.planning.rollout_layout import trainer_cluster, with_rollout_length
 from rehearsal.simulator.planning.rules.validation import resolve_parallelism, validate_sections
-from rehearsal.simulator.planning.sites import with_default_workers
+from rehearsal.simulator.planning.sites import with_default_workers, with_server_hosts
 from rehearsal.simulator.planning.tables.section_registry import (
     BatchSection,
     ClusterSection,
@@ -75,12 +75,12 @@ _LAYOUT_KEYS = (
 def _check_with_defaults(sections: Mapping[str, Any]) -> list[PlanIssue]:
     """Check the sections against each other, with the defaults that a valid plan would get."""
     sections = with_default_workers(with_library_defaults(sections))
-    return check_sections(with_rollout_length(sections))
+    return check_sections(with_rollout_length(with_server_hosts(sections)))
 
 
 def _add_defaults(tables: Mapping[str, Any]) -> dict[str, Any]:
     sections = with_adapter_precision(with_moe_dispatcher(with_library_defaults(tables)))
-    return with_rollout_length(with_default_workers(sections))
+    return with_rollout_length(with_server_hosts(with_default_workers(sections)))
 
 
 class Plan(PlanFile):

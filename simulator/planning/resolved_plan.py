@@ -29,6 +29,7 @@ from rehearsal.simulator.planning.tables.section_registry import (
     DeviceStepSection,
     ModelSection,
     ParallelismSection,
+    RolloutSection,
     RunSection,
     StageTimesSection,
     SynchronizationSection,
@@ -70,6 +71,7 @@ class ResolvedPlan:
     parallelism: ParallelismSection = field(init=False)
     training: TrainingSection = field(init=False)
     synchronization: SynchronizationSection = field(init=False)
+    rollout: RolloutSection | None = field(init=False)
     stage_times: StageTimesSection | None = field(init=False)
     device_step: DeviceStepSection | None = field(init=False)
     cluster: ClusterSection = field(init=False)

@@ -10,7 +10,7 @@ from __future__ import annotations
 from bisect import bisect_right
 from collections.abc import Mapping
 from itertools import accumulate
-from math import gcd
+from math import ceil, gcd
 from typing import Any, NamedTuple, Protocol
 
 from rehearsal.simulator.planning.tables.cluster import ClusterSection
@@ -120,6 +120,22 @@ def with_default_workers(sections: Mapping[str, Any]) -> dict[str, Any]:
         is_unset = sync.spec.has_worker_per_site and is_rare and not (sync.workers or sync.groups)
         if is_unset and count_sites(cluster) > 1 and count_shares(cluster) >= sync.quorum:
             return {**sections, "synchronization": sync.with_derived(workers=count_shares(cluster))}
+    return dict(sections)
+
+
+def count_dedicated_servers(sync: SynchronizationSection, cluster: ClusterSection) -> int:
+    """Return the number of parameter servers that need hosts of their own."""
+    return (sync.servers or cluster.nodes) if sync.dedicated_servers else 0
+
+
+def with_server_hosts(sections: Mapping[str, Any]) -> dict[str, Any]:
+    """Give the network of each site spare hosts for its share of the dedicated servers."""
+    sync, cluster = sections.get("synchronization"), sections.get("cluster")
+    if isinstance(sync, SynchronizationSection) and isinstance(cluster, ClusterSection):
+        num_spare = ceil(count_dedicated_servers(sync, cluster) / count_sites(cluster))
+        if num_spare and cluster.network and "spare_hosts" not in cluster.network.model_fields_set:
+            network = cluster.network.with_derived(spare_hosts=num_spare)
+            return {**sections, "cluster": cluster.with_derived(network=network)}
     return dict(sections)
 
 

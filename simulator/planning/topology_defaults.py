@@ -21,6 +21,7 @@ COMMON_NETWORK_KEYS = frozenset(
     {
         *NIC_KEYS,
         *("topology", "hop_latency", "routing", "multipath", "failed", "degraded"),
+        *("placement", "spare_hosts"),
     }
 )
 TOPOLOGY_KEYS = tuple(
@@ -36,7 +37,7 @@ CLUSTER_KEY_BY_PARAMETER = {
 }
 # Generator parameters that have a different name in plans.
 PLAN_KEY_BY_PARAMETER = {"path": "file"}
-# Every host of these topologies forwards traffic, so there can be no unused hosts.
+# Every host of these topologies forwards traffic, so unused hosts must be asked for.
 EXACT_SIZE_TOPOLOGIES = frozenset({"torus", "mesh", "hypercube"})
 
 MAX_HOSTS = 131_072  # 2 ** 17
@@ -68,7 +69,8 @@ def resolve_topology_parameters(
 
 
 def derive_topology_parameters(network: NetworkSection, num_nodes: int) -> TopologyParameters:
-    """Return the parameters that the plan leaves unset, for a network of `num_nodes` nodes."""
+    """Return the parameters that the plan leaves unset, for `num_nodes` and the spare hosts."""
+    num_nodes += network.spare_hosts
     explicit = explicit_topology_parameters(network)
     defaults: TopologyParameters = {}
     match topology_family(network):

@@ -49,3 +49,16 @@ def even_worker_layout(cluster: ClusterSection, num_workers: int) -> WorkerLayou
         nodes_per_worker,
         max(cluster.devices_per_node // devices_per_worker, 1),
     )
+
+
+def place_servers(num_servers: int, num_nodes: int, *, is_dedicated: bool = False) -> list[int]:
+    """Return each server's node: spread evenly, or on dedicated hosts after the rest.
+
+    >>> place_servers(2, 8)
+    [0, 4]
+    >>> place_servers(2, 8, is_dedicated=True)
+    [8, 9]
+    """
+    if is_dedicated:
+        return list(range(num_nodes, num_nodes + num_servers))
+    return [server * num_nodes // num_servers for server in range(num_servers)]

@@ -22,6 +22,7 @@ from rehearsal.simulator.cost_models.formulas.parameter_server import host_copy_
 from rehearsal.simulator.cost_models.formulas.scalar_or_array import maximum
 from rehearsal.simulator.planning.resolved_plan import ResolvedPlan
 from rehearsal.simulator.planning.sites import count_sites
+from rehearsal.simulator.planning.worker_layout import place_servers
 from rehearsal.simulator.pricing.link_calibration import get_link_fit
 from rehearsal.topologies.catalogue import get_device
 from rehearsal.topologies.hardware import Cluster
@@ -172,19 +173,6 @@ def build_parameter_servers(
         optimizer_bytes=plan.optimizer.rule.bytes_accessed("fp32"),
         link_slowdown=link_slowdown,
     )
-
-
-def place_servers(num_servers: int, num_nodes: int, *, is_dedicated: bool = False) -> list[int]:
-    """Return each server's node: spread evenly, or on dedicated hosts after the rest.
-
-    >>> place_servers(2, 8)
-    [0, 4]
-    >>> place_servers(2, 8, is_dedicated=True)
-    [8, 9]
-    """
-    if is_dedicated:
-        return list(range(num_nodes, num_nodes + num_servers))
-    return [server * num_nodes // num_servers for server in range(num_servers)]
 
 
 def variable_sizes(model: Model) -> tuple[Count, ...]:

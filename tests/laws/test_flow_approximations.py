@@ -103,8 +103,9 @@ def test_single_flow_approximation_is_reported_and_still_slows_on_weak_links():
     ):
         assert simulate(make_moe_plan(**network)).step_time_s > 1.1 * healthy.step_time_s
     # Each expert group spans two leaves; losing one of two uplinks equals 2:1.
-    failed = simulate(make_moe_plan(failed=[["switch 0", "switch 5"], ["switch 2", "switch 5"]]))
-    halved = simulate(make_moe_plan(oversubscription=2))
+    cables = [["switch 0", "switch 5"], ["switch 2", "switch 5"]]
+    failed = simulate(make_moe_plan(failed=cables, placement="rank"))
+    halved = simulate(make_moe_plan(oversubscription=2, placement="rank"))
     assert failed.step_time_s == pytest.approx(halved.step_time_s, rel=1e-3)
     assert failed.step_time_s > healthy.step_time_s
 

@@ -181,7 +181,7 @@ def test_separately_simulated_process_groups_contend_only_in_the_event_engine(op
 
 
 def test_event_engine_finds_the_same_link_contention_with_one_or_all_ranks_per_stage():
-    plan = make_networked_plan("ring", pipeline=2, data=3, hidden=512)
+    plan = make_networked_plan("ring", pipeline=2, data=3, hidden=512).replace(placement="rank")
     folded = predict_step_time(plan, "event")
     assert predict_step_time(plan, is_folded=False) < 0.99 * folded
     assert predict_step_time(plan, "event", is_folded=False) == pytest.approx(folded, rel=RTOL)

@@ -38,21 +38,21 @@ def write_graph(path, site_of_node, latency):
     """Write one switch per site, with a cable between every two, as a NetworkX file."""
     resolved = resolve_plan(BASE)
     cluster = resolved.built_cluster
-    host_rate = cluster.adapters_per_node * nic_bandwidth(cluster.network, resolved.profile)
+    # An edge states a line rate, and `cluster.sites.bandwidth` an achieved one.
+    nics = cluster.adapters_per_node
+    site_rate = RATE**2 / (nics * nic_bandwidth(cluster.network, resolved.profile, RATE / nics))
     sites = sorted(set(site_of_node))
     nodes = [{"id": f"h{node}", "kind": "host"} for node in range(len(site_of_node))]
     nodes += [{"id": f"s{site}", "kind": "switch"} for site in sites]
-    edges = [
-        {"source": f"h{node}", "target": f"s{site}", "bandwidth": f"{host_rate} B/s"}
-        for node, site in enumerate(site_of_node)
-    ]
+    edges = [{"source": f"h{node}", "target": f"s{site}"} for node, site in enumerate(site_of_node)]
     edges += [
-        {"source": f"s{a}", "target": f"s{b}", "bandwidth": "10 Gbit/s", "latency": latency}
+        {"source": f"s{a}", "target": f"s{b}", "bandwidth": f"{site_rate} B/s", "latency": latency}
         for a in sites
         for b in sites[a + 1 :]
     ]
     path.write_text(json.dumps({"nodes": nodes, "links": edges}))
-    return {"cluster.network.topology": "file", "cluster.network.file": str(path)}
+    keys = {"topology": "file", "file": str(path), "placement": "rank"}  # nodes keep their sites
+    return {f"cluster.network.{key}": value for key, value in keys.items()}
 
 
 @pytest.mark.slow

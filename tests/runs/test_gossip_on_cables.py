@@ -80,7 +80,7 @@ def test_gossip_on_a_random_graph_with_a_cycle_is_as_fast_as_on_a_ring():
 )
 def test_no_ring_order_loads_the_busiest_link_less(seed, nodes_per_worker, multipath):
     network = {"cluster.network.seed": seed, "probability": 0.3, "multipath": multipath}
-    plan = make_plan("random", network, nodes=6 * nodes_per_worker, workers=6)
+    plan = make_plan("random", network, nodes=6 * nodes_per_worker, workers=6, placement="rank")
     router = build_routed_network(plan.cluster)
 
     def compute_load(neighbors):
@@ -157,7 +157,9 @@ def test_each_cable_carries_one_exchange_if_nodes_have_several_workers():
 
 
 def test_workers_of_several_nodes_are_neighbors_if_a_cable_joins_them():
-    plan = make_plan("mesh", neighbors="topology", nodes=16, workers=4)  # a row each
+    plan = make_plan("mesh", neighbors="topology", nodes=16, workers=4)
+    assert nx.is_isomorphic(to_networkx(get_neighbors(plan)), nx.cycle_graph(4))  # a square each
+    plan = plan.replace(placement="rank")  # a row each
     assert list_edges(to_networkx(get_neighbors(plan))) == list_edges(nx.path_graph(4))
 
 

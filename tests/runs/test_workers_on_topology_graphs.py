@@ -99,6 +99,7 @@ def test_two_node_workers_use_the_links_between_their_nodes(simulate_scheme):
     overrides = {"model__name": "alexnet", NETWORK + "topology": "ring", **SLOW_NETWORK}
     overrides |= {SYNC + "period": 10_000}  # makes averaging negligible
     overrides[SYNC + "algorithm"] = "library"  # as on the switch of the standalone jobs
+    overrides[NETWORK + "placement"] = "rank"  # or no worker would have the slow cable
     slow_link = {"link": ["host 2", "host 3"], "factor": 0.25}
     result = simulate_scheme(
         "local-sgd", **overrides, **{SYNC + "workers": 4, NETWORK + "degraded": [slow_link]}
@@ -137,10 +138,9 @@ def test_server_on_ring_receives_everything_over_its_two_links(simulate_scheme):
 
 
 def test_dedicated_servers_need_spare_hosts(simulate_scheme):
-    with pytest.raises(PlanError, match=r"8 dedicated servers .* only 0 spare"):
-        simulate_scheme(
-            "asynchronous", **{SYNC + "dedicated_servers": True, NETWORK + "topology": "ring"}
-        )
+    overrides = {SYNC + "dedicated_servers": True, NETWORK + "topology": "ring"}
+    with pytest.raises(PlanError, match=r"8 dedicated servers .* only 2 spare"):
+        simulate_scheme("asynchronous", **overrides, **{NETWORK + "spare_hosts": 2})
 
 
 @pytest.mark.parametrize("scheme", ["asynchronous", "gossip"])

@@ -2,8 +2,8 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterable
-from dataclasses import dataclass, field
+from collections.abc import Iterable, Sequence
+from dataclasses import dataclass, field, replace
 
 import numpy as np
 from numpy.typing import ArrayLike
@@ -42,6 +42,8 @@ class RoutedNetwork:
     Fields:
         paths, spread, seed: See `compute_routes`.
         failed: Links that are down. A cut cable lists both directions.
+        hosts: The host of `cabling` that each endpoint is. Empty unless they are renumbered.
+        cabling: `network` with its own numbering, if the endpoints are renumbered.
         representative: For each link, the link that represents its bundle of equally loaded links.
 
     Raises:
@@ -53,14 +55,37 @@ class RoutedNetwork:
     spread: MultipathPolicy = "split"
     seed: int = 0
     failed: tuple[int, ...] = ()
+    hosts: tuple[int, ...] = ()
+    cabling: Network | None = None
     representative: IntArray = field(init=False, repr=False)
 
     def __post_init__(self) -> None:
         """Validate the routing options and group the links that always carry equal loads."""
         # Routing no pairs only runs the argument checks.
         self.routes(())
-        representative = bundle_representatives(self.network, self.spread, self.failed)
+        cabling = self.cabling or self.network
+        representative = bundle_representatives(cabling, self.spread, self.failed)
         object.__setattr__(self, "representative", representative)
+
+    def with_placement(self, hosts: Sequence[int]) -> RoutedNetwork:
+        """Return the network whose first endpoints are `hosts`, followed by the other hosts.
+
+        Links keep their indices and hosts their labels, and all routes stay as they are.
+        """
+        network = self.network
+        order = np.append(hosts, np.delete(np.arange(network.num_nodes), hosts))
+        index = np.argsort(order)
+        renumbered = replace(
+            network,
+            source=index[network.source],
+            target=index[network.target],
+            labels=tuple(network.labels[node] for node in order),
+            bisection_half=tuple(index[list(network.bisection_half)].tolist()),
+            shape=(),  # this and `layout` describe hosts by their numbers
+            layout=None,
+        )
+        all_hosts = tuple(order[: network.num_hosts].tolist())
+        return replace(self, network=renumbered, hosts=all_hosts, cabling=network)
 
     @property
     def num_endpoints(self) -> int:
@@ -75,7 +100,8 @@ class RoutedNetwork:
     @property
     def needs_route_per_pair(self) -> bool:
         """Whether link loads come from each pair's route, not from flows merged by receiver."""
-        has_closed_form_routing = self.network.layout is not None and self.network.num_switches > 0
+        cabling = self.cabling or self.network
+        has_closed_form_routing = cabling.layout is not None and cabling.num_switches > 0
         is_single_path = self.spread != "split" or self.paths == "dimension-order"
         return has_closed_form_routing or is_single_path or bool(self.failed)
 
@@ -94,8 +120,8 @@ class RoutedNetwork:
             PartitionError: Failed links separate a pair.
         """
         return compute_routes(
-            self.network,
-            pairs,
+            self.cabling or self.network,
+            np.array(self.hosts)[np.asarray(pairs, np.int64)] if self.hosts else pairs,
             paths=self.paths,
             spread=self.spread,
             seed=self.seed,
@@ -105,7 +131,7 @@ class RoutedNetwork:
 
     def describe(self) -> str:
         """Return a one-line summary of the topology's metrics and its failed cables."""
-        text = summarize_network(self.network, self.failed)
+        text = summarize_network(self.cabling or self.network, self.failed)
         return f"{text}, {format_failed_links(self.failed)}" if self.failed else text
 
 

@@ -10,7 +10,7 @@ a torus or rails, a message to another site uses only the cables of its two host
 from __future__ import annotations
 
 from collections.abc import Sequence
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, replace
 
 import numpy as np
 from numpy.typing import ArrayLike
@@ -51,6 +51,13 @@ class SiteNetwork(RoutedNetwork):
         for first_link, site in zip(self.first_links, self.sites, strict=False):
             representative[first_link:][: site.network.num_links] = first_link + site.representative
         object.__setattr__(self, "representative", representative)
+
+    @override
+    def with_placement(self, hosts: Sequence[int]) -> SiteNetwork:
+        """Return the network with renumbered endpoints. Each must stay at its site."""
+        placed = RoutedNetwork.with_placement(self, hosts)
+        assert isinstance(placed, SiteNetwork)
+        return replace(placed, local_host=self.local_host[list(placed.hosts)])
 
     @property
     def site(self) -> RoutedNetwork:

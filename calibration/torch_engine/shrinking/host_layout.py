@@ -11,11 +11,11 @@ from math import gcd, prod
 from typing import Any, NamedTuple
 
 from rehearsal.calibration.torch_engine.async_training.worker_plans import count_workers
-from rehearsal.simulator.planning.cluster_graph import LinkBandwidths, build_network
 from rehearsal.simulator.planning.resolved_plan import ResolvedPlan
 from rehearsal.simulator.planning.sites import count_shares, count_sites, list_site_nodes, one_site
 from rehearsal.simulator.planning.tables.cluster import NIC_KEYS
 from rehearsal.simulator.planning.topology_defaults import derive_topology_parameters
+from rehearsal.topologies.graphs.topology_registry import build_topology
 
 MAX_HOSTS = 8
 _MAX_HOSTS_WITH_SERVERS = 10
@@ -172,7 +172,7 @@ def shrink_network(plan: ResolvedPlan, num_hosts: int, num_spare: int) -> dict[s
         return build_star(num_hosts, num_spare)
     keys = network.model_dump(exclude_unset=True, exclude_none=True, exclude={*NIC_KEYS})
     if network.file:  # it has no smaller instance, and the rates of its edges cannot be scaled
-        rates = build_network(cluster, network, LinkBandwidths(1.0, 1.0)).bandwidth
+        rates = build_topology("file", path=network.file, bandwidth=1.0, latency=0.0).bandwidth
         if num_hosts != cluster.nodes or rates.max() > 1:
             return build_star(num_hosts, num_spare)
     if num_hosts != cluster.nodes:

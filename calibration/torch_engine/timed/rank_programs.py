@@ -14,8 +14,8 @@ from rehearsal.simulator.cost_models.collectives.algorithm_registry import COLLE
 from rehearsal.simulator.cost_models.collectives.options import CollectiveOptions
 from rehearsal.simulator.engines.mapping.message_layout import MessageLayout
 from rehearsal.simulator.planning.cluster_graph import NodePlacement
+from rehearsal.simulator.planning.worker_layout import place_servers
 from rehearsal.simulator.prediction.step.job import Job
-from rehearsal.simulator.pricing.parameter_servers import place_servers
 from rehearsal.simulator.primitives.workload import SERVER_PATTERNS, Axis, Op, Pattern, Stream
 from rehearsal.topologies.units import Bytes, Seconds
 

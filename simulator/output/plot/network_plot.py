@@ -3,7 +3,8 @@
 from __future__ import annotations
 
 import os
-from collections.abc import Iterable
+from collections.abc import Iterable, Sequence
+from dataclasses import replace
 from math import ceil
 from pathlib import Path
 from typing import Any
@@ -20,15 +21,20 @@ from numpy.typing import ArrayLike
 from rehearsal.simulator.errors import RehearsalError
 from rehearsal.simulator.output.plot.style import ALERT_COLOUR, TEXT_COLOUR, render_figure
 from rehearsal.simulator.output.reporting.labels import pluralize
-from rehearsal.simulator.planning.cluster_graph import build_cluster_graph, build_routed_network
+from rehearsal.simulator.planning.cluster_graph import (
+    NodePlacement,
+    build_cluster_graph,
+    build_routed_network,
+)
 from rehearsal.simulator.planning.plan import Plan
-from rehearsal.simulator.planning.sites import list_site_clusters, one_site
+from rehearsal.simulator.planning.sites import list_site_clusters, locate_sites, one_site
 from rehearsal.simulator.prediction.collective_benchmark.plan import CollectivePlan
 from rehearsal.simulator.process.resource_limits import SimulationCost, check_limits
 from rehearsal.topologies.cluster_graph import ClusterGraph
 from rehearsal.topologies.graphs.network import Network, PartitionError
 from rehearsal.topologies.graphs.ragged_arrays import BoolArray, FloatArray
 from rehearsal.topologies.graphs.routed_network import RoutedNetwork
+from rehearsal.topologies.graphs.site_network import SiteNetwork
 
 _NODE_RING_LABEL = "link load of a ring over all nodes (1 = one flow)"
 _DEVICE_RING_LABEL = "link load of a ring over all devices (1 = one flow)"
@@ -245,13 +251,14 @@ def _label_nodes(figure: Figure, axes: Axes, network: Network, coordinates: Floa
 def _annotate_node(axes: Axes, network: Network, coordinates: FloatArray, node: int) -> Text:
     """Write a node's name on the side of its marker that has the fewest links."""
     is_host, tiers = node < network.num_hosts, _get_node_tiers(network)
+    num_lines = 1 + network.labels[node].count("\n")
     x, y = 0.0, -1.0 if tiers and tiers[node] <= 0 else 1.0
     if is_host and not tiers and len(network.shape) not in {2, 3}:
         x, y = coordinates[node] if coordinates[node].any() else (x, y)  # outside the circle
     return axes.annotate(
         network.labels[node],
         tuple(coordinates[node]),
-        xytext=(_LABEL_OFFSET[0] * x, _LABEL_OFFSET[1] * y),
+        xytext=(_LABEL_OFFSET[0] * x, _LABEL_OFFSET[1] * y * num_lines),
         textcoords="offset points",
         fontsize=8,
         ha="center",
@@ -273,6 +280,7 @@ def plot_network(
     *,
     utilization: ArrayLike | None = None,
     seed: int = 0,
+    hosts: Sequence[int] = (),
 ) -> Figure:
     """Plot a plan's network, and save it to `path` if given.
 
@@ -285,6 +293,7 @@ def plot_network(
         path: an SVG or PNG file.
         utilization: per link, inter-node links first, then intra-node links.
         seed: seed of the ECMP hash.
+        hosts: the host of each node and dedicated server, whose label then names it.
 
     Raises:
         NoNetwork: the plan has no topology graph.
@@ -299,13 +308,30 @@ def plot_network(
         loads, label = _device_ring_loads(machine), _DEVICE_RING_LABEL
     else:
         routed_network = build_routed_network(one_site(plan.cluster), seed=seed)
-        network, failed = routed_network.network, routed_network.failed
+        network, failed = routed_network.cabling or routed_network.network, routed_network.failed
+        hosts = hosts or routed_network.hosts[: plan.cluster.nodes]
+        network = _label_hosts(network, plan, hosts)
         loads, label = _node_ring_loads(plan, routed_network), _NODE_RING_LABEL
     if utilization is not None:
         loads = np.asarray(utilization, np.float64)[_find_first_link(plan) :][: network.num_links]
         span = "collective" if isinstance(plan, CollectivePlan) else "step"
         label = f"link utilization over the {span}"
     return draw_network(network, loads, file, label=label, failed=failed)
+
+
+def _label_hosts(network: Network, plan: Plan | CollectivePlan, hosts: Sequence[int]) -> Network:
+    """Add to the labels of the plotted site's hosts which node or server each one has."""
+    labels, num_nodes = list(network.labels), plan.cluster.nodes
+    site_hosts = list(range(network.num_hosts))
+    if hosts and isinstance(plan, Plan) and (sites := locate_sites(plan)):
+        whole = build_routed_network(plan.cluster, placement=NodePlacement(sites))
+        assert isinstance(whole, SiteNetwork)
+        site_hosts = np.flatnonzero(whole.site_of_host == whole.sites.index(whole.site)).tolist()
+    for node, host in enumerate(hosts):
+        if host in site_hosts:
+            role = f"node {node}" if node < num_nodes else f"server {node - num_nodes}"
+            labels[site_hosts.index(host)] += f"\n{role}"
+    return replace(network, labels=tuple(labels))
 
 
 def _find_first_link(plan: Plan | CollectivePlan) -> int:

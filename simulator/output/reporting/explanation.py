@@ -27,7 +27,7 @@ from rehearsal.simulator.output.reporting.table_formatting import format_seconds
 from rehearsal.simulator.output.reporting.text_layout import format_labelled_rows, wrap_line
 from rehearsal.simulator.output.reporting.workers import format_workers
 from rehearsal.simulator.planning.node_devices import has_mixed_devices
-from rehearsal.simulator.prediction.results.prediction import Prediction
+from rehearsal.simulator.prediction.results.prediction import Prediction, list_node_hosts
 from rehearsal.topologies.units import format_memory
 
 _NUM_CONTRIBUTIONS = 12
@@ -58,6 +58,9 @@ def _iter_detail_rows(result: Prediction) -> Iterator[tuple[str, str]]:
     if job.plan.parallelism.pipeline > 1:
         places.append(f"on pipeline rank {result.memory_rank}")
         yield "pipeline", f"layers per stage: {format_stage_sizes(job.layers_per_stage)}"
+    if hosts := list_node_hosts(result):
+        servers = ", then of the servers" * (len(hosts) > result.plan.cluster.nodes)
+        yield "placement", f"hosts of the nodes{servers}: {list(hosts)}"
     yield "peak memory", " ".join(["reached", *places, f"in the {result.memory_when}"])
     if result.memory.updating:
         states_text = format_memory(result.memory.states)

@@ -37,7 +37,7 @@ from rehearsal.topologies.units import format_quantity
 
 _MAX_NODES = 4096  # routing more nodes just for a note would be too slow
 _MAX_LISTED_KEYS = 8
-_KEYS_UNUSED_ON_SWITCH = ("hop_latency", "routing", "multipath")
+_KEYS_UNUSED_ON_SWITCH = ("hop_latency", "routing", "multipath", "placement", "spare_hosts")
 
 
 def plan_notes(plan: ResolvedPlan, engine: str, seed: int = 0) -> list[str]:
@@ -254,6 +254,7 @@ def _is_ring_uncontended(plan: ResolvedPlan) -> bool:
     import numpy as np
 
     from rehearsal.simulator.planning.cluster_graph import (
+        NodePlacement,
         build_routed_network,
         datasheet_bandwidths,
     )
@@ -262,7 +263,8 @@ def _is_ring_uncontended(plan: ResolvedPlan) -> bool:
     cluster, order = plan.cluster, plan.synchronization.ring_order
     assert cluster.network is not None
     rates = datasheet_bandwidths(cluster)
-    routed_network = build_routed_network(cluster, rates)
+    placement = NodePlacement.from_plan(plan, plan.profile)
+    routed_network = build_routed_network(cluster, rates, placement=placement)
     # The ring order that `auto` finds is no worse than rank order, so checking that suffices.
     nodes = np.arange(cluster.nodes) if isinstance(order, str) else np.array(order)
     endpoint_pairs = np.stack([nodes, np.roll(nodes, -1)], 1)

@@ -43,7 +43,8 @@ def check_background_traffic(
         hint = 'set topology = "star" in [cluster.network]'
         yield PlanIssue(_SECTION_KEY, problem, hint, related_keys=("cluster.network.topology",))
         return
-    owner_by_node = dict.fromkeys(range(cluster.nodes), "used by this job")
+    hosts = range(cluster.nodes) if isinstance(network.placement, str) else network.placement
+    owner_by_node = dict.fromkeys(hosts, "used by this job")
     for index, traffic in enumerate(cluster.background):
         key = f"{_SECTION_KEY}[{index}]"
         issues = list(_check_flow_or_job(key, traffic))

@@ -36,10 +36,17 @@ from rehearsal.simulator.planning.topology_defaults import (
 
 _SECTION_KEY = "cluster.network"
 _TOPOLOGY_KEY = f"{_SECTION_KEY}.topology"
+_PLACEMENT_KEY = f"{_SECTION_KEY}.placement"
 
 
 def check_network(cluster: ClusterSection) -> Iterator[PlanIssue]:
     """Yield the errors of the inter-node topology; devices and links must be valid."""
+    network = cluster.network or NetworkSection()
+    has_plain_hosts = count_sites(cluster) == 1 and network.topology != "rail-optimized"
+    if not (has_plain_hosts or isinstance(network.placement, str)):
+        problem = "a list of hosts is not supported with rails or several sites"
+        yield PlanIssue(_PLACEMENT_KEY, problem, 'use "auto" or "rank"')
+        return
     note = f" (the network is that of one site, of {count_sites(cluster)})"
     issues_by_site = (list(_check_site_network(site)) for site in list_site_clusters(cluster))
     for issue in next(filter(None, issues_by_site), []):
@@ -136,16 +143,16 @@ def _check_network_size(cluster: ClusterSection, network: NetworkSection) -> Ite
     host_count = count_hosts(family, parameters)
     if host_count is None:
         hosts_per_node = cluster.devices_per_node if family == "rail-optimized" else 1
-        num_hosts = num_nodes * hosts_per_node
+        num_hosts = (num_nodes + network.spare_hosts) * hosts_per_node
     elif num_nodes == 1 and not explicit_names:
         return
     else:
         num_hosts, formula = host_count
-        is_exact = family in EXACT_SIZE_TOPOLOGIES and bool(explicit_names)
+        is_exact = family in EXACT_SIZE_TOPOLOGIES and explicit_names and not network.spare_hosts
         if num_hosts < num_nodes or (num_hosts > num_nodes and is_exact):
             noun = "node" if num_nodes == 1 else "nodes"
             problem = f"{formula} hosts, but the plan has {num_nodes} {noun}"
-            hint = _suggest_size(family, num_nodes, parameters)
+            hint = _suggest_size(family, num_nodes + network.spare_hosts, parameters)
             yield PlanIssue(key, problem, hint, related_keys=related_keys)
             return
     if num_hosts > MAX_HOSTS:
@@ -203,6 +210,8 @@ def _check_topology_graph(cluster: ClusterSection, network: NetworkSection) -> I
         yield PlanIssue(
             f"{_SECTION_KEY}.file", problem, related_keys=("cluster.nodes", _TOPOLOGY_KEY)
         )
+    if not isinstance(network.placement, str):
+        yield from _check_placement(network.placement, cluster, graph.num_hosts)
     cables = [(f"failed[{i}]", endpoints) for i, endpoints in enumerate(network.failed)]
     cables += [(f"degraded[{i}].link", cable.link) for i, cable in enumerate(network.degraded)]
     for name, endpoints in cables:
@@ -215,6 +224,21 @@ def _check_topology_graph(cluster: ClusterSection, network: NetworkSection) -> I
             RoutedNetwork(network=graph, paths=network.routing)
     except GraphError as error:
         yield issue_from_error(f"{_SECTION_KEY}.routing", error, (_TOPOLOGY_KEY,))
+
+
+def _check_placement(
+    hosts: tuple[int, ...], cluster: ClusterSection, num_hosts: int
+) -> Iterator[PlanIssue]:
+    """Check that a stated placement gives each node a host of its own."""
+    if max(hosts) >= num_hosts:
+        problem, hint = f"there is no host {max(hosts)}", f"host indices are 0 to {num_hosts - 1}"
+    elif len(set(hosts)) < len(hosts):
+        problem, hint = f"lists host {max(hosts, key=hosts.count)} twice", "list each host once"
+    elif len(hosts) < cluster.nodes:
+        problem, hint = f"has no host for node {len(hosts)}", f"list {cluster.nodes} hosts"
+    else:
+        return
+    yield PlanIssue(_PLACEMENT_KEY, problem, hint, related_keys=("cluster.nodes", _TOPOLOGY_KEY))
 
 
 def _graph_error_to_issue(error: Exception, network: NetworkSection) -> PlanIssue:

@@ -7,7 +7,7 @@ from collections.abc import Iterator
 from rehearsal.simulator.errors import PlanIssue
 from rehearsal.simulator.planning.rules.cluster import check_catalogue_name
 from rehearsal.simulator.planning.rules.network import num_network_nodes
-from rehearsal.simulator.planning.sites import count_sites
+from rehearsal.simulator.planning.sites import count_dedicated_servers, count_sites
 from rehearsal.simulator.planning.tables.section_registry import (
     ClusterSection,
     ParallelismSection,
@@ -84,29 +84,24 @@ def check_server_hosts(
     if not synchronization.spec.has_servers or not synchronization.dedicated_servers:
         return
     has_network_graph = network and network.topology != "switch" and cluster.nodes > 1
-    has_only_node_graph = not has_network_graph and cluster.has_graph and cluster.nodes > 1
-    has_only_node_graph = has_only_node_graph and count_sites(cluster) == 1  # gets spare hosts
-    key = "synchronization.dedicated_servers"
-    if has_only_node_graph and synchronization.spec.pushes_in_step:
-        problem = "with a graph inside the nodes, servers need hosts on a network graph"
-        hint = 'name one with hosts to spare, such as topology = "leaf-spine"'
-        related_keys = ("cluster.node", "cluster.network.topology")
-        yield PlanIssue(key, problem, hint, related_keys=related_keys)
     has_shared_links = has_network_graph or count_sites(cluster) > 1
     if has_shared_links and synchronization.spec.pushes_in_step and cluster.background:
         problem = "dedicated parameter servers are not supported with background traffic"
         yield PlanIssue("cluster.background", problem, "remove it", related_keys=(_SCHEME_KEY,))
         return
-    if not has_network_graph or synchronization.bandwidth is not None:
+    if network is None or cluster.nodes == 1 or synchronization.bandwidth is not None:
         return
-    num_servers = synchronization.servers or cluster.nodes
-    num_spare_hosts = num_network_nodes(cluster) - cluster.nodes
+    num_servers = count_dedicated_servers(synchronization, cluster)
+    num_spare_hosts = network.spare_hosts * count_sites(cluster)
+    if has_network_graph:
+        num_spare_hosts = num_network_nodes(cluster) - cluster.nodes
     if num_servers > num_spare_hosts:
         problem = (
             f"{num_servers} dedicated servers need their own hosts, but the topology has only"
             f" {num_spare_hosts} spare"
         )
-        hint = "use a larger topology, or set dedicated_servers = false"
+        key = "synchronization.dedicated_servers"
+        hint = f"give it {cluster.nodes + num_servers} hosts, or set dedicated_servers = false"
         related_keys = ("synchronization.servers", "cluster.network.topology")
         yield PlanIssue(key, problem, hint, related_keys=related_keys)
 

@@ -18,6 +18,8 @@ from rehearsal.simulator.planning.tables.network_value_types import (
     Multipath,
     NicAttachment,
     NodeTopology,
+    RingOrder,
+    RingOrderParser,
     Routing,
     Topology,
 )
@@ -117,6 +119,17 @@ class NetworkSection(Section):
         default="split",
         description="How traffic uses equal-cost paths: split evenly, hashed by source"
         " and destination (ECMP), or sent over a single path.",
+    )
+    placement: Annotated[RingOrder, RingOrderParser("a placement", "each node's host")] = Field(
+        default="auto",
+        description="Hosts of the nodes, and then of dedicated servers: `auto` (chosen by link"
+        " load, unless `ring_order` is set), `rank` (node k on host k), or a list of host indices.",
+    )
+    spare_hosts: _NonNegative = Field(
+        default=0,
+        description="Hosts that a topology of default size has besides the nodes, at each site."
+        " Default: as many as dedicated parameter servers need.",
+        json_schema_extra=remove_schema_default,
     )
     shape: Annotated[tuple[PositiveCount, ...], Field(strict=False)] | None = Field(
         default=None,

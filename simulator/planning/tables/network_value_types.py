@@ -41,7 +41,6 @@ Multipath = Literal["split", "hashed", "one"]
 Endpoint = int | str
 Cable = tuple[Endpoint, Endpoint]
 _CABLE_EXAMPLE = '["host 3", "host 4"]'
-_RING_ORDER_CHOICES = '"auto", "rank", or a list of all node indices, such as [0, 2, 1, 3]'
 
 
 def _is_index(value: object) -> bool:
@@ -72,7 +71,10 @@ class EndpointsParser(FieldCodec):
 
 @dataclass(frozen=True, slots=True)
 class RingOrderParser(FieldCodec):
-    """Parses the node order of a ring all-reduce: `auto`, `rank` or a list of node indices."""
+    """Parses the node order of a ring, or a placement: `auto`, `rank` or a list of indices."""
+
+    expected: str = "a node order"
+    items: str = "all node indices"
 
     @override
     def parse(self, value: object) -> RingOrder:
@@ -83,9 +85,8 @@ class RingOrderParser(FieldCodec):
             return "rank"
         if isinstance(value, list | tuple) and value and all(map(_is_index, value)):
             return tuple(value)
-        raise InvalidValueError(
-            f"expected a node order, got {format_value(value)}", f"write {_RING_ORDER_CHOICES}"
-        )
+        hint = f'write "auto", "rank", or a list of {self.items}, such as [0, 2, 1, 3]'
+        raise InvalidValueError(f"expected {self.expected}, got {format_value(value)}", hint)
 
     @override
     def schema(self) -> dict[str, Any]:

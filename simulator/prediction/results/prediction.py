@@ -257,6 +257,7 @@ class Prediction:
             "messages": [row.to_json() for row in messages],
             "kernels_slowed_s": slowdown_time,
             **network,
+            **({"placement": list(hosts)} if (hosts := list_node_hosts(self)) else {}),
             **({"sites": sites.to_json(list_site_nodes(self.plan.cluster))} if sites else {}),
             **({"run": self.run.to_json()} if self.run else {}),
             **rollout,
@@ -297,6 +298,16 @@ def get_resolved_plan(result: Prediction) -> ResolvedPlan:
     """Return the whole job's plan with all automatic defaults filled in."""
     record = result.rollout or result.run
     return record.resolved if record else result.job.resolved
+
+
+def list_node_hosts(result: Prediction) -> tuple[int, ...]:
+    """Return the host of each node and dedicated server; empty if node k is on host k."""
+    plan = get_resolved_plan(result)
+    if not plan.cluster.has_graph:
+        return ()
+    from rehearsal.simulator.planning.cluster_graph import NodePlacement  # noqa: PLC0415 - NumPy
+
+    return NodePlacement.from_plan(plan, plan.profile).hosts
 
 
 def get_peak_verdict(result: Prediction) -> FitVerdict:

@@ -73,13 +73,32 @@ def build_update_plan(plan: ResolvedPlan, micro_batches: MicroBatches) -> Resolv
         changes["cluster.sites.nodes"] = list_site_nodes(cluster)
         if count_sites(cluster) == 1:
             changes["parallelism.site_axis"] = None
+    if cluster.nodes < plan.cluster.nodes:
+        changes |= _keep_network(plan, cluster.nodes)
     try:
         update = plan.source.replace(changes)
-    except PlanError:  # the trainer's nodes alone form no valid topology, as in part of a torus
+    except PlanError:  # part of a node has no graph, and one node no background traffic
         sites = cluster.sites and cluster.sites.model_dump(exclude_none=True)
         changes |= {"cluster.topology_file": None, "cluster.sites": sites}
         update = with_ideal_switch(plan.source).replace(changes)
     return resolve_plan(update, plan.explicit_profile)
+
+
+def _keep_network(plan: ResolvedPlan, num_nodes: int) -> dict[str, Any]:
+    """Return the overrides that leave the trainer's nodes on their hosts of the cluster's graph."""
+    changes: dict[str, Any] = {}
+    cluster, order = plan.cluster, plan.synchronization.ring_order
+    if not isinstance(order, str):
+        changes["synchronization.ring_order"] = [node for node in order if node < num_nodes]
+    if cluster.network is None or cluster.network.topology == "switch" or count_sites(cluster) > 1:
+        return changes  # each site keeps its whole graph
+    from rehearsal.simulator.planning.cluster_graph import NodePlacement  # noqa: PLC0415 - NumPy
+
+    hosts = NodePlacement.from_plan(plan, plan.profile).hosts
+    return changes | {
+        "cluster.network.spare_hosts": cluster.network.spare_hosts + cluster.nodes - num_nodes,
+        "cluster.network.placement": hosts[:num_nodes] + hosts[cluster.nodes :] or "rank",
+    }
 
 
 def time_trainer_phases(

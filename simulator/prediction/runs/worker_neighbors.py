@@ -2,8 +2,8 @@
 
 from __future__ import annotations
 
+from rehearsal.simulator.planning.neighbor_graphs import NeighborLists, build_neighbor_graph
 from rehearsal.simulator.planning.resolved_plan import ResolvedPlan
-from rehearsal.simulator.prediction.runs.gossip_graphs import NeighborLists, build_neighbor_graph
 
 
 def find_neighbors(plan: ResolvedPlan, num_workers: int, seed: int) -> NeighborLists:

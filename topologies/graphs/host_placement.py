@@ -1,0 +1,167 @@
+"""Choose the host of each node, so that the nodes' traffic loads the busiest links least.
+
+This quadratic assignment problem is NP-hard, so a seeded local search solves it within a limit on
+its work. The search first orders the hosts by the graph's structure alone. Its result therefore
+does not depend on their numbers, which only give the placement to beat.
+
+Limits: the moves of more than about 64 hosts exceed the limit, which leaves a tour of the cables.
+"""
+
+from __future__ import annotations
+
+from contextlib import suppress
+from dataclasses import dataclass, field, replace
+from functools import lru_cache
+
+import numpy as np
+
+from rehearsal.topologies.graphs.network import PartitionError
+from rehearsal.topologies.graphs.ragged_arrays import FloatArray, IntArray, segment_sum
+from rehearsal.topologies.graphs.routed_network import RoutedNetwork
+from rehearsal.topologies.graphs.routing import Routes
+
+MAX_PLACED_HOSTS = 256  # the search routes all pairs
+_STEPS_PER_HOST = 5
+_MAX_WORK = 12_000_000  # pairs of nodes in all moves that are compared
+_MAX_ROUTED_MOVES = 128  # of each step
+_DIGITS = 9  # smaller differences come from summation order
+
+
+def find_best_hosts(routed: RoutedNetwork, traffic: FloatArray) -> IntArray:
+    """Return the host of each node; node k stays on host k unless another placement is better.
+
+    Args:
+        traffic: Bytes by phase, sender and receiver. Phases run one after another. With n senders,
+            the first n hosts are used.
+    """
+    traffic = traffic[traffic.any((1, 2))]
+    num_hosts = traffic.shape[1]
+    is_pair = ~np.eye(num_hosts, dtype=bool)
+    if not np.ptp(traffic[:, is_pair], axis=1).any():  # all nodes are alike
+        return np.arange(num_hosts)
+    if routed.spread == "hashed":  # a placement must not rely on a lucky hash
+        routed = replace(routed, spread="split")
+    network = routed.network
+    arrays = network.source, network.bandwidth / network.bandwidth.max(), traffic / traffic.max()
+    key = routed.paths, routed.spread, routed.failed, *(a.round(_DIGITS).tobytes() for a in arrays)
+    with suppress(PartitionError):  # the prediction reports it if the job needs those hosts
+        return _search_cached(_Search(key, routed, traffic))
+    return np.arange(num_hosts)
+
+
+@dataclass(frozen=True)
+class _Search:
+    """A search for a placement. Those with equal keys share one cached result."""
+
+    key: tuple[object, ...]
+    routed: RoutedNetwork = field(compare=False)
+    traffic: FloatArray = field(compare=False)
+
+    def run(self) -> IntArray:
+        """Return the best placement found."""
+        given = np.arange(self.traffic.shape[1])
+        _, sender, receiver = self.traffic.nonzero()
+        given_routes = self.routed.routes(np.stack([sender, receiver], 1))
+        if self._measure(given_routes)[0, 0] <= self._lower_bound() + 10**-_DIGITS:
+            return given
+        routes = self.routed.routes(np.stack(np.divmod(np.arange(len(given) ** 2), len(given)), 1))
+        distance = np.diff(np.append(0, self._time_per_byte(routes).cumsum())[routes.offsets])
+        distance = (distance / distance.max()).round(6).reshape(len(given), -1)
+        tour = order_by_structure(distance + distance.T)
+        found = self._improve(tour, routes, distance)
+        return self._select_best(np.array([given, tour, *found]), routes)
+
+    def _improve(self, hosts: IntArray, routes: Routes, distance: FloatArray) -> list[IntArray]:
+        """Return the placements that a descent visits. From a local optimum, it jumps away."""
+        _, sender, receiver = self.traffic.nonzero()
+        num_steps = min(_MAX_WORK // (len(hosts) ** 2 * len(sender)), _STEPS_PER_HOST * len(hosts))
+        moves, random = _list_moves(len(hosts) if num_steps else 1), np.random.default_rng(0)
+        visited = [hosts]
+        for _ in range(num_steps):
+            candidates = hosts[moves]
+            lengths = distance[candidates[:, sender], candidates[:, receiver]] @ self._amounts
+            shortest = np.argsort(lengths.round(_DIGITS), kind="stable")[:_MAX_ROUTED_MOVES]
+            candidates = np.vstack([hosts, candidates[shortest]])
+            best = self._measure_hosts(candidates, routes)[1].argmin()
+            hosts = candidates[best]
+            if best == 0:
+                hosts = self._select_best(np.array(visited), routes)
+                for move in random.choice(moves, 3):
+                    hosts = hosts[move]
+            visited.append(hosts)
+        return visited
+
+    @property
+    def _amounts(self) -> FloatArray:
+        return np.asarray(self.traffic[self.traffic.nonzero()] / self.traffic.max())
+
+    def _time_per_byte(self, routes: Routes) -> FloatArray:
+        bandwidth = self.routed.bandwidth
+        return np.asarray(routes.fraction * bandwidth.max() / bandwidth[routes.link])
+
+    def _lower_bound(self) -> float:
+        """Return the time in which the best-connected host could send each phase's most bytes."""
+        network = self.routed.network
+        rates = np.bincount(network.source, network.bandwidth / network.bandwidth.max())
+        most_sent = self.traffic.sum(2).max(1).sum() / self.traffic.max()
+        return float(most_sent / rates[: network.num_hosts].max())
+
+    def _measure(self, routes: Routes) -> FloatArray:
+        """Return each placement's time on the busiest links, and a norm of all links' times.
+
+        `routes` has those of all sending pairs for the first placement, then for the second, and
+        so on. Both results are sums over the phases.
+        """
+        phase, num_links = self.traffic.nonzero()[0], len(self.routed.bandwidth)
+        shape = (len(routes.latency) // len(phase), len(self.traffic), num_links)
+        rows = np.arange(shape[0])[:, None] * shape[1] + phase
+        hops = np.diff(routes.offsets)
+        times = np.repeat(np.tile(self._amounts, shape[0]), hops) * self._time_per_byte(routes)
+        cells = np.repeat(rows.ravel(), hops) * num_links + routes.link
+        loads = segment_sum(cells, times, int(np.prod(shape))).reshape(shape)
+        # Unlike the maximum, the 8-norm falls when one of several busiest links is relieved.
+        norms = np.square(np.square(np.square(loads))).sum(2) ** (1 / 8)
+        return np.asarray(np.sum([loads.max(2), norms], 2).round(_DIGITS))
+
+    def _measure_hosts(self, placements: IntArray, routes: Routes) -> FloatArray:
+        """Return `_measure` for rows of hosts, given the routes between all pairs of hosts."""
+        _, sender, receiver = self.traffic.nonzero()
+        pairs = placements[:, sender] * placements.shape[1] + placements[:, receiver]
+        return self._measure(routes.select(pairs.ravel()))
+
+    def _select_best(self, placements: IntArray, routes: Routes) -> IntArray:
+        """Return the placement with the least time on the busiest links; ties go to the first."""
+        return np.asarray(placements[np.lexsort(self._measure_hosts(placements, routes)[::-1])[0]])
+
+
+_search_cached = lru_cache(maxsize=128)(_Search.run)
+
+
+def _list_moves(num_nodes: int) -> IntArray:
+    """Return the permutations that swap two nodes, or that reverse those between the two."""
+    first, last = (ends[:, None] for ends in np.triu_indices(num_nodes, 1))
+    node = np.arange(num_nodes)
+    are_moved = [(node == first) | (node == last), (first <= node) & (node <= last)]
+    moves = [np.where(is_moved, first + last - node, node) for is_moved in are_moved]
+    return np.unique(np.vstack(moves), axis=0)
+
+
+def order_by_structure(distance: FloatArray) -> IntArray:
+    """Return a nearest-neighbour tour of the hosts, in which no tie depends on their numbers.
+
+    Ties go by a colour that hashes a host's distances to the colours of all others, as in the
+    Weisfeiler-Leman test. Hosts of one colour are interchangeable in all but contrived graphs.
+    """
+    lengths, length_index = np.unique(distance.round(5), return_inverse=True)
+    random, num_hosts = np.random.default_rng(0), len(distance)
+    length_hash = random.integers(1 << 62, size=len(lengths))[length_index].reshape(distance.shape)
+    colour_hash = random.integers(1 << 62, size=num_hosts + 1)
+    colour, remaining, tour = np.zeros(num_hosts, np.int64), np.zeros(num_hosts), []
+    for _ in range(num_hosts):
+        for _ in range(2):
+            colour = np.unique(length_hash @ colour_hash[colour], return_inverse=True)[1]
+        tour.append(int(np.lexsort((colour, remaining))[0]))
+        colour[tour[-1]] = num_hosts  # it now differs from the hosts that were like it
+        remaining = distance[tour[-1]].round(5)
+        remaining[tour] = np.inf
+    return np.array(tour)
