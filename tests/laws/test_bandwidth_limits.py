@@ -150,12 +150,15 @@ def test_no_collective_exceeds_line_rate(pattern, algorithm, machine):
     assert collective_time(cluster_config, pattern, algorithm) >= min_time
 
 
-@pytest.mark.parametrize("topology", ["ring", "wheel", "full"])
-def test_no_topology_exceeds_the_tcp_rate_limit(topology):
-    cluster_config = cluster_section("ethernet-25", 1, topology=topology)
-    limit = catalogue.get_link("ethernet-25").socket_rate
-    assert collective_time(cluster_config, "all-to-all") >= 4 * 3 / 4 * SIZE / limit
-    assert collective_time(cluster_config, algorithm="bidirectional-ring") >= 30 / 16 * SIZE / limit
+@pytest.mark.parametrize(("topology", "cables"), [("ring", 2), ("wheel", 3), ("full", 3)])
+def test_each_cable_has_the_tcp_limit_of_one_nic(topology, cables):
+    """A node sends 3 / 4 of its four buffers in the all-to-all, and the ring uses two cables."""
+    cluster_config = cluster_section("ethernet-100", 1, topology=topology)
+    limit = catalogue.get_link("ethernet-100").socket_rate
+    assert collective_time(cluster_config, "all-to-all") >= 4 * 3 / 4 * SIZE / (cables * limit)
+    assert collective_time(cluster_config, algorithm="bidirectional-ring") == pytest.approx(
+        30 / 16 * SIZE / (2 * limit), rel=0.05
+    )
 
 
 def test_2_to_1_oversubscription_does_not_slow_a_tcp_limited_all_to_all():

@@ -49,7 +49,7 @@ def algorithms(result):
 def test_all_reduce_uses_both_directions_of_a_ring_and_beats_gossip():
     result = simulate(GPT_1_3B)
     assert algorithms(result) == {"all-reduce": "bidirectional-ring"}
-    assert result.step_time_s == pytest.approx(2.98, rel=0.01)
+    assert result.step_time_s == pytest.approx(2.94, rel=0.01)
     assert result.step_time_s < step_time(GPT_1_3B, scheme="gossip")
     assert step_time(GPT_1_3B, algorithm="library") == pytest.approx(4.99, rel=0.01)
 
@@ -69,8 +69,8 @@ def test_zero_and_averaging_use_both_directions_too(changes, patterns):
 
 
 def test_more_cables_help_and_switches_keep_the_librarys_choice():
-    expected = dict.fromkeys(("wheel", "random", "mesh"), 3.10) | {"ring": 3.15, "full": 2.43}
-    expected |= dict.fromkeys(("torus", "hypercube", "random-regular"), 2.45)
+    expected = dict.fromkeys(("ring", "wheel", "random", "mesh"), 3.10) | {"full": 1.35}
+    expected |= dict.fromkeys(("torus", "hypercube", "random-regular"), 2.01)
     expected |= dict.fromkeys(("star", "leaf-spine", "dragonfly"), 5.30)
     sweep = scale(GPT_1_3B.replace(nodes=16, global_=128), {TOPOLOGY: list(expected)})
     rows = {row[TOPOLOGY]: row for row in sweep.rows}

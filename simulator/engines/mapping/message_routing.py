@@ -1,9 +1,11 @@
 """Route the sends of a collective or a point-to-point message over the links of a topology.
 
-A collective's estimate on a non-blocking network sets its latency. Where that network has the same
-ports as the graph, the estimate is also the minimum time, because that is what the library achieves
-on idle links. On switched networks, trees and chains send on all their edges at once, because NCCL
-pipelines their chunks and overlaps a tree's reduce with its broadcast.
+A collective's estimate on a non-blocking network sets its latency. Behind switches, and for NCCL's
+own rings, trees and chains, it is also the minimum time, because that is what the library achieves
+on idle links. Other algorithms can beat a switch by using several cables of a host.
+
+On switched networks, trees and chains send on all their edges at once, because NCCL pipelines their
+chunks and overlaps a tree's reduce with its broadcast.
 
 Limits: all groups that one op represents start and end together. Links run at the rate of their
 default protocol. Multi-node trees and chains put only their inter-node messages on links. A
@@ -43,6 +45,7 @@ from rehearsal.topologies.units import Bytes, Seconds
 _TIME_TOLERANCE = 1 - 1e-9
 _TWO_LEVEL_COSTS = {"double-binary-tree": nccl_tree_cost, "nvls-tree": nvls_tree_cost}
 _PIPELINED_ALGORITHMS = frozenset({*_TWO_LEVEL_COSTS, "chain"})
+_LIBRARY_ALGORITHMS = frozenset({"ring", *_PIPELINED_ALGORITHMS})
 
 _MIN_CHECKED_MESSAGES = 100_000
 _NUM_SAMPLED_ROUTES = 16
@@ -162,9 +165,8 @@ class MessageRouter:
         elif ideal_estimate and total_latency < ideal_estimate.latency * _TIME_TOLERANCE:
             base_latency += ideal_estimate.latency - total_latency
         traffic = self.route_rounds(groups, rounds, latency, base_latency)
-        # A switch gives a node one port, which an algorithm beats if it uses several cables.
-        uses_cables = is_multi_node and algorithm != "ring" and self._has_several_direct_cables
-        if ideal_estimate and not uses_cables:
+        uses_cables = is_multi_node and self._has_several_direct_cables
+        if ideal_estimate and (layout.algorithm in _LIBRARY_ALGORITHMS or not uses_cables):
             min_time = ideal_estimate.time
         else:
             window_time = self.endpoint_costs.window_time(pattern, groups[0], rounds)

@@ -229,7 +229,7 @@ class SharedRoutes(Protocol):
 
 
 def build_shared_routes(
-    clock: Clock, routes: Flows, bandwidth: FloatArray, max_rate: FloatArray
+    clock: Clock, routes: Flows, bandwidth: FloatArray, max_rate: ArrayLike = np.inf
 ) -> SharedRoutes:
     """Build a solver for routes with rate limits: a dense matrix if it fits in memory."""
     if len(routes.weight) * len(bandwidth) <= _MAX_TABLE_ELEMENTS:
@@ -240,8 +240,9 @@ def build_shared_routes(
 class _FluidRoutes:
     """Simulates messages on fixed routes with a general `FluidNetwork`."""
 
-    def __init__(self, network: FluidNetwork, routes: Flows, max_rate: FloatArray) -> None:
-        self._network, self._routes, self._max_rate = network, routes, max_rate
+    def __init__(self, network: FluidNetwork, routes: Flows, max_rate: ArrayLike) -> None:
+        self._network, self._routes = network, routes
+        self._max_rate = np.broadcast_to(max_rate, len(routes.weight))
 
     def cancel(self, _: int, /) -> Bytes:
         """Return 0, since the general solver sends every message to its end."""

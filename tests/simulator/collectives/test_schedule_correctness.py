@@ -8,6 +8,7 @@ import pytest
 from hypothesis import given, settings
 
 from rehearsal.simulator.cost_models.collectives import COLLECTIVE_ALGORITHMS
+from rehearsal.simulator.cost_models.collectives.options import CollectiveOptions
 from rehearsal.simulator.cost_models.collectives.rounds import NO_BLOCK
 from tests.simulator.collectives.test_closed_forms import collective_cases
 
@@ -101,6 +102,30 @@ def test_all_reduce_sums_every_contribution_once_on_every_rank(row, case):
     if is_supported(row, num_ranks, options):
         buffers = run_algorithm(row, num_ranks, size, options, init_full_buffers)
         assert (buffers[:num_ranks] == 1).all()
+
+
+@pytest.mark.parametrize(
+    "between",
+    [
+        row
+        for row in COLLECTIVE_ALGORITHMS.values()
+        if row.pattern in {"all-reduce", "reduce-scatter", "all-gather"} and not row.is_in_switch
+    ],
+    ids=lambda row: f"{row.pattern}-{row.name}",
+)
+def test_hierarchical_collective_is_correct_with_any_algorithm_between_nodes(between):
+    row, num_ranks = COLLECTIVE_ALGORITHMS[between.pattern, "hierarchical"], 12
+    options = CollectiveOptions(per_node=3, inter_node=(between.name, CollectiveOptions()))
+    initialize = init_local_shard if row.pattern == "all-gather" else init_full_buffers
+    buffers = run_algorithm(row, num_ranks, 1e5, options, initialize)
+    if row.pattern == "all-gather":
+        owners = np.repeat(np.eye(num_ranks), buffers.shape[1] // num_ranks, axis=0)
+        assert (buffers == owners).all()
+    else:
+        reduced = (
+            buffers if row.pattern == "all-reduce" else map(get_shard, [buffers] * 12, range(12))
+        )
+        assert all((blocks == 1).all() for blocks in reduced)
 
 
 @for_each_algorithm("reduce-scatter")

@@ -67,6 +67,31 @@ def test_dense_matrix_and_fluid_solvers_give_the_same_arrival_times(family, monk
     assert [isinstance(solver, RouteTableSolver) for solver in solvers] == [True, False]
 
 
+@pytest.mark.parametrize("max_table_elements", [100, 0])
+def test_route_with_a_rate_limit_leaves_the_rest_of_its_link_to_others(
+    max_table_elements, monkeypatch
+):
+    monkeypatch.setattr(fixed_route_solvers, "_MAX_TABLE_ELEMENTS", max_table_elements)
+    routes = Flows(np.arange(3), np.zeros(2, np.int64), np.ones(2), np.ones(2))
+
+    def make_start_fn(clock):
+        bandwidth, limits = np.array([10.0]), [2.0, np.inf]
+        return fixed_route_solvers.build_shared_routes(clock, routes, bandwidth, limits).start
+
+    assert arrival_times(make_start_fn, [(0, 0, 20.0), (0, 1, 40.0)]) == pytest.approx([10, 5])
+
+
+def test_cancelled_message_frees_its_link_and_reports_the_unsent_bytes():
+    clock, routes = Clock(), Flows(np.arange(3), np.zeros(2, np.int64), np.ones(2), np.ones(2))
+    solver = RouteTableSolver(clock, routes, np.array([10.0]))
+    solver.start(0, 100.0)
+    arrived = solver.start(1, 30.0)
+    clock.run(until=2)
+    assert solver.cancel(0) == pytest.approx(90)
+    clock.run(until=arrived)
+    assert clock.now == pytest.approx(4)
+
+
 @pytest.mark.parametrize("family", FAMILIES)
 def test_link_loads_match_the_sum_over_routes(family):
     rng = np.random.default_rng(3)
