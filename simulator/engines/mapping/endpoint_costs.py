@@ -117,7 +117,8 @@ class EndpointCosts:
     def _leaves_node(self, group: DeviceGroup, round_: Round) -> BoolArray:
         """Return which sends of a round cross the network; the last participant is a switch."""
         nodes = np.array([*self.node_indices(group), -1])
-        return np.not_equal(nodes[round_.sender], nodes[round_.receiver])
+        is_remote: BoolArray = nodes[round_.sender] != nodes[round_.receiver]
+        return is_remote
 
     def cpu_cost(self, groups: Sequence[DeviceGroup]) -> CpuCost:
         """Return the host CPU time per byte and per message for sends within `groups`."""

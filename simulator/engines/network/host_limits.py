@@ -105,7 +105,7 @@ def _limit_each_cable(
     limits_by_link = np.full((network.num_links, 1), -1)
     if applies:
         limits_by_link[links, 0] = range(len(links))
-    names = [f"NICs of {network.link_name(link)}" for link in links]
+    names = [f"NICs of {network.link_name(link)}" for link in links.tolist()]
     return _CableRouter(router, rate, names, limits_by_link, len(router.bandwidth))
 
 

@@ -65,7 +65,7 @@ class NodeMessages(NamedTuple):
 
     def select(self, is_kept: BoolArray) -> NodeMessages:
         """Return some of the messages."""
-        return NodeMessages(*(values[is_kept] for values in self))
+        return self._make(values[is_kept] for values in self)
 
 
 @dataclass(frozen=True, slots=True, kw_only=True, eq=False)

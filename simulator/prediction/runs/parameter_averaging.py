@@ -24,6 +24,7 @@ from functools import cached_property
 from itertools import accumulate
 from typing import NamedTuple
 
+import numpy as np
 import simpy
 
 from rehearsal.simulator.cost_models.collectives.options import CollectiveOptions
@@ -252,14 +253,16 @@ class WorkerAllReduce:
             devices_per_group = context.workers.devices_per_worker * group_size
             devices_per_node = context.cluster.devices_per_node
             return list_node_messages(Counter(calls), devices_per_node, devices_per_group)
-        # On a switch, it contends only with the workers' own collectives, and loads every port.
-        workers = range(context.num_workers if context.step_messages and group_size > 1 else 0)
-        ring = [
-            (worker, worker - worker % group_size + (worker + 1) % group_size) for worker in workers
-        ]
-        messages = pair_messages(context, ring)
-        num_bytes = messages.fraction * self.bytes_sent(size)
-        return messages._replace(group=messages.group // group_size, fraction=num_bytes)
+        if context.step_messages is None or group_size == 1:  # nothing else uses the ports
+            return pair_messages(context, [])
+        worker = np.arange(context.num_workers)
+        peer = worker - worker % group_size + (worker + 1) % group_size
+        ring = pair_messages(context, list(zip(worker, peer, strict=True)))
+        node_bytes = self.bytes_sent(size) / context.nodes_per_worker
+        if not context.median_step.job.cost_model.is_intra_node(self._gather_message(size)):
+            node_bytes += self._all_gather_time(size) * context.node_bandwidth
+        fraction = np.full(len(ring.group), node_bytes)
+        return ring._replace(group=ring.group // group_size, fraction=fraction)
 
     @property
     def _intra_group(self) -> WorkerAllReduce:
