@@ -10,6 +10,7 @@ from dataclasses import replace
 from typing import Any, NamedTuple
 
 from rehearsal.simulator.engines.longest_path import compute_longest_path
+from rehearsal.simulator.engines.mapping.node_bandwidth import get_whole_network
 from rehearsal.simulator.engines.mapping.traffic_builder import TrafficBuilder
 from rehearsal.simulator.engines.mapping.workload_routing import NetworkPlacement, RoutedWorkload
 from rehearsal.simulator.engines.network import FluidNetwork
@@ -175,13 +176,19 @@ def _build_tenant(job: Job, routed_workload: RoutedWorkload, op_graph: OpGraph) 
     return NetworkTenant(op_graph, traffic_by_op, is_exact=is_exact)
 
 
+def _find_node(placement: NetworkPlacement, host: int) -> int:
+    """Return the node on a host, since background traffic names the graph's own hosts."""
+    hosts = get_whole_network(placement.router).hosts
+    return hosts.index(host) if hosts else host
+
+
 def _build_background_job(
     section: BackgroundSection, placement: NetworkPlacement, devices_per_node: int
 ) -> NetworkTenant:
     """Load a background job's plan file and build its step as a user of the shared network."""
     assert section.plan is not None
     assert section.first_node is not None
-    first_device = section.first_node * devices_per_node
+    first_device = _find_node(placement, section.first_node) * devices_per_node
     plan = resolve_plan(Plan.load(section.plan))
     background_job = build_job(plan, placement=placement._replace(first_device=first_device))
     assert background_job.routed is not None
@@ -194,7 +201,8 @@ def _build_background_source(
 ) -> BackgroundSource:
     assert section.from_ is not None
     assert section.to is not None
-    router, endpoints = placement.router, (section.from_, section.to)
+    router = placement.router
+    endpoints = _find_node(placement, section.from_), _find_node(placement, section.to)
     if isinstance(router, NvlinkDomainGraph):  # background flows use the inter-node network
         devices_per_node, router = router.gpus_per_node, router.graph
     if isinstance(router, ClusterGraph):

@@ -5,7 +5,8 @@ from math import cos, log2, pi
 import numpy as np
 import pytest
 
-from rehearsal.simulator.prediction.runs.gossip_graphs import build_neighbor_graph, spectral_gap
+from rehearsal.simulator.planning.neighbor_graphs import build_neighbor_graph
+from rehearsal.simulator.prediction.runs.gossip_graphs import spectral_gap
 
 SYNC = "synchronization__"
 

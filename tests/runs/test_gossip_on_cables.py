@@ -9,14 +9,10 @@ import pytest
 from rehearsal import Plan, learn, scale, simulate
 from rehearsal.simulator.errors import Infeasible
 from rehearsal.simulator.planning.cluster_graph import build_routed_network
+from rehearsal.simulator.planning.neighbor_graphs import build_neighbor_graph, build_ring
 from rehearsal.simulator.prediction.freeze import freeze_plan
 from rehearsal.simulator.prediction.runs import mixing_matrix
-from rehearsal.simulator.prediction.runs.gossip_graphs import (
-    build_neighbor_graph,
-    build_ring,
-    list_swap_partners,
-    spectral_gap,
-)
+from rehearsal.simulator.prediction.runs.gossip_graphs import list_swap_partners, spectral_gap
 from rehearsal.simulator.prediction.runs.worker_neighbors import find_neighbors
 
 TWO_SITES = {"cluster.sites": {"count": 2, "bandwidth": "1 Gbit/s", "latency": "1 ms"}}

@@ -14,6 +14,7 @@ from rehearsal.simulator.output.reporting.critical_path import (
     find_critical_path,
 )
 from rehearsal.simulator.output.reporting.report import text_report
+from rehearsal.simulator.planning.plan import Plan
 from tests.laws.small_plans import make_networked_plan
 
 TOLERANCE = 1e-9
@@ -164,3 +165,16 @@ def test_per_message_collectives_are_faster_than_aggregated_ones_under_bursty_tr
     aggregated_time = simulate(plan).step_time_s
     expanded_time = simulate(plan, is_expanded=True).step_time_s
     assert expanded_time <= aggregated_time <= 1.2 * expanded_time
+
+
+def test_background_flow_names_hosts_and_not_the_nodes_on_them():
+    network = {"link": "roce-10", "topology": "ring", "placement": [2, 3, 4], "spare_hosts": 3}
+    cluster = {"device": "a100", "nodes": 3, "gpus_per_node": 1, "network": network}
+    plan = Plan({"model": {"name": "alexnet"}, "batch": {"global": 24}, "cluster": cluster})
+    alone = simulate(plan).step_time_s
+    beside, across = (
+        simulate(plan.replace(background=[{"from": host, "to": host + 1, "rate": "9 Gbit/s"}]))
+        for host in (0, 2)
+    )
+    assert beside.step_time_s == pytest.approx(alone)
+    assert across.step_time_s > 1.1 * alone

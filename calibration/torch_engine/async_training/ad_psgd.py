@@ -27,7 +27,8 @@ from rehearsal.calibration.torch_engine.async_training.flat_parameters import (
 from rehearsal.calibration.torch_engine.dispatch_recorder import Recorder
 from rehearsal.calibration.torch_engine.process_groups import ProcessGroups
 from rehearsal.calibration.torch_engine.processes.failures import is_peer_disconnect
-from rehearsal.simulator.prediction.runs.gossip_graphs import NeighborLists, list_swap_partners
+from rehearsal.simulator.planning.neighbor_graphs import NeighborLists
+from rehearsal.simulator.prediction.runs.gossip_graphs import list_swap_partners
 
 
 class AdPsgdExchange:

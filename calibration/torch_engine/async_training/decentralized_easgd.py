@@ -24,9 +24,10 @@ from rehearsal.calibration.torch_engine.async_training.flat_parameters import (
 )
 from rehearsal.calibration.torch_engine.process_groups import ProcessGroups
 from rehearsal.calibration.torch_engine.processes.failures import is_peer_disconnect
+from rehearsal.simulator.planning.neighbor_graphs import NeighborLists
 from rehearsal.simulator.planning.tables.section_registry import SynchronizationSection
 from rehearsal.simulator.planning.tables.synchronization_schemes import EASGD_MOVING_RATE
-from rehearsal.simulator.prediction.runs.gossip_graphs import NeighborLists, to_undirected
+from rehearsal.simulator.prediction.runs.gossip_graphs import to_undirected
 
 
 class DecentralizedElasticAveraging:

@@ -16,9 +16,9 @@ from rehearsal.calibration.torch_engine.async_training.flat_parameters import (
     flatten_parameters,
     load_flat_parameters,
 )
+from rehearsal.simulator.planning.neighbor_graphs import NeighborLists
 from rehearsal.simulator.planning.tables.section_registry import SynchronizationSection
 from rehearsal.simulator.prediction.runs.gossip_graphs import (
-    NeighborLists,
     gossip_rounds,
     metropolis_weight,
     reverse_graph,

@@ -10,13 +10,14 @@ from typing_extensions import override
 
 from rehearsal.renamed_members import keep_old_names
 from rehearsal.simulator.memory.host_memory import HostMemory
+from rehearsal.simulator.planning.neighbor_graphs import NeighborLists
 from rehearsal.simulator.planning.plan import Plan
 from rehearsal.simulator.planning.resolved_plan import ResolvedPlan
 from rehearsal.simulator.planning.worker_layout import WorkerLayout
 from rehearsal.simulator.prediction.results.message_stats import MessageStats
 from rehearsal.simulator.prediction.results.staleness import Staleness
 from rehearsal.simulator.prediction.results.step_breakdown import CommTableRow
-from rehearsal.simulator.prediction.runs.gossip_graphs import NeighborLists, spectral_gap
+from rehearsal.simulator.prediction.runs.gossip_graphs import spectral_gap
 from rehearsal.simulator.prediction.runs.worker import WorkerRates
 from rehearsal.simulator.primitives.workload import Pattern
 from rehearsal.topologies.hardware import Cluster, Device

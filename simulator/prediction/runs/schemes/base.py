@@ -9,10 +9,10 @@ from typing import ClassVar
 from typing_extensions import override
 
 from rehearsal.simulator.lowering.data_parallel.gradient_compression import compressed_bytes
+from rehearsal.simulator.planning.neighbor_graphs import NeighborLists
 from rehearsal.simulator.planning.worker_layout import is_model_parallel
 from rehearsal.simulator.prediction.results.step_breakdown import CommTableRow
 from rehearsal.simulator.prediction.runs.context import RunContext
-from rehearsal.simulator.prediction.runs.gossip_graphs import NeighborLists
 from rehearsal.simulator.prediction.runs.push_chunks import list_push_buckets
 from rehearsal.simulator.prediction.runs.run_simulation import RunSimulation
 from rehearsal.simulator.prediction.runs.server_simulation import PushPayload, ServerSimulation

@@ -25,13 +25,10 @@ import simpy
 from typing_extensions import override
 
 from rehearsal.simulator.engines.clock import Clock
+from rehearsal.simulator.planning.neighbor_graphs import NeighborLists
 from rehearsal.simulator.prediction.results.step_breakdown import CommTableRow
 from rehearsal.simulator.prediction.runs.context import RunContext
-from rehearsal.simulator.prediction.runs.gossip_graphs import (
-    NeighborLists,
-    gossip_rounds,
-    list_swap_partners,
-)
+from rehearsal.simulator.prediction.runs.gossip_graphs import gossip_rounds, list_swap_partners
 from rehearsal.simulator.prediction.runs.node_links import NodeMessages
 from rehearsal.simulator.prediction.runs.node_messages import neighbor_messages, pair_messages
 from rehearsal.simulator.prediction.runs.run_simulation import RunSimulation, SimProcess
