@@ -26,7 +26,9 @@ from rehearsal.simulator.planning.text.overrides import Overrides
 from rehearsal.simulator.prediction.any_plan import to_any_plan
 from rehearsal.simulator.prediction.assumptions.effects import rank_assumptions
 from rehearsal.simulator.prediction.assumptions.record import Assumption
+from rehearsal.simulator.prediction.intervals.draw_range import cover_draws_s
 from rehearsal.simulator.prediction.oom_remedies import remedies_to_json
+from rehearsal.simulator.prediction.other_draws import predict_draw_ratios
 from rehearsal.simulator.prediction.predict import predict
 from rehearsal.simulator.prediction.results.lazy_fields import Unread
 from rehearsal.simulator.prediction.results.prediction import (
@@ -36,6 +38,7 @@ from rehearsal.simulator.prediction.results.prediction import (
     get_resolved_plan,
     list_node_hosts,
 )
+from rehearsal.simulator.prediction.results.slow_cable import find_step_slow_cable
 from rehearsal.simulator.process.atomic_write import write_text
 from rehearsal.simulator.process.progress import show_elapsed_time
 from rehearsal.topologies.profile import Profile
@@ -106,6 +109,8 @@ class Result(Unread, Prediction):
         """
         content = super().to_json() | remedies_to_json(self) | guesses_to_json(self)
         content["accuracy"] = format_accuracy(self)
+        if cable := find_step_slow_cable(self):
+            content["slow_cable"] = cable._asdict()
         if assumptions:
             content["assumptions"] = [asdict(assumption) for assumption in self.assumptions]
         return content | ({"replicas": self.trials} if self.trials else {})
@@ -262,9 +267,13 @@ def wrap_prediction(
 
         seed = int(prediction.provenance["seed"])
         trials = summarize_monte_carlo(prediction, num_trials, seed, options or {})
+
+    def cover_other_draws(result: Result) -> tuple[Seconds, Seconds]:
+        return cover_draws_s(prediction.interval_s, result.step_time_s, predict_draw_ratios(result))
+
     # Fields are forwarded on first access, because most are computed lazily.
     getters = {name: partial(_get_field, prediction, name) for name in _PREDICTION_FIELDS}
-    return Result.made({"_trials": trials}, getters)
+    return Result.made({"_trials": trials}, getters | {"interval_s": cover_other_draws})
 
 
 def format_optional_sections(result: Result, *, explain: bool, sources: bool) -> dict[str, str]:

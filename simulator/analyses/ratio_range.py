@@ -42,6 +42,11 @@ _get_layout = attrgetter(
         for key in ("pipeline", "schedule", "zero", "shard", "expert_neighbours")
     ),
 )
+_get_random_graph = attrgetter(
+    "cluster.nodes",
+    "cluster.sites",
+    *(f"cluster.network.{key}" for key in ("topology", "probability", "degree", "spare_hosts")),
+)
 
 _Z_SCORE = 1.645  # of each end of a 90 % range
 # Assumed. Only three tables compare vendors, and first scores on other vendors were far worse.
@@ -115,7 +120,7 @@ class SlowdownBound(NamedTuple):
 
     Fields:
         independent: The errors that are not fitted, added in quadrature: a shared fabric, hardware
-            without measurements, and the noise of a simulated run.
+            without measurements, the draw of a random topology, and the noise of a simulated run.
         limit: The most that is physically plausible, unless `independent` alone exceeds it.
     """
 
@@ -181,6 +186,7 @@ def bound_slowdown(baseline: SweepPoint, point: SweepPoint) -> SlowdownBound:
     independent = [
         max(0.0, log(_get_fabric_slowdown(point) / _get_fabric_slowdown(baseline))),
         _OTHER_HARDWARE_ERROR * (change == "unmeasured gpu"),
+        log(_find_draw_slowdown(baseline, point)),
     ]
     if before.step_time_s != after.step_time_s:  # equal steps have the same noise
         independent += [
@@ -192,6 +198,17 @@ def bound_slowdown(baseline: SweepPoint, point: SweepPoint) -> SlowdownBound:
     lead = log(after.samples_per_s / after.devices * before.devices / before.samples_per_s)
     is_limited = change is None and doublings <= 0 <= lead
     return SlowdownBound(differences, hypot(*independent), lead if is_limited else inf)
+
+
+def _find_draw_slowdown(baseline: SweepPoint, point: SweepPoint) -> Ratio:
+    """Return the most by which other draws of random topologies slow `point` against `baseline`."""
+    before, after = (
+        [1.0, *(p.measures.draw_ratios if p.measures else ())] for p in (baseline, point)
+    )
+    plans = [each.plan for each in (baseline, point) if each.plan]
+    if len(before) == len(after) > 1 and len({*map(_get_random_graph, plans)}) == 1:
+        return max(new / old for old, new in zip(before, after, strict=True))
+    return max(after) / min(before)
 
 
 def _get_fabric_slowdown(point: SweepPoint) -> Ratio:

@@ -12,6 +12,7 @@ from collections.abc import Mapping, Sequence
 from math import ceil, isqrt, log, prod
 from typing import Any
 
+from rehearsal.simulator.planning.random_draws import choose_draws, has_open_seed
 from rehearsal.simulator.planning.tables.cluster import NIC_KEYS, ClusterSection, NetworkSection
 
 TopologyParameters = dict[str, Any]
@@ -103,6 +104,8 @@ def derive_topology_parameters(network: NetworkSection, num_nodes: int) -> Topol
             defaults["spines"] = _count_uplinks(ceil(num_nodes / groups), network.oversubscription)
         case "dragonfly":
             defaults = _fill_dragonfly(network, num_nodes)
+    if has_open_seed(network):
+        defaults["seed"] = choose_draws(network, defaults | explicit, num_nodes).typical
     return {name: value for name, value in defaults.items() if name not in explicit}
 
 

@@ -5,6 +5,7 @@ import json
 import networkx as nx
 import pytest
 
+from rehearsal import Plan, simulate
 from rehearsal.simulator.errors import PlanError
 from rehearsal.simulator.output.reporting.collective import format_collective_report
 from rehearsal.simulator.prediction.collective_benchmark.plan import CollectivePlan
@@ -69,3 +70,16 @@ def test_a_report_says_if_it_reads_arrows_as_duplex_cables(
     assert result.time_s == pytest.approx(all_reduce(topology="ring").time_s)
     note = "each directed edge of ring.graphml is a duplex cable"
     assert (note in format_collective_report(result)) == is_noted
+
+
+@pytest.mark.parametrize(("link", "rate"), [("roce-400", "10 Gbit/s"), ("efa-100", "25 Gbit/s")])
+def test_edges_of_another_rate_equal_that_bandwidth(tmp_path, link, rate):
+    network = write_ring(tmp_path / "ring.json", bandwidth=rate)
+    job = {"model": "gpt2", "global_": 4, "micro": 1, "device": "a100", "nodes": 4, "link": link}
+    from_file, stated = (
+        simulate(Plan(**job, gpus_per_node=1).replace({f"network.{k}": v for k, v in keys.items()}))
+        for keys in (network, {"topology": "ring", "bandwidth": rate})
+    )
+    assert set(from_file.routed.builder.router.bandwidth) == set(
+        stated.routed.builder.router.bandwidth
+    )

@@ -28,6 +28,7 @@ from rehearsal.simulator.planning.resolved_plan import ResolvedPlan
 from rehearsal.simulator.planning.text.overrides import Overrides
 from rehearsal.simulator.planning.variants import DP_SIZE_KEY
 from rehearsal.simulator.prediction.budget.run_cost import estimate_run_cost
+from rehearsal.simulator.prediction.other_draws import with_other_draws
 from rehearsal.simulator.prediction.predict import predict
 from rehearsal.simulator.prediction.resolve import automatic_values, resolve_plan
 from rehearsal.simulator.prediction.results.prediction import Engine, Prediction
@@ -282,13 +283,14 @@ class _SubsetEvaluator:
 
             error = estimate_standard_error(plan, metrics.step_time_s, self._engine)
             metrics = replace(metrics, standard_error_s=error)
-        return SweepPoint(
+        point = SweepPoint(
             settings={},
             devices=metrics.devices,
             plan=plan.source,
             status="completed" if metrics.fits else "out_of_memory",
             measures=with_run_figures(metrics, plan),
         )
+        return with_other_draws(point, self._engine)
 
     def _evaluate_uncached(self, keys: frozenset[str]) -> MetricVector:
         if keys == self._changes.keys():

@@ -33,7 +33,12 @@ from rehearsal.simulator.output.table import Column, is_constant
 from rehearsal.simulator.output.table_report import TableReport
 from rehearsal.simulator.planning.variants import CLUSTER_SIZE_KEYS
 from rehearsal.simulator.prediction.freeze import freeze_plan
-from rehearsal.simulator.prediction.sweeping.points import are_comparable, get_run
+from rehearsal.simulator.prediction.intervals.draw_range import (
+    choose_cluster_draws,
+    describe_draws,
+    list_other_draws,
+)
+from rehearsal.simulator.prediction.sweeping.points import SweepPoint, are_comparable, get_run
 from rehearsal.topologies.units import Ratio
 
 if TYPE_CHECKING:
@@ -181,8 +186,20 @@ def _iter_notes(
     if any(view.quantity.get(point) is None for point in feasible) or len(grid.axes) < 2:
         yield from columns.format_run_notes(feasible)[: None if explain else 1]
     yield from _iter_fabric_warning(view)
+    yield from _iter_draw_note(feasible)
     if not explain:
         yield from list_guess_hints(*(scaling.plan for scaling in scalings))
+
+
+def _iter_draw_note(points: Sequence[SweepPoint]) -> Iterator[str]:
+    """Say that random graphs are typical draws, and give the spread if there is only one."""
+    drawn = [point for point in points if point.plan and list_other_draws(point.plan.cluster)]
+    if len(drawn) > 1:
+        yield "Random graphs are typical draws (--explain has the seeds); ranges cover the others."
+    elif drawn and (plan := drawn[0].plan) and (metrics := drawn[0].measures):
+        seed = choose_cluster_draws(plan.cluster).typical
+        spread = describe_draws(metrics.step_time_s, metrics.draw_ratios)
+        yield f"The random graph is one typical draw, seed {seed}; {spread}."
 
 
 def _iter_fabric_warning(view: SweepView) -> Iterator[str]:

@@ -32,6 +32,7 @@ from rehearsal.simulator.planning.variants import (
     find_dependent_overrides,
 )
 from rehearsal.simulator.prediction.collective_benchmark.plan import CollectivePlan
+from rehearsal.simulator.prediction.other_draws import with_other_draws
 from rehearsal.simulator.prediction.results.prediction import Engine
 from rehearsal.simulator.prediction.sweeping.executor import SweepExecutor
 from rehearsal.simulator.prediction.sweeping.methods import PredictionMethod, WithExchange
@@ -120,6 +121,8 @@ def sweep_plan(  # noqa: PLR0913 - the arguments of `scale`
         except KeyboardInterrupt:
             is_interrupted = True
             notes.append(f"interrupted after {len(points)} of {len(settings)} points")
+    if not is_interrupted:
+        points.update({index: with_other_draws(point, engine) for index, point in points.items()})
     plans = [point.plan for point in points.values() if point.plan]
     notes += [*automatic_default_notes(*plans), *describe_guesses(*plans)]
     notes += list_fabric_notes(points.values())

@@ -62,6 +62,7 @@ from rehearsal.simulator.analyses.search.training_budget import (
 from rehearsal.simulator.planning.tables.value_types import MAX_DEVICES
 from rehearsal.simulator.planning.variants import Variant
 from rehearsal.simulator.prediction.freeze import freeze_plan
+from rehearsal.simulator.prediction.other_draws import with_other_draws
 from rehearsal.simulator.prediction.resolve import resolve_plan
 from rehearsal.simulator.prediction.simulation_cost import check_search_cost
 from rehearsal.simulator.prediction.sweeping.executor import SweepExecutor
@@ -192,13 +193,21 @@ def search_layouts(search_input: SearchInput, options: SearchOptions) -> Search:
         user_point = _predict_user_layout(request, search_input.layout_error, predictions)
         cache = SearchCache(request, user_point, predictions, _get_max_work(request))
         if cached := cache.load():
-            return cached
+            return _with_other_draws(cached)
         result = _run_search(request, user_point, predictions, deadline)
     # Without a budget, the limits on work stop a search at the same place every time.
     has_ended = result.is_complete and time.monotonic() < deadline
     if not result.is_interrupted and (has_ended or not request.budget):
         cache.save(result)
-    return result
+    return _with_other_draws(result)
+
+
+def _with_other_draws(search: Search) -> Search:
+    """Let the winner's ranges cover a random topology's draws; all layouts compete on one."""
+    if not search.ranked or (best := with_other_draws(search.ranked[0])) is search.ranked[0]:
+        return search
+    own = best if search.own is search.ranked[0] else search.own
+    return replace(search, ranked=(best, *search.ranked[1:]), own=own)
 
 
 def _get_max_work(request: SearchRequest) -> Count:

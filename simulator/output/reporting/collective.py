@@ -37,6 +37,7 @@ def format_collective_report(result: CollectiveResult) -> str:
         f"  time   {time_text}   ({interval_label}: {low} … {high})",
         f"  algbw  {format_quantity(result.algbw, 'B/s')}",
         f"  busbw  {format_quantity(result.busbw, 'B/s')}",
+        *([f"  slow cable: {cable.describe()}"] if (cable := result.slow_cable) else []),
         "",
     ]
     for warning in collective_warnings(result):

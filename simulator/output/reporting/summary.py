@@ -53,6 +53,7 @@ from rehearsal.simulator.planning.tables.key_aliases import display_key
 from rehearsal.simulator.planning.tables.section_registry import ParallelismSection
 from rehearsal.simulator.prediction.assumptions.plan_defaults import iter_automatic_choices
 from rehearsal.simulator.prediction.intervals.calibration_narrowing import get_calibration_runs
+from rehearsal.simulator.prediction.intervals.draw_range import describe_draws
 from rehearsal.simulator.prediction.intervals.kinds import (
     has_fitted_kernels,
     has_measured_compute_time,
@@ -60,12 +61,14 @@ from rehearsal.simulator.prediction.intervals.kinds import (
 )
 from rehearsal.simulator.prediction.intervals.published import published
 from rehearsal.simulator.prediction.intervals.sensitivity import link_parameters
+from rehearsal.simulator.prediction.other_draws import predict_draw_ratios
 from rehearsal.simulator.prediction.results.prediction import (
     Prediction,
     get_memory_plan,
     get_peak_verdict,
     get_resolved_plan,
 )
+from rehearsal.simulator.prediction.results.slow_cable import find_step_slow_cable
 from rehearsal.simulator.pricing.profile_layers import has_measured_gemms, resolve_attention_kernel
 from rehearsal.simulator.pricing.scheduled_plan import ScheduledPlan
 from rehearsal.topologies.calibrated_runs import CalibratedRuns
@@ -91,12 +94,14 @@ def format_summary(result: Prediction) -> str:
         ("check it", suggest_memory_check(result)),
         ("host RAM", _format_host_memory(result)),
         ("step time", format_step_time_interval(result)),
+        ("other graphs", describe_draws(result.step_time_s, predict_draw_ratios(result))),
         *iter_calibration_rows(result),
         *_iter_run_rows(result),
         *(("WARNING", text) for text in collect_warnings(result)),
         ("throughput", _format_throughput(result)),
         ("MFU", _format_mfu(result)),
         ("bottleneck", format_bottleneck(result)),
+        ("slow cable", cable.describe() if (cable := find_step_slow_cable(result)) else ""),
         *iter_site_rows(result),
         *label_lines("layout", list_layout_lines(result)),
         *label_lines("vision", describe_vision(get_resolved_plan(result).built_model)),

@@ -11,8 +11,10 @@ from rehearsal.simulator.prediction.collective_benchmark.non_blocking_prediction
     predict_on_non_blocking_network,
 )
 from rehearsal.simulator.prediction.collective_benchmark.plan import CollectivePlan
+from rehearsal.simulator.prediction.intervals.draw_range import cover_draws, list_other_draws
 from rehearsal.simulator.prediction.intervals.published import Interval, collective_interval
 from rehearsal.simulator.prediction.intervals.shared_fabric import shared_fabric_variant
+from rehearsal.simulator.prediction.results.slow_cable import SlowCable, find_slow_cable
 from rehearsal.simulator.pricing.profile_layers import with_measured_links
 from rehearsal.topologies.profile import Profile
 from rehearsal.topologies.profile_file import load_profile
@@ -61,12 +63,22 @@ class CollectiveResult:
 
     @property
     def interval(self) -> Interval:
-        """The 90 % prediction interval of the time, which reaches a shared fabric."""
+        """The 90 % interval of the time, which reaches a shared fabric and other random graphs."""
         plan, cluster, slowdown = self.plan, self.plan.build_cluster(), 1.0
         if self.time_s and (variant := shared_fabric_variant(plan.cluster, cluster, self.profile)):
             shared = predict_collective(plan.replace(variant.changes), self.profile)
             slowdown = shared.time_s / self.time_s
-        return collective_interval(cluster, self.profile, slowdown)
+        others = (plan.replace(draw) for draw in list_other_draws(plan.cluster) if self.time_s)
+        ratios = [predict_collective(other, self.profile).time_s / self.time_s for other in others]
+        return cover_draws(collective_interval(cluster, self.profile, slowdown), ratios)
+
+    @property
+    def slow_cable(self) -> SlowCable | None:
+        """The degraded or slow cable that limits the time, if any."""
+        if (load := self.network) is None:
+            return None
+        utilization = load.utilization(self.time_s)
+        return find_slow_cable(self.plan.cluster, load.builder.router, utilization)
 
     def to_json(self) -> dict[str, Any]:
         """Return the predicted time, its interval and the bandwidths as JSON in SI units."""
@@ -82,6 +94,7 @@ class CollectiveResult:
             "ranks": self.plan.num_ranks,
             "parts": [asdict(part) for part in self.parts],
             **({"network": self.network.to_json(self.time_s)} if self.network else {}),
+            **({"slow_cable": cable._asdict()} if (cable := self.slow_cable) else {}),
             "profile": self.profile.name,
         }
 

@@ -154,22 +154,28 @@ def compose_interval(
     """Return the interval of one prediction, from the `base` interval of its kind.
 
     The bounds are first multiplied by `widening`. The spreads between PCIe hosts and between
-    routers are independent of other errors, so both ranges are then added in quadrature, on a log
-    scale. Last, the upper bound is raised to `shared_fabric`.
+    routers are independent of other errors, so `add_spread` then adds both. Last, the upper bound
+    is raised to `shared_fabric`.
     """
-    low, high = widening * base.low, widening * base.high
-    for fast, slow in (times for times in (host_range, router_range) if times != NO_RANGE):
-        low = math.expm1(-math.hypot(math.log1p(low), math.log(fast)))
-        high = math.expm1(math.hypot(math.log1p(high), math.log(slow)))
+    widened = replace(base, low=widening * base.low, high=widening * base.high)
+    widened = add_spread(add_spread(widened, host_range), router_range)
     return replace(
-        base,
-        low=low,
-        high=max(high, shared_fabric - 1),
+        widened,
+        high=max(widened.high, shared_fabric - 1),
         widening=widening,
         host_range=host_range,
         shared_fabric=shared_fabric,
         router_range=router_range,
     )
+
+
+def add_spread(interval: Interval, spread: tuple[Ratio, Ratio]) -> Interval:
+    """Add an independent range of times ÷ the predicted one, in quadrature on a log scale."""
+    if spread == NO_RANGE:
+        return interval
+    low = math.expm1(-math.hypot(math.log1p(interval.low), math.log(spread[0])))
+    high = math.expm1(math.hypot(math.log1p(interval.high), math.log(spread[1])))
+    return replace(interval, low=low, high=high)
 
 
 def step_interval(

@@ -184,6 +184,7 @@ def _from_cache_entry(request: PointRequest, cache_entry: Mapping[str, Any]) -> 
             "interval_s": interval,
             "run": run,
             "exchange": exchange,
+            "draw_ratios": (),
         }
         metrics = PointMetrics(**{**stored_metrics, **restored})
     return SweepPoint(

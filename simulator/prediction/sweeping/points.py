@@ -64,6 +64,7 @@ class PointMetrics:
         run: None if the plan has no `[run]`.
         cross_site_bytes: Bytes per step between sites. None if the step time is an estimate.
         unexplained_ratio: The rescaled step time ÷ this one, after a calibration run's large miss.
+        draw_ratios: The step times on the extreme draws of a random topology ÷ this one.
     """
 
     devices: int
@@ -86,6 +87,7 @@ class PointMetrics:
     run: RunFigures | None = None
     cross_site_bytes: Bytes | None = 0.0
     unexplained_ratio: Ratio | None = None
+    draw_ratios: tuple[Ratio, ...] = ()
 
     @property
     def rescaled_step_time_s(self) -> Seconds | None:

@@ -1,0 +1,54 @@
+"""How much a prediction depends on the draw of a random topology whose plan states no seed."""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from typing import Any
+
+from rehearsal.simulator.planning.random_draws import (
+    NUM_DRAWS,
+    SEED_KEY,
+    Draws,
+    choose_draws,
+    has_open_seed,
+)
+from rehearsal.simulator.planning.sites import one_site
+from rehearsal.simulator.planning.tables.cluster import ClusterSection
+from rehearsal.simulator.planning.topology_defaults import resolve_topology_parameters
+from rehearsal.simulator.prediction.intervals.published import Interval, add_spread
+from rehearsal.topologies.units import Ratio, Seconds, format_quantity
+
+
+def choose_cluster_draws(cluster: ClusterSection) -> Draws:
+    """Return the draws of a cluster's largest site; without an open seed, there are no extremes."""
+    site, network = one_site(cluster), cluster.network
+    if network is None or not has_open_seed(network):
+        return Draws()
+    parameters = resolve_topology_parameters(site, network)
+    return choose_draws(network, parameters, site.nodes + network.spare_hosts)
+
+
+def list_other_draws(cluster: ClusterSection) -> list[dict[str, Any]]:
+    """Return the overrides that select the best and the worst draw of a random topology."""
+    return [{SEED_KEY: seed} for seed in choose_cluster_draws(cluster).extremes]
+
+
+def cover_draws(interval: Interval, ratios: Sequence[Ratio]) -> Interval:
+    """Widen an interval by the times of other draws, given relative to the predicted one."""
+    return add_spread(interval, (min([1.0, *ratios]), max([1.0, *ratios])))
+
+
+def cover_draws_s(
+    bounds: tuple[Seconds, Seconds], time: Seconds, ratios: Sequence[Ratio]
+) -> tuple[Seconds, Seconds]:
+    """Widen the bounds of a predicted time as `cover_draws` does."""
+    if not ratios:
+        return bounds
+    interval = Interval("assumed", bounds[0] / time - 1, bounds[1] / time - 1)
+    return cover_draws(interval, ratios).around(time)
+
+
+def describe_draws(time: Seconds, ratios: Sequence[Ratio]) -> str:
+    """Describe the spread of a time over the draws; empty if there are no others."""
+    low, high = (format_quantity(pick([1, *ratios]) * time, "s") for pick in (min, max))
+    return f"{NUM_DRAWS} random draws take about {low} … {high}" if ratios else ""
