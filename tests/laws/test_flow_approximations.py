@@ -169,11 +169,9 @@ def test_closed_form_for_staggered_messages_matches_simulation(multipath):
         sender, receiver = np.random.default_rng(seed).integers(0, 16, (2, 12))
         sends = Round(sender, receiver, np.full(12, 1e4 * (1 + seed % 5)), 1)
         traffic = Traffic.from_rounds(routed_network, [range(16)], [sends], latency=1e-6)
-        expected = simulate_isolated(
-            IsolatedRounds.from_rounds(traffic.rounds[:], bandwidth, traffic.start_delays, np.inf)
-        )
+        expected = simulate_isolated(IsolatedRounds.from_rounds(traffic.rounds[:], bandwidth))
         assert traffic.isolated_time() == pytest.approx(expected, rel=1e-9)
-        num_closed_form += staggered_time(traffic.rounds[0], bandwidth, np.inf) is not None
+        num_closed_form += staggered_time(traffic.rounds[0], bandwidth) is not None
     assert 10 < num_closed_form < 60
 
 

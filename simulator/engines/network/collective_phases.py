@@ -1,7 +1,6 @@
 """Approximate a collective's repeated round of sends by one flow, called a phase.
 
-A flow moves bytes continuously over a set of links. `bandwidth` is per link, and `max_flow_rate`
-limits a single message.
+A flow moves bytes continuously over a set of links. `bandwidth` is per link.
 """
 
 from __future__ import annotations
@@ -63,47 +62,37 @@ class FlowPhase:
         return bool(np.all(np.abs(self.fraction - other.fraction) <= _TOLERANCE))
 
 
-def build_even_phase(
-    round_: RoutedRound, bandwidth: FloatArray, max_flow_rate: BytesPerSecond
-) -> FlowPhase | None:
+def build_even_phase(round_: RoutedRound, bandwidth: FloatArray) -> FlowPhase | None:
     """Turn a round into one flow if its messages start and end together; else None."""
     has_one_latency = are_all_close(round_.latency)
-    if not (has_one_latency and messages_end_together(round_, bandwidth, max_flow_rate)):
+    if not (has_one_latency and messages_end_together(round_, bandwidth)):
         return None
-    min_time = float(round_.size.max()) / max_flow_rate
-    time = _max_transfer_time(round_, bandwidth, max_flow_rate)
-    return _build_phase(round_, float(round_.latency.max()), time, min_time)
+    time = _max_transfer_time(round_, bandwidth)
+    return _build_phase(round_, float(round_.latency.max()), time, 0.0)
 
 
-def messages_end_together(
-    round_: RoutedRound, bandwidth: FloatArray, max_flow_rate: BytesPerSecond
-) -> bool:
+def messages_end_together(round_: RoutedRound, bandwidth: FloatArray) -> bool:
     """Return whether a round's messages take equally long when sent at once.
 
     Equal-sized messages do if each crosses a link as busy as the busiest, which needs no solving.
     """
     if not are_all_close(round_.size):
-        return are_all_close(_transfer_times(round_, bandwidth, max_flow_rate))
+        return are_all_close(_transfer_times(round_, bandwidth))
     offsets, link = round_.flows[:2]
     if not np.diff(offsets).all():
         return not len(link)
-    max_time = _max_transfer_time(round_, bandwidth, max_flow_rate) * (1 - _TOLERANCE)
+    max_time = _max_transfer_time(round_, bandwidth) * (1 - _TOLERANCE)
     load = round_.load
     is_bottleneck = np.zeros(load.link[-1] + 1, bool)
     is_bottleneck[load.link] = load.size / bandwidth[load.link] >= max_time
-    is_rate_capped = round_.size[0] / max_flow_rate >= max_time
-    return bool(is_rate_capped or np.logical_or.reduceat(is_bottleneck[link], offsets[:-1]).all())
+    return bool(np.logical_or.reduceat(is_bottleneck[link], offsets[:-1]).all())
 
 
-def _max_transfer_time(
-    round_: RoutedRound, bandwidth: FloatArray, max_flow_rate: BytesPerSecond
-) -> Seconds:
+def _max_transfer_time(round_: RoutedRound, bandwidth: FloatArray) -> Seconds:
     """Return the transfer time of a round's slowest message when all run at once."""
     if not are_all_close(round_.size):
-        return float(_transfer_times(round_, bandwidth, max_flow_rate).max())
-    if not len(round_.flows.link):
-        return 0.0
-    return max(_bottleneck_time(round_, bandwidth), float(round_.size[0]) / max_flow_rate)
+        return float(_transfer_times(round_, bandwidth).max())
+    return _bottleneck_time(round_, bandwidth)
 
 
 def _bottleneck_time(round_: RoutedRound, bandwidth: FloatArray) -> Seconds:
@@ -112,30 +101,25 @@ def _bottleneck_time(round_: RoutedRound, bandwidth: FloatArray) -> Seconds:
     return float((load.size / bandwidth[load.link]).max(initial=0.0))
 
 
-def build_uniform_phase(
-    round_: RoutedRound, bandwidth: FloatArray, max_flow_rate: BytesPerSecond
-) -> FlowPhase | None:
+def build_uniform_phase(round_: RoutedRound, bandwidth: FloatArray) -> FlowPhase | None:
     """Turn a round into one flow if its messages have one size and latency; else None.
 
     The busiest link sets the time; see `build_lockstep_phase`.
     """
     if not (are_all_close(round_.size) and are_all_close(round_.latency)):
         return None
-    time = _max_transfer_time(round_, bandwidth, max_flow_rate)
+    time = _max_transfer_time(round_, bandwidth)
     return _build_phase(round_, float(round_.latency[0]), time, time)
 
 
-def staggered_time(
-    round_: RoutedRound, bandwidth: FloatArray, max_flow_rate: BytesPerSecond
-) -> Seconds | None:
+def staggered_time(round_: RoutedRound, bandwidth: FloatArray) -> Seconds | None:
     """Return the time of a round whose messages have one size but different latencies.
 
     Each link finishes between its lowest and its highest message latency, plus bytes / bandwidth.
-    Returns None if the resulting bounds on the round's time disagree, if sizes differ, or if
-    `max_flow_rate` is finite.
+    Returns None if the resulting bounds on the round's time disagree, or if sizes differ.
     """
     offsets, link = round_.flows[:2]
-    if not are_all_close(round_.size) or not len(link) or max_flow_rate < np.inf:
+    if not are_all_close(round_.size) or not len(link):
         return None
     load = round_.load
     latency = np.repeat(round_.latency, np.diff(offsets))
@@ -151,9 +135,7 @@ def staggered_time(
     return float(max(upper_bound, round_.latency.max()))
 
 
-def build_lockstep_phase(
-    round_: RoutedRound, bandwidth: FloatArray, max_flow_rate: BytesPerSecond
-) -> FlowPhase | None:
+def build_lockstep_phase(round_: RoutedRound, bandwidth: FloatArray) -> FlowPhase | None:
     """Turn a collective's single repeated round into one flow; None if that is inexact.
 
     Ranks wait for their neighbours, so n repetitions take n times as long as the slowest message.
@@ -161,15 +143,13 @@ def build_lockstep_phase(
     have one size and latency, none is slower than when all send at once, so all are ready when the
     slowest finish.
     """
-    if uniform_flow := build_uniform_phase(round_, bandwidth, max_flow_rate):
+    if uniform_flow := build_uniform_phase(round_, bandwidth):
         return uniform_flow
-    transfer_times = _transfer_times(round_, bandwidth, max_flow_rate)
+    transfer_times = _transfer_times(round_, bandwidth)
     uncontended_times = np.zeros(len(transfer_times))
     message_index = np.repeat(np.arange(len(transfer_times)), np.diff(round_.flows.offsets))
     hop_times = round_.size[message_index] * round_.flows.fraction / bandwidth[round_.flows.link]
     np.maximum.at(uncontended_times, message_index, hop_times)
-    capped_times = round_.size / max_flow_rate
-    np.maximum(uncontended_times, capped_times, out=uncontended_times, where=uncontended_times > 0)
     if np.any(transfer_times - uncontended_times > transfer_times * _TOLERANCE):
         return None
     slowest_message = int((round_.latency + transfer_times).argmax())
@@ -177,17 +157,14 @@ def build_lockstep_phase(
     return _build_phase(round_, float(round_.latency[slowest_message]), time, time)
 
 
-def _transfer_times(
-    round_: RoutedRound, bandwidth: FloatArray, max_flow_rate: BytesPerSecond
-) -> FloatArray:
+def _transfer_times(round_: RoutedRound, bandwidth: FloatArray) -> FloatArray:
     """Return the transfer time of each message when all of a round run at once."""
     times = np.zeros(len(round_.size))
     routed = np.flatnonzero(np.diff(round_.flows.offsets))
     if len(routed):
         is_all = len(routed) == len(times)
         flows = round_.flows if is_all else select_flows(round_.flows, routed)
-        max_rates = np.full(len(routed), max_flow_rate)
-        rates = capped_fair_rates(flows, max_rates, bandwidth)
+        rates = capped_fair_rates(flows, np.full(len(routed), np.inf), bandwidth)
         times[routed] = round_.size[routed] / rates
     return times
 

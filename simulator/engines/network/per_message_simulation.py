@@ -21,7 +21,7 @@ from rehearsal.simulator.engines.network.fluid import FluidNetwork
 from rehearsal.simulator.engines.network.routed_rounds import RoutedRound
 from rehearsal.simulator.engines.network.scalar_solver import Flow, build_flow_routes
 from rehearsal.topologies.graphs.ragged_arrays import FloatArray, IntArray, expand_groups
-from rehearsal.topologies.units import BytesPerSecond, Seconds, SecondsPerByte
+from rehearsal.topologies.units import Seconds, SecondsPerByte
 
 MAX_SCALAR_MESSAGES = 32  # simultaneous messages that are handled one by one
 MAX_SCALAR_HOPS = 512  # total links of those messages
@@ -44,7 +44,7 @@ class ScalarMessagePath:
         self.num_other_endpoints = (simulation.num_endpoints - 1).tolist()
         self.size, self.latency = simulation.size.tolist(), simulation.latency.tolist()
         bandwidth = simulation.network.bandwidth
-        routes = build_flow_routes(simulation.flows, bandwidth, simulation.max_rate)
+        routes = build_flow_routes(simulation.flows, bandwidth, np.inf)
         self.flows = [
             Flow(route, size, self.on_arrival, index=message, cpu_per_byte=simulation.cpu_per_byte)
             for message, (route, size) in enumerate(zip(routes, self.size, strict=True))
@@ -122,18 +122,14 @@ class PerMessageSimulation:
         self,
         network: FluidNetwork,
         rounds: Sequence[RoutedRound],
-        start_delays: FloatArray,
-        max_rate: BytesPerSecond = np.inf,
+        delay: Seconds = 0.0,
         cpu_per_byte: SecondsPerByte = 0.0,
     ) -> None:
-        """Start the rounds; `done` triggers when the last message has arrived.
+        """Start the rounds after `delay`; `done` triggers when the last message has arrived.
 
-        Args:
-            start_delays: Delay before each participant starts [s].
-            max_rate: Rate limit of one message.
-            cpu_per_byte: CPU time per byte and link.
+        `cpu_per_byte` is the CPU time per byte and link.
         """
-        self.network, self.max_rate, self.cpu_per_byte = network, max_rate, cpu_per_byte
+        self.network, self.cpu_per_byte = network, cpu_per_byte
         self.done = network.clock.event()
         self.sender = np.concatenate([round_.sender for round_ in rounds])
         self.receiver = np.concatenate([round_.receiver for round_ in rounds])
@@ -146,14 +142,15 @@ class PerMessageSimulation:
         )
         self.num_endpoints = np.where(self.sender == self.receiver, 1, 2)
         self.num_ready = np.zeros(len(self.sender), np.int64)
-        self.visits = _build_visits(self.sender, self.receiver, rounds, len(start_delays))
+        num_participants = int(max(self.sender.max(), self.receiver.max())) + 1
+        self.visits = _build_visits(self.sender, self.receiver, rounds, num_participants)
         # The scalar path holds views of these arrays, so they must be updated in place.
         self.current_visit = self.visits.participant_offsets[:-1].copy()
-        self.repetition = np.zeros(len(start_delays), np.int64)
-        self.num_pending = np.zeros(len(start_delays), np.int64)
+        self.repetition = np.zeros(num_participants, np.int64)
+        self.num_pending = np.zeros(num_participants, np.int64)
         participants = np.flatnonzero(np.diff(self.visits.participant_offsets))
         self.num_active = len(participants)
-        self._call_after_delays(participants, start_delays[participants], self._enter_round)
+        self._call_after_delays(participants, np.full(self.num_active, delay), self._enter_round)
 
     def _enter_round(self, participants: IntArray, _: Any = None) -> None:
         """Let participants enter their current round, and start the ready messages."""
@@ -180,7 +177,6 @@ class PerMessageSimulation:
                 select_flows(self.flows, routed_messages),
                 self.size[routed_messages],
                 lambda indices: self.on_arrival(routed_messages[indices]),
-                max_rate=self.max_rate,
                 cpu_per_byte=self.cpu_per_byte,
             )
         if len(routed_messages) < len(messages):

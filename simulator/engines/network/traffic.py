@@ -19,7 +19,7 @@
 from __future__ import annotations
 
 import hashlib
-from collections.abc import Iterable, Mapping, Sequence
+from collections.abc import Iterable, Sequence
 from dataclasses import dataclass, field, replace
 from functools import cached_property, lru_cache
 from typing import Any, Literal, NamedTuple
@@ -47,7 +47,7 @@ from rehearsal.simulator.engines.network.per_message_simulation import PerMessag
 from rehearsal.simulator.engines.network.routed_rounds import RoutedRound, RoutedRounds
 from rehearsal.simulator.engines.network.router import Router
 from rehearsal.topologies.graphs.ragged_arrays import FloatArray, IntArray, factorize
-from rehearsal.topologies.units import Bytes, BytesPerSecond, Count, Seconds, SecondsPerByte
+from rehearsal.topologies.units import Bytes, Count, Seconds, SecondsPerByte
 
 MAX_EXPANDED_MESSAGES = 20_000  # takes seconds if few of them coincide
 MAX_LOCKSTEP_MESSAGES = 2_000
@@ -63,25 +63,15 @@ class IsolatedRounds:
     Fields:
         digest: Hash of everything that their time depends on.
         original_links: Index of each renumbered link in the full network.
-        start_delays: Delay before each participant starts [s].
-        max_rate: Rate limit of one message.
     """
 
     digest: bytes
     rounds: Sequence[RoutedRound] = field(compare=False)
     original_links: IntArray = field(compare=False)
     bandwidth: FloatArray = field(compare=False)
-    start_delays: FloatArray = field(compare=False)
-    max_rate: BytesPerSecond
 
     @classmethod
-    def from_rounds(
-        cls,
-        rounds: Sequence[RoutedRound],
-        bandwidth: FloatArray,
-        start_delays: FloatArray,
-        max_rate: BytesPerSecond,
-    ) -> IsolatedRounds:
+    def from_rounds(cls, rounds: Sequence[RoutedRound], bandwidth: FloatArray) -> IsolatedRounds:
         """Copy rounds onto a private network that has only the links that they use."""
         links = [round_.flows.link for round_ in rounds]
         used_links, link = factorize(np.concatenate(links))
@@ -90,15 +80,12 @@ class IsolatedRounds:
             replace(round_, flows=round_.flows._replace(link=round_links))
             for round_, round_links in zip(rounds, links_by_round, strict=True)
         ]
-        digest = hashlib.sha256(bandwidth[used_links].tobytes() + start_delays.tobytes())
+        digest = hashlib.sha256(bandwidth[used_links].tobytes())
         for round_ in renumbered_rounds:
             digest.update(repr((round_.count, len(round_.size))).encode())
             arrays = (round_.sender, round_.receiver, round_.size, round_.latency, *round_.flows)
             digest.update(b"".join(array.tobytes() for array in arrays))
-        used_bandwidth = bandwidth[used_links]
-        return cls(
-            digest.digest(), renumbered_rounds, used_links, used_bandwidth, start_delays, max_rate
-        )
+        return cls(digest.digest(), renumbered_rounds, used_links, bandwidth[used_links])
 
 
 @lru_cache(maxsize=32)
@@ -106,9 +93,7 @@ def simulate_isolated(isolated_rounds: IsolatedRounds) -> Seconds:
     """Simulate rounds message by message on idle links; return when the last arrives."""
     clock = Clock()
     network = FluidNetwork(clock, isolated_rounds.bandwidth)
-    PerMessageSimulation(
-        network, isolated_rounds.rounds, isolated_rounds.start_delays, isolated_rounds.max_rate
-    )
+    PerMessageSimulation(network, isolated_rounds.rounds)
     clock.run()
     return clock.now
 
@@ -144,13 +129,11 @@ SimulationForm = Literal["fluid", "expanded", "rounds", "whole"]
 
 @dataclass(frozen=True, eq=False)
 class Traffic:
-    """The network traffic of a collective or send: routed rounds, latencies and rate caps.
+    """The network traffic of a collective or send: routed rounds and latencies.
 
     Fields:
         bandwidth: Bandwidth of every link [B/s].
         base_latency: One-time delay before anything is sent.
-        max_flow_rate: Rate limit of one message.
-        start_delays: Delay before each participant starts [s].
         min_time: Lower bound on the duration, however fast the links are.
         num_physical_links: Number of links without the virtual ones of `HostLimits`; None if all
             are physical.
@@ -160,15 +143,13 @@ class Traffic:
     rounds: RoutedRounds
     bandwidth: FloatArray
     base_latency: Seconds
-    max_flow_rate: BytesPerSecond
-    start_delays: FloatArray = field(repr=False)
     cpu_cost: CpuCost = NO_CPU_COST
     min_time: Seconds = 0.0
     num_physical_links: int | None = None
     single_flow: FlowPhase | None = None
 
     @classmethod
-    def from_rounds(  # noqa: PLR0913 - three inputs and seven options
+    def from_rounds(  # noqa: PLR0913 - three inputs and five options
         cls,
         router: Router,
         groups: Sequence[Sequence[int]],
@@ -176,8 +157,6 @@ class Traffic:
         *,
         latency: Seconds,
         base_latency: Seconds = 0.0,
-        max_flow_rate: BytesPerSecond = np.inf,
-        delays: Mapping[int, Seconds] | None = None,
         cpu_cost: CpuCost = NO_CPU_COST,
         bundled: bool = False,
         has_common_latency: bool = False,
@@ -187,7 +166,6 @@ class Traffic:
         Args:
             groups: Endpoints of each group, in participant order.
             latency: Per-message latency, added to that of the route.
-            delays: Start delay by endpoint.
             bundled: Whether to simulate one link per bundle of equally loaded links. Times are the
                 same, but the network does not see the bytes on the other links.
             has_common_latency: See `RoutedRounds`.
@@ -196,15 +174,10 @@ class Traffic:
             GraphError: Groups differ in size or are not in the network, or in-network reduction
                 finds no tree of switches.
         """
-        # Each group has one more participant, its switch, which never has a delay.
-        start_delays = np.zeros(sum(map(len, groups)) + len(groups))
-        if delays:
-            endpoints = [endpoint for group in groups for endpoint in (*group, -1)]
-            start_delays[:] = [delays.get(endpoint, 0.0) for endpoint in endpoints]
         routed = RoutedRounds(
             router, groups, rounds, latency, bundled=bundled, has_common_latency=has_common_latency
         )
-        return cls(routed, router.bandwidth, base_latency, max_flow_rate, start_delays, cpu_cost)
+        return cls(routed, router.bandwidth, base_latency, cpu_cost)
 
     @property
     def is_even(self) -> bool:
@@ -240,7 +213,7 @@ class Traffic:
         if self.num_events <= 1:
             is_uneven = self.form == "rounds"
             return replace(self, single_flow=self._phases[0]) if is_uneven else self
-        time = self._isolated_time - self._start_time
+        time = self._isolated_time - self.base_latency
         if self.is_sequential():
             return replace(self, single_flow=collapse_phases(self._phases, self.bandwidth, time))
         isolated = self._isolated_rounds
@@ -261,7 +234,7 @@ class Traffic:
         single_flow = replace(
             phase,
             size=num_calls * phase.size,
-            latency=num_calls * phase.latency + (num_calls - 1) * self._start_time,
+            latency=num_calls * phase.latency + (num_calls - 1) * self.base_latency,
             transfer_time=num_calls * phase.transfer_time,
         )
         return replace(one_call, single_flow=single_flow, min_time=num_calls * self.min_time)
@@ -298,7 +271,7 @@ class Traffic:
 
         Assumes: the messages of a round contend only on its busiest link.
         """
-        return self._start_time + sum(
+        return self.base_latency + sum(
             round_.count * bottleneck_round_time(round_, self.bandwidth) for round_ in self.rounds
         )
 
@@ -327,11 +300,10 @@ class Traffic:
             phase_runner = _PhaseRunner(
                 network, self._phases, self._cpu_per_byte, done, earliest_end
             )
-            phase_runner.start_next(self._start_time)
+            phase_runner.start_next(self.base_latency)
             return done
-        start_delays, rounds = self.start_delays + self.base_latency, self.rounds[:]
         arrived = PerMessageSimulation(
-            network, rounds, start_delays, self.max_flow_rate, self._cpu_per_byte
+            network, self.rounds[:], self.base_latency, self._cpu_per_byte
         ).done
         if not self.min_time:
             return arrived
@@ -358,11 +330,11 @@ class Traffic:
     @cached_property
     def _even_phases(self) -> tuple[FlowPhase, ...] | None:
         """One flow per round if each round's messages start and end together; else None."""
-        if self.start_delays.any() or not self.rounds.is_chained:
+        if not self.rounds.is_chained:
             return None
         phases = []
         for round_ in self.rounds:
-            phase = build_even_phase(round_, self.bandwidth, self.max_flow_rate)
+            phase = build_even_phase(round_, self.bandwidth)
             if phase is None:
                 break
             phases.append(phase)
@@ -370,7 +342,7 @@ class Traffic:
             return merge_similar_phases(phases)
         if self._lockstep_phase is None:
             return None
-        is_even = messages_end_together(self.rounds[0], self.bandwidth, self.max_flow_rate)
+        is_even = messages_end_together(self.rounds[0], self.bandwidth)
         return (self._lockstep_phase,) if is_even else None
 
     @cached_property
@@ -378,7 +350,7 @@ class Traffic:
         """The single repeated round as one flow timed by its slowest message, if exact."""
         if len(self.rounds) != 1:
             return None
-        return build_lockstep_phase(self.rounds[0], self.bandwidth, self.max_flow_rate)
+        return build_lockstep_phase(self.rounds[0], self.bandwidth)
 
     @cached_property
     def _phases(self) -> tuple[FlowPhase, ...]:
@@ -394,40 +366,29 @@ class Traffic:
     @cached_property
     def _isolated_time(self) -> Seconds:
         if self.single_flow:
-            return self._start_time + self.single_flow.time()
-        if self._lockstep_phase is not None and not self.start_delays.any():
-            return self._start_time + self._lockstep_phase.time()
+            return self.base_latency + self.single_flow.time()
+        if self._lockstep_phase is not None:
+            return self.base_latency + self._lockstep_phase.time()
         has_no_repeats = self.rounds.num_messages == self.rounds.num_distinct_messages
-        is_one_round = has_no_repeats and len(self.rounds) == 1 and not self.start_delays.any()
+        is_one_round = has_no_repeats and len(self.rounds) == 1
         if self.rounds and self.form == "expanded" and not is_one_round:
-            return simulate_isolated(self._isolated_rounds)
-        return self._start_time + sum(phase.time() for phase in self._phases)
-
-    @cached_property
-    def _start_time(self) -> Seconds:
-        """The time at which all participants have started."""
-        return self.base_latency + float(self.start_delays.max(initial=0.0))
+            return self.base_latency + simulate_isolated(self._isolated_rounds)
+        return self.base_latency + sum(phase.time() for phase in self._phases)
 
     def _simulate_round(self, round_: RoutedRound) -> FlowPhase:
         """Collapse a round into a phase that lasts as long as its messages in isolation."""
-        if uniform_flow := build_uniform_phase(round_, self.bandwidth, self.max_flow_rate):
+        if uniform_flow := build_uniform_phase(round_, self.bandwidth):
             return uniform_flow
-        time = staggered_time(round_, self.bandwidth, self.max_flow_rate)
+        time = staggered_time(round_, self.bandwidth)
         if time is None:
-            single_round, no_delay = [replace(round_, count=1)], self.start_delays * 0
-            isolated_rounds = IsolatedRounds.from_rounds(
-                single_round, self.bandwidth, no_delay, self.max_flow_rate
-            )
-            time = simulate_isolated(isolated_rounds)
+            single_round = [replace(round_, count=1)]
+            time = simulate_isolated(IsolatedRounds.from_rounds(single_round, self.bandwidth))
         return build_timed_phase(round_, self.bandwidth, time)
 
     @property
     def _isolated_rounds(self) -> IsolatedRounds:
         """The traffic's rounds on a private network of only the links that they use."""
-        start_delays = self.start_delays + self.base_latency
-        return IsolatedRounds.from_rounds(
-            self.rounds[:], self.bandwidth, start_delays, self.max_flow_rate
-        )
+        return IsolatedRounds.from_rounds(self.rounds[:], self.bandwidth)
 
 
 def total_link_bytes(calls: Sequence[tuple[Traffic, Count]]) -> FloatArray:

@@ -18,7 +18,7 @@ from tests.simulator.network.test_fair_rates import reference_rates
 property_settings = settings(derandomize=True, deadline=None, max_examples=60, database=None)
 
 
-def reference_simulation(router, rounds, latency, start_delays, max_rate):
+def reference_simulation(router, rounds, latency):
     """Simulate sends naively, event by event; return the last arrival and link bytes."""
     steps = [
         list(zip(round_.sender.tolist(), round_.receiver.tolist(), round_.size, strict=True))
@@ -49,7 +49,7 @@ def reference_simulation(router, rounds, latency, start_delays, max_rate):
         for send in list(waiting):
             round_index, src, dst, _ = send
             can_start = current_round[src] == round_index == current_round[dst]
-            if can_start and max(start_delays.get(src, 0), start_delays.get(dst, 0)) <= now:
+            if can_start:
                 waiting.remove(send)
                 delayed.append((now + routes[src, dst][1], send))
         for due_send in [pending_send for pending_send in delayed if pending_send[0] <= now]:
@@ -57,15 +57,13 @@ def reference_simulation(router, rounds, latency, start_delays, max_rate):
             _, src, dst, size = due_send[1]
             # A message without links arrives in the next iteration.
             in_flight.append([size if routes[src, dst][0] else 0.0, due_send[1]])
-        flows = [
+        flows = [  # each has a fast link of its own, since a message may cross none
             {**routes[src, dst][0], len(router.bandwidth) + flow_index: 1.0}
             for flow_index, (_, (_, src, dst, _)) in enumerate(in_flight)
         ]
-        capacities = [*router.bandwidth, *[max_rate] * len(flows)]
+        capacities = [*router.bandwidth, *[1000.0] * len(flows)]
         rates = reference_rates(flows, [1] * len(flows), capacities)
-        events = [ready_time for ready_time, _ in delayed] + [
-            start_delay for start_delay in start_delays.values() if start_delay > now
-        ]
+        events = [ready_time for ready_time, _ in delayed]
         events += [
             now + transfer_state[0] / flow_rate
             for transfer_state, flow_rate in zip(in_flight, rates, strict=True)
@@ -105,31 +103,21 @@ def random_networks_and_rounds(draw):
     for round_sends in draw(st.lists(sends, min_size=1, max_size=4)):
         sender, receiver, sizes = (np.array(column) for column in zip(*round_sends, strict=True))
         rounds.append(Round(sender, receiver, sizes, draw(st.integers(1, 2))))
-    start_delays = draw(st.dictionaries(host, st.sampled_from([0.5, 3.0]), max_size=2))
-    return router, rounds, draw(st.sampled_from([0.0, 0.5])), start_delays
+    return router, rounds, draw(st.sampled_from([0.0, 0.5]))
 
 
 @pytest.mark.slow
-@given(random_networks_and_rounds(), st.sampled_from([3.0, 1000.0]))
+@given(random_networks_and_rounds())
 @property_settings
-def test_per_message_time_and_link_bytes_match_a_naive_simulation(scenario, max_rate):
-    router, rounds, latency, start_delays = scenario
-    expected, link_bytes = reference_simulation(router, rounds, latency, start_delays, max_rate)
-    traffic = Traffic.from_rounds(
-        router,
-        [range(router.num_endpoints)],
-        rounds,
-        latency=latency,
-        max_flow_rate=max_rate,
-        delays=start_delays,
-    )
+def test_per_message_time_and_link_bytes_match_a_naive_simulation(scenario):
+    router, rounds, latency = scenario
+    expected, link_bytes = reference_simulation(router, rounds, latency)
+    traffic = Traffic.from_rounds(router, [range(router.num_endpoints)], rounds, latency=latency)
     clock = Clock()
     network = FluidNetwork(clock, router.bandwidth)
     done = traffic.run(network, expanded=True)
     clock.run(done)
-    participants = {*np.concatenate([[*round_.sender, *round_.receiver] for round_ in rounds])}
-    if set(start_delays) <= participants:
-        assert clock.now == pytest.approx(expected, rel=1e-6)
+    assert clock.now == pytest.approx(expected, rel=1e-6)
     assert traffic.isolated_time() == pytest.approx(clock.now, rel=1e-9)
     expected_bytes = [link_bytes[link] for link in range(len(router.bandwidth))]
     assert network.bytes_carried() == pytest.approx(expected_bytes, rel=1e-9)

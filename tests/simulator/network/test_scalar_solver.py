@@ -84,7 +84,7 @@ def test_collective_ends_at_the_same_time_with_and_without_vectorized_messages(
         degradations = dict(enumerate(np.random.default_rng(seed).uniform(0.3, 1.0, 16)))
         router = RoutedNetwork(network=network.with_degraded_links(degradations), spread=spread)
         rounds = COLLECTIVE_ALGORITHMS[collective].build_rounds(8, 1e6)
-        traffic = Traffic.from_rounds(router, [range(8)], rounds, latency=0.0, delays={3: 2e-4})
+        traffic = Traffic.from_rounds(router, [range(8)], rounds, latency=0.0)
         times = []
         for max_scalar_messages in (per_message_simulation.MAX_SCALAR_MESSAGES, 0):
             monkeypatch.setattr(per_message_simulation, "MAX_SCALAR_MESSAGES", max_scalar_messages)

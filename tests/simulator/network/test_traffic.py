@@ -207,21 +207,6 @@ def test_two_equal_collectives_double_the_time_and_the_bytes():
 
 
 @pytest.mark.parametrize("expanded", [False, True])
-def test_per_flow_rate_limit_is_enforced(expanded):
-    crossbar = make_router("star", 4)
-    collective = Traffic.from_rounds(
-        crossbar, [range(4)], ring_all_reduce_rounds(4, 4e6), latency=0.0, max_flow_rate=5e8
-    )
-    time, _ = simulate_together([collective], crossbar.bandwidth, expanded=expanded)
-    assert time == pytest.approx(6 * 1e6 / 5e8, rel=TIGHT_RTOL, abs=0)
-    # Each uses half of the bandwidth, so two fit.
-    concurrent_time, _ = simulate_together(
-        [collective, collective], crossbar.bandwidth, expanded=expanded
-    )
-    assert concurrent_time == pytest.approx(time, rel=TIGHT_RTOL, abs=0)
-
-
-@pytest.mark.parametrize("expanded", [False, True])
 def test_empty_messages_take_only_their_latencies(expanded):
     crossbar = make_router("star", 4)
     rank = np.arange(4)
@@ -233,17 +218,6 @@ def test_empty_messages_take_only_their_latencies(expanded):
     no_rounds = Traffic.from_rounds(crossbar, [range(4)], [], latency=0.25, base_latency=1.0)
     assert simulate_together([no_rounds], crossbar.bandwidth, expanded=expanded)[0] == 1.0
     assert no_rounds.isolated_time() == 1.0
-
-
-def test_late_rank_delays_a_ring_all_reduce_by_its_full_delay():
-    crossbar = make_router("star", 8)
-    on_time = Traffic.from_rounds(crossbar, [range(8)], ring_all_reduce_rounds(8, 8e6), latency=0.0)
-    late = Traffic.from_rounds(
-        crossbar, [range(8)], ring_all_reduce_rounds(8, 8e6), latency=0.0, delays={3: 0.01}
-    )
-    assert not late.is_even
-    expected = on_time.isolated_time() + 0.01
-    assert late.isolated_time() == pytest.approx(expected, rel=TIME_RTOL, abs=0)
 
 
 def test_send_to_self_takes_only_its_latency():
