@@ -8,7 +8,6 @@ from hypothesis import given, settings
 from hypothesis import strategies as st
 
 from rehearsal.simulator.api import simulate
-from rehearsal.simulator.engines.op_graph import OpGraph, OpTimes
 from rehearsal.simulator.memory.peak import find_peak
 from rehearsal.simulator.prediction.freeze import freeze_plan
 from rehearsal.simulator.prediction.results.step_prediction import simulate_job, simulate_timeline
@@ -179,30 +178,3 @@ def test_extrapolation_is_exact_with_shared_links(schedule, rounds, multipath):
     expected_breakdown = pytest.approx(astuple(full.breakdown), abs=RTOL * full.step_time_s)
     assert astuple(extrapolated.breakdown) == expected_breakdown
     assert extrapolated.timeline.spans[-1].end == pytest.approx(full.timeline.spans[-1].end)
-
-
-def two_op_graph(successors):
-    """Build a graph of two ops of one second each that take no CPU time."""
-    return OpGraph(
-        device_time=[1.0, 1.0],
-        end_if_idle=[1.0, 1.0],
-        host_time=[0.0, 0.0],
-        successors=successors,
-        num_predecessors=[0, len(successors[0])],
-        ops_by_rank=[[0, 1]],
-        ranks=[(0,), (0,)],
-        blocks_host=[False, False],
-    )
-
-
-def test_message_queue_excludes_an_op_that_ends_exactly_when_it_starts():
-    graph, times = two_op_graph([[1], []]), OpTimes(ready=[0.0, 1.0], end=[1.0, 2.0])
-    assert steady_state.find_back_to_back_ops(graph, times, [0, 1], 1.0, 1e-9) == [1]
-
-
-@pytest.mark.parametrize(("lag", "expected"), [(0.5, True), (1.5, False)])
-def test_backlog_is_extrapolated_only_if_producers_lead_it_by_one_rounds_growth(lag, expected):
-    # Op 0 produces the message of op 1, and ends one second before the queue reaches it.
-    graph = two_op_graph([[1], []])
-    times = OpTimes(ready=[0.0, 2.0], end=[1.0, 3.0], host_start=[0.0, 0.0])
-    assert steady_state.only_step_end_waits_for_queue(graph, times, [1], 0, lag) is expected

@@ -1,10 +1,12 @@
 """Messages on different streams share a node's NICs, even on a non-blocking network."""
 
+from dataclasses import astuple
+
 import pytest
 
 from rehearsal import Plan, simulate
 from rehearsal.simulator.prediction.freeze import freeze_plan
-from rehearsal.simulator.prediction.step import nic_contention
+from rehearsal.simulator.prediction.results.step_prediction import simulate_job
 from rehearsal.simulator.prediction.step.job import build_job, partition_plan
 from rehearsal.simulator.prediction.step.steady_state import analytical_step_time
 
@@ -38,10 +40,64 @@ def test_hsdp_across_nodes_is_bound_by_its_total_nic_bytes(micro_batches):
     assert sum(components) == pytest.approx(result.step_time_s)
 
 
-def test_nic_bytes_are_counted_without_lowering_the_step_again(monkeypatch):
-    monkeypatch.delattr(nic_contention, "get_workload")
-    job = build_job(freeze_plan(make_plan(3, 4, zero=2, shard=2)))
-    assert nic_contention.nic_wait_time(job, 0.0) > 0
+def make_slow_pipeline(micro_batches=32, gpus=1, nodes=8, **parallelism):
+    parallelism = {"pipeline": 8, "overlap_sends": True} | parallelism
+    replicas = nodes * gpus // parallelism["pipeline"] // parallelism.get("tensor", 1)
+    cluster = {"device": "a100", "nodes": nodes, "gpus_per_node": gpus}
+    return Plan.from_mapping(
+        {
+            "model": {"name": "llama2-7b", "attention": "flash"},
+            "batch": {"global": micro_batches * replicas, "micro": 1},
+            "parallelism": parallelism,
+            "training": {"precision": "fp16"},
+            "cluster": cluster | {"network": {"link": "ethernet-1"}},
+        }
+    )
+
+
+@pytest.mark.parametrize("engine", ["event", "analytical"])
+def test_activations_and_gradients_of_a_stage_share_its_nic(engine):
+    # An independent fluid model of 1F1B gives 36.3 s with this sharing, and 24.1 s without it.
+    result = simulate(make_slow_pipeline(), engine=engine)
+    assert result.step_time_s == pytest.approx(36.3, rel=0.02)
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize(
+    "options",
+    [
+        {"overlap_sends": False},
+        {"gpus": 8, "tensor": 8},
+        {"gpus": 4, "tensor": 4, "pipeline": 4, "schedule": "interleaved", "virtual_stages": 2},
+        {"pipeline": 4, "zero": 3},
+        {"gpus": 2, "nodes": 4, "pipeline": 1, "zero": 3, "shard": 4},
+    ],
+    ids=str,
+)
+def test_switch_equals_a_star_when_messages_contend(options):
+    plan = make_slow_pipeline(8, **options).replace({"model.layers": 8})
+    star = plan.replace({"cluster.network.topology": "star"})
+    result = simulate(plan)
+    assert result.step_time_s == pytest.approx(simulate(star).step_time_s, rel=0.04)
+    assert result.step_time_s > 1.04 * simulate(star, engine="analytical").step_time_s
+
+
+def test_wait_for_a_shared_nic_is_reported_with_the_messages():
+    report = simulate(make_slow_pipeline(8, overlap_sends=False)).to_json()
+    exposed = sum(row["exposed_s"] for row in report["messages"])
+    assert exposed > sum(row["alone_s"] for row in report["messages"])
+    assert report["kernels_slowed_s"] < 0.01 * report["step_time_s"]
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("overlap_sends", [True, False])
+def test_long_step_with_shared_nics_is_extrapolated_from_its_mean_round(overlap_sends):
+    plan = make_slow_pipeline(400, overlap_sends=overlap_sends)
+    result, full = simulate(plan), simulate_job(build_job(freeze_plan(plan)), "event", 0)
+    assert result.rounds.num_extra_rounds > 300
+    assert result.step_time_s == pytest.approx(full.step_time_s, rel=0.03)
+    assert sum(astuple(result.breakdown)) == pytest.approx(result.step_time_s)
+    assert result.breakdown.compute_s == pytest.approx(full.breakdown.compute_s, rel=0.05)
 
 
 def test_middle_pipeline_stage_is_bound_by_both_directions_sharing_one_nic():

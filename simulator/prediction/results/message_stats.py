@@ -235,11 +235,15 @@ def _charge_compute_stream(
         if span.op.sequence in routed_traffic:
             _apportion_exposed_time(totals_by_kind, weight * span.communication, exposed_by_kind)
             continue
-        # What the blocking messages do not explain is the slowdown of overlapped kernels.
-        slowdown_time += span.communication
+        # What the blocking messages do not explain is the slowdown of overlapped kernels, and
+        # beyond its maximum the wait for shared NICs.
+        delay = span.communication
         for kind, totals in totals_by_kind.items():
             exposed_by_kind[kind] += weight * totals.blocking_time
-            slowdown_time -= totals.blocking_time
+            delay -= totals.blocking_time
+        nic_wait = max(delay - job.profile.overlap_slowdown * span.compute, 0.0)
+        _apportion_exposed_time(totals_by_kind, weight * nic_wait, exposed_by_kind)
+        slowdown_time += delay - nic_wait
     return slowdown_time
 
 

@@ -76,10 +76,7 @@ def time_full_step(job: Job, step_timeline: Timeline) -> TimedStep:
 
 def _add_stalls(step: JobTimeline, extrapolation: StepExtrapolation) -> TimedStep:
     job, step_timeline = step
-    longer_job, shorter_job = extrapolation.longer[0], extrapolation.shorter[0]
-    nic_stall = nic_wait_time(
-        longer_job, step_timeline.step_time, shorter_job, max(extrapolation.num_extra_rounds - 1, 0)
-    )
+    nic_stall = nic_wait_time(extrapolation.longer[0], step_timeline.step_time)
     # The loader also prefetches during the NIC stall, so that stall comes first.
     input_wait = data_loader_wait(job.resolved, step_timeline.step_time + nic_stall)
     return TimedStep(step, extrapolation, nic_stall, input_wait)

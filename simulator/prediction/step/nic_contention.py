@@ -1,28 +1,36 @@
-"""The extra step time when concurrent messages share a node's NICs.
+"""The delay when concurrent messages share a node's NICs.
 
-On a non-blocking network, each message is timed as if it had the NICs to itself. But messages on
+On the default switch, each message is first timed as if it had the NICs to itself. But messages on
 different streams overlap, such as HSDP's reduce-scatter and all-reduce, or a stage's sends in both
-directions. A step therefore takes at least as long as the busiest node needs to transfer all its
-bytes. On a routed network, the event engine models this. The same bound holds for the links between
-sites and for the limits of hosts, so that the analytical engine respects them too.
+directions. If they overload a node's NICs, the step is simulated again with shared ports, in either
+engine. On a routed network, the event engine shares every link, and a bound on the whole step keeps
+the analytical engine within the rates of hosts and of the links between sites.
 
-Limits: this bounds the whole step, so it misses contention within a part of the step.
+Limits: the switch ignores a delay of less than `MAX_IGNORED_DELAY` of the step.
 """
 
 from __future__ import annotations
 
 from collections import Counter, defaultdict
-from collections.abc import Iterator
+from collections.abc import Hashable, Iterator
+from dataclasses import replace
+from functools import lru_cache
+from math import prod
 
-from rehearsal.simulator.lowering.cache import get_workload
+from rehearsal.simulator.engines.op_graph import OpGraph, OpTimes
+from rehearsal.simulator.engines.shared_ports import (
+    PortLoads,
+    SharedPortSimulation,
+    measure_overload,
+)
 from rehearsal.simulator.prediction.step.job import Job
-from rehearsal.simulator.pricing.link_calibration import get_protocol_fits, large_message_bandwidth
-from rehearsal.simulator.pricing.scheduled_plan import ScheduledPlan
 from rehearsal.simulator.pricing.site_links import busiest_link_time
-from rehearsal.simulator.pricing.transport import host_limit
+from rehearsal.simulator.pricing.transport import node_bandwidth
 from rehearsal.simulator.primitives.mesh import ParallelDims
 from rehearsal.simulator.primitives.workload import (
+    LAYER_AXES,
     Axis,
+    KernelSequence,
     Message,
     OverlappedMessage,
     Pattern,
@@ -30,46 +38,39 @@ from rehearsal.simulator.primitives.workload import (
 )
 from rehearsal.topologies.units import Bytes, Ratio, Seconds
 
+MAX_IGNORED_DELAY: Ratio = 0.02
+"""Of the step. Less is not worth a second simulation, which may also lose the steady state."""
 _MAX_NODES_PER_STAGE = 4  # enough, because the placement of groups repeats
 
 _MessageKind = tuple[Pattern, Axis, tuple[int, int]]
 _Port = tuple[int, str]  # a node, and "in" or "out"
 
 
-def nic_wait_time(
-    job: Job, step_time: Seconds, shorter: ScheduledPlan | None = None, extra_rounds: int = 0
-) -> Seconds:
-    """Return the time by which the busiest node's NIC traffic outlasts the step.
+def share_nics(job: Job, graph: OpGraph, times: OpTimes) -> OpTimes:
+    """Return the op times with shared NICs, given the `times` of messages that have their own."""
+    if job.routed is not None or job.cluster.num_nodes == 1:
+        return times
+    loads = _find_port_loads(job)
+    # At worst, the delays of all stages add up.
+    max_delay = job.cost_model.dims.pipeline * measure_overload(graph, times, loads)
+    if max_delay <= MAX_IGNORED_DELAY * max(times.end):
+        return times
+    simulation = SharedPortSimulation(graph, loads)
+    simulation.start()
+    simulation.clock.run()
+    sequences, indices = job.workload.sequences, job.workload.op_table.sequence_indices
+    network_time = {
+        op_index: job.timings[sequences[indices[op_index]]].comm_time + delay
+        for op_index, delay in simulation.delays.items()
+    }
+    return replace(simulation.to_times(), network_time=network_time)
 
-    Args:
-        job: The full step, or one with fewer micro-batches from which it is extrapolated.
-        step_time: The full step's time without NIC contention [s].
-        shorter: `job` with one round (one period of the schedule) less.
-        extra_rounds: How many more rounds the full step has than `job`.
-    """
-    cluster = job.cluster
-    if job.routed is not None:
-        return max(_site_link_time(job), _host_time(job), step_time) - step_time
-    if cluster.num_nodes == 1:
+
+def nic_wait_time(job: Job, step_time: Seconds) -> Seconds:
+    """Return the time by which a routed job's busiest host or link between sites outlasts it."""
+    if job.routed is None:
         return 0.0
-    growth_per_round = 1 - len(shorter.schedule[0]) / len(job.schedule[0]) if shorter else 0.0
-    # A cheap upper bound usually makes counting the bytes unnecessary.
-    if _max_serial_message_time(job) * (1 + extra_rounds * growth_per_round) <= step_time:
-        return 0.0
-    bytes_by_port = _port_bytes(job)
-    shorter_bytes_by_port = _port_bytes(shorter) if shorter and extra_rounds else bytes_by_port
-    full_step_bytes = (
-        size + extra_rounds * (size - shorter_bytes_by_port[port])
-        for port, size in bytes_by_port.items()
-    )
-    max_port_bytes = max(full_step_bytes, default=0)
-    link = cluster.network
-    bandwidth = max(
-        large_message_bandwidth(fit, link) for fit in get_protocol_fits(link, job.profile)
-    )
-    one_process = job.cost_model.servers is not None
-    limit = host_limit(cluster, job.profile, one_process=one_process)
-    return max(max_port_bytes / min(cluster.adapters_per_node * bandwidth, limit) - step_time, 0.0)
+    return max(_site_link_time(job), _host_time(job), step_time) - step_time
 
 
 def _site_link_time(job: Job) -> Seconds:
@@ -92,80 +93,89 @@ def _host_time(job: Job) -> Seconds:
     return busiest_host_time(calls) if calls else 0.0
 
 
-def _max_serial_message_time(job: Job) -> Seconds:
-    """Return an upper bound on the time to send all of a node's messages one by one [s]."""
-    slowdown = 1 + job.profile.overlap_slowdown
-    time_by_rank = [0.0] * len(job.workload.sim_ranks)
-    for sequence, ranks, count in job.workload.iter_calls():
-        timing = job.timings[sequence]
-        for rank in ranks:
-            time_by_rank[rank] += count * (timing.comm_time + slowdown * timing.overlapped_time)
-    dims, devices_per_node = job.cost_model.dims, job.cluster.devices_per_node
-    shares_nodes = dims.is_pp_before_dp or dims.ranks_per_stage % devices_per_node
-    return max(time_by_rank) * (min(dims.pipeline, devices_per_node) if shares_nodes else 1)
+def _find_port_loads(job: Job) -> PortLoads:
+    """Return the fraction of each node's NIC bandwidth that each op needs while it runs."""
+    one_process = job.cost_model.servers is not None
+    bandwidth = node_bandwidth(job.cluster, job.profile, 2, one_process=one_process)
+    table, loads_by_call = job.workload.op_table, dict[Hashable, dict[Hashable, Ratio]]()
+    max_ranks = _count_distinct_ranks(job.cost_model.dims, job.cluster.devices_per_node)
+    for index, ranks in table.call_counts:
+        sequence = job.workload.sequences[index]
+        if port_bytes := _count_port_bytes(job, sequence, ranks, max_ranks):
+            # An algorithm may send less than a ring, and no op delays itself.
+            capacity = max(bandwidth * job.timings[sequence].device_time, *port_bytes.values())
+            loads_by_call[index, ranks] = {port: n / capacity for port, n in port_bytes.items()}
+    calls = enumerate(zip(table.sequence_indices, table.ranks, strict=True))
+    return {op_index: loads_by_call[call] for op_index, call in calls if call in loads_by_call}
 
 
-def _port_bytes(scheduled_plan: ScheduledPlan) -> dict[_Port, Bytes]:
-    """Return the NIC bytes per step by `(node, direction)`, for each stage's first nodes."""
-    plan, schedule = scheduled_plan.resolved, scheduled_plan.schedule
-    workload = scheduled_plan.workload if isinstance(scheduled_plan, Job) else None
-    if workload is None or len(workload.sim_ranks) > len(schedule):  # needs one rank per stage
-        workload = get_workload(plan, scheduled_plan.stages, schedule)
-    bytes_by_kind: dict[tuple[int, _MessageKind], Bytes] = defaultdict(float)
-    for sequence, (stage, *_), num_ops in workload.iter_calls():
-        for item, _, count in iter_leaf_items(sequence.items, sequence.phase):
-            message = item.message if isinstance(item, OverlappedMessage) else item
-            if isinstance(message, Message) and message.time is None and not message.sends:
-                message_kind = message.pattern, message.axis, message.pair
-                bytes_by_kind[stage, message_kind] += num_ops * count * message.num_bytes
-    dims, devices_per_node = scheduled_plan.cost_model.dims, scheduled_plan.cluster.devices_per_node
+def _count_distinct_ranks(dims: ParallelDims, gpus_per_node: int) -> int:
+    """Return how many of a stage's first ranks show the traffic of all its nodes."""
+    spans = (prod(dims.device_layout(axis)) for axis in (*LAYER_AXES, "shard", "data"))
+    is_aligned = all(span % gpus_per_node == 0 or gpus_per_node % span == 0 for span in spans)
+    return gpus_per_node * (1 if is_aligned and not dims.is_pp_before_dp else _MAX_NODES_PER_STAGE)
+
+
+def _count_port_bytes(
+    job: Job, sequence: KernelSequence, ranks: tuple[int, ...], max_ranks: int
+) -> dict[_Port, Bytes]:
+    """Return the bytes of an op on `ranks` at each port, if each stands for `max_ranks` at most."""
+    bytes_by_kind: dict[_MessageKind, Bytes] = defaultdict(float)
+    for item, _, count in iter_leaf_items(sequence.items, sequence.phase):
+        message = item.message if isinstance(item, OverlappedMessage) else item
+        if isinstance(message, Message) and message.time is None and not message.sends:
+            bytes_by_kind[message.pattern, message.axis, message.pair] += count * message.num_bytes
+    dims, gpus_per_node = job.cost_model.dims, job.cluster.devices_per_node
     bytes_by_port: dict[_Port, Bytes] = defaultdict(float)
-    num_ranks = min(int(dims.ranks_per_stage), _MAX_NODES_PER_STAGE * devices_per_node)
-    for (stage, message_kind), size in bytes_by_kind.items():
-        for local_rank in range(num_ranks):
-            for port, traffic_fraction in _iter_port_fractions(
-                scheduled_plan, message_kind, stage, local_rank
-            ):
-                bytes_by_port[port] += traffic_fraction * size
-    return bytes_by_port
+    for rank in map(job.workload.sim_ranks.__getitem__, ranks):
+        first = dims.index_in_stage(rank)
+        indices = range(first, first + min(rank.multiplicity, max_ranks))
+        for kind, size in bytes_by_kind.items():
+            for port, share in _sum_port_shares(dims, gpus_per_node, kind, rank.pipeline, indices):
+                bytes_by_port[port] += share * size
+    return {port: size for port, size in bytes_by_port.items() if size}
 
 
-def _iter_port_fractions(
-    scheduled_plan: ScheduledPlan, kind: _MessageKind, stage: int, local_rank: int
+@lru_cache(maxsize=4096)
+def _sum_port_shares(
+    dims: ParallelDims, gpus_per_node: int, kind: _MessageKind, stage: int, indices: range
+) -> list[tuple[_Port, Ratio]]:
+    """Return how many times the size of a message crosses each port, if some ranks send it."""
+    shares: dict[_Port, Ratio] = defaultdict(float)
+    for index in indices:
+        for port, share in _iter_port_shares(dims, gpus_per_node, kind, stage, index):
+            shares[port] += share
+    return list(shares.items())
+
+
+def _iter_port_shares(
+    dims: ParallelDims, gpus_per_node: int, kind: _MessageKind, stage: int, index: int
 ) -> Iterator[tuple[_Port, Ratio]]:
-    """Yield `((node, direction), fraction)`: how much of a rank's message crosses the NICs."""
+    """Yield how much of the message of a stage's rank `index` crosses each port."""
     pattern, axis, pair = kind
-    dims, devices_per_node = scheduled_plan.cost_model.dims, scheduled_plan.cluster.devices_per_node
-    if pattern == "send":
-        sender, receiver = (dims.device_index(end, local_rank) // devices_per_node for end in pair)
-        if sender != receiver:
-            yield from (((sender, "out"), 1.0), ((receiver, "in"), 1.0))
+    device = dims.device_index(stage, index)
+    node = device // gpus_per_node
+    if axis in {"pipeline", "embedding"}:
+        first, second = pair if axis == "pipeline" else (0, int(dims.pipeline) - 1)
+        peer = dims.device_index(first + second - stage, index) // gpus_per_node
+        if peer != node and (stage == first or pattern != "send"):
+            yield from (((node, "out"), 1.0), ((peer, "in"), 1.0))
         return
-    device = dims.device_index(stage, local_rank)
-    node, group = device // devices_per_node, _group_devices(dims, axis, device, local_rank)
-    node_devices = range(node * devices_per_node, (node + 1) * devices_per_node)
+    group = _group_devices(dims, axis, device, index)
+    node_devices = range(node * gpus_per_node, (node + 1) * gpus_per_node)
     num_local = sum(peer in group for peer in node_devices)
-    num_nodes = min(len(group), group[-1] // devices_per_node - group[0] // devices_per_node + 1)
-    remote_fraction = 1 - num_local / len(group)
-    match pattern:
-        case "push" | "pull" if scheduled_plan.resolved.synchronization.dedicated_servers:
-            yield (node, "out" if pattern == "push" else "in"), 1 / num_local
-            return
-        case "push" | "pull":
-            traffic_fraction = (1 - 1 / scheduled_plan.cluster.num_nodes) / num_local
-        case "all-reduce" if scheduled_plan.cost_model.dp_algorithm == "in-network":
-            traffic_fraction = (num_nodes > 1) / num_local
-        case "all-reduce":
-            traffic_fraction = 2 * (1 - 1 / num_nodes) / num_local
-        case "all-gather" | "reduce-scatter":
-            traffic_fraction = remote_fraction / num_local
-        case "all-to-all":
-            traffic_fraction = remote_fraction
-        case "neighbour-exchange":
-            traffic_fraction = (num_nodes > 1) / num_local
-        case _:
-            return
-    yield from (((node, "out"), traffic_fraction), ((node, "in"), traffic_fraction))
+    ring_share = (1 - 1 / len(group)) / num_local
+    # A pull has no share, because `share_server_links` has charged it to its push.
+    share = {
+        "all-reduce": 2 * ring_share,
+        "all-gather": ring_share,
+        "reduce-scatter": ring_share,
+        "push": ring_share,
+        "all-to-all": 1 - num_local / len(group),
+        "neighbour-exchange": 1 / num_local,
+    }.get(pattern, 0.0)
+    if num_local < len(group):
+        yield from (((node, "out"), share), ((node, "in"), share))
 
 
 def _group_devices(dims: ParallelDims, axis: Axis, device: int, local_rank: int) -> range:

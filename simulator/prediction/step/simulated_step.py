@@ -14,6 +14,7 @@ from typing import NamedTuple
 from rehearsal.simulator.engines.longest_path import compute_longest_path
 from rehearsal.simulator.engines.op_graph import OpGraph, OpTimes, raise_deadlock
 from rehearsal.simulator.prediction.step.job import Job, build_job_graph
+from rehearsal.simulator.prediction.step.nic_contention import share_nics
 from rehearsal.simulator.prediction.step.step_time import step_time
 from rehearsal.simulator.pricing.price import OpTiming
 from rehearsal.simulator.primitives.workload import KernelSequence, Workload
@@ -56,7 +57,8 @@ def run_ops(job: Job, engine: Callable[[OpGraph], OpTimes] = compute_longest_pat
     key = _GraphKey(job.workload, job.timings, job.profile.overlap_slowdown, cores, job)
     # The cache would keep a topology graph or a huge workload alive.
     is_large = job.routed is not None or len(job.workload.op_table.ranks) > _MAX_CACHED_OPS
-    return SimulatedStep(job, *(_run_graph.__wrapped__ if is_large else _run_graph)(key, engine))
+    graph, times = (_run_graph.__wrapped__ if is_large else _run_graph)(key, engine)
+    return SimulatedStep(job, graph, share_nics(job, graph, times))
 
 
 @lru_cache(maxsize=32)

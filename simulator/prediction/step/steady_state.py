@@ -11,23 +11,20 @@ D and at D - T. Each further round therefore adds exactly T, and the result equa
 simulation up to rounding.
 
 This test fails if a stream's queue of ops (its backlog) grows or shrinks. In that case a longer
-step is tried, and finally the full one. `_find_backlog_period` covers a growing backlog in a very
-long step on one rank.
+step is tried, and finally the full one. `_estimate_period` covers a growing backlog in a very long
+step on one rank, and messages that share the NICs of a switch, which may never repeat exactly.
 """
 
 from __future__ import annotations
 
 from collections.abc import Callable, Collection, Iterator, Sequence
-from dataclasses import replace
 from math import ceil, inf
 from operator import itemgetter
 from typing import NamedTuple
 from weakref import WeakKeyDictionary
 
-from rehearsal.simulator.engines.op_dependencies import get_workload_order
-from rehearsal.simulator.engines.op_graph import OpGraph, OpTimes
+from rehearsal.simulator.engines.op_graph import OpGraph
 from rehearsal.simulator.lowering.plan_schedule import build_plan_schedule
-from rehearsal.simulator.planning.resolved_plan import ResolvedPlan
 from rehearsal.simulator.planning.tables.cluster import ClusterSection
 from rehearsal.simulator.prediction.step.job import (
     Job,
@@ -50,69 +47,12 @@ _MAX_SIMULATED_FRACTION_ROUTED: Ratio = 0.45
 # A step with a backlog is simulated in full up to this many ops. Its streams drift, so only a full
 # run attributes the exposed time exactly to each kind of message.
 _MAX_BACKLOG_OPS = 100_000
+_MIN_AVERAGED_MICROBATCHES = 32
 
 
 def launch_lead_time(graph: OpGraph, index: int) -> Seconds:
     """Return how long before an op is ready the CPU must start launching it to cause no delay."""
     return max(graph.host_time[index], graph.end_if_idle[index] - graph.device_time[index])
-
-
-def find_back_to_back_ops(
-    graph: OpGraph, times: OpTimes, stream: Sequence[int], since: Seconds, tolerance: Seconds
-) -> list[int]:
-    """Return a stream's ops from the one running at `since` until it first idles."""
-    queued_ops: list[int] = []
-    for op_index in stream:
-        ready, end = times.ready[op_index], times.end[op_index]
-        if end <= since:
-            continue
-        if (
-            ready > (times.end[queued_ops[-1]] if queued_ops else since) + tolerance
-            or not graph.device_time[op_index]
-            or end - ready > graph.device_time[op_index] + tolerance
-            or graph.blocks_host[op_index]
-        ):
-            break
-        queued_ops.append(op_index)
-    return queued_ops
-
-
-def only_step_end_waits_for_queue(
-    graph: OpGraph, times: OpTimes, queue: Sequence[int], last_round_start: int, lag: Seconds
-) -> bool:
-    """Return whether a backlog of queued messages delays only the end of the step.
-
-    Args:
-        graph: The ops of one rank, in program order.
-        times: The op times of a short step.
-        queue: Messages that run back to back.
-        last_round_start: The first op of the last full round.
-        lag: The backlog growth per round [s]. With this margin, the result also holds for the step
-            with one round less.
-    """
-    ready, end, queued = times.ready, times.end, set(queue)
-    drain_time = end[queue[-1]]
-    if any(
-        successor not in queued and ready[successor] < drain_time
-        for index in queue
-        for successor in graph.successors[index]
-    ):
-        return False
-    is_host_early = True  # until it waits for an op behind the queue
-    for index in range(last_round_start, len(end)):
-        if index not in queued and ready[index] < drain_time:
-            needed_times = (ready[i] for i in graph.successors[index] if i in queued)
-            if end[index] + lag > min(needed_times, default=drain_time):
-                return False
-        elif is_host_early:
-            # The host must not delay these ops, since it gains less in a round.
-            issue_time = times.host_start[index]
-            if graph.blocks_host[index]:
-                issue_time = times.host_start[index - 1] + graph.host_time[index - 1]
-                is_host_early = False
-            if issue_time + launch_lead_time(graph, index) + lag > ready[index]:
-                return False
-    return True
 
 
 TimeWindow = tuple[Seconds, Seconds]
@@ -164,15 +104,18 @@ def find_steady_state(
 
     `run_job` simulates a short step, and `seed` seeds hashed routing.
     """
+    earlier, earlier_extra_rounds = None, 0
     for shorter_plan, short_plan, extra_rounds in iter_short_steps(scheduled_plan):
         short_step = run_job(lower_and_time(short_plan, seed=seed))
         period = _find_period(short_step, shorter_plan)
-        if period is None and _may_extrapolate_backlog(short_step, scheduled_plan.resolved):
-            period = _find_backlog_period(short_step, shorter_plan)
+        if period is None and earlier is not None:
+            num_rounds = earlier_extra_rounds - extra_rounds
+            period = _estimate_period(short_step, shorter_plan, earlier, num_rounds)
         if period is not None:
             return SteadyState(
                 short_step, shorter_plan, period.time, extra_rounds, period.windows, period.lag
             )
+        earlier, earlier_extra_rounds = short_step, extra_rounds
     return None
 
 
@@ -227,8 +170,7 @@ def analytical_step_time(scheduled_plan: ScheduledPlan) -> Seconds:
     if steady_state is None:
         full_step = run_ops(lower_and_time(add_schedule(scheduled_plan)))
         return full_step.time + nic_wait_time(full_step.job, full_step.time)
-    job, time = steady_state.short_step.job, steady_state.time
-    return time + nic_wait_time(job, time, steady_state.shorter, steady_state.extra_rounds)
+    return steady_state.time + nic_wait_time(steady_state.short_step.job, steady_state.time)
 
 
 class _Period(NamedTuple):
@@ -316,64 +258,34 @@ def _find_all_cycles(step: SimulatedStep, shorter_plan: ScheduledPlan) -> list[_
     return cache[passes_per_round]
 
 
-def _may_extrapolate_backlog(short_step: SimulatedStep, plan: ResolvedPlan) -> bool:
-    """Return whether a step has one rank, no shared links and too many ops to simulate."""
-    job = short_step.job
-    if len(job.workload.sim_ranks) > 1 or job.routed is not None:
-        return False
-    num_microbatches = sum(action.kind == "F" for action in job.schedule[0])
-    num_ops = len(short_step.graph.device_time)
-    return num_ops * plan.num_microbatches > _MAX_BACKLOG_OPS * num_microbatches
+def _estimate_period(
+    step: SimulatedStep, shorter_plan: ScheduledPlan, earlier: SimulatedStep, num_rounds: int
+) -> _Period | None:
+    """Return the mean time of the `num_rounds` rounds that `step` has beyond `earlier`, or None.
 
-
-def _find_backlog_period(step: SimulatedStep, shorter_plan: ScheduledPlan) -> _Period | None:
-    """Return the time per round of micro-batches if one stream falls ever further behind.
-
-    In HSDP on a slow link, for example, a round's all-reduces take `period`, longer than its
-    `compute_period`, and queue up. If their stream never idles and only the end of the step waits
-    for it, each further round adds `period`. Otherwise the result is None. This assumes one
-    simulated rank without link contention.
+    It is exact for a backlog on one rank, such as HSDP's all-reduces on a slow link: their stream
+    never idles, so each round adds the same time. Rounds that share NICs vary around it.
     """
-    graph, times = step.graph, step.times
-    cycle = _find_cycle(step, 0, len(step.job.schedule[0]) - len(shorter_plan.schedule[0]))
-    if cycle is None:
+    cycles, end = _find_all_cycles(step, shorter_plan), step.times.end
+    rounds = [[(end[b] - end[a], end[b]) for a, b in cycle.compute_pairs] for cycle in cycles]
+    if step.job.routed is not None or not rounds or not all(rounds):
         return None
-    tolerance = _RELATIVE_TOLERANCE * max(times.end)
-    drain_time = _first_ready_time(step, cycle.drain)
-    window = _last_round_window(step, cycle, drain_time + tolerance)
-    if window is None:
-        return None
-    compute_period = window[1] - window[0]
-    drain_time = min(drain_time, compute_period + _first_ready_time(step, cycle.last_round))
-    ops, last_round = step.job.workload.ops, range(cycle.stop, cycle.stop + cycle.length)
-    stream_name = ops[max(last_round, key=times.end.__getitem__)].stream
-    stream = [index for index, op in enumerate(ops) if op.stream == stream_name]
-    queued_ops = find_back_to_back_ops(
-        graph, times, stream, drain_time - 2 * compute_period, tolerance
-    )
-    round_messages = [index for index in last_round if ops[index].stream == stream_name]
-    period = sum(graph.device_time[index] for index in round_messages)
-    # `drain_time` may have moved since the first window was found.
-    window = _last_round_window(step, cycle, drain_time + tolerance)
-    is_message = get_workload_order(step.job.workload).is_message
-    if window is None or period <= compute_period or round_messages[-1] not in queued_ops:
-        return None
-    # The other streams are tested as if the lagging one had ended at the start.
-    other_times = replace(times, ready=list(times.ready), end=list(times.end))
-    for index in stream:
-        other_times.ready[index] = other_times.end[index] = -inf
-    compared_window = (drain_time - compute_period + tolerance, drain_time)
-    is_proven = (
-        all(is_message[index] for index in queued_ops)
-        and _is_periodic(
-            step._replace(times=other_times), cycle, compute_period, compared_window, tolerance
-        )
-        and _is_host_steady(step, cycle, cycle.stop - 1, compute_period, tolerance)
-        and only_step_end_waits_for_queue(
-            graph, times, queued_ops, cycle.stop, period - compute_period
-        )
-    )
-    return _Period(period, (window,), period - compute_period) if is_proven else None
+    period = (step.time - earlier.time) / num_rounds
+    length = min(period, *(max(rank_rounds)[0] for rank_rounds in rounds))
+    count, earlier_count = (_count_microbatches(each.job) for each in (step, earlier))
+    if step.times.network_time and earlier.times.network_time:
+        is_steady = count - earlier_count >= _MIN_AVERAGED_MICROBATCHES
+    else:
+        num_ops = len(end) * step.job.resolved.num_microbatches / count
+        is_steady = len(rounds) == 1 and length < period and num_ops > _MAX_BACKLOG_OPS
+    # Each rank's window is its most typical round.
+    ends = (min(each for each in rank_rounds if each[0] >= length)[1] for rank_rounds in rounds)
+    windows = tuple((window_end - length, window_end) for window_end in ends)
+    return _Period(period, windows, period - length) if is_steady else None
+
+
+def _count_microbatches(job: Job) -> int:
+    return 1 + max(action.microbatch for actions in job.schedule for action in actions)
 
 
 def _find_cycle(step: SimulatedStep, rank: int, passes_per_round: int) -> _ProgramCycle | None:
