@@ -98,6 +98,7 @@ def test_context_parallel_step_with_shared_nics_is_equal_on_star_and_non_blockin
             "cluster": cluster_section("roce-10", 2, per_node=4, nodes=2),
         }
     )
+    plan = plan.replace({"synchronization.overlap": False})  # or gradients contend with them
     plans = (plan, plan.replace(STAR))
     non_blocking_time, star_time = (
         simulate(variant, engine="analytical").step_time_s for variant in plans

@@ -24,7 +24,7 @@ RTOL = 1e-9
 SAMPLING_RTOL = 2e-3
 FOLDED_OVERLAP_RTOL, FOLDED_ROUTES_RTOL, FOLDED_PLACEMENT_RTOL = 0.02, 0.01, 0.1
 STAR_RTOL, CONVOY_RTOL = 0.02, 0.03
-STALENESS_RTOL = 0.05
+STALENESS_RTOL = SHARED_NICS_RTOL = 0.05
 TRAINING_LAWS, COLLECTIVE_LAWS, ROLLOUT_LAWS, SIMILARITY_SEARCH_LAWS = [], [], [], []
 
 
@@ -119,6 +119,17 @@ def law(*registries):
         return function
 
     return register
+
+
+def waits_for_nics(result):
+    """Return whether concurrent messages delay each other on the switch."""
+    job, timeline = result.rounds.longer
+    slowdown = job.profile.overlap_slowdown
+    return job.routed is None and any(
+        span.communication - job.timings[span.op.sequence].comm_time
+        > slowdown * span.compute + RTOL * timeline.step_time
+        for span in timeline.spans
+    )
 
 
 def _is_below(value, bound, tolerance=RTOL):
@@ -237,7 +248,7 @@ def _max_links_per_host(case):
 @law(TRAINING_LAWS)
 def exposed_within_duration(case):
     """Check that no kind of message is exposed for longer than it takes."""
-    if case.result.run is not None or case.result.routed is not None:
+    if case.result.run is not None or case.result.routed is not None or waits_for_nics(case.result):
         return  # Exception: on shared links a message takes longer than it does alone.
     if case.plan.get("synchronization.compression"):
         return  # Exception: the wait for a compressed message includes its compression kernels.
@@ -329,6 +340,10 @@ def folding_equals_full(case):
         # Exception: folding keeps a class of replicas in lockstep. If they straddle nodes
         # differently, their messages meet on the links at different times.
         case.exceptions["folded_placement"] = ratio
+        return
+    if abs(ratio - 1) <= SHARED_NICS_RTOL and (waits_for_nics(folded) or waits_for_nics(full)):
+        # Exception: a folded pass knows which share of its time it needs the NICs, but not when.
+        case.exceptions["folded_nics"] = ratio
         return
     has_site_latency = case.plan.get("cluster.sites.latency", "0 s") != "0 s"
     is_stepwise = has_site_latency and case.plan.get("synchronization.algorithm") == "tree"

@@ -11,7 +11,7 @@ from rehearsal.simulator.engines.network import Traffic
 from rehearsal.simulator.prediction.results.prediction import Prediction
 from rehearsal.simulator.prediction.runs.node_links import NodeLinks, NodeMessages
 from rehearsal.simulator.prediction.step.job import Job
-from rehearsal.simulator.prediction.step.nic_contention import _port_bytes
+from rehearsal.simulator.prediction.step.nic_contention import count_busiest_port_bytes
 from rehearsal.topologies.graphs.ragged_arrays import segment_sum
 from rehearsal.topologies.units import Count, Ratio
 
@@ -43,7 +43,7 @@ def list_step_messages(steps: Sequence[Prediction], nodes_per_worker: int) -> No
             worker, position = np.divmod(node, nodes_per_worker)
             peer = node - position + (position + 1) % nodes_per_worker
             # A port of the job may be that of an NVLink domain, which has several hosts.
-            size = max(_port_bytes(job).values(), default=0.0) * job.cluster.num_nodes
+            size = count_busiest_port_bytes(job) * job.cluster.num_nodes
             messages = NodeMessages(worker, node, peer, np.full(len(node), size / nodes_per_worker))
         has_step = np.array([worker_step is step for worker_step in steps])
         parts.append(messages.select(has_step[messages.group]))

@@ -15,6 +15,7 @@ from collections import Counter, defaultdict
 from collections.abc import Hashable, Iterator
 from dataclasses import replace
 from functools import lru_cache
+from itertools import product
 from math import prod
 
 from rehearsal.simulator.engines.op_graph import OpGraph, OpTimes
@@ -43,6 +44,7 @@ MAX_IGNORED_DELAY: Ratio = 0.02
 _MAX_NODES_PER_STAGE = 4  # enough, because the placement of groups repeats
 
 _MessageKind = tuple[Pattern, Axis, tuple[int, int]]
+_Call = tuple[int, tuple[int, ...]]  # the index of a kernel sequence, and the ranks that run it
 _Port = tuple[int, str]  # a node, and "in" or "out"
 
 
@@ -97,16 +99,47 @@ def _find_port_loads(job: Job) -> PortLoads:
     """Return the fraction of each node's NIC bandwidth that each op needs while it runs."""
     one_process = job.cost_model.servers is not None
     bandwidth = node_bandwidth(job.cluster, job.profile, 2, one_process=one_process)
-    table, loads_by_call = job.workload.op_table, dict[Hashable, dict[Hashable, Ratio]]()
-    max_ranks = _count_distinct_ranks(job.cost_model.dims, job.cluster.devices_per_node)
-    for index, ranks in table.call_counts:
-        sequence = job.workload.sequences[index]
-        if port_bytes := _count_port_bytes(job, sequence, ranks, max_ranks):
-            # An algorithm may send less than a ring, and no op delays itself.
-            capacity = max(bandwidth * job.timings[sequence].device_time, *port_bytes.values())
-            loads_by_call[index, ranks] = {port: n / capacity for port, n in port_bytes.items()}
+    table, loads_by_call = job.workload.op_table, dict[_Call, dict[Hashable, Ratio]]()
+    for call, port_bytes in _iter_port_bytes(job):
+        time = job.timings[job.workload.sequences[call[0]]].device_time
+        # An algorithm may send less than a ring, and no op delays itself.
+        capacity = max(bandwidth * time, *port_bytes.values())
+        loads_by_call[call] = {port: size / capacity for port, size in port_bytes.items()}
     calls = enumerate(zip(table.sequence_indices, table.ranks, strict=True))
     return {op_index: loads_by_call[call] for op_index, call in calls if call in loads_by_call}
+
+
+def count_busiest_port_bytes(job: Job) -> Bytes:
+    """Return the most bytes that any node sends or receives in a step on the switch."""
+    totals: dict[_Port, Bytes] = defaultdict(float)
+    for call, port_bytes in _iter_port_bytes(job):
+        for port, size in port_bytes.items():
+            totals[port] += job.workload.op_table.call_counts[call] * size
+    return max(totals.values(), default=0.0)
+
+
+def _iter_port_bytes(job: Job) -> Iterator[tuple[_Call, dict[_Port, Bytes]]]:
+    """Yield each kind of op that sends between nodes, with its bytes at each port."""
+    dims, gpus_per_node = job.cost_model.dims, job.cluster.devices_per_node
+    max_ranks = _count_distinct_ranks(dims, gpus_per_node)
+    for index, ranks in job.workload.op_table.call_counts:
+        port_bytes: dict[_Port, Bytes] = defaultdict(float)
+        sim_ranks = map(job.workload.sim_ranks.__getitem__, ranks)
+        for (kind, size), rank in product(_iter_sizes(job.workload.sequences[index]), sim_ranks):
+            first = dims.index_in_stage(rank)
+            indices = range(first, first + min(rank.multiplicity, max_ranks))
+            for port, share in _sum_port_shares(dims, gpus_per_node, kind, rank.pipeline, indices):
+                port_bytes[port] += share * size
+        if any(port_bytes.values()):
+            yield (index, ranks), port_bytes
+
+
+def _iter_sizes(sequence: KernelSequence) -> Iterator[tuple[_MessageKind, Bytes]]:
+    """Yield the kind of each message whose time follows from its size, and its total bytes."""
+    for item, _, count in iter_leaf_items(sequence.items, sequence.phase):
+        message = item.message if isinstance(item, OverlappedMessage) else item
+        if isinstance(message, Message) and message.time is None and not message.sends:
+            yield (message.pattern, message.axis, message.pair), count * message.num_bytes
 
 
 def _count_distinct_ranks(dims: ParallelDims, gpus_per_node: int) -> int:
@@ -114,26 +147,6 @@ def _count_distinct_ranks(dims: ParallelDims, gpus_per_node: int) -> int:
     spans = (prod(dims.device_layout(axis)) for axis in (*LAYER_AXES, "shard", "data"))
     is_aligned = all(span % gpus_per_node == 0 or gpus_per_node % span == 0 for span in spans)
     return gpus_per_node * (1 if is_aligned and not dims.is_pp_before_dp else _MAX_NODES_PER_STAGE)
-
-
-def _count_port_bytes(
-    job: Job, sequence: KernelSequence, ranks: tuple[int, ...], max_ranks: int
-) -> dict[_Port, Bytes]:
-    """Return the bytes of an op on `ranks` at each port, if each stands for `max_ranks` at most."""
-    bytes_by_kind: dict[_MessageKind, Bytes] = defaultdict(float)
-    for item, _, count in iter_leaf_items(sequence.items, sequence.phase):
-        message = item.message if isinstance(item, OverlappedMessage) else item
-        if isinstance(message, Message) and message.time is None and not message.sends:
-            bytes_by_kind[message.pattern, message.axis, message.pair] += count * message.num_bytes
-    dims, gpus_per_node = job.cost_model.dims, job.cluster.devices_per_node
-    bytes_by_port: dict[_Port, Bytes] = defaultdict(float)
-    for rank in map(job.workload.sim_ranks.__getitem__, ranks):
-        first = dims.index_in_stage(rank)
-        indices = range(first, first + min(rank.multiplicity, max_ranks))
-        for kind, size in bytes_by_kind.items():
-            for port, share in _sum_port_shares(dims, gpus_per_node, kind, rank.pipeline, indices):
-                bytes_by_port[port] += share * size
-    return {port: size for port, size in bytes_by_port.items() if size}
 
 
 @lru_cache(maxsize=4096)
@@ -174,7 +187,7 @@ def _iter_port_shares(
         "all-to-all": 1 - num_local / len(group),
         "neighbour-exchange": 1 / num_local,
     }.get(pattern, 0.0)
-    if num_local < len(group):
+    if share and num_local < len(group):
         yield from (((node, "out"), share), ((node, "in"), share))
 
 
