@@ -4,6 +4,7 @@ import pytest
 
 from rehearsal import Plan, simulate
 from rehearsal.simulator.prediction.freeze import freeze_plan
+from rehearsal.simulator.prediction.runs import server_simulation
 from rehearsal.simulator.prediction.runs.parameter_averaging import WorkerAllReduce
 from rehearsal.simulator.prediction.runs.run_prediction import build_run_context
 from rehearsal.simulator.pricing.link_calibration import nic_bandwidth
@@ -129,6 +130,20 @@ def test_exchanges_share_the_ports_with_the_collectives_inside_workers(scheme):
     )
     assert 0.6 < star.run.link_usage.utilization.max() < 1.01
     assert switch.step_time_s == pytest.approx(star.step_time_s, rel=0.02)
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("is_dedicated", [False, True])
+def test_flow_classes_of_many_workers_approximate_their_own_routes(is_dedicated, monkeypatch):
+    """The worst case: each push meets its own worker's step, which a mean load cannot show."""
+    scheme = {"scheme": "elastic-averaging", "period": 1, "dedicated_servers": is_dedicated}
+    plan = build_plan(SMALL_GPT, 16, {"topology": "star"}, workers=8, **scheme)
+    routed = simulate(plan)
+    monkeypatch.setattr(server_simulation, "_MAX_ROUTED_WORKERS", 4)
+    by_class = simulate(plan)
+    assert by_class.step_time_s != routed.step_time_s
+    assert by_class.step_time_s == pytest.approx(routed.step_time_s, rel=0.35)
+    assert by_class.run.link_usage.utilization.max() < 1.01
 
 
 def test_groups_of_local_sgd_share_their_cables():

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from collections import defaultdict
 from collections.abc import Callable, Generator, Iterator
+from functools import partial
 from random import Random
 from time import process_time
 from typing import Any
@@ -66,7 +67,7 @@ class RunSimulation:
             step_times = [step.step_time_s for step in context.worker_steps]
             self.links.add_collectives(context.step_messages, step_times)
             for worker in self.workers:
-                worker.step_links = self.links
+                worker.send_steps = partial(self.links.start, worker.index)
         self.cycles = CycleLog(len(self.workers))
         self.num_periods = 0
         self._is_steady = False

@@ -8,7 +8,9 @@ separately on a network topology, and also if only a few nodes host a server, be
 those nodes send less over the network.
 
 Limits: workers on one node get equal fractions of its NICs. A multi-node worker sends equally from
-all its nodes. Servers apply compressed gradients in the same time as dense ones.
+all its nodes. Beyond `_MAX_ROUTED_WORKERS` such workers on a non-blocking network, a push meets the
+mean load of their own collectives, which can be a third off. Servers apply compressed gradients in the
+same time as dense ones.
 """
 
 from __future__ import annotations
@@ -33,7 +35,8 @@ from rehearsal.simulator.prediction.runs.run_simulation import (
 from rehearsal.simulator.prediction.runs.worker import SimulatedWorker
 from rehearsal.topologies.units import Bytes, Count, Seconds
 
-_PUSH, _PULL = 0, 1
+_PUSH, _PULL, _STEP = 0, 1, 2
+_MAX_ROUTED_WORKERS = 16  # of several nodes; more take seconds, and their traffic evens out
 _MAX_FEW_SERVERS = 16  # with more, a colocated server saves little traffic
 _WHOLE = PushChunk()
 
@@ -201,12 +204,14 @@ def _build_flow_network(run: RunSimulation) -> tuple[_FlowNetwork, Sequence[_Ser
     # If only a few worker nodes host a server, their workers send less over the network.
     has_few_servers = len(context.servers.shard_fractions) < min(num_nodes, _MAX_FEW_SERVERS)
     is_symmetric = context.sync.dedicated_servers or not has_few_servers
-    has_classes = not context.servers.is_remote or (
-        is_symmetric and context.step_messages is None and (links is None or links.is_non_blocking)
-    )
+    if context.step_messages is not None:  # the flows of a class cannot be cancelled
+        may_cancel = "backup_portions" in context.sync.spec.keys
+        is_symmetric &= num_workers > _MAX_ROUTED_WORKERS and not may_cancel
+    is_non_blocking = links is None or links.is_non_blocking
+    has_classes = not context.servers.is_remote or (is_symmetric and is_non_blocking)
     if has_classes and links is None:  # nobody reads the account of a switch
         routes = [_ServerRoute(_PUSH, _PULL, _PUSH, _PULL, 0.0)] * num_workers
-        return ClassFlowSolver(run.env, _build_shared_ports(context)), routes
+        return _build_class_solver(run), routes
     messages = server_messages(context)
     pushes = run.links.add_routes(messages, num_workers)
     pulls = run.links.add_routes(messages.replies, num_workers)
@@ -216,15 +221,30 @@ def _build_flow_network(run: RunSimulation) -> tuple[_FlowNetwork, Sequence[_Ser
     # Only the ports can saturate, so one route suffices, for its latency.
     _, (latency,) = context.links.routes(messages.select(messages.group == 0), 1)
     routes = [_ServerRoute(*pair, _PUSH, _PULL, latency) for pair in pairs]
-    return ClassFlowSolver(run.env, _build_shared_ports(context)), routes
+    return _build_class_solver(run), routes
 
 
-def _build_shared_ports(context: RunContext) -> list[SharedPort]:
-    """Return the ports that the pushes and pulls of symmetric workers share."""
-    if not context.servers.is_remote:
-        return [SharedPort(context.profile.host.sum, (1.0, 1.0), (0.0, 0.0))]
-    loads = context.servers.port_loads(context.nodes_per_worker)
-    return [SharedPort(context.node_bandwidth, *load) for load in loads]
+def _build_class_solver(run: RunSimulation) -> ClassFlowSolver:
+    """Return the ports that the pushes, pulls and own collectives of symmetric workers share."""
+    context, servers = run.context, run.context.servers
+    if not servers.is_remote:
+        return ClassFlowSolver(run.env, [SharedPort(context.profile.host.sum, (1, 1), (0, 0))])
+    loads = servers.port_loads(context.nodes_per_worker)
+    ports = [SharedPort(context.node_bandwidth, *load) for load in loads]
+    if context.step_messages is None:
+        return ClassFlowSolver(run.env, ports)
+    # The steps load the workers' ports evenly. The first two ports are those of dedicated servers.
+    shares = [0.0] * 2 * servers.is_dedicated + [1 / context.cluster.num_nodes] * 4
+    ports = [
+        SharedPort(rate, (*per_flow, share), (*per_class, 0.0))
+        for (rate, per_flow, per_class), share in zip(ports, shares, strict=True)
+    ]
+    step_bytes = max(float(context.step_messages.fraction.sum()) / context.num_workers, 1.0)
+    pace = SharedPort(step_bytes / context.step_time, (0, 0, 0), (0, 0, 1))
+    solver = ClassFlowSolver(run.env, [*ports, pace])
+    for worker in run.workers:
+        worker.send_steps = lambda steps: solver.start(_STEP, steps * step_bytes)
+    return solver
 
 
 def _copy_time(context: RunContext, size: Bytes) -> Seconds:

@@ -33,7 +33,7 @@ _RATE_MARGIN = 1 + 1e-9  # without contention, a collective ends within its own 
 class SharedLinks:
     """Routes that contend for the links between nodes. All are added before the first one sends.
 
-    Amounts are in bytes, or in calls for the routes of `add_collectives`.
+    A route carries one amount at a time, in bytes, or in calls for those of `add_collectives`.
     """
 
     def __init__(self, env: Clock, links: NodeLinks | NodePorts) -> None:
@@ -63,13 +63,12 @@ class SharedLinks:
 
     def start(self, route: int, amount: Count) -> simpy.Event:
         """Start sending on a route, and return the event that the last byte has left."""
-        size = amount * self._unit_bytes[route]
-        if self._is_within_nodes[route]:
-            return self._env.timeout(size / self._max_rates[route])
-        return self._solver.start(route, size)
+        if self._can_contend[route]:
+            return self._solver.start(route, amount * self._unit_bytes[route])
+        return self._env.timeout(amount * self._idle_times[route])
 
     def cancel(self, route: int) -> Count:
-        """Stop sending on a route, and return the amount that was not sent."""
+        """Stop sending on a route, and return the amount that was still contending for links."""
         return self._solver.cancel(route) / self._unit_bytes[route]
 
     def latency(self, route: int) -> Seconds:
@@ -99,11 +98,17 @@ class SharedLinks:
         route = np.repeat(np.arange(len(self._max_rates)), np.diff(offsets))
         time_per_byte = 1 / np.array(self._max_rates)
         np.maximum.at(time_per_byte, route, fraction / self._links.bandwidth[link])
-        return list(time_per_byte * self._unit_bytes)
+        return list(map(float, time_per_byte * self._unit_bytes))
 
     @cached_property
-    def _is_within_nodes(self) -> list[bool]:
-        return [not num_hops for num_hops in np.diff(self._routes[0].offsets).tolist()]
+    def _can_contend(self) -> list[bool]:
+        """Whether each route crosses a link that all routes at their full rates would overfill."""
+        offsets, link, fraction, _ = self._routes[0]
+        route = np.repeat(np.arange(len(self._max_rates)), np.diff(offsets))
+        rates = fraction * np.take(self._unit_bytes, route) / np.take(self._idle_times, route)
+        bandwidth = self._links.bandwidth
+        is_overfull = segment_sum(link, rates, len(bandwidth)) > bandwidth * _RATE_MARGIN**2
+        return list(map(bool, segment_sum(route, is_overfull[link] * 1.0, len(offsets) - 1)))
 
     @cached_property
     def _solver(self) -> SharedRoutes:

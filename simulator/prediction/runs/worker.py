@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections import Counter, defaultdict
-from collections.abc import Generator, Iterator
+from collections.abc import Callable, Generator, Iterator
 from itertools import islice, repeat
 from math import ceil, fsum
 from typing import Any, NamedTuple
@@ -38,7 +38,7 @@ class SimulatedWorker:
         staleness: Histogram of the staleness of its gradients, in updates.
         bytes_sent, bytes_received: Totals of its exchanges so far.
         sent_by_route: The amounts that it has put on the routes of `SharedLinks` so far.
-        step_links: The links that its local steps use, on the route with its own index.
+        send_steps: Starts the traffic of some local steps, whose route has the worker's index.
     """
 
     def __init__(
@@ -50,7 +50,7 @@ class SimulatedWorker:
         self.staleness: Counter[int] = Counter()
         self.bytes_sent = self.bytes_received = 0.0
         self.sent_by_route: defaultdict[int, Count] = defaultdict(float)
-        self.step_links: SharedLinks | None = None
+        self.send_steps: Callable[[Count], simpy.Event] | None = None
         self._env = env
         self._step_times = step_times
         self._warmup_steps = warmup_steps
@@ -78,10 +78,10 @@ class SimulatedWorker:
 
     def _run_steps(self, steps: Count, duration: Seconds) -> simpy.Event:
         """Return the end of some steps, which other traffic may delay beyond their `duration`."""
-        if self.step_links is None:
+        if self.send_steps is None:
             return self._env.timeout(duration)
         self.sent_by_route[self.index] += steps
-        return self._env.timeout(duration) & self.step_links.start(self.index, steps)
+        return self._env.timeout(duration) & self.send_steps(steps)
 
     def _draw_duration(self, steps: int) -> Seconds:
         """Return the total time of the next `steps` steps."""
@@ -96,14 +96,15 @@ class SimulatedWorker:
         """The end time of the last `compute` call, and its mean time per step."""
         return self._busy_until, self._mean_step_time
 
-    def abort_step(self) -> None:
+    def abort_step(self, links: SharedLinks) -> None:
         """Stop before the end of the current step, and count the part that ran as lost."""
         # `compute` counted the whole step in advance.
         time_left = max(self._busy_until - self._env.now, 0.0)
         self._compute_time -= time_left
-        self._skipped_steps += round(time_left / self._mean_step_time, _STEP_DIGITS)
-        if self.step_links is not None:
-            self.sent_by_route[self.index] -= self.step_links.cancel(self.index)
+        skipped = round(time_left / self._mean_step_time, _STEP_DIGITS)
+        self._skipped_steps += skipped
+        if self.send_steps is not None:
+            self.sent_by_route[self.index] -= max(links.cancel(self.index), skipped)
         self.record_lost_step()
 
     @property

@@ -77,7 +77,7 @@ class SandblasterScheme(ParameterServerScheme):
                 # Another replica finished this portion first.
                 if portion_done.triggered:
                     run.record_event("drop", worker.index)
-                    worker.abort_step()
+                    worker.abort_step(run.links)
                     continue
                 portion_done.succeed()
                 worker.record_staleness(0)
