@@ -99,12 +99,17 @@ def _find_port_loads(job: Job) -> PortLoads:
     """Return the fraction of each node's NIC bandwidth that each op needs while it runs."""
     one_process = job.cost_model.servers is not None
     bandwidth = node_bandwidth(job.cluster, job.profile, 2, one_process=one_process)
-    table, loads_by_call = job.workload.op_table, dict[_Call, dict[Hashable, Ratio]]()
-    for call, port_bytes in _iter_port_bytes(job):
-        time = job.timings[job.workload.sequences[call[0]]].device_time
-        # An algorithm may send less than a ring, and no op delays itself.
-        capacity = max(bandwidth * time, *port_bytes.values())
-        loads_by_call[call] = {port: size / capacity for port, size in port_bytes.items()}
+    workload, bytes_by_call = job.workload, dict(_iter_port_bytes(job))
+    stage_bytes: dict[tuple[int, int], Counter[_Port]] = defaultdict(Counter)
+    for (index, ranks), port_bytes in bytes_by_call.items():
+        stage_bytes[index, workload.sim_ranks[ranks[0]].pipeline].update(port_bytes)
+    table, loads_by_call = workload.op_table, dict[_Call, dict[Hashable, Ratio]]()
+    for (index, ranks), port_bytes in bytes_by_call.items():
+        # An op's time is that of all its stage's groups at once, and an algorithm may send less
+        # than a ring. Together they must therefore fit.
+        totals = stage_bytes[index, workload.sim_ranks[ranks[0]].pipeline].values()
+        capacity = max(bandwidth * job.timings[workload.sequences[index]].device_time, *totals)
+        loads_by_call[index, ranks] = {port: size / capacity for port, size in port_bytes.items()}
     calls = enumerate(zip(table.sequence_indices, table.ranks, strict=True))
     return {op_index: loads_by_call[call] for op_index, call in calls if call in loads_by_call}
 
