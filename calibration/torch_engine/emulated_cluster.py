@@ -57,7 +57,8 @@ def build_emulated_topology(plan: ResolvedPlan) -> RoutedNetwork:
             " or remove --network emulated"
         )
     placement = NodePlacement.from_plan(plan, plan.profile)._replace(sites=locate_sites(plan))
-    bandwidths = LinkBandwidths(*[plan.built_cluster.network.bandwidth] * 2)
+    line_rate = plan.built_cluster.network.bandwidth
+    bandwidths = LinkBandwidths(line_rate, line_rate)
     single_path = {"network": network_section.model_copy(update={"multipath": "one"})}
     planned, network = (
         build_routed_network(section, bandwidths, placement=placement)

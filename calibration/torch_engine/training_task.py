@@ -224,5 +224,5 @@ def iter_all_reduce_specs(job: Job) -> Iterator[MessageLayout]:
         message = routed_message.message
         if is_gradient_all_reduce(message):
             message_layout = builder.message_layout(routed_message)
-            if message_layout and message_layout.has_disjoint_groups:
-                yield message_layout
+            group_layouts = message_layout.split_groups() if message_layout else ()
+            yield from (layout for layout in group_layouts if layout.has_disjoint_groups)

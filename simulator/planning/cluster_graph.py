@@ -110,18 +110,21 @@ def _choose_hosts(plan: SizedPlan, given: NodePlacement) -> tuple[int, ...]:
     if section.placement != "auto":
         return () if section.placement == "rank" else section.placement
     num_used = cluster.nodes + given.num_servers
-    # Rails and NVLink domains connect particular nodes, and a stated ring order is meant for them.
+    # Rails and NVLink domains connect particular nodes, and a listed ring order is meant for them.
     is_fixed = section.topology == _RAIL_OPTIMIZED or nodes_per_domain(cluster) > 1
-    if is_fixed or plan.synchronization.ring_order != "auto" or num_used > MAX_PLACED_HOSTS:
+    if (
+        is_fixed
+        or isinstance(plan.synchronization.ring_order, tuple)
+        or num_used > MAX_PLACED_HOSTS
+    ):
         return ()
     routed = build_routed_network(cluster, placement=given)
     # A job does not evade the faults and the traffic that its plan puts on its hosts.
     is_confined = section.failed or section.degraded or cluster.background
     may_spread = not is_confined and routed.num_endpoints <= MAX_PLACED_HOSTS
     hosts = np.arange(routed.num_endpoints if may_spread else num_used)
-    sites, site_of_host = (routed,), np.zeros_like(hosts)
-    if isinstance(routed, SiteNetwork):
-        sites, site_of_host = routed.sites, routed.site_of_host[hosts]
+    sites = routed.sites if isinstance(routed, SiteNetwork) else (routed,)
+    site_of_host = routed.site_of_host[hosts] if isinstance(routed, SiteNetwork) else 0 * hosts
     has_switches = sites[0].network.num_switches > 0
     traffic = estimate_node_traffic(plan, max(len(hosts), num_used), has_switches=has_switches)
     for index, site in enumerate(sites):

@@ -14,7 +14,7 @@ from typing import Protocol
 import numpy as np
 
 from rehearsal.models.model import Model
-from rehearsal.simulator.cost_models.collectives import COLLECTIVE_ALGORITHMS
+from rehearsal.simulator.cost_models.collectives import COLLECTIVE_ALGORITHMS, CollectivePattern
 from rehearsal.simulator.planning.neighbor_graphs import build_neighbor_graph
 from rehearsal.simulator.planning.rollout_layout import trainer_cluster
 from rehearsal.simulator.planning.sites import PlacedPlan
@@ -153,7 +153,7 @@ class _TrafficEstimate:
         return self._collective(layout, size * (not is_free), "all-reduce", "bidirectional-ring")
 
     def _collective(
-        self, layout: _Layout, size: Count, pattern: str, algorithm: str = "ring"
+        self, layout: _Layout, size: Count, pattern: CollectivePattern, algorithm: str = "ring"
     ) -> _Sends:
         groups = self._list_groups(layout)
         num_ranks = groups.shape[1]

@@ -10,7 +10,7 @@ import time
 from dataclasses import replace
 from itertools import islice, product
 
-from rehearsal.calibration.torch_engine.training_task import TrainingTask
+from rehearsal.calibration.torch_engine.training_task import TrainingTask, iter_all_reduce_specs
 from rehearsal.simulator.engines.mapping.message_layout import MessageLayout
 from rehearsal.simulator.planning.resolved_plan import ResolvedPlan
 from rehearsal.simulator.prediction.runs.parameter_averaging import (
@@ -65,7 +65,7 @@ def dynamic_worker_periods(plan: ResolvedPlan, seed: int) -> tuple[int, ...]:
 
 
 def list_averaging_specs(plan: ResolvedPlan, seed: int) -> tuple[MessageLayout, ...]:
-    """Return the algorithm and rank order of each all-reduce between workers, if it has links."""
+    """Return the algorithm and rank order of each all-reduce within and between workers."""
     sync = plan.synchronization
     if not (sync.all_reduces_parameters and (plan.cluster.has_graph or sync.bandwidth)):
         return ()
@@ -73,7 +73,7 @@ def list_averaging_specs(plan: ResolvedPlan, seed: int) -> tuple[MessageLayout, 
     payload_bytes = averaging_payload_bytes(context)
     sizes = dict.fromkeys(payload_bytes * chunk.fraction for chunk in get_parameter_chunks(context))
     all_reduces = (WorkerAllReduce(context), WorkerAllReduce(context, within_groups=True))
-    return tuple(
+    return tuple(iter_all_reduce_specs(context.median_step.job)) + tuple(
         message_layout
         for all_reduce, size in product(all_reduces, sizes)
         if all_reduce.group_size > 1

@@ -115,7 +115,7 @@ class AsyncWorker(Trainer):
         if task.periods:
             period = task.periods[self._worker_index]
             global_plan = with_fixed_period(global_plan, period)
-        super().__init__(replace(task, all_reduce_specs=()), local_groups, None, progress)
+        super().__init__(task, local_groups, None, progress)
         if task.resume_checkpoint is not None:
             restore_parameters(task.resume_checkpoint, self.parameters)
         self.start_step = task.resume_checkpoint.steps if task.resume_checkpoint else 0

@@ -48,11 +48,11 @@ class GradientTransport:
     def __init__(self, message_layouts: Iterable[MessageLayout], groups: ProcessGroups) -> None:
         """Create the process group; all ranks must call this together."""
         self._specs_by_ranks: dict[frozenset[int], list[tuple[MessageLayout, DeviceGroup]]] = {}
+        self._rank, self._groups = dist.get_rank(), groups  # a worker's `groups` count from 0
         for message_layout in message_layouts:
-            for group in (group for group in message_layout.groups if groups.rank in group):
+            for group in (group for group in message_layout.groups if self._rank in group):
                 specs = self._specs_by_ranks.setdefault(frozenset(group), [])
                 specs.append((message_layout, group))
-        self._rank, self._groups = groups.rank, groups
         self._group = new_group()  # isolates these messages from all others
         self._device = None if groups.device == "cpu" else get_device(groups.device)
         if self._device is not None:

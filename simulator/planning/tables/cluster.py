@@ -123,7 +123,7 @@ class NetworkSection(Section):
     placement: Annotated[RingOrder, RingOrderParser("a placement", "each node's host")] = Field(
         default="auto",
         description="Hosts of the nodes, and then of dedicated servers: `auto` (chosen by link"
-        " load, unless `ring_order` is set), `rank` (node k on host k), or a list of host indices.",
+        " load, unless `ring_order` is a list), `rank` (node k on host k), or a list of hosts.",
     )
     spare_hosts: _NonNegative = Field(
         default=0,
