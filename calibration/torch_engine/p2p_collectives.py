@@ -294,14 +294,16 @@ def run_collective_algorithm(
     return buffer
 
 
-def run_predicted_collective(layout: MessageLayout, tensor: Tensor, peers: P2PCommunicator) -> None:
+def run_predicted_collective(
+    layout: MessageLayout, tensor: Tensor, peers: P2PCommunicator
+) -> Tensor:
     """Run a collective with the algorithm and the options that the prediction chose."""
     assert layout.pattern != "send"
     algorithm = COLLECTIVE_ALGORITHMS[layout.pattern, layout.algorithm]
     if layout.ranks_by_site:
         algorithm = replace(algorithm, schedule_builder="hierarchical.site_all_reduce")
     options = replace(layout.options, ranks_by_site=layout.ranks_by_site)
-    run_collective_algorithm(algorithm, tensor, peers, count_participants(layout), options)
+    return run_collective_algorithm(algorithm, tensor, peers, count_participants(layout), options)
 
 
 def _allocate_exchange_rows(tensor: Tensor, rank: int, steps: Sequence[CollectiveStep]) -> Tensor:

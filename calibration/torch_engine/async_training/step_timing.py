@@ -12,7 +12,9 @@ from itertools import islice, product
 
 from rehearsal.calibration.torch_engine.training_task import TrainingTask, iter_all_reduce_specs
 from rehearsal.simulator.engines.mapping.message_layout import MessageLayout
+from rehearsal.simulator.lowering.message_ops import SentMessage
 from rehearsal.simulator.planning.resolved_plan import ResolvedPlan
+from rehearsal.simulator.planning.worker_layout import is_model_parallel
 from rehearsal.simulator.prediction.runs.parameter_averaging import (
     WorkerAllReduce,
     averaging_payload_bytes,
@@ -21,6 +23,7 @@ from rehearsal.simulator.prediction.runs.run_prediction import build_run_context
 from rehearsal.simulator.prediction.runs.schemes.asynchronous_diloco import local_steps_per_worker
 from rehearsal.simulator.prediction.runs.schemes.local_sgd import get_parameter_chunks
 from rehearsal.simulator.prediction.runs.step_time_noise import non_communication_time
+from rehearsal.simulator.primitives.workload import Message, SimulatedRank
 from rehearsal.topologies.units import Count, Ratio, Seconds
 
 _SEED_OFFSET = 1  # so that a run and its prediction draw different noise
@@ -65,7 +68,7 @@ def dynamic_worker_periods(plan: ResolvedPlan, seed: int) -> tuple[int, ...]:
 
 
 def list_averaging_specs(plan: ResolvedPlan, seed: int) -> tuple[MessageLayout, ...]:
-    """Return the algorithm and rank order of each all-reduce within and between workers."""
+    """Return the algorithm and rank order of each collective within and between workers."""
     sync = plan.synchronization
     if not (sync.all_reduces_parameters and (plan.cluster.has_graph or sync.bandwidth)):
         return ()
@@ -73,13 +76,16 @@ def list_averaging_specs(plan: ResolvedPlan, seed: int) -> tuple[MessageLayout, 
     payload_bytes = averaging_payload_bytes(context)
     sizes = dict.fromkeys(payload_bytes * chunk.fraction for chunk in get_parameter_chunks(context))
     all_reduces = (WorkerAllReduce(context), WorkerAllReduce(context, within_groups=True))
-    return tuple(iter_all_reduce_specs(context.median_step.job)) + tuple(
-        message_layout
-        for all_reduce, size in product(all_reduces, sizes)
-        if all_reduce.group_size > 1
-        for message_layout in all_reduce.list_layouts(size)
-        if message_layout.has_disjoint_groups
-    )
+    job, rank = context.median_step.job, SimulatedRank(0, 0, 0, 1)
+    layouts = list(iter_all_reduce_specs(job))
+    for all_reduce, size in product(all_reduces, sizes):
+        layouts += all_reduce.list_layouts(size) if all_reduce.group_size > 1 else []
+        if job.routed and job.plan.world_size > 1 and not is_model_parallel(job.plan.parallelism):
+            # A worker's replicas average one shard each, and then share them.
+            gather = Message("parameters", "all-gather", "data", size)
+            layout = job.routed.builder.message_layout(SentMessage(gather, (rank,)))
+            layouts += layout.split_groups() if layout else []
+    return tuple(layout for layout in layouts if layout.has_disjoint_groups)
 
 
 def stagger_start(global_task: TrainingTask, worker: int) -> None:

@@ -55,7 +55,7 @@ def start_payload_all_reduce(
 
 
 def _all_reduce(payload: str | None, workers: ReplicaGroup, values: Tensor) -> ReductionSteps:
-    group, _, copies = workers
+    group, transport, copies = workers
     shards = values.tensor_split(copies.size() if copies else 1)
     shard = shards[copies.rank() if copies else 0]
     if payload in _INTEGER_PAYLOAD_BITS:
@@ -63,7 +63,9 @@ def _all_reduce(payload: str | None, workers: ReplicaGroup, values: Tensor) -> R
         yield from sum_by_all_to_all([codec] * group.size(), codec, group, shard)
     else:
         yield start_all_reduce(shard, workers)
-    if copies:  # an all-gather, which Gloo lacks for unequal shards
+    if copies and transport and transport.handles(copies, "all-gather"):
+        yield transport.start_all_gather(values, copies)
+    elif copies:  # an all-gather, which Gloo lacks for unequal shards
         sizes = list(map(len, shards)), [len(shard)] * len(shards)
         yield dist.all_to_all_single(
             values, shard.repeat(len(shards)), *sizes, copies, async_op=True

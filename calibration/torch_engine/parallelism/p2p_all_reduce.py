@@ -11,7 +11,7 @@ buckets, runs like the nearest one. The backend still handles a ring that is spl
 from __future__ import annotations
 
 import time
-from collections.abc import Iterable
+from collections.abc import Callable, Iterable
 from concurrent.futures import ThreadPoolExecutor
 from functools import partial
 from typing import TYPE_CHECKING
@@ -47,11 +47,11 @@ class GradientTransport:
 
     def __init__(self, message_layouts: Iterable[MessageLayout], groups: ProcessGroups) -> None:
         """Create the process group; all ranks must call this together."""
-        self._specs_by_ranks: dict[frozenset[int], list[tuple[MessageLayout, DeviceGroup]]] = {}
+        self._specs: dict[tuple[str, frozenset[int]], list[tuple[MessageLayout, DeviceGroup]]] = {}
         self._rank, self._groups = dist.get_rank(), groups  # a worker's `groups` count from 0
         for message_layout in message_layouts:
             for group in (group for group in message_layout.groups if self._rank in group):
-                specs = self._specs_by_ranks.setdefault(frozenset(group), [])
+                specs = self._specs.setdefault((message_layout.pattern, frozenset(group)), [])
                 specs.append((message_layout, group))
         self._group = new_group()  # isolates these messages from all others
         self._device = None if groups.device == "cpu" else get_device(groups.device)
@@ -63,17 +63,24 @@ class GradientTransport:
         self.recorder: Recorder | None = None
         self.intervals: list[tuple[Seconds, Seconds]] = []
 
-    def handles(self, group: dist.ProcessGroup) -> bool:
-        """Return whether the simulated step has an all-reduce in `group`."""
-        return _get_ranks(group) in self._specs_by_ranks
+    def handles(self, group: dist.ProcessGroup, pattern: str = "all-reduce") -> bool:
+        """Return whether the simulated step has such a collective in `group`."""
+        return (pattern, _get_ranks(group)) in self._specs
 
     def start_all_reduce(self, tensor: Tensor, group: dist.ProcessGroup) -> Future[Tensor]:
         """Start an in-place all-reduce of a flat tensor, and return its future."""
+        return self._start(partial(self._all_reduce, tensor, group), tensor)
+
+    def start_all_gather(self, tensor: Tensor, group: dist.ProcessGroup) -> Future[Tensor]:
+        """Start filling a flat tensor, of whose `tensor_split` each rank has its own part."""
+        return self._start(partial(self._all_gather, tensor, group), tensor)
+
+    def _start(self, run: Callable[[], None], tensor: Tensor) -> Future[Tensor]:
         if self._device is not None:
             # NCCL calls from two threads could be ordered differently on each rank.
-            return self._device.run_on_side_stream(partial(self._all_reduce, tensor, group), tensor)
+            return self._device.run_on_side_stream(run, tensor)
         future: Future[Tensor] = Future()
-        self._executor.submit(self._run_in_thread, tensor, group, future)
+        self._executor.submit(self._run_in_thread, run, tensor, future)
         return future
 
     def spans_since(self, since: Seconds) -> tuple[ProfiledSpan, ...]:
@@ -89,29 +96,45 @@ class GradientTransport:
         self._executor.shutdown()
 
     def _run_in_thread(
-        self, tensor: Tensor, group: dist.ProcessGroup, future: Future[Tensor]
+        self, run: Callable[[], None], tensor: Tensor, future: Future[Tensor]
     ) -> None:
         try:
             start = time.perf_counter()
-            self._all_reduce(tensor, group)
+            run()
             self.intervals.append((start, time.perf_counter()))
         except Exception as error:  # noqa: BLE001 - re-raised in the waiting thread
             future.set_exception(error)
         else:
             future.set_result(tensor)
 
-    def _all_reduce(self, tensor: Tensor, group: dist.ProcessGroup) -> None:
+    def _find_spec(
+        self, pattern: str, tensor: Tensor, group: dist.ProcessGroup
+    ) -> tuple[MessageLayout, P2PCommunicator]:
         message_layout, group_ranks = min(
-            self._specs_by_ranks[_get_ranks(group)],
+            self._specs[pattern, _get_ranks(group)],
             key=lambda spec: abs(spec[0].size - tensor.nbytes),
         )
         rank = group_ranks.index(self._rank)
         peers = P2PCommunicator(group_ranks=group_ranks, rank=rank, group=self._group, timeout=None)
+        return message_layout, peers
+
+    def _all_gather(self, tensor: Tensor, group: dist.ProcessGroup) -> None:
+        message_layout, peers = self._find_spec("all-gather", tensor, group)
+        shards = tensor.detach().tensor_split(group.size())
+        own, width = shards[group.rank()], len(shards[0])
+        padded = torch.nn.functional.pad(own, (0, width - len(own)))
+        rows = run_predicted_collective(message_layout, padded, peers).view(-1, width)
+        for rank, row in zip(peers.group_ranks, rows, strict=True):
+            shard = shards[dist.get_group_rank(group, rank)]
+            shard.copy_(row[: len(shard)])
+
+    def _all_reduce(self, tensor: Tensor, group: dist.ProcessGroup) -> None:
+        message_layout, peers = self._find_spec("all-reduce", tensor, group)
         with torch.no_grad():
             run_predicted_collective(message_layout, tensor, peers)
         if self.recorder is not None:
             axis = self._groups.axis_by_group_name[group.group_name]
-            self.recorder.record_message("all-reduce", axis, len(group_ranks), tensor.nbytes)
+            self.recorder.record_message("all-reduce", axis, group.size(), tensor.nbytes)
 
 
 def _get_ranks(group: dist.ProcessGroup) -> frozenset[int]:
