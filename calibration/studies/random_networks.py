@@ -44,6 +44,7 @@ def sample_network(
         "link": "ethernet-1",
         "bandwidth": f"{rate_mbps} Mbit/s",
         "multipath": "one",
+        "placement": "rank",  # so that messages share links
     }
     if topology == "random":
         config |= {"probability": rng.choice((0.3, 0.4, 0.5)), "seed": rng.randrange(99)}
