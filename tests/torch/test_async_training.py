@@ -291,6 +291,11 @@ CASES = {
         make_layerwise_diloco_reference(),
     ),
     "local-sgd, on cables": ({"period": 2}, FOUR_NODE_MESH, local_sgd_reference),
+    "local-sgd, three nodes on cables": (
+        {"period": 2, "workers": 2, "ring_order": [0, 2, 1, 3, 5, 4]},
+        FOUR_NODE_MESH | {"cluster__nodes": 6, "batch__global": 24},
+        local_sgd_reference,
+    ),
     "local-sgd, post-local": (
         {"period": 2, "synchronous_share": 0.3333},
         {},
@@ -460,6 +465,7 @@ def train_reference(plan, exchange):
     "downpour, compressed buckets",
     "stale-synchronous, bound and buckets",
     "backup-workers, one backup",
+    "local-sgd, three nodes on cables",
     "sandblaster",
     "project-adam",
     "asynchronous-diloco, quorum of 2",
@@ -480,7 +486,7 @@ def test_async_scheme_learns_the_reference_weights_and_sends_the_predicted_messa
     )
     task = replace(task, all_reduce_specs=list_averaging_specs(freeze_plan(plan), 0))
     assert (len(task.push_buckets) > 1) == ("bucket" in sync_keys)
-    assert bool(task.all_reduce_specs) == (case == "local-sgd, on cables")
+    assert bool(task.all_reduce_specs) == case.endswith("on cables")
     reports = worlds.run(
         partial(train_async, task, freeze_plan(plan)), num_processes(freeze_plan(plan))
     )

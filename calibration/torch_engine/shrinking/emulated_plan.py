@@ -23,7 +23,6 @@ from rehearsal.calibration.torch_engine.plan_checks import check_runnable
 from rehearsal.calibration.torch_engine.runner import RunOptions, plan_for_backend
 from rehearsal.calibration.torch_engine.shrinking.host_layout import (
     HostLayout,
-    build_star,
     count_devices_per_host,
     count_expert_hosts,
     count_servers,
@@ -156,10 +155,6 @@ class PlanReducer:
         # NVLS needs several GPUs in a node.
         return {"algorithm": name} if name and "nvls" not in name else {}
 
-    @property
-    def _num_dedicated(self) -> int:
-        return count_servers(self.plan, self.small) * self.plan.synchronization.dedicated_servers
-
     def reduce(self, factors: Factors) -> Plan:
         """Return the reduced plan, without the settings that real runs do not support.
 
@@ -191,8 +186,7 @@ class PlanReducer:
                 optional = {key for key in faulty if key.startswith(_OPTIONAL_TABLES)}
                 smaller = {key: value for key, value in keys.items() if key not in optional}
                 if optional == {"cluster.network.topology"}:  # it has no instance of this size
-                    star = build_star(self.small.num_hosts, self._num_dedicated)
-                    smaller |= _prefix("cluster.network", star)
+                    smaller["cluster.network.topology"] = "star"
                 if smaller == keys:
                     raise
                 keys = smaller
@@ -389,7 +383,7 @@ class PlanReducer:
         if sync.spec.shares_memory:
             return _prefix("cluster", keys | {"cores": num_hosts})
         site_nodes = [share * num_hosts // sum(shares) for share in shares]
-        network = shrink_network(plan, max(site_nodes), self._num_dedicated)
+        network = shrink_network(plan, max(site_nodes))
         network.pop("hop_latency", None)  # microseconds, which Gloo's own latency exceeds
         network |= {"link": "ethernet-1", "bandwidth": _format_rate(rates[0]), "multipath": "one"}
         keys = _prefix("cluster", keys | {"nodes": num_hosts} | _prefix("network", network))

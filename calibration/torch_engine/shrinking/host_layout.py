@@ -14,7 +14,6 @@ from rehearsal.calibration.torch_engine.async_training.worker_plans import count
 from rehearsal.simulator.planning.resolved_plan import ResolvedPlan
 from rehearsal.simulator.planning.sites import count_shares, count_sites, list_site_nodes, one_site
 from rehearsal.simulator.planning.tables.cluster import NIC_KEYS
-from rehearsal.simulator.planning.topology_defaults import derive_topology_parameters
 from rehearsal.topologies.graphs.topology_registry import build_topology
 
 MAX_HOSTS = 8
@@ -163,35 +162,28 @@ def shrink_parallelism(plan: ResolvedPlan, full: HostLayout, small: HostLayout) 
     return keys | ({"virtual_stages": 2} if "virtual_stages" in keys else {})
 
 
-def shrink_network(plan: ResolvedPlan, num_hosts: int, num_spare: int) -> dict[str, Any]:
-    """Return the topology's keys for `num_hosts` at one site, and spare hosts for servers."""
+def shrink_network(plan: ResolvedPlan, num_hosts: int) -> dict[str, Any]:
+    """Return the topology's keys for `num_hosts` at one site."""
+    if num_hosts == 1:
+        return {}
     cluster = one_site(plan.cluster)
     network, sync = cluster.network, plan.synchronization
     has_own_uplinks = sync.bandwidth and not sync.groups
-    if network is None or network.topology == "switch" or has_own_uplinks or num_hosts == 1:
-        return build_star(num_hosts, num_spare)
+    if network is None or network.topology == "switch" or has_own_uplinks:
+        return {"topology": "star"}
     keys = network.model_dump(exclude_unset=True, exclude_none=True, exclude={*NIC_KEYS})
     if network.file:  # it has no smaller instance, and the rates of its edges cannot be scaled
         rates = build_topology("file", path=network.file, bandwidth=1.0, latency=0.0).bandwidth
         if num_hosts != cluster.nodes or rates.max() > 1:
-            return build_star(num_hosts, num_spare)
+            return {"topology": "star"}
     if num_hosts != cluster.nodes:
         keys = {name: keys[name] for name in keys.keys() & {*_SIZE_FREE_KEYS, "failed", "degraded"}}
         if network.degree:
             keys["degree"] = min(network.degree, num_hosts // 2)
-        if num_spare:
-            keys |= derive_topology_parameters(type(network)(**keys), num_hosts + num_spare)
+        if network.placement == "rank":
+            keys["placement"] = "rank"
     if network.topology == "rail-optimized":
         keys["groups"] = min(network.groups or 1, max(num_hosts // 2, 1))
     if network.multipath == "split" and not (network.failed or network.degraded):
         keys |= _SINGLE_UPLINKS.get(network.topology, {})
     return keys
-
-
-def build_star(num_hosts: int, num_spare: int) -> dict[str, Any]:
-    """Return the keys of a single switch; only a leaf can have spare hosts."""
-    if num_hosts == 1:
-        return {}
-    if num_spare:
-        return {"topology": "leaf-spine", "leaves": 1, "hosts_per_leaf": num_hosts + num_spare}
-    return {"topology": "star"}
