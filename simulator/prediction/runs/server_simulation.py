@@ -9,8 +9,8 @@ those nodes send less over the network.
 
 Limits: workers on one node get equal fractions of its NICs. A multi-node worker sends equally from
 all its nodes. Beyond `_MAX_ROUTED_WORKERS` such workers on a non-blocking network, a push meets the
-mean load of their own collectives, which can be a third off. Servers apply compressed gradients in the
-same time as dense ones.
+mean load of their own collectives, which can be a third off. Servers apply compressed gradients in
+the same time as dense ones.
 """
 
 from __future__ import annotations
