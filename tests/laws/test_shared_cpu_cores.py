@@ -121,6 +121,7 @@ ON_A_RING = {
         "nodes": 8,
         "network": {
             "topology": "ring",
+            "placement": "rank",  # side by side, no stage computes while messages are in flight
             "link": "ethernet-1",
             "bandwidth": "500 Mbit/s",
             "multipath": "one",

@@ -66,6 +66,7 @@ from rehearsal.topologies.units import Seconds
 _MAX_CACHED_TRAFFIC = 500  # per machine
 
 MAX_EVENTS = 50_000  # messages and phases per step: about one CPU second
+_MESSAGES_PER_EVENT = 256
 MAX_CALLS = 10_000  # collectives in the layers of a step: about as long
 
 
@@ -133,8 +134,15 @@ def _count_events(
             # Every distinct message of an uneven round is solved separately.
             num_events += call_traffic.rounds.num_distinct_messages * per_microbatch * num_total
         if call_traffic.num_events > 1:
-            num_events += call_traffic.num_events * (per_microbatch * num_total + per_step)
+            calls = per_microbatch * num_total + per_step
+            num_events += call_traffic.num_events * calls * _relative_event_cost(call_traffic)
     return num_events
+
+
+def _relative_event_cost(traffic: Traffic) -> int:
+    """Return the cost of an event, which grows with the messages whose rates it solves again."""
+    num_concurrent = traffic.rounds.num_distinct_messages // len(traffic.rounds)
+    return 1 if traffic.is_sequential() else 1 + num_concurrent // _MESSAGES_PER_EVENT
 
 
 def _ops_per_sequence(workload: Workload) -> dict[KernelSequence, int]:
