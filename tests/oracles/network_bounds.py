@@ -134,6 +134,8 @@ def estimate_by_hand(plan, graph, messages):
 def _iter_flows(plan, graph, row):
     """Yield the source host, target host and share of a row's bytes of each of its flows."""
     nodes, gpus = plan["cluster.nodes"], plan["cluster.devices_per_node"]
+    if row["op"] in {"push", "pull"} and "synchronization.servers" not in plan:
+        row = row | {"op": "send"}  # elastic averaging with neighbors
     if row["op"] in {"push", "pull"}:
         servers, hosts = plan["synchronization.servers"], count_hosts(plan)
         # Each worker pushes its own gradients; in a synchronous step, each node.
