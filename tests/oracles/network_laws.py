@@ -318,8 +318,11 @@ def equal_schemes_are_equal(case, _):
         # NCCL's one ring through all GPUs carries up to n / (n - 1) times the bytes of a ring of
         # the n nodes.
         factor = nodes / (nodes - 1) if is_synchronous and case.has_switches and gpus > 1 else 1
-        yield _at_most(case, twin, LOOSE_RTOL, factor, slack)
         yield _at_most(twin, case, LOOSE_RTOL, 1, slack)
+        # A synchronous step starts on all nodes at once. Backup workers have no such barrier, so
+        # those near a server push their next gradients while the far ones still pull.
+        if case.scheme != "parameter-server" or case["topology"] in {"star", "full"}:
+            yield _at_most(case, twin, LOOSE_RTOL, factor, slack)
 
 
 @law(NETWORK_LAWS)

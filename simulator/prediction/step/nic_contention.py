@@ -37,7 +37,7 @@ from rehearsal.simulator.primitives.workload import (
     Pattern,
     iter_leaf_items,
 )
-from rehearsal.topologies.units import Bytes, Ratio, Seconds
+from rehearsal.topologies.units import Bytes, BytesPerSecond, Ratio, Seconds
 
 MAX_IGNORED_DELAY: Ratio = 0.02
 """Of the step. Less is not worth a second simulation, which may also lose the steady state."""
@@ -97,30 +97,43 @@ def _host_time(job: Job) -> Seconds:
 
 def _find_port_loads(job: Job) -> PortLoads:
     """Return the fraction of each node's NIC bandwidth that each op needs while it runs."""
-    one_process = job.cost_model.servers is not None
-    bandwidth = node_bandwidth(job.cluster, job.profile, 2, one_process=one_process)
-    workload, bytes_by_call = job.workload, dict(_iter_port_bytes(job))
-    stage_bytes: dict[tuple[int, int], Counter[_Port]] = defaultdict(Counter)
-    for (index, ranks), port_bytes in bytes_by_call.items():
-        stage_bytes[index, workload.sim_ranks[ranks[0]].pipeline].update(port_bytes)
-    table, loads_by_call = workload.op_table, dict[_Call, dict[Hashable, Ratio]]()
-    for (index, ranks), port_bytes in bytes_by_call.items():
-        # An op's time is that of all its stage's groups at once, and an algorithm may send less
-        # than a ring. Together they must therefore fit.
-        totals = stage_bytes[index, workload.sim_ranks[ranks[0]].pipeline].values()
-        capacity = max(bandwidth * job.timings[workload.sequences[index]].device_time, *totals)
-        loads_by_call[index, ranks] = {port: size / capacity for port, size in port_bytes.items()}
+    table, loads_by_call = job.workload.op_table, dict[_Call, dict[Hashable, Ratio]]()
+    for call, port_times in _iter_port_times(job):
+        time = job.timings[job.workload.sequences[call[0]]].device_time
+        loads_by_call[call] = {port: port_time / time for port, port_time in port_times.items()}
     calls = enumerate(zip(table.sequence_indices, table.ranks, strict=True))
     return {op_index: loads_by_call[call] for op_index, call in calls if call in loads_by_call}
 
 
 def count_busiest_port_bytes(job: Job) -> Bytes:
     """Return the most bytes that any node sends or receives in a step on the switch."""
-    totals: dict[_Port, Bytes] = defaultdict(float)
-    for call, port_bytes in _iter_port_bytes(job):
-        for port, size in port_bytes.items():
-            totals[port] += job.workload.op_table.call_counts[call] * size
-    return max(totals.values(), default=0.0)
+    totals: dict[_Port, Seconds] = defaultdict(float)
+    for call, port_times in _iter_port_times(job):
+        for port, time in port_times.items():
+            totals[port] += job.workload.op_table.call_counts[call] * time
+    return max(totals.values(), default=0.0) * _port_bandwidth(job)
+
+
+def _port_bandwidth(job: Job) -> BytesPerSecond:
+    one_process = job.cost_model.servers is not None
+    return node_bandwidth(job.cluster, job.profile, 2, one_process=one_process)
+
+
+def _iter_port_times(job: Job) -> Iterator[tuple[_Call, dict[_Port, Seconds]]]:
+    """Yield each kind of op that sends between nodes, with the time that it needs each port."""
+    workload, bytes_by_call = job.workload, dict(_iter_port_bytes(job))
+    stage_bytes: dict[tuple[int, int], Counter[_Port]] = defaultdict(Counter)
+    for (index, ranks), port_bytes in bytes_by_call.items():
+        stage_bytes[index, workload.sim_ranks[ranks[0]].pipeline].update(port_bytes)
+    bandwidth = _port_bandwidth(job)
+    for (index, ranks), port_bytes in bytes_by_call.items():
+        # An algorithm may send less than a ring. The messages of all groups of a stage were timed
+        # together, so they cannot need a port for longer than they take.
+        timing = job.timings[workload.sequences[index]]
+        size = max(stage_bytes[index, workload.sim_ranks[ranks[0]].pipeline].values())
+        time = min(size / bandwidth, timing.comm_time + timing.overlapped_time)
+        if time:
+            yield (index, ranks), {port: time * part / size for port, part in port_bytes.items()}
 
 
 def _iter_port_bytes(job: Job) -> Iterator[tuple[_Call, dict[_Port, Bytes]]]:
