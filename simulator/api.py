@@ -28,8 +28,8 @@ from rehearsal.simulator.prediction.assumptions.effects import rank_assumptions
 from rehearsal.simulator.prediction.assumptions.record import Assumption
 from rehearsal.simulator.prediction.intervals.draw_range import cover_draws_s
 from rehearsal.simulator.prediction.oom_remedies import remedies_to_json
-from rehearsal.simulator.prediction.other_draws import predict_draw_ratios
 from rehearsal.simulator.prediction.predict import predict
+from rehearsal.simulator.prediction.proposals import predict_draw_ratios
 from rehearsal.simulator.prediction.results.lazy_fields import Unread
 from rehearsal.simulator.prediction.results.prediction import (
     Engine,

@@ -59,7 +59,11 @@ def _rank_draws(
     from rehearsal.topologies.graphs import GraphError, build_topology
 
     num_cables = hosts * (degree or (probability or 0) * (hosts - 1)) / 2
-    if hosts > _MAX_DRAWN_HOSTS or num_cables > _MAX_DRAWN_CABLES:
+    # Only the link loads tell regular graphs apart.
+    if (
+        hosts > (_MAX_ROUTED_HOSTS if degree else _MAX_DRAWN_HOSTS)
+        or num_cables > _MAX_DRAWN_CABLES
+    ):
         return Draws(), {}
     family = "random-regular" if degree else "random"
     size = {"hosts": hosts} | ({"degree": degree} if degree else {"probability": probability})

@@ -11,13 +11,17 @@ from __future__ import annotations
 
 from collections.abc import Mapping
 from typing import Any, NamedTuple
+from weakref import WeakKeyDictionary
 
 from rehearsal.simulator.planning.resolved_plan import ResolvedPlan
+from rehearsal.simulator.prediction.intervals.draw_range import list_other_draws
 from rehearsal.simulator.prediction.predict import MAX_OVERLAP, estimate_if_large, predict_like
 from rehearsal.simulator.prediction.resolve import automatic_values, resolve_plan
 from rehearsal.simulator.prediction.results.prediction import Prediction, get_resolved_plan
 from rehearsal.simulator.prediction.simulation_cost import check_simulation_cost
-from rehearsal.topologies.units import Seconds
+from rehearsal.topologies.units import Ratio, Seconds
+
+_ratios_by_result: WeakKeyDictionary[Prediction, tuple[Ratio, ...]] = WeakKeyDictionary()
 
 
 class Outcome(NamedTuple):
@@ -59,3 +63,12 @@ def list_fixed_choices(plan: ResolvedPlan) -> dict[str, Any]:
     if "parallelism.recompute" in plan.source.automatic_keys:
         choices["parallelism.recompute"] = plan.parallelism.recompute
     return {key: value for key, value in choices.items() if not plan.source.is_written(key)}
+
+
+def predict_draw_ratios(result: Prediction) -> tuple[Ratio, ...]:
+    """Return the step times on the draws of `list_other_draws` ÷ that of `result`."""
+    if result not in _ratios_by_result:
+        plans = (resolve_proposal(result, draw) for draw in list_other_draws(result.plan.cluster))
+        times = (predict_proposal(result, plan).step_time_s for plan in plans)
+        _ratios_by_result[result] = tuple(time / result.step_time_s for time in times)
+    return _ratios_by_result[result]

@@ -11,9 +11,9 @@ from rehearsal.simulator.analyses.ratio_range import speedup_range
 from rehearsal.simulator.errors import PlanError
 from rehearsal.simulator.planning.cluster_graph import build_routed_network
 from rehearsal.simulator.planning.random_draws import NUM_DRAWS, SEED_KEY
-from rehearsal.simulator.prediction import other_draws
 from rehearsal.simulator.prediction.collective_benchmark.result import predict_collective
 from rehearsal.simulator.prediction.intervals.draw_range import choose_cluster_draws
+from rehearsal.simulator.prediction.sweeping import methods
 from tests.simulator.small_graph_jobs import collective_plan, training_plan
 
 TOPOLOGY = "cluster.network.topology"
@@ -30,7 +30,9 @@ def list_draws(plan):
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("changes", [{}, EXPERTS, {"scheme": "gossip"}, {"scheme": "parameter-server"}])
+@pytest.mark.parametrize(
+    "changes", [{}, EXPERTS, {"scheme": "gossip"}, {"scheme": "parameter-server"}]
+)
 def test_a_step_is_near_the_median_draw_and_its_range_covers_all(changes):
     plan = training_plan(changes, topology="random")
     result, times = simulate(plan), [simulate(draw).step_time_s for draw in list_draws(plan)]
@@ -134,9 +136,14 @@ def test_runs_comparisons_and_searches_cover_the_other_draws():
 
 @pytest.mark.slow
 def test_a_sweep_predicts_other_draws_only_for_the_ranges_that_are_read(monkeypatch):
-    calls, predict = [], other_draws.predict
-    monkeypatch.setattr(other_draws, "predict", lambda p, **k: calls.append(p) or predict(p, **k))
+    seeds, predict = [], methods.predict
+
+    def record_seed(plan, **options):
+        seeds.append(plan.cluster.network.seed)
+        return predict(plan, **options)
+
+    monkeypatch.setattr(methods, "predict", record_seed)
     sweep = scale(training_plan(topology="random"), {"scheme": ["all-reduce", "gossip"]})
-    assert not calls
+    assert set(seeds) <= {None}
     assert sweep.points[0].measures.draw_ratios
-    assert len(calls) == 2
+    assert len({*seeds} - {None}) == 2

@@ -28,13 +28,16 @@ from rehearsal.simulator.planning.resolved_plan import ResolvedPlan
 from rehearsal.simulator.planning.text.overrides import Overrides
 from rehearsal.simulator.planning.variants import DP_SIZE_KEY
 from rehearsal.simulator.prediction.budget.run_cost import estimate_run_cost
-from rehearsal.simulator.prediction.other_draws import with_other_draws
 from rehearsal.simulator.prediction.predict import predict
 from rehearsal.simulator.prediction.resolve import automatic_values, resolve_plan
 from rehearsal.simulator.prediction.results.prediction import Engine, Prediction
 from rehearsal.simulator.prediction.rollout.record import Phases
 from rehearsal.simulator.prediction.simulation_cost import check_simulation_cost
-from rehearsal.simulator.prediction.sweeping.methods import extract_metrics, with_run_figures
+from rehearsal.simulator.prediction.sweeping.methods import (
+    extract_metrics,
+    with_other_draws,
+    with_run_figures,
+)
 from rehearsal.simulator.prediction.sweeping.points import PointMetrics, SweepPoint
 from rehearsal.simulator.process.progress import show_elapsed_time
 

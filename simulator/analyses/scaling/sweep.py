@@ -32,10 +32,13 @@ from rehearsal.simulator.planning.variants import (
     find_dependent_overrides,
 )
 from rehearsal.simulator.prediction.collective_benchmark.plan import CollectivePlan
-from rehearsal.simulator.prediction.other_draws import with_other_draws
 from rehearsal.simulator.prediction.results.prediction import Engine
 from rehearsal.simulator.prediction.sweeping.executor import SweepExecutor
-from rehearsal.simulator.prediction.sweeping.methods import PredictionMethod, WithExchange
+from rehearsal.simulator.prediction.sweeping.methods import (
+    PredictionMethod,
+    WithExchange,
+    with_other_draws,
+)
 from rehearsal.simulator.prediction.sweeping.point_evaluation import PointEvaluator, PointRequest
 from rehearsal.simulator.prediction.sweeping.points import (
     SweepPoint,

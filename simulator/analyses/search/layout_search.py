@@ -62,11 +62,14 @@ from rehearsal.simulator.analyses.search.training_budget import (
 from rehearsal.simulator.planning.tables.value_types import MAX_DEVICES
 from rehearsal.simulator.planning.variants import Variant
 from rehearsal.simulator.prediction.freeze import freeze_plan
-from rehearsal.simulator.prediction.other_draws import with_other_draws
 from rehearsal.simulator.prediction.resolve import resolve_plan
 from rehearsal.simulator.prediction.simulation_cost import check_search_cost
 from rehearsal.simulator.prediction.sweeping.executor import SweepExecutor
-from rehearsal.simulator.prediction.sweeping.methods import FastEstimate, PredictionMethod
+from rehearsal.simulator.prediction.sweeping.methods import (
+    FastEstimate,
+    PredictionMethod,
+    with_other_draws,
+)
 from rehearsal.simulator.prediction.sweeping.point_evaluation import PointEvaluator, PointRequest
 from rehearsal.simulator.prediction.sweeping.points import SweepPoint
 from rehearsal.simulator.process.garbage_collection import gc_disabled

@@ -61,7 +61,7 @@ from rehearsal.simulator.prediction.intervals.kinds import (
 )
 from rehearsal.simulator.prediction.intervals.published import published
 from rehearsal.simulator.prediction.intervals.sensitivity import link_parameters
-from rehearsal.simulator.prediction.other_draws import predict_draw_ratios
+from rehearsal.simulator.prediction.proposals import predict_draw_ratios
 from rehearsal.simulator.prediction.results.prediction import (
     Prediction,
     get_memory_plan,

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from dataclasses import replace
+from dataclasses import fields, replace
 from typing import NamedTuple
 
 from rehearsal.simulator.errors import Infeasible
@@ -10,11 +10,14 @@ from rehearsal.simulator.memory.oom_risk import risks_allocator_retries
 from rehearsal.simulator.planning.resolved_plan import ResolvedPlan
 from rehearsal.simulator.prediction.budget.price_and_power import list_unpriced_devices
 from rehearsal.simulator.prediction.budget.run_cost import estimate_run_cost
+from rehearsal.simulator.prediction.intervals.draw_range import cover_draws_s, list_other_draws
 from rehearsal.simulator.prediction.intervals.sensitivity import step_time_with_profile
 from rehearsal.simulator.prediction.intervals.shared_fabric import on_shared_fabric
 from rehearsal.simulator.prediction.intervals.workload_categories import has_measured_hardware
 from rehearsal.simulator.prediction.predict import MAX_OVERLAP, estimate_if_large, predict
+from rehearsal.simulator.prediction.resolve import resolve_plan
 from rehearsal.simulator.prediction.results.flops_utilization import model_flop
+from rehearsal.simulator.prediction.results.lazy_fields import Unread
 from rehearsal.simulator.prediction.results.prediction import (
     Engine,
     Prediction,
@@ -25,7 +28,7 @@ from rehearsal.simulator.prediction.results.prediction import (
 )
 from rehearsal.simulator.prediction.results.rescaling import find_unexplained_ratio
 from rehearsal.simulator.prediction.sweeping.exchange_measurement import measure_exchange
-from rehearsal.simulator.prediction.sweeping.points import PointMetrics, RunFigures
+from rehearsal.simulator.prediction.sweeping.points import PointMetrics, RunFigures, SweepPoint
 from rehearsal.topologies.units import Ratio, Seconds
 
 
@@ -140,3 +143,32 @@ def extract_metrics(result: Prediction) -> PointMetrics:
         cross_site_bytes=count_cross_site_bytes(result),
         has_measured_rates=has_measured_hardware(result.cluster, result.job.profile),
     )
+
+
+def with_other_draws(point: SweepPoint, engine: Engine = "event") -> SweepPoint:
+    """Let a point's ranges cover a random topology's draws, which are predicted on first access."""
+    plan, typical = point.plan, point.measures
+    if not (plan and typical and (draws := list_other_draws(plan.cluster))):
+        return point
+    known = {field.name: getattr(typical, field.name) for field in fields(typical)}
+    time = typical.step_time_s
+    unread = {
+        "draw_ratios": lambda _: tuple(
+            predict(plan.replace(draw), engine=engine).step_time_s / time for draw in draws
+        ),
+        "interval_s": lambda self: cover_draws_s(typical.interval_s, time, self.draw_ratios),
+        "run": lambda self: (
+            typical.run
+            and with_run_figures(
+                replace(typical, interval_s=self.interval_s), resolve_plan(plan)
+            ).run
+        ),
+    }
+    known = {name: value for name, value in known.items() if name not in unread}
+    return replace(point, measures=_LazyMetrics.made(known, unread))
+
+
+class _LazyMetrics(Unread, PointMetrics):
+    """The metrics of a sweep point, of which some are computed on first access."""
+
+    __slots__ = ("_unread",)
