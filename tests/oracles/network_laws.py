@@ -103,6 +103,11 @@ class NetworkCase(PlanCase):
         return count_replicas(self.plan) == world and self.get("parallelism.expert", 1) == 1
 
     @property
+    def gathers_gradients(self):
+        """Whether compressed gradients cannot be summed, and so have no all-reduce."""
+        return self.get("synchronization.compression") in {"sign", "one-bit", "top-k"}
+
+    @property
     def gossips_along_cables(self):
         return self.get("synchronization.neighbors") == "topology"
 
@@ -233,7 +238,7 @@ def gpus_per_node_do_not_matter(case, rng):
     if (
         not case.is_data_parallel
         or case.get("synchronization.workers", 1) > nodes
-        or case.get("synchronization.compression") in {"sign", "one-bit", "top-k"}
+        or case.gathers_gradients
         or case.scheme == "project-adam"
         or case.get("parallelism.shard", gpus) % gpus
     ):
@@ -262,10 +267,16 @@ def tcp_agrees_with_rdma(case, _):
 
 @law(NETWORK_LAWS)
 def two_half_rate_nics_equal_one(case, _):
-    # A GPU sends through its nearest NIC, so two need two GPUs.
-    if case.plan["cluster.devices_per_node"] > 1:
-        halves = case.vary(adapters_per_node=2, bandwidth=case.scale_rate(0.5))
-        yield _equal(halves, case, LOOSE_RTOL)
+    nodes, gpus = case.plan["cluster.nodes"], case.plan["cluster.devices_per_node"]
+    if gpus == 1:  # a GPU sends through its nearest NIC, so two need two GPUs
+        return
+    # For the same reason, one NIC idles if only a node's last GPUs send to the next ranks.
+    strides = [nodes * gpus // case.get("parallelism.pipeline", 1)]
+    if case.get("parallelism.context_method") == "ring":
+        strides.append(case.get("parallelism.tensor", 1))
+    factor = 2 if any(stride % gpus for stride in strides) else 1
+    halves = case.vary(adapters_per_node=2, bandwidth=case.scale_rate(0.5))
+    yield _at_most(halves, case, LOOSE_RTOL, factor) or _at_most(case, halves, LOOSE_RTOL)
 
 
 @law(NETWORK_LAWS)
@@ -434,7 +445,8 @@ def negligible_straggler_changes_nothing(case, rng):
 @law(NETWORK_LAWS)
 def auto_never_loses(case, rng):
     # Behind switches `auto` is NCCL's choice, and NCCL lacks most of the named algorithms.
-    if not case.has_switches and any(row["op"] == "all-reduce" for row in case.json["messages"]):
+    has_all_reduce = any(row["op"] == "all-reduce" for row in case.json["messages"])
+    if has_all_reduce and not case.has_switches and not case.gathers_gradients:
         names = ["library", "ring", "bidirectional-ring", "multi-ring", "hierarchical"]
         name = rng.choice([*names, "double-binary-tree", "sharded-servers"])
         yield _at_most(case, case.vary({"synchronization.algorithm": name}), TIGHT_RTOL)

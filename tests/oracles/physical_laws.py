@@ -336,14 +336,8 @@ def folding_equals_full(case):
     if difference <= RTOL * case.time:
         return
     ratio = folded.step_time_s / full.step_time_s
-    if _straddles_nodes(case) and abs(ratio - 1) <= FOLDED_PLACEMENT_RTOL:
-        # Exception: folding keeps a class of replicas in lockstep. If they straddle nodes
-        # differently, their messages meet on the links at different times.
-        case.exceptions["folded_placement"] = ratio
-        return
-    if abs(ratio - 1) <= SHARED_NICS_RTOL and (waits_for_nics(folded) or waits_for_nics(full)):
-        # Exception: a folded pass knows which share of its time it needs the NICs, but not when.
-        case.exceptions["folded_nics"] = ratio
+    if exception := _explain_folded_contention(case, full):
+        case.exceptions[exception] = ratio
         return
     has_site_latency = case.plan.get("cluster.sites.latency", "0 s") != "0 s"
     is_stepwise = has_site_latency and case.plan.get("synchronization.algorithm") == "tree"
@@ -394,6 +388,18 @@ def folding_equals_full(case):
         case.exceptions["unfolded_flows"] = ratio
     else:
         yield f"{folded.step_time_s:.9g} s, but {full.step_time_s:.9g} s unfolded"
+
+
+def _explain_folded_contention(case, full):
+    """Return the reason for which folded messages meet others at the wrong time, if any."""
+    error = abs(case.time / full.step_time_s - 1)
+    if error <= FOLDED_PLACEMENT_RTOL and _straddles_nodes(case):
+        # Exception: folding keeps a class of replicas in lockstep. If they straddle nodes
+        # differently, their messages meet on the links at different times.
+        return "folded_placement"
+    # Exception: a folded pass knows which share of its time it needs the NICs, but not when.
+    is_shared = error <= SHARED_NICS_RTOL and (waits_for_nics(case.result) or waits_for_nics(full))
+    return is_shared and "folded_nics"
 
 
 def _time_every_message(case):
