@@ -65,7 +65,8 @@ class NodeMessages(NamedTuple):
 
     def select(self, is_kept: BoolArray) -> NodeMessages:
         """Return some of the messages."""
-        return self._make(values[is_kept] for values in self)
+        group, sender, receiver, fraction = self
+        return NodeMessages(group[is_kept], sender[is_kept], receiver[is_kept], fraction[is_kept])
 
 
 @dataclass(frozen=True, slots=True, kw_only=True, eq=False)

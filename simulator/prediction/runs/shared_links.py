@@ -108,7 +108,7 @@ class SharedLinks:
         rates = fraction * np.take(self._unit_bytes, route) / np.take(self._idle_times, route)
         bandwidth = self._links.bandwidth
         is_overfull = segment_sum(link, rates, len(bandwidth)) > bandwidth * _RATE_MARGIN**2
-        return list(map(bool, segment_sum(route, is_overfull[link] * 1.0, len(offsets) - 1)))
+        return list(map(bool, np.bincount(route[is_overfull[link]], minlength=len(offsets) - 1)))
 
     @cached_property
     def _solver(self) -> SharedRoutes:

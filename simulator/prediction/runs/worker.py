@@ -6,12 +6,14 @@ from collections import Counter, defaultdict
 from collections.abc import Callable, Generator, Iterator
 from itertools import islice, repeat
 from math import ceil, fsum
-from typing import Any, NamedTuple
+from typing import TYPE_CHECKING, Any, NamedTuple
 
 import simpy
 
-from rehearsal.simulator.prediction.runs.shared_links import SharedLinks
 from rehearsal.topologies.units import Bytes, BytesPerSecond, Count, PerSecond, Ratio, Seconds
+
+if TYPE_CHECKING:
+    from rehearsal.simulator.prediction.runs.shared_links import SharedLinks
 
 _STEP_TOLERANCE = 2.0**-20  # in steps
 _STEP_DIGITS = 6  # hides the rounding errors of the clock
