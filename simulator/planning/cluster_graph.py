@@ -125,8 +125,9 @@ def _choose_hosts(plan: SizedPlan, given: NodePlacement) -> tuple[int, ...]:
     hosts = np.arange(routed.num_endpoints if may_spread else num_used)
     sites = routed.sites if isinstance(routed, SiteNetwork) else (routed,)
     site_of_host = routed.site_of_host[hosts] if isinstance(routed, SiteNetwork) else 0 * hosts
-    has_switches = sites[0].network.num_switches > 0
-    traffic = estimate_node_traffic(plan, max(len(hosts), num_used), has_switches=has_switches)
+    network = sites[0].network
+    has_cycles = not network.num_switches and bool(np.bincount(network.source).min() > 1)
+    traffic = estimate_node_traffic(plan, max(len(hosts), num_used), has_cycles=has_cycles)
     for index, site in enumerate(sites):
         nodes = np.flatnonzero(site_of_host == index)
         hosts[nodes] = nodes[find_best_hosts(site, traffic[:, nodes[:, None], nodes])]

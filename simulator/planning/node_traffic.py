@@ -49,12 +49,13 @@ class SizedPlan(PlacedPlan, Protocol):
         """The generation of responses, which may have GPUs of its own."""
 
 
-def estimate_node_traffic(plan: SizedPlan, num_hosts: int, *, has_switches: bool) -> FloatArray:
+def estimate_node_traffic(plan: SizedPlan, num_hosts: int, *, has_cycles: bool) -> FloatArray:
     """Return the elements by phase, sender and receiver, where a phase is one kind of message.
 
-    Dedicated servers follow the job's nodes, and the rest of the `num_hosts` are idle.
+    Dedicated servers follow the job's nodes, and the rest of the `num_hosts` are idle. With
+    `has_cycles` of cables between the hosts, the fastest collectives run around those.
     """
-    phases = list(_TrafficEstimate(plan, num_hosts, has_switches=has_switches).iter_phases())
+    phases = list(_TrafficEstimate(plan, num_hosts, has_cycles=has_cycles).iter_phases())
     traffic = np.zeros((len(phases), num_hosts, num_hosts))
     for matrix, (senders, receivers, size) in zip(traffic, phases, strict=True):
         np.add.at(matrix, (senders, receivers), size * (senders != receivers))
@@ -64,7 +65,7 @@ def estimate_node_traffic(plan: SizedPlan, num_hosts: int, *, has_switches: bool
 class _TrafficEstimate:
     """The nodes of a plan's ranks, and what those ranks send."""
 
-    def __init__(self, plan: SizedPlan, num_hosts: int, *, has_switches: bool) -> None:
+    def __init__(self, plan: SizedPlan, num_hosts: int, *, has_cycles: bool) -> None:
         self.plan, self.num_hosts, sync = plan, num_hosts, plan.synchronization
         devices_per_node = trainer_cluster(plan.cluster, plan.rollout).devices_per_node
         parallelism = plan.parallelism
@@ -75,7 +76,7 @@ class _TrafficEstimate:
         data = parallelism.data // self.num_workers
         shard = min(parallelism.shard, data * parallelism.context)
         self.dims = parallelism.with_derived(data=data, shard=shard).parallel_dims
-        is_fastest = sync.algorithm == "auto" and not has_switches
+        is_fastest = sync.algorithm == "auto" and has_cycles
         self.orders_itself = is_fastest or sync.algorithm in _SELF_ORDERED
 
     def iter_phases(self) -> Iterator[_Sends]:
@@ -131,7 +132,9 @@ class _TrafficEstimate:
         elif sync.neighbors in {"ring", "topology"}:
             yield self._all_reduce(workers, rank_size)
         else:
-            graph = build_neighbor_graph(sync.neighbors, self.num_workers)
+            # A placement serves all seeds, so it cannot follow a random graph.
+            kind = "ring" if sync.neighbors == "random" else sync.neighbors
+            graph = build_neighbor_graph(kind, self.num_workers)
             edges = [(worker, peer) for worker, peers in enumerate(graph) for peer in peers]
             yield self._exchange(workers, edges, rank_size / 2)
 

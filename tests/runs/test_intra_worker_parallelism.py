@@ -48,16 +48,14 @@ def test_colocated_worker_push_is_not_timed_at_network_speed():
     assert 0 < push["alone_s"] < result.step_time_s
 
 
-def test_dedicated_servers_with_intra_node_topology_need_spare_network_hosts():
+def test_dedicated_servers_with_intra_node_topology_get_hosts_on_the_switch():
     sync = {"scheme": "parameter-server", "dedicated_servers": True, "servers": 2}
     plan_data = BASE_PLAN | {"synchronization": sync}
     node = {"cluster.node": {"topology": "nvlink-pairs", "pcie": "pcie-4-x16"}}
-    with pytest.raises(PlanError, match="servers need hosts on a network graph"):
-        Plan.from_mapping(plan_data, node)
-    network = {"link": "roce-100", "topology": "leaf-spine", "leaves": 3}
-    network |= {"hosts_per_leaf": 2, "spines": 1}
-    plan = Plan.from_mapping(plan_data, node | {"cluster.network": network})
-    assert simulate(plan).step_time_s > 0
+    on_switch = Plan.from_mapping(plan_data, node)
+    one_leaf = {"network.topology": "leaf-spine", "leaves": 1, "hosts_per_leaf": 6}
+    expected = simulate(on_switch.replace(one_leaf)).step_time_s
+    assert simulate(on_switch).step_time_s == pytest.approx(expected, rel=0.01)
 
 
 def test_heterogeneous_workers_shard_state_within_each_worker():

@@ -82,7 +82,8 @@ class _Search:
             lengths = distance[candidates[:, sender], candidates[:, receiver]] @ self._amounts
             shortest = np.argsort(lengths.round(_DIGITS), kind="stable")[:_MAX_ROUTED_MOVES]
             candidates = np.vstack([hosts, candidates[shortest]])
-            best = self._measure_hosts(candidates, routes)[1].argmin()
+            _, norm, mean = self._measure_hosts(candidates, routes)
+            best = (norm + mean).round(_DIGITS).argmin()
             hosts = candidates[best]
             if best == 0:
                 hosts = self._select_best(np.array(visited), routes)
@@ -107,10 +108,10 @@ class _Search:
         return float(most_sent / rates[: network.num_hosts].max())
 
     def _measure(self, routes: Routes) -> FloatArray:
-        """Return each placement's time on the busiest links, and a norm of all links' times.
+        """Return the maximum, a norm and the mean of the links' times, for each placement.
 
         `routes` has those of all sending pairs for the first placement, then for the second, and
-        so on. Both results are sums over the phases.
+        so on. All are sums over the phases.
         """
         phase, num_links = self.traffic.nonzero()[0], len(self.routed.bandwidth)
         shape = (len(routes.latency) // len(phase), len(self.traffic), num_links)
@@ -121,7 +122,7 @@ class _Search:
         loads = segment_sum(cells, times, int(np.prod(shape))).reshape(shape)
         # Unlike the maximum, the 8-norm falls when one of several busiest links is relieved.
         norms = np.square(np.square(np.square(loads))).sum(2) ** (1 / 8)
-        return np.asarray(np.sum([loads.max(2), norms], 2).round(_DIGITS))
+        return np.asarray(np.sum([loads.max(2), norms, loads.mean(2)], 2).round(_DIGITS))
 
     def _measure_hosts(self, placements: IntArray, routes: Routes) -> FloatArray:
         """Return `_measure` for rows of hosts, given the routes between all pairs of hosts."""
@@ -130,8 +131,12 @@ class _Search:
         return self._measure(routes.select(pairs.ravel()))
 
     def _select_best(self, placements: IntArray, routes: Routes) -> IntArray:
-        """Return the placement with the least time on the busiest links; ties go to the first."""
-        return np.asarray(placements[np.lexsort(self._measure_hosts(placements, routes)[::-1])[0]])
+        """Return the placement with the least loads; ties go to the first.
+
+        The mean counts too, because long routes meet more of the traffic that the bound omits.
+        """
+        busiest, _, mean = self._measure_hosts(placements, routes)
+        return np.asarray(placements[(busiest + mean).round(_DIGITS).argmin()])
 
 
 _search_cached = lru_cache(maxsize=128)(_Search.run)
