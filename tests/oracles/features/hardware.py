@@ -28,6 +28,8 @@ def topology(rng, plan):
     }
     name = rng.choice([*options, "leaf-spine"])
     keys = {"topology": name, **options[name]}
+    if options["random"]["seed"] % 4 == 0:  # a further draw would change the plan of every seed
+        keys |= {"spare_hosts": 1} if name in {"star", "leaf-spine"} else {"placement": "rank"}
     return {f"cluster.network.{key}": value for key, value in keys.items()}
 
 
