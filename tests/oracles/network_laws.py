@@ -23,7 +23,7 @@ from tests.oracles.network_bounds import (
     lower_bound_seconds,
 )
 from tests.oracles.network_plans import MAX_GPUS, count_hosts, count_replicas
-from tests.oracles.physical_laws import PlanCase, law
+from tests.oracles.physical_laws import PlanCase, law, straddles_nodes
 from tests.oracles.simulator_access import format_overrides
 from tests.oracles.transfer_bounds import GBIT, to_rate
 
@@ -82,6 +82,12 @@ class NetworkCase(PlanCase):
     @cached_property
     def graph(self):
         return build_graph(self.plan)
+
+    @property
+    def allocated_graph(self):
+        """The graph without spare hosts, to which a job cannot move when a cable fails under it."""
+        spare_hosts = list_hosts(self.graph)[count_hosts(self.plan) :]
+        return nx.restricted_view(self.graph, spare_hosts, ())
 
     @property
     def on_shortest_paths(self):
@@ -392,7 +398,7 @@ def two_sites_equal_a_file(case, _):
 def failed_cable_equals_absent_one(case, rng):
     bridges = {frozenset(cable) for cable in nx.bridges(case.graph)}
     if cables := [cable for cable in case.graph.edges if frozenset(cable) not in bridges]:
-        cable, rest = rng.choice(cables), case.graph.copy()
+        cable, rest = rng.choice(cables), case.allocated_graph.copy()
         rest.remove_edge(*cable)
         failed = case.on_shortest_paths.vary(failed=[list(cable)])
         yield _equal(failed, case.on_file(rest), TIGHT_RTOL)
@@ -401,7 +407,10 @@ def failed_cable_equals_absent_one(case, rng):
 @law(NETWORK_LAWS)
 def half_rate_cable_at_most_doubles(case, rng):
     cable = rng.choice(list(case.graph.edges))
-    yield _at_most(case.vary(degraded=[{"link": list(cable), "factor": 0.5}]), case, TIGHT_RTOL, 2)
+    degraded = case.vary(degraded=[{"link": list(cable), "factor": 0.5}])
+    has_spare_hosts = len(case.allocated_graph) < len(case.graph)
+    intact = case.on_file(case.allocated_graph) if has_spare_hosts else case
+    yield _at_most(degraded, intact, TIGHT_RTOL, 2)
 
 
 @law(NETWORK_LAWS)
@@ -433,7 +442,9 @@ def expanding_changes_nothing(case, _):
 @law(NETWORK_LAWS)
 def unfolding_changes_nothing(case, _):
     if case.result.run is None:  # a run has no such option
-        yield _compare_options(case, TIGHT_RTOL, is_folded=False)
+        # Folded replicas stay in lockstep, although they differ if they straddle nodes differently.
+        rtol = LOOSE_RTOL if straddles_nodes(case) else TIGHT_RTOL
+        yield _compare_options(case, rtol, is_folded=False)
 
 
 @law(NETWORK_LAWS)

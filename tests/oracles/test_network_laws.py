@@ -1,0 +1,104 @@
+"""Network-bound plans obey the laws of graphs, and the checker can fail."""
+
+import networkx as nx
+import pytest
+
+from tests.oracles.__main__ import check_network_seed, format_failure, main
+from tests.oracles.network_bounds import build_graph, estimate_by_hand, lower_bound_seconds
+from tests.oracles.network_laws import NETWORK_LAWS, NetworkCase, find_network_violations
+from tests.oracles.network_plans import (
+    COMPRESSIONS,
+    LAYOUTS,
+    SCHEMES,
+    TOPOLOGIES,
+    generate_network_plan,
+)
+from tests.oracles.simulator_access import load
+
+# Cheap plans that together have every law and graph, and most layouts and schemes.
+SEEDS = [1057, 203, 206, 207, 218, 220, 234, 238, 240, 248, 249]
+SEEDS += [1001, 1016, 1019, 1020, 1025, 1032, 1035, 1045, 1048, 1059]
+LINE_RATE = 1e9 / 8
+DDP_ON_A_RING = {
+    "model.family": "mlp",
+    "model.widths": [4000, 4000, 4000],
+    "batch.micro": 1,
+    "batch.global": 4,
+    "parallelism.zero": 0,
+    "training.gradient_precision": "fp32",
+    "cluster.device": "a100-sxm4-80gb",
+    "cluster.nodes": 4,
+    "cluster.devices_per_node": 1,
+    "cluster.network.topology": "ring",
+    "cluster.network.link": "roce-10",
+    "cluster.network.bandwidth": "1 Gbit/s",
+    "cluster.network.latency": "5 us",
+    "cluster.network.adapters_per_node": 1,
+}
+GRADIENT_BYTES = 4 * 2 * 4000**2
+
+
+@pytest.mark.slow
+def test_sample_of_plans_checks_every_law_and_breaks_none(tmp_path):
+    records = [check_network_seed(seed, tmp_path) for seed in SEEDS]
+    failed = [format_failure(record) for record in records if record["violations"]]
+    assert not failed, "\n".join(failed)
+    checked = {name for record in records for name in record["checked"]}
+    assert checked == {each.__name__ for each in NETWORK_LAWS}
+
+
+@pytest.mark.slow
+def test_generator_draws_valid_plans_over_the_whole_cross_product():
+    plans, kinds = zip(*map(generate_network_plan, range(400)), strict=True)
+    assert all(map(load, plans))
+    assert set(kinds) == {*LAYOUTS, *SCHEMES}
+    for key, values in {
+        "cluster.network.topology": TOPOLOGIES,
+        "cluster.nodes": (4, 12, 32),
+        "cluster.devices_per_node": (1, 2, 4, 8),
+        "synchronization.compression": COMPRESSIONS,
+    }.items():
+        assert {plan.get(key) for plan in plans} >= set(values)
+
+
+def test_bounds_match_a_hand_computed_all_reduce_on_a_ring(tmp_path):
+    case = NetworkCase(DDP_ON_A_RING, tmp_path)
+    assert nx.utils.edges_equal(case.graph.edges, nx.cycle_graph(4).edges)
+    # Each host sends 2 x 3/4 of the gradients: at best on two cables, and by hand on one.
+    one_way = 1.5 * GRADIENT_BYTES / LINE_RATE
+    assert lower_bound_seconds(case.plan, case.settings, case.graph) == pytest.approx(one_way / 2)
+    transfer_time, _ = estimate_by_hand(case.plan, case.graph, case.json["messages"])
+    assert transfer_time == pytest.approx(one_way / 0.9, rel=0.01)
+
+
+def test_thin_uplinks_bound_an_all_reduce_by_their_cut(tmp_path):
+    keys = {"topology": "leaf-spine", "leaves": 2, "hosts_per_leaf": 2, "spines": 2}
+    case = NetworkCase(DDP_ON_A_RING, tmp_path).vary(**keys, oversubscription=8)
+    bound = lower_bound_seconds(case.plan, case.settings, build_graph(case.plan))
+    assert bound == pytest.approx(GRADIENT_BYTES / (2 * LINE_RATE / 8))
+
+
+@pytest.mark.parametrize(
+    ("bandwidth", "name"),
+    [("2 Gbit/s", "above_ports_and_cuts"), ("0.1 Gbit/s", "below_twice_the_hand_estimate")],
+)
+def test_prediction_for_another_link_breaks_a_bound(bandwidth, name, tmp_path):
+    case = NetworkCase(DDP_ON_A_RING, tmp_path)
+    case.loaded = case.vary(bandwidth=bandwidth).loaded
+    _, violations = find_network_violations(case, 0, [name])
+    assert list(dict(violations)) == [name]
+
+
+def test_refused_plan_counts_as_broken(tmp_path):
+    case = NetworkCase(DDP_ON_A_RING | {"batch.global": 3}, tmp_path)
+    checked, [(name, text)] = find_network_violations(case, 0)
+    assert checked == [name] == ["is_predicted"]
+    assert text.startswith("refused: batch.global")
+
+
+def test_command_ends_with_the_counts_of_each_law(tmp_path, capsys, monkeypatch):
+    monkeypatch.setattr("tempfile.tempdir", str(tmp_path))
+    assert main(["--network", str(SEEDS[0]), "--law", "no_link_is_overfull"]) == 0
+    lines = capsys.readouterr().err.splitlines()
+    assert lines[2].split() == ["no_link_is_overfull", "1", "0"]
+    assert lines[-1].endswith("0 break a law (0.0%)")
