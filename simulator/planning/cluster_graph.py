@@ -119,14 +119,15 @@ def _choose_hosts(plan: SizedPlan, given: NodePlacement) -> tuple[int, ...]:
     ):
         return ()
     routed = build_routed_network(cluster, placement=given)
-    # A job does not evade the faults and the traffic that its plan puts on its hosts.
-    is_confined = section.failed or section.degraded or cluster.background
+    # A job does not evade the slow cables and the traffic that its plan puts on its hosts.
+    is_confined = section.degraded or cluster.background
     may_spread = not is_confined and routed.num_endpoints <= MAX_PLACED_HOSTS
     hosts = np.arange(routed.num_endpoints if may_spread else num_used)
     sites = routed.sites if isinstance(routed, SiteNetwork) else (routed,)
     site_of_host = routed.site_of_host[hosts] if isinstance(routed, SiteNetwork) else 0 * hosts
     network = sites[0].network
-    has_cycles = not network.num_switches and bool(np.bincount(network.source).min() > 1)
+    num_cables = np.bincount(np.delete(network.source, sites[0].failed), minlength=1)
+    has_cycles = not network.num_switches and bool(num_cables.min() > 1)
     traffic = estimate_node_traffic(plan, max(len(hosts), num_used), has_cycles=has_cycles)
     for index, site in enumerate(sites):
         nodes = np.flatnonzero(site_of_host == index)

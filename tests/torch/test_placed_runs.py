@@ -50,7 +50,7 @@ def test_pipeline_on_a_renumbered_ring_is_within_15_percent(tmp_path, rate, plac
 
 @pytest.mark.parametrize(
     ("workers", "seed", "placement", "measured"),
-    [(2, 0, "auto", 1.968), (4, 2, "auto", 1.658), (2, 0, "rank", 3.434), (4, 2, "rank", 3.728)],
+    [(2, 0, "auto", 1.885), (4, 2, "auto", 1.613), (2, 0, "rank", 3.434), (4, 2, "rank", 3.728)],
 )
 def test_diloco_on_a_random_graph_is_within_15_percent(workers, seed, placement, measured):
     plan = make_diloco(8, workers, seed).replace(placement=placement)

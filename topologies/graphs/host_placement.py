@@ -102,8 +102,9 @@ class _Search:
 
     def _lower_bound(self) -> float:
         """Return the time in which the best-connected host could send each phase's most bytes."""
-        network = self.routed.network
-        rates = np.bincount(network.source, network.bandwidth / network.bandwidth.max())
+        network, rates = self.routed.network, self.routed.bandwidth / self.routed.bandwidth.max()
+        rates[list(self.routed.failed)] = 0.0
+        rates = np.bincount(network.source, rates)
         most_sent = self.traffic.sum(2).max(1).sum() / self.traffic.max()
         return float(most_sent / rates[: network.num_hosts].max())
 
@@ -122,7 +123,8 @@ class _Search:
         loads = segment_sum(cells, times, int(np.prod(shape))).reshape(shape)
         # Unlike the maximum, the 8-norm falls when one of several busiest links is relieved.
         norms = np.square(np.square(np.square(loads))).sum(2) ** (1 / 8)
-        return np.asarray(np.sum([loads.max(2), norms, loads.mean(2)], 2).round(_DIGITS))
+        means = loads.sum(2) / (num_links - len(self.routed.failed))
+        return np.asarray(np.sum([loads.max(2), norms, means], 2).round(_DIGITS))
 
     def _measure_hosts(self, placements: IntArray, routes: Routes) -> FloatArray:
         """Return `_measure` for rows of hosts, given the routes between all pairs of hosts."""
