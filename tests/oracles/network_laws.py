@@ -188,6 +188,25 @@ def _equal(case, other, rtol, slack=0.0):
     return _at_most(case, other, rtol, slack=slack) or _at_most(other, case, rtol, slack=slack)
 
 
+def _with_equal_algorithms(*cases):
+    """Return the cases, with a ring if the library chooses other algorithms for each.
+
+    Behind switches NCCL chooses from its own estimates, which depend on the link and on the node.
+    Between two nodes, for example, its tree sends two thirds of the bytes of its ring or less.
+    """
+    choices = (
+        {
+            (row["op"], row["axis"], row["algorithm"])
+            for row in case.json["messages"]
+            if row["bytes"] > 1e5
+        }
+        for case in cases
+    )
+    if cases[0].has_switches and len(set(map(frozenset, choices))) > 1:
+        return [case.vary({"synchronization.algorithm": "ring"}) for case in cases]
+    return cases
+
+
 @law(NETWORK_LAWS)
 def is_predicted(case, _):
     yield None if case.time > 0 else f"the step takes {case.time} s"
@@ -268,7 +287,8 @@ def gpus_per_node_do_not_matter(case, rng):
 @law(NETWORK_LAWS)
 def tcp_agrees_with_rdma(case, _):
     if case.is_below_host_limit:
-        yield _equal(case.vary(link="ethernet-10"), case.vary(link="roce-10"), LOOSE_RTOL)
+        tcp, rdma = _with_equal_algorithms(case.vary(link="ethernet-10"), case.vary(link="roce-10"))
+        yield _equal(tcp, rdma, LOOSE_RTOL)
 
 
 @law(NETWORK_LAWS)
@@ -282,6 +302,7 @@ def two_half_rate_nics_equal_one(case, _):
         strides.append(case.get("parallelism.tensor", 1))
     factor = 2 if any(stride % gpus for stride in strides) else 1
     halves = case.vary(adapters_per_node=2, bandwidth=case.scale_rate(0.5))
+    case, halves = _with_equal_algorithms(case, halves)
     yield _at_most(halves, case, LOOSE_RTOL, factor) or _at_most(case, halves, LOOSE_RTOL)
 
 
@@ -344,7 +365,7 @@ def equal_schemes_are_equal(case, _):
 
 @law(NETWORK_LAWS)
 def half_the_bandwidth_doubles_the_transfer(case, _):
-    half = case.vary(bandwidth=case.scale_rate(0.5))
+    case, half = _with_equal_algorithms(case, case.vary(bandwidth=case.scale_rate(0.5)))
     yield _at_most(half, case, TIGHT_RTOL, 2)
     # A step of AD-PSGD waits for no exchange, and a host at its limit does not fill its cables.
     if case.get("synchronization.exchange") != "ad-psgd" and case.is_below_host_limit:

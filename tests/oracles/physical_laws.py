@@ -502,8 +502,18 @@ def star_equals_switch(case):
         case.exceptions["stages_push_in_turn"] = time / case.time
     elif 0 < case.time - time <= STAR_RTOL * case.time + _max_gossip_contention(case):
         case.exceptions["staggered_gossip"] = time / case.time
+    elif 0 < case.time - time <= SHARED_NICS_RTOL * case.time and _shares_nics_in_lockstep(case):
+        case.exceptions["lockstep_nics"] = time / case.time
     else:
         yield f"{case.time:.6g} s on the switch, x {time / case.time:.3f} on a star"
+
+
+def _shares_nics_in_lockstep(case):
+    """Return whether a training step waits for the NICs of the switch.
+
+    Exception: the switch slows all of a stage's messages together, and a star each on its own.
+    """
+    return not is_collective(case.plan) and waits_for_nics(case.result)
 
 
 def _max_stage_contention(case):
