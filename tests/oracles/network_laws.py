@@ -188,23 +188,23 @@ def _equal(case, other, rtol, slack=0.0):
     return _at_most(case, other, rtol, slack=slack) or _at_most(other, case, rtol, slack=slack)
 
 
-def _with_equal_algorithms(*cases):
-    """Return the cases, with a ring if the library chooses other algorithms for each.
+def _with_equal_algorithms(first, second):
+    """Return two cases whose algorithms agree, and the factor on their bytes if they cannot.
 
     Behind switches NCCL chooses from its own estimates, which depend on the link and on the node.
-    Between two nodes, for example, its tree sends two thirds of the bytes of its ring or less.
+    A plan can name the algorithm of gradients, but not that of TP. Between two nodes, a ring sends
+    up to twice the bytes of a tree.
     """
-    choices = (
-        {
-            (row["op"], row["axis"], row["algorithm"])
-            for row in case.json["messages"]
-            if row["bytes"] > 1e5
-        }
-        for case in cases
-    )
-    if cases[0].has_switches and len(set(map(frozenset, choices))) > 1:
-        return [case.vary({"synchronization.algorithm": "ring"}) for case in cases]
-    return cases
+
+    def agree():
+        rows = ([row for row in c.json["messages"] if row["bytes"] > 1e5] for c in (first, second))
+        choices = [{(row["op"], row["axis"], row["algorithm"]) for row in each} for each in rows]
+        return choices[0] == choices[1]
+
+    if not first.has_switches or agree():
+        return first, second, 1
+    first, second = (case.vary({"synchronization.algorithm": "ring"}) for case in (first, second))
+    return first, second, 1 if agree() else 2
 
 
 @law(NETWORK_LAWS)
@@ -287,8 +287,9 @@ def gpus_per_node_do_not_matter(case, rng):
 @law(NETWORK_LAWS)
 def tcp_agrees_with_rdma(case, _):
     if case.is_below_host_limit:
-        tcp, rdma = _with_equal_algorithms(case.vary(link="ethernet-10"), case.vary(link="roce-10"))
-        yield _equal(tcp, rdma, LOOSE_RTOL)
+        cases = case.vary(link="ethernet-10"), case.vary(link="roce-10")
+        tcp, rdma, spread = _with_equal_algorithms(*cases)
+        yield _at_most(tcp, rdma, LOOSE_RTOL, spread) or _at_most(rdma, tcp, LOOSE_RTOL, spread)
 
 
 @law(NETWORK_LAWS)
@@ -302,8 +303,9 @@ def two_half_rate_nics_equal_one(case, _):
         strides.append(case.get("parallelism.tensor", 1))
     factor = 2 if any(stride % gpus for stride in strides) else 1
     halves = case.vary(adapters_per_node=2, bandwidth=case.scale_rate(0.5))
-    case, halves = _with_equal_algorithms(case, halves)
-    yield _at_most(halves, case, LOOSE_RTOL, factor) or _at_most(case, halves, LOOSE_RTOL)
+    case, halves, spread = _with_equal_algorithms(case, halves)
+    yield _at_most(halves, case, LOOSE_RTOL, factor * spread)
+    yield _at_most(case, halves, LOOSE_RTOL, spread)
 
 
 @law(NETWORK_LAWS)
@@ -365,11 +367,11 @@ def equal_schemes_are_equal(case, _):
 
 @law(NETWORK_LAWS)
 def half_the_bandwidth_doubles_the_transfer(case, _):
-    case, half = _with_equal_algorithms(case, case.vary(bandwidth=case.scale_rate(0.5)))
-    yield _at_most(half, case, TIGHT_RTOL, 2)
+    case, half, spread = _with_equal_algorithms(case, case.vary(bandwidth=case.scale_rate(0.5)))
+    yield _at_most(half, case, TIGHT_RTOL, 2 * spread)
     # A step of AD-PSGD waits for no exchange, and a host at its limit does not fill its cables.
     if case.get("synchronization.exchange") != "ad-psgd" and case.is_below_host_limit:
-        yield _at_most(case, half, TIGHT_RTOL, 0.5, case.time_without_transfers)
+        yield _at_most(case, half, TIGHT_RTOL, 0.5 * spread, case.time_without_transfers)
 
 
 @law(NETWORK_LAWS)
