@@ -18,7 +18,8 @@ from rehearsal.simulator.planning.cluster_graph import (
 )
 from rehearsal.simulator.planning.plan import Plan
 from rehearsal.simulator.planning.resolved_plan import ResolvedPlan
-from rehearsal.simulator.planning.sites import locate_sites
+from rehearsal.simulator.planning.sites import list_site_clusters, locate_sites
+from rehearsal.simulator.planning.topology_defaults import resolve_topology_parameters
 from rehearsal.topologies.graphs.routed_network import RoutedNetwork
 from rehearsal.topologies.graphs.site_network import SiteNetwork
 
@@ -31,6 +32,18 @@ def list_unemulated_latencies(plan: Plan) -> tuple[KeyChange, ...]:
     if not sync.spec.shares_memory:
         changes.append(KeyChange("synchronization.latency", sync.latency, None, reason))
     return tuple(each for each in changes if each.planned and not probe_support().has_delay)
+
+
+def list_unemulated_ties(plan: Plan) -> tuple[KeyChange, ...]:
+    """Return the change to one route per pair of hosts, if a torus would split its ties."""
+    network = plan.cluster.network
+    if network is None or network.topology != "torus" or network.routing == "shortest":
+        return ()
+    sites = list_site_clusters(plan.cluster)
+    sides = (side for site in sites for side in resolve_topology_parameters(site, network)["shape"])
+    has_ties = network.multipath != "one" and any(side > 2 and side % 2 == 0 for side in sides)
+    reason = "emulated hosts have one route to each other host"
+    return (KeyChange("cluster.network.multipath", network.multipath, "one", reason),) * has_ties
 
 
 def with_switch_as_star(plan: ResolvedPlan) -> ResolvedPlan:

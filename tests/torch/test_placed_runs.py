@@ -82,3 +82,11 @@ def test_placed_run_sends_the_predicted_messages_over_its_slow_links(capsys, tmp
     assert document["predicted"]["placement"]
     # A busy machine only lengthens a step, so the links give a lower bound.
     assert document["measured"]["step_time_s"] > 0.7 * document["predicted"]["step_time_s"]
+
+
+@pytest.mark.parametrize(("hosts", "multipath"), [(8, "one"), (6, "split")])  # 2 x 4, 2 x 3
+def test_emulated_torus_takes_one_way_where_both_are_equally_long(hosts, multipath):
+    plan = Plan(make_plan_mapping("torus", hosts)).replace(multipath=None)
+    backend_plan = plan_for_backend(plan, RunOptions(network="emulated"))
+    assert backend_plan.cluster.network.multipath == multipath
+    assert build_emulated_topology(resolve_plan(backend_plan)).num_endpoints == hosts

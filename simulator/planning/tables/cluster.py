@@ -190,13 +190,15 @@ class NetworkSection(Section):
         default=None, description="Links per node (random, random-regular)."
     )
     seed: _NonNegative | None = Field(
-        default=None, description="Random seed for generating the graph (random, random-regular)."
+        default=None,
+        description="Random seed for generating the graph (random, random-regular). Default: that"
+        " of a typical draw.",
     )
     file: str | None = Field(
         default=None,
         description="Path of a .json (NetworkX node-link) or .graphml graph, relative"
         " to the plan (topology = file). A vertex may set kind to host or switch. An"
-        " edge may set bandwidth and latency, as strings with a unit.",
+        " edge may set bandwidth (its line rate) and latency, as strings with a unit.",
     )
     failed: Annotated[tuple[Annotated[Cable, EndpointsParser()], ...], Field(strict=False)] = Field(
         default=(),
