@@ -168,7 +168,7 @@ class CostModel:
     _collective_times: dict[tuple[object, ...], Seconds] = field(
         default_factory=dict, init=False, repr=False, compare=False
     )
-    _groups: dict[tuple[Axis, tuple[int, int], Pattern], CommGroup] = field(
+    _groups: dict[tuple[Axis, tuple[int, int], Pattern, range | None], CommGroup] = field(
         default_factory=dict, init=False, repr=False, compare=False
     )
     _site_counts: dict[tuple[Axis, tuple[int, int]], int] = field(
@@ -495,16 +495,18 @@ class CostModel:
 
     def comm_group(self, message: Message) -> CommGroup:
         """Return the process group that a message runs on, with its latency and bandwidth."""
-        cache_key = (message.axis, message.pair, message.pattern)
+        cache_key = (message.axis, message.pair, message.pattern, message.senders)
         group = self._groups.get(cache_key)
         if group is None:
             group = self._groups[cache_key] = self._build_group(*cache_key)
         return group
 
-    def _build_group(self, axis: Axis, pair: tuple[int, int], pattern: Pattern) -> CommGroup:
+    def _build_group(
+        self, axis: Axis, pair: tuple[int, int], pattern: Pattern, senders: range | None
+    ) -> CommGroup:
         if pattern == "all-to-all":
             return build_all_to_all_group(axis, self.dims, self.cluster, self.profile)
-        placement = compute_placement(axis, self.dims, self.cluster.devices_per_node, pair)
+        placement = compute_placement(axis, self.dims, self.cluster.devices_per_node, pair, senders)
         if (group := self._group_cache.get(placement)) is None:
             group = build_comm_group(placement, self.cluster, self.profile)
             # Without a model of the library's selection, tiny messages use the default protocol.

@@ -188,10 +188,19 @@ def build_axis_group(
 
 
 def compute_placement(
-    axis: Axis, dims: ParallelDims, devices_per_node: int, pair: tuple[int, int]
+    axis: Axis,
+    dims: ParallelDims,
+    devices_per_node: int,
+    pair: tuple[int, int],
+    senders: range | None = None,
 ) -> GroupPlacement:
-    """Return the node placement of the worst-placed process group of a mesh axis."""
-    group_size, crosses_nodes, num_flows = _compute_node_spread(axis, dims, devices_per_node, pair)
+    """Return the node placement of the worst-placed process group of a mesh axis.
+
+    Between stages, only the ranks `senders` of a stage count, if they are given.
+    """
+    group_size, crosses_nodes, num_flows = _compute_node_spread(
+        axis, dims, devices_per_node, pair, senders
+    )
     joins_stages = axis in _P2P_AXES or axis == "model"
     return GroupPlacement(
         axis,
@@ -396,7 +405,11 @@ def group_ranks_per_node(layout: GroupLayout, devices_per_node: Count) -> Count:
 
 
 def _compute_node_spread(
-    axis: Axis, dims: ParallelDims, devices_per_node: int, pair: tuple[int, int]
+    axis: Axis,
+    dims: ParallelDims,
+    devices_per_node: int,
+    pair: tuple[int, int],
+    senders: range | None,
 ) -> NodeSpread:
     """Return how the worst-placed process group of a mesh axis is spread over nodes.
 
@@ -409,15 +422,12 @@ def _compute_node_spread(
         return NodeSpread(tp * pp, last_rank >= devices_per_node, devices_per_node)
     if axis in _P2P_AXES:
         first_stage, last_stage = (0, pp - 1) if axis == "embedding" else pair
-        num_endpoints = min(pp, 2)
-        if dims.is_pp_before_dp:
-            stages, is_duplex = (int(first_stage), int(last_stage)), axis == "embedding"
-            num_flows = _max_inter_node_flows(stages, dims, devices_per_node, is_duplex=is_duplex)
-            return NodeSpread(num_endpoints, num_flows > 0, max(num_flows, 1))
-        crosses_nodes = _stages_cross_nodes(
-            first_stage, last_stage, ranks_per_stage, devices_per_node
+        stages, is_duplex = (int(first_stage), int(last_stage)), axis == "embedding"
+        senders = senders or range(int(ranks_per_stage))
+        num_flows = _max_inter_node_flows(
+            stages, senders, dims, devices_per_node, is_duplex=is_duplex
         )
-        return NodeSpread(num_endpoints, crosses_nodes, ranks_per_stage)
+        return NodeSpread(min(pp, 2), num_flows > 0, max(num_flows, 1))
     group_size, stride = dims.device_layout(axis)
     block_size = group_size * stride
     straddles_nodes = devices_per_node % block_size != 0 and ranks_per_stage * pp > devices_per_node
@@ -427,20 +437,13 @@ def _compute_node_spread(
     return NodeSpread(group_size, straddles_nodes, num_sharing)
 
 
-def _stages_cross_nodes(
-    first_stage: Count, last_stage: Count, ranks_per_stage: Count, devices_per_node: int
-) -> bool:
-    """Return whether any rank is on another node than its peer in the other PP stage."""
-    first_rank, peer_rank = first_stage * ranks_per_stage, last_stage * ranks_per_stage
-    return (
-        first_rank // devices_per_node != peer_rank // devices_per_node
-        or (first_rank + ranks_per_stage - 1) // devices_per_node
-        != (peer_rank + ranks_per_stage - 1) // devices_per_node
-    )
-
-
 def _max_inter_node_flows(
-    pair: tuple[int, int], dims: ParallelDims, devices_per_node: int, *, is_duplex: bool
+    pair: tuple[int, int],
+    senders: range,
+    dims: ParallelDims,
+    devices_per_node: int,
+    *,
+    is_duplex: bool,
 ) -> int:
     """Return the most transfers between two stages that leave or enter one node.
 
@@ -449,12 +452,12 @@ def _max_inter_node_flows(
 
     Args:
         pair: PP ranks of sender and receiver.
+        senders: The ranks of the stage that send.
         is_duplex: Whether both stages send, as in an all-reduce.
     """
-    num_replicas = min(int(dims.data), 2 * devices_per_node)
     sends_by_node: Counter[int] = Counter()
     receives_by_node = sends_by_node if is_duplex else Counter[int]()
-    for stage_rank in range(num_replicas * int(dims.tensor)):
+    for stage_rank in senders[: 2 * devices_per_node * int(dims.tensor)]:
         sender, receiver = (
             dims.device_index(stage, stage_rank) // devices_per_node for stage in pair
         )

@@ -96,6 +96,7 @@ class Message:
         is_compressed: Whether it carries compressed gradients.
         needs_stream: Whether only a CUDA stream makes it asynchronous, as in FSDP. A CPU waits.
         is_graphed: Whether a module's CUDA graph replays it, so that the host does not launch it.
+        senders: The ranks of the stage that make this send in lockstep; None for all of them.
     """
 
     name: str
@@ -108,6 +109,7 @@ class Message:
     is_compressed: bool = False
     needs_stream: bool = False
     is_graphed: bool = False
+    senders: range | None = None
 
 
 @record()

@@ -179,3 +179,12 @@ def test_backup_portion_that_is_cancelled_at_once_costs_nothing():
     assert with_backups.run.lost_fraction == 0
     assert with_backups.step_time_s == pytest.approx(without.step_time_s)
     assert with_backups.run.link_usage.rates == pytest.approx(without.run.link_usage.rates)
+
+
+@pytest.mark.parametrize("pipeline", [4, 8])  # stages of 6 and of 3 GPUs
+def test_switch_equals_a_star_if_stages_straddle_nodes(pipeline):
+    def time_on(topology):
+        plan = build_plan({"name": "gpt2", "layers": 8}, 6, {"topology": topology}, gpus=4)
+        return simulate(plan.replace(pipeline=pipeline)).step_time_s
+
+    assert time_on("switch") == pytest.approx(time_on("star"), rel=0.05)

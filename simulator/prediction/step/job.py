@@ -27,7 +27,10 @@ from rehearsal.simulator.prediction.step.op_timings import (
     estimate_timings,
     share_server_links,
 )
-from rehearsal.simulator.prediction.step.rank_classes import find_rank_classes
+from rehearsal.simulator.prediction.step.rank_classes import (
+    find_rank_classes,
+    split_sends_by_class,
+)
 from rehearsal.simulator.prediction.step.schedule_choice import choose_schedule
 from rehearsal.simulator.pricing.cache import IdentityKey, override_profile
 from rehearsal.simulator.pricing.cost_model import CostModel
@@ -133,6 +136,8 @@ def lower_and_time(
         workload, may_merge = unfold_workload(workload, dims), False
     elif len(class_starts := find_rank_classes(plan)) > 1:
         workload = unfold_workload(workload, dims, class_starts)
+    if placement is None:
+        workload = split_sends_by_class(plan, workload)
     routed_workload = None
     if placement is not None or plan.cluster.has_graph:
         from rehearsal.simulator.engines.mapping.workload_routing import route_workload  # noqa: PLC0415 - NumPy

@@ -3,20 +3,27 @@
 If a stage straddles two sites or nodes, some replicas cross the link before that stage and others
 after it. In lockstep, each would wait at both boundaries.
 
-Limits: nodes count only on a topology graph, and only if they give few classes.
+Limits: nodes count only if they give few classes.
 """
 
 from __future__ import annotations
 
+from bisect import bisect_right
 from collections.abc import Callable
-from functools import lru_cache
+from dataclasses import replace
+from functools import cache, lru_cache
 from itertools import groupby, pairwise
 from math import lcm, prod
 
 from rehearsal.simulator.planning.resolved_plan import ResolvedPlan
 from rehearsal.simulator.planning.sites import Sites, locate_sites
 from rehearsal.simulator.primitives.mesh import ParallelDims
-from rehearsal.simulator.primitives.workload import LAYER_AXES
+from rehearsal.simulator.primitives.workload import (
+    LAYER_AXES,
+    KernelSequence,
+    Message,
+    Workload,
+)
 
 _MAX_CLASSES_BY_NODE = 8  # each takes as long to simulate as the folded job
 
@@ -24,9 +31,35 @@ _MAX_CLASSES_BY_NODE = 8  # each takes as long to simulate as the folded job
 def find_rank_classes(plan: ResolvedPlan) -> tuple[int, ...]:
     """Return the first rank of each class of a stage's ranks whose sends cross the same links."""
     dims = plan.parallelism.parallel_dims
-    if dims.pipeline == 1 or not plan.cluster.has_graph:
+    if dims.pipeline == 1:
         return (0,)
-    return _find_class_starts(dims, plan.built_cluster.devices_per_node, locate_sites(plan))
+    sites = locate_sites(plan) if plan.cluster.has_graph else None
+    return _find_class_starts(dims, plan.built_cluster.devices_per_node, sites)
+
+
+def split_sends_by_class(plan: ResolvedPlan, workload: Workload) -> Workload:
+    """Give each class of an unfolded workload its own sends, which the switch times separately."""
+    dims, starts = plan.parallelism.parallel_dims, find_rank_classes(plan)
+    if plan.cluster.has_graph or len(starts) == 1:
+        return workload
+    classes = [range(*span) for span in pairwise((*starts, int(dims.ranks_per_stage)))]
+
+    @cache
+    def with_senders(sequence: KernelSequence, senders: range) -> KernelSequence:
+        items = tuple(
+            replace(item, senders=senders)
+            if isinstance(item, Message) and item.pattern == "send"
+            else item
+            for item in sequence.items
+        )
+        return sequence if items == sequence.items else replace(sequence, items=items)
+
+    ops = []
+    for op in workload.ops:
+        index = dims.index_in_stage(workload.sim_ranks[op.ranks[0]])
+        senders = classes[bisect_right(starts, index) - 1]
+        ops.append(op._replace(sequence=with_senders(op.sequence, senders)))
+    return Workload(workload.sim_ranks, tuple(ops))
 
 
 @lru_cache(maxsize=64)
