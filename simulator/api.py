@@ -223,7 +223,7 @@ def simulate(  # noqa: PLR0913 - public API
         plan: a `Plan`, the path of a plan file, or a dict of the arguments of `Plan(...)`.
         overrides: values by key, as for `Plan.replace`, or `KEY=VALUE` strings as for `--set`.
         engine: `event` for the discrete-event simulator, or `analytical` for the
-            critical-path model, which ignores link contention.
+            critical-path model, which ignores contention on a topology graph.
         seed: random seed, for ECMP hashing, jitter and pauses.
         trials: number of Monte Carlo trials, each with its own seed; see `Result.trials`.
         is_folded: simulate one representative of each group of identical ranks.

@@ -83,7 +83,7 @@ engine_option = click.option(
     default="event",
     show_default=True,
     help="Prediction engine: discrete-event simulation, or the faster analytical"
-    " model (which ignores link contention).",
+    " model (which ignores contention on a topology graph).",
 )
 
 on_option = click.option(
