@@ -50,6 +50,6 @@ def test_tp_pp_dp_order_gives_the_same_step_time_in_both_engines():
 def test_tp_pp_dp_order_shrinks_the_pipeline_bubble_on_a_ring():
     """On a ring, a replica's two stages are one hop apart instead of four."""
     options = {"pipeline": 2, "data": 4, "hidden": 2048, "microbatches": 16}
-    dp_first = make_networked_plan("ring", **options)
+    dp_first = make_networked_plan("ring", **options).replace(placement="rank")
     pp_first = simulate(dp_first.replace(PP_FIRST_ORDER))
     assert pp_first.breakdown.bubble_s < simulate(dp_first).breakdown.bubble_s

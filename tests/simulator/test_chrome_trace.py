@@ -67,7 +67,7 @@ def test_contended_messages_exceed_their_uncontended_time():
     # all-reduce. The last send overlaps the last all-reduce.
     contended_plan = make_networked_plan(
         "ring", pipeline=2, data=2, hidden=512, length=512, overlap=True
-    )
+    ).replace(placement="rank")
     slowed_by_engine = {}
     for engine in ("analytical", "event"):
         events = build_trace_events(simulate(contended_plan, engine=engine))
