@@ -66,14 +66,17 @@ class RouteTableSolver:
         self._schedule_solve()
         return done
 
-    def cancel(self, route: int) -> Bytes:
-        """Stop all messages on a route, and return the bytes that they did not send."""
+    def unsent_bytes(self, route: int) -> Bytes:
+        """Return the bytes that the messages on a route have yet to send."""
+        sent = self._virtual_bytes[route] + (self.clock.now - self._last_update) * self._rate[route]
+        return sum(max(end - float(sent), 0.0) for end, _, _ in self._end_heaps[route])
+
+    def cancel(self, route: int) -> None:
+        """Stop all messages on a route."""
         self._advance()
-        end_heap, self._end_heaps[route] = self._end_heaps[route], []
-        self._next_end[route] = np.inf
-        self._rate_table.add_flows(route, -len(end_heap))
+        self._rate_table.add_flows(route, -len(self._end_heaps[route]))
+        self._end_heaps[route], self._next_end[route] = [], np.inf
         self._schedule_solve()
-        return sum(end - float(self._virtual_bytes[route]) for end, _, _ in end_heap)
 
     def _advance(self) -> None:
         """Add the bytes that a flow on each route has sent since the last update."""
@@ -224,8 +227,11 @@ class SharedRoutes(Protocol):
     def start(self, route: int, size: Bytes, /) -> simpy.Event:
         """Start a message and return the event of its arrival."""
 
-    def cancel(self, route: int, /) -> Bytes:
-        """Stop all messages on a route, and return the bytes that they did not send."""
+    def unsent_bytes(self, route: int, /) -> Bytes:
+        """Return the bytes that the messages on a route have yet to send."""
+
+    def cancel(self, route: int, /) -> None:
+        """Stop all messages on a route."""
 
 
 def build_shared_routes(
@@ -244,9 +250,12 @@ class _FluidRoutes:
         self._network, self._routes = network, routes
         self._max_rate = np.broadcast_to(max_rate, len(routes.weight))
 
-    def cancel(self, _: int, /) -> Bytes:
-        """Return 0, since the general solver sends every message to its end."""
+    def unsent_bytes(self, _: int, /) -> Bytes:
+        """Return 0, since the general solver shows no message's progress."""
         return 0.0
+
+    def cancel(self, _: int, /) -> None:
+        """Leave the messages as they are, since the general solver sends each to its end."""
 
     def start(self, route: int, size: Bytes) -> simpy.Event:
         """Start a message and return the event of its arrival."""

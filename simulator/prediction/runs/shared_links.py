@@ -67,9 +67,17 @@ class SharedLinks:
             return self._solver.start(route, amount * self._unit_bytes[route])
         return self._env.timeout(amount * self._idle_times[route])
 
+    def unsent(self, route: int) -> Count:
+        """Return the amount on a route that is still contending for links."""
+        if not self._can_contend[route]:
+            return 0.0
+        return self._solver.unsent_bytes(route) / self._unit_bytes[route]
+
     def cancel(self, route: int) -> Count:
         """Stop sending on a route, and return the amount that was still contending for links."""
-        return self._solver.cancel(route) / self._unit_bytes[route]
+        if unsent := self.unsent(route):
+            self._solver.cancel(route)
+        return unsent
 
     def latency(self, route: int) -> Seconds:
         """Return the latency of the links on a route's longest path."""

@@ -87,7 +87,8 @@ def test_cancelled_message_frees_its_link_and_reports_the_unsent_bytes():
     solver.start(0, 100.0)
     arrived = solver.start(1, 30.0)
     clock.run(until=2)
-    assert solver.cancel(0) == pytest.approx(90)
+    assert solver.unsent_bytes(0) == pytest.approx(90)
+    solver.cancel(0)
     clock.run(until=arrived)
     assert clock.now == pytest.approx(4)
 

@@ -267,7 +267,9 @@ class BackgroundAverager:
         elapsed_time = now - self._counted_until[worker_index]
         size, route = self._context.parameter_bytes, self._current_routes[worker_index]
         idle_time = self._run.links.idle_time(route, size) + self._fixed_time
-        new_bytes = min(elapsed_time / idle_time * size, self._uncounted_bytes[worker_index])
+        # On shared links, less has left than the time would allow on idle ones.
+        sent_bytes = self._uncounted_bytes[worker_index] - self._run.links.unsent(route)
+        new_bytes = max(min(elapsed_time / idle_time * size, sent_bytes), 0.0)
         self._counted_until[worker_index] = now
         self._uncounted_bytes[worker_index] -= new_bytes
         self._record_bytes(worker, new_bytes)
