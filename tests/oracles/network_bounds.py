@@ -150,6 +150,8 @@ def _iter_flows(plan, graph, row):
         if row["op"] == "send" and "each_s" in row:
             pairs = _list_neighbors(plan, graph, group)
             share = size / max(len(pairs), 1)  # the row counts the messages of a mean worker
+            if plan.get("synchronization.exchange") == "sgp":
+                share = 1  # one whole message per step, so a worker's other cables idle
             share /= nodes * gpus // size  # each rank of a worker sends its part
         elif row["op"] == "send":
             pairs, share = ring, 1

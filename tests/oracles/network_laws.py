@@ -1,4 +1,4 @@
-"""Laws for the layouts and schemes of `network_plans.py` on graphs, through the public API.
+"""Laws for the layouts and schemes of `network_plans.py` on graphs.
 
     python -m tests.oracles --network FIRST STOP
 
@@ -11,11 +11,16 @@ import json
 import traceback
 from functools import cached_property
 from hashlib import sha256
+from math import hypot
 from random import Random
+from statistics import fmean, stdev
 
 import networkx as nx
 
 from rehearsal import PlanError, simulate
+from rehearsal.simulator.prediction.resolve import resolve_plan
+from rehearsal.simulator.prediction.runs.run_prediction import build_run_context
+from rehearsal.simulator.prediction.runs.standard_error import simulate_random_start
 from tests.oracles.network_bounds import (
     build_graph,
     estimate_by_hand,
@@ -23,7 +28,7 @@ from tests.oracles.network_bounds import (
     lower_bound_seconds,
 )
 from tests.oracles.network_plans import MAX_GPUS, count_hosts, count_replicas
-from tests.oracles.physical_laws import PlanCase, law, straddles_nodes
+from tests.oracles.physical_laws import PlanCase, law
 from tests.oracles.simulator_access import format_overrides
 from tests.oracles.transfer_bounds import GBIT, to_rate
 
@@ -31,6 +36,7 @@ TIGHT_RTOL, LOOSE_RTOL = 0.05, 0.10
 MAX_UTILIZATION = 1.01  # a run's rates are means over a window with messages in flight at its ends
 TCP_HOST_RATE = 100 * GBIT
 MAX_EXPANDED_GPUS = 16  # only for the cost: messages grow with the square of a group
+NUM_STARTS = 8
 NETWORK_LAWS = []
 _NETWORK = "cluster.network."
 _SIZE_KEYS = ("probability", "degree", "seed", "shape", "leaves", "hosts_per_leaf", "spines")
@@ -85,7 +91,7 @@ class NetworkCase(PlanCase):
 
     @property
     def allocated_graph(self):
-        """The graph without spare hosts, to which a job cannot move when a cable fails under it."""
+        """The graph without spare hosts, to which a job does not move from a degraded cable."""
         spare_hosts = list_hosts(self.graph)[count_hosts(self.plan) :]
         return nx.restricted_view(self.graph, spare_hosts, ())
 
@@ -153,6 +159,15 @@ class NetworkCase(PlanCase):
             fast = fast.vary({"synchronization.neighbors": "complete"})
         return fast.time + self.hand_estimate[1]
 
+    @cached_property
+    def time_over_starts(self):
+        """The mean step time over random starts of workers that share servers, and its error."""
+        if self.result.run is None or "synchronization.servers" not in self.plan:
+            return self.time, 0.0
+        context = build_run_context(resolve_plan(self.loaded), engine="event", seed=0)
+        times = [simulate_random_start(context, self.time, k)[0] for k in range(NUM_STARTS)]
+        return fmean(times), stdev(times) / NUM_STARTS**0.5
+
     def __str__(self):
         changes = f"with {format_overrides(self.overrides)}" if self.overrides else "as it is"
         return f"{self.time:.4g} s {changes}"
@@ -180,6 +195,11 @@ def find_network_violations(case, seed, names=None):
 def _at_most(case, other, rtol, factor=1.0, slack=0.0):
     """Compare the time of `case` with `factor` times that of `other`, plus `slack` seconds."""
     if case.time <= (factor * other.time + slack) * (1 + rtol):
+        return None
+    # Exception: workers without a barrier can settle into several cycles, such as all pushing at
+    # once or taking turns. Their start decides which, so a law holds only for the mean over starts.
+    (mean, error), (other_mean, other_error) = case.time_over_starts, other.time_over_starts
+    if mean <= (factor * other_mean + slack) * (1 + rtol) + hypot(error, factor * other_error):
         return None
     return f"x {case.time / other.time:.3f}: {case}, but {other}"
 
@@ -421,7 +441,7 @@ def two_sites_equal_a_file(case, _):
 def failed_cable_equals_absent_one(case, rng):
     bridges = {frozenset(cable) for cable in nx.bridges(case.graph)}
     if cables := [cable for cable in case.graph.edges if frozenset(cable) not in bridges]:
-        cable, rest = rng.choice(cables), case.allocated_graph.copy()
+        cable, rest = rng.choice(cables), case.graph.copy()
         rest.remove_edge(*cable)
         failed = case.on_shortest_paths.vary(failed=[list(cable)])
         yield _equal(failed, case.on_file(rest), TIGHT_RTOL)
@@ -465,8 +485,8 @@ def expanding_changes_nothing(case, _):
 @law(NETWORK_LAWS)
 def unfolding_changes_nothing(case, _):
     if case.result.run is None:  # a run has no such option
-        # Folded replicas stay in lockstep, although they differ if they straddle nodes differently.
-        rtol = LOOSE_RTOL if straddles_nodes(case) else TIGHT_RTOL
+        # Folded replicas stay in lockstep, although those with shorter routes could run ahead.
+        rtol = TIGHT_RTOL if case.has_equal_roles else LOOSE_RTOL
         yield _compare_options(case, rtol, is_folded=False)
 
 

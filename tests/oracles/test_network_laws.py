@@ -48,6 +48,23 @@ def test_sample_of_plans_checks_every_law_and_breaks_none(tmp_path):
 
 
 @pytest.mark.slow
+@pytest.mark.parametrize(
+    ("seed", "name"),
+    [
+        (1710, "star_equals_switch"),  # stages that straddle nodes
+        (100057, "failed_cable_equals_absent_one"),  # spare hosts
+        (100065, "overlap_never_loses"),  # workers that stay in the lockstep of their start
+        (100150, "no_link_is_overfull"),  # AD-PSGD's exchanges outlast many steps
+        (100158, "below_twice_the_hand_estimate"),  # SGP uses one cable at a time
+    ],
+)
+def test_rare_plan_obeys_its_law(seed, name, tmp_path):
+    record = check_network_seed(seed, tmp_path, [name])
+    assert name in record["checked"]
+    assert not record["violations"], format_failure(record)
+
+
+@pytest.mark.slow
 def test_generator_draws_valid_plans_over_the_whole_cross_product():
     plans, kinds = zip(*map(generate_network_plan, range(400)), strict=True)
     assert all(map(load, plans))
