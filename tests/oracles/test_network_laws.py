@@ -54,6 +54,7 @@ def test_sample_of_plans_checks_every_law_and_breaks_none(tmp_path):
         (1710, "star_equals_switch"),  # stages that straddle nodes
         (100057, "failed_cable_equals_absent_one"),  # spare hosts
         (100065, "overlap_never_loses"),  # workers that stay in the lockstep of their start
+        (100146, "star_equals_switch"),  # a tree of two nodes sends less than a ring
         (100150, "no_link_is_overfull"),  # AD-PSGD's exchanges outlast many steps
         (100158, "below_twice_the_hand_estimate"),  # SGP uses one cable at a time
     ],

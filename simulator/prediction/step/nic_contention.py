@@ -25,6 +25,7 @@ from rehearsal.simulator.engines.shared_ports import (
     measure_overload,
 )
 from rehearsal.simulator.prediction.step.job import Job
+from rehearsal.simulator.pricing.cost_model import CostModel
 from rehearsal.simulator.pricing.site_links import busiest_link_time
 from rehearsal.simulator.pricing.transport import node_bandwidth
 from rehearsal.simulator.primitives.mesh import ParallelDims
@@ -142,8 +143,9 @@ def _iter_port_bytes(job: Job) -> Iterator[tuple[_Call, dict[_Port, Bytes]]]:
     max_ranks = _count_distinct_ranks(dims, gpus_per_node)
     for index, ranks in job.workload.op_table.call_counts:
         port_bytes: dict[_Port, Bytes] = defaultdict(float)
+        sizes = _iter_sizes(job.cost_model, job.workload.sequences[index])
         sim_ranks = map(job.workload.sim_ranks.__getitem__, ranks)
-        for (kind, size), rank in product(_iter_sizes(job.workload.sequences[index]), sim_ranks):
+        for (kind, size), rank in product(sizes, sim_ranks):
             first = dims.index_in_stage(rank)
             indices = range(first, first + min(rank.multiplicity, max_ranks))
             for port, share in _sum_port_shares(dims, gpus_per_node, kind, rank.pipeline, indices):
@@ -152,12 +154,26 @@ def _iter_port_bytes(job: Job) -> Iterator[tuple[_Call, dict[_Port, Bytes]]]:
             yield (index, ranks), port_bytes
 
 
-def _iter_sizes(sequence: KernelSequence) -> Iterator[tuple[_MessageKind, Bytes]]:
+def _iter_sizes(
+    cost_model: CostModel, sequence: KernelSequence
+) -> Iterator[tuple[_MessageKind, Bytes]]:
     """Yield the kind of each message whose time follows from its size, and its total bytes."""
     for item, _, count in iter_leaf_items(sequence.items, sequence.phase):
         message = item.message if isinstance(item, OverlappedMessage) else item
         if isinstance(message, Message) and message.time is None and not message.sends:
-            yield (message.pattern, message.axis, message.pair), count * message.num_bytes
+            size = count * message.num_bytes * _relative_to_ring(cost_model, message)
+            yield (message.pattern, message.axis, message.pair), size
+
+
+def _relative_to_ring(cost_model: CostModel, message: Message) -> Ratio:
+    """Return a node's bytes for a message, relative to those of a ring through all ranks."""
+    if message.pattern != "all-reduce" or cost_model.is_intra_node(message):
+        return 1.0
+    group, name = cost_model.comm_group(message), cost_model.collective_estimate(message).algorithm
+    # These sum within each node first, and then send as much as a ring of the nodes.
+    if name == "hierarchical" or (name.endswith("tree") and group.num_nodes == 2):
+        return (1 - 1 / group.num_nodes) / (1 - 1 / group.num_ranks)
+    return 1.0
 
 
 def _count_distinct_ranks(dims: ParallelDims, gpus_per_node: int) -> int:
