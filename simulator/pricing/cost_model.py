@@ -10,7 +10,7 @@ from collections import defaultdict
 from collections.abc import Iterable, Mapping
 from dataclasses import dataclass, field, replace
 from functools import partial
-from typing import NamedTuple
+from typing import ClassVar, NamedTuple
 
 from rehearsal.models.kernel_work import KernelWork
 from rehearsal.simulator.cost_models.collectives.algorithm_choice import (
@@ -141,8 +141,10 @@ class CostModel:
         straggler_factor: Kernel time on the slowest device relative to the mean.
         sites: None if the cluster is at one site.
         routed_times: Times of messages on a topology, which replace their closed forms.
+        shares_nics: Whether a step's concurrent messages delay each other at the switch's ports.
     """
 
+    shares_nics: ClassVar[bool] = True
     cluster: Cluster
     profile: Profile
     peak_flops: FlopPerSecond

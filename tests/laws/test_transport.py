@@ -66,7 +66,11 @@ def test_a_pipeline_over_tcp_sends_at_the_rate_of_its_collectives(engine):
         for link in ("ethernet-100", "roce-100")
     )
     assert tcp > 2 * roce
-    assert 180e9 / SOCKET_RATE < tcp < 1.25 * 180e9 / SOCKET_RATE
+    assert tcp > 180e9 / SOCKET_RATE
+    # The sends in both directions share the NIC, which a star simulates flow by flow.
+    star = Plan.from_mapping(PIPELINE).replace(link="ethernet-100", nics_per_node=1)
+    star = star.replace({"cluster.network.topology": "star"})
+    assert tcp == pytest.approx(simulate(star).step_time_s, rel=0.01)
 
 
 @pytest.mark.slow

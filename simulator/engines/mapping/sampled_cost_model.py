@@ -12,8 +12,9 @@ a graph, whose phases within the sites add to it.
 
 from __future__ import annotations
 
-from dataclasses import dataclass, field, fields
+from dataclasses import dataclass, field, fields, replace
 from math import log2
+from typing import ClassVar
 
 from typing_extensions import override
 
@@ -52,7 +53,7 @@ class _TopologySlowdowns:
         pair = message.pair if routes_every_pair else None
         cache_key = (message.pattern, message.axis, size_class, pair, message.sends)
         if cache_key not in self._cache:
-            self._cache[cache_key] = self._measure_slowdown(message)
+            self._cache[cache_key] = self._measure_slowdown(replace(message, senders=None))
         return self._cache[cache_key]
 
     def _measure_slowdown(self, message: Message) -> Ratio:
@@ -80,6 +81,7 @@ class _TopologySlowdowns:
 class _SampledCostModel(CostModel):
     """A cost model that scales message times by their slowdown on a network topology."""
 
+    shares_nics: ClassVar[bool] = False
     slowdowns: _TopologySlowdowns
     has_site_graphs: bool
 

@@ -51,7 +51,7 @@ _Port = tuple[int, str]  # a node, and "in" or "out"
 
 def share_nics(job: Job, graph: OpGraph, times: OpTimes) -> OpTimes:
     """Return the op times with shared NICs, given the `times` of messages that have their own."""
-    if job.routed is not None or job.cluster.num_nodes == 1:
+    if job.routed is not None or job.cluster.num_nodes == 1 or not job.cost_model.shares_nics:
         return times
     loads = _find_port_loads(job)
     # At worst, the delays of all stages add up.
