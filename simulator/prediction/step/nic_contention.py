@@ -26,6 +26,7 @@ from rehearsal.simulator.engines.shared_ports import (
 )
 from rehearsal.simulator.prediction.step.job import Job
 from rehearsal.simulator.pricing.cost_model import CostModel
+from rehearsal.simulator.pricing.group_placement import group_ranks_per_node
 from rehearsal.simulator.pricing.site_links import busiest_link_time
 from rehearsal.simulator.pricing.transport import node_bandwidth
 from rehearsal.simulator.primitives.mesh import ParallelDims
@@ -170,8 +171,10 @@ def _relative_to_ring(cost_model: CostModel, message: Message) -> Ratio:
     if message.pattern != "all-reduce" or cost_model.is_intra_node(message):
         return 1.0
     group, name = cost_model.comm_group(message), cost_model.collective_estimate(message).algorithm
+    layout = cost_model.dims.device_layout(message.axis)
+    is_pair = 2 * group_ranks_per_node(layout, cost_model.cluster.devices_per_node) == layout.ranks
     # These sum within each node first, and then send as much as a ring of the nodes.
-    if name == "hierarchical" or (name.endswith("tree") and group.num_nodes == 2):
+    if name == "hierarchical" or (name.endswith("tree") and is_pair and group.num_nodes == 2):
         return (1 - 1 / group.num_nodes) / (1 - 1 / group.num_ranks)
     return 1.0
 
