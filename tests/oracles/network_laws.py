@@ -1,4 +1,4 @@
-"""Laws for the layouts and schemes of `network_plans.py` on graphs.
+"""Laws for the layouts and schemes of `network_plans.py` on graphs, through the public API.
 
     python -m tests.oracles --network FIRST STOP
 
@@ -13,14 +13,10 @@ from functools import cached_property
 from hashlib import sha256
 from math import hypot
 from random import Random
-from statistics import fmean, stdev
 
 import networkx as nx
 
-from rehearsal import PlanError, simulate
-from rehearsal.simulator.prediction.resolve import resolve_plan
-from rehearsal.simulator.prediction.runs.run_prediction import build_run_context
-from rehearsal.simulator.prediction.runs.standard_error import simulate_random_start
+from rehearsal import PlanError, scale, simulate
 from tests.oracles.network_bounds import (
     build_graph,
     estimate_by_hand,
@@ -36,7 +32,6 @@ TIGHT_RTOL, LOOSE_RTOL = 0.05, 0.10
 MAX_UTILIZATION = 1.01  # a run's rates are means over a window with messages in flight at its ends
 TCP_HOST_RATE = 100 * GBIT
 MAX_EXPANDED_GPUS = 16  # only for the cost: messages grow with the square of a group
-NUM_STARTS = 8
 NETWORK_LAWS = []
 _NETWORK = "cluster.network."
 _SIZE_KEYS = ("probability", "degree", "seed", "shape", "leaves", "hosts_per_leaf", "spines")
@@ -160,13 +155,14 @@ class NetworkCase(PlanCase):
         return fast.time + self.hand_estimate[1]
 
     @cached_property
-    def time_over_starts(self):
-        """The mean step time over random starts of workers that share servers, and its error."""
+    def start_error(self):
+        """The step time's standard error over random starts, if workers share servers."""
         if self.result.run is None or "synchronization.servers" not in self.plan:
-            return self.time, 0.0
-        context = build_run_context(resolve_plan(self.loaded), engine="event", seed=0)
-        times = [simulate_random_start(context, self.time, k)[0] for k in range(NUM_STARTS)]
-        return fmean(times), stdev(times) / NUM_STARTS**0.5
+            return 0.0
+        (row,) = scale(
+            self.loaded, {"cluster.nodes": [self.plan["cluster.nodes"]]}, fresh=True
+        ).rows
+        return row["standard_error_s"]
 
     def __str__(self):
         changes = f"with {format_overrides(self.overrides)}" if self.overrides else "as it is"
@@ -194,12 +190,10 @@ def find_network_violations(case, seed, names=None):
 
 def _at_most(case, other, rtol, factor=1.0, slack=0.0):
     """Compare the time of `case` with `factor` times that of `other`, plus `slack` seconds."""
-    if case.time <= (factor * other.time + slack) * (1 + rtol):
-        return None
+    excess = case.time - (factor * other.time + slack) * (1 + rtol)
     # Exception: workers without a barrier can settle into several cycles, such as all pushing at
-    # once or taking turns. Their start decides which, so a law holds only for the mean over starts.
-    (mean, error), (other_mean, other_error) = case.time_over_starts, other.time_over_starts
-    if mean <= (factor * other_mean + slack) * (1 + rtol) + hypot(error, factor * other_error):
+    # once or taking turns. Their start decides which, so a law holds only within that spread.
+    if excess <= 0 or excess <= hypot(case.start_error, factor * other.start_error):
         return None
     return f"x {case.time / other.time:.3f}: {case}, but {other}"
 

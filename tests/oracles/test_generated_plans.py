@@ -39,6 +39,7 @@ PUBLIC_IMPORTS = {
     "rehearsal.export_one_rank",
     "rehearsal.export_plan",
     "rehearsal.import_plan",
+    "rehearsal.scale",
     "rehearsal.simulate",
     "rehearsal.simulator.cli.main",
 }

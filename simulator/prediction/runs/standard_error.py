@@ -16,7 +16,6 @@ from rehearsal.simulator.planning.resolved_plan import ResolvedPlan
 from rehearsal.simulator.prediction.results.prediction import Engine
 from rehearsal.simulator.prediction.runs.context import RunContext
 from rehearsal.simulator.prediction.runs.run_prediction import build_run_context
-from rehearsal.simulator.prediction.runs.run_simulation import RunSimulation
 from rehearsal.simulator.prediction.runs.schemes.scheme_registry import SCHEMES
 from rehearsal.topologies.units import Ratio, Seconds
 
@@ -34,30 +33,22 @@ def estimate_standard_error(
     the distance of `step_time` from the replicates. It is 0 if they all give `step_time` again.
     """
     context = build_run_context(plan, engine=engine, seed=0)
+    worker_step_time = step_time * context.num_workers / context.steps_per_batch
     step_times, noise, num_periods = [step_time], [], 0
     is_exact = not context.has_noise
     for seed in range(1, _MAX_REPLICATES + 1):
-        replicate_time, run = simulate_random_start(context, step_time, seed)
-        step_times.append(replicate_time)
+        replicate = replace(context, seed=seed, random_start=worker_step_time)
+        run = SCHEMES[plan.synchronization.scheme](replicate).simulate()
+        useful_rate = sum(rates.steps_per_s - rates.lost_steps_per_s for rates in run.worker_rates)
+        step_times.append(context.steps_per_batch / useful_rate)
         noise.append(run.cycles.estimate_relative_error() * step_time)
         num_periods += run.num_periods
         is_exact &= isclose(step_times[-1], step_time, rel_tol=_STABLE_TOLERANCE)
-        if (is_exact or num_periods >= _ENOUGH_PERIODS) and not _has_random_routes(context):
+        if (is_exact or num_periods >= _ENOUGH_PERIODS) and not _has_random_routes(replicate):
             break
     if is_exact:
         return 0.0
     return max(fmean(noise), stdev(step_times), abs(fmean(step_times[1:]) - step_time))
-
-
-def simulate_random_start(
-    context: RunContext, step_time: Seconds, seed: int
-) -> tuple[Seconds, RunSimulation]:
-    """Simulate workers that start at random phases of `step_time`; return step time and run."""
-    worker_step_time = step_time * context.num_workers / context.steps_per_batch
-    replicate = replace(context, seed=seed, random_start=worker_step_time)
-    run = SCHEMES[context.sync.scheme](replicate).simulate()
-    useful_rate = sum(rates.steps_per_s - rates.lost_steps_per_s for rates in run.worker_rates)
-    return context.steps_per_batch / useful_rate, run
 
 
 def _has_random_routes(context: RunContext) -> bool:
