@@ -214,15 +214,18 @@ def load_rows(path: Path, metric_names: Sequence[str]) -> list[StudyRow]:
             rows.append(
                 _deserialize_row(values, metric_names, results_file.format_environment(document))
             )
-        except (KeyError, TypeError, ValueError) as error:
+        except (AttributeError, KeyError, TypeError, ValueError) as error:
             message = f"missing key {error}" if isinstance(error, KeyError) else error
             raise results_file.ResultsError(f"{path}: row {row_number}: {message}") from None
     return rows
 
 
 def _deserialize_row(values: PlanTable, metric_names: Sequence[str], environment: str) -> StudyRow:
+    name, kind, tables = values["name"], values["kind"], json.loads(values["plan"])
+    if "network" in tables.get("cluster", {}):  # rows without the key ran with node k on host k
+        tables["cluster"]["network"].setdefault("placement", "rank")
     row = StudyRow(
-        sampled_plan=SampledPlan(values["name"], values["kind"], json.loads(values["plan"])),
+        sampled_plan=SampledPlan(name, kind, tables),
         predicted_time=float(values["predicted_s"]),
         extra_predictions={name: values[name] for name in _UNCONTENDED_KEYS if name in values},
         stored_keys=values,

@@ -51,6 +51,16 @@ def run_study(path, *extra_args):
     return main(["study", "--plans", "2", "--write", str(path), *extra_args])
 
 
+def test_row_without_a_placement_is_the_plan_in_rank_order(tmp_path, plans, measured_plans):
+    old_plan = json.loads(json.dumps(plans[0]))
+    assert old_plan["cluster"]["network"].pop("placement") == "rank"
+    path = tmp_path / "rows.toml"
+    path.write_text(HEADER + row_toml(old_plan, [1.0]))
+    assert run_study(path, "--resume") == 0
+    assert measured_plans == [plans[1]]
+    assert [row["steps_s"] for row in load_rows(path)] == [[1.0], [7.0]]
+
+
 def test_resumed_study_measures_only_new_plans_and_keeps_all_stored_results(
     tmp_path, plans, measured_plans
 ):
