@@ -346,7 +346,7 @@ def folding_equals_full(case):
         # too. Separate groups then miss each other, although they send in the same few rounds.
         case.exceptions["folded_site_rounds"] = ratio
         return
-    if has_site_latency and ratio > 1 and straddles_nodes(case):
+    if has_site_latency and ratio > 1 and _straddles_nodes(case):
         # Exception: groups within a site finish while the others wait for the latency, whereas in
         # lockstep they share the NICs. That doubles transfers; the law holds without the latency.
         without_latency = case.with_overrides({"cluster.sites.latency": "0 s"})
@@ -393,7 +393,7 @@ def folding_equals_full(case):
 def _explain_folded_contention(case, full):
     """Return the reason for which folded messages meet others at the wrong time, if any."""
     error = abs(case.time / full.step_time_s - 1)
-    if error <= FOLDED_PLACEMENT_RTOL and straddles_nodes(case):
+    if error <= FOLDED_PLACEMENT_RTOL and _straddles_nodes(case):
         # Exception: folding keeps a class of replicas in lockstep. If they straddle nodes
         # differently, their messages meet on the links at different times.
         return "folded_placement"
@@ -456,7 +456,7 @@ def _pushes_tensor_shards(case):
     return has_servers and case.settings.parallelism.tensor > 1 and case.result.routed is not None
 
 
-def straddles_nodes(case):
+def _straddles_nodes(case):
     """Return whether groups of adjacent ranks cross nodes or sites on a routed network."""
     parallelism, gpus_per_node = case.settings.parallelism, case.plan["cluster.devices_per_node"]
     inner_size = (
