@@ -301,7 +301,7 @@ FREEZE_PLAN_CALLERS = {
     "simulator.prediction.variant_ranking",
     "simulator.prediction.peak_memory",
     "simulator.prediction.oom_remedies",
-    "simulator.analyses.ratio_range",
+    "simulator.prediction.sweeping.point_ranges",
     "simulator.analyses.scaling.scaling_report",
     *(
         f"simulator.analyses.search.{name}"

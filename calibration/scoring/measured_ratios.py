@@ -21,7 +21,8 @@ from rehearsal.simulator.planning.plan import Plan
 from rehearsal.simulator.planning.variants import CLUSTER_SIZE_KEYS
 from rehearsal.simulator.prediction.freeze import build_plan_profile
 from rehearsal.simulator.prediction.resolve import resolve_plan
-from rehearsal.simulator.prediction.sweeping.methods import predict_metrics, with_fabric_slowdown
+from rehearsal.simulator.prediction.sweeping.methods import predict_metrics
+from rehearsal.simulator.prediction.sweeping.point_ranges import FABRIC, add_ranges
 from rehearsal.simulator.prediction.sweeping.points import SweepPoint
 
 RatioKind = Literal["series", "pairs"]
@@ -79,7 +80,7 @@ def predict_run(file: ScoreFile, run: PublishedRun) -> tuple[SweepPoint, float]:
     plan, quantity = resolve_plan(run.plan), timed_quantity(file, run.row)
     if not plan.is_run and (values := load_held_out_values().get(file.organisation)):
         plan = plan.with_profile(build_plan_profile(plan, values))
-    metrics = with_fabric_slowdown(predict_metrics(plan, "analytical"), plan)
+    metrics = add_ranges(predict_metrics(plan, "analytical"), plan, [FABRIC])
     assert quantity
     measured = run.row.measured[quantity]
     if quantity == "tokens_per_s_per_device":

@@ -18,6 +18,7 @@ from rehearsal.simulator.prediction.sweeping.points import (
     RunFigures,
     SweepPoint,
     get_run,
+    get_run_totals,
     short_names,
 )
 from rehearsal.topologies.units import (
@@ -60,10 +61,9 @@ def _share_column(key: str, heading: str, component: str, priority: int) -> Poin
 
 
 def _run_column(key: str, heading: str | None = None, **options: Any) -> PointColumn:
-    """Declare a column of a point's `RunFigures`."""
-    return Column(
-        key, heading, lambda point: getattr(get_run(point) or RunFigures(), key), **options
-    )
+    """Declare a column of a point's `RunFigures`; the bounds have no heading."""
+    get = get_run_totals if heading else get_run
+    return Column(key, heading, lambda point: getattr(get(point) or RunFigures(), key), **options)
 
 
 def format_interval(bounds: Iterable[float], format_bound: Callable[[float], str]) -> str:
@@ -141,7 +141,7 @@ DURATION = _run_column(
     "duration",
     format=format_duration,
     role="answer",
-    explain_missing=lambda point: "endless" if get_run(point) else "-",
+    explain_missing=lambda point: "endless" if get_run_totals(point) else "-",
 )
 COST = _run_column(
     "cost_usd", "cost", format=format_dollars, explain_missing=_if_run_ends("no price")
@@ -277,7 +277,8 @@ def list_retry_warnings(points: Iterable[SweepPoint]) -> list[str]:
 
 def format_run_notes(points: Iterable[SweepPoint]) -> list[str]:
     """Return one sentence for each reason why a duration or cost is missing."""
-    notes = dict.fromkeys(run.run_note for run in map(get_run, points) if run and run.run_note)
+    runs = map(get_run_totals, points)
+    notes = dict.fromkeys(run.run_note for run in runs if run and run.run_note)
     return [f"{note[0].upper()}{note[1:]}." for note in notes]
 
 

@@ -10,17 +10,13 @@ from __future__ import annotations
 
 from collections.abc import Iterable
 from dataclasses import astuple
-from functools import lru_cache
 from math import exp, fsum, hypot, inf, isclose, log, log2, sqrt
 from operator import attrgetter
 from typing import Literal, NamedTuple
 
-from rehearsal.simulator.planning.plan import Plan
-from rehearsal.simulator.prediction.freeze import freeze_plan
-from rehearsal.simulator.prediction.sweeping.methods import estimate_fabric_slowdown
 from rehearsal.simulator.prediction.sweeping.points import PointMetrics, SweepPoint
 from rehearsal.topologies.kernel_rates.references import measured_vendor
-from rehearsal.topologies.units import Ratio, Seconds
+from rehearsal.topologies.units import Ratio
 
 RANGE_HEADING = "90 % range"
 SERIES_SIZE_RATIO = 4
@@ -159,7 +155,7 @@ def is_too_close(best: SweepPoint, other: SweepPoint, lowest: float, value: floa
 
 def list_fabric_notes(points: Iterable[SweepPoint]) -> list[str]:
     """Return a note on how to narrow the ranges, if a shared fabric widens them much."""
-    slowdown = max((_get_fabric_slowdown(point) for point in points if point.measures), default=1)
+    slowdown = max(map(_get_fabric_slowdown, points), default=1)
     note = (
         f"ranges reach a shared fabric, on which a step takes up to {slowdown:.1f}x as long; to"
         " narrow them, state cluster.network.ring_step and bus_bandwidth, or fit an nccl-tests log"
@@ -212,17 +208,7 @@ def _find_draw_slowdown(baseline: SweepPoint, point: SweepPoint) -> Ratio:
 
 
 def _get_fabric_slowdown(point: SweepPoint) -> Ratio:
-    """Return a point's slowdown on a shared fabric; a search estimates it only when it is read."""
-    metrics = point.measures
-    assert metrics
-    if metrics.fabric_slowdown or point.plan is None:
-        return metrics.fabric_slowdown or 1.0
-    return _estimate_fabric_slowdown(point.plan, metrics.step_time_s)
-
-
-@lru_cache(maxsize=256)
-def _estimate_fabric_slowdown(plan: Plan, step_time: Seconds) -> Ratio:
-    return estimate_fabric_slowdown(freeze_plan(plan), step_time)  # a point's plan has its choices
+    return (point.measures and point.measures.fabric_slowdown) or 1.0
 
 
 def _classify_change(first: SweepPoint, second: SweepPoint) -> _Change | None:

@@ -89,8 +89,9 @@ def scale(  # noqa: PLR0913, PLR0917 - one parameter per option
     """
     from rehearsal.simulator.analyses.scaling import CollectiveScaling, ScalingStudy
     from rehearsal.simulator.analyses.scaling import scale as run_sweep
-    from rehearsal.simulator.analyses.scaling.entry_point import with_origins
+    from rehearsal.simulator.analyses.scaling.entry_point import set_origins
     from rehearsal.simulator.prediction.collective_benchmark.plan import CollectivePlan
+    from rehearsal.simulator.prediction.sweeping.point_ranges import reading_at_once
     from rehearsal.simulator.process.atomic_write import AutosavedFile
 
     loaded_plans = [load_plan(plan, changes) for plan in plans]
@@ -108,19 +109,20 @@ def scale(  # noqa: PLR0913, PLR0917 - one parameter per option
         csv_file.autosave(partial_result.to_csv)
 
     source: Any = loaded_plans if len(loaded_plans) > 1 else loaded_plans[0]
-    scaling: Scaling | ScalingStudy | CollectiveScaling = run_sweep(
-        source,
-        sweep_values,
-        engine,
-        weak=weak,
-        energy=energy,
-        show=show,
-        on=on,
-        fresh=fresh,
-        keep=autosave,
-    )
+    with reading_at_once(all_ranges=bool(as_json or explain or csv)):
+        scaling: Scaling | ScalingStudy | CollectiveScaling = run_sweep(
+            source,
+            sweep_values,
+            engine,
+            weak=weak,
+            energy=energy,
+            show=show,
+            on=on,
+            fresh=fresh,
+            keep=autosave,
+        )
     if not isinstance(scaling, CollectiveScaling):
-        scaling = with_origins(scaling, plans, changes)
+        set_origins(scaling, plans, changes)
     parts = scaling.scalings if isinstance(scaling, ScalingStudy) else (scaling,)
     points = [point for part in parts for point in part.points]
     print_report(scaling, as_json=as_json, explain=explain)

@@ -133,6 +133,7 @@ def search(  # noqa: PLR0913, PLR0917 - one parameter per option
     from rehearsal.simulator.planning.plan import Plan
     from rehearsal.simulator.planning.text.overrides import parse_override
     from rehearsal.simulator.planning.text.parser import load_toml
+    from rehearsal.simulator.prediction.sweeping.point_ranges import reading_at_once
 
     overrides = [parse_override(change) for change in changes]
     text, content = load_toml(plan)
@@ -144,11 +145,12 @@ def search(  # noqa: PLR0913, PLR0917 - one parameter per option
     options |= {"budget": budget, "any_library": any_library}
     settings = {override.key: override.value for override in overrides}
     result: Search | HardwareSearch
-    if sweep_values:
-        result = clusters = run_search(search_input, objective, over=sweep_values, **options)
-        winner = clusters.ranked[0].search if clusters.ranked else None
-    else:
-        result = winner = run_search(search_input, objective, **options)
+    with reading_at_once():
+        if sweep_values:
+            result = clusters = run_search(search_input, objective, over=sweep_values, **options)
+            winner = clusters.ranked[0].search if clusters.ranked else None
+        else:
+            result = winner = run_search(search_input, objective, **options)
     print_report(result, as_json=as_json, energy=energy, explain=explain)
     is_complete = not result.is_interrupted
     save_result(result, csv, plot, is_complete=is_complete)

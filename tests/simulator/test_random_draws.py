@@ -13,7 +13,7 @@ from rehearsal.simulator.planning.cluster_graph import build_routed_network
 from rehearsal.simulator.planning.random_draws import NUM_DRAWS, SEED_KEY
 from rehearsal.simulator.prediction.collective_benchmark.result import predict_collective
 from rehearsal.simulator.prediction.intervals.draw_range import choose_cluster_draws
-from rehearsal.simulator.prediction.sweeping import methods
+from rehearsal.simulator.prediction.sweeping import point_ranges
 from tests.simulator.small_graph_jobs import collective_plan, training_plan
 
 TOPOLOGY = "cluster.network.topology"
@@ -136,14 +136,14 @@ def test_runs_comparisons_and_searches_cover_the_other_draws():
 
 @pytest.mark.slow
 def test_a_sweep_predicts_other_draws_only_for_the_ranges_that_are_read(monkeypatch):
-    seeds, predict = [], methods.predict
+    seeds, predict = [], point_ranges.predict
 
     def record_seed(plan, **options):
         seeds.append(plan.cluster.network.seed)
         return predict(plan, **options)
 
-    monkeypatch.setattr(methods, "predict", record_seed)
+    monkeypatch.setattr(point_ranges, "predict", record_seed)
     sweep = scale(training_plan(topology="random"), {"scheme": ["all-reduce", "gossip"]})
-    assert set(seeds) <= {None}
+    assert not seeds
     assert sweep.points[0].measures.draw_ratios
-    assert len({*seeds} - {None}) == 2
+    assert len({*seeds}) == 2

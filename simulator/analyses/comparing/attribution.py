@@ -35,8 +35,13 @@ from rehearsal.simulator.prediction.rollout.record import Phases
 from rehearsal.simulator.prediction.simulation_cost import check_simulation_cost
 from rehearsal.simulator.prediction.sweeping.methods import (
     extract_metrics,
-    with_other_draws,
     with_run_figures,
+)
+from rehearsal.simulator.prediction.sweeping.point_ranges import (
+    ALL_PARTS,
+    RangeSource,
+    add_ranges,
+    with_ranges,
 )
 from rehearsal.simulator.prediction.sweeping.points import PointMetrics, SweepPoint
 from rehearsal.simulator.process.progress import show_elapsed_time
@@ -281,19 +286,16 @@ class _SubsetEvaluator:
 
     def _build_point(self, plan: ResolvedPlan, keys: Iterable[str]) -> SweepPoint:
         _, metrics = self._steps[_step_keys(keys)]
-        if plan.is_run:
-            from rehearsal.simulator.prediction.runs.standard_error import estimate_standard_error  # noqa: PLC0415 - NumPy
-
-            error = estimate_standard_error(plan, metrics.step_time_s, self._engine)
-            metrics = replace(metrics, standard_error_s=error)
+        if plan.source.has_files:  # they may change before a range is read
+            metrics = add_ranges(metrics, plan, ALL_PARTS, self._engine)
         point = SweepPoint(
             settings={},
             devices=metrics.devices,
             plan=plan.source,
             status="completed" if metrics.fits else "out_of_memory",
-            measures=with_run_figures(metrics, plan),
         )
-        return with_other_draws(point, self._engine)
+        source = RangeSource(plan.source, with_run_figures(metrics, plan), self._engine)
+        return with_ranges(point, ALL_PARTS, source)
 
     def _evaluate_uncached(self, keys: frozenset[str]) -> MetricVector:
         if keys == self._changes.keys():

@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import os
 from collections.abc import Callable, Mapping, Sequence
-from dataclasses import replace
 from typing import Any, TypedDict, Unpack, overload
 
 from rehearsal.simulator.analyses.learn_command import PlanOrigin
@@ -138,7 +137,8 @@ def scale(  # noqa: PLR0913 - public API
         result = sweep_plan(plans[0], over, engine, on=on, keep=keep, **options)
     else:
         result = run_study(plans, over, engine, on=on, on_progress=keep, **options)
-    return with_origins(result, sources, overrides)
+    set_origins(result, sources, overrides)
+    return result
 
 
 def _check_collective_request(num_other_plans: int, **options: bool) -> None:
@@ -155,13 +155,11 @@ def _check_collective_request(num_other_plans: int, **options: bool) -> None:
         raise PlanError(issues, "the request")
 
 
-def with_origins(
+def set_origins(
     result: Scaling | ScalingStudy, sources: Sequence[PlanSource], overrides: Overrides | None
-) -> Scaling | ScalingStudy:
-    """Return a result that knows where its plans came from, for `learn_command`."""
+) -> None:
+    """Tell a new result where its plans came from, for `learn_command`."""
     scalings = [result] if isinstance(result, Scaling) else result.scalings
-    named = tuple(
-        replace(scaling, _origin=PlanOrigin.of(source, overrides))
-        for scaling, source in zip(scalings, sources, strict=False)
-    )
-    return named[0] if isinstance(result, Scaling) else ScalingStudy(scalings=named)
+    for scaling, source in zip(scalings, sources, strict=False):
+        # `replace` would read the lazy notes.
+        object.__setattr__(scaling, "_origin", PlanOrigin.of(source, overrides))

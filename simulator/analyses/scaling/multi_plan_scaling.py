@@ -69,7 +69,7 @@ class ScalingStudy(Reported):
     @override
     def __repr__(self) -> str:
         names = ", ".join(plan_name(scaling.plan) for scaling in self.scalings)
-        return f"<ScalingStudy: {names}, {len(self.rows)} points>"
+        return f"<ScalingStudy: {names}, {sum(len(s.points) for s in self.scalings)} points>"
 
     @override
     def _build_report(self) -> TableReport:

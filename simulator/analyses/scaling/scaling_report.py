@@ -19,7 +19,12 @@ from rehearsal.simulator.analyses.scaling.quantities import (
     list_quantities,
 )
 from rehearsal.simulator.analyses.scaling.scaling_data import ScalingData
-from rehearsal.simulator.analyses.scaling.sweep_axes import PLAN_KEY, SweepGrid, build_grid
+from rehearsal.simulator.analyses.scaling.sweep_axes import (
+    PLAN_KEY,
+    Position,
+    SweepGrid,
+    build_grid,
+)
 from rehearsal.simulator.analyses.scaling.sweep_view import (
     INTERRUPTED,
     SweepView,
@@ -38,7 +43,12 @@ from rehearsal.simulator.prediction.intervals.draw_range import (
     describe_draws,
     list_other_draws,
 )
-from rehearsal.simulator.prediction.sweeping.points import SweepPoint, are_comparable, get_run
+from rehearsal.simulator.prediction.sweeping.point_ranges import complete_ranges
+from rehearsal.simulator.prediction.sweeping.points import (
+    SweepPoint,
+    are_comparable,
+    get_run_totals,
+)
 from rehearsal.topologies.units import Ratio
 
 if TYPE_CHECKING:
@@ -83,7 +93,7 @@ def build_view(scalings: Sequence[ScalingData], *, has_energy: bool = False) -> 
     name = first.quantity or choose_quantity(scalings, grid, quantities)
     # A table of several keys has no room for a further column.
     if (has_energy or first.shows_energy) and len(grid.axes) > 1 and not first.quantity:
-        name = "energy" if any(map(get_run, grid.points.values())) else name
+        name = "energy" if any(map(get_run_totals, grid.points.values())) else name
     remarks = ["weak scaling"] * first.is_weak
     remarks += [f"{first.engine} engine"] * (first.engine != "event")
     # A swept model replaces the one after which an untitled plan is named.
@@ -104,16 +114,18 @@ def build_scaling_report(
     """Return the conclusion of some sweeps, and one table of all their points."""
     has_energy = has_energy or scalings[0].shows_energy
     view = build_view(scalings, has_energy=has_energy)
+    if explain:
+        complete_ranges([*view.grid.points.values()])
     figures = _list_columns(scalings, view, has_energy=has_energy, explain=explain)
     table = view.build_table(figures, [exchange_columns.BYTES_SENT], explain=explain)
     notes = [*_iter_notes(scalings, view, explain=explain)]
-    adjustments = dict.fromkeys(f"Note: {note}." for each in scalings for note in each.notes)
+    adjustments = (f"Note: {note}." for each in scalings for note in each.notes)  # lazy
     return TableReport(
         title=view.title,
         conclusion=conclude(view),
         table=table,
         notes=() if explain else notes,
-        details=[*notes, *table.notes, *adjustments] if explain else (),
+        details=[*notes, *table.notes, *dict.fromkeys(adjustments)] if explain else (),
         commands=[each.learn_command for each in scalings if explain and each.learn_command],
     )
 
@@ -123,7 +135,7 @@ def _list_columns(
 ) -> list[columns.PointColumn]:
     """Return the figures of a point's row."""
     points, quantities = [*view.grid.points.values()], list_quantities(scalings)
-    keys, has_run = scalings[0].changed_keys, any(map(get_run, points))
+    keys, has_run = scalings[0].changed_keys, any(map(get_run_totals, points))
     nouns = {cluster_noun(point.plan.cluster) for point in points if point.plan}
     devices = f"{nouns.pop() if len(nouns) == 1 else 'device'}s"
     figures = [
@@ -208,13 +220,19 @@ def _iter_fabric_warning(view: SweepView) -> Iterator[str]:
     if best is None or view.quantity.name not in {"step time", "duration", "throughput"}:
         return
     exponent = 1 if view.quantity.best == "lowest" else -1
-    times = {
-        position: value**exponent * (point.measures.fabric_slowdown or 1)
+    tuned = {
+        position: value**exponent
         for position, point in grid.points.items()
         if (value := view.quantity.get(point)) and point.devices == grid.points[best].devices
     }
-    robust = min(times, key=times.__getitem__)
-    if times[best] > _MIN_NOTED_GAIN * times[robust]:
+
+    def on_shared_fabric(position: Position) -> float:
+        return tuned[position] * (grid.points[position].measures.fabric_slowdown or 1)
+
+    # No point is faster on a shared fabric, so most need no prediction there.
+    to_beat = on_shared_fabric(best) / _MIN_NOTED_GAIN
+    robust = min((p for p in tuned if tuned[p] < to_beat), key=on_shared_fabric, default=best)
+    if on_shared_fabric(robust) < to_beat:
         yield f"The winner needs a tuned fabric; on a shared one, prefer {grid.describe(robust)}."
 
 

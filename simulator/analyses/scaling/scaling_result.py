@@ -32,6 +32,7 @@ from rehearsal.simulator.analyses.scaling.scaling_report import (
 )
 from rehearsal.simulator.output.table import Column, build_row
 from rehearsal.simulator.output.table_report import TableReport
+from rehearsal.simulator.prediction.sweeping.point_ranges import complete_ranges
 from rehearsal.simulator.prediction.sweeping.points import (
     PointMetrics,
     SweepPoint,
@@ -100,7 +101,8 @@ class Scaling(ScalingData, Reported):
         return [{**point.settings, **build_row(columns, point)} for point in self.points]
 
     def _list_columns(self) -> list[PointColumn]:
-        """Return the columns that follow the swept values."""
+        """Return the columns that follow the swept values, which read every range."""
+        complete_ranges(self.points)
         has_run = self.plan.run is not None or any(
             key.startswith("run") for key in self.changed_keys
         )

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Callable, Collection, Container, Iterable, Iterator, Mapping, Sequence
 from contextlib import suppress
+from dataclasses import fields
 from fractions import Fraction
 from itertools import chain, product
 from typing import Any
@@ -15,7 +16,6 @@ from rehearsal.simulator.analyses.scaling.named_variants import (
     expand_variant,
 )
 from rehearsal.simulator.analyses.scaling.scaling_result import Scaling
-from rehearsal.simulator.analyses.standard_errors import add_standard_errors
 from rehearsal.simulator.errors import PlanError, PlanIssue
 from rehearsal.simulator.output.reporting.guess_notes import describe_guesses
 from rehearsal.simulator.output.reporting.plan_notes import automatic_default_notes
@@ -32,14 +32,20 @@ from rehearsal.simulator.planning.variants import (
     find_dependent_overrides,
 )
 from rehearsal.simulator.prediction.collective_benchmark.plan import CollectivePlan
+from rehearsal.simulator.prediction.results.lazy_fields import Unread, new_lazy
 from rehearsal.simulator.prediction.results.prediction import Engine
 from rehearsal.simulator.prediction.sweeping.executor import SweepExecutor
 from rehearsal.simulator.prediction.sweeping.methods import (
     PredictionMethod,
     WithExchange,
-    with_other_draws,
 )
 from rehearsal.simulator.prediction.sweeping.point_evaluation import PointEvaluator, PointRequest
+from rehearsal.simulator.prediction.sweeping.point_ranges import (
+    ALL_PARTS,
+    NOISE,
+    reads_all_ranges,
+    without_missing_ranges,
+)
 from rehearsal.simulator.prediction.sweeping.points import (
     SweepPoint,
     format_settings,
@@ -77,8 +83,11 @@ def sweep_plan(  # noqa: PLR0913 - the arguments of `scale`
         or any(_has_names({each[key] for each in settings}) for key in swept_keys)
     )
     method = WithExchange(engine) if compares_exchanges else engine
+    # The text of a sweep over one key has a row for each point, with its standard error.
+    is_one_key = sum(len(values) > 1 for values in over.values()) < 2
+    eager_parts = ALL_PARTS if on or reads_all_ranges.get() else (NOISE,) * is_one_key
     requests_or_points = [
-        _build_request(plan, point_settings, method, weak=weak) for point_settings in settings
+        _build_request(plan, each, method, eager_parts, weak=weak) for each in settings
     ]
     points = {
         i: entry for i, entry in enumerate(requests_or_points) if isinstance(entry, SweepPoint)
@@ -117,19 +126,23 @@ def sweep_plan(  # noqa: PLR0913 - the arguments of `scale`
                     )
                     if keep:
                         keep(build_result(is_interrupted=True))
-            with_errors = add_standard_errors(
-                [*points.values()], executor, engine=engine, is_fresh=fresh
-            )
-            points.update(zip([*points], with_errors, strict=True))
         except KeyboardInterrupt:
             is_interrupted = True
             notes.append(f"interrupted after {len(points)} of {len(settings)} points")
-    if not is_interrupted:
-        points.update({index: with_other_draws(point, engine) for index, point in points.items()})
+            points.update({i: without_missing_ranges(point) for i, point in points.items()})
     plans = [point.plan for point in points.values() if point.plan]
     notes += [*automatic_default_notes(*plans), *describe_guesses(*plans)]
-    notes += list_fabric_notes(points.values())
-    return build_result(is_interrupted=is_interrupted)
+    result = build_result(is_interrupted=is_interrupted)
+    known = {each.name: getattr(result, each.name) for each in fields(result)}
+    del known["notes"]
+    return new_lazy(_LazyScaling, **known, _plain_notes=result.notes)
+
+
+class _LazyScaling(Unread, Scaling):
+    """A result whose note on shared fabrics waits until it is read, since it covers all points."""
+
+    __slots__ = ("_plain_notes",)
+    _unread = {"notes": lambda self: (*self._plain_notes, *list_fabric_notes(self.points))}  # noqa: RUF012 - a constant
 
 
 def _has_names(values: Collection[Any]) -> bool:
@@ -267,7 +280,12 @@ def dropped_option_notes(
 
 
 def _build_request(
-    plan: Plan, settings: Mapping[str, Any], method: PredictionMethod, *, weak: bool
+    plan: Plan,
+    settings: Mapping[str, Any],
+    method: PredictionMethod,
+    eager_parts: Sequence[str],
+    *,
+    weak: bool,
 ) -> PointRequest | SweepPoint:
     """Return the prediction request for a sweep point, or the point itself if it is invalid."""
     changes = Variant(expand_variant(settings)).overrides(plan)
@@ -285,7 +303,7 @@ def _build_request(
                     reason=reason,
                 )
             changes[key] = int(per_device * num_devices)
-    return PointRequest(plan, settings, changes, method, num_devices, needs_range=True)
+    return PointRequest(plan, settings, changes, method, num_devices, ALL_PARTS, eager_parts)
 
 
 def _num_devices(plan: Plan, settings: Mapping[str, Any]) -> int | None:

@@ -22,6 +22,7 @@ from rehearsal.simulator.prediction.runs.worker_steps import build_worker_plan
 from rehearsal.simulator.prediction.step.steady_state import num_simulated_microbatches
 from rehearsal.simulator.prediction.sweeping.methods import FastEstimate, PredictionMethod
 from rehearsal.simulator.prediction.sweeping.point_evaluation import PointEvaluator, PointRequest
+from rehearsal.simulator.prediction.sweeping.point_ranges import INTERVAL
 from rehearsal.simulator.prediction.sweeping.points import SweepPoint
 from rehearsal.topologies.units import Bytes, Count, Seconds
 
@@ -96,7 +97,9 @@ class LayoutEvaluator:
         self.work_done += self.estimate_work(layout)
         num_devices = layout.nodes * plan.cluster.devices_per_node
         changes = {**layout_overrides(plan, layout), **self._changes}
-        request = PointRequest(plan, layout.settings, changes, method, num_devices)
+        # A time budget also covers the intervals that a table of the best layouts will read.
+        eager_parts = [INTERVAL] if self._request.budget else []
+        request = PointRequest(plan, layout.settings, changes, method, num_devices, (), eager_parts)
         ((_, point),) = self._predictions.evaluate([request])
         return point
 

@@ -24,6 +24,7 @@ from rehearsal.simulator.output.reporting.labels import plan_name
 from rehearsal.simulator.output.table_report import TableReport
 from rehearsal.simulator.planning.plan import Plan
 from rehearsal.simulator.prediction.budget.run_cost import RunCost, estimate_run_cost
+from rehearsal.simulator.prediction.sweeping.point_ranges import complete_ranges
 from rehearsal.simulator.version import SCHEMA_VERSION
 
 if TYPE_CHECKING:
@@ -83,6 +84,7 @@ class Search(SearchData, Reported):
     @override
     def rows(self) -> list[dict[str, Any]]:
         """One dictionary per layout in `points`, in SI base units."""
+        complete_ranges(self.points)
         return [
             build_layout_row(self, point)
             | build_fabric_row(None if index else self.fabric)
@@ -106,6 +108,7 @@ class Search(SearchData, Reported):
 
     def to_json(self) -> dict[str, Any]:
         """Return the result as JSON-serializable data, in SI base units."""
+        complete_ranges([*self.points, *self.risky])
         change = self.first_change
         request, best_cost = self.request, self.cost
         return {

@@ -32,6 +32,7 @@ from rehearsal.simulator.prediction.sweeping.methods import (
     extract_metrics,
 )
 from rehearsal.simulator.prediction.sweeping.point_evaluation import PointEvaluator, PointRequest
+from rehearsal.simulator.prediction.sweeping.point_ranges import reading_at_once
 from rehearsal.simulator.prediction.sweeping.points import SweepPoint
 from rehearsal.simulator.process.progress import Progress
 from rehearsal.topologies.units import Ratio
@@ -113,7 +114,8 @@ def _predict_points(
             overrides |= {k: v for k, v in choices.items() if k not in overrides}
         requests.append(PointRequest(plan, overrides, overrides, method, None, profile=profile))
     points = {}
-    with Progress("simulating variants", len(pending)) as progress, SweepExecutor() as worker_pool:
+    progress = Progress("simulating variants", len(pending))
+    with progress, SweepExecutor() as worker_pool, reading_at_once():
         for index, point in PointEvaluator(plan, worker_pool).evaluate(requests):
             points[pending[index].key] = point
             progress.update(len(points), pending[index].label)

@@ -14,6 +14,7 @@ from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
 from rehearsal.simulator.planning.resolved_plan import ResolvedPlan
+from rehearsal.simulator.planning.specs.expert_shard import assumes_real_router
 from rehearsal.simulator.prediction.intervals.calibration_narrowing import get_calibration_runs
 from rehearsal.simulator.prediction.intervals.kinds import (
     IntervalKind,
@@ -205,6 +206,15 @@ def step_interval(
     # Measured runs had the user's own router.
     router_range = NO_RANGE if runs else router_time_range(job.resolved)
     return compose_interval(interval, host_range=step_time_range(job), router_range=router_range)
+
+
+def needs_further_steps(plan: ResolvedPlan) -> bool:
+    """Return whether a plan's interval is lazy, and may cost predictions of other steps."""
+    return not (plan.is_run or plan.source.rollout) and bool(
+        assumes_real_router(plan.source)
+        or get_calibration_runs(plan.profile, plan.built_cluster.device)
+        or transfer_time_range(plan.built_cluster, plan.profile) != NO_RANGE
+    )
 
 
 def _base_interval(plan: ResolvedPlan, job: ScheduledPlan) -> Interval:

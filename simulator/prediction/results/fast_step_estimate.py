@@ -29,23 +29,25 @@ def estimate_step(plan: ResolvedPlan, max_overlap: Ratio) -> Prediction | None:
         None if contention could matter: messages overlap for more than `max_overlap`, or the
             topology carries traffic other than the plan's collectives.
     """
-    # Replace only the cluster, to keep the automatic defaults already chosen.
-    ideal_network_plan = plan.source.model_copy(
-        update={"cluster": with_ideal_switch(plan.source).cluster}
-    )
-    if not _has_only_collectives(plan) or ideal_network_plan.cluster.has_graph:
+    ideal = on_ideal_network(plan)
+    if not _has_only_collectives(plan) or ideal.cluster.has_graph:
         return None
     check_simulation_cost(plan.source)
     partitioned = partition_plan(plan)
     cost_model = build_sampled_cost_model(plan, partitioned.cost_model, place_on_network(plan, 0))
-    on_ideal_network = replace(plan, source=ideal_network_plan)
-    timed_step = time_step(replace(partitioned, resolved=on_ideal_network, cost_model=cost_model))
+    timed_step = time_step(replace(partitioned, resolved=ideal, cost_model=cost_model))
     _, timeline = timed_step.extrapolation.longer
     # Stages on one node share its NICs, so their messages may overlap at any time.
     overlap = 1.0 if cost_model.dims.is_pp_before_dp else _message_overlap_fraction(timeline)
     if overlap > max_overlap:
         return None
     return build_prediction(timed_step, "analytical", seed=0)
+
+
+def on_ideal_network(plan: ResolvedPlan) -> ResolvedPlan:
+    """Replace a plan's topology by one switch, and keep the automatic defaults already chosen."""
+    cluster = with_ideal_switch(plan.source).cluster
+    return replace(plan, source=plan.source.model_copy(update={"cluster": cluster}))
 
 
 def _has_only_collectives(plan: ResolvedPlan) -> bool:

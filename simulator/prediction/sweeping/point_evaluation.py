@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import json
 from collections.abc import Iterator, Mapping, Sequence
-from dataclasses import fields
+from dataclasses import fields, replace
 from typing import Any, NamedTuple
 
 from rehearsal.simulator.engines.op_graph import DeadlockError
@@ -15,6 +15,7 @@ from rehearsal.simulator.planning.text.overrides import apply_overrides, overrid
 from rehearsal.simulator.planning.variants import CLUSTER_SIZE_KEYS
 from rehearsal.simulator.prediction.resolve import resolve_plan, with_activation_offload
 from rehearsal.simulator.prediction.results.exchange import Exchange
+from rehearsal.simulator.prediction.results.prediction import Engine
 from rehearsal.simulator.prediction.results.step_breakdown import Breakdown
 from rehearsal.simulator.prediction.simulation_cost import check_simulation_cost
 from rehearsal.simulator.prediction.sweeping.cache import SweepCache
@@ -22,7 +23,15 @@ from rehearsal.simulator.prediction.sweeping.executor import SweepExecutor
 from rehearsal.simulator.prediction.sweeping.methods import (
     PredictionMethod,
     predict_metrics,
-    with_fabric_slowdown,
+)
+from rehearsal.simulator.prediction.sweeping.point_ranges import (
+    INTERVAL,
+    RangeSource,
+    add_ranges,
+    get_range_source,
+    iter_completed,
+    reads_all_ranges,
+    with_ranges,
 )
 from rehearsal.simulator.prediction.sweeping.points import (
     PointMetrics,
@@ -43,7 +52,8 @@ class PointRequest(NamedTuple):
         settings: The swept values that label the configuration.
         changes: All overrides of `plan` by dotted key, including `settings`.
         devices: Devices in the cluster. None if the settings do not determine it.
-        needs_range: Whether to estimate `fabric_slowdown` now, while the lowering is cached.
+        parts: The parts of its ranges that the point has, as for `with_ranges`.
+        eager_parts: Those to estimate with the point, while its lowering is cached.
         profile: Replaces the plan's own calibration profile.
     """
 
@@ -52,8 +62,15 @@ class PointRequest(NamedTuple):
     changes: Mapping[str, Any]
     method: PredictionMethod
     devices: int | None
-    needs_range: bool = False
+    parts: Sequence[str] = ()
+    eager_parts: Sequence[str] = ()
     profile: Profile | None = None
+
+    @property
+    def engine(self) -> Engine:
+        """The engine of replicates and other draws."""
+        method = self.method
+        return method if isinstance(method, str) else getattr(method, "engine", "event")
 
 
 class PointEvaluator:
@@ -73,75 +90,109 @@ class PointEvaluator:
         self._executor, self.cache = executor, SweepCache(plan_key, is_fresh=is_fresh)
         self.num_cached = 0
         # By the id of a point's plan, which the entry keeps alive.
-        self._changes: dict[int, tuple[Plan | None, Mapping[str, Any]]] = {}
+        self._requests: dict[int, tuple[Plan | None, PointRequest]] = {}
 
     def evaluate(self, requests: Sequence[PointRequest]) -> Iterator[tuple[int, SweepPoint]]:
-        """Yield `(request index, sweep point)` as predictions complete, cached ones first."""
-        cache_keys = [_cache_key(request) for request in requests]
-        uncached = []
-        for index, request in enumerate(requests):
-            if (cached_result := self.cache.get(cache_keys[index])) is None:
-                uncached.append(index)
+        """Yield `(request index, sweep point)` as predictions complete, cached ones first.
+
+        Requests that differ only in their labels share one prediction.
+        """
+        requests = [*map(_with_file_ranges, requests)]
+        indices_by_key: dict[str, list[int]] = {}
+        for index in _group_by_workload(requests):
+            indices_by_key.setdefault(_cache_key(requests[index]), []).append(index)
+        cached, uncached = [], []
+        for key, indices in indices_by_key.items():
+            if entry := self.cache.get(key):
+                request = requests[indices[0]]
+                cached.append((key, self._defer(_from_cache_entry(request, entry), request, key)))
             else:
-                self.num_cached += 1
-                yield index, self._remember(_from_cache_entry(request, cached_result), request)
-        uncached = _group_by_workload(requests, uncached)
-        pending = [requests[index] for index in uncached]
+                uncached.append(key)
+
+        def label(key: str, point: SweepPoint) -> Iterator[tuple[int, SweepPoint]]:
+            for index in indices_by_key[key]:
+                yield index, replace(point, settings=requests[index].settings)
+
+        eager_parts = {part for request in requests for part in request.eager_parts}
+        for position in iter_completed([point for _, point in cached], eager_parts, self._executor):
+            self.num_cached += 1
+            yield from label(*cached[position])
+        pending = [requests[indices_by_key[key][0]] for key in uncached]
         for position, point in self._executor.map_unordered(predict_point, pending):
-            index = uncached[position]
+            key = uncached[position]
             # Do not cache a plan rejected by this process's limits, which may be raised.
             if point.status != "invalid" or point.plan is None:
-                self.cache.put(cache_keys[index], _to_cache_entry(point))
-            yield index, self._remember(point, requests[index])
+                self.cache.put(key, _to_cache_entry(point, point.measures))
+            yield from label(key, self._defer(point, pending[position], key))
 
-    def _remember(self, point: SweepPoint, request: PointRequest) -> SweepPoint:
-        self._changes[id(point.plan)] = point.plan, request.changes
-        return point
+    def _defer(self, point: SweepPoint, request: PointRequest, key: str) -> SweepPoint:
+        """Return a point whose missing ranges are estimated when read, and then cached."""
+        self._requests[id(point.plan)] = point.plan, request
+        if not ((plan := point.plan) and point.measures):
+            return point
+        plan_hash = plan.has_files and plan.content_hash
+
+        def store(metrics: PointMetrics) -> None:
+            if not plan.has_files or plan.content_hash == plan_hash:
+                self.cache.put(key, _to_cache_entry(point, metrics))
+
+        source = RangeSource(plan, point.measures, request.engine, request.profile, store)
+        return with_ranges(point, request.parts, source)
 
     def dump_point(self, point: SweepPoint) -> dict[str, Any]:
         """Return a point that `evaluate` has predicted as JSON data; its settings may differ."""
-        labels = {"settings": point.settings, "devices": point.devices}
-        return {**_to_cache_entry(point), **labels, "changes": self._changes[id(point.plan)][1]}
+        source, (_, request) = get_range_source(point), self._requests[id(point.plan)]
+        labels = {"settings": point.settings, "devices": point.devices, "changes": request.changes}
+        entry = _to_cache_entry(point, source.known if source else point.measures)
+        return {**entry, **labels, "key": _cache_key(request)}
 
-    @staticmethod
-    def load_point(plan: Plan, entry: Mapping[str, Any]) -> SweepPoint:
-        """Rebuild a point of `plan` from the result of `dump_point`."""
+    def load_point(self, plan: Plan, entry: Mapping[str, Any]) -> SweepPoint:
+        """Rebuild a point of `plan` from the result of `dump_point`, with ranges cached since."""
         settings = {
             key: tuple(value) if isinstance(value, list) else value
             for key, value in entry["settings"].items()
         }
         request = PointRequest(plan, settings, entry["changes"], "event", entry["devices"])
-        return _from_cache_entry(request, entry)
+        key = entry["key"]
+        return self._defer(_from_cache_entry(request, self.cache.get(key) or entry), request, key)
 
 
-def _group_by_workload(requests: Sequence[PointRequest], indices: list[int]) -> list[int]:
+def _with_file_ranges(request: PointRequest) -> PointRequest:
+    """Estimate ranges with the point if its files may have changed by the time they are read."""
+    if reads_all_ranges.get() is None and (request.plan.has_files or _digest_files(request)):
+        return request._replace(eager_parts=(INTERVAL, *request.parts))
+    return request
+
+
+def _group_by_workload(requests: Sequence[PointRequest]) -> list[int]:
     """Reorder requests so that those that share their lowering find it in the caches."""
     groups: dict[str, list[int]] = {}
-    for index in indices:
+    for index, request in enumerate(requests):
         workload_changes = [
             change
-            for change in requests[index].changes.items()
+            for change in request.changes.items()
             if change[0] in CLUSTER_SIZE_KEYS or not change[0].startswith(_SHARED_LOWERING_KEYS)
         ]
         groups.setdefault(repr(workload_changes), []).append(index)
     return [index for group in groups.values() for index in group]
 
 
-def _cache_key(request: PointRequest) -> str:
-    """Return a sweep point's cache key, including hashes of the files its overrides name."""
+def _digest_files(request: PointRequest) -> dict[str, Any] | None:
+    """Return a request's overrides with hashes for the files they name; None without files."""
     override_data, _ = apply_overrides({}, overrides_from_mapping(request.changes))
-    file_digests = with_file_digests(override_data) if has_files(override_data) else None
-    return json.dumps(
-        [request.method, request.changes, file_digests, request.profile], default=repr
-    )
+    return with_file_digests(override_data) if has_files(override_data) else None
 
 
-def _to_cache_entry(point: SweepPoint) -> dict[str, Any]:
-    """Return a sweep point's status, metrics and automatically chosen settings for caching."""
+def _cache_key(request: PointRequest) -> str:
+    parts = [request.method, request.changes, _digest_files(request), request.profile]
+    return json.dumps(parts, default=repr)
+
+
+def _to_cache_entry(point: SweepPoint, known: PointMetrics | None) -> dict[str, Any]:
+    """Return a sweep point's status, plain metrics and automatically chosen settings."""
     plan, metrics = point.plan, None
-    if point.measures:
-        breakdown = _shallow_dict(point.measures.breakdown)
-        metrics = _shallow_dict(point.measures) | {"breakdown": breakdown}
+    if known:
+        metrics = _shallow_dict(known) | {"breakdown": _shallow_dict(known.breakdown)}
     return {
         "status": point.status,
         "reason": point.reason,
@@ -184,7 +235,7 @@ def _from_cache_entry(request: PointRequest, cache_entry: Mapping[str, Any]) -> 
             "interval_s": interval,
             "run": run,
             "exchange": exchange,
-            "draw_ratios": (),
+            "draw_ratios": tuple(stored_metrics["draw_ratios"]),
         }
         metrics = PointMetrics(**{**stored_metrics, **restored})
     return SweepPoint(
@@ -209,8 +260,7 @@ def predict_point(request: PointRequest) -> SweepPoint:
         resolved = resolve_plan(point_plan, request.profile)
         point_plan = resolved.source
         metrics = predict_metrics(resolved, request.method)
-        if request.needs_range:
-            metrics = with_fabric_slowdown(metrics, resolved)
+        metrics = add_ranges(metrics, resolved, request.eager_parts, request.engine)
         status: PointStatus = "completed" if metrics.fits else "out_of_memory"
     except PlanError as error:
         status, reason = "invalid", describe_error(error)

@@ -184,6 +184,12 @@ def get_run(point: SweepPoint) -> RunFigures | None:
     return point.measures.run if point.measures else None
 
 
+def get_run_totals(point: SweepPoint) -> RunFigures | None:
+    """Like `get_run`, but the bounds may be missing, since they can cost further predictions."""
+    source = getattr(point.measures, "source", None)
+    return source.known.run if source else get_run(point)
+
+
 def short_names(keys: tuple[str, ...]) -> dict[str, str]:
     """Map each dotted key to the last component of its spelling, unless that is ambiguous.
 

@@ -1,0 +1,247 @@
+"""The parts of a point's ranges that need further predictions, and are estimated when read.
+
+A part is a field of `PointMetrics`. Workers and the disk cache hold plain metrics, in which a
+missing part has a placeholder. Results hold the lazy metrics of `with_ranges`.
+"""
+
+# ruff: noqa: PLC0415 - only runs and graphs need NumPy
+
+from __future__ import annotations
+
+from collections.abc import Callable, Collection, Iterator, Sequence
+from contextlib import contextmanager
+from contextvars import ContextVar
+from dataclasses import dataclass, fields, replace
+from math import isnan
+from typing import Any
+
+from typing_extensions import override
+
+from rehearsal.simulator.planning.plan import Plan
+from rehearsal.simulator.planning.resolved_plan import ResolvedPlan
+from rehearsal.simulator.prediction.freeze import freeze_plan
+from rehearsal.simulator.prediction.intervals.draw_range import cover_draws_s, list_other_draws
+from rehearsal.simulator.prediction.intervals.published import step_interval
+from rehearsal.simulator.prediction.intervals.sensitivity import step_time_with_profile
+from rehearsal.simulator.prediction.intervals.shared_fabric import on_shared_fabric
+from rehearsal.simulator.prediction.predict import predict
+from rehearsal.simulator.prediction.results.lazy_fields import Unread, new_lazy
+from rehearsal.simulator.prediction.results.prediction import Engine
+from rehearsal.simulator.prediction.step.job import partition_plan
+from rehearsal.simulator.prediction.sweeping.executor import SweepExecutor
+from rehearsal.simulator.prediction.sweeping.points import PointMetrics, RunFigures, SweepPoint
+from rehearsal.simulator.process.garbage_collection import gc_disabled
+from rehearsal.simulator.process.progress import Progress
+from rehearsal.topologies.profile import Profile
+from rehearsal.topologies.units import Ratio, Seconds
+
+INTERVAL, FABRIC, NOISE, DRAWS = "interval_s", "fabric_slowdown", "standard_error_s", "draw_ratios"
+ALL_PARTS = (INTERVAL, FABRIC, NOISE, DRAWS)
+
+reads_all_ranges: ContextVar[bool | None] = ContextVar("reads_all_ranges", default=None)
+"""What `reading_at_once` has declared. None if results may be read at any later time."""
+
+
+@contextmanager
+def reading_at_once(*, all_ranges: bool = False) -> Iterator[None]:
+    """Declare that the block's results are read before a plan's files can change, and how fully."""
+    token = reads_all_ranges.set(all_ranges)
+    try:
+        yield
+    finally:
+        reads_all_ranges.reset(token)
+
+
+def _estimate_interval(plan: ResolvedPlan, metrics: PointMetrics, _: Engine) -> tuple[Seconds, ...]:
+    if metrics.is_estimate:
+        from rehearsal.simulator.prediction.results.fast_step_estimate import on_ideal_network
+
+        plan = on_ideal_network(plan)
+    interval = step_interval(plan, partition_plan(plan), lambda: metrics.breakdown)
+    return interval.around(metrics.step_time_s)
+
+
+def _estimate_fabric_slowdown(plan: ResolvedPlan, metrics: PointMetrics, _: Engine) -> Ratio:
+    """Return 1 if the plan describes its fabric, by keys, a fitted profile or a topology graph."""
+    shared = None if plan.cluster.has_graph else on_shared_fabric(plan)
+    if shared is None:
+        return 1.0
+    if plan.is_run or plan.source.rollout:
+        shared_time = predict(shared, engine="analytical").step_time_s
+    else:
+        shared_time = step_time_with_profile(shared, shared.profile)
+    return max(1.0, shared_time / metrics.step_time_s)
+
+
+def _estimate_noise(plan: ResolvedPlan, metrics: PointMetrics, engine: Engine) -> Seconds:
+    from rehearsal.simulator.prediction.runs.standard_error import estimate_standard_error
+
+    return estimate_standard_error(plan, metrics.step_time_s, engine)
+
+
+def _predict_draws(plan: ResolvedPlan, metrics: PointMetrics, engine: Engine) -> tuple[Ratio, ...]:
+    draws = map(plan.source.replace, list_other_draws(plan.cluster))
+    return tuple(predict(draw, engine=engine).step_time_s / metrics.step_time_s for draw in draws)
+
+
+_ESTIMATORS: dict[str, Callable[[ResolvedPlan, PointMetrics, Engine], Any]] = {
+    INTERVAL: _estimate_interval,
+    FABRIC: _estimate_fabric_slowdown,
+    NOISE: _estimate_noise,
+    DRAWS: _predict_draws,
+}
+
+
+def _is_missing(part: str, plan: Plan, metrics: PointMetrics) -> bool:
+    if part == INTERVAL:
+        return isnan(metrics.interval_s[0])
+    if part == DRAWS:
+        return not metrics.draw_ratios and bool(list_other_draws(plan.cluster))
+    return getattr(metrics, part) is None and (part == FABRIC or plan.is_run)
+
+
+@gc_disabled()
+def add_ranges(
+    metrics: PointMetrics, plan: ResolvedPlan, parts: Collection[str], engine: Engine = "event"
+) -> PointMetrics:
+    """Return plain metrics with those of `parts` that they lacked."""
+    missing = (part for part in parts if _is_missing(part, plan.source, metrics))
+    return replace(metrics, **{part: _ESTIMATORS[part](plan, metrics, engine) for part in missing})
+
+
+@dataclass(slots=True)
+class RangeSource:
+    """What is known of a point's ranges, and how to estimate the rest.
+
+    Fields:
+        plan: The point's plan, which has its automatic choices.
+        known: Plain metrics. Their interval is that of the typical draw.
+        on_update: Receives `known` whenever it gains a part.
+    """
+
+    plan: Plan
+    known: PointMetrics
+    engine: Engine = "event"
+    profile: Profile | None = None
+    on_update: Callable[[PointMetrics], None] = lambda _: None
+
+    def build_task(self, parts: Collection[str]) -> _Task | None:
+        """Return the argument of `_run_task`, or None if no part is missing."""
+        missing = [part for part in parts if _is_missing(part, self.plan, self.known)]
+        return (self.known, self.plan, self.profile, missing, self.engine) if missing else None
+
+    def update(self, metrics: PointMetrics) -> None:
+        """Keep the result of a task."""
+        self.known = metrics
+        self.on_update(metrics)
+
+    def read(self, part: str) -> Any:
+        """Return a part, and estimate it first if it is missing."""
+        if task := self.build_task([part]):
+            self.update(_run_task(task))
+        return getattr(self.known, part)
+
+
+_Task = tuple[PointMetrics, Plan, Profile | None, list[str], Engine]
+
+
+def _run_task(task: _Task) -> PointMetrics:
+    metrics, plan, profile, parts, engine = task
+    return add_ranges(metrics, freeze_plan(plan, profile), parts, engine)
+
+
+def _bound_run(metrics: PointMetrics, run: RunFigures | None) -> RunFigures | None:
+    """Add the duration and cost at the bounds of the step time's interval."""
+    if run is None or run.duration_s is None:
+        return run
+    low, high = (bound / metrics.step_time_s for bound in metrics.interval_s)
+    return run._replace(
+        duration_low_s=low * run.duration_s,
+        duration_high_s=high * run.duration_s,
+        cost_low_usd=run.cost_usd and low * run.cost_usd,
+        cost_high_usd=run.cost_usd and high * run.cost_usd,
+    )
+
+
+class _LazyMetrics(Unread, PointMetrics):
+    """Metrics whose `parts` are read from a `source`. Copies and pickles have all their values."""
+
+    __slots__ = ("parts", "source")
+    parts: Collection[str]
+    source: RangeSource
+    _unread = {  # noqa: RUF012 - a constant
+        FABRIC: lambda self: self.source.read(FABRIC),
+        NOISE: lambda self: self.source.read(NOISE) if NOISE in self.parts else None,
+        DRAWS: lambda self: self.source.read(DRAWS) if DRAWS in self.parts else (),
+        INTERVAL: lambda self: cover_draws_s(
+            self.source.read(INTERVAL), self.step_time_s, self.draw_ratios
+        ),
+        "run": lambda self: _bound_run(self, self.source.known.run),
+    }
+
+    @override
+    def __repr__(self) -> str:
+        return super().__repr__().replace(type(self).__name__, PointMetrics.__name__, 1)
+
+
+_PLAIN_FIELDS = {field.name for field in fields(PointMetrics)} - {*ALL_PARTS, "run"}
+
+
+def with_ranges(
+    point: SweepPoint, parts: Collection[str], source: RangeSource | None = None
+) -> SweepPoint:
+    """Return a point whose interval, fabric slowdown and further `parts` are estimated when read.
+
+    Args:
+        source: By default that of an earlier call, whose parts then stay.
+    """
+    if source is None:
+        if (source := get_range_source(point)) is None:
+            return point
+        parts = (*parts, *_get_parts(point))
+    known = {name: getattr(source.known, name) for name in _PLAIN_FIELDS}
+    parts = [part for part in ALL_PARTS if part in (INTERVAL, FABRIC, *parts)]
+    return replace(point, measures=new_lazy(_LazyMetrics, **known, parts=parts, source=source))
+
+
+def get_range_source(point: SweepPoint) -> RangeSource | None:
+    """Return the source of a point's ranges; None if its metrics are not lazy."""
+    return getattr(point.measures, "source", None)
+
+
+def _get_parts(point: SweepPoint) -> Collection[str]:
+    return getattr(point.measures, "parts", ())
+
+
+def without_missing_ranges(point: SweepPoint) -> SweepPoint:
+    """Return a point that will run no further replicates or draws, for an interrupted sweep."""
+    if (source := get_range_source(point)) is None:
+        return point
+    return with_ranges(point, [part for part in ALL_PARTS if not source.build_task([part])], source)
+
+
+def iter_completed(
+    points: Sequence[SweepPoint], parts: Collection[str], executor: SweepExecutor
+) -> Iterator[int]:
+    """Estimate the missing `parts` of lazy points; yield each point's index once it has them."""
+    pending = []
+    for index, point in enumerate(points):
+        source = get_range_source(point)
+        if source and (task := source.build_task([p for p in _get_parts(point) if p in parts])):
+            pending.append((index, source, task))
+        else:
+            yield index
+    for position, metrics in executor.map_unordered(_run_task, [task for *_, task in pending]):
+        index, source, _ = pending[position]
+        source.update(metrics)
+        yield index
+
+
+def complete_ranges(
+    points: Sequence[SweepPoint], parts: Collection[str] = ALL_PARTS, on: str | None = None
+) -> None:
+    """Estimate what a table is about to read from all its points, in parallel and with progress."""
+    points = [*{id(point.measures): point for point in points}.values()]  # some share a prediction
+    with SweepExecutor(on) as executor, Progress("ranges", len(points)) as progress:
+        for num_done, _ in enumerate(iter_completed(points, parts, executor), 1):
+            progress.update(num_done)
