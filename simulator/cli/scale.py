@@ -119,7 +119,7 @@ def scale(  # noqa: PLR0913, PLR0917 - one parameter per option
             show=show,
             on=on,
             fresh=fresh,
-            keep=autosave,
+            keep=autosave if csv else None,
         )
     if not isinstance(scaling, CollectiveScaling):
         set_origins(scaling, plans, changes)

@@ -40,7 +40,7 @@ class SimulationCost(NamedTuple):
     memory_bytes: Bytes = 0.0
 
 
-def check_limits(costs: Iterable[SimulationCost]) -> None:
+def check_limits(costs: Iterable[SimulationCost], source: str = "") -> None:
     """Raise `TooExpensive` if any cost exceeds the CPU time limit or available RAM."""
     max_cpu_time, issues = cpu_time_limit(), []
     for cpu_time, plan_key, cause, hint, memory_bytes in costs:
@@ -60,7 +60,7 @@ def check_limits(costs: Iterable[SimulationCost]) -> None:
             )
             issues.append(PlanIssue(plan_key, problem, hint))
     if issues:
-        raise TooExpensive(issues)
+        raise TooExpensive(issues, source)
 
 
 def cpu_time_limit() -> Seconds:

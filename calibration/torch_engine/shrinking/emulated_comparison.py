@@ -23,7 +23,12 @@ from rehearsal.calibration.torch_engine.shrinking.emulated_result import (
     EmulatedPoint,
 )
 from rehearsal.calibration.torch_engine.validation import predict_and_run
-from rehearsal.simulator.analyses.scaling.sweep import SweepValues, sweep_plan
+from rehearsal.simulator.analyses.scaling.sweep import (
+    MIN_ANALYSIS_TIME,
+    SweepValues,
+    expand_sweep,
+    sweep_plan,
+)
 from rehearsal.simulator.api import simulate
 from rehearsal.simulator.errors import PlanError, PlanIssue, RehearsalError
 from rehearsal.simulator.planning.plan import Plan
@@ -78,6 +83,8 @@ def reduce_comparison(
     plans: Sequence[tuple[str, Plan]], over: SweepValues | None = None
 ) -> EmulatedComparison:
     """Reduce every point by the same factors and predict it, without running any."""
+    if over is not None:
+        expand_sweep(over, num_plans=len(plans), point_time=MIN_ANALYSIS_TIME)  # checks its size
     points = [
         point
         for name, plan in plans

@@ -22,7 +22,7 @@ from rehearsal.simulator.analyses.learning.training_task import (
     Hyperparameters,
     TrainingTask,
 )
-from rehearsal.simulator.analyses.scaling.sweep import expand_sweep
+from rehearsal.simulator.analyses.scaling.sweep import MIN_ANALYSIS_TIME, expand_sweep
 from rehearsal.simulator.errors import PlanError, PlanIssue
 from rehearsal.simulator.planning.plan import Plan
 from rehearsal.simulator.planning.plan_source import PlanSource, list_sources, to_plan
@@ -96,7 +96,8 @@ def learn(  # noqa: PLR0913 - public API
         for variant in vary_scheme(to_plan(source, overrides), schemes)
     ]
     target, rates, batches, batch, seed = to_builtin_types((target, rates, batches, batch, seed))
-    settings = expand_sweep(over) if over else [{}]
+    size: dict[str, Any] = {"num_plans": len(loaded_plans), "point_time": MIN_ANALYSIS_TIME}
+    settings = expand_sweep(over, **size) if over else [{}]
     if by_staleness:
         others = replace(others, is_divided=True)
     if outer_momentum != OUTER_MOMENTUM:

@@ -47,17 +47,17 @@ def sweep_collectives(
 ) -> CollectiveScaling:
     """Predict each plan for every combination of the values in `over`; see `scale`."""
     tables = CollectivePlan.kind.required_tables
-    settings = expand_sweep(over, tables=tables)
+    settings = expand_sweep(over, tables=tables, num_plans=len(plans))
     requests = [
         _Request(plan, number, each) for number, plan in enumerate(plans, 1) for each in settings
     ]
     changes = [*map(expand_variant, settings)]
+    option_notes = [note for plan in plans for note in dropped_option_notes(plan, changes)]
     points: dict[int, CollectivePoint] = {}
 
     def build_result() -> CollectiveScaling:
         done = tuple(points[index] for index in sorted(points))
-        notes = [note for plan in plans for note in dropped_option_notes(plan, changes)]
-        notes += [warning for point in done for warning in point.warnings]
+        notes = [*option_notes, *(warning for point in done for warning in point.warnings)]
         if defaults := describe_topology_defaults(*(p.plan.cluster for p in done if p.plan)):
             notes.append(f"defaults used: {'; '.join(defaults)}")
         if is_interrupted := len(done) < len(requests):

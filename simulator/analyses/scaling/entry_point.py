@@ -110,7 +110,7 @@ def scale(  # noqa: PLR0913 - public API
         keep: callback that receives the partial result after each point.
 
     Raises:
-        PlanError: a key is unknown or has no values.
+        PlanError: a key is unknown or has no values, or there are too many points.
         NoCluster: the cluster at `on` cannot be reached.
 
     >>> scale(plan, {"nodes": [8, 16, 32]})  # doctest: +SKIP
@@ -128,7 +128,8 @@ def scale(  # noqa: PLR0913 - public API
         for each, source in zip(loaded, sources, strict=True)
     ]
     over = add_variants(over, variants)
-    changed_keys = [key for settings in expand_sweep(over) for key in expand_variant(settings)]
+    settings = expand_sweep(over, num_plans=len(plans))
+    changed_keys = {key for each in settings for key in expand_variant(each)}
     has_run = any(each.run for each in plans) or any(key.startswith("run") for key in changed_keys)
     check_quantity(show, list_quantities([]), has_run=has_run)
     options: dict[str, Any] = {"weak": weak, "energy": energy, "show": show, "fresh": fresh}

@@ -95,7 +95,8 @@ def run_study(
             on_progress(ScalingStudy(scalings=(*scalings, current)))
 
     for plan in plans:
-        scalings.append(sweep_plan(plan, over, engine, keep=report_progress, **options))
+        keep = report_progress if on_progress else None
+        scalings.append(sweep_plan(plan, over, engine, keep=keep, **options))
         if scalings[-1].is_interrupted:
             break
     return ScalingStudy(scalings=tuple(scalings))

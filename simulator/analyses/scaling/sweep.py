@@ -7,6 +7,7 @@ from contextlib import suppress
 from dataclasses import fields
 from fractions import Fraction
 from itertools import chain, product
+from math import prod
 from typing import Any
 
 from rehearsal.simulator.analyses.ratio_range import list_fabric_notes
@@ -51,11 +52,18 @@ from rehearsal.simulator.prediction.sweeping.points import (
     format_settings,
 )
 from rehearsal.simulator.process.progress import Progress
+from rehearsal.simulator.process.resource_limits import SimulationCost, check_limits, cpu_time_limit
+from rehearsal.topologies.units import Bytes, Seconds
 
 SweepValues = Mapping[Any, Sequence[Any]]
 """Values by key, or by a tuple of keys that change together."""
 
+MIN_ANALYSIS_TIME: Seconds = 0.01
+"""A lower bound on the CPU time of a point that is searched, trained or run."""
+
 _GLOBAL_BATCH_KEY = "batch.global"
+_MIN_POINT_TIME: Seconds = 4e-4  # of a collective on one node; a training step takes longer
+_MIN_POINT_BYTES: Bytes = 1e3
 
 
 def sweep_plan(  # noqa: PLR0913 - the arguments of `scale`
@@ -150,19 +158,27 @@ def _has_names(values: Collection[Any]) -> bool:
 
 
 def expand_sweep(
-    over: SweepValues, *, weak: bool = False, tables: Collection[str] | None = None
+    over: SweepValues,
+    *,
+    weak: bool = False,
+    tables: Collection[str] | None = None,
+    num_plans: int = 1,
+    point_time: Seconds = _MIN_POINT_TIME,
 ) -> list[dict[str, Any]]:
     """Return the settings of every point, with the last key varying fastest.
 
     Args:
         tables: The top-level tables to which the keys must belong. Default: any.
+        num_plans: The number of plans that get each setting.
+        point_time: The least CPU time that the caller spends on one plan and setting.
 
     Raises:
-        PlanError: a key is unknown or has no values.
+        PlanError: a key is unknown or has no values, or the points exceed the CPU time limit.
     """
     over = to_builtin_types(over)
     if issues := list(_iter_sweep_issues(over, tables, weak=weak)):
         raise PlanError(issues, "the request")
+    _check_size(over, num_plans, point_time)
     values_by_group = {_canonical_keys(group, tables): values for group, values in over.items()}
     assignments_by_group = (
         [list(zip(group, value if len(group) > 1 else (value,), strict=True)) for value in values]
@@ -173,6 +189,19 @@ def expand_sweep(
         {key: tuple(value) if isinstance(value, list) else value for key, value in chain(*pairs)}
         for pairs in product(*assignments_by_group)
     ]
+
+
+def _check_size(over: SweepValues, num_plans: int, point_time: Seconds) -> None:
+    """Refuse a sweep that could not finish, before its points take any memory."""
+    counts = {"plans": num_plans} if num_plans > 1 else {}
+    for group, values in over.items():
+        counts[f"values of {group if isinstance(group, str) else '+'.join(group)}"] = len(values)
+    factors = " x ".join(f"{count:,} {name}" for name, count in counts.items())
+    size = prod(counts.values())
+    cause = f"{factors} give {size:,} points"
+    hint = f"sweep at most {cpu_time_limit() / point_time:,.0f} points"
+    cost = SimulationCost(size * point_time, "over", cause, hint, size * _MIN_POINT_BYTES)
+    check_limits([cost], "the request")
 
 
 def list_key_groups(
