@@ -236,8 +236,9 @@ _ALWAYS_USED = {
     "batch": "global micro",
     "parallelism": "tensor pipeline context data expert virtual_stages site_axis",
     "training": "library tool",
-    "synchronization": "scheme",
-    "cluster": "device nodes devices_per_node profile topology_file",
+    "synchronization": "scheme bound backups n_push n_fetch",
+    "cluster": "device nodes devices_per_node profile topology_file jitter",
+    "cluster.pauses": "every lasts",
     "cluster.network": "link",
     "cluster.sites": "count nodes bandwidth latency",
     "expect": "step_time memory_peak mfu samples_per_s tokens_per_s",
@@ -291,6 +292,11 @@ def find_unused_keys(plan: ResolvedPlan, engine: Engine = "event", seed: int = 0
             prediction.to_json,
         )
 
+    if plan.cluster.jitter or plan.cluster.pauses:
+        # A run without noise is far shorter, and noise does not undo the effect of a key.
+        steady = plan.source.replace({"cluster.jitter": None, "cluster.pauses": None})
+        suspects = _try_removing_keys(steady, keys_to_try, predict_outcome)
+        keys_to_try = [key for key in keys_to_try if key.name in suspects]
     return reason_by_key | _try_removing_keys(plan.source, keys_to_try, predict_outcome)
 
 

@@ -87,8 +87,12 @@ class ServerSimulation:
         self.version = 0
         self.update_time = servers.optimizer_time(context.num_parameters)
         self.queue = SerialQueue(env)
-        self._env, self._context, self._servers = env, context, servers
+        self._env, self._pull_bytes = env, context.parameter_bytes
         self._flows, self._routes = _build_flow_network(run)
+        self._link_slowdown = servers.link_slowdown
+        hop_latencies = {route.latency for route in self._routes}
+        self._push_latency = {hops: servers.latency("push", hops) for hops in hop_latencies}
+        self._pull_latency = {hops: servers.latency("pull", hops) for hops in hop_latencies}
         self._push_bytes, gemm_time = payload or PushPayload(context.push_bytes)
         gradient_bytes = gradients.num_elements * gradients.dtype_bytes
         self._sum_time = gemm_time + servers.sum_time(gradient_bytes, pushes_per_update)
@@ -102,28 +106,24 @@ class ServerSimulation:
         self._last_pull: dict[int, simpy.Event] = {}
 
     def pull(
-        self, worker: SimulatedWorker, chunk: PushChunk = _WHOLE
+        self, worker: SimulatedWorker, chunk: PushChunk = _WHOLE, after: simpy.Event | None = None
     ) -> Generator[simpy.Event, Any, int]:
-        """Send parameters to a worker, and return their version."""
+        """Send parameters to a worker, once `after` has happened, and return their version."""
+        if after is not None:
+            yield after
         # Read the version before the transfer: later updates are not in these parameters.
-        size, version = chunk.pull_fraction * self._context.parameter_bytes, self.version
+        size, version = chunk.pull_fraction * self._pull_bytes, self.version
         route = self._routes[worker.index]
         yield self._start_flow(route.pull_flow, size)
         worker.sent_by_route[route.pull] += size
         worker.bytes_received += size
-        latency = chunk.num_buckets * self._servers.latency("pull", route.latency)
+        latency = chunk.num_buckets * self._pull_latency[route.latency]
         yield self._env.timeout(chunk.pull_fraction * self._pull_copy_time + latency)
         return version
 
     def start_pull(self, worker: SimulatedWorker, chunk: PushChunk) -> simpy.Event:
         """Pull a chunk in the background, after the worker's earlier ones; return its end."""
-
-        def pull_after(previous: simpy.Event | None) -> SimProcess:
-            if previous is not None:
-                yield previous
-            yield from self.pull(worker, chunk)
-
-        pulled = self._env.process(pull_after(self._last_pull.get(worker.index)))
+        pulled = self._env.process(self.pull(worker, chunk, self._last_pull.get(worker.index)))
         self._last_pull[worker.index] = pulled
         return pulled
 
@@ -141,7 +141,7 @@ class ServerSimulation:
         """Copy a chunk to the host once it is ready, and send it to the servers."""
         size, route = chunk.push_fraction * self._push_bytes, self._routes[worker.index]
         wait_time = max(step_end - chunk.lead_time - self._env.now, 0.0)
-        latency = chunk.num_buckets * self._servers.latency("push", route.latency)
+        latency = chunk.num_buckets * self._push_latency[route.latency]
         yield self._env.timeout(wait_time + chunk.push_fraction * self._push_copy_time + latency)
         # A worker's pushes use the same connections, so each waits for the one before it.
         while (previous := self._last_push.get(worker.index)) and not previous.processed:
@@ -160,7 +160,7 @@ class ServerSimulation:
 
     def _start_flow(self, flow: int, size: Bytes) -> simpy.Event:
         """Start a push or pull, which is no faster than its connections to all servers."""
-        arrived: simpy.Event = self._flows.start(flow, self._servers.link_slowdown * size)
+        arrived: simpy.Event = self._flows.start(flow, self._link_slowdown * size)
         min_time = size / self._connection_rate
         return arrived & self._env.timeout(min_time) if min_time else arrived
 
