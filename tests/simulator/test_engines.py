@@ -1,9 +1,8 @@
 """Hand-checked op times of the analytical and event engines, and the event count."""
 
 import pytest
-import simpy
 
-from rehearsal.simulator.engines.clock import Clock
+from rehearsal.simulator.engines.clock import Clock, call_after, fire_now
 from rehearsal.simulator.engines.event import simulate_events
 from rehearsal.simulator.engines.longest_path import compute_longest_path
 from rehearsal.simulator.engines.op_graph import build_op_graph
@@ -93,13 +92,13 @@ def test_event_engine_creates_one_simpy_event_per_op(monkeypatch, is_folded):
         is_folded=is_folded,
     )
     event_times = []
-    original_step = simpy.Environment.step
+    original_step = Clock.step
 
     def recording_step(environment):
         original_step(environment)
         event_times.append(environment.now)
 
-    monkeypatch.setattr(simpy.Environment, "step", recording_step)
+    monkeypatch.setattr(Clock, "step", recording_step)
     times = simulate_events(build_op_graph(job.workload, job.timings))
     assert event_times == sorted(times.end)
 
@@ -112,6 +111,35 @@ def test_callbacks_and_simpy_events_run_in_scheduling_order():
     clock.call(0.5, order.append, "earlier")
     clock.run()
     assert order == ["earlier", "call", "timeout", "call_at"]
+
+
+def test_run_steps_stops_at_its_limit_and_at_its_event():
+    clock, seen = Clock(), []
+    for time in (1, 2, 3, 5):
+        clock.call(time, seen.append, time)
+    until = clock.timeout(4)
+    assert (clock.run_steps(2, until), seen) == (False, [1, 2])
+    assert (clock.run_steps(9, until), seen, clock.now) == (True, [1, 2, 3], 4)
+
+
+def test_an_exception_in_a_process_ends_the_simulation():
+    def fail(clock):
+        yield clock.timeout(1)
+        raise KeyError("in the process")
+
+    clock = Clock()
+    clock.process(fail(clock))
+    with pytest.raises(KeyError, match="in the process"):
+        clock.run_steps(9, clock.timeout(2))
+
+
+def test_call_after_waits_only_for_an_event_that_has_not_fired():
+    event, seen = Clock().event(), []
+    call_after(event, lambda fired: seen.append(fired.value))
+    call_after(None, lambda _: seen.append("no event"))
+    fire_now(event, "value")
+    call_after(event, lambda _: seen.append("late"))
+    assert seen == ["no event", "value", "late"]
 
 
 def test_call_at_does_not_round_the_time():

@@ -7,13 +7,14 @@ This takes one event per arrival, whereas `FluidNetwork` tracks every flow separ
 
 from __future__ import annotations
 
-import heapq
-from collections.abc import Callable, Sequence
-from functools import lru_cache, partial
+from collections.abc import Sequence
+from dataclasses import dataclass, field
+from functools import lru_cache
+from heapq import heappop, heappush
 from itertools import count
 from typing import Any, NamedTuple
 
-from rehearsal.simulator.engines.clock import Clock
+from rehearsal.simulator.engines.clock import Callback, Clock
 from rehearsal.topologies.units import Bytes, BytesPerSecond, Ratio, Seconds
 
 _MAX_CACHED_RATES = 100_000
@@ -45,7 +46,8 @@ class ClassFlowSolver:
 
     def __init__(self, clock: Clock, ports: Sequence[SharedPort]) -> None:
         """Start without flows; each class must cross at least one of `ports`."""
-        self._start_fns: dict[int, Callable[[Bytes], Any]] = {}
+        self._clock = clock
+        self._solvers: dict[int, tuple[CoupledClassSolver, int]] = {}
         for classes in _connected_classes(ports):
             restricted_ports = (port.restrict_to(classes) for port in ports)
             crossed_ports = [
@@ -53,62 +55,74 @@ class ClassFlowSolver:
             ]
             solver = CoupledClassSolver(clock, crossed_ports)
             for local_index, flow_class in enumerate(classes):
-                self._start_fns[flow_class] = partial(solver.start, local_index)
+                self._solvers[flow_class] = solver, local_index
 
     def start(self, flow_class: int, size: Bytes) -> Any:
         """Start a message and return the event of its arrival."""
-        return self._start_fns[flow_class](size)
+        arrived = self._clock.event()
+        self.send(flow_class, size, arrived.succeed)
+        return arrived
+
+    def send(self, flow_class: int, size: Bytes, on_arrival: Callback) -> None:
+        """Start a message, and call `on_arrival(None)` when its last byte has arrived."""
+        solver, local_index = self._solvers[flow_class]
+        solver.send(local_index, size, on_arrival)
+
+
+@dataclass(slots=True)
+class _FlowClass:
+    """The state of one class. `ends` is a heap of the virtual bytes at which its flows end."""
+
+    index: int
+    rate: BytesPerSecond = 0.0
+    virtual_bytes: Bytes = 0.0
+    ends: list[tuple[Bytes, int, Callback]] = field(default_factory=list)
 
 
 class CoupledClassSolver:
     """Simulates one connected group of flow classes, which contend for the same ports."""
 
     def __init__(self, clock: Clock, ports: Sequence[SharedPort]) -> None:
-        num_classes = len(ports[0].per_flow)
         self._clock = clock
-        self._classes = tuple(range(num_classes))
-        self._fair_rates = lru_cache(maxsize=_MAX_CACHED_RATES)(partial(class_fair_rates, ports))
-        self._num_flows = [0] * num_classes
-        self._rate: Sequence[BytesPerSecond] = [0.0] * num_classes
-        self._virtual_bytes: list[Bytes] = [0.0] * num_classes
-        self._end_heaps: list[list[tuple[Bytes, int, Any]]] = [[] for _ in range(num_classes)]
-        self._tie_breaker = count()  # keeps the heaps from comparing events
+        self._classes = [_FlowClass(index) for index in range(len(ports[0].per_flow))]
+        self._fair_rates = lru_cache(maxsize=_MAX_CACHED_RATES)(
+            lambda *num_flows: class_fair_rates(ports, num_flows)
+        )
+        self._num_flows = [0] * len(self._classes)
+        self._tie_breaker = count()  # keeps the heaps from comparing callbacks
         self._last_update: Seconds = clock.now
         self._timer_time: Seconds = _INFINITY
 
-    def start(self, flow_class: int, size: Bytes) -> Any:
-        """Start a message and return the event of its arrival."""
-        done = self._clock.event()
+    def send(self, flow_class: int, size: Bytes, on_arrival: Callback) -> None:
+        """Start a message, and call `on_arrival(None)` when its last byte has arrived."""
         if size <= 0:
-            done.succeed()
-            return done
+            on_arrival(None)
+            return
         self._advance()
-        end = self._virtual_bytes[flow_class] + size
-        heapq.heappush(self._end_heaps[flow_class], (end, next(self._tie_breaker), done))
+        flows = self._classes[flow_class]
+        heappush(flows.ends, (flows.virtual_bytes + size, next(self._tie_breaker), on_arrival))
         self._num_flows[flow_class] += 1
         self._update_rates()
-        return done
 
     def _advance(self) -> None:
         """Add the bytes that a flow of each class has sent since the last update."""
         now = self._clock.now
-        elapsed = now - self._last_update
-        if elapsed > 0:
+        if elapsed := now - self._last_update:
             self._last_update = now
-            for flow_class in self._classes:
-                self._virtual_bytes[flow_class] += elapsed * self._rate[flow_class]
+            for flows in self._classes:
+                flows.virtual_bytes += elapsed * flows.rate
 
     def _update_rates(self) -> None:
         """Recompute the rates and set a timer for the first flow to end.
 
         A timer that fires too early just checks again, so it is reset only to an earlier time.
         """
-        self._rate = self._fair_rates(tuple(self._num_flows))
+        rates = self._fair_rates(*self._num_flows)
         time_to_next_end = _INFINITY
-        for flow_class in self._classes:
-            if end_heap := self._end_heaps[flow_class]:
-                bytes_left = end_heap[0][0] - self._virtual_bytes[flow_class]
-                time_left = bytes_left / self._rate[flow_class]
+        for flows in self._classes:
+            flows.rate = rates[flows.index]
+            if flows.ends:
+                time_left = (flows.ends[0][0] - flows.virtual_bytes) / flows.rate
                 if time_left < time_to_next_end:  # noqa: PLR1730 - a call of min() costs as much as the rest
                     time_to_next_end = time_left
         now = self._last_update
@@ -124,16 +138,18 @@ class CoupledClassSolver:
             return
         self._timer_time = _INFINITY
         self._advance()
-        tolerance = max(_TIME_TOLERANCE * self._last_update, _MIN_TIME)
-        for flow_class in self._classes:
-            end_heap = self._end_heaps[flow_class]
-            virtual_bytes = self._virtual_bytes[flow_class] + self._rate[flow_class] * tolerance
-            while end_heap and end_heap[0][0] <= virtual_bytes:
-                self._num_flows[flow_class] -= 1
-                heapq.heappop(end_heap)[2].succeed()
-            if not end_heap:
-                self._virtual_bytes[flow_class] = 0.0  # restart the count to keep its precision
+        tolerance = _TIME_TOLERANCE * self._last_update or _MIN_TIME
+        arrivals = []
+        for flows in self._classes:
+            ends = flows.ends
+            while ends and ends[0][0] <= flows.virtual_bytes + flows.rate * tolerance:
+                self._num_flows[flows.index] -= 1
+                arrivals.append(heappop(ends)[2])
+                if not ends:
+                    flows.virtual_bytes = 0.0  # restart the count to keep its precision
         self._update_rates()
+        for on_arrival in arrivals:
+            on_arrival(None)
 
 
 def _connected_classes(ports: Sequence[SharedPort]) -> list[tuple[int, ...]]:

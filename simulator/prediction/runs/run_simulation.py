@@ -28,7 +28,7 @@ _MIN_PERIODS_PER_WORKER = 3  # after warm-up, on average
 _MIN_STEPS = 2000  # over all workers, after warm-up
 _MIN_REPLICATE_STEPS = 1000  # an error needs less precision than the step time
 _MIN_DRIFT = 1e-5  # in steps; breaks the ties between workers that start together
-_EVENTS_PER_CPU_CHECK = 1024
+_EVENTS_PER_CPU_CHECK = 256
 _PROJECTION_INTERVAL = 1 / 60  # as a fraction of the CPU time limit
 _CPU_LIMIT_MARGIN = 2  # simulation speed is not quite constant
 _STARTUP_EVENTS_PER_WORKER = 100  # until the simultaneous start has faded
@@ -154,13 +154,9 @@ class RunSimulation:
             TooExpensive: The projected CPU time is well beyond the limit.
         """
         cpu_limit, start_time, num_events = cpu_time_limit(), process_time(), 0
-        next_check, step, finished = cpu_limit * _PROJECTION_INTERVAL, self.env.step, self._finished
-        # SimPy sets `callbacks` to None once an event has been processed.
-        while finished.callbacks is not None:
-            step()
-            num_events += 1
-            if num_events % _EVENTS_PER_CPU_CHECK:
-                continue
+        next_check = cpu_limit * _PROJECTION_INTERVAL
+        while not self.env.run_steps(_EVENTS_PER_CPU_CHECK, until=self._finished):
+            num_events += _EVENTS_PER_CPU_CHECK
             if (cpu_time := process_time() - start_time) < next_check:
                 continue
             next_check = cpu_time + cpu_limit * _PROJECTION_INTERVAL
@@ -311,11 +307,12 @@ class ProgressCounter:
         self._env = env
         self._events: dict[int, simpy.Event] = {}
 
-    def wait_for(self, value: int) -> simpy.Event:
-        """Return the event that the count has reached `value`."""
-        if value <= self.value:
-            return self._env.event().succeed()
-        return self._events.setdefault(value, self._env.event())
+    def wait_for(self, value: int, worker: SimulatedWorker) -> SimProcess:
+        """Let a worker wait until the count has reached `value`."""
+        if value > self.value:
+            yield from worker.wait_for(self._events.setdefault(value, self._env.event()))
+        elif self._env.peek() == self._env.now:  # the workers that have waited go first
+            yield self._env.timeout(0)
 
     def increment(self) -> None:
         """Add one to the count."""

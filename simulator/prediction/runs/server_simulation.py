@@ -18,10 +18,12 @@ from __future__ import annotations
 from collections import Counter
 from collections.abc import Generator, Sequence
 from dataclasses import replace
-from typing import Any, NamedTuple, Protocol
+from functools import partial
+from typing import Any, NamedTuple
 
 import simpy
 
+from rehearsal.simulator.engines.clock import Callback, call_after, fire_now
 from rehearsal.simulator.engines.network.flow_classes import ClassFlowSolver, SharedPort
 from rehearsal.simulator.planning.specs.optimizer import UpdateRule
 from rehearsal.simulator.prediction.runs.context import RunContext
@@ -32,6 +34,7 @@ from rehearsal.simulator.prediction.runs.run_simulation import (
     SerialQueue,
     SimProcess,
 )
+from rehearsal.simulator.prediction.runs.shared_links import SharedLinks
 from rehearsal.simulator.prediction.runs.worker import SimulatedWorker
 from rehearsal.topologies.units import Bytes, Count, Seconds
 
@@ -57,7 +60,7 @@ class ServerSimulation:
     """The running parameter servers, which serve pulls and apply pushed gradients in order.
 
     A scheme that overlaps its exchange with the backward pass calls `transfer`, `apply` and
-    `start_pull` for each `PushChunk`. The others `push` and `pull` everything at once.
+    `pull` for each `PushChunk`. The others `push` and `pull` everything at once.
 
     Fields:
         version: Number of updates so far.
@@ -105,25 +108,24 @@ class ServerSimulation:
         self._last_push: dict[int, simpy.Event] = {}
         self._last_pull: dict[int, simpy.Event] = {}
 
-    def pull(
-        self, worker: SimulatedWorker, chunk: PushChunk = _WHOLE, after: simpy.Event | None = None
-    ) -> Generator[simpy.Event, Any, int]:
-        """Send parameters to a worker, once `after` has happened, and return their version."""
-        if after is not None:
-            yield after
-        # Read the version before the transfer: later updates are not in these parameters.
-        size, version = chunk.pull_fraction * self._pull_bytes, self.version
-        route = self._routes[worker.index]
-        yield self._start_flow(route.pull_flow, size)
-        worker.sent_by_route[route.pull] += size
-        worker.bytes_received += size
-        latency = chunk.num_buckets * self._pull_latency[route.latency]
-        yield self._env.timeout(chunk.pull_fraction * self._pull_copy_time + latency)
-        return version
+    def pull(self, worker: SimulatedWorker, chunk: PushChunk = _WHOLE) -> simpy.Event:
+        """Send parameters to a worker after its earlier pulls. The event gives their version."""
+        size, route = chunk.pull_fraction * self._pull_bytes, self._routes[worker.index]
+        pulled, version = self._env.event(), 0
 
-    def start_pull(self, worker: SimulatedWorker, chunk: PushChunk) -> simpy.Event:
-        """Pull a chunk in the background, after the worker's earlier ones; return its end."""
-        pulled = self._env.process(self.pull(worker, chunk, self._last_pull.get(worker.index)))
+        def start(_: Any) -> None:
+            nonlocal version
+            version = self.version  # later updates are not in these parameters
+            self._send_flow(route.pull_flow, size, copy_to_device)
+
+        def copy_to_device(_: Any) -> None:
+            worker.sent_by_route[route.pull] += size
+            worker.bytes_received += size
+            latency = chunk.num_buckets * self._pull_latency[route.latency]
+            copy_time = chunk.pull_fraction * self._pull_copy_time
+            self._env.call(copy_time + latency, partial(fire_now, pulled), version)
+
+        call_after(self._last_pull.get(worker.index), start)
         self._last_pull[worker.index] = pulled
         return pulled
 
@@ -134,22 +136,30 @@ class ServerSimulation:
 
     def send(self, worker: SimulatedWorker) -> SimProcess:
         """Send all of a worker's gradients, and wait until the servers have processed them."""
-        yield from self.transfer(worker, _WHOLE, self._env.now)
+        yield self.transfer(worker, _WHOLE, self._env.now)
         yield self.apply(_WHOLE)
 
-    def transfer(self, worker: SimulatedWorker, chunk: PushChunk, step_end: Seconds) -> SimProcess:
-        """Copy a chunk to the host once it is ready, and send it to the servers."""
+    def transfer(self, worker: SimulatedWorker, chunk: PushChunk, step_end: Seconds) -> simpy.Event:
+        """Copy a chunk to the host once it is ready, and send it. Return the event of arrival."""
         size, route = chunk.push_fraction * self._push_bytes, self._routes[worker.index]
+        arrived = self._env.event()
+
+        def start(_: Any) -> None:
+            # A worker's pushes use the same connections, so each waits for the one before it.
+            previous, self._last_push[worker.index] = self._last_push.get(worker.index), arrived
+            call_after(previous, lambda _: self._send_flow(route.push_flow, size, finish))
+
+        def finish(_: Any) -> None:
+            worker.sent_by_route[route.push] += size
+            worker.bytes_sent += size
+            fire_now(arrived)
+
         wait_time = max(step_end - chunk.lead_time - self._env.now, 0.0)
         latency = chunk.num_buckets * self._push_latency[route.latency]
-        yield self._env.timeout(wait_time + chunk.push_fraction * self._push_copy_time + latency)
-        # A worker's pushes use the same connections, so each waits for the one before it.
-        while (previous := self._last_push.get(worker.index)) and not previous.processed:
-            yield previous
-        self._last_push[worker.index] = self._start_flow(route.push_flow, size)
-        yield self._last_push[worker.index]
-        worker.sent_by_route[route.push] += size
-        worker.bytes_sent += size
+        self._env.call(
+            wait_time + chunk.push_fraction * self._push_copy_time + latency, start, None
+        )
+        return arrived
 
     def apply(self, chunk: PushChunk) -> simpy.Event:
         """Add a chunk that has arrived to its update, and return the event that this is done."""
@@ -158,11 +168,11 @@ class ServerSimulation:
         time = chunk.push_fraction * (self._sum_time + ends_update * self.update_time)
         return self._env.timeout(self.queue.enqueue(time))
 
-    def _start_flow(self, flow: int, size: Bytes) -> simpy.Event:
+    def _send_flow(self, flow: int, size: Bytes, on_arrival: Callback) -> None:
         """Start a push or pull, which is no faster than its connections to all servers."""
-        arrived: simpy.Event = self._flows.start(flow, self._link_slowdown * size)
-        min_time = size / self._connection_rate
-        return arrived & self._env.timeout(min_time) if min_time else arrived
+        if min_time := size / self._connection_rate:
+            on_arrival = partial(call_after, self._env.timeout(min_time), on_arrival)
+        self._flows.send(flow, self._link_slowdown * size, on_arrival)
 
     def apply_gradient(self) -> int:
         """Count a push whose chunks are all applied, and return the version that it updates."""
@@ -189,14 +199,9 @@ class _ServerRoute(NamedTuple):
     latency: Seconds
 
 
-class _FlowNetwork(Protocol):
-    """A simulated network in which concurrent pushes and pulls share bandwidth."""
-
-    def start(self, kind: int, size: Bytes, /) -> Any:
-        """Start a message and return the event of its arrival."""
-
-
-def _build_flow_network(run: RunSimulation) -> tuple[_FlowNetwork, Sequence[_ServerRoute]]:
+def _build_flow_network(
+    run: RunSimulation,
+) -> tuple[ClassFlowSolver | SharedLinks, Sequence[_ServerRoute]]:
     """Build the network between workers and servers, and each worker's route in it."""
     context = run.context
     links, num_workers = context.node_links, context.num_workers

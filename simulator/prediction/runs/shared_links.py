@@ -17,7 +17,7 @@ import numpy as np
 import simpy
 from numpy.typing import ArrayLike
 
-from rehearsal.simulator.engines.clock import Clock
+from rehearsal.simulator.engines.clock import Callback, Clock
 from rehearsal.simulator.engines.network.fair_rates import Flows
 from rehearsal.simulator.engines.network.fixed_route_solvers import (
     SharedRoutes,
@@ -66,6 +66,10 @@ class SharedLinks:
         if self._can_contend[route]:
             return self._solver.start(route, amount * self._unit_bytes[route])
         return self._env.timeout(amount * self._idle_times[route])
+
+    def send(self, route: int, amount: Count, on_arrival: Callback) -> None:
+        """Start sending on a route, and call `on_arrival` when the last byte has left."""
+        self.start(route, amount).callbacks.append(on_arrival)
 
     def unsent(self, route: int) -> Count:
         """Return the amount on a route that is still contending for links."""

@@ -3,9 +3,9 @@
 from __future__ import annotations
 
 from collections import defaultdict
-from collections.abc import Callable, Generator, Sequence
+from collections.abc import Callable, Sequence
 from statistics import fmean
-from typing import Any, NamedTuple
+from typing import NamedTuple
 
 import simpy
 
@@ -44,20 +44,18 @@ class WorkerTransfer(NamedTuple):
 
 def uncontended_time(
     context: RunContext,
-    send: Callable[[RunSimulation, SimulatedWorker], Generator[simpy.Event, Any, Any]],
+    send: Callable[[RunSimulation, SimulatedWorker], simpy.Event],
     worker_index: int = -1,
 ) -> Seconds:
     """Return the time of one worker's `send` while all others are idle."""
     simulation = RunSimulation(context, 1)
-    simulation.env.run(
-        until=simulation.env.process(send(simulation, simulation.workers[worker_index]))
-    )
+    simulation.env.run(until=send(simulation, simulation.workers[worker_index]))
     return simulation.env.now
 
 
 def mean_server_transfer_time(
     context: RunContext,
-    send: Callable[[RunSimulation, SimulatedWorker], Generator[simpy.Event, Any, Any]],
+    send: Callable[[RunSimulation, SimulatedWorker], simpy.Event],
     rates: Sequence[BytesPerSecond],
 ) -> Seconds:
     """Return the uncontended time of a push or pull, averaged over all messages.

@@ -68,7 +68,7 @@ class AsynchronousDilocoScheme(ParameterServerScheme):
             run.end_period(worker)
             pulled_version = outer_steps.version
             run.record_event("pull", worker.index)
-            yield from servers.pull(worker)
+            yield servers.pull(worker)
             yield worker.compute(steps)
             yield from servers.send(worker)
             wait_start = run.env.now

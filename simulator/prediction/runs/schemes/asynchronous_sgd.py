@@ -60,7 +60,7 @@ class AsynchronousScheme(ParameterServerScheme):
     ) -> SimProcess:
         n_push, n_fetch = self._n_push, self._n_fetch
         run.record_event("pull", worker.index)
-        pulled_version = yield from servers.pull(worker)
+        pulled_version = yield servers.pull(worker)
         while True:
             done = worker.steps
             if done % n_fetch == 0:
@@ -72,15 +72,15 @@ class AsynchronousScheme(ParameterServerScheme):
             pulled = computed
             if pushes:
                 for chunk in self._chunks:
-                    yield from servers.transfer(worker, chunk, step_end)
+                    yield servers.transfer(worker, chunk, step_end)
                     yield servers.apply(chunk)
                     if pulls:
-                        pulled = servers.start_pull(worker, chunk)
+                        pulled = servers.pull(worker, chunk)
                 worker.record_staleness(servers.apply_gradient() - pulled_version)
                 run.record_event("add", worker.index)
             else:
                 yield computed
-                pulled = run.env.process(servers.pull(worker))
+                pulled = servers.pull(worker)
             if pulls:
                 pulled_version = servers.version
                 run.record_event("pull", worker.index)

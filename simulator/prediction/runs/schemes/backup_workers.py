@@ -67,7 +67,7 @@ class BackupWorkersScheme(ParameterServerScheme):
             pulled = computed = worker.compute()
             step_end, _ = worker.current_compute
             for chunk in self._chunks:
-                yield from servers.transfer(worker, chunk, step_end)
+                yield servers.transfer(worker, chunk, step_end)
                 if chunk is self._chunks[0]:
                     is_accepted = accepted.value // quorum == version
                     if is_accepted:
@@ -78,8 +78,8 @@ class BackupWorkersScheme(ParameterServerScheme):
                     applied[chunk.position].increment()
                 if chunk is self._chunks[-1]:
                     run.record_event("add" if is_accepted else "drop", worker.index)
-                yield from worker.wait_for(applied[chunk.position].wait_for(version * quorum))
-                pulled = servers.start_pull(worker, chunk)
+                yield from applied[chunk.position].wait_for(version * quorum, worker)
+                pulled = servers.pull(worker, chunk)
             run.record_event("pull", worker.index)
             if is_accepted:
                 worker.record_staleness(0)

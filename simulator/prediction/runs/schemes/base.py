@@ -101,7 +101,7 @@ class ParameterServerScheme(SchemeTiming):
 
         push_time = mean_server_transfer_time(
             context,
-            lambda run, worker: make_servers(run).send(worker),
+            lambda run, worker: run.env.process(make_servers(run).send(worker)),
             [rates.sent_bytes_per_s for rates in worker_rates],
         )
         pull_time = mean_server_transfer_time(

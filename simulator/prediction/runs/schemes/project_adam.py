@@ -100,7 +100,7 @@ class ProjectAdamScheme(ParameterServerScheme):
             run.record_event("push", worker.index)
             run.record_event("pull", worker.index)
             pushed = start_process(_push_in_background(run, servers, replicator, worker, versions))
-            pulled = start_process(servers.pull(worker))
+            pulled = servers.pull(worker)
 
 
 def _push_in_background(

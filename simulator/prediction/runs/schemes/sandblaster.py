@@ -71,7 +71,7 @@ class SandblasterScheme(ParameterServerScheme):
             run.end_period(worker)
             batch, num_accumulated = coordinator.batch, 0
             run.record_event("pull", worker.index)
-            yield from servers.pull(worker)
+            yield servers.pull(worker)
             while (portion_done := batch.next_portion()) is not None:
                 yield worker.compute() | portion_done
                 # Another replica finished this portion first.

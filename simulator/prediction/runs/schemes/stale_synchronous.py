@@ -70,15 +70,15 @@ class StaleSynchronousScheme(ParameterServerScheme):
             yield previous
             pulled, pulled_steps = previous, []
             for chunk, clock in zip(self._chunks, clocks, strict=True):
-                yield from servers.transfer(worker, chunk, step_end)
+                yield servers.transfer(worker, chunk, step_end)
                 yield servers.apply(chunk)
                 if clock is clocks[-1]:
                     run.record_event("add", worker.index)
                 clock.advance(worker.index)
                 if needed_step is not None:
-                    yield from worker.wait_for(clock.min_step.wait_for(needed_step))
+                    yield from clock.min_step.wait_for(needed_step, worker)
                     pulled_steps.append(clock.min_step.value)
-                    pulled = servers.start_pull(worker, chunk)
+                    pulled = servers.pull(worker, chunk)
             if needed_step is not None:
                 run.record_event("pull", worker.index)
             yield pulled
@@ -93,13 +93,11 @@ class StaleSynchronousScheme(ParameterServerScheme):
             run.record_event("push", worker.index)
             step_end, _ = worker.current_compute
             needed_step = worker.steps - self._bound
-            is_stale = cached_step < needed_step
-            exchanged = run.env.process(
-                exchange(exchanged, step_end, needed_step if is_stale else None)
-            )
+            if cached_step < needed_step:
+                cached_step = yield from exchange(exchanged, step_end, needed_step)
+            else:
+                exchanged = run.env.process(exchange(exchanged, step_end, None))
             yield computed
-            if is_stale:
-                cached_step = yield exchanged
 
 
 class SspClock:
