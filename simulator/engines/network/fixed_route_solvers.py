@@ -154,16 +154,18 @@ class FairRateTable:
             np.round(load_matrix / self._scale * _LOAD_QUANTIZATION_STEPS)
             / _LOAD_QUANTIZATION_STEPS
         )
-        self._is_on_link = np.ascontiguousarray(self._load_per_rate.T > 0, float)
-        self._max_rate = max_rate * self._scale
+        self._is_on_link = list(np.ascontiguousarray(self._load_per_rate.T > 0))
+        self._max_rate: list[float] = (max_rate * self._scale).tolist()
         self._num_flows = np.zeros(num_routes)
         self._caps = np.full(num_routes, np.inf)  # on the rate of one flow of each route
         self._demand = np.zeros(load_matrix.shape[1])  # per link
+        self._capacity = np.ones(len(self._demand))
+        self._min_capacity = _MIN_DIVISOR * self._capacity
         self._cache: dict[bytes, FloatArray] = {}  # a few workers produce few flow sets
 
     def add_flows(self, route: int, count: int) -> None:
         """Add flows to a route, or remove them if `count` is negative."""
-        self._num_flows[route] = num_flows = self._num_flows[route] + count
+        self._num_flows[route] = num_flows = self._num_flows.item(route) + count
         self._caps[route] = self._max_rate[route] / num_flows if num_flows else np.inf
         self._demand += count * self._load_per_rate[route]
 
@@ -179,27 +181,25 @@ class FairRateTable:
 
     def _progressive_fill(self) -> FloatArray:
         """Solve for the rates. The time goes into the number of NumPy calls, not their size."""
-        unsettled_flows, demand = self._num_flows.copy(), self._demand.copy()
-        rates, spare_capacity = np.zeros(len(unsettled_flows)), np.ones(len(demand))
-        num_unsettled = np.count_nonzero(unsettled_flows)
-        caps = self._caps.copy()
+        num_flows, caps, demand = self._num_flows, self._caps, self._demand
+        is_unsettled, spare_capacity = num_flows.astype(bool), self._capacity
+        rates, num_unsettled = np.zeros(len(num_flows)), len(is_unsettled.nonzero()[0])
+        lowest_cap = caps.item(caps.argmin())
         while num_unsettled:
-            inverse_levels = demand / np.maximum(spare_capacity, _MIN_DIVISOR)
+            inverse_levels = demand / np.maximum(spare_capacity, self._min_capacity)
             link = inverse_levels.argmax()
-            level = 1 / max(inverse_levels.item(link), _MIN_DIVISOR)
-            if caps.item(caps.argmin()) <= level:
-                # Routes that reach their cap first keep it, which lowers no other rate.
-                settled = (unsettled_flows * (caps <= level)).nonzero()[0]
-                rates[settled] = caps[settled]
+            rate = level = 1 / (inverse_levels.item(link) or _MIN_DIVISOR)
+            # Routes that reach their cap first keep it, which lowers no other rate.
+            if lowest_cap <= level and len(capped := (is_unsettled & (caps <= level)).nonzero()[0]):
+                settled, rate = capped, caps[capped]
             else:
-                settled = (unsettled_flows * self._is_on_link[link]).nonzero()[0]
-                rates[settled] = level
-            num_unsettled -= len(settled)
-            if num_unsettled:
-                flows, loads = unsettled_flows[settled], self._load_per_rate.take(settled, axis=0)
-                spare_capacity -= (rates[settled] * flows).dot(loads)
-                demand -= flows.dot(loads)  # quantization keeps this exact
-                unsettled_flows[settled], caps[settled] = 0.0, np.inf
+                settled = (is_unsettled & self._is_on_link[link]).nonzero()[0]
+            rates[settled] = rate
+            if num_unsettled := num_unsettled - len(settled):
+                flows, loads = num_flows[settled], self._load_per_rate.take(settled, 0)
+                spare_capacity = spare_capacity - (rate * flows).dot(loads)
+                demand = demand - flows.dot(loads)  # quantization keeps this exact
+                is_unsettled[settled] = False
         return rates / self._scale
 
 
