@@ -12,7 +12,7 @@ from rehearsal.simulator.cost_models.collectives.rounds import Round
 from rehearsal.simulator.engines.clock import Clock
 from rehearsal.simulator.engines.mapping import ring_planning, workload_routing
 from rehearsal.simulator.engines.network import FluidNetwork, Traffic
-from rehearsal.simulator.engines.network.collective_phases import staggered_time
+from rehearsal.simulator.engines.network.collective_phases import build_bandwidth_bound_phase
 from rehearsal.simulator.engines.network.traffic import IsolatedRounds, simulate_isolated
 from rehearsal.topologies.graphs import build_topology
 from rehearsal.topologies.graphs.routed_network import RoutedNetwork
@@ -171,7 +171,7 @@ def test_closed_form_for_staggered_messages_matches_simulation(multipath):
         traffic = Traffic.from_rounds(routed_network, [range(16)], [sends], latency=1e-6)
         expected = simulate_isolated(IsolatedRounds.from_rounds(traffic.rounds[:], bandwidth))
         assert traffic.isolated_time() == pytest.approx(expected, rel=1e-9)
-        num_closed_form += staggered_time(traffic.rounds[0], bandwidth) is not None
+        num_closed_form += build_bandwidth_bound_phase(traffic.rounds[0], bandwidth) is not None
     assert 10 < num_closed_form < 60
 
 

@@ -6,7 +6,9 @@ them out before they are routed, or before they are simulated.
 
 Limits: unless the library itself would select it, a candidate is left out if it has over
 `MAX_ALL_PAIRS_MESSAGES` messages between all pairs of ranks, or if it has many uneven rounds on a
-graph of over `MAX_SMALL_GRAPH_NODES` nodes without switches. Those take minutes to simulate.
+graph of over `MAX_SMALL_GRAPH_NODES` nodes without switches. Those take minutes to simulate. One
+with over `_MAX_TRIAL_MESSAGES` is simulated only if its rounds' busiest links promise a win, so the
+choice may miss one that is a few percent faster because its rounds overlap.
 """
 
 from __future__ import annotations
@@ -23,6 +25,7 @@ from rehearsal.topologies.units import Seconds
 
 MAX_ALL_PAIRS_MESSAGES = 40_000
 MAX_SMALL_GRAPH_NODES = 64
+_MAX_TRIAL_MESSAGES = 500
 _TIE_TOLERANCE = 1 + 1e-9  # smaller differences come from summation order
 
 
@@ -64,7 +67,10 @@ def select_fastest(
     # The likely winner comes first, so that its time rules out the others.
     times: dict[str, Seconds] = {}
     for name in sorted(routed, key=estimates.__getitem__):
-        if routed[name].time_bound() < min(times.values(), default=inf) * _TIE_TOLERANCE:
-            times[name] = routed[name].isolated_time()
+        traffic = routed[name]
+        is_long = traffic.num_events > _MAX_TRIAL_MESSAGES
+        bound = estimates[name] if is_long else traffic.time_bound()
+        if bound < min(times.values(), default=inf) * _TIE_TOLERANCE:
+            times[name] = traffic.isolated_time()
     limit = min(times.values()) * _TIE_TOLERANCE
     return next(name for name in routed if times.get(name, inf) <= limit)

@@ -17,12 +17,12 @@ from rehearsal.simulator.engines.network.flow_table import (
     capped_fair_rates,
     select_flows,
 )
-from rehearsal.simulator.engines.network.routed_rounds import RoutedRound
+from rehearsal.simulator.engines.network.routed_rounds import MIN_WIDE_MESSAGES, RoutedRound
 from rehearsal.topologies.graphs.ragged_arrays import FloatArray, IntArray, factorize, segment_sum
 from rehearsal.topologies.units import Bytes, BytesPerSecond, Count, Seconds
 
 _TOLERANCE = 2.0**-40  # smaller relative differences are rounding errors
-_MANY_MESSAGES, _LOOSE_TOLERANCE = 2_000, 1e-3  # large rounds accept looser bounds
+_WIDE_ROUND_TOLERANCE = 0.01
 
 
 @dataclass(frozen=True, eq=False)
@@ -112,36 +112,35 @@ def build_uniform_phase(round_: RoutedRound, bandwidth: FloatArray) -> FlowPhase
     return _build_phase(round_, float(round_.latency[0]), time, time)
 
 
-def staggered_time(round_: RoutedRound, bandwidth: FloatArray) -> Seconds | None:
-    """Return the time of a round whose messages have one size but different latencies.
+def build_bandwidth_bound_phase(round_: RoutedRound, bandwidth: FloatArray) -> FlowPhase | None:
+    """Turn a round into one flow if its busiest link determines its time; else None.
 
-    Each link finishes between its lowest and its highest message latency, plus bytes / bandwidth.
-    Returns None if the resulting bounds on the round's time disagree, or if sizes differ.
+    A link needs bytes / bandwidth after its first message starts. No message is slower than with an
+    equal share of each of its links. These two bounds must agree, within 1 % for a wide round.
     """
     offsets, link = round_.flows[:2]
-    if not are_all_close(round_.size) or not len(link):
+    if not len(link):
         return None
-    load = round_.load
-    latency = np.repeat(round_.latency, np.diff(offsets))
-    min_latency, max_latency = np.full(load.link[-1] + 1, np.inf), np.zeros(load.link[-1] + 1)
-    np.minimum.at(min_latency, link, latency)
-    np.maximum.at(max_latency, link, latency)
-    transfer_time = load.size / bandwidth[load.link]
-    lower_bound = (min_latency[load.link] + transfer_time).max()
-    upper_bound = (max_latency[load.link] + transfer_time).max()
-    tolerance = _LOOSE_TOLERANCE if len(round_.size) > _MANY_MESSAGES else _TOLERANCE
-    if upper_bound - lower_bound > upper_bound * tolerance:
-        return None
-    return float(max(upper_bound, round_.latency.max()))
+    load, hops = round_.load, np.diff(offsets)
+    load_index, latency = np.searchsorted(load.link, link), np.repeat(round_.latency, hops)
+    min_latency = np.full(len(load.link), np.inf)
+    np.minimum.at(min_latency, load_index, latency)
+    # After the first repetition, a link may stay busy while some of its messages wait.
+    link_times = min_latency / round_.count + load.size / bandwidth[load.link]
+    time_per_byte = (load.num_messages / bandwidth[load.link])[load_index]
+    message_times = latency + np.repeat(round_.size, hops) * time_per_byte
+    low, high = (float(max(t.max(), round_.latency.max())) for t in (link_times, message_times))
+    tolerance = _WIDE_ROUND_TOLERANCE if len(round_.size) >= MIN_WIDE_MESSAGES else _TOLERANCE
+    return build_timed_phase(round_, bandwidth, low) if high - low <= high * tolerance else None
 
 
 def build_lockstep_phase(round_: RoutedRound, bandwidth: FloatArray) -> FlowPhase | None:
     """Turn a collective's single repeated round into one flow; None if that is inexact.
 
     Ranks wait for their neighbours, so n repetitions take n times as long as the slowest message.
-    That is exact in two cases. If no message slows another, each always takes the same time. If all
-    have one size and latency, none is slower than when all send at once, so all are ready when the
-    slowest finish.
+    That holds in three cases. If all messages have one size and latency, none is slower than when
+    all send at once, so all are ready when the slowest finish. If no message slows another, each
+    always takes the same time. Otherwise the round must be bandwidth-bound.
     """
     if uniform_flow := build_uniform_phase(round_, bandwidth):
         return uniform_flow
@@ -151,7 +150,7 @@ def build_lockstep_phase(round_: RoutedRound, bandwidth: FloatArray) -> FlowPhas
     hop_times = round_.size[message_index] * round_.flows.fraction / bandwidth[round_.flows.link]
     np.maximum.at(uncontended_times, message_index, hop_times)
     if np.any(transfer_times - uncontended_times > transfer_times * _TOLERANCE):
-        return None
+        return build_bandwidth_bound_phase(round_, bandwidth)
     slowest_message = int((round_.latency + transfer_times).argmax())
     time = float(transfer_times[slowest_message])
     return _build_phase(round_, float(round_.latency[slowest_message]), time, time)

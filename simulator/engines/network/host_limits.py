@@ -10,7 +10,7 @@ from __future__ import annotations
 
 from collections.abc import Sequence
 from dataclasses import dataclass
-from functools import cached_property
+from functools import cached_property, lru_cache
 from math import inf
 from typing import NamedTuple
 
@@ -46,6 +46,7 @@ class HostLimits(NamedTuple):
     each_shared_cable: BytesPerSecond = inf
     network: Network | None = None
 
+    @lru_cache(maxsize=8)  # noqa: B019 - routes are cached by the identity of the router
     def apply_to(
         self, router: Router, *, one_process: bool = False, within_node: bool = False
     ) -> Router:

@@ -26,6 +26,8 @@ from rehearsal.topologies.graphs.routing import Routes
 from rehearsal.topologies.units import Seconds
 
 MAX_CACHED_MESSAGES = 20_000  # without repetitions
+# Each message that ends changes the rates of the others, so wide rounds are slow to simulate.
+MIN_WIDE_MESSAGES = 64  # per round
 
 
 def reduction_tree_routes(
@@ -171,6 +173,7 @@ class RoutedRounds(Sequence[RoutedRound]):
     Fields:
         num_messages: Total over all groups and repetitions.
         num_distinct_messages: The same without repetitions.
+        is_wide: Whether a round has at least `MIN_WIDE_MESSAGES`.
         is_chained: Whether each message has an endpoint that was in the previous round.
     """
 
@@ -206,6 +209,7 @@ class RoutedRounds(Sequence[RoutedRound]):
             num_sends * count for num_sends, count in zip(sends_per_round, repetitions, strict=True)
         )
         self.num_distinct_messages = sum(sends_per_round)
+        self.is_wide = max(sends_per_round, default=0) >= MIN_WIDE_MESSAGES
         self.is_chained = _is_chained(self._rounds)
         self.is_cached = self.num_distinct_messages <= MAX_CACHED_MESSAGES
         self._cached_rounds = self._route(self._rounds) if self.is_cached else None
@@ -266,7 +270,7 @@ class RoutedRounds(Sequence[RoutedRound]):
         sender = np.concatenate([round_.sender for round_ in rounds]).astype(np.int64)
         receiver = np.concatenate([round_.receiver for round_ in rounds]).astype(np.int64)
         size = np.concatenate([round_.size for round_ in rounds]).astype(np.float64)
-        routes = _route_sends(self._router, endpoints, sender, receiver, bundled=self._bundled)
+        routes = self._route_sends(sender, receiver)
         group = np.arange(len(endpoints))[:, np.newaxis]
         group_offset = group * (endpoints.shape[1] + 1)
         round_offsets = np.cumsum([0, *(len(round_.sender) for round_ in rounds)]).tolist()
@@ -291,6 +295,16 @@ class RoutedRounds(Sequence[RoutedRound]):
             )
         return routed_rounds
 
+    def _route_sends(self, sender: IntArray, receiver: IntArray) -> Routes:
+        """Return the routes of all sends, group by group."""
+        endpoints = self._endpoints
+        if max(sender.max(), receiver.max()) == endpoints.shape[1]:
+            return reduction_tree_routes(self._router, endpoints, sender, receiver)
+        pairs = np.stack([endpoints[:, sender].ravel(), endpoints[:, receiver].ravel()], 1)
+        if not self.is_cached:
+            return self._router.routes(pairs, bundled=self._bundled)
+        return _route_pairs(self._router, pairs.tobytes(), bundled=self._bundled)
+
 
 def _validate_endpoints(router: Router, groups: Sequence[Sequence[int]]) -> IntArray:
     group_sizes = {len(group) for group in groups}
@@ -309,22 +323,25 @@ def _merge_equal_rounds(rounds: Sequence[Round]) -> list[Round]:
     for round_ in rounds:
         if not len(round_.sender) or not round_.count:
             continue
-        if merged and all(map(np.array_equal, merged[-1][:3], round_[:3])):
+        if merged and _have_equal_sends(merged[-1], round_):
             merged[-1] = merged[-1]._replace(count=merged[-1].count + round_.count)
         else:
             merged.append(round_)
     return merged
 
 
-def _route_sends(
-    router: Router, endpoints: IntArray, sender: IntArray, receiver: IntArray, *, bundled: bool
-) -> Routes:
-    """Return the routes of all sends, group by group."""
-    switch = endpoints.shape[1]
-    if max(sender.max(), receiver.max()) == switch:
-        return reduction_tree_routes(router, endpoints, sender, receiver)
-    endpoint_pairs = np.stack([endpoints[:, sender].ravel(), endpoints[:, receiver].ravel()], 1)
-    return router.routes(endpoint_pairs, bundled=bundled)
+def _have_equal_sends(first: Round, second: Round) -> bool:
+    """Return whether two rounds send the same messages, in any order."""
+    if len(first.size) != len(second.size) or first.size.max() != second.size.max():
+        return False
+    sends = (np.stack(round_[:3]) for round_ in (first, second))
+    return np.array_equal(*(columns[:, np.lexsort(columns)] for columns in sends))
+
+
+@lru_cache(maxsize=16)
+def _route_pairs(router: Router, pairs: bytes, *, bundled: bool) -> Routes:
+    """Route the rows of (sender, receiver) in `pairs`, once for a collective of all sizes."""
+    return router.routes(np.frombuffer(pairs, np.int64).reshape(-1, 2), bundled=bundled)
 
 
 def _routes_to_flows(routes: Routes, route_indices: IntArray, size: FloatArray) -> Flows:

@@ -9,8 +9,9 @@
 * expanded: message by message, for all other traffic.
 
 * rounds: each round is timed alone and becomes a flow of that duration, followed by a barrier.
-  Replaces expanded beyond `MAX_EXPANDED_MESSAGES`, or beyond `MAX_LOCKSTEP_MESSAGES` if that is
-  exact, as for a ring.
+  Replaces expanded beyond `MAX_EXPANDED_MESSAGES`, or beyond `MAX_LOCKSTEP_MESSAGES` if the
+  barriers cost nothing, as in a ring. Wide rounds take this form at any count if they are in
+  lockstep, like a bandwidth-bound all-to-all, or mostly repetitions, like a pipelined tree.
 
 * whole: all the traffic is one constant-rate flow with the same time on an idle network. Used on
   request, for steps with very many collectives.
@@ -31,6 +32,7 @@ from rehearsal.simulator.engines.clock import Clock
 from rehearsal.simulator.engines.network.collective_phases import (
     FlowPhase,
     bottleneck_round_time,
+    build_bandwidth_bound_phase,
     build_even_phase,
     build_lockstep_phase,
     build_timed_phase,
@@ -38,7 +40,6 @@ from rehearsal.simulator.engines.network.collective_phases import (
     collapse_phases,
     merge_similar_phases,
     messages_end_together,
-    staggered_time,
     sum_link_loads,
 )
 from rehearsal.simulator.engines.network.fair_rates import Flows
@@ -51,6 +52,7 @@ from rehearsal.topologies.units import Bytes, Count, Seconds, SecondsPerByte
 
 MAX_EXPANDED_MESSAGES = 20_000  # takes seconds if few of them coincide
 MAX_LOCKSTEP_MESSAGES = 2_000
+_MAX_STEADY_LATENCY_SHARE = 0.1
 
 
 @dataclass(frozen=True, slots=True)
@@ -192,6 +194,8 @@ class Traffic:
         if self.is_even:
             return "fluid"
         is_lockstep = self._lockstep_phase is not None
+        if self.rounds.is_wide and (is_lockstep or self._is_steady):
+            return "rounds"
         max_messages = MAX_LOCKSTEP_MESSAGES if is_lockstep else MAX_EXPANDED_MESSAGES
         return "expanded" if self.rounds.num_messages <= max_messages else "rounds"
 
@@ -346,6 +350,17 @@ class Traffic:
         return (self._lockstep_phase,) if is_even else None
 
     @cached_property
+    def _is_steady(self) -> bool:
+        """Whether the rounds are mostly repetitions that their busiest links limit.
+
+        Barriers then cost little: they only keep one message's latency from hiding behind others.
+        """
+        if self.rounds.num_messages <= 2 * self.rounds.num_distinct_messages:
+            return False
+        latency = sum(round_.count * float(round_.latency.max()) for round_ in self.rounds)
+        return latency <= _MAX_STEADY_LATENCY_SHARE * self.bottleneck_time()
+
+    @cached_property
     def _lockstep_phase(self) -> FlowPhase | None:
         """The single repeated round as one flow timed by its slowest message, if exact."""
         if len(self.rounds) != 1:
@@ -379,10 +394,11 @@ class Traffic:
         """Collapse a round into a phase that lasts as long as its messages in isolation."""
         if uniform_flow := build_uniform_phase(round_, self.bandwidth):
             return uniform_flow
-        time = staggered_time(round_, self.bandwidth)
-        if time is None:
-            single_round = [replace(round_, count=1)]
-            time = simulate_isolated(IsolatedRounds.from_rounds(single_round, self.bandwidth))
+        once = replace(round_, count=1)
+        if phase := build_bandwidth_bound_phase(once, self.bandwidth):
+            time = phase.time()
+        else:
+            time = simulate_isolated(IsolatedRounds.from_rounds([once], self.bandwidth))
         return build_timed_phase(round_, self.bandwidth, time)
 
     @property
