@@ -57,6 +57,9 @@ def simulate_contended(
         Infeasible: Failed links disconnect a background flow or job.
     """
     background = job.plan.cluster.background
+    if not is_expanded and _has_links_to_itself(job, routed):
+        flows = {sequence: traffic.as_one_flow for sequence, traffic in routed.traffic.items()}
+        routed = replace(routed, traffic=flows)
     tenant = _build_tenant(job, routed, graph)
     if any(section.period for section in background):
         # The uncontended step time is a lower bound on how long the flows run.
@@ -69,6 +72,13 @@ def simulate_contended(
         }
         tenant = NetworkTenant(graph, traffic_by_op)
     return _simulate_with_background(tenant, background, routed.builder)
+
+
+def _has_links_to_itself(job: Job, routed: RoutedWorkload) -> bool:
+    """Return whether each message runs alone, because all of them wait on one stream."""
+    cluster = job.plan.cluster
+    queues = {(op.ranks, op.stream) for op in job.workload.ops if op.sequence in routed.traffic}
+    return len(queues) == 1 and not (cluster.background or cluster.shared_cores)
 
 
 def simulate_collective_series(
