@@ -62,7 +62,7 @@ class _Search:
         given = np.arange(self.traffic.shape[1])
         _, sender, receiver = self.traffic.nonzero()
         given_routes = self.routed.routes(np.stack([sender, receiver], 1))
-        if self._measure(given_routes)[0, 0] <= self._lower_bound() + 10**-_DIGITS:
+        if self._measure(given_routes)[0, 0] <= self._port_times()[:, -1].sum() + 10**-_DIGITS:
             return given
         routes = self.routed.routes(np.stack(np.divmod(np.arange(len(given) ** 2), len(given)), 1))
         distance = np.diff(np.append(0, self._time_per_byte(routes).cumsum())[routes.offsets])
@@ -72,19 +72,24 @@ class _Search:
         return self._select_best(np.array([given, tour, *found]), routes)
 
     def _improve(self, hosts: IntArray, routes: Routes, distance: FloatArray) -> list[IntArray]:
-        """Return the placements that a descent visits. From a local optimum, it jumps away."""
+        """Return the placements that a descent visits.
+
+        From a local optimum it jumps away, unless the hosts' own cables allow nothing better.
+        """
         _, sender, receiver = self.traffic.nonzero()
         num_steps = min(_MAX_WORK // (len(hosts) ** 2 * len(sender)), _STEPS_PER_HOST * len(hosts))
         moves, random = _list_moves(len(hosts) if num_steps else 1), np.random.default_rng(0)
-        visited = [hosts]
+        visited, lower_bound = [hosts], self._port_times().max(1).sum() + 10**-_DIGITS
         for _ in range(num_steps):
             candidates = hosts[moves]
             lengths = distance[candidates[:, sender], candidates[:, receiver]] @ self._amounts
             shortest = np.argsort(lengths.round(_DIGITS), kind="stable")[:_MAX_ROUTED_MOVES]
             candidates = np.vstack([hosts, candidates[shortest]])
-            _, norm, mean = self._measure_hosts(candidates, routes)
+            busiest, norm, mean = self._measure_hosts(candidates, routes)
             best = (norm + mean).round(_DIGITS).argmin()
             hosts = candidates[best]
+            if best == 0 and busiest[0] <= lower_bound:
+                break
             if best == 0:
                 hosts = self._select_best(np.array(visited), routes)
                 for move in random.choice(moves, 3):
@@ -100,13 +105,16 @@ class _Search:
         bandwidth = self.routed.bandwidth
         return np.asarray(routes.fraction * bandwidth.max() / bandwidth[routes.link])
 
-    def _lower_bound(self) -> float:
-        """Return the time in which the best-connected host could send each phase's most bytes."""
+    def _port_times(self) -> FloatArray:
+        """Return each phase's send times if the k-th busiest node has the k-th best-connected host.
+
+        The busiest node comes last. No placement sends a phase faster than any of its times.
+        """
         network, rates = self.routed.network, self.routed.bandwidth / self.routed.bandwidth.max()
-        rates[list(self.routed.failed)] = 0.0
-        rates = np.bincount(network.source, rates)
-        most_sent = self.traffic.sum(2).max(1).sum() / self.traffic.max()
-        return float(most_sent / rates[: network.num_hosts].max())
+        rates[list(self.routed.failed)] = 10**-_DIGITS
+        rates = np.sort(np.bincount(network.source, rates)[: network.num_hosts])
+        sent = np.sort(self.traffic.sum(2)) / self.traffic.max()
+        return np.asarray(sent / rates[-sent.shape[1] :])
 
     def _measure(self, routes: Routes) -> FloatArray:
         """Return the maximum, a norm and the mean of the links' times, for each placement.

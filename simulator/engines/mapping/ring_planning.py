@@ -118,8 +118,10 @@ class RingPlanner:
             devices_by_node.setdefault(device // self._devices_per_node, []).append(device)
         network = get_whole_network(self.router)
         cycle_sets = find_cable_cycles(network, tuple(sorted(devices_by_node)))
-        ring_sets = [[order]]
-        for cycles in ([best_two_way_order(network, tuple(devices_by_node))], *cycle_sets):
+        ring_sets, nodes = [[order]], tuple(devices_by_node)
+        # In any order, each node sends two shares over its own cables.
+        min_load = 2 / np.bincount(network.network.source, network.bandwidth)[list(nodes)].min()
+        for cycles in ([best_two_way_order(network, nodes, min_load)], *cycle_sets):
             rings = (tuple(chain(*map(devices_by_node.__getitem__, cycle))) for cycle in cycles)
             ring_sets.append([ring[::step] for ring in rings for step in (1, -1)])
         return ring_sets

@@ -303,13 +303,16 @@ class TwoWayRouter:
 
 
 @lru_cache(maxsize=256)
-def best_two_way_order(router: Router, order: tuple[int, ...]) -> tuple[int, ...]:
+def best_two_way_order(
+    router: Router, order: tuple[int, ...], min_load: float = 0.0
+) -> tuple[int, ...]:
     """Return the best order found for rings in both directions, given the best for one.
 
     The two differ where a hop takes several cables, whose reverse links the other ring needs.
+    An `order` whose load meets the lower bound `min_load` [s/B] needs no search.
     """
     two_way = TwoWayRouter(router)
-    if ring_load(two_way, order) <= ring_load(router, order):
+    if ring_load(two_way, order) <= max(ring_load(router, order), _round_load(min_load)):
         return order
     if not MAX_EXHAUSTIVE_HOSTS < len(order) <= MAX_TWO_OPT_HOSTS:
         return best_ring_order(two_way, order).hosts
