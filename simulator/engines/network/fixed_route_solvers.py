@@ -7,7 +7,7 @@ from __future__ import annotations
 
 import heapq
 from itertools import count
-from typing import Any, Protocol
+from typing import Any
 
 import numpy as np
 import simpy
@@ -221,22 +221,9 @@ def _build_load_table(
     return np.ascontiguousarray(load_matrix[np.sort(distinct_links)].T)
 
 
-class SharedRoutes(Protocol):
-    """The interface of a simulator of messages that contend for links on fixed routes."""
-
-    def start(self, route: int, size: Bytes, /) -> simpy.Event:
-        """Start a message and return the event of its arrival."""
-
-    def unsent_bytes(self, route: int, /) -> Bytes:
-        """Return the bytes that the messages on a route have yet to send."""
-
-    def cancel(self, route: int, /) -> None:
-        """Stop all messages on a route."""
-
-
 def build_shared_routes(
     clock: Clock, routes: Flows, bandwidth: FloatArray, max_rate: ArrayLike = np.inf
-) -> SharedRoutes:
+) -> RouteSolver:
     """Build a solver for routes with rate limits: a dense matrix if it fits in memory."""
     if len(routes.weight) * len(bandwidth) <= _MAX_TABLE_ELEMENTS:
         return RouteTableSolver(clock, routes, bandwidth, max_rate)
@@ -272,3 +259,6 @@ class _FluidRoutes:
             link, fraction * size, weight=weight, limit=limit
         )
         return arrived
+
+
+RouteSolver = RouteTableSolver | _FluidRoutes

@@ -130,7 +130,7 @@ class RunSimulation:
         """
         self._cycle_steps = None if self.context.has_noise else cycle_steps
         for worker, delay in zip(self.workers, self._start_delays(stagger=stagger), strict=True):
-            self.env.process(_start_after(self.env, delay, worker_loop(worker)))
+            self.env.call(delay, self.env.process, worker_loop(worker))
         self._run_within_limit()
 
     def _start_delays(self, *, stagger: bool) -> list[Seconds]:
@@ -259,11 +259,6 @@ class RunSimulation:
                 worker.restart_measurement()
 
 
-def _start_after(env: Clock, delay: Seconds, process: SimProcess) -> SimProcess:
-    yield env.timeout(delay)
-    yield from process
-
-
 class Barrier:
     """A reusable barrier for `num_workers` processes."""
 
@@ -305,12 +300,14 @@ class ProgressCounter:
     def __init__(self, env: simpy.Environment) -> None:
         self.value = 0
         self._env = env
-        self._events: dict[int, simpy.Event] = {}
+        self._events: defaultdict[int, simpy.Event] = defaultdict(env.event)
 
     def wait_for(self, value: int, worker: SimulatedWorker) -> SimProcess:
         """Let a worker wait until the count has reached `value`."""
         if value > self.value:
-            yield from worker.wait_for(self._events.setdefault(value, self._env.event()))
+            wait_start = max(self._env.now, worker.current_compute[0])  # its step may hide the wait
+            yield self._events[value]
+            worker.record_wait(min(wait_start, self._env.now))
         elif self._env.peek() == self._env.now:  # the workers that have waited go first
             yield self._env.timeout(0)
 

@@ -90,9 +90,8 @@ class ServerSimulation:
         self.version = 0
         self.update_time = servers.optimizer_time(context.num_parameters)
         self.queue = SerialQueue(env)
-        self._env, self._pull_bytes = env, context.parameter_bytes
+        self._env, self._servers, self._pull_bytes = env, servers, context.parameter_bytes
         self._flows, self._routes = _build_flow_network(run)
-        self._link_slowdown = servers.link_slowdown
         hop_latencies = {route.latency for route in self._routes}
         self._push_latency = {hops: servers.latency("push", hops) for hops in hop_latencies}
         self._pull_latency = {hops: servers.latency("pull", hops) for hops in hop_latencies}
@@ -172,7 +171,7 @@ class ServerSimulation:
         """Start a push or pull, which is no faster than its connections to all servers."""
         if min_time := size / self._connection_rate:
             on_arrival = partial(call_after, self._env.timeout(min_time), on_arrival)
-        self._flows.send(flow, self._link_slowdown * size, on_arrival)
+        self._flows.send(flow, self._servers.link_slowdown * size, on_arrival)
 
     def apply_gradient(self) -> int:
         """Count a push whose chunks are all applied, and return the version that it updates."""

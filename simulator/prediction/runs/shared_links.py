@@ -19,10 +19,7 @@ from numpy.typing import ArrayLike
 
 from rehearsal.simulator.engines.clock import Callback, Clock
 from rehearsal.simulator.engines.network.fair_rates import Flows
-from rehearsal.simulator.engines.network.fixed_route_solvers import (
-    SharedRoutes,
-    build_shared_routes,
-)
+from rehearsal.simulator.engines.network.fixed_route_solvers import RouteSolver, build_shared_routes
 from rehearsal.simulator.prediction.runs.node_links import NodeLinks, NodeMessages, NodePorts
 from rehearsal.topologies.graphs.ragged_arrays import FloatArray, segment_sum
 from rehearsal.topologies.units import BytesPerSecond, Count, PerSecond, Seconds
@@ -123,6 +120,6 @@ class SharedLinks:
         return list(map(bool, np.bincount(route[is_overfull[link]], minlength=len(offsets) - 1)))
 
     @cached_property
-    def _solver(self) -> SharedRoutes:
+    def _solver(self) -> RouteSolver:
         max_rates = np.array(self._max_rates)
         return build_shared_routes(self._env, self._routes[0], self._links.bandwidth, max_rates)

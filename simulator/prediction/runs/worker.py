@@ -3,10 +3,10 @@
 from __future__ import annotations
 
 from collections import Counter, defaultdict
-from collections.abc import Callable, Generator, Iterator
+from collections.abc import Callable, Iterator
 from itertools import islice, repeat
 from math import ceil, fsum
-from typing import TYPE_CHECKING, Any, NamedTuple
+from typing import TYPE_CHECKING, NamedTuple
 
 import simpy
 
@@ -136,12 +136,6 @@ class SimulatedWorker:
     def record_wait(self, wait_start: Seconds) -> None:
         """Count the time since `wait_start` as waiting for other workers."""
         self._wait_time += self._env.now - wait_start
-
-    def wait_for(self, event: simpy.Event) -> Generator[simpy.Event, Any, None]:
-        """Wait for other workers, which counts only once the current step has ended."""
-        wait_start = max(self._env.now, self._busy_until)
-        yield event
-        self._wait_time += max(self._env.now - wait_start, 0.0)
 
     @property
     def is_measured(self) -> bool:

@@ -42,17 +42,6 @@ class WorkerTransfer(NamedTuple):
     algorithm: str = ""
 
 
-def uncontended_time(
-    context: RunContext,
-    send: Callable[[RunSimulation, SimulatedWorker], simpy.Event],
-    worker_index: int = -1,
-) -> Seconds:
-    """Return the time of one worker's `send` while all others are idle."""
-    simulation = RunSimulation(context, 1)
-    simulation.env.run(until=send(simulation, simulation.workers[worker_index]))
-    return simulation.env.now
-
-
 def mean_server_transfer_time(
     context: RunContext,
     send: Callable[[RunSimulation, SimulatedWorker], simpy.Event],
@@ -72,7 +61,11 @@ def mean_server_transfer_time(
         site = sites.site_of(worker_index * sites.num_ranks // len(rates)) if sites else 0
         workers_by_local_servers[site, len(server_hosts.intersection(nodes))].append(worker_index)
     groups = workers_by_local_servers.values()
-    transfer_times = [uncontended_time(context, send, group[-1]) for group in groups]
+    transfer_times = []
+    for group in groups:
+        run = RunSimulation(context, 1)
+        run.env.run(until=send(run, run.workers[group[-1]]))
+        transfer_times.append(run.env.now)
     weights = [sum(rates[worker_index] for worker_index in group) for group in groups]
     return fmean(transfer_times, weights if any(weights) else None)
 

@@ -79,10 +79,11 @@ class ElasticAveragingScheme(ParameterServerScheme):
     ) -> SimProcess:
         start_process, pushed = run.env.process, run.env.event().succeed()
         pulled = start_process(_pull_after_push(centre, worker, pushed))
+        update_time = centre.elastic_update_time(worker)
         while True:
             run.end_period(worker)
             pulled_version = yield pulled
-            yield run.env.timeout(centre.elastic_update_time(worker))
+            yield run.env.timeout(update_time)
             run.record_event("mix", worker.index)
             pushed = centre.push(worker, pulled_version)
             if self._period > self._prefetch:
@@ -119,7 +120,6 @@ class ServerCentre:
     def __init__(self, run: RunSimulation) -> None:
         self._run, self._env = run, run.env
         self._servers = ServerSimulation(run, has_optimizer=False)
-        self._update_time = run.context.memory_pass_time(_ELASTIC_UPDATE_PASSES)
 
     def pull(self, worker: SimulatedWorker) -> Generator[simpy.Event, Any, int]:
         """Send the centre parameters to a worker, and return their version."""
@@ -128,7 +128,7 @@ class ServerCentre:
 
     def elastic_update_time(self, _: SimulatedWorker) -> Seconds:
         """Return the time in which a worker moves towards the centre."""
-        return self._update_time
+        return self._run.context.memory_pass_time(_ELASTIC_UPDATE_PASSES)
 
     def push(self, worker: SimulatedWorker, pulled_version: int) -> simpy.Event:
         """Push a worker's difference from the centre parameters in a background SimPy process."""

@@ -103,6 +103,8 @@ class GossipScheme(SchemeTiming):
         worker: SimulatedWorker,
     ) -> SimProcess:
         context, worker_index, rounds = self._context, worker.index, exchanges.rounds
+        sender_counts = {len(senders[worker_index]) for senders in rounds}
+        mix_times = {count: context.memory_pass_time(1 + count) for count in sender_counts}
         while True:
             run.end_period(worker)
             # With overlap, the exchange runs during the step, which is awaited only afterwards.
@@ -121,7 +123,7 @@ class GossipScheme(SchemeTiming):
                 worker.record_wait(wait_start)
             yield from exchanges.receive(round_index, worker)
             yield step_done
-            yield run.env.timeout(context.memory_pass_time(1 + len(senders)))
+            yield run.env.timeout(mix_times[len(senders)])
             run.record_event("mix", worker_index)
             worker.record_exchange(len(senders) * context.parameter_bytes)
             worker.record_staleness(0)
