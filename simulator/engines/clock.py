@@ -16,7 +16,7 @@ from typing_extensions import override
 
 from rehearsal.topologies.units import Seconds
 
-Callback = Callable[[Any], object]
+Callback = Callable[[Any], Any]
 
 
 class Clock(simpy.Environment):
@@ -27,7 +27,8 @@ class Clock(simpy.Environment):
     """
 
     _queue: list[Any]
-    now = property(attrgetter("_now"))  # SimPy's own property calls a Python function
+    # SimPy's own property calls a Python function.
+    now: Seconds = property(attrgetter("_now"))  # type: ignore[assignment]
 
     def __init__(self, initial_time: Seconds = 0) -> None:
         super().__init__(initial_time)

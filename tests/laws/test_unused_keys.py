@@ -272,6 +272,24 @@ def test_unused_training_key_is_found_on_a_128_node_ring():
     assert list(find_unused_keys(freeze_plan(plan))) == ["training.autocast"]
 
 
+@pytest.mark.parametrize("noise", [{"jitter": 0.2}, {"pauses": {"every": "1 s", "lasts": "1 ms"}}])
+def test_keys_with_an_effect_are_tried_only_without_noise(noise, monkeypatch):
+    plan = make_plan("local").replace({f"cluster.{key}": value for key, value in noise.items()})
+    tried, predict = [], module.predict
+    monkeypatch.setattr(
+        module, "predict", lambda plan, **options: tried.append(plan) or predict(plan, **options)
+    )
+    assert find_unused_keys(freeze_plan(plan)) == {}
+    assert tried
+    assert not any(each.cluster.jitter or each.cluster.pauses for each in tried)
+
+
+@pytest.mark.slow
+def test_unused_key_is_found_in_a_run_with_noise():
+    plan = make_plan("local").replace(jitter=0.2, period=32, autocast=True)
+    assert list(find_unused_keys(freeze_plan(plan))) == ["training.autocast"]
+
+
 def test_layer_rule_without_effect_is_reported_as_unused():
     plan = make_plan("tensor").replace(
         {"parallelism.layers": [{"match": "*", "recompute": "none"}]}

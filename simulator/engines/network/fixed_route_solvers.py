@@ -188,9 +188,9 @@ class FairRateTable:
         while num_unsettled:
             inverse_levels = demand / np.maximum(spare_capacity, self._min_capacity)
             link = inverse_levels.argmax()
-            rate = level = 1 / (inverse_levels.item(link) or _MIN_DIVISOR)
+            rate: Any = 1 / (inverse_levels.item(link) or _MIN_DIVISOR)
             # Routes that reach their cap first keep it, which lowers no other rate.
-            if lowest_cap <= level and len(capped := (is_unsettled & (caps <= level)).nonzero()[0]):
+            if lowest_cap <= rate and len(capped := (is_unsettled & (caps <= rate)).nonzero()[0]):
                 settled, rate = capped, caps[capped]
             else:
                 settled = (is_unsettled & self._is_on_link[link]).nonzero()[0]

@@ -124,7 +124,8 @@ class ServerCentre:
     def pull(self, worker: SimulatedWorker) -> Generator[simpy.Event, Any, int]:
         """Send the centre parameters to a worker, and return their version."""
         self._run.record_event("pull", worker.index)
-        return (yield self._servers.pull(worker))
+        version: int = yield self._servers.pull(worker)
+        return version
 
     def elastic_update_time(self, _: SimulatedWorker) -> Seconds:
         """Return the time in which a worker moves towards the centre."""

@@ -81,6 +81,7 @@ class ProjectAdamScheme(ParameterServerScheme):
         replicator: ParameterReplicator,
         worker: SimulatedWorker,
     ) -> SimProcess:
+        start_process = run.env.process
         pushed, pulled = run.env.event().succeed(), run.env.event().succeed(0)
         pulled_version = 0
         while True:
@@ -98,9 +99,7 @@ class ProjectAdamScheme(ParameterServerScheme):
             run.record_event("take", worker.index)
             run.record_event("push", worker.index)
             run.record_event("pull", worker.index)
-            pushed = run.env.process(
-                _push_in_background(run, servers, replicator, worker, versions)
-            )
+            pushed = start_process(_push_in_background(run, servers, replicator, worker, versions))
             pulled = servers.pull(worker)
 
 
