@@ -19,7 +19,7 @@ from rehearsal.simulator.engines.network.background_traffic import (
     build_stream,
 )
 from rehearsal.simulator.engines.network.fair_rates import Flows
-from rehearsal.simulator.engines.network.traffic import Traffic
+from rehearsal.simulator.engines.network.traffic import Traffic, share_links_evenly
 from rehearsal.simulator.engines.op_graph import OpGraph, OpTimes
 from rehearsal.simulator.engines.shared_network import (
     BackgroundSource,
@@ -57,7 +57,7 @@ def simulate_contended(
         Infeasible: Failed links disconnect a background flow or job.
     """
     background = job.plan.cluster.background
-    if not is_expanded and _has_links_to_itself(job, routed):
+    if not is_expanded and _needs_no_messages(job, routed):
         flows = {sequence: traffic.as_one_flow for sequence, traffic in routed.traffic.items()}
         routed = replace(routed, traffic=flows)
     tenant = _build_tenant(job, routed, graph)
@@ -74,11 +74,16 @@ def simulate_contended(
     return _simulate_with_background(tenant, background, routed.builder)
 
 
-def _has_links_to_itself(job: Job, routed: RoutedWorkload) -> bool:
-    """Return whether each message runs alone, because all of them wait on one stream."""
+def _needs_no_messages(job: Job, routed: RoutedWorkload) -> bool:
+    """Return whether a step takes as long with each collective as one flow.
+
+    It does if they cannot overlap, because they wait on one stream, or if they share links evenly.
+    """
     cluster = job.plan.cluster
+    if cluster.background or cluster.shared_cores:
+        return False
     queues = {(op.ranks, op.stream) for op in job.workload.ops if op.sequence in routed.traffic}
-    return len(queues) == 1 and not (cluster.background or cluster.shared_cores)
+    return len(queues) == 1 or share_links_evenly(set(routed.traffic.values()))
 
 
 def simulate_collective_series(

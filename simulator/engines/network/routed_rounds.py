@@ -173,7 +173,7 @@ class RoutedRounds(Sequence[RoutedRound]):
     Fields:
         num_messages: Total over all groups and repetitions.
         num_distinct_messages: The same without repetitions.
-        is_wide: Whether a round has at least `MIN_WIDE_MESSAGES`.
+        is_wide: Whether one group sends at least `MIN_WIDE_MESSAGES` in a round.
         is_chained: Whether each message has an endpoint that was in the previous round.
     """
 
@@ -209,7 +209,7 @@ class RoutedRounds(Sequence[RoutedRound]):
             num_sends * count for num_sends, count in zip(sends_per_round, repetitions, strict=True)
         )
         self.num_distinct_messages = sum(sends_per_round)
-        self.is_wide = max(sends_per_round, default=0) >= MIN_WIDE_MESSAGES
+        self.is_wide = any(len(round_.sender) >= MIN_WIDE_MESSAGES for round_ in self._rounds)
         self.is_chained = _is_chained(self._rounds)
         self.is_cached = self.num_distinct_messages <= MAX_CACHED_MESSAGES
         self._cached_rounds = self._route(self._rounds) if self.is_cached else None

@@ -10,11 +10,11 @@
 
 * rounds: each round is timed alone and becomes a flow of that duration, followed by a barrier.
   Replaces expanded beyond `MAX_EXPANDED_MESSAGES`, or beyond `MAX_LOCKSTEP_MESSAGES` if the
-  barriers cost nothing, as in a ring. Wide rounds take this form at any count if they are in
-  lockstep, like a bandwidth-bound all-to-all, or mostly repetitions, like a pipelined tree.
+  barriers cost nothing, as in a ring. Wide rounds that are mostly bandwidth-bound repetitions, as
+  in a pipelined tree, take this form at any count.
 
 * whole: all the traffic is one constant-rate flow with the same time on an idle network. Used on
-  request, for steps with very many collectives.
+  request: where that changes no time, and for steps with very many collectives.
 """
 
 from __future__ import annotations
@@ -52,7 +52,7 @@ from rehearsal.topologies.units import Bytes, Count, Seconds, SecondsPerByte
 
 MAX_EXPANDED_MESSAGES = 20_000  # takes seconds if few of them coincide
 MAX_LOCKSTEP_MESSAGES = 2_000
-_MAX_STEADY_LATENCY_SHARE = 0.1
+_MIN_STEADY_UTILIZATION = 0.9  # of the busiest link
 
 
 @dataclass(frozen=True, slots=True)
@@ -194,14 +194,14 @@ class Traffic:
         if self.is_even:
             return "fluid"
         is_lockstep = self._lockstep_phase is not None
-        if self.rounds.is_wide and (is_lockstep or self._is_steady):
+        if self.rounds.is_wide and not is_lockstep and self._is_steady:
             return "rounds"
         max_messages = MAX_LOCKSTEP_MESSAGES if is_lockstep else MAX_EXPANDED_MESSAGES
         return "expanded" if self.rounds.num_messages <= max_messages else "rounds"
 
     @property
     def is_exact(self) -> bool:
-        """Whether the simulated time on an idle network equals the message-by-message time."""
+        """Whether the time on an idle network is the message-by-message time, within 1 %."""
         if self.form != "rounds" or self._lockstep_phase is not None:
             return True
         return len(self.rounds) == 1 and self.rounds[0].count == 1
@@ -218,7 +218,7 @@ class Traffic:
             is_uneven = self.form == "rounds"
             return replace(self, single_flow=self._phases[0]) if is_uneven else self
         time = self._isolated_time - self.base_latency
-        if self.is_sequential():
+        if self.is_sequential() or self._lockstep_phase is not None:
             return replace(self, single_flow=collapse_phases(self._phases, self.bandwidth, time))
         isolated = self._isolated_rounds
         bandwidth = isolated.bandwidth
@@ -351,14 +351,13 @@ class Traffic:
 
     @cached_property
     def _is_steady(self) -> bool:
-        """Whether the rounds are mostly repetitions that their busiest links limit.
+        """Whether the rounds are mostly repetitions that keep one link busy despite barriers.
 
-        Barriers then cost little: they only keep one message's latency from hiding behind others.
+        Without barriers, that link could only gain the short time in which it is idle.
         """
         if self.rounds.num_messages <= 2 * self.rounds.num_distinct_messages:
             return False
-        latency = sum(round_.count * float(round_.latency.max()) for round_ in self.rounds)
-        return latency <= _MAX_STEADY_LATENCY_SHARE * self.bottleneck_time()
+        return self.time_bound() >= _MIN_STEADY_UTILIZATION * self.bottleneck_time()
 
     @cached_property
     def _lockstep_phase(self) -> FlowPhase | None:
@@ -412,6 +411,21 @@ def total_link_bytes(calls: Sequence[tuple[Traffic, Count]]) -> FloatArray:
     first_traffic = calls[0][0]
     bytes_per_link = first_traffic.rounds.expand_bundles(_sum_link_bytes(calls))
     return bytes_per_link[: first_traffic.num_physical_links]
+
+
+def share_links_evenly(traffics: Iterable[Traffic]) -> bool:
+    """Return whether each is one round that either avoids the others' links or loads them alike.
+
+    Only their busiest link then decides how long they take together, so each may be one flow.
+    Otherwise it matters which of their messages end early.
+    """
+    links_by_footprint = {}
+    for traffic in traffics:
+        if (phase := traffic._lockstep_phase) is None:  # noqa: SLF001 - same module
+            return False
+        links_by_footprint[phase.link.tobytes(), phase.fraction.round(9).tobytes()] = phase.link
+    links = np.concatenate([np.zeros(0, np.int64), *links_by_footprint.values()])
+    return len(np.unique(links)) == len(links)
 
 
 def busiest_link_time(calls: Sequence[tuple[Traffic, Count]]) -> Seconds:
