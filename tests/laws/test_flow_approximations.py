@@ -16,7 +16,7 @@ from rehearsal.simulator.engines.network.collective_phases import build_bandwidt
 from rehearsal.simulator.engines.network.traffic import IsolatedRounds, simulate_isolated
 from rehearsal.topologies.graphs import build_topology
 from rehearsal.topologies.graphs.routed_network import RoutedNetwork
-from tests.oracles.contended_plans import measure_approximation_errors
+from tests.oracles.contended_plans import irregular_plan, measure_approximation_errors
 
 LINK = {"bandwidth": 1e10, "latency": 1e-6}
 
@@ -28,6 +28,79 @@ def test_flow_approximation_error_is_below_1_percent_or_3_percent_if_flagged(see
     assert abs(relative_errors.default) < (0.03 if relative_errors.is_reported else 0.01)
     assert abs(relative_errors.one_flow) < 0.03
     assert abs(relative_errors.merged) < 0.03
+
+
+# Seeds 11, 13, 25 and 26 are 1 to 14 % off if every wide round is one flow under contention.
+@pytest.mark.slow
+@pytest.mark.parametrize("seed", [2, 8, 10, 11, 13, 20, 23, 24, 25, 26, 28, 33, 36])
+def test_wide_rounds_on_irregular_graphs_are_within_1_percent_of_their_messages(seed):
+    plan = irregular_plan(seed)
+    expanded = simulate(plan, is_expanded=True)
+    result = simulate(plan)
+    assert result.step_time_s == pytest.approx(expanded.step_time_s, rel=0.01)
+    assert result.link_bytes == pytest.approx(expanded.link_bytes)
+
+
+@pytest.mark.parametrize(
+    ("synchronization", "pipeline", "needs_messages"),
+    [
+        ({"scheme": "parameter-server"}, 1, False),  # pushes and pulls load the links alike
+        ({"algorithm": "double-binary-tree"}, 1, False),  # the calls wait on one stream
+        ({"scheme": "parameter-server", "servers": 3}, 1, True),
+        ({"scheme": "parameter-server"}, 2, True),
+    ],
+)
+def test_a_step_simulates_messages_only_where_unlike_collectives_contend(
+    monkeypatch, synchronization, pipeline, needs_messages
+):
+    sections = irregular_plan(2).model_dump(by_alias=True, exclude_unset=True)
+    sections["cluster"] |= {"nodes": 6, "devices_per_node": 1, "background": []}
+    sections["cluster"]["network"] |= {"topology": "wheel", "placement": "rank", "hop_latency": 0}
+    sections |= {"synchronization": synchronization, "parallelism": {"pipeline": pipeline}}
+    plan = Plan.model_validate(sections | {"batch": {"global": 6, "micro": 1}})
+    expected, forms, run = simulate(plan, is_expanded=True).step_time_s, set(), Traffic.run
+
+    def record_form(traffic, network):
+        forms.add(traffic.form)
+        return run(traffic, network)
+
+    monkeypatch.setattr(Traffic, "run", record_form)
+    assert simulate(plan).step_time_s == pytest.approx(expected, rel=1e-3)
+    assert ("expanded" in forms) == needs_messages
+
+
+def route_on_random_graph(algorithm, num_ranks, size, seed, hop_latency=0.0):
+    network = build_topology(
+        "random", hosts=num_ranks, probability=0.25, seed=seed, bandwidth=1e10, latency=hop_latency
+    )
+    options = replace(DEFAULT_OPTIONS, grain=1e5)
+    rounds = COLLECTIVE_ALGORITHMS["all-reduce", algorithm].build_rounds(num_ranks, size, options)
+    router = RoutedNetwork(network=network)
+    return Traffic.from_rounds(router, [range(num_ranks)], rounds, latency=1e-6)
+
+
+def simulate_messages(traffic):
+    return simulate_isolated(IsolatedRounds.from_rounds(traffic.rounds[:], traffic.bandwidth))
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("seed", range(6))
+def test_a_bandwidth_bound_round_takes_the_time_of_its_busiest_link(seed):
+    bound = route_on_random_graph("sharded-servers", 12, 2e7, seed, hop_latency=1e-6)
+    assert len(bound.rounds) == 1  # the pull sends the messages of the push
+    phase = build_bandwidth_bound_phase(bound.rounds[0], bound.bandwidth)
+    assert bound.isolated_time() == phase.time()
+    assert phase.time() <= simulate_messages(bound) <= 1.01 * phase.time()
+    small = route_on_random_graph("sharded-servers", 12, 2e4, seed, hop_latency=1e-6)
+    assert build_bandwidth_bound_phase(small.rounds[0], small.bandwidth) is None
+    assert small.isolated_time() == pytest.approx(simulate_messages(small), rel=1e-9)
+
+
+@pytest.mark.slow
+def test_wide_repetitions_get_barriers_only_while_their_busiest_link_stays_busy():
+    large, small = (route_on_random_graph("torus-2d", 64, size, 0) for size in (1e8, 1e5))
+    assert (large.form, large.is_exact, small.form) == ("rounds", False, "expanded")
+    assert large.isolated_time() == pytest.approx(simulate_messages(large), rel=0.04)
 
 
 def all_to_all(routed_network, group, **options):

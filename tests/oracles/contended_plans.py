@@ -71,6 +71,48 @@ def contended_plan(seed: int) -> Plan:
     )
 
 
+def irregular_plan(seed: int) -> Plan:
+    """Build a network-bound plan with wide rounds on a graph whose links are loaded unequally.
+
+    Its messages contend: pushes with pulls, the collectives of stages and experts with each other,
+    and any of them with cross traffic.
+    """
+    choose = random.Random(seed).choice
+    nodes, per_node = choose([(8, 2), (8, 4), (12, 1), (12, 2), (16, 1), (16, 1), (16, 2)])
+    model = {"family": "llama", "layers": 2, "hidden": 1024, "heads": 16, "feed_forward": 4096}
+    model |= {"vocabulary": 8192, "sequence_length": choose([512, 2048])}
+    world, parallelism, synchronization = nodes * per_node, {}, {}
+    match choose(["servers", "servers", "experts", "algorithm", "algorithm"]):
+        case "servers":
+            synchronization = {"scheme": "parameter-server", "servers": choose([nodes, nodes, 8])}
+            parallelism = {"pipeline": choose([1, 1, 2])}
+        case "experts":
+            parallelism = {"expert": choose([world, world // 2]), "zero": choose([0, 1])}
+            model |= {"experts": world, "top_k": 2, "feed_forward": 1024}
+        case _:
+            algorithm = choose(["auto", "sharded-servers", "torus-2d", "double-binary-tree"])
+            synchronization = {"algorithm": algorithm, "ring_order": choose(["auto", "rank"])}
+            parallelism = {"pipeline": choose([1, 2])}
+    network = {
+        "topology": choose(["random", "random", "wheel", "ring", "mesh"]),
+        "link": choose(["ethernet-10", "ethernet-100", "infiniband-edr"]),
+        "hop_latency": choose(["0 s", "0 s", "1 us"]),
+        "multipath": choose(["split", "split", "one"]),
+    }
+    cross_traffic = [{"from": 0, "to": nodes // 2, "rate": "4 Gbit/s"}]
+    cluster = {"device": "a100-sxm4-80gb", "nodes": nodes, "devices_per_node": per_node}
+    cluster |= {"network": network, "background": choose([[], [], cross_traffic])}
+    return Plan.model_validate(
+        {
+            "model": model,
+            "batch": {"global": world, "micro": 1},
+            "parallelism": parallelism,
+            "synchronization": synchronization,
+            "cluster": cluster,
+        }
+    )
+
+
 class ApproximationErrors(NamedTuple):
     """Relative step-time errors against the per-message simulation.
 
