@@ -41,6 +41,7 @@ def test_wide_rounds_on_irregular_graphs_are_within_1_percent_of_their_messages(
     assert result.link_bytes == pytest.approx(expanded.link_bytes)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("synchronization", "pipeline", "needs_messages"),
     [
@@ -55,7 +56,11 @@ def test_a_step_simulates_messages_only_where_unlike_collectives_contend(
 ):
     sections = irregular_plan(2).model_dump(by_alias=True, exclude_unset=True)
     sections["cluster"] |= {"nodes": 6, "devices_per_node": 1, "background": []}
-    sections["cluster"]["network"] |= {"topology": "wheel", "placement": "rank", "hop_latency": 0}
+    sections["cluster"]["network"] |= {
+        "topology": "wheel",
+        "placement": "rank",
+        "hop_latency": "0 s",
+    }
     sections |= {"synchronization": synchronization, "parallelism": {"pipeline": pipeline}}
     plan = Plan.model_validate(sections | {"batch": {"global": 6, "micro": 1}})
     expected, forms, run = simulate(plan, is_expanded=True).step_time_s, set(), Traffic.run
