@@ -1,7 +1,7 @@
-"""Measure CPU time and peak RSS of commands on large topologies, caches empty.
+"""Measure CPU time and peak RSS of sweeps, searches and reports on topologies, caches empty.
 
-Each command alternates with `python -c "import numpy, simpy"`, its baseline. With `--against`, the
-baseline is the same command in another checkout.
+Each command alternates with `python -c "import numpy, simpy"`, its baseline. With `--against`, it
+also alternates with the same command in another checkout.
 
     python benchmarks/topologies_at_scale.py [--repeats 3] [--against CHECKOUT] [CASE ...]
 """
@@ -16,6 +16,7 @@ from pathlib import Path
 from typing import Any, NamedTuple
 
 from bench_utils import (
+    BASELINE,
     BenchmarkSample,
     checkout_environment,
     cpu_times_by_run,
@@ -25,6 +26,7 @@ from bench_utils import (
     time_baseline,
     time_process,
 )
+from schemes_on_graphs import GOAL, NETWORKS, SCHEMES, build_plan
 
 from rehearsal import Plan
 
@@ -65,6 +67,27 @@ def h100_plan(
     )
 
 
+def a100_plan(model: str, global_batch: int, cluster: dict[str, Any], **tables: Any) -> Plan:
+    """Build a plan on 16 nodes of A100s with 100 Gbit/s Ethernet."""
+    network = {"link": "ethernet-100"} | cluster.get("network", {})
+    cluster = {"device": "a100-sxm4-80gb", "nodes": 16} | cluster | {"network": network}
+    sections = {"model": {"name": model}, "batch": {"global": global_batch}, "cluster": cluster}
+    return Plan.model_validate(sections | tables)
+
+
+def list_sweep_arguments(*axes: str) -> tuple[str, ...]:
+    """Return the arguments of a sweep of the case's plan."""
+    return ("scale", "{plan}", *(f"--over={axis}" for axis in axes))
+
+
+README_PLAN = Plan.load(ROOT / "plans" / "llama3-70b-64gpu.toml")
+SCALING_PLAN = Plan.load(ROOT / "plans" / "scaling-gpt-1.3b.toml")
+GRAPHS = "network.topology=ring,wheel,random"
+CURVES = (GRAPHS, "scheme=all-reduce,parameter-server,local-sgd,gossip", "period=16", "nodes=4..32")
+STUDY_LINKS = "link=ethernet-1,ethernet-10,ethernet-100,infiniband-fdr,infiniband-hdr"
+STUDY = ("nodes=1,8,16,64", GRAPHS, "ring_order=auto,rank", STUDY_LINKS)
+STUDY_PLANS = [str(ROOT / "plans" / f"scaling-{name}.toml") for name in ("alexnet", "resnet50")]
+WEAK_PLOT = ("--weak", "--plot", "{folder}/plot.svg")
 DENSE_LAYOUT = {"tensor": 8, "sequence": True, "pipeline": 16}
 DEEPSEEK_LAYOUT = {"pipeline": 16, "expert": 64}
 QWEN_LAYOUT = {"tensor": 2, "sequence": True, "pipeline": 8, "expert": 32}
@@ -74,6 +97,33 @@ ECMP = {"multipath": "hashed", "oversubscription": 2}
 FAILED_LINK = {"failed": [["leaf 0.0", "spine 0"]]}
 DRAGONFLY = {"topology": "dragonfly", "a": 32, "h": 16, "p": 16, "g": 26}
 CASES = {
+    "readme-report": CommandCase(README_PLAN, 5),
+    "readme-search": CommandCase(README_PLAN, 20, ("search", "{plan}")),
+    "readme-curves": CommandCase(SCALING_PLAN, 35, (*list_sweep_arguments(*CURVES), *WEAK_PLOT)),
+    "schemes-on-graphs": CommandCase(
+        build_plan(32), GOAL, list_sweep_arguments(*NETWORKS, f"scheme={','.join(SCHEMES)}")
+    ),
+    "study": CommandCase(
+        SCALING_PLAN,
+        400,
+        (*list_sweep_arguments(*STUDY), *STUDY_PLANS, *WEAK_PLOT, "--csv", "{folder}/study.csv"),
+    ),
+    "stale-synchronous": CommandCase(
+        a100_plan(
+            "resnet50",
+            2048,
+            {"devices_per_node": 1, "jitter": 0.2},
+            synchronization={"scheme": "stale-synchronous", "bound": 1},
+        ),
+        10,
+    ),
+    "32-random-nodes": CommandCase(build_plan(32).replace({"network.topology": "random"}), 15),
+    "320-random-nodes": CommandCase(build_plan(320).replace({"network.topology": "random"}), 25),
+    "search-on-a-random-graph": CommandCase(
+        a100_plan("llama3-8b", 256, {"devices_per_node": 4, "network": {"topology": "random"}}),
+        60,
+        ("search", "{plan}"),
+    ),
     "fat-tree-16k": CommandCase(
         h100_plan("llama3-405b", 2048, 4096, DENSE_LAYOUT, topology="fat-tree", k=22), 10
     ),
@@ -100,7 +150,7 @@ CASES = {
     ),
     "search-on-a-fat-tree": CommandCase(
         h100_plan("qwen3-235b-a22b", 64, 2048, QWEN_LAYOUT, topology="fat-tree", k=8),
-        60,
+        90,
         ("search", "{plan}", "--fresh"),
     ),
     "search-on-a-leaf-spine": CommandCase(
@@ -132,17 +182,18 @@ def measure_case(name: str, repeats: int, other: Path | None) -> str:
         case.plan.save(plan)  # only the keys that are set, which an older checkout knows too
         arguments = [argument.format(plan=plan, folder=folder) for argument in case.arguments]
         command = [sys.executable, "-P", "-m", "rehearsal", *arguments]
-        baseline = partial(run_cold, command, other) if other else time_baseline
-        runs = {"ours": partial(run_cold, command, ROOT), "baseline": baseline}
+        runs = {"ours": partial(run_cold, command, ROOT), BASELINE: time_baseline}
+        if other:
+            runs["other"] = partial(run_cold, command, other)
         samples = run_interleaved(runs, repeats)
-    command_times, baseline_times = cpu_times_by_run(samples).values()
-    ratio = format_ratio(command_times, baseline_times)
+    times = cpu_times_by_run(samples)
+    ratio = format_ratio(times["ours"], times[BASELINE])
+    other_ratio = format_ratio(times["other"], times[BASELINE]) if other else ""
     peak = max(sample.peak_rss for sample in samples["ours"])
-    goal = "-" if other else f"{case.max_time_ratio:g}"
     return (
-        f"{name:<24}{format_median_range(command_times):<24}{ratio:<24}"
-        f"{goal:>4}{peak / 1e6:>9.0f} MB"
-    )
+        f"{name:<26}{format_median_range(times['ours']):<24}{ratio:<24}"
+        f"{case.max_time_ratio:>4g}{peak / 1e6:>9.0f} MB    {other_ratio}"
+    ).rstrip()
 
 
 def main() -> None:
@@ -150,12 +201,13 @@ def main() -> None:
     parser = argparse.ArgumentParser(description=__doc__)
     parser.add_argument("cases", nargs="*", metavar="CASE", help=", ".join(CASES))
     parser.add_argument("--repeats", type=int, default=3)
-    parser.add_argument("--against", type=Path, help="another checkout, as the baseline")
+    parser.add_argument("--against", type=Path, help="another checkout, to measure beside this")
     parser.add_argument("--write", type=Path, help="also save the table")
     options = parser.parse_args()
     if unknown := set(options.cases) - set(CASES):
         parser.error(f"unknown case {min(unknown)}; allowed: {', '.join(CASES)}")
-    lines = [f"{'case':<24}{'CPU s':<24}{'over the baseline':<24}goal    peak RSS"]
+    header = f"{'case':<26}{'CPU s':<24}{'over the baseline':<24}goal    peak RSS"
+    lines = [f"{header}    the other checkout" if options.against else header]
     print(lines[0])
     for name in options.cases or CASES:
         lines.append(measure_case(name, options.repeats, options.against))
