@@ -99,4 +99,6 @@ def has_recompute_module(model: Model, name: str) -> bool:
 
 def set_recompute_modules(model: Model, modules: tuple[str, ...]) -> Model:
     """Return the model with selective checkpointing applied to `modules`."""
-    return model.map_layers(lambda layer: replace(layer, recompute_modules=modules))
+    return model.map_layers(
+        lambda layer: replace(layer, recompute_modules=modules) if layer.is_block else layer
+    )

@@ -7,7 +7,7 @@ layout that is predicted.
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Iterator
+from collections.abc import Collection, Iterable, Iterator
 from itertools import product
 from math import isqrt
 from operator import attrgetter
@@ -23,10 +23,8 @@ from rehearsal.simulator.analyses.search.parallel_layout import (
 )
 from rehearsal.simulator.analyses.search.request import SearchRequest
 from rehearsal.simulator.planning.gradient_precision import resolve_gradient_precision
-from rehearsal.simulator.planning.libraries.application import (
-    check_library_support,
-    with_library_defaults,
-)
+from rehearsal.simulator.planning.libraries.application import with_library_defaults
+from rehearsal.simulator.planning.libraries.registry import resolve_library
 from rehearsal.simulator.planning.model_builder import (
     count_recurrent_heads,
     has_attention,
@@ -148,6 +146,8 @@ class SearchSpace:
         self._sections = self._worker_sections()
         num_domain_nodes = 1 if plan.host_level_key else nodes_per_domain(cluster)
         self._domain_size = num_domain_nodes * cluster.devices_per_node  # GPUs with a fast fabric
+        library = request.library and resolve_library(request.library, plan.training.tool)
+        self._support = library.support if library else None
         self._templates: dict[tuple[object, ...], Plan] = {}
         self._pipelines: dict[LayerLayout, list[Layout]] = {}
         self._shardings: dict[tuple[object, ...], list[tuple[int, int | None]]] = {}
@@ -270,9 +270,10 @@ class SearchSpace:
         """Return `layer_layout` with each valid SP, expert TP, CP and recompute option."""
         field_names = ("sequence", "expert_tensor", "context_method", "recompute_modules")
         options = product(*(self._field_values(layer_layout, name) for name in field_names))
+        tp_size, cp_size, ep_size, _, _, micro, recompute, _, _ = layer_layout
         variants = (
-            layer_layout._replace(**dict(zip(field_names, values, strict=True)))
-            for values in options
+            LayerLayout(tp_size, cp_size, ep_size, expert_tensor, has_sp, micro, recompute, *rest)
+            for has_sp, expert_tensor, *rest in options
         )
         return [variant for variant in variants if self.pipelines(variant)]
 
@@ -575,13 +576,20 @@ class SearchSpace:
             ]
         return [changed]
 
-    def supports(self, layout: Layout, fields: Iterable[str]) -> bool:
+    def supports(self, layout: Layout, fields: Collection[str]) -> bool:
         """Whether the training library supports the layout's values of the given `fields`."""
-        if not self._request.library:
+        if (support := self._support) is None:
             return True
-        plan_keys_to_check = {LAYOUT_KEYS[name] for name in fields}
-        issues = check_library_support(self.build_unvalidated_plan(layout))
-        return not any(issue.key in plan_keys_to_check for issue in issues)
+        # Most answers are no, and need no plan.
+        if (
+            "schedule" in fields
+            and layout.pipeline > 1
+            and layout.schedule not in support.schedules
+        ):
+            return False
+        if "recompute" in fields and layout.recompute not in support.recompute_modes:
+            return False
+        return support.allows(self.build_unvalidated_plan(layout), fields)
 
     def build_unvalidated_plan(self, layout: Layout) -> Plan:
         """Build one worker's plan for a layout, skipping validation for speed."""

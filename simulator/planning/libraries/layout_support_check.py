@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterator, Mapping
+from collections.abc import Callable, Collection, Iterator, Mapping
 from dataclasses import dataclass
 from typing import NamedTuple, Protocol
 
@@ -182,11 +182,18 @@ class LibrarySupport:
 
     def check(self, plan: PlanSections, library: str) -> Iterator[PlanIssue]:
         """Yield an issue for each setting of `plan` that `library` cannot launch."""
-        for key, name, hint in self._iter_unsupported(plan):
+        for key, name, hint in self._iter_unsupported(plan, lambda _: True):
             problem = f"{library}{UNSUPPORTED}{name}"
             yield PlanIssue(f"parallelism.{key}", problem, hint, related_keys=("training.library",))
 
-    def _iter_unsupported(self, plan: PlanSections) -> Iterator[tuple[str, str, str]]:
+    def allows(self, plan: PlanSections, keys: Collection[str]) -> bool:
+        """Return whether `check` finds no issue with these keys of `[parallelism]`."""
+        return not any(key in keys for key, _, _ in self._iter_unsupported(plan, keys.__contains__))
+
+    def _iter_unsupported(
+        self, plan: PlanSections, is_asked: Callable[[str], bool]
+    ) -> Iterator[tuple[str, str, str]]:
+        """Yield each issue's key, feature and hint, skipping slow rules that are not asked."""
         parallelism = plan.parallelism
         for key, feature in LAYOUT_FEATURES.items():
             if key not in self.features and feature.is_used(parallelism):
@@ -197,7 +204,7 @@ class LibrarySupport:
         # A library without schedules has no pipelines at all, which was reported above.
         if parallelism.pipeline > 1 and self.schedules and schedule not in self.schedules:
             yield "schedule", f"the {schedule} schedule", _format_choices(self.schedules)
-        if parallelism.context > 1 and "context" in self.features:
+        if parallelism.context > 1 and "context" in self.features and is_asked("context"):
             yield from self._iter_unsupported_context(plan)
         if parallelism.recompute not in self.recompute_modes:
             hint = _format_choices(self.recompute_modes)
@@ -205,7 +212,7 @@ class LibrarySupport:
         if parallelism.layers and not self.allows_overrides(parallelism):
             yield "layers", "these per-layer overrides", "remove [[parallelism.layers]]"
         for conflict in self.conflicts:
-            if conflict.applies(plan, parallelism):
+            if is_asked(conflict.key) and conflict.applies(plan, parallelism):
                 yield conflict.key, conflict.name, conflict.hint
 
     def _iter_unsupported_context(self, plan: PlanSections) -> Iterator[tuple[str, str, str]]:
