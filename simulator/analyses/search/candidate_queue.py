@@ -10,9 +10,11 @@ from __future__ import annotations
 
 from collections import Counter
 from collections.abc import Callable
+from functools import partial
 from heapq import heappop, heappush
 from itertools import count
 from math import inf
+from operator import attrgetter
 from typing import Any
 
 from rehearsal.simulator.analyses.search.layout_estimator import LayoutEstimate, LayoutEstimator
@@ -27,6 +29,7 @@ MEMORY_TOLERANCE: Ratio = 1.03
 """Factor by which a memory estimate may be too high."""
 _STANDARD_SCHEDULES = frozenset({"1f1b", "interleaved"})
 _BIDIRECTIONAL_SCHEDULES = ("dualpipe", "dualpipe-v", "zb-v")
+_LAYER_SIZES = attrgetter("tensor", "context", "expert", "micro")
 _MAX_LAYER_LAYOUTS = 600  # the most promising ones are visited first
 _MAX_LAYOUTS_WITHOUT_FIT = 60  # layer layouts to visit beyond the seeds until one fits
 _MAX_ROUGH_LAYER_LAYOUTS = 48
@@ -50,11 +53,13 @@ class CandidateQueue:
         self._max_layer_layouts = _MAX_ROUGH_LAYER_LAYOUTS if space.is_rough else _MAX_LAYER_LAYOUTS
         self._memory_limit = MEMORY_TOLERANCE * memory_limit
         self.estimator = estimator
+        self.time_to_beat: Seconds = inf  # the estimate at which a layout ties with the best
         # Entries are (priority, tie breaker, action, item). A complete layout has no action.
         self._queue: list[tuple[Seconds, int, Callable[[Any], None] | None, Any]] = []
         self._tie_breaker = count()
         self._visited: set[LayerLayout] = set()
         self._best_times: dict[LayerLayout, Seconds] = {}
+        self._best_size_times: dict[tuple[int, ...], Seconds] = {}  # by `_LAYER_SIZES`
         for seed in space.seeds():
             self._queue_pipeline_sizes(seed)
         self._max_visited = len(self._visited) + _MAX_LAYOUTS_WITHOUT_FIT
@@ -92,21 +97,38 @@ class CandidateQueue:
         # The counter keeps ties in insertion order and stops tuples from comparing actions.
         heappush(self._queue, (time, next(self._tie_breaker), action, payload))
 
+    def _push_early(self, bound: Seconds, action: Callable[[Layout], None], layout: Layout) -> None:
+        """Queue an action before its turn, since it may lead to a faster neighbour."""
+        self._push(bound / self._slack, partial(self._run_early, bound, action), layout)
+
+    def _run_early(self, bound: Seconds, action: Callable[[Layout], None], layout: Layout) -> None:
+        # A faster layout of the same sizes, such as with less recomputation, leads the same way.
+        max_time = self._best_size_times.get(_LAYER_SIZES(layout), inf)
+        if self._max_visited and bound <= min(max_time, self._slack * self.time_to_beat):
+            action(layout)
+        else:
+            self._push(bound, action, layout)
+
     def _queue_pipeline_sizes(self, layer_layout: LayerLayout) -> None:
         if layer_layout in self._visited:
             return
         self._visited.add(layer_layout)
         for layout in self._space.pipelines(layer_layout):
-            time = self.estimator.lower_bounds(self._space.with_max_interleaving(layout)).time
+            time = self.estimator.bound_time(self._space.with_max_interleaving(layout))
             if layout.pipeline > 1:
                 for schedule_name in _BIDIRECTIONAL_SCHEDULES:
                     variant = layout._replace(schedule=schedule_name)
                     if self._space.supports(variant, ("schedule",)):
-                        time = min(time, self.estimator.lower_bounds(variant).time)
-            self._push(time / self._slack, self._queue_schedules, layout)
+                        time = min(time, self.estimator.bound_time(variant))
+            excess = self.estimator.bound_activations(layout) / self._memory_limit
+            action = partial(self._queue_sharded, time)
+            if excess > 1:  # it can only lead to its neighbours; see `_queue_oom_neighbours`
+                self._push(time * excess**2, action, layout)
+            else:
+                self._push_early(time, action, layout)
 
-    def _queue_schedules(self, layout: Layout) -> None:
-        """Queue a layout with each pipeline schedule, keyed by a lower bound on its step time."""
+    def _queue_sharded(self, bound: Seconds, layout: Layout) -> None:
+        """Queue a layout if it may fit, adding the least time of data parallelism to `bound`."""
         estimator, ideal_pipeline = self.estimator, self.estimator.estimate_ideal_pipeline(layout)
         shardings = [
             layout._replace(zero=zero, shard=shard) for zero, shard in self._space.shardings(layout)
@@ -117,20 +139,26 @@ class CandidateQueue:
             self._pruned["out of memory"] += len(shardings)
             self._queue_oom_neighbours(ideal_pipeline.time, min_memory, layout)
             return
+        interleaved = self._space.with_max_interleaving(layout)
         overhead = -ideal_pipeline.time + min(
             estimator.step_time(variant, ideal_pipeline)
             for sharded, memory in zip(shardings, memories, strict=True)
             if memory <= self._memory_limit
-            for variant in {sharded, self._space.with_max_interleaving(sharded)}
+            for variant in {sharded, interleaved._replace(zero=sharded.zero, shard=sharded.shard)}
         )
         activation_budget = (
             self._memory_limit - min_memory + ideal_pipeline.ranks[0].activation_bytes
         )
-        bounds = {
-            variant: estimator.lower_bounds(variant) for variant in self._space.schedules(layout)
-        }
+        action = partial(self._queue_schedules, overhead, activation_budget)
+        self._push_early(bound + overhead, action, layout)
+
+    def _queue_schedules(self, overhead: Seconds, activation_budget: Bytes, layout: Layout) -> None:
+        """Queue a layout with each pipeline schedule, keyed by a lower bound on its step time."""
+        estimator = self.estimator
         fitting_variants = [
-            variant for variant in bounds if bounds[variant].memory <= activation_budget
+            variant
+            for variant in self._space.schedules(layout)
+            if estimator.bound_activations(variant) <= activation_budget
         ]
         # One standard schedule is completed early, to decide whether the search goes on.
         standard_variants = [
@@ -140,33 +168,30 @@ class CandidateQueue:
         ]
         early_variants = standard_variants[-1:] or fitting_variants[:1]
         for variant in fitting_variants:
-            slack = self._slack if variant in early_variants else 1
-            self._push(
-                (bounds[variant].time + overhead) / slack, self._queue_complete_layouts, variant
-            )
+            push = self._push_early if variant in early_variants else self._push
+            bound = estimator.bound_time(variant, has_sends=True) + overhead
+            push(bound, self._queue_complete_layouts, variant)
 
     def _queue_complete_layouts(self, layout: Layout) -> None:
         """Queue a layout with each split of layers into stages and each ZeRO sharding option."""
         for partitioned in self.stage_variants(layout):
-            pipeline_estimate = self.estimator.estimate_layout_pipeline(partitioned)
-            if pipeline_estimate is None:
+            if (pipeline := self.estimator.estimate_layout_pipeline(partitioned)) is None:
                 continue
             min_memory = inf
             for zero, shard in self._space.shardings(layout):
                 sharded = partitioned._replace(zero=zero, shard=shard)
-                memory = self.estimator.peak_memory(sharded, pipeline_estimate)
+                memory = self.estimator.peak_memory(sharded, pipeline)
                 min_memory = min(min_memory, memory)
                 if memory > self._memory_limit:
                     self._pruned["out of memory"] += 1
                     continue
-                time = self.estimator.step_time(sharded, pipeline_estimate)
-                estimate = LayoutEstimate(time, memory, time - pipeline_estimate.time)
-                self._push(time, None, (sharded, estimate))
+                time = self.estimator.step_time(sharded, pipeline)
+                self._push(time, None, (sharded, LayoutEstimate(time, memory, pipeline.time)))
                 self._queue_neighbours(time, layout)
                 # A layout fits, so raise the cap, unless the search was stopped (0).
                 self._max_visited = self._max_visited and self._max_layer_layouts
             if min_memory > self._memory_limit:
-                self._queue_oom_neighbours(pipeline_estimate.time, min_memory, layout)
+                self._queue_oom_neighbours(pipeline.time, min_memory, layout)
 
     def stage_variants(self, layout: Layout) -> list[Layout]:
         """Return `layout` with each allowed split of transformer blocks into pipeline stages."""
@@ -186,12 +211,14 @@ class CandidateQueue:
 
     def _queue_neighbours(self, time: Seconds, layout: Layout) -> None:
         """Queue a visit to the layouts adjacent to `layout`, prioritized by its step `time`."""
-        layer_layout = LayerLayout.from_layout(layout)
+        layer_layout, sizes = LayerLayout.from_layout(layout), _LAYER_SIZES(layout)
         if time < self._best_times.get(layer_layout, inf):
             self._best_times[layer_layout] = time
-            self._push(time / self._slack, self._visit_neighbours, layer_layout)
+            self._best_size_times[sizes] = min(time, self._best_size_times.get(sizes, inf))
+            self._push_early(time, self._visit_neighbours, layout)
 
-    def _visit_neighbours(self, layer_layout: LayerLayout) -> None:
+    def _visit_neighbours(self, layout: Layout) -> None:
+        layer_layout = LayerLayout.from_layout(layout)
         if self._best_times[layer_layout] and len(self._visited) < self._max_visited:
             # No time beats 0, so this layout is never expanded again.
             self._best_times[layer_layout] = 0.0

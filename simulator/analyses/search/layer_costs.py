@@ -6,6 +6,7 @@ from dataclasses import dataclass, replace
 from enum import IntEnum
 from functools import cached_property
 from itertools import accumulate
+from statistics import median
 
 import numpy as np
 from numpy.typing import NDArray
@@ -28,7 +29,7 @@ from rehearsal.simulator.planning.objectives import (
 from rehearsal.simulator.planning.resolved_plan import ResolvedPlan
 from rehearsal.simulator.planning.role_plans import derive_role_plan
 from rehearsal.simulator.pricing.cost_model import CostModel
-from rehearsal.topologies.units import Bytes
+from rehearsal.topologies.units import Bytes, Ratio
 
 CostTable = NDArray[np.float64]
 CostRowCache = dict[tuple[object, ...], list[float]]
@@ -66,7 +67,7 @@ class LayerCosts:
     prefix_sums: CostTable
     block_start: int
     block_end: int
-    output_bytes: CostTable
+    output_bytes: list[Bytes]
     block_working_bytes: Bytes
     head_working_bytes: Bytes
 
@@ -95,13 +96,37 @@ class LayerCosts:
         )
         return embedding_time, tuple(rounded.tolist()), head_time
 
-    def stage_costs(self, blocks_per_stage: tuple[int, ...]) -> tuple[CostTable, CostTable]:
-        """Return each pipeline stage's `CostColumn` totals and the bytes crossing each boundary."""
+    @cached_property
+    def min_boundary_bytes(self) -> Bytes:
+        """The size of the smallest activations at which a pipeline stage can end."""
+        return min(self.output_bytes[max(self.block_start - 1, 0) : self.block_end], default=0.0)
+
+    def bound_imbalance(self, pp_size: int) -> Ratio:
+        """Return a lower bound on the busiest rank's time ÷ the mean, since blocks are whole."""
+        block, head = self._block_and_head_share
+        if not block:
+            return 1.0
+        total = self.num_blocks * block + head
+        full_rank = total / pp_size // block * block
+        # One rank takes another block, or the last rank takes the rest.
+        busiest = max(min(full_rank + block, total - (pp_size - 1) * full_rank), head)
+        return max(pp_size * busiest, 1.0)
+
+    @cached_property
+    def _block_and_head_share(self) -> tuple[Ratio, Ratio]:
+        """The fastest block's and the head's share of the time of all layers."""
+        elapsed = self.prefix_sums[:, CostColumn.FORWARD] + self.prefix_sums[:, CostColumn.BACKWARD]
+        shares, end = (np.diff(elapsed) / elapsed[-1]).tolist(), self.block_end
+        return min(shares[self.block_start : end], default=0.0), sum(shares[end:])
+
+    def stage_costs(self, blocks_per_stage: tuple[int, ...]) -> tuple[CostTable, Bytes]:
+        """Return each pipeline stage's `CostColumn` totals and the mean bytes between two."""
         boundaries = [self.block_start + blocks for blocks in accumulate(blocks_per_stage[:-1])]
         boundary_prefix_sums = self.prefix_sums[[0, *boundaries, -1]]
-        return boundary_prefix_sums[1:] - boundary_prefix_sums[:-1], self.output_bytes[
-            [boundary - 1 for boundary in boundaries]
-        ]
+        sent_bytes = sum(self.output_bytes[boundary - 1] for boundary in boundaries)
+        return boundary_prefix_sums[1:] - boundary_prefix_sums[:-1], sent_bytes / max(
+            len(boundaries), 1
+        )
 
 
 def compute_layer_costs(
@@ -117,17 +142,15 @@ def compute_layer_costs(
     np.cumsum(costs_per_layer[:, : len(CostColumn)], axis=0, out=prefix_sums[1:])
     block_start = sum(layer.role == "embedding" for layer in layers)
     block_end = len(layers) - sum(layer.role == "head" for layer in layers)
-    working_bytes = costs_per_layer[:, -1]
+    working_bytes = costs_per_layer[:, -1].tolist()
     block_working_bytes = working_bytes[block_start:block_end]
     return LayerCosts(
         prefix_sums,
         block_start,
         block_end,
-        output_bytes=costs_per_layer[:, -2],
-        block_working_bytes=float(np.median(block_working_bytes))
-        if block_end > block_start
-        else 0.0,
-        head_working_bytes=float(working_bytes[block_end:].max(initial=0.0)),
+        output_bytes=costs_per_layer[:, -2].tolist(),
+        block_working_bytes=median(block_working_bytes or [0.0]),
+        head_working_bytes=max(working_bytes[block_end:], default=0.0),
     )
 
 

@@ -22,10 +22,10 @@ from rehearsal.simulator.analyses.search.layer_costs import (
 )
 from rehearsal.simulator.analyses.search.parallel_layout import Layout
 from rehearsal.simulator.analyses.search.pipeline_estimate import (
-    PAIRED_OVERLAP_FRACTION,
     PipelineConditions,
     PipelineEstimate,
     RankMemory,
+    bound_pipeline_time,
     estimate_pipeline,
 )
 from rehearsal.simulator.analyses.search.space import LayerLayout, SearchSpace
@@ -41,16 +41,15 @@ from rehearsal.simulator.primitives.schedules.registry import SCHEDULES
 from rehearsal.simulator.primitives.workload import Message
 from rehearsal.topologies.units import Bytes, Ratio, Seconds
 
-_BUBBLE_LOWER_BOUND: Ratio = 0.9  # relative to the bubble with equal stages
 _ACTIVATION_LOWER_BOUND: Ratio = 0.7  # relative to the activations with equal stages
 
 
 class LayoutEstimate(NamedTuple):
-    """Estimated step time, peak memory per GPU, and time added by data parallelism."""
+    """Estimated step time, peak memory per GPU, and the time without data parallelism."""
 
     time: Seconds
     memory: Bytes
-    dp_overhead: Seconds = 0.0
+    pipeline_time: Seconds
 
 
 class LayoutEstimator:
@@ -76,13 +75,10 @@ class LayoutEstimator:
 
     def __call__(self, layout: Layout) -> LayoutEstimate | None:
         """Estimate a layout's step time and memory; None if its stage split is invalid."""
-        pipeline_estimate = self.estimate_layout_pipeline(layout)
-        if pipeline_estimate is None:
+        if (pipeline := self.estimate_layout_pipeline(layout)) is None:
             return None
-        time = self.step_time(layout, pipeline_estimate)
-        return LayoutEstimate(
-            time, self.peak_memory(layout, pipeline_estimate), time - pipeline_estimate.time
-        )
+        time = self.step_time(layout, pipeline)
+        return LayoutEstimate(time, self.peak_memory(layout, pipeline), pipeline.time)
 
     def get_layer_costs(self, layout: Layout) -> LayerCosts:
         """Return the time and memory of each model layer under the parallel layout."""
@@ -105,18 +101,20 @@ class LayoutEstimator:
             )
         return self._layer_costs[cache_key]
 
-    def lower_bounds(self, layout: Layout) -> LayoutEstimate:
-        """Return lower bounds on step time and activation memory over all stage splits and ZeRO."""
+    def bound_time(self, layout: Layout, *, has_sends: bool = False) -> Seconds:
+        """Return a lower bound on the pipeline's time over all stage splits [s].
+
+        Without `has_sends`, it also holds for fewer virtual stages.
+        """
         layer_costs = self.get_layer_costs(layout)
-        num_microbatches = self.space.count_timed_microbatches(layout)
-        model_costs, pp_size = layer_costs.total, layout.pipeline
-        pass_time = model_costs[CostColumn.FORWARD] + model_costs[CostColumn.BACKWARD]
-        if self.space.get_template(layout).parallelism.overlaps_passes:
-            compute_time = model_costs[CostColumn.COMPUTE]
-            pass_time -= PAIRED_OVERLAP_FRACTION * min(compute_time, pass_time - compute_time)
-        splits_backward = SCHEDULES[layout.schedule].splits_backward
-        exposed_time = model_costs[CostColumn.FORWARD] / 2 if splits_backward else pass_time
-        bubble_time = exposed_time * (pp_size - 1) / layout.num_stages * _BUBBLE_LOWER_BOUND
+        boundary_bytes = layer_costs.min_boundary_bytes if has_sends else 0.0
+        conditions = self._build_conditions(layout, self._get_send_bytes(layout, boundary_bytes))
+        return bound_pipeline_time(layout, layer_costs, conditions)
+
+    def bound_activations(self, layout: Layout) -> Bytes:
+        """Return a lower bound on the peak activations over all stage splits [B]."""
+        layer_costs = self.get_layer_costs(layout)
+        num_microbatches, pp_size = self.space.count_timed_microbatches(layout), layout.pipeline
         num_in_flight = (
             num_microbatches if layout.schedule == "gpipe" else min(num_microbatches, pp_size)
         )
@@ -124,20 +122,18 @@ class LayoutEstimator:
             layer_costs.prefix_sums[layer_costs.block_end, CostColumn.SAVED_ACTIVATIONS]
             * num_in_flight
         )
-        if splits_backward:
-            wgrad_bytes = model_costs[CostColumn.WGRAD_ACTIVATIONS] * min(
+        if SCHEDULES[layout.schedule].splits_backward:
+            wgrad_bytes = layer_costs.total[CostColumn.WGRAD_ACTIVATIONS] * min(
                 num_microbatches, pp_size / 2
             )
             activation_bytes = max(activation_bytes, wgrad_bytes)
         imbalance_factor = _ACTIVATION_LOWER_BOUND if pp_size > 1 else 1.0
-        busy_time = num_microbatches * max(pass_time, model_costs[CostColumn.HOST_TIME]) / pp_size
-        memory = imbalance_factor * activation_bytes / pp_size
-        return LayoutEstimate(float(busy_time + bubble_time), float(memory))
+        return float(imbalance_factor * activation_bytes / pp_size)
 
     def estimate_ideal_pipeline(self, layout: Layout) -> PipelineEstimate:
         """Estimate pipeline time and memory per rank as if all stages were equally large."""
         mean_costs = (self.get_layer_costs(layout).total / layout.pipeline).tolist()
-        time, memory, _ = self.lower_bounds(layout)
+        time, memory = self.bound_time(layout), self.bound_activations(layout)
         rank_load = RankMemory(
             memory, mean_costs[CostColumn.PARAMETERS], mean_costs[CostColumn.EXPERT_PARAMETERS]
         )
@@ -153,6 +149,27 @@ class LayoutEstimator:
         if blocks_per_stage is None:
             return None
         stage_costs, boundary_bytes = layer_costs.stage_costs(blocks_per_stage)
+        send_bytes = self._get_send_bytes(layout, boundary_bytes)
+        conditions = self._build_conditions(layout, send_bytes)
+        estimate = estimate_pipeline(layout, layer_costs, stage_costs, conditions)
+        if not (
+            site_time := conditions.num_microbatches * self._site_link_time(layout, send_bytes)
+        ):
+            return estimate
+        combine = add if conditions.has_blocking_sends else max
+        return estimate._replace(time=combine(estimate.time, site_time))
+
+    def _get_send_bytes(self, layout: Layout, boundary_bytes: Bytes) -> Bytes:
+        """Return the part of the activations between two stages that one GPU sends [B]."""
+        if layout.pipeline == 1 or not boundary_bytes:
+            return 0
+        # The space keeps its templates alive, so their IDs are stable.
+        template_id = id(self.space.get_template(layout))
+        if template_id not in self._sends_shards:
+            self._sends_shards[template_id] = sends_activation_shards(self._freeze_layout(layout))
+        return round(boundary_bytes / (layout.tensor if self._sends_shards[template_id] else 1))
+
+    def _build_conditions(self, layout: Layout, send_bytes: Bytes) -> PipelineConditions:
         template_plan = self.space.get_template(layout)
         num_microbatches = self.space.count_timed_microbatches(layout)
         num_passes = ceil(num_microbatches)
@@ -161,31 +178,16 @@ class LayoutEstimator:
             self._straggler_factors[num_passes] = plan_straggler_factor(
                 plan, self._get_cost_model(plan.source).profile, num_passes
             )
-        send_time = site_time = 0.0
-        if layout.pipeline > 1:
-            # The space keeps its templates alive, so their IDs are stable.
-            if id(template_plan) not in self._sends_shards:
-                plan = self._freeze_layout(layout)
-                self._sends_shards[id(template_plan)] = sends_activation_shards(plan)
-            num_shards = layout.tensor if self._sends_shards[id(template_plan)] else 1
-            send_bytes = round(boundary_bytes.mean() / num_shards)
-            send_time = self._send_time(layout, send_bytes)
-            site_time = num_microbatches * self._site_link_time(layout, send_bytes)
         parallelism = template_plan.parallelism
         slowdown = self._get_cost_model(template_plan).profile.overlap_slowdown
-        conditions = PipelineConditions(
+        return PipelineConditions(
             num_microbatches,
             self._straggler_factors[num_passes],
-            send_time,
+            send_bytes and self._send_time(layout, send_bytes),
             slowdown / (1 + slowdown),
             not parallelism.overlaps_sends,
             parallelism.overlaps_passes,
         )
-        estimate = estimate_pipeline(layout, layer_costs, stage_costs, conditions)
-        if not site_time:
-            return estimate
-        combine = add if conditions.has_blocking_sends else max
-        return estimate._replace(time=combine(estimate.time, site_time))
 
     def _site_link_time(self, layout: Layout, num_bytes: Bytes) -> Seconds:
         """Return the time of one micro-batch's sends from one site to the next [s]."""
@@ -218,9 +220,9 @@ class LayoutEstimator:
 
     def _send_time(self, layout: Layout, num_bytes: Bytes) -> Seconds:
         """Return the mean time of a send to the nearest and the farthest stage [s]."""
-        dense_layout = layout._replace(expert=1, expert_tensor=None, zero=0, shard=None)
-        cache_key = (*_mesh_key(dense_layout), num_bytes)
+        cache_key = (layout[:5], layout.order, layout.site_axis, num_bytes)
         if cache_key not in self._send_times:
+            dense_layout = layout._replace(expert=1, expert_tensor=None, zero=0, shard=None)
             cost_model = self._get_mesh_cost_model(dense_layout)
             if cost_model.sites:  # few sends cross them; see `_site_link_time`
                 cost_model = replace(cost_model, sites=None)

@@ -135,6 +135,7 @@ class LayoutOptimizer:
         # Ratio of prediction to estimate, by `_formula_key` and for unseen keys.
         self._base_corrections: dict[tuple[bool, ...], Ratio] = {}
         self._default_correction: Ratio = 1.0
+        self._pass_correction = _MIN_CORRECTION  # the lowest step time ÷ estimated pipeline time
         self._is_lockstep = not request.plan.is_run
         self._step_times: dict[Layout, Seconds] = {}  # of the layouts that fit safely
         self._exploration_budget, self._neighbour_budget = _EXPLORATION_BUDGET, _NEIGHBOUR_BUDGET
@@ -358,8 +359,11 @@ class LayoutOptimizer:
             max(abs(pool_entry.correction - 1) - _TYPICAL_ESTIMATE_ERROR, 0.0)
             * pool_entry.estimate.time
         )
-        hidden_time = _MAX_HIDDEN_DP_FRACTION * pool_entry.estimate.dp_overhead
-        return self._corrected_time(pool_entry) - hidden_time - estimate_error
+        dp_time = pool_entry.estimate.time - pool_entry.estimate.pipeline_time
+        hidden_time = _MAX_HIDDEN_DP_FRACTION * dp_time
+        # Even with all data-parallel time hidden, the passes remain.
+        min_time = self._pass_correction * pool_entry.estimate.pipeline_time
+        return max(self._corrected_time(pool_entry) - hidden_time - estimate_error, min_time)
 
     def _predict(
         self, pool_entry: _PendingCandidate, *, allows_near_oom: bool = False
@@ -396,6 +400,8 @@ class LayoutOptimizer:
             return None
         if fits_with_error_margin(point, self._request):
             self._step_times[layout] = step_time(point)
+        pass_ratio = step_time(point) / pool_entry.estimate.pipeline_time
+        self._pass_correction = min(self._pass_correction, _MIN_CORRECTION * pass_ratio)
         self._record_correction(layout, step_time(point) / pool_entry.estimate.time)
         return point
 
@@ -414,6 +420,7 @@ class LayoutOptimizer:
         self._default_correction = min(self._base_corrections.values())
         if len(self._base_corrections) == 1 and self._is_lockstep:
             self._default_correction = min(self._default_correction, 1.0)
+        self._candidates.time_to_beat = self._best_time / self._default_correction
         for pool_entry in (*self._pool, *self._near_oom):
             _update_nearest(pool_entry, layout, correction)
 

@@ -13,7 +13,7 @@ arXiv:2401.10241, table 2 (zero bubble); DeepSeek-AI, arXiv:2412.19437, table 2.
 
 from __future__ import annotations
 
-from typing import NamedTuple
+from typing import NamedTuple, TypeVar
 
 import numpy as np
 
@@ -22,7 +22,10 @@ from rehearsal.simulator.analyses.search.parallel_layout import Layout
 from rehearsal.simulator.primitives.schedules.registry import SCHEDULES
 from rehearsal.topologies.units import Bytes, Count, Ratio, Seconds
 
-PAIRED_OVERLAP_FRACTION: Ratio = 0.45
+Times = TypeVar("Times", Seconds, CostTable)
+"""The time of the mean rank, or of each rank."""
+
+_PAIRED_OVERLAP_FRACTION: Ratio = 0.45
 """Fraction of the communication of two paired passes that compute hides, at best.
 
 The passes take turns in a fixed order, whatever the length of each turn.
@@ -85,11 +88,7 @@ def estimate_pipeline(
     rank_costs = _costs_by_rank(layout, stage_costs)
     forward, backward = rank_costs[:, CostColumn.FORWARD], rank_costs[:, CostColumn.BACKWARD]
     compute_time, pass_time = rank_costs[:, CostColumn.COMPUTE], forward + backward
-    steady_time = pass_time
-    if conditions.has_paired_passes:
-        paired_fraction = max(1 - pp_size / num_microbatches, 0.0)
-        hideable_time = np.minimum(compute_time, pass_time - compute_time)
-        steady_time = pass_time - paired_fraction * PAIRED_OVERLAP_FRACTION * hideable_time
+    steady_time = pass_time - _hidden_time(pp_size, pass_time, compute_time, conditions)
     if layout.chunks > 1:
         stage_times = stage_costs[:, CostColumn.FORWARD] + stage_costs[:, CostColumn.BACKWARD]
         excess_time = max(layout.chunks * stage_times[:-1].max() - pass_time.max(), 0.0)
@@ -130,6 +129,57 @@ def estimate_pipeline(
     )
 
 
+def bound_pipeline_time(
+    layout: Layout, costs: LayerCosts, conditions: PipelineConditions
+) -> Seconds:
+    """Return a lower bound on the time of `estimate_pipeline` for equal or balanced stages [s]."""
+    pp_size, send_time = layout.pipeline, conditions.send_time
+    forward, backward, wgrad_time, compute_time, *_, host_time = (costs.total / pp_size).tolist()
+    pass_time = forward + backward + (conditions.straggler_factor - 1) * compute_time
+    steady_time = pass_time - _hidden_time(pp_size, forward + backward, compute_time, conditions)
+    num_sends = 2 * layout.stages_per_rank  # an end stage blocks for one fewer
+    exposed_sends = (
+        num_sends - 1 if conditions.has_blocking_sends else num_sends * conditions.overlap_slowdown
+    )
+    sends_time = exposed_sends * send_time
+    # DualPipe's ranks hold the mean of two stages.
+    imbalance = 1.0 if layout.schedule == "dualpipe" else costs.bound_imbalance(pp_size)
+    # A lighter last rank makes up for at most this part of its wait for the rank before it.
+    num_waits = pp_size - 1 - (1 - 1 / pp_size)
+    fill_time = num_waits * _exposed_time(layout, forward, pass_time, wgrad_time, send_time)
+    mean_time = conditions.num_microbatches * max(steady_time + sends_time, host_time) + fill_time
+    return float(
+        max(mean_time, conditions.num_microbatches * (imbalance * steady_time + sends_time))
+    )
+
+
+def _hidden_time(
+    pp_size: int, pass_time: Times, compute_time: Times, conditions: PipelineConditions
+) -> Times | Seconds:
+    """Return the communication time that paired passes hide, per micro-batch [s]."""
+    if not conditions.has_paired_passes:
+        return 0.0
+    paired_fraction = max(1 - pp_size / conditions.num_microbatches, 0.0)
+    hideable_time = np.minimum(compute_time, pass_time - compute_time)
+    return paired_fraction * _PAIRED_OVERLAP_FRACTION * hideable_time
+
+
+def _exposed_time(
+    layout: Layout, forward: Times, pass_time: Times, wgrad_time: Times, send_time: Seconds
+) -> Times:
+    """Return how long the ranks after a rank wait for it, at the start and end of a step [s]."""
+    match layout.schedule:
+        case "zb-h1" | "zb-auto":
+            return np.maximum(pass_time - 2 * wgrad_time, forward) + send_time
+        case "zb-h2":
+            return np.maximum(pass_time - 3 * wgrad_time, forward) + send_time
+        case "zb-v" | "dualpipe-v":
+            return forward / 2 + send_time
+        case "dualpipe":
+            return forward / 2
+    return pass_time / layout.stages_per_rank + 2 * send_time
+
+
 def _costs_by_rank(layout: Layout, stage_costs: CostTable) -> CostTable:
     """Sum the virtual stages' time and memory per micro-batch for each pipeline rank."""
     pp_size, rank_costs = layout.pipeline, stage_costs
@@ -163,17 +213,7 @@ def _pipeline_time(
             steady_time + 2 * send_time * conditions.overlap_slowdown, send_time
         )
     steady_time = np.maximum(steady_time, rank_costs[:, CostColumn.HOST_TIME])
-    match layout.schedule:
-        case "zb-h1" | "zb-auto":
-            exposed_time = np.maximum(pass_time - 2 * wgrad_time, forward) + conditions.send_time
-        case "zb-h2":
-            exposed_time = np.maximum(pass_time - 3 * wgrad_time, forward) + conditions.send_time
-        case "zb-v" | "dualpipe-v":
-            exposed_time = forward / 2 + conditions.send_time
-        case "dualpipe":
-            exposed_time = forward / 2
-        case _:
-            exposed_time = pass_time / num_chunks + 2 * conditions.send_time
+    exposed_time = _exposed_time(layout, forward, pass_time, wgrad_time, conditions.send_time)
     fill_time = exposed_time.cumsum() - exposed_time
     time = float((num_microbatches * steady_time + fill_time).max())
     # The first micro-batch's round trip bounds steps with few micro-batches.

@@ -1,0 +1,108 @@
+"""The bounds and shortcuts that let a search's queue skip most layouts."""
+
+from collections import Counter
+from itertools import islice, pairwise
+
+import pytest
+
+from rehearsal import Plan
+from rehearsal.simulator.analyses.search import layout_estimator
+from rehearsal.simulator.analyses.search.candidate_queue import CandidateQueue
+from rehearsal.simulator.analyses.search.layout_estimator import LayoutEstimator
+from rehearsal.simulator.analyses.search.parallel_layout import LAYOUT_KEYS
+from rehearsal.simulator.analyses.search.request import SearchRequest
+from rehearsal.simulator.analyses.search.space import LayerLayout, SearchSpace
+from rehearsal.simulator.planning.libraries.application import check_library_support
+from rehearsal.simulator.prediction.resolve import resolve_plan
+
+GPU_MEMORY = 80e9
+
+
+def make_space(model, library=None, link="infiniband-hdr", nodes=4, pinned=()):
+    plan = Plan.from_mapping(
+        {
+            "model": {"name": model},
+            "batch": {"global": 16 * nodes, "micro": 1},
+            "training": {"library": library} if library else {},
+            "cluster": {"device": "h100", "nodes": nodes, "gpus_per_node": 4},
+        },
+        {"cluster.network.link": link},
+    )
+    request = SearchRequest(
+        resolved=resolve_plan(plan),
+        nodes=(nodes,),
+        objective="time",
+        pinned=frozenset(pinned),
+        margin=0.0,
+        limits={},
+        library=library,
+    )
+    return SearchSpace(request, nodes)
+
+
+def make_queue(space):
+    return CandidateQueue(LayoutEstimator(space), GPU_MEMORY, Counter())
+
+
+def iter_candidates(queue):
+    while queue.lower_bound < float("inf"):
+        if candidate := queue.advance():
+            yield candidate
+
+
+@pytest.mark.parametrize(
+    ("model", "library", "link", "expert"),
+    [
+        pytest.param("llama3-8b", None, "ethernet-100", 1, marks=pytest.mark.slow),  # a heavy head
+        ("llama3-8b", "megatron-lm", "ethernet-100", 1),  # blocking sends
+        pytest.param("gpt2-xl", None, "infiniband-hdr", 1, marks=pytest.mark.slow),
+        pytest.param("llama3-70b", None, "infiniband-hdr", 1, marks=pytest.mark.slow),
+        pytest.param("deepseek-v2-lite", None, "ethernet-100", 2, marks=pytest.mark.slow),
+        pytest.param("deepseek-v3", None, "infiniband-hdr", 2, marks=pytest.mark.slow),
+    ],
+)
+def test_the_bound_on_a_pipelines_time_is_below_and_near_its_estimate(model, library, link, expert):
+    space = make_space(model, library, link)
+    queue = make_queue(space)
+    estimator, ratios = queue.estimator, []
+    for layout in space.pipelines(LayerLayout(1, 1, expert, None, False, 1, "none")):
+        for scheduled in space.schedules(layout):
+            bound = estimator.bound_time(scheduled, has_sends=True)
+            assert estimator.bound_time(scheduled) <= bound
+            estimates = map(estimator.estimate_layout_pipeline, queue.stage_variants(scheduled))
+            ratios += [bound / estimate.time for estimate in estimates]
+    assert len(ratios) > 10
+    assert max(ratios) <= 1.01  # unequal blocks differ in their share of communication, too
+    assert sorted(ratios)[len(ratios) // 2] > 0.85
+
+
+@pytest.mark.slow
+def test_the_queue_yields_the_same_layouts_without_its_bounds(monkeypatch):
+    def list_times():
+        queue = make_queue(make_space("llama3-8b", "megatron-lm", pinned=("context", "micro")))
+        return [estimate.time for _, estimate in islice(iter_candidates(queue), 30)]
+
+    times = list_times()
+    assert all(earlier <= 1.001 * later for earlier, later in pairwise(times))
+    bound = layout_estimator.bound_pipeline_time
+    monkeypatch.setattr(layout_estimator, "bound_pipeline_time", lambda *args: bound(*args) / 2)
+    assert times == pytest.approx(list_times(), rel=1e-3)
+
+
+@pytest.mark.parametrize("library", ["deepspeed", "megatron-lm", "torchtitan"])
+def test_asking_about_some_keys_agrees_with_the_full_check_of_a_library(library):
+    space = make_space("llama3-8b", library)
+    (base, *_) = space.pipelines(LayerLayout(1, 1, 1, None, False, 1, "none"))
+    changes = [
+        {"pipeline": 2, "data": 8, "schedule": "zb-h1"},
+        {"pipeline": 2, "data": 8, "zero": 3, "shard": 8, "stages": (15, 17)},
+        {"context": 16, "data": 1, "context_method": "ulysses", "recompute": "operators"},
+        {"tensor": 2, "data": 8, "zero": 1, "shard": 2, "recompute": "selective"},
+    ]
+    answers = set()
+    for layout in (base._replace(**values) for values in changes):
+        issues = check_library_support(space.build_unvalidated_plan(layout))
+        for field, key in LAYOUT_KEYS.items():
+            answers.add(is_supported := space.supports(layout, (field,)))
+            assert is_supported == all(issue.key != key for issue in issues), (layout, field)
+    assert answers == {True, False}
