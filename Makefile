@@ -5,6 +5,8 @@ PYTHON ?= $(shell command -v python3.11 || command -v python3)
 VENV := .venv
 BIN := $(VENV)/bin
 PIP := $(BIN)/python -m pip install --quiet --disable-pip-version-check -c constraints.txt $(PIP_ARGS)
+# For those who run pytest itself under PYTHONDONTWRITEBYTECODE.
+COMPILE := $(BIN)/python -m compileall -q -j 0 simulator models topologies calibration
 # A file stays on one worker, so that its tests share their fixtures and cached predictions.
 PYTEST := $(BIN)/pytest -p tests.cpu_report --dist loadfile --no-loadscope-reorder
 NOTEBOOK_TESTS := --nbmake --nbmake-timeout=300 notebooks
@@ -26,6 +28,13 @@ TORCH := torch==$(shell sed -n 's/^torch==//p' constraints.txt)+cpu
 TORCH_INDEX ?= https://download.pytorch.org/whl/cpu
 endif
 
+# `demo`, `study` and `test` need few packages. All goals of one call share the largest install,
+# so that `make -j` never runs two pips in one environment.
+LIGHT_STAMP := $(VENV)/$(if $(filter test,$(MAKECMDGOALS)),quick,core).stamp
+ifneq ($(filter-out demo study test clean,$(MAKECMDGOALS)),)
+LIGHT_STAMP := $(VENV)/dev.stamp
+endif
+
 # Without bytecode, each worker and each process that a test starts would compile its imports again.
 unexport PYTHONDONTWRITEBYTECODE
 # Exported launch scripts read this variable too, and must run in the virtual environment.
@@ -36,11 +45,11 @@ test test-gate test-slow test-cuda test-oldest test-all regenerate: export OMP_N
 .PHONY: demo study notebooks regenerate test test-gate test-slow test-all test-export browser
 .PHONY: test-cuda test-oldest compiler gate check lint types clean
 
-demo: $(VENV)/core.stamp
+demo: $(LIGHT_STAMP)
 	$(BIN)/simulate plans/llama3-70b-64gpu.toml
 
 # Data parallelism over graphs and links: study.csv and study.svg.
-study: $(VENV)/core.stamp
+study: $(LIGHT_STAMP)
 	$(BIN)/simulate scale plans/scaling-*.toml --weak \
 	  --over cluster.nodes=1,8,16,64 \
 	  --over cluster.network.topology=ring,wheel,random \
@@ -57,7 +66,7 @@ regenerate: $(VENV)/dev.stamp
 	@$(BIN)/python -m tests.golden
 
 # Tests of up to about 0.1 s each, without torch.
-test: $(VENV)/dev.stamp
+test: $(LIGHT_STAMP)
 	$(PYTEST) -n 2 -m 'not slow' tests $(PYTEST_ARGS)
 
 # The slow comparisons with generated files. Collecting all tests also finds broken imports.
@@ -144,9 +153,11 @@ gate: $(VENV)/dev.stamp
 	  grep -E '^(FAILED|ERROR) ' build/gate/$$part.log || cat build/gate/$$part.log; \
 	done; exit $$status
 
-# The nested makes do not see PYTHON, so the environment is created here. Both installs then overlap.
+# The nested makes do not see PYTHON, so the environment is created here. The quick tests run before
+# the rest is installed, so that one that needs more fails. The two large installs then overlap.
 check: $(BIN)/python
-	$(MAKE) -j 3 gate browser $(VENV)/newest.stamp
+	$(MAKE) test
+	$(MAKE) -j 3 gate browser $(VENV)/newest.stamp GATE_PARTS='$(filter-out test,$(GATE_PARTS))'
 	$(MAKE) test-slow
 	$(MAKE) test-cuda MOCK_GPU_ARGS="-m 'not exhaustive'" PYTEST_ARGS=--reduced
 	@$(BIN)/python -m tests.cpu_report
@@ -171,15 +182,21 @@ $(VENV)/core.stamp: $(BIN)/python pyproject.toml constraints.txt
 	$(PIP) -e '.[sweep]'
 	touch $@
 
+$(VENV)/quick.stamp: $(BIN)/python pyproject.toml constraints.txt
+	@echo "installing Rehearsal and the tools of the quick tests into $(VENV), without torch"
+# Compiling every module would double the time. The first run compiles the few that it imports.
+	$(PIP) --no-compile -e '.[quick-test]'
+	$(COMPILE)
+	touch $@ $(VENV)/core.stamp
+
 $(VENV)/dev.stamp: $(BIN)/python pyproject.toml constraints.txt
 	@echo "installing Rehearsal, its test tools and $(or $(TORCH),torch) into $(VENV)"
 ifdef TORCH
 	$(PIP) --no-deps '$(TORCH)' 2>/dev/null || $(PIP) --no-deps --index-url $(TORCH_INDEX) '$(TORCH)'
 endif
 	$(PIP) -e '.[dev]'
-# For those who run pytest itself under PYTHONDONTWRITEBYTECODE.
-	$(BIN)/python -m compileall -q -j 0 simulator models topologies calibration
-	touch $@ $(VENV)/core.stamp
+	$(COMPILE)
+	touch $@ $(VENV)/quick.stamp $(VENV)/core.stamp
 
 # Each other release of torch gets an environment of its own, about 6 GB. The arguments are its
 # folder and the releases to install. The import compiles torch once, instead of in every worker.

@@ -5,6 +5,7 @@ import os
 import sys
 from contextlib import contextmanager
 from functools import cache
+from importlib import import_module
 from pathlib import Path
 
 import pytest
@@ -74,6 +75,9 @@ def pytest_addoption(parser):
 
 def pytest_configure(config):
     sample_sizes.is_reduced = config.option.reduced
+    if is_everyday_suite(config):
+        # `make test` installs only the extra `quick-test`, and a skip would hide a missing package.
+        pytest.importorskip = lambda name, *_, **__: import_module(name)
 
 
 def pytest_ignore_collect(collection_path, config):
