@@ -22,7 +22,7 @@ from rehearsal.simulator.output.plot.style import (
 )
 from rehearsal.simulator.output.reporting.labels import MIN_VISIBLE_FRACTION
 from rehearsal.simulator.output.reporting.table_formatting import format_seconds
-from rehearsal.simulator.prediction.sweeping.points import PointMetrics, SweepPoint, get_run_totals
+from rehearsal.simulator.prediction.sweeping.points import PointMetrics, SweepPoint, get_run
 from rehearsal.topologies.units import Ratio, Seconds, convert_to_unit
 
 REFERENCE_LINE_STYLE: dict[str, Any] = {
@@ -126,7 +126,7 @@ def draw_step_bars(axes: Axes, points: Sequence[SweepPoint], labels: Sequence[st
     axes.set_ylim(len(points) - 0.45, -0.55)
     axes.tick_params(axis="y", length=0)
     axes.spines["left"].set_visible(False)
-    has_long_text = any(map(get_run_totals, points)) or not all(row.fits for row in rows)
+    has_long_text = any(map(get_run, points)) or not all(row.fits for row in rows)
     axes.set_xlim(0, (1.55 if has_long_text else 1.15) * convert_to_unit(limit, unit))
     is_cut = any(metrics.step_time_s > limit for metrics in rows)
     axes.set_xlabel(f"step time [{unit}]" + "; bars with a break are cut off" * is_cut)
@@ -138,7 +138,7 @@ def _describe_bar(point: SweepPoint, metrics: PointMetrics) -> str:
         return f"{time}  {point.status.replace('_', ' ')}"
     return (
         f"{time}; {DURATION.format_cell(point)}, {COST.format_cell(point)}"
-        if get_run_totals(point)
+        if get_run(point)
         else time
     )
 

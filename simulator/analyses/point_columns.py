@@ -18,7 +18,6 @@ from rehearsal.simulator.prediction.sweeping.points import (
     RunFigures,
     SweepPoint,
     get_run,
-    get_run_totals,
     short_names,
 )
 from rehearsal.topologies.units import (
@@ -61,9 +60,14 @@ def _share_column(key: str, heading: str, component: str, priority: int) -> Poin
 
 
 def _run_column(key: str, heading: str | None = None, **options: Any) -> PointColumn:
-    """Declare a column of a point's `RunFigures`; the bounds have no heading."""
-    get = get_run_totals if heading else get_run
-    return Column(key, heading, lambda point: getattr(get(point) or RunFigures(), key), **options)
+    """Declare a column of a point's `RunFigures`."""
+    return Column(
+        key, heading, lambda point: getattr(get_run(point) or RunFigures(), key), **options
+    )
+
+
+def _run_bound_column(key: str) -> PointColumn:
+    return metric_column(key, get=lambda metrics: metrics.run and getattr(metrics.run, key))
 
 
 def format_interval(bounds: Iterable[float], format_bound: Callable[[float], str]) -> str:
@@ -85,7 +89,7 @@ def _get_duration_interval(metrics: PointMetrics) -> tuple[float, float] | None:
 
 def get_cost_interval(point: SweepPoint) -> tuple[float, float] | None:
     """Return the 90 % prediction interval of a run's cost, if it has a price."""
-    run = get_run(point)
+    run = point.measures.run if point.measures else None
     if run and run.cost_low_usd and run.cost_high_usd:
         return run.cost_low_usd, run.cost_high_usd
     return None
@@ -141,7 +145,7 @@ DURATION = _run_column(
     "duration",
     format=format_duration,
     role="answer",
-    explain_missing=lambda point: "endless" if get_run_totals(point) else "-",
+    explain_missing=lambda point: "endless" if get_run(point) else "-",
 )
 COST = _run_column(
     "cost_usd", "cost", format=format_dollars, explain_missing=_if_run_ends("no price")
@@ -164,10 +168,7 @@ _RUN_COLUMNS = (
     COST,
     GOODPUT,
     ENERGY,
-    _run_column("duration_low_s"),
-    _run_column("duration_high_s"),
-    _run_column("cost_low_usd"),
-    _run_column("cost_high_usd"),
+    *map(_run_bound_column, ("duration_low_s", "duration_high_s", "cost_low_usd", "cost_high_usd")),
     _run_column("run_note"),
 )
 
@@ -277,8 +278,7 @@ def list_retry_warnings(points: Iterable[SweepPoint]) -> list[str]:
 
 def format_run_notes(points: Iterable[SweepPoint]) -> list[str]:
     """Return one sentence for each reason why a duration or cost is missing."""
-    runs = map(get_run_totals, points)
-    notes = dict.fromkeys(run.run_note for run in runs if run and run.run_note)
+    notes = dict.fromkeys(run.run_note for run in map(get_run, points) if run and run.run_note)
     return [f"{note[0].upper()}{note[1:]}." for note in notes]
 
 

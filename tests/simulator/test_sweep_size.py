@@ -35,7 +35,8 @@ def _forbid_listing(monkeypatch):
         (lambda: scale([COLLECTIVE, COLLECTIVE], HALF), "2 plans x"),
         (lambda: scale(PLAN, HALF, variants={"a": {}, "b": {}}), "2 values of variant x"),
         (lambda: scale(PLAN, {**HALF, ("tp", "pp"): [(1, 2), (2, 1)]}), r"2 values of tp\+pp"),
-        (lambda: search(PLAN, over=MILLIONS), "4,000,000 points"),
+        (lambda: search(PLAN, over=HALF), "160,000 points.*at most 12,000"),
+        (lambda: search(PLAN, nodes=range(1, 10**9)), "999,999,999 values of nodes"),
         (lambda: learn([PLAN, PLAN], over=THOUSANDS), "20,000 points.*at most 12,000"),
         (lambda: reduce_comparison([("a", PLAN), ("b", PLAN)], THOUSANDS), "at most 12,000"),
     ],
@@ -52,6 +53,12 @@ def test_the_command_raises_an_error_with_exit_code_2(tmp_path):
     error = CliRunner().invoke(cli, ["scale", str(tmp_path / "plan.toml"), *over]).exception
     assert isinstance(error, TooExpensive)
     assert error.exit_code == 2
+
+
+def test_the_node_counts_of_a_search_multiply_its_clusters(monkeypatch):
+    monkeypatch.setattr(sweep, "product", lambda *_: [])
+    with pytest.raises(TooExpensive, match="1,000 values of gpus_per_node x 1,000 values of nodes"):
+        search(PLAN, over={"gpus_per_node": range(1, 1001)}, nodes=range(1, 1001))
 
 
 def test_a_higher_cpu_time_limit_allows_more_points(monkeypatch):

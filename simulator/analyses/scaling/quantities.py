@@ -17,7 +17,7 @@ from rehearsal.simulator.output.table import Column
 from rehearsal.simulator.prediction.sweeping.points import (
     SweepPoint,
     are_comparable,
-    get_run_totals,
+    get_run,
 )
 from rehearsal.topologies.units import Ratio
 
@@ -135,7 +135,7 @@ def choose_quantity(
         return "throughput"
     # Weak scaling for a number of steps would train on more tokens at each size.
     is_same_run = not (size_axes and scalings[0].plan.run and scalings[0].plan.run.steps)
-    has_durations = all(run and run.duration_s for run in map(get_run_totals, points))
+    has_durations = all(run and run.duration_s for run in map(get_run, points))
     return "duration" if points and has_durations and is_same_run else "step_time"
 
 

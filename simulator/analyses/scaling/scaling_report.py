@@ -47,7 +47,7 @@ from rehearsal.simulator.prediction.sweeping.point_ranges import complete_ranges
 from rehearsal.simulator.prediction.sweeping.points import (
     SweepPoint,
     are_comparable,
-    get_run_totals,
+    get_run,
 )
 from rehearsal.topologies.units import Ratio
 
@@ -93,7 +93,7 @@ def build_view(scalings: Sequence[ScalingData], *, has_energy: bool = False) -> 
     name = first.quantity or choose_quantity(scalings, grid, quantities)
     # A table of several keys has no room for a further column.
     if (has_energy or first.shows_energy) and len(grid.axes) > 1 and not first.quantity:
-        name = "energy" if any(map(get_run_totals, grid.points.values())) else name
+        name = "energy" if any(map(get_run, grid.points.values())) else name
     remarks = ["weak scaling"] * first.is_weak
     remarks += [f"{first.engine} engine"] * (first.engine != "event")
     # A swept model replaces the one after which an untitled plan is named.
@@ -135,7 +135,7 @@ def _list_columns(
 ) -> list[columns.PointColumn]:
     """Return the figures of a point's row."""
     points, quantities = [*view.grid.points.values()], list_quantities(scalings)
-    keys, has_run = scalings[0].changed_keys, any(map(get_run_totals, points))
+    keys, has_run = scalings[0].changed_keys, any(map(get_run, points))
     nouns = {cluster_noun(point.plan.cluster) for point in points if point.plan}
     devices = f"{nouns.pop() if len(nouns) == 1 else 'device'}s"
     figures = [

@@ -178,7 +178,7 @@ def expand_sweep(
     over = to_builtin_types(over)
     if issues := list(_iter_sweep_issues(over, tables, weak=weak)):
         raise PlanError(issues, "the request")
-    _check_size(over, num_plans, point_time)
+    check_sweep_size(over, num_plans, point_time)
     values_by_group = {_canonical_keys(group, tables): values for group, values in over.items()}
     assignments_by_group = (
         [list(zip(group, value if len(group) > 1 else (value,), strict=True)) for value in values]
@@ -191,7 +191,9 @@ def expand_sweep(
     ]
 
 
-def _check_size(over: SweepValues, num_plans: int, point_time: Seconds) -> None:
+def check_sweep_size(
+    over: SweepValues, num_plans: int = 1, point_time: Seconds = _MIN_POINT_TIME
+) -> None:
     """Refuse a sweep that could not finish, before its points take any memory."""
     counts = {"plans": num_plans} if num_plans > 1 else {}
     for group, values in over.items():

@@ -84,7 +84,7 @@ def describe_winner(name: str, point: SweepPoint, goal: Goal, scope: str) -> str
         scope: What qualifies the claim, such as ` within the limits`.
     """
     assert point.measures
-    run, uncertain = get_run(point), _GOALS["time"]
+    run, uncertain = point.measures.run, _GOALS["time"]
     bounds = [*map(format_seconds, point.measures.interval_s)]
     if run and run.cost_high_usd and goal.column is COST:
         uncertain, bounds = goal, [*map(COST.format, (run.cost_low_usd, run.cost_high_usd))]

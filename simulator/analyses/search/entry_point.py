@@ -7,19 +7,18 @@ from dataclasses import replace
 from typing import TypedDict, Unpack, overload
 
 from rehearsal.simulator.analyses.scaling.named_variants import Variants, add_variants
-from rehearsal.simulator.analyses.scaling.sweep import SweepValues
+from rehearsal.simulator.analyses.scaling.sweep import SweepValues, check_sweep_size
 from rehearsal.simulator.analyses.search.hardware_result import HardwareSearch
 from rehearsal.simulator.analyses.search.hardware_search import search_hardware
 from rehearsal.simulator.analyses.search.layout_search import search_layouts
 from rehearsal.simulator.analyses.search.request import Objective, SearchOptions
 from rehearsal.simulator.analyses.search.search_input import SearchInput
 from rehearsal.simulator.analyses.search.search_result import Search
-from rehearsal.simulator.analyses.standard_errors import add_standard_errors
 from rehearsal.simulator.planning.plan_source import PlanSource
 from rehearsal.simulator.planning.tables.short_keys import expand_key
 from rehearsal.simulator.planning.text.builtin_types import to_builtin_types
 from rehearsal.simulator.planning.text.overrides import Overrides
-from rehearsal.simulator.prediction.sweeping.executor import SweepExecutor
+from rehearsal.simulator.prediction.sweeping.point_ranges import NOISE, complete_ranges, with_ranges
 from rehearsal.topologies.units import Ratio, Seconds
 
 DEFAULT_MEMORY_MARGIN: Ratio = 0.05
@@ -111,6 +110,8 @@ def search(  # noqa: PLR0913 - public API
     nodes, keep, margin, within, budget = to_builtin_types((nodes, keep, margin, within, budget))
     keep = [expand_key(key) for key in ([keep] if isinstance(keep, str) else keep)]
     search_input = SearchInput.from_source(plan, overrides, keep)
+    if isinstance(nodes, Sequence):
+        check_sweep_size({"nodes": nodes})
     options = SearchOptions(
         objective=objective,
         nodes=[nodes] if isinstance(nodes, int) else nodes,
@@ -127,9 +128,9 @@ def search(  # noqa: PLR0913 - public API
     result = replace(search_layouts(search_input, options), shows_energy=energy)
     if result.is_interrupted or not search_input.plan.is_run:
         return result
+    points = [with_ranges(point, [NOISE]) for point in result.points]
     try:
-        with SweepExecutor(on) as executor:
-            points = add_standard_errors(result.points, executor, is_fresh=fresh)
+        complete_ranges(points, [NOISE], on)  # the table shows them
     except KeyboardInterrupt:
         return replace(result, is_interrupted=True)
     own = next(new for old, new in zip(result.points, points, strict=True) if old is result.own)

@@ -10,7 +10,9 @@ from typing import Any
 
 from rehearsal.simulator.analyses.scaling.named_variants import expand_variant
 from rehearsal.simulator.analyses.scaling.sweep import (
+    MIN_ANALYSIS_TIME,
     SweepValues,
+    check_sweep_size,
     dropped_option_notes,
     expand_sweep,
 )
@@ -26,11 +28,10 @@ from rehearsal.simulator.analyses.search.training_budget import (
     canonical_metric,
     list_exceeded_limits,
 )
-from rehearsal.simulator.analyses.standard_errors import add_standard_errors
 from rehearsal.simulator.errors import PlanError, PlanIssue
 from rehearsal.simulator.planning.variants import Variant
 from rehearsal.simulator.prediction.budget.price_and_power import list_unpriced_devices
-from rehearsal.simulator.prediction.sweeping.executor import SweepExecutor
+from rehearsal.simulator.prediction.sweeping.point_ranges import NOISE, complete_ranges, with_ranges
 from rehearsal.simulator.prediction.sweeping.points import format_settings, get_run
 from rehearsal.simulator.process.progress import Progress
 from rehearsal.topologies.units import Seconds
@@ -48,7 +49,9 @@ def search_hardware(
     Raises:
         PlanError: an invalid argument or plan.
     """
-    start_time, all_settings = time.monotonic(), expand_sweep(over)
+    start_time, all_settings = time.monotonic(), expand_sweep(over, point_time=MIN_ANALYSIS_TIME)
+    if options.nodes:  # a search may skip most node counts, so they count as cheap points
+        check_sweep_size({**over, "nodes": options.nodes})
     all_changes = [*map(expand_variant, all_settings)]
     if (
         any(LAYOUT_KEYS["nodes"] in changes for changes in all_changes)
@@ -85,7 +88,7 @@ def search_hardware(
             search = search_layouts(variant, own_options)
             limits |= search.request.limits
             result = _build_result(settings, search, lacks_price=lacks_price)
-            results.append(_with_standard_error(result, is_fresh=options.fresh))
+            results.append(_with_standard_error(result))
             if results[-1].search and results[-1].search.is_interrupted:
                 break
     notes = tuple(dropped_option_notes(search_input.plan, all_changes))
@@ -129,12 +132,12 @@ def _build_result(
     return HardwareResult(settings=settings, search=search, point=point, excluded=excluded)
 
 
-def _with_standard_error(result: HardwareResult, *, is_fresh: bool) -> HardwareResult:
+def _with_standard_error(result: HardwareResult) -> HardwareResult:
     if not (result.search and result.point) or result.search.is_interrupted:
         return result
+    point = with_ranges(result.point, [NOISE])
     try:
-        with SweepExecutor() as executor:
-            (point,) = add_standard_errors([result.point], executor, is_fresh=is_fresh)
+        complete_ranges([point], [NOISE])
     except KeyboardInterrupt:
         return replace(result, search=replace(result.search, is_interrupted=True))
     return replace(result, point=point)

@@ -180,14 +180,12 @@ def are_comparable(points: Iterable[SweepPoint], *, on_any_size: bool = False) -
 
 
 def get_run(point: SweepPoint) -> RunFigures | None:
-    """Return the figures of a point's whole run; None without `[run]` or a prediction."""
-    return point.measures.run if point.measures else None
+    """Return the totals of a point's whole run; None without `[run]` or a prediction.
 
-
-def get_run_totals(point: SweepPoint) -> RunFigures | None:
-    """Like `get_run`, but the bounds may be missing, since they can cost further predictions."""
-    source = getattr(point.measures, "source", None)
-    return source.known.run if source else get_run(point)
+    Read their bounds from `point.measures.run`, which may predict further steps.
+    """
+    source = getattr(point.measures, "source", None)  # of lazy metrics
+    return source.known.run if source else point.measures.run if point.measures else None
 
 
 def short_names(keys: tuple[str, ...]) -> dict[str, str]:
