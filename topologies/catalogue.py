@@ -169,14 +169,12 @@ def _find_entry(kind: str, name: str) -> dict[str, Any]:
     """Return the parsed catalogue file of a device or link, found by name or else by alias."""
     if name in _ENTRY_NAMES[kind]:
         return read_catalogue_file(kind, name)
-    aliases = {
-        alias: entry
-        for entry in _ENTRY_NAMES[kind]
-        for alias in read_catalogue_file(kind, entry)["aliases"]
-    }
-    if name in aliases:
-        return read_catalogue_file(kind, aliases[name])
-    valid_names = [*_ENTRY_NAMES[kind], *aliases]
+    valid_names = [*_ENTRY_NAMES[kind]]
+    # Parsing all files is slow, and most aliases are the start of their entry's name.
+    for entry in sorted(valid_names, key=lambda entry: not entry.startswith(name)):
+        if name in (aliases := read_catalogue_file(kind, entry)["aliases"]):
+            return read_catalogue_file(kind, entry)
+        valid_names += aliases
     if (canonical_name := match_name(name, valid_names)) is not None:
         return _find_entry(kind, canonical_name)
     suggestions = suggest_names(name, valid_names)[:3]

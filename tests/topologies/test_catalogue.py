@@ -8,6 +8,7 @@ from pathlib import Path
 import pytest
 
 from rehearsal import Plan, simulate, topologies
+from rehearsal.topologies import catalogue
 from rehearsal.topologies import price_and_carbon as rental
 from rehearsal.topologies.catalogue import (
     UnknownHardwareError,
@@ -218,6 +219,15 @@ def test_mi250x_gcd_is_half_of_the_board():
     assert die.memory == board.memory / 2
     assert die.memory_bandwidth == board.memory_bandwidth / 2
     assert die.num_units * 2 == board.num_units
+
+
+def test_usual_alias_is_found_without_parsing_other_devices(monkeypatch):
+    names, read = [], catalogue.read_catalogue_file
+    monkeypatch.setattr(
+        catalogue, "read_catalogue_file", lambda kind, name: names.append(name) or read(kind, name)
+    )
+    assert catalogue._find_entry("devices", "h100")["name"] == "h100-sxm5-80gb"
+    assert all(name.startswith("h100") for name in names)
 
 
 def test_alias_gives_same_device_or_link_as_full_name():
