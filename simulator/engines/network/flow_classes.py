@@ -98,34 +98,28 @@ class CoupledClassSolver:
         if size <= 0:
             on_arrival(None)
             return
-        self._advance()
-        flows = self._classes[flow_class]
-        heappush(flows.ends, (flows.virtual_bytes + size, next(self._tie_breaker), on_arrival))
+        flows, now = self._classes[flow_class], self._clock.now
+        end = flows.virtual_bytes + (now - self._last_update) * flows.rate + size
+        heappush(flows.ends, (end, next(self._tie_breaker), on_arrival))
         self._num_flows[flow_class] += 1
-        self._update_rates()
+        self._update(now)
 
-    def _advance(self) -> None:
-        """Add the bytes that a flow of each class has sent since the last update."""
-        now = self._clock.now
-        if elapsed := now - self._last_update:
-            self._last_update = now
-            for flows in self._classes:
-                flows.virtual_bytes += elapsed * flows.rate
-
-    def _update_rates(self) -> None:
-        """Recompute the rates and set a timer for the first flow to end.
+    def _update(self, now: Seconds) -> None:
+        """Add the bytes sent since the last update, change the rates, and time the first end.
 
         A timer that fires too early just checks again, so it is reset only to an earlier time.
         """
-        rates = self._fair_rates(*self._num_flows)
-        time_to_next_end = _INFINITY
+        elapsed, self._last_update = now - self._last_update, now
+        rates, time_to_next_end = self._fair_rates(*self._num_flows), _INFINITY
         for flows in self._classes:
+            if not flows.ends:
+                flows.virtual_bytes = flows.rate = 0.0  # restart the count to keep its precision
+                continue
+            flows.virtual_bytes += elapsed * flows.rate
             flows.rate = rates[flows.index]
-            if flows.ends:
-                time_left = (flows.ends[0][0] - flows.virtual_bytes) / flows.rate
-                if time_left < time_to_next_end:  # noqa: PLR1730 - a call of min() costs as much as the rest
-                    time_to_next_end = time_left
-        now = self._last_update
+            time_left = (flows.ends[0][0] - flows.virtual_bytes) / flows.rate
+            if time_left < time_to_next_end:  # noqa: PLR1730 - a call of min() costs as much as the rest
+                time_to_next_end = time_left
         end = now + time_to_next_end
         if end < self._timer_time:
             self._timer_time = end
@@ -136,18 +130,13 @@ class CoupledClassSolver:
         # Timers cannot be cancelled, so a superseded one still fires.
         if timer_time != self._timer_time:
             return
-        self._timer_time = _INFINITY
-        self._advance()
-        tolerance = _TIME_TOLERANCE * self._last_update or _MIN_TIME
-        arrivals = []
+        self._timer_time, now, arrivals = _INFINITY, self._clock.now, []
+        elapsed = now - self._last_update + (_TIME_TOLERANCE * now or _MIN_TIME)
         for flows in self._classes:
-            ends = flows.ends
-            while ends and ends[0][0] <= flows.virtual_bytes + flows.rate * tolerance:
+            while flows.ends and flows.ends[0][0] <= flows.virtual_bytes + elapsed * flows.rate:
                 self._num_flows[flows.index] -= 1
-                arrivals.append(heappop(ends)[2])
-                if not ends:
-                    flows.virtual_bytes = 0.0  # restart the count to keep its precision
-        self._update_rates()
+                arrivals.append(heappop(flows.ends)[2])
+        self._update(now)
         for on_arrival in arrivals:
             on_arrival(None)
 
