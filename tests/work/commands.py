@@ -42,6 +42,8 @@ COMMANDS = (
     "simulate tests/work/stale-workers.toml",
     *SWEEP_BY_SCHEME.values(),
     f"{_GPT} --over period=4,8 --set scheme=elastic-averaging --json",  # has standard errors
+    "simulate tests/work/small-gpt.toml --expand --set network.topology=random"
+    " --set scheme=parameter-server",  # has every message
 )
 
 
