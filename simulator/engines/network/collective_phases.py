@@ -22,7 +22,7 @@ from rehearsal.topologies.graphs.ragged_arrays import FloatArray, IntArray, fact
 from rehearsal.topologies.units import Bytes, BytesPerSecond, Count, Seconds
 
 _TOLERANCE = 2.0**-40  # smaller relative differences are rounding errors
-_WIDE_ROUND_TOLERANCE = 0.01
+_WIDE_TOLERANCE = 0.01  # of the busiest link's time
 
 
 @dataclass(frozen=True, eq=False)
@@ -34,6 +34,7 @@ class FlowPhase:
         size, weight, max_rate: Bytes, number of messages and rate limit on the busiest link.
         latency: Total over all repetitions of the round.
         transfer_time: Time on an idle network, without the latency.
+        is_exact: False if its messages may take up to 1 % longer on an idle network.
     """
 
     link: IntArray
@@ -43,6 +44,7 @@ class FlowPhase:
     latency: Seconds
     max_rate: BytesPerSecond
     transfer_time: Seconds
+    is_exact: bool = True
 
     @cached_property
     def flow(self) -> tuple[Flows, FloatArray]:
@@ -130,8 +132,12 @@ def build_bandwidth_bound_phase(round_: RoutedRound, bandwidth: FloatArray) -> F
     time_per_byte = (load.num_messages / bandwidth[load.link])[load_index]
     message_times = latency + np.repeat(round_.size, hops) * time_per_byte
     low, high = (float(max(t.max(), round_.latency.max())) for t in (link_times, message_times))
-    tolerance = _WIDE_ROUND_TOLERANCE if len(round_.size) >= MIN_WIDE_MESSAGES else _TOLERANCE
-    return build_timed_phase(round_, bandwidth, low) if high - low <= high * tolerance else None
+    is_exact, is_wide = high - low <= high * _TOLERANCE, len(round_.size) >= MIN_WIDE_MESSAGES
+    if is_exact or (
+        is_wide and high - low <= _WIDE_TOLERANCE * _bottleneck_time(round_, bandwidth)
+    ):
+        return replace(build_timed_phase(round_, bandwidth, low), is_exact=is_exact)
+    return None
 
 
 def build_lockstep_phase(round_: RoutedRound, bandwidth: FloatArray) -> FlowPhase | None:

@@ -201,8 +201,10 @@ class Traffic:
 
     @property
     def is_exact(self) -> bool:
-        """Whether the time on an idle network is the message-by-message time, within 1 %."""
-        if self.form != "rounds" or self._lockstep_phase is not None:
+        """Whether the simulated time on an idle network equals the message-by-message time."""
+        if self._lockstep_phase is not None:
+            return self._lockstep_phase.is_exact
+        if self.form != "rounds":
             return True
         return len(self.rounds) == 1 and self.rounds[0].count == 1
 
@@ -344,7 +346,7 @@ class Traffic:
             phases.append(phase)
         else:
             return merge_similar_phases(phases)
-        if self._lockstep_phase is None:
+        if self._lockstep_phase is None or not self._lockstep_phase.is_exact:
             return None
         is_even = messages_end_together(self.rounds[0], self.bandwidth)
         return (self._lockstep_phase,) if is_even else None

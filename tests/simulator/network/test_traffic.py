@@ -137,7 +137,8 @@ def test_flow_and_per_message_simulation_give_equal_time_and_link_bytes(
         [collective], router.bandwidth, expanded=True
     )
     assert time == pytest.approx(expanded_time, rel=TIME_RTOL, abs=0)
-    assert collective.isolated_time() == pytest.approx(time, rel=TIME_RTOL, abs=0)
+    rtol = TIME_RTOL if collective.is_exact else 0.01  # a wide round is timed by its busiest link
+    assert collective.isolated_time() == pytest.approx(time, rel=rtol, abs=0)
     expected = collective.bytes_on_links()
     for fluid_network in (network, expanded_network):
         assert fluid_network.bytes_carried() == pytest.approx(expected, rel=TIGHT_RTOL, abs=0)
