@@ -1,6 +1,6 @@
 """Measure the error of simulating collectives as flows instead of as messages.
 
-python benchmarks/flow_classes.py [--plans 200] [--write FILE]
+python benchmarks/flow_classes.py [--plans 200] [--irregular] [--write FILE]
 """
 
 from __future__ import annotations
@@ -14,17 +14,23 @@ import numpy as np
 # The random plans come from the test suite, which is not installed.
 sys.path.insert(0, str(Path(__file__).parent.parent))
 
-from tests.oracles.contended_plans import measure_approximation_errors
+from tests.oracles.contended_plans import (
+    contended_plan,
+    irregular_plan,
+    measure_approximation_errors,
+)
 
 
 def main() -> None:
     """Print the step-time errors of flow-level against message-level simulation."""
     parser = argparse.ArgumentParser(description=__doc__)
     parser.add_argument("--plans", type=int, default=200)
+    parser.add_argument("--irregular", action="store_true", help="wide rounds on direct graphs")
     parser.add_argument("--write", type=Path, help="also save the table")
     options = parser.parse_args()
+    build_plan = irregular_plan if options.irregular else contended_plan
     default, reports_approximation, one_flow, merged, uncontended = np.abs(
-        [measure_approximation_errors(seed) for seed in range(options.plans)]
+        [measure_approximation_errors(build_plan(seed)) for seed in range(options.plans)]
     ).T
     errors_by_method = {
         "default": default,

@@ -16,7 +16,11 @@ from rehearsal.simulator.engines.network.collective_phases import build_bandwidt
 from rehearsal.simulator.engines.network.traffic import IsolatedRounds, simulate_isolated
 from rehearsal.topologies.graphs import build_topology
 from rehearsal.topologies.graphs.routed_network import RoutedNetwork
-from tests.oracles.contended_plans import irregular_plan, measure_approximation_errors
+from tests.oracles.contended_plans import (
+    contended_plan,
+    irregular_plan,
+    measure_approximation_errors,
+)
 
 LINK = {"bandwidth": 1e10, "latency": 1e-6}
 
@@ -24,7 +28,7 @@ LINK = {"bandwidth": 1e10, "latency": 1e-6}
 @pytest.mark.slow
 @pytest.mark.parametrize("seed", [0, 3, 7, 9, 12, 16, 19, 23, 30, 38, 45, 52, 60, 63])
 def test_flow_approximation_error_is_below_1_percent_or_3_percent_if_flagged(seed):
-    relative_errors = measure_approximation_errors(seed)
+    relative_errors = measure_approximation_errors(contended_plan(seed))
     assert abs(relative_errors.default) < (0.03 if relative_errors.is_reported else 0.01)
     assert abs(relative_errors.one_flow) < 0.03
     assert abs(relative_errors.merged) < 0.03

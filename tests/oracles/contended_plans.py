@@ -130,9 +130,8 @@ class ApproximationErrors(NamedTuple):
     uncontended: float
 
 
-def measure_approximation_errors(seed: int) -> ApproximationErrors:
-    """Return each network approximation's step-time error on the random plan of a seed."""
-    plan = contended_plan(seed)
+def measure_approximation_errors(plan: Plan) -> ApproximationErrors:
+    """Return each network approximation's step-time error on a plan."""
     default = simulate(plan)
     is_reported = bool(default.to_json()["network"]["approximate"])
     with patch.object(workload_routing, "MAX_EVENTS", 0):
