@@ -5,6 +5,7 @@ from collections import Counter
 from copy import deepcopy
 from dataclasses import replace
 
+import joblib
 import pytest
 from click.testing import CliRunner
 
@@ -182,3 +183,16 @@ def test_a_comparison_estimates_no_interval_of_the_plans_between(work):
     totals = comparison.to_json()["totals"]
     assert totals[0]["interval_s"] == list(simulate(build_plan()).interval_s)
     assert work[INTERVAL] == 2
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("all_ranges", [False, True])
+def test_workers_estimate_the_same_ranges(work, monkeypatch, all_ranges):
+    expected = scale(build_plan(), GRID).rows
+    work.clear()
+    monkeypatch.setattr(executor, "_MIN_SERIAL_TIME", -1)
+    monkeypatch.setattr(executor, "_MIN_PARALLEL_WORK", -1)
+    monkeypatch.setattr(joblib, "cpu_count", lambda: 2)
+    with reading_at_once(all_ranges=all_ranges):
+        assert scale(build_plan(), GRID, fresh=True).rows == expected
+    assert work[INTERVAL] == 1  # the first task runs in this process
