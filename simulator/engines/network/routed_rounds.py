@@ -334,8 +334,8 @@ def _have_equal_sends(first: Round, second: Round) -> bool:
     """Return whether two rounds send the same messages, in any order."""
     if len(first.size) != len(second.size) or first.size.max() != second.size.max():
         return False
-    sends = (np.stack(round_[:3]) for round_ in (first, second))
-    return np.array_equal(*(columns[:, np.lexsort(columns)] for columns in sends))
+    sends, other_sends = np.stack(first[:3]), np.stack(second[:3])
+    return np.array_equal(sends[:, np.lexsort(sends)], other_sends[:, np.lexsort(other_sends)])
 
 
 @lru_cache(maxsize=16)
