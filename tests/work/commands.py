@@ -14,6 +14,7 @@ TOLERANCE = 1.4
 _GPT, _MLP = "simulate scale tests/work/small-gpt.toml", "simulate scale tests/work/cpu-mlp.toml"
 _GRAPHS = "--over network.topology=switch,random"
 _WORKERS = f"{_GPT} --over network.topology=switch,ring --set nodes=4"
+_EXPANDED = "simulate tests/work/small-gpt.toml --expand --set network.topology=random"
 _SETTINGS_BY_SCHEME = {
     "all-reduce": f"{_GPT} {_GRAPHS}",
     "parameter-server": f"{_GPT} {_GRAPHS}",
@@ -42,8 +43,7 @@ COMMANDS = (
     "simulate tests/work/stale-workers.toml",
     *SWEEP_BY_SCHEME.values(),
     f"{_GPT} --over period=4,8 --set scheme=elastic-averaging --json",  # has standard errors
-    "simulate tests/work/small-gpt.toml --expand --set network.topology=random"
-    " --set scheme=parameter-server",  # has every message
+    f"{_EXPANDED} --set scheme=parameter-server",  # has every message
 )
 
 
