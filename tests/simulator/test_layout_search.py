@@ -251,6 +251,18 @@ def test_the_first_note_says_how_to_finish_when_the_work_limit_is_reached(monkey
 
 
 @pytest.mark.slow
+@pytest.mark.parametrize("phase", ["suggest_first_change", "check_fabric"])
+def test_an_interrupt_after_the_ranking_keeps_the_winner(monkeypatch, search_result, phase):
+    def interrupt(*_):
+        raise KeyboardInterrupt
+
+    monkeypatch.setattr(layout_search, phase, interrupt)
+    result = search(search_result.request.plan, fresh=True)
+    assert result.is_interrupted
+    assert best_time(result) == best_time(search_result)
+
+
+@pytest.mark.slow
 def test_search_improves_the_step_time_on_a_cluster_with_stragglers():
     stragglers = {"stragglers": [{"share": 0.5, "slowdown": 1.5}]}
     user_plan = make_plan({"name": "gpt2"}, 32, 2, cluster=stragglers)

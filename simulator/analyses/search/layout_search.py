@@ -237,24 +237,24 @@ def _run_search(
     is_complete = state.is_complete and not is_interrupted
     suggestion = fabric_check = None
     relaxation_hints: tuple[str, ...] = ()
-    if ranked and user_point.measures and is_complete and time.monotonic() < deadline:
-        suggestion = suggest_first_change(request, user_point, ranked[0], predictions)
-    if ranked and not is_interrupted and time.monotonic() < deadline:
-        fabric_check = check_fabric(request, predictions, [ranked[0], *_list_best(request, state)])
-    if not ranked and not over_limits and is_complete:
-        relaxation_hints = tuple(iter_relaxations(request, predictions, deadline))
     closest = None
     if over_limits and not ranked:
         safe_points = [point for point in over_limits if fits_with_error_margin(point, request)]
         closest = find_closest_run(safe_points or over_limits, request.limits)
     restrictions = list_restrictions(request)
-    if (winner := ranked[0] if ranked else closest) and not is_interrupted:
-        try:
-            restrictions = RestrictionChecker(
-                request, predictions, state, winner, deadline
-            ).check_all()
-        except KeyboardInterrupt:
-            is_interrupted = True
+    try:
+        if ranked and user_point.measures and is_complete and time.monotonic() < deadline:
+            suggestion = suggest_first_change(request, user_point, ranked[0], predictions)
+        if ranked and not is_interrupted and time.monotonic() < deadline:
+            best_first = [ranked[0], *_list_best(request, state)]
+            fabric_check = check_fabric(request, predictions, best_first)
+        if not ranked and not over_limits and is_complete:
+            relaxation_hints = tuple(iter_relaxations(request, predictions, deadline))
+        if (winner := ranked[0] if ranked else closest) and not is_interrupted:
+            checker = RestrictionChecker(request, predictions, state, winner, deadline)
+            restrictions = checker.check_all()
+    except KeyboardInterrupt:
+        is_interrupted = True
     return Search(
         request=request,
         ranked=tuple(ranked),
