@@ -53,7 +53,6 @@ class CandidateQueue:
         self._max_layer_layouts = _MAX_ROUGH_LAYER_LAYOUTS if space.is_rough else _MAX_LAYER_LAYOUTS
         self._memory_limit = MEMORY_TOLERANCE * memory_limit
         self.estimator = estimator
-        self.time_to_beat: Seconds = inf  # the estimate at which a layout ties with the best
         # Entries are (priority, tie breaker, action, item). A complete layout has no action.
         self._queue: list[tuple[Seconds, int, Callable[[Any], None] | None, Any]] = []
         self._tie_breaker = count()
@@ -103,8 +102,7 @@ class CandidateQueue:
 
     def _run_early(self, bound: Seconds, action: Callable[[Layout], None], layout: Layout) -> None:
         # A faster layout of the same sizes, such as with less recomputation, leads the same way.
-        max_time = self._best_size_times.get(_LAYER_SIZES(layout), inf)
-        if self._max_visited and bound <= min(max_time, self._slack * self.time_to_beat):
+        if self._max_visited and bound <= self._best_size_times.get(_LAYER_SIZES(layout), inf):
             action(layout)
         else:
             self._push(bound, action, layout)

@@ -420,7 +420,6 @@ class LayoutOptimizer:
         self._default_correction = min(self._base_corrections.values())
         if len(self._base_corrections) == 1 and self._is_lockstep:
             self._default_correction = min(self._default_correction, 1.0)
-        self._candidates.time_to_beat = self._best_time / self._default_correction
         for pool_entry in (*self._pool, *self._near_oom):
             _update_nearest(pool_entry, layout, correction)
 
