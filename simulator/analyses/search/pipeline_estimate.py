@@ -13,7 +13,7 @@ arXiv:2401.10241, table 2 (zero bubble); DeepSeek-AI, arXiv:2412.19437, table 2.
 
 from __future__ import annotations
 
-from typing import NamedTuple, TypeVar
+from typing import Any, NamedTuple
 
 import numpy as np
 
@@ -22,8 +22,8 @@ from rehearsal.simulator.analyses.search.parallel_layout import Layout
 from rehearsal.simulator.primitives.schedules.registry import SCHEDULES
 from rehearsal.topologies.units import Bytes, Count, Ratio, Seconds
 
-Times = TypeVar("Times", Seconds, CostTable)
-"""The time of the mean rank, or of each rank."""
+Times = Any
+"""The time of the mean rank as a float, or of each rank as an array [s]."""
 
 _PAIRED_OVERLAP_FRACTION: Ratio = 0.45
 """Fraction of the communication of two paired passes that compute hides, at best.
@@ -155,7 +155,7 @@ def bound_pipeline_time(
 
 def _hidden_time(
     pp_size: int, pass_time: Times, compute_time: Times, conditions: PipelineConditions
-) -> Times | Seconds:
+) -> Times:
     """Return the communication time that paired passes hide, per micro-batch [s]."""
     if not conditions.has_paired_passes:
         return 0.0
