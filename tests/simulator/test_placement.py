@@ -10,7 +10,7 @@ import pytest
 from rehearsal import Plan, PlanError, simulate
 from rehearsal.simulator.planning.cluster_graph import NodePlacement, build_routed_network
 from rehearsal.simulator.prediction.resolve import resolve_plan
-from rehearsal.topologies.graphs import build_topology
+from rehearsal.topologies.graphs import build_topology, host_placement
 from rehearsal.topologies.graphs.routed_network import RoutedNetwork, compute_link_loads
 
 TOPOLOGY = "cluster.network.topology"
@@ -276,3 +276,23 @@ def test_trainer_is_slowed_by_the_cables_between_its_own_hosts():
         for hosts in ([2, 3, 0, 1], [0, 1, 2, 3])
     )
     assert on_it > 5 * beside_it
+
+
+@pytest.mark.parametrize(("num_phases", "stops_early"), [(1, True), (2, False)])
+def test_search_ends_when_its_only_phase_is_as_fast_as_a_single_cable(
+    monkeypatch, num_phases, stops_early
+):
+    network = build_topology("random", hosts=10, probability=0.3, seed=1, bandwidth=1, latency=0)
+    assert np.bincount(network.source).min() == 1
+    routed, nodes = RoutedNetwork(network=network), np.arange(10)
+    ring = np.roll(np.eye(10), 1, axis=1)
+    improve, visited = host_placement._Search._improve, []
+    monkeypatch.setattr(
+        host_placement._Search, "_improve", lambda *args: visited.extend(improve(*args)) or visited
+    )
+    monkeypatch.setattr(host_placement, "_search_cached", host_placement._Search.run)
+    hosts = host_placement.find_best_hosts(routed, np.array([ring + ring.T] * num_phases))
+    pairs = np.stack([hosts[nodes], hosts[nodes - 1]], 1)
+    loads = compute_link_loads(routed, np.vstack([pairs, pairs[:, ::-1]]), np.ones(20))
+    assert loads.max() == pytest.approx(2)
+    assert (len(visited) < 20) == stops_early

@@ -74,12 +74,13 @@ class _Search:
     def _improve(self, hosts: IntArray, routes: Routes, distance: FloatArray) -> list[IntArray]:
         """Return the placements that a descent visits.
 
-        From a local optimum it jumps away, unless the hosts' own cables allow nothing better.
+        From a local optimum it jumps away, unless the only phase is as fast as the hosts' own
+        cables allow. Several phases may overlap, so shorter routes still help them.
         """
         _, sender, receiver = self.traffic.nonzero()
         num_steps = min(_MAX_WORK // (len(hosts) ** 2 * len(sender)), _STEPS_PER_HOST * len(hosts))
         moves, random = _list_moves(len(hosts) if num_steps else 1), np.random.default_rng(0)
-        visited, lower_bound = [hosts], self._port_times().max(1).sum() + 10**-_DIGITS
+        visited, lower_bound = [hosts], self._port_times().max() + 10**-_DIGITS
         for _ in range(num_steps):
             candidates = hosts[moves]
             lengths = distance[candidates[:, sender], candidates[:, receiver]] @ self._amounts
@@ -88,7 +89,7 @@ class _Search:
             busiest, norm, mean = self._measure_hosts(candidates, routes)
             best = (norm + mean).round(_DIGITS).argmin()
             hosts = candidates[best]
-            if best == 0 and busiest[0] <= lower_bound:
+            if best == 0 and busiest[0] <= lower_bound:  # a sum over the phases
                 break
             if best == 0:
                 hosts = self._select_best(np.array(visited), routes)
