@@ -57,7 +57,7 @@ def simulate_contended(
         Infeasible: Failed links disconnect a background flow or job.
     """
     background = job.plan.cluster.background
-    if not is_expanded and _needs_no_messages(job, routed):
+    if not is_expanded and _can_run_as_flows(job, routed):
         flows = {sequence: traffic.as_one_flow for sequence, traffic in routed.traffic.items()}
         routed = replace(routed, traffic=flows)
     tenant = _build_tenant(job, routed, graph)
@@ -74,7 +74,7 @@ def simulate_contended(
     return _simulate_with_background(tenant, background, routed.builder)
 
 
-def _needs_no_messages(job: Job, routed: RoutedWorkload) -> bool:
+def _can_run_as_flows(job: Job, routed: RoutedWorkload) -> bool:
     """Return whether a step takes as long with each collective as one flow.
 
     It does if they cannot overlap, because they wait on one stream, or if they share links evenly.

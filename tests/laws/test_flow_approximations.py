@@ -13,7 +13,11 @@ from rehearsal.simulator.engines.clock import Clock
 from rehearsal.simulator.engines.mapping import ring_planning, workload_routing
 from rehearsal.simulator.engines.network import FluidNetwork, Traffic
 from rehearsal.simulator.engines.network.collective_phases import build_bandwidth_bound_phase
-from rehearsal.simulator.engines.network.traffic import IsolatedRounds, simulate_isolated
+from rehearsal.simulator.engines.network.traffic import (
+    IsolatedRounds,
+    share_links_evenly,
+    simulate_isolated,
+)
 from rehearsal.topologies.graphs import build_topology
 from rehearsal.topologies.graphs.routed_network import RoutedNetwork
 from tests.oracles.contended_plans import (
@@ -103,6 +107,22 @@ def test_a_bandwidth_bound_round_takes_the_time_of_its_busiest_link(seed):
     small = route_on_random_graph("sharded-servers", 12, 2e4, seed, hop_latency=1e-6)
     assert build_bandwidth_bound_phase(small.rounds[0], small.bandwidth) is None
     assert small.isolated_time() == pytest.approx(simulate_messages(small), rel=1e-9)
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("size", [2e4, 1e5, 1e8])
+def test_overlapping_rings_become_flows_only_if_that_keeps_their_time(size):
+    rings = [route_on_random_graph("ring", 12, each, seed=1) for each in (size, 0.7 * size)]
+
+    def overlap(first, second):
+        network = FluidNetwork(clock := Clock(), first.bandwidth)
+        first.run(network)
+        clock.call(first.isolated_time() / 7, second.run, network)
+        clock.run()
+        return clock.now
+
+    error = overlap(*(ring.as_one_flow for ring in rings)) / overlap(*rings) - 1
+    assert share_links_evenly(rings) == (abs(error) < 0.01) == (size == 1e8)
 
 
 @pytest.mark.slow

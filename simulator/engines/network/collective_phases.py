@@ -22,7 +22,7 @@ from rehearsal.topologies.graphs.ragged_arrays import FloatArray, IntArray, fact
 from rehearsal.topologies.units import Bytes, BytesPerSecond, Count, Seconds
 
 _TOLERANCE = 2.0**-40  # smaller relative differences are rounding errors
-_WIDE_TOLERANCE = 0.01  # of the busiest link's time
+BANDWIDTH_BOUND_TOLERANCE = 0.01  # of the busiest link's time
 
 
 @dataclass(frozen=True, eq=False)
@@ -134,14 +134,14 @@ def build_bandwidth_bound_phase(round_: RoutedRound, bandwidth: FloatArray) -> F
     low, high = (float(max(t.max(), round_.latency.max())) for t in (link_times, message_times))
     is_exact, is_wide = high - low <= high * _TOLERANCE, len(round_.size) >= MIN_WIDE_MESSAGES
     if is_exact or (
-        is_wide and high - low <= _WIDE_TOLERANCE * _bottleneck_time(round_, bandwidth)
+        is_wide and high - low <= BANDWIDTH_BOUND_TOLERANCE * _bottleneck_time(round_, bandwidth)
     ):
         return replace(build_timed_phase(round_, bandwidth, low), is_exact=is_exact)
     return None
 
 
 def build_lockstep_phase(round_: RoutedRound, bandwidth: FloatArray) -> FlowPhase | None:
-    """Turn a collective's single repeated round into one flow; None if that is inexact.
+    """Turn a collective's single repeated round into one flow; None if it needs a simulation.
 
     Ranks wait for their neighbours, so n repetitions take n times as long as the slowest message.
     That holds in three cases. If all messages have one size and latency, none is slower than when

@@ -30,6 +30,7 @@ import numpy as np
 from rehearsal.simulator.cost_models.collectives.rounds import Round
 from rehearsal.simulator.engines.clock import Clock
 from rehearsal.simulator.engines.network.collective_phases import (
+    BANDWIDTH_BOUND_TOLERANCE,
     FlowPhase,
     bottleneck_round_time,
     build_bandwidth_bound_phase,
@@ -363,7 +364,7 @@ class Traffic:
 
     @cached_property
     def _lockstep_phase(self) -> FlowPhase | None:
-        """The single repeated round as one flow timed by its slowest message, if exact."""
+        """The single repeated round as one flow timed by its slowest message, if that is known."""
         if len(self.rounds) != 1:
             return None
         return build_lockstep_phase(self.rounds[0], self.bandwidth)
@@ -424,6 +425,10 @@ def share_links_evenly(traffics: Iterable[Traffic]) -> bool:
     links_by_footprint = {}
     for traffic in traffics:
         if (phase := traffic._lockstep_phase) is None:  # noqa: SLF001 - same module
+            return False
+        # One flow waits for all latencies first, so another could not send between its repetitions.
+        has_gaps = phase.latency > BANDWIDTH_BOUND_TOLERANCE * phase.transfer_time
+        if has_gaps and traffic.rounds.num_steps > 1:
             return False
         links_by_footprint[phase.link.tobytes(), phase.fraction.round(9).tobytes()] = phase.link
     links = np.concatenate([np.zeros(0, np.int64), *links_by_footprint.values()])
