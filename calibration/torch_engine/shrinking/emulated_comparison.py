@@ -26,7 +26,7 @@ from rehearsal.calibration.torch_engine.validation import predict_and_run
 from rehearsal.simulator.analyses.scaling.sweep import (
     MIN_ANALYSIS_TIME,
     SweepValues,
-    expand_sweep,
+    check_sweep_size,
     sweep_plan,
 )
 from rehearsal.simulator.api import simulate
@@ -84,7 +84,7 @@ def reduce_comparison(
 ) -> EmulatedComparison:
     """Reduce every point by the same factors and predict it, without running any."""
     if over is not None:
-        expand_sweep(over, num_plans=len(plans), point_time=MIN_ANALYSIS_TIME)  # checks its size
+        check_sweep_size(over, len(plans), MIN_ANALYSIS_TIME)
     points = [
         point
         for name, plan in plans

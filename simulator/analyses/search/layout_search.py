@@ -68,9 +68,9 @@ from rehearsal.simulator.prediction.sweeping.executor import SweepExecutor
 from rehearsal.simulator.prediction.sweeping.methods import (
     FastEstimate,
     PredictionMethod,
-    with_other_draws,
 )
 from rehearsal.simulator.prediction.sweeping.point_evaluation import PointEvaluator, PointRequest
+from rehearsal.simulator.prediction.sweeping.point_ranges import DRAWS, with_ranges
 from rehearsal.simulator.prediction.sweeping.points import SweepPoint
 from rehearsal.simulator.process.garbage_collection import gc_disabled
 from rehearsal.simulator.process.progress import Progress
@@ -207,7 +207,7 @@ def search_layouts(search_input: SearchInput, options: SearchOptions) -> Search:
 
 def _with_other_draws(search: Search) -> Search:
     """Let the winner's ranges cover a random topology's draws; all layouts compete on one."""
-    if not search.ranked or (best := with_other_draws(search.ranked[0])) is search.ranked[0]:
+    if not search.ranked or (best := with_ranges(search.ranked[0], [DRAWS])) is search.ranked[0]:
         return search
     own = best if search.own is search.ranked[0] else search.own
     return replace(search, ranked=(best, *search.ranked[1:]), own=own)

@@ -25,8 +25,7 @@ from rehearsal.simulator.prediction.results.prediction import (
 )
 from rehearsal.simulator.prediction.results.rescaling import find_unexplained_ratio
 from rehearsal.simulator.prediction.sweeping.exchange_measurement import measure_exchange
-from rehearsal.simulator.prediction.sweeping.point_ranges import DRAWS, with_ranges
-from rehearsal.simulator.prediction.sweeping.points import PointMetrics, RunFigures, SweepPoint
+from rehearsal.simulator.prediction.sweeping.points import PointMetrics, RunFigures
 from rehearsal.topologies.units import Ratio
 
 
@@ -117,8 +116,3 @@ def extract_metrics(result: Prediction) -> PointMetrics:
         cross_site_bytes=count_cross_site_bytes(result),
         has_measured_rates=has_measured_hardware(result.cluster, result.job.profile),
     )
-
-
-def with_other_draws(point: SweepPoint) -> SweepPoint:
-    """Let a point's ranges cover a random topology's draws, which are predicted on first access."""
-    return with_ranges(point, [DRAWS])
