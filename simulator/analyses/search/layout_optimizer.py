@@ -138,6 +138,7 @@ class LayoutOptimizer:
         self._pass_correction = _MIN_CORRECTION  # the lowest step time ÷ estimated pipeline time
         self._is_lockstep = not request.plan.is_run
         self._step_times: dict[Layout, Seconds] = {}  # of the layouts that fit safely
+        self._sibling_estimates: dict[Layout, LayoutEstimate] = {}  # of those, by `_sibling_key`
         self._exploration_budget, self._neighbour_budget = _EXPLORATION_BUDGET, _NEIGHBOUR_BUDGET
         self._refined_layout: Layout | None = None
         # Ratios of peak memory to its estimate, for layouts with similar activations.
@@ -350,6 +351,12 @@ class LayoutOptimizer:
 
     def _optimistic_time(self, pool_entry: _PendingCandidate) -> Seconds:
         """Return a candidate's lowest plausible step time, given the estimation errors so far."""
+        sibling = self._sibling_estimates.get(_sibling_key(pool_entry.layout))
+        if sibling and (
+            sibling.time < _MIN_CORRECTION * pool_entry.estimate.time
+            and sibling.pipeline_time < _MIN_CORRECTION * pool_entry.estimate.pipeline_time
+        ):
+            return inf  # it sends the same messages as a predicted layout, after slower passes
         best, shard = self._refined_layout, pool_entry.layout.shard
         if best and best.shard and shard in {2 * best.shard, best.shard / 2}:
             is_adjacent = pool_entry.layout == best._replace(shard=shard)
@@ -400,6 +407,7 @@ class LayoutOptimizer:
             return None
         if fits_with_error_margin(point, self._request):
             self._step_times[layout] = step_time(point)
+            self._sibling_estimates.setdefault(_sibling_key(layout), pool_entry.estimate)
         pass_ratio = step_time(point) / pool_entry.estimate.pipeline_time
         self._pass_correction = min(self._pass_correction, _MIN_CORRECTION * pass_ratio)
         self._record_correction(layout, step_time(point) / pool_entry.estimate.time)
@@ -460,6 +468,11 @@ def _is_alternative(known_families: set[tuple[int, ...]], pool_entry: _PendingCa
         pool_entry.work < _LONG_PREDICTION_WORK / 4
         and pool_entry.layout.family not in known_families
     )
+
+
+def _sibling_key(layout: Layout) -> Layout:
+    """Return a key shared by layouts that differ only in recomputation and the stages' blocks."""
+    return layout._replace(recompute="none", recompute_modules=None, balance="layers", stages=None)
 
 
 def _formula_key(layout: Layout) -> tuple[bool, ...]:
