@@ -299,8 +299,10 @@ class ScalarSolver:
                 del flows_by_link[link]
             else:
                 del link_flows[flow]
-                if any(other_flow.bottleneck_link == link for other_flow in link_flows):
-                    self._changed_links.add(link)
+                for other_flow in link_flows:
+                    if other_flow.bottleneck_link == link:
+                        self._changed_links.add(link)
+                        break
             finished_bytes[link] += fraction * bytes_sent
         flow.initial_end, flow.scheduled_check = -1.0, _INFINITY
 
