@@ -436,3 +436,16 @@ def test_search_reaches_a_winner_by_way_of_clearly_slower_layouts():
     plan = make_plan({"name": "deepseek-v2-lite"}, 32, library="deepspeed", cluster=cluster)
     winner = search(plan).best.parallelism
     assert (winner.expert, winner.recompute, winner.zero) == (1, "full", 3)
+
+
+@pytest.mark.slow
+def test_skipping_layouts_with_the_same_messages_and_slower_passes_keeps_the_ranking(monkeypatch):
+    cluster = {"devices_per_node": 1, "network": {"link": "ethernet-100"}}
+    plan = make_plan({"name": "gpt2"}, 64, nodes=4, cluster=cluster)
+    keep = ["tensor", "pipeline", "context"]
+    pruned = search(plan, keep=keep, fresh=True)
+    monkeypatch.setattr(layout_optimizer, "_sibling_key", lambda layout: layout)
+    complete = search(plan, keep=keep, fresh=True)
+
+    assert pruned.num_priced < complete.num_priced
+    assert [row.settings for row in pruned.ranked] == [row.settings for row in complete.ranked]
