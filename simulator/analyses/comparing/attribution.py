@@ -6,9 +6,7 @@ from collections.abc import Iterable, Iterator, Mapping
 from dataclasses import astuple, fields, replace
 from typing import Any, NamedTuple
 
-from rehearsal.simulator.analyses.comparing.comparison import (
-    Comparison,
-)
+from rehearsal.simulator.analyses.comparing.comparison import Comparison
 from rehearsal.simulator.analyses.comparing.comparison_data import (
     Difference,
     RunTotals,
@@ -33,10 +31,7 @@ from rehearsal.simulator.prediction.resolve import automatic_values, resolve_pla
 from rehearsal.simulator.prediction.results.prediction import Engine, Prediction
 from rehearsal.simulator.prediction.rollout.record import Phases
 from rehearsal.simulator.prediction.simulation_cost import check_simulation_cost
-from rehearsal.simulator.prediction.sweeping.methods import (
-    extract_metrics,
-    with_run_figures,
-)
+from rehearsal.simulator.prediction.sweeping.methods import extract_metrics, with_run_figures
 from rehearsal.simulator.prediction.sweeping.point_ranges import (
     ALL_PARTS,
     RangeSource,

@@ -14,11 +14,7 @@ from rehearsal.simulator.analyses.scaling.scaling_data import ScalingData
 from rehearsal.simulator.analyses.scaling.sweep_axes import SweepGrid
 from rehearsal.simulator.errors import PlanError, PlanIssue
 from rehearsal.simulator.output.table import Column
-from rehearsal.simulator.prediction.sweeping.points import (
-    SweepPoint,
-    are_comparable,
-    get_run,
-)
+from rehearsal.simulator.prediction.sweeping.points import SweepPoint, are_comparable, get_run
 from rehearsal.topologies.units import Ratio
 
 TIE_TOLERANCE: Ratio = 0.01

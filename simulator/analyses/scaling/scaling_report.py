@@ -44,11 +44,7 @@ from rehearsal.simulator.prediction.intervals.draw_range import (
     list_other_draws,
 )
 from rehearsal.simulator.prediction.sweeping.point_ranges import complete_ranges
-from rehearsal.simulator.prediction.sweeping.points import (
-    SweepPoint,
-    are_comparable,
-    get_run,
-)
+from rehearsal.simulator.prediction.sweeping.points import SweepPoint, are_comparable, get_run
 from rehearsal.topologies.units import Ratio
 
 if TYPE_CHECKING:

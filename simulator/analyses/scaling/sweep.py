@@ -36,10 +36,7 @@ from rehearsal.simulator.prediction.collective_benchmark.plan import CollectiveP
 from rehearsal.simulator.prediction.results.lazy_fields import Unread, new_lazy
 from rehearsal.simulator.prediction.results.prediction import Engine
 from rehearsal.simulator.prediction.sweeping.executor import SweepExecutor
-from rehearsal.simulator.prediction.sweeping.methods import (
-    PredictionMethod,
-    WithExchange,
-)
+from rehearsal.simulator.prediction.sweeping.methods import PredictionMethod, WithExchange
 from rehearsal.simulator.prediction.sweeping.point_evaluation import PointEvaluator, PointRequest
 from rehearsal.simulator.prediction.sweeping.point_ranges import (
     ALL_PARTS,
@@ -47,10 +44,7 @@ from rehearsal.simulator.prediction.sweeping.point_ranges import (
     reads_all_ranges,
     without_missing_ranges,
 )
-from rehearsal.simulator.prediction.sweeping.points import (
-    SweepPoint,
-    format_settings,
-)
+from rehearsal.simulator.prediction.sweeping.points import SweepPoint, format_settings
 from rehearsal.simulator.process.progress import Progress
 from rehearsal.simulator.process.resource_limits import SimulationCost, check_limits, cpu_time_limit
 from rehearsal.topologies.units import Bytes, Seconds

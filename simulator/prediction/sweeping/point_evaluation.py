@@ -20,10 +20,7 @@ from rehearsal.simulator.prediction.results.step_breakdown import Breakdown
 from rehearsal.simulator.prediction.simulation_cost import check_simulation_cost
 from rehearsal.simulator.prediction.sweeping.cache import SweepCache
 from rehearsal.simulator.prediction.sweeping.executor import SweepExecutor
-from rehearsal.simulator.prediction.sweeping.methods import (
-    PredictionMethod,
-    predict_metrics,
-)
+from rehearsal.simulator.prediction.sweeping.methods import PredictionMethod, predict_metrics
 from rehearsal.simulator.prediction.sweeping.point_ranges import (
     INTERVAL,
     RangeSource,
