@@ -147,7 +147,6 @@ def test_export_across_sites_sets_nccl_algo_and_gives_the_time_that_nccl_reaches
 
 
 @pytest.mark.slow
-@pytest.mark.ci_cases("wheel", "random", "mesh")
 @pytest.mark.parametrize("topology", SWITCHLESS)
 def test_auto_is_as_fast_as_any_named_algorithm_and_no_slower_with_another_cable(
     topology, tmp_path

@@ -18,7 +18,6 @@ def test_swept_checkpointing_is_not_chosen_again():
     assert rows[1]["step_time_s"] == kept["step_time_s"] > 1.2 * rows[0]["step_time_s"]
 
 
-@pytest.mark.ci_cases("deepspeed")
 @pytest.mark.parametrize(
     ("key", "values", "changes"),
     [
@@ -37,7 +36,6 @@ def test_rows_of_a_swept_size_are_those_of_the_kept_size(tmp_path, key, values, 
     assert {"row", "written"} <= {law for law, _ in checks}
 
 
-@pytest.mark.ci_cases("6")
 @pytest.mark.parametrize("seed", [3, 6, 18, 19])
 def test_proposals_for_generated_plans_hold_as_printed(seed):
     checks = check_search(seed)

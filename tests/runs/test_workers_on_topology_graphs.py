@@ -56,7 +56,6 @@ def test_per_link_and_per_port_contention_give_same_step_time_on_fat_tree(
 
 @pytest.mark.slow
 @pytest.mark.parametrize("bandwidth", ["10 Gbit/s", "5 Gbit/s"])
-@pytest.mark.ci_cases("10 Gbit/s")
 def test_per_link_and_per_port_contention_agree_at_a_saturated_server_under_jitter(
     simulate_by_port_and_link, bandwidth
 ):

@@ -77,7 +77,6 @@ def test_a_search_says_that_a_pipeline_which_the_library_lacks_would_halve_the_c
         assert "pipeline parallelism for Qwen3" in report
 
 
-@pytest.mark.ci_cases("time", "cost")
 @pytest.mark.parametrize("objective", ["time", "throughput", "days", "cost", "energy"])
 def test_the_gain_is_that_of_a_search_without_the_kept_key(objective):
     kept, free = search(SMALL, objective, keep=["recompute"]), search(SMALL, objective)

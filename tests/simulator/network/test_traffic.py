@@ -68,7 +68,6 @@ def ring_all_reduce_rounds(num_ranks, size):
 
 @pytest.mark.slow
 @for_each_algorithm
-@pytest.mark.ci_cases(*IDS[::2])
 @given(st.integers(2, 32), SIZES, LATENCIES)
 @property_settings
 def test_flow_and_per_message_times_equal_the_closed_form_on_a_crossbar(
@@ -105,7 +104,6 @@ def test_double_binary_tree_matches_the_closed_form_with_few_chunks(num_chunks):
 
 @pytest.mark.slow
 @for_each_algorithm
-@pytest.mark.ci_cases(*IDS[1::2])
 @given(
     st.sampled_from(FAMILIES),
     st.tuples(st.integers(2, 32), SIZES),
