@@ -156,6 +156,25 @@ def test_few_quick_tasks_run_without_starting_worker_processes(monkeypatch):
         assert list(sweep_executor.map_unordered(double, range(3))) == [(0, 0), (1, 2), (2, 4)]
 
 
+@pytest.mark.parametrize(
+    ("task_times", "num_cores", "starts_workers"),
+    [
+        ([1.1] + [0.1] * 47, 64, False),  # the first task pays for the imports
+        ([0.5] * 24, 2, False),
+        ([0.5] * 24, 64, True),
+        ([30, 30, 30], 2, True),
+    ],
+)
+def test_workers_start_only_if_they_save_time(monkeypatch, task_times, num_cores, starts_workers):
+    spent, requests = [], []
+    monkeypatch.setattr(executor, "time", SimpleNamespace(process_time=lambda: sum(spent)))
+    monkeypatch.setattr(executor.os, "cpu_count", lambda: num_cores)
+    monkeypatch.setattr(SweepExecutor, "_get_backend", lambda _: requests.append("workers"))
+    with SweepExecutor() as sweep_executor:
+        assert len([*sweep_executor.map_unordered(spent.append, task_times)]) == len(task_times)
+    assert bool(requests) == starts_workers
+
+
 @pytest.mark.slow
 def test_parallel_sweep_equals_serial_sweep(monkeypatch):
     pytest.importorskip("joblib")

@@ -1,7 +1,7 @@
 """Run independent tasks serially, on all cores, or on a cluster.
 
-Starting joblib's worker processes takes a second or two. Tasks therefore start in this process, and
-move to workers only if the remaining work takes longer than that.
+Each of joblib's worker processes takes seconds to start and to fill its caches. Tasks therefore
+start in this process, and move to workers only if these would save more time than that.
 """
 
 # ruff: noqa: PLC0415 - joblib is imported only when it pays off
@@ -28,8 +28,8 @@ from rehearsal.simulator.errors import MissingOptional, PlanError, PlanIssue, Re
 from rehearsal.simulator.prediction.sweeping.cache import code_version
 from rehearsal.topologies.units import Seconds
 
-_MIN_SERIAL_TIME: Seconds = 1.0  # to estimate the time per task
-_MIN_PARALLEL_WORK: Seconds = 6.0  # remaining work at which workers pay off
+_MIN_SERIAL_TIME: Seconds = 1.0  # goes into imports and caches, which later tasks reuse
+_MIN_PARALLEL_WORK: Seconds = 6.0  # that other cores must take over for workers to pay off
 _TARGET_CHUNK_TIME: Seconds = 0.25
 _MAX_CHUNK_SIZE = 64
 
@@ -83,9 +83,10 @@ class SweepExecutor:
             self._num_serial_tasks += 1
             yield index, result
             index += 1
-            remaining_time = self._serial_time / self._num_serial_tasks * (len(tasks) - index)
+            time_per_task = (self._serial_time - _MIN_SERIAL_TIME) / self._num_serial_tasks
+            moved_share = 1 - 1 / (os.cpu_count() or 1)
             self._is_parallel = (
-                self._serial_time > _MIN_SERIAL_TIME and remaining_time > _MIN_PARALLEL_WORK
+                moved_share * time_per_task * (len(tasks) - index) > _MIN_PARALLEL_WORK
             )
         if index == len(tasks):
             return
