@@ -160,8 +160,8 @@ def test_few_quick_tasks_run_without_starting_worker_processes(monkeypatch):
     ("task_times", "num_cores", "starts_workers"),
     [
         ([1.1] + [0.1] * 47, 64, False),  # the first task pays for the imports
-        ([0.5] * 24, 2, False),
-        ([0.5] * 24, 64, True),
+        ([0.5] * 28, 2, False),
+        ([0.5] * 28, 64, True),
         ([30, 30, 30], 2, True),
     ],
 )
