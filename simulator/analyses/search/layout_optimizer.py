@@ -356,7 +356,7 @@ class LayoutOptimizer:
             sibling.time < _MIN_CORRECTION * pool_entry.estimate.time
             and sibling.pipeline_time < _MIN_CORRECTION * pool_entry.estimate.pipeline_time
         ):
-            return inf  # it sends the same messages as a predicted layout, after slower passes
+            return inf  # a predicted layout has the same sharding and clearly faster passes
         best, shard = self._refined_layout, pool_entry.layout.shard
         if best and best.shard and shard in {2 * best.shard, best.shard / 2}:
             is_adjacent = pool_entry.layout == best._replace(shard=shard)
