@@ -5,10 +5,11 @@ from itertools import islice, pairwise
 
 import pytest
 
-from rehearsal import Plan
+from rehearsal import Plan, simulate
 from rehearsal.simulator.analyses.search import layout_estimator
 from rehearsal.simulator.analyses.search.candidate_queue import CandidateQueue
 from rehearsal.simulator.analyses.search.layout_estimator import LayoutEstimator
+from rehearsal.simulator.analyses.search.layout_optimizer import _EXPLORATION_RATIO
 from rehearsal.simulator.analyses.search.parallel_layout import LAYOUT_KEYS
 from rehearsal.simulator.analyses.search.request import SearchRequest
 from rehearsal.simulator.analyses.search.space import LayerLayout, SearchSpace
@@ -74,6 +75,21 @@ def test_the_bound_on_a_pipelines_time_is_below_and_near_its_estimate(model, lib
     assert len(ratios) > 10
     assert max(ratios) <= 1.01  # unequal blocks differ in their share of communication, too
     assert sorted(ratios)[len(ratios) // 2] > 0.85
+
+
+@pytest.mark.parametrize("pipeline", [16, 32])
+def test_a_deep_pipeline_is_not_overestimated_for_its_overlapped_all_gathers(pipeline):
+    # All ranks gather their first buckets at the same time, not one after the other.
+    space = make_space("llama3-8b", "megatron-bridge", "ethernet-100", nodes=16)
+    (layout,) = (
+        each._replace(zero=1, shard=each.data)
+        for each in space.pipelines(LayerLayout(1, 1, 1, None, False, 1, "none"))
+        if (each.pipeline, each.order) == (pipeline, "tensor-pipeline-data")
+    )
+    plan = space.build_unvalidated_plan(layout).replace({})
+    assert plan.parallelism.overlap_gather
+    # Beyond this ratio, a search would not explore the layout even if it were the fastest.
+    assert LayoutEstimator(space)(layout).time < _EXPLORATION_RATIO * simulate(plan).step_time_s
 
 
 @pytest.mark.slow

@@ -206,15 +206,9 @@ class ShardingEstimate:
             backward = max(backward - regather_rate * num_params, 0.0)
         else:
             overlap_window = forward * parallelism.overlap_gather
-            # With overlap, each rank starts to gather when a micro-batch reaches it.
-            *_, mean_gather_rate = self._collective_times_for_rank(self._mean_rank)
-            chunk_params = self._mean_rank.num_parameters / num_chunks
-            chunk_gather_time = self._exposed_time(
-                mean_gather_rate, chunk_params, forward / num_chunks
-            )
-            staggered_gather_time = layout.pipeline * chunk_gather_time * parallelism.overlap_gather
             time += max(
-                self._exposed_time(gather_rate, num_params, overlap_window), staggered_gather_time
+                self._exposed_time(gather_rate, num_params, overlap_window),
+                self._staggered_gather_time(layout, forward) if parallelism.overlap_gather else 0.0,
             )
         reduce_rate = (
             max(reduce_rate, early_hsdp_rate) if overlaps else reduce_rate + early_hsdp_rate
@@ -241,6 +235,22 @@ class ShardingEstimate:
         return time + self._exposed_time(
             reduce_rate, num_params, (backward + lead_time) / num_chunks * overlaps
         )
+
+    def _staggered_gather_time(self, layout: Layout, forward_time: Seconds) -> Seconds:
+        """Return how long overlapped all-gathers delay the first micro-batch on all ranks [s].
+
+        Every rank prefetches its first buckets when the step starts. Its other buckets wait for
+        the micro-batch to arrive, so their delays add up along the pipeline.
+        """
+        num_chunks = layout.num_stages // layout.pipeline
+        *_, rate = self._collective_times_for_rank(self._mean_rank)
+        chunk_params = self._mean_rank.num_parameters / num_chunks
+        num_early_buckets = self._plan.parallelism.prefetch + 1
+        early_params = min(num_early_buckets * self._params_per_collective, chunk_params)
+        late_time = self._exposed_time(
+            rate, chunk_params - early_params, forward_time / num_chunks, has_tail=False
+        )
+        return rate * early_params + layout.pipeline * late_time
 
     def _exposed_time(
         self,
