@@ -10,7 +10,7 @@ from rehearsal.simulator.analyses.search import layout_estimator
 from rehearsal.simulator.analyses.search.candidate_queue import CandidateQueue
 from rehearsal.simulator.analyses.search.layout_estimator import LayoutEstimator
 from rehearsal.simulator.analyses.search.layout_optimizer import _EXPLORATION_RATIO
-from rehearsal.simulator.analyses.search.parallel_layout import LAYOUT_KEYS
+from rehearsal.simulator.analyses.search.parallel_layout import LAYOUT_KEYS, Layout
 from rehearsal.simulator.analyses.search.request import SearchRequest
 from rehearsal.simulator.analyses.search.space import LayerLayout, SearchSpace
 from rehearsal.simulator.planning.libraries.application import check_library_support
@@ -90,6 +90,29 @@ def test_a_deep_pipeline_is_not_overestimated_for_its_overlapped_all_gathers(pip
     assert plan.parallelism.overlap_gather
     # Beyond this ratio, a search would not explore the layout even if it were the fastest.
     assert LayoutEstimator(space)(layout).time < _EXPLORATION_RATIO * simulate(plan).step_time_s
+
+
+@pytest.mark.parametrize(
+    ("nodes", "pipeline", "order", "schedule", "chunks"),
+    [
+        (4, 4, "tensor-data-pipeline", "interleaved", 4),  # one stage on each node
+        (2, 2, "tensor-data-pipeline", "interleaved", 8),  # no node has two neighbours
+        (4, 8, "tensor-data-pipeline", "interleaved", 4),  # two stages on each node
+        (4, 8, "tensor-data-pipeline", "zb-v", 1),
+        (2, 8, "tensor-data-pipeline", "zb-v", 1),  # a V crosses between two nodes only twice
+        (4, 16, "tensor-pipeline-data", "interleaved", 2),
+    ],
+)
+def test_a_pipeline_that_is_limited_by_its_nics_is_estimated_near_its_prediction(
+    nodes, pipeline, order, schedule, chunks
+):
+    library = "megatron-bridge" if schedule == "interleaved" else None  # it overlaps its sends
+    space = make_space("llama3-8b", library, "ethernet-10", nodes)
+    data = 4 * nodes // pipeline
+    layout = Layout(nodes, 1, pipeline, 1, data, 1, 1, schedule, chunks, order=order)
+    plan = space.build_unvalidated_plan(layout).replace({})
+    ratio = LayoutEstimator(space)(layout).time / simulate(plan).step_time_s
+    assert 0.8 < ratio < _EXPLORATION_RATIO
 
 
 @pytest.mark.slow

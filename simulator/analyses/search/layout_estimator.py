@@ -1,15 +1,16 @@
 """Fast step time and memory estimates that decide which layouts are simulated first.
 
-The engines' cost models time the layers and collectives, and closed forms combine them. Everything
-else (link contention, slow nodes, the exchanges of asynchronous schemes) is treated as free, so an
-estimate is optimistic and excludes no layout. Estimates are never shown to the user.
+The engines' cost models time the layers and collectives, and closed forms combine them. A
+pipeline's sends share their node's NICs. Everything else (other contention, slow nodes, the
+exchanges of asynchronous schemes) is treated as free, so an estimate is optimistic and excludes no
+layout. Estimates are never shown to the user.
 """
 
 from __future__ import annotations
 
 from dataclasses import replace
 from functools import partial
-from math import ceil
+from math import ceil, inf
 from operator import add
 from typing import NamedTuple
 
@@ -37,9 +38,10 @@ from rehearsal.simulator.planning.sites import locate_sites
 from rehearsal.simulator.prediction.freeze import freeze_plan
 from rehearsal.simulator.prediction.step.job import build_cost_model, plan_straggler_factor
 from rehearsal.simulator.pricing.cost_model import CostModel
+from rehearsal.simulator.pricing.transport import node_bandwidth
 from rehearsal.simulator.primitives.schedules.registry import SCHEDULES
 from rehearsal.simulator.primitives.workload import Message
-from rehearsal.topologies.units import Bytes, Ratio, Seconds
+from rehearsal.topologies.units import Bytes, BytesPerSecond, Ratio, Seconds
 
 _ACTIVATION_LOWER_BOUND: Ratio = 0.7  # relative to the activations with equal stages
 
@@ -69,6 +71,7 @@ class LayoutEstimator:
         self._straggler_factors: dict[int, Ratio] = {}
         self._sends_shards: dict[int, bool] = {}
         self._send_times: dict[tuple[object, ...], Seconds] = {}
+        self._node: tuple[int, BytesPerSecond] | None = None  # its GPUs, and the rate of its NICs
         if similar:
             self._layer_costs = similar._layer_costs  # noqa: SLF001 - same class
             self._cost_row_cache = similar._cost_row_cache  # noqa: SLF001 - same class
@@ -184,10 +187,27 @@ class LayoutEstimator:
             num_microbatches,
             self._straggler_factors[num_passes],
             send_bytes and self._send_time(layout, send_bytes),
+            send_bytes and self._nic_time(layout, send_bytes),
             slowdown / (1 + slowdown),
             not parallelism.overlaps_sends,
             parallelism.overlaps_passes,
         )
+
+    def _nic_time(self, layout: Layout, num_bytes: Bytes) -> Seconds:
+        """Return how long the busiest node's NICs send one micro-batch's transfers [s]."""
+        if self._node is None:
+            plan = self.space.get_template(layout)
+            cost_model = self._get_cost_model(plan)
+            rate = float(node_bandwidth(cost_model.cluster, cost_model.profile, 2))
+            # On a graph, the two directions may take different cables.
+            rate = inf if plan.cluster.has_graph else rate
+            self._node = cost_model.cluster.devices_per_node, rate
+        gpus_per_node, bandwidth = self._node
+        is_pp_before_dp = layout.order == "tensor-pipeline-data"
+        adjacent_gpus = layout.tensor if is_pp_before_dp else self.space.num_gpus // layout.pipeline
+        num_parts = min(ceil(adjacent_gpus * layout.pipeline / gpus_per_node), layout.pipeline)
+        node_bytes = min(adjacent_gpus, gpus_per_node) * num_bytes * _count_sends(layout, num_parts)
+        return node_bytes / bandwidth
 
     def _site_link_time(self, layout: Layout, num_bytes: Bytes) -> Seconds:
         """Return the time of one micro-batch's sends from one site to the next [s]."""
@@ -272,6 +292,14 @@ class LayoutEstimator:
             # Stragglers depend on the micro-batch count, so `estimate_layout_pipeline` adds them.
             self._cost_models[cache_key] = replace(cost_model, straggler_factor=1.0, sites=None)
         return self._cost_models[cache_key]
+
+
+def _count_sends(layout: Layout, num_parts: int) -> int:
+    """Return how often a micro-batch leaves the busiest of a pipeline's consecutive parts."""
+    num_visits = 1 if layout.schedule == "dualpipe" else layout.stages_per_rank
+    if num_parts > 2:
+        return 2 * num_visits  # its activations and its gradients
+    return (num_parts - 1) * (2 * num_visits - 1 if layout.chunks > 1 else num_visits)
 
 
 def _calibration_profile_key(plan: Plan) -> tuple[object, ...]:

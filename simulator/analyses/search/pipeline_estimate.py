@@ -39,6 +39,7 @@ class PipelineConditions(NamedTuple):
     Fields:
         straggler_factor: Kernel time on the slowest GPU relative to the mean.
         send_time: Time of one transfer between stages.
+        nic_time: Time that one micro-batch's transfers occupy the NICs of the busiest node.
         overlap_slowdown: Compute time lost per second of overlapped transfers.
         has_paired_passes: Whether a forward and a backward pass hide each other's communication.
     """
@@ -46,6 +47,7 @@ class PipelineConditions(NamedTuple):
     num_microbatches: Count
     straggler_factor: Ratio
     send_time: Seconds
+    nic_time: Seconds
     overlap_slowdown: Ratio
     has_blocking_sends: bool
     has_paired_passes: bool
@@ -147,7 +149,8 @@ def bound_pipeline_time(
     # A lighter last rank makes up for at most this part of its wait for the rank before it.
     num_waits = pp_size - 1 - (1 - 1 / pp_size)
     fill_time = num_waits * _exposed_time(layout, forward, pass_time, wgrad_time, send_time)
-    mean_time = conditions.num_microbatches * max(steady_time + sends_time, host_time) + fill_time
+    microbatch_time = max(steady_time + sends_time, host_time, conditions.nic_time)
+    mean_time = conditions.num_microbatches * microbatch_time + fill_time
     return float(
         max(mean_time, conditions.num_microbatches * (imbalance * steady_time + sends_time))
     )
@@ -213,6 +216,7 @@ def _pipeline_time(
             steady_time + 2 * send_time * conditions.overlap_slowdown, send_time
         )
     steady_time = np.maximum(steady_time, rank_costs[:, CostColumn.HOST_TIME])
+    steady_time = np.maximum(steady_time, conditions.nic_time)
     exposed_time = _exposed_time(layout, forward, pass_time, wgrad_time, conditions.send_time)
     fill_time = exposed_time.cumsum() - exposed_time
     time = float((num_microbatches * steady_time + fill_time).max())
