@@ -19,7 +19,7 @@ from rehearsal.simulator.prediction.resolve import resolve_plan
 GPU_MEMORY = 80e9
 
 
-def make_space(model, library=None, link="infiniband-hdr", nodes=4, pinned=()):
+def make_space(model, library=None, link="infiniband-hdr", nodes=4, pinned=(), topology="switch"):
     plan = Plan.from_mapping(
         {
             "model": {"name": model},
@@ -27,7 +27,7 @@ def make_space(model, library=None, link="infiniband-hdr", nodes=4, pinned=()):
             "training": {"library": library} if library else {},
             "cluster": {"device": "h100", "nodes": nodes, "gpus_per_node": 4},
         },
-        {"cluster.network.link": link},
+        {"cluster.network.link": link, "cluster.network.topology": topology},
     )
     request = SearchRequest(
         resolved=resolve_plan(plan),
@@ -113,6 +113,15 @@ def test_a_pipeline_that_is_limited_by_its_nics_is_estimated_near_its_prediction
     plan = space.build_unvalidated_plan(layout).replace({})
     ratio = LayoutEstimator(space)(layout).time / simulate(plan).step_time_s
     assert 0.8 < ratio < _EXPLORATION_RATIO
+
+
+@pytest.mark.parametrize(("topology", "min_ratio"), [("leaf-spine", 0.8), ("ring", 0), ("full", 0)])
+def test_a_pipeline_shares_its_nics_only_behind_switches(topology, min_ratio):
+    space = make_space("llama3-8b", "megatron-bridge", "ethernet-10", topology=topology)
+    layout = Layout(4, 1, 4, 1, 4, 1, 1, "interleaved", 4)
+    plan = space.build_unvalidated_plan(layout).replace({"cluster.network.topology": topology})
+    ratio = LayoutEstimator(space)(layout).time / simulate(plan).step_time_s
+    assert min_ratio < ratio < _EXPLORATION_RATIO
 
 
 @pytest.mark.slow

@@ -43,6 +43,11 @@ NETWORK_FAMILIES: dict[str, NetworkGenerator] = {
     "dragonfly": switched_networks.dragonfly,
     "file": network_file_loader.from_file,
 }
+SWITCHED_FAMILIES = frozenset(
+    name
+    for name, build in NETWORK_FAMILIES.items()
+    if build.__module__ == switched_networks.__name__
+)
 
 NODE_FAMILIES: dict[str, NodeGenerator] = {
     "switch": node_generators.switched_node,

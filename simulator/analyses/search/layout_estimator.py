@@ -10,7 +10,7 @@ from __future__ import annotations
 
 from dataclasses import replace
 from functools import partial
-from math import ceil, inf
+from math import ceil
 from operator import add
 from typing import NamedTuple
 
@@ -195,12 +195,11 @@ class LayoutEstimator:
 
     def _nic_time(self, layout: Layout, num_bytes: Bytes) -> Seconds:
         """Return how long the busiest node's NICs send one micro-batch's transfers [s]."""
+        if not self.space.is_behind_switches:  # the two directions may take different cables
+            return 0.0
         if self._node is None:
-            plan = self.space.get_template(layout)
-            cost_model = self._get_cost_model(plan)
+            cost_model = self._get_cost_model(self.space.get_template(layout))
             rate = float(node_bandwidth(cost_model.cluster, cost_model.profile, 2))
-            # On a graph, the two directions may take different cables.
-            rate = inf if plan.cluster.has_graph else rate
             self._node = cost_model.cluster.devices_per_node, rate
         gpus_per_node, bandwidth = self._node
         is_pp_before_dp = layout.order == "tensor-pipeline-data"

@@ -50,6 +50,7 @@ from rehearsal.simulator.primitives.schedules.registry import (
     ScheduleConfig,
     can_overlap_passes,
 )
+from rehearsal.topologies.graphs.topology_registry import SWITCHED_FAMILIES
 from rehearsal.topologies.units import Count, Ratio
 
 T = TypeVar("T")
@@ -141,6 +142,8 @@ class SearchSpace:
         self._num_workers = num_workers(plan, nodes)
         cluster = self._select_trainer_gpus(plan.cluster.with_derived(nodes=nodes))
         self.num_gpus = max(cluster.num_devices // self._num_workers, 1)
+        topology = cluster.network.topology if cluster.network else "switch"
+        self.is_behind_switches = topology in {"switch", *SWITCHED_FAMILIES}
         self.batch_size = max(plan.batch.global_ // self._num_workers, 1)
         self._tables = plan.model_dump(by_alias=True, exclude_unset=True, exclude_none=True)
         self._sections = self._worker_sections()
