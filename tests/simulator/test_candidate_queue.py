@@ -19,7 +19,7 @@ from rehearsal.simulator.prediction.resolve import resolve_plan
 GPU_MEMORY = 80e9
 
 
-def make_space(model, library=None, link="infiniband-hdr", nodes=4, pinned=(), topology="switch"):
+def make_space(model, library=None, link="infiniband-hdr", nodes=4, pinned=(), **network):
     plan = Plan.from_mapping(
         {
             "model": {"name": model},
@@ -27,7 +27,7 @@ def make_space(model, library=None, link="infiniband-hdr", nodes=4, pinned=(), t
             "training": {"library": library} if library else {},
             "cluster": {"device": "h100", "nodes": nodes, "gpus_per_node": 4},
         },
-        {"cluster.network.link": link, "cluster.network.topology": topology},
+        {"cluster.network": {"link": link, **network}},
     )
     request = SearchRequest(
         resolved=resolve_plan(plan),

@@ -449,3 +449,17 @@ def test_skipping_layouts_with_the_same_messages_and_slower_passes_keeps_the_ran
 
     assert pruned.num_priced < complete.num_priced
     assert [row.settings for row in pruned.ranked] == [row.settings for row in complete.ranked]
+
+
+@pytest.mark.slow
+def test_neighbours_of_the_best_layout_are_not_skipped_for_the_errors_of_other_estimates():
+    # On this ring, micro-batches of 2 take 1.6 times their estimate, and those of 1 do not.
+    network = {"link": "ethernet-100", "topology": "ring"}
+    cluster = {"device": "h100-sxm5-80gb", "devices_per_node": 8, "network": network}
+    kept = {"tensor": 2, "pipeline": 16, "context": 1, "expert": 4, "expert_tensor": 1, "zero": 1}
+    kept |= {"recompute": "none", "virtual_stages": 2}
+    parallelism = kept | {"schedule": "interleaved", "balance": "time", "sequence": True}
+    model = {"name": "qwen3-30b-a3b"}
+    plan = make_plan(model, 64, 8, "megatron-lm", cluster=cluster, parallelism=parallelism)
+    result = search(plan.replace({"batch.micro": 2}), keep=list(kept))
+    assert best_time(result) <= 1.001 * predict(plan).step_time_s

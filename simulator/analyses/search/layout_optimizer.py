@@ -141,6 +141,7 @@ class LayoutOptimizer:
         self._sibling_estimates: dict[Layout, LayoutEstimate] = {}  # of those, by `_sibling_key`
         self._exploration_budget, self._neighbour_budget = _EXPLORATION_BUDGET, _NEIGHBOUR_BUDGET
         self._refined_layout: Layout | None = None
+        self._refined_correction: Ratio = 1.0  # that layout's predicted ÷ estimated step time
         # Ratios of peak memory to its estimate, for layouts with similar activations.
         self._memory_errors: dict[tuple[object, ...], list[Ratio]] = {}
         self._limit = SearchLimit()
@@ -204,6 +205,7 @@ class LayoutOptimizer:
             best_layout = min(self._step_times, key=self._step_times.__getitem__, default=None)
             if not pool_entry and best_layout and best_layout != self._refined_layout:
                 self._refined_layout = best_layout
+                self._refined_correction = dict(self._corrections)[best_layout]
                 self._try_single_changes(best_layout)
                 continue
             # Long predictions come last: the others may have ruled them out by then.
@@ -368,9 +370,12 @@ class LayoutOptimizer:
         )
         dp_time = pool_entry.estimate.time - pool_entry.estimate.pipeline_time
         hidden_time = _MAX_HIDDEN_DP_FRACTION * dp_time
+        time = self._corrected_time(pool_entry) - hidden_time - estimate_error
+        # Other layouts may have had larger errors than the best one, which is one setting away.
+        time = min(time, _IMPROVEMENT_RATIO * self._refined_correction * pool_entry.estimate.time)
         # Even with all data-parallel time hidden, the passes remain.
         min_time = self._pass_correction * pool_entry.estimate.pipeline_time
-        return max(self._corrected_time(pool_entry) - hidden_time - estimate_error, min_time)
+        return max(time, min_time)
 
     def _predict(
         self, pool_entry: _PendingCandidate, *, allows_near_oom: bool = False
