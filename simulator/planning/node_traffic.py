@@ -93,7 +93,7 @@ class _TrafficEstimate:
         else:
             yield self._collective(layout("context"), 8 * activations, "all-to-all", "direct")
         stages = [ranks[0] for ranks in parallelism.placement]
-        pipelines = dims.pipeline, dims.tensor if dims.is_pp_before_dp else dims.ranks_per_stage
+        pipelines = dims.pipeline, dims.stage_stride
         yield self._exchange(pipelines, list(pairwise(stages)), boundary)
         if any(layer.tied_to for layer in model.layers):
             embedding = model.layers[0].parameters / dims.tensor

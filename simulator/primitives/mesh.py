@@ -73,6 +73,11 @@ class ParallelDims:
         """Number of ranks in one pipeline stage: the product of the TP, CP and DP sizes."""
         return self.tensor * self.replicas
 
+    @property
+    def stage_stride(self) -> Count:
+        """Difference in device index between consecutive ranks of a pipeline."""
+        return self.tensor if self.is_pp_before_dp else self.ranks_per_stage
+
     def index_in_stage(self, sim_rank: SimulatedRank) -> int:
         """Return the index of a rank within its pipeline stage."""
         replica = sim_rank.data * self.context + sim_rank.context

@@ -160,8 +160,7 @@ def _iter_collectives(
     local_bytes = dense_bytes / dims.tensor + expert_bytes / (expert_layout.ranks * expert_tp_size)
     if plan.parallelism.zero == 3:
         yield "all-gather", "shard", dims.device_layout("shard"), local_bytes / dims.pipeline
-    stage_stride = dims.tensor if dims.is_pp_before_dp else dims.ranks_per_stage
-    yield "all-gather", "pipeline", GroupLayout(dims.pipeline, stage_stride), local_bytes
+    yield "all-gather", "pipeline", GroupLayout(dims.pipeline, dims.stage_stride), local_bytes
     yield "all-gather", "expert", expert_layout, expert_bytes / expert_tp_size
     tp_bytes = dense_bytes if dims.has_unsharded_experts else total_bytes
     yield "all-gather", "tensor", dims.device_layout("tensor"), tp_bytes
