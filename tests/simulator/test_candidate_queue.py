@@ -8,7 +8,7 @@ import pytest
 from rehearsal import Plan, simulate
 from rehearsal.simulator.analyses.search import layout_estimator
 from rehearsal.simulator.analyses.search.candidate_queue import CandidateQueue
-from rehearsal.simulator.analyses.search.layout_estimator import LayoutEstimator
+from rehearsal.simulator.analyses.search.layout_estimator import LayoutEstimator, _count_sends
 from rehearsal.simulator.analyses.search.layout_optimizer import _EXPLORATION_RATIO
 from rehearsal.simulator.analyses.search.parallel_layout import LAYOUT_KEYS, Layout
 from rehearsal.simulator.analyses.search.request import SearchRequest
@@ -17,9 +17,11 @@ from rehearsal.simulator.planning.libraries.application import check_library_sup
 from rehearsal.simulator.prediction.resolve import resolve_plan
 
 GPU_MEMORY = 80e9
+# An estimate leaves out the stages' waits for each other, but not the link that limits the step.
+MIN_ESTIMATE_RATIO = 0.8
 
 
-def make_space(model, library=None, link="infiniband-hdr", nodes=4, pinned=(), **network):
+def make_space(model, library=None, link="infiniband-hdr", nodes=4, pinned=(), *, overrides=None):
     plan = Plan.from_mapping(
         {
             "model": {"name": model},
@@ -27,7 +29,7 @@ def make_space(model, library=None, link="infiniband-hdr", nodes=4, pinned=(), *
             "training": {"library": library} if library else {},
             "cluster": {"device": "h100", "nodes": nodes, "gpus_per_node": 4},
         },
-        {"cluster.network": {"link": link, **network}},
+        {"cluster.network.link": link, **(overrides or {})},
     )
     request = SearchRequest(
         resolved=resolve_plan(plan),
@@ -112,16 +114,50 @@ def test_a_pipeline_that_is_limited_by_its_nics_is_estimated_near_its_prediction
     layout = Layout(nodes, 1, pipeline, 1, data, 1, 1, schedule, chunks, order=order)
     plan = space.build_unvalidated_plan(layout).replace({})
     ratio = LayoutEstimator(space)(layout).time / simulate(plan).step_time_s
-    assert 0.8 < ratio < _EXPLORATION_RATIO
+    assert MIN_ESTIMATE_RATIO < ratio < _EXPLORATION_RATIO
 
 
-@pytest.mark.parametrize(("topology", "min_ratio"), [("leaf-spine", 0.8), ("ring", 0), ("full", 0)])
+@pytest.mark.parametrize(
+    ("topology", "min_ratio"), [("leaf-spine", MIN_ESTIMATE_RATIO), ("ring", 0), ("full", 0)]
+)
 def test_a_pipeline_shares_its_nics_only_behind_switches(topology, min_ratio):
-    space = make_space("llama3-8b", "megatron-bridge", "ethernet-10", topology=topology)
+    overrides = {"cluster.network.topology": topology}
+    space = make_space("llama3-8b", "megatron-bridge", "ethernet-10", overrides=overrides)
     layout = Layout(4, 1, 4, 1, 4, 1, 1, "interleaved", 4)
-    plan = space.build_unvalidated_plan(layout).replace({"cluster.network.topology": topology})
+    plan = space.build_unvalidated_plan(layout).replace(overrides)
     ratio = LayoutEstimator(space)(layout).time / simulate(plan).step_time_s
     assert min_ratio < ratio < _EXPLORATION_RATIO
+
+
+@pytest.mark.parametrize(
+    ("schedule", "chunks"), [("1f1b", 1), ("interleaved", 2), ("zb-v", 1), ("dualpipe-v", 1)]
+)
+def test_a_pipeline_over_two_sites_is_estimated_near_its_prediction(schedule, chunks):
+    library = "megatron-bridge" if schedule == "interleaved" else None
+    sites = {"count": 2, "bandwidth": "2 Gbit/s", "latency": "1 ms"}
+    space = make_space("llama3-8b", library, overrides={"cluster.sites": sites})
+    layout = Layout(4, 1, 4, 1, 4, 1, 1, schedule, chunks, site_axis="pipeline")
+    plan = space.build_unvalidated_plan(layout).replace({})
+    ratio = LayoutEstimator(space)(layout).time / simulate(plan).step_time_s
+    assert MIN_ESTIMATE_RATIO < ratio < _EXPLORATION_RATIO
+
+
+@pytest.mark.parametrize(
+    ("schedule", "chunks", "num_parts", "per_part", "per_link"),
+    [
+        ("1f1b", 1, 1, 0, 0),
+        ("1f1b", 1, 4, 2, 1),
+        ("interleaved", 3, 2, 5, 5),  # the wrap-around shares the only link
+        ("interleaved", 3, 4, 6, 3),
+        ("zb-v", 2, 2, 2, 2),
+        ("dualpipe", 2, 2, 1, 1),
+        ("dualpipe", 2, 4, 2, 1),
+    ],
+)
+def test_sends_follow_a_microbatch_through_the_schedule(
+    schedule, chunks, num_parts, per_part, per_link
+):
+    assert _count_sends(schedule, 8, chunks, num_parts) == (per_part, per_link)
 
 
 @pytest.mark.slow

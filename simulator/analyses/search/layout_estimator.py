@@ -8,8 +8,10 @@ layout. Estimates are never shown to the user.
 
 from __future__ import annotations
 
+from collections import Counter
 from dataclasses import replace
-from functools import partial
+from functools import lru_cache, partial
+from itertools import pairwise
 from math import ceil
 from operator import add
 from typing import NamedTuple
@@ -41,7 +43,7 @@ from rehearsal.simulator.pricing.cost_model import CostModel
 from rehearsal.simulator.pricing.transport import node_bandwidth
 from rehearsal.simulator.primitives.schedules.registry import SCHEDULES
 from rehearsal.simulator.primitives.workload import Message
-from rehearsal.topologies.units import Bytes, BytesPerSecond, Ratio, Seconds
+from rehearsal.topologies.units import Bytes, Ratio, Seconds
 
 _ACTIVATION_LOWER_BOUND: Ratio = 0.7  # relative to the activations with equal stages
 
@@ -65,13 +67,13 @@ class LayoutEstimator:
         self.space = space
         self._cost_models: dict[tuple[object, ...], CostModel] = {}
         self._mesh_cost_models: dict[tuple[object, ...], CostModel] = {}
+        self._send_cost_models: dict[tuple[object, ...], CostModel] = {}
         self._layer_costs: dict[tuple[object, ...], LayerCosts] = {}
         self._shardings: dict[tuple[object, ...], ShardingEstimate] = {}
         self._cost_row_cache: CostRowCache = {}
         self._straggler_factors: dict[int, Ratio] = {}
         self._sends_shards: dict[int, bool] = {}
         self._send_times: dict[tuple[object, ...], Seconds] = {}
-        self._node: tuple[int, BytesPerSecond] | None = None  # its GPUs, and the rate of its NICs
         if similar:
             self._layer_costs = similar._layer_costs  # noqa: SLF001 - same class
             self._cost_row_cache = similar._cost_row_cache  # noqa: SLF001 - same class
@@ -197,16 +199,13 @@ class LayoutEstimator:
         """Return how long the busiest node's NICs send one micro-batch's transfers [s]."""
         if not self.space.is_behind_switches:  # the two directions may take different cables
             return 0.0
-        if self._node is None:
-            cost_model = self._get_cost_model(self.space.get_template(layout))
-            rate = float(node_bandwidth(cost_model.cluster, cost_model.profile, 2))
-            self._node = cost_model.cluster.devices_per_node, rate
-        gpus_per_node, bandwidth = self._node
-        is_pp_before_dp = layout.order == "tensor-pipeline-data"
-        adjacent_gpus = layout.tensor if is_pp_before_dp else self.space.num_gpus // layout.pipeline
-        num_parts = min(ceil(adjacent_gpus * layout.pipeline / gpus_per_node), layout.pipeline)
-        node_bytes = min(adjacent_gpus, gpus_per_node) * num_bytes * _count_sends(layout, num_parts)
-        return node_bytes / bandwidth
+        cost_model = self._get_send_cost_model(layout)
+        cluster, dims = cost_model.cluster, cost_model.dims
+        gpus_per_stage = min(dims.stage_stride, cluster.devices_per_node)
+        num_nodes = ceil(dims.stage_stride * layout.pipeline / cluster.devices_per_node)
+        sends = _count_sends(layout.schedule, layout.pipeline, layout.stages_per_rank, num_nodes)
+        bandwidth = node_bandwidth(cluster, cost_model.profile, num_nodes=2)
+        return float(sends.per_part * gpus_per_stage * num_bytes / bandwidth)
 
     def _site_link_time(self, layout: Layout, num_bytes: Bytes) -> Seconds:
         """Return the time of one micro-batch's sends from one site to the next [s]."""
@@ -214,10 +213,9 @@ class LayoutEstimator:
         if sites is None:
             return 0.0
         num_chunks = layout.stages_per_rank
-        # Between two sites, gradients that wrap around take the same link as activations.
-        num_sends = 2 * num_chunks - 1 if sites.num_sites == 2 else num_chunks
+        sends = _count_sends(layout.schedule, layout.pipeline, num_chunks, sites.num_sites)
         stage_bytes = num_bytes * self.space.num_gpus / layout.pipeline
-        return num_sends * (sites.latency + stage_bytes / sites.bandwidth)
+        return sends.per_link * (sites.latency + stage_bytes / sites.bandwidth)
 
     def peak_memory(self, layout: Layout, pipeline: PipelineEstimate) -> Bytes:
         """Return peak memory per GPU, with allocator and context overhead [B]."""
@@ -241,16 +239,24 @@ class LayoutEstimator:
         """Return the mean time of a send to the nearest and the farthest stage [s]."""
         cache_key = (layout[:5], layout.order, layout.site_axis, num_bytes)
         if cache_key not in self._send_times:
-            dense_layout = layout._replace(expert=1, expert_tensor=None, zero=0, shard=None)
-            cost_model = self._get_mesh_cost_model(dense_layout)
-            if cost_model.sites:  # few sends cross them; see `_site_link_time`
-                cost_model = replace(cost_model, sites=None)
+            cost_model = self._get_send_cost_model(layout)
             nearest_time, farthest_time = (
                 cost_model.message_time(Message("send", "send", "pipeline", num_bytes, (0, rank)))
                 for rank in (1, layout.pipeline - 1)
             )
             self._send_times[cache_key] = float(nearest_time + farthest_time) / 2
         return self._send_times[cache_key]
+
+    def _get_send_cost_model(self, layout: Layout) -> CostModel:
+        """Return the cost model of the sends between stages at one site."""
+        cache_key = (layout[:5], layout.order, layout.site_axis)
+        if cache_key not in self._send_cost_models:
+            dense_layout = layout._replace(expert=1, expert_tensor=None, zero=0, shard=None)
+            cost_model = self._get_mesh_cost_model(dense_layout)
+            if cost_model.sites:  # few sends cross them; see `_site_link_time`
+                cost_model = replace(cost_model, sites=None)
+            self._send_cost_models[cache_key] = cost_model
+        return self._send_cost_models[cache_key]
 
     def _get_sharding_estimate(self, layout: Layout) -> ShardingEstimate:
         cache_key = (*_mesh_key(layout), layout.zero)
@@ -293,12 +299,24 @@ class LayoutEstimator:
         return self._cost_models[cache_key]
 
 
-def _count_sends(layout: Layout, num_parts: int) -> int:
-    """Return how often a micro-batch leaves the busiest of a pipeline's consecutive parts."""
-    num_visits = 1 if layout.schedule == "dualpipe" else layout.stages_per_rank
-    if num_parts > 2:
-        return 2 * num_visits  # its activations and its gradients
-    return (num_parts - 1) * (2 * num_visits - 1 if layout.chunks > 1 else num_visits)
+class _SendCounts(NamedTuple):
+    """A micro-batch's sends out of the busiest node or site, and one way over the busiest link."""
+
+    per_part: int
+    per_link: int
+
+
+@lru_cache(maxsize=1024)
+def _count_sends(schedule: str, pp_size: int, num_chunks: int, num_parts: int) -> _SendCounts:
+    """Count a micro-batch's sends between the nodes or sites that a pipeline's ranks span."""
+    placement = SCHEDULES[schedule].placement(pp_size, num_chunks)
+    # With two copies of each stage, a micro-batch passes all ranks once, from either end.
+    path = range(pp_size) if len(placement[0]) > 1 else [ranks[0] for ranks in placement]
+    parts = [rank * num_parts // pp_size for rank in path]
+    activations = [(source, target) for source, target in pairwise(parts) if source != target]
+    sends = activations + [(target, source) for source, target in activations]  # the gradients
+    per_part, per_link = Counter(source for source, _ in sends), Counter(sends)
+    return _SendCounts(max(per_part.values(), default=0), max(per_link.values(), default=0))
 
 
 def _calibration_profile_key(plan: Plan) -> tuple[object, ...]:
