@@ -11,6 +11,7 @@ import re
 import unicodedata
 from collections.abc import Sequence
 from functools import lru_cache
+from math import isclose
 from pathlib import Path
 from typing import NamedTuple
 
@@ -29,6 +30,8 @@ _LENGTH_NAME = re.compile(r"len|token", re.IGNORECASE)
 _RESPONSE_NAME = re.compile(r"resp|complet|output|gen|answer", re.IGNORECASE)
 _OTHER_NAME = re.compile(r"prompt|input|total|max", re.IGNORECASE)
 _COUNT_NAME = re.compile(r"n|num|counts?|freq(uency)?|weights?", re.IGNORECASE)
+_SHARE_NAME = re.compile(r"%|count|freq|share|perc|pct|frac|prob|dens", re.IGNORECASE)
+_SHARE_TOLERANCE = 0.05  # of the sum of rounded shares
 _ROW_NAME = re.compile(
     r"(?<![a-z])(u?id|idx|index|step|row|epoch|time|date|seed|rank|reward|score)s?(?![a-z])"
     r"|prompt|input|question|total|max|^(sample|example)$|^unnamed",
@@ -135,6 +138,19 @@ def _is_sorted(numbers: list[float]) -> bool:
     return sorted(numbers) in (numbers, numbers[::-1])
 
 
+def _may_count(name: str, numbers: list[float], *, are_lengths_sorted: bool) -> bool:
+    """Return whether a column may hold counts, or shares that are plain, cumulative or per bin."""
+    if min(numbers, default=-1) < 0 or (set(numbers) <= {0, 1} and not are_lengths_sorted):
+        return False
+    is_density = are_lengths_sorted and sum(numbers) < 1
+    totals = [sum(numbers), max(numbers)] if _is_sorted(numbers) else [sum(numbers)]
+    is_whole = any(
+        isclose(x, whole, rel_tol=_SHARE_TOLERANCE) for x in totals for whole in (1, 100)
+    )
+    is_named = bool(_SHARE_NAME.search(name))
+    return all(map(float.is_integer, numbers)) or is_whole or is_density or is_named
+
+
 def _is_histogram(header: list[str], rows: Sequence[_Row], column: int) -> bool:
     """Return whether another column may count the responses that have each length.
 
@@ -147,9 +163,10 @@ def _is_histogram(header: list[str], rows: Sequence[_Row], column: int) -> bool:
         counts = _list_numbers(rows, index)
         is_row_number = index == 0 and (not name or _has_row_numbers(rows))
         is_known = _ROW_NAME.search(name) and name.lower() != "total"
-        if index == column or is_row_number or is_known or not counts:
+        if index == column or is_row_number or is_known:
             continue
-        if len(header) == 2 or _is_sorted(lengths) or _is_sorted(counts):
+        is_shaped = len(header) == 2 or _is_sorted(lengths) or _is_sorted(counts)
+        if is_shaped and _may_count(name, counts, are_lengths_sorted=_is_sorted(lengths)):
             return True
     return False
 
@@ -158,9 +175,9 @@ def _select_column(header: list[str], rows: Sequence[_Row]) -> list[_Row]:
     """Return the rows with only the column that their header names as the responses' lengths."""
     if _has_row_numbers(rows) and all(len(row.cells) == len(header) + 1 for row in rows):
         header = header if not rows[0].cells[-1] else ["", *header]  # R and pandas omit that name
-    names = header[1:] if _has_row_numbers(rows) else header  # `n` may number the rows
-    if any(map(_COUNT_NAME.fullmatch, names)):
-        raise ValueError(_HISTOGRAM)
+    for index in range(_has_row_numbers(rows), len(header)):  # `n` may number the rows
+        if _COUNT_NAME.fullmatch(header[index]) and min(_list_numbers(rows, index), default=0) >= 0:
+            raise ValueError(_HISTOGRAM)
     columns = [index for index, name in enumerate(header) if name and not _OTHER_NAME.search(name)]
     columns = [index for index in columns if index or not _has_row_numbers(rows)]
     for pattern in (_LENGTH_NAME, _RESPONSE_NAME):

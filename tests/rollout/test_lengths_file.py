@@ -74,6 +74,13 @@ COUNT_NAMES = ["n", "Freq", "frequency", "weight", "num", "counts", "total", "si
         "num_responses,response_length\n90,200\n900,100\n10,1000",
         ",length,how_many\n0,100,900\n1,200,90\n2,1000,10",
         "length,share\n100,0.9\n200,0.09\n1000,0.01",
+        "length,p\n200,0.33\n100,0.33\n1000,0.33",
+        "length,part\n200,9.5\n100,89.5\n1000,1.0",
+        "length,cdf\n100,0.9\n200,0.99\n1000,1.0",
+        "length,pdf\n100,0.009\n200,0.0009\n300,0.0001",
+        "length,percent\n100,40.5\n200,9.5",
+        "length,mean_count\n100,40.5\n200,9.5",
+        "length,hits\n100,1\n200,0\n300,1",
         "length,hits,percent\n100,900,90%\n200,90,9%\n1000,10,1%",
         "0,100,900\n1,200,90\n2,1000,10",
         "100 200 900\n200 300 90\n300 400 10",
@@ -93,3 +100,26 @@ def test_sorted_lengths_beside_a_property_of_each_response_are_read(read, name):
 
 def test_repeated_lengths_cannot_be_a_histogram(read):
     assert read("length,turns\n100,2\n100,3\n200,1") == [100, 100, 200]
+
+
+@pytest.mark.parametrize(
+    ("name", "values"),
+    [
+        ("advantage", [0.52, -1.3, 0.18, -0.41, 1.01]),
+        ("delta", [3, -1, 2, 5, 4]),
+        ("weight", [0.5, -1, 2, 5, 4]),
+        ("logprob", [-0.1, -0.2, -0.3, -0.4, -0.5]),
+        ("seconds", [4.1, 0.9, 10.3, 2.8, 6.5]),
+        ("finish_reason", ["stop", "stop", "length", "stop", "stop"]),
+    ],
+)
+@pytest.mark.parametrize("lengths", [[412, 96, 1033, 287, 655], [96, 287, 412, 655, 1033]])
+def test_lengths_beside_a_column_that_cannot_count_are_read(read, name, values, lengths):
+    rows = [("response_length", name), *zip(lengths, values, strict=True)]
+    assert read("\n".join(f"{length},{value}" for length, value in rows)) == lengths
+    assert read("\n".join(f"{value},{length}" for length, value in rows)) == lengths
+
+
+@pytest.mark.parametrize("values", [(1, 0, 1), (0.002, 0.01, 0.004)])
+def test_unsorted_lengths_beside_flags_or_small_fractions_are_read(read, values):
+    assert read("length,x\n412,{}\n96,{}\n1033,{}".format(*values)) == [412, 96, 1033]
