@@ -32,12 +32,15 @@ CHANNELS_PER_NIC = 2
 def limit_to_benchmarked_nics(cluster: Cluster, profile: Profile) -> Cluster:
     """Limit a cluster to the NICs that carried traffic in the calibration benchmark.
 
-    A bus bandwidth that the plan states takes precedence.
+    The fit shows what the host feeds them, so its assumed limit does not apply to those NICs. A bus
+    bandwidth that the plan states takes precedence.
     """
-    fit = profile.links.get(cluster.network.name)
-    if fit is None or fit.nics == inf or cluster.network.min_efficiency:
+    link, fit = cluster.network, profile.links.get(cluster.network.name)
+    if fit is None or fit.nics == inf or link.min_efficiency:
         return cluster
-    return replace(cluster, adapters_per_node=min(cluster.adapters_per_node, fit.nics))
+    num_nics = min(cluster.adapters_per_node, fit.nics)
+    link = replace(link, copy_rate=max(link.copy_rate, num_nics * link.bandwidth))
+    return replace(cluster, network=link, adapters_per_node=num_nics)
 
 
 def connection_bandwidth(link: Link, profile: Profile) -> BytesPerSecond:
@@ -89,7 +92,7 @@ def forwarding_limit(cluster: Cluster, profile: Profile) -> BytesPerSecond:
     cross PCIe to host memory and back. A host is assumed to have as much PCIe bandwidth for its
     NICs as for its GPUs.
     """
-    network = cluster.network
+    network = limit_to_benchmarked_nics(cluster, profile).network
     copy_rate = network.copy_rate / _host_slowdown(network, profile)
     return minimum(copy_rate, _slot_limit(network, profile))
 

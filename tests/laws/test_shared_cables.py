@@ -65,8 +65,9 @@ def test_nodes_sum_first_and_then_fill_every_cable_of_a_complete_graph():
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize(("gbits", "expected"), [(10, 1.41), (25, 0.67), (100, 0.61)])
+@pytest.mark.parametrize(("gbits", "expected"), [(10, 1.41), (25, 0.97), (100, 0.97)])
 def test_gossip_over_tcp_has_a_nic_on_each_cable(gbits, expected):
+    """From 25 Gbit/s, the four cables of a host carry more than it can copy."""
     plan = Plan.from_mapping(
         {
             "model": {"name": "gpt2-medium"},

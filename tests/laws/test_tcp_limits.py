@@ -42,6 +42,26 @@ def test_links_beyond_the_hosts_limit_take_the_same_time():
     assert times == pytest.approx([0.365] * 3, rel=0.02)
 
 
+@pytest.mark.parametrize("nics", [4, 8])
+def test_hosts_with_many_nics_reach_the_measured_bus_bandwidth(nics):
+    """Two such nodes reached 10 to 12 GB/s when NCCL fell back to TCP."""
+    network = {"link": "ethernet-400", "nics_per_node": nics}
+    cluster = {"device": "gh200-96gb", "nodes": 2, "gpus_per_node": 4, "network": network}
+    collective = {"pattern": "all-reduce", "size": "2 GB"}
+    plan = CollectivePlan.from_mapping({"collective": collective, "cluster": cluster})
+    assert 8e9 < 1.75 * 2e9 / predict_collective(plan).time_s < 13e9
+
+
+def test_benchmarked_nics_may_exceed_the_assumed_limit_of_a_host(tmp_path):
+    path = tmp_path / "site.toml"
+    path.write_text(
+        'format = 4\nbasis = "a test"\nbase = "a100"\n[links.ethernet-100]\nefficiency = 0.25\n'
+        'start = "20 us"\nhop = "10 us"\ntransfer = "20 us"\nnics = 4'
+    )
+    time = collective_time(link="ethernet-100", nics_per_node=4, profile=str(path))
+    assert time == pytest.approx(2**30 / 12.5e9, rel=0.15)
+
+
 @pytest.mark.parametrize("topology", ["switch", "star"])
 def test_sockets_multiply_the_limit_of_a_connection_up_to_that_of_the_nic(topology):
     """Each socket of the ring's two connections has 4 MiB in flight for a round trip of 10 ms."""
