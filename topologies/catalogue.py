@@ -74,6 +74,7 @@ def get_link(name: str) -> Link:
         socket_rate=_parse_limit(link_entry, "socket_rate", "B/s"),
         send_buffer=_parse_limit(link_entry, "send_buffer", "B"),
         num_cables=link_entry.get("cables", 1),
+        board_size=link_entry.get("board_size", 0),
         kind=link_entry.get("kind", ""),
         plugin_latency=parse_quantity(link_entry.get("plugin_latency", "0 s"), "s"),
         long_latency=parse_quantity(link_entry.get("long_latency", "0 s"), "s"),

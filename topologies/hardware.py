@@ -104,7 +104,7 @@ class Link:
         latency_offset: The plan's latency minus the data sheet's. Fitted latencies shift by the
             same amount.
         rated_bandwidth: Data-sheet bandwidth if the plan overrides it, else 0. Libraries choose
-            algorithms by this value.
+            algorithms by this value, or by `bandwidth` if that is higher.
         uses_sockets: Whether this is a NIC whose traffic passes through the kernel's TCP stack.
         copy_rate: Total rate per direction at which the host CPUs copy between memory and these
             links. Infinite if the NICs do the copying.
@@ -123,6 +123,7 @@ class Link:
         ring_step, bus_bandwidth: What the plan states of its site's fabric, in place of the same
             fields of the link's `LinkFit`.
         min_efficiency: Fraction of `bandwidth` that the stated bus bandwidth shows to be reached.
+        board_size: GPUs of a mesh in which not all pairs have a cable; else 0.
     """
 
     name: str
@@ -146,6 +147,7 @@ class Link:
     ring_step: Seconds = 0.0
     bus_bandwidth: BusBandwidths = ()
     min_efficiency: Ratio = 0.0
+    board_size: int = 0
 
 
 @keep_old_names

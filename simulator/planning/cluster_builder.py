@@ -95,8 +95,8 @@ def _build_fabric_link(section: ClusterSection, topology_file: TopologyFile | No
         has_switch = topology_file.is_switch
     if fabric.kind == "nvlink":
         num_cables = topology_file.num_cables if topology_file else fabric.num_cables
-        if section.devices_per_node > num_cables + 1:  # too many for a mesh, as in a GH200 NVL32
-            num_cables = 1
+        if section.devices_per_node > max(num_cables + 1, fabric.board_size):
+            num_cables = 1  # too many for a mesh, as in a GH200 NVL32
         fabric, has_switch = replace(fabric, num_cables=num_cables), has_switch and num_cables == 1
     return replace(fabric, allows_switch_reduction=section.switch_sums and has_switch)
 

@@ -39,7 +39,7 @@ def test_default_interconnects_change_when_the_gpu_type_is_replaced():
         {"cluster.device": "v100-sxm2-32gb", "training.precision": "fp16"}
     )
 
-    assert changed.cluster.fabric == "nvlink-2"
+    assert changed.cluster.fabric == "nvlink-2-cube-mesh"
     assert changed.cluster.network.link == "infiniband-edr"
     assert changed.cluster.network.adapters_per_node == 4
 

@@ -34,7 +34,7 @@ ALLOWED_KEYS = {
     },
     "links": {
         *("name", "title", "aliases", "bandwidth", "latency", "efficiency"),
-        "cables",
+        *("cables", "board_size"),
         "kind",
         "sockets",
         *("plugin_latency", "long_latency", "has_order"),
