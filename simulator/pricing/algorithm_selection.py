@@ -46,7 +46,7 @@ from rehearsal.simulator.pricing.nccl.tuning_constants import (
     NVLINK_DOMAINS,
     PROTOCOLS,
 )
-from rehearsal.topologies.units import Bytes, Count, Seconds, parse_quantity
+from rehearsal.topologies.units import Bytes, BytesPerSecond, Count, Seconds, parse_quantity
 
 _NVLS_ALGORITHMS = frozenset({"in-network", "nvls-tree"})
 _DOUBLE_TREE_ALGORITHMS = frozenset({"double-binary-tree", "nvls-tree"})
@@ -202,17 +202,30 @@ def _candidate_estimates(
         name = select_mpi_algorithm(group.backend, pattern, size, group.num_ranks, group.num_nodes)
         selected = allowed._replace(algorithm=name or AUTO_ALGORITHM)
         return _closed_form_estimates(pattern, size, group, selected)
-    communicator = _nominal_communicator(pattern, group)
-    limited = tuner_estimates = _tuner_estimates(pattern, size, communicator)
-    if (topology := group.nccl_topology) and topology.host_bandwidth < INFINITY:
-        # The tuner chooses by the nominal rate, but the collective runs at the host's.
-        topology = topology._replace(network_bandwidth=topology.host_bandwidth)
-        slower = _nominal_communicator(pattern, replace(group, nccl_topology=topology))
-        limited = _tuner_estimates(pattern, size, slower)
     if allowed.algorithm != AUTO_ALGORITHM:
-        algorithm_estimates = limited.get(allowed.algorithm, ())
-        return _estimate_algorithm(pattern, size, group, allowed, algorithm_estimates)
-    # The library's estimates select the algorithm, even if the link fits time another faster.
+        return _estimate_algorithm(pattern, size, group, allowed)
+    candidates = _estimate_tuner_choice(pattern, size, group, allowed, INFINITY)
+    if (topology := group.nccl_topology) and topology.rated_bandwidth < topology.network_bandwidth:
+        # A NIC that is stated to be faster may still report its data sheet's rate to the tuner.
+        candidates += _estimate_tuner_choice(
+            pattern, size, group, allowed, topology.rated_bandwidth
+        )
+    return candidates or _closed_form_estimates(pattern, size, group, allowed)
+
+
+def _estimate_tuner_choice(
+    pattern: CollectivePattern,
+    size: Bytes,
+    group: CommGroup,
+    allowed: AllowedAlgorithms,
+    max_bandwidth: BytesPerSecond,
+) -> list[CollectiveEstimate]:
+    """Return the estimates of what the tuner selects if it sees NICs of at most `max_bandwidth`.
+
+    The library's estimates select the algorithm, even if the link fits time another faster.
+    """
+    communicator = _nominal_communicator(pattern, group, max_bandwidth)
+    tuner_estimates = _tuner_estimates(pattern, size, communicator)
     offered_algorithms = allowed.offered or tuple(tuner_estimates)
     tuner_times = {
         algorithm: _tuner_time(pattern, estimates, size, group, communicator)
@@ -224,12 +237,10 @@ def _candidate_estimates(
         for algorithm, time in tuner_times.items():
             if time == min_time:
                 restricted = allowed._replace(algorithm=algorithm)
-                candidates += _estimate_algorithm(
-                    pattern, size, group, restricted, limited[algorithm]
-                )
+                candidates += _estimate_algorithm(pattern, size, group, restricted)
         if any(not is_scalar(estimate.time) or estimate.time < INFINITY for estimate in candidates):
             break  # the library never runs an algorithm that it expects to be slower
-    return candidates or _closed_form_estimates(pattern, size, group, allowed)
+    return candidates
 
 
 def _closed_form_estimates(
@@ -259,12 +270,15 @@ def _tuner_time(
     return min(estimate.time(size) for estimate in estimates)
 
 
-def _nominal_communicator(pattern: CollectivePattern, group: CommGroup) -> Communicator | None:
+def _nominal_communicator(
+    pattern: CollectivePattern, group: CommGroup, max_bandwidth: BytesPerSecond = INFINITY
+) -> Communicator | None:
     """Model the NCCL communicator at nominal link rates; None if its tuner does not apply."""
     if pattern not in NUM_PASSES or group.nccl_topology is None:
         return None
     nominal = group.nccl_topology._replace(nic_slowdown=1.0, fabric_slowdown=1.0, extra_latency=0.0)
-    return build_communicator(nominal)
+    bandwidth = min(nominal.network_bandwidth, max_bandwidth)
+    return build_communicator(nominal._replace(network_bandwidth=bandwidth))
 
 
 def _tuner_estimates(
@@ -288,11 +302,7 @@ def _cached_tuner_estimates(
 
 
 def _estimate_algorithm(
-    pattern: CollectivePattern,
-    size: Bytes,
-    group: CommGroup,
-    allowed: AllowedAlgorithms,
-    tuner_estimates: Sequence[TunerEstimate],
+    pattern: CollectivePattern, size: Bytes, group: CommGroup, allowed: AllowedAlgorithms
 ) -> list[CollectiveEstimate]:
     """Return one algorithm's time per protocol, from calibration or else NCCL's model.
 
@@ -300,7 +310,12 @@ def _estimate_algorithm(
     half an all-reduce and uses the same protocols.
     """
     closed_forms = _closed_form_estimates(pattern, size, group, allowed)
-    if not closed_forms or not tuner_estimates or group.nccl_topology is None:
+    if not closed_forms or group.nccl_topology is None:
+        return closed_forms
+    # The tuner chooses by the nominal rate, but the collective runs at the host's.
+    communicator = _nominal_communicator(pattern, group, group.nccl_topology.host_bandwidth)
+    tuner_estimates = _tuner_estimates(pattern, size, communicator).get(allowed.algorithm)
+    if not tuner_estimates:
         return closed_forms
     is_nccl_supported = any(tuner_estimate.is_enabled for tuner_estimate in tuner_estimates)
     # Closed forms without a fit give way to NCCL's estimates below.

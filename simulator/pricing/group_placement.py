@@ -27,6 +27,7 @@ from rehearsal.simulator.pricing.link_calibration import (
     get_pacing_latency,
     get_protocol_fits,
     get_ring_step,
+    intra_node_link_fraction,
     large_message_bandwidth,
     site_slowdown,
     usable_link_fraction,
@@ -235,7 +236,7 @@ def build_comm_group(placement: GroupPlacement, cluster: Cluster, profile: Profi
         for fit in get_protocol_fits(cluster.fabric, profile)
     ]
     network_fits = get_protocol_fits(cluster.network, profile)
-    usable_fraction = usable_link_fraction(cluster.fabric, group_size)
+    usable_fraction = intra_node_link_fraction(cluster.fabric, group_size, num_nodes)
     fabric_bandwidth = large_message_bandwidth(fabric_fits[0], cluster.fabric)
     bus_bandwidth = span_limit(cluster, profile, num_nodes) / groups_per_node
     group_limit = minimum(
@@ -295,7 +296,7 @@ def build_comm_group(placement: GroupPlacement, cluster: Cluster, profile: Profi
         inter_node_bandwidths[0] if crosses_nodes else usable_fraction * fabric_bandwidth,
         default_fit.transfer,
         num_nodes,
-        _intra_node_links(cluster.fabric, fabric_fits),
+        _intra_node_links(cluster.fabric, fabric_fits, usable_fraction),
         default_fit.hop,
         topology,
         tuple(protocol_params),
@@ -355,9 +356,9 @@ def _scale_torus_latency(fit: LinkFit, fabric: Link, num_ranks: Count) -> LinkFi
     return replace(fit, hop=scale * fit.hop)
 
 
-def _intra_node_links(fabric: Link, fits: Sequence[LinkFit]) -> IntraNodeLinks:
+def _intra_node_links(fabric: Link, fits: Sequence[LinkFit], fraction: Ratio) -> IntraNodeLinks:
     """Return the intra-node latency and bandwidths; without NVLS an all-reduce sends twice."""
-    rates = [(large_message_bandwidth(fit, fabric), fit.algorithms) for fit in fits]
+    rates = [(fraction * large_message_bandwidth(fit, fabric), fit.algorithms) for fit in fits]
     in_switch_rates = [rate for rate, algorithms in rates if "in-network" in algorithms]
     send_rates = [rate for rate, algorithms in rates if "in-network" not in algorithms]
     bandwidth = reduce(maximum, send_rates or in_switch_rates)

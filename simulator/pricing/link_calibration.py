@@ -159,6 +159,12 @@ def usable_link_fraction(link: Link, num_ranks: Count) -> Ratio:
     return minimum(maximum(num_ranks - 1, 1), link.num_cables) / link.num_cables
 
 
+def intra_node_link_fraction(link: Link, num_ranks: Count, num_nodes: Count) -> Ratio:
+    """Return that fraction for a group's ranks on one node. A lone rank sends only to its NICs."""
+    is_alone = num_nodes > 1 and num_ranks < 2 * num_nodes
+    return 1.0 if is_alone else usable_link_fraction(link, num_ranks / num_nodes)
+
+
 def _apply_latency_override(fitted: LinkFit, link: Link) -> LinkFit:
     """Shift a link's calibrated latencies by the plan's override of the link latency.
 

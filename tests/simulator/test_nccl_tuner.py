@@ -155,3 +155,19 @@ def test_nvls_tree_latency_grows_by_two_network_steps_per_tree_level():
     # Doubling the nodes adds one level, which is crossed upward and downward.
     step_latency = (latency(64) - latency(32)) / 2
     assert step_latency == pytest.approx(20.9 * MICROSECOND, rel=1e-9)
+
+
+@pytest.mark.parametrize(
+    ("generation", "num_nics", "gbit_per_s", "num_channels"),
+    [
+        ("hopper", 4, 200, 4),
+        ("hopper", 4, 400, 8),
+        ("hopper", 8, 400, 8),
+        ("ampere", 1, 400, 2),
+        ("blackwell", 8, 800, 16),
+    ],
+)
+def test_fast_channels_are_split_in_two(generation, num_nics, gbit_per_s, num_channels):
+    """The thresholds are those of `ncclTopoDupChannels`."""
+    topology = NcclTopology(generation, 16, 2, 900e9, num_nics * gbit_per_s * 1e9 / 8, num_nics)
+    assert build_communicator(topology).tree.num_channels == num_channels

@@ -30,12 +30,13 @@ from rehearsal.simulator.pricing.nccl.tuning_constants import (
     NVLINK_DOMAINS,
     Generation,
 )
-from rehearsal.topologies.units import Bytes, BytesPerSecond, Count, Ratio, Seconds
+from rehearsal.topologies.units import Bytes, BytesPerSecond, Count, Ratio, Seconds, parse_quantity
 
 _FABRIC_EFFICIENCY: Ratio = 0.8  # fraction of the data-sheet rate that NCCL assumes
 _PCIE_TREE_EFFICIENCY: Ratio = 0.37  # a tree's upward and downward traffic share PCIe slots
 NETWORK_EFFICIENCY: Ratio = 0.96
 _MAX_CHANNELS: Count = 32
+_MIN_SPLIT_BANDWIDTH: BytesPerSecond = parse_quantity("25 GB/s", "B/s")  # of one channel
 DEFAULT_LATENCY_FACTOR: Ratio = 1.4  # measured latency relative to NCCL's estimate
 
 
@@ -54,6 +55,7 @@ class NcclTopology(NamedTuple):
         large_message_latency: Measured latency of an inter-node step; 0 if unknown.
         latency_factor: Actual latency relative to NCCL's estimate.
         fabric_slowdown: The site's factor on the time per byte of a group within one node.
+        rated_bandwidth: `network_bandwidth` by the data sheet, if the plan states another rate.
     """
 
     generation: Generation
@@ -75,6 +77,8 @@ class NcclTopology(NamedTuple):
     has_ordered_delivery: bool = True
     latency_factor: Ratio = DEFAULT_LATENCY_FACTOR
     fabric_slowdown: Ratio = 1.0
+    has_xgmi: bool = False
+    rated_bandwidth: BytesPerSecond = INFINITY
 
 
 # Reports print the formula and the source of this docstring.
@@ -140,21 +144,31 @@ def build_communicator(topology: NcclTopology) -> Communicator:
     is_network_bound = is_multi_node and network_bw < pass_through_bw
     num_nics = max(1, floor(topology.num_nics))
     num_channels = num_nics if is_network_bound else nvlink_domain.num_channels
-    inter_node_bw = min(pass_through_bw, network_bw) / num_channels
+    total_bw = min(pass_through_bw, network_bw)
+    if is_multi_node and topology.rccl_architecture:  # its tuner has no limits per channel
+        num_channels = _MAX_CHANNELS
+    elif is_multi_node and _splits_channels(topology.generation, num_nics, total_bw):
+        num_channels = max(num_channels, 2 * num_nics)
+    inter_node_bw = total_bw / num_channels
     ring_bw = inter_node_bw if is_multi_node else fabric_bw / num_channels
     # A tree's intra-node chains carry both the reduce and the broadcast.
     max_tree_bw = max(fabric_bw / num_channels, inter_node_bw)
-    if not topology.has_nvlink:
+    if not (topology.has_nvlink or topology.has_xgmi):
         max_tree_bw = _PCIE_TREE_EFFICIENCY * topology.fabric_bandwidth / num_channels
     tree_bw = min(2 * inter_node_bw, max_tree_bw) if is_multi_node else ring_bw
+    # NCCL expects less of a tree in which one GPU serves all edges of its node. On two nodes there
+    # is one edge, and GH200 reach the whole rate (calibration/published/nccl-tests-clouds.csv).
+    # With NVLS the lower estimate stays, because it makes NCCL choose the NVLS tree.
+    has_tree_penalty = nvlink_domain.num_nvls_channels > 0 and (
+        topology.num_nodes > 2 or topology.has_nvls
+    )
     return Communicator(
         generation=topology.generation,
         num_ranks=topology.num_ranks,
         num_nodes=topology.num_nodes,
         has_nvlink=topology.has_nvlink,
         has_gpu_direct=topology.has_gpu_direct and topology.has_ordered_delivery,
-        has_nic_per_gpu=(topology.num_nics >= ranks_per_node)
-        * (nvlink_domain.num_nvls_channels > 0),
+        has_nic_per_gpu=(topology.num_nics >= ranks_per_node) * has_tree_penalty,
         has_amd_cpu=topology.has_amd_cpu,
         ring=NcclChannels(num_channels, ring_bw, ring_bw),
         tree=NcclChannels(num_channels, tree_bw, min(tree_bw, ring_bw)),
@@ -162,6 +176,15 @@ def build_communicator(topology: NcclTopology) -> Communicator:
         num_active_channels=min(2 * num_channels, _MAX_CHANNELS),
         plugin_latency=topology.plugin_latency,
     )
+
+
+def _splits_channels(generation: Generation, num_channels: Count, total_bw: BytesPerSecond) -> bool:
+    """Return whether NCCL splits each channel in two, as `ncclTopoDupChannels` does.
+
+    One thread block cannot fill a fast NIC, so the tuner's limits per channel depend on this.
+    """
+    has_faster_blocks = generation in {"hopper", "blackwell"} and num_channels > 4
+    return total_bw / num_channels >= _MIN_SPLIT_BANDWIDTH * (1 + has_faster_blocks)
 
 
 def _nvls_channels(topology: NcclTopology, network_bw: BytesPerSecond) -> NcclChannels | None:

@@ -7,7 +7,7 @@ selection, but its times are those of NCCL on A100.
 from __future__ import annotations
 
 from rehearsal.simulator.cost_models.formulas.scalar_or_array import is_scalar, maximum, minimum
-from rehearsal.simulator.pricing.link_calibration import RDMA_KINDS, usable_link_fraction
+from rehearsal.simulator.pricing.link_calibration import RDMA_KINDS, intra_node_link_fraction
 from rehearsal.simulator.pricing.nccl.channel_search import (
     DEFAULT_LATENCY_FACTOR,
     NETWORK_EFFICIENCY,
@@ -15,6 +15,7 @@ from rehearsal.simulator.pricing.nccl.channel_search import (
 )
 from rehearsal.simulator.pricing.nccl.rccl_tuner import AMD_ARCHITECTURES
 from rehearsal.simulator.pricing.nccl.tuning_constants import (
+    INFINITY,
     NET_MESSAGES_PER_STEP,
     NET_OVERHEAD,
     Generation,
@@ -83,14 +84,16 @@ def build_nccl_topology(
     if generation is None:
         return None
     uses_shm = cluster.fabric.kind == "host-memory"
+    fabric_fraction = intra_node_link_fraction(cluster.fabric, num_ranks, num_nodes)
     topology = NcclTopology(
         generation=generation,
         num_ranks=maximum(num_ranks, 2),  # the model divides by n - 1
         num_nodes=num_nodes,
-        fabric_bandwidth=usable_link_fraction(cluster.fabric, num_ranks) * cluster.fabric.bandwidth,
+        fabric_bandwidth=fabric_fraction * cluster.fabric.bandwidth,
         network_bandwidth=float("inf"),
         num_nics=1.0,
         has_nvlink=cluster.fabric.kind == "nvlink",
+        has_xgmi=cluster.fabric.kind == "xgmi",
         has_gpu_direct=cluster.network.kind != "tcp",
         has_nvls=cluster.fabric.allows_switch_reduction,
         latency_factor=_SHM_LATENCY_FACTOR if uses_shm else DEFAULT_LATENCY_FACTOR,
@@ -104,13 +107,15 @@ def build_nccl_topology(
     included_latency = 0.0 if network.kind == "tcp" else _RDMA_LATENCY
     excess_latency = maximum(network.latency - network.latency_offset - included_latency, 0.0)
     slot_share = network.slot_rate / cluster.adapters_per_node  # NCCL's graph has the PCIe links
-    line_rate = network.rated_bandwidth or min(network.bandwidth, slot_share)
+    # A stated rate below the data sheet's is a throttled link, and one above it is a faster NIC.
+    line_rate = max(network.rated_bandwidth, min(network.bandwidth, slot_share))
     nominal_bandwidth = minimum(num_nics * line_rate, network.copy_rate)
     nic_slowdown = 1.0
     if network.bandwidth < float("inf"):
         nic_slowdown = maximum(NETWORK_EFFICIENCY * nominal_bandwidth / achieved_bandwidth, 1)
     return topology._replace(
         network_bandwidth=nominal_bandwidth,
+        rated_bandwidth=num_nics * network.rated_bandwidth or INFINITY,
         num_nics=num_nics,
         nic_slowdown=nic_slowdown,
         extra_latency=network.latency_offset + excess_latency,

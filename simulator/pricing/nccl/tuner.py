@@ -49,6 +49,7 @@ class Communicator(NamedTuple):
 
     Fields:
         has_gpu_direct: Whether NICs access GPU memory directly.
+        has_nic_per_gpu: Whether a tree's bandwidth is reduced because each GPU has its own NIC.
         nvls: Channels for NVLink SHARP; None if the switches cannot reduce.
         num_active_channels: Channels that large messages use.
         plugin_latency: Latency that the network plugin reports; 0 without one.
