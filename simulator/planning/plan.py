@@ -312,7 +312,7 @@ class Plan(PlanFile):
     @property
     def has_grpc(self) -> bool:
         """Whether the parameter servers use TensorFlow's gRPC transport."""
-        return self.synchronization.whole_variables and not self.training.traits.uses_torch_servers
+        return self.synchronization.uses_servers and self.training.traits.uses_grpc
 
     def dump(self) -> str:
         """Return the plan as TOML text with canonical keys, including defaults.

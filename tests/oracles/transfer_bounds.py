@@ -123,7 +123,7 @@ def transfer_seconds(plan, transfer):
     line_rate = to_rate(plan.get("cluster.network.bandwidth", f"{LINE_RATE_GBITS[link]} Gbit/s"))
     rate = min(MIN_LINE_RATE_FRACTION * line_rate, MIN_SLOT_RATE, _tcp_rate(plan, latency))
     rate = min([rate, *map(to_rate, stated_bandwidths(plan).values())])
-    if plan.get("synchronization.whole_variables"):
+    if plan.get("training.library") == "tensorflow":
         rate = min(rate, GRPC_FRACTION * min(line_rate, MIN_SLOT_RATE))
     sharing = _max_hops(plan) * plan.get("cluster.network.oversubscription", 1)
     sharing *= plan.get("cluster.network.core_oversubscription", 1)
@@ -154,7 +154,7 @@ def collective_seconds(plan, algorithm):
 
 def message_seconds(plan, settings, row):
     """Return an upper bound on the time of one message of a row of the report's `messages`."""
-    plan = plan | {"synchronization.whole_variables": settings.synchronization.whole_variables}
+    plan = plan | {"training.library": settings.training.library}
     if "each_s" in row and "synchronization.latency" in plan:  # between workers
         plan["cluster.network.latency"] = plan["synchronization.latency"]
     if "each_s" in row and "synchronization.bandwidth" in plan:  # below any NIC's

@@ -21,6 +21,7 @@ BASE_CONFIG = {
     "device_step": {"time": "10 ms"},
     "synchronization": {"scheme": "parameter-server", "bucket": "1 B"},
 }
+TENSORFLOW = {"training.library": "tensorflow"}
 PULL_ORDERS = ("after-push", "before-use", "before-forward")
 
 
@@ -185,13 +186,44 @@ def test_host_reduction_of_several_devices_delays_pushes_until_after_backward(
 
 def test_grpc_reaches_a_quarter_of_25_gbit_ethernet_but_nearly_all_of_1_gbit():
     def link_efficiency(link, **changes):
-        whole_variables = {"synchronization.whole_variables": True}
-        server_plan = make_plan(**whole_variables, **{"cluster.network.link": link}, **changes)
+        server_plan = make_plan(**TENSORFLOW, **{"cluster.network.link": link}, **changes)
         return server_plan.build_cluster().network.efficiency
 
     assert link_efficiency("ethernet-25") == 0.27
     assert link_efficiency("ethernet-1") == pytest.approx(0.94, abs=0.01)
     assert link_efficiency("ethernet-25", **{"training.framework": "torch"}) > 0.9
+
+
+@pytest.mark.parametrize("whole_variables", [False, True])
+@pytest.mark.parametrize("scheme", ["parameter-server", "asynchronous", "elastic-averaging"])
+@pytest.mark.parametrize("library", ["tensorflow", "mxnet", None])
+def test_library_chooses_the_transport(library, scheme, whole_variables):
+    changes = {"synchronization.scheme": scheme, "synchronization.whole_variables": whole_variables}
+    plan = make_plan(**changes, **{"training.library": library})
+    assert plan.has_grpc is (library == "tensorflow")
+
+
+def test_tensorflow_has_no_grpc_without_servers():
+    assert not make_plan(**TENSORFLOW, **{"synchronization.scheme": "all-reduce"}).has_grpc
+
+
+@pytest.mark.parametrize("library", ["tensorflow", "mxnet", None])
+def test_whole_variables_without_a_library_get_a_note_on_grpc(library):
+    plan = make_plan(**{"synchronization.whole_variables": True, "training.library": library})
+    assert ("do not use gRPC" in simulate(plan).report()) is (library is None)
+
+
+def test_tensorflow_with_split_variables_matches_its_measured_step():
+    """petuum/autodist @9bf89c9, docs/usage/performance.md: PartitionedPS on eight nodes."""
+    network = {"link": "ethernet-50"}
+    tables = {
+        "model": {"name": "vgg16"},
+        "batch": {"global": 1024, "micro": 32},
+        "training": {"library": "tensorflow", "precision": "fp32"},
+        "synchronization": {"scheme": "parameter-server", "whole_variables": False},
+        "cluster": {"device": "t4", "nodes": 8, "gpus_per_node": 4, "network": network},
+    }
+    assert simulate(tables).step_time_s == pytest.approx(1.36, rel=0.1)
 
 
 @pytest.mark.parametrize("topology", ["switch", "star"])
@@ -200,7 +232,7 @@ def test_grpc_does_not_slow_the_all_reduce_inside_a_worker(topology):
         changes = {
             "synchronization.scheme": "asynchronous",
             "synchronization.workers": 1,
-            "synchronization.whole_variables": has_grpc,
+            "training.library": "tensorflow" if has_grpc else None,
             "cluster.network.topology": topology,
         }
         comm_rows = simulate(make_plan(per_node=1, **changes)).to_json()["messages"]

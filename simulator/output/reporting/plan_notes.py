@@ -138,6 +138,10 @@ def link_notes(plan: ResolvedPlan) -> list[str]:
     link_bandwidth = link_spec.bandwidth if network.bandwidth is None else network.bandwidth
     node_bandwidth = link_bandwidth * network.adapters_per_node
     notes = []
+    if plan.synchronization.whole_variables and not (
+        plan.training.library or plan.traits.uses_torch_servers
+    ):
+        notes.append('the servers do not use gRPC; for TensorFlow\'s, set library = "tensorflow"')
     profile = select_profile(plan.source, plan.built_cluster.device)
     max_rate = host_limit(
         plan.built_cluster, profile, one_process=plan.synchronization.uses_servers

@@ -68,6 +68,8 @@ class Traits:
     """Whether its jobs run the Trainer of transformers, on samples of varying length."""
     gathers_whole_reference: bool = False
     """Whether DPO under FSDP2 gathers the whole reference model at once."""
+    uses_grpc: bool = False
+    """Whether its workers reach parameter servers through gRPC."""
 
     # Set by the framework.
     defaults_to_fp32_gradients: bool = False
@@ -112,6 +114,7 @@ def with_native_pytorch(traits: Traits) -> Traits:
         uses_torch_tp=True,
         uses_torch_cp=True,
         uses_torch_servers=True,
+        uses_grpc=False,
         defaults_to_eager_kernels=True,
         stops_recompute_early=True,
         scatters_sends=False,

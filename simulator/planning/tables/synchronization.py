@@ -77,9 +77,8 @@ class SynchronizationSection(Section):
     whole_variables: bool = Field(
         default=False,
         description="Whether each variable is placed whole on the least loaded server,"
-        " instead of being sharded evenly across servers. This models TensorFlow's"
-        " servers, whose gRPC transport reaches a quarter of a fast link's bandwidth"
-        " unless the profile covers that link.",
+        " instead of being sharded evenly across servers, as TensorFlow does by default."
+        " The transport follows from training.library.",
     )
     pull: PullTiming = Field(
         default="after-push",

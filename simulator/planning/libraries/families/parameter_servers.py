@@ -9,6 +9,7 @@ from dataclasses import replace
 
 from rehearsal.simulator.planning.libraries.families.pytorch import DDP_SUPPORT
 from rehearsal.simulator.planning.libraries.record import Library
+from rehearsal.simulator.planning.libraries.traits import Traits
 
 LIBRARIES = (
     Library(
@@ -20,6 +21,7 @@ LIBRARIES = (
             "synchronization.whole_variables": True,
             "synchronization.pull": "before-use",
         },
+        traits=Traits(uses_grpc=True),
         support=replace(
             DDP_SUPPORT,
             version="TensorFlow (07ca5807)",
