@@ -38,7 +38,6 @@ import torch.distributed as dist
 import rehearsal
 from rehearsal import Plan
 from rehearsal.calibration.emulation.setns import die_with_parent, enter_namespaces
-from rehearsal.calibration.from_run.free_communication import predict_isolated_step
 from rehearsal.calibration.one_rank.rank import run_probed, run_rank
 from rehearsal.calibration.one_rank.result_file import OneRankResult, format_result
 from rehearsal.calibration.one_rank.turns import Loop, measure_in_turns
@@ -53,6 +52,7 @@ from rehearsal.calibration.torch_engine.timed.runner import (
 from rehearsal.calibration.trimmed_mean import trimmed_mean
 from rehearsal.simulator.interop.exporting.one_rank import build_one_rank_job
 from rehearsal.simulator.prediction.resolve import resolve_plan
+from rehearsal.simulator.prediction.step.free_communication import predict_isolated_step
 
 LAYOUTS = ("DDP", "FSDP", "TP", "DDP", "FSDP", "DDP") * 2
 NUM_SLOW_LINK_JOBS = 3  # the first, one of each layout

@@ -22,7 +22,7 @@ from rehearsal.topologies.units import Seconds
 if TYPE_CHECKING:
     from rehearsal.calibration.from_run.result import Calibration
 
-_KERNELS_HEADER, _RUNS_HEADER, _LINKS_HEADER = b"[kernels.", b"[[calibration.runs]]", b"[links."
+_KERNELS_HEADER, _RUNS_HEADER, _LINKS_HEADER = b"[kernels.", b"[[calibration.", b"[links."
 
 
 @name_untested_releases("torch")

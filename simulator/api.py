@@ -28,6 +28,7 @@ from rehearsal.simulator.prediction.assumptions.effects import rank_assumptions
 from rehearsal.simulator.prediction.assumptions.record import Assumption
 from rehearsal.simulator.prediction.intervals.draw_range import cover_draws_s
 from rehearsal.simulator.prediction.oom_remedies import remedies_to_json
+from rehearsal.simulator.prediction.outdated_fit import check_fit
 from rehearsal.simulator.prediction.predict import predict
 from rehearsal.simulator.prediction.proposals import predict_draw_ratios
 from rehearsal.simulator.prediction.results.lazy_fields import Unread
@@ -268,12 +269,13 @@ def wrap_prediction(
         seed = int(prediction.provenance["seed"])
         trials = summarize_monte_carlo(prediction, num_trials, seed, options or {})
 
-    def cover_other_draws(result: Result) -> tuple[Seconds, Seconds]:
-        return cover_draws_s(prediction.interval_s, result.step_time_s, predict_draw_ratios(result))
+    def widen_interval(result: Result) -> tuple[Seconds, Seconds]:
+        ratios = [*predict_draw_ratios(result), *check_fit(result.plan.cluster).ratios]
+        return cover_draws_s(prediction.interval_s, result.step_time_s, ratios)
 
     # Fields are forwarded on first access, because most are computed lazily.
     getters = {name: partial(_get_field, prediction, name) for name in _PREDICTION_FIELDS}
-    return Result.made({"_trials": trials}, getters | {"interval_s": cover_other_draws})
+    return Result.made({"_trials": trials}, getters | {"interval_s": widen_interval})
 
 
 def format_optional_sections(result: Result, *, explain: bool, sources: bool) -> dict[str, str]:

@@ -98,6 +98,7 @@ class CalibratedRuns(Section):
     """The calibration runs and the parameter uncertainty that remains after the fit.
 
     Fields:
+        release: The version and code hash that made the fit, since format 7.
         misfit: Root mean square of log(measured / fitted step time) of the runs without a fault.
         names: Parameters that the runs depend on.
         covariance: Covariance of those parameters within a scenario, in units of their standard
@@ -112,6 +113,7 @@ class CalibratedRuns(Section):
     """
 
     device: str
+    release: str = ""
     misfit: _NonNegative
     names: list[str]
     covariance: list[list[float]]

@@ -24,6 +24,7 @@ from rehearsal.topologies.long_numbers import find_long_number
 from rehearsal.topologies.profile import HostFit, LinkFit, Profile, StepErrors
 from rehearsal.topologies.profile_schema import (
     CONSTANT_UNITS,
+    LATEST_PROFILE_FORMAT_VERSION,
     OPTIONAL_CONSTANT_UNITS,
     RUNS_PROFILE_FORMAT_VERSION,
     TCP_PROFILE_FORMAT_VERSION,
@@ -107,8 +108,8 @@ def parse_profile_keys(text: str) -> ProfileKeys:
     """
     toml_data = parse_toml_cached(text)
     version = toml_data.get("format")
-    if isinstance(version, int) and not 1 <= version <= TCP_PROFILE_FORMAT_VERSION:
-        readable = f"versions 1 to {TCP_PROFILE_FORMAT_VERSION}"
+    if isinstance(version, int) and not 1 <= version <= LATEST_PROFILE_FORMAT_VERSION:
+        readable = f"versions 1 to {LATEST_PROFILE_FORMAT_VERSION}"
         problem = f"it has format version {version}; this release reads {readable}"
         raise InvalidKeysError([KeyIssue(("format",), problem)])
     # Files without a version predate the strict schema.

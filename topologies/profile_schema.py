@@ -34,8 +34,9 @@ PROFILE_FORMAT_VERSION = 2
 # Only profiles that need a later version get it, so that the others open in older releases.
 # Version 3 added calibration.rl_runs.
 FABRIC_PROFILE_FORMAT_VERSION = 4  # adds ring_step, bus_bandwidth, site.wan and site.wan_latency
-RUNS_PROFILE_FORMAT_VERSION = 5  # of every fit to runs; adds calibration.settings and run details
+RUNS_PROFILE_FORMAT_VERSION = 5  # adds calibration.settings and run details
 TCP_PROFILE_FORMAT_VERSION = 6  # adds tcp_collective_rate; fits of site.tcp no longer imply it
+LATEST_PROFILE_FORMAT_VERSION = 7  # of every fit to runs; adds calibration.release
 
 
 def format_version_for_links(link_tables: Mapping[str, Mapping[str, Any]]) -> int:

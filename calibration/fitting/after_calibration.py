@@ -30,10 +30,9 @@ from rehearsal.calibration.fitting.observed_step_times import (
     pick_evenly,
 )
 from rehearsal.calibration.fitting.published_tables import PUBLISHED_DIR
-from rehearsal.calibration.from_run.measurement import RunMeasurement
+from rehearsal.calibration.from_run.measurement import RunMeasurement, make_measured_run
 from rehearsal.calibration.from_run.parameter_fit import fit_parameters, record_fit
 from rehearsal.calibration.from_run.setting_inference import apply_settings, infer_settings
-from rehearsal.calibration.from_run.stored_runs import make_measured_run
 from rehearsal.calibration.score_files.parser import read_score_files
 from rehearsal.calibration.score_files.records import ScoreFile
 from rehearsal.calibration.scoring.calibrated_errors import (

@@ -9,7 +9,7 @@ from pathlib import Path
 from tempfile import TemporaryDirectory
 from typing import NamedTuple
 
-from rehearsal.calibration.from_run.measurement import RunMeasurement
+from rehearsal.calibration.from_run.measurement import RunMeasurement, make_measured_run
 from rehearsal.calibration.from_run.measurement_reader import MeasurementSource, read_measurement
 from rehearsal.calibration.from_run.memory_fit import fit_memory
 from rehearsal.calibration.from_run.mock_memory import calibrate_memory, read_mock_peak
@@ -30,13 +30,6 @@ from rehearsal.calibration.from_run.setting_inference import (
     infer_settings,
     merge_settings,
 )
-from rehearsal.calibration.from_run.stored_runs import (
-    LoadedRuns,
-    MeasuredRun,
-    check_and_resolve,
-    load_stored_runs,
-    make_measured_run,
-)
 from rehearsal.calibration.nccl_tests import links
 from rehearsal.simulator.errors import PlanError, PlanIssue
 from rehearsal.simulator.output.reporting.calibration_notes import describe_peak
@@ -51,10 +44,16 @@ from rehearsal.simulator.prediction.intervals.sensitivity import (
 )
 from rehearsal.simulator.prediction.results.phased_step import PHASE_PARAMETERS
 from rehearsal.simulator.prediction.results.rescaling import find_large_miss
+from rehearsal.simulator.prediction.stored_runs import (
+    LoadedRuns,
+    MeasuredRun,
+    check_and_resolve,
+    load_stored_runs,
+)
 from rehearsal.simulator.process.progress import show_elapsed_time
 from rehearsal.topologies.calibrated_runs import CalibratedRun, CalibratedRuns, CalibratedSetting
 from rehearsal.topologies.layers import ParameterValues, default_parameter_values
-from rehearsal.topologies.profile_file import load_profile
+from rehearsal.topologies.profile_file import UnknownProfileError, load_profile
 from rehearsal.topologies.units import Ratio, format_memory
 
 _MIN_RELEVANT_STD: Ratio = 0.025  # relative, in the target's step time
@@ -62,13 +61,14 @@ _MAX_PEAK_EXCESS: Ratio = 1.01  # over a GPU's capacity, as tools round
 _ERROR_SOURCE = "the request"
 
 
-def calibrate(
-    runs: Iterable[tuple[PlanSource, MeasurementSource]],
+def calibrate(  # noqa: PLR0913 - public API
+    runs: Iterable[tuple[PlanSource, MeasurementSource]] = (),
     *,
     overrides: Overrides | None = None,
     target: PlanSource | None = None,
     trust_runs: bool = False,
     num_steps: int | None = None,
+    refit: str | os.PathLike[str] | None = None,
 ) -> Calibration:
     """Explain why measured runs differ from their predictions, and fit a profile to them.
 
@@ -87,6 +87,7 @@ def calibrate(
         trust_runs: rule out faults of these runs, such as a stalled data loader,
             and apply them to every workload even if their cause is open.
         num_steps: the number of steps in each trace, if it has no step marks.
+        refit: in place of `runs`, a profile to fit again to the runs that it holds.
 
     Raises:
         PlanError: a measurement is unreadable or contradicts its plan, or the plans
@@ -94,6 +95,11 @@ def calibrate(
 
     >>> calibrate([("plan.toml", "4.1 s")]).save("site.toml")  # doctest: +SKIP
     """
+    if refit is not None:
+        if any([runs, overrides, target, trust_runs, num_steps]):
+            raise PlanError([PlanIssue("refit", "takes no runs or other options")], _ERROR_SOURCE)
+        with show_elapsed_time("calibrating"):
+            return _refit(Path(refit))
     plans_and_sources = [
         (check_and_resolve(to_plan(plan, overrides)), source) for plan, source in runs
     ]
@@ -147,13 +153,33 @@ def refit_with_links(profile: Path, logs: Sequence[Path], changes: Sequence[str]
         links_path, merged_path = Path(folder, "links.toml"), Path(folder, "merged.toml")
         links.command(logs, links_path, changes)
         merged_path.write_text(merge_links(profile, links_path), encoding="utf-8")
-        stored_runs = load_profile(str(profile)).calibration
-        stored = load_stored_runs(stored_runs, {"cluster.profile": str(merged_path)})
-        if not stored.runs:
-            problem = f"cannot be fitted again: {stored.skipped[0][1]}"
-            issue = PlanIssue("calibration.runs", problem, "restore that file")
-            raise PlanError([issue], "the profile")
-        return _fit_runs(stored, None, [])
+        return _fit_runs(_load_runs(merged_path), None, [])
+
+
+def _load_runs(profile: Path) -> LoadedRuns:
+    try:
+        stored = load_profile(str(profile)).calibration
+    except UnknownProfileError as error:
+        raise PlanError([PlanIssue("profile", str(error))], _ERROR_SOURCE) from None
+    loaded = load_stored_runs(stored, {"cluster.profile": str(profile)})
+    if not loaded.runs:
+        reason = loaded.skipped[0][1] if loaded.skipped else "the profile holds no runs"
+        issue = PlanIssue("calibration.runs", f"cannot be fitted again: {reason}")
+        raise PlanError([issue], "the profile")
+    return loaded
+
+
+def _refit(profile: Path) -> Calibration:
+    loaded = _load_runs(profile)
+    result = _fit_runs(loaded, None, [])
+    # A run that had no fault has none now. It is the model that has changed.
+    runs = [
+        run._replace(record=run.record.model_copy(update={"is_trusted": True}))
+        if step.fault and not run.record.fault
+        else run
+        for run, step in zip(loaded.runs, result.runs, strict=True)
+    ]
+    return result if runs == loaded.runs else _fit_runs(loaded._replace(runs=runs), None, [])
 
 
 def _replacement_key(run: CalibratedRun) -> tuple[str, bool, bool]:

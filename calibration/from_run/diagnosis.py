@@ -5,7 +5,7 @@ from __future__ import annotations
 from typing import Any, NamedTuple
 
 from rehearsal.calibration.from_run.explanations import Explanation
-from rehearsal.calibration.from_run.measurement import RunMeasurement
+from rehearsal.calibration.from_run.measurement import RunMeasurement, make_measured_run
 from rehearsal.calibration.from_run.next_run import NextRun, suggest_next_run
 from rehearsal.calibration.from_run.probe_runs import scale_up_plan
 from rehearsal.calibration.from_run.responses import Response
@@ -16,7 +16,6 @@ from rehearsal.calibration.from_run.result import (
     join_sections,
 )
 from rehearsal.calibration.from_run.setting_inference import infer_settings
-from rehearsal.calibration.from_run.stored_runs import make_measured_run
 from rehearsal.simulator.planning.resolved_plan import ResolvedPlan
 from rehearsal.simulator.prediction.simulation_cost import check_simulation_cost
 from rehearsal.topologies.layers import default_parameter_values

@@ -9,6 +9,9 @@ from rehearsal.calibration.mock_gpu import MOCK_NOTE, is_mock_device
 from rehearsal.simulator.errors import PlanIssue
 from rehearsal.simulator.interop.logs.step_records import LoggedSetting
 from rehearsal.simulator.planning.resolved_plan import ResolvedPlan
+from rehearsal.simulator.prediction.intervals.calibration_narrowing import job_settings, job_sizes
+from rehearsal.simulator.prediction.stored_runs import MeasuredRun, pack_plan
+from rehearsal.topologies.calibrated_runs import CalibratedRun
 from rehearsal.topologies.step_components import RlPhase, TimedComponent
 from rehearsal.topologies.toml_section import format_value
 from rehearsal.topologies.units import Bytes, Seconds
@@ -75,6 +78,35 @@ class RunMeasurement:
     notes: tuple[str, ...] = ()
     num_megatron_steps: int = 0
     defect: PlanIssue | None = None
+
+
+def make_measured_run(
+    job: ResolvedPlan, measurement: RunMeasurement, *, is_trusted: bool = False
+) -> MeasuredRun:
+    """Bundle a job's measurement with its plan, in the form in which a profile stores them."""
+    plan = measurement.plan or job
+    # A one-rank run resembles the whole job that it stands for, except for the pipeline.
+    sizes = job_sizes(job) | {"pipeline": 1.0} if measurement.is_one_rank else job_sizes(plan)
+    text, files = pack_plan(plan)
+    record = CalibratedRun(
+        origin=measurement.origin,
+        step_time_s=measurement.step_time,
+        reserved_bytes=measurement.reserved_bytes,
+        used_bytes=measurement.used_bytes,
+        allocated_bytes=measurement.allocated_bytes,
+        components_s=dict(measurement.components),
+        phases_s=dict(measurement.phases),
+        input_wait_s=measurement.input_wait,
+        rank_wait_s=measurement.rank_wait,
+        is_profiled=measurement.is_profiled,
+        is_one_rank=measurement.is_one_rank,
+        # A one-rank job cannot have a fault: it comes from the plan, and has no loader or network.
+        is_trusted=is_trusted or measurement.is_one_rank,
+        sizes=sizes,
+        settings=job_settings(plan),
+        plan=text,
+    )
+    return MeasuredRun(plan, record, files)
 
 
 def get_planned_settings(plan: ResolvedPlan) -> dict[str, tuple[str, int]]:

@@ -8,10 +8,10 @@ from statistics import fmean
 from typing import Any, NamedTuple
 
 from rehearsal.simulator.memory.breakdown import MemoryBreakdown
-from rehearsal.simulator.planning.resolved_plan import ResolvedPlan
 from rehearsal.simulator.planning.sample_lengths import has_varying_shapes
 from rehearsal.simulator.prediction.peak_memory import find_step_peak
 from rehearsal.simulator.prediction.step.job import partition_plan
+from rehearsal.simulator.prediction.stored_runs import MeasuredPeak
 from rehearsal.topologies.profile_file import load_profile
 from rehearsal.topologies.units import Bytes, Ratio, format_memory
 
@@ -19,15 +19,6 @@ from rehearsal.topologies.units import Bytes, Ratio, format_memory
 _BOUNDS = {"transient_scale": (0.5, 2.0), "allocator_share": (0.0, 2.0)}
 _TOLERANCE: Ratio = 0.03
 _DECIMAL_PLACES = 4
-
-
-class MeasuredPeak(NamedTuple):
-    """A plan, and whichever of its peaks were measured, as in `RunMeasurement`."""
-
-    plan: ResolvedPlan
-    allocated_bytes: Bytes | None
-    reserved_bytes: Bytes | None
-    used_bytes: Bytes | None = None
 
 
 class MemoryFit(NamedTuple):

@@ -10,7 +10,7 @@ from typing import Annotated
 from pydantic import Field
 
 from rehearsal.calibration.from_run.measurement_reader import MeasurementSource
-from rehearsal.calibration.from_run.memory_fit import MeasuredPeak, fit_memory
+from rehearsal.calibration.from_run.memory_fit import fit_memory
 from rehearsal.calibration.from_run.profile_writer import format_profile_with_constants
 from rehearsal.calibration.from_run.result import Calibration
 from rehearsal.calibration.torch_engine.library_runs.mock_job import (
@@ -22,6 +22,7 @@ from rehearsal.calibration.torch_engine.library_runs.mock_job import (
 from rehearsal.simulator.errors import PlanError, PlanIssue
 from rehearsal.simulator.interop.logs.lines import decode_log
 from rehearsal.simulator.planning.resolved_plan import ResolvedPlan
+from rehearsal.simulator.prediction.stored_runs import MeasuredPeak
 from rehearsal.topologies.toml_section import Section
 from rehearsal.topologies.units import parse_quantity
 from rehearsal.topologies.validation_errors import InvalidKeysError, validate_section

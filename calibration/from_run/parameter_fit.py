@@ -36,8 +36,8 @@ from rehearsal.calibration.from_run.responses import (
     stack_log_ratios,
     stack_slopes,
 )
-from rehearsal.calibration.from_run.stored_runs import MeasuredRun
 from rehearsal.simulator.prediction.intervals.sensitivity import LINK_PARAMETERS
+from rehearsal.simulator.prediction.stored_runs import MeasuredRun
 from rehearsal.simulator.pricing.measured_workloads import (
     workload_settings,
     workload_similarity,

@@ -13,12 +13,13 @@ from rehearsal.simulator.errors import PlanError, PlanIssue
 from rehearsal.simulator.planning.profile_selection import select_profile
 from rehearsal.simulator.planning.resolved_plan import ResolvedPlan
 from rehearsal.simulator.planning.text.toml_writer import TomlMatrix, iter_toml_lines, to_toml
+from rehearsal.simulator.prediction.outdated_fit import get_release
 from rehearsal.topologies.calibrated_runs import CalibratedRuns
 from rehearsal.topologies.layers import ParameterValues, layer_parameters
 from rehearsal.topologies.profile_file import MAX_FILE_SIZE, find_unknown_profile_keys, is_toml_path
 from rehearsal.topologies.profile_schema import (
+    LATEST_PROFILE_FORMAT_VERSION,
     RUNS_PROFILE_FORMAT_VERSION,
-    TCP_PROFILE_FORMAT_VERSION,
 )
 from rehearsal.topologies.text_files import decode_text, read_bytes
 from rehearsal.topologies.units import Ratio, format_quantity, parse_quantity
@@ -47,18 +48,15 @@ def format_calibrated_profile(
         PlanError: The profile would be too large to load.
     """
     profile = select_profile(plan.source, plan.built_cluster.device)
-    has_tcp_limit = profile.tcp_collective_rate < inf
-    needs_tcp_format = has_tcp_limit or "site.tcp" in {*runs.start, *values}
-    version = TCP_PROFILE_FORMAT_VERSION if needs_tcp_format else RUNS_PROFILE_FORMAT_VERSION
-    document = _open_profile(plan, version)
+    document = _open_profile(plan, LATEST_PROFILE_FORMAT_VERSION)
     for section in ("parameters", "calibration"):
         document.pop(section, None)
-    if has_tcp_limit:  # an older format may only have implied it
+    if profile.tcp_collective_rate < inf:  # an older format may only have implied it
         rate = format_quantity(profile.tcp_collective_rate, "B/s", 4)
         document.setdefault("constants", {})["tcp_collective_rate"] = rate
     if constants:
         document.setdefault("constants", {}).update(constants)
-    record = runs.model_dump(exclude_defaults=True, exclude={"files"})
+    record = runs.model_dump(exclude_defaults=True, exclude={"files"}) | {"release": get_release()}
     record["covariance"] = TomlMatrix(runs.covariance, ".4f")
     parameters = {
         name: value if layer_parameters()[name].unit == "1" else format_quantity(value, "s", 4)

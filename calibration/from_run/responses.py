@@ -15,10 +15,6 @@ from typing import Any, NamedTuple, get_args
 import numpy as np
 
 from rehearsal.calibration.from_run.causes import NETWORK, SITE_CAUSES
-from rehearsal.calibration.from_run.free_communication import (
-    predict_isolated_kernels,
-    predict_isolated_step,
-)
 from rehearsal.calibration.from_run.probe_runs import vary_plan
 from rehearsal.simulator.errors import RehearsalError
 from rehearsal.simulator.planning.nvlink_domains import nodes_per_domain
@@ -35,6 +31,10 @@ from rehearsal.simulator.prediction.predict import predict
 from rehearsal.simulator.prediction.results.component_times import predict_component_times
 from rehearsal.simulator.prediction.results.phased_step import PHASE_LABELS, PHASE_PARAMETERS
 from rehearsal.simulator.prediction.results.prediction import Prediction
+from rehearsal.simulator.prediction.step.free_communication import (
+    predict_isolated_kernels,
+    predict_isolated_step,
+)
 from rehearsal.simulator.pricing.transport import node_bandwidth
 from rehearsal.topologies import catalogue
 from rehearsal.topologies.calibrated_runs import CalibratedRun

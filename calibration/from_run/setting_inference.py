@@ -13,10 +13,10 @@ from rehearsal.calibration.from_run.phase_responses import PhaseResponse
 from rehearsal.calibration.from_run.posterior import Posterior, infer_posterior
 from rehearsal.calibration.from_run.probe_runs import vary_plan
 from rehearsal.calibration.from_run.responses import Response
-from rehearsal.calibration.from_run.stored_runs import MeasuredRun
 from rehearsal.simulator.errors import RehearsalError
 from rehearsal.simulator.planning.resolved_plan import ResolvedPlan
 from rehearsal.simulator.prediction.intervals.calibration_narrowing import job_settings
+from rehearsal.simulator.prediction.stored_runs import MeasuredRun
 from rehearsal.topologies.calibrated_runs import CalibratedSetting
 from rehearsal.topologies.layers import ParameterValues
 

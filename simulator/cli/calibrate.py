@@ -66,6 +66,12 @@ from rehearsal.simulator.cli.options import (
     " next run is suggested.",
 )
 @click.option(
+    "--refit",
+    type=click.Path(path_type=Path),
+    metavar="PROFILE",
+    help="Fit a profile again to the runs that it holds, if a report says that it is out of date.",
+)
+@click.option(
     "--from-nccl-tests",
     "logs",
     type=click.Path(path_type=Path),
@@ -85,7 +91,8 @@ from rehearsal.simulator.cli.options import (
 @click.option(
     "--out",
     type=OUTPUT_FILE,
-    show_default="machine.toml; site.toml with --from-run; links.toml with --from-nccl-tests",
+    show_default="machine.toml; site.toml with --from-run; links.toml with --from-nccl-tests;"
+    " PROFILE with --refit",
     help="Output file. Use a machine profile in a plan as cluster.device, and the"
     " others as cluster.profile.",
 )
@@ -120,6 +127,7 @@ def calibrate(  # noqa: PLR0913, PLR0917 - one parameter per option
     out: Path | None,
     runs: Sequence[tuple[str, str]],
     target: str | None,
+    refit: Path | None,
     logs: Sequence[Path],
     changes: Sequence[str],
     trust_runs: bool,
@@ -137,20 +145,22 @@ def calibrate(  # noqa: PLR0913, PLR0917 - one parameter per option
             "use --from-run and --from-nccl-tests one after the other, in either order;"
             " give the second command --set cluster.profile=FILE of the first"
         )
+    if refit and (runs or logs or changes):
+        raise click.UsageError("--refit takes only --out and --json")
     run_options = {
         "--target": target,
         "--trust-runs": trust_runs,
         "--steps": steps,
-        "--json": as_json,
+        "--json": as_json and not refit,
     }
     if not runs and (flag := next(filter(run_options.get, run_options), None)):
         raise click.UsageError(f"{flag} requires --from-run")
     # Imported by name, because `calibration` is a layer above `simulator`.
     commands = import_module("rehearsal.calibration.profile_commands")
-    if runs:
+    if runs or refit:
         from rehearsal.simulator.process.progress import Heartbeat
 
-        out = out or Path("site.toml")
+        out = out or refit or Path("site.toml")
         check_output_paths([name for run in runs for name in run] + [target or ""], out)
         measured_runs = [
             (load_training_plan(plan, changes, "calibrate"), measurement)
@@ -159,10 +169,14 @@ def calibrate(  # noqa: PLR0913, PLR0917 - one parameter per option
         target_plan = load_training_plan(target, (), "calibrate") if target else None
         with Heartbeat("calibrating"):
             calibration = import_module("rehearsal.calibration.from_run.calibrate_runs").calibrate(
-                measured_runs, target=target_plan, trust_runs=trust_runs, num_steps=steps
+                measured_runs,
+                target=target_plan,
+                trust_runs=trust_runs,
+                num_steps=steps,
+                refit=refit,
             )
         print_report(calibration, as_json=as_json)
-        base_profile = measured_runs[0][0].cluster.profile
+        base_profile = measured_runs[0][0].cluster.profile if runs else None
         with report_write(out):
             commands.save_with_backup(calibration, out, base_profile)
     elif logs:

@@ -1,9 +1,5 @@
 """The file that a one-rank job would write on a GPU that behaves as a given profile says."""
 
-from rehearsal.calibration.from_run.free_communication import (
-    predict_isolated_kernels,
-    predict_isolated_step,
-)
 from rehearsal.calibration.from_run.one_rank_traffic import predict_traffic
 from rehearsal.calibration.one_rank.result_file import (
     Collective,
@@ -20,6 +16,10 @@ from rehearsal.simulator.interop.exporting.one_rank_plans import (
 )
 from rehearsal.simulator.prediction.peak_memory import find_step_peak
 from rehearsal.simulator.prediction.resolve import resolve_plan
+from rehearsal.simulator.prediction.step.free_communication import (
+    predict_isolated_kernels,
+    predict_isolated_step,
+)
 from rehearsal.simulator.prediction.step.job import partition_plan
 
 

@@ -30,6 +30,7 @@ from rehearsal.simulator.analyses.scaling.sweep_view import (
     SweepView,
     number_duplicates,
 )
+from rehearsal.simulator.output.reporting.calibration_notes import list_outdated_fit_notes
 from rehearsal.simulator.output.reporting.guess_notes import list_guess_hints
 from rehearsal.simulator.output.reporting.labels import cluster_noun, plan_name
 from rehearsal.simulator.output.reporting.oom_advice import format_oom_hint
@@ -172,6 +173,8 @@ def _iter_notes(
     """Yield what could change the decision, the most important first."""
     grid, points = view.grid, [*view.grid.points.values()]
     feasible = [point for point in points if point.is_feasible]
+    if not explain:  # the details have it among the notes of each sweep
+        yield from list_outdated_fit_notes(*(point.plan for point in points))
     if scalings[-1].is_interrupted:
         yield INTERRUPTED
     oom = [each for each, point in grid.points.items() if point.status == "out_of_memory"]

@@ -2,11 +2,17 @@
 
 from __future__ import annotations
 
+import os
+import shlex
 from collections.abc import Iterator
+from math import log
+from pathlib import Path
 from typing import NamedTuple
 
 from rehearsal.simulator.planning.calibrated_settings import get_calibrated_settings
+from rehearsal.simulator.planning.plan import Plan
 from rehearsal.simulator.prediction.assumptions.record import format_settings
+from rehearsal.simulator.prediction.outdated_fit import check_fit
 from rehearsal.simulator.prediction.results.prediction import Prediction
 from rehearsal.simulator.pricing.scheduled_plan import ScheduledPlan
 from rehearsal.topologies.calibrated_runs import CalibratedRun
@@ -51,6 +57,31 @@ def iter_calibration_rows(result: Prediction) -> Iterator[tuple[str, str]]:
     if settings := get_calibrated_settings(dict(result.plan)):
         reason = "which explained the profile's runs; the plan's own keys override it"
         yield "carried over", f"{format_settings(settings)}, {reason}"
+
+
+def describe_outdated_fits(*plans: Plan | None) -> list[str]:
+    """Return one warning for each profile of the plans that no longer predicts its runs."""
+    warnings = []
+    for check in dict.fromkeys(check_fit(plan.cluster) for plan in plans if plan):
+        name = check.path.removeprefix(f"{Path.cwd()}{os.sep}")
+        if check.misses:
+            measured, time = max(check.misses, key=lambda times: abs(log(times[0] / times[1])))
+            warnings.append(
+                f"the fit is out of date: it now gives {format_quantity(time, 's')} for its run of"
+                f" {format_quantity(measured, 's')} ({time / measured - 1:+.0%});"
+                f" run `simulate calibrate --refit {shlex.quote(name)}`"
+            )
+        if check.problem:
+            warnings.append(
+                f"{name} may be out of date: a run cannot be predicted: {check.problem}"
+            )
+    return warnings
+
+
+def list_outdated_fit_notes(*plans: Plan | None) -> list[str]:
+    """Return those warnings as one note of a table, which never drops its first note."""
+    warnings = describe_outdated_fits(*plans)
+    return [f"Warning: {'; '.join(warnings)}."] if warnings else []
 
 
 def calibration_warnings(job: ScheduledPlan) -> list[str]:

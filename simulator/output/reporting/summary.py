@@ -11,7 +11,10 @@ from rehearsal.simulator.memory.oom_risk import peak_interval, risks_allocator_r
 from rehearsal.simulator.output.reporting import rollout as rollout_text
 from rehearsal.simulator.output.reporting.accuracy import format_accuracy
 from rehearsal.simulator.output.reporting.assumptions import format_fit_limits
-from rehearsal.simulator.output.reporting.calibration_notes import iter_calibration_rows
+from rehearsal.simulator.output.reporting.calibration_notes import (
+    describe_outdated_fits,
+    iter_calibration_rows,
+)
 from rehearsal.simulator.output.reporting.communication_table import format_collective_name
 from rehearsal.simulator.output.reporting.default_notes import (
     hardware_default_warnings,
@@ -61,6 +64,7 @@ from rehearsal.simulator.prediction.intervals.kinds import (
 )
 from rehearsal.simulator.prediction.intervals.published import published
 from rehearsal.simulator.prediction.intervals.sensitivity import link_parameters
+from rehearsal.simulator.prediction.outdated_fit import check_fit
 from rehearsal.simulator.prediction.proposals import predict_draw_ratios
 from rehearsal.simulator.prediction.results.prediction import (
     Prediction,
@@ -142,7 +146,11 @@ def _iter_run_rows(result: Prediction) -> Iterator[tuple[str, str]]:
 def collect_warnings(result: Prediction) -> list[str]:
     """Return warnings on unsupported layouts, unlikely defaults and odd results."""
     plan = result.plan
-    warnings = [*launch_warnings(plan), *hardware_default_warnings(plan)]
+    warnings = [
+        *describe_outdated_fits(plan),
+        *launch_warnings(plan),
+        *hardware_default_warnings(plan),
+    ]
     if risks_allocator_retries(get_memory_plan(result), get_peak_verdict(result)):
         warnings.append(f"{RETRY_WARNING}; check num_alloc_retries")
     return [*warnings, *plausibility_warnings(result)]
@@ -372,6 +380,7 @@ def format_calibration(result: Prediction) -> str:
     job = result.job
     name = f"profile {job.profile.name}"
     if calibration_runs := get_calibration_runs(job.profile, job.cluster.device):
+        name += " (out of date)" * bool(check_fit(result.plan.cluster).misses)
         return f"{name}, {_describe_calibration_runs(calibration_runs, job.cluster)}"
     if has_measured_compute_time(get_resolved_plan(result)):
         text = f"compute times from the plan, the rest from {name}"

@@ -24,6 +24,7 @@ from rehearsal.simulator.prediction.intervals.draw_range import cover_draws_s, l
 from rehearsal.simulator.prediction.intervals.published import step_interval
 from rehearsal.simulator.prediction.intervals.sensitivity import step_time_with_profile
 from rehearsal.simulator.prediction.intervals.shared_fabric import on_shared_fabric
+from rehearsal.simulator.prediction.outdated_fit import check_fit
 from rehearsal.simulator.prediction.predict import predict
 from rehearsal.simulator.prediction.results.lazy_fields import Unread, new_lazy
 from rehearsal.simulator.prediction.results.prediction import Engine
@@ -174,7 +175,9 @@ class _LazyMetrics(Unread, PointMetrics):
         NOISE: lambda self: self.source.read(NOISE) if NOISE in self.parts else None,
         DRAWS: lambda self: self.source.read(DRAWS) if DRAWS in self.parts else (),
         INTERVAL: lambda self: cover_draws_s(
-            self.source.read(INTERVAL), self.step_time_s, self.draw_ratios
+            self.source.read(INTERVAL),
+            self.step_time_s,
+            [*self.draw_ratios, *check_fit(self.source.plan.cluster).ratios],
         ),
         "run": lambda self: _bound_run(self, self.source.known.run),
     }

@@ -16,26 +16,33 @@ from pathlib import Path
 from tempfile import TemporaryDirectory
 from typing import Any, NamedTuple
 
-from rehearsal.calibration.from_run.measurement import RunMeasurement
-from rehearsal.calibration.from_run.memory_fit import MeasuredPeak
 from rehearsal.simulator.errors import PlanError, PlanIssue
 from rehearsal.simulator.planning.model_source import resolve_config_path
 from rehearsal.simulator.planning.plan import Plan
 from rehearsal.simulator.planning.resolved_plan import ResolvedPlan
 from rehearsal.simulator.planning.text.file_references import map_paths
 from rehearsal.simulator.planning.text.toml_writer import to_toml
-from rehearsal.simulator.prediction.intervals.calibration_narrowing import job_settings, job_sizes
+from rehearsal.simulator.prediction.intervals.calibration_narrowing import job_sizes
 from rehearsal.simulator.prediction.resolve import automatic_values, resolve_plan
 from rehearsal.simulator.prediction.simulation_cost import check_simulation_cost
 from rehearsal.topologies.calibrated_runs import CalibratedRun, CalibratedRuns
 from rehearsal.topologies.text_files import read_bytes
-from rehearsal.topologies.units import parse_quantity
+from rehearsal.topologies.units import Bytes, parse_quantity
 
 _MAX_FILE_SIZE = "100 MB"
 _DIGEST_LENGTH = 12
 _FILE_KEY = re.compile(rf"[0-9a-f]{{{_DIGEST_LENGTH}}}/(?!\.+$)[^/\0]+")  # a digest and a file name
 # No step time depends on these.
 _DESCRIPTIVE_KEYS = ("title", "description", "expect", "run", "imported")
+
+
+class MeasuredPeak(NamedTuple):
+    """A plan, and whichever of its peaks were measured, as in `RunMeasurement`."""
+
+    plan: ResolvedPlan
+    allocated_bytes: Bytes | None
+    reserved_bytes: Bytes | None
+    used_bytes: Bytes | None = None
 
 
 class MeasuredRun(NamedTuple):
@@ -70,35 +77,6 @@ def check_and_resolve(plan: Plan) -> ResolvedPlan:
     return resolve_plan(plan)
 
 
-def make_measured_run(
-    job: ResolvedPlan, measurement: RunMeasurement, *, is_trusted: bool = False
-) -> MeasuredRun:
-    """Bundle a job's measurement with its plan, in the form in which a profile stores them."""
-    plan = measurement.plan or job
-    # A one-rank run resembles the whole job that it stands for, except for the pipeline.
-    sizes = job_sizes(job) | {"pipeline": 1.0} if measurement.is_one_rank else job_sizes(plan)
-    text, files = _pack_plan(plan)
-    record = CalibratedRun(
-        origin=measurement.origin,
-        step_time_s=measurement.step_time,
-        reserved_bytes=measurement.reserved_bytes,
-        used_bytes=measurement.used_bytes,
-        allocated_bytes=measurement.allocated_bytes,
-        components_s=dict(measurement.components),
-        phases_s=dict(measurement.phases),
-        input_wait_s=measurement.input_wait,
-        rank_wait_s=measurement.rank_wait,
-        is_profiled=measurement.is_profiled,
-        is_one_rank=measurement.is_one_rank,
-        # A one-rank job cannot have a fault: it comes from the plan, and has no loader or network.
-        is_trusted=is_trusted or measurement.is_one_rank,
-        sizes=sizes,
-        settings=job_settings(plan),
-        plan=text,
-    )
-    return MeasuredRun(plan, record, files)
-
-
 def load_stored_runs(stored: CalibratedRuns | None, overrides: Mapping[str, Any]) -> LoadedRuns:
     """Load the runs of a profile, with `overrides` applied to their plans.
 
@@ -112,7 +90,7 @@ def load_stored_runs(stored: CalibratedRuns | None, overrides: Mapping[str, Any]
         assert stored is not None
         outside_paths: list[str] = []
         try:
-            plan = _unpack_plan(record.plan, stored.files, overrides, outside_paths)
+            plan = _unpack_plan(record.plan, stored, overrides, outside_paths)
         except _DamagedFileError:
             raise
         except (tomllib.TOMLDecodeError, PlanError) as error:
@@ -128,7 +106,7 @@ def load_stored_runs(stored: CalibratedRuns | None, overrides: Mapping[str, Any]
         if outside_paths and record.sizes.get("parameters", num_parameters) != num_parameters:
             loaded.skipped.append((record, f"{outside_paths[0]} now describes another model"))
             continue
-        text, files = _pack_plan(plan)
+        text, files = pack_plan(plan)
         loaded.runs.append(MeasuredRun(plan, record.model_copy(update={"plan": text}), files))
     return loaded
 
@@ -137,7 +115,7 @@ class _DamagedFileError(PlanError):
     """A file that a profile stores cannot be unpacked."""
 
 
-def _pack_plan(plan: ResolvedPlan) -> tuple[str, dict[str, str]]:
+def pack_plan(plan: ResolvedPlan) -> tuple[str, dict[str, str]]:
     """Return a plan's TOML text without its profile, and its packed files by their new names."""
     files = {}
 
@@ -157,24 +135,30 @@ def _pack_plan(plan: ResolvedPlan) -> tuple[str, dict[str, str]]:
 
 
 def _unpack_plan(
-    text: str, files: Mapping[str, str], overrides: Mapping[str, Any], outside_paths: list[str]
+    text: str, stored: CalibratedRuns, overrides: Mapping[str, Any], outside_paths: list[str]
 ) -> ResolvedPlan:
     """Load a stored plan. Format 1 stored paths; they are appended to `outside_paths`."""
     # A plan keeps the content of its files, so it outlives the folder.
     with TemporaryDirectory() as folder:
 
         def unpack(key: str) -> str:
-            if key not in files and not _FILE_KEY.fullmatch(key):
+            if key not in stored.files and not _FILE_KEY.fullmatch(key):
                 outside_paths.append(key)
                 return key
-            content = _unpack_file(key, files.get(key))
+            content = _unpack_file(key, stored.files.get(key))
             path = Path(folder, key)
             path.parent.mkdir(exist_ok=True)
             path.write_bytes(content)
             return str(path)
 
-        tables = map_paths(tomllib.loads(text), unpack)
-        return check_and_resolve(Plan.from_mapping(tables, overrides))
+        plan = Plan.from_mapping(map_paths(tomllib.loads(text), unpack), overrides)
+        # The defaults that are written out must not override the settings that explained the run.
+        keys = {each.key for each in stored.settings if each.library == plan.training.library}
+        tables = plan.model_dump(exclude_defaults=True)
+        changed = {f"{name}.{key}" for name, table in tables.items() if table for key in table}
+        return check_and_resolve(
+            plan.replace(dict.fromkeys(filter(plan.is_written, keys - changed)))
+        )
 
 
 def _unpack_file(key: str, packed: str | None) -> bytes:
