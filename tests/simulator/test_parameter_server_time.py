@@ -210,7 +210,7 @@ def test_tensorflow_has_no_grpc_without_servers():
 @pytest.mark.parametrize("library", ["tensorflow", "mxnet", None])
 def test_whole_variables_without_a_library_get_a_note_on_grpc(library):
     plan = make_plan(**{"synchronization.whole_variables": True, "training.library": library})
-    assert ("do not use gRPC" in simulate(plan).report()) is (library is None)
+    assert ("do not use gRPC" in " ".join(simulate(plan).notes)) is (library is None)
 
 
 def test_tensorflow_with_split_variables_matches_its_measured_step():
