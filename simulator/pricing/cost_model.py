@@ -74,7 +74,11 @@ from rehearsal.simulator.pricing.price import (
 )
 from rehearsal.simulator.pricing.server_exchange import ServerExchange
 from rehearsal.simulator.pricing.site_links import count_spanned_sites, site_transfer_time
-from rehearsal.simulator.pricing.transport import node_bandwidth
+from rehearsal.simulator.pricing.transport import (
+    CHANNELS_PER_NIC,
+    connection_bandwidth,
+    node_bandwidth,
+)
 from rehearsal.simulator.primitives.mesh import ParallelDims
 from rehearsal.simulator.primitives.workload import (
     LAYER_AXES,
@@ -364,6 +368,11 @@ class CostModel:
             return time
         is_collective = message.pattern not in {"send", "neighbour-exchange"}
         algorithm = self.collective_estimate(message).algorithm if is_collective else ""
+        connection_rate = connection_bandwidth(
+            self.cluster.network, self.profile, self.sites.latency
+        )
+        num_connections = max(group.nics.num_nics if group.nics else 1, 1)
+        num_connections *= CHANNELS_PER_NIC if is_collective else 1
         site_time = partial(
             site_transfer_time,
             message,
@@ -371,6 +380,7 @@ class CostModel:
             self.dims,
             num_ranks=group.num_ranks,
             num_sites=num_sites,
+            peer_rate=num_connections * connection_rate,
         )
         pipelined_time = maximum(time, site_time(algorithm=algorithm))
         if self.dp_algorithm != AUTO_ALGORITHM or message.pattern != "all-reduce":

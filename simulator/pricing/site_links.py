@@ -16,7 +16,7 @@ from math import ceil, log2
 from rehearsal.simulator.planning.sites import Sites
 from rehearsal.simulator.primitives.mesh import ParallelDims, find_group
 from rehearsal.simulator.primitives.workload import Axis, Message, Pattern
-from rehearsal.topologies.units import Bytes, Count, Seconds
+from rehearsal.topologies.units import Bytes, BytesPerSecond, Count, Seconds
 
 _DOUBLE_TREES = frozenset({"double-binary-tree", "nvls-tree"})
 
@@ -76,6 +76,7 @@ def site_transfer_time(  # noqa: PLR0913 - a message, and where and how it runs
     num_ranks: Count,
     num_sites: int,
     algorithm: str,
+    peer_rate: BytesPerSecond,
 ) -> Seconds:
     """Return the time for which a message occupies the links between `num_sites` sites.
 
@@ -83,6 +84,9 @@ def site_transfer_time(  # noqa: PLR0913 - a message, and where and how it runs
 
     Every step of a ring waits for the hop between sites. A double binary tree has four edges
     between neighbouring sites, each with half of the buffer.
+
+    Args:
+        peer_rate: The limit of the TCP connections between a group's nodes at two sites.
     """
     passes = 2 if message.pattern == "all-reduce" else 1
     crossings: Count = passes * (num_ranks - 1)
@@ -99,4 +103,5 @@ def site_transfer_time(  # noqa: PLR0913 - a message, and where and how it runs
     if message.axis not in {"pipeline", "embedding"}:
         # The groups of all stages that span the same sites send at about the same time.
         num_groups = num_groups * dims.pipeline / num_ranks * num_sites / len(sites.block_ends)
-    return crossings * sites.latency + num_groups * buffers * message.num_bytes / sites.bandwidth
+    bandwidth = min(sites.bandwidth / num_groups, peer_rate)
+    return crossings * sites.latency + buffers * message.num_bytes / bandwidth

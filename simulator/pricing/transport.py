@@ -23,7 +23,7 @@ from rehearsal.simulator.pricing.link_calibration import get_bus_bandwidths, nic
 from rehearsal.topologies.bus_bandwidths import interpolate_bus_bandwidth
 from rehearsal.topologies.hardware import Cluster, Link
 from rehearsal.topologies.profile import Profile
-from rehearsal.topologies.units import BytesPerSecond, Count, Ratio
+from rehearsal.topologies.units import BytesPerSecond, Count, Ratio, Seconds
 
 CHANNELS_PER_NIC = 2
 """Connections of a collective per NIC: NCCL gives each ring two channels (NVIDIA/nccl#438)."""
@@ -43,21 +43,29 @@ def limit_to_benchmarked_nics(cluster: Cluster, profile: Profile) -> Cluster:
     return replace(cluster, network=link, adapters_per_node=num_nics)
 
 
-def connection_bandwidth(link: Link, profile: Profile) -> BytesPerSecond:
+def connection_bandwidth(
+    link: Link, profile: Profile, route_latency: Seconds = 0.0
+) -> BytesPerSecond:
     """Return the limit of one TCP connection, send buffer / (2 · latency), if the link is faster.
 
     Data stays in the send buffer until it is acknowledged. A fitted link has no such limit, because
     the fit already reflects it.
+
+    Args:
+        route_latency: That of a graph's edges and between sites, which adds to the link's own.
     """
-    if link.name in profile.links or not link.uses_sockets or not link.latency:
+    latency = link.latency + route_latency
+    if link.name in profile.links or not link.uses_sockets or not latency:
         return inf
-    rate = link.send_buffer / (2 * link.latency)
+    rate = link.send_buffer / (2 * latency)
     return rate if rate < link.bandwidth else inf
 
 
-def peer_bandwidth(cluster: Cluster, profile: Profile) -> BytesPerSecond:
+def peer_bandwidth(
+    cluster: Cluster, profile: Profile, route_latency: Seconds = 0.0
+) -> BytesPerSecond:
     """Return the limit between two nodes, which have one connection per NIC."""
-    return cluster.adapters_per_node * connection_bandwidth(cluster.network, profile)
+    return cluster.adapters_per_node * connection_bandwidth(cluster.network, profile, route_latency)
 
 
 def nic_limit(cluster: Cluster, profile: Profile, *, one_process: bool = False) -> BytesPerSecond:

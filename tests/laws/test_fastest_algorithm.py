@@ -69,7 +69,7 @@ def test_zero_and_averaging_use_both_directions_too(changes, patterns):
 
 
 def test_more_cables_help_and_switches_keep_the_librarys_choice():
-    expected = dict.fromkeys(("ring", "wheel", "random", "mesh"), 3.10) | {"full": 1.35}
+    expected = dict.fromkeys(("ring", "wheel", "random", "mesh"), 3.10) | {"full": 1.60}
     expected |= dict.fromkeys(("torus", "hypercube", "random-regular"), 2.01)
     expected |= dict.fromkeys(("star", "leaf-spine", "dragonfly"), 5.30)
     sweep = scale(GPT_1_3B.replace(nodes=16, global_=128), {TOPOLOGY: list(expected)})
@@ -123,8 +123,8 @@ def test_faster_nics_are_never_slower_across_sites():
     times = [[step_time(TWO_SITES, link=link, nics_per_node=n) for link in links] for n in (4, 8)]
     for line in (*times, *zip(*times, strict=True)):
         assert all(later <= earlier * (1 + 1e-9) for earlier, later in pairwise(line))
-    tree_time = step_time(TWO_SITES, link=links[0], algorithm="double-binary-tree")
-    assert times[0][0] < tree_time == pytest.approx(3.65, rel=0.01)
+    tree_time = step_time(TWO_SITES, link=links[1], algorithm="double-binary-tree")
+    assert times[0][1] < tree_time == pytest.approx(3.65, rel=0.01)
 
 
 def test_nccls_own_choice_across_sites_is_an_assumption_with_its_time():

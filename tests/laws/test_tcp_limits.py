@@ -7,7 +7,6 @@ import pytest
 
 from rehearsal import Plan
 from rehearsal.calibration.from_run.profile_writer import format_calibrated_profile
-from rehearsal.simulator.output.reporting.plan_notes import link_notes
 from rehearsal.simulator.prediction.collective_benchmark.plan import CollectivePlan
 from rehearsal.simulator.prediction.collective_benchmark.result import predict_collective
 from rehearsal.simulator.prediction.resolve import resolve_plan
@@ -70,17 +69,6 @@ def test_sockets_multiply_the_limit_of_a_connection_up_to_that_of_the_nic(topolo
     assert one == collective_time(gpus_per_node=1, **network)
     assert [one, two] == pytest.approx([1.28, 0.64], rel=0.05)
     assert most == pytest.approx(2**30 / 3.2e9, rel=0.05)
-
-
-def test_report_names_the_sockets_if_one_limits_the_link():
-    network = {"link": "ethernet-25", "latency": "5 ms"}
-    cluster = {"device": "a100", "nodes": 2, "network": network}
-    plan = Plan.from_mapping(
-        {"model": {"name": "gpt2"}, "batch": {"global": 2}, "cluster": cluster}
-    )
-    hint = "set cluster.network.sockets"
-    assert hint in " ".join(link_notes(resolve_plan(plan)))
-    assert not link_notes(resolve_plan(plan.replace({"cluster.network.sockets": 16})))
 
 
 @pytest.mark.parametrize("link", ["ethernet-25", "ethernet-100"])

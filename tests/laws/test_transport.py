@@ -7,7 +7,7 @@ import pytest
 from rehearsal import Plan, simulate
 from tests.oracles.simulator_access import collective_json
 
-SOCKET_RATE, HOST_RATE, SEND_BUFFER = 3.2e9, 12.5e9, 4 * 2**20
+SOCKET_RATE, HOST_RATE, SEND_BUFFER = 3.2e9, 6.9e9, 4 * 2**20
 # A middle node of this pipeline sends 180 GB per step.
 PIPELINE = {
     "model": {"name": "gemma3-27b", "sequence_length": 8192},

@@ -20,6 +20,7 @@ from rehearsal.simulator.analyses.scaling.sweep import (
 from rehearsal.simulator.errors import PlanError, RehearsalError
 from rehearsal.simulator.output.reporting.plausibility_warnings import collective_warnings
 from rehearsal.simulator.planning.variants import Variant
+from rehearsal.simulator.prediction.assumptions.tcp_window import describe_tcp_window
 from rehearsal.simulator.prediction.assumptions.topology_parameters import (
     describe_topology_defaults,
 )
@@ -60,6 +61,7 @@ def sweep_collectives(
         notes = [*option_notes, *(warning for point in done for warning in point.warnings)]
         if defaults := describe_topology_defaults(*(p.plan.cluster for p in done if p.plan)):
             notes.append(f"defaults used: {'; '.join(defaults)}")
+        notes += [f"assumed: {text}" for text in describe_tcp_window(*(p.plan for p in done))]
         if is_interrupted := len(done) < len(requests):
             notes.append(f"interrupted after {len(done)} of {len(requests)} points")
         return CollectiveScaling(

@@ -38,6 +38,7 @@ from rehearsal.simulator.output.reporting.table_formatting import format_seconds
 from rehearsal.simulator.output.table import Column, is_constant
 from rehearsal.simulator.output.table_report import TableReport
 from rehearsal.simulator.planning.variants import CLUSTER_SIZE_KEYS
+from rehearsal.simulator.prediction.assumptions.tcp_window import describe_tcp_window
 from rehearsal.simulator.prediction.freeze import freeze_plan
 from rehearsal.simulator.prediction.intervals.draw_range import (
     choose_cluster_draws,
@@ -198,6 +199,7 @@ def _iter_notes(
         yield from columns.format_run_notes(feasible)[: None if explain else 1]
     yield from _iter_fabric_warning(view)
     yield from _iter_draw_note(feasible)
+    yield from (f"Assumed: {text}." for text in describe_tcp_window(*(p.plan for p in feasible)))
     if not explain:
         yield from list_guess_hints(*(scaling.plan for scaling in scalings))
 

@@ -2,8 +2,9 @@
 
 from __future__ import annotations
 
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
 from dataclasses import dataclass
+from functools import partial
 from math import inf
 
 import numpy as np
@@ -17,7 +18,7 @@ from rehearsal.simulator.pricing.link_calibration import (
     get_ring_step,
     nic_bandwidth,
 )
-from rehearsal.simulator.pricing.transport import CHANNELS_PER_NIC, connection_bandwidth, rank_limit
+from rehearsal.simulator.pricing.transport import connection_bandwidth, rank_limit
 from rehearsal.topologies.bus_bandwidths import BusBandwidths, interpolate_bus_bandwidth
 from rehearsal.topologies.hardware import Cluster
 from rehearsal.topologies.profile import LinkFit, Profile
@@ -31,7 +32,7 @@ class EndpointCosts:
     Fields:
         fabric_limit: Limit on any one send, from the sender's link within its node.
         rank_limit: Limit on one send between nodes.
-        connection_limit: Limit on the part of a push or pull that uses one connection.
+        connection_limit: Returns the limit of one TCP connection on a route of some latency.
         ring_step, bus_bandwidths: What is stated of the site's fabric.
     """
 
@@ -43,7 +44,7 @@ class EndpointCosts:
     nic_bandwidth: BytesPerSecond
     fabric_limit: BytesPerSecond = inf
     rank_limit: BytesPerSecond = inf
-    connection_limit: BytesPerSecond = inf
+    connection_limit: Callable[[Seconds], BytesPerSecond] = lambda _: inf
     ring_step: Seconds = 0.0
     bus_bandwidths: BusBandwidths = ()
 
@@ -59,7 +60,7 @@ class EndpointCosts:
             nic_bandwidth=nic_bandwidth(cluster.network, profile),
             fabric_limit=nic_bandwidth(cluster.fabric, profile),
             rank_limit=rank_limit(cluster, profile),
-            connection_limit=connection_bandwidth(cluster.network, profile),
+            connection_limit=partial(connection_bandwidth, cluster.network, profile),
             ring_step=get_ring_step(cluster.network, profile),
             bus_bandwidths=get_bus_bandwidths(cluster.network, profile),
         )
@@ -96,18 +97,6 @@ class EndpointCosts:
             num_bytes += count * float(max(loads))
         num_nodes = max(len(set(group_nodes)) for group_nodes in nodes.tolist())
         return num_bytes / interpolate_bus_bandwidth(self.bus_bandwidths, num_nodes)
-
-    def window_time(self, pattern: str, group: DeviceGroup, rounds: Sequence[Round]) -> Seconds:
-        """Return the time in which TCP windows pass each round's largest send between nodes."""
-        if self.connection_limit == inf:
-            return 0.0
-        num_connections = max(self.nics_per_node / self.devices_per_node, 1)
-        num_connections *= 1 if pattern == "all-to-all" else CHANNELS_PER_NIC
-        num_bytes = sum(
-            round_.count * round_.size.max(initial=0.0, where=self._leaves_node(group, round_))
-            for round_ in rounds
-        )
-        return float(num_bytes) / (num_connections * self.connection_limit)
 
     def total_hop_latency(self, group: DeviceGroup, rounds: Sequence[Round]) -> Seconds:
         """Return the latency of all rounds, each of which waits for its slowest hop."""

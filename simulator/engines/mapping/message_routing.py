@@ -32,6 +32,7 @@ from rehearsal.simulator.engines.mapping.device_groups import DeviceGroup
 from rehearsal.simulator.engines.mapping.endpoint_costs import EndpointCosts
 from rehearsal.simulator.engines.mapping.message_layout import RING_ALGORITHMS, MessageLayout
 from rehearsal.simulator.engines.mapping.node_bandwidth import count_host_cables, has_switches
+from rehearsal.simulator.engines.mapping.tcp_windows import collective_window_time, send_window_time
 from rehearsal.simulator.engines.network import Router, Traffic
 from rehearsal.simulator.engines.network.host_limits import HostLimits
 from rehearsal.simulator.planning.sites import Sites
@@ -169,11 +170,9 @@ class MessageRouter:
         if ideal_estimate and (layout.algorithm in _LIBRARY_ALGORITHMS or not uses_cables):
             min_time = ideal_estimate.time
         else:
-            window_time = self.endpoint_costs.window_time(pattern, groups[0], rounds)
-            min_time = max(
-                self._time_on_site_fabric(algorithm, groups, rounds),
-                base_latency + latency * num_steps + window_time,
-            )
+            min_time = self._time_on_site_fabric(algorithm, groups, rounds)
+        window_time = collective_window_time(self.router, self.endpoint_costs, traffic, layout)
+        min_time = max(min_time, base_latency + latency * num_steps + window_time)
         cpu_cost = self.endpoint_costs.cpu_cost(layout.groups)
         return replace(traffic, cpu_cost=cpu_cost, min_time=min_time)
 
@@ -228,7 +227,9 @@ class MessageRouter:
             latency += (len(group) - 1) * costs.mean_hop_latency(group)
             min_time = costs.span_time([devices], [flow])
         latency += self._repeated_site_latency(layout)
-        return replace(self.route_rounds([devices], [flow], 0.0, latency), min_time=min_time)
+        traffic = self.route_rounds([devices], [flow], 0.0, latency)
+        window_time = collective_window_time(self.router, costs, traffic, layout)
+        return replace(traffic, min_time=max(min_time, latency + window_time))
 
     def _steady_flow(self, layout: MessageLayout) -> tuple[DeviceGroup, Round]:
         """Return the devices and inter-node sends of a tree or chain collective as one round.
@@ -314,11 +315,13 @@ class MessageRouter:
         """Route one round of point-to-point sends, none of which exceeds its sender's limit."""
         costs = self.endpoint_costs
         latency = costs.slowest_link_fit(groups).transfer
-        min_time = float(sends.size.min()) / costs.send_limit(groups)
-        min_time = max(min_time, costs.span_time(groups, [sends]))
-        min_time += latency + self.site_latency(groups)
         traffic = self.merge_across_sites(self.route_rounds(groups, [sends], latency), groups)
-        return replace(traffic, min_time=min_time)
+        min_time = max(
+            float(sends.size.min()) / costs.send_limit(groups),
+            costs.span_time(groups, [sends]),
+            send_window_time(self.router, costs, traffic),
+        )
+        return replace(traffic, min_time=min_time + latency + self.site_latency(groups))
 
 
 def _flatten_rounds(

@@ -11,6 +11,7 @@ from rehearsal.simulator.cost_models.collectives.rounds import Round
 from rehearsal.simulator.engines.mapping.device_groups import DeviceGroup
 from rehearsal.simulator.engines.mapping.message_routing import MessageRouter
 from rehearsal.simulator.engines.mapping.ring_planning import RingPlanner
+from rehearsal.simulator.engines.mapping.tcp_windows import send_window_time
 from rehearsal.simulator.engines.network.traffic import Traffic, busiest_link_time
 from rehearsal.simulator.pricing.parameter_servers import count_trips
 from rehearsal.simulator.pricing.server_exchange import ServerExchange
@@ -40,7 +41,7 @@ def route_server_message(
     route_latency = max((float(r.latency.max()) for r in traffic.rounds), default=0.0)
     intra_node_time += (count_trips(message.pattern) - 1) * route_latency
     traffic = router.merge_across_sites(replace(traffic, base_latency=intra_node_time), senders)
-    connection_time = round_.size.max(initial=0.0) / costs.connection_limit
+    connection_time = send_window_time(router.router, costs, traffic)
     span_time = costs.span_time([devices or groups[0]], [round_])
     if servers.link_slowdown > 1:  # for all TP ranks of a node, simulated together or not
         calls = [(traffic, shards_per_node / num_shards)]
@@ -49,7 +50,7 @@ def route_server_message(
         ends = (round_.sender, round_.receiver)
         port_bytes = max(float(np.bincount(end, round_.size).max()) for end in ends)
         span_time = max(span_time, port_bytes / costs.fabric_limit)
-    min_time = max(float(connection_time), span_time) + router.site_latency([devices])
+    min_time = max(connection_time, span_time) + router.site_latency([devices])
     return replace(traffic, cpu_cost=costs.cpu_cost(groups), min_time=intra_node_time + min_time)
 
 

@@ -12,6 +12,7 @@ from typing import TYPE_CHECKING, Any
 from typing_extensions import override
 
 from rehearsal.simulator.output.reporting.plan_notes import unused_key_notes
+from rehearsal.simulator.prediction.assumptions.tcp_window import iter_tcp_window
 from rehearsal.simulator.prediction.assumptions.topology_parameters import iter_topology_defaults
 from rehearsal.simulator.prediction.collective_benchmark.plan import CollectivePlan
 from rehearsal.simulator.prediction.unused_keys import find_unused_keys_with
@@ -55,7 +56,8 @@ class BenchmarkPrediction:
         content = {**self.prediction.to_json(), "notes": [*self.notes]}
         if isinstance(self.plan, CollectivePlan):
             content["notes"] += collective_warnings(self.prediction)
-            content["assumptions"] = [*map(asdict, iter_topology_defaults(self.plan.cluster))]
+            assumptions = *iter_topology_defaults(self.plan.cluster), *iter_tcp_window(self.plan)
+            content["assumptions"] = [*map(asdict, assumptions)]
         return content
 
     def plot_network(self, path: str | os.PathLike[str] | None = None) -> Any:

@@ -7,6 +7,7 @@ from rehearsal.simulator.output.reporting.labels import format_nodes
 from rehearsal.simulator.output.reporting.network import iter_network_lines
 from rehearsal.simulator.output.reporting.plausibility_warnings import collective_warnings
 from rehearsal.simulator.output.reporting.summary import format_interval_label
+from rehearsal.simulator.prediction.assumptions.tcp_window import describe_tcp_window
 from rehearsal.simulator.prediction.assumptions.topology_parameters import (
     describe_topology_defaults,
 )
@@ -54,7 +55,8 @@ def format_collective_report(result: CollectiveResult) -> str:
     if (network := result.network) is not None:
         network_description = iter_network_lines(network, result.time_s)
         lines += ["", *(f"  {line}" for line in network_description)]
-    lines += [f"  assumed: {text}" for text in describe_topology_defaults(plan.cluster)]
+    assumed = *describe_topology_defaults(plan.cluster), *describe_tcp_window(plan)
+    lines += [f"  assumed: {text}" for text in assumed]
     name, basis = get_profile_origins(result.profile)[0]
     lines += ["", f"  calibration: profile {name}, {basis}"]
     return "\n".join(lines) + "\n"

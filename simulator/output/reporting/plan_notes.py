@@ -29,7 +29,7 @@ from rehearsal.simulator.planning.worker_layout import even_worker_layout
 from rehearsal.simulator.prediction.unused_keys import find_unused_keys
 from rehearsal.simulator.pricing.collective_estimates import default_algorithm
 from rehearsal.simulator.pricing.link_calibration import get_bus_bandwidths
-from rehearsal.simulator.pricing.transport import connection_bandwidth, host_limit
+from rehearsal.simulator.pricing.transport import host_limit
 from rehearsal.topologies import catalogue
 from rehearsal.topologies.bus_bandwidths import exceeds_line_rate
 from rehearsal.topologies.profile_file import find_unknown_profile_keys, load_profile
@@ -158,12 +158,6 @@ def link_notes(plan: ResolvedPlan) -> list[str]:
         notes.append(
             f"{network.link} uses TCP: CPU copies limit a node to {limit_text}, although "
             f"its NICs carry {bandwidth_text}; RoCE links (roce-*) avoid the copies"
-        )
-    connection_rate = connection_bandwidth(plan.built_cluster.network, profile)
-    if connection_rate < link_spec.socket_rate and network.sockets is None:
-        notes.append(
-            f"at this latency, one TCP socket carries {format_quantity(connection_rate, 'B/s')};"
-            " if NCCL opens more, as on AWS and Google Cloud, set cluster.network.sockets"
         )
     is_bandwidth_unambiguous = (
         network.topology == "switch" or "bandwidth" in network.model_fields_set

@@ -67,6 +67,7 @@ _CHOICES: Mapping[str, Sequence[Any]] = {
     "synchronization.algorithm": ("library",),
     "synchronization.outer_step": ("host",),
     "cluster.profile": ("deepspeed-2021",),
+    "cluster.network.sockets": (16,),  # as NCCL opens on AWS
 }
 """Values, of which the first that differs and gives a valid plan is used."""
 

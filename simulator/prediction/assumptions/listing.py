@@ -30,6 +30,7 @@ from rehearsal.simulator.prediction.assumptions.plan_defaults import (
     iter_guesses,
 )
 from rehearsal.simulator.prediction.assumptions.record import Assumption, format_settings
+from rehearsal.simulator.prediction.assumptions.tcp_window import iter_tcp_window
 from rehearsal.simulator.prediction.assumptions.topology_parameters import iter_topology_defaults
 from rehearsal.simulator.prediction.budget.price_and_power import mean_device_price
 from rehearsal.simulator.prediction.results.message_stats import find_main_algorithm
@@ -81,6 +82,7 @@ def list_assumptions(result: Prediction) -> list[Assumption]:
         _iter_device_variant(plan),
         iter_default_hardware(source),
         iter_topology_defaults(source.cluster),
+        iter_tcp_window(source),
         _iter_fastest_algorithm(result),
         _iter_compression(plan),
         (

@@ -5,7 +5,8 @@ Limits: links are identical and idle, and switches are non-blocking.
 
 from __future__ import annotations
 
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
+from math import inf
 
 from typing_extensions import override
 
@@ -16,6 +17,7 @@ from rehearsal.simulator.cost_models.collectives.algorithm_choice import (
 )
 from rehearsal.simulator.cost_models.collectives.algorithm_registry import COLLECTIVE_ALGORITHMS
 from rehearsal.simulator.cost_models.collectives.options import CollectiveOptions
+from rehearsal.simulator.cost_models.formulas.scalar_or_array import maximum
 from rehearsal.simulator.errors import PlanError, PlanIssue
 from rehearsal.simulator.planning.sites import locate_cluster_sites
 from rehearsal.simulator.prediction.collective_benchmark.plan import CollectivePlan
@@ -32,6 +34,7 @@ from rehearsal.simulator.pricing.collective_estimates import (
 )
 from rehearsal.simulator.pricing.cost_model import CostModel
 from rehearsal.simulator.pricing.group_placement import CommGroup, build_axis_group
+from rehearsal.simulator.pricing.transport import connection_bandwidth
 from rehearsal.simulator.primitives.mesh import ParallelDims
 from rehearsal.simulator.primitives.workload import Message
 from rehearsal.topologies.profile import Profile
@@ -135,7 +138,10 @@ class BenchmarkCostModel(CostModel):
     @override
     def comm_group(self, message: Message) -> CommGroup:
         """Return the group of all ranks."""
-        return build_axis_group("data", self.dims, self.cluster, self.profile)
+        cluster = self.cluster
+        if message.pattern == "all-to-all":  # it has more connections than a ring
+            cluster = replace(cluster, network=replace(cluster.network, send_buffer=inf))
+        return build_axis_group("data", self.dims, cluster, self.profile)
 
     @override
     def allowed_algorithms(self, message: Message) -> AllowedAlgorithms:
@@ -149,7 +155,13 @@ class BenchmarkCostModel(CostModel):
         group, allowed = self.comm_group(message), self.allowed_algorithms(message)
         if algorithm not in UNNAMED_ALGORITHMS:
             allowed = allowed._replace(algorithm=algorithm)
-        return select_algorithm(message.pattern, message.num_bytes, group, allowed)  # type: ignore[arg-type]  # never a send
+        estimate = select_algorithm(message.pattern, message.num_bytes, group, allowed)  # type: ignore[arg-type]  # never a send
+        if message.pattern != "all-to-all" or group.num_nodes == 1:
+            return estimate
+        num_nics = max(self.cluster.adapters_per_node / self.cluster.devices_per_node, 1)
+        pair_rate = num_nics * connection_bandwidth(self.cluster.network, self.profile)
+        window_time = estimate.latency + message.num_bytes / group.num_ranks / pair_rate
+        return estimate._replace(time=maximum(estimate.time, window_time))
 
 
 def build_message(pattern: CollectivePattern, size: Bytes) -> Message:

@@ -116,7 +116,7 @@ class RunContext:
         """The cluster over which workers communicate with each other.
 
         If the plan sets the bandwidth between workers or groups, each of them becomes one node with
-        one NIC of that bandwidth. As between sites, enough TCP connections are assumed to fill it.
+        one NIC of that bandwidth. TCP limits it only by its window.
         """
         sync = self.sync
         network = _with_latency(self.cluster.network, sync.latency)
@@ -127,7 +127,7 @@ class RunContext:
             return replace(self.cluster, network=network)
         # What the plan states of the site's fabric does not describe this link.
         network = replace(network, ring_step=0.0, bus_bandwidth=(), min_efficiency=0.0)
-        network = replace(network, send_buffer=inf, socket_rate=inf, copy_rate=inf)
+        network = replace(network, socket_rate=inf, copy_rate=inf)
         return replace(
             self.cluster,
             num_nodes=sync.groups or self.num_workers,
@@ -204,10 +204,9 @@ class RunContext:
         """The rate between the workers of one node."""
         return nic_bandwidth(self.inter_worker_cluster.fabric, self.profile)
 
-    @property
-    def peer_bandwidth(self) -> BytesPerSecond:
-        """The limit of a worker's connections to one other worker or server."""
-        return peer_bandwidth(self.inter_worker_cluster, self.profile) * self.nodes_per_worker
+    def peer_bandwidth(self, route_latency: Seconds) -> BytesPerSecond:
+        """Return the limit of a node's connections to one other node, on a route of `links`."""
+        return peer_bandwidth(self.inter_worker_cluster, self.profile, route_latency)
 
     @property
     def nodes_per_worker(self) -> int:

@@ -100,7 +100,8 @@ class ServerSimulation:
         self._sum_time = gemm_time + servers.sum_time(gradient_bytes, pushes_per_update)
         self._push_copy_time = context.compression_time + _copy_time(context, context.push_bytes)
         self._pull_copy_time = _copy_time(context, context.parameter_bytes)
-        self._connection_rate = context.peer_bandwidth * servers.effective_servers
+        num_pairs = context.nodes_per_worker * servers.effective_servers
+        self._max_rate = {hops: num_pairs * context.peer_bandwidth(hops) for hops in hop_latencies}
         self._pushes_per_update = pushes_per_update
         self._num_accumulated = 0
         self._num_applied: Counter[int] = Counter()  # by chunk
@@ -115,7 +116,7 @@ class ServerSimulation:
         def start(_: Any) -> None:
             nonlocal version
             version = self.version  # later updates are not in these parameters
-            self._send_flow(route.pull_flow, size, copy_to_device)
+            self._send_flow(route.pull_flow, route.latency, size, copy_to_device)
 
         def copy_to_device(_: Any) -> None:
             worker.sent_by_route[route.pull] += size
@@ -146,7 +147,9 @@ class ServerSimulation:
         def start(_: Any) -> None:
             # A worker's pushes use the same connections, so each waits for the one before it.
             previous, self._last_push[worker.index] = self._last_push.get(worker.index), arrived
-            call_after(previous, lambda _: self._send_flow(route.push_flow, size, finish))
+            call_after(
+                previous, lambda _: self._send_flow(route.push_flow, route.latency, size, finish)
+            )
 
         def finish(_: Any) -> None:
             worker.sent_by_route[route.push] += size
@@ -167,9 +170,9 @@ class ServerSimulation:
         time = chunk.push_fraction * (self._sum_time + ends_update * self.update_time)
         return self._env.timeout(self.queue.enqueue(time))
 
-    def _send_flow(self, flow: int, size: Bytes, on_arrival: Callback) -> None:
+    def _send_flow(self, flow: int, latency: Seconds, size: Bytes, on_arrival: Callback) -> None:
         """Start a push or pull, which is no faster than its connections to all servers."""
-        if min_time := size / self._connection_rate:
+        if min_time := size / self._max_rate[latency]:
             on_arrival = partial(call_after, self._env.timeout(min_time), on_arrival)
         self._flows.send(flow, self._servers.link_slowdown * size, on_arrival)
 

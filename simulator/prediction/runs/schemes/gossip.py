@@ -177,8 +177,9 @@ def _add_neighbor_routes(
     """Add routes between workers, within the limits of a connection and of a node's fabric."""
     time_per_byte = np.zeros(num_routes)
     remote = messages.select(messages.sender != messages.receiver)
-    connection_rate = context.peer_bandwidth / context.nodes_per_worker
-    np.maximum.at(time_per_byte, remote.group, remote.fraction / connection_rate)
+    if context.inter_worker_link.uses_sockets:
+        rates = list(map(context.peer_bandwidth, context.links.routes(remote, num_routes)[1]))
+        np.maximum.at(time_per_byte, remote.group, remote.fraction / np.take(rates, remote.group))
     if context.workers_per_port > 1:
         time_per_byte = np.maximum(time_per_byte, 1 / context.fabric_bandwidth)
     with np.errstate(divide="ignore"):

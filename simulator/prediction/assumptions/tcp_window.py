@@ -1,0 +1,51 @@
+"""The assumption about TCP's window, where a long latency makes it a limit."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+
+from rehearsal.simulator.planning.plan import Plan
+from rehearsal.simulator.planning.sites import locate_cluster_sites
+from rehearsal.simulator.prediction.assumptions.record import Assumption
+from rehearsal.simulator.prediction.collective_benchmark.plan import CollectivePlan
+from rehearsal.simulator.pricing.transport import connection_bandwidth
+from rehearsal.topologies.profile_file import load_profile
+from rehearsal.topologies.units import Seconds, format_memory
+
+_KEY = "cluster.network.sockets"
+
+
+def iter_tcp_window(*plans: Plan | CollectivePlan | None) -> Iterator[Assumption]:
+    """Yield the default of one socket once, if its window is slower than the NIC in any plan."""
+    for plan in plans:
+        network = plan.cluster.network if plan else None
+        if not (plan and network) or network.sockets or plan.cluster.nodes == 1:
+            continue
+        cluster = plan.build_cluster()
+        link, profile = (
+            cluster.network,
+            load_profile(plan.cluster.profile or cluster.device.profile),
+        )
+        latency = _find_longest_latency(plan) if link.uses_sockets else 0.0
+        if connection_bandwidth(link, profile, latency) < link.socket_rate:
+            window = f"a TCP window of {format_memory(link.send_buffer, 1)} per round trip"
+            yield Assumption(_KEY, 1, "hardware", f"one socket per connection: {window}")
+            return
+
+
+def describe_tcp_window(*plans: Plan | CollectivePlan | None) -> list[str]:
+    """Describe that assumption with its key, for reports that predict no alternative."""
+    return [f"{each.description} ({each.key})" for each in iter_tcp_window(*plans)]
+
+
+def _find_longest_latency(plan: Plan | CollectivePlan) -> Seconds:
+    """Return the longest latency of a hop, between sites or between workers."""
+    network, sites = plan.cluster.network, locate_cluster_sites(plan.cluster)
+    assert network
+    latency = network.hop_latency
+    if network.file:
+        from rehearsal.topologies.graphs.network_file_loader import from_file  # noqa: PLC0415 - NumPy
+
+        latency = float(from_file(path=network.file, bandwidth=1.0, latency=latency).latency.max())
+    between_workers = plan.synchronization.latency if isinstance(plan, Plan) else None
+    return max(latency, sites.latency if sites else 0.0, between_workers or 0.0)
