@@ -73,6 +73,7 @@ def get_link(name: str) -> Link:
         copy_rate=_parse_limit(link_entry, "copy_rate", "B/s"),
         socket_rate=_parse_limit(link_entry, "socket_rate", "B/s"),
         send_buffer=_parse_limit(link_entry, "send_buffer", "B"),
+        max_nics_per_gpu=link_entry.get("max_nics_per_gpu", float("inf")),
         num_cables=link_entry.get("cables", 1),
         board_size=link_entry.get("board_size", 0),
         kind=link_entry.get("kind", ""),

@@ -16,6 +16,9 @@ from rehearsal.topologies.units import Bytes, BytesPerSecond, FlopPerSecond, Rat
 FULL_PRECISIONS = frozenset({"fp32", "tf32"})
 """The precisions whose tensors have 32 bits."""
 
+RDMA_KINDS = frozenset({"infiniband", "rdma"})
+"""The kinds of NIC that bypass the host's network stack."""
+
 MAX_SOCKETS = 64
 """The most TCP sockets of one connection (NVIDIA/nccl v2.30.7, src/transport/net_socket.cc)."""
 
@@ -112,6 +115,7 @@ class Link:
         send_buffer: Most bytes that one connection has in flight, over all its sockets.
         slot_rate: Limit on the rate per direction from the PCIe slots of a node's GPUs to all its
             NICs.
+        max_nics_per_gpu: The limit of the cloud instances that alone have this link.
         num_cables: Cables to neighbouring devices that together provide `bandwidth`.
         kind: `nvlink`, `pcie`, `xgmi`, `ici`, `scale-up` (other switched fabrics), `infiniband`,
             `rdma` (RoCE and similar), `tcp`, or empty.
@@ -138,6 +142,7 @@ class Link:
     socket_rate: BytesPerSecond = float("inf")
     send_buffer: Bytes = float("inf")
     slot_rate: BytesPerSecond = float("inf")
+    max_nics_per_gpu: Ratio = float("inf")
     num_cables: int = 1
     kind: str = ""
     allows_switch_reduction: bool = True

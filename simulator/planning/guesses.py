@@ -9,6 +9,7 @@ from __future__ import annotations
 from collections.abc import Collection, Mapping
 from typing import Any
 
+from rehearsal.simulator.planning.tables.default_nics import count_default_nics
 from rehearsal.simulator.planning.tables.imported import Guess, ImportedSection, Transport
 from rehearsal.simulator.planning.tables.section import Section
 from rehearsal.topologies import catalogue
@@ -17,7 +18,6 @@ from rehearsal.topologies.hardware import Device
 
 LINK_KEY, NICS_KEY = "cluster.network.link", "cluster.network.adapters_per_node"
 SLOW_ETHERNET, FAST_ETHERNET = "ethernet-10", "ethernet-100"
-_RDMA_KINDS = ("infiniband", "rdma")
 
 
 def guess_network(cluster: Mapping[str, Any], transport: Transport | None) -> list[Guess]:
@@ -32,18 +32,15 @@ def guess_network(cluster: Mapping[str, Any], transport: Transport | None) -> li
     try:
         device = catalogue.get_device(str(cluster.get("device")))
         link = Guess(LINK_KEY, *_guess_link(device, transport))
-        link_kind = catalogue.get_link(str(network.get("link", link.value))).kind
+        nic = catalogue.get_link(str(network.get("link", link.value)))
     except UnknownHardwareError:
         return []  # validation reports it
     guesses = [] if "link" in network else [link]
     if {"adapters_per_node", "bandwidth"} & network.keys() or "topology_file" in cluster:
         return guesses
-    if link_kind in _RDMA_KINDS and device.network and type(gpus_per_node) is int:
-        num_nics = max(1, round(device.adapters_per_device * min(gpus_per_node, 2**31)))
-        if str(network.get("link", link.value)) == "efa-100":
-            num_nics = max(1, num_nics // 2)  # a p4d instance has 4 for its 8 A100
-        return [*guesses, Guess(NICS_KEY, num_nics, "typical of nodes with this GPU")]
-    return [*guesses, Guess(NICS_KEY, 1, "typical of such nodes and links")]
+    num_gpus = min(gpus_per_node, 2**31) if type(gpus_per_node) is int else 1
+    num_nics = count_default_nics(device, num_gpus, nic)
+    return [*guesses, Guess(NICS_KEY, num_nics, "typical of nodes with this GPU and link")]
 
 
 def _guess_link(device: Device, transport: Transport | None) -> tuple[str, str]:

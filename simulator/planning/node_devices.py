@@ -96,11 +96,7 @@ def with_uniform_device(plan: Plan, device_name: str, reference_plan: Plan | Non
         gpus_per_node = plan.cluster.devices_per_node
         changes |= {"cluster.topology_file": None, "cluster.devices_per_node": gpus_per_node}
     network = plan.cluster.network
-    if network and "network" not in plan.cluster.model_fields_set:
-        # The default network is that of `cluster.device`; another may have none.
-        nics = {"link": network.link, "adapters_per_node": network.adapters_per_node}
-        changes["cluster.network"] = nics
-    elif network and "link" not in network.model_fields_set:
+    if network:  # its defaults are those of `cluster.device`; another may have none
         changes["cluster.network.link"] = network.link
         changes["cluster.network.adapters_per_node"] = network.adapters_per_node
     return plan.replace(changes)

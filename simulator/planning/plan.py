@@ -367,13 +367,9 @@ class Plan(PlanFile):
             tables["parallelism"].pop("recompute", None)
         if self.cluster.topology_file:  # the file is the topology, and excludes that key
             tables["cluster"].get("node", {}).pop("topology", None)
-        network = self.cluster.network
-        has_default_nics = network and "adapters_per_node" not in network.model_fields_set
-        has_default_link = network and "link" not in network.model_fields_set
-        if has_default_link:
-            tables["cluster"].get("network", {}).pop("link", None)
-        if (self.training.library or has_default_link) and has_default_nics:
-            tables["cluster"].get("network", {}).pop("adapters_per_node", None)
+        for key in ("link", "adapters_per_node"):
+            if not self.is_written(f"cluster.network.{key}"):
+                tables["cluster"].get("network", {}).pop(key, None)
         return self.written(tables)
 
 

@@ -42,7 +42,8 @@ NETWORKS = [
     (["cluster.gpu=a800", f"{LINK}=ethernet-10"], ("ethernet-10", 1)),
     ([f"{LINK}=roce-400"], ("roce-400", 8)),
     ([f"{LINK}=ethernet-25", "cluster.network.nics_per_node=2"], ("ethernet-25", 2)),
-    (["cluster.network.bandwidth=100 GB/s"], ("infiniband-ndr", 1)),
+    (["cluster.network.bandwidth=100 GB/s"], ("infiniband-ndr", 8)),
+    (["cluster.network.bandwidth=10 Gbit/s"], ("infiniband-ndr", 1)),
     (["cluster.gpus_per_node=4"], ("infiniband-ndr", 4)),
 ]
 

@@ -20,6 +20,7 @@ from tempfile import gettempdir
 
 from tests.oracles.command_checks import find_command_failures
 from tests.oracles.comparison_laws import choose_laws
+from tests.oracles.default_laws import choose_default_laws
 from tests.oracles.network_laws import NETWORK_LAWS, NetworkCase, find_network_violations
 from tests.oracles.network_plans import generate_network_plan
 from tests.oracles.physical_laws import PlanCase, find_violations
@@ -32,7 +33,9 @@ def check_seed(seed, num_features=None):
     start_time = time.process_time()
     plan, features = generate_plan(seed, num_features)
     case = PlanCase(plan)
-    law_violations = find_violations(case, choose_laws(plan, seed))
+    law_violations = find_violations(
+        case, [*choose_laws(plan, seed), *choose_default_laws(plan, seed)]
+    )
     record = {"seed": seed, "features": features, "violations": law_violations}
     if law_violations:
         record["plan"] = to_toml(plan)

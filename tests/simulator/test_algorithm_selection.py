@@ -49,7 +49,7 @@ def make_cluster(name, num_nodes=4) -> Cluster:
             "nodes": num_nodes,
             "devices_per_node": devices_per_node,
             "fabric": fabric,
-            "network": {"link": network},
+            "network": {"link": network, "nics_per_node": 1},
         },
     }
     return Plan.from_mapping(mapping).build_cluster()

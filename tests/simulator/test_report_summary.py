@@ -84,8 +84,8 @@ def test_defaulting_to_one_gpu_per_node_gets_a_warning(cluster, warning):
 
 
 def test_default_of_one_nic_for_eight_gpus_is_a_leading_assumption():
-    result = predict({**NODE, "nodes": 8, "network": {"link": "roce-100"}})
-    assert "1 roce-100 NIC per node" in result.text()
+    result = predict({**NODE, "nodes": 8, "network": {"link": "roce-25"}})
+    assert "1 roce-25 NIC per node" in result.text()
     assert "with cluster.network.nics_per_node = 8: time -" in result.text()
 
 

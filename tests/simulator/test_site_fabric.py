@@ -185,7 +185,7 @@ def test_shared_fabric_fills_in_only_what_the_plan_leaves_open():
 @pytest.mark.parametrize("link", ["infiniband-ndr", "roce-100", "ethernet-25"])
 @pytest.mark.parametrize("nodes", [2, 64])
 def test_shared_fabric_is_never_faster(link, nodes):
-    tuned = resolve_plan(training_plan(nodes, {"link": link}))
+    tuned = resolve_plan(training_plan(nodes, {"link": link, "nics_per_node": 1}))
     for pattern in ("all-reduce", "all-gather"):
         for size in (1e5, 1e9):
             message = Message(pattern, pattern, "data", size)

@@ -18,11 +18,7 @@ from rehearsal.simulator.planning.libraries.job_defaults import list_job_default
 from rehearsal.simulator.planning.libraries.layout_support_check import PlanSections
 from rehearsal.simulator.planning.libraries.registry import TOOLS, find_backend, resolve_library
 from rehearsal.simulator.planning.rules.sharding import has_effect_at_zero_stage
-from rehearsal.simulator.planning.tables.section_registry import (
-    ClusterSection,
-    Section,
-    TrainingSection,
-)
+from rehearsal.simulator.planning.tables.section_registry import Section, TrainingSection
 from rehearsal.simulator.planning.tables.synchronization_schemes import schemes_accepting
 from rehearsal.simulator.planning.text.toml_writer import toml_value
 
@@ -132,9 +128,6 @@ def with_library_defaults(sections: Mapping[str, Any]) -> dict[str, Any]:
     updated = dict(sections)
     for section, values in changes.items():
         updated[section] = sections[section].with_derived(**values)
-    training, cluster = updated.get("training"), updated.get("cluster")
-    if isinstance(cluster, ClusterSection) and training and training.library:
-        updated["cluster"] = cluster.with_default_nics()
     return updated
 
 

@@ -12,6 +12,7 @@ from pydantic import Field
 from typing_extensions import override
 
 from rehearsal.renamed_members import keep_old_names
+from rehearsal.simulator.planning.tables.default_nics import count_default_nics
 from rehearsal.simulator.planning.tables.network_value_types import (
     Cable,
     EndpointsParser,
@@ -74,11 +75,16 @@ class NetworkSection(Section):
     link: str = Field(
         default_factory=str,  # derived by the cluster; a factory keeps it out of the schema
         description="Link type of each NIC (`simulate list links`). Default: the link of the GPU's"
-        " usual node, and then also its number of NICs.",
+        " usual node.",
         examples=["infiniband-hdr"],
         json_schema_extra={"catalogue": "links"},
     )
-    adapters_per_node: PositiveCount = Field(default=1, description="NICs per node.")
+    adapters_per_node: PositiveCount = Field(
+        default=1,
+        description="NICs per node. Default: as many as the GPU's usual node has (`simulate list"
+        " devices`) if the link has RDMA and at least 100 Gbit/s, and otherwise 1.",
+        json_schema_extra=remove_schema_default,
+    )
     bandwidth: Annotated[float | None, Quantity("B/s")] = Field(
         default=None,
         description="Bandwidth of one NIC in one direction. Default: the link type's bandwidth.",
@@ -509,46 +515,32 @@ class ClusterSection(SettledSection):
         num_linked_devices = max(self.devices_per_node, self.nvlink_domain or 1)
         needs_fabric = self.fabric is None and num_linked_devices > 1
         network = self.network
-        needs_network = "link" not in network.model_fields_set if network else self.nodes > 1
-        if needs_fabric or needs_network:
-            try:
-                device = catalogue.get_device(self.device)
-            except UnknownHardwareError:
-                return  # validation reports it, with all other errors
-            if needs_fabric and device.fabric:
-                object.__setattr__(self, "fabric", device.fabric)
-            if needs_network and device.network:
-                num_nics = max(round(device.adapters_per_device * self.devices_per_node), 1)
-                if network is None:
-                    network = NetworkSection(link=device.network, adapters_per_node=num_nics)
-                elif "adapters_per_node" in network.model_fields_set:
-                    network = network.with_derived(link=device.network)
-                else:
-                    network = network.with_derived(link=device.network, adapters_per_node=num_nics)
-                object.__setattr__(self, "network", network)
+        if not (needs_fabric or network or self.nodes > 1):
+            return
+        try:
+            device = catalogue.get_device(self.device)
+        except UnknownHardwareError:
+            return  # validation reports it, with all other errors
+        if needs_fabric and device.fabric:
+            object.__setattr__(self, "fabric", device.fabric)
+        if device.network and network is None and self.nodes > 1:
+            network = NetworkSection(link=device.network)
+        elif device.network and network and "link" not in network.model_fields_set:
+            network = network.with_derived(link=device.network)
+        object.__setattr__(self, "network", network)
+        object.__setattr__(self, "network", self.with_default_nics().network)
 
     def with_default_nics(self) -> Self:
-        """Return the cluster with one NIC per GPU if the plan names only the link type.
-
-        Applies only to InfiniBand or RDMA links, and to devices whose usual node has one NIC per
-        GPU. The count is not marked as set by the user.
-        """
+        """Return the cluster with the default number of NICs, unless the plan states one."""
         network = self.network
-        if (
-            network is None
-            or self.topology_file is not None
-            or {"adapters_per_node", "bandwidth"} & network.model_fields_set
-        ):
+        if network is None or "adapters_per_node" in network.model_fields_set:
             return self
         try:
             device, link = catalogue.get_device(self.device), catalogue.get_link(network.link)
         except UnknownHardwareError:
             return self  # validation reports it
-        has_nic_per_gpu = device.network and device.adapters_per_device == 1
-        if not has_nic_per_gpu or link.kind not in {"infiniband", "rdma"}:
-            return self
-        default_network = network.with_derived(adapters_per_node=self.devices_per_node)
-        return self.model_copy(update={"network": default_network})
+        num_nics = count_default_nics(device, self.devices_per_node, link, network.bandwidth)
+        return self.model_copy(update={"network": network.with_derived(adapters_per_node=num_nics)})
 
     @property
     def num_devices(self) -> int:

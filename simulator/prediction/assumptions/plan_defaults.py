@@ -16,6 +16,7 @@ from rehearsal.simulator.planning.specs.outer_step import locate_outer_step
 from rehearsal.simulator.planning.tables.imported import Guess
 from rehearsal.simulator.planning.text.toml_writer import toml_comment
 from rehearsal.simulator.prediction.assumptions.record import Assumption, format_settings
+from rehearsal.topologies.units import format_quantity
 
 _MEAN_LENGTH_KEY = "batch.mean_length"
 
@@ -111,9 +112,13 @@ def iter_default_hardware(plan: Plan) -> Iterator[Assumption]:
     if network is None or cluster.topology_file:
         return
     num_nics = network.adapters_per_node
-    description = f"{num_nics} {network.link} {'NIC' if num_nics == 1 else 'NICs'} per node"
-    has_choice = cluster.nodes > 1 and cluster.devices_per_node > 1 and network.bandwidth is None
-    if not (plan.is_written("cluster.network") and plan.is_written(LINK_KEY)):
-        yield Assumption(LINK_KEY, network.link, "hardware", description)
-    elif has_choice and not plan.is_written(NICS_KEY):
+    description = f"{num_nics} {network.link} {'NIC' if num_nics == 1 else 'NICs'}"
+    if network.bandwidth:
+        description += f" of {format_quantity(network.bandwidth, 'B/s')}"
+    description += " per node"
+    has_link = plan.is_written("cluster.network") and plan.is_written(LINK_KEY)
+    has_choice = cluster.nodes > 1 and cluster.devices_per_node > 1
+    if has_choice and (has_link or network.bandwidth) and not plan.is_written(NICS_KEY):
         yield Assumption(NICS_KEY, num_nics, "hardware", description)
+    elif not has_link:
+        yield Assumption(LINK_KEY, network.link, "hardware", description)
