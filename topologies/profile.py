@@ -126,6 +126,7 @@ class Profile:
         transient_scale: Factor on the memory of activations, temporaries and communication buffers.
         links: Fits by link name, and by `LINK.PROTOCOL` for further protocols.
         algorithms: Available all-reduce algorithms. Empty means all.
+        forced_all_reduce: The algorithm of every all-reduce, as NCCL_ALGO sets it; not stored.
         convolutions: Available convolution algorithms. Empty means all.
         has_channels_last: Whether feature maps use the channels-last layout. None means only in
             16-bit formats.
@@ -238,6 +239,7 @@ class Profile:
     error: StepErrors | None = None
     bases: tuple[str, ...] = ()
     algorithms: tuple[str, ...] = ()
+    forced_all_reduce: str = ""
     convolutions: tuple[str, ...] = ()
     has_channels_last: bool | None = None
     has_image_kernels: bool = True

@@ -16,8 +16,8 @@ from dataclasses import dataclass
 from typing import Any, NamedTuple
 
 from rehearsal.simulator.cost_models.collectives.algorithm_choice import (
-    AUTO_ALGORITHM,
     LIBRARY_ALGORITHM,
+    UNNAMED_ALGORITHMS,
 )
 from rehearsal.simulator.errors import PlanIssue
 from rehearsal.simulator.key_names import usual_key
@@ -100,7 +100,7 @@ def _override_algorithm(plan: Plan, requested: str) -> str:
         return requested
     if plan.synchronization.all_reduces_parameters:
         return "ring"
-    return LIBRARY_ALGORITHM if requested == AUTO_ALGORITHM else requested
+    return LIBRARY_ALGORITHM if requested in UNNAMED_ALGORITHMS else requested
 
 
 def _override_ring_order(plan: Plan, requested: object) -> object:

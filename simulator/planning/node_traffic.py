@@ -15,9 +15,10 @@ import numpy as np
 
 from rehearsal.models.model import Model
 from rehearsal.simulator.cost_models.collectives import COLLECTIVE_ALGORITHMS, CollectivePattern
+from rehearsal.simulator.cost_models.collectives.algorithm_choice import FASTEST_ALGORITHM
+from rehearsal.simulator.planning.auto_algorithm import LibraryPlan, resolve_algorithm
 from rehearsal.simulator.planning.neighbor_graphs import build_neighbor_graph
 from rehearsal.simulator.planning.rollout_layout import trainer_cluster
-from rehearsal.simulator.planning.sites import PlacedPlan
 from rehearsal.simulator.planning.tables.section_registry import BatchSection, RolloutSection
 from rehearsal.simulator.planning.worker_layout import place_servers
 from rehearsal.topologies.graphs.ragged_arrays import FloatArray, IntArray
@@ -33,7 +34,7 @@ _Layout = tuple[float, float]
 _SELF_ORDERED = frozenset({"ring", "bidirectional-ring", "multi-ring", "hierarchical", "torus-2d"})
 
 
-class SizedPlan(PlacedPlan, Protocol):
+class SizedPlan(LibraryPlan, Protocol):
     """The parts of a `ResolvedPlan` that decide its traffic; its validation builds graphs."""
 
     @property
@@ -76,7 +77,7 @@ class _TrafficEstimate:
         data = parallelism.data // self.num_workers
         shard = min(parallelism.shard, data * parallelism.context)
         self.dims = parallelism.with_derived(data=data, shard=shard).parallel_dims
-        is_fastest = sync.algorithm == "auto" and has_cycles
+        is_fastest = resolve_algorithm(plan) == FASTEST_ALGORITHM and has_cycles
         self.orders_itself = is_fastest or sync.algorithm in _SELF_ORDERED
 
     def iter_phases(self) -> Iterator[_Sends]:

@@ -14,7 +14,9 @@ from typing import ClassVar, NamedTuple
 
 from rehearsal.models.kernel_work import KernelWork
 from rehearsal.simulator.cost_models.collectives.algorithm_choice import (
-    AUTO_ALGORITHM,
+    FASTEST_ALGORITHM,
+    LIBRARY_FASTEST_ALGORITHM,
+    NCCL_ALL_REDUCES,
     UNNAMED_ALGORITHMS,
     fixed_algorithm,
     is_gradient_all_reduce,
@@ -137,7 +139,7 @@ class CostModel:
 
     Fields:
         peak_flops: Dense peak of the plan's dtype.
-        dp_algorithm: Algorithm of the data-parallel all-reduce, `auto` or `library`.
+        dp_algorithm: Algorithm of the data-parallel all-reduce, as `resolve_algorithm` gives it.
         low_precision_peak_flops: Dense peak of GEMMs with quantized inputs, such as FP8.
         kernel_table: Kernels measured in the plan's dtype, if the profile has any.
         measured_scale: Factor that scales kernel times to a measured step time.
@@ -383,10 +385,19 @@ class CostModel:
             peer_rate=num_connections * connection_rate,
         )
         pipelined_time = maximum(time, site_time(algorithm=algorithm))
-        if self.dp_algorithm != AUTO_ALGORITHM or message.pattern != "all-reduce":
+        if message.pattern != "all-reduce":
             return pipelined_time
-        # `auto` may instead reduce within each site first, and only then between them.
-        return minimum(pipelined_time, time + site_time(algorithm="hierarchical"))
+        if self.dp_algorithm == FASTEST_ALGORITHM:  # it may reduce within each site first
+            return minimum(pipelined_time, time + site_time(algorithm="hierarchical"))
+        if self.dp_algorithm == LIBRARY_FASTEST_ALGORITHM:
+            for name in self.library_all_reduces:
+                pipelined_time = minimum(pipelined_time, maximum(time, site_time(algorithm=name)))
+        return pipelined_time
+
+    @property
+    def library_all_reduces(self) -> tuple[str, ...]:
+        """The all-reduces that the library can be told to run instead of its own choice."""
+        return () if nccl_generation(self.cluster) is None else (*NCCL_ALL_REDUCES,)
 
     def count_sites(self, message: Message) -> int:
         """Return the number of sites that a message's process group spans."""
@@ -445,6 +456,8 @@ class CostModel:
 
     def allowed_algorithms(self, message: Message) -> AllowedAlgorithms:
         """Return the algorithms and protocols that a collective may use."""
+        if message.pattern == "all-reduce" and self.profile.forced_all_reduce:
+            return AllowedAlgorithms(self.profile.forced_all_reduce)
         algorithm = fixed_algorithm(message, self.dp_algorithm)
         offered_algorithms = self.profile.algorithms
         is_native_all_reduce = message.pattern == "all-reduce" and not self.cluster.backend

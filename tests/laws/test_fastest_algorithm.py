@@ -124,26 +124,8 @@ def test_faster_nics_are_never_slower_across_sites():
     for line in (*times, *zip(*times, strict=True)):
         assert all(later <= earlier * (1 + 1e-9) for earlier, later in pairwise(line))
     tree_time = step_time(TWO_SITES, link=links[1], algorithm="double-binary-tree")
-    assert times[0][1] < tree_time == pytest.approx(3.65, rel=0.01)
-
-
-def test_nccls_own_choice_across_sites_is_an_assumption_with_its_time():
-    result = simulate(TWO_SITES)
-    assumption = result.assumptions[0]
-    assert assumption.alternative == {"synchronization.algorithm": "library"}
-    assert assumption.step_time_s == pytest.approx(step_time(TWO_SITES, algorithm="library"))
-    assert assumption.time_ratio > 10
-    assert "halving-doubling" in assumption.description
-
-
-def test_export_across_sites_sets_nccl_algo_and_gives_the_time_that_nccl_reaches():
-    plan = TWO_SITES.replace(library="megatron-lm", nodes=4, global_=128)
-    script = export_plan(plan, to="megatron")
-    assert "export NCCL_ALGO=allreduce:Tree\n" in script
-    assert f"expect {step_time(plan, algorithm='double-binary-tree'):.3g} s per step" in script
-    assert "NCCL_ALGO=allreduce:Ring" in export_plan(plan.replace(algorithm="ring"), to="megatron")
-    for changes in ({"algorithm": "library"}, {"cluster.sites": None}):
-        assert "NCCL_ALGO" not in export_plan(plan.replace(**changes), to="megatron")
+    assert times[0][1] <= tree_time == pytest.approx(3.65, rel=0.01)
+    assert step_time(TWO_SITES, link=links[1], algorithm="fastest") < times[0][1]
 
 
 @pytest.mark.slow

@@ -131,7 +131,8 @@ def _has_unnamed_protocol(case):
 
 
 def _is_auto(case):
-    return all(case.plan.get(f"{table}.algorithm", "auto") == "auto" for table in ALGORITHM_TABLES)
+    names = {case.plan.get(f"{table}.algorithm", "auto") for table in ALGORITHM_TABLES}
+    return names <= {"auto", "library-fastest", "fastest"}
 
 
 def _is_fastest_across_sites(case, kind, row):

@@ -148,4 +148,5 @@ FEATURES = [
     Feature(run.expectations, 0.05, TRAINING_AND_CPU),
     Feature(run.import_notes, 0.04, TRAINING_AND_CPU),
     Feature(model.loss_precision, 0.06),
+    Feature(exchange.algorithm_scope, 0.2),
 ]

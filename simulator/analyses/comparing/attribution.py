@@ -33,7 +33,7 @@ from rehearsal.simulator.prediction.rollout.record import Phases
 from rehearsal.simulator.prediction.simulation_cost import check_simulation_cost
 from rehearsal.simulator.prediction.sweeping.methods import extract_metrics, with_run_figures
 from rehearsal.simulator.prediction.sweeping.point_ranges import (
-    ALL_PARTS,
+    RANGE_PARTS,
     RangeSource,
     add_ranges,
     with_ranges,
@@ -282,7 +282,7 @@ class _SubsetEvaluator:
     def _build_point(self, plan: ResolvedPlan, keys: Iterable[str]) -> SweepPoint:
         _, metrics = self._steps[_step_keys(keys)]
         if plan.source.has_files:  # they may change before a range is read
-            metrics = add_ranges(metrics, plan, ALL_PARTS, self._engine)
+            metrics = add_ranges(metrics, plan, RANGE_PARTS, self._engine)
         point = SweepPoint(
             settings={},
             devices=metrics.devices,
@@ -290,7 +290,7 @@ class _SubsetEvaluator:
             status="completed" if metrics.fits else "out_of_memory",
         )
         source = RangeSource(plan.source, with_run_figures(metrics, plan), self._engine)
-        return with_ranges(point, ALL_PARTS, source)
+        return with_ranges(point, RANGE_PARTS, source)
 
     def _evaluate_uncached(self, keys: frozenset[str]) -> MetricVector:
         if keys == self._changes.keys():

@@ -9,8 +9,16 @@ from rehearsal.topologies.units import Bytes, format_quantity
 
 AUTO_ALGORITHM = "auto"
 LIBRARY_ALGORITHM = "library"
-"""The library's own choice, which differs from `auto` only where it cannot see the links."""
-UNNAMED_ALGORITHMS = frozenset({AUTO_ALGORITHM, LIBRARY_ALGORITHM})
+"""The library's own choice, which ignores the links that the library cannot see."""
+LIBRARY_FASTEST_ALGORITHM = "library-fastest"
+"""On such links, the fastest that the library can be told to run. Elsewhere its own choice."""
+FASTEST_ALGORITHM = "fastest"
+"""On such links, the fastest that sends and receives can run. Elsewhere the library's choice."""
+UNNAMED_ALGORITHMS = frozenset(
+    {AUTO_ALGORITHM, LIBRARY_ALGORITHM, LIBRARY_FASTEST_ALGORITHM, FASTEST_ALGORITHM}
+)
+NCCL_ALL_REDUCES = {"double-binary-tree": "Tree", "ring": "Ring"}
+"""The all-reduces that NCCL can be told to run on any network, with their names in NCCL_ALGO."""
 
 _REPLICA_AXES: frozenset[Axis] = frozenset({"data", "expert-data", "replicate", "expert-shard"})
 _SCALAR_BYTES: Bytes = 8

@@ -1,6 +1,6 @@
 """Select the fastest algorithm of a collective by routing each one over the network's links.
 
-This is what `auto` means where a library's tuner cannot see what limits it: on a graph without
+This is what `fastest` means where a library's tuner cannot see what limits it: on a graph without
 switches, and between sites. Each candidate is timed on idle links. Two lower bounds rule most of
 them out before they are routed, or before they are simulated.
 

@@ -9,7 +9,8 @@ import numpy as np
 
 from rehearsal.simulator.cost_models.collectives.algorithm import CollectivePattern
 from rehearsal.simulator.cost_models.collectives.algorithm_choice import (
-    AUTO_ALGORITHM,
+    FASTEST_ALGORITHM,
+    LIBRARY_FASTEST_ALGORITHM,
     UNNAMED_ALGORITHMS,
     Collective,
     fixed_algorithm,
@@ -39,6 +40,7 @@ from rehearsal.simulator.primitives.workload import SERVER_PATTERNS, Message, Tr
 from rehearsal.topologies.units import Bytes
 
 _DEFAULT_ALGORITHMS = {"broadcast": "chain", "reduce": "chain"}
+_SHARDED_PATTERNS = frozenset({"all-gather", "reduce-scatter"})
 # Their rings follow the cables, so the rings of an ideal switch do not bound their time.
 _CABLE_FOLLOWING_ALGORITHMS = frozenset({"multi-ring", "hierarchical"})
 
@@ -48,8 +50,9 @@ class TrafficBuilder:
     """Turns messages into routed `Traffic` on a network topology, and caches it.
 
     Fields:
-        dp_algorithm: Algorithm of the data-parallel all-reduce, `auto` or `library`.
+        dp_algorithm: Algorithm of the data-parallel all-reduce, as in `CostModel`.
         library_algorithm: Returns the algorithm that the library selects.
+        library_all_reduces: Those that it can be told to run across sites instead.
         ideal_estimate: Estimates a collective on a non-blocking network; returns None if that is
             not a lower bound.
         traffic_by_collective: The first traffic built for each kind of collective, for reports.
@@ -60,6 +63,7 @@ class TrafficBuilder:
     mesh: PlacedMesh
     dp_algorithm: str
     library_algorithm: Callable[[Message], str]
+    library_all_reduces: tuple[str, ...]
     ideal_estimate: Callable[[Message, str], CollectiveEstimate | None]
     exchange: ServerExchange | None = None
     traffic_by_collective: dict[Collective, Traffic] = field(default_factory=dict)
@@ -154,16 +158,17 @@ class TrafficBuilder:
     def select_algorithm(self, placed_message: SentMessage) -> str:
         """Return the name of the algorithm that a collective uses on this topology.
 
-        Where the library cannot see the links, `auto` is the fastest on them. Elsewhere the library
+        Where the library cannot see the links, it may be the fastest on them. Elsewhere the library
         selects it if the network has switches or the plan names no algorithm. Otherwise it is the
         fixed algorithm if there is one, a chain for broadcast and reduce, and a ring for the rest.
         """
         message, sim_ranks, _ = placed_message
         groups = self.mesh.groups(message, sim_ranks, whole_stage=True)
-        if self.dp_algorithm == AUTO_ALGORITHM and any(map(self.has_unseen_links, groups)):
+        is_fastest = self.dp_algorithm in {FASTEST_ALGORITHM, LIBRARY_FASTEST_ALGORITHM}
+        if is_fastest and any(map(self.has_unseen_links, groups)):
             # All stages share the links, and they must agree whether or not ranks are folded.
             all_groups = filter(self.has_unseen_links, self.mesh.groups_of_all_stages(message))
-            return self.fastest_algorithm(message, tuple(all_groups))
+            return self.fastest_algorithm(message, tuple(all_groups), self.dp_algorithm)
         required = fixed_algorithm(message, self.dp_algorithm)
         if has_switches(self.router) or (required or self.dp_algorithm) in UNNAMED_ALGORITHMS:
             return self.library_algorithm(message)
@@ -175,15 +180,23 @@ class TrafficBuilder:
             return self.layouts.message_router.spans_sites([group])
         return self.endpoint_costs.is_multi_node(group)
 
-    def fastest_algorithm(self, message: Message, groups: tuple[DeviceGroup, ...]) -> str:
-        """Return the fastest algorithm of a collective that all `groups` run at once."""
+    def fastest_algorithm(
+        self, message: Message, groups: tuple[DeviceGroup, ...], scope: str
+    ) -> str:
+        """Return the fastest algorithm of a collective that all `groups` run at once.
+
+        Args:
+            scope: `library-fastest` limits the choice to the algorithms that the library has.
+        """
         pattern: CollectivePattern = message.pattern  # type: ignore[assignment]  # never a send
         size, options = message.num_bytes, self.layouts.group_options(groups[0])
         candidates = list_candidates(pattern, len(groups), len(groups[0]), options)
-        if pattern in {
-            "all-gather",
-            "reduce-scatter",
-        } and not self.layouts.can_choose_between_nodes(groups):
+        if scope == LIBRARY_FASTEST_ALGORITHM:
+            # NCCL's trees connect hosts that are no neighbours, which RDMA cables cannot do.
+            if pattern != "all-reduce" or not self.layouts.message_router.spans_sites(groups):
+                return self.library_algorithm(message)
+            candidates = [name for name in candidates if name in self.library_all_reduces]
+        elif pattern in _SHARDED_PATTERNS and not self.layouts.can_choose_between_nodes(groups):
             candidates.remove("hierarchical")  # it sends the same bytes between nodes as a ring
         estimates = {
             name: self.ideal_estimate(message, name)

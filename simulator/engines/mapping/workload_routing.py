@@ -358,6 +358,7 @@ def build_traffic_builder(
         mesh=PlacedMesh(cost_model.dims, placement.first_device, placement.copies),
         dp_algorithm=cost_model.dp_algorithm,
         library_algorithm=partial(cost_model.algorithm_on_graph, has_switches=has_switches(router)),
+        library_all_reduces=cost_model.library_all_reduces,
         ideal_estimate=ideal_estimate,
         traffic_cache=topology_cache.traffic,
         fastest_cache=topology_cache.fastest,

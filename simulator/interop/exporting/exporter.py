@@ -39,6 +39,7 @@ from rehearsal.simulator.interop.exporting.objective import (
 )
 from rehearsal.simulator.interop.exporting.trainer_arguments import find_dequantization
 from rehearsal.simulator.lowering.data_parallel.sharding.fsdp_units import describe_release_padding
+from rehearsal.simulator.planning.auto_algorithm import resolve_algorithm
 from rehearsal.simulator.planning.libraries.application import (
     check_library_support,
     library_defaults,
@@ -187,6 +188,7 @@ def export_plan(
     checked_job = replace(job, notes=[])
     _FORMATS[job.target].render(checked_job)
     raise_issues(checked_job)
+    job = replace(job, nccl_algorithm=choose_nccl_algorithm(job.plan, resolve_algorithm(source)))
     return _render(job, _find_lost_values(job, source))
 
 
@@ -243,8 +245,7 @@ def create_job(plan: Plan, to: str | None = None, *, slurm: bool = False) -> Exp
     target_plan = _with_target_library(resolve_plan(plan), target, to)
     # Its layout is now explicit, so this only builds the model under the new library.
     resolved = resolve_plan(target_plan)
-    nccl_algorithm = choose_nccl_algorithm(target_plan)
-    job = ExportJob(resolved, target, _layers_per_stage(resolved), slurm, nccl_algorithm)
+    job = ExportJob(resolved, target, _layers_per_stage(resolved), slurm)
     if target != "verl":  # it has its own layouts
         job.issues.extend(check_library_support(target_plan))
     elif plan.training.tool != VERL.name:

@@ -7,6 +7,7 @@ from math import isclose
 
 from rehearsal.simulator.output.reporting.labels import format_verdict
 from rehearsal.simulator.output.reporting.text_layout import wrap_line
+from rehearsal.simulator.planning.auto_algorithm import ALGORITHM_KEY
 from rehearsal.simulator.planning.tables.key_aliases import shortest_name
 from rehearsal.simulator.prediction.assumptions.effects import (
     find_cost_ratio,
@@ -18,7 +19,7 @@ from rehearsal.simulator.prediction.assumptions.effects import (
 from rehearsal.simulator.prediction.assumptions.ranges import UNITS, count_units
 from rehearsal.simulator.prediction.assumptions.record import Assumption, format_settings
 from rehearsal.simulator.prediction.results.prediction import Prediction
-from rehearsal.topologies.units import Ratio, format_dollars, format_memory
+from rehearsal.topologies.units import Ratio, format_dollars, format_memory, format_quantity
 
 _MIN_CHANGE: Ratio = 0.005  # smaller changes round to 0 %
 _MIN_COST_GAP: Ratio = 0.05
@@ -40,6 +41,8 @@ def _format_effect(result: Prediction, assumption: Assumption) -> str:
     phrases, about = [], "about " * assumption.is_estimate
     if time_ratio and not isclose(time_ratio, 1, abs_tol=_MIN_CHANGE):
         phrases.append(f"time {about}{_format_ratio(time_ratio)}")
+        if assumption.key == ALGORITHM_KEY and assumption.step_time_s:
+            phrases[-1] += f" ({format_quantity(assumption.step_time_s, 's')})"
     cost_ratio = find_cost_ratio(result, assumption)
     # Otherwise, the cost follows the time.
     if assumption.cost_usd and not isclose(cost_ratio or 1, time_ratio or 1, rel_tol=_MIN_COST_GAP):

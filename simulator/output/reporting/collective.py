@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from rehearsal.simulator.output.reporting.algorithm_gap import describe_algorithm_gap
 from rehearsal.simulator.output.reporting.citations import get_profile_origins
 from rehearsal.simulator.output.reporting.labels import format_nodes
 from rehearsal.simulator.output.reporting.network import iter_network_lines
@@ -41,6 +42,8 @@ def format_collective_report(result: CollectiveResult) -> str:
         *([f"  slow cable: {cable.describe()}"] if (cable := result.slow_cable) else []),
         "",
     ]
+    if gap := describe_algorithm_gap(cluster, result.library_time_s, result.time_s):
+        lines += [f"  On these links, {gap}.", ""]
     for warning in collective_warnings(result):
         lines += [f"  WARNING: {warning}", ""]
     for phase in result.parts:

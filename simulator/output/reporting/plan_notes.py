@@ -8,7 +8,7 @@ from collections.abc import Mapping
 from pathlib import Path
 
 from rehearsal.simulator.cost_models.collectives.algorithm_choice import (
-    AUTO_ALGORITHM,
+    LIBRARY_ALGORITHM,
     UNNAMED_ALGORITHMS,
 )
 from rehearsal.simulator.lowering.data_parallel.scheme_selection import select_scheme
@@ -240,7 +240,7 @@ def _uses_ring_all_reduce(plan: ResolvedPlan) -> bool:
     algorithm = plan.synchronization.algorithm
     if algorithm not in UNNAMED_ALGORITHMS:
         return algorithm == "ring"
-    if algorithm == AUTO_ALGORITHM and has_unseen_links(plan.cluster):
+    if algorithm != LIBRARY_ALGORITHM and has_unseen_links(plan.cluster):
         return False
     cluster = plan.built_cluster
     profile = load_profile(plan.cluster.profile or cluster.device.profile)

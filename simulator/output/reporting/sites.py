@@ -75,6 +75,7 @@ def _suggest_reduction_within_sites(result: Prediction, traffic: SiteTraffic) ->
         return ""
     if plan.parallelism.zero and plan.parallelism.shard > replicas:
         return f"to shard within each site, set parallelism.shard = {replicas}"
-    if not plan.parallelism.zero and plan.synchronization.algorithm not in {"auto", "hierarchical"}:
+    is_decided = plan.synchronization.algorithm in {"auto", "fastest", "hierarchical"}
+    if not (plan.parallelism.zero or is_decided):
         return 'to reduce within each site first, set synchronization.algorithm = "hierarchical"'
     return ""

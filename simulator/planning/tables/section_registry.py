@@ -113,8 +113,8 @@ class CollectiveSection(Section):
     )
     algorithm: str = Field(
         default="auto",
-        description="Algorithm of each operation, joined with ' + '. `auto` and `library` select"
-        " it as in `synchronization.algorithm`.",
+        description="Algorithm of each operation, joined with ' + '. `auto`, `library`,"
+        " `library-fastest` and `fastest` select it as in `synchronization.algorithm`.",
         examples=["ring", "chain + chain"],
     )
     protocol: str | None = Field(

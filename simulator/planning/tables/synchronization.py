@@ -253,8 +253,10 @@ class SynchronizationSection(Section):
     algorithm: AllReduceAlgorithm = Field(
         default="auto",
         description="All-reduce algorithm. `library` follows the choice of NCCL, Gloo or MPI for"
-        " the message size. So does `auto`, except on a graph without switches and across sites,"
-        " where every collective takes the fastest algorithm on the links.",
+        " the message size. On a graph without switches and across sites, `library-fastest` gives"
+        " each collective the fastest algorithm that they have, and `fastest` also considers those"
+        " that need your own sends. `auto` is `library-fastest` if the plan names a library or a"
+        " tool, and otherwise `fastest`.",
     )
     overlap: bool = Field(
         default=True,

@@ -87,6 +87,8 @@ PullTiming = Literal["after-push", "before-use", "before-forward"]
 AllReduceAlgorithm = Literal[
     "auto",
     "library",
+    "library-fastest",
+    "fastest",
     "ring",
     "bidirectional-ring",
     "multi-ring",

@@ -11,10 +11,12 @@ from collections.abc import Iterator, Mapping, Sequence
 from math import ceil
 from typing import Any
 
+from rehearsal.simulator.planning.auto_algorithm import ALGORITHM_KEY
 from rehearsal.simulator.planning.guesses import FAST_ETHERNET, LINK_KEY, NICS_KEY, SLOW_ETHERNET
 from rehearsal.simulator.planning.libraries.registry import LIBRARIES, USUAL_LIBRARIES
 from rehearsal.simulator.planning.moe_implementation import list_other_dispatchers
 from rehearsal.simulator.planning.resolved_plan import ResolvedPlan
+from rehearsal.simulator.planning.unseen_links import find_other_algorithm
 from rehearsal.simulator.prediction.assumptions.ranges import find_range
 from rehearsal.simulator.prediction.assumptions.record import Assumption
 from rehearsal.simulator.pricing.link_calibration import RDMA_KINDS
@@ -64,7 +66,6 @@ _CHOICES: Mapping[str, Sequence[Any]] = {
     "training.precision": ("bf16", "fp32"),
     "training.gradient_precision": ("fp32", "bf16"),
     "training.grouped_gemm": ("loop", "torch"),  # transformers 4 and 5
-    "synchronization.algorithm": ("library",),
     "synchronization.outer_step": ("host",),
     "cluster.profile": ("deepspeed-2021",),
     "cluster.network.sockets": (16,),  # as NCCL opens on AWS
@@ -85,6 +86,8 @@ def iter_alternatives(
     library = LIBRARIES.get(plan.training.library or "")
     if key == LINK_KEY:
         yield from _iter_networks(plan)
+    elif key == ALGORITHM_KEY and (other_algorithm := find_other_algorithm(plan)):
+        yield {key: other_algorithm}
     elif key == "parallelism.schedule":
         yield {key: "interleaved", "parallelism.virtual_stages": 2}
     elif key == "parallelism.zero" and not value and library and library.sharded_recipe:

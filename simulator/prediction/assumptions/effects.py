@@ -12,9 +12,11 @@ from typing import Any
 from weakref import WeakKeyDictionary
 
 from rehearsal.simulator.errors import RehearsalError
+from rehearsal.simulator.planning.auto_algorithm import ALGORITHM_KEY
 from rehearsal.simulator.planning.libraries.application import check_library_support
 from rehearsal.simulator.planning.plan import Plan
 from rehearsal.simulator.planning.resolved_plan import ResolvedPlan
+from rehearsal.simulator.planning.unseen_links import is_large_gap
 from rehearsal.simulator.planning.variants import Variant
 from rehearsal.simulator.prediction.assumptions.alternatives import iter_alternatives
 from rehearsal.simulator.prediction.assumptions.listing import (
@@ -84,6 +86,8 @@ def select_leading(result: Prediction) -> list[Assumption]:
     decisive = decisive or [each for each in ranked if each.fits not in {None, result.fits}]
     if decisive and decisive[0] not in leading:
         leading = [*leading[: NUM_LEADING - 1], decisive[0]]
+    gaps = (each for each in ranked if each.key == ALGORITHM_KEY and is_large_gap(each.time_ratio))
+    leading += [each for each in gaps if each not in leading]
     # No key selects another implementation of compression, so its effect cannot be ranked.
     return leading + [each for each in ranked if each.key == COMPRESSION_KEY]
 

@@ -6,7 +6,11 @@ from collections.abc import Iterator
 from itertools import chain
 
 from rehearsal.models.objective_heads import find_tiled_logits
-from rehearsal.simulator.cost_models.collectives.algorithm_choice import AUTO_ALGORITHM
+from rehearsal.simulator.cost_models.collectives.algorithm_choice import (
+    AUTO_ALGORITHM,
+    FASTEST_ALGORITHM,
+)
+from rehearsal.simulator.planning.auto_algorithm import ALGORITHM_KEY
 from rehearsal.simulator.planning.libraries.application import (
     describe_default_source,
     library_defaults,
@@ -22,7 +26,7 @@ from rehearsal.simulator.planning.plan import Plan
 from rehearsal.simulator.planning.resolved_plan import ResolvedPlan
 from rehearsal.simulator.planning.specs.expert_shard import assumes_real_router
 from rehearsal.simulator.planning.tables.value_types import CAST_COMPRESSIONS
-from rehearsal.simulator.planning.unseen_links import has_unseen_links
+from rehearsal.simulator.planning.unseen_links import find_other_algorithm
 from rehearsal.simulator.prediction.assumptions.plan_defaults import (
     iter_automatic_choices,
     iter_calibrated_settings,
@@ -37,7 +41,7 @@ from rehearsal.simulator.prediction.results.message_stats import find_main_algor
 from rehearsal.simulator.prediction.results.prediction import Prediction, get_resolved_plan
 from rehearsal.simulator.prediction.rollout.lengths import DEFAULT_SPREAD
 from rehearsal.simulator.prediction.rollout.record import RolloutRecord
-from rehearsal.simulator.pricing.nccl.topology import nccl_generation
+from rehearsal.simulator.pricing.nccl.topology import name_collective_library
 from rehearsal.simulator.pricing.profile_layers import resolve_attention_kernel
 from rehearsal.topologies.profile_file import is_toml_path
 from rehearsal.topologies.units import format_quantity
@@ -52,7 +56,7 @@ _UNKNOWN_KEYS = frozenset(
         *("batch.mean_length", "batch.length_deviation", "rollout.length_spread"),
         *("model.image_pixels", "model.image_tiles", "run.price", "parallelism.expert_imbalance"),
         *("model.fused_loss", "model.loss_precision", "training.grouped_gemm", "cluster.profile"),
-        *("synchronization.algorithm", "synchronization.outer_step", COMPRESSION_KEY),
+        *(ALGORITHM_KEY, "synchronization.outer_step", COMPRESSION_KEY),
     }
 )
 """Defaults for what the data, the market or a library's release decides, and not the user."""
@@ -109,6 +113,15 @@ def iter_library_defaults(plan: Plan) -> Iterator[Assumption]:
             yield Assumption(key, value, "library", description)
 
 
+def list_implied_defaults(plan: ResolvedPlan) -> dict[str, object]:
+    """Return the values that the model, the GPU or the software gives to keys that stay unset."""
+    defaults = [*_iter_software_defaults(plan), *_iter_list_price(plan)]
+    values = {key: value for key, value, _ in defaults if value is not None}
+    if plan.built_model.shape:
+        values["model.sequence_length"] = plan.built_model.tokens_per_sample
+    return {key: value for key, value in values.items() if not plan.source.is_written(key)}
+
+
 def _iter_device_variant(plan: ResolvedPlan) -> Iterator[Assumption]:
     """Yield the variant of the GPU that a short name such as `a100` stands for."""
     written, name = plan.cluster.device, plan.built_cluster.device.name
@@ -118,13 +131,16 @@ def _iter_device_variant(plan: ResolvedPlan) -> Iterator[Assumption]:
 
 def _iter_fastest_algorithm(result: Prediction) -> Iterator[Assumption]:
     """Yield the choice of `auto` where the links, and not the communication library, decide it."""
-    plan, algorithm = result.plan, find_main_algorithm(result.messages[0])
-    is_auto = plan.synchronization.algorithm == AUTO_ALGORITHM
-    if is_auto and algorithm and has_unseen_links(plan.cluster):
-        is_nccl = nccl_generation(result.cluster) is not None and not result.cluster.backend
-        library = "NCCL" if is_nccl else "the library"
-        description = f"algorithms chosen for these links, not by {library}; mostly {algorithm}"
-        yield Assumption("synchronization.algorithm", AUTO_ALGORITHM, "default", description)
+    if (other := find_other_algorithm(result.plan)) is None:
+        return
+    messages = result.run.messages if result.run and result.run.messages else result.messages[0]
+    library, main = name_collective_library(result.cluster), find_main_algorithm(messages)
+    mostly = f", mostly {main}" if main else ""
+    if other == FASTEST_ALGORITHM:
+        description = f"{library}'s algorithms{mostly}; others need your own sends"
+    else:
+        description = f"algorithms that may need your own sends, not only {library}'s{mostly}"
+    yield Assumption(ALGORITHM_KEY, AUTO_ALGORITHM, "default", description)
 
 
 def _iter_compression(plan: ResolvedPlan) -> Iterator[Assumption]:

@@ -12,7 +12,7 @@ from typing_extensions import override
 
 from rehearsal.simulator.cost_models.collectives.algorithm import CollectivePattern
 from rehearsal.simulator.cost_models.collectives.algorithm_choice import (
-    AUTO_ALGORITHM,
+    FASTEST_ALGORITHM,
     UNNAMED_ALGORITHMS,
 )
 from rehearsal.simulator.cost_models.collectives.algorithm_registry import COLLECTIVE_ALGORITHMS
@@ -121,7 +121,7 @@ def build_benchmark_cost_model(plan: CollectivePlan, profile: Profile) -> Benchm
         profile=profile,
         peak_flops=0.0,
         dims=ParallelDims(1, plan.num_ranks, 1),
-        dp_algorithm=AUTO_ALGORITHM,
+        dp_algorithm=FASTEST_ALGORITHM,
         sites=locate_cluster_sites(plan.cluster, profile),
         protocol=plan.collective.protocol or "",
         options=collective_options(plan.collective, plan.cluster),

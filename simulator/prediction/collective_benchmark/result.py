@@ -6,6 +6,12 @@ from dataclasses import asdict, dataclass
 from typing import TYPE_CHECKING, Any
 
 from rehearsal.simulator.cost_models.collectives.algorithm import CollectivePattern
+from rehearsal.simulator.cost_models.collectives.algorithm_choice import (
+    AUTO_ALGORITHM,
+    LIBRARY_FASTEST_ALGORITHM,
+)
+from rehearsal.simulator.planning.auto_algorithm import has_fixed_algorithms
+from rehearsal.simulator.planning.unseen_links import has_unseen_links
 from rehearsal.simulator.prediction.collective_benchmark.non_blocking_prediction import (
     PatternPrediction,
     predict_on_non_blocking_network,
@@ -73,6 +79,16 @@ class CollectiveResult:
         return cover_draws(collective_interval(cluster, self.profile, slowdown), ratios)
 
     @property
+    def library_time_s(self) -> Seconds | None:
+        """The time with the library's fastest algorithms, if `auto` may choose others [s]."""
+        plan, cluster = self.plan, self.plan.cluster
+        is_auto = plan.collective.algorithm.strip() == AUTO_ALGORITHM
+        if not (is_auto and has_fixed_algorithms(cluster) and has_unseen_links(cluster)):
+            return None
+        limited = plan.replace({"collective.algorithm": LIBRARY_FASTEST_ALGORITHM})
+        return predict_collective(limited, self.profile).time_s or None
+
+    @property
     def slow_cable(self) -> SlowCable | None:
         """The degraded or slow cable that limits the time, if any."""
         if (load := self.network) is None:
@@ -95,6 +111,7 @@ class CollectiveResult:
             "parts": [asdict(part) for part in self.parts],
             **({"network": self.network.to_json(self.time_s)} if self.network else {}),
             **({"slow_cable": cable._asdict()} if (cable := self.slow_cable) else {}),
+            **({"library_time_s": time} if (time := self.library_time_s) else {}),
             "profile": self.profile.name,
         }
 

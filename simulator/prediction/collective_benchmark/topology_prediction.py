@@ -15,7 +15,7 @@ from rehearsal.simulator.cost_models.collectives.algorithm import (
     CollectiveAlgorithm,
 )
 from rehearsal.simulator.cost_models.collectives.algorithm_choice import (
-    AUTO_ALGORITHM,
+    LIBRARY_ALGORITHM,
     UNNAMED_ALGORITHMS,
 )
 from rehearsal.simulator.cost_models.collectives.algorithm_registry import COLLECTIVE_ALGORITHMS
@@ -129,8 +129,8 @@ def _select_algorithm(
     builder: TrafficBuilder, message: Message, name: str, ranks: DeviceGroup
 ) -> CollectiveAlgorithm:
     """Return the algorithm that a name in the plan, such as `auto`, stands for."""
-    if name == AUTO_ALGORITHM and builder.has_unseen_links(ranks):
-        name = builder.fastest_algorithm(message, (ranks,))
+    if name in UNNAMED_ALGORITHMS - {LIBRARY_ALGORITHM} and builder.has_unseen_links(ranks):
+        name = builder.fastest_algorithm(message, (ranks,), name)
     elif name in UNNAMED_ALGORITHMS:
         name = builder.library_algorithm(message)
     return COLLECTIVE_ALGORITHMS[message.pattern, name]  # type: ignore[index]  # never a send

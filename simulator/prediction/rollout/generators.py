@@ -240,7 +240,7 @@ def _build_cost_model(plan: ResolvedPlan, model: Model, dims: ParallelDims) -> C
         peak_flops=cluster.device.peak[precision],
         low_precision_peak_flops=cluster.device.peak.get("fp8", 0.0),
         dims=dims,
-        dp_algorithm="auto",
+        dp_algorithm="library",
         kernel_table=None if plan.cluster.cores else profile.kernels.get(precision),
         sites=sites and sites.select_last(int(dims.ranks_per_stage)),
     )

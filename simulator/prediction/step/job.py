@@ -19,6 +19,7 @@ from rehearsal.simulator.lowering.cache import get_lowered_stages, get_workload
 from rehearsal.simulator.lowering.expand_ranks import unfold_workload
 from rehearsal.simulator.lowering.stage_balance import balance_stages
 from rehearsal.simulator.lowering.stage_lowering import LoweredStage, lower_layer
+from rehearsal.simulator.planning.auto_algorithm import resolve_algorithm
 from rehearsal.simulator.planning.low_precision import high_precision_dtype, peak_flops
 from rehearsal.simulator.planning.resolved_plan import ResolvedPlan
 from rehearsal.simulator.planning.sites import locate_sites
@@ -257,7 +258,7 @@ def build_cost_model(plan: ResolvedPlan) -> CostModel:
         peak_flops=cluster.device.peak[high_precision_dtype(precision)],
         low_precision_peak_flops=peak_flops(cluster.device, precision),
         dims=plan.parallelism.parallel_dims,
-        dp_algorithm=plan.synchronization.algorithm,
+        dp_algorithm=resolve_algorithm(plan),
         kernel_table=None if plan.cluster.cores else profile.kernels.get(precision),
         servers=build_server_exchange(plan, profile),
         straggler_factor=plan_straggler_factor(plan, profile, num_microbatches),

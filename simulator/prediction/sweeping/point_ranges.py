@@ -17,8 +17,10 @@ from typing import Any
 
 from typing_extensions import override
 
+from rehearsal.simulator.planning.auto_algorithm import ALGORITHM_KEY
 from rehearsal.simulator.planning.plan import Plan
 from rehearsal.simulator.planning.resolved_plan import ResolvedPlan
+from rehearsal.simulator.planning.unseen_links import find_other_algorithm
 from rehearsal.simulator.prediction.freeze import freeze_plan
 from rehearsal.simulator.prediction.intervals.draw_range import cover_draws_s, list_other_draws
 from rehearsal.simulator.prediction.intervals.published import step_interval
@@ -37,7 +39,9 @@ from rehearsal.topologies.profile import Profile
 from rehearsal.topologies.units import Ratio, Seconds
 
 INTERVAL, FABRIC, NOISE, DRAWS = "interval_s", "fabric_slowdown", "standard_error_s", "draw_ratios"
-ALL_PARTS = (INTERVAL, FABRIC, NOISE, DRAWS)
+ALGORITHM = "algorithm_ratio"
+RANGE_PARTS = (INTERVAL, FABRIC, NOISE, DRAWS)
+ALL_PARTS = (*RANGE_PARTS, ALGORITHM)
 
 reads_all_ranges: ContextVar[bool | None] = ContextVar("reads_all_ranges", default=None)
 """What `reading_at_once` has declared. None if results may be read at any later time."""
@@ -85,17 +89,25 @@ def _predict_draws(plan: ResolvedPlan, metrics: PointMetrics, engine: Engine) ->
     return tuple(predict(draw, engine=engine).step_time_s / metrics.step_time_s for draw in draws)
 
 
+def _predict_other_algorithm(plan: ResolvedPlan, metrics: PointMetrics, engine: Engine) -> Ratio:
+    other = plan.source.replace({ALGORITHM_KEY: find_other_algorithm(plan)})
+    return predict(other, engine=engine).step_time_s / metrics.step_time_s
+
+
 _ESTIMATORS: dict[str, Callable[[ResolvedPlan, PointMetrics, Engine], Any]] = {
     INTERVAL: _estimate_interval,
     FABRIC: _estimate_fabric_slowdown,
     NOISE: _estimate_noise,
     DRAWS: _predict_draws,
+    ALGORITHM: _predict_other_algorithm,
 }
 
 
 def _is_missing(part: str, plan: Plan, metrics: PointMetrics) -> bool:
     if part == INTERVAL:
         return isnan(metrics.interval_s[0])
+    if part == ALGORITHM:
+        return metrics.algorithm_ratio is None and bool(find_other_algorithm(plan))
     if part == DRAWS:
         return not metrics.draw_ratios and bool(list_other_draws(plan.cluster))
     return getattr(metrics, part) is None and (part == FABRIC or plan.is_run)
@@ -174,6 +186,7 @@ class _LazyMetrics(Unread, PointMetrics):
         FABRIC: lambda self: self.source.read(FABRIC),
         NOISE: lambda self: self.source.read(NOISE) if NOISE in self.parts else None,
         DRAWS: lambda self: self.source.read(DRAWS) if DRAWS in self.parts else (),
+        ALGORITHM: lambda self: self.source.read(ALGORITHM) if ALGORITHM in self.parts else None,
         INTERVAL: lambda self: cover_draws_s(
             self.source.read(INTERVAL),
             self.step_time_s,

@@ -65,6 +65,8 @@ class PointMetrics:
         cross_site_bytes: Bytes per step between sites. None if the step time is an estimate.
         unexplained_ratio: The rescaled step time ÷ this one, after a calibration run's large miss.
         draw_ratios: The step times on the extreme draws of a random topology ÷ this one.
+        algorithm_ratio: The step time under the other meaning of `algorithm = "auto"` ÷ this one.
+            None unless it can differ and was estimated.
     """
 
     devices: int
@@ -88,6 +90,7 @@ class PointMetrics:
     cross_site_bytes: Bytes | None = 0.0
     unexplained_ratio: Ratio | None = None
     draw_ratios: tuple[Ratio, ...] = ()
+    algorithm_ratio: Ratio | None = None
 
     @property
     def rescaled_step_time_s(self) -> Seconds | None:

@@ -46,6 +46,11 @@ def nccl_generation(cluster: Cluster) -> Generation | None:
     return _GENERATIONS.get(cluster.device.architecture)
 
 
+def name_collective_library(cluster: Cluster) -> str:
+    """Return what a sentence calls the library that runs a cluster's collectives."""
+    return "the library" if nccl_generation(cluster) is None else "NCCL"
+
+
 def has_amd_hosts(cluster: Cluster) -> bool:
     """Return whether the cluster's hosts are assumed to have AMD CPUs."""
     return nccl_generation(cluster) == "ampere" and cluster.fabric.kind == "nvlink"

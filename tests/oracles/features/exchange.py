@@ -66,6 +66,13 @@ def algorithm(rng, plan):
     return rng.random() < 0.3 and {"synchronization.algorithm": rng.choice(names)}
 
 
+def algorithm_scope(rng, plan):
+    """State a meaning of `auto`, on a network where the two can differ."""
+    key = "synchronization.algorithm"
+    has_graph = "cluster.network.topology" in plan or "cluster.sites.bandwidth" in plan
+    return has_graph and key not in plan and {key: rng.choice(["library-fastest", "fastest"])}
+
+
 def scheme_options(rng, plan):
     """Add the options that `scheme` omits; now and then also a scheme that has some."""
     workers = plan.get("synchronization.workers", dp_size(plan))

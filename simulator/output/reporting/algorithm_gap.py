@@ -1,0 +1,21 @@
+"""Compare a library's collective algorithms with those that need the user's own sends."""
+
+from __future__ import annotations
+
+from rehearsal.simulator.planning.unseen_links import is_large_gap
+from rehearsal.simulator.pricing.nccl.topology import name_collective_library
+from rehearsal.topologies.hardware import Cluster
+from rehearsal.topologies.units import Seconds, format_quantity
+
+
+def describe_algorithm_gap(
+    cluster: Cluster, library_time: Seconds | None, fastest_time: Seconds | None
+) -> str:
+    """Give both times; empty if one is unknown or they are close."""
+    if not (library_time and fastest_time and is_large_gap(library_time / fastest_time)):
+        return ""
+    library, fastest = (format_quantity(time, "s") for time in (library_time, fastest_time))
+    return (
+        f"{name_collective_library(cluster)}'s algorithms take {library}, and those that need your"
+        f" own sends {fastest}"
+    )

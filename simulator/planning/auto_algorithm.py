@@ -1,0 +1,38 @@
+"""What `synchronization.algorithm = "auto"` stands for in a plan."""
+
+from __future__ import annotations
+
+from typing import Protocol
+
+from rehearsal.simulator.cost_models.collectives.algorithm_choice import (
+    AUTO_ALGORITHM,
+    FASTEST_ALGORITHM,
+    LIBRARY_FASTEST_ALGORITHM,
+)
+from rehearsal.simulator.planning.sites import PlacedPlan
+from rehearsal.simulator.planning.tables.cluster import ClusterSection
+from rehearsal.simulator.planning.tables.section_registry import TrainingSection
+from rehearsal.topologies import catalogue
+
+ALGORITHM_KEY = "synchronization.algorithm"
+
+
+class LibraryPlan(PlacedPlan, Protocol):
+    """The sections of a plan that decide which algorithms its collectives may use."""
+
+    @property
+    def training(self) -> TrainingSection:
+        """The library, if any."""
+
+
+def has_fixed_algorithms(cluster: ClusterSection) -> bool:
+    """Return whether libraries lack algorithms for the links. XLA derives a TPU's from them."""
+    return catalogue.get_device(cluster.device).architecture != "tpu"
+
+
+def resolve_algorithm(plan: LibraryPlan) -> str:
+    """Return `synchronization.algorithm`, with what `auto` stands for in this plan."""
+    if plan.synchronization.algorithm != AUTO_ALGORITHM:
+        return plan.synchronization.algorithm
+    is_limited = plan.training.library and has_fixed_algorithms(plan.cluster)
+    return LIBRARY_FASTEST_ALGORITHM if is_limited else FASTEST_ALGORITHM
