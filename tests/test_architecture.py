@@ -303,6 +303,7 @@ FREEZE_PLAN_CALLERS = {
     "simulator.prediction.oom_remedies",
     "simulator.prediction.sweeping.point_ranges",
     "simulator.analyses.scaling.scaling_report",
+    "simulator.analyses.scaling.differing_defaults",
     *(
         f"simulator.analyses.search.{name}"
         for name in ("layout_search", "layout_estimator", "parallel_layout")

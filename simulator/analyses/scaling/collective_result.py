@@ -11,6 +11,7 @@ from typing import TYPE_CHECKING, Any
 from typing_extensions import override
 
 from rehearsal.simulator.analyses.reported import Reported
+from rehearsal.simulator.analyses.scaling.differing_defaults import list_collective_defaults
 from rehearsal.simulator.analyses.scaling.quantities import Quantity
 from rehearsal.simulator.analyses.scaling.sweep_axes import PLAN_KEY, build_grid
 from rehearsal.simulator.analyses.scaling.sweep_view import (
@@ -44,6 +45,7 @@ class CollectivePoint:
         algorithm, protocol: Those that ran, joined by ` + ` for several patterns.
         interval_s: 90 % prediction interval of the time.
         algbw, busbw: The algorithm and bus bandwidth, as in nccl-tests.
+        library_time_s: The time with NCCL's algorithms, where `auto` may choose others.
     """
 
     settings: Mapping[str, Any]
@@ -58,6 +60,7 @@ class CollectivePoint:
     algbw: BytesPerSecond | None = None
     busbw: BytesPerSecond | None = None
     warnings: tuple[str, ...] = ()
+    library_time_s: Seconds | None = None
 
     @property
     def is_feasible(self) -> bool:
@@ -84,6 +87,9 @@ _COLUMNS: tuple[Column[CollectivePoint], ...] = (
     Column("interval_high_s", None, lambda point: point.interval_s and point.interval_s[1]),
     Column("status", None, attrgetter("status")),
     Column("reason", None, attrgetter("reason")),
+    Column(
+        "library_time_s", "library", attrgetter("library_time_s"), format_seconds, is_optional=True
+    ),
 )
 
 
@@ -131,7 +137,12 @@ class CollectiveScaling(Reported):
     @override
     def rows(self) -> list[dict[str, Any]]:
         """One dictionary per point, in SI base units; None for missing predictions."""
-        return [self._label(point) | build_row(_COLUMNS, point) for point in self.points]
+        columns = [*_COLUMNS, *self._list_defaults()]
+        return [self._label(point) | build_row(columns, point) for point in self.points]
+
+    def _list_defaults(self) -> list[Column[CollectivePoint]]:
+        """Return a column for each default that differs between points and moves a time."""
+        return [] if self.is_interrupted else list_collective_defaults(self.points)
 
     @property
     def answer(self) -> str:
@@ -149,10 +160,15 @@ class CollectiveScaling(Reported):
 
     @override
     def _build_report(self, *, explain: bool = False) -> TableReport:
-        view = self._build_view()
-        table = view.build_table(_COLUMNS, (), explain=explain)
+        view, defaults = self._build_view(), self._list_defaults()
+        table = view.build_table([*_COLUMNS, *defaults], (), explain=explain)
         warnings = dict.fromkeys(warning for point in self.points for warning in point.warnings)
-        notes = [*[INTERRUPTED] * self.is_interrupted, *view.describe_failures(explain=explain)]
+        notes = [INTERRUPTED] * self.is_interrupted
+        notes += view.describe_algorithm_gap(attrgetter("library_time_s", "time_s"))
+        notes += [
+            *view.describe_defaults(defaults, table),
+            *view.describe_failures(explain=explain),
+        ]
         notes += [f"Note: {note}." for note in self.notes if explain or note in warnings]
         return TableReport(
             title=view.title,
@@ -168,13 +184,14 @@ class CollectiveScaling(Reported):
 
     def to_json(self) -> dict[str, Any]:
         """Return the result as JSON-serializable data, in SI base units."""
+        columns = [*_COLUMNS, *self._list_defaults()]
         return {
             "schema_version": SCHEMA_VERSION,
             "title": self.title,
             "keys": list(self.keys),
             "is_interrupted": self.is_interrupted,
             "notes": list(self.notes),
-            "points": [{"set": self._label(p), **build_row(_COLUMNS, p)} for p in self.points],
+            "points": [{"set": self._label(p), **build_row(columns, p)} for p in self.points],
             "answer": self.answer,
         }
 

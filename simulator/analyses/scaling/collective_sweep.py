@@ -107,4 +107,5 @@ def _predict_point(request: _Request) -> CollectivePoint:
         algbw=result.algbw,
         busbw=result.busbw,
         warnings=tuple(collective_warnings(result)),
+        library_time_s=result.library_time_s,
     )

@@ -8,8 +8,10 @@ from functools import partial
 from typing import Any
 
 from rehearsal.simulator.analyses.point_columns import PointColumn, metric_column
-from rehearsal.simulator.output.table import is_constant
-from rehearsal.topologies.units import format_quantity
+from rehearsal.simulator.output.reporting.table_formatting import format_seconds
+from rehearsal.simulator.output.table import Column, is_constant
+from rehearsal.simulator.prediction.sweeping.points import SweepPoint
+from rehearsal.topologies.units import Seconds, format_quantity
 
 
 def _exchange_column(key: str, heading: str, format_value: Callable[[Any], str]) -> PointColumn:
@@ -42,4 +44,19 @@ DISPLAYED_COLUMNS = (
     _exchange_column("link_bytes", "busiest link", _format_bytes),
     SPECTRAL_GAP,
     ALGORITHM,
+)
+
+
+def get_algorithm_times(point: SweepPoint) -> tuple[Seconds | None, Seconds | None]:
+    """Return the step times with the library's algorithms and with any; None if they are one."""
+    metrics = point.measures
+    if not (point.plan and metrics and metrics.algorithm_ratio):
+        return None, None
+    time, other = metrics.step_time_s, metrics.algorithm_ratio * metrics.step_time_s
+    return (time, other) if point.plan.training.library else (other, time)
+
+
+ALGORITHM_TIMES: tuple[PointColumn, ...] = (
+    Column("library_step_time_s", "library", lambda p: get_algorithm_times(p)[0], format_seconds),
+    Column("fastest_step_time_s", "own sends", lambda p: get_algorithm_times(p)[1], format_seconds),
 )

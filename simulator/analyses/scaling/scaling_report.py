@@ -11,6 +11,7 @@ from rehearsal.simulator.analyses import point_columns as columns
 from rehearsal.simulator.analyses.learn_command import format_step_warning
 from rehearsal.simulator.analyses.scaling import exchange_columns
 from rehearsal.simulator.analyses.scaling.conclusion import describe_scaling, find_best
+from rehearsal.simulator.analyses.scaling.differing_defaults import list_step_defaults
 from rehearsal.simulator.analyses.scaling.grid_table import CLOSE_MARK, is_close_to_oom
 from rehearsal.simulator.analyses.scaling.quantities import (
     RUN_QUANTITIES,
@@ -37,6 +38,7 @@ from rehearsal.simulator.output.reporting.oom_advice import format_oom_hint
 from rehearsal.simulator.output.reporting.table_formatting import format_seconds
 from rehearsal.simulator.output.table import Column, is_constant
 from rehearsal.simulator.output.table_report import TableReport
+from rehearsal.simulator.planning.unseen_links import is_large_gap
 from rehearsal.simulator.planning.variants import CLUSTER_SIZE_KEYS
 from rehearsal.simulator.prediction.assumptions.tcp_window import describe_tcp_window
 from rehearsal.simulator.prediction.freeze import freeze_plan
@@ -45,8 +47,12 @@ from rehearsal.simulator.prediction.intervals.draw_range import (
     describe_draws,
     list_other_draws,
 )
-from rehearsal.simulator.prediction.sweeping.point_ranges import complete_ranges
-from rehearsal.simulator.prediction.sweeping.points import SweepPoint, are_comparable, get_run
+from rehearsal.simulator.prediction.sweeping.point_ranges import ALGORITHM, complete_ranges
+from rehearsal.simulator.prediction.sweeping.points import (
+    SweepPoint,
+    are_comparable,
+    get_run,
+)
 from rehearsal.topologies.units import Ratio
 
 if TYPE_CHECKING:
@@ -115,8 +121,13 @@ def build_scaling_report(
     if explain:
         complete_ranges([*view.grid.points.values()])
     figures = _list_columns(scalings, view, has_energy=has_energy, explain=explain)
+    has_rows = explain or len(view.grid.axes) < 2
+    defaults = list_step_defaults(scalings, _CHOICE_HEADINGS if has_rows else ())
+    figures += [*defaults, *(_list_algorithm_columns(view) if has_rows else ())]
     table = view.build_table(figures, [exchange_columns.BYTES_SENT], explain=explain)
-    notes = [*_iter_notes(scalings, view, explain=explain)]
+    caveats = view.describe_algorithm_gap(exchange_columns.get_algorithm_times)
+    caveats += view.describe_defaults(defaults, table)
+    notes = [*_iter_notes(scalings, view, caveats, explain=explain)]
     adjustments = (f"Note: {note}." for each in scalings for note in each.notes)  # lazy
     return TableReport(
         title=view.title,
@@ -158,6 +169,16 @@ def _list_columns(
     return figures
 
 
+def _list_algorithm_columns(view: SweepView) -> list[columns.PointColumn]:
+    """Return the time under the other meaning of `auto`, if it is far from some point's."""
+    points = [point for point in view.grid.points.values() if point.measures]
+    complete_ranges(points, [ALGORITHM])
+    gaps = [point for point in points if is_large_gap(point.measures.algorithm_ratio)]
+    library, fastest = exchange_columns.ALGORITHM_TIMES
+    others = (fastest if point.plan.training.library else library for point in gaps)
+    return [replace(column, priority=15) for column in dict.fromkeys(others)]
+
+
 def _declare_choice(key: str) -> columns.PointColumn:
     return Column(
         None,
@@ -169,7 +190,7 @@ def _declare_choice(key: str) -> columns.PointColumn:
 
 
 def _iter_notes(
-    scalings: Sequence[ScalingData], view: SweepView, *, explain: bool
+    scalings: Sequence[ScalingData], view: SweepView, caveats: Sequence[str], *, explain: bool
 ) -> Iterator[str]:
     """Yield what could change the decision, the most important first."""
     grid, points = view.grid, [*view.grid.points.values()]
@@ -184,6 +205,7 @@ def _iter_notes(
         nearest = min(oom, key=lambda k: (-metrics[k].devices, metrics[k].memory_peak_bytes))
         if hint := format_oom_hint(freeze_plan(grid.points[nearest].plan)):  # it has its choices
             yield f"With {grid.describe(nearest) or 'this plan'}, {hint}."
+    yield from caveats
     yield from grid.iter_memory_limits()
     if close := [each for each, point in grid.points.items() if is_close_to_oom(point)]:
         is_marked = len(grid.axes) > 1 and not explain

@@ -15,8 +15,10 @@ from rehearsal.simulator.analyses.point_columns import (
     list_verdict_columns,
 )
 from rehearsal.simulator.analyses.reported import Reported
+from rehearsal.simulator.analyses.scaling.differing_defaults import list_step_defaults
 from rehearsal.simulator.analyses.scaling.exchange_columns import (
     ALGORITHM,
+    ALGORITHM_TIMES,
     EXCHANGE_COLUMNS,
     SPECTRAL_GAP,
 )
@@ -32,6 +34,7 @@ from rehearsal.simulator.analyses.scaling.scaling_report import (
 )
 from rehearsal.simulator.output.table import Column, build_row
 from rehearsal.simulator.output.table_report import TableReport
+from rehearsal.simulator.planning.unseen_links import find_other_algorithm
 from rehearsal.simulator.prediction.sweeping.point_ranges import complete_ranges
 from rehearsal.simulator.prediction.sweeping.points import (
     PointMetrics,
@@ -57,7 +60,9 @@ class Scaling(ScalingData, Reported):
     A sweep over names or `[synchronization]` keys adds `bytes_per_step` (sent per GPU),
     `cables_per_node`, `period`, `workers`, the mean `staleness`, `tie` (the keys over
     which a step time changes by less than 1 %), gossip's `spectral_gap`, and the `algorithm` of the
-    collectives that take longest.
+    collectives that take longest. On a graph without switches and across sites, rows add
+    `library_step_time_s` and `fastest_step_time_s`, the times with NCCL's algorithms and with any.
+    A default that differs between rows and moves a result by over 5 % has a column under its key.
 
     Fields:
         plan: the base plan.
@@ -111,7 +116,9 @@ class Scaling(ScalingData, Reported):
             ties = self._find_ties()
             tie: PointColumn = Column("tie", None, lambda point: ties.get(id(point), ""))
             columns += [*EXCHANGE_COLUMNS, tie, SPECTRAL_GAP, ALGORITHM]
-        return columns
+        if any(point.plan and find_other_algorithm(point.plan) for point in self.points):
+            columns += ALGORITHM_TIMES
+        return [*columns, *list_step_defaults([self])]
 
     def _find_ties(self) -> dict[int, str]:
         """Name the keys over which a point's step time ties with another's, by the point's id."""

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
 from dataclasses import replace
 from typing import TYPE_CHECKING, Any, NamedTuple
 
@@ -10,15 +10,18 @@ from rehearsal.simulator.analyses.scaling.conclusion import describe_best, find_
 from rehearsal.simulator.analyses.scaling.grid_table import build_grid_table, build_label_table
 from rehearsal.simulator.analyses.scaling.quantities import Quantity
 from rehearsal.simulator.analyses.scaling.sweep_axes import SweepGrid
+from rehearsal.simulator.output.reporting.algorithm_gap import describe_algorithm_gap
 from rehearsal.simulator.output.reporting.labels import pluralize
 from rehearsal.simulator.output.reporting.text_layout import REPORT_WIDTH
 from rehearsal.simulator.output.table import Column, Table, all_are
 from rehearsal.simulator.planning.text.suggestions import join_names
+from rehearsal.topologies.units import Seconds
 
 if TYPE_CHECKING:
     from matplotlib.figure import Figure
 
 INTERRUPTED = "The sweep was interrupted; these are the points that had finished."
+_MAX_NAMED_DEFAULTS = 2
 
 
 class SweepView(NamedTuple):
@@ -79,6 +82,42 @@ class SweepView(NamedTuple):
         failed = {row for row, point in enumerate(points) if point.reason}
         table = build_label_table(grid.axes, positions) | table.hide_constants(failed)
         return table if explain else table.fit(REPORT_WIDTH)
+
+    def describe_defaults(self, defaults: Sequence[Column[Any]], table: Table) -> list[str]:
+        """Name the defaults that differ between rows, unless the table has their columns."""
+        headings = {column.heading for column in table.columns}
+        hidden = [column for column in defaults if column.heading not in headings]
+        phrases = [*map(self._describe_values, hidden[:_MAX_NAMED_DEFAULTS])]
+        if others := [str(column.heading) for column in hidden[_MAX_NAMED_DEFAULTS:]]:
+            phrases.append(f"also {', '.join(others)} (`--explain`)")
+        return [f"Defaults differ: {'; '.join(phrases)}."] if phrases else []
+
+    def _describe_values(self, column: Column[Any]) -> str:
+        """Give the values of a column, each with a label of the axis that decides it, if any."""
+        points = self.grid.points
+        cells = {k: column.format_cell(p) for k, p in points.items() if column.get(p) is not None}
+        values = [*dict.fromkeys(cells.values())]
+        for axis in self.grid.axes:
+            pairs = dict.fromkeys((each[axis.index], cell) for each, cell in cells.items())
+            if len(pairs) == len(dict(pairs.keys())) == len(values):
+                values = [f"{cell} with {axis.phrases[label]}" for label, cell in pairs]
+                return f"{column.heading} = {', '.join(values)}"
+        return f"{column.heading} = {join_names(values, 'or')}"
+
+    def describe_algorithm_gap(
+        self, get_times: Callable[[Any], tuple[Seconds | None, Seconds | None]]
+    ) -> list[str]:
+        """Give both times of the best point, at the largest size, where they are far apart."""
+        grid, axis = self.grid, self.grid.size_axis
+        positions = [each for each, point in grid.points.items() if point.is_feasible]
+        if axis and positions:
+            largest = max((each[axis.index] for each in positions), key=axis.numbers.__getitem__)
+            positions = [each for each in positions if each[axis.index] == largest]
+        for position in sorted(positions, key=lambda each: self.quantity.rank(grid.points[each])):
+            point = grid.points[position]
+            if gap := describe_algorithm_gap(point.plan.build_cluster(), *get_times(point)):
+                return [f"With {grid.describe(position) or 'this plan'}, {gap}."]
+        return []
 
     def describe_failures(self, *, explain: bool) -> list[str]:
         """Say why the first point without a prediction has none; with `explain`, why each has."""

@@ -1,0 +1,152 @@
+"""A plan with a library runs only the library's algorithms, and every answer gives both times."""
+
+import re
+
+import pytest
+
+from rehearsal import Plan, export_plan, scale, simulate
+from rehearsal.topologies.units import format_quantity
+
+TOPOLOGY = "cluster.network.topology"
+ON_A_RING = Plan.from_mapping(
+    {
+        "model": {"name": "llama3.2-1b", "sequence_length": 2048},
+        "batch": {"global": 32, "micro": 2},
+        "training": {"library": "hf-ddp"},
+        "cluster": {"device": "h100", "nodes": 8, "gpus_per_node": 1}
+        | {"network": {"link": "ethernet-10", "topology": "ring"}},
+    }
+)
+TWO_SITES = Plan.from_mapping(
+    {
+        "model": {"name": "llama3.2-1b", "sequence_length": 2048},
+        "batch": {"global": 128, "micro": 4},
+        "training": {"library": "megatron-lm"},
+        "cluster": {"device": "h100", "nodes": 4, "gpus_per_node": 8}
+        | {"sites": {"count": 2, "bandwidth": "100 Gbit/s", "latency": "10 ms"}},
+    }
+)
+THREE_SPARKS = {
+    "collective": {"pattern": "all-reduce", "size": "1000 MiB"},
+    "cluster": {"device": "gb10", "nodes": 3, "network": {"topology": "ring", "link": "roce-100"}},
+}
+
+
+def step_time(plan, **changes):
+    return simulate(plan.replace(**changes)).step_time_s
+
+
+def seconds(time):
+    return format_quantity(time, "s")
+
+
+def unwrap(text):
+    return " ".join(text.split())
+
+
+@pytest.mark.parametrize(
+    "changes",
+    [
+        {},
+        {"algorithm": "auto"},
+        {"library": None, "tool": "axolotl"},
+        {"library": "deepspeed", "zero": 3},
+        {"scheme": "local-sgd", "period": 2},
+    ],
+)
+def test_a_library_takes_as_long_on_a_ring_as_on_a_switch(changes):
+    plan = ON_A_RING.replace(**changes, nodes=4, global_=8)
+    assert step_time(plan) == step_time(plan, algorithm="library")
+    assert step_time(plan) == pytest.approx(step_time(plan, **{TOPOLOGY: "switch"}), 0.02)
+    assert step_time(plan, algorithm="fastest") < 0.75 * step_time(plan)
+
+
+def test_xla_follows_the_cables_of_a_tpu():
+    plan = ON_A_RING.replace(device="tpu-v5p", library="maxtext")
+    assert step_time(plan) == step_time(plan, algorithm="fastest")
+    assert step_time(plan) < step_time(plan, algorithm="library")
+
+
+def test_across_sites_a_library_gets_the_better_of_nccls_ring_and_tree():
+    ring, tree = (step_time(TWO_SITES, algorithm=name) for name in ("ring", "double-binary-tree"))
+    assert step_time(TWO_SITES) == pytest.approx(min(ring, tree), rel=0.02)
+    assert step_time(TWO_SITES, algorithm="fastest") < step_time(TWO_SITES)
+
+
+@pytest.mark.parametrize("scheme", ["all-reduce", "local-sgd"])
+@pytest.mark.parametrize(("library", "other"), [("hf-ddp", "fastest"), (None, "library-fastest")])
+def test_report_gives_the_other_time_and_names_the_users_own_sends(library, other, scheme):
+    plan = ON_A_RING.replace(library=library, scheme=scheme, nodes=4, global_=8)
+    text = unwrap(simulate(plan).text())
+    assert "need your own sends" in text
+    other_time = seconds(step_time(plan, algorithm=other))
+    assert re.search(rf'algorithm = "{other}": time \S+ \({other_time}\)', text)
+
+
+@pytest.mark.parametrize("library", ["hf-ddp", None])
+def test_sweep_gives_both_times(library):
+    plan = ON_A_RING.replace(library=library, nodes=4, global_=8)
+    nccl, own = (step_time(plan, algorithm=name) for name in ("library", "fastest"))
+    sentence = (
+        f"NCCL's algorithms take {seconds(nccl)}, and those that need your own sends {seconds(own)}"
+    )
+    sweep = scale(plan, {TOPOLOGY: ["switch", "ring"]})
+    assert f"With ring, {sentence}." in unwrap(sweep.text())
+    switch, ring = sweep.rows
+    assert switch["library_step_time_s"] is switch["fastest_step_time_s"] is None
+    assert [ring["library_step_time_s"], ring["fastest_step_time_s"]] == pytest.approx([nccl, own])
+    grid = scale(plan, {TOPOLOGY: ["switch", "ring"], "nodes": [2, 4]})
+    assert f"With ring, 4 nodes, {sentence}." in unwrap(grid.text())
+
+
+def test_close_times_and_named_algorithms_get_no_remark():
+    fast = ON_A_RING.replace(link="infiniband-ndr", nodes=4, global_=256)
+    for plan in (fast, ON_A_RING.replace(algorithm="ring")):
+        assert "own sends" not in scale(plan, {TOPOLOGY: ["switch", "ring"]}).text()
+
+
+def test_collective_on_three_sparks_gives_nccls_measured_time_too():
+    # autoscriptlabs/nccl-mesh-plugin, BENCHMARKS.md
+    report = simulate(THREE_SPARKS)
+    result = report.prediction
+    assert report.to_json()["library_time_s"] == pytest.approx(0.1239, rel=0.03)
+    assert result.time_s == pytest.approx(result.library_time_s / 2, rel=0.02)
+    sentence = f"NCCL's algorithms take {seconds(result.library_time_s)}, and those that need"
+    assert sentence in report.text()
+    sweep = scale(THREE_SPARKS, {TOPOLOGY: ["switch", "ring"]})
+    assert sentence in unwrap(sweep.text())
+    assert [row["library_time_s"] for row in sweep.rows] == [None, result.library_time_s]
+
+
+@pytest.mark.parametrize("changes", [{}, {"library": None}, {"algorithm": "bidirectional-ring"}])
+def test_export_states_the_time_of_the_job_that_it_launches(changes):
+    script = export_plan(ON_A_RING.replace(**changes), to="transformers")
+    time = float(re.search(r"Predicted step time: (\S+) s\.", script)[1])
+    assert time == pytest.approx(7.89, rel=0.01)
+    assert ("which this job does not run" in script) == bool(changes)
+    assert "NCCL_ALGO" not in script
+
+
+def test_export_sets_nccl_algo_only_if_the_whole_step_gains():
+    script = export_plan(TWO_SITES)
+    assert "export NCCL_ALGO=allreduce:Tree\n" in script
+    tree_time = step_time(TWO_SITES, algorithm="double-binary-tree")
+    assert f"Predicted step time: {seconds(tree_time)}." in script
+    assert tree_time < step_time(TWO_SITES, algorithm="library")
+    for changes in ({"algorithm": "library"}, {"cluster.sites": None}):
+        assert "NCCL_ALGO" not in export_plan(TWO_SITES.replace(**changes))
+
+
+def test_nccl_algo_also_applies_to_the_all_reduces_of_tp():
+    with_tp = TWO_SITES.replace(tensor=8, sequence=False, micro=16, global_=512)
+    pipeline = with_tp.replace(pipeline=2)  # only its sends cross between the sites
+    script = export_plan(pipeline)
+    assert "NCCL_ALGO" not in script
+    assert f"Predicted step time: {seconds(step_time(pipeline, algorithm='library'))}." in script
+
+    # The tree shortens the gradients' all-reduce, but takes NVLS from TP.
+    far = with_tp.replace({"cluster.sites.latency": "200 ms", "cluster.nodes": 16}, global_=4096)
+    script = export_plan(far)
+    assert "export NCCL_ALGO=allreduce:Tree\n" in script
+    time = float(re.search(r"Predicted step time: (\S+) s\.", script)[1])
+    assert step_time(far, algorithm="double-binary-tree") < 0.99 * time
