@@ -5,7 +5,7 @@ from itertools import pairwise
 import networkx as nx
 import pytest
 
-from rehearsal import Plan, export_plan, scale, simulate
+from rehearsal import Plan, scale, simulate
 from rehearsal.simulator.engines.network.disjoint_cycles import find_disjoint_cycles
 from tests.oracles import graph_laws
 from tests.oracles.graph_laws import SWITCHED, SWITCHLESS, predict

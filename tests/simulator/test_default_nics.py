@@ -4,7 +4,7 @@ import tomllib
 
 import pytest
 
-from rehearsal import Plan, scale, simulate
+from rehearsal import Plan, scale, search, simulate
 from rehearsal.simulator.prediction.collective_benchmark.plan import CollectivePlan
 
 JOB = {
@@ -95,3 +95,10 @@ def test_sweep_shows_the_defaults_that_a_gpu_or_a_model_brings():
     models = scale(plan, {"model.name": ["gpt2", "llama3.2-1b"]})
     assert models.rows[0]["model.sequence_length"] == 1024 < models.rows[1]["model.sequence_length"]
     assert "sequence_length" in models.text()
+
+
+@pytest.mark.slow
+def test_search_over_links_shows_the_nic_count():
+    clusters = search(with_cluster(JOB, link="roce-100"), over=LINKS)
+    assert "nics_per_node" in clusters.text()
+    assert [row[NICS] for row in clusters.rows] == [1, 8]

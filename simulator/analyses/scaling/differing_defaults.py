@@ -38,25 +38,32 @@ _SIZE_KEYS = frozenset(
 )
 
 
-def list_step_defaults(
+def list_sweep_defaults(
     scalings: Sequence[ScalingData], skipped_keys: Container[str] = ()
 ) -> list[Column[Any]]:
-    """Return a column for each default that moves a step time, a peak or a cost."""
+    """Return the columns of `list_step_defaults` for sweeps that have finished."""
     if any(scaling.is_interrupted for scaling in scalings):
         return []
+    points = [point for scaling in scalings for point in scaling.points]
+    return list_step_defaults(points, lambda key: key not in skipped_keys, scalings[0].engine)
+
+
+def list_step_defaults(
+    points: Sequence[Any], is_checked: Callable[[str], bool], engine: Engine = "event"
+) -> list[Column[Any]]:
+    """Return a column for each default that moves a step time, a peak or a cost."""
 
     def list_ratios(point: Any, key: str, value: Any) -> list[Ratio]:
-        own, other = point.measures, _predict_with(point.plan, key, value, scalings[0].engine)
+        own, other = point.measures, _predict_with(point.plan, key, value, engine)
         costs = [run.cost_usd for run in (other.run, get_run(point)) if run and run.cost_usd]
         ratios = [other.step_time_s / own.step_time_s, *(costs[0] / cost for cost in costs[1:])]
         return [*ratios, other.memory_peak_bytes / own.memory_peak_bytes]
 
-    points: list[Any] = [point for each in scalings for point in each.points if point.measures]
     rows = []
-    for point in sorted(points, key=lambda point: -point.measures.mfu):
+    for point in sorted((p for p in points if p.measures), key=lambda p: -p.measures.mfu):
         defaults = dict(_iter_defaults(point.plan)) | list_implied_defaults(freeze_plan(point.plan))
-        rows.append((point, defaults))
-    return _list_columns(rows, list_ratios, skipped_keys)
+        rows.append((point, {key: value for key, value in defaults.items() if is_checked(key)}))
+    return _list_columns(rows, list_ratios)
 
 
 def list_collective_defaults(points: Sequence[Any]) -> list[Column[Any]]:
@@ -92,7 +99,6 @@ def _iter_defaults(
 def _list_columns(
     rows: Sequence[tuple[Any, Mapping[str, Any]]],
     list_ratios: Callable[[Any, str, Any], Sequence[Ratio]],
-    skipped_keys: Container[str] = (),
 ) -> list[Column[Any]]:
     """Return a column for each default that differs between points and moves a result.
 
@@ -107,9 +113,7 @@ def _list_columns(
         return False
 
     columns = []
-    for key in dict.fromkeys(key for _, defaults in rows for key in defaults):
-        if key in _SIZE_KEYS or key in skipped_keys:
-            continue
+    for key in dict.fromkeys(key for _, each in rows for key in each if key not in _SIZE_KEYS):
         unstated = [row for row in rows if key in row[1] or _is_unset(row[0].plan, key)]
         slowest = {defaults.get(key): point for point, defaults in unstated}
         values = [value for value in slowest if value is not None]
@@ -136,5 +140,5 @@ def _declare_column(key: str, values: Mapping[int, Any]) -> Column[Any]:
         shortest_name(key),
         lambda point: values.get(id(point)),
         lambda value: toml_value(value).strip('"'),
-        priority=15,
+        priority=1,
     )

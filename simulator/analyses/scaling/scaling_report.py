@@ -11,7 +11,7 @@ from rehearsal.simulator.analyses import point_columns as columns
 from rehearsal.simulator.analyses.learn_command import format_step_warning
 from rehearsal.simulator.analyses.scaling import exchange_columns
 from rehearsal.simulator.analyses.scaling.conclusion import describe_scaling, find_best
-from rehearsal.simulator.analyses.scaling.differing_defaults import list_step_defaults
+from rehearsal.simulator.analyses.scaling.differing_defaults import list_sweep_defaults
 from rehearsal.simulator.analyses.scaling.grid_table import CLOSE_MARK, is_close_to_oom
 from rehearsal.simulator.analyses.scaling.quantities import (
     RUN_QUANTITIES,
@@ -122,7 +122,7 @@ def build_scaling_report(
         complete_ranges([*view.grid.points.values()])
     figures = _list_columns(scalings, view, has_energy=has_energy, explain=explain)
     has_rows = explain or len(view.grid.axes) < 2
-    defaults = list_step_defaults(scalings, _CHOICE_HEADINGS if has_rows else ())
+    defaults = list_sweep_defaults(scalings, _CHOICE_HEADINGS if has_rows else ())
     figures += [*defaults, *(_list_algorithm_columns(view) if has_rows else ())]
     table = view.build_table(figures, [exchange_columns.BYTES_SENT], explain=explain)
     caveats = view.describe_algorithm_gap(exchange_columns.get_algorithm_times)

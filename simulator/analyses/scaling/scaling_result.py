@@ -15,7 +15,7 @@ from rehearsal.simulator.analyses.point_columns import (
     list_verdict_columns,
 )
 from rehearsal.simulator.analyses.reported import Reported
-from rehearsal.simulator.analyses.scaling.differing_defaults import list_step_defaults
+from rehearsal.simulator.analyses.scaling.differing_defaults import list_sweep_defaults
 from rehearsal.simulator.analyses.scaling.exchange_columns import (
     ALGORITHM,
     ALGORITHM_TIMES,
@@ -118,7 +118,7 @@ class Scaling(ScalingData, Reported):
             columns += [*EXCHANGE_COLUMNS, tie, SPECTRAL_GAP, ALGORITHM]
         if any(point.plan and find_other_algorithm(point.plan) for point in self.points):
             columns += ALGORITHM_TIMES
-        return [*columns, *list_step_defaults([self])]
+        return [*columns, *list_sweep_defaults([self])]
 
     def _find_ties(self) -> dict[int, str]:
         """Name the keys over which a point's step time ties with another's, by the point's id."""

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Callable, Sequence
 from dataclasses import replace
+from math import log
 from typing import TYPE_CHECKING, Any, NamedTuple
 
 from rehearsal.simulator.analyses.scaling.conclusion import describe_best, find_best
@@ -107,17 +108,18 @@ class SweepView(NamedTuple):
     def describe_algorithm_gap(
         self, get_times: Callable[[Any], tuple[Seconds | None, Seconds | None]]
     ) -> list[str]:
-        """Give both times of the best point, at the largest size, where they are far apart."""
+        """Give both times of the point where they are furthest apart, at the largest size."""
         grid, axis = self.grid, self.grid.size_axis
         positions = [each for each, point in grid.points.items() if point.is_feasible]
         if axis and positions:
             largest = max((each[axis.index] for each in positions), key=axis.numbers.__getitem__)
             positions = [each for each in positions if each[axis.index] == largest]
-        for position in sorted(positions, key=lambda each: self.quantity.rank(grid.points[each])):
-            point = grid.points[position]
-            if gap := describe_algorithm_gap(point.plan.build_cluster(), *get_times(point)):
-                return [f"With {grid.describe(position) or 'this plan'}, {gap}."]
-        return []
+        times = {each: get_times(grid.points[each]) for each in positions}
+        gaps = {each: abs(log(a / b)) for each, (a, b) in times.items() if a and b}
+        if (position := max(gaps, key=gaps.__getitem__, default=None)) is None:
+            return []
+        gap = describe_algorithm_gap(grid.points[position].plan.build_cluster(), *times[position])
+        return [f"With {grid.describe(position) or 'this plan'}, {gap}."] if gap else []
 
     def describe_failures(self, *, explain: bool) -> list[str]:
         """Say why the first point without a prediction has none; with `explain`, why each has."""

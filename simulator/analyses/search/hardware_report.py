@@ -14,6 +14,7 @@ from rehearsal.simulator.analyses.point_columns import (
     format_run_notes,
     list_setting_columns,
 )
+from rehearsal.simulator.analyses.scaling.differing_defaults import list_step_defaults
 from rehearsal.simulator.analyses.scaling.sweep_axes import build_grid
 from rehearsal.simulator.analyses.search.conclusion import (
     WRITE_HINT,
@@ -64,10 +65,12 @@ def build_hardware_rows(search: HardwareSearchData) -> list[dict[str, Any]]:
         # A search's own points lack the error, which is estimated only for the one shown.
         Column(STANDARD_ERROR.key, None, lambda result: STANDARD_ERROR.get(get_point(result))),
     ]
+    defaults = _list_network_defaults(search)
     return [
         {**result.settings, **build_layout_row(result.search, point), **build_row(columns, result)}
         | build_fabric_row(result.search.fabric)
         | build_restriction_row(result.search.restrictions)
+        | build_row(defaults, get_point(result))
         for result in search.results
         if result.search and (point := get_shown_layout(result.search))
     ]
@@ -84,6 +87,7 @@ def build_hardware_report(
     has_energy = has_energy or search.shows_energy or "energy" in search.limits
     labels = Table.build([Column(None, "", str, role="label")], range(1, len(results) + 1))
     labels |= Table.build(list_setting_columns(settings), settings)
+    labels |= Table.build(_list_network_defaults(search), points)
     statuses = dict(zip(map(id, points), map(_get_status, results), strict=True))
     status: PointColumn = Column(
         None, "excluded", lambda p: statuses[id(p)], is_redundant=all_are(""), role="answer"
@@ -109,6 +113,13 @@ def format_hardware_title(search: HardwareSearchData) -> str:
     # The plan's title may name one of the clusters.
     models = dict.fromkeys(each.request.resolved.built_model.name for each in searches)
     return f"{', '.join(models) or 'Search'} by {keys}: {describe_scope(searches)}"
+
+
+def _list_network_defaults(search: HardwareSearchData) -> list[PointColumn]:
+    """Return a column for each default of the network that differs between the clusters."""
+    points = [] if search.is_interrupted else [*map(get_point, search.results)]
+    columns = list_step_defaults(points, lambda key: key.startswith("cluster.network."))
+    return [replace(column, priority=None) for column in columns]
 
 
 def _list_searches(search: HardwareSearchData) -> list[Search]:
