@@ -299,6 +299,7 @@ KEY_HANDLING: Mapping[str, KeyHandling] = {
     "training.dispatch_precision": OverriddenKey("compute", "tokens are not quantized"),
     "training.attention_kernel": OverriddenKey(None, "PyTorch selects the kernel"),
     "training.grouped_gemm": OverriddenKey(None, "the experts run as one torch.bmm"),
+    "training.stacked_experts": OverriddenKey(None, "the experts run as one torch.bmm"),
     "training.moe_dispatcher": OverriddenKey(None, "tokens go through all_to_all_single"),
     "training.offload": OverriddenKey(False, "the optimizer runs on the device"),
     "training.offload_fraction": OverriddenKey(1.0, "the optimizer runs on the device"),

@@ -30,7 +30,7 @@ from rehearsal.simulator.lowering.stage_lowering import (
 )
 from rehearsal.simulator.lowering.stage_partition import count_local_params, frozen_weight_bytes
 from rehearsal.simulator.memory.pass_buffers import LiveBuffers, SegmentFields, SegmentTable
-from rehearsal.simulator.planning.moe_implementation import resolve_grouped_gemm
+from rehearsal.simulator.planning.moe_implementation import has_expert_modules
 from rehearsal.simulator.planning.objectives import runs_reference_in_step
 from rehearsal.simulator.planning.resolved_plan import ResolvedPlan
 from rehearsal.simulator.primitives.schedules.actions import Action, RankSchedule
@@ -158,8 +158,7 @@ def _estimate_gathered_bytes(
         + frozen_weight_bytes(layer, tp_size, ep_size, size, include_tied=False)[0]
         for layer in set(layers)
     }
-    is_stacked = resolve_grouped_gemm(plan.source) != "loop"
-    saves_experts = is_stacked and plan.parallelism.recompute != "full"
+    saves_experts = not has_expert_modules(plan.source) and plan.parallelism.recompute != "full"
     gathered, total_bytes, saved_bytes = [], 0.0, 0.0
     for layer in layers:
         total_bytes += weights[layer]

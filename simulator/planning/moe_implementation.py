@@ -4,8 +4,8 @@ Source: NVIDIA/Megatron-LM @d98e8a6, `core/transformer/moe`; pytorch/pytorch @01
 `GroupedBlas.cpp`; torchtitan 0.2.2, `models/moe`; transformers 5.27, `integrations/moe.py`;
 DeepSpeed @edaa722, `moe/ep_experts.py`; linkedin/Liger-Kernel @ead96b6, `monkey_patch.py`.
 
-Limits: `hf-fsdp` and `deepspeed` stand for transformers 5. Transformers 4 and DeepSpeed's own MoE
-layer need `grouped_gemm = "loop"`.
+Limits: `hf-fsdp`, `deepspeed` and `unsloth` stand for transformers 5. Transformers 4 and
+DeepSpeed's own MoE layer need `stacked_experts = false`.
 """
 
 from __future__ import annotations
@@ -42,7 +42,7 @@ def resolve_moe_software(plan: Plan, model: Model, device: Device) -> MoeSoftwar
     kernel: GroupedGemmKernel = resolve_grouped_gemm(plan)
     if kernel == "torch" and not _has_torch_kernel(device, training.precision):
         kernel = "torch-fallback"
-    elif kernel == "loop" and training.traits.stacks_experts:
+    elif kernel == "loop" and not has_expert_modules(plan):
         kernel = "stacked-loop"
     return MoeSoftware(
         kernel,
@@ -102,11 +102,22 @@ def has_permute_fusion(plan: Plan) -> bool:
 
 def resolve_grouped_gemm(plan: Plan) -> GroupedGemm:
     """Return `training.grouped_gemm`, or else the library's default."""
-    if grouped_gemm := plan.training.grouped_gemm or plan.training.traits.grouped_gemm:
-        return grouped_gemm
+    training = plan.training
+    if training.grouped_gemm or training.stacked_experts is False:
+        return training.grouped_gemm or "loop"
+    if training.traits.grouped_gemm and not training.stacked_experts:
+        return training.traits.grouped_gemm
     if _select_router(plan) == "megatron":
         return "transformer-engine"
     return "triton" if plan.model.kernels in {"liger", "unsloth"} else "torch"
+
+
+def has_expert_modules(plan: Plan) -> bool:
+    """Return whether a loop calls the modules of each expert, instead of indexing a stack."""
+    is_stacked = plan.training.stacked_experts
+    if is_stacked is None:  # these kernels stand for Megatron-DeepSpeed, which has its own models
+        is_stacked = plan.training.traits.stacks_experts and plan.model.kernels != "fused-norm"
+    return not is_stacked and resolve_grouped_gemm(plan) == "loop"
 
 
 def _select_router(plan: Plan) -> MoeRouter:

@@ -95,7 +95,12 @@ _REQUIREMENTS = (
     _Requirement(
         lambda plan: has_experts(plan.built_model),
         "the model has no routed experts",
-        {"training": "grouped_gemm permute_fusion router_fusion moe_dispatcher"},
+        {"training": "grouped_gemm stacked_experts permute_fusion router_fusion moe_dispatcher"},
+    ),
+    _Requirement(
+        lambda plan: plan.training.grouped_gemm in {None, "loop"},
+        'grouped_gemm is not "loop"',
+        {"training": "stacked_experts"},
     ),
     _Requirement(
         lambda plan: plan.parallelism.expert > 1,

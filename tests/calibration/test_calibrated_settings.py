@@ -56,13 +56,13 @@ def test_a_posted_run_is_explained_by_its_loop_over_experts(tmp_path, capsys, pi
     calibration = calibrate([(path, "166 s")])
     calibration.save(site)
     result = predict(with_profile(Plan.load(path), site))
-    assert result.plan.training.grouped_gemm == "loop"
+    assert result.plan.training.stacked_experts is False
     assert result.step_time_s == pytest.approx(166, rel=0.02)
     assert calibration.explanations[0].cause not in {"pcie", "no_nvlink"}
     if not pin:
-        assert calibration.explanations[0].plan_changes == {KEY: "loop"}
+        assert calibration.explanations[0].plan_changes == {"training.stacked_experts": False}
         assert 'other jobs with library = "deepspeed"' in calibration.text()
-        assert with_profile(MOE_PLAN, site).training.grouped_gemm == "loop"
+        assert with_profile(MOE_PLAN, site).training.stacked_experts is False
 
 
 def test_a_setting_is_found_by_compare_and_survives_a_later_calibration(tmp_path):

@@ -3,6 +3,8 @@
 import pytest
 
 from rehearsal import Plan, export_plan, simulate
+from rehearsal.simulator.planning.moe_implementation import resolve_moe_software
+from rehearsal.topologies.catalogue import get_device
 from tests.importing.helpers import has_warning, import_files
 
 ACTOR, ROLLOUT = "actor_rollout_ref.actor.", "actor_rollout_ref.rollout."
@@ -23,6 +25,7 @@ MOE_SFT = """\
 echo '{"bf16": {"enabled": true}, "zero_optimization": {"stage": 3}}' > stage3.json
 NPROC_PER_NODE=8 llamafactory-cli train --stage sft --finetuning_type full --bf16 \
   --model_name_or_path Qwen/Qwen3-30B-A3B --deepspeed stage3.json --cutoff_len 2048"""
+MOE_TRL = "trl sft --num_processes 8 --model_name_or_path Qwen/Qwen3-30B-A3B --bf16"
 
 
 def import_script(folder, *lines):
@@ -124,6 +127,30 @@ def test_transformers_4_runs_experts_in_a_loop(pin, expected, tmp_path):
     imported = import_script(tmp_path, f"pip install 'transformers{pin}'", MOE_SFT)
     assert imported.plan.training.grouped_gemm == expected
     assert has_warning(imported, "no version of transformers") == (expected is None)
+
+
+@pytest.mark.parametrize(
+    ("pin", "option", "kernel"),
+    [
+        ("==4.57.1", "", "loop"),
+        ("==5.2.0", "", "torch"),
+        ("==5.2.0", "--experts_implementation eager", "stacked-loop"),
+    ],
+)
+@pytest.mark.parametrize(
+    "command",
+    [
+        MOE_SFT,
+        MOE_TRL + " --dtype float32",
+        MOE_TRL + " --dtype bfloat16",
+        MOE_TRL + " --fsdp full_shard",
+    ],
+    ids=["deepspeed", "hf-ddp", "hf-ddp-5", "hf-fsdp"],
+)
+def test_release_of_transformers_decides_the_experts(command, pin, option, kernel, tmp_path):
+    plan = import_script(tmp_path, f"pip install transformers{pin}", f"{command} {option}").plan
+    software = resolve_moe_software(plan, plan.build_model(), get_device("h100"))
+    assert software.grouped_gemm == kernel
 
 
 @pytest.mark.parametrize(

@@ -8,6 +8,7 @@ from rehearsal import Plan, PlanError, capture, export_plan, simulate
 from rehearsal.simulator.lowering.layers.layer_passes import build_layer_passes
 from rehearsal.simulator.output.reporting.citations import format_sources
 from rehearsal.simulator.output.reporting.critical_path import compute_contributions
+from rehearsal.simulator.prediction.assumptions.candidates import iter_candidates
 from rehearsal.simulator.prediction.resolve import resolve_plan
 from rehearsal.simulator.prediction.step.job import build_cost_model
 from rehearsal.simulator.prediction.unused_keys import find_unused_keys
@@ -22,6 +23,7 @@ PLAN = {
     "cluster": {"device": "h100", "devices_per_node": 1},
 }
 KEY = "training.grouped_gemm"
+STACKED = "training.stacked_experts"
 IMPLEMENTATIONS = ("transformer-engine", "torch", "triton", "loop")
 LORA = {"model.adapter_rank": 8, "model.adapter_matrices": ["experts"]}
 SHORT = {"model.sequence_length": 128}
@@ -63,7 +65,11 @@ def with_parameters(tmp_path, text):
         ({"training.precision": "fp16"}, "torch-fallback"),
         ({"model.kernels": "liger"}, "triton"),
         ({KEY: "loop"}, "stacked-loop"),
+        ({STACKED: False}, "loop"),
         ({"training.library": "hf-ddp"}, "loop"),
+        ({"training.library": "hf-ddp", STACKED: True}, "torch"),
+        ({"training.library": "hf-ddp", STACKED: True, KEY: "loop"}, "stacked-loop"),
+        ({"training.library": "deepspeed", "model.kernels": "fused-norm", KEY: "loop"}, "loop"),
         ({"training.library": "torchtitan"}, "torch"),
         ({"training.library": "megatron-lm"}, "transformer-engine"),
         ({"training.library": "nemo", "cluster.device": "mi300x", KEY: "triton"}, "triton"),
@@ -84,12 +90,47 @@ def test_loop_takes_the_measured_time_per_expert():
     assert backward == pytest.approx(222.8e-3 - 5.9e-3, rel=0.2)
 
 
-def test_only_a_loop_over_stacked_weights_has_a_quadratic_backward_pass():
+@pytest.mark.parametrize(
+    "library", ["hf-ddp-5", "hf-fsdp", "deepspeed", "deepspeed-0.20", "unsloth"]
+)
+def test_loop_of_transformers_5_has_a_quadratic_backward_pass(library):
     stacked, separate = (
-        block_timings({KEY: "loop", "training.library": library})[1].compute_time
-        for library in ("hf-ddp-5", "hf-fsdp")
+        block_timings({"training.library": library} | changes)[1].compute_time
+        for changes in ({KEY: "loop"}, {STACKED: False})
     )
-    assert stacked > 5 * separate
+    assert stacked > 3 * separate
+
+
+def test_stacked_loop_under_fsdp_takes_over_half_of_a_measured_step():
+    """TRL's SFT benchmark report of April 2026 has 30.7 s. Separate modules would take 11 s."""
+    changes = {KEY: "loop", "training.library": "hf-fsdp", "batch.global": 16}
+    changes |= {"model.layers": 48, "model.sequence_length": 16384}
+    changes |= {"parallelism.zero": 3, "parallelism.recompute": "full"}
+    changes |= {"cluster.nodes": 2, "cluster.devices_per_node": 8}
+    assert 16.8 < predict(changes).step_time_s < 30.7
+
+
+def test_zero_3_keeps_stacked_experts_until_the_backward_pass_also_in_a_loop():
+    job = {"training.library": "deepspeed", "parallelism.zero": 3, "model.layers": 16} | SHORT
+    job |= {"batch.global": 8, "cluster.devices_per_node": 8}
+    grouped, loop, modules = (
+        predict(job | changes).memory_peak_bytes
+        for changes in ({}, {KEY: "loop"}, {STACKED: False})
+    )
+    assert loop == pytest.approx(grouped, rel=0.01)
+    assert modules < loop - 5e9
+
+
+def test_stated_loop_names_the_release_that_it_assumes():
+    assumption = find_assumption(predict({"training.library": "hf-fsdp", KEY: "loop"}), STACKED)
+    assert assumption.alternative == {STACKED: False}
+    assert assumption.time_ratio < 1
+
+
+def test_diagnosis_tries_the_loops_of_both_releases():
+    candidates = iter_candidates(predict({"training.library": "hf-fsdp"}))
+    changes = [dict(each.variant.changes) for each in candidates if each.cause == KEY]
+    assert changes == [{KEY: "loop"}, {STACKED: False}]
 
 
 @pytest.mark.parametrize(

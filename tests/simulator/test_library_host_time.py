@@ -71,11 +71,13 @@ def test_long_kernels_cuda_graphs_and_other_frameworks_do_not_wait_for_dtensor(l
 
 
 def test_zero_3_hooks_every_linear_layer_of_looped_experts():
-    def hook_time(grouped_gemm):
-        moe = {"model.name": "qwen3-30b-a3b", "training.grouped_gemm": grouped_gemm}
+    def hook_time(changes):
+        moe = {"model.name": "qwen3-30b-a3b"} | changes
         return block_host_time("deepspeed", moe | ZERO_3) - block_host_time("deepspeed", moe)
 
-    assert hook_time("loop") / hook_time("torch") == pytest.approx((10 + 3 * 128) / 10)
+    modules, stacked = {"training.stacked_experts": False}, {"training.grouped_gemm": "loop"}
+    assert hook_time(modules) / hook_time({}) == pytest.approx((10 + 3 * 128) / 10)
+    assert hook_time(stacked) == pytest.approx(hook_time({}))
 
 
 def test_reentrant_checkpointing_takes_less_host_time():
@@ -133,7 +135,7 @@ def test_search_estimates_a_host_bound_step_like_the_prediction(library, changes
 
 @pytest.mark.slow
 def test_a_posted_zero_3_run_with_looped_experts_takes_about_166_seconds():
-    model = {"model.name": "qwen3-30b-a3b", "model.layers": 48, "training.grouped_gemm": "loop"}
+    model = {"model.name": "qwen3-30b-a3b", "model.layers": 48, "training.stacked_experts": False}
     job = ZERO_3 | {"batch.global": 32, "parallelism.recompute": "full"}
     assert step_time("deepspeed", model | job) == pytest.approx(166, rel=0.35)
 

@@ -143,7 +143,7 @@ _COMMON_KEYS = {
     *("parallelism.virtual_stages", "parallelism.context_method"),
     *("parallelism.recompute", "parallelism.layers", "training.library"),
     *("training.precision", "training.optimizer", "training.grouped_gemm"),
-    "training.expandable_segments",
+    *("training.expandable_segments", "training.stacked_experts"),
 }
 """Keys that the library's record or every writer checks."""
 _MODEL_OPTIONS = (
@@ -316,7 +316,11 @@ def _check_vision(job: ExportJob, export_format: _ExportFormat) -> None:
 def _export_grouped_gemm(job: ExportJob, export_format: _ExportFormat) -> None:
     """Add a note on how to select the plan's grouped GEMM, or reject one that the format lacks."""
     grouped_gemm, choices = job.plan.training.grouped_gemm, export_format.grouped_gemms
-    if grouped_gemm is None or not has_experts(job.model):
+    if not has_experts(job.model):
+        return
+    if job.plan.training.stacked_experts is False and job.plan.training.traits.stacks_experts:
+        job.add_note("Each expert has its own modules only in transformers 4 and DeepSpeed-MoE.")
+    if grouped_gemm is None:
         return
     if grouped_gemm not in choices:
         job.reject("training.grouped_gemm", f"use {' or '.join(choices)}")

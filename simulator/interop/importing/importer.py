@@ -238,19 +238,25 @@ def _find_torchtitan_config(
 
 
 def _read_expert_loop(files: JobFiles, launch: LaunchCommand | None, builder: PlanBuilder) -> None:
-    """Run the experts of a Hugging Face model in a loop if the job has transformers 4."""
-    traits = builder.traits
-    runs_transformers = traits.runs_hf_trainer or traits.has_zero_3_hooks
+    """Set the experts of the job's release of transformers, whichever its library stands for."""
+    traits, key = builder.traits, "training.stacked_experts"
     is_megatron = files.printed.megatron or (
         launch and launch.options.mentions(*MEGATRON_MARKER_OPTIONS)
     )
-    if not runs_transformers or is_megatron or not builder.has_experts():
+    if not (traits.runs_hf_trainer or traits.stacks_experts) or not builder.has_experts():
         return
-    key, releases = "training.grouped_gemm", find_releases("transformers", files, launch)
-    if releases.end <= STACKED_EXPERTS_SINCE:
-        builder.set_default(key, "loop", "transformers 4 runs the experts one after another")
-    elif releases.first < STACKED_EXPERTS_SINCE:
-        reason = f"5 is assumed; for 4, whose experts are much slower, use --set {key}=loop"
+    releases = find_releases("transformers", files, launch)
+    if is_megatron or releases.end <= STACKED_EXPERTS_SINCE:
+        if not is_megatron:
+            note = "transformers 4 runs the experts one after another"
+            builder.set_default("training.grouped_gemm", "loop", note)
+        if builder.values.get("training.grouped_gemm") == "loop":
+            builder.set_default(key, value=False, note="each expert has its own modules")
+        return
+    if not traits.stacks_experts:
+        builder.set_default(key, value=True, note="as in transformers 5")
+    if releases.first < STACKED_EXPERTS_SINCE:
+        reason = f"5 is assumed; for 4, whose experts are much slower, use --set {key}=false"
         builder.warn("the job names no version of transformers", reason, key)
 
 

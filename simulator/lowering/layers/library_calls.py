@@ -26,7 +26,7 @@ from rehearsal.models.transformer_shape import HF_KERNELS, HF_MODULE_KERNELS
 from rehearsal.simulator.lowering.layers.layer_passes import LayerPasses
 from rehearsal.simulator.lowering.layers.recompute_early_stop import uses_early_stop
 from rehearsal.simulator.lowering.library_parallelism import is_fsdp_block, is_lora_a
-from rehearsal.simulator.planning.moe_implementation import resolve_grouped_gemm
+from rehearsal.simulator.planning.moe_implementation import has_expert_modules
 from rehearsal.simulator.planning.resolved_plan import ResolvedPlan
 from rehearsal.simulator.planning.tables.value_types import PER_OP_RECOMPUTE_MODES, Recompute
 from rehearsal.simulator.primitives.workload import HostTask, Repeat, SequenceItem
@@ -181,9 +181,8 @@ def _get_modules(plan: ResolvedPlan, layer: Layer) -> _BlockModules:
     if layer.measurements and layer.measurements.reused_layer:
         layer = plan.built_model.layers[layer.measurements.reused_layer]
     block = _count_modules(layer)
-    if not block.expert_linears or plan.traits.stacks_experts:
-        return block
-    if plan.model.kernels not in HF_MODULE_KERNELS or resolve_grouped_gemm(plan.source) != "loop":
+    has_hf_experts = block.expert_linears and plan.model.kernels in HF_MODULE_KERNELS
+    if not has_hf_experts or not has_expert_modules(plan.source):
         return block
     num_local = block.expert_linears // plan.layer_settings(layer).ep_size
     return block._replace(

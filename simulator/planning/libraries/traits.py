@@ -55,7 +55,7 @@ class Traits:
     grouped_gemm: GroupedGemm | None = None
     """How experts run, if neither the router nor `model.kernels` decides."""
     stacks_experts: bool = False
-    """Whether it is known to store all experts in one tensor, as transformers 5 does."""
+    """The default of `training.stacked_experts`: whether it stands for transformers 5."""
     enables_input_grads: bool = False
     """Whether checkpointing makes all embeddings require gradients, even a frozen encoder's."""
     attention_kernel: str | None = None

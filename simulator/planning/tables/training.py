@@ -171,8 +171,16 @@ class TrainingSection(Section):
         description="Implementation of the experts' GEMMs: Transformer Engine's GroupedLinear,"
         " `torch._grouped_mm` (a loop in C++ except in bf16 on Hopper and data-centre Blackwell),"
         " a Triton kernel (Liger, Unsloth, Primus-Turbo), or a Python loop over the experts"
-        " (transformers 4, DeepSpeed-MoE). Default: the library's.",
+        " (see stacked_experts). Default: the library's.",
         examples=["loop"],
+    )
+    stacked_experts: bool | None = Field(
+        default=None,
+        description="Whether one tensor holds the weights of all experts, as in transformers 5,"
+        " or each expert has its own modules, as in transformers 4 and DeepSpeed-MoE. A loop over"
+        " stacked experts fills a gradient of the whole stack for each expert. If false,"
+        " grouped_gemm defaults to loop. Default: the library's.",
+        examples=[False],
     )
     moe_dispatcher: MoeDispatcher | None = Field(
         default=None,

@@ -31,6 +31,7 @@ _FLAGS = frozenset(
         *("synchronization.overlap", "cluster.peer_to_peer", "rollout.cuda_graph"),
         *(
             "training.permute_fusion",
+            "training.stacked_experts",
             "rollout.sleep",
             "model.freeze_vision_encoder",
             "model.freeze_projector",
@@ -65,7 +66,7 @@ _CHOICES: Mapping[str, Sequence[Any]] = {
     "parallelism.expert_imbalance": (1.0,),  # forced balance
     "training.precision": ("bf16", "fp32"),
     "training.gradient_precision": ("fp32", "bf16"),
-    "training.grouped_gemm": ("loop", "torch"),  # transformers 4 and 5
+    "training.grouped_gemm": ("loop", "torch"),
     "synchronization.outer_step": ("host",),
     "cluster.profile": ("deepspeed-2021",),
     "cluster.network.sockets": (16,),  # as NCCL opens on AWS
@@ -88,6 +89,8 @@ def iter_alternatives(
         yield from _iter_networks(plan)
     elif key == ALGORITHM_KEY and (other_algorithm := find_other_algorithm(plan)):
         yield {key: other_algorithm}
+    elif key == "training.grouped_gemm" and value != "loop" and plan.traits.stacks_experts:
+        yield from ({key: "loop"}, {"training.stacked_experts": False})  # transformers 5 and 4
     elif key == "parallelism.schedule":
         yield {key: "interleaved", "parallelism.virtual_stages": 2}
     elif key == "parallelism.zero" and not value and library and library.sharded_recipe:

@@ -18,6 +18,7 @@ from rehearsal.simulator.planning.libraries.application import (
 from rehearsal.simulator.planning.libraries.registry import LIBRARIES
 from rehearsal.simulator.planning.model_builder import has_attention, materializes_attention_scores
 from rehearsal.simulator.planning.moe_implementation import (
+    has_expert_modules,
     has_experts,
     has_permute_fusion,
     resolve_grouped_gemm,
@@ -56,6 +57,7 @@ _UNKNOWN_KEYS = frozenset(
         *("batch.mean_length", "batch.length_deviation", "rollout.length_spread"),
         *("model.image_pixels", "model.image_tiles", "run.price", "parallelism.expert_imbalance"),
         *("model.fused_loss", "model.loss_precision", "training.grouped_gemm", "cluster.profile"),
+        "training.stacked_experts",
         *(ALGORITHM_KEY, "synchronization.outer_step", COMPRESSION_KEY),
     }
 )
@@ -241,6 +243,8 @@ def _iter_software_defaults(plan: ResolvedPlan) -> Iterator[_Default]:
 def _iter_moe_defaults(plan: ResolvedPlan) -> Iterator[_Default]:
     grouped_gemm, is_fused = resolve_grouped_gemm(plan.source), has_permute_fusion(plan.source)
     yield "training.grouped_gemm", grouped_gemm, f"{grouped_gemm} grouped GEMMs for the experts"
+    if grouped_gemm == "loop" and not has_expert_modules(plan.source):
+        yield "training.stacked_experts", True, "stacked experts, as in transformers 5"
     yield (
         "training.permute_fusion",
         is_fused,

@@ -55,7 +55,11 @@ def cuda_graph(rng, plan):
 def grouped_gemm(rng, plan):
     if "model.experts" not in plan:
         return {}
-    return {"training.grouped_gemm": rng.choice(["transformer-engine", "torch", "triton", "loop"])}
+    name = rng.choice(["transformer-engine", "torch", "triton", "loop"])
+    has_modules = name == "loop" and rng.random() < 0.5
+    return {"training.grouped_gemm": name} | (
+        {"training.stacked_experts": False} if has_modules else {}
+    )
 
 
 def unsloth(rng, plan):

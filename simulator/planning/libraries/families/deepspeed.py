@@ -295,6 +295,7 @@ _LIBRARY = Library(
         casts_parameters=True,
         upcasts_head_outputs=False,
         has_zero_3_hooks=True,
+        stacks_experts=True,
         enables_input_grads=True,
     ),
     support=DEEPSPEED_SUPPORT,

@@ -281,7 +281,10 @@ LIBRARIES = (
             "parallelism.recompute": "full",
             "training.offload_activations": _unsloth_offloads_checkpoints,
         },
-        traits=Traits(attention_kernel="flash-2"),  # or the same kernel in xFormers
+        traits=Traits(
+            attention_kernel="flash-2",  # or the same kernel in xFormers
+            stacks_experts=True,
+        ),
         support=replace(
             DDP_SUPPORT, version="Unsloth (015bdef0)", source="unsloth/models/llama.py"
         ),
@@ -311,6 +314,7 @@ LIBRARIES = (
             runs_hf_trainer=True,
             casts_parameters=True,
             gathers_whole_reference=True,
+            stacks_experts=True,
             enables_input_grads=True,
         ),
         support=FSDP_SUPPORT,
