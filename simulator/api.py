@@ -28,7 +28,7 @@ from rehearsal.simulator.prediction.assumptions.effects import rank_assumptions
 from rehearsal.simulator.prediction.assumptions.record import Assumption
 from rehearsal.simulator.prediction.intervals.draw_range import cover_draws_s
 from rehearsal.simulator.prediction.oom_remedies import remedies_to_json
-from rehearsal.simulator.prediction.outdated_fit import check_fit
+from rehearsal.simulator.prediction.outdated_fit import cover_misses
 from rehearsal.simulator.prediction.predict import predict
 from rehearsal.simulator.prediction.proposals import predict_draw_ratios
 from rehearsal.simulator.prediction.results.lazy_fields import Unread
@@ -270,8 +270,8 @@ def wrap_prediction(
         trials = summarize_monte_carlo(prediction, num_trials, seed, options or {})
 
     def widen_interval(result: Result) -> tuple[Seconds, Seconds]:
-        ratios = [*predict_draw_ratios(result), *check_fit(result.plan.cluster).ratios]
-        return cover_draws_s(prediction.interval_s, result.step_time_s, ratios)
+        bounds = cover_misses(prediction.interval_s, result.step_time_s, result.plan.cluster)
+        return cover_draws_s(bounds, result.step_time_s, predict_draw_ratios(result))
 
     # Fields are forwarded on first access, because most are computed lazily.
     getters = {name: partial(_get_field, prediction, name) for name in _PREDICTION_FIELDS}

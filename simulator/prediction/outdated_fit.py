@@ -8,13 +8,14 @@ from typing import NamedTuple
 from rehearsal.simulator.errors import RehearsalError
 from rehearsal.simulator.planning.tables.cluster import ClusterSection
 from rehearsal.simulator.planning.text.file_references import with_file_digests
+from rehearsal.simulator.prediction.intervals.draw_range import cover_draws_s
 from rehearsal.simulator.prediction.predict import predict
 from rehearsal.simulator.prediction.step.free_communication import predict_isolated_step
 from rehearsal.simulator.prediction.stored_runs import MeasuredRun, load_stored_runs
 from rehearsal.simulator.prediction.sweeping.cache import code_version
 from rehearsal.simulator.version import VERSION
 from rehearsal.topologies.catalogue import get_device
-from rehearsal.topologies.profile_file import is_toml_path, load_profile
+from rehearsal.topologies.profile_file import UnknownProfileError, is_toml_path, load_profile
 from rehearsal.topologies.units import Ratio, Seconds
 
 _TOLERANCE: Ratio = 0.05
@@ -32,11 +33,6 @@ class FitCheck(NamedTuple):
     misses: tuple[tuple[Seconds, Seconds], ...] = ()
     problem: str = ""
 
-    @property
-    def ratios(self) -> list[Ratio]:
-        """Measured ÷ predicted time of each miss, which intervals must cover."""
-        return [measured / predicted for measured, predicted in self.misses]
-
 
 def get_release() -> str:
     """Return the version and a hash of the code, since the model also changes between versions."""
@@ -46,11 +42,15 @@ def get_release() -> str:
 def check_fit(cluster: ClusterSection) -> FitCheck:
     """Predict the runs of a cluster's profile again, once per file content and process."""
     name = cluster.profile or get_device(cluster.device).profile
-    if not is_toml_path(name):
-        return FitCheck(name)
-    return _check_file(
-        name, with_file_digests({"cluster": {"profile": name}})["cluster"]["profile"]
-    )
+    digest = with_file_digests({"cluster": {"profile": name}})["cluster"]["profile"]
+    return _check_file(name, digest) if is_toml_path(name) else FitCheck(name)
+
+
+def cover_misses(
+    bounds: tuple[Seconds, Seconds], time: Seconds, cluster: ClusterSection
+) -> tuple[Seconds, Seconds]:
+    """Widen the bounds of a predicted time by the misses of an out-of-date fit."""
+    return cover_draws_s(bounds, time, [run / now for run, now in check_fit(cluster).misses])
 
 
 @lru_cache(maxsize=256)
@@ -61,7 +61,7 @@ def _check_file(path: str, _digest: str) -> FitCheck:
             return FitCheck(path)
         loaded = load_stored_runs(stored, {"cluster.profile": path})
         misses = tuple(filter(None, map(_find_miss, loaded.runs)))
-    except RehearsalError as error:
+    except (RehearsalError, UnknownProfileError) as error:
         return FitCheck(path, problem=str(error).partition("\n")[0])
     return FitCheck(path, misses, next((reason for _, reason in loaded.skipped), ""))
 

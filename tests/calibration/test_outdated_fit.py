@@ -152,6 +152,8 @@ def test_each_kind_of_run_is_predicted_as_it_was_fitted(kind, tmp_path):
     assert not list_warnings(other_plan)
     edit(path, "(step|fitted)_time_s = .*", r"\1_time_s = 1000.0")
     assert len(list_warnings(other_plan)) == 1
+    (point,) = rh.scale(other_plan, {"nodes": [1]}).points
+    assert point.measures.interval_s[1] > 10 * point.measures.step_time_s
 
 
 @pytest.mark.parametrize(

@@ -13,6 +13,7 @@ from rehearsal.simulator.prediction.budget.price_and_power import list_unpriced_
 from rehearsal.simulator.prediction.budget.run_cost import estimate_run_cost
 from rehearsal.simulator.prediction.intervals.published import needs_further_steps
 from rehearsal.simulator.prediction.intervals.workload_categories import has_measured_hardware
+from rehearsal.simulator.prediction.outdated_fit import cover_misses
 from rehearsal.simulator.prediction.predict import MAX_OVERLAP, estimate_if_large, predict
 from rehearsal.simulator.prediction.results.flops_utilization import model_flop
 from rehearsal.simulator.prediction.results.prediction import (
@@ -98,7 +99,9 @@ def extract_metrics(result: Prediction) -> PointMetrics:
     return PointMetrics(
         devices=result.world_size,
         step_time_s=result.step_time_s,
-        interval_s=(nan, nan) if needs_further_steps(plan) else result.interval_s,
+        interval_s=(nan, nan)
+        if needs_further_steps(plan)
+        else cover_misses(result.interval_s, result.step_time_s, plan.cluster),
         unexplained_ratio=find_unexplained_ratio(plan),
         samples_per_s=result.samples_per_s,
         tokens_per_s=result.tokens_per_s if has_tokens else None,

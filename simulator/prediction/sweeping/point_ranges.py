@@ -26,7 +26,7 @@ from rehearsal.simulator.prediction.intervals.draw_range import cover_draws_s, l
 from rehearsal.simulator.prediction.intervals.published import step_interval
 from rehearsal.simulator.prediction.intervals.sensitivity import step_time_with_profile
 from rehearsal.simulator.prediction.intervals.shared_fabric import on_shared_fabric
-from rehearsal.simulator.prediction.outdated_fit import check_fit
+from rehearsal.simulator.prediction.outdated_fit import cover_misses
 from rehearsal.simulator.prediction.predict import predict
 from rehearsal.simulator.prediction.results.lazy_fields import Unread, new_lazy
 from rehearsal.simulator.prediction.results.prediction import Engine
@@ -63,7 +63,7 @@ def _estimate_interval(plan: ResolvedPlan, metrics: PointMetrics, _: Engine) -> 
 
         plan = on_ideal_network(plan)
     interval = step_interval(plan, partition_plan(plan), lambda: metrics.breakdown)
-    return interval.around(metrics.step_time_s)
+    return cover_misses(interval.around(metrics.step_time_s), metrics.step_time_s, plan.cluster)
 
 
 def _estimate_fabric_slowdown(plan: ResolvedPlan, metrics: PointMetrics, _: Engine) -> Ratio:
@@ -188,9 +188,7 @@ class _LazyMetrics(Unread, PointMetrics):
         DRAWS: lambda self: self.source.read(DRAWS) if DRAWS in self.parts else (),
         ALGORITHM: lambda self: self.source.read(ALGORITHM) if ALGORITHM in self.parts else None,
         INTERVAL: lambda self: cover_draws_s(
-            self.source.read(INTERVAL),
-            self.step_time_s,
-            [*self.draw_ratios, *check_fit(self.source.plan.cluster).ratios],
+            self.source.read(INTERVAL), self.step_time_s, self.draw_ratios
         ),
         "run": lambda self: _bound_run(self, self.source.known.run),
     }
