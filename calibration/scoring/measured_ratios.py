@@ -1,7 +1,9 @@
 """Find the series and pairs of runs in the published tables, and predict them.
 
 A series is one job at two sizes that are at least four times apart. A pair is two runs on equally
-many GPUs that differ in one setting, such as the micro-batch size or the GPU type.
+many GPUs that differ in one setting, such as the micro-batch size or the GPU type. Two
+runs that differ in their scheme may also differ in its settings and in the library. Sizes are the
+runs of one job, each against the smallest that has several GPUs and is at most half as large.
 """
 
 from __future__ import annotations
@@ -16,21 +18,22 @@ from rehearsal.calibration.score_files.records import ScoreFile, ScoreRow
 from rehearsal.calibration.scoring.cross_validation_folds import load_held_out_values
 from rehearsal.calibration.scoring.row_scores import timed_quantity
 from rehearsal.calibration.scoring.score import build_row_plan
-from rehearsal.simulator.analyses.ratio_range import SERIES_SIZE_RATIO
+from rehearsal.simulator.analyses.ratio_range import SERIES_SIZE_RATIO, has_other_scheme
 from rehearsal.simulator.planning.plan import Plan
 from rehearsal.simulator.planning.variants import CLUSTER_SIZE_KEYS
 from rehearsal.simulator.prediction.freeze import build_plan_profile
 from rehearsal.simulator.prediction.resolve import resolve_plan
 from rehearsal.simulator.prediction.sweeping.methods import predict_metrics
-from rehearsal.simulator.prediction.sweeping.point_ranges import FABRIC, add_ranges
+from rehearsal.simulator.prediction.sweeping.point_ranges import FABRIC, HOST, add_ranges
 from rehearsal.simulator.prediction.sweeping.points import SweepPoint
 
-RatioKind = Literal["series", "pairs"]
+RatioKind = Literal["series", "pairs", "schemes", "sizes"]
 
 _MAX_RATIOS = 12  # of each kind per table, evenly spaced
 # These change along with the size, the micro-batch size or the GPU type.
 _DEPENDENT_KEYS = {"batch.global", "parallelism.data", "parallelism.shard", "cluster.fabric"}
 _OTHER_JOB_KEYS = {"model.name", "device_step.time"}
+_SCHEME_KEYS = ("synchronization.", "training.library", "training.framework")
 
 
 class PublishedRun(NamedTuple):
@@ -42,15 +45,22 @@ class PublishedRun(NamedTuple):
 
 
 def find_ratios(file: ScoreFile) -> Iterator[tuple[RatioKind, PublishedRun, PublishedRun]]:
-    """Yield a table's series and pairs, each with the smaller run first."""
+    """Yield a table's ratios of all kinds, each with the smaller run first."""
     runs = sorted(_iter_runs(file), key=lambda run: run.plan.world_size)
     by_kind: dict[RatioKind, list[tuple[PublishedRun, PublishedRun]]] = defaultdict(list)
     for first, second in combinations(runs, 2):
         if kind := _classify(first, second):
             by_kind[kind].append((first, second))
+        is_same_job = all(key.startswith(_SCHEME_KEYS) for key in _find_changes(first, second))
+        if is_same_job and has_other_scheme(first.plan, second.plan):
+            yield "schemes", first, second
     for kind, ratios in by_kind.items():
         for first, second in ratios[:: ceil(len(ratios) / _MAX_RATIOS)]:
             yield kind, first, second
+    for second in runs:
+        jobs = (run for run in runs if run.plan.world_size > 1 and _is_same_job(run, second))
+        if (first := next(jobs, second)).plan.world_size <= second.plan.world_size / 2:
+            yield "sizes", first, second
 
 
 def _iter_runs(file: ScoreFile) -> Iterator[PublishedRun]:
@@ -65,12 +75,20 @@ def _iter_runs(file: ScoreFile) -> Iterator[PublishedRun]:
             yield PublishedRun(row, plan, settings)
 
 
-def _classify(first: PublishedRun, second: PublishedRun) -> RatioKind | None:
+def _find_changes(first: PublishedRun, second: PublishedRun) -> set[str]:
     one, other = first.settings, second.settings
     changed = {key for key in {*one, *other} if one.get(key) != other.get(key)}
-    chosen = changed - _DEPENDENT_KEYS or changed
+    return changed - _DEPENDENT_KEYS or changed
+
+
+def _is_same_job(first: PublishedRun, second: PublishedRun) -> bool:
+    return _find_changes(first, second) <= CLUSTER_SIZE_KEYS
+
+
+def _classify(first: PublishedRun, second: PublishedRun) -> RatioKind | None:
+    chosen = _find_changes(first, second)
     size_ratio = second.plan.world_size / first.plan.world_size
-    if size_ratio >= SERIES_SIZE_RATIO and chosen <= CLUSTER_SIZE_KEYS:
+    if size_ratio >= SERIES_SIZE_RATIO and _is_same_job(first, second):
         return "series"
     return "pairs" if size_ratio == len(chosen) == 1 and not chosen & _OTHER_JOB_KEYS else None
 
@@ -80,7 +98,7 @@ def predict_run(file: ScoreFile, run: PublishedRun) -> tuple[SweepPoint, float]:
     plan, quantity = resolve_plan(run.plan), timed_quantity(file, run.row)
     if not plan.is_run and (values := load_held_out_values().get(file.organisation)):
         plan = plan.with_profile(build_plan_profile(plan, values))
-    metrics = add_ranges(predict_metrics(plan, "analytical"), plan, [FABRIC])
+    metrics = add_ranges(predict_metrics(plan, "analytical"), plan, [FABRIC, HOST])
     assert quantity
     measured = run.row.measured[quantity]
     if quantity == "tokens_per_s_per_device":

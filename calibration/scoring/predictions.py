@@ -20,6 +20,7 @@ from rehearsal.simulator.planning.resolved_plan import ResolvedPlan
 from rehearsal.simulator.prediction.collective_benchmark.plan import CollectivePlan
 from rehearsal.simulator.prediction.collective_benchmark.result import predict_collective
 from rehearsal.simulator.prediction.freeze import build_plan_profile
+from rehearsal.simulator.prediction.intervals.host_range import run_time_range
 from rehearsal.simulator.prediction.intervals.published import Interval, step_interval
 from rehearsal.simulator.prediction.intervals.rollout import rollout_interval
 from rehearsal.simulator.prediction.peak_memory import find_step_peak
@@ -179,7 +180,10 @@ def predict_training(
     interval = None
     if has_interval:
         # The breakdown needs a full simulation, so it is computed only if the interval asks for it.
-        interval = step_interval(plan, job, lambda: (result or _simulate(plan, engine)).breakdown)
+        host_range = run_time_range(plan, result.breakdown) if result and plan.is_run else None
+        interval = step_interval(
+            plan, job, lambda: (result or _simulate(plan, engine)).breakdown, host_range
+        )
     return TrainingPrediction(
         step_time_s=step_time,
         ideal_time_s=hardware_flop(job) / peak_flop_rate(job),

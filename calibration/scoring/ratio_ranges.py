@@ -3,10 +3,11 @@
     python -m rehearsal.calibration.scoring.ratio_ranges
 
 writes `fits/ratios.json` in about one CPU minute. It prints `FITTED_WEIGHTS` of
-`analyses/ratio_range.py`, and the table of `docs/accuracy.md`.
+`analyses/ratio_range.py`, and the tables of `docs/accuracy.md`.
 
 The weights are a quantile regression: 95 % of the errors lie below the bound, with each ratio read
-in both directions. Series and pairs weigh the same, and so do the sources of each.
+in both directions. Series and pairs weigh the same, and so do the sources of each. Schemes and
+sizes are only scored.
 """
 
 from __future__ import annotations
@@ -15,9 +16,9 @@ import json
 import sys
 from collections import Counter
 from collections.abc import Iterator, Sequence
-from math import exp, inf
+from math import exp, expm1, inf
 from pathlib import Path
-from statistics import median
+from statistics import fmean, median
 from typing import NamedTuple, get_args
 
 import numpy as np
@@ -35,7 +36,7 @@ from rehearsal.simulator.process.atomic_write import write_text
 from rehearsal.topologies.units import Ratio
 
 RATIOS_FILE = FOLDS_FILE.with_name("ratios.json")
-FORMAT_VERSION = 1
+FORMAT_VERSION = 2
 
 
 class MeasuredRatio(NamedTuple):
@@ -45,6 +46,7 @@ class MeasuredRatio(NamedTuple):
         table: The name of their file, without its suffix.
         row_ids: The baseline, then the other run.
         error: The log of measured ÷ predicted ratio.
+        efficiency: The predicted throughput per GPU of the other run ÷ that of the baseline.
         slower, faster: The bounds on `error` and on its negative.
     """
 
@@ -53,6 +55,7 @@ class MeasuredRatio(NamedTuple):
     table: str
     row_ids: tuple[str, str]
     error: float
+    efficiency: Ratio
     slower: SlowdownBound
     faster: SlowdownBound
 
@@ -79,20 +82,28 @@ def measure_ratios(file: ScoreFile) -> Iterator[MeasuredRatio]:
         (baseline, baseline_error), (point, error) = (predictions[row_id] for row_id in row_ids)
         bounds = bound_slowdown(baseline, point), bound_slowdown(point, baseline)
         table = Path(file.path).stem
-        yield MeasuredRatio(kind, get_source(file), table, row_ids, error - baseline_error, *bounds)
+        old, new = (
+            p.measures.throughput / p.measures.devices for p in (baseline, point) if p.measures
+        )
+        figures = error - baseline_error, new / old
+        yield MeasuredRatio(kind, get_source(file), table, row_ids, *figures, *bounds)
 
 
 def fit_weights(ratios: Sequence[MeasuredRatio]) -> Differences:
     """Return the non-negative weights with the least pinball loss."""
-    sizes = [bound.differences for ratio in ratios for bound in (ratio.slower, ratio.faster)]
+    ratios = [ratio for ratio in ratios if ratio.kind in {"series", "pairs"}]
+    bounds = [bound for ratio in ratios for bound in (ratio.slower, ratio.faster)]
     errors = np.outer([ratio.error for ratio in ratios], (1, -1)).ravel()
+    # The weight of more GPUs need not cover what a shared fabric or a slow host explains.
+    explained = [bound.independent * bool(bound.differences.more_gpus) for bound in bounds]
+    errors = np.minimum(errors, np.sqrt((errors**2 - np.square(explained)).clip(0)))
     shares, num_sources = np.repeat(_list_shares(ratios), 2), len({r.source for r in ratios})
     # Half the conformal correction for so few sources, as in `shortest_interval`.
     level = (1 + COVERAGE_LEVEL) / 2 * (1 + 0.5 / num_sources)
     # The dual program has one constraint per weight, and the weights are its shadow prices.
     solution = linprog(
         -errors,
-        A_ub=np.transpose(sizes),
+        A_ub=np.transpose([bound.differences for bound in bounds]),
         b_ub=np.zeros(len(Differences._fields)),
         bounds=np.outer(shares, (level - 1, level)),
     )
@@ -113,7 +124,7 @@ def score_held_out(ratios: Sequence[MeasuredRatio]) -> dict[RatioKind, RangeScor
         for source in {ratio.source for ratio in ratios}
     }
     scores = {}
-    for kind in get_args(RatioKind):
+    for kind in (kind for kind in get_args(RatioKind) if any(r.kind == kind for r in ratios)):
         of_kind = [ratio for ratio in ratios if ratio.kind == kind]
         inside, widths = 0.0, []
         for ratio, share in zip(of_kind, _list_shares(of_kind), strict=True):
@@ -141,8 +152,8 @@ def load_ratios() -> list[MeasuredRatio]:
     ratios = []
     for *fields, slower, faster in json.loads(RATIOS_FILE.read_text("utf-8"))["ratios"]:
         bounds = (
-            SlowdownBound(Differences(*sizes), independent, inf if limit is None else limit)
-            for sizes, independent, limit in (slower, faster)
+            SlowdownBound(Differences(*sizes), independent, inf if limit is None else limit, floor)
+            for sizes, independent, limit, floor in (slower, faster)
         )
         ratios.append(MeasuredRatio(*fields, *bounds))
     return ratios
@@ -158,12 +169,33 @@ def format_ranges_table(ratios: Sequence[MeasuredRatio]) -> str:
     return "\n".join(lines) + "\n"
 
 
+def format_scaling_table(ratios: Sequence[MeasuredRatio]) -> str:
+    """Format the error of scaling, and how many sizes exceed each end of their range."""
+    sizes = [ratio for ratio in ratios if ratio.kind == "sizes"]
+    tables = [[r for r in sizes if r.table == table] for table in {r.table for r in sizes}]
+    shares = {
+        "error": median(fmean(abs(expm1(r.error)) for r in rows) for rows in tables),
+        "error of perfect scaling": median(
+            fmean(abs(exp(r.error) / r.efficiency - 1) for r in rows) for rows in tables
+        ),
+        "above the range": fmean(-r.error > r.faster.evaluate() for r in sizes),
+        "below it": fmean(r.error > r.slower.evaluate() for r in sizes),
+    }
+    width = median(exp(r.slower.evaluate() + r.faster.evaluate()) for r in sizes)
+    cells = {"sizes": str(len(sizes)), "tables": str(len(tables))}
+    cells |= {name: f"{100 * share:.1f} %" for name, share in shares.items()}
+    cells["median high ÷ low"] = f"{width:.2f}"
+    rows = cells, ["---"] * len(cells), cells.values()
+    return "".join(f"| {' | '.join(row)} |\n" for row in rows)
+
+
 def main() -> None:
     """Write the ratios file, and print the weights and their held-out scores."""
     files = [file for file in read_score_files([PUBLISHED_DIR]) if not file.composed]
     save_ratios([ratio for file in files for ratio in measure_ratios(file)])
     ratios = load_ratios()
     sys.stdout.write(f"FITTED_WEIGHTS = {fit_weights(ratios)}\n\n{format_ranges_table(ratios)}")
+    sys.stdout.write(f"\n{format_scaling_table(ratios)}")
 
 
 if __name__ == "__main__":

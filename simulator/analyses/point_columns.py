@@ -228,7 +228,7 @@ def list_step_columns(*peers: Sequence[SweepPoint]) -> list[PointColumn]:
             "efficiency",
             None if has_one_size else "efficiency",
             lambda point: baselines.compare(point)[1],
-            _format_percent,
+            "{:.0%}".format,
             role="answer",
         ),
         *_list_range_columns(

@@ -11,9 +11,10 @@ from __future__ import annotations
 from collections.abc import Iterable
 from dataclasses import astuple
 from math import exp, fsum, hypot, inf, isclose, log, log2, sqrt
-from operator import attrgetter
+from operator import attrgetter, itemgetter, truediv
 from typing import Literal, NamedTuple
 
+from rehearsal.simulator.planning.plan import Plan
 from rehearsal.simulator.prediction.sweeping.points import PointMetrics, SweepPoint
 from rehearsal.topologies.kernel_rates.references import measured_vendor
 from rehearsal.topologies.units import Ratio
@@ -38,6 +39,7 @@ _get_layout = attrgetter(
         for key in ("pipeline", "schedule", "zero", "shard", "expert_neighbours")
     ),
 )
+_get_scheme = attrgetter("scheme", "servers", "whole_variables")
 _get_random_graph = attrgetter(
     "cluster.nodes",
     "cluster.sites",
@@ -47,6 +49,9 @@ _get_random_graph = attrgetter(
 _Z_SCORE = 1.645  # of each end of a 90 % range
 # Assumed. Only three tables compare vendors, and first scores on other vendors were far worse.
 _OTHER_HARDWARE_ERROR = log(1.5)
+# Fitted to the table on which schemes are predicted worst, AutoDist's (petuum/autodist).
+_SCHEME_ERROR, _SCHEME_OVERHEAD_ERROR = 0.1, 1.4
+_MIN_SCALING_GAIN = 0.02  # fitted; 6 to 10 % of published sizes scale better than linearly
 _MIN_NOTED_SLOWDOWN: Ratio = 1.25  # about the fitted error of a change in size
 _ROUNDING_ERROR: Ratio = 5e-4  # below the precision of the output
 
@@ -101,12 +106,12 @@ class Differences(NamedTuple):
 
 # Source: `python -m rehearsal.calibration.scoring.ratio_ranges`.
 FITTED_WEIGHTS = Differences(
-    overhead=0.169,
-    more_gpus=0.31,
-    fewer_gpus=0.04,
-    other_network=0.43,
-    other_layout=0.118,
-    other_kernels=0.223,
+    overhead=0.15,
+    more_gpus=0.278,
+    fewer_gpus=0.043,
+    other_network=0.442,
+    other_layout=0.119,
+    other_kernels=0.227,
     other_gpu=0.364,
 )
 
@@ -115,19 +120,22 @@ class SlowdownBound(NamedTuple):
     """The terms of the bound on the log of measured ÷ predicted time, relative to a baseline.
 
     Fields:
-        independent: The errors that are not fitted, added in quadrature: a shared fabric, hardware
-            without measurements, the draw of a random topology, and the noise of a simulated run.
+        independent: The errors without a weight, added in quadrature: a shared fabric, another
+            scheme, unmeasured GPUs and hosts, a random topology's draw, and a run's noise.
         limit: The most that is physically plausible, unless `independent` alone exceeds it.
+        floor: The least bound between two sizes, which follows from the predicted loss.
     """
 
     differences: Differences
     independent: float = 0.0
     limit: float = inf
+    floor: float = 0.0
 
     def evaluate(self, weights: Differences = FITTED_WEIGHTS) -> float:
         """Return the bound for the given weight of each difference."""
         fitted = sum(weight * size for weight, size in zip(weights, self.differences, strict=True))
-        return min(hypot(fitted, self.independent), max(self.limit, self.independent))
+        bound = min(hypot(fitted, self.independent), max(self.limit, self.independent))
+        return max(bound, self.floor)
 
 
 def error_range(baseline: SweepPoint, point: SweepPoint) -> Range:
@@ -163,6 +171,13 @@ def list_fabric_notes(points: Iterable[SweepPoint]) -> list[str]:
     return [note] if slowdown > _MIN_NOTED_SLOWDOWN else []
 
 
+def describe_low_end(baseline: SweepPoint, point: SweepPoint) -> list[str]:
+    """Name what makes up at least half of the low end of a speedup's range, in quadrature."""
+    name, slowdown = max(_find_site_slowdowns(baseline, point).items(), key=itemgetter(1))
+    is_main = sqrt(2) * slowdown > bound_slowdown(baseline, point).evaluate()
+    return [f"The low end allows for {name}."] * is_main
+
+
 def bound_slowdown(baseline: SweepPoint, point: SweepPoint) -> SlowdownBound:
     """Return the terms that bound how much slower than predicted `point` is than `baseline`."""
     before, after = baseline.measures, point.measures
@@ -180,8 +195,10 @@ def bound_slowdown(baseline: SweepPoint, point: SweepPoint) -> SlowdownBound:
         other_gpu=float(change in {"gpu", "unmeasured gpu"}),
     )
     independent = [
-        max(0.0, log(_get_fabric_slowdown(point) / _get_fabric_slowdown(baseline))),
+        *_find_site_slowdowns(baseline, point).values(),
         _OTHER_HARDWARE_ERROR * (change == "unmeasured gpu"),
+        (_SCHEME_ERROR + _SCHEME_OVERHEAD_ERROR * overhead)
+        * has_other_scheme(baseline.plan, point.plan),
         log(_find_draw_slowdown(baseline, point)),
     ]
     if before.step_time_s != after.step_time_s:  # equal steps have the same noise
@@ -189,11 +206,31 @@ def bound_slowdown(baseline: SweepPoint, point: SweepPoint) -> SlowdownBound:
             _Z_SCORE * (metrics.standard_error_s or 0.0) / metrics.step_time_s
             for metrics in (before, after)
         ]
-    # With the same kernels, added overhead at best costs nothing. An error therefore makes neither
-    # scaling superlinear nor a slower network faster.
+    # With the same kernels, added overhead at best costs nothing. An error therefore does not make
+    # a slower network faster, and only the floor lets scaling be superlinear.
     lead = log(after.samples_per_s / after.devices * before.devices / before.samples_per_s)
     is_limited = change is None and doublings <= 0 <= lead
-    return SlowdownBound(differences, hypot(*independent), lead if is_limited else inf)
+    if change:  # other kernels do other work, so only the overhead counts as a loss
+        lead = log(after.share("compute_s") / before.share("compute_s"))
+    # A predicted loss of efficiency may be twice as large, or half as large.
+    floor = max(-lead, 0) if doublings > 0 else _MIN_SCALING_GAIN + max(lead, 0) / 2
+    limit = lead if is_limited else inf
+    return SlowdownBound(differences, hypot(*independent), limit, floor if doublings else 0.0)
+
+
+def has_other_scheme(*plans: Plan | None) -> bool:
+    """Return whether plans differ in their scheme, or in how servers share the parameters."""
+    return len({_get_scheme(plan.synchronization) for plan in plans if plan}) > 1
+
+
+def _find_site_slowdowns(baseline: SweepPoint, point: SweepPoint) -> dict[str, float]:
+    """Return the log of how much each unknown of a site slows `point` against `baseline`."""
+    before, after = ((p.measures and p.measures.host_ratios) or () for p in (baseline, point))
+    fabric = _get_fabric_slowdown(point) / _get_fabric_slowdown(baseline)
+    return {
+        "a shared fabric": log(max(1, fabric)),
+        "hosts whose TCP or PCIe rate is unmeasured": log(max([1, *map(truediv, after, before)])),
+    }
 
 
 def _find_draw_slowdown(baseline: SweepPoint, point: SweepPoint) -> Ratio:

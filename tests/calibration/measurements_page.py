@@ -9,7 +9,11 @@ import rehearsal
 from rehearsal.calibration.fitting.after_calibration import format_error_table
 from rehearsal.calibration.scoring.calibrated_errors import load_calibrated_errors
 from rehearsal.calibration.scoring.intervals import format_intervals_table
-from rehearsal.calibration.scoring.ratio_ranges import format_ranges_table, load_ratios
+from rehearsal.calibration.scoring.ratio_ranges import (
+    format_ranges_table,
+    format_scaling_table,
+    load_ratios,
+)
 
 MEASUREMENTS_PAGE = Path(__file__).parents[2] / "docs" / "measurements.md"
 ACCURACY_PAGE = MEASUREMENTS_PAGE.with_name("accuracy.md")
@@ -61,6 +65,7 @@ def write_accuracy_pages():
     for table in (
         format_intervals_table(),
         format_ranges_table(load_ratios()),
+        format_scaling_table(load_ratios()),
         format_error_table(load_calibrated_errors()),
     ):
         accuracy = replace_table(accuracy, table)

@@ -1,6 +1,8 @@
 """The fit of the range of a ratio to published series and pairs."""
 
+from math import log
 from pathlib import Path
+from statistics import fmean, median
 
 import pytest
 
@@ -10,6 +12,7 @@ from rehearsal.calibration.scoring.ratio_ranges import (
     MeasuredRatio,
     fit_weights,
     format_ranges_table,
+    format_scaling_table,
     load_ratios,
     measure_ratios,
     score_held_out,
@@ -23,7 +26,7 @@ NO_DIFFERENCES = Differences(*[0] * len(Differences._fields))
 def make_ratio(source, error, kind="series"):
     slower, faster = (NO_DIFFERENCES._replace(**{key: 1}) for key in ("more_gpus", "fewer_gpus"))
     bounds = SlowdownBound(slower), SlowdownBound(faster)
-    return MeasuredRatio(kind, source, "table", ("a", "b"), error, *bounds)
+    return MeasuredRatio(kind, source, "table", ("a", "b"), error, 1.0, *bounds)
 
 
 def test_weights_are_the_quantiles_of_each_side():
@@ -49,7 +52,15 @@ def test_weights_are_those_of_the_stored_ratios():
 @pytest.mark.gate
 def test_manual_states_the_held_out_scores():
     page = Path(__file__).parents[2] / "docs" / "accuracy.md"
-    assert format_ranges_table(load_ratios()) in page.read_text("utf-8"), REGENERATE_HINT
+    for format_table in (format_ranges_table, format_scaling_table):
+        assert format_table(load_ratios()) in page.read_text("utf-8"), REGENERATE_HINT
+
+
+def test_each_end_of_a_scaling_range_is_exceeded_by_at_most_8_percent_of_the_sizes():
+    sizes = [ratio for ratio in load_ratios() if ratio.kind == "sizes"]
+    assert fmean(-each.error > each.faster.evaluate() for each in sizes) <= 0.08
+    assert fmean(each.error > each.slower.evaluate() for each in sizes) <= 0.08
+    assert median(each.slower.evaluate() + each.faster.evaluate() for each in sizes) <= log(1.5)
 
 
 @pytest.mark.slow

@@ -15,6 +15,7 @@ from rehearsal.simulator.prediction.sweeping import cache, executor, point_evalu
 from rehearsal.simulator.prediction.sweeping.point_ranges import (
     DRAWS,
     FABRIC,
+    HOST,
     INTERVAL,
     NOISE,
     reading_at_once,
@@ -69,9 +70,9 @@ def test_json_after_text_computes_only_what_the_cache_lacks(work, tmp_path):
     assert work[INTERVAL] <= 1
     assert work[FABRIC] <= 2
     completed = run_scale(tmp_path, build_plan(), *OVER, "--json")
-    assert work == {"point": 4, INTERVAL: 4, FABRIC: 4}
+    assert work == {"point": 4, HOST: 4, INTERVAL: 4, FABRIC: 4}
     assert run_scale(tmp_path, build_plan(), *OVER, "--json") == completed
-    assert work == {"point": 4, INTERVAL: 4, FABRIC: 4}
+    assert work == {"point": 4, HOST: 4, INTERVAL: 4, FABRIC: 4}
     assert run_scale(tmp_path, build_plan(), *OVER, "--json", "--fresh") == completed
 
 
@@ -133,7 +134,7 @@ def test_a_range_of_changed_files_is_not_cached_for_the_old_ones(work, tmp_path)
 def test_points_that_differ_in_an_ignored_key_share_a_prediction(work):
     sweep = scale(build_plan(), {"scheme": ["all-reduce"], "period": [2, 4, 8]})
     assert [row["synchronization.period"] for row in sweep.rows] == [2, 4, 8]
-    assert work == {"point": 1, INTERVAL: 1, FABRIC: 1}
+    assert work == {"point": 1, HOST: 1, INTERVAL: 1, FABRIC: 1}
 
 
 @pytest.mark.slow

@@ -19,6 +19,7 @@ GPT = Plan.load(ROOT / "plans" / "gpt-175b-512gpu.toml").replace(
     {"cluster.nodes": 2, "parallelism.pipeline": 1, "batch.global": 4}
 )
 MEASURED_STEP = {"device_step.time": "100 ms"}
+MEASURED_TCP = {"network.link": "ethernet-100", "network.bus_bandwidth": {"2": "3 GB/s"}}
 ALEXNET = Plan.from_mapping(
     {
         "model": {"name": "alexnet"},
@@ -31,7 +32,7 @@ INTERVAL_KIND_CASES = [
     ("dense", GPT, {}),
     ("dense", GPT, {"cluster.device": "h200-sxm-141gb", "cluster.fabric": "nvlink-4"}),
     ("unmeasured-device", GPT, {"cluster.device": "v100-sxm2-32gb"}),
-    ("unmeasured-device", GPT, {"cluster.network.link": "ethernet-100"}),
+    ("unmeasured-device", GPT, MEASURED_TCP),
     ("other-vendor", GPT, {"cluster.device": "mi300x", "cluster.fabric": "xgmi-mi300x"}),
     ("other-hardware", ALEXNET, {"cluster.device": "a100-sxm4-80gb"}),
     ("early-device", ALEXNET, {"cluster.device": "k80", "cluster.devices_per_node": 1}),
@@ -107,7 +108,7 @@ def test_pcie_interval_narrows_to_its_regime_once_the_link_is_fitted(tmp_path):
 def test_measured_step_interval_widens_with_exposed_communication():
     plan = ALEXNET.replace({**MEASURED_STEP, "cluster.devices_per_node": 1, "batch.global": 64})
     widths = []
-    for link in ("alone", "ethernet-100", "ethernet-25", "ethernet-10", "ethernet-1"):
+    for link in ("alone", "roce-100", "roce-40", "roce-25", "roce-10"):
         nodes = {"cluster.nodes": 2, "cluster.network.link": link}
         overrides = {"batch.global": 32} if link == "alone" else nodes
         result = simulate(plan.replace(overrides), engine="analytical")

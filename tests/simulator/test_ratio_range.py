@@ -4,6 +4,7 @@ import csv
 import io
 import json
 import re
+from math import exp
 
 import pytest
 
@@ -35,15 +36,69 @@ def scaling():
     return sweep(FSDP, {"cluster.nodes": [1, 16, 128]}, weak=True)
 
 
-def test_efficiency_reaches_further_down_than_up_and_never_above_linear(scaling):
+def test_efficiency_reaches_further_down_than_up_and_may_exceed_linear(scaling):
     baseline, *rows = scaling.rows
     assert [baseline[end] for end in ENDS] == [1, 1, 1, 1]
     for row in rows:
         low, efficiency, high = (row[f"efficiency{end}"] for end in ("_low", "", "_high"))
-        assert 0 < low < efficiency < high <= 1 + 1e-12
+        assert 0 < low < efficiency
+        assert high == pytest.approx(efficiency**0.5 * exp(0.02), rel=0.005)
         assert efficiency - low > high - efficiency
         assert row["speedup_low"] == pytest.approx(low * row["devices"] / 8)
         assert row["speedup_high"] == pytest.approx(high * row["devices"] / 8)
+
+
+def test_a_large_loss_may_be_twice_or_half_as_large():
+    over = {"cluster.nodes": [1, 2]}
+    row = sweep(FSDP, over, {"cluster.network.link": "roce-10"}, weak=True).rows[-1]
+    efficiency = row["efficiency"]
+    assert efficiency < 0.3
+    assert row["efficiency_low"] == pytest.approx(efficiency**2)
+    assert row["efficiency_high"] == pytest.approx(efficiency**0.5 * exp(0.02))
+
+
+def test_table_gives_whole_per_cent_with_the_range(scaling):
+    row = scaling.rows[-1]
+    cells = "{efficiency:.0%} {efficiency_low:.0%} … {efficiency_high:.0%}".format(**row)
+    assert cells in " ".join(scaling.text().split())
+    assert cells.split(" ", 1)[1] in scaling._repr_html_()
+
+
+def test_table_of_several_keys_gives_each_efficiency_its_range():
+    over = {"cluster.nodes": [1, 128], "batch.micro": [1], "parallelism.prefetch": [1, 2]}
+    result = sweep(FSDP, over, weak=True, show="efficiency")
+    row = result.rows[-1]
+    ends = "…".join(f"{100 * row[end]:.0f}" for end in ENDS[2:])
+    assert f"{row['efficiency']:.0%} ({ends})" in result.text()
+    assert "shared fabric" in result.answer
+
+
+def test_conclusion_names_the_fabric_only_if_it_sets_the_low_end(scaling):
+    assert "shared fabric" in scaling.answer
+    assert "shared fabric" not in sweep(FSDP, {"cluster.nodes": [1, 2]}, weak=True).answer
+
+
+@pytest.mark.slow
+def test_a_curve_of_efficiency_has_a_band_for_its_range():
+    result = sweep(FSDP, {"cluster.nodes": [1, 16]}, weak=True, show="efficiency")
+    (band,) = result.plot().axes[0].collections
+    ends = sorted({y for x, y in band.get_paths()[0].vertices if x == 16})
+    assert ends == pytest.approx([100 * result.rows[-1][end] for end in ENDS[2:]])
+
+
+def test_range_between_schemes_holds_autodists_measurement():
+    """On four nodes, AutoDist measured one server within 10 % of Horovod."""
+    cluster = {"device": "t4", "nodes": 4, "gpus_per_node": 4, "network": {"link": "ethernet-50"}}
+    plan = {"model": {"name": "resnet101"}, "batch": {"global": 512, "micro": 32}}
+    ring = Plan.from_mapping(
+        plan | {"cluster": cluster, "training": {"library": "horovod", "precision": "fp32"}}
+    )
+    servers = ring.replace(
+        {"training.library": "tensorflow", "synchronization.scheme": "parameter-server"}
+        | {"synchronization.servers": 1, "synchronization.whole_variables": True}
+    )
+    data = compare(ring, servers, "analytical").to_json()
+    assert data["speedup_low"] < 0.94 < data["speedup_high"]
 
 
 def test_range_reaches_a_shared_fabric_unless_the_plan_states_its_own(scaling):

@@ -1,4 +1,4 @@
-"""The conclusion of a sweep: one or two sentences whose figures are in its table."""
+"""The conclusion of a sweep: a few sentences whose figures are in its table."""
 
 from __future__ import annotations
 
@@ -9,7 +9,12 @@ from operator import attrgetter
 from statistics import fmean
 from typing import Any
 
-from rehearsal.simulator.analyses.ratio_range import error_range, format_ratio, format_uncertainty
+from rehearsal.simulator.analyses.ratio_range import (
+    describe_low_end,
+    error_range,
+    format_ratio,
+    format_uncertainty,
+)
 from rehearsal.simulator.analyses.scaling.quantities import (
     RUN_QUANTITIES,
     SPEEDS,
@@ -68,11 +73,14 @@ def describe_best(grid: SweepGrid, quantity: Quantity, best: Position) -> list[s
         claim = f"{quantity.best} with {winner}: {value}"
     else:
         claim = f"{value}, within {100 * TIE_TOLERANCE:g} % for every setting" if axes else value
+    causes = []
     if size and quantity.name in SPEEDS:
         line = grid.get_line(size, best)
+        if quantity.name in {"speedup", "efficiency"}:
+            causes = describe_low_end(fastest_per_size(line.values())[0][0], point)
         if limit := _find_final_limit([*line.values()]):
             claim += f", but scaling stops paying beyond {_name_size(size, line, limit.before)}"
-    return [f"{subject} {quantity.name} is {claim}.", *filter(None, [comparison])]
+    return [f"{subject} {quantity.name} is {claim}.", *causes, *filter(None, [comparison])]
 
 
 def describe_scaling(grid: SweepGrid) -> list[str]:
@@ -101,9 +109,10 @@ def describe_scaling(grid: SweepGrid) -> list[str]:
     else:
         sentence = f"It scales to {after}, with {gain} of {before}{ends}."
     efficiency = shown.gain * (shown.before.devices or 0) / (shown.after.devices or 1)
+    sentences = [sentence, *describe_low_end(shown.before, shown.after)]
     if efficiency >= _MAX_NOTED_EFFICIENCY:
-        return [sentence]
-    return [sentence, f"The largest loss comes from {_LOSS_NAMES[shown.bottleneck]}."]
+        return sentences
+    return [*sentences, f"The largest loss comes from {_LOSS_NAMES[shown.bottleneck]}."]
 
 
 def _get_fixed_axis(grid: SweepGrid, quantity: Quantity) -> SweepAxis | None:
@@ -167,7 +176,8 @@ def _describe_rival(
         if name != label:
             name, start = label, f"What matters most is {axis.name}: "
     clause, ends = _compare_points(quantity, point, line[label], name)
-    return f"{start}{clause if start else clause[0].upper() + clause[1:]}{ends}.", bool(ends)
+    sentence = f"{start}{clause if start else clause[0].upper() + clause[1:]}{ends}."
+    return " ".join([sentence, *(describe_low_end(line[label], point) if ends else ())]), bool(ends)
 
 
 def _compare_points(quantity: Quantity, best: Any, rival: Any, name: str) -> tuple[str, str]:

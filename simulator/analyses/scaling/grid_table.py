@@ -27,7 +27,14 @@ def format_cell(quantity: Quantity, point: Any) -> str:
         return f"OOM, {MEMORY.format_cell(point)}" if quantity.column is MEMORY else "OOM"
     if not point.is_feasible:
         return str(point.status)
-    return quantity.column.format_cell(point) + CLOSE_MARK * is_close_to_oom(point)
+    cell = quantity.column.format_cell(point)
+    if (
+        quantity.name == "efficiency"
+        and (ends := quantity.get_interval(point))
+        and ends[0] < ends[1]
+    ):
+        cell += f" ({100 * ends[0]:.0f}…{100 * ends[1]:.0f})"
+    return cell + CLOSE_MARK * is_close_to_oom(point)
 
 
 def is_close_to_oom(point: Any) -> bool:

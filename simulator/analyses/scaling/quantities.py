@@ -73,14 +73,14 @@ def list_quantities(scalings: Sequence[ScalingData]) -> dict[str, Quantity]:
 
     def declare_ratio(name: str, index: int, spec: str) -> Quantity:
         column: Column[Any] = Column(None, name, lambda p: baselines.compare(p)[index], spec.format)
-        return Quantity(name, column, "highest")
+        return Quantity(name, column, "highest", lambda p: baselines.estimate_ranges(p)[index])
 
     step_interval = attrgetter("measures.interval_s")
     return {
         "step_time": Quantity("step time", columns.STEP_TIME, "lowest", step_interval),
         "throughput": Quantity("throughput", rate, "highest", get_rate_interval),
         "speedup": declare_ratio("speedup", 0, "{:.2f}"),
-        "efficiency": declare_ratio("efficiency", 1, "{:.1%}"),
+        "efficiency": declare_ratio("efficiency", 1, "{:.0%}"),
         "mfu": Quantity("MFU", columns.MFU, "highest"),
         "communication": Quantity("exposed communication", columns.COMMUNICATION_SHARE),
         "traffic": Quantity("traffic per GPU", BYTES_SENT),

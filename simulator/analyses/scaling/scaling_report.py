@@ -9,6 +9,7 @@ from typing import TYPE_CHECKING
 
 from rehearsal.simulator.analyses import point_columns as columns
 from rehearsal.simulator.analyses.learn_command import format_step_warning
+from rehearsal.simulator.analyses.ratio_range import RANGE_HEADING
 from rehearsal.simulator.analyses.scaling import exchange_columns
 from rehearsal.simulator.analyses.scaling.conclusion import describe_scaling, find_best
 from rehearsal.simulator.analyses.scaling.differing_defaults import list_sweep_defaults
@@ -16,6 +17,7 @@ from rehearsal.simulator.analyses.scaling.grid_table import CLOSE_MARK, is_close
 from rehearsal.simulator.analyses.scaling.quantities import (
     RUN_QUANTITIES,
     SPEEDS,
+    Quantity,
     choose_quantity,
     list_quantities,
 )
@@ -47,7 +49,13 @@ from rehearsal.simulator.prediction.intervals.draw_range import (
     describe_draws,
     list_other_draws,
 )
-from rehearsal.simulator.prediction.sweeping.point_ranges import ALGORITHM, complete_ranges
+from rehearsal.simulator.prediction.sweeping.point_ranges import (
+    ALGORITHM,
+    DRAWS,
+    FABRIC,
+    HOST,
+    complete_ranges,
+)
 from rehearsal.simulator.prediction.sweeping.points import (
     SweepPoint,
     are_comparable,
@@ -120,6 +128,8 @@ def build_scaling_report(
     view = build_view(scalings, has_energy=has_energy)
     if explain:
         complete_ranges([*view.grid.points.values()])
+    elif view.grid.size_axis and (len(view.grid.axes) == 1 or view.quantity.name == "efficiency"):
+        complete_ranges([*view.grid.points.values()], [HOST, FABRIC, DRAWS])  # of the efficiency
     figures = _list_columns(scalings, view, has_energy=has_energy, explain=explain)
     has_rows = explain or len(view.grid.axes) < 2
     defaults = list_sweep_defaults(scalings, _CHOICE_HEADINGS if has_rows else ())
@@ -161,6 +171,9 @@ def _list_columns(
     names += ["efficiency" if has_sizes else "speedup", "communication", "memory"]
     names += RUN_QUANTITIES[: None if has_energy else -1] if has_run else ()
     figures += [replace(quantities[name].column, role="figure", is_optional=True) for name in names]
+    if has_sizes:
+        index = [figure.heading for figure in figures].index("efficiency") + 1
+        figures.insert(index, _declare_range(quantities["efficiency"]))
     if any(point.status == "out_of_memory" for point in points):
         figures.append(replace(columns.MEMORY, role="answer", priority=None))
     figures += [columns.BUBBLE_SHARE, columns.RESCALED_STEP, columns.RELATIVE_ERROR]
@@ -177,6 +190,16 @@ def _list_algorithm_columns(view: SweepView) -> list[columns.PointColumn]:
     library, fastest = exchange_columns.ALGORITHM_TIMES
     others = (fastest if point.plan.training.library else library for point in gaps)
     return [replace(column, priority=15) for column in dict.fromkeys(others)]
+
+
+def _declare_range(ratio: Quantity) -> columns.PointColumn:
+    return Column(
+        None,
+        RANGE_HEADING,
+        ratio.get_interval,
+        lambda ends: columns.format_interval(ends, ratio.column.format) * (ends.low < ends.high),
+        is_optional=True,
+    )
 
 
 def _declare_choice(key: str) -> columns.PointColumn:

@@ -26,6 +26,7 @@ from rehearsal.simulator.analyses.plot_elements import (
     draw_step_bars,
 )
 from rehearsal.simulator.analyses.point_columns import INTERVAL_HEADING
+from rehearsal.simulator.analyses.ratio_range import RANGE_HEADING
 from rehearsal.simulator.analyses.scaling.grid_table import build_grid_table, format_cell, list_rows
 from rehearsal.simulator.analyses.scaling.quantities import Quantity
 from rehearsal.simulator.analyses.scaling.sweep_axes import Position, SweepAxis, SweepGrid
@@ -158,7 +159,10 @@ def _draw_curve(
     if len(bounds) > 1:
         low, high = zip(*bounds.values(), strict=True)
         axes.fill_between([*bounds], low, high, color=style["color"], alpha=0.13, linewidth=0)
-        legend[INTERVAL_HEADING] = Patch(color=MUTED_COLOUR, alpha=0.3)
+        is_ratio = quantity.name.startswith(("efficiency", "speedup"))
+        legend[RANGE_HEADING if is_ratio else INTERVAL_HEADING] = Patch(
+            color=MUTED_COLOUR, alpha=0.3
+        )
     for x, point in points.items():
         if point.status == "out_of_memory" and (y := quantity.column.get(point)) is not None:
             axes.plot(x, y, **style | _OOM_STYLE)

@@ -22,12 +22,10 @@ def iter_tcp_window(*plans: Plan | CollectivePlan | None) -> Iterator[Assumption
         if not (plan and network) or network.sockets or plan.cluster.nodes == 1:
             continue
         cluster = plan.build_cluster()
-        link, profile = (
-            cluster.network,
-            load_profile(plan.cluster.profile or cluster.device.profile),
-        )
-        latency = _find_longest_latency(plan) if link.uses_sockets else 0.0
-        if connection_bandwidth(link, profile, latency) < link.socket_rate:
+        if not (link := cluster.network).uses_sockets:
+            continue
+        profile = load_profile(plan.cluster.profile or cluster.device.profile)
+        if connection_bandwidth(link, profile, _find_longest_latency(plan)) < link.socket_rate:
             window = f"a TCP window of {format_memory(link.send_buffer, 1)} per round trip"
             yield Assumption(_KEY, 1, "hardware", f"one socket per connection: {window}")
             return

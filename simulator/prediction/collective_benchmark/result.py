@@ -18,7 +18,14 @@ from rehearsal.simulator.prediction.collective_benchmark.non_blocking_prediction
 )
 from rehearsal.simulator.prediction.collective_benchmark.plan import CollectivePlan
 from rehearsal.simulator.prediction.intervals.draw_range import cover_draws, list_other_draws
-from rehearsal.simulator.prediction.intervals.published import Interval, collective_interval
+from rehearsal.simulator.prediction.intervals.host_range import (
+    NO_RANGE,
+    pcie_time_range,
+    tcp_time_range,
+    vary_host,
+)
+from rehearsal.simulator.prediction.intervals.kinds import collective_kind
+from rehearsal.simulator.prediction.intervals.published import Interval, compose_interval, published
 from rehearsal.simulator.prediction.intervals.shared_fabric import shared_fabric_variant
 from rehearsal.simulator.prediction.results.slow_cable import SlowCable, find_slow_cable
 from rehearsal.simulator.pricing.profile_layers import with_measured_links
@@ -76,7 +83,17 @@ class CollectiveResult:
             slowdown = shared.time_s / self.time_s
         others = (plan.replace(draw) for draw in list_other_draws(plan.cluster) if self.time_s)
         ratios = [predict_collective(other, self.profile).time_s / self.time_s for other in others]
-        return cover_draws(collective_interval(cluster, self.profile, slowdown), ratios)
+        host_range = pcie_time_range(cluster, self.profile)
+        if (tcp := tcp_time_range(cluster, self.profile)) != NO_RANGE and self.time_s:
+            host_range = vary_host(
+                lambda profile: predict_collective(plan, profile).time_s,
+                self.profile,
+                host_range,
+                tcp,
+            )
+        base = published().intervals[collective_kind(cluster.num_nodes)]
+        interval = compose_interval(base, host_range=host_range, shared_fabric=slowdown)
+        return cover_draws(interval, ratios)
 
     @property
     def library_time_s(self) -> Seconds | None:

@@ -16,16 +16,16 @@ from typing import TYPE_CHECKING, Any
 from rehearsal.simulator.planning.resolved_plan import ResolvedPlan
 from rehearsal.simulator.planning.specs.expert_shard import assumes_real_router
 from rehearsal.simulator.prediction.intervals.calibration_narrowing import get_calibration_runs
+from rehearsal.simulator.prediction.intervals.host_range import (
+    NO_RANGE,
+    HostRange,
+    find_transfer_ranges,
+    step_time_range,
+)
 from rehearsal.simulator.prediction.intervals.kinds import (
     IntervalKind,
     ProfilesByFamily,
     classify_prediction,
-    collective_kind,
-)
-from rehearsal.simulator.prediction.intervals.pcie_range import (
-    NO_RANGE,
-    step_time_range,
-    transfer_time_range,
 )
 from rehearsal.simulator.prediction.intervals.router_range import router_time_range
 from rehearsal.simulator.prediction.intervals.scenarios import calibrated_bounds
@@ -33,8 +33,6 @@ from rehearsal.simulator.prediction.intervals.workload_categories import (
     has_workload_category,
 )
 from rehearsal.simulator.pricing.scheduled_plan import ScheduledPlan
-from rehearsal.topologies.hardware import Cluster
-from rehearsal.topologies.profile import Profile
 from rehearsal.topologies.units import Ratio, Seconds
 
 if TYPE_CHECKING:
@@ -54,7 +52,7 @@ class Interval:
         low, high: Bounds on measured ÷ predicted - 1.
         is_measured: Whether the interval is based on measurements of similar plans.
         widening: Width relative to a step without exposed communication.
-        host_range: The time on a fast and on a slow PCIe host ÷ the predicted time. The bounds
+        host_range: The time on a fast and on a slow host ÷ the predicted time. The bounds
             include this range.
         shared_fabric: The time on a shared fabric ÷ the predicted time, if the upper bound must
             reach it; otherwise 1.
@@ -154,7 +152,7 @@ def compose_interval(
 ) -> Interval:
     """Return the interval of one prediction, from the `base` interval of its kind.
 
-    The bounds are first multiplied by `widening`. The spreads between PCIe hosts and between
+    The bounds are first multiplied by `widening`. The spreads between hosts and between
     routers are independent of other errors, so `add_spread` then adds both. Last, the upper bound
     is raised to `shared_fabric`.
     """
@@ -180,7 +178,10 @@ def add_spread(interval: Interval, spread: tuple[Ratio, Ratio]) -> Interval:
 
 
 def step_interval(
-    plan: ResolvedPlan, job: ScheduledPlan, get_breakdown: Callable[[], Breakdown]
+    plan: ResolvedPlan,
+    job: ScheduledPlan,
+    get_breakdown: Callable[[], Breakdown],
+    host_range: HostRange | None = None,
 ) -> Interval:
     """Return the prediction interval of a step.
 
@@ -188,24 +189,24 @@ def step_interval(
         plan: The whole plan, even in an asynchronous run.
         job: The simulated job, which is one worker's in an asynchronous run.
         get_breakdown: Called only if the width depends on the time breakdown.
+        host_range: The range of the step time over hosts, if it is known.
     """
     interval = _base_interval(plan, job)
     if doubling_fraction := published().twice_at.get(interval.kind):
         widening = widening_factor(doubling_fraction, get_breakdown())
         interval = compose_interval(interval, widening=widening)
     if plan.is_run:
-        return interval
+        return compose_interval(interval, host_range=host_range or NO_RANGE)
     if runs := get_calibration_runs(job.profile, job.cluster.device):
         bounds = interval.low, interval.high
         bounds = calibrated_bounds(plan, job.profile.parameters, runs, bounds)
         interval = Interval("calibrated", *bounds, interval.is_measured)
-    # A profile's own error range includes its host, and the interval of a measured step already
-    # grows with its exposed communication.
-    if interval.kind in {"profile", "measured-step"}:
-        return interval
-    # Measured runs had the user's own router.
-    router_range = NO_RANGE if runs else router_time_range(job.resolved)
-    return compose_interval(interval, host_range=step_time_range(job), router_range=router_range)
+    # Measured runs and steps had the user's own router.
+    has_router = runs or interval.kind in {"profile", "measured-step"}
+    router_range = NO_RANGE if has_router else router_time_range(job.resolved)
+    host_range = host_range or step_time_range(job.resolved)
+    composed = compose_interval(interval, host_range=host_range, router_range=router_range)
+    return replace(composed, widening=interval.widening)
 
 
 def needs_further_steps(plan: ResolvedPlan) -> bool:
@@ -213,7 +214,7 @@ def needs_further_steps(plan: ResolvedPlan) -> bool:
     return not (plan.is_run or plan.source.rollout) and bool(
         assumes_real_router(plan.source)
         or get_calibration_runs(plan.profile, plan.built_cluster.device)
-        or transfer_time_range(plan.built_cluster, plan.profile) != NO_RANGE
+        or find_transfer_ranges(plan) != (NO_RANGE, NO_RANGE)
     )
 
 
@@ -231,10 +232,3 @@ def _base_interval(plan: ResolvedPlan, job: ScheduledPlan) -> Interval:
         low, high = min(interval.low, fine_tuning.low), max(interval.high, fine_tuning.high)
         return Interval("post-training", low, high, is_measured=False)
     return interval
-
-
-def collective_interval(cluster: Cluster, profile: Profile, shared_fabric: Ratio) -> Interval:
-    """Return the interval of a standalone collective that a shared fabric slows by that factor."""
-    interval = published().intervals[collective_kind(cluster.num_nodes)]
-    host_range = transfer_time_range(cluster, profile)
-    return compose_interval(interval, host_range=host_range, shared_fabric=shared_fabric)

@@ -9,7 +9,7 @@ from rehearsal.simulator.planning.specs.expert_shard import (
     assumes_real_router,
     estimate_router_imbalance,
 )
-from rehearsal.simulator.prediction.intervals.pcie_range import NO_RANGE
+from rehearsal.simulator.prediction.intervals.host_range import NO_RANGE
 from rehearsal.simulator.prediction.intervals.sensitivity import step_time_with_profile
 from rehearsal.topologies.units import Ratio
 

@@ -20,6 +20,7 @@ from rehearsal.simulator.planning.plan import Plan
 from rehearsal.simulator.planning.resolved_plan import ResolvedPlan
 from rehearsal.simulator.planning.sample_lengths import non_padding_work_fractions
 from rehearsal.simulator.planning.worker_layout import even_worker_layout, thread_worker_layout
+from rehearsal.simulator.prediction.intervals.host_range import run_time_range
 from rehearsal.simulator.prediction.intervals.published import step_interval
 from rehearsal.simulator.prediction.peak_memory import DevicePeak, find_worst_device
 from rehearsal.simulator.prediction.resolve import resolve_plan
@@ -186,7 +187,8 @@ def _build_run_prediction(
     )
     relative_speed = step.step_time_s / step_time
     work_per_worker = context.steps_per_batch / context.num_workers * context.sync.support
-    interval = step_interval(plan, step.job, lambda: step.breakdown)
+    host_range = run_time_range(plan, breakdown)
+    interval = step_interval(plan, step.job, lambda: step.breakdown, host_range)
     extra_buffer_bytes = scheme.buffer_bytes + context.error_feedback_bytes
     memory = replace(peak.breakdown, buffers=peak.breakdown.buffers + extra_buffer_bytes)
     padded_tokens = plan.batch.global_ * step.job.model.tokens_per_sample

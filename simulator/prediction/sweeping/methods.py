@@ -11,6 +11,7 @@ from rehearsal.simulator.memory.oom_risk import risks_allocator_retries
 from rehearsal.simulator.planning.resolved_plan import ResolvedPlan
 from rehearsal.simulator.prediction.budget.price_and_power import list_unpriced_devices
 from rehearsal.simulator.prediction.budget.run_cost import estimate_run_cost
+from rehearsal.simulator.prediction.intervals.host_range import NO_RANGE, find_transfer_ranges
 from rehearsal.simulator.prediction.intervals.published import needs_further_steps
 from rehearsal.simulator.prediction.intervals.workload_categories import has_measured_hardware
 from rehearsal.simulator.prediction.outdated_fit import cover_misses
@@ -102,6 +103,7 @@ def extract_metrics(result: Prediction) -> PointMetrics:
         interval_s=(nan, nan)
         if needs_further_steps(plan)
         else cover_misses(result.interval_s, result.step_time_s, plan.cluster),
+        host_ratios=NO_RANGE if find_transfer_ranges(plan) == (NO_RANGE, NO_RANGE) else None,
         unexplained_ratio=find_unexplained_ratio(plan),
         samples_per_s=result.samples_per_s,
         tokens_per_s=result.tokens_per_s if has_tokens else None,

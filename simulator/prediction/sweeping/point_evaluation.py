@@ -233,6 +233,7 @@ def _from_cache_entry(request: PointRequest, cache_entry: Mapping[str, Any]) -> 
             "run": run,
             "exchange": exchange,
             "draw_ratios": tuple(stored_metrics["draw_ratios"]),
+            "host_ratios": stored_metrics["host_ratios"] and tuple(stored_metrics["host_ratios"]),
         }
         metrics = PointMetrics(**{**stored_metrics, **restored})
     return SweepPoint(

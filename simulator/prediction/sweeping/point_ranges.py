@@ -23,6 +23,11 @@ from rehearsal.simulator.planning.resolved_plan import ResolvedPlan
 from rehearsal.simulator.planning.unseen_links import find_other_algorithm
 from rehearsal.simulator.prediction.freeze import freeze_plan
 from rehearsal.simulator.prediction.intervals.draw_range import cover_draws_s, list_other_draws
+from rehearsal.simulator.prediction.intervals.host_range import (
+    HostRange,
+    run_time_range,
+    step_time_range,
+)
 from rehearsal.simulator.prediction.intervals.published import step_interval
 from rehearsal.simulator.prediction.intervals.sensitivity import step_time_with_profile
 from rehearsal.simulator.prediction.intervals.shared_fabric import on_shared_fabric
@@ -39,8 +44,8 @@ from rehearsal.topologies.profile import Profile
 from rehearsal.topologies.units import Ratio, Seconds
 
 INTERVAL, FABRIC, NOISE, DRAWS = "interval_s", "fabric_slowdown", "standard_error_s", "draw_ratios"
-ALGORITHM = "algorithm_ratio"
-RANGE_PARTS = (INTERVAL, FABRIC, NOISE, DRAWS)
+ALGORITHM, HOST = "algorithm_ratio", "host_ratios"
+RANGE_PARTS = (HOST, INTERVAL, FABRIC, NOISE, DRAWS)
 ALL_PARTS = (*RANGE_PARTS, ALGORITHM)
 
 reads_all_ranges: ContextVar[bool | None] = ContextVar("reads_all_ranges", default=None)
@@ -57,12 +62,25 @@ def reading_at_once(*, all_ranges: bool = False) -> Iterator[None]:
         reads_all_ranges.reset(token)
 
 
-def _estimate_interval(plan: ResolvedPlan, metrics: PointMetrics, _: Engine) -> tuple[Seconds, ...]:
-    if metrics.is_estimate:
-        from rehearsal.simulator.prediction.results.fast_step_estimate import on_ideal_network
+def _on_estimated_network(plan: ResolvedPlan, metrics: PointMetrics) -> ResolvedPlan:
+    if not metrics.is_estimate:
+        return plan
+    from rehearsal.simulator.prediction.results.fast_step_estimate import on_ideal_network
 
-        plan = on_ideal_network(plan)
-    interval = step_interval(plan, partition_plan(plan), lambda: metrics.breakdown)
+    return on_ideal_network(plan)
+
+
+def _estimate_host_ratios(plan: ResolvedPlan, metrics: PointMetrics, _: Engine) -> HostRange:
+    if plan.is_run or plan.source.rollout:
+        return run_time_range(plan, metrics.breakdown)
+    return step_time_range(_on_estimated_network(plan, metrics))
+
+
+def _estimate_interval(plan: ResolvedPlan, metrics: PointMetrics, _: Engine) -> tuple[Seconds, ...]:
+    plan = _on_estimated_network(plan, metrics)
+    interval = step_interval(
+        plan, partition_plan(plan), lambda: metrics.breakdown, metrics.host_ratios
+    )
     return cover_misses(interval.around(metrics.step_time_s), metrics.step_time_s, plan.cluster)
 
 
@@ -95,6 +113,7 @@ def _predict_other_algorithm(plan: ResolvedPlan, metrics: PointMetrics, engine: 
 
 
 _ESTIMATORS: dict[str, Callable[[ResolvedPlan, PointMetrics, Engine], Any]] = {
+    HOST: _estimate_host_ratios,
     INTERVAL: _estimate_interval,
     FABRIC: _estimate_fabric_slowdown,
     NOISE: _estimate_noise,
@@ -110,7 +129,7 @@ def _is_missing(part: str, plan: Plan, metrics: PointMetrics) -> bool:
         return metrics.algorithm_ratio is None and bool(find_other_algorithm(plan))
     if part == DRAWS:
         return not metrics.draw_ratios and bool(list_other_draws(plan.cluster))
-    return getattr(metrics, part) is None and (part == FABRIC or plan.is_run)
+    return getattr(metrics, part) is None and (part != NOISE or plan.is_run)
 
 
 @gc_disabled()
@@ -118,8 +137,10 @@ def add_ranges(
     metrics: PointMetrics, plan: ResolvedPlan, parts: Collection[str], engine: Engine = "event"
 ) -> PointMetrics:
     """Return plain metrics with those of `parts` that they lacked."""
-    missing = (part for part in parts if _is_missing(part, plan.source, metrics))
-    return replace(metrics, **{part: _ESTIMATORS[part](plan, metrics, engine) for part in missing})
+    for part in (*[HOST] * (INTERVAL in parts), *parts):  # the interval includes the hosts
+        if _is_missing(part, plan.source, metrics):
+            metrics = replace(metrics, **{part: _ESTIMATORS[part](plan, metrics, engine)})
+    return metrics
 
 
 @dataclass(slots=True)
@@ -183,6 +204,7 @@ class _LazyMetrics(Unread, PointMetrics):
     parts: Collection[str]
     source: RangeSource
     _unread = {  # noqa: RUF012 - a constant
+        HOST: lambda self: self.source.read(HOST),
         FABRIC: lambda self: self.source.read(FABRIC),
         NOISE: lambda self: self.source.read(NOISE) if NOISE in self.parts else None,
         DRAWS: lambda self: self.source.read(DRAWS) if DRAWS in self.parts else (),
@@ -204,7 +226,7 @@ _PLAIN_FIELDS = {field.name for field in fields(PointMetrics)} - {*ALL_PARTS, "r
 def with_ranges(
     point: SweepPoint, parts: Collection[str], source: RangeSource | None = None
 ) -> SweepPoint:
-    """Return a point whose interval, fabric slowdown and further `parts` are estimated when read.
+    """Return a point whose interval, hosts, fabric and further `parts` are estimated when read.
 
     Args:
         source: By default that of an earlier call, whose parts then stay.
@@ -214,7 +236,7 @@ def with_ranges(
             return point
         parts = (*parts, *_get_parts(point))
     known = {name: getattr(source.known, name) for name in _PLAIN_FIELDS}
-    parts = [part for part in ALL_PARTS if part in (INTERVAL, FABRIC, *parts)]
+    parts = [part for part in ALL_PARTS if part in (HOST, INTERVAL, FABRIC, *parts)]
     return replace(point, measures=new_lazy(_LazyMetrics, **known, parts=parts, source=source))
 
 

@@ -67,6 +67,7 @@ class PointMetrics:
         draw_ratios: The step times on the extreme draws of a random topology ÷ this one.
         algorithm_ratio: The step time under the other meaning of `algorithm = "auto"` ÷ this one.
             None unless it can differ and was estimated.
+        host_ratios: The same on a fast and a slow unmeasured host. None unless they were estimated.
     """
 
     devices: int
@@ -91,6 +92,7 @@ class PointMetrics:
     unexplained_ratio: Ratio | None = None
     draw_ratios: tuple[Ratio, ...] = ()
     algorithm_ratio: Ratio | None = None
+    host_ratios: tuple[Ratio, Ratio] | None = None
 
     @property
     def rescaled_step_time_s(self) -> Seconds | None:

@@ -1,0 +1,104 @@
+"""How much a prediction depends on a host whose PCIe or TCP rate nobody has measured.
+
+Hosts with the same GPUs differ more than sixfold, over PCIe as over TCP.
+Intervals and the ranges of ratios therefore include the times on a fast and on a slow host.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from dataclasses import replace
+from functools import partial
+from math import inf
+
+from rehearsal.simulator.planning.pcie_hosts import host_bandwidth_range
+from rehearsal.simulator.planning.resolved_plan import ResolvedPlan
+from rehearsal.simulator.prediction.intervals.calibration_narrowing import get_calibration_runs
+from rehearsal.simulator.prediction.intervals.kinds import has_measured_compute_time
+from rehearsal.simulator.prediction.intervals.sensitivity import step_time_with_profile
+from rehearsal.simulator.prediction.results.step_breakdown import Breakdown
+from rehearsal.simulator.pricing.link_calibration import nic_bandwidth
+from rehearsal.simulator.pricing.transport import crosses_unmeasured_pcie
+from rehearsal.topologies.hardware import Cluster
+from rehearsal.topologies.profile import Profile
+from rehearsal.topologies.units import BytesPerSecond, Ratio, Seconds, parse_quantity
+
+HostRange = tuple[Ratio, Ratio]
+"""A time on a fast and on a slow host, relative to a typical one."""
+
+NO_RANGE: HostRange = (1.0, 1.0)
+"""The range of a prediction that does not depend on the host."""
+
+_FAST_TCP_HOST = parse_quantity("5.2 GB/s", "B/s")  # the best tuned NIC of NVIDIA/nccl#450
+# Fitted to the slowest site with published steps, which is one of about twenty: ViT on NC24rs v3
+# (Azure/azureml-examples @085cd6e). In nccl-tests, slow hosts reach 1.1 GB/s (NVIDIA/nccl#450).
+_SLOW_TCP_HOST = parse_quantity("0.4 GB/s", "B/s")
+
+
+def pcie_time_range(cluster: Cluster, profile: Profile) -> HostRange:
+    """Return the range of the time per byte within a node."""
+    runs = get_calibration_runs(profile, cluster.device)
+    if not crosses_unmeasured_pcie(cluster, profile) or (runs and "site.fabric" in runs.names):
+        return NO_RANGE
+    slow, fast = host_bandwidth_range()
+    return max(1 / fast, cluster.fabric.efficiency), 1 / slow  # no host exceeds the line rate
+
+
+def tcp_time_range(cluster: Cluster, profile: Profile, max_rate: BytesPerSecond = inf) -> HostRange:
+    """Return the range of the time per byte between nodes, on a path of at most `max_rate`.
+
+    A slow host adds the same time to every byte, which matters little on a slow link.
+    """
+    link, runs = cluster.network, get_calibration_runs(profile, cluster.device)
+    is_stated = profile.tcp_slowdown != 1 or profile.tcp_collective_rate < inf
+    is_fitted = link.name in profile.links or (runs and "site.tcp" in runs.names)
+    if cluster.num_nodes == 1 or link.socket_rate == inf or is_stated or is_fitted:
+        return NO_RANGE
+    link_rate = min(nic_bandwidth(link, profile), max_rate)
+    rate = min(link_rate, link.socket_rate)
+    added_time = 1 / _SLOW_TCP_HOST - 1 / link.socket_rate
+    return rate / min(link_rate, _FAST_TCP_HOST), 1 + rate * added_time
+
+
+def vary_host(
+    predict: Callable[[Profile], Seconds], profile: Profile, pcie: HostRange, tcp: HostRange
+) -> HostRange:
+    """Return the range of a predicted time, given those of the time per byte."""
+    times = {
+        (on_pcie, on_tcp): predict(
+            replace(
+                profile,
+                fabric_slowdown=on_pcie * profile.fabric_slowdown,
+                tcp_slowdown=on_tcp * profile.tcp_slowdown,
+            )
+        )
+        for on_pcie, on_tcp in {NO_RANGE, *zip(pcie, tcp, strict=True)}
+    }
+    fast, slow = (times[factors] / times[NO_RANGE] for factors in zip(pcie, tcp, strict=True))
+    return min(fast, 1.0), max(slow, 1.0)
+
+
+def find_transfer_ranges(plan: ResolvedPlan) -> tuple[HostRange, HostRange]:
+    """Return the ranges over PCIe and over TCP that a step's other errors do not include."""
+    cluster, profile = plan.built_cluster, plan.profile
+    if profile.error:  # a profile's own range includes its host
+        return NO_RANGE, NO_RANGE
+    # The interval of a measured step grows with its exposed communication, which covers PCIe.
+    pcie = NO_RANGE if has_measured_compute_time(plan) else pcie_time_range(cluster, profile)
+    return pcie, tcp_time_range(cluster, profile)
+
+
+def step_time_range(plan: ResolvedPlan) -> HostRange:
+    """Return the range of a synchronous step's time."""
+    if (ranges := find_transfer_ranges(plan)) == (NO_RANGE, NO_RANGE):
+        return NO_RANGE
+    return vary_host(partial(step_time_with_profile, plan), plan.profile, *ranges)
+
+
+def run_time_range(plan: ResolvedPlan, breakdown: Breakdown) -> HostRange:
+    """Estimate the range of a run over TCP from its exposed communication, without further runs."""
+    sites = plan.cluster.sites
+    max_rate = plan.synchronization.bandwidth or (sites.bandwidth if sites else inf)
+    fast, slow = tcp_time_range(plan.built_cluster, plan.profile, max_rate)
+    exposed_fraction = breakdown.exposed_communication_s / breakdown.total
+    return 1 + (fast - 1) * exposed_fraction, 1 + (slow - 1) * exposed_fraction
