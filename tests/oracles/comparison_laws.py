@@ -129,9 +129,9 @@ def better_gpu(plan, rng):
 @never_slower
 def default_node_instead_of_described(plan, rng):
     """Describing the usual node can only add contention within it."""
-    if "cluster.topology_file" in plan:
-        return {}, {"cluster.topology_file": None}
     file = default_node_file(plan)
+    if file and "cluster.topology_file" in plan:
+        return {}, {"cluster.topology_file": None}
     if not file or "cluster.node.topology" in plan:
         return None
     keys = {"cluster.topology_file": file}

@@ -26,8 +26,8 @@ PEAK_TFLOPS = {
 }
 
 # What `nvidia-smi topo -m` shows between the GPUs of the usual node, as files in nodes/ name it.
+# No file has the cube mesh of V100 SXM2.
 NODE_LINKS = {
-    "v100-sxm2-32gb": "nv6",
     "a100-sxm4-40gb": "nv12",
     "a100-sxm4-80gb": "nv12",
     "a100-pcie-80gb": "pcie",
@@ -38,7 +38,7 @@ NODE_LINKS = {
 }
 
 FABRICS = {
-    "v100-sxm2-32gb": "nvlink-2",
+    "v100-sxm2-32gb": "nvlink-2-cube-mesh",
     "a100-sxm4-40gb": "nvlink-3",
     "a100-sxm4-80gb": "nvlink-3",
     "a100-pcie-80gb": "pcie-4-x16",
