@@ -113,8 +113,8 @@ def _with_cores(device: Device, num_cores: int | None) -> Device:
 def _build_nic_link(network: NetworkSection, device: Device, cluster: ClusterSection) -> Link:
     """Build the link of one NIC, capped by the PCIe bandwidth of the node's GPUs.
 
-    A bandwidth that the plan sets is not capped: the slots are then taken to carry it, but not a
-    multiple of it over several cables. The host copy rate scales with the hosts in a node.
+    A stated bandwidth above the link's own is not capped: the slots are then taken to carry it, but
+    not a multiple of it over several cables. The host copy rate scales with the hosts in a node.
     """
     link = catalogue.get_link(network.link)
     num_hosts = _num_hosts_per_node(device, cluster.devices_per_node)
@@ -122,7 +122,7 @@ def _build_nic_link(network: NetworkSection, device: Device, cluster: ClusterSec
     link = replace(link, send_buffer=(network.sockets or 1) * link.send_buffer)
     if device.has_compiler:  # its runtime does not use NCCL's socket transport
         link = replace(link, socket_rate=inf)
-    if network.bandwidth is not None:
+    if network.bandwidth is not None and network.bandwidth != link.bandwidth:
         link = replace(link, bandwidth=network.bandwidth, rated_bandwidth=link.bandwidth)
     if network.latency is not None:
         latency_offset = network.latency - link.latency
@@ -133,7 +133,7 @@ def _build_nic_link(network: NetworkSection, device: Device, cluster: ClusterSec
         return link
     pcie_slot = catalogue.get_link(device.pcie_link_name)
     total_slot_bandwidth = pcie_slot.efficiency * pcie_slot.bandwidth * cluster.devices_per_node
-    if network.bandwidth is not None:
+    if 0 < link.rated_bandwidth < link.bandwidth:
         num_senders = max(network.adapters_per_node, cluster.devices_per_node)
         return replace(link, slot_rate=max(total_slot_bandwidth, num_senders * link.bandwidth))
     # NICs share the slots only while they send, so another NIC does not slow the first.

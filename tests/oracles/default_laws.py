@@ -31,6 +31,8 @@ def list_defaults(case):
         defaults[f"{NETWORK}.link"] = network.link
         if network.bandwidth is None and network.link in LINE_RATE_GBITS:
             defaults[f"{NETWORK}.bandwidth"] = f"{LINE_RATE_GBITS[network.link]} Gbit/s"
+    if any(straggler.device for straggler in case.settings.cluster.stragglers):
+        defaults.pop("cluster.fabric", None)  # each kind of node has its own default
     return {key: value for key, value in defaults.items() if key not in case.plan}
 
 

@@ -54,6 +54,14 @@ def test_nic_count_is_the_same_in_every_kind_of_plan(device, network, num_nics):
     assert Plan.from_mapping(tomllib.loads(plans[0].dump())) == plans[0]
 
 
+def test_stating_the_links_own_rate_keeps_the_limit_of_the_pcie_slot():
+    def predict(**network):
+        cluster = {"device": "v100", "nodes": 2, "network": {"link": "infiniband-hdr", **network}}
+        return simulate(COLLECTIVE | {"cluster": cluster}).prediction.time_s
+
+    assert predict(bandwidth="200 Gbit/s") == predict() <= predict(bandwidth="190 Gbit/s")
+
+
 def test_a_slow_bandwidth_alone_is_one_nic_and_an_assumption():
     result = simulate(with_cluster(JOB, bandwidth="10 Gbit/s"))
     ethernet = simulate(with_cluster(JOB, link="ethernet-10"))
