@@ -42,7 +42,7 @@ def route_server_message(
     intra_node_time += (count_trips(message.pattern) - 1) * route_latency
     traffic = router.merge_across_sites(replace(traffic, base_latency=intra_node_time), senders)
     # The TP ranks of a node share its connections, whether or not they are simulated together.
-    connection_time = send_window_time(router.router, costs, traffic) * shards_per_node / num_shards
+    connection_time = shards_per_node * send_window_time(router.router, costs, traffic)
     span_time = costs.span_time([devices or groups[0]], [round_])
     if servers.link_slowdown > 1:  # for all TP ranks of a node, simulated together or not
         calls = [(traffic, shards_per_node / num_shards)]

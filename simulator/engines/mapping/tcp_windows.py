@@ -37,29 +37,32 @@ def collective_window_time(
         time = send_window_time(router, costs, traffic)
     elif time := sum(_iter_round_times(router, costs, traffic, costs.devices_per_node)):
         devices = np.array(layout.groups)
-        is_local = devices // costs.devices_per_node == devices[0, 0] // costs.devices_per_node
+        node = devices[0, 0] // costs.devices_per_node
+        is_local = devices // costs.devices_per_node == node
         num_nics = costs.nics_per_node * len(set(devices[is_local])) / costs.devices_per_node
         time /= CHANNELS_PER_NIC * max(num_nics, int(is_local.any(1).sum()))
-    latencies = (
-        round_.count * float(router.routes(np.c_[sender, receiver]).latency.mean())
-        for round_, (sender, receiver, _) in zip(
-            traffic.rounds, traffic.rounds.iter_sends(), strict=True
-        )
-        if len(sender)
-    )
-    return time and time + sum(latencies)
+        # The routed groups, which may be channels of the layout's, share the node's connections.
+        time *= int((traffic.rounds.endpoints // costs.devices_per_node == node).any(1).sum())
+    if not time:
+        return 0.0
+    for round_, (*ends, size) in zip(traffic.rounds, traffic.rounds.iter_sends(), strict=True):
+        if len(size):  # each round waits for the mean hop of its slowest group
+            latency = router.routes(np.transpose(ends)).latency
+            time += round_.count * latency.reshape(len(traffic.rounds.endpoints), -1).mean(1).max()
+    return float(time)
 
 
 def _iter_round_times(
     router: Router, costs: EndpointCosts, traffic: Traffic, block_size: int
 ) -> Iterator[Seconds]:
-    """Yield each round's time if one connection joined every two blocks of consecutive GPUs."""
+    """Yield each round's time if each group had one connection between two blocks of GPUs."""
     if costs.connection_limit(get_whole_network(router).network.latency.sum()) == inf:
         return  # not even on a route over all links
     for sender, receiver, size in traffic.rounds.iter_sends():
         is_remote = sender // costs.devices_per_node != receiver // costs.devices_per_node
         if is_remote.any():
-            blocks = np.c_[sender, receiver][is_remote] // block_size
-            pairs, pair = np.unique(blocks, axis=0, return_inverse=True)
-            rates = map(costs.connection_limit, router.routes(block_size * pairs).latency)
+            group = np.arange(len(size)) * len(traffic.rounds.endpoints) // len(size)
+            keys = np.c_[sender // block_size, receiver // block_size, group][is_remote]
+            pairs, pair = np.unique(keys, axis=0, return_inverse=True)
+            rates = map(costs.connection_limit, router.routes(block_size * pairs[:, :2]).latency)
             yield float(np.max(np.bincount(pair.ravel(), size[is_remote]) / list(rates)))

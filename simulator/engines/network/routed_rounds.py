@@ -171,6 +171,7 @@ class RoutedRounds(Sequence[RoutedRound]):
     multipath routes would fill the memory.
 
     Fields:
+        endpoints: One row for each group.
         num_messages: Total over all groups and repetitions.
         num_distinct_messages: The same without repetitions.
         is_wide: Whether one group sends at least `MIN_WIDE_MESSAGES` in a round.
@@ -201,7 +202,7 @@ class RoutedRounds(Sequence[RoutedRound]):
         """
         self._router, self._latency, self._bundled = router, latency, bundled
         self._has_common_latency = has_common_latency
-        self._endpoints = _validate_endpoints(router, groups)
+        self.endpoints = _validate_endpoints(router, groups)
         self._rounds = _merge_equal_rounds(rounds)
         sends_per_round = [len(round_.sender) * len(groups) for round_ in self._rounds]
         repetitions = [round_.count for round_ in self._rounds]
@@ -224,7 +225,7 @@ class RoutedRounds(Sequence[RoutedRound]):
 
         A switch that reduces loads the links as if each rank sent its buffer to the next.
         """
-        endpoints, switch = self._endpoints, self._endpoints.shape[1]
+        endpoints, switch = self.endpoints, self.endpoints.shape[1]
         for sender, receiver, size, count in self._rounds:
             is_sent = sender != switch
             target = np.where(receiver == switch, (sender + 1) % switch, receiver)
@@ -266,7 +267,7 @@ class RoutedRounds(Sequence[RoutedRound]):
         """Route several rounds with one call of the router."""
         if not rounds:
             return []
-        endpoints = self._endpoints
+        endpoints = self.endpoints
         sender = np.concatenate([round_.sender for round_ in rounds]).astype(np.int64)
         receiver = np.concatenate([round_.receiver for round_ in rounds]).astype(np.int64)
         size = np.concatenate([round_.size for round_ in rounds]).astype(np.float64)
@@ -297,7 +298,7 @@ class RoutedRounds(Sequence[RoutedRound]):
 
     def _route_sends(self, sender: IntArray, receiver: IntArray) -> Routes:
         """Return the routes of all sends, group by group."""
-        endpoints = self._endpoints
+        endpoints = self.endpoints
         if max(sender.max(), receiver.max()) == endpoints.shape[1]:
             return reduction_tree_routes(self._router, endpoints, sender, receiver)
         pairs = np.stack([endpoints[:, sender].ravel(), endpoints[:, receiver].ravel()], 1)
