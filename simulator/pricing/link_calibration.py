@@ -9,11 +9,9 @@ from math import inf
 from rehearsal.simulator.cost_models.formulas.scalar_or_array import maximum, minimum
 from rehearsal.topologies import catalogue
 from rehearsal.topologies.bus_bandwidths import BusBandwidths
-from rehearsal.topologies.hardware import Link
+from rehearsal.topologies.hardware import RDMA_KINDS, Link
 from rehearsal.topologies.profile import LinkFit, Profile
 from rehearsal.topologies.units import BytesPerSecond, Count, Ratio, Seconds, parse_quantity
-
-RDMA_KINDS = frozenset({"infiniband", "rdma"})
 
 _NVLINK = "nvlink"
 _GPU_LINK_KINDS = frozenset({_NVLINK, "xgmi"})

@@ -72,8 +72,10 @@ def test_verl_script_lists_the_bus_bandwidth_and_is_otherwise_the_same(tmp_path)
 
     script = export_plan(plan)
 
-    other_lines = [line for line in script.splitlines() if "bus_bandwidth" not in line]
-    assert other_lines == export_plan(plain).splitlines()
+    changed = set(script.splitlines()) ^ set(export_plan(plain).splitlines())
+    assert [line for line in changed if "Predicted step time" not in line] == [
+        '#   cluster.network.bus_bandwidth = "50 GB/s"'
+    ]
     assert import_text(script, tmp_path / "job.sh").cluster == plan.cluster
 
 

@@ -19,8 +19,8 @@ from rehearsal.simulator.planning.resolved_plan import ResolvedPlan
 from rehearsal.simulator.planning.unseen_links import find_other_algorithm
 from rehearsal.simulator.prediction.assumptions.ranges import find_range
 from rehearsal.simulator.prediction.assumptions.record import Assumption
-from rehearsal.simulator.pricing.link_calibration import RDMA_KINDS
 from rehearsal.topologies import catalogue, price_and_carbon
+from rehearsal.topologies.hardware import RDMA_KINDS
 from rehearsal.topologies.kernel_rates.attention import attention_kernels
 
 _FLAGS = frozenset(

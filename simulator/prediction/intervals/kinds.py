@@ -19,9 +19,8 @@ from rehearsal.simulator.prediction.intervals.workload_categories import (
     classify_workload,
     has_workload_category,
 )
-from rehearsal.simulator.pricing.link_calibration import RDMA_KINDS
 from rehearsal.simulator.pricing.scheduled_plan import ScheduledPlan
-from rehearsal.topologies.hardware import Cluster
+from rehearsal.topologies.hardware import RDMA_KINDS, Cluster
 from rehearsal.topologies.profile import Profile
 from rehearsal.topologies.units import Count
 

@@ -17,9 +17,8 @@ from rehearsal.simulator.prediction.freeze import build_plan_profile
 from rehearsal.simulator.prediction.results.data_loading import data_loader_wait
 from rehearsal.simulator.prediction.step.job import partition_plan
 from rehearsal.simulator.prediction.step.steady_state import analytical_step_time
-from rehearsal.simulator.pricing.link_calibration import RDMA_KINDS
 from rehearsal.simulator.pricing.profile_layers import PROFILE_FIELDS_BY_PARAMETER, scale_profile
-from rehearsal.topologies.hardware import Cluster
+from rehearsal.topologies.hardware import RDMA_KINDS, Cluster
 from rehearsal.topologies.layers import ParameterValues, default_parameter_values, layer_parameters
 from rehearsal.topologies.profile import Profile
 from rehearsal.topologies.units import Ratio, Seconds

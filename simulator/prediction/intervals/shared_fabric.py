@@ -14,10 +14,10 @@ from rehearsal.simulator.planning.tables.cluster import ClusterSection
 from rehearsal.simulator.planning.tables.short_keys import BUS_BANDWIDTH_KEY
 from rehearsal.simulator.planning.variants import Variant
 from rehearsal.simulator.prediction.intervals.calibration_narrowing import get_calibration_runs
-from rehearsal.simulator.pricing.link_calibration import RDMA_KINDS, get_pacing_latency
+from rehearsal.simulator.pricing.link_calibration import get_pacing_latency
 from rehearsal.simulator.pricing.nccl.tuning_constants import MAX_GPUS_PER_BOARD
 from rehearsal.simulator.pricing.transport import node_bandwidth
-from rehearsal.topologies.hardware import Cluster
+from rehearsal.topologies.hardware import RDMA_KINDS, Cluster
 from rehearsal.topologies.profile import Profile
 from rehearsal.topologies.units import Seconds, format_exact_quantity, parse_quantity
 

@@ -7,7 +7,7 @@ selection, but its times are those of NCCL on A100.
 from __future__ import annotations
 
 from rehearsal.simulator.cost_models.formulas.scalar_or_array import is_scalar, maximum, minimum
-from rehearsal.simulator.pricing.link_calibration import RDMA_KINDS, intra_node_link_fraction
+from rehearsal.simulator.pricing.link_calibration import intra_node_link_fraction
 from rehearsal.simulator.pricing.nccl.channel_search import (
     DEFAULT_LATENCY_FACTOR,
     NETWORK_EFFICIENCY,
@@ -20,7 +20,7 @@ from rehearsal.simulator.pricing.nccl.tuning_constants import (
     NET_OVERHEAD,
     Generation,
 )
-from rehearsal.topologies.hardware import Cluster
+from rehearsal.topologies.hardware import RDMA_KINDS, Cluster
 from rehearsal.topologies.units import BytesPerSecond, Count, Ratio, Seconds, parse_quantity
 
 _GENERATIONS: dict[str, Generation] = {
