@@ -98,7 +98,7 @@ def test_loop_of_transformers_5_has_a_quadratic_backward_pass(library):
         block_timings({"training.library": library} | changes)[1].compute_time
         for changes in ({KEY: "loop"}, {STACKED: False})
     )
-    assert stacked > 3 * separate
+    assert stacked > 5 * separate
 
 
 def test_stacked_loop_under_fsdp_takes_over_half_of_a_measured_step():
