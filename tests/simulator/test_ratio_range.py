@@ -76,6 +76,10 @@ def test_table_of_several_keys_gives_each_efficiency_its_range():
 def test_conclusion_names_the_fabric_only_if_it_sets_the_low_end(scaling):
     assert "shared fabric" in scaling.answer
     assert "shared fabric" not in sweep(FSDP, {"cluster.nodes": [1, 2]}, weak=True).answer
+    # Its sentence is about the last doubling, but the table's ranges start at one node.
+    short = sweep(FSDP, {"cluster.nodes": [1, 64, 128]}, {"model.sequence_length": 2048}, weak=True)
+    assert "stops paying beyond 64 nodes" in short.answer
+    assert "shared fabric" in short.answer
 
 
 @pytest.mark.slow

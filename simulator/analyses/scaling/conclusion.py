@@ -109,7 +109,11 @@ def describe_scaling(grid: SweepGrid) -> list[str]:
     else:
         sentence = f"It scales to {after}, with {gain} of {before}{ends}."
     efficiency = shown.gain * (shown.before.devices or 0) / (shown.after.devices or 1)
-    sentences = [sentence, *describe_low_end(shown.before, shown.after)]
+    # The table's efficiencies are relative to the smallest size.
+    causes = describe_low_end(shown.before, shown.after) or describe_low_end(
+        curve[0][0], curve[-1][0]
+    )
+    sentences = [sentence, *causes]
     if efficiency >= _MAX_NOTED_EFFICIENCY:
         return sentences
     return [*sentences, f"The largest loss comes from {_LOSS_NAMES[shown.bottleneck]}."]
