@@ -74,7 +74,7 @@ def test_verl_script_lists_the_bus_bandwidth_and_is_otherwise_the_same(tmp_path)
 
     changed = set(script.splitlines()) ^ set(export_plan(plain).splitlines())
     assert [line for line in changed if "Predicted step time" not in line] == [
-        '#   cluster.network.bus_bandwidth = "50 GB/s"'
+        '#   cluster.network.bus_bandwidth = {2 = "50 GB/s"}'
     ]
     assert import_text(script, tmp_path / "job.sh").cluster == plan.cluster
 
