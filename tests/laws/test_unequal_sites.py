@@ -168,3 +168,11 @@ def test_sweeps_resize_the_sites():
     for name in ("devices", "step_time_s", "speedup", "cross_site_bytes"):
         assert [row[name] for row in by_site] == [row[name] for row in by_total]
     assert [row["devices"] for row in by_site] == [6, 12]
+
+
+def test_a_site_of_one_node_needs_no_placement_on_its_graph():
+    network = {"topology": "wheel", "degraded": [{"link": ["host 0", "host 1"], "factor": 0.5}]}
+    cluster = {"device": "a100", "gpus_per_node": 2, "network": network}
+    cluster["sites"] = {"nodes": [1, 3], "bandwidth": "400 Gbit/s", "latency": "1 ms"}
+    job = {"model": {"name": "gpt2", "layers": 2}, "batch": {"global": 8, "micro": 1}}
+    assert simulate(job | {"cluster": cluster}).status == "completed"

@@ -37,7 +37,7 @@ def find_best_hosts(routed: RoutedNetwork, traffic: FloatArray) -> IntArray:
     traffic = traffic[traffic.any((1, 2))]
     num_hosts = traffic.shape[1]
     is_pair = ~np.eye(num_hosts, dtype=bool)
-    if not np.ptp(traffic[:, is_pair], axis=1).any():  # all nodes are alike
+    if num_hosts == 1 or not np.ptp(traffic[:, is_pair], axis=1).any():  # all nodes are alike
         return np.arange(num_hosts)
     if routed.spread == "hashed":  # a placement must not rely on a lucky hash
         routed = replace(routed, spread="split")
