@@ -486,7 +486,8 @@ def test_async_scheme_learns_the_reference_weights_and_sends_the_predicted_messa
     )
     task = replace(task, all_reduce_specs=list_averaging_specs(freeze_plan(plan), 0))
     assert (len(task.push_buckets) > 1) == ("bucket" in sync_keys)
-    assert bool(task.all_reduce_specs) == case.endswith("on cables")
+    averages_on_cables = case.endswith("on cables") and plan.synchronization.all_reduces_parameters
+    assert bool(task.all_reduce_specs) == averages_on_cables
     reports = worlds.run(
         partial(train_async, task, freeze_plan(plan)), num_processes(freeze_plan(plan))
     )
