@@ -115,7 +115,7 @@ class Link:
         send_buffer: Most bytes that one connection has in flight, over all its sockets.
         slot_rate: Limit on the rate per direction from the PCIe slots of a node's GPUs to all its
             NICs.
-        max_nics_per_gpu: The limit of the cloud instances that alone have this link.
+        max_nics_per_gpu: The most NICs per GPU, if only certain cloud instances have this link.
         num_cables: Cables to neighbouring devices that together provide `bandwidth`.
         kind: `nvlink`, `pcie`, `xgmi`, `ici`, `scale-up` (other switched fabrics), `infiniband`,
             `rdma` (RoCE and similar), `tcp`, or empty.

@@ -30,9 +30,13 @@ def has_fixed_algorithms(cluster: ClusterSection) -> bool:
     return catalogue.get_device(cluster.device).architecture != "tpu"
 
 
+def is_limited_to_library(plan: LibraryPlan) -> bool:
+    """Return whether `auto` may choose only among the algorithms of the plan's library."""
+    return plan.training.library is not None and has_fixed_algorithms(plan.cluster)
+
+
 def resolve_algorithm(plan: LibraryPlan) -> str:
     """Return `synchronization.algorithm`, with what `auto` stands for in this plan."""
     if plan.synchronization.algorithm != AUTO_ALGORITHM:
         return plan.synchronization.algorithm
-    is_limited = plan.training.library and has_fixed_algorithms(plan.cluster)
-    return LIBRARY_FASTEST_ALGORITHM if is_limited else FASTEST_ALGORITHM
+    return LIBRARY_FASTEST_ALGORITHM if is_limited_to_library(plan) else FASTEST_ALGORITHM

@@ -7,7 +7,11 @@ from rehearsal.simulator.cost_models.collectives.algorithm_choice import (
     FASTEST_ALGORITHM,
     LIBRARY_FASTEST_ALGORITHM,
 )
-from rehearsal.simulator.planning.auto_algorithm import LibraryPlan, has_fixed_algorithms
+from rehearsal.simulator.planning.auto_algorithm import (
+    LibraryPlan,
+    has_fixed_algorithms,
+    is_limited_to_library,
+)
 from rehearsal.simulator.planning.sites import count_sites
 from rehearsal.simulator.planning.tables.cluster import ClusterSection
 from rehearsal.topologies.units import Ratio
@@ -36,7 +40,7 @@ def find_other_algorithm(plan: LibraryPlan) -> str | None:
         return None
     if not (has_fixed_algorithms(cluster) and has_unseen_links(cluster)):
         return None
-    return FASTEST_ALGORITHM if plan.training.library else LIBRARY_FASTEST_ALGORITHM
+    return FASTEST_ALGORITHM if is_limited_to_library(plan) else LIBRARY_FASTEST_ALGORITHM
 
 
 def is_large_gap(ratio: Ratio | None) -> bool:

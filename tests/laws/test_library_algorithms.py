@@ -127,6 +127,11 @@ def test_export_states_the_time_of_the_job_that_it_launches(changes):
     assert "NCCL_ALGO" not in script
 
 
+def test_export_qualifies_the_time_of_a_job_that_does_not_fit():
+    assert "out of memory" not in export_plan(ON_A_RING)
+    assert "run out of memory." in export_plan(ON_A_RING.replace(micro=16, global_=128))
+
+
 def test_export_sets_nccl_algo_only_if_the_whole_step_gains():
     script = export_plan(TWO_SITES)
     assert "export NCCL_ALGO=allreduce:Tree\n" in script

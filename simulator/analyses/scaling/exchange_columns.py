@@ -10,6 +10,7 @@ from typing import Any
 from rehearsal.simulator.analyses.point_columns import PointColumn, metric_column
 from rehearsal.simulator.output.reporting.table_formatting import format_seconds
 from rehearsal.simulator.output.table import Column, is_constant
+from rehearsal.simulator.planning.auto_algorithm import is_limited_to_library
 from rehearsal.simulator.prediction.sweeping.points import SweepPoint
 from rehearsal.topologies.units import Seconds, format_quantity
 
@@ -53,7 +54,7 @@ def get_algorithm_times(point: SweepPoint) -> tuple[Seconds | None, Seconds | No
     if not (point.plan and metrics and metrics.algorithm_ratio):
         return None, None
     time, other = metrics.step_time_s, metrics.algorithm_ratio * metrics.step_time_s
-    return (time, other) if point.plan.training.library else (other, time)
+    return (time, other) if is_limited_to_library(point.plan) else (other, time)
 
 
 ALGORITHM_TIMES: tuple[PointColumn, ...] = (

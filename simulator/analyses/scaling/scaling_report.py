@@ -40,6 +40,7 @@ from rehearsal.simulator.output.reporting.oom_advice import format_oom_hint
 from rehearsal.simulator.output.reporting.table_formatting import format_seconds
 from rehearsal.simulator.output.table import Column, is_constant
 from rehearsal.simulator.output.table_report import TableReport
+from rehearsal.simulator.planning.auto_algorithm import is_limited_to_library
 from rehearsal.simulator.planning.unseen_links import is_large_gap
 from rehearsal.simulator.planning.variants import CLUSTER_SIZE_KEYS
 from rehearsal.simulator.prediction.assumptions.tcp_window import describe_tcp_window
@@ -188,7 +189,7 @@ def _list_algorithm_columns(view: SweepView) -> list[columns.PointColumn]:
     complete_ranges(points, [ALGORITHM])
     gaps = [point for point in points if is_large_gap(point.measures.algorithm_ratio)]
     library, fastest = exchange_columns.ALGORITHM_TIMES
-    others = (fastest if point.plan.training.library else library for point in gaps)
+    others = (fastest if is_limited_to_library(point.plan) else library for point in gaps)
     return [replace(column, priority=15) for column in dict.fromkeys(others)]
 
 

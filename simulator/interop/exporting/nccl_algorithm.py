@@ -18,6 +18,7 @@ from rehearsal.simulator.planning.resolved_plan import ResolvedPlan
 from rehearsal.simulator.planning.sites import count_sites
 from rehearsal.simulator.planning.unseen_links import has_unseen_links
 from rehearsal.simulator.prediction.predict import predict
+from rehearsal.simulator.prediction.resolve import find_verdict
 from rehearsal.simulator.pricing.nccl.topology import nccl_generation
 from rehearsal.topologies.profile import Profile
 from rehearsal.topologies.units import Seconds, format_quantity
@@ -49,7 +50,7 @@ def choose_nccl_algorithm(plan: ResolvedPlan, planned: str) -> NcclAlgorithm:
         planned_time = predict_time(planned) if can_differ and planned != own else time
     except RehearsalError:  # a job that is too large to simulate can still be launched
         return NcclAlgorithm()
-    value, comments, to_beat = "", [], time / _MIN_NOTED_RATIO
+    value, to_beat = "", time / _MIN_NOTED_RATIO
     for name in _list_candidates(plan, planned):
         # The variable applies to every communicator, so TP's all-reduces lose NVLS.
         profile = replace(plan.profile, forced_all_reduce=name)
@@ -58,14 +59,15 @@ def choose_nccl_algorithm(plan: ResolvedPlan, planned: str) -> NcclAlgorithm:
                 # Without the prefix, a tree would leave all-gathers with no algorithm.
                 value = f"allreduce:{NCCL_ALL_REDUCES[name]}"
                 time = to_beat = forced_time
-    comments.append(f"Predicted step time: {format_quantity(time, 's')}.")
+    caveat = ", but the job is predicted to run out of memory" * (find_verdict(plan) == "no")
+    comments = [f"Predicted step time: {format_quantity(time, 's')}{caveat}."]
+    if value:
+        comments.append(f"That time needs NCCL_ALGO={value} (NCCL 2.24 or later).")
     if max(time / planned_time, planned_time / time) > _MIN_NOTED_RATIO:
         planned_text = format_quantity(planned_time, "s")
         comments.append(
             f"With the plan's algorithms, which this job does not run, it is {planned_text}."
         )
-    if value:
-        comments.append(f"That time needs NCCL_ALGO={value} (NCCL 2.24 or later).")
     return NcclAlgorithm(value, tuple(comments))
 
 

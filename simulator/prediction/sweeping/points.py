@@ -67,7 +67,7 @@ class PointMetrics:
         draw_ratios: The step times on the extreme draws of a random topology ÷ this one.
         algorithm_ratio: The step time under the other meaning of `algorithm = "auto"` ÷ this one.
             None unless it can differ and was estimated.
-        host_ratios: The same on a fast and a slow unmeasured host. None unless they were estimated.
+        host_ratios: The step times on a fast and a slow unmeasured host ÷ this one, if estimated.
     """
 
     devices: int
