@@ -38,6 +38,7 @@ class SweepAxis(NamedTuple):
         phrases: How a sentence names each value, by its label in a table. Numbers ascend.
         numbers: The value of each label in SI base units. Empty if the values are names.
         is_size: Whether the number sets the size of the job, so that only equal ones compete.
+        keys: The dotted keys that vary along it.
     """
 
     index: int  # type: ignore[assignment]
@@ -45,6 +46,15 @@ class SweepAxis(NamedTuple):
     phrases: Mapping[str, str]
     numbers: Mapping[str, float]
     is_size: bool
+    keys: Sequence[str]
+
+    def name_value(self, value: object) -> str:
+        """Return how a sentence names any value of the first key, swept or not."""
+        return _format_phrase(self.keys[0], self.name, value)
+
+    def label_value(self, value: object) -> str:
+        """Return how a table labels any value of the first key."""
+        return _format_value(value)
 
     def move(self, position: Position, label: str) -> Position:
         """Return the position with another label on this axis."""
@@ -57,12 +67,14 @@ class SweepGrid:
 
     Fields:
         points: Sweep points of training plans or of collectives, in sweep order.
+        settings: The swept values of each point, by its position.
         ignored: The index of each axis whose key does not apply, with the point's position.
         constants: How a sentence names the swept values that are the same at every point.
     """
 
     axes: Sequence[SweepAxis]
     points: Mapping[Position, Any]
+    settings: Mapping[Position, Mapping[str, Any]]
     ignored: Collection[tuple[int, Position]]
     constants: Sequence[str]
 
@@ -73,8 +85,9 @@ class SweepGrid:
 
     @property
     def numeric_axis(self) -> SweepAxis | None:
-        """The axis along which a plot has curves: the size, or else the last number."""
-        return self.size_axis or next((axis for axis in self.axes[::-1] if axis.numbers), None)
+        """The numeric axis with the most values; of equals, the size or else the last."""
+        axes = (axis for axis in self.axes[::-1] if axis.numbers)
+        return max(axes, key=lambda axis: (len(axis.numbers), axis is self.size_axis), default=None)
 
     def get_line(self, axis: SweepAxis, position: Position) -> dict[str, Any]:
         """Return the points that differ from a position only on one axis, by their label."""
@@ -145,6 +158,7 @@ def build_grid(
     return SweepGrid(
         axes,
         {position: point for position, (_, point) in zip(positions, entries, strict=True)},
+        dict(zip(positions, settings, strict=True)),
         {(index, positions[row]) for index, row in ignored},
         [_format_phrase(key, names[key], each[key]) for each in settings[:1] for key in constants],
     )
@@ -181,7 +195,7 @@ def _build_axis(
         for label in (sorted(numbers, key=numbers.__getitem__) if numbers else settings)
     }
     name = "+".join(names[key] for key in keys) if len(keys) <= 2 else "setting"
-    return SweepAxis(index, name, phrases, numbers, is_size=bool(numbers) and first in size_keys)
+    return SweepAxis(index, name, phrases, numbers, bool(numbers) and first in size_keys, keys)
 
 
 def _to_number(value: object) -> float | None:
