@@ -24,6 +24,9 @@ USUAL_NAMES: Mapping[str, str] = {
 }
 """The aliases that are shown in place of these canonical keys."""
 
+LABEL_KEYS = frozenset({"cluster.network.seed", "parallelism.zero", "training.fraction"})
+"""The numbers of these keys are labels: their ranges count by one, and they have no curves."""
+
 
 def usual_name(key: str) -> str:
     """Return the usual name of a dotted key within its table.

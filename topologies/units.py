@@ -213,6 +213,17 @@ def parse_quantity(text: str, unit: str) -> float:
     return value
 
 
+def split_quantity(text: str) -> tuple[str, str, str]:
+    """Return the number in a text, its unit, and the SI unit with which to parse it.
+
+    >>> split_quantity("400 Gbit/s"), split_quantity("fp8")
+    (('400', 'Gbit/s', 'B/s'), ('fp8', '', '1'))
+    """
+    match = _QUANTITY_PATTERN.fullmatch(text.strip())
+    number, symbol = match.groups() if match else (text, "")
+    return number, symbol, _UNITS.get(symbol, _UNITS[""])[0]
+
+
 def _unit_size(text: str, number: str, symbol: str, unit: str) -> Decimal:
     """Return the base units per `symbol`, or raise if it measures something other than `unit`."""
     if symbol in _AMBIGUOUS_UNITS:

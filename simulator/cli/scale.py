@@ -28,8 +28,9 @@ from rehearsal.simulator.cli.options import (
     on_option,
     set_option,
 )
-from rehearsal.simulator.cli.sweep_arguments import RANGE_HELP, parse_over_options
+from rehearsal.simulator.cli.sweep_arguments import parse_over_options
 from rehearsal.simulator.errors import Infeasible
+from rehearsal.simulator.primitives.value_ranges import RANGE_HELP
 
 if TYPE_CHECKING:
     from rehearsal.simulator.analyses.scaling import Scaling

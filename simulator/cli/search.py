@@ -27,8 +27,9 @@ from rehearsal.simulator.cli.options import (
     on_option,
     set_option,
 )
-from rehearsal.simulator.cli.sweep_arguments import RANGE_HELP, parse_int_range, parse_over_options
-from rehearsal.simulator.errors import Infeasible, PlanError, PlanIssue
+from rehearsal.simulator.cli.sweep_arguments import parse_over_options
+from rehearsal.simulator.errors import Infeasible
+from rehearsal.simulator.primitives.value_ranges import RANGE_HELP
 
 if TYPE_CHECKING:
     from rehearsal.simulator.analyses.search import HardwareSearch, Search
@@ -126,7 +127,6 @@ def search(  # noqa: PLR0913, PLR0917 - one parameter per option
     check_plot_path(plot)
     check_output_paths([plan], csv, plot)
     check_output_paths([], csv, plot, write)  # --write may update the plan itself
-    node_counts = None if nodes is None else _parse_node_counts(nodes)
     sweep_values = parse_over_options(over, allow_joined_keys=True)
     from rehearsal.simulator.analyses.search import search as run_search
     from rehearsal.simulator.analyses.search.search_input import SearchInput
@@ -140,7 +140,7 @@ def search(  # noqa: PLR0913, PLR0917 - one parameter per option
     if content.keys() & set(Plan.kind.forbidden_tables):
         load_training_plan(plan, changes, "search")  # refuses other kinds of plan
     search_input = SearchInput.from_text(text, content, plan, overrides, keep)
-    options: dict[str, Any] = {"nodes": node_counts, "keep": keep, "margin": margin}
+    options: dict[str, Any] = {"nodes": nodes, "keep": keep, "margin": margin}
     options |= {"on": on, "fresh": fresh, "within": _parse_within(within)}
     options |= {"budget": budget, "any_library": any_library}
     settings = {override.key: override.value for override in overrides}
@@ -175,13 +175,3 @@ def _parse_within(texts: Sequence[str]) -> dict[str, str]:
         if "=" not in text:
             raise click.UsageError(f"--within {text}: expected NAME=VALUE, such as days=30")
     return dict(text.split("=", 1) for text in texts)
-
-
-def _parse_node_counts(text: str) -> list[int]:
-    """Parse node counts such as `4,8,16` or `4..16`."""
-    ranges = [parse_int_range(item) for item in text.split(",")]
-    node_counts = [number for int_range in ranges for number in int_range or ()]
-    if not all(ranges) or not all(node_counts):
-        issue = PlanIssue("", "expects node counts", "write 4,8,16", override=f"--nodes {text}")
-        raise PlanError([issue], "the command line")
-    return node_counts

@@ -241,7 +241,7 @@ def test_conclusion_says_when_no_point_can_run(gpt):
         ({}, "has no key to sweep"),
         ({"cluster.nods": [1]}, "did you mean cluster.nodes?"),
         ({NODES_KEY: []}, "has no values"),
-        ({NODES_KEY: "1,2"}, "must be a list of values, got '1,2'"),
+        ({NODES_KEY: "1,,2"}, "has no values"),
         ({NODES_KEY: 8}, "must be a list of values, got 8"),
     ],
 )

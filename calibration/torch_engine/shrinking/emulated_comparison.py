@@ -32,6 +32,7 @@ from rehearsal.simulator.analyses.scaling.sweep import (
 from rehearsal.simulator.api import simulate
 from rehearsal.simulator.errors import PlanError, PlanIssue, RehearsalError
 from rehearsal.simulator.planning.plan import Plan
+from rehearsal.simulator.planning.text.swept_values import parse_swept_values
 from rehearsal.simulator.prediction.resolve import resolve_plan
 from rehearsal.simulator.prediction.sweeping.point_evaluation import describe_error
 from rehearsal.simulator.prediction.sweeping.points import format_settings
@@ -83,7 +84,7 @@ def reduce_comparison(
     plans: Sequence[tuple[str, Plan]], over: SweepValues | None = None
 ) -> EmulatedComparison:
     """Reduce every point by the same factors and predict it, without running any."""
-    if over is not None:
+    if (over := parse_swept_values(over)) is not None:
         check_sweep_size(over, len(plans), MIN_ANALYSIS_TIME)
     points = [
         point

@@ -29,6 +29,7 @@ from rehearsal.simulator.planning.plan_source import PlanSource, list_sources, t
 from rehearsal.simulator.planning.tables.synchronization_schemes import OUTER_MOMENTUM
 from rehearsal.simulator.planning.text.builtin_types import to_builtin_types
 from rehearsal.simulator.planning.text.overrides import Overrides, parse_override
+from rehearsal.simulator.planning.text.swept_values import parse_swept_values
 from rehearsal.simulator.prediction.resolve import resolve_plan
 from rehearsal.simulator.prediction.runs.context import RunContext
 from rehearsal.simulator.prediction.runs.gossip_graphs import spectral_gap
@@ -97,7 +98,7 @@ def learn(  # noqa: PLR0913 - public API
     ]
     target, rates, batches, batch, seed = to_builtin_types((target, rates, batches, batch, seed))
     size: dict[str, Any] = {"num_plans": len(loaded_plans), "point_time": MIN_ANALYSIS_TIME}
-    settings = expand_sweep(over, **size) if over else [{}]
+    settings = expand_sweep(parse_swept_values(over), **size) if over else [{}]
     if by_staleness:
         others = replace(others, is_divided=True)
     if outer_momentum != OUTER_MOMENTUM:

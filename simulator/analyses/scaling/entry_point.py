@@ -94,14 +94,15 @@ def scale(  # noqa: PLR0913 - public API
         plan: the base plan. A list of plans gives a `ScalingStudy`. One or several plans with
             `[collective]` give a `CollectiveScaling`.
         over: maps keys to the values to sweep; the last key varies fastest. A tuple of
-            keys varies together and takes tuples of values.
+            keys varies together and takes tuples of values. A text is read as by `--over`, so
+            it may be a range such as `"25..800 Gbit/s"`.
         variants: overrides by name, such as `{"DiLoCo": {"scheme": "diloco", "period": 100}}`.
             The names are swept like the values of a first key, `variant`.
         engine, overrides: as for `simulate`.
         show: the quantity in the table and the plot: `step_time`, `throughput`, `speedup`,
-            `efficiency`, `mfu`, `communication`, `traffic`, `memory`, `goodput`, `duration`, `cost`
-            or `energy`; for collectives, `time`, `algbw` or `busbw`. Default: one that the swept
-            keys change.
+            `efficiency`, `mfu`, `communication`, `traffic`, `staleness`, `memory`, `goodput`,
+            `duration`, `cost` or `energy`; for collectives, `time`, `algbw` or `busbw`. Default:
+            one that the swept keys change.
         weak: keep the batch size per GPU constant (weak scaling).
         energy: also show the energy of each run in the report; `rows` always has it.
         on: `dask://host:port` or `ray://host:port` to distribute the sweep. Default:

@@ -29,12 +29,13 @@ def _exchange_column(key: str, heading: str, format_value: Callable[[Any], str])
 
 _format_bytes = partial(format_quantity, unit="B")
 BYTES_SENT = _exchange_column("bytes_per_step", "sent/GPU/step", _format_bytes)
+STALENESS = _exchange_column("staleness", "staleness", "{:,.1f}".format)
 EXCHANGE_COLUMNS = (
     BYTES_SENT,
     _exchange_column("cables_per_node", "cables/node", "{:.3g}".format),
     _exchange_column("period", "period", "{:,}".format),
     _exchange_column("workers", "workers", "{:,}".format),
-    _exchange_column("staleness", "staleness", "{:,.1f}".format),
+    STALENESS,
 )
 SPECTRAL_GAP = _exchange_column("spectral_gap", "spectral gap", "{:.3g}".format)
 ALGORITHM = replace(

@@ -10,6 +10,7 @@ from rehearsal.simulator.planning.tables.section_registry import SECTIONS
 from rehearsal.simulator.planning.tables.short_keys import expand_key, is_plan_key
 from rehearsal.simulator.planning.text.overrides import Overrides, to_overrides
 from rehearsal.simulator.planning.text.suggestions import unknown_dotted_key_issue
+from rehearsal.simulator.planning.text.swept_values import parse_swept_values
 
 VARIANT_KEY = "variant"
 Variants = Mapping[str, Overrides]
@@ -23,7 +24,7 @@ class VariantName(str):  # noqa: SLOT000 - it has an attribute
 
 
 def add_variants(over: Any, variants: Any, tables: Collection[str] | None = None) -> Any:
-    """Return a user's swept values by key, after the names of their `Variants`, if any.
+    """Return a user's parsed values by key, after the names of their `Variants`, if any.
 
     Args:
         tables: The top-level tables in which short keys are looked up. Default: all.
@@ -31,6 +32,7 @@ def add_variants(over: Any, variants: Any, tables: Collection[str] | None = None
     Raises:
         PlanError: `variants` has another form, or an unknown key.
     """
+    over = parse_swept_values(over, tables)
     if variants is None or not isinstance(over, Mapping | None):
         return over  # `expand_sweep` has the message
     is_valid = isinstance(variants, Mapping) and all(

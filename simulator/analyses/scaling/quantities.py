@@ -9,7 +9,7 @@ from typing import Any, NamedTuple
 
 from rehearsal.simulator.analyses import point_columns as columns
 from rehearsal.simulator.analyses.baselines import Baselines
-from rehearsal.simulator.analyses.scaling.exchange_columns import BYTES_SENT
+from rehearsal.simulator.analyses.scaling.exchange_columns import BYTES_SENT, STALENESS
 from rehearsal.simulator.analyses.scaling.scaling_data import ScalingData
 from rehearsal.simulator.analyses.scaling.sweep_axes import SweepGrid
 from rehearsal.simulator.errors import PlanError, PlanIssue
@@ -84,6 +84,7 @@ def list_quantities(scalings: Sequence[ScalingData]) -> dict[str, Quantity]:
         "mfu": Quantity("MFU", columns.MFU, "highest"),
         "communication": Quantity("exposed communication", columns.COMMUNICATION_SHARE),
         "traffic": Quantity("traffic per GPU", BYTES_SENT),
+        "staleness": Quantity("staleness", STALENESS),
         "memory": Quantity("peak memory", columns.MEMORY),
         "goodput": Quantity("goodput", columns.GOODPUT, "highest"),
         "duration": Quantity(
@@ -123,8 +124,11 @@ def choose_quantity(
     if run_keys and (widest := max(spreads[name] for name in RUN_QUANTITIES)):
         # A change of goodput also changes the others, by about as much.
         return next(n for n in RUN_QUANTITIES if spreads[n] >= _MIN_SHARE_OF_SPREAD * widest)
-    if quantities["throughput"].measure_spread(points) < TIE_TOLERANCE < spreads["memory"]:
-        return "memory"
+    if quantities["throughput"].measure_spread(points) < TIE_TOLERANCE:
+        if spreads["memory"] > TIE_TOLERANCE:
+            return "memory"
+        if len({*map(STALENESS.format_cell, points)}) > 1:
+            return "staleness"
     size_axes = [grid.size_axis] if grid.size_axis and scalings[0].is_weak else []
     groups = ([grid.points[each] for each in group] for group in grid.group(size_axes).values())
     if not all(map(_do_equal_work, groups)):

@@ -51,7 +51,7 @@ from rehearsal.simulator.process.resource_limits import SimulationCost, check_li
 from rehearsal.topologies.units import Bytes, Seconds
 
 SweepValues = Mapping[Any, Sequence[Any]]
-"""Values by key, or by a tuple of keys that change together."""
+"""Values by key, or by a tuple of keys that change together. Users may also give text."""
 
 MIN_ANALYSIS_TIME: Seconds = 0.01
 """A lower bound on the CPU time of a point that is searched, trained or run."""
@@ -81,7 +81,7 @@ def sweep_plan(  # noqa: PLR0913 - the arguments of `scale`
     notes = _list_size_notes(plan, changed_keys, weak=weak) + dropped_option_notes(plan, changes)
     compares_exchanges = (
         plan.is_run
-        or show == "traffic"
+        or show in {"traffic", "staleness"}
         or any(key.startswith("synchronization.") for key in changed_keys)
         or any(_has_names({each[key] for each in settings}) for key in swept_keys)
     )

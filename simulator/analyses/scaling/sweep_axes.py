@@ -9,10 +9,11 @@ from decimal import Decimal
 from typing import Any, NamedTuple
 
 from rehearsal.simulator.analyses.scaling.named_variants import VARIANT_KEY, expand_variant
+from rehearsal.simulator.key_names import LABEL_KEYS
 from rehearsal.simulator.output.reporting.labels import pluralize
 from rehearsal.simulator.planning.variants import list_foreign_keys
 from rehearsal.simulator.prediction.sweeping.points import short_names
-from rehearsal.topologies.units import UnitError, parse_quantity
+from rehearsal.topologies.units import UnitError, parse_quantity, split_quantity
 
 PLAN_KEY = "plan"
 """Stands for the base plan in a sweep of several."""
@@ -24,7 +25,6 @@ _SELF_EXPLANATORY_KEYS = frozenset(
 )
 _CLEARER_NAMES = {"model.name": "model", "batch.global": "batch.global"}
 _MIN_EXPONENT_FORM = 100_000  # so that token counts read as `300e9`
-_NUMBERED_CHOICES = frozenset({"parallelism.zero"})
 
 Position = tuple[str, ...]
 """A point's label on each axis."""
@@ -184,7 +184,7 @@ def _build_axis(
     """Build the axis of some keys, given the settings of a point for each of its labels."""
     first = next((key for key in keys if key in size_keys), keys[0])
     numbers: dict[str, float] = {}
-    if _NUMBERED_CHOICES.isdisjoint(keys) and all(
+    if LABEL_KEYS.isdisjoint(keys) and all(
         _to_number(each[key]) is not None for each in settings.values() for key in keys
     ):
         numbers = {label: _to_number(each[first]) or 0 for label, each in settings.items()}
@@ -202,9 +202,8 @@ def _to_number(value: object) -> float | None:
     """Return a number, or a quantity such as `30 min` in SI base units; None for a name."""
     if isinstance(value, int | float) and not isinstance(value, bool):
         return value
-    for unit in ("s", "B", "B/s", "FLOP/s", "W", "1"):
-        with suppress(UnitError):
-            return parse_quantity(str(value), unit)
+    with suppress(UnitError):
+        return parse_quantity(str(value), split_quantity(str(value))[2])
     return None
 
 

@@ -18,6 +18,7 @@ from rehearsal.simulator.planning.plan_source import PlanSource
 from rehearsal.simulator.planning.tables.short_keys import expand_key
 from rehearsal.simulator.planning.text.builtin_types import to_builtin_types
 from rehearsal.simulator.planning.text.overrides import Overrides
+from rehearsal.simulator.planning.text.swept_values import parse_swept_values
 from rehearsal.simulator.prediction.sweeping.point_ranges import NOISE, complete_ranges, with_ranges
 from rehearsal.topologies.units import Ratio, Seconds
 
@@ -28,7 +29,7 @@ class _Options(TypedDict, total=False):
     """The keyword arguments of `search` that do not decide the type of its result."""
 
     overrides: Overrides | None
-    nodes: Sequence[int] | None
+    nodes: Sequence[int] | str | None
     keep: Sequence[str]
     margin: Ratio
     within: Mapping[str, float | str] | None
@@ -68,7 +69,7 @@ def search(  # noqa: PLR0913 - public API
     over: SweepValues | None = None,
     variants: Variants | None = None,
     overrides: Overrides | None = None,
-    nodes: Sequence[int] | None = None,
+    nodes: Sequence[int] | str | None = None,
     keep: Sequence[str] = (),
     margin: Ratio = DEFAULT_MEMORY_MARGIN,
     within: Mapping[str, float | str] | None = None,
@@ -90,8 +91,8 @@ def search(  # noqa: PLR0913 - public API
             `energy`.
         over, variants: as for `scale`. Each combination is searched, and the result
             is a `HardwareSearch` that compares their best layouts.
-        nodes: node counts to try. Default: the plan's. With `over`, each row shows its best
-            count; sweep `cluster.nodes` instead for a row per count.
+        nodes: node counts to try, or a text such as `"4..64"`. Default: the plan's. With `over`,
+            each row shows its best count; sweep `cluster.nodes` instead for a row per count.
         keep: keys that keep the plan's value, such as `zero`.
         margin: fraction of GPU memory to leave free. The best layout is never close to OOM,
             whatever the margin.
@@ -110,11 +111,12 @@ def search(  # noqa: PLR0913 - public API
     nodes, keep, margin, within, budget = to_builtin_types((nodes, keep, margin, within, budget))
     keep = [expand_key(key) for key in ([keep] if isinstance(keep, str) else keep)]
     search_input = SearchInput.from_source(plan, overrides, keep)
-    if isinstance(nodes, Sequence):
-        check_sweep_size({"nodes": nodes})
+    counts = parse_swept_values({"nodes": nodes})["nodes"]
+    if isinstance(counts, Sequence):
+        check_sweep_size({"nodes": counts})
     options = SearchOptions(
         objective=objective,
-        nodes=[nodes] if isinstance(nodes, int) else nodes,
+        nodes=[counts] if isinstance(counts, int) else counts,
         keep=keep,
         margin=margin,
         within=within or {},

@@ -1,0 +1,53 @@
+"""Parse the values of a swept key, as `--over` and the `over` argument of a function take them."""
+
+from __future__ import annotations
+
+from collections.abc import Collection, Iterator, Mapping, Sequence
+from re import match, split
+from typing import Any
+
+from rehearsal.simulator.errors import PlanError, PlanIssue
+from rehearsal.simulator.key_names import LABEL_KEYS
+from rehearsal.simulator.planning.tables.short_keys import expand_value_key
+from rehearsal.simulator.planning.text.overrides import parse_value
+from rehearsal.simulator.primitives.value_ranges import RANGE_HELP, expand_range
+
+
+def parse_swept_values(over: Any, tables: Collection[str] | None = None) -> Any:
+    """Return `over` with each text, such as `1,4..64`, replaced by the list of its values.
+
+    Raises:
+        PlanError: a text has no values or a bad range.
+    """
+    if not isinstance(over, Mapping):
+        return over  # `expand_sweep` has the message
+    return {
+        group: [*_iter_values([group] if isinstance(group, str) else group, values, tables)]
+        if isinstance(values, str)
+        else values
+        for group, values in over.items()
+    }
+
+
+def _iter_values(keys: Sequence[str], text: str, tables: Collection[str] | None) -> Iterator[Any]:
+    def reject(problem: str, hint: str) -> PlanError:
+        return PlanError([PlanIssue("+".join(keys), problem, hint)], "the request")
+
+    for item in map(str.strip, split(r",(?![^\[\]]*\])", text)):  # commas outside arrays
+        if not item:
+            example = ",".join("+".join(f"V{n}" for _ in keys) for n in (1, 2))
+            raise reject("has no values", f"write --over {'+'.join(keys)}={example}")
+        if len(keys) > 1:
+            if item.count("+") + 1 != len(keys):
+                problem = f"needs {len(keys)} values per point, got '{item}'"
+                raise reject(problem, "separate them with +")
+            yield tuple(parse_value(value.strip()) for value in item.split("+"))
+        elif match(r"-?\.?\d.*\.\.(?!/)", item):  # but not a path
+            try:
+                yield from expand_range(
+                    item, counts=expand_value_key(keys[0], tables) in LABEL_KEYS
+                )
+            except ValueError as error:
+                raise reject(str(error), RANGE_HELP) from None
+        else:
+            yield parse_value(item)
