@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Iterable, Sequence
 
+from rehearsal.simulator.analyses.one_node_baseline import predict_on_one_node
 from rehearsal.simulator.analyses.ratio_range import Range, error_range
 from rehearsal.simulator.planning.variants import CLUSTER_SIZE_KEYS
 from rehearsal.simulator.prediction.sweeping.points import (
@@ -14,10 +15,18 @@ from rehearsal.topologies.units import Ratio
 
 
 class Baselines:
-    """Compares a point with its baseline in the same sweep; `Scaling` documents the choice."""
+    """Compares a point with its baseline in the same sweep; `Scaling` documents the choice.
 
-    def __init__(self, *sweeps: Sequence[SweepPoint]) -> None:
-        self._ranges: dict[int, tuple[Range, Range]] = {}  # by the id of a point
+    Fields:
+        uses_one_node: Whether efficiency is relative to one node, since all points have one size.
+    """
+
+    def __init__(self, *sweeps: Sequence[SweepPoint], is_search: bool = False) -> None:
+        sizes = {point.devices for points in sweeps for point in points} - {None}
+        self.uses_one_node = len(sizes) == 1 and not is_search
+        # By the id of a point and whether the ratio is an efficiency.
+        self._ratios: dict[tuple[int, bool], tuple[SweepPoint, Ratio] | None] = {}
+        self._ranges: dict[tuple[int, bool], Range] = {}
         self._curves = {
             id(point): curve
             for points in sweeps
@@ -25,23 +34,27 @@ class Baselines:
             for point in curve
         }
 
-    def compare(self, point: SweepPoint) -> tuple[Ratio | None, Ratio | None]:
-        """Return a point's speedup and scaling efficiency; None for both without a baseline."""
-        baseline = self._find_baseline(point)
-        if not (baseline and baseline.measures and point.measures):
-            return None, None
-        speedup = point.measures.throughput / baseline.measures.throughput
-        return speedup, speedup * baseline.measures.devices / point.measures.devices
+    def add(self, point: SweepPoint, baseline: SweepPoint | None) -> None:
+        """Compare a further point, which is not part of the sweep, with a baseline."""
+        self._curves[id(point)] = [baseline, point] if baseline else []
 
-    def estimate_ranges(self, point: SweepPoint) -> tuple[Range | None, Range | None]:
-        """Return the 90 % ranges of the two ratios of `compare`."""
-        if id(point) not in self._ranges:
-            baseline, (speedup, efficiency) = self._find_baseline(point), self.compare(point)
-            if not (baseline and speedup and efficiency):
-                return None, None
-            error = error_range(baseline, point)
-            self._ranges[id(point)] = error.times(speedup), error.times(efficiency)
-        return self._ranges[id(point)]
+    def get_ratio(self, point: SweepPoint, *, per_gpu: bool = False) -> Ratio | None:
+        """Return a point's speedup or, `per_gpu`, its efficiency; None without a baseline."""
+        if (key := (id(point), per_gpu)) not in self._ratios:
+            self._ratios[key] = None
+            find = predict_on_one_node if per_gpu and self.uses_one_node else self._find_baseline
+            if (own := point.measures) and (baseline := find(point)) and baseline.measures:
+                share = baseline.measures.devices / own.devices if per_gpu else 1
+                self._ratios[key] = baseline, share * own.throughput / baseline.measures.throughput
+        known = self._ratios[key]
+        return known[1] if known else None
+
+    def estimate_range(self, point: SweepPoint, *, per_gpu: bool = False) -> Range | None:
+        """Return the 90 % range of `get_ratio`."""
+        self.get_ratio(point, per_gpu=per_gpu)
+        if (known := self._ratios[key := (id(point), per_gpu)]) and key not in self._ranges:
+            self._ranges[key] = error_range(known[0], point).times(known[1])
+        return self._ranges.get(key)
 
     def _find_baseline(self, point: SweepPoint) -> SweepPoint | None:
         curve = [other for other in self._curves.get(id(point), ()) if other.measures]

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Callable, Iterable, Mapping, Sequence
 from dataclasses import asdict
+from functools import partial
 from operator import attrgetter, itemgetter
 from textwrap import fill
 from typing import Any
@@ -194,14 +195,14 @@ def _list_range_columns(
     ]
 
 
-def list_step_columns(*peers: Sequence[SweepPoint]) -> list[PointColumn]:
+def list_step_columns(*peers: Sequence[SweepPoint], is_search: bool = False) -> list[PointColumn]:
     """Return the columns of a step's time, throughput and memory.
 
     Args:
         peers: The points of each sweep, among which the baselines of the speedup are chosen.
+        is_search: Whether the points are layouts, whose efficiency is relative to the best one.
     """
-    baselines = Baselines(*peers)
-    # On one cluster size, the efficiency only repeats the speedup.
+    baselines = Baselines(*peers, is_search=is_search)
     has_one_size = len({point.devices for points in peers for point in points} - {None}) == 1
     return [
         STEP_TIME,
@@ -214,26 +215,26 @@ def list_step_columns(*peers: Sequence[SweepPoint]) -> list[PointColumn]:
         Column(
             "speedup",
             "speedup" if has_one_size else None,
-            lambda point: baselines.compare(point)[0],
+            baselines.get_ratio,
             "{:.2f}".format,
             role="answer",
         ),
         *_list_range_columns(
             "speedup",
-            lambda point: baselines.estimate_ranges(point)[0],
+            baselines.estimate_range,
             "{:.2f}".format,
             is_shown=has_one_size,
         ),
         Column(
             "efficiency",
             None if has_one_size else "efficiency",
-            lambda point: baselines.compare(point)[1],
+            partial(baselines.get_ratio, per_gpu=True),
             "{:.0%}".format,
             role="answer",
         ),
         *_list_range_columns(
             "efficiency",
-            lambda point: baselines.estimate_ranges(point)[1],
+            partial(baselines.estimate_range, per_gpu=True),
             "{:.0%}".format,
             is_shown=not has_one_size,
         ),
@@ -245,14 +246,16 @@ def list_step_columns(*peers: Sequence[SweepPoint]) -> list[PointColumn]:
     ]
 
 
-def list_outcome_columns(peers: Sequence[SweepPoint]) -> list[PointColumn]:
+def list_outcome_columns(
+    peers: Sequence[SweepPoint], *, is_search: bool = True
+) -> list[PointColumn]:
     """Return the columns that follow a point's settings: its size, status and step."""
     return [
         DEVICES,
         DP_SIZE,
         GLOBAL_BATCH,
         Column("status", None, attrgetter("status")),
-        *list_step_columns(peers),
+        *list_step_columns(peers, is_search=is_search),
         Column("reason", None, attrgetter("reason")),
     ]
 

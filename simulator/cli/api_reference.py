@@ -15,6 +15,7 @@ import click
 import rehearsal
 from rehearsal.simulator.analyses.learning import Learning
 from rehearsal.simulator.analyses.scaling import CollectiveScaling, ScalingStudy
+from rehearsal.simulator.analyses.scaling.thresholds.record import Threshold
 from rehearsal.simulator.analyses.search import HardwareSearch
 from rehearsal.simulator.analyses.traces.trace_comparison import TraceComparison
 from rehearsal.simulator.interop.importing.importer import Imported
@@ -35,7 +36,7 @@ by key, or `KEY=VALUE` strings. Quantities are in SI base units (seconds, bytes,
 """
 _RETURN_ONLY_CLASSES = (
     *(BenchmarkPrediction, Catalog, HardwareSearch, Imported, Learning, ScalingStudy),
-    *(Assumption, CollectiveScaling, TraceComparison),
+    *(Assumption, CollectiveScaling, Threshold, TraceComparison),
 )
 # Members without an underscore that exist for the simulator's own packages.
 _INTERNAL_MEMBERS = {

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import os
-from collections.abc import Callable, Iterable
+from collections.abc import Callable, Iterable, Sequence
 from pathlib import Path
 from typing import Any, TypeVar
 
@@ -106,3 +106,23 @@ def plan_options(function: _Function) -> _Function:
     ):
         function = option(function)
     return function
+
+
+def _parse_within(
+    _context: click.Context, _option: click.Parameter, texts: Sequence[str]
+) -> dict[str, str]:
+    """Parse the `--within NAME=VALUE` options."""
+    for text in texts:
+        if "=" not in text:
+            raise click.UsageError(f"--within {text}: expected NAME=VALUE, such as days=30")
+    return dict(text.split("=", 1) for text in texts)
+
+
+within_option = click.option(
+    "--within",
+    metavar="NAME=VALUE",
+    multiple=True,
+    callback=_parse_within,
+    help="A limit, such as days=30, cost=250000, energy='500 MWh', step='2 s', throughput=1e6 or,"
+    " for scale, efficiency=90%. The conclusion says where it is met.",
+)

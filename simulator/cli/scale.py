@@ -5,6 +5,7 @@
 from __future__ import annotations
 
 from collections.abc import Sequence
+from functools import partial
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
@@ -27,6 +28,7 @@ from rehearsal.simulator.cli.options import (
     json_option,
     on_option,
     set_option,
+    within_option,
 )
 from rehearsal.simulator.cli.sweep_arguments import parse_over_options
 from rehearsal.simulator.errors import Infeasible
@@ -53,6 +55,7 @@ if TYPE_CHECKING:
     help=f"Values to sweep for a plan key; {RANGE_HELP}. Repeat --over to sweep all"
     " combinations. Join keys with + to vary them together: A+B=1+2,3+4.",
 )
+@within_option
 @click.option(
     "--weak", is_flag=True, help="Weak scaling: grow the global batch size with the number of GPUs."
 )
@@ -74,6 +77,7 @@ def scale(  # noqa: PLR0913, PLR0917 - one parameter per option
     as_json: bool,
     explain: bool,
     over: Sequence[str],
+    within: dict[str, str],
     weak: bool,
     energy: bool,
     show: str | None,
@@ -91,11 +95,13 @@ def scale(  # noqa: PLR0913, PLR0917 - one parameter per option
     from rehearsal.simulator.analyses.scaling import CollectiveScaling, ScalingStudy
     from rehearsal.simulator.analyses.scaling import scale as run_sweep
     from rehearsal.simulator.analyses.scaling.entry_point import set_origins
+    from rehearsal.simulator.planning.text.swept_values import load_swept_plan
     from rehearsal.simulator.prediction.collective_benchmark.plan import CollectivePlan
     from rehearsal.simulator.prediction.sweeping.point_ranges import reading_at_once
     from rehearsal.simulator.process.atomic_write import AutosavedFile
 
-    loaded_plans = [load_plan(plan, changes) for plan in plans]
+    swept = dict(text.partition("=")[::2] for text in over)
+    loaded_plans = [load_swept_plan(partial(load_plan, plan), changes, swept) for plan in plans]
     is_collective = any(isinstance(plan, CollectivePlan) for plan in loaded_plans)
     for path, plan in zip(plans, loaded_plans, strict=True):
         if "similarity_search" in plan.kind.required_tables:
@@ -115,6 +121,7 @@ def scale(  # noqa: PLR0913, PLR0917 - one parameter per option
             source,
             sweep_values,
             engine,
+            within=within,
             weak=weak,
             energy=energy,
             show=show,

@@ -26,6 +26,7 @@ from rehearsal.simulator.cli.options import (
     json_option,
     on_option,
     set_option,
+    within_option,
 )
 from rehearsal.simulator.cli.sweep_arguments import parse_over_options
 from rehearsal.simulator.errors import Infeasible
@@ -51,12 +52,7 @@ if TYPE_CHECKING:
     help="What to optimize: step time, throughput per GPU, GPU count, or the duration,"
     " cost or energy of the whole run. money is another name for cost.",
 )
-@click.option(
-    "--within",
-    metavar="NAME=VALUE",
-    multiple=True,
-    help="A limit on the whole run: days=30, cost=250000 or energy='500 MWh'.",
-)
+@within_option
 @click.option("--nodes", metavar="N1,N2,...", help=f"Node counts to try; {RANGE_HELP}.")
 @click.option(
     "--over",
@@ -100,7 +96,7 @@ def search(  # noqa: PLR0913, PLR0917 - one parameter per option
     as_json: bool,
     explain: bool,
     objective: Objective,
-    within: Sequence[str],
+    within: dict[str, str],
     nodes: str | None,
     over: Sequence[str],
     keep: Sequence[str],
@@ -141,7 +137,7 @@ def search(  # noqa: PLR0913, PLR0917 - one parameter per option
         load_training_plan(plan, changes, "search")  # refuses other kinds of plan
     search_input = SearchInput.from_text(text, content, plan, overrides, keep)
     options: dict[str, Any] = {"nodes": nodes, "keep": keep, "margin": margin}
-    options |= {"on": on, "fresh": fresh, "within": _parse_within(within)}
+    options |= {"on": on, "fresh": fresh, "within": within}
     options |= {"budget": budget, "any_library": any_library}
     settings = {override.key: override.value for override in overrides}
     result: Search | HardwareSearch
@@ -167,11 +163,3 @@ def search(  # noqa: PLR0913, PLR0917 - one parameter per option
         raise KeyboardInterrupt
     if not result.best:
         raise Infeasible("no layout of this plan fits" + " within the limits" * bool(within))
-
-
-def _parse_within(texts: Sequence[str]) -> dict[str, str]:
-    """Parse the `--within NAME=VALUE` options."""
-    for text in texts:
-        if "=" not in text:
-            raise click.UsageError(f"--within {text}: expected NAME=VALUE, such as days=30")
-    return dict(text.split("=", 1) for text in texts)

@@ -19,6 +19,11 @@ from rehearsal.simulator.analyses.scaling.sweep_view import (
     SweepView,
     number_duplicates,
 )
+from rehearsal.simulator.analyses.scaling.thresholds.record import (
+    Finding,
+    Threshold,
+    list_thresholds,
+)
 from rehearsal.simulator.output.reporting.table_formatting import format_seconds
 from rehearsal.simulator.output.table import Column, build_row
 from rehearsal.simulator.output.table_report import TableReport
@@ -117,6 +122,12 @@ class CollectiveScaling(Reported):
     is_interrupted: bool
     key_groups: tuple[tuple[str, ...], ...] = ()
     quantity: str | None = None
+    _findings: tuple[Finding, ...] = ()
+
+    @property
+    def thresholds(self) -> tuple[Threshold, ...]:
+        """Where another curve becomes the best, such as a ring beyond some message size."""
+        return list_thresholds(self._findings)
 
     @property
     def title(self) -> str:
@@ -156,7 +167,9 @@ class CollectiveScaling(Reported):
         jobs = {(plan.collective.pattern, plan.collective.size, plan.num_ranks) for plan in plans}
         # Times of different jobs do not compare; their bus bandwidths do.
         name = self.quantity or ("busbw" if len(jobs) > 1 else "time")
-        return SweepView(", ".join(self._names), grid, COLLECTIVE_QUANTITIES[name])
+        return SweepView(
+            ", ".join(self._names), grid, COLLECTIVE_QUANTITIES[name], findings=self._findings
+        )
 
     @override
     def _build_report(self, *, explain: bool = False) -> TableReport:
@@ -193,6 +206,7 @@ class CollectiveScaling(Reported):
             "notes": list(self.notes),
             "points": [{"set": self._label(p), **build_row(columns, p)} for p in self.points],
             "answer": self.answer,
+            "thresholds": [threshold.to_json() for threshold in self.thresholds],
         }
 
     @override

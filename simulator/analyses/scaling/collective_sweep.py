@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Callable, Mapping, Sequence
 from contextlib import suppress
+from dataclasses import replace
 from typing import Any, NamedTuple
 
 from rehearsal.simulator.analyses.scaling.collective_result import (
@@ -17,6 +18,8 @@ from rehearsal.simulator.analyses.scaling.sweep import (
     expand_sweep,
     list_key_groups,
 )
+from rehearsal.simulator.analyses.scaling.sweep_axes import Position
+from rehearsal.simulator.analyses.scaling.thresholds.finder import find_thresholds
 from rehearsal.simulator.errors import PlanError, RehearsalError
 from rehearsal.simulator.output.reporting.plausibility_warnings import collective_warnings
 from rehearsal.simulator.planning.variants import Variant
@@ -81,7 +84,22 @@ def sweep_collectives(
             progress.update(len(points), format_settings(point.settings))
             if keep:
                 keep(build_result())
-    return build_result()
+    result = build_result()
+    try:
+        return result if result.is_interrupted else _with_thresholds(result)
+    except KeyboardInterrupt:
+        return replace(result, is_interrupted=True)
+
+
+def _with_thresholds(result: CollectiveScaling) -> CollectiveScaling:
+    view = result._build_view()  # noqa: SLF001 - hidden from users
+
+    def predict(position: Position, changes: Mapping[str, Any]) -> CollectivePoint:
+        point = view.grid.points[position]
+        plan = result.plans[point.plan_number - 1]
+        return _predict_point(_Request(plan, point.plan_number, {**point.settings, **changes}))
+
+    return replace(result, _findings=find_thresholds(view.grid, view.quantity, (), predict))
 
 
 def _predict_point(request: _Request) -> CollectivePoint:

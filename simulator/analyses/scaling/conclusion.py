@@ -4,8 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Sequence
 from itertools import product
-from math import isclose, log
-from operator import attrgetter
+from math import exp, isclose, isfinite, log
 from statistics import fmean
 from typing import Any
 
@@ -22,21 +21,27 @@ from rehearsal.simulator.analyses.scaling.quantities import (
     Quantity,
 )
 from rehearsal.simulator.analyses.scaling.scaling_limit import (
-    SizeIncrease,
     compare_device_counts,
     fastest_per_size,
+    find_final_limit,
     size_increases,
 )
 from rehearsal.simulator.analyses.scaling.sweep_axes import Position, SweepAxis, SweepGrid
+from rehearsal.simulator.analyses.scaling.thresholds.conditions import (
+    RANGED_RATIOS,
+    Limit,
+    measure_lead,
+)
+from rehearsal.simulator.analyses.scaling.thresholds.record import MAX_NAMED_CURVES, Finding
+from rehearsal.simulator.analyses.scaling.thresholds.wording import describe_findings, format_range
 from rehearsal.simulator.output.reporting.labels import COMPONENT_LABELS
 from rehearsal.simulator.planning.text.suggestions import join_names
-from rehearsal.simulator.prediction.sweeping.points import SweepPoint
+from rehearsal.simulator.prediction.sweeping.points import SweepPoint, are_comparable
 from rehearsal.topologies.units import Ratio
 
 _MAX_NAMED_TIES = 3
 _MIN_NOTABLE_RATIO: Ratio = 1.1
 _MAX_NOTED_EFFICIENCY: Ratio = 0.95
-_get_throughput = attrgetter("measures.throughput")
 _LOSS_NAMES = COMPONENT_LABELS | {
     "compute_s": "less efficient compute",
     "bubble_s": "the pipeline bubble",
@@ -54,7 +59,28 @@ def find_best(grid: SweepGrid, quantity: Quantity) -> Position | None:
     return min(positions, key=lambda each: quantity.rank(grid.points[each]), default=None)
 
 
-def describe_best(grid: SweepGrid, quantity: Quantity, best: Position) -> list[str]:
+def conclude(
+    grid: SweepGrid,
+    quantity: Quantity,
+    best: Position,
+    limits: Sequence[Limit],
+    findings: Sequence[Finding],
+) -> list[str]:
+    """State the thresholds, or else how the job scales or which point is best."""
+    axis, kinds = grid.numeric_axis, {finding.kind for finding in findings}
+    is_knee_in_size = bool(axis and axis.is_size and kinds == {"knee"})
+    found = [] if is_knee_in_size else describe_findings(grid, quantity, limits, findings)
+    # The best point is news only beside a memory limit, or among more curves than a sentence names.
+    has_few_curves = bool(axis and len(grid.points) <= MAX_NAMED_CURVES * len(axis.numbers))
+    is_news = ("memory" in kinds and quantity.name != "throughput") or not has_few_curves
+    if limits or len(found) > 1 or (found and not is_news):
+        return found
+    scaling = _describe_scaling(grid, findings) if quantity.name in SPEEDS else []
+    sentences = scaling or _describe_best(grid, quantity, best)
+    return [*found, sentences[0]] if found else sentences
+
+
+def _describe_best(grid: SweepGrid, quantity: Quantity, best: Position) -> list[str]:
     """Name the best point and those that tie, and compare it on the axis that matters most."""
     point, size = grid.points[best], _get_fixed_axis(grid, quantity)
     axes = [axis for axis in grid.axes if axis is not size]
@@ -78,27 +104,31 @@ def describe_best(grid: SweepGrid, quantity: Quantity, best: Position) -> list[s
         line = grid.get_line(size, best)
         if quantity.name in {"speedup", "efficiency"}:
             causes = describe_low_end(fastest_per_size(line.values())[0][0], point)
-        if limit := _find_final_limit([*line.values()]):
+        if limit := find_final_limit([*line.values()]):
             claim += f", but scaling stops paying beyond {_name_size(size, line, limit.before)}"
     return [f"{subject} {quantity.name} is {claim}.", *causes, *filter(None, [comparison])]
 
 
-def describe_scaling(grid: SweepGrid) -> list[str]:
+def _describe_scaling(grid: SweepGrid, findings: Sequence[Finding]) -> list[str]:
     """Say how far a job scales and what it loses; empty unless only its size is swept."""
     if not (size := grid.size_axis) or len(grid.axes) > 1:
         return []
     line = {label: point for (label,), point in grid.points.items()}
     curve = fastest_per_size(line.values())
-    if len(curve) < 2:
+    if len(curve) < 2 or not are_comparable(line.values()):
         return []
-    limit = _find_final_limit([*line.values()])
+    limit = find_final_limit([*line.values()])
     shown = limit or compare_device_counts(curve[0], curve[-1])
     before, after = (_name_size(size, line, point) for point in (shown.before, shown.after))
     gain = f"{format_ratio(shown.gain)} times the throughput"
     ends = format_uncertainty(*map(format_ratio, shown.gain_range))
     dips = [step for step in size_increases(line.values()) if not step.is_efficient]
     if limit:
-        sentence = f"Scaling stops paying beyond {before}: with {after} it has {gain}{ends}."
+        knees = [each for each in findings if each.kind == "knee"]
+        before += "".join(format_range(size, knee, knee.thresholds[0]) for knee in knees)
+        sentence = (
+            f"Scaling stops paying beyond {before}: with {after} it has {gain}{ends * (not knees)}."
+        )
     elif dips:
         dip = min(dips, key=lambda step: step.gain_per_doubling)
         start, end = (_name_size(size, line, point) for point in (dip.before, dip.after))
@@ -179,42 +209,63 @@ def _describe_rival(
         start = f"The {axis.name} matters most: "
         if name != label:
             name, start = label, f"What matters most is {axis.name}: "
-    clause, ends = _compare_points(quantity, point, line[label], name)
-    sentence = f"{start}{clause if start else clause[0].upper() + clause[1:]}{ends}."
-    return " ".join([sentence, *(describe_low_end(line[label], point) if ends else ())]), bool(ends)
+    pairs = _pair_points(grid, quantity, best, axis, label)
+    varying = [each for each in grid.axes if len({key[each.index] for key in pairs}) > 1]
+    figures = [
+        _format_comparison(quantity, *pair) + f" at {grid.describe(key, varying)}" * bool(varying)
+        for key, pair in pairs.items()
+    ]
+    last, text = [*pairs.values()][-1], ", and ".join(figures)
+    ends = _format_ratio_range(quantity, *last) if " times" in text else ""
+    clause = f"with {name} it is {text}{ends}"
+    if quantity.best == "highest" and " times" in text:
+        clause = (
+            f"against {name} it is {text}{ends}"
+            if varying
+            else f"it is {text} as with {name}{ends}"
+        )
+    sentence = f"{start}{clause if start else clause[0].upper() + clause[1:]}."
+    return " ".join([sentence, *(describe_low_end(*last[::-1]) if ends else ())]), bool(ends)
 
 
-def _compare_points(quantity: Quantity, best: Any, rival: Any, name: str) -> tuple[str, str]:
-    """Return a clause on a rival of this name, and the range of their ratio if it has one."""
-    low, high = sorted(quantity.get(point) or 0.0 for point in (best, rival))
-    if (cell := quantity.column.format_cell(rival)).endswith("%") or not low:
-        return f"with {name} it is {cell}", ""
-    ends, ratio = "", f"{format_ratio(high / low)} times as high"
-    if quantity.name in {"step time", "throughput", "duration", "cost"}:
-        ratios = error_range(rival, best).times(high / low)
-        # A run's own interval matters more, unless the order of the two is in doubt.
-        if ratios.low < 1 or quantity.name not in RUN_QUANTITIES:
-            ends = format_uncertainty(*map(format_ratio, ratios))
-    if quantity.best == "lowest":
-        return f"with {name} it is {ratio}", ends
-    return f"it is {ratio} as with {name}", ends
+def _pair_points(
+    grid: SweepGrid, quantity: Quantity, best: Position, axis: SweepAxis, label: str
+) -> dict[Position, tuple[Any, Any]]:
+    """Pair the best point with its rival; if their ratio varies, where it is least and most."""
+    fixed = [*filter(None, (axis, _get_fixed_axis(grid, quantity)))]
+    pairs = {
+        position: (point, grid.points.get(axis.move(position, label)))
+        for position, point in grid.points.items()
+        if all(position[each.index] == best[each.index] for each in fixed)
+    }
+    leads = {key: measure_lead(quantity, *map(quantity.get, pair)) for key, pair in pairs.items()}
+    known = sorted((key for key in pairs if isfinite(leads[key])), key=leads.__getitem__)
+    varies = leads[known[-1]] - leads[known[0]] > log(_MIN_NOTABLE_RATIO)
+    return {key: pairs[key] for key in ((known[0], known[-1]) if varies else (best,))}
+
+
+def _format_comparison(quantity: Quantity, best: Any, rival: Any) -> str:
+    """Format the worse of two values as a multiple of the better, or as itself if it is a share."""
+    values = [quantity.get(point) or 0.0 for point in (best, rival)]
+    if (cell := quantity.column.format_cell(rival)).endswith("%") or not min(values):
+        return cell
+    return f"{format_ratio(exp(measure_lead(quantity, *values)))} times as high"
+
+
+def _format_ratio_range(quantity: Quantity, best: Any, rival: Any) -> str:
+    if quantity.name not in RANGED_RATIOS:
+        return ""
+    lead = measure_lead(quantity, quantity.get(best), quantity.get(rival))
+    ratios = error_range(rival, best).times(exp(lead))
+    # A run's own interval matters more, unless the order of the two is in doubt.
+    is_shown = ratios.low < 1 or quantity.name not in RUN_QUANTITIES
+    return format_uncertainty(*map(format_ratio, ratios)) * is_shown
 
 
 def _measure_effect(grid: SweepGrid, quantity: Quantity, axis: SweepAxis) -> float:
     """Return the spread along an axis, averaged over all values of the others."""
     lines = grid.group([other for other in grid.axes if other is not axis]).values()
     return fmean(quantity.measure_spread(map(grid.points.get, line)) for line in lines)
-
-
-def _find_final_limit(points: Sequence[SweepPoint]) -> SizeIncrease | None:
-    """Return the first inefficient increase in size, unless an efficient one later surpasses it."""
-    limit = None
-    for increase in size_increases(points):
-        if not increase.is_efficient:
-            limit = limit or increase
-        elif limit and _get_throughput(increase.after) > _get_throughput(limit.before):
-            limit = None
-    return limit
 
 
 def _name_size(size: SweepAxis, line: dict[str, Any], point: SweepPoint) -> str:

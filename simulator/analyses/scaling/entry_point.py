@@ -4,9 +4,11 @@ from __future__ import annotations
 
 import os
 from collections.abc import Callable, Mapping, Sequence
+from functools import partial
 from typing import Any, TypedDict, Unpack, overload
 
 from rehearsal.simulator.analyses.learn_command import PlanOrigin
+from rehearsal.simulator.analyses.limits import RUN_METRIC_NAMES, parse_limits
 from rehearsal.simulator.analyses.scaling.collective_result import (
     COLLECTIVE_QUANTITIES,
     CollectiveScaling,
@@ -21,11 +23,13 @@ from rehearsal.simulator.analyses.scaling.named_variants import (
 from rehearsal.simulator.analyses.scaling.quantities import check_quantity, list_quantities
 from rehearsal.simulator.analyses.scaling.scaling_result import Scaling
 from rehearsal.simulator.analyses.scaling.sweep import SweepValues, expand_sweep, sweep_plan
+from rehearsal.simulator.analyses.scaling.thresholds.sweeps import add_thresholds
 from rehearsal.simulator.errors import PlanError, PlanIssue
 from rehearsal.simulator.planning.plan import Plan
 from rehearsal.simulator.planning.plan_file import PlanFile
 from rehearsal.simulator.planning.plan_source import PlanSource, list_sources, to_plan
 from rehearsal.simulator.planning.text.overrides import Overrides
+from rehearsal.simulator.planning.text.swept_values import load_swept_plan
 from rehearsal.simulator.prediction.any_plan import to_any_plan
 from rehearsal.simulator.prediction.collective_benchmark.plan import CollectivePlan
 from rehearsal.simulator.prediction.results.prediction import Engine
@@ -36,6 +40,7 @@ class _Options(TypedDict, total=False):
 
     variants: Variants | None
     overrides: Overrides | None
+    within: Mapping[str, float | str] | None
     show: str | None
     weak: bool
     energy: bool
@@ -75,6 +80,7 @@ def scale(  # noqa: PLR0913 - public API
     *,
     variants: Variants | None = None,
     overrides: Overrides | None = None,
+    within: Mapping[str, float | str] | None = None,
     show: str | None = None,
     weak: bool = False,
     energy: bool = False,
@@ -99,6 +105,8 @@ def scale(  # noqa: PLR0913 - public API
         variants: overrides by name, such as `{"DiLoCo": {"scheme": "diloco", "period": 100}}`.
             The names are swept like the values of a first key, `variant`.
         engine, overrides: as for `simulate`.
+        within: limits, such as `{"days": 30}` or `{"efficiency": "90%"}`; also `cost`, `energy`,
+            `step` and `throughput`. The result's `thresholds` say where they are met.
         show: the quantity in the table and the plot: `step_time`, `throughput`, `speedup`,
             `efficiency`, `mfu`, `communication`, `traffic`, `staleness`, `memory`, `goodput`,
             `duration`, `cost` or `energy`; for collectives, `time`, `algbw` or `busbw`. Default:
@@ -117,9 +125,11 @@ def scale(  # noqa: PLR0913 - public API
     >>> scale(plan, {"nodes": [8, 16, 32]})  # doctest: +SKIP
     """
     sources: list[Any] = [plan] if isinstance(plan, PlanFile) else list_sources(plan)
-    loaded = [to_any_plan(source, overrides) for source in sources]
+    loaded = [load_swept_plan(partial(to_any_plan, source), overrides, over) for source in sources]
     if collectives := [each for each in loaded if isinstance(each, CollectivePlan)]:
-        _check_collective_request(len(loaded) - len(collectives), weak=weak, energy=energy)
+        _check_collective_request(
+            len(loaded) - len(collectives), weak=weak, energy=energy, within=bool(within)
+        )
         check_quantity(show, COLLECTIVE_QUANTITIES)
         over = add_variants(over, variants, CollectivePlan.kind.required_tables)
         return sweep_collectives(collectives, over, show=show, on=on, keep=keep)
@@ -133,14 +143,31 @@ def scale(  # noqa: PLR0913 - public API
     changed_keys = {key for each in settings for key in expand_variant(each)}
     has_run = any(each.run for each in plans) or any(key.startswith("run") for key in changed_keys)
     check_quantity(show, list_quantities([]), has_run=has_run)
+    limits = _read_limits(within or {}, has_run=has_run)
     options: dict[str, Any] = {"weak": weak, "energy": energy, "show": show, "fresh": fresh}
+    options["limits"] = limits
     result: Scaling | ScalingStudy
     if isinstance(plan, Plan | str | os.PathLike | Mapping):
         result = sweep_plan(plans[0], over, engine, on=on, keep=keep, **options)
     else:
         result = run_study(plans, over, engine, on=on, on_progress=keep, **options)
     set_origins(result, sources, overrides)
+    scalings = [result] if isinstance(result, Scaling) else result.scalings
+    try:
+        if not result.is_interrupted:
+            add_thresholds(scalings, fresh=fresh)
+    except KeyboardInterrupt:
+        object.__setattr__(scalings[-1], "is_interrupted", True)
     return result
+
+
+def _read_limits(within: Mapping[str, float | str], *, has_run: bool) -> dict[str, float]:
+    limits, issues = parse_limits(within)
+    if not has_run and not limits.keys().isdisjoint(RUN_METRIC_NAMES):
+        issues.append(PlanIssue("within", "needs the length of the run", "set run.tokens"))
+    if issues:
+        raise PlanError(issues, "the request")
+    return limits
 
 
 def _check_collective_request(num_other_plans: int, **options: bool) -> None:

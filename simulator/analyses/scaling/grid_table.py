@@ -10,6 +10,8 @@ from typing import Any
 from rehearsal.simulator.analyses.point_columns import MEMORY, format_label
 from rehearsal.simulator.analyses.scaling.quantities import Quantity
 from rehearsal.simulator.analyses.scaling.sweep_axes import Position, SweepAxis, SweepGrid
+from rehearsal.simulator.analyses.scaling.thresholds.record import Finding
+from rehearsal.simulator.analyses.scaling.thresholds.wording import list_threshold_columns
 from rehearsal.simulator.output.reporting.text_layout import REPORT_WIDTH
 from rehearsal.simulator.output.table import DASH, Column, Table
 
@@ -44,7 +46,10 @@ def is_close_to_oom(point: Any) -> bool:
 
 
 def build_grid_table(
-    grid: SweepGrid, quantity: Quantity, reasons: Sequence[Column[Any]] = ()
+    grid: SweepGrid,
+    quantity: Quantity,
+    reasons: Sequence[Column[Any]] = (),
+    findings: Sequence[Finding] = (),
 ) -> tuple[Table, list[SweepAxis]]:
     """Return the table and its axes, of which the last runs across.
 
@@ -52,11 +57,15 @@ def build_grid_table(
 
     Args:
         reasons: Figures that stand beside the rows if they differ only from row to row.
+        findings: Thresholds, which stand beside the rows if the numeric axis runs across.
     """
     candidates = []
     for across in (grid.numeric_axis or grid.axes[0], *grid.axes[::-1]):
         down = [axis for axis in grid.axes if axis is not across]
-        candidates.append((_build_table(grid, quantity, down, across, reasons), [*down, across]))
+        shown = findings if across is grid.numeric_axis else ()
+        table = _build_table(grid, quantity, down, across, reasons)
+        table |= Table.build(list_threshold_columns(grid, shown), [*list_rows(grid, down).values()])
+        candidates.append((table.fit(REPORT_WIDTH), [*down, across]))
         if candidates[-1][0].width <= REPORT_WIDTH:
             break
     return min(candidates, key=lambda candidate: candidate[0].width)
@@ -99,7 +108,7 @@ def _build_table(
         differs = Quantity("", reason).measure_spread(grid.points.values()) > _MIN_REASON_SPREAD
         if differs and all(len(each) == 1 for each in cells):
             table |= Table.build([Column(None, reason.heading, min, priority=1)], cells)
-    return (build_label_table(down, [*rows]) | table).fit(REPORT_WIDTH)
+    return build_label_table(down, [*rows]) | table
 
 
 def build_label_table(axes: Sequence[SweepAxis], rows: Sequence[tuple[str, ...]]) -> Table:

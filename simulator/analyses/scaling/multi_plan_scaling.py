@@ -9,9 +9,14 @@ from typing import TYPE_CHECKING, Any
 from typing_extensions import override
 
 from rehearsal.simulator.analyses.reported import Reported
+from rehearsal.simulator.analyses.scaling.scaling_data import get_findings
 from rehearsal.simulator.analyses.scaling.scaling_report import build_scaling_report, draw_scalings
 from rehearsal.simulator.analyses.scaling.scaling_result import Scaling
 from rehearsal.simulator.analyses.scaling.sweep import SweepValues, sweep_plan
+from rehearsal.simulator.analyses.scaling.thresholds.record import (
+    Threshold,
+    list_thresholds,
+)
 from rehearsal.simulator.output.reporting.labels import plan_name
 from rehearsal.simulator.output.table_report import TableReport
 from rehearsal.simulator.planning.plan import Plan
@@ -31,6 +36,11 @@ class ScalingStudy(Reported):
     """
 
     scalings: tuple[Scaling, ...]
+
+    @property
+    def thresholds(self) -> tuple[Threshold, ...]:
+        """As for `Scaling`; `at` also names the `plan`."""
+        return list_thresholds(get_findings(self.scalings))
 
     @property
     def is_interrupted(self) -> bool:
@@ -60,6 +70,7 @@ class ScalingStudy(Reported):
             "schema_version": SCHEMA_VERSION,
             "is_interrupted": self.is_interrupted,
             "scalings": [scaling.to_json() for scaling in self.scalings],
+            "thresholds": [threshold.to_json() for threshold in self.thresholds],
         }
 
     @override

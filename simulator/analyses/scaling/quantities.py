@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Callable, Iterable, Sequence
+from functools import partial
 from math import isclose, log
 from operator import attrgetter
 from typing import Any, NamedTuple
@@ -60,9 +61,11 @@ class Quantity(NamedTuple):
         return log(max(values) / min(values)) if values else 0.0
 
 
-def list_quantities(scalings: Sequence[ScalingData]) -> dict[str, Quantity]:
+def list_quantities(
+    scalings: Sequence[ScalingData], baselines: Baselines | None = None
+) -> dict[str, Quantity]:
     """Return what `show` can name, for the points of some sweeps."""
-    baselines = Baselines(*(scaling.points for scaling in scalings))
+    ratios = baselines or Baselines(*(scaling.points for scaling in scalings))
     metrics = [point.measures for s in scalings for point in s.points if point.measures]
     has_tokens = all(each.tokens_per_s for each in metrics)
     rate = columns.TOKENS_PER_S if has_tokens else columns.SAMPLES_PER_S
@@ -71,16 +74,16 @@ def list_quantities(scalings: Sequence[ScalingData]) -> dict[str, Quantity]:
         work, (low, high) = rate.get(point) * point.measures.step_time_s, point.measures.interval_s
         return work / high, work / low
 
-    def declare_ratio(name: str, index: int, spec: str) -> Quantity:
-        column: Column[Any] = Column(None, name, lambda p: baselines.compare(p)[index], spec.format)
-        return Quantity(name, column, "highest", lambda p: baselines.estimate_ranges(p)[index])
+    def declare_ratio(name: str, spec: str, *, per_gpu: bool) -> Quantity:
+        column = Column(None, name, partial(ratios.get_ratio, per_gpu=per_gpu), spec.format)
+        return Quantity(name, column, "highest", partial(ratios.estimate_range, per_gpu=per_gpu))
 
     step_interval = attrgetter("measures.interval_s")
     return {
         "step_time": Quantity("step time", columns.STEP_TIME, "lowest", step_interval),
         "throughput": Quantity("throughput", rate, "highest", get_rate_interval),
-        "speedup": declare_ratio("speedup", 0, "{:.2f}"),
-        "efficiency": declare_ratio("efficiency", 1, "{:.0%}"),
+        "speedup": declare_ratio("speedup", "{:.2f}", per_gpu=False),
+        "efficiency": declare_ratio("efficiency", "{:.0%}", per_gpu=True),
         "mfu": Quantity("MFU", columns.MFU, "highest"),
         "communication": Quantity("exposed communication", columns.COMMUNICATION_SHARE),
         "traffic": Quantity("traffic per GPU", BYTES_SENT),

@@ -2,13 +2,16 @@
 
 from __future__ import annotations
 
-from dataclasses import dataclass
+from collections.abc import Mapping, Sequence
+from dataclasses import dataclass, field
 from operator import attrgetter
 
 from rehearsal.simulator.analyses.learn_command import UNSAVED, PlanOrigin, build_learn_command
 from rehearsal.simulator.analyses.scaling.named_variants import expand_variant
+from rehearsal.simulator.analyses.scaling.thresholds.record import Finding
 from rehearsal.simulator.planning.plan import Plan
 from rehearsal.simulator.prediction.results.prediction import Engine
+from rehearsal.simulator.prediction.sweeping.methods import PredictionMethod
 from rehearsal.simulator.prediction.sweeping.points import SweepPoint, are_comparable
 
 
@@ -26,7 +29,11 @@ class ScalingData:
     key_groups: tuple[tuple[str, ...], ...] = ()
     shows_energy: bool = False
     quantity: str | None = None
+    limits: Mapping[str, float] = field(default_factory=dict)
     _origin: PlanOrigin = UNSAVED
+    _method: PredictionMethod = "event"
+    # By the number of plans in the table, since the first plan of a study also holds the study's.
+    _findings: dict[int, tuple[Finding, ...]] = field(default_factory=dict)
 
     @property
     def changed_keys(self) -> set[str]:
@@ -44,3 +51,8 @@ class ScalingData:
         ranked = sorted(feasible, key=attrgetter(f"measures.{rate}"), reverse=True)
         plans = [point.plan for point in ranked if point.plan]
         return build_learn_command(self._origin, self.plan, plans[0], plans[1:]) if plans else None
+
+
+def get_findings(scalings: Sequence[ScalingData]) -> tuple[Finding, ...]:
+    """Return the thresholds of each curve of one sweep, or of the same sweep of several plans."""
+    return scalings[0]._findings.get(len(scalings), ())  # noqa: SLF001 - hidden from users

@@ -22,6 +22,7 @@ from collections.abc import Iterable, Sequence
 from dataclasses import dataclass, fields
 from itertools import pairwise
 from math import log, log2
+from operator import attrgetter
 
 from rehearsal.renamed_members import keep_old_names
 from rehearsal.simulator.analyses.ratio_range import Range, speedup_range
@@ -30,6 +31,7 @@ from rehearsal.simulator.prediction.sweeping.points import PointMetrics, SweepPo
 from rehearsal.topologies.units import Ratio, Seconds
 
 MIN_SPEEDUP_PER_DOUBLING: Ratio = 1.5
+_get_throughput = attrgetter("measures.throughput")
 TIME_COMPONENTS = tuple(field.name for field in fields(Breakdown))
 
 
@@ -101,6 +103,17 @@ def find_scaling_limit(points: Sequence[SweepPoint]) -> SizeIncrease | None:
         return None
     increases = size_increases(points)
     return next((increase for increase in increases if not increase.is_efficient), None)
+
+
+def find_final_limit(points: Sequence[SweepPoint]) -> SizeIncrease | None:
+    """Return the first inefficient increase in size, unless an efficient one later surpasses it."""
+    limit = None
+    for increase in size_increases(points):
+        if not increase.is_efficient:
+            limit = limit or increase
+        elif limit and _get_throughput(increase.after) > _get_throughput(limit.before):
+            limit = None
+    return limit
 
 
 def find_bottleneck(before: PointMetrics, after: PointMetrics) -> str:

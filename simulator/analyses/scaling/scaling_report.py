@@ -8,20 +8,21 @@ from operator import attrgetter
 from typing import TYPE_CHECKING
 
 from rehearsal.simulator.analyses import point_columns as columns
+from rehearsal.simulator.analyses.baselines import Baselines
 from rehearsal.simulator.analyses.learn_command import format_step_warning
+from rehearsal.simulator.analyses.limits import LIMIT_KINDS
 from rehearsal.simulator.analyses.ratio_range import RANGE_HEADING
 from rehearsal.simulator.analyses.scaling import exchange_columns
-from rehearsal.simulator.analyses.scaling.conclusion import describe_scaling, find_best
+from rehearsal.simulator.analyses.scaling.conclusion import find_best
 from rehearsal.simulator.analyses.scaling.differing_defaults import list_sweep_defaults
 from rehearsal.simulator.analyses.scaling.grid_table import CLOSE_MARK, is_close_to_oom
 from rehearsal.simulator.analyses.scaling.quantities import (
     RUN_QUANTITIES,
-    SPEEDS,
     Quantity,
     choose_quantity,
     list_quantities,
 )
-from rehearsal.simulator.analyses.scaling.scaling_data import ScalingData
+from rehearsal.simulator.analyses.scaling.scaling_data import ScalingData, get_findings
 from rehearsal.simulator.analyses.scaling.sweep_axes import (
     PLAN_KEY,
     Position,
@@ -33,6 +34,7 @@ from rehearsal.simulator.analyses.scaling.sweep_view import (
     SweepView,
     number_duplicates,
 )
+from rehearsal.simulator.analyses.scaling.thresholds.conditions import list_limits
 from rehearsal.simulator.output.reporting.calibration_notes import list_outdated_fit_notes
 from rehearsal.simulator.output.reporting.guess_notes import list_guess_hints
 from rehearsal.simulator.output.reporting.labels import cluster_noun, plan_name
@@ -59,7 +61,6 @@ from rehearsal.simulator.prediction.sweeping.point_ranges import (
 )
 from rehearsal.simulator.prediction.sweeping.points import (
     SweepPoint,
-    are_comparable,
     get_run,
 )
 from rehearsal.topologies.units import Ratio
@@ -100,25 +101,26 @@ def arrange_points(scalings: Sequence[ScalingData]) -> SweepGrid:
     return build_grid(entries, groups, CLUSTER_SIZE_KEYS)
 
 
-def build_view(scalings: Sequence[ScalingData], *, has_energy: bool = False) -> SweepView:
+def build_view(
+    scalings: Sequence[ScalingData], *, has_energy: bool = False, baselines: Baselines | None = None
+) -> SweepView:
     """Arrange the points, and choose the quantity unless the user has."""
-    first, grid, quantities = scalings[0], arrange_points(scalings), list_quantities(scalings)
-    name = first.quantity or choose_quantity(scalings, grid, quantities)
+    first, grid = scalings[0], arrange_points(scalings)
+    quantities = list_quantities(scalings, baselines)
+    asked = first.quantity or next((LIMIT_KINDS[name].quantity for name in first.limits), None)
+    name = asked or choose_quantity(scalings, grid, quantities)
     # A table of several keys has no room for a further column.
-    if (has_energy or first.shows_energy) and len(grid.axes) > 1 and not first.quantity:
+    if (has_energy or first.shows_energy) and len(grid.axes) > 1 and not asked:
         name = "energy" if any(map(get_run, grid.points.values())) else name
     remarks = ["weak scaling"] * first.is_weak
     remarks += [f"{first.engine} engine"] * (first.engine != "event")
+    if name == "efficiency" and Baselines(*(each.points for each in scalings)).uses_one_node:
+        remarks.append("relative to one node")
     # A swept model replaces the one after which an untitled plan is named.
     named = (each.plan for each in scalings if each.plan.title or "model.name" not in each.keys)
     names = dict.fromkeys(map(plan_name, named))
-    return SweepView(", ".join(names), grid, quantities[name], remarks)
-
-
-def conclude(view: SweepView) -> list[str]:
-    """Say how far the job scales if only its size is swept, and otherwise which point is best."""
-    is_speed = view.quantity.name in SPEEDS and are_comparable(view.grid.points.values())
-    return (is_speed and describe_scaling(view.grid)) or view.conclude()
+    limits, findings = list_limits(first.limits, quantities), get_findings(scalings)
+    return SweepView(", ".join(names), grid, quantities[name], remarks, limits, findings)
 
 
 def build_scaling_report(
@@ -142,7 +144,7 @@ def build_scaling_report(
     adjustments = (f"Note: {note}." for each in scalings for note in each.notes)  # lazy
     return TableReport(
         title=view.title,
-        conclusion=conclude(view),
+        conclusion=view.conclude(),
         table=table,
         notes=() if explain else notes,
         details=[*notes, *table.notes, *dict.fromkeys(adjustments)] if explain else (),
@@ -230,7 +232,6 @@ def _iter_notes(
         if hint := format_oom_hint(freeze_plan(grid.points[nearest].plan)):  # it has its choices
             yield f"With {grid.describe(nearest) or 'this plan'}, {hint}."
     yield from caveats
-    yield from grid.iter_memory_limits()
     if close := [each for each, point in grid.points.items() if is_close_to_oom(point)]:
         is_marked = len(grid.axes) > 1 and not explain
         names = "; ".join(map(grid.describe, close)) or "this plan"
@@ -287,7 +288,7 @@ def draw_scalings(scalings: Sequence[ScalingData]) -> Figure:
     """Plot what the report shows, but step times over the size as the throughput."""
     view, quantities = build_view(scalings), list_quantities(scalings)
     beside = []
-    if not scalings[0].quantity:
+    if not (scalings[0].quantity or view.limits):
         if view.grid.size_axis and view.quantity.name == "step time":
             view = view._replace(quantity=quantities["throughput"])
         has_costs = any(map(quantities["cost"].get, view.grid.points.values()))

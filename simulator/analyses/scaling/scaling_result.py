@@ -23,14 +23,17 @@ from rehearsal.simulator.analyses.scaling.exchange_columns import (
     SPECTRAL_GAP,
 )
 from rehearsal.simulator.analyses.scaling.quantities import TIE_TOLERANCE, list_quantities
-from rehearsal.simulator.analyses.scaling.scaling_data import ScalingData
+from rehearsal.simulator.analyses.scaling.scaling_data import ScalingData, get_findings
 from rehearsal.simulator.analyses.scaling.scaling_limit import SizeIncrease, find_scaling_limit
 from rehearsal.simulator.analyses.scaling.scaling_report import (
     arrange_points,
     build_scaling_report,
     build_view,
-    conclude,
     draw_scalings,
+)
+from rehearsal.simulator.analyses.scaling.thresholds.record import (
+    Threshold,
+    list_thresholds,
 )
 from rehearsal.simulator.output.table import Column, build_row
 from rehearsal.simulator.output.table_report import TableReport
@@ -53,8 +56,9 @@ class Scaling(ScalingData, Reported):
 
     Speedup is tokens/s, or else samples/s, relative to a baseline point, and efficiency is
     speedup divided by the ratio of GPU counts. If the GPU count varies, a point's baseline has
-    the fewest GPUs and the same values for all other keys. Otherwise the baseline is the first
-    point of the same model that can run. Rows give the 90 % range of each ratio as
+    the fewest GPUs and the same values for all other keys. Otherwise the speedup is over the first
+    point of the same model that can run, and the efficiency is relative to the same work per GPU
+    on one node. Rows give the 90 % range of each ratio as
     `speedup_low`, `speedup_high`, `efficiency_low` and `efficiency_high`.
 
     A sweep over names or `[synchronization]` keys adds `bytes_per_step` (sent per GPU),
@@ -75,6 +79,7 @@ class Scaling(ScalingData, Reported):
         key_groups: the swept keys, with those that vary together in one tuple.
         shows_energy: whether the report has the energy of each run.
         quantity: what the table and the plot show. None if the sweep chooses.
+        limits: those of `within`, in SI base units.
     """
 
     @property
@@ -84,8 +89,13 @@ class Scaling(ScalingData, Reported):
 
     @property
     def answer(self) -> str:
-        """The conclusion: how far the job scales, or which point is best and by how much."""
-        return " ".join(conclude(build_view([self])))
+        """The conclusion: a threshold, or which point is best and by how much."""
+        return " ".join(build_view([self]).conclude())
+
+    @property
+    def thresholds(self) -> tuple[Threshold, ...]:
+        """Where each curve meets the limits, stops fitting, becomes the best or stops paying."""
+        return list_thresholds(get_findings([self]))
 
     @property
     def reference(self) -> PointMetrics | None:
@@ -111,7 +121,10 @@ class Scaling(ScalingData, Reported):
         has_run = self.plan.run is not None or any(
             key.startswith("run") for key in self.changed_keys
         )
-        columns = [*list_outcome_columns(self.points), *list_verdict_columns(has_run=has_run)]
+        columns = [
+            *list_outcome_columns(self.points, is_search=False),
+            *list_verdict_columns(has_run=has_run),
+        ]
         if any(point.measures and point.measures.exchange for point in self.points):
             ties = self._find_ties()
             tie: PointColumn = Column("tie", None, lambda point: ties.get(id(point), ""))
@@ -139,7 +152,8 @@ class Scaling(ScalingData, Reported):
 
     def relative(self, point: SweepPoint) -> tuple[Ratio | None, Ratio | None]:
         """Return a point's speedup and scaling efficiency; None for both without a baseline."""
-        return Baselines(self.points).compare(point)
+        baselines = Baselines(self.points)
+        return baselines.get_ratio(point), baselines.get_ratio(point, per_gpu=True)
 
     def text(self, *, energy: bool = False, explain: bool = False) -> str:
         """Return the report that `simulate scale` prints: the conclusion, then one table.
@@ -167,6 +181,7 @@ class Scaling(ScalingData, Reported):
             "stops_paying": self._scaling_limit_to_json(),
             "answer": self.answer,
             "learn_command": self.learn_command,
+            "thresholds": [threshold.to_json() for threshold in self.thresholds],
         }
 
     def _scaling_limit_to_json(self) -> dict[str, Any] | None:

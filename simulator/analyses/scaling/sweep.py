@@ -2,14 +2,14 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Collection, Container, Iterable, Iterator, Mapping, Sequence
+from collections.abc import Callable, Collection, Iterable, Iterator, Mapping, Sequence
 from contextlib import suppress
 from dataclasses import fields
-from fractions import Fraction
 from itertools import chain, product
 from math import prod
 from typing import Any
 
+from rehearsal.simulator.analyses.one_node_baseline import GLOBAL_BATCH_KEY, list_weak_scaling_rates
 from rehearsal.simulator.analyses.ratio_range import list_fabric_notes
 from rehearsal.simulator.analyses.scaling.named_variants import (
     VARIANT_KEY,
@@ -56,7 +56,6 @@ SweepValues = Mapping[Any, Sequence[Any]]
 MIN_ANALYSIS_TIME: Seconds = 0.01
 """A lower bound on the CPU time of a point that is searched, trained or run."""
 
-_GLOBAL_BATCH_KEY = "batch.global"
 _MIN_POINT_TIME: Seconds = 4e-4  # of a collective on one node; a training step takes longer
 _MIN_POINT_BYTES: Bytes = 1e3
 
@@ -68,6 +67,7 @@ def sweep_plan(  # noqa: PLR0913 - the arguments of `scale`
     *,
     weak: bool = False,
     energy: bool = False,
+    limits: Mapping[str, float] | None = None,
     show: str | None = None,
     on: str | None = None,
     fresh: bool = False,
@@ -90,7 +90,7 @@ def sweep_plan(  # noqa: PLR0913 - the arguments of `scale`
     is_one_key = sum(len(values) > 1 for values in over.values()) < 2
     eager_parts = ALL_PARTS if on or reads_all_ranges.get() else (NOISE,) * is_one_key
     requests_or_points = [
-        _build_request(plan, each, method, eager_parts, weak=weak) for each in settings
+        build_request(plan, each, method, eager_parts, weak=weak) for each in settings
     ]
     points = {
         i: entry for i, entry in enumerate(requests_or_points) if isinstance(entry, SweepPoint)
@@ -109,6 +109,8 @@ def sweep_plan(  # noqa: PLR0913 - the arguments of `scale`
             is_weak=weak,
             shows_energy=energy,
             quantity=show,
+            limits=limits or {},
+            _method=method,
             notes=tuple(notes),
             points=tuple(points[index] for index in sorted(points)),
             is_interrupted=is_interrupted,
@@ -247,10 +249,10 @@ def _iter_sweep_issues(
             not isinstance(value, list | tuple) or len(value) != len(group) for value in values
         ):
             yield PlanIssue(key, f"needs {len(group)} values per point, got {values!r}")
-    if weak and _GLOBAL_BATCH_KEY in swept_keys:
+    if weak and GLOBAL_BATCH_KEY in swept_keys:
         problem = "cannot be swept with weak scaling, which derives it from the GPU count"
         hint = "remove this key from the sweep, or turn off weak scaling"
-        yield PlanIssue(_GLOBAL_BATCH_KEY, problem, hint)
+        yield PlanIssue(GLOBAL_BATCH_KEY, problem, hint)
 
 
 def _list_size_notes(plan: Plan, keys: tuple[str, ...], *, weak: bool) -> list[str]:
@@ -276,22 +278,6 @@ def _list_size_notes(plan: Plan, keys: tuple[str, ...], *, weak: bool) -> list[s
     return notes
 
 
-def _weak_scaling_rates(plan: Plan, swept_keys: Container[str]) -> dict[str, Fraction]:
-    """Return the keys that grow with the GPU count in weak scaling, and their values per GPU."""
-    if plan.rollout is None:
-        return {_GLOBAL_BATCH_KEY: Fraction(plan.batch.global_, plan.world_size)}
-    values = {
-        _GLOBAL_BATCH_KEY: plan.batch.global_,
-        "rollout.prompts": plan.rollout.prompts,
-        "rollout.gpus": plan.rollout.gpus,
-    }
-    return {
-        key: Fraction(value, plan.cluster.num_devices)
-        for key, value in values.items()
-        if value and key not in swept_keys
-    }
-
-
 def dropped_option_notes(
     plan: Plan | CollectivePlan, settings: Iterable[Mapping[str, Any]]
 ) -> list[str]:
@@ -306,7 +292,7 @@ def dropped_option_notes(
     return [f"{note} = {', '.join(values)}" for note, values in values_by_note.items()]
 
 
-def _build_request(
+def build_request(
     plan: Plan,
     settings: Mapping[str, Any],
     method: PredictionMethod,
@@ -318,9 +304,9 @@ def _build_request(
     changes = Variant(expand_variant(settings)).overrides(plan)
     num_devices = _num_devices(plan, changes)
     if weak and num_devices is not None:
-        for key, per_device in _weak_scaling_rates(plan, expand_variant(settings)).items():
+        for key, per_device in list_weak_scaling_rates(plan, expand_variant(settings)).items():
             if (per_device * num_devices).denominator != 1:
-                amount = f"{per_device} samples" if key == _GLOBAL_BATCH_KEY else per_device
+                amount = f"{per_device} samples" if key == GLOBAL_BATCH_KEY else per_device
                 reason = f"{key}: {amount} per GPU x {num_devices} GPUs is not an integer"
                 return SweepPoint(
                     settings=settings,

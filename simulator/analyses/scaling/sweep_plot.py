@@ -30,6 +30,13 @@ from rehearsal.simulator.analyses.ratio_range import RANGE_HEADING
 from rehearsal.simulator.analyses.scaling.grid_table import build_grid_table, format_cell, list_rows
 from rehearsal.simulator.analyses.scaling.quantities import Quantity
 from rehearsal.simulator.analyses.scaling.sweep_axes import Position, SweepAxis, SweepGrid
+from rehearsal.simulator.analyses.scaling.thresholds.conditions import Limit
+from rehearsal.simulator.analyses.scaling.thresholds.record import (
+    MAX_NAMED_CURVES,
+    Finding,
+    Threshold,
+    list_thresholds,
+)
 from rehearsal.simulator.output.plot.style import (
     ALERT_COLOUR,
     LINE_COLOURS,
@@ -47,24 +54,28 @@ _MAX_PANEL_COLUMNS = 5
 _MAX_BANDS = 2
 _MAX_LINEAR_RATIO = 5  # of the values that a linear axis still shows well
 _MIN_COLOUR_RATIO = 3  # of the ends of the colour scale, so that near ties look alike
+_THRESHOLD_STYLE: dict[str, Any] = {"linestyle": ":", "linewidth": 1.4}
 _OOM_STYLE: dict[str, Any] = {"linestyle": "none", "markerfacecolor": "white"}
 
 
 def draw_sweep(
-    title: str, grid: SweepGrid, quantity: Quantity, beside: Sequence[Quantity]
+    title: str,
+    grid: SweepGrid,
+    quantities: Sequence[Quantity],
+    limits: Sequence[Limit],
+    findings: Sequence[Finding],
 ) -> Figure:
-    """Plot the quantity of a sweep.
+    """Plot the first quantity of a sweep, and mark its limits and thresholds on curves.
 
-    Args:
-        beside: Further quantities for curves, if no key needs the panels.
+    Further quantities get curves beside it, if no key needs the panels.
     """
     figure = Figure(figsize=(_MIN_WIDTH, 1.0), layout="constrained")
-    axis = grid.numeric_axis
+    axis, quantity = grid.numeric_axis, quantities[0]
     if all(quantity.column.get(point) is None for point in grid.points.values()):
         figure.set_layout_engine("none")
         figure.text(0.012, 0.2, f"No point has a known {quantity.name}.", color=ALERT_COLOUR)
     elif axis and any(_has_curve(grid, axis, each, quantity) for each in grid.points):
-        _draw_curves(figure, grid, axis, [quantity, *beside])
+        _draw_curves(figure, grid, quantities, limits, findings)
     elif len(grid.axes) > 1:
         _draw_heatmap(figure, grid, quantity)
     else:
@@ -80,9 +91,15 @@ def _has_curve(grid: SweepGrid, axis: SweepAxis, position: Position, quantity: Q
 
 
 def _draw_curves(
-    figure: Figure, grid: SweepGrid, x_axis: SweepAxis, quantities: Sequence[Quantity]
+    figure: Figure,
+    grid: SweepGrid,
+    quantities: Sequence[Quantity],
+    limits: Sequence[Limit],
+    findings: Sequence[Finding],
 ) -> None:
     """Draw a curve for each value of the last other key, in a panel for each of the rest."""
+    x_axis = grid.numeric_axis
+    assert x_axis
     others = [axis for axis in grid.axes if axis is not x_axis]
     panel_axes, curve_axes = others[:-1], others[-1:]
     labels = [*curve_axes[0].phrases.values()] if curve_axes else [""]
@@ -108,6 +125,17 @@ def _draw_curves(
             if any(quantity.column.get(point) is not None for point in points.values()):
                 legend[label] = Line2D([], [], **style)
             legend |= _draw_curve(axes, points, quantity, style, len(labels) <= _MAX_BANDS)
+            own = (f for f in findings if x_axis.move(f.position, "") == x_axis.move(position, ""))
+            for threshold in list_thresholds(own):
+                legend |= _mark_threshold(
+                    axes,
+                    x_axis,
+                    threshold,
+                    style["color"],
+                    is_named=len(list_thresholds(findings)) <= MAX_NAMED_CURVES,
+                )
+        for limit in limits:
+            legend |= _mark_limit(axes, limit, quantity)
         if x_axis.is_size and quantity.name == "throughput":
             legend |= _draw_perfect_scaling(axes, grid, x_axis, positions, quantity)
         if not np.isfinite(axes.dataLim.y0):
@@ -168,6 +196,32 @@ def _draw_curve(
             axes.plot(x, y, **style | _OOM_STYLE)
             legend["OOM"] = Line2D([], [], color=MUTED_COLOUR, marker="o", **_OOM_STYLE)
     return legend
+
+
+def _mark_threshold(
+    axes: Axes, axis: SweepAxis, threshold: Threshold, colour: str, *, is_named: bool
+) -> dict[str, Any]:
+    """Draw a vertical line at a threshold, with its value unless there are many."""
+    axes.axvline(threshold.value, color=colour, **_THRESHOLD_STYLE)
+    if not is_named:
+        return {"threshold": Line2D([], [], color=MUTED_COLOUR, **_THRESHOLD_STYLE)}
+    text = axis.name_value(threshold.setting) + " with the remedy" * bool(threshold.changes)
+    place: dict[str, Any] = {
+        "xycoords": ("data", "axes fraction"),
+        "textcoords": "offset points",
+        "xytext": (-2, 0),
+    }
+    axes.annotate(text, (threshold.value, 0.03), rotation=90, ha="right", color=colour, **place)
+    return {}
+
+
+def _mark_limit(axes: Axes, limit: Limit, shown: Quantity) -> dict[str, Any]:
+    """Draw a horizontal line at a limit, if the panel shows its quantity."""
+    name, _, unit = shown.name.removesuffix("]").partition(" [")
+    if name != limit.quantity.name:
+        return {}
+    value = convert_to_unit(limit.value, unit) if unit else limit.value
+    return {limit.phrase: axes.axhline(value, color=ALERT_COLOUR, linestyle="--", linewidth=1)}
 
 
 def _draw_perfect_scaling(

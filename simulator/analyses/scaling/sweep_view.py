@@ -7,10 +7,12 @@ from dataclasses import replace
 from math import log
 from typing import TYPE_CHECKING, Any, NamedTuple
 
-from rehearsal.simulator.analyses.scaling.conclusion import describe_best, find_best
+from rehearsal.simulator.analyses.scaling.conclusion import conclude, find_best
 from rehearsal.simulator.analyses.scaling.grid_table import build_grid_table, build_label_table
 from rehearsal.simulator.analyses.scaling.quantities import Quantity
 from rehearsal.simulator.analyses.scaling.sweep_axes import SweepGrid
+from rehearsal.simulator.analyses.scaling.thresholds.conditions import Limit
+from rehearsal.simulator.analyses.scaling.thresholds.record import Finding
 from rehearsal.simulator.output.reporting.algorithm_gap import describe_algorithm_gap
 from rehearsal.simulator.output.reporting.labels import pluralize
 from rehearsal.simulator.output.reporting.text_layout import REPORT_WIDTH
@@ -37,22 +39,24 @@ class SweepView(NamedTuple):
     grid: SweepGrid
     quantity: Quantity
     remarks: Sequence[str] = ()
+    limits: Sequence[Limit] = ()
+    findings: Sequence[Finding] = ()
 
     @property
     def title(self) -> str:
         """The heading, whose last key runs across a table of several keys."""
         axes = self.grid.axes
         if len(axes) > 1:
-            axes = build_grid_table(self.grid, self.quantity)[1]
+            axes = build_grid_table(self.grid, self.quantity, findings=self.findings)[1]
         keys = f" by {join_names([axis.name for axis in axes], 'and')}" if axes else ""
         remarks = ", ".join([*self.remarks, *self.grid.constants])
         title = f"{self.quantity.label}{keys}" + f" ({remarks})" * bool(remarks)
         return f"{self.subject}: {title}" if self.subject else title[0].upper() + title[1:]
 
     def conclude(self) -> list[str]:
-        """Name the best point, or say why there is none."""
+        """State the thresholds or the best point, or say why there is none."""
         if (best := find_best(self.grid, self.quantity)) is not None:
-            return describe_best(self.grid, self.quantity, best)
+            return conclude(self.grid, self.quantity, best, self.limits, self.findings)
         if any(point.is_feasible for point in self.grid.points.values()):
             return [f"No point has a known {self.quantity.name}."]
         is_oom = {point.status for point in self.grid.points.values()} == {"out_of_memory"}
@@ -70,7 +74,7 @@ class SweepView(NamedTuple):
         """
         grid = self.grid
         if len(grid.axes) > 1 and not explain:
-            return build_grid_table(grid, self.quantity, reasons)[0]
+            return build_grid_table(grid, self.quantity, reasons, self.findings)[0]
         positions = [*grid.group(grid.axes)]
         points = [grid.points[position] for position in positions]
         status = Column(None, "status", _get_status, is_redundant=all_are(""), is_text=True)
@@ -138,7 +142,9 @@ class SweepView(NamedTuple):
         """Plot the quantity, with further ones beside its curves."""
         from rehearsal.simulator.analyses.scaling.sweep_plot import draw_sweep  # noqa: PLC0415 - matplotlib is heavy
 
-        return draw_sweep(self.title, self.grid, self.quantity, beside)
+        return draw_sweep(
+            self.title, self.grid, [self.quantity, *beside], self.limits, self.findings
+        )
 
 
 def _get_status(point: Any) -> str:

@@ -8,6 +8,7 @@ from math import inf
 from typing import Any
 
 from rehearsal.simulator.analyses.learn_command import format_step_warning
+from rehearsal.simulator.analyses.limits import is_within_limits
 from rehearsal.simulator.analyses.point_columns import (
     STANDARD_ERROR,
     PointColumn,
@@ -43,7 +44,6 @@ from rehearsal.simulator.analyses.search.restriction_report import (
 )
 from rehearsal.simulator.analyses.search.search_data import get_shown_layout
 from rehearsal.simulator.analyses.search.search_result import Search
-from rehearsal.simulator.analyses.search.training_budget import is_within_limits
 from rehearsal.simulator.output.reporting.calibration_notes import list_outdated_fit_notes
 from rehearsal.simulator.output.reporting.guess_notes import describe_guesses, list_guess_hints
 from rehearsal.simulator.output.reporting.labels import pluralize

@@ -8,6 +8,10 @@ from dataclasses import replace
 from functools import partial
 from typing import Any
 
+from rehearsal.simulator.analyses.limits import (
+    canonical_metric,
+    list_exceeded_limits,
+)
 from rehearsal.simulator.analyses.scaling.named_variants import expand_variant
 from rehearsal.simulator.analyses.scaling.sweep import (
     MIN_ANALYSIS_TIME,
@@ -24,10 +28,6 @@ from rehearsal.simulator.analyses.search.request import SearchOptions
 from rehearsal.simulator.analyses.search.search_data import get_shown_layout
 from rehearsal.simulator.analyses.search.search_input import SearchInput
 from rehearsal.simulator.analyses.search.search_result import Search
-from rehearsal.simulator.analyses.search.training_budget import (
-    canonical_metric,
-    list_exceeded_limits,
-)
 from rehearsal.simulator.errors import PlanError, PlanIssue
 from rehearsal.simulator.planning.variants import Variant
 from rehearsal.simulator.prediction.budget.price_and_power import list_unpriced_devices

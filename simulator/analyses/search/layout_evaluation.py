@@ -6,12 +6,12 @@ from collections.abc import Mapping
 from math import inf
 from typing import Any, NamedTuple
 
-from rehearsal.simulator.analyses.search.parallel_layout import Layout, layout_overrides
-from rehearsal.simulator.analyses.search.request import SearchRequest
-from rehearsal.simulator.analyses.search.training_budget import (
+from rehearsal.simulator.analyses.limits import (
     canonical_metric,
     get_run_total,
 )
+from rehearsal.simulator.analyses.search.parallel_layout import Layout, layout_overrides
+from rehearsal.simulator.analyses.search.request import SearchRequest
 from rehearsal.simulator.errors import PlanError, RehearsalError
 from rehearsal.simulator.planning.libraries.application import check_library_support
 from rehearsal.simulator.planning.node_devices import HOMOGENEOUS_OVERRIDES

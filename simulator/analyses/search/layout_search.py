@@ -15,6 +15,11 @@ from itertools import combinations
 from math import inf
 from typing import Any
 
+from rehearsal.simulator.analyses.limits import (
+    describe_run_totals,
+    find_closest_run,
+    is_within_limits,
+)
 from rehearsal.simulator.analyses.search.fabric_check import check_fabric
 from rehearsal.simulator.analyses.search.layout_estimator import LayoutEstimator
 from rehearsal.simulator.analyses.search.layout_evaluation import (
@@ -54,11 +59,6 @@ from rehearsal.simulator.analyses.search.search_input import SearchInput
 from rehearsal.simulator.analyses.search.search_result import Search
 from rehearsal.simulator.analyses.search.space import SearchSpace
 from rehearsal.simulator.analyses.search.split_search import SplitOptimizer
-from rehearsal.simulator.analyses.search.training_budget import (
-    describe_run_totals,
-    find_closest_run,
-    is_within_limits,
-)
 from rehearsal.simulator.planning.tables.value_types import MAX_DEVICES
 from rehearsal.simulator.planning.variants import Variant
 from rehearsal.simulator.prediction.freeze import freeze_plan

@@ -8,12 +8,12 @@ from math import inf
 from typing import Any, Literal, get_args
 
 from rehearsal.renamed_members import keep_old_names
-from rehearsal.simulator.analyses.search.parallel_layout import LAYOUT_KEYS, list_layout_keys
-from rehearsal.simulator.analyses.search.training_budget import (
+from rehearsal.simulator.analyses.limits import (
     RUN_METRIC_NAMES,
     iter_run_issues,
-    parse_run_limits,
+    parse_limits,
 )
+from rehearsal.simulator.analyses.search.parallel_layout import LAYOUT_KEYS, list_layout_keys
 from rehearsal.simulator.errors import PlanError, PlanIssue
 from rehearsal.simulator.memory.oom_risk import PEAK_ERROR
 from rehearsal.simulator.planning.libraries.registry import resolve_library
@@ -114,7 +114,7 @@ def make_search_request(
     """Validate the arguments of `search`, and raise one `PlanError` that lists all errors."""
     nodes, keep, margin, budget = options.nodes, options.keep, options.margin, options.budget
     objective = "money" if options.objective == "cost" else options.objective
-    limits, issues = parse_run_limits(options.within)
+    limits, issues = parse_limits(options.within, is_search=True)
     issues += [
         *_iter_plan_issues(plan),
         *_iter_node_issues(nodes, keep),

@@ -13,6 +13,7 @@ from dataclasses import replace
 from math import inf
 from typing import NamedTuple
 
+from rehearsal.simulator.analyses.limits import is_within_limits
 from rehearsal.simulator.analyses.search.layout_evaluation import (
     LayoutEvaluator,
     fits_with_error_margin,
@@ -29,7 +30,6 @@ from rehearsal.simulator.analyses.search.parallel_layout import GENERATOR_KEYS, 
 from rehearsal.simulator.analyses.search.request import DISPATCHER_KEY, SearchRequest
 from rehearsal.simulator.analyses.search.space import SearchSpace
 from rehearsal.simulator.analyses.search.split_search import SplitOptimizer
-from rehearsal.simulator.analyses.search.training_budget import is_within_limits
 from rehearsal.simulator.prediction.resolve import resolve_plan
 from rehearsal.simulator.prediction.sweeping.point_evaluation import PointEvaluator
 from rehearsal.simulator.prediction.sweeping.points import SweepPoint

@@ -2,15 +2,18 @@
 
 from __future__ import annotations
 
-from collections.abc import Collection, Iterator, Mapping, Sequence
+from collections.abc import Callable, Collection, Iterator, Mapping, Sequence
+from contextlib import suppress
 from re import match, split
-from typing import Any
+from typing import Any, TypeVar
 
 from rehearsal.simulator.errors import PlanError, PlanIssue
 from rehearsal.simulator.key_names import LABEL_KEYS
 from rehearsal.simulator.planning.tables.short_keys import expand_value_key
-from rehearsal.simulator.planning.text.overrides import parse_value
+from rehearsal.simulator.planning.text.overrides import Overrides, parse_value, to_overrides
 from rehearsal.simulator.primitives.value_ranges import RANGE_HELP, expand_range
+
+T = TypeVar("T")
 
 
 def parse_swept_values(over: Any, tables: Collection[str] | None = None) -> Any:
@@ -27,6 +30,18 @@ def parse_swept_values(over: Any, tables: Collection[str] | None = None) -> Any:
         else values
         for group, values in over.items()
     }
+
+
+def load_swept_plan(load: Callable[[Any], T], overrides: Overrides | None, over: Any) -> T:
+    """Call `load(overrides)`. If the plan needs a swept key, such as its run's length, add that."""
+    try:
+        return load(overrides)
+    except PlanError:
+        with suppress(PlanError, TypeError, IndexError, AttributeError):  # report the first error
+            swept = parse_swept_values(over).items()
+            first = {key: values[0] for key, values in swept if isinstance(key, str)}
+            return load({each.raw_key: each.value for each in to_overrides(overrides)} | first)
+        raise
 
 
 def _iter_values(keys: Sequence[str], text: str, tables: Collection[str] | None) -> Iterator[Any]:

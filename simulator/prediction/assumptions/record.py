@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from collections.abc import Mapping
 from dataclasses import dataclass
 from typing import Any, Literal
 
@@ -52,7 +53,7 @@ class Assumption:
     fits_up_to: dict[str, Any] | None = None
 
 
-def format_settings(settings: dict[str, Any]) -> str:
+def format_settings(settings: Mapping[str, Any]) -> str:
     """Format values by dotted key as a plan would state them.
 
     >>> format_settings({"model.adapter_rank": 16, "training.precision": "bf16", "run.price": None})

@@ -1,9 +1,10 @@
-"""Duration, cost and energy of a training run, as objectives and limits of a search."""
+"""The limits of `--within`, and the totals of a training run that are limits or objectives."""
 
 from __future__ import annotations
 
 from collections.abc import Iterator, Mapping, Sequence
 from math import inf
+from typing import NamedTuple
 
 from rehearsal.simulator.errors import PlanIssue
 from rehearsal.simulator.planning.resolved_plan import ResolvedPlan
@@ -14,6 +15,7 @@ from rehearsal.simulator.prediction.budget.price_and_power import (
 )
 from rehearsal.simulator.prediction.sweeping.points import SweepPoint, get_run
 from rehearsal.topologies.units import (
+    Ratio,
     UnitError,
     format_dollars,
     format_duration,
@@ -24,7 +26,31 @@ from rehearsal.topologies.units import (
 RUN_METRIC_NAMES = ("days", "money", "energy")
 """The totals of a run, as users name them in objectives and limits."""
 _USUAL_NAMES = {"money": "cost"}
-_EXAMPLES = {"days": "30 or '12 h'", "money": "250000", "energy": "500 MWh"}
+
+
+class LimitKind(NamedTuple):
+    """What a limit applies to.
+
+    Fields:
+        quantity: Its name for `--show`.
+        unit: The SI unit of its value.
+        phrase: How a sentence names it, given the formatted value and the unit of the throughput.
+    """
+
+    quantity: str
+    unit: str
+    example: str
+    phrase: str
+
+
+LIMIT_KINDS = {
+    "days": LimitKind("duration", "s", "30 or '12 h'", "a deadline of {}"),
+    "money": LimitKind("cost", "1", "250000", "a budget of {}"),
+    "energy": LimitKind("energy", "J", "500 MWh", "an energy budget of {}"),
+    "step": LimitKind("step_time", "s", "2 or '500 ms'", "a step time of {}"),
+    "throughput": LimitKind("throughput", "1", "1e6, in tokens/s", "a throughput of {} {}"),
+    "efficiency": LimitKind("efficiency", "1", "90%, up to 100%", "{} efficiency"),
+}
 
 
 def get_run_total(point: SweepPoint, name: str) -> float:
@@ -50,14 +76,21 @@ def canonical_metric(name: str) -> str:
     return "money" if name == "cost" else name
 
 
+def _measure_excess(point: SweepPoint, name: str, limit: float) -> Ratio:
+    """Return the factor by which a layout misses a limit; at most 1 if it meets it."""
+    if name in RUN_METRIC_NAMES or not (metrics := point.measures):
+        return get_run_total(point, name) / limit
+    return metrics.step_time_s / limit if name == "step" else limit / metrics.throughput
+
+
 def list_exceeded_limits(point: SweepPoint, limits: Mapping[str, float]) -> list[str]:
-    """Return the limits that a layout's training run exceeds: `days`, `cost` or `energy`."""
-    exceeded = (name for name, limit in limits.items() if get_run_total(point, name) > limit)
+    """Return the limits that a layout misses, such as `days` or `cost`."""
+    exceeded = (name for name, limit in limits.items() if _measure_excess(point, name, limit) > 1)
     return [_USUAL_NAMES.get(name, name) for name in exceeded]
 
 
 def is_within_limits(point: SweepPoint, limits: Mapping[str, float]) -> bool:
-    """Whether a layout's training run stays within the limits on days, money and energy."""
+    """Whether a layout meets all limits."""
     return not list_exceeded_limits(point, limits)
 
 
@@ -65,38 +98,43 @@ def find_closest_run(points: Sequence[SweepPoint], limits: Mapping[str, float]) 
     """Return the layout whose run exceeds the limits by the smallest factor."""
 
     def max_ratio_to_limit(point: SweepPoint) -> float:
-        return max(get_run_total(point, name) / limit for name, limit in limits.items())
+        return max(_measure_excess(point, name, limit) for name, limit in limits.items())
 
     return min(points, key=max_ratio_to_limit)
 
 
-def parse_run_limits(within: Mapping[str, float | str]) -> tuple[dict[str, float], list[PlanIssue]]:
-    """Parse limits on days, money and energy into SI units and dollars, with any errors."""
+def parse_limits(
+    within: object, *, is_search: bool = False
+) -> tuple[dict[str, float], list[PlanIssue]]:
+    """Parse limits into SI units and dollars, with any errors."""
+    if not isinstance(within, Mapping):
+        return {}, [PlanIssue("within", "must be a dict of limits", 'use e.g. {"days": 30}')]
     limits, issues = {}, []
+    # Efficiency compares a layout with itself on one node, so it would favor slow layouts.
+    allowed = [name for name in LIMIT_KINDS if not (is_search and name == "efficiency")]
     for written_name, value in within.items():
         name, issue_key = canonical_metric(written_name), f"within.{written_name}"
         if name in limits:
             issues.append(PlanIssue(issue_key, "is given twice, as cost and as money"))
-        if name not in RUN_METRIC_NAMES:
-            issues.append(PlanIssue(issue_key, "unknown limit; allowed: days, cost, money, energy"))
+        if name not in allowed:
+            problem = "applies only to `scale`" if name in LIMIT_KINDS else "unknown limit"
+            names = ", ".join(allowed).replace("money", "cost, money")
+            issues.append(PlanIssue(issue_key, f"{problem}; allowed: {names}"))
             continue
         try:
-            limits[name] = _parse_limit(name, str(value))
+            limits[name] = _parse_limit(name, str(value).strip())
         except (UnitError, ValueError):
-            example = f"write a positive value, such as {_EXAMPLES[name]}"
+            example = f"write a positive value, such as {LIMIT_KINDS[name].example}"
             issues.append(PlanIssue(issue_key, f"cannot be {format_value(value)}", example))
     return limits, issues
 
 
 def _parse_limit(name: str, text: str) -> float:
-    match name:
-        case "days":
-            value = parse_quantity(text if text[-1:].isalpha() else f"{text} d", "s")
-        case "money":
-            value = parse_quantity(text, "1")
-        case _:
-            value = parse_quantity(text, "J")
-    if not value:
+    unit, is_percent = LIMIT_KINDS[name].unit, name == "efficiency" and text.endswith("%")
+    if unit == "s" and not text[-1:].isalpha():
+        text += " d" if name == "days" else " s"
+    value = parse_quantity(text[:-1], unit) / 100 if is_percent else parse_quantity(text, unit)
+    if not value or (name == "efficiency" and value > 1):
         raise ValueError(text)
     return value
 

@@ -1,0 +1,73 @@
+"""The job that does a sweep point's work per GPU on one node, against which efficiency is taken."""
+
+from __future__ import annotations
+
+from collections.abc import Container
+from contextlib import suppress
+from fractions import Fraction
+from functools import lru_cache
+
+from rehearsal.simulator.errors import RehearsalError
+from rehearsal.simulator.planning.plan import Plan
+from rehearsal.simulator.planning.variants import Variant
+from rehearsal.simulator.prediction.freeze import freeze_plan
+from rehearsal.simulator.prediction.proposals import list_fixed_choices
+from rehearsal.simulator.prediction.results.prediction import Engine
+from rehearsal.simulator.prediction.sweeping.executor import SweepExecutor
+from rehearsal.simulator.prediction.sweeping.point_evaluation import PointEvaluator, PointRequest
+from rehearsal.simulator.prediction.sweeping.point_ranges import get_range_source
+from rehearsal.simulator.prediction.sweeping.points import SweepPoint
+
+GLOBAL_BATCH_KEY = "batch.global"
+_KEYS_BETWEEN_NODES = ("cluster.network", "cluster.sites", "synchronization", "parallelism.shard")
+
+
+def list_weak_scaling_rates(plan: Plan, swept_keys: Container[str] = ()) -> dict[str, Fraction]:
+    """Return the keys that grow with the GPU count in weak scaling, and their values per GPU."""
+    if plan.rollout is None:
+        return {GLOBAL_BATCH_KEY: Fraction(plan.batch.global_, plan.world_size)}
+    values = {
+        GLOBAL_BATCH_KEY: plan.batch.global_,
+        "rollout.prompts": plan.rollout.prompts,
+        "rollout.gpus": plan.rollout.gpus,
+    }
+    return {
+        key: Fraction(value, plan.cluster.num_devices)
+        for key, value in values.items()
+        if value and key not in swept_keys
+    }
+
+
+def predict_on_one_node(point: SweepPoint) -> SweepPoint | None:
+    """Predict a point's layout and work per GPU without a network, whether or not it fits.
+
+    If one copy of the model spans several nodes, they are joined into a larger one.
+    """
+    if not (plan := point.plan) or plan.cluster.nodes == 1:
+        return point
+    source, cluster = get_range_source(point), plan.cluster
+    engine, choices = source.engine if source else "event", list_fixed_choices(freeze_plan(plan))
+    micro = choices.pop("batch.micro", None)
+    changes = choices | dict.fromkeys(_KEYS_BETWEEN_NODES)
+    for num_nodes in (n for n in range(1, cluster.nodes + 1) if cluster.nodes % n == 0):
+        num_gpus = num_nodes * cluster.devices_per_node
+        sizes = {key: rate * num_gpus for key, rate in list_weak_scaling_rates(plan).items()}
+        if any(size.denominator != 1 for size in sizes.values()):
+            continue
+        changes |= {key: int(size) for key, size in sizes.items()}
+        changes |= {"cluster.nodes": 1, "cluster.devices_per_node": num_gpus}
+        with suppress(RehearsalError):
+            # As in a weak-scaling sweep, one node chooses its own micro-batch size, if one fits.
+            baseline = _predict(Variant(changes).apply(plan), engine)
+            if baseline.is_feasible or not micro:
+                return baseline
+            return _predict(Variant(changes | {"batch.micro": micro}).apply(plan), engine)
+    return None
+
+
+@lru_cache(maxsize=64)
+def _predict(plan: Plan, engine: Engine) -> SweepPoint:
+    request = PointRequest(plan, {}, {}, engine, plan.cluster.num_devices)
+    with SweepExecutor(None) as executor:
+        ((_, point),) = PointEvaluator(plan, executor).evaluate([request])
+    return point

@@ -1,0 +1,135 @@
+"""The four conditions whose edges are thresholds. Their margins are logs of ratios."""
+
+from __future__ import annotations
+
+from collections.abc import Mapping, Sequence
+from itertools import pairwise
+from math import inf, log, log2
+from typing import Any, NamedTuple
+
+from rehearsal.simulator.analyses.limits import LIMIT_KINDS
+from rehearsal.simulator.analyses.ratio_range import error_range
+from rehearsal.simulator.analyses.scaling.quantities import Quantity
+from rehearsal.simulator.analyses.scaling.thresholds.curve import Condition, Curve
+from rehearsal.simulator.memory.oom_risk import PEAK_ERROR
+from rehearsal.topologies.units import Ratio
+
+RANGED_RATIOS = frozenset({"step time", "throughput", "duration", "cost"})
+"""The quantities whose ratio between two points has the range of their speeds' ratio."""
+
+_TINY = 1e-9
+
+
+class Limit(NamedTuple):
+    """The worst value of a quantity that a user accepts, and how a sentence names it."""
+
+    quantity: Quantity
+    value: float
+    phrase: str
+
+
+def list_limits(limits: Mapping[str, float], quantities: Mapping[str, Quantity]) -> list[Limit]:
+    """Join the result of `parse_limits` with the quantities that they apply to."""
+    joined = []
+    for name, value in limits.items():
+        quantity = quantities[(kind := LIMIT_KINDS[name]).quantity]
+        text = f"{100 * value:g} %" if name == "efficiency" else quantity.column.format(value)
+        joined.append(Limit(quantity, value, kind.phrase.format(text, quantity.label)))
+    return joined
+
+
+def measure_lead(quantity: Quantity, value: float | None, other: float | None) -> float:
+    """Return by how much a value is better than another; -inf if either is unknown."""
+    if value is None or other is None:
+        return -inf
+    return log((other + _TINY**2) / (value + _TINY**2)) * (1 if quantity.best == "lowest" else -1)
+
+
+def measure_slack(limits: Sequence[Limit], point: Any) -> float | None:
+    """Return a point's margin to the tightest limit; -inf if it does not fit, None if invalid."""
+    if not (point.is_feasible or point.status == "out_of_memory"):
+        return None
+    return min(measure_lead(quantity, quantity.get(point), value) for quantity, value, _ in limits)
+
+
+def meets_limits(curve: Curve, limits: Sequence[Limit]) -> Condition:
+    """Return the condition that a point fits in memory and meets all limits."""
+
+    def bound(x: float) -> tuple[float, float] | None:
+        point = curve.get(x)
+        if (slack := measure_slack(limits, point)) in {None, -inf}:
+            return None if slack is None else (slack, slack)
+        ends = (
+            sorted(measure_lead(q, end, value) for end in _get_interval(q, point))
+            for q, value, _ in limits
+        )
+        lowest, highest = map(min, zip(*ends, strict=True))
+        return lowest, highest
+
+    return Condition("limit", lambda x: measure_slack(limits, curve.get(x)), bound)
+
+
+def _get_interval(quantity: Quantity, point: Any) -> Sequence[float]:
+    """Return the ends of a value's interval. Those of the energy follow the step time's."""
+    scale = (quantity.get(point) or 0.0) / point.measures.step_time_s
+    return quantity.get_interval(point) or [scale * end for end in point.measures.interval_s]
+
+
+def fits_in_memory(curve: Curve) -> Condition:
+    """Return the condition that a point is not out of memory."""
+
+    def measure_room(point: Any) -> float | None:
+        metrics = getattr(point, "measures", None)  # a collective has none
+        return metrics and log(metrics.memory_capacity_bytes / metrics.memory_peak_bytes)
+
+    def margin(x: float) -> float | None:
+        room = measure_room(point := curve.get(x))
+        if point.status == "out_of_memory":
+            return room if room and room < 0 else -inf
+        return room if point.is_feasible else None
+
+    def bound(x: float) -> tuple[float, float] | None:
+        room = measure_room(curve.get(x))
+        return None if room is None else (room - log(PEAK_ERROR[1]), room - log(PEAK_ERROR[0]))
+
+    return Condition("memory", margin, bound)
+
+
+def beats(curve: Curve, rival: Curve, quantity: Quantity) -> Condition:
+    """Return the condition that a point is better than the rival's at the same value."""
+
+    def margin(x: float) -> float | None:
+        lead = measure_lead(quantity, quantity.get(curve.get(x)), quantity.get(rival.get(x)))
+        return None if lead == -inf else lead - _TINY  # a tie is no win
+
+    def bound(x: float) -> tuple[float, float] | None:
+        if quantity.name not in RANGED_RATIOS or (lead := margin(x)) is None:
+            return None
+        low, high = error_range(rival.get(x), curve.get(x))
+        return lead + log(low), lead + log(high)
+
+    return Condition("crossing", margin, bound, num_predictions=2)
+
+
+def stops_paying(curve: Curve, min_gain: Ratio, *, doubles: bool = False) -> Condition:
+    """Return the condition that twice the value gives less than `min_gain` times the throughput.
+
+    Unless it `doubles`, a swept value takes the gain per doubling up to the next swept one.
+    """
+    following = dict(pairwise(x for x in curve.swept if curve.get(x).is_feasible))
+
+    def compare(x: float, *, has_range: bool) -> list[float]:
+        larger = x and (2 * x if doubles else following.get(x, 0 if curve.is_count else 2 * x))
+        if not (larger and curve.get(x).is_feasible and curve.get(larger).is_feasible):
+            return []
+        before, after = curve.get(x), curve.get(larger)
+        gain = after.measures.throughput / before.measures.throughput
+        gains = error_range(before, after).times(gain)[::-1] if has_range else [gain]
+        excesses = (each ** (1 / log2(larger / x)) - 1 for each in gains)
+        return [log((min_gain - 1) / max(excess, (min_gain - 1) / 10)) for excess in excesses]
+
+    def bound(x: float) -> tuple[float, float] | None:
+        ends = compare(x, has_range=True)
+        return (ends[0], ends[1]) if ends else None
+
+    return Condition("knee", lambda x: next(iter(compare(x, has_range=False)), None), bound, 2)

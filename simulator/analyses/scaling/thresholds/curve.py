@@ -1,0 +1,145 @@
+"""One curve of a sweep, which can be predicted between its points and solved for a condition."""
+
+from __future__ import annotations
+
+import re
+from collections.abc import Callable, Mapping
+from itertools import pairwise
+from math import ceil, floor, isfinite
+from typing import Any, NamedTuple
+
+from rehearsal.simulator.analyses.scaling.sweep_axes import Position, SweepAxis, SweepGrid
+from rehearsal.simulator.analyses.scaling.thresholds.record import Kind, LazyThreshold, Threshold
+from rehearsal.simulator.planning.guesses import get_written_value
+from rehearsal.simulator.primitives.threshold_solver import MAX_EVALUATIONS, find_threshold
+
+Predict = Callable[[Position, Mapping[str, Any]], Any]
+"""Returns the point that differs from the one at a position by some overrides."""
+
+
+class Condition(NamedTuple):
+    """What a threshold is the edge of. Both functions take a value of a `Curve`.
+
+    Fields:
+        margin: Negative where the condition fails, and None where it cannot be judged.
+        bound: Returns the lowest and the highest margin in the 90 % range, if it has one.
+        num_predictions: What one margin costs.
+    """
+
+    kind: Kind
+    margin: Callable[[float], float | None]
+    bound: Callable[[float], tuple[float, float] | None]
+    num_predictions: int = 1
+
+
+class Curve:
+    """The points that differ from a position only on a numeric axis.
+
+    Values are in the unit in which the user wrote the key, so that thresholds are round in it.
+
+    Fields:
+        swept: The values of the sweep's own points, in ascending order.
+        changes: Overrides of all points, which then have yet to be predicted.
+    """
+
+    def __init__(
+        self,
+        grid: SweepGrid,
+        axis: SweepAxis,
+        position: Position,
+        predict: Predict,
+        changes: Mapping[str, Any] | None = None,
+    ) -> None:
+        self.position, self.changes, self.key = position, changes or {}, axis.keys[0]
+        self.at = {k: v for k, v in grid.settings[position].items() if k != self.key}
+        self._predict, line = predict, grid.get_line(axis, position)
+        settings = {label: grid.settings[axis.move(position, label)][self.key] for label in line}
+        self._symbol, self._unit = "", 1.0
+        for label in reversed(line):
+            match = re.fullmatch(r"\s*([\d.]+(?:e[-+]?\d+)?)\s*(\S*)\s*", str(settings[label]))
+            if match and axis.numbers[label]:
+                self._symbol, self._unit = match[2], axis.numbers[label] / float(match[1])
+        # The plan decides, since a price of 2 is as continuous as one of 2.5.
+        stored = [get_written_value(dict(p.plan), self.key) for p in line.values() if p.plan]
+        self.is_count = {*map(type, [*stored, *settings.values()])} <= {int, type(None)}
+        self.swept = [self._round(axis.numbers[label] / self._unit) for label in line]
+        self.points = {} if changes else dict(zip(self.swept, line.values(), strict=True))
+
+    def _round(self, value: float) -> float:
+        return round(value) if self.is_count else float(f"{value:.12g}")
+
+    def _to_setting(self, value: float) -> Any:
+        return f"{value:.12g} {self._symbol}" if self._symbol else value
+
+    def get(self, value: float) -> Any:
+        """Return the point at any value, and predict it unless it is known."""
+        if value not in self.points:
+            changes = {**self.changes, self.key: self._to_setting(value)}
+            self.points[value] = self._predict(self.position, changes)
+        return self.points[value]
+
+    def list_edges(self, condition: Condition) -> list[tuple[float, float]]:
+        """Return the neighboring swept values with other verdicts; the one that holds is first."""
+        verdicts = [(x, m >= 0) for x in self.swept if (m := condition.margin(x)) is not None]
+        return [
+            (a, b) if at_a else (b, a)
+            for (a, at_a), (b, at_b) in pairwise(verdicts)
+            if at_a != at_b
+        ]
+
+    def solve(self, condition: Condition, good: float, bad: float, spent: int = 0) -> float:
+        """Return the threshold between two values, after `spent` predictions to choose them."""
+        budget = (MAX_EVALUATIONS - spent) // condition.num_predictions
+        return find_threshold(condition.margin, good, bad, budget)
+
+    def build_threshold(
+        self, condition: Condition, value: float, *, is_minimum: bool, rival: Curve | None = None
+    ) -> Threshold:
+        """Return the record of a threshold at a value."""
+
+        def find_end(*, is_above: bool) -> float | None:
+            end = self._find_end(condition, value, is_above=is_above, is_minimum=is_minimum)
+            return end and self._round(end * self._unit)
+
+        known = {
+            "kind": condition.kind,
+            "key": str(self.key),
+            "value": self._round(value * self._unit),
+        }
+        known |= {"at": self.at, "setting": self._to_setting(value), "is_minimum": is_minimum}
+        known |= {"changes": self.changes, "rival": rival and rival.at}
+        ends = {
+            "low": lambda _: find_end(is_above=False),
+            "high": lambda _: find_end(is_above=True),
+        }
+        return LazyThreshold.made(known, ends)
+
+    def _find_end(
+        self, condition: Condition, value: float, *, is_above: bool, is_minimum: bool
+    ) -> float | None:
+        """Interpolate between the sweep's points where one end of the margin's range is 0."""
+        is_cautious = is_above == is_minimum  # the lowest margin moves it to where it holds
+        beyond = [x for x in self.swept if x != value and (x > value) == is_above]
+        last = None
+        for x in (value, *(beyond if is_above else beyond[::-1])):
+            if (bounds := condition.bound(x)) is None:
+                continue
+            margin = bounds[not is_cautious]
+            if (margin >= 0) != is_cautious:
+                last = x, margin
+                continue
+            end = x
+            if last and isfinite(margin - last[1]):
+                share = last[1] / (last[1] - margin)
+                end = (
+                    last[0] * (x / last[0]) ** share
+                    if x and last[0]
+                    else share * x + (1 - share) * last[0]
+                )
+                end = (
+                    (ceil if is_minimum else floor)(end)
+                    if self.is_count and end < 100
+                    else float(f"{end:.2g}")
+                )
+            return max(end, value) if is_above else min(end, value)
+        return None

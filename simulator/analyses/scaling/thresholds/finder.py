@@ -1,0 +1,162 @@
+"""Choose the question that a sweep asks, and find its threshold on each curve.
+
+With limits, the question is where they are met. Otherwise it is where a curve stops fitting in
+memory and where the best curve changes, or else where more of a resource stops paying.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Iterator, Mapping, Sequence
+from functools import partial
+from math import log
+from typing import Any
+
+from rehearsal.simulator.analyses.scaling.grid_table import list_rows
+from rehearsal.simulator.analyses.scaling.quantities import SPEEDS, TIE_TOLERANCE, Quantity
+from rehearsal.simulator.analyses.scaling.scaling_limit import (
+    MIN_SPEEDUP_PER_DOUBLING,
+    find_final_limit,
+)
+from rehearsal.simulator.analyses.scaling.sweep_axes import SweepGrid
+from rehearsal.simulator.analyses.scaling.thresholds import conditions
+from rehearsal.simulator.analyses.scaling.thresholds.conditions import Limit
+from rehearsal.simulator.analyses.scaling.thresholds.curve import Condition, Curve, Predict
+from rehearsal.simulator.analyses.scaling.thresholds.record import (
+    MAX_NAMED_CURVES,
+    MIN_NETWORK_GAIN,
+    Finding,
+    Threshold,
+)
+from rehearsal.simulator.prediction.sweeping.points import are_comparable
+from rehearsal.simulator.process.progress import Progress
+
+_MIN_LEAD = -log(1 - TIE_TOLERANCE)
+_NETWORK_RESOURCES = ("bandwidth", ".adapters_per_node", ".sockets", ".servers")
+
+Advise = Callable[[Any, str], Mapping[str, Any]]
+"""Returns overrides that save memory at a point without changing a given key; none if unknown."""
+
+
+def find_thresholds(
+    grid: SweepGrid,
+    quantity: Quantity,
+    limits: Sequence[Limit],
+    predict: Predict,
+    advise: Advise | None = None,
+) -> tuple[Finding, ...]:
+    """Return what each curve along the numeric axis answers; nothing if the sweep asks nothing."""
+    if not (axis := grid.numeric_axis) or len(axis.keys) > 1:
+        return ()
+    others = [other for other in grid.axes if other is not axis]
+    build_curve = partial(Curve, grid, axis, predict=predict)
+    curves = [*map(build_curve, list_rows(grid, others).values())]
+
+    def on_each(find: Callable[[Curve], Finding | None]) -> list[Finding]:
+        findings = []
+        with Progress("thresholds", len(curves)) as progress:
+            for num_done, curve in enumerate(curves):
+                progress.update(num_done)
+                findings.append(find(curve))
+        return [finding for finding in findings if finding]
+
+    if limits:
+        return (*on_each(lambda curve: _find_edges(curve, conditions.meets_limits(curve, limits))),)
+
+    def find_memory_limit(curve: Curve) -> Finding | None:
+        found = _find_edges(curve, conditions.fits_in_memory(curve))
+        if not (advise and found and found.holds and found.thresholds):
+            return found
+        if len(curves) > MAX_NAMED_CURVES:
+            return found
+        return found._replace(thresholds=(*found.thresholds, *_extend(curve, advise, build_curve)))
+
+    findings = on_each(find_memory_limit)
+    findings *= any(finding.thresholds for finding in findings)
+    for positions in grid.group(others[:-1]).values() if others else ():
+        panel = [curve for curve in curves if curve.position in positions]
+        findings += _find_crossing(panel, quantity)
+    is_resource = axis.is_size or axis.keys[0].endswith(_NETWORK_RESOURCES)
+    if is_resource and quantity.name in SPEEDS and not findings:
+        findings = on_each(partial(_find_knee, is_size=axis.is_size))
+    return tuple(findings)
+
+
+def _find_edges(curve: Curve, condition: Condition) -> Finding | None:
+    """Find both ends of the first span in which a condition holds, if they are within the sweep."""
+    margins = [margin for margin in map(condition.margin, curve.swept) if margin is not None]
+    if not margins:
+        return None
+    edges, holds = curve.list_edges(condition), margins[0] >= 0
+    first = edges[: 1 if holds else 2]
+    thresholds = tuple(
+        curve.build_threshold(condition, curve.solve(condition, good, bad), is_minimum=good > bad)
+        for good, bad in first
+    )
+    has_range = condition.kind == "limit" or all(curve.get(bad).measures for _, bad in first)
+    return Finding(condition.kind, curve.position, holds, thresholds, has_range, edges == first)
+
+
+def _extend(curve: Curve, advise: Advise, build_curve: Callable[..., Curve]) -> Iterator[Threshold]:
+    """Yield the last value that fits with the remedy for the first point that does not."""
+    _, first = curve.list_edges(conditions.fits_in_memory(curve))[0]
+    if not (changes := advise(curve.get(first), curve.key)):
+        return
+    last = max(x for x in curve.swept if curve.get(x).status == "out_of_memory")
+    extended = build_curve(curve.position, changes=changes)
+    extended.swept = sorted({first, last})
+    condition = conditions.fits_in_memory(extended)
+    if extended.get(first).is_feasible and (edges := extended.list_edges(condition)):
+        value = extended.solve(condition, *edges[0], spent=2)
+        yield extended.build_threshold(condition, value, is_minimum=False)
+
+
+def _find_crossing(curves: Sequence[Curve], quantity: Quantity) -> list[Finding]:
+    """Find where the best of some curves changes; a lead within a tie does not count."""
+    overtaken, leader = [], None
+    for x in curves[0].swept if len(curves) > 1 else ():
+        ranks = {c: quantity.rank(c.get(x)) for c in curves if quantity.get(c.get(x)) is not None}
+        best = min(ranks, key=ranks.__getitem__, default=leader)
+        if best and leader in ranks:
+            margin = conditions.beats(best, leader, quantity).margin
+            if (margin(x) or 0) < _MIN_LEAD:
+                continue
+            if any((margin(earlier) or 0) < -_MIN_LEAD for earlier in best.swept if earlier < x):
+                overtaken.append((best, leader, x))
+        leader = best
+    if not overtaken:
+        return []
+    curve, rival, x = overtaken[0]
+    condition = conditions.beats(curve, rival, quantity)
+    good, bad = max(edge for edge in curve.list_edges(condition) if edge[1] < edge[0] <= x)
+    value = curve.solve(condition, good, bad)
+    threshold = curve.build_threshold(condition, value, is_minimum=True, rival=rival)
+    has_range, is_only = quantity.name in conditions.RANGED_RATIOS, len(overtaken) == 1
+    return [
+        Finding("crossing", curve.position, False, (threshold,), has_range, is_only, rival.position)
+    ]
+
+
+def _find_knee(curve: Curve, *, is_size: bool) -> Finding | None:
+    """Find the value beyond which no doubling pays."""
+    points = [*map(curve.get, curve.swept)]
+    min_gain = MIN_SPEEDUP_PER_DOUBLING if is_size else MIN_NETWORK_GAIN
+    condition = conditions.stops_paying(curve, min_gain)
+    margins = {x: margin for x in curve.swept if (margin := condition.margin(x)) is not None}
+    if not (margins and are_comparable(points)):
+        return None
+    paying = max((x for x, margin in margins.items() if margin < 0), default=0)
+    value = next((x for x in margins if x > paying), None)
+    if is_size:
+        limit = find_final_limit(points)
+        value = next((x for x in margins if limit and curve.get(x) is limit.before), None)
+    if value is None or not (curve.is_count or paying):
+        return Finding("knee", curve.position, holds=value is not None)
+    if not curve.is_count:
+        # With diminishing returns, these two enclose the knee whatever the spacing of the sweep.
+        following = min((x for x in curve.swept if x > value), default=value)
+        good, bad = max(value, following / 2), min(paying, value / 2)
+        exact = conditions.stops_paying(curve, min_gain, doubles=True)
+        if (exact.margin(good) or 0) >= 0 > (exact.margin(bad) or 0):
+            value = curve.solve(exact, good, bad, spent=len(curve.points) - len(points))
+    threshold = curve.build_threshold(condition, value, is_minimum=True)
+    return Finding("knee", curve.position, not paying, (threshold,))

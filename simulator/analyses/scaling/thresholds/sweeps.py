@@ -1,0 +1,71 @@
+"""Add thresholds to the result of `scale`, by predicting its plans between their points."""
+
+from __future__ import annotations
+
+from collections.abc import Mapping, Sequence
+from typing import Any
+
+from rehearsal.simulator.analyses.baselines import Baselines, find_reference
+from rehearsal.simulator.analyses.scaling.scaling_data import ScalingData
+from rehearsal.simulator.analyses.scaling.scaling_report import build_view
+from rehearsal.simulator.analyses.scaling.sweep import build_request
+from rehearsal.simulator.analyses.scaling.sweep_axes import Position
+from rehearsal.simulator.analyses.scaling.thresholds.finder import find_thresholds
+from rehearsal.simulator.analyses.scaling.thresholds.record import Finding
+from rehearsal.simulator.planning.variants import CLUSTER_SIZE_KEYS
+from rehearsal.simulator.prediction.freeze import freeze_plan
+from rehearsal.simulator.prediction.oom_remedies import find_remedies
+from rehearsal.simulator.prediction.predict import predict
+from rehearsal.simulator.prediction.sweeping.executor import SweepExecutor
+from rehearsal.simulator.prediction.sweeping.point_evaluation import PointEvaluator
+from rehearsal.simulator.prediction.sweeping.points import SweepPoint
+from rehearsal.topologies.units import Ratio
+
+_MAX_FREE_SLOWDOWN: Ratio = 1.1
+
+
+def add_thresholds(scalings: Sequence[ScalingData], *, fresh: bool) -> None:
+    """Store the thresholds of new sweeps: those of all together, then those of each."""
+    for index, group in enumerate(dict.fromkeys([(*scalings,), *zip(scalings)])):
+        findings = _find_thresholds(group, fresh=fresh and not index)
+        group[0]._findings[len(group)] = findings  # noqa: SLF001 - hidden from users
+
+
+def _find_thresholds(scalings: Sequence[ScalingData], *, fresh: bool) -> tuple[Finding, ...]:
+    baselines = Baselines(*(scaling.points for scaling in scalings))
+    view, executor = build_view(scalings, baselines=baselines), SweepExecutor(None)
+    grid, owners = view.grid, {id(point): each for each in scalings for point in each.points}
+    evaluators = {id(s): PointEvaluator(s.plan, executor, is_fresh=fresh) for s in scalings}
+
+    def vary(point: SweepPoint, changes: Mapping[str, Any]) -> SweepPoint:
+        scaling, settings = owners[id(point)], {**point.settings, **changes}
+        request = build_request(scaling.plan, settings, scaling._method, (), weak=scaling.is_weak)  # noqa: SLF001 - hidden from users
+        if isinstance(request, SweepPoint):
+            return request
+        ((_, varied),) = evaluators[id(scaling)].evaluate([request])
+        return varied
+
+    def predict_at(position: Position, changes: Mapping[str, Any]) -> SweepPoint:
+        point, names = vary(grid.points[position], changes), {view.quantity.name}
+        names = {limit.quantity.name for limit in view.limits} or names
+        if (size := grid.size_axis) and names & {"efficiency", "speedup"}:
+            smallest = find_reference(grid.get_line(size, position).values())
+            others = {key: value for key, value in changes.items() if key not in CLUSTER_SIZE_KEYS}
+            baselines.add(point, smallest and (vary(smallest, others) if others else smallest))
+        return point
+
+    with executor:
+        return find_thresholds(grid, view.quantity, view.limits, predict_at, _advise)
+
+
+def _advise(point: SweepPoint, key: str) -> Mapping[str, Any]:
+    """Return the report's remedy that saves most, preferably at little cost in time."""
+    assert point.plan
+    remedies = [
+        remedy
+        for remedy in find_remedies(predict(freeze_plan(point.plan)))
+        if not (remedy.changes_training or remedy.other_library)
+        and remedy.change.keys().isdisjoint({*point.settings, key, *CLUSTER_SIZE_KEYS})
+    ]
+    remedies.sort(key=lambda r: (r.step_time_ratio > _MAX_FREE_SLOWDOWN, r.memory_peak_bytes))
+    return remedies[0].change if remedies else {}

@@ -1,0 +1,213 @@
+"""The sentences and the column that state a sweep's thresholds."""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from math import inf
+from typing import Any, NamedTuple
+
+from rehearsal.simulator.analyses.ratio_range import format_uncertainty
+from rehearsal.simulator.analyses.scaling.quantities import Quantity
+from rehearsal.simulator.analyses.scaling.sweep_axes import Position, SweepAxis, SweepGrid
+from rehearsal.simulator.analyses.scaling.thresholds.conditions import Limit, measure_slack
+from rehearsal.simulator.analyses.scaling.thresholds.record import (
+    MAX_NAMED_CURVES,
+    MIN_NETWORK_GAIN,
+    Finding,
+    Threshold,
+)
+from rehearsal.simulator.output.table import DASH, Column
+from rehearsal.simulator.planning.text.suggestions import join_names
+from rehearsal.simulator.prediction.assumptions.record import format_settings
+
+
+class _Words(NamedTuple):
+    """The heading of a kind's column, and what a sentence says before a value or without one."""
+
+    heading: str
+    minimum: str
+    maximum: str = ""
+    always: str = ""
+    never: str = ""
+
+
+_SPAN = "from {first} to {last}"
+_WORDS = {
+    "limit": _Words(
+        "within the limits",
+        "needs at least",
+        "allows at most",
+        f"is met {_SPAN}",
+        f"is missed {_SPAN}",
+    ),
+    "memory": _Words("fits", "fits from", "fits up to", f"fits {_SPAN}", f"does not fit {_SPAN}"),
+    "crossing": _Words("best", "from"),
+    "knee": _Words(
+        "stops paying",
+        "stops paying beyond",
+        "",
+        "does not pay beyond {first}",
+        "still pays at {last}",
+    ),
+}
+
+
+def describe_findings(
+    grid: SweepGrid, quantity: Quantity, limits: Sequence[Limit], findings: Sequence[Finding]
+) -> list[str]:
+    """State the thresholds; of many curves, those with the least and the most room."""
+    if not (axis := grid.numeric_axis) or not findings:
+        return _describe_rows(grid, limits) if limits else []
+    others = [other for other in grid.axes if other is not axis]
+    crossings = [finding for finding in findings if finding.kind == "crossing"]
+    sentences = [_describe_crossing(grid, axis, quantity, each) for each in crossings[:1]]
+    if ranked := sorted(
+        (f for f in findings if f.kind != "crossing"), key=_measure_room, reverse=True
+    ):
+        kind, named = ranked[0].kind, [ranked[0], *ranked[1:][-1:]]
+        clauses = [_describe_curve(axis, finding) for finding in named]
+        if len({*clauses}) > 1 or len(ranked) == 1 <= len(others):
+            names = (grid.describe(finding.position, others) for finding in named)
+            clauses = [f"{clause} with {name}" for clause, name in zip(clauses, names, strict=True)]
+        subjects = {
+            "limit": _name_limits(limits),
+            "memory": "it",
+            "knee": f"adding {axis.name}",
+        }
+        sentence = f"{subjects[kind]} {', and '.join(dict.fromkeys(clauses))}."
+        if kind == "knee":
+            gain = (
+                f": doubling it then adds under {100 * (MIN_NETWORK_GAIN - 1):.0f} % of throughput."
+            )
+            sentence = sentence[:-1] + gain if any(f.thresholds for f in named) else sentence
+        elif not any(finding.holds or finding.thresholds for finding in ranked):
+            sentence += f" {_describe_closest(grid, limits)}"
+        sentences.append(sentence)
+    if not all(finding.is_only for finding in findings):
+        sentences.append("That changes again further on.")
+    return [_capitalize(sentence.strip()) for sentence in sentences]
+
+
+def _capitalize(text: str) -> str:
+    return text[0].upper() + text[1:]
+
+
+def _name_limits(limits: Sequence[Limit]) -> str:
+    return " with ".join(limit.phrase for limit in limits)
+
+
+def _measure_room(finding: Finding) -> float:
+    """Return a sort key that is higher if a condition holds for more values."""
+    if not finding.thresholds:
+        return inf if finding.holds else -inf
+    first = finding.thresholds[0]
+    return -first.value if first.is_minimum else first.value
+
+
+def _describe_curve(axis: SweepAxis, finding: Finding) -> str:
+    """Return a predicate such as `needs at least 10 nodes (90 %: 8 to 16)`."""
+    words, phrases = _WORDS[finding.kind], [*axis.phrases.values()]
+    text = ""
+    for each in finding.thresholds:
+        verb, value = (
+            words.minimum if each.is_minimum else words.maximum,
+            axis.name_value(each.setting),
+        )
+        if each.changes and text and not finding.thresholds[0].changes:
+            text += f", or {value} with {format_settings(each.changes)}"
+            continue
+        text += f"{' and ' * bool(text)}{verb} {value}{format_range(axis, finding, each)}"
+        text += f" with {format_settings(each.changes)}" * bool(each.changes)
+    return text or (words.always if finding.holds else words.never).format(
+        first=phrases[0], last=phrases[-1]
+    )
+
+
+def format_range(axis: SweepAxis, finding: Finding, threshold: Threshold) -> str:
+    """Return what follows a threshold in a sentence; an open end names the end of the sweep."""
+    if not finding.has_range:
+        return ""
+    labels = [*axis.phrases]
+    low, high = (
+        f"{word * (label != '1')}{label}"
+        if end is None
+        else axis.label_value(_to_setting(threshold, end))
+        for end, word, label in (
+            (threshold.low, "under ", labels[0]),
+            (threshold.high, "over ", labels[-1]),
+        )
+    )
+    return format_uncertainty(low, high)
+
+
+def _to_setting(threshold: Threshold, value: float) -> Any:
+    """Convert a value in SI base units to the unit of a threshold's setting."""
+    if not (isinstance(threshold.setting, str) and threshold.value):
+        return value
+    number, symbol = threshold.setting.split()
+    return f"{value * float(number) / threshold.value:.6g} {symbol}"
+
+
+def _describe_crossing(
+    grid: SweepGrid, axis: SweepAxis, quantity: Quantity, finding: Finding
+) -> str:
+    *panels, curves = (other for other in grid.axes if other is not axis)
+    winner, rival = (grid.describe(each, [curves]) for each in (finding.position, finding.rival))
+    place = f"With {grid.describe(finding.position, panels)}, " * bool(panels)
+    better = "lower" if quantity.best == "lowest" else "higher"
+    return (
+        f"{place}the {quantity.name} is {better} with {winner} than with {rival}"
+        f" {_describe_curve(axis, finding)}."
+    )
+
+
+def _describe_rows(grid: SweepGrid, limits: Sequence[Limit]) -> list[str]:
+    """Name the points that meet the limits, in a sweep without curves."""
+    slacks = {each: measure_slack(limits, point) for each, point in grid.points.items()}
+    met = [
+        grid.describe(each) for each, slack in slacks.items() if slack is not None and slack >= 0
+    ]
+    subject = _capitalize(_name_limits(limits))
+    if not met:
+        return [f"{subject} is missed everywhere.", _describe_closest(grid, limits)]
+    if len(met) == len(slacks):
+        return [f"{subject} is met everywhere."]
+    return [f"{subject} is met only with {join_names(met, 'or')}."]
+
+
+def _describe_closest(grid: SweepGrid, limits: Sequence[Limit]) -> str:
+    slacks = {each: measure_slack(limits, point) or -inf for each, point in grid.points.items()}
+    closest = max(slacks, key=slacks.__getitem__)
+    if slacks[closest] == -inf:
+        return "No point runs and has the figures for it."
+    cells = [limit.quantity.column.format_cell(grid.points[closest]) for limit in limits]
+    return (
+        f"The closest is {join_names(cells, 'and')}, with {grid.describe(closest) or 'this plan'}."
+    )
+
+
+def list_threshold_columns(grid: SweepGrid, findings: Sequence[Finding]) -> list[Column[Position]]:
+    """Return a column of each curve's thresholds, if there are too many for a sentence."""
+    if not (axis := grid.numeric_axis):
+        return []
+    columns: list[Column[Position]] = []
+    for kind, words in _WORDS.items():
+        found = [finding for finding in findings if finding.kind == kind]
+        max_named = 1 if kind == "crossing" else MAX_NAMED_CURVES
+        if len(found) > max_named and any(finding.thresholds for finding in found):
+            cells = {axis.move(f.position, ""): _format_cell(axis, f) for f in found}
+
+            def get(position: Position, cells: dict[Position, str] = cells) -> str | None:
+                return cells.get(axis.move(position, ""))
+
+            columns.append(Column(None, words.heading, get, role="answer", is_text=True))
+    return columns
+
+
+def _format_cell(axis: SweepAxis, finding: Finding) -> str:
+    values = [(each.is_minimum, axis.label_value(each.setting)) for each in finding.thresholds]
+    if finding.kind == "knee":
+        first = next(iter(axis.phrases)) if finding.holds else None
+        return f"at {values[0][1] if values else first}" if values or first else DASH
+    parts = (f"{'from' if is_minimum else 'up to'} {value}" for is_minimum, value in values)
+    return " ".join(parts) or ("always" if finding.holds else "never")
