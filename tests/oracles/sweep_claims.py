@@ -7,14 +7,17 @@ Usage: python -m tests.oracles.sweep_claims FIRST_SEED END_SEED
 
 import re
 import sys
+import tomllib
 from html import unescape
 from itertools import pairwise, product
 from math import isclose, log, log2
+from pathlib import Path
 from random import Random
 from statistics import fmean, median
 
 from rehearsal import scale
 from rehearsal.simulator.errors import RehearsalError
+from rehearsal.simulator.output.reporting import key_words
 from rehearsal.topologies.units import UnitError, parse_quantity
 from tests.oracles.generated_questions import VALUES, draw_plan
 
@@ -34,6 +37,7 @@ SWEPT_VALUES = VALUES | {
 ROUNDING = 0.015  # of a ratio of two cells with three digits, itself with three digits
 EFFICIENCY_ROUNDING = 0.03  # an efficiency of a few percent has only two digits
 HEADINGS = {"peak memory": "memory", "exposed communication": "comm"}
+PHRASES = dict(tomllib.loads(Path(key_words.__file__).with_suffix(".toml").read_text()).values())
 SEPARATOR = r", (?![^(]*\))| and "
 RANGE = r"(?: \(90 %: (?P<low>.+?) to (?P<high>.+?)\))?"
 BEST = re.compile(
@@ -42,7 +46,7 @@ BEST = re.compile(
     r"(?:, but scaling stops paying beyond (?P<limit>.+?))?\.(?: |$)"
 )
 RIVAL = re.compile(
-    r"(?:What matters most is (?P<key>\S+): |The (?P<main>\S+) matters most: )?"
+    r"(?:The (?P<main>[^:]+) matters? most: )?"
     r"(?:[Ww]ith (?P<name>.+) it is (?:(?P<ratio>[\d.,]+) times as high|(?P<value>.+?))"
     rf"|[Ii]t is (?P<inverse>[\d.,]+) times as high as with (?P<lower>.+?)){RANGE}\."
 )
@@ -106,9 +110,11 @@ def read_number(text):
     return None
 
 
-def read_label(phrase):
-    """Return the value in `micro = 2` or `2 nodes`."""
-    return re.sub(r"^\S+ = | nodes?$", "", phrase)
+def read_label(phrase, key="nodes"):
+    """Return the value in `2 nodes` or `micro-batch 2`, given the key's name in the title."""
+    pattern = re.escape(PHRASES.get(key, f"{key} {{}}")).replace(r"\{\}", "(.+)")
+    match = re.fullmatch(pattern.replace(r"\(s\)", "s?"), phrase)
+    return {"on": "true", "off": "false"}.get(match[1], match[1]) if match else phrase
 
 
 class PrintedSweep:
@@ -119,13 +125,13 @@ class PrintedSweep:
         self.is_weak = "(weak scaling" in title
         self.quantity, keys = re.fullmatch(r"(?:.*: )?(.+?) by (.+?)(?: \(.*\))?", title).groups()
         self.quantity = self.quantity if self.quantity == "MFU" else self.quantity.lower()
-        self.keys = re.split(", | and ", keys)
+        self.keys = re.split(", |(?<!link) and | and (?!NICs)", keys)
         headings, rows = read_table(sweep)
         num_down = len(self.keys) - 1
         if num_down:
             across = [h for h in headings[num_down:] if h != "sent/GPU/step"]
             self.cells = {
-                (*row[:num_down], read_label(heading)): read_number(cell)
+                (*row[:num_down], read_label(heading, self.keys[-1])): read_number(cell)
                 for row in rows
                 for heading, cell in zip(across, row[num_down:], strict=False)
             }
@@ -138,12 +144,12 @@ class PrintedSweep:
         self.labels = [[*dict.fromkeys(labels)] for labels in zip(*self.cells, strict=True)]
 
     def find_named(self, part):
-        """Return the key's index and the labels that a phrase such as `micro = 1 or 2` names."""
-        key = re.match(r"(\S+) = ", re.sub(r"^\d+ nodes?", "nodes = ", part))
+        """Return the key's index and the labels that a phrase such as `TP 1 or 2` names."""
         text, _, tail = re.sub(r" or (more|less)$", r"|\1", part).partition("|")
-        named = [*map(read_label, re.split(r", (?![^(]*\))| or ", text))]
+        phrases = re.split(r", (?![^(]*\))| or ", text)
         for index, labels in enumerate(self.labels):
-            if {*named} <= {*labels} and (not key or key[1] == self.keys[index]):
+            named = [read_label(phrase, self.keys[index]) for phrase in phrases]
+            if {*named} <= {*labels}:
                 place = labels.index(named[0])
                 return index, {"more": labels[place:], "less": labels[: place + 1]}.get(tail, named)
         raise AssertionError(f"the table has no row or column for {part!r}")
@@ -212,7 +218,8 @@ def check_best(table, match, rest):
     assert_within_range(match, value)
     if match["best"]:
         assert value == {"lowest": min, "highest": max}[match["best"]](cells)
-        for part in re.split(" and " if " or " in match["names"] else SEPARATOR, match["names"]):
+        names = re.sub(r"(\d nodes?) of ", r"\1 and ", match["names"])
+        for part in re.split(" and " if " or " in names else SEPARATOR, names):
             index, scope[index] = table.find_named(part)
     winners = [*product(*scope)]
     for position in winners:
@@ -228,14 +235,14 @@ def check_best(table, match, rest):
 
 def check_rival(table, match, winners):
     name = match["name"] or match["lower"]
-    index, (label,) = table.find_named(f"{match['key']} = {name}" if match["key"] else name)
+    index, (label,) = table.find_named(name)
     value, ratio = table.cells[winners[0]], read_number(match["ratio"] or match["inverse"] or "1")
     claim = value / ratio if match["inverse"] else value * ratio
     claim = read_number(match["value"]) if match["value"] else claim
     rivals = [table.get_line(index, position).get(label, 0) for position in winners]
     assert_close(claim, min(rivals, key=lambda rival: abs(rival - claim)))
     assert_within_range(match, ratio)
-    if main := match["key"] or match["main"]:
+    if main := match["main"]:
         assert main == table.keys[index]
         others = [
             i for i, key in enumerate(table.keys) if key != "nodes" or table.quantity == "cost"

@@ -49,7 +49,7 @@ def test_each_row_is_the_prediction_of_its_point(path):
 def test_command_prints_the_table_and_writes_csv(path, tmp_path, capsys):
     output = tmp_path / "rows.csv"
     run_scale(path, "--over", "collective.algorithm=ring,tree", "--csv", str(output))
-    assert "The time is lowest with algorithm = ring: " in capsys.readouterr().out
+    assert "The time is lowest with the ring algorithm: " in capsys.readouterr().out
     ring, tree = csv.DictReader(output.read_text().splitlines())
     closed_form = 2 * 7 / 8 * 100e6 / 50e9
     assert closed_form < float(ring["collective_time_s"]) < 1.2 * closed_form
@@ -85,8 +85,8 @@ def test_plot_has_curves_over_the_size_and_otherwise_bars(path):
     over = {"algorithm": ["ring", "tree", "pat"]}
     figure = scale(path, over | {"size": ["2 MB", "1 MB"]}).plot()
     assert [text.get_text() for text in figure.legends[0].texts][:2] == [
-        "algorithm = ring",
-        "algorithm = tree",
+        "the ring algorithm",
+        "the tree algorithm",
     ]
     assert list(figure.axes[0].lines[0].get_xdata()) == [1e6, 2e6]
     result = scale(path, over, show="busbw")

@@ -97,7 +97,7 @@ def test_sweep_over_failure_rates_is_not_a_tie(simulate, tmp_path):
     code, text, _ = simulate(*arguments, "--csv", str(table))
     assert code == 0
     assert "tied" not in text
-    assert "The goodput is highest with node_mtbf = 264d" in text
+    assert "The goodput is highest with a node MTBF of 264d" in text
     assert "Wh" in text
     calm, failing = (
         [*map(float, run_columns(row))] for row in csv.DictReader(table.read_text().splitlines())

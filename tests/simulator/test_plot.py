@@ -202,7 +202,7 @@ def test_a_scaling_plot_has_the_throughput_against_the_size(resnet, tmp_path):
 
 def test_scaling_plot_says_when_no_point_can_run(gpt, tmp_path):
     scale(gpt, {"cluster.nodes": [1, 3]}).plot(tmp_path / "none.svg")
-    assert "No point has a known throughput" in svg_text(tmp_path / "none.svg")
+    assert "No point has a known step time" in svg_text(tmp_path / "none.svg")
 
 
 @pytest.mark.slow

@@ -362,7 +362,7 @@ def test_conclusion_at_a_fixed_device_count_names_the_fastest_point(gpt):
     feasible = [point for point in scaling.points if point.is_feasible]
     best = max(feasible, key=lambda point: point.measures.samples_per_s)
     tensor, pipeline = best.settings.values()
-    assert f"lowest with tensor = {tensor} and pipeline = {pipeline}: " in scaling.answer
+    assert f"lowest with TP {tensor} and PP {pipeline}: " in scaling.answer
     assert scaling.stop is None
 
 
@@ -427,7 +427,7 @@ def test_scaling_report_fits_100_columns_and_lists_each_failure_reason_once(resn
     over = {NODES_KEY: [1, 3], "parallelism.tensor": [1, 2], "cluster.network.link": LINKS}
     text = scale(resnet, over).text(explain=True)
     assert max(map(len, text.splitlines())) <= 100
-    assert text.count("has no layer that") == 1
+    assert " ".join(text.split()).count("has no layer that") == 1
 
 
 def test_scaling_the_times_of_a_point_scales_its_interval_and_divides_its_rates():

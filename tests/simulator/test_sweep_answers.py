@@ -60,7 +60,7 @@ def test_a_grid_over_checkpoint_settings_shows_each_goodput():
     over = {"checkpoint_pause": ["90 s", "5 s"], "checkpoint_interval": ["30 min", "4 h"]}
     sweep = scale(plan, over)
     headings, rows = read_table(sweep)
-    assert headings == ["checkpoint_pause", "30 min", "4 h"]
+    assert headings == ["checkpoint pause", "30 min", "4 h"]
     for pause, *cells in rows:
         for interval, cell in zip(headings[1:], cells, strict=True):
             point = plan.replace(checkpoint_pause=pause, checkpoint_interval=interval)
@@ -94,8 +94,8 @@ def test_the_default_quantity_is_one_that_the_keys_change(changes, over, quantit
 def test_numbers_are_labelled_as_people_write_them_and_stay_distinct():
     sweep = scale(SMALL, {"tokens": [300e9, 1e9, 1.000001e9], "price": [0.5, 2.0]})
     headings, rows = read_table(sweep)
-    assert headings[1:] == ["price = 0.5", "price = 2"]
-    assert [row[0] for row in rows] == ["1e9", "1.000001e9", "300e9"]
+    assert headings[1:] == ["1 B", "1,000,001,000", "300 B"]
+    assert [row[0] for row in rows] == ["$0.50", "$2.00"]
 
 
 @pytest.mark.slow
@@ -103,7 +103,7 @@ def test_sweeps_and_searches_name_the_last_value_that_fits():
     plan, over = SMALL.replace(nodes=1, global_=4096), {"micro": [2, 8, 4096]}
     keep = ["recompute", "zero"]
     for result in (scale(plan, over), search(plan, over=over, keep=keep)):
-        assert "Nothing fits in memory beyond micro = 8." in result.text()
+        assert "Nothing fits in memory beyond micro-batch 8." in result.text()
 
 
 def test_show_chooses_the_quantity_of_the_table_and_the_plot():
@@ -151,8 +151,8 @@ def test_a_numeric_key_gives_curves_in_a_panel_for_each_value_of_a_further_key()
     sweep = scale(SMALL, over, weak=True)
     figure = sweep.plot()
     assert [axes.get_title("left") for axes in figure.axes] == ["ring", "star"]
-    rates = [y for axes in figure.axes for line in axes.lines[:2] for y in line.get_ydata()]
-    assert rates == [row["tokens_per_s"] for row in sweep.rows]
+    times = [y for axes in figure.axes for line in axes.lines[:2] for y in line.get_ydata()]
+    assert times == [1000 * row["step_time_s"] for row in sweep.rows]
 
 
 @pytest.mark.slow

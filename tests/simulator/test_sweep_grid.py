@@ -61,7 +61,7 @@ def extract_command(text):
 
 def test_grid_has_a_numeric_key_across_and_each_step_time_in_its_cell(grid):
     headings, rows = read_table(grid)
-    assert headings == ["topology", "scheme", "period = 1", "period = 8"]
+    assert headings == ["topology", "scheme", "period 1", "period 8"]
     assert [row[:2] for row in rows] == [[name, scheme] for name in GRAPHS for scheme in SCHEMES]
     for topology, scheme, *cells in rows:
         for period, cell in zip((1, 8), cells, strict=True):
@@ -157,11 +157,11 @@ def test_grid_marks_points_that_run_out_of_memory(plan):
 def test_keys_that_vary_together_are_one_axis(plan):
     over = {("link", "nics_per_node"): [("ethernet-1", 1), ("ethernet-10", 2)]}
     headings, _ = read_table(scale(plan, over | {"precision": ["fp16", "bf16"]}))
-    assert headings[1:3] == ["ethernet-1 (nics_per_node 1)", "ethernet-10 (nics_per_node 2)"]
+    assert headings[1:3] == ["ethernet-1 (1 NIC per node)", "ethernet-10 (2 NICs per node)"]
 
 
 def test_a_relaxed_scheme_comes_with_the_warning_and_the_command(plan, grid):
-    assert "lowest with local-sgd and period = 8: " in grid.answer
+    assert "lowest with local-sgd and period 8: " in grid.answer
     assert WARNING in grid.text()
     assert grid.to_json()["learn_command"].startswith("simulate learn PLAN.toml --set")
     assert grid.learn_command in grid.text(explain=True).splitlines()

@@ -26,7 +26,12 @@ from rehearsal.simulator.analyses.scaling.scaling_limit import (
     find_final_limit,
     size_increases,
 )
-from rehearsal.simulator.analyses.scaling.sweep_axes import Position, SweepAxis, SweepGrid
+from rehearsal.simulator.analyses.scaling.sweep_axes import (
+    Position,
+    SweepAxis,
+    SweepGrid,
+    merge_phrases,
+)
 from rehearsal.simulator.analyses.scaling.thresholds.conditions import (
     RANGED_RATIOS,
     Limit,
@@ -85,16 +90,16 @@ def _describe_best(grid: SweepGrid, quantity: Quantity, best: Position) -> list[
     point, size = grid.points[best], _get_fixed_axis(grid, quantity)
     axes = [axis for axis in grid.axes if axis is not size]
     ties = _find_ties(grid, quantity, best, axes)
-    names = [_name_values(axis, ties[axis.index]) for axis in axes]
+    names = merge_phrases((axis, _name_values(axis, ties[axis.index])) for axis in axes)
     subject = f"At {grid.describe(best, [size])}, the" if size else "The"
     value = quantity.column.format(quantity.get(point))
     value += f" {quantity.label}" * (quantity.label != quantity.name)
     comparison, has_range = _describe_rival(grid, quantity, best, axes)
     if not has_range and (interval := quantity.get_interval(point)):
         value += format_uncertainty(*map(quantity.column.format, interval))
-    if any(names):
+    if names:
         # Alternatives come last, and `and` then sets them apart from the other values.
-        names = sorted(filter(None, names), key=lambda name: " or " in name)
+        names = sorted(names, key=lambda name: " or " in name)
         winner = " and ".join(names) if " or " in names[-1] else join_names(names, "and")
         claim = f"{quantity.best} with {winner}: {value}"
     else:
@@ -206,9 +211,8 @@ def _describe_rival(
         label = max(line, key=lambda each: quantity.rank(line[each]))
     name, start = axis.phrases[label], ""
     if len(axes) > 1 and axis is max(axes, key=lambda each: _measure_effect(grid, quantity, each)):
-        start = f"The {axis.name} matters most: "
-        if name != label:
-            name, start = label, f"What matters most is {axis.name}: "
+        is_plural = axis.name.split(" per ")[0].endswith("s")
+        start = f"The {axis.name} {'matter' if is_plural else 'matters'} most: "
     pairs = _pair_points(grid, quantity, best, axis, label)
     varying = [each for each in grid.axes if len({key[each.index] for key in pairs}) > 1]
     figures = [

@@ -285,13 +285,7 @@ def _iter_fabric_warning(view: SweepView) -> Iterator[str]:
 
 
 def draw_scalings(scalings: Sequence[ScalingData]) -> Figure:
-    """Plot what the report shows, but step times over the size as the throughput."""
-    view, quantities = build_view(scalings), list_quantities(scalings)
-    beside = []
-    if not (scalings[0].quantity or view.limits):
-        if view.grid.size_axis and view.quantity.name == "step time":
-            view = view._replace(quantity=quantities["throughput"])
-        has_costs = any(map(quantities["cost"].get, view.grid.points.values()))
-        if view.quantity.name == "duration" and has_costs:
-            beside = [quantities["cost"]]
-    return view.draw(beside)
+    """Plot what the report shows, and the cost beside a duration that the user did not ask for."""
+    view, cost = build_view(scalings), list_quantities(scalings)["cost"]
+    is_duration = view.quantity.name == "duration" and not (scalings[0].quantity or view.limits)
+    return view.draw([cost] * (is_duration and any(map(cost.get, view.grid.points.values()))))

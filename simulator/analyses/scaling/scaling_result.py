@@ -39,10 +39,7 @@ from rehearsal.simulator.output.table import Column, build_row
 from rehearsal.simulator.output.table_report import TableReport
 from rehearsal.simulator.planning.unseen_links import find_other_algorithm
 from rehearsal.simulator.prediction.sweeping.point_ranges import complete_ranges
-from rehearsal.simulator.prediction.sweeping.points import (
-    PointMetrics,
-    SweepPoint,
-)
+from rehearsal.simulator.prediction.sweeping.points import PointMetrics, SweepPoint, short_names
 from rehearsal.simulator.version import SCHEMA_VERSION
 from rehearsal.topologies.units import Ratio
 
@@ -136,9 +133,10 @@ class Scaling(ScalingData, Reported):
     def _find_ties(self) -> dict[int, str]:
         """Name the keys over which a point's step time ties with another's, by the point's id."""
         grid, step_time, ties = arrange_points([self]), list_quantities([self])["step_time"], {}
+        names = short_names(self.keys)
         for position, point in grid.points.items():
             ties[id(point)] = ", ".join(
-                axis.name
+                "+".join(map(names.__getitem__, axis.keys)) if len(axis.keys) <= 2 else axis.name
                 for axis in grid.axes
                 if any(
                     other is not point

@@ -5,26 +5,18 @@ from __future__ import annotations
 from collections.abc import Collection, Iterable, Iterator, Mapping, Sequence
 from contextlib import suppress
 from dataclasses import dataclass
-from decimal import Decimal
 from typing import Any, NamedTuple
 
 from rehearsal.simulator.analyses.scaling.named_variants import VARIANT_KEY, expand_variant
 from rehearsal.simulator.key_names import LABEL_KEYS
-from rehearsal.simulator.output.reporting.labels import pluralize
+from rehearsal.simulator.output.reporting.key_words import label_value, name_key, name_value
 from rehearsal.simulator.planning.variants import list_foreign_keys
-from rehearsal.simulator.prediction.sweeping.points import short_names
 from rehearsal.topologies.units import UnitError, parse_quantity, split_quantity
 
 PLAN_KEY = "plan"
 """Stands for the base plan in a sweep of several."""
 
-_SELF_EXPLANATORY_KEYS = frozenset(
-    {PLAN_KEY, VARIANT_KEY, "model.name", "cluster.device", "synchronization.scheme"}
-    | {"cluster.network.link", "cluster.network.topology"}
-    | {"training.library", "training.tool", "training.precision", "training.optimizer"}
-)
-_CLEARER_NAMES = {"model.name": "model", "batch.global": "batch.global"}
-_MIN_EXPONENT_FORM = 100_000  # so that token counts read as `300e9`
+_NODES, _DEVICE = ("cluster.nodes",), ("cluster.device",)
 
 Position = tuple[str, ...]
 """A point's label on each axis."""
@@ -35,6 +27,7 @@ class SweepAxis(NamedTuple):
 
     Fields:
         index: Its place in a `Position`.
+        name: How a title names it. Files and DataFrames use the `keys`.
         phrases: How a sentence names each value, by its label in a table. Numbers ascend.
         numbers: The value of each label in SI base units. Empty if the values are names.
         is_size: Whether the number sets the size of the job, so that only equal ones compete.
@@ -50,11 +43,11 @@ class SweepAxis(NamedTuple):
 
     def name_value(self, value: object) -> str:
         """Return how a sentence names any value of the first key, swept or not."""
-        return _format_phrase(self.keys[0], self.name, value)
+        return name_value(self.keys[0], value)
 
     def label_value(self, value: object) -> str:
         """Return how a table labels any value of the first key."""
-        return _format_value(value)
+        return label_value(self.keys[0], value)
 
     def move(self, position: Position, label: str) -> Position:
         """Return the position with another label on this axis."""
@@ -107,7 +100,7 @@ class SweepGrid:
         """Name a point by its values on some axes; by default, on all that apply to it."""
         if axes is None:
             axes = (axis for axis in self.axes if (axis.index, position) not in self.ignored)
-        return ", ".join(axis.phrases[position[axis.index]] for axis in axes)
+        return ", ".join(merge_phrases((a, a.phrases[position[a.index]]) for a in axes))
 
     def iter_memory_limits(self) -> Iterator[str]:
         """Name the last value of the numeric key that fits, if nothing fits at the next one."""
@@ -122,6 +115,14 @@ class SweepGrid:
                     yield f"Nothing fits in memory {word} {phrases[fitting[0]]}."
 
 
+def merge_phrases(phrases: Iterable[tuple[SweepAxis, str]]) -> list[str]:
+    """Return the phrases of some axes, with those of nodes and GPU as in `32 nodes of B200`."""
+    by_keys = {tuple(axis.keys): phrase for axis, phrase in phrases if phrase}
+    if _NODES in by_keys and _DEVICE in by_keys and " or " not in by_keys[_NODES]:
+        by_keys[_NODES] += f" of {by_keys.pop(_DEVICE)}"
+    return [*by_keys.values()]
+
+
 def build_grid(
     entries: Sequence[tuple[Mapping[str, Any], Any]],
     key_groups: Sequence[tuple[str, ...]],
@@ -134,9 +135,8 @@ def build_grid(
         size_keys: The keys that set the size of the job.
     """
     settings = [each for each, _ in entries]
-    names = short_names(tuple(key for group in key_groups for key in group))
-    names |= {key: name for key, name in _CLEARER_NAMES.items() if key in names}
-    varying = {key for key in names if any(each[key] != settings[0][key] for each in settings)}
+    swept = [key for group in key_groups for key in group]
+    varying = {key for key in swept if any(each[key] != settings[0][key] for each in settings)}
     causes = [*map(_find_ignored_keys, settings)]
     # A constant that only some schemes have, such as a period, goes into their labels.
     owners = {key: cause for each in causes for key, cause in each.items() if key not in varying}
@@ -144,23 +144,26 @@ def build_grid(
     columns, ignored = [], []
     for group in (group for group in key_groups if varying.intersection(group)):
         keys = [key for key in group if key in varying]
-        shown = keys + [key for key in names if owners.get(key) in keys]
-        labels = [
-            _format_label({k: each[k] for k in shown if cause.get(k) not in shown}, names, keys)
+        shown = keys + [key for key in swept if owners.get(key) in keys]
+        rows = [
+            {key: each[key] for key in shown if cause.get(key) not in shown}
             for each, cause in zip(settings, causes, strict=True)
+        ]
+        labels = [
+            _name_all(row) if shown[1:] else label_value(keys[0], row[keys[0]]) for row in rows
         ]
         values = dict(zip(labels, settings, strict=True))
         ignored += [(len(axes), row) for row, each in enumerate(causes) if {*keys} <= {*each}]
-        axes.append(_build_axis(len(axes), keys, names, values, size_keys))
+        axes.append(_build_axis(len(axes), keys, values, size_keys))
         columns.append(labels)
     positions = [tuple(column[row] for column in columns) for row in range(len(entries))]
-    constants = [key for key in names if key not in varying and owners.get(key) not in varying]
+    constants = [key for key in swept if key not in varying and owners.get(key) not in varying]
     return SweepGrid(
         axes,
         {position: point for position, (_, point) in zip(positions, entries, strict=True)},
         dict(zip(positions, settings, strict=True)),
         {(index, positions[row]) for index, row in ignored},
-        [_format_phrase(key, names[key], each[key]) for each in settings[:1] for key in constants],
+        [name_value(key, each[key]) for each in settings[:1] for key in constants],
     )
 
 
@@ -177,7 +180,6 @@ def _find_ignored_keys(settings: Mapping[str, Any]) -> dict[str, str]:
 def _build_axis(
     index: int,
     keys: Sequence[str],
-    names: Mapping[str, str],
     settings: Mapping[str, Mapping[str, Any]],
     size_keys: Collection[str],
 ) -> SweepAxis:
@@ -191,10 +193,11 @@ def _build_axis(
     if len({*numbers.values()}) < len(numbers):
         numbers = {}
     phrases = {
-        label: label if len(keys) > 1 else _format_phrase(first, names[first], label)
+        label: name_value(first, value) if label == label_value(first, value) else label
         for label in (sorted(numbers, key=numbers.__getitem__) if numbers else settings)
+        for value in [settings[label][first]]
     }
-    name = "+".join(names[key] for key in keys) if len(keys) <= 2 else "setting"
+    name = " and ".join(map(name_key, keys)) if len(keys) <= 2 else "setting"
     return SweepAxis(index, name, phrases, numbers, bool(numbers) and first in size_keys, keys)
 
 
@@ -207,33 +210,13 @@ def _to_number(value: object) -> float | None:
     return None
 
 
-def _format_label(values: Mapping[str, Any], names: Mapping[str, str], keys: Sequence[str]) -> str:
-    """Name the values of one axis, such as `diloco (workers 2, period 100)`."""
-    if [*values] == [*keys] == [keys[0]]:
-        return _format_value(values[keys[0]])
-    words, figures = [], []
+def _name_all(values: Mapping[str, Any]) -> str:
+    """Name the values of one axis, such as `diloco (2 workers, period 100)`."""
+    words, figures = list[str](), list[str]()
     for key, value in values.items():
-        if isinstance(value, str) and _to_number(value) is None:
-            words.append(value)
-        elif value is not None:
-            figures.append(f"{names[key]} {_format_value(value)}")
+        if value is not None:
+            is_word = isinstance(value, str) and _to_number(value) is None
+            (words if is_word else figures).append(name_value(key, value))
     if words and figures:
         return f"{', '.join(words)} ({', '.join(figures)})"
-    return ", ".join(words + figures) or _format_value(None)
-
-
-def _format_phrase(key: str, name: str, value: object) -> str:
-    label = _format_value(value)
-    if key == "cluster.nodes" and label.isdecimal():
-        return pluralize(int(label), "node")
-    return label if key in _SELF_EXPLANATORY_KEYS and label != "default" else f"{name} = {label}"
-
-
-def _format_value(value: object) -> str:
-    if isinstance(value, bool):
-        return str(value).lower()
-    if isinstance(value, float) and value >= _MIN_EXPONENT_FORM:
-        return Decimal(repr(value)).normalize().to_eng_string().replace("E+", "e")
-    if isinstance(value, float):
-        return repr(value).removesuffix(".0")
-    return "default" if value is None else str([*value] if isinstance(value, tuple) else value)
+    return ", ".join(words + figures) or "default"

@@ -304,7 +304,7 @@ def _draw_bars(figure: Figure, grid: SweepGrid, quantity: Quantity) -> None:
     """Draw a bar for each point, the best on top; a step's bar shows its components."""
     known = {k: p for k, p in grid.points.items() if quantity.column.get(p) is not None}
     order = sorted(known, key=lambda k: (not known[k].is_feasible, quantity.rank(known[k])))
-    points, labels = [known[each] for each in order], [fill("".join(k), 40) for k in order]
+    points, labels = [known[each] for each in order], [fill(grid.describe(k), 40) for k in order]
     figure.set_size_inches(
         _MIN_WIDTH + _CHAR_WIDTH * min(40, max(map(len, labels))), 1.4 + _ROW_HEIGHT * len(points)
     )

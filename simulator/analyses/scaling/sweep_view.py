@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import re
 from collections.abc import Callable, Sequence
 from dataclasses import replace
 from math import log
@@ -14,9 +15,11 @@ from rehearsal.simulator.analyses.scaling.sweep_axes import SweepGrid
 from rehearsal.simulator.analyses.scaling.thresholds.conditions import Limit
 from rehearsal.simulator.analyses.scaling.thresholds.record import Finding
 from rehearsal.simulator.output.reporting.algorithm_gap import describe_algorithm_gap
+from rehearsal.simulator.output.reporting.key_words import name_value
 from rehearsal.simulator.output.reporting.labels import pluralize
 from rehearsal.simulator.output.reporting.text_layout import REPORT_WIDTH
 from rehearsal.simulator.output.table import Column, Table, all_are
+from rehearsal.simulator.planning.tables.key_aliases import canonical_key, shortest_name
 from rehearsal.simulator.planning.text.suggestions import join_names
 from rehearsal.topologies.units import Seconds
 
@@ -82,7 +85,7 @@ class SweepView(NamedTuple):
         columns = {column.heading: column for column in (*figures, shown, status)}
         for column in (shown, status):
             columns[column.heading] = replace(column, role="answer", priority=None)
-        swept = {axis.name for axis in grid.axes}
+        swept = {name for axis in grid.axes for name in (axis.name, *map(shortest_name, axis.keys))}
         table = Table.build([c for c in columns.values() if c.heading not in swept], points)
         failed = {row for row, point in enumerate(points) if point.reason}
         table = build_label_table(grid.axes, positions) | table.hide_constants(failed)
@@ -100,14 +103,14 @@ class SweepView(NamedTuple):
     def _describe_values(self, column: Column[Any]) -> str:
         """Give the values of a column, each with a label of the axis that decides it, if any."""
         points = self.grid.points
-        cells = {k: column.format_cell(p) for k, p in points.items() if column.get(p) is not None}
+        known = {k: value for k, p in points.items() if (value := column.get(p)) is not None}
+        cells = {k: name_value(canonical_key(str(column.key)), value) for k, value in known.items()}
         values = [*dict.fromkeys(cells.values())]
         for axis in self.grid.axes:
             pairs = dict.fromkeys((each[axis.index], cell) for each, cell in cells.items())
             if len(pairs) == len(dict(pairs.keys())) == len(values):
-                values = [f"{cell} with {axis.phrases[label]}" for label, cell in pairs]
-                return f"{column.heading} = {', '.join(values)}"
-        return f"{column.heading} = {join_names(values, 'or')}"
+                return ", ".join(f"{cell} with {axis.phrases[label]}" for label, cell in pairs)
+        return join_names(values, "or")
 
     def describe_algorithm_gap(
         self, get_times: Callable[[Any], tuple[Seconds | None, Seconds | None]]
@@ -126,17 +129,19 @@ class SweepView(NamedTuple):
         return [f"With {grid.describe(position) or 'this plan'}, {gap}."] if gap else []
 
     def describe_failures(self, *, explain: bool) -> list[str]:
-        """Say why the first point without a prediction has none; with `explain`, why each has."""
-        failed = {each: point for each, point in self.grid.points.items() if point.reason}
-        lines: dict[str, str] = {}
-        for position, point in failed.items():
-            name = self.grid.describe(position) or "the plan"
-            for reason in point.reason.split(" | "):
-                lines.setdefault(reason, f"With {name}: {reason.rstrip('.')}.")
+        """Give each reason for points without a prediction once, with the first point's figures."""
+        reasons: dict[str, dict[str, str]] = {}
+        for position, point in self.grid.points.items():
+            for reason in filter(None, point.reason.split(" | ")):
+                kind = re.sub(r"\d[\d,.]*|; .*", "", reason)
+                reasons.setdefault(kind, {})[self.grid.describe(position) or "the plan"] = reason
+        lines = []
+        for (name, reason), *others in map(dict.items, reasons.values()):
+            more = f" (and at {pluralize(len(others), 'more point')})" * bool(others)
+            lines.append(f"With {name}{more}: {reason.rstrip('.')}.")
         if explain or len(lines) < 2:
-            return [*lines.values()]
-        others = pluralize(len(lines) - 1, "more reason")
-        return [f"{next(iter(lines.values()))} `--explain` has {others}."]
+            return lines
+        return [f"{lines[0]} `--explain` has {pluralize(len(lines) - 1, 'more reason')}."]
 
     def draw(self, beside: Sequence[Quantity] = ()) -> Figure:
         """Plot the quantity, with further ones beside its curves."""

@@ -1,0 +1,63 @@
+"""Name plan keys and their values in words, such as `4 NICs per node`; see `key_words.toml`."""
+
+from __future__ import annotations
+
+import re
+import tomllib
+from functools import cache
+from pathlib import Path
+
+from rehearsal.simulator.planning.tables.key_aliases import shortest_name
+from rehearsal.topologies.units import format_count
+
+_MIN_SHORT_COUNT = 1e6  # so that token counts read as `300 B`
+
+
+@cache
+def _load_words() -> dict[str, list[str]]:
+    return tomllib.loads(Path(__file__).with_suffix(".toml").read_text(encoding="utf-8"))
+
+
+def _find_words(key: str) -> list[str]:
+    table, _, own = key.rpartition(".")
+    name = re.sub(r"[._]", " ", shortest_name(key))
+    words = _load_words().get(key) or _load_words().get(table) or [name, f"{name} {{}}"]
+    return [each.replace("{key}", _name_device(own)) for each in words]
+
+
+def name_key(key: str) -> str:
+    """Return how a title or an axis names a canonical dotted key."""
+    return _find_words(key)[0]
+
+
+def name_value(key: str, value: object) -> str:
+    """Return how a sentence names the value of a key.
+
+    >>> name_value("run.tokens", 73e9), name_value("model.fused_loss", True)
+    ('73 B tokens', 'fused loss on')
+    """
+    name, phrase = _find_words(key)
+    if value is None:
+        return f"the default {name}"
+    if isinstance(value, bool):
+        return f"{name} {'on' if value else 'off'}"
+    return phrase.replace("(s)", "s" * (value != 1)).replace("{}", label_value(key, value))
+
+
+def label_value(key: str, value: object) -> str:
+    """Return how a table labels a value. Numbers lose no digits, so that labels are distinct."""
+    if key == "cluster.device" and isinstance(value, str):
+        return _name_device(value)
+    if isinstance(value, bool):
+        return str(value).lower()
+    if isinstance(value, int | float):
+        if key.startswith("run.price"):
+            return f"${value:,.2f}" if value == round(value, 2) else f"${value}"
+        is_short = _MIN_SHORT_COUNT <= value < 1e18 and value == float(f"{value:.3g}")
+        return format_count(value) if is_short else f"{value:,}".removesuffix(".0")
+    return "default" if value is None else str([*value] if isinstance(value, tuple) else value)
+
+
+def _name_device(name: str) -> str:
+    """Spell a model number such as `b200` as its vendor does, but leave words and paths."""
+    return name.upper() if re.fullmatch(r"[a-z]{1,3}-?\d[\w-]*", name) else name
