@@ -306,7 +306,7 @@ FREEZE_PLAN_CALLERS = {
     "simulator.analyses.scaling.differing_defaults",
     *(
         f"simulator.analyses.search.{name}"
-        for name in ("layout_search", "layout_estimator", "parallel_layout")
+        for name in ("search_input", "layout_estimator", "parallel_layout")
     ),
     "simulator.interop.importing.importer",
     "simulator.output.page.what_if_sliders",

@@ -162,4 +162,4 @@ def search(  # noqa: PLR0913, PLR0917 - one parameter per option
     if result.is_interrupted:
         raise KeyboardInterrupt
     if not result.best:
-        raise Infeasible("no layout of this plan fits" + " within the limits" * bool(within))
+        raise Infeasible("the search found no layout" + " within the limits" * bool(within))

@@ -99,18 +99,24 @@ def find_remedies(result: Prediction) -> list[Remedy]:
     The first group keeps the training and the library, the second needs another library, and the
     third changes the training. For a plan that only risks an OOM, each leaves a safe margin.
     """
+    return [*iter_remedies(result)]
+
+
+def iter_remedies(result: Prediction) -> Iterator[Remedy]:
+    """Yield the remedies of `find_remedies`, looking for each group only when it is read."""
     utilization = find_utilization(get_memory_plan(result))
     if utilization <= _SAFE_UTILIZATION:
-        return []
+        return
     search = _RemedySearch(result, _MAX_UTILIZATION if utilization > 1 else _SAFE_UTILIZATION)
     remedies: list[tuple[Change, Remedy]] = []
     for changes in search.iter_groups():
-        remedies += search.rank(
+        group = search.rank(
             change
             for change in changes
             if not any(other.items() <= change.items() for other, _ in remedies)
         )
-    return [remedy for _, remedy in remedies]
+        remedies += group
+        yield from (remedy for _, remedy in group)
 
 
 def remedies_to_json(result: Prediction) -> dict[str, Any]:

@@ -10,16 +10,18 @@ from __future__ import annotations
 
 from collections import Counter
 from collections.abc import Callable
+from dataclasses import replace
 from functools import partial
 from heapq import heappop, heappush
-from itertools import count
+from itertools import chain, count, islice
 from math import inf
 from operator import attrgetter
 from typing import Any
 
 from rehearsal.simulator.analyses.search.layout_estimator import LayoutEstimate, LayoutEstimator
 from rehearsal.simulator.analyses.search.parallel_layout import Layout
-from rehearsal.simulator.analyses.search.space import LayerLayout
+from rehearsal.simulator.analyses.search.request import SearchRequest
+from rehearsal.simulator.analyses.search.space import LayerLayout, SearchSpace
 from rehearsal.simulator.analyses.search.stage_partitions import iter_stage_partitions
 from rehearsal.topologies.units import Bytes, Ratio, Seconds
 
@@ -222,3 +224,18 @@ class CandidateQueue:
             self._best_times[layer_layout] = 0.0
             for neighbour in self._space.neighbours(layer_layout):
                 self._queue_pipeline_sizes(neighbour)
+
+
+def find_leanest_layout(request: SearchRequest) -> Layout | None:
+    """Return the layout on the most nodes whose estimated peak memory is lowest."""
+    space = SearchSpace(replace(request, is_rough=True), request.nodes[-1])
+    queue = CandidateQueue(estimator := LayoutEstimator(space), inf, Counter())
+    peaks = {
+        layout: estimator.peak_memory(layout, pipeline)
+        for base in chain.from_iterable(map(space.pipelines, space.seeds()))
+        for scheduled in islice(space.schedules(base), 1)
+        for staged in queue.stage_variants(scheduled)
+        if (pipeline := estimator.estimate_layout_pipeline(staged))
+        for layout in (staged._replace(zero=z, shard=size) for z, size in space.shardings(base))
+    }
+    return min(peaks, key=peaks.__getitem__, default=None)

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import time
 from collections.abc import Mapping, Sequence
 from dataclasses import replace
 from typing import TypedDict, Unpack, overload
@@ -10,7 +11,8 @@ from rehearsal.simulator.analyses.scaling.named_variants import Variants, add_va
 from rehearsal.simulator.analyses.scaling.sweep import SweepValues, check_sweep_size
 from rehearsal.simulator.analyses.search.hardware_result import HardwareSearch
 from rehearsal.simulator.analyses.search.hardware_search import search_hardware
-from rehearsal.simulator.analyses.search.layout_search import search_layouts
+from rehearsal.simulator.analyses.search.layout_search import Prober, search_layouts
+from rehearsal.simulator.analyses.search.obstacles import explain_failure
 from rehearsal.simulator.analyses.search.request import Objective, SearchOptions
 from rehearsal.simulator.analyses.search.search_input import SearchInput
 from rehearsal.simulator.analyses.search.search_result import Search
@@ -127,7 +129,9 @@ def search(  # noqa: PLR0913 - public API
     )
     if (over := add_variants(over, variants)) is not None:
         return replace(search_hardware(search_input, over, options), shows_energy=energy)
-    result = replace(search_layouts(search_input, options), shows_energy=energy)
+    prober = Prober(search_input, options, time.monotonic() + (budget or 0))
+    result = explain_failure(search_layouts(search_input, options), prober)
+    result = replace(result, shows_energy=energy)
     if result.is_interrupted or not search_input.plan.is_run:
         return result
     points = [with_ranges(point, [NOISE]) for point in result.points]

@@ -8,10 +8,8 @@ from typing import Any
 
 from rehearsal.simulator.analyses.ratio_range import is_too_close
 from rehearsal.simulator.analyses.search.layout_evaluation import objective_sort_key
-from rehearsal.simulator.analyses.search.search_data import is_pareto_optimal
-from rehearsal.simulator.analyses.search.search_result import (
-    Search,
-)
+from rehearsal.simulator.analyses.search.search_data import Obstacle, is_pareto_optimal
+from rehearsal.simulator.analyses.search.search_result import Search
 from rehearsal.simulator.prediction.sweeping.points import PointMetrics, SweepPoint, get_run
 
 
@@ -31,6 +29,11 @@ class HardwareResult:
     error: str = ""
     point: SweepPoint | None = None
     excluded: str = ""
+
+    @property
+    def obstacle(self) -> Obstacle | None:
+        """Why the search has no layout, and the first remedy."""
+        return self.search.obstacle if self.search else None
 
     @property
     def best(self) -> PointMetrics | None:

@@ -2,8 +2,10 @@
 
 from __future__ import annotations
 
+import re
 from collections.abc import Iterator, Sequence
 from dataclasses import replace
+from functools import partial
 from math import inf
 from typing import Any
 
@@ -50,7 +52,7 @@ from rehearsal.simulator.output.reporting.labels import pluralize
 from rehearsal.simulator.output.table import Column, Table, all_are, build_row, membership_column
 from rehearsal.simulator.output.table_report import TableReport
 from rehearsal.simulator.planning.text.suggestions import join_names
-from rehearsal.simulator.prediction.sweeping.points import format_settings, short_names
+from rehearsal.simulator.prediction.sweeping.points import SweepPoint, format_settings, short_names
 
 _PRICE_KEY = "run.price"  # if a row ignores it, its cost is not at the user's price
 
@@ -88,12 +90,14 @@ def build_hardware_report(
     labels = Table.build([Column(None, "", str, role="label")], range(1, len(results) + 1))
     labels |= Table.build(list_setting_columns(settings), settings)
     labels |= Table.build(_list_network_defaults(search), points)
-    statuses = dict(zip(map(id, points), map(_get_status, results), strict=True))
-    status: PointColumn = Column(
-        None, "excluded", lambda p: statuses[id(p)], is_redundant=all_are(""), role="answer"
-    )
+    # A row that only needs an option shows its layout with that option.
+    points = [_get_remedied(result) or point for result, point in zip(results, points, strict=True)]
+    rows = dict(zip(map(id, points), results, strict=True))
     figures = list_figure_columns(goal, points, has_energy=has_energy) if goal else []
-    table = build_layout_table(labels, points, [*figures, status], explain=explain)
+    verdict = partial(Column, None, is_redundant=all_are(""), role="answer", is_text=True)
+    figures.append(verdict("excluded", lambda point: _get_status(rows[id(point)])))
+    figures.append(verdict("fits with", lambda point: _abbreviate_remedy(rows[id(point)])))
+    table = build_layout_table(labels, points, figures, explain=explain)
     # The first of each is a note, and the others are details.
     gains, failures = _list_gains(search, goal) if goal else [], [*_iter_failures(results)]
     details = [*gains[1:], *failures[1:], *table.notes, *_list_details(search)] if explain else []
@@ -101,7 +105,7 @@ def build_hardware_report(
         title=format_hardware_title(search),
         conclusion=[*filter(None, _conclude(search, goal))],
         table=table,
-        notes=[*filter(None, _list_notes(search, [*gains[:1], *failures[:1]]))],
+        notes=[*filter(None, _list_notes(search, [*failures[:1], *gains[:1]]))],
         details=details,
     )
 
@@ -127,17 +131,24 @@ def _list_searches(search: HardwareSearchData) -> list[Search]:
 
 
 def _get_status(result: HardwareResult) -> str:
-    if result.search is None:
-        return "invalid"
-    if result.point:
-        return result.excluded
-    return "no fit" if result.search.is_complete else "incomplete"
+    if result.point or not result.search:
+        return result.excluded if result.search else "invalid"
+    return result.obstacle.cause if result.obstacle else "incomplete"
+
+
+def _get_remedied(result: HardwareResult) -> SweepPoint | None:
+    return result.obstacle.point if result.obstacle and result.obstacle.flags else None
+
+
+def _abbreviate_remedy(result: HardwareResult) -> str:
+    remedy = result.obstacle.remedy if result.obstacle else ""
+    return re.sub(r'(model|training|parallelism)\.| = true|"', "", remedy)
 
 
 def _conclude(search: HardwareSearchData, goal: Goal | None) -> list[str]:
     if not (search.ranked and goal):
         has_fit = any(result.point for result in search.results)
-        return ["No row is within the limits." if has_fit else "No layout was found that fits."]
+        return ["No row is within the limits." if has_fit else "No row has a layout as it is."]
     winner, *others = search.ranked
     name = format_settings({k: v for k, v in winner.settings.items() if _matters(search, k)})
     scope = " within the limits" if search.limits else ""
@@ -193,7 +204,7 @@ def _list_memory_limits(search: HardwareSearchData) -> list[str]:
     entries = [
         (result.settings, result.point or replace(get_point(result), status="out_of_memory"))
         for result in search.results
-        if result.point or _get_status(result) == "no fit"
+        if result.point or _get_status(result) == "memory"
     ]
     return [*build_grid(entries, [*zip(entries[0][0])], ()).iter_memory_limits()]
 
@@ -216,10 +227,14 @@ def _list_gains(search: HardwareSearchData, goal: Goal) -> list[str]:
 
 
 def _iter_failures(results: Sequence[HardwareResult]) -> Iterator[str]:
-    """Say why a row is invalid, or with which change a layout would fit."""
-    for row, result in enumerate(results, 1):
-        for reason in result.search.relaxations[:1] if result.search else [result.error]:
-            yield f"Row {row}: {reason}."
+    """Say why a row has no layout, and with which change it has one."""
+    # The table has the remedies, so the rows without one come first.
+    for row, result in sorted(enumerate(results, 1), key=lambda x: bool(_abbreviate_remedy(x[1]))):
+        if obstacle := result.obstacle:
+            remedy = obstacle.describe_remedy()
+            yield f"Row {row}: {obstacle.reason}{'; ' * bool(remedy)}{remedy}."
+        elif result.error:
+            yield f"Row {row}: {result.error}."
 
 
 def _list_details(search: HardwareSearchData) -> list[str]:

@@ -72,7 +72,7 @@ class HardwareSearch(HardwareSearchData, Reported):
                 {
                     "set": dict(result.settings),
                     "search": result.search and result.search.to_json(),
-                    "reason": result.error,
+                    "reason": result.obstacle.reason if result.obstacle else result.error,
                 }
                 for result in self.results
             ],

@@ -22,15 +22,17 @@ from rehearsal.simulator.analyses.scaling.sweep import (
 )
 from rehearsal.simulator.analyses.search.hardware_data import HardwareResult
 from rehearsal.simulator.analyses.search.hardware_result import HardwareSearch
-from rehearsal.simulator.analyses.search.layout_search import search_layouts
+from rehearsal.simulator.analyses.search.layout_search import Prober, search_layouts
+from rehearsal.simulator.analyses.search.obstacles import explain_failure
 from rehearsal.simulator.analyses.search.parallel_layout import LAYOUT_KEYS
 from rehearsal.simulator.analyses.search.request import SearchOptions
 from rehearsal.simulator.analyses.search.search_data import get_shown_layout
 from rehearsal.simulator.analyses.search.search_input import SearchInput
 from rehearsal.simulator.analyses.search.search_result import Search
-from rehearsal.simulator.errors import PlanError, PlanIssue
+from rehearsal.simulator.errors import Infeasible, PlanError, PlanIssue
 from rehearsal.simulator.planning.variants import Variant
 from rehearsal.simulator.prediction.budget.price_and_power import list_unpriced_devices
+from rehearsal.simulator.prediction.sweeping.point_evaluation import describe_error
 from rehearsal.simulator.prediction.sweeping.point_ranges import NOISE, complete_ranges, with_ranges
 from rehearsal.simulator.prediction.sweeping.points import format_settings, get_run
 from rehearsal.simulator.process.progress import Progress
@@ -70,6 +72,7 @@ def search_hardware(
     )
     results: list[HardwareResult] = []
     limits: dict[str, float] = {}
+    errors: list[Exception] = []
     with Progress("searching clusters", len(variants)) as progress:
         for num_done, (settings, variant) in enumerate(zip(all_settings, variants, strict=True)):
             progress.update(num_done, format_settings(settings))
@@ -85,12 +88,22 @@ def search_hardware(
             own_options = _without_cost(options) if lacks_price else options
             swept = [*all_changes[num_done]]
             own_options = replace(own_options, keep=keeps[num_done], swept=swept, budget=budget)
-            search = search_layouts(variant, own_options)
+            prober = Prober(variant, own_options, time.monotonic() + (budget or 0))
+            try:
+                search = explain_failure(search_layouts(variant, own_options), prober)
+            except (PlanError, Infeasible) as error:
+                errors.append(error)
+                results.append(
+                    HardwareResult(settings=settings, search=None, error=describe_error(error))
+                )
+                continue
             limits |= search.request.limits
             result = _build_result(settings, search, lacks_price=lacks_price)
             results.append(_with_standard_error(result))
             if results[-1].search and results[-1].search.is_interrupted:
                 break
+    if errors and not any(result.search for result in results):
+        raise errors[0]  # such as an invalid argument
     notes = tuple(dropped_option_notes(search_input.plan, all_changes))
     return HardwareSearch(results=tuple(results), limits=limits, notes=notes)
 
@@ -102,9 +115,7 @@ def _apply_settings(
     try:
         return search_input.replace(Variant(settings).overrides(search_input.plan), keep)
     except PlanError as error:
-        return "; ".join(
-            f"{issue.shown_key or issue.key}: {issue.problem}" for issue in error.faults
-        )
+        return describe_error(error)
 
 
 def _without_cost(options: SearchOptions) -> SearchOptions:

@@ -227,16 +227,6 @@ class LayoutOptimizer:
             remaining_work = _MAX_PREDICTION_WORK
         return pool_entry.work <= min(remaining_work, self._limit.work - self._evaluator.work_done)
 
-    def find_any(self, limit: SearchLimit) -> SweepPoint | None:
-        """Return any layout that fits, with as little work as possible."""
-        self._limit = limit
-        self._candidates.stop_local_search()
-        while not self._step_times and not self._must_stop():
-            if not (pool_entry := self._pop_candidate(inf)):
-                break
-            self._predict(pool_entry)
-        return next((self._state.points[layout] for layout in self._step_times), None)
-
     @property
     def _best_time(self) -> Seconds:
         return min(self._step_times.values(), default=inf)

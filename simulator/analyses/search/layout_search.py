@@ -1,7 +1,7 @@
 """Find the best parallel layout of a job.
 
 Layouts are enumerated, ordered by estimated step time, and the promising ones are predicted with
-the event engine. If no layout fits, single changes to the request are tried.
+the event engine.
 """
 
 from __future__ import annotations
@@ -13,7 +13,7 @@ from contextlib import suppress
 from dataclasses import replace
 from itertools import combinations
 from math import inf
-from typing import Any
+from typing import Any, NamedTuple
 
 from rehearsal.simulator.analyses.limits import (
     describe_run_totals,
@@ -32,7 +32,6 @@ from rehearsal.simulator.analyses.search.layout_evaluation import (
     step_time,
 )
 from rehearsal.simulator.analyses.search.layout_formatting import (
-    format_gpu_count,
     format_parallel_sizes,
 )
 from rehearsal.simulator.analyses.search.layout_optimizer import (
@@ -59,10 +58,8 @@ from rehearsal.simulator.analyses.search.search_input import SearchInput
 from rehearsal.simulator.analyses.search.search_result import Search
 from rehearsal.simulator.analyses.search.space import SearchSpace
 from rehearsal.simulator.analyses.search.split_search import SplitOptimizer
-from rehearsal.simulator.planning.tables.value_types import MAX_DEVICES
+from rehearsal.simulator.errors import Infeasible, PlanError
 from rehearsal.simulator.planning.variants import Variant
-from rehearsal.simulator.prediction.freeze import freeze_plan
-from rehearsal.simulator.prediction.resolve import resolve_plan
 from rehearsal.simulator.prediction.simulation_cost import check_search_cost
 from rehearsal.simulator.prediction.sweeping.executor import SweepExecutor
 from rehearsal.simulator.prediction.sweeping.methods import (
@@ -74,14 +71,13 @@ from rehearsal.simulator.prediction.sweeping.point_ranges import DRAWS, with_ran
 from rehearsal.simulator.prediction.sweeping.points import SweepPoint
 from rehearsal.simulator.process.garbage_collection import gc_disabled
 from rehearsal.simulator.process.progress import Progress
-from rehearsal.topologies.units import Count, Ratio, Seconds, format_quantity
+from rehearsal.topologies.units import Count, Ratio, Seconds
 
 _MAX_RANKED_LAYOUTS = 10
 _MAX_RANKED_PER_FAMILY = 2
 _MAX_NEAR_OOM_LAYOUTS = 3
 
-_MAX_NODE_DOUBLINGS = 5
-_RELAXATION_WORK = MAX_WORK / 50  # for each change
+_ROUGH_WORK = MAX_WORK / 50
 
 _DERIVED_FIELDS = frozenset({"data", "shard", "stages"})  # follow from the other settings
 _ENABLING_FIELDS = frozenset({"zero", "micro"})
@@ -146,37 +142,25 @@ def suggest_first_change(
     return point if point and is_improvement(point) else None
 
 
-def iter_relaxations(
-    request: SearchRequest, predictions: PointEvaluator, deadline: Seconds
-) -> Iterator[str]:
-    """Yield a hint for each relaxed constraint, such as more nodes, that lets a layout fit."""
+class Prober(NamedTuple):
+    """Repeats a search with changes, until a `time.monotonic` deadline."""
 
-    def try_relaxation(relaxed: SearchRequest, change: str) -> list[str]:
-        for num_nodes in relaxed.nodes if time.monotonic() < deadline else ():
-            optimizer = _build_optimizer(relaxed, num_nodes, predictions, SearchState())
-            if point := optimizer.find_any(SearchLimit(deadline, _RELAXATION_WORK)):
-                time_text = format_quantity(step_time(point), "s")
-                return [f"with {change}, a layout fits ({time_text} per step)"]
-        return []
+    search_input: SearchInput
+    options: SearchOptions
+    deadline: Seconds
 
-    without_margin = replace(request, margin=0.0)
-    if without_margin.safe_memory_limit > request.safe_memory_limit:
-        yield from try_relaxation(without_margin, "--margin 0")
-    if request.library:
-        yield from try_relaxation(replace(request, library=None), "--any-library")
-    for name in sorted(request.pinned):
-        yield from try_relaxation(
-            replace(request, pinned=request.pinned - {name}), f"any {LAYOUT_KEYS[name]}"
-        )
-    for doubling in range(1, _MAX_NODE_DOUBLINGS + 1):
-        nodes = max(request.nodes) * 2**doubling
-        num_gpus = nodes * request.plan.cluster.devices_per_node
-        if num_gpus > MAX_DEVICES:
-            return
-        change = f"{nodes} nodes ({format_gpu_count(num_gpus)})"
-        if lines := try_relaxation(replace(request, nodes=(nodes,)), change):
-            yield from lines
-            return
+    def search(self, changes: Mapping[str, Any], **options: Any) -> Search | None:
+        """Search with plan overrides and other options; None if they are invalid or time is up."""
+        budget = self.options.budget and self.deadline - time.monotonic()
+        changed = replace(self.options, budget=budget, is_probe=True, **options)
+        try:
+            overrides = Variant(changes).overrides(self.search_input.plan)
+            result = search_layouts(self.search_input.replace(overrides, changed.keep), changed)
+        except (PlanError, Infeasible):  # a budget that has run out is also an error
+            return None
+        if result.is_interrupted:
+            raise KeyboardInterrupt
+        return result
 
 
 def search_layouts(search_input: SearchInput, options: SearchOptions) -> Search:
@@ -187,9 +171,7 @@ def search_layouts(search_input: SearchInput, options: SearchOptions) -> Search:
     if library and not search_input.plan.is_written("training.library"):
         # Otherwise the tool would select a library for each layout.
         search_input = search_input.replace({"training.library": library}, options.keep)
-    # A placeholder layout is never predicted, so there is nothing to choose for it.
-    resolve = freeze_plan if search_input.layout_error else resolve_plan
-    request = make_search_request(resolve(search_input.plan), options, search_input.changes)
+    request = make_search_request(search_input.resolve(), options, search_input.changes)
     deadline = start_time + (request.budget or inf)
     with SweepExecutor(options.on) as executor:
         predictions = PointEvaluator(request.plan, executor, is_fresh=options.fresh)
@@ -214,7 +196,7 @@ def _with_other_draws(search: Search) -> Search:
 
 
 def _get_max_work(request: SearchRequest) -> Count:
-    return inf if request.budget else MAX_WORK
+    return _ROUGH_WORK if request.is_rough else inf if request.budget else MAX_WORK
 
 
 def _run_search(
@@ -236,21 +218,24 @@ def _run_search(
     ranked, near_oom_points, over_limits = _rank_layouts(request, state, user_point)
     is_complete = state.is_complete and not is_interrupted
     suggestion = fabric_check = None
-    relaxation_hints: tuple[str, ...] = ()
     closest = None
     if over_limits and not ranked:
         safe_points = [point for point in over_limits if fits_with_error_margin(point, request)]
         closest = find_closest_run(safe_points or over_limits, request.limits)
-    restrictions = list_restrictions(request)
+    restrictions, checks = list_restrictions(request), not (is_interrupted or request.is_probe)
     try:
-        if ranked and user_point.measures and is_complete and time.monotonic() < deadline:
+        if (
+            checks
+            and ranked
+            and user_point.measures
+            and is_complete
+            and time.monotonic() < deadline
+        ):
             suggestion = suggest_first_change(request, user_point, ranked[0], predictions)
-        if ranked and not is_interrupted and time.monotonic() < deadline:
+        if checks and ranked and time.monotonic() < deadline:
             best_first = [ranked[0], *_list_best(request, state)]
             fabric_check = check_fabric(request, predictions, best_first)
-        if not ranked and not over_limits and is_complete:
-            relaxation_hints = tuple(iter_relaxations(request, predictions, deadline))
-        if (winner := ranked[0] if ranked else closest) and not is_interrupted:
+        if checks and (winner := ranked[0] if ranked else closest):
             checker = RestrictionChecker(request, predictions, state, winner, deadline)
             restrictions = checker.check_all()
     except KeyboardInterrupt:
@@ -262,7 +247,6 @@ def _run_search(
         own=user_point,
         num_priced=len(state.points),
         left_out=dict(+state.pruned),  # unary plus drops the zero counts
-        relaxations=relaxation_hints,
         first_change=suggestion,
         is_interrupted=is_interrupted,
         is_complete=is_complete,

@@ -112,15 +112,22 @@ def _conclude(search: SearchData) -> list[str]:
     if not search.ranked:
         if search.nearest:
             return ["No run is within the limits.", f"The closest {search.nearest}."]
-        if describe_incomplete([search]):
+        if not (obstacle := search.obstacle):
             return ["No layout has been found so far."]
-        verdict = "No layout fits safely." if search.risky else "No layout fits."
-        return [verdict, own if search.relaxations else "Nor does one on 32 times the nodes."]
+        verdict = {"memory": "fits", "near OOM": "fits safely"}.get(obstacle.cause, "can run")
+        return [
+            f"No layout {verdict}: {obstacle.reason}.",
+            _to_sentence(obstacle.describe_remedy()),
+        ]
     best, *others = map(Layout.from_point, list_shown_layouts(search))
     name, goal = name_layout(best, others), select_goal(request)
     scope = " that fits safely" if _is_risk_worthwhile(search) else ""
     scope += " within the limits" if request.limits else ""
     return [describe_winner(name, search.ranked[0], goal, scope), own]
+
+
+def _to_sentence(hint: str) -> str:
+    return hint and f"{hint[0].upper()}{hint[1:]}."
 
 
 def _describe_own_layout(search: SearchData) -> str:
@@ -148,7 +155,7 @@ def _list_notes(search: SearchData, points: Sequence[SweepPoint]) -> list[str]:
         if options := join_options(*list_tool_options(search, search.risky[0])):
             notes.append(f"That layout in {training.tool}: {options}")
     gains = (describe_gain(search, item, goal) for item in search.restrictions if item.better)
-    notes += [f"{hint[0].upper()}{hint[1:]}." for hint in (*search.relaxations, *gains)]
+    notes += map(_to_sentence, (*search.relaxations[1:], *gains))
     notes.append(describe_fabric_risk(search.fabric))
     if options := join_options(*search.options):
         notes.append(f"The winner in {training.tool}: {options}")

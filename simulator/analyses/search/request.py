@@ -44,6 +44,8 @@ class SearchOptions:
     on: str | None
     fresh: bool
     swept: Sequence[str] = ()
+    is_rough: bool = False
+    is_probe: bool = False
 
 
 @keep_old_names
@@ -60,6 +62,7 @@ class SearchRequest:
         budget: Wall-clock time after which the search stops.
         swept: The fields of `pinned` whose value comes from `over`.
         is_rough: Whether only a sample of the schedules and layer layouts is tried.
+        is_probe: Whether only the layouts are wanted, without the checks of the winner.
         other_dispatcher: An MoE dispatcher to compare with the plan's.
         changes: The overrides that turn the user's plan into `plan`, such as swept values.
     """
@@ -74,6 +77,7 @@ class SearchRequest:
     budget: Seconds | None = None
     swept: frozenset[str] = frozenset()
     is_rough: bool = False
+    is_probe: bool = False
     other_dispatcher: str | None = None
     changes: Mapping[str, Any] = field(default_factory=dict)
 
@@ -148,6 +152,8 @@ def make_search_request(
         ),
         other_dispatcher=_choose_other_dispatcher(plan, options),
         changes=changes,
+        is_rough=options.is_rough,
+        is_probe=options.is_probe,
     )
 
 

@@ -28,9 +28,9 @@ from rehearsal.simulator.analyses.search.layout_optimizer import (
 )
 from rehearsal.simulator.analyses.search.parallel_layout import GENERATOR_KEYS, LAYOUT_KEYS, Layout
 from rehearsal.simulator.analyses.search.request import DISPATCHER_KEY, SearchRequest
+from rehearsal.simulator.analyses.search.search_input import SearchInput
 from rehearsal.simulator.analyses.search.space import SearchSpace
 from rehearsal.simulator.analyses.search.split_search import SplitOptimizer
-from rehearsal.simulator.prediction.resolve import resolve_plan
 from rehearsal.simulator.prediction.sweeping.point_evaluation import PointEvaluator
 from rehearsal.simulator.prediction.sweeping.points import SweepPoint
 from rehearsal.simulator.process.garbage_collection import gc_disabled
@@ -158,7 +158,8 @@ class RestrictionChecker:
         self, lifted: SearchRequest, changes: Mapping[str, str]
     ) -> SearchState:
         """Search a plan whose layers have other costs. An RL job keeps the winner's layout."""
-        resolved = resolve_plan(lifted.plan.replace(changes), lifted.resolved.explicit_profile)
+        kept = [LAYOUT_KEYS[name] for name in lifted.pinned]
+        resolved = SearchInput(lifted.plan).replace(changes, kept).resolve()
         lifted, state = replace(lifted, resolved=resolved), SearchState()
         if not lifted.plan.rollout:
             return self._search_node_counts(lifted, state, changes)

@@ -20,7 +20,7 @@ from rehearsal.topologies.units import Count
 _OWN = "own"  # stands for the user's point, which a `Search` recognizes by identity
 _POINT_FIELDS = ("first_change", "closest")
 _POINT_LIST_FIELDS = ("ranked", "risky")
-_PLAIN_FIELDS = ("num_priced", "left_out", "relaxations", "is_complete", "nearest")
+_PLAIN_FIELDS = ("num_priced", "left_out", "is_complete", "nearest")
 
 
 class SearchCache:
@@ -58,8 +58,7 @@ class SearchCache:
         outcome = self._predictions.cache.get(self._key)
         if outcome is None:
             return None
-        values = outcome | {"relaxations": tuple(outcome["relaxations"])}
-        values |= {name: self._load_point(outcome[name]) for name in _POINT_FIELDS}
+        values = outcome | {name: self._load_point(outcome[name]) for name in _POINT_FIELDS}
         values |= {name: (*map(self._load_point, outcome[name]),) for name in _POINT_LIST_FIELDS}
         fabric_points = [*map(self._load_point, outcome["fabric"])]
         values["fabric"] = FabricCheck(*fabric_points) if fabric_points else None

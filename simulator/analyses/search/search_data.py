@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Iterable, Mapping
 from dataclasses import dataclass
 from operator import le
-from typing import Any
+from typing import Any, NamedTuple
 
 from rehearsal.simulator.analyses.search.fabric_check import FabricCheck
 from rehearsal.simulator.analyses.search.layout_optimizer import NUM_ALTERNATIVES
@@ -23,6 +23,31 @@ from rehearsal.simulator.planning.libraries.application import check_library_sup
 from rehearsal.simulator.planning.libraries.registry import find_backend
 from rehearsal.simulator.prediction.option_changes import list_option_changes
 from rehearsal.simulator.prediction.sweeping.points import SweepPoint
+from rehearsal.topologies.units import format_memory, format_quantity
+
+
+class Obstacle(NamedTuple):
+    """Why a search has no layout, and a change with which it has one.
+
+    Fields:
+        cause: The `reason` in a few words, such as `memory` or `batch does not divide`.
+        remedy, point: The change in words and the best layout with it, if one was found.
+        flags: The change as overrides, if it keeps the training and the cluster.
+    """
+
+    cause: str
+    reason: str
+    remedy: str = ""
+    point: SweepPoint | None = None
+    flags: Mapping[str, Any] = {}
+
+    def describe_remedy(self) -> str:
+        """Give the change and its result; empty if there is none."""
+        if not (metrics := self.point and self.point.measures):
+            return ""
+        step, peak = format_quantity(metrics.step_time_s, "s"), metrics.memory_peak_bytes
+        risk = ", OOM risk" * (metrics.memory_verdict != "yes")
+        return f"with {self.remedy}, a layout fits ({step} per step, {format_memory(peak)}{risk})"
 
 
 @dataclass(frozen=True, slots=True, kw_only=True, eq=False, repr=False)
@@ -34,7 +59,7 @@ class SearchData:
     own: SweepPoint
     num_priced: int
     left_out: Mapping[str, int]
-    relaxations: tuple[str, ...]
+    relaxations: tuple[str, ...] = ()
     risky: tuple[SweepPoint, ...] = ()
     first_change: SweepPoint | None = None
     is_interrupted: bool = False
@@ -44,6 +69,7 @@ class SearchData:
     fabric: FabricCheck | None = None
     restrictions: tuple[Restriction, ...] = ()
     shows_energy: bool = False
+    obstacle: Obstacle | None = None
 
     @property
     def to_try(self) -> tuple[SweepPoint, ...]:

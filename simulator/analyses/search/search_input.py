@@ -17,6 +17,7 @@ from rehearsal.simulator.errors import PlanError
 from rehearsal.simulator.planning.plan import Plan, build_with_any_batch
 from rehearsal.simulator.planning.plan_file import read_source
 from rehearsal.simulator.planning.plan_source import PlanSource, to_plan
+from rehearsal.simulator.planning.resolved_plan import ResolvedPlan
 from rehearsal.simulator.planning.rollout_layout import list_generator_gpu_counts
 from rehearsal.simulator.planning.tables.key_aliases import resolve_aliases
 from rehearsal.simulator.planning.tables.short_keys import expand_key
@@ -29,6 +30,8 @@ from rehearsal.simulator.planning.text.overrides import (
     to_overrides,
 )
 from rehearsal.simulator.planning.text.parser import load_toml, parse_sections
+from rehearsal.simulator.prediction.freeze import freeze_plan
+from rehearsal.simulator.prediction.resolve import resolve_plan
 
 # Keys that are an error once the parallel size that they configure is removed.
 _DEPENDENT_KEYS = ("async_tensor", *EXPERT_PARALLEL_OPTIONS)
@@ -95,6 +98,10 @@ class SearchInput(NamedTuple):
             changed = _with_placeholder_layout(*read_source(self.plan, changes), keep, error)
         applied = {request.key: request.value for request in overrides_from_mapping(changes)}
         return changed._replace(changes={**self.changes, **applied, **changed.changes})
+
+    def resolve(self) -> ResolvedPlan:
+        """Resolve the plan. A placeholder layout is never predicted, so it needs no choices."""
+        return freeze_plan(self.plan) if self.layout_error else resolve_plan(self.plan)
 
 
 def _with_placeholder_layout(

@@ -55,6 +55,7 @@ class Search(SearchData, Reported):
             lifting one gains over 10 %, it has the `better` layout and its `gain`. A full search
             may gain more.
         shows_energy: whether the report has the energy of each run.
+        obstacle: if nothing fits, its `cause` and `reason`, and the first `remedy`.
     """
 
     @property
@@ -138,6 +139,7 @@ class Search(SearchData, Reported):
             "shared_fabric": self.fabric and build_fabric_json(self.fabric, self),
             "restrictions": [build_restriction_json(item, self) for item in self.restrictions],
             "relaxations": list(self.relaxations),
+            "reason": self.obstacle and self.obstacle.reason,
             **({"cost": best_cost.to_json()} if best_cost else {}),
             "answer": self.answer,
         }

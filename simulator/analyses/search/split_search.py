@@ -14,7 +14,6 @@ from collections.abc import Callable, Iterator
 from dataclasses import astuple, dataclass, field, replace
 from functools import partial
 from heapq import heapify, heappop, heappush
-from itertools import islice
 from math import gcd, inf
 from typing import NamedTuple
 
@@ -53,7 +52,6 @@ from rehearsal.simulator.prediction.sweeping.points import SweepPoint
 from rehearsal.topologies.units import Ratio, Seconds
 
 _MAX_FORCED_STAGES = 16  # a trainer whose GPU count needs a deeper pipeline is not tried
-_MAX_FIND_ANY_SPLITS = 3
 _SAMPLED_GENERATORS = 2  # the two that may end last
 _SIMILAR_SIZE_RATIO: Ratio = 1.5  # generators of similar GPU counts have the same best TP size
 _ESTIMATE_OPTIMISM: Ratio = 0.98  # factor that turns an estimate into a lower bound
@@ -200,21 +198,6 @@ class SplitOptimizer:
         if self._best:
             split, best = min(self._best.items(), key=lambda pair: pair[1].step_time)
             self._predict(split.add_generators(best.trainer_layout, best.tp_size))
-
-    def find_any(self, limit: SearchLimit) -> SweepPoint | None:
-        """Return any layout that fits, with as little work as possible."""
-        # Smaller trainers need more memory, so they help only if the batch divides better.
-        splits = (
-            split
-            for split in self._splits
-            if split.find_smallest_generators() and time.monotonic() < limit.deadline
-        )
-        for split in islice(splits, _MAX_FIND_ANY_SPLITS):
-            if self._get_trainer(split).optimizer.find_any(limit):
-                best = self._find_best_candidate(split)
-                assert best
-                return self._predict(split.add_generators(best.trainer_layout, best.tp_size))
-        return None
 
     def _predict(self, layout: Layout) -> SweepPoint | None:
         point = self._evaluator.predict(layout)

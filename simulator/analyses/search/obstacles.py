@@ -1,0 +1,115 @@
+"""Find out why a search has no layout, and with which changes it would have one."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator, Mapping, Sequence
+from dataclasses import replace
+from typing import Any
+
+from rehearsal.simulator.analyses.search.candidate_queue import find_leanest_layout
+from rehearsal.simulator.analyses.search.layout_search import Prober
+from rehearsal.simulator.analyses.search.parallel_layout import LAYOUT_KEYS, layout_overrides
+from rehearsal.simulator.analyses.search.search_data import Obstacle
+from rehearsal.simulator.analyses.search.search_result import Search
+from rehearsal.simulator.errors import RehearsalError
+from rehearsal.simulator.planning.guesses import FAST_ETHERNET, LINK_KEY
+from rehearsal.simulator.planning.libraries.application import check_library_support
+from rehearsal.simulator.prediction.assumptions.record import format_settings
+from rehearsal.simulator.prediction.oom_remedies import iter_remedies
+from rehearsal.simulator.prediction.predict import predict
+from rehearsal.simulator.prediction.results.prediction import Prediction
+from rehearsal.simulator.prediction.sweeping.point_evaluation import describe_error
+from rehearsal.simulator.prediction.sweeping.points import SweepPoint
+from rehearsal.topologies.units import format_memory
+
+BATCH_KEY = "batch.global"
+
+_MAX_NODE_DOUBLINGS = 5
+
+
+def explain_failure(search: Search, prober: Prober) -> Search:
+    """Give a search without a layout its obstacle and remedies, on its largest node count."""
+    if search.ranked or search.closest or not search.is_complete:
+        return search
+    options = replace(prober.options, objective="time", within={}, nodes=search.request.nodes[-1:])
+    try:
+        obstacles = _list_obstacles(search, prober._replace(options=options))
+    except KeyboardInterrupt:
+        return replace(search, is_interrupted=True)
+    relaxations = tuple(each.describe_remedy() for each in obstacles if each.point)
+    return replace(search, obstacle=obstacles[0], relaxations=relaxations)
+
+
+def _list_obstacles(search: Search, prober: Prober) -> list[Obstacle]:
+    """Return the obstacle with each remedy, the least intrusive first, or else without one."""
+    request, plan, own = search.request, search.request.plan, search.own
+    num_gpus, batch = request.nodes[-1] * plan.cluster.devices_per_node, plan.batch.global_
+    lean = None if plan.rollout else find_leanest_layout(request)
+    layouts = [layout_overrides(plan, lean)] if lean else []
+    layouts += [{}] if own.measures and own.devices == num_gpus else []
+    try:
+        results = [predict(plan.replace(overrides)) for overrides in layouts]
+    except RehearsalError as error:
+        return [Obstacle("invalid", describe_error(error))]
+    obstacle = _find_cause(search, results)
+    advice = next(_iter_advice(obstacle, results, prober), None)
+    first, last = (advice, None) if advice and advice.flags else (None, advice)
+    if batch % num_gpus and not first:
+        change = {BATCH_KEY: max(round(batch / num_gpus), 1) * num_gpus}
+        if (point := _find_fit(prober, change)) or not (results or search.left_out):
+            reason = f"{batch:,} samples do not divide among {num_gpus:,} GPUs"
+            obstacle = Obstacle("batch does not divide", reason)
+            first = obstacle._replace(remedy=format_settings(change), point=point)
+    others = (obstacle._replace(remedy=x, point=p) for x, p in _iter_relaxations(search, prober))
+    return [each for each in (first, *others, last) if each and each.point] or [obstacle]
+
+
+def _find_cause(search: Search, results: Sequence[Prediction]) -> Obstacle:
+    """Tell the obstacle from the prediction of the leanest layout, or else of the user's."""
+    request = search.request
+    for result in results:
+        if request.library and (issues := check_library_support(result.plan)):
+            return Obstacle("library", issues[0].problem)
+        sizes = map(format_memory, (result.memory_peak_bytes, request.capacity))
+        cause = "memory" if result.status == "out_of_memory" else "near OOM"
+        return Obstacle(cause, f"the lowest peak is {' of '.join(sizes)}")
+    if any("memory" in reason or "not fit" in reason for reason in search.left_out):
+        return Obstacle("memory", "all run out of memory")
+    if request.library and find_leanest_layout(replace(request, library=None)):
+        return Obstacle("library", f"{request.launcher} can launch none with these settings")
+    return Obstacle("invalid", "none is valid with these settings")
+
+
+def _iter_advice(
+    obstacle: Obstacle, results: Sequence[Prediction], prober: Prober
+) -> Iterator[Obstacle]:
+    """Yield the options that the reports of some layouts advise, with the best layout for them."""
+    for remedy in (remedy for result in results for remedy in iter_remedies(result)):
+        flags = {k: v for k, v in remedy.change.items() if k not in LAYOUT_KEYS.values()}
+        if flags and (point := _find_fit(prober, flags) or _find_fit(prober, flags, margin=0.0)):
+            text = format_settings(flags) + " (changes the training)" * remedy.changes_training
+            yield Obstacle(*obstacle[:2], text, point, {} if remedy.changes_training else flags)
+
+
+def _iter_relaxations(search: Search, prober: Prober) -> Iterator[tuple[str, SweepPoint | None]]:
+    """Lift each constraint of the request in turn, and then add nodes."""
+    request, keep = search.request, prober.options.keep
+    if replace(request, margin=0.0).safe_memory_limit > request.safe_memory_limit:
+        yield "--margin 0", _find_fit(prober, {}, margin=0.0, is_rough=True)
+    if request.library:
+        yield "--any-library", _find_fit(prober, {}, any_library=True, is_rough=True)
+    for key in keep:
+        yield f"any {key}", _find_fit(prober, {}, keep=[*{*keep} - {key}], is_rough=True)
+    has_network = request.plan.cluster.network or request.resolved.built_cluster.device.network
+    link = {} if has_network else {LINK_KEY: FAST_ETHERNET}
+    for nodes in (request.nodes[-1] * 2**n for n in range(1, _MAX_NODE_DOUBLINGS + 1)):
+        if point := _find_fit(prober, link, nodes=[nodes], is_rough=True):
+            yield " on ".join([f"{nodes:,} nodes", *link.values()]), point
+            return
+
+
+def _find_fit(prober: Prober, changes: Mapping[str, Any], **options: Any) -> SweepPoint | None:
+    """Return the best layout after some changes; without a margin, it may be close to OOM."""
+    search = prober.search(changes, **options)
+    points = (*search.ranked, *search.risky * ("margin" in options)) if search else ()
+    return next(iter(points), None)

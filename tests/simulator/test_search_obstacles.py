@@ -1,0 +1,110 @@
+"""A search without a layout gives its true reason, and a change with which it has one."""
+
+from random import Random
+
+import pytest
+
+from rehearsal import Plan, search, simulate
+from rehearsal.simulator.analyses.search import hardware_search
+from rehearsal.simulator.errors import Infeasible, PlanError
+from rehearsal.simulator.prediction.oom_remedies import find_remedies
+from rehearsal.simulator.prediction.predict import predict
+from tests.sample_sizes import get_sample_size
+
+
+def build_plan(model, batch, device, gpus=8, library="hf-fsdp", **model_keys):
+    return Plan(
+        model={"name": model, **model_keys},
+        batch={"global": batch},
+        training={"library": library},
+        cluster={"device": device, "gpus_per_node": gpus},
+    )
+
+
+QWEN = build_plan("qwen3-8b", 64, "h100", sequence_length=4096)
+WORKSTATION = build_plan("qwen3-8b", 32, "a6000", gpus=4, sequence_length=2048)
+SMALL = build_plan("llama3.2-1b", 16, "h100", gpus=2, library="ddp", sequence_length=1024)
+
+
+def read(result):
+    return " ".join(result.text().split())
+
+
+def test_a_batch_that_does_not_divide_is_not_called_memory():
+    result = search(QWEN, over={"nodes": [1, 3]})
+    text, reason = read(result), "64 samples do not divide among 24 GPUs"
+    assert f"Row 2: {reason}; with batch.global = 72, a layout fits" in text
+    assert "65.8 GiB" in text
+    assert "in memory" not in text
+    assert result.to_json()["machines"][1]["reason"] == reason
+    assert len(result.rows) == 1
+
+
+@pytest.mark.slow
+def test_a_dispatcher_is_checked_although_the_plans_own_layout_is_invalid():
+    plan = build_plan("mixtral-8x7b", 1024, "h100", library="megatron-lm")
+    result = search(plan, over={"nodes": [8, 9]})
+    assert [row["cluster.nodes"] for row in result.rows] == [8, 9]
+
+
+def test_an_error_of_one_row_does_not_end_the_search(monkeypatch):
+    def fail_on_two_nodes(search_input, options):
+        if search_input.plan.cluster.nodes == 2:
+            raise Infeasible("it cannot run")
+        return search_layouts(search_input, options)
+
+    search_layouts = hardware_search.search_layouts
+    monkeypatch.setattr(hardware_search, "search_layouts", fail_on_two_nodes)
+    result = search(SMALL, over={"nodes": [2, 1]})
+    assert result.best.cluster.nodes == 1
+    assert "Row 2: it cannot run." in result.text()
+    with pytest.raises(PlanError, match="margin"):
+        search(SMALL, over={"nodes": [1, 4]}, margin=2)
+
+
+@pytest.mark.slow
+def test_longer_contexts_name_the_option_with_which_they_fit():
+    plan = build_plan("llama3-8b", 8, "a100")
+    result = search(plan, over={"sequence_length": [65536, 131072, 262144]})
+    assert [row.obstacle.cause for row in result.results[1:]] == ["near OOM", "memory"]
+    assert result.text().count("  kernels = liger") == 2
+    for row in result.results[1:]:
+        best = search(plan.replace({**row.settings, **row.obstacle.flags})).best
+        assert simulate(best).step_time_s == row.obstacle.point.measures.step_time_s
+
+
+def test_a_plan_without_a_network_gets_an_option_and_a_second_node():
+    result = search(WORKSTATION)
+    assert result.best is None
+    assert 'With model.kernels = "liger", a layout fits (' in read(result)
+    assert "32 times" not in read(result)
+    assert result.relaxations[-1].startswith("with 2 nodes on ethernet-100, a layout fits")
+    assert search(WORKSTATION).to_json() == result.to_json()  # from the cache
+    assert "need an inter-node network" in search(WORKSTATION, nodes=[2]).obstacle.reason
+
+
+def test_a_layout_that_the_library_cannot_launch_is_not_called_memory():
+    for nodes in (1, 2):
+        result = search(SMALL.replace(tensor=2), keep=["tensor"], nodes=[nodes])
+        assert result.obstacle[::2] == ("library", "--any-library", {})
+        assert "No layout can run: ddp " in result.text()
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("seed", range(get_sample_size(40, divisor=5)))
+def test_a_search_knows_that_a_job_fits_if_a_report_advises_a_plan_that_does(seed):
+    rng = Random(seed)
+    plan = build_plan(
+        rng.choice(["qwen3-4b", "llama3-8b", "qwen3-14b", "qwen3-32b"]),
+        rng.choice([8, 32]),
+        rng.choice(["a100", "a6000", "l4", "a100-sxm4-40gb"]),
+        rng.choice([2, 4, 8]),
+        rng.choice(["hf-fsdp", "deepspeed", "torchtitan", "megatron-lm", "ddp"]),
+        sequence_length=rng.choice([2048, 16384, 65536]),
+    )
+    result, report = search(plan), predict(plan)
+    is_advised = any(not remedy.changes_training for remedy in find_remedies(report))
+    is_known = result.best or result.obstacle.flags or result.obstacle.cause == "near OOM"
+    assert is_known or not (is_advised or report.status == "completed")
+    if result.obstacle and result.obstacle.point:
+        assert simulate(result.obstacle.point.plan).fits != "no"
