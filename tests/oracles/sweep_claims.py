@@ -129,7 +129,7 @@ class PrintedSweep:
         headings, rows = read_table(sweep)
         num_down = len(self.keys) - 1
         if num_down:
-            across = [h for h in headings[num_down:] if h != "sent/GPU/step"]
+            across = [h for h in headings[num_down:] if h != "sent/node/step"]
             self.cells = {
                 (*row[:num_down], read_label(heading, self.keys[-1])): read_number(cell)
                 for row in rows

@@ -236,7 +236,7 @@ def test_five_schemes_on_four_graphs_and_two_links_are_all_plotted(tmp_path):
     sweep = scale(tmp_path / "plan.toml", over)
     text = sweep.text()
     assert max(len(line) for line in text.splitlines() if str(tmp_path) not in line) <= 100
-    assert all(name in sweep.text(explain=True) for name in ("sent/GPU/step", "staleness"))
+    assert all(name in sweep.text(explain=True) for name in ("sent/node/step", "staleness"))
     assert sum(" s" in cell.get_text() for cell in sweep.plot().axes[0].texts) == 40
     for row in sweep.rows:
         scheme = row["synchronization.scheme"]

@@ -28,10 +28,10 @@ def _exchange_column(key: str, heading: str, format_value: Callable[[Any], str])
 
 
 _format_bytes = partial(format_quantity, unit="B")
-BYTES_SENT = _exchange_column("bytes_per_step", "sent/GPU/step", _format_bytes)
+BYTES_SENT = _exchange_column("inter_node_bytes_per_step", "sent/node/step", _format_bytes)
 STALENESS = _exchange_column("staleness", "staleness", "{:,.1f}".format)
 EXCHANGE_COLUMNS = (
-    BYTES_SENT,
+    _exchange_column("bytes_per_step", "sent/GPU/step", _format_bytes),
     _exchange_column("cables_per_node", "cables/node", "{:.3g}".format),
     _exchange_column("period", "period", "{:,}".format),
     _exchange_column("workers", "workers", "{:,}".format),
@@ -42,7 +42,8 @@ ALGORITHM = replace(
     _exchange_column("algorithm", "algorithm", str), is_redundant=is_constant, is_text=True
 )
 DISPLAYED_COLUMNS = (
-    *EXCHANGE_COLUMNS,
+    BYTES_SENT,
+    *EXCHANGE_COLUMNS[1:],
     _exchange_column("link_bytes", "busiest link", _format_bytes),
     SPECTRAL_GAP,
     ALGORITHM,

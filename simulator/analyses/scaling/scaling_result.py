@@ -19,6 +19,7 @@ from rehearsal.simulator.analyses.scaling.differing_defaults import list_sweep_d
 from rehearsal.simulator.analyses.scaling.exchange_columns import (
     ALGORITHM,
     ALGORITHM_TIMES,
+    BYTES_SENT,
     EXCHANGE_COLUMNS,
     SPECTRAL_GAP,
 )
@@ -64,6 +65,7 @@ class Scaling(ScalingData, Reported):
     collectives that take longest. On a graph without switches and across sites, rows add
     `library_step_time_s` and `fastest_step_time_s`, the times with NCCL's algorithms and with any.
     A default that differs between rows and moves a result by over 5 % has a column under its key.
+    With `bytes_per_step`, rows end with `inter_node_bytes_per_step`, which is per node.
 
     Fields:
         plan: the base plan.
@@ -122,13 +124,13 @@ class Scaling(ScalingData, Reported):
             *list_outcome_columns(self.points, is_search=False),
             *list_verdict_columns(has_run=has_run),
         ]
-        if any(point.measures and point.measures.exchange for point in self.points):
+        if has_exchange := any(point.measures and point.measures.exchange for point in self.points):
             ties = self._find_ties()
             tie: PointColumn = Column("tie", None, lambda point: ties.get(id(point), ""))
             columns += [*EXCHANGE_COLUMNS, tie, SPECTRAL_GAP, ALGORITHM]
         if any(point.plan and find_other_algorithm(point.plan) for point in self.points):
             columns += ALGORITHM_TIMES
-        return [*columns, *list_sweep_defaults([self])]
+        return [*columns, *list_sweep_defaults([self]), *[BYTES_SENT] * has_exchange]
 
     def _find_ties(self) -> dict[int, str]:
         """Name the keys over which a point's step time ties with another's, by the point's id."""

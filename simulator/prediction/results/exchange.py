@@ -21,6 +21,8 @@ class Exchange(NamedTuple):
         link_bytes: What the busiest link carries in a step. None without a topology graph.
         spectral_gap: Of the gossip graph's mixing matrix. None for other schemes.
         algorithm: Of the collectives that take longest. None without collectives.
+        inter_node_bytes_per_step: What crosses the network in a step, divided by the number of
+            nodes. Collectives count as rings. None with `[rollout]`.
     """
 
     bytes_per_step: Bytes | None
@@ -31,3 +33,4 @@ class Exchange(NamedTuple):
     link_bytes: Bytes | None = None
     spectral_gap: Ratio | None = None
     algorithm: str | None = None
+    inter_node_bytes_per_step: Bytes | None = None

@@ -2,13 +2,17 @@
 
 from __future__ import annotations
 
+from statistics import fmean
+
 from rehearsal.simulator.prediction.collective_benchmark.result import bus_factor
 from rehearsal.simulator.prediction.results.exchange import Exchange
 from rehearsal.simulator.prediction.results.message_stats import find_main_algorithm
 from rehearsal.simulator.prediction.results.prediction import Prediction
 from rehearsal.simulator.prediction.runs.gossip_graphs import spectral_gap
+from rehearsal.simulator.pricing.group_placement import group_ranks_per_node
+from rehearsal.simulator.primitives.mesh import GroupLayout
 from rehearsal.simulator.primitives.workload import SERVER_PATTERNS, Pattern
-from rehearsal.topologies.units import Bytes
+from rehearsal.topologies.units import Bytes, Count
 
 
 def measure_exchange(result: Prediction) -> Exchange:
@@ -17,6 +21,7 @@ def measure_exchange(result: Prediction) -> Exchange:
     staleness = result.rollout.staleness if result.rollout else run and run.all_staleness
     exchange = Exchange(
         bytes_per_step=None if result.rollout else _count_sent_bytes(result),
+        inter_node_bytes_per_step=None if result.rollout else _count_inter_node_bytes(result),
         period=max(sync.period, sync.n_push),
         workers=run.workers.num_workers
         if run and sync.spec.has_independent_workers
@@ -52,6 +57,46 @@ def _count_sent_bytes(result: Prediction) -> Bytes:
             size = num_groups * stats.count * kind.bytes
             sent += count(kind.op, kind.ranks, size, result.world_size)
     return sent
+
+
+def _count_inter_node_bytes(result: Prediction) -> Bytes:
+    """Return the bytes per node and step that cross the network, within and between workers."""
+    dims, run = result.job.plan.parallelism.parallel_dims, result.run
+    is_dedicated = result.plan.synchronization.dedicated_servers
+
+    def count_crossings(op: Pattern, layout: GroupLayout, *, is_direct: bool) -> Count:
+        """Return how often the size of one call of one group leaves a node."""
+        num_local = group_ranks_per_node(layout, result.cluster.devices_per_node)
+        num_nodes = layout.ranks / num_local
+        if op in SERVER_PATTERNS and is_dedicated:
+            return layout.ranks if is_direct else num_nodes
+        if is_direct or num_nodes == 1:
+            return layout.ranks - num_local
+        if op == "send":  # the share of a pipeline's hops
+            return (num_nodes - 1) / (layout.ranks - 1)
+        return num_nodes * bus_factor(
+            "reduce-scatter" if op in SERVER_PATTERNS else op, layout.ranks
+        )
+
+    sent, pipeline = 0.0, GroupLayout(dims.pipeline, dims.stage_stride)
+    for row in result.ledger:
+        layout = pipeline if row.axis in {"pipeline", "embedding"} else dims.device_layout(row.axis)
+        crossings = count_crossings(row.op, layout, is_direct=row.op == "all-to-all")
+        sent += row.bytes * (2 * bool(crossings) if row.axis == "embedding" else crossings)
+    if run is None:
+        return sent / result.plan.cluster.nodes
+    stride, local = run.workers.devices_per_worker, run.workers.workers_per_node
+    for kind, size in ((each.kind, each.count * each.kind.bytes) for each in run.messages):
+        if run.neighbors:
+            edges = [
+                a // local != b // local for a, peers in enumerate(run.neighbors) for b in peers
+            ]
+            sent += size * fmean(edges)
+        else:
+            layout = GroupLayout(kind.ranks, stride)
+            crossings = count_crossings(kind.op, layout, is_direct=kind.op in SERVER_PATTERNS)
+            sent += size * crossings / kind.ranks
+    return sent * run.workers.num_workers / result.plan.cluster.nodes
 
 
 def _add_link_load(exchange: Exchange, result: Prediction) -> Exchange:
