@@ -4,7 +4,8 @@ from __future__ import annotations
 
 from collections import defaultdict
 from collections.abc import Iterator, Mapping, Sequence
-from math import exp
+from functools import cache
+from math import exp, log
 from typing import Any, NamedTuple
 
 import numpy as np
@@ -20,12 +21,16 @@ from rehearsal.calibration.from_run.faults import (
     straggler_changes,
 )
 from rehearsal.calibration.from_run.posterior import Draw, Posterior, cause_direction
+from rehearsal.calibration.from_run.probe_runs import vary_plan
 from rehearsal.calibration.from_run.responses import Response, parameter_values_at, stack_log_ratios
 from rehearsal.simulator.planning.guesses import LINK_KEY, NICS_KEY
+from rehearsal.simulator.primitives.threshold_solver import find_threshold
 from rehearsal.topologies.graphs.ragged_arrays import FloatArray
-from rehearsal.topologies.units import BytesPerSecond, Ratio, convert_to_unit
+from rehearsal.topologies.units import BytesPerSecond, Ratio, parse_quantity
 
 _MIN_VISIBLE_EFFECT: Ratio = 0.025  # in log time; from it, an anomalous component is reported
+_GBIT_PER_S = parse_quantity("1 Gbit/s", "B/s")
+_ALLOWED_EXCESS: Ratio = 1.01  # of a run's time, so that rates 2 % apart miss it by 1 % at most
 _MIN_WEIGHT = 0.01
 _MIN_NETWORK_SHARE: Ratio = 2 / 3  # of a log slowdown
 _CERTAIN_WEIGHT = 0.9
@@ -187,7 +192,7 @@ def _explain(
     prior_values = posterior.responses[0].prior_values
     run = find_network_run(posterior.responses) if cause == NETWORK else None
     if run and (rate := _solve_bus_bandwidth(run, position)):
-        gbits, changes = round(convert_to_unit(rate, "Gbit/s"), 1), run.bus_bandwidth_changes(rate)
+        gbits, changes = rate / _GBIT_PER_S, run.bus_bandwidth_changes(rate)
         cluster = run.plan.cluster
         if (network := cluster.network) and not (network.bandwidth or cluster.topology_file):
             changes |= {LINK_KEY: network.link, NICS_KEY: network.adapters_per_node}
@@ -215,11 +220,18 @@ def _explain(
 
 def _solve_bus_bandwidth(run: Response, position: FloatArray) -> BytesPerSecond | None:
     """Return the rate that explains what the other parameters leave of a run's delay, if any."""
-    others = run.log_ratios(position[None] * (1 - cause_direction(NETWORK)))[0, 0]
-    delay = run.measured[0] / run.times[0] - exp(others)  # in predicted steps
+    others = position * (1 - cause_direction(NETWORK))
+    delay = run.measured[0] / run.times[0] - exp(run.log_ratios(others[None])[0, 0])  # in steps
     if delay < _MIN_VISIBLE_EFFECT or (curve := run.network_curve) is None:
         return None
-    return 1 / float(np.interp(1 + delay, np.maximum.accumulate(curve.ratios[:, 0]), curve.factors))
+    values = parameter_values_at(others, run.prior_values)
+
+    @cache
+    def margin(gbits: float) -> float:
+        plan = vary_plan(run.plan, run.bus_bandwidth_changes(gbits * _GBIT_PER_S))
+        return log(_ALLOWED_EXCESS * run.measured[0] / run.simulate(values, plan)[0])
+
+    return _GBIT_PER_S * find_threshold(margin, *(1 / _GBIT_PER_S / curve.factors[[0, -1]]))
 
 
 def _typical_fault(draws: Sequence[Draw], faults: Sequence[RunFault | None]) -> RunFault | None:

@@ -103,7 +103,7 @@ def test_the_printed_rate_reproduces_the_run_on_other_clusters(cluster, truth):
     calibration = calibrate([(plan, measured)])
     first = calibration.explanations[0]
     assert first.cause == "network"
-    assert step_time(plan.replace(first.plan_changes)) == pytest.approx(measured, rel=0.05)
+    assert step_time(plan.replace(first.plan_changes)) == pytest.approx(measured, rel=0.02)
     promise = next(read_promises(calibration))
     assert predict_as_printed(plan, promise) == pytest.approx(promise.step_time_s)
 

@@ -44,7 +44,7 @@ def test_job_without_a_maximum_length_fits_up_to_a_length(tmp_path):
 
     assert (result.fits, guess.alternative, guess.fits) == ("yes", {LENGTH: 32768}, "no")
     assert simulate(plan.replace(guess.fits_up_to)).fits == "yes"
-    assert simulate(plan.replace({LENGTH: limit * 17 // 16})).fits == "close"
+    assert simulate(plan.replace({LENGTH: limit * 51 // 50})).fits == "close"
     for text in (unwrap(result.text()), unescape(result._repr_html_())):
         assert f"fits up to {limit:,} tokens per sample" in text
     assert "fits up to" not in simulate(plan.replace({LENGTH: 2048})).text()
@@ -57,6 +57,15 @@ def test_job_that_is_oom_at_the_guess_names_the_length_that_fits(tmp_path):
 
     assert (result.fits, guess.fits, guess.alternative) == ("no", "yes", guess.fits_up_to)
     assert f"OOM (fits up to {guess.fits_up_to[LENGTH]:,} tokens per sample)" in result.text()
+
+
+def test_length_that_fits_is_divisible_among_the_ranks_of_a_sequence(tmp_path):
+    plan = import_job(tmp_path, SWIFT_SFT.replace("2-VL", "2.5").replace("size 1", "size 32"))
+    split = plan.replace(context=2, data=None, shard=None)
+    limit = find_assumption(simulate(split), LENGTH).fits_up_to
+
+    assert simulate(split.replace(limit)).fits == "yes"
+    assert simulate(split.replace({LENGTH: limit[LENGTH] + 4})).fits != "yes"
 
 
 @pytest.mark.parametrize(

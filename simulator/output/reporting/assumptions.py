@@ -5,6 +5,7 @@ from __future__ import annotations
 from collections.abc import Iterable
 from math import isclose
 
+from rehearsal.simulator.output.reporting.key_words import name_value
 from rehearsal.simulator.output.reporting.labels import format_verdict
 from rehearsal.simulator.output.reporting.text_layout import wrap_line
 from rehearsal.simulator.planning.auto_algorithm import ALGORITHM_KEY
@@ -16,7 +17,7 @@ from rehearsal.simulator.prediction.assumptions.effects import (
     rank_unknowns,
     select_leading,
 )
-from rehearsal.simulator.prediction.assumptions.ranges import UNITS, count_units
+from rehearsal.simulator.prediction.assumptions.ranges import LENGTH_KEYS, count_tokens
 from rehearsal.simulator.prediction.assumptions.record import Assumption, format_settings
 from rehearsal.simulator.prediction.results.prediction import Prediction
 from rehearsal.topologies.units import Ratio, format_dollars, format_memory, format_quantity
@@ -66,12 +67,14 @@ def _format_ratio(ratio: Ratio) -> str:
 
 def format_fit_limits(result: Prediction) -> str:
     """Name where a guess turns the memory verdict, as in `fits up to 9,216 tokens per sample`."""
-    amounts: dict[str, int] = {}
+    limits, lengths = [], []
     for key, overrides in list_fit_limits(result).items():
-        amount = count_units(result, key, overrides)
-        amounts[UNITS[key]] = min(amount, amounts.get(UNITS[key], amount))
-    limits = " or ".join(f"{amount:,} {unit}" for unit, amount in amounts.items())
-    return limits and f"fits up to {limits}"
+        if key in LENGTH_KEYS:
+            lengths.append(count_tokens(result, key, overrides))
+        else:
+            limits.append(name_value(key, overrides[key]))
+    limits[:0] = [f"{length:,} tokens per sample" for length in sorted(lengths)[:1]]
+    return f"fits up to {' or '.join(limits)}" if limits else ""
 
 
 def list_assumption_lines(result: Prediction, assumptions: Iterable[Assumption]) -> list[str]:

@@ -24,7 +24,11 @@ from rehearsal.simulator.prediction.assumptions.listing import (
     is_unknown,
     list_assumptions,
 )
-from rehearsal.simulator.prediction.assumptions.ranges import UNITS, find_fit_limit, find_upper_end
+from rehearsal.simulator.prediction.assumptions.ranges import (
+    RANGED_KEYS,
+    find_fit_limit,
+    find_upper_end,
+)
 from rehearsal.simulator.prediction.assumptions.record import Assumption
 from rehearsal.simulator.prediction.budget.run_cost import estimate_run_cost
 from rehearsal.simulator.prediction.proposals import (
@@ -94,7 +98,7 @@ def select_leading(result: Prediction) -> list[Assumption]:
 
 def list_fit_limits(result: Prediction) -> dict[str, dict[str, Any]]:
     """Return `fits_up_to` of the assumptions in whose range the memory verdict turns, by key."""
-    ranked = rank_assumptions(result, (a for a in list_assumptions(result) if a.key in UNITS))
+    ranked = rank_assumptions(result, (a for a in list_assumptions(result) if a.key in RANGED_KEYS))
     return {each.key: each.fits_up_to for each in ranked if each.fits_up_to}
 
 

@@ -6,12 +6,12 @@ below, so their ranges start at that of short instructions.
 
 from __future__ import annotations
 
-from bisect import bisect_left
 from collections.abc import Mapping
+from functools import cache
 from math import log2
 from typing import Any, NamedTuple
 
-from rehearsal.simulator.errors import RehearsalError
+from rehearsal.simulator.errors import PlanError, RehearsalError
 from rehearsal.simulator.planning.libraries.registry import TOOLS
 from rehearsal.simulator.planning.model_source import find_longest_context
 from rehearsal.simulator.planning.resolved_plan import ResolvedPlan
@@ -20,20 +20,14 @@ from rehearsal.simulator.prediction.predict import predict_like
 from rehearsal.simulator.prediction.proposals import list_fixed_choices, resolve_proposal
 from rehearsal.simulator.prediction.resolve import find_verdict
 from rehearsal.simulator.prediction.results.prediction import Prediction, get_resolved_plan
+from rehearsal.simulator.primitives.threshold_solver import find_threshold
 
 _PROMPT_KEY, _RESPONSE_KEY = "rollout.prompt_length", "rollout.response_length"
-UNITS = {
-    **dict.fromkeys(("model.sequence_length", _PROMPT_KEY, _RESPONSE_KEY), "tokens per sample"),
-    "batch.mean_length": "tokens per sample on average",
-    "model.images_per_sample": "images per sample",
-    "model.image_pixels": "pixels per image",
-    "model.image_tiles": "tiles per image",
-}
-"""What each key with a range counts."""
+LENGTH_KEYS = ("model.sequence_length", _PROMPT_KEY, _RESPONSE_KEY)
+_IMAGE_KEYS = ("model.images_per_sample", "model.image_pixels", "model.image_tiles")
+RANGED_KEYS = (*LENGTH_KEYS, "batch.mean_length", *_IMAGE_KEYS)
 
 _MIN_TOKENS = 128
-_ROUND_NUMBERS = sorted({digits << shift for digits in range(1, 32) for shift in range(24)})
-"""Numbers at most 6 % apart. Long lengths among them are divisible by the usual TP and CP sizes."""
 
 
 class Range(NamedTuple):
@@ -57,7 +51,7 @@ class Range(NamedTuple):
 
 def find_range(plan: ResolvedPlan, key: str, value: Any) -> Range | None:
     """Return the range of a key whose value is unknown; None if nothing bounds it."""
-    if key not in UNITS or not isinstance(value, int | float) or value < 1:
+    if key not in RANGED_KEYS or not isinstance(value, int | float) or value < 1:
         return None
     rollout, vision = plan.source.rollout, plan.built_model.vision
     length = plan.built_model.tokens_per_sample
@@ -108,7 +102,7 @@ def find_upper_end(plan: ResolvedPlan, assumption: Assumption) -> dict[str, int]
 
 
 def find_fit_limit(result: Prediction, assumption: Assumption) -> dict[str, Any] | None:
-    """Return the overrides for the most at which a job fits safely, by bisection.
+    """Return the overrides for the most at which a job fits safely.
 
     Returns:
         None if the verdict is the same in the whole range.
@@ -121,29 +115,26 @@ def find_fit_limit(result: Prediction, assumption: Assumption) -> dict[str, Any]
     spans = {k: (r.value, r.high) if fits else (r.low, r.value) for k, r in ranges.items()}
     first, last = map(sum, zip(*spans.values(), strict=True))
 
-    def build_overrides(total: int) -> dict[str, Any]:
+    def build_overrides(total: float) -> dict[str, Any]:
         fraction = (total - first) / (last - first)
         return {key: round(a + fraction * (b - a)) for key, (a, b) in spans.items()} | choices
 
-    def is_too_much(total: int) -> bool:
-        return not _fits_safely(result, build_overrides(total))
+    @cache
+    def margin(total: float) -> int | None:
+        try:
+            job = resolve_proposal(result, build_overrides(total))
+            verdict = predict_like(result, job).fits if job.is_run else find_verdict(job)
+        except RehearsalError as error:  # a length may not be divisible by the TP or CP size
+            return None if isinstance(error, PlanError) and first < total < last else -1
+        return 1 if verdict == "yes" else -1
 
-    if first == last or is_too_much(last if fits else first) != fits:
+    if first == last or (margin(last if fits else first) == 1) == fits:
         return None
-    totals = [first, *(total for total in _ROUND_NUMBERS if first < total < last)]
-    return build_overrides(totals[bisect_left(totals, True, lo=1, key=is_too_much) - 1])
+    return build_overrides(find_threshold(margin, first, last))
 
 
-def _fits_safely(result: Prediction, overrides: Mapping[str, Any]) -> bool:
-    try:
-        plan = resolve_proposal(result, overrides)
-        return (predict_like(result, plan).fits if plan.is_run else find_verdict(plan)) == "yes"
-    except RehearsalError:
-        return False
-
-
-def count_units(result: Prediction, key: str, overrides: Mapping[str, Any]) -> int:
-    """Return the amount of `UNITS[key]` that a job has with some overrides."""
+def count_tokens(result: Prediction, key: str, overrides: Mapping[str, Any]) -> int:
+    """Return the tokens per sample of a job with overrides for one of the `LENGTH_KEYS`."""
     if result.rollout is None or key not in {_PROMPT_KEY, _RESPONSE_KEY}:
         return int(overrides[key])
     prompt_length = result.rollout.section.prompt_length
