@@ -304,6 +304,8 @@ FREEZE_PLAN_CALLERS = {
     "simulator.prediction.sweeping.point_ranges",
     "simulator.analyses.scaling.scaling_report",
     "simulator.analyses.scaling.differing_defaults",
+    "simulator.analyses.scaling.thresholds.sweeps",
+    "simulator.analyses.one_node_baseline",
     *(
         f"simulator.analyses.search.{name}"
         for name in ("search_input", "layout_estimator", "parallel_layout")

@@ -8,8 +8,9 @@ projection of the ITP method (Oliveira and Takahashi, ACM TOMS 47(1), 2020).
 
 from __future__ import annotations
 
+from bisect import bisect_left
 from collections.abc import Callable
-from math import floor, gcd, isfinite, log10
+from math import floor, gcd, inf, log10
 
 MAX_EVALUATIONS = 12
 
@@ -36,23 +37,26 @@ def find_threshold(
     >>> find_threshold(lambda x: x - 417, 800.0, 25.0), find_threshold(lambda n: 9.5 - n, 8, 16)
     (420.0, 9)
     """
-    values = _list_round_values(*sorted((good, bad)))[:: 1 if good < bad else -1]
-    margins = [margin(good) or 0.0, margin(bad) or 0.0]
-    num_left = min(max_evaluations, len(values).bit_length() + _SPARE_EVALUATIONS)
+    sign = 1 if good < bad else -1
+    values = _list_round_values(*sorted((good, bad)))[::sign]
+    ends, margins = [good, bad], [margin(good) or 0.0, margin(bad) or 0.0]
+    num_left, last_side = min(max_evaluations, len(values).bit_length() + _SPARE_EVALUATIONS), None
     while values and num_left:
-        span = margins[0] - margins[1]
-        fraction = margins[0] / span if span > 0 and isfinite(span) else 0.5
-        index, reach = round(fraction * (len(values) + 1)) - 1, 2 ** (num_left - 1)
+        index, reach = len(values) // 2, 2 ** (num_left - 1)
+        if 0 < margins[0] - margins[1] < inf and all(ends):
+            guess = ends[0] * (ends[1] / ends[0]) ** (margins[0] / (margins[0] - margins[1]))
+            index = min(bisect_left(values, sign * guess, key=lambda x: sign * x), len(values) - 1)
         if len(values) < 2 * reach:
             index = min(max(index, len(values) - reach), reach - 1)
-        index = min(max(index, 0), len(values) - 1)
         value = values.pop(index)
         if (result := margin(value)) is None:
             continue
-        num_left -= 1
-        margins[result < 0] = result
-        good, values = (good, values[:index]) if result < 0 else (value, values[index:])
-    return good
+        side = result < 0
+        if side == last_side:  # the Illinois rule: on a bent curve, one end would never move
+            margins[not side] /= 2
+        ends[side], margins[side], last_side = value, result, side
+        values, num_left = values[:index] if side else values[index:], num_left - 1
+    return ends[0]
 
 
 def _list_round_values(low: float, high: float) -> list[float]:

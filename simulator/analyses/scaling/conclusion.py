@@ -77,7 +77,9 @@ def conclude(
     found = [] if is_knee_in_size else describe_findings(grid, quantity, limits, findings)
     # The best point is news only beside a memory limit, or among more curves than a sentence names.
     has_few_curves = bool(axis and len(grid.points) <= MAX_NAMED_CURVES * len(axis.numbers))
-    is_news = ("memory" in kinds and quantity.name != "throughput") or not has_few_curves
+    is_news = (
+        "memory" in kinds and quantity.name not in {"throughput", "peak memory"}
+    ) or not has_few_curves
     if limits or len(found) > 1 or (found and not is_news):
         return found
     scaling = _describe_scaling(grid, findings) if quantity.name in SPEEDS else []

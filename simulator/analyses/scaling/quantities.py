@@ -135,7 +135,9 @@ def choose_quantity(
     size_axes = [grid.size_axis] if grid.size_axis and scalings[0].is_weak else []
     groups = ([grid.points[each] for each in group] for group in grid.group(size_axes).values())
     if not all(map(_do_equal_work, groups)):
-        return "throughput"
+        # A sweep over the size of the work that runs out of memory asks how much fits.
+        is_oom = any(point.status == "out_of_memory" for point in grid.points.values())
+        return "memory" if is_oom and grid.numeric_axis is not grid.size_axis else "throughput"
     # Weak scaling for a number of steps would train on more tokens at each size.
     is_same_run = not (size_axes and scalings[0].plan.run and scalings[0].plan.run.steps)
     has_durations = all(run and run.duration_s for run in map(get_run, points))

@@ -93,7 +93,7 @@ def arrange_points(scalings: Sequence[ScalingData]) -> SweepGrid:
     """Return the grid of one sweep, or of the same sweep of several plans."""
     first, names = scalings[0], number_duplicates([plan_name(each.plan) for each in scalings])
     entries = [
-        ({PLAN_KEY: name, **point.settings}, point)
+        ({PLAN_KEY: name, **point.settings} if names[1:] else point.settings, point)
         for name, scaling in zip(names, scalings, strict=True)
         for point in scaling.points
     ]

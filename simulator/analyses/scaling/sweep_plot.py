@@ -34,7 +34,6 @@ from rehearsal.simulator.analyses.scaling.thresholds.conditions import Limit
 from rehearsal.simulator.analyses.scaling.thresholds.record import (
     MAX_NAMED_CURVES,
     Finding,
-    Threshold,
     list_thresholds,
 )
 from rehearsal.simulator.output.plot.style import (
@@ -44,6 +43,7 @@ from rehearsal.simulator.output.plot.style import (
     contrasting_text_colour,
     set_figure_title,
 )
+from rehearsal.simulator.output.reporting.key_words import name_value
 from rehearsal.simulator.output.table import DASH
 from rehearsal.simulator.prediction.sweeping.points import SweepPoint
 from rehearsal.topologies.units import convert_to_unit
@@ -54,7 +54,6 @@ _MAX_PANEL_COLUMNS = 5
 _MAX_BANDS = 2
 _MAX_LINEAR_RATIO = 5  # of the values that a linear axis still shows well
 _MIN_COLOUR_RATIO = 3  # of the ends of the colour scale, so that near ties look alike
-_THRESHOLD_STYLE: dict[str, Any] = {"linestyle": ":", "linewidth": 1.4}
 _OOM_STYLE: dict[str, Any] = {"linestyle": "none", "markerfacecolor": "white"}
 
 
@@ -125,15 +124,7 @@ def _draw_curves(
             if any(quantity.column.get(point) is not None for point in points.values()):
                 legend[label] = Line2D([], [], **style)
             legend |= _draw_curve(axes, points, quantity, style, len(labels) <= _MAX_BANDS)
-            own = (f for f in findings if x_axis.move(f.position, "") == x_axis.move(position, ""))
-            for threshold in list_thresholds(own):
-                legend |= _mark_threshold(
-                    axes,
-                    x_axis,
-                    threshold,
-                    style["color"],
-                    is_named=len(list_thresholds(findings)) <= MAX_NAMED_CURVES,
-                )
+            legend |= _mark_thresholds(axes, x_axis, findings, position, style["color"])
         for limit in limits:
             legend |= _mark_limit(axes, limit, quantity)
         if x_axis.is_size and quantity.name == "throughput":
@@ -198,21 +189,21 @@ def _draw_curve(
     return legend
 
 
-def _mark_threshold(
-    axes: Axes, axis: SweepAxis, threshold: Threshold, colour: str, *, is_named: bool
+def _mark_thresholds(
+    axes: Axes, axis: SweepAxis, findings: Sequence[Finding], position: Position, colour: str
 ) -> dict[str, Any]:
-    """Draw a vertical line at a threshold, with its value unless there are many."""
-    axes.axvline(threshold.value, color=colour, **_THRESHOLD_STYLE)
-    if not is_named:
-        return {"threshold": Line2D([], [], color=MUTED_COLOUR, **_THRESHOLD_STYLE)}
-    text = axis.name_value(threshold.setting) + " with the remedy" * bool(threshold.changes)
-    place: dict[str, Any] = {
-        "xycoords": ("data", "axes fraction"),
-        "textcoords": "offset points",
-        "xytext": (-2, 0),
-    }
-    axes.annotate(text, (threshold.value, 0.03), rotation=90, ha="right", color=colour, **place)
-    return {}
+    """Draw a vertical line at each threshold of one curve; the legend names them if few."""
+    legend = {}
+    own = (each for each in findings if axis.move(each.position, "") == axis.move(position, ""))
+    for threshold in list_thresholds(own):
+        style = {"linestyle": "-." if threshold.changes else ":", "linewidth": 1.5}
+        line = axes.axvline(threshold.value, color=colour, **style)
+        if len(list_thresholds(findings)) > MAX_NAMED_CURVES:
+            legend["threshold"] = Line2D([], [], color=MUTED_COLOUR, **style)
+        else:
+            changes = (name_value(*change) for change in threshold.changes.items())
+            legend[", ".join([axis.name_value(threshold.setting), *changes])] = line
+    return legend
 
 
 def _mark_limit(axes: Axes, limit: Limit, shown: Quantity) -> dict[str, Any]:
@@ -268,7 +259,7 @@ def _format_y_axis(axes: Axes, quantity: Quantity) -> None:
     siblings = axes.get_shared_y_axes().get_siblings(axes)
     ends = [y for each in siblings for y in each.dataLim.intervaly if np.isfinite(y)]
     low, high = min(ends), max(ends)
-    if high > _MAX_LINEAR_RATIO * low > 0:
+    if high > _MAX_LINEAR_RATIO * low > 0 and not quantity.name.endswith("[%]"):
         axes.set(yscale="log", ylim=(low / 1.5, high * 1.5))
         axes.yaxis.set_major_locator(LogLocator(subs=(1, 2, 5) if high < 1000 * low else (1,)))
         axes.set_yticks([], minor=True)

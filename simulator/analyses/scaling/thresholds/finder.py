@@ -6,7 +6,7 @@ memory and where the best curve changes, or else where more of a resource stops 
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterator, Mapping, Sequence
+from collections.abc import Callable, Mapping, Sequence
 from functools import partial
 from math import log
 from typing import Any
@@ -25,7 +25,6 @@ from rehearsal.simulator.analyses.scaling.thresholds.record import (
     MAX_NAMED_CURVES,
     MIN_NETWORK_GAIN,
     Finding,
-    Threshold,
 )
 from rehearsal.simulator.prediction.sweeping.points import are_comparable
 from rehearsal.simulator.process.progress import Progress
@@ -64,11 +63,10 @@ def find_thresholds(
 
     def find_memory_limit(curve: Curve) -> Finding | None:
         found = _find_edges(curve, conditions.fits_in_memory(curve))
-        if not (advise and found and found.holds and found.thresholds):
-            return found
-        if len(curves) > MAX_NAMED_CURVES:
-            return found
-        return found._replace(thresholds=(*found.thresholds, *_extend(curve, advise, build_curve)))
+        ends_in_oom = found and found.holds and found.thresholds
+        if advise and found and ends_in_oom and len(curves) <= MAX_NAMED_CURVES:
+            return _extend(found, curve, advise, build_curve)
+        return found
 
     findings = on_each(find_memory_limit)
     findings *= any(finding.thresholds for finding in findings)
@@ -81,7 +79,7 @@ def find_thresholds(
     return tuple(findings)
 
 
-def _find_edges(curve: Curve, condition: Condition) -> Finding | None:
+def _find_edges(curve: Curve, condition: Condition, spent: int = 0) -> Finding | None:
     """Find both ends of the first span in which a condition holds, if they are within the sweep."""
     margins = [margin for margin in map(condition.margin, curve.swept) if margin is not None]
     if not margins:
@@ -89,25 +87,28 @@ def _find_edges(curve: Curve, condition: Condition) -> Finding | None:
     edges, holds = curve.list_edges(condition), margins[0] >= 0
     first = edges[: 1 if holds else 2]
     thresholds = tuple(
-        curve.build_threshold(condition, curve.solve(condition, good, bad), is_minimum=good > bad)
+        curve.build_threshold(
+            condition, curve.solve(condition, good, bad, spent), is_minimum=good > bad
+        )
         for good, bad in first
     )
     has_range = condition.kind == "limit" or all(curve.get(bad).measures for _, bad in first)
     return Finding(condition.kind, curve.position, holds, thresholds, has_range, edges == first)
 
 
-def _extend(curve: Curve, advise: Advise, build_curve: Callable[..., Curve]) -> Iterator[Threshold]:
-    """Yield the last value that fits with the remedy for the first point that does not."""
+def _extend(found: Finding, curve: Curve, advise: Advise, build: Callable[..., Curve]) -> Finding:
+    """Add the last value that fits with the remedy for the first point that does not."""
     _, first = curve.list_edges(conditions.fits_in_memory(curve))[0]
     if not (changes := advise(curve.get(first), curve.key)):
-        return
-    last = max(x for x in curve.swept if curve.get(x).status == "out_of_memory")
-    extended = build_curve(curve.position, changes=changes)
-    extended.swept = sorted({first, last})
-    condition = conditions.fits_in_memory(extended)
-    if extended.get(first).is_feasible and (edges := extended.list_edges(condition)):
-        value = extended.solve(condition, *edges[0], spent=2)
-        yield extended.build_threshold(condition, value, is_minimum=False)
+        return found
+    extended = build(curve.position, changes=changes)
+    extended.swept = sorted({first, curve.swept[-1]})
+    if all(extended.get(x).is_feasible for x in extended.swept):
+        return found._replace(remedy=changes)
+    further = _find_edges(extended, conditions.fits_in_memory(extended), spent=2)
+    if not (further and further.holds):
+        return found
+    return found._replace(thresholds=found.thresholds + further.thresholds)
 
 
 def _find_crossing(curves: Sequence[Curve], quantity: Quantity) -> list[Finding]:

@@ -65,6 +65,7 @@ class Finding(NamedTuple):
         holds: Whether the condition holds at the first value.
         has_range: Whether the predictions on both sides of the thresholds have ranges.
         is_only: False if the verdict changes again after these thresholds.
+        remedy: Overrides with which the rest of the curve fits in memory.
     """
 
     kind: Kind
@@ -74,6 +75,7 @@ class Finding(NamedTuple):
     has_range: bool = True
     is_only: bool = True
     rival: tuple[str, ...] = ()
+    remedy: Mapping[str, Any] | None = None
 
 
 def list_thresholds(findings: Iterable[Finding]) -> tuple[Threshold, ...]:

@@ -31,16 +31,15 @@ class _Words(NamedTuple):
     never: str = ""
 
 
-_SPAN = "from {first} to {last}"
 _WORDS = {
     "limit": _Words(
         "within the limits",
         "needs at least",
         "allows at most",
-        f"is met {_SPAN}",
-        f"is missed {_SPAN}",
+        "is met at {span}",
+        "is missed at {span}",
     ),
-    "memory": _Words("fits", "fits from", "fits up to", f"fits {_SPAN}", f"does not fit {_SPAN}"),
+    "memory": _Words("fits", "fits from", "fits up to", "fits at {span}", "does not fit at {span}"),
     "crossing": _Words("best", "from"),
     "knee": _Words(
         "stops paying",
@@ -72,13 +71,11 @@ def describe_findings(
         subjects = {
             "limit": _name_limits(limits),
             "memory": "it",
-            "knee": f"adding {axis.name}",
+            "knee": "doubling",
         }
         sentence = f"{subjects[kind]} {', and '.join(dict.fromkeys(clauses))}."
         if kind == "knee":
-            gain = (
-                f": doubling it then adds under {100 * (MIN_NETWORK_GAIN - 1):.0f} % of throughput."
-            )
+            gain = f": it then adds under {100 * (MIN_NETWORK_GAIN - 1):.0f} % of throughput."
             sentence = sentence[:-1] + gain if any(f.thresholds for f in named) else sentence
         elif not any(finding.holds or finding.thresholds for finding in ranked):
             sentence += f" {_describe_closest(grid, limits)}"
@@ -106,21 +103,24 @@ def _measure_room(finding: Finding) -> float:
 
 def _describe_curve(axis: SweepAxis, finding: Finding) -> str:
     """Return a predicate such as `needs at least 10 nodes (90 %: 8 to 16)`."""
-    words, phrases = _WORDS[finding.kind], [*axis.phrases.values()]
+    words, (first, *_, last) = _WORDS[finding.kind], axis.phrases
+    if not finding.thresholds:
+        names = {"first": axis.phrases[first], "last": axis.phrases[last]}
+        text = words.always if finding.holds else words.never
+        return text.format(span=axis.name_value(f"{first} to {last}"), **names)
     text = ""
     for each in finding.thresholds:
-        verb, value = (
-            words.minimum if each.is_minimum else words.maximum,
-            axis.name_value(each.setting),
-        )
-        if each.changes and text and not finding.thresholds[0].changes:
-            text += f", or {value} with {format_settings(each.changes)}"
-            continue
-        text += f"{' and ' * bool(text)}{verb} {value}{format_range(axis, finding, each)}"
-        text += f" with {format_settings(each.changes)}" * bool(each.changes)
-    return text or (words.always if finding.holds else words.never).format(
-        first=phrases[0], last=phrases[-1]
-    )
+        value, changes = axis.name_value(each.setting), format_settings(each.changes)
+        if text and not each.is_minimum and finding.holds:  # the same end, with a remedy
+            text += f", or {value} with {changes}"
+        else:
+            text += " and " * bool(text) + (words.minimum if each.is_minimum else words.maximum)
+            text += f" {value}{format_range(axis, finding, each)}" + f" with {changes}" * bool(
+                changes
+            )
+    if finding.remedy:
+        text += f", or at least {axis.phrases[last]} with {format_settings(finding.remedy)}"
+    return text
 
 
 def format_range(axis: SweepAxis, finding: Finding, threshold: Threshold) -> str:
