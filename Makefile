@@ -9,7 +9,6 @@ PIP := $(BIN)/python -m pip install --quiet --disable-pip-version-check -c const
 COMPILE := $(BIN)/python -m compileall -q -j 0 simulator models topologies calibration
 # A file stays on one worker, so that its tests share their fixtures and cached predictions.
 PYTEST := $(BIN)/pytest -p tests.cpu_report --dist loadfile --no-loadscope-reorder
-NOTEBOOK_TESTS := --nbmake --nbmake-timeout=300 notebooks
 LIBRARY_TESTS := tests/exporting/against_libraries.py \
   tests/exporting/one_rank_against_libraries.py tests/torch/test_library_validation.py \
   tests/torch/test_one_rank_job.py tests/exporting/against_verl.py \
@@ -77,8 +76,7 @@ test-gate: $(VENV)/dev.stamp
 # notebooks and JupyterLab. Many of them wait, so it takes three workers to keep two cores busy.
 test-slow: export PYTHONPATH := $(CURDIR)/tests/startup$(if $(PYTHONPATH),:$(PYTHONPATH))
 test-slow: $(VENV)/dev.stamp browser
-	$(PYTEST) -n 3 -m 'slow and not gate and not exhaustive' --reduced \
-	  tests $(NOTEBOOK_TESTS) $(PYTEST_ARGS)
+	$(PYTEST) -n 3 -m 'slow and not gate and not exhaustive' --reduced tests $(PYTEST_ARGS)
 
 # The newest torch, as PyPI's CUDA build for Linux: every layout on the CPU, then the CUDA path on
 # the mock GPU. Most of these tests are in two files, so the workers share them case by case.
@@ -101,7 +99,7 @@ test-torch-%: $(BIN)/python
 
 # Every case of every test, and the benchmarks' smoke tests. On Linux, also the other releases.
 test-all: $(VENV)/dev.stamp browser
-	$(PYTEST) -n 3 tests $(NOTEBOOK_TESTS) $(PYTEST_ARGS)
+	$(PYTEST) -n 3 tests $(PYTEST_ARGS)
 ifdef TORCH_INDEX
 	$(MAKE) test-cuda test-oldest
 endif

@@ -35,7 +35,7 @@ MULTI_PROCESS_PATHS = (
 # Everything in these folders and files is marked slow, and `make test` does not even
 # import them. They run first and in this order, so that no worker is left alone with a long file.
 SLOW_PATHS = (
-    "../notebooks",
+    "notebooks",
     "calibration/test_published_accuracy.py",
     "torch",
     "test_install.py",

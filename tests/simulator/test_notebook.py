@@ -1,6 +1,5 @@
-"""Static checks of the stored notebooks. `pytest --nbmake notebooks` runs them."""
+"""Static checks of the stored notebooks. Those in tests/notebooks run them."""
 
-import ast
 import json
 import re
 from pathlib import Path
@@ -52,9 +51,12 @@ def test_notebook_uses_default_python_kernel(path):
 
 
 @pytest.mark.parametrize("path", NOTEBOOKS, ids=lambda path: path.stem)
-def test_notebook_ends_with_assertions(path):
-    last_cell = ast.parse("".join(read_cells(path, "code")[-1]["source"]))
-    assert any(isinstance(node, ast.Assert) for node in ast.walk(last_cell))
+def test_notebook_ends_with_its_answer_and_leaves_assertions_to_the_tests(path):
+    last_cell = json.loads(path.read_text(encoding="utf-8"))["cells"][-1]
+    assert last_cell["cell_type"] == "markdown"
+    assert not any(
+        "assert " in line for cell in read_cells(path, "code") for line in cell["source"]
+    )
 
 
 @pytest.mark.parametrize("path", NOTEBOOKS, ids=lambda path: path.stem)

@@ -1,0 +1,97 @@
+"""What the conclusion of each notebook states, as a function of the notebook's variables."""
+
+from inspect import signature
+
+from rehearsal import simulate
+
+DAY = 24 * 60 * 60
+
+
+def check_conclusion(name, variables):
+    """Call the check of a notebook with the variables that its parameters name."""
+    check = globals()[f"check_{name.replace('-', '_')}"]
+    check(*(variables[parameter] for parameter in signature(check).parameters))
+
+
+def check_budget_of_a_70b_model(clusters):
+    budget, deadline = 2e6, 60 * DAY
+    assert simulate(clusters.best).cost_usd <= budget
+
+    runs = {(row["cluster.device"], row["cluster.nodes"]): row for row in clusters.rows}
+    feasible = {
+        device
+        for (device, _), run in runs.items()
+        if run["cost_usd"] <= budget and run["duration_s"] <= deadline
+    }
+    assert feasible == {"h100", "b200"}
+    assert runs["b200", 64]["duration_s"] == min(run["duration_s"] for run in runs.values())
+    for device in feasible:
+        assert 0.8 < runs[device, 64]["cost_usd"] / runs[device, 32]["cost_usd"] < 1.2
+
+
+def check_claims_of_the_first_talks(parameters, neurons, speedup, overhead):
+    predicted_by_claim = {
+        30: parameters.to_json()["collective_time_s"],
+        0.8: neurons.to_json()["collective_time_s"],
+        47: speedup,
+    }
+    for claimed, predicted in predicted_by_claim.items():
+        assert 0.8 < predicted / claimed < 1.2
+    assert overhead < 0.1
+
+
+def check_ethernet_or_infiniband(fsdp, pipelined):
+    def slowdown(sweep, link, nics):
+        """Return the step time on a link, relative to InfiniBand with as many NICs."""
+        times = {
+            tuple(point.settings.values()): point.measures.step_time_s for point in sweep.points
+        }
+        return times[link, nics] / times["infiniband-ndr", nics]
+
+    for sweep in (fsdp, pipelined):
+        assert slowdown(sweep, "roce-100", 8) < 1.1
+        assert slowdown(sweep, "ethernet-100", 8) > 1.05 * slowdown(sweep, "roce-100", 8)
+    assert slowdown(fsdp, "roce-100", 1) > slowdown(pipelined, "roce-100", 1) > 1.1
+
+
+def check_quickstart(result, scaling):
+    assert result.fits == "yes"
+    assert 7 * DAY < result.duration_s < 28 * DAY
+
+    smallest, *_, largest = scaling.rows
+    assert largest["duration_s"] < smallest["duration_s"]
+    assert largest["cost_usd"] > smallest["cost_usd"]
+
+
+def check_relaxed_synchronisation(learning):
+    def speedup(scheme, link):
+        """Return how many times sooner than all-reduce a scheme reaches the target."""
+        curves = (learning.panels[link][name].curve for name in ("all-reduce", scheme))
+        baseline, own = (curve.reaches(learning.target).time for curve in curves)
+        return baseline / own
+
+    for scheme in ("local-sgd", "gossip"):
+        assert speedup(scheme, "ethernet-1") > 3
+        assert speedup(scheme, "infiniband-edr") < 1.15
+    assert max(speedup("asynchronous", link) for link in ("ethernet-1", "infiniband-edr")) < 1
+
+
+def check_schemes_and_topologies(sweep, runs):
+    times = {tuple(point.settings.values()): point.measures.step_time_s for point in sweep.points}
+
+    for topology, _, nodes in times:
+        assert times[topology, "all-reduce", nodes] < times[topology, "parameter-server", nodes]
+    assert times["ring", "all-reduce", 16] < 1.1 * times["wheel", "all-reduce", 16]
+    assert times["ring", "parameter-server", 16] > 2 * times["ring", "all-reduce", 16]
+    assert times["wheel", "parameter-server", 16] > 2 * times["wheel", "parameter-server", 8]
+    assert max(times, key=times.get) == ("ring", "parameter-server", 16)
+
+    if runs:
+        assert all(row["ledger_equal"] for row in runs.rows)
+
+
+def check_your_own_module(scaling):
+    times = {tuple(point.settings.values()): point.measures.step_time_s for point in scaling.points}
+
+    assert times["infiniband-ndr", 1] / times["infiniband-ndr", 16] > 12
+    assert times["ethernet-100", 16] > 2 * times["infiniband-ndr", 16]
