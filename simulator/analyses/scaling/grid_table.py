@@ -18,7 +18,7 @@ from rehearsal.simulator.output.table import DASH, Column, Table
 CLOSE_MARK = "*"
 _MIN_REASON_SPREAD = 0.1  # on a log scale
 _MAX_LABEL_WIDTH = 44
-_MAX_PHRASE_WIDTH = 14  # of a heading such as `micro = 2`; a longer one drops the key
+_MAX_PHRASE_WIDTH = 15  # of a heading such as `4 NICs per node`; a longer one is only the value
 
 
 def format_cell(quantity: Quantity, point: Any) -> str:

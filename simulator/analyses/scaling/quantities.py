@@ -86,7 +86,7 @@ def list_quantities(
         "efficiency": declare_ratio("efficiency", "{:.0%}", per_gpu=True),
         "mfu": Quantity("MFU", columns.MFU, "highest"),
         "communication": Quantity("exposed communication", columns.COMMUNICATION_SHARE),
-        "traffic": Quantity("inter-node traffic per node", BYTES_SENT),
+        "traffic": Quantity("network traffic per node", BYTES_SENT),
         "staleness": Quantity("staleness", STALENESS),
         "memory": Quantity("peak memory", columns.MEMORY),
         "goodput": Quantity("goodput", columns.GOODPUT, "highest"),
