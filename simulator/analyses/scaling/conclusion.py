@@ -92,7 +92,7 @@ def _describe_best(grid: SweepGrid, quantity: Quantity, best: Position) -> list[
     point, size = grid.points[best], _get_fixed_axis(grid, quantity)
     axes = [axis for axis in grid.axes if axis is not size]
     ties = _find_ties(grid, quantity, best, axes)
-    names = merge_phrases((axis, _name_values(axis, ties[axis.index])) for axis in axes)
+    names = merge_phrases((axis.keys, _name_values(axis, ties[axis.index])) for axis in axes)
     subject = f"At {grid.describe(best, [size])}, the" if size else "The"
     value = quantity.column.format(quantity.get(point))
     value += f" {quantity.label}" * (quantity.label != quantity.name)

@@ -62,12 +62,12 @@ class Quantity(NamedTuple):
 
 
 def list_quantities(
-    scalings: Sequence[ScalingData], baselines: Baselines | None = None
+    scalings: Sequence[ScalingData], baselines: Baselines | None = None, *, has_tokens: bool = True
 ) -> dict[str, Quantity]:
     """Return what `show` can name, for the points of some sweeps."""
     ratios = baselines or Baselines(*(scaling.points for scaling in scalings))
     metrics = [point.measures for s in scalings for point in s.points if point.measures]
-    has_tokens = all(each.tokens_per_s for each in metrics)
+    has_tokens = has_tokens and all(each.tokens_per_s for each in metrics)
     rate = columns.TOKENS_PER_S if has_tokens else columns.SAMPLES_PER_S
 
     def get_rate_interval(point: Any) -> tuple[float, float]:

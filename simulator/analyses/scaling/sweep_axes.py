@@ -100,7 +100,7 @@ class SweepGrid:
         """Name a point by its values on some axes; by default, on all that apply to it."""
         if axes is None:
             axes = (axis for axis in self.axes if (axis.index, position) not in self.ignored)
-        return ", ".join(merge_phrases((a, a.phrases[position[a.index]]) for a in axes))
+        return ", ".join(merge_phrases((a.keys, a.phrases[position[a.index]]) for a in axes))
 
     def iter_memory_limits(self) -> Iterator[str]:
         """Name the last value of the numeric key that fits, if nothing fits at the next one."""
@@ -115,9 +115,9 @@ class SweepGrid:
                     yield f"Nothing fits in memory {word} {phrases[fitting[0]]}."
 
 
-def merge_phrases(phrases: Iterable[tuple[SweepAxis, str]]) -> list[str]:
-    """Return the phrases of some axes, with those of nodes and GPU as in `32 nodes of B200`."""
-    by_keys = {tuple(axis.keys): phrase for axis, phrase in phrases if phrase}
+def merge_phrases(phrases: Iterable[tuple[Sequence[str], str]]) -> list[str]:
+    """Return the phrases of some keys, with those of nodes and GPU as in `32 nodes of B200`."""
+    by_keys = {tuple(keys): phrase for keys, phrase in phrases if phrase}
     if _NODES in by_keys and _DEVICE in by_keys and " or " not in by_keys[_NODES]:
         by_keys[_NODES] += f" of {by_keys.pop(_DEVICE)}"
     return [*by_keys.values()]

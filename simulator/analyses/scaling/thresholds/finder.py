@@ -59,7 +59,7 @@ def find_thresholds(
         return [finding for finding in findings if finding]
 
     if limits:
-        return (*on_each(lambda curve: _find_edges(curve, conditions.meets_limits(curve, limits))),)
+        return (*on_each(partial(_find_limits, limits=limits)),)
 
     def find_memory_limit(curve: Curve) -> Finding | None:
         found = _find_edges(curve, conditions.fits_in_memory(curve))
@@ -77,6 +77,16 @@ def find_thresholds(
     if is_resource and quantity.name in SPEEDS and not findings:
         findings = on_each(partial(_find_knee, is_size=axis.is_size))
     return tuple(findings)
+
+
+def _find_limits(curve: Curve, limits: Sequence[Limit]) -> Finding | None:
+    """Find where all limits are met. A deadline and a budget may leave only a narrow span."""
+    condition = conditions.meets_limits(curve, limits)
+    for alone in (conditions.meets_limits(curve, [limit]) for limit in limits):
+        for good, bad in curve.list_edges(alone)[:1]:
+            if good > bad and not curve.list_edges(condition):
+                curve.swept = sorted({*curve.swept, curve.solve(alone, good, bad)})
+    return _find_edges(curve, condition)
 
 
 def _find_edges(curve: Curve, condition: Condition, spent: int = 0) -> Finding | None:
