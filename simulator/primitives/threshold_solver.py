@@ -8,14 +8,14 @@ projection of the ITP method (Oliveira and Takahashi, ACM TOMS 47(1), 2020).
 
 from __future__ import annotations
 
-from bisect import bisect_left
 from collections.abc import Callable
-from math import floor, gcd, inf, log10
+from math import ceil, exp, floor, gcd, inf, log, log2, log10
 
 MAX_EVALUATIONS = 12
 
 _MANTISSAS = (*range(100, 250, 2), *range(250, 500, 5), *range(500, 1000, 10))  # 2 % apart at most
-_MAX_INTEGERS = 2**MAX_EVALUATIONS
+_TOLERANCE = log(1.02)
+_MAX_INTEGERS = 20_000
 _DECADES_ABOVE_ZERO = 4
 _SPARE_EVALUATIONS = 2  # beyond those of bisection
 
@@ -26,7 +26,7 @@ def find_threshold(
     bad: float,
     max_evaluations: int = MAX_EVALUATIONS,
 ) -> float:
-    """Return a value at which a condition holds, but not at the next valid one towards `bad`.
+    """Return a value at which a condition holds, but not 2 % or one valid value towards `bad`.
 
     Args:
         margin: Returns a number that is negative where the condition fails, or None for an
@@ -37,34 +37,39 @@ def find_threshold(
     >>> find_threshold(lambda x: x - 417, 800.0, 25.0), find_threshold(lambda n: 9.5 - n, 8, 16)
     (420.0, 9)
     """
-    sign = 1 if good < bad else -1
-    values = _list_round_values(*sorted((good, bad)))[::sign]
-    ends, margins = [good, bad], [margin(good) or 0.0, margin(bad) or 0.0]
-    num_left, last_side = min(max_evaluations, len(values).bit_length() + _SPARE_EVALUATIONS), None
-    while values and num_left:
-        index, reach = len(values) // 2, 2 ** (num_left - 1)
-        if 0 < margins[0] - margins[1] < inf and all(ends):
-            guess = ends[0] * (ends[1] / ends[0]) ** (margins[0] / (margins[0] - margins[1]))
-            index = min(bisect_left(values, sign * guess, key=lambda x: sign * x), len(values) - 1)
-        if len(values) < 2 * reach:
-            index = min(max(index, len(values) - reach), reach - 1)
-        value = values.pop(index)
+    values = _list_round_values(*sorted((good, bad)))
+    if not values:
+        return good
+    # On a log scale, a value just below the first candidate stands for 0.
+    logs = [log(end or values[0] / 2) for end in (good, bad)]
+    margins, last_side = [margin(good) or 0.0, margin(bad) or 0.0], None
+    num_bisections = ceil(log2(abs(logs[1] - logs[0]) / _TOLERANCE))
+    num_planned, num_done = min(max_evaluations, num_bisections + _SPARE_EVALUATIONS), 0
+    while values and num_done < max_evaluations and (width := abs(logs[1] - logs[0])) > _TOLERANCE:
+        fraction = margins[0] / span if 0 < (span := margins[0] - margins[1]) < inf else 0.5
+        # A step of less than the tolerance would be wasted, and either part must remain solvable.
+        reach = _TOLERANCE * 2 ** (num_planned - num_done - 1) / width
+        least = min(0.5, max(0.9 * _TOLERANCE / width, 1 - reach if reach > 1 / 3 else 0))
+        guess = exp(logs[0] + min(max(fraction, least), 1 - least) * (logs[1] - logs[0]))
+        value = min(values, key=lambda x: abs(x - guess))
         if (result := margin(value)) is None:
+            values.remove(value)
             continue
         side = result < 0
         if side == last_side:  # the Illinois rule: on a bent curve, one end would never move
             margins[not side] /= 2
-        ends[side], margins[side], last_side = value, result, side
-        values, num_left = values[:index] if side else values[index:], num_left - 1
-    return ends[0]
+        logs[side], margins[side], last_side = log(value), result, side
+        good, bad, num_done = good if side else value, value if side else bad, num_done + 1
+        values = [x for x in values if min(good, bad) < x < max(good, bad)]
+    return good
 
 
 def _list_round_values(low: float, high: float) -> list[float]:
     """Return the candidates between two values, in ascending order and at most 2 % apart."""
     if is_integer := isinstance(low, int) and isinstance(high, int):
         # A length or a batch size must be divisible by the parallel sizes, as both ends are.
-        common, most = gcd(int(low), int(high)), min(int(low) // 100, _MAX_INTEGERS)
-        step = max((n for n in range(1, most + 1) if common % n == 0), default=1)
+        common, steps = gcd(int(low), int(high)), (b**n for b in (2, 10) for n in range(16))
+        step = max((n for n in steps if common % n == 0 and n <= low / 200), default=1)
         if (high - low) / step <= _MAX_INTEGERS:
             return [*range(int(low) + step, int(high), step)]
     last = floor(log10(high))

@@ -85,7 +85,9 @@ class Question(NamedTuple):
             return result.tokens_per_s / result.plan.world_size / self._find_base_rate(settings)
         names = {"days": "duration_s", "cost": "cost_usd", "energy": "energy_j"}
         names |= {"step": "step_time_s", "throughput": "tokens_per_s"}
-        return getattr(result.cost if name == "energy" else result, names[name]) / (DAY if name == "days" else 1)
+        return getattr(result.cost if name == "energy" else result, names[name]) / (
+            DAY if name == "days" else 1
+        )
 
     def _find_base_rate(self, settings):
         """Return the tokens/s per GPU of the smallest size that fits, or else of one node."""
@@ -97,7 +99,9 @@ class Question(NamedTuple):
             result = next(each for each in results if each.status == "completed")
         else:
             batch = plan.batch.global_ // plan.cluster.nodes
-            result = simulate(plan.replace({"cluster.sites": None}, nodes=1, global_=batch))
+            chosen = simulate(plan).plan.parallelism
+            changes = {"cluster.sites": None, "recompute": chosen.recompute, "zero": chosen.zero}
+            result = simulate(plan.replace(changes, nodes=1, global_=batch))
         return result.tokens_per_s / result.plan.world_size
 
     def meets_limits(self, settings):

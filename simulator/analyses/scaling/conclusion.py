@@ -77,9 +77,8 @@ def conclude(
     found = [] if is_knee_in_size else describe_findings(grid, quantity, limits, findings)
     # The best point is news only beside a memory limit, or among more curves than a sentence names.
     has_few_curves = bool(axis and len(grid.points) <= MAX_NAMED_CURVES * len(axis.numbers))
-    is_news = (
-        "memory" in kinds and quantity.name not in {"throughput", "peak memory"}
-    ) or not has_few_curves
+    is_news = ("memory" in kinds and quantity.name != "throughput") or not has_few_curves
+    is_news &= quantity.name != "peak memory"
     if limits or len(found) > 1 or (found and not is_news):
         return found
     scaling = _describe_scaling(grid, findings) if quantity.name in SPEEDS else []
@@ -184,13 +183,13 @@ def _find_ties(
 
 def _name_values(axis: SweepAxis, labels: list[str]) -> str:
     """Name some values of an axis; empty if they are all of them."""
-    every = [*axis.phrases]
+    every, is_span = [*axis.phrases], axis.numbers and len(axis.keys) == 1 < len(labels)
     if labels == every:
         return ""
-    if axis.numbers and len(labels) > 1 and labels == every[-len(labels) :]:
-        return f"{axis.phrases[labels[0]]} or more"
-    if axis.numbers and len(labels) > 1 and labels == every[: len(labels)]:
-        return f"{axis.phrases[labels[-1]]} or less"
+    if is_span and labels == every[-len(labels) :]:
+        return axis.name_value(f"{labels[0]} or more")
+    if is_span and labels == every[: len(labels)]:
+        return axis.name_value(f"{labels[-1]} or less")
     return join_names([axis.phrases[labels[0]], *labels[1:_MAX_NAMED_TIES]], "or")
 
 
@@ -214,7 +213,8 @@ def _describe_rival(
     name, start = axis.phrases[label], ""
     if len(axes) > 1 and axis is max(axes, key=lambda each: _measure_effect(grid, quantity, each)):
         is_plural = axis.name.split(" per ")[0].endswith("s")
-        start = f"The {axis.name} {'matter' if is_plural else 'matters'} most: "
+        subject = axis.name if axis.name.isupper() and axis.name != "GPU" else f"The {axis.name}"
+        start = f"{subject} {'matter' if is_plural else 'matters'} most: "
     pairs = _pair_points(grid, quantity, best, axis, label)
     varying = [each for each in grid.axes if len({key[each.index] for key in pairs}) > 1]
     figures = [

@@ -22,7 +22,6 @@ from rehearsal.simulator.analyses.scaling.thresholds import conditions
 from rehearsal.simulator.analyses.scaling.thresholds.conditions import Limit
 from rehearsal.simulator.analyses.scaling.thresholds.curve import Condition, Curve, Predict
 from rehearsal.simulator.analyses.scaling.thresholds.record import (
-    MAX_NAMED_CURVES,
     MIN_NETWORK_GAIN,
     Finding,
 )
@@ -63,14 +62,15 @@ def find_thresholds(
 
     def find_memory_limit(curve: Curve) -> Finding | None:
         found = _find_edges(curve, conditions.fits_in_memory(curve))
-        ends_in_oom = found and found.holds and found.thresholds
-        if advise and found and ends_in_oom and len(curves) <= MAX_NAMED_CURVES:
+        ends_in_oom = found and found.holds and found.thresholds and found.is_only
+        if advise and found and ends_in_oom and len(curves) == 1:
             return _extend(found, curve, advise, build_curve)
         return found
 
     findings = on_each(find_memory_limit)
     findings *= any(finding.thresholds for finding in findings)
-    for positions in grid.group(others[:-1]).values() if others else ():
+    # Automatic micro-batch sizes make peaks cross without meaning.
+    for positions in grid.group(others[:-1]).values() if quantity.name != "peak memory" else ():
         panel = [curve for curve in curves if curve.position in positions]
         findings += _find_crossing(panel, quantity)
     is_resource = axis.is_size or axis.keys[0].endswith(_NETWORK_RESOURCES)
@@ -167,7 +167,9 @@ def _find_knee(curve: Curve, *, is_size: bool) -> Finding | None:
         following = min((x for x in curve.swept if x > value), default=value)
         good, bad = max(value, following / 2), min(paying, value / 2)
         exact = conditions.stops_paying(curve, min_gain, doubles=True)
-        if (exact.margin(good) or 0) >= 0 > (exact.margin(bad) or 0):
-            value = curve.solve(exact, good, bad, spent=len(curve.points) - len(points))
+        # The sweep's own gains stand in for those at the ends, which would cost four predictions.
+        ends = {good: margins[value], bad: margins[paying]}
+        rough = exact._replace(margin=lambda x: ends[x] if x in ends else exact.margin(x))
+        value = curve.solve(rough, good, bad, spent=len(curve.points) - len(points))
     threshold = curve.build_threshold(condition, value, is_minimum=True)
     return Finding("knee", curve.position, not paying, (threshold,))

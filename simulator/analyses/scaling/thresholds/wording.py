@@ -63,11 +63,14 @@ def describe_findings(
     if ranked := sorted(
         (f for f in findings if f.kind != "crossing"), key=_measure_room, reverse=True
     ):
-        kind, named = ranked[0].kind, [ranked[0], *ranked[1:][-1:]]
+        with_value = [finding for finding in ranked[1:] if finding.thresholds]
+        kind, named = ranked[0].kind, [ranked[0], *(with_value or ranked[1:])[-1:]]
         clauses = [_describe_curve(axis, finding) for finding in named]
         if len({*clauses}) > 1 or len(ranked) == 1 <= len(others):
             names = (grid.describe(finding.position, others) for finding in named)
             clauses = [f"{clause} with {name}" for clause, name in zip(clauses, names, strict=True)]
+            for verb in filter(clauses[0].startswith, _WORDS[kind][1:3]):
+                clauses[1:] = [clause.removeprefix(verb).lstrip() for clause in clauses[1:]]
         subjects = {
             "limit": _name_limits(limits),
             "memory": "it",
