@@ -19,7 +19,13 @@ from rehearsal.simulator.prediction.sweeping.point_ranges import get_range_sourc
 from rehearsal.simulator.prediction.sweeping.points import SweepPoint
 
 GLOBAL_BATCH_KEY = "batch.global"
-_KEYS_BETWEEN_NODES = ("cluster.network", "cluster.sites", "synchronization", "parallelism.shard")
+_KEYS_BETWEEN_NODES = (
+    *(
+        f"cluster.{key}"
+        for key in ("network", "sites", "stragglers", "background", "nvlink_domain")
+    ),
+    *("synchronization", "parallelism.shard"),
+)
 
 
 def list_weak_scaling_rates(plan: Plan, swept_keys: Container[str] = ()) -> dict[str, Fraction]:
@@ -56,6 +62,8 @@ def predict_on_one_node(point: SweepPoint) -> SweepPoint | None:
             continue
         changes |= {key: int(size) for key, size in sizes.items()}
         changes |= {"cluster.nodes": 1, "cluster.devices_per_node": num_gpus}
+        if num_nodes > 1:  # these describe a smaller node
+            changes |= {"cluster.topology_file": None, "cluster.node": None}
         with suppress(RehearsalError):
             # As in a weak-scaling sweep, one node chooses its own micro-batch size, if one fits.
             baseline = _predict(Variant(changes).apply(plan), engine)

@@ -46,15 +46,25 @@ BEST = re.compile(
     r"(?:, but scaling stops paying beyond (?P<limit>.+?))?\.(?: |$)"
 )
 RIVAL = re.compile(
-    r"(?:The (?P<main>[^:]+) matters? most: )?"
-    r"(?:[Ww]ith (?P<name>.+) it is (?:(?P<ratio>[\d.,]+) times as high|(?P<value>.+?))"
-    rf"|[Ii]t is (?P<inverse>[\d.,]+) times as high as with (?P<lower>.+?)){RANGE}\."
+    r"(?:(?:The )?(?P<main>[^:]+) matters? most: )?"
+    r"(?:(?:[Ww]ith|(?P<against>[Aa]gainst)) (?P<name>.+) it is (?P<figures>.+?)"
+    rf"|[Ii]t is (?P<inverse>[\d.,]+ times as high) as with (?P<lower>.+?)){RANGE}\."
+    r"(?: The low end allows for .+\.)?"
 )
+FIGURE = re.compile(r"(?:(?P<ratio>[\d.,]+) times as high|(?P<value>.+?))(?: at (?P<place>.+))?")
+# `threshold_laws.py` checks these sentences, whose figures are not in the table.
+THRESHOLD = re.compile(
+    r"(?:It fits|It does not fit|Doubling|That changes again|[^.]* is (?:lower|higher) with )"
+    r".*?\.(?: |$)"
+)
+THRESHOLD_HEADINGS = {"fits", "best", "stops paying"}
 SCALING = re.compile(
-    r"(?:Scaling stops paying beyond (?P<limit>.+?): with|With|It scales to) (?P<after>.+?)"
+    r"(?:Scaling stops paying beyond (?P<limit>.+?)(?: \(90 %: [^)]+\))?: with|With|It scales to)"
+    r" (?P<after>.+?)"
     r"(?: it has|, with) (?P<gain>[\d.,]+) times the throughput(?: of (?P<before>.+?))?"
     rf"{RANGE}(?:, although the step from (?P<start>.+?) to (?P<end>.+?) gives only"
-    r" (?P<dip>[\d.]+) times)?\.(?: The largest loss comes from .+\.)?"
+    r" (?P<dip>[\d.]+) times)?\.(?: The low end allows for [^.]+\.)?"
+    r"(?: The largest loss comes from .+\.)?"
 )
 
 
@@ -129,7 +139,9 @@ class PrintedSweep:
         headings, rows = read_table(sweep)
         num_down = len(self.keys) - 1
         if num_down:
-            across = [h for h in headings[num_down:] if h != "sent/node/step"]
+            across = [
+                h for h in headings[num_down:] if h not in {"sent/node/step", *THRESHOLD_HEADINGS}
+            ]
             self.cells = {
                 (*row[:num_down], read_label(heading, self.keys[-1])): read_number(cell)
                 for row in rows
@@ -145,7 +157,7 @@ class PrintedSweep:
 
     def find_named(self, part):
         """Return the key's index and the labels that a phrase such as `TP 1 or 2` names."""
-        text, _, tail = re.sub(r" or (more|less)$", r"|\1", part).partition("|")
+        text, _, tail = re.sub(r" or (more|less)(.*)$", r"\2|\1", part).partition("|")
         phrases = re.split(r", (?![^(]*\))| or ", text)
         for index, labels in enumerate(self.labels):
             named = [read_label(phrase, self.keys[index]) for phrase in phrases]
@@ -236,11 +248,17 @@ def check_best(table, match, rest):
 def check_rival(table, match, winners):
     name = match["name"] or match["lower"]
     index, (label,) = table.find_named(name)
-    value, ratio = table.cells[winners[0]], read_number(match["ratio"] or match["inverse"] or "1")
-    claim = value / ratio if match["inverse"] else value * ratio
-    claim = read_number(match["value"]) if match["value"] else claim
-    rivals = [table.get_line(index, position).get(label, 0) for position in winners]
-    assert_close(claim, min(rivals, key=lambda rival: abs(rival - claim)))
+    for text in (match["figures"] or match["inverse"]).split(", and "):
+        figure, positions = FIGURE.fullmatch(text), winners
+        place = re.sub(r"(\d nodes?) of ", r"\1, ", figure["place"] or "")
+        for part in filter(None, re.split(r", (?![^(]*\))", place)):
+            other, (moved,) = table.find_named(part)
+            positions = [(*each[:other], moved, *each[other + 1 :]) for each in positions]
+        value, ratio = table.cells[positions[0]], read_number(figure["ratio"] or "1")
+        claim = value / ratio if match["inverse"] or match["against"] else value * ratio
+        claim = read_number(figure["value"]) if figure["value"] else claim
+        rivals = [table.get_line(index, position).get(label, 0) for position in positions]
+        assert_close(claim, min(rivals, key=lambda rival: abs(rival - claim)))
     assert_within_range(match, ratio)
     if main := match["main"]:
         assert main == table.keys[index]
@@ -257,6 +275,11 @@ def check_sweep(sweep):
     assert conclusion == sweep.answer
     assert max(map(len, text.splitlines())) <= 100
     assert "None" not in text
+    while match := THRESHOLD.match(conclusion):
+        assert sweep.thresholds or "Doubling" in match[0]
+        conclusion = conclusion[match.end() :]
+    if not conclusion:
+        return
     if conclusion.startswith("No point"):
         assert {*table.cells.values()} == {None}
     elif match := SCALING.fullmatch(conclusion):

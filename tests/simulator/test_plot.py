@@ -192,7 +192,7 @@ def test_timeline_with_hsdp_has_gather_and_reduce_streams_and_plots(resnet):
 
 @pytest.mark.slow
 def test_a_scaling_plot_has_the_throughput_against_the_size(resnet, tmp_path):
-    scaling = scale(resnet, {"cluster.nodes": [1, 2, 4]})
+    scaling = scale(resnet, {"cluster.nodes": [1, 2, 4]}, show="throughput")
     (axes,) = scaling.plot(tmp_path / "curve.svg").axes
     curve, linear = (list(line.get_ydata()) for line in axes.lines)
     assert curve == [row["samples_per_s"] for row in scaling.rows]

@@ -143,9 +143,9 @@ def test_a_curve_has_a_band_for_its_prediction_interval(scaling):
     (band,) = scaling.plot().axes[0].collections
     ends = {y for x, y in band.get_paths()[0].vertices if x == 128}
     row = scaling.rows[-1]
-    tokens = row["tokens_per_s"] * row["step_time_s"]
-    expected = [tokens / row["interval_high_s"], tokens / row["interval_low_s"]]
-    assert sorted(ends) == pytest.approx(expected)
+    assert sorted(ends) == pytest.approx(
+        [1e3 * row["interval_low_s"], 1e3 * row["interval_high_s"]]
+    )
 
 
 @pytest.mark.parametrize(
@@ -198,7 +198,8 @@ def test_compare_and_scale_agree_on_the_range_and_the_verdict(key, values, is_cl
     plans = (Plan.from_mapping(DDP, {key: value}) for value in values)
     comparison = compare(*plans, "analytical")
     data, row = comparison.to_json(), scaling.rows[1]
-    assert [data[end] for end in ENDS] == pytest.approx([row[end] for end in ENDS])
+    for end in ("speedup_low", "speedup_high"):  # a sweep's efficiency has another baseline
+        assert data[end] == pytest.approx(row[end])
     for text in (comparison.text(), comparison._repr_html_()):
         assert f"{row['speedup_low']:#.3g} to {row['speedup_high']:#.3g}" in " ".join(text.split())
     assert (row["speedup_low"] <= 1 <= row["speedup_high"]) == is_close

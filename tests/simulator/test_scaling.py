@@ -11,7 +11,7 @@ import pytest
 
 from rehearsal import Plan, scale, simulate
 from rehearsal.simulator.analyses.scaling import PointMetrics, SweepPoint
-from rehearsal.simulator.analyses.scaling.conclusion import describe_scaling
+from rehearsal.simulator.analyses.scaling.quantities import list_quantities
 from rehearsal.simulator.analyses.scaling.scaling_limit import (
     TIME_COMPONENTS,
     fastest_per_size,
@@ -19,6 +19,7 @@ from rehearsal.simulator.analyses.scaling.scaling_limit import (
     size_increases,
 )
 from rehearsal.simulator.analyses.scaling.sweep_axes import build_grid
+from rehearsal.simulator.analyses.scaling.sweep_view import SweepView
 from rehearsal.simulator.cli.sweep_arguments import parse_over_options
 from rehearsal.simulator.errors import MissingOptional, PlanError
 from rehearsal.simulator.prediction.results.step_breakdown import Breakdown
@@ -69,7 +70,7 @@ def make_point(devices, samples_per_s, *, status="completed", **seconds_per_samp
 
 def format_curve_conclusion(points):
     grid = build_grid([(point.settings, point) for point in points], [(NODES_KEY,)], {NODES_KEY})
-    return " ".join(describe_scaling(grid))
+    return " ".join(SweepView("", grid, list_quantities([])["step_time"]).conclude())
 
 
 def test_sweeping_the_zero_stage_drops_inapplicable_options(gpt):
