@@ -264,9 +264,9 @@ def test_everyday_keys_and_all_aliases_have_a_short_form():
 
 
 @pytest.mark.slow
-def test_tables_show_keys_as_written_and_rows_keep_the_dotted_key():
+def test_titles_name_keys_in_words_and_rows_keep_the_dotted_key():
     sweep = rh.scale(TABLES, {"gpu": ["h100", "b200"], "cluster.devices_per_node": [2]})
-    assert "by gpu (devices_per_node = 2)" in sweep.text()
+    assert "by GPU (2 GPUs per node)" in sweep.text()
     assert sweep.to_csv().startswith("cluster.device,cluster.devices_per_node,")
     frame = sweep.to_pandas()
     assert list(frame["gpu"]) == list(frame["cluster.device"]) == ["h100", "b200"]
