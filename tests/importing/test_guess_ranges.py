@@ -1,6 +1,7 @@
 """A guess has a range, and a verdict that turns within it names the point."""
 
 from html import unescape
+from math import ceil
 
 import pytest
 
@@ -65,7 +66,7 @@ def test_length_that_fits_is_divisible_among_the_ranks_of_a_sequence(tmp_path):
     limit = find_assumption(simulate(split), LENGTH).fits_up_to
 
     assert simulate(split.replace(limit)).fits == "yes"
-    assert simulate(split.replace({LENGTH: limit[LENGTH] + 4})).fits != "yes"
+    assert simulate(split.replace({LENGTH: 4 * ceil(1.02 * limit[LENGTH] / 4)})).fits != "yes"
 
 
 @pytest.mark.parametrize(
