@@ -64,6 +64,10 @@ def get_run_total(point: SweepPoint, name: str) -> float:
 def describe_run_totals(point: SweepPoint) -> str:
     """Describe a run's known totals, such as `takes 92.6 d, 278 MWh`."""
     duration, money, energy = (get_run_total(point, name) for name in RUN_METRIC_NAMES)
+    if point.measures and not get_run(point):
+        step, rate = point.measures.step_time_s, point.measures.throughput
+        unit = "tokens" if point.measures.tokens_per_s else "samples"
+        return f"takes {format_quantity(step, 's')} per step, at {rate:,.0f} {unit}/s"
     if duration == inf:
         return "never ends"
     text = f"takes {format_duration(duration)}"

@@ -11,6 +11,7 @@ from typing import Any
 
 from rehearsal.simulator.analyses.baselines import Baselines
 from rehearsal.simulator.analyses.ratio_range import RANGE_HEADING, Range
+from rehearsal.simulator.output.reporting.key_words import label_value, name_key
 from rehearsal.simulator.output.reporting.labels import RETRY_WARNING
 from rehearsal.simulator.output.reporting.table_formatting import format_rate, format_seconds
 from rehearsal.simulator.output.table import Column, all_are, is_constant
@@ -19,7 +20,6 @@ from rehearsal.simulator.prediction.sweeping.points import (
     RunFigures,
     SweepPoint,
     get_run,
-    short_names,
 )
 from rehearsal.topologies.units import (
     format_dollars,
@@ -288,13 +288,13 @@ def format_run_notes(points: Iterable[SweepPoint]) -> list[str]:
 def list_setting_columns(settings: Sequence[Mapping[str, Any]]) -> list[Column[Mapping[str, Any]]]:
     """Return a column for each swept key, given the values of every row."""
     columns: list[Column[Mapping[str, Any]]] = []
-    for key, name in short_names(tuple(settings[0]) if settings else ()).items():
+    for key in settings[0] if settings else ():
         values = [row[key] for row in settings]
         column: Column[Mapping[str, Any]] = Column(
             key,
-            name,
+            name_key(key),
             itemgetter(key),
-            format_label,
+            lambda value, key=key: format_label(label_value(key, value)),  # type: ignore[misc]
             role="figure" if values.count(values[0]) == len(values) else "label",
             is_text=isinstance(values[0], str),
         )

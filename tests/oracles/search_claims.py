@@ -10,8 +10,9 @@ import sys
 from math import isclose
 from statistics import median
 
+from rehearsal.simulator.output.reporting.key_words import name_key, name_value
 from rehearsal.topologies.units import parse_quantity
-from tests.oracles.generated_questions import generate_comparison, generate_search
+from tests.oracles.generated_questions import VALUES, generate_comparison, generate_search
 
 MAX_WORDS, MAX_MEDIAN_WORDS = 150, 80
 ROUNDING = 0.012  # of the ratio of two cells with three digits
@@ -95,7 +96,9 @@ def check_search(text):
         or (row[""] == "yours" and re.search("That is your|With your", " ".join(report.sentences)))
     ]
     first, *second = report.sentences
-    if first.startswith("No "):
+    if second and WINNER.fullmatch(second[0]):  # after a threshold, which `threshold_laws` checks
+        first, second = second[0], []
+    if first.startswith("No ") or " is missed " in first:
         assert not ranked
         return
     claim, best = WINNER.fullmatch(first), ranked[0]
@@ -124,25 +127,29 @@ def _check_figures(figures, row):
 
 
 def _check_name(name, row):
-    if " = " in name:
-        assert _read_settings(name).items() <= row.items()
+    if not re.match(r"[TPCDE]P \d|one GPU", name):
+        assert _split_phrases(name) <= {*_name_cells(row).values()}
         return
     sizes = dict(re.findall(r"([TPCDE]P) (\d+)", name.partition(" with ")[0]))
     assert sizes == {h: cell for h, cell in row.items() if re.fullmatch(".P", h) and cell != "1"}
 
 
-def _read_settings(name):
-    return dict(pair.split(" = ") for pair in name.split(", "))
+def _split_phrases(name):
+    return {*re.split(r", |(?<=node) of |(?<=nodes) of ", name)}
+
+
+def _name_cells(row):
+    """Return the phrase for each swept value of a row, by its key."""
+    cells = {key: row[name_key(key)] for key in VALUES if name_key(key) in row}
+    return {key: name_value(key, 1 if cell == "1" else cell) for key, cell in cells.items()}
 
 
 def _check_rival(claim, best, ranked):
     if claim["name"] == "your layout":
-        cells = {"": "yours"}
-    else:  # the values that it does not name are the winner's
-        keys = [*best][1:]
-        keys = keys[: next(i for i, key in enumerate(keys) if key[0].isupper() or key == "step")]
-        cells = {key: best[key] for key in keys} | _read_settings(claim["name"])
-    (rival,) = (row for row in ranked if cells.items() <= row.items())
+        rival = next(row for row in ranked if row[""] == "yours")
+    else:  # the best row with the named values
+        named = _split_phrases(claim["name"])
+        rival = next(row for row in ranked if named <= {*_name_cells(row).values()})
     heading = HEADINGS.get(claim["goal"], claim["goal"])
     ratio = _rate(rival, heading) / _rate(best, heading)
     rounding = ROUNDING + (0.01 / _rate(best, heading) if heading == "cost" else 0)  # to cents

@@ -167,7 +167,8 @@ def test_cluster_search_keeps_rows_that_cannot_win():
     assert max(map(len, result.text(energy=True).splitlines())) <= 100
     assert json.loads(json.dumps(result.to_json()))["rows"][1]["is_best"]
     figure = result.plot()
-    assert [axes.get_xticklabels()[0].get_text()[:6] for axes in figure.axes] == ["limit:"] * 2
+    legend = " ".join(text.get_text() for text in figure.legends[0].texts)
+    assert re.search("a deadline of .* a budget of ", legend)
     assert find_overlaps(figure) == []
 
 
@@ -200,7 +201,7 @@ def test_hardware_without_measured_rates_is_marked_in_the_table():
     plan = small_plan({"run": None, "training.precision": "fp16"})
     result = search(plan, over={"cluster.gpu": ["h100", "v100-sxm2-32gb"]}, keep=KEEP_LAYOUT)
     assert [row["has_measured_rates"] for row in result.rows] == [True, False]
-    assert re.search(r"\n2 +v100", result.text())
+    assert re.search(r"\n2 +V100", result.text())
     assert "measured rates" in result.text(explain=True)
     assert len(result.plot().axes[0].get_yticklabels()) == 2
 
@@ -229,9 +230,9 @@ def test_command_writes_the_plot_and_the_winner(simulate, tmp_path):
     options += [f"--keep={key}" for key in KEEP_LAYOUT]
     code, text, _ = simulate("search", str(path), *options, f"--plot={plot}", f"--write={best}")
     assert code == 0
-    assert "The cheapest is gpu = b200" in text
+    assert "The cheapest is B200" in text
     assert predict(best).cost.price == 0.1
-    assert "gpu = b200" in plot.read_text("utf-8")
+    assert "B200" in plot.read_text("utf-8")
     code, text, _ = simulate("search", str(path), *options, "--within", "cost=0.01")
     assert code == 3
     assert "No row is within the limits" in text

@@ -45,7 +45,8 @@ RECIPE_CHECKS = {
 DAY = 86_400
 assert len({row["cluster.device"] for row in clusters.rows}) == 6
 cheapest = min(row["cost_usd"] for row in clusters.rows if row["duration_s"] <= 30 * DAY)
-assert abs(simulate(clusters.best).cost_usd / cheapest - 1) < 1e-6
+assert simulate(clusters.best).cost_usd < cheapest * (1 + 1e-6)
+assert simulate(clusters.best).duration_s <= 30 * DAY
 """,
     "failures": """
 goodputs = [row["goodput"] for row in failures.rows]
@@ -59,7 +60,8 @@ assert abs(ethernet["cost_usd"] / infiniband["cost_usd"] / cost_ratio - 1) < 1e-
 """,
     "contexts": """
 longest = max(row["model.sequence_length"] for row in contexts.rows)
-assert f"Nothing fits in memory beyond sequence_length = {longest}." in contexts.answer
+assert longest <= contexts.thresholds[0].value < 2 * longest
+assert f"It fits safely up to {contexts.thresholds[0].value:,} tokens" in contexts.answer
 assert simulate(contexts.results[lengths.index(longest)].search.best).fits == "yes"
 """,
     "sites": """

@@ -350,7 +350,7 @@ def test_hardware_search_ranks_gpu_types_by_the_step_time_of_their_best_layouts(
     assert "Rows 1 and 2 are within the prediction's error" in text
     assert "bf16" in result.results[2].error
     clear = search(user_plan, over={"cluster.device": ["l4", "h100-sxm5-80gb"]}, keep=pinned)
-    assert "With device = l4, the step time is " in clear.answer
+    assert "With L4, the step time is " in clear.answer
     assert "prediction's error" not in clear.answer
 
 

@@ -70,7 +70,7 @@ def test_hardware_search_names_the_cluster_that_wins_on_a_shared_fabric():
     offers = {("nodes", "nics_per_node"): [(32, 8), (64, 4)]}
     clusters = search(PLAN, keep=[*KEEP, "zero", "shard"], over=offers)
     assert clusters.best_settings["cluster.nodes"] == 64
-    assert "on a shared one, nodes = 32, nics_per_node = 8 is best" in clusters.answer
+    assert "on a shared one, 32 nodes, 8 NICs per node is best" in clusters.answer
 
 
 def test_hardware_search_reports_the_fabric_of_each_cluster(result):

@@ -103,7 +103,9 @@ def test_sweeps_and_searches_name_the_last_value_that_fits():
     plan, over = SMALL.replace(nodes=1, global_=4096), {"micro": [2, 8, 4096]}
     keep = ["recompute", "zero"]
     for result in (scale(plan, over), search(plan, over=over, keep=keep)):
-        assert "Nothing fits in memory beyond micro-batch 8." in result.text()
+        (threshold,) = result.thresholds
+        assert 8 < threshold.value < 4096
+        assert f"up to micro-batch {threshold.value:,}" in result.answer
 
 
 def test_show_chooses_the_quantity_of_the_table_and_the_plot():

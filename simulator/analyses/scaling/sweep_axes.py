@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Collection, Iterable, Iterator, Mapping, Sequence
+from collections.abc import Collection, Iterable, Mapping, Sequence
 from contextlib import suppress
 from dataclasses import dataclass
 from typing import Any, NamedTuple
@@ -101,18 +101,6 @@ class SweepGrid:
         if axes is None:
             axes = (axis for axis in self.axes if (axis.index, position) not in self.ignored)
         return ", ".join(merge_phrases((a.keys, a.phrases[position[a.index]]) for a in axes))
-
-    def iter_memory_limits(self) -> Iterator[str]:
-        """Name the last value of the numeric key that fits, if nothing fits at the next one."""
-        if axis := self.numeric_axis:
-            statuses = {
-                axis.phrases[label]: {self.points[position].status for position in positions}
-                for (label,), positions in self.group([axis]).items()
-            }
-            for word, phrases in (("beyond", [*statuses][::-1]), ("below", [*statuses])):
-                fitting = [i for i, each in enumerate(phrases) if "completed" in statuses[each]]
-                if fitting and fitting[0] and "out_of_memory" in statuses[phrases[fitting[0] - 1]]:
-                    yield f"Nothing fits in memory {word} {phrases[fitting[0]]}."
 
 
 def merge_phrases(phrases: Iterable[tuple[Sequence[str], str]]) -> list[str]:

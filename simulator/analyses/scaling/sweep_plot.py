@@ -73,7 +73,7 @@ def draw_sweep(
     if all(quantity.column.get(point) is None for point in grid.points.values()):
         figure.set_layout_engine("none")
         figure.text(0.012, 0.2, f"No point has a known {quantity.name}.", color=ALERT_COLOUR)
-    elif axis and any(_has_curve(grid, axis, each, quantity) for each in grid.points):
+    elif axis and (findings or any(_has_curve(grid, axis, k, quantity) for k in grid.points)):
         _draw_curves(figure, grid, quantities, limits, findings)
     elif len(grid.axes) > 1:
         _draw_heatmap(figure, grid, quantity)

@@ -2,10 +2,10 @@
 
 from __future__ import annotations
 
-from collections.abc import Sequence
+from collections.abc import Container, Mapping, Sequence
 from dataclasses import replace
 from math import inf
-from typing import NamedTuple
+from typing import Any, NamedTuple
 
 from rehearsal.simulator.analyses.point_columns import (
     COST,
@@ -13,13 +13,19 @@ from rehearsal.simulator.analyses.point_columns import (
     DURATION,
     ENERGY,
     RESCALED_STEP,
+    SAMPLES_PER_S,
+    TOKENS_PER_S,
     PointColumn,
     metric_column,
 )
 from rehearsal.simulator.analyses.ratio_range import format_uncertainty
+from rehearsal.simulator.analyses.scaling.sweep_axes import merge_phrases
+from rehearsal.simulator.analyses.scaling.sweep_view import SweepView
+from rehearsal.simulator.analyses.scaling.thresholds.record import list_thresholds
 from rehearsal.simulator.analyses.search.layout_columns import PEAK_MEMORY, STEP_TIME
 from rehearsal.simulator.analyses.search.request import SearchRequest
 from rehearsal.simulator.analyses.search.search_data import SearchData
+from rehearsal.simulator.output.reporting.key_words import name_value
 from rehearsal.simulator.output.reporting.table_formatting import format_rate, format_seconds
 from rehearsal.simulator.planning.tables.key_aliases import shortest_name
 from rehearsal.simulator.planning.text.suggestions import join_names
@@ -58,16 +64,18 @@ def select_goal(request: SearchRequest, points: Sequence[SweepPoint] = ()) -> Go
         rate = metric_column(None, unit, lambda row: format_rate(row.throughput / row.devices))
         return Goal(f"GPU time per {item}", "most efficient", rate, f" {unit}")
     if request.objective == "time" and len({round(r.throughput * r.step_time_s) for r in rows}) > 1:
-        rate = metric_column(None, f"{item}s/s", lambda row: format_rate(row.throughput))
+        rate = TOKENS_PER_S if item == "token" else SAMPLES_PER_S
         return Goal(f"time per {item}", "fastest", rate, f" {item}s/s")
     return _GOALS[request.objective]
 
 
 def list_figure_columns(
-    goal: Goal, points: Sequence[SweepPoint], *, has_energy: bool
+    goal: Goal, points: Sequence[SweepPoint], limits: Container[str], *, has_energy: bool
 ) -> list[PointColumn]:
     """Return the figures of a search's table, which stay even if they are constant."""
     totals = [DURATION, COST, *[ENERGY] * has_energy] if any(map(get_run, points)) else []
+    if "throughput" in limits:
+        totals.append(TOKENS_PER_S if any(map(TOKENS_PER_S.get, points)) else SAMPLES_PER_S)
     columns = dict.fromkeys([STEP_TIME, RESCALED_STEP, PEAK_MEMORY, *totals, goal.column])
     # The memory is the last column to go if long labels would otherwise split the table.
     return [
@@ -99,6 +107,24 @@ def describe_winner(name: str, point: SweepPoint, goal: Goal, scope: str) -> str
     ]
     subject = f"The {goal.superlative}{scope} is {name}" if name else f"The best rows{scope} tie"
     return f"{subject}, at {join_names(figures, 'and')}."
+
+
+def describe_thresholds(curves: SweepView | None, *, has_winner: bool) -> str:
+    """State the first thresholds of a search, or that nothing meets its limits; else nothing."""
+    if not (curves and any(point.is_feasible for point in curves.grid.points.values())):
+        return ""
+    # A sweep's conclusion names the knee of one curve only.
+    kinds = {each.kind for each in list_thresholds(curves.findings)}
+    is_news = kinds - ({"knee"} if curves.grid.axes[1:] else set()) or (
+        curves.limits and not has_winner
+    )
+    return curves.conclude()[0].replace("It fits", "It fits safely") if is_news else ""
+
+
+def name_settings(settings: Mapping[str, Any]) -> str:
+    """Name swept values in words, such as `32 nodes of B200`."""
+    phrases = (([k], name_value(k, value)) for k, value in settings.items() if value is not None)
+    return ", ".join(merge_phrases(phrases))
 
 
 def describe_rival(name: str, goal: Goal, lowest: float, value: float) -> str:

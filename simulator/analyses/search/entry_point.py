@@ -8,7 +8,12 @@ from dataclasses import replace
 from typing import TypedDict, Unpack, overload
 
 from rehearsal.simulator.analyses.scaling.named_variants import Variants, add_variants
-from rehearsal.simulator.analyses.scaling.sweep import SweepValues, check_sweep_size
+from rehearsal.simulator.analyses.scaling.sweep import (
+    SweepValues,
+    check_sweep_size,
+    list_key_groups,
+)
+from rehearsal.simulator.analyses.search.hardware_data import HardwareResult
 from rehearsal.simulator.analyses.search.hardware_result import HardwareSearch
 from rehearsal.simulator.analyses.search.hardware_search import search_hardware
 from rehearsal.simulator.analyses.search.layout_search import Prober, search_layouts
@@ -16,6 +21,7 @@ from rehearsal.simulator.analyses.search.obstacles import explain_failure
 from rehearsal.simulator.analyses.search.request import Objective, SearchOptions
 from rehearsal.simulator.analyses.search.search_input import SearchInput
 from rehearsal.simulator.analyses.search.search_result import Search
+from rehearsal.simulator.analyses.search.search_thresholds import add_thresholds
 from rehearsal.simulator.planning.plan_source import PlanSource
 from rehearsal.simulator.planning.tables.short_keys import expand_key
 from rehearsal.simulator.planning.text.builtin_types import to_builtin_types
@@ -98,8 +104,8 @@ def search(  # noqa: PLR0913 - public API
         keep: keys that keep the plan's value, such as `zero`.
         margin: fraction of GPU memory to leave free. The best layout is never close to OOM,
             whatever the margin.
-        within: limits on the whole run, such as
-            `{"days": 30, "cost": 250000, "energy": "500 MWh"}`.
+        within: limits such as `{"days": 30, "cost": 250000}`; also `energy`, `step` and
+            `throughput`. Node counts are then refined to those that just meet them.
         budget: wall-clock time after which the best layout so far is returned [s].
         any_library: also consider layouts that `training.library` cannot launch.
         overrides, energy, on, fresh: as for `scale`.
@@ -127,11 +133,18 @@ def search(  # noqa: PLR0913 - public API
         on=on,
         fresh=fresh,
     )
-    if (over := add_variants(over, variants)) is not None:
-        return replace(search_hardware(search_input, over, options), shows_energy=energy)
     prober = Prober(search_input, options, time.monotonic() + (budget or 0))
+    if (over := add_variants(over, variants)) is not None:
+        clusters = replace(search_hardware(search_input, over, options), shows_energy=energy)
+        return add_thresholds(clusters, list_key_groups(over), prober)
     result = explain_failure(search_layouts(search_input, options), prober)
-    result = replace(result, shows_energy=energy)
+    row = HardwareResult(settings={}, search=result)
+    clusters = add_thresholds(
+        HardwareSearch(results=(row,), limits=result.request.limits), (), prober
+    )
+    result = replace(
+        clusters.results[0].search or result, curves=clusters.curves, shows_energy=energy
+    )
     if result.is_interrupted or not search_input.plan.is_run:
         return result
     points = [with_ranges(point, [NOISE]) for point in result.points]

@@ -7,6 +7,8 @@ from dataclasses import dataclass, replace
 from typing import Any
 
 from rehearsal.simulator.analyses.ratio_range import is_too_close
+from rehearsal.simulator.analyses.scaling.sweep_view import SweepView
+from rehearsal.simulator.analyses.scaling.thresholds.record import Threshold, list_thresholds
 from rehearsal.simulator.analyses.search.layout_evaluation import objective_sort_key
 from rehearsal.simulator.analyses.search.search_data import Obstacle, is_pareto_optimal
 from rehearsal.simulator.analyses.search.search_result import Search
@@ -36,6 +38,11 @@ class HardwareResult:
         return self.search.obstacle if self.search else None
 
     @property
+    def remedied(self) -> SweepPoint | None:
+        """The layout that fits with a flag that leaves the training unchanged, if it needs one."""
+        return self.obstacle.point if self.obstacle and self.obstacle.flags else None
+
+    @property
     def best(self) -> PointMetrics | None:
         """The prediction for the best layout; None if none qualifies."""
         return self.point.measures if self.point and not self.excluded else None
@@ -49,6 +56,13 @@ class HardwareSearchData:
     limits: Mapping[str, float]
     shows_energy: bool = False
     notes: tuple[str, ...] = ()
+    refined: tuple[HardwareResult, ...] = ()
+    curves: SweepView | None = None
+
+    @property
+    def thresholds(self) -> tuple[Threshold, ...]:
+        """Where each curve meets the limits, stops fitting, becomes the best or stops paying."""
+        return list_thresholds(self.curves.findings if self.curves else ())
 
     @property
     def is_interrupted(self) -> bool:
@@ -63,9 +77,8 @@ class HardwareSearchData:
     @property
     def ranked(self) -> tuple[HardwareResult, ...]:
         """The configurations within the limits, the best first."""
-        return tuple(
-            sorted((result for result in self.results if result.best), key=cluster_sort_key)
-        )
+        allowed = (result for result in (*self.results, *self.refined) if result.best)
+        return tuple(sorted(allowed, key=cluster_sort_key))
 
     @property
     def equal(self) -> tuple[HardwareResult, ...]:

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import re
-from collections.abc import Iterator, Sequence
+from collections.abc import Iterator, Mapping, Sequence
 from dataclasses import replace
 from functools import partial
 from math import inf
@@ -18,7 +18,8 @@ from rehearsal.simulator.analyses.point_columns import (
     list_setting_columns,
 )
 from rehearsal.simulator.analyses.scaling.differing_defaults import list_step_defaults
-from rehearsal.simulator.analyses.scaling.sweep_axes import build_grid
+from rehearsal.simulator.analyses.scaling.sweep_view import SweepView
+from rehearsal.simulator.analyses.scaling.thresholds.wording import list_threshold_columns
 from rehearsal.simulator.analyses.search.conclusion import (
     WRITE_HINT,
     Goal,
@@ -26,8 +27,10 @@ from rehearsal.simulator.analyses.search.conclusion import (
     describe_incomplete,
     describe_rival,
     describe_scope,
+    describe_thresholds,
     describe_winner,
     list_figure_columns,
+    name_settings,
     select_goal,
 )
 from rehearsal.simulator.analyses.search.fabric_report import build_fabric_row, describe_fabric_risk
@@ -48,11 +51,11 @@ from rehearsal.simulator.analyses.search.search_data import get_shown_layout
 from rehearsal.simulator.analyses.search.search_result import Search
 from rehearsal.simulator.output.reporting.calibration_notes import list_outdated_fit_notes
 from rehearsal.simulator.output.reporting.guess_notes import describe_guesses, list_guess_hints
+from rehearsal.simulator.output.reporting.key_words import name_key
 from rehearsal.simulator.output.reporting.labels import pluralize
 from rehearsal.simulator.output.table import Column, Table, all_are, build_row, membership_column
 from rehearsal.simulator.output.table_report import TableReport
 from rehearsal.simulator.planning.text.suggestions import join_names
-from rehearsal.simulator.prediction.sweeping.points import SweepPoint, format_settings, short_names
 
 _PRICE_KEY = "run.price"  # if a row ignores it, its cost is not at the user's price
 
@@ -60,7 +63,7 @@ _PRICE_KEY = "run.price"  # if a row ignores it, its cost is not at the user's p
 def build_hardware_rows(search: HardwareSearchData) -> list[dict[str, Any]]:
     """Return the swept values, layout and verdicts of each configuration on which a layout fits."""
     columns: list[Column[HardwareResult]] = [
-        membership_column("is_best", search.ranked[:1]),
+        membership_column("is_best", [r for r in search.ranked if r not in search.refined][:1]),
         membership_column("is_equal_to_best", search.equal),
         membership_column("is_on_front", search.front),
         Column("excluded", None, lambda result: result.excluded),
@@ -90,10 +93,13 @@ def build_hardware_report(
     labels = Table.build([Column(None, "", str, role="label")], range(1, len(results) + 1))
     labels |= Table.build(list_setting_columns(settings), settings)
     labels |= Table.build(_list_network_defaults(search), points)
+    labels |= _build_threshold_table(search.curves, settings)
     # A row that only needs an option shows its layout with that option.
-    points = [_get_remedied(result) or point for result, point in zip(results, points, strict=True)]
+    points = [result.remedied or point for result, point in zip(results, points, strict=True)]
     rows = dict(zip(map(id, points), results, strict=True))
-    figures = list_figure_columns(goal, points, has_energy=has_energy) if goal else []
+    figures = (
+        list_figure_columns(goal, points, search.limits, has_energy=has_energy) if goal else []
+    )
     verdict = partial(Column, None, is_redundant=all_are(""), role="answer", is_text=True)
     figures.append(verdict("excluded", lambda point: _get_status(rows[id(point)])))
     figures.append(verdict("fits with", lambda point: _abbreviate_remedy(rows[id(point)])))
@@ -112,7 +118,7 @@ def build_hardware_report(
 
 def format_hardware_title(search: HardwareSearchData) -> str:
     """Name the model, the swept keys and the layouts that were searched."""
-    keys = join_names([*short_names(tuple(search.results[0].settings)).values()], "and")
+    keys = join_names([*map(name_key, search.results[0].settings)], "and")
     searches = _list_searches(search)
     # The plan's title may name one of the clusters.
     models = dict.fromkeys(each.request.resolved.built_model.name for each in searches)
@@ -121,9 +127,23 @@ def format_hardware_title(search: HardwareSearchData) -> str:
 
 def _list_network_defaults(search: HardwareSearchData) -> list[PointColumn]:
     """Return a column for each default of the network that differs between the clusters."""
-    points = [] if search.is_interrupted else [*map(get_point, search.results)]
+    points = [] if search.is_interrupted else [*map(get_point, search.results + search.refined)]
     columns = list_step_defaults(points, lambda key: key.startswith("cluster.network."))
     return [replace(column, priority=None) for column in columns]
+
+
+def _build_threshold_table(
+    curves: SweepView | None, settings: Sequence[Mapping[str, Any]]
+) -> Table:
+    """Give each row the threshold of its curve, if there are too many for the conclusion."""
+    if not (curves and (axis := curves.grid.numeric_axis)):
+        return Table([])
+    known, key = curves.grid.settings, axis.keys[0]
+    positions = [
+        next(k for k in known if {**row, key: known[k][key]}.items() <= known[k].items())
+        for row in settings
+    ]
+    return Table.build(list_threshold_columns(curves.grid, curves.findings), positions)
 
 
 def _list_searches(search: HardwareSearchData) -> list[Search]:
@@ -136,21 +156,19 @@ def _get_status(result: HardwareResult) -> str:
     return result.obstacle.cause if result.obstacle else "incomplete"
 
 
-def _get_remedied(result: HardwareResult) -> SweepPoint | None:
-    return result.obstacle.point if result.obstacle and result.obstacle.flags else None
-
-
 def _abbreviate_remedy(result: HardwareResult) -> str:
     remedy = result.obstacle.remedy if result.obstacle else ""
     return re.sub(r'(model|training|parallelism)\.| = true|"', "", remedy)
 
 
 def _conclude(search: HardwareSearchData, goal: Goal | None) -> list[str]:
+    found = describe_thresholds(search.curves, has_winner=bool(search.ranked))
     if not (search.ranked and goal):
-        has_fit = any(result.point for result in search.results)
-        return ["No row is within the limits." if has_fit else "No row has a layout as it is."]
+        if any(result.point for result in search.results):
+            return [found or "No row is within the limits."]
+        return ["No row has a layout as it is."]
     winner, *others = search.ranked
-    name = format_settings({k: v for k, v in winner.settings.items() if _matters(search, k)})
+    name = name_settings({k: v for k, v in winner.settings.items() if _matters(search, k)})
     scope = " within the limits" if search.limits else ""
     sentence = describe_winner(name, get_point(winner), goal, scope)
     # The best row with another value of a key shows how much that key matters.
@@ -159,18 +177,18 @@ def _conclude(search: HardwareSearchData, goal: Goal | None) -> list[str]:
         for key, value in winner.settings.items()
     ]
     rival = max(rivals, key=cluster_sort_key)
-    if _is_tie(winner, rival) or goal.name == "GPU count":
-        return [sentence]
+    if found or _is_tie(winner, rival) or goal.name == "GPU count":
+        return [found, sentence]
     changes = {k: value for k, value in rival.settings.items() if value != winner.settings[k]}
     values = cluster_sort_key(winner)[0], cluster_sort_key(rival)[0]
-    return [sentence, describe_rival(format_settings(changes) or "the defaults", goal, *values)]
+    return [sentence, describe_rival(name_settings(changes) or "the defaults", goal, *values)]
 
 
 def _matters(search: HardwareSearchData, key: str) -> bool:
     """Whether the winner needs its value of a key; it does not if all others tie with it."""
     winner = search.ranked[0]
     line = [r for r in search.results if {**r.settings, key: 0} == {**winner.settings, key: 0}]
-    return len(line) == 1 or not all(result.best and _is_tie(winner, result) for result in line)
+    return len(line) <= 1 or not all(result.best and _is_tie(winner, result) for result in line)
 
 
 def _is_tie(first: HardwareResult, second: HardwareResult) -> bool:
@@ -191,22 +209,12 @@ def _list_notes(search: HardwareSearchData, row_notes: Sequence[str]) -> list[st
         notes.append(format_step_warning(plans[0]))
     risk, other = describe_fabric_risk(searches[0].fabric), search.best_if_shared
     if risk and other and other.settings != winner.settings:
-        name = format_settings(other.settings)
+        name = name_settings(other.settings)
         risk = f"The winner needs a tuned fabric: on a shared one, {name} is best."
     is_exact = searches[0].request.objective == "devices"
     close = [result for result in search.equal if not (is_exact or _is_tie(winner, result))]
     labels = [str(results.index(result) + 1) for result in (winner, *close)[:NUM_ALTERNATIVES]]
-    notes += _list_memory_limits(search)
     return [*notes, *row_notes, risk, describe_close_rows(labels), *run_notes, WRITE_HINT]
-
-
-def _list_memory_limits(search: HardwareSearchData) -> list[str]:
-    entries = [
-        (result.settings, result.point or replace(get_point(result), status="out_of_memory"))
-        for result in search.results
-        if result.point or _get_status(result) == "memory"
-    ]
-    return [*build_grid(entries, [*zip(entries[0][0])], ()).iter_memory_limits()]
 
 
 def _list_gains(search: HardwareSearchData, goal: Goal) -> list[str]:

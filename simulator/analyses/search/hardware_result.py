@@ -31,6 +31,9 @@ class HardwareSearch(HardwareSearchData, Reported):
         limits: maximum `days` [s], `money` [$] or `energy` [J] of the training run.
         shows_energy: whether the report has the energy of each run.
         notes: the plan's keys that some swept values unset, such as the price of another GPU.
+        refined: the node counts between the swept ones that just meet the limits. They can win,
+            but are not in `rows`.
+        curves: with a numeric key, what the plot and the `thresholds` rest on.
     """
 
     @property
@@ -78,6 +81,7 @@ class HardwareSearch(HardwareSearchData, Reported):
             ],
             "rows": self.rows,
             "answer": self.answer,
+            "thresholds": [threshold.to_json() for threshold in self.thresholds],
         }
 
     @override

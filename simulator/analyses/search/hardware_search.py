@@ -24,7 +24,7 @@ from rehearsal.simulator.analyses.search.hardware_data import HardwareResult
 from rehearsal.simulator.analyses.search.hardware_result import HardwareSearch
 from rehearsal.simulator.analyses.search.layout_search import Prober, search_layouts
 from rehearsal.simulator.analyses.search.obstacles import explain_failure
-from rehearsal.simulator.analyses.search.parallel_layout import LAYOUT_KEYS
+from rehearsal.simulator.analyses.search.parallel_layout import NODES_KEY
 from rehearsal.simulator.analyses.search.request import SearchOptions
 from rehearsal.simulator.analyses.search.search_data import get_shown_layout
 from rehearsal.simulator.analyses.search.search_input import SearchInput
@@ -55,15 +55,11 @@ def search_hardware(
     if options.nodes:  # a search may skip most node counts, so they count as cheap points
         check_sweep_size({**over, "nodes": options.nodes})
     all_changes = [*map(expand_variant, all_settings)]
-    if (
-        any(LAYOUT_KEYS["nodes"] in changes for changes in all_changes)
-        and options.nodes is not None
-    ):
+    if options.nodes is not None and any(NODES_KEY in changes for changes in all_changes):
         issue = PlanIssue("nodes", "cannot be both searched and swept", "remove one of the two")
         raise PlanError([issue], "the request")
-    searched_keys = {*LAYOUT_KEYS.values()} - {LAYOUT_KEYS["nodes"]}
-    keeps = [[*options.keep, *filter(searched_keys.__contains__, each)] for each in all_changes]
-    variants = [*map(partial(_apply_settings, search_input), all_changes, keeps)]
+    all_options = [*map(options.with_swept, all_changes)]
+    variants = [*map(partial(_apply_settings, search_input), all_changes, all_options)]
     plans = [variant.plan for variant in variants if isinstance(variant, SearchInput)]
     # If no plan has a price, the layout search raises the error that asks for one.
     needs_price = "money" in map(canonical_metric, (options.objective, *options.within))
@@ -85,9 +81,8 @@ def search_hardware(
                 # Time that earlier searches did not use goes to the remaining ones.
                 budget = max(remaining_time / (len(all_settings) - num_done), _MIN_BUDGET)
             lacks_price = tolerates_no_price and bool(list_unpriced_devices(variant.plan))
-            own_options = _without_cost(options) if lacks_price else options
-            swept = [*all_changes[num_done]]
-            own_options = replace(own_options, keep=keeps[num_done], swept=swept, budget=budget)
+            own_options = replace(all_options[num_done], budget=budget)
+            own_options = _without_cost(own_options) if lacks_price else own_options
             prober = Prober(variant, own_options, time.monotonic() + (budget or 0))
             try:
                 search = explain_failure(search_layouts(variant, own_options), prober)
@@ -98,8 +93,7 @@ def search_hardware(
                 )
                 continue
             limits |= search.request.limits
-            result = _build_result(settings, search, lacks_price=lacks_price)
-            results.append(_with_standard_error(result))
+            results.append(build_result(settings, search, lacks_price=lacks_price))
             if results[-1].search and results[-1].search.is_interrupted:
                 break
     if errors and not any(result.search for result in results):
@@ -109,11 +103,11 @@ def search_hardware(
 
 
 def _apply_settings(
-    search_input: SearchInput, settings: Mapping[str, Any], keep: list[str]
+    search_input: SearchInput, settings: Mapping[str, Any], options: SearchOptions
 ) -> SearchInput | str:
     """Return the input with the swept values, or why they make it invalid."""
     try:
-        return search_input.replace(Variant(settings).overrides(search_input.plan), keep)
+        return search_input.replace(Variant(settings).overrides(search_input.plan), options.keep)
     except PlanError as error:
         return describe_error(error)
 
@@ -127,9 +121,10 @@ def _without_cost(options: SearchOptions) -> SearchOptions:
     return replace(options, objective=objective, within=limits)
 
 
-def _build_result(
-    settings: Mapping[str, Any], search: Search, *, lacks_price: bool
+def build_result(
+    settings: Mapping[str, Any], search: Search, *, lacks_price: bool = False
 ) -> HardwareResult:
+    """Return the row of a search, with the standard error of its layout."""
     point = get_shown_layout(search)
     if point is None:
         return HardwareResult(settings=settings, search=search)
@@ -139,16 +134,11 @@ def _build_result(
     elif lacks_price:
         excluded = "no price"
     elif exceeded := list_exceeded_limits(point, search.request.limits):
-        excluded = f"over {', '.join(exceeded)}"
+        excluded = f"over {', '.join(exceeded)}".replace("over throughput", "too slow")
+    if not search.is_interrupted:
+        point = with_ranges(point, [NOISE])
+        try:
+            complete_ranges([point], [NOISE])
+        except KeyboardInterrupt:
+            search, point = replace(search, is_interrupted=True), get_shown_layout(search)
     return HardwareResult(settings=settings, search=search, point=point, excluded=excluded)
-
-
-def _with_standard_error(result: HardwareResult) -> HardwareResult:
-    if not (result.search and result.point) or result.search.is_interrupted:
-        return result
-    point = with_ranges(result.point, [NOISE])
-    try:
-        complete_ranges([point], [NOISE])
-    except KeyboardInterrupt:
-        return replace(result, search=replace(result.search, is_interrupted=True))
-    return replace(result, point=point)

@@ -26,6 +26,7 @@ from rehearsal.simulator.analyses.search.layout_formatting import (
     partial_shard_size,
 )
 from rehearsal.simulator.analyses.search.parallel_layout import (
+    BATCH_KEY,
     GENERATOR_KEYS,
     LAYOUT_KEYS,
     TRAINER_KEYS,
@@ -72,8 +73,9 @@ def _format_stages(point: SweepPoint) -> str | None:
     return " ".join(f"{count}x{size}" if count > 1 else str(size) for size, count in runs) or None
 
 
-SETTING_COLUMNS = (
+SETTING_COLUMNS: tuple[PointColumn, ...] = (
     _layout_column("nodes", "nodes", is_redundant=is_constant),
+    Column(BATCH_KEY, "batch", lambda p: p.plan and p.plan.batch.global_, is_redundant=is_constant),
     _layout_column("generator_gpus", "gen. GPUs", _format_generator_gpus),
     _layout_column("generator_tensor", "gen. TP", priority=30),
     _size_column("tensor", "TP"),
@@ -84,7 +86,7 @@ SETTING_COLUMNS = (
     _layout_column("site_axis", "across sites", format=SITE_AXIS_LABELS.get),
     _layout_column("zero", "ZeRO", priority=27),
     _layout_column("shard", "shard", partial_shard_size, priority=23),
-    _layout_column("micro", "MBS", priority=26),
+    _layout_column("micro", "micro-batch", priority=26),
     _layout_column("schedule", "schedule", format_schedule, priority=24),
     _layout_column("recompute", "recompute", priority=25),
 )

@@ -152,7 +152,8 @@ class Prober(NamedTuple):
     def search(self, changes: Mapping[str, Any], **options: Any) -> Search | None:
         """Search with plan overrides and other options; None if they are invalid or time is up."""
         budget = self.options.budget and self.deadline - time.monotonic()
-        changed = replace(self.options, budget=budget, is_probe=True, **options)
+        options = {"budget": budget, "is_probe": True, **options}
+        changed = replace(self.options, **options).with_swept(changes)
         try:
             overrides = Variant(changes).overrides(self.search_input.plan)
             result = search_layouts(self.search_input.replace(overrides, changed.keep), changed)
@@ -240,6 +241,7 @@ def _run_search(
             restrictions = checker.check_all()
     except KeyboardInterrupt:
         is_interrupted = True
+    slowest_first = sorted(_list_best(replace(request, limits={}), state), key=step_time)[::-1]
     return Search(
         request=request,
         ranked=tuple(ranked),
@@ -248,6 +250,7 @@ def _run_search(
         num_priced=len(state.points),
         left_out=dict(+state.pruned),  # unary plus drops the zero counts
         first_change=suggestion,
+        fastest=tuple({point.devices: point for point in slowest_first}.values()),
         is_interrupted=is_interrupted,
         is_complete=is_complete,
         nearest=describe_run_totals(closest) if closest else "",

@@ -8,8 +8,12 @@ from typing import Any
 
 from rehearsal.simulator.analyses.search.candidate_queue import find_leanest_layout
 from rehearsal.simulator.analyses.search.layout_search import Prober
-from rehearsal.simulator.analyses.search.parallel_layout import LAYOUT_KEYS, layout_overrides
-from rehearsal.simulator.analyses.search.search_data import Obstacle
+from rehearsal.simulator.analyses.search.parallel_layout import (
+    BATCH_KEY,
+    LAYOUT_KEYS,
+    layout_overrides,
+)
+from rehearsal.simulator.analyses.search.search_data import Obstacle, is_short_of_memory
 from rehearsal.simulator.analyses.search.search_result import Search
 from rehearsal.simulator.errors import RehearsalError
 from rehearsal.simulator.planning.guesses import FAST_ETHERNET, LINK_KEY
@@ -21,8 +25,6 @@ from rehearsal.simulator.prediction.results.prediction import Prediction
 from rehearsal.simulator.prediction.sweeping.point_evaluation import describe_error
 from rehearsal.simulator.prediction.sweeping.points import SweepPoint
 from rehearsal.topologies.units import format_memory
-
-BATCH_KEY = "batch.global"
 
 _MAX_NODE_DOUBLINGS = 5
 
@@ -73,7 +75,7 @@ def _find_cause(search: Search, results: Sequence[Prediction]) -> Obstacle:
         sizes = map(format_memory, (result.memory_peak_bytes, request.capacity))
         cause = "memory" if result.status == "out_of_memory" else "near OOM"
         return Obstacle(cause, f"the lowest peak is {' of '.join(sizes)}")
-    if any("memory" in reason or "not fit" in reason for reason in search.left_out):
+    if is_short_of_memory(search):
         return Obstacle("memory", "all run out of memory")
     if request.library and find_leanest_layout(replace(request, library=None)):
         return Obstacle("library", f"{request.launcher} can launch none with these settings")

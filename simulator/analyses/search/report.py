@@ -12,6 +12,7 @@ from rehearsal.simulator.analyses.search.conclusion import (
     describe_incomplete,
     describe_rival,
     describe_scope,
+    describe_thresholds,
     describe_winner,
     list_figure_columns,
     select_goal,
@@ -49,7 +50,9 @@ def build_search_report(
     points, request = list_shown_layouts(search, explain=explain), search.request
     has_energy = has_energy or search.shows_energy or request.has_energy
     labels = Table.build([Column(None, "", partial(label_row, search), role="label")], points)
-    figures = list_figure_columns(select_goal(request), points, has_energy=has_energy)
+    figures = list_figure_columns(
+        select_goal(request, search.ranked), points, request.limits, has_energy=has_energy
+    )
     table = build_layout_table(labels, points, figures, explain=explain)
     return TableReport(
         title=format_title(search),
@@ -120,10 +123,13 @@ def _conclude(search: SearchData) -> list[str]:
             _to_sentence(obstacle.describe_remedy()),
         ]
     best, *others = map(Layout.from_point, list_shown_layouts(search))
-    name, goal = name_layout(best, others), select_goal(request)
+    name, goal = name_layout(best, others), select_goal(request, search.ranked)
+    name += f" on {pluralize(best.nodes, 'node')}" * (len(request.nodes) > 1)
     scope = " that fits safely" if _is_risk_worthwhile(search) else ""
     scope += " within the limits" if request.limits else ""
-    return [describe_winner(name, search.ranked[0], goal, scope), own]
+    winner = describe_winner(name, search.ranked[0], goal, scope)
+    found = describe_thresholds(search.curves, has_winner=True)
+    return [found, winner] if found else [winner, own]
 
 
 def _to_sentence(hint: str) -> str:

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Iterator, Mapping, Sequence
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, replace
 from math import inf
 from typing import Any, Literal, get_args
 
@@ -13,7 +13,11 @@ from rehearsal.simulator.analyses.limits import (
     iter_run_issues,
     parse_limits,
 )
-from rehearsal.simulator.analyses.search.parallel_layout import LAYOUT_KEYS, list_layout_keys
+from rehearsal.simulator.analyses.search.parallel_layout import (
+    LAYOUT_KEYS,
+    NODES_KEY,
+    list_layout_keys,
+)
 from rehearsal.simulator.errors import PlanError, PlanIssue
 from rehearsal.simulator.memory.oom_risk import PEAK_ERROR
 from rehearsal.simulator.planning.libraries.registry import resolve_library
@@ -46,6 +50,11 @@ class SearchOptions:
     swept: Sequence[str] = ()
     is_rough: bool = False
     is_probe: bool = False
+
+    def with_swept(self, changes: Mapping[str, Any]) -> SearchOptions:
+        """Return the options for a plan with swept values, which the search must keep."""
+        kept = [key for key in changes if key in LAYOUT_KEYS.values() and key != NODES_KEY]
+        return replace(self, keep=[*self.keep, *kept], swept=[*self.swept, *changes])
 
 
 @keep_old_names

@@ -19,7 +19,7 @@ from rehearsal.topologies.units import Count
 
 _OWN = "own"  # stands for the user's point, which a `Search` recognizes by identity
 _POINT_FIELDS = ("first_change", "closest")
-_POINT_LIST_FIELDS = ("ranked", "risky")
+_POINT_LIST_FIELDS = ("ranked", "risky", "fastest")
 _PLAIN_FIELDS = ("num_priced", "left_out", "is_complete", "nearest")
 
 

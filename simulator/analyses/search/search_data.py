@@ -7,9 +7,12 @@ from dataclasses import dataclass
 from operator import le
 from typing import Any, NamedTuple
 
+from rehearsal.simulator.analyses.scaling.sweep_view import SweepView
+from rehearsal.simulator.analyses.scaling.thresholds.record import Threshold, list_thresholds
 from rehearsal.simulator.analyses.search.fabric_check import FabricCheck
 from rehearsal.simulator.analyses.search.layout_optimizer import NUM_ALTERNATIVES
 from rehearsal.simulator.analyses.search.parallel_layout import (
+    BATCH_KEY,
     LAYOUT_KEYS,
     Layout,
     first_of_each_family,
@@ -70,6 +73,13 @@ class SearchData:
     restrictions: tuple[Restriction, ...] = ()
     shows_energy: bool = False
     obstacle: Obstacle | None = None
+    fastest: tuple[SweepPoint, ...] = ()
+    curves: SweepView | None = None
+
+    @property
+    def thresholds(self) -> tuple[Threshold, ...]:
+        """The node counts at which it meets the limits, starts to fit or stops scaling."""
+        return list_thresholds(self.curves.findings if self.curves else ())
 
     @property
     def to_try(self) -> tuple[SweepPoint, ...]:
@@ -109,6 +119,8 @@ class SearchData:
         overrides = layout_overrides(plan, layout) if point.plan else dict(point.settings)
         if not plan.synchronization.spec.has_independent_workers:  # else it may exceed a worker
             overrides[LAYOUT_KEYS["shard"]] = layout.shard
+        if point.plan and point.plan.batch.global_ != plan.batch.global_:
+            overrides[BATCH_KEY] = point.plan.batch.global_
         needed = {k: v for k, v in overrides.items() if v is not None or plan.is_written(k)}
         return {**self.request.changes, **needed}
 
@@ -132,6 +144,12 @@ def get_rank(search: SearchData, point: SweepPoint) -> int | None:
 def get_shown_layout(search: SearchData) -> SweepPoint | None:
     """Return the best layout or, if all exceed the limits, the closest; None if none fits."""
     return search.ranked[0] if search.ranked else search.closest
+
+
+def is_short_of_memory(search: SearchData) -> bool:
+    """Return whether a search ruled out any layout for its memory."""
+    words = ("memory", "OOM", "not fit")
+    return bool(search.risky) or any(word in each for each in search.left_out for word in words)
 
 
 def is_pareto_optimal(costs: tuple[float, ...], rivals: Iterable[tuple[float, ...]]) -> bool:

@@ -14,6 +14,8 @@ from rehearsal.simulator.analyses.plot_elements import (
     draw_step_bars,
 )
 from rehearsal.simulator.analyses.point_columns import COST, DURATION, PointColumn
+from rehearsal.simulator.analyses.scaling.quantities import list_quantities
+from rehearsal.simulator.analyses.scaling.sweep_view import SweepView
 from rehearsal.simulator.analyses.search.layout_columns import PEAK_MEMORY
 from rehearsal.simulator.analyses.search.layout_formatting import name_layout
 from rehearsal.simulator.analyses.search.parallel_layout import Layout
@@ -42,7 +44,15 @@ def draw_search(search: SearchData) -> Figure:
         for point, layout in zip(points, layouts, strict=True)
     ]
     title = format_title(search) + " (incomplete search)" * (not search.is_complete)
-    return draw_rows(title, points, labels)
+    return draw_curves(search.curves) or draw_rows(title, points, labels)
+
+
+def draw_curves(view: SweepView | None) -> Figure | None:
+    """Plot a search over a numeric key, next to its cost; None without such a key or a layout."""
+    points, cost = view.grid.points.values() if view else (), list_quantities([])["cost"]
+    if not (view and any(point.is_feasible for point in points)):
+        return None
+    return view.draw([cost] * (view.quantity.name != "cost" and any(map(cost.get, points))))
 
 
 def draw_rows(

@@ -56,6 +56,8 @@ class Search(SearchData, Reported):
             may gain more.
         shows_energy: whether the report has the energy of each run.
         obstacle: if nothing fits, its `cause` and `reason`, and the first `remedy`.
+        fastest: the fastest layout on each node count, whatever the limits.
+        curves: with several node counts, what the plot and the `thresholds` rest on.
     """
 
     @property
@@ -142,6 +144,7 @@ class Search(SearchData, Reported):
             "reason": self.obstacle and self.obstacle.reason,
             **({"cost": best_cost.to_json()} if best_cost else {}),
             "answer": self.answer,
+            "thresholds": [threshold.to_json() for threshold in self.thresholds],
         }
 
     @override

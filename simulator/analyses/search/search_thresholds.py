@@ -1,0 +1,213 @@
+"""Add thresholds to a search over a numeric key, by searching between its values."""
+
+from __future__ import annotations
+
+import time
+from collections import Counter
+from collections.abc import Mapping, Sequence
+from dataclasses import replace
+from math import log
+from statistics import fmean
+from typing import Any
+
+from rehearsal.simulator.analyses.limits import LIMIT_KINDS, is_within_limits
+from rehearsal.simulator.analyses.scaling.named_variants import expand_variant
+from rehearsal.simulator.analyses.scaling.quantities import list_quantities
+from rehearsal.simulator.analyses.scaling.sweep_axes import (
+    Position,
+    SweepAxis,
+    SweepGrid,
+    build_grid,
+)
+from rehearsal.simulator.analyses.scaling.sweep_view import SweepView
+from rehearsal.simulator.analyses.scaling.thresholds.conditions import list_limits, measure_slack
+from rehearsal.simulator.analyses.scaling.thresholds.finder import find_thresholds
+from rehearsal.simulator.analyses.scaling.thresholds.record import Finding
+from rehearsal.simulator.analyses.search.conclusion import select_goal
+from rehearsal.simulator.analyses.search.hardware_data import cluster_sort_key
+from rehearsal.simulator.analyses.search.hardware_result import HardwareSearch
+from rehearsal.simulator.analyses.search.hardware_search import build_result
+from rehearsal.simulator.analyses.search.layout_optimizer import NUM_ALTERNATIVES
+from rehearsal.simulator.analyses.search.layout_search import Prober
+from rehearsal.simulator.analyses.search.parallel_layout import BATCH_KEY, NODES_KEY
+from rehearsal.simulator.analyses.search.request import SearchRequest
+from rehearsal.simulator.analyses.search.search_data import get_shown_layout, is_short_of_memory
+from rehearsal.simulator.analyses.search.search_result import Search
+from rehearsal.simulator.analyses.search.space import divisors
+from rehearsal.simulator.planning.plan import Plan
+from rehearsal.simulator.planning.variants import CLUSTER_SIZE_KEYS
+from rehearsal.simulator.prediction.sweeping.points import SweepPoint
+from rehearsal.simulator.primitives.threshold_solver import MAX_EVALUATIONS
+from rehearsal.topologies.units import Ratio
+
+_MAX_BATCH_CHANGE: Ratio = 0.1
+_INVALID = SweepPoint(settings={}, devices=None, plan=None, status="invalid")
+_OOM = replace(_INVALID, status="out_of_memory")
+
+
+def add_thresholds(
+    clusters: HardwareSearch, key_groups: Sequence[tuple[str, ...]], prober: Prober
+) -> HardwareSearch:
+    """Return a search with its curves, and with the node counts that just meet its limits."""
+    rows = [(each.settings, each) for each in clusters.results]
+    if len(counts := sorted({*(prober.options.nodes or ())})) > 1:
+        winners = [each.search and each.search.best for each in clusters.results]
+        if prober.options.objective == "devices" and all(winners):  # it skipped the larger counts
+            counts = [n for n in counts if any(p and n <= p.cluster.nodes for p in winners)]
+        rows = [({**settings, NODES_KEY: n}, each) for settings, each in rows for n in counts]
+        key_groups = [*key_groups, (NODES_KEY,)]
+        prober = prober._replace(options=replace(prober.options, nodes=None))
+    grid = build_grid(rows, key_groups, CLUSTER_SIZE_KEYS)
+    first = next((each.search for each in clusters.results if each.search), None)
+    if clusters.is_interrupted or not (grid.numeric_axis and first):
+        return clusters
+    try:
+        return _Refiner(clusters, grid, grid.numeric_axis, prober).refine(first.request)
+    except (KeyboardInterrupt, TimeoutError) as error:
+        cut = replace(first, is_complete=False, is_interrupted=isinstance(error, KeyboardInterrupt))
+        results = (replace(r, search=cut) if r.search is first else r for r in clusters.results)
+        return replace(clusters, results=(*results,))
+
+
+class _Refiner:
+    """Searches at the values that the threshold finder asks for, given a grid of the rows."""
+
+    def __init__(
+        self, clusters: HardwareSearch, rows: SweepGrid, axis: SweepAxis, prober: Prober
+    ) -> None:
+        self._clusters, self._rows, self._axis, self._prober = clusters, rows, axis, prober
+        self._counts_nodes = [*axis.keys] == [NODES_KEY]
+        self._batches: dict[tuple[object, ...], dict[str, int]] = {}  # by the swept values
+        self._num_searches: Counter[object] = Counter()  # by curve and pair of swept values
+        self._grid = replace(rows, points={each: self._get_swept(each) for each in rows.points})
+
+    def refine(self, request: SearchRequest) -> HardwareSearch:
+        """Find the thresholds, and let the node counts at the limits compete."""
+        grid, names = self._grid, [*self._clusters.limits, request.objective]
+        quantities = list_quantities([], has_tokens=bool(request.resolved.built_model.shape))
+        self._limits = limits = list_limits(self._clusters.limits, quantities)
+        is_rate = "/s" in select_goal(request, [*grid.points.values()]).unit
+        name = next((x for x in names if x in LIMIT_KINDS), "throughput" if is_rate else "step")
+        quantity = quantities[LIMIT_KINDS[name].quantity]
+        findings = find_thresholds(grid, quantity, limits, self._predict, self._advise)
+        if limits and self._counts_nodes:
+            findings = (*map(self._adopt, findings),)
+        # As in the table, a row that only needs an option has the figures with that option.
+        remedied = {
+            k: replace(r.remedied, status="out_of_memory")
+            for k, r in self._rows.points.items()
+            if r.remedied and not grid.points[k].measures
+        }
+        grid = replace(grid, points={**grid.points, **remedied})
+        subject = "" if "model.name" in request.changes else request.resolved.built_model.name
+        remarks = ["best layouts" if self._clusters.is_complete else "incomplete search"]
+        view = SweepView(subject, grid, quantity, remarks, limits, findings)
+        return replace(self._clusters, curves=view)
+
+    def _get_swept(self, position: Position) -> SweepPoint:
+        """Return the fastest layout at a swept value; it may need another batch size."""
+        row, settings = self._rows.points[position], self._rows.settings[position]
+        if not (search := row.search):
+            return _INVALID
+        point, nodes = row.point, settings.get(NODES_KEY, 0)
+        if len(search.request.nodes) > 1:
+            point = next((p for p in search.fastest if p.settings[NODES_KEY] == nodes), None)
+            if not point:
+                return self._search(settings, position)
+        is_met = point and is_within_limits(point, self._clusters.limits)
+        if not is_met and self._find_other_batch(search.request.plan, nodes):
+            return self._search(settings, position)
+        is_oom = row.obstacle and row.obstacle.cause in {"memory", "near OOM"}
+        return point or replace(_OOM if is_oom else _INVALID)
+
+    def _advise(self, point: SweepPoint, _: str) -> Mapping[str, Any]:
+        row = next(self._rows.points[k] for k, each in self._grid.points.items() if each is point)
+        return row.obstacle.flags if row.obstacle else {}
+
+    def _predict(self, position: Position, changes: Mapping[str, Any]) -> SweepPoint:
+        """Return the best layout between two swept values.
+
+        A node count such as 11 may only have poor layouts. If that is why it misses the limits, it
+        is called invalid, so that the solver does not rule out the counts beyond it.
+        """
+        settings = {**self._grid.settings[position], **changes}
+        if not self._counts_nodes:
+            return self._search(settings, position)
+        span = position, sum(n < settings[NODES_KEY] for n in self._axis.numbers.values())
+        if self._num_searches[span] > MAX_EVALUATIONS - 3:  # two for a count, and one for `_adopt`
+            return _INVALID
+        point, line = self._search(settings, span), self._grid.get_line(self._axis, position)
+        if not (self._limits and (own := point.measures)) or self._is_half_spent(span):
+            return point
+        swept = [each.measures for each in line.values() if each.measures]
+        nearest = sorted(swept, key=lambda each: abs(log(each.devices / own.devices)))[:2]
+        loss = fmean(log(m.throughput / m.devices * own.devices / own.throughput) for m in nearest)
+        return _INVALID if -loss < (measure_slack(self._limits, point) or 0) < 0 else point
+
+    def _is_half_spent(self, span: object) -> bool:
+        """Whether the solver needs all remaining searches, so that no count is passed over."""
+        return self._num_searches[span] > MAX_EVALUATIONS / 2
+
+    def _search(self, settings: Mapping[str, Any], span: object) -> SweepPoint:
+        """Return the best layout, with another batch size if the plan's misses the limits."""
+        if not (search := self._run(settings, span)):
+            return _INVALID
+        point, plan = get_shown_layout(search), search.request.plan
+        if not search.ranked and (batch := self._find_other_batch(plan, plan.cluster.nodes)):
+            other = self._run({**settings, **batch}, span)
+            if other and (other.ranked or not point):
+                point, self._batches[(*settings.values(),)] = get_shown_layout(other), batch
+        is_uneven = self._counts_nodes and plan.batch.global_ % plan.cluster.num_devices
+        is_oom = is_short_of_memory(search) and (not is_uneven or self._is_half_spent(span))
+        return point or replace(_OOM if is_oom else _INVALID)
+
+    def _run(self, settings: Mapping[str, Any], span: object, **options: Any) -> Search | None:
+        search = self._prober.search(expand_variant(settings), **options)
+        # A search without any valid layout costs almost nothing.
+        self._num_searches[span] += bool(search and (search.num_priced or search.left_out))
+        if self._prober.options.budget and time.monotonic() > self._prober.deadline:
+            raise TimeoutError
+        return search
+
+    def _find_other_batch(self, plan: Plan, nodes: int) -> dict[str, int]:
+        """Return a batch size near the plan's that the largest possible DP size divides."""
+        batch, num_gpus = plan.batch.global_, nodes * plan.cluster.devices_per_node
+        sizes = (round(batch / dp_size) * dp_size for dp_size in divisors(num_gpus)[::-1])
+        size = next((n for n in sizes if abs(n / batch - 1) <= _MAX_BATCH_CHANGE), batch)
+        is_free = self._counts_nodes and self._clusters.limits and size != batch
+        is_swept = any(
+            BATCH_KEY in expand_variant(each.settings) for each in self._clusters.results
+        )
+        return {BATCH_KEY: size} if is_free and not is_swept else {}
+
+    def _adopt(self, finding: Finding) -> Finding:
+        """Search in full at a curve's thresholds, and add those layouts to the results."""
+        thresholds = {}
+        for threshold in finding.thresholds:
+            settings = {**self._grid.settings[finding.position], NODES_KEY: threshold.value}
+            batch = self._batches.get((*settings.values(),), {})
+            is_new = batch or threshold.value not in self._axis.numbers.values()
+            if is_new and (search := self._run(settings | batch, None, is_probe=False)):
+                self._clusters = _add_search(self._clusters, settings, search)
+            thresholds[threshold.is_minimum] = (
+                replace(threshold, changes=batch) if batch else threshold
+            )
+        return finding._replace(thresholds=(*thresholds.values(),))
+
+
+def _add_search(clusters: HardwareSearch, settings: dict[str, Any], new: Search) -> HardwareSearch:
+    """Add the search on a further node count as a row, or to the row that tried several counts."""
+    results, added = [*clusters.results], build_result(settings, new)
+    if NODES_KEY in results[0].settings:
+        others = (each for each in clusters.refined if each.settings != settings)
+        return replace(clusters, refined=(*others, added))
+    for index, row in enumerate(results):
+        if (old := row.search) and row.settings.items() <= settings.items() and new.ranked:
+            rivals = (*new.ranked[:NUM_ALTERNATIVES], *old.ranked[:NUM_ALTERNATIVES])
+            ranked = sorted(rivals, key=lambda p: cluster_sort_key(replace(added, point=p)))
+            merged = replace(old, ranked=(*ranked,), closest=None, nearest="")
+            if ranked[0] is new.ranked[0]:  # the checks of a search are about its winner
+                checks = {name: getattr(new, name) for name in ("risky", "fabric", "restrictions")}
+                merged = replace(merged, first_change=None, **checks)
+            results[index] = build_result(row.settings, merged)
+    return replace(clusters, results=(*results,))

@@ -1,0 +1,160 @@
+"""A search over a numeric key finds its thresholds, such as the fewest nodes for a deadline."""
+
+import json
+
+import pytest
+from click.testing import CliRunner
+
+from rehearsal import Plan, search, simulate
+from rehearsal.simulator.analyses.search import layout_search
+from rehearsal.simulator.cli.search import search as search_command
+
+DAY = 86400
+PLAN = Plan(
+    model={"name": "llama3.2-1b", "sequence_length": 16384},
+    batch={"global": 256},
+    training={"library": "ddp"},
+    cluster={"device": "h100", "gpus_per_node": 2},
+    run={"tokens": 1e11},
+)
+
+
+def get_best(plan, **changes):
+    """Return the metrics of the best layout after some changes; None if there is none."""
+    ranked = search(plan, overrides={k.rstrip("_"): v for k, v in changes.items()}).ranked
+    return ranked[0].measures if ranked else None
+
+
+def get_days(nodes, batch=256):
+    return get_best(PLAN, nodes=nodes, global_=batch).run.duration_s / DAY
+
+
+@pytest.fixture
+def probes(monkeypatch):
+    """The overrides of each further search."""
+    calls, original = [], layout_search.Prober.search
+
+    def record(self, changes, **options):
+        calls.append(changes)
+        return original(self, changes, **options)
+
+    monkeypatch.setattr(layout_search.Prober, "search", record)
+    return calls
+
+
+@pytest.mark.parametrize("objective", ["devices", "cost", "time"])
+@pytest.mark.parametrize("axis", [{"nodes": "8..16"}, {"over": {"nodes": "8..16"}}])
+def test_a_deadline_gets_the_fewest_nodes_and_a_batch_that_divides(objective, axis, probes):
+    result = search(PLAN, objective, within={"days": 1.01 * get_days(10, 260)}, **axis)
+    (threshold,) = result.thresholds
+    assert (threshold.kind, threshold.key, threshold.value) == ("limit", "cluster.nodes", 10)
+    assert threshold.changes == {"batch.global": 260}
+    assert len(probes) <= 7
+    assert "needs at least 10 nodes" in result.answer.splitlines()[0]
+    assert "batch.global = 260" in result.answer
+    expected = (16, 256) if objective == "time" else (10, 260)
+    assert (result.best.cluster.nodes, result.best.batch.global_) == expected
+    assert json.loads(json.dumps(result.to_json()))["thresholds"][0]["value"] == 10
+    if "over" in axis:
+        assert [row["cluster.nodes"] for row in result.rows] == [8, 16]
+        assert sum(row["is_best"] for row in result.rows) == 1
+
+
+@pytest.mark.parametrize("option", ["--nodes=8..16", "--over=nodes=8..16"])
+def test_the_written_plan_has_the_refined_count_and_its_batch(tmp_path, option):
+    source, target, days = tmp_path / "plan.toml", tmp_path / "best.toml", 1.01 * get_days(10, 260)
+    PLAN.save(source)
+    options = [option, "--for=devices", f"--within=days={days}", f"--write={target}"]
+    assert CliRunner().invoke(search_command, [str(source), *options]).exit_code == 0
+    written = Plan(target)
+    assert (written.cluster.nodes, written.batch.global_) == (10, 260)
+    assert simulate(written).duration_s <= days * DAY
+
+
+def test_the_batch_stays_if_it_divides_and_a_count_without_a_near_batch_is_passed_over():
+    days = 1.01 * get_days(12, 240)
+    result = search(PLAN.replace(global_=240), "devices", nodes=[8, 20], within={"days": days})
+    assert (result.thresholds[0].value, result.thresholds[0].changes) == (12, {})
+    # 18 to 28 GPUs have no multiple within 10 % of 32 samples.
+    days = 0.99 * get_days(8, 32)
+    result = search(PLAN.replace(global_=32), "devices", nodes=[8, 16], within={"days": days})
+    assert (result.best.cluster.nodes, result.best.batch.global_) == (15, 30)
+
+
+def test_a_deadline_and_a_budget_may_only_be_met_between_two_swept_counts():
+    plan = PLAN.replace(link="ethernet-25", nics_per_node=1)
+    fastest, dearest = (get_best(plan, nodes=n, global_=b).run for n, b in ((10, 260), (12, 264)))
+    within = {"days": 1.001 * fastest.duration_s / DAY, "cost": 1.001 * dearest.cost_usd}
+    result = search(plan, over={"nodes": [8, 16]}, within=within)
+    assert [(each.value, each.is_minimum) for each in result.thresholds] == [
+        (10, True),
+        (12, False),
+    ]
+    assert result.best.cluster.nodes == 12
+
+
+def test_a_throughput_needs_no_run_and_is_marked_in_the_plot():
+    plan = PLAN.replace({"run": None})
+    rate = 0.99 * get_best(plan, nodes=10, global_=260).tokens_per_s
+    over = {"device": ["h100", "a100", "b200"], "nodes": [4, 16]}
+    result = search(plan, "devices", over=over, within={"throughput": rate})
+    assert [each.value for each in result.thresholds if "h100" in each.at.values()] == [10]
+    assert "from 10" in result.text()
+    assert " nodes of B200" in result.answer
+    (axes,) = result.plot().axes
+    assert axes.get_ylabel() == "tokens/s"
+    assert any([*line.get_xdata()] == [10, 10] for line in axes.lines)
+    assert "The closest takes" in search(plan, within={"step": "1 ms"}).answer
+    assert "never ends" not in search(plan, within={"step": "1 ms"}).answer
+
+
+@pytest.mark.parametrize("error", [KeyboardInterrupt, TimeoutError])
+def test_the_rows_outlast_an_interrupted_refinement(monkeypatch, error):
+    def stop(*_, **__):
+        raise error
+
+    days = get_days(10, 260)
+    monkeypatch.setattr(layout_search.Prober, "search", stop)
+    result = search(PLAN, over={"nodes": [8, 16]}, within={"days": days})
+    assert (len(result.rows), result.thresholds, result.is_complete) == (2, (), False)
+    assert result.is_interrupted == (error is KeyboardInterrupt)
+
+
+@pytest.mark.slow
+def test_the_longest_context_has_a_layout_and_a_longer_one_has_none(probes):
+    plan = Plan(
+        model={"name": "llama3-8b"},
+        batch={"global": 8},
+        training={"library": "hf-fsdp"},
+        cluster={"device": "a100", "gpus_per_node": 8},
+    )
+    result = search(plan, over={"sequence_length": "65536..1048576"})
+    plain, fused = result.thresholds
+    assert (plain.changes, fused.changes) == ({}, {"model.kernels": "liger"})
+    assert 120_000 < plain.value < 131_072
+    assert fused.value > 400_000
+    assert sum("model.sequence_length" in changes for changes in probes) <= 24
+    for each in result.thresholds:
+        beyond = int(each.value * 1.02) // 512 * 512
+        assert get_best(plan.replace(each.changes), sequence_length=each.value)
+        assert not get_best(plan.replace(each.changes), sequence_length=beyond)
+
+
+@pytest.mark.slow
+def test_the_fewest_nodes_are_those_of_a_scan_although_some_counts_are_slow(probes):
+    batch, gpus = 64, 2
+    plan = PLAN.replace(model="llama3-8b", library="torchtitan", global_=batch)
+    plan = plan.replace(sequence_length=2048)
+    rates = {}
+    for nodes in range(8, 17):
+        # The nearest batch that the most data-parallel ranks divide, within 10 %.
+        dp_sizes = (n for n in range(nodes * gpus, 0, -1) if nodes * gpus % n == 0)
+        near = next(b for n in dp_sizes if abs((b := round(batch / n) * n) / batch - 1) <= 0.1)
+        bests = (get_best(plan, nodes=nodes, global_=size) for size in {batch, near})
+        rates[nodes] = max(best.tokens_per_s if best else 0 for best in bests)
+    assert [*rates.values()] != sorted(rates.values())
+    for rate in (0.999 * rate for rate in rates.values() if rates[8] < rate <= rates[16]):
+        probes.clear()
+        result = search(plan, "devices", nodes=[8, 16], within={"throughput": rate})
+        assert result.best.cluster.nodes == min(n for n in rates if rates[n] >= rate)
+        assert len(probes) <= 12
