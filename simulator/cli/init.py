@@ -36,7 +36,7 @@ def init(name: str | None, is_list: bool) -> None:
         raise click.UsageError(
             f"unknown example '{name}'; {suggestion}`simulate init --list` lists the examples"
         )
-    source, target = examples[stem], Path(examples[stem].name)
+    source, target = examples[stem], Path(stem + examples[stem].suffix)
     if target.exists() or target.is_symlink():
         raise click.UsageError(f"{target} already exists and was not overwritten")
     is_plan = source.suffix == ".toml"

@@ -4,6 +4,7 @@ from pathlib import Path
 
 PLANS_DIR = Path(__file__).resolve().parents[2] / "plans"
 _NOTEBOOKS_DIR = PLANS_DIR.with_name("notebooks")
+_REPLACED_NOTEBOOKS = {"budget-of-a-70b-model": "how-much-do-i-need"}  # released names stay
 
 
 def find_example_plans() -> dict[str, Path]:
@@ -13,4 +14,5 @@ def find_example_plans() -> dict[str, Path]:
 
 def find_notebooks() -> dict[str, Path]:
     """Return the file of each notebook by its name."""
-    return {path.stem: path for path in sorted(_NOTEBOOKS_DIR.glob("*.ipynb"))}
+    paths = {path.stem: path for path in sorted(_NOTEBOOKS_DIR.glob("*.ipynb"))}
+    return paths | {old: paths[new] for old, new in _REPLACED_NOTEBOOKS.items() if new in paths}

@@ -47,9 +47,10 @@ def find_threshold(
     num_planned, num_done = min(max_evaluations, num_bisections + _SPARE_EVALUATIONS), 0
     while values and num_done < max_evaluations and (width := abs(logs[1] - logs[0])) > _TOLERANCE:
         fraction = margins[0] / span if 0 < (span := margins[0] - margins[1]) < inf else 0.5
-        # A step of less than the tolerance would be wasted, and either part must remain solvable.
+        # Bisection must still be able to finish either part. If it cannot, only the guess can.
         reach = _TOLERANCE * 2 ** (num_planned - num_done - 1) / width
-        least = min(0.5, max(0.9 * _TOLERANCE / width, 1 - reach if reach > 1 / 3 else 0))
+        least = 1 - reach if reach >= 1 / 2 or num_planned < max_evaluations else 0
+        least = min(0.5, max(least, 0.9 * _TOLERANCE / width))  # a smaller step would be wasted
         guess = exp(logs[0] + min(max(fraction, least), 1 - least) * (logs[1] - logs[0]))
         value = min(values, key=lambda x: abs(x - guess))
         if (result := margin(value)) is None:

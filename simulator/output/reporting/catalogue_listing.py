@@ -298,7 +298,8 @@ def _notebook_rows() -> list[CatalogueRow]:
     rows = []
     for name, path in find_notebooks().items():
         heading = json.loads(path.read_bytes())["cells"][0]["source"][0]
-        rows.append({"name": name, "question": heading.strip("# \n"), "path": str(path)})
+        question = heading.strip("# \n") if name == path.stem else f"(now {path.stem})"
+        rows.append({"name": name, "question": question, "path": str(path)})
     return rows
 
 
