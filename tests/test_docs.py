@@ -170,7 +170,11 @@ def test_readme_examples_run_and_print_the_documented_output(work_dir, capsys):
     shutil.copytree(ROOT / "plans", work_dir / "plans")
     (work_dir / "docs").mkdir()
     run_page_examples((ROOT / "README.md").read_text("utf-8"), capsys)
-    assert {path.name for path in (work_dir / "docs").iterdir()} == {"breakdown.svg", "curves.svg"}
+    assert {path.name for path in (work_dir / "docs").iterdir()} == {
+        "breakdown.svg",
+        "curves.svg",
+        "threshold.svg",
+    }
 
 
 @pytest.mark.slow

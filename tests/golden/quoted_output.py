@@ -67,7 +67,7 @@ def run_fixed_command(arguments, _):
 
 # For each block of a page, a function from the text before the block to the quoted output.
 SOURCES = {
-    "README.md": [run_last_command],
+    "README.md": [run_last_command] * 2,
     "docs/tutorial.md": [run_last_command] * 4,
     "docs/report.md": [partial(run_fixed_command, README_PLAN), run_last_command],
     "docs/calibration.md": [run_last_command] * 2,

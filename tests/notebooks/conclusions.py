@@ -13,20 +13,16 @@ def check_conclusion(name, variables):
     check(*(variables[parameter] for parameter in signature(check).parameters))
 
 
-def check_budget_of_a_70b_model(clusters):
-    budget, deadline = 2e6, 60 * DAY
-    assert simulate(clusters.best).cost_usd <= budget
-
-    runs = {(row["cluster.device"], row["cluster.nodes"]): row for row in clusters.rows}
-    feasible = {
-        device
-        for (device, _), run in runs.items()
-        if run["cost_usd"] <= budget and run["duration_s"] <= deadline
-    }
-    assert feasible == {"h100", "b200"}
-    assert runs["b200", 64]["duration_s"] == min(run["duration_s"] for run in runs.values())
-    for device in feasible:
-        assert 0.8 < runs[device, 64]["cost_usd"] / runs[device, 32]["cost_usd"] < 1.2
+def check_how_much_do_i_need(nodes, tokens, rates, contexts):
+    best = simulate(nodes.best)
+    assert nodes.thresholds[0].value == best.plan.cluster.nodes == 7
+    assert best.duration_s <= 30 * DAY
+    assert 0.9e12 < tokens.thresholds[0].value < 1.1e12
+    assert 400e9 < 8 * rates.thresholds[0].value < 450e9
+    plain, fused = contexts.thresholds
+    assert 260_000 < plain.value < 290_000
+    assert fused.changes == {"model.fused_loss": True}
+    assert fused.value > 3 * plain.value
 
 
 def check_claims_of_the_first_talks(parameters, neurons, speedup, overhead):

@@ -58,17 +58,6 @@ assert infiniband["duration_s"] < ethernet["duration_s"]
 cost_ratio = 2.0 * ethernet["duration_s"] / (2.5 * infiniband["duration_s"])
 assert abs(ethernet["cost_usd"] / infiniband["cost_usd"] / cost_ratio - 1) < 1e-6
 """,
-    "contexts": """
-longest = max(row["model.sequence_length"] for row in contexts.rows)
-assert longest <= contexts.thresholds[0].value < 2 * longest
-assert f"It fits safely up to {contexts.thresholds[0].value:,} tokens" in contexts.answer
-assert simulate(contexts.results[lengths.index(longest)].search.best).fits == "yes"
-""",
-    "sites": """
-one, two = sites.rows
-assert one["cost_usd"] < two["cost_usd"] < 2 * one["cost_usd"]
-assert one["cross_site_bytes"] == 0 < two["cross_site_bytes"]
-""",
     "axes": """
 dp, pp, diloco = axes.rows
 assert diloco["step_time_s"] < min(dp["step_time_s"], pp["step_time_s"])
@@ -123,9 +112,7 @@ def test_first_cells_give_readable_results(outputs):
     assert re.search(r"searching clusters: +50%\|.*\| 1/2 .*gpu = h200", bars)
 
 
-@pytest.mark.parametrize(
-    "left_out", [(), ("clusters", "networks", "contexts")], ids=["all", "quick"]
-)
+@pytest.mark.parametrize("left_out", [(), ("clusters", "networks")], ids=["all", "quick"])
 @pytest.mark.ci_cases("quick")
 def test_recipes_answer_in_six_lines_each(tmp_path, left_out):
     page = (ROOT / "docs" / "questions.md").read_text("utf-8")
