@@ -89,7 +89,7 @@ def search(  # noqa: PLR0913 - public API
 ) -> Search | HardwareSearch:
     """Find the best parallel layouts for a plan's model, batch and cluster.
 
-    The model, global batch size, precision, optimizer and synchronization scheme do not change.
+    The model, precision, optimizer and scheme do not change, and the batch only for `within`.
     With `[rollout]`, the search also chooses `rollout.gpus` and `rollout.tensor`.
 
     Args:
@@ -105,7 +105,8 @@ def search(  # noqa: PLR0913 - public API
         margin: fraction of GPU memory to leave free. The best layout is never close to OOM,
             whatever the margin.
         within: limits such as `{"days": 30, "cost": 250000}`; also `energy`, `step` and
-            `throughput`. Node counts are then refined to those that just meet them.
+            `throughput`. The node counts that just meet them compete too, if necessary with a
+            global batch size within 10 % of the plan's.
         budget: wall-clock time after which the best layout so far is returned [s].
         any_library: also consider layouts that `training.library` cannot launch.
         overrides, energy, on, fresh: as for `scale`.
