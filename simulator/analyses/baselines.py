@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Sequence
+from collections.abc import Callable, Iterable, Sequence
 
 from rehearsal.simulator.analyses.one_node_baseline import predict_on_one_node
 from rehearsal.simulator.analyses.ratio_range import Range, error_range
@@ -13,17 +13,26 @@ from rehearsal.simulator.prediction.sweeping.points import (
 )
 from rehearsal.topologies.units import Ratio
 
+FindBaseline = Callable[[SweepPoint], SweepPoint | None]
+
 
 class Baselines:
     """Compares a point with its baseline in the same sweep; `Scaling` documents the choice.
+
+    Args:
+        one_node: Returns the baseline of the efficiency if all points have one size. None keeps
+            that of the speedup, as among the layouts of a search.
 
     Fields:
         uses_one_node: Whether efficiency is relative to one node, since all points have one size.
     """
 
-    def __init__(self, *sweeps: Sequence[SweepPoint], is_search: bool = False) -> None:
+    def __init__(
+        self, *sweeps: Sequence[SweepPoint], one_node: FindBaseline | None = predict_on_one_node
+    ) -> None:
         sizes = {point.devices for points in sweeps for point in points} - {None}
-        self.uses_one_node = len(sizes) == 1 and not is_search
+        self.uses_one_node = len(sizes) == 1 and one_node is not None
+        self._find_per_gpu = one_node if one_node and self.uses_one_node else self._find_baseline
         # By the id of a point and whether the ratio is an efficiency.
         self._ratios: dict[tuple[int, bool], tuple[SweepPoint, Ratio] | None] = {}
         self._ranges: dict[tuple[int, bool], Range] = {}
@@ -42,7 +51,7 @@ class Baselines:
         """Return a point's speedup or, `per_gpu`, its efficiency; None without a baseline."""
         if (key := (id(point), per_gpu)) not in self._ratios:
             self._ratios[key] = None
-            find = predict_on_one_node if per_gpu and self.uses_one_node else self._find_baseline
+            find = self._find_per_gpu if per_gpu else self._find_baseline
             if (own := point.measures) and (baseline := find(point)) and baseline.measures:
                 share = baseline.measures.devices / own.devices if per_gpu else 1
                 self._ratios[key] = baseline, share * own.throughput / baseline.measures.throughput

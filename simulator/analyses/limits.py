@@ -34,7 +34,7 @@ class LimitKind(NamedTuple):
     Fields:
         quantity: Its name for `--show`.
         unit: The SI unit of its value.
-        phrase: How a sentence names it, given the formatted value and the unit of the throughput.
+        phrase: How a sentence names it, given the formatted value.
     """
 
     quantity: str
@@ -48,7 +48,7 @@ LIMIT_KINDS = {
     "money": LimitKind("cost", "1", "250000", "a budget of {}"),
     "energy": LimitKind("energy", "J", "500 MWh", "an energy budget of {}"),
     "step": LimitKind("step_time", "s", "2 or '500 ms'", "a step time of {}"),
-    "throughput": LimitKind("throughput", "1", "1e6, in tokens/s", "a throughput of {} {}"),
+    "throughput": LimitKind("throughput", "1", "1e6, in tokens/s", "a throughput of {}"),
     "efficiency": LimitKind("efficiency", "1", "90%, up to 100%", "{} efficiency"),
 }
 

@@ -9,7 +9,7 @@ from operator import attrgetter, itemgetter
 from textwrap import fill
 from typing import Any
 
-from rehearsal.simulator.analyses.baselines import Baselines
+from rehearsal.simulator.analyses.baselines import Baselines, FindBaseline
 from rehearsal.simulator.analyses.ratio_range import RANGE_HEADING, Range
 from rehearsal.simulator.output.reporting.key_words import label_value, name_key
 from rehearsal.simulator.output.reporting.labels import RETRY_WARNING
@@ -195,14 +195,16 @@ def _list_range_columns(
     ]
 
 
-def list_step_columns(*peers: Sequence[SweepPoint], is_search: bool = False) -> list[PointColumn]:
+def list_step_columns(
+    *peers: Sequence[SweepPoint], one_node: FindBaseline | None = None
+) -> list[PointColumn]:
     """Return the columns of a step's time, throughput and memory.
 
     Args:
         peers: The points of each sweep, among which the baselines of the speedup are chosen.
-        is_search: Whether the points are layouts, whose efficiency is relative to the best one.
+        one_node: As for `Baselines`.
     """
-    baselines = Baselines(*peers, is_search=is_search)
+    baselines = Baselines(*peers, one_node=one_node)
     has_one_size = len({point.devices for points in peers for point in points} - {None}) == 1
     return [
         STEP_TIME,
@@ -247,7 +249,7 @@ def list_step_columns(*peers: Sequence[SweepPoint], is_search: bool = False) -> 
 
 
 def list_outcome_columns(
-    peers: Sequence[SweepPoint], *, is_search: bool = True
+    peers: Sequence[SweepPoint], *, one_node: FindBaseline | None = None
 ) -> list[PointColumn]:
     """Return the columns that follow a point's settings: its size, status and step."""
     return [
@@ -255,7 +257,7 @@ def list_outcome_columns(
         DP_SIZE,
         GLOBAL_BATCH,
         Column("status", None, attrgetter("status")),
-        *list_step_columns(peers, is_search=is_search),
+        *list_step_columns(peers, one_node=one_node),
         Column("reason", None, attrgetter("reason")),
     ]
 

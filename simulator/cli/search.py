@@ -127,15 +127,20 @@ def search(  # noqa: PLR0913, PLR0917 - one parameter per option
     from rehearsal.simulator.analyses.search import search as run_search
     from rehearsal.simulator.analyses.search.search_input import SearchInput
     from rehearsal.simulator.planning.plan import Plan
-    from rehearsal.simulator.planning.text.overrides import parse_override
+    from rehearsal.simulator.planning.text.overrides import parse_override, to_overrides
     from rehearsal.simulator.planning.text.parser import load_toml
+    from rehearsal.simulator.planning.text.swept_values import load_swept_plan
     from rehearsal.simulator.prediction.sweeping.point_ranges import reading_at_once
 
     overrides = [parse_override(change) for change in changes]
     text, content = load_toml(plan)
     if content.keys() & set(Plan.kind.forbidden_tables):
         load_training_plan(plan, changes, "search")  # refuses other kinds of plan
-    search_input = SearchInput.from_text(text, content, plan, overrides, keep)
+    search_input = load_swept_plan(
+        lambda each: SearchInput.from_text(text, content, plan, to_overrides(each), keep),
+        changes,
+        sweep_values,
+    )
     options: dict[str, Any] = {"nodes": nodes, "keep": keep, "margin": margin}
     options |= {"on": on, "fresh": fresh, "within": within}
     options |= {"budget": budget, "any_library": any_library}

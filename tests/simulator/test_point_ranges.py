@@ -134,7 +134,8 @@ def test_a_range_of_changed_files_is_not_cached_for_the_old_ones(work, tmp_path)
 def test_points_that_differ_in_an_ignored_key_share_a_prediction(work):
     sweep = scale(build_plan(), {"scheme": ["all-reduce"], "period": [2, 4, 8]})
     assert [row["synchronization.period"] for row in sweep.rows] == [2, 4, 8]
-    assert work == {"point": 1, HOST: 1, INTERVAL: 1, FABRIC: 1}
+    # The second is the efficiency's baseline on one node.
+    assert work == {"point": 2, HOST: 2, INTERVAL: 1, FABRIC: 2}
 
 
 @pytest.mark.slow

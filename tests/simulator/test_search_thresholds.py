@@ -1,6 +1,7 @@
 """A search over a numeric key finds its thresholds, such as the fewest nodes for a deadline."""
 
 import json
+import pickle
 
 import pytest
 from click.testing import CliRunner
@@ -158,3 +159,11 @@ def test_the_fewest_nodes_are_those_of_a_scan_although_some_counts_are_slow(prob
         result = search(plan, "devices", nodes=[8, 16], within={"throughput": rate})
         assert result.best.cluster.nodes == min(n for n in rates if rates[n] >= rate)
         assert len(probes) <= 12
+
+
+def test_search_over_a_numeric_key_can_be_pickled():
+    plan = Plan(model="gpt2", batch={"global": 32}, library="ddp", device="a100", tokens=1e9)
+    result = search(plan, over={"run.tokens": "1e9,1e11"}, within={"days": 1})
+    copy = pickle.loads(pickle.dumps(result))
+    assert copy.thresholds[0].value == result.thresholds[0].value
+    assert copy.answer == result.answer

@@ -93,8 +93,7 @@ def _describe_best(grid: SweepGrid, quantity: Quantity, best: Position) -> list[
     ties = _find_ties(grid, quantity, best, axes)
     names = merge_phrases((axis.keys, _name_values(axis, ties[axis.index])) for axis in axes)
     subject = f"At {grid.describe(best, [size])}, the" if size else "The"
-    value = quantity.column.format(quantity.get(point))
-    value += f" {quantity.label}" * (quantity.label != quantity.name)
+    value = quantity.name_figure(quantity.get(point))
     comparison, has_range = _describe_rival(grid, quantity, best, axes)
     if not has_range and (interval := quantity.get_interval(point)):
         value += format_uncertainty(*map(quantity.column.format, interval))

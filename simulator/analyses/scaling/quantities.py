@@ -46,6 +46,10 @@ class Quantity(NamedTuple):
         """The name for a title or an axis. The cells of a throughput need its unit there."""
         return str(self.column.heading) if self.name == "throughput" else self.name
 
+    def name_figure(self, value: float | None) -> str:
+        """Format a value for a sentence, with the unit that a cell leaves to its heading."""
+        return self.column.format(value) + f" {self.label}" * (self.label != self.name)
+
     def get(self, point: Any) -> float | None:
         """Return the value of a point that can run."""
         return self.column.get(point) if point is not None and point.is_feasible else None

@@ -8,6 +8,7 @@ from typing import TYPE_CHECKING, Any
 from typing_extensions import override
 
 from rehearsal.simulator.analyses.baselines import Baselines, find_reference
+from rehearsal.simulator.analyses.one_node_baseline import predict_on_one_node
 from rehearsal.simulator.analyses.point_columns import (
     BREAKDOWN,
     PointColumn,
@@ -120,10 +121,10 @@ class Scaling(ScalingData, Reported):
         has_run = self.plan.run is not None or any(
             key.startswith("run") for key in self.changed_keys
         )
-        columns = [
-            *list_outcome_columns(self.points, is_search=False),
-            *list_verdict_columns(has_run=has_run),
-        ]
+        # A partial table is saved after Ctrl-C, so it waits for no further prediction.
+        one_node = (lambda _: None) if self.is_interrupted else predict_on_one_node
+        columns = list_outcome_columns(self.points, one_node=one_node)
+        columns += list_verdict_columns(has_run=has_run)
         if has_exchange := any(point.measures and point.measures.exchange for point in self.points):
             ties = self._find_ties()
             tie: PointColumn = Column("tie", None, lambda point: ties.get(id(point), ""))

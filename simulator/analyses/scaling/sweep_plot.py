@@ -196,7 +196,7 @@ def _mark_thresholds(
     legend = {}
     own = (each for each in findings if axis.move(each.position, "") == axis.move(position, ""))
     for threshold in list_thresholds(own):
-        style = {"linestyle": "-." if threshold.changes else ":", "linewidth": 1.5}
+        style: dict[str, Any] = {"linestyle": "-." if threshold.changes else ":", "linewidth": 1.5}
         line = axes.axvline(threshold.value, color=colour, **style)
         if len(list_thresholds(findings)) > MAX_NAMED_CURVES:
             legend["threshold"] = Line2D([], [], color=MUTED_COLOUR, **style)

@@ -20,11 +20,10 @@ from rehearsal.simulator.analyses.point_columns import (
 )
 from rehearsal.simulator.analyses.ratio_range import format_uncertainty
 from rehearsal.simulator.analyses.scaling.sweep_axes import merge_phrases
-from rehearsal.simulator.analyses.scaling.sweep_view import SweepView
 from rehearsal.simulator.analyses.scaling.thresholds.record import list_thresholds
 from rehearsal.simulator.analyses.search.layout_columns import PEAK_MEMORY, STEP_TIME
 from rehearsal.simulator.analyses.search.request import SearchRequest
-from rehearsal.simulator.analyses.search.search_data import SearchData
+from rehearsal.simulator.analyses.search.search_data import Curves, SearchData
 from rehearsal.simulator.output.reporting.key_words import name_value
 from rehearsal.simulator.output.reporting.table_formatting import format_rate, format_seconds
 from rehearsal.simulator.planning.tables.key_aliases import shortest_name
@@ -109,7 +108,7 @@ def describe_winner(name: str, point: SweepPoint, goal: Goal, scope: str) -> str
     return f"{subject}, at {join_names(figures, 'and')}."
 
 
-def describe_thresholds(curves: SweepView | None, *, has_winner: bool) -> str:
+def describe_thresholds(curves: Curves | None, *, has_winner: bool) -> str:
     """State the first thresholds of a search, or that nothing meets its limits; else nothing."""
     if not (curves and any(point.is_feasible for point in curves.grid.points.values())):
         return ""
@@ -118,7 +117,7 @@ def describe_thresholds(curves: SweepView | None, *, has_winner: bool) -> str:
     is_news = kinds - ({"knee"} if curves.grid.axes[1:] else set()) or (
         curves.limits and not has_winner
     )
-    return curves.conclude()[0].replace("It fits", "It fits safely") if is_news else ""
+    return curves.build_view().conclude()[0].replace("It fits", "It fits safely") if is_news else ""
 
 
 def name_settings(settings: Mapping[str, Any]) -> str:

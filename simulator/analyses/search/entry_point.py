@@ -5,6 +5,7 @@ from __future__ import annotations
 import time
 from collections.abc import Mapping, Sequence
 from dataclasses import replace
+from functools import partial
 from typing import TypedDict, Unpack, overload
 
 from rehearsal.simulator.analyses.scaling.named_variants import Variants, add_variants
@@ -26,7 +27,7 @@ from rehearsal.simulator.planning.plan_source import PlanSource
 from rehearsal.simulator.planning.tables.short_keys import expand_key
 from rehearsal.simulator.planning.text.builtin_types import to_builtin_types
 from rehearsal.simulator.planning.text.overrides import Overrides
-from rehearsal.simulator.planning.text.swept_values import parse_swept_values
+from rehearsal.simulator.planning.text.swept_values import load_swept_plan, parse_swept_values
 from rehearsal.simulator.prediction.sweeping.point_ranges import NOISE, complete_ranges, with_ranges
 from rehearsal.topologies.units import Ratio, Seconds
 
@@ -119,7 +120,9 @@ def search(  # noqa: PLR0913 - public API
     """
     nodes, keep, margin, within, budget = to_builtin_types((nodes, keep, margin, within, budget))
     keep = [expand_key(key) for key in ([keep] if isinstance(keep, str) else keep)]
-    search_input = SearchInput.from_source(plan, overrides, keep)
+    search_input = load_swept_plan(
+        partial(SearchInput.from_source, plan, keep=keep), overrides, over
+    )
     counts = parse_swept_values({"nodes": nodes})["nodes"]
     if isinstance(counts, Sequence):
         check_sweep_size({"nodes": counts})

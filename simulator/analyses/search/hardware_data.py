@@ -7,10 +7,9 @@ from dataclasses import dataclass, replace
 from typing import Any
 
 from rehearsal.simulator.analyses.ratio_range import is_too_close
-from rehearsal.simulator.analyses.scaling.sweep_view import SweepView
 from rehearsal.simulator.analyses.scaling.thresholds.record import Threshold, list_thresholds
 from rehearsal.simulator.analyses.search.layout_evaluation import objective_sort_key
-from rehearsal.simulator.analyses.search.search_data import Obstacle, is_pareto_optimal
+from rehearsal.simulator.analyses.search.search_data import Curves, Obstacle, is_pareto_optimal
 from rehearsal.simulator.analyses.search.search_result import Search
 from rehearsal.simulator.prediction.sweeping.points import PointMetrics, SweepPoint, get_run
 
@@ -57,7 +56,7 @@ class HardwareSearchData:
     shows_energy: bool = False
     notes: tuple[str, ...] = ()
     refined: tuple[HardwareResult, ...] = ()
-    curves: SweepView | None = None
+    curves: Curves | None = None
 
     @property
     def thresholds(self) -> tuple[Threshold, ...]:

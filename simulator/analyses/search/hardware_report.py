@@ -18,7 +18,6 @@ from rehearsal.simulator.analyses.point_columns import (
     list_setting_columns,
 )
 from rehearsal.simulator.analyses.scaling.differing_defaults import list_step_defaults
-from rehearsal.simulator.analyses.scaling.sweep_view import SweepView
 from rehearsal.simulator.analyses.scaling.thresholds.wording import list_threshold_columns
 from rehearsal.simulator.analyses.search.conclusion import (
     WRITE_HINT,
@@ -47,7 +46,7 @@ from rehearsal.simulator.analyses.search.restriction_report import (
     build_restriction_row,
     describe_gain,
 )
-from rehearsal.simulator.analyses.search.search_data import get_shown_layout
+from rehearsal.simulator.analyses.search.search_data import Curves, get_shown_layout
 from rehearsal.simulator.analyses.search.search_result import Search
 from rehearsal.simulator.output.reporting.calibration_notes import list_outdated_fit_notes
 from rehearsal.simulator.output.reporting.guess_notes import describe_guesses, list_guess_hints
@@ -132,9 +131,7 @@ def _list_network_defaults(search: HardwareSearchData) -> list[PointColumn]:
     return [replace(column, priority=None) for column in columns]
 
 
-def _build_threshold_table(
-    curves: SweepView | None, settings: Sequence[Mapping[str, Any]]
-) -> Table:
+def _build_threshold_table(curves: Curves | None, settings: Sequence[Mapping[str, Any]]) -> Table:
     """Give each row the threshold of its curve, if there are too many for the conclusion."""
     if not (curves and (axis := curves.grid.numeric_axis)):
         return Table([])
@@ -167,6 +164,9 @@ def _conclude(search: HardwareSearchData, goal: Goal | None) -> list[str]:
         if any(result.point for result in search.results):
             return [found or "No row is within the limits."]
         return ["No row has a layout as it is."]
+    axes = search.curves.grid.axes if search.curves else ()
+    if found and len(axes) == 1 and not axes[0].is_size:
+        return [found]  # the winner is only an end of the range
     winner, *others = search.ranked
     name = name_settings({k: v for k, v in winner.settings.items() if _matters(search, k)})
     scope = " within the limits" if search.limits else ""

@@ -2,13 +2,20 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Mapping
+from collections.abc import Iterable, Mapping, Sequence
 from dataclasses import dataclass
 from operator import le
 from typing import Any, NamedTuple
 
+from rehearsal.simulator.analyses.scaling.quantities import list_quantities
+from rehearsal.simulator.analyses.scaling.sweep_axes import SweepGrid
 from rehearsal.simulator.analyses.scaling.sweep_view import SweepView
-from rehearsal.simulator.analyses.scaling.thresholds.record import Threshold, list_thresholds
+from rehearsal.simulator.analyses.scaling.thresholds.conditions import list_limits
+from rehearsal.simulator.analyses.scaling.thresholds.record import (
+    Finding,
+    Threshold,
+    list_thresholds,
+)
 from rehearsal.simulator.analyses.search.fabric_check import FabricCheck
 from rehearsal.simulator.analyses.search.layout_optimizer import NUM_ALTERNATIVES
 from rehearsal.simulator.analyses.search.parallel_layout import (
@@ -27,6 +34,28 @@ from rehearsal.simulator.planning.libraries.registry import find_backend
 from rehearsal.simulator.prediction.option_changes import list_option_changes
 from rehearsal.simulator.prediction.sweeping.points import SweepPoint
 from rehearsal.topologies.units import format_memory, format_quantity
+
+
+class Curves(NamedTuple):
+    """The best layouts along a numeric key, as plain data that can be pickled.
+
+    Fields:
+        show: The name of the plotted quantity.
+    """
+
+    subject: str
+    grid: SweepGrid
+    show: str
+    has_tokens: bool
+    remarks: Sequence[str]
+    limits: Mapping[str, float]
+    findings: Sequence[Finding] = ()
+
+    def build_view(self) -> SweepView:
+        """Return the curves as a sweep shows them."""
+        quantities = list_quantities([], has_tokens=self.has_tokens)
+        quantity, limits = quantities[self.show], list_limits(self.limits, quantities)
+        return SweepView(self.subject, self.grid, quantity, self.remarks, limits, self.findings)
 
 
 class Obstacle(NamedTuple):
@@ -74,7 +103,7 @@ class SearchData:
     shows_energy: bool = False
     obstacle: Obstacle | None = None
     fastest: tuple[SweepPoint, ...] = ()
-    curves: SweepView | None = None
+    curves: Curves | None = None
 
     @property
     def thresholds(self) -> tuple[Threshold, ...]:

@@ -15,12 +15,11 @@ from rehearsal.simulator.analyses.plot_elements import (
 )
 from rehearsal.simulator.analyses.point_columns import COST, DURATION, PointColumn
 from rehearsal.simulator.analyses.scaling.quantities import list_quantities
-from rehearsal.simulator.analyses.scaling.sweep_view import SweepView
 from rehearsal.simulator.analyses.search.layout_columns import PEAK_MEMORY
 from rehearsal.simulator.analyses.search.layout_formatting import name_layout
 from rehearsal.simulator.analyses.search.parallel_layout import Layout
 from rehearsal.simulator.analyses.search.report import format_title, label_row, list_shown_layouts
-from rehearsal.simulator.analyses.search.search_data import SearchData
+from rehearsal.simulator.analyses.search.search_data import Curves, SearchData
 from rehearsal.simulator.output.plot.style import (
     ALERT_COLOUR,
     LINE_COLOURS,
@@ -47,12 +46,12 @@ def draw_search(search: SearchData) -> Figure:
     return draw_curves(search.curves) or draw_rows(title, points, labels)
 
 
-def draw_curves(view: SweepView | None) -> Figure | None:
+def draw_curves(curves: Curves | None) -> Figure | None:
     """Plot a search over a numeric key, next to its cost; None without such a key or a layout."""
-    points, cost = view.grid.points.values() if view else (), list_quantities([])["cost"]
-    if not (view and any(point.is_feasible for point in points)):
+    points, cost = curves.grid.points.values() if curves else (), list_quantities([])["cost"]
+    if not (curves and any(point.is_feasible for point in points)):
         return None
-    return view.draw([cost] * (view.quantity.name != "cost" and any(map(cost.get, points))))
+    return curves.build_view().draw([cost] * (curves.show != "cost" and any(map(cost.get, points))))
 
 
 def draw_rows(

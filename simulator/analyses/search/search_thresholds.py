@@ -12,15 +12,13 @@ from typing import Any
 
 from rehearsal.simulator.analyses.limits import LIMIT_KINDS, is_within_limits
 from rehearsal.simulator.analyses.scaling.named_variants import expand_variant
-from rehearsal.simulator.analyses.scaling.quantities import list_quantities
 from rehearsal.simulator.analyses.scaling.sweep_axes import (
     Position,
     SweepAxis,
     SweepGrid,
     build_grid,
 )
-from rehearsal.simulator.analyses.scaling.sweep_view import SweepView
-from rehearsal.simulator.analyses.scaling.thresholds.conditions import list_limits, measure_slack
+from rehearsal.simulator.analyses.scaling.thresholds.conditions import measure_slack
 from rehearsal.simulator.analyses.scaling.thresholds.finder import find_thresholds
 from rehearsal.simulator.analyses.scaling.thresholds.record import Finding
 from rehearsal.simulator.analyses.search.conclusion import select_goal
@@ -31,7 +29,11 @@ from rehearsal.simulator.analyses.search.layout_optimizer import NUM_ALTERNATIVE
 from rehearsal.simulator.analyses.search.layout_search import Prober
 from rehearsal.simulator.analyses.search.parallel_layout import BATCH_KEY, NODES_KEY
 from rehearsal.simulator.analyses.search.request import SearchRequest
-from rehearsal.simulator.analyses.search.search_data import get_shown_layout, is_short_of_memory
+from rehearsal.simulator.analyses.search.search_data import (
+    Curves,
+    get_shown_layout,
+    is_short_of_memory,
+)
 from rehearsal.simulator.analyses.search.search_result import Search
 from rehearsal.simulator.analyses.search.space import divisors
 from rehearsal.simulator.planning.plan import Plan
@@ -84,12 +86,20 @@ class _Refiner:
     def refine(self, request: SearchRequest) -> HardwareSearch:
         """Find the thresholds, and let the node counts at the limits compete."""
         grid, names = self._grid, [*self._clusters.limits, request.objective]
-        quantities = list_quantities([], has_tokens=bool(request.resolved.built_model.shape))
-        self._limits = limits = list_limits(self._clusters.limits, quantities)
         is_rate = "/s" in select_goal(request, [*grid.points.values()]).unit
         name = next((x for x in names if x in LIMIT_KINDS), "throughput" if is_rate else "step")
-        quantity = quantities[LIMIT_KINDS[name].quantity]
-        findings = find_thresholds(grid, quantity, limits, self._predict, self._advise)
+        model = request.resolved.built_model
+        curves = Curves(
+            subject="" if "model.name" in request.changes else model.name,
+            grid=grid,
+            show=LIMIT_KINDS[name].quantity,
+            has_tokens=bool(model.shape),
+            remarks=["best layouts" if self._clusters.is_complete else "incomplete search"],
+            limits=self._clusters.limits,
+        )
+        view = curves.build_view()
+        self._limits = limits = view.limits
+        findings = find_thresholds(grid, view.quantity, limits, self._predict, self._advise)
         if limits and self._counts_nodes:
             findings = (*map(self._adopt, findings),)
         # As in the table, a row that only needs an option has the figures with that option.
@@ -99,10 +109,7 @@ class _Refiner:
             if r.remedied and not grid.points[k].measures
         }
         grid = replace(grid, points={**grid.points, **remedied})
-        subject = "" if "model.name" in request.changes else request.resolved.built_model.name
-        remarks = ["best layouts" if self._clusters.is_complete else "incomplete search"]
-        view = SweepView(subject, grid, quantity, remarks, limits, findings)
-        return replace(self._clusters, curves=view)
+        return replace(self._clusters, curves=curves._replace(grid=grid, findings=findings))
 
     def _get_swept(self, position: Position) -> SweepPoint:
         """Return the fastest layout at a swept value; it may need another batch size."""

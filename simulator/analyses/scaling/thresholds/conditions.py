@@ -33,8 +33,8 @@ def list_limits(limits: Mapping[str, float], quantities: Mapping[str, Quantity])
     joined = []
     for name, value in limits.items():
         quantity = quantities[(kind := LIMIT_KINDS[name]).quantity]
-        text = f"{100 * value:g} %" if name == "efficiency" else quantity.column.format(value)
-        joined.append(Limit(quantity, value, kind.phrase.format(text, quantity.label)))
+        text = f"{100 * value:g} %" if name == "efficiency" else quantity.name_figure(value)
+        joined.append(Limit(quantity, value, kind.phrase.format(text)))
     return joined
 
 

@@ -16,6 +16,7 @@ from rehearsal.simulator.analyses.scaling.thresholds.record import (
     Finding,
     Threshold,
 )
+from rehearsal.simulator.output.reporting.key_words import name_value
 from rehearsal.simulator.output.table import DASH, Column
 from rehearsal.simulator.planning.text.suggestions import join_names
 from rehearsal.simulator.prediction.assumptions.record import format_settings
@@ -71,11 +72,7 @@ def describe_findings(
             clauses = [f"{clause} with {name}" for clause, name in zip(clauses, names, strict=True)]
             for verb in filter(clauses[0].startswith, _WORDS[kind][1:3]):
                 clauses[1:] = [clause.removeprefix(verb).lstrip() for clause in clauses[1:]]
-        subjects = {
-            "limit": _name_limits(limits),
-            "memory": "it",
-            "knee": "doubling",
-        }
+        subjects = {"limit": _name_limits(limits), "memory": "it", "knee": "doubling"}
         sentence = f"{subjects[kind]} {', and '.join(dict.fromkeys(clauses))}."
         if kind == "knee":
             gain = f": it then adds under {100 * (MIN_NETWORK_GAIN - 1):.0f} % of throughput."
@@ -113,14 +110,13 @@ def _describe_curve(axis: SweepAxis, finding: Finding) -> str:
         return text.format(span=axis.name_value(f"{first} to {last}"), **names)
     text = ""
     for each in finding.thresholds:
-        value, changes = axis.name_value(each.setting), format_settings(each.changes)
+        value = axis.name_value(each.setting)
         if text and not each.is_minimum and finding.holds:  # the same end, with a remedy
-            text += f", or {value} with {changes}"
+            text += f", or {value} with {format_settings(each.changes)}"
         else:
             text += " and " * bool(text) + (words.minimum if each.is_minimum else words.maximum)
-            text += f" {value}{format_range(axis, finding, each)}" + f" with {changes}" * bool(
-                changes
-            )
+            text += f" {value}{format_range(axis, finding, each)}"
+            text += "".join(f" at {name_value(*change)}" for change in each.changes.items())
     if finding.remedy:
         text += f", or at least {axis.phrases[last]} with {format_settings(finding.remedy)}"
     return text
@@ -183,7 +179,7 @@ def _describe_closest(grid: SweepGrid, limits: Sequence[Limit]) -> str:
     closest = max(slacks, key=slacks.__getitem__)
     if slacks[closest] == -inf:
         return "No point runs and has the figures for it."
-    cells = [limit.quantity.column.format_cell(grid.points[closest]) for limit in limits]
+    cells = [quantity.name_figure(quantity.get(grid.points[closest])) for quantity, *_ in limits]
     return (
         f"The closest is {join_names(cells, 'and')}, with {grid.describe(closest) or 'this plan'}."
     )
