@@ -36,6 +36,7 @@ from rehearsal.simulator.analyses.scaling.thresholds.record import (
     Finding,
     list_thresholds,
 )
+from rehearsal.simulator.analyses.scaling.thresholds.wording import label_threshold
 from rehearsal.simulator.output.plot.style import (
     ALERT_COLOUR,
     LINE_COLOURS,
@@ -43,7 +44,6 @@ from rehearsal.simulator.output.plot.style import (
     contrasting_text_colour,
     set_figure_title,
 )
-from rehearsal.simulator.output.reporting.key_words import name_value
 from rehearsal.simulator.output.table import DASH
 from rehearsal.simulator.prediction.sweeping.points import SweepPoint
 from rehearsal.topologies.units import convert_to_unit
@@ -201,8 +201,7 @@ def _mark_thresholds(
         if len(list_thresholds(findings)) > MAX_NAMED_CURVES:
             legend["threshold"] = Line2D([], [], color=MUTED_COLOUR, **style)
         else:
-            changes = (name_value(*change) for change in threshold.changes.items())
-            legend[", ".join([axis.name_value(threshold.setting), *changes])] = line
+            legend[label_threshold(axis, threshold)] = line
     return legend
 
 

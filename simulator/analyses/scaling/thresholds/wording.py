@@ -122,6 +122,16 @@ def _describe_curve(axis: SweepAxis, finding: Finding) -> str:
     return text
 
 
+def label_threshold(axis: SweepAxis, threshold: Threshold) -> str:
+    """Name a threshold in a legend, such as `fits up to 8,192 tokens, fused loss on`."""
+    words = _WORDS[threshold.kind]
+    verb = "best " * (threshold.kind == "crossing") + (
+        words.minimum if threshold.is_minimum else words.maximum
+    )
+    changes = (name_value(*change) for change in threshold.changes.items())
+    return ", ".join([f"{verb} {axis.name_value(threshold.setting)}", *changes])
+
+
 def format_range(axis: SweepAxis, finding: Finding, threshold: Threshold) -> str:
     """Return what follows a threshold in a sentence; an open end names the end of the sweep."""
     if not finding.has_range:
