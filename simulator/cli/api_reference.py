@@ -61,15 +61,18 @@ def api_reference() -> str:
     links = [f"[`{member.__name__}`](#{member.__name__.lower()})" for member in public_members]
     returned = ", ".join(f"`{cls.__name__}`" for cls in returned_classes)
     markdown_blocks = [_INTRODUCTION.strip().format(returned=returned), ", ".join(links)]
+    first_owners: dict[tuple[str, ...], str] = {}
     for member in public_members:
         markdown_blocks.append(f"## {member.__name__}")
-        markdown_blocks += (
-            _iter_class_blocks(member) if inspect.isclass(member) else _iter_function_blocks(member)
-        )
+        if inspect.isclass(member):
+            markdown_blocks += _iter_class_blocks(member, first_owners)
+        else:
+            markdown_blocks += _iter_function_blocks(member)
     return "\n\n".join(markdown_blocks) + "\n"
 
 
-def _iter_class_blocks(cls: type) -> Iterator[str]:
+def _iter_class_blocks(cls: type, first_owners: dict[tuple[str, ...], str]) -> Iterator[str]:
+    """Describe a class. A method that an earlier class has too only links to that."""
     yield from _iter_docstring_blocks(cls)
     if cls is rehearsal.Plan:
         yield "### Plan()"
@@ -88,7 +91,10 @@ def _iter_class_blocks(cls: type) -> Iterator[str]:
             yield from _iter_docstring_blocks(member)
         elif inspect.isfunction(member) or isinstance(member, classmethod):
             yield f"### {cls.__name__}.{name}()"
-            yield from _iter_function_blocks(getattr(cls, name))
+            blocks = (*_iter_function_blocks(getattr(cls, name)),)
+            owner = first_owners.setdefault(blocks, cls.__name__)
+            link = f"As in [`{owner}`](#{owner.lower()}{name})."
+            yield from blocks if owner == cls.__name__ else [link]
 
 
 def _iter_function_blocks(function: Any) -> Iterator[str]:

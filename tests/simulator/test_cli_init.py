@@ -66,6 +66,12 @@ def test_init_does_not_overwrite_referenced_files(simulate, work_dir):
     assert schema.read_text() == "{}"
 
 
+def test_init_writes_a_replaced_notebook_under_its_released_name(simulate, work_dir):
+    assert simulate("init", "budget-of-a-70b-model")[0] == 0
+    written = (work_dir / "budget-of-a-70b-model.ipynb").read_bytes()
+    assert written == (NOTEBOOKS_DIR / "how-much-do-i-need.ipynb").read_bytes()
+
+
 def test_init_list_prints_the_plans_and_then_the_notebooks(simulate):
     code, out, _ = simulate("init", "--list")
     assert code == 0
@@ -73,6 +79,7 @@ def test_init_list_prints_the_plans_and_then_the_notebooks(simulate):
         dict(re.findall(r"^(\S+) +(.+)", table, re.MULTILINE)) for table in out.split("\n\n")
     )
     assert (plans.pop("name"), notebooks.pop("name")) == ("title", "question")
+    assert notebooks.pop("budget-of-a-70b-model") == "(now how-much-do-i-need)"
     assert (sorted(plans), sorted(notebooks)) == (EXAMPLE_NAMES, NOTEBOOK_NAMES)
     assert not plans.keys() & notebooks.keys()
 

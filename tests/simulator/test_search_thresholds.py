@@ -52,7 +52,7 @@ def test_a_deadline_gets_the_fewest_nodes_and_a_batch_that_divides(objective, ax
     assert threshold.changes == {"batch.global": 260}
     assert len(probes) <= 7
     assert "needs at least 10 nodes" in result.answer.splitlines()[0]
-    assert "batch.global = 260" in result.answer
+    assert "a global batch of 260" in result.answer
     expected = (16, 256) if objective == "time" else (10, 260)
     assert (result.best.cluster.nodes, result.best.batch.global_) == expected
     assert json.loads(json.dumps(result.to_json()))["thresholds"][0]["value"] == 10

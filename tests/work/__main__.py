@@ -3,6 +3,7 @@
 `make regenerate` leaves them alone, so that more work never passes as one of many changed files.
 """
 
+import json
 import sys
 from argparse import ArgumentParser
 
@@ -22,7 +23,10 @@ def store_counts(counts, *, allows_more):
         sys.exit("Nothing was stored. If the answers need more work, add --allow-more and say why.")
     tables = (
         "".join(
-            [f'\n["{command}"]\n', *(f'"{name}" = {count}\n' for name, count in totals.items())]
+            [
+                f"\n[{json.dumps(command)}]\n",
+                *(f'"{name}" = {count}\n' for name, count in totals.items()),
+            ]
         )
         for command, totals in counts.items()
     )
