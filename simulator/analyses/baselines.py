@@ -30,7 +30,7 @@ class Baselines:
     def __init__(
         self, *sweeps: Sequence[SweepPoint], one_node: FindBaseline | None = predict_on_one_node
     ) -> None:
-        sizes = {point.devices for points in sweeps for point in points} - {None}
+        sizes = {point.devices for points in sweeps for point in points if point.measures}
         self.uses_one_node = len(sizes) == 1 and one_node is not None
         self._find_per_gpu = one_node if one_node and self.uses_one_node else self._find_baseline
         # By the id of a point and whether the ratio is an efficiency.

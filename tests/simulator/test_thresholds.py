@@ -61,6 +61,12 @@ def test_every_kind_of_cluster_has_an_efficiency(changes):
     assert 0 < slow < fast < 1.02
 
 
+def test_an_invalid_size_does_not_make_the_slowest_link_the_baseline():
+    sweep = scale(SMALL, {"nodes": [4, 7], "network.bandwidth": ["0.1 Gbit/s", "10 Gbit/s"]})
+    slow, fast = (row["efficiency"] for row in sweep.rows if row["status"] == "completed")
+    assert slow < fast < 1
+
+
 def test_limit_gives_the_least_bandwidth(bandwidths):
     (found,) = bandwidths.thresholds
     assert (found.kind, found.key, found.at) == ("limit", "cluster.network.bandwidth", {})
