@@ -41,7 +41,8 @@ PHRASES = dict(tomllib.loads(Path(key_words.__file__).with_suffix(".toml").read_
 SEPARATOR = r", (?![^(]*\))| and "
 RANGE = r"(?: \(90 %: (?P<low>.+?) to (?P<high>.+?)\))?"
 BEST = re.compile(
-    r"(?:At (?P<size>.+?), the|The) [\w ]+? is (?:(?P<best>lowest|highest) with (?P<names>.+?): )?"
+    r"(?:At (?P<size>.+?), the|Among those that fit, the|The) [\w ]+? is "
+    r"(?:(?P<best>lowest|highest) with (?P<names>.+?): )?"
     rf"(?P<value>\$?[\d.,]+%?(?: \w+)?(?:/s)?){RANGE}(?P<all>, within 1 % for every setting)?"
     r"(?:, but scaling stops paying beyond (?P<limit>.+?))?\.(?: |$)"
 )
@@ -62,7 +63,8 @@ SCALING = re.compile(
     r"(?:Scaling stops paying beyond (?P<limit>.+?)(?: \(90 %: [^)]+\))?: with|With|It scales to)"
     r" (?P<after>.+?)"
     r"(?: it has|, with) (?P<gain>[\d.,]+) times the throughput(?: of (?P<before>.+?))?"
-    rf"{RANGE}(?:, although the step from (?P<start>.+?) to (?P<end>.+?) gives only"
+    rf"{RANGE}(?:, which is under 1\.5 per doubling)?"
+    r"(?:, although the step from (?P<start>.+?) to (?P<end>.+?) gives only"
     r" (?P<dip>[\d.]+) times)?\.(?: The low end allows for [^.]+\.)?"
     r"(?: The largest loss comes from .+\.)?"
 )
@@ -122,6 +124,8 @@ def read_number(text):
 
 def read_label(phrase, key="nodes"):
     """Return the value in `2 nodes` or `micro-batch 2`, given the key's name in the title."""
+    if phrase == f"no {key}":
+        return "none"
     pattern = re.escape(PHRASES.get(key, f"{key} {{}}")).replace(r"\{\}", "(.+)")
     match = re.fullmatch(pattern.replace(r"\(s\)", "s?"), phrase)
     return {"on": "true", "off": "false"}.get(match[1], match[1]) if match else phrase

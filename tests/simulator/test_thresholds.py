@@ -28,6 +28,7 @@ SMALL = Plan(
     library="ddp",
     cluster={"device": "a100", "nodes": 4, "network": {"link": "roce-100", "nics_per_node": 1}},
 )
+FULL_FINE_TUNING = {"library": "hf-fsdp", "device": "a100", "gpus_per_node": 8}
 RATES = {"network.bandwidth": "25 Gbit/s..800 Gbit/s"}
 SLOW_RATES = {"network.bandwidth": "0.5 Gbit/s..64 Gbit/s"}
 
@@ -134,6 +135,35 @@ def test_longest_context_names_the_flag_that_extends_it():
     assert all(key in sweep.answer for key in extended.changes)
 
 
+def test_longest_context_says_that_it_needs_checkpointing():
+    plan = Plan(model="qwen3-14b", batch={"global": 8, "micro": 1}, **FULL_FINE_TUNING)
+    sweep = scale(plan, {"sequence_length": "1024..131072"})
+    found = sweep.thresholds[0]
+    assert found.changes == {"parallelism.recompute": "full"}
+    assert found.high > 1.03 * found.value  # not that of the plan without checkpointing
+    assert "with full activation checkpointing, or" in sweep.answer
+    assert sweep.title.startswith("qwen3-14b on 8 A100: peak memory")
+
+
+def test_a_gap_of_invalid_values_beyond_a_threshold_is_named():
+    plan = SMALL.replace(global_=256)
+    limit = simulate(plan.replace(nodes=4)).step_time_s * 0.9
+    sweep = scale(plan, {"nodes": "2..16"}, within={"step": limit})
+    assert sweep.thresholds[0].value == 8
+    assert "Only valid values were tried. With 7 nodes: batch.global" in sweep.text()
+
+
+def test_sweep_warns_of_a_layout_that_the_library_cannot_launch():
+    text = scale(SMALL, {"pipeline": [1, 2]}).text()
+    assert "With PP 2, ddp does not support pipeline parallelism." in text
+
+
+def test_best_point_is_qualified_if_a_better_one_does_not_fit():
+    sweep = scale(FSDP.replace(library=None, micro=1), {"zero": [1, 3]}, show="traffic")
+    assert [point.status for point in sweep.points] == ["out_of_memory", "completed"]
+    assert sweep.answer.startswith("Among those that fit")
+
+
 def test_more_bandwidth_stops_paying():
     plan = Plan(
         model={"name": "llama2-70b", "sequence_length": 2048},
@@ -175,7 +205,9 @@ def test_plans_and_collectives_cross_too():
     )
     assert [(each.at, each.rival) for each in study.thresholds] == [({"plan": "A"}, {"plan": "B"})]
     benchmark = load_example("all-reduce-8-a100").replace(nodes=8)
-    (found,) = scale(benchmark, {"algorithm": ["ring", "tree"], "size": "1 KiB..1 GiB"}).thresholds
+    (found,) = scale(
+        benchmark, {"algorithm": ["ring", "double-binary-tree"], "size": "1 KiB..1 GiB"}
+    ).thresholds
     assert found.at == {"collective.algorithm": "ring"}
 
 

@@ -21,6 +21,7 @@ from rehearsal.simulator.analyses.scaling.quantities import (
     Quantity,
 )
 from rehearsal.simulator.analyses.scaling.scaling_limit import (
+    MIN_SPEEDUP_PER_DOUBLING,
     compare_device_counts,
     fastest_per_size,
     find_final_limit,
@@ -47,6 +48,7 @@ from rehearsal.topologies.units import Ratio
 _MAX_NAMED_TIES = 3
 _MIN_NOTABLE_RATIO: Ratio = 1.1
 _MAX_NOTED_EFFICIENCY: Ratio = 0.95
+_AMOUNTS = frozenset({"peak memory", "mean staleness", "network traffic per node and step"})
 _LOSS_NAMES = COMPONENT_LABELS | {
     "compute_s": "less efficient compute",
     "bubble_s": "the pipeline bubble",
@@ -93,6 +95,11 @@ def _describe_best(grid: SweepGrid, quantity: Quantity, best: Position) -> list[
     ties = _find_ties(grid, quantity, best, axes)
     names = merge_phrases((axis.keys, _name_values(axis, ties[axis.index])) for axis in axes)
     subject = f"At {grid.describe(best, [size])}, the" if size else "The"
+    # A point that runs out of memory still has its figure in the table.
+    others = (each for each in grid.points.values() if each.status == "out_of_memory")
+    leads = (measure_lead(quantity, quantity.column.get(p), quantity.get(point)) for p in others)
+    if not size and any(lead > 0 for lead in leads):
+        subject = "Among those that fit, the"
     value = quantity.name_figure(quantity.get(point))
     comparison, has_range = _describe_rival(grid, quantity, best, axes)
     if not has_range and (interval := quantity.get_interval(point)):
@@ -132,7 +139,8 @@ def _describe_scaling(grid: SweepGrid, findings: Sequence[Finding]) -> list[str]
         knees = [each for each in findings if each.kind == "knee"]
         before += "".join(format_range(size, knee, knee.thresholds[0]) for knee in knees)
         sentence = (
-            f"Scaling stops paying beyond {before}: with {after} it has {gain}{ends * (not knees)}."
+            f"Scaling stops paying beyond {before}: with {after} it has {gain}{ends * (not knees)},"
+            f" which is under {MIN_SPEEDUP_PER_DOUBLING} per doubling."
         )
     elif dips:
         dip = min(dips, key=lambda step: step.gain_per_doubling)
@@ -250,9 +258,10 @@ def _pair_points(
 
 
 def _format_comparison(quantity: Quantity, best: Any, rival: Any) -> str:
-    """Format the worse of two values as a multiple of the better, or as itself if it is a share."""
+    """Format the worse of two values as a multiple of the better, if they measure speed."""
     values = [quantity.get(point) or 0.0 for point in (best, rival)]
-    if (cell := quantity.column.format_cell(rival)).endswith("%") or not min(values):
+    cell = quantity.column.format_cell(rival)
+    if cell.endswith("%") or quantity.name in _AMOUNTS or not min(values):
         return cell
     return f"{format_ratio(exp(measure_lead(quantity, *values)))} times as high"
 

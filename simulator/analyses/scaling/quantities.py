@@ -90,8 +90,8 @@ def list_quantities(
         "efficiency": declare_ratio("efficiency", "{:.0%}", per_gpu=True),
         "mfu": Quantity("MFU", columns.MFU, "highest"),
         "communication": Quantity("exposed communication", columns.COMMUNICATION_SHARE),
-        "traffic": Quantity("network traffic per node", BYTES_SENT),
-        "staleness": Quantity("staleness", STALENESS),
+        "traffic": Quantity("network traffic per node and step", BYTES_SENT),
+        "staleness": Quantity("mean staleness", STALENESS),
         "memory": Quantity("peak memory", columns.MEMORY),
         "goodput": Quantity("goodput", columns.GOODPUT, "highest"),
         "duration": Quantity(

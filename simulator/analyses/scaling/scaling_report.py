@@ -4,7 +4,8 @@ from __future__ import annotations
 
 from collections.abc import Iterator, Sequence
 from dataclasses import replace
-from operator import attrgetter
+from itertools import islice
+from operator import attrgetter, itemgetter
 from typing import TYPE_CHECKING
 
 from rehearsal.simulator.analyses import point_columns as columns
@@ -35,14 +36,17 @@ from rehearsal.simulator.analyses.scaling.sweep_view import (
     number_duplicates,
 )
 from rehearsal.simulator.analyses.scaling.thresholds.conditions import list_limits
+from rehearsal.simulator.analyses.scaling.thresholds.wording import describe_skipped
 from rehearsal.simulator.output.reporting.calibration_notes import list_outdated_fit_notes
 from rehearsal.simulator.output.reporting.guess_notes import list_guess_hints
+from rehearsal.simulator.output.reporting.key_words import name_hardware
 from rehearsal.simulator.output.reporting.labels import cluster_noun, plan_name
 from rehearsal.simulator.output.reporting.oom_advice import format_oom_hint
 from rehearsal.simulator.output.reporting.table_formatting import format_seconds
 from rehearsal.simulator.output.table import Column, is_constant
 from rehearsal.simulator.output.table_report import TableReport
 from rehearsal.simulator.planning.auto_algorithm import is_limited_to_library
+from rehearsal.simulator.planning.libraries.application import check_library_support
 from rehearsal.simulator.planning.unseen_links import is_large_gap
 from rehearsal.simulator.planning.variants import CLUSTER_SIZE_KEYS
 from rehearsal.simulator.prediction.assumptions.tcp_window import describe_tcp_window
@@ -120,7 +124,10 @@ def build_view(
     named = (each.plan for each in scalings if each.plan.title or "model.name" not in each.keys)
     names = dict.fromkeys(map(plan_name, named))
     limits, findings = list_limits(first.limits, quantities), get_findings(scalings)
-    return SweepView(", ".join(names), grid, quantities[name], remarks, limits, findings)
+    subject = ", ".join(names)
+    if subject and not (first.plan.title or scalings[1:]):
+        subject += name_hardware(first.plan.cluster, first.changed_keys)
+    return SweepView(subject, grid, quantities[name], remarks, limits, findings)
 
 
 def build_scaling_report(
@@ -231,6 +238,12 @@ def _iter_notes(
         nearest = min(oom, key=lambda k: (-metrics[k].devices, metrics[k].memory_peak_bytes))
         if hint := format_oom_hint(freeze_plan(grid.points[nearest].plan)):  # it has its choices
             yield f"With {grid.describe(nearest) or 'this plan'}, {hint}."
+    yield from describe_skipped(grid, view.findings)
+    issues = (
+        (each, check_library_support(p.plan)) for each, p in grid.points.items() if p.measures
+    )
+    for position, found in islice(filter(itemgetter(1), issues), 1):
+        yield f"With {grid.describe(position) or 'this plan'}, {found[0].problem}."
     yield from caveats
     if close := [each for each, point in grid.points.items() if is_close_to_oom(point)]:
         is_marked = len(grid.axes) > 1 and not explain

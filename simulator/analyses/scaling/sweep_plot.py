@@ -124,10 +124,10 @@ def _draw_curves(
             if any(quantity.column.get(point) is not None for point in points.values()):
                 legend[label] = Line2D([], [], **style)
             legend |= _draw_curve(axes, points, quantity, style, len(labels) <= _MAX_BANDS)
-            legend |= _mark_thresholds(axes, x_axis, findings, position, style["color"])
+            legend |= _mark_thresholds(axes, x_axis, findings, position, style | {"label": label})
         for limit in limits:
             legend |= _mark_limit(axes, limit, quantity)
-        if x_axis.is_size and quantity.name == "throughput":
+        if x_axis.is_size and quantity.name == "throughput" and not limits:
             legend |= _draw_perfect_scaling(axes, grid, x_axis, positions, quantity)
         if not np.isfinite(axes.dataLim.y0):
             axes.text(0.5, 0.5, "no prediction", ha="center", transform=axes.transAxes)
@@ -190,18 +190,22 @@ def _draw_curve(
 
 
 def _mark_thresholds(
-    axes: Axes, axis: SweepAxis, findings: Sequence[Finding], position: Position, colour: str
+    axes: Axes,
+    axis: SweepAxis,
+    findings: Sequence[Finding],
+    position: Position,
+    curve: dict[str, Any],
 ) -> dict[str, Any]:
     """Draw a vertical line at each threshold of one curve; the legend names them if few."""
     legend = {}
     own = (each for each in findings if axis.move(each.position, "") == axis.move(position, ""))
     for threshold in list_thresholds(own):
         style: dict[str, Any] = {"linestyle": "-." if threshold.changes else ":", "linewidth": 1.5}
-        line = axes.axvline(threshold.value, color=colour, **style)
+        line = axes.axvline(threshold.value, color=curve["color"], **style)
         if len(list_thresholds(findings)) > MAX_NAMED_CURVES:
             legend["threshold"] = Line2D([], [], color=MUTED_COLOUR, **style)
         else:
-            legend[label_threshold(axis, threshold)] = line
+            legend[label_threshold(axis, threshold, curve["label"])] = line
     return legend
 
 
@@ -306,7 +310,10 @@ def _draw_bars(figure: Figure, grid: SweepGrid, quantity: Quantity) -> None:
             add_step_legend(figure, [point.measures for point in points], num_columns=3)
             return
     colours = [LINE_COLOURS[0] if point.is_feasible else MUTED_COLOUR for point in points]
-    values, texts = [*map(quantity.column.get, points)], (format_cell(quantity, p) for p in points)
+    values, texts = (
+        [*map(quantity.column.get, points)],
+        (quantity.column.format_cell(p) + " (OOM)" * (not p.is_feasible) for p in points),
+    )
     draw_labelled_bars(axes, range(len(points)), values, texts, height=0.7, color=colours)
     axes.set_yticks(range(len(labels)), labels)
     axes.set(xmargin=0.2, ylim=(len(labels) - 0.5, -0.5))

@@ -147,9 +147,13 @@ class SweepView(NamedTuple):
         """Plot the quantity, with further ones beside its curves."""
         from rehearsal.simulator.analyses.scaling.sweep_plot import draw_sweep  # noqa: PLC0415 - matplotlib is heavy
 
-        return draw_sweep(
-            self.title, self.grid, [self.quantity, *beside], self.limits, self.findings
-        )
+        limits = [*self.limits]
+        if self.quantity.name == "peak memory":
+            sizes = {
+                p.measures.memory_capacity_bytes for p in self.grid.points.values() if p.measures
+            }
+            limits += [Limit(self.quantity, size, "GPU memory") for size in sizes]
+        return draw_sweep(self.title, self.grid, [self.quantity, *beside], limits, self.findings)
 
 
 def _get_status(point: Any) -> str:

@@ -18,6 +18,7 @@ from rehearsal.simulator.analyses.point_columns import (
     list_setting_columns,
 )
 from rehearsal.simulator.analyses.scaling.differing_defaults import list_step_defaults
+from rehearsal.simulator.analyses.scaling.named_variants import expand_variant
 from rehearsal.simulator.analyses.scaling.thresholds.wording import list_threshold_columns
 from rehearsal.simulator.analyses.search.conclusion import (
     WRITE_HINT,
@@ -42,6 +43,7 @@ from rehearsal.simulator.analyses.search.hardware_data import (
 )
 from rehearsal.simulator.analyses.search.layout_columns import build_layout_row, build_layout_table
 from rehearsal.simulator.analyses.search.layout_optimizer import NUM_ALTERNATIVES
+from rehearsal.simulator.analyses.search.parallel_layout import NODES_KEY
 from rehearsal.simulator.analyses.search.restriction_report import (
     build_restriction_row,
     describe_gain,
@@ -50,7 +52,7 @@ from rehearsal.simulator.analyses.search.search_data import Curves, get_shown_la
 from rehearsal.simulator.analyses.search.search_result import Search
 from rehearsal.simulator.output.reporting.calibration_notes import list_outdated_fit_notes
 from rehearsal.simulator.output.reporting.guess_notes import describe_guesses, list_guess_hints
-from rehearsal.simulator.output.reporting.key_words import name_key
+from rehearsal.simulator.output.reporting.key_words import name_hardware, name_key
 from rehearsal.simulator.output.reporting.labels import pluralize
 from rehearsal.simulator.output.table import Column, Table, all_are, build_row, membership_column
 from rehearsal.simulator.output.table_report import TableReport
@@ -121,7 +123,12 @@ def format_hardware_title(search: HardwareSearchData) -> str:
     searches = _list_searches(search)
     # The plan's title may name one of the clusters.
     models = dict.fromkeys(each.request.resolved.built_model.name for each in searches)
-    return f"{', '.join(models) or 'Search'} by {keys}: {describe_scope(searches)}"
+    swept = {key for result in search.results for key in expand_variant(result.settings)}
+    swept |= {
+        NODES_KEY for each in searches if each.request.nodes != (each.request.plan.cluster.nodes,)
+    }
+    hardware = name_hardware(searches[0].request.plan.cluster, swept) if searches else ""
+    return f"{', '.join(models) or 'Search'}{hardware} by {keys}: {describe_scope(searches)}"
 
 
 def _list_network_defaults(search: HardwareSearchData) -> list[PointColumn]:
@@ -165,8 +172,9 @@ def _conclude(search: HardwareSearchData, goal: Goal | None) -> list[str]:
             return [found or "No row is within the limits."]
         return ["No row has a layout as it is."]
     axes = search.curves.grid.axes if search.curves else ()
-    if found and len(axes) == 1 and not axes[0].is_size:
-        return [found]  # the winner is only an end of the range
+    is_corner = len(axes) == 1 and not axes[0].is_size
+    if found and (is_corner or (goal.name == "GPU count" and search.limits)):
+        return [found]  # the winner is an end of the range, or the threshold itself
     winner, *others = search.ranked
     name = name_settings({k: v for k, v in winner.settings.items() if _matters(search, k)})
     scope = " within the limits" if search.limits else ""

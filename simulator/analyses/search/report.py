@@ -26,11 +26,12 @@ from rehearsal.simulator.analyses.search.layout_evaluation import (
     step_time,
 )
 from rehearsal.simulator.analyses.search.layout_formatting import format_gpu_count, name_layout
-from rehearsal.simulator.analyses.search.parallel_layout import Layout
+from rehearsal.simulator.analyses.search.parallel_layout import NODES_KEY, Layout
 from rehearsal.simulator.analyses.search.restriction_report import describe_gain
 from rehearsal.simulator.analyses.search.search_data import SearchData, get_rank, list_tool_options
 from rehearsal.simulator.output.reporting.calibration_notes import list_outdated_fit_notes
 from rehearsal.simulator.output.reporting.guess_notes import describe_guesses, list_guess_hints
+from rehearsal.simulator.output.reporting.key_words import name_hardware
 from rehearsal.simulator.output.reporting.labels import RETRY_WARNING, plan_name, pluralize
 from rehearsal.simulator.output.table import Column, Table
 from rehearsal.simulator.output.table_report import TableReport
@@ -69,6 +70,8 @@ def format_title(search: SearchData) -> str:
     name = plan_name(plan)
     if not plan.title and len(nodes) == 1:
         name += f" on {format_gpu_count(nodes[0] * plan.cluster.devices_per_node)}"
+    elif not plan.title:
+        name += name_hardware(plan.cluster, [NODES_KEY])
     return f"{name}: {describe_scope([search])}"
 
 

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import time
+from bisect import bisect_right
 from collections import Counter
 from collections.abc import Mapping, Sequence
 from dataclasses import replace
@@ -36,6 +37,7 @@ from rehearsal.simulator.analyses.search.search_data import (
 )
 from rehearsal.simulator.analyses.search.search_result import Search
 from rehearsal.simulator.analyses.search.space import divisors
+from rehearsal.simulator.output.reporting.key_words import name_hardware
 from rehearsal.simulator.planning.plan import Plan
 from rehearsal.simulator.planning.variants import CLUSTER_SIZE_KEYS
 from rehearsal.simulator.prediction.sweeping.points import SweepPoint
@@ -55,7 +57,9 @@ def add_thresholds(
     if len(counts := sorted({*(prober.options.nodes or ())})) > 1:
         winners = [each.search and each.search.best for each in clusters.results]
         if prober.options.objective == "devices" and all(winners):  # it skipped the larger counts
-            counts = [n for n in counts if any(p and n <= p.cluster.nodes for p in winners)]
+            # One more count takes the curve to the slow end of the threshold's range.
+            most = max(plan.cluster.nodes for plan in winners if plan)
+            counts = counts[: bisect_right(counts, most) + 1]
         rows = [({**settings, NODES_KEY: n}, each) for settings, each in rows for n in counts]
         key_groups = [*key_groups, (NODES_KEY,)]
         prober = prober._replace(options=replace(prober.options, nodes=None))
@@ -88,9 +92,12 @@ class _Refiner:
         grid, names = self._grid, [*self._clusters.limits, request.objective]
         is_rate = "/s" in select_goal(request, [*grid.points.values()]).unit
         name = next((x for x in names if x in LIMIT_KINDS), "throughput" if is_rate else "step")
-        model = request.resolved.built_model
+        model, swept = request.resolved.built_model, {*request.changes, *self._axis.keys}
+        hardware = name_hardware(
+            request.plan.cluster, swept | {k for a in grid.axes for k in a.keys}
+        )
         curves = Curves(
-            subject="" if "model.name" in request.changes else model.name,
+            subject="" if "model.name" in request.changes else model.name + hardware,
             grid=grid,
             show=LIMIT_KINDS[name].quantity,
             has_tokens=bool(model.shape),

@@ -4,10 +4,13 @@ from __future__ import annotations
 
 import re
 import tomllib
+from collections.abc import Collection
 from functools import cache
 from pathlib import Path
 
+from rehearsal.simulator.planning.tables.cluster import ClusterSection
 from rehearsal.simulator.planning.tables.key_aliases import shortest_name
+from rehearsal.simulator.planning.variants import CLUSTER_SIZE_KEYS
 from rehearsal.topologies.units import format_count
 
 _MIN_SHORT_COUNT = 1e6  # so that token counts read as `300 B`
@@ -39,6 +42,8 @@ def name_value(key: str, value: object) -> str:
     name, phrase = _find_words(key)
     if value is None:
         return f"the default {name}"
+    if value == "none":
+        return f"no {name}"
     if isinstance(value, bool):
         return f"{name} {'on' if value else 'off'}"
     return phrase.replace("(s)", "s" * (value != 1)).replace("{}", label_value(key, value))
@@ -56,6 +61,14 @@ def label_value(key: str, value: object) -> str:
         is_short = _MIN_SHORT_COUNT <= value < 1e18 and value == float(f"{value:.3g}")
         return format_count(value) if is_short else f"{value:,}".removesuffix(".0")
     return "default" if value is None else str([*value] if isinstance(value, tuple) else value)
+
+
+def name_hardware(cluster: ClusterSection, swept_keys: Collection[str]) -> str:
+    """Return what a title adds to a model's name, such as ` on 32 H100`, unless that is swept."""
+    if "cluster.device" in swept_keys or cluster.stragglers:
+        return ""
+    count = f"{cluster.num_devices:,} " * CLUSTER_SIZE_KEYS.isdisjoint(swept_keys)
+    return f" on {count}{_name_device(Path(cluster.device).name.removesuffix('.toml'))}"
 
 
 def _name_device(name: str) -> str:

@@ -193,6 +193,8 @@ def collective_warnings(result: CollectiveResult) -> list[str]:
     if result.time_s > MAX_PLAUSIBLE_TIME:
         time = format_quantity(result.time_s, "s")
         return [f"a collective of {time} is implausible: check {_NETWORK_CAUSES}"]
+    if result.plan.collective.algorithm == "tree":
+        return ["`tree` is a plain binomial tree; NCCL's Tree is `double-binary-tree`"]
     cluster, profile = result.plan.build_cluster(), result.profile
     is_unmeasured = crosses_unmeasured_pcie(cluster, profile)
     if is_unmeasured and _depends_on_pcie_host(cluster, profile, result.plan.num_ranks):

@@ -15,6 +15,7 @@ from rehearsal.simulator.primitives.threshold_solver import MAX_EVALUATIONS, fin
 
 Predict = Callable[[Position, Mapping[str, Any]], Any]
 """Returns the point that differs from the one at a position by some overrides."""
+_MAX_UNNOTED_GAP = 0.05
 
 
 class Condition(NamedTuple):
@@ -91,6 +92,15 @@ class Curve:
         """Return the threshold between two values, after `spent` predictions to choose them."""
         budget = (MAX_EVALUATIONS - spent) // condition.num_predictions
         return find_threshold(condition.margin, good, bad, budget)
+
+    def find_skipped(self, threshold: Threshold) -> Any:
+        """Return the invalid count just beyond a threshold, unless a valid one is close too."""
+        value = threshold.value
+        beyond = [x for x in self.points if x != value and (x < value) == threshold.is_minimum]
+        near = sorted(beyond, key=lambda x: abs(x - value))
+        valid = next((x for x in near if not self.points[x].reason), None)
+        is_far = self.is_count and valid and abs(valid / value - 1) > _MAX_UNNOTED_GAP
+        return self.points[near[0]] if is_far and valid != near[0] else None
 
     def build_threshold(
         self, condition: Condition, value: float, *, is_minimum: bool, rival: Curve | None = None

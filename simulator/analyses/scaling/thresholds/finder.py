@@ -28,6 +28,7 @@ from rehearsal.simulator.analyses.scaling.thresholds.record import (
 from rehearsal.simulator.prediction.sweeping.points import are_comparable
 from rehearsal.simulator.process.progress import Progress
 
+_RECOMPUTE_KEY = "parallelism.recompute"
 _MIN_LEAD = -log(1 - TIE_TOLERANCE)
 _NETWORK_RESOURCES = ("bandwidth", ".adapters_per_node", ".sockets", ".servers")
 
@@ -60,14 +61,8 @@ def find_thresholds(
     if limits:
         return (*on_each(partial(_find_limits, limits=limits)),)
 
-    def find_memory_limit(curve: Curve) -> Finding | None:
-        found = _find_edges(curve, conditions.fits_in_memory(curve))
-        ends_in_oom = found and found.holds and found.thresholds and found.is_only
-        if advise and found and ends_in_oom and len(curves) == 1:
-            return _extend(found, curve, advise, build_curve)
-        return found
-
-    findings = on_each(find_memory_limit)
+    advise = advise if len(curves) == 1 else None  # a sentence has room for one remedy
+    findings = on_each(partial(_find_memory_limit, advise=advise, build=build_curve))
     findings *= any(finding.thresholds for finding in findings)
     # Automatic micro-batch sizes make peaks cross without meaning.
     for positions in grid.group(others[:-1]).values() if quantity.name != "peak memory" else ():
@@ -103,18 +98,33 @@ def _find_edges(curve: Curve, condition: Condition, spent: int = 0) -> Finding |
         for good, bad in first
     )
     has_range = condition.kind == "limit" or all(curve.get(bad).measures for _, bad in first)
-    return Finding(condition.kind, curve.position, holds, thresholds, has_range, edges == first)
+    found = Finding(condition.kind, curve.position, holds, thresholds, has_range, edges == first)
+    return found._replace(skipped=curve.find_skipped(thresholds[0])) if thresholds else found
 
 
-def _extend(found: Finding, curve: Curve, advise: Advise, build: Callable[..., Curve]) -> Finding:
-    """Add the last value that fits with the remedy for the first point that does not."""
-    _, first = curve.list_edges(conditions.fits_in_memory(curve))[0]
-    if not (changes := advise(curve.get(first), curve.key)):
+def _find_memory_limit(
+    curve: Curve, advise: Advise | None, build: Callable[..., Curve]
+) -> Finding | None:
+    """Find the values that fit, and how far the remedy for the first OOM would extend them."""
+    edges = curve.list_edges(conditions.fits_in_memory(curve))
+    if len(edges) != 1 or edges[0][0] > edges[0][1]:
+        return _find_edges(curve, conditions.fits_in_memory(curve))
+    last, first = edges[0]
+    changes = advise(curve.get(first), curve.key) if advise else {}
+    plan, spent = curve.get(last).plan, 0
+    if plan.parallelism.recompute != "none" and not plan.is_written(_RECOMPUTE_KEY):
+        # Automatic checkpointing is off again where even it does not fit, which hides the peak.
+        pinned = build(curve.position, changes={_RECOMPUTE_KEY: plan.parallelism.recompute})
+        pinned.points = {x: curve.get(x) for x in curve.swept if x <= last}
+        pinned.swept, spent = curve.swept[: len(pinned.points) + 2], 2
+        curve = pinned
+    found = _find_edges(curve, conditions.fits_in_memory(curve), spent)
+    if not (found and changes):
         return found
-    extended = build(curve.position, changes=changes)
-    extended.swept = sorted({first, curve.swept[-1]})
+    extended = build(curve.position, changes={**curve.changes, **changes})
+    extended.swept = sorted({first, extended.swept[-1]})
     if all(extended.get(x).is_feasible for x in extended.swept):
-        return found._replace(remedy=changes)
+        return found._replace(remedy=extended.changes)
     further = _find_edges(extended, conditions.fits_in_memory(extended), spent=2)
     if not (further and further.holds):
         return found

@@ -66,6 +66,7 @@ class Finding(NamedTuple):
         has_range: Whether the predictions on both sides of the thresholds have ranges.
         is_only: False if the verdict changes again after these thresholds.
         remedy: Overrides with which the rest of the curve fits in memory.
+        skipped: The invalid point next to the first threshold, if the next valid one is far.
     """
 
     kind: Kind
@@ -76,6 +77,7 @@ class Finding(NamedTuple):
     is_only: bool = True
     rival: tuple[str, ...] = ()
     remedy: Mapping[str, Any] | None = None
+    skipped: Any = None
 
 
 def list_thresholds(findings: Iterable[Finding]) -> tuple[Threshold, ...]:

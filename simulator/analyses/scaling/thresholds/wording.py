@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Sequence
+from collections.abc import Mapping, Sequence
 from math import inf
 from typing import Any, NamedTuple
 
@@ -112,30 +112,49 @@ def _describe_curve(axis: SweepAxis, finding: Finding) -> str:
     for each in finding.thresholds:
         value = axis.name_value(each.setting)
         if text and not each.is_minimum and finding.holds:  # the same end, with a remedy
-            text += f", or {value} with {format_settings(each.changes)}"
+            text += f", or {value} with {_format_remedy(each.changes, finding)}"
         else:
             text += " and " * bool(text) + (words.minimum if each.is_minimum else words.maximum)
             text += f" {value}{format_range(axis, finding, each)}"
-            text += "".join(f" at {name_value(*change)}" for change in each.changes.items())
+            word = "with" if finding.kind == "memory" else "at"
+            text += "".join(f" {word} {name_value(*change)}" for change in each.changes.items())
     if finding.remedy:
-        text += f", or at least {axis.phrases[last]} with {format_settings(finding.remedy)}"
+        text += f", or at least {axis.phrases[last]} with {_format_remedy(finding.remedy, finding)}"
     return text
 
 
-def label_threshold(axis: SweepAxis, threshold: Threshold) -> str:
-    """Name a threshold in a legend, such as `fits up to 8,192 tokens, fused loss on`."""
+def _format_remedy(changes: Mapping[str, Any], finding: Finding) -> str:
+    """Give the keys that a remedy sets in addition to those of the first threshold."""
+    known = finding.thresholds[0].changes.items()
+    return format_settings(dict(change for change in changes.items() if change not in known))
+
+
+def label_threshold(axis: SweepAxis, threshold: Threshold, curve: str) -> str:
+    """Name a threshold in a legend, such as `fits up to 8,192 tokens`."""
     words = _WORDS[threshold.kind]
-    verb = "best " * (threshold.kind == "crossing") + (
-        words.minimum if threshold.is_minimum else words.maximum
-    )
-    changes = (name_value(*change) for change in threshold.changes.items())
-    return ", ".join([f"{verb} {axis.name_value(threshold.setting)}", *changes])
+    verb = words.minimum if threshold.is_minimum else words.maximum
+    text = f"{verb} {axis.name_value(threshold.setting)}"
+    if threshold.kind == "crossing":
+        return f"{curve} is best {text}"
+    changes = threshold.changes.items() if threshold.kind == "memory" else ()
+    return ", ".join([text, *(name_value(*change) for change in changes)])
+
+
+def describe_skipped(grid: SweepGrid, findings: Sequence[Finding]) -> list[str]:
+    """Say why the value just beyond a threshold was not tried, if that leaves a large gap."""
+    axis, point = grid.numeric_axis, next((each.skipped for each in findings if each.skipped), None)
+    if not (axis and point):
+        return []
+    value = axis.name_value(point.settings[axis.keys[0]])
+    return [f"Only valid values were tried. With {value}: {point.reason.rstrip('.')}."]
 
 
 def format_range(axis: SweepAxis, finding: Finding, threshold: Threshold) -> str:
     """Return what follows a threshold in a sentence; an open end names the end of the sweep."""
     if not finding.has_range:
         return ""
+    if threshold.low is None and threshold.high is None:
+        return " (90 %: anywhere in this range)"
     labels = [*axis.phrases]
     low, high = (
         f"{word * (label != '1')}{label}"
