@@ -52,7 +52,9 @@ RIVAL = re.compile(
     rf"|[Ii]t is (?P<inverse>[\d.,]+ times as high) as with (?P<lower>.+?)){RANGE}\."
     r"(?: The low end allows for .+\.)?"
 )
-FIGURE = re.compile(r"(?:(?P<ratio>[\d.,]+) times as high|(?P<value>.+?))(?: at (?P<place>.+))?")
+FIGURE = re.compile(
+    r"(?:(?P<ratio>[\d.,]+) times as high|(?P<value>.+?))(?: (?:at|for) (?P<place>.+))?"
+)
 # `threshold_laws.py` checks these sentences, whose figures are not in the table.
 THRESHOLD = re.compile(
     r"(?:It fits|It does not fit|Doubling|That changes again|[^.]* is (?:lower|higher) with )"

@@ -136,6 +136,7 @@ def generate_question(seed):
         question = Question(None, {**others, key: values}, {}, is_search)
         with suppress(RehearsalError, TypeError, ValueError, StopIteration):
             question = question._replace(plan=Plan(settings | needs))
+            simulate(question.plan)  # `scale` needs a valid base plan
             return question._replace(within=_draw_limit(rng, question, key, rng.choice(limits)))
 
 

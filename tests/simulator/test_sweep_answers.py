@@ -115,7 +115,9 @@ def test_show_chooses_the_quantity_of_the_table_and_the_plot():
     assert cells == pytest.approx(peaks, rel=5e-3)
     (axes,) = sweep.plot().axes
     assert axes.get_ylabel() == "peak memory [GiB]"
-    assert [2**30 * y for line in axes.lines for y in line.get_ydata()] == pytest.approx(peaks)
+    *drawn, capacity, _ = (2**30 * y for line in axes.lines for y in line.get_ydata())
+    assert drawn == pytest.approx(peaks)
+    assert capacity == pytest.approx(sweep.points[0].measures.memory_capacity_bytes)
 
 
 def test_named_variants_are_swept_like_their_overrides():

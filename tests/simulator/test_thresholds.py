@@ -102,6 +102,11 @@ def test_no_threshold_is_an_answer():
     assert "is met at 25 Gbit/s to 800" in scale(FSDP, RATES, within={"step": "1 min"}).answer
 
 
+def test_span_that_meets_a_limit_has_only_valid_values():
+    sweep = scale(SMALL, {"nodes": "2..64"}, within={"step": "1 h"})
+    assert sweep.answer.endswith("is met at 2 to 16 nodes.")
+
+
 def test_budget_buys_tokens_and_its_range_follows_the_interval(simulate):
     arguments = "--set run.price=2.50 --over run.tokens=1e9..1e12 --within cost=50000 --json"
     _, output, _ = simulate("scale", "plans/llama3-70b-64gpu.toml", *arguments.split())
@@ -217,6 +222,8 @@ def test_more_than_two_curves_get_a_column():
     headings, rows = read_table(sweep)
     assert headings[-1] == "within the limits"
     assert [row[-1] for row in rows] == [f"from {each.value}" for each in sweep.thresholds]
+    details = " ".join(sweep.text(explain=True).split())  # whose rows are points
+    assert f"Within the limits: {rows[0][-1]} with V100; {rows[1][-1]} with A100;" in details
 
 
 def test_limits_without_a_numeric_key_name_the_rows():

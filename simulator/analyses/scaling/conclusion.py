@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import re
 from collections.abc import Sequence
 from itertools import product
 from math import exp, isclose, isfinite, log
@@ -219,13 +220,15 @@ def _describe_rival(
         label = max(line, key=lambda each: quantity.rank(line[each]))
     name, start = axis.phrases[label], ""
     if len(axes) > 1 and axis is max(axes, key=lambda each: _measure_effect(grid, quantity, each)):
-        is_plural = axis.name.split(" per ")[0].endswith("s")
+        is_plural = re.split(" per | between ", axis.name)[0].endswith("s")
         subject = axis.name if axis.name.isupper() and axis.name != "GPU" else f"The {axis.name}"
         start = f"{subject} {'matter' if is_plural else 'matters'} most: "
     pairs = _pair_points(grid, quantity, best, axis, label)
     varying = [each for each in grid.axes if len({key[each.index] for key in pairs}) > 1]
+    word = "at" if all(each.numbers for each in varying) else "for"
     figures = [
-        _format_comparison(quantity, *pair) + f" at {grid.describe(key, varying)}" * bool(varying)
+        _format_comparison(quantity, *pair)
+        + f" {word} {grid.describe(key, varying)}" * bool(varying)
         for key, pair in pairs.items()
     ]
     last, text = [*pairs.values()][-1], ", and ".join(figures)

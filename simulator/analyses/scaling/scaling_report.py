@@ -36,7 +36,10 @@ from rehearsal.simulator.analyses.scaling.sweep_view import (
     number_duplicates,
 )
 from rehearsal.simulator.analyses.scaling.thresholds.conditions import list_limits
-from rehearsal.simulator.analyses.scaling.thresholds.wording import describe_skipped
+from rehearsal.simulator.analyses.scaling.thresholds.wording import (
+    describe_hidden_columns,
+    describe_skipped,
+)
 from rehearsal.simulator.output.reporting.calibration_notes import list_outdated_fit_notes
 from rehearsal.simulator.output.reporting.guess_notes import list_guess_hints
 from rehearsal.simulator.output.reporting.key_words import name_hardware
@@ -145,7 +148,8 @@ def build_scaling_report(
     defaults = list_sweep_defaults(scalings, _CHOICE_HEADINGS if has_rows else ())
     figures += [*defaults, *(_list_algorithm_columns(view) if has_rows else ())]
     table = view.build_table(figures, [exchange_columns.BYTES_SENT], explain=explain)
-    caveats = view.describe_algorithm_gap(exchange_columns.get_algorithm_times)
+    caveats = describe_hidden_columns(view.grid, view.findings, [c.heading for c in table.columns])
+    caveats += view.describe_algorithm_gap(exchange_columns.get_algorithm_times)
     caveats += view.describe_defaults(defaults, table)
     notes = [*_iter_notes(scalings, view, caveats, explain=explain)]
     adjustments = (f"Note: {note}." for each in scalings for note in each.notes)  # lazy

@@ -199,8 +199,8 @@ def _mark_thresholds(
     """Draw a vertical line at each threshold of one curve; the legend names them if few."""
     legend = {}
     own = (each for each in findings if axis.move(each.position, "") == axis.move(position, ""))
-    for threshold in list_thresholds(own):
-        style: dict[str, Any] = {"linestyle": "-." if threshold.changes else ":", "linewidth": 1.5}
+    for index, threshold in enumerate(list_thresholds(own)):
+        style: dict[str, Any] = {"linestyle": "-." if index else ":", "linewidth": 1.5}
         line = axes.axvline(threshold.value, color=curve["color"], **style)
         if len(list_thresholds(findings)) > MAX_NAMED_CURVES:
             legend["threshold"] = Line2D([], [], color=MUTED_COLOUR, **style)

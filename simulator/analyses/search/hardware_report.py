@@ -171,10 +171,11 @@ def _conclude(search: HardwareSearchData, goal: Goal | None) -> list[str]:
         if any(result.point for result in search.results):
             return [found or "No row is within the limits."]
         return ["No row has a layout as it is."]
-    axes = search.curves.grid.axes if search.curves else ()
-    is_corner = len(axes) == 1 and not axes[0].is_size
-    if found and (is_corner or (goal.name == "GPU count" and search.limits)):
-        return [found]  # the winner is an end of the range, or the threshold itself
+    if found and (curves := search.curves):
+        is_corner = len(curves.grid.axes) == 1 and not curves.grid.size_axis
+        is_fewest = goal.name == "GPU count" and all(each.thresholds for each in curves.findings)
+        if is_corner or (is_fewest and search.limits):
+            return [found]  # the winner is an end of the range, or a threshold itself
     winner, *others = search.ranked
     name = name_settings({k: v for k, v in winner.settings.items() if _matters(search, k)})
     scope = " within the limits" if search.limits else ""

@@ -21,10 +21,7 @@ from rehearsal.simulator.analyses.scaling.sweep_axes import SweepGrid
 from rehearsal.simulator.analyses.scaling.thresholds import conditions
 from rehearsal.simulator.analyses.scaling.thresholds.conditions import Limit
 from rehearsal.simulator.analyses.scaling.thresholds.curve import Condition, Curve, Predict
-from rehearsal.simulator.analyses.scaling.thresholds.record import (
-    MIN_NETWORK_GAIN,
-    Finding,
-)
+from rehearsal.simulator.analyses.scaling.thresholds.record import MIN_NETWORK_GAIN, Finding
 from rehearsal.simulator.prediction.sweeping.points import are_comparable
 from rehearsal.simulator.process.progress import Progress
 
@@ -162,7 +159,12 @@ def _find_knee(curve: Curve, *, is_size: bool) -> Finding | None:
     points = [*map(curve.get, curve.swept)]
     min_gain = MIN_SPEEDUP_PER_DOUBLING if is_size else MIN_NETWORK_GAIN
     condition = conditions.stops_paying(curve, min_gain)
-    margins = {x: margin for x in curve.swept if (margin := condition.margin(x)) is not None}
+    margins: dict[float, float] = {}
+    for x in curve.swept:
+        # Doubling the last value costs a prediction, which is needed only if all else pays.
+        is_needed = x != curve.swept[-1] or next(reversed(margins.values()), -1) < 0
+        if is_needed and (margin := condition.margin(x)) is not None:
+            margins[x] = margin
     if not (margins and are_comparable(points)):
         return None
     paying = max((x for x, margin in margins.items() if margin < 0), default=0)

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Mapping, Sequence
+from collections.abc import Container, Mapping, Sequence
 from math import inf
 from typing import Any, NamedTuple
 
@@ -66,8 +66,9 @@ def describe_findings(
     ):
         with_value = [finding for finding in ranked[1:] if finding.thresholds]
         kind, named = ranked[0].kind, [ranked[0], *(with_value or ranked[1:])[-1:]]
-        clauses = [_describe_curve(axis, finding) for finding in named]
-        if len({*clauses}) > 1 or len(ranked) == 1 <= len(others):
+        clauses = [_describe_curve(grid, axis, finding) for finding in named]
+        is_alike = len({*clauses}) == len({bool(each.thresholds) for each in ranked}) == 1
+        if others and not (is_alike and ranked[1:]):
             names = (grid.describe(finding.position, others) for finding in named)
             clauses = [f"{clause} with {name}" for clause, name in zip(clauses, names, strict=True)]
             for verb in filter(clauses[0].startswith, _WORDS[kind][1:3]):
@@ -101,13 +102,16 @@ def _measure_room(finding: Finding) -> float:
     return -first.value if first.is_minimum else first.value
 
 
-def _describe_curve(axis: SweepAxis, finding: Finding) -> str:
+def _describe_curve(grid: SweepGrid, axis: SweepAxis, finding: Finding) -> str:
     """Return a predicate such as `needs at least 10 nodes (90 %: 8 to 16)`."""
-    words, (first, *_, last) = _WORDS[finding.kind], axis.phrases
+    line, words = grid.get_line(axis, finding.position), _WORDS[finding.kind]
+    valid = [key for key, point in line.items() if point.status in {"completed", "out_of_memory"}]
+    first, last = valid[0], valid[-1]
     if not finding.thresholds:
         names = {"first": axis.phrases[first], "last": axis.phrases[last]}
+        span = axis.name_value(f"{first} to {last}") if valid[1:] else names["first"]
         text = words.always if finding.holds else words.never
-        return text.format(span=axis.name_value(f"{first} to {last}"), **names)
+        return text.format(span=span, **names)
     text = ""
     for each in finding.thresholds:
         value = axis.name_value(each.setting)
@@ -185,7 +189,7 @@ def _describe_crossing(
     better = "lower" if quantity.best == "lowest" else "higher"
     return (
         f"{place}the {quantity.name} is {better} with {winner} than with {rival}"
-        f" {_describe_curve(axis, finding)}."
+        f" {_describe_curve(grid, axis, finding)}."
     )
 
 
@@ -230,6 +234,20 @@ def list_threshold_columns(grid: SweepGrid, findings: Sequence[Finding]) -> list
 
             columns.append(Column(None, words.heading, get, role="answer", is_text=True))
     return columns
+
+
+def describe_hidden_columns(
+    grid: SweepGrid, findings: Sequence[Finding], headings: Container[str]
+) -> list[str]:
+    """List the thresholds of a column that a table lacks, because its rows are no curves."""
+    others = [axis for axis in grid.axes if axis is not grid.numeric_axis]
+    lines = []
+    for column in list_threshold_columns(grid, findings):
+        cells = {grid.describe(each, others): column.get(each) for each in grid.points}
+        parts = (f"{cell} with {name}" for name, cell in cells.items() if cell not in {None, DASH})
+        if column.heading not in headings:
+            lines.append(_capitalize(f"{column.heading}: {'; '.join(parts)}."))
+    return lines
 
 
 def _format_cell(axis: SweepAxis, finding: Finding) -> str:
