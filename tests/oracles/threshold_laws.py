@@ -173,7 +173,8 @@ def holds(question, threshold, setting):
         return question.measure("step", settings) is not None
     rate = question.measure("throughput", settings)
     if threshold.kind == "crossing":
-        return rate > question.measure("throughput", settings | threshold.rival)
+        rival = question.measure("throughput", settings | threshold.rival)
+        return bool(rate and rival and rate > rival)
     doubled = question.measure("throughput", settings | {threshold.key: scale_setting(setting, 2)})
     return doubled / rate < (1.5 if threshold.key == NODES else 1.1)
 

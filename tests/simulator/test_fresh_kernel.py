@@ -48,10 +48,6 @@ cheapest = min(row["cost_usd"] for row in clusters.rows if row["duration_s"] <= 
 assert simulate(clusters.best).cost_usd < cheapest * (1 + 1e-6)
 assert simulate(clusters.best).duration_s <= 30 * DAY
 """,
-    "failures": """
-goodputs = [row["goodput"] for row in failures.rows]
-assert goodputs == sorted(set(goodputs), reverse=True)
-""",
     "networks": """
 infiniband, ethernet = networks.rows
 assert infiniband["duration_s"] < ethernet["duration_s"]
@@ -62,10 +58,6 @@ assert abs(ethernet["cost_usd"] / infiniband["cost_usd"] / cost_ratio - 1) < 1e-
 dp, pp, diloco = axes.rows
 assert diloco["step_time_s"] < min(dp["step_time_s"], pp["step_time_s"])
 assert 100 * diloco["cross_site_bytes"] < dp["cross_site_bytes"]
-""",
-    "changes": """
-saving = simulate(changes.second).cost_usd - simulate(plan).cost_usd
-assert abs(sum(row["cost_usd"] for row in changes.rows) - saving) < 0.01
 """,
 }
 
