@@ -22,6 +22,7 @@ TIE_TOLERANCE: Ratio = 0.01
 RUN_QUANTITIES = ("goodput", "duration", "cost", "energy")
 SPEEDS = ("step time", "throughput", "duration", "speedup", "efficiency")
 """The names of the quantities that say how a job scales."""
+_MIN_GAIN = log(1.05)
 _MIN_SHARE_OF_SPREAD: Ratio = 0.8
 
 
@@ -138,10 +139,15 @@ def choose_quantity(
             return "staleness"
     size_axes = [grid.size_axis] if grid.size_axis and scalings[0].is_weak else []
     groups = ([grid.points[each] for each in group] for group in grid.group(size_axes).values())
-    if not all(map(_do_equal_work, groups)):
-        # A sweep over the size of the work that runs out of memory asks how much fits.
-        is_oom = any(point.status == "out_of_memory" for point in grid.points.values())
-        return "memory" if is_oom and grid.numeric_axis is not grid.size_axis else "throughput"
+    has_equal_work = all(map(_do_equal_work, groups))
+    # A curve that runs out of memory asks how much fits, unless it makes the same work faster.
+    is_oom = any(point.status == "out_of_memory" for point in grid.points.values())
+    gain = quantities["throughput"].measure_spread(points)
+    is_flat = len(grid.axes) == 1 < len(points) and gain < _MIN_GAIN
+    if is_oom and grid.numeric_axis is not grid.size_axis and (is_flat or not has_equal_work):
+        return "memory"
+    if not has_equal_work:
+        return "throughput"
     # Weak scaling for a number of steps would train on more tokens at each size.
     is_same_run = not (size_axes and scalings[0].plan.run and scalings[0].plan.run.steps)
     has_durations = all(run and run.duration_s for run in map(get_run, points))

@@ -9,6 +9,7 @@ from __future__ import annotations
 from collections.abc import Callable, Mapping, Sequence
 from functools import partial
 from math import log
+from operator import attrgetter
 from typing import Any
 
 from rehearsal.simulator.analyses.scaling.grid_table import list_rows
@@ -26,6 +27,7 @@ from rehearsal.simulator.prediction.sweeping.points import are_comparable
 from rehearsal.simulator.process.progress import Progress
 
 _RECOMPUTE_KEY = "parallelism.recompute"
+_get_recompute = attrgetter(_RECOMPUTE_KEY)
 _MIN_LEAD = -log(1 - TIE_TOLERANCE)
 _NETWORK_RESOURCES = ("bandwidth", ".adapters_per_node", ".sockets", ".servers")
 
@@ -108,10 +110,14 @@ def _find_memory_limit(
         return _find_edges(curve, conditions.fits_in_memory(curve))
     last, first = edges[0]
     changes = advise(curve.get(first), curve.key) if advise else {}
-    plan, spent = curve.get(last).plan, 0
-    if plan.parallelism.recompute != "none" and not plan.is_written(_RECOMPUTE_KEY):
+    plan, beyond, spent = curve.get(last).plan, curve.get(first).plan, 0
+    if (
+        beyond
+        and not plan.is_written(_RECOMPUTE_KEY)
+        and _get_recompute(plan) != _get_recompute(beyond)
+    ):
         # Automatic checkpointing is off again where even it does not fit, which hides the peak.
-        pinned = build(curve.position, changes={_RECOMPUTE_KEY: plan.parallelism.recompute})
+        pinned = build(curve.position, changes={_RECOMPUTE_KEY: _get_recompute(plan)})
         pinned.points = {x: curve.get(x) for x in curve.swept if x <= last}
         pinned.swept, spent = curve.swept[: len(pinned.points) + 2], 2
         curve = pinned
