@@ -15,7 +15,7 @@ from rehearsal.simulator.prediction.proposals import list_fixed_choices
 from rehearsal.simulator.prediction.results.prediction import Engine
 from rehearsal.simulator.prediction.sweeping.executor import SweepExecutor
 from rehearsal.simulator.prediction.sweeping.point_evaluation import PointEvaluator, PointRequest
-from rehearsal.simulator.prediction.sweeping.point_ranges import get_range_source
+from rehearsal.simulator.prediction.sweeping.point_ranges import FABRIC, get_range_source
 from rehearsal.simulator.prediction.sweeping.points import SweepPoint
 
 GLOBAL_BATCH_KEY = "batch.global"
@@ -51,8 +51,14 @@ def predict_on_one_node(point: SweepPoint) -> SweepPoint | None:
     """
     if not (plan := point.plan) or plan.cluster.nodes == 1:
         return point
-    source, cluster = get_range_source(point), plan.cluster
-    engine, choices = source.engine if source else "event", list_fixed_choices(freeze_plan(plan))
+    if not (source := get_range_source(point)):
+        return _find_baseline(plan, "event")
+    source.one_node = source.one_node or _find_baseline(plan, source.engine)
+    return source.one_node
+
+
+def _find_baseline(plan: Plan, engine: Engine) -> SweepPoint | None:
+    cluster, choices = plan.cluster, list_fixed_choices(freeze_plan(plan))
     micro = choices.pop("batch.micro", None)
     changes = choices | dict.fromkeys(_KEYS_BETWEEN_NODES)
     for num_nodes in (n for n in range(1, cluster.nodes + 1) if cluster.nodes % n == 0):
@@ -73,9 +79,13 @@ def predict_on_one_node(point: SweepPoint) -> SweepPoint | None:
     return None
 
 
-@lru_cache(maxsize=64)
 def _predict(plan: Plan, engine: Engine) -> SweepPoint:
-    request = PointRequest(plan, {}, {}, engine, plan.cluster.num_devices)
+    return _predict_content(plan, engine, plan.content_hash)  # which covers the plan's files
+
+
+@lru_cache(maxsize=64)
+def _predict_content(plan: Plan, engine: Engine, _content_hash: str) -> SweepPoint:
+    request = PointRequest(plan, {}, {}, engine, plan.cluster.num_devices, [FABRIC])
     with SweepExecutor(None) as executor:
         ((_, point),) = PointEvaluator(plan, executor).evaluate([request])
     return point

@@ -2,8 +2,7 @@
 
 Each evaluation is a prediction, and curves have steps where a micro-batch size or an algorithm
 changes. The solver therefore interpolates, which takes three or four evaluations on a smooth curve,
-but stays so near the middle that bisection could still finish in the remaining ones. That is the
-projection of the ITP method (Oliveira and Takahashi, ACM TOMS 47(1), 2020).
+but stays so near the middle that bisection could still finish in the remaining ones.
 """
 
 from __future__ import annotations

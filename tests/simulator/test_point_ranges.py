@@ -119,6 +119,17 @@ def test_ranges_are_those_of_the_files_at_the_time_of_the_sweep(work, tmp_path, 
     assert work == before
 
 
+def test_efficiency_is_that_of_the_files_at_the_time_of_the_sweep(tmp_path):
+    path = tmp_path / "profile.toml"
+    path.write_text(PROFILE)
+    plan, over = build_plan({"cluster.profile": str(path), "nodes": 2}), {"micro": [1, 2]}
+    first, second = scale(plan, over), scale(plan, over)
+    expected = [first.relative(point)[1] for point in first.points]
+    path.write_text("no profile")
+    assert [second.relative(point)[1] for point in second.points] == expected
+    assert all(0 < efficiency < 1.05 for efficiency in expected)
+
+
 def test_a_range_of_changed_files_is_not_cached_for_the_old_ones(work, tmp_path):
     path, content = tmp_path / "profile.toml", PROFILE
     path.write_text(content)

@@ -9,7 +9,11 @@ from itertools import chain, product
 from math import prod
 from typing import Any
 
-from rehearsal.simulator.analyses.one_node_baseline import GLOBAL_BATCH_KEY, list_weak_scaling_rates
+from rehearsal.simulator.analyses.one_node_baseline import (
+    GLOBAL_BATCH_KEY,
+    list_weak_scaling_rates,
+    predict_on_one_node,
+)
 from rehearsal.simulator.analyses.ratio_range import list_fabric_notes
 from rehearsal.simulator.analyses.scaling.named_variants import (
     VARIANT_KEY,
@@ -116,6 +120,7 @@ def sweep_plan(  # noqa: PLR0913 - the arguments of `scale`
             is_interrupted=is_interrupted,
         )
 
+    may_be_read_late = reads_all_ranges.get() is None and CLUSTER_SIZE_KEYS.isdisjoint(changed_keys)
     is_interrupted = False
     with SweepExecutor(on) as executor:
         evaluator = PointEvaluator(plan, executor, is_fresh=fresh)
@@ -124,6 +129,8 @@ def sweep_plan(  # noqa: PLR0913 - the arguments of `scale`
                 # Points arrive in completion order; `build_result` restores the sweep order.
                 for position, point in evaluator.evaluate(list(requests.values())):
                     points[request_indices[position]] = point
+                    if may_be_read_late and point.measures and point.plan and point.plan.has_files:
+                        predict_on_one_node(point)  # while they are as they were
                     # Invalid points took no time either, so they count as cached.
                     num_cached = len(settings) - len(requests) + evaluator.num_cached
                     progress.update(

@@ -13,7 +13,7 @@ from rehearsal.simulator.planning.tables.key_aliases import shortest_name
 from rehearsal.simulator.planning.variants import CLUSTER_SIZE_KEYS
 from rehearsal.topologies.units import format_count
 
-_MIN_SHORT_COUNT = 1e6  # so that token counts read as `300 B`
+_MAX_PLAIN_COUNT = 1e6  # so that token counts read as `300 B`
 
 
 @cache
@@ -58,7 +58,7 @@ def label_value(key: str, value: object) -> str:
     if isinstance(value, int | float):
         if key.startswith("run.price"):
             return f"${value:,.2f}" if value == round(value, 2) else f"${value}"
-        is_short = _MIN_SHORT_COUNT <= value < 1e18 and value == float(f"{value:.3g}")
+        is_short = _MAX_PLAIN_COUNT <= value < 1e18 and value == float(f"{value:.3g}")
         return format_count(value) if is_short else f"{value:,}".removesuffix(".0")
     return "default" if value is None else str([*value] if isinstance(value, tuple) else value)
 

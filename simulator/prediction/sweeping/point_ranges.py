@@ -151,6 +151,7 @@ class RangeSource:
         plan: The point's plan, which has its automatic choices.
         known: Plain metrics. Their interval is that of the typical draw.
         on_update: Receives `known` whenever it gains a part.
+        one_node: The baseline of the point's efficiency, once it is known.
     """
 
     plan: Plan
@@ -158,6 +159,7 @@ class RangeSource:
     engine: Engine = "event"
     profile: Profile | None = None
     on_update: Callable[[PointMetrics], None] = lambda _: None
+    one_node: SweepPoint | None = None
 
     def build_task(self, parts: Collection[str]) -> _Task | None:
         """Return the argument of `_run_task`, or None if no part is missing."""

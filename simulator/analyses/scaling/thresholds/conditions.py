@@ -17,7 +17,7 @@ from rehearsal.topologies.units import Ratio
 RANGED_RATIOS = frozenset({"step time", "throughput", "duration", "cost"})
 """The quantities whose ratio between two points has the range of their speeds' ratio."""
 
-_TINY = 1e-9
+_TINY = 1e-10  # below any real difference, and above rounding errors
 
 
 class Limit(NamedTuple):
