@@ -79,5 +79,5 @@ def test_commands_print_only_the_usual_names(command, tmp_path, monkeypatch, cap
     with pytest.raises(SystemExit, match="0"):
         main(command.split())
     output = "".join(capsys.readouterr())
-    assert "_per_node" in output
+    assert ("GPUs per node" if command.startswith("scale") else "_per_node") in output
     assert STORED_NAME.findall(output) == []
