@@ -9,7 +9,7 @@ from functools import lru_cache
 
 from rehearsal.simulator.errors import RehearsalError
 from rehearsal.simulator.planning.plan import Plan
-from rehearsal.simulator.planning.variants import Variant
+from rehearsal.simulator.planning.variants import BATCH_KEY, Variant
 from rehearsal.simulator.prediction.freeze import freeze_plan
 from rehearsal.simulator.prediction.proposals import list_fixed_choices
 from rehearsal.simulator.prediction.results.prediction import Engine
@@ -18,7 +18,6 @@ from rehearsal.simulator.prediction.sweeping.point_evaluation import PointEvalua
 from rehearsal.simulator.prediction.sweeping.point_ranges import FABRIC, get_range_source
 from rehearsal.simulator.prediction.sweeping.points import SweepPoint
 
-GLOBAL_BATCH_KEY = "batch.global"
 _KEYS_BETWEEN_NODES = (
     *(
         f"cluster.{key}"
@@ -31,9 +30,9 @@ _KEYS_BETWEEN_NODES = (
 def list_weak_scaling_rates(plan: Plan, swept_keys: Container[str] = ()) -> dict[str, Fraction]:
     """Return the keys that grow with the GPU count in weak scaling, and their values per GPU."""
     if plan.rollout is None:
-        return {GLOBAL_BATCH_KEY: Fraction(plan.batch.global_, plan.world_size)}
+        return {BATCH_KEY: Fraction(plan.batch.global_, plan.world_size)}
     values = {
-        GLOBAL_BATCH_KEY: plan.batch.global_,
+        BATCH_KEY: plan.batch.global_,
         "rollout.prompts": plan.rollout.prompts,
         "rollout.gpus": plan.rollout.gpus,
     }

@@ -113,9 +113,10 @@ def search(  # noqa: PLR0913, PLR0917 - one parameter per option
     """Find the best parallel layout for a plan.
 
     Searches the parallelism degrees, pipeline schedule, layers per stage, micro-batch
-    size, activation checkpointing and ZeRO sharding. The model, global batch and
-    hardware stay the same. The plan needs no valid layout to start from. With [rollout],
-    it also chooses the GPUs that generate and their TP size.
+    size, activation checkpointing and ZeRO sharding. The model and hardware stay the same,
+    and so does the global batch unless a node count needs another to meet --within. The plan
+    needs no valid layout to start from. With [rollout], it also chooses the GPUs that
+    generate and their TP size.
 
     To choose a cluster, sweep its keys with --over: each GPU type, node count and
     network gets its best layout, and the table compares their duration and cost.

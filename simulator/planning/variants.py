@@ -25,6 +25,7 @@ from rehearsal.topologies.device_file import UnknownHardwareError
 from rehearsal.topologies.profile_file import is_toml_path, load_profile
 
 DP_SIZE_KEY, _DEVICE_KEY, _PROFILE_KEY = "parallelism.data", "cluster.device", "cluster.profile"
+BATCH_KEY = "batch.global"
 CLUSTER_SIZE_KEYS = frozenset({"cluster.nodes", "cluster.devices_per_node", "cluster.sites.nodes"})
 """Keys that change the number of devices."""
 DP_DECIDING_KEYS = CLUSTER_SIZE_KEYS | {

@@ -216,6 +216,14 @@ def test_plans_and_collectives_cross_too():
     assert found.at == {"collective.algorithm": "ring"}
 
 
+def test_plain_tree_is_not_taken_for_nccls_and_hides_no_other_warning():
+    cluster = {"device": "rtx-4090", "gpus_per_node": 4}
+    plan = {"collective": {"pattern": "all-reduce", "size": "64 MiB"}, "cluster": cluster}
+    ring, tree = scale(plan, {"algorithm": ["ring", "tree"]}).points
+    assert "double-binary-tree" in tree.warnings[0]
+    assert tree.warnings[1:] == ring.warnings != ()
+
+
 def test_more_than_two_curves_get_a_column():
     over = {"device": ["v100", "a100", "h100"], "nodes": "1..16"}
     sweep = scale(SMALL.replace(precision="fp16"), over, within={"step": 1})

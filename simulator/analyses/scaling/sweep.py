@@ -10,7 +10,6 @@ from math import prod
 from typing import Any
 
 from rehearsal.simulator.analyses.one_node_baseline import (
-    GLOBAL_BATCH_KEY,
     list_weak_scaling_rates,
     predict_on_one_node,
 )
@@ -31,6 +30,7 @@ from rehearsal.simulator.planning.tables.short_keys import expand_value_key, is_
 from rehearsal.simulator.planning.text.builtin_types import to_builtin_types
 from rehearsal.simulator.planning.text.suggestions import unknown_dotted_key_issue
 from rehearsal.simulator.planning.variants import (
+    BATCH_KEY,
     CLUSTER_SIZE_KEYS,
     DP_DECIDING_KEYS,
     DP_SIZE_KEY,
@@ -256,10 +256,10 @@ def _iter_sweep_issues(
             not isinstance(value, list | tuple) or len(value) != len(group) for value in values
         ):
             yield PlanIssue(key, f"needs {len(group)} values per point, got {values!r}")
-    if weak and GLOBAL_BATCH_KEY in swept_keys:
+    if weak and BATCH_KEY in swept_keys:
         problem = "cannot be swept with weak scaling, which derives it from the GPU count"
         hint = "remove this key from the sweep, or turn off weak scaling"
-        yield PlanIssue(GLOBAL_BATCH_KEY, problem, hint)
+        yield PlanIssue(BATCH_KEY, problem, hint)
 
 
 def _list_size_notes(plan: Plan, keys: tuple[str, ...], *, weak: bool) -> list[str]:
@@ -313,7 +313,7 @@ def build_request(
     if weak and num_devices is not None:
         for key, per_device in list_weak_scaling_rates(plan, expand_variant(settings)).items():
             if (per_device * num_devices).denominator != 1:
-                amount = f"{per_device} samples" if key == GLOBAL_BATCH_KEY else per_device
+                amount = f"{per_device} samples" if key == BATCH_KEY else per_device
                 reason = f"{key}: {amount} per GPU x {num_devices} GPUs is not an integer"
                 return SweepPoint(
                     settings=settings,

@@ -26,7 +26,6 @@ from rehearsal.simulator.analyses.search.layout_formatting import (
     partial_shard_size,
 )
 from rehearsal.simulator.analyses.search.parallel_layout import (
-    BATCH_KEY,
     GENERATOR_KEYS,
     LAYOUT_KEYS,
     TRAINER_KEYS,
@@ -44,6 +43,7 @@ from rehearsal.simulator.output.table import (
     is_constant,
     membership_column,
 )
+from rehearsal.simulator.planning.variants import BATCH_KEY
 from rehearsal.simulator.prediction.sweeping.points import SweepPoint
 from rehearsal.topologies.units import format_memory
 

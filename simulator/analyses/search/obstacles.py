@@ -9,7 +9,6 @@ from typing import Any
 from rehearsal.simulator.analyses.search.candidate_queue import find_leanest_layout
 from rehearsal.simulator.analyses.search.layout_search import Prober
 from rehearsal.simulator.analyses.search.parallel_layout import (
-    BATCH_KEY,
     LAYOUT_KEYS,
     layout_overrides,
 )
@@ -18,6 +17,7 @@ from rehearsal.simulator.analyses.search.search_result import Search
 from rehearsal.simulator.errors import RehearsalError
 from rehearsal.simulator.planning.guesses import FAST_ETHERNET, LINK_KEY
 from rehearsal.simulator.planning.libraries.application import check_library_support
+from rehearsal.simulator.planning.variants import BATCH_KEY
 from rehearsal.simulator.prediction.assumptions.record import format_settings
 from rehearsal.simulator.prediction.oom_remedies import iter_remedies
 from rehearsal.simulator.prediction.predict import predict

@@ -124,7 +124,7 @@ LAYOUT_KEYS = {
     "generator_tensor": "rollout.tensor",
 }
 """The plan key of each field of a `Layout`."""
-NODES_KEY, BATCH_KEY = LAYOUT_KEYS["nodes"], "batch.global"
+NODES_KEY = LAYOUT_KEYS["nodes"]
 GENERATOR_KEYS = (LAYOUT_KEYS["generator_gpus"], LAYOUT_KEYS["generator_tensor"])
 TRAINER_KEYS = tuple(key for key in LAYOUT_KEYS.values() if key not in GENERATOR_KEYS)
 

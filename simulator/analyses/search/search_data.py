@@ -19,7 +19,6 @@ from rehearsal.simulator.analyses.scaling.thresholds.record import (
 from rehearsal.simulator.analyses.search.fabric_check import FabricCheck
 from rehearsal.simulator.analyses.search.layout_optimizer import NUM_ALTERNATIVES
 from rehearsal.simulator.analyses.search.parallel_layout import (
-    BATCH_KEY,
     LAYOUT_KEYS,
     Layout,
     first_of_each_family,
@@ -31,6 +30,7 @@ from rehearsal.simulator.analyses.search.request import SearchRequest
 from rehearsal.simulator.analyses.search.restrictions import Restriction
 from rehearsal.simulator.planning.libraries.application import check_library_support
 from rehearsal.simulator.planning.libraries.registry import find_backend
+from rehearsal.simulator.planning.variants import BATCH_KEY
 from rehearsal.simulator.prediction.option_changes import list_option_changes
 from rehearsal.simulator.prediction.sweeping.points import SweepPoint
 from rehearsal.topologies.units import format_memory, format_quantity

@@ -28,7 +28,7 @@ from rehearsal.simulator.analyses.search.hardware_result import HardwareSearch
 from rehearsal.simulator.analyses.search.hardware_search import build_result
 from rehearsal.simulator.analyses.search.layout_optimizer import NUM_ALTERNATIVES
 from rehearsal.simulator.analyses.search.layout_search import Prober
-from rehearsal.simulator.analyses.search.parallel_layout import BATCH_KEY, NODES_KEY
+from rehearsal.simulator.analyses.search.parallel_layout import NODES_KEY
 from rehearsal.simulator.analyses.search.request import SearchRequest
 from rehearsal.simulator.analyses.search.search_data import (
     Curves,
@@ -39,7 +39,7 @@ from rehearsal.simulator.analyses.search.search_result import Search
 from rehearsal.simulator.analyses.search.space import divisors
 from rehearsal.simulator.output.reporting.key_words import name_hardware
 from rehearsal.simulator.planning.plan import Plan
-from rehearsal.simulator.planning.variants import CLUSTER_SIZE_KEYS
+from rehearsal.simulator.planning.variants import BATCH_KEY, CLUSTER_SIZE_KEYS
 from rehearsal.simulator.prediction.sweeping.points import SweepPoint
 from rehearsal.simulator.primitives.threshold_solver import MAX_EVALUATIONS
 from rehearsal.topologies.units import Ratio

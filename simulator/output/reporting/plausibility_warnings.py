@@ -187,16 +187,17 @@ def _explain_excess_mfu(result: Prediction) -> str:
 
 
 def collective_warnings(result: CollectiveResult) -> list[str]:
-    """Warn if a benchmarked collective has one rank, takes implausibly long or crosses PCIe."""
+    """Warn if a benchmarked collective is trivial, implausible, a plain tree or crosses PCIe."""
     if result.plan.num_ranks == 1:
         return ["a collective on one rank sends nothing: add devices or nodes"]
     if result.time_s > MAX_PLAUSIBLE_TIME:
         time = format_quantity(result.time_s, "s")
         return [f"a collective of {time} is implausible: check {_NETWORK_CAUSES}"]
+    warnings = []
     if result.plan.collective.algorithm == "tree":
-        return ["`tree` is a plain binomial tree; NCCL's Tree is `double-binary-tree`"]
+        warnings.append("`tree` is a plain binomial tree; NCCL's Tree is `double-binary-tree`")
     cluster, profile = result.plan.build_cluster(), result.profile
     is_unmeasured = crosses_unmeasured_pcie(cluster, profile)
     if is_unmeasured and _depends_on_pcie_host(cluster, profile, result.plan.num_ranks):
-        return [_format_pcie_warning()]
-    return []
+        warnings.append(_format_pcie_warning())
+    return warnings
