@@ -34,12 +34,13 @@ echo tbf
 echo 1 > /proc/sys/net/ipv4/ip_forward || exit; echo forwarding
 tc qdisc add dev trial1 root handle 1: htb && tc filter add dev trial1 parent 1: \
   protocol ip prio 1 u32 match ip dst 10.0.0.1/32 flowid 1:1 && echo fair
-tc qdisc add dev trial0 parent 1: handle 10: netem delay 1ms && echo netem
+ip tuntap add trial2 mode tap && echo tap
 """
 _PROBE_ERRORS = {
     "namespaces": (
         "the kernel does not allow this user to create user and network namespaces"
-        " (check sysctl user.max_user_namespaces, or the container's seccomp profile)"
+        " (on Ubuntu, set sysctl kernel.apparmor_restrict_unprivileged_userns=0; elsewhere, check"
+        " user.max_user_namespaces, or the container's seccomp profile)"
     ),
     "veth": "the kernel has no virtual Ethernet support (module veth)",
     "tbf": "the kernel has no token bucket filter (module sch_tbf)",
@@ -53,7 +54,7 @@ class EmulationSupport(NamedTuple):
     Fields:
         unavailable_reason: Empty if emulation is available.
         has_fair_queueing: Whether htb and u32 can serve host pairs round-robin.
-        has_delay: Whether netem can add latency.
+        has_delay: Whether tap devices can add latency.
     """
 
     unavailable_reason: str
@@ -100,15 +101,15 @@ def probe_support() -> EmulationSupport:
         if step not in passed_steps:
             return EmulationSupport(f"{message}: {stderr}")
     return EmulationSupport(
-        "", has_fair_queueing="fair" in passed_steps, has_delay="netem" in passed_steps
+        "", has_fair_queueing="fair" in passed_steps, has_delay="tap" in passed_steps
     )
 
 
-def require_support(queueing: Queueing) -> EmulationSupport:
+def require_support(queueing: Queueing, *, with_delay: bool = False) -> EmulationSupport:
     """Return this machine's emulation support.
 
     Raises:
-        EmulationUnavailable: Emulation or this kind of queueing is unsupported.
+        EmulationUnavailable: Emulation, this kind of queueing or latency is unsupported.
     """
     support = probe_support()
     if support.unavailable_reason:
@@ -117,5 +118,10 @@ def require_support(queueing: Queueing) -> EmulationSupport:
         raise EmulationUnavailable(
             "the kernel has no fair queueing support (modules sch_htb and cls_u32);"
             " use first-come queueing instead"
+        )
+    if with_delay and not support.has_delay:
+        raise EmulationUnavailable(
+            "links with latency need tap devices, but this user cannot open /dev/net/tun"
+            " (load module tun; in a container, pass that device in)"
         )
     return support

@@ -12,6 +12,8 @@ from collections.abc import Iterable
 from itertools import permutations
 from typing import NamedTuple
 
+import numpy as np
+
 from rehearsal.calibration.emulation.errors import EmulationError
 from rehearsal.calibration.emulation.traffic_shaping import (
     ShapedLink,
@@ -19,15 +21,19 @@ from rehearsal.calibration.emulation.traffic_shaping import (
     build_tc_commands,
 )
 from rehearsal.topologies.graphs.network import Network
+from rehearsal.topologies.graphs.ragged_arrays import FloatArray
 from rehearsal.topologies.graphs.routed_network import RoutedNetwork
+from rehearsal.topologies.units import Bytes, Seconds
 
 HOST_INTERFACE = "eth0"  # the interface that has a node's address
 _NODES_PER_SUBNET = 250  # per /24, avoiding the addresses .0 and .255
 _OWN_TABLE = 100  # the routing table of the packets that a node itself sends
+MIN_DELAY: Seconds = 1e-4  # a hop through this machine takes about as long by itself
+_BUFFER_PER_WINDOW = 2  # Linux keeps up to half of a buffer for its own structures
 
 
-class VethPair(NamedTuple):
-    """A veth pair whose two ends have the same name.
+class CableConfig(NamedTuple):
+    """A cable whose two ends have the same name: a veth pair, or tap devices if it has a delay.
 
     Fields:
         peer: The namespace of the other end.
@@ -35,6 +41,7 @@ class VethPair(NamedTuple):
 
     name: str
     peer: int
+    delay: Seconds
 
 
 class NamespaceConfig(NamedTuple):
@@ -45,15 +52,15 @@ class NamespaceConfig(NamedTuple):
     Fields:
         label: The node's name in error messages.
         sysctls: Values by path below /proc/sys.
-        veths: The veth pairs that this namespace creates, in order.
-        ip_commands: Input of `ip -batch`, run once all veth pairs exist.
+        cables: The cables that this namespace creates, in order.
+        ip_commands: Input of `ip -batch`, run once all cables exist.
         tc_commands: Input of `tc -batch`, run last.
         link_up_commands: The `ip_commands` that bring each cable up, by cable name.
     """
 
     label: str
     sysctls: dict[str, str]
-    veths: list[VethPair]
+    cables: list[CableConfig]
     ip_commands: list[str]
     tc_commands: list[str]
     link_up_commands: dict[str, list[str]]
@@ -122,16 +129,34 @@ def build_routing_tables(routed_network: RoutedNetwork) -> RoutingTables:
     return RoutingTables(next_links, pairs_by_link, own_links)
 
 
+def find_longest_routes(routed_network: RoutedNetwork) -> tuple[Seconds, Bytes]:
+    """Return the longest one-way delay of any route, and the most bytes that one has in flight."""
+    network = routed_network.network
+    pairs = list(permutations(range(network.num_hosts), 2))
+    routes, delays = routed_network.routes(pairs), _list_delays(network)
+    paths = [routes.for_pair(index)[0] for index in range(len(pairs))]
+    longest_delay = max((delays[path].sum() for path in paths), default=0.0)
+    in_flight = (2 * delays[path].sum() * network.bandwidth[path].min() for path in paths)
+    return float(longest_delay), float(max(in_flight, default=0.0))
+
+
+def _list_delays(network: Network) -> FloatArray:
+    return np.where(network.latency < MIN_DELAY, 0.0, network.latency)
+
+
 def build_namespace_configs(
-    routed_network: RoutedNetwork, shaping: TrafficShaping, *, with_delay: bool
+    routed_network: RoutedNetwork, shaping: TrafficShaping
 ) -> list[NamespaceConfig]:
     """Return the setup of every node's namespace. Routes must be single-path."""
     network, routing_tables = routed_network.network, build_routing_tables(routed_network)
+    _, bytes_in_flight = find_longest_routes(routed_network)
+    window = shaping.tcp_window + round(_BUFFER_PER_WINDOW * bytes_in_flight)
+    queue_length = max(shaping.queue_length, window // shaping.mtu if bytes_in_flight else 0)
+    shaping = shaping._replace(tcp_window=window, queue_length=queue_length)
     shaped_links = [
         ShapedLink(
             interface=cable_name(link),
             bandwidth=float(network.bandwidth[link]),
-            delay=float(network.latency[link]) if with_delay else 0.0,
             address_pairs=[
                 (node_address(sender), node_address(receiver))
                 for sender, receiver in routing_tables.pairs_by_link[link]
@@ -160,10 +185,10 @@ def _build_namespace_config(
     return NamespaceConfig(
         label=network.labels[node],
         sysctls=_build_sysctls(shaping),
-        veths=[
-            VethPair(cable_name(link), int(network.target[link]))
+        cables=[
+            CableConfig(cable_name(link), int(network.target[link]), _list_delays(network)[link])
             for link in outgoing_links
-            # Only one end creates the veth pair of a cable.
+            # Only one end creates a cable.
             if link % 2 == 0
         ],
         ip_commands=[
@@ -196,6 +221,9 @@ def _link_up_commands(
     yield f"link set {name} address {_mac_address(link)} {frame_options} up"
     yield f"neighbour replace {peer_address} lladdr {_mac_address(link ^ 1)} dev {name}"
     via = f"via {peer_address} dev {name} onlink src {local_address}"
+    if _list_delays(network).any():  # skip TCP's slow start, which a long job has left behind
+        num_packets = shaping.tcp_window // shaping.mtu
+        via += f" initcwnd {num_packets} initrwnd {num_packets}"
     for links, table in ((tables.next_links, ""), (tables.own_links, f" table {_OWN_TABLE}")):
         for host, next_link in links[network.source[link]].items():
             if next_link == link:

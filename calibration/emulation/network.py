@@ -3,8 +3,7 @@
     with EmulatedNetwork(routed_network) as network:
         process = network.run(2, ["python", "train.py"])
 
-Limits: link latency is emulated only if the kernel has netem (`has_delay`). Otherwise a link has
-the machine's own latency, tens of microseconds.
+Limits: a link of less than 0.1 ms has the machine's own latency, tens of microseconds.
 """
 
 from __future__ import annotations
@@ -35,6 +34,7 @@ from rehearsal.calibration.emulation.namespace_config import (
     HOST_INTERFACE,
     build_namespace_configs,
     cable_name,
+    find_longest_routes,
     node_address,
 )
 from rehearsal.calibration.emulation.setns import NamespacePaths
@@ -82,7 +82,7 @@ class EmulatedNetwork:
 
     Fields:
         routed_network: The given network, restricted to one path per pair of hosts.
-        has_delay: Whether link latency is emulated.
+        max_latency: The longest one-way latency that is added between two hosts.
     """
 
     def __init__(
@@ -96,10 +96,9 @@ class EmulatedNetwork:
         """
         self.routed_network = replace(routed_network, spread="one")
         self.shaping = shaping or TrafficShaping()
-        self.has_delay = require_support(self.shaping.queueing).has_delay
-        self._namespace_configs = build_namespace_configs(
-            self.routed_network, self.shaping, with_delay=self.has_delay
-        )
+        self._namespace_configs = build_namespace_configs(self.routed_network, self.shaping)
+        self.max_latency, _ = find_longest_routes(self.routed_network)
+        require_support(self.shaping.queueing, with_delay=self.max_latency > 0)
         self._supervisor: subprocess.Popen[str] | None = None
         self._request_lock = Lock()  # one request at a time
         self._processes: list[NamespaceProcess] = []
@@ -173,12 +172,12 @@ class EmulatedNetwork:
     def links_down(self) -> tuple[int, ...]:
         """Return the disconnected links, in both directions."""
         interface_flags = self._request(do="flags")
-        link_source_nodes = self.routed_network.network.source
-        return tuple(
-            link
-            for link, node in enumerate(link_source_nodes.tolist())
-            if "LOWER_UP" not in interface_flags[node][cable_name(link)]
-        )
+        is_up = [
+            "LOWER_UP" in interface_flags[node][cable_name(link)]
+            for link, node in enumerate(self.routed_network.network.source.tolist())
+        ]
+        # A tap device does not notice that its far end is down.
+        return tuple(link for link in range(len(is_up)) if not (is_up[link] and is_up[link ^ 1]))
 
     def describe_down_links(self) -> str:
         """Name the disconnected links, for an error message; empty if all are up."""

@@ -16,8 +16,10 @@ import sys
 from collections.abc import Callable
 from contextlib import suppress
 from pathlib import Path
+from threading import Thread
 from typing import Any
 
+from rehearsal.calibration.emulation.delay_lines import DelayLines, open_tap
 from rehearsal.calibration.emulation.setns import CLONE_NEWNET
 
 _LIBC = ctypes.CDLL(None, use_errno=True)
@@ -50,10 +52,15 @@ class Supervisor:
             self._namespace_fds.append(_create_network_namespace())
             for name, value in sysctls.items():
                 _set_sysctl(name, value)
-        # Separate passes: a veth pair needs both namespaces, and routes need the interfaces.
+        # Separate passes: a cable needs both namespaces, and routes need the interfaces.
+        delay_lines = DelayLines()
         for node, config in enumerate(configs):
-            commands = [self._veth_command(name, peer) for name, peer in config[2]]
-            self._run_batch(self._ip_path, node, commands)
+            veths = [self._veth_command(name, peer) for name, peer, delay in config[2] if not delay]
+            self._run_batch(self._ip_path, node, veths)
+            for name, peer, delay in config[2]:
+                if delay:
+                    delay_lines.connect(self._add_tap(name, node), self._add_tap(name, peer), delay)
+        Thread(target=delay_lines.forward, daemon=True).start()
         for node, config in enumerate(configs):
             self._run_batch(self._ip_path, node, config[3])
         for node, config in enumerate(configs):
@@ -85,6 +92,10 @@ class Supervisor:
         interface_counters = [line.split(":") for line in text.splitlines()[2:]]
         # The first eight counters are for received traffic.
         return {name.strip(): int(counters.split()[8]) for name, counters in interface_counters}
+
+    def _add_tap(self, name: str, node: int) -> int:
+        enter_network(self._namespace_fds[node])
+        return open_tap(name)
 
     def _veth_command(self, name: str, peer: int) -> str:
         peer_namespace = f"/proc/{self.outer_pid}/fd/{self._namespace_fds[peer]}"

@@ -13,7 +13,7 @@ from __future__ import annotations
 from collections.abc import Iterable, Sequence
 from typing import Literal, NamedTuple
 
-from rehearsal.topologies.units import BytesPerSecond, Count, Ratio, Seconds, convert_to_unit
+from rehearsal.topologies.units import BytesPerSecond, Count, Ratio, convert_to_unit
 
 Queueing = Literal["fair", "first-come"]
 
@@ -33,7 +33,7 @@ class TrafficShaping(NamedTuple):
             rate [B].
         burst: Token bucket size, at least two packets [B].
         queue_length: Packets per link, or per pair of hosts on a fair link.
-        tcp_window: Maximum bytes in flight per flow.
+        tcp_window: TCP's buffers per flow, beyond what the latency of its route needs [B].
         congestion_control: `reno`, `cubic` or another algorithm of the kernel.
         num_retries: TCP retries on a dead link. The first takes 0.2 s, and each further one twice
             as long.
@@ -59,17 +59,15 @@ class TrafficShaping(NamedTuple):
 
 
 class ShapedLink(NamedTuple):
-    """One direction of a cable, with the rate limit and delay that `tc` applies to it.
+    """One direction of a cable, with the rate limit that `tc` applies to it.
 
     Fields:
         bandwidth: Rate limit [B/s].
-        delay: Added to every packet [s].
         address_pairs: (sender, receiver) addresses of the traffic on this link.
     """
 
     interface: str
     bandwidth: BytesPerSecond
-    delay: Seconds
     address_pairs: Sequence[tuple[str, str]]
 
 
@@ -82,8 +80,6 @@ def build_tc_commands(link: ShapedLink, shaping: TrafficShaping) -> list[str]:
 def _first_come_commands(link: ShapedLink, shaping: TrafficShaping) -> Iterable[str]:
     limits = f"burst {shaping.burst} limit {shaping.queue_length * shaping.frame_bytes}"
     yield (f"qdisc add dev {link.interface} root handle 1: tbf rate {_format_rate(link)} {limits}")
-    if link.delay > 0:
-        yield f"qdisc add dev {link.interface} parent 1: {_leaf_qdisc(link, shaping)}"
 
 
 def _fair_commands(link: ShapedLink, shaping: TrafficShaping) -> Iterable[str]:
@@ -105,23 +101,13 @@ def _fair_commands(link: ShapedLink, shaping: TrafficShaping) -> Iterable[str]:
     for class_id, priority in classes:
         class_spec = f"dev {interface} parent 1:1 classid 1:{class_id:x}"
         yield f"class add {class_spec} {class_options} prio {priority}"
-        yield f"qdisc add dev {interface} parent 1:{class_id:x} {_leaf_qdisc(link, shaping)}"
+        yield f"qdisc add dev {interface} parent 1:{class_id:x} pfifo limit {shaping.queue_length}"
     filter_prefix = f"filter add dev {interface} parent 1: protocol ip"
     # Bytes 2-3 of the IP header are the total length; the mask matches lengths below 128.
     yield f"{filter_prefix} prio 1 u32 match u16 0 0xff80 at 2 flowid 1:{_SHORT_PACKET_CLASS:x}"
     for class_id, (sender, receiver) in zip(pair_class_ids, link.address_pairs, strict=True):
         pair_match = f"match ip src {sender}/32 match ip dst {receiver}/32"
         yield f"{filter_prefix} prio 2 u32 {pair_match} flowid 1:{class_id:x}"
-
-
-def _leaf_qdisc(link: ShapedLink, shaping: TrafficShaping) -> str:
-    """Return the queueing discipline of a link, or of one pair's class."""
-    if not link.delay > 0:
-        return f"pfifo limit {shaping.queue_length}"
-    packets_in_flight = int(link.bandwidth * link.delay / shaping.frame_bytes) + 1
-    # netem counts the delayed packets against its limit.
-    limit = shaping.queue_length + packets_in_flight
-    return f"netem delay {convert_to_unit(link.delay, 'us'):.3f}us limit {limit}"
 
 
 def _format_rate(link: ShapedLink) -> str:

@@ -7,8 +7,8 @@ from itertools import permutations
 
 import numpy as np
 
-from rehearsal.calibration.emulation.capabilities import probe_support
 from rehearsal.calibration.emulation.gateways import add_uplinks, connect_gateways
+from rehearsal.calibration.emulation.namespace_config import MIN_DELAY
 from rehearsal.calibration.torch_engine.errors import UnrunnableError
 from rehearsal.calibration.torch_engine.plan_key_support import KeyChange
 from rehearsal.simulator.planning.cluster_graph import (
@@ -18,23 +18,40 @@ from rehearsal.simulator.planning.cluster_graph import (
 )
 from rehearsal.simulator.planning.plan import Plan
 from rehearsal.simulator.planning.resolved_plan import ResolvedPlan
-from rehearsal.simulator.planning.sites import list_site_clusters, locate_sites
+from rehearsal.simulator.planning.sites import list_site_clusters, locate_sites, one_site
 from rehearsal.simulator.planning.topology_defaults import resolve_topology_parameters
 from rehearsal.topologies.graphs.routed_network import RoutedNetwork
 from rehearsal.topologies.graphs.site_network import SiteNetwork
 
 
-def list_unemulated_latencies(plan: Plan) -> tuple[KeyChange, ...]:
-    """Return the latencies between sites or workers that this machine's kernel cannot add."""
-    sites, sync = plan.cluster.sites, plan.synchronization
-    reason = "this Linux kernel has no netem to delay packets"
-    changes = [KeyChange("cluster.sites.latency", sites.latency, "0 s", reason)] if sites else []
-    if not sync.spec.shares_memory:
-        changes.append(KeyChange("synchronization.latency", sync.latency, None, reason))
-    return tuple(each for each in changes if each.planned and not probe_support().has_delay)
+def list_network_changes(plan: Plan) -> tuple[KeyChange, ...]:
+    """Return the keys that change because the plan runs on an emulated network."""
+    return _list_moved_latency(plan) + _list_unemulated_ties(plan)
 
 
-def list_unemulated_ties(plan: Plan) -> tuple[KeyChange, ...]:
+def _list_moved_latency(plan: Plan) -> tuple[KeyChange, ...]:
+    """Return the changes that move a stated latency per message to the cables."""
+    network, sync = plan.cluster.network, plan.synchronization
+    if network is None or sync.spec.shares_memory:
+        return ()
+    stated = {"cluster.network.latency": network.latency}
+    stated["synchronization.latency"] = None if sync.bandwidth else sync.latency
+    latencies = {key: time for key, time in stated.items() if time and time >= MIN_DELAY}
+    if not latencies:
+        return ()
+    reason = "emulated cables delay packets, and not messages"
+    changes = [KeyChange(key, f"{time:g} s", None, reason) for key, time in latencies.items()]
+    if is_switch := network.topology == "switch":
+        changes.append(KeyChange("cluster.network.topology", "switch", "star", ""))
+    num_hops = (
+        2 if is_switch or build_routed_network(one_site(plan.cluster)).network.num_switches else 1
+    )
+    hop_latency = network.hop_latency + [*latencies.values()][-1] / num_hops
+    planned, used = f"{network.hop_latency:g} s", f"{hop_latency:g} s"
+    return *changes, KeyChange("cluster.network.hop_latency", planned, used, "")
+
+
+def _list_unemulated_ties(plan: Plan) -> tuple[KeyChange, ...]:
     """Return the change to one route per pair of hosts, if a torus would split its ties."""
     network = plan.cluster.network
     if network is None or network.topology != "torus" or network.routing == "shortest":

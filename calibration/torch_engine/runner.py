@@ -30,8 +30,7 @@ from rehearsal.calibration.torch_engine.async_training.worker_plans import (
 )
 from rehearsal.calibration.torch_engine.datasets import load_dataset
 from rehearsal.calibration.torch_engine.emulated_cluster import (
-    list_unemulated_latencies,
-    list_unemulated_ties,
+    list_network_changes,
     with_switch_as_star,
 )
 from rehearsal.calibration.torch_engine.errors import UnrunnableError, require_torch
@@ -267,8 +266,7 @@ def plan_for_backend(plan: Plan, options: RunOptions) -> Plan:
 
 
 def _list_network_overrides(plan: Plan, options: RunOptions) -> tuple[KeyChange, ...]:
-    is_emulated = options.network == "emulated"
-    return list_unemulated_latencies(plan) + list_unemulated_ties(plan) if is_emulated else ()
+    return list_network_changes(plan) if options.network == "emulated" else ()
 
 
 def replays_messages(plan: Plan, options: RunOptions) -> bool:

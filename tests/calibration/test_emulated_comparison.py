@@ -52,12 +52,9 @@ def run_validate(arguments):
 
 
 @pytest.fixture(autouse=True)
-def _kernel_with_netem(monkeypatch):
+def _machine_that_can_emulate(monkeypatch):
     support = capabilities.EmulationSupport("", has_fair_queueing=True, has_delay=True)
     monkeypatch.setattr(capabilities, "probe_support", lambda: support)
-    monkeypatch.setattr(
-        "rehearsal.calibration.torch_engine.emulated_cluster.probe_support", lambda: support
-    )
 
 
 @pytest.mark.parametrize(

@@ -65,7 +65,7 @@ def test_static_arp_entries_match_the_peer_mac_address(family, parameters):
     commands_by_node = [
         "\n".join(config.ip_commands)
         for config in build_namespace_configs(
-            build_routed_network(family, parameters), TrafficShaping(), with_delay=False
+            build_routed_network(family, parameters), TrafficShaping()
         )
     ]
     for link in range(network.num_links):
@@ -83,42 +83,44 @@ def test_addresses_are_unique_and_avoid_0_and_255():
 
 
 def test_a_link_is_shaped_to_its_bandwidth_in_bits():
-    link = ShapedLink("cable3", 12.5e6, 0.0, [("10.77.0.1", "10.77.0.2")])
+    link = ShapedLink("cable3", 12.5e6, [("10.77.0.1", "10.77.0.2")])
     for queueing in ("fair", "first-come"):
         text = "\n".join(build_tc_commands(link, TrafficShaping(queueing=queueing)))
         assert "rate 100000000bit" in text
-        assert "netem" not in text
 
 
 def test_each_host_pair_on_a_fair_queueing_link_gets_a_separate_htb_class():
     pairs = [("10.77.0.1", f"10.77.0.{k}") for k in range(2, 40)]
-    text = "\n".join(build_tc_commands(ShapedLink("cable3", 1e7, 0.0, pairs), TrafficShaping()))
+    text = "\n".join(build_tc_commands(ShapedLink("cable3", 1e7, pairs), TrafficShaping()))
     class_ids = re.findall(r"match ip src .* flowid (\S+)", text)
     assert len(pairs) == len(set(class_ids))
     assert set(class_ids) <= set(re.findall(r"classid (\S+)", text))
 
 
-@pytest.mark.parametrize("queueing", ["fair", "first-come"])
-def test_link_latency_becomes_a_netem_delay(queueing):
-    link = ShapedLink("cable3", 12.5e6, 0.002, [("10.77.0.1", "10.77.0.2")])
-    text = "\n".join(build_tc_commands(link, TrafficShaping(queueing=queueing)))
-    assert "netem delay 2000.000us" in text
+def _configure_two_hosts(bandwidth, latency):
+    network = build_network("pair", 2, [Cable(0, 1, bandwidth, latency)])
+    return build_namespace_configs(RoutedNetwork(network=network), TrafficShaping())[0]
 
 
-def test_netem_delay_is_configured_only_when_with_delay_is_set():
-    routed_network = build_routed_network("ring", {"hosts": 4})
-    for with_delay in (True, False):
-        configs = build_namespace_configs(routed_network, TrafficShaping(), with_delay=with_delay)
-        has_netem = ["netem" in "\n".join(config.tc_commands) for config in configs]
-        assert [with_delay] * 4 == has_netem
+@pytest.mark.parametrize(("latency", "delay"), [(0.0, 0.0), (5e-6, 0.0), (0.002, 0.002)])
+def test_a_cable_is_delayed_unless_the_machine_takes_as_long_by_itself(latency, delay):
+    assert [cable.delay for cable in _configure_two_hosts(1e7, latency).cables] == [delay]
+
+
+def test_tcp_buffers_hold_a_round_trip_at_the_rate_of_the_link():
+    # 20 Mbit/s and 181 ms have 905 kB in flight. Linux may use only half of a buffer for data.
+    for latency, least, most in ((0.181, 2 * 905_000, 3 * 905_000), (0.0, 262_144, 262_144)):
+        sysctls = _configure_two_hosts(2.5e6, latency).sysctls
+        for name in ("net/ipv4/tcp_rmem", "net/ipv4/tcp_wmem"):
+            assert least <= int(sysctls[name].split()[-1]) <= most
 
 
 def test_parallel_cables_get_separate_interfaces():
     cable = Cable(0, 1, 1e7, 0.0)
     routed_network = RoutedNetwork(network=build_network("pair", 2, [cable, cable]), spread="one")
-    configs = build_namespace_configs(routed_network, TrafficShaping(), with_delay=False)
-    assert [veth.name for veth in configs[0].veths] == ["cable0", "cable1"]
-    assert configs[1].veths == []
+    configs = build_namespace_configs(routed_network, TrafficShaping())
+    assert [cable.name for cable in configs[0].cables] == ["cable0", "cable1"]
+    assert configs[1].cables == []
 
 
 def test_payload_fraction_excludes_headers():
