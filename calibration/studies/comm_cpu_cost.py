@@ -179,7 +179,7 @@ def _run_case(
     send_end = time.monotonic()
     sleep_until(sleep_end := send_end + duration / 2)
     return _HostTrace(
-        peers.num_sent, peers.wire_bytes, (sleep_start, send_start, send_end, sleep_end)
+        len(peers.sent_sizes), peers.wire_bytes, (sleep_start, send_start, send_end, sleep_end)
     )
 
 

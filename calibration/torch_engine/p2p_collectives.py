@@ -20,8 +20,9 @@ pass a tensor of all shards, and a server adds into its shard.
 
 from __future__ import annotations
 
-from collections import Counter
+from collections import defaultdict
 from collections.abc import Iterable, Iterator, Sequence
+from concurrent.futures import ThreadPoolExecutor
 from dataclasses import dataclass, field, replace
 from datetime import timedelta
 from functools import lru_cache
@@ -39,6 +40,9 @@ from rehearsal.simulator.cost_models.collectives.options import DEFAULT_OPTIONS,
 from rehearsal.simulator.cost_models.collectives.rounds import NO_BLOCK, CollectiveStep
 from rehearsal.simulator.engines.mapping.message_layout import MessageLayout
 from rehearsal.topologies.units import Bytes, Seconds
+
+_STREAMED_ALGORITHMS = frozenset({"double-binary-tree", "chain"})
+_TAGS_PER_CHUNK = 100_000  # more than a step has ops, whose indices are their tags
 
 
 class BlockTransfer(NamedTuple):
@@ -131,13 +135,12 @@ class P2PCommunicator:
     group: ProcessGroup | None = None
     tag: int = 0
     timeout: Seconds | None = 300.0
-    bytes_by_peer: Counter[int] = field(default_factory=Counter)
-    num_sent: int = 0
+    sent_sizes: list[Bytes] = field(default_factory=list)
 
     @property
     def wire_bytes(self) -> Bytes:
         """Total bytes sent by this rank."""
-        return self.bytes_by_peer.total()
+        return sum(self.sent_sizes)
 
     def irecv(self, peer: int, tensor: Tensor) -> Any:
         """Start receiving a tensor and return the work handle."""
@@ -145,25 +148,20 @@ class P2PCommunicator:
 
     def isend(self, peer: int, tensor: Tensor) -> Any:
         """Start sending a tensor and return the work handle."""
-        self._count_send(peer, tensor)
+        self.sent_sizes.append(tensor.nbytes)
         return self._group.send([tensor], self.group_ranks[peer], self.tag)
 
     def batch_isend_irecv(
         self, receives: Sequence[tuple[int, Tensor]], sends: Sequence[tuple[int, Tensor]]
     ) -> list[Any]:
         """Start `(peer, tensor)` receives and sends as one batch, which NCCL groups."""
-        for peer, tensor in sends:
-            self._count_send(peer, tensor)
+        self.sent_sizes += [tensor.nbytes for _, tensor in sends]
         p2p_ops = [
             distributed.P2POp(p2p_fn, tensor, None, self._group, self.tag, self.group_ranks[peer])
             for p2p_fn, pairs in ((distributed.irecv, receives), (distributed.isend, sends))
             for peer, tensor in pairs
         ]
         return distributed.batch_isend_irecv(p2p_ops) if p2p_ops else []
-
-    def _count_send(self, peer: int, tensor: Tensor) -> None:
-        self.bytes_by_peer[peer] += tensor.nbytes
-        self.num_sent += 1
 
     def wait(self, works: Sequence[Any]) -> None:
         """Wait for `works`; raise `RuntimeError` if a peer died or timed out."""
@@ -250,6 +248,50 @@ def _unpack_into_blocks(transfer: BlockTransfer, buffer: Tensor, blocks: Sequenc
             dst_block.copy_(received_chunk)
 
 
+def _iter_relays(rounds: Sequence[P2PRound]) -> Iterator[P2PRound]:
+    """Regroup the rounds of a tree or chain into the receives of a chunk and its next sends."""
+    relay_by_chunk: dict[tuple[int, ...], P2PRound] = defaultdict(lambda: P2PRound((), ()))
+    for sends, receives in rounds:
+        for send in sends:
+            relay = relay_by_chunk[send.blocks]
+            relay_by_chunk[send.blocks] = relay._replace(sends=(*relay.sends, send))
+        for receive in receives:
+            if relay_by_chunk[receive.blocks].sends:  # the chunk comes back down the tree
+                yield relay_by_chunk.pop(receive.blocks)
+            relay = relay_by_chunk[receive.blocks]
+            relay_by_chunk[receive.blocks] = relay._replace(receives=(*relay.receives, receive))
+    yield from relay_by_chunk.values()
+
+
+def _stream_chunks(
+    rounds: Sequence[P2PRound], blocks: Sequence[Tensor], peers: P2PCommunicator
+) -> None:
+    """Pass each chunk of a tree or chain on as soon as it has arrived, as NCCL's kernels do.
+
+    In lock step, every chunk would wait for a round trip. Gloo cannot wait for any one of several
+    messages, so the chunks that take the same way through this rank have a thread.
+    """
+    lanes: dict[object, list[tuple[PendingRound, P2PRound]]] = defaultdict(list)
+    # All receives are posted first, or their notices would queue behind the data.
+    for sends, receives in _iter_relays(rounds):
+        (chunk,) = (sends or receives)[0].blocks
+        chunk_peers = replace(peers, tag=peers.tag + (chunk + 1) * _TAGS_PER_CHUNK)
+        way = tuple(each.peer for each in receives), tuple(each.peer for each in sends)
+        arrival = start_round(P2PRound((), receives), blocks, chunk_peers)
+        lanes[way].append((arrival, P2PRound(sends, ())))
+
+    def run_lane(lane: Sequence[tuple[PendingRound, P2PRound]]) -> None:
+        departures = []
+        for arrival, sends in lane:
+            arrival.finish()
+            departures.append(start_round(sends, blocks, arrival.peers))
+        for departure in departures:
+            departure.finish()
+
+    with ThreadPoolExecutor(len(lanes)) as pool:
+        list(pool.map(run_lane, lanes.values()))
+
+
 def run_collective_algorithm(
     algorithm: CollectiveAlgorithm,
     tensor: Tensor,
@@ -285,8 +327,12 @@ def run_collective_algorithm(
         buffer = _allocate_exchange_rows(tensor, rank, steps)
     if rounds:
         blocks = split_into_blocks(buffer, steps[0].num_blocks)
-        for p2p_round in rounds:
-            start_round(p2p_round, blocks, peers).finish()
+        # NCCL needs one order of calls, so GPUs keep to the rounds.
+        if algorithm.name in _STREAMED_ALGORITHMS and tensor.device.type == "cpu":
+            _stream_chunks(rounds, blocks, peers)
+        else:
+            for p2p_round in rounds:
+                start_round(p2p_round, blocks, peers).finish()
     if pattern in {"reduce-scatter", "scatter"}:
         return split_into_blocks(buffer, num_ranks)[rank]
     if pattern == "all-to-all":

@@ -7,7 +7,9 @@ from collections import defaultdict
 from collections.abc import Callable, Sequence
 from contextlib import AbstractContextManager, nullcontext
 from functools import partial
+from pathlib import Path
 from statistics import median
+from tempfile import TemporaryDirectory
 from typing import NamedTuple
 
 from rehearsal.calibration.emulation.network import EmulatedNetwork
@@ -17,7 +19,11 @@ from rehearsal.calibration.torch_engine.errors import RunError
 from rehearsal.calibration.torch_engine.processes.local_world import LocalWorld, WorldTimeouts
 from rehearsal.calibration.torch_engine.processes.rank_placement import emulated_slots
 from rehearsal.calibration.torch_engine.timed.rank_programs import MessageKind, build_rank_programs
-from rehearsal.calibration.torch_engine.timed.task import TimedRankResult, run_rank_program
+from rehearsal.calibration.torch_engine.timed.task import (
+    ReplayOptions,
+    TimedRankResult,
+    run_rank_program,
+)
 from rehearsal.simulator.planning.resolved_plan import ResolvedPlan
 from rehearsal.simulator.prediction.results.step_breakdown import CommTableRow
 from rehearsal.simulator.prediction.results.timeline import Span, Timeline
@@ -81,7 +87,8 @@ def run_timed(  # noqa: PLR0913 - all but the job are options
     """
     rank_programs = build_rank_programs(job)
     load_average = os.getloadavg()[0]
-    with create_network(job.resolved, link_shape) as network:
+    with create_network(job.resolved, link_shape) as network, TemporaryDirectory() as directory:
+        options = ReplayOptions(repeats, timeout, slowdowns, network.max_latency, Path(directory))
         rank_slots = emulated_slots(network, range(len(rank_programs)))
         timeouts = WorldTimeouts(collective=timeout)
         with LocalWorld(
@@ -89,13 +96,7 @@ def run_timed(  # noqa: PLR0913 - all but the job are options
         ) as world:
             context = run_context(network, world) if run_context else nullcontext()
             with context:
-                task = partial(
-                    run_rank_program,
-                    rank_programs=rank_programs,
-                    repeats=repeats,
-                    timeout=timeout,
-                    slowdowns=slowdowns,
-                )
+                task = partial(run_rank_program, rank_programs=rank_programs, options=options)
                 results: list[TimedRankResult] = world.run(task)
     return _aggregate_results(job, results, load_average)
 

@@ -6,16 +6,20 @@ than slept, because sleeps are too coarse for microseconds. A message starts whe
 launched, and ends when it has really arrived.
 
 Every stream has its own process group and connections, so messages of two streams share a link
-without waiting for each other. A stream sends one message at a time.
+without waiting for each other. A stream sends one message at a time. Gloo's send ends when
+the socket has buffered the bytes, so the receiver reports their arrival through a local socket,
+which has no latency.
 """
 
 from __future__ import annotations
 
+import socket
 import time
 from collections import defaultdict
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, field
 from itertools import cycle
+from pathlib import Path
 from queue import SimpleQueue
 from threading import Thread
 from typing import NamedTuple
@@ -66,24 +70,32 @@ class TimedRankResult(NamedTuple):
     cpu_time: Seconds
 
 
-def run_rank_program(
-    rank_context: RankContext,
-    rank_programs: Sequence[RankProgram],
-    repeats: Count,
-    timeout: Seconds,
-    slowdowns: Sequence[Sequence[Ratio]] = (),
-) -> TimedRankResult:
-    """Replay this rank's kernels and messages for `repeats` timed steps.
+class ReplayOptions(NamedTuple):
+    """How all ranks replay their programs; `run_timed` describes the first three fields.
 
-    An untimed first step checks the received data. `slowdowns` is that of `run_timed`.
+    Fields:
+        latency: The longest one-way latency between two ranks.
+        directory: Holds the sockets on which senders learn that their message has arrived.
     """
+
+    repeats: Count
+    timeout: Seconds
+    slowdowns: Sequence[Sequence[Ratio]]
+    latency: Seconds
+    directory: Path
+
+
+def run_rank_program(
+    rank_context: RankContext, rank_programs: Sequence[RankProgram], options: ReplayOptions
+) -> TimedRankResult:
+    """Replay this rank's kernels and messages; an untimed first step checks the received data."""
+    repeats, timeout, slowdowns, latency, directory = options
     factors = cycle(slowdowns[rank_context.rank] if rank_context.rank < len(slowdowns) else [1.0])
     groups = create_stream_groups(list_comm_streams(rank_programs))
-    executor = ProgramExecutor(
-        program=rank_programs[rank_context.rank], groups=groups, timeout=timeout
-    )
+    program = rank_programs[rank_context.rank]
+    executor = ProgramExecutor(program=program, groups=groups, timeout=timeout, directory=directory)
     executor.allocate_buffers()
-    executor.run_step(executor.post_receives(), agree_on_start_time(rank_context))
+    executor.run_step(executor.post_receives(), agree_on_start_time(rank_context, latency))
     data_errors = executor.find_data_errors()
     op_times_by_step = []
     cpu_time = 0.0
@@ -92,7 +104,7 @@ def run_rank_program(
         executor.slowdown = next(factors)
         # Post before the barrier, so that no send has to wait for its receive.
         receives = executor.post_receives()
-        start_time = agree_on_start_time(rank_context)
+        start_time = agree_on_start_time(rank_context, latency)
         cpu_start = time.process_time()
         op_times_by_step.append(executor.run_step(receives, start_time))
         cpu_time += time.process_time() - cpu_start
@@ -112,16 +124,20 @@ def list_comm_streams(rank_programs: Sequence[RankProgram]) -> tuple[Stream, ...
     return tuple(sorted(streams))
 
 
-def agree_on_start_time(rank_context: RankContext) -> Seconds:
+def agree_on_start_time(rank_context: RankContext, latency: Seconds = 0.0) -> Seconds:
     """Wait for all ranks, and return a common start time in the near future.
 
-    All ranks run on one machine, so they share the monotonic clock.
+    All ranks run on one machine, so they share the monotonic clock, and a store that is a file and
+    so has no latency. The start leaves `latency` for the messages that are still on the network.
     """
-    distributed.barrier()
-    # float32 would lose the milliseconds of the monotonic clock.
-    now = torch.tensor([time.monotonic()], dtype=torch.float64)
-    distributed.broadcast(now, 0)
-    return float(now) + _START_DELAY + _START_DELAY_PER_RANK * rank_context.world_size
+    world, num_ranks = distributed.group.WORLD, rank_context.world_size
+    assert world is not None, "the default process group is initialized"
+    store = world.get_group_store()
+    meeting, num_earlier = divmod(store.add("arrivals", 1) - 1, num_ranks)
+    if num_earlier == num_ranks - 1:
+        lead = latency + _START_DELAY + _START_DELAY_PER_RANK * num_ranks
+        store.set(f"start {meeting}", repr(time.monotonic() + lead))
+    return float(store.get(f"start {meeting}"))
 
 
 class OpTimes(NamedTuple):
@@ -137,6 +153,7 @@ class ProgramExecutor:
 
     Fields:
         timeout: Per message [s].
+        directory: See `ReplayOptions`.
         slowdown: The factor on the times of this rank's kernels.
         tensors: Message buffers, by op index.
         wire_bytes: Bytes sent in the last step.
@@ -147,6 +164,7 @@ class ProgramExecutor:
     program: RankProgram
     groups: Mapping[Stream, ProcessGroup]
     timeout: Seconds
+    directory: Path
     slowdown: Ratio = 1.0
     tensors: dict[int, Tensor] = field(default_factory=dict)
     wire_bytes: Bytes = 0.0
@@ -210,16 +228,27 @@ class ProgramExecutor:
         work = communicator.irecv(0, self.tensors[receive.op_index])
         arrival = CompletionEvent()
 
-        def acknowledge() -> None:
+        def report_arrival() -> None:
             try:
                 communicator.wait([work])
                 arrival.set()
-                communicator.wait([communicator.isend(0, torch.zeros(1))])
-            except RuntimeError as error:
+                with socket.socket(socket.AF_UNIX, socket.SOCK_DGRAM) as report:
+                    report.sendto(b"", str(self.directory / str(receive.op_index)))
+            except (RuntimeError, OSError) as error:
                 arrival.set(error)
 
-        Thread(target=acknowledge, daemon=True).start()
+        Thread(target=report_arrival, daemon=True).start()
         return arrival
+
+    def send(self, op_index: int, tensor: Tensor, communicator: P2PCommunicator) -> None:
+        """Send a tensor, and wait until the receiver reports that it has arrived."""
+        path = self.directory / str(op_index)
+        with socket.socket(socket.AF_UNIX, socket.SOCK_DGRAM) as arrival:
+            arrival.bind(str(path))
+            arrival.settimeout(self.timeout)
+            communicator.wait([communicator.isend(1, tensor)])
+            arrival.recv(1)
+        path.unlink()
 
     def make_communicator(
         self, stream: Stream, tag: int, group_ranks: Sequence[int], group_rank: int
@@ -324,9 +353,7 @@ class _StepExecution:
         tensor = executor.tensors[rank_op.op_index]
         message_layout = call.spec
         if message_layout.pattern == "send":
-            # Gloo's send ends when the socket has buffered the bytes, long before they arrive.
-            acknowledgement = communicator.irecv(1, torch.zeros(1))
-            communicator.wait([communicator.isend(1, tensor), acknowledgement])
+            executor.send(rank_op.op_index, tensor, communicator)
         else:
             run_predicted_collective(message_layout, tensor, communicator)
         self.wire_bytes += communicator.wire_bytes
