@@ -274,6 +274,16 @@ def uses_gloo(cluster: Cluster) -> bool:
     return cluster.device.is_cpu and not cluster.backend
 
 
+def count_crossings(cluster: Cluster, profile: Profile) -> int:
+    """Return how often a step of a collective or of gossip waits for the latency of its route.
+
+    Gloo sends nothing until the receiver's notice has arrived that it has posted its receive. A
+    pipeline stage and an asynchronous server post theirs in advance.
+    """
+    fit = profile.links.get(cluster.network.name)
+    return 2 if uses_gloo(cluster) or (fit and fit.protocol == "gloo") else 1
+
+
 def default_algorithm(pattern: CollectivePattern, cluster: Cluster, profile: Profile) -> str:
     """Return the algorithm that a collective uses unless the plan names one.
 

@@ -12,6 +12,7 @@ import numpy as np
 from rehearsal.simulator.cost_models.collectives.rounds import BoolArray, Round
 from rehearsal.simulator.engines.mapping.device_groups import DeviceGroup
 from rehearsal.simulator.engines.network import CpuCost
+from rehearsal.simulator.pricing.collective_estimates import count_crossings
 from rehearsal.simulator.pricing.link_calibration import (
     get_bus_bandwidths,
     get_link_fit,
@@ -34,6 +35,7 @@ class EndpointCosts:
         rank_limit: Limit on one send between nodes.
         connection_limit: Returns the limit of one TCP connection on a route of some latency.
         ring_step, bus_bandwidths: What is stated of the site's fabric.
+        crossings: See `count_crossings`.
     """
 
     devices_per_node: int
@@ -47,6 +49,7 @@ class EndpointCosts:
     connection_limit: Callable[[Seconds], BytesPerSecond] = lambda _: inf
     ring_step: Seconds = 0.0
     bus_bandwidths: BusBandwidths = ()
+    crossings: int = 1
 
     @classmethod
     def from_cluster(cls, cluster: Cluster, profile: Profile) -> EndpointCosts:
@@ -63,6 +66,7 @@ class EndpointCosts:
             connection_limit=partial(connection_bandwidth, cluster.network, profile),
             ring_step=get_ring_step(cluster.network, profile),
             bus_bandwidths=get_bus_bandwidths(cluster.network, profile),
+            crossings=count_crossings(cluster, profile),
         )
 
     def node_indices(self, group: DeviceGroup) -> list[int]:

@@ -284,7 +284,7 @@ class MessageRouter:
     def _intra_node_router(self) -> Router:
         return self.host_limits.apply_to(self.router, within_node=True)
 
-    def route_rounds(
+    def route_rounds(  # noqa: PLR0913 - three inputs and three options
         self,
         groups: Sequence[DeviceGroup],
         rounds: Sequence[Round],
@@ -292,8 +292,12 @@ class MessageRouter:
         base_latency: Seconds = 0.0,
         *,
         router: Router | None = None,
+        is_awaited: bool = False,
     ) -> Traffic:
-        """Route a collective's rounds of sends over the topology, within the hosts' limits."""
+        """Route a collective's rounds of sends over the topology, within the hosts' limits.
+
+        `is_awaited` says that the receives are posted in advance; see `count_crossings`.
+        """
         is_multi_node = any(map(self.endpoint_costs.is_multi_node, groups))
         traffic = Traffic.from_rounds(
             (router or self._gpu_router) if is_multi_node else self._intra_node_router,
@@ -304,6 +308,7 @@ class MessageRouter:
             cpu_cost=self.endpoint_costs.cpu_cost(groups),
             bundled=self.bundled,
             has_common_latency=self.spans_sites(groups),
+            crossings=1 if is_awaited else self.endpoint_costs.crossings,
         )
         return replace(traffic, num_physical_links=len(self.router.bandwidth))
 
@@ -315,7 +320,8 @@ class MessageRouter:
         """Route one round of point-to-point sends, none of which exceeds its sender's limit."""
         costs = self.endpoint_costs
         latency = costs.slowest_link_fit(groups).transfer
-        traffic = self.merge_across_sites(self.route_rounds(groups, [sends], latency), groups)
+        traffic = self.route_rounds(groups, [sends], latency, is_awaited=len(sends.size) == 1)
+        traffic = self.merge_across_sites(traffic, groups)
         min_time = max(
             float(sends.size.min()) / costs.send_limit(groups),
             costs.span_time(groups, [sends]),

@@ -36,7 +36,8 @@ def route_server_message(
     # Nothing crosses the network if the only server is on the sender's node.
     senders = [devices or groups[0]] * num_shards
     links = router.server_router if exchange.sends_from_gpus else router.host_memory_router
-    traffic = router.route_rounds(senders, [shard_round], 0.0, router=links)
+    is_awaited = count_trips(message.pattern) > 1  # or Gloo's round trip would count twice
+    traffic = router.route_rounds(senders, [shard_round], 0.0, router=links, is_awaited=is_awaited)
     # The routed messages include one trip.
     route_latency = max((float(r.latency.max()) for r in traffic.rounds), default=0.0)
     intra_node_time += (count_trips(message.pattern) - 1) * route_latency

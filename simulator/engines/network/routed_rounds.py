@@ -178,7 +178,7 @@ class RoutedRounds(Sequence[RoutedRound]):
         is_chained: Whether each message has an endpoint that was in the previous round.
     """
 
-    def __init__(  # noqa: PLR0913 - four inputs and two options
+    def __init__(  # noqa: PLR0913 - four inputs and three options
         self,
         router: Router,
         groups: Sequence[Sequence[int]],
@@ -187,6 +187,7 @@ class RoutedRounds(Sequence[RoutedRound]):
         *,
         bundled: bool = False,
         has_common_latency: bool = False,
+        crossings: int = 1,
     ) -> None:
         """Route the rounds, merging consecutive equal ones.
 
@@ -195,13 +196,14 @@ class RoutedRounds(Sequence[RoutedRound]):
             latency: Per-message latency, added to that of the route.
             bundled: Whether to use only one link per bundle of equally loaded links.
             has_common_latency: Whether every message of a round takes the round's highest latency.
+            crossings: How often a message waits for the latency of its route.
 
         Raises:
             GraphError: Groups differ in size, an endpoint is not in the network, or in-network
                 reduction finds no tree of switches.
         """
         self._router, self._latency, self._bundled = router, latency, bundled
-        self._has_common_latency = has_common_latency
+        self._has_common_latency, self._crossings = has_common_latency, crossings
         self.endpoints = _validate_endpoints(router, groups)
         self._rounds = _merge_equal_rounds(rounds)
         sends_per_round = [len(round_.sender) * len(groups) for round_ in self._rounds]
@@ -281,7 +283,7 @@ class RoutedRounds(Sequence[RoutedRound]):
         ):
             route_indices = (group * len(sender) + np.arange(round_start, round_end)).ravel()
             sizes = np.tile(size[round_start:round_end], len(endpoints))
-            latency = routes.latency[route_indices] + self._latency
+            latency = self._crossings * routes.latency[route_indices] + self._latency
             if self._has_common_latency:
                 latency[:] = latency.max()
             routed_rounds.append(

@@ -152,7 +152,7 @@ class Traffic:
     single_flow: FlowPhase | None = None
 
     @classmethod
-    def from_rounds(  # noqa: PLR0913 - three inputs and five options
+    def from_rounds(  # noqa: PLR0913 - three inputs and six options
         cls,
         router: Router,
         groups: Sequence[Sequence[int]],
@@ -163,6 +163,7 @@ class Traffic:
         cpu_cost: CpuCost = NO_CPU_COST,
         bundled: bool = False,
         has_common_latency: bool = False,
+        crossings: int = 1,
     ) -> Traffic:
         """Route the rounds that one or more groups run concurrently.
 
@@ -171,14 +172,20 @@ class Traffic:
             latency: Per-message latency, added to that of the route.
             bundled: Whether to simulate one link per bundle of equally loaded links. Times are the
                 same, but the network does not see the bytes on the other links.
-            has_common_latency: See `RoutedRounds`.
+            has_common_latency, crossings: See `RoutedRounds`.
 
         Raises:
             GraphError: Groups differ in size or are not in the network, or in-network reduction
                 finds no tree of switches.
         """
         routed = RoutedRounds(
-            router, groups, rounds, latency, bundled=bundled, has_common_latency=has_common_latency
+            router,
+            groups,
+            rounds,
+            latency,
+            bundled=bundled,
+            has_common_latency=has_common_latency,
+            crossings=crossings,
         )
         return cls(routed, router.bandwidth, base_latency, cpu_cost)
 

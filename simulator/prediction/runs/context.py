@@ -27,6 +27,7 @@ from rehearsal.simulator.prediction.runs.node_links import NodeLinks, NodeMessag
 from rehearsal.simulator.prediction.runs.parameter_history import RunHistory
 from rehearsal.simulator.prediction.runs.step_messages import list_step_messages
 from rehearsal.simulator.prediction.runs.step_time_noise import sample_step_times
+from rehearsal.simulator.pricing.collective_estimates import count_crossings
 from rehearsal.simulator.pricing.link_calibration import nic_bandwidth
 from rehearsal.simulator.pricing.parameter_servers import ParameterServers, build_parameter_servers
 from rehearsal.simulator.pricing.transport import node_bandwidth, peer_bandwidth
@@ -113,6 +114,11 @@ class RunContext:
         return self.node_slowdowns[first_node : first_node + self.workers.nodes_per_worker]
 
     @cached_property
+    def crossings(self) -> int:
+        """How often a message between workers, or to a server, waits for its route's latency."""
+        return 1 if self.sync.uses_servers else count_crossings(self.cluster, self.profile)
+
+    @cached_property
     def inter_worker_cluster(self) -> Cluster:
         """The cluster over which workers communicate with each other.
 
@@ -126,6 +132,7 @@ class RunContext:
                 fabric = _with_latency(self.cluster.fabric, sync.latency)
                 return replace(self.cluster, fabric=fabric)
             return replace(self.cluster, network=network)
+        network = _with_latency(network, sync.latency and self.crossings * sync.latency)
         # What the plan states of the site's fabric does not describe this link.
         network = replace(network, ring_step=0.0, bus_bandwidth=(), min_efficiency=0.0)
         network = replace(network, socket_rate=inf, copy_rate=inf)

@@ -104,7 +104,8 @@ class FunctionMessages:
         run.workers[sender].bytes_sent += size
         run.workers[sender].sent_by_route[route] += size
         run.workers[receiver].bytes_received += size
-        run.env.call(run.links.latency(route) + self._latency, self._finish, ends)
+        latency = run.context.crossings * run.links.latency(route) + self._latency
+        run.env.call(latency, self._finish, ends)
         if self._unsent[route]:
             self._send_next(route)
 

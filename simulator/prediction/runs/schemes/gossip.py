@@ -151,7 +151,7 @@ class NeighborExchanges:
         if size := len(self.rounds[round_index][worker.index]) * context.parameter_bytes:
             yield links.start(route, size)
             worker.sent_by_route[route] += size
-            yield self._run.env.timeout(links.latency(route) + self._latency)
+            yield self._run.env.timeout(context.crossings * links.latency(route) + self._latency)
 
     def exchange(self, round_index: int, worker: SimulatedWorker) -> SimProcess:
         """Wait until a worker has its neighbours' parameters of this step, and they have its."""
