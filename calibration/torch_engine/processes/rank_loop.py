@@ -118,10 +118,10 @@ def run_in_process_group(
     if isinstance(store, str):
         store = dist.FileStore(store, rank_context.world_size)
     # Since torch 2.15, each new NCCL group binds the GPU of LOCAL_RANK, which only torchrun sets.
-    with _set_variable("LOCAL_RANK", str(rank_context.device_index)):
+    with set_variable("LOCAL_RANK", str(rank_context.device_index)):
         # Without the barrier, a rank that finishes or fails early closes its sockets while another
         # is still connecting. Later groups omit it, since it would wait for their non-members too.
-        with _set_variable("TORCH_DIST_INIT_BARRIER", "1"):
+        with set_variable("TORCH_DIST_INIT_BARRIER", "1"):
             dist.init_process_group(
                 group_config.backend,
                 store=store,
@@ -138,7 +138,7 @@ def run_in_process_group(
 
 
 @contextmanager
-def _set_variable(name: str, value: str) -> Iterator[None]:
+def set_variable(name: str, value: str) -> Iterator[None]:
     """Set an environment variable, and restore it, since a launched rank is the user's process."""
     previous, os.environ[name] = os.environ.get(name), value
     try:
