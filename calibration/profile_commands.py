@@ -98,7 +98,7 @@ def calibrate_links(
     from rehearsal.calibration.nccl_tests import links
 
     _back_up_measurements(Path(out), _KERNELS_HEADER, _RUNS_HEADER)
-    links.command(paths, Path(out), changes)
+    links.fit_log(paths, Path(out), changes)
     return None
 
 

@@ -151,7 +151,7 @@ def refit_with_links(profile: Path, logs: Sequence[Path], changes: Sequence[str]
     """
     with TemporaryDirectory() as folder:
         links_path, merged_path = Path(folder, "links.toml"), Path(folder, "merged.toml")
-        links.command(logs, links_path, changes)
+        links.fit_log(logs, links_path, changes)
         merged_path.write_text(merge_links(profile, links_path), encoding="utf-8")
         return _fit_runs(_load_runs(merged_path), None, [])
 

@@ -16,7 +16,7 @@ from rehearsal.calibration.machine.kernel_sweep import LogFn
 from rehearsal.calibration.machine.link_benchmark import CollectiveTiming, RankGroup
 from rehearsal.calibration.nccl_tests.cluster_inference import infer_cluster, match_catalogue_device
 from rehearsal.calibration.nccl_tests.links import fit_all_links, format_link_tables
-from rehearsal.calibration.nccl_tests.log_parser import NcclTestLog
+from rehearsal.calibration.nccl_tests.log_parser import NcclTestRun
 from rehearsal.calibration.nccl_tests.protocol_fitting import (
     CollectiveSample,
     bottleneck_link,
@@ -59,8 +59,8 @@ def assumed_cluster(
     device = match_catalogue_device(gpu_name or "") or _PLACEHOLDER_DEVICE
     link_overrides = () if gpu_name else _CPU_LINK_OVERRIDES[: None if num_nodes > 1 else 1]
     all_overrides = (f"cluster.device={device}", *link_overrides, *overrides)
-    empty_log = NcclTestLog((), num_ranks, num_nodes, "")
-    cluster = infer_cluster(empty_log, all_overrides, "the command line")
+    empty_run = NcclTestRun((), num_ranks, num_nodes, "")
+    cluster = infer_cluster(empty_run, all_overrides, "the command line")
     _collective_plan("all-reduce", 1, cluster).build_cluster()  # fail before benchmarking
     return cluster
 

@@ -8,19 +8,24 @@ determine the bus bandwidth by node count.
 from __future__ import annotations
 
 import math
-import sys
 from collections.abc import Callable, Mapping, Sequence
+from functools import partial
 from pathlib import Path
+from statistics import median
 from typing import Any
 
+import click
 import numpy as np
 
 from rehearsal.calibration.nccl_tests.cluster_inference import describe_cluster, infer_cluster
-from rehearsal.calibration.nccl_tests.log_parser import NcclTestLog, parse_nccl_log
+from rehearsal.calibration.nccl_tests.log_parser import NcclTestRun, parse_nccl_log
 from rehearsal.calibration.nccl_tests.protocol_fitting import (
+    MIN_SIZES,
     CollectiveSample,
     base_profile_name,
     bottleneck_link,
+    is_bandwidth_bound,
+    lacks_sizes,
     relative_errors,
     required_line_rate_fraction,
     with_links,
@@ -28,7 +33,7 @@ from rehearsal.calibration.nccl_tests.protocol_fitting import (
 from rehearsal.calibration.nccl_tests.site_fabric import fit_link_and_fabric
 from rehearsal.simulator.errors import PlanError, PlanIssue
 from rehearsal.simulator.planning.shm_transport import HOST_MEMORY_LINK_NAME
-from rehearsal.simulator.planning.text.file_reader import read_text
+from rehearsal.simulator.planning.text.file_reader import file_error, read_text
 from rehearsal.simulator.planning.text.toml_writer import to_toml
 from rehearsal.simulator.prediction.collective_benchmark.plan import CollectivePlan
 from rehearsal.simulator.process.atomic_write import atomic_write
@@ -40,15 +45,15 @@ from rehearsal.topologies.units import Ratio, format_quantity
 
 LogFn = Callable[[str], None]
 
-_MIN_SAMPLES = 4  # message sizes; every second one is held out
+_PRINT: LogFn = partial(click.echo, err=True)
 _REPORT_DIGITS = 4
 _MAX_LINE_RATE_FRACTION: Ratio = 1.03  # above this, the assumed link must be wrong
 _POOR_FIT_ERROR: Ratio = 0.25
 
 
 def fit_log(
-    paths: Sequence[Path], out: Path, overrides: Sequence[str] = (), report: LogFn = lambda _: None
-) -> tuple[Ratio, Ratio]:
+    paths: Sequence[Path], out: Path, overrides: Sequence[str] = (), report: LogFn = _PRINT
+) -> None:
     """Fit links to nccl-tests logs and write the profile.
 
     Args:
@@ -56,26 +61,15 @@ def fit_log(
         out: The profile to write.
         overrides: Cluster keys that the logs do not state, such as
             `cluster.network.link=infiniband-hdr`.
-        report: Receives the assumed cluster of each log and the errors of the fit.
-
-    Returns:
-        Two median errors on every second message size: that of a fit to the other sizes, and that
-            of the device's built-in profile.
+        report: Receives the assumed cluster of each run and the errors of the fit.
 
     Raises:
-        PlanError: A log has no results, or its cluster is unknown or invalid.
+        PlanError: The logs have no usable run, or a cluster is unknown or invalid.
     """
-    samples = [sample for path in paths for sample in _read_samples(path, overrides, report)]
-    if len(samples) < _MIN_SAMPLES:
-        message = f"has {len(samples)} message sizes, but a fit needs at least {_MIN_SAMPLES}"
-        raise _file_error(paths[0], message)
+    results = _read_samples(paths, overrides, report)
+    samples = _merge_repeats(results)
     base_name = base_profile_name(samples[0].plan)
-    profile, test_samples = load_profile(base_name), samples[1::2]
-    half_fit_profile = with_links(profile, fit_all_links(samples[::2], profile))
-    held_out_errors, baseline_errors = (
-        np.abs(relative_errors(test_samples, candidate))
-        for candidate in (half_fit_profile, profile)
-    )
+    profile = load_profile(base_name)
     links = fit_all_links(samples, profile)
     log_names = ", ".join(path.name for path in paths)
     link_tables = format_link_tables(links)
@@ -85,23 +79,15 @@ def fit_log(
         "base": base_name,
         "links": link_tables,
     }
-    # Report the errors of the rounded values that are written.
-    fit_errors = relative_errors(samples, parse_profile(out.stem, profile_sections))
+    # Report the errors of the rounded values that are written, also on repeats that disagree.
+    fit_errors = relative_errors(results, parse_profile(out.stem, profile_sections))
     fit_info = {
         "rows": len(samples),
         "on": log_names,
         "fitted": [f"links.{name}" for name in links],
         "median_error": round(float(np.median(np.abs(fit_errors))), _REPORT_DIGITS),
         "largest_error": round(float(np.abs(fit_errors).max()), _REPORT_DIGITS),
-        "held_out_median_error": round(float(np.median(held_out_errors)), _REPORT_DIGITS),
-        "held_out_largest_error": round(float(held_out_errors.max()), _REPORT_DIGITS),
     }
-    heading = (
-        "Written by `simulate calibrate --from-nccl-tests`.",
-        "Set cluster.profile to this file to use it.",
-    )
-    with atomic_write(out) as file:
-        file.write_text(to_toml(profile_sections | {"fit": fit_info}, heading), encoding="utf-8")
     for name, fit in links.items():
         if fit.nics < math.inf:
             report(f"{name}: {fit.nics:g} effective NIC{'s' * (fit.nics > 1)} per node")
@@ -110,7 +96,7 @@ def fit_log(
         for num_nodes, bandwidth in fit.bus_bandwidth:
             report(f"{name}: {format_quantity(bandwidth, 'B/s')} on {num_nodes} nodes")
     worst_index = int(np.abs(fit_errors).argmax())
-    size = format_quantity(samples[worst_index].plan.collective.size, "B")
+    size = format_quantity(results[worst_index].plan.collective.size, "B")
     report(
         f"the profile reproduces the log with a worst error of {fit_errors[worst_index]:+.1%}"
         f" (at {size}), and a median error of {fit_info['median_error']:.1%}"
@@ -121,27 +107,77 @@ def fit_log(
             " if the cluster described above is not yours, correct it with --set"
             " cluster.KEY=VALUE"
         )
-    return float(np.median(held_out_errors)), float(np.median(baseline_errors))
+    if not lacks_sizes(samples):
+        half_fit_profile = with_links(profile, fit_all_links(samples[::2], profile))
+        errors, baseline_errors = (
+            np.abs(relative_errors(samples[1::2], candidate))
+            for candidate in (half_fit_profile, profile)
+        )
+        fit_info["held_out_median_error"] = round(float(np.median(errors)), _REPORT_DIGITS)
+        fit_info["held_out_largest_error"] = round(float(errors.max()), _REPORT_DIGITS)
+        report(
+            f"median error on held-out message sizes: {np.median(errors):.1%} with this fit, "
+            f"{np.median(baseline_errors):.1%} with the device's built-in profile"
+        )
+    heading = (
+        "Written by `simulate calibrate --from-nccl-tests`.",
+        "Set cluster.profile to this file to use it.",
+    )
+    with atomic_write(out) as file:
+        file.write_text(to_toml(profile_sections | {"fit": fit_info}, heading), encoding="utf-8")
 
 
-def _read_samples(path: Path, overrides: Sequence[str], report: LogFn) -> list[CollectiveSample]:
-    """Read a log's samples, and check that the assumed links can be that fast."""
+def _read_samples(
+    paths: Sequence[Path], overrides: Sequence[str], report: LogFn
+) -> list[CollectiveSample]:
+    """Return the usable results of all runs, and report the runs that are skipped."""
+    runs = [(path, run) for path in paths for run in _read_runs(path)]
+    samples = []
+    for path, run in runs:
+        if not run.problem:
+            samples += _check_samples(run, path, overrides, report)
+        elif all(other.problem for _, other in runs):
+            raise PlanError([PlanIssue("file", f"the run {run.problem}", "", run.line)], str(path))
+        else:
+            report(f"{path.name}:{run.line}: skipped a run that {run.problem}")
+    for name, link_samples in _group_by_link(samples).items():
+        if lacks_sizes(link_samples):
+            if not any(map(is_bandwidth_bound, link_samples)):
+                message = f"a fit of {name} needs at least {MIN_SIZES} sizes, or a large one"
+                raise file_error(paths[0], message, "run the test with -b 8 -e 8G -f 2")
+            samples = [s for s in samples if s not in link_samples or is_bandwidth_bound(s)]
+            report(f"{name}: too few sizes, so the bandwidth is fitted and the latency is kept")
+    return samples
+
+
+def _merge_repeats(samples: Sequence[CollectiveSample]) -> list[CollectiveSample]:
+    """Return one sample per collective, size and cluster, with the median time."""
+    repeats: dict[str, list[CollectiveSample]] = {}
+    for sample in samples:
+        repeats.setdefault(sample.plan.dump(), []).append(sample)
+    return [same[0]._replace(time=median(s.time for s in same)) for same in repeats.values()]
+
+
+def _read_runs(path: Path) -> list[NcclTestRun]:
     text = read_text(path)
     if number := find_long_number(text):
         issue = PlanIssue("file", number.problem, "", number.line, number.column)
         raise PlanError([issue], str(path))
-    log = parse_nccl_log(text)
-    if not log.rows:
-        message = "has no nccl-tests result rows (size, count, type, time and bandwidths)"
-        raise _file_error(path, message)
-    cluster = infer_cluster(log, overrides, str(path))
-    samples = _build_samples(log, cluster)
-    report(f"{path.name}: {len(samples)} sizes on {describe_cluster(cluster)}")
+    if runs := list(parse_nccl_log(text)):
+        return runs
+    raise file_error(path, "has no nccl-tests result rows (size, count, type, time and bandwidths)")
+
+
+def _check_samples(
+    run: NcclTestRun, path: Path, overrides: Sequence[str], report: LogFn
+) -> list[CollectiveSample]:
+    """Return a run's samples, and check that the assumed links can be that fast."""
+    cluster = infer_cluster(run, overrides, str(path))
+    samples = _build_samples(run, cluster)
+    groups = f", as {run.groups_per_node} groups that ran at once" * (run.groups_per_node > 1)
+    report(f"{path.name}:{run.line}: {run.pattern} on {describe_cluster(cluster)}{groups}")
     largest = max(samples, key=lambda sample: sample.plan.collective.size)
     link = bottleneck_link(largest.plan)
-    if largest.plan.num_ranks == 1:
-        message = "is from a single rank, so it measures no communication"
-        raise _file_error(path, message, "run the test on two GPUs or more")
     line_rate_fraction = required_line_rate_fraction(
         largest, load_profile(base_profile_name(largest.plan))
     )
@@ -152,7 +188,7 @@ def _read_samples(path: Path, overrides: Sequence[str], report: LogFn) -> list[C
             "the log is too fast for GPUs without peer-to-peer access; use this"
             " profile in plans with cluster.peer_to_peer = true"
         )
-        return _build_samples(log, cluster | {"peer_to_peer": True})
+        return _build_samples(run, cluster | {"peer_to_peer": True})
     keys = "cluster.fabric"
     if "network" in cluster:
         keys = "cluster.network.link or cluster.network.nics_per_node"
@@ -163,27 +199,37 @@ def _read_samples(path: Path, overrides: Sequence[str], report: LogFn) -> list[C
     return samples
 
 
-def _file_error(path: Path, problem: str, hint: str = "") -> PlanError:
-    return PlanError([PlanIssue("file", problem, hint, 1, 1)], str(path))
-
-
-def _build_samples(log: NcclTestLog, cluster: Mapping[str, Any]) -> list[CollectiveSample]:
-    ranks_key = {"ranks": log.num_ranks} if log.num_ranks else {}
-    samples = []
-    for row in log.rows:
-        collective = {"pattern": row.pattern, "size": f"{row.size:.0f} B", **ranks_key}
-        plan_sections = {"collective": collective, "cluster": cluster}
-        samples.append(CollectiveSample(CollectivePlan.from_mapping(plan_sections), row.time))
+def _build_samples(run: NcclTestRun, cluster: Mapping[str, Any]) -> list[CollectiveSample]:
+    ranks_key = {"ranks": run.num_ranks} if run.num_ranks else {}
+    samples, num_groups = [], run.groups_per_node
+    for row in sorted(run.rows, key=lambda row: row.size):
+        collective = {"pattern": run.pattern, "size": f"{row.size:.0f} B", **ranks_key}
+        plan = CollectivePlan.from_mapping({"collective": collective, "cluster": cluster})
+        if num_groups > 1:
+            # One group gets its share of each node. Groups on one NIC act as one larger message.
+            num_nics = int(plan.build_cluster().adapters_per_node)
+            num_rails = math.gcd(num_groups, num_nics)
+            share = {
+                "collective.size": f"{row.size * num_groups / num_rails:.0f} B",
+                "cluster.devices_per_node": plan.cluster.devices_per_node // num_groups,
+                "cluster.network.adapters_per_node": num_nics // num_rails,
+            }
+            plan = plan.replace(share)
+        samples.append(CollectiveSample(plan, row.time, is_one_rail=num_groups > 1))
     return samples
+
+
+def _group_by_link(samples: Sequence[CollectiveSample]) -> dict[str, list[CollectiveSample]]:
+    samples_by_link: dict[str, list[CollectiveSample]] = {}
+    for sample in sorted(samples, key=lambda sample: sample.plan.cluster.nodes):
+        samples_by_link.setdefault(bottleneck_link(sample.plan).name, []).append(sample)
+    return samples_by_link
 
 
 def fit_all_links(samples: Sequence[CollectiveSample], profile: Profile) -> dict[str, LinkFit]:
     """Fit every link, intra-node links first because the others depend on them."""
-    samples_by_link: dict[str, list[CollectiveSample]] = {}
-    for sample in sorted(samples, key=lambda sample: sample.plan.cluster.nodes):
-        samples_by_link.setdefault(bottleneck_link(sample.plan).name, []).append(sample)
     links: dict[str, LinkFit] = {}
-    for link_samples in samples_by_link.values():
+    for link_samples in _group_by_link(samples).values():
         links |= fit_link_and_fabric(link_samples, with_links(profile, links))
     return links
 
@@ -212,16 +258,3 @@ def format_link_tables(links: Mapping[str, LinkFit]) -> dict[str, Any]:
         else:
             link_sections[link] = link_constants | {"protocol": fit.protocol}
     return link_sections
-
-
-def command(paths: Sequence[Path], out: Path, overrides: Sequence[str]) -> None:
-    """Fit links to nccl-tests logs, write the profile and print the errors to stderr."""
-
-    def report(line: str) -> None:
-        sys.stderr.write(f"{line}\n")
-
-    fitted_error, baseline_error = fit_log(paths, out, overrides, report)
-    report(
-        f"median error on held-out message sizes: {fitted_error:.1%} with this fit, "
-        f"{baseline_error:.1%} with the device's built-in profile"
-    )

@@ -24,10 +24,12 @@ _RESULT_LINE = re.compile(
     r"((?:-?[\d.]{1,15}(?:e\+\d\d)?\s+){3,4})"
 )
 _MERGED_COLUMNS = re.compile(r"(?<=\s-1)(?=\d{6})")  # a long time value touches the root column
-_TEST_NAME = re.compile(r"\b(\w+?)_perf(?:_mpi)?\b")
 _RANK_LINE = re.compile(
-    r"Rank\s+(\d+)\s+.*?Pid\s+\d+\s+on\s+(\S+)\s+device\s+(\d+)\s+\[[^]]*\]\s*(.*?)\s*$"
+    r"Rank\s+(?P<rank>\d+)\s+(?:Group\s+(?P<group>\d+)\s+)?Pid\s+\d+\s+on\s+(?P<host>\S+)\s+"
+    r"device\s+(?P<device>\d+)\s+\[[^]]*\]\s*(?P<gpu>.*?)\s*$"
 )
+_RUN_HEADER = re.compile(r"nThread|size\s+count\s+type")
+_WRONG_COUNT = re.compile(r"[1-9](?:\d*|[.\d]*e\+(?!00)\d+)")
 _COLLECTIVE_BY_TEST_NAME: Mapping[str, CollectivePattern] = {
     "all_reduce": "all-reduce",
     "all_gather": "all-gather",
@@ -38,6 +40,10 @@ _COLLECTIVE_BY_TEST_NAME: Mapping[str, CollectivePattern] = {
     "gather": "gather",
     "scatter": "scatter",
 }
+_TEST_NAME = re.compile(  # a known name anywhere, or any other in a header or a command
+    rf"\b({'|'.join(_COLLECTIVE_BY_TEST_NAME)}|sendrecv|alltoallv|hypercube)_perf"
+    r"|(?<=test starting: )(\S+?)(?:_perf|\s|$)|\b(\w+)_perf\w* -[a-z]\b"
+)
 _ALGBW_TOLERANCE: Ratio = 0.02
 _MICROSECOND: Seconds = parse_quantity("1 us", "s")
 _GIGABYTE: Bytes = parse_quantity("1 GB", "B")
@@ -58,89 +64,123 @@ class NcclTestRow:
         time: Of one out-of-place call [s].
         bus_factor: busbw / algbw, or 0 if it is lost in rounding.
         bus_factor_error: Its maximum rounding error.
+        checks: The `#wrong` columns, out of place and in place.
     """
 
-    pattern: CollectivePattern
     size: Bytes
     time: Seconds
     bus_factor: Ratio
     bus_factor_error: Ratio
+    is_reduction: bool
+    has_root: bool
+    checks: tuple[str, ...]
 
 
 @dataclass(frozen=True, slots=True)
-class NcclTestLog:
-    """A parsed nccl-tests log: timings and cluster size. Unknown values are 0 or empty."""
+class NcclTestRun:
+    """The timings and the cluster of one run of one test. Unknown values are 0 or empty.
+
+    Fields:
+        num_ranks, num_nodes: Of one group, if `NCCL_TESTS_SPLIT` has made several.
+        groups_per_node: The groups that ran at once on each node.
+        line: That of its first result.
+        problem: Why it cannot be used, and what can.
+    """
 
     rows: tuple[NcclTestRow, ...]
     num_ranks: int
     num_nodes: int
     gpu_name: str
+    pattern: CollectivePattern = "all-reduce"
+    groups_per_node: int = 1
+    line: int = 1
+    problem: str = ""
 
 
-def parse_nccl_log(text: str) -> NcclTestLog:
-    """Parse the results and the cluster size from an nccl-tests log."""
-    host_by_rank: dict[int, str] = {}
-    gpu_names = []
-    for line in text.splitlines():
-        if match := _RANK_LINE.search(line):
-            host_by_rank[int(match[1])] = match[2]
-            gpu_names.append(match[4])
-    rows = tuple(_merge_duplicates(_assign_patterns(list(_iter_result_rows(text.splitlines())))))
-    num_listed, (min_ranks, max_ranks) = max(host_by_rank, default=-1) + 1, _rank_range(rows)
+def parse_nccl_log(text: str) -> Iterator[NcclTestRun]:
+    """Yield each run of a log that has results. One without a rank list keeps the previous one."""
+    test_name, first_line, is_new_list = "", 0, True
+    ranks: dict[int, re.Match[str]] = {}
+    rows: list[NcclTestRow] = []
+    for number, line in enumerate(text.split("\n"), start=1):
+        name, rank = _TEST_NAME.search(line), _RANK_LINE.search(line)
+        if rows and (name or rank or _RUN_HEADER.search(line)):
+            yield replace(_build_run(test_name, ranks, rows), line=first_line)
+            test_name, rows, is_new_list = "", [], True
+        if name and "concluded" not in line:
+            test_name = name[1] or name[2] or name[3]
+        if rank:
+            if is_new_list or int(rank["rank"]) in ranks:  # the last run may have failed early
+                ranks, is_new_list = {}, False
+            ranks[int(rank["rank"])] = rank
+        elif row := _parse_row(line):
+            first_line = first_line if rows else number
+            rows.append(row)
+    if rows:
+        yield replace(_build_run(test_name, ranks, rows), line=first_line)
+
+
+def _build_run(
+    test_name: str, ranks: Mapping[int, re.Match[str]], rows: Sequence[NcclTestRow]
+) -> NcclTestRun:
+    """Determine a run's collective and cluster, and check that its results agree with them."""
+    test_name = test_name or _infer_test_name(max(rows, key=lambda row: row.size))
+    pattern = _COLLECTIVE_BY_TEST_NAME.get(test_name, "all-reduce")
+    shares = Counter((rank["group"], rank["host"]) for rank in ranks.values())
+    hosts_by_group = Counter(group for group, _ in shares)
+    groups_by_host = Counter(host for _, host in shares)
+    num_nodes = max(hosts_by_group.values(), default=0)
+    groups_per_node = max(groups_by_host.values(), default=1)
+    num_listed = (max(ranks, default=-1) + 1) // max(len(hosts_by_group), 1)
+    min_ranks, max_ranks = _rank_range(pattern, rows)
     # Trust the header unless it is truncated. Rounded bandwidths cannot tell 64 ranks from 65, but
     # they can tell 64 from the first 8.
     is_truncated = num_listed < min_ranks * _TRUNCATION_MARGIN and max_ranks < math.inf
-    num_ranks = (
-        _infer_num_ranks(min_ranks, max_ranks) if is_truncated or not host_by_rank else num_listed
+    num_ranks = _infer_num_ranks(min_ranks, max_ranks) if is_truncated or not ranks else num_listed
+    if len(ranks) != num_ranks * len(hosts_by_group):  # people cut lines from a long list
+        num_gpus = 1 + max(int(rank["device"]) for rank in ranks.values())
+        ranks_per_node = max(*shares.values(), num_gpus // groups_per_node)
+        num_nodes = math.ceil(num_ranks / ranks_per_node) if num_nodes > 1 else 0
+    is_even = all(len(set(n.values())) == 1 for n in (shares, hosts_by_group, groups_by_host))
+    problem = ""
+    if not test_name:
+        problem = "does not name its test; add a line such as `# all_gather_perf` above it"
+    elif test_name not in _COLLECTIVE_BY_TEST_NAME:
+        problem = f"is of {test_name} (allowed: {', '.join(_COLLECTIVE_BY_TEST_NAME)})"
+    elif any(_WRONG_COUNT.fullmatch(check) for row in rows for check in row.checks):
+        problem = "has wrong results (allowed: a #wrong of 0)"
+    elif len(hosts_by_group) > 1 and (not is_even or (groups_per_node > 1 and num_nodes < 2)):
+        problem = "has unclear groups (allowed: equal groups of whole nodes, or across nodes)"
+    elif num_ranks * _TRUNCATION_MARGIN > max_ranks:
+        problem = f"has a busbw that is not that of {test_name} on the {num_ranks} listed ranks"
+    elif num_ranks == 1:
+        problem = "is from a single rank; run the test on two GPUs or more"
+    gpu_name = statistics.mode([rank["gpu"] for rank in ranks.values()] or [""])
+    return NcclTestRun(
+        tuple(rows), num_ranks, num_nodes, gpu_name, pattern, groups_per_node, problem=problem
     )
-    gpus_per_node = max(Counter(host_by_rank.values()).values(), default=0)
-    num_nodes = len(set(host_by_rank.values()))
-    if len(host_by_rank) != num_ranks:
-        num_nodes = math.ceil(num_ranks / gpus_per_node) if num_nodes > 1 else 0
-    return NcclTestLog(
-        rows=rows,
-        num_ranks=num_ranks,
-        num_nodes=num_nodes,
-        gpu_name=statistics.mode(gpu_names) if gpu_names else "",
-    )
 
 
-def _iter_result_rows(lines: Iterable[str]) -> Iterator[tuple[str, NcclTestRow]]:
-    """Yield each result line with its test name, or with its reduction op if unnamed."""
-    test_name = ""
-    for line in lines:
-        for name in _TEST_NAME.findall(line):
-            if name in _COLLECTIVE_BY_TEST_NAME or name == "sendrecv":
-                test_name = name
-        match = _RESULT_LINE.search(_MERGED_COLUMNS.sub(" ", line))
-        if match is None or test_name == "sendrecv":
-            continue
-        size, columns = float(match[1]), match[4].split()
-        for offset in range(len(columns) - 2):  # skip the root column, if any
-            try:
-                time, algbw, busbw = map(float, columns[offset : offset + 3])
-            except ValueError:
-                break
-            if _is_consistent(size, time * _MICROSECOND, algbw * _GIGABYTE):
-                factor = error = 0.0
-                if algbw > _MIN_PRECISE_ALGBW and busbw:
-                    factor = busbw / algbw
-                    error = _HALF_LAST_DIGIT * (1 + factor) / (algbw - _HALF_LAST_DIGIT)
-                # The pattern is a placeholder until `_assign_patterns` has seen all rows.
-                row = NcclTestRow("all-reduce", size, time * _MICROSECOND, factor, error)
-                yield test_name or match[3] or "none", row
-                break
-
-
-def _assign_patterns(rows: Sequence[tuple[str, NcclTestRow]]) -> Iterator[NcclTestRow]:
-    """Set each result's collective from its test name, or else from busbw / algbw."""
-    largest_by_test: dict[str, NcclTestRow] = {}
-    for test, row in rows:
-        if row.size >= largest_by_test.get(test, row).size:
-            largest_by_test[test] = row
-    for test, row in rows:
-        inferred = _infer_pattern(test, largest_by_test[test].bus_factor)
-        yield replace(row, pattern=_COLLECTIVE_BY_TEST_NAME.get(test, inferred))
+def _parse_row(line: str) -> NcclTestRow | None:
+    """Return the result on a line, if it has one."""
+    match = _RESULT_LINE.search(_MERGED_COLUMNS.sub(" ", line))
+    if match is None:
+        return None
+    size, columns = float(match[1]), match[4].split()
+    for offset in range(len(columns) - 2):  # skip the root column, if any
+        try:
+            time, algbw, busbw = map(float, columns[offset : offset + 3])
+        except ValueError:
+            break
+        if _is_consistent(size, time * _MICROSECOND, algbw * _GIGABYTE):
+            factor = error = 0.0
+            if algbw > _MIN_PRECISE_ALGBW and busbw:
+                factor = busbw / algbw
+                error = _HALF_LAST_DIGIT * (1 + factor) / (algbw - _HALF_LAST_DIGIT)
+            checks = tuple(match.string[match.start(4) :].split()[offset + 3 : offset + 8 : 4])
+            flags = match[3] not in {None, "none"}, offset > 0 and columns[0] != "-1"
+            return NcclTestRow(size, time * _MICROSECOND, factor, error, *flags, checks)
+    return None
 
 
 def _is_consistent(size: Bytes, time: Seconds, algbw: float) -> bool:
@@ -151,30 +191,25 @@ def _is_consistent(size: Bytes, time: Seconds, algbw: float) -> bool:
     return abs(size / time - algbw) <= tolerance
 
 
-def _infer_pattern(reduction_op: str, busbw_ratio: Ratio) -> CollectivePattern:
-    """Infer an unnamed test's collective from its reduction op and bus factor."""
-    if reduction_op == "none":
-        return "broadcast" if busbw_ratio == 1 else "all-gather"
-    return "reduce-scatter" if 0 < busbw_ratio < 1 else "all-reduce"
+def _infer_test_name(row: NcclTestRow) -> str:
+    """Return the only test that prints such a row, or ""; releases before mid-2025 name none."""
+    if row.has_root:  # a gather and a scatter print the same
+        return "reduce" if row.is_reduction else "broadcast" if row.bus_factor == 1 else ""
+    is_unchecked = [check in {"N/A", "1e+00"} for check in row.checks]  # the latter until 2020
+    if is_unchecked == [False, True]:  # only these two cannot run in place
+        return "sendrecv" if row.is_reduction else "alltoall"
+    if row.is_reduction:
+        return "reduce_scatter" if 0 < row.bus_factor < 1 else "all_reduce"
+    return "all_gather" if is_unchecked == [False, False] and row.bus_factor < 1 else ""
 
 
-def _merge_duplicates(rows: Iterable[NcclTestRow]) -> Iterator[NcclTestRow]:
-    """Yield one result per collective and message size, with the median time."""
-    groups: dict[tuple[CollectivePattern, Bytes], list[NcclTestRow]] = {}
-    for row in rows:
-        groups.setdefault((row.pattern, row.size), []).append(row)
-    for _, group in sorted(groups.items()):
-        time = statistics.median(row.time for row in group)
-        yield replace(max(group, key=lambda row: row.bus_factor), time=time)
-
-
-def _rank_range(rows: Iterable[NcclTestRow]) -> tuple[float, float]:
+def _rank_range(pattern: CollectivePattern, rows: Iterable[NcclTestRow]) -> tuple[float, float]:
     """Return the min and max rank count consistent with the logged busbw / algbw."""
-    informative_rows = [row for row in rows if row.bus_factor and bus_factor(row.pattern, 4) != 1]
+    informative_rows = [row for row in rows if row.bus_factor and bus_factor(pattern, 4) != 1]
     if not informative_rows:
         return 0.0, math.inf
     row = min(informative_rows, key=lambda row: row.bus_factor_error)
-    num_passes = 2 if row.pattern == "all-reduce" else 1
+    num_passes = 2 if pattern == "all-reduce" else 1
     # Each pass contributes (n - 1) / n to the bus factor; solve for n.
     fractions = ((row.bus_factor + sign * row.bus_factor_error) / num_passes for sign in (-1, 1))
     min_ranks, max_ranks = (

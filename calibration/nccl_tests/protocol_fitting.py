@@ -42,6 +42,9 @@ _MIN_LATENCY = parse_quantity("1 ns", "s")
 _LOWER_BOUNDS = (1e-5, _MIN_LATENCY, _MIN_LATENCY)  # efficiency, start and hop
 _UPPER_BOUNDS = (1.0, 1.0, 1.0)
 _PROBE_EFFICIENCY: Ratio = 1e-3  # so low that only the link's bandwidth matters
+_BANDWIDTH_BOUND_TIME: Ratio = 10.0  # over the latency
+
+MIN_SIZES = 4  # to fit latencies too; every second one is held out
 
 
 class CollectiveSample(NamedTuple):
@@ -49,6 +52,7 @@ class CollectiveSample(NamedTuple):
 
     plan: CollectivePlan
     time: Seconds
+    is_one_rail: bool = False  # its cluster has only its group's share of each node
 
 
 class SiteFabric(NamedTuple):
@@ -66,6 +70,18 @@ def relative_error(sample: CollectiveSample, profile: Profile) -> Ratio:
 def relative_errors(samples: Sequence[CollectiveSample], profile: Profile) -> FloatArray:
     """Return the `relative_error` of each measured collective."""
     return np.array([relative_error(sample, profile) for sample in samples])
+
+
+def is_bandwidth_bound(sample: CollectiveSample) -> bool:
+    """Return whether the usual latency is a small part of the measured and the predicted time."""
+    latency = predict_collective(sample.plan.replace({"collective.size": "8 B"})).time_s
+    time = min(sample.time, predict_collective(sample.plan).time_s)
+    return time > _BANDWIDTH_BOUND_TIME * latency
+
+
+def lacks_sizes(samples: Sequence[CollectiveSample]) -> bool:
+    """Return whether a link's samples have too few message sizes to fit its latencies."""
+    return len({sample.plan.collective.size for sample in samples}) < MIN_SIZES
 
 
 def with_links(profile: Profile, links: Mapping[str, LinkFit]) -> Profile:
@@ -97,6 +113,8 @@ def fit_link(
     """Fit the NCCL protocols of the collectives' bottleneck link, keyed as `Profile.links`."""
     fitter = _ProtocolFitter(bottleneck_link(samples[0].plan), profile, site=site)
     largest = max(samples, key=lambda sample: sample.plan.collective.size)
+    if lacks_sizes(samples) and all(map(is_bandwidth_bound, samples)):
+        return fitter.scale_protocols(fitter.relative_speed(largest), largest)
     fitter = fitter.with_inferred_nics(largest, min(sample.time for sample in samples))
     efficiency = fitter.implied_efficiency(largest)
     guess = replace(fitter.current_protocols[0], efficiency=min(efficiency, 1.0))
@@ -138,7 +156,7 @@ class _ProtocolFitter(NamedTuple):
         `latency`, or if the site's bus bandwidths explain it.
         """
         cluster = largest.plan.build_cluster()
-        if cluster.num_nodes == 1:
+        if cluster.num_nodes == 1 or largest.is_one_rail:
             return self
         all_nics = self._replace(num_nics=cluster.adapters_per_node)
         error = relative_error(largest, self.profile)
@@ -182,17 +200,21 @@ class _ProtocolFitter(NamedTuple):
         profile = self._replace(site=SiteFabric()).trial_profile([slow_protocol])
         return _PROBE_EFFICIENCY * (1 + relative_error(sample, profile))
 
-    def relative_speed(self, sample: CollectiveSample) -> Ratio:
-        """Return the factor on the link's present bandwidth that explains a large message."""
+    def scale_protocols(self, speed: Ratio, sample: CollectiveSample) -> dict[str, LinkFit]:
+        """Return the link's present protocols at `speed` times their bandwidth."""
         protocols = self.current_protocols
         protocols[0] = replace(protocols[0], **self.site._asdict())
         if self.num_nics < sample.plan.build_cluster().adapters_per_node:
             protocols[0] = replace(protocols[0], nics=self.num_nics)
         names = [self.link.name, *(f"{self.link.name}.{fit.protocol}" for fit in protocols[1:])]
+        fits = (replace(fit, efficiency=min(speed * fit.efficiency, 1.0)) for fit in protocols)
+        return dict(zip(names, fits, strict=True))
+
+    def relative_speed(self, sample: CollectiveSample) -> Ratio:
+        """Return the factor on the link's present bandwidth that explains a large message."""
 
         def error(speed: Ratio) -> Ratio:
-            fits = (replace(fit, efficiency=speed * fit.efficiency) for fit in protocols)
-            links = dict(zip(names, fits, strict=True))
+            links = self.scale_protocols(speed, sample)
             return relative_error(sample, with_links(self.profile, links))
 
         if (usual_error := error(1.0)) > -_TARGET_ERROR or error(_LOWER_BOUNDS[0]) < 0:

@@ -18,6 +18,7 @@ from rehearsal.calibration.nccl_tests.protocol_fitting import (
     SiteFabric,
     bottleneck_link,
     fit_link,
+    is_bandwidth_bound,
     relative_error,
     with_links,
 )
@@ -64,20 +65,22 @@ def _split_into_series(samples: Sequence[CollectiveSample]) -> list[_Series]:
     series = defaultdict(list)
     for sample in sorted(samples, key=lambda sample: sample.plan.collective.size):
         pattern, num_nodes = sample.plan.collective.pattern, _count_nodes(sample)
-        if pattern in _RING_PATTERNS and num_nodes > 1:
+        if pattern in _RING_PATTERNS and num_nodes > 1 and not sample.is_one_rail:
             series[pattern, num_nodes, sample.plan.num_ranks].append(sample)
     return list(series.values())
 
 
 def _shows_bandwidth(series: _Series) -> bool:
-    return series[-1].time > _MIN_TIME_SPAN * series[0].time
+    return series[-1].time > _MIN_TIME_SPAN * series[0].time or is_bandwidth_bound(series[0])
 
 
 def _bus_bandwidth(series: _Series) -> BytesPerSecond:
     """Return the bus bandwidth of the bytes that the largest message adds to the smallest."""
-    (small, small_time), (large, large_time) = series[0], series[-1]
+    (small, small_time, _), (large, large_time, _) = series[0], series[-1]
     added_bytes = large.collective.size - small.collective.size
     factor = bus_factor(large.collective.pattern, large.num_ranks)  # type: ignore[arg-type]  # a log has single patterns
+    if large_time <= _MIN_TIME_SPAN * small_time:  # all its messages are large
+        return factor * large.collective.size / large_time
     return factor * added_bytes / (large_time - small_time)
 
 

@@ -1,6 +1,7 @@
 """Parsing nccl-tests logs, including scheduler noise, and fitting links to them."""
 
 import random
+import re
 import tomllib
 
 import pytest
@@ -47,19 +48,19 @@ def make_log(times=MEASURED_TIMES_US, nodes=1, device="NVIDIA A100-SXM4-80GB", *
 
 
 def test_parser_reads_ranks_device_and_times():
-    parsed = parse_nccl_log(make_log())
+    (parsed,) = parse_nccl_log(make_log())
     assert (parsed.num_ranks, parsed.num_nodes) == (8, 1)
     assert parsed.gpu_name == "NVIDIA A100-SXM4-80GB"
     assert {row.size: round(row.time * 1e6, 2) for row in parsed.rows} == MEASURED_TIMES_US
-    assert {row.pattern for row in parsed.rows} == {"all-reduce"}
+    assert parsed.pattern == "all-reduce"
 
 
 def test_parser_skips_prefixes_and_unrelated_lines():
     lines = list(result_lines(MEASURED_TIMES_US, 16, prefix="2026-01-02T03:04:05Z [1,0]<stdout>:"))
     noise = "[1,3]<stdout>:node-1:77:99 [3] NCCL INFO comm 0x7f rank 3 nranks 16"
     garbled = lines[0][:90] + noise
-    parsed = parse_nccl_log("\n".join([noise, garbled, *(f"{row}\n{noise}" for row in lines)]))
-    assert len(parsed.rows) == len(MEASURED_TIMES_US)
+    (parsed,) = parse_nccl_log("\n".join([noise, garbled, *(f"{row}\n{noise}" for row in lines)]))
+    assert {row.size for row in parsed.rows} == MEASURED_TIMES_US.keys()
     assert (parsed.num_ranks, parsed.num_nodes) == (16, 0)
 
 
@@ -79,8 +80,8 @@ def test_collective_is_inferred_from_the_test_name_or_bus_factor(
     test, operation, passes, pattern, root
 ):
     lines = result_lines(MEASURED_TIMES_US, 8, operation=operation, passes=passes, root=root)
-    parsed = parse_nccl_log("\n".join([f"srun ./build/{test} -b 8 -e 8G", *lines]))
-    assert {row.pattern for row in parsed.rows} == {pattern}
+    (parsed,) = parse_nccl_log("\n".join([f"srun ./build/{test} -b 8 -e 8G", *lines]))
+    assert parsed.pattern == pattern
     assert parsed.num_ranks == 8
 
 
@@ -89,7 +90,9 @@ def test_links_fitted_to_an_nccl_log_predict_held_out_message_sizes(tmp_path):
     log_path, profile_path = tmp_path / "slurm-1.out", tmp_path / "links.toml"
     doubled_times = {size: 2 * time for size, time in MEASURED_TIMES_US.items()}
     log_path.write_text(make_log(doubled_times))
-    held_out_error, baseline_error = fit_log([log_path], profile_path)
+    messages = []
+    fit_log([log_path], profile_path, report=messages.append)
+    held_out_error, baseline_error = map(float, re.findall(r"([\d.]+)%", messages[-1]))
     assert held_out_error < baseline_error / 3
     written = tomllib.loads(profile_path.read_text())
     assert written["format"] == 2
@@ -192,15 +195,15 @@ def test_fitted_links_reproduce_random_synthetic_logs_within_10_percent(tmp_path
 
 def test_rank_count_is_inferred_if_the_header_is_truncated():
     text = make_log(linear_times(300, 5.82), nodes=8)
-    assert (parse_nccl_log(text).num_ranks, parse_nccl_log(text).num_nodes) == (64, 8)
     lines = text.splitlines()
-    truncated = parse_nccl_log("\n".join(lines[:16] + lines[64:]))
-    assert (truncated.num_ranks, truncated.num_nodes) == (64, 8)
+    for header in (lines[:64], lines[:16], [lines[0], lines[7], "...", lines[63]]):
+        (run,) = parse_nccl_log("\n".join(header + lines[64:]))
+        assert (run.num_ranks, run.num_nodes) == (64, 8)
 
 
 def test_time_merged_with_the_root_column_is_parsed():
     row = "1073741824 268435456 float sum -11830301.7 0.59 1.10 01830301.7 0.59 1.10 0"
-    assert parse_nccl_log(row).rows[0].time == pytest.approx(1.8303017)
+    assert next(parse_nccl_log(row)).rows[0].time == pytest.approx(1.8303017)
 
 
 @pytest.mark.slow
@@ -272,7 +275,11 @@ def test_driver_gpu_names_map_to_catalogue_devices(name, device):
         (make_log(device="NVIDIA RTX A4500"), [], "A4500.*--set cluster.device="),
         ("\n".join(result_lines(linear_times(60, 0.59), 16)), [], "number of ranks"),
         ("nothing\n", [], "no nccl-tests result rows"),
-        (make_log(dict(list(MEASURED_TIMES_US.items())[:3])), [], "a fit needs at least 4"),
+        (
+            make_log(dict(list(MEASURED_TIMES_US.items())[:3])),
+            [],
+            "needs at least 4 sizes, or a large one",
+        ),
         (make_log(), ["batch.micro=1"], "cannot be set here"),
         (make_log(), ["cluster.device=h1000"], "unknown device"),
     ],

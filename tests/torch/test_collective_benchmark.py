@@ -39,7 +39,7 @@ def test_torch_collectives_are_correct_and_their_report_parses_as_an_nccl_tests_
     patterns = sorted(TORCH_NATIVE_COLLECTIVES)
     measured = run_collective(make_collective_plan(pattern=" + ".join(patterns), calls=2))
     assert [operation.wrong for operation in measured.operations] == [0] * len(patterns)
-    log_row_by_pattern = {row.pattern: row for row in parse_nccl_log(measured.text()).rows}
+    log_row_by_pattern = {run.pattern: run.rows[0] for run in parse_nccl_log(measured.text())}
     assert sorted(log_row_by_pattern) == patterns
     for operation in measured.operations:
         assert (
