@@ -20,12 +20,10 @@ import numpy as np
 from rehearsal.calibration.nccl_tests.cluster_inference import describe_cluster, infer_cluster
 from rehearsal.calibration.nccl_tests.log_parser import NcclTestRun, parse_nccl_log
 from rehearsal.calibration.nccl_tests.protocol_fitting import (
-    MIN_SIZES,
     CollectiveSample,
     base_profile_name,
     bottleneck_link,
     is_bandwidth_bound,
-    lacks_sizes,
     relative_errors,
     required_line_rate_fraction,
     with_links,
@@ -46,6 +44,7 @@ from rehearsal.topologies.units import Ratio, format_quantity
 LogFn = Callable[[str], None]
 
 _PRINT: LogFn = partial(click.echo, err=True)
+_MIN_SAMPLES = 4  # message sizes; every second one is held out
 _REPORT_DIGITS = 4
 _MAX_LINE_RATE_FRACTION: Ratio = 1.03  # above this, the assumed link must be wrong
 _POOR_FIT_ERROR: Ratio = 0.25
@@ -107,7 +106,7 @@ def fit_log(
             " if the cluster described above is not yours, correct it with --set"
             " cluster.KEY=VALUE"
         )
-    if not lacks_sizes(samples):
+    if len(samples) >= _MIN_SAMPLES:
         half_fit_profile = with_links(profile, fit_all_links(samples[::2], profile))
         errors, baseline_errors = (
             np.abs(relative_errors(samples[1::2], candidate))
@@ -141,12 +140,14 @@ def _read_samples(
         else:
             report(f"{path.name}:{run.line}: skipped a run that {run.problem}")
     for name, link_samples in _group_by_link(samples).items():
-        if lacks_sizes(link_samples):
-            if not any(map(is_bandwidth_bound, link_samples)):
-                message = f"a fit of {name} needs at least {MIN_SIZES} sizes, or a large one"
-                raise file_error(paths[0], message, "run the test with -b 8 -e 8G -f 2")
-            samples = [s for s in samples if s not in link_samples or is_bandwidth_bound(s)]
-            report(f"{name}: too few sizes, so the bandwidth is fitted and the latency is kept")
+        small = [sample for sample in link_samples if not is_bandwidth_bound(sample)]
+        if small and len({sample.plan.collective.size for sample in link_samples}) >= _MIN_SAMPLES:
+            continue
+        if small == link_samples:
+            message = f"a fit of {name} needs at least {_MIN_SAMPLES} sizes, or a large one"
+            raise file_error(paths[0], message, "run the test with -b 8 -e 8G -f 2")
+        samples = [sample for sample in samples if sample not in small]
+        report(f"{name}: too few small sizes, so the bandwidth is fitted and the latency is kept")
     return samples
 
 
@@ -173,7 +174,7 @@ def _check_samples(
 ) -> list[CollectiveSample]:
     """Return a run's samples, and check that the assumed links can be that fast."""
     cluster = infer_cluster(run, overrides, str(path))
-    samples = _build_samples(run, cluster)
+    samples = _build_samples(run, path, cluster)
     groups = f", as {run.groups_per_node} groups that ran at once" * (run.groups_per_node > 1)
     report(f"{path.name}:{run.line}: {run.pattern} on {describe_cluster(cluster)}{groups}")
     largest = max(samples, key=lambda sample: sample.plan.collective.size)
@@ -188,7 +189,7 @@ def _check_samples(
             "the log is too fast for GPUs without peer-to-peer access; use this"
             " profile in plans with cluster.peer_to_peer = true"
         )
-        return _build_samples(run, cluster | {"peer_to_peer": True})
+        return _build_samples(run, path, cluster | {"peer_to_peer": True})
     keys = "cluster.fabric"
     if "network" in cluster:
         keys = "cluster.network.link or cluster.network.nics_per_node"
@@ -199,15 +200,20 @@ def _check_samples(
     return samples
 
 
-def _build_samples(run: NcclTestRun, cluster: Mapping[str, Any]) -> list[CollectiveSample]:
+def _build_samples(
+    run: NcclTestRun, path: Path, cluster: Mapping[str, Any]
+) -> list[CollectiveSample]:
     ranks_key = {"ranks": run.num_ranks} if run.num_ranks else {}
     samples, num_groups = [], run.groups_per_node
     for row in sorted(run.rows, key=lambda row: row.size):
         collective = {"pattern": run.pattern, "size": f"{row.size:.0f} B", **ranks_key}
         plan = CollectivePlan.from_mapping({"collective": collective, "cluster": cluster})
         if num_groups > 1:
+            if (hardware := plan.build_cluster()).num_nodes < run.num_nodes:
+                message = "the run's groups share an NVLink domain (allowed: one group on it)"
+                raise PlanError([PlanIssue("file", message, "", run.line)], str(path))
             # One group gets its share of each node. Groups on one NIC act as one larger message.
-            num_nics = int(plan.build_cluster().adapters_per_node)
+            num_nics = int(hardware.adapters_per_node)
             num_rails = math.gcd(num_groups, num_nics)
             share = {
                 "collective.size": f"{row.size * num_groups / num_rails:.0f} B",

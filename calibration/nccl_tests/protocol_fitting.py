@@ -44,8 +44,6 @@ _UPPER_BOUNDS = (1.0, 1.0, 1.0)
 _PROBE_EFFICIENCY: Ratio = 1e-3  # so low that only the link's bandwidth matters
 _BANDWIDTH_BOUND_TIME: Ratio = 10.0  # over the latency
 
-MIN_SIZES = 4  # to fit latencies too; every second one is held out
-
 
 class CollectiveSample(NamedTuple):
     """One nccl-tests result: the collective as a plan, and its measured time [s]."""
@@ -74,14 +72,13 @@ def relative_errors(samples: Sequence[CollectiveSample], profile: Profile) -> Fl
 
 def is_bandwidth_bound(sample: CollectiveSample) -> bool:
     """Return whether the usual latency is a small part of the measured and the predicted time."""
-    latency = predict_collective(sample.plan.replace({"collective.size": "8 B"})).time_s
     time = min(sample.time, predict_collective(sample.plan).time_s)
-    return time > _BANDWIDTH_BOUND_TIME * latency
+    return time > _BANDWIDTH_BOUND_TIME * _predict_tiny_message(sample).time
 
 
-def lacks_sizes(samples: Sequence[CollectiveSample]) -> bool:
-    """Return whether a link's samples have too few message sizes to fit its latencies."""
-    return len({sample.plan.collective.size for sample in samples}) < MIN_SIZES
+def _predict_tiny_message(sample: CollectiveSample) -> CollectiveSample:
+    plan = sample.plan.replace({"collective.size": "1 KiB"})
+    return CollectiveSample(plan, predict_collective(plan).time_s)
 
 
 def with_links(profile: Profile, links: Mapping[str, LinkFit]) -> Profile:
@@ -113,8 +110,11 @@ def fit_link(
     """Fit the NCCL protocols of the collectives' bottleneck link, keyed as `Profile.links`."""
     fitter = _ProtocolFitter(bottleneck_link(samples[0].plan), profile, site=site)
     largest = max(samples, key=lambda sample: sample.plan.collective.size)
-    if lacks_sizes(samples) and all(map(is_bandwidth_bound, samples)):
-        return fitter.scale_protocols(fitter.relative_speed(largest), largest)
+    if all(map(is_bandwidth_bound, samples)):  # they show no latency, so the usual one is kept
+        if len(fitter.current_protocols) > 1 or largest.plan.build_cluster().num_nodes > 1:
+            return fitter.scale_protocols(fitter.relative_speed(largest), largest)
+        # Within a node, NCCL's default protocols would outrun a single scaled one.
+        samples = [_predict_tiny_message(largest), *samples]
     fitter = fitter.with_inferred_nics(largest, min(sample.time for sample in samples))
     efficiency = fitter.implied_efficiency(largest)
     guess = replace(fitter.current_protocols[0], efficiency=min(efficiency, 1.0))

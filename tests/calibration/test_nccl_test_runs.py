@@ -10,6 +10,7 @@ from rehearsal.calibration.nccl_tests.log_parser import parse_nccl_log
 from tests.calibration.test_nccl_tests import (
     fit_log_text,
     linear_times,
+    make_log,
     predict_time_us,
     result_lines,
 )
@@ -22,6 +23,10 @@ ONE_SIZE_LOG = """\
 #  Rank  1 Group  0 Pid 1001 on      node-b device  0 [000f:01:00] NVIDIA GB10
  17179869184  2147483648  float  none  -1  453650  37.87  18.94  0  410049  41.90  20.95  0
 """  # NVIDIA/dgx-spark-playbooks, issue 25
+RAILS_OF_TRAYS = "\n".join(
+    [f"# Rank {k} Group {k % 4} Pid 7 on n{k // 4} device {k % 4} [0x07] GB200" for k in range(8)]
+    + list(result_lines({GIB: 2e3}, 2))
+)
 
 
 def make_run(times, nodes=1, *, test="all_reduce", group=lambda _: 0, **options):
@@ -77,6 +82,7 @@ def test_runs_in_one_file_give_the_profile_of_separate_files(tmp_path):
     assert h100_time_us(GIB, 4, profile=profile) == pytest.approx(90 + GIB / 60e3, rel=0.03)
 
 
+@pytest.mark.slow
 def test_repeated_runs_give_their_median_and_a_warning_if_they_disagree(tmp_path):
     text = "".join(make_run({8 * GIB: time}) for time in (40e3, 120e3, 42e3))
     profile, messages = fit_log_text(tmp_path, text)
@@ -153,9 +159,10 @@ def test_groups_of_whole_nodes_are_read_as_one_of_them(size, nodes):
         (make_run({GIB: 9e3}, 2, group=lambda rank: rank % 3), ":20:.*unclear groups"),
         (make_run({GIB: 9e3}, 2, passes=16 / 15), ":20:.*busbw.*16 listed ranks"),
         (make_run({GIB: 9e3}, test="alltoallv"), ":12:.*alltoallv .allowed: all_reduce"),
+        (RAILS_OF_TRAYS, ":9:.*share an NVLink domain"),
         (make_run({2**20: 9e3}), "or a large one; run the test with -b 8"),
     ],
-    ids=["half nodes", "unequal groups", "fewer ranks", "unknown test", "small size"],
+    ids=["half nodes", "unequal groups", "fewer ranks", "unknown test", "NVL72", "small size"],
 )
 def test_unclear_run_is_refused(tmp_path, text, message):
     with pytest.raises(PlanError, match=message):
@@ -174,6 +181,29 @@ def test_one_size_fits_the_bandwidth_and_keeps_the_latency(tmp_path):
     assert small == pytest.approx(predict_time_us(8, "all-gather", **cluster), rel=0.005)
 
 
+@pytest.mark.slow
+@pytest.mark.parametrize(
+    ("name", "device", "nodes", "sizes"),
+    [
+        ("NVIDIA GeForce RTX 4090", "rtx-4090", 1, [GIB]),
+        ("NVIDIA L40S", "l40s", 1, [8, GIB]),
+        ("Tesla V100-SXM2-32GB", "v100-sxm2-32gb", 1, [GIB]),
+        (H100, "h100", 4, [GIB, 2 * GIB, 4 * GIB, 8 * GIB]),
+    ],
+)
+def test_slow_large_messages_leave_the_latency_as_it_is(tmp_path, name, device, nodes, sizes):
+    cluster = {"device": device, "nodes": nodes, "devices_per_node": 8}
+    times = {size: 2 * predict_time_us(size, **cluster) for size in sizes}
+    profile, _ = fit_log_text(tmp_path, make_log(times, nodes, name))
+    large = predict_time_us(sizes[-1], **cluster, profile=profile)
+    assert large == pytest.approx(times[sizes[-1]], rel=0.01)
+    # On PCIe, one protocol replaces NCCL's defaults, whose latencies differ by collective.
+    for pattern, tolerance in (("all-reduce", 0.05), ("all-gather", 0.3)):
+        small = predict_time_us(1024, pattern, **cluster, profile=profile)
+        assert small == pytest.approx(predict_time_us(1024, pattern, **cluster), rel=tolerance)
+
+
+@pytest.mark.slow
 def test_one_size_on_several_node_counts_reproduces_each(tmp_path):
     time_by_nodes = {1: 35e3, 2: 50e3, 4: 90e3, 8: 160e3}
     text = "".join(make_run({8 * GIB: time}, nodes) for nodes, time in time_by_nodes.items())
