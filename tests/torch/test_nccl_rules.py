@@ -166,12 +166,19 @@ def test_gloo_backend_rejects_point_to_point_gpu_plans(name):
         runner.run(build_named_plan(name), options)
 
 
-def send(call_id, peer, op="send", **details):
-    return LoggedCall(call_id, op, "0", (0, 1, 2), False, "device", "here", peer, **details)
+def send(call_id, peer, op="send", group="0", ranks=(0, 1, 2), **details):
+    return LoggedCall(call_id, op, group, ranks, False, "device", "here", peer, **details)
+
+
+def on_pair(*calls):
+    """Return the log of `(operator, group)` calls that involve ranks 0 and 1."""
+    return [send(index, None, op, group, (0, 1)) for index, (op, group) in enumerate(calls)]
 
 
 recv = partial(send, op="recv")
-BATCHED = {"is_batched": True}
+SUM_A, SUM_B = ("c10d.allreduce_", "a"), ("c10d.allreduce_", "b")
+NEW_C = ("new_group", "c")
+BATCHED, PAIR = {"is_batched": True}, {"ranks": (0, 1), "is_batched": True}
 LOGS = {
     "": [[send(0, 1), recv(1, 1)], [recv(0, 0), send(1, 0)], []],
     "deadlock: both send first": [[send(0, 1), recv(1, 1)], [send(0, 0), recv(1, 0)], []],
@@ -189,6 +196,18 @@ LOGS = {
         [recv(0, 0), send(1, 2), send(2, 2), recv(3, 0)],
         [send(0, 0), recv(1, 1), send(2, 0), recv(3, 1)],
     ],
+    "deadlock: opposite orders on two communicators that exist": [
+        on_pair(SUM_A, SUM_B, SUM_A, SUM_B),
+        on_pair(SUM_A, SUM_B, SUM_B, SUM_A),
+    ],
+    "deadlock: the first message of each direction, on communicators that exist": [
+        [*on_pair(SUM_A, SUM_B), first(2, peer, group=a, **PAIR), then(3, peer, group=b, **PAIR)]
+        for peer, first, a, then, b in ((1, recv, "a", send, "b"), (0, recv, "b", send, "a"))
+    ],
+    "deadlock: a group is created while a peer waits": [
+        on_pair(SUM_A, SUM_A, NEW_C),
+        on_pair(SUM_A, NEW_C, SUM_A),
+    ],
     "another size or tag": [[send(0, 1, tag=1)], [recv(0, 0, tag=2)], []],
     "only one side is batched": [[send(0, 1, **BATCHED)], [recv(0, 0)], []],
     "not matched": [[send(0, 1)], [], []],
@@ -200,6 +219,15 @@ def test_replay_of_communication_logs_finds_deadlocks_and_unmatched_sends(name):
     violations = find_violations(LOGS[name])
     assert bool(violations) == bool(name)
     assert all(name.partition(":")[0] in violation for violation in violations)
+
+
+def test_replay_of_communication_logs_accepts_one_order_and_a_batched_ring():
+    assert not find_violations([on_pair(SUM_A, NEW_C, SUM_B, SUM_A)] * 2)
+    ring = [
+        [send(0, (rank + 1) % 3, **BATCHED), recv(0, (rank - 1) % 3, **BATCHED)]
+        for rank in range(3)
+    ]
+    assert not find_violations(ring)
 
 
 def test_replay_of_communication_logs_rejects_gpu_tensors_sent_over_gloo():

@@ -15,11 +15,11 @@ _HOST_ONLY_OPS = {"c10d.barrier", "c10d.monitored_barrier_"}
 
 
 class LoggedCall(NamedTuple):
-    """A send, a receive or a collective.
+    """A send, a receive, a collective or the creation of a process group.
 
     Fields:
         call_id: Unique on this rank; the calls of one batch share it.
-        op: `send`, `recv`, or the collective's operator.
+        op: `send`, `recv`, `new_group`, or the collective's operator.
         group, ranks: Name and global ranks of the process group.
         is_gloo: Whether the group was created for Gloo alone.
         placement: Host or device memory; None if unknown.
@@ -41,7 +41,7 @@ class LoggedCall(NamedTuple):
 
 
 class LoggedWait(NamedTuple):
-    """A logged `Work.wait()`: all that the rank does next depends on the call `call_id`."""
+    """A wait for a send or a receive: all that the rank does next depends on the call `call_id`."""
 
     call_id: int
 
@@ -63,10 +63,7 @@ class MessageLog:
             group = dist.distributed_c10d._resolve_process_group(group)
         elif not isinstance(group, dist.ProcessGroup):
             group = dist.ProcessGroup.unbox(group)
-        call = self._make_call(next(self._call_ids), name, group, arguments)
-        self.events.append(call)
-        if arguments.get("async_op") is False:
-            self.events.append(LoggedWait(call.call_id))
+        self.events.append(self._make_call(next(self._call_ids), name, group, arguments))
 
     def wrap_p2p(self, op, original):
         def logged_transfer(group, tensors, peer, tag):
@@ -105,8 +102,10 @@ class MessageLog:
             if kwargs.get("timeout") is None:
                 self._violations.add(f"{source_line()}: new_group ignores --timeout")
             group = original(*args, **kwargs)
-            if kwargs.get("backend") == "gloo" and isinstance(group, dist.ProcessGroup):
-                self._gloo_group_names.add(group.group_name)
+            if isinstance(group, dist.ProcessGroup):
+                if kwargs.get("backend") == "gloo":
+                    self._gloo_group_names.add(group.group_name)
+                self.events.append(self._make_call(next(self._call_ids), "new_group", group, ()))
             return group
 
         return logged_new_group

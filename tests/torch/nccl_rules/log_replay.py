@@ -4,21 +4,21 @@
 * Under `cuda:nccl,cpu:gloo` a tensor's device selects the backend, so all ranks of a
   call must pass the same kind.
 * NCCL has no tags: the k-th send to a rank meets that rank's k-th receive.
-* Up to torch 2.14, a group has one communicator for collectives and batches, and one per pair of
-  ranks for unbatched sends and receives. The first use of a communicator blocks until all its ranks
-  use it.
-* Since 2.15, a group has a single communicator, which is created with the group. A plan must pass
-  under both rules.
-* Each communicator runs its kernels in order, and a kernel ends only when its peers' kernels run.
-  Buffering, which can hide a deadlock at small sizes, is not assumed.
+* Every launch blocks its host until its peers launch it. A launch is a collective, a send, a
+  receive, a batch of these, or the creation of a group. The peers of a group's first collective or
+  batch are all its ranks.
 
-Sources: NCCL user guide, "Point-to-point communication"; ProcessGroupNCCL.hpp; the
-docstring of `torch.distributed.batch_isend_irecv`; pytorch/pytorch#108378.
+NCCL blocks less often: to create a communicator, to connect a direction at its first message, and
+when CUDA synchronizes while a kernel waits for its peer. A plan that obeys the rule is safe in all
+these cases, whichever streams and communicators a release of torch uses, and without buffering.
+
+Sources: NCCL user guide, "Point-to-point communication" and "Using multiple NCCL communicators
+concurrently"; the docstring of `torch.distributed.batch_isend_irecv`; pytorch/pytorch#108378.
 """
 
 from collections import Counter, defaultdict, deque
 
-from tests.torch.nccl_rules.communication_log import LoggedCall, LoggedWait
+from tests.torch.nccl_rules.communication_log import LoggedCall
 from tests.torch.nccl_rules.tensor_placement import DEVICE, HOST
 
 
@@ -38,10 +38,7 @@ def find_violations(logs, backend="nccl"):
         elif HOST not in placements:
             nccl_messages.append(calls)
             violations |= set(_find_mismatches(calls))
-    for has_pair_communicators in (True, False):
-        replay = _DeadlockReplay(logs, nccl_messages, has_pair_communicators)
-        violations = violations or replay.find_deadlocks()
-    return violations
+    return violations or _find_deadlocks(logs, nccl_messages)
 
 
 def _match_calls(logs):
@@ -67,70 +64,42 @@ def _find_mismatches(calls):
         yield f"{call.source}: only one side is batched, so the communicators differ"
 
 
-def _communicator(rank, call, has_pair_communicators):
-    """Identify a call's communicator by group, ranks and whether it is per pair."""
-    if call.peer is None or call.is_batched or not has_pair_communicators:
-        return call.group, call.ranks, False
-    return call.group, tuple(sorted((rank, call.peer))), True
+def _iter_first_uses(logs, messages):
+    """Yield the launches that create each group's communicator, up to torch 2.14.
+
+    Unbatched sends and receives have one per pair of ranks, which involves no further rank.
+    """
+    launches = {(rank, call.call_id) for calls in messages for rank, call in calls.items()}
+    first_ids = defaultdict(dict)
+    for rank, log in enumerate(logs):
+        for call in log:
+            is_nccl_call = isinstance(call, LoggedCall) and (rank, call.call_id) in launches
+            if is_nccl_call and call.op != "new_group" and (call.peer is None or call.is_batched):
+                first_ids[call.group, call.ranks].setdefault(rank, call.call_id)
+    for (_, ranks), ids in first_ids.items():
+        yield {(rank, ids.get(rank)) for rank in ranks}
 
 
-class _DeadlockReplay:
-    """Finds deadlocks by replaying the ranks' NCCL calls until no rank can advance."""
-
-    def __init__(self, logs, messages, has_pair_communicators):
-        self.has_pair_communicators = has_pair_communicators
-        self.calls, self.peer_kernels = {}, defaultdict(list)
-        for calls in messages:
-            kernels = [(rank, call.call_id) for rank, call in calls.items()]
-            for kernel, call in zip(kernels, calls.values(), strict=True):
-                self.calls[kernel] = call
-                self.peer_kernels[kernel].append(kernels)
-        self.programs = [
-            deque(event for event in log if (rank, event.call_id) in self.calls)
-            for rank, log in enumerate(logs)
-        ]
-        self.streams, self.joined_ranks = defaultdict(deque), defaultdict(set)
-        self.launched, self.running, self.done = set(), set(), set()
-
-    def find_deadlocks(self):
-        progress = None
-        while progress != (current := self._progress_counters()):
-            progress = current
-            for rank, program in enumerate(self.programs):
-                while program and self._try_event(rank, program[0]):
-                    program.popleft()
-            for stream in self.streams.values():
-                self._advance(stream)
-        stuck_kernels = [
-            (rank, pending_events[0].call_id)
-            for rank, pending_events in enumerate(self.programs)
-            if pending_events
-        ]
-        stuck_kernels = [stream[0] for stream in self.streams.values() if stream] or stuck_kernels
-        return {f"{self.calls[kernel].source}: deadlock under NCCL" for kernel in stuck_kernels}
-
-    def _progress_counters(self):
-        num_joined = sum(map(len, self.joined_ranks.values()))
-        return sum(map(len, self.programs)), num_joined, len(self.running), len(self.done)
-
-    def _try_event(self, rank, event):
-        """Try to execute a rank's next call or wait; return False if it would block."""
-        kernel = rank, event.call_id
-        if isinstance(event, LoggedWait):
-            return kernel in self.done
-        communicator = _communicator(rank, event, self.has_pair_communicators)
-        self.joined_ranks[communicator].add(rank)
-        is_complete = len(self.joined_ranks[communicator]) == len(communicator[1])
-        if self.has_pair_communicators and not is_complete:
-            return False
-        if kernel not in self.launched:
-            self.launched.add(kernel)
-            self.streams[rank, communicator].append(kernel)
-        return True
-
-    def _advance(self, stream):
-        while stream:
-            self.running.add(stream[0])
-            if not all(map(self.running.issuperset, self.peer_kernels[stream[0]])):
-                return
-            self.done.add(stream.popleft())
+def _find_deadlocks(logs, messages):
+    """Advance each rank past a launch once its peers have reached theirs; report those stuck."""
+    sources, peers = {}, defaultdict(set)
+    for calls in messages:
+        for rank, call in calls.items():
+            sources[rank, call.call_id] = call.source
+    meetings = [{(rank, call.call_id) for rank, call in calls.items()} for calls in messages]
+    for launches in (*meetings, *_iter_first_uses(logs, messages)):
+        for launch in launches:
+            peers[launch] |= launches
+    programs = [
+        deque(filter(sources.__contains__, dict.fromkeys((rank, event.call_id) for event in log)))
+        for rank, log in enumerate(logs)
+    ]
+    reached = set()
+    while programs := [program for program in programs if program]:
+        reached.update(program[0] for program in programs)
+        unblocked = [program for program in programs if peers[program[0]] <= reached]
+        if not unblocked:
+            break
+        for program in unblocked:
+            program.popleft()
+    return {f"{sources[program[0]]}: deadlock under NCCL" for program in programs}

@@ -15,7 +15,7 @@ from unittest import mock
 import torch
 from torch import Tensor
 from torch.distributed.tensor import DTensor
-from torch.overrides import TorchFunctionMode, redispatch_function
+from torch.overrides import TorchFunctionMode
 from torch.utils._python_dispatch import TorchDispatchMode
 
 GPU = "cpu:0"
@@ -104,7 +104,7 @@ class _MarkingFunctionMode(TorchFunctionMode):
         kwargs = kwargs or {}
         if func in _BACKWARD_FUNCTIONS:
             with self:  # else custom backward functions would run outside this mode
-                return redispatch_function(func, types, args, kwargs)
+                return torch.overrides.redispatch_function(func, types, args, kwargs)
         if not _is_project_frame(sys._getframe(1)):
             return func(*args, **kwargs)
         if func in (Tensor.to, Tensor.cpu) and tensors_in(args[0]):
