@@ -13,7 +13,8 @@ LIBRARY_TESTS := tests/exporting/against_libraries.py \
   tests/exporting/one_rank_against_libraries.py tests/torch/test_library_validation.py \
   tests/torch/test_one_rank_job.py tests/exporting/against_verl.py \
   tests/torch/test_finetuning_memory.py tests/exporting/one_rank_on_cpu.py
-RELEASE_TESTS := tests/torch/test_layouts_validate.py tests/torch/test_private_api.py
+RELEASE_TESTS := tests/torch/test_layouts_validate.py tests/torch/test_private_api.py \
+  tests/torch/test_pipeline_streams.py
 MOCK_GPU_TESTS := $(wildcard tests/torch/test_mock_gpu_*.py)
 TRANSFORMERS_TESTS := tests/capture tests/torch/test_library_validation.py \
   tests/torch/test_one_rank_job.py tests/exporting/test_exported_transformers_script.py \

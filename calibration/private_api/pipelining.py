@@ -61,14 +61,11 @@ class _StageBeforeTorch213(PipelineStage):
 class _StageOfTorch211(_StageBeforeTorch213):
     """Torch 2.11's stage, whose inferred shapes do not say which tensors need a gradient."""
 
-    is_static: bool
     has_backward: bool
 
     @override
     def _get_init_p2p_neighbors_ops(self) -> list[dist.P2POp]:
-        # Gloo cannot send to its own rank, and a dry run must not count these messages.
-        ops = [] if self.is_static else super()._get_init_p2p_neighbors_ops()
-        return [op for op in ops if op.group_peer != self.group_rank]
+        return []  # they would connect the pipeline's group, and each direction has its own
 
     @override
     def _shape_inference(self, *args: Any) -> Any:
@@ -153,6 +150,18 @@ class PathStage(_StageBase):
         super().__init__(
             module, position.torch_index, position.num_torch_stages, device, *examples, group=group
         )
+
+    def send_over(self, groups: Mapping[tuple[int, ...], dist.ProcessGroup]) -> None:
+        """Use a group per `(sender, receiver)`, so that no early receive holds up NCCL's sends."""
+        rank = dist.get_rank()
+
+        def regroup(op: dist.P2POp) -> dist.P2POp:
+            edge = (rank, op.peer) if op.op is dist.isend else (op.peer, rank)
+            return dist.P2POp(op.op, op.tensor, op.peer, groups[edge])
+
+        for kind in ("fwd_send", "fwd_recv", "bwd_send", "bwd_recv"):
+            get_ops = getattr(self, name := f"get_{kind}_ops")
+            setattr(self, name, lambda index, get_ops=get_ops: [*map(regroup, get_ops(index))])
 
     @property
     @override

@@ -100,7 +100,7 @@ def build_forward_backward_fn(  # noqa: PLR0913 - independent inputs of a step
     runtime = build_pipeline_runtime(
         modules={stage.stage_index: stage.module for stage in local_model.stages},
         schedule=task.schedule,
-        group=groups.group("pipeline"),
+        groups=groups,
         loss_fn=partial(_scaled_microbatch_loss, loss_fn, task.plan),
         device=torch.device(task.device),
         grad_ready_callbacks=grad_ready_callbacks,

@@ -4,8 +4,8 @@ from __future__ import annotations
 
 from collections.abc import Iterator, Sequence
 from dataclasses import dataclass, field
-from itertools import product
-from typing import Literal
+from itertools import pairwise, product
+from typing import Literal, cast
 
 import torch
 import torch.distributed as dist
@@ -16,8 +16,9 @@ from rehearsal.simulator.planning.tables.section_registry import ParallelismSect
 from rehearsal.simulator.primitives.mesh import ParallelDims, list_groups
 from rehearsal.simulator.primitives.workload import Axis
 
-GroupAxis = Axis | Literal["copies", "self"]
-"""A mesh axis, the pairs of pipeline ranks that hold the same stages (DualPipe), or one rank."""
+GroupAxis = Axis | Literal["copies", "self", "edges", "ring-edges"]
+"""A mesh axis, the pairs of pipeline ranks that hold the same stages (DualPipe), one rank, or each
+sender and receiver of a pipeline, whose last rank may also send to its first."""
 
 COMMON_AXES: tuple[GroupAxis, ...] = ("tensor", "context", "data", "pipeline", "embedding", "model")
 
@@ -29,7 +30,7 @@ def has_duplicated_stages(parallelism: ParallelismSection) -> bool:
 
 def required_axes(parallelism: ParallelismSection) -> tuple[GroupAxis, ...]:
     """Return the mesh axes for which a plan needs process groups."""
-    axes = COMMON_AXES
+    axes = COMMON_AXES + (("ring-edges",) if parallelism.virtual_stages > 1 else ("edges",))
     if parallelism.zero > 0 or 1 < parallelism.shard < parallelism.num_replicas:
         axes += ("shard", "replicate")
     if parallelism.expert > 1:
@@ -48,6 +49,7 @@ class ProcessGroups:
         first_global_rank: Global rank of this mesh's rank 0.
         num_meshes: Number of identical meshes on consecutive ranks.
         device_transport_group: See `create_device_transport_group`.
+        by_edge: The pipeline's groups, by the global ranks of sender and receiver.
     """
 
     dims: ParallelDims
@@ -59,6 +61,7 @@ class ProcessGroups:
     first_global_rank: int = 0
     num_meshes: int = 1
     device_transport_group: dist.ProcessGroup | None = None
+    by_edge: dict[tuple[int, ...], dist.ProcessGroup] = field(default_factory=dict)
     _groups: dict[GroupAxis, dist.ProcessGroup] = field(default_factory=dict)
     _device_meshes: dict[Axis, DeviceMesh] = field(default_factory=dict)
 
@@ -100,20 +103,21 @@ class ProcessGroups:
         """Create the process groups of `axes`, skipping single-rank groups."""
         for axis in axes:
             rank_lists = list(self._iter_rank_lists(axis))
-            if max(map(len, rank_lists)) == 1 and axis not in {"shard", "expert-data", "self"}:
+            if {*map(len, rank_lists)} == {1} and axis not in {"shard", "expert-data", "self"}:
                 continue  # FSDP needs its shard group even with a single rank
             mesh_size = self.ranks_per_stage * int(self.dims.pipeline)
             # `new_group` is collective: every rank also creates the groups it is not in.
             for mesh_index, ranks in product(range(self.num_meshes), rank_lists):
                 first_rank = mesh_index * mesh_size
-                group = new_group([first_rank + rank for rank in ranks])
+                group = new_group(global_ranks := tuple(first_rank + rank for rank in ranks))
                 if first_rank == self.first_global_rank and self.rank in ranks:
                     self._groups[axis] = group
+                    if axis.endswith("edges"):
+                        self.by_edge[global_ranks] = group
                     # The simulator counts the reduction between stage copies as pipeline traffic.
                     if axis != "self":
-                        self.axis_by_group_name[group.group_name] = (
-                            "pipeline" if axis == "copies" else axis
-                        )
+                        name = "pipeline" if axis in {"copies", "edges", "ring-edges"} else axis
+                        self.axis_by_group_name[group.group_name] = cast("Axis", name)
 
     def create_subgroups(self, axis: Axis, num_subgroups: int) -> dist.ProcessGroup:
         """Split the `axis` group into subgroups of consecutive ranks; return this rank's."""
@@ -195,6 +199,10 @@ class ProcessGroups:
         if axis == "pipeline":
             for i in range(stage_size):
                 yield tuple(stage * stage_size + i for stage in stages)
+        elif axis.endswith("edges"):
+            for ranks in self._iter_rank_lists("pipeline"):
+                path = (*ranks, ranks[0]) if axis == "ring-edges" and last_stage > 1 else ranks
+                yield from (*pairwise(path), *pairwise(reversed(path)))
         elif axis == "self":
             yield from ((rank,) for rank in range(len(stages) * stage_size))
         elif axis == "copies":
@@ -208,7 +216,7 @@ class ProcessGroups:
             for group in list_groups(self.dims.group_layout("tensor"), stage_size):
                 yield tuple(stage * stage_size + i for stage in stages for i in group)
         else:
-            for group in list_groups(self.dims.group_layout(axis), stage_size):
+            for group in list_groups(self.dims.group_layout(cast("Axis", axis)), stage_size):
                 for stage in stages:
                     yield tuple(stage * stage_size + i for i in group)
 

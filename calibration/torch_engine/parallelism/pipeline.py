@@ -10,10 +10,10 @@ from __future__ import annotations
 
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from functools import partial
+from math import inf
 from typing import Any, NamedTuple
 
 import torch
-import torch.distributed as dist
 from torch import Tensor, nn
 
 from rehearsal.calibration.private_api.pipelining import (
@@ -23,6 +23,7 @@ from rehearsal.calibration.private_api.pipelining import (
     TorchAction,
     parse_action,
 )
+from rehearsal.calibration.torch_engine.process_groups import ProcessGroups
 from rehearsal.calibration.torch_engine.training_task import StageBoundary
 from rehearsal.simulator.primitives.schedules.actions import (
     Action,
@@ -32,6 +33,7 @@ from rehearsal.simulator.primitives.schedules.actions import (
 )
 
 TorchActionsByRank = dict[int, list[TorchAction]]
+_MESSAGE_TIME = 0.001  # breaks ties, so that a sender is listed before its receiver
 
 
 class MicrobatchPaths(NamedTuple):
@@ -92,24 +94,21 @@ def find_microbatch_paths(schedule: Schedule) -> MicrobatchPaths:
 def to_torch_actions(schedule: Schedule, paths: MicrobatchPaths) -> TorchActionsByRank:
     """Translate a schedule into torch's actions, with sends and receives.
 
-    The ranks advance in turns as their dependencies allow, and a receive is added along with its
-    send. Two ranks therefore list the messages between them in the same order.
+    Passes are listed in the order in which they would end, and a receive along with its send, so it
+    is posted in time. With one order on all ranks, NCCL may block a host without a deadlock.
     """
     torch_actions: TorchActionsByRank = {rank: [] for rank in range(len(schedule))}
     queues = [list(_with_fsdp_actions(rank_schedule, paths)) for rank_schedule in schedule]
-    done_actions: set[Action] = set()
-    while any(queues):
-        for rank, queue in enumerate(queues):
-            if not queue or not _is_ready(queue[0], done_actions, paths):
-                continue
-            action = queue.pop(0)
-            if not isinstance(action, Action):
-                torch_actions[rank].append(action)
-                continue
-            done_actions.add(action)
-            torch_actions[rank].append(_to_torch_action(action, paths, action.kind))
-            for comm_rank, comm_action in _send_recv_actions(action, rank, paths):
-                torch_actions[comm_rank].append(comm_action)
+    clocks, end_times = [0.0] * len(queues), dict[Action, float]()
+    while heads := [(rank, queue[0]) for rank, queue in enumerate(queues) if queue]:
+        end, rank = min((_estimate_end(head, clocks[r], end_times, paths), r) for r, head in heads)
+        if not isinstance(action := queues[rank].pop(0), Action):
+            torch_actions[rank].append(action)
+            continue
+        clocks[rank] = end_times[action] = end
+        torch_actions[rank].append(_to_torch_action(action, paths, action.kind))
+        for comm_rank, comm_action in _send_recv_actions(action, rank, paths):
+            torch_actions[comm_rank].append(comm_action)
     return torch_actions
 
 
@@ -138,17 +137,18 @@ def _with_fsdp_actions(
         yield parse_action(f"{torch_stage}RESHARD")
 
 
-def _is_ready(
-    action: Action | TorchAction, done_actions: set[Action], paths: MicrobatchPaths
-) -> bool:
-    """Return whether the forward or backward pass that `action` depends on is done."""
-    if not isinstance(action, Action) or action.kind == "W":
-        return True
+def _estimate_end(
+    action: Action | TorchAction, now: float, ends: Mapping[Action, float], paths: MicrobatchPaths
+) -> float:
+    """Return when an action would end, in forward passes; infinite until its input has ended."""
+    if not isinstance(action, Action):
+        return now
     previous_stage = action.stage + (-1 if action.kind == "F" else 1)
-    if not 0 <= previous_stage < paths.num_stages:
-        return True
-    kinds: tuple[PassKind, ...] = ("F",) if action.kind == "F" else ("B", "I")
-    return any(Action(previous_stage, kind, action.microbatch) in done_actions for kind in kinds)
+    if action.kind != "W" and 0 <= previous_stage < paths.num_stages:
+        kinds: tuple[PassKind, ...] = ("F",) if action.kind == "F" else ("B", "I")
+        sent = min(ends.get(Action(previous_stage, kind, action.microbatch), inf) for kind in kinds)
+        now = max(now, sent + _MESSAGE_TIME)
+    return now + (2 if action.kind == "B" else 1)
 
 
 def _send_recv_actions(
@@ -178,7 +178,7 @@ def build_pipeline_runtime(  # noqa: PLR0913 - keyword-only
     *,
     modules: Mapping[int, nn.Module],
     schedule: Schedule,
-    group: dist.ProcessGroup,
+    groups: ProcessGroups,
     loss_fn: Callable[[Any, Tensor], Tensor],
     device: torch.device,
     grad_ready_callbacks: Mapping[int, Callable[[], None]],
@@ -196,7 +196,7 @@ def build_pipeline_runtime(  # noqa: PLR0913 - keyword-only
             torch infers them in the first step.
     """
     paths, stages = find_microbatch_paths(schedule), []
-    rank_by_stage = paths.rank_by_torch_stage()
+    rank_by_stage, group = paths.rank_by_torch_stage(), groups.group("pipeline")
     for path, index in paths.local_stages(group.rank()):
         position = StagePosition(
             paths.torch_stage_index(index, path),
@@ -206,6 +206,7 @@ def build_pipeline_runtime(  # noqa: PLR0913 - keyword-only
         )
         examples = [_make_example_tensors(each, device) for each in boundaries[index : index + 2]]
         stage = PathStage(modules[index], position, device, group, examples)
+        stage.send_over(groups.by_edge)
         stage.on_gradients_ready = grad_ready_callbacks.get(index)
         stage.after_backward = partial(after_backward, index) if after_backward else None
         stages.append(stage)
