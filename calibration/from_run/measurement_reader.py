@@ -41,6 +41,7 @@ from rehearsal.topologies.units import UnitError, parse_quantity
 MeasurementSource = float | str | os.PathLike[str]
 
 _JSON_START = re.compile(rb'(?:\xef\xbb\xbf)?\s*(?:\[\s*)?\{\s*"')
+_LINK_KEYS = ("cluster.", "synchronization.bandwidth")
 _MAX_FILE_SIZE = "256 MiB"
 _MAX_FILE_BYTES = int(parse_quantity(_MAX_FILE_SIZE, "B"))
 _MIN_STEP_TIME, _MAX_STEP_TIME = parse_quantity("1 us", "s"), parse_quantity("1 d", "s")
@@ -211,8 +212,9 @@ def _parse_run_json(run: Mapping[str, Any], plan: ResolvedPlan) -> RunMeasuremen
         raise UnusableMeasurementError(f"{problem}, unlike the plan", "pass the plan of that run")
     if plan.source.rollout:
         measurement = _with_phases(measurement, run["phases"], plan)
-    if changed_keys := [change["key"] for change in run.get("changed_keys", ())]:
+    if changed_keys := {change["key"]: change["used"] for change in run.get("changed_keys", ())}:
         note = f"fitted to the plan as it ran, with other values of {', '.join(changed_keys)}"
-        executed_plan = resolve_plan(apply_backend_overrides(plan.source))
+        links = {key: used for key, used in changed_keys.items() if key.startswith(_LINK_KEYS)}
+        executed_plan = resolve_plan(apply_backend_overrides(plan.source.replace(links)))
         return replace(measurement, plan=executed_plan, notes=(note,))
     return measurement

@@ -31,6 +31,8 @@ from rehearsal.simulator.planning.tables.value_types import (
 )
 from rehearsal.simulator.planning.text.toml_writer import toml_value
 from rehearsal.simulator.planning.unseen_links import has_unseen_links
+from rehearsal.topologies.catalogue import get_link, link_names
+from rehearsal.topologies.units import format_quantity
 
 UNSUPPORTED_MESSAGE = "is not supported in real runs yet (only in simulation)"
 
@@ -181,6 +183,9 @@ def _assign_handling(section: str, names: str, handling: KeyHandling) -> dict[st
 
 _NO_TP_OVERLAP = "TP collectives do not overlap with GEMMs"
 _TORCH_COLLECTIVES = "this plan trains with torch's own collectives, in rank order"
+_GLOO_IN_NODE = "Gloo uses TCP within a node"
+_NCCL_IN_NODE = "kept for NCCL; Gloo's TCP within a node is predicted as copies over PCIe"
+_GLOO_RATE = "Gloo's TCP between workers and servers; NCCL within a worker keeps its link"
 
 KEY_HANDLING: Mapping[str, KeyHandling] = {
     "title": DescriptiveKey(),
@@ -386,7 +391,7 @@ class KeyChange(NamedTuple):
             "default" if value is None else toml_value(value) for value in (self.planned, self.used)
         )
         reason = f" ({self.reason})" if self.reason else ""
-        return f"{usual_key(self.key)}: {planned} → {used}{reason}"
+        return f"{usual_key(self.key)}: {' → '.join(dict.fromkeys((planned, used)))}{reason}"
 
 
 def apply_backend_overrides(plan: Plan) -> Plan:
@@ -418,6 +423,52 @@ def list_backend_overrides(plan: Plan) -> tuple[KeyChange, ...]:
         if isinstance(handling, OverriddenKey)
     )
     return tuple(change for change in changes if change.planned != change.used)
+
+
+def iter_gloo_changes(plan: Plan, backend: str | None) -> Iterator[KeyChange]:
+    """Yield the changes that predict as TCP what a GPU run sends over Gloo."""
+    sync, cluster, parallelism = plan.synchronization, plan.cluster, plan.parallelism
+    has_nccl = backend != "gloo" and not sync.exchanges_in_background and sync.centre == "servers"
+    if has_nccl and not sync.uses_servers:
+        return
+    worker_size = plan.world_size // (sync.workers or parallelism.data)
+    nccl_size = max(worker_size, parallelism.tensor * parallelism.expert) if has_nccl else 1
+    network = cluster.network if cluster.nodes > 1 or sync.dedicated_servers else None
+    if cluster.devices_per_node > 1 and not (has_nccl and network and sync.has_central_servers):
+        if nccl_size > 1 or (has_nccl and sync.sum_on != "host"):
+            yield KeyChange("cluster.fabric", cluster.fabric, cluster.fabric, _NCCL_IN_NODE)
+        else:
+            unset = dict.fromkeys(("nvlink_domain", "peer_to_peer", "topology_file"))
+            yield from _iter_changes(
+                plan, "cluster", {"fabric": "loopback", **unset}, _GLOO_IN_NODE
+            )
+            if cluster.topology_file:  # which gave the size of a node
+                yield KeyChange("cluster.devices_per_node", None, cluster.devices_per_node, "")
+    if network is None:
+        return
+    link, spans_nodes = get_link(network.link), nccl_size > cluster.devices_per_node
+    tcp_links = (each for each in (link, *map(get_link, link_names())) if each.uses_sockets)
+    tcp = min(tcp_links, key=lambda each: abs(each.bandwidth - link.bandwidth))
+    keeps_link = spans_nodes and sync.has_central_servers and not cluster.sites
+    if keeps_link or (sync.bandwidth or 0) > tcp.socket_rate:
+        rate = min(sync.bandwidth or network.bandwidth or link.bandwidth, tcp.socket_rate)
+        used = format_quantity(rate, "B/s")
+        yield KeyChange("synchronization.bandwidth", sync.bandwidth, used, _GLOO_RATE)
+    if not keeps_link:
+        reason = (
+            "Gloo uses TCP on one NIC" + "; NCCL between nodes is predicted so too" * spans_nodes
+        )
+        unset = dict.fromkeys(("sockets", "bus_bandwidth", "ring_step"))
+        nic = {"link": tcp.name, "adapters_per_node": 1, **unset}
+        yield from _iter_changes(plan, "cluster.network", nic, reason)
+
+
+def _iter_changes(
+    plan: Plan, table: str, values: Mapping[str, Any], why: str
+) -> Iterator[KeyChange]:
+    for name, used in values.items():
+        if (planned := _get_key_value(plan, key := f"{table}.{name}")) != used:
+            yield KeyChange(key, planned, used, why)
 
 
 def format_key_changes(

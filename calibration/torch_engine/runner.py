@@ -49,6 +49,7 @@ from rehearsal.calibration.torch_engine.plan_key_support import (
     KeyChange,
     apply_backend_overrides,
     can_push_buckets,
+    iter_gloo_changes,
     list_backend_overrides,
 )
 from rehearsal.calibration.torch_engine.processes.gpus import (
@@ -82,9 +83,11 @@ from rehearsal.calibration.torch_engine.training_task import (
     TrainingTask,
     build_task,
     num_sequences,
+    select_python_sends,
     total_num_steps,
 )
 from rehearsal.simulator.api import simulate
+from rehearsal.simulator.planning.auto_algorithm import ALGORITHM_KEY
 from rehearsal.simulator.planning.layer_settings import resolve_layer_settings
 from rehearsal.simulator.planning.node_devices import HOMOGENEOUS_OVERRIDES
 from rehearsal.simulator.planning.plan import Plan
@@ -266,7 +269,9 @@ def plan_for_backend(plan: Plan, options: RunOptions) -> Plan:
 
 
 def _list_network_overrides(plan: Plan, options: RunOptions) -> tuple[KeyChange, ...]:
-    return list_network_changes(plan) if options.network == "emulated" else ()
+    if options.network == "emulated":
+        return list_network_changes(plan)
+    return () if options.device == "cpu" else tuple(iter_gloo_changes(plan, options.backend))
 
 
 def replays_messages(plan: Plan, options: RunOptions) -> bool:
@@ -294,7 +299,8 @@ def run_resolved(user_plan: Plan, plan: ResolvedPlan, options: RunOptions) -> Ru
         return replace(_run_timed(plan, options), changes=changes)
     changes += list_backend_overrides(user_plan)
     run_plan = _run_training if user_plan.rollout is None else _run_rollout
-    measured = replace(run_plan(plan, options), changes=changes)
+    measured = run_plan(plan, options)
+    measured = replace(measured, changes=changes + measured.changes)
     return replace(measured, losses=()) if measured.is_mock else measured
 
 
@@ -366,7 +372,8 @@ def _run_training(plan: ResolvedPlan, options: RunOptions) -> RunMeasurement:
         checkpoint_path=options.checkpoint and options.checkpoint.absolute(),
     )
     if is_async:
-        task = replace(task, all_reduce_specs=list_averaging_specs(plan, options.seed))
+        layouts = list_averaging_specs(plan, options.seed)
+        task = replace(task, all_reduce_specs=select_python_sends(layouts, plan, options.device))
     if can_push_buckets(plan.source):
         task = replace(task, push_buckets=tuple(list_push_buckets(job)))
     check_device_support(task, plan, options.backend)
@@ -383,6 +390,12 @@ def _run_training(plan: ResolvedPlan, options: RunOptions) -> RunMeasurement:
     if result:  # with servers, the world's backend is not the workers'
         result = replace(result, environment={**result.environment, "backend": backend})
         result = replace(result, period=period, is_periodic=not recording or recording.is_periodic)
+        if names := sorted({name for each in reports or () if each for name in each.python_sends}):
+            reason = f"Python sends run {' and '.join(names)} in place of NCCL's all-reduce"
+            algorithm = plan.synchronization.algorithm
+            result = replace(
+                result, changes=(KeyChange(ALGORITHM_KEY, algorithm, algorithm, reason),)
+            )
     if ranks.launched_world is None:
         assert result is not None, "local ranks return their reports"
         return result

@@ -342,6 +342,7 @@ class Trainer:
             memory_peak=recorder.peak_bytes,
             times=times,
             spans=spans,
+            python_sends={name for each in self._transports for name in each.gpu_algorithms},
             losses=tuple(self.losses),
             gradient_norm=self.grad_norm,
             trained_parameters=gather_full_parameters(self.local_model, self.groups)

@@ -11,12 +11,18 @@ from typing import Any, Literal, NamedTuple, cast
 
 from rehearsal.calibration.torch_engine.async_training.checkpoint import TrainingCheckpoint
 from rehearsal.calibration.torch_engine.datasets import DiskDataset
-from rehearsal.simulator.cost_models.collectives.algorithm_choice import is_gradient_all_reduce
+from rehearsal.simulator.cost_models.collectives.algorithm_choice import (
+    LIBRARY_ALGORITHM,
+    UNNAMED_ALGORITHMS,
+    is_gradient_all_reduce,
+)
 from rehearsal.simulator.engines.mapping.message_layout import MessageLayout
 from rehearsal.simulator.lowering.cache import get_role_stages
 from rehearsal.simulator.lowering.stage_lowering import LoweredStage
 from rehearsal.simulator.planning.objectives import runs_reference_in_step, sequences_per_sample
 from rehearsal.simulator.planning.resolved_plan import ResolvedPlan
+from rehearsal.simulator.planning.sites import locate_sites, one_site
+from rehearsal.simulator.planning.unseen_links import has_unseen_links
 from rehearsal.simulator.prediction.results.step_breakdown import CommTableRow
 from rehearsal.simulator.prediction.runs.push_chunks import PushBucket
 from rehearsal.simulator.prediction.runs.scheme_recording import Recording
@@ -169,6 +175,7 @@ class RankReport:
         staleness: On a parameter server, a histogram of the number of updates between a worker's
             pull and its push.
         num_dropped: Gradients that a server dropped.
+        python_sends: The algorithms that ran in place of NCCL's all-reduce.
     """
 
     comm_stats: tuple[CommStats, ...]
@@ -187,6 +194,7 @@ class RankReport:
     trained_parameters: Mapping[str, Any] = field(default_factory=dict)
     staleness: Mapping[int, int] | None = None
     num_dropped: int = 0
+    python_sends: Iterable[str] = ()
 
 
 def build_task(job: Job, **task_fields: Any) -> TrainingTask:
@@ -194,13 +202,13 @@ def build_task(job: Job, **task_fields: Any) -> TrainingTask:
     reference_stages: tuple[LoweredStage, ...] = ()
     if runs_reference_in_step(job.resolved.training):
         _, reference_stages = get_role_stages(job.resolved, job.stages, "reference")
-    all_reduce_specs = tuple(iter_all_reduce_specs(job))
+    device = task_fields.get("device", "cpu")
     return TrainingTask(
         plan=job.resolved,
         schedule=job.schedule,
         stage_layer_ranges=layer_ranges(job.stages),
         reference_layer_ranges=layer_ranges(reference_stages),
-        all_reduce_specs=all_reduce_specs,
+        all_reduce_specs=select_python_sends(iter_all_reduce_specs(job), job.resolved, device),
         **task_fields,
     )
 
@@ -213,6 +221,19 @@ def layer_ranges(stages: tuple[LoweredStage, ...]) -> tuple[tuple[int, int], ...
 def num_sequences(plan: ResolvedPlan) -> int:
     """Return the rows of a global batch: its samples, or both sequences of each DPO pair."""
     return plan.batch.global_ * sequences_per_sample(plan.training)
+
+
+def select_python_sends(
+    layouts: Iterable[MessageLayout], plan: ResolvedPlan, device: DeviceName
+) -> tuple[MessageLayout, ...]:
+    """Leave out the collectives for which a GPU run is predicted with NCCL's own algorithm."""
+    sync, sites = plan.synchronization, locate_sites(plan)
+    is_prescribed = sync.algorithm not in UNNAMED_ALGORITHMS or isinstance(sync.ring_order, tuple)
+    if device == "cpu" or is_prescribed or (sync.bandwidth and sync.groups):
+        return tuple(layouts)
+    if not has_unseen_links(one_site(plan.cluster)):  # behind switches
+        layouts = (e for e in layouts if sites and len({*map(sites.site_of, e.groups[0])}) > 1)
+    return () if sync.algorithm == LIBRARY_ALGORITHM else tuple(layouts)
 
 
 def iter_all_reduce_specs(job: Job) -> Iterator[MessageLayout]:

@@ -23,7 +23,7 @@ from rehearsal.simulator.cost_models.formulas.scalar_or_array import maximum
 from rehearsal.simulator.planning.resolved_plan import ResolvedPlan
 from rehearsal.simulator.planning.sites import count_sites
 from rehearsal.simulator.planning.worker_layout import place_servers
-from rehearsal.simulator.pricing.link_calibration import get_link_fit
+from rehearsal.simulator.pricing.link_calibration import get_link_fit, nic_bandwidth
 from rehearsal.topologies.catalogue import get_device
 from rehearsal.topologies.hardware import Cluster
 from rehearsal.topologies.profile import Profile
@@ -93,8 +93,10 @@ class ParameterServers:
 
     def copy_time(self, size: Bytes, num_devices: Count) -> Seconds:
         """Return the time in which a node's devices copy `size` bytes each to or from the host."""
-        host = self.profile.host
-        return host_copy_time(size, min(num_devices, host.per_root), host.device, host.root)
+        host, fabric = self.profile.host, self.cluster.fabric
+        is_over_tcp = fabric.name == "loopback" and not self.cluster.device.is_cpu
+        rate = nic_bandwidth(fabric, self.profile) if is_over_tcp else host.device
+        return host_copy_time(size, min(num_devices, host.per_root), rate, host.root)
 
     def memory_time(self, size: Bytes) -> Seconds:
         """Return the time in which the servers together read or write `size` bytes."""

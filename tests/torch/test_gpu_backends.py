@@ -19,6 +19,7 @@ from rehearsal.calibration.torch_engine.processes.rank_loop import RankContext, 
 from rehearsal.calibration.torch_engine.training_task import build_task  # noqa: E402
 from rehearsal.simulator.prediction.freeze import freeze_plan  # noqa: E402
 from rehearsal.simulator.prediction.step.job import build_job  # noqa: E402
+from tests.torch.layout_plans import scheme_case  # noqa: E402
 from tests.torch.nccl_rules import check_nccl_rules  # noqa: E402
 from tests.torch.nccl_rules.communication_log import LoggedCall  # noqa: E402
 from tests.torch.nccl_rules.tensor_placement import DEVICE  # noqa: E402
@@ -61,6 +62,20 @@ def test_gpus_of_a_node_exchange_parameters_over_nccl(worlds, changes, operation
     # Control messages, which are Gloo's by design, carry no parameters.
     placements = {call.placement for call in in_node if call.peer == 0 or not call.is_gloo}
     assert placements - {None} == {DEVICE}  # None: a buffer of DDP
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("scheme", ["all-reduce", "local-sgd"])
+@pytest.mark.parametrize("algorithm", ["auto", "ring"])
+@pytest.mark.ci_cases("auto-all-reduce", "ring-local-sgd")
+def test_gpus_behind_switches_send_only_a_named_algorithm_from_python(worlds, scheme, algorithm):
+    cluster = {"cluster__network__topology": "leaf-spine"}
+    plan_toml, overrides = scheme_case(scheme, 2, 2, cluster, algorithm=algorithm)
+    result = check_nccl_rules(make_plan(plan_toml, **overrides), worlds=worlds)
+    assert (result.violations, result.comparison.comm_mismatches) == ([], [])
+    has_sends = any(call.op == "send" for call in result.logs[0] if isinstance(call, LoggedCall))
+    is_listed = any("Python sends" in each.reason for each in result.comparison.measured.changes)
+    assert has_sends == is_listed == (algorithm == "ring")
 
 
 def test_ranks_report_the_attention_kernel_only_if_torch_selects_a_named_one():

@@ -10,8 +10,8 @@ pytest.importorskip("torch")
 
 from rehearsal.calibration.machine.plan_validation import PARALLEL_LAYOUTS, built_in_plans
 from rehearsal.calibration.torch_engine.runner import RunOptions
-from rehearsal.calibration.torch_engine.validation import predict_and_run
-from tests.torch.layout_plans import build_named_plan, layout_case
+from rehearsal.calibration.torch_engine.validation import Validation, predict_and_run
+from tests.torch.layout_plans import build_named_plan, layout_case, scheme_case
 from tests.torch.small_plans import LLAMA, make_plan
 
 pytestmark = pytest.mark.mock_gpu
@@ -57,7 +57,6 @@ def test_llama_has_the_predicted_allocated_peak(name):
         "fp16 with experts",
         "power-sgd",
         "all-reduce on a graph",
-        "parameter-server",
         "downpour, 2 devices",
         "d-psgd",
     ],
@@ -71,3 +70,37 @@ def test_ring_attention_runs_with_heads_whose_width_is_no_multiple_of_8(precisio
     changes = {"model__hidden": 400, "model__sequence_length": 64, "training__precision": precision}
     plan_toml, overrides = layout_case(LLAMA, 2, changes, context=2, context_method="ring")
     run_on_mock(make_plan(plan_toml, **overrides, cluster__device="h100"))
+
+
+def on_topology(name, scheme="all-reduce", gpus_per_node=1, **synchronization):
+    cluster = {"cluster__network__topology": name, "cluster__device": "h100"}
+    plan_toml, overrides = scheme_case(scheme, 2, gpus_per_node, cluster, **synchronization)
+    return make_plan(plan_toml, **overrides)
+
+
+@pytest.mark.parametrize(
+    "plan",
+    [on_topology("leaf-spine"), on_topology("star", "diloco", 2, period=2, workers=2)],
+    ids=["leaf-spine", "diloco on a star"],
+)
+def test_nccl_runs_its_own_all_reduce_behind_switches(plan):
+    comparison = run_on_mock(plan)
+    assert "Python sends" not in Validation([comparison]).text()
+
+
+def test_report_lists_the_python_sends_that_replace_nccl():
+    comparison = run_on_mock(on_topology("leaf-spine", algorithm="ring"))
+    line = (
+        'synchronization.algorithm: "ring" (Python sends run ring in place of NCCL\'s all-reduce)'
+    )
+    assert line in Validation([comparison]).text()
+
+
+@pytest.mark.parametrize("name", ["parameter-server", "ad-psgd"])
+@pytest.mark.ci_cases("parameter-server")
+def test_report_lists_that_gloo_is_predicted_as_tcp(name):
+    comparison = run_on_mock(build_named_plan(name))
+    assert comparison.predicted.plan.cluster.network.link == "ethernet-400"
+    assert '"infiniband-ndr" → "ethernet-400" (Gloo uses TCP' in Validation([comparison]).text()
+    changes = comparison.to_json()["measured"]["changed_keys"]
+    assert {each["key"]: each["used"] for each in changes}["cluster.network.link"] == "ethernet-400"

@@ -1,7 +1,7 @@
 """All-reduce gradients or parameters with the predicted algorithm and rank order.
 
-If the plan has an explicit network topology, the run must send exactly the simulated messages, so
-point-to-point sends replace the backend's all-reduce. They overlap with the backward pass on a
+On a network topology, the run must send the simulated messages, so point-to-point sends replace the
+backend's all-reduce, unless NCCL's own was predicted. They overlap with the backward pass on a
 background thread, or on a separate GPU stream.
 
 Limits: one all-reduce runs at a time. A size that was not simulated, such as one of DDP's initial
@@ -60,6 +60,7 @@ class GradientTransport:
             dist.all_reduce(torch.zeros(1, device=groups.device), group=self._group)
         self._executor = ThreadPoolExecutor(max_workers=1)
         self.recorder: Recorder | None = None
+        self.gpu_algorithms: set[str] = set()  # those that have replaced NCCL's all-reduce
         self._spans: list[ProfiledSpan] = []  # by `time.perf_counter`
 
     def handles(self, group: dist.ProcessGroup, pattern: str = "all-reduce") -> bool:
@@ -142,6 +143,7 @@ class GradientTransport:
             dist.all_reduce(tensor, group=group)
             return
         message_layout, peers = self._find_spec("all-reduce", tensor, group)
+        self.gpu_algorithms |= {message_layout.algorithm} if self._device else set()
         with torch.no_grad():
             run_predicted_collective(message_layout, tensor, peers)
         if self.recorder is not None:
