@@ -33,7 +33,7 @@ from rehearsal.simulator.primitives.schedules.actions import (
 )
 
 TorchActionsByRank = dict[int, list[TorchAction]]
-_MESSAGE_TIME = 0.001  # breaks ties, so that a sender is listed before its receiver
+_MESSAGE_TIME = 0.01  # breaks ties, so that a sender is listed before its receiver
 
 
 class MicrobatchPaths(NamedTuple):
