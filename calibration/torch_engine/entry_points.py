@@ -63,7 +63,7 @@ class Execution:
 class EmulatedExecution(Execution, Reported):
     """Result of `validate` with `shrink` on an emulated network, with one row per point.
 
-    `details` has the `points`, their `median_error` and the `reversed_pairs`.
+    `details` has the `verdict`, the `points`, their `median_error` and the `unchecked_pairs`.
     """
 
     __slots__ = ()

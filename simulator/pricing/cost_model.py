@@ -433,7 +433,8 @@ class CostModel:
         Source: pytorch/pytorch, torch/csrc/distributed/c10d/ProcessGroupGloo.cpp,
             `reduce_scatter_tensor_coalesced`.
         """
-        if message.pattern != "reduce-scatter" or not uses_gloo(self.cluster):
+        is_replayed = self.cluster.device.name == "timed-host"  # which sends the rounds itself
+        if message.pattern != "reduce-scatter" or not uses_gloo(self.cluster) or is_replayed:
             return message
         protocols = self.comm_group(message).protocol_params
         is_measured = any(message.pattern in params.fit.algorithms for params in protocols)

@@ -24,6 +24,7 @@ from rehearsal.simulator.cli import main
 from rehearsal.simulator.planning.node_devices import HOMOGENEOUS_OVERRIDES
 from rehearsal.simulator.prediction.resolve import resolve_plan
 from rehearsal.simulator.prediction.step.job import build_job
+from tests.calibration.comparison_pairs import generate_pair, score_pair
 from tests.oracles.plan_generator import generate_plan
 from tests.oracles.simulator_access import load
 
@@ -36,12 +37,51 @@ JOB = {
     "network.link": "ethernet-25",
 }
 SITES = {"sites.count": 2, "sites.bandwidth": "5 Gbit/s", "sites.latency": "20 ms"}
+GPT_ON_8_NODES = {
+    "model.family": "gpt",
+    "model.layers": 24,
+    "model.hidden": 2048,
+    "model.heads": 16,
+    "model.sequence_length": 2048,
+    "model.vocabulary": 51200,
+    "precision": "fp16",
+    "batch.global": 8,
+    "batch.micro": 1,
+    "recompute": "selective",
+    "device": "a100",
+    "nodes": 8,
+    "gpus_per_node": 1,
+    "network.link": "roce-10",
+}
+MOE_ON_16_NODES = {
+    "model.name": "qwen3-30b-a3b",
+    "model.sequence_length": 2048,
+    "recompute": "full",
+    "batch.global": 32,
+    "batch.micro": 1,
+    "expert": 8,
+    "zero": 1,
+    "device": "h100",
+    "nodes": 16,
+    "network.link": "roce-25",
+}
 FLAGS = ["--shrink", "--network", "emulated"]
 SWEEP = ["--over", "network.bandwidth=5 Gbit/s,10 Gbit/s,10.5 Gbit/s"]
 
 
-def reduce(keys, over=None):
-    return reduce_comparison([("job", Plan.from_mapping({}, JOB | keys))], over)
+def reduce(keys, over=None, job=JOB):
+    return reduce_comparison([("job", Plan.from_mapping({}, job | keys))], over)
+
+
+def with_runs(result, *factors):
+    """Return a comparison whose runs took their predicted times, multiplied by `factors`."""
+    pairs = zip(result.points, factors or [1] * len(result.points), strict=True)
+    points = [replace(point, measured_s=factor * point.predicted_s) for point, factor in pairs]
+    return replace(result, points=points)
+
+
+def flatten(result):
+    return " ".join(result.text().split())
 
 
 def run_validate(arguments):
@@ -102,10 +142,86 @@ def test_one_slow_node_of_32_stays_one_slow_host():
     assert straggler.slowdown == pytest.approx(1.5, rel=0.02)
 
 
-def test_latency_between_sites_shrinks_with_the_transfers():
-    result = reduce(SITES)
-    latency = result.points[0].reduced.cluster.sites.latency
-    assert latency == pytest.approx(0.02 * result.factors.time * result.factors.transfer, rel=0.01)
+@pytest.mark.slow
+@pytest.mark.parametrize(
+    ("job", "topologies", "least", "most"),
+    [
+        (GPT_ON_8_NODES | {"zero": 3}, ["full", "ring"], 3, 4),
+        (GPT_ON_8_NODES | {"tensor": 8}, ["ring", "switch"], 1.7, 2),
+        (MOE_ON_16_NODES, ["switch", "fat-tree"], 0.95, 1.05),
+    ],
+)
+def test_topologies_keep_their_ratio_with_the_same_fitted_factors(job, topologies, least, most):
+    result = reduce({}, {"network.topology": topologies}, job)
+    first, second = result.points
+    full = second.full_size_s / first.full_size_s
+    assert least < full < most
+    assert second.predicted_s / first.predicted_s == pytest.approx(full, rel=0.15)
+    assert first.factors == second.factors
+    assert with_runs(result).verdict == "confirmed"
+    assert "algorithm" not in result.text()
+
+
+@pytest.mark.slow
+def test_scale_models_get_slower_with_the_latency_between_sites():
+    job = {"model.name": "llama3-8b", "model.sequence_length": 4096, "pipeline": 4}
+    job |= {"batch.global": 128, "batch.micro": 1, "device": "h100", "nodes": 4, "gpus_per_node": 8}
+    sites = SITES | {"sites.bandwidth": "400 Gbit/s"}
+    result = reduce(sites, {"sites.latency": ["1 ms", "50 ms", "100 ms"]}, job)
+    near, middle, far = result.points
+    for point in result.points:
+        assert point.predicted_s == pytest.approx(result.factors.time * point.full_size_s, rel=0.1)
+    assert far.predicted_s > 1.15 * middle.predicted_s > 1.3 * near.predicted_s
+    near_latency, far_latency = (point.reduced.cluster.sites.latency for point in (near, far))
+    assert far_latency == pytest.approx(100 * near_latency, rel=0.01)
+    assert "for the same share of the step" in flatten(result)
+
+
+@pytest.mark.slow
+def test_latency_that_tcp_windows_amplify_is_kept_below_300_ms():
+    result = reduce(SITES | {"nodes": 16}, {"sites.latency": ["1 ms", "100 ms"]})
+    assert with_runs(result).verdict == "confirmed"
+    assert result.points[1].full_size_s > 1.5 * result.points[0].full_size_s
+    assert result.points[1].reduced.cluster.sites.latency < 0.32
+
+
+@pytest.mark.slow
+def test_only_the_algorithm_of_the_gradients_is_fixed():
+    ring = {"network.topology": "ring"}
+    (point,) = reduce(ring, job=GPT_ON_8_NODES).points
+    assert point.reduced.synchronization.algorithm == "bidirectional-ring"
+    (point,) = reduce(ring | {"zero": 3}, job=GPT_ON_8_NODES).points
+    messages = rehearsal.simulate(point.reduced).messages[0]
+    algorithms = {row.kind.algorithm for row in messages if row.kind.op != "all-reduce"}
+    assert algorithms == {"bidirectional-ring"}
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("seed", [2, 6, 14, 15, 24, 28, 34, 43])
+def test_generated_pairs_keep_their_ratio(seed):
+    outcome, description = score_pair(generate_pair(seed))
+    assert outcome == "kept", description
+
+
+def test_own_graph_that_a_star_replaces_is_not_checked():
+    edges = [[node, (node + 1) % 12] for node in range(12)]
+    over = {"network.topology": [{"name": "loop", "edges": edges}, "switch"]}
+    result = with_runs(reduce({"nodes": 12, "batch.global": 24}, over))
+    assert result.verdict == "not checked"
+    assert "differ in cluster.network.topology, which is not emulated" in flatten(result)
+    assert "network.topology loop → star: not emulated" in flatten(result)
+
+
+def test_tie_in_a_key_that_the_scale_models_lack_is_not_checked():
+    job = {
+        "nodes": 2,
+        "gpus_per_node": 2,
+        "tensor": 2,
+        "batch.global": 4,
+        "model.name": "pythia-1b",
+    }
+    result = with_runs(reduce(job, {"sequence": [False, True]}))
+    assert "differ in parallelism.sequence, which is not emulated" in flatten(result)
 
 
 def test_points_keep_their_ratios_and_changes_are_listed_once():
@@ -114,7 +230,7 @@ def test_points_keep_their_ratios_and_changes_are_listed_once():
     for point in result.points:
         assert point.predicted_s == pytest.approx(result.factors.time * point.full_size_s, rel=0.1)
     text = " ".join(result.text().split())
-    assert text.count("period 16 → 4") == text.count("network.topology switch → star") == 1
+    assert text.count("period 16 → 4: in proportion to") == text.count("Changed") == 1
 
 
 def test_point_that_is_far_faster_than_the_slowest_is_stretched():
@@ -123,18 +239,54 @@ def test_point_that_is_far_faster_than_the_slowest_is_stretched():
     assert slow.stretch == 1
     assert 0.5 < fast.stretch * fast.predicted_s < 2.2
     assert fast.predicted_s == pytest.approx(result.factors.time * fast.full_size_s, rel=0.15)
-    assert "changed the step" not in result.text()
-    distorted = replace(fast, predicted_s=3 * fast.predicted_s)
-    assert "by over 2 times: row 2" in replace(result, points=(slow, distorted)).text()
 
 
-def test_report_names_the_pairs_that_the_reduction_reordered():
-    result = reduce({}, {"network.link": ["ethernet-100", "ethernet-10"]})
-    fast, slow = result.points
-    assert not result.reordered_pairs
-    for ratio in (2, 0.99):
-        changed = replace(fast, predicted_s=ratio * slow.predicted_s)
-        assert "does not check: rows 1 < 2" in replace(result, points=(changed, slow)).text()
+@pytest.fixture(scope="module")
+def two_links():
+    return reduce({}, {"network.link": ["ethernet-100", "ethernet-10"]})
+
+
+@pytest.mark.parametrize(
+    ("factors", "verdict"), [((1.3, 1.2), "confirmed"), ((1, 1.3), "contradicted")]
+)
+def test_first_sentence_compares_the_measured_ratio(two_links, factors, verdict):
+    result = with_runs(two_links, *factors)
+    sentence = result.build_report().conclusion[0]
+    assert sentence.startswith(f"The full-size comparison was {verdict}: row 2 takes")
+    assert (result.to_json()["verdict"], result.to_json()["conclusion"]) == (verdict, sentence)
+
+
+@pytest.mark.parametrize(
+    ("name", "share", "reason"),
+    [
+        ("predicted_s", 2, "the scale models do not keep the ratio"),
+        ("predicted_s", 0.99, "the scale models do not keep the ratio"),
+        ("predicted_s", 0.1, "the scale models do not keep the ratio"),
+        ("unfitted_s", 1, "the scale models differ only by their fitted factors"),
+        ("measured_s", 0, "a run did not finish"),
+    ],
+)
+def test_first_sentence_says_why_a_pair_was_not_checked(two_links, name, share, reason):
+    fast, slow = with_runs(two_links).points
+    result = replace(two_links, points=(replace(fast, **{name: share * getattr(slow, name)}), slow))
+    assert f"comparison was not checked: {reason} (rows 1 < 2)." in flatten(result)
+    assert result.reordered_pairs == [(0, 1)] * (name == "predicted_s" and share > 0.5)
+
+
+def test_tie_is_a_comparison_and_a_single_point_is_none():
+    result = reduce({"nodes": 2, "batch.global": 4}, {"network.latency": ["5 us", "6 us"]})
+    assert "confirmed: row 2 takes 1.00 times as long as row 1 at full size, a tie" in flatten(
+        with_runs(result)
+    )
+    assert with_runs(result, 1, 1.3).verdict == "contradicted"
+    single = with_runs(replace(result, points=result.points[:1]), 1.25)
+    assert "a single point has none. Error of the run: 20.0 %; ledgers equal." in flatten(single)
+
+
+def test_plans_are_named_by_their_titles():
+    plan = Plan.from_mapping({}, JOB | {"nodes": 2, "batch.global": 4})
+    result = reduce_comparison([("plan 1", plan.replace({"title": "Baseline"})), ("plan 2", plan)])
+    assert [row["plan"] for row in result.rows] == ["Baseline", "plan 2"]
 
 
 @pytest.mark.parametrize("seed", [9, 25, 41, 76, 85, 99])

@@ -6,7 +6,7 @@ import sys
 from collections.abc import Callable, Mapping, Sequence
 from dataclasses import replace
 from math import sqrt
-from statistics import fmean
+from statistics import fmean, median
 from typing import Any
 
 from rehearsal.calibration.emulation.capabilities import require_support
@@ -42,13 +42,18 @@ from rehearsal.topologies.units import Seconds
 
 _LONGEST_STEP: Seconds = 2.2
 _LONGEST_PERIOD: Seconds = 3.0
+_LONGEST_LATENCY: Seconds = 0.3
 _MAX_STRETCHED_SHARE = 0.75  # of those limits
 _MIN_PERIODS, _MIN_DRIFTING_PERIODS = 3, 10  # workers that never meet need longer to settle
-_MIN_SLOWDOWN = 1.1  # below it, a step time says little about the time of its transfers
-_MAX_TRANSFER_FACTOR, _MAX_BISECTIONS, _TOLERANCE = 32.0, 8, 0.03
+_MIN_SLOWDOWN = 1.05  # below it, a step time says little about the time of its transfers
+_MAX_FACTORS = {"transfer": 32.0, "latency": 1000.0}
+_MAX_FACTOR_STEP, _MAX_TRIALS, _TOLERANCE = 8.0, 7, 0.03
+_JOB_TABLES = {"model", "batch", "training", "parallelism", "synchronization"}
+_UPLINK_KEYS = {"synchronization": {"bandwidth", "latency"}}
 
+# By the index of their point.
 Reducers = dict[int, PlanReducer]
-"""By the index of their point."""
+Times = dict[int, Seconds]
 
 
 def compare_emulated(
@@ -84,34 +89,44 @@ def compare_emulated(
 def reduce_comparison(
     plans: Sequence[tuple[str, Plan]], over: SweepValues | None = None
 ) -> EmulatedComparison:
-    """Reduce every point by the same factors and predict it, without running any."""
+    """Reduce and predict every point, without running any.
+
+    Points that run the same job share their fitted factors. A difference between topologies, links
+    or sites therefore comes from the scale models themselves, and never from a fit.
+    """
     if (over := parse_swept_values(over)) is not None:
         check_sweep_size(over, len(plans), MIN_ANALYSIS_TIME)
-    points = [
-        point
-        for name, plan in plans
-        for point in _list_points(plan, over, {"plan": name} if len(plans) > 1 else {})
-    ]
+    titles = [plan.title for _, plan in plans]
+    points: list[EmulatedPoint] = []
+    for name, plan in plans:
+        has_title = plan.title and titles.count(plan.title) == 1 and not name.endswith(".toml")
+        labels = {"plan": plan.title if has_title else name} if len(plans) > 1 else {}
+        points += _list_points(plan, over, labels)
     reducers = {
         index: PlanReducer(resolve_plan(point.plan))
         for index, point in enumerate(points)
         if point.plan
     }
-    time_factor = min(
-        (_find_time_factor(reducer, points[n].full_size_s) for n, reducer in reducers.items()),
-        default=1.0,
-    )
-    factors = Factors(float(f"{time_factor:.2g}"))
+    factors = _with_common_time(points, reducers, dict.fromkeys(reducers, Factors(1.0)))
     reduced = _reduce_points(points, reducers, factors)
     if not any(point.reduced for point in reduced):
         issue = PlanIssue("over", f"no point can run, such as the first: {reduced[0].reason}")
         if over is None:
-            reducers[0].reduce(factors)  # raises the error with its key
+            reducers[0].reduce(factors[0])  # raises the error with its key
         raise PlanError([issue], "the request")
-    if (fitted := _fit_transfers(reduced, reducers, factors)) != factors:
-        reduced = _reduce_points(points, reducers, fitted)
+    jobs: dict[str, Reducers] = {}
+    for index in (index for index in reducers if reduced[index].reduced):
+        plan = reducers[index].plan.source
+        job = plan.model_dump(include=_JOB_TABLES, exclude=_UPLINK_KEYS)
+        jobs.setdefault(str((job, reducers[index].full)), {})[index] = reducers[index]
+    for job_reducers in jobs.values():
+        factors |= dict.fromkeys(job_reducers, _fit_job(reduced, job_reducers))
+    factors = _with_common_time(points, reducers, factors)
+    changed = {n: each for n, each in reducers.items() if factors[n] != reduced[n].factors}
+    reduced = [replace(point, unfitted_s=point.predicted_s) for point in reduced]
     title = ", ".join(dict.fromkeys(plan.title or name for name, plan in plans))
-    return EmulatedComparison(title, tuple(reduced), fitted)
+    typical = Factors(*map(median, zip(*factors.values(), strict=True)))
+    return EmulatedComparison(title, tuple(_reduce_points(reduced, changed, factors)), typical)
 
 
 def _list_points(
@@ -139,22 +154,33 @@ def _list_points(
     return points
 
 
-def _find_time_factor(reducer: PlanReducer, step_time: Seconds) -> float:
+def _with_common_time(
+    points: Sequence[EmulatedPoint], reducers: Reducers, factors: Mapping[int, Factors]
+) -> dict[int, Factors]:
+    """Return the factors of each point, with the largest factor on time that suits all."""
+    limits = (_find_time_factor(reducers[n], points[n].full_size_s, factors[n]) for n in reducers)
+    time = float(f"{min(limits, default=1.0):.2g}")
+    return {index: each._replace(time=time) for index, each in factors.items()}
+
+
+def _find_time_factor(reducer: PlanReducer, step_time: Seconds, factors: Factors) -> float:
     """Return the largest factor on time with which a point still runs in seconds."""
     period = count_period_steps(reducer.plan) * reducer.period_factor
     slowest_step = max(step_time, *reducer.compute_times)  # a run waits for its slowest worker
-    return min(_LONGEST_STEP, _LONGEST_PERIOD / period) / slowest_step
+    limit = min(_LONGEST_STEP, _LONGEST_PERIOD / period) / slowest_step
+    latency = max(reducer.latencies.values(), default=0) * factors.latency * reducer.period_factor
+    return min(limit, _LONGEST_LATENCY / latency) if latency else limit
 
 
 def _reduce_points(
-    points: Sequence[EmulatedPoint], reducers: Reducers, factors: Factors
+    points: Sequence[EmulatedPoint], reducers: Reducers, factors: Mapping[int, Factors]
 ) -> list[EmulatedPoint]:
     reduced = list(points)
     with Progress("reducing", len(points)) as progress:
         for index, reducer in reducers.items():
             progress.update(index)
             try:
-                reduced[index] = _reduce_point(points[index], reducer, factors)
+                reduced[index] = _reduce_point(points[index], reducer, factors[index])
             except RehearsalError as error:
                 reduced[index] = replace(points[index], reason=describe_error(error))
     return reduced
@@ -162,44 +188,56 @@ def _reduce_points(
 
 def _reduce_point(point: EmulatedPoint, reducer: PlanReducer, factors: Factors) -> EmulatedPoint:
     """Reduce and predict a point; stretch it if its messages would be too short to time."""
-    plan = reducer.reduce(factors)
-    step_time = _predict(plan)
-    longest_factor = _find_time_factor(reducer, step_time / factors.time)
-    stretch = int(_MAX_STRETCHED_SHARE * longest_factor / factors.time)
-    if stretch < 2:
-        return replace(point, reduced=plan, predicted_s=step_time)
+    longest_factor = _find_time_factor(reducer, point.full_size_s, factors)
+    stretch = max(int(_MAX_STRETCHED_SHARE * longest_factor / factors.time), 1)
     plan = reducer.reduce(factors._replace(time=stretch * factors.time))
-    return replace(point, reduced=plan, predicted_s=_predict(plan) / stretch, stretch=stretch)
+    step_time = _predict(plan) / stretch
+    return replace(point, reduced=plan, predicted_s=step_time, stretch=stretch, factors=factors)
 
 
 def _predict(plan: Plan) -> Seconds:
     return simulate(plan_for_backend(plan, TIMED_RUN)).step_time_s
 
 
-def _fit_transfers(
-    points: Sequence[EmulatedPoint], reducers: Reducers, factors: Factors
-) -> Factors:
-    """Scale all transfers until the median point has its full-size share of communication."""
-    ratio_by_index = {
-        index: point.predicted_s / (factors.time * point.full_size_s)
-        for index, point in enumerate(points)
-        if point.predicted_s
-        and point.full_size_s > _MIN_SLOWDOWN * min(reducers[index].compute_times)
-    }
-    if not ratio_by_index:
-        return factors
-    index = sorted(ratio_by_index, key=ratio_by_index.__getitem__)[len(ratio_by_index) // 2]
-    ratio, low, high = ratio_by_index[index], 1 / _MAX_TRANSFER_FACTOR, _MAX_TRANSFER_FACTOR
-    trials = [(abs(ratio - 1), factors)]
-    while abs(ratio - 1) > _TOLERANCE and len(trials) <= _MAX_BISECTIONS:
-        low, high = (low, factors.transfer) if ratio > 1 else (factors.transfer, high)
-        factors = factors._replace(transfer=sqrt(low * high))
-        time = points[index].stretch * factors.time
-        plan = reducers[index].reduce(factors._replace(time=time))
-        ratio = _predict(plan) / (time * points[index].full_size_s)
-        trials.append((abs(ratio - 1), factors))
+def _fit_job(points: Sequence[EmulatedPoint], reducers: Reducers) -> Factors:
+    """Fit the bytes without latency, and then the latency, each at the point that it slows most."""
+
+    def fit(factors: Factors, name: str, without: Times, targets: Times) -> Factors:
+        index = max(reducers, key=lambda n: targets[n] / without[n])
+        if targets[index] < _MIN_SLOWDOWN * without[index]:
+            return factors
+        time = points[index].stretch * points[index].factors.time
+
+        def predict(value: float) -> Seconds:
+            trial = factors._replace(time=time, **{name: value})
+            return _predict(reducers[index].reduce(trial)) / time
+
+        value = _fit_factor(predict, without[index], targets[index], _MAX_FACTORS[name])
+        return factors._replace(**{name: value})
+
+    compute_times = {n: min(reducer.compute_times) for n, reducer in reducers.items()}
+    step_times = {n: points[n].full_size_s for n in reducers}
+    far = {n: reducer for n, reducer in reducers.items() if reducer.latencies}
+    near_times = step_times | {n: reducer.predict_without_latency() for n, reducer in far.items()}
+    factors = fit(Factors(1.0, latency=0.0), "transfer", compute_times, near_times)
+    return fit(factors._replace(latency=1.0), "latency", near_times, step_times)
+
+
+def _fit_factor(
+    predict: Callable[[float], Seconds], without: Seconds, target: Seconds, limit: float
+) -> float:
+    """Return the factor on a cost with which a step takes `target`, and `without` at no cost."""
+    factor, low, high = 1.0, 1 / limit, limit
+    misses: dict[float, float] = {}
+    while len(misses) < _MAX_TRIALS and min(misses.values(), default=1) > _TOLERANCE:
+        time = predict(factor)
+        misses[factor] = abs(time / target - 1)
+        low, high = (low, factor) if time > target else (factor, high)
+        factor *= (target - without) / max(time - without, (target - without) / _MAX_FACTOR_STEP)
+        if not low < factor < high:
+            factor = sqrt(low * high)
     # A factor that gains nothing, as when stragglers decide the step, would only distort the rest.
-    return next(each for miss, each in trials if miss <= min(trials)[0] + _TOLERANCE)
+    return next(each for each, miss in misses.items() if miss <= min(misses.values()) + _TOLERANCE)
 
 
 def _run_point(point: EmulatedPoint, options: RunOptions) -> EmulatedPoint:

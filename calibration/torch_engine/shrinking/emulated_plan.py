@@ -5,8 +5,8 @@ factor. Its links run at rates that the kernel can shape, and its model has as m
 each transfer shorter by the same factor. A long period is shortened together with the bytes that
 it exchanges, which leaves the time per step unchanged.
 
-Limits: it keeps neither the work of servers nor the limits of hosts, and drops background traffic.
-With few gradient buckets, less communication overlaps than at full size.
+Limits: the limits of servers and hosts only slow the links or lengthen the compute, and background
+traffic is dropped. With few gradient buckets, less communication overlaps than at full size.
 """
 
 from __future__ import annotations
@@ -14,11 +14,12 @@ from __future__ import annotations
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
 from functools import cached_property
-from math import ceil, gcd, sqrt
+from math import ceil, gcd, inf, sqrt
 from pathlib import Path
 from statistics import median_high
 from typing import Any, NamedTuple
 
+from rehearsal.calibration.torch_engine.async_training.step_timing import count_period_steps
 from rehearsal.calibration.torch_engine.plan_checks import check_runnable
 from rehearsal.calibration.torch_engine.runner import RunOptions, plan_for_backend
 from rehearsal.calibration.torch_engine.shrinking.host_layout import (
@@ -30,12 +31,15 @@ from rehearsal.calibration.torch_engine.shrinking.host_layout import (
     find_site_axis,
     has_stage_hosts,
     list_site_shares,
+    measure_cables,
     shrink_layout,
     shrink_network,
     shrink_parallelism,
 )
 from rehearsal.simulator.api import simulate
+from rehearsal.simulator.cost_models.collectives.algorithm_choice import UNNAMED_ALGORITHMS
 from rehearsal.simulator.errors import PlanError, PlanIssue
+from rehearsal.simulator.planning.auto_algorithm import resolve_algorithm
 from rehearsal.simulator.planning.node_devices import HOMOGENEOUS_OVERRIDES
 from rehearsal.simulator.planning.non_blocking_network import with_ideal_network
 from rehearsal.simulator.planning.plan import Plan
@@ -46,8 +50,9 @@ from rehearsal.simulator.prediction.resolve import automatic_values, resolve_pla
 from rehearsal.simulator.prediction.results.message_stats import find_main_algorithm
 from rehearsal.simulator.prediction.runs.context import RunContext
 from rehearsal.simulator.prediction.runs.run_prediction import build_run_context
+from rehearsal.simulator.prediction.runs.server_simulation import compute_copy_time
 from rehearsal.simulator.prediction.runs.step_time_noise import non_communication_time
-from rehearsal.simulator.pricing.transport import node_bandwidth
+from rehearsal.simulator.pricing.transport import host_limit, node_bandwidth
 from rehearsal.topologies.units import BytesPerSecond, Ratio, Seconds, parse_quantity
 
 TIMED_RUN = RunOptions(network="emulated", compute="timed", warm_up=1)
@@ -61,6 +66,8 @@ _MAX_PERIOD, _MAX_PORTIONS = 4, 16
 _MAX_MICROBATCHES, _MAX_PIPELINE_MICROBATCHES = 4, 16
 _BLOCK_MATRICES = 12  # a block has 12 hidden² parameters
 _IDEAL_SITES = {"cluster.sites.bandwidth": "1000 TB/s", "cluster.sites.latency": "0 s"}
+_REPLICA_AXES = ("data", "replicate")
+_CABLES_OF_RINGS = {"ring": 1, "bidirectional-ring": 2}
 _PERIOD_KEYS = ("period", "n_push", "n_fetch")
 _HOST_KEYS = {
     "threads",
@@ -78,15 +85,17 @@ Keys = dict[str, Any]
 
 
 class Factors(NamedTuple):
-    """The factors by which all plans of a comparison are reduced.
+    """The factors by which a plan is reduced.
 
     Fields:
-        time: Reduced time ÷ full-size time.
-        transfer: A further factor on transfer times, for what fewer hosts and messages change.
+        time: Reduced time ÷ full-size time. It is the same for all plans of a comparison.
+        transfer, latency: Further factors on the bytes, and on the latency between sites or
+            workers, for what fewer hosts and messages change.
     """
 
     time: Ratio
     transfer: Ratio = 1.0
+    latency: Ratio = 1.0
 
 
 @dataclass(frozen=True, eq=False)
@@ -123,6 +132,9 @@ class PlanReducer:
             is_one_node = count_devices_per_host(plan) < plan.built_cluster.devices_per_node
             ideal_time = non_communication_time(ideal) if is_one_node else ideal.step_time_s
             times = [time - max(context.step_time - ideal_time, 0.0) for time in times]
+        elif self._pushes_gradients:  # its workers wait while pushes and pulls cross PCIe
+            size = (context.push_bytes + context.parameter_bytes) / count_period_steps(plan)
+            times = [time + compute_copy_time(context, size) for time in times]
         if len(times) == num_hosts:
             return times
         # The slowest of each quantile, so that even a single slow node remains.
@@ -146,15 +158,23 @@ class PlanReducer:
 
     @cached_property
     def _algorithm(self) -> Keys:
-        """The full-size all-reduce's algorithm, where `auto` would choose anew on other links."""
+        """The gradient all-reduce's full-size algorithm, or else the rule that chose it.
+
+        A name would turn other collectives into one-way rings, so with them the rule is kept.
+        """
         if not has_unseen_links(self.plan.cluster):
             return {}
+        rule = resolve_algorithm(self.plan)
+        has_others = self._is_transformer or "zero" in self._layout
+        if rule not in UNNAMED_ALGORITHMS or has_others or self.small.data == 1:
+            return {"algorithm": rule}
         result = simulate(self.plan.source)
         messages = result.run.messages if result.run and result.run.messages else result.messages[0]
         all_reduces = (each for each in messages if each.kind.op == "all-reduce")
-        name = find_main_algorithm(each for each in all_reduces if each.kind.axis != "tensor")
-        # NVLS needs several GPUs in a node.
-        return {"algorithm": name} if name and "nvls" not in name else {}
+        name = find_main_algorithm(each for each in all_reduces if each.kind.axis in _REPLICA_AXES)
+        is_by_node = name == "hierarchical" and len(list_site_shares(self.plan)) == 1
+        needs_gpus = is_by_node or name in {"nvls-tree", "in-network"}
+        return {"algorithm": rule if needs_gpus else name or rule}
 
     def reduce(self, factors: Factors) -> Plan:
         """Return the reduced plan, without the settings that real runs do not support.
@@ -168,11 +188,44 @@ class PlanReducer:
             raise PlanError([PlanIssue("cluster.nodes", problem, hint)])
         keys = self._shrink_scheme(factors.time) | self._scale_stragglers(factors.time)
         keys |= self._scale_traffic(factors.time * factors.transfer * self.period_factor)
+        latency_factor = factors.time * factors.latency * self.period_factor
+        keys |= {key: f"{time * latency_factor:.3g} s" for key, time in self.latencies.items()}
         plan = self._drop_unsupported(keys | {"device_step.time": "1 s"})
         # Micro-batches and the pipeline bubble decide how long a step takes per second of kernels.
         unit_time = min(PlanReducer(resolve_plan(plan)).compute_times)
         step_time = factors.time * min(self.compute_times) / unit_time
-        return plan.replace({"device_step.time": f"{step_time:.4g} s"})
+        return plan.replace({"device_step.time": f"{step_time:.4g} s"} | self._share_cables(plan))
+
+    @property
+    def latencies(self) -> dict[str, Seconds]:
+        """The full-size latencies that are emulated, by key."""
+        sync, sites = self.plan.synchronization, self.plan.cluster.sites
+        latencies = {"synchronization.latency": sync.latency} if sync.latency else {}
+        if sites and len(list_site_shares(self.plan)) > 1:
+            latencies["cluster.sites.latency"] = sites.latency
+        return {} if sync.spec.shares_memory else latencies
+
+    def predict_without_latency(self) -> Seconds:
+        """Return the full-size step time without `latencies`, with the same algorithm."""
+        keys = dict.fromkeys(self.latencies, "0 s") | _prefix("synchronization", self._algorithm)
+        return simulate(self.plan.source.replace(keys)).step_time_s
+
+    def _share_cables(self, reduced: Plan) -> Keys:
+        """Return the link rate at which a host's cables together carry as much as at full size."""
+        plan, network = self.plan, reduced.cluster.network
+        if not (network and network.bandwidth) or network.topology == "star":
+            return {}
+        cables, hops = measure_cables(plan, plan.cluster, self.full)
+        few_cables, few_hops = measure_cables(plan, reduced.cluster, self.small)
+        if most := _CABLES_OF_RINGS.get(reduced.synchronization.algorithm):
+            cables, few_cables = min(cables, most), min(few_cables, most)
+        rate = node_bandwidth(plan.built_cluster, plan.profile)
+        limit = max(host_limit(plan.built_cluster, plan.profile, num_cables=cables), rate)
+        total = min(min(cables * rate, limit) / hops, self._server_rate)
+        factor = total / min(rate, self._server_rate) * few_hops / few_cables
+        return {
+            "cluster.network.bandwidth": _format_rate(min(factor * network.bandwidth, _MAX_RATE))
+        }
 
     def _drop_unsupported(self, keys: Keys) -> Plan:
         """Build the plan; remove each key that is invalid at this size, or that cannot run."""
@@ -263,7 +316,7 @@ class PlanReducer:
             "training.parameter_precision": _name_precision(worker.param_dtype_bytes),
         }
         rates = [min(rate * byte_factor / time_factor, _MAX_RATE) for rate in rates]
-        return keys | _prefix("parallelism", self._layout) | self._build_cluster(rates, time_factor)
+        return keys | _prefix("parallelism", self._layout) | self._build_cluster(rates)
 
     def _build_model(self, width: int, byte_factor: Ratio) -> Keys:
         """Return a model and a batch whose activations have `byte_factor` times the bytes."""
@@ -339,13 +392,28 @@ class PlanReducer:
         full_load = max(full_load, 1 / self._context.nodes_per_worker)
         return full_load * num_servers / self.small.num_hosts
 
+    @property
+    def _pushes_gradients(self) -> bool:
+        sync = self.plan.synchronization
+        return sync.has_central_servers and "period" not in sync.spec.keys
+
+    @property
+    def _server_rate(self) -> BytesPerSecond:
+        """The traffic per node at which servers that apply every push are saturated."""
+        sync, context = self.plan.synchronization, self._context
+        if not self._pushes_gradients or sync.backups or sync.portions:
+            return inf
+        update_time = context.servers.optimizer_time(context.num_parameters)
+        size = context.push_bytes + context.parameter_bytes
+        return size / update_time / context.servers.effective_servers
+
     def _find_rates(self) -> list[BytesPerSecond]:
         """Return the full-size rate of a host's link and, if any, of uplinks or between sites."""
         plan, context, full, small = self.plan, self._context, self.full, self.small
         sync, cluster = plan.synchronization, plan.built_cluster
         if sync.spec.shares_memory:  # nothing is sent
             return [_USUAL_RATE]
-        rate = node_bandwidth(cluster, plan.profile)
+        rate = min(node_bandwidth(cluster, plan.profile), self._server_rate)
         if cluster.num_nodes == 1 and not sync.dedicated_servers:
             rate = cluster.fabric.efficiency * cluster.fabric.bandwidth
         elif has_stage_hosts(plan, full):
@@ -357,11 +425,10 @@ class PlanReducer:
         if (sites := locate_sites(plan, plan.profile)) is None:
             return [rate]
         # Fewer process groups share the link between two sites.
-        axis = find_site_axis(plan, full)
-        share = small.num_hosts / full.num_hosts
         if sync.uses_servers:
-            return [rate, sites.bandwidth * share * self._server_load]
-        return [rate, sites.bandwidth * share * getattr(full, axis) / getattr(small, axis)]
+            return [rate, sites.bandwidth * small.num_hosts / full.num_hosts * self._server_load]
+        axis = find_site_axis(plan, full)
+        return [rate, sites.bandwidth * small.count_groups(axis) / full.count_groups(axis)]
 
     def _build_transformer(self, width: int, tokens: float) -> Keys:
         """Return a transformer with the dense parameters of `width` on each EP rank."""
@@ -376,7 +443,7 @@ class PlanReducer:
             keys["expert_feed_forward"] = _round_to(8 / 3 * width / top_k, num_heads)
         return _prefix("model", keys)
 
-    def _build_cluster(self, rates: Sequence[BytesPerSecond], time_factor: Ratio) -> Keys:
+    def _build_cluster(self, rates: Sequence[BytesPerSecond]) -> Keys:
         """Return `[cluster]`, given the reduced rates of `_find_rates`."""
         plan, num_hosts = self.plan, self.small.num_hosts
         sync, shares = plan.synchronization, list_site_shares(plan)
@@ -388,14 +455,11 @@ class PlanReducer:
         network.pop("hop_latency", None)  # microseconds, which Gloo's own latency exceeds
         network |= {"link": "ethernet-1", "bandwidth": _format_rate(rates[0]), "multipath": "one"}
         keys = _prefix("cluster", keys | {"nodes": num_hosts} | _prefix("network", network))
-        if (sites := plan.cluster.sites) and len(shares) > 1:
+        if len(shares) > 1:
             keys["cluster.sites.nodes"] = site_nodes
             keys["cluster.sites.bandwidth"] = _format_rate(rates[-1])
-            keys["cluster.sites.latency"] = f"{sites.latency * time_factor:.3g} s"
         if sync.bandwidth:
             keys["synchronization.bandwidth"] = _format_rate(rates[-1])
-        if sync.latency:
-            keys["synchronization.latency"] = f"{sync.latency * time_factor:.3g} s"
         return keys
 
 

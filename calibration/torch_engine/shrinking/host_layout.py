@@ -11,20 +11,23 @@ from math import gcd, prod
 from typing import Any, NamedTuple
 
 from rehearsal.calibration.torch_engine.async_training.worker_plans import count_workers
-from rehearsal.simulator.planning.cluster_graph import load_own_graph
+from rehearsal.simulator.cost_models.collectives.algorithm_choice import FASTEST_ALGORITHM
+from rehearsal.simulator.planning.auto_algorithm import resolve_algorithm
+from rehearsal.simulator.planning.cluster_graph import build_routed_network, load_own_graph
 from rehearsal.simulator.planning.resolved_plan import ResolvedPlan
 from rehearsal.simulator.planning.sites import count_shares, count_sites, list_site_nodes, one_site
-from rehearsal.simulator.planning.tables.cluster import NIC_KEYS
+from rehearsal.simulator.planning.tables.cluster import NIC_KEYS, ClusterSection
 
 MAX_HOSTS = 8
 _MAX_HOSTS_WITH_SERVERS = 10
 _MAX_SITES = 4
 _SIZE_FREE_KEYS = {"topology", "routing", "seed", "oversubscription", "core_oversubscription"}
 # One route can use only one of several parallel uplinks, so a single one gets their bandwidth.
-_SINGLE_UPLINKS = {
+_SINGLE_UPLINKS: dict[str, dict[str, Any]] = {
     "leaf-spine": {"spines": 1},
     "rail-optimized": {"spines": 1},
     "clos": {"spines_per_pod": 1, "cores_per_spine": 1},
+    "fat-tree": {"topology": "clos", "k": None, "spines_per_pod": 1, "cores_per_spine": 1},
 }
 
 
@@ -40,6 +43,10 @@ class HostLayout(NamedTuple):
     def num_hosts(self) -> int:
         """The number of hosts that train."""
         return prod(self)
+
+    def count_groups(self, axis: str) -> int:
+        """Return the process groups along `data` or `pipeline`. CP ranks reduce with DP ranks."""
+        return self.num_hosts // (self.pipeline if axis == "pipeline" else self.data * self.context)
 
 
 def count_devices_per_host(plan: ResolvedPlan) -> int:
@@ -160,6 +167,20 @@ def shrink_parallelism(plan: ResolvedPlan, full: HostLayout, small: HostLayout) 
     kept = {name for names, is_kept in is_crossing.items() if is_kept for name in names}
     keys |= parallelism.model_dump(include=kept, exclude_defaults=True)
     return keys | ({"virtual_stages": 2} if "virtual_stages" in keys else {})
+
+
+def measure_cables(
+    plan: ResolvedPlan, cluster: ClusterSection, layout: HostLayout
+) -> tuple[int, float]:
+    """Return the cables that a host's messages use at once, and the hops that each one takes."""
+    routed, sync = build_routed_network(one_site(cluster)), plan.synchronization
+    network, num_peers = routed.network, max(layout.tensor, layout.context, layout.data) - 1
+    is_spread = resolve_algorithm(plan) == FASTEST_ALGORITHM and sync.scheme != "gossip"
+    if network.num_switches or not num_peers or not (is_spread or sync.uses_servers):
+        return 1, 1.0
+    pairs = [(0, host) for host in range(1, routed.num_endpoints)]
+    hops = routed.routes(pairs).fraction.sum() / len(pairs) if sync.uses_servers else 1.0
+    return min(round(network.num_links / network.num_hosts), num_peers), hops
 
 
 def shrink_network(plan: ResolvedPlan, num_hosts: int) -> dict[str, Any]:

@@ -98,8 +98,10 @@ class ServerSimulation:
         self._push_bytes, gemm_time = payload or PushPayload(context.push_bytes)
         gradient_bytes = gradients.num_elements * gradients.dtype_bytes
         self._sum_time = gemm_time + servers.sum_time(gradient_bytes, pushes_per_update)
-        self._push_copy_time = context.compression_time + _copy_time(context, context.push_bytes)
-        self._pull_copy_time = _copy_time(context, context.parameter_bytes)
+        self._push_copy_time = context.compression_time + compute_copy_time(
+            context, context.push_bytes
+        )
+        self._pull_copy_time = compute_copy_time(context, context.parameter_bytes)
         num_pairs = context.nodes_per_worker * servers.effective_servers
         self._max_rate = {hops: num_pairs * context.peer_bandwidth(hops) for hops in hop_latencies}
         self._pushes_per_update = pushes_per_update
@@ -254,7 +256,7 @@ def _build_class_solver(run: RunSimulation) -> ClassFlowSolver:
     return solver
 
 
-def _copy_time(context: RunContext, size: Bytes) -> Seconds:
+def compute_copy_time(context: RunContext, size: Bytes) -> Seconds:
     """Return the time in which a worker's devices copy equal parts of a message over PCIe."""
     num_devices = context.workers.devices_per_worker
     return context.servers.copy_time(
