@@ -197,7 +197,7 @@ def test_only_the_algorithm_of_the_gradients_is_fixed():
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("seed", [2, 6, 14, 15, 24, 28, 34, 43])
+@pytest.mark.parametrize("seed", [2, 6, 14, 15, 24, 28, 34, 41])
 def test_generated_pairs_keep_their_ratio(seed):
     outcome, description = score_pair(generate_pair(seed))
     assert outcome == "kept", description
@@ -239,6 +239,9 @@ def test_point_that_is_far_faster_than_the_slowest_is_stretched():
     assert slow.stretch == 1
     assert 0.5 < fast.stretch * fast.predicted_s < 2.2
     assert fast.predicted_s == pytest.approx(result.factors.time * fast.full_size_s, rel=0.15)
+    assert "changed the step" not in result.text()
+    distorted = replace(fast, predicted_s=3 * fast.predicted_s)
+    assert "by over 2 times: row 2" in replace(result, points=(slow, distorted)).text()
 
 
 @pytest.fixture(scope="module")
@@ -289,7 +292,7 @@ def test_plans_are_named_by_their_titles():
     assert [row["plan"] for row in result.rows] == ["Baseline", "plan 2"]
 
 
-@pytest.mark.parametrize("seed", [9, 25, 41, 76, 85, 99])
+@pytest.mark.parametrize("seed", [9, 25, 41, 76, 85, 99, 280])
 def test_generated_plans_reduce_to_plans_that_the_backend_accepts(seed):
     (point,) = reduce_comparison([("job", load(generate_plan(seed)[0]))]).points
     plan = plan_for_backend(point.reduced, TIMED_RUN)

@@ -217,8 +217,11 @@ def _fit_job(points: Sequence[EmulatedPoint], reducers: Reducers) -> Factors:
 
     compute_times = {n: min(reducer.compute_times) for n, reducer in reducers.items()}
     step_times = {n: points[n].full_size_s for n in reducers}
-    far = {n: reducer for n, reducer in reducers.items() if reducer.latencies}
-    near_times = step_times | {n: reducer.predict_without_latency() for n, reducer in far.items()}
+    near_times = step_times | {
+        n: simulate(each.plan.source.replace(dict.fromkeys(each.latencies, "0 s"))).step_time_s
+        for n, each in reducers.items()
+        if each.latencies
+    }
     factors = fit(Factors(1.0, latency=0.0), "transfer", compute_times, near_times)
     return fit(factors._replace(latency=1.0), "latency", near_times, step_times)
 

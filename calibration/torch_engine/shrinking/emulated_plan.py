@@ -205,15 +205,10 @@ class PlanReducer:
             latencies["cluster.sites.latency"] = sites.latency
         return {} if sync.spec.shares_memory else latencies
 
-    def predict_without_latency(self) -> Seconds:
-        """Return the full-size step time without `latencies`, with the same algorithm."""
-        keys = dict.fromkeys(self.latencies, "0 s") | _prefix("synchronization", self._algorithm)
-        return simulate(self.plan.source.replace(keys)).step_time_s
-
     def _share_cables(self, reduced: Plan) -> Keys:
         """Return the link rate at which a host's cables together carry as much as at full size."""
         plan, network = self.plan, reduced.cluster.network
-        if not (network and network.bandwidth) or network.topology == "star":
+        if not (network and network.bandwidth) or network.topology in {"star", "switch"}:
             return {}
         cables, hops = measure_cables(plan, plan.cluster, self.full)
         few_cables, few_hops = measure_cables(plan, reduced.cluster, self.small)

@@ -281,7 +281,9 @@ class EmulatedComparison:
         table = table.hide_constants()
         rows_by_problem: dict[str, list[str]] = {}
         for label, point in zip(labels, points, strict=True):
+            scale = (point.predicted_s or nan) / (self.factors.time * point.full_size_s or nan)
             problems = {
+                "The reduction changed the step by over 2 times": max(scale, 1 / scale) > 2,
                 f"Not run: {point.reason}": point.reason,
                 "Communication UNEQUAL to the prediction": point.is_ledger_equal is False,
             }

@@ -176,10 +176,11 @@ def measure_cables(
     routed, sync = build_routed_network(one_site(cluster)), plan.synchronization
     network, num_peers = routed.network, max(layout.tensor, layout.context, layout.data) - 1
     is_spread = resolve_algorithm(plan) == FASTEST_ALGORITHM and sync.scheme != "gossip"
-    if network.num_switches or not num_peers or not (is_spread or sync.uses_servers):
+    is_direct = network.num_links and not network.num_switches
+    if not (is_direct and num_peers and (is_spread or sync.uses_servers)):
         return 1, 1.0
-    pairs = [(0, host) for host in range(1, routed.num_endpoints)]
-    hops = routed.routes(pairs).fraction.sum() / len(pairs) if sync.uses_servers else 1.0
+    pairs = [(0, host) for host in range(1, routed.num_endpoints)] or [(0, 0)]
+    hops = max(routed.routes(pairs).fraction.sum() / len(pairs), 1) if sync.uses_servers else 1
     return min(round(network.num_links / network.num_hosts), num_peers), hops
 
 
