@@ -30,6 +30,7 @@ _NODES_PER_SUBNET = 250  # per /24, avoiding the addresses .0 and .255
 _OWN_TABLE = 100  # the routing table of the packets that a node itself sends
 MIN_DELAY: Seconds = 1e-4  # a hop through this machine takes about as long by itself
 _BUFFER_PER_WINDOW = 2  # Linux keeps up to half of a buffer for its own structures
+_RECEIVE_BUFFER_RATIO, _MAX_BUFFER = 32, 2**31 - 1
 
 
 class CableConfig(NamedTuple):
@@ -221,6 +222,7 @@ def _link_up_commands(
     yield f"link set {name} address {_mac_address(link)} {frame_options} up"
     yield f"neighbour replace {peer_address} lladdr {_mac_address(link ^ 1)} dev {name}"
     via = f"via {peer_address} dev {name} onlink src {local_address}"
+    via += " rto_min 1s"  # a burst can wait in a queue for longer than TCP's usual 0.2 s
     if _list_delays(network).any():  # skip TCP's slow start, which a long job has left behind
         num_packets = shaping.tcp_window // shaping.mtu
         via += f" initcwnd {num_packets} initrwnd {num_packets}"
@@ -236,8 +238,13 @@ def _mac_address(link: int) -> str:
 
 
 def _build_sysctls(shaping: TrafficShaping) -> dict[str, str]:
-    tcp_buffer_sizes = f"4096 {shaping.tcp_window} {shaping.tcp_window}"
+    # Short packets overtake on a fair link. TCP must not take that for a loss, and Linux drops a
+    # packet that ACKs have overtaken by a whole receive window.
+    reordering = {"net/ipv4/tcp_sack": "0", "net/ipv4/tcp_reordering": "300"}
+    send_buffer = shaping.tcp_window
+    receive_buffer = min(_RECEIVE_BUFFER_RATIO * send_buffer, _MAX_BUFFER)
     return {
+        **(reordering if shaping.queueing == "fair" else {}),
         "net/ipv4/ip_forward": "1",
         # The two directions of a connection may take different paths.
         "net/ipv4/conf/all/rp_filter": "0",
@@ -247,8 +254,8 @@ def _build_sysctls(shaping: TrafficShaping) -> dict[str, str]:
         "net/ipv6/conf/all/disable_ipv6": "1",
         "net/ipv6/conf/default/disable_ipv6": "1",
         "net/ipv4/tcp_congestion_control": shaping.congestion_control,
-        "net/ipv4/tcp_rmem": tcp_buffer_sizes,
-        "net/ipv4/tcp_wmem": tcp_buffer_sizes,
+        "net/ipv4/tcp_rmem": f"4096 {receive_buffer} {receive_buffer}",
+        "net/ipv4/tcp_wmem": f"4096 {send_buffer} {send_buffer}",
         # Keep earlier flows and idle periods from changing how a flow starts.
         "net/ipv4/tcp_no_metrics_save": "1",
         "net/ipv4/tcp_slow_start_after_idle": "0",

@@ -33,10 +33,9 @@ class TrafficShaping(NamedTuple):
             rate [B].
         burst: Token bucket size, at least two packets [B].
         queue_length: Packets per link, or per pair of hosts on a fair link.
-        tcp_window: TCP's buffers per flow, beyond what the latency of its route needs [B].
+        tcp_window: TCP's send buffer per flow, beyond what the latency of its route needs [B].
         congestion_control: `reno`, `cubic` or another algorithm of the kernel.
-        num_retries: TCP retries on a dead link. The first takes 0.2 s, and each further one twice
-            as long.
+        num_retries: TCP retries on a dead link. A connection fails after about 0.4 s · 2^retries.
     """
 
     queueing: Queueing = "fair"

@@ -27,7 +27,7 @@ EXIT_TIMEOUT = 20.0  # seconds; exits usually take milliseconds
 
 
 def make_network(family="ring", hosts=4, **parameters):
-    network = build_topology(family, hosts=hosts, **parameters, **LINK)
+    network = build_topology(family, hosts=hosts, **(LINK | parameters))
     return EmulatedNetwork(RoutedNetwork(network=network))
 
 
@@ -120,8 +120,9 @@ def test_only_the_predicted_links_carry_traffic(family, parameters, pair):
         assert all(bytes_sent[link] <= 0.02 * size + 2000 for link in reverse_links)
 
 
-def test_disconnected_link_is_reported_and_can_be_reconnected():
-    with make_network("ring", hosts=4) as network:
+@pytest.mark.parametrize("latency", [0.0, 0.005])
+def test_disconnected_link_is_reported_and_can_be_reconnected(latency):
+    with make_network("ring", hosts=4, latency=latency) as network:
         link = int(network.routed_network.routes([(0, 1)]).for_pair(0)[0][0])
         network.set_link(link, up=False)
         assert sorted((link, link ^ 1)) == list(network.links_down())
@@ -138,7 +139,7 @@ def test_link_failure_during_a_flow_is_reported():
         routed_network.routes([(0, 2)]).for_pair(0)[0].tolist(),
         key=lambda link: routed_network.network.target[link] == 2,
     )
-    # Two retries end after 0.2 + 0.4 + 0.8 s; the flow would take 8 s.
+    # Two retries end after 1 + 2 s; the flow would take 8 s.
     with EmulatedNetwork(routed_network, TrafficShaping(num_retries=2)) as network:
         unplug = threading.Timer(0.5, network.set_link, (last_link,), {"up": False})
         unplug.start()

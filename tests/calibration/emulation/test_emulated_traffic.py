@@ -120,3 +120,15 @@ def test_predicted_flow_time_is_latency_plus_transfer_at_the_fair_share_rate():
     actual = predict_flow_times(routed_network, flows, LinkParams(efficiency=0.5, latency=0.01))
     expected = [0.01 + 2e6 / rate, 0.01 + 4e6 / rate, 0.01 + 1e6 / rate]
     assert expected == pytest.approx(actual, rel=1e-12)  # floating-point order differs
+
+
+@needs_emulation
+def test_a_long_link_delays_every_flow_and_still_carries_its_rate():
+    bandwidth, latency, size = 2.5e6, 0.181, 2_500_000
+    far_hosts = build_topology("ring", hosts=2, bandwidth=bandwidth, latency=latency)
+    transfer_time = size / (SHAPING.payload_fraction * bandwidth)
+    with EmulatedNetwork(RoutedNetwork(network=far_hosts)) as network:
+        assert run_flows(network, [Flow(0, 1, 100)])[0] > latency
+        (time,) = measure_best_run(network, [Flow(0, 1, size)], transfer_time + latency)
+    # With buffers of 256 KiB, it takes five times as long.
+    assert time < 2 * (transfer_time + latency)

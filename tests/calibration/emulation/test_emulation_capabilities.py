@@ -33,6 +33,7 @@ def test_missing_command_error_names_its_package(monkeypatch, name, package):
     ("passed", "expected_reason"),
     [
         ("", "user and network namespaces"),
+        ("", "kernel.apparmor_restrict_unprivileged_userns=0"),
         ("namespaces", "module veth"),
         ("namespaces veth", "module sch_tbf"),
         ("namespaces veth tbf", "/proc/sys"),
@@ -56,6 +57,13 @@ def test_fair_queueing_requires_htb_support(monkeypatch):
     capabilities.require_support("first-come")
     with pytest.raises(EmulationUnavailable, match="first-come"):
         capabilities.require_support("fair")
+
+
+def test_latency_requires_tap_devices(monkeypatch):
+    monkeypatch.setattr(capabilities, "probe_support", lambda: EmulationSupport(""))
+    monkeypatch.setattr(capabilities.probe_support, "cache_clear", lambda: None, raising=False)
+    with pytest.raises(EmulationUnavailable, match="/dev/net/tun"):
+        capabilities.require_support("first-come", with_delay=True)
 
 
 def test_emulation_unavailable_error_has_exit_code_5():

@@ -111,8 +111,8 @@ def test_tcp_buffers_hold_a_round_trip_at_the_rate_of_the_link():
     # 20 Mbit/s and 181 ms have 905 kB in flight. Linux may use only half of a buffer for data.
     for latency, least, most in ((0.181, 2 * 905_000, 3 * 905_000), (0.0, 262_144, 262_144)):
         sysctls = _configure_two_hosts(2.5e6, latency).sysctls
-        for name in ("net/ipv4/tcp_rmem", "net/ipv4/tcp_wmem"):
-            assert least <= int(sysctls[name].split()[-1]) <= most
+        send, receive = (int(sysctls[f"net/ipv4/tcp_{kind}mem"].split()[-1]) for kind in "wr")
+        assert least <= send <= most < receive
 
 
 def test_parallel_cables_get_separate_interfaces():
