@@ -274,14 +274,19 @@ def uses_gloo(cluster: Cluster) -> bool:
     return cluster.device.is_cpu and not cluster.backend
 
 
+def sends_rounds_over_gloo(cluster: Cluster, profile: Profile) -> bool:
+    """Return whether the profile is of collectives that run as Gloo's point-to-point messages."""
+    fit = profile.links.get(cluster.network.name)
+    return fit is not None and fit.protocol == "gloo"
+
+
 def count_crossings(cluster: Cluster, profile: Profile) -> int:
     """Return how often a step of a collective or of gossip waits for the latency of its route.
 
     Gloo sends nothing until the receiver's notice has arrived that it has posted its receive. A
     pipeline stage and an asynchronous server post theirs in advance.
     """
-    fit = profile.links.get(cluster.network.name)
-    return 2 if uses_gloo(cluster) or (fit and fit.protocol == "gloo") else 1
+    return 2 if uses_gloo(cluster) or sends_rounds_over_gloo(cluster, profile) else 1
 
 
 def default_algorithm(pattern: CollectivePattern, cluster: Cluster, profile: Profile) -> str:

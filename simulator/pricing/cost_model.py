@@ -41,6 +41,7 @@ from rehearsal.simulator.pricing.collective_estimates import (
     AllowedAlgorithms,
     CollectiveEstimate,
     default_algorithm,
+    sends_rounds_over_gloo,
     uses_gloo,
 )
 from rehearsal.simulator.pricing.group_placement import (
@@ -433,12 +434,12 @@ class CostModel:
         Source: pytorch/pytorch, torch/csrc/distributed/c10d/ProcessGroupGloo.cpp,
             `reduce_scatter_tensor_coalesced`.
         """
-        is_replayed = self.cluster.device.name == "timed-host"  # which sends the rounds itself
-        if message.pattern != "reduce-scatter" or not uses_gloo(self.cluster) or is_replayed:
+        if message.pattern != "reduce-scatter" or not uses_gloo(self.cluster):
             return message
         protocols = self.comm_group(message).protocol_params
         is_measured = any(message.pattern in params.fit.algorithms for params in protocols)
-        return message if is_measured else replace(message, pattern="all-reduce")
+        is_kept = is_measured or sends_rounds_over_gloo(self.cluster, self.profile)
+        return message if is_kept else replace(message, pattern="all-reduce")
 
     def _parameter_server_time(self, message: Message) -> Seconds:
         assert self.servers is not None

@@ -68,6 +68,21 @@ def count_serial_crossings(algorithm: str, num_sites: int) -> int:
     return num_sites - 1
 
 
+def later_crossing_time(
+    algorithm: str, num_sites: int, latency: Seconds, transfer_time: Seconds
+) -> Seconds:
+    """Return what a tree's or chain's crossings after the first add to the time of its bytes.
+
+    A tree's reduce and broadcast each take half of `transfer_time`. The last chunk waits for only
+    one of them, so the other keeps the links busy while earlier chunks travel.
+
+    >>> [later_crossing_time("double-binary-tree", 2, 1.0, time) for time in (0.0, 2.0, 8.0)]
+    [3.0, 2.0, 0.0]
+    """
+    hidden_time = transfer_time / 2 if algorithm in _DOUBLE_TREES else 0.0
+    return max((count_serial_crossings(algorithm, num_sites) - 1) * latency - hidden_time, 0.0)
+
+
 def site_transfer_time(  # noqa: PLR0913 - a message, and where and how it runs
     message: Message,
     sites: Sites,
@@ -83,20 +98,20 @@ def site_transfer_time(  # noqa: PLR0913 - a message, and where and how it runs
     T = crossings in sequence · latency + groups · bytes of one group on a link / bandwidth
 
     Every step of a ring waits for the hop between sites. A double binary tree has four edges
-    between neighbouring sites, each with half of the buffer.
+    between neighbouring sites, each with half of the buffer; see `later_crossing_time`.
 
     Args:
         peer_rate: The limit of the TCP connections between a group's nodes at two sites.
     """
     passes = 2 if message.pattern == "all-reduce" else 1
     crossings: Count = passes * (num_ranks - 1)
-    buffers = passes * (1 - 1 / num_ranks)
+    buffers, is_pipelined = passes * (1 - 1 / num_ranks), False
     if message.pattern in {"send", "neighbour-exchange"}:
         crossings, buffers = 1, 1.0
     elif message.pattern == "all-to-all":
         crossings, buffers = 1, num_ranks / num_sites**2
     elif algorithm in {*_DOUBLE_TREES, "chain"}:
-        crossings, buffers = count_serial_crossings(algorithm, num_sites), float(passes)
+        crossings, buffers, is_pipelined = 1, float(passes), True
     elif algorithm != "ring":  # reduces within each site first
         crossings, buffers = passes * (num_sites - 1), passes * (1 - 1 / num_sites)
     num_groups = dims.ranks_per_stage
@@ -104,4 +119,7 @@ def site_transfer_time(  # noqa: PLR0913 - a message, and where and how it runs
         # The groups of all stages that span the same sites send at about the same time.
         num_groups = num_groups * dims.pipeline / num_ranks * num_sites / len(sites.block_ends)
     bandwidth = min(sites.bandwidth / num_groups, peer_rate)
-    return crossings * sites.latency + buffers * message.num_bytes / bandwidth
+    time = buffers * message.num_bytes / bandwidth
+    if is_pipelined:
+        time += later_crossing_time(algorithm, num_sites, sites.latency, time)
+    return time + crossings * sites.latency

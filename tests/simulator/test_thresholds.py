@@ -250,7 +250,7 @@ def test_ratio_that_varies_is_given_at_both_ends():
     sweep = scale(plan, over)
     times = [point.measures.step_time_s for point in sweep.points]
     for ratio, place in ((times[0] / times[2], "0.1 ms"), (times[1] / times[3], "100 ms")):
-        assert f"{ratio:.3g} times as high at {place} between sites" in sweep.answer
+        assert f"{ratio:#.3g} times as high at {place} between sites" in sweep.answer
 
 
 @pytest.mark.parametrize(

@@ -35,9 +35,10 @@ from rehearsal.simulator.engines.mapping.node_bandwidth import count_host_cables
 from rehearsal.simulator.engines.mapping.tcp_windows import collective_window_time, send_window_time
 from rehearsal.simulator.engines.network import Router, Traffic
 from rehearsal.simulator.engines.network.host_limits import HostLimits
+from rehearsal.simulator.engines.network.traffic import busiest_link_time
 from rehearsal.simulator.planning.sites import Sites
 from rehearsal.simulator.pricing.collective_estimates import ALL_PAIRS_PASSES, CollectiveEstimate
-from rehearsal.simulator.pricing.site_links import count_serial_crossings
+from rehearsal.simulator.pricing.site_links import later_crossing_time
 from rehearsal.simulator.process.resource_limits import SimulationCost, check_limits
 from rehearsal.topologies.cluster_graph import ClusterGraph
 from rehearsal.topologies.graphs.ragged_arrays import IntArray, factorize, group_by_key
@@ -190,12 +191,19 @@ class MessageRouter:
         num_steps = sum(round_.count for round_ in rounds)
         return max(is_paced * num_steps * costs.ring_step, costs.span_time(groups, rounds))
 
-    def _repeated_site_latency(self, layout: MessageLayout) -> Seconds:
-        """Return the latency of a tree's or chain's crossings between sites, after the first."""
+    def _repeated_site_latency(self, layout: MessageLayout, traffic: Traffic) -> Seconds:
+        """Return what a tree's or chain's crossings between sites add, after the first."""
         if self.sites is None:
             return 0.0
         num_sites = max(len(self._count_ranks_by_site(group)) for group in layout.groups)
-        return max(count_serial_crossings(layout.algorithm, num_sites) - 1, 0) * self.sites.latency
+        transfer_time = busiest_link_time([(traffic, 1)])
+        time = later_crossing_time(layout.algorithm, num_sites, self.sites.latency, transfer_time)
+        if self.endpoint_costs.crossings > 1 and num_sites > 1 and layout.algorithm != "chain":
+            # Over Gloo the chunks are so few that filling the tree counts, as it does on a switch.
+            tree = COLLECTIVE_ALGORITHMS["all-reduce", "double-binary-tree"]
+            sent_bytes = tree.time(layout.size, len(layout.groups[0]), 0.0, 1.0, layout.options)
+            time = max(time, transfer_time * (sent_bytes / (2 * layout.size) - 1))
+        return time
 
     def _count_ranks_by_site(self, group: DeviceGroup) -> Counter[int]:
         return Counter(map(self.sites.site_of, group)) if self.sites else Counter({0: len(group)})
@@ -226,10 +234,10 @@ class MessageRouter:
             latency = costs.slowest_link_fit(layout.groups).start
             latency += (len(group) - 1) * costs.mean_hop_latency(group)
             min_time = costs.span_time([devices], [flow])
-        latency += self._repeated_site_latency(layout)
-        traffic = self.route_rounds([devices], [flow], 0.0, latency)
+        traffic = self.route_rounds([devices], [flow], 0.0)
+        latency += self._repeated_site_latency(layout, traffic)
         window_time = collective_window_time(self.router, costs, traffic, layout)
-        return replace(traffic, min_time=max(min_time, latency + window_time))
+        return replace(traffic, base_latency=latency, min_time=max(min_time, latency + window_time))
 
     def _steady_flow(self, layout: MessageLayout) -> tuple[DeviceGroup, Round]:
         """Return the devices and inter-node sends of a tree or chain collective as one round.
