@@ -172,7 +172,7 @@ def test_scale_models_get_slower_with_the_latency_between_sites():
     for point in result.points:
         assert point.predicted_s == pytest.approx(result.factors.time * point.full_size_s, rel=0.1)
     assert far.predicted_s > 1.15 * middle.predicted_s > 1.3 * near.predicted_s
-    near_latency, far_latency = (point.reduced.cluster.sites.latency for point in (near, far))
+    near_latency, far_latency = (p.reduced.cluster.sites.latency / p.stretch for p in (near, far))
     assert far_latency == pytest.approx(100 * near_latency, rel=0.01)
     assert "for the same share of the step" in flatten(result)
 
@@ -325,6 +325,7 @@ def substitute(monkeypatch):
 
         monkeypatch.setattr(emulated_comparison, "predict_and_run", predict_and_run)
 
+    monkeypatch.setattr(emulated_comparison, "_MAX_STRETCHED_SHARE", 0.0)  # keeps the outcomes
     monkeypatch.setattr(emulated_comparison, "require_torch", lambda: None)
     monkeypatch.setattr(emulated_comparison, "check_cpu_load", str)
     return set_outcomes

@@ -116,9 +116,9 @@ def reduce_comparison(
         raise PlanError([issue], "the request")
     jobs: dict[str, Reducers] = {}
     for index in (index for index in reducers if reduced[index].reduced):
-        plan = reducers[index].plan.source
-        job = plan.model_dump(include=_JOB_TABLES, exclude=_UPLINK_KEYS)
-        jobs.setdefault(str((job, reducers[index].full)), {})[index] = reducers[index]
+        reducer = reducers[index]
+        job = reducer.plan.source.model_dump(include=_JOB_TABLES, exclude=_UPLINK_KEYS)
+        jobs.setdefault(str((job, reducer.full, reducer.site_algorithm)), {})[index] = reducer
     for job_reducers in jobs.values():
         factors |= dict.fromkeys(job_reducers, _fit_job(reduced, job_reducers))
     factors = _with_common_time(points, reducers, factors)
@@ -189,7 +189,7 @@ def _reduce_points(
 def _reduce_point(point: EmulatedPoint, reducer: PlanReducer, factors: Factors) -> EmulatedPoint:
     """Reduce and predict a point; stretch it if its messages would be too short to time."""
     longest_factor = _find_time_factor(reducer, point.full_size_s, factors)
-    stretch = max(int(_MAX_STRETCHED_SHARE * longest_factor / factors.time), 1)
+    stretch = max(round(_MAX_STRETCHED_SHARE * longest_factor / factors.time), 1)
     plan = reducer.reduce(factors._replace(time=stretch * factors.time))
     step_time = _predict(plan) / stretch
     return replace(point, reduced=plan, predicted_s=step_time, stretch=stretch, factors=factors)

@@ -47,7 +47,7 @@ from rehearsal.simulator.planning.resolved_plan import ResolvedPlan
 from rehearsal.simulator.planning.sites import locate_sites
 from rehearsal.simulator.planning.unseen_links import has_unseen_links
 from rehearsal.simulator.prediction.resolve import automatic_values, resolve_plan
-from rehearsal.simulator.prediction.results.message_stats import find_main_algorithm
+from rehearsal.simulator.prediction.results.message_stats import MessageStats, find_main_algorithm
 from rehearsal.simulator.prediction.runs.context import RunContext
 from rehearsal.simulator.prediction.runs.run_prediction import build_run_context
 from rehearsal.simulator.prediction.runs.server_simulation import compute_copy_time
@@ -64,7 +64,7 @@ _MAX_LAYERS, _LAYERS_OF_ALL_HOSTS = 8, 24
 _MIN_WIDTH, _MAX_TRAINED_WIDTH = 16, 400  # relaxed schemes compute real gradients while they wait
 _MAX_PERIOD, _MAX_PORTIONS = 4, 16
 _MAX_MICROBATCHES, _MAX_PIPELINE_MICROBATCHES = 4, 16
-_BLOCK_MATRICES = 12  # a block has 12 hidden² parameters
+_BLOCK_MATRICES, _ATTENTION_MATRICES = 12, 4  # in units of hidden² parameters
 _IDEAL_SITES = {"cluster.sites.bandwidth": "1000 TB/s", "cluster.sites.latency": "0 s"}
 _REPLICA_AXES = ("data", "replicate")
 _CABLES_OF_RINGS = {"ring": 1, "bidirectional-ring": 2}
@@ -157,6 +157,18 @@ class PlanReducer:
         return min(round(portions / num_workers), _MAX_PORTIONS)
 
     @cached_property
+    def _messages(self) -> Sequence[MessageStats]:
+        result = simulate(self.plan.source)
+        return result.run.messages if result.run and result.run.messages else result.messages[0]
+
+    @property
+    def site_algorithm(self) -> str:
+        """With several sites, the algorithm that sends most bytes, which a long link can change."""
+        messages = self._messages if len(list_site_shares(self.plan)) > 1 else ()
+        largest = max(messages, key=lambda each: each.count * each.kind.bytes, default=None)
+        return largest.kind.algorithm if largest else ""
+
+    @cached_property
     def _algorithm(self) -> Keys:
         """The gradient all-reduce's full-size algorithm, or else the rule that chose it.
 
@@ -168,9 +180,7 @@ class PlanReducer:
         has_others = self._is_transformer or "zero" in self._layout
         if rule not in UNNAMED_ALGORITHMS or has_others or self.small.data == 1:
             return {"algorithm": rule}
-        result = simulate(self.plan.source)
-        messages = result.run.messages if result.run and result.run.messages else result.messages[0]
-        all_reduces = (each for each in messages if each.kind.op == "all-reduce")
+        all_reduces = (each for each in self._messages if each.kind.op == "all-reduce")
         name = find_main_algorithm(each for each in all_reduces if each.kind.axis in _REPLICA_AXES)
         is_by_node = name == "hierarchical" and len(list_site_shares(self.plan)) == 1
         needs_gpus = is_by_node or name in {"nvls-tree", "in-network"}
@@ -295,7 +305,7 @@ class PlanReducer:
         rates = self._find_rates()
         slowest_rate = min(max(_MAX_RATE * min(rates) / max(rates), _MIN_RATE), _USUAL_RATE)
         byte_factor = time_factor * slowest_rate / min(rates)
-        num_matrices = self._num_layers * (_BLOCK_MATRICES if self._is_transformer else 1)
+        num_matrices = self._num_layers * (self._block_matrices if self._is_transformer else 1)
         width = sqrt(byte_factor * self._parameters / num_matrices)
         if sync.spec.has_independent_workers:
             width = min(width, _MAX_TRAINED_WIDTH)
@@ -347,17 +357,40 @@ class PlanReducer:
         return self.small.tensor * self.small.context > 1 or "expert" in self._layout
 
     @property
+    def _has_large_groups(self) -> bool:
+        """Whether TP, CP or EP send so many messages per layer that the CPUs would limit them."""
+        ep_size: int = self._layout.get("expert", 1)
+        return max(self.small.tensor * self.small.context, ep_size) > 2
+
+    @property
     def _num_layers(self) -> int:
         count = min(max(_LAYERS_OF_ALL_HOSTS // self.small.num_hosts, 2), _MAX_LAYERS)
+        count = 2 if self._has_large_groups else count
         num_stages = 2 * self.small.pipeline  # some schedules have two on each rank
         return _round_to(count, num_stages) if self.small.pipeline > 1 else count
 
     @cached_property
+    def _block_matrices(self) -> float:
+        """A block's parameters on one EP rank, in hidden². Experts keep their full-size share."""
+        if "expert" not in self._layout:
+            return _BLOCK_MATRICES
+        return _ATTENTION_MATRICES * (1 + self._local_experts / self._dense_parameters)
+
+    @cached_property
+    def _dense_parameters(self) -> float:
+        model = self.plan.built_model
+        return model.parameters - sum(layer.expert_parameters for layer in model.layers)
+
+    @property
+    def _local_experts(self) -> float:
+        experts = self.plan.built_model.parameters - self._dense_parameters
+        return experts / count_expert_hosts(self.plan, self.full)
+
+    @cached_property
     def _parameters(self) -> float:
         """The parameters with which a reduced host would send as much as a full-size one."""
-        plan, full, small, model = self.plan, self.full, self.small, self.plan.built_model
-        experts = sum(layer.expert_parameters for layer in model.layers)
-        parameters = model.parameters - experts * (1 - 1 / count_expert_hosts(plan, full))
+        plan, full, small = self.plan, self.full, self.small
+        parameters = self._dense_parameters + self._local_experts
         parameters *= small.tensor * small.pipeline / (full.tensor * full.pipeline)
         if self._layout.get("zero", 0) > 1:  # which sends for every micro-batch
             parameters *= plan.num_microbatches / self._num_microbatches
@@ -369,7 +402,7 @@ class PlanReducer:
         count, num_stages = self.plan.num_microbatches, self.small.pipeline
         if num_stages == 1:
             sends_each = self._layout.get("zero", 0) > 1 or self.plan.synchronization.portions
-            return min(count, 1 if sends_each else _MAX_MICROBATCHES)
+            return min(count, 1 if sends_each or self._has_large_groups else _MAX_MICROBATCHES)
         if self._is_transformer:  # whose many small collectives would keep the CPUs busy
             return 2 * num_stages
         if num_stages == self.full.pipeline and count <= _MAX_PIPELINE_MICROBATCHES:
@@ -426,7 +459,7 @@ class PlanReducer:
         return [rate, sites.bandwidth * small.count_groups(axis) / full.count_groups(axis)]
 
     def _build_transformer(self, width: int, tokens: float) -> Keys:
-        """Return a transformer with the dense parameters of `width` on each EP rank."""
+        """Return a transformer whose blocks have `_block_matrices` on each EP rank."""
         num_heads, num_layers = self.small.tensor * self.small.context, self._num_layers
         ep_size = self._layout.get("expert", 1)
         keys: Keys = {"family": "llama", "layers": num_layers, "hidden": width, "heads": num_heads}
@@ -435,7 +468,8 @@ class PlanReducer:
         if ep_size > 1 and (shape := self.plan.built_model.shape) and shape.experts:
             top_k = shape.experts.top_k
             keys |= {"experts": top_k * ep_size, "top_k": top_k}
-            keys["expert_feed_forward"] = _round_to(8 / 3 * width / top_k, num_heads)
+            expert_matrices = (self._block_matrices - _ATTENTION_MATRICES) / top_k
+            keys["expert_feed_forward"] = _round_to(expert_matrices / 3 * width, num_heads)
         return _prefix("model", keys)
 
     def _build_cluster(self, rates: Sequence[BytesPerSecond]) -> Keys:
