@@ -156,7 +156,10 @@ class _ProtocolFitter(NamedTuple):
         `latency`, or if the site's bus bandwidths explain it.
         """
         cluster = largest.plan.build_cluster()
-        if cluster.num_nodes == 1 or largest.is_one_rail:
+        # One GPU per node says nothing about the RDMA NICs of the node's other GPUs.
+        is_one_gpu = cluster.devices_per_node == cluster.adapters_per_node == 1
+        is_one_rail = largest.is_one_rail or (is_one_gpu and not self.link.uses_sockets)
+        if cluster.num_nodes == 1 or is_one_rail:
             return self
         all_nics = self._replace(num_nics=cluster.adapters_per_node)
         error = relative_error(largest, self.profile)

@@ -123,6 +123,15 @@ def test_unknown_test_is_skipped_with_a_note(tmp_path, test):
 
 
 @pytest.mark.slow
+def test_a_run_on_one_gpu_per_node_does_not_limit_the_nics(tmp_path):
+    times = {size: 25 + size / 48e3 for size in (4**power for power in range(10, 17))}
+    ranks = [f"# Rank {k} Group 0 Pid 7 on n{k} device 0 [0x07] {H100}" for k in range(2)]
+    _, messages = fit_log_text(tmp_path, "\n".join([*ranks, *result_lines(times, 2)]))
+    assert "on 2 x 1 h100" in messages
+    assert "effective NIC" not in messages
+
+
+@pytest.mark.slow
 def test_healthy_rails_leave_all_nics_working(tmp_path):
     times = {size: 25 + size / 48e3 for size in (4**power for power in range(10, 17))}
     profile, messages = fit_log_text(tmp_path, make_run(times, 2, group=lambda rank: rank & 7))
