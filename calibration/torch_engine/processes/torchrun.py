@@ -6,7 +6,6 @@ lifetime, so they can run any number of tasks, each in a new process group.
 
 from __future__ import annotations
 
-import fcntl
 import os
 import pickle
 import socket
@@ -142,6 +141,8 @@ def _find_source_address(host: str) -> str:
 
 
 def _has_address(interface: str, address: str) -> bool:
+    import fcntl  # noqa: PLC0415 - not on Windows
+
     with suppress(OSError), socket.socket() as probe:
         if ":" in address:
             digits = socket.inet_pton(socket.AF_INET6, address).hex()
