@@ -30,7 +30,7 @@ _NODES_PER_SUBNET = 250  # per /24, avoiding the addresses .0 and .255
 _OWN_TABLE = 100  # the routing table of the packets that a node itself sends
 MIN_DELAY: Seconds = 1e-4  # a hop through this machine takes about as long by itself
 _BUFFER_PER_WINDOW = 2  # Linux keeps up to half of a buffer for its own structures
-_RECEIVE_BUFFER_RATIO, _MAX_BUFFER = 32, 2**31 - 1
+_RECEIVE_BUFFER_RATIO, _MAX_WINDOW = 32, 60_000_000  # their product must fit a C int
 
 
 class CableConfig(NamedTuple):
@@ -151,7 +151,7 @@ def build_namespace_configs(
     """Return the setup of every node's namespace. Routes must be single-path."""
     network, routing_tables = routed_network.network, build_routing_tables(routed_network)
     _, bytes_in_flight = find_longest_routes(routed_network)
-    window = shaping.tcp_window + round(_BUFFER_PER_WINDOW * bytes_in_flight)
+    window = min(shaping.tcp_window + round(_BUFFER_PER_WINDOW * bytes_in_flight), _MAX_WINDOW)
     queue_length = max(shaping.queue_length, window // shaping.mtu if bytes_in_flight else 0)
     shaping = shaping._replace(tcp_window=window, queue_length=queue_length)
     shaped_links = [
@@ -241,8 +241,7 @@ def _build_sysctls(shaping: TrafficShaping) -> dict[str, str]:
     # Short packets overtake on a fair link. TCP must not take that for a loss, and Linux drops a
     # packet that ACKs have overtaken by a whole receive window.
     reordering = {"net/ipv4/tcp_sack": "0", "net/ipv4/tcp_reordering": "300"}
-    send_buffer = shaping.tcp_window
-    receive_buffer = min(_RECEIVE_BUFFER_RATIO * send_buffer, _MAX_BUFFER)
+    send_buffer, receive_buffer = shaping.tcp_window, _RECEIVE_BUFFER_RATIO * shaping.tcp_window
     return {
         **(reordering if shaping.queueing == "fair" else {}),
         "net/ipv4/ip_forward": "1",
