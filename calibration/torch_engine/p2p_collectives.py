@@ -41,7 +41,6 @@ from rehearsal.simulator.cost_models.collectives.rounds import NO_BLOCK, Collect
 from rehearsal.simulator.engines.mapping.message_layout import MessageLayout
 from rehearsal.topologies.units import Bytes, Seconds
 
-_STREAMED_ALGORITHMS = frozenset({"double-binary-tree", "chain"})
 _TAGS_PER_CHUNK = 100_000  # more than a step has ops, whose indices are their tags
 
 
@@ -292,18 +291,21 @@ def _stream_chunks(
         list(pool.map(run_lane, lanes.values()))
 
 
-def run_collective_algorithm(
+def run_collective_algorithm(  # noqa: PLR0913 - four inputs and two options
     algorithm: CollectiveAlgorithm,
     tensor: Tensor,
     peers: P2PCommunicator,
     num_ranks: int,
     options: CollectiveOptions = DEFAULT_OPTIONS,
+    *,
+    is_streamed: bool = False,
 ) -> Tensor:
     """Run a collective as point-to-point messages and return this rank's result.
 
     Args:
         tensor: One-dimensional input, which may be overwritten.
         num_ranks: Number of ranks, not counting dedicated servers.
+        is_streamed: See `MessageLayout`.
 
     Raises:
         ValueError: The algorithm needs in-network reduction.
@@ -328,7 +330,7 @@ def run_collective_algorithm(
     if rounds:
         blocks = split_into_blocks(buffer, steps[0].num_blocks)
         # NCCL needs one order of calls, so GPUs keep to the rounds.
-        if algorithm.name in _STREAMED_ALGORITHMS and tensor.device.type == "cpu":
+        if is_streamed and tensor.device.type == "cpu":
             _stream_chunks(rounds, blocks, peers)
         else:
             for p2p_round in rounds:
@@ -349,7 +351,14 @@ def run_predicted_collective(
     if layout.ranks_by_site:
         algorithm = replace(algorithm, schedule_builder="hierarchical.site_all_reduce")
     options = replace(layout.options, ranks_by_site=layout.ranks_by_site)
-    return run_collective_algorithm(algorithm, tensor, peers, count_participants(layout), options)
+    return run_collective_algorithm(
+        algorithm,
+        tensor,
+        peers,
+        count_participants(layout),
+        options,
+        is_streamed=layout.is_streamed,
+    )
 
 
 def _allocate_exchange_rows(tensor: Tensor, rank: int, steps: Sequence[CollectiveStep]) -> Tensor:

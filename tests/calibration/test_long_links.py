@@ -48,6 +48,17 @@ def test_gloo_waits_for_the_receiver_in_every_step(keys, with_nccl, with_gloo):
     assert count_latencies(keys | GLOO) == pytest.approx(with_gloo, rel=0.02)
 
 
+@pytest.mark.parametrize(("nodes", "num_routes"), [(4, 4), (8, 6)])
+def test_a_tree_behind_a_switch_waits_for_the_route_of_every_level(nodes, num_routes):
+    keys = JOB | RDMA | {"cluster.nodes": nodes, "batch.global": nodes, "topology": "star"}
+    keys |= {"synchronization.algorithm": "double-binary-tree"}
+    near, far = (
+        simulate(Plan.from_mapping({}, keys | {"cluster.network.hop_latency": latency}))
+        for latency in ("1 s", "1.5 s")
+    )
+    assert far.step_time_s - near.step_time_s == pytest.approx(num_routes, rel=0.02)
+
+
 def simulate_streamed_tree(num_ranks, latency):
     """Time a tree chunk by chunk. Each direction between its two sites needs 1 s for all bytes."""
     sends_by_block = defaultdict(list)

@@ -142,7 +142,10 @@ def run_cases(rank_context, cases):
         communicator = P2PCommunicator(group_ranks=range(WORLD_SIZE), rank=rank, tag=tag)
         if rank < algorithm.num_participants(num_ranks, options):
             tensor = make_input(algorithm, rank, num_ranks, options)
-            result = run_collective_algorithm(algorithm, tensor, communicator, num_ranks, options)
+            is_streamed = algorithm.name in {"double-binary-tree", "chain"}
+            result = run_collective_algorithm(
+                algorithm, tensor, communicator, num_ranks, options, is_streamed=is_streamed
+            )
             error = check_result(algorithm, rank, num_ranks, options, result)
             outcomes.append((error, communicator.wire_bytes))
         else:

@@ -82,6 +82,8 @@ class LayoutPlanner:
         if len(set(ranks_by_site)) == 1:  # the backend then runs the same rounds
             options = replace(options, per_node=ranks_by_site[0])
         layout = MessageLayout(pattern, algorithm, groups, size / num_rings, options, ranks_by_site)
+        if algorithm in {"double-binary-tree", "chain"}:
+            return layout._replace(is_streamed=self.message_router.streams_chunks(groups))
         if algorithm == "multi-ring" and self._follows_cables:
             return self._multi_ring_layout(layout)
         return layout

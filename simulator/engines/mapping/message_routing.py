@@ -121,15 +121,14 @@ class MessageRouter:
         self, layout: MessageLayout, ideal_estimate: CollectiveEstimate | None = None
     ) -> Traffic:
         """Return the traffic of a collective; `ideal_estimate` is its time on an ideal switch."""
-        pattern, algorithm, groups, size, options, ranks_by_site = layout
+        pattern, algorithm, groups, size, options, ranks_by_site, _ = layout
         if options.inter_node:  # the estimate assumes a ring between the nodes
             ideal_estimate = None
         base_latency = self.endpoint_costs.slowest_link_fit(groups).start
         ranks_per_node = options.per_node
         is_multi_node = any(map(self.endpoint_costs.is_multi_node, groups))
         is_pipelined = algorithm in _PIPELINED_ALGORITHMS and is_multi_node
-        # Chunks stream between sites; as rounds, each of them would wait for the latency.
-        is_steady = (ideal_estimate and has_switches(self.router)) or self.spans_sites(groups)
+        is_steady = self.streams_chunks(groups) if ideal_estimate else self.spans_sites(groups)
         if is_pipelined and is_steady:
             return self._route_steady_flow(layout, ideal_estimate)
         if is_pipelined and 1 < ranks_per_node < len(groups[0]):
@@ -191,14 +190,18 @@ class MessageRouter:
         num_steps = sum(round_.count for round_ in rounds)
         return max(is_paced * num_steps * costs.ring_step, costs.span_time(groups, rounds))
 
-    def _repeated_site_latency(self, layout: MessageLayout, traffic: Traffic) -> Seconds:
-        """Return what a tree's or chain's crossings between sites add, after the first."""
-        if self.sites is None:
-            return 0.0
+    def _repeated_latency(self, layout: MessageLayout, traffic: Traffic) -> Seconds:
+        """Return what the latencies of a tree's or chain's routes add, after the first."""
+        costs, transfer_time = self.endpoint_costs, busiest_link_time([(traffic, 1)])
         num_sites = max(len(self._count_ranks_by_site(group)) for group in layout.groups)
-        transfer_time = busiest_link_time([(traffic, 1)])
+        if self.sites is None or num_sites == 1:
+            # A tree over n nodes is as deep as one over n / 2 sites, whose root has one child.
+            num_nodes = len(set(costs.node_indices(layout.groups[0])))
+            num_ends = num_nodes if layout.algorithm == "chain" else num_nodes // 2
+            latency = float(traffic.rounds[0].latency.mean()) / costs.crossings
+            return later_crossing_time(layout.algorithm, num_ends, latency, transfer_time)
         time = later_crossing_time(layout.algorithm, num_sites, self.sites.latency, transfer_time)
-        if self.endpoint_costs.crossings > 1 and num_sites > 1 and layout.algorithm != "chain":
+        if costs.crossings > 1 and layout.algorithm != "chain":
             # Over Gloo the chunks are so few that filling the tree counts, as it does on a switch.
             tree = COLLECTIVE_ALGORITHMS["all-reduce", "double-binary-tree"]
             sent_bytes = tree.time(layout.size, len(layout.groups[0]), 0.0, 1.0, layout.options)
@@ -211,6 +214,10 @@ class MessageRouter:
     def spans_sites(self, groups: Sequence[DeviceGroup]) -> bool:
         """Return whether any group has ranks at several sites."""
         return any(len(self._count_ranks_by_site(group)) > 1 for group in groups)
+
+    def streams_chunks(self, groups: Sequence[DeviceGroup]) -> bool:
+        """Return whether trees and chains stream; as rounds, each chunk waits for the latency."""
+        return has_switches(self.router) or self.spans_sites(groups)
 
     def site_latency(self, groups: Sequence[DeviceGroup]) -> Seconds:
         """Return the latency between sites if any group spans them, or else 0."""
@@ -235,7 +242,7 @@ class MessageRouter:
             latency += (len(group) - 1) * costs.mean_hop_latency(group)
             min_time = costs.span_time([devices], [flow])
         traffic = self.route_rounds([devices], [flow], 0.0)
-        latency += self._repeated_site_latency(layout, traffic)
+        latency += self._repeated_latency(layout, traffic)
         window_time = collective_window_time(self.router, costs, traffic, layout)
         return replace(traffic, base_latency=latency, min_time=max(min_time, latency + window_time))
 
