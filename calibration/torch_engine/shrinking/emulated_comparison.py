@@ -92,7 +92,8 @@ def reduce_comparison(
     """Reduce and predict every point, without running any.
 
     Points that run the same job share their fitted factors. A difference between topologies, links
-    or sites therefore comes from the scale models themselves, and never from a fit.
+    or sites therefore comes from the scale models themselves, and not from a fit. Only another
+    algorithm across sites makes another job.
     """
     if (over := parse_swept_values(over)) is not None:
         check_sweep_size(over, len(plans), MIN_ANALYSIS_TIME)
