@@ -142,6 +142,11 @@ _DEEPSEEK_V3_EXPERTS = MoeShape(
     experts=256, top_k=8, expert_feed_forward=2048, shared_experts=1, dense_layers=3, node_limit=4
 )
 
+# Llama 3.1 and 3.3 differ from Llama 3 only in their weights and in the scaling of RoPE.
+_LLAMA3_8B = llama_shape(32, 4096, 32, 8, 14336, 8192, 128256)
+_LLAMA3_70B = llama_shape(80, 8192, 64, 8, 28672, 8192, 128256)
+_LLAMA3_405B = llama_shape(126, 16384, 128, 8, 53248, 8192, 128256)
+
 PUBLISHED_TRANSFORMERS: tuple[PublishedTransformer, ...] = (
     PublishedTransformer("gpt2", gpt2_shape(12, 768, 12), *_NANOGPT),
     PublishedTransformer("gpt2-medium", gpt2_shape(24, 1024, 16), *_NANOGPT),
@@ -166,11 +171,9 @@ PUBLISHED_TRANSFORMERS: tuple[PublishedTransformer, ...] = (
     PublishedTransformer("llama2-7b", llama_shape(32, 4096, 32, 32, 11008, 4096, 32000), *_LLAMA2),
     PublishedTransformer("llama2-13b", llama_shape(40, 5120, 40, 40, 13824, 4096, 32000), *_LLAMA2),
     PublishedTransformer("llama2-70b", llama_shape(80, 8192, 64, 8, 28672, 4096, 32000), *_LLAMA2),
-    PublishedTransformer("llama3-8b", llama_shape(32, 4096, 32, 8, 14336, 8192, 128256), *_LLAMA3),
-    PublishedTransformer("llama3-70b", llama_shape(80, 8192, 64, 8, 28672, 8192, 128256), *_LLAMA3),
-    PublishedTransformer(
-        "llama3-405b", llama_shape(126, 16384, 128, 8, 53248, 8192, 128256), *_LLAMA3
-    ),
+    *(PublishedTransformer(f"llama{v}-8b", _LLAMA3_8B, *_LLAMA3) for v in ("3", "3.1")),
+    *(PublishedTransformer(f"llama{v}-70b", _LLAMA3_70B, *_LLAMA3) for v in ("3", "3.1", "3.3")),
+    *(PublishedTransformer(f"llama{v}-405b", _LLAMA3_405B, *_LLAMA3) for v in ("3", "3.1")),
     PublishedTransformer("mixtral-8x7b", mixtral_shape(32, 4096, 32, 14336, 32000), *_MIXTRAL),
     PublishedTransformer("mixtral-8x22b", mixtral_shape(56, 6144, 48, 16384, 32768), *_MIXTRAL),
     PublishedTransformer(

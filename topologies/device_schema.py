@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Mapping
+from dataclasses import replace
 from typing import Annotated, Any, Literal, get_args
 
 from pydantic import AfterValidator, Field
@@ -40,6 +41,7 @@ class DeviceTable(Section):
     memory_bandwidth: Annotated[float, Quantity("B/s", accepts_bare_numbers=True)] = Field(
         examples=['"2 TB/s"']
     )
+    shares_host_memory: bool = False
     num_units: int = Field(default=0, ge=0)
     architecture: str = ""
     extrapolated: bool = False
@@ -59,7 +61,9 @@ class DeviceTable(Section):
         """Build the `Device`, with `profile` as its calibration profile."""
         metadata_keys = {"title", "aliases", "source_of"}
         values = {key: value for key, value in self if key not in metadata_keys}
-        return Device(**values | {"source": format_citations(vars(self)), "profile": profile})
+        device = Device(**values | {"source": format_citations(vars(self)), "profile": profile})
+        is_stated = "shares_host_memory" in self.model_fields_set
+        return device if is_stated else replace(device, shares_host_memory=device.is_cpu)
 
 
 def format_citations(entry: Mapping[str, Any]) -> str:

@@ -47,6 +47,7 @@ class Device:
         peer_to_peer: Whether the device supports P2P access over PCIe.
         extrapolated: Whether the chip is unlike those of its `architecture` that were measured. It
             takes their efficiencies, but counts as unmeasured.
+        shares_host_memory: Whether `memory` is also the host's RAM, as in a GB10 or most CPUs.
     """
 
     name: str
@@ -66,6 +67,7 @@ class Device:
     pcie: str = ""
     nvlink_domain: int = 0
     extrapolated: bool = False
+    shares_host_memory: bool = False
 
     @property
     def pcie_link_name(self) -> str:

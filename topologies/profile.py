@@ -348,3 +348,9 @@ def with_blocking_launch(profile: Profile) -> Profile:
         host_backward=profile.host_wait or profile.host_backward,
         maps_host=1.0,
     )
+
+
+def split_fit_name(name: str) -> tuple[str, str]:
+    """Split `LINK.PROTOCOL`, where the link may be `ethernet-2.5` and the protocol is optional."""
+    link, _, protocol = name.rpartition(".")
+    return (link, protocol) if link and not protocol.isdecimal() else (name, "")

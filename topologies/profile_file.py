@@ -21,7 +21,7 @@ from typing import Any
 
 from rehearsal.topologies.layers import SoftwareVersion
 from rehearsal.topologies.long_numbers import find_long_number
-from rehearsal.topologies.profile import HostFit, LinkFit, Profile, StepErrors
+from rehearsal.topologies.profile import HostFit, LinkFit, Profile, StepErrors, split_fit_name
 from rehearsal.topologies.profile_schema import (
     CONSTANT_UNITS,
     LATEST_PROFILE_FORMAT_VERSION,
@@ -90,7 +90,7 @@ def _parse_user_profile(stem: str, text: str) -> Profile:
     """Parse a user's calibration profile, marking the constants it sets as not overridable."""
     keys = parse_profile_keys(text)
     profile = _build_profile(stem, keys)
-    link_keys = {f"links.{name.partition('.')[0]}" for name in keys.links}
+    link_keys = {f"links.{split_fit_name(name)[0]}" for name in keys.links}
     explicit_keys = profile.stated | link_keys | _explicit_values(keys.constants).keys()
     takes_layers = keys.layers
     if takes_layers is None:

@@ -36,7 +36,7 @@ from rehearsal.simulator.planning.text.toml_writer import to_toml
 from rehearsal.simulator.prediction.collective_benchmark.plan import CollectivePlan
 from rehearsal.simulator.process.atomic_write import atomic_write
 from rehearsal.topologies.long_numbers import find_long_number
-from rehearsal.topologies.profile import LinkFit, Profile
+from rehearsal.topologies.profile import LinkFit, Profile, split_fit_name
 from rehearsal.topologies.profile_file import load_profile, parse_profile
 from rehearsal.topologies.profile_schema import LINK_UNITS, format_version_for_links
 from rehearsal.topologies.units import Ratio, format_quantity
@@ -244,7 +244,7 @@ def format_link_tables(links: Mapping[str, LinkFit]) -> dict[str, Any]:
     """Format fitted link constants as the `[links]` section of a calibration profile."""
     link_sections: dict[str, Any] = {}
     for name, fit in links.items():
-        link, _, protocol = name.partition(".")
+        link, protocol = split_fit_name(name)
         link_constants: dict[str, Any] = {
             key: format_quantity(getattr(fit, key), unit, _REPORT_DIGITS)
             for key, unit in LINK_UNITS.items()

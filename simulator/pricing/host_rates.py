@@ -59,7 +59,7 @@ class HostRates(NamedTuple):
 def estimate_host_rates(cluster: Cluster, profile: Profile) -> HostRates:
     """Return the per-GPU bandwidths of host copies and of the CPU optimizer."""
     num_gpus, host = cluster.devices_per_node, profile.host
-    socket = _SOCKETS.get(cluster.device.host)
+    socket = _SOCKETS.get(cluster.device.host.replace("-x8", "-x16"))  # a narrow card, same host
     if socket is None or host != default_host_fit():
         copy_bandwidth = min(host.device, host.root / min(num_gpus, host.per_root))
         optimizer_bandwidth = host.sum / num_gpus
@@ -67,6 +67,8 @@ def estimate_host_rates(cluster: Cluster, profile: Profile) -> HostRates:
         link = catalogue.get_link(cluster.device.host)
         gpus_per_uplink = socket.gpus_per_uplink if num_gpus > socket.gpus else 1
         memory_bandwidth = parse_quantity(socket.bandwidth, "B/s") / min(num_gpus, socket.gpus)
+        if cluster.device.shares_host_memory:
+            memory_bandwidth = min(memory_bandwidth, cluster.device.memory_bandwidth)
         copy_bandwidth = min(link.bandwidth * link.efficiency / gpus_per_uplink, memory_bandwidth)
         optimizer_bandwidth = _OPTIMIZER_EFFICIENCY * memory_bandwidth
     slowdowns = profile.components

@@ -312,3 +312,19 @@ def test_log_with_any_line_missing_never_crashes(tmp_path):
     for index in range(0, len(lines), 2):
         text = "\n".join(lines[:index] + lines[index + 1 :])
         assert "micro = 2" in import_log(tmp_path, text).text
+
+
+@pytest.mark.parametrize(
+    ("gpu", "device"),
+    [
+        ("NVIDIA GeForce RTX 4060 Ti. Num GPUs = 1. Max memory: 15.572 GB", "rtx-4060-ti-16gb"),
+        ("NVIDIA GeForce RTX 3060. Max memory: 7.62 GB", "rtx-3060-8gb"),
+        ("NVIDIA GeForce RTX 4070 Ti SUPER. Max memory: 15.57 GB", "rtx-4070-ti-super"),
+        ("AMD Radeon 8060S. Max memory: 120.0 GB", "strix-halo-8060s"),
+        ("NVIDIA GeForce RTX 4070 Laptop GPU. Max memory: 7.62 GB", None),
+    ],
+)
+def test_printed_memory_tells_cards_of_one_name_apart(tmp_path, gpu, device):
+    result = import_log(tmp_path, trainer_log(f"   \\\\   /|    {gpu}. Platform: Linux."))
+    assert has_warning(result, "cluster.device =") == (device is None)
+    assert device in {None, result.plan.cluster.device}

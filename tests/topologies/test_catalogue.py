@@ -30,7 +30,7 @@ ALLOWED_KEYS = {
         *("name", "title", "aliases", "memory", "memory_bandwidth", "num_units"),
         *("fabric", "host", "profile", "peak", "source", "source_of"),
         *("architecture", "network", "adapters_per_device", "power", "peer_to_peer"),
-        *("pcie", "nvlink_domain", "extrapolated"),
+        *("pcie", "nvlink_domain", "extrapolated", "shares_host_memory"),
     },
     "links": {
         *("name", "title", "aliases", "bandwidth", "latency", "efficiency"),
@@ -126,7 +126,8 @@ def test_device_peak_memory_and_bandwidth_are_in_plausible_ranges(name):
     assert 1e11 < device.memory_bandwidth < 3e13
     assert 0 <= device.num_units < 400
     # Seconds to read the whole memory: 3 to 100 ms in every generation, except with LPDDR.
-    assert 3e-3 < device.memory / device.memory_bandwidth < (0.5 if name == "gb10" else 0.15)
+    limit = 0.51 if device.shares_host_memory else 0.15
+    assert 3e-3 < device.memory / device.memory_bandwidth < limit
     assert device.source
 
 

@@ -17,14 +17,14 @@ from rehearsal.topologies.kernel_rates.references import (
     merge_section,
     reference_devices,
 )
-from rehearsal.topologies.profile import LinkFit, Profile
+from rehearsal.topologies.profile import LinkFit, Profile, split_fit_name
 
 
 def replace_profile_fields(profile: Profile, fields: Mapping[str, Any]) -> Profile:
     """Return a calibration profile with new `fields`, replacing each link's fits as a whole."""
     links = dict(fields.get("links", {}))
     unchanged_links = {
-        name: fit for name, fit in profile.links.items() if name.split(".")[0] not in links
+        name: fit for name, fit in profile.links.items() if split_fit_name(name)[0] not in links
     }
     return replace(profile, **{**fields, "links": links | unchanged_links})
 

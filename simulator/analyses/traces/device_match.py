@@ -108,12 +108,14 @@ def _matches_entry(measured: TracedDevice, name: str) -> bool:
     else:
         is_same_product = found.product in {"", listed.product}
     sm_tolerance = 0.0 if listed.product and not found.product else _SM_TOLERANCE
+    # The GPU's part of a shared memory is a setting of the driver.
+    memory = 0.0 if device.shares_host_memory and found.product else device.memory
     return (
         is_same_product
         and found.vendor in {"", listed.vendor}
         and found.variant in {None, listed.variant or frozenset()}
         and _is_close(measured.num_sms, device.num_units, sm_tolerance)
-        and _is_close(measured.memory_bytes or found.memory, device.memory, _MEMORY_TOLERANCE)
+        and _is_close(measured.memory_bytes or found.memory, memory, _MEMORY_TOLERANCE)
     )
 
 

@@ -10,8 +10,8 @@ from rehearsal.topologies import catalogue
 from rehearsal.topologies.device_file import UnknownHardwareError
 
 _BRAND_WORDS = {"nvidia", "tesla", "geforce", "quadro", "amd", "instinct", "gpu", "generation"}
-_VARIANT = re.compile(r"sxm|pcie|nvl|(?<![a-z\d])\d{2,3}(?=g|-|$)")
-_MIG_SLICE = re.compile(r"\dg\.\d+gb|mig")
+_VARIANT = re.compile(r"sxm|pcie|nvl|(?<![a-z\d])(?:\d{2,3}(?=g|-|$)|\d(?=gb))")
+_SMALLER_THAN_NAMESAKE = re.compile(r"\dg\.\d+gb|mig|laptop")
 _MAX_WORDS = 8
 
 
@@ -28,7 +28,7 @@ def read_device_name(name: str, origin: str, builder: PlanBuilder) -> bool:
     text = re.sub(r"^nvidia h200$", "h200 sxm", text)  # and for the H200 SXM
     words = [word for word in re.findall(r"[a-z\d]+", text) if word not in _BRAND_WORDS]
     words = words[:_MAX_WORDS]
-    for end in () if _MIG_SLICE.search(text) else range(len(words), 0, -1):
+    for end in () if _SMALLER_THAN_NAMESAKE.search(text) else range(len(words), 0, -1):
         if device := _find_device(words[:end]):
             variants = _list_variants(device, _VARIANT.findall("-".join(words[1:])))
             chosen = device if device in variants or not variants else variants[0]

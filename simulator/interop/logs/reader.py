@@ -9,6 +9,7 @@ from __future__ import annotations
 import re
 from collections.abc import Sequence
 from dataclasses import replace
+from math import ceil
 
 from rehearsal.simulator.interop.logs import megatron, torchtitan, trainer, verl
 from rehearsal.simulator.interop.logs.lines import LogLine, iter_lines, search_lines
@@ -22,6 +23,7 @@ _TRAINING_OR_FAILURE = re.compile(
 _GPU_NAME = (
     r"(?:CUDA capacity: |GPU capacity: |Unsloth.*GPU: |\\ {3}/\| +)(?:GPU: )?"
     r"((?:NVIDIA|Tesla|AMD) [\w -]+?)(?: with | \(|\. )"
+    r"(?:.{0,30}?(\d{1,3}\.\d+) ?Gi?B)?"
 )
 _MAX_JOBS = 4  # whose configurations are read
 
@@ -70,4 +72,6 @@ def _parse_job(lines: Sequence[LogLine]) -> PrintedJob:
 
 def _find_gpu_name(lines: Sequence[LogLine]) -> str:
     match = search_lines(lines, _GPU_NAME)
+    if match and match[2] and "GeForce" in match[1]:  # some have two sizes under one name
+        return f"{match[1]} {ceil(float(match[2]))}GB"
     return match[1] if match else ""

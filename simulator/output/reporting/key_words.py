@@ -51,8 +51,8 @@ def name_value(key: str, value: object) -> str:
 
 def label_value(key: str, value: object) -> str:
     """Return how a table labels a value. Numbers lose no digits, so that labels are distinct."""
-    if key == "cluster.device" and isinstance(value, str):
-        return _name_device(value)
+    if key == "cluster.device" and value is not None:  # `--over device=3060` gives a number
+        return _name_device(str(value))
     if isinstance(value, bool):
         return str(value).lower()
     if isinstance(value, int | float):

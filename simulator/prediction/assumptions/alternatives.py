@@ -76,7 +76,7 @@ _CHOICES: Mapping[str, Sequence[Any]] = {
 _DISPATCHERS_BY_USE = ("nccl", "deepep", "allgather", "hybridep")
 _SMALLER_RENTED_GPUS = ("a100-sxm4-80gb", "a100-sxm4-40gb")
 _LARGER_RENTED_GPUS = ("h200-sxm-141gb", "b200-sxm-180gb")
-_OLDER_PCIE = {"pcie-5-x16": "pcie-4-x16", "pcie-4-x16": "pcie-3-x16"}
+_OLDER_PCIE = {"pcie-5-x16": "pcie-4-x16", "pcie-4-x16": "pcie-3-x16", "pcie-5-x8": "pcie-4-x8"}
 
 
 def iter_alternatives(
