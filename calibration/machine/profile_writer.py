@@ -105,6 +105,7 @@ def _describe_catalogue_device(machine: MachineMeasurements) -> dict[str, Any]:
             "title": machine.name,
             "memory": _format_measured(machine.memory_bytes, "B"),
             "memory_bandwidth": format_quantity(device.memory_bandwidth, "B/s", _SHEET_DIGITS),
+            **({"shares_host_memory": True} if device.shares_host_memory else {}),
             "num_units": device.num_units,
             "architecture": device.architecture,
             **(

@@ -26,6 +26,7 @@ class MemoryBreakdown:
         allocator: Reserved by the caching allocator but not allocated.
         overhead: CUDA context and libraries, with the buffers of DeepEP and HybridEP.
         generator: What an RL generator preallocates for its weights and KV cache.
+        host: The rank's host RAM, if the GPU shares its memory with the host.
         updating: Gradients and gradient copies that exist in the optimizer step but not at the
             peak. `total` excludes them, because activations are freed by that step.
         graph_pool: The part of `allocator` that CUDA graphs hold, so that it cannot be released.
@@ -41,12 +42,14 @@ class MemoryBreakdown:
     allocator: Bytes
     overhead: Bytes
     generator: Bytes = 0.0
+    host: Bytes = 0.0
     updating: Bytes = 0.0
     graph_pool: Bytes = 0.0
 
     def parts(self) -> dict[str, Bytes]:
         """Return the components of the total by name [B]."""
-        excluded = {"updating", "graph_pool", *(() if self.generator else ("generator",))}
+        absent = (name for name in ("generator", "host") if not getattr(self, name))
+        excluded = {"updating", "graph_pool", *absent}
         names = (part.name for part in fields(self))
         return {name: getattr(self, name) for name in names if name not in excluded}
 
@@ -71,7 +74,8 @@ class MemoryBreakdown:
         """The GPU memory in use, including allocator cache, CUDA context and libraries [B]."""
         transient = self.activations, self.working, self.workspace, self.buffers
         states = self.weights, self.gradients, self.optimizer
-        return float(sum((*states, *transient, self.allocator, self.overhead, self.generator)))
+        others = self.allocator, self.overhead, self.generator, self.host
+        return float(sum((*states, *transient, *others)))
 
 
 class PeakMemory(NamedTuple):

@@ -13,6 +13,7 @@ from memory: 16 bytes per parameter with Adam, and 18 with the parameters offloa
 from __future__ import annotations
 
 from dataclasses import astuple, dataclass
+from math import ceil
 
 from rehearsal.models.model import Layer
 from rehearsal.simulator.lowering.data_parallel.optimizer_step import ema_bytes
@@ -25,6 +26,8 @@ from rehearsal.simulator.lowering.layers.per_layer_sharding import apply_layer_o
 from rehearsal.simulator.lowering.stage_lowering import count_params_by_zero_stage, get_rank_stages
 from rehearsal.simulator.memory.other_models import reference_shard_bytes
 from rehearsal.simulator.planning.dtype_sizes import get_dtype_bytes
+from rehearsal.simulator.planning.resolved_plan import ResolvedPlan
+from rehearsal.simulator.pricing.parameter_servers import build_parameter_servers
 from rehearsal.simulator.pricing.scheduled_plan import ScheduledPlan
 from rehearsal.topologies.units import Bytes
 
@@ -49,13 +52,24 @@ def estimate_host_memory(job: ScheduledPlan) -> HostMemory:
     plan = job.resolved
     if not plan.training.offloads:
         return HostMemory()
-    rank_memories = (_rank_host_memory(job, rank) for rank in range(plan.parallelism.pipeline))
+    rank_memories = (rank_host_memory(job, rank) for rank in range(plan.parallelism.pipeline))
     largest_memory = max(rank_memories, key=lambda memory: memory.total)
     gpus_per_node = min(plan.cluster.devices_per_node, plan.world_size)
     return HostMemory(*(gpus_per_node * size for size in astuple(largest_memory)))
 
 
-def _rank_host_memory(job: ScheduledPlan, rank: int) -> HostMemory:
+def estimate_server_bytes(plan: ResolvedPlan) -> Bytes:
+    """Return the host RAM per GPU for the fp32 weights and optimizer state of colocated servers."""
+    servers = build_parameter_servers(plan, plan.built_cluster, plan.profile)
+    if servers.is_dedicated:
+        return 0.0
+    share = ceil(len(servers.shard_fractions) / plan.cluster.nodes) / servers.effective_servers
+    num_params = min(share, 1.0) * plan.built_model.parameters / plan.cluster.devices_per_node
+    return num_params * (get_dtype_bytes("fp32") + plan.optimizer.rule.state_bytes("fp32"))
+
+
+def rank_host_memory(job: ScheduledPlan, rank: int) -> HostMemory:
+    """Return the host RAM that one GPU of a pipeline rank offloads to."""
     plan, rank_stages = job.resolved, get_rank_stages(job.stages, rank)
     training, precision = plan.training, plan.optimizer.state_precision
     num_updated = select_scheme(plan).num_updated_params(count_params_by_zero_stage(rank_stages))

@@ -28,7 +28,7 @@ def peak_interval(memory: MemoryBreakdown) -> tuple[Bytes, Bytes]:
     CUDA graph pools, CUDA context and libraries.
     """
     low, high = PEAK_ERROR
-    min_required = memory.allocated + memory.graph_pool + memory.overhead
+    min_required = memory.allocated + memory.graph_pool + memory.overhead + memory.host
     exact, uncertain = memory.generator, memory.total - memory.generator
     return exact + min(low * uncertain, min_required), exact + high * uncertain
 

@@ -35,6 +35,7 @@ from rehearsal.simulator.memory.breakdown import MemoryBreakdown, PeakMemory
 from rehearsal.simulator.memory.fsdp2_buffers import runs_torch_fsdp
 from rehearsal.simulator.memory.fsdp_pools import estimate_fsdp_reserve
 from rehearsal.simulator.memory.graph_pool import idle_pool_bytes, pin_cached_blocks
+from rehearsal.simulator.memory.host_memory import estimate_server_bytes, rank_host_memory
 from rehearsal.simulator.memory.lazy_gradients import sum_layer_bytes
 from rehearsal.simulator.memory.live_tensors import list_live_snapshots, supports_live_peak
 from rehearsal.simulator.memory.oom_risk import release_cached_blocks
@@ -85,12 +86,25 @@ def find_peak(
     scheduled_plan = job.with_schedule(job.schedule)
     gpu_settings = conv_settings, allocator_constants, flattens_on_device(job)
     cache_key = _PeakKey(job.stages, job.schedule, *gpu_settings, limit, scheduled_plan)
-    peak = _cached_peak(cache_key, ranks)
+    if job.cluster.device.shares_host_memory:
+        pipeline_ranks = ranks or range(job.resolved.parallelism.pipeline)
+        peaks = (_add_host_memory(job, _cached_peak(cache_key, (rank,))) for rank in pipeline_ranks)
+        peak = max(peaks, key=lambda peak: peak.breakdown.total)
+    else:
+        peak = _cached_peak(cache_key, ranks)
     capacity = job.cluster.device.memory
     if peak.breakdown.total <= capacity or not supports_live_peak(job.resolved):
         return peak
     released = release_cached_blocks(peak.breakdown, capacity, share)
     return peak._replace(breakdown=released)
+
+
+def _add_host_memory(job: ScheduledPlan, peak: PeakMemory) -> PeakMemory:
+    plan, scheme = job.resolved, job.resolved.data_parallel
+    host_bytes = rank_host_memory(job, peak.rank).total if plan.training.offloads else 0.0
+    if scheme.uses_servers and not scheme.serves_on_devices:
+        host_bytes += estimate_server_bytes(plan)
+    return peak._replace(breakdown=replace(peak.breakdown, host=host_bytes))
 
 
 def min_required_bytes(job: ScheduledPlan, ranks: tuple[int, ...] | None = None) -> Bytes:

@@ -228,7 +228,8 @@ class Plan(PlanFile):
             and parallelism.recompute == "none"
             and not parallelism.layers
             and "parallelism.recompute" not in list_job_keys(vars(self)),
-            "training.offload_activations": self.training.traits.offloads_to_fit,
+            "training.offload_activations": self.training.traits.offloads_to_fit
+            and not self.build_cluster().device.shares_host_memory,
         }
         return frozenset(
             key for key in is_automatic if is_automatic[key] and not self.is_written(key)

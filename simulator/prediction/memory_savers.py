@@ -177,6 +177,8 @@ class MemorySavers:
 
     def list_offloads(self) -> Ladder:
         """Return the offloads to host memory, each with the ZeRO stage that it needs."""
+        if self._resolved.built_cluster.device.shares_host_memory:
+            return []
         training, zero = self._plan.training, self._plan.parallelism.zero
         has_replicas = self._plan.parallelism.num_replicas > 1
         can_shard = has_replicas or (self._options and self._options.offloads_on_one_gpu)

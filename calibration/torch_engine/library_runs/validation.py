@@ -273,8 +273,9 @@ def _run(name: str, exported: _ExportedJob) -> LibraryRun:
         calls, peak_bytes = _run_on_fake_tensors(name, plan, exported.job)
         peak = MemoryComparison(memory.allocated - memory.workspace, peak_bytes)
     else:
+        set_aside = min(memory.overhead + memory.host, prediction.memory_device.memory)
         try:
-            check = check_memory(exported.job, plan.built_cluster.device, memory.overhead)
+            check = check_memory(exported.job, plan.built_cluster.device, set_aside)
         except RunError as error:
             raise RunError(f"{name}: the job failed on the mock GPU: {error}") from error
         required = (each["name"].split()[0] for each in exported.job.description["requirements"])

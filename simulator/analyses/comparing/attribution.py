@@ -328,7 +328,7 @@ def _step_keys(keys: Iterable[str]) -> frozenset[str]:
 
 def _to_step_metrics(result: Prediction) -> MetricVector:
     parts = result.memory.parts()
-    parts["buffers"] += parts.pop("generator", 0.0)  # only RL has this part
+    parts["buffers"] += parts.pop("generator", 0.0) + parts.pop("host", 0.0)  # both are optional
     memory = (result.memory_peak_bytes, *parts.values())
     # `StepMetrics` lists the two offload times last, after the memory fields.
     *time_components, cpu_optimizer, host_copies = astuple(result.breakdown)

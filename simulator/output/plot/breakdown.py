@@ -46,6 +46,7 @@ _MEMORY_COLOURS = {
     "allocator": "#dfe3ea",
     "overhead": "#c3c9d4",
     "generator": "#8fbf6a",
+    "host": "#a5673f",
 }
 _TITLE_WIDTH = 110  # characters
 _MIN_LABELLED_FRACTION = 0.07  # of the axis; narrower segments get no label

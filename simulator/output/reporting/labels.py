@@ -38,6 +38,7 @@ MEMORY_LABELS = {
     "allocator": "reserved, unallocated",
     "overhead": "runtime and libraries",
     "generator": "generator and KV cache",
+    "host": "host RAM (shared)",
 }
 GROUP_LABELS = {
     "tensor": "TP",

@@ -24,7 +24,7 @@ def list_oom_advice(result: Prediction, limit: int | None = None) -> list[str]:
     first_words = "it would fit" if is_oom else "it would be safe"
     lines: list[str] = []
     for remedy in find_remedies(result)[:limit]:
-        lines.append(f"{'or' if lines else first_words} with {_format_remedy(remedy)}")
+        lines.append(f"{'or' if lines else first_words} with {_format_remedy(remedy, result)}")
         if remedy.options:
             lines.append(f"  {'; '.join(remedy.options)}")
     if is_oom and not lines:
@@ -33,11 +33,11 @@ def list_oom_advice(result: Prediction, limit: int | None = None) -> list[str]:
     return lines
 
 
-def _format_remedy(remedy: Remedy) -> str:
+def _format_remedy(remedy: Remedy, result: Prediction) -> str:
     details = [f"peak {format_memory(remedy.memory_peak_bytes)}"]
     if remedy.fits != "yes":
         details.append("OOM risk")
-    if remedy.host_memory_bytes:
+    if remedy.host_memory_bytes and not result.memory_device.shares_host_memory:
         details.append(f"{format_memory(remedy.host_memory_bytes)} of host RAM per node")
     details.append(f"step time {'about ' * remedy.is_estimate}x {remedy.step_time_ratio:.2f}")
     if remedy.changes_training:

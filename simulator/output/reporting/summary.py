@@ -128,6 +128,7 @@ def _format_host_memory(result: Prediction) -> str:
     num_bytes = result.host_memory.total
     is_offloaded = result.plan.training.offloads or result.run is None
     purpose = "offloading" if is_offloaded else "the outer step"
+    purpose += ", which the peak includes: the memory is shared" * bool(result.memory.host)
     return f"{format_memory(num_bytes)} per node for {purpose}" if num_bytes else ""
 
 

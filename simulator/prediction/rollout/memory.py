@@ -5,7 +5,7 @@ GPU beside it: the states that are not offloaded, and a colocated generator that
 Without `rollout.offload`, only those states are offloaded that would not fit safely.
 
 Limits: colocated generator and trainer have one CUDA context. The weight sync has no peak of its
-own, and the host's memory is not checked.
+own. The host's memory is checked only if the GPU shares it, and a sleeping generator takes none.
 """
 
 from __future__ import annotations
@@ -19,6 +19,7 @@ from rehearsal.simulator.memory.breakdown import MemoryBreakdown, PeakMemory
 from rehearsal.simulator.memory.live_tensors import supports_live_peak
 from rehearsal.simulator.memory.model_states import ModelStateBytes
 from rehearsal.simulator.memory.oom_risk import FitVerdict, fit_verdict, release_cached_blocks
+from rehearsal.simulator.memory.other_models import reference_shard_bytes
 from rehearsal.simulator.planning.objectives import Role
 from rehearsal.simulator.planning.resolved_plan import ResolvedPlan
 from rehearsal.simulator.planning.tables.rollout import OffloadedState
@@ -36,6 +37,7 @@ from rehearsal.simulator.prediction.rollout.generators import (
     get_rollout,
     size_generators,
 )
+from rehearsal.simulator.prediction.step.job import partition_plan
 from rehearsal.topologies.step_components import RlPhase
 from rehearsal.topologies.units import Bytes, Ratio
 
@@ -130,8 +132,8 @@ class RolloutMemory:
 def find_rollout_memory(plan: ResolvedPlan) -> RolloutMemory:
     """Return the peaks of all phases, with the least offloading that helps if it is automatic."""
     phases, offloaded = _PhasePeaks(plan), get_rollout(plan).offload
-    if offloaded is not None:
-        return phases.with_offload(offloaded)
+    if offloaded is not None or plan.built_cluster.device.shares_host_memory:
+        return phases.with_offload(offloaded or ())
     levels = [phases.with_offload(level) for level in OFFLOAD_LEVELS]
 
     def is_enough(memory: RolloutMemory) -> bool:
@@ -214,10 +216,25 @@ class _PhasePeaks:
             allocator=own.allocator + self._plan.profile.allocator_share * sum(added),
             generator=self._generators.allocated_bytes if is_awake else own.generator,
         )
+        if self._plan.built_cluster.device.shares_host_memory:
+            breakdown = replace(breakdown, host=self._count_host_bytes(peak.rank, residents))
         if supports_live_peak(self._plan):
             capacity, profile = self._plan.built_cluster.device.memory, self._plan.profile
             breakdown = release_cached_blocks(breakdown, capacity, profile.allocator_share)
         return peak._replace(breakdown=breakdown)
+
+    def _count_host_bytes(self, rank: int, residents: Mapping[Role, ModelStateBytes]) -> Bytes:
+        """Return the states that wait on the host in a phase, and those that live there."""
+        states = self._states[rank]
+        waiting_bytes = sum(
+            states[role].weights - kept.weights + states[role].optimizer - kept.optimizer
+            for role, kept in residents.items()
+        )
+        if self._plan.training.offload_parameters:
+            waiting_bytes += reference_shard_bytes(
+                self._plan, partition_plan(self._plan).stages, rank
+            )
+        return waiting_bytes + sum(peak.breakdown.host for _, peak in self._own_peaks["update"])
 
 
 def _select_resident(role: Role, states: ModelStateBytes, offloaded: Offload) -> ModelStateBytes:

@@ -37,7 +37,10 @@ class RolloutMemorySavers(MemorySavers):
             yield [fix[0]]
         if not (rollout.gpus or rollout.sleep):
             yield [{"rollout.sleep": True}]
-        if rollout.offload is not None:
+        if (
+            rollout.offload is not None
+            and not self._resolved.built_cluster.device.shares_host_memory
+        ):
             yield self._iter_further_offloads(rollout.offload)
         if self._plan.batch.padding in {"longest", "max-length"}:
             yield [{"batch.padding": "none"}]

@@ -6,7 +6,7 @@ a `payload`, page faults of host tensors, and hivemind's matchmaking take no tim
 
 from __future__ import annotations
 
-from dataclasses import replace
+from dataclasses import astuple, replace
 from math import ceil
 
 from rehearsal.simulator.memory.host_memory import HostMemory
@@ -54,17 +54,19 @@ class OuterStep:
             num_kept + num_overlapped * fragment, num_kept + fragment
         )
 
-    def add_host_memory(self, memory: HostMemory) -> HostMemory:
-        """Return a node's host memory, given that of a worker's local step."""
+    @property
+    def host_memory(self) -> HostMemory:
+        """The host RAM per device for the outer state."""
         context, spec = self._context, self.spec
         size = self._fp32_bytes if spec.reduces_on_host else context.device_parameter_bytes
-        size *= context.cluster.devices_per_node
-        return replace(
-            memory,
-            weights=memory.weights + spec.host_weights * size,
-            gradients=memory.gradients + spec.host_gradients * size,
-            optimizer=memory.optimizer + spec.host_momentum * size,
-        )
+        copies = spec.host_weights, spec.host_gradients, spec.host_momentum
+        return HostMemory(*(count * size for count in copies))
+
+    def add_host_memory(self, memory: HostMemory) -> HostMemory:
+        """Return a node's host memory, given that of a worker's local step."""
+        sizes = zip(astuple(memory), astuple(self.host_memory), strict=True)
+        num_gpus = self._context.cluster.devices_per_node
+        return HostMemory(*(local + num_gpus * outer for local, outer in sizes))
 
     def split_exchange_time(self, breakdown: Breakdown) -> Breakdown:
         """Move the host's copies and updates per step out of the exposed communication."""

@@ -6,6 +6,7 @@ from collections.abc import Sequence
 from dataclasses import astuple, fields, replace
 
 from rehearsal.simulator.memory.breakdown import PeakMemory
+from rehearsal.simulator.memory.host_memory import estimate_server_bytes
 from rehearsal.simulator.planning.cluster_builder import build_cluster
 from rehearsal.simulator.planning.low_precision import peak_flops
 from rehearsal.simulator.planning.node_devices import (
@@ -151,7 +152,7 @@ def _build_run_prediction(
     steps_per_s = sum(rates.steps_per_s for rates in worker_rates)
     lost_fraction = sum(rates.lost_steps_per_s for rates in worker_rates) / steps_per_s
     worker_plan, (peak, device) = _find_peak_memory(context)
-    link_usage = None
+    memory, link_usage = peak.breakdown, None
     # A synchronous all-reduce is part of the step, so only independent workers add traffic.
     if context.node_links is not None and context.sync.spec.has_independent_workers:
         link_usage = RunLinkUsage(context.node_links, run.compute_link_rates())
@@ -183,6 +184,10 @@ def _build_run_prediction(
         breakdown = outer_step.split_exchange_time(breakdown)
         exposed_time = max(exposed_time + breakdown.exposed_communication_s, 0.0)
         record = replace(record, host_memory=outer_step.add_host_memory(step.host_memory))
+        if device.shares_host_memory:
+            memory = replace(memory, host=memory.host + outer_step.host_memory.total)
+    if device.shares_host_memory and context.sync.has_central_servers:
+        memory = replace(memory, host=memory.host + estimate_server_bytes(plan))
     message_stats = build_worker_message_stats(
         scheme.transfers(worker_rates), plan.world_size, step_time, exposed_time
     )
@@ -191,7 +196,7 @@ def _build_run_prediction(
     host_range = run_time_range(plan, breakdown)
     interval = step_interval(plan, step.job, lambda: step.breakdown, host_range)
     extra_buffer_bytes = scheme.buffer_bytes + context.error_feedback_bytes
-    memory = replace(peak.breakdown, buffers=peak.breakdown.buffers + extra_buffer_bytes)
+    memory = replace(memory, buffers=memory.buffers + extra_buffer_bytes)
     padded_tokens = plan.batch.global_ * step.job.model.tokens_per_sample
     padded_tokens *= sequences_per_sample(plan.training)
     fits = memory.total <= device.memory

@@ -53,7 +53,7 @@ class HogwildScheme(SchemeTiming):
         self._handoff_time = (1 + num_threads / 2) * line_time * (num_threads > 1)
         self.steps_per_update = 1.0
         self.collisions = (num_threads - 1) * context.sync.support**2 * context.num_parameters
-        per_thread_bytes = memory.total - memory.weights - memory.optimizer - memory.overhead
+        per_thread_bytes = memory.reserved - memory.weights - memory.optimizer
         self.buffer_bytes = (context.cluster.device.num_units - 1) * per_thread_bytes
 
     @override
