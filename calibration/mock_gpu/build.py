@@ -8,6 +8,7 @@ import re
 import shutil
 import subprocess
 from collections.abc import Sequence
+from contextlib import suppress
 from importlib import metadata
 from pathlib import Path
 from tempfile import TemporaryDirectory
@@ -21,6 +22,7 @@ from rehearsal.calibration.torch_engine.errors import (
 from rehearsal.simulator.prediction.sweeping.cache import user_cache_dir
 
 _LIBRARY_NAME = "libcuda.so.1"  # torch opens the driver by this name, and then gets the mock
+_FALLBACK_ROOT = Path("/tmp")  # noqa: S108 - the owner of our folder in it is checked
 _SOURCE_FOLDER = Path(__file__).parent
 _TORCH_LIBRARIES = ("c10_cuda", "torch_cpu", "torch_cuda", "torch_python")
 _INCLUDE_FOLDERS = ("cu13", "cudnn", "nccl")  # in NVIDIA's wheels
@@ -48,7 +50,7 @@ def build_library() -> Path:
     digest = hashlib.sha256(metadata.version("torch").encode())
     for path in (*sources, Path(__file__)):
         digest.update(path.read_bytes())
-    library = user_cache_dir() / "mock-gpu" / digest.hexdigest()[:16] / _LIBRARY_NAME
+    library = _select_cache() / digest.hexdigest()[:16] / _LIBRARY_NAME
     if library.exists():
         return library
     library.parent.mkdir(parents=True, exist_ok=True)
@@ -62,6 +64,20 @@ def build_library() -> Path:
         _run_tool(["cc", *flags, *c_files, no_ops, "-o", output])
         output.replace(library)
     return library
+
+
+def _select_cache() -> Path:
+    """Return a folder of the user's own that is writable, and that `LD_PRELOAD` can name."""
+    folders = user_cache_dir().absolute() / "mock-gpu", _FALLBACK_ROOT / f"rehearsal-{os.getuid()}"
+    for folder in folders:
+        if re.search(r"[\s:$]", str(folder)):  # the loader splits or expands the path at these
+            continue
+        with suppress(OSError):
+            folder.mkdir(mode=0o700, parents=True, exist_ok=True)
+            is_own = folder.lstat().st_uid == os.getuid() and os.access(folder, os.W_OK)
+            if is_own and not os.statvfs(folder).f_flag & os.ST_NOEXEC:
+                return folder
+    raise UnrunnableError(f"cannot build the mock GPU in {folders[0]}: set XDG_CACHE_HOME")
 
 
 def _locate_packages() -> Path:
