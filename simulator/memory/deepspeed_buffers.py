@@ -20,6 +20,7 @@ from itertools import groupby
 from typing import NamedTuple
 
 from rehearsal.models.model import Layer
+from rehearsal.models.moe import ExpertLinear
 from rehearsal.simulator.lowering.data_parallel.scheme_selection import select_scheme
 from rehearsal.simulator.lowering.data_parallel.sharding.fsdp_units import MAX_LIVE_PARAMS
 from rehearsal.simulator.lowering.layers.parameter_tensors import layer_param_tensors
@@ -159,10 +160,14 @@ def _estimate_gathered_bytes(
         for layer in set(layers)
     }
     saves_experts = not has_expert_modules(plan.source) and plan.parallelism.recompute != "full"
+    # The stack of experts that crosses the limit is gathered whole, and exceeds it by half.
+    operators = (op for layer in weights for op in (*layer.operators, *layer.frozen_operators))
+    stack = max((op.parameters for op in operators if isinstance(op, ExpertLinear)), default=0)
+    excess = 0.0 if has_expert_modules(plan.source) else stack / (2 * tp_size * ep_size)
     gathered, total_bytes, saved_bytes = [], 0.0, 0.0
     for layer in layers:
         total_bytes += weights[layer]
-        prefetched_bytes = min(total_bytes, size * MAX_LIVE_PARAMS)
+        prefetched_bytes = min(total_bytes, size * (MAX_LIVE_PARAMS + excess))
         gathered.append(max(prefetched_bytes, saved_bytes + weights[layer]))
         saved_bytes += saves_experts * size * layer.expert_parameters / (tp_size * ep_size)
     return gathered, max(weights.values())

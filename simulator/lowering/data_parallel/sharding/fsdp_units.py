@@ -158,7 +158,7 @@ def _build_unit_spans(key: _SpansKey) -> Mapping[int, tuple[UnitSpan, ...]]:
     if key.has_root or plan.parallelism.gather == "model":
         return {lowered.stage.index: _spans_with_root(plan, lowered) for lowered in stages}
     if sharding.gathers_per_weight and plan.parallelism.num_stages == 1:
-        return {0: _keep_last_units(_per_weight_spans(plan, stages[0]))}
+        return {0: _keep_last_units(plan, _per_weight_spans(plan, stages[0]))}
     spans = {lowered.stage.index: _layer_spans(plan, lowered) for lowered in stages}
     return spans if plan.has_tied_embedding_copy else _merge_tied_units(spans, stages)
 
@@ -222,14 +222,16 @@ def _per_weight_spans(plan: ResolvedPlan, lowered: LoweredStage) -> tuple[UnitSp
     return (embedding._replace(unit=unit), *blocks, head)
 
 
-def _keep_last_units(spans: tuple[UnitSpan, ...]) -> tuple[UnitSpan, ...]:
+def _keep_last_units(plan: ResolvedPlan, spans: tuple[UnitSpan, ...]) -> tuple[UnitSpan, ...]:
     """Save the backward pass one all-gather of the last `MAX_LIVE_PARAMS` parameters."""
     kept_spans, num_live = list(spans), 0.0
     for index, span in reversed([*enumerate(spans)]):
         unit = span.unit
         if num_live + unit.num_gathered_params / 2 > MAX_LIVE_PARAMS:
             break
-        num_live += unit.num_gathered_params
+        # The reuse distance counts a frozen block twice: to recompute it, and for its gradient.
+        is_reused = plan.parallelism.recompute == "full" and index < len(spans) - 1
+        num_live += unit.num_gathered_params + is_reused * unit.num_frozen
         if not unit.is_root:
             is_resharded = unit.reshard_after_forward and unit.is_regathered and unit.num_frozen > 0
             unit = replace(unit, reshard_after_forward=is_resharded, is_regathered=False)
@@ -382,6 +384,8 @@ def _layer_unit(plan: ResolvedPlan, layer: Layer) -> ShardingUnit:
         # The TP ranks alone form the EP group, and the experts are still a unit of their own.
         num_expert_params = layer.expert_parameters / tp_size
     is_recomputed = layer.is_block and settings.recompute == "full"
+    # A reentrant checkpoint runs its own backward pass, until which DeepSpeed keeps frozen weights.
+    is_kept = num_frozen and parallelism.recompute_stops is False
     return ShardingUnit(
         layer.name,
         num_params,
@@ -390,7 +394,7 @@ def _layer_unit(plan: ResolvedPlan, layer: Layer) -> ShardingUnit:
         padding=_fsdp_padding(plan, layer, settings),
         zero_stage=settings.zero_stage,
         reshard_after_forward=settings.reshard,
-        is_regathered=is_recomputed and parallelism.gather == "weight",
+        is_regathered=is_recomputed and parallelism.gather == "weight" and not is_kept,
         num_frozen=num_frozen,
         num_frozen_expert=num_frozen_expert,
         frozen_weight_sizes=_frozen_weight_sizes(
