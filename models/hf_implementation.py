@@ -70,6 +70,7 @@ class HfImplementation:
         has_post_norms: Whether they follow their sublayers, so that checkpointing reruns all GEMMs.
         has_fp32_router: Whether the MoE router casts its input to fp32.
         runs_all_experts: Whether every expert computes every token, with zeros for the unchosen.
+        stacks_experts: Whether one tensor holds all experts in transformers 4 too.
         upcasts_logits: Whether the loss is computed in fp32 even without autocast.
         tp_plan: None if Transformers cannot train with TP.
     """
@@ -89,6 +90,7 @@ class HfImplementation:
     has_post_norms: bool = False
     has_fp32_router: bool = False
     runs_all_experts: bool = False
+    stacks_experts: bool = False
     upcasts_logits: bool = True
     tp_plan: TpPlan | None = TpPlan()
 

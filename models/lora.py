@@ -54,6 +54,7 @@ from rehearsal.models.memory_passes import build_passes
 from rehearsal.models.model import Layer, Model
 from rehearsal.models.moe import ExpertLinear, build_expert_adapter
 from rehearsal.models.operators import Elementwise, Embedding, Linear, Operator, Split
+from rehearsal.models.transformer_shape import HF_KERNELS
 
 LoraTargetGroup = Literal["all", "all-linear", "attention", "mlp", "qkv"]
 """Groups of LoRA targets."""
@@ -112,6 +113,7 @@ class LoraOptions:
     has_dropout: bool = False
     has_fused_layers: bool = False
     modules_to_save: tuple[SavedModule, ...] = ()
+    has_stacked_experts: bool = False
 
 
 @dataclass(frozen=True, slots=True)
@@ -266,9 +268,9 @@ class _LoraInjector:
         num_targeted = sum(self._record_and_match_module(name, *groups) for name in names)
         if num_targeted := max(num_targeted, self._record_and_match_module(_EXPERTS)):
             shape = self.model.shape
-            is_peft = shape is not None and shape.kernels == "huggingface" and not shape.has_liger
-            # Only transformers 4 has a module for each expert, such as `gate_proj`.
-            is_merged = is_peft and self.targets.isdisjoint(names)
+            is_peft = shape is not None and shape.kernels in HF_KERNELS and not shape.has_liger
+            # PEFT translates the names of transformers 4, such as `gate_proj`, to the stacks.
+            is_merged = is_peft and self.options.has_stacked_experts
             yield from build_expert_adapter(experts, num_targeted * self.rank, is_merged=is_merged)
 
     def _linear_adapters(self, linear: Linear, layer: Layer) -> Iterator[Operator]:

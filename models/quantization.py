@@ -4,32 +4,33 @@ GEMMs still run in the compute precision. Before each one, in the forward and in
 a kernel reads the stored weight and writes it out in that precision. LLM.int8() does so only in
 backward; its forward pass quantizes the input rows and rescales the int32 result instead.
 
-Embeddings, the LM head, routers, norms and biases are not quantized.
+Embeddings, the LM head, routers, norms and biases are not quantized. A stack of experts is
+dequantized as a whole, and their GEMM saves the result for backward.
 
 Limits: int8 GEMMs run at the 16-bit rate, and dequantization is never fused into the GEMM as in
-Marlin. Routed experts are quantized, which bitsandbytes does only where each expert is an
-`nn.Linear`.
+Marlin.
 
 Source: bitsandbytes, `functional.py` (`quantize_4bit`) and `autograd/_functions.py`
-(`MatMul4Bit`, `MatMul8bitLt`); Dettmers et al., QLoRA, arXiv:2305.14314, section 3.
+(`MatMul4Bit`, `MatMul8bitLt`), `nn/parametrize.py`; Dettmers et al., arXiv:2305.14314, section 3.
 Group and block sizes of int4, fp8 and mxfp4 are their usual ones, from memory.
 """
 
 from __future__ import annotations
 
 from dataclasses import dataclass, replace
-from typing import Literal
+from typing import Literal, NamedTuple
 
 from rehearsal.models.kernel_work import KernelWork, ShardSpec, memory_kernel
 from rehearsal.models.model import Layer, Model
-from rehearsal.models.moe import ExpertLinear
+from rehearsal.models.moe import ExpertLinear, MergedAdapterMatrix
 from rehearsal.models.operators import Linear, Operator, ParameterFree, Split, num_shards
 
 WeightFormat = Literal["none", "nf4", "fp4", "int8", "int4", "fp8", "mxfp4"]
 
 BLOCKWISE_4_BIT = ("nf4", "fp4")
 """The formats whose scales can be quantized again."""
-PEFT_FORMATS = (*BLOCKWISE_4_BIT, "int8", "int4")
+BITSANDBYTES_FORMATS = (*BLOCKWISE_4_BIT, "int8")
+PEFT_FORMATS = (*BITSANDBYTES_FORMATS, "int4")
 """The formats for which PEFT has LoRA layers of their own, such as `tuners/lora/bnb.py`."""
 
 _BYTES_PER_WEIGHT = {
@@ -50,6 +51,7 @@ class Dequantize(ParameterFree):
     linear: Linear | ExpertLinear
     format: WeightFormat
     is_double_quantized: bool = False
+    is_saved: bool = False
 
     split = Split.INNER
     is_core_attention = False
@@ -103,45 +105,62 @@ class Dequantize(ParameterFree):
 
     def backward_input(self, shard: ShardSpec) -> tuple[KernelWork, ...]:
         """Return the dequantization for the input-gradient GEMM."""
-        return (self._dequantize_kernel("I", shard),)
+        return () if self.is_saved else (self._dequantize_kernel("I", shard),)
 
     def saved_bytes(self, shard: ShardSpec) -> float:
-        """Return 0, because the backward pass dequantizes the weight again."""
-        del shard
-        return 0.0
+        """Return 0 if the backward pass dequantizes the weight again."""
+        return self.is_saved * self.buffer_bytes(shard)
 
 
-def quantize_frozen_weights(
-    model: Model, weight_format: WeightFormat, *, is_double_quantized: bool = False
-) -> Model:
+class QuantizationOptions(NamedTuple):
+    """The format of frozen weights, whether bitsandbytes' covers the experts, and their layout."""
+
+    format: WeightFormat
+    is_double_quantized: bool
+    covers_experts: bool
+    has_stacked_experts: bool
+
+
+def find_dequantization(model: Model, kind: type = object) -> Dequantize | None:
+    """Return an operator that dequantizes frozen weights, which describes their format."""
+    operators = (op for layer in model.layer_counts for op in layer.operators)
+    matches = (op for op in operators if isinstance(op, Dequantize) and isinstance(op.linear, kind))
+    return next(matches, None)
+
+
+def quantize_frozen_weights(model: Model, options: QuantizationOptions) -> Model:
     """Return the LoRA model with its frozen linear layers quantized.
 
     Raises:
         ValueError: The format applies to no layer. The message starts with the plan key.
     """
-    quantized = model.map_layers(
-        lambda layer: _quantize_layer(layer, weight_format, is_double_quantized=is_double_quantized)
-    )
-    layer_pairs = zip(model.layers, quantized.layers, strict=True)
-    if all(old.operators == new.operators for old, new in layer_pairs):
+    quantized = model.map_layers(lambda layer: _quantize_layer(layer, options))
+    if find_dequantization(quantized) is None:
         raise ValueError(
-            f"quantization: {weight_format} applies only to routed experts, and {model.name}"
+            f"quantization: {options.format} applies only to routed experts, and {model.name}"
             " has none"
         )
+    if model.shape and model.shape.experts and not find_dequantization(quantized, ExpertLinear):
+        note = "the routed experts stay in 16 bits; see model.quantize_experts"
+        return replace(quantized, notes=(*model.notes, note))
     return quantized
 
 
-def _quantize_layer(
-    layer: Layer, weight_format: WeightFormat, *, is_double_quantized: bool
-) -> Layer:
+def _quantize_layer(layer: Layer, options: QuantizationOptions) -> Layer:
     if not layer.is_block:
         return layer
+    weight_format, is_double_quantized, covers_experts, is_stacked = options
     quantized_types = ExpertLinear if weight_format == "mxfp4" else Linear | ExpertLinear
+    # The other formats come from a checkpoint, which includes the experts.
+    if weight_format in BITSANDBYTES_FORMATS and not covers_experts:
+        quantized_types = Linear
+    # With an adapter, the GEMM saves the merged weights instead.
+    is_merged = any(isinstance(op, MergedAdapterMatrix) for op in layer.operators)
+    saves_experts = weight_format in BITSANDBYTES_FORMATS and is_stacked and not is_merged
     operators: list[Operator] = []
     for op in layer.operators:
         if isinstance(op, quantized_types) and op.is_frozen and op.name != "router":
-            operators.append(
-                Dequantize(f"{op.name} dequantize", op, weight_format, is_double_quantized)
-            )
+            name, is_saved = f"{op.name} dequantize", saves_experts and isinstance(op, ExpertLinear)
+            operators.append(Dequantize(name, op, weight_format, is_double_quantized, is_saved))
         operators.append(op)
     return replace(layer, operators=tuple(operators))

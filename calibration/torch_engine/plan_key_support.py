@@ -230,6 +230,7 @@ KEY_HANDLING: Mapping[str, KeyHandling] = {
     "model.fake_quantization": RejectedKey("quantization-aware training"),
     "model.quantization": ExecutedKey(("none",)),
     "model.double_quantization": RejectedKey("weight quantization"),
+    "model.quantize_experts": RejectedKey("weight quantization"),
     "model.kernels": OverriddenKey(_override_kernels, "the model runs on PyTorch's eager kernels"),
     "model.fused_loss": OverriddenKey(_override_if_set(value=False), "the loss is not fused"),
     "model.loss_chunks": OverriddenKey(

@@ -24,6 +24,7 @@ _LAYER_NORM = HfImplementation(norm="native")
 _FUSED_QKV = replace(_LAYER_NORM, fuses_qkv=True)
 _GLM = HfImplementation(fuses_gate_up=True, concatenates_rope=True)
 _GLM_MOE = replace(DEEPSEEK, concatenates_rope=True)
+_STACKED = replace(_FP32_GAIN, stacks_experts=True)
 _GEMMA2 = replace(_FP32_GAIN, has_sdpa=False, caps_scores=True, caps_logits=True)
 _GRANITE_SWA = HfImplementation(softmax="fp32-logsumexp", has_sdpa=False)
 _QWEN3_NEXT = replace(_FP32_GAIN, concatenates_rope=True)
@@ -56,12 +57,12 @@ _IMPLEMENTATION_BY_TYPE: Mapping[str, HfImplementation] = {
     "gpt_bigcode": _FUSED_QKV,
     "gpt_neo": replace(_LAYER_NORM, activation="gelu_new", softmax="fp32-scores", has_sdpa=False),
     "gpt_neox": replace(_FUSED_QKV, concatenates_rope=True),
-    "gpt_oss": replace(_FP32_GAIN, activation="gpt-oss", softmax="native", has_sdpa=False),
+    "gpt_oss": replace(_STACKED, activation="gpt-oss", softmax="native", has_sdpa=False),
     "gptj": replace(_LAYER_NORM, activation="gelu_new"),
     "jais2": replace(_LAYER_NORM, activation="relu2"),
     "laguna": HfImplementation(concatenates_rope=True),
     "lara_mini": replace(_FP32_GAIN, has_fp32_router=True),
-    "llama4": HfImplementation(runs_all_experts=True),
+    "llama4": HfImplementation(runs_all_experts=True, stacks_experts=True),
     "mimo_v2_flash": replace(DEEPSEEK, softmax="native", has_sdpa=False),
     "minimax_m2": HfImplementation(concatenates_rope=True),
     "minimax_m3": replace(_QWEN3_NEXT, activation="gpt-oss", fuses_gate_up=True),

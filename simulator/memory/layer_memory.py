@@ -249,7 +249,7 @@ def activation_grad_bytes(operator: Operator, shard: ShardSpec, cp_method: str) 
         return _linear_grad_bytes(operator, shard)
     if isinstance(operator, Dequantize):
         linear_bytes = activation_grad_bytes(operator.linear, shard, cp_method)
-        return operator.buffer_bytes(shard) + linear_bytes
+        return operator.buffer_bytes(shard) - operator.saved_bytes(shard) + linear_bytes
     if isinstance(operator, ExpertLinear):
         return operator.wgrad_operand_bytes(shard)
     if isinstance(operator, FlashAttention):

@@ -18,7 +18,12 @@ from rehearsal.models.model import Layer, Model, ModelPart
 from rehearsal.models.moe import ExpertLinear
 from rehearsal.models.multi_token_prediction import add_mtp_layers
 from rehearsal.models.operators import BatchedMatmul, Embedding, Linear, Operator, Split
-from rehearsal.models.quantization import BLOCKWISE_4_BIT, PEFT_FORMATS, quantize_frozen_weights
+from rehearsal.models.quantization import (
+    BLOCKWISE_4_BIT,
+    PEFT_FORMATS,
+    QuantizationOptions,
+    quantize_frozen_weights,
+)
 from rehearsal.models.state_space_scan import ChunkedScan
 from rehearsal.models.vision_encoder import add_vision_encoder, skip_frozen_backward
 from rehearsal.models.vision_shape import VisionInput
@@ -39,6 +44,7 @@ FINETUNING_KEYS = (
     *_ADAPTER_KEYS,
     "quantization",
     "double_quantization",
+    "quantize_experts",
     "fake_quantization",
 )
 """The keys that a frozen copy of the base model does not have."""
@@ -55,21 +61,26 @@ _DIMENSION_KEYS = tuple(
 )
 
 
-def build_model(section: ModelSection, traced_precision: Precision = "bf16") -> Model:
+def build_model(
+    section: ModelSection, traced_precision: Precision = "bf16", *, is_stacked: bool = False
+) -> Model:
     """Build the model of a `[model]` section; equal sections share one object.
 
-    `traced_precision` selects one of the traces of a capture.
+    `traced_precision` selects one of the traces of a capture. `is_stacked` says that one tensor
+    holds all experts, which changes their adapters and their quantization.
 
     Raises:
         ValueError: If the name is unknown, the file describes no model, or the dimensions are
             invalid for the model.
     """
     # The source is part of the cache key, because a file may change between calls.
-    return _build_model_cached(section, resolve_model_source(section), traced_precision)
+    return _build_model_cached(section, resolve_model_source(section), traced_precision, is_stacked)
 
 
 @lru_cache(maxsize=256)
-def _build_model_cached(section: ModelSection, source: ModelSource, precision: Precision) -> Model:
+def _build_model_cached(
+    section: ModelSection, source: ModelSource, precision: Precision, is_stacked: bool
+) -> Model:
     """Build the model with its MTP layers, vision encoder, LoRA adapters and quantized weights."""
     if source.is_capture:
         return build_captured_model(section, source, precision)
@@ -80,13 +91,14 @@ def _build_model_cached(section: ModelSection, source: ModelSource, precision: P
         if model.shape and model.shape.is_classifier:
             raise ValueError("mtp_layers: a classifier predicts no tokens; remove the key")
         model = add_mtp_layers(model, section.mtp_layers)
-    model = _add_adapters(model, section)
+    is_stacked |= bool(model.shape and model.shape.modeling and model.shape.modeling.stacks_experts)
+    model = _add_adapters(model, section, is_stacked)
     if section.fake_quantization:
         model = add_fake_quantization(model, section.fake_quantization)
     if model.vision:
         model = skip_frozen_backward(model)
     try:
-        return _apply_quantization(model, section, source)
+        return _apply_quantization(model, section, source, is_stacked)
     except ConfigError as error:
         plan_key = "file" if section.file else "name"
         raise ValueError(f"{plan_key}: {source.name}: {error}") from None
@@ -134,7 +146,7 @@ def _add_vision(model: Model, section: ModelSection, num_images: int) -> Model:
     return model
 
 
-def _add_adapters(model: Model, section: ModelSection) -> Model:
+def _add_adapters(model: Model, section: ModelSection, is_stacked: bool) -> Model:
     """Apply LoRA, if the section sets a rank."""
     if section.adapter_rank is None:
         for key, feature in _ADAPTER_KEYS.items():
@@ -154,11 +166,14 @@ def _add_adapters(model: Model, section: ModelSection) -> Model:
         has_dropout=bool(section.lora_dropout),
         has_fused_layers=section.has_fused_lora,
         modules_to_save=section.modules_to_save or (),
+        has_stacked_experts=is_stacked,
     )
     return apply_lora(model, section.adapter_rank, section.adapter_matrices or "all", options)
 
 
-def _apply_quantization(model: Model, section: ModelSection, source: ModelSource) -> Model:
+def _apply_quantization(
+    model: Model, section: ModelSection, source: ModelSource, is_stacked: bool
+) -> Model:
     """Apply the plan's weight quantization, or else that of the checkpoint."""
     weight_format, double_quantization = section.quantization, section.double_quantization
     has_adapters, note = section.adapter_rank is not None, ""
@@ -196,9 +211,11 @@ def _apply_quantization(model: Model, section: ModelSection, source: ModelSource
             f"fake_quantization: the weights are already stored in {weight_format}; remove it, or"
             ' set quantization = "none"'
         )
-    return quantize_frozen_weights(
-        model, weight_format, is_double_quantized=bool(double_quantization)
-    )
+    has_experts = section.quantize_experts
+    if has_experts is None:  # bitsandbytes replaces only `nn.Linear`; Unsloth converts the stacks
+        has_experts = not is_stacked or section.kernels == "unsloth"
+    options = QuantizationOptions(weight_format, bool(double_quantization), has_experts, is_stacked)
+    return quantize_frozen_weights(model, options)
 
 
 def has_attention(model: Model) -> bool:

@@ -58,11 +58,13 @@ def build_customized_model(
 
     Plans that train the same model get the same object, because lowering is cached by its identity.
     """
-    model = build_model(section)
+    is_stacked = section.adapter_rank is not None and stacks_experts(section, training)
+    model = build_model(section, is_stacked=is_stacked)
     if model.is_captured:
         model = build_model(section, _select_trace_precision(training))
     elif training.autocast and model.shape and not model.shape.upcasts_logits:
-        model = build_model(section.with_derived(loss_precision=section.loss_precision or "fp32"))
+        upcast = section.with_derived(loss_precision=section.loss_precision or "fp32")
+        model = build_model(upcast, is_stacked=is_stacked)
     model = with_tp_plan(model, section, training, parallelism)
     fusions = _default_fusions(model, section, training, device)
     rules = parallelism.layers
@@ -82,6 +84,15 @@ def build_customized_model(
     )
     key = _ModelCacheKey(model, fusions, layer_settings, head, parallelism, has_input_grads)
     return _customize_model(key)
+
+
+def stacks_experts(section: ModelSection, training: TrainingSection) -> bool:
+    """Return whether one tensor holds the weights of all experts, as in transformers 5."""
+    if training.stacked_experts is not None:
+        return training.stacked_experts
+    # These kernels stand for Megatron-DeepSpeed, which has its own models.
+    by_library = training.traits.stacks_experts and section.kernels != "fused-norm"
+    return by_library or (training.tool is not None and TOOLS[training.tool].stacks_experts)
 
 
 def _enables_input_grads(training: TrainingSection) -> bool:

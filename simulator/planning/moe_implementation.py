@@ -13,6 +13,7 @@ from __future__ import annotations
 from rehearsal.models.kernel_work import MoePermutation
 from rehearsal.models.model import Model, find_experts
 from rehearsal.models.transformer_shape import HF_KERNELS, HF_MODULE_KERNELS
+from rehearsal.simulator.planning.model_customization import stacks_experts
 from rehearsal.simulator.planning.plan import Plan
 from rehearsal.topologies.hardware import Cluster, Device
 from rehearsal.topologies.kernel_rates.references import with_architecture
@@ -114,10 +115,7 @@ def resolve_grouped_gemm(plan: Plan) -> GroupedGemm:
 
 def has_expert_modules(plan: Plan) -> bool:
     """Return whether a loop calls the modules of each expert, instead of indexing a stack."""
-    is_stacked = plan.training.stacked_experts
-    if is_stacked is None:  # these kernels stand for Megatron-DeepSpeed, which has its own models
-        is_stacked = plan.training.traits.stacks_experts and plan.model.kernels != "fused-norm"
-    return not is_stacked and resolve_grouped_gemm(plan) == "loop"
+    return not stacks_experts(plan.model, plan.training) and resolve_grouped_gemm(plan) == "loop"
 
 
 def _select_router(plan: Plan) -> MoeRouter:

@@ -9,6 +9,7 @@ from __future__ import annotations
 from collections.abc import Iterable, Iterator, Mapping
 from typing import Any
 
+from rehearsal.models.quantization import BITSANDBYTES_FORMATS
 from rehearsal.models.transformer_shape import HF_KERNELS
 from rehearsal.simulator.planning.libraries.registry import TOOLS, resolve_library
 from rehearsal.simulator.planning.low_precision import supports_precision
@@ -25,6 +26,7 @@ Ladder = list[Change]
 TRAINING_KEYS = frozenset(
     {
         *("model.adapter_rank", "model.quantization", "model.sequence_length"),
+        "model.quantize_experts",
         *("training.optimizer", "training.precision", "rollout.max_response_length"),
     }
 )
@@ -232,7 +234,12 @@ class MemorySavers:
         if tool and tool.finetuning.has_double_quantization:
             quantized["model.double_quantization"] = True
         if model.quantization in {None, "none", "int8"} and self._has_options(quantized):
-            yield lora | quantized
+            lora = lora | quantized
+            yield lora
+        experts = {"model.quantize_experts": True}
+        is_quantized = model.quantization in BITSANDBYTES_FORMATS or "model.quantization" in lora
+        if is_quantized and has_experts(self._resolved.built_model) and self._has_options(experts):
+            yield lora | experts
 
     def _list_shorter_samples(self) -> Ladder:
         shape = self._resolved.built_model.shape

@@ -98,7 +98,7 @@ _REQUIREMENTS = (
         {"training": "grouped_gemm stacked_experts permute_fusion router_fusion moe_dispatcher"},
     ),
     _Requirement(
-        lambda plan: plan.training.grouped_gemm in {None, "loop"},
+        lambda plan: plan.training.grouped_gemm in {None, "loop"} or bool(plan.model.adapter_rank),
         'grouped_gemm is not "loop"',
         {"training": "stacked_experts"},
     ),

@@ -74,6 +74,17 @@ def test_earlier_calibration_of_time_is_kept(validate):
     assert after.memory.allocated > 1.19 * before.memory.allocated
 
 
+@pytest.mark.parametrize(
+    ("factor", "remark"), [(1.04, None), (1.25, "20.0 % too low"), (0.5, "100.0 % too high")]
+)
+def test_peak_that_is_over_5_percent_off_gets_a_remark(validate, factor, remark):
+    run = validate(factor)
+
+    notes = [note for note in run.to_json()["notes"] if "predicted peak" in note]
+    assert [remark in note for note in notes] == [True] * bool(remark)
+    assert ("note: the predicted peak is" in run.text()) == bool(remark)
+
+
 def test_result_of_another_job_or_a_damaged_one_is_refused(validate):
     validate(1.2)
     with pytest.raises(PlanError, match=r"batch\.micro: the run has 2, but the plan has 1"):

@@ -199,7 +199,6 @@ def test_option_sets_its_plan_keys(name, tmp_path):
         (f"{LORA}fsdp_config: {{limit_all_gathers: false}}", "limit_all_gathers"),
         (f"{LORA}fsdp_config: {{new_option: 3}}", "fsdp_new_option"),
         (f"{LORA}attn_implementation: sage", "sage"),
-        (f"{MOE_LORA}load_in_4bit: true", "leaves them in 16 bits"),
         (f"{AXOLOTL}optimizer: paged_adamw_32bit", "paging is not modelled"),
         (f"# accelerate launch --config_file fsdp2.yaml\n{FACTORY}", "fsdp2.yaml: DDP is assumed"),
         (f"{FACTORY}finetuning_type: oft", "modelled as LoRA"),

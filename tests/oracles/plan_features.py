@@ -149,4 +149,5 @@ FEATURES = [
     Feature(run.import_notes, 0.04, TRAINING_AND_CPU),
     Feature(model.loss_precision, 0.06),
     Feature(exchange.algorithm_scope, 0.2),
+    Feature(model.quantized_experts, 0.5),
 ]

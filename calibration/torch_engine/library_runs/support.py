@@ -49,7 +49,6 @@ _SUPPORTED_VALUES: Mapping[str, tuple[tuple[object, ...], str]] = {
     "training.offload_parameters": ((False, None), "host and device memory are the same here"),
     "training.offload_activations": ((False, None), "host and device memory are the same here"),
     "model.quantization": ((None, "none"), _NEEDS_GPU),
-    "model.fused_lora": ((None, False), _NEEDS_GPU),
     "batch.mean_length": ((None,), "a step of random lengths need not reach the peak"),
 }
 """The values of each key that run on fake CPU tensors, and why others do not."""

@@ -38,8 +38,9 @@ from rehearsal.calibration.torch_engine.plan_key_support import (
 )
 from rehearsal.simulator.errors import PlanError, RehearsalError
 from rehearsal.simulator.interop.exporting import export_plan
+from rehearsal.simulator.interop.exporting.export_job import get_plan_value
+from rehearsal.simulator.interop.exporting.mock_support import can_check_on_mock, match_script
 from rehearsal.simulator.interop.exporting.one_rank import OneRankJob, build_full_depth_job
-from rehearsal.simulator.output.reporting.narrowing_advice import can_check_on_mock
 from rehearsal.simulator.output.reporting.text_layout import wrap_line
 from rehearsal.simulator.planning.plan import Plan
 from rehearsal.simulator.planning.plan_source import PlanSource, to_plan
@@ -51,6 +52,7 @@ from rehearsal.simulator.prediction.step.job import build_job
 from rehearsal.simulator.process.progress import Progress
 from rehearsal.topologies.units import Bytes, format_memory, format_quantity
 
+_PEAK_TOLERANCE = 0.05
 _NO_ALLOCATOR_NOTE = "fake tensors have no allocator and cannot be OOM"
 _SCAN_FALLBACK_NOTE = (
     "the peaks are not comparable. The prediction assumes the fused GPU kernels of Mamba and linear"
@@ -222,7 +224,14 @@ def validate_plans(plans: Sequence[tuple[str, Plan]]) -> DryRunValidation[Librar
 
 
 def _export(plan: Plan) -> _ExportedJob:
-    resolved = resolve_plan(plan)
+    matched, values = match_script(resolved := resolve_plan(plan))
+    reason = "the script's kernel has about the same predicted memory"
+    changes = [KeyChange(key, get_plan_value(resolved, key), values[key], reason) for key in values]
+    job = _select_job(plan, matched)
+    return job._replace(changes=(*changes, *job.changes))
+
+
+def _select_job(plan: Plan, resolved: ResolvedPlan) -> _ExportedJob:
     if not can_check_on_mock(resolved):
         return _export_for_fake_tensors(plan, resolved)
     if missing := find_missing_prerequisite():
@@ -285,6 +294,11 @@ def _run(name: str, exported: _ExportedJob) -> LibraryRun:
         peak = MemoryComparison(memory.allocated, check.findings.allocated_bytes)
         mock = compare_memory(plan, memory, prediction.fits, check)
         notes += tuple(iter_notes(plan, mock, check))
+    if _has_scan(plan):
+        notes += (_SCAN_FALLBACK_NOTE,)
+    elif abs(peak.error) > _PEAK_TOLERANCE:
+        size = f"{100 * abs(peak.error):.1f} % too {'high' if peak.error > 0 else 'low'}"
+        notes += (f"the predicted peak is {size} for these releases; rely on the measured one.",)
     return LibraryRun(
         name=name,
         versions=versions,
@@ -293,7 +307,7 @@ def _run(name: str, exported: _ExportedJob) -> LibraryRun:
         small_limit=small_message_limit(plan),
         peak_memory=peak,
         changes=exported.changes,
-        notes=notes + (_SCAN_FALLBACK_NOTE,) * _has_scan(plan),
+        notes=notes,
         mock=mock,
     )
 

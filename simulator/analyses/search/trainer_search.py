@@ -25,7 +25,6 @@ from rehearsal.simulator.analyses.search.request import SearchRequest
 from rehearsal.simulator.analyses.search.space import SearchSpace
 from rehearsal.simulator.engines.rollout_schemes import TrainerTimes
 from rehearsal.simulator.errors import RehearsalError
-from rehearsal.simulator.planning.model_builder import build_model
 from rehearsal.simulator.planning.non_blocking_network import with_ideal_switch
 from rehearsal.simulator.planning.rollout_layout import round_up_tokens, trainer_cluster
 from rehearsal.simulator.planning.tables.cluster import ClusterSection
@@ -63,7 +62,8 @@ class TrainerSpace(SearchSpace):
             sizes = resolved.parallelism.with_derived(**_TYPICAL_SIZES)
             length = round_up_tokens(max(self._rollout.max_sample_length, budget), sizes)
             self._model_section = resolved.model.with_derived(sequence_length=length)
-            resolved = replace(resolved, built_model=build_model(self._model_section))
+            source = resolved.source.model_copy(update={"model": self._model_section})
+            resolved = replace(resolved, built_model=source.build_model())
         self._attended_length = mean_attended_length(sample_lengths)
         self._is_packed = get_padding(resolved) == "packed"
         # The fraction of a packed sequence that a sample of mean length takes.

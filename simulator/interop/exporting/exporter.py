@@ -9,6 +9,7 @@ from dataclasses import replace
 from functools import partial
 from typing import Any, NamedTuple
 
+from rehearsal.models.quantization import find_dequantization
 from rehearsal.simulator.errors import PlanError, PlanIssue
 from rehearsal.simulator.interop.exporting import (
     accelerate,
@@ -37,7 +38,6 @@ from rehearsal.simulator.interop.exporting.objective import (
     check_objective,
     refuse_rollout,
 )
-from rehearsal.simulator.interop.exporting.trainer_arguments import find_dequantization
 from rehearsal.simulator.lowering.data_parallel.sharding.fsdp_units import describe_release_padding
 from rehearsal.simulator.planning.auto_algorithm import resolve_algorithm
 from rehearsal.simulator.planning.libraries.application import (
@@ -292,7 +292,7 @@ def _model_notes(job: ExportJob) -> Iterator[str]:
         yield f"LoRA modules to save: {', '.join(modules)}."
     if model.fake_quantization:
         yield "Prepare the model for QAT in your code, with torchao's QATConfig."
-    if dequantize_op := find_dequantization(job):
+    if dequantize_op := find_dequantization(job.model):
         suffix = " with double quantization" if dequantize_op.is_double_quantized else ""
         yield f"Load the base weights in {dequantize_op.format}{suffix} in your code."
     if model.kernels == "liger":
@@ -416,6 +416,8 @@ def _unsupported_keys(plan: ResolvedPlan, target: str) -> list[str]:
         handled_keys.add("model.fused_loss")
     if plan.model.fused_loss and target in TRL_FORMATS:  # which chooses its own chunks
         handled_keys.add("model.loss_chunks")
+    if target == "transformers" and plan.has_dtensor_parameters:  # it loads the model in 16 bits
+        handled_keys.add("training.master_weights")
     if plan.model.loss_precision:  # no format has an option for it
         default_head = plan.source.replace({"model.loss_precision": None}).build_model().layers[-1]
         if default_head.operators == plan.built_model.layers[-1].operators:

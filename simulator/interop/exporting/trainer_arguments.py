@@ -12,12 +12,13 @@ from rehearsal.models.linear_module_names import FEED_FORWARD_KINDS, get_module_
 from rehearsal.models.lora import ALL_LINEAR_GROUPS
 from rehearsal.models.moe import ExpertLinear
 from rehearsal.models.operators import Linear
-from rehearsal.models.quantization import BLOCKWISE_4_BIT, Dequantize
+from rehearsal.models.quantization import BLOCKWISE_4_BIT, find_dequantization
 from rehearsal.models.transformer import build_transformer
 from rehearsal.simulator.interop.exporting.export_job import ExportJob
 from rehearsal.simulator.interop.exporting.launch_script import format_option, format_trainer_option
 from rehearsal.simulator.interop.exporting.objective import objective_arguments
 from rehearsal.simulator.interop.exporting.transformers_config import get_class_suffix
+from rehearsal.simulator.planning.model_customization import stacks_experts
 from rehearsal.simulator.planning.moe_implementation import has_experts
 
 SCRIPT_NOTE = (
@@ -54,12 +55,6 @@ def attention_implementation(job: ExportJob) -> str | None:
     return ATTENTION_IMPLEMENTATIONS.get(kernel or "sdpa")
 
 
-def find_dequantization(job: ExportJob) -> Dequantize | None:
-    """Return an operator that dequantizes frozen weights, which describes their format."""
-    operators = (op for layer in job.model.layer_counts for op in layer.operators)
-    return next((op for op in operators if isinstance(op, Dequantize)), None)
-
-
 def lora_targets(job: ExportJob) -> list[str]:
     """Return PEFT's `target_modules` for the plan's `adapter_matrices`."""
     targets = job.plan.model.adapter_matrices or "all"
@@ -79,10 +74,22 @@ def lora_targets(job: ExportJob) -> list[str]:
     return list(names)
 
 
+def lora_parameters(job: ExportJob) -> list[str]:
+    """Return PEFT's `target_parameters`, and refuse the dropout that it lacks for them."""
+    model = job.plan.model
+    if not any(layer.expert_parameters for layer in job.model.layer_counts):
+        return []
+    is_stacked = job.target == "transformers" or stacks_experts(model, job.plan.training)
+    if model.lora_dropout and is_stacked:
+        hint = 'PEFT has no dropout on stacked experts: use 0, or lora_targets = "attention"'
+        job.reject("model.lora_dropout", hint)
+    return ["experts.gate_up_proj", "experts.down_proj"] * (
+        "experts" in (model.adapter_matrices or ())
+    )
+
+
 def _lora_groups(operator: Linear | ExpertLinear) -> set[str]:
-    if isinstance(operator, ExpertLinear):
-        return {"experts", "mlp"}
-    if linear_kind(operator) in FEED_FORWARD_KINDS:
+    if isinstance(operator, ExpertLinear) or linear_kind(operator) in FEED_FORWARD_KINDS:
         return {"mlp"}
     return {"attention", "qkv"} if operator.name == "qkv" else {"attention"}
 
@@ -144,7 +151,10 @@ def model_arguments(job: ExportJob) -> Iterator[str]:
     if model.adapter_rank:
         yield format_trainer_option("lora", "true")
         yield format_trainer_option("model.adapter_rank", model.adapter_rank)
-        yield format_trainer_option("model.adapter_matrices", *lora_targets(job))
+        if targets := lora_targets(job):
+            yield format_trainer_option("model.adapter_matrices", *targets)
+        if parameters := lora_parameters(job):
+            yield format_option("lora_target_parameters", *parameters)
         yield format_option("lora_dropout", model.lora_dropout or 0)  # TRL's default is 0.05
         if model.modules_to_save:
             yield format_option("lora_modules_to_save", *model.modules_to_save)
@@ -154,7 +164,9 @@ def model_arguments(job: ExportJob) -> Iterator[str]:
 
 
 def _quantization_arguments(job: ExportJob) -> Iterator[str]:
-    dequantize = find_dequantization(job)
+    dequantize = find_dequantization(job.model)
+    if job.plan.model.quantize_experts:
+        job.add_note("Quantize the experts in your code: bitsandbytes skips their stacks.")
     if dequantize and dequantize.format == "int8":
         yield format_trainer_option("model.quantization=int8", "true")
     elif dequantize and dequantize.format in BLOCKWISE_4_BIT:

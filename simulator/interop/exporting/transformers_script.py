@@ -8,7 +8,8 @@ from __future__ import annotations
 from collections.abc import Iterator
 from typing import Any
 
-from rehearsal.models.quantization import BLOCKWISE_4_BIT
+from rehearsal.models.moe import ExpertLinear
+from rehearsal.models.quantization import BITSANDBYTES_FORMATS, BLOCKWISE_4_BIT, find_dequantization
 from rehearsal.simulator.interop.exporting import accelerate, deepspeed, trainer_arguments
 from rehearsal.simulator.interop.exporting.export_job import ExportJob
 from rehearsal.simulator.interop.exporting.launch_script import (
@@ -158,6 +159,8 @@ def _lora_settings(job: ExportJob) -> _Settings:
         yield "task_type", trainer_arguments.PEFT_TASK_TYPES[job.model.shape.task]
     targets = trainer_arguments.lora_targets(job)
     yield "target_modules", "all-linear" if targets == ["all-linear"] else targets
+    if parameters := trainer_arguments.lora_parameters(job):
+        yield "target_parameters", parameters
     if model.lora_dropout:
         yield "lora_dropout", model.lora_dropout
     if model.modules_to_save:
@@ -168,9 +171,15 @@ def _lora_settings(job: ExportJob) -> _Settings:
 
 
 def _quantization_settings(job: ExportJob) -> _Settings:
-    dequantize = trainer_arguments.find_dequantization(job)
+    dequantize = find_dequantization(job.model)
     if dequantize is None:
         return
+    if dequantize.format in BITSANDBYTES_FORMATS and find_dequantization(job.model, ExpertLinear):
+        yield "quantize_experts", True
+        # PEFT 0.22 fails on its second pass through a quantized stack with an adapter.
+        has_adapters = any(layer.expert_parameters for layer in job.model.layer_counts)
+        if has_adapters or dequantize.format == "int8" or job.plan.parallelism.zero == 3:
+            job.reject("model.quantization", "quantized experts need 4 bits, no LoRA and no ZeRO-3")
     if dequantize.format in BLOCKWISE_4_BIT:
         dtype = _DTYPES.get(job.plan.training.precision)
         yield "load_in_4bit", True

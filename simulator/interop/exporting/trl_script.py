@@ -31,13 +31,16 @@ def build_trl_settings(job: ExportJob, script: Mapping[str, Any]) -> dict[str, A
     if training.ema:
         job.reject("training.ema", "TRL's trainers keep no moving average")
     padding = script["lengths"].get("padding")
+    # Only with `bf16`, TRL keeps the adapters of a quantized model in bf16.
+    is_qlora = script["quantization"] and job.plan.model.adapter_precision in {None, "base"}
+    precision = "bf16" if is_qlora and training.precision == "bf16" else script["mixed_precision"]
     arguments = {
         "per_device_train_batch_size": script["micro_batch_size"],
         "gradient_accumulation_steps": script["gradient_accumulation_steps"],
         "max_length": script["sequence_length"],
         "pad_to_multiple_of": script["sequence_length"] if padding == "max-length" else None,
         "padding_free": padding == "none",
-        **{name: script["mixed_precision"] == name for name in ("bf16", "fp16")},
+        **{name: precision == name for name in ("bf16", "fp16")},
         "tf32": script["tf32"] or None,
         "gradient_checkpointing": bool(script["gradient_checkpointing"]),
         "gradient_checkpointing_kwargs": script["gradient_checkpointing"] or None,

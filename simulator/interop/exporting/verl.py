@@ -14,10 +14,11 @@ from functools import partial
 from math import gcd
 from typing import Any
 
+from rehearsal.models.quantization import find_dequantization
 from rehearsal.simulator.errors import PlanIssue
 from rehearsal.simulator.interop.exporting.export_job import ExportJob
 from rehearsal.simulator.interop.exporting.launch_script import build_ray_script
-from rehearsal.simulator.interop.exporting.trainer_arguments import DTYPES, find_dequantization
+from rehearsal.simulator.interop.exporting.trainer_arguments import DTYPES
 from rehearsal.simulator.interop.exporting.verl_trainers import (
     FSDP_KEYS,
     MEGATRON_KEYS,
@@ -139,7 +140,7 @@ def _check_job(job: ExportJob) -> None:
     is_copy = training.reference_model == "copy" and model.adapter_rank is not None
     if is_copy or other_reference_name(training):
         job.reject("training.reference_model", "use true or false")
-    if find_dequantization(job):
+    if find_dequantization(job.model):
         job.issues.append(
             PlanIssue("model.quantization", "verl cannot train on quantized weights", "use 16 bits")
         )

@@ -2,7 +2,8 @@
 
 from __future__ import annotations
 
-from rehearsal.simulator.planning.libraries.registry import LIBRARIES
+from importlib import import_module
+
 from rehearsal.simulator.planning.resolved_plan import ResolvedPlan
 from rehearsal.simulator.prediction.intervals.calibration_narrowing import get_calibration_runs
 from rehearsal.simulator.prediction.results.prediction import (
@@ -17,8 +18,11 @@ _MOCK_ADVICE = "run it in the real library, without a GPU: simulate validate PLA
 
 def suggest_memory_check(result: Prediction) -> str:
     """Return how to settle a close memory verdict; empty if there is none, or no way."""
-    is_close = get_peak_verdict(result) == "close"
-    return _MOCK_ADVICE * (is_close and can_check_on_mock(get_resolved_plan(result)))
+    if get_peak_verdict(result) != "close":
+        return ""
+    # Only the export knows what it can run. It is a higher layer, so it is loaded by name.
+    support = import_module("rehearsal.simulator.interop.exporting.mock_support")
+    return _MOCK_ADVICE if support.is_accepted_by_mock(get_resolved_plan(result)) else ""
 
 
 def suggest_measurement(plan: ResolvedPlan) -> str:
@@ -34,25 +38,6 @@ def suggest_measurement(plan: ResolvedPlan) -> str:
     has_links = any(name.startswith("links.") for name in plan.profile.stated)
     links_advice = "" if has_links else ", or at least its links with nccl-tests"
     return f"measure the job on {where}{links_advice}: simulate calibrate --help"
-
-
-def can_check_on_mock(plan: ResolvedPlan) -> bool:
-    """Return whether `validate --library` takes a plan to the mock GPU, if that is installed."""
-    library, shape = LIBRARIES.get(plan.training.library or ""), plan.built_model.shape
-    # With a `trainer_library`, the exported script has other kernels than the plan.
-    if library is None or library.trainer_library or shape is None:
-        return False
-    # torchtitan permutes the tokens of experts in a Triton kernel, whose values the mock lacks.
-    is_dense_torchtitan = "torchtitan" in library.export_formats and not shape.experts
-    return (
-        ("transformers" in library.export_formats or is_dense_torchtitan)
-        and not plan.traits.compiles_blocks
-        and plan.parallelism.pipeline == 1
-        and plan.model.kernels not in {"compiled", "unsloth"}
-        and plan.training.objective in {"supervised", "dpo"}
-        and not (plan.is_run or plan.built_model.vision)
-        and plan.built_cluster.device.is_cuda
-    )
 
 
 def can_measure_one_rank(plan: ResolvedPlan) -> bool:

@@ -189,6 +189,8 @@ class Tool:
         always_has_reference: Whether RL runs a reference model even without a KL term.
         checkpoints_frozen_layers: Whether checkpointing also covers a frozen vision encoder.
         tiles_logits: Whether its fused loss computes the logits in tiles, and again in backward.
+        stacks_experts: Whether its own models hold all experts in one tensor, unquantized.
+        has_own_loop: Whether supervised training has its own loop and loss, and not the Trainer's.
     """
 
     name: str
@@ -202,6 +204,8 @@ class Tool:
     always_has_reference: bool = False
     checkpoints_frozen_layers: bool = True
     tiles_logits: bool = False
+    stacks_experts: bool = False
+    has_own_loop: bool = False
 
     @property
     def family(self) -> str:

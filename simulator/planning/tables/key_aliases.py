@@ -36,6 +36,7 @@ ALIASES: Mapping[str, tuple[str, ...]] = {
     "model.adapter_rank": ("lora_rank",),
     "model.adapter_matrices": ("lora_targets", "target_modules"),
     "model.double_quantization": ("bnb_4bit_use_double_quant",),
+    "model.quantize_experts": ("quantize_moe_experts",),
     "model.tied_embeddings": ("tie_word_embeddings",),
     "model.image": ("image_size",),
     "batch.global": ("global_batch_size", "train_batch_size", "gbs"),

@@ -320,6 +320,11 @@ class ModelSection(Section):
         description="Whether the scales of nf4 or fp4 weights are quantized too."
         " Default: as in the checkpoint, or else false.",
     )
+    quantize_experts: bool | None = Field(
+        default=None,
+        description="Whether nf4, fp4 or int8 also covers the routed experts. Default: only with"
+        " Unsloth, or where each expert is a linear layer (see `training.stacked_experts`).",
+    )
     widths: Annotated[tuple[Dimension, ...], Field(strict=False)] | None = Field(
         default=None,
         min_length=2,

@@ -31,7 +31,7 @@ _FLAGS = frozenset(
         *("synchronization.overlap", "cluster.peer_to_peer", "rollout.cuda_graph"),
         *(
             "training.permute_fusion",
-            "training.stacked_experts",
+            *("training.stacked_experts", "model.quantize_experts"),
             "rollout.sleep",
             "model.freeze_vision_encoder",
             "model.freeze_projector",

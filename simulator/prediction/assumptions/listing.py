@@ -5,7 +5,9 @@ from __future__ import annotations
 from collections.abc import Iterator
 from itertools import chain
 
+from rehearsal.models.moe import ExpertLinear
 from rehearsal.models.objective_heads import find_tiled_logits
+from rehearsal.models.quantization import BITSANDBYTES_FORMATS, find_dequantization
 from rehearsal.simulator.cost_models.collectives.algorithm_choice import (
     AUTO_ALGORITHM,
     FASTEST_ALGORITHM,
@@ -57,7 +59,7 @@ _UNKNOWN_KEYS = frozenset(
         *("batch.mean_length", "batch.length_deviation", "rollout.length_spread"),
         *("model.image_pixels", "model.image_tiles", "run.price", "parallelism.expert_imbalance"),
         *("model.fused_loss", "model.loss_precision", "training.grouped_gemm", "cluster.profile"),
-        "training.stacked_experts",
+        *("training.stacked_experts", "model.quantize_experts"),
         *(ALGORITHM_KEY, "synchronization.outer_step", COMPRESSION_KEY),
     }
 )
@@ -243,6 +245,9 @@ def _iter_software_defaults(plan: ResolvedPlan) -> Iterator[_Default]:
 def _iter_moe_defaults(plan: ResolvedPlan) -> Iterator[_Default]:
     grouped_gemm, is_fused = resolve_grouped_gemm(plan.source), has_permute_fusion(plan.source)
     yield "training.grouped_gemm", grouped_gemm, f"{grouped_gemm} grouped GEMMs for the experts"
+    weights = find_dequantization(plan.built_model, ExpertLinear)
+    if weights and weights.format in BITSANDBYTES_FORMATS and not plan.traits.stacks_experts:
+        yield "model.quantize_experts", True, "quantized experts, unlike in transformers 5"
     if grouped_gemm == "loop" and not has_expert_modules(plan.source):
         yield "training.stacked_experts", True, "stacked experts, as in transformers 5"
     yield (

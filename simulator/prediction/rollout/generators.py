@@ -13,7 +13,7 @@ from math import ceil, inf
 from typing import Any
 
 from rehearsal.models.model import Model
-from rehearsal.models.quantization import Dequantize
+from rehearsal.models.quantization import find_dequantization
 from rehearsal.simulator.engines.continuous_batching import (
     BatchingLimits,
     ContinuousBatchingGenerator,
@@ -164,8 +164,7 @@ def size_generators(plan: ResolvedPlan) -> GeneratorMemory:
 def _select_engine_settings(plan: ResolvedPlan, tp_size: int) -> EngineSettings:
     rollout, dtype_bytes = get_rollout(plan), generator_dtype_bytes(plan)
     # The built model also has the format that a checkpoint's config.json states.
-    operators = (op for layer in plan.built_model.layer_counts for op in layer.operators)
-    trained = next((op for op in operators if isinstance(op, Dequantize)), None)
+    trained = find_dequantization(plan.built_model)
     return EngineSettings(
         tp_size=tp_size,
         ep_size=rollout.expert,

@@ -162,6 +162,10 @@ def double_quantization(rng, plan):
     return "model.adapter_rank" in plan and keys
 
 
+def quantized_experts(rng, plan):
+    return "model.quantization" in plan and {"model.quantize_experts": rng.choice([True, False])}
+
+
 def resized_convnet(rng, plan):
     return "model.name" in plan and draw_keys(rng, "model", 0.7, image=[256], thinning=[2])
 

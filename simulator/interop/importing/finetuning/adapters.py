@@ -188,16 +188,12 @@ def read_stacked_experts(
 ) -> None:
     """Account for transformers 5, whose experts are no `nn.Linear` modules."""
     key, shape = "model.adapter_matrices", builder.build_shape()
-    is_converted = settings.get_bool("quantize_moe_experts", "llama4_linearized_experts")
+    option = AXOLOTL.option_names["model.quantize_experts"]
+    is_converted = settings.get_bool(option, "llama4_linearized_experts")
     if not (shape and shape.experts):
         return
-    uses_bitsandbytes = builder.values.get("model.quantization") in {*BLOCKWISE_4_BIT, "int8"}
-    # A guessed format is that of a checkpoint which is quantized already.
-    if uses_bitsandbytes and not is_converted and not builder.is_guess("model.quantization"):
-        reason = (
-            "modelled as quantized, but with transformers 5 bitsandbytes leaves them in 16 bits"
-        )
-        builder.warn("the routed experts", reason)
+    if "model.adapter_rank" in builder.values:
+        builder.set("model.quantize_experts", is_converted or None)
     stated, targets = settings.get_text(*LORA_TARGET_OPTIONS), builder.values.get(key)
     if "shared_expert" in stated and isinstance(targets, list) and key not in builder.user_keys:
         names = [name for name in targets if name not in {"gate_proj", "up_proj", "down_proj"}]
@@ -255,6 +251,8 @@ def guess_quantization(settings: TrackedSettings, builder: PlanBuilder) -> None:
     ]
     if formats and formats[0] and "model.adapter_rank" in builder.values:
         builder.guess("model.quantization", formats[0], f"from the name {abbreviate(name)}")
+        if formats[0] in {"int8", "fp4"} and "bnb" not in name.lower() and builder.has_experts():
+            builder.guess("model.quantize_experts", True, "the checkpoint is quantized already")
     elif formats:
         reason = "its quantization is ignored; with LoRA, use --set model.quantization=…"
         builder.warn(abbreviate(name), reason)

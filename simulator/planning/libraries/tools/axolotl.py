@@ -12,17 +12,11 @@ from rehearsal.simulator.planning.libraries.families.huggingface import (
     TRAINER_OPTIONS,
     spell_8_bit_adam,
 )
-from rehearsal.simulator.planning.libraries.layout_support_check import (
-    LayoutConflict,
-    PlanSections,
-)
+from rehearsal.simulator.planning.libraries.layout_support_check import LayoutConflict, PlanSections
 from rehearsal.simulator.planning.libraries.memory_options import join_options
 from rehearsal.simulator.planning.libraries.option_names import OptionNames
-from rehearsal.simulator.planning.libraries.tool_record import (
-    Backend,
-    FinetuningDefaults,
-    Tool,
-)
+from rehearsal.simulator.planning.libraries.tool_record import Backend, FinetuningDefaults, Tool
+from rehearsal.simulator.planning.libraries.tools.hf_trainer import FSDP
 from rehearsal.simulator.planning.libraries.trainer_backends import (
     DEEPSPEED_SPELLINGS,
     TRAINER_DEEPSPEED_SUPPORT,
@@ -44,6 +38,7 @@ _OPTIONS = OptionNames(
         "model.name": "base_model",
         "model.sequence_length": "sequence_len",
         "model.adapter_matrices=all": "lora_target_linear",
+        "model.quantize_experts": "quantize_moe_experts",
         "batch.micro": "micro_batch_size",
         "batch.padding=packed": "sample_packing",
         "batch.padding=none": "batch_flattening",
@@ -161,6 +156,7 @@ _COMMON = Backend(
             _key("model.quantization=nf4", "true"),
             _key("model.quantization=int8", "false"),
         ),
+        "model.quantize_experts": _key("model.quantize_experts", "true"),
         "training.precision": YAML_PRECISION,
         "training.reference_model": {
             "precomputed": _key("training.reference_model=precomputed", "true")
@@ -169,7 +165,7 @@ _COMMON = Backend(
 )
 _DDP = Backend(memory_options=spell_8_bit_adam(_KEYS))
 _FSDP = Backend(
-    defaults={"training.master_weights": _default_master_weights},
+    defaults={**FSDP.defaults, "training.master_weights": _default_master_weights},
     job_defaults=_list_fsdp_job_defaults,
     patched_keys=frozenset({"training.master_weights"}),
     support=replace(

@@ -20,6 +20,7 @@ from rehearsal.simulator.planning.libraries.tool_record import (
     FinetuningDefaults,
     Tool,
 )
+from rehearsal.simulator.planning.libraries.tools.hf_trainer import FSDP
 from rehearsal.simulator.planning.libraries.trainer_backends import (
     ACCELERATE_SPELLINGS,
     DEEPSPEED_SPELLINGS,
@@ -87,7 +88,10 @@ _COMMON = Backend(
 )
 _DDP = Backend(memory_options=spell_8_bit_adam(TRAINER_YAML))
 _FSDP = Backend(
-    defaults=default_to_reentrant(lambda values: values["parallelism"]["fsdp_version"] == 1),
+    defaults={
+        **FSDP.defaults,
+        **default_to_reentrant(lambda values: values["parallelism"]["fsdp_version"] == 1),
+    },
     support=replace(TRAINER_FSDP_SUPPORT, features=("shard", "reshard")),
     memory_options={**ACCELERATE_SPELLINGS, "parallelism.reduce_each": spell_sync_each_batch},
 )

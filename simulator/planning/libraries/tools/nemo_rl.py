@@ -238,6 +238,7 @@ _MEGATRON = Backend(
 )
 NEMO_RL = Tool(
     name="nemo-rl",
+    has_own_loop=True,
     version="7ea279ab",
     rl=RlTraits(balances_updates=True, swaps_reference=True, slices_logits=True),
     backends={"hf-fsdp": _DTENSOR, "nemo": _MEGATRON},

@@ -179,6 +179,7 @@ def _list_backends(names: OptionNames, sft_checkpointing: str) -> dict[str, Back
 
 OPENRLHF = Tool(
     name="openrlhf",
+    has_own_loop=True,
     version="3c3be623",
     rl=RlTraits(serializes_batch=False),
     backends=_list_backends(_OPTIONS, "--model.gradient_checkpointing_enable"),

@@ -127,6 +127,7 @@ TORCHTUNE = Tool(
     version="0.6",
     backends={"fsdp": _FSDP},
     option_names=_OPTIONS,
+    stacks_experts=True,  # `modules/moe/experts.py`
     finetuning=FinetuningDefaults(
         owner="torchtune",
         is_config_driven=True,

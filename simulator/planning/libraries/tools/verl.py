@@ -298,6 +298,7 @@ def _list_backends(*missing_options: str, fsdp: Backend = _FSDP) -> dict[str, Ba
 
 VERL = Tool(
     name="verl",
+    has_own_loop=True,
     version="0.9.1",
     rl=RlTraits(serializes_batch=False, offloads_after_each_phase=True, serves_whole_context=True),
     backends=_list_backends(),

@@ -1,0 +1,81 @@
+"""Which plans `simulate validate --library` runs: those whose job the exported script is."""
+
+from __future__ import annotations
+
+from contextlib import suppress
+from typing import Any
+
+from rehearsal.simulator.errors import PlanError, PlanIssue
+from rehearsal.simulator.interop.exporting.one_rank import build_full_depth_job
+from rehearsal.simulator.interop.exporting.one_rank_plans import build_stage_plan, predict_peak
+from rehearsal.simulator.planning.libraries.registry import LIBRARIES, TOOLS
+from rehearsal.simulator.planning.model_customization import stacks_experts
+from rehearsal.simulator.planning.resolved_plan import ResolvedPlan
+from rehearsal.simulator.planning.text.toml_writer import toml_value
+from rehearsal.simulator.prediction.resolve import automatic_values, resolve_plan
+
+_MAX_PEAK_CHANGE = 0.02
+
+
+def can_check_on_mock(plan: ResolvedPlan) -> bool:
+    """Return whether the mock GPU runs plans of this kind."""
+    library, shape = LIBRARIES.get(plan.training.library or ""), plan.built_model.shape
+    # With a `trainer_library`, the exported script has other kernels than the plan.
+    if library is None or library.trainer_library or shape is None:
+        return False
+    # torchtitan permutes the tokens of experts in a Triton kernel, whose values the mock lacks.
+    is_dense_torchtitan = "torchtitan" in library.export_formats and not shape.experts
+    return (
+        ("transformers" in library.export_formats or is_dense_torchtitan)
+        and not plan.traits.compiles_blocks
+        and plan.parallelism.pipeline == 1
+        and plan.model.kernels not in {"compiled", "unsloth"}
+        and plan.training.objective in {"supervised", "dpo"}
+        and not (plan.is_run or plan.built_model.vision)
+        and plan.built_cluster.device.is_cuda
+    )
+
+
+def is_accepted_by_mock(plan: ResolvedPlan) -> bool:
+    """Return whether a plan runs on the mock GPU, if the software is installed."""
+    with suppress(PlanError):
+        if can_check_on_mock(plan):
+            return bool(build_full_depth_job(build_stage_plan(match_script(plan)[0])))
+    return False
+
+
+def match_script(plan: ResolvedPlan) -> tuple[ResolvedPlan, dict[str, Any]]:
+    """Return the plan with the kernels of the Transformers script, and the keys that changed.
+
+    Raises:
+        PlanError: The script has another loss or other experts, or kernels that move the peak.
+    """
+    training, shape = plan.training, plan.built_model.shape
+    library = LIBRARIES.get(training.library or "")
+    if not (shape and library and "transformers" in library.export_formats):
+        return plan, {}
+    if training.tool and TOOLS[training.tool].has_own_loop:
+        raise _refuse("training.tool", "hf-trainer", f"the loop and loss of {training.tool}")
+    if training.objective == "dpo" and not shape.has_fused_loss:
+        raise _refuse("model.fused_loss", True, "a DPO loss that keeps its logits, only TRL 1.20's")
+    if shape.experts and not stacks_experts(plan.model, training):
+        raise _refuse("training.stacked_experts", True, "the expert modules of transformers 4")
+    # An export would drop the patch by which a tool keeps no master weights.
+    kept = {**automatic_values(plan), "training.master_weights": training.master_weights}
+    matched, changes = resolve_plan(plan.source.replace(kept)), dict[str, Any]()
+    for key, value, is_other in (
+        ("model.fused_lora", False, plan.model.fused_lora),
+        ("model.loss_metrics", 0, plan.model.loss_metrics),
+        # PyTorch has a copy of FlashAttention's kernel, so its package is not needed.
+        ("training.attention_kernel", "sdpa", "flash" in (training.attention_kernel or "")),
+    ):
+        if is_other:
+            changes[key], matched = value, resolve_plan(matched.source.replace({key: value}))
+            if abs(predict_peak(matched) / predict_peak(plan) - 1) > _MAX_PEAK_CHANGE:
+                raise _refuse(key, value, "this kernel, on which the peak depends")
+    return matched, changes
+
+
+def _refuse(key: str, value: object, feature: str) -> PlanError:
+    hint = f"to check the nearest job that it can run, use {toml_value(value)}"
+    return PlanError([PlanIssue(key, f"--library cannot run {feature}", hint)])
