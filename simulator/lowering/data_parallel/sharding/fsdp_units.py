@@ -158,7 +158,7 @@ def _build_unit_spans(key: _SpansKey) -> Mapping[int, tuple[UnitSpan, ...]]:
     if key.has_root or plan.parallelism.gather == "model":
         return {lowered.stage.index: _spans_with_root(plan, lowered) for lowered in stages}
     if sharding.gathers_per_weight and plan.parallelism.num_stages == 1:
-        return {0: _keep_last_units(plan, _per_weight_spans(plan, stages[0]))}
+        return {0: _keep_last_units(_per_weight_spans(plan, stages[0]))}
     spans = {lowered.stage.index: _layer_spans(plan, lowered) for lowered in stages}
     return spans if plan.has_tied_embedding_copy else _merge_tied_units(spans, stages)
 
@@ -222,16 +222,15 @@ def _per_weight_spans(plan: ResolvedPlan, lowered: LoweredStage) -> tuple[UnitSp
     return (embedding._replace(unit=unit), *blocks, head)
 
 
-def _keep_last_units(plan: ResolvedPlan, spans: tuple[UnitSpan, ...]) -> tuple[UnitSpan, ...]:
+def _keep_last_units(spans: tuple[UnitSpan, ...]) -> tuple[UnitSpan, ...]:
     """Save the backward pass one all-gather of the last `MAX_LIVE_PARAMS` parameters."""
     kept_spans, num_live = list(spans), 0.0
     for index, span in reversed([*enumerate(spans)]):
         unit = span.unit
-        if num_live + unit.num_gathered_params / 2 > MAX_LIVE_PARAMS:
+        # On the mock GPU, a frozen block that crosses the limit is gathered again.
+        if num_live + max(unit.num_gathered_params / 2, unit.num_frozen) > MAX_LIVE_PARAMS:
             break
-        # The reuse distance counts a frozen block twice: to recompute it, and for its gradient.
-        is_reused = plan.parallelism.recompute == "full" and index < len(spans) - 1
-        num_live += unit.num_gathered_params + is_reused * unit.num_frozen
+        num_live += unit.num_gathered_params
         if not unit.is_root:
             is_resharded = unit.reshard_after_forward and unit.is_regathered and unit.num_frozen > 0
             unit = replace(unit, reshard_after_forward=is_resharded, is_regathered=False)
