@@ -203,6 +203,7 @@ KEY_HANDLING: Mapping[str, KeyHandling] = {
         OverriddenKey(None, "all samples have the full length"),
     ),
     "batch.attends_across_samples": OverriddenKey(False, "all samples have the full length"),
+    "batch.evaluation": OverriddenKey(None, "only training steps run"),
     "batch.max_tokens": OverriddenKey(None, "all samples have the full length"),
     "batch.padding": OverriddenKey(
         lambda plan, _: "max-length" if plan.rollout else None, "all samples have the full length"

@@ -12,6 +12,9 @@ from typing import NamedTuple
 
 from rehearsal.topologies.units import Bytes
 
+EVALUATION_PASS = "forward pass of the evaluation"
+"""How the location of a peak begins if `batch.evaluation` sets it."""
+
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class MemoryBreakdown:

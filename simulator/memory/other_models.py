@@ -124,7 +124,7 @@ def forward_only_peaks(
     plan: ResolvedPlan, stages: tuple[LoweredStage, ...]
 ) -> list[MemorySnapshot]:
     """Return each stage's transient memory at the peak of a forward pass without gradients."""
-    working = {layer: _forward_only_bytes(plan, layer) for layer in distinct_layers(stages)}
+    working = {layer: forward_only_bytes(plan, layer) for layer in distinct_layers(stages)}
     peaks = []
     for lowered in stages:
         buffers = _gathered_bytes_by_layer(plan, lowered)
@@ -136,19 +136,18 @@ def forward_only_peaks(
     return peaks
 
 
-def _forward_only_bytes(plan: ResolvedPlan, layer: Layer) -> Bytes:
+def forward_only_bytes(plan: ResolvedPlan, layer: Layer) -> Bytes:
     """Return the tensors that are live while a layer's largest operator runs."""
     shape = plan.built_model.shape
-    assert shape is not None
     shard = apply_layer_overrides(plan, layer, plan.shard_spec)
+    cp_method = plan.layer_settings(layer).context_method
+    if shape is None or layer.is_vision:
+        return no_grad_peak_bytes(layer, shard, cp_method, block_input_bytes(layer, shard))
     stream_bytes = 4.0 if shape.kernels == "huggingface-autocast" else shard.dtype_bytes
     hidden_bytes = stream_bytes * shard.samples * shape.sequence_length * shape.hidden
     hidden_bytes /= shard.sp_size
     if layer.role == "head":
         return hidden_bytes + objective_loss_bytes(layer, shard, get_loss_setup(plan))[1]
-    cp_method = plan.layer_settings(layer).context_method
-    if layer.is_vision:
-        hidden_bytes = block_input_bytes(layer, shard)
     return no_grad_peak_bytes(layer, shard, cp_method, hidden_bytes)
 
 

@@ -31,7 +31,8 @@ from rehearsal.simulator.lowering.stage_lowering import (
     get_rank_stages,
     get_stage_layers,
 )
-from rehearsal.simulator.memory.breakdown import MemoryBreakdown, PeakMemory
+from rehearsal.simulator.memory.breakdown import EVALUATION_PASS, MemoryBreakdown, PeakMemory
+from rehearsal.simulator.memory.evaluation import find_evaluation_peak, freed_gradient_bytes
 from rehearsal.simulator.memory.fsdp2_buffers import runs_torch_fsdp
 from rehearsal.simulator.memory.fsdp_pools import estimate_fsdp_reserve
 from rehearsal.simulator.memory.graph_pool import idle_pool_bytes, pin_cached_blocks
@@ -236,6 +237,17 @@ def _find_rank_peak(
         breakdown = replace(breakdown, allocator=breakdown.allocator + pool, graph_pool=pool)
     if plan.training.cuda_graph:
         breakdown = pin_cached_blocks(breakdown, profile.allocator_share)
+    if plan.batch.evaluation:
+        evaluation = find_evaluation_peak(job, rank, rank_stages)
+        freed_bytes = min(freed_gradient_bytes(plan, rank_stages), resident.states.gradients)
+        idle = resident._replace(grad_copy_bytes=None)
+        memory, highest = _build_breakdown(idle, evaluation, freed_bytes, profile)
+        if highest is evaluation and memory.allocated > breakdown.allocated:
+            # The allocator still has the blocks of the training step.
+            pool = breakdown.graph_pool
+            cached_bytes = max(memory.allocator + pool, breakdown.reserved - memory.allocated)
+            memory = replace(memory, allocator=cached_bytes, graph_pool=pool)
+            return PeakMemory(memory, rank, f"{EVALUATION_PASS} ({evaluation.layer})")
     return PeakMemory(breakdown, rank, _describe_snapshot(snapshot))
 
 

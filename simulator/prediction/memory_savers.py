@@ -71,6 +71,8 @@ class MemorySavers:
     def _iter_adjustments(self) -> Iterator[Iterable[Change]]:
         plan, model = self._plan, self._resolved.built_model
         parallelism, shape = plan.parallelism, model.shape
+        size = plan.batch.evaluation or 1
+        yield [{"batch.evaluation": size >> shift} for shift in range(1, size.bit_length())]
         # vLLM's sleep mode refuses expandable segments.
         if not (plan.training.expandable_segments or plan.rollout):
             yield [{"training.expandable_segments": True}]

@@ -328,10 +328,12 @@ def _list_written_defaults(plan: Plan) -> list[str]:
         return []
 
 
-def _rank_key(change: Change, remedy: Remedy) -> tuple[bool, bool, Ratio, int]:
+def _rank_key(change: Change, remedy: Remedy) -> tuple[bool, bool, bool, Ratio, int]:
     # Offloading comes last, because it needs host memory that the user may not have.
     offloads = any(key.startswith("training.offload") for key in change)
-    return offloads, remedy.fits != "yes", remedy.step_time_ratio, len(change)
+    # A smaller evaluation batch comes first, because it leaves the training as it is.
+    is_other = "batch.evaluation" not in change
+    return offloads, remedy.fits != "yes", is_other, remedy.step_time_ratio, len(change)
 
 
 def _is_zero_3_alone(change: Change) -> bool:

@@ -150,4 +150,5 @@ FEATURES = [
     Feature(model.loss_precision, 0.06),
     Feature(exchange.algorithm_scope, 0.2),
     Feature(model.quantized_experts, 0.5),
+    Feature(model.evaluation_batch, 0.1),
 ]

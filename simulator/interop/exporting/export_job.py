@@ -29,7 +29,7 @@ _COMMENT_WIDTH = 86
 DESCRIPTIVE_KEYS = (
     *("model.attention", "model.kernels", "model.loss_metrics", "model.dropout"),
     *("model.capacity_factor", "model.padding_mask", "batch.mean_length", "batch.padding"),
-    *("batch.attends_across_samples", "model.lora_dropout", "model.fused_lora"),
+    *("batch.attends_across_samples", "model.lora_dropout", "model.fused_lora", "batch.evaluation"),
     *("parallelism.expert_imbalance", "parallelism.root_embeddings", "training.framework"),
     *("training.loss_copies", "training.loss_parallel", "training.foreach"),
     *("training.convolution", "training.channels_last", "training.set_to_none"),

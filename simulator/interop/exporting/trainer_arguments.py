@@ -99,6 +99,9 @@ def common_arguments(job: ExportJob) -> Iterator[str]:
     plan, training = job.plan, job.plan.training
     yield format_trainer_option("batch.micro", plan.batch.micro)
     yield format_trainer_option("accumulation_steps", plan.num_microbatches)
+    if plan.batch.evaluation:
+        yield format_trainer_option("batch.evaluation", plan.batch.evaluation)
+        yield format_option("eval_strategy", "epoch")
     yield format_trainer_option("run.steps", job.train_steps)
     if training.precision != "bf16":  # TRL turns it on by default
         yield format_option("bf16", "false")

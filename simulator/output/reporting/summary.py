@@ -7,6 +7,7 @@ from collections.abc import Iterator
 from dataclasses import asdict
 
 from rehearsal.models.model import Model
+from rehearsal.simulator.memory.breakdown import EVALUATION_PASS
 from rehearsal.simulator.memory.oom_risk import peak_interval, risks_allocator_retries
 from rehearsal.simulator.output.reporting import rollout as rollout_text
 from rehearsal.simulator.output.reporting.accuracy import format_accuracy
@@ -279,6 +280,8 @@ def format_memory_fit(result: Prediction) -> str:
     device = result.memory_device
     peak, capacity = map(format_memory, (result.memory_peak_bytes, device.memory))
     text = f"{memory_verdict(result)}: peak {peak} of {capacity} per {device_noun(device)}"
+    if result.memory_when.startswith(EVALUATION_PASS):
+        text += f" in evaluation (batch size {result.plan.batch.evaluation})"
     if format_fit_limits(result):
         text += " at the guessed size"
     if result.fits != get_peak_verdict(result):

@@ -20,8 +20,11 @@ SEPARATOR = "; "
 ALLOCATOR_VARIABLES = ("PYTORCH_CUDA_ALLOC_CONF", "PYTORCH_ALLOC_CONF")
 """The variables that configure the caching allocator. PyTorch reads the first that is set."""
 EXPANDABLE = "expandable_segments:True"
-_PYTORCH_SPELLINGS = {"training.expandable_segments": f"{ALLOCATOR_VARIABLES[0]}={EXPANDABLE}"}
-"""The settings of PyTorch itself, which every library has."""
+_PYTORCH_SPELLINGS = {
+    "training.expandable_segments": f"{ALLOCATOR_VARIABLES[0]}={EXPANDABLE}",
+    "batch.evaluation": "",
+}
+"""The settings of PyTorch and its data loaders, which every library has."""
 
 
 def join_options(*options: str) -> str:

@@ -91,6 +91,12 @@ class FinetuningDefaults:
     """The batch size that its default number of accumulation steps reaches."""
     local_batch_option: str | None = None
     """The option for the samples per GPU and step, from which it derives accumulation steps."""
+    evaluation_batch_size: int | None = 8
+    """None if it is the micro-batch size."""
+    evaluation_conditions: tuple[tuple[str, ...], ...] = (
+        ("eval_strategy", "evaluation_strategy", "do_eval", "eval_on_start"),
+    )
+    """Groups of options. A job evaluates if it turns on an option of each group."""
     has_checkpointing: bool | None = None
     """Whether activation checkpointing is on; None if the script decides."""
 
@@ -191,6 +197,7 @@ class Tool:
         tiles_logits: Whether its fused loss computes the logits in tiles, and again in backward.
         stacks_experts: Whether its own models hold all experts in one tensor, unquantized.
         has_own_loop: Whether supervised training has its own loop and loss, and not the Trainer's.
+        evaluates_with_liger_loss: Whether its trainer tells Liger to skip the logits in evaluation.
     """
 
     name: str
@@ -206,6 +213,7 @@ class Tool:
     tiles_logits: bool = False
     stacks_experts: bool = False
     has_own_loop: bool = False
+    evaluates_with_liger_loss: bool = False
 
     @property
     def family(self) -> str:

@@ -147,6 +147,9 @@ def validate_sections(
     if valid_sections.rollout and batch and batch.attends_across_samples:
         problem = "cannot be combined with [rollout], whose responses are scored separately"
         issues.append(PlanIssue("batch.attends_across_samples", problem, "remove it"))
+    if valid_sections.rollout and batch and batch.evaluation:
+        problem = "cannot be combined with [rollout], whose generator runs the evaluation"
+        issues.append(PlanIssue("batch.evaluation", problem, "remove it"))
     cluster = valid_sections.cluster
     if (
         cluster

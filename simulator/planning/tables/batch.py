@@ -64,3 +64,10 @@ class BatchSection(Section):
         description="Whether attention spans a whole `packed` sequence instead of each of its"
         " samples, as with TRL's `wrapped` strategy, or LLaMA-Factory without `neat_packing`.",
     )
+    evaluation: Dimension | None = Field(
+        default=None,
+        description="Evaluation batch size: samples per forward pass without gradients on each"
+        " data-parallel rank. It counts towards the peak memory, but not the time. Default: the"
+        " job does not evaluate.",
+        examples=[8],
+    )

@@ -41,6 +41,7 @@ ALIASES: Mapping[str, tuple[str, ...]] = {
     "model.image": ("image_size",),
     "batch.global": ("global_batch_size", "train_batch_size", "gbs"),
     "batch.micro": ("micro_batch_size", "per_device_train_batch_size", "mbs"),
+    "batch.evaluation": ("per_device_eval_batch_size", "eval_batch_size", "eval_micro_batch_size"),
     "parallelism.tensor": ("tensor_parallel_size", "tensor_model_parallel_size", "tp"),
     "parallelism.pipeline": ("pipeline_parallel_size", "pipeline_model_parallel_size", "pp"),
     "parallelism.context": ("context_parallel_size", "cp"),

@@ -105,6 +105,10 @@ def fake_quantization(rng, plan):
     return {"model.fake_quantization": rng.choice(["weights", "weights-and-activations"])}
 
 
+def evaluation_batch(rng, plan):
+    return "rollout.prompts" not in plan and {"batch.evaluation": rng.choice([1, 8, 64])}
+
+
 def attends_across_samples(rng, plan):
     may_pack = "batch.mean_length" in plan and plan.get("batch.padding", "packed") == "packed"
     return may_pack and {"batch.padding": "packed", "batch.attends_across_samples": True}

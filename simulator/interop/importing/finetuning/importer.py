@@ -40,7 +40,7 @@ from rehearsal.simulator.interop.importing.finetuning.tool_detection import (
     guess_trl_defaults,
     read_tool,
 )
-from rehearsal.simulator.interop.importing.finetuning.variants import read_variants
+from rehearsal.simulator.interop.importing.finetuning.variants import read_evaluation, read_variants
 from rehearsal.simulator.interop.importing.job_files import JobFiles
 from rehearsal.simulator.interop.importing.launch_command import (
     LaunchCommand,
@@ -146,6 +146,7 @@ def read_finetuning(files: JobFiles, launch: LaunchCommand | None, builder: Plan
     if is_hybrid and builder.get_int("cluster.nodes") > 1:
         builder.set("parallelism.shard", builder.get_int("cluster.devices_per_node"))
     _read_batch(settings, defaults, files, builder)
+    read_evaluation(settings, defaults, builder)
     if launch:
         _guess_global_batch(launch, builder)
     _check_printed_job(files, builder)

@@ -12,6 +12,7 @@ from contextlib import suppress
 from typing import Any
 
 from rehearsal.simulator.interop.importing.value_parsing import parse_bool
+from rehearsal.simulator.planning.libraries.tools.swift import SWIFT
 
 _WEIGHTED_LOSS_SCALE = re.compile("react|hermes|qwen|agentflan|alpha_umi")
 _OPTION_BY_VARIABLE = {
@@ -50,6 +51,9 @@ def translate_swift(values: dict[str, Any], environment: Mapping[str, str]) -> N
     )
     if has_own_loss and parse_bool(values.pop("use_liger_kernel", False)):
         values["liger_rms_norm"] = True  # Liger's layers without its loss
+    if str(values.get("eval_strategy", values.get("save_strategy"))).lower() in {"no", "false"}:
+        for name in SWIFT.finetuning.evaluation_conditions[0]:
+            values.pop(name, None)
     has_checkpointing = parse_bool(values.get("gradient_checkpointing", True))
     if parse_bool(values.get("vit_gradient_checkpointing", "")) == has_checkpointing:
         values.pop("vit_gradient_checkpointing", None)

@@ -1,4 +1,4 @@
-"""Import a fine-tuning job's classification head, QAT, EMA, Adam dtypes and use of Unsloth.
+"""Import a fine-tuning job's classification head, QAT, EMA, Adam dtypes, Unsloth and evaluation.
 
 Source: the example programs of transformers 5.27 and diffusers 0.43; the options of TRL, Axolotl,
 LLaMA-Factory and ms-swift.
@@ -14,9 +14,11 @@ from rehearsal.simulator.interop.importing.launch_command import LaunchCommand
 from rehearsal.simulator.interop.importing.plan_builder import PlanBuilder
 from rehearsal.simulator.interop.importing.tracked_settings import TrackedSettings
 from rehearsal.simulator.interop.importing.value_parsing import match_first
+from rehearsal.simulator.planning.libraries.computed_defaults import RL_OBJECTIVES
 from rehearsal.simulator.planning.libraries.families.huggingface import (
     TRAINER_OPTIONS,
 )
+from rehearsal.simulator.planning.libraries.tool_record import FinetuningDefaults
 
 _HEAD_BY_PATTERN: Mapping[str, tuple[Task, int | None]] = {
     r"^(embedding|reranker) ": ("sequence-classification", 1),
@@ -29,6 +31,7 @@ _HEAD_BY_PATTERN: Mapping[str, tuple[Task, int | None]] = {
 }
 """The task, and any fixed number of labels, by PEFT task type, model class or program name."""
 _GLUE_LABELS = {"mnli": 3, "stsb": 1}
+_OFF = re.compile(r"(\w+\.)?no|false|0*\.?0*|\[\]", re.IGNORECASE)  # also `IntervalStrategy.NO`
 
 
 def read_variants(
@@ -45,6 +48,22 @@ def read_variants(
         moments = re.findall(r"(?:momentum|variance)_dtype=(\w+)", settings.get_text("optim_args"))
         if moments == ["bfloat16"] * 2:
             builder.set("training.optimizer", "adam-bf16")
+
+
+def read_evaluation(
+    settings: TrackedSettings, defaults: FinetuningDefaults, builder: PlanBuilder
+) -> None:
+    """Set `batch.evaluation` if the job evaluates without generating, as RL would."""
+    values, key = settings.values, "batch.evaluation"
+    conditions = defaults.evaluation_conditions
+    is_off = any(all(_OFF.fullmatch(str(values.get(n, ""))) for n in names) for names in conditions)
+    if is_off or builder.values.get("training.objective") in RL_OBJECTIVES:
+        return
+    size = defaults.evaluation_batch_size or builder.get_int("batch.micro")
+    if builder.values.get("training.library") == "unsloth" and not defaults.is_config_driven:
+        size = min(size, builder.get_int("batch.micro"))  # its patch of TRL's trainers
+    builder.set(key, settings.get_int(TRAINER_OPTIONS[key], "eval_batch_size", "batch_size_val"))
+    builder.set_default(key, size, f"the job evaluates, and this is {defaults.owner}'s default")
 
 
 def _read_classifier(

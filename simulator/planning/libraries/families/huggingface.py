@@ -113,6 +113,7 @@ TRAINER_OPTIONS = OptionNames(
         "model.quantization=int8": "load_in_8bit",
         "model.double_quantization": "use_bnb_nested_quant",
         "batch.micro": "per_device_train_batch_size",
+        "batch.evaluation": "per_device_eval_batch_size",
         "batch.padding=packed": "packing",
         "batch.padding=none": "padding_free",
         "parallelism.recompute": "gradient_checkpointing",
@@ -157,6 +158,7 @@ LORA_FLAGS = (
 )
 TRAINER_MEMORY_OPTIONS: Mapping[str, Spelling] = {
     "batch.micro": f"{_flag('batch.micro')} {_flag('accumulation_steps', '{accumulation}')}",
+    "batch.evaluation": _flag("batch.evaluation"),
     "parallelism.recompute": TRAINER_OPTIONS.spell_checkpointing(),
     "model.attention": _flag("training.attention_kernel", "flash_attention_2"),
     "model.kernels": _flag("model.kernels=liger", "true"),
@@ -196,7 +198,7 @@ _FSDP_OPTIONS = MemoryOptions(
 _UNSLOTH_OPTIONS = MemoryOptions(
     {
         **ADAM_8_BIT,
-        "batch.micro": TRAINER_MEMORY_OPTIONS["batch.micro"],
+        **{key: TRAINER_MEMORY_OPTIONS[key] for key in ("batch.micro", "batch.evaluation")},
         "parallelism.recompute": {"full": 'use_gradient_checkpointing="unsloth"'},
         "training.offload_activations": 'use_gradient_checkpointing="unsloth"',
         "model.adapter_rank": "get_peft_model(r={value})",

@@ -40,6 +40,7 @@ _OPTIONS = OptionNames(
         "model.adapter_matrices=all": "lora_target_linear",
         "model.quantize_experts": "quantize_moe_experts",
         "batch.micro": "micro_batch_size",
+        "batch.evaluation": "eval_batch_size",
         "batch.padding=packed": "sample_packing",
         "batch.padding=none": "batch_flattening",
         "parallelism.data": "dp_replicate_size",
@@ -137,7 +138,7 @@ _COMMON = Backend(
         **default_to_reentrant(is_supervised),
     },
     memory_options={
-        **_KEYS.spell("model.sequence_length"),
+        **_KEYS.spell("model.sequence_length", "batch.evaluation"),
         # With `true`, offloading would replace checkpointing under LoRA.
         "training.offload_activations": _key("training.offload_activations", "hidden_states"),
         "batch.micro": spell_micro_batch(_KEYS),
@@ -214,6 +215,11 @@ AXOLOTL = Tool(
         is_config_driven=True,
         has_fixed_option_names=True,
         micro_batch_size=1,
+        evaluation_batch_size=None,
+        evaluation_conditions=(
+            ("val_set_size", "test_datasets"),
+            ("eval_strategy", "evaluation_strategy", "eval_steps", "evals_per_epoch"),
+        ),
         local_batch_option="batch_size",
         has_checkpointing=False,
         enables_bf16=True,

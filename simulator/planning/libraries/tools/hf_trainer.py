@@ -35,7 +35,12 @@ TRAINER_FLAGS = {
     "batch.micro": spell_micro_batch(TRAINER_OPTIONS),
     **{
         key: TRAINER_MEMORY_OPTIONS[key]
-        for key in ("parallelism.recompute", "model.kernels", "training.precision")
+        for key in (
+            "batch.evaluation",
+            "parallelism.recompute",
+            "model.kernels",
+            "training.precision",
+        )
     },
 }
 DDP = Backend(memory_options=ADAM_8_BIT)
@@ -75,5 +80,6 @@ HF_TRAINER = Tool(
     name="hf-trainer",
     version="5.27",
     backends=list_trainer_backends(_SCRIPT, ddp=DDP, fsdp=FSDP, deepspeed=DEEPSPEED),
+    evaluates_with_liger_loss=True,
 )
 TOOLS = (HF_TRAINER,)

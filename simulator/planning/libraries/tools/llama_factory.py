@@ -71,6 +71,7 @@ _COMMON = Backend(
     },
     memory_options={
         **_OPTIONS.spell("model.sequence_length", "training.offload_activations"),
+        **TRAINER_YAML.spell("batch.evaluation"),
         "batch.micro": spell_micro_batch(TRAINER_YAML),
         "parallelism.recompute": {
             "full": _key("parallelism.recompute=none", "false"),

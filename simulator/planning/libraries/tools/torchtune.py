@@ -30,6 +30,7 @@ _OPTIONS = OptionNames(
     {
         "accumulation_steps": "gradient_accumulation_steps",
         "batch.micro": "batch_size",
+        "batch.evaluation": "batch_size_val",
         "model.adapter_rank": "model.lora_rank",
         "model.quantization=nf4": "model.quantize_base",
         "model.sequence_length": "tokenizer.max_seq_len",
@@ -101,7 +102,7 @@ _FSDP = Backend(
     memory_options={
         **_OPTIONS.spell(
             *("model.sequence_length", "parallelism.context", "parallelism.reshard"),
-            *("training.offload_activations", "training.optimizer_in_backward"),
+            *("training.offload_activations", "training.optimizer_in_backward", "batch.evaluation"),
         ),
         "batch.micro": spell_micro_batch(_OPTIONS),
         "parallelism.recompute": _OPTIONS.spell_checkpointing(),
@@ -151,6 +152,8 @@ TORCHTUNE = Tool(
             "compile.model": "compile",
         },
         micro_batch_size=1,
+        evaluation_batch_size=None,
+        evaluation_conditions=(("run_val_every_n_steps",),),
         has_checkpointing=False,
         defaults_to_fp32=True,
         loads_16_bit=True,

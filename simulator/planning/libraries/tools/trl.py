@@ -145,6 +145,7 @@ TRL = Tool(
     version="1.20",
     rl=RlTraits(serializes_batch=False, serves_whole_context=True),
     tiles_logits=True,
+    evaluates_with_liger_loss=True,
     backends=_list_backends("supervised", "dpo", "grpo"),
     option_names=TRL_OPTIONS,
     option_defaults={
