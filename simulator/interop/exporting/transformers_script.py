@@ -94,6 +94,7 @@ def _batch_settings(job: ExportJob) -> dict[str, Any]:
     decoder_length = shape.decoder_length or shape.sequence_length
     return {
         "micro_batch_size": batch.micro,
+        **({"eval_batch_size": batch.evaluation} if batch.evaluation else {}),
         "gradient_accumulation_steps": job.plan.num_microbatches,
         "sequence_length": shape.sequence_length,
         "decoder_length": decoder_length if shape.has_encoder else 0,

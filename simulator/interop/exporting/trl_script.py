@@ -61,6 +61,8 @@ def build_trl_settings(job: ExportJob, script: Mapping[str, Any]) -> dict[str, A
             "fsdp_config": {name: fsdp[name] for name in names},
             "accelerator_config": {"gradient_accumulation_kwargs": accumulation},
         }
+    if size := job.plan.batch.evaluation:
+        arguments["per_device_eval_batch_size"] = size
     if training.reference_model == "precomputed":
         arguments["precompute_ref_log_probs"] = True
     return {"method": "DPO" if training.objective == "dpo" else "SFT", "arguments": arguments}
