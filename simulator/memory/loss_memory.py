@@ -37,6 +37,7 @@ from rehearsal.models.objective_heads import (
 )
 from rehearsal.models.operators import Elementwise, Linear
 from rehearsal.models.transformer_shape import UNFUSED_BACKENDS
+from rehearsal.simulator.planning.libraries.registry import TOOLS
 from rehearsal.simulator.planning.resolved_plan import ResolvedPlan
 from rehearsal.topologies.units import Bytes
 
@@ -125,6 +126,29 @@ def logits_memory(
         forward_temporaries=forward_temporaries,
         overwritten=_overwritten_bytes(loss, shard),
     )
+
+
+def evaluation_logits_bytes(plan: ResolvedPlan, head: Layer) -> Bytes:
+    """Return the bytes of a language model's logits and their copies without gradients.
+
+    In evaluation, Liger returns the logits unless it gets `skip_logits`, and Unsloth always does.
+    """
+    shape, shard, loss = plan.built_model.shape, plan.shard_spec, head.operators[-1]
+    if shape is None or shape.is_classifier or isinstance(loss, ObjectiveLoss):
+        return loss.saved_bytes(shard)
+    tool = TOOLS.get(plan.training.tool or "")
+    skips_logits = plan.model.kernels == "liger" and tool and tool.evaluates_with_liger_loss
+    has_liger_loss = shape.has_liger and plan.model.loss_chunks is None
+    # An unfused loss holds the logits, their fp32 cast and, unless chunked, the log-softmax.
+    upcast_size = _FP32_BYTES + shard.dtype_bytes * (shard.dtype_bytes < _FP32_BYTES)
+    if shape.has_fused_loss and (skips_logits or not has_liger_loss):
+        size = shard.dtype_bytes / shape.loss_chunks
+    elif shape.loss_chunks > 1 and not has_liger_loss:  # Transformers returns all logits
+        size = upcast_size / (1 if shape.hf_implementation else shape.loss_chunks)
+    else:
+        size = upcast_size + _FP32_BYTES * shape.upcasts_logits
+    linear, num_shards = find_logits(head), 1 if get_loss_setup(plan).is_gathered else shard.tp_size
+    return size * shard.samples * linear.rows_per_sample * linear.out_features / num_shards
 
 
 def _overwritten_bytes(loss: Elementwise, shard: ShardSpec) -> Bytes:

@@ -13,6 +13,8 @@ Source: TRL 1.20.0, `DPOTrainer._compute_loss`, `prepare_deepspeed` and `prepare
 
 from __future__ import annotations
 
+from dataclasses import replace
+
 from rehearsal.models.model import Layer
 from rehearsal.models.objective_heads import find_tiled_logits
 from rehearsal.simulator.lowering.cache import get_role_stages
@@ -29,9 +31,14 @@ from rehearsal.simulator.lowering.stage_lowering import (
     get_rank_stages,
 )
 from rehearsal.simulator.lowering.stage_partition import frozen_shard_bytes
+from rehearsal.simulator.memory.buffers import build_segment_table
 from rehearsal.simulator.memory.fsdp2_buffers import whole_reference_bytes
 from rehearsal.simulator.memory.layer_memory import no_grad_peak_bytes
-from rehearsal.simulator.memory.loss_memory import get_loss_setup, objective_loss_bytes
+from rehearsal.simulator.memory.loss_memory import (
+    evaluation_logits_bytes,
+    get_loss_setup,
+    objective_loss_bytes,
+)
 from rehearsal.simulator.memory.pass_memory import MemorySnapshot
 from rehearsal.simulator.planning.objectives import (
     has_reference,
@@ -39,6 +46,7 @@ from rehearsal.simulator.planning.objectives import (
     runs_reference_in_step,
 )
 from rehearsal.simulator.planning.resolved_plan import ResolvedPlan
+from rehearsal.simulator.pricing.scheduled_plan import ScheduledPlan
 from rehearsal.topologies.units import Bytes
 
 
@@ -124,7 +132,7 @@ def forward_only_peaks(
     plan: ResolvedPlan, stages: tuple[LoweredStage, ...]
 ) -> list[MemorySnapshot]:
     """Return each stage's transient memory at the peak of a forward pass without gradients."""
-    working = {layer: forward_only_bytes(plan, layer) for layer in distinct_layers(stages)}
+    working = {layer: _forward_only_bytes(plan, layer) for layer in distinct_layers(stages)}
     peaks = []
     for lowered in stages:
         buffers = _gathered_bytes_by_layer(plan, lowered)
@@ -136,7 +144,31 @@ def forward_only_peaks(
     return peaks
 
 
-def forward_only_bytes(plan: ResolvedPlan, layer: Layer) -> Bytes:
+def find_evaluation_peak(
+    job: ScheduledPlan, rank: int, stages: tuple[LoweredStage, ...]
+) -> MemorySnapshot:
+    """Return a rank's peak in evaluation, which gathers weights as its first forward passes do."""
+    plan, size = job.resolved, job.resolved.batch.evaluation or 1
+    batch = plan.batch.with_derived(micro=size, global_=size * plan.parallelism.data)
+    evaluated = replace(plan, source=plan.source.model_copy(update={"batch": batch}))
+    working = {layer: _forward_only_bytes(evaluated, layer) for layer in distinct_layers(stages)}
+    if (head := job.stages[-1].stage.layers[-1]) in working:
+        working[head] += evaluation_logits_bytes(evaluated, head)
+        working[head] += objective_bytes_by_stage(evaluated, job.stages).get(len(job.stages) - 1, 0)
+    snapshots = []
+    for segment in build_segment_table(plan, job.schedule[rank], stages).iter_segments():
+        if segment.action.kind != "F" or segment.action.microbatch > 0:
+            continue
+        layers = job.stages[segment.action.stage].stage.layers
+        first, last = segment.layer_range or (0, len(layers) - 1)
+        layer = max(layers[first : last + 1], key=working.__getitem__)
+        live = segment.live_buffers
+        buffers = live.during_compute if live else segment.buffer_bytes
+        snapshots.append(MemorySnapshot(working=working[layer], buffers=buffers, layer=layer.name))
+    return max(snapshots, key=lambda snapshot: snapshot.total)
+
+
+def _forward_only_bytes(plan: ResolvedPlan, layer: Layer) -> Bytes:
     """Return the tensors that are live while a layer's largest operator runs."""
     shape = plan.built_model.shape
     shard = apply_layer_overrides(plan, layer, plan.shard_spec)

@@ -32,14 +32,14 @@ from rehearsal.simulator.lowering.stage_lowering import (
     get_stage_layers,
 )
 from rehearsal.simulator.memory.breakdown import EVALUATION_PASS, MemoryBreakdown, PeakMemory
-from rehearsal.simulator.memory.evaluation import find_evaluation_peak, freed_gradient_bytes
 from rehearsal.simulator.memory.fsdp2_buffers import runs_torch_fsdp
 from rehearsal.simulator.memory.fsdp_pools import estimate_fsdp_reserve
 from rehearsal.simulator.memory.graph_pool import idle_pool_bytes, pin_cached_blocks
 from rehearsal.simulator.memory.host_memory import estimate_server_bytes, rank_host_memory
-from rehearsal.simulator.memory.lazy_gradients import sum_layer_bytes
+from rehearsal.simulator.memory.lazy_gradients import frees_gradients, sum_layer_bytes
 from rehearsal.simulator.memory.live_tensors import list_live_snapshots, supports_live_peak
 from rehearsal.simulator.memory.oom_risk import release_cached_blocks
+from rehearsal.simulator.memory.other_models import find_evaluation_peak
 from rehearsal.simulator.memory.pass_memory import MemorySnapshot
 from rehearsal.simulator.memory.resident import (
     ResidentMemory,
@@ -239,7 +239,10 @@ def _find_rank_peak(
         breakdown = pin_cached_blocks(breakdown, profile.allocator_share)
     if plan.batch.evaluation:
         evaluation = find_evaluation_peak(job, rank, rank_stages)
-        freed_bytes = min(freed_gradient_bytes(plan, rank_stages), resident.states.gradients)
+        # `zero_grad` frees neither DDP's buckets nor the flat shards of DeepSpeed's ZeRO-3.
+        is_flat = plan.traits.keeps_gradient_partitions and plan.parallelism.zero == 3
+        num_freed = sum(s.num_params for s in rank_stages) * (frees_gradients(plan) and not is_flat)
+        freed_bytes = min(plan.grad_dtype_bytes * num_freed, resident.states.gradients)
         idle = resident._replace(grad_copy_bytes=None)
         memory, highest = _build_breakdown(idle, evaluation, freed_bytes, profile)
         if highest is evaluation and memory.allocated > breakdown.allocated:

@@ -89,7 +89,7 @@ class MockMemory:
 
 def build_mock_plan(plan: ResolvedPlan) -> ResolvedPlan:
     """Return the job that runs: all layers, samples of full length, and few micro-batches."""
-    return shorten_step(build_stage_plan(plan))[0]
+    return shorten_step(build_stage_plan(plan, evaluates=True))[0]
 
 
 def describe_mock_job(plan: ResolvedPlan) -> dict[str, str]:

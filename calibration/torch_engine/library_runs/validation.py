@@ -262,15 +262,15 @@ def _export_for_mock(resolved: ResolvedPlan) -> _ExportedJob:
 
 def _export_for_fake_tensors(plan: Plan, resolved: ResolvedPlan, hint: str = "") -> _ExportedJob:
     runner = select_runner(resolved, hint)
-    router_changes: tuple[KeyChange, ...] = ()
-    if resolved.parallelism.expert > 1:  # fake tensors have no scores to route by
-        router_changes = tuple(iter_key_overrides(plan, ("parallelism.expert_imbalance",)))
-        balanced = {change.key: change.used for change in router_changes}
-        resolved = resolve_plan(plan.replace({**automatic_values(resolved), **balanced}))
+    # Fake tensors have no scores to route by, and the recorded step must not evaluate.
+    router_keys = ("parallelism.expert_imbalance",) * (resolved.parallelism.expert > 1)
+    if changes := tuple(iter_key_overrides(plan, (*router_keys, "batch.evaluation"))):
+        overrides = {change.key: change.used for change in changes}
+        resolved = resolve_plan(plan.replace({**automatic_values(resolved), **overrides}))
     short_plan, batch_changes = shorten_step(resolved)
     script = export_plan(short_plan.source, runner.export_format)
     job = _FakeTensorJob(script, runner.module, find_versions(resolved, runner))
-    return _ExportedJob(short_plan, router_changes + batch_changes, job)
+    return _ExportedJob(short_plan, changes + batch_changes, job)
 
 
 def _run(name: str, exported: _ExportedJob) -> LibraryRun:

@@ -54,7 +54,9 @@ _RESET_KEYS = (
 )
 
 
-def build_stage_plan(plan: ResolvedPlan, *, has_full_length: bool = True) -> ResolvedPlan:
+def build_stage_plan(
+    plan: ResolvedPlan, *, has_full_length: bool = True, evaluates: bool = False
+) -> ResolvedPlan:
     """Return the job that a one-rank measurement stands for.
 
     It is the plan without its pipeline: the layers of one pipeline rank, with embedding and head.
@@ -62,6 +64,7 @@ def build_stage_plan(plan: ResolvedPlan, *, has_full_length: bool = True) -> Res
     Args:
         has_full_length: Whether samples of varying length get their full length. Random lengths
             would miss the peak memory, and the wait for the rank with the longest samples.
+        evaluates: Whether it keeps its evaluation, which would distort a timed step.
 
     Raises:
         PlanError: The plan's workers are not synchronous.
@@ -80,6 +83,7 @@ def build_stage_plan(plan: ResolvedPlan, *, has_full_length: bool = True) -> Res
         "cluster.nodes": world_size // ranks_per_node,
         "cluster.devices_per_node": ranks_per_node,
         "batch.global": num_microbatches * plan.batch.micro * parallelism.data,
+        "batch.evaluation": plan.batch.evaluation if evaluates else None,
         "training.gradient_precision": plan.training.gradient_precision,
     }
     if world_size > ranks_per_node:

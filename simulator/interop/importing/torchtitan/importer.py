@@ -345,6 +345,14 @@ def _read_batch(
     elif dp_replicate > 1:
         builder.set("parallelism.shard", shard_size)
     builder.set("batch.micro", _read_micro_batch_size(settings, builder, local_batch_size))
+    is_validated = any(
+        settings.get_by_path(f"validation.{n}", False) for n in ("enable", "enabled")
+    )
+    if is_validated and builder.get_int("parallelism.pipeline") == 1:  # else in micro-batches
+        # Its samples have their own length.
+        tokens = settings.get_by_path("validation.local_batch_size", 8)
+        tokens *= settings.get_by_path("validation.seq_len", 2048)
+        builder.set("batch.evaluation", -(-tokens // builder.get_int("model.sequence_length")))
     stated_global_batch = settings.get_option("batch.global", -1)
     accumulation_steps = max(1, settings.get_by_name("gradient_accumulation_steps", 1))  # in forks
     if stated_global_batch > 0:

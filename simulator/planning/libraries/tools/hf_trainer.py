@@ -33,14 +33,10 @@ def _default_fsdp1_adapters(values: SectionValues) -> str | None:
 
 TRAINER_FLAGS = {
     "batch.micro": spell_micro_batch(TRAINER_OPTIONS),
+    **TRAINER_OPTIONS.spell("batch.evaluation"),
     **{
         key: TRAINER_MEMORY_OPTIONS[key]
-        for key in (
-            "batch.evaluation",
-            "parallelism.recompute",
-            "model.kernels",
-            "training.precision",
-        )
+        for key in ("parallelism.recompute", "model.kernels", "training.precision")
     },
 }
 DDP = Backend(memory_options=ADAM_8_BIT)
