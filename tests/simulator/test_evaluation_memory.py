@@ -157,5 +157,5 @@ def test_export_evaluates(tmp_path):
 
 def test_rl_plan_refuses_an_evaluation_batch(tmp_path):
     plan = import_job(tmp_path, TRL.replace("sft", "grpo"))
-    with pytest.raises(PlanError, match=r"batch.evaluation: cannot be combined with \[rollout\]"):
+    with pytest.raises(PlanError, match=r"=8: cannot be combined with \[rollout\]"):
         plan.replace({KEY: 8})
