@@ -13,6 +13,7 @@ from tests.exporting.helpers import make_plan, random_supported_plans
 from tests.importing.helpers import MEGATRON_COMMAND, has_warning, import_files, plan_value
 
 VALUES = {
+    "batch.evaluation": 2,
     "batch.micro": 4,
     "model.adapter_rank": 32,
     "model.attention": "flash",
@@ -62,7 +63,8 @@ def megatron_deepspeed_job(flags, settings):
 def trainer_job(flags, _settings):
     command = TRAINER_COMMAND.replace("sft", "dpo") if "ref_log" in flags else TRAINER_COMMAND
     adapters = "--use_peft true" if "4bit" in flags else ""
-    return {"job.sh": f"{command} {adapters} {flags}"}
+    evaluation = "--eval_strategy steps" if "eval_batch" in flags else ""
+    return {"job.sh": f"{command} {adapters} {evaluation} {flags}"}
 
 
 def deepspeed_job(flags, settings):
