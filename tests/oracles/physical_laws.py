@@ -103,8 +103,8 @@ def _applicable_laws(case):
     # routed network with two.
     comparisons = [more_micro_batches, star_equals_switch, zero_stage_holds_less, dump_and_load]
     # Without the paths of files, so that every checkout checks the same laws.
-    # `[run]` does not affect a step, and so does not affect the choice either.
-    ignored = ("model.file", "cluster.topology_file", "run.")
+    # `[run]` and an evaluation do not affect a step, and so do not affect the choice either.
+    ignored = ("model.file", "cluster.topology_file", "run.", "batch.evaluation")
     portable_keys = {key: value for key, value in case.plan.items() if not key.startswith(ignored)}
     rng = Random(str(portable_keys).replace(str(FILES), ""))
     for _ in range(1 if case.result.run else 2):
