@@ -3,8 +3,11 @@
 import pytest
 
 from rehearsal import PlanError, export_plan, simulate
+from rehearsal.simulator.interop.exporting.mock_support import match_script
+from rehearsal.simulator.interop.exporting.one_rank_plans import build_stage_plan
 from rehearsal.simulator.planning.plan_source import to_plan
 from rehearsal.simulator.prediction.oom_remedies import find_remedies
+from rehearsal.simulator.prediction.resolve import resolve_plan
 from tests.importing.helpers import import_files
 
 GIB = 2**30
@@ -132,6 +135,17 @@ def test_tool_decides_whether_its_fused_loss_runs_in_evaluation(tool, model, byt
     [
         ({**LORA, "training.tool": "llama-factory"}, 1, 14.6),
         ({**LORA, "training.tool": "trl"}, 1, 3.99),
+        ({"training.library": "hf-fsdp", "parallelism.zero": 3}, 8, 15.9),
+        ({"training.library": "hf-ddp", "model.name": "qwen2.5-1.5b"}, 2, 17.1),
+        (
+            {
+                "training.library": "deepspeed-0.20",
+                "parallelism.zero": 2,
+                "model.name": "llama3-8b",
+            },
+            8,
+            14.7,
+        ),
     ],
 )
 def test_peak_is_what_the_libraries_allocate_on_the_mock_gpu(changes, num_gpus, measured_gib):
@@ -153,6 +167,14 @@ def test_export_evaluates(tmp_path):
     script = export_plan(plan, "trl")
     assert "--per_device_eval_batch_size 3" in script
     assert import_files(tmp_path, {"job.sh": script}).plan.batch.evaluation == 3
+
+
+def test_only_the_mock_job_evaluates_and_only_in_transformers():
+    plan = resolve_plan(make_plan({}))
+    assert build_stage_plan(plan).batch.evaluation is None
+    assert build_stage_plan(plan, evaluates=True).batch.evaluation == 8
+    with pytest.raises(PlanError, match="cannot run torchtitan's validation"):
+        match_script(resolve_plan(make_plan({"training.library": "torchtitan"})))
 
 
 def test_rl_plan_refuses_an_evaluation_batch(tmp_path):

@@ -52,6 +52,9 @@ def match_script(plan: ResolvedPlan) -> tuple[ResolvedPlan, dict[str, Any]]:
     """
     training, shape = plan.training, plan.built_model.shape
     library = LIBRARIES.get(training.library or "")
+    if plan.batch.evaluation and library and "torchtitan" in library.export_formats:
+        problem = "--library cannot run torchtitan's validation"
+        raise PlanError([PlanIssue("batch.evaluation", problem, "remove the key")])
     if not (shape and library and "transformers" in library.export_formats):
         return plan, {}
     if training.tool and TOOLS[training.tool].has_own_loop:
