@@ -184,8 +184,9 @@ def test_parallel_sweep_equals_serial_sweep(monkeypatch):
     assert scale(small_plan(), SWEEP_GRID, fresh=True).points == serial.points
 
 
-def test_sweep_runs_serially_without_joblib(monkeypatch):
-    monkeypatch.setitem(sys.modules, "joblib", None)
+@pytest.mark.parametrize("joblib", [None, SimpleNamespace(__version__="1.4.2")], ids=["no", "old"])
+def test_sweep_runs_serially_without_a_usable_joblib(monkeypatch, joblib):
+    monkeypatch.setitem(sys.modules, "joblib", joblib)
     with SweepExecutor(start_parallel=True) as executor:
         assert dict(executor.map_unordered(double, range(3))) == {0: 0, 1: 2, 2: 4}
 

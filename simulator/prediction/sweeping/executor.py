@@ -19,7 +19,7 @@ from dataclasses import dataclass
 from functools import partial
 from importlib import import_module
 from math import ceil
-from re import fullmatch
+from re import findall, fullmatch
 from threading import Thread
 from typing import Any, Self, TypeVar
 from warnings import catch_warnings
@@ -197,9 +197,9 @@ def local_backend() -> Iterator[SweepBackend]:
     """Provide a joblib backend with one worker process per local core.
 
     Raises:
-        MissingOptional: joblib is not installed.
+        MissingOptional: joblib is missing or too old.
     """
-    joblib = _import_optional("joblib")
+    joblib = _import_joblib()
     options = {"backend": "loky", "initializer": _initialize_worker, "initargs": (os.getpid(),)}
     yield SweepBackend(joblib.cpu_count(), options)
 
@@ -226,7 +226,7 @@ def _exit_with_parent(parent_pid: int) -> None:
 @contextmanager
 def _dask_backend(address: str) -> Iterator[SweepBackend]:
     distributed = _import_optional("distributed", "dask[distributed]")
-    _import_optional("joblib")
+    _import_joblib()
     try:
         client = distributed.Client(f"tcp://{address}", set_as_default=False)
     except OSError:  # includes timeouts
@@ -242,7 +242,7 @@ def _dask_backend(address: str) -> Iterator[SweepBackend]:
 @contextmanager
 def _ray_backend(address: str) -> Iterator[SweepBackend]:
     ray = _import_optional("ray", "ray[client]")
-    _import_optional("joblib")
+    _import_joblib()
     try:
         ray.init(address=f"ray://{address}", log_to_driver=False)
     # Also raised: ValueError without the client extra, RuntimeError on other versions.
@@ -285,6 +285,15 @@ def _check_worker_versions(address: str, get_versions: Callable[[], Iterable[str
     if not is_same:
         problem = f"rehearsal is missing or has a different version on the workers at {address}"
         raise NoCluster(f"{problem}; install the same version there")
+
+
+def _import_joblib() -> Any:
+    joblib = _import_optional("joblib")
+    # Another package may have installed an older release, whose workers take no initializer.
+    if tuple(map(int, findall(r"\d+", joblib.__version__))) < (1, 5):
+        missing = "joblib 1.5 or later"
+        raise MissingOptional(missing, "pip install --upgrade joblib")
+    return joblib
 
 
 def _import_optional(name: str, package: str = "") -> Any:
