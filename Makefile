@@ -19,6 +19,8 @@ MOCK_GPU_TESTS := $(wildcard tests/torch/test_mock_gpu_*.py)
 TRANSFORMERS_TESTS := tests/capture tests/torch/test_library_validation.py \
   tests/torch/test_one_rank_job.py tests/exporting/test_exported_transformers_script.py \
   tests/exporting/test_exported_accelerate_training.py
+EXTRAS_TESTS := tests/simulator/test_sweeping.py tests/calibration/test_faiss.py \
+  tests/test_jupyterlab.py
 
 # On Linux, PyPI's torch brings CUDA, several GB. The CPU build is another version,
 # taken from the indexes that pip is set up for or else from PyTorch's own.
@@ -87,15 +89,18 @@ test-cuda: $(VENV)/newest.stamp compiler
 	$(VENV)/newest/bin/python -m rehearsal.calibration.mock_gpu \
 	  $(VENV)/newest/bin/pytest -n 2 --dist worksteal $(MOCK_GPU_TESTS) $(MOCK_GPU_ARGS) $(PYTEST_ARGS)
 
-# The oldest torch and transformers that pyproject.toml allows. PEFT warns about that transformers.
-test-oldest: $(VENV)/oldest.stamp
-	$(VENV)/oldest/bin/pytest -n 2 -W 'ignore:Support for Transformers:FutureWarning' \
-	  $(RELEASE_TESTS) $(TRANSFORMERS_TESTS) $(PYTEST_ARGS)
+# The oldest release of each dependency that pyproject.toml allows. These call deprecated
+# functions of their own dependencies, and PEFT warns about that transformers.
+OLDEST_PYTEST := $(VENV)/oldest/bin/pytest -n 2 -W ignore::DeprecationWarning
+test-oldest: $(VENV)/oldest.stamp browser
+	$(OLDEST_PYTEST) --dist loadfile -m 'not slow' tests $(PYTEST_ARGS)
+	$(OLDEST_PYTEST) -m slow -W 'ignore:Support for Transformers:FutureWarning' \
+	  $(RELEASE_TESTS) $(TRANSFORMERS_TESTS) $(EXTRAS_TESTS) $(PYTEST_ARGS)
 
 # Every layout on any release of torch, as in `make test-torch-2.12`.
 test-torch-%: export OMP_NUM_THREADS := 1
 test-torch-%: $(BIN)/python
-	$(call install_release,$(VENV)/other,'torch==$*.*')
+	$(call install_release,$(VENV)/other,$(OTHER_PINS),'torch==$*.*' -e '.[capture,mock-gpu]')
 	$(VENV)/other/bin/pytest -n 2 $(RELEASE_TESTS) $(PYTEST_ARGS)
 
 # Every case of every test, and the benchmarks' smoke tests. On Linux, also the other releases.
@@ -198,19 +203,26 @@ endif
 	touch $@ $(VENV)/quick.stamp $(VENV)/core.stamp
 
 # Each other release of torch gets an environment of its own, about 6 GB. The arguments are its
-# folder and the releases to install. The import compiles torch once, instead of in every worker.
+# folder, a command that prints its constraints, and what to install. The import compiles torch
+# once, instead of in every worker.
+OTHER_PINS := grep -vE '^(torch|transformers|huggingface-hub)==' constraints.txt
 define install_release
-	@echo "installing Rehearsal and $(2) into $(1)"
+	@echo "installing $(3) into $(1)"
 	$(BIN)/python -m venv --clear --without-pip $(1)
-	grep -vE '^(torch|transformers|huggingface-hub)==' constraints.txt >$(1)/constraints.txt
+	$(2) >$(1)/constraints.txt
 	$(BIN)/python -m pip --python $(1) install --quiet --disable-pip-version-check --no-compile \
-	  -c $(1)/constraints.txt $(2) -r tests/releases/requirements.txt -e '.[capture,mock-gpu]'
+	  -c $(1)/constraints.txt -r tests/releases/requirements.txt $(3)
 	$(1)/bin/python -c 'import rehearsal.calibration.torch_engine.trainer'
 endef
 
-$(VENV)/newest.stamp $(VENV)/oldest.stamp: $(VENV)/%.stamp: tests/releases/requirements-%.txt \
-  $(BIN)/python pyproject.toml constraints.txt
-	$(call install_release,$(VENV)/$*,-r $<)
+$(VENV)/newest.stamp: tests/releases/requirements-newest.txt $(BIN)/python pyproject.toml \
+  constraints.txt
+	$(call install_release,$(VENV)/newest,$(OTHER_PINS),-r $< -e '.[capture,mock-gpu]')
+	touch $@
+
+ALL_EXTRAS := cluster,diffusers,faiss,mock-gpu,notebook,quick-test
+$(VENV)/oldest.stamp: tests/releases/minimums.py $(BIN)/python pyproject.toml
+	$(call install_release,$(VENV)/oldest,$(BIN)/python $<,peft playwright -e '.[$(ALL_EXTRAS)]')
 	touch $@
 
 $(VENV)/libraries.stamp: $(VENV)/dev.stamp tests/exporting/libraries.txt

@@ -1,7 +1,6 @@
 """Private names of torch and transformers are in one package; failures name the tested range."""
 
 import ast
-import tomllib
 from importlib import metadata
 from pathlib import Path
 
@@ -14,6 +13,7 @@ from rehearsal.calibration import private_api
 from rehearsal.calibration.private_api import TESTED_RELEASES, parse_release, torch_api
 from rehearsal.calibration.torch_engine import fake_ranks, runner
 from rehearsal.calibration.torch_engine.errors import RankError, RunError, UnrunnableError
+from tests.releases.minimums import read_minimums
 from tests.torch.layout_plans import build_named_plan
 
 ROOT = Path(__file__).parents[2]
@@ -84,14 +84,9 @@ def test_missing_private_name_is_an_import_error_that_names_it(monkeypatch):
 @pytest.mark.parametrize("package", TESTED_RELEASES)
 def test_declared_and_pinned_releases_are_the_ends_of_the_tested_range(package):
     oldest, newest = TESTED_RELEASES[package]
-    extras = tomllib.loads((ROOT / "pyproject.toml").read_text())["project"][
-        "optional-dependencies"
-    ]
-    declared = {line for lines in extras.values() for line in lines if line.startswith(package)}
-    assert declared == {f"{package}>={oldest}"}
-    for end, release in (("oldest", oldest), ("newest", newest)):
-        pins = (ROOT / f"tests/releases/requirements-{end}.txt").read_text()
-        assert f"\n{package}=={release}." in pins
+    assert {release for name, release in read_minimums() if name == package} == {oldest}
+    pins = (ROOT / "tests/releases/requirements-newest.txt").read_text()
+    assert f"\n{package}=={newest}." in pins
 
 
 @pytest.fixture
