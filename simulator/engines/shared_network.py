@@ -155,5 +155,7 @@ def _launch_only_graph(tenant: NetworkTenant) -> OpGraph:
     graph = tenant.graph
     device_time, end_if_idle = list(graph.device_time), list(graph.end_if_idle)
     for op_index in tenant.traffic_by_op:
-        device_time[op_index], end_if_idle[op_index] = 0.0, graph.host_time[op_index]
+        # Not the host time: that of a blocking launch includes the message itself.
+        end_if_idle[op_index] = max(end_if_idle[op_index] - device_time[op_index], 0.0)
+        device_time[op_index] = 0.0
     return replace(graph, device_time=device_time, end_if_idle=end_if_idle)

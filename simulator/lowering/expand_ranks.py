@@ -96,12 +96,17 @@ class _RankClasses(NamedTuple):
 
 
 def unfold_workload(
-    workload: Workload, dims: ParallelDims, class_starts: tuple[int, ...] | None = None
+    workload: Workload,
+    dims: ParallelDims,
+    class_starts: tuple[int, ...] | None = None,
+    *,
+    is_blocking: bool = False,
 ) -> Workload:
     """Expand each simulated rank into all the real ranks that it represents, or into classes.
 
     Args:
         class_starts: The first rank of each class within a stage. By default each rank is a class.
+        is_blocking: Whether the host waits for each launch, however late a message ends.
     """
     classes = _RankClasses(dims, class_starts or tuple(range(int(dims.ranks_per_stage))))
     sim_ranks = tuple(
@@ -141,7 +146,8 @@ def unfold_workload(
                 for rank, indices in final_ops[dep].items():
                     if rank % num_classes in replicas:
                         deps.update(indices)
-        stream, host_waits = branch.stream or op.stream, op.blocks_host and is_first
+        stream = op.stream if is_blocking else branch.stream or op.stream
+        host_waits = op.blocks_host if is_first else is_blocking
         ops.append(Op(op.name, ranks, stream, branch.sequence, tuple(sorted(deps)), host_waits))
     return Workload(sim_ranks, tuple(ops))
 

@@ -96,16 +96,24 @@ _SPLIT_CACHE: WeakKeyDictionary[Workload, dict[tuple[object, ...], SplitWorkload
 
 
 def split_message_ops(
-    workload: Workload, inline_axes: tuple[Axis, ...], *, merge_repeats: bool = False
+    workload: Workload,
+    inline_axes: tuple[Axis, ...],
+    *,
+    merge_repeats: bool = False,
+    is_blocking: bool = False,
 ) -> SplitWorkload:
     """Return the workload with its messages split into separate ops.
 
-    Messages on `inline_axes` share no link, so they stay between the kernels.
+    Messages on `inline_axes` share no link, so they stay between the kernels. With
+    `is_blocking`, the host waits for each launch, so no kernel overlaps a message of its layer.
     """
-    cache, cache_key = _SPLIT_CACHE.setdefault(workload, {}), (inline_axes, merge_repeats)
-    if cache_key not in cache:
-        cache[cache_key] = _split_workload(workload, _MessageSplitter(inline_axes, merge_repeats))
-    return cache[cache_key]
+    cache, options = (
+        _SPLIT_CACHE.setdefault(workload, {}),
+        (inline_axes, merge_repeats, is_blocking),
+    )
+    if options not in cache:
+        cache[options] = _split_workload(workload, _MessageSplitter(*options))
+    return cache[options]
 
 
 def _split_workload(workload: Workload, splitter: _MessageSplitter) -> SplitWorkload:
@@ -155,6 +163,7 @@ class _MessageSplitter:
 
     inline_axes: tuple[Axis, ...]
     merge_repeats: bool
+    is_blocking: bool
     _sequence_cache: dict[tuple[object, ...], KernelSequence] = field(default_factory=dict)
     _placed_messages: dict[tuple[int, tuple[int, ...]], KernelSequence] = field(
         default_factory=dict
@@ -244,7 +253,7 @@ class _MessageSplitter:
                 name, phase, [(kernel, num_calls) for kernel in item.kernels]
             )
             message = self._get_sequence(item.message.name, phase, [(item.message, num_calls)])
-            return _OpPart(message, "tensor"), _OpPart(kernels)
+            return _OpPart(message, None if self.is_blocking else "tensor"), _OpPart(kernels)
         assert isinstance(item, Message)
         return (_OpPart(self._get_sequence(item.name, phase, [(item, num_calls)])),)
 

@@ -245,7 +245,7 @@ def route_workload(  # noqa: PLR0913 - five inputs and one option
     microbatch_counts = num_microbatches, plan.num_microbatches
     is_merged = may_merge and has_too_many_collectives(workload, inline_axes, microbatch_counts)
     split_workload, messages, merged_passes = split_message_ops(
-        workload, inline_axes, merge_repeats=is_merged
+        workload, inline_axes, merge_repeats=is_merged, is_blocking=cost_model.profile.is_blocking
     )
 
     # Each layer has its own messages, but they differ only in their names and are routed once.

@@ -132,11 +132,11 @@ def lower_and_time(
     """
     plan, cost_model = scheduled_plan.resolved, scheduled_plan.cost_model
     workload = get_workload(plan, scheduled_plan.stages, scheduled_plan.schedule)
-    dims = plan.parallelism.parallel_dims
+    dims, is_blocking = plan.parallelism.parallel_dims, cost_model.profile.is_blocking
     if not is_folded or plan.cluster.shared_cores:
-        workload, may_merge = unfold_workload(workload, dims), False
+        workload, may_merge = unfold_workload(workload, dims, is_blocking=is_blocking), False
     elif len(class_starts := find_rank_classes(plan)) > 1:
-        workload = unfold_workload(workload, dims, class_starts)
+        workload = unfold_workload(workload, dims, class_starts, is_blocking=is_blocking)
     if placement is None:
         workload = split_sends_by_class(plan, workload)
     routed_workload = None
