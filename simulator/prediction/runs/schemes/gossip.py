@@ -187,11 +187,13 @@ def neighbor_transfers(
 def mean_pair_time(context: RunContext, pairs: Sequence[tuple[int, int]], size: Bytes) -> Seconds:
     """Return the mean time of a message from a sender to its receiver, on idle links."""
     per_node = context.workers_per_port  # messages within a node are negligible beside the others
-    pairs = [pair for pair in pairs if pair[0] // per_node != pair[1] // per_node] or pairs
-    pairs = pairs[:: 1 + len(pairs) // _MAX_TIMED_PAIRS]
+    slow_pairs = [pair for pair in pairs if pair[0] // per_node != pair[1] // per_node] or pairs
+    slow_share = len(slow_pairs) / len(pairs)
+    pairs = slow_pairs[:: 1 + len(slow_pairs) // _MAX_TIMED_PAIRS]
     links = SharedLinks(Clock(), context.links)
     routes = add_neighbor_routes(links, context, pair_messages(context, pairs), len(pairs))
-    return fmean(links.idle_time(route, size) for route in routes) + message_latency(context)
+    time = fmean(links.idle_time(route, size) for route in routes) + message_latency(context)
+    return slow_share * time
 
 
 def add_neighbor_routes(
