@@ -209,6 +209,10 @@ def local_sgd_moves_all_reduce_bytes(case):
     parallelism = all_reduce.settings.parallelism
     model = bounds.model_size(bounds.with_dimensions(case.plan))
     model_bytes = (model.dense_params + model.expert_params) * _stored_bytes(all_reduce.settings)
+    whole_bytes = local.result.job.model.parameters * _stored_bytes(all_reduce.settings)
+    splits_neurons = any(layer.split == "neurons" for layer in parallelism.layers)
+    if splits_neurons and abs(moved - whole_bytes) <= RTOL * whole_bytes:
+        return  # a layer that DP ranks split has no gradient to reduce, but a worker has it whole
     if parallelism.tensor * parallelism.pipeline > 1 and model_bytes <= moved < expected:
         # Exception: several GPUs of a replica may hold a parameter (norms under TP, tied
         # embeddings, DualPipe's stages). Each has a gradient of its own, but the same value.

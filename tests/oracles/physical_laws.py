@@ -317,7 +317,8 @@ def max_convoy_time(bunched, spread):
     if run["utilization"] >= 0.8:
         rows = (row for row in bunched.json["messages"] if row["op"] in {"push", "pull"})
         return sum(max(row["exposed_s"] - row["alone_s"], 0.0) for row in rows)
-    times = {row["op"]: row["alone_s"] for row in bunched.json["messages"]}
+    # In a convoy, a transfer also waits for those of the other workers.
+    times = {row["op"]: max(row["alone_s"], row["exposed_s"]) for row in bunched.json["messages"]}
     if "push" not in times:
         return 0.0
     return max(CONVOY_RTOL * bunched.time, min(times["push"], times.get("pull", 0.0)))
@@ -504,6 +505,8 @@ def star_equals_switch(case):
         case.exceptions["staggered_gossip"] = time / case.time
     elif 0 < case.time - time <= SHARED_NICS_RTOL * case.time and _shares_nics_in_lockstep(case):
         case.exceptions["lockstep_nics"] = time / case.time
+    elif _shares_nics_in_lockstep(case) and 0 < case.time - time <= _max_tree_slack(case):
+        case.exceptions["tree_slack"] = time / case.time
     else:
         yield f"{case.time:.6g} s on the switch, x {time / case.time:.3f} on a star"
 
@@ -514,6 +517,16 @@ def _shares_nics_in_lockstep(case):
     Exception: the switch slows all of a stage's messages together, and a star each on its own.
     """
     return not is_collective(case.plan) and waits_for_nics(case.result)
+
+
+def _max_tree_slack(case):
+    """Return the most time for which tree all-reduces leave the NICs to other messages.
+
+    Exception: the switch counts a tree as using its NICs throughout. On few nodes it takes twice as
+    long as a ring for about the same bytes, and a star lets other messages use the difference.
+    """
+    rows = case.json["messages"]
+    return sum(row["alone_s"] / 2 for row in rows if row["algorithm"] == "double-binary-tree")
 
 
 def _max_stage_contention(case):

@@ -13,7 +13,7 @@ import pytest
 from tests.oracles import comparison_laws, physical_laws
 
 FOLDER = Path(__file__).parent
-PATH_KEYS = ("model.file", "cluster.topology_file")
+PATH_KEYS = ("model.file", "cluster.topology_file", "cluster.network.file")
 
 
 def _with_absolute_paths(keys):
