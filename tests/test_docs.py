@@ -20,7 +20,7 @@ from tests.golden.quoted_output import write_misspelled_plan
 
 ROOT = Path(__file__).parents[1]
 DOCS = ROOT / "docs"
-PAGES = [ROOT / "README.md", ROOT / "CHANGELOG.md", *sorted(DOCS.glob("*.md"))]
+PAGES = [*sorted(ROOT.glob("*.md")), *sorted(DOCS.glob("*.md"))]
 FOLDERS = "models|topologies|simulator|calibration|tests|plans|benchmarks|notebooks"
 
 
@@ -211,13 +211,15 @@ def test_plan_errors_are_printed_as_documented(tmp_path, monkeypatch, capsys):
 
 def test_readme_quotes_the_first_try_errors_of_the_accuracy_page():
     readme = (ROOT / "README.md").read_text("utf-8")
-    ((time, ratio, memory),) = re.findall(r"\| (\d+ %) \| (\d+ %) \| (\d+ %) \|", readme)
-    first_try = read_page("accuracy.md").split("\n## ")[1]
-    assert f"the median table is {time} off" in first_try
-    assert f"one changed setting is {ratio} off" in first_try
-    assert f"**Peak memory** is {memory} off" in first_try
+    accuracy = read_page("accuracy.md")
+    rows = re.findall(r"^\| (.*) \| (\d+ %) \| (\d+ % |)\|$", readme, re.MULTILINE)
+    assert len(rows) == 6
+    for quantity, error, baseline in rows:
+        assert re.search(
+            rf"^\| {quantity} \| [^|]+ \| {error} \| {baseline}", accuracy, re.MULTILINE
+        )
     ((before, after),) = re.findall(r"runs from (\d+) % to (\d+) %", readme)
-    assert f"The median error fell from {before} to {after} %" in read_page("accuracy.md")
+    assert f"The median error fell from {before} to {after} %" in accuracy
 
 
 def test_changelog_starts_with_the_current_version():

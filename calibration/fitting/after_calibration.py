@@ -3,7 +3,7 @@
     python -m rehearsal.calibration.fitting.after_calibration
 
 writes `calibration/fits/after-calibration.json` in about two CPU minutes, and prints
-the table of `docs/accuracy.md`. `fitting.joint` runs it too.
+a table of its errors. `fitting.joint` runs it too.
 
 A site is the runs of one published table on one GPU type; it stands in for a user's cluster. The
 test starts from parameters fitted without that table's organisation, calibrates them on the site's

@@ -6,8 +6,6 @@ from io import StringIO
 from pathlib import Path
 
 import rehearsal
-from rehearsal.calibration.fitting.after_calibration import format_error_table
-from rehearsal.calibration.scoring.calibrated_errors import load_calibrated_errors
 from rehearsal.calibration.scoring.intervals import format_intervals_table
 from rehearsal.calibration.scoring.ratio_ranges import (
     format_ranges_table,
@@ -66,7 +64,6 @@ def write_accuracy_pages():
         format_intervals_table(),
         format_ranges_table(load_ratios()),
         format_scaling_table(load_ratios()),
-        format_error_table(load_calibrated_errors()),
     ):
         accuracy = replace_table(accuracy, table)
     MEASUREMENTS_PAGE.write_text(report.markdown(), "utf-8")

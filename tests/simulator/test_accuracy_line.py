@@ -1,5 +1,6 @@
 """The accuracy line quotes the error of the job's own kind, as the manual states it."""
 
+import re
 from pathlib import Path
 
 import pytest
@@ -42,7 +43,7 @@ def test_line_names_the_least_accurate_kind_of_the_job(changes, kind):
     if kind is None:
         assert line.startswith("no job of this kind was scored")
     else:
-        assert line.endswith(f" published tables ({SCORES[kind][2]})")
+        assert line.endswith(f" ({SCORES[kind][2]})")
         assert "unseen" not in line  # most of these tables have shaped the model
 
 
@@ -59,3 +60,11 @@ def test_manual_has_the_same_figures():
     page = (Path(__file__).parents[2] / "docs" / "accuracy.md").read_text("utf-8")
     for error, num_tables, title in SCORES.values():
         assert f"| {title} | {num_tables} | {100 * error:.0f} % |" in page
+
+
+def test_line_of_a_job_on_several_nodes_leads_with_the_manuals_error_of_scaling():
+    scaling, step_time = format_accuracy(simulate(JOB | {"nodes": 2})).split("; ")
+    assert step_time == f"step time: {format_accuracy(simulate(JOB))}"
+    page = (Path(__file__).parents[2] / "docs" / "accuracy.md").read_text("utf-8")
+    overall, where_lost = re.findall(r"^\| .* \| (\d+) % \|.*\|$", page, re.MULTILINE)[:2]
+    assert scaling.startswith(f"scaling over nodes: {overall}% median error, and {where_lost}% ")

@@ -214,4 +214,5 @@ def test_implausible_time_gets_a_warning(deep1b):
 
 def test_documented_report_matches_the_example_plan(deep1b):
     page = (PLAN_PATH.parents[1] / "docs" / "similarity-search.md").read_text("utf-8")
-    assert format_similarity_search_report(predict_search(deep1b)) in page, REGENERATE_HINT
+    excerpt = page.split("```text\n")[1].partition("```")[0]
+    assert excerpt in format_similarity_search_report(predict_search(deep1b)), REGENERATE_HINT

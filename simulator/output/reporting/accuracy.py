@@ -1,25 +1,27 @@
-"""State the step time error that was measured on published jobs of a prediction's kind."""
+"""State the errors that were measured on published jobs like a prediction's."""
 
 from __future__ import annotations
 
+from rehearsal.simulator.output.reporting.labels import pluralize
 from rehearsal.simulator.prediction.intervals.workload_categories import list_workloads
 from rehearsal.simulator.prediction.results.prediction import Prediction
 from rehearsal.topologies.units import parse_quantity
 
-# Source: version 0.5 on tables that are kept aside; see "First try" in docs/accuracy.md.
+# Source: version 0.6 on tables that are kept aside; see "First try" in docs/accuracy.md.
 SCORES = {
-    "dense": (0.12, 10, "dense pretraining on NVIDIA"),
-    "fine-tuning": (0.15, 10, "fine-tuning and long context"),
+    "dense": (0.14, 13, "dense pretraining on NVIDIA"),
+    "fine-tuning": (0.18, 12, "fine-tuning and long context"),
     "other-vendor": (0.06, 3, "AMD and TPU"),
-    "pcie": (0.17, 5, "small jobs and PCIe"),
-    "vision": (0.11, 2, "one vision-language job"),
-    "moe": (0.22, 13, "MoE"),
-    "rl": (0.25, 5, "RL and DPO"),
-    "slow": (0.32, 7, "slow links, sites, relaxed sync, compression"),
-    "captured": (0.42, 2, "captured models"),
+    "pcie": (0.19, 6, "small jobs and PCIe"),
+    "vision": (0.17, 1, "vision-language"),
+    "moe": (0.19, 12, "MoE"),
+    "rl": (0.23, 4, "RL and DPO"),
+    "slow": (0.33, 8, "slow links, sites, relaxed sync, compression"),
+    "captured": (0.23, 2, "captured models"),
 }
 """The median error, the number of tables and the title of each kind of job."""
-_UNSCORED = "no job of this kind was scored; 26% median error on 15 unseen tables of others"
+_UNSCORED = "no job of this kind was scored; 25% median error on 14 unseen tables of others"
+_SCALING = "scaling over nodes: 7% median error, and 24% where over 20% of the throughput is lost"
 _MIN_FAST_RATE = parse_quantity("100 Gbit/s", "B/s")  # of a node's NICs together
 
 
@@ -50,17 +52,27 @@ def list_job_kinds(result: Prediction) -> list[str]:
     return found or ["dense"] * (result.interval_kind in {"dense", "very-large"})
 
 
-def format_accuracy(result: Prediction) -> str:
-    """State the largest error among a job's kinds, or what replaces it after a calibration."""
+def list_accuracy_lines(result: Prediction) -> list[str]:
+    """State the error of scaling and of the step time, or what a calibration puts in its place.
+
+    The error of the step time is the largest among the job's kinds.
+    """
     if result.interval_kind == "profile":
         qualifier = "" if result.is_interval_measured else ", measured on other model types"
-        return f"the interval is the profile's own error range{qualifier}"
+        return [f"the interval is the profile's own error range{qualifier}"]
     if result.interval_kind == "calibrated":
-        return (
-            "the interval spans each explanation of the measured runs,"
-            " and narrows as far as they resemble this job"
-        )
-    if not (kinds := list_job_kinds(result)):
-        return _UNSCORED
-    error, num_tables, title = max(SCORES[kind] for kind in kinds)
-    return f"{error:.0%} median error on {num_tables} published tables ({title})"
+        spans = "the interval spans each explanation of the measured runs"
+        return [f"{spans}, and narrows as far as they resemble this job"]
+    step_error = _UNSCORED
+    if kinds := list_job_kinds(result):
+        error, num_tables, title = max(SCORES[kind] for kind in kinds)
+        tables = pluralize(num_tables, "published table")
+        step_error = f"{error:.0%} median error on {tables} ({title})"
+    if result.cluster.num_nodes == 1 or result.cluster.device.is_cpu:
+        return [step_error]
+    return [_SCALING, f"step time: {step_error}"]
+
+
+def format_accuracy(result: Prediction) -> str:
+    """Join the accuracy lines for outputs that have one field for them."""
+    return "; ".join(list_accuracy_lines(result))

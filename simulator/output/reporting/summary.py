@@ -10,7 +10,7 @@ from rehearsal.models.model import Model
 from rehearsal.simulator.memory.breakdown import EVALUATION_PASS
 from rehearsal.simulator.memory.oom_risk import peak_interval, risks_allocator_retries
 from rehearsal.simulator.output.reporting import rollout as rollout_text
-from rehearsal.simulator.output.reporting.accuracy import format_accuracy
+from rehearsal.simulator.output.reporting.accuracy import list_accuracy_lines
 from rehearsal.simulator.output.reporting.assumptions import format_fit_limits
 from rehearsal.simulator.output.reporting.calibration_notes import (
     describe_outdated_fits,
@@ -110,7 +110,7 @@ def format_summary(result: Prediction) -> str:
         *iter_site_rows(result),
         *label_lines("layout", list_layout_lines(result)),
         *label_lines("vision", describe_vision(get_resolved_plan(result).built_model)),
-        ("accuracy", format_accuracy(result)),
+        *label_lines("accuracy", list_accuracy_lines(result)),
         ("narrow it", suggest_measurement(get_resolved_plan(result))),
     ]
     if _has_unusual_calibration(result):

@@ -210,7 +210,8 @@ class NetworkSection(Section):
         default=None,
         description="Path of a .json (NetworkX node-link) or .graphml graph, relative"
         " to the plan (topology = file). A vertex may set kind to host or switch. An"
-        " edge may set bandwidth (its line rate) and latency, as strings with a unit.",
+        " edge may set bandwidth (its line rate) and latency, as strings with a unit."
+        " GraphML in which no edge has a reverse is read as undirected.",
     )
     failed: Annotated[tuple[Annotated[Cable, EndpointsParser()], ...], Field(strict=False)] = Field(
         default=(),
