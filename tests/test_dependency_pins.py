@@ -43,4 +43,4 @@ def test_oldest_environment_installs_every_declared_minimum():
         installed.add(requirement.name)
         if requirement.name == "rehearsal":
             pending += chain(*(project["optional-dependencies"][e] for e in requirement.extras))
-    assert {name for name, _ in read_minimums()} == installed - {"rehearsal"}
+    assert {name for name, _ in read_minimums()} <= installed

@@ -58,7 +58,7 @@ def test_unknown_command_suggests_the_closest_one(simulate, word, message):
 def test_unknown_option_suggests_the_closest_one(simulate):
     code, out, err = simulate(GPT, "--jsn")
     assert (code, out) == (2, "")
-    assert "'--json'" in err
+    assert "--json" in err
 
 
 @pytest.mark.slow

@@ -218,7 +218,8 @@ def _min_cut_bandwidth(network: Network, in_half: BoolArray) -> BytesPerSecond:
     capacity = np.concatenate([link_capacity, unlimited_capacity])
     # `csr_array` sums the capacities of parallel links.
     shape = (network.num_nodes + 2,) * 2
-    capacity_matrix = csr_array((capacity.astype(np.int32), (source, target)), shape=shape)
+    ends = source.astype(np.int32), target.astype(np.int32)  # SciPy 1.13 takes no other indices
+    capacity_matrix = csr_array((capacity.astype(np.int32), ends), shape=shape)
     residual = capacity_matrix - maximum_flow(capacity_matrix, super_source, super_sink).flow
     # SciPy would treat the stored zeros of saturated links as edges.
     residual.eliminate_zeros()

@@ -16,11 +16,11 @@ SCORES = {
     "vision": (0.17, 1, "vision-language"),
     "moe": (0.19, 12, "MoE"),
     "rl": (0.23, 4, "RL and DPO"),
-    "slow": (0.33, 8, "slow links, sites, relaxed sync, compression"),
+    "slow": (0.33, 8, "slow links, sites, other schemes"),
     "captured": (0.23, 2, "captured models"),
 }
 """The median error, the number of tables and the title of each kind of job."""
-_UNSCORED = "no job of this kind was scored; 25% median error on 14 unseen tables of others"
+_UNSCORED = "no job of this kind was scored; 25% median error on 14 unseen tables"
 _SCALING = "scaling over nodes: 7% median error, and 24% where over 20% of the throughput is lost"
 _MIN_FAST_RATE = parse_quantity("100 Gbit/s", "B/s")  # of a node's NICs together
 
