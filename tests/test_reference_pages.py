@@ -1,5 +1,6 @@
 """The generated reference pages are current and complete."""
 
+import re
 from pathlib import Path
 
 import click
