@@ -25,6 +25,7 @@ def answers(request):
     return json.loads(subprocess.check_output([sys.executable, "-P", program, *cases]))
 
 
+@pytest.mark.timeout(900)  # the first case waits for the answers of all
 @pytest.mark.parametrize("library", LIBRARIES)
 @pytest.mark.parametrize("job", JOBS)
 @pytest.mark.ci_cases(*CI_CASES)
