@@ -3,6 +3,8 @@
 One clock and one fluid network carry the step of interest, other jobs that repeat their steps until
 it ends, and background traffic. Messages slow the kernels of their own ranks, but not those of
 devices that forward them.
+
+Limits: with blocking launches, the host does not wait for the delay that contention adds.
 """
 
 from __future__ import annotations

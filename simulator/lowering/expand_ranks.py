@@ -106,7 +106,7 @@ def unfold_workload(
 
     Args:
         class_starts: The first rank of each class within a stage. By default each rank is a class.
-        is_blocking: Whether the host waits for each launch, however late a message ends.
+        is_blocking: Whether the host waits for each launch, so that no message overlaps its layer.
     """
     classes = _RankClasses(dims, class_starts or tuple(range(int(dims.ranks_per_stage))))
     sim_ranks = tuple(
@@ -147,7 +147,7 @@ def unfold_workload(
                     if rank % num_classes in replicas:
                         deps.update(indices)
         stream = op.stream if is_blocking else branch.stream or op.stream
-        host_waits = op.blocks_host if is_first else is_blocking
+        host_waits = op.blocks_host and is_first
         ops.append(Op(op.name, ranks, stream, branch.sequence, tuple(sorted(deps)), host_waits))
     return Workload(sim_ranks, tuple(ops))
 

@@ -398,6 +398,11 @@ def _explain_folded_contention(case, full):
         # Exception: folding keeps a class of replicas in lockstep. If they straddle nodes
         # differently, their messages meet on the links at different times.
         return "folded_placement"
+    is_blocking = case.result.routed and case.plan.get("training.launch_blocking")
+    if is_blocking and 0 < case.time - full.step_time_s <= case.result.breakdown.host_s:
+        # Exception: a blocking host waits for a message's time on idle links. Folded, that time
+        # covers all groups. Unfolded, the groups delay each other, and the host launches meanwhile.
+        return "blocking_host_runs_ahead"
     # Exception: a folded pass knows which share of its time it needs the NICs, but not when.
     is_shared = error <= SHARED_NICS_RTOL and (waits_for_nics(case.result) or waits_for_nics(full))
     return is_shared and "folded_nics"

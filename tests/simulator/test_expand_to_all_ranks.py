@@ -7,6 +7,7 @@ from rehearsal.simulator.primitives.workload import (
     KernelSequence,
     Message,
     Op,
+    OverlappedMessage,
     Repeat,
     SimulatedRank,
     Workload,
@@ -105,3 +106,12 @@ def test_recomputed_forward_kernels_stay_in_the_forward_phase_after_expansion():
 
 def test_op_without_kernels_still_expands_to_one_op_per_rank():
     assert [op.sequence.items for op in expand_one_op()] == [()] * 4
+
+
+def test_blocking_launches_keep_an_overlapped_message_on_the_compute_stream():
+    overlapped = OverlappedMessage(make_all_reduce("tensor"), (KERNEL,))
+    op = Op("op", (0,), "compute", KernelSequence("body", "forward", (overlapped,)), (), False)
+    workload, dims = Workload(REPRESENTATIVE_RANKS, (op,)), ParallelDims(2, 2, 2)
+    for is_blocking, streams in ((False, {"compute", "tensor"}), (True, {"compute"})):
+        unfolded = unfold_workload(workload, dims, is_blocking=is_blocking)
+        assert {op.stream for op in unfolded.ops} == streams
