@@ -64,11 +64,12 @@ def test_heterogeneous_workers_shard_state_within_each_worker():
     assert simulate(Plan.from_mapping(BASE_PLAN, overrides)).job.plan.parallelism.shard == 2
 
 
-def test_uncontended_gossip_time_is_independent_of_workers_per_node():
+def test_uncontended_gossip_time_between_nodes_is_independent_of_workers_per_node():
     def message_times(workers):
         sync = {"scheme": "gossip", "workers": workers}
         plan = Plan.from_mapping(BASE_PLAN | {"synchronization": sync})
         message_stats = simulate(plan).to_json()["messages"]
         return [row["each_s"] for row in message_stats if "each_s" in row]
 
-    assert message_times(8) == pytest.approx(message_times(4))
+    # With two workers per node, half of the messages stay within it and take no time.
+    assert message_times(8) == pytest.approx([time / 2 for time in message_times(4)])
