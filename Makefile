@@ -100,7 +100,7 @@ test-oldest: $(VENV)/oldest.stamp browser
 # Every layout on any release of torch, as in `make test-torch-2.12`.
 test-torch-%: export OMP_NUM_THREADS := 1
 test-torch-%: $(BIN)/python
-	$(call install_release,$(VENV)/other,$(OTHER_PINS),'torch==$*.*' -e '.[capture,mock-gpu]')
+	$(call install_release,$(VENV)/other,$(OTHER_PINS),'torch==$*.*' -e '.[$(TORCH_EXTRAS)]')
 	$(VENV)/other/bin/pytest -n 2 $(RELEASE_TESTS) $(PYTEST_ARGS)
 
 # Every case of every test, and the benchmarks' smoke tests. On Linux, also the other releases.
@@ -206,8 +206,9 @@ endif
 # folder, a command that prints its constraints, and what to install. The import compiles torch
 # once, instead of in every worker.
 OTHER_PINS := grep -vE '^(torch|transformers|huggingface-hub)==' constraints.txt
+TORCH_EXTRAS := capture,mock-gpu
 define install_release
-	@echo "installing $(3) into $(1)"
+	@echo "installing Rehearsal and other releases into $(1)"
 	$(BIN)/python -m venv --clear --without-pip $(1)
 	$(2) >$(1)/constraints.txt
 	$(BIN)/python -m pip --python $(1) install --quiet --disable-pip-version-check --no-compile \
@@ -217,7 +218,7 @@ endef
 
 $(VENV)/newest.stamp: tests/releases/requirements-newest.txt $(BIN)/python pyproject.toml \
   constraints.txt
-	$(call install_release,$(VENV)/newest,$(OTHER_PINS),-r $< -e '.[capture,mock-gpu]')
+	$(call install_release,$(VENV)/newest,$(OTHER_PINS),-r $< -e '.[$(TORCH_EXTRAS)]')
 	touch $@
 
 ALL_EXTRAS := cluster,diffusers,faiss,mock-gpu,notebook,quick-test
