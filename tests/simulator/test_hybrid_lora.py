@@ -25,7 +25,9 @@ def predict(library, **model):
 def test_model_that_does_not_fit_gets_advice():
     result = predict("hf-ddp-5", name="qwen3-next-80b-a3b")
     assert result.status == "out_of_memory"
-    assert "quantization" in " ".join(list_memory_advice(result))
+    advice = " ".join(list_memory_advice(result))
+    assert "parallelism.zero = 3" in advice
+    assert "quantization" not in advice  # it would leave the experts in 16 bits
 
 
 @pytest.mark.parametrize("library", LIBRARIES)
