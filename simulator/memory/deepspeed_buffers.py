@@ -99,6 +99,7 @@ def build_zero_table(
 ) -> SegmentTable:
     """Return the buffer memory during each part of the passes, without the resident buffers."""
     sizes, layers = size_zero_buffers(plan, stages), stages[0].stage.layers
+    last = rank_schedule[-1].microbatch  # a shortened step has fewer than the plan
     gathered, reference_bytes, reserved_bytes = [0.0] * len(layers), 0.0, 0.0
     if plan.sharding and plan.sharding.zero_stage == 3:
         gathered, largest_bytes = _estimate_gathered_bytes(plan, layers)
@@ -110,7 +111,7 @@ def build_zero_table(
         reference_bytes = max(reference_bytes - largest_bytes, 0.0)  # its pass counts one layer
 
     def split_pass(action: Action) -> list[SegmentFields]:
-        grads = list(_iter_grad_buffers(plan, layers, sizes, action.microbatch))
+        grads = list(_iter_grad_buffers(plan, layers, sizes, action.microbatch, last))
         if action.kind == "F":
             grads = [(grads[-1][0] + reference_bytes,) * 3] * len(layers)
         live = [
@@ -122,13 +123,13 @@ def build_zero_table(
         return [*(parts if action.kind == "F" else reversed(parts))]
 
     # The micro-batches between the first and the last need no more than the last.
-    actions = (each for each in rank_schedule if each.microbatch in {0, plan.num_microbatches - 1})
+    actions = (each for each in rank_schedule if each.microbatch in {0, last})
     segments = ((action, fields) for action in actions for fields in split_pass(action))
     return SegmentTable.build(*zip(*segments, strict=True))
 
 
 def _iter_grad_buffers(
-    plan: ResolvedPlan, layers: tuple[Layer, ...], sizes: ZeroBuffers, microbatch: int
+    plan: ResolvedPlan, layers: tuple[Layer, ...], sizes: ZeroBuffers, microbatch: int, last: int
 ) -> Iterator[tuple[Bytes, Bytes, Bytes]]:
     """Yield each layer's gradient buffers before, during and after its backward pass."""
     zero, bucket = plan.parallelism.zero, plan.synchronization.bucket
@@ -143,7 +144,7 @@ def _iter_grad_buffers(
         if index == 0 and zero > 1:  # offloading takes a gradient's norm once it is reduced
             after += max(sizes.message, sizes.norm * plan.training.has_cpu_optimizer)
             after += sizes.partition - sizes.shard * (microbatch == 0)
-        elif index == 0 and microbatch == plan.num_microbatches - 1:  # the bucket frees gradients
+        elif index == 0 and microbatch == last:  # the bucket frees gradients
             after += max(sizes.partition - bucket, sizes.message * (sizes.message > bucket))
         yield before, before + sizes.message * is_reducing, after
         num_ready -= counts[layer]

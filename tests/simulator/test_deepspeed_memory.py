@@ -7,6 +7,7 @@ import pytest
 
 from rehearsal import simulate
 from rehearsal.simulator.planning.plan import Plan
+from tests.conftest import clear_caches
 
 GIB = 2**30
 
@@ -52,6 +53,17 @@ ALLOCATED_GIB = {
 def test_allocated_peak_is_that_of_the_library(job, changes, measured):
     allocated = predict(job, **changes)["memory_allocated_bytes"]
     assert allocated == pytest.approx(measured * GIB, rel=0.02)
+
+
+@pytest.mark.parametrize("changes", [{}, NO_CHECKPOINTS, OFFLOAD], ids=["plain", "none", "offload"])
+@pytest.mark.parametrize("zero", [1, 2, 3])
+def test_an_extrapolated_step_has_the_peak_of_two_micro_batches(zero, changes):
+    peaks = []
+    for accumulation in (2, 64):
+        clear_caches()  # or the second plan would reuse the memory tracker of the first
+        result = predict(("qwen3-1.7b", 1024, 1, accumulation, 4, zero), **changes)
+        peaks.append(result["memory"])
+    assert peaks[1] == pytest.approx(peaks[0])
 
 
 @pytest.mark.parametrize(
