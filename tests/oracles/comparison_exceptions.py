@@ -15,7 +15,7 @@ from rehearsal import PlanError, simulate
 from tests.oracles import transfer_bounds
 from tests.oracles.data_sheets import FABRICS, NIC_LATENCIES
 from tests.oracles.fixed_layout import on_other_hardware
-from tests.oracles.physical_laws import RTOL, SAMPLING_RTOL, max_convoy_time
+from tests.oracles.physical_laws import RTOL, SAMPLING_RTOL, max_convoy_time, waits_for_nics
 from tests.oracles.simulator_access import is_collective
 
 LINK, NICS = "cluster.network.link", "cluster.network.adapters_per_node"
@@ -261,9 +261,15 @@ def _step_allowances(worse, better):
         allowances["measured_kernels"] = tolerance * busy_time
     if _differ_in(NICS, worse, better) and "network" in better.json:
         allowances["more_connections"] = _max_delay_by_connections(worse, better)
-    if "network" in worse.json and "network" in better.json:
+    if _shares_links(worse) and _shares_links(better):
         allowances["early_start"] = _max_delay_by_early_starts(worse, better)
     return allowances
+
+
+def _shares_links(case):
+    """Whether a step's messages contend, on routed links or at the NICs of the switch."""
+    is_one_step = not (case.result.run or case.result.rollout)
+    return "network" in case.json or (is_one_step and waits_for_nics(case.result))
 
 
 def _max_delay_by_early_starts(worse, better):
