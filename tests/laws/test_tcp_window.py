@@ -67,6 +67,17 @@ def test_steps_agree(two_hosts, kind, engine):
     assert others == pytest.approx([first] * 3, rel=0.2)
 
 
+def test_a_faster_link_between_sites_does_not_slow_a_tree_that_waits_for_its_window(two_hosts):
+    cluster = two_hosts("sites", gpus=2, link="ethernet-100")
+    tree = {"pattern": "all-reduce", "size": "100 MB", "algorithm": "double-binary-tree"}
+    times = []
+    for rate in (5, 20, 100):
+        cluster["sites"]["bandwidth"] = f"{rate} Gbit/s"
+        plan = CollectivePlan.from_mapping({"collective": tree, "cluster": cluster})
+        times.append(simulate(plan).prediction.time_s)
+    assert times == pytest.approx([times[0]] * 3)
+
+
 def test_link_between_workers_has_the_window_too(two_hosts):
     sync = {"scheme": "local-sgd"}
     stated = sync | {"bandwidth": "10 Gbit/s", "latency": "50 ms"}

@@ -32,7 +32,11 @@ from rehearsal.simulator.engines.mapping.device_groups import DeviceGroup
 from rehearsal.simulator.engines.mapping.endpoint_costs import EndpointCosts
 from rehearsal.simulator.engines.mapping.message_layout import RING_ALGORITHMS, MessageLayout
 from rehearsal.simulator.engines.mapping.node_bandwidth import count_host_cables, has_switches
-from rehearsal.simulator.engines.mapping.tcp_windows import collective_window_time, send_window_time
+from rehearsal.simulator.engines.mapping.tcp_windows import (
+    collective_window_time,
+    send_window_time,
+    sum_route_latencies,
+)
 from rehearsal.simulator.engines.network import Router, Traffic
 from rehearsal.simulator.engines.network.host_limits import HostLimits
 from rehearsal.simulator.engines.network.traffic import busiest_link_time
@@ -46,8 +50,8 @@ from rehearsal.topologies.units import Bytes, Seconds
 
 _TIME_TOLERANCE = 1 - 1e-9
 _TWO_LEVEL_COSTS = {"double-binary-tree": nccl_tree_cost, "nvls-tree": nvls_tree_cost}
-_PIPELINED_ALGORITHMS = frozenset({*_TWO_LEVEL_COSTS, "chain"})
-_LIBRARY_ALGORITHMS = frozenset({"ring", *_PIPELINED_ALGORITHMS})
+PIPELINED_ALGORITHMS = frozenset({*_TWO_LEVEL_COSTS, "chain"})
+_LIBRARY_ALGORITHMS = frozenset({"ring", *PIPELINED_ALGORITHMS})
 
 _MIN_CHECKED_MESSAGES = 100_000
 _NUM_SAMPLED_ROUTES = 16
@@ -127,7 +131,7 @@ class MessageRouter:
         base_latency = self.endpoint_costs.slowest_link_fit(groups).start
         ranks_per_node = options.per_node
         is_multi_node = any(map(self.endpoint_costs.is_multi_node, groups))
-        is_pipelined = algorithm in _PIPELINED_ALGORITHMS and is_multi_node
+        is_pipelined = algorithm in PIPELINED_ALGORITHMS and is_multi_node
         is_steady = self.streams_chunks(groups) if ideal_estimate else self.spans_sites(groups)
         if is_pipelined and is_steady:
             return self._route_steady_flow(layout, ideal_estimate)
@@ -190,9 +194,11 @@ class MessageRouter:
         num_steps = sum(round_.count for round_ in rounds)
         return max(is_paced * num_steps * costs.ring_step, costs.span_time(groups, rounds))
 
-    def _repeated_latency(self, layout: MessageLayout, traffic: Traffic) -> Seconds:
+    def _repeated_latency(
+        self, layout: MessageLayout, traffic: Traffic, transfer_time: Seconds
+    ) -> Seconds:
         """Return what the latencies of a tree's or chain's routes add, after the first."""
-        costs, transfer_time = self.endpoint_costs, busiest_link_time([(traffic, 1)])
+        costs = self.endpoint_costs
         num_sites = max(len(self._count_ranks_by_site(group)) for group in layout.groups)
         if self.sites is None or num_sites == 1:
             # A tree over n nodes is as deep as one over n / 2 sites, whose root has one child.
@@ -242,9 +248,13 @@ class MessageRouter:
             latency += (len(group) - 1) * costs.mean_hop_latency(group)
             min_time = costs.span_time([devices], [flow])
         traffic = self.route_rounds([devices], [flow], 0.0)
-        latency += self._repeated_latency(layout, traffic)
-        window_time = collective_window_time(self.router, costs, traffic, layout)
-        return replace(traffic, base_latency=latency, min_time=max(min_time, latency + window_time))
+        if window_time := collective_window_time(self.router, costs, traffic, layout):
+            # Bytes that wait for TCP's window hide later crossings, as on a slow link.
+            transfer_time = window_time - sum_route_latencies(self.router, traffic)
+            window_time += self._repeated_latency(layout, traffic, transfer_time)
+        min_time = max(min_time, latency + window_time)
+        latency += self._repeated_latency(layout, traffic, busiest_link_time([(traffic, 1)]))
+        return replace(traffic, base_latency=latency, min_time=min_time)
 
     def _steady_flow(self, layout: MessageLayout) -> tuple[DeviceGroup, Round]:
         """Return the devices and inter-node sends of a tree or chain collective as one round.

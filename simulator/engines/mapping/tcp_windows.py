@@ -43,8 +43,12 @@ def collective_window_time(
         time /= CHANNELS_PER_NIC * max(num_nics, int(is_local.any(1).sum()))
         # The routed groups, which may be channels of the layout's, share the node's connections.
         time *= int((traffic.rounds.endpoints // costs.devices_per_node == node).any(1).sum())
-    if not time:
-        return 0.0
+    return time + sum_route_latencies(router, traffic) if time else 0.0
+
+
+def sum_route_latencies(router: Router, traffic: Traffic) -> Seconds:
+    """Return the latency of the routes over all rounds of a collective."""
+    time = 0.0
     for round_, (*ends, size) in zip(traffic.rounds, traffic.rounds.iter_sends(), strict=True):
         if len(size):  # each round waits for the mean hop of its slowest group
             latency = router.routes(np.transpose(ends)).latency

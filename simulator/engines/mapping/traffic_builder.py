@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Callable
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, replace
 
 import numpy as np
 
@@ -27,6 +27,7 @@ from rehearsal.simulator.engines.mapping.layout_planning import (
     LayoutPlanner,
 )
 from rehearsal.simulator.engines.mapping.message_layout import MessageLayout
+from rehearsal.simulator.engines.mapping.message_routing import PIPELINED_ALGORITHMS
 from rehearsal.simulator.engines.mapping.node_bandwidth import has_switches
 from rehearsal.simulator.engines.mapping.ring_planning import (
     RingPlanner,
@@ -116,7 +117,22 @@ class TrafficBuilder:
                 return self._server_traffic(message, groups)
             case _:
                 algorithm = self.select_algorithm(placed_message)
-                return self.collective_traffic(message, groups, algorithm)
+                traffic = self.collective_traffic(message, groups, algorithm)
+                spans_sites = self.layouts.message_router.spans_sites
+                if algorithm in PIPELINED_ALGORITHMS and spans_sites(groups):
+                    return self._hide_crossings(placed_message, traffic, algorithm)
+                return traffic
+
+    def _hide_crossings(self, sent: SentMessage, traffic: Traffic, algorithm: str) -> Traffic:
+        """Let a tree's later crossings between sites overlap the bytes of all groups of its stage.
+
+        On idle links, the time stays the same.
+        """
+        groups = tuple(self.mesh.groups(sent.message, sent.sim_ranks, whole_stage=True))
+        latency = self.collective_traffic(sent.message, groups, algorithm).base_latency
+        if latency >= traffic.base_latency:
+            return traffic
+        return replace(traffic, base_latency=latency, min_time=traffic.isolated_time())
 
     def message_layout(self, placed_message: SentMessage) -> MessageLayout | None:
         """Return a message's algorithm and device order; None if it lists its own sends.
