@@ -127,10 +127,11 @@ compiler:
 	  apt-get install -qq --no-install-recommends gcc libc6-dev >/dev/null; }
 
 # Exports against the libraries' own validators. These need 2 GB, so CI leaves this out.
+# torchtitan 0.4 needs torch 2.15 or later, so its tests use the packages of `test-cuda`.
 # MEGATRON_LM=DIRECTORY tests a Megatron-LM checkout instead of the wheel.
-# TORCH_2_15=DIRECTORY, from `pip install --target DIRECTORY torch==2.15.0`, runs torchtitan 0.4's jobs.
 # The paths are absolute, because exported jobs run in other folders.
-test-export: $(VENV)/libraries.stamp
+NEWEST_PACKAGES = $$($(VENV)/newest/bin/python -c 'import site; print(site.getsitepackages()[0])')
+test-export: $(VENV)/libraries.stamp $(VENV)/newest.stamp
 ifdef MEGATRON_LM
 # The checkout's `tests` package would hide ours, so only `megatron` goes on the path.
 	mkdir -p $(VENV)/checkout
@@ -138,7 +139,7 @@ ifdef MEGATRON_LM
 endif
 	PYTHONPATH="$(if $(MEGATRON_LM),$(CURDIR)/$(VENV)/checkout:)$(CURDIR)/$(VENV)/libraries" \
 	  $(BIN)/pytest $(LIBRARY_TESTS) -k 'not 0.4' $(PYTEST_ARGS)
-	PYTHONPATH="$(if $(TORCH_2_15),$(abspath $(TORCH_2_15)):)$(CURDIR)/$(VENV)/torchtitan-0.4:$(CURDIR)/$(VENV)/libraries" \
+	PYTHONPATH="$(CURDIR)/$(VENV)/torchtitan-0.4:$(NEWEST_PACKAGES):$(CURDIR)/$(VENV)/libraries" \
 	  $(BIN)/pytest $(LIBRARY_TESTS) -k '0.4' $(PYTEST_ARGS)
 
 # Everything that a small edit is likely to break. The parts run side by side and all finish, and

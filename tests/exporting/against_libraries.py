@@ -20,6 +20,7 @@ from tests.exporting import validators
 from tests.exporting.helpers import (
     MOE_SOFTWARE,
     has_default_export,
+    load_script,
     make_moe_plan,
     make_plan,
     random_supported_plans,
@@ -114,7 +115,7 @@ def test_uncommon_trainer_options_pass_the_parsers_of_deepspeed(changes, tmp_pat
 )
 def test_recipe_builds_a_model_with_the_predicted_parameters(model, parallelism):
     plan = make_plan("torchtitan-0.4", model | {"layers": 4}, parallelism=parallelism)
-    config = validators.load_recipe(export_plan(plan)).recipe()
+    config = load_script(export_plan(plan)).recipe()
 
     with torch.device("meta"):
         parameters = list(config.model.build().parameters())
@@ -196,7 +197,7 @@ def test_megatron_accepts_the_options_that_it_requires(changes, tmp_path):
 @pytest.mark.parametrize("dispatcher", ["deepep", "hybridep"], ids="0.4-{}".format)
 def test_recipe_replaces_the_token_dispatcher(dispatcher):
     changes = {"parallelism.expert": 8, "training.moe_dispatcher": dispatcher}
-    script = validators.load_recipe(export_plan(make_small_plan("torchtitan-0.4", changes)))
+    script = load_script(export_plan(make_small_plan("torchtitan-0.4", changes)))
 
     config = script.recipe().model.layers[0].feed_forward.routed_experts.token_dispatcher
 

@@ -10,7 +10,6 @@ import shutil
 from pathlib import Path
 
 import pytest
-from torch.distributed import pipelining
 
 from rehearsal.calibration.from_run.one_rank_traffic import (
     describe_differences,
@@ -98,8 +97,6 @@ def test_megatron_job_has_the_collectives_of_its_plan(name, changes):
 
 
 def run_recipe(model, changes):
-    if not hasattr(pipelining, "analyze_pipeline_activation_liveness"):
-        pytest.skip("torchtitan 0.4 shards only with PyTorch 2.15: set TORCH_2_15")
     plan = make_plan("torchtitan-0.4", {"name": model, "layers": 2}, 1, batch={"global": 8})
     uncompiled = {"model.kernels": "fused-norm", "model.loss_chunks": 1}
     log, *traffic = run_deepest_program(plan.replace(SMALL_MODEL | uncompiled | changes), None)

@@ -4,7 +4,7 @@ The device queries and the kernels without a CPU version are replaced: attention
 another output type.
 """
 
-# ruff: noqa: PLC0415 - `load_recipe` must run before torchtitan is imported
+# ruff: noqa: PLC0415 - the tests of torchtitan 0.2 also import this file
 
 import os
 import sys
@@ -16,7 +16,7 @@ from unittest.mock import MagicMock, patch
 import torch
 from torch.nn.attention.flex_attention import AuxOutput, create_mask
 
-from tests.exporting.validators import load_recipe
+from tests.exporting.helpers import load_script
 
 
 def _attend(query, key, value, _query_starts, _key_starts, length, _, **options):
@@ -71,20 +71,12 @@ def use_cpu():
 
 
 def train_recipe(text, folder):
-    """Train with an exported recipe, without compiling, and return the loss of each step.
-
-    FSDP is left out, because torchtitan calls it as only PyTorch 2.15 allows.
-    """
-    script = load_recipe(text)
-    from torchtitan.models.common.decoder import Decoder
-
+    """Train with an exported recipe, without compiling, and return the loss of each step."""
+    script = load_script(text)
     config = script.recipe(script.JOB | {"compile": False})
     config.comm.backend, config.dump_folder = "fake", str(folder)
     with use_cpu(), ExitStack() as stack:
         stack.enter_context(patch.dict(os.environ, NGPU="1", LOCAL_RANK="0"))
-        stack.enter_context(patch.object(Decoder, "_apply_fsdp"))
-        # Another function of PyTorch 2.15, which only words an error.
-        stack.enter_context(patch("torch._C._set_storage_data_ptr_access_error_msg", create=True))
         stack.callback(torch.distributed.destroy_process_group)
         trainer = config.build()
         batches, losses = trainer.microbatch_generator(trainer.dataloader), []

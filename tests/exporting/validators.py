@@ -177,7 +177,7 @@ def check_torchtitan(plan, script, folder):
 
 def check_torchtitan_recipe(plan, text, _):
     """Load an exported recipe with torchtitan 0.4's `ConfigLoader`, and check its mesh."""
-    load_recipe(text)
+    load_script(text)
     from torchtitan.config import ConfigLoader
     from torchtitan.distributed import ParallelismContext
 
@@ -201,16 +201,6 @@ def check_torchtitan_recipe(plan, text, _):
         _check_torch_schedule(parallelism.pipeline_parallel_schedule, plan)
         layer_counts = [sum("layers." in name for name in names) for names in stages]
         assert layer_counts == layers_per_stage(plan)
-
-
-def load_recipe(text):
-    """Import an exported recipe of torchtitan 0.4, also under a PyTorch before 2.15."""
-    from torch.distributed import pipelining
-
-    # Only its Dist-MoE runtime, which no export uses, needs these.
-    for name in ("analyze_pipeline_activation_liveness", "PipelineStageInfo"):
-        vars(pipelining).setdefault(name, None)
-    return load_script(text)
 
 
 def check_transformers_script(plan, text, _):
