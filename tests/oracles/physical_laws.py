@@ -355,9 +355,7 @@ def folding_equals_full(case):
             case.exceptions["folded_site_latency"] = ratio
             yield from folding_equals_full(without_latency)
             return
-    if _pushes_tensor_shards(case) and difference <= FOLDED_PLACEMENT_RTOL * case.time:
-        # Exception: as above. A TP rank that is near a server ends its push first, and its pull
-        # then shares links with the pushes of the others.
+    if _pushes_tensor_shards(case) and difference <= _max_push_skew(case, full):
         case.exceptions["folded_pushes"] = ratio
         return
     overlap_limit = max(FOLDED_OVERLAP_RTOL * case.time, _max_misplaced_slowdown(full))
@@ -406,6 +404,17 @@ def _explain_folded_contention(case, full):
     # Exception: a folded pass knows which share of its time it needs the NICs, but not when.
     is_shared = error <= SHARED_NICS_RTOL and (waits_for_nics(case.result) or waits_for_nics(full))
     return is_shared and "folded_nics"
+
+
+def _max_push_skew(case, full):
+    """Return how much the step can change if TP ranks do not push and pull in lockstep.
+
+    Exception: a TP rank that is near a server ends its push first, and its pull then shares links
+    with the pushes of the others. It can delay them by no more than the pulls take on idle links.
+    """
+    pull_time = sum(row["alone_s"] for row in full.to_json()["messages"] if row["op"] == "pull")
+    is_delayed = full.step_time_s > case.time
+    return max(FOLDED_PLACEMENT_RTOL * case.time, pull_time if is_delayed else 0.0)
 
 
 def _time_every_message(case):
