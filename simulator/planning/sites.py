@@ -133,6 +133,8 @@ def with_server_hosts(sections: Mapping[str, Any]) -> dict[str, Any]:
     sync, cluster = sections.get("synchronization"), sections.get("cluster")
     if isinstance(sync, SynchronizationSection) and isinstance(cluster, ClusterSection):
         num_spare = ceil(count_dedicated_servers(sync, cluster) / count_sites(cluster))
+        if num_spare and cluster.nodes == 1 and not (cluster.network or sync.bandwidth):
+            cluster = cluster.with_default_network()  # even one node needs it to reach them
         if num_spare and cluster.network and "spare_hosts" not in cluster.network.model_fields_set:
             network = cluster.network.with_derived(spare_hosts=num_spare)
             return {**sections, "cluster": cluster.with_derived(network=network).with_sized_graph()}

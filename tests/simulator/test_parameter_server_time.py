@@ -390,3 +390,21 @@ def test_sharded_reduction_splits_variables_into_buckets():
     assert {("push", 49920.0, 6), ("pull", 49920.0, 6)} == {
         (row.op, row.bytes, row.count) for row in comm_rows if row.op in {"push", "pull"}
     }
+
+
+@pytest.mark.parametrize("scheme", ["parameter-server", "downpour", "sandblaster"])
+@pytest.mark.parametrize(
+    ("device", "link"), [("h100", "infiniband-ndr"), ("rtx-4090", "infiniband-hdr")]
+)
+def test_one_node_reaches_dedicated_servers_over_an_assumed_link(device, link, scheme):
+    sections = {
+        "batch": {"global": 8},
+        "cluster": {"device": device, "devices_per_node": 2},
+        "synchronization": {"scheme": scheme, "dedicated_servers": True},
+    }
+    plan = Plan.from_mapping(BASE_CONFIG | sections)
+
+    result = simulate(plan)
+
+    assert result.step_time_s == simulate(plan.replace({"cluster.network.link": link})).step_time_s
+    assert ("cluster.network.link", link) in [(each.key, each.value) for each in result.assumptions]

@@ -45,6 +45,7 @@ from rehearsal.topologies.hardware import MAX_SOCKETS
 from rehearsal.topologies.node_files.node_topology import NodeFileError
 from rehearsal.topologies.toml_section import InvalidValueError
 
+_FALLBACK_LINK = "infiniband-hdr"  # to dedicated servers, if the device has no usual network
 _SITE_FABRIC_KEYS = frozenset({"ring_step", "bus_bandwidth"})
 NIC_KEYS = _SITE_FABRIC_KEYS | {"link", "adapters_per_node", "bandwidth", "latency", "sockets"}
 """The keys of `[cluster.network]` that describe a node's connection on any topology."""
@@ -551,6 +552,16 @@ class ClusterSection(SettledSection):
             network = network.with_derived(link=device.network)
         object.__setattr__(self, "network", network)
         object.__setattr__(self, "network", self.with_default_nics().network)
+
+    def with_default_network(self) -> Self:
+        """Return a single node with the NICs that it would have among others."""
+        try:
+            link = catalogue.get_device(self.device).network or _FALLBACK_LINK
+        except UnknownHardwareError:
+            return self  # validation reports it
+        cluster = self.with_derived(network=NetworkSection(link=link))
+        cluster._derive_values()  # noqa: SLF001 - same class
+        return cluster
 
     def with_default_nics(self) -> Self:
         """Return the cluster with the default number of NICs, unless the plan states one."""
