@@ -337,7 +337,7 @@ def folding_equals_full(case):
     if difference <= RTOL * case.time:
         return
     ratio = folded.step_time_s / full.step_time_s
-    if exception := _explain_folded_contention(case, full):
+    if exception := _explain_folded_contention(case, folded, full):
         case.exceptions[exception] = ratio
         return
     has_site_latency = case.plan.get("cluster.sites.latency", "0 s") != "0 s"
@@ -381,28 +381,27 @@ def folding_equals_full(case):
         # Exception: where the routes of replicas differ, their messages end at
         # different times, and folding keeps all replicas in lockstep.
         case.exceptions["folded_routes"] = times[0] / times[1]
-    elif case.result.routed and not _differ(case.time, _time_every_message(case)):
-        # Exception: unfolded, a tree is one flow in both directions of a link at once, so two trees
-        # miss each other. The default is right, since it equals simulating each of their messages.
-        case.exceptions["unfolded_flows"] = ratio
+    elif exception := _explain_folded_contention(case, folded, full) or _explain_by_flows(case):
+        # Messages may contend only once the slowdown is removed.
+        case.exceptions[exception] = times[0] / times[1]
     else:
         yield f"{folded.step_time_s:.9g} s, but {full.step_time_s:.9g} s unfolded"
 
 
-def _explain_folded_contention(case, full):
+def _explain_folded_contention(case, folded, full):
     """Return the reason for which folded messages meet others at the wrong time, if any."""
-    error = abs(case.time / full.step_time_s - 1)
+    error = abs(folded.step_time_s / full.step_time_s - 1)
     if error <= FOLDED_PLACEMENT_RTOL and _straddles_nodes(case):
         # Exception: folding keeps a class of replicas in lockstep. If they straddle nodes
         # differently, their messages meet on the links at different times.
         return "folded_placement"
-    is_blocking = case.result.routed and case.plan.get("training.launch_blocking")
-    if is_blocking and 0 < case.time - full.step_time_s <= case.result.breakdown.host_s:
+    is_blocking = folded.routed and case.plan.get("training.launch_blocking")
+    if is_blocking and 0 < folded.step_time_s - full.step_time_s <= folded.breakdown.host_s:
         # Exception: a blocking host waits for a message's time on idle links. Folded, that time
         # covers all groups. Unfolded, the groups delay each other, and the host launches meanwhile.
         return "blocking_host_runs_ahead"
     # Exception: a folded pass knows which share of its time it needs the NICs, but not when.
-    is_shared = error <= SHARED_NICS_RTOL and (waits_for_nics(case.result) or waits_for_nics(full))
+    is_shared = error <= SHARED_NICS_RTOL and (waits_for_nics(folded) or waits_for_nics(full))
     return is_shared and "folded_nics"
 
 
@@ -417,8 +416,17 @@ def _max_push_skew(case, full):
     return max(FOLDED_PLACEMENT_RTOL * case.time, pull_time if is_delayed else 0.0)
 
 
-def _time_every_message(case):
-    return simulate(case.loaded, is_folded=False, is_expanded=True).step_time_s
+def _explain_by_flows(case):
+    """Return the exception of merged rounds, if the law holds with every message simulated.
+
+    Exception: unfolded, each group's collective across sites is one flow on all its links at once,
+    so groups miss each other although they send in the same rounds.
+    """
+    if not case.result.routed:
+        return None
+    expanded = simulate(case.loaded, is_folded=False, is_expanded=True)
+    tolerance = FOLDED_PLACEMENT_RTOL if _straddles_nodes(case) else RTOL
+    return not _differ(case.time, expanded.step_time_s, tolerance) and "unfolded_flows"
 
 
 def _max_lockstep_delay(folded, full, op):
