@@ -66,8 +66,19 @@ def validate(plan):
     """Raise `PlanError` if the simulator rejects the plan."""
     if is_benchmark(plan):
         _check_with_cli(plan)
+        _check_protocol(plan)
     else:
         load(plan)
+
+
+def _check_protocol(plan):
+    """Raise `PlanError` if an algorithm lacks a stated protocol, which only a prediction finds."""
+    if plan.keys() >= {"collective.protocol", "collective.algorithm"}:
+        try:
+            collective_json(plan)
+        except PlanError as error:
+            if error.faults[0].key == "collective.protocol":
+                raise
 
 
 def collective_json(plan):
