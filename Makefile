@@ -104,8 +104,9 @@ test-torch-%: $(BIN)/python
 	$(VENV)/other/bin/pytest -n 2 $(RELEASE_TESTS) $(PYTEST_ARGS)
 
 # Every case of every test, and the benchmarks' smoke tests. On Linux, also the other releases.
+# A full sample can take over ten minutes where three workers share two cores.
 test-all: $(VENV)/dev.stamp browser
-	$(PYTEST) -n 3 tests $(PYTEST_ARGS)
+	$(PYTEST) -n 3 --timeout 1800 tests $(PYTEST_ARGS)
 ifdef TORCH_INDEX
 	$(MAKE) test-cuda test-oldest
 endif
