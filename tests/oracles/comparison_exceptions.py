@@ -235,15 +235,19 @@ def _iter_message_limits(worse, better, kind, rows):
         # Exception: a stated latency includes the NIC's, and only the rest is added to the measured
         # times. With a quicker NIC, the same latency thus stands for a longer path.
         yield "stated_latency", (NIC_LATENCIES[links[0]] - NIC_LATENCIES[links[1]]) * 2 * kind.ranks
-    if has_other_gpu and "b200" in better.plan["cluster.device"] and algorithm == "nvls-tree":
+    has_nvls_tree = "nvls-tree" in {rows[0][0]["algorithm"], algorithm}
+    if has_other_gpu and "b200" in better.plan["cluster.device"] and has_nvls_tree:
         # Exception: by NCCL's tuning, an NVLS tree loses bandwidth at medium sizes on Blackwell,
-        # as other trees do, but not on Hopper.
+        # as other trees do, but not on Hopper. The next fastest algorithm may then replace it.
         yield "blackwell_nvls_tree", old_time * (1 / transfer_bounds.MIN_TREE_CORRECTION - 1)
     if algorithm == "chain" and transfer_bounds.stated_bandwidths(worse.plan):
         # Exception: faster or more NICs get more channels, each with a chunk in flight. If a
         # stated bus bandwidth limits their rate, the larger chunks take longer to fill the chain.
         chunk_fraction = min(transfer_bounds.MAX_CHUNK_BYTES / kind.bytes, 1)
         yield "chain_fill", old_time * min((kind.ranks - 1) * chunk_fraction, MAX_CHAIN_FILL)
+    if rows[1][0].get("op") in {"push", "pull"} and better.result.run:
+        # Exception: the row is a mean over the sampled steps of near and distant workers.
+        yield "sampling", SAMPLING_RTOL * old_time
 
 
 def _step_allowances(worse, better):
