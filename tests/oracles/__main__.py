@@ -23,7 +23,8 @@ from tests.oracles.comparison_laws import choose_laws
 from tests.oracles.default_laws import choose_default_laws
 from tests.oracles.network_laws import NETWORK_LAWS, NetworkCase, find_network_violations
 from tests.oracles.network_plans import generate_network_plan
-from tests.oracles.physical_laws import PlanCase, find_violations
+from tests.oracles.physical_laws import find_violations
+from tests.oracles.plan_case import PlanCase
 from tests.oracles.plan_generator import generate_plan
 from tests.oracles.simulator_access import is_benchmark, to_toml
 

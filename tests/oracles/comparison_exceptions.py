@@ -15,7 +15,8 @@ from rehearsal import PlanError, simulate
 from tests.oracles import transfer_bounds
 from tests.oracles.data_sheets import FABRICS, NIC_LATENCIES
 from tests.oracles.fixed_layout import on_other_hardware
-from tests.oracles.physical_laws import RTOL, SAMPLING_RTOL, max_convoy_time, waits_for_nics
+from tests.oracles.physical_laws import max_convoy_time
+from tests.oracles.plan_case import RTOL, SAMPLING_RTOL, waits_for_nics
 from tests.oracles.simulator_access import is_collective
 
 LINK, NICS = "cluster.network.link", "cluster.network.adapters_per_node"

@@ -18,7 +18,7 @@ from tests.oracles.data_sheets import (
 )
 from tests.oracles.features.hardware import default_node_file
 from tests.oracles.fixed_layout import on_other_hardware, with_fixed_layout
-from tests.oracles.physical_laws import RTOL
+from tests.oracles.plan_case import RTOL
 from tests.oracles.simulator_access import is_benchmark, is_collective
 
 COMPARISONS = []

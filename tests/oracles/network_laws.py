@@ -24,7 +24,8 @@ from tests.oracles.network_bounds import (
     lower_bound_seconds,
 )
 from tests.oracles.network_plans import MAX_GPUS, count_hosts, count_replicas
-from tests.oracles.physical_laws import PlanCase, law
+from tests.oracles.physical_laws import law
+from tests.oracles.plan_case import PlanCase
 from tests.oracles.simulator_access import format_overrides
 from tests.oracles.transfer_bounds import GBIT, to_rate
 

@@ -9,67 +9,26 @@ import tomllib
 import traceback
 from collections import Counter
 from contextlib import suppress
-from dataclasses import replace
-from functools import cached_property
 from random import Random
 
 from rehearsal import Plan, PlanError, simulate
 from tests.oracles import bounds, rollout_bounds, site_bounds
 from tests.oracles.data_sheets import FILES
-from tests.oracles.simulator_access import collective_json, is_benchmark, is_collective, load
+from tests.oracles.folding_law import folding_equals_full
+from tests.oracles.plan_case import (
+    RTOL,
+    SAMPLING_RTOL,
+    SHARED_NICS_RTOL,
+    differ,
+    is_below,
+    waits_for_nics,
+)
+from tests.oracles.simulator_access import is_benchmark, is_collective
 
-RTOL = 1e-9
-# Exception: asynchronous workers have no common step. Their rate is a mean over a few thousand
-# steps, with exchanges in flight at both ends.
-SAMPLING_RTOL = 2e-3
-FOLDED_OVERLAP_RTOL, FOLDED_ROUTES_RTOL, FOLDED_PLACEMENT_RTOL = 0.02, 0.01, 0.1
 STAR_RTOL, CONVOY_RTOL = 0.02, 0.03
-STALENESS_RTOL = SHARED_NICS_RTOL = 0.05
-TRAINING_LAWS, COLLECTIVE_LAWS, ROLLOUT_LAWS, SIMILARITY_SEARCH_LAWS = [], [], [], []
-
-
-class PlanCase:
-    """A generated plan and its prediction."""
-
-    def __init__(self, plan):
-        self.plan = plan
-        self.exceptions = {}  # exceptions that applied: name -> time ratio
-
-    @cached_property
-    def loaded(self):
-        return load(self.plan)
-
-    @cached_property
-    def result(self):
-        return simulate(self.loaded)
-
-    @cached_property
-    def json(self):
-        if is_benchmark(self.plan):
-            return collective_json(self.plan)
-        return self.result.to_json()
-
-    @property
-    def time(self):
-        if is_collective(self.plan):
-            return self.json["collective_time_s"]
-        return self.json["batch_time_s"] if is_benchmark(self.plan) else self.result.step_time_s
-
-    @property
-    def settings(self):
-        """The loaded plan, with library defaults and automatic choices filled in."""
-        return self.result.plan
-
-    @property
-    def is_communication_bound(self):
-        """Whether exposed communication is over half of the step."""
-        part = "exchange_s" if is_benchmark(self.plan) else "exposed_communication_s"
-        return self.json["breakdown"][part] > self.time / 2
-
-    def with_overrides(self, overrides):
-        """Return a `PlanCase` with changed plan keys; using an invalid one raises `PlanError`."""
-        plan = self.plan | overrides
-        return PlanCase({key: value for key, value in plan.items() if value is not None})
+STALENESS_RTOL = 0.05
+TRAINING_LAWS = [folding_equals_full]
+COLLECTIVE_LAWS, ROLLOUT_LAWS, SIMILARITY_SEARCH_LAWS = [], [], []
 
 
 def find_violations(case, more_laws=()):
@@ -121,30 +80,11 @@ def law(*registries):
     return register
 
 
-def waits_for_nics(result):
-    """Return whether concurrent messages delay each other on the switch."""
-    job, timeline = result.rounds.longer
-    slowdown = job.profile.overlap_slowdown
-    return job.routed is None and any(
-        span.communication - job.timings[span.op.sequence].comm_time
-        > slowdown * span.compute + RTOL * timeline.step_time
-        for span in timeline.spans
-    )
-
-
-def _is_below(value, bound, tolerance=RTOL):
-    return not value >= bound * (1 - tolerance)  # true of NaN
-
-
-def _differ(first, second, tolerance=RTOL):
-    return not math.isclose(first, second, rel_tol=tolerance)
-
-
 @law(TRAINING_LAWS)
 def flop_over_peak(case):
     """Check that a step takes at least its FLOP divided by the GPUs' peak FLOP/s."""
     bound = bounds.compute_seconds(case.plan, case.settings)
-    if _is_below(case.time, bound):
+    if is_below(case.time, bound):
         yield f"the step takes {case.time:.6g} s, its FLOP need {bound:.6g} s"
 
 
@@ -155,7 +95,7 @@ def bytes_over_line_rate(case):
         bound = bounds.collective_seconds(case.plan)
     else:
         bound = bounds.network_seconds(case.plan, case.settings)
-    if _is_below(case.time, bound):
+    if is_below(case.time, bound):
         yield f"it takes {case.time:.6g} s, its bytes need {bound:.6g} s"
 
 
@@ -171,7 +111,7 @@ def bytes_over_site_bandwidth(case):
         bound = site_bounds.step_seconds(case.plan, case.settings)
         if (utilization := case.json["sites"]["utilization"]) > 1 + SAMPLING_RTOL:
             yield f"a link between sites carries {utilization:.6g} times its bandwidth"
-    if _is_below(min(times), bound):
+    if is_below(min(times), bound):
         yield f"it takes {min(times):.6g} s, its bytes between sites need {bound:.6g} s"
 
 
@@ -180,7 +120,7 @@ def breakdown_within_step(case):
     """Check that time and memory components are within their totals and sum to the step."""
     report, step_time = case.json, case.time
     components = dict(report["breakdown"])
-    if _differ(sum(components.values()), step_time, 1e-6):
+    if differ(sum(components.values()), step_time, 1e-6):
         yield f"the parts add up to {sum(components.values()):.6g} s of {step_time:.6g} s"
     fractions = {name: size / step_time for name, size in components.items()}
     reason, saving = _max_flop_saving(case.plan)
@@ -274,13 +214,13 @@ def more_micro_batches(case):
         case.plan["batch.global"] + extra_microbatches * case.plan["batch.micro"] * parallelism.data
     )
     larger = case.with_overrides({"batch.global": samples})
-    if not _is_below(larger.time, case.time):
+    if not is_below(larger.time, case.time):
         return
-    if case.result.run and not _is_below(larger.time, case.time, SAMPLING_RTOL):
+    if case.result.run and not is_below(larger.time, case.time, SAMPLING_RTOL):
         case.exceptions["sampling"] = larger.time / case.time
     elif case.time - larger.time <= max_convoy_time(case, larger):
         case.exceptions["convoys"] = larger.time / case.time
-    elif parallelism.schedule == "zb-auto" and not _is_below(
+    elif parallelism.schedule == "zb-auto" and not is_below(
         larger.time, case.with_overrides({"parallelism.schedule": "zb-h1"}).time
     ):
         # Exception: the search ranks schedules without blocking sends and gradient
@@ -324,179 +264,6 @@ def max_convoy_time(bunched, spread):
     return max(CONVOY_RTOL * bunched.time, min(times["push"], times.get("pull", 0.0)))
 
 
-@law(TRAINING_LAWS)
-def folding_equals_full(case):
-    """Check that the default prediction equals simulating every rank and micro-batch."""
-    folded = case.result
-    if folded.run is not None:
-        return  # `is_folded` does not reach the steps that a run is built from
-    full = simulate(case.loaded, is_folded=False)
-    if _differ(folded.memory_peak_bytes, full.memory_peak_bytes):
-        yield "the peak memory is another with is_folded=False"
-    difference = abs(folded.step_time_s - full.step_time_s)
-    if difference <= RTOL * case.time:
-        return
-    ratio = folded.step_time_s / full.step_time_s
-    if exception := _explain_folded_contention(case, folded, full):
-        case.exceptions[exception] = ratio
-        return
-    has_site_latency = case.plan.get("cluster.sites.latency", "0 s") != "0 s"
-    is_stepwise = has_site_latency and case.plan.get("synchronization.algorithm") == "tree"
-    if is_stepwise and difference <= _max_lockstep_delay(folded, full, "all-reduce") * (1 + RTOL):
-        # Exception: a collective across sites is one flow, with its bytes spread over its latencies
-        # too. Separate groups then miss each other, although they send in the same few rounds.
-        case.exceptions["folded_site_rounds"] = ratio
-        return
-    if has_site_latency and ratio > 1 and _straddles_nodes(case):
-        # Exception: groups within a site finish while the others wait for the latency, whereas in
-        # lockstep they share the NICs. That doubles transfers; the law holds without the latency.
-        without_latency = case.with_overrides({"cluster.sites.latency": "0 s"})
-        if difference <= without_latency.result.breakdown.exposed_communication_s / 2:
-            case.exceptions["folded_site_latency"] = ratio
-            yield from folding_equals_full(without_latency)
-            return
-    if _pushes_tensor_shards(case) and difference <= _max_push_skew(case, full):
-        case.exceptions["folded_pushes"] = ratio
-        return
-    overlap_limit = max(FOLDED_OVERLAP_RTOL * case.time, _max_misplaced_slowdown(full))
-    if difference <= overlap_limit:
-        # Exception: overlapped messages slow kernels, and a folded pass knows its compute fraction
-        # but not the positions. Without that slowdown it is exact.
-        case.exceptions["folded_overlap"] = ratio
-        profile = replace(folded.job.profile, overlap_slowdown=0.0)
-        folded = simulate(case.loaded, profile=profile)
-        full = simulate(case.loaded, profile=profile, is_folded=False)
-    times = folded.step_time_s, full.step_time_s
-    if not _differ(*times):
-        return
-    routes_limit = FOLDED_ROUTES_RTOL * max(times)
-    if case.settings.cluster.node is not None:
-        # GPUs have different paths to the NICs, and in lockstep each send takes the longest time.
-        routes_limit = max(routes_limit, _max_lockstep_delay(folded, full, "send"))
-    if abs(times[0] - times[1]) <= _max_scalar_delay(case):
-        # Exception: the rounds of a scalar all-reduce take a few bytes' time from different
-        # replicas' messages. Folded into one flow, those messages wait for each of them.
-        case.exceptions["folded_scalars"] = times[0] / times[1]
-    elif _has_unequal_routes(case) and abs(times[0] - times[1]) <= routes_limit:
-        # Exception: where the routes of replicas differ, their messages end at
-        # different times, and folding keeps all replicas in lockstep.
-        case.exceptions["folded_routes"] = times[0] / times[1]
-    elif exception := _explain_folded_contention(case, folded, full) or _explain_by_flows(case):
-        # Messages may contend only once the slowdown is removed.
-        case.exceptions[exception] = times[0] / times[1]
-    else:
-        yield f"{folded.step_time_s:.9g} s, but {full.step_time_s:.9g} s unfolded"
-
-
-def _explain_folded_contention(case, folded, full):
-    """Return the reason for which folded messages meet others at the wrong time, if any."""
-    error = abs(folded.step_time_s / full.step_time_s - 1)
-    if error <= FOLDED_PLACEMENT_RTOL and _straddles_nodes(case):
-        # Exception: folding keeps a class of replicas in lockstep. If they straddle nodes
-        # differently, their messages meet on the links at different times.
-        return "folded_placement"
-    is_blocking = folded.routed and case.plan.get("training.launch_blocking")
-    if is_blocking and 0 < folded.step_time_s - full.step_time_s <= folded.breakdown.host_s:
-        # Exception: a blocking host waits for a message's time on idle links. Folded, that time
-        # covers all groups. Unfolded, the groups delay each other, and the host launches meanwhile.
-        return "blocking_host_runs_ahead"
-    # Exception: a folded pass knows which share of its time it needs the NICs, but not when.
-    is_shared = error <= SHARED_NICS_RTOL and (waits_for_nics(folded) or waits_for_nics(full))
-    return is_shared and "folded_nics"
-
-
-def _max_push_skew(case, full):
-    """Return how much the step can change if TP ranks do not push and pull in lockstep.
-
-    Exception: a TP rank that is near a server ends its push first, and its pull then shares links
-    with the pushes of the others. It can delay them by no more than the pulls take on idle links.
-    """
-    pull_time = sum(row["alone_s"] for row in full.to_json()["messages"] if row["op"] == "pull")
-    is_delayed = full.step_time_s > case.time
-    return max(FOLDED_PLACEMENT_RTOL * case.time, pull_time if is_delayed else 0.0)
-
-
-def _explain_by_flows(case):
-    """Return the exception of merged rounds, if the law holds with every message simulated.
-
-    Exception: unfolded, each group's collective across sites is one flow on all its links at once,
-    so groups miss each other although they send in the same rounds.
-    """
-    if not case.result.routed:
-        return None
-    expanded = simulate(case.loaded, is_folded=False, is_expanded=True)
-    tolerance = FOLDED_PLACEMENT_RTOL if _straddles_nodes(case) else RTOL
-    return not _differ(case.time, expanded.step_time_s, tolerance) and "unfolded_flows"
-
-
-def _max_lockstep_delay(folded, full, op):
-    """Return what folding adds to a longer step by timing all groups' messages of `op` as one."""
-    folded_time, full_time = (
-        sum(row["alone_s"] for row in result.to_json()["messages"] if row["op"] == op)
-        for result in (folded, full)
-    )
-    is_longer = folded.step_time_s > full.step_time_s
-    return is_longer * folded.plan.parallelism.pipeline * (folded_time - full_time)
-
-
-def _max_scalar_delay(case):
-    """Return the time of all ranks' scalars on a routed network, at the slowest message's rate."""
-    rows = case.json["messages"] if case.result.routed else ()
-    scalar_bytes = sum(
-        2 * row["ranks"] * row["count"] * row["bytes"] for row in rows if row["bytes"] <= 8
-    )
-    times_per_byte = (
-        row["alone_s"] / (row["count"] * row["bytes"]) for row in rows if row["bytes"] > 1e5
-    )
-    return scalar_bytes * max(times_per_byte, default=0.0)
-
-
-def _max_misplaced_slowdown(result):
-    """Return the slowdown at stake if overlapped messages meet a pass's kernels or its waits.
-
-    The launch gaps of a folded pass also absorb the slowdown of kernels that run after them.
-    """
-    breakdown, slowdown = result.breakdown, result.job.profile.overlap_slowdown
-    uncertain_time = slowdown * min(breakdown.compute_s, breakdown.exposed_communication_s)
-    return min(uncertain_time + breakdown.host_s, slowdown * breakdown.compute_s)
-
-
-def _has_unequal_routes(case):
-    """Whether the topology is irregular, or some ranks are nearer to a server or share NVLink."""
-    topology = case.plan.get("cluster.network.topology")
-    has_servers = case.settings.synchronization.scheme == "parameter-server"
-    has_servers |= case.settings.synchronization.algorithm == "parameter-server"
-    is_irregular = topology in {"wheel", "random"} or case.settings.cluster.node is not None
-    is_irregular |= case.plan.get("cluster.network.multipath") == "hashed"
-    is_irregular |= case.plan.get("cluster.sites.count", 1) > 1
-    has_domains = case.plan.get("cluster.nvlink_domain", 0) > case.plan["cluster.devices_per_node"]
-    return is_irregular or ((has_servers or has_domains) and topology is not None)
-
-
-def _pushes_tensor_shards(case):
-    """Whether TP ranks push to parameter servers over a routed network."""
-    has_servers = case.settings.synchronization.scheme == "parameter-server"
-    return has_servers and case.settings.parallelism.tensor > 1 and case.result.routed is not None
-
-
-def _straddles_nodes(case):
-    """Return whether groups of adjacent ranks cross nodes or sites on a routed network."""
-    parallelism, gpus_per_node = case.settings.parallelism, case.plan["cluster.devices_per_node"]
-    inner_size = (
-        parallelism.pipeline if parallelism.order == "tensor-pipeline-data" else parallelism.context
-    )
-    if "cluster.sites.nodes" in case.plan:
-        return True  # sites of unequal size divide some groups, but not others
-    is_routed = case.result.routed is not None
-    stage_size = parallelism.tensor * parallelism.context * parallelism.data
-    gpus_per_site = case.settings.world_size // case.plan.get("cluster.sites.count", 1)
-    return is_routed and any(
-        block_size % num_gpus and num_gpus % block_size
-        for block_size in (parallelism.tensor, parallelism.tensor * inner_size, stage_size)
-        for num_gpus in (gpus_per_node, gpus_per_site)
-    )
-
-
 @law(TRAINING_LAWS, COLLECTIVE_LAWS)
 def star_equals_switch(case):
     """Check that a star is as fast as a non-blocking network unless messages share a link."""
@@ -513,10 +280,10 @@ def star_equals_switch(case):
         # The analytical engine times each message without contention. Contention only adds to that,
         # and the switch models part of it: the sum over a node's NICs.
         time = simulate(star.loaded, engine="analytical").step_time_s
-        if _is_below(time, case.time, STAR_RTOL):
+        if is_below(time, case.time, STAR_RTOL):
             time = min(star.time, case.time)
-    if not _differ(time, case.time, STAR_RTOL):
-        if _differ(time, case.time):
+    if not differ(time, case.time, STAR_RTOL):
+        if differ(time, case.time):
             case.exceptions["star_tolerance"] = time / case.time
         return
     if 0 < case.time - time <= STAR_RTOL * case.time + _max_stage_contention(case):
@@ -634,7 +401,7 @@ def zero_stage_holds_less(case):
         return  # the two reports describe GPUs with different layers
     lower_stage_bytes, higher_stage_bytes = (variant.result.memory.states for variant in pair)
     copy_settings = {variant.settings.training.gradient_copies for variant in pair}
-    if _is_below(lower_stage_bytes, higher_stage_bytes) and len(copy_settings) > 1:
+    if is_below(lower_stage_bytes, higher_stage_bytes) and len(copy_settings) > 1:
         # Exception: DeepSpeed's ZeRO optimizer flattens gradients into a transient
         # copy, which its plain optimizer does not make. The law holds without it.
         case.exceptions["gradient_copies"] = higher_stage_bytes / lower_stage_bytes
@@ -644,12 +411,12 @@ def zero_stage_holds_less(case):
         lower_stage_bytes, higher_stage_bytes = (
             variant.result.memory.states for variant in without_copies
         )
-    if _is_below(lower_stage_bytes, higher_stage_bytes) and (keys := _without_fp32_shards(pair[1])):
+    if is_below(lower_stage_bytes, higher_stage_bytes) and (keys := _without_fp32_shards(pair[1])):
         case.exceptions["fp32_shards"] = higher_stage_bytes / lower_stage_bytes
         lower_stage_bytes, higher_stage_bytes = (
             variant.with_overrides(keys).result.memory.states for variant in pair
         )
-    if _is_below(lower_stage_bytes, higher_stage_bytes):
+    if is_below(lower_stage_bytes, higher_stage_bytes):
         higher_stage = max(stage, other_stage)
         yield (
             f"ZeRO-{higher_stage} holds {higher_stage_bytes:.6g} B,"
@@ -707,7 +474,7 @@ def dump_and_load(case):
 @law(SIMILARITY_SEARCH_LAWS)
 def codes_over_memory_bandwidth(case):
     """Check that a batch of queries takes at least as long as reading the codes that it scans."""
-    if _is_below(case.time, bound := bounds.scan_seconds(case.plan)):
+    if is_below(case.time, bound := bounds.scan_seconds(case.plan)):
         yield f"a batch takes {case.time:.6g} s, its codes need {bound:.6g} s"
 
 
@@ -717,7 +484,7 @@ def phases_over_peak(case):
     phase_bounds = rollout_bounds.phase_seconds(case.plan, case.settings)
     phase_bounds["weight_sync_s"] = rollout_bounds.weight_sync_seconds(case.plan)
     for name, bound in phase_bounds.items():
-        if _is_below(time := case.json["phases"][name], bound):
+        if is_below(time := case.json["phases"][name], bound):
             yield f"{name} is {time:.6g} s, but needs {bound:.6g} s"
 
 
@@ -729,7 +496,7 @@ def phases_within_step(case):
     longer_side = max(total - phases["generation_s"], phases["generation_s"])
     is_overlapped = case.plan.get("rollout.max_staleness") and case.plan.get("rollout.gpus")
     shortest = longer_side if is_overlapped else total
-    if _is_below(case.time, shortest, 1e-6) or _is_below(total, case.time, 1e-6):
+    if is_below(case.time, shortest, 1e-6) or is_below(total, case.time, 1e-6):
         yield f"the step takes {case.time:.6g} s, but its phases are {phases}"
 
 
@@ -737,7 +504,7 @@ def phases_within_step(case):
 def staleness_within_bound(case):
     """Check that every sample has a staleness from 0 to the bound."""
     shares = case.json["rollout"]["staleness_shares"]
-    if len(shares) > case.plan.get("rollout.max_staleness", 0) + 1 or _differ(sum(shares), 1):
+    if len(shares) > case.plan.get("rollout.max_staleness", 0) + 1 or differ(sum(shares), 1):
         yield f"the shares of samples by staleness are {shares}"
 
 
@@ -748,9 +515,9 @@ def staleness_saves_time(case):
     if not (case.plan.get("rollout.max_staleness") and case.plan.get("rollout.gpus")):
         return
     lockstep = case.with_overrides({"rollout.max_staleness": 0})
-    if not _is_below(lockstep.time, case.time):
+    if not is_below(lockstep.time, case.time):
         return
-    if _is_below(lockstep.time, case.time, STALENESS_RTOL):
+    if is_below(lockstep.time, case.time, STALENESS_RTOL):
         yield f"{case.time:.6g} s, but {lockstep.time:.6g} s in lockstep"
     else:
         # Exception: the two schemes average over different batches of random lengths.

@@ -6,9 +6,9 @@ from random import Random
 import pytest
 
 from tests.oracles import comparison_laws as laws
-from tests.oracles import physical_laws, transfer_bounds
+from tests.oracles import physical_laws, plan_case, transfer_bounds
 from tests.oracles.features.hardware import default_node_file
-from tests.oracles.physical_laws import PlanCase
+from tests.oracles.plan_case import PlanCase
 from tests.oracles.simulator_access import load
 
 LINK, NICS, SCHEME = laws.LINK, laws.NICS, "synchronization.scheme"
@@ -53,7 +53,7 @@ SLOW_NIC = {"cluster.network.bandwidth": "1 Gbit/s"}
 def plant_fault(monkeypatch, is_affected, keys):
     """Make the simulator predict some plans as if they had other keys."""
     monkeypatch.setattr(
-        physical_laws, "load", lambda plan: load(plan | keys if is_affected(plan) else plan)
+        plan_case, "load", lambda plan: load(plan | keys if is_affected(plan) else plan)
     )
 
 
@@ -230,8 +230,8 @@ def test_sharded_servers_move_the_bytes_of_a_ring_but_recursive_doubling_does_no
     plan = {key: value for key, value in DDP.items() if key.startswith("cluster.")}
     plan |= {"collective.pattern": "all-reduce", "collective.size": "4096 KiB"}
     assert list(laws.sharded_servers_move_the_bytes_of_a_ring(PlanCase(plan))) == []
-    predict, fault = physical_laws.collective_json, {"collective.algorithm": "recursive-doubling"}
-    monkeypatch.setattr(physical_laws, "collective_json", lambda plan: predict(plan | fault))
+    predict, fault = plan_case.collective_json, {"collective.algorithm": "recursive-doubling"}
+    monkeypatch.setattr(plan_case, "collective_json", lambda plan: predict(plan | fault))
     assert list(laws.sharded_servers_move_the_bytes_of_a_ring(PlanCase(plan)))
 
 

@@ -10,7 +10,8 @@ from tests.oracles import bounds
 from tests.oracles.__main__ import check_seed, format_failure, main
 from tests.oracles.data_sheets import CPU_PEAK_TFLOPS, FILES
 from tests.oracles.key_coverage import NUM_SEARCHED_SEEDS, find_undrawn_keys, list_schema_keys
-from tests.oracles.physical_laws import PlanCase, find_violations
+from tests.oracles.physical_laws import find_violations
+from tests.oracles.plan_case import PlanCase
 from tests.oracles.plan_features import FEATURES
 from tests.oracles.plan_generator import (
     COVERING_SEEDS,

@@ -11,6 +11,7 @@ from pathlib import Path
 import pytest
 
 from tests.oracles import comparison_laws, physical_laws
+from tests.oracles.plan_case import PlanCase
 
 FOLDER = Path(__file__).parent
 PATH_KEYS = ("model.file", "cluster.topology_file", "cluster.network.file")
@@ -24,7 +25,7 @@ def _with_absolute_paths(keys):
 @pytest.mark.parametrize("name", sorted(path.stem for path in FOLDER.glob("regression_plans/*")))
 def test_plan_that_once_broke_a_law_obeys_it(name):
     stored = tomllib.loads((FOLDER / "regression_plans" / f"{name}.toml").read_text())
-    case = physical_laws.PlanCase(_with_absolute_paths(stored["plan"]))
+    case = PlanCase(_with_absolute_paths(stored["plan"]))
     if law_name := stored.get("law"):
         law = getattr(physical_laws, law_name, None) or getattr(comparison_laws, law_name)
         violations = law(case)
