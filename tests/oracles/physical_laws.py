@@ -282,6 +282,10 @@ def star_equals_switch(case):
         time = simulate(star.loaded, engine="analytical").step_time_s
         if is_below(time, case.time, STAR_RTOL):
             time = min(star.time, case.time)
+        elif case.result.routed and is_below(case.time, time, STAR_RTOL):
+            # That engine does estimate how pushes and pulls contend, and may overestimate it. A
+            # plan that is already routed can be compared with the star in the event engine.
+            time = star.time
     if not differ(time, case.time, STAR_RTOL):
         if differ(time, case.time):
             case.exceptions["star_tolerance"] = time / case.time
