@@ -280,9 +280,10 @@ def star_equals_switch(case):
         # The analytical engine times each message without contention. Contention only adds to that,
         # and the switch models part of it: the sum over a node's NICs.
         time = simulate(star.loaded, engine="analytical").step_time_s
+        has_pushes = any(row["op"] == "push" for row in case.json["messages"])
         if is_below(time, case.time, STAR_RTOL):
             time = min(star.time, case.time)
-        elif case.result.routed and is_below(case.time, time, STAR_RTOL):
+        elif has_pushes and case.result.routed and is_below(case.time, time, STAR_RTOL):
             # That engine does estimate how pushes and pulls contend, and may overestimate it. A
             # plan that is already routed can be compared with the star in the event engine.
             time = star.time
