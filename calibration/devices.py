@@ -11,7 +11,6 @@ import platform
 import time
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import contextmanager
-from pathlib import Path
 from typing import Any, ClassVar, NamedTuple
 
 import torch
@@ -22,6 +21,7 @@ from torch.nn.attention import SDPBackend
 from torch.profiler import ProfilerActivity
 from typing_extensions import override
 
+from rehearsal.calibration.host_resources import physical_memory
 from rehearsal.calibration.mock_gpu import is_mock_device
 from rehearsal.calibration.private_api.torch_api import (
     choose_sdpa_backend,
@@ -196,9 +196,7 @@ class Device:
 
     def total_memory(self) -> Bytes:
         """Return the memory capacity [B]."""
-        lines = Path("/proc/meminfo").read_text(encoding="utf-8").splitlines()
-        (total_line,) = (line for line in lines if line.startswith("MemTotal"))
-        return parse_quantity(f"{total_line.split()[1]} KiB", "B")
+        return physical_memory()
 
     def versions(self) -> dict[str, str]:
         """Return the versions of the compute and communication libraries."""

@@ -7,6 +7,7 @@ consulted.
 from __future__ import annotations
 
 import os
+import platform
 import shutil
 import subprocess
 from functools import cache
@@ -83,6 +84,8 @@ def find_command(name: str) -> str:
 @cache
 def probe_support() -> EmulationSupport:
     """Probe this machine's emulation support, once per process."""
+    if platform.system() != "Linux":
+        return EmulationSupport("network namespaces need Linux")
     try:
         unshare, *_ = [find_command(name) for name in PACKAGE_BY_COMMAND]
     except EmulationUnavailable as error:

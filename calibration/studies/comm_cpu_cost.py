@@ -31,6 +31,7 @@ from torch import multiprocessing
 
 from rehearsal.calibration.emulation.setns import die_with_parent
 from rehearsal.calibration.environment import reduce_timing_noise
+from rehearsal.calibration.host_resources import count_usable_cores
 from rehearsal.calibration.studies import results_file
 from rehearsal.calibration.studies.two_host_link import COLLECTIVES, CollectiveCase, start_two_hosts
 from rehearsal.calibration.torch_engine.p2p_collectives import (
@@ -77,7 +78,7 @@ class LoadWorkers:
 def saturate_cores() -> Iterator[LoadWorkers]:
     """Keep every core of this machine busy while in the context."""
     context = multiprocessing.get_context("spawn")
-    pipe_pairs = [context.Pipe() for _ in os.sched_getaffinity(0)]
+    pipe_pairs = [context.Pipe() for _ in range(count_usable_cores())]
     processes = [
         context.Process(target=_run_gemm_loop, args=(os.getpid(), child_end), daemon=True)
         for _, child_end in pipe_pairs

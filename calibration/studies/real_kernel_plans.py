@@ -21,6 +21,7 @@ from pathlib import Path
 from random import Random
 from typing import Any, NamedTuple
 
+from rehearsal.calibration.host_resources import count_usable_cores
 from rehearsal.calibration.machine.calibrate import calibrate
 from rehearsal.calibration.studies import comm_cpu_cost, results_file
 from rehearsal.calibration.studies.random_networks import (
@@ -272,7 +273,7 @@ def sample_predicted_rows(
 
 
 def _num_cores() -> int:
-    return len(os.sched_getaffinity(0))
+    return count_usable_cores()
 
 
 def predict_row(sampled_plan: SampledPlan, folder: Path = results_file.RESULTS_DIR) -> StudyRow:

@@ -11,6 +11,7 @@ from importlib.metadata import version
 from pathlib import Path
 from typing import Any
 
+from rehearsal.calibration.host_resources import count_usable_cores
 from rehearsal.simulator.errors import RehearsalError
 from rehearsal.simulator.planning.text.toml_writer import iter_toml_lines
 from rehearsal.simulator.process.atomic_write import write_text
@@ -37,7 +38,7 @@ def format_header(title: str, arguments: str) -> list[str]:
         "python": sys.version.split()[0],
         "torch": version("torch"),
         "kernel": os.uname().release.partition("-")[0],
-        "cores": len(os.sched_getaffinity(0)),
+        "cores": count_usable_cores(),
     }
     return [f"# {title}", f"# `{PROGRAM} {arguments}` writes this file.", *format_keys(environment)]
 

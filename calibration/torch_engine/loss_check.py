@@ -14,11 +14,11 @@ from itertools import accumulate, pairwise
 from statistics import fmean
 from typing import Any
 
+from rehearsal.calibration.host_resources import free_memory
 from rehearsal.calibration.torch_engine.datasets import load_dataset
 from rehearsal.calibration.torch_engine.measurement import losses_to_json
 from rehearsal.calibration.torch_engine.processes.local_world import LocalWorld, WorldTimeouts
 from rehearsal.calibration.torch_engine.processes.memory_check import (
-    free_memory,
     required_bytes_per_rank,
 )
 from rehearsal.calibration.torch_engine.processes.rank_loop import RankContext, call_on_rank

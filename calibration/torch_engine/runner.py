@@ -13,6 +13,7 @@ from pathlib import Path
 from tempfile import NamedTemporaryFile
 from typing import Any, Literal
 
+from rehearsal.calibration.host_resources import free_memory
 from rehearsal.calibration.torch_engine.async_training.checkpoint import load_checkpoint
 from rehearsal.calibration.torch_engine.async_training.step_timing import (
     count_period_steps,
@@ -63,7 +64,6 @@ from rehearsal.calibration.torch_engine.processes.local_world import LocalWorld,
 from rehearsal.calibration.torch_engine.processes.memory_check import (
     MemoryBudget,
     check_ranks_fit,
-    free_memory,
 )
 from rehearsal.calibration.torch_engine.processes.rank_loop import (
     RankFn,

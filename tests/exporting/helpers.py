@@ -11,6 +11,7 @@ from itertools import takewhile
 from types import ModuleType
 
 from rehearsal import Plan, PlanError
+from rehearsal.calibration.torch_engine.processes.rank_placement import LOOPBACK_INTERFACE
 from rehearsal.simulator.planning.libraries.application import check_library_support
 from rehearsal.simulator.planning.libraries.registry import LIBRARIES
 from rehearsal.simulator.prediction.freeze import freeze_plan
@@ -169,9 +170,8 @@ def load_script(text):
 
 def loopback_environment():
     """Return the environment for ranks that use Gloo on this machine and download nothing."""
-    interface = "lo" if sys.platform == "linux" else "lo0"
     return os.environ | {
-        "GLOO_SOCKET_IFNAME": interface,
+        "GLOO_SOCKET_IFNAME": LOOPBACK_INTERFACE,
         "HF_HUB_OFFLINE": "1",
         "OMP_NUM_THREADS": "1",
     }

@@ -48,6 +48,14 @@ start now
 """
 
 
+@pytest.fixture(scope="module")
+def has_recent_bash():
+    """Whether Bash has `declare -g` and negative indices, unlike the version 3.2 of macOS."""
+    if not shutil.which("bash"):
+        return False
+    return subprocess.call(["bash", "-c", "((BASH_VERSINFO >= 5))"]) == 0
+
+
 def test_shell_interpreter_expands_commands_as_bash_does(tmp_path):
     trace = interpret_script(SCRIPT)
     command_lines = [" ".join(command[1:]) for command in trace.commands]
@@ -174,11 +182,11 @@ def test_division_rounds_towards_zero_as_in_bash(left, right, quotient, remainde
         ("echo 1\nexit 0\necho 2", "1"),
     ],
 )
-def test_variables_have_the_scope_and_value_that_bash_gives_them(script, expected):
+def test_variables_have_the_scope_and_value_that_bash_gives_them(script, expected, has_recent_bash):
     commands = interpret_script(script).commands
     assert [" ".join(words[1:]) for words in commands if words[0] == "echo"] == [expected]
-    if bash := shutil.which("bash"):
-        process = subprocess.run([bash, "-c", script], capture_output=True, text=True, check=True)
+    if has_recent_bash:
+        process = subprocess.run(["bash", "-c", script], capture_output=True, text=True, check=True)
         assert process.stdout.split() == expected.split()
 
 

@@ -165,6 +165,7 @@ def test_atomic_write_to_stdout_or_a_pipe_appends_to_earlier_output(tmp_path, ta
         assert time.monotonic() < deadline, result.read_text()
 
 
+@pytest.mark.skipif(not Path("/dev/full").exists(), reason="needs /dev/full, which macOS lacks")
 def test_atomic_write_to_dev_full_raises_no_space_left():
     with pytest.raises(OSError, match="No space left"):  # noqa: SIM117 - it is last
         with atomic_write(Path("/dev/full")) as file:

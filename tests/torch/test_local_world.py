@@ -5,6 +5,7 @@ import signal
 import subprocess
 import sys
 import time
+from contextlib import closing
 from functools import partial
 from pathlib import Path
 
@@ -26,8 +27,13 @@ from worlds import (  # noqa: E402
     sum_of_ranks,
 )
 
-from rehearsal.calibration.torch_engine.errors import RankError  # noqa: E402
-from rehearsal.calibration.torch_engine.processes.local_world import LocalWorld, WorldTimeouts  # noqa: E402
+from rehearsal.calibration.torch_engine.errors import RankError, RunError  # noqa: E402
+from rehearsal.calibration.torch_engine.processes import local_world  # noqa: E402
+from rehearsal.calibration.torch_engine.processes.local_world import (  # noqa: E402
+    ForkClient,
+    LocalWorld,
+    WorldTimeouts,
+)
 from rehearsal.calibration.torch_engine.processes.rank_placement import local_slots  # noqa: E402
 
 SHORT_TIMEOUTS = WorldTimeouts(collective=2.0, heartbeat=4.0)
@@ -105,6 +111,24 @@ def test_failure_hint_is_appended_to_the_error():
         launch(partial(raise_on_one_rank, victim=0), 2, failure_hint=lambda: "unplugged: link 3")
 
 
+def test_a_start_that_is_interrupted_leaves_no_rank_and_does_not_disturb_the_next(monkeypatch):
+    def interrupt(*_):
+        raise KeyboardInterrupt
+
+    with monkeypatch.context() as patch:
+        patch.setattr(ForkClient, "_receive_reply", interrupt)
+        with pytest.raises(KeyboardInterrupt):
+            launch(sum_of_ranks, 2)
+    with pytest.raises(RankError, match=r"rank 1 .* was killed by SIGKILL"):
+        launch(partial(kill_one_rank, victim=1), 2)
+
+
+def test_error_quotes_a_fork_server_that_cannot_start(monkeypatch):
+    monkeypatch.setattr(local_world, "_SERVER_MODULE", "no_such_server")
+    with closing(ForkClient()) as client, pytest.raises(RunError, match="named no_such_server"):
+        client.start(0, 1, *local_slots(1))
+
+
 PARENT_SCRIPT = """
 import signal, sys
 from worlds import sleep_all
@@ -118,10 +142,12 @@ with LocalWorld(local_slots(2)) as world:
 
 
 @pytest.mark.parametrize("signal_number", [signal.SIGKILL, signal.SIGINT])
-@pytest.mark.ci_cases("9")
-def test_no_rank_outlives_a_killed_parent(signal_number):
+@pytest.mark.parametrize("is_linux", [True, False])
+def test_no_rank_outlives_a_killed_parent(signal_number, is_linux):
     test_dir = Path(__file__).parent
     paths = os.pathsep.join([str(test_dir), str(test_dir.parents[1])])
+    if not is_linux:
+        paths = os.pathsep.join([str(test_dir / "without_linux"), paths])
     process = subprocess.Popen(
         [sys.executable, "-c", PARENT_SCRIPT],
         env={**os.environ, "PYTHONPATH": paths},

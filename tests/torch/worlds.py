@@ -12,7 +12,10 @@ import torch
 import torch.distributed as dist
 
 from rehearsal.calibration.torch_engine.processes.local_world import LocalWorld
-from rehearsal.calibration.torch_engine.processes.rank_placement import local_slots
+from rehearsal.calibration.torch_engine.processes.rank_placement import (
+    LOOPBACK_INTERFACE,
+    local_slots,
+)
 from rehearsal.calibration.torch_engine.timed.task import create_stream_groups
 from rehearsal.calibration.torch_engine.trainer import train
 
@@ -20,7 +23,11 @@ from rehearsal.calibration.torch_engine.trainer import train
 def build_child_environment():
     """Return the environment of a command that imports the tests and keeps Gloo on loopback."""
     paths = filter(None, [str(Path(__file__).parents[2]), os.environ.get("PYTHONPATH")])
-    return {**os.environ, "PYTHONPATH": os.pathsep.join(paths), "GLOO_SOCKET_IFNAME": "lo"}
+    return {
+        **os.environ,
+        "PYTHONPATH": os.pathsep.join(paths),
+        "GLOO_SOCKET_IFNAME": LOOPBACK_INTERFACE,
+    }
 
 
 def launch(task, world_size, **world_kwargs):

@@ -8,6 +8,7 @@ from functools import partial
 from statistics import median
 from typing import Any
 
+from rehearsal.calibration.host_resources import free_memory
 from rehearsal.calibration.mock_gpu import MOCK_NOTE, is_mock_device
 from rehearsal.calibration.torch_engine.collective_benchmark.task import (
     DTYPE_BYTES,
@@ -25,7 +26,6 @@ from rehearsal.calibration.torch_engine.processes.gpus import (
 )
 from rehearsal.calibration.torch_engine.processes.launch import detect_launch
 from rehearsal.calibration.torch_engine.processes.local_world import LocalWorld, WorldTimeouts
-from rehearsal.calibration.torch_engine.processes.memory_check import free_memory
 from rehearsal.calibration.torch_engine.processes.rank_loop import call_on_rank
 from rehearsal.calibration.torch_engine.processes.rank_placement import local_slots
 from rehearsal.calibration.torch_engine.processes.torchrun import LaunchedWorld

@@ -15,9 +15,12 @@ def check_cpu_load() -> str:
     """Return a warning if other processes use the CPUs now, or else an empty string.
 
     The load average is unsuitable: it lags by a minute, so it includes a calibration that has just
-    ended.
+    ended. A system without `/proc` therefore gets no warning.
     """
-    start_ticks = _ticks()
+    try:
+        start_ticks = _ticks()
+    except OSError:
+        return ""
     time.sleep(_SAMPLE_TIME)
     idle_ticks, total_ticks = (
         end - start for end, start in zip(_ticks(), start_ticks, strict=True)

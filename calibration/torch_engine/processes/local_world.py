@@ -1,15 +1,12 @@
 """A pool of local rank processes that start, run tasks and exit together.
 
 Use it as `with LocalWorld(local_slots(4)) as world: results = world.run(task)`. No rank outlives
-its world: the world stops them, or the kernel does if this process is killed.
-
-Limits: Linux only, because exits are detected with pidfds.
+its world: the world stops them, or the fork server does if this process is killed.
 """
 
 from __future__ import annotations
 
 import atexit
-import json
 import os
 import pickle
 import signal
@@ -19,12 +16,12 @@ import sys
 import tempfile
 import time
 from collections.abc import Callable, Collection, Sequence
-from contextlib import suppress
+from contextlib import ExitStack, suppress
+from dataclasses import dataclass
 from functools import cache
 from multiprocessing.connection import Connection, Pipe, wait
 from pathlib import Path
-from threading import Lock
-from typing import Any, NamedTuple, Self
+from typing import IO, Any, NamedTuple, Self
 
 import rehearsal
 from rehearsal.calibration.torch_engine.errors import (
@@ -53,38 +50,44 @@ _EXITED_MESSAGE = "the fork server has exited"
 _FORK_SERVER_TIMEOUT: Seconds = 60.0  # for importing torch, and for each later reply
 
 
+@dataclass
+class RankProcess:
+    """The handles through which the parent controls one rank process.
+
+    Fields:
+        control: The connection to the fork server, which becomes readable when the rank exits.
+        connection: The connection to the rank, for tasks and results.
+        output: The file that receives its stdout and stderr.
+    """
+
+    pid: int
+    control: Connection[Any, Any]
+    connection: Connection[Any, Any]
+    output: IO[bytes]
+    exit_code: int | None = None
+
+
 class ForkClient:
     """Starts a fork server, and starts ranks through it."""
 
     def __init__(self) -> None:
-        self._request_lock = Lock()  # one request and its reply at a time
-        self._exit_codes: dict[int, int] = {}  # by pid
-        # SEQPACKET preserves message boundaries, so each `recv` is one JSON document.
-        self._socket, server_socket = socket.socketpair(socket.AF_UNIX, socket.SOCK_SEQPACKET)
-        self._socket.settimeout(_FORK_SERVER_TIMEOUT)
-        self._output_fd = os.memfd_create("fork-server")
+        self._socket, server_socket = socket.socketpair()
+        self._output = tempfile.TemporaryFile()  # noqa: SIM115 - `close` closes it
         paths = [str(_PACKAGE_ROOT), *filter(None, [os.environ.get("PYTHONPATH")])]
         extra_env = {"PYTHONPATH": os.pathsep.join(paths), "OMP_NUM_THREADS": "1"}
         with server_socket:
             self._process = subprocess.Popen(  # noqa: S603 - a fixed command
                 [sys.executable, "-m", _SERVER_MODULE, str(server_socket.fileno())],
                 stdin=subprocess.DEVNULL,
-                stdout=self._output_fd,
-                stderr=self._output_fd,
+                stdout=self._output,
+                stderr=self._output,
                 pass_fds=[server_socket.fileno()],
                 env={**os.environ, **extra_env},
                 start_new_session=True,  # Ctrl-C reaches only us; the server exits with us
             )
 
-    def start(
-        self, rank: int, world_size: int, slot: RankSlot, connection_fd: int, output_fd: int
-    ) -> int:
-        """Start a rank and return its pid.
-
-        Args:
-            connection_fd: The rank's end of the pipe for tasks and results.
-            output_fd: The file that receives its stdout and stderr.
-        """
+    def start(self, rank: int, world_size: int, slot: RankSlot) -> RankProcess:
+        """Start a rank and return its handles."""
         request = {
             "rank": rank,
             "world_size": world_size,
@@ -92,51 +95,53 @@ class ForkClient:
             "environment": slot.build_environment(),
             "path": sys.path,
         }
-        with self._request_lock:
-            message = json.dumps(request).encode()
+        control, server_end = Pipe()
+        connection, rank_end = Pipe()
+        # Close our copies of the other ends, or an exit would not show as EOF.
+        with server_end, rank_end, ExitStack() as close_on_error:
+            close_on_error.enter_context(control)
+            close_on_error.enter_context(connection)
+            output = close_on_error.enter_context(tempfile.TemporaryFile())
+            fds = [server_end.fileno(), rank_end.fileno(), output.fileno()]
             try:
-                socket.send_fds(self._socket, [message], [connection_fd, output_fd])
-            except BrokenPipeError:
+                socket.send_fds(self._socket, [b"\0"], fds)
+            except ConnectionError:
                 raise self._build_start_error(_EXITED_MESSAGE) from None
-            # Exit reports of other ranks may arrive before the reply.
-            while "started" not in (reply := self._receive_reply()):
-                self._exit_codes[reply["ended"]] = reply["code"]
-            pid = reply["started"]
-            self._exit_codes.pop(pid, None)  # pids can be reused
-            return pid
+            control.send(request)
+            pid = self._receive_reply(control)
+            close_on_error.pop_all()
+        return RankProcess(pid, control, connection, output)
 
-    def wait_exit_code(self, pid: int) -> int:
-        """Wait for a process's exit code, which is negative for a signal."""
-        with self._request_lock:
-            while pid not in self._exit_codes:
-                reply = self._receive_reply()
-                self._exit_codes[reply["ended"]] = reply["code"]
-            return self._exit_codes[pid]
+    def wait_exit_code(self, rank: RankProcess) -> int:
+        """Wait for a rank's exit code, which is negative for a signal."""
+        if rank.exit_code is None:
+            rank.exit_code = self._receive_reply(rank.control)
+        return rank.exit_code
 
     def close(self) -> None:
-        """Kill the fork server, and with it all its ranks."""
-        self._socket.close()
-        self._process.kill()  # it does not read the socket while importing torch
+        """Kill the fork server and all its ranks."""
+        # The server does not read the socket while it imports torch. macOS refuses to signal a
+        # group whose processes have all exited.
+        with suppress(ProcessLookupError, PermissionError):
+            os.killpg(self._process.pid, signal.SIGKILL)
         self._process.wait()
-        os.close(self._output_fd)
+        self._socket.close()
+        self._output.close()
 
-    def _receive_reply(self) -> dict[str, int]:
-        reason = _EXITED_MESSAGE
-        try:
-            data = self._socket.recv(4096)
-        except TimeoutError:
-            data = b""
+    def _receive_reply(self, control: Connection[Any, Any]) -> int:
+        # The server never writes to the socket, so that is ready only if the server has exited.
+        ready = wait([control, self._socket], _FORK_SERVER_TIMEOUT)
+        if not ready:
             reason = f"no response in {_FORK_SERVER_TIMEOUT:.0f} s; is the machine overloaded?"
-        except ConnectionError:
-            data = b""
-        if not data:
             raise self._build_start_error(reason)
-        reply: dict[str, int] = json.loads(data)
-        return reply
+        if control in ready:
+            with suppress(EOFError, ConnectionError):
+                return int(control.recv())
+        raise self._build_start_error(_EXITED_MESSAGE)
 
     def _build_start_error(self, reason: str) -> RunError:
         """Build an error from the server's last output, or else from `reason`."""
-        last_line = read_last_line(self._output_fd)
+        last_line = read_last_line(self._output)
         return RunError(f"cannot start the ranks: {last_line or reason}")
 
 
@@ -149,8 +154,9 @@ def get_fork_client() -> ForkClient:
     return client
 
 
-def read_last_line(fd: int) -> str:
+def read_last_line(file: IO[bytes]) -> str:
     """Return the last non-empty line that a process wrote to a file."""
+    fd = file.fileno()
     file_size = os.lseek(fd, 0, os.SEEK_END)
     max_bytes = 2000
     text = os.pread(fd, max_bytes, max(0, file_size - max_bytes)).decode(errors="replace")
@@ -170,15 +176,6 @@ class WorldTimeouts(NamedTuple):
     heartbeat: Seconds = 300.0
 
 
-class _RankProcess(NamedTuple):
-    """The pid, output file and pipe through which the parent controls one rank process."""
-
-    pid: int
-    pidfd: int
-    output_fd: int
-    connection: Connection[Any, Any]
-
-
 class LocalWorld:
     """A context manager that starts local rank processes and runs functions on all of them."""
 
@@ -196,13 +193,13 @@ class LocalWorld:
         """
         self.slots = tuple(slots)
         self._timeouts, self._failure_hint = timeouts, failure_hint
-        self._ranks: list[_RankProcess] = []
+        self._ranks: list[RankProcess] = []
 
     def __enter__(self) -> Self:
         """Start the ranks."""
         try:
             for rank, slot in enumerate(self.slots):
-                self._ranks.append(_start_rank(rank, len(self.slots), slot))
+                self._ranks.append(get_fork_client().start(rank, len(self.slots), slot))
         except BaseException:
             self.close()
             raise
@@ -258,15 +255,12 @@ class LocalWorld:
         if not force:
             _wait_for_exit(ranks, _EXIT_TIMEOUT)
         for rank in ranks:
-            with suppress(ProcessLookupError):
-                # Unlike a pid, a pidfd cannot refer to a later, unrelated process.
-                signal.pidfd_send_signal(rank.pidfd, signal.SIGKILL)
-        _wait_for_exit(ranks, _EXIT_TIMEOUT)
+            with suppress(OSError):  # the rank has already exited
+                rank.control.send("kill")
+        _wait_for_exit(ranks, _FORK_SERVER_TIMEOUT)
         for rank in ranks:
-            with suppress(RunError):
-                get_fork_client().wait_exit_code(rank.pid)
-            os.close(rank.pidfd)
-            os.close(rank.output_fd)
+            rank.control.close()
+            rank.output.close()
 
     def _collect_results(self, monitor: _TaskMonitor) -> list[Any]:
         """Wait for the results of all ranks; raise `RankError` if one fails."""
@@ -307,7 +301,7 @@ class _TaskMonitor:
         tolerated_exits: Failures of expendable ranks.
     """
 
-    def __init__(self, ranks: Sequence[_RankProcess], expendable: Collection[int]) -> None:
+    def __init__(self, ranks: Sequence[RankProcess], expendable: Collection[int]) -> None:
         self._ranks, self.expendable = ranks, frozenset(expendable)
         self.tolerated_exits: dict[int, RankFailure] = {}
         self.progress_by_rank: dict[int, str] = {}
@@ -320,8 +314,7 @@ class _TaskMonitor:
         remaining = self._last_event_time + timeout - time.monotonic()
         rank_by_handle: dict[Any, int] = {}
         for rank_index in self.progress_by_rank:
-            rank = self._ranks[rank_index]
-            rank_by_handle |= {rank.connection: rank_index, rank.pidfd: rank_index}
+            rank_by_handle[self._ranks[rank_index].connection] = rank_index
         ready = wait(list(rank_by_handle), max(0.0, remaining))
         ready_ranks = {rank_by_handle[handle] for handle in ready}
         for rank_index in ready_ranks:
@@ -344,8 +337,8 @@ class _TaskMonitor:
         try:
             kind, content = pickle.loads(rank.connection.recv_bytes())  # noqa: S301 - from our own ranks
         except (EOFError, OSError):
-            exit_code = get_fork_client().wait_exit_code(rank.pid)
-            kind, content = "exit", RankFailure(read_last_line(rank.output_fd), exit_code=exit_code)
+            exit_code = get_fork_client().wait_exit_code(rank)
+            kind, content = "exit", RankFailure(read_last_line(rank.output), exit_code=exit_code)
         if kind == "progress":
             self.progress_by_rank[rank_index] = content
             return
@@ -364,24 +357,8 @@ class _TaskMonitor:
         self.failures[rank_index] = failure
 
 
-def _start_rank(rank: int, world_size: int, slot: RankSlot) -> _RankProcess:
-    parent_end, child_end = Pipe()
-    output_fd = os.memfd_create(f"rank{rank}")
-    # Close our copy of the child's end, or its exit would not show as EOF.
-    with child_end:
-        pid = get_fork_client().start(rank, world_size, slot, child_end.fileno(), output_fd)
-    try:
-        pidfd = os.pidfd_open(pid)
-    except ProcessLookupError:
-        name = f"rank {rank} ({slot.host})"
-        raise RunError(f"{name}: exited during startup: {read_last_line(output_fd)}") from None
-    return _RankProcess(pid, pidfd, output_fd, parent_end)
-
-
-def _wait_for_exit(ranks: Sequence[_RankProcess], timeout: Seconds) -> None:
+def _wait_for_exit(ranks: Sequence[RankProcess], timeout: Seconds) -> None:
     """Wait until the ranks have exited, for at most `timeout`."""
     deadline = time.monotonic() + timeout
-    running_pidfds = [rank.pidfd for rank in ranks]
-    while running_pidfds and (time.monotonic() < deadline):
-        for pidfd in wait(running_pidfds, max(0.0, deadline - time.monotonic())):
-            running_pidfds.remove(pidfd)  # type: ignore[arg-type]  # only fds were passed
+    for rank in ranks:
+        rank.control.poll(max(0.0, deadline - time.monotonic()))

@@ -7,7 +7,6 @@ Limits: container memory limits are ignored, and each machine checks only its ow
 
 from __future__ import annotations
 
-from pathlib import Path
 from typing import NamedTuple
 
 from rehearsal.calibration.torch_engine.parameter_servers.process_layout import build_process_layout
@@ -40,13 +39,6 @@ def required_bytes_per_rank(job: Job, device: DeviceName) -> Bytes:
     if device == "cuda":
         return breakdown.total
     return breakdown.allocated - breakdown.workspace + _PROCESS_OVERHEAD_BYTES
-
-
-def free_memory() -> Bytes:
-    """Return the host memory that is available to new processes [B]."""
-    lines = Path("/proc/meminfo").read_text(encoding="utf-8").splitlines()
-    (available,) = (line for line in lines if line.startswith("MemAvailable"))
-    return parse_quantity(f"{available.split()[1]} KiB", "B")
 
 
 def check_ranks_fit(job: Job, device: DeviceName, budget: MemoryBudget) -> None:

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import sys
 from collections.abc import Mapping, Sequence
 from types import MappingProxyType
 from typing import TYPE_CHECKING, NamedTuple
@@ -11,6 +12,7 @@ from rehearsal.calibration.emulation.setns import NamespacePaths
 if TYPE_CHECKING:
     from rehearsal.calibration.emulation.network import EmulatedNetwork
 
+LOOPBACK_INTERFACE = "lo" if sys.platform == "linux" else "lo0"
 _EMPTY_ENV: Mapping[str, str] = MappingProxyType({})
 _COMMON_ENV = {"OMP_NUM_THREADS": "1", "MASTER_ADDR": "127.0.0.1"}
 
@@ -27,7 +29,7 @@ class RankSlot(NamedTuple):
 
     host: str = "localhost"
     namespaces: NamespacePaths | None = None
-    interface: str = "lo"
+    interface: str = LOOPBACK_INTERFACE
     environment: Mapping[str, str] = _EMPTY_ENV
 
     def build_environment(self) -> dict[str, str]:

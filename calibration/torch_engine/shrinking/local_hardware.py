@@ -2,13 +2,13 @@
 
 from __future__ import annotations
 
-import os
 import tomllib
 from collections.abc import Iterable
 from importlib import import_module
 from pathlib import Path
 from typing import NamedTuple
 
+from rehearsal.calibration.host_resources import count_usable_cores
 from rehearsal.calibration.torch_engine.errors import UnrunnableError
 from rehearsal.calibration.torch_engine.processes.gpus import local_gpus
 from rehearsal.calibration.torch_engine.training_task import DeviceName
@@ -37,7 +37,7 @@ class Hardware(NamedTuple):
 
 def detect_cpus() -> Hardware:
     """Return the CPU cores that this process may use."""
-    return Hardware("cpu", len(os.sched_getaffinity(0)))
+    return Hardware("cpu", count_usable_cores())
 
 
 def detect_hardware(device: DeviceName | None) -> list[Hardware]:

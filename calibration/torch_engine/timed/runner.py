@@ -14,6 +14,7 @@ from typing import NamedTuple
 
 from rehearsal.calibration.emulation.network import EmulatedNetwork
 from rehearsal.calibration.emulation.traffic_shaping import TrafficShaping
+from rehearsal.calibration.host_resources import count_usable_cores
 from rehearsal.calibration.torch_engine.emulated_cluster import build_emulated_topology
 from rehearsal.calibration.torch_engine.errors import RunError
 from rehearsal.calibration.torch_engine.processes.local_world import LocalWorld, WorldTimeouts
@@ -129,7 +130,7 @@ def _aggregate_results(
         raise RunError("; ".join(errors))
     timelines = [_build_timeline(job, results, k) for k in range(len(results[0].op_times_by_step))]
     step_times = [timeline.step_time for timeline in timelines]
-    num_cores = len(os.sched_getaffinity(0))
+    num_cores = count_usable_cores()
     cpu_fraction = sum(result.cpu_time for result in results) / (sum(step_times) * num_cores)
     median_index = sorted(range(len(step_times)), key=step_times.__getitem__)[len(step_times) // 2]
     wire_bytes = sum(result.wire_bytes for result in results)

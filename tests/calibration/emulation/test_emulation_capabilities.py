@@ -10,10 +10,17 @@ from rehearsal.simulator.errors import RehearsalError
 
 
 @pytest.fixture(autouse=True)
-def _clear_probe_cache():
+def _probe_linux_again(monkeypatch):
+    monkeypatch.setattr(capabilities.platform, "system", lambda: "Linux")
     capabilities.probe_support.cache_clear()
     yield
     capabilities.probe_support.cache_clear()
+
+
+def test_another_system_is_told_that_emulation_needs_linux(monkeypatch):
+    monkeypatch.setattr(capabilities.platform, "system", lambda: "Darwin")
+    with pytest.raises(EmulationUnavailable, match="need Linux"):
+        capabilities.require_support("fair")
 
 
 @pytest.mark.parametrize(("name", "package"), capabilities.PACKAGE_BY_COMMAND.items())

@@ -1,0 +1,33 @@
+"""Read the cores and memory of this machine, on Linux and on systems without `/proc`."""
+
+from __future__ import annotations
+
+import os
+from pathlib import Path
+
+from rehearsal.topologies.units import Bytes, parse_quantity
+
+
+def count_usable_cores() -> int:
+    """Return the number of CPU cores on which this process may run."""
+    if hasattr(os, "sched_getaffinity"):
+        return len(os.sched_getaffinity(0))
+    return os.cpu_count() or 1
+
+
+def physical_memory() -> Bytes:
+    """Return the capacity of the host memory [B]."""
+    return float(os.sysconf("SC_PHYS_PAGES") * os.sysconf("SC_PAGE_SIZE"))
+
+
+def free_memory() -> Bytes:
+    """Return the host memory that is available to new processes [B].
+
+    Only Linux estimates it. Elsewhere all memory counts, so that no run that fits is refused.
+    """
+    try:
+        lines = Path("/proc/meminfo").read_text(encoding="utf-8").splitlines()
+    except OSError:
+        return physical_memory()
+    (available,) = (line for line in lines if line.startswith("MemAvailable"))
+    return parse_quantity(f"{available.split()[1]} KiB", "B")
