@@ -1,15 +1,17 @@
 """The commands whose work is counted, and their stored counts."""
 
 import re
+import sysconfig
 import tomllib
 from pathlib import Path
 
-from tests.work.counting import PRINTED_ROWS, ROOT
+from tests.work.counting import CALLS, ROOT
+from tests.work.notebook_questions import QUESTIONS
 
 COUNTS_FILE = Path(__file__).with_name("counts.toml")
 STORE_COMMAND = "python -m tests.work"
-# Its square is below 2, so that a doubling fails from any count that passes.
-TOLERANCE = 1.4
+TOLERANCE = 1.15
+PYTHON_VERSION = sysconfig.get_python_version()
 
 _GPT, _MLP = "simulate scale tests/work/small-gpt.toml", "simulate scale tests/work/cpu-mlp.toml"
 _GRAPHS = "--over network.topology=switch,random"
@@ -44,19 +46,32 @@ COMMANDS = (
     *SWEEP_BY_SCHEME.values(),
     f"{_GPT} --over period=4,8 --set scheme=elastic-averaging --json",  # has standard errors
     f"{_EXPANDED} --set scheme=parameter-server",  # has every message
+    *QUESTIONS,
 )
 
 
 def load_counts():
-    """Return the stored totals of each command."""
-    return tomllib.loads(COUNTS_FILE.read_text("utf-8"))
+    """Return the version of Python that stored the counts, and the counts of each command."""
+    counts = tomllib.loads(COUNTS_FILE.read_text("utf-8"))
+    python_version = counts.pop("python")
+    return python_version, counts
 
 
-def compare_counts(stored, counted):
-    """Return descriptions of the counts per printed row that rose, and of those that fell."""
+def compare_counts(stored, counted, stored_python):
+    """Return descriptions of the counts that rose, and of those that fell.
+
+    Calls compare only within one version of Python, since 3.12, for example, inlines
+    comprehensions.
+    """
     risen, fallen = [], []
-    for name in sorted((stored.keys() | counted.keys()) - {PRINTED_ROWS}):
-        old, new = (totals.get(name, 0) / totals[PRINTED_ROWS] for totals in (stored, counted))
-        if new > TOLERANCE * old or old > TOLERANCE * new:
-            (risen if new > old else fallen).append(f"{name} per row: {old:.6g} -> {new:.6g}")
+    for name in sorted(stored.keys() | counted.keys()):
+        if name.startswith(CALLS) and stored_python != PYTHON_VERSION:
+            continue
+        old = stored.get(name, 0)
+        new = counted.get(name, 0)
+        change = f"{name}: {old:,} -> {new:,}"
+        if new >= TOLERANCE * old:
+            risen.append(change)
+        elif old >= TOLERANCE * new:
+            fallen.append(change)
     return risen, fallen

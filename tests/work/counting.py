@@ -1,10 +1,12 @@
-"""Count the work of `simulate` commands, by wrapping the functions that do it.
+"""Count the Python function calls of commands, and a few kinds of work that explain them.
 
 `python -m tests.work.counting COMMAND...` prints the counts as JSON. Each command runs in a fork
-of a process that has only imported the simulator, with an empty cache on disk, without worker
-processes and without a deadline. Its counts thus depend neither on other commands nor on the load.
+of a process that has only imported modules, with an empty cache on disk, without worker processes
+and without a deadline. Its counts thus depend neither on other commands nor on the load.
 """
 
+import cProfile
+import gc
 import io
 import json
 import os
@@ -23,9 +25,22 @@ from pkgutil import resolve_name
 from tempfile import TemporaryDirectory
 from typing import NamedTuple
 
+from tests.work.notebook_questions import QUESTIONS
+
 ROOT = Path(__file__).parents[2]
-PRINTED_ROWS = "printed rows"
+CALLS = "function calls"
+START_UP = "a small report with all its imports"
 _NETWORK, _RUNS = "engines.network", "prediction.runs"
+# Their imports would dilute each count, and Matplotlib's depends on the machine's fonts.
+_PRELOADED_MODULES = (
+    "rehearsal.simulator.api",
+    "rehearsal.simulator.analyses.scaling",
+    "rehearsal.simulator.analyses.search",
+    f"rehearsal.simulator.{_RUNS}.run_prediction",
+    "matplotlib.figure",
+    "networkx",
+    "pandas",
+)
 
 
 class Probe(NamedTuple):
@@ -41,58 +56,33 @@ class Probe(NamedTuple):
 
 
 PROBES = (
-    Probe(PRINTED_ROWS, "output.table_report:TableReport.text", lambda r: r.table.num_rows),
-    Probe("predictions", "prediction.predict:predict"),
-    # These also count the steps behind ranges, automatic choices and a search's variants.
+    # These tell more simulations from slower ones.
     Probe("simulated steps", "prediction.step.simulated_step:run_ops"),
-    Probe("validated plans", "planning.plan:check_sections"),
     Probe("queued layouts", "analyses.search.candidate_queue:CandidateQueue.advance"),
-    Probe("runs", f"{_RUNS}.run_simulation:RunSimulation.run_workers"),
-    Probe(
-        "replicates",
-        f"{_RUNS}.run_simulation:RunSimulation.run_workers",
-        lambda run, *_: run.context.random_start is not None,
-    ),
     Probe(
         "worker steps",
         f"{_RUNS}.run_simulation:RunSimulation.run_workers",
         lambda run, *_: sum(worker.steps for worker in run.workers),
     ),
-    Probe(
-        "events of runs",
-        f"{_RUNS}.run_simulation:RunSimulation.run_workers",
-        lambda run, *_: next(run.env._eid),
-    ),
-    Probe("messages", f"{_NETWORK}.scalar_solver:ScalarSolver.start"),
-    Probe(
-        "messages",
-        f"{_NETWORK}.vector_solver:VectorSolver.start",
-        lambda _solver, _flows, sizes, *_: len(sizes),
-    ),
-    Probe("messages", f"{_NETWORK}.flow_classes:CoupledClassSolver.send"),
-    Probe("messages", f"{_RUNS}.shared_links:SharedLinks.start"),
-    Probe("rate solves", f"{_NETWORK}.scalar_solver:update_affected_rates"),
-    Probe("rate solves", f"{_NETWORK}.fair_rates:progressive_fill"),
-    Probe("rate solves", f"{_NETWORK}.fixed_route_solvers:FairRateTable._progressive_fill"),
-    Probe("rate solves", f"{_NETWORK}.flow_classes:class_fair_rates"),
+    # NumPy does this work, so it can grow without any further call.
     Probe("flows in solves", f"{_NETWORK}.fair_rates:progressive_fill", lambda f, _: len(f.weight)),
 )
 
 
 def count_work(commands):
-    """Return for each command the work that each of `PROBES` has seen."""
+    """Return the counts of `START_UP`, and of each command line or name in `QUESTIONS`."""
     program = [sys.executable, "-m", __spec__.name, *commands]
-    environment = os.environ | {"OMP_NUM_THREADS": "1"}  # threads do not survive a fork
+    # Threads do not survive a fork, and the order of a set decides when a loop ends early.
+    environment = os.environ | {"OMP_NUM_THREADS": "1", "PYTHONHASHSEED": "0"}
     output = subprocess.check_output(program, cwd=ROOT, env=environment)
-    return dict(zip(commands, json.loads(output), strict=True))
+    return dict(zip([START_UP, *commands], json.loads(output), strict=True))
 
 
-def sum_by_counter(amounts):
-    """Return the totals of a command that are not zero. A report without a table is one row."""
-    totals = Counter()
-    for probe, amount in zip(PROBES, amounts, strict=True):
-        totals[probe.counter] += amount
-    return {**+totals, PRINTED_ROWS: totals[PRINTED_ROWS] or 1}
+def count_calls(function, *arguments):
+    """Call a function, and return the number of Python function calls that this took."""
+    profiler = cProfile.Profile(subcalls=False, builtins=False)
+    profiler.runcall(function, *arguments)
+    return sum(entry.callcount for entry in profiler.getstats())
 
 
 def _replace(target, wrap):
@@ -108,47 +98,70 @@ def _replace(target, wrap):
             setattr(holder, alias, wrapper)
 
 
-def _install_probes():
-    """Return the list in which `PROBES` count from now on."""
-    amounts = [0] * len(PROBES)
+def _install_probe(probe, counts):
+    def wrap(function):
+        def counted(*arguments, **options):
+            result = function(*arguments, **options)
+            counts[probe.counter] += probe.amount(*arguments)
+            return result
 
-    def add_probe(index, probe):
-        def wrap(function):
-            def counted(*arguments, **options):
-                result = function(*arguments, **options)
-                amounts[index] += probe.amount(*arguments)
-                return result
+        return counted
 
-            return counted
-
-        _replace(probe.target, wrap)
-
-    for index, probe in enumerate(PROBES):
-        add_probe(index, probe)
-    return amounts
+    _replace(probe.target, wrap)
 
 
-def _count_command(command):
-    """Run a command in this process, which is then of no further use, and return its work."""
-    amounts, output = _install_probes(), io.StringIO()
-    _replace("prediction.sweeping.executor:SweepExecutor._get_backend", lambda _: lambda _: None)
+def _run_command_line(command):
+    output = io.StringIO()
+    try:
+        with redirect_stdout(output), redirect_stderr(output):
+            resolve_name("rehearsal.simulator.cli:main")(shlex.split(command)[1:])
+    except SystemExit as error:
+        if error.code:
+            raise RuntimeError(f"`{command}` failed:\n{output.getvalue()}") from None
+
+
+def _count_question(ask):
+    """Count the DataFrame on its own, since a rise there can be small against the answer."""
+    results = []
+    calls = count_calls(lambda: results.append(ask()))
+    (result,) = results
+    calls += count_calls(result.text)
+    return {CALLS: calls, f"{CALLS} of the DataFrame": count_calls(result.to_pandas)}
+
+
+def _count_calls_of_command(command):
+    """Run a command in this process, which is then of no further use, and count its calls."""
     time.monotonic = lambda: 0.0
     with TemporaryDirectory() as folder, chdir(folder):
         os.environ["XDG_CACHE_HOME"] = folder
         for source in ("plans", "tests/work"):
             shutil.copytree(ROOT / source, source)
         Path("docs").mkdir()  # for the README's plots
-        try:
-            with redirect_stdout(output), redirect_stderr(output):
-                resolve_name("rehearsal.simulator.cli:main")(shlex.split(command)[1:])
-        except SystemExit as error:
-            if error.code:
-                raise RuntimeError(f"`{command}` failed:\n{output.getvalue()}") from None
-    return amounts
+        if command in QUESTIONS:
+            return _count_question(QUESTIONS[command])
+        return {CALLS: count_calls(_run_command_line, command)}
+
+
+def _count_with_probes(command):
+    counts = Counter()
+    for probe in PROBES:
+        _install_probe(probe, counts)
+    _replace("prediction.sweeping.executor:SweepExecutor._get_backend", lambda _: lambda _: None)
+    calls = _count_calls_of_command(command)
+    return calls | counts
+
+
+def _map_in_forks(function, commands):
+    with get_context("fork").Pool(1, maxtasksperchild=1) as pool:
+        return pool.map(function, commands, chunksize=1)
 
 
 if __name__ == "__main__":
-    for module_name in ("api", "analyses.scaling", "analyses.search", f"{_RUNS}.run_prediction"):
-        resolve_name(f"rehearsal.simulator.{module_name}")  # once for all commands
-    with get_context("fork").Pool(1, maxtasksperchild=1) as pool:
-        json.dump(pool.map(_count_command, sys.argv[1:], chunksize=1), sys.stdout)
+    gc.disable()  # the processes are short-lived
+    start_up = _map_in_forks(_count_calls_of_command, ["simulate tests/work/small-gpt.toml"])
+    for module_name in _PRELOADED_MODULES:
+        resolve_name(module_name)
+    # Matplotlib scores every installed font for each style of text, so it keeps only its own.
+    fonts = resolve_name("matplotlib.font_manager:fontManager")
+    fonts.ttflist = [font for font in fonts.ttflist if "mpl-data" in font.fname]
+    json.dump(start_up + _map_in_forks(_count_with_probes, sys.argv[1:]), sys.stdout)

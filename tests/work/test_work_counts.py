@@ -1,4 +1,4 @@
-"""A command does about as much work per printed row as is stored."""
+"""A command does about as much work as is stored."""
 
 import pytest
 
@@ -7,13 +7,14 @@ from tests.work import __main__ as storing
 from tests.work import commands
 from tests.work.commands import (
     COMMANDS,
+    PYTHON_VERSION,
     README_COMMANDS,
     STORE_COMMAND,
     SWEEP_BY_SCHEME,
     compare_counts,
     load_counts,
 )
-from tests.work.counting import PRINTED_ROWS, PROBES, count_work, sum_by_counter
+from tests.work.counting import CALLS, PROBES, START_UP, count_calls, count_work
 
 
 @pytest.fixture(scope="module")
@@ -21,18 +22,19 @@ def work_by_command():
     return count_work(COMMANDS)
 
 
-@pytest.mark.slow
-@pytest.mark.parametrize("command", COMMANDS)
+@pytest.mark.parametrize("command", [START_UP, *COMMANDS])
 def test_command_does_the_stored_work(command, work_by_command):
-    risen, fallen = compare_counts(load_counts()[command], sum_by_counter(work_by_command[command]))
+    stored_python, stored = load_counts()
+    risen, fallen = compare_counts(stored[command], work_by_command[command], stored_python)
     assert not risen, f"if the answer needs this work, run `{STORE_COMMAND} --allow-more`"
     assert not fallen, f"if that work is gone, and not just uncounted, run `{STORE_COMMAND}`"
+    if stored_python != PYTHON_VERSION:
+        pytest.skip(f"only the probes were compared; the calls need Python {stored_python}")
 
 
-@pytest.mark.slow
 def test_every_probe_sees_work(work_by_command):
-    amounts_by_probe = zip(PROBES, *work_by_command.values(), strict=True)
-    assert [probe.target for probe, *amounts in amounts_by_probe if not any(amounts)] == []
+    counters = set().union(*work_by_command.values())
+    assert {probe.counter for probe in PROBES} <= counters
 
 
 def test_every_scheme_has_a_sweep():
@@ -41,32 +43,42 @@ def test_every_scheme_has_a_sweep():
 
 def test_every_command_has_stored_counts():
     assert {"search", "scale"} < {command.split()[1] for command in README_COMMANDS}
-    assert list(load_counts()) == list(COMMANDS), f"run `{STORE_COMMAND}`"
+    _, stored = load_counts()
+    assert list(stored) == [START_UP, *COMMANDS], f"run `{STORE_COMMAND}`"
 
 
-def make_totals(messages, rows=1):
-    return {PRINTED_ROWS: rows} | ({"messages": messages} if messages else {})
+def test_recursive_calls_are_counted_and_built_in_functions_are_not():
+    def count_down(number):
+        return abs(number) and count_down(number - 1)
+
+    assert count_calls(count_down, 30) - count_calls(count_down, 10) == 20
 
 
-def test_doubling_fails_from_every_count_that_passes():
-    stored = make_totals(100)
-    passing = [n for n in range(300) if not any(compare_counts(stored, make_totals(n)))]
-    assert 50 < min(passing) < 100 < max(passing) < 2 * min(passing)
+@pytest.mark.parametrize(
+    ("calls", "expected"),
+    [
+        (114, ([], [])),
+        (115, (["function calls: 100 -> 115"], [])),
+        (86, ([], ["function calls: 100 -> 86"])),
+    ],
+)
+def test_a_change_of_15_percent_fails(calls, expected):
+    assert compare_counts({CALLS: 100}, {CALLS: calls}, PYTHON_VERSION) == expected
 
 
-def test_work_is_compared_per_printed_row():
-    assert compare_counts(make_totals(10), make_totals(30, rows=3)) == ([], [])
-    assert compare_counts(make_totals(0), make_totals(1)) == (["messages per row: 0 -> 1"], [])
+def test_another_python_compares_only_the_probes():
+    risen, _ = compare_counts({CALLS: 1}, {CALLS: 2, "worker steps": 1}, "3.0")
+    assert risen == ["worker steps: 0 -> 1"]
 
 
 def test_more_work_is_stored_only_on_request(monkeypatch, tmp_path):
     for module in (commands, storing):
         monkeypatch.setattr(module, "COUNTS_FILE", tmp_path / "counts.toml")
-    commands.COUNTS_FILE.touch()
-    for messages in (100, 10):
-        storing.store_counts({"simulate": make_totals(messages)}, allows_more=False)
+    commands.COUNTS_FILE.write_text(f'python = "{PYTHON_VERSION}"')
+    for calls in (1000, 100, 110):
+        storing.store_counts({"simulate": {CALLS: calls}}, allows_more=False)
     with pytest.raises(SystemExit, match="--allow-more"):
-        storing.store_counts({"simulate": make_totals(20)}, allows_more=False)
-    assert load_counts() == {"simulate": make_totals(10)}
-    storing.store_counts({"simulate": make_totals(20)}, allows_more=True)
-    assert load_counts() == {"simulate": make_totals(20)}
+        storing.store_counts({"simulate": {CALLS: 120}}, allows_more=False)
+    assert load_counts() == (PYTHON_VERSION, {"simulate": {CALLS: 100}})
+    storing.store_counts({"simulate": {CALLS: 120}}, allows_more=True)
+    assert load_counts() == (PYTHON_VERSION, {"simulate": {CALLS: 120}})
