@@ -1,26 +1,25 @@
 # `make demo` predicts a plan. `make test` is the everyday suite. Run `make gate` before each commit,
-# and `make test-all` before a release. `make check` is what CI runs: the gate, then `test-slow` and
-# `test-cuda`.
-PYTHON ?= $(shell command -v python3.11 || command -v python3)
+# and `make test-all` before a release. `make check` is what CI runs; CONTRIBUTING.md has its tiers.
+IS_RECENT := import sys; sys.exit(sys.version_info < (3, 11))
+ifndef PYTHON
+PYTHON := $(shell for name in python3.11 python3 python3.12 python3.13 python3.14; do \
+  $$name -c '$(IS_RECENT)' 2>/dev/null && echo $$name && exit; done; echo python3)
+endif
 VENV := .venv
 BIN := $(VENV)/bin
 PIP := $(BIN)/python -m pip install --quiet --disable-pip-version-check -c constraints.txt $(PIP_ARGS)
 # For those who run pytest itself under PYTHONDONTWRITEBYTECODE.
 COMPILE := $(BIN)/python -m compileall -q -j 0 simulator models topologies calibration
 # A file stays on one worker, so that its tests share their fixtures and cached predictions.
-PYTEST := $(BIN)/pytest -p tests.cpu_report --dist loadfile --no-loadscope-reorder
+BY_FILE := --dist loadfile --no-loadscope-reorder
+PYTEST := $(BIN)/pytest $(BY_FILE)
+# These limits are wall time, so they leave room for a busy machine and for first imports.
+QUICK_LIMITS := --fail-slow 20s --fail-slow-setup 20s
+CI_LIMITS := --fail-slow 4min
 LIBRARY_TESTS := tests/exporting/against_libraries.py \
   tests/exporting/one_rank_against_libraries.py tests/torch/test_library_validation.py \
   tests/torch/test_one_rank_job.py tests/exporting/against_verl.py \
   tests/torch/test_finetuning_memory.py tests/exporting/one_rank_on_cpu.py
-RELEASE_TESTS := tests/torch/test_layouts_validate.py tests/torch/test_private_api.py \
-  tests/torch/test_pipeline_streams.py
-MOCK_GPU_TESTS := $(wildcard tests/torch/test_mock_gpu_*.py)
-TRANSFORMERS_TESTS := tests/capture tests/torch/test_library_validation.py \
-  tests/torch/test_one_rank_job.py tests/exporting/test_exported_transformers_script.py \
-  tests/exporting/test_exported_accelerate_training.py
-EXTRAS_TESTS := tests/simulator/test_sweeping.py tests/calibration/test_faiss.py \
-  tests/test_jupyterlab.py
 
 # On Linux, PyPI's torch brings CUDA, several GB. The CPU build is another version,
 # taken from the indexes that pip is set up for or else from PyTorch's own.
@@ -32,8 +31,8 @@ endif
 
 # `demo`, `study` and `test` need few packages. All goals of one call share the largest install,
 # so that `make -j` never runs two pips in one environment.
-LIGHT_STAMP := $(VENV)/$(if $(filter test,$(MAKECMDGOALS)),quick,core).stamp
-ifneq ($(filter-out demo study test clean,$(MAKECMDGOALS)),)
+LIGHT_STAMP := $(VENV)/$(if $(filter test check next-shard,$(MAKECMDGOALS)),quick,core).stamp
+ifneq ($(filter-out demo study test check next-shard clean,$(MAKECMDGOALS)),)
 LIGHT_STAMP := $(VENV)/dev.stamp
 endif
 
@@ -42,10 +41,14 @@ unexport PYTHONDONTWRITEBYTECODE
 # Exported launch scripts read this variable too, and must run in the virtual environment.
 unexport PYTHON
 # The workers already use all cores, and idle BLAS threads spin.
-test test-gate test-slow test-cuda test-oldest test-all regenerate: export OMP_NUM_THREADS := 1
+test test-gate test-always test-pinned test-cuda test-oldest: export OMP_NUM_THREADS := 1
+costs regenerate: export OMP_NUM_THREADS := 1
+STARTUP_PATH := $(CURDIR)/tests/startup$(if $(PYTHONPATH),:$(PYTHONPATH))
+test-always test-shard test-cuda costs: export PYTHONPATH := $(STARTUP_PATH)
 
-.PHONY: demo study notebooks regenerate test test-gate test-slow test-all test-export browser
-.PHONY: test-cuda test-oldest compiler gate check lint types clean
+.DELETE_ON_ERROR:
+.PHONY: demo study notebooks regenerate test test-gate test-always test-shard test-pinned test-all
+.PHONY: test-cuda test-oldest test-export costs next-shard browser compiler gate check lint types clean
 
 demo: $(LIGHT_STAMP)
 	$(BIN)/simulate plans/llama3-70b-64gpu.toml
@@ -67,48 +70,59 @@ notebooks: $(VENV)/dev.stamp
 regenerate: $(VENV)/dev.stamp
 	@$(BIN)/python -m tests.golden
 
-# Tests of up to about 0.1 s each, without torch.
+# The cheapest cases that need no extras, up to a budget of CPU time.
 test: $(LIGHT_STAMP)
-	$(PYTEST) -n 2 -m 'not slow' tests $(PYTEST_ARGS)
+	$(PYTEST) -n 2 --tier quick $(QUICK_LIMITS) $(PYTEST_ARGS)
 
-# The slow comparisons with generated files. Collecting all tests also finds broken imports.
+# The comparisons with stored files. Collecting all tests also finds broken imports.
 test-gate: $(VENV)/dev.stamp
-	$(PYTEST) -q -m 'slow and gate' --continue-on-collection-errors tests $(PYTEST_ARGS)
+	$(PYTEST) -q --tier gate --continue-on-collection-errors $(PYTEST_ARGS)
 
-# Searches, fits, real torch.distributed runs, emulated networks, installs, the
-# notebooks and JupyterLab. Many of them wait, so it takes three workers to keep two cores busy.
-test-slow: export PYTHONPATH := $(CURDIR)/tests/startup$(if $(PYTHONPATH),:$(PYTHONPATH))
-test-slow: $(VENV)/dev.stamp browser
-	$(PYTEST) -n 3 -m 'slow and not gate and not exhaustive' --reduced tests $(PYTEST_ARGS)
+test-always: $(VENV)/dev.stamp browser
+	$(PYTEST) -n 2 --tier gate --tier small $(CI_LIMITS) $(PYTEST_ARGS)
+
+# The shard whose turn it is, or `SHARD=3`, and the tests that the change touched.
+test-shard: $(VENV)/dev.stamp
+	targets=$$($(BIN)/python -m tests.tiers targets) && \
+	  $(MAKE) -k $$targets TIER='--tier shard $(CI_LIMITS)'
+
+next-shard: $(LIGHT_STAMP)
+	$(BIN)/python -m tests.tiers advance
+
+# Measures new and touched tests. Any other run of pytest takes `--store-costs` too.
+costs: $(VENV)/dev.stamp browser
+	$(PYTEST) -n 2 --tier changed --store-costs $(PYTEST_ARGS)
+
+# The releases in constraints.txt. Many real runs wait, so three workers keep two cores busy.
+test-pinned: $(VENV)/dev.stamp browser
+	$(PYTEST) -n 3 $(TIER) $(PYTEST_ARGS)
 
 # The newest torch, as PyPI's CUDA build for Linux: every layout on the CPU, then the CUDA path on
 # the mock GPU. Most of these tests are in two files, so the workers share them case by case.
-test-cuda: export PYTHONPATH := $(CURDIR)/tests/startup$(if $(PYTHONPATH),:$(PYTHONPATH))
+NEWEST_PYTEST := $(VENV)/newest/bin/pytest -n 2 --dist worksteal --releases newest
 test-cuda: $(VENV)/newest.stamp compiler
-	$(VENV)/newest/bin/pytest -n 2 $(RELEASE_TESTS) $(PYTEST_ARGS)
+	status=0; \
+	$(NEWEST_PYTEST) -m 'not mock_gpu' $(TIER) $(PYTEST_ARGS) || status=1; \
 	$(VENV)/newest/bin/python -m rehearsal.calibration.mock_gpu \
-	  $(VENV)/newest/bin/pytest -n 2 --dist worksteal $(MOCK_GPU_TESTS) $(MOCK_GPU_ARGS) $(PYTEST_ARGS)
+	  $(NEWEST_PYTEST) -m mock_gpu $(TIER) $(PYTEST_ARGS) || status=1; \
+	exit $$status
 
 # The oldest release of each dependency that pyproject.toml allows. These call deprecated
 # functions of their own dependencies, and PEFT warns about that transformers.
-OLDEST_PYTEST := $(VENV)/oldest/bin/pytest -n 2 -W ignore::DeprecationWarning
 test-oldest: $(VENV)/oldest.stamp browser
-	$(OLDEST_PYTEST) --dist loadfile -m 'not slow' tests $(PYTEST_ARGS)
-	$(OLDEST_PYTEST) -m slow -W 'ignore:Support for Transformers:FutureWarning' \
-	  $(RELEASE_TESTS) $(TRANSFORMERS_TESTS) $(EXTRAS_TESTS) $(PYTEST_ARGS)
+	$(VENV)/oldest/bin/pytest -n 2 $(BY_FILE) --releases oldest -W ignore::DeprecationWarning \
+	  -W 'ignore:Support for Transformers:FutureWarning' $(TIER) $(PYTEST_ARGS)
 
 # Every layout on any release of torch, as in `make test-torch-2.12`.
 test-torch-%: export OMP_NUM_THREADS := 1
 test-torch-%: $(BIN)/python
 	$(call install_release,$(VENV)/other,$(OTHER_PINS),'torch==$*.*' -e '.[$(TORCH_EXTRAS)]')
-	$(VENV)/other/bin/pytest -n 2 $(RELEASE_TESTS) $(PYTEST_ARGS)
+	$(VENV)/other/bin/pytest -n 2 --releases newest -m 'not mock_gpu' $(PYTEST_ARGS)
 
-# Every case of every test, and the benchmarks' smoke tests. On Linux, also the other releases.
-# A full sample can take over ten minutes where three workers share two cores.
-test-all: $(VENV)/dev.stamp browser
-	$(PYTEST) -n 3 --timeout 1800 tests $(PYTEST_ARGS)
+# Every case of every test. On Linux, also the other releases.
+test-all: test-pinned
 ifdef TORCH_INDEX
-	$(MAKE) test-cuda test-oldest
+test-all: test-cuda test-oldest
 endif
 
 # Chromium for the JupyterLab test: the one on PATH, Debian's for root, or else Playwright's own.
@@ -160,27 +174,42 @@ gate: $(VENV)/dev.stamp
 	done; exit $$status
 
 # The nested makes do not see PYTHON, so the environment is created here. The quick tests run before
-# the rest is installed, so that one that needs more fails. The two large installs then overlap.
-check: $(BIN)/python
-	$(MAKE) test
-	$(MAKE) -j 3 gate browser $(VENV)/newest.stamp GATE_PARTS='$(filter-out test,$(GATE_PARTS))'
-	$(MAKE) test-slow
-	$(MAKE) test-cuda MOCK_GPU_ARGS="-m 'not exhaustive'" PYTEST_ARGS=--reduced
-	@$(BIN)/python -m tests.cpu_report
+# the rest is installed, so that one that needs more fails. No failure hides those of a later part.
+check: $(LIGHT_STAMP)
+	@$(BIN)/python -m tests.tiers describe
+	@failed=; for part in test lint types test-always test-shard; do \
+	  $(MAKE) --no-print-directory $$part || failed="$$failed $$part"; \
+	done; \
+	$(BIN)/python -m tests.tiers describe; \
+	test -z "$$failed" || { echo "FAILED:$$failed"; exit 1; }
 
 lint: $(VENV)/dev.stamp
 	status=0; \
 	$(BIN)/ruff format --check . || status=1; \
 	$(BIN)/ruff check . || status=1; \
-	$(BIN)/pytest -q -m slow tests/test_unit_literals.py || status=1; \
 	exit $$status
 
 types: $(VENV)/dev.stamp
 	$(BIN)/mypy
 
+# The environment is created again if its Python is too old or has no pip, or if it is ours and no
+# install has finished in it: the next try may use another Python.
+ifneq ($(shell $(BIN)/python -c 'import pip; $(IS_RECENT)' 2>/dev/null && echo usable),usable)
+.PHONY: $(BIN)/python
+else ifeq ($(wildcard $(VENV)/*.stamp),$(VENV)/created.stamp)
+.PHONY: $(BIN)/python
+endif
+
+# An activated environment cannot clear itself, so its base interpreter does that.
+BASE_PYTHON = $(shell $(PYTHON) -c '$(IS_RECENT)' 2>/dev/null && \
+  $(PYTHON) -c 'import sys; print(sys._base_executable)')
+TOO_OLD = Rehearsal needs Python 3.11 or later, which $(PYTHON) is not: name one, as in \
+  `make $(or $(MAKECMDGOALS),demo) PYTHON=python3.13`
+
 # The pip that comes with Python 3.11 takes twice as long to resolve the test tools.
 $(BIN)/python:
-	$(PYTHON) -m venv $(VENV)
+	"$(or $(BASE_PYTHON),$(error $(TOO_OLD)))" -m venv --clear $(VENV)
+	@touch $(VENV)/created.stamp
 	$(PIP) pip
 
 $(VENV)/core.stamp: $(BIN)/python pyproject.toml constraints.txt

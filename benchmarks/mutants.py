@@ -126,7 +126,7 @@ def record_coverage(tree: Path, mutants: list[Mutant], log: Path) -> None:
                     node.left = ast.BoolOp(ast.Or(), [call, node.left])
             (copy / path).write_text(ast.unparse(module), "utf-8")
         run_pytest(
-            copy, "-p", "recorder", "-n", "2", "--dist", "loadfile", "-m", "not slow", "tests"
+            copy, "-p", "recorder", "-n", "2", "--dist", "loadfile", "--tier", "quick", "tests"
         )
         partial_log.rename(log)
 
@@ -201,7 +201,7 @@ def main() -> None:
     if not log.exists():
         record_coverage(checkout, mutants, log)
     # Each mutant's copy then starts with the bytecode of the tests and the source.
-    run_pytest(checkout, "--collect-only", "-m", "not slow", "tests")
+    run_pytest(checkout, "--collect-only", "--tier", "quick", "tests")
     selections = select_tests(log, len(mutants))
     killed = json.loads(results.read_text()) if results.exists() else {}
     if options.retry:

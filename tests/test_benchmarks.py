@@ -7,8 +7,6 @@ from pathlib import Path
 
 import pytest
 
-pytestmark = pytest.mark.exhaustive
-
 BENCHMARKS = Path(__file__).parents[1] / "benchmarks"
 SMALL_RUNS = {
     "algorithm_selection": ("--repeats 1 --hosts 16", "auto / ring"),
@@ -23,7 +21,6 @@ SMALL_RUNS = {
 }
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("name", SMALL_RUNS)
 def test_benchmark_runs_to_completion(name):
     arguments, expected = SMALL_RUNS[name]
@@ -35,7 +32,6 @@ def test_benchmark_runs_to_completion(name):
     assert expected in completed.stdout
 
 
-@pytest.mark.slow
 def test_tool_examples_counts_refusals_oom_verdicts_and_unread_options(tmp_path):
     job = "base_model: Qwen/Qwen3-14B\nsequence_len: 512\n"
     examples = {
@@ -54,7 +50,6 @@ def test_tool_examples_counts_refusals_oom_verdicts_and_unread_options(tmp_path)
     assert "1 of 2 with a supported model and objective are fully read" in output
 
 
-@pytest.mark.slow
 def test_measured_order_keeps_stored_runs_and_counts_a_reversed_pair(tmp_path):
     stored = (BENCHMARKS / "results" / "measured-order-seed-1.jsonl").read_text("utf-8")
     pairs = [json.loads(line) for line in stored.splitlines()]

@@ -166,7 +166,6 @@ def adds_bytes_to_seconds(size: Bytes, latency: Seconds) -> Seconds:
     return latency + size
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize(
     "formula", [multiplies_size_by_bandwidth, adds_a_unitless_constant, adds_bytes_to_seconds]
 )

@@ -65,8 +65,6 @@ def test_readme_links_every_page():
     assert all(f"(docs/{page.name})" in readme for page in DOCS.glob("*.md"))
 
 
-@pytest.mark.slow
-@pytest.mark.gate
 def test_nothing_tells_users_to_install_rehearsal_by_name():
     """The name belongs to another project on PyPI."""
     by_name = re.compile(r"rehearsal\[|pip3? install (-\S+ )*['\"]?rehearsal")
@@ -82,7 +80,6 @@ def test_catalog_lists_every_collective_algorithm():
     assert listed == set(COLLECTIVE_ALGORITHMS)
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("name", ["gpt-1.3b-leaf-spine", "gpt-small-2cpu"])
 def test_every_json_report_key_is_documented(name):
     report = simulate(Plan.load(ROOT / "plans" / f"{name}.toml")).to_json()
@@ -165,7 +162,6 @@ def tutorial_sections(*, needs_torch: bool) -> str:
     )
 
 
-@pytest.mark.slow
 def test_readme_examples_run_and_print_the_documented_output(work_dir, capsys):
     shutil.copytree(ROOT / "plans", work_dir / "plans")
     (work_dir / "docs").mkdir()
@@ -177,7 +173,6 @@ def test_readme_examples_run_and_print_the_documented_output(work_dir, capsys):
     }
 
 
-@pytest.mark.slow
 def test_tutorial_examples_run_and_print_the_documented_output(work_dir, capsys):
     run_page_examples(tutorial_sections(needs_torch=False), capsys)
     original, best = (simulate(name) for name in ("llama3-70b-64gpu.toml", "best.toml"))
@@ -185,7 +180,7 @@ def test_tutorial_examples_run_and_print_the_documented_output(work_dir, capsys)
     assert best.step_time_s <= original.step_time_s < 1.05 * best.step_time_s
 
 
-@pytest.mark.slow
+@pytest.mark.extras
 def test_real_run_of_the_tutorial_matches_its_prediction(work_dir, capsys):
     pytest.importorskip("torch.distributed")
     run_page_examples(tutorial_sections(needs_torch=True), capsys)

@@ -8,10 +8,6 @@ from importlib import import_module
 from importlib.util import find_spec
 from pathlib import Path
 
-import pytest
-
-pytestmark = [pytest.mark.slow, pytest.mark.gate]
-
 ROOT = Path(__file__).parents[1]
 
 

@@ -65,7 +65,6 @@ def test_wheel_has_the_sources_of_the_mock_gpu(wheel_site):
 
 
 @pytest.mark.parametrize("layout", ["files", "folders", "packages"])
-@pytest.mark.ci_cases("folders")
 def test_wheel_does_not_conflict_with_user_modules_of_the_same_name(wheel_site, tmp_path, layout):
     for name in PACKAGE_NAMES:
         path = tmp_path / (f"{name}.py" if layout == "files" else f"{name}/mine.py")
@@ -156,9 +155,7 @@ def pip_arguments(source, checkout, folder):
     }[source]
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("source", ["folder", "editable", "git", "zip", "sdist"])
-@pytest.mark.ci_cases("git")
 def test_install_without_symlinks_works_from_another_folder(source, checkout, tmp_path):
     environment = tmp_path / "venv"
     venv.create(environment, symlinks=os.name != "nt")
@@ -208,10 +205,6 @@ main(sys.argv[1:])
         "scale plans/scaling-alexnet.toml --over cluster.nodes=1,2",
         "score calibration/published/coates-2013.toml",
     ],
-)
-@pytest.mark.ci_cases(
-    "plans/diloco-intellect-1.toml --json",
-    "scale plans/scaling-alexnet.toml --over cluster.nodes=1,2",
 )
 def test_cli_commands_run_without_posix_only_modules_and_signals(command):
     run_python(ROOT, "-c", WITHOUT_POSIX, *command.split())

@@ -1,6 +1,6 @@
 """The quickstart notebook, results with dollars and `explore`, in JupyterLab in headless Chromium.
 
-`make test-slow` installs the browser. With `REHEARSAL_SCREENSHOTS=FOLDER`, the test saves
+`make browser` installs the browser. With `REHEARSAL_SCREENSHOTS=FOLDER`, the test saves
 pictures there; `explore.png` is the one in the README.
 """
 
@@ -24,8 +24,6 @@ from playwright.sync_api import expect, sync_playwright
 
 from rehearsal import Plan, simulate
 from rehearsal.topologies.units import format_dollars, format_quantity
-
-pytestmark = pytest.mark.slow
 
 ROOT = Path(__file__).parents[1]
 BROWSERS = ("chromium", "chromium-browser", "google-chrome")  # else Playwright's own

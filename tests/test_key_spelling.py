@@ -56,12 +56,10 @@ def test_plan_displays_the_usual_name_and_dumps_the_stored_one():
     assert tomllib.loads(plan.dump())["cluster"]["devices_per_node"] == 4
 
 
-@pytest.mark.slow
 def test_json_of_the_topologies_keeps_the_stored_names():
     assert "adapters_on = switch" in json.dumps(catalog("topologies").to_json())
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize(
     "command",
     [

@@ -28,7 +28,6 @@ def run_python(*argv, folder=ROOT, path=ROOT):
     return completed.stdout
 
 
-@pytest.mark.slow
 def test_legacy_package_exports_the_same_objects():
     program = """
 import rehearsal, simulator
@@ -44,7 +43,6 @@ assert report.text_report is text_report
     run_python("-c", program)
 
 
-@pytest.mark.slow
 def test_errors_and_plan_modules_import_from_the_legacy_simulator_package():
     program = """
 from simulator import errors, plan
@@ -59,15 +57,12 @@ def test_a_moved_module_imports_under_its_released_name(old_name):
     assert import_module(old_name) is import_module(MOVED[old_name])
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("name", ["rehearsal", "simulator"])
 def test_both_package_names_run_as_modules(name):
     assert "step time" in run_python("-m", name, PLAN)
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("module", ["fitting.links", "torch_engine.studies"])
-@pytest.mark.ci_cases("fitting.links")
 def test_legacy_calibration_module_paths_print_their_usage(module):
     assert "Usage" in run_python("-m", f"calibration.{module}", "--help")
 
@@ -75,7 +70,6 @@ def test_legacy_calibration_module_paths_print_their_usage(module):
 PACKAGE_NAMES = ("simulator", "models", "topologies", "calibration")
 
 
-@pytest.mark.slow
 def test_user_modules_named_like_subpackages_are_not_imported(tmp_path):
     for name in PACKAGE_NAMES:
         (tmp_path / f"{name}.py").write_text("raise AssertionError(__name__)")
@@ -84,7 +78,6 @@ def test_user_modules_named_like_subpackages_are_not_imported(tmp_path):
     run_python("-m", "rehearsal", "list", "models", folder=tmp_path)
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("is_package", [True, False])
 def test_user_packages_are_not_shadowed(tmp_path, is_package):
     """A namespace package is found last, so any of our modules would shadow it."""

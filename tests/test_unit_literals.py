@@ -105,7 +105,6 @@ def test_checker_allows_sizes_and_tolerances(line):
     assert find_unit_literals(line) == []
 
 
-@pytest.mark.slow  # `make lint` runs it
 def test_no_unit_prefix_literal_outside_the_units_module():
     violations = [
         f"{path.relative_to(ROOT)}:{line}"

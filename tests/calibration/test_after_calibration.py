@@ -23,7 +23,6 @@ SCORE_FILE = ROOT / "calibration" / "published" / "flagperf-llama3.toml"
 STORED_ROWS = [row for row in load_calibrated_errors() if row.table == SCORE_FILE.stem]
 
 
-@pytest.mark.slow
 def test_recalibrating_a_published_cluster_reproduces_its_stored_step_time_errors():
     # python -m rehearsal.calibration.fitting.after_calibration
     site_runs = group_by_site(read_score_files([SCORE_FILE]))

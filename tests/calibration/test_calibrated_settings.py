@@ -13,8 +13,6 @@ from tests.calibration.calibration_helpers import (
     with_profile,
 )
 
-pytestmark = pytest.mark.slow
-
 KEY = "training.grouped_gemm"
 # A public run of this job took 166 s per step with transformers 4.57, which loops over the experts.
 SCRIPT = """cat > stage3.json <<EOF

@@ -142,7 +142,6 @@ def test_one_slow_node_of_32_stays_one_slow_host():
     assert straggler.slowdown == pytest.approx(1.5, rel=0.02)
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize(
     ("job", "topologies", "least", "most"),
     [
@@ -162,7 +161,6 @@ def test_topologies_keep_their_ratio_with_the_same_fitted_factors(job, topologie
     assert "algorithm" not in result.text()
 
 
-@pytest.mark.slow
 def test_scale_models_get_slower_with_the_latency_between_sites():
     job = {"model.name": "llama3-8b", "model.sequence_length": 4096, "pipeline": 4}
     job |= {"batch.global": 128, "batch.micro": 1, "device": "h100", "nodes": 4, "gpus_per_node": 8}
@@ -177,7 +175,6 @@ def test_scale_models_get_slower_with_the_latency_between_sites():
     assert "for the same share of the step" in flatten(result)
 
 
-@pytest.mark.slow
 def test_latency_that_tcp_windows_amplify_is_kept_below_300_ms():
     result = reduce(SITES | {"nodes": 16}, {"sites.latency": ["1 ms", "100 ms"]})
     assert with_runs(result).verdict == "confirmed"
@@ -185,7 +182,6 @@ def test_latency_that_tcp_windows_amplify_is_kept_below_300_ms():
     assert result.points[1].reduced.cluster.sites.latency < 0.32
 
 
-@pytest.mark.slow
 def test_only_the_algorithm_of_the_gradients_is_fixed():
     ring = {"network.topology": "ring"}
     (point,) = reduce(ring, job=GPT_ON_8_NODES).points
@@ -196,7 +192,6 @@ def test_only_the_algorithm_of_the_gradients_is_fixed():
     assert algorithms == {"bidirectional-ring"}
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("seed", [2, 6, 14, 15, 24, 28, 34, 41])
 def test_generated_pairs_keep_their_ratio(seed):
     outcome, description = score_pair(generate_pair(seed))

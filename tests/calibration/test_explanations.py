@@ -80,7 +80,6 @@ def causes(calibration):
     return [explanation.cause for explanation in calibration.explanations]
 
 
-@pytest.mark.slow
 def test_tcp_fallback_is_named_with_its_plan_keys_and_not_learnt(site):
     plan = MEGATRON_PLAN.replace(
         {"cluster.nodes": 8, "batch.global": 256, "model.sequence_length": 8192}
@@ -100,7 +99,6 @@ def test_tcp_fallback_is_named_with_its_plan_keys_and_not_learnt(site):
     assert "suspected fault (network)" in text_report(result)
 
 
-@pytest.mark.slow
 def test_a_slow_run_with_offloading_does_not_condemn_the_gpu(site):
     calibration = calibrate([(OFFLOAD_PLAN, 1.35 * step_time(OFFLOAD_PLAN))])
     calibration.save(site)
@@ -113,7 +111,6 @@ def test_a_slow_run_with_offloading_does_not_condemn_the_gpu(site):
     assert low < step_time(on_gpu) < 1.3 * step_time(on_gpu) < high
 
 
-@pytest.mark.slow
 def test_one_slow_run_is_followed_in_full_only_for_its_own_workload(site):
     plan = plan_on_nodes(1, 4)
     calibration = calibrate([(plan, 1.25 * step_time(plan))])
@@ -131,7 +128,6 @@ def test_one_slow_run_is_followed_in_full_only_for_its_own_workload(site):
     assert calibration.runs[0].after_s == pytest.approx(1.25 * step_time(plan), rel=0.01)
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize(
     ("plan", "cause"), [(ONE_NODE_PLAN, "gemm"), (OFFLOAD_PLAN, "cpu_optimizer")]
 )
@@ -145,7 +141,6 @@ def test_suggested_runs_find_the_slow_component(slowed, plan, cause):
     assert first.parameters[f"site.{cause}"] == pytest.approx(1.6, rel=0.1)
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize(
     ("cause", "fault"),
     [
@@ -166,7 +161,6 @@ def test_the_fault_of_one_run_among_healthy_ones_is_not_learnt(site, cause, faul
     assert step_time(with_profile(faulty, site)) == pytest.approx(step_time(faulty), rel=0.01)
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("ratio", [0.5, 4.0])
 def test_a_run_that_is_trusted_is_followed_however_far_off(site, ratio):
     plan = plan_on_nodes(1, 4)
@@ -177,7 +171,6 @@ def test_a_run_that_is_trusted_is_followed_however_far_off(site, ratio):
     assert not any(explanation.runs for explanation in calibration.explanations)
 
 
-@pytest.mark.slow
 @pytest.mark.usefixtures("as_traces")
 @pytest.mark.parametrize(
     ("plan", "cause"),
@@ -191,7 +184,6 @@ def test_a_trace_moves_only_its_slow_component(slowed, plan, cause):
     assert calibration.parameters[f"site.{cause}"] == pytest.approx(1.8, rel=0.05)
 
 
-@pytest.mark.slow
 @pytest.mark.usefixtures("as_traces")
 def test_idle_time_in_a_trace_is_learnt_only_with_an_unprofiled_run(site, slowed):
     predicted = step_time(RESNET_PLAN)
@@ -210,7 +202,6 @@ def test_idle_time_in_a_trace_is_learnt_only_with_an_unprofiled_run(site, slowed
     )
 
 
-@pytest.mark.slow
 @pytest.mark.usefixtures("as_traces")
 def test_a_wait_for_the_loader_that_a_trace_shows_is_certain():
     trace, wait = trace_of(RESNET_PLAN), 0.4 * step_time(RESNET_PLAN)
@@ -222,7 +213,6 @@ def test_a_wait_for_the_loader_that_a_trace_shows_is_certain():
     assert calibration.runs[0].after_s == pytest.approx(trace.step_time, rel=0.01)
 
 
-@pytest.mark.slow
 def test_report_json_and_diagnosis_agree_and_their_flags_work(tmp_path, site, capsys):
     path, plan = tmp_path / "plan.toml", plan_on_nodes(2, 4)
     path.write_text(plan.dump())

@@ -31,7 +31,7 @@ def plan():
     return SimilaritySearchPlan.from_mapping(PLAN)
 
 
-@pytest.mark.slow
+@pytest.mark.extras
 def test_scan_rate_measured_in_one_search_predicts_the_query_time_of_another(plan):
     pytest.importorskip("faiss", reason="pip install faiss-cpu")
     rate = run_search(plan).scan_rate
@@ -45,7 +45,7 @@ def test_scan_rate_measured_in_one_search_predicts_the_query_time_of_another(pla
     assert "measured scan rate" in format_search_report(measured)
 
 
-@pytest.mark.slow
+@pytest.mark.extras
 def test_sharded_replicated_index_scans_as_many_codes_per_query_as_a_single_index(plan):
     pytest.importorskip("faiss", reason="pip install faiss-cpu")
     plan = plan.replace({"similarity_search.vectors": 5000})

@@ -8,7 +8,6 @@ from rehearsal.calibration.fitting import convolutions, kernels
 from rehearsal.simulator.cost_models.convolutions.rates import ConvEfficiencies
 
 
-@pytest.mark.slow
 def test_convolution_fit_reproduces_the_committed_efficiencies(capsys):
     assert convolutions.main() == 0
     lines = capsys.readouterr().out.splitlines()

@@ -33,7 +33,6 @@ def named_problem(request):
     return request.param, load_kernel_problem(request.param)
 
 
-@pytest.mark.slow
 def test_committed_constants_match_a_fresh_fit(named_problem):
     _, kernel_problem = named_problem
     committed = load_profile(kernel_problem.config["profile"])
@@ -64,6 +63,5 @@ def test_fit_recovers_attention_efficiency_from_synthetic_kernel_times():
     assert synthetic_problem.fit("attention") == pytest.approx(truth, rel=1e-3)
 
 
-@pytest.mark.slow
 def test_gemm_error_report_lists_v100_fp16():
     assert "v100-sxm2-16gb   fp16  product" in single_kernels.format_gemm_errors()

@@ -19,7 +19,6 @@ def problem():
     return load_link_problem("deepbench-plx8")
 
 
-@pytest.mark.slow
 def test_fit_recovers_link_constants_from_synthetic_collective_times(problem):
     truth = [0.5, 0.4, 0.7, 5e-3]
     synthetic_problem = replace(problem, measured_times=problem.predict_times(truth))

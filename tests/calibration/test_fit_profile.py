@@ -112,7 +112,6 @@ TRUE_CONSTANTS = {
 }
 
 
-@pytest.mark.slow
 def test_fit_recovers_known_constants_from_synthetic_step_times(fit_config, lowered_plans):
     true_profile = with_constants(fit_config.initial_profile(), TRUE_CONSTANTS)
     result = fit(fit_config, synthetic_dataset(lowered_plans, true_profile))
@@ -125,7 +124,6 @@ def test_fit_recovers_known_constants_from_synthetic_step_times(fit_config, lowe
     assert -1e-3 < low <= high < 1e-3
 
 
-@pytest.mark.slow
 def test_one_doubled_step_time_changes_fitted_constants_by_under_5_percent(
     fit_config, lowered_plans
 ):
@@ -138,7 +136,6 @@ def test_one_doubled_step_time_changes_fitted_constants_by_under_5_percent(
     assert result.values["host_forward"] == pytest.approx(71e-6, rel=0.05)
 
 
-@pytest.mark.slow
 def test_fitted_profile_toml_is_deterministic_and_parses_back(fit_config, lowered_plans):
     true_profile = with_constants(fit_config.initial_profile(), TRUE_CONSTANTS)
     texts = [
@@ -156,7 +153,6 @@ def test_fitted_profile_toml_is_deterministic_and_parses_back(fit_config, lowere
     assert len(document["covariance_of_logs"]["rows"]) == len(TRUE_CONSTANTS)
 
 
-@pytest.mark.slow
 def test_fit_reports_a_constant_that_ends_at_its_bound(fit_config, lowered_plans):
     out_of_bounds = TRUE_CONSTANTS | {"matrix_efficiency": 0.99}
     true_profile = with_constants(fit_config.initial_profile(), out_of_bounds)

@@ -9,7 +9,6 @@ from rehearsal.calibration.fitting.kernels import leave_one_out_ranges, load_ste
 from rehearsal.topologies.profile_file import load_profile
 
 
-@pytest.mark.slow
 def test_leave_one_out_fits_recover_synthetic_constants():
     truth = {"matrix_efficiency": 0.6, "overlap_slowdown": 0.3}
     config = {

@@ -29,7 +29,6 @@ def site_profile(tmp_path: Path) -> Path:
     return tmp_path / "site.toml"
 
 
-@pytest.mark.slow
 def test_calibrating_on_the_predicted_step_time_leaves_the_prediction_unchanged(
     site_profile: Path,
 ) -> None:
@@ -54,7 +53,6 @@ def test_calibrating_on_the_predicted_step_time_leaves_the_prediction_unchanged(
     assert stored_run.before_s == pytest.approx(predicted)
 
 
-@pytest.mark.slow
 def test_calibrating_on_small_runs_predicts_a_32_node_step_time_within_5_percent(
     tmp_path: Path, site_profile: Path
 ) -> None:
@@ -74,7 +72,6 @@ def test_calibrating_on_small_runs_predicts_a_32_node_step_time_within_5_percent
     assert step_time(with_profile(large_plan, site_profile)) == pytest.approx(true_time, rel=0.05)
 
 
-@pytest.mark.slow
 def test_single_node_run_leaves_the_network_uncalibrated(site_profile: Path) -> None:
     calibration = calibrate([(ONE_NODE_PLAN, 1.1 * step_time(ONE_NODE_PLAN))])
     calibration.save(site_profile)
@@ -99,7 +96,6 @@ def test_single_node_run_leaves_the_network_uncalibrated(site_profile: Path) -> 
     assert interval_width(with_profile(large_plan, site_profile)) < 0.8 * width_before
 
 
-@pytest.mark.slow
 def test_calibration_does_not_affect_other_devices(site_profile: Path) -> None:
     calibrate([(ONE_NODE_PLAN, step_time(ONE_NODE_PLAN))]).save(site_profile)
     other_plan = ONE_NODE_PLAN.replace({"cluster.device": "a100-sxm4-80gb"})
@@ -109,7 +105,6 @@ def test_calibration_does_not_affect_other_devices(site_profile: Path) -> None:
     )
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("name", ["resnet50-16gpu-ethernet", "mlp-1gpu-small"])
 @pytest.mark.parametrize("ratio", [0.85, 1.4])
 def test_calibrated_resnet_and_mlp_step_times_match_the_measurement(
@@ -121,7 +116,6 @@ def test_calibrated_resnet_and_mlp_step_times_match_the_measurement(
     assert step_time(with_profile(plan, site_profile)) == pytest.approx(measured, rel=0.03)
 
 
-@pytest.mark.slow
 def test_calibrated_step_time_matches_the_measurement_on_a_contended_topology(
     site_profile: Path,
 ) -> None:
@@ -133,7 +127,6 @@ def test_calibrated_step_time_matches_the_measurement_on_a_contended_topology(
     )
 
 
-@pytest.mark.slow
 def test_calibration_keeps_the_comments_and_constants_of_a_user_profile(site_profile: Path) -> None:
     site_profile.write_text(
         '# mine\nbasis = "b"\nbase = "h100"\n[constants]\nmatrix_efficiency = 0.4\n'
@@ -150,7 +143,6 @@ def test_calibration_keeps_the_comments_and_constants_of_a_user_profile(site_pro
     assert load_profile(str(site_profile)).matrix_efficiency == 0.4
 
 
-@pytest.mark.slow
 def test_calibrated_peak_memory_matches_the_measured_peak(site_profile: Path) -> None:
     peak = 1.05 * simulate(ONE_NODE_PLAN).memory_peak_bytes
     calibrate([(ONE_NODE_PLAN, f"{step_time(ONE_NODE_PLAN)} s, {peak:.0f} B")]).save(site_profile)
@@ -165,7 +157,6 @@ def test_plans_on_different_devices_are_rejected() -> None:
         calibrate([(ONE_NODE_PLAN, 1.0), (other_plan, 2.0)])
 
 
-@pytest.mark.slow
 def test_nccl_tests_and_run_calibration_give_equal_step_times_in_either_order(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:

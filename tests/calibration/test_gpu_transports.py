@@ -16,8 +16,6 @@ from rehearsal.simulator.planning.tables.synchronization_schemes import SCHEME_S
 from rehearsal.simulator.prediction.resolve import resolve_plan
 from rehearsal.simulator.prediction.step.job import build_job
 
-pytestmark = pytest.mark.slow
-
 ON_GPUS = RunOptions(device="cuda")
 LINK, NICS = "cluster.network.link", "cluster.network.adapters_per_node"
 SCHEME, TOPOLOGY = "synchronization.scheme", "cluster.network.topology"

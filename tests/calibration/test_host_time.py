@@ -29,7 +29,6 @@ def test_host_time_of_a_held_out_block_is_within_25_percent(name):
     assert abs(training_error) < 0.25
 
 
-@pytest.mark.slow
 def test_the_stored_costs_follow_from_the_fitted_blocks_alone():
     measured = {
         name: times for name, times in files.read_block_times().items() if name not in HELD_OUT

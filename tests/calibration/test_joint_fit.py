@@ -130,7 +130,6 @@ def test_every_fitted_parameter_lowers_the_cross_validated_error():
     assert min(report["mean_error_without"].values()) >= report["mean_error"]
 
 
-@pytest.mark.slow
 def test_published_runs_are_scored_with_parameters_fitted_without_their_organisation(tmp_path):
     path = PUBLISHED_DIR / "fms-fsdp.toml"
     observation = next(iter_observations(*read_score_files([path])))

@@ -48,7 +48,7 @@ def test_oom_of_a_job_that_fits_leads_the_report(validate):
     assert [change.used for change in run.changes] == [32]
 
 
-@pytest.mark.parametrize("is_timed", [False, pytest.param(True, marks=pytest.mark.slow)])
+@pytest.mark.parametrize("is_timed", [False, True])
 def test_profile_reproduces_both_peaks_and_only_a_real_run_moves_the_time(validate, is_timed):
     run, before = validate(1.2), simulate(PLAN)
     timed_runs = [(PLAN, 1.1 * before.step_time_s)] * is_timed
@@ -61,7 +61,6 @@ def test_profile_reproduces_both_peaks_and_only_a_real_run_moves_the_time(valida
     assert (after.step_time_s != before.step_time_s) == is_timed
 
 
-@pytest.mark.slow
 def test_earlier_calibration_of_time_is_kept(validate):
     validate(1.2)
     calibrate([(PLAN, 1.1 * simulate(PLAN).step_time_s)]).save("site.toml")

@@ -67,7 +67,6 @@ def test_each_run_has_its_own_test_and_cluster(prefix, is_named):
     assert summarize(text) == [("all-reduce", 32, 4), ("all-gather", 8, 1), ("all-reduce", 16, 2)]
 
 
-@pytest.mark.slow
 def test_runs_in_one_file_give_the_profile_of_separate_files(tmp_path):
     runs = [make_run(linear_times(30, 250)), make_run(linear_times(90, 60), 4)]
     paths = [tmp_path / "one.log", tmp_path / "four.log"]
@@ -82,7 +81,6 @@ def test_runs_in_one_file_give_the_profile_of_separate_files(tmp_path):
     assert h100_time_us(GIB, 4, profile=profile) == pytest.approx(90 + GIB / 60e3, rel=0.03)
 
 
-@pytest.mark.slow
 def test_repeated_runs_give_their_median_and_a_warning_if_they_disagree(tmp_path):
     text = "".join(make_run({8 * GIB: time}) for time in (40e3, 120e3, 42e3))
     profile, messages = fit_log_text(tmp_path, text)
@@ -122,7 +120,6 @@ def test_unknown_test_is_skipped_with_a_note(tmp_path, test):
     assert h100_time_us(GIB, 1, "all-to-all", profile=profile) == pytest.approx(4e3, rel=0.01)
 
 
-@pytest.mark.slow
 def test_a_run_on_one_gpu_per_node_does_not_limit_the_nics(tmp_path):
     times = {size: 25 + size / 48e3 for size in (4**power for power in range(10, 17))}
     ranks = [f"# Rank {k} Group 0 Pid 7 on n{k} device 0 [0x07] {H100}" for k in range(2)]
@@ -131,7 +128,6 @@ def test_a_run_on_one_gpu_per_node_does_not_limit_the_nics(tmp_path):
     assert "effective NIC" not in messages
 
 
-@pytest.mark.slow
 def test_healthy_rails_leave_all_nics_working(tmp_path):
     times = {size: 25 + size / 48e3 for size in (4**power for power in range(10, 17))}
     profile, messages = fit_log_text(tmp_path, make_run(times, 2, group=lambda rank: rank & 7))
@@ -190,7 +186,6 @@ def test_one_size_fits_the_bandwidth_and_keeps_the_latency(tmp_path):
     assert small == pytest.approx(predict_time_us(8, "all-gather", **cluster), rel=0.005)
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize(
     ("name", "device", "nodes", "sizes"),
     [
@@ -212,7 +207,6 @@ def test_slow_large_messages_leave_the_latency_as_it_is(tmp_path, name, device, 
         assert small == pytest.approx(predict_time_us(1024, pattern, **cluster), rel=tolerance)
 
 
-@pytest.mark.slow
 def test_one_size_on_several_node_counts_reproduces_each(tmp_path):
     time_by_nodes = {1: 35e3, 2: 50e3, 4: 90e3, 8: 160e3}
     text = "".join(make_run({8 * GIB: time}, nodes) for nodes, time in time_by_nodes.items())

@@ -85,7 +85,6 @@ def test_collective_is_inferred_from_the_test_name_or_bus_factor(
     assert parsed.num_ranks == 8
 
 
-@pytest.mark.slow
 def test_links_fitted_to_an_nccl_log_predict_held_out_message_sizes(tmp_path):
     log_path, profile_path = tmp_path / "slurm-1.out", tmp_path / "links.toml"
     doubled_times = {size: 2 * time for size, time in MEASURED_TIMES_US.items()}
@@ -165,7 +164,6 @@ def test_two_node_fit_reproduces_logged_times_on_non_blocking_and_star_networks(
         assert predicted == pytest.approx(times[2**30], rel=0.03)
 
 
-@pytest.mark.slow
 def test_fitting_an_ethernet_log_removes_the_reports_note_about_tcp_bandwidth(tmp_path):
     overrides = ["cluster.network.link=ethernet-100"]
     profile_path, _ = fit_log_text(tmp_path, make_log(linear_times(200, 5.0), nodes=2), overrides)
@@ -178,7 +176,6 @@ def test_fitting_an_ethernet_log_removes_the_reports_note_about_tcp_bandwidth(tm
     assert link_notes(freeze_plan(plan.replace({"cluster.profile": profile_path}))) == []
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("seed", range(4))
 def test_fitted_links_reproduce_random_synthetic_logs_within_10_percent(tmp_path, seed):
     rng = random.Random(seed)
@@ -206,7 +203,6 @@ def test_time_merged_with_the_root_column_is_parsed():
     assert next(parse_nccl_log(row)).rows[0].time == pytest.approx(1.8303017)
 
 
-@pytest.mark.slow
 def test_headerless_log_is_fitted_with_cluster_overrides(tmp_path):
     times = linear_times(60, 0.59)
     overrides = ["cluster.device=a100", "cluster.nodes=2", "cluster.devices_per_node=8"]
@@ -229,7 +225,6 @@ def test_geforce_log_faster_than_host_memory_implies_peer_to_peer(tmp_path):
     )
 
 
-@pytest.mark.slow
 def test_link_fit_does_not_change_kernel_times(tmp_path):
     profile_path, _ = fit_log_text(
         tmp_path, make_log(linear_times(25, 255), device="NVIDIA H100 80GB HBM3")

@@ -13,8 +13,6 @@ from rehearsal.topologies.units import parse_quantity
 from tests.calibration.calibration_helpers import plan_on_nodes, step_time, with_profile
 from tests.twins.suggested_runs import predict_as_printed, read_promises
 
-pytestmark = pytest.mark.slow
-
 RATE_KEY = "cluster.network.bus_bandwidth"
 UNSTATED_NETWORK = Plan.from_mapping(
     {
@@ -66,7 +64,6 @@ def explain(plan, seconds):
     ],
     ids=["two-nics", "one-nic", "efa"],
 )
-@pytest.mark.ci_cases("efa")
 def test_a_slow_network_leads_with_the_rate_that_gives_the_measured_time(plan, seconds, rate):
     first, *_ = explain(plan, seconds)
     assert named_rate(first) == pytest.approx(rate, rel=0.1)
@@ -74,7 +71,6 @@ def test_a_slow_network_leads_with_the_rate_that_gives_the_measured_time(plan, s
 
 
 @pytest.mark.parametrize("has_one_node_run", [False, True], ids=["alone", "with-one-node"])
-@pytest.mark.ci_cases("with-one-node")
 def test_slow_tcp_is_named_as_the_network_and_stored(has_one_node_run, tmp_path):
     one_node = VGG_ON_TCP.replace({"cluster.nodes": 1, "batch.global": 256})
     calibration = calibrate([(VGG_ON_TCP, "936 ms"), *[(one_node, "167 ms")] * has_one_node_run])
@@ -96,7 +92,6 @@ def test_slow_tcp_is_named_as_the_network_and_stored(has_one_node_run, tmp_path)
     ],
     ids=["stated-rate", "graph", "nvlink-domains"],
 )
-@pytest.mark.ci_cases("nvlink-domains")
 def test_the_printed_rate_reproduces_the_run_on_other_clusters(cluster, truth):
     plan = plan_on_nodes(4).replace(cluster)
     measured = step_time(plan.replace(truth))

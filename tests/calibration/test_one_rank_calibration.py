@@ -98,7 +98,6 @@ def test_host_times_that_version_0_5_stored_as_kernel_times_are_ignored(folder, 
     assert any("faster than the GPU's peak rate" in note for note in damaged.notes)
 
 
-@pytest.mark.slow
 def test_one_rank_run_leaves_communication_to_the_site_layer(folder, calibration):
     before, after = (resolve_plan(p) for p in (PLAN, with_profile(PLAN, folder / "site.toml")))
     fitted = {name for name in calibration.parameters if name.startswith("site.")}
@@ -111,7 +110,6 @@ def test_one_rank_run_leaves_communication_to_the_site_layer(folder, calibration
     assert calibration.notes == ()
 
 
-@pytest.mark.slow
 def test_advice_goes_from_one_gpu_to_two_nodes(folder, calibration):
     calibrated = with_profile(PLAN, folder / "site.toml")
 
@@ -120,7 +118,6 @@ def test_advice_goes_from_one_gpu_to_two_nodes(folder, calibration):
     assert not calibration.next_run.one_rank_first
 
 
-@pytest.mark.slow
 @pytest.mark.usefixtures("calibration")
 def test_search_and_scale_use_the_profile(folder):
     plan = with_profile(PLAN, folder / "site.toml")
@@ -133,7 +130,6 @@ def test_search_and_scale_use_the_profile(folder):
     assert table != scale(PLAN, {"cluster.nodes": [1, 2]}).text()
 
 
-@pytest.mark.slow
 @pytest.mark.usefixtures("calibration")
 def test_nccl_tests_log_adds_the_network_and_keeps_the_compute(folder, tmp_path, monkeypatch):
     monkeypatch.chdir(tmp_path)
@@ -264,7 +260,6 @@ def calibrate_scaled_peaks(plan, tmp_path, factor, edit=len):
     return calibration, predict(with_profile(plan, tmp_path / "site.toml"))
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("factor", [0.3, 3])
 def test_factor_beyond_its_bound_is_reported_and_not_stored(tmp_path, factor):
     calibration, result = calibrate_scaled_peaks(PLAN, tmp_path, factor)
@@ -275,7 +270,6 @@ def test_factor_beyond_its_bound_is_reported_and_not_stored(tmp_path, factor):
     assert any("peak memory" in note for note in result.notes)
 
 
-@pytest.mark.slow
 def test_kernels_beyond_the_bound_of_their_factor_are_reported_and_not_stored(tmp_path):
     def slow_down(document):
         for run in document["runs"][:2]:
@@ -288,7 +282,6 @@ def test_kernels_beyond_the_bound_of_their_factor_are_reported_and_not_stored(tm
     assert result.step_time_s == pytest.approx(step_time(PLAN))
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize(("factor", "edit"), [(1, len), (0.6, convert_to_version_1)])
 def test_samples_of_varying_length_keep_their_oom(tmp_path, factor, edit):
     plan = Plan.from_mapping(

@@ -60,7 +60,6 @@ def count_notices(text):
     return " ".join(text.split()).count(NOTICE)
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("name", sorted(path.stem for path in FITS.glob("*-*.toml")))
 def test_an_earlier_fit_matches_or_warns_and_matches_after_a_refit(name, tmp_path):
     plan, path, measured = load_fit(name, tmp_path)
@@ -83,7 +82,6 @@ def test_the_report_gives_the_miss_and_the_command(outdated, monkeypatch):
     assert "profile site (out of date), fitted to 1 measured run" in result.text()
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize(
     "ask",
     [
@@ -103,7 +101,6 @@ def test_every_answer_warns_once_after_one_check(outdated, ask):
     assert outdated_fit._check_file.cache_info().misses == 1
 
 
-@pytest.mark.slow
 def test_the_intervals_of_a_sweep_cover_the_miss(outdated):
     plan, _, measured = outdated
     (point,) = rh.scale(plan, {"micro": [2]}).points
@@ -126,7 +123,6 @@ def test_a_run_that_was_not_followed_may_keep_its_fitted_time(outdated, fitted, 
     assert len(list_warnings(plan)) == warns
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("kind", ["model file", "rl", "rl with a setting", "one rank"])
 def test_each_kind_of_run_is_predicted_as_it_was_fitted(kind, tmp_path):
     path, plan = tmp_path / "site.toml", RL_PLAN if kind.startswith("rl") else ONE_NODE_PLAN
@@ -173,16 +169,15 @@ def test_a_run_that_cannot_be_predicted_is_named_and_kept(outdated, capsys, repl
     assert reason in " ".join(capsys.readouterr().err.split())
 
 
-@pytest.mark.slow
-def test_the_command_refits_in_place_and_keeps_the_rest(outdated, capsys):
-    plan, path, measured = outdated
-    links = '[links.infiniband-fdr]  # mine\nefficiency = 0.8\nstart = "9 us"\nhop = "2 us"\n'
+def test_the_command_refits_in_place_and_keeps_the_rest(tmp_path, capsys):
+    plan, path, measured = load_fit("ring-0.5", tmp_path)
+    links = '[links.ethernet-10]  # mine\nefficiency = 0.8\nstart = "9 us"\nhop = "2 us"\n'
     links += 'transfer = "1 us"\n\n'
     edit(path, r"\[parameters\]", f"{links}[parameters]")
     before, expected = path.read_text(), rh.calibrate(refit=path)
     assert exit_code(["calibrate", "--refit", path, "--json"]) == 0
     assert json.loads(capsys.readouterr().out)["parameters"] == expected.parameters
-    assert path.read_text() == expected.profile
+    assert path.read_text() == expected.profile != before
     assert links.strip() in expected.profile
     assert path.with_name("site.toml.1.bak").read_text() == before
     assert rh.simulate(plan).step_time_s == pytest.approx(measured, rel=0.02)
@@ -201,7 +196,6 @@ def test_a_refit_of_something_else_is_refused(capsys, arguments, message):
     assert message in capsys.readouterr().err
 
 
-@pytest.mark.slow
 def test_the_check_does_not_import_the_fit():
     program = (
         "import sys, rehearsal; plan, profile = sys.argv[1:];"

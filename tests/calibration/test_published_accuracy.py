@@ -31,7 +31,7 @@ from tests.golden.hints import REGENERATE_HINT
 
 # The first test predicts all rows, in about one CPU minute. The timeout is wall time, which can be
 # many times longer on a busy machine.
-pytestmark = [pytest.mark.slow, pytest.mark.gate, pytest.mark.timeout(1800)]
+pytestmark = pytest.mark.timeout(1800)
 
 MAPE_LIMITS = {  # of the median table, and of every table
     "transformers": (0.10, 0.40),

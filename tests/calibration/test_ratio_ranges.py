@@ -48,8 +48,6 @@ def test_weights_are_those_of_the_stored_ratios():
     assert fit_weights(load_ratios()) == pytest.approx(FITTED_WEIGHTS, abs=0.002)
 
 
-@pytest.mark.slow
-@pytest.mark.gate
 def test_manual_states_the_held_out_scores():
     page = Path(__file__).parents[2] / "docs" / "accuracy.md"
     for format_table in (format_ranges_table, format_scaling_table):
@@ -63,7 +61,6 @@ def test_each_end_of_a_scaling_range_is_exceeded_by_at_most_8_percent_of_the_siz
     assert median(each.slower.evaluate() + each.faster.evaluate() for each in sizes) <= log(1.5)
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("table", ["modalities", "horovod-2017", "torchtitan"])
 def test_stored_ratios_are_current(table):
     # `python -m rehearsal.calibration.scoring.ratio_ranges` rewrites them.

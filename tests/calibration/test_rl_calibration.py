@@ -116,7 +116,6 @@ def test_measurements_of_another_job_are_rejected(tmp_path):
         calibrate([(PLAN, "9 s, 20 GiB")])
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("measured", [PLAN, AHEAD])
 def test_each_phase_moves_its_own_parameters_and_predicts_another_layout(tmp_path, measured):
     truth = (
@@ -137,7 +136,6 @@ def test_each_phase_moves_its_own_parameters_and_predicts_another_layout(tmp_pat
     assert actual == pytest.approx(expected, rel=0.03)
 
 
-@pytest.mark.slow
 def test_a_step_time_moves_all_phases_and_no_ordinary_plan(tmp_path):
     before = predict(AHEAD)
     calibration = calibrate([(AHEAD, 1.5 * before.step_time_s)])
@@ -153,7 +151,6 @@ def test_a_step_time_moves_all_phases_and_no_ordinary_plan(tmp_path):
     assert calibrated.interval_s == predict(ordinary).interval_s
 
 
-@pytest.mark.slow
 def test_a_stored_rl_run_is_fitted_again_after_an_ordinary_one(tmp_path):
     piped = PLAN.replace({"parallelism.pipeline": 2, "batch.micro": None, "batch.padding": None})
     first = calibrate([(piped, 1.2 * predict(piped).step_time_s)])

@@ -39,7 +39,6 @@ def plan_features(plan):
     )
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("machine", [TWO_CPU_CORES, EIGHT_GPUS], ids=str)
 @pytest.mark.parametrize("path", sorted(PLANS_DIR.glob("*.toml")), ids=lambda path: path.stem)
 def test_shrinking_keeps_the_kinds_of_parallelism_and_the_synchronization_scheme(path, machine):
@@ -117,7 +116,7 @@ def test_shrunk_plan_uses_the_local_calibration_profile_as_its_device():
     assert simulate(apply_backend_overrides(shrunk_plan)).step_time_s < 5
 
 
-@pytest.mark.slow
+@pytest.mark.extras
 def test_the_profile_of_another_machine_is_not_used(tmp_path):
     pytest.importorskip("torch")
     from rehearsal.calibration.environment import describe_environment  # noqa: PLC0415

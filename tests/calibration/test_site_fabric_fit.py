@@ -10,8 +10,6 @@ from rehearsal.simulator.prediction.collective_benchmark.result import predict_c
 from rehearsal.topologies.profile_file import load_profile
 from tests.calibration.test_nccl_tests import make_log
 
-pytestmark = pytest.mark.slow
-
 # The site follows a power law, and its times come from a formula of their own, not from the model.
 BUS_BANDWIDTHS = {2: 320e9, 4: 226e9, 8: 160e9, 32: 80e9}
 HELD_OUT_NODES = 4

@@ -64,7 +64,6 @@ def rewrite_as_format_1(folder):
     (folder / "site.toml").write_text(re.sub(r"\w{12}/config\.json", path, text))
 
 
-@pytest.mark.slow
 def test_a_profile_keeps_its_runs_when_its_folder_moves(project):
     text = (project / "site.toml").read_text()
     assert tomllib.loads(text)["format"] == 7
@@ -72,7 +71,6 @@ def test_a_profile_keeps_its_runs_when_its_folder_moves(project):
     assert len(add_run(project.rename(project.with_name("second"))).runs) == 2
 
 
-@pytest.mark.slow
 def test_a_stored_run_keeps_its_model_when_the_file_is_edited(project):
     predicted = step_time(Plan.load(project / "plan.toml"))
     (project / "config.json").write_text(json.dumps(CONFIG | {"num_hidden_layers": 16}))
@@ -81,7 +79,6 @@ def test_a_stored_run_keeps_its_model_when_the_file_is_edited(project):
     assert len(tomllib.loads(calibration.profile)["calibration"]["files"]) == 2
 
 
-@pytest.mark.slow
 def test_a_run_of_format_1_is_stored_with_its_file_from_then_on(project):
     rewrite_as_format_1(project)
     calibration = add_run(project)
@@ -89,7 +86,6 @@ def test_a_run_of_format_1_is_stored_with_its_file_from_then_on(project):
     assert str(project) not in calibration.profile
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("change", ["moved", "edited"])
 def test_a_run_of_format_1_without_its_model_is_kept_but_not_fitted(project, change):
     rewrite_as_format_1(project)
@@ -103,7 +99,6 @@ def test_a_run_of_format_1_without_its_model_is_kept_but_not_fitted(project, cha
     assert len(tomllib.loads(calibration.profile)["calibration"]["runs"]) == 2
 
 
-@pytest.mark.slow
 def test_a_profile_of_format_1_predicts_and_is_fitted_again():
     result = predict(with_profile(MEGATRON_PLAN, FORMAT_1_PROFILE))
     assert result.interval_kind == "calibrated"
@@ -115,7 +110,6 @@ def test_a_profile_of_format_1_predicts_and_is_fitted_again():
     assert tomllib.loads(calibration.profile)["format"] == 7
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize(
     ("pattern", "replacement", "message"),
     [
@@ -144,7 +138,6 @@ def test_a_lost_row_of_the_covariance_exits_with_code_2(tmp_path, capsys):
     assert re.search(r"site.toml:\d+:\d+: calibration.covariance", capsys.readouterr().err)
 
 
-@pytest.mark.slow
 def test_a_peak_far_above_the_prediction_is_kept_and_reported(tmp_path):
     calibrate([(MEGATRON_PLAN, "1.74 s, 78 GiB")]).save(tmp_path / "site.toml")
     plan = with_profile(MEGATRON_PLAN, tmp_path / "site.toml")

@@ -316,7 +316,6 @@ def test_log_is_read_as_a_browser_copies_it(tmp_path: Path, job, old: str, new: 
     assert read_content(tmp_path, log).step_time == pytest.approx(2.0)
 
 
-@pytest.mark.slow
 def test_run_json_as_fast_as_predicted_does_not_move_the_librarys_prediction(
     tmp_path: Path,
 ) -> None:

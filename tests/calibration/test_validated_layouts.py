@@ -2,8 +2,6 @@
 
 from pathlib import Path
 
-import pytest
-
 from rehearsal.calibration.score_files.parser import read_score_files
 from rehearsal.calibration.scoring.score import build_row_plan
 from rehearsal.simulator.analyses.search.validated_layouts import VALIDATED_KINDS, get_layout_kind
@@ -33,6 +31,5 @@ def _is_layout_key(key):
     return key.startswith("parallelism.") or key == "training.library"
 
 
-@pytest.mark.slow
 def test_parallelism_combinations_marked_validated_are_those_with_published_runs():
     assert set(iter_published_layout_kinds()) == VALIDATED_KINDS

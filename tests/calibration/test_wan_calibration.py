@@ -7,8 +7,6 @@ import pytest
 from rehearsal import Plan, calibrate, compare_trace, simulate
 from tests.rollout.test_rollout_sites import SEPARATE
 
-pytestmark = pytest.mark.slow
-
 PLAN = Plan.from_mapping(
     {
         "model": {"name": "qwen2.5-1.5b", "sequence_length": 1024},
@@ -41,7 +39,6 @@ def step_time(plan, changes):
     ],
     ids=["bandwidth", "trusted bandwidth", "latency"],
 )
-@pytest.mark.ci_cases("latency")
 def test_the_link_is_the_leading_cause_and_one_site_is_not_slowed(
     tmp_path, plan, truth, cause, is_trusted
 ):

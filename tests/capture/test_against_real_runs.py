@@ -12,7 +12,7 @@ TORCH_MODULES = (
     *("gpt", "shared_block", "checkpointed", "reentrant", "preference", "resnet"),
     *("unet", "mlp", "linear", "encoder_decoder", "recommender"),
 )
-HF_MODULES = [pytest.param(name, marks=pytest.mark.slow) for name in ("llama", "qwen3_moe", "lora")]
+HF_MODULES = ["llama", "qwen3_moe", "lora"]
 
 
 def capture_to_file(name, folder):
@@ -33,7 +33,6 @@ def assert_matches_real_step(name, file, micro_batch, num_microbatches, seq_len=
 
 
 @pytest.mark.parametrize("name", [*TORCH_MODULES, *HF_MODULES])
-@pytest.mark.ci_cases("shared_block", "reentrant", "unet", "recommender", "qwen3_moe", "lora")
 def test_parameters_flop_and_peak_memory_match_a_real_step_at_untraced_batch_sizes(name, tmp_path):
     file = capture_to_file(name, tmp_path)
     assert_matches_real_step(name, file, micro_batch=1, num_microbatches=1)
@@ -45,7 +44,6 @@ def test_parameters_flop_and_peak_memory_match_a_real_step_at_an_untraced_length
     assert_matches_real_step(name, capture_to_file(name, tmp_path), 3, 1, seq_len=150)
 
 
-@pytest.mark.slow
 def test_clip_peak_memory_matches_a_real_step_when_the_text_encoder_dominates(tmp_path):
     peak = measure_real_step(modules.clip, 5, 120)[2]
     plan = make_capture_plan(capture_to_file("clip", tmp_path), 5, seq_len=120)

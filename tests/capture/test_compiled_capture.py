@@ -11,7 +11,7 @@ from rehearsal.models.kernel_work import ShardSpec  # noqa: E402
 from tests.capture.modules import llama  # noqa: E402
 
 # torch.compile imports a module of its own that warns.
-pytestmark = [pytest.mark.slow, pytest.mark.filterwarnings("ignore:.*script_method")]
+pytestmark = pytest.mark.filterwarnings("ignore:.*script_method")
 
 
 def test_saved_activations_match_those_of_torch_compile():

@@ -13,9 +13,7 @@ from tests.calibration.fsdp_charge import SHARDINGS, WRAPPINGS, charge_fsdp, rea
 from tests.torch.fsdp_host_models import MODELS
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("build", MODELS, ids=lambda build: build.__name__)
-@pytest.mark.ci_cases("vit", "mlp")
 def test_the_charge_for_a_captured_model_is_within_25_percent(build, tmp_path):
     path = capture(build, precisions=["bf16"]).save(tmp_path / "model.json")
     for sharding, gather in product(SHARDINGS, WRAPPINGS):

@@ -11,8 +11,6 @@ from rehearsal import capture, simulate
 from rehearsal.calibration.capture.errors import CaptureError
 from tests.capture.real_step import FLOP_TOLERANCE, make_capture_plan
 
-pytestmark = pytest.mark.slow
-
 SMALL_CONFIG = {
     "hidden_size": 256,
     "intermediate_size": 512,

@@ -26,7 +26,6 @@ def validate_module(name, folder, sections, num_microbatches=1):
     return predict_and_run(name, plan, options)
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize(
     ("name", "sections", "num_microbatches"),
     [
@@ -38,9 +37,6 @@ def validate_module(name, folder, sections, num_microbatches=1):
         ("gpt", ROOT_ONLY, 1),
         ("resnet", ROOT_ONLY, 2),
     ],
-)
-@pytest.mark.ci_cases(
-    "gpt-sections0-2", "resnet-sections1-2", "preference-sections2-1", "shared_block-sections3-1"
 )
 def test_collectives_and_peak_memory_match_real_ddp_and_fsdp_at_an_untraced_batch_size(
     name, sections, num_microbatches, tmp_path

@@ -48,7 +48,6 @@ def value_after(words, name):
     return words[words.index(name) + 1]
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("library", ["megatron-lm", "nemo", "megatron-bridge-performance"])
 def test_megatron_export_then_import_keeps_parallel_layout_and_parameter_count(library, tmp_path):
     for index, plan in enumerate(random_supported_plans(library, 18)):
@@ -63,7 +62,6 @@ def test_megatron_export_then_import_keeps_parallel_layout_and_parameter_count(l
         assert reimported.build_model().parameters == expected
 
 
-@pytest.mark.slow
 def test_deepspeed_export_then_import_keeps_the_parallel_layout(tmp_path):
     for plan in random_supported_plans("deepspeed", 30):
         text, model_override = export_plan(plan), f"model.name={plan.model.name}"

@@ -41,7 +41,6 @@ def test_megatron_exports_gpt_oss_with_sinks_biases_and_alternating_windows():
     assert "--disable-bias-linear" not in script
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("library", ["megatron-bridge", "torchtitan-0.4"])
 def test_search_winners_for_gpt_oss_can_be_exported(library):
     plan = make_plan(library, {"name": "gpt-oss-20b", "layers": 2}, nodes=1, batch={"global": 8})

@@ -36,7 +36,6 @@ def free_port():
         return probe.getsockname()[1]
 
 
-@pytest.mark.slow
 @pytest.mark.skipif(not find_spec("accelerate"), reason="needs accelerate")
 def test_exported_accelerate_job_trains_to_equal_weights_on_two_ranks(tmp_path):
     text = export_plan(Plan.from_mapping(PLAN))

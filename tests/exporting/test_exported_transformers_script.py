@@ -12,10 +12,7 @@ from rehearsal import Plan, export_plan
 from tests.exporting.helpers import load_script, loopback_environment, make_plan
 from tests.releases import needs_transformers_tp
 
-pytestmark = [
-    pytest.mark.slow,
-    pytest.mark.skipif(not find_spec("peft"), reason="needs accelerate and PEFT"),
-]
+pytestmark = pytest.mark.skipif(not find_spec("peft"), reason="needs accelerate and PEFT")
 PLAN = {
     "model": {
         "family": "llama",
@@ -100,7 +97,6 @@ def test_exported_script_builds_a_model_with_the_predicted_parameters(model):
     assert sum(tensor.numel() for tensor in parameters) == plan.build_model().parameters
 
 
-@pytest.mark.ci_cases("dpo")
 @pytest.mark.parametrize("objective", ["supervised", "dpo"])
 def test_exported_script_trains_with_trl(objective, tmp_path):
     pytest.importorskip("trl")

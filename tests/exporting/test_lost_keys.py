@@ -7,8 +7,6 @@ import pytest
 from rehearsal import Plan, export_one_rank, export_plan, import_plan
 from tests.exporting.helpers import make_plan
 
-pytestmark = pytest.mark.slow
-
 FILE_NAMES = {
     "megatron-lm": "job.sh",
     "torchtitan": "job.sh",

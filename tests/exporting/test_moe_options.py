@@ -63,7 +63,6 @@ def test_swift_has_megatrons_moe_options_but_its_own_dispatcher(tmp_path):
     assert plan_values(import_files(tmp_path, {"job.sh": command}).plan, expected) == expected
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize(("library", "changes"), MOE_SOFTWARE)
 def test_export_imports_as_the_same_moe_layers(library, changes, tmp_path):
     plan = make_moe_plan(library, changes)
@@ -86,7 +85,6 @@ def test_export_names_what_the_library_cannot_run(library, changes, hint):
         export_plan(make_moe_plan(library, changes))
 
 
-@pytest.mark.slow
 def test_search_prefers_narrower_ep_under_a_real_router_and_with_allgather():
     def best_ep_size(dispatcher, **balance):
         fixed = {"tensor": 1, "pipeline": 1, "context": 1, "zero": 1, "recompute": "none"}

@@ -51,7 +51,6 @@ def test_pipeline_is_dropped_and_all_other_groups_keep_their_size(tmp_path):
     assert "--seq-length 128 " in commands["host-probe-2.sh"]
 
 
-@pytest.mark.slow
 def test_reduced_job_keeps_the_choices_that_the_full_model_forced():
     plan = make_plan("hf-fsdp", {"name": "llama3-8b", "sequence_length": 2048})
     plan = plan.replace({"batch.micro": None})
@@ -74,7 +73,6 @@ def make_two_node_plan(device, network):
     )
 
 
-@pytest.mark.slow
 def test_every_device_with_bf16_exports_a_job_of_two_nodes():
     devices = map(catalogue.get_device, catalogue.device_names())
     names = [device.name for device in devices if "bf16" in device.peak]
@@ -85,7 +83,6 @@ def test_every_device_with_bf16_exports_a_job_of_two_nodes():
         assert (job.description["world_size"], job.description["ranks_per_node"]) == (8, 4), name
 
 
-@pytest.mark.slow
 def test_job_is_the_same_on_every_network():
     networks = [{"link": name} for name in catalogue.link_names()]
     networks.append({"link": "roce-100", "topology": "ring", "nics_per_node": 2})
@@ -124,7 +121,6 @@ def test_depths_that_do_not_fit_together_run_one_after_the_other():
     assert [[run["layers"] for run in group] for group in groups[:2]] == [[2], [8]]
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("library", ["nemo", "torchtitan", "torchtitan-0.4", "deepspeed"])
 def test_script_unpacks_its_programs_and_keeps_the_title_as_text(library, tmp_path):
     plan = make_plan(library, title="$(touch made)\nEND_OF_FILE\ntouch made")

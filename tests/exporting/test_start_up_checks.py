@@ -17,7 +17,6 @@ from tests.exporting.helpers import job_settings, make_plan
 from tests.exporting.verl_jobs import make_rl_plan
 from tests.importing.helpers import import_files
 
-pytestmark = pytest.mark.slow
 SMALL_GPUS = {
     "model.name": "llama3.2-3b",
     "model.lora_rank": 32,

@@ -1,12 +1,9 @@
 """An export keeps a tool's defaults, except those that need the tool's patches."""
 
-import pytest
-
 from rehearsal import Plan
 from rehearsal.simulator.interop.exporting.exporter import create_job
 
 
-@pytest.mark.slow
 def test_exported_axolotl_job_stays_reentrant_but_gets_master_weights():
     plan = Plan.from_mapping(
         {

@@ -12,8 +12,6 @@ from tests.exporting.verl_jobs import FEATURES, MEGATRON, list_command_words, ma
 from tests.importing.helpers import import_files, plan_values
 from tests.rollout.generated_plans import generate_rl_plan
 
-pytestmark = pytest.mark.slow
-
 
 def check_round_trip(plan, folder, **options):
     script = export_plan(plan, **options)

@@ -6,7 +6,7 @@ import shlex
 import shutil
 from contextlib import chdir, redirect_stderr, redirect_stdout, suppress
 from difflib import SequenceMatcher
-from functools import partial
+from functools import cache, partial
 from pathlib import Path
 from tempfile import TemporaryDirectory
 
@@ -30,7 +30,13 @@ def run_command(arguments):
 def run_last_command(preceding_text):
     """Run the last `simulate` command that a page shows before a block."""
     arguments = re.findall(r"(?:^|`)simulate ([^`\n]+)", preceding_text, re.MULTILINE)[-1]
-    return run_command(arguments.partition(" --plot ")[0])
+    return run_command_once(arguments.partition(" --plot ")[0], Path.cwd())
+
+
+@cache
+def run_command_once(arguments, _folder):
+    """Run a command once per page, which has its own folder and may quote it several times."""
+    return run_command(arguments)
 
 
 def write_misspelled_plan():

@@ -21,14 +21,11 @@ def assert_matches_reference(actual, name):
     assert image_difference(actual, load_reference(name)) < TOLERANCE, REGENERATE_HINT
 
 
-@pytest.mark.slow
-@pytest.mark.gate
 @pytest.mark.parametrize("draw", PLOTS, ids=lambda draw: draw.__name__)
 def test_plot_matches_its_reference_image(draw, tmp_path):
     assert_matches_reference(render_thumbnail(draw, tmp_path), draw.__name__)
 
 
-@pytest.mark.slow
 @pytest.mark.skipif(BROWSER is None, reason="no chromium or google-chrome on the path")
 def test_html_report_matches_its_reference_image(tmp_path):
     assert_matches_reference(render_thumbnail(page, tmp_path), "page")

@@ -9,8 +9,6 @@ from tests.golden.quoted_output import ROOT, SOURCES, TEXT_BLOCK, update_excerpt
 PAGES_WITHOUT_OUTPUT = {"api.md", "commands.md", "architecture.md"}
 
 
-@pytest.mark.slow
-@pytest.mark.gate
 @pytest.mark.parametrize("page", SOURCES)
 def test_quoted_output_is_current(page):
     assert update_quotes(page) == (ROOT / page).read_text("utf-8"), REGENERATE_HINT

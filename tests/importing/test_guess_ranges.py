@@ -84,7 +84,6 @@ def test_tool_that_truncates_samples_bounds_their_length(tmp_path, config, lengt
     assert guess.alternative[LENGTH] < length
 
 
-@pytest.mark.slow
 def test_prompts_and_responses_reach_their_limits_together(tmp_path):
     plan = import_job(tmp_path, VERL, "a100-sxm4-40gb")
     result = simulate(plan)
@@ -99,7 +98,6 @@ def test_prompts_and_responses_reach_their_limits_together(tmp_path):
     assert Plan.from_mapping(plan.model_dump(by_alias=True, exclude_unset=True)) == plan
 
 
-@pytest.mark.slow
 def test_rl_report_gives_the_peak_of_the_trainer_beside_the_generator(tmp_path):
     result = simulate(import_job(tmp_path, SWIFT_GRPO))
     update_bytes = result.rollout.memory.by_phase.update_bytes

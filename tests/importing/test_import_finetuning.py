@@ -272,7 +272,6 @@ def yaml_alias_bomb(line_template):
     return "a0: &a0 {x: 1}\n" + "".join(line_template.format(n + 1, n) for n in range(60))
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize(
     ("text", "problem"),
     [

@@ -79,7 +79,6 @@ def test_disabled_infiniband_contradicts_a_named_link(tmp_path):
     assert has_warning(imported, "NCCL_IB_DISABLE=1: NCCL then uses TCP")
 
 
-@pytest.mark.slow
 def test_every_report_of_the_saved_plan_shows_guesses_and_dropped_settings(tmp_path):
     plan = load(tmp_path, import_script(tmp_path, command=f"{COMMAND} --odd_option 3").text)
     result = simulate(plan)

@@ -117,7 +117,6 @@ def test_an_export_never_drops_the_objective(changes, target, message):
         export_plan(DPO_PLAN.replace(changes), target)
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize(
     ("target", "changes"),
     [

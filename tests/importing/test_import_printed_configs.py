@@ -198,7 +198,6 @@ def test_log_gives_the_same_plan_however_it_was_saved(tmp_path, name, save):
     assert import_plan(tmp_path / "train.log").text == expected
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize(
     ("name", "step_time"), [("Trainer with DeepSpeed", 2.0), ("torchtitan", 1.0)]
 )
@@ -306,7 +305,6 @@ def test_output_without_a_configuration_is_refused(tmp_path, name, text, message
         import_files(tmp_path, {name: text})
 
 
-@pytest.mark.slow
 def test_log_with_any_line_missing_never_crashes(tmp_path):
     lines = trainer_log(DEEPSPEED_LOG).split("\n")
     for index in range(0, len(lines), 2):

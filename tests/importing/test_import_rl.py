@@ -81,7 +81,6 @@ def guessed_keys(plan):
     return {guess.key for guess in plan.imported.guesses}
 
 
-@pytest.mark.slow
 def test_verl_grpo_counts_its_mini_batch_in_prompts(tmp_path):
     plan = import_verl(tmp_path).plan
     rollout = plan.rollout

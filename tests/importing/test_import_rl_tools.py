@@ -115,7 +115,6 @@ def test_jobs_import_with_all_their_options(name, tmp_path):
     assert {entry.key for entry in plan.imported.dropped} <= {"rollout.max_context_length"}
 
 
-@pytest.mark.slow
 def test_openrlhf_trains_only_on_the_actors_gpus(tmp_path):
     imported = import_files(tmp_path, {"run.sh": OPENRLHF})
     plan = imported.plan

@@ -230,7 +230,6 @@ def test_all_linear_leaves_out_the_experts_that_peft_cannot_match(name, num_para
     assert plan.build_model().parameters == num_parameters
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize(
     ("text", "expected"),
     [
@@ -243,7 +242,6 @@ def test_kernels_of_a_tool_do_not_prevent_an_export(text, expected, tmp_path):
     assert expected in export_plan(import_job(tmp_path, text).plan)
 
 
-@pytest.mark.slow
 def test_cut_cross_entropy_turns_oom_into_a_fit(tmp_path):
     job = LORA.replace("Qwen/Qwen3-8B", "google/gemma-3-12b-it").replace("2048", "16384")
     job += "flash_attention: true\n"

@@ -60,7 +60,6 @@ def test_a_log_header_and_the_user_give_the_release(tmp_path):
     )
 
 
-@pytest.mark.slow
 def test_the_first_verl_runs_out_of_memory_with_its_defaults(tmp_path):
     plan = import_script(tmp_path, "pip install verl==0.1", EARLY_PPO).plan
     assert (plan.parallelism.recompute, plan.batch.padding) == ("none", "max-length")

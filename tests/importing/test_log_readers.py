@@ -111,7 +111,6 @@ def test_compare_shows_a_megatron_log_that_contradicts_the_plan(tmp_path):
     assert "explanations" not in comparison.to_json()
 
 
-@pytest.mark.slow
 def test_compare_parses_a_log_once(tmp_path, monkeypatch):
     plan, log = import_log(tmp_path, MEGATRON_START + MEGATRON_STEPS)
     calls, read = [], log_measurement.read_timed_jobs

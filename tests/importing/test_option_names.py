@@ -131,7 +131,6 @@ def test_following_advice_and_importing_gives_the_advised_value(
         assert plan_value(result.plan, key) == value
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize(
     ("library", "file"),
     [
@@ -142,7 +141,6 @@ def test_following_advice_and_importing_gives_the_advised_value(
         ("torchtitan", "job.sh"),
     ],
 )
-@pytest.mark.ci_cases("megatron-lm-job.sh", "hf-fsdp-job.yaml", "torchtitan-job.sh")
 def test_import_recognizes_every_exported_option(library, file, tmp_path):
     config = torchtitan_job("", {}) if library == "torchtitan" else {}
     texts = []

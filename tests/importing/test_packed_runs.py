@@ -72,7 +72,6 @@ def test_packed_and_padded_samples_lose_the_same_tokens_to_truncation():
     assert predict(long_samples).cost.steps == pytest.approx(expected_steps, rel=2e-3)
 
 
-@pytest.mark.slow
 def test_report_says_when_unstated_lengths_matter():
     unstated = {"batch.mean_length": None}
     for padding in ("packed", None):

@@ -16,7 +16,6 @@ from rehearsal.simulator.prediction.resolve import find_utilization, resolve_pla
 from tests.importing.edited_jobs import JOBS
 from tests.importing.helpers import has_warning, import_files, plan_values
 
-pytestmark = pytest.mark.slow
 GIB = 2**30
 HPZ = {"parallelism.zero": 3, "parallelism.shard": 4}
 
@@ -39,7 +38,6 @@ def check_edited_job(job, plan, change, options, folder):
         *("torchtune", "verl", "nemo-rl-megatron", "openrlhf-flat", "slime"),
     ],
 )
-@pytest.mark.ci_cases("axolotl", "trl", "ms-swift-megatron", "verl")
 def test_following_each_remedy_gives_its_plan_and_peak(name, tmp_path):
     job = JOBS[name]
     plan = job.import_(tmp_path).plan

@@ -171,7 +171,6 @@ def test_a_tool_selects_a_library_that_has_the_layout(tool, layout, library):
     assert plan.training.library == library
 
 
-@pytest.mark.slow
 def test_a_search_keeps_the_library_that_the_tool_selected():
     plan = {
         "model": {"name": "qwen2.5-0.5b", "sequence_length": 512},

@@ -22,7 +22,6 @@ EXAMPLE_PLAN_PATHS = [
 RTOL = 1e-9
 
 
-@pytest.mark.slow
 @given(random_plans())
 @settings(derandomize=True, deadline=None, max_examples=20)
 def test_event_and_analytical_op_times_are_equal_without_link_contention(plan):
@@ -34,7 +33,6 @@ def test_event_and_analytical_op_times_are_equal_without_link_contention(plan):
         assert actual.end == pytest.approx(expected.end, rel=RTOL)
 
 
-@pytest.mark.slow
 @given(random_plans(max_degree=3, max_microbatches=3))
 @settings(derandomize=True, deadline=None, max_examples=20)
 def test_event_and_analytical_step_times_are_equal_with_every_rank_simulated(plan):
@@ -43,7 +41,6 @@ def test_event_and_analytical_step_times_are_equal_with_every_rank_simulated(pla
     assert event.step_time == pytest.approx(analytical.step_time, rel=RTOL)
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("path", EXAMPLE_PLAN_PATHS, ids=lambda path: path.stem)
 def test_example_plans_have_the_same_time_memory_and_bytes_in_both_engines(path):
     plan = Plan.load(path)

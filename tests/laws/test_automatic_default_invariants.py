@@ -52,7 +52,6 @@ def random_overrides(seed):
     }
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("seed", range(12))
 def test_more_gpu_memory_never_increases_the_step_time(seed, tmp_path):
     changes = random_overrides(seed)
@@ -67,7 +66,6 @@ def test_more_gpu_memory_never_increases_the_step_time(seed, tmp_path):
     assert step_times[-1] < 1e9
 
 
-@pytest.mark.slow
 def test_auto_micro_batch_fits_safely_if_any_size_does(tmp_path):
     overrides = {"library": "fsdp", "recompute": "none"}
     verdicts = set()

@@ -24,7 +24,6 @@ def test_activation_offload_stays_on_when_one_node_has_a_larger_device():
     assert find_worst_device(mixed).peak == find_worst_device(uniform).peak
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("micro_batch_size", [16, 32])
 def test_oom_advice_reports_the_peak_memory_of_the_suggested_plan_with_auto_offload(
     micro_batch_size,

@@ -39,7 +39,6 @@ CLUSTERS = [
 ]
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("cluster_config", CLUSTERS)
 @pytest.mark.parametrize(
     "tables",
@@ -119,7 +118,6 @@ def test_collective_time_on_a_star_is_within_3_percent_of_a_non_blocking_network
     assert non_blocking_time * (1 - 1e-9) <= star_time <= non_blocking_time * 1.03
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("scheme", ["gossip", "elastic-averaging"])
 def test_high_latency_tcp_step_time_is_equal_on_a_star_and_a_non_blocking_network(scheme):
     cluster_config = cluster_section("ethernet-25", 1, per_node=1, latency="20 ms")

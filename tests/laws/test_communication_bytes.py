@@ -167,7 +167,6 @@ def test_gradient_norm_all_reduce_sends_one_fp32_value_per_replica():
     assert totals["all-reduce", "model"] == (3 * GRAD_NORM_BYTES, 3)
 
 
-@pytest.mark.slow
 @given(random_plans(max_degree=3, max_microbatches=3))
 @settings(derandomize=True, deadline=None, max_examples=20)
 def test_simulating_every_rank_gives_the_same_communication_bytes(plan):
@@ -179,7 +178,6 @@ def test_simulating_every_rank_gives_the_same_communication_bytes(plan):
     )
 
 
-@pytest.mark.slow
 @given(random_plans(), st.integers(2, 3))
 @settings(derandomize=True, deadline=None, max_examples=20)
 def test_more_microbatches_scale_tp_and_pp_bytes_but_not_gradient_all_reduce(plan, factor):

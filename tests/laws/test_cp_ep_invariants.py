@@ -25,7 +25,6 @@ pytestmark = pytest.mark.usefixtures("without_nccl_model")
 RTOL = 1e-9  # the sums are the same, in another order
 
 
-@pytest.mark.slow
 @given(random_cp_ep_plans())
 @settings(derandomize=True, deadline=None, max_examples=25)
 def test_event_and_analytical_engines_give_the_same_op_end_times(plan):
@@ -35,7 +34,6 @@ def test_event_and_analytical_engines_give_the_same_op_end_times(plan):
         assert actual.end == pytest.approx(expected.end, rel=RTOL)
 
 
-@pytest.mark.slow
 @given(random_cp_ep_plans(max_degree=2))
 @settings(derandomize=True, deadline=None, max_examples=12)
 def test_simulating_every_rank_keeps_step_time_breakdown_and_bytes(plan):
@@ -63,7 +61,6 @@ def twice_as_fast(record):
     return rescale_quantities(record, type(record), {"s": 0.5, "B": 1.0, "FLOP": 1.0, "W": 1.0})
 
 
-@pytest.mark.slow
 @given(random_cp_ep_plans(max_degree=2))
 @settings(derandomize=True, deadline=None, max_examples=20)
 def test_every_rate_doubled_and_every_latency_halved_halves_the_step(plan):
@@ -109,7 +106,6 @@ def test_cp_and_ep_volumes_do_not_depend_on_the_schedule(schedule, chunks):
         assert comm_totals(plan)[key] == no_pipeline[key]
 
 
-@pytest.mark.slow
 @given(
     st.sampled_from([{"context": 4}, {"data": 2, "context": 2, "expert": 4}]),
     st.sampled_from(["ring", "all-gather"]),

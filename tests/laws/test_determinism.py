@@ -40,7 +40,6 @@ def test_the_same_plan_twice_gives_the_same_trace(tmp_path):
     assert first_trace == second_trace
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("is_folded", [True, False])
 def test_trace_is_identical_under_any_python_hash_seed(tmp_path, is_folded):
     expected_trace = trace_bytes(make_plan(), tmp_path / "here.json", is_folded=is_folded)
@@ -63,7 +62,6 @@ def test_trace_is_identical_under_any_python_hash_seed(tmp_path, is_folded):
         assert trace_path.read_bytes() == expected_trace
 
 
-@pytest.mark.slow
 def test_cli_writes_the_same_trace_as_the_api(tmp_path):
     expected_trace = trace_bytes(make_plan(), tmp_path / "here.json")
     plan_path, trace_path = tmp_path / "plan.toml", tmp_path / "there.json"

@@ -128,7 +128,6 @@ def test_faster_nics_are_never_slower_across_sites():
     assert step_time(TWO_SITES, link=links[1], algorithm="fastest") < times[0][1]
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("topology", SWITCHLESS)
 def test_auto_is_as_fast_as_any_named_algorithm_and_no_slower_with_another_cable(
     topology, tmp_path
@@ -141,7 +140,6 @@ def test_auto_is_as_fast_as_any_named_algorithm_and_no_slower_with_another_cable
     assert loss <= graph_laws.MAX_LOSS_BY_CABLE
 
 
-@pytest.mark.slow
 def test_another_cable_does_not_slow_a_mesh_that_has_no_hamiltonian_cycle(tmp_path):
     loss = graph_laws.loss_by_cable({"topology": "mesh"}, 27, "all-gather", 2, tmp_path)
     assert loss <= graph_laws.MAX_LOSS_BY_CABLE

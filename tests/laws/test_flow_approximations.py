@@ -29,7 +29,6 @@ from tests.oracles.contended_plans import (
 LINK = {"bandwidth": 1e10, "latency": 1e-6}
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("seed", [0, 3, 7, 9, 12, 16, 19, 23, 30, 38, 45, 52, 60, 63])
 def test_flow_approximation_error_is_below_1_percent_or_3_percent_if_flagged(seed):
     relative_errors = measure_approximation_errors(contended_plan(seed))
@@ -39,7 +38,6 @@ def test_flow_approximation_error_is_below_1_percent_or_3_percent_if_flagged(see
 
 
 # Seeds 11, 13, 25 and 26 are 1 to 14 % off if every wide round is one flow under contention.
-@pytest.mark.slow
 @pytest.mark.parametrize("seed", [2, 8, 10, 11, 13, 20, 23, 24, 25, 26, 28, 33, 36])
 def test_wide_rounds_on_irregular_graphs_are_within_1_percent_of_their_messages(seed):
     plan = irregular_plan(seed)
@@ -49,7 +47,6 @@ def test_wide_rounds_on_irregular_graphs_are_within_1_percent_of_their_messages(
     assert result.link_bytes == pytest.approx(expanded.link_bytes)
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize(
     ("synchronization", "pipeline", "needs_messages"),
     [
@@ -96,7 +93,6 @@ def simulate_messages(traffic):
     return simulate_isolated(IsolatedRounds.from_rounds(traffic.rounds[:], traffic.bandwidth))
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("seed", range(6))
 def test_a_bandwidth_bound_round_takes_the_time_of_its_busiest_link(seed):
     bound = route_on_random_graph("sharded-servers", 12, 2e7, seed, hop_latency=1e-6)
@@ -109,7 +105,6 @@ def test_a_bandwidth_bound_round_takes_the_time_of_its_busiest_link(seed):
     assert small.isolated_time() == pytest.approx(simulate_messages(small), rel=1e-9)
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("size", [2e4, 1e5, 1e8])
 def test_overlapping_rings_become_flows_only_if_that_keeps_their_time(size):
     rings = [route_on_random_graph("ring", 12, each, seed=1) for each in (size, 0.7 * size)]
@@ -125,7 +120,6 @@ def test_overlapping_rings_become_flows_only_if_that_keeps_their_time(size):
     assert share_links_evenly(rings) == (abs(error) < 0.01) == (size == 1e8)
 
 
-@pytest.mark.slow
 def test_wide_repetitions_get_barriers_only_while_their_busiest_link_stays_busy():
     large, small = (route_on_random_graph("torus-2d", 64, size, 0) for size in (1e8, 1e5))
     assert (large.form, large.is_exact, small.form) == ("rounds", False, "expanded")
@@ -193,7 +187,6 @@ def make_moe_plan(**changes):
     )
 
 
-@pytest.mark.slow
 def test_single_flow_approximation_is_reported_and_still_slows_on_weak_links():
     healthy = simulate(make_moe_plan())
     (note,) = healthy.to_json()["network"]["approximate"]
@@ -212,7 +205,6 @@ def test_single_flow_approximation_is_reported_and_still_slows_on_weak_links():
     assert failed.step_time_s > healthy.step_time_s
 
 
-@pytest.mark.slow
 def test_collectives_are_not_reduced_to_one_flow_below_the_event_limit(monkeypatch):
     plan = make_moe_plan().replace({"parallelism.expert": 16, "batch.global": 32})
     monkeypatch.setattr(workload_routing, "MAX_EVENTS", 10**9)
@@ -247,7 +239,6 @@ def test_merging_layers_keeps_the_step_time_and_communication_totals(monkeypatch
         assert totals[0] == pytest.approx(totals[1])
 
 
-@pytest.mark.slow
 def test_simulating_every_message_disables_merging_of_identical_layers(monkeypatch):
     monkeypatch.setattr(workload_routing, "MAX_CALLS", 0)
     plan = make_moe_plan().replace({"model.layers": 4, "batch.global": 32})
@@ -260,7 +251,6 @@ def test_intra_node_all_to_alls_are_not_routed():
     assert "expert" not in {sent.message.axis for sent in routed.messages.values()}
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("multipath", ["split", "hashed"])
 def test_closed_form_for_staggered_messages_matches_simulation(multipath):
     routed_network = RoutedNetwork(

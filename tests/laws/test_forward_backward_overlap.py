@@ -107,7 +107,6 @@ def test_weight_gradients_wait_for_their_all_gather():
     assert max(compute_longest_path(build_op_graph(workload, timings)).end) == 7.0
 
 
-@pytest.mark.slow
 @given(
     st.lists(st.tuples(durations, durations), max_size=5),
     st.lists(st.tuples(durations, durations, durations), max_size=5),
@@ -173,7 +172,6 @@ def random_moe_options(draw):
     }
 
 
-@pytest.mark.slow
 @given(random_moe_options())
 @settings(derandomize=True, deadline=None, max_examples=12)
 def test_overlap_keeps_communication_volume_and_compute_time(options):
@@ -187,7 +185,6 @@ def test_overlap_keeps_communication_volume_and_compute_time(options):
     assert compute_times[0] == pytest.approx(compute_times[1], rel=RTOL)
 
 
-@pytest.mark.slow
 @given(random_moe_options(), st.sampled_from([0.0, 0.3]))
 @settings(derandomize=True, deadline=None, max_examples=10)
 def test_overlapped_passes_give_the_same_step_time_in_both_engines(options, slowdown):
@@ -196,7 +193,6 @@ def test_overlapped_passes_give_the_same_step_time_in_both_engines(options, slow
     assert event.step_time == pytest.approx(analytical.step_time, rel=RTOL)
 
 
-@pytest.mark.slow
 @given(random_moe_options())
 @settings(derandomize=True, deadline=None, max_examples=5)
 def test_overlapped_passes_give_the_same_step_time_with_every_rank_simulated(options):
@@ -335,7 +331,6 @@ DEEPSEEK = {
 }
 
 
-@pytest.mark.slow
 def test_deepseek_v3_hides_most_of_its_all_to_alls():
     """DeepSeek-V3 on 1,024 GPUs; nothing was fitted to these figures.
 

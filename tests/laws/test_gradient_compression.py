@@ -95,7 +95,6 @@ def test_power_sgd_volume_matches_the_paper():
         assert size * steps / 2**20 == pytest.approx(measured, rel=0.05, abs=0.5)
 
 
-@pytest.mark.slow
 @given(random_plans(max_degree=2, max_microbatches=3), st.sampled_from(COMPRESSION_METHODS))
 @settings(derandomize=True, deadline=None, max_examples=20)
 def test_compressed_step_time_is_equal_in_both_engines_and_with_every_rank_simulated(
@@ -142,7 +141,6 @@ def test_all_gather_volume_grows_with_replicas_but_all_reduce_does_not():
         assert bytes_on_16 == pytest.approx(growth * bytes_on_8, rel=0.1)
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("scheme", SERVER_SCHEMES)
 def test_workers_push_compressed_gradients(scheme):
     changes = {"synchronization.overlap": None, "synchronization.scheme": scheme}

@@ -100,7 +100,6 @@ def test_inter_node_halo_bytes_exclude_intra_node_sends():
     assert compute_peak_traffic(sends, devices_per_node=4) == (7.0, 0.0)
 
 
-@pytest.mark.slow
 @given(
     tensor=st.sampled_from([2, 4, 6, 8, 9]),
     data=st.sampled_from([1, 2]),

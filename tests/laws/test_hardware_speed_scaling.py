@@ -42,7 +42,6 @@ def test_twice_as_fast_doubles_rates_and_halves_times():
         assert fast_job.profile.links[name].hop == fit.hop / 2
 
 
-@pytest.mark.slow
 @given(random_plans())
 @settings(derandomize=True, deadline=None, max_examples=30)
 def test_every_rate_doubled_and_every_latency_halved_halves_the_step(plan):
@@ -131,7 +130,6 @@ def _with_faster_link_fits(profile, key, factor):
     return replace(profile, links=links)
 
 
-@pytest.mark.slow
 @given(random_plans(), st.sampled_from(sorted(SPEEDUPS)), st.floats(1, 100))
 @settings(derandomize=True, deadline=None, max_examples=30)
 def test_faster_hardware_component_never_increases_the_analytical_step_time(

@@ -67,7 +67,6 @@ def test_one_device_without_a_price_makes_the_cost_unknown():
     assert simulate_plan({**fp16, "run.price": 2}, device_by_node=unpriced).cost.price == 2
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize(
     "changes",
     [
@@ -94,7 +93,6 @@ def test_status_is_out_of_memory_if_one_node_has_too_small_a_gpu(changes):
     assert report["remedy"]["memory_peak_bytes"] <= capacity
 
 
-@pytest.mark.slow
 def test_oom_advice_makes_the_plan_fit_on_the_smaller_gpu():
     change = simulate_plan(SHARDED, device_by_node={0: A100_40GB}).to_json()["remedy"]["change"]
     assert simulate_plan({**SHARDED, **change}, device_by_node={0: A100_40GB}).status == "completed"
@@ -116,7 +114,6 @@ def test_fp8_raises_if_any_node_has_a_gpu_without_fp8():
         make_plan({"training.precision": "fp8"}, device_by_node={0: A100})
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("scheme", ["parameter-server", "asynchronous"])
 def test_dedicated_parameter_servers_add_to_price_and_power(scheme):
     def hourly_cost_and_power(**keys):

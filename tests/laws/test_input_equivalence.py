@@ -12,7 +12,6 @@ import pytest
 from rehearsal import Plan, PlanError, learn, scale, search, simulate
 from rehearsal.simulator.prediction.sweeping import cache
 from tests.conftest import clear_caches
-from tests.sample_sizes import get_sample_size
 
 PLAN_SECTIONS = {
     "model": {"name": "gpt2"},
@@ -119,7 +118,6 @@ def test_sweep_rereads_an_edited_base_calibration_profile(tmp_path):
     assert step_times[0] < step_times[1]
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("kind", FILE_CASES)
 def test_prediction_is_unchanged_after_the_plans_input_files_are_deleted(kind, tmp_path):
     path = tmp_path / FILE_CASES[kind][1]
@@ -160,8 +158,7 @@ def random_plan_with_defaults(seed):
     return Plan.from_mapping({"batch": {"global": 64}}, explicit)
 
 
-@pytest.mark.slow
-@pytest.mark.parametrize("seed", range(get_sample_size(24)))
+@pytest.mark.parametrize("seed", range(24))
 def test_dumped_plan_gives_the_same_prediction(seed):
     plan = random_plan_with_defaults(seed)
     result = simulate(plan)
@@ -217,7 +214,6 @@ def test_numpy_values_give_the_same_plan_as_python_values():
     assert plan.replace(nodes=np.int32(2)) == plan.replace(nodes=2)
 
 
-@pytest.mark.slow
 def test_sweep_search_and_simulate_give_the_same_json_for_numpy_arguments():
     plan = Plan.from_mapping(PLAN_SECTIONS)
 

@@ -83,7 +83,6 @@ NETWORK_TOPOLOGIES = [
 ]
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("topology_keys", NETWORK_TOPOLOGIES, ids=lambda graph: graph["topology"])
 def test_nvl72_step_time_is_the_same_on_any_non_blocking_topology(topology_keys):
     plan = make_plan(MOE_PLAN, cluster__network=NICS | topology_keys)
@@ -96,7 +95,6 @@ def test_nvl72_step_time_is_the_same_on_any_non_blocking_topology(topology_keys)
     )
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("topology_keys", NETWORK_TOPOLOGIES, ids=lambda graph: graph["topology"])
 def test_only_traffic_between_nvlink_domains_reaches_the_network(topology_keys):
     router = simulate(
@@ -132,7 +130,6 @@ def test_nvlink_domains_work_with_stragglers_but_warn_with_a_background_job(tmp_
     assert "NVLink between nodes is not modelled" in warning
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("topology_keys", NETWORK_TOPOLOGIES, ids=lambda graph: graph["topology"])
 def test_cross_traffic_slows_an_nvl72_step_by_under_20_percent_without_warning(topology_keys):
     plan = make_plan(MOE_PLAN, cluster__network=NICS | topology_keys)
@@ -208,7 +205,6 @@ def test_dualpipe_v_is_exported_to_torchtitan():
 MULTI_NODE = {"cluster__device": "h100", "nodes": 4, "devices_per_node": 8}
 
 
-@pytest.mark.slow
 def test_forward_backward_overlap_hides_all_to_alls_and_adds_one_layer_of_activations():
     baseline = simulate(make_plan(MOE_PLAN, **MULTI_NODE))
     overlapped = simulate(make_plan(MOE_PLAN, **MULTI_NODE, overlap_passes=True))
@@ -383,7 +379,6 @@ def test_torchtitan_export_quantizes_only_the_experts():
     assert "--model.converters quantize.grouped_mm.mx\n" in script
 
 
-@pytest.mark.slow
 def test_search_keeps_mtp_layers_and_does_not_slow_a_dualpipe_v_plan():
     best_plan = search(make_plan(DEEPSEEK, mtp_layers=1, precision="mxfp8", model__layers=4)).best
     assert "--mtp-num-layers 1" in export_plan(best_plan)

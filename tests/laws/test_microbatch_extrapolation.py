@@ -15,7 +15,6 @@ from rehearsal.simulator.prediction.step import steady_state
 from rehearsal.simulator.prediction.step.job import build_job
 from rehearsal.simulator.primitives.schedules.registry import SCHEDULES
 from tests.laws.small_plans import small_plan_sections
-from tests.sample_sizes import get_sample_size
 
 RTOL = 1e-9
 ENGINES = ("event", "analytical")
@@ -117,7 +116,6 @@ def test_hsdp_on_a_slow_link_waits_for_the_all_reduce_of_every_micro_batch(engin
     )
 
 
-@pytest.mark.slow
 def test_hsdp_step_takes_at_least_the_nic_transfer_time_of_its_gradients():
     # A ring all-reduce over 8 nodes sends 2 * 7/8 of the fp32 gradients.
     wire_time = 2 * 7 / 8 * 4 * 8.03e9 / (100e9 / 8)
@@ -130,8 +128,7 @@ def test_hsdp_step_takes_at_least_the_nic_transfer_time_of_its_gradients():
     assert all(time > wire_time * n for n, time in zip(microbatch_counts, step_times, strict=True))
 
 
-@pytest.mark.slow
-@pytest.mark.parametrize("seed", range(get_sample_size(20)))
+@pytest.mark.parametrize("seed", range(20))
 def test_step_extrapolated_from_few_microbatches_equals_the_full_simulation(seed):
     plan = random_plan(seed)
     for engine in ENGINES:
@@ -142,7 +139,6 @@ def test_step_extrapolated_from_few_microbatches_equals_the_full_simulation(seed
         assert_same_prediction(simulate(plan), simulate(plan, is_folded=False))
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("engine", ENGINES)
 def test_extrapolation_is_exact_near_the_bandwidth_where_all_reduces_start_to_queue(engine):
     """Bisect the NIC's bandwidth toward the point where the backlog starts to grow."""

@@ -167,7 +167,6 @@ def test_updating_dense_weights_after_every_chunk_adds_optimizer_time():
     )
 
 
-@pytest.mark.slow
 @given(
     scheme=st.sampled_from(SCHEMES),
     data=st.sampled_from([1, 2, 4, 8]),

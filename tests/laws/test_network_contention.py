@@ -76,7 +76,6 @@ def grad_norm_tolerance(result):
     return 4 * levels * GRAD_NORM_BYTES / link_bandwidth(result)
 
 
-@pytest.mark.slow
 @given(random_parallel_options())
 @many_examples
 def test_star_has_the_step_time_of_a_non_blocking_network_without_overlap_slowdown(options):
@@ -91,7 +90,6 @@ def test_star_has_the_step_time_of_a_non_blocking_network_without_overlap_slowdo
     assert time_by_topology["star"] == pytest.approx(time_by_topology["switch"], rel=0, abs=margin)
 
 
-@pytest.mark.slow
 @given(st.integers(2, 8), st.booleans(), st.sampled_from(["40 kB", "1 GB"]))
 @few_examples
 def test_data_parallel_step_time_on_a_star_equals_a_non_blocking_network(data, overlap, bucket):
@@ -117,7 +115,6 @@ def test_multi_nic_step_time_on_a_star_equals_a_non_blocking_network(num_nics):
     assert predict_step_time(star) == pytest.approx(predict_step_time(non_blocking_plan), rel=RTOL)
 
 
-@pytest.mark.slow
 @given(random_parallel_options(), st.sampled_from(["star", "full", "ring", "wheel", "mesh"]))
 @many_examples
 def test_step_time_is_equal_in_both_engines_if_messages_never_overlap(options, topology):
@@ -128,7 +125,6 @@ def test_step_time_is_equal_in_both_engines_if_messages_never_overlap(options, t
     assert predict_step_time(plan, "event") == pytest.approx(predict_step_time(plan), rel=RTOL)
 
 
-@pytest.mark.slow
 @given(random_parallel_options(), st.sampled_from(SYMMETRIC_TOPOLOGIES), st.booleans())
 @few_examples
 def test_contention_never_makes_a_step_shorter(options, topology, is_folded):
@@ -137,7 +133,6 @@ def test_contention_never_makes_a_step_shorter(options, topology, is_folded):
     assert predict_step_time(plan, "event", is_folded=is_folded) >= lower_bound * (1 - RTOL)
 
 
-@pytest.mark.slow
 @given(random_parallel_options(), st.sampled_from(["star", "full"]))
 @few_examples
 def test_simulating_every_rank_keeps_the_step_time_if_process_groups_share_no_link(
@@ -154,7 +149,6 @@ def test_simulating_every_rank_keeps_the_step_time_if_process_groups_share_no_li
         assert folded.ledger == unfolded.ledger
 
 
-@pytest.mark.slow
 @given(st.integers(2, 7), st.booleans())
 @few_examples
 def test_simulating_every_rank_keeps_the_data_parallel_step_time_on_a_ring(data, overlap):
@@ -165,7 +159,6 @@ def test_simulating_every_rank_keeps_the_data_parallel_step_time_on_a_ring(data,
         assert unfolded == pytest.approx(folded, rel=RTOL)
 
 
-@pytest.mark.slow
 @given(random_parallel_options())
 @few_examples
 def test_separately_simulated_process_groups_contend_only_in_the_event_engine(options):
@@ -208,7 +201,6 @@ def test_background_stream_takes_its_max_min_share_of_a_ring(gigabits):
     assert with_cross_traffic.step_time_s == pytest.approx(expected, rel=RTOL)
 
 
-@pytest.mark.slow
 @given(
     st.sampled_from(["ring", "wheel", "star", "mesh"]),
     st.integers(4, 6),

@@ -117,7 +117,6 @@ def test_kernels_that_already_overlap_a_message_are_not_slowed_twice(engine):
     assert pytest.approx([5.0, 5.0 + 5.0 - 3.125]) == run_ops(engine, 1.0, *op_specs).end
 
 
-@pytest.mark.slow
 @given(random_plans(), st.floats(0.01, 3.0), st.booleans())
 @settings(derandomize=True, deadline=None, max_examples=25)
 def test_op_end_times_with_overlap_slowdown_are_equal_in_both_engines(plan, slowdown, has_host):
@@ -132,7 +131,6 @@ def test_op_end_times_with_overlap_slowdown_are_equal_in_both_engines(plan, slow
         assert actual.communication == pytest.approx(expected.communication, abs=margin)
 
 
-@pytest.mark.slow
 @given(random_plans(max_degree=2, max_microbatches=3), st.floats(0.01, 1.0))
 @settings(derandomize=True, deadline=None, max_examples=15)
 def test_step_time_with_slowdown_is_equal_in_both_engines_with_every_rank_simulated(plan, slowdown):
@@ -144,7 +142,6 @@ def test_step_time_with_slowdown_is_equal_in_both_engines_with_every_rank_simula
     assert actual == pytest.approx(expected, rel=RTOL)
 
 
-@pytest.mark.slow
 @given(random_plans(), st.floats(0.0, 3.0))
 @settings(derandomize=True, deadline=None, max_examples=20)
 def test_overlap_slowdown_never_makes_a_step_faster_than_none(plan, slowdown):
@@ -173,7 +170,6 @@ def test_larger_overlap_slowdown_can_shorten_a_step_through_a_scheduling_anomaly
     assert pytest.approx([14.0, 14.0 + 0.1 * (4 - 35 / 11), 14.0]) == ends
 
 
-@pytest.mark.slow
 @given(random_parallel_options(), st.floats(0.05, 1.0))
 @settings(derandomize=True, deadline=None, max_examples=15)
 def test_step_time_with_slowdown_is_equal_in_both_engines_on_an_uncontended_ring(options, slowdown):

@@ -47,7 +47,6 @@ def random_many_microbatch_plans(draw):
     return base_plan.replace(changes), draw(st.sampled_from([0.0, 0.2]))
 
 
-@pytest.mark.slow
 @given(random_many_microbatch_plans())
 @settings(derandomize=True, deadline=None, max_examples=40)
 def test_extrapolated_step_time_equals_the_full_simulation(case):
@@ -107,7 +106,6 @@ def test_step_with_few_microbatches_has_the_same_peak_memory_on_every_rank(name,
         )
 
 
-@pytest.mark.slow
 @given(random_many_microbatch_plans(), st.booleans(), st.integers(0, 2))
 @settings(derandomize=True, deadline=None, max_examples=40)
 def test_peak_memory_search_that_skips_ranks_equals_checking_every_rank(case, overlap_passes, zero):
@@ -150,7 +148,6 @@ def test_interleaved_step_of_six_rounds_is_extrapolated_exactly_from_three():
     assert astuple(extrapolated.breakdown) == expected_breakdown
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize(
     ("schedule", "rounds", "multipath"), [("1f1b", 24, "split"), ("interleaved", 12, "hashed")]
 )

@@ -47,14 +47,12 @@ def assert_one_rank_per_stage_matches_all_ranks(plan):
     )
 
 
-@pytest.mark.slow
 @given(random_plans(max_degree=3, max_microbatches=4))
 @settings(derandomize=True, deadline=None, max_examples=30)
 def test_one_rank_per_stage_gives_the_time_and_bytes_of_simulating_all_ranks(plan):
     assert_one_rank_per_stage_matches_all_ranks(plan)
 
 
-@pytest.mark.slow
 @given(random_plans(max_degree=2, max_microbatches=3))
 @settings(derandomize=True, deadline=None, max_examples=30)
 def test_one_rank_per_stage_is_within_1_percent_of_all_ranks_with_overlap_slowdown(plan):
@@ -68,14 +66,12 @@ def test_one_rank_per_stage_is_within_1_percent_of_all_ranks_with_overlap_slowdo
     assert unfolded.step_time == pytest.approx(folded.step_time, rel=0.01)
 
 
-@pytest.mark.slow
 def test_one_rank_per_stage_matches_all_ranks_over_512_microbatches():
     assert_one_rank_per_stage_matches_all_ranks(
         make_small_plan(tensor=2, pipeline=4, data=2, microbatches=512, per_node=4)
     )
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("recompute", ["none", "selective", "full"])
 def test_one_rank_per_stage_matches_all_ranks_with_interleaving_sp_and_overlap(recompute):
     features = {

@@ -36,7 +36,6 @@ def step_time(*args, **options):
     return simulate(build_plan(*args, **options)).step_time_s
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("zero", [0, 3])
 @pytest.mark.parametrize("topology", ["ring", "torus", "full", "wheel"])
 def test_gpus_per_node_do_not_matter_if_a_node_sends_the_same_bytes(topology, zero):
@@ -45,7 +44,6 @@ def test_gpus_per_node_do_not_matter_if_a_node_sends_the_same_bytes(topology, ze
     assert eight == pytest.approx(one, rel=0.05)
 
 
-@pytest.mark.slow
 def test_two_cycles_of_a_torus_halve_the_transfer_with_eight_gpus_per_node():
     ring, torus = (
         step_time(GPT_1_3B, 16, {"topology": name}, gpus=8) for name in ("ring", "torus")
@@ -53,7 +51,6 @@ def test_two_cycles_of_a_torus_halve_the_transfer_with_eight_gpus_per_node():
     assert (ring, torus) == pytest.approx((2.33, 1.24), rel=0.02)
 
 
-@pytest.mark.slow
 def test_nodes_sum_first_and_then_fill_every_cable_of_a_complete_graph():
     result = simulate(build_plan({"name": "gpt2-large"}, 4, {"topology": "full"}, gpus=8))
     gradient_bytes = sum(row.bytes for row in result.ledger)
@@ -64,7 +61,6 @@ def test_nodes_sum_first_and_then_fill_every_cable_of_a_complete_graph():
     assert transfer_time < result.step_time_s < 1.15 * transfer_time
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize(("gbits", "expected"), [(10, 1.41), (25, 0.97), (100, 0.97)])
 def test_gossip_over_tcp_has_a_nic_on_each_cable(gbits, expected):
     """From 25 Gbit/s, the four cables of a host carry more than it can copy."""
@@ -94,7 +90,6 @@ def test_tcp_window_limits_each_message_on_a_graph():
     )
 
 
-@pytest.mark.slow
 def test_workers_in_rank_order_share_the_cables_of_a_random_graph():
     """Alone, each worker would take 3.5 s, and together they would load a link to 149 %."""
     network = {"link": "ethernet-10", "placement": "rank"}
@@ -121,7 +116,6 @@ SCHEMES = [
 ]
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("scheme", SCHEMES, ids=lambda scheme: "-".join(map(str, scheme.values())))
 def test_exchanges_share_the_ports_with_the_collectives_inside_workers(scheme):
     """Both keep the ports busy for most of a step, so they cannot hide behind each other."""
@@ -133,7 +127,6 @@ def test_exchanges_share_the_ports_with_the_collectives_inside_workers(scheme):
     assert switch.step_time_s == pytest.approx(star.step_time_s, rel=0.02)
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("is_dedicated", [False, True])
 def test_flow_classes_of_many_workers_approximate_their_own_routes(is_dedicated, monkeypatch):
     """The worst case: each push meets its own worker's step, which a mean load cannot show."""

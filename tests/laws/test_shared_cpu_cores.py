@@ -175,7 +175,6 @@ def test_kernels_on_shared_cores_progress_at_equal_rates(busy, cores):
     assert max(op_times.end) >= max(sum(busy) / cores, *busy) * (1 - RTOL)
 
 
-@pytest.mark.slow
 @given(small=random_plans())
 @settings(derandomize=True, deadline=None, max_examples=10)
 def test_one_cpu_core_per_device_keeps_the_step_time(small):
@@ -185,7 +184,6 @@ def test_one_cpu_core_per_device_keeps_the_step_time(small):
     assert step_times[1] == pytest.approx(step_times[0], rel=RTOL)
 
 
-@pytest.mark.slow
 @given(small=random_plans())
 @settings(derandomize=True, deadline=None, max_examples=10)
 def test_sharing_one_cpu_core_never_shortens_the_step(small):

@@ -62,7 +62,6 @@ def test_activations_and_gradients_of_a_stage_share_its_nic(engine):
     assert result.step_time_s == pytest.approx(36.3, rel=0.02)
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize(
     "options",
     [
@@ -89,7 +88,6 @@ def test_wait_for_a_shared_nic_is_reported_with_the_messages():
     assert report["kernels_slowed_s"] < 0.01 * report["step_time_s"]
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("overlap_sends", [True, False])
 def test_long_step_with_shared_nics_is_extrapolated_from_its_mean_round(overlap_sends):
     plan = make_slow_pipeline(400, overlap_sends=overlap_sends)

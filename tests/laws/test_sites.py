@@ -55,7 +55,6 @@ def write_graph(path, site_of_node, latency):
     return {f"cluster.network.{key}": value for key, value in keys.items()}
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize(
     ("changes", "site_of_node"),
     [
@@ -168,7 +167,6 @@ def test_one_site_is_the_plan_without_sites():
     assert set(find_unused_keys(resolve_plan(plan))) >= unused
 
 
-@pytest.mark.slow
 def test_the_report_names_the_bottleneck_the_bytes_and_a_cure():
     plan = BASE.replace(SITES | {"parallelism.zero": 3})
     result = simulate(plan)
@@ -185,7 +183,6 @@ def test_a_sweep_has_the_bytes_between_sites():
     assert [row["cross_site_bytes"] for row in rows] == pytest.approx(expected, rel=0.01)
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize(("global_batch", "axis"), [(8, "pipeline"), (512, "data")])
 def test_search_chooses_the_axis_with_less_traffic(global_batch, axis):
     plan = BASE.replace(SITES | PIPELINE | {"batch.global": global_batch})

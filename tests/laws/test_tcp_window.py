@@ -57,7 +57,6 @@ def test_collectives_agree(two_hosts, pattern, gpus, nics):
     assert others == pytest.approx([first] * 3, rel=0.1)
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("engine", ["event", "analytical"])
 @pytest.mark.parametrize("kind", MESSAGE_KINDS)
 def test_steps_agree(two_hosts, kind, engine):

@@ -1,6 +1,5 @@
 """Plans and pipeline schedules are unchanged after being written as text and parsed."""
 
-import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
@@ -15,7 +14,6 @@ from tests.oracles.schedule_text import format_schedule, parse_schedule
 actions = st.builds(Action, st.integers(0, 9999), st.sampled_from("FBIW"), st.integers(0, 9999))
 
 
-@pytest.mark.slow
 @given(random_plans())
 @settings(derandomize=True, deadline=None, max_examples=30)
 def test_a_dumped_plan_loads_as_the_same_plan(tmp_path_factory, plan):
@@ -27,7 +25,6 @@ def test_a_dumped_plan_loads_as_the_same_plan(tmp_path_factory, plan):
     assert loaded.content_hash == plan.content_hash
 
 
-@pytest.mark.slow
 @given(random_plans())
 @settings(derandomize=True, deadline=None, max_examples=10)
 def test_dumped_and_reloaded_plan_gives_the_same_prediction(tmp_path_factory, plan):
@@ -42,7 +39,6 @@ def test_schedule_action_parses_back_from_its_string(action):
     assert Action.parse(str(action)) == action
 
 
-@pytest.mark.slow
 @given(random_plans())
 @settings(derandomize=True, deadline=None, max_examples=30)
 def test_schedule_survives_a_text_round_trip(plan):

@@ -18,7 +18,6 @@ from tests.laws.small_plans import random_plans
 ENGINES = st.sampled_from(["analytical", "event"])
 
 
-@pytest.mark.slow
 @given(random_plans(), ENGINES)
 @settings(derandomize=True, deadline=None, max_examples=30)
 def test_breakdown_sums_to_the_step_time(plan, engine):
@@ -31,7 +30,6 @@ def test_breakdown_sums_to_the_step_time(plan, engine):
     assert components["other_s"] == pytest.approx(0, abs=margin)
 
 
-@pytest.mark.slow
 @given(random_plans(), ENGINES)
 @settings(derandomize=True, deadline=None, max_examples=20)
 def test_compute_time_is_the_mean_kernel_time_of_all_gpus(plan, engine):
@@ -47,7 +45,6 @@ def test_compute_time_is_the_mean_kernel_time_of_all_gpus(plan, engine):
     assert step_breakdown.compute_s == pytest.approx(total_compute_time / plan.world_size, rel=1e-9)
 
 
-@pytest.mark.slow
 @given(random_plans(max_degree=3), ENGINES, st.booleans())
 @settings(derandomize=True, deadline=None, max_examples=30)
 def test_ops_on_one_stream_never_overlap_in_time(plan, engine, is_folded):
@@ -60,7 +57,6 @@ def test_ops_on_one_stream_never_overlap_in_time(plan, engine, is_folded):
             assert before.start <= before.end <= after.start <= after.end
 
 
-@pytest.mark.slow
 @given(random_plans(max_degree=3), ENGINES, st.booleans())
 @settings(derandomize=True, deadline=None, max_examples=30)
 def test_no_op_starts_before_its_dependencies_end(plan, engine, is_folded):

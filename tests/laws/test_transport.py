@@ -56,7 +56,6 @@ def largest_message_rate(kind, **network):
     return row["count"] * row["bytes"] / (1 + is_halved) / row["alone_s"]
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("engine", ["event", "analytical"])
 def test_a_pipeline_over_tcp_sends_at_the_rate_of_its_collectives(engine):
     tcp, roce = (
@@ -73,7 +72,6 @@ def test_a_pipeline_over_tcp_sends_at_the_rate_of_its_collectives(engine):
     assert tcp == pytest.approx(simulate(star).step_time_s, rel=0.01)
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("topology", ["switch", "star"])
 @pytest.mark.parametrize("kind", MESSAGE_KINDS)
 class TestEveryKindOfMessage:
@@ -184,7 +182,6 @@ def test_a_topology_file_keeps_the_pcie_rate_of_the_group_size(
     assert described == pytest.approx(collective_time(**cluster), rel=0.01)
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("layout", [{"pipeline": 8}, {"context": 8}, {"tensor": 2}, {"zero": 3}])
 def test_no_message_is_faster_in_a_described_node(tmp_path, layout):
     plan = {

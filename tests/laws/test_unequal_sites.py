@@ -32,7 +32,6 @@ TABLES = {
 }
 
 
-@pytest.mark.slow
 def test_a_site_of_sixteen_nodes_and_one_of_eight():
     result = simulate(Plan.from_mapping(TABLES))
     assert result.world_size == 192
@@ -92,7 +91,6 @@ def test_listed_equal_sites_equal_counted_ones(changes):
     assert listed.to_json()["sites"] == counted.to_json()["sites"]
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize(
     ("changes", "site_of_node"),
     [
@@ -128,7 +126,6 @@ def test_bytes_between_unequal_sites_bound_the_step(changes, bytes_each_way):
     assert result.step_time_s >= 0.99 * bytes_each_way / RATE
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("sizes", [[4, 2], [1, 5]], ids=str)
 @pytest.mark.parametrize(
     "network",
@@ -147,7 +144,6 @@ def test_each_site_has_the_topology_at_its_own_size(network, sizes):
     assert on_graph.step_time_s == pytest.approx(on_switch.step_time_s, rel=0.01)
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize(
     "changes",
     [{"parallelism.pipeline": 2}, {"parallelism.zero": 3, "parallelism.shard": 6}],
@@ -160,7 +156,6 @@ def test_folding_holds_where_only_some_replicas_cross(changes):
     assert folded.step_time_s == pytest.approx(unfolded.step_time_s, rel=0.1)
 
 
-@pytest.mark.slow
 def test_sweeps_resize_the_sites():
     plan = UNEQUAL.replace(HIERARCHICAL)
     by_total = rehearsal.scale(plan, {"cluster.nodes": [3, 6]}).rows

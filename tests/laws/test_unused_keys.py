@@ -146,9 +146,7 @@ def any_value_has_effect(job_name, key):
     return False
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("job_name", PLAN_SECTIONS_BY_NAME)
-@pytest.mark.ci_cases("3d", "experts", "fsdp", "convolutions", "servers")
 def test_each_set_key_changes_the_prediction_or_is_reported_as_unused(job_name):
     rng = random.Random(job_name)
     problems = [find_violation(job_name, key, rng) for key in rng.sample(TRAINING_KEYS, 25)]
@@ -156,7 +154,6 @@ def test_each_set_key_changes_the_prediction_or_is_reported_as_unused(job_name):
     assert problems.count("") >= 3
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("library", LIBRARIES)
 def test_undoing_a_library_default_changes_the_prediction_or_is_reported(library):
     plan = make_plan("one node").replace({"training.library": library, "model.layers": 1})
@@ -284,7 +281,6 @@ def test_keys_with_an_effect_are_tried_only_without_noise(noise, monkeypatch):
     assert not any(each.cluster.jitter or each.cluster.pauses for each in tried)
 
 
-@pytest.mark.slow
 def test_unused_key_is_found_in_a_run_with_noise():
     plan = make_plan("local").replace(jitter=0.2, period=32, autocast=True)
     assert list(find_unused_keys(freeze_plan(plan))) == ["training.autocast"]

@@ -66,7 +66,6 @@ def sharded_plans(draw):
     )
 
 
-@pytest.mark.slow
 @given(sharded_plans())
 @settings(derandomize=True, deadline=None, max_examples=40, database=None)
 def test_zero_op_times_are_equal_in_the_event_and_analytical_engines(plan):
@@ -77,7 +76,6 @@ def test_zero_op_times_are_equal_in_the_event_and_analytical_engines(plan):
         assert actual.end == pytest.approx(expected.end, rel=RTOL)
 
 
-@pytest.mark.slow
 @given(sharded_plans())
 @settings(derandomize=True, deadline=None, max_examples=25, database=None)
 def test_zero_step_time_matches_the_reference_simulator(plan):
@@ -86,7 +84,6 @@ def test_zero_step_time_matches_the_reference_simulator(plan):
     assert simulate_timeline(job, "event").step_time == pytest.approx(max(ends), rel=RTOL)
 
 
-@pytest.mark.slow
 @given(sharded_plans())
 @settings(derandomize=True, deadline=None, max_examples=25, database=None)
 def test_zero_time_and_bytes_are_unchanged_when_every_rank_is_simulated(plan):

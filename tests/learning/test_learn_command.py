@@ -39,7 +39,6 @@ def run_learn(tmp_path, monkeypatch, capsys):
     return run
 
 
-@pytest.mark.slow
 def test_plans_share_one_table_and_one_plot(run_learn, tmp_path):
     options = ("--problem", "quadratic", "--batches", "50", "--plot", "a.svg")
     options += ("--rate", "0.5", "--rate", "9")
@@ -67,7 +66,6 @@ def test_scheme_and_over_options_give_one_result_per_scheme_and_link(run_learn):
     assert plans[0]["time_to_target_s"] > plans[2]["time_to_target_s"]
 
 
-@pytest.mark.slow
 def test_divergence_time_is_reported(run_learn, tmp_path):
     options = ("--batches", "50", "--rate", "9")
     _, out, _ = run_learn("all-reduce", options=(*options, "--plot", "a.svg"))

@@ -1,7 +1,5 @@
 """Published claims on how asynchronous training affects convergence."""
 
-import pytest
-
 from rehearsal.simulator.analyses.learning import Hyperparameters
 
 
@@ -11,7 +9,6 @@ def test_excessive_learning_rate_records_a_divergence_time(train):
     assert curve.reaches(1e-9) is None
 
 
-@pytest.mark.slow
 def test_asynchronous_sgd_diverges_unless_learning_rate_is_divided_by_staleness(train):
     # Zhang et al., arXiv:1511.05950
     changes = {"cluster__nodes": 16, "batches": 200}

@@ -18,7 +18,6 @@ def time_to_target(name, changes, *, lr, batch_size, max_batches):
     return target_point.time
 
 
-@pytest.mark.slow
 def test_easgd_on_32_nodes_reaches_target_loss_about_sqrt_32_times_faster():
     # Bordes, HPC for AI at Facebook, 2016: roughly the root of N, up to 32.
     def time_on_nodes(num_nodes, **settings):
@@ -35,7 +34,6 @@ def test_easgd_on_32_nodes_reaches_target_loss_about_sqrt_32_times_faster():
     assert single_node_time / multi_node_time == pytest.approx(32**0.5, rel=0.25)
 
 
-@pytest.mark.slow
 def test_downpour_and_sandblaster_times_to_target_loss_rank_as_in_distbelief_paper():
     # Section 5 of Dean et al., 2012, from slow to fast. Here 200 Sandblaster replicas process the
     # samples of 2,000.
@@ -70,7 +68,6 @@ DBLIFE = {
 }
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize(
     ("changes", "min_speedup", "max_speedup"),
     [(DBLIFE, 7, 10), (RCV1, 2, 4), (ALL_WEIGHTS, 0, 0.2)],  # published: 9, 3, none

@@ -18,7 +18,6 @@ def test_gradient_matches_finite_differences(name):
     assert (loss_plus - loss_minus) / 2e-5 == pytest.approx(slope, rel=1e-4)
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("name", PROBLEMS)
 def test_all_reduce_training_reaches_each_problems_target_loss(train, name):
     rate = 0.5 * PROBLEMS[name].rate

@@ -8,7 +8,7 @@ from rehearsal.simulator.lowering.stage_partition import frozen_weight_bytes
 from rehearsal.simulator.planning.model_builder import build_model
 from rehearsal.simulator.planning.tables.model import ModelSection
 
-pytestmark = [pytest.mark.slow, pytest.mark.filterwarnings("ignore")]
+pytestmark = pytest.mark.filterwarnings("ignore")
 
 SMALL_CONFIG = {
     "num_hidden_layers": 2,

@@ -213,7 +213,6 @@ JSON_VALUES = st.one_of(
 )
 
 
-@pytest.mark.slow
 @given(name=st.sampled_from(sorted(CHECKPOINT_PARAMETERS)), data=st.data())
 @settings(derandomize=True, deadline=None, max_examples=300)
 def test_arbitrary_config_value_gives_a_model_or_an_error_naming_the_plan_key(name, data):

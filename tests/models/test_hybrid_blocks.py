@@ -75,7 +75,7 @@ def test_scan_flop_are_linear_and_attention_flop_quadratic_in_sequence_length():
     assert mixer_flop(4096, 3) == pytest.approx(16 * mixer_flop(1024, 3))
 
 
-@pytest.mark.slow
+@pytest.mark.extras
 def test_operator_without_torch_implementation_raises():
     torch = pytest.importorskip("torch")
     from rehearsal.calibration.modules.registry import (  # noqa: PLC0415 - needs torch
@@ -158,7 +158,7 @@ def test_deepseek_v4_attends_to_its_sliding_window_plus_compressed_keys():
     assert fractions == pytest.approx([*[window + 1 / 128] * 3, window + selected / 4], rel=1e-12)
 
 
-@pytest.mark.slow
+@pytest.mark.extras
 def test_shared_indexer_layers_match_the_glm_config_class_of_transformers():
     transformers = pytest.importorskip("transformers")
     keys = {"num_hidden_layers": 9, "index_topk_freq": 3}

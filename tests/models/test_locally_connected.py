@@ -126,7 +126,6 @@ def sliding_windows(draw):
     return SlidingWindow(Window(size, stride), channels, input_size, output_size), padding
 
 
-@pytest.mark.slow
 @given(sliding_windows(), st.sampled_from([1, 2, 3, 4, 6, 8, 9]))
 @settings(derandomize=True, deadline=None, max_examples=60)
 def test_halo_transfers_match_a_brute_force_count(window_and_padding, num_ranks):

@@ -17,7 +17,6 @@ from rehearsal.models.operators import Split
 DIMENSIONS = {"layers": 2, "hidden": 64, "heads": 4, "sequence_length": 128, "vocabulary": 1000}
 
 
-@pytest.mark.slow
 def test_every_catalogue_model_builds_and_has_a_matching_description():
     for name in model_names():
         model, description = create_model(name), describe_model(name)
@@ -101,7 +100,6 @@ def test_describe_model_rejects_a_family_name(family):
         describe_model(family)
 
 
-@pytest.mark.slow
 def test_importing_the_catalogue_loads_no_numpy_torch_scipy_or_pydantic():
     code = (
         "import sys, rehearsal.models.catalogue;"

@@ -65,10 +65,9 @@ def count_in_transformers(name):
     return sum(weight.numel() for weight in model.parameters() if weight.requires_grad)
 
 
-@pytest.mark.slow
+@pytest.mark.extras
 @pytest.mark.filterwarnings("ignore")
 @pytest.mark.parametrize("name", NAME_BY_TYPE.values())
-@pytest.mark.ci_cases(*list(NAME_BY_TYPE.values())[::3])
 def test_stored_count_matches_the_installed_transformers(name):
     assert count_in_transformers(name) == STORED_COUNTS[name]
 
@@ -83,7 +82,6 @@ def test_parameter_count_matches_transformers(name):
     assert count_parameters(name) + not_modelled == STORED_COUNTS[name]
 
 
-@pytest.mark.slow
 def test_parameter_counts_match_the_sizes_in_the_names():
     stated = {
         name: float(size[1]) / (1000 if size[2] == "m" else 1)
@@ -164,7 +162,7 @@ def test_lora_targets_have_the_names_of_the_model_type():
     assert build_model(section).parameters == 16 * 8 * (2048 + 3 * 2048)
 
 
-@pytest.mark.slow
+@pytest.mark.extras
 @pytest.mark.parametrize("name", NAME_BY_TYPE.values())
 def test_exported_language_model_is_a_causal_lm_of_transformers(name):
     auto = pytest.importorskip("transformers.models.auto.modeling_auto")

@@ -30,7 +30,7 @@ def test_parameter_count_from_config_matches_hugging_face_transformers(record):
     assert model.parameters == record["parameters"]
 
 
-@pytest.mark.slow
+@pytest.mark.extras
 @pytest.mark.parametrize("kind", REBUILT_MODEL_TYPES)
 def test_stored_parameter_counts_match_the_installed_transformers_library(kind):
     record = next(

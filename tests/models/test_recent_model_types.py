@@ -47,7 +47,7 @@ def build(config):
     return build_from_config(json.dumps(config), {"sequence_length": 64})
 
 
-@pytest.mark.slow
+@pytest.mark.extras
 @pytest.mark.filterwarnings("ignore")
 @pytest.mark.parametrize(
     ("model_type", "keys", "excess_per_block"),

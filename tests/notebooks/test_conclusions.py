@@ -7,6 +7,13 @@ import pytest
 from nbclient import NotebookClient
 
 ROOT = Path(__file__).parents[2]
+# An emulated run costs CPU time for every packet, and the conclusions read only its ledger.
+SMALLER_EMULATION = """
+from unittest.mock import patch
+shrinking = "rehearsal.calibration.torch_engine.shrinking"
+patch(f"{shrinking}.host_layout.MAX_HOSTS", 5).start()
+patch.multiple(f"{shrinking}.emulated_comparison", _LONGEST_STEP=0.6, _LONGEST_PERIOD=0.8).start()
+"""
 CHECK = """
 import runpy
 runpy.run_path({file!r})["check_conclusion"]({name!r}, globals())
@@ -16,6 +23,8 @@ runpy.run_path({file!r})["check_conclusion"]({name!r}, globals())
 @pytest.mark.parametrize("path", sorted(ROOT.glob("notebooks/*.ipynb")), ids=lambda path: path.stem)
 def test_notebook_runs_and_its_conclusion_holds(path, tmp_path):
     notebook = nbformat.read(path, as_version=4)
+    if any('network="emulated"' in cell.source for cell in notebook.cells):
+        notebook.cells.insert(0, nbformat.v4.new_code_cell(SMALLER_EMULATION))
     check = CHECK.format(file=str(Path(__file__).with_name("conclusions.py")), name=path.stem)
     notebook.cells.append(nbformat.v4.new_code_cell(check))
     NotebookClient(notebook, resources={"metadata": {"path": str(tmp_path)}}).execute()

@@ -1,12 +1,8 @@
 """Generated plans go through the report, `calibrate`, `compare` and `export` without a failure."""
 
-import pytest
-
 from rehearsal.calibration.from_run import calibrate_runs
 from tests.oracles.__main__ import check_commands, format_failure, format_summary
 from tests.oracles.command_checks import find_command_failures
-
-pytestmark = pytest.mark.slow
 
 SEEDS = range(4)
 COMMANDS = ("report", "json", "calibrate", "compare plans", "compare trace", "export")

@@ -173,7 +173,6 @@ def test_described_pcie_node_is_no_faster_in_a_collective_across_sites(algorithm
     assert described.time >= default.time * (1 - 1e-9)
 
 
-@pytest.mark.slow
 def test_gpu_with_another_platform_tips_no_tuner_in_an_average_across_sites():
     plan = SITES | {"cluster.device": "h200-sxm-141gb", "cluster.devices_per_node": 4}
     plan |= {LINK: "roce-10", NICS: 4, "cluster.sites.latency": "1 ms", "batch.global": 8}

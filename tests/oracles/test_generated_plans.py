@@ -21,9 +21,8 @@ from tests.oracles.plan_generator import (
     draw_plan_with,
     generate_plan,
 )
-from tests.sample_sizes import get_sample_size
 
-NUM_SEEDS, NUM_EVERYDAY_SEEDS = get_sample_size(400, divisor=4), 30
+NUM_SEEDS = 400
 # The seeds below were found with this many features. Later ones would change their plans.
 NUM_PINNED_FEATURES = 39
 REGRESSION_SEEDS = [979, 6955, 7614, 7830, 8208, 8709, 9385, 13440, 13499, 13609]
@@ -31,8 +30,8 @@ REGRESSION_SEEDS += [13652, 13944, 14429, 14799, 15788, 15850, 16266, 16420]
 REGRESSION_SEEDS += [3427, 3796, 16296, 16816, 4247, 11265, 11385, 11415, 6531, 12006, 12922]
 REGRESSION_SEEDS += [6101, 19953, 17536]
 REGRESSION_SEEDS += [1675, 11574, 12435, 15648, 17158, 19228, 19814, 19930]
-# Odd seeds take each pair 3 times, and at least once in CI.
-NUM_PAIR_SEEDS, MIN_PAIR_RATE = get_sample_size(6) * len(MAJOR_PAIRS), 0.007
+# Odd seeds take each pair 3 times.
+NUM_PAIR_SEEDS, MIN_PAIR_RATE = 6 * len(MAJOR_PAIRS), 0.007
 PUBLIC_IMPORTS = {
     "rehearsal.Plan",
     "rehearsal.PlanError",
@@ -64,27 +63,18 @@ HSDP = {
 get_record = cache(check_seed)
 
 
-@pytest.mark.parametrize(
-    "seed",
-    [
-        pytest.param(seed, marks=() if seed < NUM_EVERYDAY_SEEDS else pytest.mark.slow)
-        for seed in range(NUM_SEEDS)
-    ],
-)
+@pytest.mark.parametrize("seed", range(NUM_SEEDS))
 def test_random_plan_violates_no_physical_bound_or_invariant(seed):
     record = get_record(seed)
     assert not record["violations"], format_failure(record)
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("seed", REGRESSION_SEEDS)
-@pytest.mark.ci_cases(*map(str, REGRESSION_SEEDS[::2]))
 def test_regression_seeds_violate_no_physical_bound_or_invariant(seed):
     record = check_seed(seed, NUM_PINNED_FEATURES)
     assert not record["violations"], format_failure(record)
 
 
-@pytest.mark.slow
 def test_hogwild_and_project_adam_plans_violate_no_physical_bound():
     seeds = range(1_000_006, 1_000_006 + 12 * CPU_PERIOD, CPU_PERIOD)
     schemes = {generate_plan(seed)[0]["synchronization.scheme"] for seed in seeds}
@@ -93,14 +83,12 @@ def test_hogwild_and_project_adam_plans_violate_no_physical_bound():
     assert not failed, "\n".join(failed)
 
 
-@pytest.mark.slow
 def test_about_half_of_the_training_plans_are_communication_bound():
     key, records = "is_communication_bound", map(get_record, range(min(NUM_SEEDS, 150)))
     comm_bound_flags = [record[key] for record in records if key in record]
     assert 0.4 < sum(comm_bound_flags) / len(comm_bound_flags) < 0.6
 
 
-@pytest.mark.slow
 def test_generator_uses_every_feature_and_draws_every_pair_of_major_ones_often():
     features_by_seed = [set(generate_plan(seed)[1]) for seed in range(NUM_PAIR_SEEDS)]
     assert set().union(*features_by_seed) == {propose.__name__ for propose, *_ in FEATURES}
@@ -108,7 +96,6 @@ def test_generator_uses_every_feature_and_draws_every_pair_of_major_ones_often()
     assert not {pair: n for pair, n in counts.items() if n < MIN_PAIR_RATE * NUM_PAIR_SEEDS}
 
 
-@pytest.mark.slow
 def test_generator_skips_only_pairs_of_features_that_no_plan_can_have():
     assert not [pair for pair in IMPOSSIBLE_PAIRS if draw_plan_with(pair, seed=0)]
 

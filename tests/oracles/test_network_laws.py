@@ -38,7 +38,6 @@ DDP_ON_A_RING = {
 GRADIENT_BYTES = 4 * 2 * 4000**2
 
 
-@pytest.mark.slow
 def test_sample_of_plans_checks_every_law_and_breaks_none(tmp_path):
     records = [check_network_seed(seed, tmp_path) for seed in SEEDS]
     failed = [format_failure(record) for record in records if record["violations"]]
@@ -47,7 +46,6 @@ def test_sample_of_plans_checks_every_law_and_breaks_none(tmp_path):
     assert checked == {each.__name__ for each in NETWORK_LAWS}
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize(
     ("seed", "name"),
     [
@@ -65,7 +63,6 @@ def test_rare_plan_obeys_its_law(seed, name, tmp_path):
     assert not record["violations"], format_failure(record)
 
 
-@pytest.mark.slow
 def test_generator_draws_valid_plans_over_the_whole_cross_product():
     plans, kinds = zip(*map(generate_network_plan, range(400)), strict=True)
     assert all(map(load, plans))

@@ -13,7 +13,6 @@ from rehearsal.simulator.pricing.price import kernel_timing
 from rehearsal.simulator.primitives.workload import KernelSequence, Op, SimulatedRank, Workload
 from tests.laws.small_plans import random_plans
 from tests.oracles.reference_engine import simulate_reference
-from tests.sample_sizes import get_sample_size
 
 STREAMS = ["compute", "data", "send-forward"]
 durations = st.integers(0, 40).map(lambda quarter: quarter / 4)
@@ -73,23 +72,20 @@ def assert_end_times_equal(reference_ends, longest_path_ends, event_ends):
     assert event_ends == pytest.approx(reference_ends, rel=1e-9)
 
 
-@pytest.mark.slow
 @given(random_workloads())
-@settings(max_examples=get_sample_size(400))
+@settings(max_examples=400)
 def test_op_end_times_equal_the_reference_engine_on_random_workloads(case):
     reference_ends, longest_path_ends, event_ends = run_all_engines(*case)
     assert min(reference_ends) >= 0
     assert_end_times_equal(reference_ends, longest_path_ends, event_ends)
 
 
-@pytest.mark.slow
 @given(random_workloads(may_deadlock=True))
-@settings(max_examples=get_sample_size(400))
+@settings(max_examples=400)
 def test_engines_deadlock_where_the_reference_does(case):
     assert_end_times_equal(*run_all_engines(*case))
 
 
-@pytest.mark.slow
 @given(random_workloads())
 @settings(derandomize=True, deadline=None, max_examples=100)
 def test_analytical_and_event_engines_give_the_same_op_ready_times(case):
@@ -101,7 +97,6 @@ def test_analytical_and_event_engines_give_the_same_op_ready_times(case):
     assert event_ready == pytest.approx(longest_path_ready, rel=1e-9)
 
 
-@pytest.mark.slow
 @given(random_plans(max_degree=3, max_microbatches=3), st.booleans())
 @settings(derandomize=True, deadline=None, max_examples=60)
 def test_op_end_times_equal_the_reference_engine_on_random_plans(plan, is_folded):

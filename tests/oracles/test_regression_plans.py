@@ -21,7 +21,6 @@ def _with_absolute_paths(keys):
     return keys | {key: str(FOLDER / keys[key]) for key in PATH_KEYS if key in keys}
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("name", sorted(path.stem for path in FOLDER.glob("regression_plans/*")))
 def test_plan_that_once_broke_a_law_obeys_it(name):
     stored = tomllib.loads((FOLDER / "regression_plans" / f"{name}.toml").read_text())

@@ -6,24 +6,24 @@ import pytest
 
 from tests.oracles.generated_questions import generate_comparison, generate_search
 from tests.oracles.search_claims import MAX_MEDIAN_WORDS, Report, check_comparison, check_search
-from tests.sample_sizes import get_sample_size
-
-pytestmark = pytest.mark.slow
 
 
 @pytest.mark.parametrize(
-    ("generate", "check", "full_size"),
-    [(generate_search, check_search, 50), (generate_comparison, check_comparison, 40)],
+    ("generate", "check", "first_seed"),
+    [
+        *((generate_search, check_search, seed) for seed in range(42, 92, 5)),
+        *((generate_comparison, check_comparison, seed) for seed in range(42, 82, 5)),
+    ],
 )
 def test_reports_are_short_and_their_conclusions_follow_from_their_tables(
-    generate, check, full_size
+    generate, check, first_seed
 ):
-    # The first two of these are quick: a layout search and a hardware search with a winner.
-    seeds = range(42, 42 + get_sample_size(full_size, divisor=20))
+    seeds = range(first_seed, first_seed + 5)
     texts = [generate(seed).text() for seed in seeds]
     for text in texts:
         check(text)
-    assert median(Report(text).num_words for text in texts) <= MAX_MEDIAN_WORDS
+    counts = [Report(text).num_words for text in texts]
+    assert median(counts) <= MAX_MEDIAN_WORDS
 
 
 @pytest.mark.parametrize(

@@ -6,8 +6,6 @@ from rehearsal import Plan, search
 from tests.oracles.command_checks import CommandRunner
 from tests.oracles.search_laws import check_search, iter_checks
 
-pytestmark = pytest.mark.slow
-
 NODE = {"model": "llama3-8b", "batch": {"global": 8}, "device": "h100", "gpus_per_node": 8}
 
 

@@ -1,10 +1,6 @@
 """Rules of thumb for the design of clusters and jobs, which predictions must reproduce."""
 
-import pytest
-
 from rehearsal import Plan, load_example, simulate
-
-pytestmark = pytest.mark.slow
 
 OVERSUBSCRIBED = {"topology": "leaf-spine", "leaves": 4, "spines": 4, "oversubscription": 4}
 RAIL_ONLY = {"topology": "rail-optimized", "groups": 1, "spines": 0}

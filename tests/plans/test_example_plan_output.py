@@ -7,8 +7,6 @@ from tests.golden.hints import REGENERATE_HINT
 from tests.plans.expected_output import EXPECTED_DIR, example_plans, expected_output_path, run_cli
 
 
-@pytest.mark.slow
-@pytest.mark.gate
 @pytest.mark.parametrize("plan", example_plans(), ids=lambda plan: plan.stem)
 def test_example_plan_report_matches_expected_output(plan):
     assert run_cli(plan) == expected_output_path(plan).read_text("utf-8"), REGENERATE_HINT
@@ -33,7 +31,6 @@ def test_every_expected_output_file_belongs_to_an_example_plan():
     assert sorted(EXPECTED_DIR.glob("*.txt")) == sorted(map(expected_output_path, example_plans()))
 
 
-@pytest.mark.slow
 def test_step_time_of_the_leaf_spine_example_grows_with_oversubscription():
     (file,) = (plan for plan in example_plans() if plan.stem == "gpt-1.3b-leaf-spine")
     plan = Plan.load(file)

@@ -4,8 +4,6 @@ import pytest
 
 from rehearsal import Plan, calibrate, compare_trace, simulate
 
-pytestmark = pytest.mark.slow
-
 PLAN = Plan(
     model={"name": "qwen2.5-7b"},
     batch={"global": 16},

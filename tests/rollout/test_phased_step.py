@@ -13,8 +13,6 @@ from tests.calibration.calibration_helpers import exit_code
 from tests.calibration.test_rl_calibration import with_profile, write_log, write_predicted_log
 from tests.rollout.generated_plans import generate_rl_plan
 
-pytestmark = pytest.mark.slow
-
 SEEDS = range(int(os.environ["RL_SEEDS"])) if "RL_SEEDS" in os.environ else (3, 4)
 PLAN = Plan.from_mapping(
     {

@@ -67,7 +67,6 @@ def test_many_samples_are_not_all_of_the_maximum_length():
     assert find_memory(LORA, {"batch.padding": "max-length"}).verdict == "no"
 
 
-@pytest.mark.slow
 def test_fullest_micro_batch_agrees_with_the_draws_of_200_steps():
     steps = chain.from_iterable(draw_response_lengths(LORA.rollout, seed) for seed in range(8))
     lengths = [100 + length for step in steps for length in step]
@@ -76,7 +75,6 @@ def test_fullest_micro_batch_agrees_with_the_draws_of_200_steps():
         assert estimate_most_tokens(LORA.rollout, size) == pytest.approx(drawn, rel=0.15)
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize(
     ("tool", "verdict"),
     [(None, "yes"), ("verl", "yes"), ("nemo-rl", "yes"), ("verl-0.9.0", "no"), ("trl", "no")],
@@ -87,14 +85,12 @@ def test_only_tools_that_defer_the_reduction_hold_whole_gradients(tool, verdict)
     assert (memory.peaks["update"].breakdown.allocated < 40 * GIB) == (verdict == "yes")
 
 
-@pytest.mark.slow
 def test_token_budget_equals_packed_sequences_of_that_length():
     packed = {"batch.max_tokens": None, "batch.micro": 1, "batch.padding": "packed"}
     expected = find_memory(FULL, {**packed, "model.sequence_length": 12288}).by_phase
     assert find_memory(FULL).by_phase == pytest.approx(expected, rel=0.01)
 
 
-@pytest.mark.slow
 def test_automatic_micro_batch_ignores_a_sequence_length_that_no_sample_fills():
     plan = Plan(
         model={"name": "qwen3-8b"},
@@ -115,7 +111,6 @@ def test_generator_that_does_not_sleep_keeps_its_budget_in_all_phases():
     assert not LORA.replace({"training.tool": "trl"}).rollout.sleep
 
 
-@pytest.mark.slow
 def test_offloaded_states_leave_the_phases_that_do_not_use_them():
     ppo = FULL.replace({"training.objective": "ppo"})
     kept, moved = (find_memory(ppo, {"rollout.offload": names}) for names in ([], ["optimizer"]))
@@ -149,7 +144,6 @@ def test_dump_and_hash_tell_no_offloading_from_automatic_offloading():
     assert plan.content_hash != LORA.content_hash
 
 
-@pytest.mark.slow
 def test_swapped_reference_takes_no_memory_of_its_own():
     plan = FULL.replace({"training.tool": "nemo-rl", "rollout.offload": ["reference"]})
     without = find_memory(plan, {"training.reference_model": False})
@@ -160,13 +154,11 @@ def test_budget_of_a_generator_is_no_oom_risk():
     assert find_memory(LORA, {"rollout.memory_fraction": 0.9}).verdict == "yes"
 
 
-@pytest.mark.slow
 def test_generator_of_a_4_bit_model_fits_on_a_t4():
     assert find_memory(QLORA).verdict == "yes"
     assert not find_memory(QLORA, {"rollout.quantization": "none"}).generators.fits
 
 
-@pytest.mark.slow
 def test_small_job_syncs_quickly_and_reports_the_peak_of_generation():
     result = simulate(QLORA.replace({"model.name": "qwen2.5-0.5b", "cluster.device": "rtx-4090"}))
     assert result.rollout.phases.weight_sync_s < 0.15 * result.step_time_s
@@ -175,7 +167,6 @@ def test_small_job_syncs_quickly_and_reports_the_peak_of_generation():
     assert "in the generation phase; the trainer's peak is" in format_memory_fit(result)
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize(
     ("tool", "changes", "option"),
     [
@@ -196,7 +187,6 @@ def test_advice_names_the_tools_option_for_the_phase_at_fault(tool, changes, opt
     assert all(find_memory(plan, remedy.change).utilization < 1 for remedy in remedies)
 
 
-@pytest.mark.slow
 def test_remedys_ratio_is_that_of_whole_rl_steps():
     plan = LORA.replace({"batch.micro": 640})
     result = simulate(plan)
@@ -214,7 +204,6 @@ def import_verl(folder, options, gpu="h100", preamble=""):
     return import_files(folder, {"run.sh": script}, f"cluster.gpu={gpu}").plan
 
 
-@pytest.mark.slow
 def test_verls_tested_72b_job_fits_on_32_h800(tmp_path):
     options = (
         ".model.path=Qwen/Qwen2.5-72B-Instruct .actor.use_dynamic_bsz=True .actor.use_kl_loss=True"
@@ -226,7 +215,6 @@ def test_verls_tested_72b_job_fits_on_32_h800(tmp_path):
     assert find_memory(plan).utilization < 1
 
 
-@pytest.mark.slow
 def test_verls_tested_7b_job_fits_on_one_h100(tmp_path):
     options = (
         ".model.path=Qwen/Qwen2.5-7B-Instruct .model.lora_rank=32 data.train_batch_size=16"
@@ -238,7 +226,6 @@ def test_verls_tested_7b_job_fits_on_one_h100(tmp_path):
     assert find_memory(import_verl(tmp_path, options)).verdict == "yes"
 
 
-@pytest.mark.slow
 def test_imported_verl_job_gets_advice_in_verls_options(tmp_path):
     options = (
         ".model.path=Qwen/Qwen3-8B data.train_batch_size=256 data.max_prompt_length=1024"
@@ -251,7 +238,6 @@ def test_imported_verl_job_gets_advice_in_verls_options(tmp_path):
     assert all(text.startswith("actor_rollout_ref.") for text in texts)
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize(
     ("size", "num_gpus", "samples_per_gpu"), [("14b", 2, 58), ("32b", 4, 44), ("72b", 8, 22)]
 )

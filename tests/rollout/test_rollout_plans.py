@@ -83,7 +83,6 @@ def test_paused_responses_share_their_tail_between_two_steps(results):
     assert paused.staleness.max == 1
 
 
-@pytest.mark.slow
 def test_updates_wait_for_the_fullest_rank_unless_each_is_balanced():
     def find_imbalance(changes):
         plan = COLOCATED.replace({"training.library": "hf-fsdp", **changes})
@@ -93,7 +92,6 @@ def test_updates_wait_for_the_fullest_rank_unless_each_is_balanced():
     assert find_imbalance({"batch.global": 64}) == find_imbalance({"training.tool": "nemo-rl"}) == 1
 
 
-@pytest.mark.slow
 def test_verl_copies_the_optimizer_in_its_update_and_the_weights_in_every_phase():
     plan = COLOCATED.replace({"training.library": "hf-fsdp", "training.tool": "verl"})
     kept, optimizer, weights = (
@@ -125,7 +123,6 @@ def test_long_tail_costs_generation_time(results):
     )
 
 
-@pytest.mark.slow
 def test_small_cache_preempts_and_slows_generation():
     crowded = COLOCATED.replace({"rollout.prompts": 512, "rollout.tensor": 1})
     roomy, tight = (simulate(crowded.replace(memory_fraction=x)).rollout for x in (0.8, 0.25))
@@ -133,7 +130,6 @@ def test_small_cache_preempts_and_slows_generation():
     assert tight.phases.generation_s > 1.3 * roomy.phases.generation_s
 
 
-@pytest.mark.slow
 def test_padding_reference_critic_and_oversampling_change_their_own_phases(results):
     base = results["colocated"].rollout.phases
     assert predict_phases({"batch.padding": "max-length"}).update_s > 1.2 * base.update_s
@@ -205,7 +201,6 @@ def test_generator_that_cannot_hold_its_weights_is_oom_with_a_working_remedy():
     assert simulate(plan.replace(result.to_json()["remedy"]["change"])).fits == "yes"
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("bound", [0, 3])
 def test_a_few_generators_stand_for_all(monkeypatch, bound):
     changes = {"cluster.nodes": 8, "rollout.gpus": 32, "rollout.prompts": 128}
@@ -306,7 +301,6 @@ def test_scale_and_compare_take_rl_plans(results):
     assert "rollout.max_staleness" in str(compare(SEPARATE, SCHEMES["one-step-off"]).to_json())
 
 
-@pytest.mark.slow
 def test_example_plan_fits():
     assert simulate(EXAMPLE).fits == "yes"
 

@@ -5,8 +5,6 @@ import pytest
 from rehearsal import Plan, scale, simulate
 from rehearsal.simulator.output.reporting.report import text_report
 
-pytestmark = pytest.mark.slow
-
 WEIGHT_BYTES = 2 * 1_543_714_304
 LINE_TIME = WEIGHT_BYTES / (10e9 / 8)
 COLOCATED = Plan.from_mapping(

@@ -44,21 +44,18 @@ def enumerate_step_times(plan):
                 yield result.step_time_s
 
 
-@pytest.mark.slow
 def test_search_matches_enumeration(found):
     best = simulate(found.best)
     assert best.step_time_s == found.ranked[0].measures.step_time_s
     assert best.step_time_s <= 1.01 * min(enumerate_step_times(PLAN))
 
 
-@pytest.mark.slow
 def test_colocated_layouts_have_no_staleness_and_all_stay_packed(found):
     plans = [point.plan for point in found.ranked if point is not found.own]
     assert {(bool(p.rollout.gpus), p.rollout.max_staleness) for p in plans} == {(0, 0), (1, 1)}
     assert {plan.batch.padding for plan in plans} == {"packed"}
 
 
-@pytest.mark.slow
 def test_kept_generators_do_not_change_and_their_cost_is_reported():
     plan = PLAN.replace({"rollout.gpus": 4, "rollout.tensor": 2})
     result = search(plan, keep=[*KEEP, "rollout.gpus", "rollout.tensor"])
@@ -69,7 +66,6 @@ def test_kept_generators_do_not_change_and_their_cost_is_reported():
     assert "Dropping `--keep rollout.gpus" in result.answer
 
 
-@pytest.mark.slow
 def test_every_output_names_the_generators(found):
     rollout = found.best.rollout
     expected = {"rollout.gpus": rollout.gpus, "rollout.tensor": rollout.tensor}
@@ -82,7 +78,6 @@ def test_every_output_names_the_generators(found):
         assert f"at TP {rollout.tensor}" in text
 
 
-@pytest.mark.slow
 def test_winner_of_a_sweep_from_an_invalid_split_can_be_saved(tmp_path, capsys):
     source, target = tmp_path / "plan.toml", tmp_path / "best.toml"
     source.write_text(
@@ -96,7 +91,6 @@ def test_winner_of_a_sweep_from_an_invalid_split_can_be_saved(tmp_path, capsys):
     assert simulate(target).step_time_s == min(row["step_time_s"] for row in rows)
 
 
-@pytest.mark.slow
 def test_generators_that_do_not_fit_are_out_of_memory():
     plan = PLAN.replace({"rollout.memory_fraction": 0.2, "rollout.tensor": 1})
     points = scale(plan, {"rollout.tensor": [1, 4]}).points
@@ -112,13 +106,11 @@ def test_export_refuses_an_rl_plan(target):
         export_plan(PLAN, target)
 
 
-@pytest.mark.slow
 def test_weak_scaling_grows_the_prompts_and_the_generators():
     plan = scale(PLAN, {"nodes": [2]}, weak=True).points[0].plan
     assert (plan.batch.global_, plan.rollout.prompts, plan.rollout.gpus) == (24, 6, 4)
 
 
-@pytest.mark.slow
 def test_a_swept_split_is_kept_and_may_be_colocated():
     assert scale(PLAN, {"rollout.gpus": [0]}).points[0].status == "completed"
     clusters = search(PLAN, over={"rollout.gpus": [0, 12]}, keep=[*KEEP, "rollout.tensor"])

@@ -49,7 +49,6 @@ def test_longer_push_period_sends_less_at_same_staleness(simulate_scheme):
     assert frequent.all_staleness.mean == infrequent.all_staleness.mean
 
 
-@pytest.mark.slow
 def test_multi_device_worker_counts_as_one_worker_for_staleness(simulate_scheme):
     changes = {
         "cluster__devices_per_node": 4,
@@ -83,7 +82,6 @@ def test_server_device_requires_dedicated_servers_and_valid_name(simulate_scheme
         simulate_scheme("asynchronous", **misspelt)
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("n", [2, 8])
 def test_n_softsync_gives_staleness_of_about_n(simulate_scheme, n):
     # n-softsync of 32 learners: Zhang et al. saw n, and hardly ever more than 2 n.

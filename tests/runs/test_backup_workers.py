@@ -35,7 +35,6 @@ def _exponential_step_times(rng, min_time, mean):
         yield min_time + rng.expovariate(1 / mean)
 
 
-@pytest.mark.slow
 def test_throughput_peaks_at_a_moderate_number_of_backups(simulate_with_step_times):
     def throughput(backups):
         rngs = [Random(worker_index) for worker_index in range(20)]

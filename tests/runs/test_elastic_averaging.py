@@ -58,7 +58,6 @@ def models_moved_per_period(result):
     ]
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("topology", ["switch", "ring"])
 def test_ring_traffic_per_worker_is_independent_of_ring_size(simulate_scheme, topology):
     overrides = {SYNC + "centre": "neighbors", SYNC + "period": 4}

@@ -69,7 +69,6 @@ def test_hub_of_wheel_graph_receives_most_bytes_and_slows_the_step(simulate_sche
     assert wheel.step_time_s > 1.2 * simulate_scheme("gossip", **slow_network).step_time_s
 
 
-@pytest.mark.slow
 def test_ad_psgd_hides_communication(simulate_scheme):
     slow_network = {"cluster__network__bandwidth": "10 Gbit/s"}
     compute_fractions = {
@@ -117,7 +116,6 @@ def test_only_remote_neighbors_use_the_nic(simulate_scheme):
     assert dense_exchange_time == pytest.approx(sparse_exchange_time, rel=0.05)
 
 
-@pytest.mark.slow
 def test_tcp_window_limits_high_latency_exchange(simulate_scheme):
     """TCP has at most 4 MiB in flight, which is Linux's maximum send buffer."""
     graph = {SYNC + "exchange": "sgp", SYNC + "neighbors": "exponential"}
@@ -138,7 +136,6 @@ def test_straggler_sets_the_rate_of_synchronous_gossip(simulate_scheme, exchange
     assert with_straggler.step_time_s / baseline.step_time_s == pytest.approx(2, rel=0.03)
 
 
-@pytest.mark.slow
 def test_straggler_slows_d_psgd_but_hardly_ad_psgd(simulate_scheme):
     straggler = {"cluster__stragglers": [{"nodes": [3], "slowdown": 2.0}]}
     for kind, min_ratio, max_ratio in (("d-psgd", 0.45, 0.6), ("ad-psgd", 0.9, 0.96)):

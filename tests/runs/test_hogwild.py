@@ -85,7 +85,6 @@ def test_cache_coherence_traffic_is_proportional_to_fraction_of_weights_touched(
     assert bytes_per_step[1] == pytest.approx(2 * bytes_per_step[0], rel=1e-3)
 
 
-@pytest.mark.slow
 def test_jitter_increases_round_robin_waiting(simulate_threads):
     baseline = simulate_threads(8, **FIXED_STEP_TIME, synchronization__writes="in-turn")
     overrides = {"synchronization__writes": "in-turn", "cluster__jitter": 0.5}

@@ -82,7 +82,6 @@ def make_utilization_function(device, model, scheme):
     return utilization_at
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize(("model", "min_exact"), [("1B", 20), ("100B", 22)])
 def test_required_bandwidths_match_streaming_diloco_paper(tmp_path, model, min_exact):
     device = tmp_path / "products-only.toml"

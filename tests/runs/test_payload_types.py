@@ -39,7 +39,6 @@ def bytes_per_parameter(result, op):
     return sum(sizes) / result.job.model.parameters
 
 
-@pytest.mark.slow
 def test_averaging_fp32_parameters_in_every_step_takes_as_long_as_all_reduce():
     all_reduce, local_sgd, servers = (
         simulate(Plan.from_mapping(GPT2_XL_ON_32_NODES, {"synchronization.scheme": scheme}))

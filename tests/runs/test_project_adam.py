@@ -25,7 +25,6 @@ def bytes_sent_per_step(result):
     return result.run.worker_rates[0].sent_bytes_per_s / result.run.worker_rates[0].steps_per_s
 
 
-@pytest.mark.slow
 def test_pushing_activations_is_smaller_than_gradients_for_small_batches(
     simulate_adam, simulate_scheme
 ):
@@ -50,7 +49,6 @@ def test_convolution_layers_push_summed_gradients_instead_of_activations(simulat
     )
 
 
-@pytest.mark.slow
 def test_server_time_grows_with_batch_only_if_workers_push_activations(
     simulate_adam, simulate_scheme
 ):
@@ -76,7 +74,6 @@ def test_server_time_grows_with_batch_only_if_workers_push_activations(
     assert downpour_times[1] == pytest.approx(downpour_times[0], rel=0.01)
 
 
-@pytest.mark.slow
 def test_straggler_blocks_nobody_but_has_unbounded_staleness(simulate_adam):
     baseline = simulate_adam()
     for slowdown in (4.0, 16.0):
@@ -96,7 +93,6 @@ def test_slow_network_increases_staleness_before_step_time(simulate_adam):
     assert slow.run.all_staleness.mean > fast.run.all_staleness.mean
 
 
-@pytest.mark.slow
 def test_throughput_scales_until_server_nic_saturates(simulate_adam):
     slow_server = {"cluster__network__bandwidth": "5 Gbit/s", SYNC + "copies": 1}
     slow_server[SYNC + "servers"] = 1
@@ -111,7 +107,6 @@ def test_throughput_scales_until_server_nic_saturates(simulate_adam):
     assert rates[3] == pytest.approx(nic_rate / (4 * result.job.model.parameters), rel=0.01)
 
 
-@pytest.mark.slow
 def test_replication_costs_memory_bandwidth_but_not_network(simulate_adam):
     def step_rates(**changes):
         results = (

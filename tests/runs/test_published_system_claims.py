@@ -55,7 +55,6 @@ STRAGGLERS = "cluster.stragglers=[{share=0.01, slowdown=10.0}]"
 
 
 @pytest.mark.parametrize("name", [DOWNPOUR, SANDBLASTER])
-@pytest.mark.ci_cases(DOWNPOUR)
 def test_downpour_and_sandblaster_batch_time_barely_grows_with_stragglers(name):
     # Dean et al., section 4: replicas run independently or pull portions on demand.
     assert batch_time(name, STRAGGLERS) < 1.06 * batch_time(name)

@@ -43,7 +43,6 @@ def test_batch_time_is_within_one_portion_of_perfect_balance(simulate_sandblaste
     assert 0 < with_straggler.step_time_s - ideal < portion_time
 
 
-@pytest.mark.slow
 def test_backup_portions_avoid_waiting_for_stragglers(simulate_sandblaster):
     no_backups = simulate_sandblaster(**STRAGGLER, **{SYNC + "backup_portions": 0})
     with_backups = simulate_sandblaster(**STRAGGLER)
@@ -79,7 +78,6 @@ def test_lbfgs_history_cost_is_divided_among_servers(simulate_scheme):
     assert many_servers_time == pytest.approx(one_server_time / 16, rel=0.05)
 
 
-@pytest.mark.slow
 def test_smaller_batch_portions_reduce_waiting_caused_by_jitter(
     simulate_sandblaster, simulate_scheme
 ):
@@ -88,7 +86,6 @@ def test_smaller_batch_portions_reduce_waiting_caused_by_jitter(
     assert fine.run.wait_fraction < coarse.run.wait_fraction / 5
 
 
-@pytest.mark.slow
 def test_dead_replica_costs_only_its_throughput_plus_one_batch_portion(simulate_sandblaster):
     dead = {"cluster__stragglers": [{"nodes": [3], "slowdown": 1e5}]}
     baseline, with_dead_replica = (

@@ -83,7 +83,6 @@ def test_stalled_worker_delays_others_only_beyond_the_staleness_bound(
     assert baseline.worker_rates[0].wait_fraction == pytest.approx(0, abs=1e-3)
 
 
-@pytest.mark.slow
 def test_larger_staleness_bound_absorbs_jitter_with_diminishing_returns(simulate_scheme):
     times = [
         simulate_scheme(

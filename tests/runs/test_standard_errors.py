@@ -76,7 +76,6 @@ def test_batch_means_give_the_standard_error_of_independent_cycles():
     assert sqrt(mean_variance) == pytest.approx(0.1 / sqrt(100), rel=0.1)
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize(("scheme", "overrides"), PERIODIC_RUNS)
 def test_periodic_run_ends_early_with_the_result_of_a_long_run(
     simulate_scheme, simulated_runs, monkeypatch, scheme, overrides
@@ -93,7 +92,6 @@ def test_periodic_run_ends_early_with_the_result_of_a_long_run(
     assert mean_staleness(early) == pytest.approx(mean_staleness(late), rel=0.01)
 
 
-@pytest.mark.slow
 def test_periodic_run_is_measured_over_whole_cycles(simulate_scheme):
     result = simulate_scheme("downpour", **{SYNC + "n_push": 4, SYNC + "n_fetch": 2})
     for rates in result.run.worker_rates:
@@ -110,7 +108,6 @@ def test_deterministic_run_has_no_error_after_one_replicate(
     assert len(simulated_runs) == 1
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize(
     ("scheme", "overrides"),
     [
@@ -125,7 +122,6 @@ def test_standard_error_is_near_the_spread_over_seeds(simulate_scheme, scheme, o
     assert spread / 3 < standard_error(result) < 3 * spread
 
 
-@pytest.mark.slow
 def test_standard_error_covers_the_gain_from_taking_perfect_turns_at_a_server(simulate_scheme):
     overrides = ONE_SERVER | {NETWORK + "bandwidth": "13 Gbit/s", SYNC + "overlap": False}
     in_lockstep = simulate_scheme("asynchronous", **overrides)
@@ -134,7 +130,6 @@ def test_standard_error_covers_the_gain_from_taking_perfect_turns_at_a_server(si
     assert 0.1 * in_lockstep.step_time_s < gain < 2 * standard_error(in_lockstep)
 
 
-@pytest.mark.slow
 def test_sweep_does_not_vouch_for_an_order_that_jitter_reverses(simulate_scheme):
     plan = simulate_scheme("asynchronous", **ONE_SERVER, **{SYNC + "overlap": False}).plan
     over = {("synchronization.servers", "network.bandwidth"): [(1, "13 Gbit/s"), (8, "8 Gbit/s")]}

@@ -60,7 +60,6 @@ def test_persistent_straggler_sets_step_rate_of_all_workers_for_any_staleness_bo
     assert result.worker_rates[3].wait_fraction < 0.03
 
 
-@pytest.mark.slow
 def test_jitter_lengthens_step_by_expected_maximum_of_worker_delays(simulate_scheme):
     # Blom's approximation for the maximum of p normal values; log-normal is close.
     sigma = 0.02
@@ -75,7 +74,6 @@ def test_jitter_lengthens_step_by_expected_maximum_of_worker_delays(simulate_sch
     assert relative_increase == pytest.approx(sigma * expected_max, rel=0.05)
 
 
-@pytest.mark.slow
 def test_waiting_due_to_jitter_falls_with_square_root_of_averaging_period(simulate_scheme):
     waits = []
     for period in (1, 16):
@@ -111,7 +109,6 @@ def test_faster_links_do_not_reduce_the_time_a_straggler_adds(simulate_scheme):
     assert costs[1] == pytest.approx(costs[0], rel=0.01)
 
 
-@pytest.mark.slow
 def test_non_blocking_schemes_tolerate_a_straggler_best(simulate_scheme):
     def throughput(scheme, **overrides):
         return simulate_scheme(scheme, **ONE_STRAGGLER, **overrides).samples_per_s

@@ -2,8 +2,6 @@
 
 import pytest
 
-pytestmark = pytest.mark.slow
-
 LATENCY = 0.02  # seconds
 ONE_NODE = {"cluster__nodes": 1, "cluster__devices_per_node": 8}
 STAR = {"cluster__network__topology": "star"}

@@ -63,7 +63,6 @@ def test_bf16_averaging_halves_the_bytes_and_time_of_fp32():
     assert bf16_row["each_s"] == pytest.approx(fp32_row["each_s"] / 2, rel=0.01)
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize(
     ("scheme", "overrides"), [case for case in CASES if case[0] not in SCHEMES_WITHOUT_ROWS]
 )

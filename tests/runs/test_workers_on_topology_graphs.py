@@ -23,7 +23,6 @@ def link_rate(result, name):
     return links["bytes_per_s"][links["link"].index(name)]
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("scheme", ["asynchronous", "elastic-averaging", "gossip"])
 @pytest.mark.parametrize("topology", ["star", "fat-tree"])
 def test_step_time_on_star_or_fat_tree_equals_ideal_network(simulate_scheme, scheme, topology):
@@ -54,7 +53,6 @@ def test_per_link_and_per_port_contention_give_same_step_time_on_fat_tree(
     assert by_link.step_time_s == pytest.approx(by_port.step_time_s, rel=5e-3)
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("bandwidth", ["10 Gbit/s", "5 Gbit/s"])
 def test_per_link_and_per_port_contention_agree_at_a_saturated_server_under_jitter(
     simulate_by_port_and_link, bandwidth
@@ -84,7 +82,6 @@ def test_worker_colocated_with_only_server_bypasses_its_nic(simulate_scheme, top
     assert colocated.compute_fraction > 0.9
 
 
-@pytest.mark.slow
 def test_step_time_with_few_servers_is_same_on_ideal_network_and_star(simulate_scheme):
     """The tolerance allows for the workers' phase pattern, which rounding can change."""
     overrides = {SYNC + "servers": 3, NETWORK + "bandwidth": "1 Gbit/s"}
@@ -120,7 +117,6 @@ def test_two_node_workers_use_the_links_between_their_nodes(simulate_scheme):
     assert link_rate(result, "host 3 → host 4") < 1e-3 * send_rate
 
 
-@pytest.mark.slow
 def test_server_on_ring_receives_everything_over_its_two_links(simulate_scheme):
     overrides = {
         SYNC + "servers": 1,
@@ -182,7 +178,6 @@ def test_table_based_and_per_flow_bandwidth_sharing_give_same_step_time(
     assert by_flow.step_time_s == pytest.approx(by_table.step_time_s, rel=1e-9)
 
 
-@pytest.mark.slow
 def test_asynchronous_plan_does_not_warn_that_its_topology_is_unused(simulate_scheme):
     plan = simulate_scheme("asynchronous", **{NETWORK + "topology": "torus"}).plan
     assert topology_notes(freeze_plan(plan)) == []

@@ -47,7 +47,6 @@ def test_line_names_the_least_accurate_kind_of_the_job(changes, kind):
         assert "unseen" not in line  # most of these tables have shaped the model
 
 
-@pytest.mark.slow
 def test_every_output_has_the_same_line():
     result = simulate(JOB | {"gpus_per_node": 1, "device": "mi300x"})
     line = result.to_json()["accuracy"]

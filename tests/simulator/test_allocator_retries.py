@@ -7,8 +7,6 @@ from tests.simulator.test_loss_memory import PLAN
 
 WARNING = "allocator retries"
 
-pytestmark = pytest.mark.slow
-
 
 def test_a_job_near_capacity_has_the_warning_in_text_and_html():
     result = simulate(PLAN)

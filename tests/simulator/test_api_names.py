@@ -43,7 +43,6 @@ def test_package_import_loads_no_heavy_dependency():
     assert imported_packages("import rehearsal") & heavy_packages == set()
 
 
-@pytest.mark.slow
 def test_importing_scale_does_not_load_matplotlib():
     program = "from rehearsal import Plan, scale"
     assert imported_packages(program) & {"matplotlib", "pandas", "torch"} == set()

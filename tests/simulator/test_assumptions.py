@@ -111,7 +111,6 @@ def test_effects_are_predicted_once_and_only_when_read(monkeypatch):
     assert 0 < num_unknowns < num_alternatives == len(plans)
 
 
-@pytest.mark.slow
 def test_imported_job_gives_its_verdict_first_and_its_guesses_by_effect(tmp_path):
     (tmp_path / "job.sh").write_text(VERL_SCRIPT, "utf-8")
     result = simulate(import_plan(tmp_path / "job.sh").plan)
@@ -128,7 +127,6 @@ def test_imported_job_gives_its_verdict_first_and_its_guesses_by_effect(tmp_path
     assert text.count("WARNING") == text.count("WARNING guessed model.name") == 1
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("topology", ["leaf-spine", "ring"])
 def test_estimated_effects_on_a_large_graph_are_marked_and_within_5_percent(topology):
     network = {"topology": topology}

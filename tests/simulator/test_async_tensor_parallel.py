@@ -117,7 +117,6 @@ def test_async_tp_with_large_gemms_at_least_halves_exposed_communication():
     assert exposed[1] < exposed[0] / 2
 
 
-@pytest.mark.slow
 @given(
     pipeline=st.integers(1, 3),
     schedule=st.sampled_from(["gpipe", "1f1b"]),

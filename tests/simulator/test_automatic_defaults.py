@@ -124,7 +124,6 @@ def test_default_zero_stage_shards_states_that_do_not_fit(parallelism, stage):
     assert Plan.from_mapping(tomllib.loads(resolved.dump())) == plan
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize(
     ("model", "link", "shard_size"),
     [
@@ -153,7 +152,6 @@ def test_scaling_report_lists_the_automatic_defaults():
     assert "nvlink-4 within a node; 8 infiniband-ndr NICs per node" in text
 
 
-@pytest.mark.slow
 def test_scaling_report_suggests_a_fix_if_every_point_is_oom():
     unsharded = make_plan(parallelism={"zero": 0})
 

@@ -47,7 +47,6 @@ def prediction_json_or_error(tables):
         return str(error)
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("base", BASE_PLANS)
 def test_plans_differing_in_one_key_predict_the_same_with_warm_and_cold_caches(base):
     rng, base_config = Random(base), small_plan_sections(**BASE_PLANS[base])
@@ -79,7 +78,6 @@ TOPOLOGY_PLAN_VARIANTS = [
 ]
 
 
-@pytest.mark.slow
 def test_plans_with_a_topology_predict_the_same_with_warm_and_cold_caches():
     base_config = small_plan_sections(data=4, per_node=1, overlap=True)
     base_config["cluster"]["network"] = RANDOM_TOPOLOGY
@@ -104,7 +102,6 @@ def mutate_plan(plan, path, rng):
     return mutated if is_small and not (mutated.is_run or mutated.cluster.has_graph) else plan
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("base", BASE_PLANS)
 def test_repeatedly_modified_plan_predicts_the_same_as_one_freshly_loaded(base):
     """Neither caches nor state that `replace` carries over affect the result."""
@@ -135,7 +132,6 @@ def exact_summary(plan):
     return repr((result.step_time_s, peak_memory, result.breakdown, result.ledger))
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize(
     "changes",
     [
@@ -160,7 +156,6 @@ def test_batch_sizes_and_gpus_predict_the_same_with_warm_and_cold_caches(changes
         assert exact_summary(each) == warm_result
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("seed", range(6))
 def test_variants_of_a_generated_plan_predict_the_same_with_warm_and_cold_caches(seed):
     plan = Plan.from_mapping({}, generate_plan(seed)[0])

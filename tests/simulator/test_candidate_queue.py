@@ -56,12 +56,12 @@ def iter_candidates(queue):
 @pytest.mark.parametrize(
     ("model", "library", "link", "expert"),
     [
-        pytest.param("llama3-8b", None, "ethernet-100", 1, marks=pytest.mark.slow),  # a heavy head
+        ("llama3-8b", None, "ethernet-100", 1),  # a heavy head
         ("llama3-8b", "megatron-lm", "ethernet-100", 1),  # blocking sends
-        pytest.param("gpt2-xl", None, "infiniband-hdr", 1, marks=pytest.mark.slow),
-        pytest.param("llama3-70b", None, "infiniband-hdr", 1, marks=pytest.mark.slow),
-        pytest.param("deepseek-v2-lite", None, "ethernet-100", 2, marks=pytest.mark.slow),
-        pytest.param("deepseek-v3", None, "infiniband-hdr", 2, marks=pytest.mark.slow),
+        ("gpt2-xl", None, "infiniband-hdr", 1),
+        ("llama3-70b", None, "infiniband-hdr", 1),
+        ("deepseek-v2-lite", None, "ethernet-100", 2),
+        ("deepseek-v3", None, "infiniband-hdr", 2),
     ],
 )
 def test_the_bound_on_a_pipelines_time_is_below_and_near_its_estimate(model, library, link, expert):
@@ -160,7 +160,6 @@ def test_sends_follow_a_microbatch_through_the_schedule(
     assert _count_sends(schedule, 8, chunks, num_parts) == (per_part, per_link)
 
 
-@pytest.mark.slow
 def test_the_queue_yields_the_same_layouts_without_its_bounds(monkeypatch):
     def list_times():
         queue = make_queue(make_space("llama3-8b", "megatron-lm", pinned=("context", "micro")))

@@ -61,7 +61,6 @@ def test_unknown_option_suggests_the_closest_one(simulate):
     assert "--json" in err
 
 
-@pytest.mark.slow
 def test_replicas_option_runs_monte_carlo_trials(simulate):
     code, out, _ = simulate(GPT, "--replicas", "2", "--set", "cluster.jitter=0.1")
     assert code == 0
@@ -94,7 +93,6 @@ def test_options_before_the_plan_path_are_accepted(simulate):
     assert "1 problem in" in err
 
 
-@pytest.mark.slow
 def test_malformed_plan_exits_with_code_2_in_a_subprocess():
     path = ROOT / "tests" / "malformed" / "negative.toml"
     completed = run_subprocess(str(path), capture_output=True)
@@ -136,14 +134,12 @@ def test_invalid_over_option_exits_with_code_2_and_names_the_problem(simulate, o
 # -- subcommands that predict nothing --------------------------------------------------
 
 
-@pytest.mark.slow
 def test_schema_command_prints_a_draft_2020_12_json_schema(simulate):
     code, out, _ = simulate("schema")
     assert code == 0
     assert json.loads(out)["$schema"].endswith("2020-12/schema")
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("kind", ["models", "devices", "links", "topologies"])
 def test_list_command_prints_the_same_entries_as_text_and_json(simulate, kind):
     code, out, _ = simulate("list", kind)
@@ -155,7 +151,6 @@ def test_list_command_prints_the_same_entries_as_text_and_json(simulate, kind):
     assert [line.split()[0] for line in first_lines] == [row["name"] for row in listed[kind]]
 
 
-@pytest.mark.slow
 def test_list_without_an_argument_shows_each_category_with_its_entry_count_and_all_fit_the_terminal(
     simulate,
 ):
@@ -260,7 +255,6 @@ def test_internal_error_message_includes_the_command_and_version(simulate, monke
     assert f"simulate {GPT} --seed 3 (0.7.0)" in err
 
 
-@pytest.mark.slow
 def test_closed_stdout_pipe_exits_with_code_0_and_no_error_message():
     command = f"{sys.executable} -m rehearsal schema | head -c 10"
     completed = subprocess.run(
@@ -303,7 +297,6 @@ def test_failed_expectation_exits_with_code_4(simulate):
     assert "expect.step_time: expected < 1.00 ns, predicted" in err
 
 
-@pytest.mark.slow
 def test_out_of_memory_is_exit_code_3_with_a_report(simulate):
     code, out, err = simulate(MLP, "--set", "model.widths=[100000, 100000, 100000]")
     assert code == 3
@@ -319,7 +312,6 @@ def test_explain_and_sources_options_append_text_to_the_report(simulate):
     assert len(out) > len(base_report)
 
 
-@pytest.mark.slow
 def test_trace_and_plot_are_written_and_logged_to_stderr(simulate, tmp_path):
     trace, plot = tmp_path / "trace.json", tmp_path / "plot.svg"
     code, _, err = simulate(MLP, "--trace", str(trace), "--plot", str(plot))

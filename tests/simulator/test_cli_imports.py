@@ -45,7 +45,6 @@ def run_cli_and_list_imports(*arguments: str) -> tuple[int, set[str]]:
     return int(exit_code), set(modules)
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize(
     "arguments",
     [("--help",), ("--version",), ("predict", "--help"), ("swep",), ("scale", "-h")],
@@ -62,7 +61,6 @@ def test_check_command_imports_no_slow_loading_module_except_pydantic():
     assert modules & HEAVY_MODULES == {"pydantic"}
 
 
-@pytest.mark.slow
 def test_check_command_imports_spanned_toml_to_locate_a_plan_error():
     code, modules = run_cli_and_list_imports("check", PLAN, "--set", "parallelism.tensr=4")
     assert code == 2
@@ -70,7 +68,6 @@ def test_check_command_imports_spanned_toml_to_locate_a_plan_error():
 
 
 # Listing topologies is excluded, because it imports the NumPy-based generators.
-@pytest.mark.slow
 @pytest.mark.parametrize("kind", ["models", "devices", "links"])
 def test_list_command_imports_no_numeric_libraries(kind):
     code, modules = run_cli_and_list_imports("list", kind)
@@ -78,7 +75,6 @@ def test_list_command_imports_no_numeric_libraries(kind):
     assert modules & HEAVY_MODULES <= {"pydantic"}
 
 
-@pytest.mark.slow
 def test_prediction_imports_no_slow_loading_modules_except_pydantic_and_simpy():
     code, modules = run_cli_and_list_imports(PLAN)
     assert code == 0

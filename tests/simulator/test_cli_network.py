@@ -3,14 +3,11 @@
 import json
 from pathlib import Path
 
-import pytest
-
 ROOT = Path(__file__).parents[2]
 RESNET_PLAN = str(ROOT / "plans" / "resnet50-16gpu-ethernet.toml")
 TOPOLOGY_KEY = "cluster.network.topology"
 
 
-@pytest.mark.slow
 def test_list_topologies_reports_diameter_bisection_and_oversubscription(simulate):
     code, out, _ = simulate("list", "topologies", "--json")
     assert code == 0
@@ -48,7 +45,6 @@ def test_default_non_blocking_network_prints_no_notes(simulate):
     assert json.loads(out)["notes"] == []
 
 
-@pytest.mark.slow
 def test_plot_network_exits_with_2_unless_the_plan_sets_a_topology(simulate, tmp_path):
     path = tmp_path / "network.svg"
     arguments = (RESNET_PLAN, "--plot-network", str(path))

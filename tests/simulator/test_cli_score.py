@@ -37,7 +37,6 @@ def score_dir(tmp_path, monkeypatch):
     return tmp_path
 
 
-@pytest.mark.slow
 def test_report_lists_median_error_of_each_file(simulate, score_dir):
     code, out, err = simulate("score")
     assert code == 0
@@ -56,7 +55,6 @@ def test_score_without_arguments_gives_same_json_as_with_explicit_directory(simu
     assert parallel == json.loads(simulate("score", str(score_dir), "--json")[1])
 
 
-@pytest.mark.slow
 def test_finished_scores_are_printed_after_interrupt(tmp_path):
     for name in ("coates-2013", "bigscience-a100"):  # fast, and about 30 s
         for path in PUBLISHED_DIR.glob(f"{name}.*"):

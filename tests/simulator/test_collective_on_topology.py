@@ -39,7 +39,6 @@ def predict(*args, **kwargs):
     return predict_collective(make_plan(*args, **kwargs))
 
 
-@pytest.mark.slow
 @given(
     st.sampled_from([key for key in COLLECTIVE_ALGORITHMS if key[0] not in SERVER_PATTERNS]),
     st.integers(2, 12),
@@ -64,7 +63,6 @@ def test_collective_takes_as_long_on_a_star_as_on_a_non_blocking_network(key, no
     assert star_part.wire_bytes == pytest.approx(switch_part.wire_bytes, rel=RTOL)
 
 
-@pytest.mark.slow
 @given(st.integers(2, 9), st.sampled_from(["star", "full"]), st.integers(1, 3))
 @property_settings
 def test_link_bytes_equal_wire_bytes_times_hops(nodes, topology, calls):
@@ -143,7 +141,6 @@ def test_background_traffic_in_the_opposite_direction_has_no_effect():
     assert [part.time_s for part in contended.parts] == pytest.approx(expected)
 
 
-@pytest.mark.slow
 def test_single_node_collective_reports_and_plots_intra_node_link_utilization():
     node = {"topology": "hybrid-cube-mesh", "pcie": "pcie-3-x16"}
     changes = {
@@ -205,7 +202,6 @@ def test_non_default_protocol_on_an_explicit_topology_is_rejected():
         make_plan("ring", protocol="nvls", changes=changes.items())
 
 
-@pytest.mark.slow
 def test_cli_prints_json_and_plots_the_network(tmp_path, capsys):
     path, plot_path = tmp_path / "plan.toml", tmp_path / "network.svg"
     path.write_text(make_plan("torus").dump(), encoding="utf-8")

@@ -40,7 +40,6 @@ def assert_exposed_times_add_up(result):
     assert expected == pytest.approx(total, rel=1e-9, abs=1e-9 * result.step_time_s)
 
 
-@pytest.mark.slow
 @given(random_plans(), st.sampled_from(["analytical", "event"]))
 @settings(derandomize=True, deadline=None, max_examples=40)
 def test_exposed_times_of_all_messages_sum_to_the_exposed_communication_time(small_plan, engine):

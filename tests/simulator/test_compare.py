@@ -10,7 +10,6 @@ from rehearsal import compare
 from rehearsal.simulator.analyses.comparing.shapley import MAX_EXACT_CHANGES, shapley_values
 from rehearsal.simulator.api import simulate as predict
 from tests.laws.small_plans import make_small_plan
-from tests.sample_sizes import get_sample_size
 from tests.simulator.label_overlap import find_overlaps
 
 CHOICES = {
@@ -30,7 +29,7 @@ def base_plan():
     return full_plan.replace({"parallelism.data": None})
 
 
-@pytest.mark.parametrize("seed", range(get_sample_size(30, divisor=3)))
+@pytest.mark.parametrize("seed", range(30))
 def test_per_key_contributions_sum_to_the_total_time_and_memory_change(base_plan, seed):
     rng = Random(seed)
     keys = rng.sample(list(CHOICES), 3)  # eight predictions at most
@@ -105,7 +104,6 @@ def test_compare_command_with_set_option_reports_the_overridden_key(simulate):
     assert "a trace, or --set KEY=VALUE" in err
 
 
-@pytest.mark.slow
 def test_comparison_renders_html_a_dataframe_and_a_plot(tmp_path):
     pandas = pytest.importorskip("pandas")
     first = make_small_plan()

@@ -70,7 +70,6 @@ shapes = st.builds(
 )
 
 
-@pytest.mark.slow
 @given(shapes, st.integers(1, 128), st.sampled_from([2, 4]))
 @settings(max_examples=60)
 def test_selected_convolution_algorithm_is_never_slower_than_implicit_gemm(

@@ -16,7 +16,6 @@ from tests.laws.cp_ep_plans import MOE_KEYS, make_cp_ep_plan, random_cp_ep_plans
 from tests.laws.small_plans import make_networked_plan, make_small_plan, random_plans
 
 
-@pytest.mark.slow
 @given(random_plans(max_degree=3))
 @settings(derandomize=True, deadline=None, max_examples=40)
 def test_critical_path_ops_cover_the_whole_step_except_for_late_launches(small_plan):
@@ -31,7 +30,6 @@ def test_critical_path_ops_cover_the_whole_step_except_for_late_launches(small_p
         assert following.start == previous.end or is_launched_late
 
 
-@pytest.mark.slow
 @given(st.one_of(random_plans(max_degree=3), random_cp_ep_plans(max_degree=2)))
 @settings(derandomize=True, deadline=None, max_examples=40)
 def test_critical_path_contributions_sum_to_the_step_time(small_plan):

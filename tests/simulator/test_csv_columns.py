@@ -7,8 +7,6 @@ import pytest
 
 from tests.calibration.calibration_helpers import exit_code
 
-pytestmark = pytest.mark.slow
-
 PLAN = """model = { family = "mlp", widths = [256, 256, 10] }
 batch = { global = 32, micro = 8 }
 cluster = { device = "a100-sxm4-80gb", nodes = 2, devices_per_node = 2 }

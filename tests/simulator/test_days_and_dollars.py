@@ -150,7 +150,6 @@ def test_comparison_splits_duration_cost_and_goodput():
     assert "No price is known for mi350x" in unpriced.text()
 
 
-@pytest.mark.slow
 def test_cluster_search_keeps_rows_that_cannot_win():
     plan = small_plan({"run.prices": {"h100": 2, "h200": 20}})
     one_node = predict(plan).cost
@@ -212,7 +211,6 @@ def short_runs(monkeypatch):
     monkeypatch.setattr(run_simulation, "_MIN_STEPS_WITH_NOISE", 2000)
 
 
-@pytest.mark.slow
 def test_asynchronous_rows_have_a_standard_error(short_runs):
     plan = small_plan({"cluster.nodes": 4, "cluster.gpus_per_node": 1, "batch.global": 32})
     plan = plan.replace({"synchronization.scheme": "asynchronous"})
@@ -222,7 +220,6 @@ def test_asynchronous_rows_have_a_standard_error(short_runs):
     assert "std. error" in result.text(explain=True)
 
 
-@pytest.mark.slow
 def test_command_writes_the_plot_and_the_winner(simulate, tmp_path):
     path, plot, best = (tmp_path / name for name in ("plan.toml", "plot.svg", "best.toml"))
     path.write_text(SMALL_PLAN, "utf-8")
@@ -238,7 +235,6 @@ def test_command_writes_the_plot_and_the_winner(simulate, tmp_path):
     assert "No row is within the limits" in text
 
 
-@pytest.mark.slow
 def test_search_for_money_prints_the_days_and_dollars_of_each_gpu(simulate, tmp_path):
     path, table = tmp_path / "plan.toml", tmp_path / "table.csv"
     path.write_text(MOE_PLAN, "utf-8")
@@ -255,7 +251,6 @@ def test_search_for_money_prints_the_days_and_dollars_of_each_gpu(simulate, tmp_
         assert f"${cost:,.0f}" in text
 
 
-@pytest.mark.slow
 def test_asynchronous_runs_have_a_standard_error_in_every_table(short_runs):
     plan = small_plan({"nodes": 4, "gpus_per_node": 1, "gbs": 32, "scheme": "asynchronous"})
     noisy = plan.replace(jitter=0.5)

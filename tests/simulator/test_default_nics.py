@@ -105,7 +105,6 @@ def test_sweep_shows_the_defaults_that_a_gpu_or_a_model_brings():
     assert "sequence_length" in models.text()
 
 
-@pytest.mark.slow
 def test_search_over_links_shows_the_nic_count():
     clusters = search(with_cluster(JOB, link="roce-100"), over=LINKS)
     assert "nics_per_node" in clusters.text()

@@ -41,7 +41,6 @@ def test_other_models_and_libraries_keep_it(changes):
     assert PLAN.replace(EP | changes).parallelism.expert == 8
 
 
-@pytest.mark.slow
 def test_search_does_not_offer_it():
     assert {point.plan.parallelism.expert for point in search(PLAN).points} == {1}
 

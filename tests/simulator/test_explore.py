@@ -52,7 +52,6 @@ class User:
         return 'role="alert"' in self.html
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize(
     ("label", "key", "value"),
     [
@@ -67,9 +66,6 @@ class User:
         ("topology", "cluster.network.topology", "star"),
         ("tokens to train", "run.tokens", 2e12),
     ],
-)
-@pytest.mark.ci_cases(
-    "GPU-cluster.device-b200-sxm-180gb", "TP-parallelism.tensor-8", "USD/GPU-hour-run.price-1.5"
 )
 def test_a_change_shows_what_simulate_predicts_beside_the_baseline(label, key, value):
     plan = README_PLAN.replace(tokens=1e12)
@@ -88,7 +84,6 @@ def test_a_change_shows_what_simulate_predicts_beside_the_baseline(label, key, v
     assert f"compute {' '.join(compute_times)}" in user.text
 
 
-@pytest.mark.slow
 def test_assumed_run_length_is_labelled_and_stays_out_of_the_plan():
     user = User(README_PLAN)
     cost = simulate(README_PLAN.replace(tokens=100e9)).cost
@@ -100,7 +95,6 @@ def test_assumed_run_length_is_labelled_and_stays_out_of_the_plan():
     assert user.panel.plan == README_PLAN
 
 
-@pytest.mark.slow
 def test_oom_a_missing_price_and_an_endless_run_are_said():
     user = User(README_PLAN.replace(tokens=1e12), keys=["node_mtbf"])
     user.set("micro-batch", 4)
@@ -113,7 +107,6 @@ def test_oom_a_missing_price_and_an_endless_run_are_said():
     assert "duration endless" in user.text
 
 
-@pytest.mark.slow
 def test_invalid_settings_keep_the_plan_and_the_controls_until_they_are_valid():
     user = User(README_PLAN)
     user.set("global batch", 256)
@@ -130,7 +123,6 @@ def test_invalid_settings_keep_the_plan_and_the_controls_until_they_are_valid():
     assert user.panel.plan == last_valid.replace(nodes=2, cp=1)
 
 
-@pytest.mark.slow
 def test_keys_that_a_change_unsets_are_named_and_return_when_it_is_undone():
     plan = README_PLAN.replace({"model.layers": 40, "run.tokens": 1e12, "run.price": 1.5})
     user = User(plan)
@@ -147,14 +139,12 @@ def test_keys_that_a_change_unsets_are_named_and_return_when_it_is_undone():
     assert repr(user.panel.plan) == repr(plan)
 
 
-@pytest.mark.slow
 def test_a_written_dp_size_follows_the_node_count():
     user = User(README_PLAN.replace(dp=2))
     user.set("nodes", 16)
     assert user.panel.plan.parallelism.data == 4
 
 
-@pytest.mark.slow
 def test_scheme_controls_appear_with_their_scheme_and_its_keys_leave_with_it():
     user = User(SMALL_PLAN.replace(scheme="diloco", **{"synchronization.period": 4}))
     assert user.sees("period")
@@ -165,7 +155,6 @@ def test_scheme_controls_appear_with_their_scheme_and_its_keys_leave_with_it():
     assert user.panel.plan.synchronization.period == 4
 
 
-@pytest.mark.slow
 def test_pinning_replaces_the_baseline_and_going_back_clears_an_error():
     user = User(SMALL_PLAN)
     user.set("global batch", 32)
@@ -179,7 +168,6 @@ def test_pinning_replaces_the_baseline_and_going_back_clears_an_error():
     assert not user.has_error
 
 
-@pytest.mark.slow
 def test_best_layout_is_that_of_search_even_from_an_invalid_one():
     user = User(SMALL_PLAN.replace(tp=4))
     user.set("GPUs per node", 2)
@@ -194,7 +182,6 @@ def test_best_layout_is_that_of_search_even_from_an_invalid_one():
     assert user.panel.plan.batch.global_ == 64
 
 
-@pytest.mark.slow
 def test_a_search_that_finds_nothing_says_so_and_keeps_the_plan():
     plan = Plan(model="llama3-405b", batch={"global": 1}, gpu="h100")
     user = User(plan)
@@ -204,7 +191,6 @@ def test_a_search_that_finds_nothing_says_so_and_keeps_the_plan():
     assert user.panel.plan == plan
 
 
-@pytest.mark.slow
 def test_users_text_stays_text():
     user = User(SMALL_PLAN.replace(title=MARKUP))
     user.set("nodes", MARKUP)
@@ -212,7 +198,6 @@ def test_users_text_stays_text():
     assert user.text.count("<img src=x") == 2  # in the message and in the plan
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize(
     "name",
     ["alexnet-8k20-hybrid", "diloco-intellect-1", "gpt-1.3b-leaf-spine", "hogwild-rcv1-10threads"],
@@ -225,7 +210,6 @@ def test_other_kinds_of_job_open_unchanged_and_follow_the_batch_size(name):
     assert user.panel.plan == plan.replace(global_=2 * plan.batch.global_)
 
 
-@pytest.mark.slow
 def test_dpo_plan_keeps_its_objective():
     plan = SMALL_PLAN.replace({"training.objective": "dpo"})
     user = User(plan)
@@ -234,7 +218,6 @@ def test_dpo_plan_keeps_its_objective():
     assert f"step time {format_quantity(result.step_time_s, 's')}" in user.text
 
 
-@pytest.mark.slow
 def test_rl_plan_has_controls_for_generation_and_shows_its_phases():
     rollout = {"prompts": 8, "samples_per_prompt": 4, "prompt_length": 200}
     rollout |= {"response_length": 300, "max_response_length": 1000}
@@ -253,7 +236,6 @@ def test_rl_plan_has_controls_for_generation_and_shows_its_phases():
     assert "one step off" in user.text
 
 
-@pytest.mark.slow
 def test_plan_on_two_sites_has_controls_for_their_link():
     sites = {"count": 2, "bandwidth": "10 GB/s", "latency": "10 ms"}
     plan = SMALL_PLAN.replace({"nodes": 2, "cluster.sites": sites})
@@ -263,7 +245,6 @@ def test_plan_on_two_sites_has_controls_for_their_link():
     assert user.panel.plan == plan.replace({"cluster.sites.bandwidth": "1 Gbit/s"})
 
 
-@pytest.mark.slow
 def test_relaxed_scheme_starts_with_a_worker_per_node_and_a_period_that_can_be_changed():
     plan = SMALL_PLAN.replace(nodes=2, link="ethernet-10")
     user = User(plan)
@@ -279,7 +260,6 @@ def test_relaxed_scheme_starts_with_a_worker_per_node_and_a_period_that_can_be_c
     assert user.panel.plan == plan.replace(nodes=4)
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize(
     "changes",
     [
@@ -306,7 +286,6 @@ def test_a_relaxed_scheme_gets_one_worker_per_site():
     assert apply_edits(plan, {SCHEME_KEY: "diloco"}).plan.synchronization.workers == 2
 
 
-@pytest.mark.slow
 def test_topology_controls_appear_with_the_network_that_has_them():
     user = User(SMALL_PLAN)
     assert not user.sees("topology")
@@ -319,7 +298,6 @@ def test_topology_controls_appear_with_the_network_that_has_them():
     assert not user.sees("oversubscribed")
 
 
-@pytest.mark.slow
 def test_a_price_needs_no_run_length_and_does_not_pass_to_another_gpu():
     user = User(SMALL_PLAN)
     user.set("USD/GPU-hour", 1.5)
@@ -329,7 +307,6 @@ def test_a_price_needs_no_run_length_and_does_not_pass_to_another_gpu():
     assert user.panel.plan == SMALL_PLAN.replace(gpu="b200-sxm-180gb")
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize(
     ("label", "kind", "newest_first"),
     [

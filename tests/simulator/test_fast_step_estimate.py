@@ -14,7 +14,6 @@ from rehearsal.simulator.prediction.results import fast_step_estimate
 from rehearsal.simulator.prediction.sweeping.methods import FastEstimate, predict_metrics
 from rehearsal.topologies.units import format_quantity
 from tests.oracles.plan_generator import generate_plan
-from tests.sample_sizes import get_sample_size
 
 SLOW_HOST = [{"link": ["host 13", "switch 3"], "factor": 0.1}]
 CROSS_TRAFFIC = [{"from": 0, "to": 13, "rate": "50 Gbit/s"}]
@@ -44,7 +43,6 @@ def leaf_spine_plan(nodes=16, parallelism=None, **network):
     )
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize(
     "network",
     [
@@ -98,7 +96,6 @@ def test_plan_with_contending_collectives_is_simulated_instead_of_estimated():
     assert choose_variant_method(result) == "event"
 
 
-@pytest.mark.slow
 def test_html_report_marks_what_if_step_times_as_estimates(monkeypatch):
     monkeypatch.setattr("rehearsal.simulator.output.page.html_report._MAX_GRID_CELLS", 4)
     result = simulate(leaf_spine_plan(32))
@@ -106,7 +103,6 @@ def test_html_report_marks_what_if_step_times_as_estimates(monkeypatch):
     assert predict_variants(result).caveat in result.to_html()
 
 
-@pytest.mark.slow
 def test_what_if_estimates_are_scaled_by_contention_in_the_base_plan(monkeypatch):
     monkeypatch.setattr("rehearsal.simulator.output.page.html_report._MAX_GRID_CELLS", 4)
     plan = leaf_spine_plan(32, {"tensor": 2, "pipeline": 4, "expert": 8, "zero": 1})
@@ -126,14 +122,12 @@ def search_result():
     return search(leaf_spine_plan(32, oversubscription=4), keep=keep, fresh=True)
 
 
-@pytest.mark.slow
 def test_best_search_result_is_simulated_instead_of_estimated(search_result):
     best = search_result.ranked[0].measures
     assert not best.is_estimate
     assert best.step_time_s == simulate(search_result.best).step_time_s
 
 
-@pytest.mark.slow
 def test_search_output_marks_step_times_that_are_only_estimated(search_result):
     estimates = [point for point in search_result.ranked if point.measures.is_estimate]
     assert estimates
@@ -147,7 +141,6 @@ def test_search_output_marks_step_times_that_are_only_estimated(search_result):
         assert sum(row["is_estimate"] for row in result_rows) == len(estimates)
 
 
-@pytest.mark.slow
 def test_first_change_recommended_by_search_is_simulated_instead_of_estimated(search_result):
     change = search_result.first_change
     assert change.measures.step_time_s == simulate(change.plan).step_time_s
@@ -165,10 +158,9 @@ def test_pipeline_stages_that_share_nics_get_no_fast_estimate():
     assert estimate_step(leaf_spine_plan(4, stages_on_one_node)) is None
 
 
-@pytest.mark.slow
 def test_fast_estimate_of_random_plans_is_not_far_below_analytical_step_time():
     num_compared = 0
-    for seed in range(get_sample_size(500)):
+    for seed in range(500):
         overrides, _ = generate_plan(seed)
         if "cluster.network.topology" not in overrides or "batch.global" not in overrides:
             continue
@@ -180,4 +172,4 @@ def test_fast_estimate_of_random_plans_is_not_far_below_analytical_step_time():
                 uncontended_time = simulate(plan, engine="analytical").step_time_s
                 assert estimate.step_time_s > 0.95 * uncontended_time, seed
                 num_compared += 1
-    assert num_compared > get_sample_size(30)
+    assert num_compared > 30

@@ -108,7 +108,6 @@ def test_reference_copy_has_none_of_the_options(keys):
     assert [each.operators for each in changed.layers] == [each.operators for each in plain.layers]
 
 
-@pytest.mark.slow
 def test_export_writes_or_names_each_option():
     keys = LORA | DROPOUT | FUSED | SAVED_HEAD | WRAPPED | {"training.optimizer": "adam-4bit"}
     config = export_plan(build_plan(keys | QAT), "accelerate")

@@ -25,7 +25,6 @@ def executed_flop(job):
     return total_flop
 
 
-@pytest.mark.slow
 @given(random_plans())
 @settings(derandomize=True, deadline=None, max_examples=40)
 def test_hardware_flop_equals_sum_over_kernels(small_plan):

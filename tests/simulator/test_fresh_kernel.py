@@ -9,8 +9,6 @@ import nbformat
 import pytest
 from nbclient import NotebookClient
 
-pytestmark = pytest.mark.slow
-
 ROOT = Path(__file__).parents[2]
 SETUP = """
 import rehearsal as rh
@@ -105,7 +103,6 @@ def test_first_cells_give_readable_results(outputs):
 
 
 @pytest.mark.parametrize("left_out", [(), ("clusters", "networks")], ids=["all", "quick"])
-@pytest.mark.ci_cases("quick")
 def test_recipes_answer_in_six_lines_each(tmp_path, left_out):
     page = (ROOT / "docs" / "questions.md").read_text("utf-8")
     setup, *recipes = re.findall(r"```python\n(.*?)```", page, re.DOTALL)

@@ -231,7 +231,7 @@ def test_fp8_shortens_large_grouped_gemms_and_adds_launches():
     assert fp8.host_time > bf16.host_time
 
 
-@pytest.mark.slow
+@pytest.mark.extras
 def test_captured_experts_and_their_config_take_the_same_time(tmp_path):
     pytest.importorskip("transformers")
     config = {"model_type": "mixtral", "hidden_size": 256, "intermediate_size": 512}

@@ -56,7 +56,6 @@ def page(html_source):
     return ParsedPage(html_source)
 
 
-@pytest.mark.slow
 def test_report_has_all_sections_in_order(page, result):
     page_text = " ".join(page.texts)
     positions = [
@@ -71,7 +70,6 @@ def test_report_has_all_sections_in_order(page, result):
     assert result.plan.content_hash[:12] in page_text
 
 
-@pytest.mark.slow
 def test_report_loads_no_external_resources(page):
     """No attribute names a resource, and the CSP would block an injected one."""
     for tag, attributes in page.tags:
@@ -103,7 +101,6 @@ def test_what_if_sliders_start_at_plan_values_and_cover_all_combinations(page, r
     assert remark == ""
 
 
-@pytest.mark.slow
 def test_html_option_writes_a_complete_file(simulate, tmp_path):
     path = tmp_path / "report.html"
     code, _, _ = simulate(str(ROOT / "plans" / "mlp-1gpu-small.toml"), "--html", str(path))

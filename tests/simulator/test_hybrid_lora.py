@@ -6,8 +6,6 @@ from rehearsal import simulate
 from rehearsal.simulator.output.reporting.summary import list_memory_advice
 from rehearsal.simulator.planning.libraries.registry import LIBRARIES
 
-pytestmark = pytest.mark.slow
-
 
 def predict(library, **model):
     lora = {"lora_rank": 8, "target_modules": ["q_proj", "v_proj"]}

@@ -36,7 +36,6 @@ def plot_own_trace(plan, folder):
     return compare_trace(plan, folder / "trace.json").plot()
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize(
     "draw",
     [

@@ -70,21 +70,18 @@ def search_result():
     return search(small_plan())
 
 
-@pytest.mark.slow
 def test_search_result_is_within_1_percent_of_random_and_neighbouring_layouts():
     score = search_quality.score_search(seed=2, num_layouts=12)
     assert score.num_sampled == 12
     assert score.search_time <= 1.01 * min(score.best_random_time, score.best_neighbor_time)
 
 
-@pytest.mark.slow
 def test_best_plan_has_the_same_step_time_after_dump_and_reload(search_result, tmp_path):
     path = tmp_path / "best.toml"
     path.write_text(search_result.best.dump(), encoding="utf-8")
     assert predict(Plan.load(path)).step_time_s == best_time(search_result)
 
 
-@pytest.mark.slow
 def test_the_table_fits_a_terminal_and_always_shows_memory_and_schedule(search_result):
     lines = search_result.text().splitlines()
     assert max(map(len, lines)) <= 100
@@ -96,14 +93,12 @@ def test_the_table_fits_a_terminal_and_always_shows_memory_and_schedule(search_r
     assert times == sorted(times)
 
 
-@pytest.mark.slow
 def test_search_offers_three_layouts_with_different_parallel_sizes_or_fsdp_use(search_result):
     assert search_result.to_try[0] is search_result.ranked[0]
     assert len({Layout.from_point(point).family for point in search_result.to_try}) == 3
     assert sum(entry["is_to_try"] for entry in search_result.to_json()["plans"]) == 3
 
 
-@pytest.mark.slow
 def test_notebooks_show_a_table_and_a_plot_with_short_labels(search_result):
     figure = search_result.plot()
     labels = [label.get_text() for label in figure.axes[0].get_yticklabels()]
@@ -122,7 +117,6 @@ def test_no_ranked_layout_beats_the_pareto_front_in_both_time_and_memory(search_
             assert not (is_faster and other.memory_peak_bytes < optimal.memory_peak_bytes)
 
 
-@pytest.mark.slow
 def test_layouts_unlike_any_published_run_are_marked_not_validated():
     user_plan = small_plan().replace(pipeline=2, data=4, schedule="zb-h1")
     result = search(user_plan, keep=layout_keys("schedule", "tensor", "pipeline", "micro"))
@@ -152,7 +146,6 @@ def test_keys_passed_as_keep_have_the_plans_value_in_every_layout():
     assert {(layout.recompute, layout.data) for layout in layouts} == {("full", 8)}
 
 
-@pytest.mark.slow
 def test_search_finds_uneven_pipeline_stages_for_an_indivisible_layer_count():
     slow_network = {"network": {"link": "ethernet-10"}}
     user_plan = make_plan(
@@ -167,7 +160,6 @@ def test_search_finds_uneven_pipeline_stages_for_an_indivisible_layer_count():
     assert "stages x layers" in result.text(explain=True)
 
 
-@pytest.mark.slow
 def test_search_combines_ep_and_pp_for_an_moe_with_unequal_blocks():
     slow_network = {"network": {"link": "ethernet-10"}}
     model = {"name": "deepseek-v2-lite", "layers": 5}
@@ -181,7 +173,6 @@ def test_search_combines_ep_and_pp_for_an_moe_with_unequal_blocks():
     )
 
 
-@pytest.mark.slow
 def test_search_respects_the_library_unless_any_library_is_set():
     slow_network = {"network": {"link": "ethernet-10"}}
     user_plan = make_plan(
@@ -250,7 +241,6 @@ def test_the_first_note_says_how_to_finish_when_the_work_limit_is_reached(monkey
     assert "work limit. `--budget 600`" in Report(search(small_plan()).text()).notes[0]
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("phase", ["suggest_first_change", "check_fabric"])
 def test_an_interrupt_after_the_ranking_keeps_the_winner(monkeypatch, search_result, phase):
     def interrupt(*_):
@@ -262,7 +252,6 @@ def test_an_interrupt_after_the_ranking_keeps_the_winner(monkeypatch, search_res
     assert best_time(result) == best_time(search_result)
 
 
-@pytest.mark.slow
 def test_search_improves_the_step_time_on_a_cluster_with_stragglers():
     stragglers = {"stragglers": [{"share": 0.5, "slowdown": 1.5}]}
     user_plan = make_plan({"name": "gpt2"}, 32, 2, cluster=stragglers)
@@ -287,7 +276,6 @@ def test_devices_objective_picks_the_fewest_gpus():
     assert result.left_out["node counts larger than needed"] == 1
 
 
-@pytest.mark.slow
 def test_search_suggests_which_constraint_to_relax_if_no_layout_fits():
     large_plan = small_plan(device="v100-sxm2-16gb").replace(
         {"model.layers": 16, "model.hidden": 4096}
@@ -321,7 +309,6 @@ def test_every_field_of_a_layout_is_a_plan_key():
     assert set(LAYOUT_KEYS.values()) <= set(plan_keys())
 
 
-@pytest.mark.slow
 def test_search_command_writes_the_best_plan_and_a_csv(simulate, tmp_path):
     plan_file, best_file, csv_file = (tmp_path / name for name in ("a.toml", "b.toml", "c.csv"))
     plan_file.write_text(small_plan().dump(), encoding="utf-8")
@@ -336,7 +323,6 @@ def test_search_command_writes_the_best_plan_and_a_csv(simulate, tmp_path):
     assert predict(best_file).step_time_s == document["plans"][0]["step_time_s"]
 
 
-@pytest.mark.slow
 def test_hardware_search_ranks_gpu_types_by_the_step_time_of_their_best_layouts():
     pinned = layout_keys("pipeline", "tensor", "micro", "recompute")
     devices = ["a100-sxm4-80gb", "h100-sxm5-80gb", "v100-sxm2-16gb"]
@@ -367,7 +353,6 @@ def test_search_improves_the_step_time_of_a_single_gpu_plan():
     assert predict(best).step_time_s < predict(user_plan).step_time_s
 
 
-@pytest.mark.slow
 def test_search_finds_a_micro_batch_size_beyond_a_gap_in_valid_sizes():
     # 39 samples per GPU: the divisors of the batch between 13 and 39 need a pipeline.
     path = search_quality.PUBLISHED_DIR / "mlperf-resnet50-first.toml"
@@ -387,7 +372,6 @@ def search_and_export(plan, pinned):
     return result.best.parallelism, export_plan(result.best)
 
 
-@pytest.mark.slow
 def test_search_chooses_ulysses_for_long_sequences_under_deepspeed():
     model = {"name": "llama3-8b", "sequence_length": 65536}
     cluster = {"device": "h100", "devices_per_node": 8}
@@ -397,7 +381,6 @@ def test_search_chooses_ulysses_for_long_sequences_under_deepspeed():
     assert "sequence_parallel_size" in text
 
 
-@pytest.mark.slow
 def test_search_overlaps_moe_all_to_alls_under_megatron():
     model = {"name": "qwen3-30b-a3b", "sequence_length": 4096, "layers": 8}
     parallelism = {"expert": 8}
@@ -430,7 +413,6 @@ def test_maxtext_layouts_that_fit_only_with_the_automatic_offload_are_found():
     assert best.measures.step_time_s <= expected.step_time_s
 
 
-@pytest.mark.slow
 def test_search_reaches_a_winner_by_way_of_clearly_slower_layouts():
     cluster = {"device": "a100-sxm4-80gb", "nodes": 8, "network": {"link": "infiniband-hdr"}}
     plan = make_plan({"name": "deepseek-v2-lite"}, 32, library="deepspeed", cluster=cluster)
@@ -438,7 +420,6 @@ def test_search_reaches_a_winner_by_way_of_clearly_slower_layouts():
     assert (winner.expert, winner.recompute, winner.zero) == (1, "full", 3)
 
 
-@pytest.mark.slow
 def test_skipping_layouts_with_the_same_messages_and_slower_passes_keeps_the_ranking(monkeypatch):
     cluster = {"devices_per_node": 1, "network": {"link": "ethernet-100"}}
     plan = make_plan({"name": "gpt2"}, 64, nodes=4, cluster=cluster)
@@ -451,7 +432,6 @@ def test_skipping_layouts_with_the_same_messages_and_slower_passes_keeps_the_ran
     assert [row.settings for row in pruned.ranked] == [row.settings for row in complete.ranked]
 
 
-@pytest.mark.slow
 def test_neighbours_of_the_best_layout_are_not_skipped_for_the_errors_of_other_estimates():
     # On this ring, micro-batches of 2 take 1.6 times their estimate, and those of 1 do not.
     network = {"link": "ethernet-100", "topology": "ring"}

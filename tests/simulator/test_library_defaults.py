@@ -67,7 +67,6 @@ def test_changing_the_library_drops_the_previous_defaults():
     assert plan.replace({"training.library": None}) == Plan.from_mapping(EIGHT_GPU_SECTIONS)
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize(
     ("parallelism", "gather", "precision"),
     [

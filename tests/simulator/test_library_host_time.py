@@ -133,7 +133,6 @@ def test_search_estimates_a_host_bound_step_like_the_prediction(library, changes
     assert estimate.time == pytest.approx(step_time_at(plan, {}), rel=0.15)
 
 
-@pytest.mark.slow
 def test_a_posted_zero_3_run_with_looped_experts_takes_about_166_seconds():
     model = {"model.name": "qwen3-30b-a3b", "model.layers": 48, "training.stacked_experts": False}
     job = ZERO_3 | {"batch.global": 32, "parallelism.recompute": "full"}

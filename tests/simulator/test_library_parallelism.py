@@ -174,7 +174,6 @@ def test_peak_tensor_memory_is_that_of_the_library(case):
     assert predicted == pytest.approx(megabytes * MB, rel=0.02)
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize(
     ("library", "model", "options", "megabytes"),
     [

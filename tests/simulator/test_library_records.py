@@ -3,24 +3,19 @@
 import json
 import subprocess
 import sys
-from itertools import cycle
 from pathlib import Path
 
 import pytest
 
 from rehearsal.simulator.planning.libraries.registry import LIBRARIES
 
-pytestmark = pytest.mark.slow
-
 JOBS = ["dense", "lora", "moe"]
-CI_CASES = [f"{job}-{library}" for job, library in zip(cycle(JOBS), sorted(LIBRARIES))]
 
 
 @pytest.fixture(scope="module")
-def answers(request):
+def answers():
     """Run `renamed_libraries.py` in a new process, since the plan's schema is fixed at import."""
-    is_reduced = "not exhaustive" in request.config.option.markexpr
-    cases = CI_CASES if is_reduced else [f"{job}-{name}" for job in JOBS for name in LIBRARIES]
+    cases = [f"{job}-{name}" for job in JOBS for name in LIBRARIES]
     program = Path(__file__).with_name("renamed_libraries.py")
     return json.loads(subprocess.check_output([sys.executable, "-P", program, *cases]))
 
@@ -28,7 +23,6 @@ def answers(request):
 @pytest.mark.timeout(900)  # the first case waits for the answers of all
 @pytest.mark.parametrize("library", LIBRARIES)
 @pytest.mark.parametrize("job", JOBS)
-@pytest.mark.ci_cases(*CI_CASES)
 def test_renamed_copy_predicts_advises_and_searches_the_same(answers, library, job):
     original, copy = answers[f"{job}-{library}"]
     assert copy == original

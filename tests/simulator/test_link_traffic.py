@@ -60,7 +60,6 @@ def iter_sends(message, group, builder):
             yield ring[sender], ring[receiver], size * round_.count
 
 
-@pytest.mark.slow
 @given(random_parallel_options(), st.sampled_from(["star", "ring", "wheel", "full"]), st.booleans())
 @property_settings
 def test_link_bytes_equal_sum_over_individual_sends(options, topology, is_folded):
@@ -74,7 +73,6 @@ def test_link_bytes_equal_sum_over_individual_sends(options, topology, is_folded
     assert np.array_equal(bytes_per_link, result.link_bytes)
 
 
-@pytest.mark.slow
 @given(st.integers(2, 9), st.sampled_from(["40 kB", "1 GB"]), st.booleans())
 @property_settings
 def test_on_a_star_every_byte_crosses_two_links(data, bucket, overlap):
@@ -87,7 +85,6 @@ def test_on_a_star_every_byte_crosses_two_links(data, bucket, overlap):
     assert result.link_bytes.sum() == pytest.approx(2 * wire_bytes, rel=TOLERANCE)
 
 
-@pytest.mark.slow
 @given(random_parallel_options())
 @property_settings
 def test_communication_bytes_and_counts_are_independent_of_the_topology(options):
@@ -104,7 +101,6 @@ def test_both_engines_put_the_same_bytes_on_links():
     assert np.array_equal(event.link_bytes, simulate_analytically("ring", **options).link_bytes)
 
 
-@pytest.mark.slow
 @given(random_parallel_options())
 @property_settings
 def test_link_utilization_never_exceeds_one(options):

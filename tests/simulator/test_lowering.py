@@ -79,7 +79,6 @@ def test_the_optimizer_waits_for_all_gradients():
     assert op_names(ops)[-4:] == ["optimizer"] * 4
 
 
-@pytest.mark.slow
 @given(random_plans())
 @settings(derandomize=True, deadline=None, max_examples=60)
 def test_every_rank_runs_its_schedule_in_order(plan):
@@ -95,7 +94,6 @@ def test_every_rank_runs_its_schedule_in_order(plan):
         assert deduplicated == [str(action) for action in rank_schedule]
 
 
-@pytest.mark.slow
 @given(random_plans())
 @settings(derandomize=True, deadline=None, max_examples=60)
 def test_forward_passes_of_a_stage_share_one_kernel_sequence(plan):
@@ -184,7 +182,6 @@ def test_workload_built_from_ops_equals_that_from_its_op_table():
     assert astuple(from_ops.op_table)[1:] == astuple(from_table.op_table)[1:]  # skip labels
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("zero", [0, 1, 2, 3])
 @given(plan=random_plans())
 @settings(derandomize=True, deadline=None, max_examples=25)

@@ -72,7 +72,6 @@ def test_small_chunks_circle_a_wide_ring_at_the_pace_of_the_network():
         assert result.time_s / (8 * nodes - 1) == pytest.approx(6.2e-6)
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("engine", ["event", "analytical"])
 def test_a_pipeline_warm_up_is_not_charged_to_overlapped_all_gathers(engine):
     def run(link):

@@ -7,8 +7,6 @@ from rehearsal.simulator.prediction.freeze import freeze_plan
 from tests.exporting.helpers import make_plan
 from tests.importing.helpers import import_files, plan_values
 
-pytestmark = pytest.mark.slow
-
 OVERLAP = {"training.shared_expert_overlap": True}
 GATHER = {"training.fp8_param_gather": True}
 PARTIAL = {"training.offload": True, "training.offload_fraction": 0.75}

@@ -173,7 +173,6 @@ def test_memory_components_sum_to_the_total():
     )
 
 
-@pytest.mark.slow
 @given(random_plans())
 @settings(derandomize=True, deadline=None, max_examples=100)
 def test_every_activation_is_freed_by_the_end(plan):
@@ -189,7 +188,6 @@ def test_every_activation_is_freed_by_the_end(plan):
         assert in_flight == set()
 
 
-@pytest.mark.slow
 @given(random_plans())
 @settings(derandomize=True, deadline=None, max_examples=60)
 def test_recomputation_never_needs_more_memory(plan):

@@ -56,7 +56,6 @@ def test_tp_messages_kept_inline_do_not_become_separate_ops(options):
     assert build_comm_table(split, dims) == build_comm_table(original, dims)
 
 
-@pytest.mark.slow
 def test_message_ops_are_shared_by_microbatches_but_not_by_pipeline_stages():
     """The number of distinct message ops does not grow with the number of micro-batches.
 

@@ -82,7 +82,6 @@ def test_one_bit_adam_disables_zero_under_deepspeed():
     assert compressed.parallelism.zero == 0
 
 
-@pytest.mark.slow
 def test_common_launch_flags_of_megatron_are_alternatives():
     result = simulate(make_plan((36, 4096, 32), (512, 1), (4, 2), 16))
     alternatives = {each.key: each.alternative for each in result.assumptions}

@@ -114,7 +114,6 @@ def test_torchtitan_moe_layer_takes_its_measured_time_and_traffic():
         assert traffic / (16384 * 6 * 2048) == pytest.approx(recorded, rel=0.15)
 
 
-@pytest.mark.slow
 def test_torchtitan_step_with_a_real_router():
     # pytorch/torchtitan @9f7f4602, dsv3_scaling_experiment_results.md, run 8.
     changes = {"model.name": "deepseek-v2-lite", "model.layers": None, "model.fused_loss": True}
@@ -124,7 +123,6 @@ def test_torchtitan_step_with_a_real_router():
     assert simulate(TORCHTITAN | changes).step_time_s == pytest.approx(6.45, rel=0.05)
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize(("name", "measured"), [("qwen3-235b-a22b", 1.82), ("deepseek-v3", 1.25)])
 def test_real_router_slows_wide_ep_as_measured(name, measured):
     # Dots-Infra/UltraEP @94cab09; its GPUs and DeepSeek-V3's layout are assumed.
@@ -136,7 +134,6 @@ def test_real_router_slows_wide_ep_as_measured(name, measured):
     assert "a real MoE router" in real.text(explain=True)
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize(("cp_size", "measured"), [(1, 1.24), (2, 1.21), (4, 1.15), (8, 1.09)])
 def test_real_router_slows_long_sequences_as_measured(cp_size, measured):
     # yanring/Megatron-MoE-ModelZoo, best_practice/qwen3, as the ratio of one block's times.
@@ -153,7 +150,6 @@ def test_real_router_slows_long_sequences_as_measured(cp_size, measured):
     assert real / balanced == pytest.approx(measured, rel=0.15)
 
 
-@pytest.mark.slow
 def test_graphs_of_single_modules_recover_most_of_the_launch_time():
     # yanring/Megatron-MoE-ModelZoo @e865051, best_practice/qwen3: 25.9 s.
     changes = LARGE_QWEN | BALANCED | {"training.moe_dispatcher": "hybridep"}
@@ -178,7 +174,6 @@ def test_imbalance_grows_with_ep_unless_balance_is_forced_or_load_is_capped():
     assert imbalance(64, DEEPSEEK) == pytest.approx(1.30, abs=0.02)
 
 
-@pytest.mark.slow
 def test_stating_the_assumed_imbalance_changes_only_the_interval():
     changes = {"parallelism.expert": 64}
     imbalance = Block(changes).plan.shard_spec.experts.load_imbalance

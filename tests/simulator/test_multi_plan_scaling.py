@@ -25,7 +25,6 @@ def study_result():
     return run_study([Plan.load(path) for path in PLANS[:2]], SWEEP, weak=True)
 
 
-@pytest.mark.slow
 def test_each_plan_gets_the_same_rows_as_in_a_separate_sweep(study_result):
     for scaling, path in zip(study_result.scalings, PLANS, strict=False):
         separate = scale(Plan.load(path), SWEEP, weak=True)
@@ -59,7 +58,6 @@ def test_text_json_and_html_have_every_plan(study_result):
     assert repr(study_result) == "<ScalingStudy: AlexNet, GPT 1.3B, 16 points>"
 
 
-@pytest.mark.slow
 def test_plot_has_a_panel_per_plan_and_topology_and_a_curve_per_link(study_result, tmp_path):
     path = tmp_path / "study.svg"
     figure = study_result.plot(path)
@@ -79,7 +77,6 @@ def test_sweep_over_only_the_node_count_plots_one_curve_per_plan():
     assert [len(axes.lines) for axes in result.plot().axes] == [2]
 
 
-@pytest.mark.slow
 def test_scale_command_writes_one_table_and_plot_for_several_plans(tmp_path, capsys):
     csv_file, plot_file = tmp_path / "study.csv", tmp_path / "study.png"
     over = "cluster.nodes=1,8"

@@ -105,7 +105,6 @@ def test_fp8_dispatch_is_combined_in_compute_precision_on_reverse_path():
     assert messages(token_exchange_backward(dispatch, shard)) == dispatch_messages[::-1]
 
 
-@pytest.mark.slow
 @given(
     group_size=st.sampled_from([2, 4]),
     max_nodes=st.sampled_from([None, 1, 2]),

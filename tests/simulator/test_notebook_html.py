@@ -72,9 +72,7 @@ RESULTS = {
 }
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("name", RESULTS)
-@pytest.mark.ci_cases("prediction", "compare")
 def test_result_reads_well_without_styles_and_classes(name):
     plan = load_example("llama3-8b-8gpu").replace(SMALL_CHANGES)
     check_unstyled(RESULTS[name](plan)._repr_html_())
@@ -88,7 +86,6 @@ def test_stored_outputs_read_well_without_styles_and_classes(name):
                 check_unstyled("".join(html))
 
 
-@pytest.mark.slow
 def test_every_repr_html_is_kept_from_mathjax():
     method = re.compile(r"^(.*)\n +def _repr_html_", re.MULTILINE)
     paths = [path for name in ("simulator", "calibration") for path in (ROOT / name).rglob("*.py")]
@@ -98,7 +95,6 @@ def test_every_repr_html_is_kept_from_mathjax():
         assert "@notebook_html" in decorator, path
 
 
-@pytest.mark.slow
 def test_a_librarys_flags_are_details_of_the_oom_remedy_that_they_apply():
     plan = load_example("llama3-70b-64gpu").replace(micro=4)
     html = simulate(plan)._repr_html_()

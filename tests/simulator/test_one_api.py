@@ -124,7 +124,6 @@ def test_every_option_has_an_argument_with_the_same_default(command, option):
             assert (argument.default or None) == (default or None)
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize(
     ("arguments", "call"),
     [
@@ -147,7 +146,6 @@ def test_command_and_function_agree_for_a_plan_a_path_and_a_dict(simulate, path,
         assert json.loads(json.dumps(result.to_json())) == json.loads(json_text)
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize(
     "call",
     [
@@ -184,7 +182,6 @@ def test_simulate_takes_every_kind_of_plan(simulate, name):
         assert rh.simulate(source).text() + "\n" == printed
 
 
-@pytest.mark.slow
 def test_learn_takes_schemes_and_short_keys(simulate):
     path = PLANS / "resnet50-16gpu-ethernet.toml"
     options = ["--scheme", "diloco period=2", "--over", "nodes=1,2", "--outer-momentum", "0.5"]
@@ -202,7 +199,6 @@ def test_learn_takes_schemes_and_short_keys(simulate):
     assert list(result.to_pandas()["nodes"]) == [1, 2]
 
 
-@pytest.mark.slow
 def test_exports_and_trace_comparisons_take_a_dict(simulate, path, tmp_path):
     printed = simulate("export", str(path), "--set", "nodes=2")[1]
     assert rh.export_plan(TABLES, overrides={"nodes": 2}) == printed
@@ -263,7 +259,6 @@ def test_everyday_keys_and_all_aliases_have_a_short_form():
     assert [(name, key) for name, key in names if expand_key(name) != key] == []
 
 
-@pytest.mark.slow
 def test_titles_name_keys_in_words_and_rows_keep_the_dotted_key():
     sweep = rh.scale(TABLES, {"gpu": ["h100", "b200"], "cluster.devices_per_node": [2]})
     assert "by GPU (2 GPUs per node)" in sweep.text()
@@ -292,7 +287,6 @@ def test_catalog_is_the_table_of_the_list_command(simulate, kind):
     assert table._repr_html_().count("<tr>") == len(table) + 1
 
 
-@pytest.mark.slow
 def test_catalog_puts_current_models_first_and_shows_default_networks():
     names = rh.catalog("models").names
     assert names.index("qwen3-32b") < names.index("gpt2") < names.index("alexnet")

@@ -78,7 +78,6 @@ def test_no_remedy_if_the_model_cannot_fit():
     ]
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize(
     "library",
     ["ddp", "deepspeed", "hf-ddp", "hf-fsdp", "nanotron", "nemo", "torchtitan-0.4", "unsloth"],
@@ -104,7 +103,6 @@ def test_every_remedy_fits_can_be_launched_and_is_sorted_by_step_time(library):
         assert remedy.step_time_ratio == pytest.approx(speed, rel=0.05)
 
 
-@pytest.mark.slow
 def test_ddp_is_told_that_sharding_needs_another_library():
     plan = job("hf-ddp-5", "qwen3-8b", micro=2, batch__global=64)
 
@@ -133,7 +131,6 @@ def test_qlora_is_suggested_where_16_bit_weights_do_not_fit():
     assert ("load_in_4bit=True",) in [remedy.options for remedy in remedies_of(plan)]
 
 
-@pytest.mark.slow
 def test_json_has_every_remedy_and_the_first_on_its_own():
     report = json.loads(json.dumps(simulate(job("hf-ddp-5", "qwen3-8b", micro=2)).to_json()))
 
@@ -141,7 +138,6 @@ def test_json_has_every_remedy_and_the_first_on_its_own():
     assert report["remedies"][-1]["changes_training"]
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("library", ["hf-ddp-5", "megatron-lm"])
 def test_options_are_spelled_as_the_export_spells_them(library):
     plan = job(library, "llama3.2-3b", 8192, micro=16, parallelism__recompute="none")
@@ -153,7 +149,6 @@ def test_options_are_spelled_as_the_export_spells_them(library):
         assert [flag for flag in flags if flag not in exported] == []
 
 
-@pytest.mark.slow
 def test_search_times_only_the_candidates_that_fit(monkeypatch):
     timed = []
     monkeypatch.setattr(
@@ -178,7 +173,6 @@ def test_the_allocator_frees_its_cache_before_it_runs_out(length, status):
     assert result.fits == {"completed": "close", "out_of_memory": "no"}[status]
 
 
-@pytest.mark.slow
 def test_offloading_is_offered_if_no_other_remedy_is_safe():
     # hiyouga/LlamaFactory, issue 5977: this job ran out of memory, and ran with offloading.
     plan = job("deepspeed", length=1024, device="rtx-3090", parallelism__zero=3, batch__global=16)
@@ -189,7 +183,6 @@ def test_offloading_is_offered_if_no_other_remedy_is_safe():
     assert [each.change for each in remedies if each.fits == "yes"] == [{"training.offload": True}]
 
 
-@pytest.mark.slow
 def test_a_plan_that_only_risks_an_oom_gets_safe_remedies():
     plan = job("deepspeed", length=1024, device="rtx-5090", parallelism__zero=3, batch__global=16)
 
@@ -204,7 +197,6 @@ def test_a_plan_that_fits_safely_gets_no_advice():
     assert list_oom_advice(predict(job("hf-fsdp"))) == []
 
 
-@pytest.mark.slow
 def test_a_deeper_pipeline_gets_uneven_stages_if_the_layers_do_not_divide():
     layout = {"parallelism__tensor": 8, "parallelism__pipeline": 2, "cluster__nodes": 128}
     plan = job("nemo", "llama3-405b", batch__global=1024, **layout)

@@ -42,7 +42,6 @@ def reference_end_times(sequence, device_ready, host_start):
     return device, host
 
 
-@pytest.mark.slow
 @given(sequences, times, times)
 @settings(derandomize=True, deadline=None)
 def test_timing_matches_a_kernel_by_kernel_simulation(sequence, device_ready, host_start):
@@ -53,14 +52,12 @@ def test_timing_matches_a_kernel_by_kernel_simulation(sequence, device_ready, ho
     assert host_start + timing.host_time == pytest.approx(host, rel=1e-9)
 
 
-@pytest.mark.slow
 @given(timings, timings, timings)
 @settings(derandomize=True, deadline=None)
 def test_followed_by_is_associative(a, b, c):
     assert_close(a.followed_by(b).followed_by(c), a.followed_by(b.followed_by(c)))
 
 
-@pytest.mark.slow
 @given(timings)
 @settings(derandomize=True, deadline=None)
 def test_prepending_or_appending_a_zero_timing_changes_nothing(timing):
@@ -68,14 +65,12 @@ def test_prepending_or_appending_a_zero_timing_changes_nothing(timing):
     assert_close(ZERO_TIMING.followed_by(timing), timing)
 
 
-@pytest.mark.slow
 @given(timings, st.integers(1, 40))
 @settings(derandomize=True, deadline=None)
 def test_timing_repeated_n_times_equals_n_concatenated_copies(timing, count):
     assert_close(timing.repeat(count), chain_timings([timing] * count))
 
 
-@pytest.mark.slow
 @given(timings, st.integers(1, 6), st.integers(1, 6))
 @settings(derandomize=True, deadline=None)
 def test_consecutive_repeats_add_their_counts_and_nested_repeats_multiply(timing, m, n):
@@ -83,7 +78,6 @@ def test_consecutive_repeats_add_their_counts_and_nested_repeats_multiply(timing
     assert_close(timing.repeat(m).repeat(n), timing.repeat(m * n))
 
 
-@pytest.mark.slow
 @given(timings)
 @settings(derandomize=True, deadline=None)
 def test_compute_and_comm_time_sum_to_device_time(timing):
@@ -92,7 +86,6 @@ def test_compute_and_comm_time_sum_to_device_time(timing):
     assert timing.end_if_idle <= (timing.device_time + timing.host_time) * (1 + 1e-12)
 
 
-@pytest.mark.slow
 @given(items, sequences, times, times)
 @settings(derandomize=True, deadline=None)
 def test_overlapped_message_and_kernels_end_when_the_slower_stream_does(

@@ -80,7 +80,6 @@ def test_calibrating_from_nccl_tests_backs_up_an_existing_calibration_profile(wo
     assert (workdir / "machine.toml.1.bak").read_text() == measured
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize(
     ("name", "write"),
     [

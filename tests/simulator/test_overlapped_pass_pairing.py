@@ -41,7 +41,6 @@ def test_only_1f1b_interleaved_and_dualpipe_can_overlap_forward_and_backward():
     assert {"1f1b", "dualpipe", "dualpipe-v", "interleaved"} == set(PAIRED_SCHEDULES)
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("name", PAIRED_SCHEDULES)
 @given(data=st.data())
 @settings(derandomize=True, deadline=None, max_examples=40)
@@ -53,7 +52,6 @@ def test_overlapped_passes_are_deadlock_free_and_use_different_microbatches(name
         assert forward.microbatch != backward.microbatch
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("name", PAIRED_SCHEDULES)
 @given(data=st.data())
 @settings(derandomize=True, deadline=None, max_examples=8)
@@ -69,7 +67,6 @@ def test_both_engines_match_reference_end_times_with_overlapped_passes(name, dat
     assert expected == simulate_events(graph).end
 
 
-@pytest.mark.slow
 @given(paired_schedules("dualpipe"), st.sampled_from([(1.0, 1.0), (3.0, 2.0), (4.0, 0.25)]))
 @settings(derandomize=True, deadline=None, max_examples=20)
 def test_dualpipe_bubble_matches_the_published_formula(case, pass_times):
@@ -88,7 +85,6 @@ def test_dualpipe_bubble_matches_the_published_formula(case, pass_times):
     assert expected == end - busy_time
 
 
-@pytest.mark.slow
 @given(paired_schedules("dualpipe-v"), st.sampled_from([(1.0, 1.0), (3.0, 2.0), (4.0, 0.25)]))
 @settings(derandomize=True, deadline=None, max_examples=20)
 def test_dualpipe_v_has_the_published_bubble_and_activations(case, pass_times):
@@ -105,7 +101,6 @@ def test_dualpipe_v_has_the_published_bubble_and_activations(case, pass_times):
     assert max(map(max_in_flight, schedule)) == num_stages + 1
 
 
-@pytest.mark.slow
 @given(paired_schedules("interleaved"))
 @settings(derandomize=True, deadline=None, max_examples=10)
 def test_interleaved_overlap_keeps_the_bubble_and_holds_one_more_chunk_in_flight(case):

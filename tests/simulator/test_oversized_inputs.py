@@ -57,7 +57,6 @@ def test_syntax_error_among_a_million_spaces_is_reported_with_its_line(tmp_path,
         Plan.load(path)
 
 
-@pytest.mark.slow
 def test_expected_step_time_with_a_million_spaces_is_rejected(tmp_path):
     path = tmp_path / "plan.toml"
     blanks = " " * 1_000_000
@@ -74,7 +73,6 @@ def test_long_arrays_do_not_count_against_toml_table_and_key_limits():
     assert check_plan_size(text) is None
 
 
-@pytest.mark.slow
 def test_oversized_network_topology_files_are_rejected(tmp_path):
     path = tmp_path / "graph.json"
     nodes = ", ".join(f'{{"id": {n}}}' for n in range(131_073))

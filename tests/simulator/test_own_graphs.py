@@ -270,7 +270,6 @@ def test_the_disk_cache_tells_namesakes_apart(monkeypatch, key):
             assert point.measures.step_time_s == step_time(point.plan)
 
 
-@pytest.mark.slow
 def test_a_search_is_not_served_another_functions_result():
     for other in (nx.complete_graph, nx.path_graph):
         plan = BASE.replace(

@@ -76,7 +76,6 @@ def measure_bubble(pipeline_schedule, ops, ends, timings):
     return max(last_end) - max_busy, max(active_durations) - max_busy
 
 
-@pytest.mark.slow
 @given(random_schedule_shapes())
 @settings(derandomize=True, deadline=None, max_examples=150)
 def test_every_schedule_runs_each_pass_once_without_deadlock(case):
@@ -92,9 +91,7 @@ def test_every_schedule_runs_each_pass_once_without_deadlock(case):
     ] == stages
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("name", SCHEDULE_NAMES)
-@pytest.mark.ci_cases("1f1b", "interleaved", "zb-v", "dualpipe")
 @given(st.data(), st.sampled_from(PASS_TIMES), st.sampled_from([0.0, 0.5]))
 @settings(derandomize=True, deadline=None, max_examples=4)
 def test_op_end_times_of_every_schedule_equal_the_reference_engine(
@@ -111,7 +108,6 @@ def test_op_end_times_of_every_schedule_equal_the_reference_engine(
     assert expected == simulate_events(graph).end
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("pass_costs", PASS_TIMES, ids=str)
 @pytest.mark.parametrize("name", [name for name in SCHEDULE_NAMES if name != "zb-auto"])
 @given(data=st.data())
@@ -133,7 +129,6 @@ def test_bubbles_match_the_published_formulas(name, pass_costs, data):
     assert expected == (rank_bubble if is_overlapping else step_bubble)
 
 
-@pytest.mark.slow
 @given(random_schedule_shapes())
 @settings(derandomize=True, deadline=None, max_examples=150)
 def test_in_flight_activations_match_the_published_formulas(case):
@@ -148,7 +143,6 @@ def test_in_flight_activations_match_the_published_formulas(case):
             assert expected == max_in_flight(rank_schedule)
 
 
-@pytest.mark.slow
 @given(random_schedule_shapes())
 @settings(derandomize=True, deadline=None, max_examples=40)
 def test_schedule_survives_a_text_round_trip(case):

@@ -73,7 +73,6 @@ def step_time(plan):
     return simulate(plan).step_time_s
 
 
-@pytest.mark.slow
 def test_context_parallelism_on_a_renumbered_ring_is_as_fast_as_on_the_ring(tmp_path):
     plan = on_file(LONG_CONTEXT, tmp_path / "ring.json", nx.cycle_graph(RING_ORDER))
     assert step_time(plan) == pytest.approx(step_time(LONG_CONTEXT), rel=1e-6)
@@ -91,7 +90,6 @@ def test_pipeline_follows_the_cables_of_a_renumbered_ring(tmp_path):
     assert step_time(plan.replace(placement=hosts)) == result.step_time_s
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize(
     "graph",
     [nx.cycle_graph(8), nx.wheel_graph(8), nx.gnp_random_graph(8, 0.45, seed=3)],
@@ -172,7 +170,6 @@ def test_placed_network_has_the_routes_and_labels_of_its_hosts(family):
     assert compute_link_loads(placed, pairs, np.ones(3)) == pytest.approx(expected)
 
 
-@pytest.mark.slow
 def test_nodes_are_placed_within_their_own_sites(tmp_path):
     sites = {"cluster.sites": {"count": 2, "bandwidth": "10 Gbit/s", "latency": "0 s"}}
     plan = SMALL.replace(sites | {"cluster.nodes": 16, "parallelism.context": 8})
@@ -200,7 +197,6 @@ def test_invalid_placement_is_refused(changes, message):
         SMALL.replace(changes)
 
 
-@pytest.mark.slow
 def test_explanation_and_plot_name_a_placement_only_if_it_moves_a_node():
     moved = simulate(SMALL.replace(DEDICATED | {TOPOLOGY: "wheel"}))
     hosts = moved.to_json()["placement"]
@@ -215,7 +211,6 @@ def test_explanation_and_plot_name_a_placement_only_if_it_moves_a_node():
 # -- dedicated servers -----------------------------------------------------------------
 
 
-@pytest.mark.slow
 def test_dedicated_server_is_as_fast_on_a_star_as_on_the_switch_and_at_the_hub_of_a_wheel():
     job = {"model": {"name": "gpt2"}, "batch": {"global": 32}, "cluster.network.bandwidth": None}
     plan = SMALL.replace(DEDICATED | job)
@@ -252,7 +247,6 @@ def test_file_without_a_host_for_the_server_is_refused(tmp_path):
 # -- reinforcement learning ------------------------------------------------------------
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize(
     "changes",
     [
@@ -268,7 +262,6 @@ def test_trainer_uses_hosts_of_the_whole_graph(changes):
     assert result.step_time_s <= 1.05 * step_time(RL)  # the trainer has a cable, or two paths
 
 
-@pytest.mark.slow
 def test_trainer_is_slowed_by_the_cables_between_its_own_hosts():
     slow_cable = {"degraded": [{"link": ["host 2", "host 3"], "factor": 0.01}]}
     on_it, beside_it = (

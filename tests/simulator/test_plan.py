@@ -168,7 +168,6 @@ def test_plan_keys_are_dotted_paths():
 quantities = st.floats(min_value=1e-300, max_value=1e300, allow_nan=False, allow_infinity=False)
 
 
-@pytest.mark.slow
 @given(
     title=st.text(st.characters(exclude_categories=["Cs"])),
     bucket=quantities,

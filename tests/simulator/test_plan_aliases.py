@@ -67,7 +67,6 @@ def single_issue(call, *arguments):
     return issue
 
 
-@pytest.mark.slow
 def test_aliases_are_unique_and_shadow_no_key():
     assert set(ALIASES) <= set(plan_keys())
     names = [alias for aliases in ALIASES.values() for alias in aliases]
@@ -129,7 +128,6 @@ def test_device_file_named_by_an_alias_is_relative_to_the_plan(load, tmp_path):
     assert plan.cluster.device == str(tmp_path / "mine.toml")
 
 
-@pytest.mark.slow
 def test_json_schema_accepts_aliases_but_not_two_names_for_one_key():
     is_valid = jsonschema.Draft202012Validator(json_schema()).is_valid
     assert is_valid(tomllib.loads(PLAN_WITH_ALIASES))

@@ -40,7 +40,6 @@ def test_error_in_a_file_has_its_line_and_another_type_is_named(tmp_path):
         Plan(3)
 
 
-@pytest.mark.slow
 def test_search_finds_the_same_layout_for_a_plan_without_one_as_for_its_dict():
     keep = ["pp", "cp", "zero", "recompute"]
     of_plan, of_dict = (search(source, keep=keep) for source in (Plan(**NO_LAYOUT), NO_LAYOUT))

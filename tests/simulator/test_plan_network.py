@@ -163,7 +163,6 @@ def test_plan_with_link_faults_and_background_traffic_reloads_equal_after_dump()
 AUTO_SIZED_FAMILIES = [family for family in NETWORK_FAMILIES if family != "file"]
 
 
-@pytest.mark.slow
 @given(family=st.sampled_from(AUTO_SIZED_FAMILIES), nodes=st.integers(2, 200))
 def test_topology_size_is_derived_from_the_node_count(family, nodes):
     plan = make_plan(nodes, topology=family)
@@ -375,13 +374,11 @@ def test_background_flow_period_below_10_us_is_rejected_with_a_rate_suggestion()
 # -- orders ----------------------------------------------------------------------------
 
 
-@pytest.mark.slow
 @given(order=st.integers(1, 40).flatmap(lambda n: st.permutations(range(n))))
 def test_every_permutation_is_a_valid_ring_order(order):
     assert list(check_ring_order(tuple(order), len(order))) == []
 
 
-@pytest.mark.slow
 @given(order=st.lists(st.integers(0, 12), min_size=1, max_size=12), nodes=st.integers(1, 12))
 def test_ring_order_is_valid_only_if_it_is_a_permutation(order, nodes):
     is_permutation = sorted(order) == list(range(nodes))

@@ -217,14 +217,11 @@ def test_committed_schema_is_up_to_date() -> None:
     assert json_schema() == json.loads(committed), REGENERATE_HINT
 
 
-@pytest.mark.slow
-@pytest.mark.gate
 def test_committed_key_reference_is_up_to_date() -> None:
     committed = (ROOT / "docs" / "plan-keys.md").read_text("utf-8")
     assert key_reference() == committed, REGENERATE_HINT
 
 
-@pytest.mark.slow
 def test_plan_key_reference_page_has_a_table_row_for_each_key() -> None:
     sections = dict(
         section.split("\n", 1) for section in key_reference().split("\n## ") if "|" in section

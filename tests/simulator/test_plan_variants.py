@@ -14,7 +14,6 @@ from rehearsal.topologies.units import format_dollars, format_memory
 from tests.oracles.plan_generator import generate_plan
 from tests.oracles.proposal_law import check_proposals
 from tests.oracles.simulator_access import is_benchmark
-from tests.sample_sizes import get_sample_size
 
 PLAN = Plan.from_mapping(
     {
@@ -61,7 +60,6 @@ def test_price_and_measurement_belong_to_one_gpu_under_any_of_its_names():
     )
 
 
-@pytest.mark.slow
 def test_search_prices_each_swept_gpu_at_its_own_rate():
     plan = Plan(model="gpt2", batch={"global": 2}, device="h100", run={"steps": 9, "price": 2.5})
     clusters = search(plan, over={"device": ["h100", "b200"]})
@@ -76,7 +74,6 @@ def test_profile_of_a_site_stays_with_another_gpu():
     assert Variant({"cluster.device": "h200"}).apply(plan).cluster.profile == plan.cluster.profile
 
 
-@pytest.mark.slow
 def test_slider_prices_another_gpu_at_its_own_rate_and_prints_that():
     plan = Plan(model="gpt2", batch={"global": 8, "micro": 1}, device="h100", gpus_per_node=8)
     plan = plan.replace({"run.tokens": 100e9, "run.price": 2.5})
@@ -87,7 +84,6 @@ def test_slider_prices_another_gpu_at_its_own_rate_and_prints_that():
     assert (cost, on_b200.cost.price) == (format_dollars(on_b200.cost_usd), 5.98)
 
 
-@pytest.mark.slow
 def test_sliders_use_the_profile_of_the_result():
     plan = Plan(model="gpt2", batch={"global": 2, "micro": 1}, device="rtx-4090")
     profile = replace(load_profile("generic"), device_overhead=9e9)
@@ -97,8 +93,7 @@ def test_sliders_use_the_profile_of_the_result():
     assert cells["--set batch.micro=2"][2] == format_memory(expected)
 
 
-@pytest.mark.slow
-@pytest.mark.parametrize("seed", range(get_sample_size(12, divisor=4)))
+@pytest.mark.parametrize("seed", range(12))
 def test_proposals_give_what_they_promise(seed):
     checks = list(check_proposals(seed))
 
@@ -119,7 +114,6 @@ def test_invalid_variant_has_no_prediction():
     assert predict_variant(simulate(PLAN), Variant({"parallelism.tensor": 3})) is None
 
 
-@pytest.mark.slow
 def test_html_report_varies_the_zero_stage_of_a_plan_with_layer_rules():
     plan = PLAN.replace({"parallelism.layers": [{"match": "*", "blocks": "0", "zero": 2}]})
     assert predict_variants(simulate(plan)).sensitivities

@@ -13,7 +13,6 @@ from tests.simulator.reports import explained_report
 PLANS = Path(__file__).parents[2] / "plans"
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("first_seed", [0, 50, 100, 250])
 def test_mutated_plans_give_a_plausible_result_or_a_warning(first_seed):
     problems = {seed: check_mutated_plan(seed) for seed in range(first_seed, first_seed + 50)}

@@ -50,7 +50,6 @@ def test_every_time_component_has_a_name_and_a_colour():
     assert tuple(COMPONENT_STYLES) == PART_KEYS
 
 
-@pytest.mark.slow
 def test_breakdown_plot_labels_components_and_units(result, tmp_path):
     path = tmp_path / "parts.svg"
     plot_breakdown(result, path)
@@ -62,14 +61,12 @@ def test_breakdown_plot_labels_components_and_units(result, tmp_path):
         assert expected in text
 
 
-@pytest.mark.slow
 def test_breakdown_plot_reports_oom(gpt, tmp_path):
     small_gpu_plan = gpt.replace({"cluster.device": "v100-sxm2-16gb"})
     plot_breakdown(simulate(small_gpu_plan, engine="analytical"), tmp_path / "parts.svg")
     assert "OOM: peak" in svg_text(tmp_path / "parts.svg")
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("suffix", [".svg", ".png", ".PNG"])
 def test_file_extension_selects_svg_or_png_output(result, tmp_path, suffix):
     path = tmp_path / f"parts{suffix}"
@@ -86,7 +83,6 @@ def test_unknown_suffix_is_a_usage_error_that_lists_the_formats(result, tmp_path
     assert exc_info.value.exit_code == 2
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("draw", [plot_breakdown, plot_timeline])
 @pytest.mark.parametrize("suffix", [".svg", ".png"])
 def test_plotting_the_same_result_twice_gives_identical_files(result, tmp_path, draw, suffix):
@@ -96,14 +92,12 @@ def test_plotting_the_same_result_twice_gives_identical_files(result, tmp_path, 
     assert first.read_bytes() == second.read_bytes()
 
 
-@pytest.mark.slow
 def test_plotting_does_not_change_rcparams(result, tmp_path):
     before = dict(mpl.rcParams)
     plot_breakdown(result, tmp_path / "parts.svg")
     assert dict(mpl.rcParams) == before
 
 
-@pytest.mark.slow
 def test_plotting_never_imports_pyplot(tmp_path):
     program = f"""
 import sys
@@ -121,7 +115,6 @@ print("matplotlib.pyplot" in sys.modules)
     assert completed.stdout.strip() == "False"
 
 
-@pytest.mark.slow
 def test_dollar_signs_in_a_title_are_not_parsed_as_math(resnet, tmp_path):
     plan = resnet.replace({"title": "from $5 to $6_x^"})
     plot_breakdown(simulate(plan, engine="analytical"), tmp_path / "parts.svg")
@@ -142,7 +135,6 @@ def test_long_timeline_shows_only_the_start_and_end_of_the_step(pipeline_result)
     assert start_axes.get_xlim()[1] <= end_axes.get_xlim()[0]
 
 
-@pytest.mark.slow
 def test_a_timeline_names_stages_and_micro_batches(pipeline_result, tmp_path):
     plot_timeline(pipeline_result, tmp_path / "time.svg")
     lines = svg_text(tmp_path / "time.svg").splitlines()
@@ -152,7 +144,6 @@ def test_a_timeline_names_stages_and_micro_batches(pipeline_result, tmp_path):
     assert {"0", last_microbatch} <= set(lines)
 
 
-@pytest.mark.slow
 def test_timeline_of_many_ranks_is_truncated_with_a_label(resnet, tmp_path):
     plan = resnet.replace({"cluster.nodes": 20, "batch.global": 80, "batch.micro": 1})
     result = simulate(plan, engine="analytical", is_folded=False)
@@ -160,7 +151,6 @@ def test_timeline_of_many_ranks_is_truncated_with_a_label(resnet, tmp_path):
     assert "the first 64 of 80 simulated ranks" in svg_text(tmp_path / "time.svg")
 
 
-@pytest.mark.slow
 def test_timeline_with_overlapped_tp_collectives_has_a_tensor_stream_and_plots(gpt):
     plan = gpt.replace(
         {
@@ -190,7 +180,6 @@ def test_timeline_with_hsdp_has_gather_and_reduce_streams_and_plots(resnet):
 # -- scaling ---------------------------------------------------------------------------
 
 
-@pytest.mark.slow
 def test_a_scaling_plot_has_the_throughput_against_the_size(resnet, tmp_path):
     scaling = scale(resnet, {"cluster.nodes": [1, 2, 4]}, show="throughput")
     (axes,) = scaling.plot(tmp_path / "curve.svg").axes
@@ -205,7 +194,6 @@ def test_scaling_plot_says_when_no_point_can_run(gpt, tmp_path):
     assert "No point has a known step time" in svg_text(tmp_path / "none.svg")
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("weak", [False, True])
 def test_scaling_plot_marks_oom_points(gpt, tmp_path, weak):
     over = {"cluster.nodes": [32, 64], "parallelism.tensor": [2, 8]}
@@ -236,7 +224,6 @@ def test_timeline_draws_each_pass_as_one_box_even_on_an_explicit_network_topolog
     assert labels[0] == labels[1] == sorted("0123" * 4)
 
 
-@pytest.mark.slow
 def test_bars_are_labelled_by_value_and_an_outlier_is_cut_off():
     job = {"model": "gpt2", "global": 16, "gpu": "h100", "nodes": 2, "tokens": 1e9, "title": "$^$"}
     links = ["infiniband-ndr", "infiniband-edr", "ethernet-1"]
@@ -251,7 +238,6 @@ def test_bars_are_labelled_by_value_and_an_outlier_is_cut_off():
     assert len(scale([job, job], {"link": links}).plot().axes[0].texts) == 2 * 3
 
 
-@pytest.mark.slow
 def test_plots_of_a_relaxed_scheme_name_the_plan_and_tell_its_variants_apart():
     plan = Plan(title="Mine", model="resnet18", batch={"global": 16}, gpu="h100", gpus_per_node=2)
     local = plan.replace(scheme="local-sgd", period=2)
@@ -263,7 +249,6 @@ def test_plots_of_a_relaxed_scheme_name_the_plan_and_tell_its_variants_apart():
     assert simulate(local).plot().get_suptitle().startswith("Mine")
 
 
-@pytest.mark.slow
 def test_timeline_draws_a_pass_of_fsdp_as_one_box_rather_than_one_per_layer():
     plan = Plan(model="llama3-8b", batch={"global": 8}, gpu="h100", gpus_per_node=8, zero=3)
     (axes,) = plot_timeline(simulate(plan)).axes

@@ -63,7 +63,6 @@ def run_scale(tmp_path, plan, *options):
     return result.stdout
 
 
-@pytest.mark.slow
 def test_json_after_text_computes_only_what_the_cache_lacks(work, tmp_path):
     run_scale(tmp_path, build_plan(), *OVER)
     assert work["point"] == 4
@@ -149,7 +148,6 @@ def test_points_that_differ_in_an_ignored_key_share_a_prediction(work):
     assert work == {"point": 2, HOST: 2, INTERVAL: 1, FABRIC: 2}
 
 
-@pytest.mark.slow
 def test_replicates_and_draws_wait_for_a_table_that_shows_them(work):
     changes = {"nodes": 8, "gpus_per_node": 1, "network.topology": "random", "scheme": "local-sgd"}
     sweep = scale(build_plan(changes), {"period": [2, 4], "batch.micro": [1, 2]})
@@ -170,7 +168,6 @@ def test_an_interrupted_sweep_runs_no_replicates(work):
     assert not work[NOISE]
 
 
-@pytest.mark.slow
 def test_a_search_estimates_the_interval_that_it_prints(work):
     search(build_plan(), keep=KEEP).text()
     assert work[INTERVAL] == 1
@@ -183,7 +180,6 @@ def test_a_search_estimates_the_interval_that_it_prints(work):
         assert row["interval_high_s"] == simulate(point.plan).interval_s[1]
 
 
-@pytest.mark.slow
 def test_a_time_budget_covers_the_intervals(work):
     result = search(build_plan(), keep=KEEP, budget=60)
     before = work[INTERVAL]
@@ -198,7 +194,6 @@ def test_a_comparison_estimates_no_interval_of_the_plans_between(work):
     assert work[INTERVAL] == 2
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("all_ranges", [False, True])
 def test_workers_estimate_the_same_ranges(work, monkeypatch, all_ranges):
     expected = scale(build_plan(), GRID).rows

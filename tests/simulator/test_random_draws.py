@@ -29,7 +29,6 @@ def list_draws(plan):
     return [plan.replace({SEED_KEY: seed}) for seed in range(NUM_DRAWS)]
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize(
     "changes", [{}, EXPERTS, {"scheme": "gossip"}, {"scheme": "parameter-server"}]
 )
@@ -40,7 +39,6 @@ def test_a_step_is_near_the_median_draw_and_its_range_covers_all(changes):
     assert result.interval_s[0] < min(times) < max(times) < result.interval_s[1]
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("network", [{"topology": "random"}, {"topology": "random", "degree": 3}])
 def test_a_collective_is_near_the_median_draw_and_its_range_covers_all(network):
     plan = collective_plan(nodes=12, **network)
@@ -53,7 +51,6 @@ def test_a_collective_is_near_the_median_draw_and_its_range_covers_all(network):
     assert low < min(times) < max(times) < high
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("topology", ["random", "random-regular"])
 def test_stating_the_named_seed_gives_the_same_step_and_a_narrower_range(topology):
     plan = training_plan(EXPERTS, topology=topology)
@@ -98,7 +95,6 @@ def test_faults_name_cables_of_the_typical_draw_or_else_of_seed_0():
         plan.replace({"network.failed": [absent]})
 
 
-@pytest.mark.slow
 def test_a_sweep_names_the_draw_and_its_ratios_cover_the_others():
     plan = training_plan(topology="random")
     times = [simulate(draw).step_time_s for draw in list_draws(plan)]
@@ -113,7 +109,6 @@ def test_a_sweep_names_the_draw_and_its_ratios_cover_the_others():
     assert pickle.loads(pickle.dumps(random)).measures == random.measures
 
 
-@pytest.mark.slow
 def test_a_comparison_on_one_random_graph_pairs_its_draws():
     plan = training_plan(topology="random")
     before, after = scale(plan, {"training.optimizer": ["adam", "sgd"]}).points
@@ -121,7 +116,6 @@ def test_a_comparison_on_one_random_graph_pairs_its_draws():
     assert speedup_range(before, after).high < 1.5
 
 
-@pytest.mark.slow
 def test_runs_comparisons_and_searches_cover_the_other_draws():
     plan = training_plan({"run.steps": 1000}, topology="random")
     bounds = simulate(plan).interval_s
@@ -134,7 +128,6 @@ def test_runs_comparisons_and_searches_cover_the_other_draws():
     assert best.interval_s[1] > 1.9 * best.step_time_s
 
 
-@pytest.mark.slow
 def test_a_sweep_predicts_other_draws_only_for_the_ranges_that_are_read(monkeypatch):
     seeds, predict = [], point_ranges.predict
 

@@ -82,7 +82,6 @@ def test_conclusion_names_the_fabric_only_if_it_sets_the_low_end(scaling):
     assert "shared fabric" in short.answer
 
 
-@pytest.mark.slow
 def test_a_curve_of_efficiency_has_a_band_for_its_range():
     result = sweep(FSDP, {"cluster.nodes": [1, 16]}, weak=True, show="efficiency")
     (band,) = result.plot().axes[0].collections
@@ -138,7 +137,6 @@ def test_every_format_has_the_range(scaling):
         assert point[end] == row[end] == pytest.approx(float(record[end]))
 
 
-@pytest.mark.slow
 def test_a_curve_has_a_band_for_its_prediction_interval(scaling):
     (band,) = scaling.plot().axes[0].collections
     ends = {y for x, y in band.get_paths()[0].vertices if x == 128}

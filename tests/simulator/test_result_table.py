@@ -72,7 +72,6 @@ def test_wrapped_text_repeats_the_labels():
     assert [lines[0], lines[3], lines[4]] == ["    name  share", "", "    name  more"]
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize(
     ("call", "answer"),
     [

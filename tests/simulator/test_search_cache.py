@@ -20,7 +20,6 @@ def forbid_searching(monkeypatch):
     monkeypatch.setattr(layout_search, "_run_search", fail)
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize(
     "options",
     [
@@ -44,7 +43,6 @@ def test_repeated_search_gives_the_same_result_without_searching(options, monkey
     assert repr(repeated.best) == repr(first.best)
 
 
-@pytest.mark.slow
 def test_any_other_request_is_searched_again(monkeypatch):
     search(PLAN)
     forbid_searching(monkeypatch)
@@ -56,7 +54,6 @@ def test_any_other_request_is_searched_again(monkeypatch):
             search(PLAN, **options)
 
 
-@pytest.mark.slow
 def test_a_search_that_was_cut_short_is_not_cached(monkeypatch):
     def interrupt(*_):
         raise KeyboardInterrupt

@@ -8,8 +8,6 @@ from rehearsal import Plan, search, simulate
 from rehearsal.simulator.prediction.intervals.shared_fabric import shared_fabric_variant
 from rehearsal.simulator.prediction.resolve import resolve_plan
 
-pytestmark = pytest.mark.slow
-
 KEEP = ["tensor", "pipeline", "context", "recompute", "micro"]
 PLAN = {
     "model": {"name": "llama3-8b", "sequence_length": 4096},

@@ -9,7 +9,6 @@ from rehearsal.simulator.analyses.search import hardware_search
 from rehearsal.simulator.errors import Infeasible, PlanError
 from rehearsal.simulator.prediction.oom_remedies import find_remedies
 from rehearsal.simulator.prediction.predict import predict
-from tests.sample_sizes import get_sample_size
 
 
 def build_plan(model, batch, device, gpus=8, library="hf-fsdp", **model_keys):
@@ -40,7 +39,6 @@ def test_a_batch_that_does_not_divide_is_not_called_memory():
     assert len(result.rows) == 1
 
 
-@pytest.mark.slow
 def test_a_dispatcher_is_checked_although_the_plans_own_layout_is_invalid():
     plan = build_plan("mixtral-8x7b", 1024, "h100", library="megatron-lm")
     result = search(plan, over={"nodes": [8, 9]})
@@ -62,7 +60,6 @@ def test_an_error_of_one_row_does_not_end_the_search(monkeypatch):
         search(SMALL, over={"nodes": [1, 4]}, margin=2)
 
 
-@pytest.mark.slow
 def test_longer_contexts_name_the_option_with_which_they_fit():
     plan = build_plan("llama3-8b", 8, "a100")
     result = search(plan, over={"sequence_length": [65536, 131072, 262144]})
@@ -90,8 +87,7 @@ def test_a_layout_that_the_library_cannot_launch_is_not_called_memory():
         assert "No layout can run: ddp " in result.text()
 
 
-@pytest.mark.slow
-@pytest.mark.parametrize("seed", range(get_sample_size(40, divisor=5)))
+@pytest.mark.parametrize("seed", range(40))
 def test_a_search_knows_that_a_job_fits_if_a_report_advises_a_plan_that_does(seed):
     rng = Random(seed)
     plan = build_plan(

@@ -8,8 +8,6 @@ import pytest
 from rehearsal import Plan, search, simulate
 from rehearsal.simulator.analyses.search.restrictions import RestrictionChecker
 
-pytestmark = pytest.mark.slow
-
 SMALL = Plan(
     model={"name": "llama3-8b", "layers": 4, "sequence_length": 2048, "vocabulary": 1024},
     batch={"global": 4},

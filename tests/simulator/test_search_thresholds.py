@@ -20,9 +20,10 @@ PLAN = Plan(
 )
 
 
-def get_best(plan, **changes):
+def get_best(plan, keep=(), **changes):
     """Return the metrics of the best layout after some changes; None if there is none."""
-    ranked = search(plan, overrides={k.rstrip("_"): v for k, v in changes.items()}).ranked
+    overrides = {name.rstrip("_"): value for name, value in changes.items()}
+    ranked = search(plan, keep=keep, overrides=overrides).ranked
     return ranked[0].measures if ranked else None
 
 
@@ -121,7 +122,6 @@ def test_the_rows_outlast_an_interrupted_refinement(monkeypatch, error):
     assert result.is_interrupted == (error is KeyboardInterrupt)
 
 
-@pytest.mark.slow
 def test_the_longest_context_has_a_layout_and_a_longer_one_has_none(probes):
     plan = Plan(
         model={"name": "llama3-8b"},
@@ -141,22 +141,22 @@ def test_the_longest_context_has_a_layout_and_a_longer_one_has_none(probes):
         assert not get_best(plan.replace(each.changes), sequence_length=beyond)
 
 
-@pytest.mark.slow
 def test_the_fewest_nodes_are_those_of_a_scan_although_some_counts_are_slow(probes):
     batch, gpus = 64, 2
     plan = PLAN.replace(model="llama3-8b", library="torchtitan", global_=batch)
-    plan = plan.replace(sequence_length=2048)
+    plan = plan.replace({"model.layers": 2}, sequence_length=2048)
+    keep = ["context", "zero", "recompute", "schedule"]  # this test makes dozens of searches
     rates = {}
     for nodes in range(8, 17):
         # The nearest batch that the most data-parallel ranks divide, within 10 %.
         dp_sizes = (n for n in range(nodes * gpus, 0, -1) if nodes * gpus % n == 0)
         near = next(b for n in dp_sizes if abs((b := round(batch / n) * n) / batch - 1) <= 0.1)
-        bests = (get_best(plan, nodes=nodes, global_=size) for size in {batch, near})
+        bests = (get_best(plan, keep, nodes=nodes, global_=size) for size in {batch, near})
         rates[nodes] = max(best.tokens_per_s if best else 0 for best in bests)
     assert [*rates.values()] != sorted(rates.values())
     for rate in (0.999 * rate for rate in rates.values() if rates[8] < rate <= rates[16]):
         probes.clear()
-        result = search(plan, "devices", nodes=[8, 16], within={"throughput": rate})
+        result = search(plan, "devices", nodes=[8, 16], keep=keep, within={"throughput": rate})
         assert result.best.cluster.nodes == min(n for n in rates if rates[n] >= rate)
         assert len(probes) <= 12
 

@@ -93,7 +93,6 @@ def random_sharded_cp_ep_plans(draw):
     return draw(random_cp_ep_plans()).replace({"parallelism.zero": draw(st.integers(1, 3))})
 
 
-@pytest.mark.slow
 @given(random_sharded_cp_ep_plans())
 @settings(derandomize=True, deadline=None, max_examples=40, database=None)
 def test_analytical_and_event_engines_give_same_step_time_with_sharded_experts(plan):
@@ -102,7 +101,6 @@ def test_analytical_and_event_engines_give_same_step_time_with_sharded_experts(p
     assert times[1] == pytest.approx(times[0], rel=1e-9)
 
 
-@pytest.mark.slow
 @given(random_sharded_cp_ep_plans())
 @settings(derandomize=True, deadline=None, max_examples=10, database=None)
 def test_simulating_all_ranks_or_only_distinct_ones_gives_same_time_and_bytes(plan):

@@ -73,7 +73,6 @@ def test_offloading_does_not_make_a_14b_model_fit_a_dgx_spark():
     assert "which the peak includes" in result.text()
 
 
-@pytest.mark.slow
 def test_offloading_is_advised_only_if_the_host_has_its_own_memory(separate):
     plan = make_plan(OFFLOADED, {"training.offload": False})
     assert "offload" in simulate(plan.replace(separate)).text()
@@ -127,7 +126,6 @@ def test_checkpoints_that_a_library_offloads_by_default_count():
     assert result.memory.host == 16 * 512 * 2048 * 2  # the input of each block
 
 
-@pytest.mark.slow
 def test_rl_states_stay_in_the_memory_when_they_are_offloaded(separate):
     plan = make_plan(RL)
     assert simulate(plan.replace(separate)).rollout.memory.offloaded
@@ -143,13 +141,11 @@ def test_rl_states_stay_in_the_memory_when_they_are_offloaded(separate):
     assert "offload" not in simulate(plan.replace({"rollout.offload": []})).text()
 
 
-@pytest.mark.slow
 def test_rl_generation_runs_beside_the_cpu_optimizer():
     peaks = simulate(make_plan(RL, {"training.offload": True})).rollout.memory.peaks
     assert peaks["generation"].breakdown.host == pytest.approx(16 * 7.616e9, 0.001)
 
 
-@pytest.mark.slow
 def test_search_finds_no_layout_that_only_offloading_would_fit(separate):
     plan = make_plan(OFFLOADED)
     assert search(plan.replace(separate)).rows[0]["rank"] == 1

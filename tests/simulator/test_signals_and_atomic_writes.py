@@ -58,7 +58,6 @@ def start_sweep(folder, **options):
     return process, csv_path
 
 
-@pytest.mark.slow
 def test_sigterm_saves_finished_points_and_exits_with_143(tmp_path):
     process, csv_path = start_sweep(tmp_path, stdout=subprocess.PIPE)
     process.terminate()
@@ -71,7 +70,6 @@ def test_sigterm_saves_finished_points_and_exits_with_143(tmp_path):
     assert sorted(file_names(tmp_path)) == ["table.csv", "table.partial.csv"]
 
 
-@pytest.mark.slow
 def test_sigkill_leaves_the_old_file_and_a_partial_file(tmp_path):
     process, csv_path = start_sweep(tmp_path, stdout=subprocess.DEVNULL)
     process.kill()
@@ -82,7 +80,6 @@ def test_sigkill_leaves_the_old_file_and_a_partial_file(tmp_path):
     assert len(partial_csv.splitlines()) > 2
 
 
-@pytest.mark.slow
 def test_sighup_from_a_closed_terminal_saves_finished_points(tmp_path):
     master_fd, slave_fd = pty.openpty()
     process, csv_path = start_sweep(tmp_path, stdout=slave_fd, start_new_session=True)
@@ -153,7 +150,6 @@ with atomic_write(Path(sys.argv[1])) as file:
 """
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("target", ["/dev/stdout", "/dev/fd/1", ">(cat)"])
 def test_atomic_write_to_stdout_or_a_pipe_appends_to_earlier_output(tmp_path, target):
     # A redirected stdout is a regular file that already holds the report.

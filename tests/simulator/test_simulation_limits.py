@@ -52,7 +52,7 @@ def make_plan(nodes, changes):
         (2**24, JITTER, "cluster.nodes"),
         (2**22, LOCAL_SGD, "cluster.nodes"),
         (64, LOCAL_SGD | JITTER | {"synchronization.period": 2**20}, "synchronization.period"),
-        pytest.param(2**14, RANDOM_GRAPH, "cluster.network.topology", marks=pytest.mark.slow),
+        (2**14, RANDOM_GRAPH, "cluster.network.topology"),
         (8, {"model.layers": 2**19, "synchronization.scheme": "parameter-server"}, "model.layers"),
         (
             2**16,
@@ -166,7 +166,6 @@ def test_asynchronous_run_over_the_cpu_time_limit_raises_too_expensive(monkeypat
     assert exc_info.value.faults[0].key == f"synchronization.{key}"
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize(
     ("nodes", "changes", "options", "message"),
     [
@@ -195,7 +194,6 @@ def test_huge_all_to_all_benchmark_on_an_explicit_topology_raises_too_expensive(
         run_command([str(path)])
 
 
-@pytest.mark.slow
 def test_sweep_skips_a_too_expensive_point_and_predicts_it_once_the_limit_is_raised(monkeypatch):
     def run_sweep():
         base = make_plan(2, SMALL | JITTER | {"batch.global": 1024})

@@ -125,7 +125,6 @@ KINDS_OF_TRAFFIC = {
 }
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("tables", KINDS_OF_TRAFFIC.values(), ids=KINDS_OF_TRAFFIC)
 def test_stated_bandwidth_slows_all_traffic_alike_on_a_switch_and_a_star(tables):
     def step_time(engine="event", **network):

@@ -13,7 +13,6 @@ DEGRADED = {"topology": "star", "degraded": [{"link": ["host 2", "switch 0"], "f
 TWO_SITES = {"cluster.sites": {"count": 2, "bandwidth": "100 Gbit/s", "latency": "1 us"}}
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize(
     "changes",
     [

@@ -149,7 +149,6 @@ def test_zb_v_and_dualpipe_step_time_is_unchanged_when_every_rank_is_simulated(s
     assert step_time(unfolded) == pytest.approx(step_time(folded), rel=1e-12)
 
 
-@pytest.mark.slow
 @given(random_plans())
 @settings(derandomize=True, deadline=None, max_examples=40)
 def test_optimizer_post_validation_never_lengthens_the_step(plan):

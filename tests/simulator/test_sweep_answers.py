@@ -12,7 +12,6 @@ from tests.oracles.sweep_claims import (
     read_number,
     read_table,
 )
-from tests.sample_sizes import get_sample_size
 from tests.simulator.label_overlap import find_overlaps
 
 FSDP = Plan(
@@ -28,15 +27,15 @@ SMALL = Plan(model="gpt2", batch={"global": 32, "micro": 2}, library="ddp", devi
 VARIANTS = {"plain": {}, "local SGD": {"scheme": "local-sgd", "period": 8}}
 
 
-@pytest.mark.slow
-def test_conclusions_of_generated_sweeps_are_short_and_true():
-    sweeps = [*map(generate_sweep, range(get_sample_size(60, divisor=6)))]
+@pytest.mark.parametrize("first_seed", range(0, 60, 10))
+def test_conclusions_of_generated_sweeps_are_short_and_true(first_seed):
+    sweeps = [*map(generate_sweep, range(first_seed, first_seed + 10))]
     for sweep in sweeps:
         check_sweep(sweep)
     counts = [count_words(sweep.text()) for sweep in sweeps]
     assert median(counts) <= 80
     assert max(counts) <= 150
-    for sweep in sweeps[: get_sample_size(60, divisor=20)]:
+    for sweep in sweeps:
         assert find_overlaps(sweep.plot()) == []
 
 
@@ -98,7 +97,6 @@ def test_numbers_are_labelled_as_people_write_them_and_stay_distinct():
     assert [row[0] for row in rows] == ["$0.50", "$2.00"]
 
 
-@pytest.mark.slow
 def test_sweeps_and_searches_name_the_last_value_that_fits():
     plan, over = SMALL.replace(nodes=1, global_=4096), {"micro": [2, 8, 4096]}
     keep = ["recompute", "zero"]
@@ -145,7 +143,6 @@ def test_invalid_quantity_or_variant_is_rejected(options, message):
         scale(SMALL, {"nodes": [1, 2]}, **options)
 
 
-@pytest.mark.slow
 def test_a_numeric_key_gives_curves_in_a_panel_for_each_value_of_a_further_key():
     over = {
         "network.topology": ["ring", "star"],
@@ -159,7 +156,6 @@ def test_a_numeric_key_gives_curves_in_a_panel_for_each_value_of_a_further_key()
     assert times == [1000 * row["step_time_s"] for row in sweep.rows]
 
 
-@pytest.mark.slow
 def test_search_takes_named_variants_and_keeps_their_layout_keys():
     variants = {"free": {}, "sharded": {"zero": 3}}
     result = search(SMALL.replace(nodes=2, library="fsdp"), variants=variants)
@@ -168,13 +164,11 @@ def test_search_takes_named_variants_and_keeps_their_layout_keys():
     assert result.results[0].search.request.pinned == set()
 
 
-@pytest.mark.slow
 def test_search_accepts_a_tool_without_a_library_and_a_batch_that_needs_a_layout():
     job = {"model": "gpt2", "tool": "axolotl", "global": 4, "device": "a100", "gpus_per_node": 8}
     assert search(job).request.plan.is_written("training.library")
 
 
-@pytest.mark.slow
 def test_search_passes_over_a_node_count_with_fewer_gpus_than_workers():
     result = search(SMALL.replace(scheme="local-sgd", workers=4), nodes=[2, 4])
     assert {point.devices for point in result.ranked} == {4}

@@ -178,7 +178,6 @@ def test_no_command_is_given_for_an_optimizer_that_learn_lacks(plan):
     assert (WARNING in sweep.text(), "simulate learn" in sweep.text()) == (True, False)
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize(
     "arguments",
     [
@@ -204,7 +203,6 @@ def test_the_printed_command_trains_the_fastest_point_with_each_scheme(simulate,
     assert relaxed["samples_per_s"] > 2 * synchronous["samples_per_s"]
 
 
-@pytest.mark.slow
 def test_each_of_several_plans_has_its_grid_and_its_command(path, plan):
     over = {TOPOLOGY: ["ring", "star"], "scheme": SCHEMES, "period": [8]}
     study = scale([path, plan.replace(title="other")], over)
@@ -213,7 +211,6 @@ def test_each_of_several_plans_has_its_grid_and_its_command(path, plan):
     assert len(study.plot().axes[0].texts) == 8
 
 
-@pytest.mark.slow
 def test_the_recipe_of_the_manual_needs_no_checkout(simulate, tmp_path, monkeypatch):
     page = (Path(__file__).parents[2] / "docs" / "questions.md").read_text("utf-8")
     recipe = page.partition("## Compare topologies and schemes")[2].split("```")[1]
@@ -224,8 +221,6 @@ def test_the_recipe_of_the_manual_needs_no_checkout(simulate, tmp_path, monkeypa
     assert (tmp_path / "schemes.png").exists()
 
 
-@pytest.mark.slow
-@pytest.mark.exhaustive
 def test_five_schemes_on_four_graphs_and_two_links_are_all_plotted(tmp_path):
     (tmp_path / "plan.toml").write_text(GPT2_XL, "utf-8")
     over = {

@@ -126,7 +126,6 @@ def test_unwritable_cache_directory_does_not_stop_sweep(cache_dir, monkeypatch):
     assert len(scale(small_plan(), SWEEP_GRID).points) == 8
 
 
-@pytest.mark.slow
 def test_killed_sweep_resumes_from_cache(cache_dir):
     program = subprocess.Popen([sys.executable, "-c", LONG_SWEEP_SCRIPT], env=os.environ)
     while not (files := list(cache_dir.rglob("*.jsonl"))) or files[0].stat().st_size < 1e4:
@@ -175,7 +174,6 @@ def test_workers_start_only_if_they_save_time(monkeypatch, task_times, num_cores
     assert bool(requests) == starts_workers
 
 
-@pytest.mark.slow
 def test_parallel_sweep_equals_serial_sweep(monkeypatch):
     pytest.importorskip("joblib")
     serial = scale(small_plan(), SWEEP_GRID)
@@ -217,7 +215,7 @@ def dask(monkeypatch):
     return pytest.importorskip("dask")
 
 
-@pytest.mark.slow
+@pytest.mark.extras
 @pytest.mark.timeout(120)
 def test_dask_sweep_equals_local_sweep(dask):
     local_result = scale(small_plan(), SWEEP_GRID)
@@ -230,7 +228,7 @@ def test_dask_sweep_equals_local_sweep(dask):
     assert dask_result.points == local_result.points
 
 
-@pytest.mark.slow
+@pytest.mark.extras
 def test_unreachable_dask_scheduler_is_reported(dask, simulate):
     with socket.socket() as unlistening_socket:  # bound but not listening
         unlistening_socket.bind(("127.0.0.1", 0))
@@ -280,7 +278,7 @@ assert not ray.is_initialized()
 """
 
 
-@pytest.mark.slow
+@pytest.mark.extras
 @pytest.mark.skipif(find_spec("ray") is None, reason="needs ray[client]")
 def test_real_ray_can_wrap_and_pickle_the_code_version_task():
     """Runs in a subprocess, because importing Ray changes `sys.path` and logging."""

@@ -11,7 +11,6 @@ from rehearsal.simulator.analyses.scaling.thresholds import sweeps
 from rehearsal.simulator.prediction.sweeping import point_evaluation
 from tests.oracles.sweep_claims import count_words, read_table
 from tests.oracles.threshold_laws import check_seed
-from tests.sample_sizes import get_sample_size
 from tests.simulator.label_overlap import find_overlaps
 
 GBIT = 1e9 / 8
@@ -85,7 +84,6 @@ def test_threshold_is_in_json_and_pickles_but_adds_no_point(bandwidths):
     assert len(data["points"]) == len(bandwidths.rows) == 6
 
 
-@pytest.mark.slow
 def test_plot_marks_the_threshold_and_the_limit(bandwidths):
     figure = bandwidths.plot()
     lines = figure.axes[0].lines
@@ -290,9 +288,9 @@ def test_threshold_costs_at_most_twelve_predictions(monkeypatch, within):
     assert 0 < len(calls) - len(sweep.points) <= 12
 
 
-@pytest.mark.slow
-def test_generated_questions_obey_the_laws():
-    outcomes = [*map(check_seed, range(get_sample_size(100, divisor=10)))]
+@pytest.mark.parametrize("first_seed", range(0, 100, 10))
+def test_generated_questions_obey_the_laws(first_seed):
+    outcomes = [*map(check_seed, range(first_seed, first_seed + 10))]
     assert [violation for _, violations in outcomes for violation in violations] == []
     assert sum(len(result.thresholds) for result, _ in outcomes) >= len(outcomes) / 2
     assert median(count_words(result.text()) for result, _ in outcomes) <= 80

@@ -68,7 +68,6 @@ def test_layout_limits_reach_the_support_check(plan):
     assert not check_library_support(plan.replace(WITHOUT_TOOL))
 
 
-@pytest.mark.slow
 def test_layout_limits_reach_search(plan):
     def find_zero_stages(searched):
         return {point.plan.parallelism.zero for point in search(searched, fresh=True).ranked}
@@ -77,7 +76,6 @@ def test_layout_limits_reach_search(plan):
     assert 2 in find_zero_stages(plan.replace(WITHOUT_TOOL))
 
 
-@pytest.mark.slow
 def test_option_names_reach_oom_advice(plan):
     def list_options(advised):
         remedies = find_remedies(predict(advised))

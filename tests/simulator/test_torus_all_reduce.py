@@ -31,7 +31,6 @@ def dp_all_reduce(plan):
     return collective, builder.traffic_by_collective[collective]
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("family", ["torus", "mesh"])
 @pytest.mark.parametrize(
     ("shape", "rows"), [((4, 8), 4), ((2, 16), 2), ((3, 5), 3), ((2, 4, 4), 4), ((2, 3, 4), 4)]

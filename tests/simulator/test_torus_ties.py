@@ -6,7 +6,6 @@ from rehearsal import simulate
 from tests.simulator.small_graph_jobs import training_plan
 
 
-@pytest.mark.slow
 def test_experts_on_a_torus_take_as_long_as_with_shortest_paths():
     experts = {"family": "llama", "experts": 16, "top_k": 4, "feed_forward": 1024, "expert": 16}
     changes = experts | {"sequence_length": 2048, "expert_imbalance": 1}

@@ -139,7 +139,6 @@ def test_trace_above_the_uncompressed_size_limit_is_rejected(tmp_path, monkeypat
     assert read_trace(file).num_steps == 2
 
 
-@pytest.mark.slow
 def test_decompression_stops_at_the_default_limit(tmp_path):
     """The damaged end of the file is never reached."""
     file = tmp_path / "a.json.gz"
@@ -197,7 +196,6 @@ def test_traced_step_ends_with_its_last_gpu_kernel_not_its_host_marker(
     assert (step.step_time_s, step.compute_s) == pytest.approx((0.1, 0.1))
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("world_size", [1, 64])
 def test_world_size_mismatch_gets_a_note(tmp_path, world_size):
     events = list(iter_step_events([(0, 100)], [(0, 90)]))

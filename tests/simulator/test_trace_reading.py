@@ -209,7 +209,6 @@ def write_ranks(folder, ranks=range(4), *, is_gpu_slow=False):
     return folder
 
 
-@pytest.mark.slow
 def test_a_directory_of_ranks_separates_waiting_from_transfer(tmp_path):
     comparison = compare_trace(PLAN_ON_4, write_ranks(tmp_path / "ranks"))
     step = comparison.trace
@@ -347,7 +346,6 @@ def test_another_variant_of_the_gpu_is_only_noted(path):
     assert "H100 PCIe (114 SMs" in read_measurement(path, resolve_plan(PLAN)).notes[0]
 
 
-@pytest.mark.slow
 def test_damaged_events_give_a_plan_error_or_a_step(tmp_path):
     values = (None, [], {}, "", "x", -5, 0, 1e300, True, {"correlation": "7"}, {"Group size": []})
     folder, rng = write_ranks(tmp_path / "ranks", range(2)), random.Random(0)
@@ -404,7 +402,6 @@ def test_the_measured_process_of_a_validation_is_read(path):
     assert step.exposed_s == approx({"all-reduce": 2 * MS})
 
 
-@pytest.mark.slow
 def test_compare_shows_kernel_classes_in_text_json_and_plot(tmp_path, simulate):
     plan_file, plot = tmp_path / "plan.toml", tmp_path / "plot.svg"
     plan_file.write_text(PLAN_ON_4.dump())
@@ -420,7 +417,6 @@ def test_compare_shows_kernel_classes_in_text_json_and_plot(tmp_path, simulate):
     assert content["explanations"]
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize(
     "line",
     [
@@ -438,7 +434,6 @@ def test_compare_reads_every_log_that_calibration_reads(tmp_path, simulate, line
     assert content["explanations"]
 
 
-@pytest.mark.slow
 def test_calibration_fits_each_class_and_ignores_idle_time(tmp_path):
     """Attention takes 1.5 times as long, and the GPU is idle for as long as it works."""
     kernels = {"gemm": "gemm", "attention": "flash", "loss": "nll_loss", "optimizer": "adam"}

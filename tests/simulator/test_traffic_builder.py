@@ -101,7 +101,6 @@ ALGORITHMS = [name for pattern, name in COLLECTIVE_ALGORITHMS if pattern == "all
 PIPELINED_ALGORITHMS = {"double-binary-tree", "in-network"}  # their chunk size depends on the links
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("algorithm", ALGORITHMS)
 @pytest.mark.parametrize("dp", [2, 3, 6])
 def test_step_time_on_a_star_matches_a_non_blocking_network_for_each_algorithm(algorithm, dp):

@@ -130,7 +130,6 @@ def test_the_report_names_the_objective_and_says_that_its_interval_is_assumed():
     assert (result.interval_kind, result.is_interval_measured) == ("post-training", False)
 
 
-@pytest.mark.slow
 def test_search_shards_a_teacher_that_does_not_fit_on_one_gpu():
     best = search(BASE.replace(TEACHER | {"batch.micro": None})).best
     result = simulate(best)

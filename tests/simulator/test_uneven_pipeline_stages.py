@@ -29,7 +29,6 @@ def blocks_per_stage(job):
     return [sum(layer.role == "block" for layer in lowered.stage.layers) for lowered in job.stages]
 
 
-@pytest.mark.slow
 @given(block_time_lists, st.integers(1, 8), st.integers(0, 9), st.integers(0, 9))
 @settings(derandomize=True, deadline=None, max_examples=200)
 def test_balanced_partition_minimizes_the_slowest_stage(

@@ -55,7 +55,6 @@ def test_recomputation_is_ruled_out_without_a_simulation(monkeypatch):
     assert automatic_values(resolve_plan(plan)) == {"batch.micro": 1}
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize(
     "changes",
     [

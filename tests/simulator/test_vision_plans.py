@@ -98,7 +98,6 @@ def test_both_formats_of_internvl_have_the_same_parameters(tmp_path):
     assert count(model_type="internvl_chat", llm_config=text, vision_config=original) == expected
 
 
-@pytest.mark.slow
 def test_report_counts_the_encoder_or_names_the_key():
     assert "left out: set model.images_per_sample" in format_summary(predict({}))
     result = predict(IMAGE)
@@ -109,14 +108,12 @@ def test_report_counts_the_encoder_or_names_the_key():
     assert 1 / (1 - vision["flop_share"]) == pytest.approx(1.18, abs=0.01)
 
 
-@pytest.mark.slow
 def test_encoder_without_images_costs_only_its_weights():
     text, idle = predict({}), predict({"model.images_per_sample": 0})
     assert idle.step_time_s == pytest.approx(text.step_time_s)
     assert idle.memory.states - text.memory.states == pytest.approx(2 * VISION_PARAMETERS / 8)
 
 
-@pytest.mark.slow
 def test_freezing_more_saves_time_and_memory():
     projector_only = FROZEN | {"model.freeze_language_model": True}
     least, frozen, trained = map(predict, (projector_only, FROZEN, IMAGE))
@@ -149,21 +146,18 @@ def test_frozen_encoder_runs_backward_only_under_the_checkpointing_of_transforme
     assert count_block_flop(checkpointed | {"training.tool": "llama-factory"}, "B") == 0
 
 
-@pytest.mark.slow
 def test_balanced_pipeline_moves_blocks_off_the_stage_with_the_encoder():
     pipeline = {"parallelism.pipeline": 2, "parallelism.balance": "time", "training.library": None}
     first_stage = predict(pipeline | IMAGE).job.layers_per_stage[0]
     assert first_stage < predict(pipeline).job.layers_per_stage[0]
 
 
-@pytest.mark.slow
 def test_reference_model_holds_the_frozen_encoder_too():
     supervised, dpo = predict(FROZEN), predict(FROZEN | {"training.objective": "dpo"})
     # Under FSDP, TRL loads it in fp32, like the policy.
     assert dpo.memory.weights - supervised.memory.weights == pytest.approx(4 * 8_292_166_656 / 8)
 
 
-@pytest.mark.slow
 def test_rl_encodes_images_in_generation_and_once_for_each_packed_sample():
     rollout = {"prompts": 16, "samples_per_prompt": 4, "prompt_length": 1100}
     rollout |= {"response_length": 900, "max_response_length": 7000}
@@ -195,7 +189,6 @@ def test_impossible_settings_are_errors(changes, message):
         make_plan(FROZEN | changes)
 
 
-@pytest.mark.slow
 def test_export_lists_the_image_settings_or_rejects_them():
     assert "model.freeze_vision_encoder = true" in export_plan(make_plan(FROZEN), "accelerate")
     with pytest.raises(PlanError, match="builds no vision encoder"):

@@ -67,7 +67,6 @@ def test_bubble_ratios_match_table_5_of_the_zero_bubble_paper(row):
     )
 
 
-@pytest.mark.slow
 @given(
     st.integers(2, 16),
     st.integers(1, 64),

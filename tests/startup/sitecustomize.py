@@ -1,4 +1,4 @@
-"""Start every Python process of `make test-slow` with the garbage collection of the CLI.
+"""Start every Python process of CI's tests with the garbage collection of the CLI.
 
 Python imports this file by itself when its folder is on `PYTHONPATH`. With the default settings,
 collections take a third of a process that imports torch and transformers and exits.

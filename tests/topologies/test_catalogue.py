@@ -300,7 +300,6 @@ def test_ethernet_links_are_sorted_by_bandwidth():
     assert rates == sorted(rates)
 
 
-@pytest.mark.slow
 def test_device_lookup_parses_one_file_without_importing_numpy_or_simpy():
     script = (
         "import sys, tomllib\n"

@@ -79,7 +79,6 @@ def expected_fractions(cluster, sender, receiver):
     return {link: weight for link, weight in link_fractions.items() if weight}
 
 
-@pytest.mark.slow
 @settings(derandomize=True, deadline=None)
 @given(cluster_graphs, st.lists(st.tuples(device_indices, device_indices), max_size=6))
 def test_route_joins_intra_and_inter_node_links_and_sums_their_latency(cluster, raw_pairs):
@@ -99,7 +98,6 @@ def test_route_joins_intra_and_inter_node_links_and_sums_their_latency(cluster, 
         assert latency[links] @ fractions == pytest.approx(routes.latency[pair])
 
 
-@pytest.mark.slow
 @settings(derandomize=True, deadline=None)
 @given(cluster_graphs, st.integers(0, 2**32))
 def test_total_link_load_equals_bytes_times_hops(cluster, seed):

@@ -22,7 +22,6 @@ def predict(device, nodes=1, precision="bf16"):
     )
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("nodes", [1, 2])
 @pytest.mark.parametrize(
     ("faster", "slower"),
@@ -42,7 +41,6 @@ def test_the_better_data_sheet_gives_the_faster_step(faster, slower, nodes):
     assert 1 < predict(slower, nodes).step_time_s / predict(faster, nodes).step_time_s < 2.5
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("name", ["rubin", "mi455x", "gb10", "trn3", "tpu-8t", "ascend-950dt"])
 def test_an_unmeasured_device_is_marked(name):
     result = predict(name)
@@ -58,7 +56,6 @@ def test_the_list_tells_measured_from_inherited_rates():
     assert rates["h200-nvl-141gb"] == "from h200-sxm-141gb"
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("name", ["rubin", "mi455x", "trainium3"])
 def test_the_nodes_of_a_rack_share_its_fabric(name):
     assert predict(name, nodes=2).job.cluster.devices_per_node == 8

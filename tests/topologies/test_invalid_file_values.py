@@ -16,8 +16,6 @@ from rehearsal.topologies.layers import layer_parameters
 from rehearsal.topologies.profile_schema import ProfileKeys
 from tests.calibration.calibration_helpers import exit_code
 
-pytestmark = pytest.mark.slow
-
 BAD_VALUES = [0, -1, math.nan, "text", [0], {"a": 0}]
 BAD_QUANTITIES = ["0 s", "0 B"]
 CITATION = {"name": "a", "locator": "b"}

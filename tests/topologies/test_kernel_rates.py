@@ -138,7 +138,6 @@ def test_gemms_never_beat_peak_and_take_longer_with_more_tokens(name):
             assert all(times > kernel_work.flop / (overclock * rates.low_precision_peak_flops))
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("name", GPUS)
 def test_attention_never_beats_peak_and_takes_longer_with_more_tokens(name):
     seq_lens = 2 ** np.arange(7, 21)
@@ -149,7 +148,6 @@ def test_attention_never_beats_peak_and_takes_longer_with_more_tokens(name):
         assert all(times > min_flop / get_device(name).peak["bf16"])
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("name", NVLINK_GPUS)
 @pytest.mark.parametrize("pattern", ["all-gather", "reduce-scatter", "all-to-all"])
 def test_collectives_never_beat_link_bandwidth_and_grow_with_size(name, pattern):

@@ -58,7 +58,6 @@ def test_newer_format_version_is_rejected(tmp_path, profile_text):
         load_profile(str(path))
 
 
-@pytest.mark.slow
 def test_bundled_calibration_profiles_have_no_unknown_keys():
     paths = [*PROFILES_DIR.glob("*.toml"), *(ROOT / "plans/profiles").glob("*.toml")]
     assert MEASURED_PROFILE.exists()

@@ -70,7 +70,6 @@ def test_geforce_has_the_rates_of_its_generation_at_a_plausible_clock(name):
     assert card.host == card.fabric == largest.host.replace("x16", "x8" if is_narrow else "x16")
 
 
-@pytest.mark.slow
 def test_smaller_geforce_of_a_generation_is_not_faster():
     results = {name: simulate(Plan(**JOB).replace(device=name)) for name in GEFORCE}
     assert all(0.2 < result.mfu < 1 for result in results.values())

@@ -126,7 +126,6 @@ def test_checkpoint_is_loadable_after_the_parameter_server_is_killed(tmp_path):
         ("local-sgd", "adam", 1),
     ],
 )
-@pytest.mark.ci_cases("backup-workers-adam-2", "diloco-sgd-2")
 def test_resumed_run_learns_the_same_parameters_as_an_uninterrupted_run(
     tmp_path, worlds, scheme, optimizer, num_workers
 ):

@@ -64,7 +64,6 @@ def test_predicted_staleness_distribution_matches_measurements_in_80_percent_of_
 
 
 @pytest.mark.parametrize("scheme", get_args(Scheme))
-@pytest.mark.ci_cases("all-reduce", "downpour", "diloco", "gossip")
 def test_predicted_time_to_target_loss_is_within_15_percent_of_real_runs(scheme):
     """Checks the first three of the ten seeds whose real runs are stored."""
     path = results_file.RESULTS_DIR / f"{learning_curves.NAME}.toml"

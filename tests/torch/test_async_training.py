@@ -454,22 +454,6 @@ def train_reference(plan, exchange):
 
 
 @pytest.mark.parametrize("case", CASES)
-@pytest.mark.ci_cases(
-    "local-sgd, hierarchical",
-    "diloco, two devices",
-    "diloco, overlapped",
-    "gossip, topology",
-    "gossip, sgp",
-    "asynchronous",
-    "elastic-averaging, prefetch",
-    "downpour, compressed buckets",
-    "stale-synchronous, bound and buckets",
-    "backup-workers, one backup",
-    "local-sgd, three nodes on cables",
-    "sandblaster",
-    "project-adam",
-    "asynchronous-diloco, quorum of 2",
-)
 def test_async_scheme_learns_the_reference_weights_and_sends_the_predicted_messages(worlds, case):
     sync_keys, overrides, exchange = CASES[case]
     plan = make_scheme_plan(case.partition(",")[0], sync_keys, overrides)

@@ -26,7 +26,6 @@ def listening_addresses():
     return addresses
 
 
-@pytest.mark.slow
 def test_link_calibration_listens_only_on_loopback():
     initial_addresses, new_addresses = listening_addresses(), set()
     with ThreadPoolExecutor(1) as pool:

@@ -60,7 +60,6 @@ def test_validate_runs_a_named_algorithm_as_point_to_point_sends(tmp_path):
     assert (operation["wrong"], operation["wire_bytes"]) == (0, 2 * (3 - 1) * 12_000)
 
 
-@pytest.mark.slow
 def test_collective_benchmark_makes_no_call_that_nccl_would_reject():
     operations = (
         *(CollectiveOperation(pattern, None) for pattern in sorted(TORCH_NATIVE_COLLECTIVES)),

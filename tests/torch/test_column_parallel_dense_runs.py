@@ -36,7 +36,6 @@ def assert_matches_reference(worlds, plan):
 
 @pytest.mark.parametrize("scheme", SCHEMES)
 @pytest.mark.parametrize("is_overlapped", [True, False])
-@pytest.mark.ci_cases("True-all-at-once", "False-in-turn", "True-in-slices")
 def test_column_parallel_dense_layers_on_two_ranks_learn_like_one_process(
     worlds, scheme, is_overlapped
 ):

@@ -26,7 +26,6 @@ from tests.oracles.reference_training import max_relative_error  # noqa: E402
 
 METHODS = ["fp16", "bf16", "top-k", "random-k", "sign", "one-bit", "power-sgd"]
 STEPS = 3
-slow = pytest.mark.slow
 
 
 def make_compressed_plan(method, model=MLP, sync_keys=None, **overrides):
@@ -66,14 +65,12 @@ def test_compressed_all_reduce_learns_the_same_weights_as_the_numpy_reference(wo
     assert_matches_reference(train_and_check_communication(worlds, plan), expected, method)
 
 
-@slow
 def test_one_bit_compression_matches_the_reference_when_chunks_need_padding(worlds):
     plan = make_compressed_plan("one-bit", cluster__devices_per_node=3, batch__global=12)
     expected = compressed_training.train_reference(plan, STEPS, backward_order)
     assert_matches_reference(train_and_check_communication(worlds, plan), expected, "one-bit")
 
 
-@slow
 @pytest.mark.parametrize("method", ["top-k", "one-bit"])
 def test_compression_only_between_nodes_learns_the_reference_weights(worlds, method):
     sync_keys = {"compression_between_nodes": True}

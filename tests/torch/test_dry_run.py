@@ -34,7 +34,6 @@ CASES = {
 }
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("case", CASES)
 def test_dry_run_matches_predicted_communication_and_model_states(case):
     plan_toml, overrides = CASES[case]
@@ -44,7 +43,6 @@ def test_dry_run_matches_predicted_communication_and_model_states(case):
     assert "batch.global" in {change.key for change in result.changes}
 
 
-@pytest.mark.slow
 def test_dry_run_matches_real_communication_and_peak_memory():
     plan = make_plan(LLAMA, parallelism__zero=3, model__hidden=128, batch__global=8)
     dry = dry_run("FSDP", plan)
@@ -53,7 +51,6 @@ def test_dry_run_matches_real_communication_and_peak_memory():
     assert dry.peak_memory[0].measured == pytest.approx(real.memory_peak_bytes, rel=0.05)
 
 
-@pytest.mark.slow
 def test_dry_run_of_latent_attention_with_ulysses_and_muon_in_a_zero2_pipeline():
     parallelism = {"tensor": 2, "pipeline": 2, "context": 2, "context_method": "ulysses", "zero": 2}
     plan = make_plan(

@@ -99,7 +99,6 @@ def with_call_logging(name, collective, calls):
     return logged_collective
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize(
     ("world_size", "shard_size", "reshard", "rules"),
     [
@@ -111,7 +110,6 @@ def with_call_logging(name, collective, calls):
         (2, 2, True, [{"match": "fc2", "zero": 0}, {"match": "fc3", "zero": 0}]),
     ],
 )
-@pytest.mark.ci_cases("2-2-False-rules1", "4-2-True-rules2", "2-2-True-rules5")
 def test_fsdp_issues_the_predicted_collectives_in_order(
     worlds, world_size, shard_size, reshard, rules
 ):

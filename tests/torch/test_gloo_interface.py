@@ -63,20 +63,17 @@ def run_on_two_nodes(folder, addresses, **variables):
     )
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize(
     ("addresses", "master"),
     [(IPV4, "10.9.0.1"), (IPV4, "node0"), (IPV6, "fd00::1"), (IPV6, "node0")],
     ids=["address", "host name", "IPv6 address", "IPv6 host name"],
 )
-@pytest.mark.ci_cases("address", "host name")
 def test_two_nodes_start_although_their_host_names_resolve_to_loopback(tmp_path, addresses, master):
     result = run_on_two_nodes(tmp_path, addresses, MASTER_ADDR=master)
     assert result.returncode == 0, result.stderr
     assert "all-reduce" in result.stdout
 
 
-@pytest.mark.slow
 def test_users_interface_is_used_and_its_variable_is_named_if_gloo_cannot_connect(tmp_path):
     result = run_on_two_nodes(tmp_path, IPV4, MASTER_ADDR="node0", GLOO_SOCKET_IFNAME="eth9")
     assert result.returncode

@@ -40,7 +40,6 @@ def test_only_groups_of_workers_get_nccl():
     assert backends == ["gloo", "gloo", "gloo", NCCL_BACKEND]  # the first is the world's
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize(
     ("changes", "operation"),
     [
@@ -64,10 +63,8 @@ def test_gpus_of_a_node_exchange_parameters_over_nccl(worlds, changes, operation
     assert placements - {None} == {DEVICE}  # None: a buffer of DDP
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("scheme", ["all-reduce", "local-sgd"])
 @pytest.mark.parametrize("algorithm", ["auto", "ring"])
-@pytest.mark.ci_cases("auto-all-reduce", "ring-local-sgd")
 def test_gpus_behind_switches_send_only_a_named_algorithm_from_python(worlds, scheme, algorithm):
     cluster = {"cluster__network__topology": "leaf-spine"}
     plan_toml, overrides = scheme_case(scheme, 2, 2, cluster, algorithm=algorithm)

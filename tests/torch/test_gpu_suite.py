@@ -185,7 +185,6 @@ def test_gpu_kernel_is_timed_with_a_cold_cache(monkeypatch):
     assert timing.device_time == pytest.approx(7e-6)
 
 
-@pytest.mark.slow
 def test_calibration_profile_fitted_to_nccl_timings_predicts_an_unmeasured_message_size(
     suite, tmp_path
 ):

@@ -121,7 +121,6 @@ def run_slow_peer(rank_context):
     return request
 
 
-@pytest.mark.slow
 def test_timeout_applies_to_replies_but_not_to_an_idle_server():
     assert launch(run_slow_peer, 2, timeouts=WorldTimeouts(collective=TIMEOUT)) == [[8], [7]]
 
@@ -160,7 +159,6 @@ def torchrun_commands(processes_per_node, *args):
     return [([*agent_args, f"--node-rank={node}", *args], {}) for node in range(2)]
 
 
-@pytest.mark.slow
 def test_srun_validates_several_plans_and_only_rank_0_prints(tmp_path):
     paths = [tmp_path / "ddp.toml", tmp_path / "pipeline.toml"]
     for path, pp_size in zip(paths, (1, 2), strict=True):
@@ -175,13 +173,11 @@ def test_srun_validates_several_plans_and_only_rank_0_prints(tmp_path):
     assert not rank1_output
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize(
     ("ranks_per_node", "groups", "links"),
     [(1, {(2, 2)}, {"roce-200"}), (2, {(2, 1), (4, 2)}, {"loopback", "roce-200"})],
     ids=["between nodes", "also within nodes"],
 )
-@pytest.mark.ci_cases("between nodes")
 def test_calibration_under_torchrun_measures_links(tmp_path, ranks_per_node, groups, links):
     script, profile_path = tmp_path / "toy.py", tmp_path / "machine.toml"
     script.write_text(

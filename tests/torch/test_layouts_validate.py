@@ -17,7 +17,6 @@ from rehearsal.calibration.torch_engine.loss_check import find_inexact_feature
 from rehearsal.calibration.torch_engine.runner import RunOptions
 from rehearsal.calibration.torch_engine.validation import validate_training
 from rehearsal.simulator.prediction.freeze import freeze_plan
-from tests import sample_sizes
 from tests.torch.layout_plans import ONE_UPDATE, PLANS, build_named_plan, layout_case, scheme_case
 from tests.torch.small_plans import GPT, LLAMA, make_plan, with_grpo
 
@@ -32,19 +31,15 @@ CASES = PLANS | {
     "grpo x pipeline": layout_case(with_grpo(LLAMA), 2, ONE_UPDATE, pipeline=2),
     "tensor x pipeline": layout_case(LLAMA, 4, tensor=2, sequence=True, pipeline=2),
 }
-# Reading a profile takes a quarter of a run, so CI profiles one plan of each kind of trainer.
-PROFILED_IN_CI = {"fsdp x pipeline", "sequence", "parameter-server", "d-psgd", "grpo x pipeline"}
 
 
 @pytest.mark.parametrize("name", CASES)
-@pytest.mark.ci_cases("fsdp x pipeline")
 def test_plan_has_the_predicted_ledger_and_the_losses_of_a_single_process(name):
     plan_toml, overrides = CASES[name]
     plan = make_plan(plan_toml, **overrides)
-    is_profiled = name in PROFILED_IN_CI or not sample_sizes.is_reduced
 
     # DDP rebuilds its buckets in the second step.
-    options = RunOptions(warm_up=2, steps=1, is_profiled=is_profiled)
+    options = RunOptions(warm_up=2, steps=1, is_profiled=True)
     comparison = validate_training(name, plan, options)
 
     assert comparison.comm_mismatches == []
@@ -53,7 +48,6 @@ def test_plan_has_the_predicted_ledger_and_the_losses_of_a_single_process(name):
 
 
 @pytest.mark.parametrize("name", ["schedule 1f1b", "schedule dualpipe", "sequence", "zero-3"])
-@pytest.mark.ci_cases("schedule dualpipe")
 def test_dry_run_has_the_predicted_ledger(name):
     assert dry_run(name, build_named_plan(name)).is_comm_as_predicted
 

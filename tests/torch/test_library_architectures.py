@@ -24,8 +24,6 @@ from rehearsal.simulator.prediction.step.job import build_job
 from tests.models.test_against_peft import build_hf_model
 from tests.torch.library_architectures import build_config, build_plan, list_architectures
 
-pytestmark = pytest.mark.slow
-
 FAILING_TP_PLANS = ("llama4_text", "minicpm5_moe")
 MODULE_BY_OPERATOR = {
     "projection": r"\.(self_attn|attn|attention|mixer)\.(o_proj|out_proj|dense)$",

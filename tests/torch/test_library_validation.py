@@ -53,7 +53,6 @@ def has_version(package, version):
     return find_spec(package) is not None and metadata.version(package) == version
 
 
-@pytest.mark.slow
 @needs_transformers_tp
 def test_command_reports_the_collectives_of_transformers(plan_path):
     world_size = os.environ.get("WORLD_SIZE")
@@ -73,7 +72,6 @@ def test_command_reports_the_collectives_of_transformers(plan_path):
     assert os.environ.get("WORLD_SIZE") == world_size
 
 
-@pytest.mark.slow
 @needs_transformers_tp
 def test_a_job_that_sends_other_collectives_fails(plan_path, monkeypatch):
     export_plan = validation.export_plan
@@ -90,7 +88,6 @@ def test_a_job_that_sends_other_collectives_fails(plan_path, monkeypatch):
     assert row.startswith("all-gather data")
 
 
-@pytest.mark.slow
 def test_lora_under_ddp_is_as_predicted(plan_path):
     changes = {
         "training.library": "hf-ddp",
@@ -105,7 +102,6 @@ def test_lora_under_ddp_is_as_predicted(plan_path):
     assert [row.measured.op for row in run.collectives] == ["all-reduce"]
 
 
-@pytest.mark.slow
 @pytest.mark.skipif(not has_version("torchtitan", "0.2.2"), reason="needs torchtitan 0.2.2")
 @pytest.mark.parametrize("seed", [3, 4, 7, 1002])
 def test_generated_torchtitan_plans_are_as_predicted(seed):

@@ -10,7 +10,6 @@ from timed_plans import needs_emulation
 
 @needs_emulation
 @pytest.mark.parametrize("kind", KINDS)
-@pytest.mark.ci_cases("ring")
 def test_a_step_waits_for_the_predicted_latencies(kind):
     run = run_point(kind, 0.1)
     assert run.is_comm_as_predicted

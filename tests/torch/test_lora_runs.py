@@ -37,9 +37,7 @@ CASES = {
 }
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("case", CASES)
-@pytest.mark.ci_cases("ZeRO-1", "PP, tied", "EP, frozen experts", "chunked loss, FSDP")
 def test_lora_and_chunked_loss_learn_like_one_process_and_send_the_predicted_messages(
     case, worlds, stored_ledger
 ):

@@ -96,7 +96,6 @@ def test_shrunk_bf16_plan_fails_without_the_ring_merge(capsys, tmp_path, use_ran
     ],
     ids=["ring", "ring in bf16", "pipeline", "experts in fp16", "servers"],
 )
-@pytest.mark.ci_cases("ring in bf16", "pipeline", "servers")
 def test_losses_of_an_exact_scheme_equal_those_of_a_single_process(use_ranks, plan):
     use_ranks()
     comparison = check(plan)

@@ -51,9 +51,7 @@ CASES = {
 }
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("case", CASES)
-@pytest.mark.ci_cases("DDP", "ZeRO-2", "FSDP", "EP", "autocast, TP")
 def test_mixed_precision_matches_fp32_updates_and_predicted_communication(case, worlds):
     """The error is relative to the update, so a wrong loss scale cannot hide."""
     plan_toml, overrides = CASES[case]
@@ -113,7 +111,6 @@ def overflow_on_rank_1(task, rank_context):
     return did_weights_change, trainer.loss_scaler.scale
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize(
     ("plan_toml", "overrides"),
     [
@@ -124,7 +121,6 @@ def overflow_on_rank_1(task, rank_context):
     ],
     ids=["PP", "TP", "FSDP", "EP"],
 )
-@pytest.mark.ci_cases("PP", "FSDP")
 def test_all_ranks_skip_a_step_that_overflows_on_one_rank(plan_toml, overrides, worlds):
     task = build_task(build_job(freeze_plan(make_plan(plan_toml, **FP16, **overrides))))
     results = worlds.run(partial(overflow_on_rank_1, task), 2)

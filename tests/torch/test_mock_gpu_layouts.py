@@ -34,10 +34,6 @@ def get_suite_plan(name):
 
 
 @pytest.mark.parametrize("name", PARALLEL_LAYOUTS)
-@pytest.mark.ci_cases(
-    *("sequence", "pipeline, zb-h1", "zero 2", "Muon", "context, ring", "expert"),
-    *("GRPO, separate", "parameter servers"),
-)
 def test_layout_of_the_gpu_suite_has_the_predicted_ledger_and_allocated_peak(name):
     assert abs(run_on_mock(get_suite_plan(name)).memory["allocated"].error) < MAX_PEAK_ERROR
 
@@ -97,7 +93,6 @@ def test_report_lists_the_python_sends_that_replace_nccl():
 
 
 @pytest.mark.parametrize("name", ["parameter-server", "ad-psgd"])
-@pytest.mark.ci_cases("parameter-server")
 def test_report_lists_that_gloo_is_predicted_as_tcp(name):
     comparison = run_on_mock(build_named_plan(name))
     assert comparison.predicted.plan.cluster.network.link == "ethernet-400"

@@ -85,7 +85,6 @@ def test_wheel_finds_an_oom_whose_result_calibrates_only_memory(tmp_path, monkey
     assert after.step_time_s == before.step_time_s
 
 
-@pytest.mark.ci_cases("1014")
 @pytest.mark.parametrize("name", [str(seed) for seed in range(1008, 1020)])
 def test_stored_measurement_is_reproduced(name):
     stored = read_jobs()[name]

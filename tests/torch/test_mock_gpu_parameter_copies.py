@@ -63,7 +63,6 @@ def compare_peaks(keys, num_workers, micro, **changes):
 
 
 @pytest.mark.parametrize("case", CASES)
-@pytest.mark.ci_cases("d-psgd", "late_average()")
 def test_copies_between_steps_are_the_peak_of_a_step_without_activations(case):
     expected = NUM_STATES + CASES[case][-1]
     assert compare_peaks(*CASES[case][:2], 8) == pytest.approx([expected] * 2, abs=TOLERANCE)
@@ -75,7 +74,6 @@ def single_device_peaks():
 
 
 @pytest.mark.parametrize("case", CASES)
-@pytest.mark.ci_cases("diloco")
 def test_only_copies_that_last_through_a_step_add_to_large_activations(case, single_device_peaks):
     keys, num_workers, num_held, _ = CASES[case]
     expected = [peak + num_held for peak in single_device_peaks]

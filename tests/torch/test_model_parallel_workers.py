@@ -26,7 +26,6 @@ from rehearsal.simulator.prediction.step.job import build_job  # noqa: E402
 from tests.oracles.reference_training import max_relative_error, params_to_numpy  # noqa: E402
 
 TOLERANCE = 2e-5
-slow = pytest.mark.slow
 
 
 def make_worker_plan(
@@ -80,11 +79,7 @@ SERVER_CASES = {
 }
 
 
-@pytest.mark.parametrize(
-    "case",
-    [pytest.param(name, marks=() if name == "downpour, tensor" else slow) for name in SERVER_CASES],
-)
-@pytest.mark.ci_cases("downpour, tensor", "downpour, fsdp", "sandblaster, data")
+@pytest.mark.parametrize("case", SERVER_CASES)
 def test_model_parallel_worker_with_parameter_servers_learns_like_one_process(worlds, case):
     plan_toml, scheme, parallelism, sync_keys = SERVER_CASES[case]
     plan = make_worker_plan(plan_toml, 1, 2, scheme, parallelism, **SERVERS, **sync_keys)
@@ -95,7 +90,6 @@ def test_model_parallel_worker_with_parameter_servers_learns_like_one_process(wo
         assert max_relative_error(report.trained_parameters, expected) < TOLERANCE
 
 
-@slow
 def test_lbfgs_sharded_across_servers_learns_the_same_weights_as_torch_lbfgs(worlds):
     plan = make_worker_plan(MLP, 2, 1, "sandblaster", optimizer="lbfgs", portions=4, servers=2)
     single_process_plan = make_plan(MLP, training__optimizer="lbfgs")
@@ -107,7 +101,6 @@ def test_lbfgs_sharded_across_servers_learns_the_same_weights_as_torch_lbfgs(wor
         assert max_relative_error(report.trained_parameters, expected) < 1e-4
 
 
-@slow
 @pytest.mark.parametrize(
     ("plan_toml", "parallelism"),
     [(LLAMA, {"zero": 3}), (MLP, {"tensor": 2}), (MLP, {"zero": 1})],

@@ -30,20 +30,8 @@ from tests.torch.nccl_rules import GPU, check_nccl_rules, run_observed  # noqa: 
 from tests.torch.nccl_rules.communication_log import LoggedCall, LoggedWait  # noqa: E402
 from tests.torch.nccl_rules.log_replay import find_violations  # noqa: E402
 
-FAST_PLANS = ("ddp", "ring attention", "d-psgd")
 
-
-@pytest.mark.parametrize(
-    "name", [pytest.param(n, marks=() if n in FAST_PLANS else pytest.mark.slow) for n in PLANS]
-)
-@pytest.mark.ci_cases(
-    "fp16 with experts",
-    "ulysses, fsdp, muon",
-    "schedule dualpipe",
-    "downpour, 2 devices",
-    "diloco, fsdp, int8",
-    "sgp",
-)
+@pytest.mark.parametrize("name", PLANS)
 def test_plan_runs_without_nccl_deadlocks_or_device_mismatches(worlds, name, stored_ledger):
     result = check_nccl_rules(build_named_plan(name), worlds=worlds)
     assert result.violations == []
@@ -75,7 +63,6 @@ def run_calibration(rank_context):
     )
 
 
-@pytest.mark.slow
 def test_calibration_runs_without_nccl_deadlocks_or_device_mismatches(worlds):
     results = worlds.run(partial(run_observed, run_calibration, nullcontext), 4)
     _, violations, logs = zip(*results, strict=True)
@@ -120,28 +107,18 @@ def new_group_without_timeout(ranks):
     return dist.new_group(ranks)
 
 
-def slow_param(*values):
-    return pytest.param(*values, marks=pytest.mark.slow)
-
-
 @pytest.mark.parametrize(
     ("name", "fault", "message"),
     [
         ("ring attention", inject_host_positions, "mixes host and GPU"),
-        slow_param("all-gather attention", inject_host_positions, "mul mixes host"),
-        slow_param("experts with sequence", inject_host_positions, "mixes host and GPU"),
+        ("all-gather attention", inject_host_positions, "mul mixes host"),
+        ("experts with sequence", inject_host_positions, "mixes host and GPU"),
         ("ring attention", partial(inject_unbatched_p2p, "ring"), "deadlock"),
         ("d-psgd", partial(inject_unbatched_p2p, "gossip"), "deadlock"),
-        slow_param("sgp", partial(inject_unbatched_p2p, "gossip"), "deadlock"),
-        slow_param("schedule dualpipe", inject_host_grad_norm, "some ranks call NCCL"),
+        ("sgp", partial(inject_unbatched_p2p, "gossip"), "deadlock"),
+        ("schedule dualpipe", inject_host_grad_norm, "some ranks call NCCL"),
         ("ddp", inject_default_timeout, "ignores --timeout"),
     ],
-)
-@pytest.mark.ci_cases(
-    "ring attention-inject_host_positions-mixes host and GPU",
-    "d-psgd-fault4-deadlock",
-    "schedule dualpipe-inject_host_grad_norm-some ranks call NCCL",
-    "ddp-inject_default_timeout-ignores --timeout",
 )
 def test_nccl_rule_checker_detects_an_injected_bug(worlds, name, fault, message):
     violations = check_nccl_rules(
@@ -150,7 +127,6 @@ def test_nccl_rule_checker_detects_an_injected_bug(worlds, name, fault, message)
     assert any(message in violation for violation in violations), violations
 
 
-@pytest.mark.slow
 def test_nccl_rule_checker_detects_tensors_and_dtensors_in_one_optimizer_group(worlds):
     plan = build_named_plan("zero-3 with a whole layer")
     with pytest.raises(RankError, match=r"_foreach.*mixed torch\.Tensor and DTensor"):

@@ -52,9 +52,7 @@ def build_plan(case):
     return apply_backend_overrides(make_plan(plan_toml, **overrides))
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("case", CASES)
-@pytest.mark.ci_cases("DPO, PP, LoRA", "DPO, SP", "DPO, ZeRO-2, precomputed", "teacher, FSDP")
 def test_ranks_match_the_predicted_messages_and_a_single_process(
     case,
     worlds,
@@ -77,7 +75,6 @@ def test_ranks_match_the_predicted_messages_and_a_single_process(
         assert losses.parallel[0] == pytest.approx(log(2), abs=1e-5)
 
 
-@pytest.mark.slow
 def test_a_dry_run_passes_the_teachers_activations_between_stages():
     run = dry_run("teacher", build_plan("teacher, PP"))
     assert run.is_comm_as_predicted

@@ -13,8 +13,6 @@ from rehearsal.calibration.one_rank import observers  # noqa: E402
 from rehearsal.calibration.one_rank.launching import JobRunner  # noqa: E402
 from rehearsal.calibration.one_rank.result_file import parse_result  # noqa: E402
 
-pytestmark = pytest.mark.slow
-
 PROGRAM = """
 import fcntl, os, shutil, signal
 {setup}

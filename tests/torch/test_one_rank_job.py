@@ -18,8 +18,6 @@ from rehearsal.simulator.interop.torchtitan_models import DEBUG_MODEL
 from rehearsal.simulator.prediction.resolve import resolve_plan
 from tests.releases import needs_transformers_tp
 
-pytestmark = pytest.mark.slow
-
 CLUSTER = {"device": "epyc-7742", "devices_per_node": 8}
 MOE_PLAN = {
     "model": {

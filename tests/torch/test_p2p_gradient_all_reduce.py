@@ -39,7 +39,6 @@ def make_ring_plan(**overrides):
     ],
     ids=lambda overrides: overrides["algorithm"],
 )
-@pytest.mark.ci_cases("ring", "parameter-server")
 def test_each_all_reduce_algorithm_learns_the_same_weights_as_one_process(worlds, overrides):
     plan = make_ring_plan(**{f"synchronization__{key}": value for key, value in overrides.items()})
     reports, expected = worlds.train_with_reference(plan)

@@ -421,15 +421,6 @@ CASES = {
 
 
 @pytest.mark.parametrize("case", CASES)
-@pytest.mark.ci_cases(
-    "DP x SP",
-    "EP x PP, zb-v, small buckets",
-    "CP, ring of 2, selective recompute",
-    "Ulysses in one block, a balanced ring in the other",
-    "ZeRO-2 x PP, interleaved, tied embedding",
-    "ZeRO-2, hybrid sharding",
-    "HSDP of blocks only, one not resharded",
-)
 def test_parallel_layout_learns_like_one_process_and_sends_the_predicted_messages(
     worlds, case, stored_ledger
 ):

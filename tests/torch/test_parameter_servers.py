@@ -129,13 +129,6 @@ def make_server_plan(plan_toml, **overrides):
 
 
 @pytest.mark.parametrize("case", CASES)
-@pytest.mark.ci_cases(
-    "pulled layer by layer",
-    "two nodes, whole variables, pulled before use",
-    "dedicated servers, device reduction",
-    "device reduction of 3, pulled before use",
-    "TP, experts",
-)
 def test_parameter_servers_match_one_process_and_predicted_communication(
     worlds, case, stored_ledger
 ):

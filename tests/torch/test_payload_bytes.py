@@ -22,10 +22,9 @@ from rehearsal.simulator.prediction.freeze import freeze_plan
 from rehearsal.simulator.prediction.step.job import build_job
 from tests.torch.socket_bytes import count_written_bytes
 
-pytestmark = [
-    pytest.mark.slow,
-    pytest.mark.skipif(not Path("/proc/self/io").exists(), reason="needs Linux's I/O counters"),
-]
+pytestmark = pytest.mark.skipif(
+    not Path("/proc/self/io").exists(), reason="needs Linux's I/O counters"
+)
 
 NUM_STEPS = 4  # two to warm up, a recorded one and a timed one
 AUTOCAST = {"training__parameter_precision": "fp32", "training__gradient_precision": "fp32"}

@@ -41,8 +41,6 @@ from tests.torch.nccl_rules.communication_log import (  # noqa: E402
 )
 from tests.torch.nccl_rules.log_replay import find_violations  # noqa: E402
 
-pytestmark = pytest.mark.slow
-
 PASS_TIMES = {"F": 1.0, "B": 2.0, "I": 1.0, "W": 1.0}
 """The time of all stages of a rank for one micro-batch."""
 

@@ -56,15 +56,6 @@ def flop_counter_discrepancy(model):
 
 
 @pytest.mark.parametrize("name", NETWORKS)
-@pytest.mark.ci_cases(
-    "lenet-5",
-    "resnet18",
-    "googlenet-no-aux",
-    "unet-5-64",
-    "le2012",
-    "lstm-ptb-medium",
-    "dlrm-criteo-kaggle",
-)
 def test_published_model_matches_predicted_flops_and_output_sizes(name):
     model = create_model(name)
     network = build_module(model, device="meta")

@@ -45,12 +45,6 @@ UNSUPPORTED_PLANS = {
 
 
 @pytest.mark.parametrize(("generator", "seed"), REGRESSION_SEEDS)
-@pytest.mark.ci_cases(
-    "random_plan-118",
-    "random_catalogue_plan-225",
-    "random_catalogue_plan-29",
-    "random_catalogue_plan-35",
-)
 def test_random_plan_matches_one_process_and_predicted_communication(
     worlds, generator, seed, stored_ledger
 ):

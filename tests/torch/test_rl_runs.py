@@ -48,11 +48,7 @@ def make_rl_plan(plan_toml, **changes):
     return make_plan(with_grpo(plan_toml), **changes)
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("case", CASES)
-@pytest.mark.ci_cases(
-    "colocated, EP, PP", "lockstep, PP, tied", "one-step-off, DDP", "asynchronous, ZeRO-2"
-)
 def test_an_rl_step_sends_the_predicted_messages_within_the_staleness_bound(
     case,
     use_ranks,  # noqa: F811
@@ -72,7 +68,6 @@ def test_an_rl_step_sends_the_predicted_messages_within_the_staleness_bound(
     assert "hold the trainer's weights" in Validation([comparison]).text()
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize(
     "changes",
     [ONE_STEP_OFF, ASYNC, ASYNC | SLOW_GENERATORS],
@@ -91,7 +86,6 @@ def without_weight_loading():
     return patch.object(Generator, "load_weights")
 
 
-@pytest.mark.slow
 def test_a_run_fails_if_the_generators_keep_their_old_weights(use_ranks):  # noqa: F811
     use_ranks(without_weight_loading)
     with pytest.raises(RunError, match="differs from the trainer's"):

@@ -31,8 +31,6 @@ from tests.scheme_functions import d_psgd, diloco, gradient_tracking, local_sgd,
 from tests.torch.nccl_rules import check_nccl_rules  # noqa: E402
 from tests.torch.small_plans import GPT, MLP, make_plan  # noqa: E402
 
-pytestmark = pytest.mark.slow
-
 TOLERANCE = 1e-6
 NUM_WORKERS = 6
 LEARNING_RATE, MOMENTUM = 0.05, 0.9
@@ -208,7 +206,6 @@ TWINS = {
 
 
 @pytest.mark.parametrize("case", [f"{name}, {graph}" for name in TWINS for graph in GRAPHS])
-@pytest.mark.ci_cases("d-psgd, random", "sgp, wheel", "local-sgd, switch", "diloco, ring")
 def test_function_has_the_parameters_of_numpy_and_of_the_built_in_scheme(worlds, case):
     name, graph = case.split(", ")
     function, scheme, keys, built_in_keys = TWINS[name]
@@ -245,7 +242,6 @@ OTHERS = {
 
 
 @pytest.mark.parametrize("case", OTHERS)
-@pytest.mark.ci_cases("gradient tracking, wheel", "delayed", "numbers", "unequal steps")
 def test_function_has_the_parameters_of_numpy_and_the_predicted_ledger(worlds, case):
     plan = build_plan(*OTHERS[case])
     comparison, reports = run_plan(worlds, plan, is_profiled=True)
@@ -301,7 +297,6 @@ def build_multi_device_plan(layout):
 
 
 @pytest.mark.parametrize("layout", WORKER_LAYOUTS)
-@pytest.mark.ci_cases("zero 1", "tensor")
 def test_workers_of_two_devices_have_the_parameters_of_numpy(worlds, layout):
     plan = build_multi_device_plan(layout)
     _, reports = run_plan(worlds, plan)
@@ -314,7 +309,6 @@ def test_workers_of_two_devices_have_the_parameters_of_numpy(worlds, layout):
 
 
 @pytest.mark.parametrize("case", ["numbers", "delayed", "random peers", "fsdp"])
-@pytest.mark.ci_cases("numbers")
 def test_function_obeys_the_rules_of_nccl(worlds, case):
     cases = OTHERS | {"random peers": (random_peers,)}
     plan = build_plan(*cases[case]) if case in cases else build_multi_device_plan(case)
@@ -373,7 +367,6 @@ def test_gradients_and_messages_take_their_time_on_an_emulated_network(capsys, t
     assert document["measured"]["step_time_s"] > 0.8 * document["predicted"]["step_time_s"]
 
 
-@pytest.mark.exhaustive
 def test_function_of_a_file_runs_under_torchrun(tmp_path):
     arguments = list_validate_arguments(make_plan(MLP, synchronization__scheme=d_psgd), tmp_path)
     torchrun = [

@@ -52,9 +52,7 @@ def worlds():
         yield cache(lambda world_size: stack.enter_context(LocalWorld(local_slots(world_size))))
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("scheme", SCHEME_SPECS)
-@pytest.mark.ci_cases("all-reduce", "downpour", "diloco", "hogwild")
 def test_every_scheme_simulates_and_reduces_the_loss_in_a_real_run(scheme, worlds):
     plan, steps = learning_curves.build_scheme_plan(scheme, step_time="5 ms"), 6
     assert simulate(plan).run.steps_per_s > 0

@@ -47,13 +47,6 @@ def keep_one_replica(plan):
 
 
 @pytest.mark.parametrize("path", PLANS, ids=lambda path: path.stem)
-@pytest.mark.ci_cases(
-    "all-reduce-8-a100",
-    "deep1b-4-titan-x",
-    "hogwild-rcv1-10threads",
-    "coates-11b-64gpu",
-    "easgd-facebook-128gpu",
-)
 def test_scaled_down_example_plan_sends_the_predicted_messages(path, worlds, stored_ledger):
     plan = shrink_plan(load_plan(str(path), ()), Hardware("cpu", 2)).plan
     if isinstance(plan, SimilaritySearchPlan):

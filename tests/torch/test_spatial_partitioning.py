@@ -14,12 +14,8 @@ from rehearsal.calibration.torch_engine.training_task import build_comm_table  #
 from rehearsal.simulator.prediction.freeze import freeze_plan  # noqa: E402
 from tests.oracles.reference_training import params_to_numpy  # noqa: E402
 
-slow = pytest.mark.slow
 
-
-@pytest.mark.parametrize(
-    ("tp_size", "dp_size"), [(2, 1), pytest.param(4, 1, marks=slow), pytest.param(2, 2, marks=slow)]
-)
+@pytest.mark.parametrize(("tp_size", "dp_size"), [(2, 1), (4, 1), (2, 2)])
 def test_spatially_partitioned_layers_learn_the_same_weights_as_one_process(
     worlds, tp_size, dp_size
 ):
@@ -41,7 +37,6 @@ def test_spatially_partitioned_layers_learn_the_same_weights_as_one_process(
     assert simulate(plan).ledger == build_comm_table(reports)
 
 
-@slow
 def test_dry_run_on_a_3x3_rank_grid_sends_the_predicted_halo_exchanges():
     plan = make_plan(LOCALLY_CONNECTED, parallelism__tensor=9, cluster__devices_per_node=9)
     assert dry_run("3 x 3", plan).is_comm_as_predicted

@@ -110,7 +110,6 @@ def test_timed_run_rejects_a_plan_without_an_explicit_network_topology():
     ],
     ids=["tree", "server", "buckets", "pipeline", "both", "tensor"],
 )
-@pytest.mark.ci_cases("server", "both", "tensor")
 def test_timed_run_sends_the_predicted_bytes(overrides):
     """The run itself raises an error if a sum or a received message is wrong."""
     job = make_all_ranks_job(**overrides)

@@ -7,10 +7,8 @@ pytest.importorskip("trl")
 from benchmarks.trl_dpo import Case, compare
 
 
-@pytest.mark.slow
 @pytest.mark.filterwarnings("ignore")
 @pytest.mark.parametrize("has_lora", [False, True])
-@pytest.mark.ci_cases("True")
 def test_flop_are_equal_and_peak_tensors_are_within_5_percent(has_lora):
     result = compare(Case(has_lora=has_lora))
     assert result.predicted_flop == pytest.approx(result.flop, rel=1e-6)

@@ -16,7 +16,6 @@ from rehearsal.models.open_weight_models import build_config
 from rehearsal.simulator.planning.model_builder import build_model
 from rehearsal.simulator.planning.tables.model import ModelSection
 
-pytestmark = pytest.mark.slow
 DENSE = ("qwen2-vl-2b", "qwen2.5-vl-7b", "qwen3-vl-8b", "qwen3.5-4b", "gemma3-4b", "internvl3-2b")
 
 
@@ -76,7 +75,6 @@ def test_adapters_equal_those_of_peft(name, targets):
         ("gemma3", True, "none"),
     ],
 )
-@pytest.mark.ci_cases("qwen2_5_vl-True-full", "gemma3-False-none")
 def test_flop_and_peak_tensors_match_a_real_step(model_type, is_frozen, recompute):
     errors = compare_step(model_type, is_frozen=is_frozen, recompute=recompute)
     assert abs(errors.flop) < 0.02

@@ -14,7 +14,6 @@ JOB = {"model.name": "llama3-8b", "batch.global": 64, "batch.micro": 1}
 ONE_NIC = {"cluster.device": "l40s", "cluster.network.link": "infiniband-hdr"}
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize(
     ("site", "cluster"),
     [

@@ -9,9 +9,7 @@ from tests.twins.jobs import FEATURES, draw_job, load
 from tests.twins.suggested_runs import iter_promises, predict_as_printed
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("feature", FEATURES)
-@pytest.mark.ci_cases("automatic")
 def test_a_suggested_run_keeps_its_promises(feature):
     plan = load(draw_job(random.Random(feature), "h100", feature, nodes=2))
     promises = list(iter_promises(plan, 1.6 * simulate(plan).step_time_s))

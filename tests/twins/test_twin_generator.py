@@ -12,7 +12,6 @@ from tests.twins.summary import check_targets
 from tests.twins.twin import generate_twin
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize(("seed", "cause"), list(enumerate(SLOWDOWN_RANGES)))
 def test_a_cause_slows_the_first_run_and_a_fault_no_other(seed, cause):
     twin = generate_twin(seed)
@@ -36,7 +35,6 @@ def test_the_summary_misses_the_targets_that_a_bad_calibration_misses():
     assert count_missed(0.3, "gemm") == 4
 
 
-@pytest.mark.slow
 def test_a_second_command_resumes_from_the_log(tmp_path, capsys):
     log = tmp_path / "twins.jsonl"
     for stop in ("1", "2"):

@@ -6,12 +6,10 @@ from tests.twins.summary import MAX_MEDIAN_ERROR, check_targets, compute_figures
 from tests.twins.twin import run_twin
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize(
     ("seed", "mode"),
     [(3, "own"), (5, "given"), (9, "given"), (2, "trace"), (1002, "suggested")],
 )
-@pytest.mark.ci_cases("3-own", "2-trace")
 def test_twin_meets_the_targets(seed, mode):
     record = run_twin(seed, [mode])
     assert [text for text, is_met in check_targets([record]) if not is_met] == []

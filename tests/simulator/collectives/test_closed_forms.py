@@ -8,10 +8,8 @@ from hypothesis import strategies as st
 from rehearsal.simulator.cost_models.collectives import COLLECTIVE_ALGORITHMS, CollectiveOptions
 from rehearsal.simulator.cost_models.formulas.collectives import num_doublings, num_hops
 from rehearsal.simulator.pricing.collective_estimates import _count_round_loads, _round_loads
-from tests.sample_sizes import get_sample_size
 
-property_settings = settings(max_examples=get_sample_size(25), database=None)
-# In CI, each of the three costliest tests takes another third of the algorithms.
+property_settings = settings(max_examples=25, database=None)
 IDS = [f"{row.pattern}-{row.name}" for row in COLLECTIVE_ALGORITHMS.values()]
 for_each_algorithm = pytest.mark.parametrize("row", COLLECTIVE_ALGORITHMS.values(), ids=IDS)
 
@@ -55,9 +53,7 @@ def busiest_port_bytes(round_, num_participants):
     return max(sent[:num_participants].max(), received[:num_participants].max())
 
 
-@pytest.mark.slow
 @for_each_algorithm
-@pytest.mark.ci_cases(*IDS[::3])
 @given(case=collective_cases())
 @property_settings
 def test_closed_form_time_and_bytes_equal_the_sum_over_scheduled_rounds(row, case):
@@ -79,9 +75,7 @@ def test_closed_form_time_and_bytes_equal_the_sum_over_scheduled_rounds(row, cas
         assert time == pytest.approx(expected, rel=1e-9)
 
 
-@pytest.mark.slow
 @for_each_algorithm
-@pytest.mark.ci_cases(*IDS[1::3])
 def test_closed_form_rounds_and_bytes_match_the_schedule_for_1_to_130_ranks(row):
     for num_ranks in range(1, 131):
         if not row.unsupported_reason(num_ranks):
@@ -95,9 +89,7 @@ def test_closed_form_rounds_and_bytes_match_the_schedule_for_1_to_130_ranks(row)
             assert cost.port_bytes == pytest.approx(port_bytes, rel=1e-9)
 
 
-@pytest.mark.slow
 @for_each_algorithm
-@pytest.mark.ci_cases(*IDS[2::3])
 @given(case=collective_cases())
 @property_settings
 def test_sends_have_valid_and_distinct_endpoints(row, case):
@@ -127,7 +119,6 @@ def min_port_bytes(pattern, size, num_ranks):
     return buffer_fractions.get(pattern, (num_ranks - 1) / num_ranks) * size
 
 
-@pytest.mark.slow
 @for_each_algorithm
 @given(num_ranks=st.integers(2, 32), size=sizes)
 @property_settings

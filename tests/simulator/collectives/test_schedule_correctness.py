@@ -93,7 +93,6 @@ def is_supported(algorithm, num_ranks, options):
     return num_ranks > 1 and not algorithm.unsupported_reason(num_ranks, options)
 
 
-@pytest.mark.slow
 @for_each_algorithm("all-reduce")
 @given(case=collective_cases())
 @property_settings
@@ -166,7 +165,6 @@ def test_reduce_gives_the_root_every_contribution_once(row, case):
         assert (buffers[options.root] == 1).all()
 
 
-@pytest.mark.slow
 @for_each_algorithm("gather")
 @given(case=collective_cases())
 @property_settings
@@ -209,7 +207,6 @@ def test_push_sums_every_worker_once_on_every_server(row, case):
         assert all((buffers[first_server + shard, shard] == 1).all() for shard in servers)
 
 
-@pytest.mark.slow
 @for_each_algorithm("pull")
 @given(case=collective_cases())
 @property_settings
@@ -236,7 +233,6 @@ def test_barrier_notifies_every_rank_of_all_others(row, num_ranks):
     assert notified.all()
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize(
     "algorithm", COLLECTIVE_ALGORITHMS.values(), ids=lambda r: f"{r.pattern}-{r.name}"
 )

@@ -3,7 +3,6 @@
 from itertools import pairwise
 
 import numpy as np
-import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
@@ -56,7 +55,6 @@ flow_strategy = st.dictionaries(
 flow_set_strategy = st.lists(flow_strategy, min_size=1, max_size=4)
 
 
-@pytest.mark.slow
 @property_settings
 @given(
     flow_set_strategy,

@@ -10,10 +10,9 @@ from hypothesis import strategies as st
 from rehearsal.simulator.engines.network.fair_rates import Flows, fair_rates, progressive_fill
 from rehearsal.simulator.engines.network.flow_table import connected_flows
 from rehearsal.topologies.graphs import build_topology, compute_routes
-from tests.sample_sizes import get_sample_size
 
 RTOL = 1e-12
-property_settings = settings(max_examples=get_sample_size(300), database=None)
+property_settings = settings(max_examples=300, database=None)
 
 
 def make_flows(fractions, weights):
@@ -80,7 +79,6 @@ def assert_max_min_fair(flows, rates, bandwidth):
         assert is_bottleneck[flows.offsets[flow] : flows.offsets[flow + 1]].any()
 
 
-@pytest.mark.slow
 @given(random_flows_and_links())
 @property_settings
 def test_flow_rates_satisfy_the_max_min_fairness_conditions(scenario):
@@ -96,7 +94,6 @@ def test_flow_rates_satisfy_the_max_min_fairness_conditions(scenario):
     assert_max_min_fair(linked_flows, rates[with_links], bandwidth)
 
 
-@pytest.mark.slow
 @given(random_flows_and_links())
 @property_settings
 def test_fair_rates_match_progressive_filling_in_exact_arithmetic(scenario):
@@ -105,7 +102,6 @@ def test_fair_rates_match_progressive_filling_in_exact_arithmetic(scenario):
     assert rates == pytest.approx(reference_rates(fractions, weights, bandwidth), rel=RTOL)
 
 
-@pytest.mark.slow
 @given(random_flows_and_links(), st.sampled_from([0.25, 3.0, 1e6]))
 @property_settings
 def test_fair_rates_scale_with_bandwidth_but_not_with_a_common_weight_factor(scenario, factor):
@@ -118,7 +114,6 @@ def test_fair_rates_scale_with_bandwidth_but_not_with_a_common_weight_factor(sce
     assert fair_rates(reweighted, bandwidth) == pytest.approx(rates, rel=RTOL)
 
 
-@pytest.mark.slow
 @given(random_flows_and_links(), st.randoms(use_true_random=False))
 @property_settings
 def test_rates_are_invariant_to_flow_order_and_link_numbering(scenario, random):
@@ -139,7 +134,6 @@ def test_rates_are_invariant_to_flow_order_and_link_numbering(scenario, random):
     assert permuted_rates == pytest.approx(rates[flows], rel=RTOL)
 
 
-@pytest.mark.slow
 @given(random_flows_and_links(), st.integers(0, 6))
 @property_settings
 def test_disconnected_flows_do_not_affect_each_other(scenario, link):
@@ -171,7 +165,6 @@ def equal_weight_flows_and_links(draw):
     return fractions, [draw(weight_strategy)] * len(weights), bandwidth
 
 
-@pytest.mark.slow
 @given(equal_weight_flows_and_links())
 @property_settings
 def test_rates_of_equal_weight_flows_match_exact_progressive_filling(scenario):
@@ -186,7 +179,6 @@ def count_distinct_rate_levels(rates, weights):
     return len(np.unique(np.round(np.log(level[np.isfinite(level)]), 9)))
 
 
-@pytest.mark.slow
 @given(random_flows_and_links())
 @property_settings
 def test_progressive_filling_takes_at_most_one_round_per_distinct_rate(scenario):
@@ -204,7 +196,6 @@ def random_flows(rng, hops, num_links):
     return Flows(offsets, link, fraction, rng.uniform(0.1, 10.0, len(hops)))
 
 
-@pytest.mark.slow
 @given(st.integers(0, 2**32 - 1))
 @settings(property_settings, max_examples=50)
 def test_flows_with_very_different_hop_counts_are_max_min_fair(seed):

@@ -14,10 +14,9 @@ from rehearsal.simulator.engines.clock import Clock
 from rehearsal.simulator.engines.network import fluid, vector_solver
 from rehearsal.simulator.engines.network.background_traffic import ConstantStream
 from rehearsal.simulator.engines.network.fluid import FluidNetwork
-from tests.sample_sizes import get_sample_size
 from tests.simulator.network.test_fair_rates import make_flows, reference_rates
 
-property_settings = settings(max_examples=get_sample_size(150), database=None)
+property_settings = settings(max_examples=150, database=None)
 
 
 def simulate_flows(flows, bandwidth, *, pass_uncontended_time=False):
@@ -86,7 +85,6 @@ def random_flows_and_links(draw):
     return draw(st.lists(flow, min_size=1, max_size=8)), bandwidth
 
 
-@pytest.mark.slow
 @given(random_flows_and_links())
 @property_settings
 def test_flow_end_times_match_a_naive_event_loop(scenario):
@@ -118,7 +116,6 @@ def test_both_solvers_match_a_naive_event_loop_on_weighted_flows(monkeypatch, so
     assert network.bytes_carried() == pytest.approx(link_bytes)
 
 
-@pytest.mark.slow
 @given(random_flows_and_links())
 @property_settings
 def test_uncontended_fast_path_gives_the_same_result_with_fewer_solves(scenario):
@@ -135,7 +132,6 @@ def test_single_uncontended_flow_ends_without_any_rate_computation():
     assert (ends, network.num_solved) == ([2.0], 0)
 
 
-@pytest.mark.slow
 @given(random_flows_and_links(), st.booleans())
 @property_settings
 def test_link_bytes_equal_the_sum_of_flow_sizes(scenario, pass_uncontended_time):
@@ -149,7 +145,6 @@ def test_link_bytes_equal_the_sum_of_flow_sizes(scenario, pass_uncontended_time)
     assert network.rates() == []
 
 
-@pytest.mark.slow
 @given(random_flows_and_links(), st.sampled_from([0.5, 4.0]))
 @property_settings
 def test_scaling_up_bandwidth_and_down_delays_divides_end_times_by_that_factor(scenario, factor):
@@ -163,7 +158,6 @@ def test_scaling_up_bandwidth_and_down_delays_divides_end_times_by_that_factor(s
     assert [end * factor for end in scaled_ends] == pytest.approx(ends, rel=1e-12)
 
 
-@pytest.mark.slow
 @given(random_flows_and_links())
 @property_settings
 def test_end_times_are_deterministic(scenario):
@@ -229,7 +223,6 @@ def test_rate_limited_flow_leaves_bandwidth_to_others():
     assert clock.now == pytest.approx(2.0, rel=1e-12)
 
 
-@pytest.mark.slow
 @given(random_flows_and_links(), st.booleans())
 @property_settings
 def test_integrated_cpu_demand_equals_bytes_times_cost_per_byte(scenario, pass_uncontended_time):
@@ -261,7 +254,6 @@ def test_integrated_cpu_demand_equals_bytes_times_cost_per_byte(scenario, pass_u
     assert demand_log[-1][1] == pytest.approx(0.0, abs=1e-9)
 
 
-@pytest.mark.slow
 @given(random_flows_and_links())
 @property_settings
 def test_flows_started_as_a_batch_end_as_if_started_one_by_one(scenario):
@@ -334,7 +326,6 @@ def test_zero_bandwidth_links_are_rejected():
         FluidNetwork(Clock(), [1.0, 0.0])
 
 
-@pytest.mark.slow
 def test_network_engine_does_not_import_matplotlib_networkx_or_scipy():
     code = (
         "import sys, rehearsal.simulator.engines.network, rehearsal.topologies.graphs\n"

@@ -24,15 +24,8 @@ FAMILIES = [
 ]
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize(("family", "parameters"), FAMILIES)
 @pytest.mark.parametrize("suffix", ["svg", "png"])
-@pytest.mark.ci_cases(
-    "svg-random-regular-parameters2",
-    "svg-fat-tree-parameters5",
-    "png-wheel-parameters1",
-    "png-torus-parameters4",
-)
 def test_drawing_is_byte_identical_across_runs(tmp_path, family, parameters, suffix):
     network = build_topology(family, **parameters, **LINK)
     load = compute_routes(network, [(0, 1), (2, 0)]).link_loads(1.0, network.num_links)
@@ -50,7 +43,6 @@ def test_drawn_hosts_and_switches_have_distinct_positions(family, parameters):
     assert len(np.unique(coordinates, axis=0)) == network.num_nodes
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize(
     ("family", "parameters"),
     [*FAMILIES, ("fat-tree", {"k": 8}), ("star", {"hosts": 60}), ("ring", {"hosts": 64})],
@@ -62,7 +54,6 @@ def test_network_drawing_shows_labels_that_do_not_overlap(family, parameters):
     assert not any(a.overlaps(b) for a, b in combinations(boxes, 2))
 
 
-@pytest.mark.slow
 def test_colour_bar_appears_only_with_loads():
     network = build_topology("ring", hosts=4, **LINK)
     assert len(draw_network(network).axes) == 1
@@ -84,7 +75,6 @@ PLAN = {
 }
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("family", ["ring", "torus", "star", "fat-tree", "random"])
 def test_plan_network_is_drawn_with_its_ring_load(tmp_path, family):
     plan = Plan.from_mapping(PLAN, {"cluster.network.topology": family})
@@ -94,14 +84,12 @@ def test_plan_network_is_drawn_with_its_ring_load(tmp_path, family):
     assert path.stat().st_size > 0
 
 
-@pytest.mark.slow
 def test_inter_node_plot_accepts_utilization_that_includes_intra_node_links():
     plan = Plan.from_mapping(PLAN, {"cluster.network.topology": "ring"})
     figure = plot_network(plan, utilization=np.linspace(0, 0.5, 100))
     assert "utilization" in figure.axes[1].get_ylabel()
 
 
-@pytest.mark.slow
 def test_disconnected_network_is_drawn_without_loads():
     overrides = {"topology": "star", "failed": [["host 3", "switch 0"]]}
     plan = Plan.from_mapping(
@@ -130,7 +118,6 @@ def single_node_plan():
     return Plan.from_mapping(PLAN | sections)
 
 
-@pytest.mark.slow
 def test_single_node_plan_draws_the_intra_node_topology(tmp_path):
     path = tmp_path / "node.svg"
     plan = single_node_plan()

@@ -106,7 +106,6 @@ def random_networks_and_rounds(draw):
     return router, rounds, draw(st.sampled_from([0.0, 0.5]))
 
 
-@pytest.mark.slow
 @given(random_networks_and_rounds())
 @property_settings
 def test_per_message_time_and_link_bytes_match_a_naive_simulation(scenario):

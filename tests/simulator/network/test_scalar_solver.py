@@ -36,7 +36,6 @@ def random_flows_and_links(draw):
     return bandwidth, make_flows(fractions, weights), start_times, rng.uniform(1, 9, len(fractions))
 
 
-@pytest.mark.slow
 @given(random_flows_and_links())
 @property_settings
 def test_incrementally_updated_flow_rates_match_a_full_recomputation(scenario):

@@ -9,7 +9,6 @@ import pytest
 BENCHMARKS = Path(__file__).parents[3] / "benchmarks"
 
 
-@pytest.mark.slow
 def test_flow_durations_match_stored_simgrid_values_in_the_worst_cases(monkeypatch):
     monkeypatch.syspath_prepend(str(BENCHMARKS))
     benchmark = importlib.import_module("simgrid_flows")

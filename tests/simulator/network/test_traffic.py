@@ -66,7 +66,6 @@ def ring_all_reduce_rounds(num_ranks, size):
     return [Round(rank, (rank + 1) % num_ranks, np.full(num_ranks, size / num_ranks), count)]
 
 
-@pytest.mark.slow
 @for_each_algorithm
 @given(st.integers(2, 32), SIZES, LATENCIES)
 @property_settings
@@ -86,7 +85,6 @@ def test_flow_and_per_message_times_equal_the_closed_form_on_a_crossbar(
     assert times[0] == pytest.approx(expected, rel=TIME_RTOL, abs=0)
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("num_chunks", [1, 2, 3])
 def test_double_binary_tree_matches_the_closed_form_with_few_chunks(num_chunks):
     algorithm = COLLECTIVE_ALGORITHMS["all-reduce", "double-binary-tree"]
@@ -102,7 +100,6 @@ def test_double_binary_tree_matches_the_closed_form_with_few_chunks(num_chunks):
         assert time == pytest.approx(expected, rel=TIME_RTOL, abs=0)
 
 
-@pytest.mark.slow
 @for_each_algorithm
 @given(
     st.sampled_from(FAMILIES),

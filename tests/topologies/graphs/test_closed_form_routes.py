@@ -49,7 +49,6 @@ def all_pairs(network):
     return np.indices((network.num_hosts,) * 2).reshape(2, -1).T
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("spread", MULTIPATH_POLICIES)
 @pytest.mark.parametrize("num_failures", [0, 2])
 def test_closed_form_routes_equal_searched_routes(spread, num_failures):
@@ -86,7 +85,6 @@ def test_closed_form_hop_counts_equal_searched_hop_counts():
         assert np.array_equal(network.layout.hops(hosts[:, None], hosts), expected)
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("spread", MULTIPATH_POLICIES)
 def test_link_representing_parallel_links_has_their_load_and_bandwidth(spread):
     for seed in range(70):
@@ -109,7 +107,6 @@ def test_link_representing_parallel_links_has_their_load_and_bandwidth(spread):
         )
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("spread", MULTIPATH_POLICIES)
 def test_rerouting_around_failed_uplinks_matches_search_without_running_it(spread):
     network = build_topology("fat-tree", k=8, bandwidth=1e10, latency=1e-6)

@@ -53,7 +53,6 @@ def random_multigraphs(draw):
     return build_network("tangle", num_hosts, cables, levels=levels)
 
 
-@pytest.mark.slow
 @given(
     random_multigraphs(),
     st.sampled_from(["one", "split", "hashed"]),
