@@ -1,5 +1,7 @@
 """Generated plans go through the report, `calibrate`, `compare` and `export` without a failure."""
 
+import pytest
+
 from rehearsal.calibration.from_run import calibrate_runs
 from tests.oracles.__main__ import check_commands, format_failure, format_summary
 from tests.oracles.command_checks import find_command_failures
@@ -16,10 +18,11 @@ SMALL_PLAN = {
 }
 
 
-def test_sample_of_generated_plans_passes_every_command():
-    records = [check_commands(seed) for seed in SEEDS]
-    assert "".join(format_failure(record) for record in records if record["violations"]) == ""
-    summary = format_summary(records)
+@pytest.mark.parametrize("seed", SEEDS)
+def test_generated_plan_passes_every_command(seed):
+    record = check_commands(seed)
+    assert not record["violations"], format_failure(record)
+    summary = format_summary([record])
     assert [name for name in COMMANDS if f"{name} ran" not in summary] == []
 
 

@@ -113,8 +113,11 @@ class Question(NamedTuple):
         return True
 
 
-def generate_question(seed):
-    """Return a sweep over a numeric key, or a search for every fifth seed."""
+def generate_question(seed, layers=None):
+    """Return a sweep over a numeric key, or a search for every fifth seed.
+
+    `layers` makes the model cheaper to predict, except where the question is what fits in memory.
+    """
     rng, is_search = Random(f"{seed} threshold"), seed % 5 == 4
     while True:
         key, ranges, limits, needs = rng.choice(SEARCHES if is_search else SWEEPS)
@@ -131,6 +134,8 @@ def generate_question(seed):
             "cluster.network.adapters_per_node": 1,
             "run.tokens": rng.choice([5e9, 1e11]),
         }
+        if layers and key not in {LENGTH, "batch.micro"}:
+            settings["model.layers"] = layers
         values = rng.choice(ranges)
         others = rng.choice(CURVES[:5] if is_search else CURVES)
         question = Question(None, {**others, key: values}, {}, is_search)
@@ -228,9 +233,9 @@ def find_false_verdicts(question, result):
     return violations
 
 
-def check_seed(seed):
+def check_seed(seed, layers=None):
     """Return a generated question's result, and the ways in which it breaks the laws."""
-    question = generate_question(seed)
+    question = generate_question(seed, layers)
     result = question.ask()
     checks = (find_threshold_violations, find_false_verdicts)
     return result, [violation for check in checks for violation in check(question, result)]

@@ -1,6 +1,6 @@
 """Add a file with renamed copies of all library records, and print the answers of both as JSON.
 
-Each argument names a job and a library, as in `moe-nemo`.
+Each line of the input names a job and a library, as in `moe nemo`, and gets one line of output.
 """
 
 import gc
@@ -35,8 +35,8 @@ MODELS = {
 }
 
 
-def answer_questions(model, library):
-    plan = rehearsal.Plan.from_mapping(
+def make_plan(model, library):
+    return rehearsal.Plan.from_mapping(
         {
             "model": model | {"sequence_length": 2048},
             "batch": {"global": 4, "micro": 1},
@@ -44,6 +44,10 @@ def answer_questions(model, library):
             "cluster": {"device": "h100", "devices_per_node": 2},
         }
     )
+
+
+def answer_questions(model, library):
+    plan = make_plan(model, library)
     too_large = plan.replace({"batch.global": 2048, "batch.micro": 1024})
     oom = rehearsal.simulate(too_large).to_json()
     return {
@@ -56,7 +60,7 @@ def answer_questions(model, library):
 def answer_under_both_names(model, library):
     copy = library.encode().hex()
     text = json.dumps([answer_questions(model, name) for name in (library, copy)])
-    return json.loads(text.replace(copy, library))
+    return text.replace(copy, library)
 
 
 if __name__ == "__main__":
@@ -65,9 +69,7 @@ if __name__ == "__main__":
         Path(folder, "copies.py").write_text(NEW_FAMILY)
         families.__path__.append(folder)
         import_module("rehearsal.simulator.planning.libraries.registry")
-    answers = {
-        case: answer_under_both_names(MODELS[job], library)
-        for case in sys.argv[1:]
-        for job, _, library in [case.partition("-")]
-    }
-    json.dump(answers, sys.stdout)
+    for line in sys.stdin:
+        job, library = line.split()
+        sys.stdout.write(answer_under_both_names(MODELS[job], library) + "\n")
+        sys.stdout.flush()

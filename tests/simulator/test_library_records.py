@@ -1,36 +1,35 @@
 """A library is its record: one new file adds it, and nothing depends on its name."""
 
 import json
-import subprocess
 import sys
 from pathlib import Path
+from subprocess import PIPE, Popen
 
 import pytest
 
+from rehearsal import simulate
 from rehearsal.simulator.planning.libraries.registry import LIBRARIES
-
-JOBS = ["dense", "lora", "moe"]
+from tests.simulator.renamed_libraries import MODELS, make_plan
 
 
 @pytest.fixture(scope="module")
-def answers():
+def process():
     """Run `renamed_libraries.py` in a new process, since the plan's schema is fixed at import."""
-    cases = [f"{job}-{name}" for job in JOBS for name in LIBRARIES]
     program = Path(__file__).with_name("renamed_libraries.py")
-    return json.loads(subprocess.check_output([sys.executable, "-P", program, *cases]))
+    with Popen([sys.executable, "-P", program], stdin=PIPE, stdout=PIPE, text=True) as process:
+        yield process
 
 
-@pytest.mark.timeout(900)  # the first case waits for the answers of all
 @pytest.mark.parametrize("library", LIBRARIES)
-@pytest.mark.parametrize("job", JOBS)
-def test_renamed_copy_predicts_advises_and_searches_the_same(answers, library, job):
-    original, copy = answers[f"{job}-{library}"]
+@pytest.mark.parametrize("job", MODELS)
+def test_renamed_copy_predicts_advises_and_searches_the_same(process, library, job):
+    print(job, library, file=process.stdin, flush=True)
+    original, copy = json.loads(process.stdout.readline())
     assert copy == original
     assert original["oom"]["remedies"]
 
 
-def test_the_compared_answers_depend_on_the_library(answers):
-    for job in JOBS:
-        originals = [pair[0] for case, pair in answers.items() if case.startswith(job)]
-        times = {answer["prediction"]["step_time_s"] for answer in originals}
-        assert len(times) > 0.77 * len(originals)
+def test_the_compared_answers_depend_on_the_library():
+    for model in MODELS.values():
+        times = {simulate(make_plan(model, library)).step_time_s for library in LIBRARIES}
+        assert len(times) > 0.77 * len(LIBRARIES)

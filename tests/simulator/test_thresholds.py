@@ -290,7 +290,7 @@ def test_threshold_costs_at_most_twelve_predictions(monkeypatch, within):
 
 @pytest.mark.parametrize("first_seed", range(0, 100, 10))
 def test_generated_questions_obey_the_laws(first_seed):
-    outcomes = [*map(check_seed, range(first_seed, first_seed + 10))]
+    outcomes = [check_seed(seed, layers=4) for seed in range(first_seed, first_seed + 10)]
     assert [violation for _, violations in outcomes for violation in violations] == []
     assert sum(len(result.thresholds) for result, _ in outcomes) >= len(outcomes) / 2
     assert median(count_words(result.text()) for result, _ in outcomes) <= 80
