@@ -58,6 +58,12 @@ def top_level_imports(source, *, at_load_only=False):
     return {name.partition(".")[0] for name in modules}
 
 
+@pytest.fixture(autouse=True, scope="module")
+def _read_all_imports():
+    """Fill the caches here, so that their cost counts as shared and not as the first test's."""
+    import_graph()
+
+
 @cache
 def imports_with_parents(source, *, at_load_only=False):
     """Return the full names of all imports, and of their parent packages."""

@@ -23,7 +23,7 @@ from tests.tiers.files import (
 
 QUICK_BUDGET = 120.0
 SMALL_CASE_TIME = 0.25
-SMALL_FIRST_CASE_TIME = 1.0
+SMALL_FIRST_CASE_TIME = 0.5
 SHARD_BUDGET = 700.0
 # A shard on other releases must first install them.
 INSTALL_TIME_BY_RELEASES = {"pinned": 0.0, "newest": 200.0, "oldest": 250.0}

@@ -19,8 +19,8 @@ from tests.tiers.costs import Case, Cost
 from tests.tiers.files import find_files
 from tests.tiers.selection import COLLECTED_ITEMS
 
-# The reference machine is one core of a 2 GHz Xeon, with Python 3.11.
-_REFERENCE_JOB_TIME = 0.027
+# The reference machine is one core of a busy 2 GHz Xeon, with Python 3.11.
+_REFERENCE_JOB_TIME = 0.04
 _REFERENCE_DOCUMENT = "".join(f"key{index} = [{index}, 'text']\n" for index in range(2000))
 _REFERENCE_INTERVAL = 5.0
 _CHILDREN_INTERVAL = 0.1  # listing processes takes longer than most cases

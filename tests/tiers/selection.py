@@ -36,6 +36,7 @@ class Selection:
         self._releases = releases
         self._counts = Counter()
         self._reporter = None
+        self._forbidden_modules = set(_HEAVY_MODULES)
 
     @cached_property
     def shard(self):
@@ -98,11 +99,11 @@ class Selection:
         items[:] = sorted(selected, key=_get_position)
 
     @pytest.hookimpl(wrapper=True)
-    def pytest_runtest_call(self):
-        missing_modules = {name for name in _HEAVY_MODULES if name not in sys.modules}
-        result = yield
+    def pytest_runtest_teardown(self):
+        result = yield  # by now, the test has removed any stand-ins for these modules
         if self._names == {"quick"}:
-            imported = [name for name in missing_modules if name in sys.modules]
+            imported = {name for name in self._forbidden_modules if sys.modules.get(name)}
+            self._forbidden_modules -= imported  # later tests are not at fault
             assert not imported, f"a test that imports {imported} needs the mark `extras`"
         return result
 

@@ -95,8 +95,8 @@ def test_cost_decides_the_tier(monkeypatch):
         ("test_many[0]", Cost(0.1), "quick"),
         ("test_many[1]", Cost(0.1), "small"),
         ("test_single", Cost(0.15), "quick"),
-        ("test_medium[0]", Cost(0.9), "small"),
-        ("test_medium[1]", Cost(0.9), "rotating"),
+        ("test_medium[0]", Cost(0.4), "small"),
+        ("test_medium[1]", Cost(0.4), "rotating"),
         ("test_with_a_costly_fixture", Cost(0.0, shared=5.0), "rotating"),
         ("test_new", None, "quick"),
     ]

@@ -82,7 +82,8 @@ def count_calls(function, *arguments):
     """Call a function, and return the number of Python function calls that this took."""
     profiler = cProfile.Profile(subcalls=False, builtins=False)
     profiler.runcall(function, *arguments)
-    return sum(entry.callcount for entry in profiler.getstats())
+    # Python 3.14 lists built-in functions in any case, with a string in place of their code.
+    return sum(entry.callcount for entry in profiler.getstats() if not isinstance(entry.code, str))
 
 
 def _replace(target, wrap):
