@@ -76,7 +76,7 @@ test: $(LIGHT_STAMP)
 
 # The comparisons with stored files. Collecting all tests also finds broken imports.
 test-gate: $(VENV)/dev.stamp
-	$(PYTEST) -q --tier gate --continue-on-collection-errors $(PYTEST_ARGS)
+	$(PYTEST) -q -n 2 --tier gate --continue-on-collection-errors $(PYTEST_ARGS)
 
 test-always: $(VENV)/dev.stamp browser
 	$(PYTEST) -n 2 --tier gate --tier small $(CI_LIMITS) $(PYTEST_ARGS)
@@ -89,7 +89,8 @@ test-shard: $(VENV)/dev.stamp
 next-shard: $(LIGHT_STAMP)
 	$(BIN)/python -m tests.tiers advance
 
-# Measures new and touched tests. Any other run of pytest takes `--store-costs` too.
+# Measures new and touched tests. For those of the mock GPU, use
+# `make test-cuda PYTEST_ARGS='--tier changed --store-costs'`.
 costs: $(VENV)/dev.stamp browser
 	$(PYTEST) -n 2 --tier changed --store-costs $(PYTEST_ARGS)
 

@@ -70,6 +70,11 @@ def test_few_cases_lack_a_cost(tiers, collected_cases):
     assert num_unmeasured <= MAX_UNMEASURED, "run `make costs`"
 
 
+def test_no_case_is_named_after_a_path_of_this_checkout(collected_cases):
+    """Its cost would be unknown in every other checkout."""
+    assert [case for case in collected_cases if f"[{TESTS.parent}/" in case.name] == []
+
+
 def test_shards_cost_about_the_same(tiers):
     for releases, install_time in INSTALL_TIME_BY_RELEASES.items():
         shards = [shard for shard in tiers.shards if shard.releases == releases]

@@ -150,7 +150,9 @@ def test_link_bandwidth_latency_and_efficiency_are_in_plausible_ranges(name):
     assert link.source
 
 
-@pytest.mark.parametrize("path", sorted((CATALOGUE_DIR / "devices").glob("*.toml")), ids=str)
+@pytest.mark.parametrize(
+    "path", sorted((CATALOGUE_DIR / "devices").glob("*.toml")), ids=lambda path: path.name
+)
 def test_links_named_by_a_device_are_in_the_catalogue(path):
     catalogue_entry = read_toml(path)
     assert {catalogue_entry["fabric"], catalogue_entry["host"]} <= set(link_names())
