@@ -2,7 +2,7 @@
 # and `make test-all` before a release. `make check` is what CI runs; CONTRIBUTING.md has its tiers.
 IS_RECENT := import sys; sys.exit(sys.version_info < (3, 11))
 ifndef PYTHON
-PYTHON := $(shell for name in python3.11 python3 python3.12 python3.13 python3.14; do \
+PYTHON := $(shell for name in python3.11 python3 python3.12 python3.13 python3.14 python3.15; do \
   $$name -c '$(IS_RECENT)' 2>/dev/null && echo $$name && exit; done; echo python3)
 endif
 VENV := .venv
