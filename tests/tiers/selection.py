@@ -83,7 +83,11 @@ class Selection:
             pytest.importorskip = lambda name, *_, **__: import_module(name)
 
     def pytest_ignore_collect(self, collection_path):
-        if collection_path.match("test_*.py") and not self.imports(collection_path.name):
+        # Skip whole folders too: without torch, its folder's conftest.py blocks the module in a
+        # way that breaks recent releases of SciPy.
+        paths = collection_path.rglob("*.py") if collection_path.is_dir() else [collection_path]
+        files = [path.name for path in paths if path.match("test_*.py")]
+        if files and not any(map(self.imports, files)):
             return True
         return None  # False would overrule other plugins
 
