@@ -3,6 +3,7 @@
 The HTML report is compared only if a browser is installed.
 """
 
+import matplotlib as mpl
 import pytest
 
 from tests.golden.hints import REGENERATE_HINT
@@ -16,16 +17,22 @@ from tests.golden.plot_images import (
     render_thumbnail,
 )
 
+needs_recent_matplotlib = pytest.mark.skipif(
+    mpl.__version_info__ < (3, 11), reason="Matplotlib 3.11 drew the reference images"
+)
+
 
 def assert_matches_reference(actual, name):
     assert image_difference(actual, load_reference(name)) < TOLERANCE, REGENERATE_HINT
 
 
+@needs_recent_matplotlib
 @pytest.mark.parametrize("draw", PLOTS, ids=lambda draw: draw.__name__)
 def test_plot_matches_its_reference_image(draw, tmp_path):
     assert_matches_reference(render_thumbnail(draw, tmp_path), draw.__name__)
 
 
+@needs_recent_matplotlib
 @pytest.mark.skipif(BROWSER is None, reason="no chromium or google-chrome on the path")
 def test_html_report_matches_its_reference_image(tmp_path):
     assert_matches_reference(render_thumbnail(page, tmp_path), "page")
