@@ -2,6 +2,8 @@
 
 import tomllib
 from itertools import pairwise
+from math import inf
+from unittest.mock import patch
 
 import pytest
 from hypothesis import given, settings
@@ -11,6 +13,7 @@ from rehearsal.simulator.planning.plan import Plan
 from rehearsal.simulator.prediction.freeze import freeze_plan
 from rehearsal.simulator.prediction.results.step_breakdown import compute_breakdown
 from rehearsal.simulator.prediction.results.step_prediction import simulate_timeline
+from rehearsal.simulator.prediction.step import nic_contention
 from rehearsal.simulator.prediction.step.job import build_job
 from tests.laws.small_plans import RECOMPUTE_MODES, make_small_plan, profile_with_slowdown
 from tests.laws.test_rank_symmetry import assert_one_rank_per_stage_matches_all_ranks
@@ -81,7 +84,10 @@ def test_zero_op_times_are_equal_in_the_event_and_analytical_engines(plan):
 def test_zero_step_time_matches_the_reference_simulator(plan):
     job = build_job(freeze_plan(plan, profile_with_slowdown(plan)))
     ends = simulate_reference(job.workload, job.timings)
-    assert simulate_timeline(job, "event").step_time == pytest.approx(max(ends), rel=RTOL)
+    # The reference gives each message a NIC of its own.
+    with patch.object(nic_contention, "MAX_IGNORED_DELAY", inf):
+        step_time = simulate_timeline(job, "event").step_time
+    assert step_time == pytest.approx(max(ends), rel=RTOL)
 
 
 @given(sharded_plans())
