@@ -21,7 +21,6 @@ from torch.nn.attention import SDPBackend
 from torch.profiler import ProfilerActivity
 from typing_extensions import override
 
-from rehearsal.calibration.host_resources import physical_memory
 from rehearsal.calibration.mock_gpu import is_mock_device
 from rehearsal.calibration.private_api.torch_api import (
     choose_sdpa_backend,
@@ -35,6 +34,7 @@ from rehearsal.calibration.private_api.torch_api import (
     flash_attention_backward,
     sleep_on_gpu,
 )
+from rehearsal.simulator.process.resource_limits import physical_memory
 from rehearsal.topologies.units import Bytes, Seconds, parse_quantity
 
 _MILLISECOND = parse_quantity("1 ms", "s")

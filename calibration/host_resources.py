@@ -5,6 +5,7 @@ from __future__ import annotations
 import os
 from pathlib import Path
 
+from rehearsal.simulator.process.resource_limits import physical_memory
 from rehearsal.topologies.units import Bytes, parse_quantity
 
 
@@ -13,11 +14,6 @@ def count_usable_cores() -> int:
     if hasattr(os, "sched_getaffinity"):
         return len(os.sched_getaffinity(0))
     return os.cpu_count() or 1
-
-
-def physical_memory() -> Bytes:
-    """Return the capacity of the host memory [B]."""
-    return float(os.sysconf("SC_PHYS_PAGES") * os.sysconf("SC_PAGE_SIZE"))
 
 
 def free_memory() -> Bytes:

@@ -77,13 +77,18 @@ def cpu_time_limit() -> Seconds:
         raise PlanError([issue], "the request") from None
 
 
+def physical_memory() -> Bytes:
+    """Return the capacity of the host memory on a POSIX system [B]."""
+    return float(os.sysconf("SC_PHYS_PAGES") * os.sysconf("SC_PAGE_SIZE"))
+
+
 def memory_limit() -> Bytes:
     """Return the lower of physical RAM and `ulimit -v`, or infinity if unknown [B]."""
     if sys.platform == "win32":
         return inf
     import resource  # noqa: PLC0415 - not on Windows
 
-    limits = [resource.getrlimit(resource.RLIMIT_AS)[0]]
+    limits: list[Bytes] = [resource.getrlimit(resource.RLIMIT_AS)[0]]
     with suppress(ValueError, OSError):
-        limits.append(os.sysconf("SC_PHYS_PAGES") * os.sysconf("SC_PAGE_SIZE"))
+        limits.append(physical_memory())
     return min((limit for limit in limits if limit > 0), default=inf)  # -1 means unlimited
