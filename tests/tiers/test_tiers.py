@@ -79,6 +79,7 @@ def test_shards_cost_about_the_same(tiers):
     for releases, install_time in INSTALL_TIME_BY_RELEASES.items():
         shards = [shard for shard in tiers.shards if shard.releases == releases]
         times = [install_time + sum_costs(shard.cases, tiers.costs) for shard in shards]
+        # A shard ends after a whole test, and the costliest takes 15 % of one.
         assert max(times) < 1.2 * min(mean(times), assignment.SHARD_BUDGET)
 
 

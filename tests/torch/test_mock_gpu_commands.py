@@ -21,7 +21,9 @@ from rehearsal.calibration.machine import calibrate as machine_calibration
 from rehearsal.calibration.machine import host_overheads, link_benchmark, timer
 from rehearsal.calibration.machine.benchmark_grids import GRIDS, TOY_GRID, lstm_config
 from rehearsal.calibration.mock_gpu import MOCK_NOTE
+from rehearsal.calibration.one_rank.launching import JobRunner
 from rehearsal.calibration.torch_engine.errors import NO_GPU_KERNELS, UnrunnableError
+from rehearsal.simulator.interop.exporting import one_rank
 from tests.torch.small_plans import GPT, make_plan
 
 pytestmark = pytest.mark.mock_gpu
@@ -37,6 +39,13 @@ TWO_NODES = {"cluster.nodes": 2, "cluster.gpus_per_node": 1}
 COLLECTIVE = {
     "collective": {"pattern": "all-reduce", "size": "4 MiB", "algorithm": "ring"},
     "cluster": {"device": "h100", "gpus_per_node": 2},
+}
+FSDP_JOB = {
+    "model": {"name": "llama3-8b", "sequence_length": 4096},
+    "batch": {"global": 32, "micro": 1},
+    "parallelism": {"zero": 3, "recompute": "full"},
+    "training": {"library": "hf-fsdp"},
+    "cluster": {"device": "h100", "nodes": 2, "gpus_per_node": 8},
 }
 MOCK = ["-m", "rehearsal.calibration.mock_gpu"]
 
@@ -188,15 +197,9 @@ def test_gpu_suite_compares_memory_and_scores_no_time(capsys, short_benchmarks):
     assert not any({"step", "measured", "error", "time"} & row.keys() for row in rows)
 
 
-def test_one_rank_job_measures_memory_and_fails_its_kernel_observation():
-    plan = {
-        "model": {"name": "llama3-8b", "sequence_length": 4096},
-        "batch": {"global": 32, "micro": 1},
-        "parallelism": {"zero": 3, "recompute": "full"},
-        "training": {"library": "hf-fsdp"},
-        "cluster": {"device": "h100", "nodes": 2, "gpus_per_node": 8},
-    }
-    Path("one-rank.sh").write_text(rehearsal.export_one_rank(plan))
+def test_one_rank_job_measures_memory_and_fails_its_kernel_observation(monkeypatch):
+    monkeypatch.setattr(one_rank, "build_host_probe", lambda _: None)  # the next test runs one
+    Path("one-rank.sh").write_text(rehearsal.export_one_rank(FSDP_JOB))
 
     process = subprocess.run(
         ["bash", "one-rank.sh", "--steps", "1"],
@@ -209,8 +212,23 @@ def test_one_rank_job_measures_memory_and_fails_its_kernel_observation():
     assert process.returncode == 0, process.stderr
     assert NO_GPU_KERNELS in process.stderr
     assert MOCK_NOTE in process.stdout
-    shallow, deep, *_ = json.loads(Path("one-rank.json").read_text())["runs"]
+    shallow, deep = json.loads(Path("one-rank.json").read_text())["runs"]
     assert (list(deep["failures"]), deep["kernels_s"]) == (["kernels"], {})
     assert 0 < shallow["passes_peak_bytes"] < deep["passes_peak_bytes"] < deep["reserved_bytes"]
     with pytest.raises(PlanError, match=MOCK_NOTE):
-        rehearsal.calibrate([(plan, "one-rank.json")])
+        rehearsal.calibrate([(FSDP_JOB, "one-rank.json")])
+
+
+def test_host_probe_of_a_one_rank_job_takes_its_steps(tmp_path, monkeypatch):
+    monkeypatch.setenv("HF_HUB_OFFLINE", "1")
+    job = one_rank.build_one_rank_job(Plan.from_mapping(FSDP_JOB))
+    probe = job.description["groups"][-1][0]
+    Path(probe["program"]).write_text(job.programs[probe["program"]])
+    runner = JobRunner(tmp_path, job.description | {"groups": [[probe]]}, (), Path("probe.json"))
+
+    runner.measure(1, is_sequential=True)
+
+    (run,) = runner.result.runs
+    assert run.is_host_probe
+    assert run.failures == {}
+    assert len(run.step_times_s) == 1

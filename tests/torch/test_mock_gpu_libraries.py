@@ -18,13 +18,14 @@ from tests.library_jobs.measured_jobs import measure_job, read_jobs
 pytestmark = pytest.mark.mock_gpu
 
 GIB = 2**30
-# Without checkpointing, ZeRO-3 keeps the 54 GiB of this job's experts gathered.
+# Without checkpointing, ZeRO-3 keeps the 13.5 GiB of this job's experts gathered. The stored job
+# 1019 is OOM in the same way with all 48 layers.
 MOE_JOB = {
-    "model": {"name": "qwen3-30b-a3b", "sequence_length": 1024},
-    "batch": {"micro": 1, "global": 16},
+    "model": {"name": "qwen3-30b-a3b", "layers": 12, "sequence_length": 1024},
+    "batch": {"micro": 1, "global": 8},
     "parallelism": {"zero": 3, "recompute": "none"},
     "training": {"library": "deepspeed-0.20", "tool": "hf-trainer"},
-    "cluster": {"device": "h100", "nodes": 2, "devices_per_node": 8},
+    "cluster": {"device": "l4", "devices_per_node": 8},
 }
 VALUES = """
 import torch
@@ -77,7 +78,7 @@ def test_wheel_finds_an_oom_whose_result_calibrates_only_memory(tmp_path, monkey
     assert abs(run["peak"]["error"]) < 0.05
     tensors = run["mock"]["largest_tensors"]
     gathered = [each["bytes"] for each in tensors if "partition_parameters" in each["source"]]
-    assert sum(gathered) > 54 * GIB
+    assert sum(gathered) > 13.5 * GIB
     Path("mock.json").write_text(process.stdout)
     calibrate([("plan.toml", "mock.json")]).save("site.toml")
     before, after = (simulate("plan.toml", overrides=o) for o in ({}, {"profile": "site.toml"}))
