@@ -251,7 +251,7 @@ _SAMPLER_BY_STRATEGY: dict[str, Callable[[Random, StepBudget], Any]] = {
 def write_profile(folder: Path = results_file.RESULTS_DIR, grid: str = "studied") -> None:
     """Benchmark kernels on all cores at once, and add the two-host link constants."""
     path = folder / PROFILE_FILE
-    calibrate(path, grid=grid, with_links=False, processes=_num_cores())
+    calibrate(path, grid=grid, with_links=False, processes=count_usable_cores())
     links_text = (PROFILES_DIR / "gloo-emulated.toml").read_text("utf-8")
     link_constants = tomllib.loads(links_text)["links"][_LINK] | comm_cpu_cost.load_cpu_cost()
     lines = ["", f"[links.{_LINK}]", *results_file.format_keys(link_constants)]
@@ -264,16 +264,12 @@ def sample_predicted_rows(
     """Sample `num_plans` plans and predict them with the calibration profile in `folder`."""
     rows = iter_sampled_rows(
         seed,
-        partial(sample_plan, num_cores=_num_cores()),
+        partial(sample_plan, num_cores=count_usable_cores()),
         _STRATEGY_CYCLE,
         partial(predict_row, folder=folder),
         _STEP_TIME_RANGE,
     )
     return list(islice(rows, int(num_plans)))
-
-
-def _num_cores() -> int:
-    return count_usable_cores()
 
 
 def predict_row(sampled_plan: SampledPlan, folder: Path = results_file.RESULTS_DIR) -> StudyRow:

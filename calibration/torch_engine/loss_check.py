@@ -18,9 +18,7 @@ from rehearsal.calibration.host_resources import free_memory
 from rehearsal.calibration.torch_engine.datasets import load_dataset
 from rehearsal.calibration.torch_engine.measurement import losses_to_json
 from rehearsal.calibration.torch_engine.processes.local_world import LocalWorld, WorldTimeouts
-from rehearsal.calibration.torch_engine.processes.memory_check import (
-    required_bytes_per_rank,
-)
+from rehearsal.calibration.torch_engine.processes.memory_check import required_bytes_per_rank
 from rehearsal.calibration.torch_engine.processes.rank_loop import RankContext, call_on_rank
 from rehearsal.calibration.torch_engine.processes.rank_placement import local_slots
 from rehearsal.calibration.torch_engine.processes.torchrun import LaunchedWorld
