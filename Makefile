@@ -15,7 +15,7 @@ BY_FILE := --dist loadfile --no-loadscope-reorder
 PYTEST := $(BIN)/pytest $(BY_FILE)
 # These limits are wall time, so they leave room for a busy machine and for first imports.
 QUICK_LIMITS := --fail-slow 20s --fail-slow-setup 20s
-CI_LIMITS := --fail-slow 4min
+ALWAYS_LIMITS := --fail-slow 4min
 LIBRARY_TESTS := tests/exporting/against_libraries.py \
   tests/exporting/one_rank_against_libraries.py tests/torch/test_library_validation.py \
   tests/torch/test_one_rank_job.py tests/exporting/against_verl.py \
@@ -79,12 +79,13 @@ test-gate: $(VENV)/dev.stamp
 	$(PYTEST) -q -n 2 --tier gate --continue-on-collection-errors $(PYTEST_ARGS)
 
 test-always: $(VENV)/dev.stamp browser
-	$(PYTEST) -n 2 --tier gate --tier small $(CI_LIMITS) $(PYTEST_ARGS)
+	$(PYTEST) -n 2 --tier gate --tier small $(ALWAYS_LIMITS) $(PYTEST_ARGS)
 
-# The shard whose turn it is, or `SHARD=3`, and the tests that the change touched.
+# The shard whose turn it is, or `SHARD=3`, and the tests that the change touched. Next to a test
+# of many ranks, wall time says little, so `test_tiers.py` limits these cases by their CPU time.
 test-shard: $(VENV)/dev.stamp
 	targets=$$($(BIN)/python -m tests.tiers targets) && \
-	  $(MAKE) -k $$targets TIER='--tier shard $(CI_LIMITS)'
+	  $(MAKE) -k $$targets TIER='--tier shard'
 
 next-shard: $(LIGHT_STAMP)
 	$(BIN)/python -m tests.tiers advance

@@ -75,11 +75,18 @@ def test_no_case_is_named_after_a_path_of_this_checkout(collected_cases):
     assert [case for case in collected_cases if f"[{TESTS.parent}/" in case.name] == []
 
 
+def test_no_rotating_case_takes_over_an_eighth_of_a_shard(tiers):
+    limit = assignment.SHARD_BUDGET / 8
+    for shard in tiers.shards:
+        too_costly = [case for case in shard.cases if sum(tiers.costs[case]) > limit]
+        assert too_costly == [], "use a smaller plan, or split these into several cases"
+
+
 def test_shards_cost_about_the_same(tiers):
     for releases, install_time in INSTALL_TIME_BY_RELEASES.items():
         shards = [shard for shard in tiers.shards if shard.releases == releases]
         times = [install_time + sum_costs(shard.cases, tiers.costs) for shard in shards]
-        # A shard ends after a whole test, and the costliest takes 15 % of one.
+        # A shard may exceed its share by its last case, or by all users of one fixture.
         assert max(times) < 1.2 * min(mean(times), assignment.SHARD_BUDGET)
 
 
