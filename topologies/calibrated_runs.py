@@ -2,11 +2,13 @@
 
 from __future__ import annotations
 
+import tomllib
 from typing import Annotated, Self
 
 from pydantic import AfterValidator, Field, ValidationInfo, field_validator, model_validator
 
 from rehearsal.topologies.layers import layer_parameters
+from rehearsal.topologies.measured_networks import MeasuredNetwork
 from rehearsal.topologies.step_components import RlPhase, TimedComponent
 from rehearsal.topologies.toml_section import InvalidValueError, Section
 from rehearsal.topologies.validation_errors import format_choices
@@ -47,6 +49,7 @@ class CalibratedRun(Section):
         cautious_time_s: The step time with the parameters for other workloads.
         fitted_time_s, fitted_bytes: What the profile predicts for the step time and the peak.
         sizes, settings: Job properties used to measure similarity to other jobs.
+        network: The network of a run on several nodes, stored since format 8.
         plan: The plan as TOML text. It names files by their key in `CalibratedRuns.files`.
     """
 
@@ -69,7 +72,28 @@ class CalibratedRun(Section):
     fitted_bytes: _Positive | None = None
     sizes: dict[str, _Positive]
     settings: dict[str, str]
+    network: MeasuredNetwork | None = None
     plan: str
+
+
+def _read_older_network(run: CalibratedRun, device: str) -> MeasuredNetwork | None:
+    """Return the network in the plan of a run from before format 8."""
+    try:
+        cluster = tomllib.loads(run.plan)["cluster"]
+        network = cluster["network"]
+        if cluster["nodes"] == 1 or run.is_one_rank:
+            return None
+        keys = {key: network[key] for key in ("bandwidth", "latency") if key in network}
+        return MeasuredNetwork(
+            link=network["link"],
+            device=device,
+            nodes=cluster["nodes"],
+            gpus_per_node=cluster.get("gpus_per_node", cluster.get("devices_per_node", 1)),
+            nics_per_node=network.get("nics_per_node", network.get("adapters_per_node")),
+            **keys,
+        )
+    except (ValueError, KeyError, TypeError):  # one node, or damage that a refit reports
+        return None
 
 
 class CalibratedSetting(Section):
@@ -134,6 +158,15 @@ class CalibratedRuns(Section):
         if not (self.runs or self.rl_runs):
             raise InvalidValueError("has no runs", _REPAIR_HINT)
         return self
+
+    @field_validator("runs")
+    @classmethod
+    def _add_networks(cls, runs: list[CalibratedRun], info: ValidationInfo) -> list[CalibratedRun]:
+        device = info.data.get("device", "")
+        return [
+            run.with_derived(network=run.network or _read_older_network(run, device))
+            for run in runs
+        ]
 
     @field_validator("start")
     @classmethod

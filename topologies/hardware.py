@@ -156,6 +156,11 @@ class Link:
     min_efficiency: Ratio = 0.0
     board_size: int = 0
 
+    @property
+    def is_nic(self) -> bool:
+        """Whether this is a link between nodes, over RDMA or TCP."""
+        return self.kind in RDMA_KINDS or self.uses_sockets
+
 
 @keep_old_names
 @dataclass(frozen=True, slots=True, kw_only=True)

@@ -14,6 +14,7 @@ from rehearsal.topologies.bus_bandwidths import BusBandwidths
 from rehearsal.topologies.calibrated_runs import CalibratedRuns
 from rehearsal.topologies.layers import ParameterValues, SoftwareVersion
 from rehearsal.topologies.measured_kernels import KernelTable
+from rehearsal.topologies.measured_networks import FollowedRate, MeasuredNetwork
 from rehearsal.topologies.memory_pass_rate import MemoryPassRate
 from rehearsal.topologies.moe_software import MoeSoftware
 from rehearsal.topologies.step_components import ComponentSlowdowns
@@ -211,6 +212,10 @@ class Profile:
         software: Software version, if the profile names one.
         parameters: Values that the profile sets for the software and site layers.
         calibration: The user's runs that the parameters were fitted to, if any.
+        networks: The networks on which the user measured `links`.
+        followed_rates: What the measurements mean for a plan's network; not stored.
+        measured_line_rate: The line rate of that plan's NICs, if they have a measured rate [B/s];
+            not stored.
         takes_layers: False if the constants already describe whole steps.
         is_layered: Whether the hardware, software and site layers have been applied.
         stated: Constants and `links.LINK` tables set by a user's file. No layer overrides them.
@@ -312,6 +317,9 @@ class Profile:
     software: SoftwareVersion = field(default_factory=SoftwareVersion)
     parameters: ParameterValues = field(default_factory=dict)
     calibration: CalibratedRuns | None = None
+    networks: tuple[MeasuredNetwork, ...] = ()
+    followed_rates: tuple[FollowedRate, ...] = ()
+    measured_line_rate: float = 0.0
     takes_layers: bool = True
     is_layered: bool = False
     stated: frozenset[str] = frozenset()

@@ -13,14 +13,16 @@ from __future__ import annotations
 
 import re
 import tomllib
-from collections.abc import Mapping
+from collections.abc import Iterator, Mapping
 from dataclasses import replace
 from functools import cache, lru_cache
+from math import ceil
 from pathlib import Path
 from typing import Any
 
 from rehearsal.topologies.layers import SoftwareVersion
 from rehearsal.topologies.long_numbers import find_long_number
+from rehearsal.topologies.measured_networks import MeasuredNetwork
 from rehearsal.topologies.profile import HostFit, LinkFit, Profile, StepErrors, split_fit_name
 from rehearsal.topologies.profile_schema import (
     CONSTANT_UNITS,
@@ -49,6 +51,7 @@ _EARLIER_TCP_PROFILE = "bytedance-v100"
 _EARLIER_TCP_LINKS = re.compile(r'"(ethernet-(1|10|25|40|50)|(1|10|25|40|50)gbe)"', re.IGNORECASE)
 """The links that had that profile's limit before format 6. Fits of `site.tcp` are factors on it."""
 _GENERIC_PROFILE = "generic"  # for devices without a profile of their own
+_MAX_NICS_PER_HOST = 8
 _GEMM_RATE_KEYS = ("matrix_efficiency", "sustained_efficiency")
 MAX_FILE_SIZE = "10 MB"  # a profile with 20,000 kernels has 1.5 MB
 
@@ -96,7 +99,25 @@ def _parse_user_profile(stem: str, text: str) -> Profile:
     if takes_layers is None:
         has_gemm_rates = bool(keys.kernels) or not explicit_keys.isdisjoint(_GEMM_RATE_KEYS)
         takes_layers = profile.takes_layers and not has_gemm_rates
-    return replace(profile, stated=frozenset(explicit_keys), takes_layers=takes_layers)
+    networks = (*profile.networks, *_iter_older_networks(keys))
+    return replace(
+        profile, stated=frozenset(explicit_keys), takes_layers=takes_layers, networks=networks
+    )
+
+
+def _iter_older_networks(keys: ProfileKeys) -> Iterator[MeasuredNetwork]:
+    """Yield what the links that were fitted before format 8 show of their networks."""
+    if not (keys.fit or keys.exchanges):  # its links were written by hand
+        return
+    recorded = {network.link for network in keys.networks}
+    for name, table in keys.links.items():
+        if name in recorded or split_fit_name(name)[1]:
+            continue
+        num_nodes = max((count for count, _ in table.bus_bandwidth), default=2)
+        num_nics = None
+        if table.nics and table.nics <= _MAX_NICS_PER_HOST:  # more are those of an NVLink rack
+            num_nics = ceil(table.nics)
+        yield MeasuredNetwork(link=name, nodes=num_nodes, nics_per_node=num_nics)
 
 
 @lru_cache(maxsize=8)
@@ -182,6 +203,8 @@ def _derive_profile(name: str, keys: ProfileKeys, parent: Profile) -> Profile:
     values = _explicit_profile_fields(keys)
     values["links"] = {**parent.links, **values["links"]}
     values["parameters"] = {**parent.parameters, **values["parameters"]}
+    inherited = (network for network in parent.networks if network.link not in keys.links)
+    values["networks"] = (*keys.networks, *inherited)
     values["kernels"] = {**parent.kernels, **values["kernels"]}
     return replace(
         parent,
@@ -207,6 +230,7 @@ def _explicit_profile_fields(keys: ProfileKeys) -> dict[str, Any]:
         "software": keys.software and SoftwareVersion(**_explicit_values(keys.software)),
         "parameters": keys.parameters,
         "calibration": keys.calibration,
+        "networks": tuple(keys.networks),
     }
     if keys.calibration and keys.format < RUNS_PROFILE_FORMAT_VERSION:
         values["parameters"] = {**_EARLIER_HOST_MODEL, **keys.parameters}

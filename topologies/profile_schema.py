@@ -24,6 +24,7 @@ from rehearsal.topologies.calibrated_runs import CalibratedRuns
 from rehearsal.topologies.device_schema import DeviceTable
 from rehearsal.topologies.layers import AttentionKernel, layer_parameters
 from rehearsal.topologies.measured_kernels import KernelMeasurement, KernelTable
+from rehearsal.topologies.measured_networks import MeasuredNetwork
 from rehearsal.topologies.profile import HostFit, LinkFit, Profile
 from rehearsal.topologies.toml_section import InvalidValueError, Quantity, Section, StringTuple
 from rehearsal.topologies.validation_errors import format_choices
@@ -36,7 +37,9 @@ PROFILE_FORMAT_VERSION = 2
 FABRIC_PROFILE_FORMAT_VERSION = 4  # adds ring_step, bus_bandwidth, site.wan and site.wan_latency
 RUNS_PROFILE_FORMAT_VERSION = 5  # adds calibration.settings and run details
 TCP_PROFILE_FORMAT_VERSION = 6  # adds tcp_collective_rate; fits of site.tcp no longer imply it
-LATEST_PROFILE_FORMAT_VERSION = 7  # of every fit to runs; adds calibration.release
+# Version 7 added calibration.release.
+NETWORK_PROFILE_FORMAT_VERSION = 8  # adds networks, and the network of each run
+LATEST_PROFILE_FORMAT_VERSION = NETWORK_PROFILE_FORMAT_VERSION  # of every fit to runs
 
 
 def format_version_for_links(link_tables: Mapping[str, Mapping[str, Any]]) -> int:
@@ -225,6 +228,7 @@ class ProfileKeys(Section):
     error: ErrorTable | None = None
     device: DeviceTable | None = None
     links: dict[str, _LinkTable] = Field(default_factory=dict)
+    networks: list[MeasuredNetwork] = Field(default_factory=list)
     kernels: dict[str, KernelsTable] = Field(default_factory=dict)
     reasons: Any = None
     fit: Any = None

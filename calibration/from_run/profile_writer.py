@@ -112,6 +112,10 @@ def merge_links(profile: Path, links: Path) -> str:
     """Return the TOML of the profile file `profile`, with link constants from `links`."""
     document, links_document = _read_document(profile), _read_document(links)
     document.setdefault("links", {}).update(links_document["links"].unwrap())
+    if "networks" in links_document:
+        earlier = document.unwrap().get("networks", [])
+        kept = [network for network in earlier if network["link"] not in links_document["links"]]
+        document["networks"] = [*links_document["networks"].unwrap(), *kept]
     if "format" in document:
         document["format"] = max(document["format"], links_document["format"])
     document["fit"] = links_document["fit"].unwrap()

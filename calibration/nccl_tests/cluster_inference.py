@@ -8,6 +8,10 @@ from typing import Any
 
 from rehearsal.calibration.nccl_tests.log_parser import DEFAULT_GPUS_PER_NODE, NcclTestRun
 from rehearsal.simulator.errors import PlanError, PlanIssue
+from rehearsal.simulator.planning.tables.profile_networks import (
+    find_stated_network,
+    load_measured_networks,
+)
 from rehearsal.simulator.planning.text.overrides import parse_override
 from rehearsal.topologies import catalogue
 from rehearsal.topologies.device_file import UnknownHardwareError
@@ -49,9 +53,9 @@ def infer_cluster(run: NcclTestRun, overrides: Sequence[str], source: str) -> di
     )
     cluster_config.setdefault("devices_per_node", _num_groups(num_gpus, num_nodes))
     if num_nodes != 1:
-        cluster_config["network"] = _default_network(cluster_config) | cluster_config.get(
-            "network", {}
-        )
+        # The number of NICs is left to the plan's own default.
+        stated = cluster_config.get("network", {})
+        cluster_config["network"] = {"link": _find_default_link(cluster_config), **stated}
     return cluster_config
 
 
@@ -74,18 +78,16 @@ def _parse_cluster_overrides(overrides: Sequence[str]) -> dict[str, Any]:
     return cluster_config
 
 
-def _default_network(cluster_config: Mapping[str, Any]) -> dict[str, Any]:
-    """Return the device's default network, or else one NIC per GPU."""
+def _find_default_link(cluster_config: Mapping[str, Any]) -> str:
+    """Return the link of a plan that names none."""
     try:
         device = catalogue.get_device(str(cluster_config["device"]))
     except (UnknownHardwareError, ValueError):
-        return {"link": _DEFAULT_NETWORK}  # plan validation will reject the device
-    gpus_per_node = cluster_config["devices_per_node"]
-    num_nics = device.adapters_per_device * gpus_per_node if isinstance(gpus_per_node, int) else 1
-    return {
-        "link": device.network or _DEFAULT_NETWORK,
-        "adapters_per_node": max(round(num_nics), 1),
-    }
+        return _DEFAULT_NETWORK  # plan validation will reject the device
+    networks = load_measured_networks(str(cluster_config.get("profile", "")), device)
+    if measured := find_stated_network(networks):
+        return measured.link
+    return device.network or _DEFAULT_NETWORK
 
 
 def match_catalogue_device(name: str) -> str:

@@ -19,6 +19,12 @@ import numpy as np
 
 from rehearsal.calibration.nccl_tests.cluster_inference import describe_cluster, infer_cluster
 from rehearsal.calibration.nccl_tests.log_parser import NcclTestRun, parse_nccl_log
+from rehearsal.calibration.nccl_tests.measured_network import (
+    MAX_LINE_RATE_FRACTION,
+    record_networks,
+    report_networks,
+    with_enough_nics,
+)
 from rehearsal.calibration.nccl_tests.protocol_fitting import (
     CollectiveSample,
     base_profile_name,
@@ -46,7 +52,6 @@ LogFn = Callable[[str], None]
 _PRINT: LogFn = partial(click.echo, err=True)
 _MIN_SAMPLES = 4  # message sizes; every second one is held out
 _REPORT_DIGITS = 4
-_MAX_LINE_RATE_FRACTION: Ratio = 1.03  # above this, the assumed link must be wrong
 _POOR_FIT_ERROR: Ratio = 0.25
 
 
@@ -78,8 +83,10 @@ def fit_log(
         "base": base_name,
         "links": link_tables,
     }
+    profile_sections |= record_networks(samples, overrides)
     # Report the errors of the rounded values that are written, also on repeats that disagree.
-    fit_errors = relative_errors(results, parse_profile(out.stem, profile_sections))
+    written = parse_profile(out.stem, profile_sections)
+    fit_errors = relative_errors(results, written)
     fit_info = {
         "rows": len(samples),
         "on": log_names,
@@ -87,6 +94,7 @@ def fit_log(
         "median_error": round(float(np.median(np.abs(fit_errors))), _REPORT_DIGITS),
         "largest_error": round(float(np.abs(fit_errors).max()), _REPORT_DIGITS),
     }
+    report_networks(written, report)
     for name, fit in links.items():
         if fit.nics < math.inf:
             report(f"{name}: {fit.nics:g} effective NIC{'s' * (fit.nics > 1)} per node")
@@ -139,6 +147,7 @@ def _read_samples(
             raise PlanError([PlanIssue("file", f"the run {run.problem}", "", run.line)], str(path))
         else:
             report(f"{path.name}:{run.line}: skipped a run that {run.problem}")
+    samples = with_enough_nics(samples, overrides)
     for name, link_samples in _group_by_link(samples).items():
         small = [sample for sample in link_samples if not is_bandwidth_bound(sample)]
         if small and len({sample.plan.collective.size for sample in link_samples}) >= _MIN_SAMPLES:
@@ -178,11 +187,12 @@ def _check_samples(
     groups = f", as {run.groups_per_node} groups that ran at once" * (run.groups_per_node > 1)
     report(f"{path.name}:{run.line}: {run.pattern} on {describe_cluster(cluster)}{groups}")
     largest = max(samples, key=lambda sample: sample.plan.collective.size)
+    (largest,) = with_enough_nics([largest], overrides)
     link = bottleneck_link(largest.plan)
     line_rate_fraction = required_line_rate_fraction(
         largest, load_profile(base_profile_name(largest.plan))
     )
-    if line_rate_fraction <= _MAX_LINE_RATE_FRACTION:
+    if line_rate_fraction <= MAX_LINE_RATE_FRACTION:
         return samples
     if link.name == HOST_MEMORY_LINK_NAME and "peer_to_peer" not in cluster:
         report(

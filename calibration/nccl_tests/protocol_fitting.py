@@ -207,8 +207,12 @@ class _ProtocolFitter(NamedTuple):
         """Return the link's present protocols at `speed` times their bandwidth."""
         protocols = self.current_protocols
         protocols[0] = replace(protocols[0], **self.site._asdict())
-        if self.num_nics < sample.plan.build_cluster().adapters_per_node:
-            protocols[0] = replace(protocols[0], nics=self.num_nics)
+        cluster = sample.plan.build_cluster()
+        # Over TCP, a count of NICs also replaces the assumed limit of the host.
+        if self.num_nics < cluster.adapters_per_node or self.link.uses_sockets:
+            num_nics = min(self.num_nics, cluster.adapters_per_node)
+            hop = self._mean_hop(protocols[0], cluster)
+            protocols[0] = replace(protocols[0], nics=num_nics, hop=hop)
         names = [self.link.name, *(f"{self.link.name}.{fit.protocol}" for fit in protocols[1:])]
         fits = (replace(fit, efficiency=min(speed * fit.efficiency, 1.0)) for fit in protocols)
         return dict(zip(names, fits, strict=True))
@@ -239,13 +243,18 @@ class _ProtocolFitter(NamedTuple):
         usual = self.usual_protocol(algorithm)
         hop = usual.hop
         if usual.nics > self.num_nics and not algorithm:
-            # A fit's hop is the mean over its ring, most of whose hops stay within a node.
-            intra_node_hop = get_link_fit(cluster.fabric, self.profile).hop
-            hop = intra_node_hop + (hop - intra_node_hop) / cluster.devices_per_node
+            hop = self._mean_hop(usual, cluster)
         bulk = _make_protocol(usual, (min(speed * usual.efficiency, 1.0), usual.start, hop))
         errors = relative_errors(samples, self.trial_profile([bulk]))
         leads = [-error * sample.time for error, sample in zip(errors, samples, strict=True)]
         return replace(bulk, start=bulk.start + float(max([0.0, *leads])))
+
+    def _mean_hop(self, fit: LinkFit, cluster: Cluster) -> Seconds:
+        """Return the hop of a fit with `nics`: the mean over a ring, mostly within nodes."""
+        if fit.nics < math.inf:
+            return fit.hop
+        intra_node_hop = get_link_fit(cluster.fabric, self.profile).hop
+        return intra_node_hop + (fit.hop - intra_node_hop) / cluster.devices_per_node
 
     def fit_protocols(self, samples: Sequence[CollectiveSample], guess: LinkFit) -> list[LinkFit]:
         """Fit the protocols of one algorithm to samples sorted by time."""

@@ -12,7 +12,6 @@ from rehearsal.simulator.planning.shm_transport import build_host_memory_link, u
 from rehearsal.simulator.planning.tables.section_registry import ClusterSection, NetworkSection
 from rehearsal.simulator.planning.topology_file import TopologyFile
 from rehearsal.topologies import catalogue
-from rehearsal.topologies.bus_bandwidths import exceeds_line_rate
 from rehearsal.topologies.hardware import Cluster, Device, Link
 from rehearsal.topologies.profile_file import is_toml_path
 from rehearsal.topologies.units import parse_quantity
@@ -144,14 +143,14 @@ def _build_nic_link(network: NetworkSection, device: Device, cluster: ClusterSec
 def _with_site_fabric(link: Link, network: NetworkSection) -> Link:
     """Add the ring step and bus bandwidths that a plan states to the link of one NIC.
 
-    What the NICs can carry was reached, so no assumed limit may be lower. A table that is beyond
-    them was measured on other hardware, as in a sweep over links, and leaves those limits in place.
+    A stated rate was reached, so no assumed limit may be lower. Only the line rate caps it.
     """
-    table, line_rate = network.bus_bandwidth or (), network.adapters_per_node * link.bandwidth
+    table = network.bus_bandwidth or ()
     link = replace(link, ring_step=network.ring_step or 0.0, bus_bandwidth=table)
-    reached = max((bandwidth for _, bandwidth in table if bandwidth < line_rate), default=0.0)
-    if not reached or exceeds_line_rate(table, line_rate):
+    if not table:
         return link
+    line_rate = network.adapters_per_node * link.bandwidth
+    reached = min(max(bandwidth for _, bandwidth in table), line_rate)
     return replace(
         link,
         min_efficiency=reached / line_rate,

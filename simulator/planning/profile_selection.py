@@ -16,7 +16,7 @@ from rehearsal.topologies.hardware import Device
 from rehearsal.topologies.profile import Profile
 from rehearsal.topologies.profile_file import is_toml_path, load_profile, profile_names
 
-_NON_KERNEL_FIELDS = ("name", "basis", "bases", "links", "stated")
+_NON_KERNEL_FIELDS = ("name", "basis", "bases", "links", "networks", "stated")
 _CALIBRATED_FIELDS = (
     *("parameters", "calibration", "allocator_share", "transient_scale"),
     "tcp_collective_rate",
@@ -53,6 +53,7 @@ def select_profile(plan: Plan, device: Device) -> Profile:
         name=profile.name,
         links={**device_profile.links, **link_overrides},
         basis=device_profile.basis + profile.basis.removeprefix(base_profile.basis),
+        networks=profile.networks,
         stated=profile.stated,
         bases=(*device_profile.bases, device_profile.name),
         **{key: getattr(profile, key) for key in calibrated_fields},

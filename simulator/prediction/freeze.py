@@ -10,7 +10,8 @@ from rehearsal.simulator.planning.resolved_plan import ResolvedPlan
 from rehearsal.simulator.pricing.link_calibration import (
     nic_bandwidth,
 )
-from rehearsal.simulator.pricing.profile_layers import build_layered_profile
+from rehearsal.simulator.pricing.measured_rates import follow_measurements
+from rehearsal.simulator.pricing.profile_layers import build_layered_profile, scale_profile
 from rehearsal.simulator.pricing.transport import node_bandwidth
 from rehearsal.topologies import catalogue
 from rehearsal.topologies.hardware import Cluster
@@ -35,19 +36,38 @@ def freeze_plan(
         model: The plan's model, if the caller has already built it.
     """
     model, cluster = model or plan.build_model(), plan.build_cluster()
-    own_profile = profile or _build_profile(plan, model, cluster)
+    own_profile = profile
+    if own_profile is None:
+        own_profile = _adapt_to_cluster(
+            build_layered_profile(plan, model, cluster.device), plan, cluster
+        )
     return ResolvedPlan(plan, model, cluster, own_profile, explicit_profile=profile)
 
 
-def build_plan_profile(plan: ResolvedPlan, overrides: ParameterValues) -> Profile:
-    """Return a plan's calibration profile with some software or site parameters overridden."""
-    return _build_profile(plan.source, plan.built_model, plan.built_cluster, overrides)
-
-
-def _build_profile(
-    plan: Plan, model: Model, cluster: Cluster, overrides: ParameterValues | None = None
+def build_plan_profile(
+    plan: ResolvedPlan,
+    overrides: ParameterValues,
+    *,
+    scales_fixed: bool = False,
+    follows_runs: bool = True,
 ) -> Profile:
-    profile = build_layered_profile(plan, model, cluster.device, overrides)
+    """Return a plan's calibration profile with some software or site parameters overridden.
+
+    Args:
+        scales_fixed: Whether they also scale a profile without layers.
+        follows_runs: As for `follow_measurements`.
+    """
+    cluster = plan.built_cluster
+    profile = build_layered_profile(plan.source, plan.built_model, cluster.device, overrides)
+    if scales_fixed and not profile.is_layered:
+        profile = scale_profile(profile, overrides)
+    return _adapt_to_cluster(profile, plan.source, cluster, follows_runs=follows_runs)
+
+
+def _adapt_to_cluster(
+    profile: Profile, plan: Plan, cluster: Cluster, *, follows_runs: bool = True
+) -> Profile:
+    profile = follow_measurements(profile, plan.cluster, follows_runs=follows_runs)
     # Collectives that run on the host use no SMs, so they do not slow kernels.
     if cluster.reduces_on_host:
         return replace(profile, overlap_slowdown=0.0)

@@ -10,6 +10,7 @@ from rehearsal.simulator.cost_models.formulas.scalar_or_array import maximum, mi
 from rehearsal.topologies import catalogue
 from rehearsal.topologies.bus_bandwidths import BusBandwidths
 from rehearsal.topologies.hardware import RDMA_KINDS, Link
+from rehearsal.topologies.layers import default_parameter_values
 from rehearsal.topologies.profile import LinkFit, Profile
 from rehearsal.topologies.units import BytesPerSecond, Count, Ratio, Seconds, parse_quantity
 
@@ -30,15 +31,13 @@ def get_link_fit(link: Link, profile: Profile) -> LinkFit:
     If a plan overrides the link's latency, the calibrated latencies shift by the difference.
     """
     fit = profile.links.get(_fit_name(link, profile))
-    if fit is None and (link.kind in RDMA_KINDS or link.uses_sockets):
+    if fit is None and link.is_nic:
         fit = _borrow_rdma_fit(link, profile)
     if fit is None:
         latency = link.latency
         fit = LinkFit(efficiency=link.efficiency, start=latency, hop=latency, transfer=latency)
     else:
         fit = _apply_latency_override(fit, link)
-    if link.min_efficiency:
-        fit = replace(fit, efficiency=maximum(fit.efficiency, link.min_efficiency))
     return _apply_site_slowdown(fit, link, profile)
 
 
@@ -60,9 +59,27 @@ def get_bus_bandwidths(link: Link, profile: Profile) -> BusBandwidths:
 
 
 def _apply_site_slowdown(fit: LinkFit, link: Link, profile: Profile) -> LinkFit:
-    """Reduce a link's benchmarked efficiency to what the cluster achieves in training."""
+    """Change a link's benchmarked efficiency to what the cluster achieves in training."""
+    if link.min_efficiency:
+        return replace(fit, efficiency=maximum(fit.efficiency, link.min_efficiency))
     slowdown = site_slowdown(link, profile)
+    if link.bandwidth < profile.measured_line_rate and link.is_nic:
+        efficiency = max(fit.efficiency / slowdown, _cap_measured_rate(fit, link, profile))
+        return replace(fit, efficiency=efficiency)
     return fit if slowdown == 1 else replace(fit, efficiency=fit.efficiency / slowdown)
+
+
+def _cap_measured_rate(fit: LinkFit, cable: Link, profile: Profile) -> Ratio:
+    """Return the efficiency of a slower cable than the measured NICs', as in a graph or a WAN.
+
+    Its line rate caps the measured rate. It does not get the NICs' share of that line rate.
+    """
+    nic = replace(cable, bandwidth=profile.measured_line_rate)
+    measured_rate = fit.efficiency * nic.bandwidth / site_slowdown(nic, profile)
+    usual_slowdown = min(profile.network_slowdown, default_parameter_values()["site.network"])
+    usual = replace(profile, network_slowdown=usual_slowdown, tcp_slowdown=1.0)
+    efficiency = min(cable.efficiency, profile.links[_GENERIC_RDMA_FIT].efficiency)
+    return min(measured_rate / cable.bandwidth, efficiency / site_slowdown(cable, usual))
 
 
 def site_slowdown(link: Link, profile: Profile) -> Ratio:

@@ -12,7 +12,6 @@ from pydantic import Field
 from typing_extensions import override
 
 from rehearsal.renamed_members import keep_old_names
-from rehearsal.simulator.planning.tables.default_nics import count_default_nics
 from rehearsal.simulator.planning.tables.network_value_types import (
     Cable,
     EndpointsParser,
@@ -28,6 +27,11 @@ from rehearsal.simulator.planning.tables.own_graphs import (
     OrOwnGraph,
     OwnGraph,
     with_size,
+)
+from rehearsal.simulator.planning.tables.profile_networks import (
+    count_nics,
+    find_stated_network,
+    load_measured_networks,
 )
 from rehearsal.simulator.planning.tables.section import (
     DERIVED,
@@ -81,15 +85,16 @@ class NetworkSection(Section):
     )
     link: str = Field(
         default_factory=str,  # derived by the cluster; a factory keeps it out of the schema
-        description="Link type of each NIC (`simulate list links`). Default: the link of the GPU's"
-        " usual node.",
+        description="Link type of each NIC (`simulate list links`). Default: the link named for"
+        " the profile's measurements, or else that of the GPU's usual node.",
         examples=["infiniband-hdr"],
         json_schema_extra={"catalogue": "links"},
     )
     adapters_per_node: PositiveCount = Field(
         default=1,
-        description="NICs per node. Default: as many as the GPU's usual node has (`simulate list"
-        " devices`) if the link has RDMA and at least 100 Gbit/s, and otherwise 1.",
+        description="NICs per node. Default: as many as the profile was fitted with. Without a fit,"
+        " as many as the GPU's usual node has (`simulate list devices`) if the link has RDMA and at"
+        " least 100 Gbit/s, and otherwise 1.",
         json_schema_extra=remove_schema_default,
     )
     bandwidth: Annotated[float | None, Quantity("B/s")] = Field(
@@ -546,10 +551,16 @@ class ClusterSection(SettledSection):
             return  # validation reports it, with all other errors
         if needs_fabric and device.fabric:
             object.__setattr__(self, "fabric", device.fabric)
-        if device.network and network is None and self.nodes > 1:
-            network = NetworkSection(link=device.network)
-        elif device.network and network and "link" not in network.model_fields_set:
-            network = network.with_derived(link=device.network)
+        measured = find_stated_network(load_measured_networks(self.profile, device))
+        link = measured.link if measured else device.network
+        if link and network is None and self.nodes > 1:
+            network = NetworkSection(link=link)
+        elif link and network and "link" not in network.model_fields_set:
+            network = network.with_derived(link=link)
+        else:
+            measured = None
+        if measured and network and "bandwidth" not in network.model_fields_set:
+            network = network.with_derived(bandwidth=measured.bandwidth)
         object.__setattr__(self, "network", network)
         object.__setattr__(self, "network", self.with_default_nics().network)
 
@@ -572,7 +583,8 @@ class ClusterSection(SettledSection):
             device, link = catalogue.get_device(self.device), catalogue.get_link(network.link)
         except UnknownHardwareError:
             return self  # validation reports it
-        num_nics = count_default_nics(device, self.devices_per_node, link, network.bandwidth)
+        measured = load_measured_networks(self.profile, device)
+        num_nics = count_nics(measured, device, self.devices_per_node, link, network.bandwidth)
         return self.model_copy(update={"network": network.with_derived(adapters_per_node=num_nics)})
 
     @property

@@ -8,8 +8,8 @@ from rehearsal.simulator.planning.plan import Plan
 from rehearsal.simulator.planning.sites import locate_cluster_sites
 from rehearsal.simulator.prediction.assumptions.record import Assumption
 from rehearsal.simulator.prediction.collective_benchmark.plan import CollectivePlan
+from rehearsal.simulator.pricing.measured_rates import load_cluster_profile
 from rehearsal.simulator.pricing.transport import connection_bandwidth
-from rehearsal.topologies.profile_file import load_profile
 from rehearsal.topologies.units import Seconds, format_memory
 
 _KEY = "cluster.network.sockets"
@@ -24,7 +24,7 @@ def iter_tcp_window(*plans: Plan | CollectivePlan | None) -> Iterator[Assumption
         cluster = plan.build_cluster()
         if not (link := cluster.network).uses_sockets:
             continue
-        profile = load_profile(plan.cluster.profile or cluster.device.profile)
+        profile = load_cluster_profile(plan.cluster)
         if connection_bandwidth(link, profile, _find_longest_latency(plan)) < link.socket_rate:
             window = f"a TCP window of {format_memory(link.send_buffer, 1)} per round trip"
             yield Assumption(_KEY, 1, "hardware", f"one socket per connection: {window}")

@@ -19,7 +19,7 @@ from rehearsal.simulator.planning.tables.value_types import format_value
 from rehearsal.simulator.planning.text.suggestions import format_choices
 from rehearsal.simulator.pricing.collective_estimates import find_algorithms
 from rehearsal.simulator.pricing.link_calibration import get_protocol_fits
-from rehearsal.topologies.profile_file import load_profile
+from rehearsal.simulator.pricing.measured_rates import load_cluster_profile
 
 _SEPARATOR = "+"
 
@@ -125,7 +125,7 @@ def _check_protocol(collective: CollectiveSection, cluster: ClusterSection) -> I
     if collective.protocol is None:
         return
     hardware = build_cluster(cluster)
-    profile = load_profile(cluster.profile or hardware.device.profile)
+    profile = load_cluster_profile(cluster)
     num_ranks = collective.ranks or cluster.num_devices
     link = hardware.network if num_ranks > cluster.devices_per_node else hardware.fabric
     protocols = [fit.protocol for fit in get_protocol_fits(link, profile)]

@@ -28,9 +28,9 @@ from rehearsal.simulator.prediction.intervals.kinds import collective_kind
 from rehearsal.simulator.prediction.intervals.published import Interval, compose_interval, published
 from rehearsal.simulator.prediction.intervals.shared_fabric import shared_fabric_variant
 from rehearsal.simulator.prediction.results.slow_cable import SlowCable, find_slow_cable
+from rehearsal.simulator.pricing.measured_rates import load_cluster_profile
 from rehearsal.simulator.pricing.profile_layers import with_measured_links
 from rehearsal.topologies.profile import Profile
-from rehearsal.topologies.profile_file import load_profile
 from rehearsal.topologies.units import BytesPerSecond, Count, Ratio, Seconds
 
 if TYPE_CHECKING:
@@ -167,7 +167,7 @@ def predict_collective(
     """
     if profile is None:
         cluster = plan.build_cluster()
-        profile = load_profile(plan.cluster.profile or cluster.device.profile)
+        profile = load_cluster_profile(plan.cluster)
         # A network fit reproduces its log only with its base profile's NVLink fits.
         if f"links.{cluster.network.name}" not in profile.stated:
             profile = with_measured_links(profile, cluster.device)

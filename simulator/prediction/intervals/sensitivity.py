@@ -17,7 +17,7 @@ from rehearsal.simulator.prediction.freeze import build_plan_profile
 from rehearsal.simulator.prediction.results.data_loading import data_loader_wait
 from rehearsal.simulator.prediction.step.job import partition_plan
 from rehearsal.simulator.prediction.step.steady_state import analytical_step_time
-from rehearsal.simulator.pricing.profile_layers import PROFILE_FIELDS_BY_PARAMETER, scale_profile
+from rehearsal.simulator.pricing.profile_layers import PROFILE_FIELDS_BY_PARAMETER
 from rehearsal.topologies.hardware import RDMA_KINDS, Cluster
 from rehearsal.topologies.layers import ParameterValues, default_parameter_values, layer_parameters
 from rehearsal.topologies.profile import Profile
@@ -32,10 +32,16 @@ LINK_PARAMETERS = frozenset({*_PARAMETER_BY_LINK_KIND.values(), _DEFAULT_LINK_PA
 """Parameters that scale the time per byte of one kind of link."""
 
 
-def profile_with_parameters(plan: ResolvedPlan, values: ParameterValues) -> Profile:
-    """Return a plan's calibration profile with the given software and site parameters."""
-    profile = build_plan_profile(plan, values)
-    return profile if profile.is_layered else scale_profile(profile, values)
+def profile_with_parameters(
+    plan: ResolvedPlan, values: ParameterValues, *, follows_runs: bool = True
+) -> Profile:
+    """Return a plan's calibration profile with the given software and site parameters.
+
+    Args:
+        follows_runs: Whether the network's parameters are of the NICs of the profile's runs, and
+            not of the plan's own.
+    """
+    return build_plan_profile(plan, values, scales_fixed=True, follows_runs=follows_runs)
 
 
 def step_time_with_profile(plan: ResolvedPlan, profile: Profile) -> Seconds:

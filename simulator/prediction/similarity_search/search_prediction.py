@@ -25,10 +25,10 @@ from rehearsal.simulator.planning.tables.similarity_search import SimilaritySear
 from rehearsal.simulator.prediction.similarity_search.plan import SimilaritySearchPlan
 from rehearsal.simulator.pricing.algorithm_selection import select_algorithm
 from rehearsal.simulator.pricing.group_placement import build_axis_group
+from rehearsal.simulator.pricing.measured_rates import load_cluster_profile
 from rehearsal.simulator.primitives.mesh import ParallelDims
 from rehearsal.topologies.hardware import Device
 from rehearsal.topologies.profile import Profile
-from rehearsal.topologies.profile_file import load_profile
 from rehearsal.topologies.units import Bytes, BytesPerSecond, Count, PerSecond, Ratio, Seconds
 
 SCAN_EFFICIENCY: Ratio = 0.3
@@ -130,7 +130,7 @@ def predict_search(
     """Predict the query time and memory of a sharded nearest-neighbour search."""
     search, device = plan.similarity_search, plan.build_cluster().device
     if profile is None:
-        profile = load_profile(plan.cluster.profile or device.profile)
+        profile = load_cluster_profile(plan.cluster)
     num_queries = ceil(search.batch / plan.num_replicas)
     codes_per_query = min(
         search.probes * search.vectors / search.cells * search.imbalance,

@@ -1,0 +1,34 @@
+"""Describe the network of a measurement, and which of its keys the user stated."""
+
+from __future__ import annotations
+
+from collections.abc import Collection
+
+from rehearsal.simulator.planning.guesses import LINK_KEY, NICS_KEY
+from rehearsal.simulator.planning.tables.cluster import ClusterSection
+from rehearsal.simulator.planning.tables.profile_networks import load_measured_networks
+from rehearsal.topologies import catalogue
+from rehearsal.topologies.measured_networks import MeasuredNetwork
+
+
+def describe_network(cluster: ClusterSection, stated_keys: Collection[str]) -> MeasuredNetwork:
+    """Return the record of a cluster with several nodes."""
+    network = cluster.network
+    assert network is not None
+    device = catalogue.get_device(cluster.device)
+    link = catalogue.get_link(network.link).name
+    # The cluster may have taken its defaults from what was stated for an earlier measurement.
+    earlier = [
+        each for each in load_measured_networks(cluster.profile, device) if each.link == link
+    ]
+    stated_counts = {each.nics_per_node for each in earlier if each.is_nic_count_stated}
+    record = MeasuredNetwork(
+        link=link,
+        device=device.name,
+        nodes=cluster.nodes,
+        gpus_per_node=cluster.devices_per_node,
+        nics_per_node=network.adapters_per_node,
+        is_link_stated=LINK_KEY in stated_keys or any(each.is_link_stated for each in earlier),
+        is_nic_count_stated=NICS_KEY in stated_keys or network.adapters_per_node in stated_counts,
+    )
+    return record.with_derived(bandwidth=network.bandwidth, latency=network.latency)

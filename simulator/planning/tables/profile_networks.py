@@ -1,0 +1,103 @@
+"""The networks that a plan's profile was measured on, which are the defaults of its own network."""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+
+from rehearsal.simulator.planning.tables.default_nics import count_default_nics
+from rehearsal.topologies import catalogue
+from rehearsal.topologies.device_file import UnknownHardwareError
+from rehearsal.topologies.hardware import Device, Link
+from rehearsal.topologies.measured_networks import MeasuredNetwork
+from rehearsal.topologies.profile import Profile
+from rehearsal.topologies.profile_file import UnknownProfileError, is_toml_path, load_profile
+from rehearsal.topologies.units import BytesPerSecond
+
+
+def list_benchmarked_networks(profile: Profile) -> list[MeasuredNetwork]:
+    """Return the networks that a profile's `[links]` were fitted on."""
+    return _select_nics([each for each in profile.networks if each.link in profile.links])
+
+
+def list_run_networks(profile: Profile) -> list[MeasuredNetwork]:
+    """Return the networks of the runs that a profile follows."""
+    if profile.calibration is None:
+        return []
+    runs = (run for run in profile.calibration.runs if not run.fault)
+    return _select_nics([run.network for run in runs if run.network])
+
+
+def _select_nics(networks: Sequence[MeasuredNetwork]) -> list[MeasuredNetwork]:
+    """Return those whose link is a NIC of the catalogue, each with the link's own name."""
+    selected = []
+    for network in networks:
+        try:
+            link = catalogue.get_link(network.link)
+        except UnknownHardwareError:  # such as host memory, in an older profile
+            continue
+        if link.is_nic:
+            selected.append(network.with_derived(link=link.name))
+    return selected
+
+
+def load_measured_networks(profile_name: str | None, device: Device) -> list[MeasuredNetwork]:
+    """Return all networks that a plan's profile was measured on with its device."""
+    name = profile_name or device.profile
+    if not is_toml_path(name):
+        return []
+    try:
+        profile = load_profile(name)
+    except UnknownProfileError:  # the plan's validation reports it
+        return []
+    networks = [*list_run_networks(profile), *list_benchmarked_networks(profile)]
+    return [network for network in networks if network.device in {None, device.name}]
+
+
+def find_stated_network(networks: Sequence[MeasuredNetwork]) -> MeasuredNetwork | None:
+    """Return the measured network if there is only one, and the user named its line rate."""
+    if len({(network.link, network.bandwidth) for network in networks}) > 1:
+        return None
+    return next((each for each in networks if each.is_absolute and each.is_line_rate_stated), None)
+
+
+def count_measured_nics(network: MeasuredNetwork, device: Device, gpus_per_node: int) -> int:
+    """Return the NICs of a measured node, if it had `gpus_per_node` GPUs."""
+    link = catalogue.get_link(network.link)
+    default = count_default_nics(device, gpus_per_node, link, network.bandwidth)
+    if network.nics_per_node is None:
+        return default
+    if network.gpus_per_node is None:  # an older fit counts only the NICs that carried traffic
+        return max(default, network.nics_per_node)
+    # A run on some of a node's GPUs does not show the NICs of the others.
+    assumed = count_default_nics(device, network.gpus_per_node, link, network.bandwidth)
+    if network.nics_per_node == assumed and not network.is_nic_count_stated:
+        return default
+    return network.nics_per_node
+
+
+def count_nics(
+    networks: Sequence[MeasuredNetwork],
+    device: Device,
+    gpus_per_node: int,
+    link: Link,
+    bandwidth: BytesPerSecond | None,
+) -> int:
+    """Return the NICs of a plan that states no count: those of its fit, or else the default."""
+    counts = {
+        count_measured_nics(network, device, gpus_per_node)
+        for network in networks
+        if _has_same_nics(network, link, bandwidth)
+    }
+    default = count_default_nics(device, gpus_per_node, link, bandwidth)
+    if not counts or default in counts:
+        return default
+    return max(counts)
+
+
+def _has_same_nics(network: MeasuredNetwork, link: Link, bandwidth: BytesPerSecond | None) -> bool:
+    """Return whether a measurement's count is of this link, and not a guess for another one."""
+    if network.is_nic_count_stated and not network.is_link_stated:
+        return True
+    if network.link != link.name:
+        return False
+    return network.is_line_rate_stated or network.bandwidth == bandwidth

@@ -1,0 +1,69 @@
+"""The network on which a profile's links or runs were measured, since profile format 8.
+
+Fitted constants are shares of a line rate. With the network that they were fitted on, they are an
+absolute rate, which `pricing/measured_rates.py` carries over to the network of any other plan.
+"""
+
+from __future__ import annotations
+
+from typing import Annotated, Literal, NamedTuple
+
+from pydantic import Field
+
+from rehearsal.topologies.toml_section import Quantity, Section
+from rehearsal.topologies.units import BytesPerSecond
+
+_Count = Annotated[int, Field(ge=1, le=2**24)]
+
+
+class MeasuredNetwork(Section):
+    """The `[cluster]` of a measurement between nodes.
+
+    Fields:
+        device, gpus_per_node, nics_per_node: None if an older format did not store them.
+        nodes: The most nodes that took part.
+        bandwidth, latency: What the user stated of the link, if anything.
+        is_link_stated, is_nic_count_stated: False for a value that was only assumed.
+        is_absolute: False in older formats, and for a run that hardly depends on the network. Such
+            a fit is a share of any line rate.
+        all_reduce_size: The size of the all-reduce that gave the rate, if no ring collective did.
+            The rate of the wire then depends on whether it ran as a tree.
+        shortest_time: That of a benchmark's fastest collective, which includes the link's latency.
+    """
+
+    link: str
+    device: str | None = None
+    nodes: _Count
+    gpus_per_node: _Count | None = None
+    nics_per_node: _Count | None = None
+    bandwidth: Annotated[float | None, Quantity("B/s")] = None
+    latency: Annotated[float | None, Quantity("s", is_positive=False)] = None
+    is_link_stated: bool = False
+    is_nic_count_stated: bool = False
+    is_absolute: bool = False
+    all_reduce_size: Annotated[float | None, Quantity("B")] = None
+    shortest_time: Annotated[float | None, Quantity("s")] = None
+
+    @property
+    def is_line_rate_stated(self) -> bool:
+        """Whether the user named the line rate of a NIC, by its link or its bandwidth."""
+        return self.is_link_stated or self.bandwidth is not None
+
+
+RateOutcome = Literal["measured", "kept", "capped", "scaled", "share", "unused"]
+"""What became of a measured rate on a plan's network.
+
+measured: That network may well be the measured one.
+kept: It is faster, but the line rate of the measurement is unknown.
+capped, scaled: Its line rate is below the measured rate, or above a stated line rate.
+share: The fit is not absolute, and moved with the line rate.
+unused: It is of another kind.
+"""
+
+
+class FollowedRate(NamedTuple):
+    """A measurement, its rate per node and direction, and what a prediction made of it."""
+
+    network: MeasuredNetwork
+    rate: BytesPerSecond
+    outcome: RateOutcome
