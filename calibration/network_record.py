@@ -2,13 +2,17 @@
 
 from __future__ import annotations
 
-from collections.abc import Collection
+from collections.abc import Collection, Iterator
 
 from rehearsal.simulator.planning.guesses import LINK_KEY, NICS_KEY
 from rehearsal.simulator.planning.tables.cluster import ClusterSection
 from rehearsal.simulator.planning.tables.profile_networks import load_measured_networks
 from rehearsal.topologies import catalogue
 from rehearsal.topologies.measured_networks import MeasuredNetwork
+from rehearsal.topologies.units import Ratio
+
+_MIN_PLAUSIBLE_SHARE: Ratio = 0.5  # of a guessed line rate
+_MAX_INFERRED_NICS = 8  # if a measurement needs more, it is the link that is wrong
 
 
 def describe_network(cluster: ClusterSection, stated_keys: Collection[str]) -> MeasuredNetwork:
@@ -32,3 +36,26 @@ def describe_network(cluster: ClusterSection, stated_keys: Collection[str]) -> M
         is_nic_count_stated=NICS_KEY in stated_keys or network.adapters_per_node in stated_counts,
     )
     return record.with_derived(bandwidth=network.bandwidth, latency=network.latency)
+
+
+def iter_larger_nic_counts(network: MeasuredNetwork) -> Iterator[int]:
+    """Yield the counts to try if the assumed NICs cannot carry what was measured."""
+    if network.is_nic_count_stated or network.nics_per_node is None:
+        return
+    count = 2 * network.nics_per_node
+    while count <= _MAX_INFERRED_NICS:
+        yield count
+        count *= 2
+
+
+def ask_for_link(network: MeasuredNetwork) -> str:
+    """Return a request to name the link if a guessed one is far too fast; else an empty string."""
+    if network.is_line_rate_stated or not (network.rate and network.nics_per_node):
+        return ""
+    share = network.rate / (network.nics_per_node * catalogue.get_link(network.link).bandwidth)
+    if share >= _MIN_PLAUSIBLE_SHARE:
+        return ""
+    return (
+        f"the network reaches {100 * share:.2g}% of the assumed {network.nics_per_node} x"
+        f" {network.link}; name your link with --set {LINK_KEY}=NAME"
+    )

@@ -16,10 +16,16 @@ from typing import Any
 from typing_extensions import override
 
 from rehearsal.topologies.toml_section import FieldCodec, InvalidValueError, Quantity, format_value
-from rehearsal.topologies.units import BytesPerSecond, Count
+from rehearsal.topologies.units import BytesPerSecond, Count, Ratio
 
 BusBandwidths = tuple[tuple[Count, BytesPerSecond], ...]
 """Node counts in ascending order, each with the bus bandwidth of a large all-reduce on them."""
+
+MIN_WIRE_RATE_NODES = 4
+"""On fewer nodes, a tree sends fewer bytes than the ring that the bus bandwidth assumes."""
+
+TREE_GAIN: Ratio = 2.0
+"""The most by which a tree's bus bandwidth then exceeds the rate of the wire."""
 
 _BANDWIDTH = Quantity("B/s")
 _NODE_COUNT = r"^([2-9]|[1-9][0-9]{1,6})$"
@@ -42,11 +48,8 @@ def interpolate_bus_bandwidth(table: BusBandwidths, num_nodes: Count) -> BytesPe
 
 
 def exceeds_line_rate(table: BusBandwidths, line_rate: BytesPerSecond) -> bool:
-    """Return whether nodes whose NICs carry `line_rate` cannot have reached a table's values.
-
-    On two or three nodes, a tree sends fewer bytes than the ring that the bus bandwidth assumes.
-    """
-    return any(bandwidth * min(nodes, 4) / 4 > line_rate for nodes, bandwidth in table)
+    """Return whether nodes whose NICs carry `line_rate` cannot have reached a table's values."""
+    return any(rate * min(nodes / MIN_WIRE_RATE_NODES, 1) > line_rate for nodes, rate in table)
 
 
 @dataclass(frozen=True, slots=True)

@@ -80,19 +80,20 @@ def _read_older_network(run: CalibratedRun, device: str) -> MeasuredNetwork | No
     """Return the network in the plan of a run from before format 8."""
     try:
         cluster = tomllib.loads(run.plan)["cluster"]
-        network = cluster["network"]
+        network = cluster.get("network", {})
         if cluster["nodes"] == 1 or run.is_one_rank:
             return None
         keys = {key: network[key] for key in ("bandwidth", "latency") if key in network}
         return MeasuredNetwork(
-            link=network["link"],
+            link=network.get("link", ""),
+            is_link_stated="link" in network,
             device=device,
             nodes=cluster["nodes"],
             gpus_per_node=cluster.get("gpus_per_node", cluster.get("devices_per_node", 1)),
             nics_per_node=network.get("nics_per_node", network.get("adapters_per_node")),
             **keys,
         )
-    except (ValueError, KeyError, TypeError):  # one node, or damage that a refit reports
+    except (ValueError, KeyError, TypeError, AttributeError):  # a refit reports the damage
         return None
 
 

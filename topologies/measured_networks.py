@@ -20,14 +20,16 @@ class MeasuredNetwork(Section):
     """The `[cluster]` of a measurement between nodes.
 
     Fields:
+        link: Empty if an older format left it to the device's default.
         device, gpus_per_node, nics_per_node: None if an older format did not store them.
         nodes: The most nodes that took part.
         bandwidth, latency: What the user stated of the link, if anything.
         is_link_stated, is_nic_count_stated: False for a value that was only assumed.
         is_absolute: False in older formats, and for a run that hardly depends on the network. Such
             a fit is a share of any line rate.
-        all_reduce_size: The size of the all-reduce that gave the rate, if no ring collective did.
-            The rate of the wire then depends on whether it ran as a tree.
+        rate: About what each node sent, from which a plan's default number of NICs follows.
+        pattern, size: The collective among all GPUs that took most of the time, if its time may
+            mean another rate on other NICs. Their latency differs, and NCCL may choose a tree.
         shortest_time: That of a benchmark's fastest collective, which includes the link's latency.
     """
 
@@ -41,7 +43,9 @@ class MeasuredNetwork(Section):
     is_link_stated: bool = False
     is_nic_count_stated: bool = False
     is_absolute: bool = False
-    all_reduce_size: Annotated[float | None, Quantity("B")] = None
+    rate: Annotated[float | None, Quantity("B/s")] = None
+    pattern: Literal["all-reduce", "all-gather"] = "all-reduce"
+    size: Annotated[float | None, Quantity("B")] = None
     shortest_time: Annotated[float | None, Quantity("s")] = None
 
     @property

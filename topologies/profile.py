@@ -47,6 +47,8 @@ class LinkFit:
         ring_step: Shortest time of a step of a ring that spans nodes. 0 means a tuned fabric's.
         bus_bandwidth: What the site achieves by the number of nodes, or NVLink domains, that a
             group spans. Empty means the same on any number.
+        tree_nodes: Nodes on which a benchmark's all-reduce was too fast for a ring, although the
+            model of NCCL's tuner selects one. It runs as a tree on up to that many.
         algorithms: Collective algorithms (or `all-to-all`) that this fit applies to. Empty means
             all that need no in-switch reduction.
         protocol: Protocol name shown in reports.
@@ -67,6 +69,7 @@ class LinkFit:
     own_part: Ratio = 0.0
     ring_step: Seconds = 0.0
     bus_bandwidth: BusBandwidths = ()
+    tree_nodes: Count = 0.0
     algorithms: tuple[str, ...] = ()
     protocol: str = "simple"
 

@@ -38,7 +38,7 @@ FABRIC_PROFILE_FORMAT_VERSION = 4  # adds ring_step, bus_bandwidth, site.wan and
 RUNS_PROFILE_FORMAT_VERSION = 5  # adds calibration.settings and run details
 TCP_PROFILE_FORMAT_VERSION = 6  # adds tcp_collective_rate; fits of site.tcp no longer imply it
 # Version 7 added calibration.release.
-NETWORK_PROFILE_FORMAT_VERSION = 8  # adds networks, and the network of each run
+NETWORK_PROFILE_FORMAT_VERSION = 8  # adds networks, tree_nodes, and the network of each run
 LATEST_PROFILE_FORMAT_VERSION = NETWORK_PROFILE_FORMAT_VERSION  # of every fit to runs
 
 

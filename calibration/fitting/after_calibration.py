@@ -30,8 +30,9 @@ from rehearsal.calibration.fitting.observed_step_times import (
     pick_evenly,
 )
 from rehearsal.calibration.fitting.published_tables import PUBLISHED_DIR
+from rehearsal.calibration.from_run.followed_runs import fit_runs
 from rehearsal.calibration.from_run.measurement import RunMeasurement, make_measured_run
-from rehearsal.calibration.from_run.parameter_fit import fit_parameters, record_fit
+from rehearsal.calibration.from_run.parameter_fit import record_fit
 from rehearsal.calibration.from_run.setting_inference import apply_settings, infer_settings
 from rehearsal.calibration.score_files.parser import read_score_files
 from rehearsal.calibration.score_files.records import ScoreFile
@@ -89,8 +90,9 @@ def evaluate_site(runs: Sequence[Observation]) -> Iterator[CalibratedError]:
     ]
     prior_values = {**default_parameter_values(), **initial_values}
     inference = infer_settings(measurements, prior_values)
-    responses, fit = inference.given.responses, fit_parameters(inference.posterior)
-    record = record_fit(inference.runs, fit, initial_values)
+    responses = inference.given.responses
+    followed_runs, fit = fit_runs(inference)
+    record = record_fit(followed_runs, fit, initial_values)
     measured_times = [run.record.step_time_s for run in measurements]
     scale = geometric_mean(measured_times) / geometric_mean(run.times[0] for run in responses)
     for run in pick_evenly(test_runs, _MAX_TEST_RUNS):

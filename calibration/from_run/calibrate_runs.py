@@ -3,18 +3,19 @@
 from __future__ import annotations
 
 import os
-from collections.abc import Iterable, Mapping, Sequence
+from collections.abc import Iterable, Iterator, Mapping, Sequence
 from dataclasses import replace
 from pathlib import Path
 from tempfile import TemporaryDirectory
 from typing import NamedTuple
 
+from rehearsal.calibration.from_run.followed_runs import fit_runs
 from rehearsal.calibration.from_run.measurement import RunMeasurement, make_measured_run
 from rehearsal.calibration.from_run.measurement_reader import MeasurementSource, read_measurement
 from rehearsal.calibration.from_run.memory_fit import fit_memory
 from rehearsal.calibration.from_run.mock_memory import calibrate_memory, read_mock_peak
 from rehearsal.calibration.from_run.next_run import suggest_next_run
-from rehearsal.calibration.from_run.parameter_fit import fit_parameters, record_fit
+from rehearsal.calibration.from_run.parameter_fit import record_fit
 from rehearsal.calibration.from_run.probe_runs import scale_up_plan
 from rehearsal.calibration.from_run.profile_writer import (
     format_calibrated_profile,
@@ -31,6 +32,7 @@ from rehearsal.calibration.from_run.setting_inference import (
     merge_settings,
 )
 from rehearsal.calibration.nccl_tests import links
+from rehearsal.calibration.network_record import ask_for_link
 from rehearsal.simulator.errors import PlanError, PlanIssue
 from rehearsal.simulator.output.reporting.calibration_notes import describe_peak
 from rehearsal.simulator.output.reporting.guess_notes import describe_guesses
@@ -297,9 +299,8 @@ def _fit_site(
     first_plan = loaded.runs[0].plan
     prior_values = {**default_parameter_values(), **prior_means}
     inference = infer_settings(loaded.runs, prior_values)
-    runs = inference.runs
     settings = merge_settings(_get_stored_settings(first_plan), inference.settings)
-    fit = fit_parameters(inference.posterior)
+    runs, fit = fit_runs(inference)
     memory = fit_memory([*(run.peak for run in runs), *loaded.mock_peaks])
     record = record_fit(runs, fit, prior_means)
     records = [
@@ -329,10 +330,27 @@ def _fit_site(
         target_gpus=target.world_size,
         next_run=suggest_next_run(inference, *base, Response(target, prior_values)),
         memory=(*peak_lines, *memory.lines),
-        notes=(*fit.notes, *_number_notes([_describe_miss(run) for run in records])),
+        notes=(
+            *fit.notes,
+            *dict.fromkeys(_iter_network_notes(loaded.runs, records)),
+            *_number_notes([_describe_miss(run) for run in records]),
+        ),
         profile=format_calibrated_profile(first_plan, fit.values, stored, memory.constants),
     )
     return _SiteFit(calibration, stored, memory.constants)
+
+
+def _iter_network_notes(
+    given: Sequence[MeasuredRun], fitted: Sequence[CalibratedRun]
+) -> Iterator[str]:
+    """Yield where the followed runs contradict the network that their plans assumed."""
+    for run, record in zip(given, fitted, strict=True):
+        if record.fault or not (record.network and run.record.network):
+            continue
+        if (num_nics := record.network.nics_per_node) != run.record.network.nics_per_node:
+            yield f"the runs need {num_nics} NICs per node, which is now the default of this link"
+        elif request := ask_for_link(record.network):
+            yield request
 
 
 def _describe_miss(run: CalibratedRun) -> list[str]:

@@ -6,12 +6,15 @@ from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, field
 
 from rehearsal.calibration.mock_gpu import MOCK_NOTE, is_mock_device
+from rehearsal.calibration.network_record import describe_network
 from rehearsal.simulator.errors import PlanIssue
 from rehearsal.simulator.interop.logs.step_records import LoggedSetting
+from rehearsal.simulator.planning.guesses import LINK_KEY, NICS_KEY
 from rehearsal.simulator.planning.resolved_plan import ResolvedPlan
 from rehearsal.simulator.prediction.intervals.calibration_narrowing import job_settings, job_sizes
 from rehearsal.simulator.prediction.stored_runs import MeasuredRun, pack_plan
 from rehearsal.topologies.calibrated_runs import CalibratedRun
+from rehearsal.topologies.measured_networks import MeasuredNetwork
 from rehearsal.topologies.step_components import RlPhase, TimedComponent
 from rehearsal.topologies.toml_section import format_value
 from rehearsal.topologies.units import Bytes, Seconds
@@ -104,9 +107,22 @@ def make_measured_run(
         is_trusted=is_trusted or measurement.is_one_rank,
         sizes=sizes,
         settings=job_settings(plan),
+        network=None if measurement.is_one_rank else _describe_run_network(plan),
         plan=text,
     )
     return MeasuredRun(plan, record, files)
+
+
+def _describe_run_network(plan: ResolvedPlan) -> MeasuredNetwork | None:
+    if plan.built_cluster.num_nodes == 1 or not plan.built_cluster.network.is_nic:
+        return None
+    source = plan.source
+    stated = {NICS_KEY} if source.is_written(NICS_KEY) else set()
+    if source.is_written("cluster.network") and source.is_written(LINK_KEY):
+        stated.add(LINK_KEY)
+    if source.imported:
+        stated -= {guess.key for guess in source.imported.guesses}
+    return describe_network(plan.cluster, stated)
 
 
 def get_planned_settings(plan: ResolvedPlan) -> dict[str, tuple[str, int]]:

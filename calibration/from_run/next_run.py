@@ -3,6 +3,9 @@
 The run must separate the leading causes: its time under the first must differ from that under
 another, preferably under all. Otherwise none is suggested. A site that differs a little in
 everything can mimic any cause, so it counts only as the sole rival.
+
+While nothing has measured the target's network, a run on two nodes comes first. The priors do not
+cover how far a network can be from its plan.
 """
 
 from __future__ import annotations
@@ -21,7 +24,7 @@ from rehearsal.calibration.from_run.explanations import (
     visible_site_causes,
 )
 from rehearsal.calibration.from_run.posterior import Posterior
-from rehearsal.calibration.from_run.probe_runs import Probe, iter_probes
+from rehearsal.calibration.from_run.probe_runs import SAME_JOB, Probe, iter_probes
 from rehearsal.calibration.from_run.responses import Response
 from rehearsal.calibration.from_run.setting_inference import Inference
 from rehearsal.simulator.errors import RehearsalError
@@ -29,6 +32,7 @@ from rehearsal.simulator.output.reporting.narrowing_advice import can_measure_on
 from rehearsal.simulator.planning.plan import Plan
 from rehearsal.simulator.planning.resolved_plan import ResolvedPlan
 from rehearsal.simulator.prediction.intervals.sensitivity import profile_with_parameters
+from rehearsal.simulator.prediction.intervals.unmeasured_network import has_unmeasured_network
 from rehearsal.simulator.prediction.predict import predict
 from rehearsal.simulator.prediction.resolve import resolve_plan
 from rehearsal.topologies.graphs.ragged_arrays import FloatArray
@@ -89,7 +93,18 @@ def suggest_next_run(
     has_one_rank = any(run.run and run.run.is_one_rank for run in posterior.responses)
     one_rank_first = can_measure_one_rank(target.plan) and not has_one_rank
     best, best_separated = None, [False] * len(rivals)
+    is_network_open = has_unmeasured_network(target.plan) and not any(
+        response.run and response.run.network for response in posterior.responses
+    )
     gains = sorted(_iter_gains(posterior, base, target), key=lambda row: -row[0])
+    spanning = [row for row in gains if is_network_open and row[2].plan.built_cluster.num_nodes > 1]
+    # Next to the run on one node, the same job shows the network and nothing else.
+    spanning.sort(key=lambda row: (row[2].plan.cluster.nodes, row[2].variant.label != SAME_JOB))
+    if spanning:
+        gains = spanning
+        one_rank_first = False
+    else:
+        gains = [row for row in gains if row[0] > _MIN_GAIN]
     for _, width, (variant, plan) in gains:
         try:
             times = {each.cause: _predict_probe(plan, each, target) for each in (first, *rivals)}
@@ -101,7 +116,7 @@ def suggest_next_run(
         )
         gaps = (abs(np.log(times[each.cause] / times[first.cause])) for each in rivals)
         separated = [gap > _MIN_SEPARATION for gap in gaps]
-        if all(separated):
+        if spanning or all(separated):
             return _with_other_causes(run, plan, posterior, target)
         if separated > best_separated:
             best, best_separated = (run, plan), separated
@@ -139,7 +154,7 @@ def _list_leading(explanations: Sequence[Explanation]) -> list[Explanation]:
 def _iter_gains(
     posterior: Posterior, base: ResolvedPlan, target: Response
 ) -> Iterator[tuple[float, Ratio, Probe]]:
-    """Yield the informative probes, each after its gain and the target's relative width.
+    """Yield the probes, each after its gain and the target's relative width.
 
     A run's gain is its mutual information with the cause, plus the log of the factor by which it
     narrows the target's interval.
@@ -156,8 +171,7 @@ def _iter_gains(
         outcomes = _list_outcomes(posterior, response)
         information, width = _evaluate_probe(outcomes, forecast, target_forecast, labels)
         gain = information - np.log(width) - _COST_PER_DOUBLING * np.log2(probe.plan.world_size)
-        if gain > _MIN_GAIN:
-            yield gain, min(width, 1.0), probe
+        yield gain, min(width, 1.0), probe
 
 
 def _iter_new_probes(
@@ -166,7 +180,7 @@ def _iter_new_probes(
     """Yield the probes that are smaller than the target or a run, and not yet measured."""
     runs = [run for run in posterior.responses if not (run.run and run.run.is_one_rank)]
     measured_times = [run.times[0] for run in runs if run.run and not run.run.is_profiled]
-    max_nodes = max(min(target.cluster.nodes // 2, _MAX_PROBE_NODES), 1)
+    max_nodes = max(min(target.cluster.nodes // 2, _MAX_PROBE_NODES), min(target.cluster.nodes, 2))
     max_nodes = max([max_nodes, *(run.plan.cluster.nodes for run in runs)])
     for probe in iter_probes(base, max_nodes):
         try:
@@ -252,5 +266,6 @@ def _predict_probe(probe: ResolvedPlan, explanation: Explanation, target: Respon
     """Return a probe's step time under an explanation. It may not get the node that is slow."""
     changes = {} if explanation.cause == "slow_node" else explanation.overrides
     plan = resolve_plan(probe.source.replace(changes))
-    profile = profile_with_parameters(plan, {**target.prior_values, **explanation.parameters})
+    values = {**target.prior_values, **explanation.parameters}
+    profile = profile_with_parameters(plan, values, follows_runs=False)
     return predict(plan, profile=profile).step_time_s

@@ -36,6 +36,7 @@ from rehearsal.calibration.from_run.responses import (
     stack_log_ratios,
     stack_slopes,
 )
+from rehearsal.calibration.from_run.run_networks import record_run_networks
 from rehearsal.simulator.prediction.intervals.sensitivity import LINK_PARAMETERS
 from rehearsal.simulator.prediction.stored_runs import MeasuredRun
 from rehearsal.simulator.pricing.measured_workloads import (
@@ -46,6 +47,7 @@ from rehearsal.simulator.pricing.measured_workloads import (
 from rehearsal.topologies.calibrated_runs import CalibratedRuns, Scenario
 from rehearsal.topologies.graphs.ragged_arrays import FloatArray
 from rehearsal.topologies.layers import ParameterValues
+from rehearsal.topologies.measured_networks import MeasuredNetwork
 from rehearsal.topologies.units import Ratio, Seconds
 
 # Probabilities of a fault. A run's weight in the cautious fit falls from 1 at the first to 0 at the
@@ -92,6 +94,7 @@ class ParameterFit(NamedTuple):
         cautious_times: Each run's step time at the cautious values [s].
         certain_faults: The numbers of the runs whose fault has no likely rival, from 1.
         misfit, covariance, scenarios: As in `CalibratedRuns`.
+        networks: The network of each run, with whether the run has measured its rate.
         notes: On the factors that reached their bound.
     """
 
@@ -104,13 +107,18 @@ class ParameterFit(NamedTuple):
     misfit: Ratio
     covariance: list[list[float]]
     scenarios: list[Scenario]
+    networks: list[MeasuredNetwork | None]
     notes: list[str]
 
 
-def fit_parameters(posterior: Posterior) -> ParameterFit:
-    """Fit the parameters to the measured times that no fault has distorted."""
+def fit_parameters(posterior: Posterior, max_noise: Ratio = np.inf) -> ParameterFit:
+    """Fit the parameters to the measured times that no fault has distorted.
+
+    Args:
+        max_noise: A limit on the standard deviation of what the fit may leave of a log step time.
+    """
     responses, observations = posterior.responses, posterior.observations
-    solver, errors = _Solver(posterior), observations.errors
+    solver, errors = _Solver(posterior, max_noise), observations.errors
     probabilities = posterior.fault_probabilities
     explanations = list_explanations(posterior)
     blamed_runs = explanations[0].runs  # numbered from 1
@@ -166,6 +174,7 @@ def fit_parameters(posterior: Posterior) -> ParameterFit:
         misfit=round(misfit, _DECIMAL_PLACES),
         covariance=covariance.round(_DECIMAL_PLACES).tolist(),
         scenarios=_build_scenarios(posterior, cautious),
+        networks=record_run_networks(responses, full),
         notes=notes,
     )
 
@@ -239,6 +248,7 @@ def record_fit(
         runs=[
             run.record.model_copy(
                 update={
+                    "network": fit.networks[index],
                     "fault": fit.faults[index],
                     "is_fault_certain": index + 1 in fit.certain_faults,
                     "cautious_time_s": float(f"{fit.cautious_times[index]:.4g}"),
@@ -272,7 +282,7 @@ def _explain_exclusions(posterior: Posterior, is_included: BoolArray) -> list[st
 class _Solver:
     """Gauss-Newton steps under a normal prior with the posterior's second moments."""
 
-    def __init__(self, posterior: Posterior) -> None:
+    def __init__(self, posterior: Posterior, max_noise: Ratio) -> None:
         self._responses, weights = posterior.responses, posterior.weights
         self._observations, self._start = posterior.observations, weights @ posterior.positions
         variances = np.array([np.diag(draw.covariance) for draw in posterior.draws])
@@ -283,7 +293,7 @@ class _Solver:
         # Noise only balances runs that disagree. A single run is reproduced exactly.
         noise = float(weights @ [draw.background.noise for draw in posterior.draws])
         noise *= (1 - 1 / len(self._responses)) ** 0.5
-        self._noise = posterior.observations.noise(max(noise, _MIN_NOISE))
+        self._noise = posterior.observations.noise(max(min(noise, max_noise), _MIN_NOISE))
 
     def approximate(self, position: FloatArray) -> FloatArray:
         """Return the log ratio of each observation, from the curves."""

@@ -193,11 +193,13 @@ class _GridBlock(NamedTuple):
     log_weights: FloatArray
 
 
-def infer_posterior(responses: Sequence[Response], *, tries_assumptions: bool = False) -> Posterior:
+def infer_posterior(
+    responses: Sequence[Response], *, tries_assumptions: bool = False, has_faults: bool = True
+) -> Posterior:
     """Weigh all hypotheses by their prior and by how well they explain the runs."""
     observations, grid = _collect_observations(responses), _build_site_grid(responses)
     site_shifts = stack_log_ratios(responses, grid.positions)
-    faults = list(iter_faults(responses, tries_assumptions=tries_assumptions))
+    faults = list(iter_faults(responses, tries_assumptions=tries_assumptions)) if has_faults else []
     blocks = list(_iter_blocks(responses, observations, faults, grid, site_shifts))
     log_weights = np.concatenate([block.log_weights for block in blocks])
     cumulative = np.exp(log_weights - log_weights.max()).cumsum()

@@ -16,6 +16,8 @@ from rehearsal.simulator.prediction.peak_memory import find_step_peak
 from rehearsal.simulator.prediction.resolve import automatic_values, resolve_plan
 from rehearsal.simulator.prediction.step.job import partition_plan
 
+SAME_JOB = "the same job at another size"
+
 _DEFAULT_SCALE_UP = 32  # default target's nodes over the largest run's
 _MAX_TARGET_NODES = 512
 _MAX_NODE_DOUBLINGS = 6  # in search of a size that fits in memory
@@ -74,7 +76,7 @@ def _iter_smaller_jobs(plan: ResolvedPlan, max_nodes: int) -> Iterator[Probe]:
             "cluster.nodes": nodes,
             "cluster.devices_per_node": plan.cluster.devices_per_node,
         }
-        whole = _make_probe(plan, changes, "the same job at another size", plan.num_microbatches)
+        whole = _make_probe(plan, changes, SAME_JOB, plan.num_microbatches)
         short = _make_probe(plan, changes, "few micro-batches expose communication")
         yield from filter(None, (whole, short))
         nodes, num_sizes = 2 * nodes, num_sizes + bool(whole or short)

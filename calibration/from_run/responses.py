@@ -164,11 +164,14 @@ class Response:
         knots = {time: ratios_at(time) for time in 1 / np.geomspace(fastest, slowest, num_knots)}
         return self._refine_curve(knots, ratios_at)
 
-    def slowed_node_bandwidth(self, factor: Ratio = _LARGEST_FACTOR) -> BytesPerSecond:
+    def slowed_node_bandwidth(
+        self, factor: Ratio = _LARGEST_FACTOR, plan: ResolvedPlan | None = None
+    ) -> BytesPerSecond:
         """Return a node's bandwidth with a factor on the network's parameters."""
+        plan = plan or self.plan
         slowed = {key: factor * self.prior_values[key] for key in SITE_CAUSES[NETWORK].parameters}
-        profile = profile_with_parameters(self.plan, {**self.prior_values, **slowed})
-        return node_bandwidth(self.plan.built_cluster, profile)
+        profile = profile_with_parameters(plan, {**self.prior_values, **slowed}, follows_runs=False)
+        return node_bandwidth(plan.built_cluster, profile)
 
     def bus_bandwidth_changes(self, rate: BytesPerSecond) -> dict[str, Any]:
         """Return the plan key that gives the network a bus bandwidth."""
@@ -251,7 +254,7 @@ class Response:
     def _predict(
         self, plan: ResolvedPlan, values: ParameterValues, *, has_components: bool
     ) -> dict[str, Seconds]:
-        profile = profile_with_parameters(plan, values)
+        profile = profile_with_parameters(plan, values, follows_runs=False)
         if self.run and self.run.is_one_rank:
             kernels = predict_isolated_kernels(plan, profile) if has_components else {}
             return {STEP: predict_isolated_step(plan, profile), **kernels}  # type: ignore[dict-item]  # keys are strings

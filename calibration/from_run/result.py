@@ -10,7 +10,6 @@ from math import log
 from pathlib import Path
 from typing import Any, NamedTuple
 
-from rehearsal.calibration.from_run.causes import NETWORK
 from rehearsal.calibration.from_run.explanations import Explanation
 from rehearsal.calibration.from_run.next_run import NextRun
 from rehearsal.calibration.from_run.parameter_fit import ParameterFit
@@ -35,8 +34,6 @@ _MIN_SHOWN_CHANGE: Ratio = 0.005
 _MIN_SHOWN_WEIGHT = 0.02
 _MIN_WIDTH_CHANGE: Ratio = 0.03
 _MAX_CAUSES = 3
-_FAULT_ADVICE = "rule faults out with --trust-runs"
-_NETWORK_ADVICE = "state the network's rate in your plans"
 _COMPONENT_LABELS = {
     "gemm": "GEMM",
     "elementwise": "element-wise",
@@ -177,18 +174,20 @@ class Calibration:
         return align_columns([heading, *table_rows], num_left=2) if table_rows else []
 
     def _format_warnings(self) -> Iterator[str]:
+        remedy = "Add a second run" if len(self.runs) == 1 else "Repeat that run"
         for run_number, run in enumerate(self.runs, start=1):
             ratio, error = run.measured_s / run.before_s, run.after_s / run.measured_s - 1
+            is_unexplained = abs(error) > _MAX_RESIDUAL_ERROR
             opening = f"Warning: run {run_number} takes {ratio:.2g} times its predicted time."
             if run.fault and not run.components and abs(error) > _MAX_UNNOTICED_ERROR:
                 yield (
                     f"{opening} It probably had a fault, so the profile predicts"
-                    f" {format_quantity(run.after_s, 's')} for it. Add the next run to find"
-                    f" the cause, or {_NETWORK_ADVICE if run.fault == NETWORK else _FAULT_ADVICE}."
+                    f" {format_quantity(run.after_s, 's')} for it. {remedy}, or rule faults out"
+                    " with --trust-runs."
                 )
-            elif run.causes and not (run.fault or self.settings):
-                yield f"{opening} Check that the plan describes the run."
-            elif abs(error) > _MAX_RESIDUAL_ERROR and not run.fault:
+            elif run.causes and not (run.fault or self.settings or is_unexplained):
+                yield f"{opening} The profile follows it; check that the plan describes the run."
+            elif is_unexplained and not run.fault:
                 effect = ", so intervals are wider" * (not run.is_rl)
                 yield (
                     f"Warning: the parameters cannot explain run {run_number} ({error:+.0%}"

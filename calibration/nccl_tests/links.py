@@ -218,7 +218,9 @@ def _build_samples(
     for row in sorted(run.rows, key=lambda row: row.size):
         collective = {"pattern": run.pattern, "size": f"{row.size:.0f} B", **ranks_key}
         plan = CollectivePlan.from_mapping({"collective": collective, "cluster": cluster})
+        whole_cluster = None
         if num_groups > 1:
+            whole_cluster = plan.cluster
             if (hardware := plan.build_cluster()).num_nodes < run.num_nodes:
                 message = "the run's groups share an NVLink domain (allowed: one group on it)"
                 raise PlanError([PlanIssue("file", message, "", run.line)], str(path))
@@ -231,7 +233,7 @@ def _build_samples(
                 "cluster.network.adapters_per_node": num_nics // num_rails,
             }
             plan = plan.replace(share)
-        samples.append(CollectiveSample(plan, row.time, is_one_rail=num_groups > 1))
+        samples.append(CollectiveSample(plan, row.time, whole_cluster))
     return samples
 
 
@@ -262,6 +264,8 @@ def format_link_tables(links: Mapping[str, LinkFit]) -> dict[str, Any]:
         link_constants["algorithms"] = list(fit.algorithms)
         if fit.nics < math.inf:
             link_constants["nics"] = f"{fit.nics:g}"
+        if fit.tree_nodes:
+            link_constants["tree_nodes"] = f"{fit.tree_nodes:g}"
         if fit.ring_step:
             link_constants["ring_step"] = format_quantity(fit.ring_step, "s", _REPORT_DIGITS)
         if fit.bus_bandwidth:

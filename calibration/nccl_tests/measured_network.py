@@ -10,10 +10,15 @@ from rehearsal.calibration.nccl_tests.protocol_fitting import (
     CollectiveSample,
     base_profile_name,
     bottleneck_link,
+    find_rate_sample,
     is_bandwidth_bound,
     required_line_rate_fraction,
 )
-from rehearsal.calibration.network_record import describe_network
+from rehearsal.calibration.network_record import (
+    ask_for_link,
+    describe_network,
+    iter_larger_nic_counts,
+)
 from rehearsal.simulator.planning.guesses import NICS_KEY
 from rehearsal.simulator.planning.tables.profile_networks import list_benchmarked_networks
 from rehearsal.simulator.planning.text.overrides import parse_override
@@ -26,10 +31,6 @@ from rehearsal.topologies.units import Ratio, format_quantity
 
 MAX_LINE_RATE_FRACTION: Ratio = 1.03
 """Above this share of its line rate, the assumed link must be wrong."""
-
-_MIN_PLAUSIBLE_SHARE: Ratio = 0.5  # of a guessed line rate
-_MAX_INFERRED_NICS = 8
-_MIN_SIZE_SHARE: Ratio = 0.1  # of the largest message, for another collective to show the rate too
 
 
 def with_enough_nics(
@@ -50,17 +51,15 @@ def with_enough_nics(
 
 def _count_missing_nics(sample: CollectiveSample) -> int:
     """Return the NICs that a sample needs if it has too few, and else 0."""
-    network = sample.plan.cluster.network
-    assert network is not None
     profile = load_profile(base_profile_name(sample.plan))
-    num_nics = network.adapters_per_node
+    if required_line_rate_fraction(sample, profile) <= MAX_LINE_RATE_FRACTION:
+        return 0
     # NCCL may choose another algorithm for each count, so they are tried one by one.
-    while required_line_rate_fraction(sample, profile) > MAX_LINE_RATE_FRACTION:
-        num_nics *= 2
-        if num_nics > _MAX_INFERRED_NICS:  # it is the link that is wrong
-            return 0
-        sample = sample._replace(plan=sample.plan.replace({NICS_KEY: num_nics}))
-    return num_nics if num_nics > network.adapters_per_node else 0
+    for num_nics in iter_larger_nic_counts(describe_network(sample.plan.cluster, ())):
+        larger = sample._replace(plan=sample.plan.replace({NICS_KEY: num_nics}))
+        if required_line_rate_fraction(larger, profile) <= MAX_LINE_RATE_FRACTION:
+            return num_nics
+    return 0
 
 
 def record_networks(
@@ -82,22 +81,20 @@ def record_networks(
 
 
 def _describe_samples(samples: Sequence[CollectiveSample], keys: set[str]) -> MeasuredNetwork:
-    largest = max(samples, key=lambda sample: sample.plan.collective.size)
-    size = largest.plan.collective.size
+    largest = find_rate_sample(samples)
     fastest = min(samples, key=lambda sample: sample.time)
-    network = describe_network(largest.plan.cluster, keys).with_derived(
+    network = describe_network(largest.whole_cluster or largest.plan.cluster, keys).with_derived(
         nodes=max(sample.plan.cluster.nodes for sample in samples), is_absolute=True
     )
-    if largest.is_one_rail:  # its cluster is a part of each node
-        network = network.with_derived(nics_per_node=None, is_nic_count_stated=False)
+    share = required_line_rate_fraction(largest, load_profile(base_profile_name(largest.plan)))
+    rate = share * (network.nics_per_node or 1) * bottleneck_link(largest.plan).bandwidth
+    network = network.with_derived(rate=float(f"{rate:.3g}"))
     if largest.plan.build_cluster().device.is_cpu:  # the nodes may have any GPUs
         network = network.with_derived(device=None)
     if not is_bandwidth_bound(fastest):
         network = network.with_derived(shortest_time=float(f"{fastest.time:.4g}"))
-    collectives = (sample.plan.collective for sample in samples)
-    patterns = {each.pattern for each in collectives if each.size >= _MIN_SIZE_SHARE * size}
-    if patterns == {"all-reduce"}:
-        network = network.with_derived(all_reduce_size=size)
+    if largest.plan.collective.pattern == "all-reduce" and not largest.is_one_rail:
+        network = network.with_derived(size=largest.size)
     return network
 
 
@@ -109,14 +106,10 @@ def report_networks(profile: Profile, report: Callable[[str], None]) -> None:
         fit = profile.links[network.link]
         nic_rate = network.bandwidth or catalogue.get_link(network.link).bandwidth
         rate = fit.efficiency * nic_rate * min(fit.nics, network.nics_per_node)
-        share = rate / (nic_rate * network.nics_per_node)
         report(f"between nodes: {format_quantity(rate, 'B/s')} per node and direction")
-        if share < _MIN_PLAUSIBLE_SHARE and not network.is_line_rate_stated:
-            report(
-                f"warning: that is {100 * share:.2g}% of the assumed {network.nics_per_node} x"
-                f" {network.link}; name your link with --set cluster.network.link=NAME"
-            )
-        if network.all_reduce_size and network.gpus_per_node != 1:
+        if request := ask_for_link(network):
+            report(f"warning: {request}")
+        if network.size and network.gpus_per_node != 1:
             report("an all-reduce may run as a tree; for FSDP, add a log of all_gather_perf")
 
 

@@ -3,6 +3,9 @@
 NCCL selects an algorithm by message size. Each algorithm has a few protocols, each with a latency
 and a bandwidth efficiency, and the fastest is used. Every algorithm in the results gets its own
 protocols, added one by one until the fit is accurate.
+
+Results on a few nodes do not show which part of a latency grows with the nodes, so `anchors` adds
+weak samples on many more.
 """
 
 from __future__ import annotations
@@ -10,21 +13,29 @@ from __future__ import annotations
 import math
 from collections.abc import Mapping, Sequence
 from dataclasses import replace
+from functools import lru_cache
 from itertools import product
 from typing import NamedTuple
 
 import numpy as np
 from scipy.optimize import brentq, least_squares
 
+from rehearsal.calibration.nccl_tests.anchors import find_similar_network
+from rehearsal.calibration.nccl_tests.collective_sample import CollectiveSample
 from rehearsal.simulator.cost_models.collectives.algorithm_registry import COLLECTIVE_ALGORITHMS
 from rehearsal.simulator.prediction.collective_benchmark.plan import CollectivePlan
 from rehearsal.simulator.prediction.collective_benchmark.result import predict_collective
 from rehearsal.simulator.pricing.link_calibration import get_link_fit, get_protocol_fits
-from rehearsal.topologies.bus_bandwidths import BusBandwidths
+from rehearsal.topologies.bus_bandwidths import MIN_WIRE_RATE_NODES, BusBandwidths
 from rehearsal.topologies.graphs.ragged_arrays import FloatArray
 from rehearsal.topologies.hardware import Cluster, Link
 from rehearsal.topologies.profile import LinkFit, Profile
-from rehearsal.topologies.units import Count, Ratio, Seconds, parse_quantity
+from rehearsal.topologies.units import (
+    Count,
+    Ratio,
+    Seconds,
+    parse_quantity,
+)
 
 # All other algorithms share the ring's protocols.
 _SEPARATELY_FITTED_ALGORITHMS = ("double-binary-tree", "nvls-tree", "in-network", "pat")
@@ -33,6 +44,7 @@ _TARGET_ERROR: Ratio = 0.02  # above it, another protocol is tried
 _SMALL_HOP_FACTOR = 0.01
 _MAX_PROTOCOLS = 3
 _MAX_EVALUATIONS = 25
+_SLOPE_STEP = 1e-7  # in log value
 _PRIOR_WEIGHT = 0.01  # pulls underdetermined values to the initial guess
 _LOSS_SCALE = 0.1  # larger residuals count linearly
 _NIC_RATE_MARGIN: Ratio = 1.02  # over its nominal rate, before another NIC is needed
@@ -43,14 +55,11 @@ _LOWER_BOUNDS = (1e-5, _MIN_LATENCY, _MIN_LATENCY)  # efficiency, start and hop
 _UPPER_BOUNDS = (1.0, 1.0, 1.0)
 _PROBE_EFFICIENCY: Ratio = 1e-3  # so low that only the link's bandwidth matters
 _BANDWIDTH_BOUND_TIME: Ratio = 10.0  # over the latency
-
-
-class CollectiveSample(NamedTuple):
-    """One nccl-tests result: the collective as a plan, and its measured time [s]."""
-
-    plan: CollectivePlan
-    time: Seconds
-    is_one_rail: bool = False  # its cluster has only its group's share of each node
+_MIN_TREE_GAIN: Ratio = 1.15
+_ANCHOR_WEIGHT = 0.3
+_WEAK_ANCHOR_WEIGHT = 0.03
+_MAX_ANCHOR_COST: Ratio = 0.05  # the error that anchors may add to a measured time
+_MIN_LARGE_SHARE: Ratio = 0.1  # of the largest message, for another one to show the rate too
 
 
 class SiteFabric(NamedTuple):
@@ -58,6 +67,7 @@ class SiteFabric(NamedTuple):
 
     ring_step: Seconds = 0.0
     bus_bandwidth: BusBandwidths = ()
+    tree_nodes: Count = 0.0
 
 
 def relative_error(sample: CollectiveSample, profile: Profile) -> Ratio:
@@ -74,6 +84,22 @@ def is_bandwidth_bound(sample: CollectiveSample) -> bool:
     """Return whether the usual latency is a small part of the measured and the predicted time."""
     time = min(sample.time, predict_collective(sample.plan).time_s)
     return time > _BANDWIDTH_BOUND_TIME * _predict_tiny_message(sample).time
+
+
+def find_rate_sample(samples: Sequence[CollectiveSample]) -> CollectiveSample:
+    """Return the largest sample. Between nodes, one that cannot have run as a tree is preferred."""
+    largest = max(samples, key=lambda sample: sample.size)
+    rings = [
+        sample
+        for sample in samples
+        if sample.plan.collective.pattern in {"all-gather", "reduce-scatter"}
+        if sample.plan.cluster.nodes > 1 and _is_large(sample, largest)
+    ]
+    return max(rings, key=lambda sample: sample.size, default=largest)
+
+
+def _is_large(sample: CollectiveSample, largest: CollectiveSample) -> bool:
+    return sample.size >= _MIN_LARGE_SHARE * largest.size
 
 
 def _predict_tiny_message(sample: CollectiveSample) -> CollectiveSample:
@@ -109,27 +135,38 @@ def fit_link(
 ) -> dict[str, LinkFit]:
     """Fit the NCCL protocols of the collectives' bottleneck link, keyed as `Profile.links`."""
     fitter = _ProtocolFitter(bottleneck_link(samples[0].plan), profile, site=site)
-    largest = max(samples, key=lambda sample: sample.plan.collective.size)
+    largest = find_rate_sample(samples)
     if all(map(is_bandwidth_bound, samples)):  # they show no latency, so the usual one is kept
         if len(fitter.current_protocols) > 1 or largest.plan.build_cluster().num_nodes > 1:
             return fitter.scale_protocols(fitter.relative_speed(largest), largest)
         # Within a node, NCCL's default protocols would outrun a single scaled one.
         samples = [_predict_tiny_message(largest), *samples]
     fitter = fitter.with_inferred_nics(largest, min(sample.time for sample in samples))
+    similar = find_similar_network(samples, largest, profile, fitter.num_nics)
+    if similar and fitter.num_nics < math.inf:
+        fitter = fitter._replace(num_nics=similar.num_nics)
     efficiency = fitter.implied_efficiency(largest)
     guess = replace(fitter.current_protocols[0], efficiency=min(efficiency, 1.0))
-    samples_by_algorithm: dict[str, list[CollectiveSample]] = {}
-    for sample in sorted(samples, key=lambda sample: sample.time):
-        samples_by_algorithm.setdefault(fitter.selected_algorithm(sample), []).append(sample)
-    protocols_by_algorithm = {
-        algorithm: fitter.fit_protocols(algorithm_samples, guess)
-        for algorithm, algorithm_samples in samples_by_algorithm.items()
-    }
-    # Only the algorithm of the largest message has shown its bandwidth. An all-reduce log must not
-    # leave large all-gathers with the protocol that rings use for a few kilobytes.
-    measured, cluster = fitter.selected_algorithm(largest), largest.plan.build_cluster()
     speed = fitter.relative_speed(largest)
-    for algorithm in sorted({"", *protocols_by_algorithm} - {measured}):
+    fitter = fitter.with_measured_trees(samples, largest)
+    modelled = samples
+    if fitter.site.tree_nodes:  # their gain over the built-in model's rings ends on four nodes
+        modelled = [each for each in samples if each.plan.collective.pattern != "all-reduce"]
+    samples_by_algorithm = fitter.group_by_algorithm(samples)
+    anchors = fitter.group_by_algorithm(similar.list_anchors(modelled, largest) if similar else [])
+    protocols_by_algorithm = {
+        name: fitter.fit_protocols(samples_by_algorithm.get(name, []), anchors.get(name, []), guess)
+        for name in {**samples_by_algorithm, **anchors}
+    }
+    # Only the algorithms of large messages have shown their bandwidth. An all-reduce log must not
+    # leave large all-gathers with the protocol that rings use for a few kilobytes.
+    measured = {fitter.selected_algorithm(each) for each in samples if _is_large(each, largest)}
+    cluster = largest.plan.build_cluster()
+    if "" in anchors:
+        measured.add("")
+    if cluster.num_nodes == 1:
+        measured = {fitter.selected_algorithm(largest)}
+    for algorithm in sorted({"", *protocols_by_algorithm} - measured):
         own_samples = samples_by_algorithm.get(algorithm, [])
         bulk = fitter.estimate_bulk_protocol(algorithm, speed, own_samples, cluster)
         protocols = [bulk, *protocols_by_algorithm.get(algorithm, ())]
@@ -176,6 +213,26 @@ class _ProtocolFitter(NamedTuple):
                 return candidate
         return all_nics
 
+    def with_measured_trees(
+        self, samples: Sequence[CollectiveSample], ring: CollectiveSample
+    ) -> _ProtocolFitter:
+        """Return a fitter with trees where an all-reduce outruns a sample that ran as a ring."""
+        num_nodes = ring.plan.build_cluster().num_nodes
+        if ring.plan.collective.pattern == "all-reduce" or not 1 < num_nodes < MIN_WIRE_RATE_NODES:
+            return self
+        all_reduces = [
+            sample
+            for sample in samples
+            if sample.plan.collective.pattern == "all-reduce"
+            if sample.plan.cluster == ring.plan.cluster
+        ]
+        largest = max(all_reduces, key=lambda sample: sample.size, default=None)
+        if largest is None or self.selected_algorithm(largest):
+            return self
+        if self.implied_efficiency(largest) < _MIN_TREE_GAIN * self.implied_efficiency(ring):
+            return self
+        return self._replace(site=self.site._replace(tree_nodes=num_nodes))
+
     def trial_profile(self, protocols: Sequence[LinkFit]) -> Profile:
         """Return the calibration profile with `protocols` on this link for all algorithms."""
         other_links = {
@@ -197,10 +254,20 @@ class _ProtocolFitter(NamedTuple):
         (phase,) = predict_collective(sample.plan, profile).parts
         return phase.algorithm if phase.algorithm in _SEPARATELY_FITTED_ALGORITHMS else ""
 
+    def group_by_algorithm(
+        self, samples: Sequence[CollectiveSample]
+    ) -> dict[str, list[CollectiveSample]]:
+        """Return the samples of each algorithm, sorted by time."""
+        groups: dict[str, list[CollectiveSample]] = {}
+        for sample in sorted(samples, key=lambda sample: sample.time):
+            groups.setdefault(self.selected_algorithm(sample), []).append(sample)
+        return groups
+
     def implied_efficiency(self, sample: CollectiveSample) -> Ratio:
         """Return the bandwidth efficiency that a sample implies at zero latency."""
         slow_protocol = _make_protocol(self.current_protocols[0], (_PROBE_EFFICIENCY, 0.0, 0.0))
-        profile = self._replace(site=SiteFabric()).trial_profile([slow_protocol])
+        site = SiteFabric(tree_nodes=self.site.tree_nodes)
+        profile = self._replace(site=site).trial_profile([slow_protocol])
         return _PROBE_EFFICIENCY * (1 + relative_error(sample, profile))
 
     def scale_protocols(self, speed: Ratio, sample: CollectiveSample) -> dict[str, LinkFit]:
@@ -256,11 +323,41 @@ class _ProtocolFitter(NamedTuple):
         intra_node_hop = get_link_fit(cluster.fabric, self.profile).hop
         return intra_node_hop + (fit.hop - intra_node_hop) / cluster.devices_per_node
 
-    def fit_protocols(self, samples: Sequence[CollectiveSample], guess: LinkFit) -> list[LinkFit]:
+    def fit_protocols(
+        self,
+        samples: Sequence[CollectiveSample],
+        anchors: Sequence[CollectiveSample],
+        guess: LinkFit,
+    ) -> list[LinkFit]:
         """Fit the protocols of one algorithm to samples sorted by time."""
+        anchored = self._add_protocols(samples, anchors, _ANCHOR_WEIGHT, guess)
+        if not (samples and anchors):
+            return anchored
+
+        def worst_error(protocols: Sequence[LinkFit]) -> Ratio:
+            return float(np.abs(relative_errors(samples, self.trial_profile(protocols))).max())
+
+        if worst_error(anchored) < _MAX_ANCHOR_COST:
+            return anchored
+        # If the protocols cannot describe both, what was measured wins.
+        free = self._add_protocols(samples, anchors, _WEAK_ANCHOR_WEIGHT, guess)
+        return free if worst_error(anchored) - worst_error(free) > _MAX_ANCHOR_COST else anchored
+
+    def _add_protocols(
+        self,
+        samples: Sequence[CollectiveSample],
+        anchors: Sequence[CollectiveSample],
+        anchor_weight: float,
+        guess: LinkFit,
+    ) -> list[LinkFit]:
+        """Fit one protocol after another, until the fit is accurate."""
+        targets = [*samples, *anchors]
+        weights = np.array([1.0] * len(samples) + [anchor_weight] * len(anchors))
+        if len(samples) < _MAX_PROTOCOLS:  # the guesses need samples of one cluster
+            samples = max(samples, anchors, key=len)
         best_protocols: list[LinkFit] = []
         best_error = math.inf
-        max_protocols = max(1, min(_MAX_PROTOCOLS, len(samples) // 2))
+        max_protocols = max(1, min(_MAX_PROTOCOLS, len(targets) // 2, len(samples)))
         # Latency per step also lengthens a tree's pipeline, so the solver cannot always trade it
         # for startup time. A second guess has almost none.
         guesses = (guess, replace(guess, hop=_SMALL_HOP_FACTOR * guess.hop))
@@ -273,8 +370,8 @@ class _ProtocolFitter(NamedTuple):
             # Latency-bound samples say nothing about bandwidth, so keep the guess.
             if len(samples) == 1 or samples[-1].time < 2 * samples[0].time:
                 initial = [replace(fit, efficiency=guess.efficiency) for fit in initial]
-            protocols = self._solve(samples, initial)
-            sample_errors = relative_errors(samples, self.trial_profile(protocols))
+            protocols = self._solve(targets, weights, initial)
+            sample_errors = weights * relative_errors(targets, self.trial_profile(protocols))
             # Accept another protocol only if it clearly improves the fit.
             if (error := float(np.linalg.norm(sample_errors))) < best_error - _TARGET_ERROR:
                 best_protocols, best_error = protocols, error
@@ -284,8 +381,8 @@ class _ProtocolFitter(NamedTuple):
         # If another link is the bottleneck, the samples give only a lower bound for this one.
         usual_efficiency = self.usual_protocol(self.selected_algorithm(samples[-1])).efficiency
         raised = [replace(bulk, efficiency=max(bulk.efficiency, usual_efficiency)), *others]
-        size = samples[-1].plan.collective.size
-        largest = [sample for sample in samples if sample.plan.collective.size == size]
+        size = samples[-1].size
+        largest = [sample for sample in targets if sample.size >= size]
         raised_error = np.abs(relative_errors(largest, self.trial_profile(raised))).max()
         return raised if raised_error < _UNCHANGED_ERROR else [bulk, *others]
 
@@ -307,7 +404,7 @@ class _ProtocolFitter(NamedTuple):
         return _make_protocol(guess, (efficiency, scale * guess.start, scale * guess.hop))
 
     def _solve(
-        self, samples: Sequence[CollectiveSample], initial: Sequence[LinkFit]
+        self, samples: Sequence[CollectiveSample], weights: FloatArray, initial: Sequence[LinkFit]
     ) -> list[LinkFit]:
         """Fit protocols by least squares on log(predicted / measured)."""
         low, high = (
@@ -319,18 +416,34 @@ class _ProtocolFitter(NamedTuple):
         def to_protocols(log_values: FloatArray) -> list[LinkFit]:
             values_by_protocol = np.exp(log_values).reshape(-1, len(_LOWER_BOUNDS)).tolist()
             return [
-                _make_protocol(initial[0], protocol_values)
-                for protocol_values in values_by_protocol
+                replace(_make_protocol(initial[0], protocol_values), protocol=str(index))
+                for index, protocol_values in enumerate(values_by_protocol)
             ]
 
+        @lru_cache(maxsize=1)  # the solver asks for the Jacobian where it has just been
+        def predict(*log_values: float) -> tuple[FloatArray, list[str]]:
+            profile = self.trial_profile(to_protocols(np.array(log_values)))
+            parts = [predict_collective(sample.plan, profile).parts[0] for sample in samples]
+            ratios = [part.time_s / each.time for part, each in zip(parts, samples, strict=True)]
+            return weights * np.log(ratios), [part.protocol for part in parts]
+
         def residuals(log_values: FloatArray) -> FloatArray:
-            profile = self.trial_profile(to_protocols(log_values))
-            log_errors = np.log1p(relative_errors(samples, profile))
-            return np.append(log_errors, _PRIOR_WEIGHT * (log_values - guess))
+            return np.append(predict(*log_values)[0], _PRIOR_WEIGHT * (log_values - guess))
+
+        def jacobian(log_values: FloatArray) -> FloatArray:
+            # A sample depends only on its own protocol, so all protocols can take a step at once.
+            errors, labels = predict(*log_values)
+            used = [int(label) if label.isdecimal() else 0 for label in labels]
+            slopes = np.zeros((len(samples), len(initial), len(_LOWER_BOUNDS)))
+            for index, step in enumerate(_SLOPE_STEP * np.eye(len(_LOWER_BOUNDS))):
+                moved, _ = predict(*(log_values + np.tile(step, len(initial))))
+                slopes[range(len(samples)), used, index] = (moved - errors) / _SLOPE_STEP
+            return np.vstack([slopes.reshape(len(samples), -1), _PRIOR_WEIGHT * np.eye(len(guess))])
 
         solution = least_squares(
             residuals,
             guess,
+            jacobian,
             bounds=(low, high),
             loss="soft_l1",
             f_scale=_LOSS_SCALE,

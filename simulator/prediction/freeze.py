@@ -16,7 +16,9 @@ from rehearsal.simulator.pricing.transport import node_bandwidth
 from rehearsal.topologies import catalogue
 from rehearsal.topologies.hardware import Cluster
 from rehearsal.topologies.layers import ParameterValues
+from rehearsal.topologies.measured_networks import FollowedRate
 from rehearsal.topologies.profile import Profile
+from rehearsal.topologies.profile_file import is_toml_path
 from rehearsal.topologies.units import Ratio
 
 _LOOPBACK = "loopback"
@@ -42,6 +44,13 @@ def freeze_plan(
             build_layered_profile(plan, model, cluster.device), plan, cluster
         )
     return ResolvedPlan(plan, model, cluster, own_profile, explicit_profile=profile)
+
+
+def list_followed_rates(plan: Plan) -> tuple[FollowedRate, ...]:
+    """Return what a plan makes of the rates between nodes that its profile has measured."""
+    if not is_toml_path(plan.cluster.profile or plan.cluster.device):
+        return ()
+    return freeze_plan(plan).profile.followed_rates
 
 
 def build_plan_profile(

@@ -129,6 +129,10 @@ def pack_plan(plan: ResolvedPlan) -> tuple[str, dict[str, str]]:
     # With [rollout], a written micro-batch size has another meaning than an automatic one.
     automatic = {} if plan.source.rollout else automatic_values(plan)
     source = plan.source.replace({**automatic, "cluster.profile": None})
+    if (network := plan.cluster.network) and network != source.cluster.network:
+        # The profile has supplied these defaults.
+        values = network.model_dump(include={"link", "adapters_per_node", "bandwidth"})
+        source = source.replace({f"cluster.network.{key}": value for key, value in values.items()})
     tables = tomllib.loads(source.dump())
     tables = {name: table for name, table in tables.items() if name not in _DESCRIPTIVE_KEYS}
     return to_toml(map_paths(tables, pack)), files

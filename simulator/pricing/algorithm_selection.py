@@ -46,6 +46,7 @@ from rehearsal.simulator.pricing.nccl.tuning_constants import (
     NVLINK_DOMAINS,
     PROTOCOLS,
 )
+from rehearsal.topologies.bus_bandwidths import MIN_WIRE_RATE_NODES
 from rehearsal.topologies.units import Bytes, BytesPerSecond, Count, Seconds, parse_quantity
 
 _NVLS_ALGORITHMS = frozenset({"in-network", "nvls-tree"})
@@ -53,6 +54,7 @@ _DOUBLE_TREE_ALGORITHMS = frozenset({"double-binary-tree", "nvls-tree"})
 _TREE_OR_SWITCH_ALGORITHMS = _NVLS_ALGORITHMS | _DOUBLE_TREE_ALGORITHMS
 _RING_ALGORITHMS = frozenset({"ring", "bidirectional-ring", "multi-ring"})
 _SWITCHLESS_ALGORITHMS = ("ring", "tree")
+_ROUNDING_MARGIN = 1.001
 
 # The time of a ring step between nodes with 128 to 512 KiB per rank is the same on 16 to 128 nodes
 # (aliyun/SimAI @3454d0d2, astra-sim-alibabacloud/inputs/ratio/nic_ratio.csv, at 400 GB/s a node).
@@ -205,6 +207,13 @@ def _candidate_estimates(
     if allowed.algorithm != AUTO_ALGORITHM:
         return _estimate_algorithm(pattern, size, group, allowed)
     candidates = _estimate_tuner_choice(pattern, size, group, allowed, INFINITY)
+    if candidates and pattern == "all-reduce" and 1 < group.num_nodes < MIN_WIRE_RATE_NODES:
+        # A measured rate that no ring can reach was a tree's, whatever the tuner's model selects.
+        tree = allowed._replace(algorithm="double-binary-tree")
+        if group.protocol_params and group.num_nodes <= group.protocol_params[0].fit.tree_nodes:
+            return _closed_form_estimates(pattern, size, group, tree)
+        if group.nics and INFINITY > group.bus_bandwidth > _ROUNDING_MARGIN * group.nics.per_node:
+            candidates += _closed_form_estimates(pattern, size, group, tree)
     if (topology := group.nccl_topology) and topology.rated_bandwidth < topology.network_bandwidth:
         # A NIC that is stated to be faster may still report its data sheet's rate to the tuner.
         candidates += _estimate_tuner_choice(

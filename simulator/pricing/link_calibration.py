@@ -86,9 +86,7 @@ def site_slowdown(link: Link, profile: Profile) -> Ratio:
     """Return a link's time per byte in training over that in benchmarks."""
     if get_bus_bandwidths(link, profile):  # they replace the assumption about the site
         return 1.0
-    # A site's losses were fitted on fast networks; a slow one nears its line rate.
-    relative_speed = min(link.bandwidth / profile.fast_network, 1.0)
-    network_slowdown = 1 + relative_speed * (profile.network_slowdown - 1)
+    network_slowdown = 1 + weigh_site_losses(link, profile) * (profile.network_slowdown - 1)
     if link.kind in RDMA_KINDS:
         return network_slowdown
     if link.uses_sockets and link.name not in profile.links:  # TCP crosses the same switches
@@ -96,6 +94,20 @@ def site_slowdown(link: Link, profile: Profile) -> Ratio:
     if link.kind == _NVLINK:
         return profile.nvlink_slowdown
     return profile.tcp_slowdown if link.kind == "tcp" else profile.fabric_slowdown
+
+
+def weigh_site_losses(link: Link, profile: Profile) -> Ratio:
+    """Return the share of a site's losses that a NIC has.
+
+    They were fitted on fast networks; a slow one nears its line rate. A benchmark may show that a
+    link is slower than its name.
+    """
+    line_rate = link.bandwidth
+    is_fitted = profile.measured_line_rate and f"links.{link.name}" in profile.stated
+    if is_fitted and any(network.is_absolute for network in profile.networks):
+        share = profile.links[link.name].efficiency / profile.links[_GENERIC_RDMA_FIT].efficiency
+        line_rate = min(line_rate, share * profile.measured_line_rate)
+    return min(line_rate / profile.fast_network, 1.0)
 
 
 def _fit_name(link: Link, profile: Profile) -> str:

@@ -31,17 +31,18 @@ from rehearsal.simulator.pricing.algorithm_selection import selected_algorithm_t
 from rehearsal.simulator.pricing.cache import IdentityKey
 from rehearsal.simulator.pricing.collective_estimates import AllowedAlgorithms, default_algorithm
 from rehearsal.simulator.pricing.group_placement import build_axis_group
+from rehearsal.simulator.pricing.link_calibration import weigh_site_losses
 from rehearsal.simulator.pricing.transport import node_bandwidth
 from rehearsal.simulator.primitives.mesh import ParallelDims
 from rehearsal.topologies import catalogue
+from rehearsal.topologies.bus_bandwidths import TREE_GAIN
 from rehearsal.topologies.hardware import Cluster, Link
 from rehearsal.topologies.layers import default_parameter_values
 from rehearsal.topologies.measured_networks import FollowedRate, MeasuredNetwork, RateOutcome
 from rehearsal.topologies.profile import LinkFit, Profile, split_fit_name
 from rehearsal.topologies.profile_file import load_profile
-from rehearsal.topologies.units import Bytes, BytesPerSecond, Ratio, Seconds
+from rehearsal.topologies.units import BytesPerSecond, Ratio, Seconds
 
-_TREE_GAIN: Ratio = 2.0  # the most by which a tree on two nodes beats a ring
 _NUM_ITERATIONS = 4
 _UNNOTICED_CHANGE: Ratio = 1.03
 _UNUSUAL_SHARE: Ratio = 1.5  # in either direction, of the usual rate
@@ -114,7 +115,7 @@ def _follow_benchmarks(profile: Profile, cluster: ClusterSection, nics: _Nics) -
     profile = replace(profile, followed_rates=(followed,))
     if followed.outcome == "unused" or not measurement.network.is_absolute:
         return profile
-    link = build_cluster(cluster).network
+    link = measurement.build(nics, cluster.network.latency if cluster.network else None).network
     return replace(
         profile,
         links={**moved.links, **_keep_measured_latency(moved, measurement.network, link)},
@@ -149,9 +150,9 @@ class _Measurement:
         line_rate = network.bandwidth or catalogue.get_link(network.link).bandwidth
         self.nics = _Nics(network.link, num_nics, line_rate)
 
-    def build(self, nics: _Nics) -> Cluster:
+    def build(self, nics: _Nics, latency: Seconds | None = None) -> Cluster:
         """Return the measured nodes with some NICs."""
-        network = NetworkSection().with_derived(**nics._asdict())
+        network = NetworkSection().with_derived(**nics._asdict(), latency=latency)
         return build_cluster(self._cluster.with_derived(nodes=self.network.nodes, network=network))
 
     def carry(self, source: _Source, planned: _Nics) -> tuple[Profile, FollowedRate]:
@@ -163,7 +164,7 @@ class _Measurement:
         if not self.network.is_absolute:
             return source.fitted(planned), followed(self._judge_share(source, planned))
         # An assumed link may have been of the other kind, unless that is far too slow.
-        is_ruled_out = self.network.is_link_stated or rate > _TREE_GAIN * _line_rate(planned)
+        is_ruled_out = self.network.is_link_stated or rate > TREE_GAIN * _line_rate(planned)
         if is_ruled_out and not _is_same_transport(self.nics, planned):
             return source.usual(planned), followed("unused")
         known = self._correct_assumptions(planned)
@@ -176,7 +177,7 @@ class _Measurement:
             outcome = "scaled"
         elif new_rate < wire_rate / _UNNOTICED_CHANGE:
             outcome = "capped"
-        elif _line_rate(planned) > min(_line_rate(self.nics), _TREE_GAIN * wire_rate):
+        elif _line_rate(planned) > min(_line_rate(self.nics), TREE_GAIN * wire_rate):
             outcome = "kept"
         return source.at_rate(planned, new_rate), followed(outcome)
 
@@ -213,19 +214,20 @@ class _Measurement:
     def _infer_wire_rate(self, source: _Source, known: _Nics) -> BytesPerSecond:
         """Return the rate at which the known NICs reproduce the measurement.
 
-        It differs from the fitted rate if NCCL runs the all-reduce as a tree on only one of them.
+        It differs from the fitted rate if NCCL runs a tree on only one, or if latencies differ.
         """
         rate = fitted_rate = self._get_rate(source.fitted, self.nics)
-        size = self.network.all_reduce_size
-        if size is None or known == self.nics:
+        if self.network.size is None or known == self.nics:
             return rate
-        measured_time = _time_all_reduce(self.build(self.nics), source.fitted(self.nics), size)
+        measured_time = _time_collective(
+            self.network, self.build(self.nics), source.fitted(self.nics)
+        )
         cluster = self.build(known)
         for _ in range(_NUM_ITERATIONS):
             profile = source.at_rate(known, rate)
-            excess = _time_all_reduce(cluster, profile, size) / measured_time
+            excess = _time_collective(self.network, cluster, profile) / measured_time
             rate = excess * node_bandwidth(cluster, profile, num_nodes=2)
-            rate = min(max(rate, fitted_rate / _TREE_GAIN), fitted_rate * _TREE_GAIN)
+            rate = min(max(rate, fitted_rate / TREE_GAIN), fitted_rate * TREE_GAIN)
         return rate
 
     def _change_line_rate(
@@ -251,7 +253,7 @@ class _Measurement:
         fits = _get_fits(profile, measured.network)
         was_used = min(fits[""].nics, measured.adapters_per_node)
         num_used = cluster.adapters_per_node
-        if was_used < measured.adapters_per_node:  # the others stay idle, unless they are needed
+        if fits[""].nics < inf:  # further NICs stay idle, unless the rate needs them
             num_used = min(num_used, max(was_used, ceil(rate / link.bandwidth)))
         factor = gain * was_used * measured.network.bandwidth / (num_used * link.bandwidth)
         links = {
@@ -296,12 +298,13 @@ def _is_same_transport(first: _Nics, second: _Nics) -> bool:
     )
 
 
-def _time_all_reduce(cluster: Cluster, profile: Profile, size: Bytes) -> Seconds:
+def _time_collective(network: MeasuredNetwork, cluster: Cluster, profile: Profile) -> Seconds:
+    assert network.size is not None
     dims = ParallelDims(tensor=1, data=cluster.num_devices, pipeline=1)
     group = build_axis_group("data", dims, cluster, profile)
-    algorithm = default_algorithm("all-reduce", cluster, profile)
+    algorithm = default_algorithm(network.pattern, cluster, profile)
     allowed = AllowedAlgorithms(algorithm, offered=profile.algorithms)
-    return selected_algorithm_time("all-reduce", size, group, allowed)
+    return selected_algorithm_time(network.pattern, network.size, group, allowed)
 
 
 def _get_fits(profile: Profile, link: Link) -> dict[str, LinkFit]:
@@ -351,7 +354,7 @@ def _without_fitted_slowdowns(profile: Profile) -> Profile:
 
 def _solve_slowdown(profile: Profile, cluster: Cluster, rate: BytesPerSecond) -> Profile:
     """Return the profile with the site's factor at which a cluster's nodes send at a rate."""
-    weight = min(cluster.network.bandwidth / profile.fast_network, 1.0)  # as in `site_slowdown`
+    weight = weigh_site_losses(cluster.network, profile)
     for _ in range(_NUM_ITERATIONS):
         excess = node_bandwidth(cluster, profile, num_nodes=2) / rate
         if cluster.network.uses_sockets:

@@ -3,7 +3,7 @@
 import pytest
 
 from rehearsal import Plan, PlanError, simulate
-from rehearsal.simulator.output.reporting.plan_notes import link_notes
+from rehearsal.simulator.output.reporting.calibration_notes import describe_fit_caveats
 from rehearsal.simulator.prediction.collective_benchmark.plan import CollectivePlan
 from rehearsal.simulator.prediction.collective_benchmark.result import predict_collective
 from rehearsal.simulator.prediction.intervals.shared_fabric import on_shared_fabric
@@ -75,26 +75,26 @@ def test_large_all_reduce_reaches_the_stated_bus_bandwidth(topology, nodes, expe
     assert result.busbw == pytest.approx(expected, rel=0.02)
 
 
-def test_stated_bus_bandwidth_lifts_assumed_limits_only_if_the_nics_can_carry_it():
+def test_stated_bus_bandwidth_lifts_assumed_limits_up_to_the_line_rate():
     default, reached, other_hardware = (
         benchmark(link="ethernet-100", **keys).busbw
         for keys in ({}, {"bus_bandwidth": "12 GB/s"}, {"bus_bandwidth": "90 GB/s"})
     )
     assert reached == pytest.approx(12e9, rel=0.03)
-    assert other_hardware == default < reached / 2
+    assert 2 * default < reached < other_hardware < 12.5e9
 
 
-def test_table_of_faster_nics_does_not_speed_up_tcp_and_is_reported():
-    network = {"link": "ethernet-100", "adapters_per_node": 8}
-    assert benchmark(bus_bandwidth=BY_NODES, **network).busbw == benchmark(**network).busbw
-    (note,) = link_notes(resolve_plan(training_plan(network=network | STATED)))
-    assert "more than a node's NICs carry (100 GB/s)" in note
-    assert not link_notes(resolve_plan(training_plan(network=STATED)))
+def test_table_of_faster_nics_is_capped_and_reported():
+    network = {"link": "ethernet-100", "adapters_per_node": 4}
+    assert benchmark(bus_bandwidth=BY_NODES, **network).busbw == pytest.approx(50e9, rel=0.02)
+    (warning,) = describe_fit_caveats(training_plan(network=network | STATED))
+    assert "more than a node's NICs carry" in warning
+    assert not describe_fit_caveats(training_plan(network=STATED))
 
 
 def test_more_nics_help_until_they_reach_the_stated_bandwidth():
     rates = [benchmark(adapters_per_node=n, bus_bandwidth=BY_NODES).busbw for n in (1, 2, 4, 8)]
-    assert rates == pytest.approx([46e9, 92e9, 100e9, 100e9], rel=0.03)
+    assert rates == pytest.approx([50e9, 100e9, 100e9, 100e9], rel=0.03)
 
 
 def test_node_counts_are_hosts_in_nvlink_racks():
@@ -165,7 +165,8 @@ def test_interval_of_a_collective_reaches_the_median_of_the_playbook():
     """Its all-reduce of 1 GiB on 64 nodes has a median bus bandwidth of 32.9 GB/s."""
     tuned, stated = (benchmark(size="1 GiB", nodes=64, **keys) for keys in ({}, STATED))
     assert tuned.busbw / (1 + tuned.interval.high) == pytest.approx(32.9e9, rel=0.03)
-    assert stated.interval.high < 1
+    assert stated.busbw / (1 + stated.interval.high) == pytest.approx(32.9e9, rel=0.03)
+    assert benchmark(size="1 GiB", nodes=32, **STATED).interval.high < 1  # 8 nodes were measured
 
 
 def test_shared_fabric_fills_in_only_what_the_plan_leaves_open():

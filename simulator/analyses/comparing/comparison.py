@@ -16,7 +16,7 @@ from rehearsal.simulator.analyses.comparing.comparison_report import (
 )
 from rehearsal.simulator.analyses.point_columns import list_verdict_columns, metric_column
 from rehearsal.simulator.analyses.reported import Reported
-from rehearsal.simulator.output.reporting.calibration_notes import describe_outdated_fits
+from rehearsal.simulator.output.reporting.calibration_notes import describe_fit_caveats
 from rehearsal.simulator.output.reporting.guess_notes import describe_guesses
 from rehearsal.simulator.output.table import Column, build_row
 from rehearsal.simulator.output.table_report import TableReport
@@ -96,7 +96,7 @@ class Comparison(ComparisonData, Reported):
             ],
             **({"costs": [cost.to_json() for cost in costs]} if costs else {}),
             "learn_command": self.learn_command,
-            "notes": [*describe_outdated_fits(*plans), *describe_guesses(*plans)],
+            "notes": [*describe_fit_caveats(*plans), *describe_guesses(*plans)],
             "totals": [
                 build_row([interval, *list_verdict_columns(has_run=bool(get_run(point)))], point)
                 for point in self._totals

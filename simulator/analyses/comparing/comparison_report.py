@@ -26,7 +26,7 @@ from rehearsal.simulator.analyses.ratio_range import (
     list_fabric_notes,
     speedup_range,
 )
-from rehearsal.simulator.output.reporting.calibration_notes import list_outdated_fit_notes
+from rehearsal.simulator.output.reporting.calibration_notes import list_fit_notes
 from rehearsal.simulator.output.reporting.guess_notes import describe_guesses, list_guess_hints
 from rehearsal.simulator.output.reporting.labels import (
     COMPONENT_LABELS,
@@ -242,7 +242,7 @@ def _conclude(comparison: ComparisonData, points: Sequence[SweepPoint]) -> list[
 
 
 def _list_notes(comparison: ComparisonData, points: Sequence[SweepPoint]) -> list[str]:
-    notes = list_outdated_fit_notes(comparison.first, comparison.second)
+    notes = list_fit_notes(comparison.first, comparison.second)
     for name, point in zip(("Before", "After"), points, strict=False):
         if (metrics := point.measures) and metrics.memory_verdict != "yes":
             verdict = "close to OOM" if metrics.fits else "out of memory"

@@ -40,10 +40,11 @@ from rehearsal.simulator.analyses.scaling.thresholds.wording import (
     describe_hidden_columns,
     describe_skipped,
 )
-from rehearsal.simulator.output.reporting.calibration_notes import list_outdated_fit_notes
+from rehearsal.simulator.output.reporting.calibration_notes import list_fit_notes
 from rehearsal.simulator.output.reporting.guess_notes import list_guess_hints
 from rehearsal.simulator.output.reporting.key_words import name_hardware
 from rehearsal.simulator.output.reporting.labels import cluster_noun, plan_name
+from rehearsal.simulator.output.reporting.narrowing_advice import list_network_advice
 from rehearsal.simulator.output.reporting.oom_advice import format_oom_hint
 from rehearsal.simulator.output.reporting.table_formatting import format_seconds
 from rehearsal.simulator.output.table import Column, is_constant
@@ -233,7 +234,7 @@ def _iter_notes(
     grid, points = view.grid, [*view.grid.points.values()]
     feasible = [point for point in points if point.is_feasible]
     if not explain:  # the details have it among the notes of each sweep
-        yield from list_outdated_fit_notes(*(point.plan for point in points))
+        yield from list_fit_notes(*(point.plan for point in points))
     if scalings[-1].is_interrupted:
         yield INTERRUPTED
     oom = [each for each, point in grid.points.items() if point.status == "out_of_memory"]
@@ -266,6 +267,7 @@ def _iter_notes(
     yield from (f"Assumed: {text}." for text in describe_tcp_window(*(p.plan for p in feasible)))
     if not explain:
         yield from list_guess_hints(*(scaling.plan for scaling in scalings))
+    yield from list_network_advice(feasible)
 
 
 def _iter_draw_note(points: Sequence[SweepPoint]) -> Iterator[str]:

@@ -21,7 +21,7 @@ from rehearsal.simulator.analyses.scaling.named_variants import (
 )
 from rehearsal.simulator.analyses.scaling.scaling_result import Scaling
 from rehearsal.simulator.errors import PlanError, PlanIssue
-from rehearsal.simulator.output.reporting.calibration_notes import describe_outdated_fits
+from rehearsal.simulator.output.reporting.calibration_notes import describe_fit_caveats
 from rehearsal.simulator.output.reporting.guess_notes import describe_guesses
 from rehearsal.simulator.output.reporting.plan_notes import automatic_default_notes
 from rehearsal.simulator.planning.plan import Plan
@@ -145,7 +145,7 @@ def sweep_plan(  # noqa: PLR0913 - the arguments of `scale`
             points.update({i: without_missing_ranges(point) for i, point in points.items()})
     plans = [point.plan for point in points.values() if point.plan]
     notes += [*automatic_default_notes(*plans), *describe_guesses(*plans)]
-    notes += describe_outdated_fits(*plans)
+    notes += describe_fit_caveats(*plans)
     result = build_result(is_interrupted=is_interrupted)
     known = {each.name: getattr(result, each.name) for each in fields(result)}
     del known["notes"]

@@ -50,7 +50,7 @@ from rehearsal.simulator.analyses.search.restriction_report import (
 )
 from rehearsal.simulator.analyses.search.search_data import Curves, get_shown_layout
 from rehearsal.simulator.analyses.search.search_result import Search
-from rehearsal.simulator.output.reporting.calibration_notes import list_outdated_fit_notes
+from rehearsal.simulator.output.reporting.calibration_notes import list_fit_notes
 from rehearsal.simulator.output.reporting.guess_notes import describe_guesses, list_guess_hints
 from rehearsal.simulator.output.reporting.key_words import name_hardware, name_key
 from rehearsal.simulator.output.reporting.labels import pluralize
@@ -206,7 +206,7 @@ def _is_tie(first: HardwareResult, second: HardwareResult) -> bool:
 
 def _list_notes(search: HardwareSearchData, row_notes: Sequence[str]) -> list[str]:
     results, searches = list_shown_results(search), _list_searches(search)
-    outdated = list_outdated_fit_notes(*(each.request.plan for each in searches))
+    outdated = list_fit_notes(*(each.request.plan for each in searches))
     notes = [*outdated, describe_incomplete(searches)]
     run_notes = format_run_notes(map(get_point, results))
     run_notes += [f"Note: {note}." for note in search.notes if _PRICE_KEY in note]

@@ -29,7 +29,7 @@ from rehearsal.simulator.analyses.search.layout_formatting import format_gpu_cou
 from rehearsal.simulator.analyses.search.parallel_layout import NODES_KEY, Layout
 from rehearsal.simulator.analyses.search.restriction_report import describe_gain
 from rehearsal.simulator.analyses.search.search_data import SearchData, get_rank, list_tool_options
-from rehearsal.simulator.output.reporting.calibration_notes import list_outdated_fit_notes
+from rehearsal.simulator.output.reporting.calibration_notes import list_fit_notes
 from rehearsal.simulator.output.reporting.guess_notes import describe_guesses, list_guess_hints
 from rehearsal.simulator.output.reporting.key_words import name_hardware
 from rehearsal.simulator.output.reporting.labels import RETRY_WARNING, plan_name, pluralize
@@ -158,7 +158,7 @@ def _describe_own_layout(search: SearchData) -> str:
 
 def _list_notes(search: SearchData, points: Sequence[SweepPoint]) -> list[str]:
     training, goal = search.request.plan.training, select_goal(search.request)
-    notes = [*list_outdated_fit_notes(search.request.plan), describe_incomplete([search])]
+    notes = [*list_fit_notes(search.request.plan), describe_incomplete([search])]
     if _is_risk_worthwhile(search):
         notes.append(f"The layout near OOM is worth a try, but {RETRY_WARNING}.")
         if options := join_options(*list_tool_options(search, search.risky[0])):

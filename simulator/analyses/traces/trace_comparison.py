@@ -12,7 +12,7 @@ from rehearsal.simulator.analyses.reported import Reported
 from rehearsal.simulator.analyses.traces.findings import find_plan_contradictions, iter_trace_notes
 from rehearsal.simulator.analyses.traces.traced_step import TracedStep
 from rehearsal.simulator.api import Result
-from rehearsal.simulator.output.reporting.calibration_notes import describe_outdated_fits
+from rehearsal.simulator.output.reporting.calibration_notes import describe_fit_caveats
 from rehearsal.simulator.output.reporting.guess_notes import describe_guesses
 from rehearsal.simulator.output.reporting.labels import plan_name
 from rehearsal.simulator.output.reporting.table_formatting import format_seconds
@@ -95,7 +95,7 @@ class TraceComparison(Reported):
         """Contradictions between trace and plan, caveats, and the causes of idle time."""
         trace, plan = self.trace, get_resolved_plan(self.prediction)
         notes = [issue.problem for issue in find_plan_contradictions(trace, plan)]
-        notes += [*describe_outdated_fits(plan.source), *describe_guesses(plan.source)]
+        notes += [*describe_fit_caveats(plan.source), *describe_guesses(plan.source)]
         if self._is_of_one_update:
             notes.append("the trace has no RL phases, so it is compared with one policy update")
         if not trace.has_step_count:

@@ -159,7 +159,7 @@ def _iter_context_rows(result: Prediction) -> Iterator[tuple[str, ...]]:
     if guesses := format_other_guesses(result):
         yield "also guessed", guesses
     yield "accuracy", format_accuracy(result)
-    if advice := suggest_measurement(get_resolved_plan(result)):
+    if advice := suggest_measurement(get_resolved_plan(result), result.breakdown):
         yield "narrow it", advice
 
 

@@ -4,14 +4,20 @@ from __future__ import annotations
 
 import os
 import shlex
+from collections import defaultdict
 from collections.abc import Iterator
 from math import log
 from pathlib import Path
 from typing import NamedTuple
 
+from rehearsal.simulator.output.reporting.network_caveats import (
+    iter_profile_caveats,
+    iter_stated_rate_caveats,
+)
 from rehearsal.simulator.planning.calibrated_settings import get_calibrated_settings
 from rehearsal.simulator.planning.plan import Plan
 from rehearsal.simulator.prediction.assumptions.record import format_settings
+from rehearsal.simulator.prediction.freeze import list_followed_rates
 from rehearsal.simulator.prediction.outdated_fit import check_fit
 from rehearsal.simulator.prediction.results.prediction import Prediction
 from rehearsal.simulator.pricing.scheduled_plan import ScheduledPlan
@@ -59,7 +65,23 @@ def iter_calibration_rows(result: Prediction) -> Iterator[tuple[str, str]]:
         yield "carried over", f"{format_settings(settings)}, {reason}"
 
 
-def describe_outdated_fits(*plans: Plan | None) -> list[str]:
+def describe_fit_caveats(*plans: Plan | None) -> list[str]:
+    """Return a warning for each way in which the plans depart from what the user measured."""
+    warnings = _describe_outdated_fits(*plans)
+    line_rates = defaultdict(set)
+    # One plan stands for each cluster.
+    for plan in {plan.cluster: plan for plan in plans if plan and plan.cluster.network}.values():
+        cluster = plan.build_cluster()
+        warnings += iter_profile_caveats(cluster, list_followed_rates(plan))
+        warnings += iter_stated_rate_caveats(cluster)
+        if table := cluster.network.bus_bandwidth:
+            line_rates[table].add(cluster.adapters_per_node * cluster.network.bandwidth)
+    if any(len(rates) > 1 for rates in line_rates.values()):
+        warnings.append("the stated bus_bandwidth is kept on faster NICs")
+    return list(dict.fromkeys(warnings))
+
+
+def _describe_outdated_fits(*plans: Plan | None) -> list[str]:
     """Return one warning for each profile of the plans that no longer predicts its runs."""
     warnings = []
     for check in dict.fromkeys(check_fit(plan.cluster) for plan in plans if plan):
@@ -78,9 +100,9 @@ def describe_outdated_fits(*plans: Plan | None) -> list[str]:
     return warnings
 
 
-def list_outdated_fit_notes(*plans: Plan | None) -> list[str]:
-    """Return those warnings as one note of a table, which never drops its first note."""
-    warnings = describe_outdated_fits(*plans)
+def list_fit_notes(*plans: Plan | None) -> list[str]:
+    """Return the caveats as one note of a table, which never drops its first note."""
+    warnings = describe_fit_caveats(*plans)
     return [f"Warning: {'; '.join(warnings)}."] if warnings else []
 
 
@@ -107,5 +129,5 @@ def _iter_run_warnings(run: CalibratedRun, allocator_share: Ratio) -> Iterator[s
         measured, fitted = (format_quantity(time, "s") for time in (run.step_time_s, fitted_time))
         yield (
             f"{measured} measured, {fitted} after calibration, as predictions exclude the run's"
-            f" suspected fault ({run.fault.replace('_', ' ')})"
+            f" suspected fault ({run.fault.replace('_', ' ')}); a second run would settle it"
         )

@@ -2,17 +2,28 @@
 
 from __future__ import annotations
 
+from collections.abc import Iterable
 from importlib import import_module
 
 from rehearsal.simulator.planning.resolved_plan import ResolvedPlan
+from rehearsal.simulator.planning.sites import count_sites
+from rehearsal.simulator.prediction.freeze import freeze_plan
 from rehearsal.simulator.prediction.intervals.calibration_narrowing import get_calibration_runs
+from rehearsal.simulator.prediction.intervals.unmeasured_network import (
+    has_unmeasured_network,
+    waits_for_unmeasured_network,
+)
 from rehearsal.simulator.prediction.results.prediction import (
     Prediction,
     get_peak_verdict,
     get_resolved_plan,
 )
+from rehearsal.simulator.prediction.results.step_breakdown import Breakdown
+from rehearsal.simulator.prediction.sweeping.points import SweepPoint
 
 ONE_RANK_ADVICE = "measure one rank on one GPU: simulate export PLAN --one-rank"
+_NETWORK_ADVICE = "measure two nodes: simulate calibrate --links, under torchrun or srun"
+_SITES_ADVICE = "measure two nodes, one at each site: simulate calibrate --from-run"
 _MOCK_ADVICE = "run it in the real library, without a GPU: simulate validate PLAN --library"
 
 
@@ -25,18 +36,38 @@ def suggest_memory_check(result: Prediction) -> str:
     return _MOCK_ADVICE if support.is_accepted_by_mock(get_resolved_plan(result)) else ""
 
 
-def suggest_measurement(plan: ResolvedPlan) -> str:
-    """Return the next step from no GPU over one GPU to two nodes; empty if none is left."""
+def _suggest_two_nodes(plan: ResolvedPlan, breakdown: Breakdown) -> str:
+    if not waits_for_unmeasured_network(plan, breakdown):
+        return ""
+    return _SITES_ADVICE if count_sites(plan.cluster) > 1 else _NETWORK_ADVICE
+
+
+def list_network_advice(points: Iterable[SweepPoint]) -> list[str]:
+    """Return a table's note, if the point that waits longest does so for an unmeasured network."""
+    steps = [(p.plan, p.measures) for p in points if p.plan and p.measures and p.is_feasible]
+    steps = [(plan, metrics) for plan, metrics in steps if plan.cluster.nodes > 1]
+    if not steps:
+        return []
+    plan, metrics = max(steps, key=lambda step: step[1].share("exposed_communication_s"))
+    advice = _suggest_two_nodes(freeze_plan(plan), metrics.breakdown)  # it has its choices
+    return [f"The network matters, so {advice}."] if advice else []
+
+
+def suggest_measurement(plan: ResolvedPlan, breakdown: Breakdown) -> str:
+    """Return the measurement that helps most: of the network, one GPU or the job; or nothing."""
+    if advice := _suggest_two_nodes(plan, breakdown):
+        return advice
     if not can_measure_one_rank(plan):
         return ""
     calibration = get_calibration_runs(plan.profile, plan.built_cluster.device)
     if calibration is None:
         return ONE_RANK_ADVICE + " --module FILE.py:FUNCTION" * plan.built_model.is_captured
-    if plan.world_size == 1 or not all(run.is_one_rank for run in calibration.runs):
+    has_whole_run = not all(run.is_one_rank for run in calibration.runs)
+    if plan.world_size == 1 or (has_whole_run and not has_unmeasured_network(plan)):
         return ""
     where = "two nodes" if plan.cluster.nodes > 1 else "one node"
     has_links = any(name.startswith("links.") for name in plan.profile.stated)
-    links_advice = "" if has_links else ", or at least its links with nccl-tests"
+    links_advice = "" if has_links else ", or at least its links"
     return f"measure the job on {where}{links_advice}: simulate calibrate --help"
 
 

@@ -17,7 +17,6 @@ from rehearsal.simulator.output.reporting.default_notes import (
     launch_warnings,
 )
 from rehearsal.simulator.output.reporting.labels import cluster_noun, pluralize
-from rehearsal.simulator.planning.nvlink_domains import nodes_per_domain
 from rehearsal.simulator.planning.plan import Plan
 from rehearsal.simulator.planning.profile_selection import select_profile
 from rehearsal.simulator.planning.resolved_plan import ResolvedPlan
@@ -31,7 +30,6 @@ from rehearsal.simulator.pricing.collective_estimates import default_algorithm
 from rehearsal.simulator.pricing.link_calibration import get_bus_bandwidths
 from rehearsal.simulator.pricing.transport import host_limit
 from rehearsal.topologies import catalogue
-from rehearsal.topologies.bus_bandwidths import exceeds_line_rate
 from rehearsal.topologies.profile_file import find_unknown_profile_keys, load_profile
 from rehearsal.topologies.units import format_quantity
 
@@ -130,7 +128,7 @@ def profile_notes(plan: ResolvedPlan) -> list[str]:
 
 
 def link_notes(plan: ResolvedPlan) -> list[str]:
-    """Warn if TCP or the NICs keep a node below the plan's bandwidth, or if that sums cables."""
+    """Warn if TCP keeps a node below the plan's bandwidth, or if that sums cables."""
     cluster, network = plan.cluster, plan.cluster.network
     if network is None or cluster.nodes == 1:
         return []
@@ -143,16 +141,13 @@ def link_notes(plan: ResolvedPlan) -> list[str]:
     ):
         notes.append('the servers do not use gRPC; for TensorFlow\'s, set library = "tensorflow"')
     profile = select_profile(plan.source, plan.built_cluster.device)
+    if plan.profile.measured_line_rate:
+        profile = plan.profile
     max_rate = host_limit(
         plan.built_cluster, profile, one_process=plan.synchronization.uses_servers
     )
     stated = get_bus_bandwidths(plan.built_cluster.network, profile)
-    if exceeds_line_rate(network.bus_bandwidth or (), node_bandwidth * nodes_per_domain(cluster)):
-        notes.append(
-            "cluster.network.bus_bandwidth is more than a node's NICs carry"
-            f" ({format_quantity(node_bandwidth, 'B/s')}): check the link and nics_per_node"
-        )
-    elif link_spec.uses_sockets and link_spec.efficiency * node_bandwidth > max_rate and not stated:
+    if link_spec.uses_sockets and link_spec.efficiency * node_bandwidth > max_rate and not stated:
         limit_text = format_quantity(max_rate, "B/s")
         bandwidth_text = format_quantity(node_bandwidth, "B/s")
         notes.append(

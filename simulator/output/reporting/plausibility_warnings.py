@@ -14,6 +14,10 @@ from rehearsal.simulator.lowering.data_parallel.sharding.fsdp_units import (
 )
 from rehearsal.simulator.output.reporting.calibration_notes import calibration_warnings
 from rehearsal.simulator.output.reporting.guess_notes import guess_warnings
+from rehearsal.simulator.output.reporting.network_caveats import (
+    iter_profile_caveats,
+    iter_stated_rate_caveats,
+)
 from rehearsal.simulator.planning.captured_models import find_ignored_kernel_keys
 from rehearsal.simulator.planning.objectives import is_reinforcement_learning
 from rehearsal.simulator.planning.pcie_hosts import host_bandwidth_range
@@ -197,6 +201,8 @@ def collective_warnings(result: CollectiveResult) -> list[str]:
     if result.plan.collective.algorithm == "tree":
         warnings.append("`tree` is a plain binomial tree; NCCL's Tree is `double-binary-tree`")
     cluster, profile = result.plan.build_cluster(), result.profile
+    warnings += iter_profile_caveats(cluster, profile.followed_rates)
+    warnings += iter_stated_rate_caveats(cluster)
     is_unmeasured = crosses_unmeasured_pcie(cluster, profile)
     if is_unmeasured and _depends_on_pcie_host(cluster, profile, result.plan.num_ranks):
         warnings.append(_format_pcie_warning())

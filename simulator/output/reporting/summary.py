@@ -13,7 +13,7 @@ from rehearsal.simulator.output.reporting import rollout as rollout_text
 from rehearsal.simulator.output.reporting.accuracy import list_accuracy_lines
 from rehearsal.simulator.output.reporting.assumptions import format_fit_limits
 from rehearsal.simulator.output.reporting.calibration_notes import (
-    describe_outdated_fits,
+    describe_fit_caveats,
     iter_calibration_rows,
 )
 from rehearsal.simulator.output.reporting.communication_table import format_collective_name
@@ -111,7 +111,7 @@ def format_summary(result: Prediction) -> str:
         *label_lines("layout", list_layout_lines(result)),
         *label_lines("vision", describe_vision(get_resolved_plan(result).built_model)),
         *label_lines("accuracy", list_accuracy_lines(result)),
-        ("narrow it", suggest_measurement(get_resolved_plan(result))),
+        ("narrow it", suggest_measurement(get_resolved_plan(result), result.breakdown)),
     ]
     if _has_unusual_calibration(result):
         rows.append(("calibration", format_calibration(result)))
@@ -149,7 +149,7 @@ def collect_warnings(result: Prediction) -> list[str]:
     """Return warnings on unsupported layouts, unlikely defaults and odd results."""
     plan = result.plan
     warnings = [
-        *describe_outdated_fits(plan),
+        *describe_fit_caveats(plan),
         *launch_warnings(plan),
         *hardware_default_warnings(plan),
     ]

@@ -3,15 +3,20 @@
 from __future__ import annotations
 
 from collections.abc import Sequence
+from math import ceil
 
 from rehearsal.simulator.planning.tables.default_nics import count_default_nics
 from rehearsal.topologies import catalogue
+from rehearsal.topologies.bus_bandwidths import TREE_GAIN
 from rehearsal.topologies.device_file import UnknownHardwareError
 from rehearsal.topologies.hardware import Device, Link
 from rehearsal.topologies.measured_networks import MeasuredNetwork
 from rehearsal.topologies.profile import Profile
 from rehearsal.topologies.profile_file import UnknownProfileError, is_toml_path, load_profile
-from rehearsal.topologies.units import BytesPerSecond
+from rehearsal.topologies.units import BytesPerSecond, parse_quantity
+
+# Assumed. Nodes seldom have several NICs that are this slow, so such a link is taken as a what-if.
+_SINGLE_NIC_BANDWIDTH = parse_quantity("10 Gbit/s", "B/s")
 
 
 def list_benchmarked_networks(profile: Profile) -> list[MeasuredNetwork]:
@@ -32,7 +37,8 @@ def _select_nics(networks: Sequence[MeasuredNetwork]) -> list[MeasuredNetwork]:
     selected = []
     for network in networks:
         try:
-            link = catalogue.get_link(network.link)
+            name = network.link or catalogue.get_device(network.device or "").network
+            link = catalogue.get_link(name)
         except UnknownHardwareError:  # such as host memory, in an older profile
             continue
         if link.is_nic:
@@ -89,9 +95,17 @@ def count_nics(
         if _has_same_nics(network, link, bandwidth)
     }
     default = count_default_nics(device, gpus_per_node, link, bandwidth)
-    if not counts or default in counts:
+    if counts:
+        return default if default in counts else max(counts)
+    # The plan may name the link of a measurement that did not. A default must not contradict that.
+    unnamed = (network for network in networks if not network.is_line_rate_stated)
+    nic_rate = bandwidth or link.bandwidth
+    needed = max((network.rate or 0.0 for network in unnamed), default=0.0) / nic_rate
+    is_possible = nic_rate > _SINGLE_NIC_BANDWIDTH and needed <= TREE_GAIN * gpus_per_node
+    if needed <= default or not is_possible:
         return default
-    return max(counts)
+    even_counts = (n for n in range(ceil(needed), gpus_per_node) if gpus_per_node % n == 0)
+    return next(even_counts, max(gpus_per_node, default))
 
 
 def _has_same_nics(network: MeasuredNetwork, link: Link, bandwidth: BytesPerSecond | None) -> bool:

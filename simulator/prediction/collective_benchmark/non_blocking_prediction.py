@@ -138,9 +138,10 @@ class BenchmarkCostModel(CostModel):
     @override
     def comm_group(self, message: Message) -> CommGroup:
         """Return the group of all ranks."""
-        cluster = self.cluster
-        if message.pattern == "all-to-all":  # it has more connections than a ring
-            cluster = replace(cluster, network=replace(cluster.network, send_buffer=inf))
+        if message.pattern != "all-to-all":
+            return CostModel.comm_group(self, message)  # `super()` fails in a class with slots
+        # An all-to-all has more connections than a ring.
+        cluster = replace(self.cluster, network=replace(self.cluster.network, send_buffer=inf))
         return build_axis_group("data", self.dims, cluster, self.profile)
 
     @override

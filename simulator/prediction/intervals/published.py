@@ -29,6 +29,8 @@ from rehearsal.simulator.prediction.intervals.kinds import (
 )
 from rehearsal.simulator.prediction.intervals.router_range import router_time_range
 from rehearsal.simulator.prediction.intervals.scenarios import calibrated_bounds
+from rehearsal.simulator.prediction.intervals.sensitivity import step_time_with_profile
+from rehearsal.simulator.prediction.intervals.shared_fabric import at_wire_rate
 from rehearsal.simulator.prediction.intervals.workload_categories import (
     has_workload_category,
 )
@@ -206,6 +208,9 @@ def step_interval(
     router_range = NO_RANGE if has_router else router_time_range(job.resolved)
     host_range = host_range or step_time_range(job.resolved)
     composed = compose_interval(interval, host_range=host_range, router_range=router_range)
+    if slower := at_wire_rate(job.resolved):
+        slow, fast = (step_time_with_profile(each, job.profile) for each in (slower, job.resolved))
+        composed = add_spread(composed, (1.0, max(slow / fast, 1.0)))
     return replace(composed, widening=interval.widening)
 
 
@@ -213,6 +218,7 @@ def needs_further_steps(plan: ResolvedPlan) -> bool:
     """Return whether a plan's interval is lazy, and may cost predictions of other steps."""
     return not (plan.is_run or plan.source.rollout) and bool(
         assumes_real_router(plan.source)
+        or at_wire_rate(plan)
         or get_calibration_runs(plan.profile, plan.built_cluster.device)
         or find_transfer_ranges(plan) != (NO_RANGE, NO_RANGE)
     )

@@ -18,7 +18,7 @@ from rehearsal.simulator.prediction.results.data_loading import data_loader_wait
 from rehearsal.simulator.prediction.step.job import partition_plan
 from rehearsal.simulator.prediction.step.steady_state import analytical_step_time
 from rehearsal.simulator.pricing.profile_layers import PROFILE_FIELDS_BY_PARAMETER
-from rehearsal.topologies.hardware import RDMA_KINDS, Cluster
+from rehearsal.topologies.hardware import RDMA_KINDS, Cluster, Link
 from rehearsal.topologies.layers import ParameterValues, default_parameter_values, layer_parameters
 from rehearsal.topologies.profile import Profile
 from rehearsal.topologies.units import Ratio, Seconds
@@ -96,7 +96,12 @@ def link_parameters(cluster: Cluster) -> set[str]:
     """Return the names of the site slowdown parameters for the links that a cluster uses."""
     links = [cluster.fabric] * (cluster.devices_per_node > 1)
     links += [cluster.network] * (cluster.num_nodes > 1)
-    return {_PARAMETER_BY_LINK_KIND.get(link.kind, _DEFAULT_LINK_PARAMETER) for link in links}
+    return set(map(get_link_parameter, links))
+
+
+def get_link_parameter(link: Link) -> str:
+    """Return the name of the parameter that scales a link's time per byte."""
+    return _PARAMETER_BY_LINK_KIND.get(link.kind, _DEFAULT_LINK_PARAMETER)
 
 
 def applicable_parameters(plan: ResolvedPlan) -> list[str]:

@@ -2,7 +2,8 @@
 
 Predictions assume a tuned fabric, on which a group of any size gets nearly the line rate of its
 NICs. Where jobs share switches, large groups get a fraction of it, and ring steps take longer.
-Unless a plan or its profile says which kind it has, ranges and advice consider both.
+Two nodes share a switch, and say nothing about the switches above it. So ranges and advice consider
+both kinds until a measurement spans a quarter of the plan's nodes.
 """
 
 from __future__ import annotations
@@ -13,13 +14,24 @@ from rehearsal.simulator.planning.resolved_plan import ResolvedPlan
 from rehearsal.simulator.planning.tables.cluster import ClusterSection
 from rehearsal.simulator.planning.tables.short_keys import BUS_BANDWIDTH_KEY
 from rehearsal.simulator.planning.variants import Variant
-from rehearsal.simulator.prediction.intervals.calibration_narrowing import get_calibration_runs
-from rehearsal.simulator.pricing.link_calibration import get_pacing_latency
+from rehearsal.simulator.pricing.link_calibration import (
+    get_bus_bandwidths,
+    get_pacing_latency,
+    get_ring_step,
+)
 from rehearsal.simulator.pricing.nccl.tuning_constants import MAX_GPUS_PER_BOARD
 from rehearsal.simulator.pricing.transport import node_bandwidth
-from rehearsal.topologies.hardware import RDMA_KINDS, Cluster
+from rehearsal.topologies.bus_bandwidths import MIN_WIRE_RATE_NODES, TREE_GAIN
+from rehearsal.topologies.hardware import Cluster
 from rehearsal.topologies.profile import Profile
-from rehearsal.topologies.units import Seconds, format_exact_quantity, parse_quantity
+from rehearsal.topologies.units import (
+    BytesPerSecond,
+    Count,
+    Ratio,
+    Seconds,
+    format_exact_quantity,
+    parse_quantity,
+)
 
 # The median all-reduce bus bandwidth by nodes, in GB/s, on the cluster of the Ultra-Scale Playbook,
 # whose NICs carry 400 GB/s per node (vinjn/nanotron-ultrascale-playbook @e3bcfc5c,
@@ -30,6 +42,7 @@ _LINE_RATE = 400.0
 # An all-gather of 256 KiB per rank takes 528 us on 32 GPUs of Perlmutter, and 2,077 us on 128
 # (hpcgroup/gpu-benchmarks @4e7ac6f and @75c8208, nccl/all-gather/benchmarks).
 _RING_STEP: Seconds = parse_quantity("16 us", "s")
+_MIN_MEASURED_SHARE: Ratio = 0.25  # of a plan's nodes
 
 
 def shared_fabric_variant(
@@ -37,31 +50,69 @@ def shared_fabric_variant(
 ) -> Variant | None:
     """Return the change that puts a plan on a shared fabric, which is nowhere a faster one.
 
-    Returns None if no message passes through a NIC, if the profile was fitted to the network, or if
-    the plan states both the ring step and the bus bandwidth. One stated key is kept.
+    Returns None if no message passes through a NIC, or if the fabric is known at the plan's size.
+    Whatever was measured or stated of fewer nodes is kept.
 
     Args:
         section, cluster: The plan's `[cluster]`, and the hardware built from it.
     """
     network = cluster.network
-    has_nics = network.kind in RDMA_KINDS or network.uses_sockets
-    if cluster.num_nodes == 1 or not has_nics or _is_measured(cluster, profile):
+    if cluster.num_nodes == 1 or not network.is_nic:
         return None
-    changes = {}
-    if not network.bus_bandwidth:
-        # The losses were measured on a fast network; a slow NIC needs less of its switches.
-        line_rate = cluster.adapters_per_node * max(network.bandwidth, profile.fast_network)
-        tuned_rate = node_bandwidth(cluster, profile)
-        hosts_per_domain = cluster.devices_per_node // section.devices_per_node
-        for num_domains, median in _MEDIAN_BUS_BANDWIDTHS.items():
-            rate = min(median / _LINE_RATE * line_rate, tuned_rate)
-            key = f"{BUS_BANDWIDTH_KEY}.{num_domains * hosts_per_domain}"
+    changes: dict[str, object] = {}
+    is_fitted = count_fitted_nodes(cluster, profile) >= _MIN_MEASURED_SHARE * section.nodes
+    if is_fitted and not may_be_tree_rate(cluster):
+        return None
+    hosts_per_domain = cluster.devices_per_node // section.devices_per_node
+    if rates := _list_shared_rates(cluster, profile):
+        if network.bus_bandwidth:  # it may be one value, and not a table
+            changes[BUS_BANDWIDTH_KEY] = None
+        for num_domains, rate in rates.items():
+            key = f"{BUS_BANDWIDTH_KEY}.{round(num_domains * hosts_per_domain)}"
             changes[key] = format_exact_quantity(rate, "B/s")
     # Rings between NVLink racks do not advance at the pace of the network.
     if not network.ring_step and cluster.devices_per_node <= MAX_GPUS_PER_BOARD:
-        ring_step = max(_RING_STEP, get_pacing_latency(network))
+        ring_step = max(_RING_STEP, get_pacing_latency(network), get_ring_step(network, profile))
         changes["cluster.network.ring_step"] = format_exact_quantity(ring_step, "s")
     return Variant(changes, "a shared fabric") if changes else None
+
+
+def _list_shared_rates(cluster: Cluster, profile: Profile) -> dict[Count, BytesPerSecond]:
+    """Return a shared fabric's bus bandwidths by nodes; empty if the stated ones cover the plan."""
+    known = dict(get_bus_bandwidths(cluster.network, profile))
+    num_known = max(known, default=0)
+    tuned_rate = node_bandwidth(cluster, profile)
+    if may_be_tree_rate(cluster) and cluster.num_nodes > num_known:
+        tuned_rate = min(tuned_rate, known[num_known] / TREE_GAIN)
+        known[MIN_WIRE_RATE_NODES] = tuned_rate
+    elif num_known >= _MIN_MEASURED_SHARE * cluster.num_nodes:
+        return {}
+    if num_known >= _MIN_MEASURED_SHARE * cluster.num_nodes:
+        return known
+    # The losses were measured on a fast network; a slow NIC needs less of its switches.
+    line_rate = cluster.adapters_per_node * max(cluster.network.bandwidth, profile.fast_network)
+    return known | {
+        num_nodes: min(median / _LINE_RATE * line_rate, tuned_rate)
+        for num_nodes, median in _MEDIAN_BUS_BANDWIDTHS.items()
+        if num_nodes > num_known
+    }
+
+
+def may_be_tree_rate(cluster: Cluster) -> bool:
+    """Return whether all stated bus bandwidths are of so few nodes that a tree may inflate them."""
+    table = cluster.network.bus_bandwidth
+    return bool(table) and table[-1][0] < MIN_WIRE_RATE_NODES and cluster.devices_per_node > 1
+
+
+def at_wire_rate(plan: ResolvedPlan) -> ResolvedPlan | None:
+    """Return a larger plan with the rate that it has if a tree inflated its bus bandwidth."""
+    cluster = plan.built_cluster
+    table = cluster.network.bus_bandwidth
+    if not may_be_tree_rate(cluster) or cluster.num_nodes <= table[-1][0]:
+        return None
+    table = (*table, (MIN_WIRE_RATE_NODES, table[-1][1] / TREE_GAIN))
+    network = replace(cluster.network, bus_bandwidth=table)
+    return replace(plan, built_cluster=replace(cluster, network=network))
 
 
 def on_shared_fabric(plan: ResolvedPlan) -> ResolvedPlan | None:
@@ -77,10 +128,11 @@ def on_shared_fabric(plan: ResolvedPlan) -> ResolvedPlan | None:
     return replace(plan, source=source, built_cluster=source.build_cluster())
 
 
-def _is_measured(cluster: Cluster, profile: Profile) -> bool:
-    """Return whether the profile was fitted to the user's network, by logs or by runs."""
-    runs = get_calibration_runs(profile, cluster.device)
-    has_fitted_slowdown = runs is not None and not {"site.network", "site.tcp"}.isdisjoint(
-        runs.names
-    )
-    return has_fitted_slowdown or f"links.{cluster.network.name}" in profile.stated
+def count_fitted_nodes(cluster: Cluster, profile: Profile) -> Count:
+    """Return the most nodes on which the profile has measured a cluster's network; 0 if none."""
+    used = [each.network for each in profile.followed_rates if each.outcome != "unused"]
+    counts: list[Count] = [network.nodes for network in used]
+    if f"links.{cluster.network.name}" in profile.stated:  # perhaps by hand
+        fit = profile.links.get(cluster.network.name)
+        counts += [2, *dict(fit.bus_bandwidth if fit else ())]
+    return max(counts, default=0)

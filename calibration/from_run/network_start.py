@@ -1,0 +1,109 @@
+"""Find the network from which a fit starts, if the runs are far from that of their plans.
+
+The priors and curves of a fit cover a few times the usual time per byte. A guessed link can be off
+by a factor of a thousand, and a guessed NIC can be too slow for what was measured.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from functools import cache
+from math import exp, log
+from statistics import geometric_mean
+from typing import NamedTuple
+
+from scipy.optimize import brentq
+
+from rehearsal.calibration.from_run.probe_runs import vary_plan
+from rehearsal.calibration.from_run.responses import Response
+from rehearsal.calibration.network_record import iter_larger_nic_counts
+from rehearsal.simulator.planning.guesses import NICS_KEY
+from rehearsal.simulator.planning.resolved_plan import ResolvedPlan
+from rehearsal.simulator.planning.sites import count_sites
+from rehearsal.simulator.prediction.intervals.sensitivity import get_link_parameter
+from rehearsal.simulator.prediction.stored_runs import MeasuredRun, pack_plan
+from rehearsal.topologies.layers import ParameterValues
+from rehearsal.topologies.units import Ratio
+
+_NODE_PARAMETERS = ("site.compute", "site.host")
+_MAX_FACTOR: Ratio = 1e5
+_COVERED_FACTORS = (0.7, 4.0)  # a fit finds these by itself
+_LINE_RATE_MARGIN: Ratio = 1.1  # of a step time, before another NIC is needed
+
+
+class NetworkStart(NamedTuple):
+    """Runs with enough NICs, and prior values with the network's factor that explains them."""
+
+    runs: Sequence[MeasuredRun]
+    values: ParameterValues
+    has_more_nics: bool
+
+
+def start_from_measured_rate(
+    runs: Sequence[MeasuredRun], responses: Sequence[Response]
+) -> NetworkStart | None:
+    """Solve for the network of the largest run; None if it has none, or needs no unusual one."""
+    timed = [pair for pair in zip(runs, responses, strict=True) if not pair[0].record.is_profiled]
+    spanning = [pair for pair in timed if _spans_nodes(pair[0])]
+    if not spanning:
+        return None
+    run, response = max(spanning, key=lambda pair: pair[0].plan.cluster.nodes)
+    # Whatever slows the runs on one node is not the network.
+    local = [each.measured[0] / each.times[0] for other, each in timed if not other.record.network]
+    node_factor = geometric_mean(local or [1.0])
+    values = dict(response.prior_values)
+    values |= {name: node_factor * values[name] for name in _NODE_PARAMETERS}
+    name = get_link_parameter(run.plan.built_cluster.network)
+    assert run.record.network is not None
+    for num_nics in (None, *iter_larger_nic_counts(run.record.network)):
+        plan = _with_nics(run, run, num_nics).plan
+        factor = _solve_factor(response, plan, values, name)
+        if factor is None:
+            continue
+        low, high = _COVERED_FACTORS
+        if num_nics is None and low < factor < high:
+            return None
+        start = {**response.prior_values, name: float(f"{factor * values[name]:.4g}")}
+        return NetworkStart(
+            [_with_nics(each, run, num_nics) for each in runs], start, bool(num_nics)
+        )
+    return None
+
+
+def _spans_nodes(run: MeasuredRun) -> bool:
+    """Return whether a run crosses NICs, but no link between sites."""
+    return run.record.network is not None and count_sites(run.plan.cluster) == 1
+
+
+def _solve_factor(
+    response: Response, plan: ResolvedPlan, values: ParameterValues, name: str
+) -> Ratio | None:
+    """Return the factor on a parameter that gives a run's time; None if its NICs cannot."""
+
+    @cache
+    def error(log_factor: float) -> float:
+        time = response.simulate({**values, name: exp(log_factor) * values[name]}, plan)[0]
+        return log(time / response.measured[0])
+
+    cluster = plan.built_cluster
+    line_rate = cluster.adapters_per_node * cluster.network.bandwidth
+    fastest = log(response.slowed_node_bandwidth(1.0, plan) / line_rate)
+    slowest = log(_MAX_FACTOR)
+    if error(fastest) > log(_LINE_RATE_MARGIN) or error(slowest) < 0:
+        return None
+    if error(fastest) > 0:
+        return exp(fastest)
+    return exp(brentq(error, fastest, slowest, xtol=0.01))
+
+
+def _with_nics(run: MeasuredRun, largest: MeasuredRun, num_nics: int | None) -> MeasuredRun:
+    """Return a run with another number of NICs, if it has the network of the largest one."""
+    network = run.record.network
+    if not (num_nics and network) or run.plan.cluster.network != largest.plan.cluster.network:
+        return run
+    plan = vary_plan(run.plan, {NICS_KEY: num_nics})
+    text, files = pack_plan(plan)
+    record = run.record.with_derived(
+        plan=text, network=network.with_derived(nics_per_node=num_nics)
+    )
+    return MeasuredRun(plan, record, files)

@@ -1,0 +1,65 @@
+"""Say where a prediction does not take a measured or stated rate between nodes as it is."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+
+from rehearsal.simulator.planning.tables.short_keys import BUS_BANDWIDTH_KEY
+from rehearsal.simulator.prediction.intervals.shared_fabric import may_be_tree_rate
+from rehearsal.topologies.bus_bandwidths import exceeds_line_rate
+from rehearsal.topologies.hardware import Cluster
+from rehearsal.topologies.measured_networks import FollowedRate, RateOutcome
+from rehearsal.topologies.units import format_quantity
+
+# They name nothing of the plan, so that a sweep gives each only once.
+_OUTCOMES: dict[RateOutcome, str] = {
+    "kept": "the measured {rate} per node is kept on faster NICs; to scale it, state {keys} when"
+    " you calibrate",
+    "capped": "a lower line rate caps the measured {rate} per node; if this is the measured"
+    " network, check link and nics_per_node",
+    "scaled": "the measured {rate} per node is scaled up from {nics}, assuming that the site loses"
+    " the same share of a faster link",
+    "share": "the fit to {link} is taken as a share of any line rate; to keep the measured rate,"
+    " calibrate again",
+    "unused": "the fit to {link} does not apply to this link, which gets a typical site's rate",
+}
+
+
+def iter_profile_caveats(cluster: Cluster, rates: tuple[FollowedRate, ...]) -> Iterator[str]:
+    """Yield what a cluster's network has made of the rates of its profile."""
+    if cluster.num_nodes == 1:
+        return
+    if cluster.network.bus_bandwidth:
+        if any(followed.network.is_absolute for followed in rates):
+            yield f"{BUS_BANDWIDTH_KEY} replaces the profile's measured rate"
+        return
+    # The rate of a run includes that of a benchmark, and comes after it.
+    by_outcome = {followed.outcome: followed for followed in rates}
+    for outcome, (network, rate, _) in by_outcome.items():
+        if outcome not in _OUTCOMES:
+            continue
+        nics = network.link
+        if network.bandwidth:
+            nics = format_quantity(network.bandwidth, "B/s")
+        if network.nics_per_node:
+            nics = f"{network.nics_per_node} x {nics}"
+        keys = "nics_per_node" if network.is_line_rate_stated else "link and nics_per_node"
+        rate_text = format_quantity(rate, "B/s")
+        yield _OUTCOMES[outcome].format(rate=rate_text, keys=keys, nics=nics, link=network.link)
+
+
+def iter_stated_rate_caveats(cluster: Cluster) -> Iterator[str]:
+    """Yield a warning if a stated bus bandwidth may not be the rate of a cluster's wires."""
+    link = cluster.network
+    if cluster.num_nodes == 1:
+        return
+    if exceeds_line_rate(link.bus_bandwidth, cluster.adapters_per_node * link.bandwidth):
+        yield (
+            f"{BUS_BANDWIDTH_KEY} is more than a node's NICs carry, so their line rate caps it;"
+            " check link and nics_per_node"
+        )
+    elif may_be_tree_rate(cluster) and cluster.num_nodes > 2:
+        yield (
+            f"if {BUS_BANDWIDTH_KEY} is from an all-reduce on two nodes, it may be a tree's, and"
+            " twice the rate of the wire; state an all-gather's, or fit the log"
+        )
