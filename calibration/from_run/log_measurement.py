@@ -71,14 +71,23 @@ def measure_log(text: str, plan: ResolvedPlan) -> RunMeasurement:
 def _measure_runs(jobs: Sequence[TimedJob], plan: ResolvedPlan) -> list[tuple[int, RunMeasurement]]:
     """Return each run that has a step time, with the line at which it starts."""
     candidates = [(job, run) for job in jobs for run in _list_candidates(job, plan)]
+    certain = [(job, run) for job, run in candidates if run.is_training]
+    # Bars before the announcement of a training loop are set-up work, even if no step follows.
+    if certain or any(job.has_started for job in jobs):
+        candidates = certain
     error = UnusableMeasurementError(
         "has no step times",
         "allowed: a log of Megatron-LM (elapsed time per iteration), torchtitan"
         " (tps) or the Hugging Face Trainer (tqdm bar, train_runtime), a"
         " trainer_state.json, a profiler trace, or the JSON of `simulate run`",
     )
+    if any(job.bars.bars for job in jobs):
+        error = UnusableMeasurementError(
+            "has no step times: none of its progress bars shows two steps of a training loop",
+            "log more steps, or give the step time itself, such as '4.1 s'",
+        )
     runs = []
-    for job, run in [pair for pair in candidates if pair[1].is_training] or candidates:
+    for job, run in candidates:
         try:
             runs.append((run.line_number, _add_job_details(run.measure(), job, plan)))
         except UnusableMeasurementError as unusable:  # such as a job that crashed at its start

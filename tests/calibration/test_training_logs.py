@@ -233,6 +233,67 @@ def test_evaluation_bar_is_not_taken_for_training(tmp_path: Path, log: str) -> N
     assert read_content(tmp_path, log).step_time == pytest.approx(2.0)
 
 
+SET_UP_DESCRIPTIONS = [
+    "Train dataset reference log probs",
+    "Computing reference log probs for train dataset",
+    "Packing train dataset",
+    "Map (num_proc=8)",
+    "Loading checkpoint shards",
+    "Capturing CUDA graph shapes",
+    "Caching latents",
+    "Quantizing pretrained layers",
+]
+UNSTARTED_BAR = f"\n{tqdm.format_meter(0, 500, 0)}\n"
+
+
+@pytest.mark.parametrize("description", SET_UP_DESCRIPTIONS)
+@pytest.mark.parametrize("header", ["", trainer_header(8)], ids=["quiet", "announced"])
+def test_named_set_up_bar_is_no_step(tmp_path: Path, header: str, description: str) -> None:
+    set_up = header + bar(100, 5, description) + "\n"
+    assert read_content(tmp_path, set_up + bar(30, 2)).step_time == pytest.approx(2.0)
+    with pytest.raises(PlanError, match="has no step times"):
+        read_content(tmp_path, set_up)
+
+
+@pytest.mark.parametrize(
+    "log",
+    [
+        bar(100, 5) + trainer_header(8),
+        bar(100, 5) + UNSTARTED_BAR,
+        bar(100, 5) + "\n" + bar(500, 2, stop=1),
+        bar(100, 5) + "\n" + bar(30, 2, stop=1) + "\n{'loss': 2}",
+        trainer_header(8) + UNSTARTED_BAR + bar(100, 5, stop=60),
+    ],
+    ids=["announced", "no step", "one step", "one loss", "evaluation at the start"],
+)
+def test_log_that_ends_as_the_training_begins_has_no_step_time(tmp_path: Path, log: str) -> None:
+    with pytest.raises(PlanError, match="has no step times"):
+        read_content(tmp_path, log)
+
+
+@pytest.mark.parametrize(
+    "log",
+    [
+        bar(100, 5) + summary(30, 2),
+        UNSTARTED_BAR + bar(500, 2, stop=30),
+        bar(30, 2, "Training Epoch: 1"),
+        bar(30, 2, "Steps"),
+        bar(30, 2, "1|30|Loss: 1.2"),
+        bar(30, 2, "my-job", stop=20) + "\n{'loss': 2}",
+    ],
+    ids=range(6),
+)
+def test_training_is_known_by_its_description_or_its_metrics(tmp_path: Path, log: str) -> None:
+    assert read_content(tmp_path, log).step_time == pytest.approx(2.0)
+
+
+def test_start_of_a_long_bar_is_not_taken_for_the_evaluation_of_an_earlier_one(
+    tmp_path: Path,
+) -> None:
+    with pytest.raises(PlanError, match="2 runs that may be the plan's"):
+        read_content(tmp_path, bar(100, 5) + "\n" + bar(500, 2, stop=20))
+
+
 def test_two_bars_of_unknown_purpose_are_refused(tmp_path: Path) -> None:
     with pytest.raises(PlanError, match=r"2.00 s from line 1, 5.00 s from line 2"):
         read_content(tmp_path, bar(30, 2) + "\n" + bar(100, 5))
