@@ -7,7 +7,6 @@ here. `make test-cuda` runs it on the mock GPU.
 from __future__ import annotations
 
 import gc
-import platform
 import time
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import contextmanager
@@ -21,6 +20,7 @@ from torch.nn.attention import SDPBackend
 from torch.profiler import ProfilerActivity
 from typing_extensions import override
 
+from rehearsal.calibration.host_resources import name_cpu_thread
 from rehearsal.calibration.mock_gpu import is_mock_device
 from rehearsal.calibration.private_api.torch_api import (
     choose_sdpa_backend,
@@ -188,7 +188,7 @@ class Device:
 
     def name(self) -> str:
         """Return the product name."""
-        return f"one thread of {platform.machine()}"
+        return name_cpu_thread()
 
     def is_mock(self) -> bool:
         """Return whether this is the mock GPU, which computes no values."""

@@ -3,10 +3,18 @@
 from __future__ import annotations
 
 import os
+import platform
 from pathlib import Path
 
 from rehearsal.simulator.process.resource_limits import physical_memory
 from rehearsal.topologies.units import Bytes, parse_quantity
+
+CPU_THREAD_PREFIX = "one thread of "
+
+
+def name_cpu_thread() -> str:
+    """Return the device name under which results record a CPU rank."""
+    return f"{CPU_THREAD_PREFIX}{platform.machine()}"
 
 
 def count_usable_cores() -> int:

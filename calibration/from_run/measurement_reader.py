@@ -24,6 +24,7 @@ from rehearsal.calibration.from_run.one_rank_measurement import read_one_rank_me
 from rehearsal.calibration.from_run.trace_measurement import measure_trace
 from rehearsal.calibration.from_run.verl_measurement import measure_verl_log
 from rehearsal.calibration.one_rank.result_file import FORMAT_NAME
+from rehearsal.calibration.torch_engine.hardware_match import compare_hardware
 from rehearsal.calibration.torch_engine.plan_key_support import apply_backend_overrides
 from rehearsal.simulator.analyses.traces.loader import read_trace
 from rehearsal.simulator.errors import PlanError, PlanIssue
@@ -193,15 +194,32 @@ def _with_phases(
     return replace(run, phases={name: t for name, t in phases.items() if t > 0}, settings=settings)
 
 
+def _check_run_hardware(run: Mapping[str, Any], plan: ResolvedPlan) -> tuple[str, ...]:
+    """Reject a run on other hardware than the plan's, and return notes on what it emulated."""
+    device = run.get("environment", {}).get("device", "")
+    reject_mock_device(device)
+    notes = []
+    if run.get("compute") == "timed":
+        device = ""
+        notes.append("the run replayed predicted kernel times, so it says nothing about the device")
+    if "nodes" in run and run["nodes"] is None:
+        notes.append("the run's network was emulated")
+    if differences := compare_hardware(plan, device, run.get("nodes")):
+        hint = "run it on the plan's hardware, or describe the run's with --set cluster.KEY=VALUE"
+        raise UnusableMeasurementError("; ".join(differences), hint)
+    return tuple(notes)
+
+
 def _parse_run_json(run: Mapping[str, Any], plan: ResolvedPlan) -> RunMeasurement:
     if run.get("engine") != "torch":
         raise UnusableMeasurementError("is a prediction", "pass the JSON of `simulate run`")
-    reject_mock_device(run.get("environment", {}).get("device", ""))
+    notes = _check_run_hardware(run, plan)
     step_time, reserved = float(run["step_time_s"]), run.get("memory_reserved_bytes")
     measurement = RunMeasurement(
         step_time=step_time,
         origin=f"`simulate run`, median of {len(run['step_times_s'])} steps",
         reserved_bytes=float(reserved) if reserved else None,
+        notes=notes,
         settings={
             "cluster": LoggedSetting(run["world_size"]),
             "batch.global": LoggedSetting(round(run["samples_per_s"] * step_time)),
@@ -216,5 +234,5 @@ def _parse_run_json(run: Mapping[str, Any], plan: ResolvedPlan) -> RunMeasuremen
         note = f"fitted to the plan as it ran, with other values of {', '.join(changed_keys)}"
         links = {key: used for key, used in changed_keys.items() if key.startswith(_LINK_KEYS)}
         executed_plan = resolve_plan(apply_backend_overrides(plan.source.replace(links)))
-        return replace(measurement, plan=executed_plan, notes=(note,))
+        return replace(measurement, plan=executed_plan, notes=(*notes, note))
     return measurement

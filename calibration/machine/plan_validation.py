@@ -151,7 +151,7 @@ def validate_plan(
     }
     if comparison.losses.is_equal is not None:
         result["is_loss_of_single_process"] = comparison.losses.is_equal
-    if is_shared or profile is None or measured.is_mock:
+    if is_shared or profile is None or not comparison.are_times_compared:
         return ValidationOutcome(result)
     result["predicted"] = format_quantity(step_comparison.predicted, "s", _REPORT_DIGITS)
     result["error"] = round(step_comparison.error or 0.0, _REPORT_DIGITS)

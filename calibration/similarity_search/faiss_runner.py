@@ -19,7 +19,10 @@ from typing import Any
 import numpy as np
 from numpy.typing import NDArray
 
+from rehearsal.calibration.host_resources import name_cpu_thread
+from rehearsal.calibration.torch_engine.hardware_match import compare_device
 from rehearsal.simulator.errors import MissingOptional, PlanError, PlanIssue
+from rehearsal.simulator.planning.cluster_builder import build_cluster
 from rehearsal.simulator.prediction.similarity_search.plan import SimilaritySearchPlan
 from rehearsal.simulator.prediction.similarity_search.search_prediction import (
     SimilaritySearchResult,
@@ -49,6 +52,11 @@ class MeasuredSearch:
     codes_per_query: Count
 
     @property
+    def other_hardware(self) -> list[str]:
+        """How the plan's device differs from the thread that searched each shard in turn."""
+        return compare_device(name_cpu_thread(), build_cluster(self.plan.cluster).device)
+
+    @property
     def imbalance(self) -> Ratio:
         """The size of a probed cell relative to the mean cell size."""
         search = self.plan.similarity_search
@@ -67,6 +75,7 @@ class MeasuredSearch:
     def to_json(self) -> dict[str, Any]:
         """Return the result as JSON data in SI units."""
         return {
+            "other_hardware": self.other_hardware,
             "query_time_s": self.query_time_s,
             "queries_per_s": 1 / self.query_time_s,
             "codes": self.codes_per_query,

@@ -17,7 +17,7 @@ def format_search_report(measured: MeasuredSearch) -> str:
             "time per query",
             format_quantity(predicted, "s"),
             format_quantity(measured.query_time_s, "s"),
-            f"{error:+.1%}",
+            "-" if measured.other_hardware else f"{error:+.1%}",
         ),
     ]
     rate = format_quantity(measured.scan_rate, "B/s")

@@ -10,11 +10,12 @@ from rehearsal.calibration.similarity_search.faiss_runner import MeasuredSearch,
 from rehearsal.calibration.similarity_search.report import format_search_report
 from rehearsal.calibration.torch_engine.collective_benchmark.runner import run_collective
 from rehearsal.calibration.torch_engine.errors import UnrunnableError
+from rehearsal.calibration.torch_engine.hardware_match import format_other_hardware
 from rehearsal.calibration.torch_engine.runner import RunOptions
 from rehearsal.calibration.torch_engine.validation import (
     RunComparison,
-    Validation,
     combine_loss_verdicts,
+    format_comparison_table,
     validate_training,
 )
 from rehearsal.simulator.planning.plan import Plan
@@ -31,6 +32,10 @@ class BenchmarkResult(Protocol):
     @property
     def is_comm_as_predicted(self) -> bool:
         """Whether the measured communication equals the prediction."""
+
+    @property
+    def other_hardware(self) -> list[str]:
+        """How the run's device and node count differ from the plan's."""
 
     def to_json(self) -> dict[str, Any]:
         """Return the result as JSON-serializable data."""
@@ -49,14 +54,19 @@ class _SimilaritySearchBenchmark:
     measured: MeasuredSearch
     is_comm_as_predicted: bool = True
 
+    @property
+    def other_hardware(self) -> list[str]:
+        return self.measured.other_hardware
+
     def to_json(self) -> dict[str, Any]:
         return self.measured.to_json()
 
     def text(self) -> str:
-        return format_search_report(self.measured)
+        notice = format_other_hardware("the plan", self.other_hardware)
+        return "\n".join([*notice, self.format_comparison()])
 
     def format_comparison(self) -> str:
-        return self.text()
+        return format_search_report(self.measured)
 
 
 def run_benchmark(plan: PlanFile, options: RunOptions) -> BenchmarkResult:
@@ -102,12 +112,16 @@ class BenchmarkValidation:
 
     def text(self) -> str:
         """Format one report per plan."""
-        return "\n\n".join(
-            Validation([result]).text()
+        notices = []
+        for name, result in self.results:
+            notices += format_other_hardware(name, result.other_hardware)
+        reports = "\n\n".join(
+            format_comparison_table(result)
             if isinstance(result, RunComparison)
             else f"{name}\n\n{result.format_comparison()}"
             for name, result in self.results
         )
+        return "\n".join([*notices, reports])
 
 
 def validate_plan(

@@ -84,6 +84,8 @@ class RunMeasurement:
             its push; in RL, of the steps between a sample's first token and its update.
         dropped_fraction: Fraction of steps whose gradients the servers dropped.
         changes: Plan keys that were overridden for this run.
+        num_nodes: The nodes that ran it. None if this machine stood in for the plan's nodes.
+        has_replayed_kernels: Whether ranks waited for the predicted time of their kernels.
     """
 
     step_times: tuple[Seconds, ...]
@@ -110,6 +112,8 @@ class RunMeasurement:
     dropped_fraction: Ratio = 0.0
     changes: tuple[KeyChange, ...] = ()
     rollout: RolloutMeasurement | None = None
+    num_nodes: int | None = None
+    has_replayed_kernels: bool = False
 
     @property
     def is_mock(self) -> bool:
@@ -149,6 +153,8 @@ class RunMeasurement:
             "samples_per_s": self.samples_per_s,
             "tokens_per_s": self.tokens / self.step_time_s,
             "world_size": self.world_size,
+            "nodes": self.num_nodes,
+            "compute": "timed" if self.has_replayed_kernels else "real",
             "memory_peak_bytes": self.memory_peak_bytes,
             "memory_allocated_bytes": self.memory_allocated_bytes,
             "memory_reserved_bytes": self.memory_reserved_bytes,

@@ -99,7 +99,14 @@ from rehearsal.simulator.prediction.runs.scheme_recording import record_scheme
 from rehearsal.simulator.prediction.step.job import Job, build_job
 from rehearsal.topologies.units import Seconds
 
-__all__ = ["RunOptions", "apply_backend_overrides", "check_process_count", "run", "start_world"]
+__all__ = [
+    "RunOptions",
+    "apply_backend_overrides",
+    "check_process_count",
+    "count_nodes",
+    "run",
+    "start_world",
+]
 
 NetworkMode = Literal["host", "emulated"]
 ComputeMode = Literal["real", "timed"]
@@ -228,6 +235,7 @@ class RunOptions:
         checkpoint: File to save checkpoints to; only for schemes with independent workers.
         resume: Checkpoint file to resume from.
         module: `FILE.py:FUNCTION` that builds the user's own `nn.Module`.
+        is_shrunk: Whether the plan was reduced to this machine, which stands in for its nodes.
     """
 
     steps: int = 5
@@ -243,6 +251,14 @@ class RunOptions:
     checkpoint: Path | None = None
     resume: Path | None = None
     module: str | None = None
+    is_shrunk: bool = False
+
+
+def count_nodes(world: LaunchedWorld | None, options: RunOptions) -> int | None:
+    """Return the number of a run's nodes, or None if this machine stands in for the plan's."""
+    if options.is_shrunk or options.network == "emulated":
+        return None
+    return len(set(world.nodes)) if world else 1
 
 
 def run(plan: Plan, options: RunOptions = RunOptions()) -> RunMeasurement:
@@ -296,11 +312,15 @@ def run_resolved(user_plan: Plan, plan: ResolvedPlan, options: RunOptions) -> Ru
     if options.compute == "timed" and options.network == "emulated":
         plan = with_switch_as_star(plan)  # so that collectives run as predicted
     if replays_messages(user_plan, options):
-        return replace(_run_timed(plan, options), changes=changes)
+        return replace(_run_timed(plan, options), changes=changes, has_replayed_kernels=True)
     changes += list_backend_overrides(user_plan)
     run_plan = _run_training if user_plan.rollout is None else _run_rollout
     measured = run_plan(plan, options)
-    measured = replace(measured, changes=changes + measured.changes)
+    measured = replace(
+        measured,
+        changes=changes + measured.changes,
+        has_replayed_kernels=options.compute == "timed",
+    )
     return replace(measured, losses=()) if measured.is_mock else measured
 
 
@@ -330,7 +350,8 @@ def _run_rollout(plan: ResolvedPlan, options: RunOptions) -> RunMeasurement:
     if ranks.launched_world is not None:
         reports = ranks.launched_world.all_gather(reports)[0]
     assert reports is not None, "rank 0 has the reports"
-    return aggregate_rollout_reports(task, reports, backend)
+    measured = aggregate_rollout_reports(task, reports, backend)
+    return replace(measured, num_nodes=count_nodes(ranks.launched_world, options))
 
 
 def _run_training(plan: ResolvedPlan, options: RunOptions) -> RunMeasurement:
@@ -389,6 +410,7 @@ def _run_training(plan: ResolvedPlan, options: RunOptions) -> RunMeasurement:
     result = aggregate_reports(plan, period * warm_up, reports) if reports else None
     if result:  # with servers, the world's backend is not the workers'
         result = replace(result, environment={**result.environment, "backend": backend})
+        result = replace(result, num_nodes=count_nodes(ranks.launched_world, options))
         result = replace(result, period=period, is_periodic=not recording or recording.is_periodic)
         if names := sorted({name for each in reports or () if each for name in each.python_sends}):
             reason = f"Python sends run {' and '.join(names)} in place of NCCL's all-reduce"

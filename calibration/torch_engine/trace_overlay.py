@@ -21,9 +21,10 @@ _THREADS_PER_RANK = 16  # keeps the streams of a rank together
 
 def write_overlay(comparison: RunComparison, path: Path) -> None:
     """Write the predicted and measured timelines as one Chrome trace, gzipped for `.gz`."""
+    measured_name = "; ".join(["measured", *comparison.other_hardware])
     events = [
         metadata_event("process_name", _PREDICTED_PID, 0, "predicted"),
-        metadata_event("process_name", _MEASURED_PID, 0, "measured"),
+        metadata_event("process_name", _MEASURED_PID, 0, measured_name),
         *_predicted_events(comparison),
         *_measured_events(comparison),
     ]

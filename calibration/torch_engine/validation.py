@@ -6,6 +6,10 @@ from collections.abc import Iterable, Iterator, Sequence
 from dataclasses import dataclass, replace
 from typing import Any, NamedTuple
 
+from rehearsal.calibration.torch_engine.hardware_match import (
+    compare_hardware,
+    format_other_hardware,
+)
 from rehearsal.calibration.torch_engine.loss_check import LossComparison, compare_losses
 from rehearsal.calibration.torch_engine.measurement import RunMeasurement
 from rehearsal.calibration.torch_engine.memory_comparison import (
@@ -60,7 +64,7 @@ class MetricComparison(NamedTuple):
 
     Fields:
         name: The metric's JSON key.
-        predicted, measured: Values in SI base units; None if it was not measured.
+        predicted, measured: Values in SI base units; None unless measured on the plan's hardware.
     """
 
     name: str
@@ -84,6 +88,18 @@ class RunComparison:
     predicted: Result
     measured: RunMeasurement
     losses: LossComparison = LossComparison(skip_reason="not requested")  # noqa: RUF009 - frozen
+
+    @property
+    def other_hardware(self) -> list[str]:
+        """How the run's device and node count differ from the plan's."""
+        measured = self.measured
+        device = "" if measured.has_replayed_kernels else measured.environment.get("device", "")
+        return compare_hardware(get_resolved_plan(self.predicted), device, measured.num_nodes)
+
+    @property
+    def are_times_compared(self) -> bool:
+        """Whether the measured times test the prediction."""
+        return not (self.measured.is_mock or self.other_hardware)
 
     @property
     def is_comm_as_predicted(self) -> bool:
@@ -159,7 +175,9 @@ class RunComparison:
             MetricComparison("other_s", other_time, other, "s"),
             MetricComparison("samples_per_s", predicted.samples_per_s, measured.samples_per_s, "1"),
         ]
-        return [each._replace(measured=None) for each in metrics] if measured.is_mock else metrics
+        if self.are_times_compared:
+            return metrics
+        return [each._replace(measured=None) for each in metrics]
 
     @property
     def memory(self) -> dict[str, MemoryComparison]:
@@ -180,6 +198,7 @@ class RunComparison:
         predicted = self.predicted.to_json()
         return {
             "plan": self.name,
+            "other_hardware": self.other_hardware,
             "ledger_equal": self.is_comm_as_predicted,
             "losses_equal": self.losses.is_equal,
             "loss_check": self.losses.to_json(),
@@ -265,13 +284,16 @@ class Validation:
 
     def text(self) -> str:
         """Format a detailed table for a single plan, or one line per plan."""
+        lines = []
+        for comparison in self.comparisons:
+            lines += format_other_hardware(comparison.name, comparison.other_hardware)
         if len(self.comparisons) == 1:
-            return _format_comparison_table(self.comparisons[0])
+            return "\n".join([*lines, format_comparison_table(self.comparisons[0])])
         width = max(len(comparison.name) for comparison in self.comparisons)
         header = f"{'plan':<{width}}  {'predicted':>11}  {'measured':>11}  {'error':>8}"
         memory_names = dict.fromkeys(name for each in self.comparisons for name in each.memory)
         header += "".join(f"  {name:>9}" for name in memory_names)
-        lines = [f"{header}  communication  losses"]
+        lines.append(f"{header}  communication  losses")
         lines += [_format_summary_line(each, width, memory_names) for each in self.comparisons]
         environments = []
         for comparison in self.comparisons:
@@ -303,32 +325,14 @@ def _format_summary_line(comparison: RunComparison, width: int, memory_names: It
     )
 
 
-def _format_comparison_table(comparison: RunComparison) -> str:
+def format_comparison_table(comparison: RunComparison) -> str:
     """Format one plan's predicted and measured times, throughput, memory and communication."""
-    header = f"{'':<24}{'predicted':>14}{'measured':>14}{'error':>10}"
-    lines = [comparison.name, "", header]
-    is_timed = not comparison.measured.is_mock
-    for metric in comparison.metrics if is_timed else ():
-        name = metric.name.removesuffix("_s").replace("_", " ")
-        if metric.name == "samples_per_s":
-            name = "samples/s"
-        predicted, measured = _format_values(metric)
-        lines.append(f"{name:<24}{predicted:>14}{measured:>14}{_format_percent(metric.error):>10}")
-    lines += _format_memory_rows(comparison)
-    intervals = (comparison.predicted.interval_s, comparison.measured.interval_s)
-    interval_texts = [
-        " … ".join(format_quantity(end, "s") for end in interval) for interval in intervals
-    ]
-    num_steps = len(comparison.measured.step_times) * comparison.measured.period
-    interval_kind = "90 % interval" if comparison.predicted.is_interval_measured else "assumed"
-    interval_lines = [
-        f"predicted interval      {interval_texts[0]} ({interval_kind})",
-        f"measured interval       {interval_texts[1]} ({num_steps} steps)",
-    ]
+    lines = [comparison.name, ""]
+    if rows := [*_format_time_rows(comparison), *_format_memory_rows(comparison)]:
+        header = f"{'':<24}{'predicted':>14}{'measured':>14}{'error':>10}"
+        lines += [header, *rows, "error = predicted / measured - 1", ""]
     lines += [
-        "error = predicted / measured - 1",
-        "",
-        *(interval_lines if is_timed else ()),
+        *_format_intervals(comparison),
         *format_environment(comparison.measured),
         *comparison.format_rollout(),
         "",
@@ -341,6 +345,31 @@ def _format_comparison_table(comparison: RunComparison) -> str:
         for worker in comparison.measured.failed_workers
     ]
     return "\n".join(lines)
+
+
+def _format_time_rows(comparison: RunComparison) -> Iterator[str]:
+    """Yield a row for the step time, each of its parts and the throughput, if they are compared."""
+    if not comparison.are_times_compared:
+        return
+    for metric in comparison.metrics:
+        name = metric.name.removesuffix("_s").replace("_", " ")
+        if metric.name == "samples_per_s":
+            name = "samples/s"
+        predicted, measured = _format_values(metric)
+        yield f"{name:<24}{predicted:>14}{measured:>14}{_format_percent(metric.error):>10}"
+
+
+def _format_intervals(comparison: RunComparison) -> Iterator[str]:
+    """Yield the predicted and the measured range of the step time, where they mean something."""
+    predicted, measured = comparison.predicted, comparison.measured
+    if comparison.are_times_compared:
+        interval = " … ".join(format_quantity(end, "s") for end in predicted.interval_s)
+        kind = "90 % interval" if predicted.is_interval_measured else "assumed"
+        yield f"predicted interval      {interval} ({kind})"
+    if not measured.is_mock:
+        interval = " … ".join(format_quantity(end, "s") for end in measured.interval_s)
+        num_steps = len(measured.step_times) * measured.period
+        yield f"measured interval       {interval} ({num_steps} steps)"
 
 
 def _format_memory_rows(comparison: RunComparison) -> Iterator[str]:

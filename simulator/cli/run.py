@@ -187,6 +187,8 @@ def validate(  # noqa: PLR0913, PLR0917 - one parameter per option
 ) -> None:
     """Run plans on this machine and compare them with their predictions.
 
+    Times are compared only if the run had the plan's device and number of nodes.
+
     Exits with code 4 if the communication that ran differs from the prediction, if the
     losses of an exact scheme differ from those of a single process, if a job that "fits" is
     OOM on the mock GPU, or if two reduced plans that were predicted 20 % apart run in the

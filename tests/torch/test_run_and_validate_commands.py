@@ -4,6 +4,7 @@ import json
 import os
 import subprocess
 import sys
+from pathlib import Path
 
 import pytest
 
@@ -15,6 +16,8 @@ from worlds import build_child_environment  # noqa: E402
 from rehearsal.calibration.torch_engine import validation  # noqa: E402
 from rehearsal.calibration.torch_engine.validation import RunComparison  # noqa: E402
 from rehearsal.simulator.cli import main  # noqa: E402
+
+CPU_PROFILE = Path(__file__).parents[2] / "plans/profiles/cpu-profile-2026-12-25.toml"
 
 
 @pytest.fixture
@@ -49,7 +52,9 @@ def test_validate_reports_matching_communication_and_writes_a_chrome_trace(
 ):
     trace = tmp_path / "trace.json"
     args = ["validate", plan_file, "--steps", "1", "--json", "--trace", str(trace)]
-    code, out, _ = run_cli(capsys, *args)
+    code, out, _ = run_cli(
+        capsys, *args, "--set", f"cluster.device={CPU_PROFILE}", "--set", "cluster.fabric="
+    )
     document = json.loads(out)
     assert code == 0
     assert document["ledger_equal"] is True
@@ -57,7 +62,7 @@ def test_validate_reports_matching_communication_and_writes_a_chrome_trace(
     assert plan["ledger_equal"] is True
     assert set(plan) == {
         *("plan", "ledger_equal", "losses_equal", "loss_check"),
-        *("predicted", "measured", "error", "memory"),
+        *("predicted", "measured", "error", "memory", "other_hardware"),
     }
     assert plan["losses_equal"] is True
     assert plan["error"]["step_time_s"] == pytest.approx(
@@ -113,7 +118,9 @@ def test_validate_prints_one_line_per_plan(capsys, tmp_path):
     local_sgd_path.write_text(make_plan(MLP, **overrides).dump())
     code, out, _ = run_cli(capsys, "validate", str(path), str(local_sgd_path), "--steps", "1")
     assert code == 0
-    verdicts = [line.split()[-2:] for line in out.splitlines()[1:3]]
+    *notices, table = out.split("\n\n")
+    assert ["ran on CPUs" in notice for notice in notices] == [True, True]
+    verdicts = [line.split()[-2:] for line in table.splitlines()[1:3]]
     assert verdicts == [["equal", "equal"], ["equal", "-"]]
     assert "local-sgd is a relaxed scheme" in out
 

@@ -5,6 +5,7 @@ from __future__ import annotations
 from collections.abc import Iterator, Mapping, Sequence
 from dataclasses import asdict, dataclass
 from functools import partial
+from math import ceil
 from statistics import median
 from typing import Any
 
@@ -19,6 +20,7 @@ from rehearsal.calibration.torch_engine.collective_benchmark.task import (
     OperationTiming,
 )
 from rehearsal.calibration.torch_engine.errors import UnrunnableError, require_torch
+from rehearsal.calibration.torch_engine.hardware_match import compare_device, compare_nodes
 from rehearsal.calibration.torch_engine.processes.gpus import (
     assign_gpus,
     ranks_per_gpu,
@@ -29,7 +31,7 @@ from rehearsal.calibration.torch_engine.processes.local_world import LocalWorld,
 from rehearsal.calibration.torch_engine.processes.rank_loop import call_on_rank
 from rehearsal.calibration.torch_engine.processes.rank_placement import local_slots
 from rehearsal.calibration.torch_engine.processes.torchrun import LaunchedWorld
-from rehearsal.calibration.torch_engine.runner import RunOptions, check_process_count
+from rehearsal.calibration.torch_engine.runner import RunOptions, check_process_count, count_nodes
 from rehearsal.simulator.cost_models.collectives.algorithm import CollectivePattern
 from rehearsal.simulator.cost_models.collectives.algorithm_choice import (
     LIBRARY_ALGORITHM,
@@ -47,7 +49,7 @@ from rehearsal.simulator.prediction.collective_benchmark.result import (
     bus_factor,
     predict_collective,
 )
-from rehearsal.topologies.units import Bytes, Seconds, convert_to_unit, format_quantity
+from rehearsal.topologies.units import Bytes, Ratio, Seconds, convert_to_unit, format_quantity
 
 _DEFAULT_OPTIONS = RunOptions()
 _BUFFERS_PER_RANK = 5  # input, output, the expected result and temporaries
@@ -103,11 +105,28 @@ class MeasuredCollective:
     Fields:
         predicted: Prediction for the size that ran, which is rounded to whole elements per rank.
         environment: Device name, backend and library versions.
+        num_nodes: The nodes that ran it. None if this machine stood in for the plan's nodes.
     """
 
     predicted: CollectiveResult
     operations: tuple[MeasuredOperation, ...]
     environment: Mapping[str, str]
+    num_nodes: int | None = None
+
+    @property
+    def other_hardware(self) -> list[str]:
+        """How the run's device and node count differ from the plan's."""
+        plan = self.predicted.plan
+        device = compare_device(self.environment.get("device", ""), plan.build_cluster().device)
+        num_planned = ceil(plan.num_ranks / plan.cluster.devices_per_node)
+        return device + compare_nodes(self.num_nodes, num_planned)
+
+    @property
+    def error(self) -> Ratio | None:
+        """The relative error of the predicted time; None unless it ran on the plan's hardware."""
+        if self.is_mock or self.other_hardware:
+            return None
+        return self.predicted.time_s / self.time_s - 1
 
     @property
     def is_mock(self) -> bool:
@@ -130,13 +149,13 @@ class MeasuredCollective:
 
     def to_json(self) -> dict[str, Any]:
         """Return the result as JSON-serializable data, in SI units."""
-        time_ratio = self.predicted.time_s / self.time_s
         algbw = self.predicted.plan.collective.size / self.time_s
         num_ranks = self.predicted.plan.num_ranks
         busbw_factor = sum(
             bus_factor(operation.pattern, num_ranks) for operation in self.operations
         )
         return {
+            "other_hardware": self.other_hardware,
             "collective_time_s": self.time_s,
             "algbw_bytes_per_s": algbw,
             "busbw_bytes_per_s": algbw * busbw_factor,
@@ -145,7 +164,7 @@ class MeasuredCollective:
             "is_mock": self.is_mock,
             "ledger_equal": self.is_comm_as_predicted,
             "predicted": self.predicted.to_json(),
-            "error": {"collective_time_s": None if self.is_mock else time_ratio - 1},
+            "error": {"collective_time_s": self.error},
         }
 
     def text(self) -> str:
@@ -173,12 +192,14 @@ class MeasuredCollective:
         if not self.is_comm_as_predicted:
             verdict = "UNEQUAL: a result is wrong, or sends differ from the prediction"
         elif self.is_mock:
-            return f"{self.text()}\n\ncommunication: equal to the prediction"
+            verdict = "equal to the prediction"
+        if self.error is None:
+            return f"{self.text()}\n\ncommunication: {verdict}"
         return (
             f"{self.text()}\n\n"
             f"predicted {format_quantity(predicted, 's')}, measured"
             f" {format_quantity(measured, 's')}, error"
-            f" {100 * (predicted / measured - 1):+.1f} %\n"
+            f" {100 * self.error:+.1f} %\n"
             f"communication: {verdict}"
         )
 
@@ -239,10 +260,10 @@ def run_collective(
     )
     if issues := list(_plan_issues(plan, task)):
         raise PlanError(issues)
-    reports = _run_on_ranks(task, num_ranks, options)
+    reports, num_nodes = _run_on_ranks(task, num_ranks, options)
     timings_by_operation = zip(*(report.operations for report in reports), strict=True)
     measured = tuple(map(MeasuredOperation.from_ranks, task.operations, timings_by_operation))
-    return MeasuredCollective(predicted, measured, reports[0].environment)
+    return MeasuredCollective(predicted, measured, reports[0].environment, num_nodes)
 
 
 def _select_operations(predicted: CollectiveResult) -> Iterator[CollectiveOperation]:
@@ -277,8 +298,8 @@ def _plan_issues(plan: CollectivePlan, task: CollectiveTask) -> Iterator[PlanIss
 
 def _run_on_ranks(
     task: CollectiveTask, num_ranks: int, options: RunOptions
-) -> list[CollectiveRankReport]:
-    """Run the benchmark on all ranks; under torchrun, every process gets all reports."""
+) -> tuple[list[CollectiveRankReport], int | None]:
+    """Run the benchmark, and return all ranks' reports and the node count to every process."""
     launch = detect_launch()
     rank_fn = partial(call_on_rank, "collective_benchmark.rank", "benchmark_rank", task)
     if launch is None:
@@ -286,12 +307,12 @@ def _run_on_ranks(
         backend = _select_backend(task, num_ranks, options, None)
         timeouts = WorldTimeouts(collective=options.timeout, heartbeat=5 * options.timeout)
         with LocalWorld(local_slots(num_ranks), timeouts=timeouts) as world:
-            return world.run(rank_fn, backend=backend)
+            return world.run(rank_fn, backend=backend), count_nodes(None, options)
     if launch.world_size != num_ranks:
         raise UnrunnableError(f"the plan needs {num_ranks} ranks; {launch.world_size} were started")
     launched_world = LaunchedWorld(launch, options.timeout)
     reports = launched_world.run(rank_fn, _select_backend(task, num_ranks, options, launched_world))
-    return launched_world.all_gather(reports)[0] or []
+    return launched_world.all_gather(reports)[0] or [], count_nodes(launched_world, options)
 
 
 def _select_backend(

@@ -10,6 +10,7 @@ from typing import Any
 
 from rehearsal.calibration.torch_engine.benchmarks import BenchmarkResult, validate_plan
 from rehearsal.calibration.torch_engine.errors import UnrunnableError, require_torch
+from rehearsal.calibration.torch_engine.hardware_match import format_other_hardware
 from rehearsal.calibration.torch_engine.plan_key_support import format_key_changes
 from rehearsal.calibration.torch_engine.processes.cpu_load import check_cpu_load
 from rehearsal.calibration.torch_engine.processes.launch import detect_launch
@@ -26,9 +27,9 @@ from rehearsal.calibration.torch_engine.shrinking.shrink_plan import ShrunkPlan,
 from rehearsal.calibration.torch_engine.training_task import DeviceName
 from rehearsal.calibration.torch_engine.validation import (
     RunComparison,
-    Validation,
     combine_loss_verdicts,
     format_comm_table,
+    format_comparison_table,
 )
 from rehearsal.simulator.errors import PlanError
 from rehearsal.simulator.planning.plan import Plan
@@ -69,12 +70,13 @@ class ShrunkRun:
         shrunk, result = self.shrunk, self.result
         verb = "reduced to" if shrunk.changes else "unreduced on"
         header = f"{self.name}, {verb} {shrunk.hardware}:"
-        lines = [header, *(f"  {change}" for change in shrunk.changes), ""]
+        lines = format_other_hardware(self.name, result.other_hardware) if shrunk.profile else []
+        lines += [header, *(f"  {change}" for change in shrunk.changes), ""]
         if shrunk.profile is None:
             lines += _format_without_prediction(result)
         elif isinstance(result, RunComparison):
             renamed_result = replace(result, name=f"predicted with {shrunk.profile}")
-            lines.append(Validation([renamed_result]).text())
+            lines.append(format_comparison_table(renamed_result))
         else:
             lines += [f"predicted with {shrunk.profile}", "", result.format_comparison()]
         if isinstance(result, RunComparison) and (losses := result.measured.losses):
@@ -162,7 +164,7 @@ def validate_shrunk(
         warn(f"{warning}, so measured times will be too long")
     runs = []
     for name, shrunk in shrunk_plans:
-        run_options = replace(options, device=shrunk.hardware.device)
+        run_options = replace(options, device=shrunk.hardware.device, is_shrunk=True)
         runs.append(ShrunkRun(name, shrunk, validate_plan(name, shrunk.plan, run_options)))
     return ShrunkValidation(runs)
 
