@@ -13,7 +13,7 @@ from pathlib import Path
 from typing import TYPE_CHECKING
 
 from rehearsal.calibration.private_api import name_untested_releases
-from rehearsal.simulator.errors import MissingOptional
+from rehearsal.simulator.errors import MissingOptional, PlanError, PlanIssue
 from rehearsal.simulator.planning.text.overrides import Overrides, to_overrides
 from rehearsal.simulator.planning.text.toml_writer import to_written_tables, toml_value
 from rehearsal.simulator.process.atomic_write import back_up
@@ -27,7 +27,7 @@ _KERNELS_HEADER, _RUNS_HEADER, _LINKS_HEADER = b"[kernels.", b"[[calibration.", 
 
 @name_untested_releases("torch")
 def calibrate_machine(  # noqa: PLR0913 - public API
-    out: str | os.PathLike[str] = "machine.toml",
+    out: str | os.PathLike[str] | None = None,
     *,
     overrides: Overrides | None = None,
     device: str = "cpu",
@@ -35,34 +35,51 @@ def calibrate_machine(  # noqa: PLR0913 - public API
     processes: int = 1,
     quick: bool = False,
     budget: Seconds | None = None,
-) -> None:
+    links: bool = False,
+) -> Path:
     """Benchmark this machine and write its profile, as `simulate calibrate` does.
 
+    Return the profile's path. If no kernel fits in the budget, that is `links.toml` next to `out`.
+
     Args:
-        out: the profile to write; use it as `cluster.device`.
+        out: the profile to write. Default: `machine.toml`, for `cluster.device`; with `links`,
+            `links.toml`, for `cluster.profile`.
         overrides: the links of this cluster, such as `{"link": "infiniband-hdr"}`.
         device: `cpu` for one CPU thread, or `cuda` for a GPU and NCCL between all GPUs.
         formats: data types to benchmark, in order. Default: fp32 on a CPU, else all.
         processes: number of processes that benchmark concurrently.
         quick: benchmark fewer problem sizes.
-        budget: start no kernel benchmark after this time [s].
+        budget: approximate time limit of the benchmarks [s].
+        links: benchmark only the links; under torchrun or srun, also those between nodes.
 
     Raises:
         MissingOptional: torch is not installed.
+        PlanError: the arguments contradict each other.
     """
+    if links and (formats or processes != 1):
+        issue = PlanIssue("links", "benchmarks no kernels, so it takes no format or processes")
+        raise PlanError([issue], "the request")
+    if budget is not None and (budget < 0 or math.isnan(budget)):
+        raise PlanError([PlanIssue("budget", "must be at least 0 seconds")], "the request")
     if find_spec("torch") is None:
         raise MissingOptional("torch", "pip install torch")
     from rehearsal.calibration.machine.calibrate import calibrate
+    from rehearsal.calibration.machine.link_calibration import calibrate_only_links
 
+    changes = _to_assignments(overrides)
+    if links:
+        path = Path(out or "links.toml")
+        calibrate_only_links(path, device=device, budget=budget, is_quick=quick, changes=changes)
+        return path
     quick_grid = "quick" if device == "cpu" else "quick-gpu"
-    calibrate(
-        Path(out),
+    return calibrate(
+        Path(out or "machine.toml"),
         device=device,
         formats=tuple(formats),
         grid=quick_grid if quick else None,
         budget=math.inf if budget is None else budget,
         processes=processes,
-        changes=_to_assignments(overrides),
+        changes=changes,
     )
 
 

@@ -11,9 +11,8 @@ import math
 import multiprocessing
 import time
 from collections.abc import Iterator, Sequence
-from contextlib import contextmanager
+from contextlib import contextmanager, suppress
 from datetime import timedelta
-from itertools import groupby
 from multiprocessing.synchronize import Semaphore
 from pathlib import Path
 from typing import Any
@@ -25,39 +24,31 @@ from rehearsal.calibration.machine.core_speed import CoreSpeed
 from rehearsal.calibration.machine.host_overheads import ProfileConstants, measure_overheads
 from rehearsal.calibration.machine.kernel_sweep import KernelSweep, LogFn, log_to_stderr
 from rehearsal.calibration.machine.link_benchmark import (
+    DEFAULT_GROUP_BUDGET,
     TIMEOUT,
-    LinkBenchmarkResults,
-    benchmark_links,
-    build_rank_groups,
+    LinkBenchmarkOptions,
 )
+from rehearsal.calibration.machine.link_calibration import LinkCalibration
 from rehearsal.calibration.machine.link_fitting import (
-    TomlTable,
-    assumed_cluster,
     device_links,
-    fit_link_tables,
 )
 from rehearsal.calibration.machine.profile_writer import MachineMeasurements, format_machine_profile
 from rehearsal.calibration.machine.timer import BenchmarkTimer
 from rehearsal.calibration.mock_gpu import MOCK_NOTE, is_mock_device
 from rehearsal.calibration.nccl_tests.cluster_inference import match_catalogue_device
-from rehearsal.calibration.torch_engine.errors import RunError
+from rehearsal.calibration.torch_engine.errors import RunError, UnrunnableError
 from rehearsal.calibration.torch_engine.processes.cpu_load import check_cpu_load
 from rehearsal.calibration.torch_engine.processes.launch import detect_launch
-from rehearsal.calibration.torch_engine.processes.torchrun import LaunchedWorld
 from rehearsal.simulator.errors import RehearsalError
 from rehearsal.simulator.process.atomic_write import AutosavedFile, back_up
 from rehearsal.simulator.process.child_process import block_termination_signals, run_as_child
-from rehearsal.topologies.units import Count, Seconds
+from rehearsal.topologies.units import Count, Ratio, Seconds
 
 _KERNEL_SWEEP_TIMEOUT = timedelta(days=1)  # other ranks wait this long for rank 0
 
 _STARTUP_TIMEOUT: Seconds = 60.0  # for importing torch
-
-
-class DeviceUnavailable(RehearsalError):  # noqa: N818 - names a state, not a fault
-    """The requested device is not present."""
-
-    exit_code = 5
+_LINK_BUDGET_SHARE: Ratio = 0.5  # at most
+_LINKS_FILE = "links.toml"
 
 
 def calibrate(  # noqa: PLR0913 - one per command-line option
@@ -71,7 +62,7 @@ def calibrate(  # noqa: PLR0913 - one per command-line option
     processes: Count = 1,
     changes: Sequence[str] = (),
     log: LogFn = log_to_stderr,
-) -> None:
+) -> Path:
     """Benchmark this machine's links, then its kernels, and write a calibration profile.
 
     When the budget ends, the finished measurements are written. After an interrupt or an error they
@@ -79,12 +70,14 @@ def calibrate(  # noqa: PLR0913 - one per command-line option
     the process is killed. Under torchrun or srun, all ranks benchmark the links, and only rank 0
     benchmarks kernels and writes.
 
+    Return `out`, or the `links.toml` next to it if there are links but no kernels.
+
     Args:
         out: The profile path. An existing file is first copied to `NAME.1.bak`.
         device: `cpu` or `cuda`.
         formats: Dtypes in order of priority. Defaults to all that the device supports.
         grid: Problem sizes, a key of `GRIDS`. Defaults to the device's grid.
-        budget: No kernel benchmark starts after this time [s].
+        budget: No benchmark starts after this time, of which the links get at most half [s].
         with_links: Whether to benchmark communication.
         processes: How many processes run the CPU benchmarks concurrently.
         changes: Overrides of the assumed links, such as `cluster.network.link=roce-200`.
@@ -94,56 +87,78 @@ def calibrate(  # noqa: PLR0913 - one per command-line option
         KeyboardInterrupt: Re-raised after the finished measurements are written.
         OSError: The file cannot be written.
         DeviceUnavailable: There is no GPU.
+        UnrunnableError: Nothing fit in the budget.
         RunError: The link benchmark failed. The kernels are written first.
     """
-    hardware = get_device(device)
-    if not hardware.device_count():
-        raise DeviceUnavailable("torch finds no NVIDIA GPU")
+    links = LinkCalibration(device, changes, log)
     reduce_timing_noise()
-    launch = detect_launch()
-    world = LaunchedWorld(launch, TIMEOUT) if launch else None
-    hardware.set_device(world.local_rank if world else 0)
-    gpu_name = None if device == "cpu" else hardware.name()
-    cluster = assumed_cluster(gpu_name, build_rank_groups(device, world), changes)
-    is_rank_zero = launch is None or launch.rank == 0
+    deadline = time.monotonic() + budget
     environment = describe_environment(device) | {"processes": str(processes)}
-    if is_rank_zero:
+    if links.is_rank_zero:
         log(f"this machine: {environment}")
-    link_results, failure = LinkBenchmarkResults(), None
-    try:
-        if with_links:
-            link_results = benchmark_links(device, world=world, is_quick=grid == "toy")
-    except RunError as error:
-        failure = error
-        log(f"links: not measured: {error}")
-    if is_rank_zero:
-        if with_links and not failure:
-            log(_format_link_summary(link_results))
-        machine = MachineMeasurements(
-            name=hardware.name(),
-            device=device,
-            memory_bytes=hardware.total_memory(),
-            sweeps={},
-            environment=environment,
-            links={},
-            link_timings=link_results.timings,
-            is_complete=failure is None,
-            device_links=device_links(cluster),
-            memory_overhead=link_results.memory_overhead,
-            catalogue_device=cluster["device"] if match_catalogue_device(gpu_name or "") else "",
+    if with_links and links.groups:
+        group_budget = min(DEFAULT_GROUP_BUDGET, _LINK_BUDGET_SHARE * budget / len(links.groups))
+        is_toy = grid == "toy"
+        has_kernels = device == "cpu" and not is_toy
+        links.measure(
+            LinkBenchmarkOptions(
+                group_budget=group_budget, is_quick=is_toy, has_kernels=has_kernels
+            )
         )
-        if gpu_name:
+    elif with_links:
+        log("links: not measured, as there is one rank; use more GPUs or torchrun")
+    failure = links.results.failure
+    if isinstance(failure, KeyboardInterrupt):
+        if links.sections:
+            links.write(out.with_name(_LINKS_FILE), is_complete=False)
+        raise failure
+    if failure:
+        log(f"links: the benchmark failed: {failure}")
+    if links.is_rank_zero:
+        machine = _describe_machine(device, environment, links)
+        if links.gpu_name:
             log(_format_device_summary(machine))
-        calibration = _MachineCalibration(machine, out, log)
+        dtypes = formats or get_device(device).supported_dtypes()
         grid_name = grid or ("cpu" if device == "cpu" else "gpu")
-        calibration.run(
-            formats or hardware.supported_dtypes(), grid_name, budget, processes, cluster
+        out = _MachineCalibration(machine, links, out, log).run(
+            dtypes, grid_name, deadline, processes
         )
-    if world is not None:
-        # A barrier: the other ranks must not exit while rank 0 still benchmarks kernels.
-        world.all_gather(None, _KERNEL_SWEEP_TIMEOUT)
-    if failure and is_rank_zero:
-        raise RunError(f"{out} has kernels but no links: {failure}")
+    _wait_for_rank_zero(links)
+    if failure and links.is_rank_zero:
+        content = "incomplete links" if links.sections else "kernels but no links"
+        raise RunError(f"{out} has {content}: {failure}")
+    return out
+
+
+def _wait_for_rank_zero(links: LinkCalibration) -> None:
+    """Keep the other ranks from exiting while rank 0 still benchmarks kernels."""
+    if links.world is None:
+        return
+    if not links.is_rank_zero:
+        links.world.all_gather(None, _KERNEL_SWEEP_TIMEOUT)
+        return
+    with suppress(RunError):  # a rank may have died, but the profile is written
+        links.world.all_gather(None, timedelta(seconds=TIMEOUT))
+
+
+def _describe_machine(
+    device: str, environment: dict[str, str], links: LinkCalibration
+) -> MachineMeasurements:
+    """Return what is known before any kernel has run, apart from the fit of the links."""
+    hardware = get_device(device)
+    return MachineMeasurements(
+        name=hardware.name(),
+        device=device,
+        memory_bytes=hardware.total_memory(),
+        sweeps={},
+        environment=environment,
+        links={},
+        link_timings=links.results.timings,
+        is_complete=links.results.failure is None,
+        device_links=device_links(links.cluster),
+        memory_overhead=links.results.memory_overhead,
+        catalogue_device=links.cluster["device"] if match_catalogue_device(links.gpu_name) else "",
+    )
 
 
 def _format_device_summary(machine: MachineMeasurements) -> str:
@@ -152,37 +167,24 @@ def _format_device_summary(machine: MachineMeasurements) -> str:
     return "device: not in the catalogue, so its profile has no FP8 and no software layer"
 
 
-def _format_link_summary(link_results: LinkBenchmarkResults) -> str:
-    if not link_results.timings:
-        return "links: not measured, as there is one rank; use more GPUs or torchrun"
-    last_timing = link_results.timings[-1]
-    return (
-        f"links: {len(link_results.timings)} {last_timing.backend}"
-        f" timings of up to {last_timing.ranks}"
-        f" ranks on {last_timing.nodes} node{'s' * (last_timing.nodes > 1)}"
-    )
-
-
 class _MachineCalibration:
     """A calibration in progress, whose partial profile is saved as it grows."""
 
-    def __init__(self, machine: MachineMeasurements, out: Path, log: LogFn) -> None:
+    def __init__(
+        self, machine: MachineMeasurements, links: LinkCalibration, out: Path, log: LogFn
+    ) -> None:
         self._machine, self._out, self._log = machine, out, log
         self._partial_file = AutosavedFile(out)
         self._sweeps: dict[str, KernelSweep] = {}
-        self._link_tables: TomlTable = {}
+        self._links = links
+        self._link_sections = links.sections
         self._core_speed = CoreSpeed() if machine.device == "cpu" else None
 
     def run(
-        self,
-        dtypes: Sequence[str],
-        grid: str,
-        budget: Seconds,
-        num_processes: Count,
-        cluster: TomlTable,
-    ) -> None:
-        """Benchmark kernels, fit the links and write the profile."""
-        deadline, device = time.monotonic() + budget, self._machine.device
+        self, dtypes: Sequence[str], grid: str, deadline: Seconds, num_processes: Count
+    ) -> Path:
+        """Benchmark kernels, write the profile and return its path."""
+        device = self._machine.device
         try:
             with background_load(num_processes - 1, grid):
                 for dtype in dtypes:
@@ -193,12 +195,8 @@ class _MachineCalibration:
                         log=self._log_and_save,
                     )
                     sweep.run(GRIDS[grid])
-            if not self._nonempty_sweeps():
-                raise KeyboardInterrupt  # noqa: TRY301 - no kernel fit in the budget
-            if not self._machine.memory_overhead:
-                overhead = get_device(device).memory_overhead()
-                self._machine = self._machine._replace(memory_overhead=overhead)
-            self._fit_links(cluster)
+            if self._nonempty_sweeps():
+                self._complete_device()
             has_time_left = time.monotonic() < deadline
             if has_time_left and num_processes == 1 and grid != "toy":
                 self._measure_overheads()
@@ -207,27 +205,41 @@ class _MachineCalibration:
                 partial_path = self._partial_file.destination(is_complete=False)
                 self._partial_file.finish(self._format_file(), is_complete=False)
                 self._log(f"interrupted; completed measurements were written to {partial_path}")
+            elif self._links.sections:
+                self._links.write(self._out.with_name(_LINKS_FILE), is_complete=False)
             raise
+        if not self._nonempty_sweeps():
+            return self._write_only_links()
         all_sweeps_complete = all(sweep.is_complete for sweep in self._sweeps.values())
         text = self._format_file(is_complete=all_sweeps_complete and self._machine.is_complete)
         back_up(self._out, self._log)
         self._partial_file.finish(text, is_complete=True)
         if is_mock_device(self._machine.name):
             self._log(f"{MOCK_NOTE}; {self._out} holds no measurement")
+        return self._out
 
-    def _fit_links(self, cluster: TomlTable) -> None:
-        """Fit the measured links, and log the errors of each fit unless its times are made up."""
-        log: LogFn = (lambda _: None) if is_mock_device(self._machine.name) else self._log
-        # Intra-node timings come first, and their fit is part of the inter-node fit's profile.
-        for _, group_timings in groupby(self._machine.link_timings, lambda row: row.nodes):
-            self._link_tables |= fit_link_tables(
-                list(group_timings), cluster, self._format_profile(), log
-            )
+    def _write_only_links(self) -> Path:
+        """Write the links to their own file, since a profile without kernels is no device."""
+        if not self._links.sections:
+            raise UnrunnableError("no benchmark fit in the budget; raise --budget")
+        path = self._out.with_name(_LINKS_FILE)
+        self._log(f"no kernel fit in the budget; use {path} as cluster.profile")
+        self._links.write(path, is_complete=self._machine.is_complete)
+        return path
+
+    def _complete_device(self) -> None:
+        """Add what needs measured kernels: the memory overhead, and an unlisted device's links."""
+        if not self._machine.memory_overhead:
+            overhead = get_device(self._machine.device).memory_overhead()
+            self._machine = self._machine._replace(memory_overhead=overhead)
+        if self._link_sections and not self._machine.catalogue_device:
+            without_links = self._machine._replace(sweeps=self._nonempty_sweeps())
+            self._link_sections = self._links.refit(format_machine_profile(without_links))
 
     def _measure_overheads(self) -> None:
         """Measure host overheads. Those of collectives need two local ranks and their link."""
         device, dtypes = self._machine.device, list(self._nonempty_sweeps())
-        has_two_ranks = bool(self._link_tables) and not detect_launch()
+        has_two_ranks = bool(self._link_sections) and not detect_launch()
         if device == "cpu" and not (has_two_ranks and "fp32" in dtypes):
             return
         if warning := check_cpu_load():  # unlike kernels, these need the wall clock
@@ -254,7 +266,11 @@ class _MachineCalibration:
         self, *, is_complete: bool = False, overheads: ProfileConstants | None = None
     ) -> str:
         sweeps = {name: sweep.at_mean_speed() for name, sweep in self._nonempty_sweeps().items()}
-        machine = self._machine._replace(sweeps=sweeps, links=self._link_tables)
+        machine = self._machine._replace(
+            sweeps=sweeps,
+            links=self._link_sections.get("links", {}),
+            networks=self._link_sections.get("networks", ()),
+        )
         if overheads is not None:
             machine = machine._replace(overhead_constants=overheads)
         return format_machine_profile(machine._replace(is_complete=is_complete))

@@ -19,7 +19,11 @@ from rehearsal.simulator.planning.text.toml_writer import TomlMatrix, to_toml
 from rehearsal.topologies import catalogue
 from rehearsal.topologies.measured_kernels import KernelTable
 from rehearsal.topologies.profile_file import load_profile
-from rehearsal.topologies.profile_schema import CONSTANT_UNITS, format_version_for_links
+from rehearsal.topologies.profile_schema import (
+    CONSTANT_UNITS,
+    NETWORK_PROFILE_FORMAT_VERSION,
+    format_version_for_links,
+)
 from rehearsal.topologies.units import Bytes, Ratio, format_quantity
 
 _SIGNIFICANT_DIGITS, _SHEET_DIGITS = 4, 6
@@ -35,6 +39,7 @@ class MachineMeasurements(NamedTuple):
         sweeps: Kernel benchmarks by dtype.
         environment: Hardware, versions, date and load.
         links: Fitted constants by link, in profile file format.
+        networks: The networks on which they were measured, in that format.
         is_complete: Whether every requested benchmark finished.
         device_links: The `[device]` keys that name its links.
         memory_overhead: Device memory held by the context and libraries [B].
@@ -54,14 +59,18 @@ class MachineMeasurements(NamedTuple):
     memory_overhead: Bytes = 0.0
     overhead_constants: Mapping[str, float] | None = None
     catalogue_device: str = ""
+    networks: Sequence[Mapping[str, Any]] = ()
 
 
 def format_machine_profile(machine: MachineMeasurements) -> str:
     """Format the profile as TOML."""
     kernel_tables = {name: sweep.build_kernel_table() for name, sweep in machine.sweeps.items()}
-    link_timings = [_format_collective_timing(timing) for timing in machine.link_timings]
+    link_timings = [format_collective_timing(timing) for timing in machine.link_timings]
+    version = format_version_for_links(machine.links)
+    if machine.networks:
+        version = NETWORK_PROFILE_FORMAT_VERSION
     content = {
-        "format": format_version_for_links(machine.links),
+        "format": version,
         "title": f"{machine.name}, measured {machine.environment['date']}",
         "basis": _describe_basis(machine),
         "is_complete": machine.is_complete,
@@ -72,6 +81,7 @@ def format_machine_profile(machine: MachineMeasurements) -> str:
         ),
         "conditions": machine.environment,
         **({"links": machine.links} if machine.links else {}),
+        **({"networks": machine.networks} if machine.networks else {}),
         **({"exchanges": link_timings} if link_timings else {}),
         "kernels": {
             name: _build_kernels_section(kernel_table, machine.sweeps[name])
@@ -236,7 +246,8 @@ def _build_device_section(
     }
 
 
-def _format_collective_timing(timing: CollectiveTiming) -> dict[str, Any]:
+def format_collective_timing(timing: CollectiveTiming) -> dict[str, Any]:
+    """Format a timing as an entry of a profile's `[[exchanges]]`."""
     time = _format_measured(timing.time, "s")
     return timing._asdict() | {"size": f"{timing.size} B", "time": time}
 

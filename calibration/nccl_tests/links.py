@@ -40,7 +40,7 @@ from rehearsal.simulator.planning.shm_transport import HOST_MEMORY_LINK_NAME
 from rehearsal.simulator.planning.text.file_reader import file_error, read_text
 from rehearsal.simulator.planning.text.toml_writer import to_toml
 from rehearsal.simulator.prediction.collective_benchmark.plan import CollectivePlan
-from rehearsal.simulator.process.atomic_write import atomic_write
+from rehearsal.simulator.process.atomic_write import write_text
 from rehearsal.topologies.long_numbers import find_long_number
 from rehearsal.topologies.profile import LinkFit, Profile, split_fit_name
 from rehearsal.topologies.profile_file import load_profile, parse_profile
@@ -72,24 +72,66 @@ def fit_log(
     """
     results = _read_samples(paths, overrides, report)
     samples = _merge_repeats(results)
-    base_name = base_profile_name(samples[0].plan)
-    profile = load_profile(base_name)
-    links = fit_all_links(samples, profile)
+    profile = load_profile(base_profile_name(samples[0].plan))
+    link_tables = format_link_tables(fit_all_links(samples, profile))
     log_names = ", ".join(path.name for path in paths)
-    link_tables = format_link_tables(links)
+    sections = build_link_profile(link_tables, results, log_names, overrides, report)
+    fit_info = sections["fit"]
+    if len(samples) >= _MIN_SAMPLES:
+        half_fit_profile = with_links(profile, fit_all_links(samples[::2], profile))
+        errors, baseline_errors = (
+            np.abs(relative_errors(samples[1::2], candidate))
+            for candidate in (half_fit_profile, profile)
+        )
+        fit_info["held_out_median_error"] = round(float(np.median(errors)), _REPORT_DIGITS)
+        fit_info["held_out_largest_error"] = round(float(errors.max()), _REPORT_DIGITS)
+        report(
+            f"median error on held-out message sizes: {np.median(errors):.1%} with this fit, "
+            f"{np.median(baseline_errors):.1%} with the device's built-in profile"
+        )
+    write_text(out, format_link_profile(sections, "--from-nccl-tests"))
+
+
+def format_link_profile(sections: Mapping[str, Any], option: str) -> str:
+    """Format a profile of links, which an option of `simulate calibrate` has made, as TOML."""
+    heading = (
+        f"Written by `simulate calibrate {option}`.",
+        "Set cluster.profile to this file to use it.",
+    )
+    return to_toml(sections, heading)
+
+
+def build_link_profile(
+    link_tables: Mapping[str, Any],
+    results: Sequence[CollectiveSample],
+    source: str,
+    overrides: Sequence[str],
+    report: LogFn,
+) -> dict[str, Any]:
+    """Return the sections of a profile of fitted links, and report its rates and errors.
+
+    Args:
+        results: What the links were fitted to, with any repeats.
+        source: The name of their logs or benchmark.
+        overrides: Those of the user, without any that were assumed.
+    """
+    samples = _merge_repeats(results)
     profile_sections = {
         "format": format_version_for_links(link_tables),
-        "basis": f"links fitted to {len(samples)} sizes of {log_names}",
-        "base": base_name,
+        "basis": f"links fitted to {len(samples)} sizes of {source}",
+        "base": base_profile_name(samples[0].plan),
         "links": link_tables,
     }
     profile_sections |= record_networks(samples, overrides)
     # Report the errors of the rounded values that are written, also on repeats that disagree.
-    written = parse_profile(out.stem, profile_sections)
+    written = parse_profile("links", profile_sections)
+    links = {
+        name: fit for name, fit in written.links.items() if split_fit_name(name)[0] in link_tables
+    }
     fit_errors = relative_errors(results, written)
     fit_info = {
         "rows": len(samples),
-        "on": log_names,
+        "on": source,
         "fitted": [f"links.{name}" for name in links],
         "median_error": round(float(np.median(np.abs(fit_errors))), _REPORT_DIGITS),
         "largest_error": round(float(np.abs(fit_errors).max()), _REPORT_DIGITS),
@@ -105,7 +147,7 @@ def fit_log(
     worst_index = int(np.abs(fit_errors).argmax())
     size = format_quantity(results[worst_index].plan.collective.size, "B")
     report(
-        f"the profile reproduces the log with a worst error of {fit_errors[worst_index]:+.1%}"
+        f"the profile reproduces its times with a worst error of {fit_errors[worst_index]:+.1%}"
         f" (at {size}), and a median error of {fit_info['median_error']:.1%}"
     )
     if abs(fit_errors[worst_index]) > _POOR_FIT_ERROR:
@@ -114,24 +156,7 @@ def fit_log(
             " if the cluster described above is not yours, correct it with --set"
             " cluster.KEY=VALUE"
         )
-    if len(samples) >= _MIN_SAMPLES:
-        half_fit_profile = with_links(profile, fit_all_links(samples[::2], profile))
-        errors, baseline_errors = (
-            np.abs(relative_errors(samples[1::2], candidate))
-            for candidate in (half_fit_profile, profile)
-        )
-        fit_info["held_out_median_error"] = round(float(np.median(errors)), _REPORT_DIGITS)
-        fit_info["held_out_largest_error"] = round(float(errors.max()), _REPORT_DIGITS)
-        report(
-            f"median error on held-out message sizes: {np.median(errors):.1%} with this fit, "
-            f"{np.median(baseline_errors):.1%} with the device's built-in profile"
-        )
-    heading = (
-        "Written by `simulate calibrate --from-nccl-tests`.",
-        "Set cluster.profile to this file to use it.",
-    )
-    with atomic_write(out) as file:
-        file.write_text(to_toml(profile_sections | {"fit": fit_info}, heading), encoding="utf-8")
+    return profile_sections | {"fit": fit_info}
 
 
 def _read_samples(

@@ -5,7 +5,6 @@
 from __future__ import annotations
 
 from collections.abc import Sequence
-from contextlib import nullcontext
 from importlib import import_module
 from pathlib import Path
 from typing import Any
@@ -16,6 +15,7 @@ from rehearsal.simulator.cli.command_io import (
     load_training_plan,
     print_report,
     print_result,
+    print_stderr,
     report_write,
 )
 from rehearsal.simulator.cli.options import (
@@ -34,6 +34,12 @@ from rehearsal.simulator.cli.options import (
     default="cpu",
     show_default=True,
     help="Device to benchmark: one CPU thread, or a GPU and NCCL between all GPUs.",
+)
+@click.option(
+    "--links",
+    is_flag=True,
+    help="Benchmark only the links. Under torchrun or srun on two nodes, this measures the rate"
+    " and the latency of the network.",
 )
 @click.option(
     "--from-run",
@@ -91,8 +97,8 @@ from rehearsal.simulator.cli.options import (
 @click.option(
     "--out",
     type=OUTPUT_FILE,
-    show_default="machine.toml; site.toml with --from-run; links.toml with --from-nccl-tests;"
-    " PROFILE with --refit",
+    show_default="machine.toml; site.toml with --from-run; links.toml with --links or"
+    " --from-nccl-tests; PROFILE with --refit",
     help="Output file. Use a machine profile in a plan as cluster.device, and the"
     " others as cluster.profile.",
 )
@@ -119,7 +125,9 @@ from rehearsal.simulator.cli.options import (
     "--budget",
     type=click.FloatRange(min=0),
     metavar="SECONDS",
-    help="Start no new kernel benchmark after this time, and write the results so far.",
+    show_default="20 for the network, 20 for the links within a node, no limit for kernels",
+    help="Time limit of the benchmarks. Message sizes and repeats are fitted to it, and no"
+    " kernel starts after it.",
 )
 @debug_option
 @json_option
@@ -145,6 +153,8 @@ def calibrate(  # noqa: PLR0913, PLR0917 - one parameter per option
             "use --from-run and --from-nccl-tests one after the other, in either order;"
             " give the second command --set cluster.profile=FILE of the first"
         )
+    if options["links"] and (runs or logs or refit):
+        raise click.UsageError("--links excludes --from-run, --from-nccl-tests and --refit")
     if refit and (runs or logs or changes):
         raise click.UsageError("--refit takes only --out and --json")
     run_options = {
@@ -186,7 +196,10 @@ def calibrate(  # noqa: PLR0913, PLR0917 - one parameter per option
             if calibration := commands.calibrate_links(logs, out, overrides=changes):
                 print_result(calibration.text())
     else:
-        out = out or Path("machine.toml")
-        launch = import_module("rehearsal.calibration.torch_engine.processes.launch")
-        with report_write(out) if launch.is_first_process() else nullcontext():
-            commands.calibrate_machine(out, overrides=changes, **options)
+        try:
+            path = commands.calibrate_machine(out, overrides=changes, **options)
+        except OSError as error:
+            reason = error.strerror or error
+            raise click.UsageError(f"cannot write {out or 'the profile'}: {reason}") from error
+        if import_module("rehearsal.calibration.torch_engine.processes.launch").is_first_process():
+            print_stderr(f"wrote {path}")

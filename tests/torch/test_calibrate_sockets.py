@@ -9,7 +9,11 @@ import pytest
 pytest.importorskip("torch.distributed")
 psutil = pytest.importorskip("psutil")
 
-from rehearsal.calibration.machine.link_benchmark import PATTERNS, benchmark_links  # noqa: E402
+from rehearsal.calibration.machine.link_benchmark import (  # noqa: E402
+    PATTERNS,
+    LinkBenchmarkOptions,
+    benchmark_links,
+)
 
 
 def listening_addresses():
@@ -29,7 +33,7 @@ def listening_addresses():
 def test_link_calibration_listens_only_on_loopback():
     initial_addresses, new_addresses = listening_addresses(), set()
     with ThreadPoolExecutor(1) as pool:
-        future = pool.submit(benchmark_links, "cpu", (2**22,))
+        future = pool.submit(benchmark_links, "cpu", LinkBenchmarkOptions((2**22,)))
         while wait([future], timeout=0.05).not_done:
             new_addresses |= listening_addresses() - initial_addresses
     assert [row.pattern for row in future.result().timings] == list(PATTERNS)

@@ -17,7 +17,7 @@ from rehearsal.calibration.machine.link_benchmark import (
     CollectiveTiming,
     RankGroup,
 )
-from rehearsal.calibration.machine.link_fitting import assumed_cluster, fit_link_tables
+from rehearsal.calibration.machine.link_fitting import assumed_cluster, fit_link_profile
 from rehearsal.calibration.machine.timer import BenchmarkTimer
 from rehearsal.calibration.trimmed_mean import trimmed_mean
 from rehearsal.simulator.planning.text.toml_writer import to_toml
@@ -53,7 +53,7 @@ def fit_timings(num_nodes, rate):
         for size in CPU_MESSAGE_SIZES
     ]
     cluster = assumed_cluster(None, [RankGroup(range(2), num_nodes)])
-    return timings, cluster, fit_link_tables(timings, cluster, "", print)
+    return timings, cluster, fit_link_profile(timings, cluster, (), print)["links"]
 
 
 @pytest.mark.parametrize(("num_nodes", "rate"), [(1, 1e9), (2, 1e8)], ids=["loopback", "network"])

@@ -25,14 +25,14 @@ from rehearsal.calibration.machine.link_benchmark import CollectiveTiming, RankG
 from rehearsal.calibration.machine.link_fitting import (  # noqa: E402
     assumed_cluster,
     device_links,
-    fit_link_tables,
+    refit_for_device,
 )
 from rehearsal.calibration.machine.operator_timing import TimedKernel  # noqa: E402
 from rehearsal.calibration.machine.plan_validation import built_in_plans  # noqa: E402
 from rehearsal.calibration.machine.study import build_single_device_plan  # noqa: E402
 from rehearsal.calibration.machine.timer import BenchmarkTimer  # noqa: E402
 from rehearsal.calibration.score_files.parser import read_score_files  # noqa: E402
-from rehearsal.calibration.torch_engine.errors import RunError  # noqa: E402
+from rehearsal.calibration.torch_engine.errors import RunError, UnrunnableError  # noqa: E402
 from rehearsal.models.kernel_work import ShardSpec  # noqa: E402
 from rehearsal.simulator.cli.commands import cli  # noqa: E402
 from rehearsal.simulator.planning.plan import Plan  # noqa: E402
@@ -198,15 +198,17 @@ def test_calibration_profile_fitted_to_nccl_timings_predicts_an_unmeasured_messa
         "infiniband-ndr",
     )
     time_fn_by_nodes = {1: lambda size: 15e-6 + size / 150e9, 2: lambda size: 60e-6 + size / 30e9}
+    timings = []
     for ranks, nodes in groups:
-        timings = [
+        timings += [
             CollectiveTiming(
                 "nccl", pattern, size, time_fn_by_nodes[nodes](size), len(ranks), nodes
             )
             for pattern in ("send", "all-reduce")
             for size in link_benchmark.GPU_MESSAGE_SIZES[::2]
         ]
-        profile["links"] |= fit_link_tables(timings, cluster, to_toml(profile), print)
+    fitted = refit_for_device(timings, cluster, (), to_toml(profile))
+    profile |= {key: fitted[key] for key in ("format", "links", "networks")}
     (tmp_path / "h100.toml").write_text(to_toml(profile))
     for nodes, time in time_fn_by_nodes.items():
         cluster_section = {"device": str(tmp_path / "h100.toml"), "devices_per_node": 4}
@@ -239,7 +241,7 @@ def test_plan_finds_a_calibration_profile_in_the_directory_of_the_plan_file(suit
 def test_calibration_with_no_time_budget_writes_no_profile(tmp_path):
     profile_path = tmp_path / "machine.toml"
     messages = []
-    with pytest.raises(KeyboardInterrupt):  # nothing at all was measured
+    with pytest.raises(UnrunnableError, match="raise --budget"):
         calibrate(profile_path, grid="toy", budget=0.0, with_links=False, log=messages.append)
     assert not profile_path.exists()
 

@@ -189,6 +189,9 @@ def test_calibration_under_torchrun_measures_links(tmp_path, ranks_per_node, gro
     run_concurrently(torchrun_commands(ranks_per_node, str(script)))
     link_timings = tomllib.loads(profile_path.read_text())["exchanges"]
     assert {(row["ranks"], row["nodes"]) for row in link_timings} == groups
+    assert [
+        network.link for network in load_profile(str(profile_path)).networks if network.is_absolute
+    ] == ["roce-200"]
     assert links <= load_profile(str(profile_path)).links.keys()
     sections = tomllib.loads(MLP) | {"cluster": {"device": str(profile_path), "nodes": 2}}
     assert Plan.from_mapping(sections).build_cluster().network.name == "roce-200"

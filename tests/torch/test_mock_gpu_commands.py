@@ -11,7 +11,7 @@ import pytest
 
 pytest.importorskip("torch")
 
-from test_launchers import SRUN_ENV, free_port, run_concurrently
+from test_launchers import SRUN_ENV, free_port, run_concurrently, torchrun_commands
 
 import rehearsal
 from rehearsal import Plan, PlanError
@@ -180,6 +180,25 @@ def test_calibration_runs_every_benchmark_and_stores_none(monkeypatch, short_ben
     assert not any(map(profile.get, ("kernels", "links", "exchanges", "constants", "parameters")))
     plan = make_plan(GPT, cluster__device="h100", cluster__fabric="nvlink-4")
     calibrated = rehearsal.simulate(plan.replace({"cluster.device": "machine.toml"}))
+    assert calibrated.step_time_s == pytest.approx(rehearsal.simulate(plan).step_time_s)
+
+
+def test_links_of_two_nodes_are_benchmarked_and_not_stored(capfd):
+    command = ["-m", "rehearsal", "calibrate", "--links", "--device", "cuda", "--budget", "2"]
+    nodes = torchrun_commands(1, *command)
+
+    run_concurrently(
+        ([*MOCK, "--node", str(node), sys.executable, *arguments], variables)
+        for node, (arguments, variables) in enumerate(nodes)
+    )
+
+    log = capfd.readouterr().err
+    assert "nccl timings of 2 x 1 h100" in log
+    assert log.count(MOCK_NOTE) == 1
+    assert "B/s" not in log
+    assert tomllib.loads(Path("links.toml").read_text()).keys() == {"format", "basis", "base"}
+    plan = Plan.from_mapping(PIPELINE, TWO_NODES)
+    calibrated = rehearsal.simulate(plan.replace({"cluster.profile": "links.toml"}))
     assert calibrated.step_time_s == pytest.approx(rehearsal.simulate(plan).step_time_s)
 
 

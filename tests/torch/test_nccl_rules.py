@@ -59,7 +59,10 @@ def run_calibration(rank_context):
     if rank_context.rank == 0:
         KernelSweep(timer=BenchmarkTimer(GPU, repetitions=1), log=lambda _: None).run(TOY_GRID)
     return link_benchmark.benchmark_on_rank(
-        GPU, [link_benchmark.RankGroup(range(rank_context.world_size), 1)], (64,), rank_context
+        GPU,
+        [link_benchmark.RankGroup(range(rank_context.world_size), 1)],
+        link_benchmark.LinkBenchmarkOptions((64,)),
+        rank_context,
     )
 
 

@@ -215,7 +215,12 @@ class LocalWorld:
         return tuple(rank.pid for rank in self._ranks)
 
     def run(
-        self, task: RankFn, *, backend: str = "gloo", expendable: Collection[int] = ()
+        self,
+        task: RankFn,
+        *,
+        backend: str = "gloo",
+        expendable: Collection[int] = (),
+        on_publish: Callable[[Any], None] = lambda _: None,
     ) -> list[Any]:
         """Run a task on all ranks in one process group, and return their results.
 
@@ -223,6 +228,7 @@ class LocalWorld:
             task: A module-level function, or a `partial` of one.
             expendable: Ranks that may die while the others continue, as long as one of them
                 survives. The result of a dead rank is a `WorkerExit`.
+            on_publish: Receives what a rank passes to `RankContext.publish`.
 
         Raises:
             RankError: A rank failed, other than as `expendable` allows. All ranks are stopped.
@@ -235,7 +241,7 @@ class LocalWorld:
         try:
             group_config = ProcessGroupConfig(store_path, backend, self._timeouts.collective)
             message = pickle.dumps((task, group_config))
-            monitor = _TaskMonitor(self._ranks, expendable)
+            monitor = _TaskMonitor(self._ranks, expendable, on_publish)
             for rank_index, rank in enumerate(self._ranks):
                 with suppress(OSError):  # its exit status is more informative than a broken pipe
                     rank.connection.send_bytes(message)
@@ -301,7 +307,13 @@ class _TaskMonitor:
         tolerated_exits: Failures of expendable ranks.
     """
 
-    def __init__(self, ranks: Sequence[RankProcess], expendable: Collection[int]) -> None:
+    def __init__(
+        self,
+        ranks: Sequence[RankProcess],
+        expendable: Collection[int],
+        on_publish: Callable[[Any], None],
+    ) -> None:
+        self._on_publish = on_publish
         self._ranks, self.expendable = ranks, frozenset(expendable)
         self.tolerated_exits: dict[int, RankFailure] = {}
         self.progress_by_rank: dict[int, str] = {}
@@ -339,6 +351,9 @@ class _TaskMonitor:
         except (EOFError, OSError):
             exit_code = get_fork_client().wait_exit_code(rank)
             kind, content = "exit", RankFailure(read_last_line(rank.output), exit_code=exit_code)
+        if kind == "partial":
+            self._on_publish(content)
+            return
         if kind == "progress":
             self.progress_by_rank[rank_index] = content
             return

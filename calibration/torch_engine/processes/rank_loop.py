@@ -16,6 +16,7 @@ from contextlib import contextmanager
 from contextvars import ContextVar
 from dataclasses import dataclass
 from datetime import timedelta
+from functools import partial
 from importlib import import_module
 from multiprocessing.connection import Connection
 from typing import Any, NamedTuple
@@ -43,12 +44,14 @@ class RankContext:
     Fields:
         report_progress: Heartbeat; its last message appears in the error on a hang.
         local_rank: Rank within the node under torchrun or srun, and None otherwise.
+        publish: Hands a partial result to the caller of the task, who keeps it if the task fails.
     """
 
     rank: int
     world_size: int
     report_progress: Callable[[str], None]
     local_rank: int | None = None
+    publish: Callable[[Any], None] = lambda _: None
 
     @property
     def device_index(self) -> int:
@@ -71,8 +74,12 @@ def call_on_rank(module: str, function: str, *args: Any) -> Any:
 
 def serve_tasks(connection: Connection, rank: int, world_size: int) -> None:
     """Run each function that the parent sends, until the pipe closes or one of them fails."""
+
+    def send(kind: str, content: object) -> None:
+        connection.send_bytes(pickle.dumps((kind, content)))
+
     rank_context = RankContext(
-        rank, world_size, lambda text: connection.send_bytes(pickle.dumps(("progress", text)))
+        rank, world_size, partial(send, "progress"), publish=partial(send, "partial")
     )
     while True:
         try:

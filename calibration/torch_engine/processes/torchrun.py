@@ -78,19 +78,26 @@ class LaunchedWorld:
         return [pickle.loads(payload) for payload in payloads]  # noqa: S301 - from our own ranks
 
     def run(
-        self, task: RankFn, backend: str, rank_order: Sequence[int] | None = None
+        self,
+        task: RankFn,
+        backend: str,
+        rank_order: Sequence[int] | None = None,
+        on_publish: Callable[[Any], None] = lambda _: None,
     ) -> list[Any] | None:
         """Run a task on all ranks; return their results on rank 0, and None elsewhere.
 
         Args:
             rank_order: The launcher's rank of each task rank. Defaults to the identity.
+            on_publish: Receives what this rank passes to `RankContext.publish`.
 
         Raises:
             RankError: The task failed on this rank.
             UnrunnableError: The task rejected its input.
         """
         rank = rank_order.index(self.launch.rank) if rank_order else self.launch.rank
-        rank_context = RankContext(rank, self.launch.world_size, lambda _: None, self.local_rank)
+        rank_context = RankContext(
+            rank, self.launch.world_size, lambda _: None, self.local_rank, on_publish
+        )
         group_config = ProcessGroupConfig(self._new_store(), backend, self._timeout)
         try:
             with set_variable(_GLOO_VARIABLE, self._interface):
