@@ -77,7 +77,7 @@ def calibrate(  # noqa: PLR0913 - one per command-line option
         device: `cpu` or `cuda`.
         formats: Dtypes in order of priority. Defaults to all that the device supports.
         grid: Problem sizes, a key of `GRIDS`. Defaults to the device's grid.
-        budget: No benchmark starts after this time, of which the links get at most half [s].
+        budget: For the benchmarks, without start-up and fits. The links get at most half [s].
         with_links: Whether to benchmark communication.
         processes: How many processes run the CPU benchmarks concurrently.
         changes: Overrides of the assumed links, such as `cluster.network.link=roce-200`.
@@ -92,12 +92,12 @@ def calibrate(  # noqa: PLR0913 - one per command-line option
     """
     links = LinkCalibration(device, changes, log)
     reduce_timing_noise()
-    deadline = time.monotonic() + budget
     environment = describe_environment(device) | {"processes": str(processes)}
     if links.is_rank_zero:
         log(f"this machine: {environment}")
     if with_links and links.groups:
         group_budget = min(DEFAULT_GROUP_BUDGET, _LINK_BUDGET_SHARE * budget / len(links.groups))
+        budget -= group_budget * len(links.groups)
         is_toy = grid == "toy"
         has_kernels = device == "cpu" and not is_toy
         links.measure(
@@ -119,6 +119,7 @@ def calibrate(  # noqa: PLR0913 - one per command-line option
         if links.gpu_name:
             log(_format_device_summary(machine))
         dtypes = formats or get_device(device).supported_dtypes()
+        deadline = time.monotonic() + budget
         grid_name = grid or ("cpu" if device == "cpu" else "gpu")
         out = _MachineCalibration(machine, links, out, log).run(
             dtypes, grid_name, deadline, processes
