@@ -30,6 +30,9 @@ class MeasuredNetwork(Section):
         rate: About what each node sent, from which a plan's default number of NICs follows.
         pattern, size: The collective among all GPUs that took most of the time, if its time may
             mean another rate on other NICs. Their latency differs, and NCCL may choose a tree.
+        nic_rate: The rate that a benchmark's efficiencies are shares of: the line rate of a NIC,
+            or that of the device's PCIe slots.
+        slowdown: A run's factor on the site's time per byte, if no one value fits all runs.
         shortest_time: That of a benchmark's fastest collective, which includes the link's latency.
     """
 
@@ -46,6 +49,8 @@ class MeasuredNetwork(Section):
     rate: Annotated[float | None, Quantity("B/s")] = None
     pattern: Literal["all-reduce", "all-gather"] = "all-reduce"
     size: Annotated[float | None, Quantity("B")] = None
+    nic_rate: Annotated[float | None, Quantity("B/s")] = None
+    slowdown: Annotated[float, Field(ge=1e-6, le=1e6)] = 1.0
     shortest_time: Annotated[float | None, Quantity("s")] = None
 
     @property

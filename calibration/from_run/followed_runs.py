@@ -13,12 +13,21 @@ from math import log
 from typing import NamedTuple
 
 from rehearsal.calibration.from_run.causes import NETWORK
+from rehearsal.calibration.from_run.explanations import Explanation
 from rehearsal.calibration.from_run.faults import CATCH_ALL_FAULTS
-from rehearsal.calibration.from_run.network_start import start_from_measured_rate
+from rehearsal.calibration.from_run.network_start import (
+    solve_network_factor,
+    spans_nodes,
+    start_from_measured_rate,
+    with_nics,
+)
 from rehearsal.calibration.from_run.parameter_fit import ParameterFit, fit_parameters
 from rehearsal.calibration.from_run.posterior import Posterior, infer_posterior
 from rehearsal.calibration.from_run.responses import Response
+from rehearsal.calibration.from_run.run_networks import with_fitted_rate
 from rehearsal.calibration.from_run.setting_inference import Inference
+from rehearsal.simulator.planning.guesses import LINK_KEY, NICS_KEY
+from rehearsal.simulator.prediction.intervals.sensitivity import get_link_parameter
 from rehearsal.simulator.prediction.stored_runs import MeasuredRun
 from rehearsal.topologies.calibrated_runs import CalibratedRun
 from rehearsal.topologies.units import Ratio
@@ -47,17 +56,71 @@ def fit_runs(inference: Inference) -> FollowedRuns:
     )
     if num_runs == 1 and not is_trusted:
         return FollowedRuns(inference.runs, fit_parameters(inference.posterior))
-    attempts = []
-    for runs, posterior in _iter_posteriors(inference):
-        attempts.append(FollowedRuns(runs, _fit_closely(runs, posterior)))
-        if attempts[-1].fit.misfit < _REPRODUCED:
-            break
-    followed = min(attempts, key=lambda attempt: attempt.fit.misfit)
+    responses = inference.posterior.responses
+    followed = _fit_together(inference.runs, responses, inference.explanations)
+    if followed.fit.misfit >= _REPRODUCED:
+        followed = _fit_own_rates(inference.runs, responses, inference.explanations) or followed
     contradiction = _describe_contradiction(followed)
     if is_trusted or not contradiction:
         return followed
     fit = fit_parameters(inference.posterior)
     return FollowedRuns(inference.runs, fit._replace(notes=[*fit.notes, contradiction]))
+
+
+def _fit_together(
+    runs: Sequence[MeasuredRun], responses: Sequence[Response], explanations: Sequence[Explanation]
+) -> FollowedRuns:
+    """Fit one set of parameters to all runs."""
+    attempts = []
+    for tried_runs, posterior in _iter_posteriors(runs, responses, explanations):
+        attempts.append(FollowedRuns(tried_runs, _fit_closely(tried_runs, posterior)))
+        if attempts[-1].fit.misfit < _REPRODUCED:
+            break
+    return min(attempts, key=lambda attempt: attempt.fit.misfit)
+
+
+def _fit_own_rates(
+    runs: Sequence[MeasuredRun], responses: Sequence[Response], explanations: Sequence[Explanation]
+) -> FollowedRuns | None:
+    """Give a job's further runs, on more nodes or other NICs, a rate between nodes of their own.
+
+    Return None unless that reproduces all runs.
+    """
+    spanning = [index for index, run in enumerate(runs) if spans_nodes(run)]
+    spanning.sort(key=lambda index: runs[index].plan.cluster.nodes)
+    clusters = {runs[index].plan.cluster for index in spanning}
+    jobs = {_describe_job(runs[index].record) for index in spanning}
+    has_traces = any(runs[index].record.is_profiled for index in spanning)
+    if len(clusters) < max(len(spanning), 2) or len(jobs) > 1 or has_traces:
+        return None
+    first, *further = spanning
+    others = [index for index in range(len(runs)) if index not in further]
+    own_runs = [runs[index] for index in others]
+    followed, fit = _fit_together(own_runs, [responses[index] for index in others], explanations)
+    if fit.misfit >= _REPRODUCED:
+        return None
+    followed = list(followed)
+    values = {**responses[0].prior_values, **fit.values}
+    values |= {name: factor * values[name] for name, factor in fit.workload_factors.items()}
+    fitted_network = fit.networks[others.index(first)]
+    assert fitted_network is not None
+    for index in sorted(further):
+        run = with_nics(runs[index], runs[first], fitted_network.nics_per_node)
+        name = get_link_parameter(run.plan.built_cluster.network)
+        factor = solve_network_factor(responses[index], run.plan, values, name)
+        has_same_nics = runs[index].plan.cluster.network == runs[first].plan.cluster.network
+        if factor is None or (has_same_nics and log(factor) < -_MAX_DISAGREEMENT):
+            return None  # no network gets faster with more nodes
+        own_values = {**values, name: factor * values[name]}
+        times = responses[index].simulate(own_values, run.plan) - responses[index].offsets
+        assert run.record.network is not None
+        network = with_fitted_rate(run.record.network, responses[index], own_values)
+        followed.insert(index, run)
+        fit.networks.insert(index, network.with_derived(slowdown=float(f"{factor:.4g}")))
+        fit.times.insert(index, times.tolist())
+        fit.cautious_times.insert(index, float(times[0]))
+        fit.faults.insert(index, "")
+    return FollowedRuns(followed, fit)
 
 
 def _fit_closely(runs: Sequence[MeasuredRun], posterior: Posterior) -> ParameterFit:
@@ -80,21 +143,22 @@ def _describe_job(run: CalibratedRun) -> frozenset[tuple[str, object]]:
     return frozenset([*sizes.items(), *run.settings.items()])
 
 
-def _iter_posteriors(inference: Inference) -> Iterator[tuple[Sequence[MeasuredRun], Posterior]]:
-    """Yield posteriors without faults, around the usual and around the measured network."""
-    responses = inference.posterior.responses
-    causes = (each.cause for each in inference.explanations if each.cause not in CATCH_ALL_FAULTS)
-    is_network_suspected = NETWORK in next(causes, NETWORK)  # also a key of [cluster.network]
-    start = start_from_measured_rate(inference.runs, responses)
+def _iter_posteriors(
+    runs: Sequence[MeasuredRun], responses: Sequence[Response], explanations: Sequence[Explanation]
+) -> Iterator[tuple[Sequence[MeasuredRun], Posterior]]:
+    """Yield posteriors without faults around the usual and the measured network, likelier first."""
+    causes = (each.cause for each in explanations if each.cause not in CATCH_ALL_FAULTS)
+    is_network_suspected = next(causes, NETWORK) in {NETWORK, LINK_KEY, NICS_KEY}
+    start = start_from_measured_rate(runs, responses)
     if start and start.has_more_nics:  # any other fit would exceed the line rate
         is_network_suspected = True
     if not is_network_suspected:
-        yield inference.runs, infer_posterior(responses, has_faults=False)
+        yield runs, infer_posterior(responses, has_faults=False)
     if start:
         moved = [Response(run.plan, start.values, run.record) for run in start.runs]
         yield start.runs, infer_posterior(moved, has_faults=False)
     if is_network_suspected:
-        yield inference.runs, infer_posterior(responses, has_faults=False)
+        yield runs, infer_posterior(responses, has_faults=False)
 
 
 def _describe_contradiction(followed: FollowedRuns) -> str:

@@ -195,7 +195,7 @@ def _with_phases(
 
 
 def _check_run_hardware(run: Mapping[str, Any], plan: ResolvedPlan) -> tuple[str, ...]:
-    """Reject a run on other hardware than the plan's, and return notes on what it emulated."""
+    """Return notes on how a run's hardware differs from the plan's, and on what it emulated."""
     device = run.get("environment", {}).get("device", "")
     reject_mock_device(device)
     notes = []
@@ -205,8 +205,7 @@ def _check_run_hardware(run: Mapping[str, Any], plan: ResolvedPlan) -> tuple[str
     if "nodes" in run and run["nodes"] is None:
         notes.append("the run's network was emulated")
     if differences := compare_hardware(plan, device, run.get("nodes")):
-        hint = "run it on the plan's hardware, or describe the run's with --set cluster.KEY=VALUE"
-        raise UnusableMeasurementError("; ".join(differences), hint)
+        notes.append(f"its time is not that of the plan's hardware: it {'; it '.join(differences)}")
     return tuple(notes)
 
 

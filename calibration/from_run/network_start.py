@@ -20,8 +20,12 @@ from rehearsal.calibration.network_record import iter_larger_nic_counts
 from rehearsal.simulator.planning.guesses import NICS_KEY
 from rehearsal.simulator.planning.resolved_plan import ResolvedPlan
 from rehearsal.simulator.planning.sites import count_sites
-from rehearsal.simulator.prediction.intervals.sensitivity import get_link_parameter
-from rehearsal.simulator.prediction.stored_runs import MeasuredRun, pack_plan
+from rehearsal.simulator.prediction.intervals.sensitivity import (
+    get_link_parameter,
+    profile_with_parameters,
+)
+from rehearsal.simulator.prediction.stored_runs import MeasuredRun
+from rehearsal.simulator.pricing.transport import node_bandwidth
 from rehearsal.topologies.layers import ParameterValues
 from rehearsal.topologies.units import Ratio
 
@@ -44,7 +48,7 @@ def start_from_measured_rate(
 ) -> NetworkStart | None:
     """Solve for the network of the largest run; None if it has none, or needs no unusual one."""
     timed = [pair for pair in zip(runs, responses, strict=True) if not pair[0].record.is_profiled]
-    spanning = [pair for pair in timed if _spans_nodes(pair[0])]
+    spanning = [pair for pair in timed if spans_nodes(pair[0])]
     if not spanning:
         return None
     run, response = max(spanning, key=lambda pair: pair[0].plan.cluster.nodes)
@@ -56,8 +60,8 @@ def start_from_measured_rate(
     name = get_link_parameter(run.plan.built_cluster.network)
     assert run.record.network is not None
     for num_nics in (None, *iter_larger_nic_counts(run.record.network)):
-        plan = _with_nics(run, run, num_nics).plan
-        factor = _solve_factor(response, plan, values, name)
+        plan = with_nics(run, run, num_nics).plan
+        factor = solve_network_factor(response, plan, values, name)
         if factor is None:
             continue
         low, high = _COVERED_FACTORS
@@ -65,17 +69,17 @@ def start_from_measured_rate(
             return None
         start = {**response.prior_values, name: float(f"{factor * values[name]:.4g}")}
         return NetworkStart(
-            [_with_nics(each, run, num_nics) for each in runs], start, bool(num_nics)
+            [with_nics(each, run, num_nics) for each in runs], start, bool(num_nics)
         )
     return None
 
 
-def _spans_nodes(run: MeasuredRun) -> bool:
+def spans_nodes(run: MeasuredRun) -> bool:
     """Return whether a run crosses NICs, but no link between sites."""
     return run.record.network is not None and count_sites(run.plan.cluster) == 1
 
 
-def _solve_factor(
+def solve_network_factor(
     response: Response, plan: ResolvedPlan, values: ParameterValues, name: str
 ) -> Ratio | None:
     """Return the factor on a parameter that gives a run's time; None if its NICs cannot."""
@@ -87,7 +91,8 @@ def _solve_factor(
 
     cluster = plan.built_cluster
     line_rate = cluster.adapters_per_node * cluster.network.bandwidth
-    fastest = log(response.slowed_node_bandwidth(1.0, plan) / line_rate)
+    profile = profile_with_parameters(plan, values, follows_runs=False)
+    fastest = log(node_bandwidth(cluster, profile) / line_rate)
     slowest = log(_MAX_FACTOR)
     if error(fastest) > log(_LINE_RATE_MARGIN) or error(slowest) < 0:
         return None
@@ -96,14 +101,14 @@ def _solve_factor(
     return exp(brentq(error, fastest, slowest, xtol=0.01))
 
 
-def _with_nics(run: MeasuredRun, largest: MeasuredRun, num_nics: int | None) -> MeasuredRun:
-    """Return a run with another number of NICs, if it has the network of the largest one."""
+def with_nics(run: MeasuredRun, other: MeasuredRun, num_nics: int | None) -> MeasuredRun:
+    """Return a run with another number of NICs, if it has the same network as the other."""
     network = run.record.network
-    if not (num_nics and network) or run.plan.cluster.network != largest.plan.cluster.network:
+    if network is None or num_nics in {None, network.nics_per_node}:
+        return run
+    if run.plan.cluster.network != other.plan.cluster.network:
         return run
     plan = vary_plan(run.plan, {NICS_KEY: num_nics})
-    text, files = pack_plan(plan)
-    record = run.record.with_derived(
-        plan=text, network=network.with_derived(nics_per_node=num_nics)
-    )
-    return MeasuredRun(plan, record, files)
+    # The stored plan stays as the user wrote it, and takes the count from its profile.
+    record = run.record.with_derived(network=network.with_derived(nics_per_node=num_nics))
+    return run._replace(plan=plan, record=record)

@@ -96,6 +96,8 @@ def suggest_next_run(
     is_network_open = has_unmeasured_network(target.plan) and not any(
         response.run and response.run.network for response in posterior.responses
     )
+    if base.cluster.nodes == 1 and first.cause != NO_CAUSE:
+        is_network_open = False  # nobody asked for more nodes, and this run needs explaining
     gains = sorted(_iter_gains(posterior, base, target), key=lambda row: -row[0])
     spanning = [row for row in gains if is_network_open and row[2].plan.built_cluster.num_nodes > 1]
     # Next to the run on one node, the same job shows the network and nothing else.

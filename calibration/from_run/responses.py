@@ -164,14 +164,12 @@ class Response:
         knots = {time: ratios_at(time) for time in 1 / np.geomspace(fastest, slowest, num_knots)}
         return self._refine_curve(knots, ratios_at)
 
-    def slowed_node_bandwidth(
-        self, factor: Ratio = _LARGEST_FACTOR, plan: ResolvedPlan | None = None
-    ) -> BytesPerSecond:
+    def slowed_node_bandwidth(self, factor: Ratio = _LARGEST_FACTOR) -> BytesPerSecond:
         """Return a node's bandwidth with a factor on the network's parameters."""
-        plan = plan or self.plan
         slowed = {key: factor * self.prior_values[key] for key in SITE_CAUSES[NETWORK].parameters}
-        profile = profile_with_parameters(plan, {**self.prior_values, **slowed}, follows_runs=False)
-        return node_bandwidth(plan.built_cluster, profile)
+        values = {**self.prior_values, **slowed}
+        profile = profile_with_parameters(self.plan, values, follows_runs=False)
+        return node_bandwidth(self.plan.built_cluster, profile)
 
     def bus_bandwidth_changes(self, rate: BytesPerSecond) -> dict[str, Any]:
         """Return the plan key that gives the network a bus bandwidth."""

@@ -185,8 +185,9 @@ class Calibration:
                     f" {format_quantity(run.after_s, 's')} for it. {remedy}, or rule faults out"
                     " with --trust-runs."
                 )
-            elif run.causes and not (run.fault or self.settings or is_unexplained):
-                yield f"{opening} The profile follows it; check that the plan describes the run."
+            elif run.causes and not (run.fault or self.settings):
+                extent = "only in part" if is_unexplained else "as it is"
+                yield f"{opening} The profile follows it {extent}; check that it is the plan's job."
             elif is_unexplained and not run.fault:
                 effect = ", so intervals are wider" * (not run.is_rl)
                 yield (

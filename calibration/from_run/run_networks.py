@@ -13,6 +13,7 @@ from rehearsal.simulator.prediction.intervals.sensitivity import profile_with_pa
 from rehearsal.simulator.pricing.link_calibration import weigh_site_losses
 from rehearsal.simulator.pricing.transport import node_bandwidth
 from rehearsal.topologies.graphs.ragged_arrays import FloatArray
+from rehearsal.topologies.layers import ParameterValues
 from rehearsal.topologies.measured_networks import MeasuredNetwork
 from rehearsal.topologies.units import Ratio
 
@@ -31,10 +32,11 @@ def record_run_networks(
     for response in responses:
         network = response.run.network if response.run else None
         if network:
-            network = network.with_derived(is_absolute=False, rate=None, size=None)
+            network = network.with_derived(is_absolute=False, rate=None, size=None, slowdown=1.0)
             is_shown = _compute_network_share(response, position) >= _MIN_NETWORK_SHARE
             if is_shown and not has_other_cables:
-                network = _with_rate(network, response, position)
+                values = parameter_values_at(position, response.prior_values)
+                network = with_fitted_rate(network, response, values)
         networks.append(network)
     return networks
 
@@ -54,12 +56,11 @@ def _compute_network_share(response: Response, position: FloatArray) -> Ratio:
     return slope / weigh_site_losses(link, response.plan.profile)
 
 
-def _with_rate(
-    network: MeasuredNetwork, response: Response, position: FloatArray
+def with_fitted_rate(
+    network: MeasuredNetwork, response: Response, values: ParameterValues
 ) -> MeasuredNetwork:
     """Return a run's network with its fitted rate, and the collective that has shown it."""
     plan = response.plan
-    values = parameter_values_at(position, response.prior_values)
     profile = profile_with_parameters(plan, values, follows_runs=False)
     rate = node_bandwidth(plan.built_cluster, profile) / nodes_per_domain(plan.cluster)
     network = network.with_derived(is_absolute=True, rate=float(f"{rate:.3g}"))

@@ -31,8 +31,9 @@ from rehearsal.calibration.nccl_tests.links import format_link_profile
 from rehearsal.calibration.torch_engine.errors import UnrunnableError
 from rehearsal.calibration.torch_engine.processes.launch import detect_launch
 from rehearsal.calibration.torch_engine.processes.torchrun import LaunchedWorld
-from rehearsal.simulator.errors import RehearsalError
+from rehearsal.simulator.errors import PlanError, PlanIssue, RehearsalError
 from rehearsal.simulator.output.reporting.labels import pluralize
+from rehearsal.simulator.planning.text.overrides import parse_override
 from rehearsal.simulator.process.atomic_write import AutosavedFile, back_up
 from rehearsal.topologies.profile_schema import PROFILE_FORMAT_VERSION
 from rehearsal.topologies.units import Seconds
@@ -66,6 +67,7 @@ def calibrate_only_links(  # noqa: PLR0913 - one per command-line option
         raise UnrunnableError(
             "--links needs two ranks; launch it on two nodes with torchrun or srun"
         )
+    _check_changes(changes, links.cluster)
     options = LinkBenchmarkOptions(is_quick=is_quick)
     if budget is not None:
         options = options._replace(group_budget=budget / len(links.groups))
@@ -79,6 +81,19 @@ def calibrate_only_links(  # noqa: PLR0913 - one per command-line option
         raise failure
     if links.is_rank_zero and links.groups[-1].num_nodes == 1:
         log("between nodes: not measured; launch this command on two nodes with torchrun or srun")
+
+
+def _check_changes(changes: Sequence[str], cluster: TomlTable) -> None:
+    """Refuse the keys that a benchmark would ignore."""
+    for override in map(parse_override, changes):
+        name = override.key.removeprefix("cluster.")
+        if name == "profile":
+            hint = "benchmark first, and then give its profile to --from-run as cluster.profile"
+            issue = PlanIssue(override.key, "cannot be extended by a benchmark", hint)
+            raise PlanError([issue], "the command line")
+        if name in {"nodes", "devices_per_node"} and override.value != cluster[name]:
+            issue = PlanIssue(override.key, f"is {cluster[name]} in this benchmark", "remove it")
+            raise PlanError([issue], "the command line")
 
 
 class LinkCalibration:

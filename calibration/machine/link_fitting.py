@@ -14,6 +14,7 @@ from rehearsal.calibration.fitting.links import LinkFitProblem, fit_links
 from rehearsal.calibration.machine.kernel_sweep import LogFn
 from rehearsal.calibration.machine.link_benchmark import CollectiveTiming, RankGroup
 from rehearsal.calibration.nccl_tests.cluster_inference import infer_cluster, match_catalogue_device
+from rehearsal.calibration.nccl_tests.collective_sample import CollectiveSample
 from rehearsal.calibration.nccl_tests.links import (
     build_link_profile,
     fit_all_links,
@@ -22,12 +23,10 @@ from rehearsal.calibration.nccl_tests.links import (
 from rehearsal.calibration.nccl_tests.log_parser import NcclTestRun
 from rehearsal.calibration.nccl_tests.measured_network import with_enough_nics
 from rehearsal.calibration.nccl_tests.protocol_fitting import (
-    CollectiveSample,
     base_profile_name,
     bottleneck_link,
 )
 from rehearsal.simulator.cost_models.collectives.algorithm import CollectivePattern
-from rehearsal.simulator.errors import PlanError, PlanIssue
 from rehearsal.simulator.planning.guesses import LINK_KEY
 from rehearsal.simulator.planning.text.overrides import parse_override
 from rehearsal.simulator.prediction.collective_benchmark.plan import CollectivePlan
@@ -71,15 +70,8 @@ def assumed_cluster(
     all_overrides = (f"cluster.device={device}", *link_overrides, *overrides)
     empty_run = NcclTestRun((), num_ranks, num_nodes, "")
     cluster = infer_cluster(empty_run, all_overrides, "the command line")
-    launched = {"nodes": num_nodes, "devices_per_node": num_ranks // num_nodes}
-    for key, count in launched.items():
-        if cluster[key] != count:
-            issue = PlanIssue(f"cluster.{key}", f"is {count} in this benchmark", "remove it")
-            raise PlanError([issue], "the command line")
-    if "profile" in cluster:
-        hint = "benchmark first, and then give this profile to --from-run as cluster.profile"
-        issue = PlanIssue("cluster.profile", "cannot be extended by a benchmark", hint)
-        raise PlanError([issue], "the command line")
+    cluster.pop("profile", None)  # a benchmark starts a new one
+    cluster |= {"nodes": num_nodes, "devices_per_node": num_ranks // num_nodes}
     _collective_plan("all-reduce", 1, cluster).build_cluster()  # fail before benchmarking
     return cluster
 
@@ -153,13 +145,7 @@ def fit_link_profile(
         fit_link = _fit_gloo_link if backend == "gloo" else _fit_nccl_link
         link_tables |= fit_link(samples, _send_latency(rows), link_tables)
         all_samples += samples
-    sections = build_link_profile(
-        link_tables, all_samples, f"a {backend} benchmark", overrides, log
-    )
-    if backend == "gloo":  # its all-reduce is never a tree
-        for network in sections.get("networks", ()):
-            network.pop("all_reduce_size", None)
-    return sections
+    return build_link_profile(link_tables, all_samples, f"a {backend} benchmark", overrides, log)
 
 
 def refit_for_device(

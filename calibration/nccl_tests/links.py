@@ -18,6 +18,7 @@ import click
 import numpy as np
 
 from rehearsal.calibration.nccl_tests.cluster_inference import describe_cluster, infer_cluster
+from rehearsal.calibration.nccl_tests.collective_sample import CollectiveSample
 from rehearsal.calibration.nccl_tests.log_parser import NcclTestRun, parse_nccl_log
 from rehearsal.calibration.nccl_tests.measured_network import (
     MAX_LINE_RATE_FRACTION,
@@ -26,7 +27,6 @@ from rehearsal.calibration.nccl_tests.measured_network import (
     with_enough_nics,
 )
 from rehearsal.calibration.nccl_tests.protocol_fitting import (
-    CollectiveSample,
     base_profile_name,
     bottleneck_link,
     is_bandwidth_bound,

@@ -6,8 +6,8 @@ from collections import defaultdict
 from collections.abc import Callable, Sequence
 from typing import Any
 
+from rehearsal.calibration.nccl_tests.collective_sample import CollectiveSample
 from rehearsal.calibration.nccl_tests.protocol_fitting import (
-    CollectiveSample,
     base_profile_name,
     bottleneck_link,
     find_rate_sample,
@@ -22,7 +22,6 @@ from rehearsal.calibration.network_record import (
 from rehearsal.simulator.planning.guesses import NICS_KEY
 from rehearsal.simulator.planning.tables.profile_networks import list_benchmarked_networks
 from rehearsal.simulator.planning.text.overrides import parse_override
-from rehearsal.topologies import catalogue
 from rehearsal.topologies.measured_networks import MeasuredNetwork
 from rehearsal.topologies.profile import Profile
 from rehearsal.topologies.profile_file import load_profile
@@ -82,30 +81,33 @@ def record_networks(
 
 def _describe_samples(samples: Sequence[CollectiveSample], keys: set[str]) -> MeasuredNetwork:
     largest = find_rate_sample(samples)
-    fastest = min(samples, key=lambda sample: sample.time)
-    network = describe_network(largest.whole_cluster or largest.plan.cluster, keys).with_derived(
-        nodes=max(sample.plan.cluster.nodes for sample in samples), is_absolute=True
-    )
+    cluster = largest.plan.build_cluster()
+    network = describe_network(largest.whole_cluster or largest.plan.cluster, keys)
     share = required_line_rate_fraction(largest, load_profile(base_profile_name(largest.plan)))
-    rate = share * (network.nics_per_node or 1) * bottleneck_link(largest.plan).bandwidth
-    network = network.with_derived(rate=float(f"{rate:.3g}"))
-    if largest.plan.build_cluster().device.is_cpu:  # the nodes may have any GPUs
-        network = network.with_derived(device=None)
+    rate = share * (network.nics_per_node or 1) * cluster.network.bandwidth
+    network = network.with_derived(
+        nodes=max(sample.plan.cluster.nodes for sample in samples),
+        is_absolute=True,
+        rate=float(f"{rate:.3g}"),
+        nic_rate=cluster.network.bandwidth,
+    )
+    fastest = min(samples, key=lambda sample: sample.time)
     if not is_bandwidth_bound(fastest):
         network = network.with_derived(shortest_time=float(f"{fastest.time:.4g}"))
+    if cluster.device.is_cpu:  # Gloo runs no trees, and the nodes may have any GPUs
+        return network.with_derived(device=None)
     if largest.plan.collective.pattern == "all-reduce" and not largest.is_one_rail:
-        network = network.with_derived(size=largest.size)
+        return network.with_derived(size=largest.size)
     return network
 
 
 def report_networks(profile: Profile, report: Callable[[str], None]) -> None:
     """Report the fitted rate between nodes, and what the user should add to it."""
     for network in list_benchmarked_networks(profile):
-        if not (network.is_absolute and network.nics_per_node):
+        if not (network.nic_rate and network.nics_per_node):
             continue
         fit = profile.links[network.link]
-        nic_rate = network.bandwidth or catalogue.get_link(network.link).bandwidth
-        rate = fit.efficiency * nic_rate * min(fit.nics, network.nics_per_node)
+        rate = fit.efficiency * network.nic_rate * min(fit.nics, network.nics_per_node)
         report(f"between nodes: {format_quantity(rate, 'B/s')} per node and direction")
         if request := ask_for_link(network):
             report(f"warning: {request}")

@@ -13,8 +13,8 @@ from math import sqrt
 
 from scipy.optimize import brentq
 
+from rehearsal.calibration.nccl_tests.collective_sample import CollectiveSample
 from rehearsal.calibration.nccl_tests.protocol_fitting import (
-    CollectiveSample,
     SiteFabric,
     bottleneck_link,
     fit_link,

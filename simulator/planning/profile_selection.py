@@ -7,9 +7,11 @@ the plan's own device.
 
 from __future__ import annotations
 
+from contextlib import suppress
 from dataclasses import replace
 from functools import cache
 
+from rehearsal.simulator.errors import PlanError
 from rehearsal.simulator.planning.plan import Plan
 from rehearsal.topologies import catalogue
 from rehearsal.topologies.hardware import Device
@@ -58,6 +60,19 @@ def select_profile(plan: Plan, device: Device) -> Profile:
         bases=(*device_profile.bases, device_profile.name),
         **{key: getattr(profile, key) for key in calibrated_fields},
     )
+
+
+def without_profile(plan: Plan) -> Plan:
+    """Return a plan without its profile, but with the network that it took from that."""
+    changes = {"cluster.profile": None}
+    network = plan.cluster.network
+    if network is None:
+        return plan.replace(changes)
+    with suppress(PlanError):  # the device may have no default link
+        if (bare := plan.replace(changes)).cluster.network == network:
+            return bare
+    values = network.model_dump(include={"link", "adapters_per_node", "bandwidth"})
+    return plan.replace(changes | {f"cluster.network.{key}": each for key, each in values.items()})
 
 
 @cache  # the cost model's caches are keyed by the identity of the profile

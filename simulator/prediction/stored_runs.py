@@ -19,6 +19,7 @@ from typing import Any, NamedTuple
 from rehearsal.simulator.errors import PlanError, PlanIssue
 from rehearsal.simulator.planning.model_source import resolve_config_path
 from rehearsal.simulator.planning.plan import Plan
+from rehearsal.simulator.planning.profile_selection import without_profile
 from rehearsal.simulator.planning.resolved_plan import ResolvedPlan
 from rehearsal.simulator.planning.text.file_references import map_paths
 from rehearsal.simulator.planning.text.toml_writer import to_toml
@@ -128,11 +129,7 @@ def pack_plan(plan: ResolvedPlan) -> tuple[str, dict[str, str]]:
 
     # With [rollout], a written micro-batch size has another meaning than an automatic one.
     automatic = {} if plan.source.rollout else automatic_values(plan)
-    source = plan.source.replace({**automatic, "cluster.profile": None})
-    if (network := plan.cluster.network) and network != source.cluster.network:
-        # The profile has supplied these defaults.
-        values = network.model_dump(include={"link", "adapters_per_node", "bandwidth"})
-        source = source.replace({f"cluster.network.{key}": value for key, value in values.items()})
+    source = without_profile(plan.source.replace(automatic))
     tables = tomllib.loads(source.dump())
     tables = {name: table for name, table in tables.items() if name not in _DESCRIPTIVE_KEYS}
     return to_toml(map_paths(tables, pack)), files

@@ -35,7 +35,7 @@ from rehearsal.simulator.pricing.link_calibration import weigh_site_losses
 from rehearsal.simulator.pricing.transport import node_bandwidth
 from rehearsal.simulator.primitives.mesh import ParallelDims
 from rehearsal.topologies import catalogue
-from rehearsal.topologies.bus_bandwidths import TREE_GAIN
+from rehearsal.topologies.bus_bandwidths import TREE_GAIN, interpolate_bus_bandwidth
 from rehearsal.topologies.hardware import Cluster, Link
 from rehearsal.topologies.layers import default_parameter_values
 from rehearsal.topologies.measured_networks import FollowedRate, MeasuredNetwork, RateOutcome
@@ -108,7 +108,7 @@ def _follow_benchmarks(profile: Profile, cluster: ClusterSection, nics: _Nics) -
         return profile
     measurement = _select_measurement(networks, cluster, nics)
     # The site's losses in training come on top of a benchmark's rate.
-    fitted = replace(profile, network_slowdown=1.0, tcp_slowdown=1.0)
+    fitted = replace(measurement.adapt_to_slots(profile), network_slowdown=1.0, tcp_slowdown=1.0)
     usual = load_profile("generic")
     source = _Source(lambda _: fitted, lambda _: usual, partial(measurement.move_fits, fitted))
     moved, followed = measurement.carry(source, nics)
@@ -132,11 +132,23 @@ def _follow_runs(profile: Profile, cluster: ClusterSection, nics: _Nics) -> Prof
     def at_rate(nics: _Nics, rate: BytesPerSecond) -> Profile:
         return _solve_slowdown(usual(nics), measurement.build(nics), rate)
 
-    source = _Source(partial(_follow_benchmarks, profile, cluster), usual, at_rate)
+    fitted = partial(_follow_benchmarks, _with_own_slowdown(profile, cluster, measurement), cluster)
+    source = _Source(fitted, usual, at_rate)
     moved, followed = measurement.carry(source, nics)
     if followed.outcome != "unused" and measurement.network.is_absolute:
         moved = replace(moved, measured_line_rate=build_cluster(cluster).network.bandwidth)
     return replace(moved, followed_rates=(*moved.followed_rates, followed))
+
+
+def _with_own_slowdown(profile: Profile, cluster: ClusterSection, run: _Measurement) -> Profile:
+    """Apply the factor of the runs on some NICs, interpolated for the cluster's nodes."""
+    networks = list_run_networks(profile)
+    same_nics = (each for each in networks if _Measurement(each, cluster).nics == run.nics)
+    by_nodes = {network.nodes: network.slowdown for network in same_nics}
+    factor = interpolate_bus_bandwidth(tuple(sorted(by_nodes.items())), cluster.nodes)
+    if catalogue.get_link(run.nics.link).uses_sockets:
+        return replace(profile, tcp_slowdown=factor * profile.tcp_slowdown)
+    return replace(profile, network_slowdown=factor * profile.network_slowdown)
 
 
 class _Measurement:
@@ -169,8 +181,7 @@ class _Measurement:
             return source.usual(planned), followed("unused")
         known = self._correct_assumptions(planned)
         wire_rate = self._infer_wire_rate(source, known)
-        share = max(catalogue.get_link(known.link).efficiency, rate / _line_rate(self.nics))
-        known_rate = min(wire_rate, share * _line_rate(known))
+        known_rate = min(wire_rate, _line_rate(known))
         new_rate = self._change_line_rate(source, known_rate, known, planned)
         outcome: RateOutcome = "measured"
         if new_rate > _UNNOTICED_CHANGE * wire_rate:
@@ -243,6 +254,18 @@ class _Measurement:
         # The hosts' TCP stack and PCIe slots do not grow with the link.
         usual_gain = usual_rate / self._get_rate(source.usual, known)
         return rate * max(usual_gain, 1.0)
+
+    def adapt_to_slots(self, profile: Profile) -> Profile:
+        """Return the profile with the same rates on a device whose slots cap a NIC differently."""
+        link = self.build(self.nics).network
+        factor = (self.network.nic_rate or link.bandwidth) / link.bandwidth
+        if factor == 1:
+            return profile
+        fits = {
+            link.name + suffix: replace(fit, efficiency=min(factor * fit.efficiency, 1.0))
+            for suffix, fit in _get_fits(profile, link).items()
+        }
+        return replace(profile, links={**profile.links, **fits})
 
     def move_fits(self, profile: Profile, nics: _Nics, rate: BytesPerSecond) -> Profile:
         """Return the profile with the measured link's protocols on other NICs, at a node's rate."""

@@ -8,10 +8,9 @@ from pathlib import Path
 
 import pytest
 
-from rehearsal import Plan, PlanError, calibrate, scale, search
+from rehearsal import Plan, PlanError, calibrate, scale, search, simulate
 from rehearsal.calibration.from_run.measurement_reader import read_measurement
 from rehearsal.calibration.one_rank.result_file import EMPTY_FIELDS
-from rehearsal.simulator.output.reporting.narrowing_advice import suggest_measurement
 from rehearsal.simulator.prediction.resolve import resolve_plan
 from rehearsal.topologies.layers import layer_parameters
 from tests.calibration.calibration_helpers import exit_code, predict, step_time, with_profile
@@ -113,8 +112,8 @@ def test_one_rank_run_leaves_communication_to_the_site_layer(folder, calibration
 def test_advice_goes_from_one_gpu_to_two_nodes(folder, calibration):
     calibrated = with_profile(PLAN, folder / "site.toml")
 
-    assert "--one-rank" in suggest_measurement(resolve_plan(PLAN))
-    assert "two nodes" in suggest_measurement(resolve_plan(calibrated))
+    assert "--one-rank" in simulate(PLAN).text()
+    assert "two nodes" in simulate(calibrated).text()
     assert not calibration.next_run.one_rank_first
 
 

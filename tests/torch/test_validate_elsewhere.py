@@ -10,7 +10,7 @@ pytest.importorskip("torch")
 from test_run_and_validate_commands import CPU_PROFILE
 
 import rehearsal
-from rehearsal import Plan, PlanError
+from rehearsal import Plan
 from rehearsal.calibration.from_run.measurement_reader import read_measurement
 from rehearsal.calibration.torch_engine.hardware_match import compare_hardware
 from rehearsal.simulator.prediction.resolve import resolve_plan
@@ -69,18 +69,15 @@ def test_collective_that_ran_on_local_cpus_is_not_scored():
     ],
     ids=["as planned", "one node", "other GPU", "emulated", "only replayed", "emulated CPUs"],
 )
-def test_only_a_run_that_is_scored_can_calibrate(validation, tmp_path, run, is_scored):
+def test_calibration_is_told_of_a_run_that_is_not_scored(validation, tmp_path, run, is_scored):
     (comparison,) = validation.details.comparisons
     measured = replace(comparison.measured, **run)
     error = replace(comparison, measured=measured).to_json()["error"]["step_time_s"]
     assert (error is not None) == is_scored
     path = tmp_path / "run.json"
     path.write_text(json.dumps(measured.to_json()))
-    if is_scored:
-        assert read_measurement(path, resolve_plan(PLAN)).step_time == measured.step_time_s
-    else:
-        with pytest.raises(PlanError, match=r"ran on .*, but the plan has"):
-            rehearsal.calibrate([(PLAN, path)])
+    notes = " ".join(read_measurement(path, resolve_plan(PLAN)).notes)
+    assert ("but the plan has" in notes) != is_scored
 
 
 @pytest.mark.parametrize(

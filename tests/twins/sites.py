@@ -32,7 +32,7 @@ SLOWDOWN_RANGES = {
 """By cause: how many times slower its component is."""
 
 FAULTS = ("tcp_fallback", "slow_node", "input_stalls")
-"""Causes that belong to a run. The site's other jobs do not have them."""
+"""Causes that belong to a run. The site's other jobs have them only if several runs did."""
 
 REPORTED_AS = {"tcp_fallback": "network"}
 """The causes that calibration names differently: it knows a slow network only by its rate."""

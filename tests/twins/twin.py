@@ -165,22 +165,29 @@ def _run_mode(twin, mode, folder):
     keys, calibration = calibrate_twin(twin, mode, folder)
     site = Site("none", 1.0) if mode == "own" else twin.site
     jobs = twin.others | ({"measured": twin.runs[0]} if mode == "own" else {})
+    num_runs = len(calibration.runs) if calibration else 0
+    # Several runs describe the site as it is. The waits that a trace shows are never fitted.
+    is_traced = mode == "trace" or "trace" in twin.form
+    is_hidden = site.cause == "tcp_fallback" or not is_traced
+    has_fault = twin.is_fault_lasting and num_runs > 1 and is_hidden
     return {
-        "runs": len(calibration.runs) if calibration else 0,
+        "runs": num_runs,
         "first_cause": calibration and calibration.explanations[0].cause,
-        "jobs": {name: _predict_job(site, job, keys) for name, job in jobs.items()},
+        "jobs": {name: _predict_job(site, job, keys, has_fault) for name, job in jobs.items()},
     }
 
 
-def _predict_job(site, job, keys):
+def _predict_job(site, job, keys, has_fault):
     """Return a job's relative errors before and after calibration, and its interval."""
     plan = load(job)
     before, after = simulate(plan), simulate(plan.replace(keys))
     # Calibration may change the automatic defaults; the truth is that of the job that is predicted.
     chosen = get_resolved_plan(after)
-    true_before = true_after = site.run(plan).step_time_s
+    true_before = true_after = site.run(plan, has_fault=has_fault).step_time_s
     if "batch.micro" not in job:
-        true_after = site.run(plan.replace(automatic_values(chosen))).step_time_s
+        true_after = site.run(
+            plan.replace(automatic_values(chosen)), has_fault=has_fault
+        ).step_time_s
     return {
         "before": round(before.step_time_s / true_before - 1, 4),
         "after": round(after.step_time_s / true_after - 1, 4),

@@ -33,6 +33,7 @@ from rehearsal.simulator.interop.exporting.torchtitan import find_job_flavor
 from rehearsal.simulator.planning.libraries.memory_options import ALLOCATOR_VARIABLES
 from rehearsal.simulator.planning.plan import Plan
 from rehearsal.simulator.planning.plan_source import PlanSource, to_plan
+from rehearsal.simulator.planning.profile_selection import without_profile
 from rehearsal.simulator.planning.resolved_plan import ResolvedPlan
 from rehearsal.simulator.planning.text.file_references import map_paths
 from rehearsal.simulator.planning.text.overrides import Overrides
@@ -187,7 +188,7 @@ def _export(plan: ResolvedPlan) -> str:
 
 def _write_module_program(plan: ResolvedPlan, module: str, device: str) -> str:
     """Return a program that trains the user's module. Its paths are relative, so it can move."""
-    tables = tomllib.loads(plan.source.replace({"cluster.profile": None}).dump())
+    tables = tomllib.loads(without_profile(plan.source).dump())
     arguments = (to_toml(map_paths(tables, os.path.relpath)), module, device, _PROGRAM_STEPS)
     return f"from rehearsal.calibration.one_rank.user_module import train\n\ntrain{arguments!r}\n"
 

@@ -29,6 +29,7 @@ from rehearsal.simulator.prediction.runs.step_messages import list_step_messages
 from rehearsal.simulator.prediction.runs.step_time_noise import sample_step_times
 from rehearsal.simulator.pricing.collective_estimates import count_crossings
 from rehearsal.simulator.pricing.link_calibration import nic_bandwidth
+from rehearsal.simulator.pricing.measured_rates import follow_measurements
 from rehearsal.simulator.pricing.parameter_servers import ParameterServers, build_parameter_servers
 from rehearsal.simulator.pricing.transport import node_bandwidth, peer_bandwidth
 from rehearsal.topologies.hardware import Cluster, Link
@@ -70,10 +71,13 @@ class RunContext:
         """The plan's `[synchronization]` section."""
         return self.plan.synchronization
 
-    @property
+    @cached_property
     def profile(self) -> Profile:
-        """The calibration profile."""
-        return self.median_step.job.profile
+        """A worker's calibration profile, with the rates that were measured between nodes."""
+        profile = self.median_step.job.profile
+        if profile.followed_rates or self.plan.explicit_profile:
+            return profile
+        return follow_measurements(profile, self.plan.cluster)  # a lone node has no network
 
     @property
     def num_workers(self) -> int:

@@ -379,7 +379,8 @@ def _inter_worker_cost_model(
     context: RunContext, cluster: Cluster, dims: ParallelDims
 ) -> CostModel:
     worker_cost_model = context.median_step.job.cost_model
-    return replace(worker_cost_model, cluster=cluster, dims=dims, servers=None)
+    profile = context.profile if context.profile.followed_rates else worker_cost_model.profile
+    return replace(worker_cost_model, cluster=cluster, profile=profile, dims=dims, servers=None)
 
 
 class ParameterChunk(NamedTuple):
