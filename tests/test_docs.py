@@ -180,6 +180,13 @@ def test_tutorial_examples_run_and_print_the_documented_output(work_dir, capsys)
     assert best.step_time_s <= original.step_time_s < 1.05 * best.step_time_s
 
 
+def test_two_small_runs_of_the_calibration_page_are_followed(work_dir, capsys):
+    run_page_examples(read_page("calibration.md").split("\n## ")[1], capsys)
+    overrides = {"profile": "site.toml", "nodes": 2, "global": 32}
+    result = simulate("llama3-8b-128gpu-fsdp.toml", overrides=overrides)
+    assert result.step_time_s == pytest.approx(3.6, rel=0.02)
+
+
 @pytest.mark.extras
 def test_real_run_of_the_tutorial_matches_its_prediction(work_dir, capsys):
     pytest.importorskip("torch.distributed")

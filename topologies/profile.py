@@ -219,6 +219,7 @@ class Profile:
         followed_rates: What the measurements mean for a plan's network; not stored.
         measured_line_rate: The line rate of that plan's NICs, if they have a measured rate [B/s];
             not stored.
+        is_throttled: Whether `network_slowdown` stands for NICs below their line rate; not stored.
         takes_layers: False if the constants already describe whole steps.
         is_layered: Whether the hardware, software and site layers have been applied.
         stated: Constants and `links.LINK` tables set by a user's file. No layer overrides them.
@@ -323,6 +324,7 @@ class Profile:
     networks: tuple[MeasuredNetwork, ...] = ()
     followed_rates: tuple[FollowedRate, ...] = ()
     measured_line_rate: float = 0.0
+    is_throttled: bool = False
     takes_layers: bool = True
     is_layered: bool = False
     stated: frozenset[str] = frozenset()

@@ -2,7 +2,7 @@
 
     python -m rehearsal.calibration.fitting.after_calibration
 
-writes `calibration/fits/after-calibration.json` in about two CPU minutes, and prints
+writes `calibration/fits/after-calibration.json` in about 20 CPU minutes, and prints
 a table of its errors. `fitting.joint` runs it too.
 
 A site is the runs of one published table on one GPU type; it stands in for a user's cluster. The
@@ -168,7 +168,7 @@ def evaluate_files(paths: Sequence[Path]) -> list[CalibratedError]:
 def _command(files: Sequence[Path], dry_run: bool) -> None:
     """Calibrate on each published table's smallest runs, and print the errors on its others.
 
-    The errors are written to calibration/fits/after-calibration.json, which takes about two CPU
+    The errors are written to calibration/fits/after-calibration.json, which takes about 20 CPU
     minutes. With score FILES, only those are evaluated and nothing is written.
     """
     rows = evaluate_files(files or [PUBLISHED_DIR])

@@ -125,14 +125,15 @@ def _fit_own_rates(
 
 def _fit_closely(runs: Sequence[MeasuredRun], posterior: Posterior) -> ParameterFit:
     """Fit the runs with less noise than the posterior has, if that reproduces them."""
-    if len({_describe_job(run.record) for run in runs}) == 1:
-        # The model's own error is the same in each run of a job, so none of it is noise.
-        return fit_parameters(posterior, _SAME_JOB_NOISE)
     fit = fit_parameters(posterior)
-    if fit.misfit < _REPRODUCED:
+    # The model's own error is the same in each run of a job, so none of it is noise.
+    is_one_job = len({_describe_job(run.record) for run in runs}) == 1
+    if fit.misfit < (_SAME_JOB_NOISE if is_one_job else _REPRODUCED):
         return fit
-    closer = fit_parameters(posterior, _OTHER_JOB_NOISE)
-    return closer if closer.misfit < _REPRODUCED else fit
+    closer = fit_parameters(posterior, _SAME_JOB_NOISE if is_one_job else _OTHER_JOB_NOISE)
+    if is_one_job or closer.misfit < _REPRODUCED:
+        return closer._replace(min_misfit=fit.misfit)
+    return fit
 
 
 def _describe_job(run: CalibratedRun) -> frozenset[tuple[str, object]]:

@@ -96,6 +96,7 @@ class ParameterFit(NamedTuple):
         misfit, covariance, scenarios: As in `CalibratedRuns`.
         networks: The network of each run, with whether the run has measured its rate.
         notes: On the factors that reached their bound.
+        min_misfit: The least misfit that intervals assume, however closely the runs were fitted.
     """
 
     values: dict[str, float]
@@ -109,6 +110,7 @@ class ParameterFit(NamedTuple):
     scenarios: list[Scenario]
     networks: list[MeasuredNetwork | None]
     notes: list[str]
+    min_misfit: Ratio = 0.0
 
 
 def fit_parameters(posterior: Posterior, max_noise: Ratio = np.inf) -> ParameterFit:
@@ -239,7 +241,7 @@ def record_fit(
     """Return the `[calibration]` section of a profile with this fit."""
     return CalibratedRuns(
         device=runs[0].plan.built_cluster.device.name,
-        misfit=fit.misfit,
+        misfit=max(fit.misfit, fit.min_misfit),
         names=list(fit.values),
         covariance=fit.covariance,
         workload_factors=fit.workload_factors,

@@ -304,7 +304,7 @@ def build_comm_group(placement: GroupPlacement, cluster: Cluster, profile: Profi
     )
     if not crosses_nodes:
         return replace(group, cable_bandwidth=fabric_bandwidth / cluster.fabric.num_cables)
-    if cluster.network.bandwidth < cluster.network.rated_bandwidth:
+    if profile.is_throttled or cluster.network.bandwidth < cluster.network.rated_bandwidth:
         group_limit = nic_bandwidths[0]  # NCCL knows as little of a throttled link as of the host
     return replace(
         group,

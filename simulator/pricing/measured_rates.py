@@ -378,6 +378,8 @@ def _without_fitted_slowdowns(profile: Profile) -> Profile:
 def _solve_slowdown(profile: Profile, cluster: Cluster, rate: BytesPerSecond) -> Profile:
     """Return the profile with the site's factor at which a cluster's nodes send at a rate."""
     weight = weigh_site_losses(cluster.network, profile)
+    usual_rate = node_bandwidth(cluster, profile, num_nodes=2)
+    profile = replace(profile, is_throttled=_UNNOTICED_CHANGE * rate < usual_rate)
     for _ in range(_NUM_ITERATIONS):
         excess = node_bandwidth(cluster, profile, num_nodes=2) / rate
         if cluster.network.uses_sockets:

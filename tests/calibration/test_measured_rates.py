@@ -121,7 +121,7 @@ def test_fit_of_rdma_does_not_apply_to_tcp_and_says_so_everywhere(named, two_run
         result = simulate(plan)
         assert result.step_time_s == pytest.approx(step(2, link="ethernet-10"), rel=0.03)
         sweep = scale(plan, over={"micro": [1, 2]})
-        for output in (result.text(), result.to_json(), sweep.text(), sweep.to_json()):
+        for output in (result.text(), result.notes, sweep.text(), sweep.to_json()):
             assert "does not apply" in str(output)
 
 
@@ -139,6 +139,15 @@ def test_measured_rate_reaches_every_scheme_and_the_cables_of_a_graph(unnamed):
             assert result.step_time_s == pytest.approx(truth, rel=0.1), changes
     on_graph = step(4, unnamed, nics_per_node=1, topology={"edges": edges})
     assert on_graph == pytest.approx(step(4, topology="ring", **TRUE_ROCE), rel=0.1)
+
+
+def test_measured_rate_holds_on_a_gpu_whose_slots_cap_the_assumed_link(unnamed):
+    def rate(device):
+        hardware = cluster(2, unnamed, {"link": "infiniband-ndr"}, device) | {"gpus_per_node": 1}
+        tables = {"collective": {"pattern": "all-gather", "size": "1 GiB"}, "cluster": hardware}
+        return predict_collective(CollectivePlan.from_mapping(tables)).busbw
+
+    assert rate("v100") == pytest.approx(rate("h100"), rel=0.02)
 
 
 def test_latency_that_a_log_includes_does_not_count_twice(unnamed):
@@ -205,6 +214,12 @@ def test_two_runs_are_followed_and_the_diagnosis_still_names_the_network(two_run
     for facts in ({}, {"nics_per_node": 1}, {"nics_per_node": 1, "bandwidth": "150 Gbit/s"}):
         assert step(64, profile, **HDR, **facts) == pytest.approx(0.89, rel=0.05)
     assert "network" in [each.cause for each in calibration.explanations if each.weight > 0.1]
+
+
+def test_interval_narrows_only_for_the_nodes_that_the_runs_have_shown(two_runs):
+    near, far = (simulate(job(nodes, two_runs[0], **HDR)).interval_s for nodes in (8, 64))
+    assert near[1] / near[0] < 1.5
+    assert far[1] / far[0] > 2
 
 
 def test_one_slow_run_is_not_followed_and_asks_for_a_second(tmp_path):

@@ -21,7 +21,7 @@ _OUTCOMES: dict[RateOutcome, str] = {
     " the same share of a faster link",
     "share": "the fit to {link} is taken as a share of any line rate; to keep the measured rate,"
     " calibrate again",
-    "unused": "the fit to {link} does not apply to this link, which gets a typical site's rate",
+    "unused": "the fit to {link} does not apply to {other}, where a typical site is assumed",
 }
 
 
@@ -45,7 +45,12 @@ def iter_profile_caveats(cluster: Cluster, rates: tuple[FollowedRate, ...]) -> I
             nics = f"{network.nics_per_node} x {nics}"
         keys = "nics_per_node" if network.is_line_rate_stated else "link and nics_per_node"
         rate_text = format_quantity(rate, "B/s")
-        yield _OUTCOMES[outcome].format(rate=rate_text, keys=keys, nics=nics, link=network.link)
+        other = "other links"
+        if network.is_absolute:
+            other = "TCP" if cluster.network.uses_sockets else "RDMA"
+        yield _OUTCOMES[outcome].format(
+            other=other, rate=rate_text, keys=keys, nics=nics, link=network.link
+        )
 
 
 def iter_stated_rate_caveats(cluster: Cluster) -> Iterator[str]:

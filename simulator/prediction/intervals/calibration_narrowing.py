@@ -18,6 +18,11 @@ from rehearsal.topologies.hardware import Device
 from rehearsal.topologies.profile import Profile
 from rehearsal.topologies.units import Ratio
 
+MIN_MEASURED_SHARE: Ratio = 0.25
+"""The share of a plan's nodes that a measurement must span to show their fabric."""
+
+_NETWORK_PARAMETERS = ("site.network", "site.tcp")
+
 # Tuned for the coverage that `calibration` measures on published runs.
 _NOISE_STD: Ratio = 0.04
 _MODEL_ERROR_STD: Ratio = 0.08
@@ -68,13 +73,19 @@ def narrowing_factor(
 
     `sensitivities` is the result of `compute_sensitivities` for the plan.
     """
-    site_variance = sum(site_variances(sensitivities, runs).values())
+    site_variance = max(sum(site_variances(sensitivities, runs).values()), 0.0)
+    num_measured = max(
+        (run.network.nodes for run in runs.runs if run.network and not run.fault), default=inf
+    )
+    if num_measured < MIN_MEASURED_SHARE * plan.cluster.nodes:
+        # The job crosses switches that no run did, which differ as much as sites do.
+        site_variance += sum(sensitivities.get(name, 0.0) ** 2 for name in _NETWORK_PARAMETERS)
     # The model error shrinks with the distance to the most similar run. A run that was diagnosed
     # with a fault says nothing about it.
     distance = min((job_distance(plan, run) for run in runs.runs if not run.fault), default=inf)
     model_variance = _MODEL_ERROR_STD**2 * (1 - exp(-distance / _CORRELATION_LENGTH))
     misfit_variance = _MISFIT_VARIANCE_FACTOR * runs.misfit**2
-    posterior_variance = max(site_variance, 0.0) + model_variance + misfit_variance + _NOISE_STD**2
+    posterior_variance = site_variance + model_variance + misfit_variance + _NOISE_STD**2
     prior_site_variance = sum(sensitivity**2 for sensitivity in sensitivities.values())
     prior_variance = prior_site_variance + _MODEL_ERROR_STD**2 + _NOISE_STD**2
     return sqrt(posterior_variance / prior_variance)

@@ -14,6 +14,7 @@ from rehearsal.simulator.planning.resolved_plan import ResolvedPlan
 from rehearsal.simulator.planning.tables.cluster import ClusterSection
 from rehearsal.simulator.planning.tables.short_keys import BUS_BANDWIDTH_KEY
 from rehearsal.simulator.planning.variants import Variant
+from rehearsal.simulator.prediction.intervals.calibration_narrowing import MIN_MEASURED_SHARE
 from rehearsal.simulator.pricing.link_calibration import (
     get_bus_bandwidths,
     get_pacing_latency,
@@ -27,7 +28,6 @@ from rehearsal.topologies.profile import Profile
 from rehearsal.topologies.units import (
     BytesPerSecond,
     Count,
-    Ratio,
     Seconds,
     format_exact_quantity,
     parse_quantity,
@@ -42,7 +42,6 @@ _LINE_RATE = 400.0
 # An all-gather of 256 KiB per rank takes 528 us on 32 GPUs of Perlmutter, and 2,077 us on 128
 # (hpcgroup/gpu-benchmarks @4e7ac6f and @75c8208, nccl/all-gather/benchmarks).
 _RING_STEP: Seconds = parse_quantity("16 us", "s")
-_MIN_MEASURED_SHARE: Ratio = 0.25  # of a plan's nodes
 
 
 def shared_fabric_variant(
@@ -60,7 +59,7 @@ def shared_fabric_variant(
     if cluster.num_nodes == 1 or not network.is_nic:
         return None
     changes: dict[str, object] = {}
-    is_fitted = count_fitted_nodes(cluster, profile) >= _MIN_MEASURED_SHARE * section.nodes
+    is_fitted = count_fitted_nodes(cluster, profile) >= MIN_MEASURED_SHARE * section.nodes
     if is_fitted and not may_be_tree_rate(cluster):
         return None
     hosts_per_domain = cluster.devices_per_node // section.devices_per_node
@@ -85,9 +84,9 @@ def _list_shared_rates(cluster: Cluster, profile: Profile) -> dict[Count, BytesP
     if may_be_tree_rate(cluster) and cluster.num_nodes > num_known:
         tuned_rate = min(tuned_rate, known[num_known] / TREE_GAIN)
         known[MIN_WIRE_RATE_NODES] = tuned_rate
-    elif num_known >= _MIN_MEASURED_SHARE * cluster.num_nodes:
+    elif num_known >= MIN_MEASURED_SHARE * cluster.num_nodes:
         return {}
-    if num_known >= _MIN_MEASURED_SHARE * cluster.num_nodes:
+    if num_known >= MIN_MEASURED_SHARE * cluster.num_nodes:
         return known
     # The losses were measured on a fast network; a slow NIC needs less of its switches.
     line_rate = cluster.adapters_per_node * max(cluster.network.bandwidth, profile.fast_network)
