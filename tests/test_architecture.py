@@ -318,6 +318,7 @@ FREEZE_PLAN_CALLERS = {
     ),
     "simulator.interop.importing.importer",
     "simulator.output.page.what_if_sliders",
+    "simulator.output.reporting.narrowing_advice",
     "calibration.from_run.probe_runs",
     "calibration.torch_engine.dry_run",
     "calibration.torch_engine.shrinking.shrink_plan",

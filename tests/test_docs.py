@@ -220,8 +220,8 @@ def test_readme_quotes_the_first_try_errors_of_the_accuracy_page():
         assert re.search(
             rf"^\| {quantity} \| [^|]+ \| {error} \| {baseline}", accuracy, re.MULTILINE
         )
-    ((before, after),) = re.findall(r"runs from (\d+) % to (\d+) %", readme)
-    assert f"The median error fell from {before} to {after} %" in accuracy
+    ((before, after),) = re.findall(r"more nodes from (\d+) % to (\d+) %", readme)
+    assert f"on more nodes fell from {before} to {after} %" in accuracy
 
 
 def test_changelog_starts_with_the_current_version():

@@ -50,7 +50,7 @@ class MeasuredNetwork(Section):
     pattern: Literal["all-reduce", "all-gather"] = "all-reduce"
     size: Annotated[float | None, Quantity("B")] = None
     nic_rate: Annotated[float | None, Quantity("B/s")] = None
-    slowdown: Annotated[float, Field(ge=1e-6, le=1e6)] = 1.0
+    slowdown: Annotated[float, Field(ge=1e-5, le=1e5)] = 1.0
     shortest_time: Annotated[float | None, Quantity("s")] = None
 
     @property

@@ -99,14 +99,14 @@ def _parse_user_profile(stem: str, text: str) -> Profile:
     if takes_layers is None:
         has_gemm_rates = bool(keys.kernels) or not explicit_keys.isdisjoint(_GEMM_RATE_KEYS)
         takes_layers = profile.takes_layers and not has_gemm_rates
-    networks = (*profile.networks, *_iter_older_networks(keys))
+    networks = (*profile.networks, *_iter_unrecorded_links(keys))
     return replace(
         profile, stated=frozenset(explicit_keys), takes_layers=takes_layers, networks=networks
     )
 
 
-def _iter_older_networks(keys: ProfileKeys) -> Iterator[MeasuredNetwork]:
-    """Yield what the links that were fitted before format 8 show of their networks."""
+def _iter_unrecorded_links(keys: ProfileKeys) -> Iterator[MeasuredNetwork]:
+    """Yield the fitted links without a record: those within a node, and all before format 8."""
     if not (keys.fit or keys.exchanges):  # its links were written by hand
         return
     recorded = {network.link for network in keys.networks}

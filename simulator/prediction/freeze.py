@@ -16,7 +16,6 @@ from rehearsal.simulator.pricing.transport import node_bandwidth
 from rehearsal.topologies import catalogue
 from rehearsal.topologies.hardware import Cluster
 from rehearsal.topologies.layers import ParameterValues
-from rehearsal.topologies.measured_networks import FollowedRate
 from rehearsal.topologies.profile import Profile
 from rehearsal.topologies.profile_file import is_toml_path
 from rehearsal.topologies.units import Ratio
@@ -46,11 +45,11 @@ def freeze_plan(
     return ResolvedPlan(plan, model, cluster, own_profile, explicit_profile=profile)
 
 
-def list_followed_rates(plan: Plan) -> tuple[FollowedRate, ...]:
-    """Return what a plan makes of the rates between nodes that its profile has measured."""
+def build_user_profile(plan: Plan) -> Profile | None:
+    """Return a plan's profile if it comes from a file, which may hold measurements."""
     if not is_toml_path(plan.cluster.profile or plan.cluster.device):
-        return ()
-    return freeze_plan(plan).profile.followed_rates
+        return None
+    return freeze_plan(plan).profile
 
 
 def build_plan_profile(

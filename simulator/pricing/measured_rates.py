@@ -183,12 +183,15 @@ class _Measurement:
         wire_rate = self._infer_wire_rate(source, known)
         known_rate = min(wire_rate, _line_rate(known))
         new_rate = self._change_line_rate(source, known_rate, known, planned)
+        is_named = self.network.is_line_rate_stated
+        is_all_stated = is_named and self.network.is_nic_count_stated
+        has_headroom = _line_rate(planned) > min(_line_rate(self.nics), TREE_GAIN * wire_rate)
         outcome: RateOutcome = "measured"
-        if new_rate > _UNNOTICED_CHANGE * wire_rate:
-            outcome = "scaled"
-        elif new_rate < wire_rate / _UNNOTICED_CHANGE:
+        if new_rate < wire_rate / _UNNOTICED_CHANGE:
             outcome = "capped"
-        elif _line_rate(planned) > min(_line_rate(self.nics), TREE_GAIN * wire_rate):
+        elif is_named and _line_rate(planned) > _line_rate(known):
+            outcome = "scaled"
+        elif has_headroom and not is_all_stated:
             outcome = "kept"
         return source.at_rate(planned, new_rate), followed(outcome)
 
@@ -197,14 +200,13 @@ class _Measurement:
 
     def _judge_share(self, source: _Source, planned: _Nics) -> RateOutcome:
         """Return whether a fit that is a share of the line rate matters for other NICs."""
-        links = source.fitted(planned).networks
-        if planned.link != self.nics.link and self.network in links:
+        is_benchmark = self.network in source.fitted(planned).networks
+        if is_benchmark and planned.link != self.nics.link:
             return "unused"
-        share = self._get_rate(source.fitted, planned) / self._get_rate(source.usual, planned)
-        is_moved = self._get_rate(source.fitted, planned) != self._get_rate(
-            source.fitted, self.nics
-        )
-        return "share" if is_moved and abs(log(share)) > log(_UNUSUAL_SHARE) else "measured"
+        rate = self._get_rate(source.fitted, planned)
+        is_moved = rate != self._get_rate(source.fitted, self.nics)
+        is_unusual = abs(log(rate / self._get_rate(source.usual, planned))) > log(_UNUSUAL_SHARE)
+        return "share" if is_moved and is_unusual else "measured"
 
     def _correct_assumptions(self, planned: _Nics) -> _Nics:
         """Return the measured NICs, with the plan's values in place of those that were assumed."""

@@ -99,8 +99,8 @@ def test_fit_of_an_unnamed_link_holds_on_the_link_that_a_plan_names(unnamed):
 def test_unnamed_line_rate_is_capped_but_never_scaled(unnamed):
     assert step(16, unnamed, link="roce-10") == pytest.approx(step(16, link="roce-10"), rel=0.1)
     assert "caps the measured 1.7" in caveats(job(16, unnamed, link="roce-10"))
-    assert step(16, unnamed, link="infiniband-xdr") == pytest.approx(6.1, rel=0.05)
-    assert "is kept on faster NICs" in caveats(job(16, unnamed, link="infiniband-xdr"))
+    assert all_reduce(unnamed, link="infiniband-xdr").time_s == pytest.approx(0.677, rel=0.05)
+    assert "is kept on NICs that could" in caveats(job(16, unnamed, link="infiniband-xdr"))
 
 
 def test_fit_far_below_a_guessed_link_asks_for_the_link(tmp_path, capsys):
@@ -148,6 +148,12 @@ def test_measured_rate_holds_on_a_gpu_whose_slots_cap_the_assumed_link(unnamed):
         return predict_collective(CollectivePlan.from_mapping(tables)).busbw
 
     assert rate("v100") == pytest.approx(rate("h100"), rel=0.02)
+
+
+def test_fit_of_another_link_within_a_node_says_so(tmp_path):
+    plan = job(1, fit_log(tmp_path, {2**30: 5000}, nodes=1))
+    assert not caveats(plan)
+    assert "the fit to nvlink-4 is not" in caveats(plan.replace({"fabric": "pcie-4-x16"}))
 
 
 def test_latency_that_a_log_includes_does_not_count_twice(unnamed):

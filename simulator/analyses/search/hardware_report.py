@@ -54,6 +54,7 @@ from rehearsal.simulator.output.reporting.calibration_notes import list_fit_note
 from rehearsal.simulator.output.reporting.guess_notes import describe_guesses, list_guess_hints
 from rehearsal.simulator.output.reporting.key_words import name_hardware, name_key
 from rehearsal.simulator.output.reporting.labels import pluralize
+from rehearsal.simulator.output.reporting.narrowing_advice import list_network_advice
 from rehearsal.simulator.output.table import Column, Table, all_are, build_row, membership_column
 from rehearsal.simulator.output.table_report import TableReport
 from rehearsal.simulator.planning.text.suggestions import join_names
@@ -223,6 +224,7 @@ def _list_notes(search: HardwareSearchData, row_notes: Sequence[str]) -> list[st
     is_exact = searches[0].request.objective == "devices"
     close = [result for result in search.equal if not (is_exact or _is_tie(winner, result))]
     labels = [str(results.index(result) + 1) for result in (winner, *close)[:NUM_ALTERNATIVES]]
+    run_notes += list_network_advice([get_point(winner)])
     return [*notes, *row_notes, risk, describe_close_rows(labels), *run_notes, WRITE_HINT]
 
 

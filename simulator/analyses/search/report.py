@@ -33,6 +33,7 @@ from rehearsal.simulator.output.reporting.calibration_notes import list_fit_note
 from rehearsal.simulator.output.reporting.guess_notes import describe_guesses, list_guess_hints
 from rehearsal.simulator.output.reporting.key_words import name_hardware
 from rehearsal.simulator.output.reporting.labels import RETRY_WARNING, plan_name, pluralize
+from rehearsal.simulator.output.reporting.narrowing_advice import list_network_advice
 from rehearsal.simulator.output.table import Column, Table
 from rehearsal.simulator.output.table_report import TableReport
 from rehearsal.simulator.planning.libraries.memory_options import join_options
@@ -173,7 +174,9 @@ def _list_notes(search: SearchData, points: Sequence[SweepPoint]) -> list[str]:
         notes.append(f"For sharded layouts, search with --set training.library={names}.")
     notes += list_guess_hints(search.request.plan)
     notes.append(describe_close_rows(_label_close_rows(search, points)))
-    return [*notes, *format_run_notes(search.ranked[:1]), WRITE_HINT * bool(search.ranked)]
+    notes += format_run_notes(search.ranked[:1])
+    notes += list_network_advice(search.ranked[:1])
+    return [*notes, WRITE_HINT * bool(search.ranked)]
 
 
 def _label_close_rows(search: SearchData, points: Sequence[SweepPoint]) -> list[str]:

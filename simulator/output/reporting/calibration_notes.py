@@ -17,7 +17,7 @@ from rehearsal.simulator.output.reporting.network_caveats import (
 from rehearsal.simulator.planning.calibrated_settings import get_calibrated_settings
 from rehearsal.simulator.planning.plan import Plan
 from rehearsal.simulator.prediction.assumptions.record import format_settings
-from rehearsal.simulator.prediction.freeze import list_followed_rates
+from rehearsal.simulator.prediction.freeze import build_user_profile
 from rehearsal.simulator.prediction.outdated_fit import check_fit
 from rehearsal.simulator.prediction.results.prediction import Prediction
 from rehearsal.simulator.pricing.scheduled_plan import ScheduledPlan
@@ -70,9 +70,10 @@ def describe_fit_caveats(*plans: Plan | None) -> list[str]:
     warnings = _describe_outdated_fits(*plans)
     line_rates = defaultdict(set)
     # One plan stands for each cluster.
-    for plan in {plan.cluster: plan for plan in plans if plan and plan.cluster.network}.values():
+    for plan in {plan.cluster: plan for plan in plans if plan}.values():
         cluster = plan.build_cluster()
-        warnings += iter_profile_caveats(cluster, list_followed_rates(plan))
+        if profile := build_user_profile(plan):
+            warnings += iter_profile_caveats(cluster, profile)
         warnings += iter_stated_rate_caveats(cluster)
         if table := cluster.network.bus_bandwidth:
             line_rates[table].add(cluster.adapters_per_node * cluster.network.bandwidth)

@@ -4,29 +4,39 @@ from __future__ import annotations
 
 from collections.abc import Iterator
 
+from rehearsal.simulator.planning.tables.profile_networks import list_benchmarked_networks
 from rehearsal.simulator.planning.tables.short_keys import BUS_BANDWIDTH_KEY
 from rehearsal.simulator.prediction.intervals.shared_fabric import may_be_tree_rate
 from rehearsal.topologies.bus_bandwidths import exceeds_line_rate
 from rehearsal.topologies.hardware import Cluster
 from rehearsal.topologies.measured_networks import FollowedRate, RateOutcome
+from rehearsal.topologies.profile import Profile
 from rehearsal.topologies.units import format_quantity
 
 # They name nothing of the plan, so that a sweep gives each only once.
 _OUTCOMES: dict[RateOutcome, str] = {
-    "kept": "the measured {rate} per node is kept on faster NICs; to scale it, state {keys} when"
-    " you calibrate",
+    "kept": "the measured {rate} per node is kept on NICs that could carry more; to scale it,"
+    " state {keys} when you calibrate",
     "capped": "a lower line rate caps the measured {rate} per node; if this is the measured"
     " network, check link and nics_per_node",
-    "scaled": "the measured {rate} per node is scaled up from {nics}, assuming that the site loses"
-    " the same share of a faster link",
+    "scaled": "the measured {rate} per node is scaled up from {nics}, assuming that it grows as a"
+    " typical site's does",
     "share": "the fit to {link} is taken as a share of any line rate; to keep the measured rate,"
     " calibrate again",
     "unused": "the fit to {link} does not apply to {other}, where a typical site is assumed",
 }
 
 
-def iter_profile_caveats(cluster: Cluster, rates: tuple[FollowedRate, ...]) -> Iterator[str]:
-    """Yield what a cluster's network has made of the rates of its profile."""
+def iter_profile_caveats(cluster: Cluster, profile: Profile) -> Iterator[str]:
+    """Yield what a cluster's links have made of the rates of its profile."""
+    fabrics = {network.link for network in profile.networks}
+    fabrics -= {network.link for network in list_benchmarked_networks(profile)}
+    if fabrics and cluster.devices_per_node > 1 and cluster.fabric.name not in fabrics:
+        yield f"the fit to {', '.join(sorted(fabrics))} is not of this link within a node"
+    yield from _iter_rate_caveats(cluster, profile.followed_rates)
+
+
+def _iter_rate_caveats(cluster: Cluster, rates: tuple[FollowedRate, ...]) -> Iterator[str]:
     if cluster.num_nodes == 1:
         return
     if cluster.network.bus_bandwidth:
