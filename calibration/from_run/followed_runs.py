@@ -35,7 +35,6 @@ from rehearsal.topologies.units import Ratio
 _REPRODUCED: Ratio = 0.03  # in log time, like the others
 _MAX_DISAGREEMENT: Ratio = 0.2
 _SAME_JOB_NOISE: Ratio = 0.01
-_OTHER_JOB_NOISE: Ratio = 0.02
 
 
 class FollowedRuns(NamedTuple):
@@ -124,16 +123,16 @@ def _fit_own_rates(
 
 
 def _fit_closely(runs: Sequence[MeasuredRun], posterior: Posterior) -> ParameterFit:
-    """Fit the runs with less noise than the posterior has, if that reproduces them."""
+    """Fit the runs, with less noise than the posterior has if all are of one job.
+
+    The model's own error is the same in each run of a job. It differs between jobs, and a fit that
+    removed it would blame a component that is not slow.
+    """
     fit = fit_parameters(posterior)
-    # The model's own error is the same in each run of a job, so none of it is noise.
     is_one_job = len({_describe_job(run.record) for run in runs}) == 1
-    if fit.misfit < (_SAME_JOB_NOISE if is_one_job else _REPRODUCED):
+    if fit.misfit < _SAME_JOB_NOISE or not is_one_job:
         return fit
-    closer = fit_parameters(posterior, _SAME_JOB_NOISE if is_one_job else _OTHER_JOB_NOISE)
-    if is_one_job or closer.misfit < _REPRODUCED:
-        return closer._replace(min_misfit=fit.misfit)
-    return fit
+    return fit_parameters(posterior, _SAME_JOB_NOISE)._replace(min_misfit=fit.misfit)
 
 
 def _describe_job(run: CalibratedRun) -> frozenset[tuple[str, object]]:
