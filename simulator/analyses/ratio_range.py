@@ -166,7 +166,8 @@ def list_fabric_notes(points: Iterable[SweepPoint]) -> list[str]:
     slowdown = max(map(_get_fabric_slowdown, points), default=1)
     note = (
         f"ranges reach a shared fabric, on which a step takes up to {slowdown:.1f}x as long; to"
-        " narrow them, measure a quarter of the nodes, or state their ring_step and bus_bandwidth"
+        " narrow them, measure a quarter of the nodes, or state cluster.network.ring_step and"
+        " bus_bandwidth"
     )
     return [note] if slowdown > _MIN_NOTED_SLOWDOWN else []
 

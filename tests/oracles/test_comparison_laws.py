@@ -48,6 +48,7 @@ RL_ON_SITES = SITES | {
     "rollout.gpus": 2,
 }
 SLOW_NIC = {"cluster.network.bandwidth": "1 Gbit/s"}
+SLOW_FABRIC = {"cluster.network.bus_bandwidth": "1 Gbit/s"}
 
 
 def plant_fault(monkeypatch, is_affected, keys):
@@ -64,7 +65,7 @@ def plant_fault(monkeypatch, is_affected, keys):
         (laws.faster_link, DDP | {LINK: "roce-10"}, lambda plan: "25" in plan[LINK], SLOW_NIC),
         (laws.more_nics, DDP, lambda plan: plan[NICS] > 1, SLOW_NIC),
         (laws.faster_site_link, SITES, lambda plan: plan != SITES, SLOW_NIC),
-        (laws.better_stated_fabric, SHARED_FABRIC, lambda plan: plan == SHARED_FABRIC, SLOW_NIC),
+        (laws.better_stated_fabric, SHARED_FABRIC, lambda plan: plan == SHARED_FABRIC, SLOW_FABRIC),
         (laws.better_gpu, DDP, lambda plan: "80gb" in plan["cluster.device"], SLOW_NIC),
         (
             laws.default_node_instead_of_described,
