@@ -49,6 +49,8 @@ class LinkFit:
             group spans. Empty means the same on any number.
         tree_nodes: Nodes on which a benchmark's all-reduce was too fast for a ring, although the
             model of NCCL's tuner selects one. It runs as a tree on up to that many.
+        fabric_rate, fabric_hop: The least rate and the longest step within a node that a benchmark
+            between nodes allows. They hold for groups that span nodes.
         algorithms: Collective algorithms (or `all-to-all`) that this fit applies to. Empty means
             all that need no in-switch reduction.
         protocol: Protocol name shown in reports.
@@ -70,6 +72,8 @@ class LinkFit:
     ring_step: Seconds = 0.0
     bus_bandwidth: BusBandwidths = ()
     tree_nodes: Count = 0.0
+    fabric_rate: BytesPerSecond = 0.0
+    fabric_hop: Seconds = float("inf")
     algorithms: tuple[str, ...] = ()
     protocol: str = "simple"
 

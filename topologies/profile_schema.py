@@ -38,7 +38,8 @@ FABRIC_PROFILE_FORMAT_VERSION = 4  # adds ring_step, bus_bandwidth, site.wan and
 RUNS_PROFILE_FORMAT_VERSION = 5  # adds calibration.settings and run details
 TCP_PROFILE_FORMAT_VERSION = 6  # adds tcp_collective_rate; fits of site.tcp no longer imply it
 # Version 7 added calibration.release.
-NETWORK_PROFILE_FORMAT_VERSION = 8  # adds networks, tree_nodes, and the network of each run
+# Version 8 adds networks, each run's network, is_job_fault, tree_nodes, fabric_rate and fabric_hop.
+NETWORK_PROFILE_FORMAT_VERSION = 8
 LATEST_PROFILE_FORMAT_VERSION = NETWORK_PROFILE_FORMAT_VERSION  # of every fit to runs
 
 

@@ -44,7 +44,11 @@ from rehearsal.simulator.process.atomic_write import write_text
 from rehearsal.topologies.long_numbers import find_long_number
 from rehearsal.topologies.profile import LinkFit, Profile, split_fit_name
 from rehearsal.topologies.profile_file import load_profile, parse_profile
-from rehearsal.topologies.profile_schema import LINK_UNITS, format_version_for_links
+from rehearsal.topologies.profile_schema import (
+    LINK_UNITS,
+    OPTIONAL_LINK_UNITS,
+    format_version_for_links,
+)
 from rehearsal.topologies.units import Ratio, format_quantity
 
 LogFn = Callable[[str], None]
@@ -291,8 +295,10 @@ def format_link_tables(links: Mapping[str, LinkFit]) -> dict[str, Any]:
             link_constants["nics"] = f"{fit.nics:g}"
         if fit.tree_nodes:
             link_constants["tree_nodes"] = f"{fit.tree_nodes:g}"
-        if fit.ring_step:
-            link_constants["ring_step"] = format_quantity(fit.ring_step, "s", _REPORT_DIGITS)
+        for key in ("ring_step", "fabric_rate", "fabric_hop"):
+            if 0 < (value := getattr(fit, key)) < math.inf:
+                unit = OPTIONAL_LINK_UNITS[key]
+                link_constants[key] = format_quantity(value, unit, _REPORT_DIGITS)
         if fit.bus_bandwidth:
             link_constants["bus_bandwidth"] = {
                 str(num_nodes): format_quantity(bandwidth, "B/s", _REPORT_DIGITS)

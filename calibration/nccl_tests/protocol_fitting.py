@@ -31,6 +31,7 @@ from rehearsal.topologies.graphs.ragged_arrays import FloatArray
 from rehearsal.topologies.hardware import Cluster, Link
 from rehearsal.topologies.profile import LinkFit, Profile
 from rehearsal.topologies.units import (
+    BytesPerSecond,
     Count,
     Ratio,
     Seconds,
@@ -42,7 +43,9 @@ _SEPARATELY_FITTED_ALGORITHMS = ("double-binary-tree", "nvls-tree", "in-network"
 _ALL_ALGORITHMS = tuple(dict.fromkeys(name for _, name in COLLECTIVE_ALGORITHMS))
 _TARGET_ERROR: Ratio = 0.02  # above it, another protocol is tried
 _SMALL_HOP_FACTOR = 0.01
-_MAX_PROTOCOLS = 3
+_NUM_NCCL_PROTOCOLS = 3
+_MAX_PROTOCOLS = 5  # NCCL also adds channels and threads as messages grow
+_TOLERATED_ERROR: Ratio = 0.05  # above it, more protocols than NCCL's are tried
 _MAX_EVALUATIONS = 25
 _SLOPE_STEP = 1e-7  # in log value
 _PRIOR_WEIGHT = 0.01  # pulls underdetermined values to the initial guess
@@ -68,6 +71,8 @@ class SiteFabric(NamedTuple):
     ring_step: Seconds = 0.0
     bus_bandwidth: BusBandwidths = ()
     tree_nodes: Count = 0.0
+    fabric_rate: BytesPerSecond = 0.0
+    fabric_hop: Seconds = math.inf
 
 
 def relative_error(sample: CollectiveSample, profile: Profile) -> Ratio:
@@ -353,15 +358,20 @@ class _ProtocolFitter(NamedTuple):
         """Fit one protocol after another, until the fit is accurate."""
         targets = [*samples, *anchors]
         weights = np.array([1.0] * len(samples) + [anchor_weight] * len(anchors))
-        if len(samples) < _MAX_PROTOCOLS:  # the guesses need samples of one cluster
+        if len(samples) < _NUM_NCCL_PROTOCOLS:  # the guesses need samples of one cluster
             samples = max(samples, anchors, key=len)
         best_protocols: list[LinkFit] = []
-        best_error = math.inf
+        best_error = worst_error = math.inf
         max_protocols = max(1, min(_MAX_PROTOCOLS, len(targets) // 2, len(samples)))
         # Latency per step also lengthens a tree's pipeline, so the solver cannot always trade it
         # for startup time. A second guess has almost none.
         guesses = (guess, replace(guess, hop=_SMALL_HOP_FACTOR * guess.hop))
         for num_protocols, start_from in product(range(1, max_protocols + 1), guesses):
+            has_stalled = num_protocols > len(best_protocols) + 1
+            if num_protocols > _NUM_NCCL_PROTOCOLS and (
+                has_stalled or worst_error < _TOLERATED_ERROR
+            ):
+                break
             index_ranges = np.array_split(np.arange(len(samples)), num_protocols)
             initial = [
                 self._initial_protocol(samples[indices[0]], samples[indices[-1]], start_from)
@@ -375,6 +385,7 @@ class _ProtocolFitter(NamedTuple):
             # Accept another protocol only if it clearly improves the fit.
             if (error := float(np.linalg.norm(sample_errors))) < best_error - _TARGET_ERROR:
                 best_protocols, best_error = protocols, error
+                worst_error = float(np.abs(sample_errors).max())
             if np.abs(sample_errors).max() < _TARGET_ERROR:
                 break
         bulk, *others = sorted(best_protocols, key=lambda fit: -fit.efficiency)

@@ -2,6 +2,8 @@
 
 Both are limits on all protocols of the network. They are read from the results first, so that the
 protocols need not explain them. The bandwidths are then adjusted to the fitted latencies.
+
+Results between nodes also bound the link within a node, which may be faster than was assumed.
 """
 
 from __future__ import annotations
@@ -9,7 +11,7 @@ from __future__ import annotations
 from collections import defaultdict
 from collections.abc import Sequence
 from dataclasses import replace
-from math import sqrt
+from math import inf, sqrt
 
 from scipy.optimize import brentq
 
@@ -26,6 +28,8 @@ from rehearsal.simulator.prediction.collective_benchmark.result import (
     bus_factor,
     predict_collective,
 )
+from rehearsal.simulator.pricing.algorithm_selection import MIN_RING_STEP
+from rehearsal.simulator.pricing.link_calibration import get_link_fit, large_message_bandwidth
 from rehearsal.topologies.profile import LinkFit, Profile
 from rehearsal.topologies.units import BytesPerSecond, Ratio, Seconds
 
@@ -34,6 +38,8 @@ _RING_PATTERNS = frozenset({"all-reduce", "all-gather", "reduce-scatter"})
 _MIN_RING_STEPS = 15  # with fewer, the start of a collective is much of its time
 _MIN_TIME_SPAN: Ratio = 4.0  # of a series' longest to its shortest time, to show a bandwidth
 _MAX_ADJUSTMENT: Ratio = 1.5
+_RATE_TOLERANCE: Ratio = 1.02
+_MAX_FABRIC_SHARE: Ratio = 0.5  # assumed, of the mean step of a tree that also crosses NICs
 
 _Series = Sequence[CollectiveSample]  # one pattern on one cluster, by ascending size
 
@@ -50,7 +56,13 @@ def fit_link_and_fabric(
     # On one node count, the protocols' efficiencies say the same.
     measured = sorted(fastest_by_nodes.items()) if len(fastest_by_nodes) > 1 else []
     table = tuple((num_nodes, _bus_bandwidth(series)) for num_nodes, series in measured)
-    links = fit_link(samples, profile, SiteFabric(_ring_step(all_series, profile), table))
+    site = SiteFabric(
+        ring_step=_ring_step(all_series, profile),
+        bus_bandwidth=table,
+        fabric_rate=max((_bound_fabric_rate(each, profile) for each in all_series), default=0.0),
+        fabric_hop=min((_bound_fabric_hop(each[0], profile) for each in all_series), default=inf),
+    )
+    links = fit_link(samples, profile, site)
     name, fitted = bottleneck_link(samples[0].plan).name, with_links(profile, links)
     table = tuple((nodes, _adjust_bandwidth(series, name, fitted)) for nodes, series in measured)
     return links | {name: replace(links[name], bus_bandwidth=table)}
@@ -108,8 +120,39 @@ def _ring_step(all_series: Sequence[_Series], profile: Profile) -> Seconds:
         parts = ((sample, predict_collective(sample.plan, profile).parts[0]) for sample in series)
         rings = [(sample, part.steps) for sample, part in parts if part.algorithm == "ring"]
         step_times += [sample.time / steps for sample, steps in rings]
-        if len(rings) > 1 and rings[0][1] >= _MIN_RING_STEPS:
-            (first, _), (second, _), *_ = rings
+        if len(rings) < 2:
+            continue
+        (first, num_steps), (second, _), *_ = rings
+        # A step below a tuned fabric's cannot overstate long rings, even if it includes the start.
+        if num_steps >= _MIN_RING_STEPS or first.time < num_steps * MIN_RING_STEP:
             size_ratio = second.plan.collective.size / first.plan.collective.size
             is_limit |= second.time < sqrt(size_ratio) * first.time
     return min(step_times) if is_limit else 0.0
+
+
+def _bound_fabric_rate(series: _Series, profile: Profile) -> BytesPerSecond:
+    """Return a rate within nodes that allows the largest message's time; 0 if the usual does."""
+    largest = series[-1]
+    cluster = largest.plan.build_cluster()
+    algorithm = predict_collective(largest.plan, profile).parts[0].algorithm
+    if cluster.devices_per_node == 1 or algorithm not in {"ring", "double-binary-tree"}:
+        return 0.0
+    num_passes = 2 if largest.plan.collective.pattern == "all-reduce" else 1
+    rate = num_passes * largest.size / largest.time  # a tree's; a ring needs (n - 1) / n of it
+    usual_rate = large_message_bandwidth(get_link_fit(cluster.fabric, profile), cluster.fabric)
+    if rate * (1 - 1 / largest.plan.num_ranks) < _RATE_TOLERANCE * usual_rate:
+        return 0.0
+    return rate
+
+
+def _bound_fabric_hop(smallest: CollectiveSample, profile: Profile) -> Seconds:
+    """Return a step within nodes that allows a tree's time; infinite if the usual one does.
+
+    The usual step is that of the protocol for large messages, and small ones use a faster one.
+    """
+    cluster = smallest.plan.build_cluster()
+    (part,) = predict_collective(smallest.plan, profile).parts
+    if cluster.devices_per_node == 1 or part.algorithm != "double-binary-tree":
+        return inf
+    hop = _MAX_FABRIC_SHARE * smallest.time / part.steps
+    return hop if hop < get_link_fit(cluster.fabric, profile).hop else inf

@@ -58,7 +58,7 @@ _ROUNDING_MARGIN = 1.001
 
 # The time of a ring step between nodes with 128 to 512 KiB per rank is the same on 16 to 128 nodes
 # (aliyun/SimAI @3454d0d2, astra-sim-alibabacloud/inputs/ratio/nic_ratio.csv, at 400 GB/s a node).
-_MIN_RING_STEP: Seconds = parse_quantity("6.2 us", "s")
+MIN_RING_STEP: Seconds = parse_quantity("6.2 us", "s")
 # Smaller chunks take 3.9 us there, 3.1 in NVIDIA/nccl issue 812, and 2.4 and 3.7 on Google's RoCE.
 _MIN_LL_RING_STEP: Seconds = parse_quantity("3.4 us", "s")
 
@@ -384,7 +384,7 @@ def _pace_by_network(estimate: CollectiveEstimate, group: CommGroup) -> Collecti
     """
     if group.num_nodes <= 1 or group.num_ranks > MAX_GPUS_PER_BOARD * group.num_nodes:
         return estimate
-    step_time = _MIN_LL_RING_STEP if estimate.protocol == "ll" else _MIN_RING_STEP
+    step_time = _MIN_LL_RING_STEP if estimate.protocol == "ll" else MIN_RING_STEP
     step_time = max(step_time, group.pacing_latency)
     paced_time = estimate.steps * minimum(step_time, group.inter_node_latency)
     return estimate._replace(time=maximum(estimate.time, paced_time))

@@ -225,6 +225,7 @@ def build_comm_group(placement: GroupPlacement, cluster: Cluster, profile: Profi
     span: Count = cluster.devices_per_node
     if placement.num_adjacent_senders and not crosses_nodes and axis != "context":
         span = group_size * placement.num_adjacent_senders
+    fabric_line_rate = cluster.fabric.bandwidth
     cluster = replace(cluster, fabric=on_own_part_of_host(cluster, profile, span))
     num_nics = cluster.adapters_per_node / groups_per_node
     if axis in _P2P_AXES:
@@ -236,6 +237,8 @@ def build_comm_group(placement: GroupPlacement, cluster: Cluster, profile: Profi
         for fit in get_protocol_fits(cluster.fabric, profile)
     ]
     network_fits = get_protocol_fits(cluster.network, profile)
+    if crosses_nodes:
+        fabric_fits[0] = _with_measured_bounds(fabric_fits[0], fabric_line_rate, cluster, profile)
     usable_fraction = intra_node_link_fraction(cluster.fabric, group_size, num_nodes)
     fabric_bandwidth = large_message_bandwidth(fabric_fits[0], cluster.fabric)
     bus_bandwidth = span_limit(cluster, profile, num_nodes) / groups_per_node
@@ -313,6 +316,21 @@ def build_comm_group(placement: GroupPlacement, cluster: Cluster, profile: Profi
         ring_step=get_ring_step(cluster.network, profile),
         bus_bandwidth=bus_bandwidth,
         pacing_latency=get_pacing_latency(cluster.network),
+    )
+
+
+def _with_measured_bounds(
+    fabric_fit: LinkFit, line_rate: BytesPerSecond, cluster: Cluster, profile: Profile
+) -> LinkFit:
+    """Return the intra-node link, no slower than a benchmark between nodes has shown it to be."""
+    measured = profile.links.get(cluster.network.name)
+    if measured is None or (not measured.fabric_rate and measured.fabric_hop == float("inf")):
+        return fabric_fit
+    rate = min(measured.fabric_rate, line_rate) / site_slowdown(cluster.fabric, profile)
+    return replace(
+        fabric_fit,
+        efficiency=max(fabric_fit.efficiency, rate / cluster.fabric.bandwidth),
+        hop=min(fabric_fit.hop, measured.fabric_hop),
     )
 
 
