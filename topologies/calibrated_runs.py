@@ -17,7 +17,8 @@ SettingValue = bool | int | float | str
 _Positive = Annotated[float, Field(gt=0)]
 _NonNegative = Annotated[float, Field(ge=0)]
 _Probability = Annotated[float, Field(ge=0, le=1)]
-_Factor = Annotated[float, Field(ge=1e-3, le=1e3)]
+MAX_STORED_FACTOR = 1e3
+_Factor = Annotated[float, Field(ge=1 / MAX_STORED_FACTOR, le=MAX_STORED_FACTOR)]
 _MAX_SCENARIOS = 64  # each costs a prediction one more simulation
 _MAX_SETTINGS = 64  # each costs a plan one more validation
 _REPAIR_HINT = "restore the file, or calibrate again"
@@ -112,11 +113,14 @@ class Scenario(Section):
         cause: The component that is far off, the fault of a run, or `none`.
         weight: Its posterior probability.
         factors: Its parameter values divided by those of the profile; 1 if omitted.
+        is_job_fault: Whether it blames a followed run's job instead of the site, since format 8.
+            It then holds only for other jobs, and the other weights still sum to 1.
     """
 
     cause: str
     weight: Annotated[_Probability, Field(gt=0)]
     factors: _Factors = Field(default_factory=dict)
+    is_job_fault: bool = False
 
 
 class CalibratedRuns(Section):

@@ -2,12 +2,12 @@
 
 The diagnosis names what to repair. The fit describes the site as it is. One slow run may have been
 an accident, so it is fitted with caution. Several runs are all followed, unless they contradict
-each other.
+each other. Intervals of other jobs still allow for the faults that the diagnosis suspects.
 """
 
 from __future__ import annotations
 
-from collections.abc import Iterator, Sequence
+from collections.abc import Iterable, Iterator, Sequence
 from itertools import permutations
 from math import log
 from typing import NamedTuple
@@ -21,15 +21,19 @@ from rehearsal.calibration.from_run.network_start import (
     start_from_measured_rate,
     with_nics,
 )
-from rehearsal.calibration.from_run.parameter_fit import ParameterFit, fit_parameters
+from rehearsal.calibration.from_run.parameter_fit import (
+    ParameterFit,
+    fit_parameters,
+    with_job_faults,
+)
 from rehearsal.calibration.from_run.posterior import Posterior, infer_posterior
 from rehearsal.calibration.from_run.responses import Response
 from rehearsal.calibration.from_run.run_networks import with_fitted_rate
 from rehearsal.calibration.from_run.setting_inference import Inference
 from rehearsal.simulator.planning.guesses import LINK_KEY, NICS_KEY
+from rehearsal.simulator.prediction.intervals.calibration_narrowing import describe_job
 from rehearsal.simulator.prediction.intervals.sensitivity import get_link_parameter
 from rehearsal.simulator.prediction.stored_runs import MeasuredRun
-from rehearsal.topologies.calibrated_runs import CalibratedRun
 from rehearsal.topologies.units import Ratio
 
 _REPRODUCED: Ratio = 0.03  # in log time, like the others
@@ -61,7 +65,7 @@ def fit_runs(inference: Inference) -> FollowedRuns:
         followed = _fit_own_rates(inference.runs, responses, inference.explanations) or followed
     contradiction = _describe_contradiction(followed)
     if is_trusted or not contradiction:
-        return followed
+        return followed._replace(fit=with_job_faults(followed.fit, inference.posterior))
     fit = fit_parameters(inference.posterior)
     return FollowedRuns(inference.runs, fit._replace(notes=[*fit.notes, contradiction]))
 
@@ -88,9 +92,9 @@ def _fit_own_rates(
     spanning = [index for index, run in enumerate(runs) if spans_nodes(run)]
     spanning.sort(key=lambda index: runs[index].plan.cluster.nodes)
     clusters = {runs[index].plan.cluster for index in spanning}
-    jobs = {_describe_job(runs[index].record) for index in spanning}
+    is_one_job = _is_one_job(runs[index] for index in spanning)
     has_traces = any(runs[index].record.is_profiled for index in spanning)
-    if len(clusters) < max(len(spanning), 2) or len(jobs) > 1 or has_traces:
+    if len(clusters) < max(len(spanning), 2) or not is_one_job or has_traces:
         return None
     first, *further = spanning
     others = [index for index in range(len(runs)) if index not in further]
@@ -98,7 +102,6 @@ def _fit_own_rates(
     followed, fit = _fit_together(own_runs, [responses[index] for index in others], explanations)
     if fit.misfit >= _REPRODUCED:
         return None
-    followed = list(followed)
     values = {**responses[0].prior_values, **fit.values}
     values |= {name: factor * values[name] for name, factor in fit.workload_factors.items()}
     fitted_network = fit.networks[others.index(first)]
@@ -114,11 +117,9 @@ def _fit_own_rates(
         times = responses[index].simulate(own_values, run.plan) - responses[index].offsets
         assert run.record.network is not None
         network = with_fitted_rate(run.record.network, responses[index], own_values)
-        followed.insert(index, run)
-        fit.networks.insert(index, network.with_derived(slowdown=float(f"{factor:.4g}")))
-        fit.times.insert(index, times.tolist())
-        fit.cautious_times.insert(index, float(times[0]))
-        fit.faults.insert(index, "")
+        network = network.with_derived(slowdown=float(f"{factor:.4g}"))
+        followed = [*followed[:index], run, *followed[index:]]
+        fit = fit.with_run(index, times.tolist(), network)
     return FollowedRuns(followed, fit)
 
 
@@ -129,18 +130,13 @@ def _fit_closely(runs: Sequence[MeasuredRun], posterior: Posterior) -> Parameter
     removed it would blame a component that is not slow.
     """
     fit = fit_parameters(posterior)
-    is_one_job = len({_describe_job(run.record) for run in runs}) == 1
-    if fit.misfit < _SAME_JOB_NOISE or not is_one_job:
+    if fit.misfit < _SAME_JOB_NOISE or not _is_one_job(runs):
         return fit
     return fit_parameters(posterior, _SAME_JOB_NOISE)._replace(min_misfit=fit.misfit)
 
 
-def _describe_job(run: CalibratedRun) -> frozenset[tuple[str, object]]:
-    """Return what stays the same if a job runs on another number of GPUs."""
-    sizes = {
-        name: size for name, size in run.sizes.items() if name not in {"gpus", "micro_batches"}
-    }
-    return frozenset([*sizes.items(), *run.settings.items()])
+def _is_one_job(runs: Iterable[MeasuredRun]) -> bool:
+    return len({describe_job(run.record.sizes, run.record.settings) for run in runs}) == 1
 
 
 def _iter_posteriors(

@@ -16,7 +16,9 @@ from __future__ import annotations
 
 from collections import defaultdict
 from collections.abc import Callable, Sequence
+from dataclasses import replace
 from itertools import compress
+from math import log
 from typing import NamedTuple
 
 import numpy as np
@@ -28,6 +30,7 @@ from rehearsal.calibration.from_run.explanations import (
     list_explanations,
     visible_site_causes,
 )
+from rehearsal.calibration.from_run.faults import SITE_FAULTS
 from rehearsal.calibration.from_run.posterior import BoolArray, Draw, Posterior, cause_direction
 from rehearsal.calibration.from_run.responses import (
     calibrated_parameter_names,
@@ -44,7 +47,7 @@ from rehearsal.simulator.pricing.measured_workloads import (
     workload_similarity,
     workload_sizes,
 )
-from rehearsal.topologies.calibrated_runs import CalibratedRuns, Scenario
+from rehearsal.topologies.calibrated_runs import MAX_STORED_FACTOR, CalibratedRuns, Scenario
 from rehearsal.topologies.graphs.ragged_arrays import FloatArray
 from rehearsal.topologies.layers import ParameterValues
 from rehearsal.topologies.measured_networks import MeasuredNetwork
@@ -111,6 +114,15 @@ class ParameterFit(NamedTuple):
     networks: list[MeasuredNetwork | None]
     notes: list[str]
     min_misfit: Ratio = 0.0
+
+    def with_run(self, index: int, times: list[Seconds], network: MeasuredNetwork) -> ParameterFit:
+        """Return the fit with one more followed run, which its own network explains."""
+        return self._replace(
+            times=[*self.times[:index], times, *self.times[index:]],
+            faults=[*self.faults[:index], "", *self.faults[index:]],
+            cautious_times=[*self.cautious_times[:index], times[0], *self.cautious_times[index:]],
+            networks=[*self.networks[:index], network, *self.networks[index:]],
+        )
 
 
 def fit_parameters(posterior: Posterior, max_noise: Ratio = np.inf) -> ParameterFit:
@@ -350,6 +362,25 @@ class _Solver:
         return position
 
 
+def with_job_faults(fit: ParameterFit, diagnosis: Posterior) -> ParameterFit:
+    """Add to a fit that follows all runs the scenarios in which one had a fault of its job."""
+    draws = [
+        draw
+        for draw in diagnosis.draws
+        if draw.placement.fault and draw.placement.fault.cause not in SITE_FAULTS
+    ]
+    if not draws:
+        return fit
+    prior_values = diagnosis.responses[0].prior_values
+    factors = [
+        fit.values[name] / prior_values[name] if fit.values.get(name) else 1.0
+        for name in calibrated_parameter_names()
+    ]
+    scenarios = _build_scenarios(replace(diagnosis, draws=draws), np.log(factors))
+    job_faults = [scenario.model_copy(update={"is_job_fault": True}) for scenario in scenarios]
+    return fit._replace(scenarios=[*fit.scenarios, *job_faults])
+
+
 def _build_scenarios(posterior: Posterior, position: FloatArray) -> list[Scenario]:
     """Summarize the draws by cause, relative to the fitted position."""
     by_cause: dict[str, list[Draw]] = defaultdict(list)
@@ -368,9 +399,10 @@ def _build_scenarios(posterior: Posterior, position: FloatArray) -> list[Scenari
         for part in _split_by_factor(cause_draws):
             weights = np.array([draw.weight for draw in part])
             mean = np.average([draw.position for draw in part], axis=0, weights=weights)
+            offsets = (mean - position).clip(-log(MAX_STORED_FACTOR), log(MAX_STORED_FACTOR))
             factors = {
                 name: float(f"{np.exp(offset):.3g}")
-                for name, offset in zip(calibrated_parameter_names(), mean - position, strict=True)
+                for name, offset in zip(calibrated_parameter_names(), offsets, strict=True)
                 if abs(offset) > _MIN_FACTOR_CHANGE
             }
             weight = round(float(weights.sum()), _DECIMAL_PLACES)

@@ -66,6 +66,20 @@ def job_settings(plan: ResolvedPlan) -> dict[str, str]:
     return {name: str(value) for name, value in settings.items()}
 
 
+def describe_job(
+    sizes: Mapping[str, float], settings: Mapping[str, str]
+) -> frozenset[tuple[str, object]]:
+    """Return the sizes and settings that stay the same if a job runs on another number of GPUs."""
+    kept = {name: size for name, size in sizes.items() if name not in {"gpus", "micro_batches"}}
+    return frozenset([*kept.items(), *settings.items()])
+
+
+def is_measured_job(plan: ResolvedPlan, runs: CalibratedRuns) -> bool:
+    """Return whether a plan is the job of a calibration run, on any number of GPUs."""
+    job = describe_job(job_sizes(plan), job_settings(plan))
+    return any(job == describe_job(run.sizes, run.settings) for run in runs.runs)
+
+
 def narrowing_factor(
     plan: ResolvedPlan, sensitivities: Mapping[str, Ratio], runs: CalibratedRuns
 ) -> Ratio:

@@ -10,7 +10,10 @@ from collections.abc import Mapping, Sequence
 from math import erf, exp, log, sqrt
 
 from rehearsal.simulator.planning.resolved_plan import ResolvedPlan
-from rehearsal.simulator.prediction.intervals.calibration_narrowing import narrowing_factor
+from rehearsal.simulator.prediction.intervals.calibration_narrowing import (
+    is_measured_job,
+    narrowing_factor,
+)
 from rehearsal.simulator.prediction.intervals.sensitivity import (
     compute_sensitivities,
     profile_with_parameters,
@@ -46,13 +49,19 @@ def calibrated_bounds(
     """
     step_time, sensitivities = compute_sensitivities(plan, values)
     factor = narrowing_factor(plan, sensitivities, runs)
+    scenarios = runs.scenarios
+    if is_measured_job(plan, runs):  # it keeps its fault on any number of GPUs
+        scenarios = [scenario for scenario in scenarios if not scenario.is_job_fault]
+    # As far as the runs may have had a fault of their own job, they say nothing about this one.
+    doubt = min(sum(scenario.weight for scenario in scenarios if scenario.is_job_fault), 1.0)
+    factor += doubt * max(1 - factor, 0.0)
     low, high = (factor * log(1 + max(bound, _MIN_BOUND)) for bound in bounds)
-    if runs.scenarios:
+    if scenarios:
         profile = profile_with_parameters(plan, values)
         base_values = {**default_parameter_values(), **profile.parameters}
         relevant = relevant_parameters(plan, profile)
         applied_factors, shifts = workload_factors(plan.source, plan.built_model, runs), []
-        for scenario in runs.scenarios:
+        for scenario in scenarios:
             factors = {
                 name: scenario.factors.get(name, 1.0) / applied_factors.get(name, 1.0)
                 for name in relevant
@@ -65,9 +74,8 @@ def calibrated_bounds(
                 time = step_time_with_profile(plan, profile_with_parameters(plan, scenario_values))
                 shift = log(time / step_time)
             shifts.append(shift)
-        low, high = _mixture_bounds(
-            shifts, [scenario.weight for scenario in runs.scenarios], low, high
-        )
+        weights = [each.weight * (1 if each.is_job_fault else 1 - doubt) for each in scenarios]
+        low, high = _mixture_bounds(shifts, weights, low, high)
     return max(exp(low) - 1, _MIN_BOUND), exp(high) - 1
 
 
