@@ -8,10 +8,8 @@ from rehearsal.simulator.planning.guesses import LINK_KEY, NICS_KEY
 from rehearsal.simulator.planning.tables.cluster import ClusterSection
 from rehearsal.simulator.planning.tables.profile_networks import load_measured_networks
 from rehearsal.topologies import catalogue
-from rehearsal.topologies.measured_networks import MeasuredNetwork
-from rehearsal.topologies.units import Ratio
+from rehearsal.topologies.measured_networks import MIN_PLAUSIBLE_SHARE, MeasuredNetwork
 
-_MIN_PLAUSIBLE_SHARE: Ratio = 0.5  # of a guessed line rate
 _MAX_INFERRED_NICS = 8  # if a measurement needs more, it is the link that is wrong
 
 
@@ -48,14 +46,20 @@ def iter_larger_nic_counts(network: MeasuredNetwork) -> Iterator[int]:
         count *= 2
 
 
-def ask_for_link(network: MeasuredNetwork) -> str:
-    """Return a request to name the link if a guessed one is far too fast; else an empty string."""
-    if network.is_line_rate_stated or not (network.rate and network.nics_per_node):
+def ask_for_network(network: MeasuredNetwork) -> str:
+    """Return a request to state a guessed link or count that is far too fast; else ""."""
+    if not (network.rate and network.nics_per_node):
         return ""
-    share = network.rate / (network.nics_per_node * catalogue.get_link(network.link).bandwidth)
-    if share >= _MIN_PLAUSIBLE_SHARE:
+    line_rate = network.bandwidth or catalogue.get_link(network.link).bandwidth
+    share = network.rate / (network.nics_per_node * line_rate)
+    if share >= MIN_PLAUSIBLE_SHARE:
         return ""
-    return (
+    finding = (
         f"the network reaches {100 * share:.2g}% of the assumed {network.nics_per_node} x"
-        f" {network.link}; name your link with --set {LINK_KEY}=NAME"
+        f" {network.link}"
     )
+    if not network.is_line_rate_stated:
+        return f"{finding}; name your link with --set {LINK_KEY}=NAME"
+    if network.nics_per_node > 1 and not network.is_nic_count_stated:
+        return f"{finding}; state nics_per_node, on which NCCL's choice of ring or tree depends"
+    return ""

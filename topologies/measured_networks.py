@@ -11,7 +11,10 @@ from typing import Annotated, Literal, NamedTuple
 from pydantic import Field
 
 from rehearsal.topologies.toml_section import Quantity, Section
-from rehearsal.topologies.units import BytesPerSecond
+from rehearsal.topologies.units import BytesPerSecond, Ratio
+
+MIN_PLAUSIBLE_SHARE: Ratio = 0.5
+"""If a measurement reaches less of a guessed line rate, the guess was probably too high."""
 
 _Count = Annotated[int, Field(ge=1, le=2**24)]
 

@@ -32,7 +32,7 @@ from rehearsal.calibration.from_run.setting_inference import (
     merge_settings,
 )
 from rehearsal.calibration.nccl_tests import links
-from rehearsal.calibration.network_record import ask_for_link
+from rehearsal.calibration.network_record import ask_for_network
 from rehearsal.simulator.errors import PlanError, PlanIssue
 from rehearsal.simulator.output.reporting.calibration_notes import describe_peak
 from rehearsal.simulator.output.reporting.guess_notes import describe_guesses
@@ -349,7 +349,7 @@ def _iter_network_notes(
             continue
         if (num_nics := record.network.nics_per_node) != run.record.network.nics_per_node:
             yield f"the runs need {num_nics} NICs per node, which is now the default of this link"
-        elif request := ask_for_link(record.network):
+        elif request := ask_for_network(record.network):
             yield request
 
 

@@ -15,7 +15,7 @@ from rehearsal.calibration.nccl_tests.protocol_fitting import (
     required_line_rate_fraction,
 )
 from rehearsal.calibration.network_record import (
-    ask_for_link,
+    ask_for_network,
     describe_network,
     iter_larger_nic_counts,
 )
@@ -109,7 +109,7 @@ def report_networks(profile: Profile, report: Callable[[str], None]) -> None:
         fit = profile.links[network.link]
         rate = fit.efficiency * network.nic_rate * min(fit.nics, network.nics_per_node)
         report(f"between nodes: {format_quantity(rate, 'B/s')} per node and direction")
-        if request := ask_for_link(network):
+        if request := ask_for_network(network):
             report(f"warning: {request}")
         if network.size and network.gpus_per_node != 1:
             report("an all-reduce may run as a tree; for FSDP, add a log of all_gather_perf")

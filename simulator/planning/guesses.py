@@ -6,18 +6,24 @@ read, so that it follows the GPU, the node size and the link that the user sets 
 
 from __future__ import annotations
 
-from collections.abc import Collection, Mapping
+from collections.abc import Collection, Mapping, Sequence
 from typing import Any
 
 from rehearsal.simulator.planning.tables.default_nics import count_default_nics
 from rehearsal.simulator.planning.tables.imported import Guess, ImportedSection, Transport
+from rehearsal.simulator.planning.tables.profile_networks import (
+    find_stated_network,
+    load_measured_networks,
+)
 from rehearsal.simulator.planning.tables.section import Section
 from rehearsal.topologies import catalogue
 from rehearsal.topologies.device_file import UnknownHardwareError
 from rehearsal.topologies.hardware import Device
+from rehearsal.topologies.measured_networks import MeasuredNetwork
 
 LINK_KEY, NICS_KEY = "cluster.network.link", "cluster.network.adapters_per_node"
 SLOW_ETHERNET, FAST_ETHERNET = "ethernet-10", "ethernet-100"
+_COUNT_KEYS = frozenset({"adapters_per_node", "bandwidth", "bus_bandwidth"})  # they decide the NICs
 
 
 def guess_network(cluster: Mapping[str, Any], transport: Transport | None) -> list[Guess]:
@@ -31,24 +37,31 @@ def guess_network(cluster: Mapping[str, Any], transport: Transport | None) -> li
         return []
     try:
         device = catalogue.get_device(str(cluster.get("device")))
-        link = Guess(LINK_KEY, *_guess_link(device, transport))
+        # What was measured sets the plan's defaults, which a guess must not override.
+        profile = cluster.get("profile")
+        measured = load_measured_networks(profile if isinstance(profile, str) else None, device)
+        link = Guess(LINK_KEY, *_guess_link(device, transport, measured))
         nic = catalogue.get_link(str(network.get("link", link.value)))
     except UnknownHardwareError:
         return []  # validation reports it
-    guesses = [] if "link" in network else [link]
-    if {"adapters_per_node", "bandwidth"} & network.keys() or "topology_file" in cluster:
+    guesses = [] if "link" in network or find_stated_network(measured) else [link]
+    if measured or _COUNT_KEYS & network.keys() or "topology_file" in cluster:
         return guesses
     num_gpus = min(gpus_per_node, 2**31) if type(gpus_per_node) is int else 1
     num_nics = count_default_nics(device, num_gpus, nic)
     return [*guesses, Guess(NICS_KEY, num_nics, "typical of nodes with this GPU and link")]
 
 
-def _guess_link(device: Device, transport: Transport | None) -> tuple[str, str]:
+def _guess_link(
+    device: Device, transport: Transport | None, measured: Sequence[MeasuredNetwork]
+) -> tuple[str, str]:
     """Return the likely link between nodes of a device, and the reason."""
     if transport == "efa":
         return "efa-400" if "fp8" in device.peak else "efa-100", "the job selects AWS EFA"
     if transport == "tcp":
         return FAST_ETHERNET if device.network else SLOW_ETHERNET, "the job makes NCCL use TCP"
+    if measured and measured[0].is_absolute:
+        return measured[0].link, "assumed when the profile was measured"
     if device.network:
         return device.network, "typical of clusters of this GPU"
     return SLOW_ETHERNET, "nodes with this GPU seldom have InfiniBand"

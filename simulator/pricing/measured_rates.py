@@ -38,7 +38,12 @@ from rehearsal.topologies import catalogue
 from rehearsal.topologies.bus_bandwidths import TREE_GAIN, interpolate_bus_bandwidth
 from rehearsal.topologies.hardware import Cluster, Link
 from rehearsal.topologies.layers import default_parameter_values
-from rehearsal.topologies.measured_networks import FollowedRate, MeasuredNetwork, RateOutcome
+from rehearsal.topologies.measured_networks import (
+    MIN_PLAUSIBLE_SHARE,
+    FollowedRate,
+    MeasuredNetwork,
+    RateOutcome,
+)
 from rehearsal.topologies.profile import LinkFit, Profile, split_fit_name
 from rehearsal.topologies.profile_file import load_profile
 from rehearsal.topologies.units import BytesPerSecond, Ratio, Seconds
@@ -232,6 +237,10 @@ class _Measurement:
         rate = fitted_rate = self._get_rate(source.fitted, self.nics)
         if self.network.size is None or known == self.nics:
             return rate
+        is_far_below = rate < MIN_PLAUSIBLE_SHARE * _line_rate(self.nics)
+        is_faster = known.link != self.nics.link and _line_rate(known) > _line_rate(self.nics)
+        if is_far_below and is_faster:
+            return rate  # a still faster link is a what-if
         measured_time = _time_collective(
             self.network, self.build(self.nics), source.fitted(self.nics)
         )

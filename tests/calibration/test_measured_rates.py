@@ -99,7 +99,7 @@ def test_fit_of_an_unnamed_link_holds_on_the_link_that_a_plan_names(unnamed):
 def test_unnamed_line_rate_is_capped_but_never_scaled(unnamed):
     assert step(16, unnamed, link="roce-10") == pytest.approx(step(16, link="roce-10"), rel=0.1)
     assert "caps the measured 1.7" in caveats(job(16, unnamed, link="roce-10"))
-    assert all_reduce(unnamed, link="infiniband-xdr").time_s == pytest.approx(0.677, rel=0.05)
+    assert step(16, unnamed, link="infiniband-xdr") == pytest.approx(step(16, unnamed), rel=0.02)
     assert "is kept on NICs that could" in caveats(job(16, unnamed, link="infiniband-xdr"))
 
 
@@ -299,3 +299,59 @@ def test_next_run_after_one_node_is_the_same_job_on_two(slowdown):
     next_run = calibrate([(job(1), slowdown * step(1))], target=job(64)).next_run
     assert (next_run.plan.cluster.nodes, next_run.plan.batch.global_) == (2, 64)
     assert not next_run.one_rank_first
+
+
+def test_suspected_fault_of_followed_runs_stays_in_the_interval_of_other_jobs(tmp_path):
+    one_gpu = job(1).replace({"gpus_per_node": 1, "global": 4})
+    runs = [(plan, 2 * simulate(plan).step_time_s) for plan in (one_gpu, job(1))]
+    profile, _ = fit_runs(tmp_path, *runs)
+    other = {"model.name": "llama3.2-3b"}
+    usual = simulate(job(1).replace(other)).step_time_s
+    result = simulate(job(1, profile).replace(other))
+    assert result.interval_s[0] < usual < result.step_time_s / 1.5
+    assert simulate(job(1, profile)).interval_s[0] > 1.5 * step(1)
+
+
+def test_rate_far_below_the_guessed_nics_asks_for_their_number(two_runs):
+    assert "8 x infiniband-hdr; state nics_per_node" in str(two_runs[1].notes)
+
+
+@pytest.mark.parametrize(("device", "rate"), [("a100", 215e9), ("l40s", 21e9)])
+def test_log_that_outruns_the_assumed_link_within_nodes_is_returned(tmp_path, device, rate):
+    times = {2**k: round(30 + 1e6 * 2**k * 30 / 16 / rate, 1) for k in (10, 16, 22, 28, 33)}
+    profile = fit_log(tmp_path, times, device=device, link="infiniband-ndr")
+    assert all_reduce(profile, "8 GiB", device).busbw == pytest.approx(rate, rel=0.03)
+    assert all_reduce(profile, "1 KiB", device).time_s == pytest.approx(30e-6, rel=0.05)
+
+
+def test_stated_rate_that_a_typical_pcie_host_caps_says_so():
+    fast, slow = (job(2, **HDR, bus_bandwidth=rate) for rate in ("21 GB/s", "1 GB/s"))
+    assert "typical PCIe host" in caveats(fast.replace({"device": "l40s"}))
+    assert not caveats(fast, slow.replace({"device": "l40s"}))
+
+
+def test_default_nics_of_a_gpu_fabric_carry_a_stated_rate():
+    stated = {"link": "infiniband-edr", "bus_bandwidth": "80 GB/s"}
+    assert all_reduce(size="16 GiB", **stated, bandwidth="96 Gbit/s").busbw == pytest.approx(
+        80e9, rel=0.02
+    )
+    times = [step(16, **stated, bandwidth=f"{rate} Gbit/s") for rate in (5, 20, 50, 96, 100)]
+    assert times == sorted(times, reverse=True)
+    what_if = job(2, link="ethernet-25", bus_bandwidth="80 GB/s")
+    assert what_if.cluster.network.adapters_per_node == 1
+
+
+@pytest.mark.parametrize("profile", ["named", "unnamed"])
+def test_guessed_network_of_an_imported_plan_gives_way_to_the_measured_one(profile, request):
+    profile = request.getfixturevalue(profile)
+    imported = Plan.from_mapping(tomllib.loads(job(4).dump()) | {"imported": {"format": 3}})
+    assert imported.imported.guesses
+    calibrated = imported.replace({"profile": str(profile)})
+    assert simulate(calibrated).step_time_s == pytest.approx(step(4, profile))
+    assert not caveats(calibrated)
+
+
+def test_latency_that_runs_may_have_had_is_a_what_if_and_says_so(two_runs):
+    profile, _ = two_runs
+    assert step(2, profile, **HDR, latency="1 ms") > step(2, profile, **HDR)
+    assert "latency is added" in caveats(job(2, profile, **HDR, latency="1 ms"))

@@ -3,11 +3,14 @@
 `python -m tests.twins FIRST STOP --large-jobs` scores the same sites on 64 nodes.
 """
 
+import tomllib
 from itertools import pairwise
 
 import pytest
 
 from rehearsal.simulator.output.reporting.calibration_notes import describe_fit_caveats
+from rehearsal.simulator.planning.tables.default_nics import is_gpu_fabric
+from rehearsal.topologies import catalogue
 from tests.twins.measured_sites import (
     LARGE_JOB,
     LINKS,
@@ -48,9 +51,12 @@ def assert_no_fact_harms(site, profile, truth):
 def test_stated_bus_bandwidth_is_returned(seed):
     site = generate_site(seed)
     nics = site.named | {"nics_per_node": site.network["nics_per_node"]}
+    statements = [nics, site.network]
+    if is_gpu_fabric(catalogue.get_link(site.network["link"])):  # its count follows from the rate
+        statements += [site.named | {key: value} for key, value in site.network.items()]
     for pattern in PATTERNS:
         rate = site.collective(pattern, site.network).busbw
-        for network in (nics, site.network):
+        for network in statements:
             stated = site.collective(pattern, network | {"bus_bandwidth": f"{rate} B/s"})
             assert stated.busbw == pytest.approx(rate, rel=TOLERANCE)
 
@@ -74,6 +80,14 @@ def test_log_is_returned(seed, tmp_path):
             time = site.collective(pattern, network, profile).time_s
             assert time == pytest.approx(measured, rel=TOLERANCE), network
     assert_no_fact_harms(site, profile, None)
+
+
+@pytest.mark.parametrize("seed", [1002, 1005, 1046])
+def test_log_is_returned_at_every_size(seed, tmp_path):
+    """These need a short step within nodes, the step of a short ring, and a fourth protocol."""
+    site = generate_site(seed)
+    profile = fit_to_log(site, tmp_path, site.named)
+    assert tomllib.loads(profile.read_text())["fit"]["largest_error"] < TOLERANCE
 
 
 def test_log_of_trees_is_returned_on_a_guessed_link_that_would_run_rings(tmp_path):

@@ -106,9 +106,7 @@ def better_stated_fabric(plan, rng):
     downgrades = []
     if ring_step := plan.get("cluster.network.ring_step"):
         downgrades.append({"cluster.network.ring_step": _scaled(ring_step, 2)})
-    table = transfer_bounds.stated_bandwidths(plan)
-    # A bandwidth beyond the NICs' line rate describes other hardware, and is not compared.
-    if table and max(map(transfer_bounds.to_rate, table.values())) <= bounds.link_rate(plan):
+    if table := transfer_bounds.stated_bandwidths(plan):
         halved = {nodes: _scaled(bandwidth, 1 / 2) for nodes, bandwidth in table.items()}
         downgrades.append({"cluster.network.bus_bandwidth": halved})
     return downgrades and (rng.choice(downgrades), {})

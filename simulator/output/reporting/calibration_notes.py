@@ -74,7 +74,7 @@ def describe_fit_caveats(*plans: Plan | None) -> list[str]:
         cluster = plan.build_cluster()
         if profile := build_user_profile(plan):
             warnings += iter_profile_caveats(cluster, profile)
-        warnings += iter_stated_rate_caveats(cluster)
+        warnings += iter_stated_rate_caveats(cluster, profile)
         if table := cluster.network.bus_bandwidth:
             line_rates[table].add(cluster.adapters_per_node * cluster.network.bandwidth)
     if any(len(rates) > 1 for rates in line_rates.values()):

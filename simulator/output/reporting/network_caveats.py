@@ -7,10 +7,12 @@ from collections.abc import Iterator
 from rehearsal.simulator.planning.tables.profile_networks import list_benchmarked_networks
 from rehearsal.simulator.planning.tables.short_keys import BUS_BANDWIDTH_KEY
 from rehearsal.simulator.prediction.intervals.shared_fabric import may_be_tree_rate
+from rehearsal.simulator.pricing.transport import crosses_unmeasured_pcie
 from rehearsal.topologies.bus_bandwidths import exceeds_line_rate
 from rehearsal.topologies.hardware import Cluster
 from rehearsal.topologies.measured_networks import FollowedRate, RateOutcome
 from rehearsal.topologies.profile import Profile
+from rehearsal.topologies.profile_file import load_profile
 from rehearsal.topologies.units import format_quantity
 
 # They name nothing of the plan, so that a sweep gives each only once.
@@ -34,6 +36,21 @@ def iter_profile_caveats(cluster: Cluster, profile: Profile) -> Iterator[str]:
     if fabrics and cluster.devices_per_node > 1 and cluster.fabric.name not in fabrics:
         yield f"the fit to {', '.join(sorted(fabrics))} is not of this link within a node"
     yield from _iter_rate_caveats(cluster, profile.followed_rates)
+    if _may_count_latency_twice(cluster, profile):
+        yield "the stated latency is added to the profile's runs; if they had it, state it in them"
+
+
+def _may_count_latency_twice(cluster: Cluster, profile: Profile) -> bool:
+    """Return whether runs may have taken a latency that only the plan states for a lower rate.
+
+    Step times cannot tell. If the rate gave way to the latency, more latency would speed jobs up.
+    """
+    if cluster.num_nodes == 1 or cluster.network.latency_offset <= 0:
+        return False
+    if list_benchmarked_networks(profile) or cluster.network.bus_bandwidth:
+        return False
+    followed = (each.network for each in profile.followed_rates if each.outcome != "unused")
+    return any(network.is_absolute and network.latency is None for network in followed)
 
 
 def _iter_rate_caveats(cluster: Cluster, rates: tuple[FollowedRate, ...]) -> Iterator[str]:
@@ -63,18 +80,32 @@ def _iter_rate_caveats(cluster: Cluster, rates: tuple[FollowedRate, ...]) -> Ite
         )
 
 
-def iter_stated_rate_caveats(cluster: Cluster) -> Iterator[str]:
+def iter_stated_rate_caveats(cluster: Cluster, profile: Profile | None) -> Iterator[str]:
     """Yield a warning if a stated bus bandwidth may not be the rate of a cluster's wires."""
     link = cluster.network
-    if cluster.num_nodes == 1:
+    if cluster.num_nodes == 1 or not link.bus_bandwidth:
         return
     if exceeds_line_rate(link.bus_bandwidth, cluster.adapters_per_node * link.bandwidth):
         yield (
             f"{BUS_BANDWIDTH_KEY} is more than a node's NICs carry, so their line rate caps it;"
             " check link and nics_per_node"
         )
+    elif _exceeds_typical_host(cluster, profile or load_profile(cluster.device.profile)):
+        yield (
+            f"{BUS_BANDWIDTH_KEY} is more than a typical PCIe host carries, which caps it;"
+            " if you measured it with all GPUs of each node, fit the log"
+        )
     elif may_be_tree_rate(cluster) and cluster.num_nodes > 2:
         yield (
             f"if {BUS_BANDWIDTH_KEY} is from an all-reduce on two nodes, it may be a tree's, and"
             " twice the rate of the wire; state an all-gather's, or fit the log"
         )
+
+
+def _exceeds_typical_host(cluster: Cluster, profile: Profile) -> bool:
+    if not crosses_unmeasured_pcie(cluster, profile):
+        return False
+    limit = cluster.fabric.efficiency * cluster.fabric.bandwidth
+    if fit := profile.links.get(cluster.network.name):
+        limit = max(limit, fit.fabric_rate)
+    return any(rate > limit for _, rate in cluster.network.bus_bandwidth)

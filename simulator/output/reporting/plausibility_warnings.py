@@ -202,7 +202,7 @@ def collective_warnings(result: CollectiveResult) -> list[str]:
         warnings.append("`tree` is a plain binomial tree; NCCL's Tree is `double-binary-tree`")
     cluster, profile = result.plan.build_cluster(), result.profile
     warnings += iter_profile_caveats(cluster, profile)
-    warnings += iter_stated_rate_caveats(cluster)
+    warnings += iter_stated_rate_caveats(cluster, profile)
     is_unmeasured = crosses_unmeasured_pcie(cluster, profile)
     if is_unmeasured and _depends_on_pcie_host(cluster, profile, result.plan.num_ranks):
         warnings.append(_format_pcie_warning())

@@ -30,6 +30,7 @@ from rehearsal.simulator.planning.tables.own_graphs import (
 )
 from rehearsal.simulator.planning.tables.profile_networks import (
     count_nics,
+    count_nics_for_stated_rate,
     find_stated_network,
     load_measured_networks,
 )
@@ -94,7 +95,8 @@ class NetworkSection(Section):
         default=1,
         description="NICs per node. Default: as many as the profile was fitted with. Without a fit,"
         " as many as the GPU's usual node has (`simulate list devices`) if the link has RDMA and at"
-        " least 100 Gbit/s, and otherwise 1.",
+        " least 100 Gbit/s, and otherwise 1. Such a link has up to one per GPU if `bus_bandwidth`"
+        " needs them.",
         json_schema_extra=remove_schema_default,
     )
     bandwidth: Annotated[float | None, Quantity("B/s")] = Field(
@@ -585,6 +587,14 @@ class ClusterSection(SettledSection):
             return self  # validation reports it
         measured = load_measured_networks(self.profile, device)
         num_nics = count_nics(measured, device, self.devices_per_node, link, network.bandwidth)
+        is_count_known = any(each.is_nic_count_stated for each in measured)
+        # The bus bandwidth of an NVLink domain is that of all its nodes.
+        has_domains = self.nvlink_domain or device.nvlink_domain > self.devices_per_node
+        if network.bus_bandwidth and not (is_count_known or has_domains):
+            rate = max(bandwidth for _, bandwidth in network.bus_bandwidth)
+            num_nics = count_nics_for_stated_rate(
+                num_nics, rate, self.devices_per_node, link, network.bandwidth
+            )
         return self.model_copy(update={"network": network.with_derived(adapters_per_node=num_nics)})
 
     @property

@@ -28,3 +28,8 @@ def count_default_nics(
     if not is_fast or (usual.kind in RDMA_KINDS and link.kind not in RDMA_KINDS):
         return 1
     return max(round(min(device.adapters_per_device, link.max_nics_per_gpu) * gpus_per_node), 1)
+
+
+def is_gpu_fabric(link: Link) -> bool:
+    """Return whether GPU nodes commonly have several NICs of this link."""
+    return link.kind in RDMA_KINDS and link.bandwidth >= _MIN_FABRIC_BANDWIDTH

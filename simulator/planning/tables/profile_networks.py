@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Sequence
 from math import ceil
 
-from rehearsal.simulator.planning.tables.default_nics import count_default_nics
+from rehearsal.simulator.planning.tables.default_nics import count_default_nics, is_gpu_fabric
 from rehearsal.topologies import catalogue
 from rehearsal.topologies.bus_bandwidths import TREE_GAIN
 from rehearsal.topologies.device_file import UnknownHardwareError
@@ -13,7 +13,7 @@ from rehearsal.topologies.hardware import Device, Link
 from rehearsal.topologies.measured_networks import MeasuredNetwork
 from rehearsal.topologies.profile import Profile
 from rehearsal.topologies.profile_file import UnknownProfileError, is_toml_path, load_profile
-from rehearsal.topologies.units import BytesPerSecond, parse_quantity
+from rehearsal.topologies.units import BytesPerSecond, Count, parse_quantity
 
 # Assumed. Nodes seldom have several NICs that are this slow, so such a link is taken as a what-if.
 _SINGLE_NIC_BANDWIDTH = parse_quantity("10 Gbit/s", "B/s")
@@ -102,7 +102,30 @@ def count_nics(
     nic_rate = bandwidth or link.bandwidth
     needed = max((network.rate or 0.0 for network in unnamed), default=0.0) / nic_rate
     is_possible = nic_rate > _SINGLE_NIC_BANDWIDTH and needed <= TREE_GAIN * gpus_per_node
-    if needed <= default or not is_possible:
+    return _raise_count(default, needed, gpus_per_node) if is_possible else default
+
+
+def count_nics_for_stated_rate(
+    default: int,
+    rate: BytesPerSecond,
+    gpus_per_node: int,
+    link: Link,
+    bandwidth: BytesPerSecond | None,
+) -> int:
+    """Return the NICs of a plan that states a bus bandwidth but no count.
+
+    A GPU fabric has as many as carry the rate, up to one per GPU. On any other link, the plan is
+    more likely a what-if, whose line rate caps the rate.
+    """
+    nic_rate = bandwidth or link.bandwidth
+    if not is_gpu_fabric(link) or nic_rate <= _SINGLE_NIC_BANDWIDTH:
+        return default
+    return _raise_count(default, rate / nic_rate, gpus_per_node)
+
+
+def _raise_count(default: int, needed: Count, gpus_per_node: int) -> int:
+    """Return the fewest NICs from `needed` on that GPUs share evenly, up to one per GPU."""
+    if needed <= default:
         return default
     even_counts = (n for n in range(ceil(needed), gpus_per_node) if gpus_per_node % n == 0)
     return next(even_counts, max(gpus_per_node, default))
