@@ -39,9 +39,6 @@ FAULT_DESCRIPTIONS = {
 CATCH_ALL_FAULTS = frozenset({"input_stalls", "slow_node", "other_job"})
 """The faults that fit a slowdown of any size, and so lead whenever nothing else explains it."""
 
-SITE_FAULTS = frozenset({NETWORK, LINK_KEY, NICS_KEY, "no_nvlink"})
-"""The faults that other jobs of the site would have too."""
-
 _GRID_STEP = 0.03  # in log slowdown
 _LOG_SLOWDOWNS = np.arange(2 * _GRID_STEP, 2.5, _GRID_STEP)
 _TYPICAL_SLOWDOWN: Ratio = 1.45

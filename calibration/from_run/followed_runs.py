@@ -2,30 +2,27 @@
 
 The diagnosis names what to repair. The fit describes the site as it is. One slow run may have been
 an accident, so it is fitted with caution. Several runs are all followed, unless they contradict
-each other. Intervals of other jobs still allow for the faults that the diagnosis suspects.
+each other. `job_faults` keeps what the diagnosis suspects of them from harming other jobs.
 """
 
 from __future__ import annotations
 
 from collections.abc import Iterable, Iterator, Sequence
 from itertools import permutations
-from math import log
+from math import inf, log
 from typing import NamedTuple
 
 from rehearsal.calibration.from_run.causes import NETWORK
 from rehearsal.calibration.from_run.explanations import Explanation
 from rehearsal.calibration.from_run.faults import CATCH_ALL_FAULTS
+from rehearsal.calibration.from_run.job_faults import limit_to_measured_workloads, with_job_faults
 from rehearsal.calibration.from_run.network_start import (
     solve_network_factor,
     spans_nodes,
     start_from_measured_rate,
     with_nics,
 )
-from rehearsal.calibration.from_run.parameter_fit import (
-    ParameterFit,
-    fit_parameters,
-    with_job_faults,
-)
+from rehearsal.calibration.from_run.parameter_fit import ParameterFit, fit_parameters
 from rehearsal.calibration.from_run.posterior import Posterior, infer_posterior
 from rehearsal.calibration.from_run.responses import Response
 from rehearsal.calibration.from_run.run_networks import with_fitted_rate
@@ -39,6 +36,7 @@ from rehearsal.topologies.units import Ratio
 _REPRODUCED: Ratio = 0.03  # in log time, like the others
 _MAX_DISAGREEMENT: Ratio = 0.2
 _SAME_JOB_NOISE: Ratio = 0.01
+_MAX_HOST_SHARE: Ratio = 0.05  # of a traced step; the most that the profiler can have added
 
 
 class FollowedRuns(NamedTuple):
@@ -59,15 +57,43 @@ def fit_runs(inference: Inference) -> FollowedRuns:
     )
     if num_runs == 1 and not is_trusted:
         return FollowedRuns(inference.runs, fit_parameters(inference.posterior))
-    responses = inference.posterior.responses
-    followed = _fit_together(inference.runs, responses, inference.explanations)
+    runs, responses = _with_network_bound_traces(inference)
+    followed = _fit_together(runs, responses, inference.explanations)
     if followed.fit.misfit >= _REPRODUCED:
-        followed = _fit_own_rates(inference.runs, responses, inference.explanations) or followed
+        followed = _fit_own_rates(runs, responses, inference.explanations) or followed
     contradiction = _describe_contradiction(followed)
-    if is_trusted or not contradiction:
-        return followed._replace(fit=with_job_faults(followed.fit, inference.posterior))
-    fit = fit_parameters(inference.posterior)
-    return FollowedRuns(inference.runs, fit._replace(notes=[*fit.notes, contradiction]))
+    if contradiction and not is_trusted:
+        fit = fit_parameters(inference.posterior)
+        return FollowedRuns(inference.runs, fit._replace(notes=[*fit.notes, contradiction]))
+    fit = with_job_faults(followed.fit, inference.posterior)
+    if not (is_trusted or _is_one_job(runs)):  # no run confirms what another shows
+        fit = limit_to_measured_workloads(fit, inference.posterior)
+    pairs = zip(followed.runs, records, strict=True)
+    return FollowedRuns([_mark(run, is_profiled=given.is_profiled) for run, given in pairs], fit)
+
+
+def _with_network_bound_traces(inference: Inference) -> tuple[list[MeasuredRun], list[Response]]:
+    """Return the runs and their responses, in which such a trace counts as an unprofiled run.
+
+    A trace's step time is otherwise only an upper bound. But the profiler slows the host, for which
+    a GPU behind a slow network hardly waits.
+    """
+    runs = list(inference.runs)
+    responses = list(inference.posterior.responses)
+    if inference.explanations[0].cause != NETWORK:
+        return runs, responses
+    for index, run in enumerate(inference.runs):
+        record = run.record
+        host_wait = record.components_s.get("host", inf)
+        host_share = host_wait / record.step_time_s
+        if record.is_profiled and spans_nodes(run) and host_share < _MAX_HOST_SHARE:
+            runs[index] = _mark(run, is_profiled=False)
+            responses[index] = Response(run.plan, responses[index].prior_values, runs[index].record)
+    return runs, responses
+
+
+def _mark(run: MeasuredRun, *, is_profiled: bool) -> MeasuredRun:
+    return run._replace(record=run.record.model_copy(update={"is_profiled": is_profiled}))
 
 
 def _fit_together(

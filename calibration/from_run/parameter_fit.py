@@ -16,7 +16,6 @@ from __future__ import annotations
 
 from collections import defaultdict
 from collections.abc import Callable, Sequence
-from dataclasses import replace
 from itertools import compress
 from math import log
 from typing import NamedTuple
@@ -30,7 +29,6 @@ from rehearsal.calibration.from_run.explanations import (
     list_explanations,
     visible_site_causes,
 )
-from rehearsal.calibration.from_run.faults import SITE_FAULTS
 from rehearsal.calibration.from_run.posterior import BoolArray, Draw, Posterior, cause_direction
 from rehearsal.calibration.from_run.responses import (
     calibrated_parameter_names,
@@ -140,7 +138,7 @@ def fit_parameters(posterior: Posterior, max_noise: Ratio = np.inf) -> Parameter
     is_faulty = is_blamed | (probabilities > _MAX_FAULT_PROBABILITY)
     is_included = ~(is_faulty | observations.is_upper_bound)
     full = cautious = solver.fit(errors, is_included)
-    trust = ((_ZERO_TRUST - probabilities) / (_ZERO_TRUST - _FULL_TRUST)).clip(0, 1) * is_included
+    trust = compute_trust(probabilities) * is_included
     share = _compute_correction_fraction(posterior, trust)
     if share < 1 or (trust != is_included).any():
         without_faults = solver.approximate(solver.fit(errors, trust == 1, is_exact=False))
@@ -187,10 +185,15 @@ def fit_parameters(posterior: Posterior, max_noise: Ratio = np.inf) -> Parameter
         certain_faults=certain.runs if (certain := find_certain_fault(explanations)) else (),
         misfit=round(misfit, _DECIMAL_PLACES),
         covariance=covariance.round(_DECIMAL_PLACES).tolist(),
-        scenarios=_build_scenarios(posterior, cautious),
+        scenarios=build_scenarios(posterior, cautious),
         networks=record_run_networks(responses, full),
         notes=notes,
     )
+
+
+def compute_trust(fault_probabilities: FloatArray) -> FloatArray:
+    """Return the weight in the cautious fit of each time that may have had a fault."""
+    return ((_ZERO_TRUST - fault_probabilities) / (_ZERO_TRUST - _FULL_TRUST)).clip(0, 1)
 
 
 def _check_bounds(posterior: Posterior, position: FloatArray) -> tuple[BoolArray, list[str]]:
@@ -362,26 +365,7 @@ class _Solver:
         return position
 
 
-def with_job_faults(fit: ParameterFit, diagnosis: Posterior) -> ParameterFit:
-    """Add to a fit that follows all runs the scenarios in which one had a fault of its job."""
-    draws = [
-        draw
-        for draw in diagnosis.draws
-        if draw.placement.fault and draw.placement.fault.cause not in SITE_FAULTS
-    ]
-    if not draws:
-        return fit
-    prior_values = diagnosis.responses[0].prior_values
-    factors = [
-        fit.values[name] / prior_values[name] if fit.values.get(name) else 1.0
-        for name in calibrated_parameter_names()
-    ]
-    scenarios = _build_scenarios(replace(diagnosis, draws=draws), np.log(factors))
-    job_faults = [scenario.model_copy(update={"is_job_fault": True}) for scenario in scenarios]
-    return fit._replace(scenarios=[*fit.scenarios, *job_faults])
-
-
-def _build_scenarios(posterior: Posterior, position: FloatArray) -> list[Scenario]:
+def build_scenarios(posterior: Posterior, position: FloatArray) -> list[Scenario]:
     """Summarize the draws by cause, relative to the fitted position."""
     by_cause: dict[str, list[Draw]] = defaultdict(list)
     site_causes = visible_site_causes(posterior, posterior.responses)

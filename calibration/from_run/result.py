@@ -10,6 +10,7 @@ from math import log
 from pathlib import Path
 from typing import Any, NamedTuple
 
+from rehearsal.calibration.from_run.causes import NETWORK
 from rehearsal.calibration.from_run.explanations import Explanation
 from rehearsal.calibration.from_run.next_run import NextRun
 from rehearsal.calibration.from_run.parameter_fit import ParameterFit
@@ -179,7 +180,9 @@ class Calibration:
             ratio, error = run.measured_s / run.before_s, run.after_s / run.measured_s - 1
             is_unexplained = abs(error) > _MAX_RESIDUAL_ERROR
             opening = f"Warning: run {run_number} takes {ratio:.2g} times its predicted time."
-            if run.fault and not run.components and abs(error) > _MAX_UNNOTICED_ERROR:
+            # A trace has its own notes on the profiler and on waits.
+            has_note = bool(run.components) and run.fault != NETWORK
+            if run.fault and not has_note and abs(error) > _MAX_UNNOTICED_ERROR:
                 yield (
                     f"{opening} It probably had a fault, so the profile predicts"
                     f" {format_quantity(run.after_s, 's')} for it. {remedy}, or rule faults out"

@@ -88,6 +88,7 @@ def test_single_node_run_leaves_the_network_uncalibrated(site_profile: Path) -> 
         < interval_width(with_profile(large_plan, site_profile))
         <= interval_width(large_plan)
     )
+    large_plan = plan_on_nodes(16)  # a run shows the network of up to four times its nodes
     width_before = interval_width(with_profile(large_plan, site_profile))
     small_plan = with_profile(plan_on_nodes(4), site_profile)
     recalibration = calibrate([(small_plan, step_time(small_plan))])

@@ -1,6 +1,7 @@
 """A rate between nodes that was measured or stated is the rate that predictions follow."""
 
 import tomllib
+from dataclasses import replace
 from pathlib import Path
 
 import pytest
@@ -13,6 +14,7 @@ from rehearsal.simulator.prediction.collective_benchmark.plan import CollectiveP
 from rehearsal.simulator.prediction.collective_benchmark.result import predict_collective
 from rehearsal.simulator.prediction.intervals.shared_fabric import on_shared_fabric
 from rehearsal.simulator.prediction.resolve import resolve_plan
+from tests.twins.twin import calibrate_twin, generate_twin
 
 # Microseconds by size. The model's own, for one roce-25 NIC that reaches 15 Gbit/s.
 SLOW_ROCE = {2**10: 40.6, 2**14: 79.7, 2**18: 248.3, 2**22: 2527.8, 2**26: 39000, 2**30: 676718.1}
@@ -355,3 +357,23 @@ def test_latency_that_runs_may_have_had_is_a_what_if_and_says_so(two_runs):
     profile, _ = two_runs
     assert step(2, profile, **HDR, latency="1 ms") > step(2, profile, **HDR)
     assert "latency is added" in caveats(job(2, profile, **HDR, latency="1 ms"))
+
+
+def test_slow_run_that_no_other_confirms_is_followed_only_for_its_workload(tmp_path):
+    short = job(1).replace(
+        {"model.name": "gpt2", "model.sequence_length": 1024, "gpus_per_node": 1}
+    )
+    profile, _ = fit_runs(tmp_path, (job(1), 1.6 * step(1)), (short, simulate(short).step_time_s))
+    assert step(1, profile) == pytest.approx(1.6 * step(1), rel=0.1)
+    usual, after = (simulate(job(1, each).replace(FSDP)).step_time_s for each in (None, profile))
+    assert after == pytest.approx(usual, rel=0.05)
+
+
+def test_several_traces_of_a_slow_network_are_followed_and_one_is_warned_of(tmp_path):
+    twin = generate_twin(22)  # NCCL fell back to TCP
+    _, calibration = calibrate_twin(twin, "trace", tmp_path)
+    for run in calibration.runs:
+        assert run.after_s == pytest.approx(run.measured_s, rel=0.05)
+    assert calibration.profile.count("is_profiled = true") == 2
+    _, calibration = calibrate_twin(replace(twin, runs=twin.runs[:1]), "trace", tmp_path)
+    assert "Add a second run" in calibration.text()
