@@ -47,7 +47,7 @@ def iter_larger_nic_counts(network: MeasuredNetwork) -> Iterator[int]:
 
 
 def ask_for_network(network: MeasuredNetwork) -> str:
-    """Return a request to state a guessed link or count that is far too fast; else ""."""
+    """Return a request to state a guessed link or count that is far too fast, if there is one."""
     if not (network.rate and network.nics_per_node):
         return ""
     line_rate = network.bandwidth or catalogue.get_link(network.link).bandwidth

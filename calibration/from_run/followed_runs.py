@@ -73,7 +73,7 @@ def fit_runs(inference: Inference) -> FollowedRuns:
 
 
 def _with_network_bound_traces(inference: Inference) -> tuple[list[MeasuredRun], list[Response]]:
-    """Return the runs and their responses, in which such a trace counts as an unprofiled run.
+    """Return the runs and their responses, with traces of a slow network as unprofiled runs.
 
     A trace's step time is otherwise only an upper bound. But the profiler slows the host, for which
     a GPU behind a slow network hardly waits.

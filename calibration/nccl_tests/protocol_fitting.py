@@ -368,9 +368,8 @@ class _ProtocolFitter(NamedTuple):
         guesses = (guess, replace(guess, hop=_SMALL_HOP_FACTOR * guess.hop))
         for num_protocols, start_from in product(range(1, max_protocols + 1), guesses):
             has_stalled = num_protocols > len(best_protocols) + 1
-            if num_protocols > _NUM_NCCL_PROTOCOLS and (
-                has_stalled or worst_error < _TOLERATED_ERROR
-            ):
+            is_done = has_stalled or worst_error < _TOLERATED_ERROR
+            if is_done and num_protocols > _NUM_NCCL_PROTOCOLS:
                 break
             index_ranges = np.array_split(np.arange(len(samples)), num_protocols)
             initial = [
