@@ -38,7 +38,7 @@ _RING_PATTERNS = frozenset({"all-reduce", "all-gather", "reduce-scatter"})
 _MIN_RING_STEPS = 15  # with fewer, the start of a collective is much of its time
 _MIN_TIME_SPAN: Ratio = 4.0  # of a series' longest to its shortest time, to show a bandwidth
 _MAX_ADJUSTMENT: Ratio = 1.5
-_RATE_TOLERANCE: Ratio = 1.02
+_RATE_TOLERANCE: Ratio = 1.02  # assumed noise of a log
 _MAX_FABRIC_SHARE: Ratio = 0.5  # assumed, of the mean step of a tree that also crosses NICs
 
 _Series = Sequence[CollectiveSample]  # one pattern on one cluster, by ascending size
@@ -123,7 +123,7 @@ def _ring_step(all_series: Sequence[_Series], profile: Profile) -> Seconds:
         if len(rings) < 2:
             continue
         (first, num_steps), (second, _), *_ = rings
-        # A step below a tuned fabric's cannot overstate long rings, even if it includes the start.
+        # A step below a tuned fabric's does little harm, even if it includes the start.
         if num_steps >= _MIN_RING_STEPS or first.time < num_steps * MIN_RING_STEP:
             size_ratio = second.plan.collective.size / first.plan.collective.size
             is_limit |= second.time < sqrt(size_ratio) * first.time
@@ -142,7 +142,7 @@ def _bound_fabric_rate(series: _Series, profile: Profile) -> BytesPerSecond:
     usual_rate = large_message_bandwidth(get_link_fit(cluster.fabric, profile), cluster.fabric)
     if rate * (1 - 1 / largest.plan.num_ranks) < _RATE_TOLERANCE * usual_rate:
         return 0.0
-    return rate
+    return min(rate, cluster.fabric.bandwidth)
 
 
 def _bound_fabric_hop(smallest: CollectiveSample, profile: Profile) -> Seconds:

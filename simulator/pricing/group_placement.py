@@ -56,6 +56,7 @@ from rehearsal.topologies.profile import LinkFit, Profile
 from rehearsal.topologies.units import BytesPerSecond, Count, Ratio, Seconds
 
 _P2P_AXES: frozenset[Axis] = frozenset({"pipeline", "embedding"})
+_ROUNDING_MARGIN: Ratio = 1.001  # a profile stores four digits
 
 
 class ProtocolParams(NamedTuple):
@@ -326,6 +327,8 @@ def _with_measured_bounds(
     measured = profile.links.get(cluster.network.name)
     if measured is None or (not measured.fabric_rate and measured.fabric_hop == float("inf")):
         return fabric_fit
+    if measured.fabric_rate > _ROUNDING_MARGIN * line_rate:
+        return fabric_fit  # it ran on a faster link, such as NVLink where the plan has PCIe
     rate = min(measured.fabric_rate, line_rate) / site_slowdown(cluster.fabric, profile)
     return replace(
         fabric_fit,

@@ -324,6 +324,9 @@ def test_log_that_outruns_the_assumed_link_within_nodes_is_returned(tmp_path, de
     profile = fit_log(tmp_path, times, device=device, link="infiniband-ndr")
     assert all_reduce(profile, "8 GiB", device).busbw == pytest.approx(rate, rel=0.03)
     assert all_reduce(profile, "1 KiB", device).time_s == pytest.approx(30e-6, rel=0.05)
+    # GPUs without peer-to-peer access gain nothing from a log of a faster link.
+    usual = all_reduce(None, "8 GiB", "rtx-4090", link="infiniband-ndr").busbw
+    assert all_reduce(profile, "8 GiB", "rtx-4090", link="infiniband-ndr").busbw < 1.05 * usual
 
 
 def test_stated_rate_that_a_typical_pcie_host_caps_says_so():
