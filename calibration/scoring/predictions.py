@@ -23,6 +23,7 @@ from rehearsal.simulator.prediction.freeze import build_plan_profile
 from rehearsal.simulator.prediction.intervals.host_range import run_time_range
 from rehearsal.simulator.prediction.intervals.published import Interval, step_interval
 from rehearsal.simulator.prediction.intervals.rollout import rollout_interval
+from rehearsal.simulator.prediction.intervals.wire_time import compute_wire_time, limit_to_wire
 from rehearsal.simulator.prediction.peak_memory import find_step_peak
 from rehearsal.simulator.prediction.predict import predict
 from rehearsal.simulator.prediction.resolve import qualify_verdict, resolve_plan
@@ -179,11 +180,10 @@ def predict_training(
     num_workers = plan.batch.global_ / job.resolved.batch.global_  # an async job is one worker's
     interval = None
     if has_interval:
-        # The breakdown needs a full simulation, so it is computed only if the interval asks for it.
-        host_range = run_time_range(plan, result.breakdown) if result and plan.is_run else None
-        interval = step_interval(
-            plan, job, lambda: (result or _simulate(plan, engine)).breakdown, host_range
-        )
+        simulated = result or _simulate(plan, engine)
+        host_range = run_time_range(plan, simulated.breakdown) if plan.is_run else None
+        interval = step_interval(plan, job, lambda: simulated.breakdown, host_range)
+        interval = limit_to_wire(interval, step_time, compute_wire_time(simulated))
     return TrainingPrediction(
         step_time_s=step_time,
         ideal_time_s=hardware_flop(job) / peak_flop_rate(job),

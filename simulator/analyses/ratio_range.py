@@ -14,7 +14,9 @@ from math import exp, fsum, hypot, inf, isclose, log, log2, sqrt
 from operator import attrgetter, itemgetter, truediv
 from typing import Literal, NamedTuple
 
+from rehearsal.simulator.analyses.dominance import bound_speedup
 from rehearsal.simulator.planning.plan import Plan
+from rehearsal.simulator.prediction.intervals.wire_time import SLACK
 from rehearsal.simulator.prediction.sweeping.points import PointMetrics, SweepPoint
 from rehearsal.topologies.kernel_rates.references import measured_vendor
 from rehearsal.topologies.units import Ratio
@@ -124,18 +126,20 @@ class SlowdownBound(NamedTuple):
             scheme, unmeasured GPUs and hosts, a random topology's draw, and a run's noise.
         limit: The most that is physically plausible, unless `independent` alone exceeds it.
         floor: The least bound between two sizes, which follows from the predicted loss.
+        possible: The most that the plans' keys allow, whatever the other terms; see `dominance`.
     """
 
     differences: Differences
     independent: float = 0.0
     limit: float = inf
     floor: float = 0.0
+    possible: float = inf
 
     def evaluate(self, weights: Differences = FITTED_WEIGHTS) -> float:
         """Return the bound for the given weight of each difference."""
         fitted = sum(weight * size for weight, size in zip(weights, self.differences, strict=True))
         bound = min(hypot(fitted, self.independent), max(self.limit, self.independent))
-        return max(bound, self.floor)
+        return min(max(bound, self.floor), self.possible)
 
 
 def error_range(baseline: SweepPoint, point: SweepPoint) -> Range:
@@ -175,8 +179,10 @@ def list_fabric_notes(points: Iterable[SweepPoint]) -> list[str]:
 def describe_low_end(baseline: SweepPoint, point: SweepPoint) -> list[str]:
     """Name what makes up at least half of the low end of a speedup's range, in quadrature."""
     name, slowdown = max(_find_site_slowdowns(baseline, point).items(), key=itemgetter(1))
-    is_main = sqrt(2) * slowdown > bound_slowdown(baseline, point).evaluate()
-    return [f"The low end allows for {name}."] * is_main
+    bound = bound_slowdown(baseline, point)
+    if bound.evaluate() < min(sqrt(2) * slowdown, bound.possible):
+        return [f"The low end allows for {name}."]
+    return []
 
 
 def bound_slowdown(baseline: SweepPoint, point: SweepPoint) -> SlowdownBound:
@@ -216,7 +222,21 @@ def bound_slowdown(baseline: SweepPoint, point: SweepPoint) -> SlowdownBound:
     # A predicted loss of efficiency may be twice as large, or half as large.
     floor = max(-lead, 0) if doublings > 0 else _MIN_SCALING_GAIN + max(lead, 0) / 2
     limit = lead if is_limited else inf
-    return SlowdownBound(differences, hypot(*independent), limit, floor if doublings else 0.0)
+    floor = floor if doublings else 0.0
+    possible = _find_possible_slowdown(baseline, point)
+    return SlowdownBound(differences, hypot(*independent), limit, floor, possible)
+
+
+def _find_possible_slowdown(baseline: SweepPoint, point: SweepPoint) -> float:
+    """Return the log of the predicted speedup ÷ the lowest that the plans' keys allow."""
+    if not (baseline.plan and point.plan and baseline.measures and point.measures):
+        return inf
+    lowest, _ = bound_speedup(baseline.plan, point.plan)
+    speedup = point.measures.samples_per_s / baseline.measures.samples_per_s
+    # A prediction beyond the bound has a cause that the rules lack, such as a slow outer step.
+    if not lowest or speedup * SLACK < lowest:
+        return inf
+    return log(max(speedup / lowest, SLACK))
 
 
 def has_other_scheme(*plans: Plan | None) -> bool:

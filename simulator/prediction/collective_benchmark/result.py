@@ -27,9 +27,16 @@ from rehearsal.simulator.prediction.intervals.host_range import (
 from rehearsal.simulator.prediction.intervals.kinds import collective_kind
 from rehearsal.simulator.prediction.intervals.published import Interval, compose_interval, published
 from rehearsal.simulator.prediction.intervals.shared_fabric import shared_fabric_variant
+from rehearsal.simulator.prediction.intervals.wire_time import (
+    Transfer,
+    limit_to_wire,
+    time_on_links,
+    time_on_switch,
+)
 from rehearsal.simulator.prediction.results.slow_cable import SlowCable, find_slow_cable
 from rehearsal.simulator.pricing.measured_rates import load_cluster_profile
 from rehearsal.simulator.pricing.profile_layers import with_measured_links
+from rehearsal.simulator.primitives.mesh import GroupLayout
 from rehearsal.topologies.profile import Profile
 from rehearsal.topologies.units import BytesPerSecond, Count, Ratio, Seconds
 
@@ -93,7 +100,22 @@ class CollectiveResult:
             )
         base = published().intervals[collective_kind(cluster.num_nodes)]
         interval = compose_interval(base, host_range=host_range, shared_fabric=slowdown)
+        interval = limit_to_wire(interval, self.time_s, self._compute_wire_time())
         return cover_draws(interval, ratios)
+
+    def _compute_wire_time(self) -> Seconds:
+        plan, cluster = self.plan, self.plan.build_cluster()
+        if self.network is None:
+            layout = GroupLayout(plan.num_ranks, 1)
+            transfers = [
+                Transfer(part.pattern, layout, plan.collective.size) for part in self.parts
+            ]
+            has_sharp = any("in-network" in part.algorithm for part in self.parts)
+            return time_on_switch(transfers, cluster, has_sharp=has_sharp)
+        from rehearsal.simulator.engines.mapping.node_bandwidth import get_whole_network  # noqa: PLC0415 - NumPy
+
+        network = get_whole_network(self.network.builder.router).network
+        return time_on_links(network, self.network.link_bytes, cluster, self.profile)
 
     @property
     def library_time_s(self) -> Seconds | None:

@@ -29,7 +29,9 @@ HostRange = tuple[Ratio, Ratio]
 NO_RANGE: HostRange = (1.0, 1.0)
 """The range of a prediction that does not depend on the host."""
 
-_FAST_TCP_HOST = parse_quantity("5.2 GB/s", "B/s")  # the best tuned NIC of NVIDIA/nccl#450
+# The rate that gives the fastest known all-reduce over sockets on one interface: 1 GiB in 70.4 ms
+# on two A3 nodes (elideng-sg/hypercomputer-internode-deepdive @d9f1e65, assets/lab-06).
+_FAST_TCP_HOST = parse_quantity("18 GB/s", "B/s")
 # Fitted to the slowest site with published steps, which is one of about twenty: ViT on NC24rs v3
 # (Azure/azureml-examples @085cd6e). In nccl-tests, slow hosts reach 1.1 GB/s (NVIDIA/nccl#450).
 _SLOW_TCP_HOST = parse_quantity("0.4 GB/s", "B/s")

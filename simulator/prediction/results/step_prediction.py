@@ -13,6 +13,7 @@ from rehearsal.simulator.planning.objectives import sequences_per_sample
 from rehearsal.simulator.planning.resolved_plan import ResolvedPlan
 from rehearsal.simulator.planning.sample_lengths import non_padding_work_fractions
 from rehearsal.simulator.prediction.intervals.published import step_interval
+from rehearsal.simulator.prediction.intervals.wire_time import compute_wire_time, limit_to_wire
 from rehearsal.simulator.prediction.peak_memory import find_step_peak
 from rehearsal.simulator.prediction.results.flops_utilization import (
     hardware_flop_utilization,
@@ -121,7 +122,9 @@ def build_prediction(
                 extrapolation.extrapolate_totals(lambda job, _: count_calls(job.workload, dims))
             ),
             "provenance": lambda _: get_provenance(),
-            "interval_s": lambda _: get_interval().around(step_time),
+            "interval_s": lambda result: limit_to_wire(
+                get_interval(), step_time, compute_wire_time(result)
+            ).around(step_time),
             "interval_kind": lambda _: get_interval().kind,
             "is_interval_measured": lambda _: get_interval().is_measured,
         },

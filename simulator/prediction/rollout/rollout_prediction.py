@@ -14,6 +14,7 @@ from rehearsal.simulator.engines.rollout_schemes import SchemeRun, TrainerTimes,
 from rehearsal.simulator.planning.low_precision import peak_flops
 from rehearsal.simulator.planning.resolved_plan import ResolvedPlan
 from rehearsal.simulator.prediction.intervals.rollout import rollout_interval
+from rehearsal.simulator.prediction.intervals.wire_time import compute_wire_time, limit_to_wire
 from rehearsal.simulator.prediction.post_training_passes import (
     scoring_roles,
     trained_roles,
@@ -189,7 +190,8 @@ def _build_prediction(record: RolloutPrediction) -> Prediction:
         record.num_updates * update.step_time_s / step_time * plan.world_size / num_gpus
     )
     fits = peak.breakdown.total <= device.memory and record.generators.fits
-    interval = rollout_interval(record)
+    wire_time = record.num_updates * compute_wire_time(update)
+    interval = limit_to_wire(rollout_interval(record), step_time, wire_time)
     return replace(
         update,
         status="completed" if fits else "out_of_memory",

@@ -23,6 +23,7 @@ from rehearsal.simulator.planning.sample_lengths import non_padding_work_fractio
 from rehearsal.simulator.planning.worker_layout import even_worker_layout, thread_worker_layout
 from rehearsal.simulator.prediction.intervals.host_range import run_time_range
 from rehearsal.simulator.prediction.intervals.published import step_interval
+from rehearsal.simulator.prediction.intervals.wire_time import compute_wire_time, limit_to_wire
 from rehearsal.simulator.prediction.peak_memory import DevicePeak, find_worst_device
 from rehearsal.simulator.prediction.resolve import resolve_plan
 from rehearsal.simulator.prediction.results.prediction import Engine, Prediction
@@ -201,7 +202,7 @@ def _build_run_prediction(
     padded_tokens *= sequences_per_sample(plan.training)
     fits = memory.total <= device.memory
     peak_ratio = peak_flops(context.cluster.device, plan.training.precision) / mean_peak_flops(plan)
-    return replace(
+    result = replace(
         step,
         status="completed" if fits else "out_of_memory",
         step_time_s=step_time,
@@ -223,6 +224,8 @@ def _build_run_prediction(
         provenance={**step.provenance, "plan_sha256": plan.source.content_hash},
         run=replace(record, messages=message_stats),
     )
+    interval = limit_to_wire(interval, step_time, compute_wire_time(result))
+    return replace(result, interval_s=interval.around(step_time))
 
 
 def _run_breakdown(steps: Sequence[Prediction], record: RunRecord, step_time: Seconds) -> Breakdown:

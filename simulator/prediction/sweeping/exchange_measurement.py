@@ -5,6 +5,7 @@ from __future__ import annotations
 from statistics import fmean
 
 from rehearsal.simulator.prediction.collective_benchmark.result import bus_factor
+from rehearsal.simulator.prediction.intervals.wire_time import find_link_bytes
 from rehearsal.simulator.prediction.results.exchange import Exchange
 from rehearsal.simulator.prediction.results.message_stats import find_main_algorithm
 from rehearsal.simulator.prediction.results.prediction import Prediction
@@ -101,19 +102,11 @@ def _count_inter_node_bytes(result: Prediction) -> Bytes:
 
 def _add_link_load(exchange: Exchange, result: Prediction) -> Exchange:
     """Add the cables and the busiest link between nodes, if the plan has a topology graph."""
-    usage = result.run and result.run.link_usage
-    if not (usage or result.routed):
+    if (found := find_link_bytes(result)) is None:
         return exchange
     import numpy as np  # noqa: PLC0415 - only graphs need it
 
-    from rehearsal.simulator.engines.mapping.node_bandwidth import get_whole_network  # noqa: PLC0415 - NumPy
-
-    if usage:
-        network, loads = usage.links.routed_network.network, usage.rates * result.step_time_s
-    else:
-        routed, link_bytes = result.routed, result.link_bytes
-        assert routed and link_bytes is not None  # noqa: PT018 - narrows types
-        network, loads = get_whole_network(routed.builder.router).network, link_bytes
+    network, loads = found
     if not network.num_links:  # the graph is inside a node, and a switch joins the nodes
         return exchange
     times = loads[: network.num_links] / network.bandwidth

@@ -13,6 +13,7 @@ from rehearsal.simulator.prediction.budget.price_and_power import list_unpriced_
 from rehearsal.simulator.prediction.budget.run_cost import estimate_run_cost
 from rehearsal.simulator.prediction.intervals.host_range import NO_RANGE, find_transfer_ranges
 from rehearsal.simulator.prediction.intervals.published import needs_further_steps
+from rehearsal.simulator.prediction.intervals.wire_time import compute_wire_time
 from rehearsal.simulator.prediction.intervals.workload_categories import has_measured_hardware
 from rehearsal.simulator.prediction.outdated_fit import cover_misses
 from rehearsal.simulator.prediction.predict import MAX_OVERLAP, estimate_if_large, predict
@@ -97,12 +98,16 @@ def extract_metrics(result: Prediction) -> PointMetrics:
     """Extract the metrics that a sweep keeps from a prediction; `with_ranges` adds the rest."""
     plan = get_resolved_plan(result)
     has_tokens = result.job.model.tokens_per_sample > 1
+    interval, wire_share = (nan, nan), 0.0
+    if needs_further_steps(plan):
+        wire_share = compute_wire_time(result) / result.step_time_s
+    else:
+        interval = cover_misses(result.interval_s, result.step_time_s, plan.cluster)
     return PointMetrics(
         devices=result.world_size,
         step_time_s=result.step_time_s,
-        interval_s=(nan, nan)
-        if needs_further_steps(plan)
-        else cover_misses(result.interval_s, result.step_time_s, plan.cluster),
+        interval_s=interval,
+        wire_share=wire_share,
         host_ratios=NO_RANGE if find_transfer_ranges(plan) == (NO_RANGE, NO_RANGE) else None,
         unexplained_ratio=find_unexplained_ratio(plan),
         samples_per_s=result.samples_per_s,

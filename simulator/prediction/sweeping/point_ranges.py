@@ -31,6 +31,7 @@ from rehearsal.simulator.prediction.intervals.host_range import (
 from rehearsal.simulator.prediction.intervals.published import step_interval
 from rehearsal.simulator.prediction.intervals.sensitivity import step_time_with_profile
 from rehearsal.simulator.prediction.intervals.shared_fabric import on_shared_fabric
+from rehearsal.simulator.prediction.intervals.wire_time import limit_to_wire
 from rehearsal.simulator.prediction.outdated_fit import cover_misses
 from rehearsal.simulator.prediction.predict import predict
 from rehearsal.simulator.prediction.results.lazy_fields import Unread, new_lazy
@@ -81,7 +82,9 @@ def _estimate_interval(plan: ResolvedPlan, metrics: PointMetrics, _: Engine) -> 
     interval = step_interval(
         plan, partition_plan(plan), lambda: metrics.breakdown, metrics.host_ratios
     )
-    return cover_misses(interval.around(metrics.step_time_s), metrics.step_time_s, plan.cluster)
+    time = metrics.step_time_s
+    interval = limit_to_wire(interval, time, metrics.wire_share * time)
+    return cover_misses(interval.around(time), time, plan.cluster)
 
 
 def _estimate_fabric_slowdown(plan: ResolvedPlan, metrics: PointMetrics, _: Engine) -> Ratio:

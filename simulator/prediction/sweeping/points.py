@@ -68,6 +68,7 @@ class PointMetrics:
         algorithm_ratio: The step time under the other meaning of `algorithm = "auto"` ÷ this one.
             None unless it can differ and was estimated.
         host_ratios: The step times on a fast and a slow unmeasured host ÷ this one, if estimated.
+        wire_share: The least time on the wire ÷ the step time, for an interval that is read later.
     """
 
     devices: int
@@ -93,6 +94,7 @@ class PointMetrics:
     draw_ratios: tuple[Ratio, ...] = ()
     algorithm_ratio: Ratio | None = None
     host_ratios: tuple[Ratio, Ratio] | None = None
+    wire_share: Ratio = 0.0
 
     @property
     def rescaled_step_time_s(self) -> Seconds | None:

@@ -114,7 +114,8 @@ def build_nccl_topology(
     slot_share = network.slot_rate / cluster.adapters_per_node  # NCCL's graph has the PCIe links
     # A stated rate below the data sheet's is a throttled link, and one above it is a faster NIC.
     line_rate = max(network.rated_bandwidth, min(network.bandwidth, slot_share))
-    nominal_bandwidth = minimum(num_nics * line_rate, network.copy_rate)
+    host_rate = maximum(network.copy_rate, achieved_bandwidth)  # a tuned host beats the typical one
+    nominal_bandwidth = minimum(num_nics * line_rate, host_rate)
     nic_slowdown = 1.0
     if network.bandwidth < float("inf"):
         nic_slowdown = maximum(NETWORK_EFFICIENCY * nominal_bandwidth / achieved_bandwidth, 1)
