@@ -20,6 +20,7 @@ from rehearsal.simulator.output.reporting.plan_notes import plan_notes
 from rehearsal.simulator.output.reporting.report import text_report
 from rehearsal.simulator.output.reporting.summary import collect_warnings
 from rehearsal.simulator.planning.plan import Plan
+from rehearsal.simulator.planning.plan_file import with_absolute_paths
 from rehearsal.simulator.planning.plan_source import PlanSource
 from rehearsal.simulator.planning.text.builtin_types import to_builtin_types
 from rehearsal.simulator.planning.text.overrides import Overrides
@@ -30,7 +31,7 @@ from rehearsal.simulator.prediction.intervals.draw_range import cover_draws_s
 from rehearsal.simulator.prediction.oom_remedies import remedies_to_json
 from rehearsal.simulator.prediction.outdated_fit import cover_misses
 from rehearsal.simulator.prediction.predict import predict
-from rehearsal.simulator.prediction.proposals import predict_draw_ratios
+from rehearsal.simulator.prediction.proposals import predict_draw_ratios, predict_random_start
 from rehearsal.simulator.prediction.results.lazy_fields import Unread
 from rehearsal.simulator.prediction.results.prediction import (
     Engine,
@@ -40,6 +41,7 @@ from rehearsal.simulator.prediction.results.prediction import (
     list_node_hosts,
 )
 from rehearsal.simulator.prediction.results.slow_cable import find_step_slow_cable
+from rehearsal.simulator.prediction.results.worker_balance import find_imbalance
 from rehearsal.simulator.process.atomic_write import write_text
 from rehearsal.simulator.process.progress import show_elapsed_time
 from rehearsal.topologies.profile import Profile
@@ -106,12 +108,17 @@ class Result(Unread, Prediction):
         """Return the object that `--json` prints, in SI base units, without `notes`.
 
         Args:
-            assumptions: add `assumptions`, as `--json` does. It takes several more predictions.
+            assumptions: add `assumptions` and any `random_start_step_time_s`, as `--json` does.
+                It takes several more predictions.
         """
         content = super().to_json() | remedies_to_json(self) | guesses_to_json(self)
         content["accuracy"] = format_accuracy(self)
         if cable := find_step_slow_cable(self):
             content["slow_cable"] = cable._asdict()
+        if imbalance := find_imbalance(self):
+            content["fast_workers_step_share"] = imbalance.step_share
+        if assumptions and (time := predict_random_start(self)):
+            content["random_start_step_time_s"] = time
         if assumptions:
             content["assumptions"] = [asdict(assumption) for assumption in self.assumptions]
         return content | ({"replicas": self.trials} if self.trials else {})
@@ -237,7 +244,8 @@ def simulate(  # noqa: PLR0913 - public API
         ValueError: the engine is unknown.
         DeadlockError: the pipeline schedule deadlocks.
     """
-    loaded_plan, (seed, trials) = to_any_plan(plan, overrides), to_builtin_types((seed, trials))
+    loaded_plan = with_absolute_paths(to_any_plan(plan, overrides))
+    seed, trials = to_builtin_types((seed, trials))
     if not isinstance(loaded_plan, Plan):
         from rehearsal.simulator.output.reporting.benchmark_prediction import predict_benchmark
 

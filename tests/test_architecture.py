@@ -312,6 +312,7 @@ FREEZE_PLAN_CALLERS = {
     "simulator.analyses.scaling.differing_defaults",
     "simulator.analyses.scaling.thresholds.sweeps",
     "simulator.analyses.one_node_baseline",
+    "simulator.analyses.table_assumptions",
     *(
         f"simulator.analyses.search.{name}"
         for name in ("search_input", "layout_estimator", "parallel_layout")

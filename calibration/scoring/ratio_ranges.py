@@ -1,9 +1,10 @@
 """Fit the range of a ratio to the published series and pairs, and score it on held-out sources.
 
-    python -m rehearsal.calibration.scoring.ratio_ranges
+    python -m rehearsal.calibration.scoring.ratio_ranges [FURTHER_TABLE...]
 
 writes `fits/ratios.json` in about one CPU minute. It prints `FITTED_WEIGHTS` of
-`analyses/ratio_range.py`, and the tables of `docs/accuracy.md`.
+`analyses/ratio_range.py`, and the tables of `docs/accuracy.md`. Further score files count only
+towards a second table of orders.
 
 The weights are a quantile regression: 95 % of the errors lie below the bound, with each ratio read
 in both directions. Series and pairs weigh the same, and so do the sources of each. Schemes and
@@ -14,9 +15,10 @@ from __future__ import annotations
 
 import json
 import sys
+from argparse import ArgumentParser
 from collections import Counter
 from collections.abc import Iterator, Sequence
-from math import exp, expm1, inf
+from math import exp, expm1, inf, log
 from pathlib import Path
 from statistics import fmean, median
 from typing import NamedTuple, get_args
@@ -31,12 +33,13 @@ from rehearsal.calibration.scoring.cross_validation_folds import FOLDS_FILE
 from rehearsal.calibration.scoring.entry_point import PUBLISHED_DIR
 from rehearsal.calibration.scoring.measured_ratios import RatioKind, find_ratios, predict_run
 from rehearsal.calibration.scoring.row_scores import get_source
+from rehearsal.simulator.analyses.ordering import MIN_LEAD, PairKind, classify_pair
 from rehearsal.simulator.analyses.ratio_range import Differences, SlowdownBound, bound_slowdown
 from rehearsal.simulator.process.atomic_write import write_text
 from rehearsal.topologies.units import Ratio
 
 RATIOS_FILE = FOLDS_FILE.with_name("ratios.json")
-FORMAT_VERSION = 2
+FORMAT_VERSION = 3
 
 
 class MeasuredRatio(NamedTuple):
@@ -48,6 +51,7 @@ class MeasuredRatio(NamedTuple):
         error: The log of measured ÷ predicted ratio.
         efficiency: The predicted throughput per GPU of the other run ÷ that of the baseline.
         slower, faster: The bounds on `error` and on its negative.
+        pair_kind: What says how sure their order is.
     """
 
     kind: RatioKind
@@ -58,6 +62,7 @@ class MeasuredRatio(NamedTuple):
     efficiency: Ratio
     slower: SlowdownBound
     faster: SlowdownBound
+    pair_kind: PairKind = "other"
 
 
 class RangeScore(NamedTuple):
@@ -86,7 +91,8 @@ def measure_ratios(file: ScoreFile) -> Iterator[MeasuredRatio]:
             p.measures.throughput / p.measures.devices for p in (baseline, point) if p.measures
         )
         figures = error - baseline_error, new / old
-        yield MeasuredRatio(kind, get_source(file), table, row_ids, *figures, *bounds)
+        pair_kind = classify_pair(first.plan, second.plan)
+        yield MeasuredRatio(kind, get_source(file), table, row_ids, *figures, *bounds, pair_kind)
 
 
 def fit_weights(ratios: Sequence[MeasuredRatio]) -> Differences:
@@ -150,12 +156,12 @@ def save_ratios(ratios: Sequence[MeasuredRatio]) -> None:
 def load_ratios() -> list[MeasuredRatio]:
     """Load the ratios file."""
     ratios = []
-    for *fields, slower, faster in json.loads(RATIOS_FILE.read_text("utf-8"))["ratios"]:
+    for *fields, slower, faster, pair_kind in json.loads(RATIOS_FILE.read_text("utf-8"))["ratios"]:
         bounds = (
-            SlowdownBound(Differences(*sizes), independent, inf if limit is None else limit, floor)
-            for sizes, independent, limit, floor in (slower, faster)
+            SlowdownBound(Differences(*sizes), *(inf if term is None else term for term in terms))
+            for sizes, *terms in (slower, faster)
         )
-        ratios.append(MeasuredRatio(*fields, *bounds))
+        ratios.append(MeasuredRatio._make([*fields, *bounds, pair_kind]))
     return ratios
 
 
@@ -189,13 +195,41 @@ def format_scaling_table(ratios: Sequence[MeasuredRatio]) -> str:
     return "".join(f"| {' | '.join(row)} |\n" for row in rows)
 
 
+def format_order_table(ratios: Sequence[MeasuredRatio]) -> str:
+    """Format how often a lead of over 5 % has the right sign, and how often if it is in doubt."""
+    pairs = {(r.table, *r.row_ids): r for r in ratios if r.kind in {"pairs", "schemes"}}.values()
+    leads = [ratio for ratio in pairs if abs(log(ratio.efficiency)) > log(MIN_LEAD)]
+
+    def count_right(selected: Sequence[MeasuredRatio]) -> str:
+        num_right = sum((r.efficiency > 1) == (r.efficiency > exp(r.error)) for r in selected)
+        return f"{num_right} of {len(selected)}"
+
+    lines = ["| pairs | right order | where the range includes 1 |", "| --- " * 3 + "|"]
+    for kind in get_args(PairKind):
+        of_kind = [ratio for ratio in leads if ratio.pair_kind == kind]
+        in_doubt = [
+            r for r in of_kind if -r.faster.evaluate() <= log(r.efficiency) <= r.slower.evaluate()
+        ]
+        lines.append(f"| {kind} | {count_right(of_kind)} | {count_right(in_doubt)} |")
+    return "\n".join(lines) + "\n"
+
+
+def _measure_tables(paths: Sequence[Path]) -> list[MeasuredRatio]:
+    files = [file for file in read_score_files(paths) if not file.composed]
+    return [ratio for file in files for ratio in measure_ratios(file)]
+
+
 def main() -> None:
     """Write the ratios file, and print the weights and their held-out scores."""
-    files = [file for file in read_score_files([PUBLISHED_DIR]) if not file.composed]
-    save_ratios([ratio for file in files for ratio in measure_ratios(file)])
+    parser = ArgumentParser(description=__doc__)
+    parser.add_argument("further_tables", nargs="*", type=Path)
+    further_tables = parser.parse_args().further_tables
+    save_ratios(_measure_tables([PUBLISHED_DIR]))
     ratios = load_ratios()
     sys.stdout.write(f"FITTED_WEIGHTS = {fit_weights(ratios)}\n\n{format_ranges_table(ratios)}")
-    sys.stdout.write(f"\n{format_scaling_table(ratios)}")
+    sys.stdout.write(f"\n{format_scaling_table(ratios)}\n{format_order_table(ratios)}")
+    if further_tables:
+        sys.stdout.write(f"\n{format_order_table(_measure_tables(further_tables))}")
 
 
 if __name__ == "__main__":

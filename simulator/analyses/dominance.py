@@ -9,9 +9,8 @@ from __future__ import annotations
 from collections.abc import Iterator
 from math import inf
 
-from pydantic import BaseModel
-
 from rehearsal.simulator.planning.plan import Plan
+from rehearsal.simulator.planning.tables.section import Section
 from rehearsal.topologies import catalogue
 from rehearsal.topologies.units import Ratio
 
@@ -52,14 +51,14 @@ def bound_speedup(baseline: Plan, plan: Plan) -> tuple[Ratio, Ratio]:
 
 
 def _iter_changes(
-    first: BaseModel, second: BaseModel, prefix: str = ""
+    first: Plan | Section, second: Plan | Section, prefix: str = ""
 ) -> Iterator[tuple[str, object, object]]:
     """Yield each dotted key in which two plans or tables differ, with both values."""
     for name in type(first).model_fields:
         old, new = vars(first)[name], vars(second).get(name)
         if old is new or prefix + name in _UNTIMED_TABLES:
             continue
-        if isinstance(old, BaseModel) and isinstance(new, BaseModel):
+        if isinstance(old, Section) and isinstance(new, Section):
             yield from _iter_changes(old, new, f"{prefix}{name}.")
         elif old != new:
             yield prefix + name, old, new

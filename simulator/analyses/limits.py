@@ -25,6 +25,8 @@ from rehearsal.topologies.units import (
 
 RUN_METRIC_NAMES = ("days", "money", "energy")
 """The totals of a run, as users name them in objectives and limits."""
+SHARE_OF_BEST = "throughput_share"
+"""The name under which `throughput=90%` is stored, as a fraction."""
 _USUAL_NAMES = {"money": "cost"}
 
 
@@ -48,8 +50,11 @@ LIMIT_KINDS = {
     "money": LimitKind("cost", "1", "250000", "a budget of {}"),
     "energy": LimitKind("energy", "J", "500 MWh", "an energy budget of {}"),
     "step": LimitKind("step_time", "s", "2 or '500 ms'", "a step time of {}"),
-    "throughput": LimitKind("throughput", "1", "1e6, in tokens/s", "a throughput of {}"),
+    "throughput": LimitKind(
+        "throughput", "1", "1e6 in tokens/s, or 90% of the best", "a throughput of {}"
+    ),
     "efficiency": LimitKind("efficiency", "1", "90%, up to 100%", "{} efficiency"),
+    SHARE_OF_BEST: LimitKind("throughput", "1", "90%, up to 100%", "{} of the best throughput"),
 }
 
 
@@ -116,17 +121,25 @@ def parse_limits(
     limits, issues = {}, []
     # Efficiency compares a layout with itself on one node, so it would favor slow layouts.
     allowed = [name for name in LIMIT_KINDS if not (is_search and name == "efficiency")]
+    allowed.remove(SHARE_OF_BEST)
     for written_name, value in within.items():
         name, issue_key = canonical_metric(written_name), f"within.{written_name}"
         if name in limits:
             issues.append(PlanIssue(issue_key, "is given twice, as cost and as money"))
         if name not in allowed:
-            problem = "applies only to `scale`" if name in LIMIT_KINDS else "unknown limit"
+            problem = "applies only to `scale`" if name == "efficiency" else "unknown limit"
             names = ", ".join(allowed).replace("money", "cost, money")
             issues.append(PlanIssue(issue_key, f"{problem}; allowed: {names}"))
             continue
+        text = str(value).strip()
+        if "%" in text and name == "throughput":
+            name = SHARE_OF_BEST
+        elif "%" in text and name != "efficiency":
+            hint = f"write a value such as {LIMIT_KINDS[name].example}, or throughput=90%"
+            issues.append(PlanIssue(issue_key, "cannot be a percentage", hint))
+            continue
         try:
-            limits[name] = _parse_limit(name, str(value).strip())
+            limits[name] = _parse_limit(name, text)
         except (UnitError, ValueError):
             example = f"write a positive value, such as {LIMIT_KINDS[name].example}"
             issues.append(PlanIssue(issue_key, f"cannot be {format_value(value)}", example))
@@ -134,11 +147,12 @@ def parse_limits(
 
 
 def _parse_limit(name: str, text: str) -> float:
-    unit, is_percent = LIMIT_KINDS[name].unit, name == "efficiency" and text.endswith("%")
+    unit = LIMIT_KINDS[name].unit
+    is_percent = text.endswith("%")
     if unit == "s" and not text[-1:].isalpha():
         text += " d" if name == "days" else " s"
     value = parse_quantity(text[:-1], unit) / 100 if is_percent else parse_quantity(text, unit)
-    if not value or (name == "efficiency" and value > 1):
+    if not value or (name in {"efficiency", SHARE_OF_BEST} and value > 1):
         raise ValueError(text)
     return value
 

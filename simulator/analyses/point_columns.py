@@ -139,6 +139,12 @@ RESCALED_STEP = metric_column(
     is_optional=True,
     role="answer",
 )
+WORKER_COLUMNS = (
+    metric_column(
+        "fast_workers_step_share", get=lambda row: row.imbalance and row.imbalance.step_share
+    ),
+    metric_column("random_start_step_time_s"),
+)
 BREAKDOWN = metric_column("breakdown", get=lambda metrics: asdict(metrics.breakdown))
 
 DURATION = _run_column(
@@ -273,6 +279,12 @@ def list_verdict_columns(*, has_run: bool) -> list[PointColumn]:
         metric_column("allocator_retry_risk"),
         metric_column("rescaled_step_time_s"),
     ]
+
+
+def list_worker_columns(points: Sequence[SweepPoint]) -> list[PointColumn]:
+    """Return the last columns of a table, if the throughput of any row's workers misleads."""
+    is_needed = any(column.get(point) for column in WORKER_COLUMNS for point in points)
+    return [*WORKER_COLUMNS] if is_needed else []
 
 
 def list_retry_warnings(points: Iterable[SweepPoint]) -> list[str]:

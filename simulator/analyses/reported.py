@@ -22,6 +22,10 @@ class Reported(Tabular):
     @abstractmethod
     def _build_report(self) -> TableReport: ...
 
+    def _build_bare_report(self) -> TableReport:
+        """Return what can be shown after Ctrl-C, without further predictions."""
+        raise KeyboardInterrupt
+
     @abstractmethod
     def _draw(self) -> Figure:
         """Draw the figure; it imports matplotlib only now, since that is slow."""
@@ -38,4 +42,7 @@ class Reported(Tabular):
 
     @notebook_html
     def _repr_html_(self) -> str:
-        return self._build_report().to_html()
+        try:
+            return self._build_report().to_html()
+        except KeyboardInterrupt:
+            return self._build_bare_report().to_html()

@@ -65,6 +65,20 @@ def print_report(result: Any, *, as_json: bool, **options: bool) -> None:
         print_result(result.text(**options))
 
 
+def print_table(result: Any, *, as_json: bool, **options: bool) -> bool:
+    """Print a sweep or search, and return whether its ranges finished.
+
+    After Ctrl-C, print its table without them: on stderr, if stdout is for JSON.
+    """
+    try:
+        print_report(result, as_json=as_json, **options)
+    except KeyboardInterrupt:
+        write = print_stderr if as_json else print_result
+        write(result._build_bare_report().text())  # noqa: SLF001 - hidden from users
+        return False
+    return True
+
+
 def _to_terminal_line(text: str) -> str:
     """End a line, and replace the control characters that a user's file may have put into it."""
     return _CONTROL_CHARACTER.sub("?", f"{text}\n")

@@ -156,6 +156,7 @@ within_option = click.option(
     metavar="NAME=VALUE",
     multiple=True,
     callback=_parse_within,
-    help="A limit, such as days=30, cost=250000, energy='500 MWh', step='2 s', throughput=1e6 or,"
-    " for scale, efficiency=90%. The conclusion says where it is met.",
+    help="A limit, such as days=30, cost=250000, energy='500 MWh', step='2 s', throughput=1e6,"
+    " throughput=90% of the best or, for scale, efficiency=90%."
+    " The conclusion says where it is met.",
 )

@@ -15,7 +15,7 @@ from rehearsal.simulator.cli.command_io import (
     check_plot_path,
     load_plan,
     load_training_plan,
-    print_report,
+    print_table,
     save_result,
 )
 from rehearsal.simulator.cli.options import (
@@ -133,10 +133,11 @@ def scale(  # noqa: PLR0913, PLR0917 - one parameter per option
         set_origins(scaling, plans, changes)
     parts = scaling.scalings if isinstance(scaling, ScalingStudy) else (scaling,)
     points = [point for part in parts for point in part.points]
-    print_report(scaling, as_json=as_json, explain=explain)
+    has_ranges = print_table(scaling, as_json=as_json, explain=explain)
     table_file = csv_file if csv and points else None
+    plot = plot if has_ranges else None  # its bands need them; a CSV's came with the points
     save_result(scaling, table_file, plot, is_complete=not scaling.is_interrupted)
-    if scaling.is_interrupted:
+    if scaling.is_interrupted or not has_ranges:
         raise KeyboardInterrupt
     if not any(point.is_feasible for point in points):
         raise Infeasible("no configuration in the sweep can run")

@@ -14,7 +14,7 @@ from rehearsal.simulator.cli.command_io import (
     check_plot_path,
     load_training_plan,
     output_file,
-    print_report,
+    print_table,
     save_result,
 )
 from rehearsal.simulator.cli.options import (
@@ -153,9 +153,10 @@ def search(  # noqa: PLR0913, PLR0917 - one parameter per option
             winner = clusters.ranked[0].search if clusters.ranked else None
         else:
             result = winner = run_search(search_input, objective, **options)
-    print_report(result, as_json=as_json, energy=energy, explain=explain)
+    has_ranges = print_table(result, as_json=as_json, energy=energy, explain=explain)
     is_complete = not result.is_interrupted
-    save_result(result, csv, plot, is_complete=is_complete)
+    if has_ranges:
+        save_result(result, csv, plot, is_complete=is_complete)
     if write and winner and result.best:
         from rehearsal.simulator.analyses.search.parallel_layout import LAYOUT_KEYS
         from rehearsal.simulator.analyses.search.plan_editing import apply_layout_to_text
@@ -165,7 +166,7 @@ def search(  # noqa: PLR0913, PLR0917 - one parameter per option
         new_text = apply_layout_to_text(text, result.best, settings, Path(plan), write)
         with output_file(write, is_complete=is_complete) as file:
             file.write_text(new_text, encoding="utf-8", newline="")
-    if result.is_interrupted:
+    if result.is_interrupted or not has_ranges:
         raise KeyboardInterrupt
     if not result.best:
         raise Infeasible("the search found no layout" + " within the limits" * bool(within))

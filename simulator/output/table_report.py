@@ -15,6 +15,7 @@ from rehearsal.simulator.output.reporting.text_layout import (
 from rehearsal.simulator.output.table import Table
 
 MAX_NOTES = 3
+RANGES_INTERRUPTED = "The ranges were interrupted; run it again for them and the conclusion."
 _PYTHON_SPELLINGS = {
     "--explain": ".text(explain=True)",
     "--write best.toml": '.best.save("best.toml")',
@@ -30,6 +31,7 @@ class TableReport:
         conclusion: The answer, in one or two sentences.
         notes: What could change the decision, the most important first. The report shows
             `MAX_NOTES` lines of them, and all if it has details.
+        assumed: The note on the assumptions that decide the result. It is always shown.
         details: What `--explain` adds, one paragraph per item; otherwise empty.
         commands: Shell commands that follow the details. They are never wrapped.
     """
@@ -38,6 +40,7 @@ class TableReport:
     conclusion: Sequence[str]
     table: Table
     notes: Sequence[str] = ()
+    assumed: str = ""
     details: Sequence[str] = ()
     commands: Sequence[str] = ()
 
@@ -65,11 +68,12 @@ class TableReport:
         return "".join(sections)
 
     def _select_notes(self) -> Sequence[str]:
-        """Return the first note, and as many more as fit into `MAX_NOTES` lines."""
+        """Return the first note, the assumptions, and as many more as `MAX_NOTES` lines hold."""
         notes = [*self.notes]
-        while not self.details and notes[1:] and len(wrap_paragraphs(notes)) > MAX_NOTES:
+        assumed = [self.assumed] if self.assumed else []
+        while not self.details and notes[1:] and len(wrap_paragraphs(notes + assumed)) > MAX_NOTES:
             notes.pop()
-        return notes
+        return notes + assumed
 
 
 def _render_lines(template: str, lines: Sequence[str]) -> str:

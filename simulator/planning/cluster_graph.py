@@ -177,7 +177,7 @@ def build_cluster_graph(
     is_single_gpu_node = cluster.node is None and cluster.devices_per_node == 1
     if is_single_gpu_node or (network and network.topology == _RAIL_OPTIMIZED):
         return routed_network
-    node = _build_node(cluster, bandwidths, _max_ports_per_host(routed_network.network))
+    node = _build_node(cluster, bandwidths, count_most_ports(routed_network.network))
     num_nodes = 0 if placement.num_servers or cluster.background else cluster.nodes
     return _build_machine_cached(inter_node=routed_network, node=node, num_nodes=num_nodes)
 
@@ -371,7 +371,8 @@ def _find_node_index(network: Network, endpoint: Endpoint) -> int:
     )
 
 
-def _max_ports_per_host(network: Network) -> int:
+def count_most_ports(network: Network) -> int:
+    """Return the cables of the host that has the most."""
     degree = np.bincount(network.source, minlength=1)[: network.num_hosts]
     return int(degree.max(initial=1))
 

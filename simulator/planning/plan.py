@@ -235,14 +235,6 @@ class Plan(PlanFile):
             key for key in is_automatic if is_automatic[key] and not self.is_written(key)
         )
 
-    def is_written(self, key: str) -> bool:
-        """Return whether a dotted key was set explicitly rather than defaulted."""
-        section: Any = self
-        *path, name = key.split(".")
-        for section_name in path:
-            section = getattr(section, section_name)
-        return section is not None and name in section.model_fields_set
-
     @override
     def __eq__(self, other: object) -> bool:
         """Compare the values and the set of automatic keys."""

@@ -6,7 +6,7 @@ import os
 from collections.abc import Iterable, Iterator, Mapping
 from contextlib import contextmanager
 from pathlib import Path
-from typing import Any, ClassVar, Self
+from typing import Any, ClassVar, Self, TypeVar
 
 from pydantic import Field, PrivateAttr
 from typing_extensions import override
@@ -19,6 +19,7 @@ from rehearsal.simulator.planning.tables.short_keys import expand_key, is_plan_k
 from rehearsal.simulator.planning.text.builtin_types import to_builtin_types
 from rehearsal.simulator.planning.text.file_references import (
     has_files,
+    referenced_files,
     resolve_paths,
     snapshot_files,
 )
@@ -185,6 +186,14 @@ class PlanFile(SettledSection):
         tables = self._tables_to_override(request.key for request in requests)
         return self._from_tables(tables, requests)
 
+    def is_written(self, key: str) -> bool:
+        """Return whether a dotted key was set explicitly rather than defaulted."""
+        section: Any = self
+        *path, name = key.split(".")
+        for section_name in path:
+            section = getattr(section, section_name)
+        return section is not None and name in section.model_fields_set
+
     def save(self, path: str | os.PathLike[str]) -> None:
         """Write the keys that are set to a TOML file, which loads back as an equal plan."""
         write_text(path, f"{self}\n")
@@ -226,6 +235,17 @@ class PlanFile(SettledSection):
             if table not in ({}, "")
         }
         return {key: non_empty[key] for key in (*TEXT_KEYS, *non_empty) if key in non_empty}
+
+
+_AnyPlan = TypeVar("_AnyPlan", bound=PlanFile)
+
+
+def with_absolute_paths(plan: _AnyPlan) -> _AnyPlan:
+    """Return a plan that finds its files from any folder, as a result with lazy parts must."""
+    if all(Path(name).is_absolute() for name in referenced_files(vars(plan))):
+        return plan
+    tables = plan.model_dump(by_alias=True, exclude_unset=True, exclude_none=True)
+    return plan._from_tables(resolve_paths(tables, Path.cwd()), [])  # noqa: SLF001 - its own module
 
 
 def read_source(

@@ -12,7 +12,7 @@ from collections.abc import Mapping
 from contextlib import suppress
 from typing import Any, NamedTuple, get_args
 
-from rehearsal.simulator.planning.guesses import LINK_KEY, get_written_value
+from rehearsal.simulator.planning.guesses import LINK_KEY, NICS_KEY, get_written_value
 from rehearsal.simulator.planning.plan import Plan
 from rehearsal.simulator.planning.plan_file import PlanFile
 from rehearsal.simulator.planning.rules.network import get_family_parameters
@@ -25,6 +25,7 @@ from rehearsal.simulator.planning.tables.synchronization_schemes import (
     SCHEME_SPECS,
     get_scheme_spec,
 )
+from rehearsal.simulator.planning.text.overrides import apply_overrides, overrides_from_mapping
 from rehearsal.simulator.planning.topology_defaults import TOPOLOGY_KEYS
 from rehearsal.simulator.primitives.scheme_functions.function import SchemeFunction
 from rehearsal.topologies import catalogue
@@ -33,6 +34,7 @@ from rehearsal.topologies.profile_file import is_toml_path, load_profile
 
 DP_SIZE_KEY, _DEVICE_KEY, _PROFILE_KEY = "parallelism.data", "cluster.device", "cluster.profile"
 BATCH_KEY, _SCHEME_KEY = "batch.global", "synchronization.scheme"
+_BANDWIDTH_KEY = "cluster.network.bandwidth"
 CLUSTER_SIZE_KEYS = frozenset({"cluster.nodes", "cluster.devices_per_node", "cluster.sites.nodes"})
 """Keys that change the number of devices."""
 DP_DECIDING_KEYS = CLUSTER_SIZE_KEYS | {
@@ -48,6 +50,11 @@ _ARCHITECTURE_KEYS = tuple(
         *("plain_width", "rotary_width", "value_width", "mtp_layers", "widths", "thinning"),
     )
 )
+_NIC_DECIDING_KEYS = {
+    "device": True,
+    "profile": True,
+    "network": {"link", "bandwidth", "bus_bandwidth"},
+}
 _MEASUREMENTS = ("stage_times", "device_step")
 OBSOLETE_KEYS: Mapping[str, tuple[str, ...]] = {
     "model.name": (*_ARCHITECTURE_KEYS, *_MEASUREMENTS),
@@ -58,7 +65,7 @@ OBSOLETE_KEYS: Mapping[str, tuple[str, ...]] = {
         *(_PROFILE_KEY, "cluster.fabric", "cluster.topology_file", "run.price", "run.power"),
         *_MEASUREMENTS,
     ),
-    LINK_KEY: ("cluster.network.bandwidth", "cluster.network.latency"),
+    LINK_KEY: (_BANDWIDTH_KEY, "cluster.network.latency"),
     "run.price": ("run.prices",),
     **{
         f"parallelism.{name}": ("stage_times",)
@@ -128,6 +135,8 @@ def find_dependent_overrides(
             dependents["cluster.devices_per_node"] = tables["cluster"].devices_per_node
         if key == "parallelism.zero" and type(value) is int and isinstance(plan, Plan):
             dependents |= overrides_for_zero_stage(plan.parallelism, value)
+        if key == _BANDWIDTH_KEY:
+            dependents |= find_kept_nics(plan, changes)
         by_cause[key] = {other: new for other, new in dependents.items() if other not in changes}
         by_cause[key] |= {
             other: None
@@ -137,6 +146,34 @@ def find_dependent_overrides(
         if key == _SCHEME_KEY and isinstance(plan, Plan):
             by_cause[key] |= dict.fromkeys(_list_foreign_arguments(plan, changes))
     return by_cause
+
+
+def find_kept_nics(plan: PlanFile, changes: Mapping[str, Any]) -> dict[str, int]:
+    """Return the override that keeps the default number of NICs while their bandwidth changes.
+
+    That default depends on the bandwidth, and would jump along a curve. The kept number is the one
+    that the plan has with its other changes.
+    """
+    if changes.get(_BANDWIDTH_KEY) is None or NICS_KEY in changes:
+        return {}
+    cluster = dict(plan)["cluster"]
+    if cluster.topology_file or get_written_value(dict(plan), NICS_KEY) is not None:
+        return {}
+    gpus_per_node = changes.get("cluster.devices_per_node", cluster.devices_per_node)
+    if not isinstance(gpus_per_node, int) or gpus_per_node < 2:
+        return {}
+    # The whole plan may be invalid without further overrides, such as those of weak scaling.
+    others = {k: v for k, v in changes.items() if k in {_DEVICE_KEY, _PROFILE_KEY, LINK_KEY}}
+    others = Variant(others).overrides(plan)
+    written = cluster.model_dump(exclude_unset=True, exclude_none=True, include=_NIC_DECIDING_KEYS)
+    node = {**written, "nodes": 2, "devices_per_node": gpus_per_node}
+    node.setdefault("network", {})
+    tables, _ = apply_overrides({"cluster": node}, overrides_from_mapping(others))
+    try:
+        network = type(cluster).model_validate(tables["cluster"]).network
+    except ValueError:  # the changed plan reports it
+        return {}
+    return {NICS_KEY: network.adapters_per_node} if network else {}
 
 
 def _list_foreign_arguments(plan: Plan, changes: Mapping[str, Any]) -> list[str]:

@@ -18,7 +18,9 @@ from rehearsal.simulator.prediction.intervals.draw_range import list_other_draws
 from rehearsal.simulator.prediction.predict import MAX_OVERLAP, estimate_if_large, predict_like
 from rehearsal.simulator.prediction.resolve import automatic_values, resolve_plan
 from rehearsal.simulator.prediction.results.prediction import Prediction, get_resolved_plan
+from rehearsal.simulator.prediction.results.worker_balance import may_depend_on_start
 from rehearsal.simulator.prediction.simulation_cost import check_simulation_cost
+from rehearsal.simulator.process.progress import show_elapsed_time
 from rehearsal.topologies.units import Ratio, Seconds
 
 _ratios_by_result: WeakKeyDictionary[Prediction, tuple[Ratio, ...]] = WeakKeyDictionary()
@@ -72,3 +74,14 @@ def predict_draw_ratios(result: Prediction) -> tuple[Ratio, ...]:
         times = (predict_proposal(result, plan).step_time_s for plan in plans)
         _ratios_by_result[result] = tuple(time / result.step_time_s for time in times)
     return _ratios_by_result[result]
+
+
+def predict_random_start(result: Prediction) -> Seconds | None:
+    """Return the step time from random starts, if the start decides it."""
+    if result.run is None or not may_depend_on_start(result.plan, result.breakdown):
+        return None
+    from rehearsal.simulator.prediction.runs.standard_error import run_replicates  # noqa: PLC0415 - NumPy
+
+    with show_elapsed_time("simulating random starts"):
+        replicates = run_replicates(result.run.resolved, result.step_time_s, result.engine)
+    return replicates.random_start_step_time_s

@@ -8,6 +8,7 @@ from pathlib import Path
 import rehearsal
 from rehearsal.calibration.scoring.intervals import format_intervals_table
 from rehearsal.calibration.scoring.ratio_ranges import (
+    format_order_table,
     format_ranges_table,
     format_scaling_table,
     load_ratios,
@@ -64,6 +65,7 @@ def write_accuracy_pages():
         format_intervals_table(),
         format_ranges_table(load_ratios()),
         format_scaling_table(load_ratios()),
+        format_order_table(load_ratios()),
     ):
         accuracy = replace_table(accuracy, table)
     MEASUREMENTS_PAGE.write_text(report.markdown(), "utf-8")

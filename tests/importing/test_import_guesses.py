@@ -89,7 +89,7 @@ def test_every_report_of_the_saved_plan_shows_guesses_and_dropped_settings(tmp_p
         "notebook": result._repr_html_(),
         "sweep": scale(plan, {"cluster.nodes": [2, 4]}).text(explain=True),
     }
-    assert "guessed or not modelled" in scale(plan, {"cluster.nodes": [2]}).text()
+    assert "guessed or not modelled" in " ".join(scale(plan, {"cluster.nodes": [2]}).text().split())
     for name, report in reports.items():
         assert "guessed cluster.device" in report, name
         assert "not in the plan: odd_option = 3" in report, name

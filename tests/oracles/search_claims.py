@@ -23,10 +23,12 @@ WINNER = re.compile(
 )
 RIVAL = re.compile(
     r"With (?P<name>.+), the (?P<goal>[\w ]+) is"
-    r" (?:(?P<percent>\d+) % higher|(?P<ratio>[\d.,]+) times as high|about the same)\."
+    r" (?:(?P<percent>\d+) % higher|(?P<ratio>[\d.,]+) times as high|about the same)"
+    r"(?:, so the winner is probably faster)?\."
 )
 STEP_CHANGE = re.compile(
-    rf"The step goes from (.+) to (.+), which gives (\S+) times the samples/s{INTERVAL}\."
+    rf"The step goes from (.+) to (.+), which gives (\S+) times the samples/s{INTERVAL}"
+    r"(?:, so it is probably (?:faster|slower))?\."
 )
 # The headings by which a row can be the best, in the order of their precedence.
 GOALS = {

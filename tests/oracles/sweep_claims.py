@@ -49,15 +49,21 @@ BEST = re.compile(
 RIVAL = re.compile(
     r"(?:(?:The )?(?P<main>[^:]+) matters? most: )?"
     r"(?:(?:[Ww]ith|(?P<against>[Aa]gainst)) (?P<name>.+) it is (?P<figures>.+?)"
-    rf"|[Ii]t is (?P<inverse>[\d.,]+ times as high) as with (?P<lower>.+?)){RANGE}\."
-    r"(?: The low end allows for .+\.)?"
+    rf"|[Ii]t is (?P<inverse>[\d.,]+ times as high) as with (?P<lower>.+?)){RANGE}"
+    r"(?P<probable>, so .+ is probably faster)?\."
 )
+CURVES = re.compile(
+    r"At every (?P<key>.+?), (?P<name>.+) is (?:faster|fastest|at least as fast as any other)\."
+    r" Against (?P<rival>.+), it is (?:probably faster: )?(?P<leads>.+)\."
+)
+COIN_TOSS = re.compile(r" Against [^.]+, such a lead is a coin toss: .+")
 FIGURE = re.compile(
     r"(?:(?P<ratio>[\d.,]+) times as high|(?P<value>.+?))(?: (?:at|for) (?P<place>.+))?"
 )
 # `threshold_laws.py` checks these sentences, whose figures are not in the table.
 THRESHOLD = re.compile(
-    r"(?:It fits|It does not fit|Doubling|That changes again|[^.]* is (?:lower|higher) with )"
+    r"(?:It fits|It is near or|Doubling|That changes again|That point is uncertain"
+    r"|[^.]* is (?:lower|higher) with )"
     r".*?\.(?: |$)"
 )
 THRESHOLD_HEADINGS = {"fits", "best", "stops paying"}
@@ -266,12 +272,33 @@ def check_rival(table, match, winners):
         rivals = [table.get_line(index, position).get(label, 0) for position in positions]
         assert_close(claim, min(rivals, key=lambda rival: abs(rival - claim)))
     assert_within_range(match, ratio)
+    if match["probable"]:
+        assert read_number(match["low"]) <= 1 < ratio
     if main := match["main"]:
         assert main == table.keys[index]
         others = [
             i for i, key in enumerate(table.keys) if key != "nodes" or table.quantity == "cost"
         ]
         assert table.measure_effect(index) > max(map(table.measure_effect, others)) - ROUNDING
+
+
+def check_curves(table, match):
+    index = table.keys.index(match["key"])
+    exponent = 1 if table.quantity in {"step time", "duration"} else -1
+
+    def read_times(name):
+        position = [labels[0] for labels in table.labels]
+        for part in re.split(r", (?![^(]*\))", re.sub(r"(\d nodes?) of ", r"\1, ", name)):
+            other, (position[other],) = table.find_named(part)
+        return {k: value**exponent for k, value in table.get_line(index, position).items()}
+
+    times, rival = read_times(match["name"]), read_times(match["rival"])
+    for position, value in table.cells.items():
+        assert value is None or times[position[index]] <= value**exponent * (1.01 + ROUNDING)
+    for text in match["leads"].split(", and "):
+        lead = re.fullmatch(rf"(?P<ratio>\S+) times(?: as fast)? at (?P<label>.+?){RANGE}", text)
+        assert_close(read_number(lead["ratio"]), rival[lead["label"]] / times[lead["label"]])
+        assert_within_range(lead, read_number(lead["ratio"]))
 
 
 def check_sweep(sweep):
@@ -281,6 +308,11 @@ def check_sweep(sweep):
     assert conclusion == sweep.answer
     assert max(map(len, text.splitlines())) <= 100
     assert "None" not in text
+    conclusion, num_coin_tosses = COIN_TOSS.subn("", conclusion)
+    assert not num_coin_tosses or "scheme" in table.keys
+    if conclusion.startswith(tie := "The curves are within 5 % of each other. "):
+        assert min(map(table.measure_effect, range(len(table.keys)))) < 0.05 + ROUNDING
+        conclusion = conclusion.removeprefix(tie)
     while match := THRESHOLD.match(conclusion):
         assert sweep.thresholds or "Doubling" in match[0]
         conclusion = conclusion[match.end() :]
@@ -288,6 +320,8 @@ def check_sweep(sweep):
         return
     if conclusion.startswith("No point"):
         assert {*table.cells.values()} == {None}
+    elif match := CURVES.fullmatch(conclusion):
+        check_curves(table, match)
     elif match := SCALING.fullmatch(conclusion):
         check_scaling(table, match)
     else:

@@ -175,7 +175,8 @@ def holds(question, threshold, setting):
     if threshold.kind == "limit":
         return question.meets_limits(settings)
     if threshold.kind == "memory":
-        return question.measure("step", settings) is not None
+        result = question.predict(settings)
+        return result is not None and result.fits == "yes"
     rate = question.measure("throughput", settings)
     if threshold.kind == "crossing":
         rival = question.measure("throughput", settings | threshold.rival)

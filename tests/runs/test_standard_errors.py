@@ -12,7 +12,7 @@ from rehearsal import scale, simulate
 from rehearsal.simulator.prediction.freeze import freeze_plan
 from rehearsal.simulator.prediction.runs.cycle_log import CycleLog
 from rehearsal.simulator.prediction.runs.run_simulation import RunSimulation
-from rehearsal.simulator.prediction.runs.standard_error import estimate_standard_error
+from rehearsal.simulator.prediction.runs.standard_error import run_replicates
 
 SYNC, NETWORK = "synchronization__", "cluster__network__"
 SLOW_RING = {NETWORK + "topology": "ring", NETWORK + "bandwidth": "2 Gbit/s"}
@@ -27,7 +27,7 @@ PERIODIC_RUNS = [
 
 
 def standard_error(result):
-    return estimate_standard_error(freeze_plan(result.plan), result.step_time_s)
+    return run_replicates(freeze_plan(result.plan), result.step_time_s).standard_error_s
 
 
 def mean_staleness(result):

@@ -10,7 +10,7 @@ from rehearsal.simulator.errors import Infeasible
 from rehearsal.simulator.output.reporting.plan_notes import topology_notes
 from rehearsal.simulator.prediction.freeze import freeze_plan
 from rehearsal.simulator.prediction.runs.node_links import NodeLinks
-from rehearsal.simulator.prediction.runs.standard_error import estimate_standard_error
+from rehearsal.simulator.prediction.runs.standard_error import run_replicates
 from rehearsal.simulator.pricing.link_calibration import nic_bandwidth
 
 SYNC, NETWORK = "synchronization__", "cluster__network__"
@@ -59,7 +59,7 @@ def test_per_link_and_per_port_contention_agree_at_a_saturated_server_under_jitt
 ):
     """Without jitter, this run is chaotic, and rounding moves its step time by several percent."""
     by_port, by_link = simulate_by_port_and_link(1, bandwidth, jitter=0.2)
-    error = estimate_standard_error(freeze_plan(by_port.plan), by_port.step_time_s)
+    error = run_replicates(freeze_plan(by_port.plan), by_port.step_time_s).standard_error_s
     assert error < 0.01 * by_port.step_time_s
     # Both runs have this error, so their difference has √2 times as much.
     assert by_link.step_time_s == pytest.approx(by_port.step_time_s, abs=3 * sqrt(2) * error)

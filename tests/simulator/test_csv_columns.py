@@ -3,8 +3,11 @@
 Never regenerate or reorder these lists. A new column goes at the end of its table.
 """
 
+import tomllib
+
 import pytest
 
+from rehearsal import Plan, scale
 from tests.calibration.calibration_helpers import exit_code
 
 PLAN = """model = { family = "mlp", widths = [256, 256, 10] }
@@ -21,6 +24,8 @@ POINT = """devices data batch_global status step_time_s interval_low_s interval_
 RUN = """duration_s cost_usd goodput energy_j duration_low_s duration_high_s cost_low_usd
     cost_high_usd run_note"""
 DETAILS = "cross_site_bytes standard_error_s allocator_retry_risk rescaled_step_time_s"
+EXCHANGE = """bytes_per_step cables_per_node period workers staleness tie spectral_gap algorithm
+    inter_node_bytes_per_step"""
 LAYOUT = f"""parallelism.tensor parallelism.pipeline parallelism.context parallelism.data
     parallelism.expert batch.micro parallelism.schedule parallelism.virtual_stages
     parallelism.recompute parallelism.zero parallelism.sequence parallelism.balance
@@ -56,3 +61,16 @@ def test_csv_columns_keep_their_positions(tmp_path, monkeypatch, command):
     header = (tmp_path / "table.csv").read_text().splitlines()[0].split(",")
     expected = COLUMNS[command].split()
     assert header[: len(expected)] == expected
+
+
+@pytest.mark.parametrize("scheme", ["all-reduce", "gossip", "asynchronous"])
+@pytest.mark.parametrize("has_run_first", [False, True])
+def test_columns_of_several_plans_are_those_of_version_0_7(scheme, has_run_first):
+    with_run = Plan(tomllib.loads(PLAN)).replace(nodes=4, gpus_per_node=1)
+    servers = 1 if scheme == "asynchronous" else None  # whose own worker takes most steps
+    plain = with_run.replace(run=None, scheme=scheme, servers=servers)
+    plans = [with_run, plain] if has_run_first else [plain, with_run]
+    header = scale(plans, {"link": ["ethernet-1", "ethernet-10"]}).to_csv().splitlines()[0]
+    last = f"{RUN} {DETAILS} {EXCHANGE}" if has_run_first else f"{DETAILS} {EXCHANGE} {RUN}"
+    expected = f"plan cluster.network.link {POINT} fits has_measured_rates {last}".split()
+    assert header.split(",")[: len(expected)] == expected

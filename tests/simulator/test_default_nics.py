@@ -79,7 +79,9 @@ def test_sweep_shows_a_nic_count_that_differs_between_rows(tables):
     assert [point[NICS] for point in sweep.to_json()["points"]] == [1, 8]
 
     grid = scale(with_cluster(tables, link="roce-100"), LINKS | {"nodes": [2, 1]})
-    assert "differ: 1 NIC per node with ethernet-100, 8 NICs per node with roce-100." in grid.text()
+    assert "1 NIC per node with ethernet-100, 8 NICs per node with roce-100." in " ".join(
+        grid.text().split()
+    )
 
     stated = scale(with_cluster(tables, link="roce-100", nics_per_node=1), LINKS)
     assert "nics_per_node" not in stated.text()

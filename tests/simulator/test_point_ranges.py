@@ -51,6 +51,7 @@ def work(monkeypatch, tmp_path):
 
     for part, estimate in point_ranges._ESTIMATORS.items():
         monkeypatch.setitem(point_ranges._ESTIMATORS, part, count(part, estimate))
+    monkeypatch.setattr(point_ranges, "_add_replicates", count(NOISE, point_ranges._add_replicates))
     predict = point_evaluation.predict_metrics
     monkeypatch.setattr(point_evaluation, "predict_metrics", count("point", predict))
     return counts

@@ -105,7 +105,7 @@ def test_a_sweep_names_the_draw_and_its_ratios_cover_the_others():
         assert random.measures.interval_s == pytest.approx(simulate(plan).interval_s)
         low, high = speedup_range(wheel, random)
         assert all(low <= 1.01 * wheel.measures.step_time_s / time <= 1.02 * high for time in times)
-        assert f"draw, seed {choose_cluster_draws(plan.cluster).typical};" in sweep.text()
+        assert f"draw, seed {choose_cluster_draws(plan.cluster).typical} (" in sweep.text()
     assert pickle.loads(pickle.dumps(random)).measures == random.measures
 
 

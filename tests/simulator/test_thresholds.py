@@ -73,8 +73,8 @@ def test_limit_gives_the_least_bandwidth(bandwidths):
     assert 400 * GBIT < found.value < 450 * GBIT
     assert found.low < found.value
     assert found.high is None
-    assert bandwidths.answer.startswith(f"90 % efficiency needs at least {found.setting} per NIC (")
-    assert bandwidths.answer.endswith("to over 800 Gbit/s).")
+    assert bandwidths.answer.startswith(f"90 % efficiency needs at least {found.setting} per NIC;")
+    assert "none is safe: even 800 Gbit/s may give" in bandwidths.answer
 
 
 def test_threshold_is_in_json_and_pickles_but_adds_no_point(bandwidths):
@@ -133,7 +133,7 @@ def test_longest_context_names_the_flag_that_extends_it():
     for each in sweep.thresholds:
         lengths = (each.value, 16 * round(1.02 * each.value / 16))
         results = (simulate(plan.replace(each.changes, sequence_length=n)) for n in lengths)
-        assert [result.status for result in results] == ["completed", "out_of_memory"]
+        assert [result.fits for result in results] == ["yes", "close"]
     assert f"up to {plain.value:,} tokens" in sweep.answer
     assert all(key in sweep.answer for key in extended.changes)
 
@@ -234,7 +234,10 @@ def test_more_than_two_curves_get_a_column():
 
 def test_limits_without_a_numeric_key_name_the_rows():
     sweep = scale(SMALL, {"link": ["ethernet-1", "roce-100"]}, within={"efficiency": "80%"})
-    assert sweep.answer == "80 % efficiency is met only with roce-100."
+    assert (
+        sweep.answer
+        == "80 % efficiency is met only with roce-100, but within the prediction's error."
+    )
 
 
 def test_ratio_that_varies_is_given_at_both_ends():
@@ -247,8 +250,8 @@ def test_ratio_that_varies_is_given_at_both_ends():
     over = {"scheme": ["all-reduce", "diloco"], "period": [50], "sites.latency": "0.1 ms,100 ms"}
     sweep = scale(plan, over)
     times = [point.measures.step_time_s for point in sweep.points]
-    for ratio, place in ((times[0] / times[2], "0.1 ms"), (times[1] / times[3], "100 ms")):
-        assert f"{ratio:#.3g} times as high at {place} between sites" in sweep.answer
+    assert f"{times[0] / times[2]:#.3g} times as fast at 0.1 ms" in sweep.answer
+    assert f"{times[1] / times[3]:#.3g} times at 100 ms" in sweep.answer
 
 
 @pytest.mark.parametrize(

@@ -21,6 +21,7 @@ from rehearsal.simulator.analyses.dotted_keys import get_by_dotted_key
 from rehearsal.simulator.analyses.learn_command import PlanOrigin
 from rehearsal.simulator.errors import PlanError, PlanIssue, RehearsalError
 from rehearsal.simulator.planning.plan import Plan
+from rehearsal.simulator.planning.plan_file import with_absolute_paths
 from rehearsal.simulator.planning.plan_source import PlanSource, to_plan
 from rehearsal.simulator.planning.resolved_plan import ResolvedPlan
 from rehearsal.simulator.planning.text.overrides import Overrides
@@ -178,6 +179,7 @@ def compare(
         raise PlanError([issue], "the request")
     before = to_plan(first, None if second is None else overrides)
     after = to_plan(first if second is None else second, overrides)
+    before, after = with_absolute_paths(before), with_absolute_paths(after)
     with show_elapsed_time("comparing"):
         return with_origins(_compare_plans(before, after, engine), first, second, overrides)
 

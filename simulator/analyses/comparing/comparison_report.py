@@ -15,6 +15,7 @@ from rehearsal.simulator.analyses.comparing.comparison_data import (
     find_winning_scheme,
 )
 from rehearsal.simulator.analyses.learn_command import format_step_warning
+from rehearsal.simulator.analyses.ordering import describe_coin_toss, is_probably_faster
 from rehearsal.simulator.analyses.point_columns import (
     RESCALED_STEP,
     format_run_notes,
@@ -26,8 +27,15 @@ from rehearsal.simulator.analyses.ratio_range import (
     list_fabric_notes,
     speedup_range,
 )
+from rehearsal.simulator.analyses.table_assumptions import (
+    describe_effects,
+)
+from rehearsal.simulator.analyses.worker_caveats import describe_imbalance, describe_start
 from rehearsal.simulator.output.reporting.calibration_notes import list_fit_notes
-from rehearsal.simulator.output.reporting.guess_notes import describe_guesses, list_guess_hints
+from rehearsal.simulator.output.reporting.guess_notes import (
+    describe_guesses,
+    list_guess_phrases,
+)
 from rehearsal.simulator.output.reporting.labels import (
     COMPONENT_LABELS,
     format_change,
@@ -102,7 +110,8 @@ def build_comparison_report(
         title=format_comparison_title(comparison),
         conclusion=_conclude(comparison, points),
         table=table if explain else table.fit(REPORT_WIDTH),
-        notes=_list_notes(comparison, points),
+        notes=[*filter(None, _list_notes(comparison, points))],
+        assumed=describe_effects((), (), list_guess_phrases(comparison.first, comparison.second)),
         details=_list_details(comparison, points) if explain else (),
         commands=[comparison.learn_command] if explain and comparison.learn_command else (),
     )
@@ -226,7 +235,7 @@ def _conclude(comparison: ComparisonData, points: Sequence[SweepPoint]) -> list[
         speedup, low, high = (format_ratio(ratio[f"speedup{end}"]) for end in ("", "_low", "_high"))
         step = (
             f"The step goes from {before} to {after}, which gives {speedup} times the samples/s"
-            f"{format_uncertainty(low, high)}."
+            f"{format_uncertainty(low, high)}{_describe_order(*points)}."
         )
     if comparison.costs:
         old, new = (
@@ -241,6 +250,12 @@ def _conclude(comparison: ComparisonData, points: Sequence[SweepPoint]) -> list[
     return [step, f"The change of {keys} has the largest effect."]
 
 
+def _describe_order(before: SweepPoint, after: SweepPoint) -> str:
+    if is_probably_faster(after, before):
+        return ", so it is probably faster"
+    return ", so it is probably slower" if is_probably_faster(before, after) else ""
+
+
 def _list_notes(comparison: ComparisonData, points: Sequence[SweepPoint]) -> list[str]:
     notes = list_fit_notes(comparison.first, comparison.second)
     for name, point in zip(("Before", "After"), points, strict=False):
@@ -251,12 +266,14 @@ def _list_notes(comparison: ComparisonData, points: Sequence[SweepPoint]) -> lis
             notes.append(f"{name} the change, the job is {verdict}, with {usage}.")
         if time := RESCALED_STEP.format_cell(point, dash=""):
             notes.append(f"{name} the change, a step takes {time} if the measured miss recurs.")
+    plans = dict(zip(("the first plan", "the second plan"), points, strict=True))
+    notes += [describe_imbalance(plans), describe_start(plans)]
+    notes += [describe_coin_toss(point, plans) for point in points]
     if (winner := find_winning_scheme(comparison)) and (warning := format_step_warning(winner)):
         notes.append(warning)
     return [
         *notes,
         *format_run_notes(points),
-        *list_guess_hints(comparison.first, comparison.second),
     ]
 
 

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Mapping
-from dataclasses import dataclass
+from dataclasses import asdict, dataclass
 from functools import partial
 from operator import attrgetter
 from typing import TYPE_CHECKING, Any
@@ -11,7 +11,10 @@ from typing import TYPE_CHECKING, Any
 from typing_extensions import override
 
 from rehearsal.simulator.analyses.reported import Reported
-from rehearsal.simulator.analyses.scaling.differing_defaults import list_collective_defaults
+from rehearsal.simulator.analyses.scaling.differing_defaults import (
+    list_collective_defaults,
+    list_kept_columns,
+)
 from rehearsal.simulator.analyses.scaling.quantities import Quantity
 from rehearsal.simulator.analyses.scaling.sweep_axes import PLAN_KEY, build_grid
 from rehearsal.simulator.analyses.scaling.sweep_view import (
@@ -24,10 +27,12 @@ from rehearsal.simulator.analyses.scaling.thresholds.record import (
     Threshold,
     list_thresholds,
 )
+from rehearsal.simulator.analyses.table_assumptions import Effect, list_collective_effects
 from rehearsal.simulator.output.reporting.table_formatting import format_seconds
 from rehearsal.simulator.output.table import Column, build_row
-from rehearsal.simulator.output.table_report import TableReport
+from rehearsal.simulator.output.table_report import RANGES_INTERRUPTED, TableReport
 from rehearsal.simulator.planning.variants import CLUSTER_SIZE_KEYS
+from rehearsal.simulator.prediction.assumptions.record import Assumption
 from rehearsal.simulator.prediction.collective_benchmark.plan import CollectivePlan
 from rehearsal.simulator.version import SCHEMA_VERSION
 from rehearsal.topologies.units import BytesPerSecond, Seconds, format_quantity
@@ -148,8 +153,15 @@ class CollectiveScaling(Reported):
     @override
     def rows(self) -> list[dict[str, Any]]:
         """One dictionary per point, in SI base units; None for missing predictions."""
-        columns = [*_COLUMNS, *self._list_defaults()]
+        columns = self._list_columns()
         return [self._label(point) | build_row(columns, point) for point in self.points]
+
+    def _list_columns(self) -> list[Column[CollectivePoint]]:
+        kept = list_kept_columns(self._build_view().grid.kept_by_point)
+        return [*_COLUMNS, *self._list_defaults(), *kept]
+
+    def _list_effects(self) -> list[Effect]:
+        return [] if self.is_interrupted else list_collective_effects(self.points)
 
     def _list_defaults(self) -> list[Column[CollectivePoint]]:
         """Return a column for each default that differs between points and moves a time."""
@@ -162,7 +174,10 @@ class CollectiveScaling(Reported):
 
     def _build_view(self) -> SweepView:
         groups = [*[(PLAN_KEY,)] * (len(self.plans) > 1), *(self.key_groups or zip(self.keys))]
-        grid = build_grid([(self._label(p), p) for p in self.points], groups, _SIZE_KEYS)
+        base_plans = [self.plans[point.plan_number - 1] for point in self.points]
+        grid = build_grid(
+            [(self._label(p), p) for p in self.points], groups, _SIZE_KEYS, base_plans
+        )
         plans = [point.plan for point in self.points if point.plan]
         jobs = {(plan.collective.pattern, plan.collective.size, plan.num_ranks) for plan in plans}
         # Times of different jobs do not compare; their bus bandwidths do.
@@ -177,19 +192,22 @@ class CollectiveScaling(Reported):
         table = view.build_table([*_COLUMNS, *defaults], (), explain=explain)
         warnings = dict.fromkeys(warning for point in self.points for warning in point.warnings)
         notes = [INTERRUPTED] * self.is_interrupted
-        notes += view.describe_algorithm_gap(attrgetter("library_time_s", "time_s"))
-        notes += [
-            *view.describe_defaults(defaults, table),
-            *view.describe_failures(explain=explain),
-        ]
+        get_times = attrgetter("library_time_s", "time_s")
+        notes += view.describe_failures(explain=explain)
         notes += [f"Note: {note}." for note in self.notes if explain or note in warnings]
         return TableReport(
             title=view.title,
             conclusion=view.conclude(),
             table=table,
             notes=() if explain else notes,
+            assumed=view.describe_assumptions(self._list_effects(), defaults, table, get_times),
             details=[*notes, *table.notes] if explain else (),
         )
+
+    @property
+    def assumptions(self) -> list[Assumption]:
+        """What the plan leaves unstated, each with its effect on one row; predicted when read."""
+        return [effect.assumption for effect in self._list_effects()]
 
     def text(self, *, explain: bool = False) -> str:
         """Return the report that `simulate scale` prints; `explain` gives each point a row."""
@@ -197,7 +215,7 @@ class CollectiveScaling(Reported):
 
     def to_json(self) -> dict[str, Any]:
         """Return the result as JSON-serializable data, in SI base units."""
-        columns = [*_COLUMNS, *self._list_defaults()]
+        columns = self._list_columns()
         return {
             "schema_version": SCHEMA_VERSION,
             "title": self.title,
@@ -207,6 +225,7 @@ class CollectiveScaling(Reported):
             "points": [{"set": self._label(p), **build_row(columns, p)} for p in self.points],
             "answer": self.answer,
             "thresholds": [threshold.to_json() for threshold in self.thresholds],
+            "assumptions": [*map(asdict, self.assumptions)],
         }
 
     @override
@@ -218,3 +237,9 @@ class CollectiveScaling(Reported):
     @override
     def __repr__(self) -> str:
         return f"<CollectiveScaling: {self.title}, {len(self.points)} points>"
+
+    @override
+    def _build_bare_report(self) -> TableReport:
+        view = self._build_view()
+        table = view.build_table(_COLUMNS, (), explain=False)
+        return TableReport(title=view.title, conclusion=[RANGES_INTERRUPTED], table=table)

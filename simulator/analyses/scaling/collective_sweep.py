@@ -11,7 +11,7 @@ from rehearsal.simulator.analyses.scaling.collective_result import (
     CollectivePoint,
     CollectiveScaling,
 )
-from rehearsal.simulator.analyses.scaling.named_variants import expand_variant
+from rehearsal.simulator.analyses.scaling.named_variants import expand_variant, list_point_overrides
 from rehearsal.simulator.analyses.scaling.sweep import (
     SweepValues,
     dropped_option_notes,
@@ -22,8 +22,6 @@ from rehearsal.simulator.analyses.scaling.sweep_axes import Position
 from rehearsal.simulator.analyses.scaling.thresholds.finder import find_thresholds
 from rehearsal.simulator.errors import PlanError, RehearsalError
 from rehearsal.simulator.output.reporting.plausibility_warnings import collective_warnings
-from rehearsal.simulator.planning.variants import Variant
-from rehearsal.simulator.prediction.assumptions.tcp_window import describe_tcp_window
 from rehearsal.simulator.prediction.assumptions.topology_parameters import (
     describe_topology_defaults,
 )
@@ -64,7 +62,6 @@ def sweep_collectives(
         notes = [*option_notes, *(warning for point in done for warning in point.warnings)]
         if defaults := describe_topology_defaults(*(p.plan.cluster for p in done if p.plan)):
             notes.append(f"defaults used: {'; '.join(defaults)}")
-        notes += [f"assumed: {text}" for text in describe_tcp_window(*(p.plan for p in done))]
         if is_interrupted := len(done) < len(requests):
             notes.append(f"interrupted after {len(done)} of {len(requests)} points")
         return CollectiveScaling(
@@ -106,7 +103,7 @@ def _predict_point(request: _Request) -> CollectivePoint:
     """Predict one point; an error becomes its status."""
     base_plan, number, settings = request
     try:
-        plan = base_plan.replace(Variant(expand_variant(settings)).overrides(base_plan))
+        plan = base_plan.replace(list_point_overrides(base_plan, settings))
         result = predict_collective(plan)
         interval = result.interval.around(result.time_s)
     except RehearsalError as error:

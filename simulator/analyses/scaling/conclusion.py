@@ -2,18 +2,22 @@
 
 from __future__ import annotations
 
-import re
 from collections.abc import Sequence
 from itertools import product
 from math import exp, isclose, isfinite, log
 from statistics import fmean
 from typing import Any
 
+from rehearsal.simulator.analyses.ordering import MIN_LEAD, describe_coin_toss, is_probably_faster
 from rehearsal.simulator.analyses.ratio_range import (
     describe_low_end,
     error_range,
     format_ratio,
     format_uncertainty,
+)
+from rehearsal.simulator.analyses.scaling.curve_comparison import (
+    compare_curves,
+    describe_open_threshold,
 )
 from rehearsal.simulator.analyses.scaling.quantities import (
     RUN_QUANTITIES,
@@ -41,12 +45,18 @@ from rehearsal.simulator.analyses.scaling.thresholds.conditions import (
 )
 from rehearsal.simulator.analyses.scaling.thresholds.record import MAX_NAMED_CURVES, Finding
 from rehearsal.simulator.analyses.scaling.thresholds.wording import describe_findings, format_range
+from rehearsal.simulator.analyses.worker_caveats import (
+    describe_imbalance,
+    describe_start,
+    is_imbalanced,
+)
 from rehearsal.simulator.output.reporting.labels import COMPONENT_LABELS
 from rehearsal.simulator.planning.text.suggestions import join_names
 from rehearsal.simulator.prediction.sweeping.points import SweepPoint, are_comparable
 from rehearsal.topologies.units import Ratio
 
 _MAX_NAMED_TIES = 3
+_MAX_START_EFFECT: Ratio = 2  # pushes and pulls that take turns can share a duplex link
 _MIN_NOTABLE_RATIO: Ratio = 1.1
 _MAX_NOTED_EFFICIENCY: Ratio = 0.95
 _AMOUNTS = frozenset({"peak memory", "mean staleness", "network traffic per node and step"})
@@ -74,19 +84,72 @@ def conclude(
     limits: Sequence[Limit],
     findings: Sequence[Finding],
 ) -> list[str]:
-    """State the thresholds, or else how the job scales or which point is best."""
+    """Answer the sweep's question, and say where a scheme's lead may mislead."""
+    sentences = answer_question(grid, quantity, best, limits, findings)
+    winner = grid.points[best]
+    if not isinstance(winner, SweepPoint) or quantity.name in _AMOUNTS:
+        return sentences
+    imbalanced = {grid.describe(k): p for k, p in grid.points.items() if is_imbalanced(p)}
+    # The rows that differ from the best one in a single key, the closest first.
+    rivals = [
+        (axis.phrases[label], axis.move(best, label))
+        for axis in grid.axes
+        if not axis.numbers or len(grid.axes) == 1
+        for label, point in grid.get_line(axis, best).items()
+        if point is not winner and quantity.get(point) is not None
+    ]
+    rivals.sort(key=lambda rival: quantity.rank(grid.points[rival[1]]))
+    compared = [best]
+    for _, position in rivals:
+        # Only a sweep of one key has run its replicates. In others, they are for close rivals.
+        lead = quantity.measure_spread([winner, grid.points[position]])
+        if len(grid.axes) == 1 or lead < log(_MAX_START_EFFECT):
+            compared.append(position)
+    sentences.append(describe_start({grid.describe(each): grid.points[each] for each in compared}))
+    if not limits and not (findings and len(grid.axes) == 1):
+        sentences.append(describe_coin_toss(winner, {name: grid.points[k] for name, k in rivals}))
+    return [*filter(None, [describe_imbalance(imbalanced), *sentences])]
+
+
+def answer_question(
+    grid: SweepGrid,
+    quantity: Quantity,
+    best: Position,
+    limits: Sequence[Limit],
+    findings: Sequence[Finding],
+) -> list[str]:
+    """State the thresholds, or else how the curves compare or which point is best."""
     axis, kinds = grid.numeric_axis, {finding.kind for finding in findings}
-    is_knee_in_size = bool(axis and axis.is_size and kinds == {"knee"})
-    found = [] if is_knee_in_size else describe_findings(grid, quantity, limits, findings)
+    if axis and not limits and kinds <= {"knee"}:
+        if comparison := compare_curves(grid, axis, quantity):
+            return comparison
+        if findings[1:] and not axis.is_size and _do_curves_tie(grid, axis, quantity):
+            tie = f"The curves are within {100 * (MIN_LEAD - 1):.0f} % of each other."
+            return [tie, *describe_findings(grid, quantity, limits, findings[:1])]
+        if axis.is_size or findings[1:]:  # a knee is for one curve; sizes have their own sentence
+            scaling = _describe_scaling(grid, findings) if quantity.name in SPEEDS else []
+            return scaling or _describe_best(grid, quantity, best)
+    found = describe_findings(grid, quantity, limits, findings)
+    if axis and findings and len(found) == 1:
+        found += describe_open_threshold(grid, axis, quantity, findings[0])
+    if axis and any(limit.is_share for limit in limits):
+        # Shares of each curve's own best do not say which curve is better.
+        return [*compare_curves(grid, axis, quantity)[:1], *found]
     # The best point is news only beside a memory limit, or among more curves than a sentence names.
     has_few_curves = bool(axis and len(grid.points) <= MAX_NAMED_CURVES * len(axis.numbers))
-    is_news = ("memory" in kinds and quantity.name != "throughput") or not has_few_curves
+    is_about_speed = quantity.name != "throughput" or bool(axis and axis.is_size)
+    is_news = ("memory" in kinds and is_about_speed) or not has_few_curves
     is_news &= quantity.name != "peak memory"
     if limits or len(found) > 1 or (found and not is_news):
         return found
     scaling = _describe_scaling(grid, findings) if quantity.name in SPEEDS else []
     sentences = scaling or _describe_best(grid, quantity, best)
     return [*found, sentences[0]] if found else sentences
+
+
+def _do_curves_tie(grid: SweepGrid, axis: SweepAxis, quantity: Quantity) -> bool:
+    columns = (map(grid.points.get, positions) for positions in grid.group([axis]).values())
+    return max(map(quantity.measure_spread, columns)) < log(MIN_LEAD)
 
 
 def _describe_best(grid: SweepGrid, quantity: Quantity, best: Position) -> list[str]:
@@ -101,6 +164,8 @@ def _describe_best(grid: SweepGrid, quantity: Quantity, best: Position) -> list[
     leads = (measure_lead(quantity, quantity.column.get(p), quantity.get(point)) for p in others)
     if not size and any(lead > 0 for lead in leads):
         subject = "Among those that fit, the"
+    if quantity.needs_balance and any(map(is_imbalanced, grid.points.values())):
+        subject = f"Otherwise, {subject[0].lower()}{subject[1:]}"
     value = quantity.name_figure(quantity.get(point))
     comparison, has_range = _describe_rival(grid, quantity, best, axes)
     if not has_range and (interval := quantity.get_interval(point)):
@@ -138,9 +203,11 @@ def _describe_scaling(grid: SweepGrid, findings: Sequence[Finding]) -> list[str]
     dips = [step for step in size_increases(line.values()) if not step.is_efficient]
     if limit:
         knees = [each for each in findings if each.kind == "knee"]
-        before += "".join(format_range(size, knee, knee.thresholds[0]) for knee in knees)
+        if knee_range := "".join(format_range(size, knee, knee.thresholds[0]) for knee in knees):
+            before += knee_range
+            ends = ""
         sentence = (
-            f"Scaling stops paying beyond {before}: with {after} it has {gain}{ends * (not knees)},"
+            f"Scaling stops paying beyond {before}: with {after} it has {gain}{ends},"
             f" which is under {MIN_SPEEDUP_PER_DOUBLING} per doubling."
         )
     elif dips:
@@ -220,9 +287,8 @@ def _describe_rival(
         label = max(line, key=lambda each: quantity.rank(line[each]))
     name, start = axis.phrases[label], ""
     if len(axes) > 1 and axis is max(axes, key=lambda each: _measure_effect(grid, quantity, each)):
-        is_plural = re.split(" per | between ", axis.name)[0].endswith("s")
         subject = axis.name if axis.name.isupper() and axis.name != "GPU" else f"The {axis.name}"
-        start = f"{subject} {'matter' if is_plural else 'matters'} most: "
+        start = f"{subject} {'matter' if axis.is_plural else 'matters'} most: "
     pairs = _pair_points(grid, quantity, best, axis, label)
     varying = [each for each in grid.axes if len({key[each.index] for key in pairs}) > 1]
     word = "at" if all(each.numbers for each in varying) else "for"
@@ -240,8 +306,10 @@ def _describe_rival(
             if varying
             else f"it is {text} as with {name}{ends}"
         )
+    if ends and is_probably_faster(*last):
+        clause += f", so {axis.phrases[best[axis.index]]} is probably faster"
     sentence = f"{start}{clause if start else clause[0].upper() + clause[1:]}."
-    return " ".join([sentence, *(describe_low_end(*last[::-1]) if ends else ())]), bool(ends)
+    return sentence, bool(ends)
 
 
 def _pair_points(

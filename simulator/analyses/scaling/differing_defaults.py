@@ -14,7 +14,9 @@ from typing import Any
 from rehearsal.simulator.analyses.scaling.scaling_data import ScalingData
 from rehearsal.simulator.errors import RehearsalError
 from rehearsal.simulator.output.table import Column
+from rehearsal.simulator.planning.guesses import NICS_KEY
 from rehearsal.simulator.planning.plan import Plan
+from rehearsal.simulator.planning.tables.default_nics import count_default_nics
 from rehearsal.simulator.planning.tables.key_aliases import display_key, shortest_name
 from rehearsal.simulator.planning.tables.section import Section
 from rehearsal.simulator.planning.text.toml_writer import toml_value
@@ -28,6 +30,7 @@ from rehearsal.simulator.prediction.simulation_cost import check_simulation_cost
 from rehearsal.simulator.prediction.sweeping.methods import predict_metrics
 from rehearsal.simulator.prediction.sweeping.points import PointMetrics, get_run
 from rehearsal.simulator.process.progress import show_elapsed_time
+from rehearsal.topologies import catalogue
 from rehearsal.topologies.units import Ratio
 
 _MIN_EFFECT: Ratio = 1.05
@@ -46,6 +49,25 @@ def list_sweep_defaults(
         return []
     points = [point for scaling in scalings for point in scaling.points]
     return list_step_defaults(points, lambda key: key not in skipped_keys, scalings[0].engine)
+
+
+def list_kept_columns(rows: Sequence[tuple[Any, Mapping[str, Any]]]) -> list[Column[Any]]:
+    """Return a column of the kept number of NICs, if its default would differ between rows.
+
+    Args:
+        rows: Points, each with the result of `find_kept_nics`.
+    """
+    counts = {id(point): kept[NICS_KEY] for point, kept in rows if point.plan and kept}
+    defaults = set()
+    for cluster in (point.plan.cluster for point, _ in rows if id(point) in counts):
+        device, link = (
+            catalogue.get_device(cluster.device),
+            catalogue.get_link(cluster.network.link),
+        )
+        defaults.add(
+            count_default_nics(device, cluster.devices_per_node, link, cluster.network.bandwidth)
+        )
+    return [_declare_column(NICS_KEY, counts)] if len(defaults) > 1 else []
 
 
 def list_step_defaults(

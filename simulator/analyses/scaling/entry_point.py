@@ -21,18 +21,20 @@ from rehearsal.simulator.analyses.scaling.named_variants import (
     expand_variant,
 )
 from rehearsal.simulator.analyses.scaling.quantities import check_quantity, list_quantities
+from rehearsal.simulator.analyses.scaling.scaling_report import list_sweep_effects
 from rehearsal.simulator.analyses.scaling.scaling_result import Scaling
 from rehearsal.simulator.analyses.scaling.sweep import SweepValues, expand_sweep, sweep_plan
 from rehearsal.simulator.analyses.scaling.thresholds.sweeps import add_thresholds
 from rehearsal.simulator.errors import PlanError, PlanIssue
 from rehearsal.simulator.planning.plan import Plan
-from rehearsal.simulator.planning.plan_file import PlanFile
+from rehearsal.simulator.planning.plan_file import PlanFile, with_absolute_paths
 from rehearsal.simulator.planning.plan_source import PlanSource, list_sources, to_plan
 from rehearsal.simulator.planning.text.overrides import Overrides
 from rehearsal.simulator.planning.text.swept_values import load_swept_plan
 from rehearsal.simulator.prediction.any_plan import to_any_plan
 from rehearsal.simulator.prediction.collective_benchmark.plan import CollectivePlan
 from rehearsal.simulator.prediction.results.prediction import Engine
+from rehearsal.simulator.prediction.sweeping.point_ranges import reads_all_ranges
 
 
 class _Options(TypedDict, total=False):
@@ -106,7 +108,8 @@ def scale(  # noqa: PLR0913 - public API
             The names are swept like the values of a first key, `variant`.
         engine, overrides: as for `simulate`.
         within: limits, such as `{"days": 30}` or `{"efficiency": "90%"}`; also `cost`, `energy`,
-            `step` and `throughput`. The result's `thresholds` say where they are met.
+            `step` and `throughput`, which may be a share of each curve's best, such as `"90%"`.
+            The result's `thresholds` say where they are met.
         show: the quantity in the table and the plot: `step_time`, `throughput`, `speedup`,
             `efficiency`, `mfu`, `communication`, `traffic`, `staleness`, `memory`, `goodput`,
             `duration`, `cost` or `energy`; for collectives, `time`, `algbw` or `busbw`. Default:
@@ -126,6 +129,7 @@ def scale(  # noqa: PLR0913 - public API
     """
     sources: list[Any] = [plan] if isinstance(plan, PlanFile) else list_sources(plan)
     loaded = [load_swept_plan(partial(to_any_plan, source), overrides, over) for source in sources]
+    loaded = [*map(with_absolute_paths, loaded)]
     if collectives := [each for each in loaded if isinstance(each, CollectivePlan)]:
         _check_collective_request(
             len(loaded) - len(collectives), weak=weak, energy=energy, within=bool(within)
@@ -156,6 +160,8 @@ def scale(  # noqa: PLR0913 - public API
     try:
         if not result.is_interrupted:
             add_thresholds(scalings, fresh=fresh)
+        if reads_all_ranges.get() is None and any(each.has_files for each in plans):
+            list_sweep_effects(scalings)  # while the files are as they were
     except KeyboardInterrupt:
         object.__setattr__(scalings[-1], "is_interrupted", True)
     return result

@@ -8,9 +8,15 @@ from typing import TYPE_CHECKING, Any
 
 from typing_extensions import override
 
+from rehearsal.simulator.analyses.point_columns import WORKER_COLUMNS
 from rehearsal.simulator.analyses.reported import Reported
 from rehearsal.simulator.analyses.scaling.scaling_data import get_findings
-from rehearsal.simulator.analyses.scaling.scaling_report import build_scaling_report, draw_scalings
+from rehearsal.simulator.analyses.scaling.scaling_report import (
+    build_bare_report,
+    build_scaling_report,
+    draw_scalings,
+    list_sweep_effects,
+)
 from rehearsal.simulator.analyses.scaling.scaling_result import Scaling
 from rehearsal.simulator.analyses.scaling.sweep import SweepValues, sweep_plan
 from rehearsal.simulator.analyses.scaling.thresholds.record import (
@@ -20,6 +26,7 @@ from rehearsal.simulator.analyses.scaling.thresholds.record import (
 from rehearsal.simulator.output.reporting.labels import plan_name
 from rehearsal.simulator.output.table_report import TableReport
 from rehearsal.simulator.planning.plan import Plan
+from rehearsal.simulator.prediction.assumptions.record import Assumption
 from rehearsal.simulator.prediction.results.prediction import Engine
 from rehearsal.simulator.version import SCHEMA_VERSION
 
@@ -57,8 +64,16 @@ class ScalingStudy(Reported):
             for row in scaling.rows
         ]
         # Only plans with `[run]` have its columns.
-        empty_row = dict.fromkeys(name for row in rows for name in row)
+        names = dict.fromkeys(name for row in rows for name in row)
+        # Columns that are newer than 0.7 must not move those that only a later plan has.
+        newer = {column.key for column in WORKER_COLUMNS}
+        empty_row = dict.fromkeys(sorted(names, key=newer.__contains__))
         return [empty_row | row for row in rows]
+
+    @property
+    def assumptions(self) -> list[Assumption]:
+        """What the plan leaves unstated, each with its effect on one row; predicted when read."""
+        return [effect.assumption for effect in list_sweep_effects(self.scalings)]
 
     def text(self, *, energy: bool = False, explain: bool = False) -> str:
         """Return one report of all plans, as `Scaling.text` does for one."""
@@ -85,6 +100,10 @@ class ScalingStudy(Reported):
     @override
     def _build_report(self) -> TableReport:
         return build_scaling_report(self.scalings)
+
+    @override
+    def _build_bare_report(self) -> TableReport:
+        return build_bare_report(self.scalings)
 
 
 def run_study(

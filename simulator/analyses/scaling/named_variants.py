@@ -3,14 +3,18 @@
 from __future__ import annotations
 
 from collections.abc import Collection, Mapping
+from pathlib import Path
 from typing import Any
 
 from rehearsal.simulator.errors import PlanError, PlanIssue
+from rehearsal.simulator.planning.plan_file import PlanFile
 from rehearsal.simulator.planning.tables.section_registry import SECTIONS
 from rehearsal.simulator.planning.tables.short_keys import expand_key, is_plan_key
+from rehearsal.simulator.planning.text.file_references import resolve_override_paths
 from rehearsal.simulator.planning.text.overrides import Overrides, to_overrides
 from rehearsal.simulator.planning.text.suggestions import unknown_dotted_key_issue
 from rehearsal.simulator.planning.text.swept_values import parse_swept_values
+from rehearsal.simulator.planning.variants import Variant
 
 VARIANT_KEY = "variant"
 Variants = Mapping[str, Overrides]
@@ -59,3 +63,8 @@ def expand_variant(settings: Mapping[str, Any]) -> dict[str, Any]:
     changes = dict(settings)
     name = changes.pop(VARIANT_KEY, None)
     return {**name.changes, **changes} if name is not None else changes
+
+
+def list_point_overrides(plan: PlanFile, settings: Mapping[str, Any]) -> dict[str, Any]:
+    """Return all overrides of a point, with paths that hold in any folder."""
+    return resolve_override_paths(Variant(expand_variant(settings)).overrides(plan), Path())

@@ -13,6 +13,7 @@ from rehearsal.simulator.analyses.baselines import Baselines
 from rehearsal.simulator.analyses.scaling.exchange_columns import BYTES_SENT, STALENESS
 from rehearsal.simulator.analyses.scaling.scaling_data import ScalingData
 from rehearsal.simulator.analyses.scaling.sweep_axes import SweepGrid
+from rehearsal.simulator.analyses.worker_caveats import is_imbalanced
 from rehearsal.simulator.errors import PlanError, PlanIssue
 from rehearsal.simulator.output.table import Column
 from rehearsal.simulator.prediction.sweeping.points import SweepPoint, are_comparable, get_run
@@ -34,6 +35,7 @@ class Quantity(NamedTuple):
         best: `lowest` or `highest`.
         get_interval: Returns the 90 % prediction interval of a point's value.
         is_total: Whether jobs of different sizes compete in it, as they do in cost.
+        needs_balance: Whether a point has no value if a few of its workers take most steps.
     """
 
     name: str
@@ -41,6 +43,7 @@ class Quantity(NamedTuple):
     best: str = "lowest"
     get_interval: Callable[[Any], Sequence[Any] | None] = lambda _: None
     is_total: bool = False
+    needs_balance: bool = False
 
     @property
     def label(self) -> str:
@@ -53,7 +56,14 @@ class Quantity(NamedTuple):
 
     def get(self, point: Any) -> float | None:
         """Return the value of a point that can run."""
+        if self.needs_balance and is_imbalanced(point):
+            return None
         return self.column.get(point) if point is not None and point.is_feasible else None
+
+    def for_ranking(self, points: Iterable[Any]) -> Quantity:
+        """Return the quantity in which imbalanced points cannot win, unless all of them are."""
+        has_balanced = any(point.is_feasible and not is_imbalanced(point) for point in points)
+        return self._replace(needs_balance=has_balanced)
 
     def rank(self, point: Any) -> float:
         """Return a sort key that puts the best value first."""

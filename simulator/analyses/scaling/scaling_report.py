@@ -40,20 +40,20 @@ from rehearsal.simulator.analyses.scaling.thresholds.wording import (
     describe_hidden_columns,
     describe_skipped,
 )
+from rehearsal.simulator.analyses.table_assumptions import Effect, list_step_effects
 from rehearsal.simulator.output.reporting.calibration_notes import list_fit_notes
-from rehearsal.simulator.output.reporting.guess_notes import list_guess_hints
+from rehearsal.simulator.output.reporting.guess_notes import list_guess_phrases
 from rehearsal.simulator.output.reporting.key_words import name_hardware
 from rehearsal.simulator.output.reporting.labels import cluster_noun, plan_name
 from rehearsal.simulator.output.reporting.narrowing_advice import list_network_advice
 from rehearsal.simulator.output.reporting.oom_advice import format_oom_hint
 from rehearsal.simulator.output.reporting.table_formatting import format_seconds
 from rehearsal.simulator.output.table import Column, is_constant
-from rehearsal.simulator.output.table_report import TableReport
+from rehearsal.simulator.output.table_report import RANGES_INTERRUPTED, TableReport
 from rehearsal.simulator.planning.auto_algorithm import is_limited_to_library
 from rehearsal.simulator.planning.libraries.application import check_library_support
 from rehearsal.simulator.planning.unseen_links import is_large_gap
 from rehearsal.simulator.planning.variants import CLUSTER_SIZE_KEYS
-from rehearsal.simulator.prediction.assumptions.tcp_window import describe_tcp_window
 from rehearsal.simulator.prediction.freeze import freeze_plan
 from rehearsal.simulator.prediction.intervals.draw_range import (
     choose_cluster_draws,
@@ -106,7 +106,8 @@ def arrange_points(scalings: Sequence[ScalingData]) -> SweepGrid:
         for point in scaling.points
     ]
     groups = [*[(PLAN_KEY,)] * (len(names) > 1), *(first.key_groups or zip(first.keys))]
-    return build_grid(entries, groups, CLUSTER_SIZE_KEYS)
+    base_plans = [scaling.plan for scaling in scalings for _ in scaling.points]
+    return build_grid(entries, groups, CLUSTER_SIZE_KEYS, base_plans)
 
 
 def build_view(
@@ -150,18 +151,44 @@ def build_scaling_report(
     figures += [*defaults, *(_list_algorithm_columns(view) if has_rows else ())]
     table = view.build_table(figures, [exchange_columns.BYTES_SENT], explain=explain)
     caveats = describe_hidden_columns(view.grid, view.findings, [c.heading for c in table.columns])
-    caveats += view.describe_algorithm_gap(exchange_columns.get_algorithm_times)
-    caveats += view.describe_defaults(defaults, table)
     notes = [*_iter_notes(scalings, view, caveats, explain=explain)]
+    headings = {column.heading for column in table.columns}
+    shown_keys = [key for key, heading in _CHOICE_HEADINGS.items() if heading in headings]
+    effects = [
+        each for each in list_sweep_effects(scalings) if each.assumption.key not in shown_keys
+    ]
+    others = _describe_draws([point for point in view.grid.points.values() if point.is_feasible])
+    if not explain:
+        others += list_guess_phrases(*(scaling.plan for scaling in scalings))
     adjustments = (f"Note: {note}." for each in scalings for note in each.notes)  # lazy
     return TableReport(
         title=view.title,
         conclusion=view.conclude(),
         table=table,
         notes=() if explain else notes,
+        assumed=view.describe_assumptions(
+            effects, defaults, table, exchange_columns.get_algorithm_times, others
+        ),
         details=[*notes, *table.notes, *dict.fromkeys(adjustments)] if explain else (),
         commands=[each.learn_command for each in scalings if explain and each.learn_command],
     )
+
+
+def list_sweep_effects(scalings: Sequence[ScalingData]) -> list[Effect]:
+    """Return the effects of the assumptions of sweeps that have finished."""
+    if any(scaling.is_interrupted for scaling in scalings):
+        return []
+    return list_step_effects([point for scaling in scalings for point in scaling.points])
+
+
+def build_bare_report(scalings: Sequence[ScalingData]) -> TableReport:
+    """Return the table of some sweeps without anything that needs a further prediction."""
+    view = build_view(scalings)
+    view = view._replace(quantity=view.quantity._replace(get_interval=lambda _: None))
+    figures = _list_columns(scalings, view, has_energy=scalings[0].shows_energy, explain=False)
+    ranges = {RANGE_HEADING, columns.RELATIVE_ERROR.heading}
+    table = view.build_table([c for c in figures if c.heading not in ranges], (), explain=False)
+    return TableReport(title=view.title, conclusion=[RANGES_INTERRUPTED], table=table)
 
 
 def _list_columns(
@@ -243,7 +270,6 @@ def _iter_notes(
         nearest = min(oom, key=lambda k: (-metrics[k].devices, metrics[k].memory_peak_bytes))
         if hint := format_oom_hint(freeze_plan(grid.points[nearest].plan)):  # it has its choices
             yield f"With {grid.describe(nearest) or 'this plan'}, {hint}."
-    yield from describe_skipped(grid, view.findings)
     issues = (
         (each, check_library_support(p.plan)) for each, p in grid.points.items() if p.measures
     )
@@ -255,6 +281,7 @@ def _iter_notes(
         names = "; ".join(map(grid.describe, close)) or "this plan"
         line = f"{CLOSE_MARK} Close to OOM." if is_marked else f"Close to OOM: {names}."
         yield " ".join([line, *columns.list_retry_warnings(grid.points[each] for each in close)])
+    yield from describe_skipped(grid, view.findings)
     sections = {point.plan.synchronization for point in feasible}
     if len(sections) > 1:
         fastest_first = sorted(feasible, key=view.quantity.rank)
@@ -263,22 +290,19 @@ def _iter_notes(
     if any(view.quantity.get(point) is None for point in feasible) or len(grid.axes) < 2:
         yield from columns.format_run_notes(feasible)[: None if explain else 1]
     yield from _iter_fabric_warning(view)
-    yield from _iter_draw_note(feasible)
-    yield from (f"Assumed: {text}." for text in describe_tcp_window(*(p.plan for p in feasible)))
-    if not explain:
-        yield from list_guess_hints(*(scaling.plan for scaling in scalings))
     yield from list_network_advice(feasible)
 
 
-def _iter_draw_note(points: Sequence[SweepPoint]) -> Iterator[str]:
+def _describe_draws(points: Sequence[SweepPoint]) -> list[str]:
     """Say that random graphs are typical draws, and give the spread if there is only one."""
     drawn = [point for point in points if point.plan and list_other_draws(point.plan.cluster)]
     if len(drawn) > 1:
-        yield "Random graphs are typical draws (--explain has the seeds); ranges cover the others."
-    elif drawn and (plan := drawn[0].plan) and (metrics := drawn[0].measures):
+        return ["typical draws of random graphs"]
+    if drawn and (plan := drawn[0].plan) and (metrics := drawn[0].measures):
         seed = choose_cluster_draws(plan.cluster).typical
         spread = describe_draws(metrics.step_time_s, metrics.draw_ratios)
-        yield f"The random graph is one typical draw, seed {seed}; {spread}."
+        return [f"one typical draw, seed {seed} ({spread})"]
+    return []
 
 
 def _iter_fabric_warning(view: SweepView) -> Iterator[str]:

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from dataclasses import dataclass
+from dataclasses import asdict, dataclass
 from typing import TYPE_CHECKING, Any
 
 from typing_extensions import override
@@ -14,9 +14,13 @@ from rehearsal.simulator.analyses.point_columns import (
     PointColumn,
     list_outcome_columns,
     list_verdict_columns,
+    list_worker_columns,
 )
 from rehearsal.simulator.analyses.reported import Reported
-from rehearsal.simulator.analyses.scaling.differing_defaults import list_sweep_defaults
+from rehearsal.simulator.analyses.scaling.differing_defaults import (
+    list_kept_columns,
+    list_sweep_defaults,
+)
 from rehearsal.simulator.analyses.scaling.exchange_columns import (
     ALGORITHM,
     ALGORITHM_TIMES,
@@ -29,9 +33,11 @@ from rehearsal.simulator.analyses.scaling.scaling_data import ScalingData, get_f
 from rehearsal.simulator.analyses.scaling.scaling_limit import SizeIncrease, find_scaling_limit
 from rehearsal.simulator.analyses.scaling.scaling_report import (
     arrange_points,
+    build_bare_report,
     build_scaling_report,
     build_view,
     draw_scalings,
+    list_sweep_effects,
 )
 from rehearsal.simulator.analyses.scaling.thresholds.record import (
     Threshold,
@@ -40,6 +46,7 @@ from rehearsal.simulator.analyses.scaling.thresholds.record import (
 from rehearsal.simulator.output.table import Column, build_row
 from rehearsal.simulator.output.table_report import TableReport
 from rehearsal.simulator.planning.unseen_links import find_other_algorithm
+from rehearsal.simulator.prediction.assumptions.record import Assumption
 from rehearsal.simulator.prediction.sweeping.point_ranges import complete_ranges
 from rehearsal.simulator.prediction.sweeping.points import PointMetrics, SweepPoint, short_names
 from rehearsal.simulator.version import SCHEMA_VERSION
@@ -66,7 +73,9 @@ class Scaling(ScalingData, Reported):
     collectives that take longest. On a graph without switches and across sites, rows add
     `library_step_time_s` and `fastest_step_time_s`, the times with NCCL's algorithms and with any.
     A default that differs between rows and moves a result by over 5 % has a column under its key.
-    With `bytes_per_step`, rows end with `inter_node_bytes_per_step`, which is per node.
+    With `bytes_per_step`, rows also have `inter_node_bytes_per_step`, which is per node. If a few
+    workers take most steps or the start decides a time, rows end with `fast_workers_step_share`
+    and `random_start_step_time_s`.
 
     Fields:
         plan: the base plan.
@@ -79,7 +88,7 @@ class Scaling(ScalingData, Reported):
         key_groups: the swept keys, with those that vary together in one tuple.
         shows_energy: whether the report has the energy of each run.
         quantity: what the table and the plot show. None if the sweep chooses.
-        limits: those of `within`, in SI base units.
+        limits: those of `within`, in SI base units; `throughput_share` for a share of the best.
     """
 
     @property
@@ -131,7 +140,11 @@ class Scaling(ScalingData, Reported):
             columns += [*EXCHANGE_COLUMNS, tie, SPECTRAL_GAP, ALGORITHM]
         if any(point.plan and find_other_algorithm(point.plan) for point in self.points):
             columns += ALGORITHM_TIMES
-        return [*columns, *list_sweep_defaults([self]), *[BYTES_SENT] * has_exchange]
+        columns += list_sweep_defaults([self])
+        columns += list_kept_columns(arrange_points([self]).kept_by_point)
+        if has_exchange:
+            columns.append(BYTES_SENT)
+        return [*columns, *list_worker_columns(self.points)]
 
     def _find_ties(self) -> dict[int, str]:
         """Name the keys over which a point's step time ties with another's, by the point's id."""
@@ -155,6 +168,11 @@ class Scaling(ScalingData, Reported):
         """Return a point's speedup and scaling efficiency; None for both without a baseline."""
         baselines = Baselines(self.points)
         return baselines.get_ratio(point), baselines.get_ratio(point, per_gpu=True)
+
+    @property
+    def assumptions(self) -> list[Assumption]:
+        """What the plan leaves unstated, each with its effect on one row; predicted when read."""
+        return [effect.assumption for effect in list_sweep_effects([self])]
 
     def text(self, *, energy: bool = False, explain: bool = False) -> str:
         """Return the report that `simulate scale` prints: the conclusion, then one table.
@@ -183,6 +201,7 @@ class Scaling(ScalingData, Reported):
             "answer": self.answer,
             "learn_command": self.learn_command,
             "thresholds": [threshold.to_json() for threshold in self.thresholds],
+            "assumptions": [*map(asdict, self.assumptions)],
         }
 
     def _scaling_limit_to_json(self) -> dict[str, Any] | None:
@@ -214,3 +233,7 @@ class Scaling(ScalingData, Reported):
     @override
     def _build_report(self) -> TableReport:
         return build_scaling_report([self])
+
+    @override
+    def _build_bare_report(self) -> TableReport:
+        return build_bare_report([self])

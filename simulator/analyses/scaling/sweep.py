@@ -18,12 +18,14 @@ from rehearsal.simulator.analyses.scaling.named_variants import (
     VARIANT_KEY,
     VariantName,
     expand_variant,
+    list_point_overrides,
 )
 from rehearsal.simulator.analyses.scaling.scaling_result import Scaling
 from rehearsal.simulator.errors import PlanError, PlanIssue
 from rehearsal.simulator.output.reporting.calibration_notes import describe_fit_caveats
 from rehearsal.simulator.output.reporting.guess_notes import describe_guesses
 from rehearsal.simulator.output.reporting.plan_notes import automatic_default_notes
+from rehearsal.simulator.planning.guesses import NICS_KEY
 from rehearsal.simulator.planning.plan import Plan
 from rehearsal.simulator.planning.tables.key_aliases import WrittenKey
 from rehearsal.simulator.planning.tables.scheme_function_keys import bind_functions
@@ -35,7 +37,6 @@ from rehearsal.simulator.planning.variants import (
     CLUSTER_SIZE_KEYS,
     DP_DECIDING_KEYS,
     DP_SIZE_KEY,
-    Variant,
     find_dependent_overrides,
 )
 from rehearsal.simulator.prediction.collective_benchmark.plan import CollectivePlan
@@ -293,7 +294,9 @@ def dropped_option_notes(
     values_by_note: dict[str, dict[str, None]] = {}
     for setting in settings:
         for cause, dependents in find_dependent_overrides(plan, setting).items():
-            for key in (k for k in dependents if k not in {DP_SIZE_KEY, *CLUSTER_SIZE_KEYS}):
+            for key in (
+                k for k in dependents if k not in {DP_SIZE_KEY, NICS_KEY, *CLUSTER_SIZE_KEYS}
+            ):
                 subject = key if key in setting else f"the plan's {key}"
                 note = f"{subject} is ignored where it does not apply, at {cause.split('.')[-1]}"
                 values_by_note.setdefault(note, {})[str(setting[cause])] = None
@@ -309,7 +312,7 @@ def build_request(
     weak: bool,
 ) -> PointRequest | SweepPoint:
     """Return the prediction request for a sweep point, or the point itself if it is invalid."""
-    changes = Variant(expand_variant(settings)).overrides(plan)
+    changes = list_point_overrides(plan, settings)
     num_devices = _num_devices(plan, changes)
     if weak and num_devices is not None:
         for key, per_device in list_weak_scaling_rates(plan, expand_variant(settings)).items():

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import re
 from collections.abc import Collection, Iterable, Mapping, Sequence
 from contextlib import suppress
 from dataclasses import dataclass
@@ -10,7 +11,8 @@ from typing import Any, NamedTuple
 from rehearsal.simulator.analyses.scaling.named_variants import VARIANT_KEY, expand_variant
 from rehearsal.simulator.key_names import LABEL_KEYS
 from rehearsal.simulator.output.reporting.key_words import label_value, name_key, name_value
-from rehearsal.simulator.planning.variants import list_foreign_keys
+from rehearsal.simulator.planning.plan_file import PlanFile
+from rehearsal.simulator.planning.variants import find_kept_nics, list_foreign_keys
 from rehearsal.topologies.units import UnitError, parse_quantity, split_quantity
 
 PLAN_KEY = "plan"
@@ -41,6 +43,11 @@ class SweepAxis(NamedTuple):
     is_size: bool
     keys: Sequence[str]
 
+    @property
+    def is_plural(self) -> bool:
+        """Whether the name is a plural, such as `NICs per node`."""
+        return re.split(" per | between ", self.name)[0].endswith("s")
+
     def name_value(self, value: object) -> str:
         """Return how a sentence names any value of the first key, swept or not."""
         return name_value(self.keys[0], value)
@@ -63,6 +70,7 @@ class SweepGrid:
         settings: The swept values of each point, by its position.
         ignored: The index of each axis whose key does not apply, with the point's position.
         constants: How a sentence names the swept values that are the same at every point.
+        kept: The overrides that keep a default from jumping, for the positions that have any.
     """
 
     axes: Sequence[SweepAxis]
@@ -70,6 +78,7 @@ class SweepGrid:
     settings: Mapping[Position, Mapping[str, Any]]
     ignored: Collection[tuple[int, Position]]
     constants: Sequence[str]
+    kept: Mapping[Position, Mapping[str, Any]]
 
     @property
     def size_axis(self) -> SweepAxis | None:
@@ -81,6 +90,11 @@ class SweepGrid:
         """The numeric axis with the most values; of equals, the size or else the last."""
         axes = (axis for axis in self.axes[::-1] if axis.numbers)
         return max(axes, key=lambda axis: (len(axis.numbers), axis is self.size_axis), default=None)
+
+    @property
+    def kept_by_point(self) -> list[tuple[Any, Mapping[str, Any]]]:
+        """The points that have kept a default, each with those overrides."""
+        return [(self.points[position], kept) for position, kept in self.kept.items()]
 
     def get_line(self, axis: SweepAxis, position: Position) -> dict[str, Any]:
         """Return the points that differ from a position only on one axis, by their label."""
@@ -115,12 +129,14 @@ def build_grid(
     entries: Sequence[tuple[Mapping[str, Any], Any]],
     key_groups: Sequence[tuple[str, ...]],
     size_keys: Collection[str],
+    base_plans: Sequence[PlanFile] = (),
 ) -> SweepGrid:
     """Arrange points, each given after its settings.
 
     Args:
         key_groups: The swept keys, with those that vary together in one tuple.
         size_keys: The keys that set the size of the job.
+        base_plans: The plan from which each point was derived.
     """
     settings = [each for each, _ in entries]
     swept = [key for group in key_groups for key in group]
@@ -146,12 +162,17 @@ def build_grid(
         columns.append(labels)
     positions = [tuple(column[row] for column in columns) for row in range(len(entries))]
     constants = [key for key in swept if key not in varying and owners.get(key) not in varying]
+    kept = {}
+    for position, each, plan in zip(positions, settings, base_plans, strict=False):
+        if overrides := find_kept_nics(plan, expand_variant(each)):
+            kept[position] = overrides
     return SweepGrid(
         axes,
         {position: point for position, (_, point) in zip(positions, entries, strict=True)},
         dict(zip(positions, settings, strict=True)),
         {(index, positions[row]) for index, row in ignored},
         [name_value(key, each[key]) for each in settings[:1] for key in constants],
+        kept,
     )
 
 

@@ -30,7 +30,7 @@ from rehearsal.simulator.analyses.ratio_range import RANGE_HEADING
 from rehearsal.simulator.analyses.scaling.grid_table import build_grid_table, format_cell, list_rows
 from rehearsal.simulator.analyses.scaling.quantities import Quantity
 from rehearsal.simulator.analyses.scaling.sweep_axes import Position, SweepAxis, SweepGrid
-from rehearsal.simulator.analyses.scaling.thresholds.conditions import Limit
+from rehearsal.simulator.analyses.scaling.thresholds.conditions import Limit, bind_limits
 from rehearsal.simulator.analyses.scaling.thresholds.record import (
     MAX_NAMED_CURVES,
     Finding,
@@ -125,7 +125,9 @@ def _draw_curves(
                 legend[label] = Line2D([], [], **style)
             legend |= _draw_curve(axes, points, quantity, style, len(labels) <= _MAX_BANDS)
             legend |= _mark_thresholds(axes, x_axis, findings, position, style | {"label": label})
-        for limit in limits:
+        lines = (grid.get_line(x_axis, position).values() for position in curves.values())
+        bound = (limit for line in lines for limit in bind_limits(limits, line))
+        for limit in {(each.phrase, each.value): each for each in bound}.values():
             legend |= _mark_limit(axes, limit, quantity)
         if x_axis.is_size and quantity.name == "throughput" and not limits:
             legend |= _draw_perfect_scaling(axes, grid, x_axis, positions, quantity)

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import re
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Iterable, Mapping, Sequence
 from dataclasses import replace
 from math import log
 from typing import TYPE_CHECKING, Any, NamedTuple
@@ -14,11 +14,14 @@ from rehearsal.simulator.analyses.scaling.quantities import Quantity
 from rehearsal.simulator.analyses.scaling.sweep_axes import SweepGrid
 from rehearsal.simulator.analyses.scaling.thresholds.conditions import Limit
 from rehearsal.simulator.analyses.scaling.thresholds.record import Finding
+from rehearsal.simulator.analyses.table_assumptions import Effect, describe_effects
 from rehearsal.simulator.output.reporting.algorithm_gap import describe_algorithm_gap
 from rehearsal.simulator.output.reporting.key_words import name_value
 from rehearsal.simulator.output.reporting.labels import pluralize
 from rehearsal.simulator.output.reporting.text_layout import REPORT_WIDTH
 from rehearsal.simulator.output.table import Column, Table, all_are
+from rehearsal.simulator.planning.auto_algorithm import ALGORITHM_KEY
+from rehearsal.simulator.planning.guesses import NICS_KEY
 from rehearsal.simulator.planning.tables.key_aliases import canonical_key, shortest_name
 from rehearsal.simulator.planning.text.suggestions import join_names
 from rehearsal.topologies.units import Seconds
@@ -27,7 +30,6 @@ if TYPE_CHECKING:
     from matplotlib.figure import Figure
 
 INTERRUPTED = "The sweep was interrupted; these are the points that had finished."
-_MAX_NAMED_DEFAULTS = 2
 
 
 class SweepView(NamedTuple):
@@ -58,8 +60,9 @@ class SweepView(NamedTuple):
 
     def conclude(self) -> list[str]:
         """State the thresholds or the best point, or say why there is none."""
-        if (best := find_best(self.grid, self.quantity)) is not None:
-            return conclude(self.grid, self.quantity, best, self.limits, self.findings)
+        ranking = self.quantity.for_ranking(self.grid.points.values())
+        if (best := find_best(self.grid, ranking)) is not None:
+            return conclude(self.grid, ranking, best, self.limits, self.findings)
         if any(point.is_feasible for point in self.grid.points.values()):
             return [f"No point has a known {self.quantity.name}."]
         is_oom = {point.status for point in self.grid.points.values()} == {"out_of_memory"}
@@ -91,14 +94,38 @@ class SweepView(NamedTuple):
         table = build_label_table(grid.axes, positions) | table.hide_constants(failed)
         return table if explain else table.fit(REPORT_WIDTH)
 
-    def describe_defaults(self, defaults: Sequence[Column[Any]], table: Table) -> list[str]:
-        """Name the defaults that differ between rows, unless the table has their columns."""
+    def describe_assumptions(
+        self,
+        effects: Sequence[Effect],
+        defaults: Sequence[Column[Any]],
+        table: Table,
+        get_algorithm_times: Callable[[Any], tuple[Seconds | None, Seconds | None]],
+        others: Sequence[str] = (),
+    ) -> str:
+        """Return the note on what decides the sweep, and is neither stated nor in its table.
+
+        Args:
+            defaults: The columns of the defaults that differ between rows.
+            get_algorithm_times: Returns a point's times with the library's algorithms and with any.
+            others: As for `describe_effects`.
+        """
         headings = {column.heading for column in table.columns}
         hidden = [column for column in defaults if column.heading not in headings]
-        phrases = [*map(self._describe_values, hidden[:_MAX_NAMED_DEFAULTS])]
-        if others := [str(column.heading) for column in hidden[_MAX_NAMED_DEFAULTS:]]:
-            phrases.append(f"also {', '.join(others)} (`--explain`)")
-        return [f"Defaults differ: {'; '.join(phrases)}."] if phrases else []
+        phrases = describe_kept(self.grid.kept.values())
+        hardware = [column for column in hidden if str(column.key).startswith("cluster.network.")]
+        phrases += map(self._describe_values, hardware)
+        if names := [str(column.heading) for column in hidden if column not in hardware]:
+            phrases.append(f"each row's own {join_names(names, 'and')}")
+        named_keys = {canonical_key(str(column.key)) for column in defaults}
+        if gaps := self._describe_algorithm_gap(get_algorithm_times):
+            named_keys.add(ALGORITHM_KEY)
+        effects = [each for each in effects if each.assumption.key not in named_keys]
+        figures = ["time"]
+        if self.quantity.name == "peak memory":
+            figures.append("peak")
+        if "cost" in {self.quantity.name, *(limit.quantity.name for limit in self.limits)}:
+            figures.append("cost")
+        return describe_effects(effects, figures, [*phrases, *others], gaps)
 
     def _describe_values(self, column: Column[Any]) -> str:
         """Give the values of a column, each with a label of the axis that decides it, if any."""
@@ -112,7 +139,7 @@ class SweepView(NamedTuple):
                 return ", ".join(f"{cell} with {axis.phrases[label]}" for label, cell in pairs)
         return join_names(values, "or")
 
-    def describe_algorithm_gap(
+    def _describe_algorithm_gap(
         self, get_times: Callable[[Any], tuple[Seconds | None, Seconds | None]]
     ) -> list[str]:
         """Give both times of the point where they are furthest apart, at the largest size."""
@@ -154,6 +181,14 @@ class SweepView(NamedTuple):
             }
             limits += [Limit(self.quantity, size, "GPU memory") for size in sizes]
         return draw_sweep(self.title, self.grid, [self.quantity, *beside], limits, self.findings)
+
+
+def describe_kept(overrides: Iterable[Mapping[str, Any]]) -> list[str]:
+    """Name the number of NICs that a sweep of their bandwidth has kept, if it has."""
+    counts = sorted({kept[NICS_KEY] for kept in overrides if kept})
+    if not counts:
+        return []
+    return [f"nics_per_node={' or '.join(map(str, counts))} is kept"]
 
 
 def _get_status(point: Any) -> str:

@@ -7,6 +7,7 @@ from dataclasses import replace
 from math import inf
 from typing import Any, NamedTuple
 
+from rehearsal.simulator.analyses.ordering import is_probably_faster
 from rehearsal.simulator.analyses.point_columns import (
     COST,
     DEVICES,
@@ -19,18 +20,25 @@ from rehearsal.simulator.analyses.point_columns import (
     metric_column,
 )
 from rehearsal.simulator.analyses.ratio_range import format_uncertainty
+from rehearsal.simulator.analyses.scaling.conclusion import answer_question, find_best
+from rehearsal.simulator.analyses.scaling.curve_comparison import compare_curves
 from rehearsal.simulator.analyses.scaling.sweep_axes import merge_phrases
 from rehearsal.simulator.analyses.scaling.thresholds.record import list_thresholds
 from rehearsal.simulator.analyses.search.layout_columns import PEAK_MEMORY, STEP_TIME
+from rehearsal.simulator.analyses.search.parallel_layout import LAYOUT_KEYS
 from rehearsal.simulator.analyses.search.request import SearchRequest
 from rehearsal.simulator.analyses.search.search_data import Curves, SearchData
+from rehearsal.simulator.analyses.table_assumptions import (
+    Effect,
+    list_step_effects,
+)
 from rehearsal.simulator.output.reporting.key_words import name_value
 from rehearsal.simulator.output.reporting.table_formatting import format_rate, format_seconds
 from rehearsal.simulator.planning.tables.key_aliases import shortest_name
 from rehearsal.simulator.planning.text.suggestions import join_names
 from rehearsal.simulator.prediction.sweeping.points import SweepPoint, get_run
 
-WRITE_HINT = "`--write best.toml` saves the winner, with the settings that the table omits."
+WRITE_HINT = "`--write best.toml` saves the winner with all its settings."
 
 _MAX_NAMED_KEYS = 3
 _MEMORY_PRIORITY = 40  # above that of every setting
@@ -117,7 +125,21 @@ def describe_thresholds(curves: Curves | None, *, has_winner: bool) -> str:
     is_news = kinds - ({"knee"} if curves.grid.axes[1:] else set()) or (
         curves.limits and not has_winner
     )
-    return curves.build_view().conclude()[0].replace("It fits", "It fits safely") if is_news else ""
+    if not is_news:
+        return ""
+    view = curves.build_view()
+    best = find_best(view.grid, view.quantity)
+    if best is None:
+        return view.conclude()[0]
+    return answer_question(view.grid, view.quantity, best, view.limits, view.findings)[0]
+
+
+def compare_best_layouts(curves: Curves | None) -> list[str]:
+    """Name the curve that is fastest at every value, if there is one and no limit was set."""
+    if not (curves and (axis := curves.grid.numeric_axis)) or curves.limits:
+        return []
+    quantity = curves.build_view().quantity.for_ranking(curves.grid.points.values())
+    return compare_curves(curves.grid, axis, quantity)
 
 
 def name_settings(settings: Mapping[str, Any]) -> str:
@@ -159,8 +181,29 @@ def describe_incomplete(searches: Sequence[SearchData]) -> str:
     return "Incomplete search: it reached its work limit. `--budget 600` lifts it for ten minutes."
 
 
-def describe_close_rows(labels: Sequence[str]) -> str:
-    """Advise to measure the winner and its close rivals; empty if it has none."""
-    if len(labels) < 2:
+def add_order(sentence: str, winner: SweepPoint, rival: SweepPoint) -> str:
+    """Add to the sentence on a rival that the winner is probably faster, if that needs saying."""
+    if sentence and is_probably_faster(winner, rival):
+        return f"{sentence.removesuffix('.')}, so the winner is probably faster."
+    return sentence
+
+
+def describe_close_rows(rows: Mapping[str, SweepPoint], *, states_order: bool) -> str:
+    """Say which labelled rows may beat the first; if none, and it `states_order`, say that."""
+    if len(rows) < 2:
         return ""
-    return f"Rows {join_names(labels, 'and')} are within the prediction's error: time them."
+    (first, winner), *rivals = rows.items()
+    if close := [label for label, rival in rivals if not is_probably_faster(winner, rival)]:
+        labels = join_names([first, *close], "and")
+        return f"Rows {labels} are within the prediction's error: time them."
+    return f"The winner is probably faster than row {rivals[0][0]}." if states_order else ""
+
+
+def list_layout_effects(points: Sequence[SweepPoint]) -> list[Effect]:
+    """Return the effects of the assumptions of some rows, without the keys that were searched."""
+    return list_step_effects(points, LAYOUT_KEYS.values())
+
+
+def list_asked_figures(request: SearchRequest) -> list[str]:
+    """Return the figures that a search is about, as `describe_effects` takes them."""
+    return ["time", "cost"] if "money" in {request.objective, *request.limits} else ["time"]

@@ -8,6 +8,7 @@ from dataclasses import replace
 from functools import partial
 from typing import TypedDict, Unpack, overload
 
+from rehearsal.simulator.analyses.limits import SHARE_OF_BEST, parse_limits
 from rehearsal.simulator.analyses.scaling.named_variants import Variants, add_variants
 from rehearsal.simulator.analyses.scaling.sweep import (
     SweepValues,
@@ -23,12 +24,14 @@ from rehearsal.simulator.analyses.search.request import Objective, SearchOptions
 from rehearsal.simulator.analyses.search.search_input import SearchInput
 from rehearsal.simulator.analyses.search.search_result import Search
 from rehearsal.simulator.analyses.search.search_thresholds import add_thresholds
+from rehearsal.simulator.planning.plan_file import with_absolute_paths
 from rehearsal.simulator.planning.plan_source import PlanSource
 from rehearsal.simulator.planning.tables.short_keys import expand_key
 from rehearsal.simulator.planning.text.builtin_types import to_builtin_types
 from rehearsal.simulator.planning.text.overrides import Overrides
 from rehearsal.simulator.planning.text.swept_values import load_swept_plan, parse_swept_values
 from rehearsal.simulator.prediction.sweeping.point_ranges import NOISE, complete_ranges, with_ranges
+from rehearsal.simulator.prediction.sweeping.points import SweepPoint
 from rehearsal.topologies.units import Ratio, Seconds
 
 DEFAULT_MEMORY_MARGIN: Ratio = 0.05
@@ -106,8 +109,9 @@ def search(  # noqa: PLR0913 - public API
         margin: fraction of GPU memory to leave free. The best layout is never close to OOM,
             whatever the margin.
         within: limits such as `{"days": 30, "cost": 250000}`; also `energy`, `step` and
-            `throughput`. The node counts that just meet them compete too, if necessary with a
-            global batch size within 10 % of the plan's.
+            `throughput`, which may be a share of the fastest row's, such as `"90%"`. The node
+            counts that just meet them compete too, if necessary with a global batch size within
+            10 % of the plan's.
         budget: wall-clock time after which the best layout so far is returned [s].
         any_library: also consider layouts that `training.library` cannot launch.
         overrides, energy, on, fresh: as for `scale`.
@@ -137,14 +141,18 @@ def search(  # noqa: PLR0913 - public API
         on=on,
         fresh=fresh,
     )
-    prober = Prober(search_input, options, time.monotonic() + (budget or 0))
-    if (over := add_variants(over, variants)) is not None:
+    deadline = time.monotonic() + (budget or 0)
+    over = add_variants(over, variants)
+    search_input = search_input._replace(plan=with_absolute_paths(search_input.plan))
+    options, fastest = _resolve_share(search_input, over, options)
+    prober = Prober(search_input, options, deadline)
+    if over is not None:
         clusters = replace(search_hardware(search_input, over, options), shows_energy=energy)
-        return add_thresholds(clusters, list_key_groups(over), prober)
+        return add_thresholds(clusters, list_key_groups(over), prober, fastest)
     result = explain_failure(search_layouts(search_input, options), prober)
     row = HardwareResult(settings={}, search=result)
     clusters = add_thresholds(
-        HardwareSearch(results=(row,), limits=result.request.limits), (), prober
+        HardwareSearch(results=(row,), limits=result.request.limits), (), prober, fastest
     )
     result = replace(
         clusters.results[0].search or result, curves=clusters.curves, shows_energy=energy
@@ -158,3 +166,31 @@ def search(  # noqa: PLR0913 - public API
         return replace(result, is_interrupted=True)
     own = next(new for old, new in zip(result.points, points, strict=True) if old is result.own)
     return replace(result, ranked=tuple(points[: len(result.ranked)]), own=own)
+
+
+def _resolve_share(
+    search_input: SearchInput, over: SweepValues | None, options: SearchOptions
+) -> tuple[SearchOptions, SweepPoint | None]:
+    """Replace a share of the best throughput by its value, and return the layout that has the best.
+
+    That takes a first search for speed, whose predictions the second one finds in the cache.
+    """
+    limits, issues = parse_limits(options.within, is_search=True)
+    if issues or SHARE_OF_BEST not in limits:  # the search reports them with all other errors
+        return options, None
+    options = replace(options, budget=options.budget and options.budget / 2)
+    for_speed = replace(options, objective="time", within={})
+    first: Search | HardwareSearch
+    if over is None:
+        first = search_layouts(search_input, for_speed)
+        fastest = next(iter(first.ranked), None)
+    else:
+        first = search_hardware(search_input, over, for_speed)
+        fastest = next((row.point for row in first.ranked), None)
+    if first.is_interrupted:
+        raise KeyboardInterrupt
+    within = dict(options.within)
+    del within["throughput"]
+    if fastest and fastest.measures:
+        within["throughput"] = limits[SHARE_OF_BEST] * fastest.measures.throughput
+    return replace(options, within=within), fastest

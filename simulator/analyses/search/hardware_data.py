@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Mapping
-from dataclasses import dataclass, replace
+from dataclasses import dataclass, field, replace
 from typing import Any
 
 from rehearsal.simulator.analyses.ratio_range import is_too_close
@@ -23,6 +23,7 @@ class HardwareResult:
         search: None if `settings` make the plan invalid; `error` says why.
         point: The best layout or, if all exceed the limits, the closest. None if none fits.
         excluded: Why `point` cannot win, such as `over days` or `no price`. Empty if it can.
+        kept: The overrides that keep a default from jumping along the swept values.
     """
 
     settings: Mapping[str, Any]
@@ -30,6 +31,7 @@ class HardwareResult:
     error: str = ""
     point: SweepPoint | None = None
     excluded: str = ""
+    kept: Mapping[str, Any] = field(default_factory=dict)
 
     @property
     def obstacle(self) -> Obstacle | None:

@@ -11,25 +11,35 @@ from typing import Any
 
 from rehearsal.simulator.analyses.learn_command import format_step_warning
 from rehearsal.simulator.analyses.limits import is_within_limits
+from rehearsal.simulator.analyses.ordering import describe_coin_toss
 from rehearsal.simulator.analyses.point_columns import (
     STANDARD_ERROR,
     PointColumn,
     format_run_notes,
     list_setting_columns,
+    list_worker_columns,
 )
-from rehearsal.simulator.analyses.scaling.differing_defaults import list_step_defaults
+from rehearsal.simulator.analyses.scaling.differing_defaults import (
+    list_kept_columns,
+    list_step_defaults,
+)
 from rehearsal.simulator.analyses.scaling.named_variants import expand_variant
+from rehearsal.simulator.analyses.scaling.sweep_view import describe_kept
 from rehearsal.simulator.analyses.scaling.thresholds.wording import list_threshold_columns
 from rehearsal.simulator.analyses.search.conclusion import (
     WRITE_HINT,
     Goal,
+    add_order,
+    compare_best_layouts,
     describe_close_rows,
     describe_incomplete,
     describe_rival,
     describe_scope,
     describe_thresholds,
     describe_winner,
+    list_asked_figures,
     list_figure_columns,
+    list_layout_effects,
     name_settings,
     select_goal,
 )
@@ -50,13 +60,22 @@ from rehearsal.simulator.analyses.search.restriction_report import (
 )
 from rehearsal.simulator.analyses.search.search_data import Curves, get_shown_layout
 from rehearsal.simulator.analyses.search.search_result import Search
+from rehearsal.simulator.analyses.table_assumptions import (
+    Effect,
+    describe_effects,
+)
+from rehearsal.simulator.analyses.worker_caveats import describe_imbalance, describe_start
 from rehearsal.simulator.output.reporting.calibration_notes import list_fit_notes
-from rehearsal.simulator.output.reporting.guess_notes import describe_guesses, list_guess_hints
+from rehearsal.simulator.output.reporting.guess_notes import (
+    describe_guesses,
+    list_guess_phrases,
+)
 from rehearsal.simulator.output.reporting.key_words import name_hardware, name_key
 from rehearsal.simulator.output.reporting.labels import pluralize
 from rehearsal.simulator.output.reporting.narrowing_advice import list_network_advice
 from rehearsal.simulator.output.table import Column, Table, all_are, build_row, membership_column
-from rehearsal.simulator.output.table_report import TableReport
+from rehearsal.simulator.output.table_report import RANGES_INTERRUPTED, TableReport
+from rehearsal.simulator.planning.tables.key_aliases import canonical_key
 from rehearsal.simulator.planning.text.suggestions import join_names
 
 _PRICE_KEY = "run.price"  # if a row ignores it, its cost is not at the user's price
@@ -73,6 +92,8 @@ def build_hardware_rows(search: HardwareSearchData) -> list[dict[str, Any]]:
         Column(STANDARD_ERROR.key, None, lambda result: STANDARD_ERROR.get(get_point(result))),
     ]
     defaults = _list_network_defaults(search)
+    defaults += list_kept_columns([(get_point(each), each.kept) for each in search.results])
+    defaults += list_worker_columns([*map(get_point, search.results)])
     return [
         {**result.settings, **build_layout_row(result.search, point), **build_row(columns, result)}
         | build_fabric_row(result.search.fabric)
@@ -87,14 +108,68 @@ def build_hardware_report(
     search: HardwareSearchData, *, has_energy: bool = False, explain: bool = False
 ) -> TableReport:
     """Return the best cluster, and a table of each cluster's layout and totals."""
-    results, searches = list_shown_results(search), _list_searches(search)
-    points, settings = [*map(get_point, results)], [result.settings for result in results]
-    # A cluster without a price is searched for another objective, so the winner has precedence.
-    goal = select_goal(searches[0].request, points) if searches else None
+    results = list_shown_results(search)
+    goal = _select_goal(search)
+    table = _build_table(search, has_energy=has_energy, explain=explain)
+    # The first of each is a note, and the others are details.
+    gains, failures = _list_gains(search, goal) if goal else [], [*_iter_failures(results)]
+    details = [*gains[1:], *failures[1:], *table.notes, *_list_details(search)] if explain else []
+    assumed = _describe_assumptions(search)
+    notes = [*filter(None, _list_notes(search, [*failures[:1], *gains[:1]]))]
+    if search.ranked and not assumed:  # the assumptions take its line
+        notes.append(WRITE_HINT)
+    return TableReport(
+        title=format_hardware_title(search),
+        conclusion=[*filter(None, _conclude(search, goal))],
+        table=table,
+        notes=notes,
+        assumed=assumed,
+        details=details,
+    )
+
+
+def build_bare_hardware_report(search: HardwareSearchData) -> TableReport:
+    """Return the table of a search without anything that needs a further prediction."""
+    table = _build_table(search, has_energy=False, explain=False, has_defaults=False)
+    return TableReport(
+        title=format_hardware_title(search), conclusion=[RANGES_INTERRUPTED], table=table
+    )
+
+
+def list_hardware_effects(search: HardwareSearchData) -> list[Effect]:
+    """Return the effects of the rows' assumptions, unless the search was interrupted."""
+    if search.is_interrupted:
+        return []
+    return list_layout_effects([*map(get_point, list_shown_results(search))])
+
+
+def _describe_assumptions(search: HardwareSearchData) -> str:
+    shown = {canonical_key(str(column.key)) for column in _list_network_defaults(search)}
+    effects = [each for each in list_hardware_effects(search) if each.assumption.key not in shown]
+    others = describe_kept(each.kept for each in search.results)
+    others += list_guess_phrases(*(each.request.plan for each in _list_searches(search)))
+    figures = next((list_asked_figures(each.request) for each in _list_searches(search)), [])
+    return describe_effects(effects, figures, others)
+
+
+def _select_goal(search: HardwareSearchData) -> Goal | None:
+    """Return the winner's goal, since a cluster without a price is searched for another."""
+    points = [*map(get_point, list_shown_results(search))]
+    return next((select_goal(each.request, points) for each in _list_searches(search)), None)
+
+
+def _build_table(
+    search: HardwareSearchData, *, has_energy: bool, explain: bool, has_defaults: bool = True
+) -> Table:
+    results = list_shown_results(search)
+    points = [*map(get_point, results)]
+    settings = [result.settings for result in results]
+    goal = _select_goal(search)
     has_energy = has_energy or search.shows_energy or "energy" in search.limits
     labels = Table.build([Column(None, "", str, role="label")], range(1, len(results) + 1))
     labels |= Table.build(list_setting_columns(settings), settings)
-    labels |= Table.build(_list_network_defaults(search), points)
+    if has_defaults:
+        labels |= Table.build(_list_network_defaults(search), points)
     labels |= _build_threshold_table(search.curves, settings)
     # A row that only needs an option shows its layout with that option.
     points = [result.remedied or point for result, point in zip(results, points, strict=True)]
@@ -105,17 +180,7 @@ def build_hardware_report(
     verdict = partial(Column, None, is_redundant=all_are(""), role="answer", is_text=True)
     figures.append(verdict("excluded", lambda point: _get_status(rows[id(point)])))
     figures.append(verdict("fits with", lambda point: _abbreviate_remedy(rows[id(point)])))
-    table = build_layout_table(labels, points, figures, explain=explain)
-    # The first of each is a note, and the others are details.
-    gains, failures = _list_gains(search, goal) if goal else [], [*_iter_failures(results)]
-    details = [*gains[1:], *failures[1:], *table.notes, *_list_details(search)] if explain else []
-    return TableReport(
-        title=format_hardware_title(search),
-        conclusion=[*filter(None, _conclude(search, goal))],
-        table=table,
-        notes=[*filter(None, _list_notes(search, [*failures[:1], *gains[:1]]))],
-        details=details,
-    )
+    return build_layout_table(labels, points, figures, explain=explain)
 
 
 def format_hardware_title(search: HardwareSearchData) -> str:
@@ -177,6 +242,12 @@ def _conclude(search: HardwareSearchData, goal: Goal | None) -> list[str]:
         is_fewest = goal.name == "GPU count" and all(each.thresholds for each in curves.findings)
         if is_corner or (is_fewest and search.limits):
             return [found]  # the winner is an end of the range, or a threshold itself
+    if (
+        goal.superlative == "fastest"
+        and not found
+        and (sentences := compare_best_layouts(search.curves))
+    ):
+        return sentences
     winner, *others = search.ranked
     name = name_settings({k: v for k, v in winner.settings.items() if _matters(search, k)})
     scope = " within the limits" if search.limits else ""
@@ -191,7 +262,8 @@ def _conclude(search: HardwareSearchData, goal: Goal | None) -> list[str]:
         return [found, sentence]
     changes = {k: value for k, value in rival.settings.items() if value != winner.settings[k]}
     values = cluster_sort_key(winner)[0], cluster_sort_key(rival)[0]
-    return [sentence, describe_rival(name_settings(changes) or "the defaults", goal, *values)]
+    comparison = describe_rival(name_settings(changes) or "the defaults", goal, *values)
+    return [sentence, add_order(comparison, get_point(winner), get_point(rival))]
 
 
 def _matters(search: HardwareSearchData, key: str) -> bool:
@@ -211,10 +283,13 @@ def _list_notes(search: HardwareSearchData, row_notes: Sequence[str]) -> list[st
     notes = [*outdated, describe_incomplete(searches)]
     run_notes = format_run_notes(map(get_point, results))
     run_notes += [f"Note: {note}." for note in search.notes if _PRICE_KEY in note]
-    run_notes += list_guess_hints(*(each.request.plan for each in searches))
     if not search.ranked:
         return [*notes, *row_notes, *run_notes]
     winner, plans = results[0], [plan for r in search.ranked if (plan := get_point(r).plan)]
+    rows = {f"row {number}": get_point(result) for number, result in enumerate(results, 1)}
+    ranked_rows = dict([*rows.items()][: len(search.ranked)])
+    coin_toss = describe_coin_toss(get_point(winner), ranked_rows)
+    notes += [describe_imbalance(rows), describe_start(ranked_rows), coin_toss]
     if any(plan.synchronization != plans[0].synchronization for plan in plans):
         notes.append(format_step_warning(plans[0]))
     risk, other = describe_fabric_risk(searches[0].fabric), search.best_if_shared
@@ -223,9 +298,12 @@ def _list_notes(search: HardwareSearchData, row_notes: Sequence[str]) -> list[st
         risk = f"The winner needs a tuned fabric: on a shared one, {name} is best."
     is_exact = searches[0].request.objective == "devices"
     close = [result for result in search.equal if not (is_exact or _is_tie(winner, result))]
-    labels = [str(results.index(result) + 1) for result in (winner, *close)[:NUM_ALTERNATIVES]]
+    shown = () if coin_toss else (winner, *close)[:NUM_ALTERNATIVES]
+    labels = {str(results.index(result) + 1): get_point(result) for result in shown}
     run_notes += list_network_advice([get_point(winner)])
-    return [*notes, *row_notes, risk, describe_close_rows(labels), *run_notes, WRITE_HINT]
+    # With one key, the conclusion has the order of the first two rows.
+    order = describe_close_rows(labels, states_order=len(winner.settings) > 1)
+    return [*notes, *row_notes, risk, order, *run_notes]
 
 
 def _list_gains(search: HardwareSearchData, goal: Goal) -> list[str]:

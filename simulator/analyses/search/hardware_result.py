@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Mapping
-from dataclasses import dataclass
+from dataclasses import asdict, dataclass
 from typing import TYPE_CHECKING, Any
 
 from typing_extensions import override
@@ -11,11 +11,14 @@ from typing_extensions import override
 from rehearsal.simulator.analyses.reported import Reported
 from rehearsal.simulator.analyses.search.hardware_data import HardwareSearchData
 from rehearsal.simulator.analyses.search.hardware_report import (
+    build_bare_hardware_report,
     build_hardware_report,
     build_hardware_rows,
+    list_hardware_effects,
 )
 from rehearsal.simulator.output.table_report import TableReport
 from rehearsal.simulator.planning.plan import Plan
+from rehearsal.simulator.prediction.assumptions.record import Assumption
 from rehearsal.simulator.version import SCHEMA_VERSION
 
 if TYPE_CHECKING:
@@ -53,13 +56,18 @@ class HardwareSearch(HardwareSearchData, Reported):
     def answer(self) -> str:
         """The conclusion of the report, and what could change it."""
         report = build_hardware_report(self)
-        return "\n".join([*report.conclusion, *report.notes])
+        return "\n".join(filter(None, [*report.conclusion, *report.notes, report.assumed]))
 
     @property
     @override
     def rows(self) -> list[dict[str, Any]]:
         """One dictionary per configuration with a layout that fits, in SI base units."""
         return build_hardware_rows(self)
+
+    @property
+    def assumptions(self) -> list[Assumption]:
+        """What the plan leaves unstated, each with its effect on one row; predicted when read."""
+        return [effect.assumption for effect in list_hardware_effects(self)]
 
     def text(self, *, energy: bool = False, explain: bool = False) -> str:
         """Return the report of `simulate search` with `--over`; see `Search.text`."""
@@ -82,6 +90,7 @@ class HardwareSearch(HardwareSearchData, Reported):
             "rows": self.rows,
             "answer": self.answer,
             "thresholds": [threshold.to_json() for threshold in self.thresholds],
+            "assumptions": [*map(asdict, self.assumptions)],
         }
 
     @override
@@ -97,3 +106,7 @@ class HardwareSearch(HardwareSearchData, Reported):
     @override
     def _build_report(self) -> TableReport:
         return build_hardware_report(self)
+
+    @override
+    def _build_bare_report(self) -> TableReport:
+        return build_bare_hardware_report(self)

@@ -12,7 +12,7 @@ from rehearsal.simulator.analyses.limits import (
     canonical_metric,
     list_exceeded_limits,
 )
-from rehearsal.simulator.analyses.scaling.named_variants import expand_variant
+from rehearsal.simulator.analyses.scaling.named_variants import expand_variant, list_point_overrides
 from rehearsal.simulator.analyses.scaling.sweep import (
     MIN_ANALYSIS_TIME,
     SweepValues,
@@ -29,8 +29,9 @@ from rehearsal.simulator.analyses.search.request import SearchOptions
 from rehearsal.simulator.analyses.search.search_data import get_shown_layout
 from rehearsal.simulator.analyses.search.search_input import SearchInput
 from rehearsal.simulator.analyses.search.search_result import Search
+from rehearsal.simulator.analyses.worker_caveats import is_imbalanced
 from rehearsal.simulator.errors import Infeasible, PlanError, PlanIssue
-from rehearsal.simulator.planning.variants import Variant
+from rehearsal.simulator.planning.variants import find_kept_nics
 from rehearsal.simulator.prediction.budget.price_and_power import list_unpriced_devices
 from rehearsal.simulator.prediction.sweeping.point_evaluation import describe_error
 from rehearsal.simulator.prediction.sweeping.point_ranges import NOISE, complete_ranges, with_ranges
@@ -93,13 +94,25 @@ def search_hardware(
                 )
                 continue
             limits |= search.request.limits
-            results.append(build_result(settings, search, lacks_price=lacks_price))
+            result = build_result(settings, search, lacks_price=lacks_price)
+            kept = find_kept_nics(search_input.plan, all_changes[num_done])
+            results.append(replace(result, kept=kept))
             if results[-1].search and results[-1].search.is_interrupted:
                 break
     if errors and not any(result.search for result in results):
         raise errors[0]  # such as an invalid argument
     notes = tuple(dropped_option_notes(search_input.plan, all_changes))
-    return HardwareSearch(results=tuple(results), limits=limits, notes=notes)
+    return HardwareSearch(results=_exclude_imbalanced(results), limits=limits, notes=notes)
+
+
+def _exclude_imbalanced(results: list[HardwareResult]) -> tuple[HardwareResult, ...]:
+    """Keep the rows in which a few workers take most steps from winning, unless all are such."""
+    if all(is_imbalanced(each.point) for each in results if each.best):
+        return tuple(results)
+    return tuple(
+        replace(each, excluded="few workers") if each.best and is_imbalanced(each.point) else each
+        for each in results
+    )
 
 
 def _apply_settings(
@@ -107,7 +120,7 @@ def _apply_settings(
 ) -> SearchInput | str:
     """Return the input with the swept values, or why they make it invalid."""
     try:
-        return search_input.replace(Variant(settings).overrides(search_input.plan), options.keep)
+        return search_input.replace(list_point_overrides(search_input.plan, settings), options.keep)
     except PlanError as error:
         return describe_error(error)
 

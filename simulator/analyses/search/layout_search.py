@@ -20,6 +20,7 @@ from rehearsal.simulator.analyses.limits import (
     find_closest_run,
     is_within_limits,
 )
+from rehearsal.simulator.analyses.scaling.named_variants import list_point_overrides
 from rehearsal.simulator.analyses.search.fabric_check import check_fabric
 from rehearsal.simulator.analyses.search.layout_estimator import LayoutEstimator
 from rehearsal.simulator.analyses.search.layout_evaluation import (
@@ -155,7 +156,7 @@ class Prober(NamedTuple):
         options = {"budget": budget, "is_probe": True, **options}
         changed = replace(self.options, **options).with_swept(changes)
         try:
-            overrides = Variant(changes).overrides(self.search_input.plan)
+            overrides = list_point_overrides(self.search_input.plan, changes)
             result = search_layouts(self.search_input.replace(overrides, changed.keep), changed)
         except (PlanError, Infeasible):  # a budget that has run out is also an error
             return None

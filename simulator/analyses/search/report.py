@@ -8,13 +8,16 @@ from functools import partial
 from rehearsal.simulator.analyses.point_columns import format_run_notes
 from rehearsal.simulator.analyses.search.conclusion import (
     WRITE_HINT,
+    add_order,
     describe_close_rows,
     describe_incomplete,
     describe_rival,
     describe_scope,
     describe_thresholds,
     describe_winner,
+    list_asked_figures,
     list_figure_columns,
+    list_layout_effects,
     select_goal,
 )
 from rehearsal.simulator.analyses.search.fabric_report import FABRIC_HINT, describe_fabric_risk
@@ -29,13 +32,21 @@ from rehearsal.simulator.analyses.search.layout_formatting import format_gpu_cou
 from rehearsal.simulator.analyses.search.parallel_layout import NODES_KEY, Layout
 from rehearsal.simulator.analyses.search.restriction_report import describe_gain
 from rehearsal.simulator.analyses.search.search_data import SearchData, get_rank, list_tool_options
+from rehearsal.simulator.analyses.table_assumptions import (
+    Effect,
+    describe_effects,
+)
+from rehearsal.simulator.analyses.worker_caveats import describe_imbalance, describe_start
 from rehearsal.simulator.output.reporting.calibration_notes import list_fit_notes
-from rehearsal.simulator.output.reporting.guess_notes import describe_guesses, list_guess_hints
+from rehearsal.simulator.output.reporting.guess_notes import (
+    describe_guesses,
+    list_guess_phrases,
+)
 from rehearsal.simulator.output.reporting.key_words import name_hardware
 from rehearsal.simulator.output.reporting.labels import RETRY_WARNING, plan_name, pluralize
 from rehearsal.simulator.output.reporting.narrowing_advice import list_network_advice
 from rehearsal.simulator.output.table import Column, Table
-from rehearsal.simulator.output.table_report import TableReport
+from rehearsal.simulator.output.table_report import RANGES_INTERRUPTED, TableReport
 from rehearsal.simulator.planning.libraries.memory_options import join_options
 from rehearsal.simulator.planning.libraries.registry import find_backend
 from rehearsal.simulator.prediction.sweeping.points import SweepPoint
@@ -49,20 +60,43 @@ def build_search_report(
     search: SearchData, *, has_energy: bool = False, explain: bool = False
 ) -> TableReport:
     """Return the best layout and a table of its rivals; `explain` adds all rows and columns."""
+    points = list_shown_layouts(search, explain=explain)
+    table = _build_table(search, has_energy=has_energy, explain=explain)
+    guesses = list_guess_phrases(search.request.plan)
+    figures = list_asked_figures(search.request)
+    assumed = describe_effects(list_search_effects(search), figures, guesses)
+    notes = [*filter(None, _list_notes(search, points))]
+    if search.ranked and not assumed:  # the assumptions take its line
+        notes.append(WRITE_HINT)
+    return TableReport(
+        title=format_title(search),
+        conclusion=[*filter(None, _conclude(search))],
+        table=table,
+        notes=notes,
+        assumed=assumed,
+        details=[*table.notes, *_list_details(search)] if explain else (),
+    )
+
+
+def build_bare_search_report(search: SearchData) -> TableReport:
+    """Return the table of a search without anything that needs a further prediction."""
+    table = _build_table(search, has_energy=False, explain=False)
+    return TableReport(title=format_title(search), conclusion=[RANGES_INTERRUPTED], table=table)
+
+
+def list_search_effects(search: SearchData) -> list[Effect]:
+    """Return the effects of the winner's assumptions, unless the search was interrupted."""
+    return [] if search.is_interrupted else list_layout_effects(search.ranked[:1])
+
+
+def _build_table(search: SearchData, *, has_energy: bool, explain: bool) -> Table:
     points, request = list_shown_layouts(search, explain=explain), search.request
     has_energy = has_energy or search.shows_energy or request.has_energy
     labels = Table.build([Column(None, "", partial(label_row, search), role="label")], points)
     figures = list_figure_columns(
         select_goal(request, search.ranked), points, request.limits, has_energy=has_energy
     )
-    table = build_layout_table(labels, points, figures, explain=explain)
-    return TableReport(
-        title=format_title(search),
-        conclusion=[*filter(None, _conclude(search))],
-        table=table,
-        notes=[*filter(None, _list_notes(search, points))],
-        details=[*table.notes, *_list_details(search)] if explain else (),
-    )
+    return build_layout_table(labels, points, figures, explain=explain)
 
 
 def format_title(search: SearchData) -> str:
@@ -146,7 +180,8 @@ def _describe_own_layout(search: SearchData) -> str:
         return "That is your layout."
     if get_rank(search, own):
         values = _rate(search, search.ranked[0]), _rate(search, own)
-        return describe_rival("your layout", select_goal(request), *values)
+        sentence = describe_rival("your layout", select_goal(request), *values)
+        return add_order(sentence, search.ranked[0], own)
     if own.measures is None:
         return "Your layout cannot run; `--explain` says why."
     if not fits_with_error_margin(own, request):
@@ -160,6 +195,8 @@ def _describe_own_layout(search: SearchData) -> str:
 def _list_notes(search: SearchData, points: Sequence[SweepPoint]) -> list[str]:
     training, goal = search.request.plan.training, select_goal(search.request)
     notes = [*list_fit_notes(search.request.plan), describe_incomplete([search])]
+    for winner in search.ranked[:1]:
+        notes += [describe({"row 1": winner}) for describe in (describe_imbalance, describe_start)]
     if _is_risk_worthwhile(search):
         notes.append(f"The layout near OOM is worth a try, but {RETRY_WARNING}.")
         if options := join_options(*list_tool_options(search, search.risky[0])):
@@ -172,21 +209,21 @@ def _list_notes(search: SearchData, points: Sequence[SweepPoint]) -> list[str]:
     if (backend := find_backend(search.request.library, training.tool)) and backend.alternatives:
         names = " or ".join(backend.alternatives)
         notes.append(f"For sharded layouts, search with --set training.library={names}.")
-    notes += list_guess_hints(search.request.plan)
-    notes.append(describe_close_rows(_label_close_rows(search, points)))
+    close = _label_close_rows(search, points)
+    # The conclusion has the order against the user's own layout.
+    notes.append(describe_close_rows(close, states_order="yours" not in [*close][1:]))
     notes += format_run_notes(search.ranked[:1])
-    notes += list_network_advice(search.ranked[:1])
-    return [*notes, WRITE_HINT * bool(search.ranked)]
+    return [*notes, *list_network_advice(search.ranked[:1])]
 
 
-def _label_close_rows(search: SearchData, points: Sequence[SweepPoint]) -> list[str]:
-    """Return the rows of `to_try` that are about as good as the winner."""
+def _label_close_rows(search: SearchData, points: Sequence[SweepPoint]) -> dict[str, SweepPoint]:
+    """Return the rows of `to_try` that are about as good as the winner, by their labels."""
     rate = step_time if search.request.objective == "devices" else partial(_rate, search)
-    return [
-        label_row(search, point)
+    return {
+        label_row(search, point): point
         for point in search.to_try
         if point in points and rate(point) < _CLOSE_RATIO * rate(search.ranked[0])
-    ]
+    }
 
 
 def _list_details(search: SearchData) -> list[str]:

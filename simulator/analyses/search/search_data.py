@@ -7,10 +7,11 @@ from dataclasses import dataclass
 from operator import le
 from typing import Any, NamedTuple
 
+from rehearsal.simulator.analyses.limits import SHARE_OF_BEST
 from rehearsal.simulator.analyses.scaling.quantities import list_quantities
 from rehearsal.simulator.analyses.scaling.sweep_axes import SweepGrid
 from rehearsal.simulator.analyses.scaling.sweep_view import SweepView
-from rehearsal.simulator.analyses.scaling.thresholds.conditions import list_limits
+from rehearsal.simulator.analyses.scaling.thresholds.conditions import bind_limits, list_limits
 from rehearsal.simulator.analyses.scaling.thresholds.record import (
     Finding,
     Threshold,
@@ -41,6 +42,7 @@ class Curves(NamedTuple):
 
     Fields:
         show: The name of the plotted quantity.
+        fastest: The layout of whose throughput the limit on it is a share, if it is one.
     """
 
     subject: str
@@ -50,11 +52,16 @@ class Curves(NamedTuple):
     remarks: Sequence[str]
     limits: Mapping[str, float]
     findings: Sequence[Finding] = ()
+    fastest: SweepPoint | None = None
 
     def build_view(self) -> SweepView:
         """Return the curves as a sweep shows them."""
         quantities = list_quantities([], has_tokens=self.has_tokens)
-        quantity, limits = quantities[self.show], list_limits(self.limits, quantities)
+        values = dict(self.limits)
+        if self.fastest and self.fastest.measures:
+            values[SHARE_OF_BEST] = values.pop("throughput") / self.fastest.measures.throughput
+        limits = bind_limits(list_limits(values, quantities), [self.fastest])
+        quantity = quantities[self.show]
         return SweepView(self.subject, self.grid, quantity, self.remarks, limits, self.findings)
 
 

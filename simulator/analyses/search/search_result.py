@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from dataclasses import dataclass
+from dataclasses import asdict, dataclass
 from typing import TYPE_CHECKING, Any
 
 from typing_extensions import override
@@ -14,7 +14,11 @@ from rehearsal.simulator.analyses.search.parallel_layout import (
     LAYOUT_KEYS,
     get_resolved_point_plan,
 )
-from rehearsal.simulator.analyses.search.report import build_search_report
+from rehearsal.simulator.analyses.search.report import (
+    build_bare_search_report,
+    build_search_report,
+    list_search_effects,
+)
 from rehearsal.simulator.analyses.search.restriction_report import (
     build_restriction_json,
     build_restriction_row,
@@ -23,6 +27,7 @@ from rehearsal.simulator.analyses.search.search_data import SearchData
 from rehearsal.simulator.output.reporting.labels import plan_name
 from rehearsal.simulator.output.table_report import TableReport
 from rehearsal.simulator.planning.plan import Plan
+from rehearsal.simulator.prediction.assumptions.record import Assumption
 from rehearsal.simulator.prediction.budget.run_cost import RunCost, estimate_run_cost
 from rehearsal.simulator.prediction.sweeping.point_ranges import complete_ranges
 from rehearsal.simulator.version import SCHEMA_VERSION
@@ -99,7 +104,12 @@ class Search(SearchData, Reported):
     def answer(self) -> str:
         """The conclusion of the report, and what could change it."""
         report = build_search_report(self)
-        return "\n".join([*report.conclusion, *report.notes])
+        return "\n".join(filter(None, [*report.conclusion, *report.notes, report.assumed]))
+
+    @property
+    def assumptions(self) -> list[Assumption]:
+        """What the plan leaves unstated, each with its effect on one row; predicted when read."""
+        return [effect.assumption for effect in list_search_effects(self)]
 
     def text(self, *, energy: bool = False, explain: bool = False) -> str:
         """Return the report that `simulate search` prints, at most 100 columns wide.
@@ -145,6 +155,7 @@ class Search(SearchData, Reported):
             **({"cost": best_cost.to_json()} if best_cost else {}),
             "answer": self.answer,
             "thresholds": [threshold.to_json() for threshold in self.thresholds],
+            "assumptions": [*map(asdict, self.assumptions)],
         }
 
     @override
@@ -160,3 +171,7 @@ class Search(SearchData, Reported):
     @override
     def _build_report(self) -> TableReport:
         return build_search_report(self)
+
+    @override
+    def _build_bare_report(self) -> TableReport:
+        return build_bare_search_report(self)

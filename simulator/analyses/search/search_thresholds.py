@@ -50,9 +50,16 @@ _OOM = replace(_INVALID, status="out_of_memory")
 
 
 def add_thresholds(
-    clusters: HardwareSearch, key_groups: Sequence[tuple[str, ...]], prober: Prober
+    clusters: HardwareSearch,
+    key_groups: Sequence[tuple[str, ...]],
+    prober: Prober,
+    fastest: SweepPoint | None = None,
 ) -> HardwareSearch:
-    """Return a search with its curves, and with the node counts that just meet its limits."""
+    """Return a search with its curves, and with the node counts that just meet its limits.
+
+    Args:
+        fastest: As for `Curves`.
+    """
     rows = [(each.settings, each) for each in clusters.results]
     if len(counts := sorted({*(prober.options.nodes or ())})) > 1:
         winners = [each.search and each.search.best for each in clusters.results]
@@ -63,12 +70,12 @@ def add_thresholds(
         rows = [({**settings, NODES_KEY: n}, each) for settings, each in rows for n in counts]
         key_groups = [*key_groups, (NODES_KEY,)]
         prober = prober._replace(options=replace(prober.options, nodes=None))
-    grid = build_grid(rows, key_groups, CLUSTER_SIZE_KEYS)
+    grid = build_grid(rows, key_groups, CLUSTER_SIZE_KEYS, [prober.search_input.plan] * len(rows))
     first = next((each.search for each in clusters.results if each.search), None)
     if clusters.is_interrupted or not (grid.numeric_axis and first):
         return clusters
     try:
-        return _Refiner(clusters, grid, grid.numeric_axis, prober).refine(first.request)
+        return _Refiner(clusters, grid, grid.numeric_axis, prober).refine(first.request, fastest)
     except (KeyboardInterrupt, TimeoutError) as error:
         cut = replace(first, is_complete=False, is_interrupted=isinstance(error, KeyboardInterrupt))
         results = (replace(r, search=cut) if r.search is first else r for r in clusters.results)
@@ -87,7 +94,7 @@ class _Refiner:
         self._num_searches: Counter[object] = Counter()  # by curve and pair of swept values
         self._grid = replace(rows, points={each: self._get_swept(each) for each in rows.points})
 
-    def refine(self, request: SearchRequest) -> HardwareSearch:
+    def refine(self, request: SearchRequest, fastest: SweepPoint | None) -> HardwareSearch:
         """Find the thresholds, and let the node counts at the limits compete."""
         grid, names = self._grid, [*self._clusters.limits, request.objective]
         is_rate = "/s" in select_goal(request, [*grid.points.values()]).unit
@@ -103,6 +110,7 @@ class _Refiner:
             has_tokens=bool(model.shape),
             remarks=["best layouts" if self._clusters.is_complete else "incomplete search"],
             limits=self._clusters.limits,
+            fastest=fastest,
         )
         view = curves.build_view()
         self._limits = limits = view.limits
@@ -204,7 +212,7 @@ class _Refiner:
             if is_new and (search := self._run(settings | batch, None, is_probe=False)):
                 self._clusters = _add_search(self._clusters, settings, search)
             thresholds[threshold.is_minimum] = (
-                replace(threshold, changes=batch) if batch else threshold
+                replace(threshold, changes={**threshold.changes, **batch}) if batch else threshold
             )
         return finding._replace(thresholds=(*thresholds.values(),))
 
@@ -223,5 +231,5 @@ def _add_search(clusters: HardwareSearch, settings: dict[str, Any], new: Search)
             if ranked[0] is new.ranked[0]:  # the checks of a search are about its winner
                 checks = {name: getattr(new, name) for name in ("risky", "fabric", "restrictions")}
                 merged = replace(merged, first_change=None, **checks)
-            results[index] = build_result(row.settings, merged)
+            results[index] = replace(build_result(row.settings, merged), kept=row.kept)
     return replace(clusters, results=(*results,))

@@ -19,7 +19,7 @@ from rehearsal.simulator.output.reporting.accuracy import format_accuracy
 from rehearsal.simulator.output.reporting.assumptions import (
     format_alternative,
     format_other_guesses,
-    list_assumption_lines,
+    list_leading_lines,
 )
 from rehearsal.simulator.output.reporting.calibration_notes import iter_calibration_rows
 from rehearsal.simulator.output.reporting.citations import format_sources
@@ -44,6 +44,7 @@ from rehearsal.simulator.output.reporting.run_cost_report import format_cost_row
 from rehearsal.simulator.output.reporting.sites import iter_site_rows
 from rehearsal.simulator.output.reporting.summary import (
     collect_warnings,
+    describe_random_start,
     format_bottleneck,
     format_calibration,
     format_causal_mfu,
@@ -59,7 +60,7 @@ from rehearsal.simulator.output.reporting.summary import (
 from rehearsal.simulator.output.reporting.table_formatting import format_rate, format_seconds
 from rehearsal.simulator.output.reporting.text_layout import label_lines
 from rehearsal.simulator.output.reporting.vision_notes import describe_vision
-from rehearsal.simulator.prediction.assumptions.effects import rank_assumptions, select_leading
+from rehearsal.simulator.prediction.assumptions.effects import rank_assumptions
 from rehearsal.simulator.prediction.assumptions.topology_parameters import (
     describe_topology_defaults,
 )
@@ -148,13 +149,15 @@ def _iter_context_rows(result: Prediction) -> Iterator[tuple[str, ...]]:
     yield from label_lines("advice", list_memory_advice(result))
     if advice := suggest_memory_check(result):
         yield "check it", advice
+    if start := describe_random_start(result):
+        yield "other starts", start
     yield "bottleneck", format_bottleneck(result)
     if site_rows := list(iter_site_rows(result)):
         yield "sites", "; ".join(text for _, text in site_rows)
     yield "layout", "; ".join(list_layout_lines(result))
     if lines := describe_vision(get_resolved_plan(result).built_model):
         yield "vision", "; ".join(lines)
-    yield from label_lines("assumed", list_assumption_lines(result, select_leading(result)))
+    yield from label_lines("assumed", list_leading_lines(result))
     yield from label_lines("also assumed", describe_topology_defaults(result.plan.cluster))
     if guesses := format_other_guesses(result):
         yield "also guessed", guesses

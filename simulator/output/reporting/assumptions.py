@@ -11,12 +11,13 @@ from rehearsal.simulator.output.reporting.text_layout import wrap_line
 from rehearsal.simulator.planning.auto_algorithm import ALGORITHM_KEY
 from rehearsal.simulator.planning.tables.key_aliases import shortest_name
 from rehearsal.simulator.prediction.assumptions.effects import (
+    NUM_LEADING,
     find_cost_ratio,
     list_fit_limits,
     rank_assumptions,
-    rank_unknowns,
     select_leading,
 )
+from rehearsal.simulator.prediction.assumptions.listing import list_assumptions
 from rehearsal.simulator.prediction.assumptions.ranges import LENGTH_KEYS, count_tokens
 from rehearsal.simulator.prediction.assumptions.record import Assumption, format_settings
 from rehearsal.simulator.prediction.results.prediction import Prediction
@@ -26,8 +27,8 @@ _MIN_CHANGE: Ratio = 0.005  # smaller changes round to 0 %
 _MIN_COST_GAP: Ratio = 0.05
 
 
-def format_alternative(result: Prediction, assumption: Assumption) -> str:
-    """Format an assumption's alternative with its effect; empty if it has none."""
+def format_alternative(result: Prediction | None, assumption: Assumption) -> str:
+    """Format an assumption's alternative with its effect, if any; a collective has no `result`."""
     if assumption.alternative is None:
         return ""
     first, *others = assumption.alternative.items()
@@ -36,14 +37,16 @@ def format_alternative(result: Prediction, assumption: Assumption) -> str:
     return f"with {format_settings(settings)}: {_format_effect(result, assumption)}"
 
 
-def _format_effect(result: Prediction, assumption: Assumption) -> str:
+def _format_effect(result: Prediction | None, assumption: Assumption) -> str:
     """Format the changes of time and memory, such as `time +4%, peak 104 GiB, OOM`."""
     time_ratio, peak = assumption.time_ratio, assumption.memory_peak_bytes
     phrases, about = [], "about " * assumption.is_estimate
     if time_ratio and not isclose(time_ratio, 1, abs_tol=_MIN_CHANGE):
-        phrases.append(f"time {about}{_format_ratio(time_ratio)}")
+        phrases.append(f"time {about}{format_time_ratio(time_ratio)}")
         if assumption.key == ALGORITHM_KEY and assumption.step_time_s:
             phrases[-1] += f" ({format_quantity(assumption.step_time_s, 's')})"
+    if result is None:
+        return ", ".join(phrases)
     cost_ratio = find_cost_ratio(result, assumption)
     # Otherwise, the cost follows the time.
     if assumption.cost_usd and not isclose(cost_ratio or 1, time_ratio or 1, rel_tol=_MIN_COST_GAP):
@@ -56,10 +59,10 @@ def _format_effect(result: Prediction, assumption: Assumption) -> str:
     return ", ".join(phrases) or f"{about}no effect"
 
 
-def _format_ratio(ratio: Ratio) -> str:
+def format_time_ratio(ratio: Ratio) -> str:
     """Format a ratio as a change, or as a factor once percentages get hard to read.
 
-    >>> _format_ratio(0.8), _format_ratio(1.05), _format_ratio(2.76)
+    >>> format_time_ratio(0.8), format_time_ratio(1.05), format_time_ratio(2.76)
     ('-20%', '+5%', 'x 2.8')
     """
     return f"{ratio - 1:+.0%}" if ratio < 2 else f"x {ratio:.1f}"
@@ -87,13 +90,29 @@ def list_assumption_lines(result: Prediction, assumptions: Iterable[Assumption])
     return lines
 
 
+def list_leading_lines(result: Prediction) -> list[str]:
+    """Return the assumptions of the first screen. Beyond the third, they share a line."""
+    leading = select_leading(result)
+    lines = list_assumption_lines(result, leading[:NUM_LEADING])
+    others = []
+    for each in leading[NUM_LEADING:]:
+        if each.alternative is None:
+            lines.append(each.description)
+        else:
+            setting = format_settings({shortest_name(each.key): each.value})
+            name = each.description if each.value is None else setting
+            others.append(f"{name} (otherwise {_format_effect(result, each)})")
+    return [*lines, "; ".join(others)] if others else lines
+
+
 def format_other_guesses(result: Prediction) -> str:
     """Name the guesses that are not among the leading assumptions, each with its effect."""
     leading = select_leading(result)
+    guesses = (each for each in list_assumptions(result) if each.origin == "guess")
     return ", ".join(
         f"{shortest_name(each.key)} ({_format_effect(result, each)})"
-        for each in rank_unknowns(result)
-        if each.origin == "guess" and each.alternative and each not in leading
+        for each in rank_assumptions(result, guesses)
+        if each.alternative and each not in leading
     )
 
 

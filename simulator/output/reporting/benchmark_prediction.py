@@ -12,8 +12,8 @@ from typing import TYPE_CHECKING, Any
 from typing_extensions import override
 
 from rehearsal.simulator.output.reporting.plan_notes import unused_key_notes
-from rehearsal.simulator.prediction.assumptions.tcp_window import iter_tcp_window
-from rehearsal.simulator.prediction.assumptions.topology_parameters import iter_topology_defaults
+from rehearsal.simulator.prediction.assumptions.collectives import add_collective_effects
+from rehearsal.simulator.prediction.assumptions.listing import list_link_assumptions
 from rehearsal.simulator.prediction.collective_benchmark.plan import CollectivePlan
 from rehearsal.simulator.prediction.unused_keys import find_unused_keys_with
 
@@ -56,7 +56,8 @@ class BenchmarkPrediction:
         content = {**self.prediction.to_json(), "notes": [*self.notes]}
         if isinstance(self.plan, CollectivePlan):
             content["notes"] += collective_warnings(self.prediction)
-            assumptions = *iter_topology_defaults(self.plan.cluster), *iter_tcp_window(self.plan)
+            listed = list_link_assumptions(self.plan)
+            assumptions = add_collective_effects(self.plan, self.prediction.time_s, listed)
             content["assumptions"] = [*map(asdict, assumptions)]
         return content
 

@@ -3,12 +3,15 @@
 from __future__ import annotations
 
 from rehearsal.simulator.output.reporting.algorithm_gap import describe_algorithm_gap
+from rehearsal.simulator.output.reporting.assumptions import format_alternative
 from rehearsal.simulator.output.reporting.citations import get_profile_origins
 from rehearsal.simulator.output.reporting.labels import format_nodes
 from rehearsal.simulator.output.reporting.network import iter_network_lines
 from rehearsal.simulator.output.reporting.plausibility_warnings import collective_warnings
 from rehearsal.simulator.output.reporting.summary import format_interval_label
-from rehearsal.simulator.prediction.assumptions.tcp_window import describe_tcp_window
+from rehearsal.simulator.prediction.assumptions.collectives import add_collective_effects
+from rehearsal.simulator.prediction.assumptions.effects import is_large_effect
+from rehearsal.simulator.prediction.assumptions.listing import list_link_assumptions
 from rehearsal.simulator.prediction.assumptions.topology_parameters import (
     describe_topology_defaults,
 )
@@ -58,8 +61,10 @@ def format_collective_report(result: CollectiveResult) -> str:
     if (network := result.network) is not None:
         network_description = iter_network_lines(network, result.time_s)
         lines += ["", *(f"  {line}" for line in network_description)]
-    assumed = *describe_topology_defaults(plan.cluster), *describe_tcp_window(plan)
-    lines += [f"  assumed: {text}" for text in assumed]
+    lines += [f"  assumed: {text}" for text in describe_topology_defaults(plan.cluster)]
+    for each in add_collective_effects(plan, result.time_s, list_link_assumptions(plan)):
+        if is_large_effect(each.time_ratio):
+            lines += [f"  assumed: {each.description}", f"    {format_alternative(None, each)}"]
     name, basis = get_profile_origins(result.profile)[0]
     lines += ["", f"  calibration: profile {name}, {basis}"]
     return "\n".join(lines) + "\n"

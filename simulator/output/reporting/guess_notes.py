@@ -27,10 +27,13 @@ def describe_guesses(*plans: Plan) -> list[str]:
     return list(dict.fromkeys(lines))
 
 
-def list_guess_hints(*plans: Plan) -> list[str]:
-    """Return one line that points to the details, if `describe_guesses` has any."""
-    hint = "Some settings are guessed or not modelled; `--explain` lists them."
-    return [hint] if describe_guesses(*plans) else []
+def list_guess_phrases(*plans: Plan) -> list[str]:
+    """Return a phrase for a table's assumptions, if `describe_guesses` has any details."""
+    return (
+        ["settings that are guessed or not modelled (`--explain`)"]
+        if describe_guesses(*plans)
+        else []
+    )
 
 
 def _describe_omissions(plan: Plan) -> list[str]:

@@ -22,7 +22,8 @@ from rehearsal.simulator.prediction.results.step_breakdown import Breakdown
 from rehearsal.simulator.prediction.sweeping.points import SweepPoint
 
 ONE_RANK_ADVICE = "measure one rank on one GPU: simulate export PLAN --one-rank"
-_NETWORK_ADVICE = "measure two nodes: simulate calibrate --links, under torchrun or srun"
+_LAUNCHERS = ", under torchrun or srun"
+_NETWORK_ADVICE = f"measure two nodes: simulate calibrate --links{_LAUNCHERS}"
 _SITES_ADVICE = "measure two nodes, one at each site: simulate calibrate --from-run"
 _MOCK_ADVICE = "run it in the real library, without a GPU: simulate validate PLAN --library"
 
@@ -50,7 +51,7 @@ def list_network_advice(points: Iterable[SweepPoint]) -> list[str]:
         return []
     plan, metrics = max(steps, key=lambda step: step[1].share("exposed_communication_s"))
     advice = _suggest_two_nodes(freeze_plan(plan), metrics.breakdown)  # it has its choices
-    return [f"The network matters, so {advice}."] if advice else []
+    return [f"The network matters, so {advice.removesuffix(_LAUNCHERS)}."] if advice else []
 
 
 def suggest_measurement(plan: ResolvedPlan, breakdown: Breakdown) -> str:

@@ -6,7 +6,7 @@ from dataclasses import asdict
 
 from rehearsal.simulator.output.reporting.assumptions import (
     format_other_guesses,
-    list_assumption_lines,
+    list_leading_lines,
 )
 from rehearsal.simulator.output.reporting.labels import (
     COMPONENT_LABELS,
@@ -27,7 +27,6 @@ from rehearsal.simulator.output.reporting.text_layout import (
     join_side_by_side,
     label_lines,
 )
-from rehearsal.simulator.prediction.assumptions.effects import select_leading
 from rehearsal.simulator.prediction.assumptions.topology_parameters import (
     describe_topology_defaults,
 )
@@ -52,7 +51,7 @@ def text_report(
         num_contributions: Add them too, with this many parts of the critical path.
     """
     assumption_rows = [
-        *label_lines("assumed", list_assumption_lines(result, select_leading(result))),
+        *label_lines("assumed", list_leading_lines(result)),
         *label_lines("also assumed", describe_topology_defaults(result.plan.cluster)),
         ("also guessed", format_other_guesses(result)),
     ]

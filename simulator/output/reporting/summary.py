@@ -66,7 +66,7 @@ from rehearsal.simulator.prediction.intervals.kinds import (
 from rehearsal.simulator.prediction.intervals.published import published
 from rehearsal.simulator.prediction.intervals.sensitivity import link_parameters
 from rehearsal.simulator.prediction.outdated_fit import check_fit
-from rehearsal.simulator.prediction.proposals import predict_draw_ratios
+from rehearsal.simulator.prediction.proposals import predict_draw_ratios, predict_random_start
 from rehearsal.simulator.prediction.results.prediction import (
     Prediction,
     get_memory_plan,
@@ -74,6 +74,7 @@ from rehearsal.simulator.prediction.results.prediction import (
     get_resolved_plan,
 )
 from rehearsal.simulator.prediction.results.slow_cable import find_step_slow_cable
+from rehearsal.simulator.prediction.results.worker_balance import find_imbalance
 from rehearsal.simulator.pricing.profile_layers import has_measured_gemms, resolve_attention_kernel
 from rehearsal.simulator.pricing.scheduled_plan import ScheduledPlan
 from rehearsal.topologies.calibrated_runs import CalibratedRuns
@@ -99,6 +100,7 @@ def format_summary(result: Prediction) -> str:
         ("check it", suggest_memory_check(result)),
         ("host RAM", _format_host_memory(result)),
         ("step time", format_step_time_interval(result)),
+        ("other starts", describe_random_start(result)),
         ("other graphs", describe_draws(result.step_time_s, predict_draw_ratios(result))),
         *iter_calibration_rows(result),
         *_iter_run_rows(result),
@@ -116,6 +118,13 @@ def format_summary(result: Prediction) -> str:
     if _has_unusual_calibration(result):
         rows.append(("calibration", format_calibration(result)))
     return format_labelled_rows(rows)
+
+
+def describe_random_start(result: Prediction) -> str:
+    """Give the step time from random starts; empty unless the start decides it."""
+    if (time := predict_random_start(result)) is None:
+        return ""
+    return f"{format_quantity(time, 's')} from random starts; the step time is that in lockstep"
 
 
 def _has_unusual_calibration(result: Prediction) -> bool:
@@ -155,6 +164,10 @@ def collect_warnings(result: Prediction) -> list[str]:
     ]
     if risks_allocator_retries(get_memory_plan(result), get_peak_verdict(result)):
         warnings.append(f"{RETRY_WARNING}; check num_alloc_retries")
+    if imbalance := find_imbalance(result):
+        warnings.append(
+            f"{imbalance.describe()}, so this throughput is no win: the others add little"
+        )
     return [*warnings, *plausibility_warnings(result)]
 
 

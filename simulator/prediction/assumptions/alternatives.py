@@ -16,19 +16,22 @@ from rehearsal.simulator.planning.guesses import FAST_ETHERNET, LINK_KEY, NICS_K
 from rehearsal.simulator.planning.libraries.registry import LIBRARIES, USUAL_LIBRARIES
 from rehearsal.simulator.planning.moe_implementation import list_other_dispatchers
 from rehearsal.simulator.planning.resolved_plan import ResolvedPlan
+from rehearsal.simulator.planning.tables.cluster import ClusterSection
 from rehearsal.simulator.planning.unseen_links import find_other_algorithm
 from rehearsal.simulator.prediction.assumptions.ranges import find_range
 from rehearsal.simulator.prediction.assumptions.record import Assumption
+from rehearsal.simulator.prediction.assumptions.tcp_limits import TCP_LIMIT_KEY, TCP_WINDOW_KEY
 from rehearsal.topologies import catalogue, price_and_carbon
 from rehearsal.topologies.hardware import RDMA_KINDS
 from rehearsal.topologies.kernel_rates.attention import attention_kernels
+from rehearsal.topologies.units import format_exact_quantity
 
 _FLAGS = frozenset(
     {
         *("model.fused_loss", "parallelism.reduce_each", "parallelism.async_tensor"),
         *("training.cuda_graph", "training.master_weights", "training.reference_model"),
         *("training.offload", "training.offload_parameters", "training.offload_activations"),
-        *("synchronization.overlap", "cluster.peer_to_peer", "rollout.cuda_graph"),
+        *("synchronization.overlap", "rollout.cuda_graph"),
         *(
             "training.permute_fusion",
             *("training.stacked_experts", "model.quantize_experts"),
@@ -69,10 +72,10 @@ _CHOICES: Mapping[str, Sequence[Any]] = {
     "training.grouped_gemm": ("loop", "torch"),
     "synchronization.outer_step": ("host",),
     "cluster.profile": ("deepspeed-2021",),
-    "cluster.network.sockets": (16,),  # as NCCL opens on AWS
 }
 """Values, of which the first that differs and gives a valid plan is used."""
 
+_TUNED_SOCKETS = 16  # as NCCL opens on AWS
 _DISPATCHERS_BY_USE = ("nccl", "deepep", "allgather", "hybridep")
 _SMALLER_RENTED_GPUS = ("a100-sxm4-80gb", "a100-sxm4-40gb")
 _LARGER_RENTED_GPUS = ("h200-sxm-141gb", "b200-sxm-180gb")
@@ -85,8 +88,8 @@ def iter_alternatives(
     """Yield changes by dotted key, the most plausible first. Some may be invalid."""
     key, value = assumption.key, assumption.value
     library = LIBRARIES.get(plan.training.library or "")
-    if key == LINK_KEY:
-        yield from _iter_networks(plan)
+    if links := [*iter_link_alternatives(plan.cluster, assumption)]:
+        yield from links
     elif key == ALGORITHM_KEY and (other_algorithm := find_other_algorithm(plan)):
         yield {key: other_algorithm}
     elif key == "training.grouped_gemm" and value != "loop" and plan.traits.stacks_experts:
@@ -100,16 +103,58 @@ def iter_alternatives(
         yield from ({key: other} for other in values if other != value)
 
 
-def _iter_networks(plan: ResolvedPlan) -> Iterator[dict[str, Any]]:
+def iter_link_alternatives(
+    cluster: ClusterSection, assumption: Assumption
+) -> Iterator[dict[str, Any]]:
+    """Yield the alternatives to an assumption about links; nothing for any other."""
+    key, value = assumption.key, assumption.value
+    if key == LINK_KEY:
+        network = cluster.network
+        is_written = network and "adapters_per_node" in network.model_fields_set
+        keeps_nics = is_written and assumption.origin != "guess"  # an import guesses both
+        yield from (
+            each for each in _iter_networks(cluster) if not (keeps_nics and NICS_KEY in each)
+        )
+    elif key == TCP_LIMIT_KEY:
+        yield _replace_tcp_by_roce(cluster)
+    elif key == TCP_WINDOW_KEY:
+        yield {key: _TUNED_SOCKETS}
+    elif key == NICS_KEY:
+        yield from ({key: count} for count in (1, cluster.devices_per_node) if count != value)
+    elif key == "cluster.fabric" and value in _OLDER_PCIE:
+        yield {key: _OLDER_PCIE[value]}
+    elif key == "cluster.nvlink_domain" and value != cluster.devices_per_node:
+        yield {key: cluster.devices_per_node}
+    elif key == "cluster.peer_to_peer":
+        yield {key: not value}
+
+
+def _replace_tcp_by_roce(cluster: ClusterSection) -> dict[str, Any]:
+    """Return the changes that give the same NICs RDMA, with which the host copies nothing."""
+    network = cluster.network
+    assert network
+    link = catalogue.get_link(network.link)
+    changes: dict[str, Any] = {LINK_KEY: link.name.replace("ethernet-", "roce-")}
+    if changes[LINK_KEY] not in {*catalogue.link_names()} - {link.name}:
+        rate = format_exact_quantity(network.bandwidth or link.bandwidth, "B/s")
+        changes = {LINK_KEY: "roce-100", "cluster.network.bandwidth": rate}
+    if cluster.devices_per_node > 1 and "adapters_per_node" not in network.model_fields_set:
+        changes[NICS_KEY] = network.adapters_per_node
+    return changes
+
+
+def _iter_networks(cluster: ClusterSection) -> Iterator[dict[str, Any]]:
     """Yield another network that nodes with the plan's GPU are rented with."""
-    network, cluster = plan.cluster.network, plan.built_cluster
-    if network is None or cluster.network.kind == "ici":  # TPUs have no other network
+    if (network := cluster.network) is None:
+        return
+    kind, device = catalogue.get_link(network.link).kind, catalogue.get_device(cluster.device)
+    if kind == "ici":  # TPUs have no other network
         return
     num_nics = network.adapters_per_node
-    if cluster.network.kind not in RDMA_KINDS:
+    if kind not in RDMA_KINDS:
         link, num_nics = SLOW_ETHERNET if network.link == FAST_ETHERNET else FAST_ETHERNET, 1
-    elif (rented := price_and_carbon.find_rented_network(cluster.device.name)) is not None:
-        link, num_nics = rented[0], ceil(rented[1] * plan.cluster.devices_per_node)
+    elif (rented := price_and_carbon.find_rented_network(device.name)) is not None:
+        link, num_nics = rented[0], ceil(rented[1] * cluster.devices_per_node)
     else:
         link = network.link
     if link == network.link:  # some providers give two GPUs one NIC
@@ -134,25 +179,15 @@ def _list_values(plan: ResolvedPlan, assumption: Assumption, *, is_oom: bool) ->
         return sorted(scaled, reverse=key.startswith("cluster.")) if is_oom else scaled
     if key in _CHOICES:
         return _CHOICES[key]
-    if key.startswith("cluster."):
-        return _list_hardware(plan, assumption, is_oom=is_oom)
+    if key == "cluster.device":
+        return _list_devices(plan, assumption, is_oom=is_oom)
     return _list_software(plan, assumption)
 
 
-def _list_hardware(plan: ResolvedPlan, assumption: Assumption, *, is_oom: bool) -> Sequence[Any]:
-    cluster, value = plan.cluster, assumption.value
-    match assumption.key:
-        case "cluster.device":
-            rented = _LARGER_RENTED_GPUS if is_oom else _SMALLER_RENTED_GPUS
-            others = rented if assumption.origin == "guess" else ()
-            return (*_list_memory_sizes(plan.built_cluster.device.name), *others)
-        case "cluster.fabric" if value in _OLDER_PCIE:
-            return (_OLDER_PCIE[value],)
-        case "cluster.nvlink_domain":
-            return (cluster.devices_per_node,)
-        case "cluster.network.adapters_per_node":
-            return (1, cluster.devices_per_node)
-    return ()
+def _list_devices(plan: ResolvedPlan, assumption: Assumption, *, is_oom: bool) -> Sequence[str]:
+    rented = _LARGER_RENTED_GPUS if is_oom else _SMALLER_RENTED_GPUS
+    others = rented if assumption.origin == "guess" else ()
+    return (*_list_memory_sizes(plan.built_cluster.device.name), *others)
 
 
 def _list_memory_sizes(device_name: str) -> list[str]:

@@ -12,6 +12,7 @@ from rehearsal.simulator.planning.variants import Variant
 from rehearsal.simulator.prediction.assumptions.effects import iter_variants
 from rehearsal.simulator.prediction.assumptions.listing import list_assumptions
 from rehearsal.simulator.prediction.assumptions.record import Assumption, format_settings
+from rehearsal.simulator.prediction.assumptions.tcp_limits import TCP_LIMIT_KEY
 from rehearsal.simulator.prediction.results.prediction import Prediction
 
 CandidateKind = Literal["software", "job", "mistake"]
@@ -63,7 +64,8 @@ def iter_candidates(result: Prediction) -> Iterator[Candidate]:
     yield from mistakes.values()
     for assumption in list_assumptions(result):
         # Calibration has parameters for the speed of the hardware, and a price changes no time.
-        if assumption.origin == "hardware" or assumption.key in {"cluster.profile", "run.price"}:
+        is_hardware = assumption.origin == "hardware" or assumption.key == TCP_LIMIT_KEY
+        if is_hardware or assumption.key in {"cluster.profile", "run.price"}:
             continue
         for variant, _ in islice(iter_variants(result, assumption), _MAX_VARIANTS):
             kind = _classify(assumption, variant)

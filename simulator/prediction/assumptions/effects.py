@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Iterable, Iterator
 from contextlib import suppress
 from dataclasses import replace
-from itertools import chain
+from itertools import chain, filterfalse
 from math import log
 from operator import attrgetter
 from typing import Any
@@ -21,7 +21,6 @@ from rehearsal.simulator.planning.variants import Variant
 from rehearsal.simulator.prediction.assumptions.alternatives import iter_alternatives
 from rehearsal.simulator.prediction.assumptions.listing import (
     COMPRESSION_KEY,
-    is_unknown,
     list_assumptions,
 )
 from rehearsal.simulator.prediction.assumptions.ranges import (
@@ -44,6 +43,8 @@ from rehearsal.topologies.units import Ratio
 
 NUM_LEADING = 3
 _MIN_LEADING_EFFECT: Ratio = 0.02
+_LARGE_EFFECT: Ratio = 1.25
+_UNKNOWN_ORIGINS = frozenset({"guess", "hardware", "calibration"})
 _MEMORY_WEIGHT: Ratio = 0.25  # memory matters less than time, as long as the verdict stays
 
 _PREDICTED_BY_RESULT: WeakKeyDictionary[Prediction, dict[str, Assumption]] = WeakKeyDictionary()
@@ -66,34 +67,51 @@ def rank_assumptions(
     return sorted(ranked, key=lambda assumption: -_measure_effect(result, assumption))
 
 
-def rank_unknowns(result: Prediction) -> list[Assumption]:
-    """Return the assumptions about what is not known, without those that the user can choose.
+def is_large_effect(ratio: Ratio | None) -> bool:
+    """Return whether the larger of two figures, whose ratio is given, is a quarter larger."""
+    return ratio is not None and max(ratio, 1 / ratio) >= _LARGE_EFFECT
 
-    A written plan may omit what its job overrides, so its library's checkpointing counts as unknown
-    if the job would run out of memory without it.
-    """
-    assumptions = list_assumptions(result)
-    unknowns = [each for each in assumptions if is_unknown(each)]
-    if result.plan.imported is None and result.status != "out_of_memory":
-        defaults = (
-            a for a in assumptions if (a.key, a.origin) == ("parallelism.recompute", "library")
-        )
-        unknowns += [each for each in rank_assumptions(result, defaults) if each.reverses_verdict]
-    return rank_assumptions(result, unknowns)
+
+def changes_verdict(result: Prediction, assumption: Assumption) -> bool:
+    """Return whether the memory verdict is another with an assumption's alternative."""
+    return assumption.reverses_verdict or assumption.fits not in {None, result.fits}
 
 
 def select_leading(result: Prediction) -> list[Assumption]:
-    """Return the unknowns that matter most, with one that changes the verdict if any does."""
-    ranked = rank_unknowns(result)
-    leading = [a for a in ranked[:NUM_LEADING] if _measure_effect(result, a) >= _MIN_LEADING_EFFECT]
-    decisive = [each for each in ranked if each.reverses_verdict]
-    decisive = decisive or [each for each in ranked if each.fits not in {None, result.fits}]
-    if decisive and decisive[0] not in leading:
-        leading = [*leading[: NUM_LEADING - 1], decisive[0]]
-    gaps = (each for each in ranked if each.key == ALGORITHM_KEY and is_large_gap(each.time_ratio))
-    leading += [each for each in gaps if each not in leading]
-    # No key selects another implementation of compression, so its effect cannot be ranked.
-    return leading + [each for each in ranked if each.key == COMPRESSION_KEY]
+    """Return the assumptions of a report's first screen, the largest effect first.
+
+    These are all that decide the result. Facts that the user may not know, such as the hardware,
+    fill the list up to three even if their effect is small.
+    """
+    ranked = rank_assumptions(result, filterfalse(_is_in_layout, list_assumptions(result)))
+    leading = [each for each in ranked if _is_decisive(result, each)]
+    for each in ranked:
+        is_notable = _measure_effect(result, each) >= _MIN_LEADING_EFFECT
+        has_room = len(leading) < NUM_LEADING and each not in leading
+        if has_room and is_notable and each.origin in _UNKNOWN_ORIGINS:
+            leading.append(each)
+    return [each for each in ranked if each in leading]
+
+
+def _is_in_layout(assumption: Assumption) -> bool:
+    """Return whether the report's lines on the layout already say all about an assumption."""
+    if assumption.key == "parallelism.recompute" and assumption.origin in {"library", "default"}:
+        return bool(assumption.value == "none")
+    return assumption.origin == "automatic"
+
+
+def _is_decisive(result: Prediction, assumption: Assumption) -> bool:
+    if assumption.key == COMPRESSION_KEY:  # no key selects another implementation to compare with
+        return True
+    if assumption.key == ALGORITHM_KEY:
+        return is_large_gap(assumption.time_ratio)
+    ratios = [assumption.time_ratio, find_cost_ratio(result, assumption)]
+    peak = assumption.memory_peak_bytes
+    if peak and (
+        result.fits != "yes" or peak > result.memory_peak_bytes
+    ):  # else it decides nothing
+        ratios.append(peak / result.memory_peak_bytes)
+    return changes_verdict(result, assumption) or any(map(is_large_effect, ratios))
 
 
 def list_fit_limits(result: Prediction) -> dict[str, dict[str, Any]]:

@@ -37,9 +37,10 @@ from rehearsal.simulator.prediction.assumptions.plan_defaults import (
     iter_guesses,
 )
 from rehearsal.simulator.prediction.assumptions.record import Assumption, format_settings
-from rehearsal.simulator.prediction.assumptions.tcp_window import iter_tcp_window
+from rehearsal.simulator.prediction.assumptions.tcp_limits import iter_tcp_limits
 from rehearsal.simulator.prediction.assumptions.topology_parameters import iter_topology_defaults
 from rehearsal.simulator.prediction.budget.price_and_power import mean_device_price
+from rehearsal.simulator.prediction.collective_benchmark.plan import CollectivePlan
 from rehearsal.simulator.prediction.results.message_stats import find_main_algorithm
 from rehearsal.simulator.prediction.results.prediction import Prediction, get_resolved_plan
 from rehearsal.simulator.prediction.rollout.lengths import DEFAULT_SPREAD
@@ -52,25 +53,6 @@ from rehearsal.topologies.units import format_quantity
 COMPRESSION_KEY = "synchronization.compression"
 _Default = tuple[str, object, str]
 """A dotted key, the value that it has if unset, and that value in words."""
-
-
-_UNKNOWN_KEYS = frozenset(
-    {
-        *("batch.mean_length", "batch.length_deviation", "rollout.length_spread"),
-        *("model.image_pixels", "model.image_tiles", "run.price", "parallelism.expert_imbalance"),
-        *("model.fused_loss", "model.loss_precision", "training.grouped_gemm", "cluster.profile"),
-        *("training.stacked_experts", "model.quantize_experts"),
-        *(ALGORITHM_KEY, "synchronization.outer_step", COMPRESSION_KEY),
-    }
-)
-"""Defaults for what the data, the market or a library's release decides, and not the user."""
-
-
-def is_unknown(assumption: Assumption) -> bool:
-    """Return whether an assumption is about a fact, and not a setting that the user can choose."""
-    is_hook = (assumption.key, assumption.origin) == ("synchronization.overlap", "default")
-    is_fact = assumption.origin in {"guess", "hardware", "calibration"}
-    return is_fact or is_hook or assumption.key in _UNKNOWN_KEYS
 
 
 def list_assumptions(result: Prediction) -> list[Assumption]:
@@ -88,9 +70,7 @@ def list_assumptions(result: Prediction) -> list[Assumption]:
         iter_calibrated_settings(source),
         iter_automatic_choices(source),
         _iter_device_variant(plan),
-        iter_default_hardware(source),
-        iter_topology_defaults(source.cluster),
-        iter_tcp_window(source),
+        list_link_assumptions(source),
         _iter_fastest_algorithm(result),
         _iter_compression(plan),
         (
@@ -104,6 +84,15 @@ def list_assumptions(result: Prediction) -> list[Assumption]:
     for assumption in assumptions:
         by_key.setdefault(assumption.key, assumption)
     return list(by_key.values())
+
+
+def list_link_assumptions(plan: Plan | CollectivePlan) -> list[Assumption]:
+    """Return the assumptions about a plan's links, which a collective has too."""
+    return [
+        *iter_topology_defaults(plan.cluster),
+        *iter_tcp_limits(plan),
+        *iter_default_hardware(plan),
+    ]
 
 
 def iter_library_defaults(plan: Plan) -> Iterator[Assumption]:

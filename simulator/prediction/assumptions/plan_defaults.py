@@ -16,6 +16,7 @@ from rehearsal.simulator.planning.specs.outer_step import locate_outer_step
 from rehearsal.simulator.planning.tables.imported import Guess
 from rehearsal.simulator.planning.text.toml_writer import toml_comment
 from rehearsal.simulator.prediction.assumptions.record import Assumption, format_settings
+from rehearsal.simulator.prediction.collective_benchmark.plan import CollectivePlan
 from rehearsal.topologies.units import format_quantity
 
 _MEAN_LENGTH_KEY = "batch.mean_length"
@@ -94,13 +95,14 @@ def _is_chosen(plan: Plan, key: str) -> bool:
     return not plan.is_written(key) and key not in defaults
 
 
-def iter_default_hardware(plan: Plan) -> Iterator[Assumption]:
+def iter_default_hardware(plan: Plan | CollectivePlan) -> Iterator[Assumption]:
     """Yield the links that were taken from the GPU's usual node."""
     cluster, network = plan.cluster, plan.cluster.network
     if cluster.fabric and not (cluster.topology_file or plan.is_written("cluster.fabric")):
         description = f"{cluster.fabric} within a node"
         yield Assumption("cluster.fabric", cluster.fabric, "hardware", description)
-    num_domain_nodes = 1 if plan.host_level_key else nodes_per_domain(cluster)
+    is_by_host = isinstance(plan, Plan) and plan.host_level_key
+    num_domain_nodes = 1 if is_by_host else nodes_per_domain(cluster)
     if num_domain_nodes > 1 and cluster.nvlink_domain is None:
         size = num_domain_nodes * cluster.devices_per_node
         description = f"NVLink domains of {size} GPUs across nodes (cluster.nvlink_domain)"

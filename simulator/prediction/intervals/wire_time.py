@@ -176,7 +176,7 @@ def _time_between_workers(result: Prediction) -> Seconds:
     node_rate = cluster.adapters_per_node * cluster.network.bandwidth
     if sync.bandwidth:  # each worker or group has a link of its own
         num_nodes = sync.groups or num_workers
-        node_size = result.world_size / num_nodes
+        node_size = result.world_size // num_nodes
         node_rate = sync.bandwidth
     if num_nodes == 1 or sync.spec.shares_memory:
         return 0.0

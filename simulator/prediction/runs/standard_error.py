@@ -11,44 +11,68 @@ from __future__ import annotations
 from dataclasses import replace
 from math import isclose
 from statistics import fmean, stdev
+from typing import NamedTuple
 
 from rehearsal.simulator.planning.resolved_plan import ResolvedPlan
 from rehearsal.simulator.prediction.results.prediction import Engine
 from rehearsal.simulator.prediction.runs.context import RunContext
 from rehearsal.simulator.prediction.runs.run_prediction import build_run_context
+from rehearsal.simulator.prediction.runs.run_simulation import RunSimulation
 from rehearsal.simulator.prediction.runs.schemes.scheme_registry import SCHEMES
 from rehearsal.topologies.units import Ratio, Seconds
 
 _MAX_REPLICATES = 4
 _ENOUGH_PERIODS = 1000  # over all workers and replicates; batch means are then reliable
 _STABLE_TOLERANCE: Ratio = 1e-6
+_MIN_START_EFFECT: Ratio = 0.1
+_MIN_Z_SCORE = 3
 
 
-def estimate_standard_error(
-    plan: ResolvedPlan, step_time: Seconds, engine: Engine = "event"
-) -> Seconds:
-    """Return the standard error of a run's predicted `step_time`.
+class Replicates(NamedTuple):
+    """What further runs from random starts say about a predicted step time.
 
-    It is the largest of three estimates: the noise within a replicate, the spread between runs, and
-    the distance of `step_time` from the replicates. It is 0 if they all give `step_time` again.
+    Fields:
+        standard_error_s: The largest of the noise within a replicate, the spread between runs, and
+            the distance of the step time from the replicates. It is 0 if they all give it again.
+        random_start_step_time_s: The mean time of the replicates that differ by over 10 % because
+            of their start, if any do.
     """
+
+    standard_error_s: Seconds
+    random_start_step_time_s: Seconds | None = None
+
+
+def run_replicates(plan: ResolvedPlan, step_time: Seconds, engine: Engine = "event") -> Replicates:
+    """Run a plan again from random starts, and compare it with its predicted `step_time`."""
     context = build_run_context(plan, engine=engine, seed=0)
     worker_step_time = step_time * context.num_workers / context.steps_per_batch
     step_times, noise, num_periods = [step_time], [], 0
     is_exact = not context.has_noise
     for seed in range(1, _MAX_REPLICATES + 1):
         replicate = replace(context, seed=seed, random_start=worker_step_time)
-        run = SCHEMES[plan.synchronization.implementation](replicate).simulate()
-        useful_rate = sum(rates.steps_per_s - rates.lost_steps_per_s for rates in run.worker_rates)
-        step_times.append(context.steps_per_batch / useful_rate)
+        run, time = _run(replicate)
+        step_times.append(time)
         noise.append(run.cycles.estimate_relative_error() * step_time)
         num_periods += run.num_periods
         is_exact &= isclose(step_times[-1], step_time, rel_tol=_STABLE_TOLERANCE)
         if (is_exact or num_periods >= _ENOUGH_PERIODS) and not _has_random_routes(replicate):
             break
     if is_exact:
-        return 0.0
-    return max(fmean(noise), stdev(step_times), abs(fmean(step_times[1:]) - step_time))
+        return Replicates(0.0)
+    error = max(fmean(noise), stdev(step_times), abs(fmean(step_times[1:]) - step_time))
+    min_gap = max(_MIN_START_EFFECT * step_time, _MIN_Z_SCORE * fmean(noise))
+    drifted = [time for time in step_times if abs(time - step_time) > min_gap]
+    if drifted and _has_random_routes(context):
+        _, time = _run(replace(context, random_start=worker_step_time))  # on the same routes
+        drifted = [time] if abs(time - step_time) > min_gap else []
+    return Replicates(error, fmean(drifted) if drifted else None)
+
+
+def _run(context: RunContext) -> tuple[RunSimulation, Seconds]:
+    """Simulate a run, and return it with its step time."""
+    run = SCHEMES[context.sync.implementation](context).simulate()
+    useful_rate = sum(rates.steps_per_s - rates.lost_steps_per_s for rates in run.worker_rates)
+    return run, context.steps_per_batch / useful_rate
 
 
 def _has_random_routes(context: RunContext) -> bool:

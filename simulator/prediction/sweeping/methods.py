@@ -27,6 +27,7 @@ from rehearsal.simulator.prediction.results.prediction import (
     get_resolved_plan,
 )
 from rehearsal.simulator.prediction.results.rescaling import find_unexplained_ratio
+from rehearsal.simulator.prediction.results.worker_balance import find_imbalance
 from rehearsal.simulator.prediction.sweeping.exchange_measurement import measure_exchange
 from rehearsal.simulator.prediction.sweeping.points import PointMetrics, RunFigures
 from rehearsal.topologies.units import Ratio
@@ -108,6 +109,7 @@ def extract_metrics(result: Prediction) -> PointMetrics:
         step_time_s=result.step_time_s,
         interval_s=interval,
         wire_share=wire_share,
+        imbalance=find_imbalance(result),
         host_ratios=NO_RANGE if find_transfer_ranges(plan) == (NO_RANGE, NO_RANGE) else None,
         unexplained_ratio=find_unexplained_ratio(plan),
         samples_per_s=result.samples_per_s,

@@ -19,6 +19,7 @@ from rehearsal.simulator.prediction.resolve import resolve_plan, with_activation
 from rehearsal.simulator.prediction.results.exchange import Exchange
 from rehearsal.simulator.prediction.results.prediction import Engine
 from rehearsal.simulator.prediction.results.step_breakdown import Breakdown
+from rehearsal.simulator.prediction.results.worker_balance import Imbalance
 from rehearsal.simulator.prediction.simulation_cost import check_simulation_cost
 from rehearsal.simulator.prediction.sweeping.cache import UNSAVED_PREFIX, SweepCache
 from rehearsal.simulator.prediction.sweeping.executor import SweepExecutor
@@ -245,6 +246,7 @@ def _from_cache_entry(request: PointRequest, cache_entry: Mapping[str, Any]) -> 
             "interval_s": interval,
             "run": run,
             "exchange": exchange,
+            "imbalance": stored_metrics["imbalance"] and Imbalance(*stored_metrics["imbalance"]),
             "draw_ratios": tuple(stored_metrics["draw_ratios"]),
             "host_ratios": stored_metrics["host_ratios"] and tuple(stored_metrics["host_ratios"]),
         }

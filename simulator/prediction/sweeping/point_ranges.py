@@ -11,7 +11,7 @@ from __future__ import annotations
 from collections.abc import Callable, Collection, Iterator, Sequence
 from contextlib import contextmanager
 from contextvars import ContextVar
-from dataclasses import dataclass, fields, replace
+from dataclasses import dataclass, field, fields, replace
 from math import isnan
 from typing import Any
 
@@ -36,6 +36,7 @@ from rehearsal.simulator.prediction.outdated_fit import cover_misses
 from rehearsal.simulator.prediction.predict import predict
 from rehearsal.simulator.prediction.results.lazy_fields import Unread, new_lazy
 from rehearsal.simulator.prediction.results.prediction import Engine
+from rehearsal.simulator.prediction.results.worker_balance import may_depend_on_start
 from rehearsal.simulator.prediction.step.job import partition_plan
 from rehearsal.simulator.prediction.sweeping.executor import SweepExecutor
 from rehearsal.simulator.prediction.sweeping.points import PointMetrics, RunFigures, SweepPoint
@@ -46,6 +47,7 @@ from rehearsal.topologies.units import Ratio, Seconds
 
 INTERVAL, FABRIC, NOISE, DRAWS = "interval_s", "fabric_slowdown", "standard_error_s", "draw_ratios"
 ALGORITHM, HOST = "algorithm_ratio", "host_ratios"
+_RANDOM_START = "random_start_step_time_s"  # comes with the noise
 RANGE_PARTS = (HOST, INTERVAL, FABRIC, NOISE, DRAWS)
 ALL_PARTS = (*RANGE_PARTS, ALGORITHM)
 
@@ -99,10 +101,11 @@ def _estimate_fabric_slowdown(plan: ResolvedPlan, metrics: PointMetrics, _: Engi
     return max(1.0, shared_time / metrics.step_time_s)
 
 
-def _estimate_noise(plan: ResolvedPlan, metrics: PointMetrics, engine: Engine) -> Seconds:
-    from rehearsal.simulator.prediction.runs.standard_error import estimate_standard_error
+def _add_replicates(plan: ResolvedPlan, metrics: PointMetrics, engine: Engine) -> PointMetrics:
+    from rehearsal.simulator.prediction.runs.standard_error import run_replicates
 
-    return estimate_standard_error(plan, metrics.step_time_s, engine)
+    error, drifted = run_replicates(plan, metrics.step_time_s, engine)
+    return replace(metrics, standard_error_s=error, random_start_step_time_s=drifted)
 
 
 def _predict_draws(plan: ResolvedPlan, metrics: PointMetrics, engine: Engine) -> tuple[Ratio, ...]:
@@ -119,7 +122,6 @@ _ESTIMATORS: dict[str, Callable[[ResolvedPlan, PointMetrics, Engine], Any]] = {
     HOST: _estimate_host_ratios,
     INTERVAL: _estimate_interval,
     FABRIC: _estimate_fabric_slowdown,
-    NOISE: _estimate_noise,
     DRAWS: _predict_draws,
     ALGORITHM: _predict_other_algorithm,
 }
@@ -141,7 +143,11 @@ def add_ranges(
 ) -> PointMetrics:
     """Return plain metrics with those of `parts` that they lacked."""
     for part in (*[HOST] * (INTERVAL in parts), *parts):  # the interval includes the hosts
-        if _is_missing(part, plan.source, metrics):
+        if not _is_missing(part, plan.source, metrics):
+            continue
+        if part == NOISE:
+            metrics = _add_replicates(plan, metrics, engine)
+        else:
             metrics = replace(metrics, **{part: _ESTIMATORS[part](plan, metrics, engine)})
     return metrics
 
@@ -155,6 +161,7 @@ class RangeSource:
         known: Plain metrics. Their interval is that of the typical draw.
         on_update: Receives `known` whenever it gains a part.
         one_node: The baseline of the point's efficiency, once it is known.
+        effects: Those of the point's assumptions, by the keys that were asked for.
     """
 
     plan: Plan
@@ -163,6 +170,7 @@ class RangeSource:
     profile: Profile | None = None
     on_update: Callable[[PointMetrics], None] = lambda _: None
     one_node: SweepPoint | None = None
+    effects: dict[tuple[str, ...], list[Any]] = field(default_factory=dict)
 
     def build_task(self, parts: Collection[str]) -> _Task | None:
         """Return the argument of `_run_task`, or None if no part is missing."""
@@ -202,6 +210,14 @@ def _bound_run(metrics: PointMetrics, run: RunFigures | None) -> RunFigures | No
     )
 
 
+def _read_random_start(metrics: _LazyMetrics) -> Seconds | None:
+    source = metrics.source
+    if NOISE not in metrics.parts or not may_depend_on_start(source.plan, metrics.breakdown):
+        return None
+    source.read(NOISE)
+    return source.known.random_start_step_time_s
+
+
 class _LazyMetrics(Unread, PointMetrics):
     """Metrics whose `parts` are read from a `source`. Copies and pickles have all their values."""
 
@@ -217,6 +233,7 @@ class _LazyMetrics(Unread, PointMetrics):
         INTERVAL: lambda self: cover_draws_s(
             self.source.read(INTERVAL), self.step_time_s, self.draw_ratios
         ),
+        _RANDOM_START: _read_random_start,
         "run": lambda self: _bound_run(self, self.source.known.run),
     }
 
@@ -225,7 +242,7 @@ class _LazyMetrics(Unread, PointMetrics):
         return super().__repr__().replace(type(self).__name__, PointMetrics.__name__, 1)
 
 
-_PLAIN_FIELDS = {field.name for field in fields(PointMetrics)} - {*ALL_PARTS, "run"}
+_PLAIN_FIELDS = {each.name for each in fields(PointMetrics)} - {*ALL_PARTS, _RANDOM_START, "run"}
 
 
 def with_ranges(

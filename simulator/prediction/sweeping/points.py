@@ -15,6 +15,7 @@ from rehearsal.simulator.planning.tables.key_aliases import display_key, shortes
 from rehearsal.simulator.prediction.results.exchange import Exchange
 from rehearsal.simulator.prediction.results.prediction import Status
 from rehearsal.simulator.prediction.results.step_breakdown import Breakdown
+from rehearsal.simulator.prediction.results.worker_balance import Imbalance
 from rehearsal.topologies.units import Bytes, Flop, FlopPerSecond, Joules, PerSecond, Ratio, Seconds
 
 _get_model = attrgetter("model.name", "model.family", "model.file")
@@ -69,6 +70,8 @@ class PointMetrics:
             None unless it can differ and was estimated.
         host_ratios: The step times on a fast and a slow unmeasured host ÷ this one, if estimated.
         wire_share: The least time on the wire ÷ the step time, for an interval that is read later.
+        imbalance: The few workers that take most steps, if there are such.
+        random_start_step_time_s: The step time from random starts, if the start decides it.
     """
 
     devices: int
@@ -95,6 +98,8 @@ class PointMetrics:
     algorithm_ratio: Ratio | None = None
     host_ratios: tuple[Ratio, Ratio] | None = None
     wire_share: Ratio = 0.0
+    imbalance: Imbalance | None = None
+    random_start_step_time_s: Seconds | None = None
 
     @property
     def rescaled_step_time_s(self) -> Seconds | None:

@@ -2,12 +2,12 @@
 
 from __future__ import annotations
 
-from collections.abc import Mapping, Sequence
+from collections.abc import Iterable, Mapping, Sequence
 from itertools import pairwise
 from math import inf, log, log2
 from typing import Any, NamedTuple
 
-from rehearsal.simulator.analyses.limits import LIMIT_KINDS
+from rehearsal.simulator.analyses.limits import LIMIT_KINDS, SHARE_OF_BEST
 from rehearsal.simulator.analyses.ratio_range import error_range
 from rehearsal.simulator.analyses.scaling.quantities import Quantity
 from rehearsal.simulator.analyses.scaling.thresholds.curve import Condition, Curve
@@ -21,11 +21,18 @@ _TINY = 1e-10  # below any real difference, and above rounding errors
 
 
 class Limit(NamedTuple):
-    """The worst value of a quantity that a user accepts, and how a sentence names it."""
+    """The worst value of a quantity that a user accepts, and how a sentence names it.
+
+    Fields:
+        is_share: Whether `value` is a share of the best one, which `bind_limits` has yet to find.
+        is_relative: Whether the user gave a share, even if it is a value by now.
+    """
 
     quantity: Quantity
     value: float
     phrase: str
+    is_share: bool = False
+    is_relative: bool = False
 
 
 def list_limits(limits: Mapping[str, float], quantities: Mapping[str, Quantity]) -> list[Limit]:
@@ -33,9 +40,31 @@ def list_limits(limits: Mapping[str, float], quantities: Mapping[str, Quantity])
     joined = []
     for name, value in limits.items():
         quantity = quantities[(kind := LIMIT_KINDS[name]).quantity]
-        text = f"{100 * value:g} %" if name == "efficiency" else quantity.name_figure(value)
-        joined.append(Limit(quantity, value, kind.phrase.format(text)))
+        is_share = name == SHARE_OF_BEST
+        is_percent = is_share or name == "efficiency"
+        text = f"{100 * value:g} %" if is_percent else quantity.name_figure(value)
+        joined.append(Limit(quantity, value, kind.phrase.format(text), is_share))
     return joined
+
+
+def bind_limits(limits: Sequence[Limit], points: Iterable[Any]) -> list[Limit]:
+    """Turn a share of the best among some points into a value.
+
+    Errors that a point shares with the best one cancel, so it gets the range of their ratio.
+    """
+    candidates = [*points][::-1]  # of equals, the last has the most of a resource
+    return [_bind_share(limit, candidates) if limit.is_share else limit for limit in limits]
+
+
+def _bind_share(limit: Limit, points: Sequence[Any]) -> Limit:
+    quantity = limit.quantity
+    best = min(points, key=quantity.for_ranking(points).rank)
+
+    def get_range(point: Any) -> Sequence[float]:
+        return error_range(best, point).times(quantity.get(point) or 0.0)
+
+    value = limit.value * (quantity.get(best) or 0.0)
+    return Limit(quantity._replace(get_interval=get_range), value, limit.phrase, is_relative=True)
 
 
 def measure_lead(quantity: Quantity, value: float | None, other: float | None) -> float:
@@ -49,34 +78,38 @@ def measure_slack(limits: Sequence[Limit], point: Any) -> float | None:
     """Return a point's margin to the tightest limit; -inf if it does not fit, None if invalid."""
     if not (point.is_feasible or point.status == "out_of_memory"):
         return None
-    return min(measure_lead(quantity, quantity.get(point), value) for quantity, value, _ in limits)
+    return min(measure_lead(quantity, quantity.get(point), value) for quantity, value, *_ in limits)
+
+
+def bound_slack(limits: Sequence[Limit], point: Any) -> tuple[float, float] | None:
+    """Return the lowest and the highest `measure_slack` within a point's 90 % ranges."""
+    if (slack := measure_slack(limits, point)) in {None, -inf}:
+        return None if slack is None else (slack, slack)
+    ends = (
+        sorted(measure_lead(quantity, end, value) for end in get_ends(quantity, point))
+        for quantity, value, *_ in limits
+    )
+    lowest, highest = map(min, zip(*ends, strict=True))
+    return lowest, highest
 
 
 def meets_limits(curve: Curve, limits: Sequence[Limit]) -> Condition:
-    """Return the condition that a point fits in memory and meets all limits."""
-
-    def bound(x: float) -> tuple[float, float] | None:
-        point = curve.get(x)
-        if (slack := measure_slack(limits, point)) in {None, -inf}:
-            return None if slack is None else (slack, slack)
-        ends = (
-            sorted(measure_lead(q, end, value) for end in _get_interval(q, point))
-            for q, value, _ in limits
-        )
-        lowest, highest = map(min, zip(*ends, strict=True))
-        return lowest, highest
-
-    return Condition("limit", lambda x: measure_slack(limits, curve.get(x)), bound)
+    """Return the condition that a point is not out of memory, and meets all limits."""
+    return Condition(
+        "limit",
+        lambda x: measure_slack(limits, curve.get(x)),
+        lambda x: bound_slack(limits, curve.get(x)),
+    )
 
 
-def _get_interval(quantity: Quantity, point: Any) -> Sequence[float]:
+def get_ends(quantity: Quantity, point: Any) -> Sequence[float]:
     """Return the ends of a value's interval. Those of the energy follow the step time's."""
     scale = (quantity.get(point) or 0.0) / point.measures.step_time_s
     return quantity.get_interval(point) or [scale * end for end in point.measures.interval_s]
 
 
 def fits_in_memory(curve: Curve) -> Condition:
-    """Return the condition that a point is not out of memory."""
+    """Return the condition that a point's memory verdict is "fits", as in reports and searches."""
 
     def measure_room(point: Any) -> float | None:
         metrics = getattr(point, "measures", None)  # a collective has none
@@ -84,9 +117,13 @@ def fits_in_memory(curve: Curve) -> Condition:
 
     def margin(x: float) -> float | None:
         room = measure_room(point := curve.get(x))
-        if point.status == "out_of_memory":
-            return room if room and room < 0 else -inf
-        return room if point.is_feasible else None
+        if room is None:
+            return -inf if point.status == "out_of_memory" else None
+        room -= log(PEAK_ERROR[1])
+        # The verdict also covers RL's generators and a loss that is only assumed to be fused.
+        if point.is_feasible and point.measures.memory_verdict == "yes":
+            return max(room, 0.0)
+        return room if room < 0 else -inf
 
     def bound(x: float) -> tuple[float, float] | None:
         room = measure_room(curve.get(x))

@@ -53,6 +53,7 @@ class Curve:
     ) -> None:
         self.position, self.changes, self.key = position, changes or {}, axis.keys[0]
         self.at = {k: v for k, v in grid.settings[position].items() if k != self.key}
+        self._kept = grid.kept.get(position, {})
         self._predict, line = predict, grid.get_line(axis, position)
         settings = {label: grid.settings[axis.move(position, label)][self.key] for label in line}
         self._symbol, self._unit = "", 1.0
@@ -117,7 +118,7 @@ class Curve:
             "value": self._round(value * self._unit),
         }
         known |= {"at": self.at, "setting": self._to_setting(value), "is_minimum": is_minimum}
-        known |= {"changes": self.changes, "rival": rival and rival.at}
+        known |= {"changes": {**self._kept, **self.changes}, "rival": rival and rival.at}
         ends = {
             "low": lambda _: find_end(is_above=False),
             "high": lambda _: find_end(is_above=True),
@@ -130,6 +131,9 @@ class Curve:
         """Interpolate between the sweep's points where one end of the margin's range is 0."""
         is_cautious = is_above == is_minimum  # the lowest margin moves it to where it holds
         beyond = [x for x in self.swept if x != value and (x > value) == is_above]
+        # A count that is called safe must be valid, which only a swept one is known to be.
+        has_gaps = self.is_count and any(point.reason for point in self.points.values())
+        needs_swept = has_gaps and is_cautious and condition.kind == "limit"
         last = None
         for x in (value, *(beyond if is_above else beyond[::-1])):
             if (bounds := condition.bound(x)) is None:
@@ -139,7 +143,7 @@ class Curve:
                 last = x, margin
                 continue
             end = x
-            if last and isfinite(margin - last[1]):
+            if last and isfinite(margin - last[1]) and not needs_swept:
                 share = last[1] / (last[1] - margin)
                 end = (
                     last[0] * (x / last[0]) ** share

@@ -9,7 +9,6 @@ from __future__ import annotations
 from collections.abc import Callable, Mapping, Sequence
 from functools import partial
 from math import log
-from operator import attrgetter
 from typing import Any
 
 from rehearsal.simulator.analyses.scaling.grid_table import list_rows
@@ -27,7 +26,6 @@ from rehearsal.simulator.prediction.sweeping.points import are_comparable
 from rehearsal.simulator.process.progress import Progress
 
 _RECOMPUTE_KEY = "parallelism.recompute"
-_get_recompute = attrgetter(_RECOMPUTE_KEY)
 _MIN_LEAD = -log(1 - TIE_TOLERANCE)
 _NETWORK_RESOURCES = ("bandwidth", ".adapters_per_node", ".sockets", ".servers")
 
@@ -61,12 +59,15 @@ def find_thresholds(
         return (*on_each(partial(_find_limits, limits=limits)),)
 
     advise = advise if len(curves) == 1 else None  # a sentence has room for one remedy
-    findings = on_each(partial(_find_memory_limit, advise=advise, build=build_curve))
+    findings = []
+    # A size that is only close to OOM has a note, and leaves the question of scaling as it is.
+    if not axis.is_size or any(point.status == "out_of_memory" for point in grid.points.values()):
+        findings = on_each(partial(_find_memory_limit, advise=advise, build=build_curve))
     findings *= any(finding.thresholds for finding in findings)
     # Automatic micro-batch sizes make peaks cross without meaning.
     for positions in grid.group(others[:-1]).values() if quantity.name != "peak memory" else ():
         panel = [curve for curve in curves if curve.position in positions]
-        findings += _find_crossing(panel, quantity)
+        findings += _find_crossing(panel, quantity.for_ranking(grid.points.values()))
     is_resource = axis.is_size or axis.keys[0].endswith(_NETWORK_RESOURCES)
     if is_resource and quantity.name in SPEEDS and not findings:
         findings = on_each(partial(_find_knee, is_size=axis.is_size))
@@ -75,6 +76,7 @@ def find_thresholds(
 
 def _find_limits(curve: Curve, limits: Sequence[Limit]) -> Finding | None:
     """Find where all limits are met. A deadline and a budget may leave only a narrow span."""
+    limits = conditions.bind_limits(limits, map(curve.get, curve.swept))
     condition = conditions.meets_limits(curve, limits)
     for alone in (conditions.meets_limits(curve, [limit]) for limit in limits):
         for good, bad in curve.list_edges(alone)[:1]:
@@ -105,33 +107,53 @@ def _find_memory_limit(
     curve: Curve, advise: Advise | None, build: Callable[..., Curve]
 ) -> Finding | None:
     """Find the values that fit, and how far the remedy for the first OOM would extend them."""
-    edges = curve.list_edges(conditions.fits_in_memory(curve))
+    oom = next((x for x in curve.swept if curve.get(x).status == "out_of_memory"), None)
+    pinned, spent = _pin_checkpointing(curve, build) if oom else (curve, 0)
+    found = _find_edges(pinned, conditions.fits_in_memory(pinned), spent)
+    edges = pinned.list_edges(conditions.fits_in_memory(pinned))
     if len(edges) != 1 or edges[0][0] > edges[0][1]:
-        return _find_edges(curve, conditions.fits_in_memory(curve))
-    last, first = edges[0]
-    changes = advise(curve.get(first), curve.key) if advise else {}
-    plan, beyond, spent = curve.get(last).plan, curve.get(first).plan, 0
-    if (
-        beyond
-        and not plan.is_written(_RECOMPUTE_KEY)
-        and _get_recompute(plan) != _get_recompute(beyond)
-    ):
-        # Automatic checkpointing is off again where even it does not fit, which hides the peak.
-        pinned = build(curve.position, changes={_RECOMPUTE_KEY: _get_recompute(plan)})
-        pinned.points = {x: curve.get(x) for x in curve.swept if x <= last}
-        pinned.swept, spent = curve.swept[: len(pinned.points) + 2], 2
-        curve = pinned
-    found = _find_edges(curve, conditions.fits_in_memory(curve), spent)
+        return found
+    _, first = edges[0]
+    # The remedy for a point that is only close to OOM would save too little.
+    changes = advise(curve.get(oom or first), curve.key) if advise else {}
     if not (found and changes):
         return found
-    extended = build(curve.position, changes={**curve.changes, **changes})
+    extended = build(curve.position, changes={**pinned.changes, **changes})
     extended.swept = sorted({first, extended.swept[-1]})
-    if all(extended.get(x).is_feasible for x in extended.swept):
+    margins = map(conditions.fits_in_memory(extended).margin, extended.swept)
+    if all(margin is not None and margin >= 0 for margin in margins):
         return found._replace(remedy=extended.changes)
     further = _find_edges(extended, conditions.fits_in_memory(extended), spent=2)
     if not (further and further.holds):
         return found
     return found._replace(thresholds=found.thresholds + further.thresholds)
+
+
+def _pin_checkpointing(curve: Curve, build: Callable[..., Curve]) -> tuple[Curve, int]:
+    """Return a curve whose automatic checkpointing is always on, and the predictions that took.
+
+    It turns on only at a certain OOM, and off again where even it does not fit. The verdict of the
+    curve itself would therefore change several times.
+    """
+    first = curve.get(curve.swept[0])
+    if not (first.is_feasible and _RECOMPUTE_KEY in first.plan.automatic_keys):
+        return curve, 0
+    if first.plan.build_model().attention == "none":  # such a model never gets it
+        return curve, 0
+    pinned = build(curve.position, changes={_RECOMPUTE_KEY: "full"})
+    margins = {x: conditions.fits_in_memory(curve).margin(x) for x in curve.swept}
+    fitting = [x for x, margin in margins.items() if margin is not None and margin >= 0]
+    pinned.points = {x: curve.get(x) for x in fitting}
+    pinned.swept = [*fitting]
+    for x in curve.swept:
+        if margins[x] is None or (fitting and x <= fitting[-1]):
+            continue
+        pinned.swept.append(x)
+        if not pinned.get(x).measures:
+            return curve, 0
+        if not pinned.get(x).is_feasible:
+            break
+    return pinned, len(pinned.swept) - len(fitting)
 
 
 def _find_crossing(curves: Sequence[Curve], quantity: Quantity) -> list[Finding]:

@@ -23,11 +23,12 @@ class Threshold:
     does not. A knee in a count, such as nodes, is one of the swept values.
 
     Fields:
-        kind: `limit`: it meets `within`. `memory`: it fits. `crossing`: it beats `rival`. `knee`:
-            doubling it gives less than 1.5 times the throughput, or 1.1 for a network's rate.
+        kind: `limit`: it meets `within`. `memory`: its verdict is "fits". `crossing`: it beats
+            `rival`. `knee`: doubling it gives less than 1.5 times the throughput, or 1.1 for a
+            network's rate.
         key: the dotted, stored name of the key.
         value, low, high: the threshold and its 90 % range, in SI base units. An end is None if it
-            is beyond the sweep or unknown.
+            is beyond the sweep or unknown. The safe end is `high` for a minimum, and else `low`.
         at: the values of the other swept keys.
         setting: `value` as a plan takes it, such as `"420 Gbit/s"`.
         is_minimum: whether the condition holds above the value, and not below.

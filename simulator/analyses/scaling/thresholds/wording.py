@@ -3,13 +3,19 @@
 from __future__ import annotations
 
 from collections.abc import Container, Mapping, Sequence
-from math import inf
+from math import inf, log2
 from typing import Any, NamedTuple
 
 from rehearsal.simulator.analyses.ratio_range import format_uncertainty
 from rehearsal.simulator.analyses.scaling.quantities import Quantity
 from rehearsal.simulator.analyses.scaling.sweep_axes import Position, SweepAxis, SweepGrid
-from rehearsal.simulator.analyses.scaling.thresholds.conditions import Limit, measure_slack
+from rehearsal.simulator.analyses.scaling.thresholds.conditions import (
+    Limit,
+    bind_limits,
+    bound_slack,
+    get_ends,
+    measure_slack,
+)
 from rehearsal.simulator.analyses.scaling.thresholds.record import (
     MAX_NAMED_CURVES,
     MIN_NETWORK_GAIN,
@@ -40,7 +46,9 @@ _WORDS = {
         "is met at {span}",
         "is missed at {span}",
     ),
-    "memory": _Words("fits", "fits from", "fits up to", "fits at {span}", "does not fit at {span}"),
+    "memory": _Words(
+        "fits", "fits from", "fits up to", "fits at {span}", "is near or beyond OOM at {span}"
+    ),
     "crossing": _Words("best", "from"),
     "knee": _Words(
         "stops paying",
@@ -66,7 +74,7 @@ def describe_findings(
     ):
         with_value = [finding for finding in ranked[1:] if finding.thresholds]
         kind, named = ranked[0].kind, [ranked[0], *(with_value or ranked[1:])[-1:]]
-        clauses = [_describe_curve(grid, axis, finding) for finding in named]
+        clauses = [_describe_curve(grid, axis, finding, limits) for finding in named]
         is_alike = len({*clauses}) == len({bool(each.thresholds) for each in ranked}) == 1
         if others and not (is_alike and ranked[1:]):
             names = (grid.describe(finding.position, others) for finding in named)
@@ -74,12 +82,16 @@ def describe_findings(
             for verb in filter(clauses[0].startswith, _WORDS[kind][1:3]):
                 clauses[1:] = [clause.removeprefix(verb).lstrip() for clause in clauses[1:]]
         subjects = {"limit": _name_limits(limits), "memory": "it", "knee": "doubling"}
+        if others and any(limit.is_share for limit in limits):
+            subjects["limit"] = subjects["limit"].replace("the best", "each curve's best")
         sentence = f"{subjects[kind]} {', and '.join(dict.fromkeys(clauses))}."
         if kind == "knee":
             gain = f": it then adds under {100 * (MIN_NETWORK_GAIN - 1):.0f} % of throughput."
             sentence = sentence[:-1] + gain if any(f.thresholds for f in named) else sentence
         elif not any(finding.holds or finding.thresholds for finding in ranked):
-            sentence += f" {_describe_closest(grid, limits)}"
+            sentence += f" {_describe_closest(grid, bind_limits(limits, grid.points.values()))}"
+        elif kind == "limit" and not others:
+            sentence = sentence[:-1] + _describe_margin(grid, axis, limits, named[0])
         sentences.append(sentence)
     if not all(finding.is_only for finding in findings):
         sentences.append("That changes again further on.")
@@ -102,8 +114,10 @@ def _measure_room(finding: Finding) -> float:
     return -first.value if first.is_minimum else first.value
 
 
-def _describe_curve(grid: SweepGrid, axis: SweepAxis, finding: Finding) -> str:
-    """Return a predicate such as `needs at least 10 nodes (90 %: 8 to 16)`."""
+def _describe_curve(
+    grid: SweepGrid, axis: SweepAxis, finding: Finding, limits: Sequence[Limit] = ()
+) -> str:
+    """Return a predicate such as `needs at least 10 nodes (16 is safe)`."""
     line, words = grid.get_line(axis, finding.position), _WORDS[finding.kind]
     valid = [key for key, point in line.items() if point.status in {"completed", "out_of_memory"}]
     first, last = valid[0], valid[-1]
@@ -119,12 +133,77 @@ def _describe_curve(grid: SweepGrid, axis: SweepAxis, finding: Finding) -> str:
             text += f", or {value} with {_format_remedy(each.changes, finding)}"
         else:
             text += " and " * bool(text) + (words.minimum if each.is_minimum else words.maximum)
-            text += f" {value}{format_range(axis, finding, each)}"
+            text += f" {value}"
+            if finding.kind != "limit":
+                text += format_range(axis, finding, each)
+            elif grid.axes[1:] or finding.thresholds[1:]:
+                text += f" ({_describe_safety(axis, line, limits, each)})"
             word = "with" if finding.kind == "memory" else "at"
-            text += "".join(f" {word} {name_value(*change)}" for change in each.changes.items())
+            for key, setting in each.changes.items():
+                if not (grid.axes[1:] and key in grid.kept.get(finding.position, ())):
+                    text += f" {word} {name_value(key, setting)}"
     if finding.remedy:
         text += f", or at least {axis.phrases[last]} with {_format_remedy(finding.remedy, finding)}"
     return text
+
+
+def _describe_margin(
+    grid: SweepGrid, axis: SweepAxis, limits: Sequence[Limit], finding: Finding
+) -> str:
+    """End the sentence on a single curve with its safe value, or else with what is still known."""
+    if len(finding.thresholds) != 1:
+        return "."
+    (threshold,) = finding.thresholds
+    line = {k: p for k, p in grid.get_line(axis, finding.position).items() if p.is_feasible}
+    text = f"; {_describe_safety(axis, line, limits, threshold)}"
+    safe, hopeless = _label_ends(axis, threshold)
+    if hopeless and not safe:
+        text += f", and {_name_hopeless(threshold, hopeless)}"
+    if any(each.is_share or each.is_relative for each in limits) and _is_still_rising(axis, line):
+        text += f". The throughput still rises at {axis.phrases[[*line][-1]]}"
+    return f"{text}."
+
+
+def _describe_safety(
+    axis: SweepAxis, line: Mapping[str, Any], limits: Sequence[Limit], threshold: Threshold
+) -> str:
+    """Name the safe value of a limit, or else the worst that the curve's best value may give."""
+    if safe := _label_ends(axis, threshold)[0]:
+        return "that is safe" if safe == axis.label_value(threshold.setting) else f"{safe} is safe"
+    if not (labels := [label for label, point in line.items() if point.is_feasible]):
+        return "none is safe"
+    bound = bind_limits(limits, line.values())
+    label = max(labels, key=lambda each: measure_slack(bound, line[each]) or 0.0)
+    quantity = min(bound, key=lambda each: bound_slack([each], line[label]) or ()).quantity
+    ends = get_ends(quantity, line[label])
+    worst = quantity.name_figure(max(ends) if quantity.best == "lowest" else min(ends))
+    return f"none is safe: even {label} may give {worst}"
+
+
+def _is_still_rising(axis: SweepAxis, line: Mapping[str, Any]) -> bool:
+    """Return whether a curve's best throughput is only the end of the swept range."""
+    if len(line) < 2:
+        return False
+    (first, before), (second, after) = [*line.items()][-2:]
+    if not axis.numbers[first]:
+        return False
+    doublings = log2(axis.numbers[second] / axis.numbers[first])
+    return bool(
+        after.measures.throughput > before.measures.throughput * MIN_NETWORK_GAIN**doublings
+    )
+
+
+def _label_ends(axis: SweepAxis, threshold: Threshold) -> tuple[str, str]:
+    """Return the end of the range at which the condition surely holds, and the other one."""
+    low, high = (
+        "" if end is None else axis.label_value(_to_setting(threshold, end))
+        for end in (threshold.low, threshold.high)
+    )
+    return (high, low) if threshold.is_minimum else (low, high)
+
+
+def _name_hopeless(threshold: Threshold, end: str) -> str:
+    return f"under {end} is too little" if threshold.is_minimum else f"over {end} is too much"
 
 
 def _format_remedy(changes: Mapping[str, Any], finding: Finding) -> str:
@@ -154,22 +233,15 @@ def describe_skipped(grid: SweepGrid, findings: Sequence[Finding]) -> list[str]:
 
 
 def format_range(axis: SweepAxis, finding: Finding, threshold: Threshold) -> str:
-    """Return what follows a threshold in a sentence; an open end names the end of the sweep."""
-    if not finding.has_range:
+    """Return what follows a threshold in a sentence: the ends of its range that are known."""
+    if not finding.has_range or finding.kind == "memory":  # the verdict has its own margin
         return ""
-    if threshold.low is None and threshold.high is None:
-        return " (90 %: anywhere in this range)"
-    labels = [*axis.phrases]
-    low, high = (
-        f"{word * (label != '1')}{label}"
-        if end is None
-        else axis.label_value(_to_setting(threshold, end))
-        for end, word, label in (
-            (threshold.low, "under ", labels[0]),
-            (threshold.high, "over ", labels[-1]),
-        )
-    )
-    return format_uncertainty(low, high)
+    safe, hopeless = _label_ends(axis, threshold)
+    if safe and hopeless:
+        return format_uncertainty(hopeless, safe)
+    if safe and threshold.high != threshold.value:
+        return f" (90 %: {safe} at most)"
+    return f" (90 %: at least {hopeless})" if hopeless else ""
 
 
 def _to_setting(threshold: Threshold, value: float) -> Any:
@@ -195,16 +267,21 @@ def _describe_crossing(
 
 def _describe_rows(grid: SweepGrid, limits: Sequence[Limit]) -> list[str]:
     """Name the points that meet the limits, in a sweep without curves."""
+    limits = bind_limits(limits, grid.points.values())
     slacks = {each: measure_slack(limits, point) for each, point in grid.points.items()}
-    met = [
-        grid.describe(each) for each, slack in slacks.items() if slack is not None and slack >= 0
-    ]
+    met = [each for each, slack in slacks.items() if slack is not None and slack >= 0]
     subject = _capitalize(_name_limits(limits))
     if not met:
         return [f"{subject} is missed everywhere.", _describe_closest(grid, limits)]
-    if len(met) == len(slacks):
-        return [f"{subject} is met everywhere."]
-    return [f"{subject} is met only with {join_names(met, 'or')}."]
+    safe = [each for each in met if min(bound_slack(limits, grid.points[each]) or [-inf]) >= 0]
+    place = "everywhere"
+    if len(met) < len(slacks):
+        place = f"only with {join_names([*map(grid.describe, met)], 'or')}"
+    if safe == met:
+        return [f"{subject} is met {place}."]
+    if not safe:
+        return [f"{subject} is met {place}, but within the prediction's error."]
+    return [f"{subject} is met {place}; {join_names([*map(grid.describe, safe)], 'or')} is safe."]
 
 
 def _describe_closest(grid: SweepGrid, limits: Sequence[Limit]) -> str:

@@ -1,0 +1,64 @@
+"""How sure the order of two plans is, where the range of their ratio includes 1.
+
+That range must hold the size of a lead, which is much harder to predict than its sign. The shares
+of published pairs in the right order are in `docs/accuracy.md`.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Mapping
+from typing import Literal
+
+from rehearsal.simulator.analyses.ratio_range import error_range, has_other_scheme
+from rehearsal.simulator.planning.plan import Plan
+from rehearsal.simulator.prediction.sweeping.points import SweepPoint, is_comparable
+from rehearsal.topologies.units import Ratio
+
+MIN_LEAD: Ratio = 1.05
+PairKind = Literal["equal GPUs and scheme", "servers, gossip and all-reduce", "other"]
+
+
+def classify_pair(first: Plan, second: Plan) -> PairKind:
+    """Return the kind of published pairs that says how sure the order of two plans is."""
+    gpus = {
+        (plan.build_cluster().device.name, plan.cluster.num_devices) for plan in (first, second)
+    }
+    if len(gpus) > 1:
+        return "other"
+    if not has_other_scheme(first, second):
+        return "equal GPUs and scheme"
+    if _exchanges_in_every_step(first) and _exchanges_in_every_step(second):
+        return "servers, gossip and all-reduce"
+    return "other"
+
+
+def _exchanges_in_every_step(plan: Plan) -> bool:
+    sync = plan.synchronization
+    if sync.is_function or sync.all_reduces_parameters or sync.spec.shares_memory:
+        return False
+    return max(sync.period, sync.n_push) == 1
+
+
+def is_probably_faster(point: SweepPoint, rival: SweepPoint) -> bool:
+    """Return whether a lead is of the kind that usually holds, although its range includes 1."""
+    return _has_open_lead(point, rival, "equal GPUs and scheme", MIN_LEAD)
+
+
+def describe_coin_toss(point: SweepPoint, rivals: Mapping[str, SweepPoint]) -> str:
+    """Name the first rival, if any, whose other scheme may well be the faster one."""
+    for name, rival in rivals.items():
+        if _has_open_lead(point, rival, "servers, gossip and all-reduce", 1.0):
+            advice = "time both on your nodes with `simulate validate`"
+            return f"Against {name}, such a lead is a coin toss: {advice}."
+    return ""
+
+
+def _has_open_lead(point: SweepPoint, rival: SweepPoint, kind: PairKind, min_lead: Ratio) -> bool:
+    if not (point.plan and rival.plan and point.measures and rival.measures):
+        return False
+    lead = point.measures.throughput / rival.measures.throughput
+    if lead <= min_lead or not is_comparable(point, rival):
+        return False
+    if classify_pair(point.plan, rival.plan) != kind:
+        return False
+    return round(lead * error_range(rival, point).low, 2) <= 1  # as it is printed

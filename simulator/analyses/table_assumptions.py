@@ -1,0 +1,209 @@
+"""The assumptions that decide a sweep or a search, and the one note that names them.
+
+Each alternative is predicted on one row. That is the first, except for an assumption about links
+or a scheme that it lacks, and for TCP's limits. Those are tested where they should cost the most.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Container, Sequence
+from math import log
+from typing import Any, NamedTuple
+
+from rehearsal.simulator.errors import RehearsalError
+from rehearsal.simulator.output.reporting.assumptions import format_time_ratio
+from rehearsal.simulator.output.reporting.labels import format_verdict
+from rehearsal.simulator.output.reporting.text_layout import wrap_paragraphs
+from rehearsal.simulator.planning.tables.key_aliases import shortest_name
+from rehearsal.simulator.planning.text.toml_writer import toml_value
+from rehearsal.simulator.prediction.assumptions.collectives import add_collective_effects
+from rehearsal.simulator.prediction.assumptions.effects import (
+    changes_verdict,
+    find_cost_ratio,
+    is_large_effect,
+    rank_assumptions,
+)
+from rehearsal.simulator.prediction.assumptions.listing import (
+    list_assumptions,
+    list_link_assumptions,
+)
+from rehearsal.simulator.prediction.assumptions.plan_defaults import iter_automatic_choices
+from rehearsal.simulator.prediction.assumptions.record import Assumption
+from rehearsal.simulator.prediction.assumptions.tcp_limits import (
+    TCP_LIMIT_KEY,
+    TCP_WINDOW_KEY,
+    find_tcp_loss,
+)
+from rehearsal.simulator.prediction.freeze import freeze_plan
+from rehearsal.simulator.prediction.predict import MAX_OVERLAP, estimate_if_large, predict
+from rehearsal.simulator.prediction.results.prediction import Prediction
+from rehearsal.simulator.prediction.sweeping.point_ranges import get_range_source
+from rehearsal.simulator.prediction.sweeping.points import SweepPoint
+from rehearsal.topologies.units import Ratio
+
+
+class Effect(NamedTuple):
+    """What the alternative to an assumption does to one row.
+
+    Fields:
+        ratios: The row's `time`, `cost` and `peak` with the alternative ÷ without it, if known.
+        verdict: The memory verdict with the alternative in words; empty if it stays.
+    """
+
+    assumption: Assumption
+    ratios: dict[str, Ratio]
+    verdict: str = ""
+
+
+def list_step_effects(
+    points: Sequence[SweepPoint], skipped_keys: Container[str] = ()
+) -> list[Effect]:
+    """Return the effects of the assumptions of a table of training plans."""
+    rows = [point for point in points if point.measures]
+    if not rows:
+        return []
+    tested = _choose_rows(rows, lambda point: point.measures.share("exposed_communication_s"))
+    effects = {each.assumption.key: each for each in _predict_effects(rows[0], [], skipped_keys)}
+    for row, assumptions in tested:
+        if row is rows[0]:
+            continue
+        for effect in _predict_effects(row, assumptions):
+            key = effect.assumption.key
+            effects[key] = max(effect, effects.get(key, effect), key=_measure)
+    return sorted(effects.values(), key=_measure, reverse=True)
+
+
+def list_collective_effects(points: Sequence[Any]) -> list[Effect]:
+    """Return the effects of the assumptions of a table of collectives."""
+    rows = [point for point in points if point.time_s]
+    # Links matter least for small messages, with which most sweeps start.
+    rows.sort(key=lambda point: -point.plan.collective.size)
+    effects = []
+    for row, assumptions in _choose_rows(rows, lambda point: point.plan.collective.size):
+        predicted = add_collective_effects(row.plan, row.time_s, assumptions)
+        effects += [Effect(each, {"time": each.time_ratio or 1.0}) for each in predicted]
+    return sorted(effects, key=_measure, reverse=True)
+
+
+def _choose_rows(
+    rows: Sequence[Any], weigh: Callable[[Any], float]
+) -> list[tuple[Any, list[Assumption]]]:
+    """Assign each assumption about links or a scheme to a row; `weigh` says where they matter."""
+    distinct = {
+        (row.plan.cluster, getattr(row.plan, "synchronization", None)): row
+        for row in sorted(rows, key=weigh)
+    }
+    chosen: dict[str, tuple[float, Any, Assumption]] = {}
+    for row in (*rows[:1], *distinct.values()):
+        assumptions = list_link_assumptions(row.plan)
+        if isinstance(row, SweepPoint) and row.plan:
+            assumptions += [a for a in iter_automatic_choices(row.plan) if a.origin == "default"]
+        for each in assumptions:
+            weight = weigh(row)
+            if each.key == TCP_LIMIT_KEY:
+                weight *= find_tcp_loss(row.plan)
+            elif each.key != TCP_WINDOW_KEY and row is rows[0]:
+                weight = float("inf")
+            if each.key not in chosen or weight > chosen[each.key][0]:
+                chosen[each.key] = weight, row, each
+    by_row: dict[int, tuple[Any, list[Assumption]]] = {}
+    for _, row, each in chosen.values():
+        by_row.setdefault(id(row), (row, []))[1].append(each)
+    return [*by_row.values()]
+
+
+def _predict_effects(
+    point: SweepPoint, assumptions: Sequence[Assumption], skipped_keys: Container[str] = ()
+) -> list[Effect]:
+    """Predict the effects of some assumptions of a row, or else of all; the row keeps them."""
+    source = get_range_source(point)
+    known = source.effects if source else {}
+    keys = tuple(each.key for each in assumptions)
+    if keys not in known:
+        assert point.plan
+        try:
+            plan = freeze_plan(point.plan, source.profile if source else None)  # it has its choices
+            engine = source.engine if source else "event"
+            result = estimate_if_large(plan, MAX_OVERLAP) or predict(plan, engine=engine)
+        except RehearsalError:  # a cached row may exceed this process's limits
+            return []
+        listed = [a for a in assumptions or list_assumptions(result) if a.key not in skipped_keys]
+        known[keys] = [_to_effect(result, each) for each in rank_assumptions(result, listed)]
+    return known[keys]
+
+
+def _to_effect(result: Prediction, assumption: Assumption) -> Effect:
+    ratios = {"time": assumption.time_ratio or 1.0}
+    if cost_ratio := find_cost_ratio(result, assumption):
+        ratios["cost"] = cost_ratio
+    if assumption.memory_peak_bytes:
+        ratios["peak"] = assumption.memory_peak_bytes / result.memory_peak_bytes
+    # The automatic size is chosen to fit, so the memory of a larger one is no news.
+    if (assumption.key, assumption.origin) == ("batch.micro", "automatic"):
+        return Effect(assumption, {"time": ratios["time"]})
+    if not changes_verdict(result, assumption):
+        return Effect(assumption, ratios)
+    is_oom = (result.status == "out_of_memory") != assumption.reverses_verdict
+    return Effect(assumption, ratios, format_verdict(assumption.fits, is_oom=is_oom))
+
+
+def _measure(effect: Effect) -> float:
+    return abs(log(effect.ratios["time"]))
+
+
+def describe_effects(
+    effects: Sequence[Effect],
+    figures: Sequence[str],
+    others: Sequence[str] = (),
+    remarks: Sequence[str] = (),
+) -> str:
+    """Name the assumptions that decide a table, with as many effects as need no further line.
+
+    Args:
+        figures: Those of `time`, `cost` and `peak` that the table is about.
+        others: Phrases for further assumptions, which have no alternative.
+        remarks: Whole sentences that end the note.
+    """
+    names, details = [], []
+    for effect in effects:
+        large = [name for name in figures if is_large_effect(effect.ratios.get(name))]
+        assumption, verdict = effect.assumption, effect.verdict
+        is_variant = assumption.key == "cluster.device" and assumption.origin == "hardware"
+        if (
+            is_variant and "peak" not in figures
+        ):  # few jobs fit on half the memory, which is no news
+            verdict = ""
+        if not (large or verdict):
+            continue
+        change = verdict or f"{large[0]} {format_time_ratio(effect.ratios[large[0]])}"
+        names.append(_name(assumption))
+        details.append(f"{names[-1]} ({_name_alternative(assumption)}: {change})")
+    notes = []
+    for count in reversed(range(len(names) + 1)):
+        phrases = [*details[:count], *names[count:], *others]
+        sentences = [f"Assumed: {'; '.join(phrases)}."] if phrases else []
+        notes.append(" ".join([*sentences, *remarks]))
+    return min(notes, key=lambda note: len(wrap_paragraphs([note])))
+
+
+def _name(assumption: Assumption) -> str:
+    """Name an assumption by its key and value, as `--set` takes them."""
+    if assumption.key == TCP_LIMIT_KEY:
+        return assumption.description
+    name = shortest_name(assumption.key)
+    if assumption.value is None:
+        return f"{name} unset"
+    setting = f"{name}={_format_value(assumption.value)}"
+    return f"TCP's window with {setting}" if assumption.key == TCP_WINDOW_KEY else setting
+
+
+def _name_alternative(assumption: Assumption) -> str:
+    parts = []
+    for key, value in (assumption.alternative or {}).items():
+        text = _format_value(value)
+        parts.append(text if key == assumption.key else f"{shortest_name(key)}={text}")
+    return ", ".join(parts)
+
+
+def _format_value(value: object) -> str:
+    return "" if value is None else toml_value(value).strip('"')

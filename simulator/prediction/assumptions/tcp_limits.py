@@ -1,0 +1,75 @@
+"""The assumed limits of TCP: its window on a long link, and the host's copies on a fast one."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+
+from rehearsal.simulator.planning.plan import Plan
+from rehearsal.simulator.planning.sites import locate_cluster_sites
+from rehearsal.simulator.planning.tables.short_keys import BUS_BANDWIDTH_KEY
+from rehearsal.simulator.prediction.assumptions.record import Assumption
+from rehearsal.simulator.prediction.collective_benchmark.plan import CollectivePlan
+from rehearsal.simulator.prediction.intervals.host_range import NO_RANGE, tcp_time_range
+from rehearsal.simulator.pricing.link_calibration import nic_bandwidth
+from rehearsal.simulator.pricing.measured_rates import load_cluster_profile
+from rehearsal.simulator.pricing.transport import connection_bandwidth, host_limit
+from rehearsal.topologies.units import (
+    BytesPerSecond,
+    Ratio,
+    Seconds,
+    format_memory,
+    format_quantity,
+)
+
+TCP_WINDOW_KEY = "cluster.network.sockets"
+TCP_LIMIT_KEY = BUS_BANDWIDTH_KEY
+"""A measured bus bandwidth replaces the assumed limit of the host."""
+
+
+def iter_tcp_limits(plan: Plan | CollectivePlan) -> Iterator[Assumption]:
+    """Yield the limit that keeps a plan's TCP traffic below the rate of its NICs, if any."""
+    network, link = plan.cluster.network, plan.build_cluster().network
+    if network is None or plan.cluster.nodes == 1 or not link.uses_sockets:
+        return
+    profile = load_cluster_profile(plan.cluster)
+    window_rate = connection_bandwidth(link, profile, _find_longest_latency(plan))
+    if window_rate < link.socket_rate and not network.sockets:
+        window = f"a TCP window of {format_memory(link.send_buffer, 1)} per round trip"
+        yield Assumption(TCP_WINDOW_KEY, 1, "hardware", f"one socket per connection: {window}")
+    elif find_tcp_loss(plan):
+        limit = format_quantity(_find_node_rates(plan)[0], "B/s")
+        yield Assumption(TCP_LIMIT_KEY, None, "default", f"a TCP limit of {limit} per node")
+
+
+def find_tcp_loss(plan: Plan | CollectivePlan) -> Ratio:
+    """Return the share of its cables' rate that a node loses to the assumed limit of its host."""
+    if tcp_time_range(plan.build_cluster(), load_cluster_profile(plan.cluster)) == NO_RANGE:
+        return 0.0  # the rate was measured or stated
+    limit, cable_rate = _find_node_rates(plan)
+    return max(1 - limit / cable_rate, 0.0)
+
+
+def _find_node_rates(plan: Plan | CollectivePlan) -> tuple[BytesPerSecond, BytesPerSecond]:
+    """Return the limit of the host with the most cables, and the rate of those cables."""
+    cluster, profile = plan.build_cluster(), load_cluster_profile(plan.cluster)
+    num_cables = 1
+    if plan.cluster.network and plan.cluster.network.topology not in {"switch", "rail-optimized"}:
+        from rehearsal.simulator.planning import cluster_graph  # noqa: PLC0415 - NumPy
+
+        network = cluster_graph.build_routed_network(plan.cluster).network
+        num_cables = cluster_graph.count_most_ports(network)
+    cable_rate = cluster.adapters_per_node * nic_bandwidth(cluster.network, profile)
+    return host_limit(cluster, profile, num_cables=num_cables), num_cables * cable_rate
+
+
+def _find_longest_latency(plan: Plan | CollectivePlan) -> Seconds:
+    """Return the longest latency of a hop, between sites or between workers."""
+    network, sites = plan.cluster.network, locate_cluster_sites(plan.cluster)
+    assert network
+    latency = network.hop_latency
+    if network.has_own_graph:
+        from rehearsal.simulator.planning.cluster_graph import load_own_graph  # noqa: PLC0415 - NumPy
+
+        latency = float(load_own_graph(network).latency.max(initial=0))
+    between_workers = plan.synchronization.latency if isinstance(plan, Plan) else None
+    return max(latency, sites.latency if sites else 0.0, between_workers or 0.0)
