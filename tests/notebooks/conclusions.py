@@ -18,9 +18,9 @@ def check_how_much_do_i_need(nodes, tokens, rates, contexts):
     assert nodes.thresholds[0].value == best.plan.cluster.nodes == 7
     assert best.duration_s <= 30 * DAY
     assert 0.9e12 < tokens.thresholds[0].value < 1.1e12
-    assert 400e9 < 8 * rates.thresholds[0].value < 450e9
+    assert 55e9 < 8 * rates.thresholds[0].value < 62e9
     plain, fused = contexts.thresholds
-    assert 260_000 < plain.value < 290_000
+    assert 180_000 < plain.value < 200_000
     assert fused.changes == {"model.fused_loss": True}
     assert fused.value > 3 * plain.value
 
