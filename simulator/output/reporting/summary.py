@@ -165,9 +165,7 @@ def collect_warnings(result: Prediction) -> list[str]:
     if risks_allocator_retries(get_memory_plan(result), get_peak_verdict(result)):
         warnings.append(f"{RETRY_WARNING}; check num_alloc_retries")
     if imbalance := find_imbalance(result):
-        warnings.append(
-            f"{imbalance.describe()}, so this throughput is no win: the others add little"
-        )
+        warnings.append(f"{imbalance.describe()}, so this throughput is no win")
     return [*warnings, *plausibility_warnings(result)]
 
 
