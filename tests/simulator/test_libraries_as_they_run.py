@@ -1,0 +1,46 @@
+"""A named library gets the algorithms, sharding and data types that it has in a real run."""
+
+from dataclasses import replace
+
+import pytest
+
+from rehearsal import simulate
+from rehearsal.simulator.prediction.resolve import resolve_plan
+from rehearsal.simulator.pricing.nccl.topology import nccl_generation
+from rehearsal.topologies import catalogue
+from tests.exporting.helpers import make_plan
+
+COMPUTE_CAPABILITIES = {
+    "kepler": 35,
+    "maxwell": 52,
+    "pascal": 60,
+    "volta": 70,
+    "turing": 75,
+    "ampere": 80,
+    "ada": 89,
+    "hopper": 90,
+    "blackwell": 100,
+}
+
+
+def all_reduce_on(device):
+    cluster = {"device": device, "nodes": 2, "gpus_per_node": 4, "network": {"link": "ethernet-1"}}
+    return simulate({"collective": {"pattern": "all-reduce", "size": "400 MB"}, "cluster": cluster})
+
+
+@pytest.mark.parametrize("device", ["t4", "rtx-2080-ti", "p100-pcie-16gb", "m40", "k80"])
+def test_older_gpu_gets_the_tree_of_a_v100(device):
+    result, v100 = all_reduce_on(device), all_reduce_on("v100-pcie-16gb")
+    assert "algorithm double-binary-tree" in result.text()
+    assert result.prediction.time_s == pytest.approx(v100.prediction.time_s, rel=0.02)
+
+
+def test_every_nvidia_gpu_has_the_generation_of_its_compute_capability():
+    thresholds = {"blackwell": 100, "hopper": 90, "ampere": 80, "volta": 0}  # as in tuning.cc
+    cluster = resolve_plan(make_plan("ddp")).built_cluster
+    for device in map(catalogue.get_device, catalogue.device_names()):
+        if device.is_cpu or device.is_other_vendor or device.architecture in {"", "fermi"}:
+            continue
+        capability = COMPUTE_CAPABILITIES[device.architecture]
+        expected = next(name for name, lowest in thresholds.items() if capability >= lowest)
+        assert nccl_generation(replace(cluster, device=device)) == expected, device.name
