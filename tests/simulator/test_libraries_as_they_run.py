@@ -4,7 +4,8 @@ from dataclasses import replace
 
 import pytest
 
-from rehearsal import simulate
+from rehearsal import export_plan, import_plan, simulate
+from rehearsal.simulator.planning.libraries.registry import LIBRARIES
 from rehearsal.simulator.prediction.resolve import resolve_plan
 from rehearsal.simulator.pricing.nccl.topology import nccl_generation
 from rehearsal.topologies import catalogue
@@ -44,3 +45,34 @@ def test_every_nvidia_gpu_has_the_generation_of_its_compute_capability():
         capability = COMPUTE_CAPABILITIES[device.architecture]
         expected = next(name for name, lowest in thresholds.items() if capability >= lowest)
         assert nccl_generation(replace(cluster, device=device)) == expected, device.name
+
+
+def import_text(text, path):
+    path.write_text(text)
+    return import_plan(path).plan
+
+
+def test_torchtitan_pipeline_gathers_each_layer_once_per_step():
+    cluster = {"network": {"bandwidth": "10 Gbit/s", "nics_per_node": 8}}
+    layout = {"tensor": 8, "pipeline": 4}
+    plan = make_plan("torchtitan", "llama3.1-70b", 16, parallelism=layout, cluster=cluster)
+    assert simulate(plan.replace({"batch.micro": None})).step_time_s == pytest.approx(58, rel=0.05)
+
+
+@pytest.mark.parametrize("library", [name for name in LIBRARIES if name.startswith("torchtitan")])
+def test_every_torchtitan_reshards_only_without_a_pipeline(library):
+    plan = make_plan(library, parallelism={"pipeline": 2})
+    assert not plan.parallelism.reshard
+    assert plan.replace({"parallelism.pipeline": 1}).parallelism.reshard
+
+
+@pytest.mark.parametrize(
+    ("pipeline", "reshard", "policy"),
+    [(1, True, "default"), (1, False, "never"), (2, True, "always"), (2, False, "default")],
+)
+def test_reshard_policy_survives_a_round_trip(pipeline, reshard, policy, tmp_path):
+    layout = {"pipeline": pipeline, "reshard": reshard}
+    text = export_plan(make_plan("torchtitan", parallelism=layout, batch={"global": 64}))
+    assert f"fsdp_reshard_after_forward {policy}" in text
+    assert "parallelism.reshard" not in text
+    assert import_text(text, tmp_path / "job.sh").parallelism.reshard == reshard

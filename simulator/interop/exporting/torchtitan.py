@@ -13,6 +13,7 @@ from rehearsal.simulator.planning.libraries.families.pytorch import TORCH_CP_MET
 from rehearsal.simulator.planning.libraries.families.torchtitan import (
     TORCHTITAN_OPTIONS,
     TORCHTITAN_SCHEDULES,
+    reshards_by_default,
 )
 from rehearsal.simulator.planning.libraries.layout_rules import checkpoint_interval
 from rehearsal.simulator.planning.rules.context_expert_parallelism import num_experts
@@ -44,11 +45,13 @@ def dp_shard_degree(job: ExportJob) -> int:
 
 
 def reshard_policy(job: ExportJob) -> str:
-    """Return `fsdp_reshard_after_forward`, whose default under a pipeline is not to reshard."""
+    """Return `fsdp_reshard_after_forward`, which is `default` wherever that runs the plan."""
     parallelism = job.plan.parallelism
-    if not parallelism.reshard or parallelism.zero != 3:
+    if parallelism.zero != 3:
         return "never"
-    return "always" if parallelism.pipeline > 1 else "default"
+    if parallelism.reshard == reshards_by_default(parallelism.pipeline):
+        return "default"
+    return "always" if parallelism.reshard else "never"
 
 
 def module_names_by_stage(job: ExportJob, head: str) -> list[list[str]]:

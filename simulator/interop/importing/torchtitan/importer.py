@@ -231,8 +231,9 @@ def _read_parallel_degrees(settings: TorchtitanSettings, builder: PlanBuilder) -
         builder.set("parallelism.sequence", False)
     if settings.get_by_name("disable_loss_parallel", default=False):
         builder.set("training.loss_parallel", False)
-    if settings.get_option("parallelism.reshard", "default") == "never":
-        builder.set("parallelism.reshard", False)
+    reshard_policy = settings.get_option("parallelism.reshard", "default")
+    if reshard_policy in {"always", "never"}:  # the library's record has the default
+        builder.set("parallelism.reshard", reshard_policy == "always")
     rotation = settings.get_option("parallelism.context_method", "allgather")
     method = to_plan_value(TORCH_CP_METHODS, rotation)
     if method == "all-gather" and builder.get_int("parallelism.context") > 1:

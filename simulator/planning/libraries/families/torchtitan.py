@@ -38,6 +38,20 @@ FLEX_BLOCK_TOKENS = 128
 """Version 0.4 gives each CP rank whole blocks of FlexAttention."""
 
 
+def reshards_by_default(pp_size: int) -> bool:
+    """Return what the policy `default` means: a pipeline keeps its parameters gathered.
+
+    Source: torchtitan 0.4.0, `distributed/fsdp.py`, `get_fsdp_reshard_after_forward_policy`;
+        0.2.2, `models/llama3/infra/parallelize.py`.
+    """
+    return pp_size == 1
+
+
+def _default_reshard(values: SectionValues) -> bool | None:
+    """Return False where torchtitan does not reshard, otherwise None."""
+    return None if reshards_by_default(values["parallelism"]["pipeline"]) else False
+
+
 def _has_no_pipeline(values: SectionValues) -> bool | None:
     """Return True without a pipeline, when torchtitan can use CUDA graphs; otherwise None."""
     return values["parallelism"]["pipeline"] == 1 or None
@@ -72,6 +86,7 @@ _TORCHTITAN: LibraryDefaults = {
     **FSDP_DEFAULTS,
     "model.kernels": "fused-norm",
     "training.gradient_precision": "fp32",
+    "parallelism.reshard": _default_reshard,
     "parallelism.sequence": uses_tensor_parallelism,
     "parallelism.recompute": "operators",
     "parallelism.recompute_stops": False,
