@@ -4,12 +4,12 @@ from dataclasses import replace
 
 import pytest
 
-from rehearsal import export_plan, import_plan, simulate
+from rehearsal import Plan, export_plan, import_plan, simulate
 from rehearsal.simulator.planning.libraries.registry import LIBRARIES
 from rehearsal.simulator.prediction.resolve import resolve_plan
 from rehearsal.simulator.pricing.nccl.topology import nccl_generation
 from rehearsal.topologies import catalogue
-from tests.exporting.helpers import make_plan
+from tests.exporting.helpers import job_settings, make_plan
 
 COMPUTE_CAPABILITIES = {
     "kepler": 35,
@@ -76,3 +76,43 @@ def test_reshard_policy_survives_a_round_trip(pipeline, reshard, policy, tmp_pat
     assert f"fsdp_reshard_after_forward {policy}" in text
     assert "parallelism.reshard" not in text
     assert import_text(text, tmp_path / "job.sh").parallelism.reshard == reshard
+
+
+def make_16_bit_plan(library, dtype):
+    precisions = {"precision": dtype, "parameter_precision": dtype, "master_weights": False}
+    return Plan(
+        model={"name": "llama3.2-3b", "sequence_length": 1024},
+        batch={"global": 8, "micro": 1},
+        training={"library": library, **precisions},
+        cluster={"device": "a40", "nodes": 2, "gpus_per_node": 4, "network": {"link": "roce-50"}},
+    )
+
+
+def test_ddp_reduces_16_bit_gradients_unless_the_plan_states_fp32():
+    plan = make_16_bit_plan("ddp", "fp16")
+    result, stated = simulate(plan), simulate(plan.replace(gradient_precision="fp32"))
+    assert result.step_time_s == pytest.approx(2.58, rel=0.02)
+    assert stated.step_time_s == pytest.approx(4.74, rel=0.02)
+    # The gradients and the buckets each save two bytes per parameter.
+    saved_bytes = stated.memory_peak_bytes - result.memory_peak_bytes
+    assert saved_bytes == pytest.approx(4 * 3.21e9, rel=0.1)
+
+
+@pytest.mark.parametrize("library", ["ddp", "hf-ddp", "hf-ddp-5", "unsloth", "horovod"])
+@pytest.mark.parametrize("precision", ["fp16", "bf16"])
+def test_gradients_and_buckets_have_the_type_of_the_parameters(library, precision):
+    for dtype in (precision, "fp32"):
+        training = make_16_bit_plan(library, precision).replace(parameter_precision=dtype).training
+        assert training.gradient_precision == dtype
+        assert training.gradient_buffers in {None, dtype}
+
+
+def test_export_loads_the_model_in_the_type_of_the_parameters(tmp_path):
+    plan = make_16_bit_plan("ddp", "fp16")
+    job = job_settings(export_plan(plan, "transformers"))
+    assert (job["dtype"], job["mixed_precision"]) == ("float16", "no")
+    job = job_settings(export_plan(plan.replace(parameter_precision=None), "transformers"))
+    assert (job["dtype"], job["mixed_precision"]) == ("float32", "fp16")
+    text = export_plan(make_16_bit_plan("ddp", "bf16"))
+    assert "--dtype bfloat16" in text
+    assert import_text(text, tmp_path / "job.yaml").training.gradient_precision == "bf16"

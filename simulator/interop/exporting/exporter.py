@@ -418,6 +418,8 @@ def _unsupported_keys(plan: ResolvedPlan, target: str) -> list[str]:
         handled_keys.add("model.loss_chunks")
     if target == "transformers" and plan.has_dtensor_parameters:  # it loads the model in 16 bits
         handled_keys.add("training.master_weights")
+    if _loads_16_bit_model(plan, target):
+        handled_keys |= {"training.parameter_precision", "training.master_weights"}
     if plan.model.loss_precision:  # no format has an option for it
         default_head = plan.source.replace({"model.loss_precision": None}).build_model().layers[-1]
         if default_head.operators == plan.built_model.layers[-1].operators:
@@ -431,6 +433,21 @@ def _unsupported_keys(plan: ResolvedPlan, target: str) -> list[str]:
         return ["synchronization.scheme"]
     unused = find_unused_keys(plan) if keys else {}
     return [key for key in keys if key not in unused]
+
+
+def _loads_16_bit_model(plan: ResolvedPlan, target: str) -> bool:
+    """Return whether the export trains the plan's 16-bit parameters without master weights."""
+    training = plan.training
+    if training.master_weights or plan.param_precision != training.precision:
+        return False
+    if target == "torchtitan-0.4":
+        return True
+    is_ddp = plan.parallelism.zero == 0 and training.gradient_buffers is not None
+    if not is_ddp or plan.built_model.shape is None:
+        return False
+    if target == "accelerate":  # the Trainer's loss scaler refuses fp16 gradients
+        return training.precision == "bf16"
+    return target == "transformers"
 
 
 def _iter_explicit_keys(plan: ResolvedPlan) -> Iterator[str]:

@@ -41,7 +41,8 @@ PEFT_TASK_TYPES = {"sequence-classification": "SEQ_CLS", "token-classification":
 def weight_dtype(job: ExportJob) -> str | None:
     """Return the dtype in which to load the model: fp32 if its weights are the master weights."""
     training = job.plan.training
-    is_master = training.master_weights and not job.uses_deepspeed
+    has_fp32_weights = training.master_weights or training.parameter_precision == "fp32"
+    is_master = has_fp32_weights and not job.uses_deepspeed
     is_trained = not job.plan.model.adapter_rank
     return "float32" if is_master and is_trained else DTYPES.get(training.precision)
 

@@ -142,10 +142,13 @@ def _precision_settings(job: ExportJob) -> dict[str, Any]:
     training, model = job.plan.training, job.plan.model
     job.require("training.precision", *_DTYPES)
     is_16_bit = training.precision in {"bf16", "fp16"}
-    is_mixed = training.master_weights or model.adapter_precision == "autocast"
+    dtype = trainer_arguments.weight_dtype(job)
+    is_mixed = (
+        training.master_weights or dtype == "float32" or model.adapter_precision == "autocast"
+    )
     is_mixed = is_mixed and model.adapter_precision != "fp32"
     return {
-        "dtype": trainer_arguments.weight_dtype(job),
+        "dtype": dtype,
         "mixed_precision": training.precision if is_16_bit and is_mixed else "no",
         "tf32": training.precision == "tf32",
     }

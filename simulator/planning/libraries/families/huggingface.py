@@ -23,6 +23,7 @@ from rehearsal.simulator.planning.libraries.families.pytorch import (
     DDP_DEFAULTS,
     FSDP_DEFAULTS,
     TORCH_DEFAULTS,
+    parameter_dtype,
 )
 from rehearsal.simulator.planning.libraries.layout_rules import (
     SHARD_GROUP_SPLITS_CP,
@@ -47,6 +48,16 @@ def _default_loss_parallel(values: SectionValues) -> bool | None:
     return False if uses_tensor_parallelism(values) else None
 
 
+def _may_load_fp32(values: SectionValues) -> bool:
+    """Return whether the parameters' dtype is fp32 or still unset."""
+    return parameter_dtype(values) in {None, "fp32"}
+
+
+def _default_ddp_kernels(values: SectionValues) -> str:
+    """Select the kernels with fp32 residuals and norms, unless the model has 16 bits."""
+    return "huggingface-autocast" if _may_load_fp32(values) else "huggingface"
+
+
 def _without_fsdp(value: object, otherwise: object = None) -> Callable[[SectionValues], object]:
     """Return a default that applies only if TP spans all GPUs, so that autocast replaces FSDP."""
 
@@ -54,7 +65,8 @@ def _without_fsdp(value: object, otherwise: object = None) -> Callable[[SectionV
         num_devices = values["cluster"]["nodes"] * values["cluster"]["devices_per_node"]
         is_tp_only = 1 < values["parallelism"]["tensor"] == num_devices
         # Without master weights, the model is loaded in 16 bits and needs no autocast.
-        return value if is_tp_only and values["training"]["master_weights"] else otherwise
+        is_fp32 = values["training"]["master_weights"] and _may_load_fp32(values)
+        return value if is_tp_only and is_fp32 else otherwise
 
     return default
 
@@ -92,7 +104,8 @@ _HF_DDP_5: LibraryDefaults = {
     **TORCH_DEFAULTS,
     "model.attention": transformers_attention,
     "training.master_weights": False,
-    "training.gradient_buffers": compute_dtype,
+    "training.gradient_precision": parameter_dtype,
+    "training.gradient_buffers": lambda values: parameter_dtype(values) or compute_dtype(values),
     "model.kernels": "huggingface",
     "synchronization.bucket": 26.2e6,
 }
@@ -248,7 +261,7 @@ LIBRARIES = (
         defaults={
             **DDP_DEFAULTS,
             "training.foreach": None,  # the Trainer asks for the fused kernel
-            "model.kernels": "huggingface-autocast",
+            "model.kernels": _default_ddp_kernels,
             "model.attention": transformers_attention,
         },
         # Transformers 4 has one module per expert.

@@ -28,20 +28,36 @@ def _default_foreach(values: SectionValues) -> bool | None:
     return (is_adam and values["model"]["kernels"] != "compiled") or None
 
 
+def parameter_dtype(values: SectionValues) -> str | None:
+    """Return the parameters' dtype, which autograd gives to their gradients; None if unset."""
+    dtype: str | None = values["training"]["parameter_precision"]
+    return dtype
+
+
+def _has_fp32_parameters(values: SectionValues) -> bool:
+    """Return whether the script keeps its model in fp32."""
+    return parameter_dtype(values) == "fp32"
+
+
+def _default_bucket_dtype(values: SectionValues) -> str:
+    """Return the dtype of DDP's buckets, which stay in fp32 if a hook compresses them."""
+    return "fp32" if _has_fp32_parameters(values) else values["training"]["gradient_precision"]
+
+
 TORCH_DEFAULTS: LibraryDefaults = {"training.framework": "torch", "model.kernels": "eager"}
 FP32_DEFAULTS: LibraryDefaults = {
     **TORCH_DEFAULTS,
     "training.parameter_precision": "fp32",
-    "training.gradient_precision": "fp32",
+    "training.gradient_precision": parameter_dtype,
     "training.foreach": _default_foreach,
     "synchronization.bucket": 26.2e6,
 }
-"""A script that keeps its model in fp32."""
+"""A script that keeps its model in fp32, unless the plan states another dtype."""
 DDP_DEFAULTS: LibraryDefaults = {
     **FP32_DEFAULTS,
     "model.attention": fused_attention,
-    "training.autocast": True,
-    "training.gradient_buffers": "fp32",
+    "training.autocast": _has_fp32_parameters,
+    "training.gradient_buffers": _default_bucket_dtype,
 }
 FSDP_DEFAULTS: LibraryDefaults = {
     **TORCH_DEFAULTS,
