@@ -115,6 +115,15 @@ class ShardingEstimate:
             return shard_bytes
         return shard_bytes * self._plan.frozen_dtype_bytes / self._plan.dtype_bytes
 
+    def _gathered_bytes(self, rank: RankMemory) -> Bytes:
+        """Return the size of the parameters that ZeRO-3 holds unsharded at the peak [B]."""
+        if self._zero_stage != 3:
+            return 0.0
+        parallelism = self._plan.parallelism
+        if parallelism.reshard or parallelism.pipeline == 1:
+            return 2 * self._gathered_block_bytes  # the current block and the prefetched one
+        return self._dtype_bytes * rank.num_parameters
+
     def peak_tensor_bytes(self, layout: Layout, pipeline: PipelineEstimate) -> Bytes:
         """Return the peak size of all tensors on the GPU that needs most memory [B]."""
         num_microbatches, unsharded_grad_bytes = pipeline.num_microbatches, 0.0
@@ -132,15 +141,13 @@ class ShardingEstimate:
             # Negative: if gradients are freed between steps, they are absent at the activation
             # peak.
             unsharded_grad_bytes = -self._grad_dtype_bytes * frees_gradients(self._plan)
-        # FSDP holds the current block and the prefetched one.
-        gathered_bytes = 2 * self._gathered_block_bytes if self._zero_stage == 3 else 0.0
         scale = self._plan.profile.transient_scale
         return max(
             self._state_bytes_per_param[0] * (rank.num_parameters - rank.num_expert_parameters)
             + self._state_bytes_per_param[1] * rank.num_expert_parameters
             + self._frozen_bytes(rank)
             + max(
-                scale * (rank.activation_bytes + gathered_bytes)
+                scale * (rank.activation_bytes + self._gathered_bytes(rank))
                 + unsharded_grad_bytes * rank.num_parameters,
                 scale * self._update_bytes_per_param * self._num_updated_params(rank),
             )
