@@ -183,8 +183,8 @@ class LayoutOptimizer:
                 return
             time_to_beat = min(max_time / _MIN_CORRECTION, _MIN_CORRECTION * self._best_time)
             if not (pool_entry := self._pop_candidate(time_to_beat, self._can_afford)):
-                # A promising candidate that remains is too long to predict.
-                if any(self._corrected_time(entry) < time_to_beat for entry in self._pool):
+                too_long = (entry for entry in self._pool if not self._can_afford(entry))
+                if any(self._corrected_time(entry) < time_to_beat for entry in too_long):
                     self._state.is_complete = False
                 return
             self._predict(pool_entry)

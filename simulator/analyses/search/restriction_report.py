@@ -38,7 +38,8 @@ def describe_gain(search: SearchData, restriction: Restriction, goal: Goal) -> s
         actions.append(f"`--set {shortest_name(DISPATCHER_KEY)}={restriction.dispatcher}`")
     text = f"{' and '.join(actions)} would cut the {goal.name} by {100 - 100 / (1 + gain):.0f} %"
     if not restriction.kept and (problems := _list_launch_problems(restriction)):
-        text += f": {search.request.launcher} lacks {problems[0].partition(UNSUPPORTED)[2]}"
+        features = ", and ".join(problem.partition(UNSUPPORTED)[2] for problem in problems)
+        text += f": {search.request.launcher} lacks {features}"
     return text
 
 
