@@ -106,6 +106,7 @@ def list_field_defaults(fields: Mapping[str, object], values: SectionValues) -> 
         "parallelism.zero": 1 if fields.get("use_distributed_optimizer") else 0,
         "parallelism.recompute": fields.get("recompute_granularity", "none"),
         "parallelism.sequence": has_tp and bool(fields.get("sequence_parallel")),
+        "training.gradient_precision": "fp32" if fields.get("grad_reduce_in_fp32") else None,
         "training.permute_fusion": is_permutation_fused if shape and shape.experts else None,
     }
 

@@ -52,6 +52,11 @@ def _default_async_tp(values: SectionValues) -> bool | None:
     return (uses_tensor_parallelism(values) and values["parallelism"]["sequence"]) or None
 
 
+def _default_gradient_precision(values: SectionValues) -> str:
+    """Return fp32, which `--bf16` selects, unless the job runs with `--fp16`."""
+    return "fp16" if values["training"]["precision"] == "fp16" else "fp32"
+
+
 def _megatron_attention(values: SectionValues) -> str | None:
     """Select Transformer Engine's fused attention, which needs Ampere or later."""
     device = lookup_device(values)
@@ -484,7 +489,7 @@ LIBRARIES = (
         name="megatron-lm",
         defaults={
             **_MEGATRON,
-            "training.gradient_precision": "fp32",
+            "training.gradient_precision": _default_gradient_precision,
             "synchronization.overlap": False,
             "synchronization.bucket": _overlapped_bucket_bytes,
         },
