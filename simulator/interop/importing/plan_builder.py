@@ -290,7 +290,9 @@ class PlanBuilder:
 
     def set_bucket(self, num_elements: int) -> None:
         """Set the gradient bucket, which libraries size in elements and plans in bytes."""
-        dtype_bytes = 4 if self.values.get("training.gradient_precision") == "fp32" else 2
+        precision = self.values.get("training.precision")
+        gradient_dtype = self.values.get("training.gradient_precision", precision)
+        dtype_bytes = 4 if gradient_dtype in {"fp32", "tf32"} else 2
         self.set(
             "synchronization.bucket", format_quantity(float(num_elements * dtype_bytes), "B", 3)
         )

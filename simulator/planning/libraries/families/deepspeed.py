@@ -81,13 +81,19 @@ def _bf16_optimizer_zero_stage(values: SectionValues) -> int | None:
     return 1 if dtypes == ("bf16", "fp32") and values["parallelism"]["zero"] == 0 else None
 
 
+def _default_bucket_bytes(values: SectionValues) -> float:
+    """Return the size of the 500 million gradients of `reduce_bucket_size`."""
+    dtype_bytes = 4 if values["training"]["gradient_precision"] == "fp32" else 2
+    return dtype_bytes * parse_quantity("500 MB", "B")
+
+
 _DEEPSPEED: LibraryDefaults = {
     **TORCH_DEFAULTS,
     "model.kernels": _deepspeed_kernels,
     "model.attention": _deepspeed_attention,
     "training.loss_parallel": _default_loss_parallel,
     "training.gradient_copies": True,
-    "synchronization.bucket": parse_quantity("1 GB", "B"),
+    "synchronization.bucket": _default_bucket_bytes,
 }
 _DEEPSPEED_ALL_REDUCE: LibraryDefaults = {
     **_DEEPSPEED,
