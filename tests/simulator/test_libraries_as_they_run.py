@@ -5,6 +5,7 @@ from dataclasses import replace
 import pytest
 
 from rehearsal import Plan, export_plan, import_plan, simulate
+from rehearsal.simulator.analyses.search.parallel_layout import get_layout, layout_overrides
 from rehearsal.simulator.planning.libraries.registry import LIBRARIES
 from rehearsal.simulator.prediction.resolve import resolve_plan
 from rehearsal.simulator.pricing.nccl.topology import nccl_generation
@@ -116,3 +117,18 @@ def test_export_loads_the_model_in_the_type_of_the_parameters(tmp_path):
     text = export_plan(make_16_bit_plan("ddp", "bf16"))
     assert "--dtype bfloat16" in text
     assert import_text(text, tmp_path / "job.yaml").training.gradient_precision == "bf16"
+
+
+def test_searched_layout_gets_the_defaults_of_its_pipeline_and_keeps_its_expert_sharding():
+    plan = make_plan("torchtitan", "mixtral-8x7b", parallelism={"tensor": 2, "expert": 4})
+    assert plan.parallelism.has_unsharded_experts
+    layout = get_layout(plan)._replace(pipeline=2, data=8, shard=8, expert_tensor=None)
+    parallelism = plan.replace(layout_overrides(plan, layout)).parallelism
+    assert not parallelism.reshard
+    assert not parallelism.has_unsharded_experts
+
+
+@pytest.mark.parametrize(("tool", "method"), [("trl", "all-gather"), ("axolotl", "ring")])
+def test_tool_with_its_own_context_parallelism_ignores_the_default_of_accelerate(tool, method):
+    plan = make_plan("hf-fsdp", parallelism={"context": 2}, training={"tool": tool})
+    assert plan.parallelism.context_method == method

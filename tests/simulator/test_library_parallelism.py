@@ -195,7 +195,7 @@ def test_padded_experts_are_counted_once(library, model, options, megabytes):
 @pytest.mark.parametrize(("accumulation", "megabytes"), [(1, 21744), (2, 26361)])
 def test_unsharded_experts_are_copied_in_place_of_a_reduce_scatter(accumulation, megabytes):
     model = ("mixtral-8x7b", {"layers": 3, "vocabulary": 32000})
-    layout = {"tensor": 2, "shard": 2, "expert": 2, "reshard": False}
+    layout = {"tensor": 2, "shard": 2, "expert": 2, "expert_tensor": 2, "reshard": False}
 
     job = make_job("torchtitan", model, accumulation=accumulation, **layout)
 

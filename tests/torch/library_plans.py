@@ -39,8 +39,8 @@ def draw_tables(library, rng):
     }
     if is_titan and is_moe:
         parallelism["expert"] = rng.choice((1, 2, min(4, parallelism["shard"])))
-        if tensor > 1 and parallelism["expert"] > 1 and rng.random() < 0.5:
-            parallelism["expert_tensor"] = 1
+        if tensor > 1 and parallelism["expert"] > 1:
+            parallelism["expert_tensor"] = 1 if rng.random() < 0.5 else tensor
     if not is_titan and rng.random() < 0.3:
         model["adapter_rank"] = rng.choice((16, 64))
     if not is_titan and rng.random() < 0.3:

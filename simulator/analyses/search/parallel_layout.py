@@ -218,8 +218,11 @@ def layout_overrides(plan: Plan, layout: Layout) -> dict[str, Any]:
         f"parallelism.{name}": None
         for name in sorted(inapplicable_options & parallelism.model_fields_set)
     }
-    if layout.shard == layout.data * layout.context and not _has_default_shard(plan):
+    if layout.shard == layout.data * layout.context and not _has_library_default(plan, "shard"):
         overrides[LAYOUT_KEYS["shard"]] = None
+    shards_experts = layout.expert_tensor is None and min(layout.tensor, layout.expert) > 1
+    if shards_experts and _has_library_default(plan, "expert_tensor"):
+        overrides[LAYOUT_KEYS["expert_tensor"]] = layout.tensor
     is_unsharded = layout.zero < 3 and layout.data * layout.context > 1
     accumulates = plan.batch.global_ > layout.micro * layout.data or layout.pipeline > 1
     if plan.training.optimizer_in_backward and (is_unsharded or accumulates):
@@ -243,9 +246,9 @@ def _rollout_overrides(plan: Plan, layout: Layout) -> dict[str, Any]:
     return overrides
 
 
-def _has_default_shard(plan: Plan) -> bool:
-    """Whether the plan's library chooses a shard group other than all replicas."""
+def _has_library_default(plan: Plan, field: str) -> bool:
+    """Whether the plan's library has its own default for a field of `Layout`."""
     if plan.training.library is None:
         return False
     library = resolve_library(plan.training.library, plan.training.tool)
-    return LAYOUT_KEYS["shard"] in library.get_defaults(dict(plan))
+    return LAYOUT_KEYS[field] in library.get_defaults(dict(plan))

@@ -67,10 +67,13 @@ _MODULE_SETS = (
 
 
 def candidate_context_methods(request: SearchRequest) -> list[str | None]:
-    """Return the plan's context parallelism method and one alternative: Ulysses or ring."""
+    """Return the plan's context parallelism method and its alternatives: Ulysses or ring."""
     user_method = get_layout(request.plan).context_method
     if request.plan.parallelism.layers:  # per-layer overrides inherit the method
         return [user_method]
+    if user_method is None and request.plan.parallelism.context_method == "all-gather":
+        # A library's default must not hide the ring, but a rough search has no work to spare.
+        return [None, "ulysses"] if request.is_rough else [None, "ring", "ulysses"]
     return [user_method, "ring" if user_method == "ulysses" else "ulysses"]
 
 

@@ -250,15 +250,20 @@ class Tool:
 
     def extend(self, library: Library, backend: Backend) -> Library:
         """Return the record of a library as this tool runs it."""
+        support = backend.support or library.support
+
+        def select_defaults(sections: Mapping[str, Any]) -> LibraryDefaults:
+            defaults, key = dict(library.get_defaults(sections)), "parallelism.context_method"
+            if defaults.get(key) not in support.context_methods:  # the tool has its own CP
+                defaults.pop(key, None)
+            return {**defaults, **backend.get_defaults(sections)}
+
         return replace(
             library,
             # Errors about the layout name whoever limits it.
             name=f"{self.name} on {library.name}" if backend.support else library.name,
-            defaults=lambda sections: {
-                **library.get_defaults(sections),
-                **backend.get_defaults(sections),
-            },
-            support=backend.support or library.support,
+            defaults=select_defaults,
+            support=support,
             memory_options=lambda plan: backend.extend_options(
                 library.get_memory_options(plan), plan
             ),

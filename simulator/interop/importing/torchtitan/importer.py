@@ -222,8 +222,10 @@ def _read_parallel_degrees(settings: TorchtitanSettings, builder: PlanBuilder) -
     for dimension in ("tensor", "pipeline", "context", "expert"):
         builder.set_parallel_size(dimension, settings.get_option(f"parallelism.{dimension}", 1))
     has_ep_and_tp = {"parallelism.expert", "parallelism.tensor"} <= builder.values.keys()
-    if settings.get_option("parallelism.expert_tensor", 1) == 1 and has_ep_and_tp:
-        builder.set("parallelism.expert_tensor", 1)
+    etp_size = settings.get_option("parallelism.expert_tensor", 1)
+    if has_ep_and_tp:
+        tp_size = builder.get_int("parallelism.tensor")
+        builder.set("parallelism.expert_tensor", 1 if etp_size == 1 else tp_size)
     has_async_tp = settings.get_option("parallelism.async_tensor", default=False)
     if has_async_tp and builder.get_int("parallelism.tensor") > 1:
         builder.set("parallelism.async_tensor", True)
@@ -236,8 +238,8 @@ def _read_parallel_degrees(settings: TorchtitanSettings, builder: PlanBuilder) -
         builder.set("parallelism.reshard", reshard_policy == "always")
     rotation = settings.get_option("parallelism.context_method", "allgather")
     method = to_plan_value(TORCH_CP_METHODS, rotation)
-    if method == "all-gather" and builder.get_int("parallelism.context") > 1:
-        builder.set("parallelism.context_method", "all-gather")
+    if builder.get_int("parallelism.context") > 1:
+        builder.set("parallelism.context_method", method)
     balancer = settings.get_option("parallelism.context_balanced", "headtail")
     if balancer.lower() == "none" and builder.get_int("parallelism.context") > 1:
         builder.set("parallelism.context_balanced", False)

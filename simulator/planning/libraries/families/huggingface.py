@@ -20,6 +20,7 @@ from rehearsal.simulator.planning.libraries.computed_defaults import (
     uses_tensor_parallelism,
 )
 from rehearsal.simulator.planning.libraries.families.pytorch import (
+    DDP_BUCKET_BYTES,
     DDP_DEFAULTS,
     FSDP_DEFAULTS,
     TORCH_DEFAULTS,
@@ -107,7 +108,7 @@ _HF_DDP_5: LibraryDefaults = {
     "training.gradient_precision": parameter_dtype,
     "training.gradient_buffers": lambda values: parameter_dtype(values) or compute_dtype(values),
     "model.kernels": "huggingface",
-    "synchronization.bucket": 26.2e6,
+    "synchronization.bucket": DDP_BUCKET_BYTES,
 }
 
 SYNC_EACH_BATCH = '{"gradient_accumulation_kwargs": {"sync_each_batch": true}}'
@@ -315,6 +316,7 @@ LIBRARIES = (
             "training.gradient_precision": _without_fsdp("fp32"),
             "training.autocast": _without_fsdp(value=True),
             "model.attention": transformers_attention,
+            "parallelism.context_method": "all-gather",  # accelerate's `cp_comm_strategy`
             # The Trainer defers the reduction, but most RL tools have their own loop.
             "parallelism.reduce_each": lambda values: (
                 values["training"]["objective"] in RL_OBJECTIVES

@@ -20,6 +20,9 @@ from rehearsal.simulator.planning.libraries.layout_support_check import LibraryS
 from rehearsal.simulator.planning.libraries.memory_options import MemoryOptions, Spelling
 from rehearsal.simulator.planning.libraries.record import Library
 from rehearsal.simulator.planning.libraries.traits import Traits
+from rehearsal.topologies.units import parse_quantity
+
+DDP_BUCKET_BYTES = parse_quantity("25 MiB", "B")
 
 
 def _default_foreach(values: SectionValues) -> bool | None:
@@ -50,7 +53,7 @@ FP32_DEFAULTS: LibraryDefaults = {
     "training.parameter_precision": "fp32",
     "training.gradient_precision": parameter_dtype,
     "training.foreach": _default_foreach,
-    "synchronization.bucket": 26.2e6,
+    "synchronization.bucket": DDP_BUCKET_BYTES,
 }
 """A script that keeps its model in fp32, unless the plan states another dtype."""
 DDP_DEFAULTS: LibraryDefaults = {

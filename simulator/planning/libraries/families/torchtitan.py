@@ -64,7 +64,10 @@ def _has_no_expert_parallelism(values: SectionValues) -> bool | None:
 
 def _default_unsharded_experts(values: SectionValues) -> int | None:
     """Return 1 if the EP group can include the TP ranks, otherwise None."""
-    tp_size, ep_size = values["parallelism"]["tensor"], values["parallelism"]["expert"]
+    parallelism = values["parallelism"]
+    if not parallelism["sequence"] or any(rule.expert for rule in parallelism["layers"]):
+        return None
+    tp_size, ep_size = parallelism["tensor"], parallelism["expert"]
     return 1 if tp_size > 1 and ep_size % tp_size == 0 else None
 
 
@@ -88,6 +91,8 @@ _TORCHTITAN: LibraryDefaults = {
     "training.gradient_precision": "fp32",
     "parallelism.reshard": _default_reshard,
     "parallelism.sequence": uses_tensor_parallelism,
+    "parallelism.context_method": "all-gather",
+    "parallelism.expert_tensor": _default_unsharded_experts,
     "parallelism.recompute": "operators",
     "parallelism.recompute_stops": False,
 }
@@ -414,8 +419,6 @@ LIBRARIES = (
             "model.fused_loss": True,
             "model.loss_chunks": 8,
             "parallelism.recompute": "elementwise",
-            "parallelism.context_method": "all-gather",
-            "parallelism.expert_tensor": _default_unsharded_experts,
             "training.cuda_graph": _has_no_expert_parallelism,
             "training.fused_accumulation": lambda values: not values["parallelism"]["async_tensor"],
         },
