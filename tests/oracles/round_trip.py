@@ -29,7 +29,7 @@ def find_round_trip_failures(plan, folder):
             exported = _export_accepted_part(plan, target)
             if exported and exported[1] not in texts:
                 texts.add(exported[1])
-                found = _check_export(*exported, folder)
+                found = check_export(*exported, folder)
                 failures += [f"export to {target or 'its library'}: {text}" for text in found]
         except Exception:  # noqa: BLE001 - any other error than a refusal is the finding
             failures.append(f"export to {target}: internal error\n{traceback.format_exc()}")
@@ -60,7 +60,7 @@ def _export_accepted_part(plan, target):
     return None
 
 
-def _check_export(plan, text, folder):
+def check_export(plan, text, folder):
     """Yield the differences between a plan and the import of its export."""
     if text.startswith("#!/usr/bin/env python"):
         compile(text, "job.py", "exec")  # the importer reads no Python
