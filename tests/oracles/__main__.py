@@ -58,12 +58,12 @@ def check_commands(seed):
     return record | {"cpu_s": round(time.process_time() - start_time, 4)}
 
 
-def check_network_seed(seed, folder=None, laws=None):
+def check_network_seed(seed, folder=None, laws=None, generate=generate_network_plan):
     """Check the network-bound plan of a seed against all laws or the named ones."""
     start_time = time.process_time()
     folder = folder or Path(gettempdir(), "rehearsal-network-laws")
     folder.mkdir(exist_ok=True)
-    plan, kind = generate_network_plan(seed)
+    plan, kind = generate(seed)
     checked, violations = find_network_violations(NetworkCase(plan, folder), seed, laws)
     record = {"seed": seed, "features": [kind], "violations": violations, "checked": checked}
     if violations:

@@ -5,6 +5,7 @@ Nothing here imports the simulator: NetworkX builds the graphs and finds their p
 
 from collections import Counter
 from itertools import combinations, count, pairwise, permutations, product
+from math import ceil, log2
 
 import networkx as nx
 import numpy as np
@@ -14,6 +15,8 @@ from tests.oracles.network_plans import count_hosts
 from tests.oracles.transfer_bounds import to_rate, to_seconds
 
 PAYLOAD_FRACTION = 0.9  # of the line rate
+CABLE_EFFICIENCY = 0.918  # of a graph's cables; between sites, a plan states the payload's rate
+RING_PASSES = {"all-reduce": 2, "all-gather": 1, "reduce-scatter": 1}
 
 
 def build_graph(plan):
@@ -23,7 +26,16 @@ def build_graph(plan):
     hosts = keys["leaves"] * keys["hosts_per_leaf"] if "leaves" in keys else count_hosts(plan)
     graph = nx.Graph()
     graph.add_nodes_from(range(hosts), kind="host")
-    if topology == "star":
+    if sites := plan.get("cluster.sites.count"):
+        switches = range(hosts, hosts + sites)
+        graph.add_nodes_from(switches, kind="switch")
+        cables = [(host, switches[host * sites // hosts]) for host in range(hosts)]
+        graph.add_edges_from(cables, capacity=1)
+        line_rate = to_rate(plan["cluster.sites.bandwidth"]) / CABLE_EFFICIENCY
+        capacity = line_rate / to_rate(keys["bandwidth"])
+        latency = plan["cluster.sites.latency"]
+        graph.add_edges_from(combinations(switches, 2), capacity=capacity, latency=latency)
+    elif topology == "star":
         graph.add_node(hosts, kind="switch")
         graph.add_edges_from(((host, hosts) for host in range(hosts)), capacity=1)
     elif topology == "leaf-spine":
@@ -109,14 +121,17 @@ def lower_bound_seconds(plan, settings, graph):
 def estimate_by_hand(plan, graph, messages):
     """Return the time of a step's bytes and that of its latencies, as one would estimate them.
 
-    Rank k is on host k, collectives are rings in rank order, and a message takes one shortest path.
-    All groups of a kind send at once, and one kind after another. `messages` are the report's rows,
-    of which only the sizes and counts are read.
+    Node k is on host k or where the plan places it. Collectives are rings in rank order, and a
+    message takes one shortest path. All groups of a kind send at once, and one kind after another.
+    `messages` are the report's rows, of which only the sizes and counts are read.
     """
+    hosts = plan.get("cluster.network.placement")
+    if isinstance(hosts, list):
+        graph = nx.relabel_nodes(graph, {host: node for node, host in enumerate(hosts)})
     paths = dict(nx.all_pairs_shortest_path(graph))
     rate = PAYLOAD_FRACTION * to_rate(plan["cluster.network.bandwidth"])
     latency = to_seconds(plan["cluster.network.latency"])
-    latency += nx.diameter(graph) * to_seconds(plan.get("cluster.network.hop_latency", "0 s"))
+    latency += longest_route_seconds(plan, graph)
     transfer_time = latency_time = 0.0
     for row in messages:
         loads = Counter()
@@ -129,6 +144,71 @@ def estimate_by_hand(plan, graph, messages):
     stages = plan.get("parallelism.pipeline", 1)
     fill = 2 - 1 / stages  # (m + p - 1) / m, with at least as many micro-batches as stages
     return fill * transfer_time, fill * latency_time
+
+
+def long_hop_seconds(plan):
+    """Return the latency of the link between sites, or else of a cable."""
+    latency = plan.get("cluster.sites.latency") or plan.get("cluster.network.hop_latency", "0 s")
+    return to_seconds(latency)
+
+
+def longest_route_seconds(plan, graph):
+    hops = 1 if "cluster.sites.count" in plan else nx.diameter(graph)
+    return hops * long_hop_seconds(plan)
+
+
+def _count_places(plan, row):
+    """Return the most sites, or nodes if there are none, that a group of a row spans."""
+    world = plan["cluster.nodes"] * plan["cluster.devices_per_node"]
+    places = plan.get("cluster.sites.count", plan["cluster.nodes"])
+    groups = _list_groups(plan, row)
+    return max(len({rank * places // world for rank in group}) for group in groups)
+
+
+def window_bound_seconds(plan, messages, window):
+    """Return the time that a step's rings and pipeline sends need with `window` bytes in flight.
+
+    A ring has two connections to the next node, and a stage has one in each direction.
+    """
+    sizes = [0.0]
+    for row in messages:
+        if row["algorithm"] == "ring" and row["op"] in RING_PASSES:
+            share = RING_PASSES[row["op"]] * (1 - 1 / row["ranks"])
+        elif row["op"] == "send" and row["axis"] == "pipeline":
+            share = 1
+        else:
+            continue
+        if "each_s" in row:  # each rank of a worker sends its part
+            world = plan["cluster.nodes"] * plan["cluster.devices_per_node"]
+            share *= plan["synchronization.workers"] / world
+        if _count_places(plan, row) > 1:
+            sizes.append(row["count"] * row["bytes"] * share / 2)
+    return max(sizes) / window * 2 * long_hop_seconds(plan)
+
+
+def count_serial_routes(plan, messages):
+    """Return the most long routes that can lie on the critical path of a step."""
+    stages = plan.get("parallelism.pipeline", 1)
+    is_gpipe = plan.get("parallelism.schedule") == "gpipe"
+    total = 2 * (stages - 1)
+    for row in messages:
+        if row["op"] == "send" and is_gpipe and plan["parallelism.overlap_sends"]:
+            continue  # no pass waits for a reply, so only the first micro-batch counts
+        # The path may run through the same message of every stage.
+        total += min(stages, 4) * row["count"] * _count_routes_of_message(plan, row)
+    return total
+
+
+def _count_routes_of_message(plan, row):
+    if row["op"] in {"send", "neighbour-exchange", "push", "pull"}:
+        return 1
+    if row["algorithm"] in {"double-binary-tree", "tree", "halving-doubling", "recursive-doubling"}:
+        return 2 * (ceil(log2(row["ranks"])) + 1)
+    passes = RING_PASSES.get(row["op"], 1)
+    # Data enters each place once per pass. NCCL also has a window of two steps per round trip.
+    if row["algorithm"] == "ring" and "training.library" not in plan:
+        return passes * min(row["ranks"], plan.get("cluster.sites.count", plan["cluster.nodes"]))
+    return passes * row["ranks"]
 
 
 def _iter_flows(plan, graph, row):

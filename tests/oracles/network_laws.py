@@ -18,12 +18,17 @@ import networkx as nx
 
 from rehearsal import PlanError, scale, simulate
 from tests.oracles.network_bounds import (
+    CABLE_EFFICIENCY,
     build_graph,
+    count_serial_routes,
     estimate_by_hand,
     list_hosts,
+    long_hop_seconds,
+    longest_route_seconds,
     lower_bound_seconds,
+    window_bound_seconds,
 )
-from tests.oracles.network_plans import MAX_GPUS, count_hosts, count_replicas
+from tests.oracles.network_plans import MAX_GPUS, SIZE_KEYS, count_hosts, count_replicas
 from tests.oracles.physical_laws import law
 from tests.oracles.plan_case import PlanCase
 from tests.oracles.simulator_access import format_overrides
@@ -35,7 +40,13 @@ TCP_HOST_RATE = 100 * GBIT
 MAX_EXPANDED_GPUS = 16  # only for the cost: messages grow with the square of a group
 NETWORK_LAWS = []
 _NETWORK = "cluster.network."
-_SIZE_KEYS = ("probability", "degree", "seed", "shape", "leaves", "hosts_per_leaf", "spines")
+_NO_SITES = dict.fromkeys(f"cluster.sites.{key}" for key in ("count", "bandwidth", "latency"))
+WINDOW = 4 * 2**20  # of a socket, and of NCCL's default buffer
+MAX_SOCKETS = 64
+ALL_REDUCES = (
+    *("library", "ring", "bidirectional-ring", "multi-ring", "hierarchical"),
+    *("double-binary-tree", "sharded-servers", "tree", "halving-doubling", "recursive-doubling"),
+)
 
 
 class NetworkCase(PlanCase):
@@ -59,17 +70,23 @@ class NetworkCase(PlanCase):
         return self.variants.setdefault(repr(overrides), variant)
 
     def on_topology(self, topology, **network):
-        unset = dict.fromkeys((*_SIZE_KEYS, "oversubscription"))
-        return self.vary(**unset | {"topology": topology} | network)
+        unset = dict.fromkeys((*SIZE_KEYS, "oversubscription"))
+        if topology == "switch":
+            unset["placement"] = None
+        return self.vary(_NO_SITES, **unset | {"topology": topology} | network)
 
     def on_file(self, graph, *, states_rates=False, **network):
         """Return the case on a file with the vertices of `graph` in ascending order."""
         nodes = [{"id": vertex, "kind": graph.nodes[vertex]["kind"]} for vertex in sorted(graph)]
-        edges = [
-            {"source": source, "target": target}
-            | ({"bandwidth": self.scale_rate(rate)} if states_rates or rate != 1 else {})
-            for source, target, rate in sorted(graph.edges(data="capacity"))
-        ]
+        edges = []
+        for source, target, rate in sorted(graph.edges(data="capacity")):
+            edges.append({"source": source, "target": target})
+            if states_rates or rate != 1:
+                edges[-1]["bandwidth"] = self.scale_rate(rate)
+            if latency := graph.edges[source, target].get("latency"):
+                edges[-1]["latency"] = latency
+        if self.has_sites:  # they hold consecutive ranks
+            network = {"placement": "rank"} | network
         text = json.dumps({"nodes": nodes, "edges": edges})
         path = self.folder / f"{sha256(text.encode()).hexdigest()[:12]}.json"
         path.write_text(text)
@@ -102,7 +119,29 @@ class NetworkCase(PlanCase):
 
     @property
     def has_switches(self):
-        return self["topology"] in {"star", "leaf-spine"}
+        return self["topology"] in {"star", "leaf-spine", "switch"}
+
+    @property
+    def has_sites(self):
+        return "cluster.sites.count" in self.plan
+
+    @property
+    def has_long_links(self):
+        return long_hop_seconds(self.plan) >= 1e-3
+
+    @property
+    def with_cables(self):
+        """The case on a graph in which a plan can name every cable."""
+        if not self.has_sites:
+            return self
+        case = self.on_file(self.graph)
+        case.graph = self.graph
+        return case
+
+    @property
+    def can_name_all_reduce(self):
+        has_all_reduce = any(row["op"] == "all-reduce" for row in self.json["messages"])
+        return has_all_reduce and not self.gathers_gradients
 
     @property
     def is_data_parallel(self):
@@ -254,12 +293,18 @@ def file_equals_built_in(case, rng):
 
 @law(NETWORK_LAWS)
 def renumbering_costs_nothing(case, rng):
+    case = case.with_cables
+    hosts = list_hosts(case.graph)
+    numbers = dict(zip(hosts, rng.sample(hosts, len(hosts)), strict=True))
+    placement = case.get(_NETWORK + "placement")
+    if placement == "rank":
+        placement = range(count_hosts(case.plan))
+    if placement:
+        placement = [numbers[host] for host in placement]
     # Unequal roles on an irregular graph are a quadratic assignment problem, which no launcher
     # solves. The cables of a ring or a wheel show where each role belongs.
-    if case.has_equal_roles or case["topology"] in {"ring", "wheel"}:
-        hosts = list_hosts(case.graph)
-        numbers = dict(zip(hosts, rng.sample(hosts, len(hosts)), strict=True))
-        renumbered = case.on_file(nx.relabel_nodes(case.graph, numbers))
+    if placement or case.has_equal_roles or case["topology"] in {"ring", "wheel"}:
+        renumbered = case.on_file(nx.relabel_nodes(case.graph, numbers), placement=placement)
         yield _equal(renumbered, case.on_file(case.graph), LOOSE_RTOL)
 
 
@@ -301,8 +346,10 @@ def gpus_per_node_do_not_matter(case, rng):
 
 @law(NETWORK_LAWS)
 def tcp_agrees_with_rdma(case, _):
-    if case.is_below_host_limit:
-        cases = case.vary(link="ethernet-10"), case.vary(link="roce-10")
+    bytes_in_flight = 2 * longest_route_seconds(case.plan, case.graph) * to_rate(case["bandwidth"])
+    if case.is_below_host_limit and bytes_in_flight <= MAX_SOCKETS * WINDOW:
+        sockets = MAX_SOCKETS if case.has_long_links else None
+        cases = case.vary(link="ethernet-10", sockets=sockets), case.vary(link="roce-10")
         tcp, rdma, spread = _with_equal_algorithms(*cases)
         yield _at_most(tcp, rdma, LOOSE_RTOL, spread) or _at_most(rdma, tcp, LOOSE_RTOL, spread)
 
@@ -357,6 +404,7 @@ def _iter_equal_schemes(case):
 
 @law(NETWORK_LAWS)
 def equal_schemes_are_equal(case, _):
+    case = case.vary({"training.library": None})  # which has only its own schemes
     nodes, gpus = case.plan["cluster.nodes"], case.plan["cluster.devices_per_node"]
     is_synchronous = case.scheme == "all-reduce" and not case.get("synchronization.compression")
     if is_synchronous and case.is_data_parallel:
@@ -382,7 +430,11 @@ def equal_schemes_are_equal(case, _):
 
 @law(NETWORK_LAWS)
 def half_the_bandwidth_doubles_the_transfer(case, _):
-    case, half, spread = _with_equal_algorithms(case, case.vary(bandwidth=case.scale_rate(0.5)))
+    half = case.vary(bandwidth=case.scale_rate(0.5))
+    if case.has_sites:
+        rate = to_rate(case.plan["cluster.sites.bandwidth"]) / 2
+        half = half.vary({"cluster.sites.bandwidth": f"{rate / GBIT:g} Gbit/s"})
+    case, half, spread = _with_equal_algorithms(case, half)
     yield _at_most(half, case, TIGHT_RTOL, 2 * spread)
     # A step of AD-PSGD waits for no exchange, and a host at its limit does not fill its cables.
     if case.get("synchronization.exchange") != "ad-psgd" and case.is_below_host_limit:
@@ -393,7 +445,7 @@ def half_the_bandwidth_doubles_the_transfer(case, _):
 def complete_graph_is_never_slower(case, _):
     # Several paths give a pair of hosts more than the one cable that it has in a complete graph.
     # Gossip along the cables has more neighbors there.
-    if case["topology"] != "full" and not case.gossips_along_cables:
+    if case["topology"] not in {"full", "switch"} and not case.gossips_along_cables:
         single = case.vary(multipath="one")
         yield _at_most(single.on_topology("full"), single, LOOSE_RTOL)
 
@@ -416,15 +468,14 @@ def two_sites_equal_a_file(case, _):
     if nodes % 2 or outermost % 2 or count_hosts(case.plan) > nodes or case.gossips_along_cables:
         return
     # NCCL sees the switches of a file, but not the link between sites, so `auto` differs.
-    case = case.vary({"synchronization.algorithm": "ring"}, hop_latency=None)
+    case = case.vary({"synchronization.algorithm": "ring"}, hop_latency=None, placement=None)
     graph = nx.Graph()
     graph.add_nodes_from(range(nodes), kind="host")
     graph.add_nodes_from([nodes, nodes + 1], kind="switch")
     cables = [(host, nodes + 2 * host // nodes) for host in range(nodes)]
     graph.add_edges_from([*cables, (nodes, nodes + 1)], capacity=1)
     file = case.on_file(graph, degraded=[{"link": [nodes, nodes + 1], "factor": 0.5}])
-    # A plan states the rate of the payload between sites, which is 94 % of a cable's.
-    link = {"count": 2, "bandwidth": case.scale_rate(0.5 * 0.94), "latency": "1 us"}
+    link = {"count": 2, "bandwidth": case.scale_rate(0.5 * CABLE_EFFICIENCY), "latency": "1 us"}
     sites = case.on_topology("switch").vary({f"cluster.sites.{k}": v for k, v in link.items()})
     yield _at_most(file, sites, LOOSE_RTOL)
     # With unequal roles, a file lets the placement choose which axis crosses the slow link.
@@ -433,7 +484,50 @@ def two_sites_equal_a_file(case, _):
 
 
 @law(NETWORK_LAWS)
+def sites_equal_a_graph(case, rng):
+    # `file_equals_built_in` checks the plan's own algorithm.
+    if case.has_sites and case.can_name_all_reduce:
+        for name in rng.sample(ALL_REDUCES, 2):
+            sites = case.vary({"synchronization.algorithm": name})
+            yield _equal(sites, sites.with_cables, TIGHT_RTOL)
+
+
+@law(NETWORK_LAWS)
+def no_connection_beats_its_window(case, rng):
+    if not case.has_long_links:
+        return
+    if case.can_name_all_reduce:
+        case = case.vary({"synchronization.algorithm": "ring"})
+    case = case.vary(**rng.choice([{"link": "ethernet-10"}, {"window": f"{WINDOW} B"}]))
+    if bound := window_bound_seconds(case.plan, case.json["messages"], WINDOW):
+        yield None if case.time >= bound else f"{case}, but its window needs {bound:.4g} s"
+
+
+@law(NETWORK_LAWS)
+def only_serial_latencies_add_up(case, rng):
+    if not case.has_long_links:
+        return
+    cases = [case]
+    if case.can_name_all_reduce:
+        name = rng.choice(["ring", "double-binary-tree"])
+        cases.append(case.vary({"synchronization.algorithm": name}))
+    key = "cluster.sites.latency" if case.has_sites else _NETWORK + "hop_latency"
+    for far in cases:
+        near = far.vary({key: "1 us"})
+        routes = count_serial_routes(near.plan, near.json["messages"])
+        slack = routes * longest_route_seconds(case.plan, case.graph)
+        yield _at_most(far, near, TIGHT_RTOL, slack=slack)
+
+
+@law(NETWORK_LAWS)
+def library_rings_follow_the_ranks(case, _):
+    if "training.library" in case.plan and _NETWORK + "placement" in case.plan:
+        yield _equal(case, case.vary({"synchronization.ring_order": "rank"}), 1e-9)
+
+
+@law(NETWORK_LAWS)
 def failed_cable_equals_absent_one(case, rng):
+    case = case.with_cables
     bridges = {frozenset(cable) for cable in nx.bridges(case.graph)}
     if cables := [cable for cable in case.graph.edges if frozenset(cable) not in bridges]:
         cable, rest = rng.choice(cables), case.graph.copy()
@@ -444,6 +538,7 @@ def failed_cable_equals_absent_one(case, rng):
 
 @law(NETWORK_LAWS)
 def half_rate_cable_at_most_doubles(case, rng):
+    case = case.with_cables
     cable = rng.choice(list(case.graph.edges))
     degraded = case.vary(degraded=[{"link": list(cable), "factor": 0.5}])
     has_spare_hosts = len(case.allocated_graph) < len(case.graph)
@@ -453,6 +548,7 @@ def half_rate_cable_at_most_doubles(case, rng):
 
 @law(NETWORK_LAWS)
 def stated_defaults_change_nothing(case, _):
+    case = case.with_cables
     routing = {"torus": "dimension-order", "leaf-spine": "up-down"}.get(
         case["topology"], "shortest"
     )
@@ -493,15 +589,16 @@ def negligible_straggler_changes_nothing(case, rng):
 
 @law(NETWORK_LAWS)
 def auto_never_loses(case, rng):
-    # Behind switches `auto` is NCCL's choice, and NCCL lacks most of the named algorithms.
-    has_all_reduce = any(row["op"] == "all-reduce" for row in case.json["messages"])
-    if has_all_reduce and not case.has_switches and not case.gathers_gradients:
-        names = ["library", "ring", "bidirectional-ring", "multi-ring", "hierarchical"]
-        name = rng.choice([*names, "double-binary-tree", "sharded-servers"])
+    # Behind switches or with a library, `auto` is NCCL's choice, and NCCL lacks most algorithms.
+    is_fastest = (case.has_sites or not case.has_switches) and "training.library" not in case.plan
+    if is_fastest and case.can_name_all_reduce:
+        name = rng.choice(ALL_REDUCES)
         yield _at_most(case, case.vary({"synchronization.algorithm": name}), TIGHT_RTOL)
 
 
 @law(NETWORK_LAWS)
 def overlap_never_loses(case, _):
     if count_replicas(case.plan) > 1:  # or there are no gradients to send
-        yield _at_most(case, case.vary({"synchronization.overlap": False}), TIGHT_RTOL)
+        # Overlap splits the gradients into buckets, each of which waits for a long link.
+        slack = case.hand_estimate[1] if case.has_long_links else 0.0
+        yield _at_most(case, case.vary({"synchronization.overlap": False}), TIGHT_RTOL, 1, slack)

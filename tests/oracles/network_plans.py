@@ -8,7 +8,9 @@ transfers take most of a step. A plan states every size of its graph, from which
 from math import ceil, isqrt, lcm, log
 from random import Random
 
+from rehearsal import PlanError
 from tests.oracles.base_plans import draw_keys, list_divisors
+from tests.oracles.simulator_access import load
 
 TOPOLOGIES = ("ring", "wheel", "random", "random-regular", "torus", "full", "star", "leaf-spine")
 NODE_COUNTS = {4: 26, 5: 5, 6: 22, 7: 3, 8: 22, 9: 5, 10: 3, 12: 8, 16: 3, 24: 1, 32: 2}  # weights
@@ -21,6 +23,10 @@ SERVER_SCHEMES = (
 SCHEMES = (*SERVER_SCHEMES, "parameter-server", *["local-sgd", "diloco", "gossip"] * 3)
 COMPRESSED_SCHEMES = ("all-reduce", *SERVER_SCHEMES[:6])
 COMPRESSIONS = ("fp16", "sign", "one-bit", "top-k", "random-k")
+LIBRARIES = ("ddp", "fsdp", "deepspeed", "megatron-lm", "torchtitan", "nanotron", "horovod")
+LONG_LATENCIES = ("1 ms", "5 ms", "20 ms", "100 ms")
+SITE_COUNTS = range(3, 9)
+SIZE_KEYS = ("probability", "degree", "seed", "shape", "leaves", "hosts_per_leaf", "spines")
 # These limits only keep a plan cheap.
 MAX_GPUS, MAX_WORKERS, MAX_DEGREE, MAX_STAGES = 48, 12, 12, 8
 MAX_MIXED_GPUS, MAX_MIXED_DEGREE = 24, 4
@@ -28,6 +34,27 @@ MAX_MIXED_GPUS, MAX_MIXED_DEGREE = 24, 4
 
 def generate_network_plan(seed):
     """Return the plan of a seed, as dotted keys, and the name of its layout or scheme."""
+    plan, kind = generate_local_plan(seed)
+    rng = Random(f"surroundings {seed}")
+    if kind in LAYOUTS and rng.random() < 0.6:
+        libraries = rng.sample(LIBRARIES, len(LIBRARIES))
+        plan = _with_first_valid(plan, [{"training.library": name} for name in libraries])
+    if rng.random() < 0.3:
+        plan = _with_first_valid(plan, _draw_sites(rng, plan))
+    if "cluster.sites.count" in plan:
+        return plan, kind
+    if rng.random() < 0.35:
+        # RDMA's window is ample by default. The laws about windows choose TCP themselves.
+        plan["cluster.network.link"] = "roce-10"
+        plan["cluster.network.hop_latency"] = rng.choice(LONG_LATENCIES)
+    if rng.random() < 0.3:
+        hosts = rng.sample(range(count_hosts(plan)), count_hosts(plan))
+        plan["cluster.network.placement"] = rng.choice(["rank", hosts, hosts])
+    return plan, kind
+
+
+def generate_local_plan(seed):
+    """Return a seed's plan before it gets a library, a placement, sites or long cables."""
     rng = Random(f"network {seed}")
     (nodes,) = rng.choices(list(NODE_COUNTS), list(NODE_COUNTS.values()))
     kind = rng.choice(rng.choice([LAYOUTS, SCHEMES]))
@@ -70,6 +97,34 @@ def count_replicas(plan):
     for axis in ("tensor", "context", "pipeline"):
         size //= plan.get(f"parallelism.{axis}", 1)
     return size
+
+
+def _with_first_valid(plan, changes):
+    """Return the plan with the first change that the simulator accepts, or else as it is."""
+    for change in changes:
+        changed = {key: value for key, value in (plan | change).items() if value is not None}
+        try:
+            load(changed)
+        except PlanError:
+            continue
+        return changed
+    return plan
+
+
+def _draw_sites(rng, plan):
+    """Return the keys of equal sites with one switch each, for each count in random order."""
+    nodes = plan["cluster.nodes"]
+    # A graph does not say at which site a dedicated server is, and sites have no direct cables.
+    if count_hosts(plan) > nodes or plan.get("synchronization.neighbors") == "topology":
+        return []
+    network = dict.fromkeys((*SIZE_KEYS, "oversubscription", "hop_latency"))
+    network |= {"topology": "switch", "link": "roce-10"}
+    keys = {f"cluster.network.{key}": value for key, value in network.items()}
+    keys["cluster.sites.bandwidth"] = rng.choice(["0.25 Gbit/s", "0.5 Gbit/s", "2 Gbit/s"])
+    keys["cluster.sites.latency"] = rng.choice(LONG_LATENCIES)
+    counts = [count for count in SITE_COUNTS if nodes % count == 0]
+    rng.shuffle(counts)
+    return [keys | {"cluster.sites.count": count} for count in counts]
 
 
 def _draw_degree(rng, ranks, above=1, limit=MAX_DEGREE):
