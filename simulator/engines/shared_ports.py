@@ -1,9 +1,9 @@
 """Simulate a step whose ops share the ports of a non-blocking switch.
 
 An op has a load on each port that it uses: the fraction of the port's capacity that it needs at
-full speed. Where the loads add up to more than 1, all ops on the port slow down by that sum. For
-two messages that each fill a port, this is max-min fairness. It is also exact for a message and a
-pass whose many short messages meet it at random times.
+full speed. Where the loads add up to more than 1, the ops slow down until they fit, at speeds in
+proportion to their connections. For messages that each fill a port, this is max-min fairness. With
+equal connections, it is also exact for a pass whose many short messages meet one at random times.
 
 Limits: an op that is slowed at one port leaves its share of another port unused.
 """
@@ -11,14 +11,14 @@ Limits: an op that is slowed at one port leaves its share of another port unused
 from __future__ import annotations
 
 from collections import defaultdict
-from collections.abc import Hashable, Mapping
+from collections.abc import Hashable, Mapping, Sequence
 
 from typing_extensions import override
 
 from rehearsal.simulator.engines.clock import Clock
 from rehearsal.simulator.engines.event import StepSimulation
 from rehearsal.simulator.engines.op_graph import OpGraph, OpTimes
-from rehearsal.topologies.units import Ratio, Seconds
+from rehearsal.topologies.units import Count, Ratio, Seconds
 
 PortLoads = Mapping[int, Mapping[Hashable, Ratio]]
 """The load on each port, by the index of each op that uses any."""
@@ -52,11 +52,13 @@ class SharedPortSimulation(StepSimulation):
         _first_end: When the first of an op's two ends came.
     """
 
-    __slots__ = ("_first_end", "_loads", "_progress", "_users", "delays")
+    __slots__ = ("_connections", "_first_end", "_loads", "_progress", "_users", "delays")
 
-    def __init__(self, graph: OpGraph, loads: PortLoads) -> None:
+    def __init__(self, graph: OpGraph, loads: PortLoads, connections: Sequence[Count]) -> None:
+        """Prepare a step in which each op has this many `connections` per rank."""
         super().__init__(Clock(), graph, {})
         self._loads = loads
+        self._connections = connections
         self._users: dict[Hashable, dict[int, Ratio]] = defaultdict(dict)
         self._progress: dict[int, tuple[Seconds, Ratio]] = {}
         self._first_end: dict[int, Seconds] = {}
@@ -103,7 +105,23 @@ class SharedPortSimulation(StepSimulation):
         """Move the ends of the transfers that share a port with one that starts or ends now."""
         users, now = self._users, self.clock.now
         for op_index in {op for port in self._loads[changed_op] for op in users[port]}:
-            slowdown = max(1.0, *(sum(users[port].values()) for port in self._loads[op_index]))
+            congestion = max(map(self._find_congestion, self._loads[op_index]))
+            slowdown = max(1.0, congestion / self._connections[op_index])
             end, old_slowdown = self._progress[op_index]
             if slowdown != old_slowdown:
                 self._set_end(op_index, now + (end - now) * slowdown / old_slowdown, slowdown)
+
+    def _find_congestion(self, port: Hashable) -> Ratio:
+        """Return the slowdown at a port of an op with one connection."""
+        loads, connections = self._users[port], self._connections
+        if sum(loads.values()) <= 1:
+            return 1.0
+        demand = sum(load * connections[op] for op, load in loads.items())
+        capacity = 1.0
+        # An op with many connections may reach its full speed, and then leaves the rest to others.
+        for op in sorted(loads, key=connections.__getitem__, reverse=True)[:-1]:
+            if connections[op] * capacity <= demand:
+                break
+            demand -= loads[op] * connections[op]
+            capacity -= loads[op]
+        return demand / capacity

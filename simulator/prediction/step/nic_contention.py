@@ -18,6 +18,8 @@ from functools import lru_cache
 from itertools import product
 from math import prod
 
+from rehearsal.simulator.cost_models.collectives.algorithm_registry import COLLECTIVE_ALGORITHMS
+from rehearsal.simulator.cost_models.collectives.options import DEFAULT_OPTIONS
 from rehearsal.simulator.engines.op_graph import OpGraph, OpTimes
 from rehearsal.simulator.engines.shared_ports import (
     PortLoads,
@@ -25,6 +27,7 @@ from rehearsal.simulator.engines.shared_ports import (
     measure_overload,
 )
 from rehearsal.simulator.prediction.step.job import Job
+from rehearsal.simulator.pricing.collective_estimates import nic_bound_time
 from rehearsal.simulator.pricing.cost_model import CostModel
 from rehearsal.simulator.pricing.group_placement import group_ranks_per_node
 from rehearsal.simulator.pricing.site_links import busiest_link_time
@@ -32,6 +35,8 @@ from rehearsal.simulator.pricing.transport import node_bandwidth
 from rehearsal.simulator.primitives.mesh import ParallelDims
 from rehearsal.simulator.primitives.workload import (
     LAYER_AXES,
+    SERVER_PATTERNS,
+    SMALL_MESSAGE_AXES,
     Axis,
     KernelSequence,
     Message,
@@ -39,11 +44,13 @@ from rehearsal.simulator.primitives.workload import (
     Pattern,
     iter_leaf_items,
 )
-from rehearsal.topologies.units import Bytes, BytesPerSecond, Ratio, Seconds
+from rehearsal.topologies.units import Bytes, BytesPerSecond, Count, Ratio, Seconds
 
 MAX_IGNORED_DELAY: Ratio = 0.02
 """Of the step. Less is not worth a second simulation, which may also lose the steady state."""
 _MAX_NODES_PER_STAGE = 4  # enough, because the placement of groups repeats
+# In these all-reduces, every rank of a node sends to other nodes. In a ring, only one does.
+_ALL_RANKS_SEND = frozenset({"sharded-servers", "halving-doubling", "recursive-doubling"})
 
 _MessageKind = tuple[Pattern, Axis, tuple[int, int]]
 _Call = tuple[int, tuple[int, ...]]  # the index of a kernel sequence, and the ranks that run it
@@ -59,10 +66,11 @@ def share_nics(job: Job, graph: OpGraph, times: OpTimes) -> OpTimes:
     max_delay = job.cost_model.dims.pipeline * measure_overload(graph, times, loads)
     if max_delay <= MAX_IGNORED_DELAY * max(times.end):
         return times
-    simulation = SharedPortSimulation(graph, loads)
+    sequences, indices = job.workload.sequences, job.workload.op_table.sequence_indices
+    connections = [_count_connections(job.cost_model, sequence) for sequence in sequences]
+    simulation = SharedPortSimulation(graph, loads, [connections[index] for index in indices])
     simulation.start()
     simulation.clock.run()
-    sequences, indices = job.workload.sequences, job.workload.op_table.sequence_indices
     network_time = {
         op_index: job.timings[sequences[indices[op_index]]].comm_time + delay
         for op_index, delay in simulation.delays.items()
@@ -166,6 +174,20 @@ def _iter_sizes(
             yield (message.pattern, message.axis, message.pair), size
 
 
+def _count_connections(cost_model: CostModel, sequence: KernelSequence) -> Count:
+    """Return a rank's connections to other nodes, as a harmonic mean over a sequence's bytes."""
+    total_bytes = bytes_per_connection = 0.0
+    for (pattern, axis, pair), size in _iter_sizes(cost_model, sequence):
+        if pattern in SERVER_PATTERNS:
+            continue
+        group = cost_model.comm_group(Message("", pattern, axis, size, pair))
+        if group.num_nodes > 1:
+            num_remote = group.num_ranks * (1 - 1 / group.num_nodes)
+            total_bytes += size
+            bytes_per_connection += size / num_remote if pattern == "all-to-all" else size
+    return total_bytes / bytes_per_connection if total_bytes else 1.0
+
+
 def _relative_to_ring(cost_model: CostModel, message: Message) -> Ratio:
     """Return a node's bytes for a message, relative to those of a ring through all ranks."""
     if message.pattern != "all-reduce" or cost_model.is_intra_node(message):
@@ -176,6 +198,10 @@ def _relative_to_ring(cost_model: CostModel, message: Message) -> Ratio:
     # These sum within each node first, and then send as much as a ring of the nodes.
     if name == "hierarchical" or (name.endswith("tree") and is_pair and group.num_nodes == 2):
         return (1 - 1 / group.num_nodes) / (1 - 1 / group.num_ranks)
+    if name in _ALL_RANKS_SEND and group.nics and message.axis not in SMALL_MESSAGE_AXES:
+        algorithm = COLLECTIVE_ALGORITHMS["all-reduce", name]
+        buffers = nic_bound_time(algorithm, 1.0, group, DEFAULT_OPTIONS) * group.nics.per_node
+        return max(buffers / (2 - 2 / group.num_ranks), 1.0)
     return 1.0
 
 
