@@ -90,7 +90,8 @@ def build_nccl_topology(
         achieved_bandwidth: What those NICs carry for large messages.
     """
     generation = nccl_generation(cluster)
-    if generation is None:
+    # NCCL's model has no term for a stated latency between the workers of one node.
+    if generation is None or cluster.fabric.latency_offset > 0:
         return None
     uses_shm = cluster.fabric.kind == "host-memory"
     fabric_fraction = intra_node_link_fraction(cluster.fabric, num_ranks, num_nodes)
