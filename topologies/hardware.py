@@ -130,6 +130,7 @@ class Link:
             fields of the link's `LinkFit`.
         min_efficiency: Fraction of `bandwidth` that the stated bus bandwidth shows to be reached.
         board_size: GPUs of a mesh in which not all pairs have a cable; else 0.
+        has_stated_window: Whether `send_buffer` comes from the plan's `window`.
     """
 
     name: str
@@ -155,6 +156,7 @@ class Link:
     bus_bandwidth: BusBandwidths = ()
     min_efficiency: Ratio = 0.0
     board_size: int = 0
+    has_stated_window: bool = False
 
     @property
     def is_nic(self) -> bool:

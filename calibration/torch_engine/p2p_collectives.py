@@ -271,21 +271,23 @@ def _stream_chunks(
     messages, so the chunks that take the same way through this rank have a thread.
     """
     lanes: dict[object, list[tuple[PendingRound, P2PRound]]] = defaultdict(list)
-    # All receives are posted first, or their notices would queue behind the data.
+    # All receives are posted first, or their notices would queue behind the data. No link is busy
+    # meanwhile, so this avoids the checks of `batch_isend_irecv`, which take longer than Gloo.
     for sends, receives in _iter_relays(rounds):
         (chunk,) = (sends or receives)[0].blocks
         chunk_peers = replace(peers, tag=peers.tag + (chunk + 1) * _TAGS_PER_CHUNK)
-        way = tuple(each.peer for each in receives), tuple(each.peer for each in sends)
-        arrival = start_round(P2PRound((), receives), blocks, chunk_peers)
-        lanes[way].append((arrival, P2PRound(sends, ())))
+        sources = tuple(each.peer for each in receives)
+        buffers = [torch.empty_like(blocks[chunk]) for _ in sources]
+        works = list(map(chunk_peers.irecv, sources, buffers))
+        arrival = PendingRound(P2PRound((), receives), blocks, chunk_peers, works, buffers, [])
+        lanes[sources, tuple(each.peer for each in sends)].append((arrival, P2PRound(sends, ())))
 
     def run_lane(lane: Sequence[tuple[PendingRound, P2PRound]]) -> None:
         departures = []
-        for arrival, sends in lane:
+        for arrival, (sends, _) in lane:
             arrival.finish()
-            departures.append(start_round(sends, blocks, arrival.peers))
-        for departure in departures:
-            departure.finish()
+            departures += [arrival.peers.isend(s.peer, _pack_blocks(s, blocks)) for s in sends]
+        peers.wait(departures)
 
     with ThreadPoolExecutor(len(lanes)) as pool:
         list(pool.map(run_lane, lanes.values()))
@@ -305,7 +307,7 @@ def run_collective_algorithm(  # noqa: PLR0913 - four inputs and two options
     Args:
         tensor: One-dimensional input, which may be overwritten.
         num_ranks: Number of ranks, not counting dedicated servers.
-        is_streamed: See `MessageLayout`.
+        is_streamed: Whether a tree or chain passes each chunk on at once, and not round by round.
 
     Raises:
         ValueError: The algorithm needs in-network reduction.
@@ -348,16 +350,13 @@ def run_predicted_collective(
     """Run a collective with the algorithm and the options that the prediction chose."""
     assert layout.pattern != "send"
     algorithm = COLLECTIVE_ALGORITHMS[layout.pattern, layout.algorithm]
-    if layout.ranks_by_site:
-        algorithm = replace(algorithm, schedule_builder="hierarchical.site_all_reduce")
-    options = replace(layout.options, ranks_by_site=layout.ranks_by_site)
     return run_collective_algorithm(
         algorithm,
         tensor,
         peers,
         count_participants(layout),
-        options,
-        is_streamed=layout.is_streamed,
+        layout.options,
+        is_streamed=layout.algorithm in {"double-binary-tree", "chain"},
     )
 
 

@@ -460,7 +460,7 @@ def iter_gloo_changes(plan: Plan, backend: str | None) -> Iterator[KeyChange]:
         reason = (
             "Gloo uses TCP on one NIC" + "; NCCL between nodes is predicted so too" * spans_nodes
         )
-        unset = dict.fromkeys(("sockets", "bus_bandwidth", "ring_step"))
+        unset = dict.fromkeys(("sockets", "window", "bus_bandwidth", "ring_step"))
         nic = {"link": tcp.name, "adapters_per_node": 1, **unset}
         yield from _iter_changes(plan, "cluster.network", nic, reason)
 

@@ -18,7 +18,12 @@ _UNBOUNDED = (0.0, inf)
 _NIC_KEYS = {
     f"cluster.network.{name}" for name in ("link", "bandwidth", "latency", "adapters_per_node")
 }
-_RATE_KEYS = {"cluster.sites.bandwidth", "synchronization.bandwidth", "cluster.network.sockets"}
+_RATE_KEYS = {
+    "cluster.sites.bandwidth",
+    "synchronization.bandwidth",
+    "cluster.network.sockets",
+    "cluster.network.window",
+}
 _DELAY_KEYS = {"cluster.sites.latency", "synchronization.latency", "cluster.network.hop_latency"}
 _AVERAGING_KEYS = {
     f"synchronization.{name}"

@@ -15,6 +15,7 @@ from rehearsal.simulator.output.reporting.assumptions import format_time_ratio
 from rehearsal.simulator.output.reporting.labels import format_verdict
 from rehearsal.simulator.output.reporting.text_layout import wrap_paragraphs
 from rehearsal.simulator.planning.tables.key_aliases import shortest_name
+from rehearsal.simulator.planning.tables.short_keys import WINDOW_KEY
 from rehearsal.simulator.planning.text.toml_writer import toml_value
 from rehearsal.simulator.prediction.assumptions.collectives import add_collective_effects
 from rehearsal.simulator.prediction.assumptions.effects import (
@@ -29,7 +30,7 @@ from rehearsal.simulator.prediction.assumptions.listing import (
 )
 from rehearsal.simulator.prediction.assumptions.plan_defaults import iter_automatic_choices
 from rehearsal.simulator.prediction.assumptions.record import Assumption
-from rehearsal.simulator.prediction.assumptions.tcp_limits import (
+from rehearsal.simulator.prediction.assumptions.transport_limits import (
     TCP_LIMIT_KEY,
     TCP_WINDOW_KEY,
     find_tcp_loss,
@@ -102,7 +103,7 @@ def _choose_rows(
             weight = weigh(row)
             if each.key == TCP_LIMIT_KEY:
                 weight *= find_tcp_loss(row.plan)
-            elif each.key != TCP_WINDOW_KEY and row is rows[0]:
+            elif each.key not in {TCP_WINDOW_KEY, WINDOW_KEY} and row is rows[0]:
                 weight = float("inf")
             if each.key not in chosen or weight > chosen[each.key][0]:
                 chosen[each.key] = weight, row, each
@@ -188,7 +189,7 @@ def describe_effects(
 
 def _name(assumption: Assumption) -> str:
     """Name an assumption by its key and value, as `--set` takes them."""
-    if assumption.key == TCP_LIMIT_KEY:
+    if assumption.key in {TCP_LIMIT_KEY, WINDOW_KEY}:
         return assumption.description
     name = shortest_name(assumption.key)
     if assumption.value is None:

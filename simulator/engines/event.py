@@ -220,6 +220,10 @@ class StepSimulation:
         """Record an op's end and start the successors that waited only for it."""
         num_pending, ready = self.num_pending, self.ready
         now = self.end[op_index] = self.clock.now
+        if op_index in self.graph.arrivals:
+            for receiver, flight_time in self.graph.arrivals[op_index]:
+                num_pending[receiver] += 1
+                self.clock.call_at(now + flight_time, self.receive, receiver)
         for successor in self.successors[op_index]:
             # The clock only advances, so the last predecessor to end is also the latest.
             ready[successor] = now
@@ -227,3 +231,10 @@ class StepSimulation:
             num_pending[successor] = num_remaining
             if num_remaining == 0:
                 self.start_op(successor)
+
+    def receive(self, op_index: int) -> None:
+        """Record that a send to an op has arrived, and start the op if it waited only for that."""
+        self.ready[op_index] = self.clock.now
+        self.num_pending[op_index] -= 1
+        if self.num_pending[op_index] == 0:
+            self.start_op(op_index)

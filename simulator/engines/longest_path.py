@@ -164,6 +164,9 @@ def _times_without_overlap(graph: OpGraph) -> OpTimes:
         if launch_bound_end > end_time:  # noqa: PLR1730 - faster than max
             end_time = launch_bound_end
         end[op_index] = end_time
+        if op_index in graph.arrivals:
+            for receiver, flight_time in graph.arrivals[op_index]:
+                ready[receiver] = max(ready[receiver], end_time + flight_time)
         for successor in successors[op_index]:
             if end_time > ready[successor]:  # noqa: PLR1730 - faster than max
                 ready[successor] = end_time
@@ -297,6 +300,9 @@ class _TimeOrderedTraversal:
                     continue
                 self.overlap_delay[op_index] = end_time - self.overlap_delay[op_index]
             self.end[op_index] = end_time
+            if op_index in graph.arrivals:
+                for receiver, flight_time in graph.arrivals[op_index]:
+                    ready[receiver] = max(ready[receiver], end_time + flight_time)
             for successor in successors[op_index]:
                 if end_time > ready[successor]:  # noqa: PLR1730 - faster than max
                     ready[successor] = end_time

@@ -7,6 +7,7 @@ The analytical engine and the event engine both compute, for each op:
     end        = max(ready + device_time, host_start + end_if_idle)
 
 Launching occupies each host for `host_time`. A host waits for other ranks only if the op blocks it.
+An asynchronous send ends when it has left. Its receiver is ready one `flight_time` later.
 
 With an `OverlapModel`, kernels run at 1 / (1 + slowdown) of their rate while a message of their
 rank is in flight. In the event engine, ranks that are CPU threads also share evenly the cores that
@@ -22,7 +23,11 @@ from operator import add
 from typing import NamedTuple
 
 from rehearsal.models.records import record
-from rehearsal.simulator.engines.op_dependencies import MessageBurst, get_workload_order
+from rehearsal.simulator.engines.op_dependencies import (
+    MessageBurst,
+    WorkloadOrder,
+    get_workload_order,
+)
 from rehearsal.simulator.errors import Infeasible
 from rehearsal.simulator.pricing.price import OpTiming
 from rehearsal.simulator.primitives.workload import KernelSequence, Workload
@@ -65,6 +70,7 @@ class OpGraph:
         overlap: None if nothing slows kernels down.
         topological_order: An op order that also respects each launch order; incomplete if there is
             none. It is independent of the timings, and `compute_longest_path` fills it in.
+        arrivals: For each send with a flight time, the ops that receive it and that time.
     """
 
     device_time: list[float]
@@ -77,6 +83,7 @@ class OpGraph:
     blocks_host: list[bool]
     overlap: OverlapModel | None = None
     topological_order: list[int] = field(default_factory=list)
+    arrivals: Mapping[int, Sequence[tuple[int, Seconds]]] = field(default_factory=dict)
 
     def count_dependencies(self) -> list[int]:
         """Return, per op, the number of its predecessors plus the hosts that must launch it."""
@@ -131,7 +138,24 @@ def build_op_graph(
         dependencies.blocks_host,
         build_overlap_model(workload, sequence_timings, slowdown, shared_cores),
         dependencies.topological_order,
+        _find_arrivals(workload_order, [timing.flight_time for timing in sequence_timings]),
     )
+
+
+def _find_arrivals(
+    order: WorkloadOrder, flight_times: Sequence[Seconds]
+) -> dict[int, list[tuple[int, Seconds]]]:
+    """Return `OpGraph.arrivals`, given the flight time of each kernel sequence."""
+    if not any(flight_times):
+        return {}
+    ranks = order.dependencies.ranks
+    arrivals = {}
+    for send, flight_time in enumerate(order.by_op(flight_times)):
+        if flight_time:
+            sender = ranks[send][0]
+            successors = order.dependencies.successors[send]
+            arrivals[send] = [(op, flight_time) for op in successors if sender not in ranks[op]]
+    return arrivals
 
 
 def build_overlap_model(

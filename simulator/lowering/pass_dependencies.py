@@ -14,6 +14,7 @@ from itertools import accumulate, repeat
 from operator import itemgetter
 from typing import NamedTuple
 
+from rehearsal.simulator.lowering.pipeline_sends import build_send
 from rehearsal.simulator.primitives.schedules.actions import (
     Action,
     PassKind,
@@ -132,9 +133,9 @@ class ComputeOnlyPasses(NamedTuple):
     def next_deps(self) -> tuple[Hashable, ...]:
         """The dependencies of the rank's next pass."""
         last_action = self.pass_graph.schedule[self.rank][self.stop - 1]
-        if self.has_blocking_sends and self.pass_graph.receiver_rank(last_action) is not None:
-            return (("send", last_action),)
-        return ()
+        if self.pass_graph.receiver_rank(last_action) is None:
+            return ()
+        return build_send(last_action, is_blocking=self.has_blocking_sends).next_deps
 
     def assign_indices(self, op_indices: OpIndices, first_index: int) -> int:
         """Assign op indices to these passes and their sends, and return the next free index."""
@@ -165,7 +166,7 @@ class ComputeOnlyPasses(NamedTuple):
                 next(index_iter),
                 has_blocking_sends or (is_only_rank and action.kind == "F"),
                 None if receiver is None else next(index_iter),
-                get_send_stream(action),
+                build_send(action, is_blocking=has_blocking_sends),
                 action.stage - 1 if action.kind == "F" else action.stage + 1,
             )
             for action, receiver in pass_graph.distinct_passes(rank, start, stop).items()
@@ -175,7 +176,7 @@ class ComputeOnlyPasses(NamedTuple):
         for action in pass_graph.schedule[rank][start:stop]:
             stage, kind, microbatch = action
             template = templates[stage, kind]
-            sequence_index, host_waits, send_sequence_index, stream, sender_stage = template
+            sequence_index, host_waits, send_sequence_index, send, sender_stage = template
             # Most inputs come from the last op of a compute-only pass of the same kind.
             if kind != "W" and (end := end_by_pass.get((sender_stage, kind, microbatch))):
                 deps = (end - 1,) + prior_deps  # noqa: RUF005 - faster
@@ -186,19 +187,16 @@ class ComputeOnlyPasses(NamedTuple):
             if send_sequence_index is not None:
                 send_index = len(ops)
                 # A send has no label of its own.
-                ops.append((None, ranks, stream, send_sequence_index, (send_index - 1,), False))
-                if has_blocking_sends:
+                ops.append(
+                    (None, ranks, send.stream, send_sequence_index, (send_index - 1,), False)
+                )
+                if send.next_deps:
                     prior_deps = (send_index,)
 
 
 def last_grad_pass_by_stage(rank_schedule: RankSchedule) -> dict[int, Action]:
     """Map each stage of a rank to the pass that completes its gradients."""
     return {action.stage: action for action in rank_schedule if action.kind in {"B", "W"}}
-
-
-def get_send_stream(action: Action) -> Stream:
-    """Return the stream on which a pass sends its output."""
-    return "send-forward" if action.kind == "F" else "send-backward"
 
 
 def get_pass_graph(schedule: Schedule) -> PassGraph:

@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import itertools
 from collections.abc import Hashable, Iterator, Sequence
-from dataclasses import replace
 from typing import NamedTuple, Protocol
 
 from rehearsal.simulator.lowering.data_parallel.model_parallel_dense import (
@@ -21,18 +20,15 @@ from rehearsal.simulator.lowering.pass_dependencies import (
     ComputeOnlyPasses,
     PassGraph,
     get_pass_graph,
-    get_send_stream,
 )
+from rehearsal.simulator.lowering.pipeline_sends import build_send, build_send_messages
 from rehearsal.simulator.lowering.plan_schedule import find_overlapped_pairs
-from rehearsal.simulator.lowering.stage_lowering import LoweredStage, sends_activation_shards
-from rehearsal.simulator.planning.objectives import runs_reference_in_step
+from rehearsal.simulator.lowering.stage_lowering import LoweredStage
 from rehearsal.simulator.planning.resolved_plan import ResolvedPlan
-from rehearsal.simulator.planning.role_plans import derive_role_plan
 from rehearsal.simulator.primitives.schedules.actions import Action, Schedule
 from rehearsal.simulator.primitives.schedules.overlapped_passes import OverlapPairs
 from rehearsal.simulator.primitives.schedules.registry import SCHEDULES
-from rehearsal.simulator.primitives.workload import KernelSequence, Message
-from rehearsal.topologies.units import Bytes
+from rehearsal.simulator.primitives.workload import KernelSequence
 
 
 class StepContext(NamedTuple):
@@ -90,10 +86,7 @@ def emit_passes(
 ) -> None:
     """Emit a rank's forward and backward passes and the sends that follow them.
 
-    Blocking sends follow Megatron-LM before 2022: the next pass waits for the last send, and the
-    host waits for both ends of each transfer. Overlapped sends queue on their own stream while the
-    host runs ahead. Without a pipeline, the host synchronizes once per micro-batch to read the
-    loss.
+    Without a pipeline, the host synchronizes once per micro-batch to read the loss.
     """
     parallelism, chunk_cache = step.plan.parallelism, PassChunkCache(step.plan, step.stages)
     has_blocking_sends = parallelism.pipeline > 1 and not parallelism.overlaps_sends
@@ -198,11 +191,12 @@ class _RankEmitter(NamedTuple):
         receiver = self.step.pass_graph.receiver_rank(action)
         if receiver is None:
             return bucket_deps
-        key, sequence = ("send", action), self._get_send_sequence(action, receiver)
-        name, deps = f"send {action}", (action, *bucket_deps)
-        op = PendingOp(name, (self.rank,), get_send_stream(action), sequence, deps)
-        self.emitter.emit(key, op)
-        return (*bucket_deps, key) if self.has_blocking_sends else bucket_deps
+        send = build_send(action, is_blocking=self.has_blocking_sends)
+        sequence = self._get_send_sequence(action, receiver)
+        deps = (action, *bucket_deps)
+        op = PendingOp(f"send {action}", (self.rank,), send.stream, sequence, deps)
+        self.emitter.emit(send.key, op)
+        return (*bucket_deps, *send.next_deps)
 
     def _get_send_sequence(self, action: Action, receiver: int) -> KernelSequence:
         """Return the kernel sequence shared by all sends of a stage in one direction."""
@@ -215,27 +209,11 @@ class _RankEmitter(NamedTuple):
         # The virtual stages of a rank send the same message, so it is timed once.
         items = self.emitter.get_or_build_items(
             ("send", is_forward, rank_pair, lowered.stage.layers[-1]),
-            lambda: _build_sends(step.plan, lowered, rank_pair, is_forward=is_forward),
+            lambda: build_send_messages(step.plan, lowered.stage, rank_pair, is_forward=is_forward),
         )
         name = f"send {'F' if is_forward else 'B'} between stages {boundary} and {boundary + 1}"
         sequence = self.emitter.sequences[cache_key] = KernelSequence(name, "message", items)
         return sequence
-
-
-def _build_sends(
-    plan: ResolvedPlan, lowered: LoweredStage, rank_pair: tuple[int, int], *, is_forward: bool
-) -> tuple[Message, ...]:
-    """Build the messages of one micro-batch across the boundary after `lowered`."""
-    name, size = "send F" if is_forward else "send B", boundary_activation_bytes(plan, lowered)
-    if plan.stage_times is not None:
-        return (Message(name, "send", "pipeline", size, rank_pair, plan.stage_times.transfer),)
-    message = Message(name, "send", "pipeline", size, rank_pair)
-    if not is_forward or not runs_reference_in_step(plan.training):
-        return (message,)
-    # The reference model's hidden states go first, and may have another width.
-    reference_block = derive_role_plan(plan, "reference").built_model.first_block
-    width_ratio = reference_block.output_elements / lowered.stage.layers[-1].output_elements
-    return replace(message, num_bytes=width_ratio * size), message
 
 
 def _ddp_bucket_deps(
@@ -256,12 +234,3 @@ def _ddp_bucket_deps(
         return ()
     keys = (("bucket", action, bucket_index) for bucket_index in itertools.count())
     return tuple(itertools.takewhile(emitter.pending_ops.__contains__, keys))
-
-
-def boundary_activation_bytes(plan: ResolvedPlan, lowered: LoweredStage) -> Bytes:
-    """Return the activation bytes that a TP rank sends to the next stage."""
-    num_elements = lowered.stage.layers[-1].output_elements * plan.timing_shard_spec.samples
-    activation_bytes = plan.dtype_bytes * num_elements
-    if sends_activation_shards(plan):
-        return activation_bytes / plan.parallelism.tensor
-    return activation_bytes

@@ -30,6 +30,7 @@ from rehearsal.simulator.lowering.library_parallelism import (
     resends_moe_tokens,
     without_unused_input_gradient,
 )
+from rehearsal.simulator.lowering.pipeline_sends import sends_activation_shards
 from rehearsal.simulator.lowering.stage_partition import (
     ParamCounts,
     PipelineStage,
@@ -236,15 +237,6 @@ def _clone_stage(
         for kind, sequence in lowered.sequences.items()
     }
     return replace(lowered, stage=stage, ranks=ranks, sequences=sequences)
-
-
-def sends_activation_shards(plan: ResolvedPlan) -> bool:
-    """Return whether each TP rank sends only its shard to the next stage."""
-    parallelism = plan.parallelism
-    is_scattered = parallelism.scatter_sends
-    if is_scattered is None:
-        is_scattered = plan.traits.scatters_sends
-    return is_scattered or parallelism.sequence
 
 
 def _build_pass_sequences(

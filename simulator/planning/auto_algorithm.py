@@ -7,6 +7,7 @@ from typing import Protocol
 from rehearsal.simulator.cost_models.collectives.algorithm_choice import (
     AUTO_ALGORITHM,
     FASTEST_ALGORITHM,
+    LIBRARY_ALGORITHM,
     LIBRARY_FASTEST_ALGORITHM,
 )
 from rehearsal.simulator.planning.sites import PlacedPlan
@@ -15,6 +16,7 @@ from rehearsal.simulator.planning.tables.section_registry import TrainingSection
 from rehearsal.topologies import catalogue
 
 ALGORITHM_KEY = "synchronization.algorithm"
+LIBRARY_CHOICES = frozenset({LIBRARY_ALGORITHM, LIBRARY_FASTEST_ALGORITHM})
 
 
 class LibraryPlan(PlacedPlan, Protocol):
@@ -40,3 +42,11 @@ def resolve_algorithm(plan: LibraryPlan) -> str:
     if plan.synchronization.algorithm != AUTO_ALGORITHM:
         return plan.synchronization.algorithm
     return LIBRARY_FASTEST_ALGORITHM if is_limited_to_library(plan) else FASTEST_ALGORITHM
+
+
+def runs_library(plan: LibraryPlan) -> bool:
+    """Return whether a plan's collectives are the library's, and not the user's own sends."""
+    algorithm = plan.synchronization.algorithm
+    if algorithm in LIBRARY_CHOICES:
+        return True
+    return algorithm != FASTEST_ALGORITHM and is_limited_to_library(plan)

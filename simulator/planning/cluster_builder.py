@@ -118,7 +118,10 @@ def _build_nic_link(network: NetworkSection, device: Device, cluster: ClusterSec
     link = catalogue.get_link(network.link)
     num_hosts = _num_hosts_per_node(device, cluster.devices_per_node)
     link = replace(link, copy_rate=num_hosts * link.copy_rate)
-    link = replace(link, send_buffer=(network.sockets or 1) * link.send_buffer)
+    if network.window:
+        link = replace(link, send_buffer=network.window, has_stated_window=True)
+    if network.sockets and link.uses_sockets:
+        link = replace(link, send_buffer=network.sockets * link.send_buffer)
     if device.has_compiler:  # its runtime does not use NCCL's socket transport
         link = replace(link, socket_rate=inf)
     if network.bandwidth is not None and network.bandwidth != link.bandwidth:

@@ -12,22 +12,55 @@ from rehearsal.simulator.planning.auto_algorithm import (
     has_fixed_algorithms,
     is_limited_to_library,
 )
-from rehearsal.simulator.planning.sites import count_sites
+from rehearsal.simulator.planning.sites import count_sites, locate_cluster_sites
 from rehearsal.simulator.planning.tables.cluster import ClusterSection
-from rehearsal.topologies.units import Ratio
+from rehearsal.topologies.profile import Profile
+from rehearsal.topologies.units import Ratio, Seconds
 
 _MIN_NOTED_RATIO: Ratio = 1.1
 
 
+def has_several_sites(cluster: ClusterSection) -> bool:
+    """Return whether `[cluster.sites]` or the plan's own graph has several sites."""
+    if count_sites(cluster) > 1:
+        return True
+    if cluster.network is None or not cluster.network.has_own_graph:
+        return False
+    from rehearsal.simulator.planning.cluster_graph import build_routed_network  # noqa: PLC0415 - NumPy
+    from rehearsal.topologies.graphs.site_network import find_host_sites  # noqa: PLC0415 - NumPy
+
+    return bool(find_host_sites(build_routed_network(cluster).network))
+
+
 def has_unseen_links(cluster: ClusterSection) -> bool:
     """Return whether a cluster has several sites, or a graph without switches between its nodes."""
-    if count_sites(cluster) > 1:
+    if has_several_sites(cluster):
         return True
     if cluster.network is None or cluster.network.topology == "switch" or cluster.nodes == 1:
         return False
     from rehearsal.simulator.planning.cluster_graph import build_routed_network  # noqa: PLC0415 - NumPy
 
     return not build_routed_network(cluster).network.num_switches
+
+
+def find_route_latency(cluster: ClusterSection, profile: Profile | None = None) -> Seconds:
+    """Return the latency from the first node to the farthest, without that of the link itself."""
+    network, sites = cluster.network, locate_cluster_sites(cluster, profile)
+    latency = sites.latency if sites else 0.0
+    if network is None or network.topology == "switch" or cluster.nodes == 1:
+        return latency
+    if not (network.hop_latency or network.has_own_graph):
+        return latency
+    from rehearsal.simulator.planning import cluster_graph  # noqa: PLC0415 - NumPy
+    from rehearsal.topologies.graphs import GraphError  # noqa: PLC0415 - NumPy
+
+    placement = cluster_graph.NodePlacement(sites)
+    routed = cluster_graph.build_routed_network(cluster, placement=placement)
+    pairs = [(0, host) for host in range(1, cluster.nodes)]
+    try:
+        return max(latency, float(routed.routes(pairs, bundled=True).latency.max()))
+    except GraphError:  # the prediction reports it if the job needs a host that is cut off
+        return float(routed.network.latency.max())
 
 
 def find_other_algorithm(plan: LibraryPlan) -> str | None:

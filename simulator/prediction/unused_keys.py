@@ -196,7 +196,10 @@ _REQUIREMENTS = (
             or plan.synchronization.scheme != "all-reduce"
         ),
         "there is one node",
-        {"cluster.network": "link adapters_per_node bandwidth latency ring_step bus_bandwidth"},
+        {
+            "cluster.network": "link adapters_per_node bandwidth latency window ring_step"
+            " bus_bandwidth"
+        },
     ),
     _Requirement(
         lambda plan: plan.cluster.nodes > 1 and plan.built_cluster.network.uses_sockets,

@@ -20,7 +20,7 @@ from math import inf
 from typing import NamedTuple
 
 from rehearsal.simulator.errors import RehearsalError
-from rehearsal.simulator.lowering.pipeline_passes import boundary_activation_bytes
+from rehearsal.simulator.lowering.pipeline_sends import boundary_activation_bytes
 from rehearsal.simulator.lowering.stage_lowering import LoweredStage, get_rank_stages
 from rehearsal.simulator.planning.resolved_plan import ResolvedPlan
 from rehearsal.simulator.planning.sample_lengths import pads_to_longest
@@ -189,7 +189,7 @@ def _outline_step(job: ScheduledPlan) -> _StepOutline:
     # At worst, every rank keeps the pace of the slowest, in each of its virtual stages.
     paces = [max(times[first : first + pp_size]) for first in range(0, len(times), pp_size)]
     max_passes = num_microbatches * sum(paces) + (pp_size - 1) * max(paces)
-    send_bytes = boundary_activation_bytes(plan, job.stages[0])
+    send_bytes = boundary_activation_bytes(plan, job.stages[0].stage)
     sends = (Message("", "send", "pipeline", send_bytes, (r, r + 1)) for r in range(pp_size - 1))
     send_time = max(map(cost_model.message_time, sends), default=0.0)
     grad_bytes = max(

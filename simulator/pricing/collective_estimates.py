@@ -38,7 +38,7 @@ from rehearsal.simulator.cost_models.formulas.collectives import (
     collective_time,
 )
 from rehearsal.simulator.cost_models.formulas.gather_scatter_broadcast import chain_over_nodes
-from rehearsal.simulator.cost_models.formulas.scalar_or_array import is_scalar, maximum
+from rehearsal.simulator.cost_models.formulas.scalar_or_array import is_scalar, maximum, minimum
 from rehearsal.simulator.pricing.group_placement import CommGroup, ProtocolParams
 from rehearsal.simulator.pricing.nccl.topology import nccl_generation
 from rehearsal.simulator.pricing.nccl.tuning_constants import CHUNK_BYTES
@@ -54,11 +54,9 @@ _LATENCY_BOUND_BYTES: Bytes = 64.0
 # makes every round leave it.
 _RECURSIVE_ALGORITHMS = frozenset({"halving-doubling", "recursive-halving", "recursive-doubling"})
 
+_CHUNKED_ALGORITHMS = frozenset({"chain", "double-binary-tree", "nvls-tree", "in-network"})
 # Algorithms whose closed forms already count the bytes that leave a node.
-_NODE_AWARE_ALGORITHMS = frozenset(
-    {"ring", "bidirectional-ring", "chain", "double-binary-tree", "nvls-tree"}
-    | {"in-network", "dissemination"}
-)
+_NODE_AWARE_ALGORITHMS = _CHUNKED_ALGORITHMS | {"ring", "bidirectional-ring", "dissemination"}
 
 # Passes in which every rank sends 1/n of the buffer to every other. Their n² messages
 # are counted in closed form.
@@ -405,8 +403,16 @@ def _estimate_with_protocol(
         return CollectiveEstimate(algorithm.name, fit.protocol, INFINITY, 0)
     if fit.across != 1:
         bandwidth = bandwidth / _oversubscription_slowdown(algorithm, params)
+    # Chunks do not wait for each other's flight, so only the way of one chunk pays for it.
+    inter_node_latency, path_latency = fit.hop, 0.0
+    if group.flight_time and algorithm.name in _CHUNKED_ALGORITHMS and not fit.waits:
+        inter_node_latency = fit.hop - group.flight_time
+        hop_latency = minimum(hop_latency, inter_node_latency)
+        path_latency = group.flight_time * algorithm.num_steps(group.num_nodes)
     if two_level_model := _find_two_level_model(algorithm, group, options):
-        time, steps, latency = _two_level_time(two_level_model, size, group, fit.hop, bandwidth)
+        time, steps, latency = _two_level_time(
+            two_level_model, size, group, inter_node_latency, bandwidth
+        )
     else:
         if algorithm.name == "chain" and group.nccl_topology is not None:
             # A chunk passes each node at the rate of its own NIC, however many others there are.
@@ -424,8 +430,9 @@ def _estimate_with_protocol(
             is_tiny = size <= _LATENCY_BOUND_BYTES  # counting its NIC traffic would be wasted
             transfer_time = 0.0 if is_tiny else nic_bound_time(algorithm, size, group, options)
             time = maximum(time, latency + transfer_time)
+    start = fit.start + path_latency
     return CollectiveEstimate(
-        algorithm.name, fit.protocol, fit.start + time, steps, latency=fit.start + latency
+        algorithm.name, fit.protocol, start + time, steps, latency=start + latency
     )
 
 

@@ -10,6 +10,7 @@ from collections import defaultdict
 from collections.abc import Iterable, Mapping
 from dataclasses import dataclass, field, replace
 from functools import partial
+from itertools import pairwise
 from typing import ClassVar, NamedTuple
 
 from rehearsal.models.kernel_work import KernelWork
@@ -76,9 +77,13 @@ from rehearsal.simulator.pricing.price import (
     message_timing,
 )
 from rehearsal.simulator.pricing.server_exchange import ServerExchange
-from rehearsal.simulator.pricing.site_links import count_spanned_sites, site_transfer_time
+from rehearsal.simulator.pricing.site_links import (
+    can_sum_within_sites,
+    count_spanned_sites,
+    site_transfer_time,
+)
 from rehearsal.simulator.pricing.transport import (
-    CHANNELS_PER_NIC,
+    channel_bandwidth,
     connection_bandwidth,
     node_bandwidth,
 )
@@ -98,7 +103,7 @@ from rehearsal.simulator.primitives.workload import (
     SequenceItem,
     Transfer,
 )
-from rehearsal.topologies.hardware import Cluster
+from rehearsal.topologies.hardware import RDMA_KINDS, Cluster
 from rehearsal.topologies.measured_kernels import KernelTable
 from rehearsal.topologies.profile import Profile
 from rehearsal.topologies.units import Bytes, BytesPerSecond, FlopPerSecond, Ratio, Seconds
@@ -148,6 +153,7 @@ class CostModel:
         straggler_factor: Kernel time on the slowest device relative to the mean.
         sites: None if the cluster is at one site.
         routed_times: Times of messages on a topology, which replace their closed forms.
+        runs_library: Whether the collectives are the library's, and not the user's own sends.
         shares_nics: Whether a step's concurrent messages delay each other at the switch's ports.
     """
 
@@ -165,6 +171,7 @@ class CostModel:
     straggler_factor: Ratio = 1.0
     sites: Sites | None = None
     routed_times: Mapping[Message, Seconds] | None = None
+    runs_library: bool = False
     _sequence_cache: dict[tuple[int, Phase], tuple[tuple[SequenceItem, ...], OpTiming]] = field(
         default_factory=dict, init=False, repr=False, compare=False
     )
@@ -238,7 +245,8 @@ class CostModel:
                 timing = kernel_timing(time, host_time)
             return make_blocking(timing) if self.profile.is_blocking else timing
         if isinstance(item, Message):
-            return self.time_message(item, self.message_time(item), phase)
+            flight_time = self.flight_time(item) if item.is_async_send else 0.0
+            return self.time_message(item, self.message_time(item), phase, flight_time)
         if isinstance(item, Repeat):
             return self._cached_timing(item.items, item.phase or phase).repeat(item.count)
         if isinstance(item, OverlappedMessage):
@@ -248,10 +256,23 @@ class CostModel:
             return self._host_task_timing(item, phase)
         return kernel_timing(item.time, 0.0)
 
-    def time_message(self, message: Message, device_time: Seconds, phase: Phase) -> OpTiming:
-        """Return the timing of a message that takes `device_time`, with the host's part in it."""
+    def flight_time(self, send: Message) -> Seconds:
+        """Return the part of a send's time in which it has left, but not yet arrived."""
+        time = self.comm_group(send).flight_time
+        if self.sites and self.count_sites(send) > 1:
+            time = time + self.sites.latency
+        return time
+
+    def time_message(
+        self, message: Message, time: Seconds, phase: Phase, flight_time: Seconds = 0.0
+    ) -> OpTiming:
+        """Return the timing of a message that takes `time`, with the host's part in it."""
         host_time = self.profile.components.host * self.message_host_time(message)
-        timing = message_timing(device_time, host_time)
+        device_time = time
+        timing = message_timing(time, host_time)
+        if flight_time:
+            device_time = maximum(time - flight_time, 0.0)
+            timing = replace(message_timing(device_time, host_time), flight_time=time - device_time)
         if not self.profile.is_blocking:
             return timing
         if phase != "message" or (message.needs_stream and self.cluster.device.is_cpu):
@@ -369,13 +390,20 @@ class CostModel:
         time = self._single_site_time(message, group)
         if self.sites is None or (num_sites := self.count_sites(message)) == 1:
             return time
+        return self._multi_site_time(message, num_sites, time)
+
+    def _multi_site_time(self, message: Message, num_sites: int, time: Seconds) -> Seconds:
+        """Return the time across sites of a message that would take `time` at one site."""
+        assert self.sites is not None
+        group = self.comm_group(message)
         is_collective = message.pattern not in {"send", "neighbour-exchange"}
         algorithm = self.collective_estimate(message).algorithm if is_collective else ""
-        connection_rate = connection_bandwidth(
-            self.cluster.network, self.profile, self.sites.latency
-        )
-        num_connections = max(group.nics.num_nics if group.nics else 1, 1)
-        num_connections *= CHANNELS_PER_NIC if is_collective else 1
+        link, latency = self.cluster.network, self.sites.latency
+        num_nics = max(group.nics.num_nics if group.nics else 1, 1)
+        if is_collective:
+            peer_rate = channel_bandwidth(link, self.profile, num_nics, latency)
+        else:
+            peer_rate = num_nics * connection_bandwidth(link, self.profile, latency)
         site_time = partial(
             site_transfer_time,
             message,
@@ -383,17 +411,33 @@ class CostModel:
             self.dims,
             num_ranks=group.num_ranks,
             num_sites=num_sites,
-            peer_rate=num_connections * connection_rate,
+            peer_rate=peer_rate,
         )
+        if not is_collective:
+            return maximum(time + latency, site_time(algorithm=algorithm))
+        site_time = partial(site_time, has_ring_slots=self.has_ring_slots)
         pipelined_time = maximum(time, site_time(algorithm=algorithm))
-        if message.pattern != "all-reduce":
-            return pipelined_time
-        if self.dp_algorithm == FASTEST_ALGORITHM:  # it may reduce within each site first
+        site_sizes = (end - start for start, end in pairwise([0, *self.sites.block_ends]))
+        is_fastest = self.dp_algorithm == FASTEST_ALGORITHM
+        if is_fastest and can_sum_within_sites(message.pattern, site_sizes):
             return minimum(pipelined_time, time + site_time(algorithm="hierarchical"))
-        if self.dp_algorithm == LIBRARY_FASTEST_ALGORITHM:
+        if message.pattern == "all-reduce" and self.dp_algorithm == LIBRARY_FASTEST_ALGORITHM:
             for name in self.library_all_reduces:
                 pipelined_time = minimum(pipelined_time, maximum(time, site_time(algorithm=name)))
         return pipelined_time
+
+    @property
+    def has_ring_slots(self) -> bool:
+        """Whether a ring takes at least the latency of its longest hop for every step.
+
+        A step fills four of the eight slots of NCCL's buffer, whatever their size. RDMA frees a
+        slot after a round trip, whereas TCP frees it once its bytes are in the socket.
+
+        Limits: the LL protocols of small messages fill only one slot, so they wait less.
+
+        Source: NVIDIA/nccl v2.30.7, src/include/collectives.h and src/transport/net.cc.
+        """
+        return self.runs_library and self.cluster.network.kind in RDMA_KINDS
 
     @property
     def library_all_reduces(self) -> tuple[str, ...]:

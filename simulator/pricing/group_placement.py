@@ -23,6 +23,7 @@ from rehearsal.models.records import record
 from rehearsal.simulator.cost_models.formulas.scalar_or_array import maximum, minimum
 from rehearsal.simulator.planning.pcie_hosts import PCIE_KINDS
 from rehearsal.simulator.pricing.link_calibration import (
+    get_flight_time,
     get_link_fit,
     get_pacing_latency,
     get_protocol_fits,
@@ -39,7 +40,7 @@ from rehearsal.simulator.pricing.nccl.topology import (
     with_host_limit,
 )
 from rehearsal.simulator.pricing.transport import (
-    CHANNELS_PER_NIC,
+    channel_bandwidth,
     connection_bandwidth,
     host_limit,
     limit_to_benchmarked_nics,
@@ -153,6 +154,7 @@ class CommGroup:
         ring_step, bus_bandwidth: What is stated of the site's fabric: the shortest step of a ring,
             and the group's share of a node's bus bandwidth.
         pacing_latency: The shortest ring step that follows from the plan's latency, or 0.
+        flight_time: See `get_flight_time`; 0 within a node.
         cable_bandwidth: Limit between two ranks of a group within a mesh, which share one cable.
     """
 
@@ -171,6 +173,7 @@ class CommGroup:
     ring_step: Seconds = 0.0
     bus_bandwidth: BytesPerSecond = float("inf")
     pacing_latency: Seconds = 0.0
+    flight_time: Seconds = 0.0
     cable_bandwidth: BytesPerSecond = float("inf")
 
 
@@ -245,7 +248,7 @@ def build_comm_group(placement: GroupPlacement, cluster: Cluster, profile: Profi
     bus_bandwidth = span_limit(cluster, profile, num_nodes) / groups_per_node
     group_limit = minimum(
         minimum(host_limit(cluster, profile) / groups_per_node, bus_bandwidth),
-        CHANNELS_PER_NIC * max(num_nics, 1.0) * connection_bandwidth(cluster.network, profile),
+        channel_bandwidth(cluster.network, profile, max(num_nics, 1.0)),
     )
     nic_bandwidths = [
         minimum(large_message_bandwidth(fit, cluster.network) * num_nics, group_limit)
@@ -317,6 +320,7 @@ def build_comm_group(placement: GroupPlacement, cluster: Cluster, profile: Profi
         ring_step=get_ring_step(cluster.network, profile),
         bus_bandwidth=bus_bandwidth,
         pacing_latency=get_pacing_latency(cluster.network),
+        flight_time=get_flight_time(cluster.network),
     )
 
 

@@ -47,6 +47,15 @@ def get_ring_step(link: Link, profile: Profile) -> Seconds:
     return link.ring_step or (fit.ring_step if fit else 0.0)
 
 
+def get_flight_time(link: Link) -> Seconds:
+    """Return the part of a link's latency during which the sender can go on.
+
+    The data sheet's latency is mostly the software's time per message. What a plan adds to it is
+    taken to be distance.
+    """
+    return link.latency_offset if link.latency_offset > 0 else 0.0
+
+
 def get_pacing_latency(link: Link) -> Seconds:
     """Return the time per ring step that a latency above the data sheet's imposes; else 0."""
     return min(link.latency, _MAX_PACING_LATENCY) if link.latency_offset > 0 else 0.0

@@ -31,6 +31,7 @@ class OpTiming:
         compute_time: The kernels' part of `device_time`.
         comm_time: The rest: messages, and the slowdown of kernels that overlap them.
         overlapped_time: The part of `compute_time` that overlaps one of the messages.
+        flight_time: How long after the end an asynchronous send, the last item, arrives.
     """
 
     device_time: Seconds
@@ -39,6 +40,7 @@ class OpTiming:
     compute_time: Seconds
     comm_time: Seconds
     overlapped_time: Seconds = 0.0
+    flight_time: Seconds = 0.0
 
     def followed_by(self, other: OpTiming) -> OpTiming:
         """Return the combined timing of these kernels followed by those of `other`."""
@@ -80,12 +82,14 @@ class OpTiming:
             count * self.compute_time,
             count * self.comm_time,
             count * self.overlapped_time,
+            self.flight_time,
         )
 
 
 def concat_timings(timings: Iterable[OpTiming]) -> OpTiming:
     """Return the combined timing of kernel sequences that run one after another."""
     device_time = end_if_idle = host_time = compute_time = comm_time = overlapped_time = 0.0
+    flight_time = 0.0
     for timing in timings:
         # Must come first: it needs the host time before this sequence.
         end_if_idle = maximum(end_if_idle + timing.device_time, host_time + timing.end_if_idle)
@@ -94,7 +98,10 @@ def concat_timings(timings: Iterable[OpTiming]) -> OpTiming:
         compute_time = compute_time + timing.compute_time
         comm_time = comm_time + timing.comm_time
         overlapped_time = overlapped_time + timing.overlapped_time
-    return OpTiming(device_time, end_if_idle, host_time, compute_time, comm_time, overlapped_time)
+        flight_time = timing.flight_time
+    return OpTiming(
+        device_time, end_if_idle, host_time, compute_time, comm_time, overlapped_time, flight_time
+    )
 
 
 def kernel_timing(device_time: Seconds, host_time: Seconds) -> OpTiming:

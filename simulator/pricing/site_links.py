@@ -10,6 +10,7 @@ only some groups of an axis span sites, all are taken to.
 from __future__ import annotations
 
 from collections import defaultdict
+from collections.abc import Iterable
 from itertools import product, starmap
 from math import ceil, log2
 
@@ -19,6 +20,7 @@ from rehearsal.simulator.primitives.workload import Axis, Message, Pattern
 from rehearsal.topologies.units import Bytes, BytesPerSecond, Count, Seconds
 
 _DOUBLE_TREES = frozenset({"double-binary-tree", "nvls-tree"})
+_TREE_EDGES_PER_LINK = 4
 
 MessageKind = tuple[Pattern, str]
 """A pattern, and a mesh axis or `weight-sync`."""
@@ -55,6 +57,13 @@ def count_spanned_sites(sites: Sites, dims: ParallelDims, axis: Axis, pair: tupl
     return num_spanned
 
 
+def can_sum_within_sites(pattern: str, ranks_by_site: Iterable[int]) -> bool:
+    """Return whether a collective has a form with one level within sites, and one between them."""
+    if pattern in {"all-gather", "reduce-scatter"}:  # their shards have owners
+        return len(set(ranks_by_site)) == 1
+    return pattern == "all-reduce"
+
+
 def count_serial_crossings(algorithm: str, num_sites: int) -> int:
     """Return how often a pipelined tree or chain crosses between sites on its longest path.
 
@@ -68,21 +77,6 @@ def count_serial_crossings(algorithm: str, num_sites: int) -> int:
     return num_sites - 1
 
 
-def later_crossing_time(
-    algorithm: str, num_sites: int, latency: Seconds, transfer_time: Seconds
-) -> Seconds:
-    """Return what a tree's or chain's crossings after the first add to the time of its bytes.
-
-    A tree's reduce and broadcast each take half of `transfer_time`. The last chunk waits for only
-    one of them, so the other keeps the links busy while earlier chunks travel.
-
-    >>> [later_crossing_time("double-binary-tree", 2, 1.0, time) for time in (0.0, 2.0, 8.0)]
-    [3.0, 2.0, 0.0]
-    """
-    hidden_time = transfer_time / 2 if algorithm in _DOUBLE_TREES else 0.0
-    return max((count_serial_crossings(algorithm, num_sites) - 1) * latency - hidden_time, 0.0)
-
-
 def site_transfer_time(  # noqa: PLR0913 - a message, and where and how it runs
     message: Message,
     sites: Sites,
@@ -92,27 +86,32 @@ def site_transfer_time(  # noqa: PLR0913 - a message, and where and how it runs
     num_sites: int,
     algorithm: str,
     peer_rate: BytesPerSecond,
+    has_ring_slots: bool = False,
 ) -> Seconds:
     """Return the time for which a message occupies the links between `num_sites` sites.
 
     T = crossings in sequence · latency + groups · bytes of one group on a link / bandwidth
 
-    Every step of a ring waits for the hop between sites. A double binary tree has four edges
-    between neighbouring sites, each with half of the buffer; see `later_crossing_time`.
+    This is the closed form of `engines/network/streams.py`. A block of a ring enters each site once
+    per pass. A double binary tree has four edges between neighbouring sites, each with half of the
+    buffer, and they keep the link busy while earlier chunks travel.
 
     Args:
-        peer_rate: The limit of the TCP connections between a group's nodes at two sites.
+        peer_rate: The limit of the connections between a group's nodes at two sites.
+        has_ring_slots: See `CostModel.has_ring_slots`.
     """
     passes = 2 if message.pattern == "all-reduce" else 1
-    crossings: Count = passes * (num_ranks - 1)
-    buffers, is_pipelined = passes * (1 - 1 / num_ranks), False
+    crossings: Count = passes * min(num_ranks - 1, num_sites)
+    buffers = passes * (1 - 1 / num_ranks)
     if message.pattern in {"send", "neighbour-exchange"}:
         crossings, buffers = 1, 1.0
     elif message.pattern == "all-to-all":
         crossings, buffers = 1, num_ranks / num_sites**2
     elif algorithm in {*_DOUBLE_TREES, "chain"}:
-        crossings, buffers, is_pipelined = 1, float(passes), True
-    elif algorithm != "ring":  # reduces within each site first
+        crossings, buffers = count_serial_crossings(algorithm, num_sites), float(passes)
+    elif algorithm == "hierarchical":  # each site sums first, and sends every other its share
+        crossings, buffers = min(passes, num_sites - 1), passes / num_sites
+    elif algorithm != "ring":  # taken to be a ring of the sites
         crossings, buffers = passes * (num_sites - 1), passes * (1 - 1 / num_sites)
     num_groups = dims.ranks_per_stage
     if message.axis not in {"pipeline", "embedding"}:
@@ -120,6 +119,9 @@ def site_transfer_time(  # noqa: PLR0913 - a message, and where and how it runs
         num_groups = num_groups * dims.pipeline / num_ranks * num_sites / len(sites.block_ends)
     bandwidth = min(sites.bandwidth / num_groups, peer_rate)
     time = buffers * message.num_bytes / bandwidth
-    if is_pipelined:
-        time += later_crossing_time(algorithm, num_sites, sites.latency, time)
-    return time + crossings * sites.latency
+    if algorithm in _DOUBLE_TREES:
+        return max(time + sites.latency, time / _TREE_EDGES_PER_LINK + crossings * sites.latency)
+    time += crossings * sites.latency
+    if algorithm == "ring" and has_ring_slots:
+        return max(time, passes * (num_ranks - 1) * sites.latency)
+    return time

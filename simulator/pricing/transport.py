@@ -4,10 +4,10 @@ Every message takes its limits from this module: collectives, sends, pushes and 
 weight syncs, in both engines and on every topology. `link_calibration` gives the links' own
 latencies and rates, with the site's factors.
 
-Over TCP, there is a limit per connection (the send buffers of its sockets), per NIC (the threads
-that copy its bytes) and per host (all such threads). Two ranks have one connection per NIC that
-they use, or two in a collective. Over PCIe, the rate falls with the number of GPUs that share the
-host. A site's fabric may limit each node by the number of nodes that take part.
+A connection has a window of bytes in flight: the send buffers of its sockets over TCP, and NCCL's
+buffer over RDMA. TCP also has a limit per NIC (the threads that copy its bytes) and per host (all
+such threads). Over PCIe, the rate falls with the number of GPUs that share the host. A site's
+fabric may limit each node by the number of nodes that take part.
 
 The rates may be NumPy arrays with one entry per candidate profile during calibration.
 """
@@ -15,7 +15,7 @@ The rates may be NumPy arrays with one entry per candidate profile during calibr
 from __future__ import annotations
 
 from dataclasses import replace
-from math import inf
+from math import ceil, inf, log2
 
 from rehearsal.simulator.cost_models.formulas.scalar_or_array import minimum
 from rehearsal.simulator.planning.pcie_hosts import PCIE_KINDS, get_transport, on_typical_host
@@ -23,10 +23,21 @@ from rehearsal.simulator.pricing.link_calibration import get_bus_bandwidths, nic
 from rehearsal.topologies.bus_bandwidths import interpolate_bus_bandwidth
 from rehearsal.topologies.hardware import Cluster, Link
 from rehearsal.topologies.profile import Profile
-from rehearsal.topologies.units import BytesPerSecond, Count, Ratio, Seconds
+from rehearsal.topologies.units import BytesPerSecond, Count, Ratio, Seconds, parse_quantity
 
 CHANNELS_PER_NIC = 2
 """Connections of a collective per NIC: NCCL gives each ring two channels (NVIDIA/nccl#438)."""
+
+# Source: NVIDIA/nccl v2.30.7, src/init.cc (`computeBuffSizes`), src/graph/paths.cc
+# (`ncclTopoGetNchannels`) and src/graph/search.cc (`ncclTopoDupChannels`).
+NCCL_DEFAULT_WINDOW = parse_quantity("4 MiB", "B")
+NCCL_SLOTS = 8
+NCCL_SEND_SHARE: Ratio = 0.25
+"""The share of a channel's buffer that a send fills: eight slots of 128 KiB, by default."""
+_RATE_PER_SEND_CHANNEL = parse_quantity("14 GB/s", "B/s")
+# NCCL doubles the channels of a group that has few NICs, each above this rate.
+_MAX_UNDOUBLED_RATE = parse_quantity("25 GB/s", "B/s")
+_MAX_DOUBLED_NICS = 4
 
 
 def limit_to_benchmarked_nics(cluster: Cluster, profile: Profile) -> Cluster:
@@ -46,19 +57,39 @@ def limit_to_benchmarked_nics(cluster: Cluster, profile: Profile) -> Cluster:
 def connection_bandwidth(
     link: Link, profile: Profile, route_latency: Seconds = 0.0
 ) -> BytesPerSecond:
-    """Return the limit of one TCP connection, send buffer / (2 · latency), if the link is faster.
-
-    Data stays in the send buffer until it is acknowledged. A fitted link has no such limit, because
-    the fit already reflects it.
+    """Return the limit that windows put on a send through one NIC; infinite if none binds.
 
     Args:
         route_latency: That of a graph's edges and between sites, which adds to the link's own.
     """
-    latency = link.latency + route_latency
-    if link.name in profile.links or not link.uses_sockets or not latency:
-        return inf
-    rate = link.send_buffer / (2 * latency)
+    rate = _window_rate(link, profile, route_latency)
+    if rate < inf and not link.uses_sockets:
+        num_channels = 2 ** ceil(log2(max(link.bandwidth / _RATE_PER_SEND_CHANNEL, 1)))
+        rate *= num_channels * NCCL_SEND_SHARE
     return rate if rate < link.bandwidth else inf
+
+
+def channel_bandwidth(
+    link: Link, profile: Profile, num_nics: Count, route_latency: Seconds = 0.0
+) -> BytesPerSecond:
+    """Return the same limit for a collective, from one node to another through `num_nics` NICs."""
+    rate = _window_rate(link, profile, route_latency)
+    if rate >= link.bandwidth:
+        return inf
+    num_channels = CHANNELS_PER_NIC * num_nics
+    is_fast = link.bandwidth > _MAX_UNDOUBLED_RATE and not link.uses_sockets
+    if is_fast and num_nics <= _MAX_DOUBLED_NICS:
+        num_channels *= 2
+    return num_channels * rate
+
+
+def _window_rate(link: Link, profile: Profile, route_latency: Seconds) -> BytesPerSecond:
+    """Return window / round trip, since data stays in its buffer until it is acknowledged."""
+    latency = link.latency + route_latency
+    # A fit already reflects the window that the link had.
+    if not latency or (link.name in profile.links and not link.has_stated_window):
+        return inf
+    return link.send_buffer / (2 * latency)
 
 
 def peer_bandwidth(

@@ -97,6 +97,7 @@ class Message:
         needs_stream: Whether only a CUDA stream makes it asynchronous, as in FSDP. A CPU waits.
         is_graphed: Whether a module's CUDA graph replays it, so that the host does not launch it.
         senders: The ranks of the stage that make this send in lockstep; None for all of them.
+        is_async_send: Whether its stream goes on once it has left, before it has arrived.
     """
 
     name: str
@@ -110,6 +111,7 @@ class Message:
     needs_stream: bool = False
     is_graphed: bool = False
     senders: range | None = None
+    is_async_send: bool = False
 
 
 @record()

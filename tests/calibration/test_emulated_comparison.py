@@ -176,7 +176,8 @@ def test_scale_models_get_slower_with_the_latency_between_sites():
 
 
 def test_latency_that_tcp_windows_amplify_is_kept_below_300_ms():
-    result = reduce(SITES | {"nodes": 16}, {"sites.latency": ["1 ms", "100 ms"]})
+    keys = SITES | {"nodes": 16, "algorithm": "halving-doubling"}
+    result = reduce(keys, {"sites.latency": ["1 ms", "100 ms"]})
     assert with_runs(result).verdict == "confirmed"
     assert result.points[1].full_size_s > 1.5 * result.points[0].full_size_s
     assert result.points[1].reduced.cluster.sites.latency < 0.32

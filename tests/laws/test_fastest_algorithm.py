@@ -124,7 +124,7 @@ def test_faster_nics_are_never_slower_across_sites():
     for line in (*times, *zip(*times, strict=True)):
         assert all(later <= earlier * (1 + 1e-9) for earlier, later in pairwise(line))
     tree_time = step_time(TWO_SITES, link=links[1], algorithm="double-binary-tree")
-    assert times[0][1] <= tree_time == pytest.approx(3.30, rel=0.01)
+    assert times[0][1] <= tree_time == pytest.approx(3.15, rel=0.01)
     assert step_time(TWO_SITES, link=links[1], algorithm="fastest") < times[0][1]
 
 

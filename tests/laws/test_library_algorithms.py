@@ -133,13 +133,14 @@ def test_export_qualifies_the_time_of_a_job_that_does_not_fit():
 
 
 def test_export_sets_nccl_algo_only_if_the_whole_step_gains():
-    script = export_plan(TWO_SITES)
+    plan = TWO_SITES.replace({"sites.latency": "20 ms", "network.window": "1 GiB"})
+    script = export_plan(plan)
     assert "export NCCL_ALGO=allreduce:Tree\n" in script
-    tree_time = step_time(TWO_SITES, algorithm="double-binary-tree")
+    tree_time = step_time(plan, algorithm="double-binary-tree")
     assert f"Predicted step time: {seconds(tree_time)}." in script
-    assert tree_time < step_time(TWO_SITES, algorithm="library")
+    assert tree_time < step_time(plan, algorithm="library")
     for changes in ({"algorithm": "library"}, {"cluster.sites": None}):
-        assert "NCCL_ALGO" not in export_plan(TWO_SITES.replace(**changes))
+        assert "NCCL_ALGO" not in export_plan(plan.replace(**changes))
 
 
 def test_nccl_algo_also_applies_to_the_all_reduces_of_tp():

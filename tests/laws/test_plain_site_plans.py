@@ -40,7 +40,7 @@ def test_hierarchical_hsdp_sends_each_gradient_once_in_each_direction():
     plan = make_site_plan("torchtitan", 64, "25 Gbit/s", "10 ms")
     result = simulate(plan.replace(shard=8, algorithm="hierarchical"))
     assert cross_site_bytes(result) == pytest.approx(2 * 4 * 8.03e9, rel=0.01)
-    assert result.step_time_s == pytest.approx(11.5, rel=0.02)
+    assert result.step_time_s == pytest.approx(11.2, rel=0.02)
     assert "applies only to all-reduce" not in text_report(result)
 
 

@@ -168,7 +168,7 @@ def test_one_site_is_the_plan_without_sites():
 
 
 def test_the_report_names_the_bottleneck_the_bytes_and_a_cure():
-    plan = BASE.replace(SITES | {"parallelism.zero": 3})
+    plan = BASE.replace(SITES | RING | {"parallelism.zero": 3})
     result = simulate(plan)
     text = text_report(result)
     assert re.search(r"bottleneck .*largest: DP shard \S+ across\s+sites", text)

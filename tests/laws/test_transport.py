@@ -20,6 +20,7 @@ PIPELINE = {
         "schedule": "zb-v",
         "stages": [4, 4, 4, 4, 4, 4, 4, 4, 5, 4, 4, 4, 4, 4, 4, 1],
         "recompute": "none",
+        "context_method": "ring",
     },
     "training": {"library": "torchtitan"},
     "cluster": {"gpu": "b200", "nodes": 8, "gpus_per_node": 8},

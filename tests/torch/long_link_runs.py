@@ -1,6 +1,6 @@
-"""Validate a ring, a tree, a pipeline and DiLoCo between two sites at 1, 20 and 100 ms.
+"""Validate collectives, pipelines and DiLoCo on emulated links of 1, 20 and 100 ms.
 
-    python -m tests.torch.long_link_runs [HOSTS]
+    python -m tests.torch.long_link_runs [KIND ...]
 
 The plans run as they are, so their latencies are not scaled. Use an idle machine.
 """
@@ -14,32 +14,45 @@ JOB = {"model.family": "mlp", "model.widths": [256] * 5, "batch.micro": 1, "buck
 JOB |= {"optimizer": "sgd", "training.precision": "fp32", "device_step.time": "0.3 s"}
 JOB |= {"device": "gtx-580", "cluster.profile": "gloo-emulated"}
 JOB |= {"network.link": "ethernet-1", "network.bandwidth": "100 Mbit/s", "multipath": "one"}
-JOB |= {"sites.count": 2, "sites.bandwidth": "40 Mbit/s"}
+JOB |= {"nodes": 4, "batch.global": 4}
+SITES = {"sites.count": 2, "sites.bandwidth": "40 Mbit/s"}
+EIGHT_HOSTS = {"nodes": 8, "batch.global": 8}
+PIPELINE = SITES | {"pipeline": 4, "batch.micro": 32, "batch.global": 256}
+PIPELINE |= {"model.widths": [256] * 9}
+OVERLAPPED = PIPELINE | {"overlap_sends": True, "batch.micro": 128, "batch.global": 2048}
+WHEEL = {"topology": "wheel", "network.bandwidth": "20 Mbit/s"}
+FOUR_SITES = {"sites.count": 4, "sites.bandwidth": "10 Mbit/s"}
+KINDS = {
+    "ring": SITES | {"algorithm": "ring"},
+    "tree": SITES | {"algorithm": "double-binary-tree"},
+    "pipeline": PIPELINE,
+    "diloco": SITES | {"scheme": "diloco", "period": 2},
+    "gpipe": OVERLAPPED | {"schedule": "gpipe"},
+    "1f1b": OVERLAPPED | {"schedule": "1f1b"},
+    "wheel": EIGHT_HOSTS | WHEEL | {"algorithm": "double-binary-tree"},
+    "site-sums": EIGHT_HOSTS | FOUR_SITES | {"algorithm": "hierarchical"},
+}
+KINDS["unequal-sites"] = KINDS["site-sums"] | {"sites.nodes": [3, 2, 2, 1]}
+for hosts, mbits, widths in ((5, 50, [640] * 3), (6, 30, [384] * 4), (7, 10, [320] * 3)):
+    sizes = {"nodes": hosts, "batch.global": hosts, "model.widths": widths}
+    KINDS[f"wheel-{hosts}"] = KINDS["wheel"] | sizes | {"network.bandwidth": f"{mbits} Mbit/s"}
 LATENCIES = (0.001, 0.02, 0.1)
-KINDS = ("ring", "tree", "pipeline", "diloco")
 
 
-def run_point(kind, latency, hosts=4):
+def run_point(kind, latency):
     """Return the comparison of one plan's prediction with its run."""
-    pipeline = {"pipeline": hosts, "batch.micro": 32, "batch.global": 256}
-    keys = {
-        "ring": {"algorithm": "ring"},
-        "tree": {"algorithm": "double-binary-tree"},
-        "pipeline": pipeline | {"model.widths": [256] * (2 * hosts + 1)},
-        "diloco": {"scheme": "diloco", "period": 2},
-    }[kind]
-    size = {"nodes": hosts, "batch.global": hosts, "sites.latency": f"{latency} s"}
-    plan = Plan.from_mapping({}, JOB | size | keys)
+    latency_key = "sites.latency" if "sites.count" in KINDS[kind] else "hop_latency"
+    plan = Plan.from_mapping({}, JOB | KINDS[kind] | {latency_key: f"{latency} s"})
     steps = 3 * plan.synchronization.cycle_steps
     result = validate(plan, network="emulated", compute="timed", steps=steps)
     return result.details.comparisons[0]
 
 
-def main(hosts=4):
+def main(kinds):
     """Print each point, the latencies that a step of each plan waits for, and the errors."""
     errors = []
-    for kind in KINDS:
-        runs = [run_point(kind, latency, hosts) for latency in LATENCIES]
+    for kind in kinds:
+        runs = [run_point(kind, latency) for latency in LATENCIES]
         times = [(run.predicted.step_time_s, run.measured.step_time_s) for run in runs]
         for latency, (predicted, measured) in zip(LATENCIES, times, strict=True):
             errors.append(predicted / measured - 1)
@@ -51,4 +64,4 @@ def main(hosts=4):
 
 
 if __name__ == "__main__":
-    main(*map(int, sys.argv[1:]))
+    main(sys.argv[1:] or KINDS)

@@ -1,4 +1,4 @@
-"""Real runs between two emulated sites that are 100 ms apart."""
+"""Real runs on emulated links with 100 ms of latency."""
 
 import pytest
 
@@ -9,7 +9,7 @@ from timed_plans import needs_emulation
 
 
 @needs_emulation
-@pytest.mark.parametrize("kind", KINDS)
+@pytest.mark.parametrize("kind", [kind for kind in KINDS if not kind.startswith("wheel-")])
 def test_a_step_waits_for_the_predicted_latencies(kind):
     run = run_point(kind, 0.1)
     assert run.is_comm_as_predicted

@@ -20,7 +20,9 @@ from rehearsal.topologies.graphs.network import CableArray, GraphError, Network,
 from rehearsal.topologies.graphs.ragged_arrays import BoolArray, IntArray
 from rehearsal.topologies.graphs.routed_network import RoutedNetwork
 from rehearsal.topologies.graphs.routing import Routes
-from rehearsal.topologies.units import BytesPerSecond, Seconds, format_quantity
+from rehearsal.topologies.units import BytesPerSecond, Seconds, format_quantity, parse_quantity
+
+_MIN_SITE_LATENCY = parse_quantity("0.1 ms", "s")  # 20 km of fibre
 
 
 @dataclass(frozen=True, slots=True, kw_only=True, eq=False)
@@ -196,6 +198,29 @@ def connect_sites(
         hosts_per_node=hosts_per_node,
         wide_area_links=wide_area_links,
     )
+
+
+def find_host_sites(network: Network) -> tuple[int, ...]:
+    """Return the site of each host of a user's graph; empty if it has only one site.
+
+    A cable between two switches joins sites if its latency exceeds that of every host's cable by
+    `_MIN_SITE_LATENCY`. So do all of them if every switch has hosts and a cable to every other.
+    """
+    source, target, num_hosts = network.source, network.target, network.num_hosts
+    is_wide_area = (source >= num_hosts) & (target >= num_hosts)
+    if not is_wide_area.any():
+        return ()
+    num_switches = network.num_switches
+    num_access = len(set(target[(source < num_hosts) & (target >= num_hosts)]))
+    if num_access < num_switches or is_wide_area.sum() < num_switches * (num_switches - 1):
+        is_wide_area &= network.latency >= network.latency[~is_wide_area].max() + _MIN_SITE_LATENCY
+    # Every vertex takes the lowest index that it can reach within its site.
+    lowest = np.arange(network.num_nodes)
+    source, target = source[~is_wide_area], target[~is_wide_area]
+    while (lowest[source] != lowest[target]).any():
+        np.minimum.at(lowest, target, lowest[source])
+    sites = np.unique(lowest[:num_hosts], return_inverse=True)[1]
+    return tuple(sites.tolist()) if sites.any() else ()
 
 
 def _list_labels(networks: Sequence[Network], hosts_per_node: int) -> list[str]:

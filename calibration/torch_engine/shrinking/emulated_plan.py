@@ -6,8 +6,7 @@ each transfer shorter by the same factor. A long period is shortened together wi
 it exchanges, which leaves the time per step unchanged.
 
 Limits: the limits of servers and hosts only slow the links or lengthen the compute, and background
-traffic is dropped. With few gradient buckets, less communication overlaps than at full size. A
-replayed pipeline send occupies its stream until it has arrived, as predicted, whatever NCCL does.
+traffic is dropped. With few gradient buckets, less communication overlaps than at full size.
 """
 
 from __future__ import annotations

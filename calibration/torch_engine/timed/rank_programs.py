@@ -29,11 +29,13 @@ class CommCall(NamedTuple):
     Fields:
         spec: The message's algorithm, size and single group of ranks.
         kind: Its pattern and mesh axis.
+        is_async_send: Whether the rank goes on without waiting for it.
     """
 
     spec: MessageLayout
     group_rank: int
     kind: MessageKind
+    is_async_send: bool = False
 
     @property
     def group_ranks(self) -> tuple[int, ...]:
@@ -70,6 +72,7 @@ class IncomingSend(NamedTuple):
     stream: Stream
     sender: int
     size: Bytes
+    is_async: bool = False
 
 
 class RankProgram(NamedTuple):
@@ -111,7 +114,7 @@ def build_rank_programs(job: Job) -> list[RankProgram]:
         RankProgram(
             rank,
             tuple(_iter_rank_ops(job, rank, message_layouts, receiver_by_op)),
-            tuple(_iter_incoming_sends(job.workload.ops, rank, message_layouts, receiver_by_op)),
+            tuple(_iter_incoming_sends(job, rank, message_layouts, receiver_by_op)),
         )
         for rank in range(len(job.workload.sim_ranks) + num_dedicated)
     ]
@@ -215,6 +218,7 @@ def _iter_rank_ops(
                 message_layout,
                 message_layout.groups[0].index(rank),
                 (message.pattern, message.axis),
+                message.is_async_send,
             )
         is_kernel = call is None
         yield RankOp(
@@ -231,13 +235,16 @@ def _iter_rank_ops(
 
 
 def _iter_incoming_sends(
-    ops: Sequence[Op],
+    job: Job,
     rank: int,
     message_layouts: Sequence[MessageLayout | None],
     receiver_by_op: dict[int, int],
 ) -> Iterator[IncomingSend]:
+    assert job.routed is not None, "checked by `build_rank_programs`"
     for index, receiver in receiver_by_op.items():
         message_layout = message_layouts[index]
         if receiver == rank and message_layout is not None:
             sender, _ = message_layout.groups[0]
-            yield IncomingSend(index, ops[index].stream, sender, message_layout.size)
+            op = job.workload.ops[index]
+            is_async = job.routed.messages[op.sequence].message.is_async_send
+            yield IncomingSend(index, op.stream, sender, message_layout.size, is_async)

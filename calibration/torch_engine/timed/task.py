@@ -6,9 +6,9 @@ than slept, because sleeps are too coarse for microseconds. A message starts whe
 launched, and ends when it has really arrived.
 
 Every stream has its own process group and connections, so messages of two streams share a link
-without waiting for each other. A stream sends one message at a time. Gloo's send ends when
-the socket has buffered the bytes, so the receiver reports their arrival through a local socket,
-which has no latency.
+without waiting for each other. An overlapped send is a plain `isend`, so the sockets decide
+when it leaves and arrives. A blocking send waits for its arrival. Gloo's send ends when the socket
+has buffered the bytes, so the receiver reports that through a local socket, which has no latency.
 """
 
 from __future__ import annotations
@@ -26,7 +26,7 @@ from typing import NamedTuple
 
 import torch
 from torch import Tensor, distributed
-from torch.distributed import ProcessGroup
+from torch.distributed import ProcessGroup, Work
 
 from rehearsal.calibration.torch_engine.p2p_collectives import (
     P2PCommunicator,
@@ -232,6 +232,8 @@ class ProgramExecutor:
             try:
                 communicator.wait([work])
                 arrival.set()
+                if receive.is_async:
+                    return
                 with socket.socket(socket.AF_UNIX, socket.SOCK_DGRAM) as report:
                     report.sendto(b"", str(self.directory / str(receive.op_index)))
             except (RuntimeError, OSError) as error:
@@ -285,6 +287,7 @@ class _StepExecution:
             stream: SimpleQueue() for stream in executor.program.streams
         }
         self.errors: list[BaseException] = []
+        self.open_sends: list[tuple[P2PCommunicator, Work]] = []
 
     def run(self) -> None:
         """Launch all ops and wait until they have finished."""
@@ -304,6 +307,8 @@ class _StepExecution:
                 thread.join()
         if self.errors:
             raise self.errors[0]
+        for communicator, work in self.open_sends:
+            communicator.wait([work])
 
     def _launch_ops(self) -> None:
         """Enqueue every op on its stream, with its launch time on the host."""
@@ -352,7 +357,9 @@ class _StepExecution:
         )
         tensor = executor.tensors[rank_op.op_index]
         message_layout = call.spec
-        if message_layout.pattern == "send":
+        if call.is_async_send:
+            self.open_sends.append((communicator, communicator.isend(1, tensor)))
+        elif message_layout.pattern == "send":
             executor.send(rank_op.op_index, tensor, communicator)
         else:
             run_predicted_collective(message_layout, tensor, communicator)

@@ -33,7 +33,7 @@ from rehearsal.simulator.analyses.search.pipeline_estimate import (
 )
 from rehearsal.simulator.analyses.search.space import LayerLayout, SearchSpace
 from rehearsal.simulator.analyses.search.stage_partitions import get_blocks_per_stage
-from rehearsal.simulator.lowering.stage_lowering import sends_activation_shards
+from rehearsal.simulator.lowering.pipeline_sends import sends_activation_shards
 from rehearsal.simulator.planning.plan import Plan
 from rehearsal.simulator.planning.resolved_plan import ResolvedPlan
 from rehearsal.simulator.planning.sites import locate_sites
@@ -73,7 +73,7 @@ class LayoutEstimator:
         self._cost_row_cache: CostRowCache = {}
         self._straggler_factors: dict[int, Ratio] = {}
         self._sends_shards: dict[int, bool] = {}
-        self._send_times: dict[tuple[object, ...], Seconds] = {}
+        self._send_times: dict[tuple[object, ...], tuple[Seconds, Seconds]] = {}
         if similar:
             self._layer_costs = similar._layer_costs  # noqa: SLF001 - same class
             self._cost_row_cache = similar._cost_row_cache  # noqa: SLF001 - same class
@@ -185,14 +185,18 @@ class LayoutEstimator:
             )
         parallelism = template_plan.parallelism
         slowdown = self._get_cost_model(template_plan).profile.overlap_slowdown
+        send_time = flight_time = 0.0
+        if send_bytes:
+            send_time, flight_time = self._time_send(layout, send_bytes)
         return PipelineConditions(
             num_microbatches,
             self._straggler_factors[num_passes],
-            send_bytes and self._send_time(layout, send_bytes),
+            send_time,
             send_bytes and self._nic_time(layout, send_bytes),
             slowdown / (1 + slowdown),
             not parallelism.overlaps_sends,
             parallelism.overlaps_passes,
+            flight_time if parallelism.overlaps_sends else 0.0,
         )
 
     def _nic_time(self, layout: Layout, num_bytes: Bytes) -> Seconds:
@@ -235,16 +239,18 @@ class LayoutEstimator:
         host_time = hook_time + float(self.get_layer_costs(layout).total[CostColumn.HOST_TIME])
         return max(time, pipeline.num_microbatches * host_time / layout.pipeline)
 
-    def _send_time(self, layout: Layout, num_bytes: Bytes) -> Seconds:
-        """Return the mean time of a send to the nearest and the farthest stage [s]."""
+    def _time_send(self, layout: Layout, num_bytes: Bytes) -> tuple[Seconds, Seconds]:
+        """Return the mean time and flight time of a send to the nearest and the farthest stage."""
         cache_key = (layout[:5], layout.order, layout.site_axis, num_bytes)
         if cache_key not in self._send_times:
             cost_model = self._get_send_cost_model(layout)
-            nearest_time, farthest_time = (
-                cost_model.message_time(Message("send", "send", "pipeline", num_bytes, (0, rank)))
+            sends = [
+                Message("send", "send", "pipeline", num_bytes, (0, rank))
                 for rank in (1, layout.pipeline - 1)
-            )
-            self._send_times[cache_key] = float(nearest_time + farthest_time) / 2
+            ]
+            time = float(sum(map(cost_model.message_time, sends))) / 2
+            flight_time = sum(map(cost_model.flight_time, sends)) / 2
+            self._send_times[cache_key] = time, min(flight_time, time)
         return self._send_times[cache_key]
 
     def _get_send_cost_model(self, layout: Layout) -> CostModel:

@@ -42,6 +42,7 @@ class PipelineConditions(NamedTuple):
         nic_time: Time that one micro-batch's transfers occupy the NICs of the busiest node.
         overlap_slowdown: Compute time lost per second of overlapped transfers.
         has_paired_passes: Whether a forward and a backward pass hide each other's communication.
+        flight_time: The part of `send_time` in which an overlapped send has already left.
     """
 
     num_microbatches: Count
@@ -51,6 +52,7 @@ class PipelineConditions(NamedTuple):
     overlap_slowdown: Ratio
     has_blocking_sends: bool
     has_paired_passes: bool
+    flight_time: Seconds = 0.0
 
 
 class RankMemory(NamedTuple):
@@ -143,7 +145,7 @@ def bound_pipeline_time(
     exposed_sends = (
         num_sends - 1 if conditions.has_blocking_sends else num_sends * conditions.overlap_slowdown
     )
-    sends_time = exposed_sends * send_time
+    sends_time = exposed_sends * (send_time - conditions.flight_time)
     # DualPipe's ranks hold the mean of two stages.
     imbalance = 1.0 if layout.schedule == "dualpipe" else costs.bound_imbalance(pp_size)
     # A lighter last rank makes up for at most this part of its wait for the rank before it.
@@ -206,7 +208,7 @@ def _pipeline_time(
     pp_size, num_microbatches = layout.pipeline, conditions.num_microbatches
     num_chunks = layout.stages_per_rank
     forward, wgrad_time = rank_costs[:, CostColumn.FORWARD], rank_costs[:, CostColumn.WGRAD]
-    send_time = num_chunks * conditions.send_time
+    send_time = num_chunks * (conditions.send_time - conditions.flight_time)
     if conditions.has_blocking_sends:
         blocking_time = np.full(pp_size, 2 * send_time)
         blocking_time[[0, -1]] -= conditions.send_time  # the end stages have one neighbour

@@ -1,13 +1,15 @@
-"""Message schedules of two-level collectives: nodes, or the rows of a torus.
+"""Message schedules of two-level collectives over islands: nodes, sites, or the rows of a torus.
 
-Ranks are numbered node by node, or row by row.
+Ranks are numbered island by island.
 """
 
 from __future__ import annotations
 
 from collections.abc import Sequence
 from functools import partial
+from itertools import pairwise
 from math import lcm
+from typing import NamedTuple
 
 import numpy as np
 
@@ -26,126 +28,157 @@ from rehearsal.simulator.cost_models.collectives.rounds import (
 
 
 def all_reduce(
-    num_ranks: int, size: float, *, per_node: int, inter_node: InterNodeAlgorithm | None
+    num_ranks: int,
+    size: float,
+    *,
+    per_node: int,
+    inter_node: InterNodeAlgorithm | None,
+    ranks_by_site: Sequence[int],
 ) -> list[CollectiveStep]:
-    """Build an intra-node reduce-scatter, an all-reduce of each shard, and an all-gather."""
-    return _build_two_levels("all-reduce", num_ranks, size, per_node, inter_node)
+    """Build a reduce-scatter within each island, an all-reduce of each slice, and an all-gather."""
+    islands = ranks_by_site or [per_node] * (num_ranks // per_node)
+    return _build_two_levels("all-reduce", islands, size, inter_node)
 
 
 def reduce_scatter(
     num_ranks: int, size: float, *, per_node: int, inter_node: InterNodeAlgorithm | None
 ) -> list[CollectiveStep]:
     """Build a reduce-scatter within the nodes, and then one of each shard between them."""
-    return _build_two_levels("reduce-scatter", num_ranks, size, per_node, inter_node)
+    return _build_two_levels(
+        "reduce-scatter", [per_node] * (num_ranks // per_node), size, inter_node
+    )
 
 
 def all_gather(
     num_ranks: int, size: float, *, per_node: int, inter_node: InterNodeAlgorithm | None
 ) -> list[CollectiveStep]:
     """Build an all-gather among the same local ranks of all nodes, and then one within each."""
-    return _build_two_levels("all-gather", num_ranks, size, per_node, inter_node)
+    return _build_two_levels("all-gather", [per_node] * (num_ranks // per_node), size, inter_node)
+
+
+def find_slice_owners(islands: Sequence[int]) -> tuple[IntArray, IntArray]:
+    """Cut a buffer into slices that have one owner in each island, given the islands' ranks.
+
+    Returns the owners by slice and island, and the slices' bounds in equal parts of the buffer.
+
+    >>> [array.tolist() for array in find_slice_owners([2, 3])]
+    [[[0, 2], [0, 3], [1, 3], [1, 4]], [0, 2, 3, 4, 6]]
+    """
+    sizes = np.array(islands)
+    num_parts = lcm(*islands)
+    cuts = [np.arange(size + 1) * (num_parts // size) for size in set(islands)]
+    bounds = np.unique(np.concatenate(cuts))
+    first_ranks = sizes.cumsum() - sizes
+    return first_ranks + bounds[:-1, None] // (num_parts // sizes), bounds
 
 
 def _build_two_levels(
     pattern: CollectivePattern,
-    num_ranks: int,
+    islands: Sequence[int],
     size: float,
-    per_node: int,
     inter_node: InterNodeAlgorithm | None,
 ) -> list[CollectiveStep]:
-    """Build rings within the nodes around an algorithm between them, by default a ring too."""
-    nodes = np.arange(num_ranks).reshape(-1, per_node)
+    """Build rings within the islands around an algorithm between them, by default a ring too."""
+    owners, bounds = find_slice_owners(islands)
+    num_parts = int(bounds[-1])
     name, options = inter_node or ("ring", DEFAULT_OPTIONS)
-    between = COLLECTIVE_ALGORITHMS[pattern, name].build_steps(len(nodes), size / per_node, options)
-    # Row j lists the blocks that local rank j exchanges with the other nodes.
-    shards = np.arange(per_node * (between[0].num_blocks if between else 1)).reshape(per_node, -1)
-    if pattern != "all-reduce":  # each rank owns consecutive blocks
-        shards = shards.reshape(len(nodes), per_node, -1).swapaxes(0, 1).reshape(per_node, -1)
-    within = partial(build_ring_pass, nodes, size, num_blocks=per_node)
-    before = [] if pattern == "all-gather" else within(accumulate=True)
-    after = [] if pattern == "reduce-scatter" else within(accumulate=False)
+    algorithm = COLLECTIVE_ALGORITHMS[pattern, name]
+    between = algorithm.build_steps(len(islands), size / num_parts, options)
+    # After a reduce-scatter, and before an all-gather, each rank owns consecutive blocks.
+    num_regions = 1 if pattern == "all-reduce" else len(islands)
+    buffer = _Buffer(num_parts, between[0].num_blocks if between else 1, num_regions)
+    sizes = np.array(islands)
+    first_ranks = sizes.cumsum() - sizes
+    before: list[CollectiveStep] = []
+    after: list[CollectiveStep] = []
+    for ring_size in sorted(set(islands)):
+        rings = first_ranks[sizes == ring_size, None] + np.arange(ring_size)
+        ring_pass = partial(build_ring_pass, rings, size, num_blocks=ring_size)
+        if pattern != "all-gather":
+            before += ring_pass(accumulate=True)
+        if pattern != "reduce-scatter":
+            after += ring_pass(accumulate=False)
     return [
-        *(_send_whole_shards(step, shards) for step in before),
-        *(_repeat_for_local_ranks(step, shards) for step in between),
-        *(_send_whole_shards(step, shards) for step in after),
+        *(_send_whole_shards(step, buffer) for step in before),
+        *(_repeat_for_slices(step, buffer, owners, bounds) for step in between),
+        *(_send_whole_shards(step, buffer) for step in after),
     ]
 
 
-def _send_whole_shards(step: CollectiveStep, shards: IntArray) -> CollectiveStep:
-    """Return an intra-node step in which each block becomes all blocks of that shard."""
-    blocks = step.blocks
-    return step._replace(blocks=lambda turn: shards[blocks(turn)[:, 0]], num_blocks=shards.size)
+class _Buffer(NamedTuple):
+    """A buffer of equal parts, each of which has its blocks spread over equal regions."""
+
+    num_parts: int
+    blocks_per_part: int
+    num_regions: int
+
+    @property
+    def num_blocks(self) -> int:
+        return self.num_parts * self.blocks_per_part
+
+    def list_blocks(self) -> IntArray:
+        """Return a row of blocks for each part. Unequal sites have many, so timing avoids this."""
+        blocks = np.arange(self.num_blocks).reshape(self.num_regions, self.num_parts, -1)
+        return blocks.swapaxes(0, 1).reshape(self.num_parts, -1)
 
 
-def _repeat_for_local_ranks(step: CollectiveStep, shards: IntArray) -> CollectiveStep:
-    """Return a step between nodes in which every local rank sends the blocks of its shard."""
+def _send_whole_shards(step: CollectiveStep, buffer: _Buffer) -> CollectiveStep:
+    """Return a step within islands in which each block becomes all blocks of that shard."""
+
+    def list_blocks(repetition: int) -> IntArray:
+        shards = buffer.list_blocks().reshape(step.num_blocks, -1)
+        return shards[step.blocks(repetition)[:, 0]]
+
+    return step._replace(blocks=list_blocks, num_blocks=buffer.num_blocks)
+
+
+def _repeat_for_slices(
+    step: CollectiveStep, buffer: _Buffer, owners: IntArray, bounds: IntArray
+) -> CollectiveStep:
+    """Return a step between islands in which the owners of every slice send its blocks."""
     sender, receiver, size, count = step.round
-    per_node = len(shards)
-    local_rank = np.arange(per_node)[:, None]
+    widths = np.diff(bounds)
 
     def list_blocks(repetition: int) -> IntArray:
         blocks = step.blocks(repetition)
-        return np.concatenate(np.where(blocks == NO_BLOCK, NO_BLOCK, shards[:, blocks]))
+        by_part = np.where(blocks == NO_BLOCK, NO_BLOCK, buffer.list_blocks()[:, blocks])
+        rows = np.full((len(owners), len(blocks), widths.max() * blocks.shape[1]), NO_BLOCK)
+        for index, (first, end) in enumerate(pairwise(bounds)):
+            sent = np.concatenate(by_part[first:end], axis=1)
+            rows[index, :, : sent.shape[1]] = sent
+        return np.concatenate(rows)
 
     return make_step(
-        (sender * per_node + local_rank).ravel(),
-        (receiver * per_node + local_rank).ravel(),
-        np.tile(size, per_node),
+        owners[:, sender].ravel(),
+        owners[:, receiver].ravel(),
+        np.outer(widths, size).ravel(),
         list_blocks,
-        num_blocks=shards.size,
-        accumulate=np.tile(step.accumulate, per_node),
+        num_blocks=buffer.num_blocks,
+        accumulate=np.tile(step.accumulate, len(owners)),
         count=count,
     )
 
 
-def build_site_all_reduce(ranks_by_site: Sequence[int], size: float) -> list[Round]:
-    """Build the rounds of a two-level all-reduce over sites that may differ in their ranks.
-
-    Each site reduce-scatters over its own ring. Every slice of the buffer that has one owner at
-    each site is then all-reduced among those, and each site all-gathers.
+def overlap_site_rings(rounds: Sequence[Round], ranks_by_site: Sequence[int]) -> list[Round]:
+    """Return an all-reduce's rounds with one round for the concurrent rings of unequal sites.
 
     Assumes: the smaller rings send their bytes in as many steps as the largest.
-
-    >>> [round_.size.tolist() for round_ in build_site_all_reduce([2, 1], 8.0)]
-    [[4.0, 4.0], [2.0, 2.0, 2.0, 2.0], [4.0, 4.0]]
     """
-    sizes = np.array(ranks_by_site)
-    first_ranks, num_steps = sizes.cumsum() - sizes, int(sizes.max()) - 1
-    ring_size, first_rank = sizes.repeat(sizes), first_ranks.repeat(sizes)
-    rank = np.arange(sizes.sum())
-    next_rank = first_rank + (rank - first_rank + 1) % ring_size
-    step_size = size * (1 - 1 / ring_size) / max(num_steps, 1)
-    sends = ring_size > 1
-    within = Round(rank[sends], next_rank[sends], step_size[sends], num_steps)
-    cuts = np.unique(np.append((rank - first_rank) / ring_size, 1.0))
-    owners = first_ranks + np.outer((cuts[:-1] + cuts[1:]) / 2, sizes).astype(np.int64)
-    slice_sizes = (size * np.diff(cuts) / len(sizes)).repeat(len(sizes))
-    between = Round(owners.ravel(), np.roll(owners, -1, 1).ravel(), slice_sizes, 2 * len(sizes) - 2)
-    return [round_ for round_ in (within, between, within) if round_.count]
-
-
-def site_all_reduce(
-    num_ranks: int, size: float, *, ranks_by_site: Sequence[int]
-) -> list[CollectiveStep]:
-    """Build the sends of `build_site_all_reduce` with the blocks that they carry."""
-    sites = np.split(np.arange(num_ranks), np.cumsum(ranks_by_site)[:-1])
-    num_slices = lcm(*ranks_by_site)
-    num_blocks = num_slices * len(sites)
-    owners = np.stack([site.repeat(num_slices // len(site)) for site in sites], axis=1)
-    ring_pass = partial(build_ring_pass, size=size, num_blocks=num_blocks)
-    within = [
-        partial(ring_pass, site[None], blocks_per_shard=num_blocks // len(site)) for site in sites
-    ]
-    passes = [*within, partial(ring_pass, owners, first_block=np.arange(0, num_blocks, len(sites)))]
-    return [
-        *(step for build in passes for step in build(accumulate=True)),
-        *(step for build in reversed(passes) for step in build(accumulate=False)),
-    ]
+    num_sizes = len(set(ranks_by_site) - {1})
+    rings = rounds[:num_sizes]
+    num_steps = max(ring.count for ring in rings)
+    within = Round(
+        np.concatenate([ring.sender for ring in rings]),
+        np.concatenate([ring.receiver for ring in rings]),
+        np.concatenate([ring.size * ring.count / num_steps for ring in rings]),
+        num_steps,
+    )
+    return [within, *rounds[num_sizes:-num_sizes], within]
 
 
 def torus_all_reduce(num_ranks: int, size: float, *, columns: int) -> list[CollectiveStep]:
     """Build a 2D-torus all-reduce: along rows, then columns, then rows."""
-    return all_reduce(num_ranks, size, per_node=columns, inter_node=None)
+    return all_reduce(num_ranks, size, per_node=columns, inter_node=None, ranks_by_site=())
 
 
 def all_to_all(num_ranks: int, size: float, *, per_node: int) -> list[CollectiveStep]:

@@ -19,7 +19,7 @@ class CollectiveOptions:
         root: Source or destination rank of a rooted collective.
         per_node: Ranks per node; ranks are numbered node by node.
         inter_node: What a hierarchical collective runs between the nodes; None for a ring.
-        ranks_by_site: Ranks at each site; ranks are numbered site by site.
+        ranks_by_site: Replaces `per_node` in a hierarchical all-reduce over unequal sites.
         columns: Torus columns, ranks numbered row by row; None for the squarest torus.
         num_rings: Number of rings of multi-ring, unless `orders` is set.
         orders: Rank order of each ring of multi-ring.

@@ -15,15 +15,20 @@ from rehearsal.simulator.engines.network import CpuCost
 from rehearsal.simulator.pricing.collective_estimates import count_crossings
 from rehearsal.simulator.pricing.link_calibration import (
     get_bus_bandwidths,
+    get_flight_time,
     get_link_fit,
     get_ring_step,
     nic_bandwidth,
 )
-from rehearsal.simulator.pricing.transport import connection_bandwidth, rank_limit
+from rehearsal.simulator.pricing.transport import (
+    channel_bandwidth,
+    connection_bandwidth,
+    rank_limit,
+)
 from rehearsal.topologies.bus_bandwidths import BusBandwidths, interpolate_bus_bandwidth
 from rehearsal.topologies.hardware import Cluster
 from rehearsal.topologies.profile import LinkFit, Profile
-from rehearsal.topologies.units import BytesPerSecond, Seconds
+from rehearsal.topologies.units import BytesPerSecond, Count, Seconds
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -33,7 +38,8 @@ class EndpointCosts:
     Fields:
         fabric_limit: Limit on any one send, from the sender's link within its node.
         rank_limit: Limit on one send between nodes.
-        connection_limit: Returns the limit of one TCP connection on a route of some latency.
+        connection_limit, channel_limit: See `connection_bandwidth` and `channel_bandwidth`.
+        flight_time: See `get_flight_time`.
         ring_step, bus_bandwidths: What is stated of the site's fabric.
         crossings: See `count_crossings`.
     """
@@ -47,6 +53,8 @@ class EndpointCosts:
     fabric_limit: BytesPerSecond = inf
     rank_limit: BytesPerSecond = inf
     connection_limit: Callable[[Seconds], BytesPerSecond] = lambda _: inf
+    channel_limit: Callable[[Count, Seconds], BytesPerSecond] = lambda *_: inf
+    flight_time: Seconds = 0.0
     ring_step: Seconds = 0.0
     bus_bandwidths: BusBandwidths = ()
     crossings: int = 1
@@ -64,6 +72,8 @@ class EndpointCosts:
             fabric_limit=nic_bandwidth(cluster.fabric, profile),
             rank_limit=rank_limit(cluster, profile),
             connection_limit=partial(connection_bandwidth, cluster.network, profile),
+            channel_limit=partial(channel_bandwidth, cluster.network, profile),
+            flight_time=get_flight_time(cluster.network),
             ring_step=get_ring_step(cluster.network, profile),
             bus_bandwidths=get_bus_bandwidths(cluster.network, profile),
             crossings=count_crossings(cluster, profile),

@@ -5,12 +5,13 @@ from __future__ import annotations
 from collections import Counter
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, field, replace
-from itertools import chain
+from itertools import chain, product
 
 import numpy as np
 
 from rehearsal.simulator.cost_models.collectives.algorithm import CollectivePattern
 from rehearsal.simulator.cost_models.collectives.algorithm_registry import COLLECTIVE_ALGORITHMS
+from rehearsal.simulator.cost_models.collectives.hierarchical import find_slice_owners
 from rehearsal.simulator.cost_models.collectives.options import CollectiveOptions
 from rehearsal.simulator.cost_models.formulas.collectives import bandwidth_delay_product
 from rehearsal.simulator.engines.mapping.device_groups import DeviceGroup
@@ -27,11 +28,17 @@ from rehearsal.simulator.engines.mapping.ring_planning import (
     grid_shape,
     iter_grid_layouts,
 )
+from rehearsal.simulator.engines.mapping.windows import sum_link_latencies
 from rehearsal.simulator.engines.network import Traffic
 from rehearsal.simulator.pricing.collective_estimates import CollectiveEstimate
+from rehearsal.simulator.pricing.site_links import can_sum_within_sites
+from rehearsal.topologies.graphs.ragged_arrays import IntArray
 from rehearsal.topologies.units import Bytes, Seconds
 
 RING_ORDERED_ALGORITHMS = frozenset({*RING_ALGORITHMS, "multi-ring", "hierarchical"})
+_STREAMS_PER_TREE_RANK = 4
+# These sum within a node first by themselves.
+_TWO_LEVEL_ALGORITHMS = frozenset({"hierarchical", "double-binary-tree"})
 
 
 @dataclass(frozen=True, kw_only=True, eq=False)
@@ -58,32 +65,24 @@ class LayoutPlanner:
         """Order the participants of a collective so that rings avoid loaded links."""
         if algorithm == "torus-2d":
             return self._torus_layout(size, groups)
-        planner, sites = self.ring_planner, self.message_router.sites
-        # Across sites, the two levels of a hierarchical all-reduce are sites and not nodes.
+        planner = self.ring_planner
         is_hierarchical = algorithm == "hierarchical" and pattern != "all-to-all"
-        ranks_by_site: tuple[int, ...] = ()
-        if is_hierarchical and pattern == "all-reduce":
-            ranks_by_site = self.message_router.common_ranks_by_site(groups)
-        if is_hierarchical and not ranks_by_site and self.can_choose_between_nodes(groups):
-            return self._two_level_layout(pattern, size, groups)
+        if is_hierarchical and (islands := self.find_islands(pattern, groups)):
+            return self._two_level_layout(pattern, size, groups, islands)
         # Without the same number of ranks on every node, it is a flat ring.
         is_flat_ring = is_hierarchical and len(self._count_local_ranks(groups[:1])) > 1
         num_rings = 1
-        if algorithm in RING_ALGORITHMS or ranks_by_site or is_flat_ring:
-            orders = planner.order_groups(groups)
-            if sites and ranks_by_site:
-                orders = [tuple(sorted(order, key=sites.site_of)) for order in orders]
-            rings = [planner.rings_per_nic(order) for order in orders]
-            num_rings = len(rings[0])
-            groups = tuple(ring for group_rings in rings for ring in group_rings)
+        if algorithm in RING_ALGORITHMS or is_flat_ring:
+            groups, num_rings = self._split_over_nics(planner.order_groups(groups))
         elif algorithm in RING_ORDERED_ALGORITHMS or self._chain_follows_cables(algorithm):
             groups = tuple(planner.order_groups(groups))
+        elif algorithm == "parameter-server" and self._follows_cables:
+            groups = tuple(map(self._start_at_centre, groups))
         options = self.group_options(groups[0])
-        if len(set(ranks_by_site)) == 1:  # the backend then runs the same rounds
-            options = replace(options, per_node=ranks_by_site[0])
-        layout = MessageLayout(pattern, algorithm, groups, size / num_rings, options, ranks_by_site)
-        if algorithm in {"double-binary-tree", "chain"}:
-            return layout._replace(is_streamed=self.message_router.streams_chunks(groups))
+        if algorithm == "double-binary-tree" and self.message_router.endpoint_costs.crossings > 1:
+            # Gloo's latency is CPU time, which a rank spends on each of its streams in turn.
+            options = replace(options, grain=_STREAMS_PER_TREE_RANK * options.grain)
+        layout = MessageLayout(pattern, algorithm, groups, size / num_rings, options)
         if algorithm == "multi-ring" and self._follows_cables:
             return self._multi_ring_layout(layout)
         return layout
@@ -113,45 +112,93 @@ class LayoutPlanner:
         is_large = num_nodes > MAX_SMALL_GRAPH_NODES and not has_switches(router)
         return layouts[select_fastest(min_times, route, is_large_graph=is_large)]
 
-    def can_choose_between_nodes(self, groups: Sequence[DeviceGroup]) -> bool:
-        """Return whether a hierarchical collective may take any algorithm between the nodes."""
-        ranks_per_node, *other_counts = self._count_local_ranks(groups)
-        return self._follows_cables and not other_counts and 1 < ranks_per_node < len(groups[0])
+    def find_islands(
+        self, pattern: CollectivePattern, groups: Sequence[DeviceGroup]
+    ) -> tuple[int, ...]:
+        """Return a group's ranks at each site, or else node, if any algorithm may connect those.
+
+        Without such islands, a hierarchical collective runs a ring between the nodes.
+        """
+        by_site = self.message_router.common_ranks_by_site(groups)
+        if by_site and max(by_site) > 1 and can_sum_within_sites(pattern, by_site):
+            return by_site
+        per_node, *other_counts = self._count_local_ranks(groups)
+        if self._follows_cables and not other_counts and 1 < per_node < len(groups[0]):
+            return (per_node,) * (len(groups[0]) // per_node)
+        return ()
+
+    def _start_at_centre(self, group: DeviceGroup) -> DeviceGroup:
+        """Rotate a group so that its root has the least latency to the farthest member."""
+        router = self.message_router.router
+        if len(group) > MAX_SMALL_GRAPH_NODES or not sum_link_latencies(router):
+            return group
+        latency = router.routes(list(product(group, group)), bundled=True).latency
+        centre = int(latency.reshape(len(group), -1).max(1).round(9).argmin())
+        return (*group[centre:], *group[:centre])
+
+    def _split_over_nics(
+        self, orders: Sequence[DeviceGroup]
+    ) -> tuple[tuple[DeviceGroup, ...], int]:
+        """Return a ring for each NIC of each group, and how many rings a group has."""
+        rings = [self.ring_planner.rings_per_nic(order) for order in orders]
+        return tuple(chain(*rings)), len(rings[0])
 
     def _two_level_layout(
-        self, pattern: CollectivePattern, size: Bytes, groups: tuple[DeviceGroup, ...]
+        self,
+        pattern: CollectivePattern,
+        size: Bytes,
+        groups: tuple[DeviceGroup, ...],
+        islands: tuple[int, ...],
     ) -> MessageLayout:
-        """Run rings within the nodes, and the fastest algorithm on each shard between them."""
-        (per_node,) = self._count_local_ranks(groups)
-        nodes = np.sort(groups).reshape(len(groups), -1, per_node)
-        peers = tuple(map(tuple, nodes.transpose(0, 2, 1).reshape(-1, nodes.shape[1]).tolist()))
-        between = self._plan_between_nodes(pattern, size / per_node, peers)
-        # The ranks of a node take the same way, so the first one gives the order of the nodes.
-        node_by_leader = {node[0]: node for node in nodes.reshape(-1, per_node).tolist()}
-        ordered_groups = tuple(
-            tuple(chain(*map(node_by_leader.__getitem__, group)))
-            for group in between.groups
-            if group[0] in node_by_leader
+        """Run rings within the sites or nodes, and the fastest algorithm between them."""
+        site_of = self.message_router.site_of
+        owners, _ = find_slice_owners(islands)
+        if site_of and islands == self.message_router.common_ranks_by_site(groups):
+            rings = self.ring_planner.order_groups(groups)
+            orders = [tuple(sorted(ring, key=site_of)) for ring in rings]
+            # Sites keep their order, on which the slices of unequal ones depend.
+            planner = replace(self, ring_planner=replace(self.ring_planner, node_order="rank"))
+            between = planner.plan_between_islands(pattern, size, np.array(orders)[:, owners])
+            groups, num_rings = self._split_over_nics(orders)
+            size /= num_rings
+        else:
+            between = self.plan_between_islands(pattern, size, np.sort(groups)[:, owners])
+            # The ranks of a node take the same way, so the first one gives the order of the nodes.
+            nodes = np.sort(groups).reshape(-1, islands[0]).tolist()
+            node_by_leader = {node[0]: node for node in nodes}
+            groups = tuple(
+                tuple(chain(*map(node_by_leader.__getitem__, group)))
+                for group in between.groups
+                if group[0] in node_by_leader
+            )
+            size = between.size * len(owners)
+        options = replace(
+            self.group_options(groups[0]), inter_node=(between.algorithm, between.options)
         )
-        inter_node = between.algorithm, between.options
-        options = replace(self.group_options(ordered_groups[0]), inter_node=inter_node)
-        return MessageLayout(
-            pattern, "hierarchical", ordered_groups, between.size * per_node, options
-        )
+        if len(set(islands)) == 1:
+            options = replace(options, per_node=islands[0])
+        else:
+            options = replace(options, ranks_by_site=islands)
+        return MessageLayout(pattern, "hierarchical", groups, size, options)
 
-    def _plan_between_nodes(
-        self, pattern: CollectivePattern, size: Bytes, groups: tuple[DeviceGroup, ...]
+    def plan_between_islands(
+        self, pattern: CollectivePattern, size: Bytes, owners: IntArray
     ) -> MessageLayout:
-        """Return the fastest layout of groups that have one rank on each of their nodes."""
+        """Return the fastest layout among `owners`, the devices by group, slice and island."""
+        size /= owners.shape[1]
+        groups = tuple(map(tuple, np.concatenate(owners).tolist()))
         collective = pattern, size, groups
         if collective not in self.inter_node_cache:
             options, num_nodes = self.group_options(groups[0]), len(groups[0])
             groups_per_node = min(self._count_local_ranks([tuple(chain(*groups))]))
             rate = host_bandwidth(self.message_router.router) / groups_per_node
+            # Sites are few, so the messages between all pairs grow only as fast as the GPUs.
+            is_between_sites = self.ring_planner.node_order == "rank"
+            num_groups = 1 if is_between_sites else len(groups)
             min_times = {
                 name: COLLECTIVE_ALGORITHMS[pattern, name].time(size, num_nodes, 0.0, rate, options)
-                for name in list_candidates(pattern, len(groups), num_nodes, options)
-                if name != "hierarchical"
+                for name in list_candidates(pattern, num_groups, num_nodes, options)
+                if name not in _TWO_LEVEL_ALGORITHMS
             }
             self.inter_node_cache[collective] = self.select_fastest(collective, min_times, {})
         return self.inter_node_cache[collective]

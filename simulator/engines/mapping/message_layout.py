@@ -22,8 +22,6 @@ class MessageLayout(NamedTuple):
         algorithm: Empty for a point-to-point `send`.
         groups: Devices of each group in participant order; all groups run at once.
         size: Bytes per group, in NCCL's convention for the pattern.
-        ranks_by_site: A group's ranks at each site, if an all-reduce reduces within sites first.
-        is_streamed: Whether a tree or chain passes each chunk on at once, and not round by round.
     """
 
     pattern: CollectivePattern | Literal["send"]
@@ -31,8 +29,6 @@ class MessageLayout(NamedTuple):
     groups: tuple[DeviceGroup, ...]
     size: Bytes
     options: CollectiveOptions = DEFAULT_OPTIONS
-    ranks_by_site: tuple[int, ...] = ()
-    is_streamed: bool = False
 
     @property
     def has_disjoint_groups(self) -> bool:

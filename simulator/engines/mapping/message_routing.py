@@ -4,54 +4,56 @@ A collective's estimate on a non-blocking network sets its latency. Behind switc
 own rings, trees and chains, it is also the minimum time, because that is what the library achieves
 on idle links. Other algorithms can beat a switch by using several cables of a host.
 
-On switched networks, trees and chains send on all their edges at once, because NCCL pipelines their
-chunks and overlaps a tree's reduce with its broadcast.
+Trees and chains send on all their edges at once, because NCCL pipelines their chunks and overlaps
+a tree's reduce with its broadcast. `network.streams` gives what the routes' latencies add.
 
 Limits: all groups that one op represents start and end together. Links run at the rate of their
 default protocol. Multi-node trees and chains put only their inter-node messages on links. A
-collective that spans sites is one flow, and each of its rounds waits for the slowest route.
+collective that spans sites is one flow.
 """
 
 from __future__ import annotations
 
 from collections import Counter
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
 from dataclasses import dataclass, replace
 from functools import cached_property
-from math import inf
 
 import numpy as np
 
-from rehearsal.simulator.cost_models.collectives.algorithm import CollectivePattern
 from rehearsal.simulator.cost_models.collectives.algorithm_registry import COLLECTIVE_ALGORITHMS
-from rehearsal.simulator.cost_models.collectives.hierarchical import build_site_all_reduce
-from rehearsal.simulator.cost_models.collectives.options import CollectiveOptions
+from rehearsal.simulator.cost_models.collectives.hierarchical import (
+    overlap_site_rings,
+)
 from rehearsal.simulator.cost_models.collectives.rounds import Round
-from rehearsal.simulator.cost_models.formulas.all_reduces import nccl_tree_cost, nvls_tree_cost
 from rehearsal.simulator.engines.mapping.device_groups import DeviceGroup
 from rehearsal.simulator.engines.mapping.endpoint_costs import EndpointCosts
 from rehearsal.simulator.engines.mapping.message_layout import RING_ALGORITHMS, MessageLayout
-from rehearsal.simulator.engines.mapping.node_bandwidth import count_host_cables, has_switches
-from rehearsal.simulator.engines.mapping.tcp_windows import (
+from rehearsal.simulator.engines.mapping.node_bandwidth import (
+    count_host_cables,
+    has_switches,
+    with_single_paths,
+)
+from rehearsal.simulator.engines.mapping.tree_streams import build_tree_streams, find_chunk_bytes
+from rehearsal.simulator.engines.mapping.windows import (
     collective_window_time,
+    iter_channel_uses,
     send_window_time,
-    sum_route_latencies,
+    sum_link_latencies,
 )
 from rehearsal.simulator.engines.network import Router, Traffic
 from rehearsal.simulator.engines.network.host_limits import HostLimits
-from rehearsal.simulator.engines.network.traffic import busiest_link_time
-from rehearsal.simulator.planning.sites import Sites
+from rehearsal.simulator.engines.network.streams import LinkUses, Relays, time_streams
 from rehearsal.simulator.pricing.collective_estimates import ALL_PAIRS_PASSES, CollectiveEstimate
-from rehearsal.simulator.pricing.site_links import later_crossing_time
 from rehearsal.simulator.process.resource_limits import SimulationCost, check_limits
 from rehearsal.topologies.cluster_graph import ClusterGraph
-from rehearsal.topologies.graphs.ragged_arrays import IntArray, factorize, group_by_key
+from rehearsal.topologies.graphs.ragged_arrays import FloatArray
 from rehearsal.topologies.units import Bytes, Seconds
 
 _TIME_TOLERANCE = 1 - 1e-9
-_TWO_LEVEL_COSTS = {"double-binary-tree": nccl_tree_cost, "nvls-tree": nvls_tree_cost}
-PIPELINED_ALGORITHMS = frozenset({*_TWO_LEVEL_COSTS, "chain"})
+PIPELINED_ALGORITHMS = frozenset({"double-binary-tree", "nvls-tree", "chain"})
 _LIBRARY_ALGORITHMS = frozenset({"ring", *PIPELINED_ALGORITHMS})
+_BUSY_SLOWDOWN = 500  # any large factor serves
 
 _MIN_CHECKED_MESSAGES = 100_000
 _NUM_SAMPLED_ROUTES = 16
@@ -113,49 +115,35 @@ class MessageRouter:
 
     Fields:
         bundled: Whether one link stands for each set of equally loaded links.
+        site_of: Returns the site of a device; None if there is only one.
+        has_ring_slots: See `CostModel.has_ring_slots`.
     """
 
     router: Router
     endpoint_costs: EndpointCosts
     host_limits: HostLimits
     bundled: bool
-    sites: Sites | None
+    site_of: Callable[[int], int] | None
+    has_ring_slots: bool
 
     def route_layout(
         self, layout: MessageLayout, ideal_estimate: CollectiveEstimate | None = None
     ) -> Traffic:
         """Return the traffic of a collective; `ideal_estimate` is its time on an ideal switch."""
-        pattern, algorithm, groups, size, options, ranks_by_site, _ = layout
+        pattern, algorithm, groups, size, options = layout
         if options.inter_node:  # the estimate assumes a ring between the nodes
             ideal_estimate = None
         base_latency = self.endpoint_costs.slowest_link_fit(groups).start
-        ranks_per_node = options.per_node
         is_multi_node = any(map(self.endpoint_costs.is_multi_node, groups))
-        is_pipelined = algorithm in PIPELINED_ALGORITHMS and is_multi_node
-        is_steady = self.streams_chunks(groups) if ideal_estimate else self.spans_sites(groups)
-        if is_pipelined and is_steady:
-            return self._route_steady_flow(layout, ideal_estimate)
-        if is_pipelined and 1 < ranks_per_node < len(groups[0]):
-            intra_node_steps: float = ranks_per_node - 1
-            if algorithm in _TWO_LEVEL_COSTS:
-                num_nodes = len(groups[0]) // ranks_per_node
-                cost = _TWO_LEVEL_COSTS[algorithm](size, ranks_per_node, num_nodes, options.grain)
-                intra_node_steps, algorithm = cost.intra_node_steps, "double-binary-tree"
-            else:  # chunks shrink with each rank's shard
-                options = replace(options, grain=options.grain / ranks_per_node**2)
-            base_latency += intra_node_steps * self.endpoint_costs.fabric_fit.hop
-            # The library's channels spread the buffer over the NICs of all ranks.
-            local_ranks = range(ranks_per_node)
-            groups = tuple(group[rank::ranks_per_node] for group in groups for rank in local_ranks)
-            size /= ranks_per_node
+        if algorithm in PIPELINED_ALGORITHMS and is_multi_node:
+            return self._route_tree(layout, ideal_estimate)
         _check_message_count(
             self.router, (pattern, algorithm), groups, options.num_servers, bundled=self.bundled
         )
         collective_algorithm = COLLECTIVE_ALGORITHMS[pattern, algorithm]  # type: ignore[index]  # never a send
-        if ranks_by_site:
-            rounds = build_site_all_reduce(ranks_by_site, size)
-        else:
-            rounds = collective_algorithm.build_rounds(len(groups[0]), size, options)
+        rounds = collective_algorithm.build_rounds(len(groups[0]), size, options)
+        if options.ranks_by_site:
+            rounds = overlap_site_rings(rounds, options.ranks_by_site)
         latency = self.endpoint_costs.mean_hop_latency(groups[0])
         num_steps = sum(round_.count for round_ in rounds)
         if options.inter_node:
@@ -169,16 +157,26 @@ class MessageRouter:
             )
         elif ideal_estimate and total_latency < ideal_estimate.latency * _TIME_TOLERANCE:
             base_latency += ideal_estimate.latency - total_latency
-        traffic = self.route_rounds(groups, rounds, latency, base_latency)
+        if collective_algorithm.is_in_switch:  # its chunks stream to the switch and back
+            router = self._reduction_router
+            traffic = self.route_rounds(groups, rounds, latency, router=router, crossings=0)
+            base_latency += 2 * traffic.rounds.longest_latency
+        else:
+            traffic = self.route_rounds(groups, rounds, latency)
         uses_cables = is_multi_node and self._has_several_direct_cables
         if ideal_estimate and (layout.algorithm in _LIBRARY_ALGORITHMS or not uses_cables):
             min_time = ideal_estimate.time
         else:
             min_time = self._time_on_site_fabric(algorithm, groups, rounds)
         window_time = collective_window_time(self.router, self.endpoint_costs, traffic, layout)
-        min_time = max(min_time, base_latency + latency * num_steps + window_time)
-        cpu_cost = self.endpoint_costs.cpu_cost(layout.groups)
-        return replace(traffic, cpu_cost=cpu_cost, min_time=min_time)
+        route_time = 0.0
+        if (window_time or algorithm == "ring") and sum_link_latencies(self.router):
+            for round_ in traffic.rounds:
+                route_time += round_.count * (float(round_.latency.max()) - latency)
+        min_time = max(min_time, base_latency + latency * num_steps + window_time) + route_time
+        if self.has_ring_slots and algorithm == "ring":
+            min_time = max(min_time, base_latency + num_steps * traffic.rounds.longest_latency)
+        return replace(traffic, base_latency=base_latency, min_time=min_time)
 
     @cached_property
     def _has_several_direct_cables(self) -> bool:
@@ -194,40 +192,12 @@ class MessageRouter:
         num_steps = sum(round_.count for round_ in rounds)
         return max(is_paced * num_steps * costs.ring_step, costs.span_time(groups, rounds))
 
-    def _repeated_latency(
-        self, layout: MessageLayout, traffic: Traffic, transfer_time: Seconds
-    ) -> Seconds:
-        """Return what the latencies of a tree's or chain's routes add, after the first."""
-        costs = self.endpoint_costs
-        num_sites = max(len(self._count_ranks_by_site(group)) for group in layout.groups)
-        if self.sites is None or num_sites == 1:
-            # A tree over n nodes is as deep as one over n / 2 sites, whose root has one child.
-            num_nodes = len(set(costs.node_indices(layout.groups[0])))
-            num_ends = num_nodes if layout.algorithm == "chain" else num_nodes // 2
-            latency = float(traffic.rounds[0].latency.mean()) / costs.crossings
-            return later_crossing_time(layout.algorithm, num_ends, latency, transfer_time)
-        time = later_crossing_time(layout.algorithm, num_sites, self.sites.latency, transfer_time)
-        if costs.crossings > 1 and layout.algorithm != "chain":
-            # Over Gloo the chunks are so few that filling the tree counts, as it does on a switch.
-            tree = COLLECTIVE_ALGORITHMS["all-reduce", "double-binary-tree"]
-            sent_bytes = tree.time(layout.size, len(layout.groups[0]), 0.0, 1.0, layout.options)
-            time = max(time, transfer_time * (sent_bytes / (2 * layout.size) - 1))
-        return time
-
     def _count_ranks_by_site(self, group: DeviceGroup) -> Counter[int]:
-        return Counter(map(self.sites.site_of, group)) if self.sites else Counter({0: len(group)})
+        return Counter(map(self.site_of, group)) if self.site_of else Counter({0: len(group)})
 
     def spans_sites(self, groups: Sequence[DeviceGroup]) -> bool:
         """Return whether any group has ranks at several sites."""
         return any(len(self._count_ranks_by_site(group)) > 1 for group in groups)
-
-    def streams_chunks(self, groups: Sequence[DeviceGroup]) -> bool:
-        """Return whether trees and chains stream; as rounds, each chunk waits for the latency."""
-        return has_switches(self.router) or self.spans_sites(groups)
-
-    def site_latency(self, groups: Sequence[DeviceGroup]) -> Seconds:
-        """Return the latency between sites if any group spans them, or else 0."""
-        return self.sites.latency if self.sites and self.spans_sites(groups) else 0.0
 
     def common_ranks_by_site(self, groups: Sequence[DeviceGroup]) -> tuple[int, ...]:
         """Return the ranks that all groups have at each of several sites; empty if they differ."""
@@ -235,62 +205,58 @@ class MessageRouter:
         counts, *others = {tuple(ranks[site] for site in sorted(ranks)) for ranks in counters}
         return counts if len(counts) > 1 and not others else ()
 
-    def _route_steady_flow(
+    def _route_tree(
         self, layout: MessageLayout, ideal_estimate: CollectiveEstimate | None
     ) -> Traffic:
-        """Route a tree or a chain that sends on all its edges at once."""
+        """Route a tree or a chain, which sends on all its edges at once."""
         costs, group = self.endpoint_costs, layout.groups[0]
-        devices, flow = self._steady_flow(layout)
+        devices, sends, relays = build_tree_streams(layout, costs)
         if ideal_estimate:
             latency, min_time = ideal_estimate.latency, ideal_estimate.time
         else:
             latency = costs.slowest_link_fit(layout.groups).start
             latency += (len(group) - 1) * costs.mean_hop_latency(group)
-            min_time = costs.span_time([devices], [flow])
-        traffic = self.route_rounds([devices], [flow], 0.0)
-        if window_time := collective_window_time(self.router, costs, traffic, layout):
-            # Bytes that wait for TCP's window hide later crossings, as on a slow link.
-            transfer_time = window_time - sum_route_latencies(self.router, traffic)
-            window_time += self._repeated_latency(layout, traffic, transfer_time)
-        min_time = max(min_time, latency + window_time)
-        latency += self._repeated_latency(layout, traffic, busiest_link_time([(traffic, 1)]))
+            min_time = costs.span_time([devices], [sends])
+        traffic = self.route_rounds([devices], [sends], 0.0, crossings=0)
+        windows = list(iter_channel_uses(self.router, costs, traffic, layout))
+        if windows or costs.crossings > 1 or sum_link_latencies(self.router):
+            links = _list_link_uses(traffic)
+            paths = self._sum_path_latencies(layout, traffic, relays, links)
+            time = time_streams(links, *paths)
+            # Other traffic makes the bytes take longer, which may hide more of the latency. The
+            # flow therefore waits only for the part that remains on very busy links.
+            busy = links._replace(time=_BUSY_SLOWDOWN * links.time)
+            unhidden = time_streams(busy, *paths) - busy.busiest_time
+            unhidden = max(min(unhidden, time - links.busiest_time), 0.0)
+            for window in windows:
+                time = max(time, time_streams(window, *paths))
+            min_time = max(min_time + traffic.rounds.longest_latency, latency + time)
+            latency += unhidden
         return replace(traffic, base_latency=latency, min_time=min_time)
 
-    def _steady_flow(self, layout: MessageLayout) -> tuple[DeviceGroup, Round]:
-        """Return the devices and inter-node sends of a tree or chain collective as one round.
-
-        Each channel has one GPU on every node of its group and an equal shard of the buffer, which
-        spreads the traffic over the NICs of all ranks.
-        """
-        assert layout.pattern != "send"
-        algorithm = "chain" if layout.algorithm == "chain" else "double-binary-tree"
-        unchunked_options = replace(layout.options, grain=inf)
-        groups = filter(self.endpoint_costs.is_multi_node, layout.groups)
-        devices_per_node = self.endpoint_costs.devices_per_node
-        channel_grids = [_channel_devices(np.array(group), devices_per_node) for group in groups]
-        sends_by_shape = {
-            (num_nodes, num_channels): _flatten_rounds(
-                layout.pattern, algorithm, num_nodes, layout.size / num_channels, unchunked_options
-            )
-            for num_nodes, num_channels in {channels.shape for channels in channel_grids}
-        }
-        senders, receivers, sizes = [], [], []
-        for channels in channel_grids:
-            num_nodes, num_channels = channels.shape
-            sends = sends_by_shape[num_nodes, num_channels]
-            senders.append(channels[sends.sender].ravel())
-            receivers.append(channels[sends.receiver].ravel())
-            sizes.append(np.repeat(sends.size, num_channels))
-        endpoints = np.concatenate([*senders, *receivers])
-        devices, indices = np.unique(endpoints, return_inverse=True)
-        sender, receiver = indices.reshape(2, -1)
-        flow = Round(sender, receiver, np.concatenate(sizes), 1)
-        return tuple(devices.tolist()), flow
+    def _sum_path_latencies(
+        self, layout: MessageLayout, traffic: Traffic, relays: Relays, links: LinkUses
+    ) -> tuple[FloatArray, FloatArray]:
+        """Return the latencies before each stream of a tree or chain, and those from it on."""
+        (sends,) = traffic.rounds
+        notice_time = (self.endpoint_costs.crossings - 1) * sends.route_latency
+        chunk_time = np.zeros(len(sends.size))
+        if self.endpoint_costs.crossings > 1 and layout.size:
+            # Over Gloo the chunks are so large that waiting for a whole one counts at every rank.
+            np.maximum.at(chunk_time, links.stream, links.time)
+            chunk_time *= np.minimum(find_chunk_bytes(layout) / sends.size, 1)
+        latency = sends.route_latency + chunk_time
+        return relays.sum_earlier(latency, notice_time), relays.sum_later(latency) - chunk_time
 
     # Built once, so that all traffic shares the arrays of these routers.
     @cached_property
     def _gpu_router(self) -> Router:
         return self.host_limits.apply_to(self.router)
+
+    @cached_property
+    def _reduction_router(self) -> Router:
+        """The router for SHARP, whose switches form a tree however other traffic is spread."""
+        return self.host_limits.apply_to(with_single_paths(self.router))
 
     @cached_property
     def server_router(self) -> Router:
@@ -309,31 +275,32 @@ class MessageRouter:
     def _intra_node_router(self) -> Router:
         return self.host_limits.apply_to(self.router, within_node=True)
 
-    def route_rounds(  # noqa: PLR0913 - three inputs and three options
+    def route_rounds(
         self,
         groups: Sequence[DeviceGroup],
         rounds: Sequence[Round],
         latency: Seconds,
-        base_latency: Seconds = 0.0,
         *,
         router: Router | None = None,
-        is_awaited: bool = False,
+        crossings: int | None = None,
     ) -> Traffic:
         """Route a collective's rounds of sends over the topology, within the hosts' limits.
 
-        `is_awaited` says that the receives are posted in advance; see `count_crossings`.
+        Args:
+            crossings: How often a message waits for its route. Default: `count_crossings`.
         """
+        if crossings is None:
+            crossings = self.endpoint_costs.crossings
         is_multi_node = any(map(self.endpoint_costs.is_multi_node, groups))
         traffic = Traffic.from_rounds(
             (router or self._gpu_router) if is_multi_node else self._intra_node_router,
             groups,
             rounds,
             latency=latency,
-            base_latency=base_latency,
             cpu_cost=self.endpoint_costs.cpu_cost(groups),
             bundled=self.bundled,
-            has_common_latency=self.spans_sites(groups),
-            crossings=1 if is_awaited else self.endpoint_costs.crossings,
+            streams_rings=crossings == 1,  # every step of Gloo waits for its receiver
+            crossings=crossings,
         )
         return replace(traffic, num_physical_links=len(self.router.bandwidth))
 
@@ -341,41 +308,35 @@ class MessageRouter:
         """Return traffic between sites as one flow, since the faster hops need no events."""
         return traffic.as_one_flow if self.spans_sites(groups) else traffic
 
-    def route_sends(self, groups: tuple[DeviceGroup, ...], sends: Round) -> Traffic:
+    def route_sends(
+        self, groups: tuple[DeviceGroup, ...], sends: Round, *, is_async: bool = False
+    ) -> Traffic:
         """Route one round of point-to-point sends, none of which exceeds its sender's limit."""
         costs = self.endpoint_costs
         latency = costs.slowest_link_fit(groups).transfer
-        traffic = self.route_rounds(groups, [sends], latency, is_awaited=len(sends.size) == 1)
+        flight_time = 0.0
+        if is_async:
+            if any(map(costs.is_multi_node, groups)):
+                flight_time = costs.flight_time
+                latency -= flight_time
+            traffic = self.route_rounds(groups, [sends], latency, crossings=0)
+            flight_time += traffic.rounds.longest_latency
+        else:
+            crossings = 1 if len(sends.size) == 1 else None  # a stage posts its receive in advance
+            traffic = self.route_rounds(groups, [sends], latency, crossings=crossings)
+            latency += traffic.rounds.longest_latency
         traffic = self.merge_across_sites(traffic, groups)
         min_time = max(
             float(sends.size.min()) / costs.send_limit(groups),
             costs.span_time(groups, [sends]),
             send_window_time(self.router, costs, traffic),
         )
-        return replace(traffic, min_time=min_time + latency + self.site_latency(groups))
+        return replace(traffic, min_time=min_time + latency, flight_time=flight_time)
 
 
-def _flatten_rounds(
-    pattern: CollectivePattern,
-    algorithm: str,
-    num_ranks: int,
-    size: Bytes,
-    options: CollectiveOptions,
-) -> Round:
-    """Return the sends of all rounds of a collective as one round."""
-    rounds = COLLECTIVE_ALGORITHMS[pattern, algorithm].build_rounds(num_ranks, size, options)
-    return Round(
-        np.concatenate([round_.sender for round_ in rounds]),
-        np.concatenate([round_.receiver for round_ in rounds]),
-        np.concatenate([round_.size * round_.count for round_ in rounds]),
-        1,
-    )
-
-
-def _channel_devices(group: IntArray, devices_per_node: int) -> IntArray:
-    """Arrange a group's devices as nodes by channels; smaller nodes repeat their devices."""
-    _, node = factorize(group // devices_per_node)
-    members, offsets = group_by_key(node, int(node.max()) + 1)
-    devices_on_node = np.diff(offsets)[:, None]
-    indices = offsets[:-1, None] + np.arange(devices_on_node.max()) % devices_on_node
-    return np.asarray(group[members[indices]])
+def _list_link_uses(traffic: Traffic) -> LinkUses:
+    """Return how long each send of a single round needs each link of its route."""
+    (sends,) = traffic.rounds
+    offsets, link, fraction, _ = sends.flows
+    stream = np.repeat(np.arange(len(sends.size)), np.diff(offsets))
+    return LinkUses(stream, link, sends.size[stream] * fraction / traffic.bandwidth[link])

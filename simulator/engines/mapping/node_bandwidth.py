@@ -195,3 +195,15 @@ def get_whole_network(router: Router) -> RoutedNetwork:
     routed_network = router.inter_node if isinstance(router, ClusterGraph) else router
     assert isinstance(routed_network, RoutedNetwork), "plans have no other networks"
     return routed_network
+
+
+def with_single_paths(router: Router) -> Router:
+    """Return the same links with one path between every two hosts."""
+    if isinstance(router, NvlinkDomainGraph):
+        return replace(router, graph=with_single_paths(router.graph))  # type: ignore[arg-type]  # it keeps its type
+    network = get_whole_network(router)
+    if isinstance(network, SiteNetwork):
+        sites = {site: replace(site, spread="one") for site in set(network.sites)}
+        network = replace(network, sites=tuple(sites[site] for site in network.sites))
+    network = replace(network, spread="one")
+    return replace(router, inter_node=network) if isinstance(router, ClusterGraph) else network

@@ -39,7 +39,8 @@ from rehearsal.topologies.nvlink_domains import NvlinkDomainGraph
 # ring's position hardly changes its best order.
 _MAX_SEARCHES, _MAX_SEARCHES_SWITCHED = 64, 4
 
-NodeOrder = str | tuple[int, ...]  # `auto`, `rank`, or all nodes in ring order
+NodeOrder = str | tuple[int, ...]  # `auto`, `rank`, `WITHIN_NODES`, or all nodes in ring order
+WITHIN_NODES = "within-nodes"  # nodes in rank order, and the best way through each
 
 
 @dataclass(frozen=True, slots=True, kw_only=True, eq=False)
@@ -47,6 +48,7 @@ class RingPlanner:
     """Finds and caches the ring order of device groups.
 
     Fields:
+        has_ring_slots: See `CostModel.has_ring_slots`.
         orders: The rings used so far, keyed by their nodes in rank order.
         shared_orders: Cache of searched orders by group, shared by plans on the same cluster.
     """
@@ -55,6 +57,7 @@ class RingPlanner:
     endpoint_costs: EndpointCosts
     node_order: NodeOrder
     first_device: int = 0
+    has_ring_slots: bool = False
     orders: dict[DeviceGroup, RingOrder] = field(default_factory=dict)
     shared_orders: dict[DeviceGroup, RingOrder] = field(default_factory=dict, repr=False)
     _permutations: dict[DeviceGroup, IntArray] = field(default_factory=dict)
@@ -199,11 +202,23 @@ class RingPlanner:
         Where NICs are as fast as PCIe, the link loads alone may favour extra hops over the network.
         """
         nodes = [device // self._devices_per_node for device in order.hosts]
-        if sum(map(ne, nodes, [*nodes[1:], nodes[0]])) <= len(set(nodes)):
+        if self.node_order == WITHIN_NODES or self._slows_every_step(order.hosts):
+            nodes.sort()
+        elif sum(map(ne, nodes, [*nodes[1:], nodes[0]])) <= len(set(nodes)):
             return order
         hosts = sorted(order.hosts, key=lambda host: nodes.index(host // self._devices_per_node))
         load = ring_load(self.router, hosts)
         return replace(order, hosts=tuple(hosts), load=load, is_optimal=False)
+
+    def _slows_every_step(self, ring: DeviceGroup) -> bool:
+        """Return whether the longest hop paces a ring, and is longer than in rank order."""
+        if not (self.has_ring_slots and get_whole_network(self.router).network.latency.any()):
+            return False
+        searched, by_rank = (
+            self.router.routes(np.c_[order, np.roll(order, -1)], bundled=True).latency.max()
+            for order in (ring, sorted(ring))
+        )
+        return bool(searched > by_rank)
 
 
 class GridLayout(NamedTuple):

@@ -19,6 +19,7 @@ from typing import ClassVar
 from typing_extensions import override
 
 from rehearsal.simulator.engines.mapping.traffic_builder import TrafficBuilder
+from rehearsal.simulator.engines.mapping.windows import sum_link_latencies
 from rehearsal.simulator.engines.mapping.workload_routing import (
     NetworkPlacement,
     make_traffic_builder,
@@ -84,6 +85,16 @@ class _SampledCostModel(CostModel):
     shares_nics: ClassVar[bool] = False
     slowdowns: _TopologySlowdowns
     has_site_graphs: bool
+
+    @override
+    def flight_time(self, send: Message) -> Seconds:
+        """Return the flight time with the latency of the route between the two stages."""
+        builder = self.slowdowns.builder
+        time = self.slowdowns.switch_cost_model.flight_time(send)
+        if self.count_sites(send) > 1 or not sum_link_latencies(builder.router):
+            return time
+        devices = [self.dims.device_index(stage, 0) for stage in send.pair]
+        return time + float(builder.router.routes([devices]).latency[0])
 
     @override
     def message_time(self, message: Message) -> Seconds:

@@ -11,7 +11,7 @@ from rehearsal.simulator.cost_models.collectives.rounds import Round
 from rehearsal.simulator.engines.mapping.device_groups import DeviceGroup
 from rehearsal.simulator.engines.mapping.message_routing import MessageRouter
 from rehearsal.simulator.engines.mapping.ring_planning import RingPlanner
-from rehearsal.simulator.engines.mapping.tcp_windows import send_window_time
+from rehearsal.simulator.engines.mapping.windows import send_window_time
 from rehearsal.simulator.engines.network.traffic import Traffic, busiest_link_time
 from rehearsal.simulator.pricing.parameter_servers import count_trips
 from rehearsal.simulator.pricing.server_exchange import ServerExchange
@@ -36,8 +36,9 @@ def route_server_message(
     # Nothing crosses the network if the only server is on the sender's node.
     senders = [devices or groups[0]] * num_shards
     links = router.server_router if exchange.sends_from_gpus else router.host_memory_router
-    is_awaited = count_trips(message.pattern) > 1  # or Gloo's round trip would count twice
-    traffic = router.route_rounds(senders, [shard_round], 0.0, router=links, is_awaited=is_awaited)
+    # Gloo's round trip must not count twice.
+    crossings = 1 if count_trips(message.pattern) > 1 else None
+    traffic = router.route_rounds(senders, [shard_round], 0.0, router=links, crossings=crossings)
     # The routed messages include one trip.
     route_latency = max((float(r.latency.max()) for r in traffic.rounds), default=0.0)
     intra_node_time += (count_trips(message.pattern) - 1) * route_latency
@@ -52,7 +53,7 @@ def route_server_message(
         ends = (round_.sender, round_.receiver)
         port_bytes = max(float(np.bincount(end, round_.size).max()) for end in ends)
         span_time = max(span_time, port_bytes / costs.fabric_limit)
-    min_time = max(connection_time, span_time) + router.site_latency([devices])
+    min_time = max(connection_time, span_time) + traffic.rounds.longest_latency
     return replace(traffic, cpu_cost=costs.cpu_cost(groups), min_time=intra_node_time + min_time)
 
 

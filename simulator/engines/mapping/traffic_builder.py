@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Callable
-from dataclasses import dataclass, field, replace
+from dataclasses import dataclass, field
 
 import numpy as np
 
@@ -27,7 +27,6 @@ from rehearsal.simulator.engines.mapping.layout_planning import (
     LayoutPlanner,
 )
 from rehearsal.simulator.engines.mapping.message_layout import MessageLayout
-from rehearsal.simulator.engines.mapping.message_routing import PIPELINED_ALGORITHMS
 from rehearsal.simulator.engines.mapping.node_bandwidth import has_switches
 from rehearsal.simulator.engines.mapping.ring_planning import (
     RingPlanner,
@@ -117,22 +116,7 @@ class TrafficBuilder:
                 return self._server_traffic(message, groups)
             case _:
                 algorithm = self.select_algorithm(placed_message)
-                traffic = self.collective_traffic(message, groups, algorithm)
-                spans_sites = self.layouts.message_router.spans_sites
-                if algorithm in PIPELINED_ALGORITHMS and spans_sites(groups):
-                    return self._hide_crossings(placed_message, traffic, algorithm)
-                return traffic
-
-    def _hide_crossings(self, sent: SentMessage, traffic: Traffic, algorithm: str) -> Traffic:
-        """Let a tree's later crossings between sites overlap the bytes of all groups of its stage.
-
-        On idle links, the time stays the same.
-        """
-        groups = tuple(self.mesh.groups(sent.message, sent.sim_ranks, whole_stage=True))
-        latency = self.collective_traffic(sent.message, groups, algorithm).base_latency
-        if latency >= traffic.base_latency:
-            return traffic
-        return replace(traffic, base_latency=latency, min_time=traffic.isolated_time())
+                return self.collective_traffic(message, groups, algorithm)
 
     def message_layout(self, placed_message: SentMessage) -> MessageLayout | None:
         """Return a message's algorithm and device order; None if it lists its own sends.
@@ -212,7 +196,7 @@ class TrafficBuilder:
             if pattern != "all-reduce" or not self.layouts.message_router.spans_sites(groups):
                 return self.library_algorithm(message)
             candidates = [name for name in candidates if name in self.library_all_reduces]
-        elif pattern in _SHARDED_PATTERNS and not self.layouts.can_choose_between_nodes(groups):
+        elif pattern in _SHARDED_PATTERNS and not self.layouts.find_islands(pattern, groups):
             candidates.remove("hierarchical")  # it sends the same bytes between nodes as a ring
         estimates = {
             name: self.ideal_estimate(message, name)
@@ -253,10 +237,12 @@ class TrafficBuilder:
     def _p2p_traffic(self, message: Message, groups: tuple[DeviceGroup, ...]) -> Traffic:
         """Return the traffic of a point-to-point send or of a ring shift."""
         size, is_ring = message.num_bytes, message.pattern == "neighbour-exchange"
-        cache_key = (message.pattern, size, groups)
+        cache_key = (message.pattern, size, groups, message.is_async_send)
         if cache_key not in self.traffic_cache:
             sends = _shift_round(size, len(groups[0]), is_ring=is_ring)
-            self.traffic_cache[cache_key] = self.layouts.message_router.route_sends(groups, sends)
+            self.traffic_cache[cache_key] = self.layouts.message_router.route_sends(
+                groups, sends, is_async=message.is_async_send
+            )
         return self.traffic_cache[cache_key]
 
     def _exchange_traffic(

@@ -9,7 +9,7 @@ non-blocking network. Other jobs on the network have the same devices as this pl
 from __future__ import annotations
 
 from collections import Counter
-from collections.abc import Hashable, Mapping, Sequence
+from collections.abc import Callable, Hashable, Mapping, Sequence
 from dataclasses import dataclass, replace
 from functools import lru_cache, partial
 from math import inf
@@ -24,12 +24,13 @@ from rehearsal.simulator.engines.mapping.message_layout import MessageLayout
 from rehearsal.simulator.engines.mapping.message_routing import MessageRouter
 from rehearsal.simulator.engines.mapping.node_bandwidth import (
     compute_host_limits,
+    get_whole_network,
     has_own_pcie,
     has_switches,
     lower_bound_estimate,
     non_blocking_clusters,
 )
-from rehearsal.simulator.engines.mapping.ring_planning import NodeOrder, RingPlanner
+from rehearsal.simulator.engines.mapping.ring_planning import WITHIN_NODES, NodeOrder, RingPlanner
 from rehearsal.simulator.engines.mapping.traffic_builder import TrafficBuilder
 from rehearsal.simulator.engines.network import RingOrder, Router, Traffic
 from rehearsal.simulator.engines.network.host_limits import NO_LIMITS, HostLimits
@@ -59,6 +60,7 @@ from rehearsal.simulator.primitives.workload import (
     iter_leaf_items,
 )
 from rehearsal.topologies.graphs import GraphError
+from rehearsal.topologies.graphs.site_network import find_host_sites
 from rehearsal.topologies.hardware import Cluster, Link
 from rehearsal.topologies.profile import Profile
 from rehearsal.topologies.units import Seconds
@@ -302,13 +304,20 @@ def build_traffic_builder(
 ) -> TrafficBuilder:
     """Build the `TrafficBuilder` for the messages that `cost_model` times on an ideal switch."""
     router, sites = placement.router, cost_model.sites
+    if cost_model.runs_library:
+        node_order = find_library_order(cluster_config, node_order)
     endpoint_costs = EndpointCosts.from_cluster(cost_model.cluster, cost_model.profile)
     if has_own_pcie(cluster_config, cost_model.cluster):
         endpoint_costs = replace(endpoint_costs, fabric_limit=inf)
-    # With shared CPU cores, the bytes on every link cost time.
-    bundled = not cluster_config.shared_cores
+    # With shared CPU cores, the bytes on every link cost time. SHARP loads parallel links unevenly.
+    bundled = not cluster_config.shared_cores and cost_model.dp_algorithm != "in-network"
     topology_cache = _get_topology_cache(
-        placement._replace(copies=()), endpoint_costs, node_order, options, bundled
+        placement._replace(copies=()),
+        endpoint_costs,
+        node_order,
+        options,
+        bundled,
+        cost_model.has_ring_slots,
     )
     if len(topology_cache.traffic) > _MAX_CACHED_TRAFFIC:
         for cache in (topology_cache.traffic, topology_cache.fastest, topology_cache.inter_node):
@@ -339,13 +348,15 @@ def build_traffic_builder(
         endpoint_costs=endpoint_costs,
         host_limits=placement.host_limits,
         bundled=bundled,
-        sites=sites,
+        site_of=sites.site_of if sites else _locate_graph_sites(cluster_config, router),
+        has_ring_slots=cost_model.has_ring_slots,
     )
     ring_planner = RingPlanner(
         router=router,
         endpoint_costs=endpoint_costs,
         node_order=node_order,
         first_device=placement.first_device,
+        has_ring_slots=cost_model.has_ring_slots,
         shared_orders=topology_cache.orders,
     )
     return TrafficBuilder(
@@ -363,6 +374,29 @@ def build_traffic_builder(
         traffic_cache=topology_cache.traffic,
         fastest_cache=topology_cache.fastest,
     )
+
+
+def find_library_order(cluster_config: ClusterSection, node_order: NodeOrder) -> NodeOrder:
+    """Return the ring order that `node_order` stands for in a library's collectives.
+
+    NCCL searches its rings within a node, but joins the nodes in rank order (NVIDIA/nccl#1340).
+    Only a plan that leaves its placement open can number its hosts along a better ring.
+    """
+    network = cluster_config.network
+    if node_order != "auto" or network is None or network.placement == "auto":
+        return node_order
+    return WITHIN_NODES if cluster_config.node else "rank"
+
+
+def _locate_graph_sites(
+    cluster_config: ClusterSection, router: Router
+) -> Callable[[int], int] | None:
+    """Return the function from a device to its site, if the plan's own graph has several."""
+    if cluster_config.network is None or not cluster_config.network.has_own_graph:
+        return None
+    host_sites = find_host_sites(get_whole_network(router).network)
+    sites = [site for site in host_sites for _ in range(cluster_config.devices_per_node)]
+    return sites.__getitem__ if sites else None
 
 
 class _TopologyCache(NamedTuple):

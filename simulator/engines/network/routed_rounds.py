@@ -20,6 +20,7 @@ from rehearsal.simulator.cost_models.collectives.rounds import Round
 from rehearsal.simulator.engines.network.fair_rates import Flows
 from rehearsal.simulator.engines.network.flow_table import select_flows
 from rehearsal.simulator.engines.network.router import Router
+from rehearsal.simulator.engines.network.streams import spread_ring_latency
 from rehearsal.topologies.graphs.network import GraphError
 from rehearsal.topologies.graphs.ragged_arrays import FloatArray, IntArray, factorize, segment_sum
 from rehearsal.topologies.graphs.routing import Routes
@@ -87,7 +88,7 @@ def _tree_branches(
             raise GraphError(
                 "in-network reduction needs switches in a tree: the routes of "
                 f"endpoints {group[rank]} and {group[next_rank]} do not go through one; "
-                "choose another algorithm, or single-path routing"
+                "choose another algorithm"
             )
     inbound_counts = Counter(chain(*inbound))  # ranks that reach the first one over a link
     outbound_counts = Counter(chain(*outbound))
@@ -143,7 +144,8 @@ class RoutedRound:
     Fields:
         sender, receiver: Participant indices across all groups.
         flows: Links of each message; none if it transfers nothing.
-        latency: Latency of each message, including that of its route [s].
+        latency: How long each message waits in every repetition [s].
+        route_latency: One-way latency of each message's route [s].
     """
 
     sender: IntArray
@@ -152,6 +154,7 @@ class RoutedRound:
     count: int
     flows: Flows
     latency: FloatArray
+    route_latency: FloatArray
 
     @cached_property
     def load(self) -> LinkLoad:
@@ -186,7 +189,7 @@ class RoutedRounds(Sequence[RoutedRound]):
         latency: Seconds,
         *,
         bundled: bool = False,
-        has_common_latency: bool = False,
+        streams_rings: bool = False,
         crossings: int = 1,
     ) -> None:
         """Route the rounds, merging consecutive equal ones.
@@ -195,7 +198,7 @@ class RoutedRounds(Sequence[RoutedRound]):
             groups: Endpoints of each group, in participant order.
             latency: Per-message latency, added to that of the route.
             bundled: Whether to use only one link per bundle of equally loaded links.
-            has_common_latency: Whether every message of a round takes the round's highest latency.
+            streams_rings: Whether the ranks of a ring go on before their own sends have arrived.
             crossings: How often a message waits for the latency of its route.
 
         Raises:
@@ -203,7 +206,7 @@ class RoutedRounds(Sequence[RoutedRound]):
                 reduction finds no tree of switches.
         """
         self._router, self._latency, self._bundled = router, latency, bundled
-        self._has_common_latency, self._crossings = has_common_latency, crossings
+        self._streams_rings, self._crossings = streams_rings, crossings
         self.endpoints = _validate_endpoints(router, groups)
         self._rounds = _merge_equal_rounds(rounds)
         sends_per_round = [len(round_.sender) * len(groups) for round_ in self._rounds]
@@ -221,6 +224,11 @@ class RoutedRounds(Sequence[RoutedRound]):
     def num_steps(self) -> int:
         """The number of rounds with their repetitions."""
         return sum(round_.count for round_ in self._rounds)
+
+    @property
+    def longest_latency(self) -> Seconds:
+        """The one-way latency of the longest route."""
+        return max((float(round_.route_latency.max()) for round_ in self), default=0.0)
 
     def iter_sends(self) -> Iterator[tuple[IntArray, IntArray, FloatArray]]:
         """Yield each round's sending and receiving endpoints, and the bytes of all repetitions.
@@ -283,17 +291,21 @@ class RoutedRounds(Sequence[RoutedRound]):
         ):
             route_indices = (group * len(sender) + np.arange(round_start, round_end)).ravel()
             sizes = np.tile(size[round_start:round_end], len(endpoints))
-            latency = self._crossings * routes.latency[route_indices] + self._latency
-            if self._has_common_latency:
-                latency[:] = latency.max()
+            senders = (group_offset + sender[round_start:round_end]).ravel()
+            receivers = (group_offset + receiver[round_start:round_end]).ravel()
+            route_latency = routes.latency[route_indices]
+            latency = self._crossings * route_latency + self._latency
+            if self._streams_rings and round_.count > 1 and route_latency.any():
+                latency = spread_ring_latency(senders, receivers, latency, round_.count)
             routed_rounds.append(
                 RoutedRound(
-                    sender=(group_offset + sender[round_start:round_end]).ravel(),
-                    receiver=(group_offset + receiver[round_start:round_end]).ravel(),
+                    sender=senders,
+                    receiver=receivers,
                     size=sizes,
                     count=round_.count,
                     flows=_routes_to_flows(routes, route_indices, sizes),
                     latency=latency,
+                    route_latency=route_latency,
                 )
             )
         return routed_rounds

@@ -141,6 +141,7 @@ class Traffic:
         num_physical_links: Number of links without the virtual ones of `HostLimits`; None if all
             are physical.
         single_flow: If set, one flow that replaces the rounds; see `as_one_flow`.
+        flight_time: How long after the end of `run` an asynchronous send arrives.
     """
 
     rounds: RoutedRounds
@@ -150,6 +151,7 @@ class Traffic:
     min_time: Seconds = 0.0
     num_physical_links: int | None = None
     single_flow: FlowPhase | None = None
+    flight_time: Seconds = 0.0
 
     @classmethod
     def from_rounds(  # noqa: PLR0913 - three inputs and six options
@@ -162,7 +164,7 @@ class Traffic:
         base_latency: Seconds = 0.0,
         cpu_cost: CpuCost = NO_CPU_COST,
         bundled: bool = False,
-        has_common_latency: bool = False,
+        streams_rings: bool = False,
         crossings: int = 1,
     ) -> Traffic:
         """Route the rounds that one or more groups run concurrently.
@@ -172,7 +174,7 @@ class Traffic:
             latency: Per-message latency, added to that of the route.
             bundled: Whether to simulate one link per bundle of equally loaded links. Times are the
                 same, but the network does not see the bytes on the other links.
-            has_common_latency, crossings: See `RoutedRounds`.
+            streams_rings, crossings: See `RoutedRounds`.
 
         Raises:
             GraphError: Groups differ in size or are not in the network, or in-network reduction
@@ -184,7 +186,7 @@ class Traffic:
             rounds,
             latency,
             bundled=bundled,
-            has_common_latency=has_common_latency,
+            streams_rings=streams_rings,
             crossings=crossings,
         )
         return cls(routed, router.bandwidth, base_latency, cpu_cost)
@@ -263,7 +265,7 @@ class Traffic:
         Source: fair rates, Bertsekas and Gallager, Data Networks, section 6.5.2, from
             memory; the chain, `cost_models.collectives.rounds.Round`.
         """
-        return max(self._isolated_time, self.min_time)
+        return max(self._isolated_time, self.min_time) + self.flight_time
 
     def time_bound(self) -> Seconds:
         """Return a lower bound on `isolated_time` that needs no simulation.

@@ -32,6 +32,7 @@ from rehearsal.simulator.interop.exporting.lost_keys import (
     find_unread_values,
 )
 from rehearsal.simulator.interop.exporting.nccl_algorithm import choose_nccl_algorithm
+from rehearsal.simulator.interop.exporting.nccl_buffers import check_window
 from rehearsal.simulator.interop.exporting.objective import (
     OBJECTIVE_KEYS,
     TRL_FORMATS,
@@ -246,6 +247,7 @@ def create_job(plan: Plan, to: str | None = None, *, slurm: bool = False) -> Exp
     # Its layout is now explicit, so this only builds the model under the new library.
     resolved = resolve_plan(target_plan)
     job = ExportJob(resolved, target, _layers_per_stage(resolved), slurm)
+    job.issues.extend(check_window(resolved.built_cluster.network))
     if target != "verl":  # it has its own layouts
         job.issues.extend(check_library_support(target_plan))
     elif plan.training.tool != VERL.name:

@@ -1,9 +1,10 @@
-"""Choose NCCL_ALGO for an exported job, and predict the job as it is launched."""
+"""Choose NCCL_ALGO and NCCL_BUFFSIZE for an exported job, and predict the job as it is launched."""
 
 from __future__ import annotations
 
 from contextlib import suppress
 from dataclasses import replace
+from functools import partial
 from typing import NamedTuple
 
 from rehearsal.simulator.cost_models.collectives.algorithm_choice import (
@@ -13,24 +14,36 @@ from rehearsal.simulator.cost_models.collectives.algorithm_choice import (
     UNNAMED_ALGORITHMS,
 )
 from rehearsal.simulator.errors import RehearsalError
+from rehearsal.simulator.interop.exporting.nccl_buffers import (
+    find_needed_window,
+    get_stated_window,
+    iter_buffer_variables,
+)
 from rehearsal.simulator.planning.auto_algorithm import ALGORITHM_KEY, has_fixed_algorithms
 from rehearsal.simulator.planning.resolved_plan import ResolvedPlan
-from rehearsal.simulator.planning.sites import count_sites
-from rehearsal.simulator.planning.unseen_links import has_unseen_links
+from rehearsal.simulator.planning.tables.short_keys import WINDOW_KEY
+from rehearsal.simulator.planning.unseen_links import has_several_sites, has_unseen_links
+from rehearsal.simulator.prediction.assumptions.transport_limits import assumes_wide_window
 from rehearsal.simulator.prediction.predict import predict
 from rehearsal.simulator.prediction.resolve import find_verdict
 from rehearsal.simulator.pricing.nccl.topology import nccl_generation
+from rehearsal.simulator.pricing.transport import NCCL_DEFAULT_WINDOW
 from rehearsal.topologies.profile import Profile
-from rehearsal.topologies.units import Seconds, format_quantity
+from rehearsal.topologies.units import Bytes, Seconds, format_quantity
 
 _MIN_NOTED_RATIO = 1.02
 
 
 class NcclAlgorithm(NamedTuple):
-    """A value of NCCL_ALGO, empty if NCCL should choose, and comments on it and the step time."""
+    """A value of NCCL_ALGO, empty if NCCL should choose, and comments on it and the step time.
+
+    Fields:
+        window: The NCCL_BUFFSIZE that the plan states or its step time needs; 0 for the default.
+    """
 
     value: str = ""
     comments: tuple[str, ...] = ()
+    window: Bytes = 0.0
 
 
 def choose_nccl_algorithm(plan: ResolvedPlan, planned: str) -> NcclAlgorithm:
@@ -40,17 +53,22 @@ def choose_nccl_algorithm(plan: ResolvedPlan, planned: str) -> NcclAlgorithm:
         planned: The algorithm with which the user's plan is predicted.
     """
 
-    def predict_time(algorithm: str, profile: Profile | None = None) -> Seconds:
-        return predict(plan.source.replace({ALGORITHM_KEY: algorithm}), profile=profile).step_time_s
+    def predict_time(algorithm: str, profile: Profile | None = None, window: Bytes = 0) -> Seconds:
+        overrides = {ALGORITHM_KEY: algorithm}
+        if window:
+            overrides[WINDOW_KEY] = f"{window:.0f} B"
+        return predict(plan.source.replace(overrides), profile=profile).step_time_s
 
     own = LIBRARY_ALGORITHM if has_fixed_algorithms(plan.cluster) else FASTEST_ALGORITHM
     can_differ = planned not in UNNAMED_ALGORITHMS or has_unseen_links(plan.cluster)
+    window = get_stated_window(plan.built_cluster.network)
     try:
         time = predict_time(own)
         planned_time = predict_time(planned) if can_differ and planned != own else time
     except RehearsalError:  # a job that is too large to simulate can still be launched
-        return NcclAlgorithm()
+        return NcclAlgorithm(window=window)
     value, to_beat = "", time / _MIN_NOTED_RATIO
+    predict_with_window = partial(predict_time, own, None)
     for name in _list_candidates(plan, planned):
         # The variable applies to every communicator, so TP's all-reduces lose NVLS.
         profile = replace(plan.profile, forced_all_reduce=name)
@@ -59,16 +77,26 @@ def choose_nccl_algorithm(plan: ResolvedPlan, planned: str) -> NcclAlgorithm:
                 # Without the prefix, a tree would leave all-gathers with no algorithm.
                 value = f"allreduce:{NCCL_ALL_REDUCES[name]}"
                 time = to_beat = forced_time
+                predict_with_window = partial(predict_time, name, profile)
+    has_other_algorithms = max(time / planned_time, planned_time / time) > _MIN_NOTED_RATIO
+    if assumes_wide_window(plan.source):
+        needed, time = find_needed_window(predict_with_window, time * _MIN_NOTED_RATIO)
+        if needed > NCCL_DEFAULT_WINDOW:
+            window = needed
     caveat = ", but the job is predicted to run out of memory" * (find_verdict(plan) == "no")
     comments = [f"Predicted step time: {format_quantity(time, 's')}{caveat}."]
     if value:
         comments.append(f"That time needs NCCL_ALGO={value} (NCCL 2.24 or later).")
-    if max(time / planned_time, planned_time / time) > _MIN_NOTED_RATIO:
+    if window:
+        # A configuration file cannot set variables, so the comment spells them out.
+        comments.append("That time needs these buffers, which the predicted memory omits:")
+        comments.append(" ".join(map("=".join, iter_buffer_variables(window))))
+    if has_other_algorithms:
         planned_text = format_quantity(planned_time, "s")
         comments.append(
             f"With the plan's algorithms, which this job does not run, it is {planned_text}."
         )
-    return NcclAlgorithm(value, tuple(comments))
+    return NcclAlgorithm(value, tuple(comments), window)
 
 
 def _list_candidates(plan: ResolvedPlan, planned: str) -> list[str]:
@@ -77,4 +105,4 @@ def _list_candidates(plan: ResolvedPlan, planned: str) -> list[str]:
         return []
     if planned in NCCL_ALL_REDUCES:
         return [planned]
-    return [*NCCL_ALL_REDUCES] if count_sites(plan.cluster) > 1 else []
+    return [*NCCL_ALL_REDUCES] if has_several_sites(plan.cluster) else []

@@ -8,6 +8,7 @@ from math import ceil, gcd
 from typing import NamedTuple
 
 from rehearsal.simulator.interop.conventions import (
+    NCCL_BUFFER_VARIABLE,
     NCCL_DISABLE_VARIABLES,
     NCCL_SOCKET_VARIABLES,
     SOCKETS_KEY,
@@ -17,6 +18,7 @@ from rehearsal.simulator.interop.importing.value_parsing import parse_int
 from rehearsal.simulator.interop.logs.printed_job import PrintedJob
 from rehearsal.simulator.planning.guesses import LINK_KEY, NICS_KEY, guess_network
 from rehearsal.simulator.planning.tables.imported import Transport
+from rehearsal.simulator.planning.tables.short_keys import WINDOW_KEY
 from rehearsal.topologies import catalogue
 from rehearsal.topologies.device_file import UnknownHardwareError
 from rehearsal.topologies.hardware import MAX_SOCKETS
@@ -104,11 +106,19 @@ def read_nccl_environment(variables: Mapping[str, str], builder: PlanBuilder) ->
         builder.warn(setting, f"NCCL then uses TCP, although {LINK_KEY} is an RDMA link")
     if builder.get_int("cluster.nodes") > 1:
         _read_sockets(variables, builder)
+        _read_window(variables, builder)
     if builder.get_int("cluster.devices_per_node") == 1:
         return
     for key, (name, value) in NCCL_DISABLE_VARIABLES.items():
         if variables.get(name) == value:
             builder.set_default(key, False, f"{name}={value}")
+
+
+def _read_window(variables: Mapping[str, str], builder: PlanBuilder) -> None:
+    """Set the window of RDMA. Over TCP, the sockets' buffers decide it and not NCCL's."""
+    size = parse_int(variables.get(NCCL_BUFFER_VARIABLE)) or 0
+    if size > 0 and _has_rdma_link(builder):
+        builder.set_default(WINDOW_KEY, f"{size} B", f"{NCCL_BUFFER_VARIABLE}={size}")
 
 
 def _read_sockets(variables: Mapping[str, str], builder: PlanBuilder) -> None:

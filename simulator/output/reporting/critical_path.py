@@ -63,6 +63,9 @@ _OVERLAP_FORMULA = _CitedFormula(
 _CORE_CONTENTION_FORMULA = _CitedFormula(
     "more kernels run at once than there are shared CPU cores", "rehearsal.simulator.engines"
 )
+_FLIGHT_FORMULA = _CitedFormula(
+    "an overlapped send arrives one latency after it left", "rehearsal.simulator.engines"
+)
 _MEASURED_FORMULA = _CitedFormula("measured time", "the plan")
 _CPU_OPTIMIZER_FORMULA = _CitedFormula(
     "T = copies to and from the host + bytes moved / a GPU's share of host memory bandwidth",
@@ -102,8 +105,14 @@ def find_critical_path(job: Job, timeline: Timeline) -> list[Op]:
     ops, path = workload.ops, []
     # Walk backwards: each op waited for the predecessor that ended last.
     candidates: Sequence[int] = range(len(ops))
+    last = -1
+
+    def find_arrival(index: int) -> Seconds:
+        flight_time = dict(dependency_graph.arrivals.get(index, ())).get(last, 0.0)
+        return end_times[id(ops[index])] + flight_time
+
     while candidates:
-        last = max(candidates, key=lambda index: end_times[id(ops[index])])
+        last = max(candidates, key=find_arrival)
         path.append(ops[last])
         candidates = predecessors[last]
     return path[::-1]
@@ -125,9 +134,14 @@ def _critical_path_times(job: Job, timeline: Timeline) -> dict[tuple[str, _Cited
     sequence_counts: dict[KernelSequence, int] = defaultdict(int)
     spans = {id(span.op): span for span in timeline.spans}
     launch_wait = overlap_slowdown = core_contention = previous_end = 0.0
-    for op in find_critical_path(job, timeline):
+    path = find_critical_path(job, timeline)
+    for op, next_op in zip(path, [*path[1:], path[-1]], strict=True):
         span = spans[id(op)]
         duration, previous_end = span.end - previous_end, span.end
+        flight_time = job.timings[op.sequence].flight_time
+        if flight_time and op.ranks[0] not in next_op.ranks:
+            times["latency of sends", _FLIGHT_FORMULA] += flight_time
+            previous_end += flight_time
         if job.routed and op.sequence in job.routed.traffic:
             message = job.routed.messages[op.sequence].message
             times[message.name, _routed_message_formula()] += span.end - span.start

@@ -52,7 +52,14 @@ from rehearsal.topologies.toml_section import InvalidValueError
 
 _FALLBACK_LINK = "infiniband-hdr"  # to dedicated servers, if the device has no usual network
 _SITE_FABRIC_KEYS = frozenset({"ring_step", "bus_bandwidth"})
-NIC_KEYS = _SITE_FABRIC_KEYS | {"link", "adapters_per_node", "bandwidth", "latency", "sockets"}
+NIC_KEYS = _SITE_FABRIC_KEYS | {
+    "link",
+    "adapters_per_node",
+    "bandwidth",
+    "latency",
+    "sockets",
+    "window",
+}
 """The keys of `[cluster.network]` that describe a node's connection on any topology."""
 
 _MAX_LIST_LENGTH = 65_536
@@ -113,6 +120,12 @@ class NetworkSection(Section):
         " Each has its own send buffer, so more of them fill a link with a long latency. NCCL"
         " opens 16 on AWS and 4 on Google Cloud. Default: 1, as NCCL does elsewhere.",
         examples=[16],
+    )
+    window: Annotated[float | None, Quantity("B")] = Field(
+        default=None,
+        description="Bytes in flight on a long link: NCCL_BUFFSIZE over RDMA, and a socket's send"
+        " buffer over TCP. Default: enough to fill the link over RDMA, and 4 MiB over TCP.",
+        examples=["4 MiB"],
     )
     ring_step: Annotated[float | None, Quantity("s")] = Field(
         default=None,

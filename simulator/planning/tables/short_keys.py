@@ -29,6 +29,7 @@ EVERYDAY_KEYS = (
 
 PRICES_KEY = "run.prices"
 ARGUMENTS_KEY = "synchronization.arguments"
+WINDOW_KEY = "cluster.network.window"
 BUS_BANDWIDTH_KEY = "cluster.network.bus_bandwidth"
 # These tables keep their short keys when another table has a key of the same name.
 _MAIN_TABLES = frozenset(

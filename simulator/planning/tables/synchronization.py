@@ -274,13 +274,15 @@ class SynchronizationSection(Section):
     )
     bucket: Annotated[float, Quantity("B")] = Field(
         default=25e6,
-        description="Gradient bucket size per all-reduce or push (bucket_cap_mb in PyTorch DDP).",
+        description="Gradient bucket size per all-reduce or push (bucket_cap_mb in PyTorch DDP)."
+        " It needs `overlap`.",
         json_schema_extra={"default": "25 MB"},
     )
     ring_order: Annotated[RingOrder, RingOrderParser()] = Field(
         default="auto",
         description="Order of the nodes in the ring of a collective or of `neighbors`: `auto`"
-        " (chosen by link load), `rank`, or a list of all node indices.",
+        " (chosen by link load), `rank`, or a list of all node indices. With a library and a"
+        " stated `placement`, `auto` is `rank` for collectives, as in NCCL.",
     )
 
     @property

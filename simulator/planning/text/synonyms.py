@@ -97,6 +97,7 @@ KEY_SYNONYMS: dict[str, tuple[str, ...]] = {
     "model.adapter_rank": ("lora", "lora_dim"),
     "model.quantization": ("qlora",),
     "cluster.switch_sums": ("nccl_nvls_enable", "sharp"),
+    "cluster.network.window": ("nccl_buffsize", "buffsize", "tcp_wmem"),
     "cluster.network.sockets": ("nccl_socket_nthreads", "nccl_nsocks_perthread"),
     "training.offload": ("cpu_offload",),
     "training.ema": ("use_ema", "model_ema", "ema_decay"),

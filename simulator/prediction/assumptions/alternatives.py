@@ -17,14 +17,19 @@ from rehearsal.simulator.planning.libraries.registry import LIBRARIES, USUAL_LIB
 from rehearsal.simulator.planning.moe_implementation import list_other_dispatchers
 from rehearsal.simulator.planning.resolved_plan import ResolvedPlan
 from rehearsal.simulator.planning.tables.cluster import ClusterSection
+from rehearsal.simulator.planning.tables.short_keys import WINDOW_KEY
 from rehearsal.simulator.planning.unseen_links import find_other_algorithm
 from rehearsal.simulator.prediction.assumptions.ranges import find_range
 from rehearsal.simulator.prediction.assumptions.record import Assumption
-from rehearsal.simulator.prediction.assumptions.tcp_limits import TCP_LIMIT_KEY, TCP_WINDOW_KEY
+from rehearsal.simulator.prediction.assumptions.transport_limits import (
+    TCP_LIMIT_KEY,
+    TCP_WINDOW_KEY,
+)
+from rehearsal.simulator.pricing.transport import NCCL_DEFAULT_WINDOW
 from rehearsal.topologies import catalogue, price_and_carbon
 from rehearsal.topologies.hardware import RDMA_KINDS
 from rehearsal.topologies.kernel_rates.attention import attention_kernels
-from rehearsal.topologies.units import format_exact_quantity
+from rehearsal.topologies.units import format_exact_quantity, format_memory
 
 _FLAGS = frozenset(
     {
@@ -119,6 +124,8 @@ def iter_link_alternatives(
         yield _replace_tcp_by_roce(cluster)
     elif key == TCP_WINDOW_KEY:
         yield {key: _TUNED_SOCKETS}
+    elif key == WINDOW_KEY:
+        yield {key: format_memory(NCCL_DEFAULT_WINDOW, 1)}
     elif key == NICS_KEY:
         yield from ({key: count} for count in (1, cluster.devices_per_node) if count != value)
     elif key == "cluster.fabric" and value in _OLDER_PCIE:

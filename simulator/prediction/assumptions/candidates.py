@@ -12,7 +12,7 @@ from rehearsal.simulator.planning.variants import Variant
 from rehearsal.simulator.prediction.assumptions.effects import iter_variants
 from rehearsal.simulator.prediction.assumptions.listing import list_assumptions
 from rehearsal.simulator.prediction.assumptions.record import Assumption, format_settings
-from rehearsal.simulator.prediction.assumptions.tcp_limits import TCP_LIMIT_KEY
+from rehearsal.simulator.prediction.assumptions.transport_limits import TCP_LIMIT_KEY
 from rehearsal.simulator.prediction.results.prediction import Prediction
 
 CandidateKind = Literal["software", "job", "mistake"]

@@ -37,8 +37,11 @@ from rehearsal.simulator.prediction.assumptions.plan_defaults import (
     iter_guesses,
 )
 from rehearsal.simulator.prediction.assumptions.record import Assumption, format_settings
-from rehearsal.simulator.prediction.assumptions.tcp_limits import iter_tcp_limits
 from rehearsal.simulator.prediction.assumptions.topology_parameters import iter_topology_defaults
+from rehearsal.simulator.prediction.assumptions.transport_limits import (
+    iter_rdma_window,
+    iter_tcp_limits,
+)
 from rehearsal.simulator.prediction.budget.price_and_power import mean_device_price
 from rehearsal.simulator.prediction.collective_benchmark.plan import CollectivePlan
 from rehearsal.simulator.prediction.results.message_stats import find_main_algorithm
@@ -91,6 +94,7 @@ def list_link_assumptions(plan: Plan | CollectivePlan) -> list[Assumption]:
     return [
         *iter_topology_defaults(plan.cluster),
         *iter_tcp_limits(plan),
+        *iter_rdma_window(plan),
         *iter_default_hardware(plan),
     ]
 

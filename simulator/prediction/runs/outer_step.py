@@ -11,12 +11,12 @@ from math import ceil
 
 from rehearsal.simulator.memory.host_memory import HostMemory
 from rehearsal.simulator.planning.dtype_sizes import get_dtype_bytes
-from rehearsal.simulator.planning.sites import locate_sites
 from rehearsal.simulator.planning.specs.outer_step import (
     COORDINATOR_CALL_TIME,
     OuterWork,
     get_outer_step_spec,
 )
+from rehearsal.simulator.planning.unseen_links import find_route_latency
 from rehearsal.simulator.prediction.results.step_breakdown import Breakdown
 from rehearsal.simulator.prediction.runs.context import RunContext
 from rehearsal.simulator.primitives.workload import HostTask
@@ -29,8 +29,8 @@ class OuterStep:
     def __init__(self, context: RunContext) -> None:
         self._context, self.spec = context, get_outer_step_spec(context.plan.source)
         self._fp32_bytes = get_dtype_bytes("fp32") * context.num_parameters * context.shard_fraction
-        sites = locate_sites(context.plan, context.profile)
-        round_trip = 2 * (sites or context.inter_worker_link).latency
+        route_latency = find_route_latency(context.plan.cluster, context.profile)
+        round_trip = 2 * max(route_latency, context.inter_worker_link.latency)
         self._commit_time = self.spec.has_coordinator * COORDINATOR_CALL_TIME
         self._quorum_time = self.spec.has_coordinator * (COORDINATOR_CALL_TIME + round_trip)
 

@@ -9,10 +9,13 @@ from collections.abc import Callable
 from dataclasses import replace
 from typing import Any, NamedTuple
 
+from rehearsal.simulator.engines.mapping.ring_planning import NodeOrder
 from rehearsal.simulator.engines.mapping.workload_routing import (
     NetworkPlacement,
     build_network_placement,
+    find_library_order,
 )
+from rehearsal.simulator.planning.auto_algorithm import runs_library
 from rehearsal.simulator.planning.cluster_graph import NodePlacement
 from rehearsal.simulator.planning.node_devices import (
     HOMOGENEOUS_OVERRIDES,
@@ -181,8 +184,11 @@ def place_workers(
     # A worker's own messages do not use the parameter servers' transport (gRPC).
     cluster = replace(plan.built_cluster, network=worker_plan.build_cluster().network)
     nodes = NodePlacement.from_plan(plan, profile)
+    node_order: NodeOrder = plan.synchronization.ring_order
+    if runs_library(plan):
+        node_order = find_library_order(plan.cluster, node_order)
     placement = build_network_placement(plan.cluster, cluster, profile, seed, nodes)._replace(
         copies=tuple(range(0, plan.cluster.num_devices, worker_plan.cluster.num_devices)),
-        node_order=plan.synchronization.ring_order,
+        node_order=node_order,
     )
     return PlacedWorkerPlan(worker_plan, placement)

@@ -19,7 +19,7 @@ from rehearsal.simulator.lowering.cache import get_lowered_stages, get_workload
 from rehearsal.simulator.lowering.expand_ranks import unfold_workload
 from rehearsal.simulator.lowering.stage_balance import balance_stages
 from rehearsal.simulator.lowering.stage_lowering import LoweredStage, lower_layer
-from rehearsal.simulator.planning.auto_algorithm import resolve_algorithm
+from rehearsal.simulator.planning.auto_algorithm import resolve_algorithm, runs_library
 from rehearsal.simulator.planning.low_precision import high_precision_dtype, peak_flops
 from rehearsal.simulator.planning.resolved_plan import ResolvedPlan
 from rehearsal.simulator.planning.sites import locate_sites
@@ -263,6 +263,7 @@ def build_cost_model(plan: ResolvedPlan) -> CostModel:
         servers=build_server_exchange(plan, profile),
         straggler_factor=plan_straggler_factor(plan, profile, num_microbatches),
         sites=locate_sites(plan, profile),
+        runs_library=runs_library(plan),
     )
     return scale_to_measured_step(plan, cost_model)
 

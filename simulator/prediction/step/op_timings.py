@@ -60,7 +60,9 @@ def estimate_routed_timings(
     for sequence, traffic in routed.traffic.items():
         message, _, num_calls = routed.messages[sequence]
         time = traffic.isolated_time() / num_calls
-        timing_per_call[sequence] = cost_model.time_message(message, time, sequence.phase)
+        timing_per_call[sequence] = cost_model.time_message(
+            message, time, sequence.phase, traffic.flight_time
+        )
         timings[sequence] = timing_per_call[sequence].repeat(num_calls)
     if offloads:  # host copies hide behind a layer's messages, for as long as their routes take
         cost_model = with_routed_times(cost_model, routed)

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from rehearsal.simulator.lowering.pipeline_passes import boundary_activation_bytes
+from rehearsal.simulator.lowering.pipeline_sends import boundary_activation_bytes
 from rehearsal.simulator.lowering.plan_schedule import (
     build_plan_schedule,
     wgrad_activation_fraction,
@@ -40,7 +40,7 @@ def choose_schedule(
         send_time = 0.0
         if len(stages) > 1:
             message = Message(
-                "send", "send", "pipeline", boundary_activation_bytes(plan, stages[0])
+                "send", "send", "pipeline", boundary_activation_bytes(plan, stages[0].stage)
             )
             send_time = float(cost_model.message_time(message))
     return build_plan_schedule(

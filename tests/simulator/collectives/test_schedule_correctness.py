@@ -127,6 +127,15 @@ def test_hierarchical_collective_is_correct_with_any_algorithm_between_nodes(bet
         assert all((blocks == 1).all() for blocks in reduced)
 
 
+@pytest.mark.parametrize("between", ["ring", "sharded-servers", "halving-doubling", "tree"])
+@pytest.mark.parametrize("ranks_by_site", [(2, 1), (2, 3, 2), (4, 1, 6, 3)])
+def test_hierarchical_all_reduce_is_correct_on_unequal_sites(between, ranks_by_site):
+    row = COLLECTIVE_ALGORITHMS["all-reduce", "hierarchical"]
+    inter_node = between, CollectiveOptions()
+    options = CollectiveOptions(ranks_by_site=ranks_by_site, inter_node=inter_node)
+    assert (run_algorithm(row, sum(ranks_by_site), 1e5, options, init_full_buffers) == 1).all()
+
+
 @for_each_algorithm("reduce-scatter")
 @given(case=collective_cases())
 @property_settings

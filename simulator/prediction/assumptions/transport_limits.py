@@ -1,18 +1,25 @@
-"""The assumed limits of TCP: its window on a long link, and the host's copies on a fast one."""
+"""The assumed limits of a transport: its window on a long link, and TCP's copies on a fast one."""
 
 from __future__ import annotations
 
 from collections.abc import Iterator
+from dataclasses import replace
+from math import inf
 
 from rehearsal.simulator.planning.plan import Plan
-from rehearsal.simulator.planning.sites import locate_cluster_sites
-from rehearsal.simulator.planning.tables.short_keys import BUS_BANDWIDTH_KEY
+from rehearsal.simulator.planning.tables.short_keys import BUS_BANDWIDTH_KEY, WINDOW_KEY
+from rehearsal.simulator.planning.unseen_links import find_route_latency
 from rehearsal.simulator.prediction.assumptions.record import Assumption
 from rehearsal.simulator.prediction.collective_benchmark.plan import CollectivePlan
 from rehearsal.simulator.prediction.intervals.host_range import NO_RANGE, tcp_time_range
 from rehearsal.simulator.pricing.link_calibration import nic_bandwidth
 from rehearsal.simulator.pricing.measured_rates import load_cluster_profile
-from rehearsal.simulator.pricing.transport import connection_bandwidth, host_limit
+from rehearsal.simulator.pricing.transport import (
+    NCCL_DEFAULT_WINDOW,
+    connection_bandwidth,
+    host_limit,
+)
+from rehearsal.topologies.hardware import RDMA_KINDS
 from rehearsal.topologies.units import (
     BytesPerSecond,
     Ratio,
@@ -26,6 +33,25 @@ TCP_LIMIT_KEY = BUS_BANDWIDTH_KEY
 """A measured bus bandwidth replaces the assumed limit of the host."""
 
 
+def assumes_wide_window(plan: Plan | CollectivePlan) -> bool:
+    """Return whether a plan's RDMA links are so long that NCCL's default buffers may limit them."""
+    network, link = plan.cluster.network, plan.build_cluster().network
+    if network is None or network.window or plan.cluster.nodes == 1 or link.kind not in RDMA_KINDS:
+        return False
+    route_latency = _find_longest_latency(plan)
+    if not route_latency and link.latency_offset <= 0:  # the link's measured rates include them
+        return False
+    link = replace(link, send_buffer=NCCL_DEFAULT_WINDOW, has_stated_window=True)
+    return connection_bandwidth(link, load_cluster_profile(plan.cluster), route_latency) < inf
+
+
+def iter_rdma_window(plan: Plan | CollectivePlan) -> Iterator[Assumption]:
+    """Yield the assumption that NCCL's buffers were enlarged, if it can matter."""
+    if assumes_wide_window(plan):
+        description = "NCCL_BUFFSIZE raised from its default to fill the long links"
+        yield Assumption(WINDOW_KEY, None, "hardware", description)
+
+
 def iter_tcp_limits(plan: Plan | CollectivePlan) -> Iterator[Assumption]:
     """Yield the limit that keeps a plan's TCP traffic below the rate of its NICs, if any."""
     network, link = plan.cluster.network, plan.build_cluster().network
@@ -33,7 +59,7 @@ def iter_tcp_limits(plan: Plan | CollectivePlan) -> Iterator[Assumption]:
         return
     profile = load_cluster_profile(plan.cluster)
     window_rate = connection_bandwidth(link, profile, _find_longest_latency(plan))
-    if window_rate < link.socket_rate and not network.sockets:
+    if window_rate < link.socket_rate and not (network.sockets or network.window):
         window = f"a TCP window of {format_memory(link.send_buffer, 1)} per round trip"
         yield Assumption(TCP_WINDOW_KEY, 1, "hardware", f"one socket per connection: {window}")
     elif find_tcp_loss(plan):
@@ -63,13 +89,6 @@ def _find_node_rates(plan: Plan | CollectivePlan) -> tuple[BytesPerSecond, Bytes
 
 
 def _find_longest_latency(plan: Plan | CollectivePlan) -> Seconds:
-    """Return the longest latency of a hop, between sites or between workers."""
-    network, sites = plan.cluster.network, locate_cluster_sites(plan.cluster)
-    assert network
-    latency = network.hop_latency
-    if network.has_own_graph:
-        from rehearsal.simulator.planning.cluster_graph import load_own_graph  # noqa: PLC0415 - NumPy
-
-        latency = float(load_own_graph(network).latency.max(initial=0))
+    """Return the longest latency of a route or between workers."""
     between_workers = plan.synchronization.latency if isinstance(plan, Plan) else None
-    return max(latency, sites.latency if sites else 0.0, between_workers or 0.0)
+    return max(find_route_latency(plan.cluster), between_workers or 0.0)

@@ -1,0 +1,78 @@
+"""List the streams of a tree or chain, which sends on all its edges at once."""
+
+from __future__ import annotations
+
+from dataclasses import replace
+from math import inf
+from typing import NamedTuple
+
+import numpy as np
+
+from rehearsal.simulator.cost_models.collectives.algorithm_registry import COLLECTIVE_ALGORITHMS
+from rehearsal.simulator.cost_models.collectives.rounds import CollectiveStep, Round
+from rehearsal.simulator.engines.mapping.device_groups import DeviceGroup
+from rehearsal.simulator.engines.mapping.endpoint_costs import EndpointCosts
+from rehearsal.simulator.engines.mapping.message_layout import MessageLayout
+from rehearsal.simulator.engines.network.streams import Relays
+from rehearsal.topologies.graphs.ragged_arrays import IntArray, factorize, group_by_key
+from rehearsal.topologies.units import Bytes
+
+_NUM_TREES = 2
+
+
+class TreeStreams(NamedTuple):
+    """The streams between the nodes of all groups, as one round of sends among `devices`."""
+
+    devices: DeviceGroup
+    sends: Round
+    relays: Relays
+
+
+def build_tree_streams(layout: MessageLayout, costs: EndpointCosts) -> TreeStreams:
+    """Build the streams of a tree or chain.
+
+    Each channel has one GPU on every node of its group and an equal shard of the buffer, which
+    spreads the traffic over the NICs of all ranks.
+    """
+    grids_by_shape: dict[tuple[int, ...], list[IntArray]] = {}
+    for group in filter(costs.is_multi_node, layout.groups):
+        grid = _channel_devices(np.array(group), costs.devices_per_node)
+        grids_by_shape.setdefault(grid.shape, []).append(grid)
+    columns = []
+    for (num_nodes, num_channels), grids in grids_by_shape.items():
+        channels = np.hstack(grids)
+        steps = _build_steps(layout, num_nodes, layout.size / num_channels, grain=inf)
+        for index, step in enumerate(steps):
+            ends = channels[step.round.sender], channels[step.round.receiver]
+            # Without chunks, the block of a send says to which tree it belongs.
+            arrays = np.broadcast_arrays(*ends, step.round.size[:, None], step.blocks(0), index)
+            columns.append([array.ravel() for array in arrays])
+    senders, receivers, size, tree, level = map(np.concatenate, zip(*columns, strict=True))
+    devices, indices = np.unique(np.append(senders, receivers), return_inverse=True)
+    sender, receiver = indices.reshape(2, -1)
+    relays = Relays(_NUM_TREES * sender + tree, _NUM_TREES * receiver + tree, level)
+    return TreeStreams(tuple(devices.tolist()), Round(sender, receiver, size, 1), relays)
+
+
+def find_chunk_bytes(layout: MessageLayout) -> Bytes:
+    """Return the size of the chunks in which the real backend sends a tree or chain."""
+    steps = _build_steps(layout, len(layout.groups[0]), layout.size, layout.options.grain)
+    return float(steps[0].round.size[0])
+
+
+def _build_steps(
+    layout: MessageLayout, num_ranks: int, size: Bytes, grain: Bytes
+) -> list[CollectiveStep]:
+    assert layout.pattern != "send"
+    name = "chain" if layout.algorithm == "chain" else "double-binary-tree"
+    options = replace(layout.options, grain=grain)
+    return COLLECTIVE_ALGORITHMS[layout.pattern, name].build_steps(num_ranks, size, options)
+
+
+def _channel_devices(group: IntArray, devices_per_node: int) -> IntArray:
+    """Arrange a group's devices as nodes by channels; smaller nodes repeat their devices."""
+    _, node = factorize(group // devices_per_node)
+    members, offsets = group_by_key(node, int(node.max()) + 1)
+    devices_on_node = np.diff(offsets)[:, None]
+    indices = offsets[:-1, None] + np.arange(devices_on_node.max()) % devices_on_node
+    return np.asarray(group[members[indices]])
