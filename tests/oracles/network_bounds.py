@@ -200,7 +200,11 @@ def count_serial_routes(plan, messages):
 
 
 def _count_routes_of_message(plan, row):
-    if row["op"] in {"send", "neighbour-exchange", "push", "pull"}:
+    if row["op"] in {"push", "pull"}:
+        # Each bucket is a request, and a server acknowledges a push. A run's row has all buckets.
+        buckets = plan.get("model.layers", 2) + 1 if "each_s" in row else 1
+        return 2 * buckets if row["op"] == "push" else buckets
+    if row["op"] in {"send", "neighbour-exchange"}:
         return 1
     if row["algorithm"] in {"double-binary-tree", "tree", "halving-doubling", "recursive-doubling"}:
         return 2 * (ceil(log2(row["ranks"])) + 1)

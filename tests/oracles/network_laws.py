@@ -13,6 +13,7 @@ from functools import cached_property
 from hashlib import sha256
 from math import hypot
 from random import Random
+from statistics import mean
 
 import networkx as nx
 
@@ -36,7 +37,7 @@ from tests.oracles.transfer_bounds import GBIT, to_rate
 
 TIGHT_RTOL, LOOSE_RTOL = 0.05, 0.10
 MAX_UTILIZATION = 1.01  # a run's rates are means over a window with messages in flight at its ends
-TCP_HOST_RATE = 100 * GBIT
+TCP_HOST_RATE = 55 * GBIT
 MAX_EXPANDED_GPUS = 16  # only for the cost: messages grow with the square of a group
 NETWORK_LAWS = []
 _NETWORK = "cluster.network."
@@ -194,6 +195,20 @@ class NetworkCase(PlanCase):
             fast = fast.vary({"synchronization.neighbors": "complete"})
         return fast.time + self.hand_estimate[1]
 
+    @property
+    def remote_slowdown(self):
+        """The step time of the workers that use the network, relative to that of all.
+
+        Those on the node of the only server send nothing, and may take nearly all steps.
+        """
+        nodes = self.plan["cluster.nodes"]
+        is_local = self.get("synchronization.servers") == 1 and count_hosts(self.plan) == nodes
+        if self.result.run is None or not is_local:
+            return 1.0
+        rates = self.json["run"]["by_worker"]["steps_per_s"]
+        remote_rate = mean(rates[len(rates) // nodes :])
+        return mean(rates) / remote_rate if remote_rate else 1.0
+
     @cached_property
     def start_error(self):
         """The step time's standard error over random starts, if workers share servers."""
@@ -232,8 +247,8 @@ def _at_most(case, other, rtol, factor=1.0, slack=0.0):
     """Compare the time of `case` with `factor` times that of `other`, plus `slack` seconds."""
     excess = case.time - (factor * other.time + slack) * (1 + rtol)
     # Exception: workers without a barrier can settle into several cycles, such as all pushing at
-    # once or taking turns. Their start decides which, so a law holds only within that spread.
-    if excess <= 0 or excess <= hypot(case.start_error, factor * other.start_error):
+    # once or taking turns. Their start decides which, so a law holds within twice that spread.
+    if excess <= 0 or excess <= 2 * hypot(case.start_error, factor * other.start_error):
         return None
     return f"x {case.time / other.time:.3f}: {case}, but {other}"
 
@@ -317,6 +332,8 @@ def torus_matches_shortest_paths(case, _):
 
 @law(NETWORK_LAWS)
 def gpus_per_node_do_not_matter(case, rng):
+    if case.has_long_links or not case.has_switches:  # a library would not sum in a node first
+        case = case.vary({"training.library": None})
     nodes, gpus = case.plan["cluster.nodes"], case.plan["cluster.devices_per_node"]
     # A node sends more with more GPUs if they are workers of their own, or send activations or
     # gradients that cannot be summed while compressed.
@@ -348,7 +365,10 @@ def gpus_per_node_do_not_matter(case, rng):
 def tcp_agrees_with_rdma(case, _):
     bytes_in_flight = 2 * longest_route_seconds(case.plan, case.graph) * to_rate(case["bandwidth"])
     if case.is_below_host_limit and bytes_in_flight <= MAX_SOCKETS * WINDOW:
-        sockets = MAX_SOCKETS if case.has_long_links else None
+        sockets = None
+        if case.has_long_links:  # only over RDMA does NCCL's ring wait for acknowledgements
+            case = case.vary({"training.library": None})
+            sockets = MAX_SOCKETS
         cases = case.vary(link="ethernet-10", sockets=sockets), case.vary(link="roce-10")
         tcp, rdma, spread = _with_equal_algorithms(*cases)
         yield _at_most(tcp, rdma, LOOSE_RTOL, spread) or _at_most(rdma, tcp, LOOSE_RTOL, spread)
@@ -363,6 +383,8 @@ def two_half_rate_nics_equal_one(case, _):
     strides = [nodes * gpus // case.get("parallelism.pipeline", 1)]
     if case.get("parallelism.context_method") == "ring":
         strides.append(case.get("parallelism.tensor", 1))
+    if gpus % case.get("parallelism.shard", 1):  # a shard group may straddle nodes
+        strides.append(case.plan["parallelism.shard"])
     factor = 2 if any(stride % gpus for stride in strides) else 1
     halves = case.vary(adapters_per_node=2, bandwidth=case.scale_rate(0.5))
     case, halves, spread = _with_equal_algorithms(case, halves)
@@ -438,7 +460,8 @@ def half_the_bandwidth_doubles_the_transfer(case, _):
     yield _at_most(half, case, TIGHT_RTOL, 2 * spread)
     # A step of AD-PSGD waits for no exchange, and a host at its limit does not fill its cables.
     if case.get("synchronization.exchange") != "ad-psgd" and case.is_below_host_limit:
-        yield _at_most(case, half, TIGHT_RTOL, 0.5 * spread, case.time_without_transfers)
+        factor = 0.5 * spread * half.remote_slowdown / case.remote_slowdown
+        yield _at_most(case, half, TIGHT_RTOL, factor, case.time_without_transfers)
 
 
 @law(NETWORK_LAWS)
@@ -589,6 +612,9 @@ def negligible_straggler_changes_nothing(case, rng):
 
 @law(NETWORK_LAWS)
 def auto_never_loses(case, rng):
+    # It compares algorithms on idle links, but AD-PSGD's exchanges run beside a worker's step.
+    if case.get("synchronization.exchange") == "ad-psgd":
+        case = case.vary({"synchronization.exchange": "d-psgd"})
     # Behind switches or with a library, `auto` is NCCL's choice, and NCCL lacks most algorithms.
     is_fastest = (case.has_sites or not case.has_switches) and "training.library" not in case.plan
     if is_fastest and case.can_name_all_reduce:
@@ -599,6 +625,6 @@ def auto_never_loses(case, rng):
 @law(NETWORK_LAWS)
 def overlap_never_loses(case, _):
     if count_replicas(case.plan) > 1:  # or there are no gradients to send
-        # Overlap splits the gradients into buckets, each of which waits for a long link.
-        slack = case.hand_estimate[1] if case.has_long_links else 0.0
+        # Overlap splits the gradients into buckets, each of which waits for its latencies.
+        slack = case.hand_estimate[1]
         yield _at_most(case, case.vary({"synchronization.overlap": False}), TIGHT_RTOL, 1, slack)

@@ -57,6 +57,11 @@ def _to_tables(plan):
     return tables
 
 
+def load_short_keys(keys):
+    """Return the training plan of keys that are spelled as in `--set`."""
+    return Plan.from_mapping({}, keys)
+
+
 def load(plan):
     """Build a `Plan` from a dict of dotted keys."""
     return Plan.from_mapping(_to_tables(plan))

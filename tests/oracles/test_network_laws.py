@@ -9,15 +9,19 @@ from tests.oracles.network_laws import NETWORK_LAWS, NetworkCase, find_network_v
 from tests.oracles.network_plans import (
     COMPRESSIONS,
     LAYOUTS,
+    LIBRARIES,
+    LONG_LATENCIES,
     SCHEMES,
+    SITE_COUNTS,
     TOPOLOGIES,
+    generate_local_plan,
     generate_network_plan,
 )
 from tests.oracles.simulator_access import load
 
 # Cheap plans that together have every law and graph, and most layouts and schemes.
 SEEDS = [1057, 203, 206, 207, 218, 220, 234, 238, 240, 248, 249]
-SEEDS += [1001, 1016, 1019, 1020, 1025, 1032, 1035, 1045, 1048, 1059]
+SEEDS += [1001, 1016, 1019, 1020, 1025, 1032, 1035, 1045, 1048, 1059, 6162]
 LINE_RATE = 1e9 / 8
 DDP_ON_A_RING = {
     "model.family": "mlp",
@@ -58,6 +62,25 @@ def test_sample_of_plans_checks_every_law_and_breaks_none(tmp_path):
     ],
 )
 def test_rare_plan_obeys_its_law(seed, name, tmp_path):
+    record = check_network_seed(seed, tmp_path, [name], generate_local_plan)
+    assert name in record["checked"]
+    assert not record["violations"], format_failure(record)
+
+
+@pytest.mark.parametrize(
+    ("seed", "name"),
+    [
+        (67, "half_the_bandwidth_doubles_the_transfer"),  # a worker on the only server's node
+        (5006, "sites_equal_a_graph"),  # DiLoCo's round trip to its coordinator
+        (5017, "library_rings_follow_the_ranks"),
+        (5023, "only_serial_latencies_add_up"),  # a tree on long cables
+        (6027, "star_equals_switch"),  # an all-to-all has more connections than a send
+        (6057, "sites_equal_a_graph"),  # all ranks of a node send to sharded servers
+        (6279, "half_rate_cable_at_most_doubles"),  # a detour would pace every step of a ring
+        (7161, "renumbering_costs_nothing"),  # a small all-reduce goes through the hub
+    ],
+)
+def test_rare_plan_of_the_wider_draw_obeys_its_law(seed, name, tmp_path):
     record = check_network_seed(seed, tmp_path, [name])
     assert name in record["checked"]
     assert not record["violations"], format_failure(record)
@@ -72,6 +95,9 @@ def test_generator_draws_valid_plans_over_the_whole_cross_product():
         "cluster.nodes": (4, 12, 32),
         "cluster.devices_per_node": (1, 2, 4, 8),
         "synchronization.compression": COMPRESSIONS,
+        "training.library": LIBRARIES,
+        "cluster.sites.count": SITE_COUNTS,
+        "cluster.network.hop_latency": LONG_LATENCIES,
     }.items():
         assert {plan.get(key) for plan in plans} >= set(values)
 
