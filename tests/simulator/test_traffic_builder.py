@@ -170,7 +170,7 @@ def test_losing_one_of_two_uplinks_doubles_the_transfer_time():
 def test_detour_around_a_failed_link_adds_only_latency():
     """0 → 1 goes 0 → 3 → 2 → 1 over the idle direction of full-duplex links.
 
-    Each of the 2 (n - 1) rounds waits for that message, which takes two more links.
+    A block takes that hop, with its two more links, once in each of the two passes.
     """
     hop_latency = {"hop_latency": "50 us"}
     healthy = simulate(
@@ -180,7 +180,7 @@ def test_detour_around_a_failed_link_adds_only_latency():
     broken = simulate(
         make_networked_plan("ring", **LARGE_MODEL_OPTIONS, order="rank", network=with_failure)
     )
-    extra = 2 * (4 - 1) * 2 * healthy.job.plan.cluster.network.hop_latency
+    extra = 2 * 2 * healthy.job.plan.cluster.network.hop_latency
     expected = healthy.step_time_s + extra
     assert broken.step_time_s == pytest.approx(expected, rel=RTOL)
 
