@@ -292,7 +292,7 @@ def default_algorithm(pattern: CollectivePattern, cluster: Cluster, profile: Pro
 
     Gloo broadcasts down a binomial tree, and NCCL broadcasts and reduces along a chain. Other
     collectives use `auto` if the library's selection is modelled or no ring algorithm exists. The
-    rest use a ring, as in gloo and on TPUs.
+    rest use a ring, as in NCCL before Volta, in gloo and on TPUs.
 
     Source: pytorch/gloo 3bc68391, gloo/broadcast.cc; NVIDIA/nccl v2.30.7 (73cf1122),
         src/device/broadcast.h.

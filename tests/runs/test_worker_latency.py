@@ -30,3 +30,8 @@ def test_each_round_of_an_average_takes_the_latency(count_latencies, cluster):
     num_rounds = 2 * (8 - 1)
     # A closed form adds one latency for the launch.
     assert num_rounds <= round(count_latencies("local-sgd", **keys, **cluster)) <= num_rounds + 1
+
+
+def test_nccls_model_does_not_hide_the_latency_within_a_node(count_latencies):
+    keys = {"synchronization__period": 1, "synchronization__algorithm": "ring"}
+    assert round(count_latencies("local-sgd", **keys, **ONE_NODE, cluster__device="t4")) in {14, 15}

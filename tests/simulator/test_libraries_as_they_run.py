@@ -12,10 +12,8 @@ from rehearsal.simulator.pricing.nccl.topology import nccl_generation
 from rehearsal.topologies import catalogue
 from tests.exporting.helpers import job_settings, make_plan
 
+WITHOUT_TUNER = {"", "fermi", "kepler", "maxwell", "pascal"}
 COMPUTE_CAPABILITIES = {
-    "kepler": 35,
-    "maxwell": 52,
-    "pascal": 60,
     "volta": 70,
     "turing": 75,
     "ampere": 80,
@@ -30,18 +28,18 @@ def all_reduce_on(device):
     return simulate({"collective": {"pattern": "all-reduce", "size": "400 MB"}, "cluster": cluster})
 
 
-@pytest.mark.parametrize("device", ["t4", "rtx-2080-ti", "p100-pcie-16gb", "m40", "k80"])
-def test_older_gpu_gets_the_tree_of_a_v100(device):
+@pytest.mark.parametrize("device", ["t4", "rtx-2080-ti"])
+def test_turing_gpu_gets_the_tree_of_a_v100(device):
     result, v100 = all_reduce_on(device), all_reduce_on("v100-pcie-16gb")
     assert "algorithm double-binary-tree" in result.text()
     assert result.prediction.time_s == pytest.approx(v100.prediction.time_s, rel=0.02)
 
 
-def test_every_nvidia_gpu_has_the_generation_of_its_compute_capability():
+def test_every_gpu_since_volta_has_the_generation_of_its_compute_capability():
     thresholds = {"blackwell": 100, "hopper": 90, "ampere": 80, "volta": 0}  # as in tuning.cc
     cluster = resolve_plan(make_plan("ddp")).built_cluster
     for device in map(catalogue.get_device, catalogue.device_names()):
-        if device.is_cpu or device.is_other_vendor or device.architecture in {"", "fermi"}:
+        if device.is_cpu or device.is_other_vendor or device.architecture in WITHOUT_TUNER:
             continue
         capability = COMPUTE_CAPABILITIES[device.architecture]
         expected = next(name for name, lowest in thresholds.items() if capability >= lowest)

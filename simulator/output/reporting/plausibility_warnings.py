@@ -24,7 +24,7 @@ from rehearsal.simulator.planning.pcie_hosts import host_bandwidth_range
 from rehearsal.simulator.planning.resolved_plan import ResolvedPlan
 from rehearsal.simulator.prediction.results.prediction import Prediction, get_resolved_plan
 from rehearsal.simulator.pricing.link_calibration import nic_bandwidth
-from rehearsal.simulator.pricing.nccl.topology import PRE_VOLTA_ARCHITECTURES, nccl_generation
+from rehearsal.simulator.pricing.nccl.topology import nccl_generation
 from rehearsal.simulator.pricing.transport import crosses_unmeasured_pcie, node_bandwidth
 from rehearsal.topologies.hardware import Cluster
 from rehearsal.topologies.profile import Profile
@@ -162,8 +162,7 @@ def _pcie_warnings(result: Prediction) -> list[str]:
 
 def _depends_on_pcie_host(cluster: Cluster, profile: Profile, num_ranks: int) -> bool:
     """Return whether NCCL's ranks fit into a node, or a slow host would be slower than its NICs."""
-    is_old = cluster.device.architecture in PRE_VOLTA_ARCHITECTURES
-    if (is_old or nccl_generation(cluster) is None) and cluster.device.peer_to_peer:
+    if nccl_generation(cluster) is None and cluster.device.peer_to_peer:
         return False  # the logs cover no such GPU
     slow_bandwidth = host_bandwidth_range()[0] * nic_bandwidth(cluster.fabric, profile)
     network_bandwidth = node_bandwidth(cluster, profile)

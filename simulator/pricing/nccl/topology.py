@@ -1,8 +1,7 @@
 """Describe the hardware of a process group as NCCL would see it.
 
 Limits: A100 hosts are assumed to have AMD CPUs, and all others Intel CPUs. RCCL makes its own
-selection, but its times are those of NCCL on A100. GPUs before Volta get all of its algorithms and
-protocols, although NCCL has no LL128 for them, and no PAT before Pascal.
+selection, but its times are those of NCCL on A100.
 """
 
 from __future__ import annotations
@@ -24,11 +23,11 @@ from rehearsal.simulator.pricing.nccl.tuning_constants import (
 from rehearsal.topologies.hardware import RDMA_KINDS, Cluster
 from rehearsal.topologies.units import BytesPerSecond, Count, Ratio, Seconds, parse_quantity
 
-PRE_VOLTA_ARCHITECTURES = ("kepler", "maxwell", "pascal")
-# NCCL gives Volta's constants to every GPU below compute capability 8.0, and never ran on Fermi.
+# NCCL gives Volta's constants to every GPU below compute capability 8.0. GPUs before Volta keep a
+# ring: they lack LL128, and their published runs predate NCCL's trees.
 # Source: NVIDIA/nccl v2.30.7 (73cf1122), src/graph/tuning.cc, `ncclTopoTuneModel`.
 _GENERATIONS: dict[str, Generation] = {
-    **dict.fromkeys((*PRE_VOLTA_ARCHITECTURES, "volta", "turing"), "volta"),
+    **dict.fromkeys(("volta", "turing"), "volta"),
     **dict.fromkeys(("ampere", "ada", *AMD_ARCHITECTURES), "ampere"),
     "hopper": "hopper",
     "blackwell": "blackwell",
