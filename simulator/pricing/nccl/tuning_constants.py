@@ -8,6 +8,7 @@ from __future__ import annotations
 
 from typing import Literal, NamedTuple
 
+from rehearsal.simulator.pricing.transport import NCCL_DEFAULT_WINDOW, NCCL_SLOTS
 from rehearsal.topologies.units import Bytes, BytesPerSecond, Count, Ratio, Seconds, parse_quantity
 
 Protocol = Literal["ll", "ll128", "simple"]
@@ -52,7 +53,7 @@ PAT_RANK_LATENCY: Seconds = 2.8 * MICROSECOND
 PAT_LATENCY_DIVISOR: Ratio = 3.5  # a PAT step pays the network latency divided by this
 NET_OVERHEAD: Seconds = MICROSECOND  # for an Intel host to post one network message
 NET_MESSAGES_PER_STEP: dict[Protocol, Count] = {"ll": 1, "ll128": 1, "simple": 3}
-CHUNK_BYTES: Bytes = parse_quantity("4 MiB", "B") / 8  # forwarded at once per channel
+CHUNK_BYTES: Bytes = NCCL_DEFAULT_WINDOW / NCCL_SLOTS  # forwarded at once per channel
 RING_PLATEAU_FACTORS: dict[Generation, Ratio] = {"volta": 1.9}  # large multi-node rings
 RING_PLATEAU_FACTORS |= dict.fromkeys(("ampere", "hopper", "blackwell"), 1.4)
 
