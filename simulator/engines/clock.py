@@ -58,6 +58,13 @@ class Clock(simpy.Environment):
         self._now, _, _, callback, value = heappop(self._queue)
         callback(value)
 
+    def run_all(self) -> None:
+        """Run until the queue is empty, like `run`, but without a call of `step` per event."""
+        queue = self._queue
+        while queue:
+            self._now, _, _, callback, value = heappop(queue)
+            callback(value)
+
     def run_steps(self, max_steps: int, until: simpy.Event) -> bool:
         """Take up to `max_steps` steps in one call. Stop and return True once `until` has fired."""
         queue = self._queue

@@ -7,7 +7,7 @@ while their rank communicates or shares its CPU cores.
 
 from __future__ import annotations
 
-from collections.abc import Callable, Mapping
+from collections.abc import Callable, Mapping, Sequence
 from dataclasses import replace
 from math import inf
 from operator import not_
@@ -15,9 +15,11 @@ from typing import Any
 
 from rehearsal.simulator.engines.clock import Clock
 from rehearsal.simulator.engines.kernel_slowdown import OverlapTracker, SharedCoreTracker
-from rehearsal.simulator.engines.longest_path import has_overlap
-from rehearsal.simulator.engines.op_graph import OpGraph, OpTimes
-from rehearsal.topologies.units import Seconds
+from rehearsal.simulator.engines.op_dependencies import MessageBurst
+from rehearsal.simulator.engines.op_graph import OpGraph, OpTimes, OverlapModel
+from rehearsal.topologies.units import Ratio, Seconds
+
+_TIME_TOLERANCE: Ratio = 1e-13  # relative to the step time
 
 SendFn = Callable[[], Any]  # starts a message and returns the event of its arrival
 
@@ -30,17 +32,68 @@ def simulate_events(graph: OpGraph) -> OpTimes:
     """
     overlap = graph.overlap
     if overlap is not None and overlap.is_serialized and overlap.shared_cores == inf:
-        times = _simulate(replace(graph, overlap=None))
+        times = run_event_loop(replace(graph, overlap=None))
         if not has_overlap(graph, times.ready, times.host_start, times.end, overlap):
             return times
-    return _simulate(graph)
+    return run_event_loop(graph)
 
 
-def _simulate(graph: OpGraph) -> OpTimes:
+def run_event_loop(graph: OpGraph) -> OpTimes:
+    """Simulate every event of an op graph on a clock of its own."""
     simulation = StepSimulation(Clock(), graph, {})
     simulation.start()
-    simulation.clock.run()
+    simulation.clock.run_all()
     return simulation.to_times()
+
+
+def has_overlap(
+    graph: OpGraph,
+    ready: Sequence[Seconds],
+    host_start: Sequence[Seconds],
+    end: Sequence[Seconds],
+    overlap: OverlapModel,
+) -> bool:
+    """Return whether any message overlaps a kernel of its rank.
+
+    The times are those without overlap slowdown. If nothing overlaps, they are final.
+    """
+    if overlap.is_serialized and all(
+        _is_burst_exposed(burst, ready, end) for burst in overlap.message_bursts
+    ):
+        return False
+    device_time = graph.device_time
+    tolerance = _TIME_TOLERANCE * max(end, default=0.0)
+    for rank_ops in graph.ops_by_rank:
+        # Shrink the intervals, so that a message that merely touches a kernel is no overlap.
+        message_intervals = sorted(
+            (end[i] - device_time[i] + tolerance, end[i] - tolerance)
+            for i in rank_ops
+            if overlap.is_message[i] and device_time[i] > 0
+        )
+        if not message_intervals:
+            continue
+        message_intervals.append((inf, inf))  # a sentinel, so that `next` never fails
+        remaining_intervals = iter(message_intervals)
+        message_start, message_end = next(remaining_intervals)
+        for op_index in rank_ops:
+            if overlap.compute_fraction[op_index]:
+                start_time = max(ready[op_index], host_start[op_index])
+                while message_end <= start_time:
+                    message_start, message_end = next(remaining_intervals)
+                if message_start < end[op_index]:
+                    return True
+    return False
+
+
+def _is_burst_exposed(
+    burst: MessageBurst, ready: Sequence[Seconds], end: Sequence[Seconds]
+) -> bool:
+    """Return whether consecutive messages overlap neither the kernel before nor after."""
+    previous_kernel_end = 0.0 if burst.previous_kernel is None else end[burst.previous_kernel]
+    next_kernel_ready = inf if burst.next_kernel is None else ready[burst.next_kernel]
+    return all(
+        ready[i] >= previous_kernel_end and end[i] <= next_kernel_ready for i in burst.messages
+    )
 
 
 class StepSimulation:

@@ -9,8 +9,7 @@ from random import Random
 import pytest
 
 from rehearsal.simulator.api import simulate
-from rehearsal.simulator.engines.event import simulate_events
-from rehearsal.simulator.engines.longest_path import has_overlap
+from rehearsal.simulator.engines.event import has_overlap, simulate_events
 from rehearsal.simulator.errors import RehearsalError
 from rehearsal.simulator.planning.plan import Plan
 from rehearsal.simulator.prediction.freeze import freeze_plan

@@ -1,5 +1,7 @@
 """Hand-checked op times of the analytical and event engines, and the event count."""
 
+from math import inf
+
 import pytest
 
 from rehearsal.simulator.engines.clock import Clock, call_after, fire_now
@@ -92,13 +94,13 @@ def test_event_engine_creates_one_simpy_event_per_op(monkeypatch, is_folded):
         is_folded=is_folded,
     )
     event_times = []
-    original_step = Clock.step
 
-    def recording_step(environment):
-        original_step(environment)
-        event_times.append(environment.now)
+    def run_step_by_step(clock):
+        while clock.peek() < inf:
+            clock.step()
+            event_times.append(clock.now)
 
-    monkeypatch.setattr(Clock, "step", recording_step)
+    monkeypatch.setattr(Clock, "run_all", run_step_by_step)
     times = simulate_events(build_op_graph(job.workload, job.timings))
     assert event_times == sorted(times.end)
 

@@ -70,7 +70,7 @@ def share_nics(job: Job, graph: OpGraph, times: OpTimes) -> OpTimes:
     connections = [_count_connections(job.cost_model, sequence) for sequence in sequences]
     simulation = SharedPortSimulation(graph, loads, [connections[index] for index in indices])
     simulation.start()
-    simulation.clock.run()
+    simulation.clock.run_all()
     network_time = {
         op_index: job.timings[sequences[indices[op_index]]].comm_time + delay
         for op_index, delay in simulation.delays.items()
