@@ -63,7 +63,23 @@ class VariantRanking:
     def find_fastest(self, variants: Sequence[ResolvedPlan]) -> ResolvedPlan:
         """Return the variant with the shortest step; the first of equally fast ones."""
         close = [variant for variant in variants if not self.is_ruled_out(variant, variants)]
-        return close[0] if len(close) == 1 else min(close or variants, key=self._simulate)
+        if len(close) == 1:
+            return close[0]
+        close = close or [*variants]
+        # The most promising variant goes first, because its step time may rule out the others.
+        bounds = [*map(self._bound_step_time, close)]
+        times = [inf] * len(close)
+        for index in sorted(range(len(close)), key=bounds.__getitem__):
+            if bounds[index] <= min(times):
+                times[index] = self._simulate(close[index])
+        return close[times.index(min(times))]
+
+    def _bound_step_time(self, variant: ResolvedPlan) -> Seconds:
+        """Return a lower bound on a variant's step time; 0 if it has no outline."""
+        try:
+            return self._get_outline(variant).min_passes if _can_outline(variant) else 0.0
+        except RehearsalError:
+            return 0.0
 
     def is_ruled_out(self, variant: ResolvedPlan, rivals: Iterable[ResolvedPlan]) -> bool:
         """Return whether one of `rivals` is faster than `variant`, without simulating either."""

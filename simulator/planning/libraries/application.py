@@ -102,7 +102,9 @@ def settle_job_defaults(
 
 
 def _list_values(sections: Mapping[str, Any]) -> dict[str, dict[str, Any]]:
-    return {name: dict(table) for name, table in sections.items() if isinstance(table, Section)}
+    return {
+        name: dict(vars(table)) for name, table in sections.items() if isinstance(table, Section)
+    }
 
 
 def _list_job_defaults(sections: Mapping[str, Any], values: SectionValues) -> LibraryDefaults:

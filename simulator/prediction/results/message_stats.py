@@ -15,7 +15,7 @@ step's `Breakdown`.
 from __future__ import annotations
 
 from collections import Counter, defaultdict
-from collections.abc import Iterable, Sequence
+from collections.abc import Iterable, Mapping, Sequence
 from dataclasses import dataclass
 from operator import itemgetter
 from typing import TYPE_CHECKING, NamedTuple
@@ -23,9 +23,11 @@ from typing import TYPE_CHECKING, NamedTuple
 from rehearsal.renamed_members import keep_old_names
 from rehearsal.simulator.cost_models.collectives.algorithm_choice import Collective
 from rehearsal.simulator.prediction.results.step_breakdown import (
+    count_messages,
     overlap_durations,
 )
 from rehearsal.simulator.prediction.results.timeline import Span, Timeline, transfer_start
+from rehearsal.simulator.prediction.step.op_timings import with_routed_times
 from rehearsal.simulator.primitives.workload import (
     SERVER_PATTERNS,
     Axis,
@@ -101,13 +103,40 @@ class MessageStats:
         return {**self.kind._asdict(), **stats, "exposed_s": self.exposed_s}
 
 
-def find_main_algorithm(rows: Iterable[MessageStats]) -> str:
-    """Return the algorithm of the collectives that take longest; empty without collectives."""
+def find_main_algorithm(rows: Iterable[MessageStats], step: StepExtrapolation | None = None) -> str:
+    """Return the algorithm of the collectives that take longest; empty without collectives.
+
+    The collectives of a `step` count too. That is much faster than listing its `MessageStats`.
+    """
     times: dict[str, Seconds] = defaultdict(float)
+    if step is not None:
+        times.update(_sum_algorithm_times(step))
     for stats in rows:
         if stats.kind.algorithm:
             times[stats.kind.algorithm] += stats.alone_s
     return max(times, key=times.__getitem__, default="")
+
+
+def _sum_algorithm_times(step: StepExtrapolation) -> dict[str, Seconds]:
+    """Return the time of each algorithm's collectives on idle links, as a mean over devices."""
+    job, _ = step.longer
+    classifier = _MessageClassifier(job)
+    cost_model = with_routed_times(job.cost_model, job.routed)
+    routed_messages = set()
+    if job.routed:
+        routed_messages = {job.routed.messages[each].message for each in job.routed.traffic}
+    num_devices = job.resolved.world_size
+    times: dict[str, Seconds] = defaultdict(float)
+    for message, count in step.extrapolate_totals(_count_job_messages).items():
+        kind = classifier.classify(message, is_routed=message in routed_messages)
+        if kind.algorithm:
+            calls_per_device = count * kind.ranks / num_devices
+            times[kind.algorithm] += calls_per_device * cost_model.message_time(message)
+    return times
+
+
+def _count_job_messages(job: Job, _: Timeline) -> Mapping[Message, int]:
+    return count_messages(job.workload, job.cost_model.dims)
 
 
 def mean_message_count(rows: Iterable[MessageStats]) -> Count:
@@ -308,7 +337,7 @@ class _MessageClassifier:
                 uncontended_time = float(cost_model.message_time(message))
                 blocking_time = float(cost_model.item_timing(item, phase).comm_time)
             if (kind := self._kinds.get((message, is_routed))) is None:
-                kind = self._classify(message, is_routed=is_routed)
+                kind = self.classify(message, is_routed=is_routed)
                 self._kinds[message, is_routed] = kind
             if uncontended_time == 0 and kind.ranks < 2:
                 continue
@@ -320,7 +349,8 @@ class _MessageClassifier:
             )
         return by_kind
 
-    def _classify(self, message: Message, *, is_routed: bool) -> MessageKind:
+    def classify(self, message: Message, *, is_routed: bool) -> MessageKind:
+        """Return a message's kind, with the algorithm that was chosen when it was timed."""
         op, axis, size = message.pattern, message.axis, float(message.num_bytes)
         num_ranks = int(self._job.cost_model.comm_group(message).num_ranks)
         name = message.name if op == "send" else op

@@ -16,7 +16,7 @@ components are averaged over devices and sum to the step time.
 
 from __future__ import annotations
 
-from collections import defaultdict
+from collections import Counter, defaultdict
 from collections.abc import Iterator, Mapping, Sequence
 from dataclasses import dataclass
 from math import fsum
@@ -201,7 +201,9 @@ def build_comm_table(workload: Workload, dims: ParallelDims) -> tuple[CommTableR
 
 
 # The points of a sweep over hardware share their workloads.
-_CALL_COUNTS: WeakKeyDictionary[Workload, dict[ParallelDims, CallCounts]] = WeakKeyDictionary()
+_MESSAGE_COUNTS: WeakKeyDictionary[Workload, dict[ParallelDims, Mapping[Message, int]]] = (
+    WeakKeyDictionary()
+)
 
 
 def count_calls(workload: Workload, dims: ParallelDims) -> CallCounts:
@@ -210,14 +212,22 @@ def count_calls(workload: Workload, dims: ParallelDims) -> CallCounts:
     Calls are counted per size before multiplying, so that byte totals are bit-identical whether or
     not equivalent ranks are simulated only once.
     """
-    counts_by_mesh = _CALL_COUNTS.setdefault(workload, {})
-    if dims not in counts_by_mesh:
-        counts_by_mesh[dims] = _count_calls(workload, dims)
-    return dict(counts_by_mesh[dims])
-
-
-def _count_calls(workload: Workload, dims: ParallelDims) -> CallCounts:
     calls: dict[tuple[Pattern, Axis, Bytes], int] = defaultdict(int)
+    for message, count in count_messages(workload, dims).items():
+        calls[message.pattern, message.axis, message.num_bytes] += count
+    return dict(calls)
+
+
+def count_messages(workload: Workload, dims: ParallelDims) -> Mapping[Message, int]:
+    """Count how often all process groups together send each distinct message in one step."""
+    counts_by_mesh = _MESSAGE_COUNTS.setdefault(workload, {})
+    if dims not in counts_by_mesh:
+        counts_by_mesh[dims] = _count_messages(workload, dims)
+    return counts_by_mesh[dims]
+
+
+def _count_messages(workload: Workload, dims: ParallelDims) -> Mapping[Message, int]:
+    calls: Counter[Message] = Counter()
     messages_by_sequence = {each: list(_iter_messages(each)) for each in workload.sequences}
     axes = {item.axis for messages in messages_by_sequence.values() for item, _ in messages}
     group_sizes = {axis: int(dims.group_layout(axis).ranks) for axis in axes}
@@ -229,7 +239,7 @@ def _count_calls(workload: Workload, dims: ParallelDims) -> CallCounts:
         for item, count in messages_by_sequence[sequence]:
             # A simulated rank stands for several process groups, each of which makes the call.
             num_groups = max(1, multiplicity // group_sizes[item.axis])
-            calls[item.pattern, item.axis, item.num_bytes] += num_ops * count * num_groups
+            calls[item] += num_ops * count * num_groups
     return calls
 
 

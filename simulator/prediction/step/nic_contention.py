@@ -16,7 +16,7 @@ from collections.abc import Hashable, Iterator
 from dataclasses import replace
 from functools import lru_cache
 from itertools import product
-from math import prod
+from math import inf, prod
 
 from rehearsal.simulator.cost_models.collectives.algorithm_registry import COLLECTIVE_ALGORITHMS
 from rehearsal.simulator.cost_models.collectives.options import DEFAULT_OPTIONS
@@ -43,6 +43,7 @@ from rehearsal.simulator.primitives.workload import (
     OverlappedMessage,
     Pattern,
     iter_leaf_items,
+    iter_messages,
 )
 from rehearsal.topologies.units import Bytes, BytesPerSecond, Count, Ratio, Seconds
 
@@ -61,10 +62,12 @@ def share_nics(job: Job, graph: OpGraph, times: OpTimes) -> OpTimes:
     """Return the op times with shared NICs, given the `times` of messages that have their own."""
     if job.routed is not None or job.cluster.num_nodes == 1 or not job.cost_model.shares_nics:
         return times
-    loads = _find_port_loads(job)
     # At worst, the delays of all stages add up.
-    max_delay = job.cost_model.dims.pipeline * measure_overload(graph, times, loads)
-    if max_delay <= MAX_IGNORED_DELAY * max(times.end):
+    max_overload = MAX_IGNORED_DELAY * max(times.end) / job.cost_model.dims.pipeline
+    if bound_overload(job, graph, times) <= max_overload:
+        return times
+    loads = _find_port_loads(job)
+    if measure_overload(graph, times, loads) <= max_overload:
         return times
     sequences, indices = job.workload.sequences, job.workload.op_table.sequence_indices
     connections = [_count_connections(job.cost_model, sequence) for sequence in sequences]
@@ -76,6 +79,59 @@ def share_nics(job: Job, graph: OpGraph, times: OpTimes) -> OpTimes:
         for op_index, delay in simulation.delays.items()
     }
     return replace(simulation.to_times(), network_time=network_time)
+
+
+def bound_overload(job: Job, graph: OpGraph, times: OpTimes) -> Seconds:
+    """Return an upper bound on the time that any port lacks, without counting any bytes.
+
+    Each op that may leave a node is taken to fill its stage's ports for as long as it runs. A port
+    then lacks at most the time by which such ops overlap.
+    """
+    dims = job.cost_model.dims
+    if dims.pipeline > 1 and dims.stage_stride % job.cluster.devices_per_node:
+        return inf  # stages share a node's ports
+    table = job.workload.op_table
+    ports_by_call = dict(_iter_stage_ports(job))
+    spans_by_port: dict[_Port, list[tuple[Seconds, Seconds]]] = defaultdict(list)
+    calls = zip(table.sequence_indices, table.ranks, strict=True)
+    for call, end, duration in zip(calls, times.end, graph.device_time, strict=True):
+        for port in ports_by_call[call]:
+            spans_by_port[port].append((end - duration, end))
+    return max(map(_sum_overlaps, spans_by_port.values()), default=0.0)
+
+
+def _iter_stage_ports(job: Job) -> Iterator[tuple[_Call, set[_Port]]]:
+    """Yield each kind of op with the ports that it may use, as if each stage were one node."""
+    workload, dims = job.workload, job.cost_model.dims
+    local_axes = {
+        axis
+        for axis in (*LAYER_AXES, "shard", "data")
+        if job.cluster.devices_per_node % prod(dims.device_layout(axis)) == 0
+    }
+    for index, ranks in workload.op_table.call_counts:
+        ports: set[_Port] = set()
+        for message in iter_messages(workload.sequences[index].items):
+            if message.axis in local_axes:
+                continue
+            if message.pattern == "send":
+                sender, receiver = message.pair
+                ports |= {(sender, "out"), (receiver, "in")}
+                continue
+            for rank in ranks:
+                stage = workload.sim_ranks[rank].pipeline
+                ports |= {(stage, "out"), (stage, "in")}
+        yield (index, ranks), ports
+
+
+def _sum_overlaps(spans: list[tuple[Seconds, Seconds]]) -> Seconds:
+    """Return the total length of some time spans, less that of their union."""
+    overlap = busy_until = 0.0
+    for start, end in sorted(spans):
+        if start < busy_until:
+            overlap += min(end, busy_until) - start
+        if end > busy_until:  # noqa: PLR1730 - faster than max
+            busy_until = end
+    return overlap
 
 
 def nic_wait_time(job: Job, step_time: Seconds) -> Seconds:

@@ -11,14 +11,17 @@ from dataclasses import dataclass, field
 from functools import lru_cache
 from typing import NamedTuple
 
+from rehearsal.simulator.engines.event import simulate_events
 from rehearsal.simulator.engines.longest_path import compute_longest_path
+from rehearsal.simulator.engines.op_dependencies import get_workload_order
 from rehearsal.simulator.engines.op_graph import OpGraph, OpTimes, raise_deadlock
 from rehearsal.simulator.prediction.step.job import Job, build_job_graph
 from rehearsal.simulator.prediction.step.nic_contention import share_nics
 from rehearsal.simulator.prediction.step.step_time import step_time
+from rehearsal.simulator.pricing.cost_model import CostModel
 from rehearsal.simulator.pricing.price import OpTiming
 from rehearsal.simulator.primitives.workload import KernelSequence, Workload
-from rehearsal.topologies.units import Count, Ratio, Seconds
+from rehearsal.topologies.units import Count, Seconds
 
 _MAX_CACHED_OPS = 5000
 
@@ -38,11 +41,11 @@ class SimulatedStep(NamedTuple):
 
 @dataclass(frozen=True, slots=True)
 class _GraphKey:
-    """Cache key with everything that `build_job_graph` reads."""
+    """Cache key with everything that `build_job_graph` and `share_nics` read."""
 
     workload: Workload
     timings: dict[KernelSequence, OpTiming] = field(hash=False)
-    overlap_slowdown: Ratio
+    cost_model: CostModel = field(hash=False)
     shared_cores: Count | None
     job: Job = field(compare=False)
 
@@ -54,11 +57,19 @@ def run_ops(job: Job, engine: Callable[[OpGraph], OpTimes] = compute_longest_pat
         DeadlockError: The schedule cannot finish.
     """
     cores = job.resolved.cluster.shared_cores
-    key = _GraphKey(job.workload, job.timings, job.profile.overlap_slowdown, cores, job)
+    key = _GraphKey(job.workload, job.timings, job.cost_model, cores, job)
+    if engine is compute_longest_path and not cores and _needs_event_loop(job):
+        engine = simulate_events  # the same loop, so both engines find one cache entry
     # The cache would keep a topology graph or a huge workload alive.
     is_large = job.routed is not None or len(job.workload.op_table.ranks) > _MAX_CACHED_OPS
     graph, times = (_run_graph.__wrapped__ if is_large else _run_graph)(key, engine)
-    return SimulatedStep(job, graph, share_nics(job, graph, times))
+    return SimulatedStep(job, graph, times)
+
+
+def _needs_event_loop(job: Job) -> bool:
+    """Return whether messages run concurrently with kernels, and slow them down."""
+    is_serialized = get_workload_order(job.workload).dependencies.is_serialized
+    return job.profile.overlap_slowdown > 0 and not is_serialized
 
 
 @lru_cache(maxsize=32)
@@ -68,4 +79,4 @@ def _run_graph(key: _GraphKey, engine: Callable[[OpGraph], OpTimes]) -> tuple[Op
     # An op that never ran has a negative end time. With a topological order, all ops run.
     if len(graph.topological_order) < len(times.end) and min(times.end) < 0:
         raise_deadlock(key.workload, times.end)
-    return graph, times
+    return graph, share_nics(key.job, graph, times)

@@ -31,7 +31,7 @@ def measure_exchange(result: Prediction) -> Exchange:
         else plan.parallelism.data,
         staleness=staleness.mean if staleness else 0.0,
         spectral_gap=spectral_gap(run.neighbors) if run and run.neighbors else None,
-        algorithm=find_main_algorithm(result.messages[0]) or None,
+        algorithm=find_main_algorithm(run.messages if run else (), result.known_from) or None,
     )
     if run and sync.is_function:
         steps_per_update = run.steps_per_s / run.updates_per_s

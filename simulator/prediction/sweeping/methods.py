@@ -53,7 +53,7 @@ class FastEstimate(NamedTuple):
 
 
 class WithExchange(NamedTuple):
-    """A prediction method that also measures the `Exchange`, which takes up to a third longer."""
+    """A prediction method that also measures the `Exchange`."""
 
     engine: Engine
 
