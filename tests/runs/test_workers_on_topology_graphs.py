@@ -170,7 +170,7 @@ def test_table_based_and_per_flow_bandwidth_sharing_give_same_step_time(
     simulate_scheme, monkeypatch, scheme, overrides
 ):
     # Few steps: free-running workers amplify rounding differences over a long run.
-    monkeypatch.setattr("rehearsal.simulator.prediction.runs.run_simulation._MIN_STEPS", 50)
+    monkeypatch.setattr("rehearsal.simulator.prediction.runs.run_simulation._MAX_STEPS", 50)
     overrides = overrides | SLOW_NETWORK | {"model__name": "alexnet", NETWORK + "topology": "ring"}
     by_table = simulate_scheme(scheme, **overrides)
     monkeypatch.setattr(fixed_route_solvers, "_MAX_TABLE_ELEMENTS", 0)

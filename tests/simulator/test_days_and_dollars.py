@@ -208,7 +208,7 @@ def test_hardware_without_measured_rates_is_marked_in_the_table():
 @pytest.fixture
 def short_runs(monkeypatch):
     """Simulate a tenth of the usual steps, which are only needed for a precise step time."""
-    monkeypatch.setattr(run_simulation, "_MIN_STEPS_WITH_NOISE", 2000)
+    monkeypatch.setattr(run_simulation, "_MAX_STEPS_WITH_NOISE", 2000)
 
 
 def test_asynchronous_rows_have_a_standard_error(short_runs):

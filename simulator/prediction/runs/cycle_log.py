@@ -44,6 +44,11 @@ class CycleLog:
             for times in self._times
         )
 
+    @property
+    def shows_error(self) -> bool:
+        """Whether every worker has completed at least two cycles, which can differ."""
+        return all(len(times) > 2 for times in self._times)
+
     def estimate_relative_error(self) -> Ratio:
         """Return the relative standard error of the throughput, by the method of batch means.
 

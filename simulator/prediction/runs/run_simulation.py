@@ -1,4 +1,8 @@
-"""Run workers as SimPy processes until the throughput of each is measured."""
+"""Run workers as SimPy processes until the throughput of each is measured.
+
+A run ends when it has become periodic, when the standard error of its throughput is small, or at
+its full length.
+"""
 
 from __future__ import annotations
 
@@ -23,10 +27,14 @@ from rehearsal.topologies.units import PerSecond, Ratio, Seconds, format_duratio
 
 SimProcess = Generator[simpy.Event, Any, None]
 _WARMUP_PERIODS = 2
-_MIN_STEPS_WITH_NOISE = 20_000  # over all workers, if step times are random
 _MIN_PERIODS_PER_WORKER = 3  # after warm-up, on average
-_MIN_STEPS = 2000  # over all workers, after warm-up
-_MIN_REPLICATE_STEPS = 1000  # an error needs less precision than the step time
+# The full length of a run, over all workers and after warm-up.
+_MAX_STEPS = 2000
+_MAX_STEPS_WITH_NOISE = 20_000
+_MAX_REPLICATE_STEPS = 1000
+_TARGET_ERROR: Ratio = 0.002
+_REPLICATE_TARGET_ERROR: Ratio = 0.01  # an error needs less precision than the step time
+_NUM_ERROR_CHECKS = 4  # few, since each is a chance to stop at an error that is small by luck
 _MIN_DRIFT = 1e-5  # in steps; breaks the ties between workers that start together
 _EVENTS_PER_CPU_CHECK = 1000
 _PROJECTION_INTERVAL = 1 / 60  # as a fraction of the CPU time limit
@@ -73,13 +81,16 @@ class RunSimulation:
         self._is_steady = False
         self._period = period
         self._num_unmeasured = len(self.workers)
-        min_steps = _MIN_REPLICATE_STEPS if context.random_start else _MIN_STEPS
+        max_steps = _MAX_REPLICATE_STEPS if context.random_start else _MAX_STEPS
         if context.has_noise:
-            min_steps = _MIN_STEPS_WITH_NOISE
+            max_steps = _MAX_STEPS_WITH_NOISE
         elif is_lockstep:
-            min_steps = 0
-        min_periods = min_steps // (period * num_chunks)
-        self._periods_left = max(_MIN_PERIODS_PER_WORKER * len(self.workers), min_periods)
+            max_steps = 0
+        min_periods = _MIN_PERIODS_PER_WORKER * len(self.workers)
+        self._periods_left = max(min_periods, max_steps // (period * num_chunks))
+        self._check_interval = max(min_periods, self._periods_left // _NUM_ERROR_CHECKS)
+        # A short run may meet no pause at all, and then knows nothing of its error.
+        self._may_stop_early = not (is_lockstep or context.plan.cluster.pauses)
         self._finished = self.env.event()
         self._cycle_steps: int | None = None
         self._initial_phase: tuple[RunSimulation, Ratio] | None = None
@@ -189,7 +200,7 @@ class RunSimulation:
         ):
             current_steps = (worker.current_compute for worker in self.workers if worker.steps)
             end_times, step_times = zip(*current_steps, strict=True)
-            steps = steps_needed if history else max(steps_needed, self._periods_left)
+            steps = steps_needed if history else max(steps_needed, self._check_interval)
             # Workers that have not begun may be the fastest.
             min_step_time = (
                 min(step_times) if len(step_times) == num_workers else self.context.step_time
@@ -240,11 +251,21 @@ class RunSimulation:
         self._num_unmeasured -= not was_measured
         self._periods_left -= 1
         self.num_periods += 1
+        if self.num_periods % self._check_interval == 0 and self._is_precise():
+            self._periods_left = 0
         # Wait for the slowest worker too: its rates need two snapshots.
         if self._periods_left <= 0 and not self._num_unmeasured and not self._finished.triggered:
             self._finished.succeed()
         elif worker.index == 0 and ends_cycle:
             self._check_steady_state()
+
+    def _is_precise(self) -> bool:
+        """Return whether the standard error of the throughput is small enough to stop."""
+        # A periodic run has an exact result after a few more cycles.
+        if not self._may_stop_early or self._is_steady or not self.cycles.shows_error:
+            return False
+        target = _REPLICATE_TARGET_ERROR if self.context.random_start else _TARGET_ERROR
+        return self.cycles.estimate_relative_error() <= target
 
     def _check_steady_state(self) -> None:
         """Once the run is periodic, discard its transient and measure only a few more cycles."""

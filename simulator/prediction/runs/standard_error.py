@@ -23,6 +23,8 @@ from rehearsal.topologies.units import Ratio, Seconds
 
 _MAX_REPLICATES = 4
 _ENOUGH_PERIODS = 1000  # over all workers and replicates; batch means are then reliable
+_SMALL_ERROR: Ratio = 0.02  # far below any range, so it need not be known precisely
+_ENOUGH_PHASES = 16  # over all workers and replicates; fewer may fall into lockstep by chance
 _STABLE_TOLERANCE: Ratio = 1e-6
 _MIN_START_EFFECT: Ratio = 0.1
 _MIN_Z_SCORE = 3
@@ -55,11 +57,15 @@ def run_replicates(plan: ResolvedPlan, step_time: Seconds, engine: Engine = "eve
         noise.append(run.cycles.estimate_relative_error() * step_time)
         num_periods += run.num_periods
         is_exact &= isclose(step_times[-1], step_time, rel_tol=_STABLE_TOLERANCE)
-        if (is_exact or num_periods >= _ENOUGH_PERIODS) and not _has_random_routes(replicate):
+        error = max(fmean(noise), stdev(step_times), abs(fmean(step_times[1:]) - step_time))
+        if _has_random_routes(replicate):
+            continue
+        if is_exact or num_periods >= _ENOUGH_PERIODS:
+            break
+        if error <= _SMALL_ERROR * step_time and seed * context.num_workers >= _ENOUGH_PHASES:
             break
     if is_exact:
         return Replicates(0.0)
-    error = max(fmean(noise), stdev(step_times), abs(fmean(step_times[1:]) - step_time))
     min_gap = max(_MIN_START_EFFECT * step_time, _MIN_Z_SCORE * fmean(noise))
     drifted = [time for time in step_times if abs(time - step_time) > min_gap]
     if drifted and _has_random_routes(context):
