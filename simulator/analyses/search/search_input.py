@@ -35,7 +35,12 @@ from rehearsal.simulator.prediction.freeze import freeze_plan
 from rehearsal.simulator.prediction.resolve import resolve_plan
 
 # Keys that are an error once the parallel size that they configure is removed.
-_DEPENDENT_KEYS = ("async_tensor", *EXPERT_PARALLEL_OPTIONS)
+_DEPENDENT_KEYS = tuple(
+    f"parallelism.{name}" for name in ("async_tensor", *EXPERT_PARALLEL_OPTIONS)
+)
+_CONFIGURED_KEYS = tuple(
+    LAYOUT_KEYS[name] for name in ("tensor", "sequence", "expert", "expert_tensor")
+)
 
 
 class SearchInput(NamedTuple):
@@ -116,9 +121,14 @@ def _with_placeholder_layout(
     """Replace an invalid layout with a placeholder; raise `error` if none is valid."""
     content, issues = apply_overrides(plan_sections, overrides)
     pinned_keys = {*map(expand_key, keep)}
+    kept_key_sets = [pinned_keys]
+    if any(get_by_dotted_key(content, key) for key in _DEPENDENT_KEYS):
+        # The searched layouts inherit these keys from the placeholder, so it should keep them.
+        kept_key_sets.insert(0, {*pinned_keys, *_DEPENDENT_KEYS, *_CONFIGURED_KEYS})
     attempts = (
         changes | split
-        for changes in _iter_placeholder_changes(pinned_keys)
+        for kept_keys in kept_key_sets
+        for changes in _iter_placeholder_changes(kept_keys)
         for split in _iter_placeholder_splits(content, pinned_keys)
     )
     for changes in () if issues else attempts:
@@ -162,7 +172,7 @@ def _iter_placeholder_changes(pinned_keys: set[str]) -> Iterator[dict[str, Any]]
     parallelism_keys = [
         key for key in TRAINER_KEYS if key not in {LAYOUT_KEYS["nodes"], *memory_keys}
     ]
-    parallelism_keys += [f"parallelism.{name}" for name in _DEPENDENT_KEYS]
+    parallelism_keys += _DEPENDENT_KEYS
     for keys in ([LAYOUT_KEYS["data"]], parallelism_keys, [*parallelism_keys, *memory_keys]):
         removed: dict[str, Any] = {key: None for key in keys if key not in pinned_keys}
         yield removed
