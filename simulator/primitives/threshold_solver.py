@@ -24,6 +24,7 @@ def find_threshold(
     good: float,
     bad: float,
     max_evaluations: int = MAX_EVALUATIONS,
+    on_try: Callable[[float, float], None] = lambda *_: None,
 ) -> float:
     """Return a value at which a condition holds, but not 2 % or one valid value towards `bad`.
 
@@ -32,6 +33,7 @@ def find_threshold(
             invalid value, which costs no evaluation. It should be about linear in the log of the
             value, or else just 1 and -1. It is also called for both ends, so cache it.
         good, bad: Values at which the condition holds and fails. Two integers give an integer.
+        on_try: Is called with the answer so far and the value that is evaluated next.
 
     >>> find_threshold(lambda x: x - 417, 800.0, 25.0), find_threshold(lambda n: 9.5 - n, 8, 16)
     (420.0, 9)
@@ -52,6 +54,7 @@ def find_threshold(
         least = min(0.5, max(least, 0.9 * _TOLERANCE / width))  # a smaller step would be wasted
         guess = exp(logs[0] + min(max(fraction, least), 1 - least) * (logs[1] - logs[0]))
         value = min(values, key=lambda x: abs(x - guess))
+        on_try(good, value)
         if (result := margin(value)) is None:
             values.remove(value)
             continue

@@ -35,7 +35,6 @@ _LAYER_SIZES = attrgetter("tensor", "context", "expert", "micro")
 _MAX_LAYER_LAYOUTS = 600  # the most promising ones are visited first
 _MAX_LAYOUTS_WITHOUT_FIT = 60  # layer layouts to visit beyond the seeds until one fits
 _MAX_ROUGH_LAYER_LAYOUTS = 48
-_ROUGH_SLACK: Ratio = 1.01  # see `SearchSpace.neighbour_slack`
 
 
 class CandidateQueue:
@@ -51,7 +50,7 @@ class CandidateQueue:
     ) -> None:
         space = estimator.space
         self._space, self._pruned = space, pruned
-        self._slack = _ROUGH_SLACK if space.is_rough else space.neighbour_slack
+        self._slack = space.neighbour_slack
         self._max_layer_layouts = _MAX_ROUGH_LAYER_LAYOUTS if space.is_rough else _MAX_LAYER_LAYOUTS
         self._memory_limit = MEMORY_TOLERANCE * memory_limit
         self.estimator = estimator

@@ -20,9 +20,11 @@ from rehearsal.simulator.analyses.search.hardware_result import HardwareSearch
 from rehearsal.simulator.analyses.search.hardware_search import search_hardware
 from rehearsal.simulator.analyses.search.layout_search import Prober, search_layouts
 from rehearsal.simulator.analyses.search.obstacles import explain_failure
+from rehearsal.simulator.analyses.search.parallel_layout import NODES_KEY
 from rehearsal.simulator.analyses.search.request import Objective, SearchOptions
 from rehearsal.simulator.analyses.search.search_input import SearchInput
 from rehearsal.simulator.analyses.search.search_result import Search
+from rehearsal.simulator.analyses.search.search_series import SearchSeries
 from rehearsal.simulator.analyses.search.search_thresholds import add_thresholds
 from rehearsal.simulator.planning.plan_file import with_absolute_paths
 from rehearsal.simulator.planning.plan_source import PlanSource
@@ -145,11 +147,14 @@ def search(  # noqa: PLR0913 - public API
     over = add_variants(over, variants, plans=[search_input.plan])
     search_input = search_input._replace(plan=with_absolute_paths(search_input.plan))
     options, fastest = _resolve_share(search_input, over, options)
-    prober = Prober(search_input, options, deadline)
+    series = SearchSeries() if _asks_for_node_count(search_input, over, options) else None
+    prober = Prober(search_input, options, deadline, series)
     if over is not None:
-        clusters = replace(search_hardware(search_input, over, options), shows_energy=energy)
+        clusters = search_hardware(search_input, over, options, series)
+        clusters = replace(clusters, shows_energy=energy)
         return add_thresholds(clusters, list_key_groups(over), prober, fastest)
-    result = explain_failure(search_layouts(search_input, options), prober)
+    result = search_layouts(search_input, options, series)
+    result = explain_failure(result, prober._replace(series=None))
     row = HardwareResult(settings={}, search=result)
     clusters = add_thresholds(
         HardwareSearch(results=(row,), limits=result.request.limits), (), prober, fastest
@@ -166,6 +171,18 @@ def search(  # noqa: PLR0913 - public API
         return replace(result, is_interrupted=True)
     own = next(new for old, new in zip(result.points, points, strict=True) if old is result.own)
     return replace(result, ranked=tuple(points[: len(result.ranked)]), own=own)
+
+
+def _asks_for_node_count(
+    search_input: SearchInput, over: SweepValues | None, options: SearchOptions
+) -> bool:
+    """Return whether limits apply to several node counts, which can share their groundwork."""
+    # The best split between an RL job's trainer and generators changes with every count.
+    if not options.within or search_input.plan.rollout:
+        return False
+    if over is not None and (NODES_KEY,) in list_key_groups(over):
+        return True
+    return len(options.nodes or ()) > 1
 
 
 def _resolve_share(

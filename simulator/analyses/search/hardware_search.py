@@ -20,7 +20,8 @@ from rehearsal.simulator.analyses.scaling.sweep import (
     dropped_option_notes,
     expand_sweep,
 )
-from rehearsal.simulator.analyses.search.hardware_data import HardwareResult
+from rehearsal.simulator.analyses.search.conclusion import name_settings
+from rehearsal.simulator.analyses.search.hardware_data import HardwareResult, cluster_sort_key
 from rehearsal.simulator.analyses.search.hardware_result import HardwareSearch
 from rehearsal.simulator.analyses.search.layout_search import Prober, search_layouts
 from rehearsal.simulator.analyses.search.obstacles import explain_failure
@@ -29,6 +30,7 @@ from rehearsal.simulator.analyses.search.request import SearchOptions
 from rehearsal.simulator.analyses.search.search_data import get_shown_layout
 from rehearsal.simulator.analyses.search.search_input import SearchInput
 from rehearsal.simulator.analyses.search.search_result import Search
+from rehearsal.simulator.analyses.search.search_series import SearchSeries
 from rehearsal.simulator.analyses.worker_caveats import is_imbalanced
 from rehearsal.simulator.errors import Infeasible, PlanError, PlanIssue
 from rehearsal.simulator.planning.variants import find_kept_nics
@@ -43,7 +45,10 @@ _MIN_BUDGET: Seconds = 1e-3  # for a search that starts after the deadline
 
 
 def search_hardware(
-    search_input: SearchInput, over: SweepValues, options: SearchOptions
+    search_input: SearchInput,
+    over: SweepValues,
+    options: SearchOptions,
+    series: SearchSeries | None = None,
 ) -> HardwareSearch:
     """Search the layouts of a plan for every combination of the values in `over`.
 
@@ -72,7 +77,7 @@ def search_hardware(
     errors: list[Exception] = []
     with Progress("searching clusters", len(variants)) as progress:
         for num_done, (settings, variant) in enumerate(zip(all_settings, variants, strict=True)):
-            progress.update(num_done, format_settings(settings))
+            progress.update(num_done, _describe_progress(results, settings))
             if isinstance(variant, str):
                 results.append(HardwareResult(settings=settings, search=None, error=variant))
                 continue
@@ -86,7 +91,7 @@ def search_hardware(
             own_options = _without_cost(own_options) if lacks_price else own_options
             prober = Prober(variant, own_options, time.monotonic() + (budget or 0))
             try:
-                search = explain_failure(search_layouts(variant, own_options), prober)
+                search = explain_failure(search_layouts(variant, own_options, series), prober)
             except (PlanError, Infeasible) as error:
                 errors.append(error)
                 results.append(
@@ -103,6 +108,14 @@ def search_hardware(
         raise errors[0]  # such as an invalid argument
     notes = tuple(dropped_option_notes(search_input.plan, all_changes))
     return HardwareSearch(results=_exclude_imbalanced(results), limits=limits, notes=notes)
+
+
+def _describe_progress(results: list[HardwareResult], settings: Mapping[str, Any]) -> str:
+    """Name the best finished row, and the one that is being searched."""
+    best = min((each for each in results if each.best), key=cluster_sort_key, default=None)
+    if best is None:
+        return format_settings(settings)
+    return f"best so far {name_settings(best.settings)}; now {format_settings(settings)}"
 
 
 def _exclude_imbalanced(results: list[HardwareResult]) -> tuple[HardwareResult, ...]:

@@ -28,6 +28,7 @@ from rehearsal.simulator.planning.objectives import (
 )
 from rehearsal.simulator.planning.resolved_plan import ResolvedPlan
 from rehearsal.simulator.planning.role_plans import derive_role_plan
+from rehearsal.simulator.pricing.cache import IdentityKey
 from rehearsal.simulator.pricing.cost_model import CostModel
 from rehearsal.topologies.units import Bytes, Ratio
 
@@ -165,7 +166,7 @@ def _compute_cost_rows(
     for layer in dict.fromkeys(layers):
         # Each `and` drops a setting that this layer ignores, so that more layouts share its row.
         cache_key = (
-            *(layer, id(cost_model.profile)),
+            *(layer, IdentityKey(cost_model.profile)),
             *(parallelism.tensor, parallelism.context, parallelism.sequence),
             *(
                 plan.batch.micro,

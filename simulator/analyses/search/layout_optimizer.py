@@ -16,6 +16,7 @@ from math import inf
 from operator import ne
 from typing import NamedTuple
 
+from rehearsal.simulator.analyses.limits import is_within_limits
 from rehearsal.simulator.analyses.search.candidate_queue import MEMORY_TOLERANCE, CandidateQueue
 from rehearsal.simulator.analyses.search.layout_estimator import LayoutEstimate, LayoutEstimator
 from rehearsal.simulator.analyses.search.layout_evaluation import (
@@ -26,6 +27,7 @@ from rehearsal.simulator.analyses.search.layout_evaluation import (
 from rehearsal.simulator.analyses.search.parallel_layout import Layout, first_of_each_family
 from rehearsal.simulator.analyses.search.request import SearchRequest
 from rehearsal.simulator.analyses.search.space import SearchSpace
+from rehearsal.simulator.analyses.search.speed_limits import find_max_step_time
 from rehearsal.simulator.prediction.sweeping.points import SweepPoint
 from rehearsal.simulator.primitives.schedules.registry import SCHEDULES
 from rehearsal.topologies.units import Count, Ratio, Seconds
@@ -54,6 +56,8 @@ _LONG_IMPROVEMENT_RATIO: Ratio = 0.99  # a long prediction must promise a larger
 _LONG_PREDICTION_WORK: Count = 40_000
 _LONG_PREDICTION_PENALTY: Ratio = 0.02  # quick predictions go first and may prune long ones
 _MAX_ALTERNATIVE_SLOWDOWN: Ratio = 1.5  # relative to the best step time
+# Of the step time that the limits allow. Single changes can take a layout this slow below them.
+_HOPELESS_RATIO: Ratio = 1.1
 _MIN_MEMORY_SAMPLES = 3  # memory checks before similar layouts are pruned
 _MAX_NEAR_OOM_LAYOUTS = 2
 _MAX_TRIES = 12  # to find one alternative or one risky layout
@@ -145,15 +149,21 @@ class LayoutOptimizer:
         # Ratios of peak memory to its estimate, for layouts with similar activations.
         self._memory_errors: dict[tuple[object, ...], list[Ratio]] = {}
         self._limit = SearchLimit()
+        self._wants_verdict = request.is_probe and bool(request.seeds)
+        self._hopeless_time = inf
+        if self._wants_verdict:
+            self._hopeless_time = _HOPELESS_RATIO * find_max_step_time(request)
+        self._meets_limits = False
         self._on_predict: Callable[[Layout], None] = lambda _: None
 
     def run(self, limit: SearchLimit, on_predict: Callable[[Layout], None]) -> None:
         """Find the fastest layout, then alternatives, then faster layouts close to OOM."""
         self.find_fastest(limit, on_predict)
-        self._candidates.stop_local_search()
-        self._find_alternatives()
-        self._find_near_oom_layouts()
-        self._find_best()  # either may have come across a better layout
+        if min(self._step_times.values(), default=inf) <= self._hopeless_time:
+            self._candidates.stop_local_search()
+            self._find_alternatives()
+            self._find_near_oom_layouts()
+            self._find_best()  # either may have come across a better layout
         num_pending = len(self._pool) + self._candidates.num_pending
         reason = "estimated to be slower" if self._state.is_complete else "not predicted"
         self._state.pruned[reason] += num_pending
@@ -162,6 +172,7 @@ class LayoutOptimizer:
     def find_fastest(self, limit: SearchLimit, on_predict: Callable[[Layout], None]) -> None:
         """Find only the fastest layout; `run` can continue from there."""
         self._limit, self._on_predict = limit, on_predict
+        self._predict_seeds()
         self._find_best()
 
     def start_from(self, layout: Layout) -> None:
@@ -197,6 +208,15 @@ class LayoutOptimizer:
         self._pool.append(pool_entry)
         return pool_entry.estimate.time
 
+    def _predict_seeds(self) -> None:
+        """Predict the seeds that are valid here, so that a probe's winner cannot get lost."""
+        for layout in self._request.seeds:
+            if not self._space.has_sizes(layout):
+                continue
+            if pool_entry := self._add_candidate(layout, self._candidates.estimator(layout)):
+                self._pool.remove(pool_entry)
+                self._predict(pool_entry)
+
     def _find_best(self) -> None:
         """Predict candidate layouts until none is expected to beat the fastest so far."""
         while not self._must_stop():
@@ -229,10 +249,15 @@ class LayoutOptimizer:
 
     @property
     def _best_time(self) -> Seconds:
-        return min(self._step_times.values(), default=inf)
+        """The time to beat. For a verdict, a gain only matters if it comes near the limits."""
+        if not self._step_times and self._request.needs_closest:
+            return inf
+        return min([self._hopeless_time, *self._step_times.values()])
 
     def _must_stop(self) -> bool:
-        """Whether the work limit is reached, or the deadline has passed with a layout found."""
+        """Whether a probe has succeeded, work has run out, or time has with a layout found."""
+        if self._wants_verdict and self._meets_limits:
+            return True
         if time.monotonic() > self._limit.deadline:
             self._candidates.stop_local_search()
             self._state.is_complete = False
@@ -402,6 +427,7 @@ class LayoutOptimizer:
             return None
         if fits_with_error_margin(point, self._request):
             self._step_times[layout] = step_time(point)
+            self._meets_limits |= is_within_limits(point, self._request.limits)
             self._sibling_estimates.setdefault(_sibling_key(layout), pool_entry.estimate)
         pass_ratio = step_time(point) / pool_entry.estimate.pipeline_time
         self._pass_correction = min(self._pass_correction, _MIN_CORRECTION * pass_ratio)

@@ -57,7 +57,9 @@ from rehearsal.simulator.analyses.search.restrictions import RestrictionChecker,
 from rehearsal.simulator.analyses.search.search_cache import SearchCache
 from rehearsal.simulator.analyses.search.search_input import SearchInput
 from rehearsal.simulator.analyses.search.search_result import Search
+from rehearsal.simulator.analyses.search.search_series import Groundwork, SearchSeries
 from rehearsal.simulator.analyses.search.space import SearchSpace
+from rehearsal.simulator.analyses.search.speed_limits import is_too_slow_at_peak
 from rehearsal.simulator.analyses.search.split_search import SplitOptimizer
 from rehearsal.simulator.errors import Infeasible, PlanError
 from rehearsal.simulator.planning.variants import Variant
@@ -149,6 +151,7 @@ class Prober(NamedTuple):
     search_input: SearchInput
     options: SearchOptions
     deadline: Seconds
+    series: SearchSeries | None = None
 
     def search(self, changes: Mapping[str, Any], **options: Any) -> Search | None:
         """Search with plan overrides and other options; None if they are invalid or time is up."""
@@ -157,7 +160,8 @@ class Prober(NamedTuple):
         changed = replace(self.options, **options).with_swept(changes)
         try:
             overrides = list_point_overrides(self.search_input.plan, changes)
-            result = search_layouts(self.search_input.replace(overrides, changed.keep), changed)
+            search_input = self.search_input.replace(overrides, changed.keep)
+            result = search_layouts(search_input, changed, self.series)
         except (PlanError, Infeasible):  # a budget that has run out is also an error
             return None
         if result.is_interrupted:
@@ -165,8 +169,10 @@ class Prober(NamedTuple):
         return result
 
 
-def search_layouts(search_input: SearchInput, options: SearchOptions) -> Search:
-    """Find the best layouts on the plan's own hardware."""
+def search_layouts(
+    search_input: SearchInput, options: SearchOptions, series: SearchSeries | None = None
+) -> Search:
+    """Find the best layouts on the plan's own hardware, building on a `series` if given."""
     start_time = time.monotonic()
     check_search_cost(search_input.plan)
     library = search_input.plan.training.library
@@ -175,17 +181,22 @@ def search_layouts(search_input: SearchInput, options: SearchOptions) -> Search:
         search_input = search_input.replace({"training.library": library}, options.keep)
     request = make_search_request(search_input.resolve(), options, search_input.changes)
     deadline = start_time + (request.budget or inf)
+    groundwork = series.get_groundwork(request.changes) if series else None
+    if groundwork:
+        request = replace(request, seeds=tuple(groundwork.winners))
     with SweepExecutor(options.on) as executor:
         predictions = PointEvaluator(request.plan, executor, is_fresh=options.fresh)
         user_point = _predict_user_layout(request, search_input.layout_error, predictions)
         cache = SearchCache(request, user_point, predictions, _get_max_work(request))
-        if cached := cache.load():
-            return _with_other_draws(cached)
-        result = _run_search(request, user_point, predictions, deadline)
-    # Without a budget, the limits on work stop a search at the same place every time.
-    has_ended = result.is_complete and time.monotonic() < deadline
-    if not result.is_interrupted and (has_ended or not request.budget):
-        cache.save(result)
+        result = cache.load()
+        if result is None:
+            result = _run_search(request, user_point, predictions, deadline, groundwork)
+            # Without a budget, the limits on work stop a search at the same place every time.
+            has_ended = result.is_complete and time.monotonic() < deadline
+            if not result.is_interrupted and (has_ended or not request.budget):
+                cache.save(result)
+    if groundwork:
+        groundwork.winners += map(Layout.from_point, result.fastest)
     return _with_other_draws(result)
 
 
@@ -202,9 +213,14 @@ def _get_max_work(request: SearchRequest) -> Count:
 
 
 def _run_search(
-    request: SearchRequest, user_point: SweepPoint, predictions: PointEvaluator, deadline: Seconds
+    request: SearchRequest,
+    user_point: SweepPoint,
+    predictions: PointEvaluator,
+    deadline: Seconds,
+    groundwork: Groundwork | None,
 ) -> Search:
-    state, is_interrupted = SearchState(), True
+    state = SearchState(estimators=groundwork.estimators if groundwork else {})
+    is_interrupted = True
     with suppress(KeyboardInterrupt):
         _search_node_counts(request, predictions, state, deadline)
         is_interrupted = False
@@ -242,7 +258,6 @@ def _run_search(
             restrictions = checker.check_all()
     except KeyboardInterrupt:
         is_interrupted = True
-    slowest_first = sorted(_list_best(replace(request, limits={}), state), key=step_time)[::-1]
     return Search(
         request=request,
         ranked=tuple(ranked),
@@ -251,7 +266,7 @@ def _run_search(
         num_priced=len(state.points),
         left_out=dict(+state.pruned),  # unary plus drops the zero counts
         first_change=suggestion,
-        fastest=tuple({point.devices: point for point in slowest_first}.values()),
+        fastest=_list_fastest(request, state),
         is_interrupted=is_interrupted,
         is_complete=is_complete,
         nearest=describe_run_totals(closest) if closest else "",
@@ -299,11 +314,18 @@ def _search_node_counts(
                 state.pruned["node counts not searched"] += num_remaining
                 state.is_complete = False
                 return
+            # The largest count is always searched, to show how close a layout comes.
+            if num_remaining > 1 and is_too_slow_at_peak(request, num_nodes):
+                state.pruned["node counts too slow even at peak FLOP/s"] += 1
+                continue
             limit = SearchLimit(now + (deadline - now) / num_remaining, _get_max_work(request))
             with gc_disabled():
                 for assumed in _iter_offload_assumptions(request, limit.deadline):
                     optimizer = _build_optimizer(request, num_nodes, predictions, state, assumed)
                     optimizer.run(limit, report_progress)
+            if request.limits and not request.plan.rollout:
+                winners = map(Layout.from_point, _list_fastest(request, state))
+                request = replace(request, seeds=tuple(winners))
 
 
 def _build_optimizer(
@@ -317,8 +339,11 @@ def _build_optimizer(
     if request.plan.rollout:
         return SplitOptimizer(request, nodes, predictions, state)
     evaluator, assumed = LayoutEvaluator(request, predictions), assumed or request
-    estimator = LayoutEstimator(SearchSpace(assumed, nodes))
-    state.estimators.setdefault(request.plan.cluster.devices_per_node, estimator)
+    space = SearchSpace(assumed, nodes)
+    if assumed is request:
+        estimator = state.build_estimator(space, request.plan.cluster.devices_per_node)
+    else:  # its layers have other costs
+        estimator = LayoutEstimator(space)
     return LayoutOptimizer(assumed, estimator, evaluator, state)
 
 
@@ -354,6 +379,12 @@ def _list_best(request: SearchRequest, state: SearchState) -> list[SweepPoint]:
     allowed = _allowed_points(request, state.points.values())
     usable = (point for point in allowed if is_launchable(point, request))
     return sorted(usable, key=lambda point: objective_sort_key(point, request))
+
+
+def _list_fastest(request: SearchRequest, state: SearchState) -> tuple[SweepPoint, ...]:
+    """Return the fastest layout on each node count, whether or not it meets the limits."""
+    slowest_first = sorted(_list_best(replace(request, limits={}), state), key=step_time)[::-1]
+    return tuple({point.devices: point for point in slowest_first}.values())
 
 
 def _allowed_points(request: SearchRequest, points: Iterable[SweepPoint]) -> list[SweepPoint]:

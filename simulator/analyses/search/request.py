@@ -16,6 +16,7 @@ from rehearsal.simulator.analyses.limits import (
 from rehearsal.simulator.analyses.search.parallel_layout import (
     LAYOUT_KEYS,
     NODES_KEY,
+    Layout,
     list_layout_keys,
 )
 from rehearsal.simulator.errors import PlanError, PlanIssue
@@ -50,6 +51,7 @@ class SearchOptions:
     swept: Sequence[str] = ()
     is_rough: bool = False
     is_probe: bool = False
+    needs_closest: bool = True
 
     def with_swept(self, changes: Mapping[str, Any]) -> SearchOptions:
         """Return the options for a plan with swept values, which the search must keep."""
@@ -71,7 +73,10 @@ class SearchRequest:
         budget: Wall-clock time after which the search stops.
         swept: The fields of `pinned` whose value comes from `over`.
         is_rough: Whether only a sample of the schedules and layer layouts is tried.
-        is_probe: Whether only the layouts are wanted, without the checks of the winner.
+        is_probe: Whether only the layouts are wanted, without the checks of the winner. With
+            `seeds`, any layout within the limits will do.
+        needs_closest: Whether such a probe predicts a layout even if all are far too slow.
+        seeds: The winners on other node counts, around which the search stays.
         other_dispatcher: An MoE dispatcher to compare with the plan's.
         changes: The overrides that turn the user's plan into `plan`, such as swept values.
     """
@@ -87,6 +92,8 @@ class SearchRequest:
     swept: frozenset[str] = frozenset()
     is_rough: bool = False
     is_probe: bool = False
+    needs_closest: bool = True
+    seeds: tuple[Layout, ...] = ()
     other_dispatcher: str | None = None
     changes: Mapping[str, Any] = field(default_factory=dict)
 
@@ -163,6 +170,7 @@ def make_search_request(
         changes=changes,
         is_rough=options.is_rough,
         is_probe=options.is_probe,
+        needs_closest=options.needs_closest,
     )
 
 

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import time
 from bisect import bisect_right
-from collections import Counter
+from collections import defaultdict
 from collections.abc import Mapping, Sequence
 from dataclasses import replace
 from math import log
@@ -19,13 +19,14 @@ from rehearsal.simulator.analyses.scaling.sweep_axes import (
     SweepGrid,
     build_grid,
 )
-from rehearsal.simulator.analyses.scaling.thresholds.conditions import measure_slack
+from rehearsal.simulator.analyses.scaling.thresholds.conditions import Limit, measure_slack
 from rehearsal.simulator.analyses.scaling.thresholds.finder import find_thresholds
 from rehearsal.simulator.analyses.scaling.thresholds.record import Finding
 from rehearsal.simulator.analyses.search.conclusion import select_goal
 from rehearsal.simulator.analyses.search.hardware_data import cluster_sort_key
 from rehearsal.simulator.analyses.search.hardware_result import HardwareSearch
 from rehearsal.simulator.analyses.search.hardware_search import build_result
+from rehearsal.simulator.analyses.search.layout_evaluation import step_time
 from rehearsal.simulator.analyses.search.layout_optimizer import NUM_ALTERNATIVES
 from rehearsal.simulator.analyses.search.layout_search import Prober
 from rehearsal.simulator.analyses.search.parallel_layout import NODES_KEY
@@ -37,14 +38,17 @@ from rehearsal.simulator.analyses.search.search_data import (
 )
 from rehearsal.simulator.analyses.search.search_result import Search
 from rehearsal.simulator.analyses.search.space import divisors
+from rehearsal.simulator.analyses.search.speed_limits import find_max_step_time, is_too_slow_at_peak
 from rehearsal.simulator.output.reporting.key_words import name_hardware
-from rehearsal.simulator.planning.plan import Plan
+from rehearsal.simulator.output.reporting.labels import pluralize
 from rehearsal.simulator.planning.variants import BATCH_KEY, CLUSTER_SIZE_KEYS
 from rehearsal.simulator.prediction.sweeping.points import SweepPoint
 from rehearsal.simulator.primitives.threshold_solver import MAX_EVALUATIONS
+from rehearsal.simulator.process.progress import Progress
 from rehearsal.topologies.units import Ratio
 
 _MAX_BATCH_CHANGE: Ratio = 0.1
+_QUICK_SEARCH_COST: Ratio = 0.2  # of one that predicts layouts
 _INVALID = SweepPoint(settings={}, devices=None, plan=None, status="invalid")
 _OOM = replace(_INVALID, status="out_of_memory")
 
@@ -91,7 +95,9 @@ class _Refiner:
         self._clusters, self._rows, self._axis, self._prober = clusters, rows, axis, prober
         self._counts_nodes = [*axis.keys] == [NODES_KEY]
         self._batches: dict[tuple[object, ...], dict[str, int]] = {}  # by the swept values
-        self._num_searches: Counter[object] = Counter()  # by curve and pair of swept values
+        self._num_searches: dict[object, float] = defaultdict(float)  # by curve and swept pair
+        if not self._counts_nodes:  # only the probes of node counts are followed by a full search
+            self._prober = prober._replace(series=None)
         self._grid = replace(rows, points={each: self._get_swept(each) for each in rows.points})
 
     def refine(self, request: SearchRequest, fastest: SweepPoint | None) -> HardwareSearch:
@@ -116,7 +122,13 @@ class _Refiner:
         self._limits = limits = view.limits
         findings = find_thresholds(grid, view.quantity, limits, self._predict, self._advise)
         if limits and self._counts_nodes:
-            findings = (*map(self._adopt, findings),)
+            with Progress("layouts at the thresholds", len(findings)) as progress:
+                adopted = []
+                for num_done, finding in enumerate(findings):
+                    counts = (pluralize(each.setting, "node") for each in finding.thresholds)
+                    progress.update(num_done, " to ".join(counts))
+                    adopted.append(self._adopt(finding))
+            findings = tuple(adopted)
         # As in the table, a row that only needs an option has the figures with that option.
         remedied = {
             k: replace(r.remedied, status="out_of_memory")
@@ -134,11 +146,17 @@ class _Refiner:
         point, nodes = row.point, settings.get(NODES_KEY, 0)
         if len(search.request.nodes) > 1:
             point = next((p for p in search.fastest if p.settings[NODES_KEY] == nodes), None)
+            if not point and _is_ruled_out(search, nodes):
+                return _INVALID
             if not point:
                 return self._search(settings, position)
         is_met = point and is_within_limits(point, self._clusters.limits)
-        if not is_met and self._find_other_batch(search.request.plan, nodes):
-            return self._search(settings, position)
+        if not is_met and (batch := self._find_other_batch(position, nodes)):
+            if not point:
+                return self._search(settings, position)
+            if other := self._find_within_limits({**settings, **batch}):
+                self._batches[(*settings.values(),)] = batch
+                return other
         is_oom = row.obstacle and row.obstacle.cause in {"memory", "near OOM"}
         return point or replace(_OOM if is_oom else _INVALID)
 
@@ -155,52 +173,77 @@ class _Refiner:
         settings = {**self._grid.settings[position], **changes}
         if not self._counts_nodes:
             return self._search(settings, position)
-        span = position, sum(n < settings[NODES_KEY] for n in self._axis.numbers.values())
-        if self._num_searches[span] > MAX_EVALUATIONS - 3:  # two for a count, and one for `_adopt`
-            return _INVALID
-        point, line = self._search(settings, span), self._grid.get_line(self._axis, position)
-        if not (self._limits and (own := point.measures)) or self._is_half_spent(span):
+        nodes = settings[NODES_KEY]
+        span = position, sum(n < nodes for n in self._axis.numbers.values())
+        line = self._grid.get_line(self._axis, position)
+        swept = {self._axis.numbers[label]: each for label, each in line.items() if each.measures}
+        if self._is_half_spent(span) or not _should_meet(self._limits, nodes, swept):
+            return self._search(settings, position, span)
+        # A miss needs no figures here, unless it may be an OOM, which rules out smaller counts.
+        may_be_oom = nodes < min(swept)
+        point = self._search(settings, position, span, needs_closest=may_be_oom)
+        if point.measures and is_within_limits(point, self._clusters.limits):
             return point
-        swept = [each.measures for each in line.values() if each.measures]
-        nearest = sorted(swept, key=lambda each: abs(log(each.devices / own.devices)))[:2]
-        loss = fmean(log(m.throughput / m.devices * own.devices / own.throughput) for m in nearest)
-        return _INVALID if -loss < (measure_slack(self._limits, point) or 0) < 0 else point
+        return point if may_be_oom and not point.measures else _INVALID
 
     def _is_half_spent(self, span: object) -> bool:
         """Whether the solver needs all remaining searches, so that no count is passed over."""
         return self._num_searches[span] > MAX_EVALUATIONS / 2
 
-    def _search(self, settings: Mapping[str, Any], span: object) -> SweepPoint:
-        """Return the best layout, with another batch size if the plan's misses the limits."""
-        if not (search := self._run(settings, span)):
+    def _search(
+        self, settings: Mapping[str, Any], position: Position, span: object = None, **options: Any
+    ) -> SweepPoint:
+        """Return a layout within the limits or else the closest, maybe with another batch size.
+
+        The batch size that suits the node count goes first. The plan's own seldom does better,
+        so its search only looks at the layouts that may meet the limits.
+        """
+        span = span or position
+        batch = self._find_other_batch(position, settings.get(NODES_KEY, 0))
+        search = self._run({**settings, **batch}, span, **options)
+        point = get_shown_layout(search) if search else None
+        if search and point:
+            if batch and not search.ranked and (own := self._find_within_limits(settings)):
+                return own
+            self._batches[(*settings.values(),)] = batch
+            return point
+        if batch:
+            search = self._run(settings, span, **options)
+        if not search:
             return _INVALID
         point, plan = get_shown_layout(search), search.request.plan
-        if not search.ranked and (batch := self._find_other_batch(plan, plan.cluster.nodes)):
-            other = self._run({**settings, **batch}, span)
-            if other and (other.ranked or not point):
-                point, self._batches[(*settings.values(),)] = get_shown_layout(other), batch
         is_uneven = self._counts_nodes and plan.batch.global_ % plan.cluster.num_devices
         is_oom = is_short_of_memory(search) and (not is_uneven or self._is_half_spent(span))
         return point or replace(_OOM if is_oom else _INVALID)
 
+    def _find_within_limits(self, settings: Mapping[str, Any]) -> SweepPoint | None:
+        """Return any layout that meets the limits; this is quick if none comes close."""
+        search = self._run(settings, None, needs_closest=False)
+        return search.ranked[0] if search and search.ranked else None
+
     def _run(self, settings: Mapping[str, Any], span: object, **options: Any) -> Search | None:
         search = self._prober.search(expand_variant(settings), **options)
         # A search without any valid layout costs almost nothing.
-        self._num_searches[span] += bool(search and (search.num_priced or search.left_out))
+        if search and (search.num_priced or search.left_out):
+            is_quick = not (search.request.needs_closest or search.num_priced)
+            self._num_searches[span] += _QUICK_SEARCH_COST if is_quick else 1
         if self._prober.options.budget and time.monotonic() > self._prober.deadline:
             raise TimeoutError
         return search
 
-    def _find_other_batch(self, plan: Plan, nodes: int) -> dict[str, int]:
+    def _find_other_batch(self, position: Position, nodes: int) -> dict[str, int]:
         """Return a batch size near the plan's that the largest possible DP size divides."""
+        rows = self._rows.get_line(self._axis, position).values()
+        plan = next((row.search.request.plan for row in rows if row.search), None)
+        if not (plan and self._counts_nodes and self._clusters.limits):
+            return {}
         batch, num_gpus = plan.batch.global_, nodes * plan.cluster.devices_per_node
         sizes = (round(batch / dp_size) * dp_size for dp_size in divisors(num_gpus)[::-1])
         size = next((n for n in sizes if abs(n / batch - 1) <= _MAX_BATCH_CHANGE), batch)
-        is_free = self._counts_nodes and self._clusters.limits and size != batch
         is_swept = any(
             BATCH_KEY in expand_variant(each.settings) for each in self._clusters.results
         )
-        return {BATCH_KEY: size} if is_free and not is_swept else {}
+        return {BATCH_KEY: size} if size != batch and not is_swept else {}
 
     def _adopt(self, finding: Finding) -> Finding:
         """Search in full at a curve's thresholds, and add those layouts to the results."""
@@ -208,6 +251,8 @@ class _Refiner:
         for threshold in finding.thresholds:
             settings = {**self._grid.settings[finding.position], NODES_KEY: threshold.value}
             batch = self._batches.get((*settings.values(),), {})
+            if batch and self._find_within_limits(settings):
+                batch = {}  # the user's batch size changes only if it has to
             is_new = batch or threshold.value not in self._axis.numbers.values()
             if is_new and (search := self._run(settings | batch, None, is_probe=False)):
                 self._clusters = _add_search(self._clusters, settings, search)
@@ -215,6 +260,36 @@ class _Refiner:
                 replace(threshold, changes={**threshold.changes, **batch}) if batch else threshold
             )
         return finding._replace(thresholds=(*thresholds.values(),))
+
+
+def _should_meet(limits: Sequence[Limit], nodes: int, swept: Mapping[float, SweepPoint]) -> bool:
+    """Return whether a count meets the limits if it is as efficient as the nearest swept ones."""
+    nearest = sorted(swept, key=lambda count: abs(log(count / nodes)))[:2]
+    if not (limits and nearest):
+        return False
+    log_speedup = fmean(log(nodes / count) for count in nearest)
+    for limit in limits:
+        slack = fmean(measure_slack([limit], swept[count]) or 0.0 for count in nearest)
+        if limit.quantity.name not in {"cost", "energy"}:  # these depend only on the efficiency
+            slack += log_speedup
+        if slack <= 0:
+            return False
+    return True
+
+
+def _is_ruled_out(search: Search, nodes: int) -> bool:
+    """Return whether a count is too slow at peak FLOP/s, and a larger one bounds the threshold."""
+    request = search.request
+    if not is_too_slow_at_peak(request, nodes):
+        return False
+    if any(count > nodes and is_too_slow_at_peak(request, count) for count in request.nodes):
+        return True
+    # Another batch size must not be able to bring the larger count within the limits.
+    max_time = find_max_step_time(request) * (1 + _MAX_BATCH_CHANGE)
+    return any(
+        point.settings[NODES_KEY] > nodes and step_time(point) > max_time
+        for point in search.fastest
+    )
 
 
 def _add_search(clusters: HardwareSearch, settings: dict[str, Any], new: Search) -> HardwareSearch:

@@ -55,6 +55,7 @@ from rehearsal.topologies.units import Count, Ratio
 
 T = TypeVar("T")
 
+_NARROW_SLACK: Ratio = 1.01  # see `SearchSpace.neighbour_slack`
 _MAX_CHUNKS = 32
 _MAX_UNEVEN_CHUNKS = 8  # more virtual stages than this must divide the layers almost evenly
 _SHARD_SIZE_RATIO = 4  # between the shard group sizes that are tried first
@@ -139,6 +140,8 @@ class SearchSpace:
     def __init__(self, request: SearchRequest, nodes: int) -> None:
         self._request, self._nodes = request, nodes
         self.is_rough = request.is_rough
+        if request.is_rough or request.seeds:
+            self.neighbour_slack = _NARROW_SLACK
         plan = request.plan
         self._user_layout, self._model = get_layout(plan), request.resolved.built_model
         self._num_heads = tp_sharded_dimensions(self._model).get("heads", 1)
@@ -240,8 +243,14 @@ class SearchSpace:
         fields = layer_layout._asdict().items()
         return all(value in self._field_values(layer_layout, name) for name, value in fields)
 
+    def has_sizes(self, layout: Layout) -> bool:
+        """Whether a layout is for this node count, and divides this batch."""
+        batch_size = self.batch_size * self._num_workers
+        return layout.nodes == self._nodes and batch_size % (layout.data * layout.micro) == 0
+
     def seeds(self) -> Iterator[LayerLayout]:
         """Yield diverse layouts to start local search from, including low-memory ones."""
+        yield from self._iter_given_seeds()
         all_tp_sizes, all_cp_sizes = self._values["tensor"], self._values["context"]
         recompute_modes, domain_size = self._values["recompute"], self._domain_size
         tp_sizes = {all_tp_sizes[0], _largest_at_most(all_tp_sizes, domain_size)}
@@ -259,6 +268,19 @@ class SearchSpace:
                 layouts = list(self._iter_valid_layer_layouts(tp_size, cp_size, mode))
                 yield from [seed for seed in layouts if seed.expert <= domain_size][-1:]
                 yield from layouts[-1:]
+
+    def _iter_given_seeds(self) -> Iterator[LayerLayout]:
+        """Yield the request's seeds, each with the largest valid micro-batch up to its own."""
+        for seed in map(LayerLayout.from_layout, self._request.seeds):
+            for micro in reversed(self._values["micro"]):
+                variant = seed._replace(micro=micro)
+                if (
+                    micro <= seed.micro
+                    and self.has_layer_values(variant)
+                    and self.pipelines(variant)
+                ):
+                    yield variant
+                    break
 
     def _iter_valid_layer_layouts(
         self, tp_size: int, cp_size: int, mode: str

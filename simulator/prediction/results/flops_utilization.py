@@ -38,7 +38,7 @@ from rehearsal.simulator.planning.sample_lengths import (
 )
 from rehearsal.simulator.planning.tables.value_types import PER_OP_RECOMPUTE_MODES
 from rehearsal.simulator.pricing.scheduled_plan import ScheduledPlan
-from rehearsal.topologies.units import Flop, Ratio, Seconds
+from rehearsal.topologies.units import Count, Flop, Ratio, Seconds
 
 
 def model_flop_utilization(job: ScheduledPlan, step_time: Seconds) -> Ratio:
@@ -76,6 +76,19 @@ def model_flop(job: ScheduledPlan) -> Flop:
     if runs_reference_in_step(plan.training):
         flop += forward_flop(plan, "reference")
     return _num_sequences(plan) * flop
+
+
+def bound_gpu_time(plan: ResolvedPlan) -> Seconds:
+    """Return the time that one GPU would need for a whole step at its peak FLOP/s."""
+    flop = _num_sequences(plan) * training_flop(plan) * causal_flop_fraction(plan.built_model)
+    return flop / peak_flops(plan.built_cluster.device, plan.training.precision)
+
+
+def count_step_tokens(plan: ResolvedPlan) -> Count:
+    """Return the tokens of one step without padding, or its samples if they have no tokens."""
+    model = plan.built_model
+    token_fraction = non_padding_work_fractions(plan.batch, model).token_fraction
+    return _num_sequences(plan) * (model.tokens_per_sample * token_fraction)
 
 
 def training_flop(plan: ResolvedPlan) -> Flop:

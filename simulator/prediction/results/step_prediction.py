@@ -9,13 +9,12 @@ from dataclasses import astuple, replace
 from rehearsal.simulator.engines.event import simulate_events
 from rehearsal.simulator.engines.longest_path import compute_longest_path
 from rehearsal.simulator.memory.peak import find_peak
-from rehearsal.simulator.planning.objectives import sequences_per_sample
 from rehearsal.simulator.planning.resolved_plan import ResolvedPlan
-from rehearsal.simulator.planning.sample_lengths import non_padding_work_fractions
 from rehearsal.simulator.prediction.intervals.published import step_interval
 from rehearsal.simulator.prediction.intervals.wire_time import compute_wire_time, limit_to_wire
 from rehearsal.simulator.prediction.peak_memory import find_step_peak
 from rehearsal.simulator.prediction.results.flops_utilization import (
+    count_step_tokens,
     hardware_flop_utilization,
     model_flop_utilization,
 )
@@ -80,11 +79,6 @@ def build_prediction(
     plan, dims = job.resolved, job.resolved.parallelism.parallel_dims
     step_time = timed_step.step_time
     global_batch = plan.batch.global_
-    tokens_per_sample = (
-        job.model.tokens_per_sample
-        * non_padding_work_fractions(plan.batch, plan.built_model).token_fraction
-    )
-    tokens_per_sample *= sequences_per_sample(plan.training)
     get_peak = compute_once(
         lambda: find_step_peak(job) if extrapolation.num_extra_rounds else find_peak(job)
     )
@@ -94,7 +88,7 @@ def build_prediction(
         "engine": engine,
         "step_time_s": step_time,
         "samples_per_s": global_batch / step_time,
-        "tokens_per_s": global_batch * tokens_per_sample / step_time,
+        "tokens_per_s": count_step_tokens(plan) / step_time,
         "world_size": plan.world_size,
         "job": job,
         "timeline": step_timeline,

@@ -10,8 +10,10 @@ from typing import Any, NamedTuple
 
 from rehearsal.simulator.analyses.scaling.sweep_axes import Position, SweepAxis, SweepGrid
 from rehearsal.simulator.analyses.scaling.thresholds.record import Kind, LazyThreshold, Threshold
+from rehearsal.simulator.output.reporting.key_words import name_key
 from rehearsal.simulator.planning.guesses import get_written_value
 from rehearsal.simulator.primitives.threshold_solver import MAX_EVALUATIONS, find_threshold
+from rehearsal.simulator.process.progress import Progress
 
 Predict = Callable[[Position, Mapping[str, Any]], Any]
 """Returns the point that differs from the one at a position by some overrides."""
@@ -92,7 +94,13 @@ class Curve:
     def solve(self, condition: Condition, good: float, bad: float, spent: int = 0) -> float:
         """Return the threshold between two values, after `spent` predictions to choose them."""
         budget = (MAX_EVALUATIONS - spent) // condition.num_predictions
-        return find_threshold(condition.margin, good, bad, budget)
+        with Progress("threshold", 1) as progress:
+
+            def show_progress(best: float, value: float) -> None:
+                known = f"{name_key(self.key)} so far {self._to_setting(best)}"
+                progress.update(0, f"{known}, trying {self._to_setting(value)}")
+
+            return find_threshold(condition.margin, good, bad, budget, show_progress)
 
     def find_skipped(self, threshold: Threshold) -> Any:
         """Return the invalid count just beyond a threshold, unless a valid one is close too."""

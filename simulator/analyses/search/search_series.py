@@ -1,0 +1,37 @@
+"""Let each search for a threshold over nodes build on the earlier ones."""
+
+from __future__ import annotations
+
+from collections.abc import Mapping
+from dataclasses import dataclass, field
+from typing import Any
+
+from rehearsal.simulator.analyses.search.layout_estimator import LayoutEstimator
+from rehearsal.simulator.analyses.search.parallel_layout import LAYOUT_KEYS, Layout
+from rehearsal.simulator.planning.variants import BATCH_KEY
+
+
+@dataclass(slots=True)
+class Groundwork:
+    """What the searches of one job on other node counts have left for the next one.
+
+    Fields:
+        winners: Their best layouts.
+        estimators: As for `SearchState`.
+    """
+
+    winners: list[Layout] = field(default_factory=list)
+    estimators: dict[int, LayoutEstimator] = field(default_factory=dict)
+
+
+class SearchSeries:
+    """The groundwork for each job of one question, such as one for each GPU type."""
+
+    def __init__(self) -> None:
+        self._jobs: dict[str, Groundwork] = {}
+
+    def get_groundwork(self, changes: Mapping[str, Any]) -> Groundwork:
+        """Return the groundwork of a changed plan, whatever its layout, nodes and batch size."""
+        ignored = {BATCH_KEY, *LAYOUT_KEYS.values()}
+        job = [(key, changes[key]) for key in sorted(changes.keys() - ignored)]
+        return self._jobs.setdefault(repr(job), Groundwork())
