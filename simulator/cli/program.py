@@ -25,6 +25,7 @@ from rehearsal.simulator.cli.command_io import print_stderr
 from rehearsal.simulator.cli.commands import run_command
 from rehearsal.simulator.errors import RehearsalError, TooExpensive
 from rehearsal.simulator.output.reporting.text_encoding import register_ascii_fallback
+from rehearsal.simulator.process.garbage_collection import RARE_THRESHOLDS
 from rehearsal.simulator.version import VERSION
 
 _SIGNAL_EXIT_BASE = 128  # shells add the number of the signal that ended a program
@@ -90,8 +91,7 @@ def run_program(arguments: Sequence[str]) -> NoReturn:
     args = list(arguments)
     # Pydantic would scan all installed packages for plugins, which takes 20 ms.
     os.environ.setdefault("PYDANTIC_DISABLE_PLUGINS", "1")
-    # Plans create many ops but no cyclic garbage, so collect rarely.
-    gc.set_threshold(200_000, 50, 50)
+    gc.set_threshold(*RARE_THRESHOLDS)
     atexit.register(_skip_final_collection)
     for stream in (sys.stdout, sys.stderr):
         if isinstance(stream, io.TextIOWrapper) and "utf" not in stream.encoding:

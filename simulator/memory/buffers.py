@@ -64,7 +64,7 @@ def build_segment_table(
     """Return the communication-buffer memory during each part of a rank's passes.
 
     Parameter servers hold two gradient buckets if they overlap the backward pass.
-    DDP's buckets are always allocated, so they count as model states.
+    DDP's and ZeRO-1's buckets are always allocated, so they count as model states.
     """
     scheme, sync = select_scheme(plan), plan.synchronization
     has_buckets, compression_bytes = False, 0.0
@@ -74,7 +74,7 @@ def build_segment_table(
         has_buckets = sync.overlap and plan.parallelism.num_replicas > 1
     elif isinstance(scheme, CompressedScheme):
         compression_bytes = scheme.buffer_bytes(stages) if sync.overlap else 0.0
-    elif plan.sharding:
+    elif plan.sharding and (plan.sharding.zero_stage > 1 or plan.parallelism.layers):
         return _build_sharded_table(plan, plan.sharding, rank_schedule, stages)
     bucket_bytes = 2 * sync.bucket if has_buckets else 0.0
     sizes = [bucket_bytes] * (len(rank_schedule) - 1) + [bucket_bytes + compression_bytes]

@@ -487,7 +487,11 @@ class CostModel:
 
     def _parameter_server_time(self, message: Message) -> Seconds:
         assert self.servers is not None
-        return self.servers.time(message.pattern, message.num_bytes, message.pair[0])
+        cache_key = (message.pattern, message.axis, message.num_bytes, message.pair)
+        if cache_key not in self._collective_times:
+            time = self.servers.time(message.pattern, message.num_bytes, message.pair[0])
+            self._collective_times[cache_key] = time
+        return self._collective_times[cache_key]
 
     def _neighbour_exchange_time(self, message: Message, group: CommGroup) -> Seconds:
         cluster, profile = self.cluster, self.profile

@@ -26,6 +26,7 @@ from warnings import catch_warnings
 
 from rehearsal.simulator.errors import MissingOptional, PlanError, PlanIssue, RehearsalError
 from rehearsal.simulator.prediction.sweeping.cache import code_version
+from rehearsal.simulator.process.garbage_collection import RARE_THRESHOLDS, gc_rarely
 from rehearsal.topologies.units import Seconds
 
 _MIN_SERIAL_TIME: Seconds = 1.0  # goes into imports and caches, which later tasks reuse
@@ -61,6 +62,7 @@ class SweepExecutor:
 
     def __enter__(self) -> Self:
         """Return the executor. Workers start only when they are needed."""
+        self._exit_stack.enter_context(gc_rarely())
         return self
 
     def __exit__(self, *_exception: object) -> None:
@@ -210,7 +212,7 @@ def _initialize_worker(parent_pid: int) -> None:
     Terminals and batch systems signal every process of a program. The parent saves the finished
     results and stops the workers. If it is killed, the workers exit too.
     """
-    gc.set_threshold(200_000, 50, 50)
+    gc.set_threshold(*RARE_THRESHOLDS)
     for name in ("SIGINT", "SIGTERM", "SIGHUP"):
         if hasattr(signal, name):  # Windows lacks some
             signal.signal(getattr(signal, name), signal.SIG_IGN)

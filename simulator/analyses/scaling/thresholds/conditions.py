@@ -136,7 +136,10 @@ def beats(curve: Curve, rival: Curve, quantity: Quantity) -> Condition:
     """Return the condition that a point is better than the rival's at the same value."""
 
     def margin(x: float) -> float | None:
-        lead = measure_lead(quantity, quantity.get(curve.get(x)), quantity.get(rival.get(x)))
+        value = quantity.get(curve.get(x))
+        if value is None:  # most node counts are invalid, so do not validate the rival too
+            return None
+        lead = measure_lead(quantity, value, quantity.get(rival.get(x)))
         return None if lead == -inf else lead - _TINY  # a tie is no win
 
     def bound(x: float) -> tuple[float, float] | None:
