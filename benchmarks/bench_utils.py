@@ -15,6 +15,7 @@ from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass
 from pathlib import Path
 from statistics import median
+from tempfile import TemporaryDirectory
 
 BASELINE = "import numpy, simpy"
 
@@ -61,6 +62,17 @@ def checkout_environment(root: Path) -> dict[str, str]:
     if not (root / "rehearsal" / "__init__.py").is_file():
         raise SystemExit(f"{root} is not a checkout of Rehearsal")
     return {"PYTHONPATH": str(root.resolve()), "PYTHONDONTWRITEBYTECODE": ""}
+
+
+def time_uncached(arguments: Sequence[str], checkout: Path) -> BenchmarkSample:
+    """Time Python with a checkout's code, on one core and with an empty cache of predictions."""
+    from matplotlib import get_cachedir  # noqa: PLC0415 - few benchmarks need it
+
+    with TemporaryDirectory() as cache_dir:
+        environment = checkout_environment(checkout) | {"XDG_CACHE_HOME": cache_dir}
+        environment["MPLCONFIGDIR"] = get_cachedir()  # else each run would list all fonts again
+        environment |= dict.fromkeys(("LOKY_MAX_CPU_COUNT", "OMP_NUM_THREADS"), "1")
+        return time_process([sys.executable, "-P", *arguments], environment=environment)
 
 
 def time_baseline() -> BenchmarkSample:

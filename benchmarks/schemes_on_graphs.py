@@ -25,7 +25,7 @@ from bench_utils import (
 
 from rehearsal import Plan
 
-GOAL = 45
+GOAL = 35
 SCHEMES = ("all-reduce", "parameter-server", "asynchronous", "local-sgd", "gossip")
 NETWORKS = ("network.topology=ring,wheel,random,star", "link=ethernet-10,infiniband-edr")
 ENVIRONMENT = {"OMP_NUM_THREADS": "1", "PYTHONDONTWRITEBYTECODE": ""}

@@ -83,7 +83,9 @@ class _Search:
         visited, lower_bound = [hosts], self._port_times().max() + 10**-_DIGITS
         for _ in range(num_steps):
             candidates = hosts[moves]
-            lengths = distance[candidates[:, sender], candidates[:, receiver]] @ self._amounts
+            # One flat index is several times as fast as a pair of indices.
+            pairs = (len(hosts) * candidates)[:, sender] + candidates[:, receiver]
+            lengths = distance.ravel()[pairs] @ self._amounts
             shortest = np.argsort(lengths.round(_DIGITS), kind="stable")[:_MAX_ROUTED_MOVES]
             candidates = np.vstack([hosts, candidates[shortest]])
             busiest, norm, mean = self._measure_hosts(candidates, routes)

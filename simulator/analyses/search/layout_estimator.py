@@ -73,7 +73,7 @@ class LayoutEstimator:
         self._cost_row_cache: CostRowCache = {}
         self._straggler_factors: dict[int, Ratio] = {}
         self._sends_shards: dict[int, bool] = {}
-        self._send_times: dict[tuple[object, ...], tuple[Seconds, Seconds]] = {}
+        self._send_times: dict[tuple[object, ...], _SendTimes] = {}
         if similar:
             self._layer_costs = similar._layer_costs  # noqa: SLF001 - same class
             self._cost_row_cache = similar._cost_row_cache  # noqa: SLF001 - same class
@@ -185,22 +185,23 @@ class LayoutEstimator:
             )
         parallelism = template_plan.parallelism
         slowdown = self._get_cost_model(template_plan).profile.overlap_slowdown
-        send_time = flight_time = 0.0
+        send_time = flight_time = nic_time = 0.0
         if send_bytes:
-            send_time, flight_time = self._time_send(layout, send_bytes)
+            send_time, flight_time, port_time = self._time_send(layout, send_bytes)
+            nic_time = self._count_node_sends(layout) * port_time
         return PipelineConditions(
             num_microbatches,
             self._straggler_factors[num_passes],
             send_time,
-            send_bytes and self._nic_time(layout, send_bytes),
+            nic_time,
             slowdown / (1 + slowdown),
             not parallelism.overlaps_sends,
             parallelism.overlaps_passes,
             flight_time if parallelism.overlaps_sends else 0.0,
         )
 
-    def _nic_time(self, layout: Layout, num_bytes: Bytes) -> Seconds:
-        """Return how long the busiest node's NICs send one micro-batch's transfers [s]."""
+    def _count_node_sends(self, layout: Layout) -> float:
+        """Return how many of one micro-batch's transfers share the busiest node's NICs."""
         if not self.space.is_behind_switches:  # the two directions may take different cables
             return 0.0
         cost_model = self._get_send_cost_model(layout)
@@ -208,8 +209,7 @@ class LayoutEstimator:
         gpus_per_stage = min(dims.stage_stride, cluster.devices_per_node)
         num_nodes = ceil(dims.stage_stride * layout.pipeline / cluster.devices_per_node)
         sends = _count_sends(layout.schedule, layout.pipeline, layout.stages_per_rank, num_nodes)
-        bandwidth = node_bandwidth(cluster, cost_model.profile, num_nodes=2)
-        return float(sends.per_part * gpus_per_stage * num_bytes / bandwidth)
+        return sends.per_part * gpus_per_stage
 
     def _site_link_time(self, layout: Layout, num_bytes: Bytes) -> Seconds:
         """Return the time of one micro-batch's sends from one site to the next [s]."""
@@ -239,8 +239,8 @@ class LayoutEstimator:
         host_time = hook_time + float(self.get_layer_costs(layout).total[CostColumn.HOST_TIME])
         return max(time, pipeline.num_microbatches * host_time / layout.pipeline)
 
-    def _time_send(self, layout: Layout, num_bytes: Bytes) -> tuple[Seconds, Seconds]:
-        """Return the mean time and flight time of a send to the nearest and the farthest stage."""
+    def _time_send(self, layout: Layout, num_bytes: Bytes) -> _SendTimes:
+        """Return the mean times of a send to the nearest and the farthest stage."""
         cache_key = (layout[:5], layout.order, layout.site_axis, num_bytes)
         if cache_key not in self._send_times:
             cost_model = self._get_send_cost_model(layout)
@@ -250,7 +250,9 @@ class LayoutEstimator:
             ]
             time = float(sum(map(cost_model.message_time, sends))) / 2
             flight_time = sum(map(cost_model.flight_time, sends)) / 2
-            self._send_times[cache_key] = time, min(flight_time, time)
+            bandwidth = node_bandwidth(cost_model.cluster, cost_model.profile, num_nodes=2)
+            port_time = float(num_bytes / bandwidth)
+            self._send_times[cache_key] = _SendTimes(time, min(flight_time, time), port_time)
         return self._send_times[cache_key]
 
     def _get_send_cost_model(self, layout: Layout) -> CostModel:
@@ -267,8 +269,11 @@ class LayoutEstimator:
     def _get_sharding_estimate(self, layout: Layout) -> ShardingEstimate:
         cache_key = (*_mesh_key(layout), layout.zero)
         if cache_key not in self._shardings:
+            plan = self.space.build_unvalidated_plan(layout)
+            # Building a model and a profile for each mesh would take longer than its estimate.
+            profile = self._get_cost_model(plan).profile
             self._shardings[cache_key] = ShardingEstimate(
-                self._freeze_layout(layout),
+                freeze_plan(plan, profile, model=self.space.model),
                 self.get_layer_costs(layout),
                 partial(self._get_mesh_cost_model, layout),
             )
@@ -303,6 +308,14 @@ class LayoutEstimator:
             # Stragglers depend on the micro-batch count, so `estimate_layout_pipeline` adds them.
             self._cost_models[cache_key] = replace(cost_model, straggler_factor=1.0, sites=None)
         return self._cost_models[cache_key]
+
+
+class _SendTimes(NamedTuple):
+    """A send's whole time, the part in flight, and the time for which it fills a node's NICs."""
+
+    total: Seconds
+    flight: Seconds
+    port: Seconds
 
 
 class _SendCounts(NamedTuple):

@@ -58,6 +58,7 @@ _LONG_PREDICTION_PENALTY: Ratio = 0.02  # quick predictions go first and may pru
 _MAX_ALTERNATIVE_SLOWDOWN: Ratio = 1.5  # relative to the best step time
 # Of the step time that the limits allow. Single changes can take a layout this slow below them.
 _HOPELESS_RATIO: Ratio = 1.1
+_HOPELESS_SWEPT_RATIO: Ratio = 1.25  # a wrong verdict on a swept count would rule out many more
 _MIN_MEMORY_SAMPLES = 3  # memory checks before similar layouts are pruned
 _MAX_NEAR_OOM_LAYOUTS = 2
 _MAX_TRIES = 12  # to find one alternative or one risky layout
@@ -153,13 +154,15 @@ class LayoutOptimizer:
         self._hopeless_time = inf
         if self._wants_verdict:
             self._hopeless_time = _HOPELESS_RATIO * find_max_step_time(request)
+        elif self._space.nodes < request.nodes[-1]:  # only a plot shows it if it is too slow
+            self._hopeless_time = _HOPELESS_SWEPT_RATIO * find_max_step_time(request)
         self._meets_limits = False
         self._on_predict: Callable[[Layout], None] = lambda _: None
 
     def run(self, limit: SearchLimit, on_predict: Callable[[Layout], None]) -> None:
         """Find the fastest layout, then alternatives, then faster layouts close to OOM."""
         self.find_fastest(limit, on_predict)
-        if min(self._step_times.values(), default=inf) <= self._hopeless_time:
+        if not self._is_hopeless:
             self._candidates.stop_local_search()
             self._find_alternatives()
             self._find_near_oom_layouts()
@@ -220,7 +223,8 @@ class LayoutOptimizer:
     def _find_best(self) -> None:
         """Predict candidate layouts until none is expected to beat the fastest so far."""
         while not self._must_stop():
-            margin = _EXPLORATION_RATIO if self._exploration_budget > 0 else _IMPROVEMENT_RATIO
+            explores = self._exploration_budget > 0 and not self._is_hopeless
+            margin = _EXPLORATION_RATIO if explores else _IMPROVEMENT_RATIO
             pool_entry = self._pop_candidate(self._best_time * margin, self._may_beat_best)
             best_layout = min(self._step_times, key=self._step_times.__getitem__, default=None)
             if not pool_entry and best_layout and best_layout != self._refined_layout:
@@ -250,9 +254,15 @@ class LayoutOptimizer:
     @property
     def _best_time(self) -> Seconds:
         """The time to beat. For a verdict, a gain only matters if it comes near the limits."""
-        if not self._step_times and self._request.needs_closest:
-            return inf
-        return min([self._hopeless_time, *self._step_times.values()])
+        best_time = min(self._step_times.values(), default=inf)
+        if self._wants_verdict and (self._step_times or not self._request.needs_closest):
+            return min(best_time, self._hopeless_time)
+        return best_time
+
+    @property
+    def _is_hopeless(self) -> bool:
+        """Whether the best layout is so far from the limits that exploring cannot reach them."""
+        return min(self._step_times.values(), default=0.0) > self._hopeless_time
 
     def _must_stop(self) -> bool:
         """Whether a probe has succeeded, work has run out, or time has with a layout found."""

@@ -138,13 +138,13 @@ class SearchSpace:
     neighbour_slack: Ratio = 1.07  # a layout this much slower may still have a faster neighbour
 
     def __init__(self, request: SearchRequest, nodes: int) -> None:
-        self._request, self._nodes = request, nodes
+        self._request, self.nodes = request, nodes
         self.is_rough = request.is_rough
         if request.is_rough or request.seeds:
             self.neighbour_slack = _NARROW_SLACK
         plan = request.plan
-        self._user_layout, self._model = get_layout(plan), request.resolved.built_model
-        self._num_heads = tp_sharded_dimensions(self._model).get("heads", 1)
+        self._user_layout, self.model = get_layout(plan), request.resolved.built_model
+        self._num_heads = tp_sharded_dimensions(self.model).get("heads", 1)
         self._num_workers = num_workers(plan, nodes)
         cluster = self._select_trainer_gpus(plan.cluster.with_derived(nodes=nodes))
         self.num_gpus = max(cluster.num_devices // self._num_workers, 1)
@@ -167,7 +167,7 @@ class SearchSpace:
 
     def _worker_sections(self) -> dict[str, Any]:
         """Return one worker's plan sections, on identical nodes and a non-blocking network."""
-        overrides = overrides_from_mapping({LAYOUT_KEYS["nodes"]: self._nodes})
+        overrides = overrides_from_mapping({LAYOUT_KEYS["nodes"]: self.nodes})
         sections = parse_sections(self._tables, overrides, Plan.kind)
         cluster = self._select_trainer_gpus(sections["cluster"])
         # With more workers than GPUs, every layout is rejected later as invalid.
@@ -184,7 +184,7 @@ class SearchSpace:
 
     def _layer_values(self) -> dict[str, list[Any]]:
         """Return the values that the model allows for each field of a `LayerLayout`."""
-        model, parallelism = self._model, self._request.plan.parallelism
+        model, parallelism = self.model, self._request.plan.parallelism
         cp_methods = self._unless_pinned("context_method", candidate_context_methods(self._request))
         recompute_module_sets = self._unless_pinned(
             "recompute_modules", candidate_recompute_modules(self._request)
@@ -246,7 +246,7 @@ class SearchSpace:
     def has_sizes(self, layout: Layout) -> bool:
         """Whether a layout is for this node count, and divides this batch."""
         batch_size = self.batch_size * self._num_workers
-        return layout.nodes == self._nodes and batch_size % (layout.data * layout.micro) == 0
+        return layout.nodes == self.nodes and batch_size % (layout.data * layout.micro) == 0
 
     def seeds(self) -> Iterator[LayerLayout]:
         """Yield diverse layouts to start local search from, including low-memory ones."""
@@ -384,7 +384,7 @@ class SearchSpace:
 
     def _is_possible(self, layer_layout: LayerLayout) -> bool:
         tp_size, cp_size, ep_size = layer_layout[:3]
-        has_sp, tokens = layer_layout.sequence, self._model.tokens_per_sample
+        has_sp, tokens = layer_layout.sequence, self.model.tokens_per_sample
         if has_sp and (tp_size == 1 or tokens % (tp_size * cp_size)):
             return False
         if layer_layout.expert_tensor and (not has_sp or ep_size % tp_size):
@@ -395,7 +395,7 @@ class SearchSpace:
         is_ulysses = layer_layout.context_method == "ulysses"
         if is_ulysses and cp_size > 1 and self._num_heads % (tp_size * cp_size):
             return False
-        if cp_size > 1 and count_recurrent_heads(self._model) % (tp_size * cp_size):
+        if cp_size > 1 and count_recurrent_heads(self.model) % (tp_size * cp_size):
             return False
         return self.num_gpus % (tp_size * cp_size) == 0
 
@@ -408,7 +408,7 @@ class SearchSpace:
                 continue
             global_dp_size = dp_size * self._num_workers
             layout = Layout(
-                self._nodes, pipeline=pp_size, data=global_dp_size, **layer_layout._asdict()
+                self.nodes, pipeline=pp_size, data=global_dp_size, **layer_layout._asdict()
             )
             if (
                 pp_size > self._max_stages
@@ -445,7 +445,7 @@ class SearchSpace:
     @property
     def _max_stages(self) -> int:
         """The maximum number of pipeline stages; embedding and head can each form their own."""
-        return len(self._model.layers)
+        return len(self.model.layers)
 
     def count_microbatches(self, layout: Layout) -> int:
         """Return the number of micro-batches per replica and step."""

@@ -98,13 +98,13 @@ class RouteTableSolver:
         self._set_timer()
 
     def _set_timer(self) -> None:
-        """Set the timer for the first message to end, unless an earlier one is pending."""
+        """Set the timer for the first message to end; a pending timer then does nothing."""
         time_left = (self._next_end - self._virtual_bytes) / self._rate  # infinite if idle
         # On short arrays, `argmin` is several times as fast as `min`.
         end = self.clock.now + max(time_left.item(time_left.argmin()), 0.0)
-        if end < self._timer_time:
-            self._timer_time = end
+        if end not in {self._timer_time, np.inf}:
             self.clock.call_at(end, self._on_timer, end)
+        self._timer_time = end
 
     def _on_timer(self, timer_time: Seconds) -> None:
         """End the messages whose last byte has arrived."""

@@ -316,11 +316,8 @@ def best_two_way_order(
         return order
     if not MAX_EXHAUSTIVE_HOSTS < len(order) <= MAX_TWO_OPT_HOSTS:
         return best_ring_order(two_way, order).hosts
-    # One start often ends with a single link that both directions use.
-    search = RingSearch(two_way, order)
-    starts = search.greedy_orders()[:: -(-len(order) // _NUM_TWO_WAY_STARTS)]
-    orders = np.array([search.two_opt(start[None]) for start in (np.arange(len(order)), *starts)])
-    return tuple(order[index] for index in orders[search.costs(orders).argmin()])
+    indices = _run_search(RingSearch(two_way, order), (), has_restarts=True)
+    return tuple(order[index] for index in indices)
 
 
 @lru_cache(maxsize=256)
@@ -388,8 +385,17 @@ def _is_healthy_clos(router: Router) -> bool:
 
 
 @lru_cache(maxsize=16)
-def _run_search(search: RingSearch, initial_orders: tuple[tuple[int, ...], ...]) -> IntArray:
-    """Return the best ring order: exhaustively, or by 2-opt from `initial_orders`."""
+def _run_search(
+    search: RingSearch, initial_orders: tuple[tuple[int, ...], ...], *, has_restarts: bool = False
+) -> IntArray:
+    """Return the best ring order: by 2-opt with restarts or from given orders, or exhaustively."""
+    if has_restarts:  # for two-way rings, where one start often leaves a link that both use
+        num_hosts = search.num_hosts
+        starts = search.greedy_orders()[:: -(-num_hosts // _NUM_TWO_WAY_STARTS)]
+        orders = np.array(
+            [search.two_opt(start[None]) for start in (np.arange(num_hosts), *starts)]
+        )
+        return np.asarray(orders[search.costs(orders).argmin()])
     if not initial_orders:
         return search.exhaustive()
     return search.two_opt(np.concatenate([np.array(initial_orders), search.greedy_orders()]))

@@ -23,7 +23,7 @@ from rehearsal.topologies.units import Ratio, Seconds
 
 _MAX_REPLICATES = 4
 _ENOUGH_PERIODS = 1000  # over all workers and replicates; batch means are then reliable
-_SMALL_ERROR: Ratio = 0.02  # far below any range, so it need not be known precisely
+_SMALL_ERROR: Ratio = 0.05  # far below any range, so it need not be known precisely
 _ENOUGH_PHASES = 16  # over all workers and replicates; fewer may fall into lockstep by chance
 _STABLE_TOLERANCE: Ratio = 1e-6
 _MIN_START_EFFECT: Ratio = 0.1
