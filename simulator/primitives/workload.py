@@ -349,3 +349,28 @@ def iter_messages(items: tuple[SequenceItem, ...]) -> Iterator[Message]:
             yield item.message
         elif isinstance(item, Message):
             yield item
+
+
+_CountedMessages = list[tuple[Message, float]]
+
+
+def list_sequence_messages(sequences: tuple[KernelSequence, ...]) -> list[_CountedMessages]:
+    """Return the messages of each sequence, with their repetition counts."""
+    # Most sequences repeat the same few blocks, whose kernels are looked at only once.
+    found: dict[int, _CountedMessages] = {}
+
+    def list_messages(items: tuple[SequenceItem, ...]) -> _CountedMessages:
+        if id(items) in found:
+            return found[id(items)]
+        messages: _CountedMessages = []
+        for item in items:
+            if isinstance(item, Repeat):
+                messages += [(each, n * item.count) for each, n in list_messages(item.items)]
+            elif isinstance(item, OverlappedMessage):
+                messages.append((item.message, 1))
+            elif isinstance(item, Message):
+                messages.append((item, 1))
+        found[id(items)] = messages
+        return messages
+
+    return [list_messages(sequence.items) for sequence in sequences]

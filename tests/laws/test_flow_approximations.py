@@ -285,5 +285,4 @@ def test_sharing_one_ring_order_search_across_identical_rings_costs_under_1_perc
     orders = shared.to_json()["network"]["ring_orders"]
     assert sum(len(order) == 16 for order in orders) == 8
     monkeypatch.setattr(ring_planning, "_MAX_SEARCHES_SWITCHED", 100)
-    workload_routing._get_topology_cache.cache_clear()
     assert shared.step_time_s < 1.01 * simulate(plan).step_time_s

@@ -10,7 +10,6 @@ import numpy as np
 
 from rehearsal.simulator.primitives.mesh import GroupLayout, ParallelDims, list_groups
 from rehearsal.simulator.primitives.workload import Message, SimulatedRank
-from rehearsal.topologies.graphs.ragged_arrays import IntArray
 
 DeviceGroup = tuple[int, ...]
 
@@ -71,13 +70,8 @@ def _device_groups(
     is_sender = np.zeros(ranks_per_stage, bool)
     for first, count in spans:
         is_sender[first : first + count] = True
-    stage_ranks = _list_stage_groups(layout, ranks_per_stage)
+    stage_ranks = np.array(list_groups(layout, ranks_per_stage))
     stage_ranks = stage_ranks[is_sender[stage_ranks].any(axis=1)]
     devices = [mesh.first_device + mesh.dims.device_index(stage, stage_ranks) for stage in stages]  # type: ignore[arg-type]  # plain arithmetic, which takes arrays
     groups = np.concatenate([offset + np.hstack(devices) for offset in mesh.copies or [0]])
     return tuple(map(tuple, groups.tolist()))
-
-
-@lru_cache(maxsize=16)
-def _list_stage_groups(layout: GroupLayout, ranks_per_stage: int) -> IntArray:
-    return np.array(list_groups(layout, ranks_per_stage))

@@ -47,13 +47,14 @@ class LayoutPlanner:
 
     Fields:
         options: Algorithm options, except those that follow from the placement.
-        inter_node_cache: The layouts between nodes, shared by plans on the same cluster.
     """
 
     message_router: MessageRouter
     ring_planner: RingPlanner
     options: CollectiveOptions
-    inter_node_cache: dict[tuple[object, ...], MessageLayout] = field(repr=False)
+    _inter_node_cache: dict[tuple[object, ...], MessageLayout] = field(
+        default_factory=dict, repr=False
+    )
 
     def plan_layout(
         self,
@@ -188,7 +189,7 @@ class LayoutPlanner:
         size /= owners.shape[1]
         groups = tuple(map(tuple, np.concatenate(owners).tolist()))
         collective = pattern, size, groups
-        if collective not in self.inter_node_cache:
+        if collective not in self._inter_node_cache:
             options, num_nodes = self.group_options(groups[0]), len(groups[0])
             groups_per_node = min(self._count_local_ranks([tuple(chain(*groups))]))
             rate = host_bandwidth(self.message_router.router) / groups_per_node
@@ -200,8 +201,8 @@ class LayoutPlanner:
                 for name in list_candidates(pattern, num_groups, num_nodes, options)
                 if name not in _TWO_LEVEL_ALGORITHMS
             }
-            self.inter_node_cache[collective] = self.select_fastest(collective, min_times, {})
-        return self.inter_node_cache[collective]
+            self._inter_node_cache[collective] = self.select_fastest(collective, min_times, {})
+        return self._inter_node_cache[collective]
 
     def _count_local_ranks(self, groups: Sequence[DeviceGroup]) -> set[int]:
         """Return the numbers of ranks that the groups have on their nodes."""

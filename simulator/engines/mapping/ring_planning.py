@@ -50,7 +50,6 @@ class RingPlanner:
     Fields:
         has_ring_slots: See `CostModel.has_ring_slots`.
         orders: The rings used so far, keyed by their nodes in rank order.
-        shared_orders: Cache of searched orders by group, shared by plans on the same cluster.
     """
 
     router: Router
@@ -59,7 +58,6 @@ class RingPlanner:
     first_device: int = 0
     has_ring_slots: bool = False
     orders: dict[DeviceGroup, RingOrder] = field(default_factory=dict)
-    shared_orders: dict[DeviceGroup, RingOrder] = field(default_factory=dict, repr=False)
     _permutations: dict[DeviceGroup, IntArray] = field(default_factory=dict)
 
     def order_groups(self, groups: Sequence[DeviceGroup]) -> list[DeviceGroup]:
@@ -180,11 +178,7 @@ class RingPlanner:
 
     def _find_order(self, group: DeviceGroup) -> RingOrder:
         if isinstance(self.node_order, str):
-            if group not in self.shared_orders:
-                self.shared_orders[group] = self._visit_nodes_once(
-                    best_ring_order(self.router, group)
-                )
-            return self.shared_orders[group]
+            return self._visit_nodes_once(best_ring_order(self.router, group))
         devices_per_node = self._devices_per_node
         first_node = self.first_device // devices_per_node
         position_by_node = {first_node + node: index for index, node in enumerate(self.node_order)}

@@ -56,7 +56,6 @@ class TrafficBuilder:
         ideal_estimate: Estimates a collective on a non-blocking network; returns None if that is
             not a lower bound.
         traffic_by_collective: The first traffic built for each kind of collective, for reports.
-        traffic_cache, fastest_cache: Shared by plans on the same cluster.
     """
 
     layouts: LayoutPlanner
@@ -67,9 +66,8 @@ class TrafficBuilder:
     ideal_estimate: Callable[[Message, str], CollectiveEstimate | None]
     exchange: ServerExchange | None = None
     traffic_by_collective: dict[Collective, Traffic] = field(default_factory=dict)
-    traffic_cache: dict[tuple[object, ...], Traffic] = field(default_factory=dict, repr=False)
-    fastest_cache: dict[tuple[object, ...], str] = field(default_factory=dict, repr=False)
-    _server_traffic_cache: dict[tuple[object, ...], Traffic] = field(default_factory=dict)
+    _traffic_cache: dict[tuple[object, ...], Traffic] = field(default_factory=dict, repr=False)
+    _fastest_cache: dict[tuple[object, ...], str] = field(default_factory=dict, repr=False)
 
     @property
     def router(self) -> Router:
@@ -203,15 +201,15 @@ class TrafficBuilder:
             for name in (self.library_algorithm(message), *candidates)
         }
         cache_key = (pattern, size, groups, *estimates.items())
-        if cache_key not in self.fastest_cache:
+        if cache_key not in self._fastest_cache:
             unbounded = () if has_switches(self.router) else _CABLE_FOLLOWING_ALGORITHMS
             min_times = {
                 name: estimate.time if estimate and name not in unbounded else 0.0
                 for name, estimate in estimates.items()
             }
             layout = self.layouts.select_fastest((pattern, size, groups), min_times, estimates)
-            self.fastest_cache[cache_key] = layout.algorithm
-        return self.fastest_cache[cache_key]
+            self._fastest_cache[cache_key] = layout.algorithm
+        return self._fastest_cache[cache_key]
 
     def collective_traffic(
         self, message: Message, groups: tuple[DeviceGroup, ...], algorithm: str
@@ -224,50 +222,51 @@ class TrafficBuilder:
         pattern: CollectivePattern = message.pattern  # type: ignore[assignment]  # never a send
         size, estimate = message.num_bytes, self.ideal_estimate(message, algorithm)
         cache_key = (pattern, size, groups, algorithm, estimate)
-        if cache_key not in self.traffic_cache:
+        if cache_key not in self._traffic_cache:
             router = self.layouts.message_router
             layout = self.layouts.plan_layout(pattern, size, groups, algorithm)
             traffic = router.route_layout(layout, estimate)
-            self.traffic_cache[cache_key] = router.merge_across_sites(traffic, groups)
+            self._traffic_cache[cache_key] = router.merge_across_sites(traffic, groups)
         if algorithm in RING_ORDERED_ALGORITHMS:
             self.ring_planner.order_groups(groups)  # reports list ring orders, even if cached
-        self._record_collective(message, groups, self.traffic_cache[cache_key], algorithm, estimate)
-        return self.traffic_cache[cache_key]
+        self._record_collective(
+            message, groups, self._traffic_cache[cache_key], algorithm, estimate
+        )
+        return self._traffic_cache[cache_key]
 
     def _p2p_traffic(self, message: Message, groups: tuple[DeviceGroup, ...]) -> Traffic:
         """Return the traffic of a point-to-point send or of a ring shift."""
         size, is_ring = message.num_bytes, message.pattern == "neighbour-exchange"
         cache_key = (message.pattern, size, groups, message.is_async_send)
-        if cache_key not in self.traffic_cache:
+        if cache_key not in self._traffic_cache:
             sends = _shift_round(size, len(groups[0]), is_ring=is_ring)
-            self.traffic_cache[cache_key] = self.layouts.message_router.route_sends(
+            self._traffic_cache[cache_key] = self.layouts.message_router.route_sends(
                 groups, sends, is_async=message.is_async_send
             )
-        return self.traffic_cache[cache_key]
+        return self._traffic_cache[cache_key]
 
     def _exchange_traffic(
         self, sends: tuple[Transfer, ...], groups: tuple[DeviceGroup, ...]
     ) -> Traffic:
         """Return the traffic of a concurrent exchange between neighbours."""
         cache_key = ("neighbour-exchange", sends, groups)
-        if cache_key not in self.traffic_cache:
+        if cache_key not in self._traffic_cache:
             sources, targets, sizes = zip(*sends, strict=True)
             endpoints = np.array([sources, targets], np.int64)
             round_ = Round(endpoints[0], endpoints[1], np.array(sizes, float), 1)
-            self.traffic_cache[cache_key] = self.layouts.message_router.route_sends(groups, round_)
-        return self.traffic_cache[cache_key]
+            self._traffic_cache[cache_key] = self.layouts.message_router.route_sends(groups, round_)
+        return self._traffic_cache[cache_key]
 
     def _server_traffic(self, message: Message, groups: tuple[DeviceGroup, ...]) -> Traffic:
         """Return the inter-node traffic of a parameter-server push or pull."""
-        # This depends on the plan's servers, so it must stay out of the shared `traffic_cache`.
         cache_key = (message.pattern, message.num_bytes, groups)
-        if cache_key not in self._server_traffic_cache:
+        if cache_key not in self._traffic_cache:
             assert self.exchange is not None, "a push or pull needs parameter servers"
-            self._server_traffic_cache[cache_key] = route_server_message(
+            self._traffic_cache[cache_key] = route_server_message(
                 message, groups, self.exchange, self.ring_planner, self.layouts.message_router
             )
-        self._record_collective(message, groups, self._server_traffic_cache[cache_key], "sharded")
-        return self._server_traffic_cache[cache_key]
+        self._record_collective(message, groups, self._traffic_cache[cache_key], "sharded")
+        return self._traffic_cache[cache_key]
 
 
 def _shift_round(size: Bytes, num_ranks: int, *, is_ring: bool) -> Round:

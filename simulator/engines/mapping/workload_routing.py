@@ -9,18 +9,17 @@ non-blocking network. Other jobs on the network have the same devices as this pl
 from __future__ import annotations
 
 from collections import Counter
-from collections.abc import Callable, Hashable, Mapping, Sequence
+from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass, replace
-from functools import lru_cache, partial
+from functools import partial
 from math import inf
 from typing import NamedTuple
 
 from rehearsal.renamed_members import keep_old_names
 from rehearsal.simulator.cost_models.collectives.options import DEFAULT_OPTIONS, CollectiveOptions
-from rehearsal.simulator.engines.mapping.device_groups import DeviceGroup, PlacedMesh
+from rehearsal.simulator.engines.mapping.device_groups import PlacedMesh
 from rehearsal.simulator.engines.mapping.endpoint_costs import EndpointCosts
 from rehearsal.simulator.engines.mapping.layout_planning import LayoutPlanner
-from rehearsal.simulator.engines.mapping.message_layout import MessageLayout
 from rehearsal.simulator.engines.mapping.message_routing import MessageRouter
 from rehearsal.simulator.engines.mapping.node_bandwidth import (
     compute_host_limits,
@@ -32,7 +31,7 @@ from rehearsal.simulator.engines.mapping.node_bandwidth import (
 )
 from rehearsal.simulator.engines.mapping.ring_planning import WITHIN_NODES, NodeOrder, RingPlanner
 from rehearsal.simulator.engines.mapping.traffic_builder import TrafficBuilder
-from rehearsal.simulator.engines.network import RingOrder, Router, Traffic
+from rehearsal.simulator.engines.network import Router, Traffic
 from rehearsal.simulator.engines.network.host_limits import NO_LIMITS, HostLimits
 from rehearsal.simulator.engines.network.traffic import busiest_link_time
 from rehearsal.simulator.errors import Infeasible
@@ -64,8 +63,6 @@ from rehearsal.topologies.graphs.site_network import find_host_sites
 from rehearsal.topologies.hardware import Cluster, Link
 from rehearsal.topologies.profile import Profile
 from rehearsal.topologies.units import Seconds
-
-_MAX_CACHED_TRAFFIC = 500  # per machine
 
 MAX_EVENTS = 50_000  # messages and phases per step: about one CPU second
 _MESSAGES_PER_EVENT = 256
@@ -311,17 +308,6 @@ def build_traffic_builder(
         endpoint_costs = replace(endpoint_costs, fabric_limit=inf)
     # With shared CPU cores, the bytes on every link cost time. SHARP loads parallel links unevenly.
     bundled = not cluster_config.shared_cores and cost_model.dp_algorithm != "in-network"
-    topology_cache = _get_topology_cache(
-        placement._replace(copies=()),
-        endpoint_costs,
-        node_order,
-        options,
-        bundled,
-        cost_model.has_ring_slots,
-    )
-    if len(topology_cache.traffic) > _MAX_CACHED_TRAFFIC:
-        for cache in (topology_cache.traffic, topology_cache.fastest, topology_cache.inter_node):
-            cache.clear()
     ideal_clusters = non_blocking_clusters(
         router, cluster_config, cost_model.cluster, cost_model.profile
     )
@@ -357,22 +343,18 @@ def build_traffic_builder(
         node_order=node_order,
         first_device=placement.first_device,
         has_ring_slots=cost_model.has_ring_slots,
-        shared_orders=topology_cache.orders,
     )
     return TrafficBuilder(
         layouts=LayoutPlanner(
             message_router=message_router,
             ring_planner=ring_planner,
             options=options,
-            inter_node_cache=topology_cache.inter_node,
         ),
         mesh=PlacedMesh(cost_model.dims, placement.first_device, placement.copies),
         dp_algorithm=cost_model.dp_algorithm,
         library_algorithm=partial(cost_model.algorithm_on_graph, has_switches=has_switches(router)),
         library_all_reduces=cost_model.library_all_reduces,
         ideal_estimate=ideal_estimate,
-        traffic_cache=topology_cache.traffic,
-        fastest_cache=topology_cache.fastest,
     )
 
 
@@ -397,18 +379,3 @@ def _locate_graph_sites(
     host_sites = find_host_sites(get_whole_network(router).network)
     sites = [site for site in host_sites for _ in range(cluster_config.devices_per_node)]
     return sites.__getitem__ if sites else None
-
-
-class _TopologyCache(NamedTuple):
-    """Ring orders, traffic and fastest algorithms that plans on the same hardware share."""
-
-    orders: dict[DeviceGroup, RingOrder]
-    traffic: dict[tuple[object, ...], Traffic]
-    fastest: dict[tuple[object, ...], str]
-    inter_node: dict[tuple[object, ...], MessageLayout]
-
-
-@lru_cache(maxsize=2)
-def _get_topology_cache(*_hardware: Hashable) -> _TopologyCache:
-    """Return the ring-order and traffic cache of this hardware; the arguments are its key."""
-    return _TopologyCache({}, {}, {}, {})

@@ -111,8 +111,10 @@ class RingHops:
 
     @property
     def digest(self) -> bytes:
-        """A hash of the routes that is equal whenever all ring orders cost the same."""
-        arrays = (self.offsets, self.link, self.time_per_byte, self.bundle_size)
+        """A hash of the routes that is equal whenever all ring orders rank the same."""
+        # The same graph with faster cables has the same best ring.
+        relative_times = self.time_per_byte / (self.time_per_byte.max(initial=0.0) or 1.0)
+        arrays = (self.offsets, self.link, relative_times.round(_COST_DIGITS), self.bundle_size)
         return hashlib.sha256(b"".join(array.tobytes() for array in arrays)).digest()
 
 
@@ -136,7 +138,7 @@ class RingSearch:
 
     @override
     def __eq__(self, other: object) -> bool:
-        """Return whether every order costs the same in both searches."""
+        """Return whether every order costs the same in both searches, up to a common factor."""
         return isinstance(other, RingSearch) and self._digest == other._digest
 
     def costs(self, orders: IntArray) -> RingCosts:

@@ -14,7 +14,6 @@ leaf module of ZeRO-3.
 from __future__ import annotations
 
 from dataclasses import replace
-from functools import lru_cache
 from typing import NamedTuple
 
 from rehearsal.models.captured.operators import CapturedWithWeights
@@ -190,7 +189,6 @@ def _get_modules(plan: ResolvedPlan, layer: Layer) -> _BlockModules:
     )
 
 
-@lru_cache(maxsize=256)
 def _count_modules(layer: Layer) -> _BlockModules:
     owners = [op for op in (*layer.operators, *layer.frozen_operators) if op.parameters]
     linears = [op for op in owners if isinstance(op, Linear)]

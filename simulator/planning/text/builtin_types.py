@@ -7,6 +7,7 @@ from collections.abc import Mapping
 from typing import Any
 
 _MAX_DEPTH = 8  # levels of nesting; no valid plan has more
+_PLAIN_TYPES = frozenset({str, int, float, bool, type(None)})
 
 
 def to_builtin_types(value: Any, depth: int = _MAX_DEPTH) -> Any:
@@ -18,6 +19,8 @@ def to_builtin_types(value: Any, depth: int = _MAX_DEPTH) -> Any:
     >>> to_builtin_types({"nodes": 2 ** np.arange(3), "file": pathlib.Path("a.json")})
     {'nodes': [1, 2, 4], 'file': 'a.json'}
     """
+    if type(value) in _PLAIN_TYPES:  # the checks of abstract types below are slow
+        return value
     if isinstance(value, os.PathLike):
         return os.fspath(value)
     if hasattr(value, "tolist"):

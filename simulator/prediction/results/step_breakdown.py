@@ -17,7 +17,7 @@ components are averaged over devices and sum to the step time.
 from __future__ import annotations
 
 from collections import Counter, defaultdict
-from collections.abc import Iterator, Mapping, Sequence
+from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
 from math import fsum
 from typing import NamedTuple
@@ -28,12 +28,10 @@ from rehearsal.simulator.prediction.step.steady_state import TimeWindow
 from rehearsal.simulator.primitives.mesh import ParallelDims
 from rehearsal.simulator.primitives.workload import (
     Axis,
-    KernelSequence,
     Message,
-    OverlappedMessage,
     Pattern,
     Workload,
-    iter_leaf_items,
+    list_sequence_messages,
 )
 from rehearsal.topologies.units import Bytes, Seconds
 
@@ -228,7 +226,9 @@ def count_messages(workload: Workload, dims: ParallelDims) -> Mapping[Message, i
 
 def _count_messages(workload: Workload, dims: ParallelDims) -> Mapping[Message, int]:
     calls: Counter[Message] = Counter()
-    messages_by_sequence = {each: list(_iter_messages(each)) for each in workload.sequences}
+    messages_by_sequence = dict(
+        zip(workload.sequences, list_sequence_messages(workload.sequences), strict=True)
+    )
     axes = {item.axis for messages in messages_by_sequence.values() for item, _ in messages}
     group_sizes = {axis: int(dims.group_layout(axis).ranks) for axis in axes}
     for sequence, ranks, num_ops in workload.iter_calls():
@@ -239,7 +239,7 @@ def _count_messages(workload: Workload, dims: ParallelDims) -> Mapping[Message, 
         for item, count in messages_by_sequence[sequence]:
             # A simulated rank stands for several process groups, each of which makes the call.
             num_groups = max(1, multiplicity // group_sizes[item.axis])
-            calls[item] += num_ops * count * num_groups
+            calls[item] += num_ops * int(count) * num_groups
     return calls
 
 
@@ -257,11 +257,3 @@ def comm_table_from_calls(calls: CallCounts) -> tuple[CommTableRow, ...]:
         )
         for (pattern, axis), sizes in sorted(sizes_by_kind.items())
     )
-
-
-def _iter_messages(sequence: KernelSequence) -> Iterator[tuple[Message, int]]:
-    """Yield each message of a kernel sequence and its repeat count."""
-    for item, _, count in iter_leaf_items(sequence.items, sequence.phase):
-        message = item.message if isinstance(item, OverlappedMessage) else item
-        if isinstance(message, Message):
-            yield message, int(count)

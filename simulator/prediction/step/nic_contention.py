@@ -43,7 +43,7 @@ from rehearsal.simulator.primitives.workload import (
     OverlappedMessage,
     Pattern,
     iter_leaf_items,
-    iter_messages,
+    list_sequence_messages,
 )
 from rehearsal.topologies.units import Bytes, BytesPerSecond, Count, Ratio, Seconds
 
@@ -108,9 +108,10 @@ def _iter_stage_ports(job: Job) -> Iterator[tuple[_Call, set[_Port]]]:
         for axis in (*LAYER_AXES, "shard", "data")
         if job.cluster.devices_per_node % prod(dims.device_layout(axis)) == 0
     }
+    messages = list_sequence_messages(workload.sequences)
     for index, ranks in workload.op_table.call_counts:
         ports: set[_Port] = set()
-        for message in iter_messages(workload.sequences[index].items):
+        for message, _ in messages[index]:
             if message.axis in local_axes:
                 continue
             if message.pattern == "send":

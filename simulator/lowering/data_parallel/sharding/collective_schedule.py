@@ -172,7 +172,8 @@ class _UnitSet:
     def add(self, unit: ShardingUnit) -> None:
         if unit not in self._units:
             self._units.add(unit)
-            self._num_params = None
+            if self._num_params is not None:
+                self._num_params += self._get_size(unit)
 
     def discard(self, unit: ShardingUnit) -> None:
         if unit in self._units:
