@@ -28,7 +28,6 @@ from bisect import bisect_left
 from collections.abc import Callable, Iterator
 from contextlib import suppress
 from dataclasses import replace
-from functools import lru_cache
 from typing import TYPE_CHECKING, Any, get_args
 
 from rehearsal.models.transformer_shape import PatchedKernels
@@ -228,7 +227,6 @@ def qualify_verdict(plan: ResolvedPlan, verdict: FitVerdict) -> FitVerdict:
     return "close" if verdict == "yes" and needs_fused_loss(plan) else verdict
 
 
-@lru_cache(maxsize=16)
 def needs_fused_loss(plan: ResolvedPlan) -> bool:
     """Return whether a plan's loss is only assumed to be fused, and an unfused one may not fit."""
     model, built, key = plan.model, plan.built_model, "model.fused_loss"

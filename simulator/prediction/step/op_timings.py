@@ -9,8 +9,7 @@ from __future__ import annotations
 from collections.abc import Iterable, Mapping
 from dataclasses import replace
 from functools import partial
-from typing import TYPE_CHECKING, NamedTuple
-from weakref import WeakKeyDictionary
+from typing import TYPE_CHECKING
 
 from rehearsal.simulator.pricing.cost_model import CostModel
 from rehearsal.simulator.pricing.price import OpTiming, concat_timings, message_timing
@@ -151,40 +150,6 @@ def _time_items(
     return concat_timings(map(time_item, items))
 
 
-class _CacheEntry(NamedTuple):
-    """A workload's last cost model, and its kernel sequences that stay within a node."""
-
-    cost_model: CostModel
-    intra_node_sequences: frozenset[KernelSequence]
-
-
-_TIMING_CACHE: WeakKeyDictionary[Workload, _CacheEntry] = WeakKeyDictionary()
-
-
 def estimate_timings(cost_model: CostModel, workload: Workload) -> dict[KernelSequence, OpTiming]:
     """Return the timing of every kernel sequence in a workload."""
-    sequences = workload.sequences
-    cache_entry = _TIMING_CACHE.get(workload)
-    if cache_entry is None or not _differ_only_in_network(cache_entry.cost_model, cost_model):
-        _TIMING_CACHE[workload] = _CacheEntry(cost_model, frozenset())
-        return {sequence: cost_model.sequence_timing(sequence) for sequence in sequences}
-    previous_model, intra_node = cache_entry
-    # Classify the sequences only now: most workloads are never timed on a second network.
-    if not intra_node:
-        intra_node = frozenset(
-            sequence
-            for sequence in sequences
-            if all(map(previous_model.is_intra_node, iter_messages(sequence.items)))
-        )
-        _TIMING_CACHE[workload] = _CacheEntry(previous_model, intra_node)
-    # The previous cost model has the intra-node timings cached.
-    return {
-        seq: (previous_model if seq in intra_node else cost_model).sequence_timing(seq)
-        for seq in sequences
-    }
-
-
-def _differ_only_in_network(old_model: CostModel, new_model: CostModel) -> bool:
-    """Return whether two cost models are equal apart from the inter-node network."""
-    cluster = replace(old_model.cluster, network=new_model.cluster.network)
-    return replace(old_model, cluster=cluster) == new_model
+    return {sequence: cost_model.sequence_timing(sequence) for sequence in workload.sequences}

@@ -25,7 +25,6 @@ from rehearsal.simulator.planning.specs.sharding import ShardingConfig
 from rehearsal.simulator.primitives.schedules.actions import Action, PassKind, RankSchedule
 from rehearsal.topologies.units import Count
 
-_MAX_CACHED_SEGMENTS = 2_000  # of one rank; a long step would stay in memory
 _PASSES_THAT_GATHER: dict[int, tuple[PassKind, ...]] = {
     0: (),
     1: ("F",),
@@ -59,21 +58,7 @@ def build_sharded_segments(
     spans_by_stage: Mapping[int, tuple[UnitSpan, ...]],
 ) -> tuple[ShardedSegment, ...]:
     """Split a rank's passes by FSDP unit, and mark where each is gathered and reduced."""
-    cache = _get_plan_cache(sharding, *spans_by_stage.items())
-    segments = cache.segments.get(rank_schedule)
-    if segments is None:
-        segments = _split_passes(sharding, rank_schedule, spans_by_stage, cache.passes)
-        if len(segments) <= _MAX_CACHED_SEGMENTS:
-            cache.segments[rank_schedule] = segments
-    return segments
-
-
-def _split_passes(
-    sharding: ShardingConfig,
-    rank_schedule: RankSchedule,
-    spans_by_stage: Mapping[int, tuple[UnitSpan, ...]],
-    pass_cache: dict[Hashable, tuple[list[ShardedSegment], _ShardingState]],
-) -> tuple[ShardedSegment, ...]:
+    pass_cache = _get_pass_cache(sharding, *spans_by_stage.items())
     reducing_passes = find_reducing_passes(sharding, rank_schedule)
     zero_stages = {span.unit.zero_stage for spans in spans_by_stage.values() for span in spans}
     only_reduces_at_end = not sharding.gathers_in_forward and zero_stages <= {0, 1}
@@ -125,21 +110,14 @@ def find_reducing_passes(
     return frozenset(last_grad_pass_by_stage(rank_schedule).values())
 
 
-class _PlanCache(NamedTuple):
-    """The planned segments of single passes, and of a rank's whole schedule."""
-
-    passes: dict[Hashable, tuple[list[ShardedSegment], _ShardingState]]
-    segments: dict[RankSchedule, tuple[ShardedSegment, ...]]
-
-
 @lru_cache(maxsize=64)
-def _get_plan_cache(*_: Hashable) -> _PlanCache:
+def _get_pass_cache(*_: Hashable) -> dict[Hashable, tuple[list[ShardedSegment], _ShardingState]]:
     """Return the cache of all-gather and reduction decisions for one sharding setup.
 
     They do not depend on the micro-batch, so lowering, the memory model and steps of any length
-    share them. That saves about a tenth of a sharded prediction.
+    share them.
     """
-    return _PlanCache({}, {})
+    return {}
 
 
 def _merge_if_no_collectives(segments: list[ShardedSegment]) -> list[ShardedSegment]:
