@@ -35,6 +35,7 @@ _MAX_REPLICATE_STEPS = 1000
 _TARGET_ERROR: Ratio = 0.003
 _REPLICATE_TARGET_ERROR: Ratio = 0.01  # an error needs less precision than the step time
 _NUM_ERROR_CHECKS = 4  # few, since each is a chance to stop at an error that is small by luck
+_MIN_CHECKED_PERIODS = 96  # in fewer, the messages in flight at either end distort the traffic
 _MIN_DRIFT = 1e-5  # in steps; breaks the ties between workers that start together
 _EVENTS_PER_CPU_CHECK = 1000
 _PROJECTION_INTERVAL = 1 / 60  # as a fraction of the CPU time limit
@@ -88,7 +89,9 @@ class RunSimulation:
             max_steps = 0
         min_periods = _MIN_PERIODS_PER_WORKER * len(self.workers)
         self._periods_left = max(min_periods, max_steps // (period * num_chunks))
-        self._check_interval = max(min_periods, self._periods_left // _NUM_ERROR_CHECKS)
+        self._check_interval = max(
+            min_periods, _MIN_CHECKED_PERIODS, self._periods_left // _NUM_ERROR_CHECKS
+        )
         # A short run may meet no pause at all, and then knows nothing of its error.
         self._may_stop_early = not (is_lockstep or context.plan.cluster.pauses)
         self._finished = self.env.event()
@@ -140,6 +143,9 @@ class RunSimulation:
                 extrapolated.
         """
         self._cycle_steps = None if self.context.has_noise else cycle_steps
+        # Periods then differ in their traffic, and a short run would end amid a cycle.
+        if cycle_steps and cycle_steps > self._period:
+            self._may_stop_early = False
         for worker, delay in zip(self.workers, self._start_delays(stagger=stagger), strict=True):
             self.env.call(delay, self.env.process, worker_loop(worker))
         self._run_within_limit()
@@ -200,7 +206,8 @@ class RunSimulation:
         ):
             current_steps = (worker.current_compute for worker in self.workers if worker.steps)
             end_times, step_times = zip(*current_steps, strict=True)
-            steps = steps_needed if history else max(steps_needed, self._check_interval)
+            min_periods = min(self._periods_left, self._check_interval)
+            steps = steps_needed if history else max(steps_needed, min_periods)
             # Workers that have not begun may be the fastest.
             min_step_time = (
                 min(step_times) if len(step_times) == num_workers else self.context.step_time

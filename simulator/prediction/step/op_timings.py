@@ -1,7 +1,6 @@
 """Estimate the time of every kernel sequence in a workload.
 
-Intra-node timings are reused if only the inter-node network changes. On a routed network, each
-message takes its uncontended time on its route.
+On a routed network, each message takes its uncontended time on its route.
 """
 
 from __future__ import annotations

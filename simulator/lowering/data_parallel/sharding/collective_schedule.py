@@ -61,7 +61,9 @@ def build_sharded_segments(
     pass_cache = _get_pass_cache(sharding, *spans_by_stage.items())
     reducing_passes = find_reducing_passes(sharding, rank_schedule)
     zero_stages = {span.unit.zero_stage for spans in spans_by_stage.values() for span in spans}
-    only_reduces_at_end = not sharding.gathers_in_forward and zero_stages <= {0, 1}
+    # ZeRO-1 communicates only in a stage's first forward pass and in its last backward pass.
+    is_zero1 = zero_stages <= {0, 1}
+    stages_to_gather = set(spans_by_stage) if sharding.gathers_in_forward else set()
     has_zero3_units = 3 in zero_stages
     in_flight: dict[int, set[int]] = {stage: set() for stage in spans_by_stage}
     state = _ShardingState(frozenset(), frozenset())
@@ -69,9 +71,10 @@ def build_sharded_segments(
     for action, next_action in zip_longest(rank_schedule, rank_schedule[1:]):
         stage, kind, microbatch = action
         is_final_backward = action in reducing_passes
-        if only_reduces_at_end and not is_final_backward:
+        if is_zero1 and not is_final_backward and stage not in stages_to_gather:
             segments.append(ShardedSegment(action, None, False, False))
             continue
+        stages_to_gather.discard(stage)
         if kind == "F":
             in_flight[stage].add(microbatch)
         else:
