@@ -11,6 +11,8 @@ BENCHMARKS = Path(__file__).parents[1] / "benchmarks"
 SMALL_RUNS = {
     "algorithm_selection": ("--repeats 1 --hosts 16", "auto / ring"),
     "collectives": ("--repeats 1 --ranks 8", "ring of 8"),
+    "first_answers": ("--repeats 1 report", "report"),
+    "same_answers": ("record 1 2", "sweep_workers"),
     "max_min_fairness": ("--repeats 1 --flows 50 --ports 4", "round ÷ product"),
     "notebook_questions": ("--repeats 1 explore-median", "ratio"),
     "new_layouts": ("--repeats 1 --against .", "the other checkout"),

@@ -24,6 +24,8 @@ from rehearsal.simulator.primitives.workload import Workload
 from rehearsal.simulator.process.resource_limits import SimulationCost, check_limits
 
 _MAX_CACHED_PASSES = 20_000  # a longer step is not cached
+_MIN_WORKLOADS, _MAX_WORKLOADS = 16, 256
+_MAX_CACHED_OPS = 50_000  # of all workloads, if there are more than the minimum
 # Lower bounds on the simulator's own CPU time [s] and memory [B].
 _COST_PER_PASS = 4e-6, 500.0
 _COST_PER_PIPELINED_PASS = 10e-6, 1.1e3
@@ -55,6 +57,9 @@ class _WorkloadKey:
     stages: tuple[LoweredStage, ...]
     schedule: Schedule = field(hash=False)  # slow to hash, rarely differs
     plan: ResolvedPlan = field(compare=False)
+
+
+_workloads: dict[_WorkloadKey, Workload] = {}  # the most recently used is last
 
 
 def get_lowered_stages(
@@ -105,10 +110,30 @@ def get_workload(
 ) -> Workload:
     """Return the ops of one training step, lowering the plan only on a cache miss."""
     key = _WorkloadKey(stages, schedule, plan)
-    is_too_large = sum(map(len, schedule)) > _MAX_CACHED_PASSES
     check_limits([_estimate_simulation_cost(plan, stages, schedule)])
-    # `__wrapped__` bypasses the cache, which would keep a huge workload alive.
-    return (_cached_workload.__wrapped__ if is_too_large else _cached_workload)(key)
+    if sum(map(len, schedule)) > _MAX_CACHED_PASSES:
+        return lower(plan, stages, schedule)
+    workload = _workloads.pop(key, None)
+    if workload is None:
+        _evict_workloads()
+        workload = lower(plan, stages, schedule)
+    _workloads[key] = workload
+    return workload
+
+
+def _evict_workloads() -> None:
+    """Drop the least recently used workloads, but keep many if they take little memory.
+
+    The ranges of a sweep need its workloads again once all points are done. Those share a few
+    tables of ops, whereas each layout of a search has its own.
+    """
+    num_ops, tables = 0, set()
+    for age, (key, workload) in enumerate([*reversed(_workloads.items())], 1):
+        if workload.op_table not in tables:
+            tables.add(workload.op_table)
+            num_ops += len(workload.op_table.ranks)
+        if age >= _MAX_WORKLOADS or (age >= _MIN_WORKLOADS and num_ops > _MAX_CACHED_OPS):
+            _workloads.pop(key, None)
 
 
 def _estimate_simulation_cost(
@@ -129,11 +154,6 @@ def _estimate_simulation_cost(
     return SimulationCost(count * time, "batch.global", cause, hint, count * memory)
 
 
-@lru_cache(maxsize=64)
+@lru_cache(maxsize=_MAX_WORKLOADS)
 def _cached_stages(key: _StagesKey) -> tuple[LoweredStage, ...]:
     return lower_stages(key.plan, key.blocks_per_stage)
-
-
-@lru_cache(maxsize=16)
-def _cached_workload(key: _WorkloadKey) -> Workload:
-    return lower(key.plan, key.stages, key.schedule)

@@ -2,19 +2,17 @@
 
 import tomllib
 from itertools import pairwise
-from math import inf
-from unittest.mock import patch
 
 import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
+from rehearsal.simulator.engines.event import simulate_events
 from rehearsal.simulator.planning.plan import Plan
 from rehearsal.simulator.prediction.freeze import freeze_plan
 from rehearsal.simulator.prediction.results.step_breakdown import compute_breakdown
 from rehearsal.simulator.prediction.results.step_prediction import simulate_timeline
-from rehearsal.simulator.prediction.step import nic_contention
-from rehearsal.simulator.prediction.step.job import build_job
+from rehearsal.simulator.prediction.step.job import build_job, build_job_graph
 from tests.laws.small_plans import RECOMPUTE_MODES, make_small_plan, profile_with_slowdown
 from tests.laws.test_rank_symmetry import assert_one_rank_per_stage_matches_all_ranks
 from tests.oracles.reference_engine import simulate_reference
@@ -85,8 +83,7 @@ def test_zero_step_time_matches_the_reference_simulator(plan):
     job = build_job(freeze_plan(plan, profile_with_slowdown(plan)))
     ends = simulate_reference(job.workload, job.timings)
     # The reference gives each message a NIC of its own.
-    with patch.object(nic_contention, "MAX_IGNORED_DELAY", inf):
-        step_time = simulate_timeline(job, "event").step_time
+    step_time = max(simulate_events(build_job_graph(job)).end)
     assert step_time == pytest.approx(max(ends), rel=RTOL)
 
 

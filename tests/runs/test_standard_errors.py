@@ -92,6 +92,25 @@ def test_periodic_run_ends_early_with_the_result_of_a_long_run(
     assert mean_staleness(early) == pytest.approx(mean_staleness(late), rel=0.01)
 
 
+@pytest.mark.parametrize("scheme", ["asynchronous", "gossip"])
+def test_noisy_run_ends_once_it_is_precise_with_the_result_of_a_full_run(
+    simulate_scheme, simulated_runs, monkeypatch, scheme
+):
+    early = simulate_scheme(scheme, cluster__jitter=0.05)
+    monkeypatch.setattr(RunSimulation, "_is_precise", lambda _: False)
+    full = simulate_scheme(scheme, cluster__jitter=0.05)
+
+    assert simulated_runs[0].num_periods <= simulated_runs[-1].num_periods / 2
+    assert early.step_time_s == pytest.approx(full.step_time_s, rel=0.01)
+    assert mean_staleness(early) == pytest.approx(mean_staleness(full), rel=0.02)
+
+
+def test_run_with_more_noise_is_longer(simulate_scheme, simulated_runs):
+    simulate_scheme("asynchronous", cluster__jitter=0.01)
+    simulate_scheme("asynchronous", cluster__jitter=0.8)
+    assert simulated_runs[-1].num_periods >= 2 * simulated_runs[0].num_periods
+
+
 def test_periodic_run_is_measured_over_whole_cycles(simulate_scheme):
     result = simulate_scheme("downpour", **{SYNC + "n_push": 4, SYNC + "n_fetch": 2})
     for rates in result.run.worker_rates:

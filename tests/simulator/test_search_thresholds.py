@@ -2,13 +2,18 @@
 
 import json
 import pickle
+from contextlib import redirect_stderr
 
 import pytest
 from click.testing import CliRunner
 
 from rehearsal import Plan, search, simulate
 from rehearsal.simulator.analyses.search import layout_search
+from rehearsal.simulator.analyses.search.search_input import SearchInput
+from rehearsal.simulator.analyses.search.speed_limits import find_max_step_time
 from rehearsal.simulator.cli.search import search as search_command
+from rehearsal.simulator.process import progress
+from tests.simulator.test_progress import FakeTerminal
 
 DAY = 86400
 PLAN = Plan(
@@ -167,3 +172,84 @@ def test_search_over_a_numeric_key_can_be_pickled():
     copy = pickle.loads(pickle.dumps(result))
     assert copy.thresholds[0].value == result.thresholds[0].value
     assert copy.answer == result.answer
+
+
+@pytest.mark.parametrize(("counts", "skipped"), [([1, 2, 8, 16], {1, 2}), ([1, 2, 16], {1})])
+def test_counts_that_fail_at_peak_are_searched_only_to_bound_the_threshold(
+    counts, skipped, monkeypatch
+):
+    days = 1.01 * get_days(10, 260)
+    searched, build = set(), layout_search._build_optimizer
+
+    def record(request, nodes, *args):
+        searched.add(nodes)
+        return build(request, nodes, *args)
+
+    monkeypatch.setattr(layout_search, "_build_optimizer", record)
+    result = search(PLAN, "devices", nodes=counts, within={"days": days}, fresh=True)
+    assert {*counts} - searched == skipped
+    assert "needs at least 10 nodes" in result.answer
+
+
+def test_the_largest_count_is_searched_even_if_it_fails_at_peak():
+    result = search(PLAN, "devices", nodes=[1, 2, 4], within={"step": "1 ms"})
+    assert result.closest.devices == 8
+    assert result.left_out["node counts too slow even at peak FLOP/s"] == 2
+
+
+@pytest.mark.parametrize(
+    "changes",
+    [
+        {},
+        {"objective": "dpo", "sequence_length": 1024},
+        {"mean_length": 300, "sequence_length": 1024},
+        {"model.name": "resnet50", "sequence_length": None, "tokens": None, "run.samples": 1e8},
+    ],
+)
+def test_the_limits_of_a_layout_allow_its_own_step_time(changes):
+    plan = PLAN.replace(changes)
+    best = get_best(plan)
+    limits = {"step": best.step_time_s, "throughput": best.throughput}
+    limits["days"] = best.run.duration_s / DAY
+    for name, limit in limits.items():
+        max_time = find_max_step_time(search(plan, within={name: limit}).request)
+        assert 1 - 1e-9 < max_time / best.step_time_s < 1.05
+
+
+def test_a_count_is_probed_with_its_own_batch_first_and_from_earlier_winners(probes):
+    within = {"days": 1.01 * get_days(10, 260)}
+    result = search(PLAN, "devices", over={"nodes": [8, 16]}, within=within)
+    assert probes[0] == {"cluster.nodes": 10, "batch.global": 260}
+    assert {8, 16, 10} <= {seed.nodes for seed in result.refined[0].search.request.seeds}
+
+
+def test_a_repeated_question_runs_no_search(monkeypatch):
+    options = {"nodes": [8, 16], "within": {"days": 1.01 * get_days(10, 260)}}
+    first = search(PLAN, "devices", **options)
+    monkeypatch.delattr(layout_search, "_run_search")
+    assert search(PLAN, "devices", **options).text() == first.text()
+
+
+def test_the_progress_line_has_the_best_answer_so_far(monkeypatch):
+    within = {"days": 1.01 * get_days(10, 260)}
+    monkeypatch.setattr(progress, "_INITIAL_DELAY", 0)
+    monkeypatch.setattr(progress, "_REFRESH_INTERVAL", 0)
+    monkeypatch.setenv("COLUMNS", "120")
+    with redirect_stderr(FakeTerminal()) as screen:
+        search(PLAN, "devices", over={"nodes": [8, 16, 32]}, within=within)
+    assert "best so far 16 nodes; now" in screen.getvalue()
+    assert "nodes so far 10, trying 9" in screen.getvalue()
+    assert not screen.line
+
+
+@pytest.mark.parametrize(("key", "value"), [("expert_imbalance", 1.5), ("async_tensor", True)])
+def test_a_count_that_the_users_layout_does_not_suit_keeps_its_options(key, value):
+    plan = Plan(
+        model={"name": "mixtral-8x7b", "layers": 2, "sequence_length": 512},
+        batch={"global": 12},
+        parallelism={"tensor": 2, "sequence": True, "expert": 2, "pipeline": 2, key: value},
+        cluster={"device": "h100", "nodes": 2, "gpus_per_node": 4},
+    )
+    changed = SearchInput(plan).replace({"cluster.nodes": 3}, keep=())
+    assert changed.layout_error
+    assert getattr(changed.plan.parallelism, key) == value

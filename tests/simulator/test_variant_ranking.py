@@ -39,6 +39,7 @@ def test_choice_equals_that_of_simulating_every_candidate(seed, monkeypatch):
     chosen = automatic_values(resolve_plan(plan))
 
     monkeypatch.setattr(VariantRanking, "is_ruled_out", lambda *_: False)
+    monkeypatch.setattr(VariantRanking, "_bound_step_time", lambda *_: 0.0)
 
     assert chosen == automatic_values(resolve_plan(plan))
 
