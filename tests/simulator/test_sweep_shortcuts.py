@@ -37,7 +37,7 @@ def test_bound_on_the_overload_of_nics_is_at_least_the_overload(result):
 
 
 def test_main_algorithm_is_that_of_the_message_statistics(result):
-    assert find_main_algorithm((), result.known_from) == find_main_algorithm(result.messages.rows)
+    assert find_main_algorithm((), result.known_from) == find_main_algorithm(result.messages[0])
 
 
 def test_no_step_is_faster_than_its_gpus_at_peak(result):

@@ -92,8 +92,7 @@ class RunSimulation:
         self._check_interval = max(
             min_periods, _MIN_CHECKED_PERIODS, self._periods_left // _NUM_ERROR_CHECKS
         )
-        # A short run may meet no pause at all, and then knows nothing of its error.
-        self._may_stop_early = not (is_lockstep or context.plan.cluster.pauses)
+        self._may_stop_early = not is_lockstep and _suits_short_run(context)
         self._finished = self.env.event()
         self._cycle_steps: int | None = None
         self._initial_phase: tuple[RunSimulation, Ratio] | None = None
@@ -285,6 +284,16 @@ class RunSimulation:
             self._periods_left = _MIN_PERIODS_PER_WORKER * len(self.workers)
             for worker in self.workers:
                 worker.restart_measurement()
+
+
+def _suits_short_run(context: RunContext) -> bool:
+    """Return whether a precise throughput shows that a run is long enough."""
+    if context.plan.cluster.pauses:  # a short run may meet none, and then misjudges its error
+        return False
+    if context.sync.has_threads:  # their staleness settles much later than their throughput
+        return False
+    # Synchronous steps are cheap, and plans compare best over the same random numbers.
+    return context.sync.spec.has_independent_workers
 
 
 class Barrier:
