@@ -105,6 +105,20 @@ def test_noisy_run_ends_once_it_is_precise_with_the_result_of_a_full_run(
     assert mean_staleness(early) == pytest.approx(mean_staleness(full), rel=0.02)
 
 
+@pytest.mark.parametrize(
+    ("scheme", "overrides"),
+    [
+        ("gossip", {SYNC + "exchange": "ad-psgd"}),
+        ("all-reduce", {"cluster__jitter": 0.01}),
+    ],
+)
+def test_run_with_random_partners_or_a_barrier_keeps_its_full_length(
+    simulate_scheme, simulated_runs, scheme, overrides
+):
+    simulate_scheme(scheme, **overrides)
+    assert simulated_runs[0].num_periods >= 2000
+
+
 def test_run_with_more_noise_is_longer(simulate_scheme, simulated_runs):
     simulate_scheme("asynchronous", cluster__jitter=0.01)
     simulate_scheme("asynchronous", cluster__jitter=0.8)

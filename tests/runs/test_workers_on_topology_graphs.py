@@ -129,7 +129,8 @@ def test_server_on_ring_receives_everything_over_its_two_links(simulate_scheme):
     )  # worker 0 is colocated
     ingress_rate = link_rate(result, "host 1 → host 0") + link_rate(result, "host 7 → host 0")
     assert ingress_rate == pytest.approx(send_rate, rel=1e-9)
-    assert result.run.link_usage.utilization.max() <= 1
+    # Each worker's rate is measured over its own cycles, so their sum has a sampling error.
+    assert result.run.link_usage.utilization.max() <= 1.001
 
 
 def test_dedicated_servers_need_spare_hosts(simulate_scheme):

@@ -253,3 +253,13 @@ def test_a_count_that_the_users_layout_does_not_suit_keeps_its_options(key, valu
     changed = SearchInput(plan).replace({"cluster.nodes": 3}, keep=())
     assert changed.layout_error
     assert getattr(changed.plan.parallelism, key) == value
+
+
+def test_a_swept_layout_key_takes_no_winner_from_another_of_its_values():
+    over = {"recompute": ["none", "full"], "nodes": [8, 16]}
+    plan = PLAN.replace(sequence_length=2048)
+    rate = 0.99 * get_best(plan, nodes=10, global_=260).tokens_per_s
+    result = search(plan, "devices", over=over, within={"throughput": rate})
+    for row in (*result.results, *result.refined):
+        assert row.point.plan.parallelism.recompute == row.settings["parallelism.recompute"]
+    assert result.thresholds[0].value == 10

@@ -150,7 +150,8 @@ class LayoutOptimizer:
         # Ratios of peak memory to its estimate, for layouts with similar activations.
         self._memory_errors: dict[tuple[object, ...], list[Ratio]] = {}
         self._limit = SearchLimit()
-        self._wants_verdict = request.is_probe and bool(request.seeds)
+        # Without seeds, local search may have to start far from the limits.
+        self._wants_verdict = request.wanted != "best" and bool(request.seeds)
         self._hopeless_time = inf
         if self._wants_verdict:
             self._hopeless_time = _HOPELESS_RATIO * find_max_step_time(request)
@@ -255,7 +256,7 @@ class LayoutOptimizer:
     def _best_time(self) -> Seconds:
         """The time to beat. For a verdict, a gain only matters if it comes near the limits."""
         best_time = min(self._step_times.values(), default=inf)
-        if self._wants_verdict and (self._step_times or not self._request.needs_closest):
+        if self._wants_verdict and (self._step_times or self._request.wanted == "verdict"):
             return min(best_time, self._hopeless_time)
         return best_time
 

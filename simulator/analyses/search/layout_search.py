@@ -181,7 +181,7 @@ def search_layouts(
         search_input = search_input.replace({"training.library": library}, options.keep)
     request = make_search_request(search_input.resolve(), options, search_input.changes)
     deadline = start_time + (request.budget or inf)
-    groundwork = series.get_groundwork(request.changes) if series else None
+    groundwork = series.get_groundwork(request) if series else None
     if groundwork:
         request = replace(request, seeds=tuple(groundwork.winners))
     with SweepExecutor(options.on) as executor:

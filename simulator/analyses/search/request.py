@@ -32,6 +32,7 @@ from rehearsal.topologies.units import Bytes, Ratio, Seconds
 
 Objective = Literal["time", "throughput", "devices", "days", "cost", "money", "energy"]
 OBJECTIVES: tuple[Objective, ...] = get_args(Objective)
+Wanted = Literal["best", "closest", "verdict"]
 DISPATCHER_KEY = "training.moe_dispatcher"
 
 
@@ -51,7 +52,7 @@ class SearchOptions:
     swept: Sequence[str] = ()
     is_rough: bool = False
     is_probe: bool = False
-    needs_closest: bool = True
+    wanted: Wanted = "best"
 
     def with_swept(self, changes: Mapping[str, Any]) -> SearchOptions:
         """Return the options for a plan with swept values, which the search must keep."""
@@ -73,9 +74,9 @@ class SearchRequest:
         budget: Wall-clock time after which the search stops.
         swept: The fields of `pinned` whose value comes from `over`.
         is_rough: Whether only a sample of the schedules and layer layouts is tried.
-        is_probe: Whether only the layouts are wanted, without the checks of the winner. With
-            `seeds`, any layout within the limits will do.
-        needs_closest: Whether such a probe predicts a layout even if all are far too slow.
+        is_probe: Whether only the layouts are wanted, without the checks of the winner.
+        wanted: The `best` layouts, or just any within the limits and else the `closest`. For a
+            `verdict`, layouts that are far too slow are not even predicted.
         seeds: The winners on other node counts, around which the search stays.
         other_dispatcher: An MoE dispatcher to compare with the plan's.
         changes: The overrides that turn the user's plan into `plan`, such as swept values.
@@ -92,7 +93,7 @@ class SearchRequest:
     swept: frozenset[str] = frozenset()
     is_rough: bool = False
     is_probe: bool = False
-    needs_closest: bool = True
+    wanted: Wanted = "best"
     seeds: tuple[Layout, ...] = ()
     other_dispatcher: str | None = None
     changes: Mapping[str, Any] = field(default_factory=dict)
@@ -170,7 +171,7 @@ def make_search_request(
         changes=changes,
         is_rough=options.is_rough,
         is_probe=options.is_probe,
-        needs_closest=options.needs_closest,
+        wanted=options.wanted,
     )
 
 

@@ -30,6 +30,7 @@ from rehearsal.simulator.analyses.search.parallel_layout import GENERATOR_KEYS, 
 from rehearsal.simulator.analyses.search.request import DISPATCHER_KEY, SearchRequest
 from rehearsal.simulator.analyses.search.search_input import SearchInput
 from rehearsal.simulator.analyses.search.space import SearchSpace
+from rehearsal.simulator.analyses.search.speed_limits import is_too_slow_at_peak
 from rehearsal.simulator.analyses.search.split_search import SplitOptimizer
 from rehearsal.simulator.prediction.sweeping.point_evaluation import PointEvaluator
 from rehearsal.simulator.prediction.sweeping.points import SweepPoint
@@ -176,6 +177,8 @@ class RestrictionChecker:
         for nodes in lifted.nodes:
             max_time = self._find_time_to_beat(nodes / winner.nodes)
             if not max_time or time.monotonic() >= self._limit.deadline:
+                continue
+            if nodes < winner.nodes and is_too_slow_at_peak(lifted, nodes):
                 continue
             if lifted.plan.rollout:
                 self._search_splits(lifted, nodes, max_time, state)

@@ -2,12 +2,11 @@
 
 from __future__ import annotations
 
-from collections.abc import Mapping
 from dataclasses import dataclass, field
-from typing import Any
 
 from rehearsal.simulator.analyses.search.layout_estimator import LayoutEstimator
-from rehearsal.simulator.analyses.search.parallel_layout import LAYOUT_KEYS, Layout
+from rehearsal.simulator.analyses.search.parallel_layout import LAYOUT_KEYS, NODES_KEY, Layout
+from rehearsal.simulator.analyses.search.request import SearchRequest
 from rehearsal.simulator.planning.variants import BATCH_KEY
 
 
@@ -30,8 +29,9 @@ class SearchSeries:
     def __init__(self) -> None:
         self._jobs: dict[str, Groundwork] = {}
 
-    def get_groundwork(self, changes: Mapping[str, Any]) -> Groundwork:
-        """Return the groundwork of a changed plan, whatever its layout, nodes and batch size."""
-        ignored = {BATCH_KEY, *LAYOUT_KEYS.values()}
+    def get_groundwork(self, request: SearchRequest) -> Groundwork:
+        """Return what all requests share that differ only in nodes, batch size or searched keys."""
+        searched = (key for name, key in LAYOUT_KEYS.items() if name not in request.swept)
+        changes, ignored = request.changes, {BATCH_KEY, NODES_KEY, *searched}
         job = [(key, changes[key]) for key in sorted(changes.keys() - ignored)]
         return self._jobs.setdefault(repr(job), Groundwork())

@@ -7,11 +7,12 @@ from bisect import bisect_right
 from collections import defaultdict
 from collections.abc import Mapping, Sequence
 from dataclasses import replace
+from itertools import pairwise
 from math import log
 from statistics import fmean
 from typing import Any
 
-from rehearsal.simulator.analyses.limits import LIMIT_KINDS, is_within_limits
+from rehearsal.simulator.analyses.limits import LIMIT_KINDS, is_within_limits, list_exceeded_limits
 from rehearsal.simulator.analyses.scaling.named_variants import expand_variant
 from rehearsal.simulator.analyses.scaling.sweep_axes import (
     Position,
@@ -26,11 +27,10 @@ from rehearsal.simulator.analyses.search.conclusion import select_goal
 from rehearsal.simulator.analyses.search.hardware_data import cluster_sort_key
 from rehearsal.simulator.analyses.search.hardware_result import HardwareSearch
 from rehearsal.simulator.analyses.search.hardware_search import build_result
-from rehearsal.simulator.analyses.search.layout_evaluation import step_time
 from rehearsal.simulator.analyses.search.layout_optimizer import NUM_ALTERNATIVES
 from rehearsal.simulator.analyses.search.layout_search import Prober
 from rehearsal.simulator.analyses.search.parallel_layout import NODES_KEY
-from rehearsal.simulator.analyses.search.request import SearchRequest
+from rehearsal.simulator.analyses.search.request import SearchRequest, Wanted
 from rehearsal.simulator.analyses.search.search_data import (
     Curves,
     get_shown_layout,
@@ -38,7 +38,7 @@ from rehearsal.simulator.analyses.search.search_data import (
 )
 from rehearsal.simulator.analyses.search.search_result import Search
 from rehearsal.simulator.analyses.search.space import divisors
-from rehearsal.simulator.analyses.search.speed_limits import find_max_step_time, is_too_slow_at_peak
+from rehearsal.simulator.analyses.search.speed_limits import is_too_slow_at_peak
 from rehearsal.simulator.output.reporting.key_words import name_hardware
 from rehearsal.simulator.output.reporting.labels import pluralize
 from rehearsal.simulator.planning.variants import BATCH_KEY, CLUSTER_SIZE_KEYS
@@ -49,6 +49,7 @@ from rehearsal.topologies.units import Ratio
 
 _MAX_BATCH_CHANGE: Ratio = 0.1
 _QUICK_SEARCH_COST: Ratio = 0.2  # of one that predicts layouts
+_EFFICIENCY_LIMITS = frozenset({"cost", "energy"})  # more nodes do not help to meet them
 _INVALID = SweepPoint(settings={}, devices=None, plan=None, status="invalid")
 _OOM = replace(_INVALID, status="out_of_memory")
 
@@ -96,9 +97,13 @@ class _Refiner:
         self._counts_nodes = [*axis.keys] == [NODES_KEY]
         self._batches: dict[tuple[object, ...], dict[str, int]] = {}  # by the swept values
         self._num_searches: dict[object, float] = defaultdict(float)  # by curve and swept pair
-        if not self._counts_nodes:  # only the probes of node counts are followed by a full search
+        if not self._counts_nodes:  # the values of another key share nothing
             self._prober = prober._replace(series=None)
-        self._grid = replace(rows, points={each: self._get_swept(each) for each in rows.points})
+        points = {each: self._get_swept(each) for each in rows.points if not self._is_skipped(each)}
+        for position in filter(self._is_skipped, rows.points):
+            is_needed = self._bounds_threshold(position, points)
+            points[position] = self._get_swept(position) if is_needed else _INVALID
+        self._grid = replace(rows, points={each: points[each] for each in rows.points})
 
     def refine(self, request: SearchRequest, fastest: SweepPoint | None) -> HardwareSearch:
         """Find the thresholds, and let the node counts at the limits compete."""
@@ -138,27 +143,59 @@ class _Refiner:
         grid = replace(grid, points={**grid.points, **remedied})
         return replace(self._clusters, curves=curves._replace(grid=grid, findings=findings))
 
+    def _is_skipped(self, position: Position) -> bool:
+        """Whether the search of a row passed over a node count, as too slow at peak FLOP/s."""
+        search = self._rows.points[position].search
+        if not (search and self._counts_nodes):
+            return False
+        nodes = self._rows.settings[position][NODES_KEY]
+        return nodes < search.request.nodes[-1] and is_too_slow_at_peak(search.request, nodes)
+
+    def _bounds_threshold(self, position: Position, points: Mapping[Position, SweepPoint]) -> bool:
+        """Whether the solver needs a skipped count, because the next one may be fast enough."""
+        labels = self._rows.get_line(self._axis, position)
+        line = [self._axis.move(position, label) for label in labels]
+        following = dict(pairwise(line)).get(position)
+        if following is None or self._is_skipped(following):
+            return False
+        point = points[following]
+        exceeded = {*list_exceeded_limits(point, self._clusters.limits)}
+        return not point.measures or exceeded <= _EFFICIENCY_LIMITS
+
     def _get_swept(self, position: Position) -> SweepPoint:
         """Return the fastest layout at a swept value; it may need another batch size."""
         row, settings = self._rows.points[position], self._rows.settings[position]
         if not (search := row.search):
             return _INVALID
         point, nodes = row.point, settings.get(NODES_KEY, 0)
+        is_oom = row.obstacle and row.obstacle.cause in {"memory", "near OOM"}
         if len(search.request.nodes) > 1:
             point = next((p for p in search.fastest if p.settings[NODES_KEY] == nodes), None)
-            if not point and _is_ruled_out(search, nodes):
-                return _INVALID
             if not point:
-                return self._search(settings, position)
+                return self._search_swept(settings, position)
         is_met = point and is_within_limits(point, self._clusters.limits)
-        if not is_met and (batch := self._find_other_batch(position, nodes)):
-            if not point:
-                return self._search(settings, position)
-            if other := self._find_within_limits({**settings, **batch}):
-                self._batches[(*settings.values(),)] = batch
-                return other
-        is_oom = row.obstacle and row.obstacle.cause in {"memory", "near OOM"}
+        if not is_met and self._find_other_batch(position, nodes):
+            return self._search_swept(settings, position, point)
         return point or replace(_OOM if is_oom else _INVALID)
+
+    def _search_swept(
+        self, settings: Mapping[str, Any], position: Position, point: SweepPoint | None = None
+    ) -> SweepPoint:
+        """Return the best layout with the plan's batch size, or with another if that helps.
+
+        Args:
+            point: The best layout with the plan's batch size, if it is known.
+        """
+        point = point or self._to_point(self._run(settings, position), position)
+        batch = self._find_other_batch(position, settings.get(NODES_KEY, 0))
+        if not batch or (point.measures and is_within_limits(point, self._clusters.limits)):
+            return point
+        search = self._run({**settings, **batch}, position)
+        other = get_shown_layout(search) if search else None
+        if search and other and (search.ranked or not point.measures):
+            self._batches[(*settings.values(),)] = batch
+            return other
+        return point
 
     def _advise(self, point: SweepPoint, _: str) -> Mapping[str, Any]:
         row = next(self._rows.points[k] for k, each in self._grid.points.items() if each is point)
@@ -172,16 +209,16 @@ class _Refiner:
         """
         settings = {**self._grid.settings[position], **changes}
         if not self._counts_nodes:
-            return self._search(settings, position)
+            return self._to_point(self._run(settings, position), position)
         nodes = settings[NODES_KEY]
         span = position, sum(n < nodes for n in self._axis.numbers.values())
         line = self._grid.get_line(self._axis, position)
         swept = {self._axis.numbers[label]: each for label, each in line.items() if each.measures}
         if self._is_half_spent(span) or not _should_meet(self._limits, nodes, swept):
-            return self._search(settings, position, span)
+            return self._probe(settings, position, span, "closest")
         # A miss needs no figures here, unless it may be an OOM, which rules out smaller counts.
         may_be_oom = nodes < min(swept)
-        point = self._search(settings, position, span, needs_closest=may_be_oom)
+        point = self._probe(settings, position, span, "closest" if may_be_oom else "verdict")
         if point.measures and is_within_limits(point, self._clusters.limits):
             return point
         return point if may_be_oom and not point.measures else _INVALID
@@ -190,17 +227,16 @@ class _Refiner:
         """Whether the solver needs all remaining searches, so that no count is passed over."""
         return self._num_searches[span] > MAX_EVALUATIONS / 2
 
-    def _search(
-        self, settings: Mapping[str, Any], position: Position, span: object = None, **options: Any
+    def _probe(
+        self, settings: Mapping[str, Any], position: Position, span: object, wanted: Wanted
     ) -> SweepPoint:
         """Return a layout within the limits or else the closest, maybe with another batch size.
 
         The batch size that suits the node count goes first. The plan's own seldom does better,
         so its search only looks at the layouts that may meet the limits.
         """
-        span = span or position
-        batch = self._find_other_batch(position, settings.get(NODES_KEY, 0))
-        search = self._run({**settings, **batch}, span, **options)
+        batch = self._find_other_batch(position, settings[NODES_KEY])
+        search = self._run({**settings, **batch}, span, wanted=wanted)
         point = get_shown_layout(search) if search else None
         if search and point:
             if batch and not search.ranked and (own := self._find_within_limits(settings)):
@@ -208,7 +244,11 @@ class _Refiner:
             self._batches[(*settings.values(),)] = batch
             return point
         if batch:
-            search = self._run(settings, span, **options)
+            search = self._run(settings, span, wanted=wanted)
+        return self._to_point(search, span)
+
+    def _to_point(self, search: Search | None, span: object) -> SweepPoint:
+        """Return the layout of a search, or else a point that says whether memory was short."""
         if not search:
             return _INVALID
         point, plan = get_shown_layout(search), search.request.plan
@@ -218,14 +258,14 @@ class _Refiner:
 
     def _find_within_limits(self, settings: Mapping[str, Any]) -> SweepPoint | None:
         """Return any layout that meets the limits; this is quick if none comes close."""
-        search = self._run(settings, None, needs_closest=False)
+        search = self._run(settings, None, wanted="verdict")
         return search.ranked[0] if search and search.ranked else None
 
     def _run(self, settings: Mapping[str, Any], span: object, **options: Any) -> Search | None:
         search = self._prober.search(expand_variant(settings), **options)
         # A search without any valid layout costs almost nothing.
         if search and (search.num_priced or search.left_out):
-            is_quick = not (search.request.needs_closest or search.num_priced)
+            is_quick = search.request.wanted == "verdict" and not search.num_priced
             self._num_searches[span] += _QUICK_SEARCH_COST if is_quick else 1
         if self._prober.options.budget and time.monotonic() > self._prober.deadline:
             raise TimeoutError
@@ -270,26 +310,11 @@ def _should_meet(limits: Sequence[Limit], nodes: int, swept: Mapping[float, Swee
     log_speedup = fmean(log(nodes / count) for count in nearest)
     for limit in limits:
         slack = fmean(measure_slack([limit], swept[count]) or 0.0 for count in nearest)
-        if limit.quantity.name not in {"cost", "energy"}:  # these depend only on the efficiency
+        if limit.quantity.name not in _EFFICIENCY_LIMITS:
             slack += log_speedup
         if slack <= 0:
             return False
     return True
-
-
-def _is_ruled_out(search: Search, nodes: int) -> bool:
-    """Return whether a count is too slow at peak FLOP/s, and a larger one bounds the threshold."""
-    request = search.request
-    if not is_too_slow_at_peak(request, nodes):
-        return False
-    if any(count > nodes and is_too_slow_at_peak(request, count) for count in request.nodes):
-        return True
-    # Another batch size must not be able to bring the larger count within the limits.
-    max_time = find_max_step_time(request) * (1 + _MAX_BATCH_CHANGE)
-    return any(
-        point.settings[NODES_KEY] > nodes and step_time(point) > max_time
-        for point in search.fastest
-    )
 
 
 def _add_search(clusters: HardwareSearch, settings: dict[str, Any], new: Search) -> HardwareSearch:

@@ -142,8 +142,8 @@ class RunSimulation:
                 extrapolated.
         """
         self._cycle_steps = None if self.context.has_noise else cycle_steps
-        # Periods then differ in their traffic, and a short run would end amid a cycle.
-        if cycle_steps and cycle_steps > self._period:
+        # If periods differ in their messages, the traffic settles later than the throughput.
+        if cycle_steps != self._period:
             self._may_stop_early = False
         for worker, delay in zip(self.workers, self._start_delays(stagger=stagger), strict=True):
             self.env.call(delay, self.env.process, worker_loop(worker))
@@ -245,6 +245,8 @@ class RunSimulation:
             if history.is_complete and not self._finished.triggered:
                 self._finished.succeed()
             return
+        if worker.steps % self._period:  # a short run would end between two rare messages
+            self._may_stop_early = False
         ends_cycle = worker.steps % (self._cycle_steps or 1) == 0
         if self._is_steady and not ends_cycle:
             return
@@ -291,6 +293,8 @@ def _suits_short_run(context: RunContext) -> bool:
     if context.plan.cluster.pauses:  # a short run may meet none, and then misjudges its error
         return False
     if context.sync.has_threads:  # their staleness settles much later than their throughput
+        return False
+    if context.sync.centre == "neighbors":  # a worker then sends in the periods of the others
         return False
     # Synchronous steps are cheap, and plans compare best over the same random numbers.
     return context.sync.spec.has_independent_workers
