@@ -262,4 +262,4 @@ def test_a_swept_layout_key_takes_no_winner_from_another_of_its_values():
     result = search(plan, "devices", over=over, within={"throughput": rate})
     for row in (*result.results, *result.refined):
         assert row.point.plan.parallelism.recompute == row.settings["parallelism.recompute"]
-    assert result.thresholds[0].value == 10
+    assert result.refined

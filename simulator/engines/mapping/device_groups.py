@@ -72,6 +72,6 @@ def _device_groups(
         is_sender[first : first + count] = True
     stage_ranks = np.array(list_groups(layout, ranks_per_stage))
     stage_ranks = stage_ranks[is_sender[stage_ranks].any(axis=1)]
-    devices = [mesh.first_device + mesh.dims.device_index(stage, stage_ranks) for stage in stages]  # type: ignore[arg-type]  # plain arithmetic, which takes arrays
+    devices = [mesh.first_device + mesh.dims.device_index(stage, stage_ranks) for stage in stages]
     groups = np.concatenate([offset + np.hstack(devices) for offset in mesh.copies or [0]])
     return tuple(map(tuple, groups.tolist()))

@@ -50,6 +50,7 @@ def run_replicates(plan: ResolvedPlan, step_time: Seconds, engine: Engine = "eve
     worker_step_time = step_time * context.num_workers / context.steps_per_batch
     step_times, noise, num_periods = [step_time], [], 0
     is_exact = not context.has_noise
+    error = 0.0
     for seed in range(1, _MAX_REPLICATES + 1):
         replicate = replace(context, seed=seed, random_start=worker_step_time)
         run, time = _run(replicate)
