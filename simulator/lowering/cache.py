@@ -128,7 +128,7 @@ def _evict_workloads() -> None:
     tables of ops, whereas each layout of a search has its own.
     """
     num_ops, tables = 0, set()
-    for age, (key, workload) in enumerate([*reversed(_workloads.items())], 1):
+    for age, (key, workload) in enumerate(reversed(_workloads.copy().items()), 1):
         if workload.op_table not in tables:
             tables.add(workload.op_table)
             num_ops += len(workload.op_table.ranks)

@@ -119,6 +119,15 @@ def test_run_with_random_partners_or_a_barrier_keeps_its_full_length(
     assert simulated_runs[0].num_periods >= 2000
 
 
+def test_early_stop_keeps_the_weight_of_slow_workers_in_the_staleness(simulate_scheme, monkeypatch):
+    stragglers = [{"nodes": [0, 1, 2, 3], "slowdown": 10.0}]
+    early = simulate_scheme("asynchronous", cluster__stragglers=stragglers)
+    monkeypatch.setattr(RunSimulation, "_is_precise", lambda _: False)
+    full = simulate_scheme("asynchronous", cluster__stragglers=stragglers)
+
+    assert mean_staleness(early) == pytest.approx(mean_staleness(full), rel=0.02)
+
+
 def test_run_with_more_noise_is_longer(simulate_scheme, simulated_runs):
     simulate_scheme("asynchronous", cluster__jitter=0.01)
     simulate_scheme("asynchronous", cluster__jitter=0.8)

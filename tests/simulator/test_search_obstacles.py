@@ -46,10 +46,10 @@ def test_a_dispatcher_is_checked_although_the_plans_own_layout_is_invalid():
 
 
 def test_an_error_of_one_row_does_not_end_the_search(monkeypatch):
-    def fail_on_two_nodes(search_input, options):
+    def fail_on_two_nodes(search_input, *args):
         if search_input.plan.cluster.nodes == 2:
             raise Infeasible("it cannot run")
-        return search_layouts(search_input, options)
+        return search_layouts(search_input, *args)
 
     search_layouts = hardware_search.search_layouts
     monkeypatch.setattr(hardware_search, "search_layouts", fail_on_two_nodes)

@@ -12,6 +12,7 @@ from rehearsal.topologies.units import Ratio, Seconds
 _NUM_EQUAL_CYCLES = 4  # establish a steady state
 _CYCLE_TOLERANCE: Ratio = 1e-8  # allows for the rounding of a late clock
 _NUM_BATCHES = 5  # few, so that they are long and nearly independent
+_DURATION_TOLERANCE: Ratio = 0.02  # bounds the error of a worker's weight in the mean staleness
 
 
 class CycleLog:
@@ -48,6 +49,18 @@ class CycleLog:
     def shows_error(self) -> bool:
         """Whether every worker has completed at least two cycles, which can differ."""
         return all(len(times) > 2 for times in self._times)
+
+    @property
+    def is_balanced(self) -> bool:
+        """Whether all workers were measured for about as many cycles, or for about as long.
+
+        Slow workers end their warm-up late, so a short run gives the fast ones too much weight.
+        """
+        counts = [len(times) for times in self._times]
+        if max(counts) - min(counts) <= 1:
+            return True
+        durations = [times[-1] - times[0] if times else 0.0 for times in self._times]
+        return isclose(min(durations), max(durations), rel_tol=_DURATION_TOLERANCE)
 
     def estimate_relative_error(self) -> Ratio:
         """Return the relative standard error of the throughput, by the method of batch means.

@@ -205,7 +205,9 @@ class RunSimulation:
         ):
             current_steps = (worker.current_compute for worker in self.workers if worker.steps)
             end_times, step_times = zip(*current_steps, strict=True)
-            min_periods = min(self._periods_left, self._check_interval)
+            min_periods = self._periods_left
+            if self._may_stop_early:
+                min_periods = min(min_periods, self._check_interval)
             steps = steps_needed if history else max(steps_needed, min_periods)
             # Workers that have not begun may be the fastest.
             min_step_time = (
@@ -272,8 +274,10 @@ class RunSimulation:
         # A periodic run has an exact result after a few more cycles.
         if not self._may_stop_early or self._is_steady or not self.cycles.shows_error:
             return False
-        target = _REPLICATE_TARGET_ERROR if self.context.random_start else _TARGET_ERROR
-        return self.cycles.estimate_relative_error() <= target
+        error = self.cycles.estimate_relative_error()
+        if self.context.random_start:
+            return error <= _REPLICATE_TARGET_ERROR
+        return error <= _TARGET_ERROR and self.cycles.is_balanced
 
     def _check_steady_state(self) -> None:
         """Once the run is periodic, discard its transient and measure only a few more cycles."""
