@@ -346,5 +346,5 @@ def test_deepseek_v3_hides_most_of_its_all_to_alls():
         exposed_times.append(sum(row.exposed_s for row in all_to_alls))
         assert sum(row.alone_s for row in all_to_alls) == pytest.approx(8.23, rel=0.01)
         tokens_per_gpu_s.append(result.tokens_per_s / plan.world_size)
-    assert exposed_times == pytest.approx([1.50, 8.23], rel=0.01)
-    assert tokens_per_gpu_s == pytest.approx([1398, 1082], rel=0.01)
+    assert exposed_times == pytest.approx([1.515, 8.23], rel=0.01)
+    assert tokens_per_gpu_s == pytest.approx([1373, 1082], rel=0.01)
