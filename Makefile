@@ -246,7 +246,7 @@ define install_release
 	$(2) >$(1)/constraints.txt
 	$(BIN)/python -m pip --python $(1) install --quiet --disable-pip-version-check --no-compile \
 	  -c $(1)/constraints.txt -r tests/releases/requirements.txt $(3)
-	$(1)/bin/python -c 'import rehearsal.calibration.torch_engine.trainer'
+	$(1)/bin/python -c 'import rehearsal.calibration.backend.training.trainer'
 endef
 
 $(VENV)/newest.stamp: tests/releases/requirements-newest.txt $(BIN)/python pyproject.toml \

@@ -16,8 +16,8 @@ from pathlib import Path
 from cpu_validation import RUN_OPTIONS, sample_plans
 
 from rehearsal import simulate
+from rehearsal.calibration.backend.runner import apply_backend_overrides, run
 from rehearsal.calibration.machine.calibrate import calibrate
-from rehearsal.calibration.torch_engine.runner import apply_backend_overrides, run
 
 CONSTANTS = (
     *("crowding", "overlap_slowdown"),

@@ -18,9 +18,9 @@ from statistics import median
 from tempfile import TemporaryDirectory
 
 from rehearsal import Plan, simulate
-from rehearsal.calibration.emulation.torchrun import start_torchrun
-from rehearsal.calibration.torch_engine.runner import RunOptions, plan_for_backend, run
-from rehearsal.calibration.torch_engine.timed.runner import create_network
+from rehearsal.calibration.backend.network.torchrun import start_torchrun
+from rehearsal.calibration.backend.runner import RunOptions, plan_for_backend, run
+from rehearsal.calibration.backend.timed.runner import create_network
 from rehearsal.simulator.prediction.resolve import resolve_plan
 
 PLAN = {

@@ -15,10 +15,10 @@ from random import Random
 from typing import Any
 
 from rehearsal import Plan, PlanError
+from rehearsal.calibration.backend.plan_support.plan_checks import check_runnable
+from rehearsal.calibration.backend.runner import RunOptions, apply_backend_overrides
+from rehearsal.calibration.backend.validating.validation import predict_and_run
 from rehearsal.calibration.machine.calibrate import calibrate
-from rehearsal.calibration.torch_engine.plan_checks import check_runnable
-from rehearsal.calibration.torch_engine.runner import RunOptions, apply_backend_overrides
-from rehearsal.calibration.torch_engine.validation import predict_and_run
 from rehearsal.simulator.prediction.resolve import resolve_plan
 
 NUM_PLANS = 20

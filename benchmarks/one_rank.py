@@ -37,18 +37,18 @@ import torch.distributed as dist
 
 import rehearsal
 from rehearsal import Plan
-from rehearsal.calibration.emulation.setns import die_with_parent, enter_namespaces
-from rehearsal.calibration.one_rank.rank import run_probed, run_rank
-from rehearsal.calibration.one_rank.result_file import OneRankResult, format_result
-from rehearsal.calibration.one_rank.turns import Loop, measure_in_turns
-from rehearsal.calibration.torch_engine.processes.rank_placement import (
+from rehearsal.calibration.backend.network.setns import die_with_parent, enter_namespaces
+from rehearsal.calibration.backend.processes.rank_placement import (
     RankSlot,
     emulated_slots,
     local_slots,
 )
-from rehearsal.calibration.torch_engine.timed.runner import (
+from rehearsal.calibration.backend.timed.runner import (
     create_network,
 )
+from rehearsal.calibration.one_rank.rank import run_probed, run_rank
+from rehearsal.calibration.one_rank.result_file import OneRankResult, format_result
+from rehearsal.calibration.one_rank.turns import Loop, measure_in_turns
 from rehearsal.calibration.trimmed_mean import trimmed_mean
 from rehearsal.simulator.interop.exporting.one_rank import build_one_rank_job
 from rehearsal.simulator.prediction.resolve import resolve_plan

@@ -43,7 +43,7 @@ from rehearsal.simulator.planning.tables.value_types import RANK_ORDERS, RECOMPU
 from rehearsal.simulator.prediction.freeze import freeze_plan
 from rehearsal.simulator.prediction.peak_memory import find_step_peak
 from rehearsal.simulator.prediction.predict import predict
-from rehearsal.simulator.prediction.step.job import partition_plan
+from rehearsal.simulator.prediction.step.partitioning import partition_plan
 from rehearsal.simulator.process.garbage_collection import gc_disabled
 
 Layout = dict[str, Any]

@@ -22,7 +22,7 @@ import torch
 import transformers
 from torch.utils._python_dispatch import _disable_current_modes
 
-from rehearsal.calibration.torch_engine.dispatch_recorder import Recorder
+from rehearsal.calibration.backend.measuring.dispatch_recorder import Recorder
 from rehearsal.simulator.api import simulate
 from rehearsal.simulator.planning.plan import Plan
 from rehearsal.simulator.prediction.results.flops_utilization import hardware_flop

@@ -26,7 +26,7 @@ from rehearsal.simulator.planning.plan import Plan
 from rehearsal.simulator.prediction.peak_memory import find_step_peak
 from rehearsal.simulator.prediction.resolve import resolve_plan
 from rehearsal.simulator.prediction.results.flops_utilization import hardware_flop
-from rehearsal.simulator.prediction.step.job import partition_plan
+from rehearsal.simulator.prediction.step.partitioning import partition_plan
 
 _SEQ_LEN, _MICRO_BATCH, _IMAGE_TOKEN = 448, 2, 7
 _GRID, _PATCH = 20, 8  # Qwen2.5-VL's windows of 8 patches do not divide the grid

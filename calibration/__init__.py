@@ -1,6 +1,15 @@
-"""Measure real runs, fit calibration profiles and score predictions against measurements."""
+"""Check predictions against reality: run plans, measure hardware, fit profiles and score them.
+
+`backend/` executes a plan with PyTorch, for `simulate run` and `simulate validate`. Start there.
+`simulate calibrate` fits a profile to this machine (`machine/`), to nccl-tests logs (`nccl_tests/`)
+or to training runs (`from_run/`), and `simulate score` is in `scoring/`. `capture/` traces a user's
+module, `one_rank/` runs an exported job on one GPU, and `mock_gpu/` runs CUDA code without a GPU.
+`tools/` holds the maintainers' programs, and `data_folders.py` describes the folders of data.
+"""
+
+from rehearsal.old_names import redirect_submodules, stand_in
 
 if __name__ == "calibration":  # imported by its old top-level name
-    from rehearsal.old_names import stand_in
-
     stand_in(__name__)
+else:
+    redirect_submodules(__name__)

@@ -20,9 +20,7 @@ from torch.nn.attention import SDPBackend
 from torch.profiler import ProfilerActivity
 from typing_extensions import override
 
-from rehearsal.calibration.host_resources import name_cpu_thread
-from rehearsal.calibration.mock_gpu import is_mock_device
-from rehearsal.calibration.private_api.torch_api import (
+from rehearsal.calibration.backend.private_api.torch_api import (
     choose_sdpa_backend,
     cpu_attention,
     cpu_attention_backward,
@@ -34,6 +32,8 @@ from rehearsal.calibration.private_api.torch_api import (
     flash_attention_backward,
     sleep_on_gpu,
 )
+from rehearsal.calibration.host_resources import name_cpu_thread
+from rehearsal.calibration.mock_gpu import is_mock_device
 from rehearsal.simulator.process.resource_limits import physical_memory
 from rehearsal.topologies.units import Bytes, Seconds, parse_quantity
 

@@ -22,6 +22,10 @@ from typing import Any
 
 import click
 
+from rehearsal.calibration.backend.errors import UnrunnableError
+from rehearsal.calibration.backend.private_api import describe_untested
+from rehearsal.calibration.backend.processes.launch import detect_launch
+from rehearsal.calibration.backend.training.training_task import DeviceName
 from rehearsal.calibration.command_runner import back_up_results, run_program
 from rehearsal.calibration.devices import get_device
 from rehearsal.calibration.environment import describe_environment, reduce_timing_noise
@@ -36,10 +40,6 @@ from rehearsal.calibration.machine.step_comparison import (
 )
 from rehearsal.calibration.machine.validation_models import STUDIES
 from rehearsal.calibration.mock_gpu import MOCK_NOTE
-from rehearsal.calibration.private_api import describe_untested
-from rehearsal.calibration.torch_engine.errors import UnrunnableError
-from rehearsal.calibration.torch_engine.processes.launch import detect_launch
-from rehearsal.calibration.torch_engine.training_task import DeviceName
 from rehearsal.simulator.planning.plan import Plan
 from rehearsal.simulator.planning.text.toml_writer import to_toml
 from rehearsal.simulator.process.atomic_write import write_text

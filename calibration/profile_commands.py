@@ -12,7 +12,7 @@ from importlib.util import find_spec
 from pathlib import Path
 from typing import TYPE_CHECKING
 
-from rehearsal.calibration.private_api import name_untested_releases
+from rehearsal.calibration.backend.private_api import name_untested_releases
 from rehearsal.simulator.errors import MissingOptional, PlanError, PlanIssue
 from rehearsal.simulator.planning.text.overrides import Overrides, to_overrides
 from rehearsal.simulator.planning.text.toml_writer import to_written_tables, toml_value

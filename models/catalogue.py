@@ -13,17 +13,26 @@ from dataclasses import dataclass, replace
 from difflib import get_close_matches
 from typing import Literal, get_args
 
+from rehearsal.models.built_in.non_transformer_catalogue import NON_TRANSFORMERS
+from rehearsal.models.built_in.open_weight_models import OPEN_WEIGHT_MODELS, OpenWeightModel
+from rehearsal.models.built_in.published_transformers import (
+    PUBLISHED_TRANSFORMERS,
+    PublishedTransformer,
+)
 from rehearsal.models.convolutional.batch_norm_fusion import (
     NORM_KERNELS,
     NormKernels,
     fuse_batch_norms,
 )
-from rehearsal.models.dlrm import fuse_interaction
-from rehearsal.models.lstm import CELL_KERNELS, LstmShape, apply_lstm_kernels, build_lstm
-from rehearsal.models.mlp import build_mlp
 from rehearsal.models.model import Model
-from rehearsal.models.non_transformer_catalogue import NON_TRANSFORMERS
-from rehearsal.models.open_weight_models import OPEN_WEIGHT_MODELS, OpenWeightModel
+from rehearsal.models.non_transformers.dlrm import fuse_interaction
+from rehearsal.models.non_transformers.lstm import (
+    CELL_KERNELS,
+    LstmShape,
+    apply_lstm_kernels,
+    build_lstm,
+)
+from rehearsal.models.non_transformers.mlp import build_mlp
 from rehearsal.models.overrides import (
     build_custom_shape,
     check_allowed_keys,
@@ -32,11 +41,10 @@ from rehearsal.models.overrides import (
     override_shape,
     required_keys,
 )
-from rehearsal.models.published_transformers import PUBLISHED_TRANSFORMERS, PublishedTransformer
-from rehearsal.models.transformer import Family as TransformerFamily
-from rehearsal.models.transformer import build_transformer
-from rehearsal.models.transformer_shape import Kernels as TransformerKernels
-from rehearsal.models.transformer_shape import PatchedKernels
+from rehearsal.models.transformer_layers.transformer import Family as TransformerFamily
+from rehearsal.models.transformer_layers.transformer import build_transformer
+from rehearsal.models.transformer_layers.transformer_shape import Kernels as TransformerKernels
+from rehearsal.models.transformer_layers.transformer_shape import PatchedKernels
 
 MLP_KEYS = ("widths",)
 LSTM_KEYS = ("layers", "hidden", "sequence_length", "vocabulary")

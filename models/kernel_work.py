@@ -12,7 +12,7 @@ from __future__ import annotations
 from dataclasses import dataclass
 from typing import Literal
 
-from rehearsal.models.memory_passes import MemoryPasses
+from rehearsal.models.elementwise.memory_passes import MemoryPasses
 from rehearsal.models.records import record
 
 KernelKind = Literal["matrix", "grouped", "local", "attention", "memory", "maps", "scores", "loss"]

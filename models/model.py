@@ -15,11 +15,11 @@ from typing import Literal, TypeVar
 
 from rehearsal.models.captured.layer_measurements import LayerMeasurements
 from rehearsal.models.dataflow import PREVIOUS_OUTPUT, SEQUENTIAL, OperatorInputs
+from rehearsal.models.experts.moe import ExpertLinear
 from rehearsal.models.kernel_work import ShardSpec
-from rehearsal.models.moe import ExpertLinear
 from rehearsal.models.operators import Elementwise, LocallyConnected, Operator, Split
-from rehearsal.models.transformer_shape import TransformerShape
-from rehearsal.models.vision_shape import VisionInput
+from rehearsal.models.transformer_layers.transformer_shape import TransformerShape
+from rehearsal.models.transformer_layers.vision_shape import VisionInput
 from rehearsal.renamed_members import keep_old_names
 
 _Number = TypeVar("_Number", int, float)

@@ -10,8 +10,8 @@ from dataclasses import fields, replace
 from math import ceil
 from typing import Any, get_args
 
-from rehearsal.models.published_transformers import gpt_shape, llama_shape
-from rehearsal.models.transformer_shape import (
+from rehearsal.models.built_in.published_transformers import gpt_shape, llama_shape
+from rehearsal.models.transformer_layers.transformer_shape import (
     Kernels,
     MlaShape,
     MoeShape,

@@ -9,8 +9,8 @@ from math import prod
 from typing import NamedTuple
 
 from rehearsal.models.captured.operators import CapturedWithWeights
-from rehearsal.models.elementwise_functions import HeadGains, Normalisation
-from rehearsal.models.moe import ExpertLinear
+from rehearsal.models.elementwise.elementwise_functions import HeadGains, Normalisation
+from rehearsal.models.experts.moe import ExpertLinear
 from rehearsal.models.operators import (
     Convolution,
     Elementwise,

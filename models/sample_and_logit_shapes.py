@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import math
 
-from rehearsal.models.elementwise_functions import Distances, Loss
+from rehearsal.models.elementwise.elementwise_functions import Distances, Loss
 from rehearsal.models.model import Model
 from rehearsal.models.operators import Convolution, Elementwise, Linear, LocallyConnected, Operator
 

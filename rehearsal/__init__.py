@@ -19,14 +19,14 @@ if not Path(__file__).with_name("simulator").is_dir():
     __path__.append(str(Path(__file__).parents[1]))
 
 if TYPE_CHECKING:
+    from rehearsal.calibration.backend.entry_points import run, validate
+    from rehearsal.calibration.backend.library_runs.validation import validate_in_library
     from rehearsal.calibration.capture.capturing import Capture, capture
     from rehearsal.calibration.from_run.calibrate_runs import calibrate
     from rehearsal.calibration.from_run.result import Calibration
     from rehearsal.calibration.from_run.trace_diagnosis import compare_trace
     from rehearsal.calibration.profile_commands import calibrate_links, calibrate_machine
     from rehearsal.calibration.scoring.entry_point import score
-    from rehearsal.calibration.torch_engine.entry_points import run, validate
-    from rehearsal.calibration.torch_engine.library_runs.validation import validate_in_library
     from rehearsal.simulator.analyses.comparing import Comparison, compare
     from rehearsal.simulator.analyses.exploring import Explorer, explore
     from rehearsal.simulator.analyses.learning import learn
@@ -68,13 +68,13 @@ else:
         "load_example": "rehearsal.simulator.prediction.any_plan",
         "plot_breakdown": "rehearsal.simulator.output.plot",
         "plot_timeline": "rehearsal.simulator.output.plot",
-        "run": "rehearsal.calibration.torch_engine.entry_points",
+        "run": "rehearsal.calibration.backend.entry_points",
         "scale": "rehearsal.simulator.analyses.scaling",
         "score": "rehearsal.calibration.scoring.entry_point",
         "search": "rehearsal.simulator.analyses.search",
         "simulate": "rehearsal.simulator.api",
-        "validate": "rehearsal.calibration.torch_engine.entry_points",
-        "validate_in_library": "rehearsal.calibration.torch_engine.library_runs.validation",
+        "validate": "rehearsal.calibration.backend.entry_points",
+        "validate_in_library": "rehearsal.calibration.backend.library_runs.validation",
     }
 
     def __getattr__(name: str) -> object:

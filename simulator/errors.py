@@ -4,7 +4,7 @@ RehearsalError                 1   base class; otherwise an internal error
 ├── PlanError                  2   the plan or request is invalid
 │   ├── InvalidPlanError       2   from `Plan(...)`; also a `ValueError`
 │   └── TooExpensive           2   it is valid, but would take too long to simulate
-├── UnrunnableError            2   the plan cannot be executed here (`torch_engine`)
+├── UnrunnableError            2   the plan cannot be executed here (`calibration/backend`)
 ├── UnknownFormat              2   unsupported image format (`plot/style.py`)
 ├── Infeasible                 3   the plan is valid, but cannot run
 │   └── DeadlockError          3   its schedule deadlocks (`engines/op_graph.py`)
@@ -14,7 +14,7 @@ RehearsalError                 1   base class; otherwise an internal error
 ├── NoCluster                  5   Dask or Ray is unreachable (`sweeping/executor.py`)
 ├── DeviceUnavailable          5   the device is not available (`calibration/machine`)
 ├── EmulationUnavailable       5   the kernel or its tools cannot emulate a network
-└── EmulationError             1   an emulated network failed (`calibration/emulation`)
+└── EmulationError             1   an emulated network failed (`calibration/backend/network`)
 
 A `PlanError` carries every `PlanIssue` found, so that all can be fixed at once.
 """

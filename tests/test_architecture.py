@@ -26,9 +26,9 @@ FUNCTION_NODES = (ast.FunctionDef, ast.AsyncFunctionDef)
 HEAVY_DEPENDENCIES = {
     "torch": "calibration",
     "simpy": "simulator/engines simulator/prediction/runs calibration",
-    "networkx": "topologies simulator/planning/neighbor_graphs.py",
+    "networkx": "topologies simulator/planning/network/neighbor_graphs.py",
     "matplotlib": "simulator/output/plot simulator/analyses simulator/api.py"
-    " calibration/torch_engine/entry_points.py",
+    " calibration/backend/entry_points.py",
     "pandas": "",
     "ipywidgets": "simulator/analyses/exploring/panel.py",
     "joblib": "simulator/prediction/sweeping",
@@ -165,11 +165,11 @@ def test_simulator_layers_import_only_lower_architecture_layers():
 @pytest.mark.parametrize(
     ("source", "expected"),
     [
-        ("import rehearsal.models.mlp", {"models.mlp"}),
-        ("from rehearsal.models import mlp", {"models.mlp"}),
-        ("from rehearsal.models.mlp import mlp", {"models.mlp"}),
-        ("def f():\n    from rehearsal.models.mlp import mlp", {"models.mlp"}),
-        ("if TYPE_CHECKING:\n    from rehearsal.models.mlp import mlp", {"models.mlp"}),
+        ("import rehearsal.models.model", {"models.model"}),
+        ("from rehearsal.models import model", {"models.model"}),
+        ("from rehearsal.models.model import Model", {"models.model"}),
+        ("def f():\n    from rehearsal.models.model import Model", {"models.model"}),
+        ("if TYPE_CHECKING:\n    from rehearsal.models.model import Model", {"models.model"}),
         ("import numpy", set()),
     ],
 )
@@ -321,8 +321,8 @@ FREEZE_PLAN_CALLERS = {
     "simulator.output.page.what_if_sliders",
     "simulator.output.reporting.narrowing_advice",
     "calibration.from_run.probe_runs",
-    "calibration.torch_engine.dry_run",
-    "calibration.torch_engine.shrinking.shrink_plan",
+    "calibration.backend.validating.dry_run",
+    "calibration.backend.shrinking.shrink_plan",
 }
 
 

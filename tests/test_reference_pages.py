@@ -7,8 +7,8 @@ import click
 import pytest
 
 import rehearsal
-from rehearsal.simulator.cli.api_reference import api_reference
-from rehearsal.simulator.cli.command_reference import command_reference
+from rehearsal.calibration.tools.manual.api_reference import api_reference
+from rehearsal.calibration.tools.manual.command_reference import command_reference
 from rehearsal.simulator.cli.commands import cli
 from tests.golden.hints import REGENERATE_HINT
 

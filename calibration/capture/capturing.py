@@ -13,8 +13,8 @@ from typing import TYPE_CHECKING, Any, get_args
 
 from typing_extensions import override
 
+from rehearsal.calibration.backend.private_api import name_untested_releases
 from rehearsal.calibration.capture.errors import CaptureError
-from rehearsal.calibration.private_api import name_untested_releases
 from rehearsal.models.captured.file_format import (
     CAPTURE_FORMAT_NAME,
     MAX_FILE_SIZE,

@@ -20,8 +20,8 @@ import torch
 from torch import Tensor
 from torch.nn import functional
 
+from rehearsal.calibration.backend.private_api.torch_api import math_attention
 from rehearsal.calibration.capture.errors import DataDependentError
-from rehearsal.calibration.private_api.torch_api import math_attention
 
 _MAX_FLASH_HEAD_DIM = 256
 """The largest head dimension of PyTorch's FlashAttention."""

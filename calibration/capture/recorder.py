@@ -14,6 +14,18 @@ import torch
 from torch import nn
 from typing_extensions import override
 
+from rehearsal.calibration.backend.private_api.torch_api import (
+    get_autograd_node,
+    get_buffer_dict,
+    get_node_number,
+    get_parameter_dict,
+    get_schema,
+    get_sequence_number,
+    get_storage_id,
+    run_backward,
+    tree_leaves,
+    tree_map_only,
+)
 from rehearsal.calibration.capture.blocks import find_blocks
 from rehearsal.calibration.capture.cuda_emulation import CudaEmulationMode
 from rehearsal.calibration.capture.errors import CaptureError, DataDependentError
@@ -34,18 +46,6 @@ from rehearsal.calibration.capture.trace import (
     TraceSegment,
 )
 from rehearsal.calibration.capture.user_module import BuildFunction, call_build, compute_loss
-from rehearsal.calibration.private_api.torch_api import (
-    get_autograd_node,
-    get_buffer_dict,
-    get_node_number,
-    get_parameter_dict,
-    get_schema,
-    get_sequence_number,
-    get_storage_id,
-    run_backward,
-    tree_leaves,
-    tree_map_only,
-)
 from rehearsal.models.captured.file_format import Precision
 
 CaptureDevice = Literal["cuda", "cpu"]

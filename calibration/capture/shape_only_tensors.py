@@ -16,8 +16,7 @@ from weakref import WeakSet
 import torch
 from typing_extensions import override
 
-from rehearsal.calibration.capture.errors import CaptureError, DataDependentError
-from rehearsal.calibration.private_api.torch_api import (
+from rehearsal.calibration.backend.private_api.torch_api import (
     GROUPED_MM_OP,
     ITEM_OP,
     UNSAFE_VIEW_OP,
@@ -30,6 +29,7 @@ from rehearsal.calibration.private_api.torch_api import (
     make_wrapper_subclass,
     tree_map_only,
 )
+from rehearsal.calibration.capture.errors import CaptureError, DataDependentError
 
 aten = torch.ops.aten
 _MAX_FLOAT_ELEMENTS = 2**16

@@ -8,6 +8,7 @@ from typing import Any
 
 import torch
 
+from rehearsal.calibration.backend.private_api.torch_api import tree_leaves
 from rehearsal.calibration.capture.errors import CaptureError, DataDependentError
 from rehearsal.calibration.capture.layer_grouping import TracedLayer
 from rehearsal.calibration.capture.recorder import CaptureDevice, build_without_data, record_trace
@@ -19,7 +20,6 @@ from rehearsal.calibration.capture.user_module import (
     accepts_sequence_length,
     default_sequence_length,
 )
-from rehearsal.calibration.private_api.torch_api import tree_leaves
 from rehearsal.models.captured.file_format import Precision
 from rehearsal.models.captured.symbolic_size import SYMBOLIC_BATCH_SIZE, SYMBOLIC_SEQ_LEN
 from rehearsal.simulator.process.garbage_collection import gc_disabled

@@ -11,8 +11,11 @@ import torch
 import transformers
 from torch import nn
 
+from rehearsal.calibration.backend.private_api.transformers_api import (
+    build_from_config,
+    get_model_classes,
+)
 from rehearsal.calibration.capture.errors import CaptureError
-from rehearsal.calibration.private_api.transformers_api import build_from_config, get_model_classes
 
 _AUTO_CLASSES = (
     *("AutoModelForImageTextToText", "AutoModelForSpeechSeq2Seq"),

@@ -19,7 +19,7 @@ from rehearsal.simulator.interop.logs import megatron, torchtitan, trainer
 from rehearsal.simulator.interop.logs.progress_bars import ProgressBar
 from rehearsal.simulator.interop.logs.step_records import LoggedSetting, LogInterval
 from rehearsal.simulator.interop.logs.timed_jobs import TimedJob, read_timed_jobs, times_agree
-from rehearsal.simulator.planning.objectives import sequences_per_sample
+from rehearsal.simulator.planning.post_training.objectives import sequences_per_sample
 from rehearsal.simulator.planning.resolved_plan import ResolvedPlan
 from rehearsal.topologies.units import Ratio, format_quantity
 

@@ -13,6 +13,8 @@ from numbers import Real
 from pathlib import Path
 from typing import Any
 
+from rehearsal.calibration.backend.plan_support.plan_key_support import apply_backend_overrides
+from rehearsal.calibration.backend.validating.hardware_match import compare_hardware
 from rehearsal.calibration.from_run.log_measurement import measure_log, measure_trainer_state
 from rehearsal.calibration.from_run.measurement import (
     RunMeasurement,
@@ -24,8 +26,6 @@ from rehearsal.calibration.from_run.one_rank_measurement import read_one_rank_me
 from rehearsal.calibration.from_run.trace_measurement import measure_trace
 from rehearsal.calibration.from_run.verl_measurement import measure_verl_log
 from rehearsal.calibration.one_rank.result_file import FORMAT_NAME
-from rehearsal.calibration.torch_engine.hardware_match import compare_hardware
-from rehearsal.calibration.torch_engine.plan_key_support import apply_backend_overrides
 from rehearsal.simulator.analyses.traces.loader import read_trace
 from rehearsal.simulator.errors import PlanError, PlanIssue
 from rehearsal.simulator.interop.logs.lines import decode_log

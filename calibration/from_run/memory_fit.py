@@ -10,7 +10,7 @@ from typing import Any, NamedTuple
 from rehearsal.simulator.memory.breakdown import MemoryBreakdown
 from rehearsal.simulator.planning.sample_lengths import has_varying_shapes
 from rehearsal.simulator.prediction.peak_memory import find_step_peak
-from rehearsal.simulator.prediction.step.job import partition_plan
+from rehearsal.simulator.prediction.step.partitioning import partition_plan
 from rehearsal.simulator.prediction.stored_runs import MeasuredPeak
 from rehearsal.topologies.profile_file import load_profile
 from rehearsal.topologies.units import Bytes, Ratio, format_memory

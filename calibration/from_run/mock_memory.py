@@ -9,16 +9,16 @@ from typing import Annotated
 
 from pydantic import Field
 
-from rehearsal.calibration.from_run.measurement_reader import MeasurementSource
-from rehearsal.calibration.from_run.memory_fit import fit_memory
-from rehearsal.calibration.from_run.profile_writer import format_profile_with_constants
-from rehearsal.calibration.from_run.result import Calibration
-from rehearsal.calibration.torch_engine.library_runs.mock_job import (
+from rehearsal.calibration.backend.library_runs.mock_job import (
     FORMAT_NAME,
     FORMAT_VERSION,
     build_mock_plan,
     describe_mock_job,
 )
+from rehearsal.calibration.from_run.measurement_reader import MeasurementSource
+from rehearsal.calibration.from_run.memory_fit import fit_memory
+from rehearsal.calibration.from_run.profile_writer import format_profile_with_constants
+from rehearsal.calibration.from_run.result import Calibration
 from rehearsal.simulator.errors import PlanError, PlanIssue
 from rehearsal.simulator.interop.logs.lines import decode_log
 from rehearsal.simulator.planning.resolved_plan import ResolvedPlan

@@ -18,8 +18,8 @@ from rehearsal.calibration.from_run.probe_runs import vary_plan
 from rehearsal.calibration.from_run.responses import Response
 from rehearsal.calibration.network_record import iter_larger_nic_counts
 from rehearsal.simulator.planning.guesses import NICS_KEY
+from rehearsal.simulator.planning.network.sites import count_sites
 from rehearsal.simulator.planning.resolved_plan import ResolvedPlan
-from rehearsal.simulator.planning.sites import count_sites
 from rehearsal.simulator.prediction.intervals.sensitivity import (
     get_link_parameter,
     profile_with_parameters,

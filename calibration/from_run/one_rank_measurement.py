@@ -38,8 +38,8 @@ from rehearsal.simulator.interop.exporting.one_rank_plans import (
     count_layers,
     describe_job,
 )
-from rehearsal.simulator.planning.low_precision import peak_flops
-from rehearsal.simulator.planning.objectives import sequences_per_sample
+from rehearsal.simulator.planning.post_training.objectives import sequences_per_sample
+from rehearsal.simulator.planning.precision.low_precision import peak_flops
 from rehearsal.simulator.planning.resolved_plan import ResolvedPlan
 from rehearsal.simulator.planning.sample_lengths import has_varying_shapes
 from rehearsal.topologies.step_components import TimedComponent

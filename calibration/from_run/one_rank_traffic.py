@@ -6,7 +6,7 @@ from collections import defaultdict
 from collections.abc import Iterable, Iterator, Mapping
 from typing import NamedTuple
 
-from rehearsal.calibration.torch_engine.library_runs.collectives import (
+from rehearsal.calibration.backend.library_runs.collectives import (
     NEGLIGIBLE_SHARE,
     count_rank_calls,
     has_similar_bytes,

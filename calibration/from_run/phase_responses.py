@@ -14,8 +14,8 @@ from rehearsal.calibration.from_run.responses import (
     Response,
     calibrated_parameter_names,
 )
+from rehearsal.simulator.planning.network.sites import count_sites
 from rehearsal.simulator.planning.resolved_plan import ResolvedPlan
-from rehearsal.simulator.planning.sites import count_sites
 from rehearsal.simulator.prediction.intervals.sensitivity import (
     link_parameters,
     profile_with_parameters,

@@ -14,7 +14,7 @@ from rehearsal.simulator.planning.variants import CLUSTER_SIZE_KEYS, Variant
 from rehearsal.simulator.prediction.freeze import freeze_plan
 from rehearsal.simulator.prediction.peak_memory import find_step_peak
 from rehearsal.simulator.prediction.resolve import automatic_values, resolve_plan
-from rehearsal.simulator.prediction.step.job import partition_plan
+from rehearsal.simulator.prediction.step.partitioning import partition_plan
 
 SAME_JOB = "the same job at another size"
 

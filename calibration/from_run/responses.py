@@ -17,9 +17,9 @@ import numpy as np
 from rehearsal.calibration.from_run.causes import NETWORK, SITE_CAUSES
 from rehearsal.calibration.from_run.probe_runs import vary_plan
 from rehearsal.simulator.errors import RehearsalError
-from rehearsal.simulator.planning.nvlink_domains import nodes_per_domain
+from rehearsal.simulator.planning.hardware.nvlink_domains import nodes_per_domain
+from rehearsal.simulator.planning.network.sites import count_sites
 from rehearsal.simulator.planning.resolved_plan import ResolvedPlan
-from rehearsal.simulator.planning.sites import count_sites
 from rehearsal.simulator.planning.tables.short_keys import BUS_BANDWIDTH_KEY
 from rehearsal.simulator.prediction.assumptions.candidates import Candidate, iter_candidates
 from rehearsal.simulator.prediction.intervals.sensitivity import (

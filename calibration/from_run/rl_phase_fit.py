@@ -21,8 +21,8 @@ from rehearsal.calibration.from_run.phase_responses import list_times, predict_p
 from rehearsal.calibration.from_run.responses import STEP, calibrated_parameter_names
 from rehearsal.calibration.from_run.result import CalibratedStep, ComponentTimes
 from rehearsal.calibration.from_run.setting_inference import Inference
+from rehearsal.simulator.planning.network.sites import count_sites
 from rehearsal.simulator.planning.plan import Plan
-from rehearsal.simulator.planning.sites import count_sites
 from rehearsal.simulator.planning.variants import Variant
 from rehearsal.simulator.prediction.resolve import resolve_plan
 from rehearsal.simulator.prediction.results.phased_step import PHASE_PARAMETERS

@@ -7,8 +7,8 @@ from collections.abc import Sequence
 from rehearsal.calibration.from_run.causes import NETWORK
 from rehearsal.calibration.from_run.posterior import cause_direction
 from rehearsal.calibration.from_run.responses import Response, parameter_values_at
-from rehearsal.simulator.planning.nvlink_domains import nodes_per_domain
-from rehearsal.simulator.planning.sites import count_sites
+from rehearsal.simulator.planning.hardware.nvlink_domains import nodes_per_domain
+from rehearsal.simulator.planning.network.sites import count_sites
 from rehearsal.simulator.prediction.intervals.sensitivity import profile_with_parameters
 from rehearsal.simulator.pricing.link_calibration import weigh_site_losses
 from rehearsal.simulator.pricing.transport import node_bandwidth

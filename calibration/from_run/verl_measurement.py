@@ -12,8 +12,8 @@ from rehearsal.calibration.from_run.measurement import (
 from rehearsal.simulator.interop.logs import verl
 from rehearsal.simulator.interop.logs.lines import iter_lines
 from rehearsal.simulator.interop.logs.verl import VerlLog
+from rehearsal.simulator.planning.post_training.rollout_layout import round_up_tokens
 from rehearsal.simulator.planning.resolved_plan import ResolvedPlan
-from rehearsal.simulator.planning.rollout_layout import round_up_tokens
 from rehearsal.simulator.planning.text.overrides import format_set_options
 from rehearsal.simulator.prediction.resolve import resolve_plan
 from rehearsal.simulator.prediction.rollout.generators import get_rollout

@@ -10,7 +10,7 @@ import itertools
 from collections.abc import Iterator, Mapping
 from typing import Any, NamedTuple
 
-from rehearsal.models.flash_attention import FlashAttention
+from rehearsal.models.attention_layers.flash_attention import FlashAttention
 from rehearsal.models.operators import Convolution, Linear
 
 ModelCase = tuple[Mapping[str, Any], tuple[int, ...]]

@@ -7,13 +7,13 @@ from collections import defaultdict
 from collections.abc import Iterable, Mapping
 from typing import Any
 
+from rehearsal.calibration.backend.plan_support.plan_key_support import apply_backend_overrides
 from rehearsal.calibration.machine.operator_timing import TimedKernel
-from rehearsal.calibration.torch_engine.plan_key_support import apply_backend_overrides
 from rehearsal.simulator.planning.plan import Plan
 from rehearsal.simulator.planning.resolved_plan import ResolvedPlan
 from rehearsal.simulator.prediction.intervals.sensitivity import profile_with_parameters
 from rehearsal.simulator.prediction.resolve import resolve_plan
-from rehearsal.simulator.prediction.step.job import build_cost_model
+from rehearsal.simulator.prediction.step.cost_model_builder import build_cost_model
 from rehearsal.topologies.layers import layer_parameters
 from rehearsal.topologies.measured_kernels import KernelTable
 from rehearsal.topologies.units import Ratio

@@ -17,6 +17,9 @@ from multiprocessing.synchronize import Semaphore
 from pathlib import Path
 from typing import Any
 
+from rehearsal.calibration.backend.errors import RunError, UnrunnableError
+from rehearsal.calibration.backend.processes.cpu_load import check_cpu_load
+from rehearsal.calibration.backend.processes.launch import detect_launch
 from rehearsal.calibration.devices import get_device
 from rehearsal.calibration.environment import describe_environment, reduce_timing_noise
 from rehearsal.calibration.machine.benchmark_grids import GRIDS
@@ -36,9 +39,6 @@ from rehearsal.calibration.machine.profile_writer import MachineMeasurements, fo
 from rehearsal.calibration.machine.timer import BenchmarkTimer
 from rehearsal.calibration.mock_gpu import MOCK_NOTE, is_mock_device
 from rehearsal.calibration.nccl_tests.cluster_inference import match_catalogue_device
-from rehearsal.calibration.torch_engine.errors import RunError, UnrunnableError
-from rehearsal.calibration.torch_engine.processes.cpu_load import check_cpu_load
-from rehearsal.calibration.torch_engine.processes.launch import detect_launch
 from rehearsal.simulator.errors import RehearsalError
 from rehearsal.simulator.process.atomic_write import AutosavedFile, back_up
 from rehearsal.simulator.process.child_process import block_termination_signals, run_as_child

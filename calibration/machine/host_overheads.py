@@ -25,17 +25,17 @@ from typing import Any, NamedTuple
 import torch
 import torch.distributed as dist
 
+from rehearsal.calibration.backend.processes.gpus import assign_gpus, select_gpu_backend
+from rehearsal.calibration.backend.processes.local_world import LocalWorld
+from rehearsal.calibration.backend.processes.rank_loop import RankContext
+from rehearsal.calibration.backend.processes.rank_placement import local_slots
+from rehearsal.calibration.backend.runner import apply_backend_overrides
+from rehearsal.calibration.backend.training.trainer import build_trainer, select_device
+from rehearsal.calibration.backend.training.training_task import DROPOUT, build_task
 from rehearsal.calibration.devices import get_device
 from rehearsal.calibration.environment import reduce_timing_noise
 from rehearsal.calibration.machine.core_speed import CoreSpeed, ReferenceKernel
 from rehearsal.calibration.machine.step_benchmark import build_step_fn, measure_step
-from rehearsal.calibration.torch_engine.processes.gpus import assign_gpus, select_gpu_backend
-from rehearsal.calibration.torch_engine.processes.local_world import LocalWorld
-from rehearsal.calibration.torch_engine.processes.rank_loop import RankContext
-from rehearsal.calibration.torch_engine.processes.rank_placement import local_slots
-from rehearsal.calibration.torch_engine.runner import apply_backend_overrides
-from rehearsal.calibration.torch_engine.trainer import build_trainer, select_device
-from rehearsal.calibration.torch_engine.training_task import DROPOUT, build_task
 from rehearsal.calibration.trimmed_mean import trimmed_mean
 from rehearsal.simulator.api import simulate
 from rehearsal.simulator.planning.plan import Plan

@@ -14,6 +14,10 @@ from typing import Any
 
 import torch
 
+from rehearsal.calibration.backend.models import build_module
+from rehearsal.calibration.backend.models.registry import ModuleOptions, build_operator_module
+from rehearsal.calibration.backend.models.tensor_options import TensorOptions
+from rehearsal.calibration.backend.training.local_model import TORCH_DTYPES
 from rehearsal.calibration.devices import get_device
 from rehearsal.calibration.machine.benchmark_grids import (
     BenchmarkGrid,
@@ -31,10 +35,6 @@ from rehearsal.calibration.machine.operator_timing import (
 )
 from rehearsal.calibration.machine.step_benchmark import build_update_fn
 from rehearsal.calibration.machine.timer import BenchmarkTimer
-from rehearsal.calibration.modules import build_module
-from rehearsal.calibration.modules.registry import ModuleOptions, build_operator_module
-from rehearsal.calibration.modules.tensor_options import TensorOptions
-from rehearsal.calibration.torch_engine.local_model import TORCH_DTYPES
 from rehearsal.models.catalogue import create_model
 from rehearsal.models.kernel_work import memory_kernel
 from rehearsal.models.model import Model

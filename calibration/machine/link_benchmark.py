@@ -18,16 +18,16 @@ import numpy as np
 import torch
 import torch.distributed as dist
 
+from rehearsal.calibration.backend.errors import RunError, UnrunnableError
+from rehearsal.calibration.backend.processes.gpus import assign_gpus, select_gpu_backend
+from rehearsal.calibration.backend.processes.local_world import LocalWorld, WorldTimeouts
+from rehearsal.calibration.backend.processes.rank_loop import RankContext, new_group
+from rehearsal.calibration.backend.processes.rank_placement import local_slots
+from rehearsal.calibration.backend.processes.torchrun import LaunchedWorld
 from rehearsal.calibration.devices import get_device
 from rehearsal.calibration.environment import reduce_timing_noise
 from rehearsal.calibration.machine.core_speed import ReferenceKernel
 from rehearsal.calibration.machine.kernel_sweep import LogFn
-from rehearsal.calibration.torch_engine.errors import RunError, UnrunnableError
-from rehearsal.calibration.torch_engine.processes.gpus import assign_gpus, select_gpu_backend
-from rehearsal.calibration.torch_engine.processes.local_world import LocalWorld, WorldTimeouts
-from rehearsal.calibration.torch_engine.processes.rank_loop import RankContext, new_group
-from rehearsal.calibration.torch_engine.processes.rank_placement import local_slots
-from rehearsal.calibration.torch_engine.processes.torchrun import LaunchedWorld
 from rehearsal.calibration.trimmed_mean import trimmed_mean
 from rehearsal.simulator.output.reporting.labels import pluralize
 from rehearsal.topologies.units import Bytes, Ratio, Seconds, format_memory, parse_quantity

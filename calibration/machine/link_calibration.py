@@ -5,6 +5,9 @@ from __future__ import annotations
 from collections.abc import Sequence
 from pathlib import Path
 
+from rehearsal.calibration.backend.errors import UnrunnableError
+from rehearsal.calibration.backend.processes.launch import detect_launch
+from rehearsal.calibration.backend.processes.torchrun import LaunchedWorld
 from rehearsal.calibration.devices import get_device
 from rehearsal.calibration.environment import describe_environment
 from rehearsal.calibration.machine.kernel_sweep import LogFn, log_to_stderr
@@ -28,9 +31,6 @@ from rehearsal.calibration.machine.profile_writer import format_collective_timin
 from rehearsal.calibration.mock_gpu import MOCK_NOTE, is_mock_device
 from rehearsal.calibration.nccl_tests.cluster_inference import describe_cluster
 from rehearsal.calibration.nccl_tests.links import format_link_profile
-from rehearsal.calibration.torch_engine.errors import UnrunnableError
-from rehearsal.calibration.torch_engine.processes.launch import detect_launch
-from rehearsal.calibration.torch_engine.processes.torchrun import LaunchedWorld
 from rehearsal.simulator.errors import PlanError, PlanIssue, RehearsalError
 from rehearsal.simulator.output.reporting.labels import pluralize
 from rehearsal.simulator.planning.text.overrides import parse_override

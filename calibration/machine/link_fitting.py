@@ -10,9 +10,9 @@ from typing import Any, cast
 
 import numpy as np
 
-from rehearsal.calibration.fitting.links import LinkFitProblem, fit_links
 from rehearsal.calibration.machine.kernel_sweep import LogFn
 from rehearsal.calibration.machine.link_benchmark import CollectiveTiming, RankGroup
+from rehearsal.calibration.machine.link_fit_problem import LinkFitProblem, fit_links
 from rehearsal.calibration.nccl_tests.cluster_inference import infer_cluster, match_catalogue_device
 from rehearsal.calibration.nccl_tests.collective_sample import CollectiveSample
 from rehearsal.calibration.nccl_tests.links import (

@@ -9,12 +9,12 @@ from typing import Any, NamedTuple
 import torch
 from torch import Tensor, nn
 
-from rehearsal.calibration.modules import build_module, get_loss_function, make_random_batch
-from rehearsal.calibration.modules.layer import LayerModule
-from rehearsal.calibration.private_api.torch_api import tree_leaves, tree_map_only
-from rehearsal.calibration.torch_engine.batches import as_tuple, cast_inputs
-from rehearsal.calibration.torch_engine.training_task import DROPOUT
-from rehearsal.models.elementwise_functions import Loss
+from rehearsal.calibration.backend.models import build_module, get_loss_function, make_random_batch
+from rehearsal.calibration.backend.models.layer import LayerModule
+from rehearsal.calibration.backend.private_api.torch_api import tree_leaves, tree_map_only
+from rehearsal.calibration.backend.training.batches import as_tuple, cast_inputs
+from rehearsal.calibration.backend.training.training_task import DROPOUT
+from rehearsal.models.elementwise.elementwise_functions import Loss
 from rehearsal.models.model import Model
 from rehearsal.models.operators import Elementwise, Operator
 

@@ -13,12 +13,12 @@ from collections.abc import Iterator, Mapping
 from pathlib import Path
 from typing import Any, NamedTuple
 
+from rehearsal.calibration.backend.runner import RunOptions
+from rehearsal.calibration.backend.training.training_task import DeviceName
+from rehearsal.calibration.backend.validating.validation import validate_training
 from rehearsal.calibration.devices import get_device
 from rehearsal.calibration.machine.benchmark_grids import transformer_config
 from rehearsal.calibration.machine.step_comparison import format_peak_columns
-from rehearsal.calibration.torch_engine.runner import RunOptions
-from rehearsal.calibration.torch_engine.training_task import DeviceName
-from rehearsal.calibration.torch_engine.validation import validate_training
 from rehearsal.simulator.planning.plan import Plan
 from rehearsal.topologies.units import format_quantity, parse_quantity
 

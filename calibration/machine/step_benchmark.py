@@ -12,15 +12,15 @@ from typing import Any, Literal, NamedTuple
 import torch
 from torch import nn
 
+from rehearsal.calibration.backend.models import build_module, get_loss_function, make_random_batch
+from rehearsal.calibration.backend.parallelism.gradient_reduction import sum_squares
+from rehearsal.calibration.backend.training.batches import as_tuple, cast_inputs
+from rehearsal.calibration.backend.training.local_model import TORCH_DTYPES
+from rehearsal.calibration.backend.training.mixed_precision import LossScaler
+from rehearsal.calibration.backend.training.optimizers import make_optimizer
+from rehearsal.calibration.backend.training.training_task import DROPOUT
 from rehearsal.calibration.devices import get_device
 from rehearsal.calibration.machine.timer import relative_spread
-from rehearsal.calibration.modules import build_module, get_loss_function, make_random_batch
-from rehearsal.calibration.torch_engine.batches import as_tuple, cast_inputs
-from rehearsal.calibration.torch_engine.local_model import TORCH_DTYPES
-from rehearsal.calibration.torch_engine.mixed_precision import LossScaler
-from rehearsal.calibration.torch_engine.optimizers import make_optimizer
-from rehearsal.calibration.torch_engine.parallelism.gradient_reduction import sum_squares
-from rehearsal.calibration.torch_engine.training_task import DROPOUT
 from rehearsal.simulator.planning.resolved_plan import ResolvedPlan
 from rehearsal.topologies.units import Bytes, Ratio, Seconds
 

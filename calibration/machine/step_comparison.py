@@ -12,15 +12,18 @@ from typing import Any
 
 import torch
 
-from rehearsal.calibration.devices import get_device
-from rehearsal.calibration.machine.step_benchmark import ExecutionMode, measure_step
-from rehearsal.calibration.machine.study import build_single_device_plan, format_model_name
-from rehearsal.calibration.machine.validation_models import STUDIES
-from rehearsal.calibration.torch_engine.memory_comparison import (
+from rehearsal.calibration.backend.plan_support.plan_key_support import apply_backend_overrides
+from rehearsal.calibration.backend.validating.memory_comparison import (
     MemoryComparison,
     compare_allocator_peaks,
 )
-from rehearsal.calibration.torch_engine.plan_key_support import apply_backend_overrides
+from rehearsal.calibration.devices import get_device
+from rehearsal.calibration.machine.single_device_plans import (
+    build_single_device_plan,
+    format_model_name,
+)
+from rehearsal.calibration.machine.step_benchmark import ExecutionMode, measure_step
+from rehearsal.calibration.machine.validation_models import STUDIES
 from rehearsal.simulator.planning.resolved_plan import ResolvedPlan
 from rehearsal.simulator.prediction.predict import predict
 from rehearsal.simulator.prediction.resolve import resolve_plan

@@ -13,7 +13,7 @@ from importlib import metadata
 from pathlib import Path
 from tempfile import TemporaryDirectory
 
-from rehearsal.calibration.torch_engine.errors import (
+from rehearsal.calibration.backend.errors import (
     RunError,
     UnrunnableError,
     has_torch,

@@ -5,9 +5,9 @@ from __future__ import annotations
 import os
 from collections.abc import Mapping
 
+from rehearsal.calibration.backend.errors import UnrunnableError
 from rehearsal.calibration.mock_gpu import MOCK_SUFFIX
 from rehearsal.calibration.mock_gpu.build import build_library
-from rehearsal.calibration.torch_engine.errors import UnrunnableError
 from rehearsal.topologies import catalogue
 from rehearsal.topologies.device_file import UnknownHardwareError
 from rehearsal.topologies.hardware import Device

@@ -25,7 +25,11 @@ from unittest.mock import MagicMock
 import torch
 from torch import Tensor
 
-from rehearsal.calibration.private_api.torch_api import get_schema, tree_leaves, tree_map_only
+from rehearsal.calibration.backend.private_api.torch_api import (
+    get_schema,
+    tree_leaves,
+    tree_map_only,
+)
 
 _MAX_INTEGERS = 2**22  # elements: more than the tokens of a micro-batch, fewer than a 4-D mask
 _MAX_HOST_FLOATS = 4096  # elements: more than any list of norms or losses

@@ -36,7 +36,7 @@ from rehearsal.calibration.nccl_tests.protocol_fitting import (
 )
 from rehearsal.calibration.nccl_tests.site_fabric import fit_link_and_fabric
 from rehearsal.simulator.errors import PlanError, PlanIssue
-from rehearsal.simulator.planning.shm_transport import HOST_MEMORY_LINK_NAME
+from rehearsal.simulator.planning.hardware.shm_transport import HOST_MEMORY_LINK_NAME
 from rehearsal.simulator.planning.text.file_reader import file_error, read_text
 from rehearsal.simulator.planning.text.toml_writer import to_toml
 from rehearsal.simulator.prediction.collective_benchmark.plan import CollectivePlan

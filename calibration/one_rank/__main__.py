@@ -11,13 +11,13 @@ from pathlib import Path
 
 import click
 
+from rehearsal.calibration.backend.errors import RunError, UnrunnableError, require_torch
+from rehearsal.calibration.backend.private_api import name_untested_releases
 from rehearsal.calibration.command_runner import run_program
 from rehearsal.calibration.mock_gpu import MOCK_NOTE, is_mock_device
 from rehearsal.calibration.one_rank.launching import JobRunner
 from rehearsal.calibration.one_rank.requirements import check_requirements
 from rehearsal.calibration.one_rank.turns import DEFAULT_STEPS
-from rehearsal.calibration.private_api import name_untested_releases
-from rehearsal.calibration.torch_engine.errors import RunError, UnrunnableError, require_torch
 from rehearsal.simulator.interop.exporting.one_rank import JOB_FILE, JOB_VERSION, MAX_TIMED_STEPS
 
 

@@ -11,14 +11,14 @@ from typing import Any
 
 import torch.distributed as dist
 
-from rehearsal.calibration.devices import Cuda
-from rehearsal.calibration.one_rank.fake_collectives import FAKE_COLLECTIVES
-from rehearsal.calibration.one_rank.memory_check import AllocatorFindings, TensorGroup
-from rehearsal.calibration.private_api.torch_api import (
+from rehearsal.calibration.backend.private_api.torch_api import (
     record_memory_history,
     resolve_process_group,
     take_memory_snapshot,
 )
+from rehearsal.calibration.devices import Cuda
+from rehearsal.calibration.one_rank.fake_collectives import FAKE_COLLECTIVES
+from rehearsal.calibration.one_rank.memory_check import AllocatorFindings, TensorGroup
 
 _NUM_TENSOR_GROUPS = 5
 _SIGNS = {"alloc": 1, "free_requested": -1}

@@ -23,13 +23,13 @@ import torch
 import torch.distributed as dist
 from torch import Tensor
 
-from rehearsal.calibration.devices import Device
-from rehearsal.calibration.private_api.torch_api import (
+from rehearsal.calibration.backend.measuring.dispatch_recorder import COMM_OPS
+from rehearsal.calibration.backend.private_api.torch_api import (
     FakeWork,
     create_work_from_future,
     get_schema,
 )
-from rehearsal.calibration.torch_engine.dispatch_recorder import COMM_OPS
+from rehearsal.calibration.devices import Device
 
 _RECEIVES = ("recv_", "recv_any_source_")
 _UNCOUNTED_OPS = (*_RECEIVES, "allgather_coalesced_", "gather_", "scatter_")

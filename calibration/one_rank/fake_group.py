@@ -13,8 +13,8 @@ from typing import Any
 import torch
 import torch.distributed as dist
 
+from rehearsal.calibration.backend.private_api.torch_api import FakeStore
 from rehearsal.calibration.one_rank.fake_collectives import FAKE_COLLECTIVES
-from rehearsal.calibration.private_api.torch_api import FakeStore
 
 
 def join_fake_group(world_size: int, ranks_per_node: int) -> None:

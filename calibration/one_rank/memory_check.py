@@ -8,10 +8,10 @@ from pathlib import Path
 from tempfile import TemporaryDirectory
 from typing import NamedTuple
 
+from rehearsal.calibration.backend.errors import RunError
 from rehearsal.calibration.mock_gpu.environment import build_job_environment
 from rehearsal.calibration.one_rank.launching import describe_exit, start_program
 from rehearsal.calibration.one_rank.turns import Reply
-from rehearsal.calibration.torch_engine.errors import RunError
 from rehearsal.simulator.interop.exporting.one_rank import OneRankJob
 from rehearsal.topologies.hardware import Device
 from rehearsal.topologies.units import Bytes, parse_quantity

@@ -13,18 +13,18 @@ from typing import Any
 import torch
 from typing_extensions import override
 
+from rehearsal.calibration.backend.errors import NO_GPU_KERNELS, RunError
+from rehearsal.calibration.backend.measuring.dispatch_recorder import Recorder
+from rehearsal.calibration.backend.private_api.torch_api import (
+    FakeTensor,
+    dynamo_counters,
+    is_wrapper_subclass,
+)
 from rehearsal.calibration.devices import get_device
 from rehearsal.calibration.one_rank.allocator_history import inspect_step
 from rehearsal.calibration.one_rank.fake_collectives import FAKE_COLLECTIVES, CollectiveCounts
 from rehearsal.calibration.one_rank.memory_check import AllocatorRequest
 from rehearsal.calibration.one_rank.result_file import Collective, Observation
-from rehearsal.calibration.private_api.torch_api import (
-    FakeTensor,
-    dynamo_counters,
-    is_wrapper_subclass,
-)
-from rehearsal.calibration.torch_engine.dispatch_recorder import Recorder
-from rehearsal.calibration.torch_engine.errors import NO_GPU_KERNELS, RunError
 from rehearsal.simulator.analyses.traces.loader import read_trace
 from rehearsal.simulator.prediction.results.kernel_classes import coarsen_classes
 from rehearsal.topologies.units import Seconds, parse_quantity

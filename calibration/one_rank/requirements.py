@@ -12,8 +12,8 @@ from importlib.machinery import PathFinder
 from importlib.util import find_spec
 from pathlib import Path
 
-from rehearsal.calibration.private_api import parse_release
-from rehearsal.calibration.torch_engine.errors import UnrunnableError
+from rehearsal.calibration.backend.errors import UnrunnableError
+from rehearsal.calibration.backend.private_api import parse_release
 from rehearsal.simulator.interop.exporting.requirements import Requirement
 
 

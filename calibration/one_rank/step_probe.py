@@ -18,11 +18,11 @@ import torch
 from torch.distributed.tensor import DTensor
 from torch.optim import Optimizer
 
+from rehearsal.calibration.backend.private_api.torch_api import get_graph_task_id
 from rehearsal.calibration.devices import Cuda, Device, get_device
 from rehearsal.calibration.one_rank.observers import Observer, Observers
 from rehearsal.calibration.one_rank.result_file import to_one_line
 from rehearsal.calibration.one_rank.turns import Reply
-from rehearsal.calibration.private_api.torch_api import get_graph_task_id
 
 _LIBRARIES = (
     *("transformers", "accelerate", "peft", "trl"),

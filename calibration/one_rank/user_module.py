@@ -6,11 +6,11 @@ import tomllib
 
 import torch.distributed as dist
 
+from rehearsal.calibration.backend.communication.process_groups import ProcessGroups, required_axes
+from rehearsal.calibration.backend.plan_support.plan_checks import check_module_support
+from rehearsal.calibration.backend.training.module_trainer import ModuleTrainer
+from rehearsal.calibration.backend.training.training_task import build_task
 from rehearsal.calibration.devices import get_device
-from rehearsal.calibration.torch_engine.module_trainer import ModuleTrainer
-from rehearsal.calibration.torch_engine.plan_checks import check_module_support
-from rehearsal.calibration.torch_engine.process_groups import ProcessGroups, required_axes
-from rehearsal.calibration.torch_engine.training_task import build_task
 from rehearsal.simulator.planning.plan import Plan
 from rehearsal.simulator.prediction.resolve import resolve_plan
 from rehearsal.simulator.prediction.step.job import build_job

@@ -1,17 +1,17 @@
 """Stored errors on published runs after calibration on smaller runs.
 
-`python -m rehearsal.calibration.fitting.after_calibration` writes the file.
+`python -m rehearsal.calibration.tools.fitting.after_calibration` writes the file.
 """
 
 from __future__ import annotations
 
 import json
-from pathlib import Path
 from typing import NamedTuple
 
+from rehearsal.calibration.data_folders import FITS_DIR
 from rehearsal.topologies.units import Ratio
 
-CALIBRATED_ERRORS_FILE = Path(__file__).parents[1] / "fits" / "after-calibration.json"
+CALIBRATED_ERRORS_FILE = FITS_DIR / "after-calibration.json"
 FORMAT_VERSION = 1
 
 

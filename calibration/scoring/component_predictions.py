@@ -8,10 +8,10 @@ from fnmatch import fnmatchcase
 
 from rehearsal.calibration.score_files.kernel_plan import KernelPlan, KernelSection
 from rehearsal.calibration.score_files.records import CLASS_QUANTITIES, KERNEL_QUANTITY
-from rehearsal.models.flash_attention import FlashAttention
+from rehearsal.models.attention_layers.flash_attention import FlashAttention
+from rehearsal.models.experts.moe import ExpertLinear
 from rehearsal.models.kernel_work import KernelWork, ShardSpec, memory_kernel
 from rehearsal.models.model import Model
-from rehearsal.models.moe import ExpertLinear
 from rehearsal.models.operators import BatchedMatmul, Convolution, Linear, Operator
 from rehearsal.simulator.errors import PlanError, PlanIssue
 from rehearsal.simulator.planning.plan import Plan
@@ -20,7 +20,8 @@ from rehearsal.simulator.prediction.freeze import build_plan_profile
 from rehearsal.simulator.prediction.resolve import resolve_plan
 from rehearsal.simulator.prediction.results.kernel_classes import kernel_class_times
 from rehearsal.simulator.prediction.simulation_cost import check_simulation_cost
-from rehearsal.simulator.prediction.step.job import build_cost_model, build_job
+from rehearsal.simulator.prediction.step.cost_model_builder import build_cost_model
+from rehearsal.simulator.prediction.step.job import build_job
 from rehearsal.simulator.pricing.price import concat_timings
 from rehearsal.simulator.primitives.workload import Phase
 from rehearsal.topologies.layers import layer_parameters

@@ -1,17 +1,17 @@
 """Load the cross-validation folds: parameters fitted without each organisation's runs.
 
-`python -m rehearsal.calibration.fitting.joint` writes the file.
+`python -m rehearsal.calibration.tools.fitting.joint` writes the file.
 """
 
 from __future__ import annotations
 
 import json
-from pathlib import Path
 from typing import Any
 
+from rehearsal.calibration.data_folders import FITS_DIR
 from rehearsal.topologies.layers import ParameterValues
 
-FOLDS_FILE = Path(__file__).parents[1] / "fits" / "cross-validation.json"
+FOLDS_FILE = FITS_DIR / "cross-validation.json"
 FORMAT_VERSION = 1
 
 

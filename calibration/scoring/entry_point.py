@@ -10,12 +10,11 @@ from dataclasses import replace
 from functools import partial
 from pathlib import Path
 
+from rehearsal.calibration.data_folders import PUBLISHED_DIR
 from rehearsal.calibration.scoring.file_scores import FileScore
 from rehearsal.calibration.scoring.report import ScoreReport
 from rehearsal.calibration.scoring.score import score_files
 from rehearsal.simulator.prediction.sweeping.executor import SweepExecutor
-
-PUBLISHED_DIR = Path(__file__).parents[1] / "published"
 
 
 def score(

@@ -19,10 +19,10 @@ from typing import Any
 import numpy as np
 from numpy.typing import NDArray
 
+from rehearsal.calibration.backend.validating.hardware_match import compare_device
 from rehearsal.calibration.host_resources import name_cpu_thread
-from rehearsal.calibration.torch_engine.hardware_match import compare_device
 from rehearsal.simulator.errors import MissingOptional, PlanError, PlanIssue
-from rehearsal.simulator.planning.cluster_builder import build_cluster
+from rehearsal.simulator.planning.hardware.cluster_builder import build_cluster
 from rehearsal.simulator.prediction.similarity_search.plan import SimilaritySearchPlan
 from rehearsal.simulator.prediction.similarity_search.search_prediction import (
     SimilaritySearchResult,

@@ -8,6 +8,7 @@ from itertools import groupby
 from math import prod
 from typing import Any, get_args
 
+from rehearsal.models.attention_layers.flash_attention import FlashAttention
 from rehearsal.models.captured.file_format import MAX_LAYERS, MAX_STEPS, Precision, parse_capture
 from rehearsal.models.captured.kernel_fusion import KernelFuser
 from rehearsal.models.captured.layer_measurements import (
@@ -28,10 +29,9 @@ from rehearsal.models.captured.operators import (
 )
 from rehearsal.models.captured.recorded_calls import Operand, RecordedCall
 from rehearsal.models.captured.symbolic_size import SymbolicSize
-from rehearsal.models.flash_attention import FlashAttention
+from rehearsal.models.experts.moe import ExpertLinear
 from rehearsal.models.kernel_work import ShardSpec
 from rehearsal.models.model import Layer, LayerRole, Model
-from rehearsal.models.moe import ExpertLinear
 from rehearsal.models.operators import Operator, Split
 
 Json = Mapping[str, Any]

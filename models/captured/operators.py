@@ -13,12 +13,12 @@ from typing import NamedTuple
 
 from typing_extensions import override
 
+from rehearsal.models.attention_layers.flash_attention import FlashAttention
 from rehearsal.models.captured.recorded_calls import RecordedCall
 from rehearsal.models.captured.symbolic_size import SymbolicSize
-from rehearsal.models.flash_attention import FlashAttention
+from rehearsal.models.elementwise.memory_passes import AccessPattern, MemoryPass
+from rehearsal.models.experts.moe import ExpertLinear, TokenExchange
 from rehearsal.models.kernel_work import KernelKind, KernelWork, ShardSpec, memory_kernel
-from rehearsal.models.memory_passes import AccessPattern, MemoryPass
-from rehearsal.models.moe import ExpertLinear, TokenExchange
 from rehearsal.models.operators import Embedding, Linear, Split, num_shards
 
 ParameterShapes = tuple[tuple[int, ...], ...]

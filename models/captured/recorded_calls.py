@@ -16,11 +16,12 @@ from itertools import compress
 from math import prod
 from typing import Any, NamedTuple
 
-from rehearsal.models.attention_softmax import scores_kernel_kind
+from rehearsal.models.attention_layers.attention_softmax import scores_kernel_kind
+from rehearsal.models.attention_layers.context_parallel import ScoreBlock
+from rehearsal.models.attention_layers.flash_attention import FlashAttention
 from rehearsal.models.captured.file_format import MAX_STEPS
 from rehearsal.models.captured.symbolic_size import ONE, SymbolicSize, size_product
-from rehearsal.models.context_parallel import ScoreBlock
-from rehearsal.models.flash_attention import FlashAttention
+from rehearsal.models.elementwise.memory_passes import AccessPattern
 from rehearsal.models.kernel_work import (
     ConvShape,
     Direction,
@@ -30,7 +31,6 @@ from rehearsal.models.kernel_work import (
     gemm_kernel,
     memory_kernel,
 )
-from rehearsal.models.memory_passes import AccessPattern
 
 GEMM_OPS = frozenset({"mm", "addmm", "bmm", "baddbmm", "addbmm", "mv", "addmv", "dot"})
 GROUPED_GEMM = "_grouped_mm"

@@ -19,7 +19,7 @@ from typing import NamedTuple
 from rehearsal.models.convolutional.elementwise_ops import FeatureMapShape
 from rehearsal.models.convolutional.layer_builder import LayerBuilder
 from rehearsal.models.dataflow import LAYER_INPUT, skip_input_name
-from rehearsal.models.elementwise_functions import Addition, Concatenation, Shift
+from rehearsal.models.elementwise.elementwise_functions import Addition, Concatenation, Shift
 from rehearsal.models.model import Layer, Model
 from rehearsal.models.operators import Elementwise
 

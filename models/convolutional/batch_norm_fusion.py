@@ -27,7 +27,7 @@ from dataclasses import replace
 from typing import Literal, cast, get_args
 
 from rehearsal.models.dataflow import PREVIOUS_OUTPUT
-from rehearsal.models.elementwise_functions import Pool, function_label
+from rehearsal.models.elementwise.elementwise_functions import Pool, function_label
 from rehearsal.models.model import Layer, Model
 from rehearsal.models.operators import Convolution, Elementwise, Operator
 

@@ -11,7 +11,7 @@ from __future__ import annotations
 
 from dataclasses import dataclass, replace
 
-from rehearsal.models.elementwise_functions import (
+from rehearsal.models.elementwise.elementwise_functions import (
     Activation,
     Addition,
     Concatenation,
@@ -19,7 +19,7 @@ from rehearsal.models.elementwise_functions import (
     Normalisation,
     Pool,
 )
-from rehearsal.models.memory_passes import MemoryPass
+from rehearsal.models.elementwise.memory_passes import MemoryPass
 from rehearsal.models.operators import Elementwise
 
 _INDEX_BYTES = 8  # PyTorch saves the indices of a max pooling as int64.

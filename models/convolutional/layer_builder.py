@@ -11,10 +11,10 @@ from dataclasses import dataclass, field
 
 from rehearsal.models.convolutional import elementwise_ops
 from rehearsal.models.convolutional.elementwise_ops import FeatureMapShape
-from rehearsal.models.cross_entropy import build_cross_entropy
 from rehearsal.models.dataflow import LAYER_INPUT, SEQUENTIAL, OperatorInputs
-from rehearsal.models.elementwise_functions import Pool
+from rehearsal.models.elementwise.elementwise_functions import Pool
 from rehearsal.models.model import Layer
+from rehearsal.models.non_transformers.cross_entropy import build_cross_entropy
 from rehearsal.models.operators import Convolution, Linear, Operator
 
 IntOrPair = int | tuple[int, int]

@@ -14,7 +14,7 @@ from __future__ import annotations
 from rehearsal.models.convolutional.elementwise_ops import FeatureMapShape
 from rehearsal.models.convolutional.layer_builder import LayerBuilder
 from rehearsal.models.dataflow import LAYER_INPUT
-from rehearsal.models.elementwise_functions import Activation, Distances, Pool
+from rehearsal.models.elementwise.elementwise_functions import Activation, Distances, Pool
 from rehearsal.models.model import Layer, Model
 from rehearsal.models.operators import Convolution, Elementwise
 

@@ -21,7 +21,7 @@ from itertools import chain
 from rehearsal.models.convolutional.elementwise_ops import FeatureMapShape, build_batch_norm
 from rehearsal.models.convolutional.layer_builder import LayerBuilder
 from rehearsal.models.dataflow import LAYER_INPUT, skip_input_name
-from rehearsal.models.elementwise_functions import (
+from rehearsal.models.elementwise.elementwise_functions import (
     Activation,
     Concatenation,
     Doubling,

@@ -5,8 +5,11 @@ from __future__ import annotations
 from typing import NamedTuple
 
 from rehearsal.models.huggingface.config import HfConfig
-from rehearsal.models.transformer_shape import Family, TransformerShape
-from rehearsal.models.transformer_traits import TRAITS_BY_FAMILY, TransformerTraits
+from rehearsal.models.transformer_layers.transformer_shape import Family, TransformerShape
+from rehearsal.models.transformer_layers.transformer_traits import (
+    TRAITS_BY_FAMILY,
+    TransformerTraits,
+)
 
 _MAX_LAYERS = 1_048_576
 

@@ -5,6 +5,7 @@ from __future__ import annotations
 from collections.abc import Iterator, Mapping
 from dataclasses import replace
 
+from rehearsal.models.built_in.non_transformer_catalogue import NON_TRANSFORMERS
 from rehearsal.models.huggingface.common_keys import ParsedConfig
 from rehearsal.models.huggingface.config import ConfigError, HfConfig
 from rehearsal.models.huggingface.implementation_by_model_type import apply_hf_implementation
@@ -20,10 +21,9 @@ from rehearsal.models.huggingface.model_types import (
 )
 from rehearsal.models.huggingface.vision_configs import parse_vision_config
 from rehearsal.models.model import Model
-from rehearsal.models.non_transformer_catalogue import NON_TRANSFORMERS
 from rehearsal.models.overrides import override_shape
-from rehearsal.models.transformer import build_transformer
-from rehearsal.models.transformer_shape import Task, TransformerShape
+from rehearsal.models.transformer_layers.transformer import build_transformer
+from rehearsal.models.transformer_layers.transformer_shape import Task, TransformerShape
 
 _ENCODER_KEYS = {
     "vision": ("vision_config", "mm_vision_tower", "embd_layer"),

@@ -9,8 +9,11 @@ from typing import NamedTuple
 from rehearsal.models.huggingface.common_keys import ParsedConfig, parse_common_keys
 from rehearsal.models.huggingface.config import HfConfig
 from rehearsal.models.huggingface.per_block_overrides import BlockOverrides, apply_block_overrides
-from rehearsal.models.transformer_shape import MoeShape
-from rehearsal.models.transformer_traits import TRAITS_BY_FAMILY, TransformerTraits
+from rehearsal.models.transformer_layers.transformer_shape import MoeShape
+from rehearsal.models.transformer_layers.transformer_traits import (
+    TRAITS_BY_FAMILY,
+    TransformerTraits,
+)
 
 
 class BartVariant(NamedTuple):

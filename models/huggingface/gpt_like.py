@@ -8,7 +8,7 @@ from typing import Any, NamedTuple
 
 from rehearsal.models.huggingface.common_keys import ParsedConfig, num_heads, parse_common_keys
 from rehearsal.models.huggingface.config import HfConfig
-from rehearsal.models.transformer_traits import TRAITS_BY_FAMILY
+from rehearsal.models.transformer_layers.transformer_traits import TRAITS_BY_FAMILY
 
 _GPT = TRAITS_BY_FAMILY["gpt"]
 

@@ -5,6 +5,7 @@ from __future__ import annotations
 from collections.abc import Mapping
 from dataclasses import replace
 
+from rehearsal.models.attention_layers.state_space_scan import ChunkedScanShape, SelectiveScanShape
 from rehearsal.models.huggingface.common_keys import ParsedConfig, num_heads, parse_common_keys
 from rehearsal.models.huggingface.config import ConfigError, HfConfig
 from rehearsal.models.huggingface.llama_like import LLAMA_TRAITS, parse_llama_variant, parse_moe
@@ -15,9 +16,12 @@ from rehearsal.models.huggingface.per_block_overrides import (
     parse_layer_types,
     parse_moe_layers,
 )
-from rehearsal.models.state_space_scan import ChunkedScanShape, SelectiveScanShape
-from rehearsal.models.transformer_shape import BlockKind, CompressedAttentionShape, IndexerShape
-from rehearsal.models.transformer_traits import TRAITS_BY_FAMILY
+from rehearsal.models.transformer_layers.transformer_shape import (
+    BlockKind,
+    CompressedAttentionShape,
+    IndexerShape,
+)
+from rehearsal.models.transformer_layers.transformer_traits import TRAITS_BY_FAMILY
 
 _LAYER_TYPE_BY_SYMBOL = {"M": "mamba", "*": "attention", "-": "mlp", "E": "moe"}
 _LAYER_TYPE_ALIASES = {"linear_attention": "mamba", "full_attention": "attention"}

@@ -5,7 +5,8 @@ from __future__ import annotations
 from collections.abc import Mapping
 from dataclasses import replace
 
-from rehearsal.models.hf_implementation import (
+from rehearsal.models.huggingface.config import HfConfig
+from rehearsal.models.transformer_layers.hf_implementation import (
     BERT,
     DEEPSEEK,
     GPT2,
@@ -14,9 +15,8 @@ from rehearsal.models.hf_implementation import (
     HfImplementation,
     TpPlan,
 )
-from rehearsal.models.huggingface.config import HfConfig
-from rehearsal.models.transformer_shape import TransformerShape
-from rehearsal.models.transformer_traits import TRAITS_BY_FAMILY
+from rehearsal.models.transformer_layers.transformer_shape import TransformerShape
+from rehearsal.models.transformer_layers.transformer_traits import TRAITS_BY_FAMILY
 
 _FP32_GAIN = HfImplementation(norm="rms-fp32-gain")
 _COHERE = HfImplementation(norm="layer-fp32")

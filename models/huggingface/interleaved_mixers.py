@@ -5,6 +5,7 @@ from __future__ import annotations
 from collections.abc import Mapping
 from dataclasses import replace
 
+from rehearsal.models.attention_layers.state_space_scan import SelectiveScanShape, ShortConvShape
 from rehearsal.models.huggingface.common_keys import ParsedConfig
 from rehearsal.models.huggingface.config import ConfigError, HfConfig
 from rehearsal.models.huggingface.hybrid_models import parse_mamba2_mixer
@@ -19,7 +20,6 @@ from rehearsal.models.huggingface.per_block_overrides import (
     dense_block_overrides,
     parse_layer_types,
 )
-from rehearsal.models.state_space_scan import SelectiveScanShape, ShortConvShape
 
 
 def parse_bamba(config: HfConfig) -> ParsedConfig:

@@ -11,6 +11,7 @@ from dataclasses import replace
 from itertools import compress
 from typing import Any, NamedTuple
 
+from rehearsal.models.attention_layers.state_space_scan import ChunkedScanShape
 from rehearsal.models.huggingface.common_keys import ParsedConfig, num_heads, parse_common_keys
 from rehearsal.models.huggingface.config import ConfigError, HfConfig
 from rehearsal.models.huggingface.per_block_overrides import (
@@ -20,9 +21,13 @@ from rehearsal.models.huggingface.per_block_overrides import (
     parse_layer_types,
     parse_moe_layers,
 )
-from rehearsal.models.state_space_scan import ChunkedScanShape
-from rehearsal.models.transformer_shape import IndexerShape, MlaShape, MoeShape, TransformerShape
-from rehearsal.models.transformer_traits import TRAITS_BY_FAMILY
+from rehearsal.models.transformer_layers.transformer_shape import (
+    IndexerShape,
+    MlaShape,
+    MoeShape,
+    TransformerShape,
+)
+from rehearsal.models.transformer_layers.transformer_traits import TRAITS_BY_FAMILY
 
 LLAMA_TRAITS = TRAITS_BY_FAMILY["llama"]
 _GEMMA_DEFAULTS = {"head_dim": 256, "tie_word_embeddings": True}

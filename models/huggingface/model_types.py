@@ -20,7 +20,7 @@ from rehearsal.models.huggingface.llama_like import (
     parse_hunyuan_moe,
     parse_llama_variant,
 )
-from rehearsal.models.transformer_shape import Task
+from rehearsal.models.transformer_layers.transformer_shape import Task
 
 _TEXT_CONFIG_KEYS = ("text_config", "llm_config", "language_config")
 HEAD_BY_CLASS_SUFFIX: Mapping[str, tuple[Task, int | None]] = {

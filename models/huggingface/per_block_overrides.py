@@ -11,7 +11,11 @@ from dataclasses import replace
 from typing import Any
 
 from rehearsal.models.huggingface.config import ConfigError, HfConfig
-from rehearsal.models.transformer_shape import BlockKind, MoeShape, TransformerShape
+from rehearsal.models.transformer_layers.transformer_shape import (
+    BlockKind,
+    MoeShape,
+    TransformerShape,
+)
 
 BlockOverrides = Mapping[str, Any]
 _DENSE_OVERRIDES: BlockOverrides = {"experts": None}

@@ -7,8 +7,8 @@ from __future__ import annotations
 
 from typing import NamedTuple
 
+from rehearsal.models.fine_tuning.quantization import WeightFormat
 from rehearsal.models.huggingface.config import HfConfig
-from rehearsal.models.quantization import WeightFormat
 
 _QUANTIZATION_CONFIG_KEY = "quantization_config"
 

@@ -9,10 +9,10 @@ from __future__ import annotations
 from collections.abc import Callable, Mapping
 from dataclasses import replace
 
-from rehearsal.models.hf_implementation import BERT, HfImplementation
 from rehearsal.models.huggingface.config import ConfigError, HfConfig
-from rehearsal.models.transformer_traits import TransformerTraits
-from rehearsal.models.vision_shape import VisionShape
+from rehearsal.models.transformer_layers.hf_implementation import BERT, HfImplementation
+from rehearsal.models.transformer_layers.transformer_traits import TransformerTraits
+from rehearsal.models.transformer_layers.vision_shape import VisionShape
 
 _MAX_LAYERS = _MAX_TILES = 1000
 _VIT = TransformerTraits(

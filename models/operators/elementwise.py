@@ -4,9 +4,9 @@ from __future__ import annotations
 
 from dataclasses import dataclass
 
-from rehearsal.models.elementwise_functions import ElementwiseFunction, function_label
+from rehearsal.models.elementwise.elementwise_functions import ElementwiseFunction, function_label
+from rehearsal.models.elementwise.memory_passes import MemoryPasses, scale_passes
 from rehearsal.models.kernel_work import KernelKind, KernelWork, ShardSpec, memory_kernel
-from rehearsal.models.memory_passes import MemoryPasses, scale_passes
 from rehearsal.models.operators.operator import Split, num_shards
 from rehearsal.models.operators.spatial_sharding import SlidingWindow
 

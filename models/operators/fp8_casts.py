@@ -22,8 +22,8 @@ LayerNormMLP, and their `grad_output_preprocess`.
 
 from __future__ import annotations
 
+from rehearsal.models.elementwise.memory_passes import build_passes
 from rehearsal.models.kernel_work import KernelWork, ShardSpec, memory_kernel
-from rehearsal.models.memory_passes import build_passes
 from rehearsal.models.operators.matmul import Linear
 from rehearsal.models.operators.operator import Split
 

@@ -201,5 +201,5 @@ def calibrate(  # noqa: PLR0913, PLR0917 - one parameter per option
         except OSError as error:
             reason = error.strerror or error
             raise click.UsageError(f"cannot write {out or 'the profile'}: {reason}") from error
-        if import_module("rehearsal.calibration.torch_engine.processes.launch").is_first_process():
+        if import_module("rehearsal.calibration.backend.processes.launch").is_first_process():
             print_stderr(f"wrote {path}")

@@ -33,7 +33,7 @@ from rehearsal.simulator.errors import ExpectationFailed, RehearsalError
 if TYPE_CHECKING:
     from rehearsal.simulator.planning.plan_file import PlanFile
 
-_ENGINE_PACKAGE = "rehearsal.calibration.torch_engine"
+_BACKEND_PACKAGE = "rehearsal.calibration.backend"
 _EMULATED_FLAGS = "--shrink --network emulated"
 _UNEQUAL_LEDGER = "the communication that ran differs from the prediction"
 _Function = TypeVar("_Function", bound=Callable[..., Any])
@@ -123,7 +123,7 @@ def run(plan: str, changes: Sequence[str], as_json: bool, **options: Any) -> Non
     """
     check_output_paths([plan], options["checkpoint"])
     loaded_plan = load_plan(plan, changes)  # before the slow import, to report errors at once
-    result = _import_torch_engine("entry_points").run(loaded_plan, **options)
+    result = _import_backend("entry_points").run(loaded_plan, **options)
     if _is_first_process():
         print_report(result, as_json=as_json)
 
@@ -216,7 +216,7 @@ def validate(  # noqa: PLR0913, PLR0917 - one parameter per option
         raise click.UsageError("--library, --dry-run and --trace apply only to training plans")
     if not _is_explicit_option("device"):
         options["device"] = None
-    entry_points = _import_torch_engine("entry_points")
+    entry_points = _import_backend("entry_points")
     modes = {"dry_run": dry_run, "library": library, "shrink": shrink, "profile": profile}
     result = entry_points.validate(plans, overrides=changes, **modes, **options)
     if not _is_first_process():
@@ -253,7 +253,7 @@ def _validate_emulated(
     check_plot_path(plot)
     check_output_paths(plans, csv, plot)
     csv_file = AutosavedFile(csv)
-    result = _import_torch_engine("entry_points").validate(
+    result = _import_backend("entry_points").validate(
         plans, overrides=changes, shrink=True, over=sweep_values,
         keep=lambda partial: csv_file.autosave(partial.to_csv), **options,
     )  # fmt: skip
@@ -270,9 +270,9 @@ def _validate_emulated(
         raise RehearsalError("a run failed")
 
 
-def _import_torch_engine(module: str) -> ModuleType:
-    """Import a `torch_engine` module by name, as `calibration` is a layer above `simulator`."""
-    return import_module(f"{_ENGINE_PACKAGE}.{module}")
+def _import_backend(module: str) -> ModuleType:
+    """Import a module of the backend by name, as `calibration` is a layer above `simulator`."""
+    return import_module(f"{_BACKEND_PACKAGE}.{module}")
 
 
 def _is_explicit_option(name: str) -> bool:
@@ -283,7 +283,7 @@ def _is_explicit_option(name: str) -> bool:
 
 def _is_first_process() -> bool:
     """Whether this process prints the results; under torchrun or srun, only rank 0 does."""
-    return bool(_import_torch_engine("processes.launch").is_first_process())
+    return bool(_import_backend("processes.launch").is_first_process())
 
 
 def _reject_with(flag: str, names: Sequence[str]) -> None:

@@ -10,7 +10,7 @@ from collections.abc import Mapping
 from typing import Any
 
 from rehearsal.models import catalogue
-from rehearsal.models.transformer_shape import TransformerShape
+from rehearsal.models.transformer_layers.transformer_shape import TransformerShape
 
 _ModelConfig = Mapping[str, Any]
 CATALOGUE_FLAVORS: Mapping[str, str] = {

@@ -15,9 +15,9 @@ from rehearsal.models.records import record
 from rehearsal.simulator.lowering.data_parallel.embedding_tables import has_embedding_tables
 from rehearsal.simulator.lowering.lower import lower
 from rehearsal.simulator.lowering.stage_lowering import LoweredStage, lower_stages, match_partition
-from rehearsal.simulator.planning.objectives import Role, other_reference_name
+from rehearsal.simulator.planning.post_training.objectives import Role, other_reference_name
+from rehearsal.simulator.planning.post_training.role_plans import derive_role_plan
 from rehearsal.simulator.planning.resolved_plan import ResolvedPlan
-from rehearsal.simulator.planning.role_plans import derive_role_plan
 from rehearsal.simulator.planning.tables.value_types import RANK_ORDERS
 from rehearsal.simulator.primitives.schedules.actions import Schedule
 from rehearsal.simulator.primitives.workload import Workload

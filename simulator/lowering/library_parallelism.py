@@ -11,7 +11,7 @@ from itertools import takewhile
 
 from rehearsal.models.model import Layer, Model
 from rehearsal.models.operators import Linear
-from rehearsal.models.transformer_shape import HF_MODULE_KERNELS
+from rehearsal.models.transformer_layers.transformer_shape import HF_MODULE_KERNELS
 from rehearsal.simulator.planning.resolved_plan import ResolvedPlan
 from rehearsal.topologies.units import Bytes, parse_quantity
 

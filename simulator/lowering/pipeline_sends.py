@@ -12,9 +12,9 @@ from dataclasses import replace
 from typing import NamedTuple
 
 from rehearsal.simulator.lowering.stage_partition import PipelineStage
-from rehearsal.simulator.planning.objectives import runs_reference_in_step
+from rehearsal.simulator.planning.post_training.objectives import runs_reference_in_step
+from rehearsal.simulator.planning.post_training.role_plans import derive_role_plan
 from rehearsal.simulator.planning.resolved_plan import ResolvedPlan
-from rehearsal.simulator.planning.role_plans import derive_role_plan
 from rehearsal.simulator.primitives.schedules.actions import Action
 from rehearsal.simulator.primitives.workload import Message, Stream
 from rehearsal.topologies.units import Bytes

@@ -38,10 +38,10 @@ from rehearsal.simulator.lowering.stage_partition import (
     partition_model,
     sum_by_zero_stage,
 )
-from rehearsal.simulator.planning.dtype_sizes import get_dtype_bytes
-from rehearsal.simulator.planning.objectives import runs_reference_in_step
+from rehearsal.simulator.planning.post_training.objectives import runs_reference_in_step
+from rehearsal.simulator.planning.post_training.role_plans import derive_role_plan
+from rehearsal.simulator.planning.precision.dtype_sizes import get_dtype_bytes
 from rehearsal.simulator.planning.resolved_plan import ResolvedPlan
-from rehearsal.simulator.planning.role_plans import derive_role_plan
 from rehearsal.simulator.planning.tables.value_types import Recompute
 from rehearsal.simulator.primitives.schedules.actions import PassKind
 from rehearsal.simulator.primitives.workload import (

@@ -10,9 +10,9 @@ from collections.abc import Iterable
 from itertools import groupby
 from typing import NamedTuple
 
+from rehearsal.models.experts.moe import ExpertLinear
+from rehearsal.models.fine_tuning.quantization import Dequantize
 from rehearsal.models.model import Layer, Model
-from rehearsal.models.moe import ExpertLinear
-from rehearsal.models.multi_token_prediction import num_mtp_layers
 from rehearsal.models.operators import (
     Embedding,
     EmbeddingBag,
@@ -21,8 +21,8 @@ from rehearsal.models.operators import (
     Operator,
     Split,
 )
-from rehearsal.models.quantization import Dequantize
 from rehearsal.models.records import record
+from rehearsal.models.transformer_layers.multi_token_prediction import num_mtp_layers
 from rehearsal.simulator.planning.resolved_plan import ResolvedPlan
 from rehearsal.topologies.units import Count
 

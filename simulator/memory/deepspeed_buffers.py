@@ -19,8 +19,8 @@ from collections.abc import Iterator
 from itertools import groupby
 from typing import NamedTuple
 
+from rehearsal.models.experts.moe import ExpertLinear
 from rehearsal.models.model import Layer
-from rehearsal.models.moe import ExpertLinear
 from rehearsal.simulator.lowering.data_parallel.scheme_selection import select_scheme
 from rehearsal.simulator.lowering.data_parallel.sharding.fsdp_units import MAX_LIVE_PARAMS
 from rehearsal.simulator.lowering.layers.parameter_tensors import layer_param_tensors
@@ -31,8 +31,8 @@ from rehearsal.simulator.lowering.stage_lowering import (
 )
 from rehearsal.simulator.lowering.stage_partition import count_local_params, frozen_weight_bytes
 from rehearsal.simulator.memory.pass_buffers import LiveBuffers, SegmentFields, SegmentTable
-from rehearsal.simulator.planning.moe_implementation import has_expert_modules
-from rehearsal.simulator.planning.objectives import runs_reference_in_step
+from rehearsal.simulator.planning.model_setup.moe_implementation import has_expert_modules
+from rehearsal.simulator.planning.post_training.objectives import runs_reference_in_step
 from rehearsal.simulator.planning.resolved_plan import ResolvedPlan
 from rehearsal.simulator.primitives.schedules.actions import Action, RankSchedule
 from rehearsal.topologies.units import Bytes, Count

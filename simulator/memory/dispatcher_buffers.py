@@ -18,8 +18,8 @@ from __future__ import annotations
 from math import ceil, inf
 from typing import NamedTuple
 
+from rehearsal.models.experts.moe import TokenExchange, gathered_tp_size
 from rehearsal.models.kernel_work import ShardSpec
-from rehearsal.models.moe import TokenExchange, gathered_tp_size
 from rehearsal.simulator.lowering.layers.per_layer_sharding import apply_layer_overrides
 from rehearsal.simulator.lowering.stage_lowering import LoweredStage, distinct_layers
 from rehearsal.simulator.planning.resolved_plan import ResolvedPlan

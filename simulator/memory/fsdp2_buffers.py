@@ -24,15 +24,18 @@ from __future__ import annotations
 from collections.abc import Iterator, Sequence
 from itertools import groupby
 
+from rehearsal.models.fine_tuning.objective_heads import find_tiled_logits
 from rehearsal.models.model import Layer
-from rehearsal.models.objective_heads import find_tiled_logits
 from rehearsal.simulator.lowering.data_parallel.sharding.collective_schedule import ShardedSegment
 from rehearsal.simulator.lowering.data_parallel.sharding.fsdp_units import ShardingUnit
 from rehearsal.simulator.memory.pass_buffers import LiveBuffers
-from rehearsal.simulator.planning.dtype_sizes import get_dtype_bytes
-from rehearsal.simulator.planning.objectives import has_reference, reference_shares_weights
+from rehearsal.simulator.planning.post_training.objectives import (
+    has_reference,
+    reference_shares_weights,
+)
+from rehearsal.simulator.planning.post_training.role_plans import derive_role_plan
+from rehearsal.simulator.planning.precision.dtype_sizes import get_dtype_bytes
 from rehearsal.simulator.planning.resolved_plan import ResolvedPlan
-from rehearsal.simulator.planning.role_plans import derive_role_plan
 from rehearsal.simulator.planning.specs.sharding import ShardingConfig
 from rehearsal.topologies.units import Bytes
 

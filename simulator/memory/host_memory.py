@@ -25,7 +25,7 @@ from rehearsal.simulator.lowering.layers.offload import (
 from rehearsal.simulator.lowering.layers.per_layer_sharding import apply_layer_overrides
 from rehearsal.simulator.lowering.stage_lowering import count_params_by_zero_stage, get_rank_stages
 from rehearsal.simulator.memory.other_models import reference_shard_bytes
-from rehearsal.simulator.planning.dtype_sizes import get_dtype_bytes
+from rehearsal.simulator.planning.precision.dtype_sizes import get_dtype_bytes
 from rehearsal.simulator.planning.resolved_plan import ResolvedPlan
 from rehearsal.simulator.pricing.parameter_servers import build_parameter_servers
 from rehearsal.simulator.pricing.scheduled_plan import ScheduledPlan

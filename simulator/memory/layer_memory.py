@@ -19,16 +19,16 @@ from functools import lru_cache, partial
 from itertools import starmap
 from typing import NamedTuple
 
-from rehearsal.models.attention_softmax import MaskedSoftmax
-from rehearsal.models.compressed_attention import IndexerScores
-from rehearsal.models.flash_attention import FlashAttention
+from rehearsal.models.attention_layers.attention_softmax import MaskedSoftmax
+from rehearsal.models.attention_layers.compressed_attention import IndexerScores
+from rehearsal.models.attention_layers.flash_attention import FlashAttention
+from rehearsal.models.experts.moe import ExpertLinear, TokenExchange, gathered_tp_size
+from rehearsal.models.experts.moe_routing import pooled_imbalance
+from rehearsal.models.fine_tuning.quantization import Dequantize
 from rehearsal.models.kernel_work import ShardSpec
 from rehearsal.models.model import Layer
-from rehearsal.models.moe import ExpertLinear, TokenExchange, gathered_tp_size
-from rehearsal.models.moe_routing import pooled_imbalance
 from rehearsal.models.operators import Elementwise, Embedding, EmbeddingBag, Linear, Operator, Split
-from rehearsal.models.quantization import Dequantize
-from rehearsal.models.vision_encoder import PIXEL_VALUES
+from rehearsal.models.transformer_layers.vision_encoder import PIXEL_VALUES
 from rehearsal.simulator.lowering.layers.context_parallel import ulysses_bytes
 from rehearsal.simulator.lowering.layers.expert_parallel import iter_operator_shards
 from rehearsal.simulator.lowering.layers.offload import weight_shard_bytes

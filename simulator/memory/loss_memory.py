@@ -26,17 +26,17 @@ from __future__ import annotations
 
 from typing import NamedTuple
 
-from rehearsal.models.elementwise_functions import Loss
-from rehearsal.models.kernel_work import ShardSpec
-from rehearsal.models.model import Layer
-from rehearsal.models.objective_heads import (
+from rehearsal.models.elementwise.elementwise_functions import Loss
+from rehearsal.models.fine_tuning.objective_heads import (
     TILE_TOKENS,
     TILE_VOCABULARY,
     ObjectiveLoss,
     find_logits,
 )
+from rehearsal.models.kernel_work import ShardSpec
+from rehearsal.models.model import Layer
 from rehearsal.models.operators import Elementwise, Linear
-from rehearsal.models.transformer_shape import UNFUSED_BACKENDS
+from rehearsal.models.transformer_layers.transformer_shape import UNFUSED_BACKENDS
 from rehearsal.simulator.planning.libraries.registry import TOOLS
 from rehearsal.simulator.planning.resolved_plan import ResolvedPlan
 from rehearsal.topologies.units import Bytes

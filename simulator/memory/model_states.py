@@ -14,7 +14,7 @@ from rehearsal.simulator.lowering.data_parallel.gradient_compression import erro
 from rehearsal.simulator.lowering.data_parallel.optimizer_step import ema_bytes
 from rehearsal.simulator.lowering.data_parallel.parameter_servers import gpu_compressed_fraction
 from rehearsal.simulator.lowering.quantized_weights import quantized_copy_bytes
-from rehearsal.simulator.planning.dtype_sizes import get_dtype_bytes
+from rehearsal.simulator.planning.precision.dtype_sizes import get_dtype_bytes
 from rehearsal.simulator.planning.resolved_plan import ResolvedPlan
 from rehearsal.simulator.planning.specs.sharding import ShardingConfig
 from rehearsal.topologies.units import Bytes, Count

@@ -15,8 +15,8 @@ from __future__ import annotations
 
 from dataclasses import replace
 
+from rehearsal.models.fine_tuning.objective_heads import find_tiled_logits
 from rehearsal.models.model import Layer
-from rehearsal.models.objective_heads import find_tiled_logits
 from rehearsal.simulator.lowering.cache import get_role_stages
 from rehearsal.simulator.lowering.data_parallel.sharding.fsdp_units import get_unit_spans
 from rehearsal.simulator.lowering.layers.offload import weight_shard_bytes
@@ -40,7 +40,7 @@ from rehearsal.simulator.memory.loss_memory import (
     objective_loss_bytes,
 )
 from rehearsal.simulator.memory.pass_memory import MemorySnapshot
-from rehearsal.simulator.planning.objectives import (
+from rehearsal.simulator.planning.post_training.objectives import (
     has_reference,
     reference_shares_weights,
     runs_reference_in_step,

@@ -9,8 +9,8 @@ from collections.abc import Iterable, Sequence
 from operator import add
 from typing import NamedTuple
 
+from rehearsal.models.fine_tuning.objective_heads import find_tiled_logits
 from rehearsal.models.model import Layer
-from rehearsal.models.objective_heads import find_tiled_logits
 from rehearsal.simulator.lowering.cache import get_role_stages
 from rehearsal.simulator.lowering.data_parallel.compressed_all_reduce import CompressedScheme
 from rehearsal.simulator.lowering.data_parallel.embedding_tables import embedding_table_state_bytes
@@ -49,7 +49,7 @@ from rehearsal.simulator.memory.other_models import (
     reference_weight_bytes,
     uncast_head_bytes,
 )
-from rehearsal.simulator.planning.dtype_sizes import get_dtype_bytes
+from rehearsal.simulator.planning.precision.dtype_sizes import get_dtype_bytes
 from rehearsal.simulator.planning.resolved_plan import ResolvedPlan
 from rehearsal.simulator.pricing.scheduled_plan import ScheduledPlan
 from rehearsal.topologies.units import Bytes, Count

@@ -20,13 +20,12 @@ from typing_extensions import override
 
 from rehearsal.models.model import Model
 from rehearsal.simulator.errors import InvalidPlanError, PlanError, PlanIssue
-from rehearsal.simulator.planning.adapter_precision import with_adapter_precision
 from rehearsal.simulator.planning.calibrated_settings import (
     get_calibrated_settings,
     with_calibrated_settings,
 )
-from rehearsal.simulator.planning.cluster_builder import build_cluster
-from rehearsal.simulator.planning.gradient_precision import resolve_gradient_precision
+from rehearsal.simulator.planning.hardware.cluster_builder import build_cluster
+from rehearsal.simulator.planning.hardware.nvlink_domains import host_level_key
 from rehearsal.simulator.planning.libraries.application import (
     annotate_library_defaults,
     list_job_keys,
@@ -37,13 +36,17 @@ from rehearsal.simulator.planning.libraries.application import (
 from rehearsal.simulator.planning.micro_batches import (
     resolve_micro_batch_size,
 )
-from rehearsal.simulator.planning.model_customization import build_customized_model
-from rehearsal.simulator.planning.moe_dispatcher import with_moe_dispatcher
-from rehearsal.simulator.planning.nvlink_domains import host_level_key
+from rehearsal.simulator.planning.model_setup.model_customization import build_customized_model
+from rehearsal.simulator.planning.model_setup.moe_dispatcher import with_moe_dispatcher
+from rehearsal.simulator.planning.network.sites import with_default_workers, with_server_hosts
 from rehearsal.simulator.planning.plan_file import PlanFile, read_source
-from rehearsal.simulator.planning.rollout_layout import trainer_cluster, with_rollout_length
+from rehearsal.simulator.planning.post_training.rollout_layout import (
+    trainer_cluster,
+    with_rollout_length,
+)
+from rehearsal.simulator.planning.precision.adapter_precision import with_adapter_precision
+from rehearsal.simulator.planning.precision.gradient_precision import resolve_gradient_precision
 from rehearsal.simulator.planning.rules.validation import resolve_parallelism, validate_sections
-from rehearsal.simulator.planning.sites import with_default_workers, with_server_hosts
 from rehearsal.simulator.planning.tables.own_graphs import OwnGraph, with_size
 from rehearsal.simulator.planning.tables.section_registry import (
     BatchSection,

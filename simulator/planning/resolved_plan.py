@@ -8,10 +8,17 @@ from functools import cached_property
 
 from rehearsal.models.kernel_work import ShardSpec
 from rehearsal.models.model import Layer, Model
-from rehearsal.simulator.planning.dtype_sizes import get_dtype_bytes
-from rehearsal.simulator.planning.layer_settings import LayerSettings, resolve_layer_settings
 from rehearsal.simulator.planning.libraries.traits import Traits
+from rehearsal.simulator.planning.model_setup.layer_settings import (
+    LayerSettings,
+    resolve_layer_settings,
+)
+from rehearsal.simulator.planning.model_setup.transformers_tp import (
+    has_dtensor_parameters,
+    uses_transformers_tp,
+)
 from rehearsal.simulator.planning.plan import Plan
+from rehearsal.simulator.planning.precision.dtype_sizes import get_dtype_bytes
 from rehearsal.simulator.planning.sample_lengths import computed_work_fractions
 from rehearsal.simulator.planning.specs.data_parallel import (
     DataParallelSpec,
@@ -34,10 +41,6 @@ from rehearsal.simulator.planning.tables.section_registry import (
     StageTimesSection,
     SynchronizationSection,
     TrainingSection,
-)
-from rehearsal.simulator.planning.transformers_tp import (
-    has_dtensor_parameters,
-    uses_transformers_tp,
 )
 from rehearsal.topologies.hardware import Cluster
 from rehearsal.topologies.profile import Profile

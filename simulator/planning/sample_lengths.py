@@ -21,8 +21,8 @@ from statistics import NormalDist
 from typing import NamedTuple
 
 from rehearsal.models.model import Model
-from rehearsal.simulator.planning.objectives import sequences_per_sample
 from rehearsal.simulator.planning.plan import Plan
+from rehearsal.simulator.planning.post_training.objectives import sequences_per_sample
 from rehearsal.simulator.planning.tables.section_registry import BatchSection
 from rehearsal.topologies.units import Ratio
 

@@ -13,6 +13,7 @@ from contextlib import suppress
 from typing import Any, NamedTuple, get_args
 
 from rehearsal.simulator.planning.guesses import LINK_KEY, NICS_KEY, get_written_value
+from rehearsal.simulator.planning.network.topology_defaults import TOPOLOGY_KEYS
 from rehearsal.simulator.planning.plan import Plan
 from rehearsal.simulator.planning.plan_file import PlanFile
 from rehearsal.simulator.planning.rules.network import get_family_parameters
@@ -26,7 +27,6 @@ from rehearsal.simulator.planning.tables.synchronization_schemes import (
     get_scheme_spec,
 )
 from rehearsal.simulator.planning.text.overrides import apply_overrides, overrides_from_mapping
-from rehearsal.simulator.planning.topology_defaults import TOPOLOGY_KEYS
 from rehearsal.simulator.primitives.scheme_functions.function import SchemeFunction
 from rehearsal.topologies import catalogue
 from rehearsal.topologies.device_file import UnknownHardwareError

@@ -9,14 +9,14 @@ from __future__ import annotations
 from collections.abc import Iterable, Iterator, Mapping
 from typing import Any
 
-from rehearsal.models.quantization import BITSANDBYTES_FORMATS
-from rehearsal.models.transformer_shape import HF_KERNELS
+from rehearsal.models.fine_tuning.quantization import BITSANDBYTES_FORMATS
+from rehearsal.models.transformer_layers.transformer_shape import HF_KERNELS
 from rehearsal.simulator.planning.libraries.registry import TOOLS, resolve_library
-from rehearsal.simulator.planning.low_precision import supports_precision
-from rehearsal.simulator.planning.model_builder import materializes_attention_scores
-from rehearsal.simulator.planning.moe_implementation import has_experts
-from rehearsal.simulator.planning.objectives import has_reference
+from rehearsal.simulator.planning.model_setup.model_builder import materializes_attention_scores
+from rehearsal.simulator.planning.model_setup.moe_implementation import has_experts
 from rehearsal.simulator.planning.plan import Plan
+from rehearsal.simulator.planning.post_training.objectives import has_reference
+from rehearsal.simulator.planning.precision.low_precision import supports_precision
 from rehearsal.simulator.planning.resolved_plan import ResolvedPlan
 from rehearsal.topologies.hardware import FULL_PRECISIONS
 

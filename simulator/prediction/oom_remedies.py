@@ -25,7 +25,7 @@ from rehearsal.simulator.memory.oom_risk import PEAK_ERROR, FitVerdict
 from rehearsal.simulator.memory.peak import min_required_bytes
 from rehearsal.simulator.planning.libraries.application import check_library_support
 from rehearsal.simulator.planning.plan import Plan
-from rehearsal.simulator.planning.rollout_layout import get_token_budget
+from rehearsal.simulator.planning.post_training.rollout_layout import get_token_budget
 from rehearsal.simulator.planning.variants import Variant
 from rehearsal.simulator.prediction.freeze import freeze_plan
 from rehearsal.simulator.prediction.memory_savers import (

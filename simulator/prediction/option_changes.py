@@ -9,7 +9,7 @@ from rehearsal.simulator.planning.libraries.memory_options import SEPARATOR, Mem
 from rehearsal.simulator.planning.libraries.registry import find_backend, resolve_library
 from rehearsal.simulator.planning.plan import Plan
 from rehearsal.simulator.planning.resolved_plan import ResolvedPlan
-from rehearsal.simulator.prediction.step.job import partition_plan
+from rehearsal.simulator.prediction.step.partitioning import partition_plan
 
 _DEPENDENT_KEYS = (
     *("batch.micro", "batch.max_tokens", "rollout.gpus", "training.optimizer_in_backward"),

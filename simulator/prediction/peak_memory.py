@@ -13,14 +13,14 @@ from typing import NamedTuple
 
 from rehearsal.simulator.memory.breakdown import PeakMemory
 from rehearsal.simulator.memory.peak import find_peak
-from rehearsal.simulator.planning.node_devices import (
+from rehearsal.simulator.planning.hardware.node_devices import (
     has_mixed_devices,
     node_device_names,
     with_uniform_device,
 )
 from rehearsal.simulator.planning.resolved_plan import ResolvedPlan
 from rehearsal.simulator.prediction.freeze import freeze_plan
-from rehearsal.simulator.prediction.step.job import add_schedule, partition_plan
+from rehearsal.simulator.prediction.step.partitioning import add_schedule, partition_plan
 from rehearsal.simulator.prediction.step.steady_state import iter_short_steps
 from rehearsal.simulator.pricing.scheduled_plan import ScheduledPlan
 from rehearsal.topologies.hardware import Device

@@ -19,11 +19,16 @@ from rehearsal.simulator.memory.lazy_gradients import frees_gradients
 from rehearsal.simulator.memory.model_states import ModelStateBytes
 from rehearsal.simulator.memory.other_models import forward_only_peaks, reference_weight_bytes
 from rehearsal.simulator.memory.resident import rank_state_bytes
-from rehearsal.simulator.planning.objectives import Role, has_reference, sequences_per_sample
+from rehearsal.simulator.planning.post_training.objectives import (
+    Role,
+    has_reference,
+    sequences_per_sample,
+)
 from rehearsal.simulator.planning.resolved_plan import ResolvedPlan
 from rehearsal.simulator.prediction.peak_memory import find_step_peak
 from rehearsal.simulator.prediction.results.timed_step import TimedStep, time_step
-from rehearsal.simulator.prediction.step.job import Job, lower_and_time, partition_plan
+from rehearsal.simulator.prediction.step.job import Job, lower_and_time
+from rehearsal.simulator.prediction.step.partitioning import partition_plan
 from rehearsal.simulator.prediction.step.simulated_step import run_ops
 from rehearsal.simulator.pricing.scheduled_plan import ScheduledPlan
 from rehearsal.topologies.units import Count, Ratio, Seconds

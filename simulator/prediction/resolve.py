@@ -30,19 +30,19 @@ from contextlib import suppress
 from dataclasses import replace
 from typing import TYPE_CHECKING, Any, get_args
 
-from rehearsal.models.transformer_shape import PatchedKernels
+from rehearsal.models.transformer_layers.transformer_shape import PatchedKernels
 from rehearsal.simulator.errors import PlanError
 from rehearsal.simulator.memory.oom_risk import PEAK_ERROR, FitVerdict, fit_verdict
 from rehearsal.simulator.memory.peak import min_required_bytes
 from rehearsal.simulator.planning.libraries.registry import find_backend
 from rehearsal.simulator.planning.micro_batches import iter_micro_batch_sizes
+from rehearsal.simulator.planning.network.sites import count_replicas_per_site
 from rehearsal.simulator.planning.plan import Plan
 from rehearsal.simulator.planning.resolved_plan import ResolvedPlan
 from rehearsal.simulator.planning.sample_lengths import pads_to_longest
-from rehearsal.simulator.planning.sites import count_replicas_per_site
 from rehearsal.simulator.prediction.freeze import freeze_plan
 from rehearsal.simulator.prediction.peak_memory import find_step_peak, find_worst_device
-from rehearsal.simulator.prediction.step.job import partition_plan
+from rehearsal.simulator.prediction.step.partitioning import partition_plan
 from rehearsal.simulator.prediction.variant_ranking import VariantRanking
 from rehearsal.topologies.profile import Profile
 from rehearsal.topologies.units import Ratio, parse_quantity

@@ -11,9 +11,9 @@ from __future__ import annotations
 from collections.abc import Iterator
 from itertools import chain
 
-from rehearsal.simulator.planning.model_builder import build_model
+from rehearsal.simulator.planning.model_setup.model_builder import build_model
+from rehearsal.simulator.planning.network.sites import count_sites, one_site
 from rehearsal.simulator.planning.plan import Plan
-from rehearsal.simulator.planning.sites import count_sites, one_site
 from rehearsal.simulator.planning.tables.cluster import ClusterSection
 from rehearsal.simulator.process.resource_limits import SimulationCost, check_limits
 from rehearsal.topologies.units import Seconds

@@ -6,8 +6,8 @@ from collections.abc import Mapping
 from typing import Any
 
 from rehearsal.simulator.errors import PlanError, PlanIssue
-from rehearsal.simulator.planning.objectives import is_reinforcement_learning
 from rehearsal.simulator.planning.plan import Plan
+from rehearsal.simulator.planning.post_training.objectives import is_reinforcement_learning
 from rehearsal.simulator.prediction.budget.run_cost import sample_run_duration
 from rehearsal.simulator.prediction.results.prediction import Prediction, get_resolved_plan
 from rehearsal.simulator.prediction.results.trial_statistics import (

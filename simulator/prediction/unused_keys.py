@@ -21,14 +21,14 @@ from rehearsal.models.operators.convolution import Convolution
 from rehearsal.simulator.errors import RehearsalError
 from rehearsal.simulator.planning.libraries.application import list_library_keys
 from rehearsal.simulator.planning.libraries.registry import find_backend
-from rehearsal.simulator.planning.low_precision import LOW_PRECISION_FORMATS
-from rehearsal.simulator.planning.model_builder import VISION_KEYS
-from rehearsal.simulator.planning.moe_implementation import has_experts
-from rehearsal.simulator.planning.non_blocking_network import with_ideal_switch
+from rehearsal.simulator.planning.model_setup.model_builder import VISION_KEYS
+from rehearsal.simulator.planning.model_setup.moe_implementation import has_experts
+from rehearsal.simulator.planning.network.non_blocking_network import with_ideal_switch
+from rehearsal.simulator.planning.network.sites import count_sites
 from rehearsal.simulator.planning.plan import Plan
 from rehearsal.simulator.planning.plan_file import PlanFile
+from rehearsal.simulator.planning.precision.low_precision import LOW_PRECISION_FORMATS
 from rehearsal.simulator.planning.resolved_plan import ResolvedPlan
-from rehearsal.simulator.planning.sites import count_sites
 from rehearsal.simulator.planning.specs.sharding import stores_fp8_params
 from rehearsal.simulator.planning.tables.cluster import ClusterSection
 from rehearsal.simulator.planning.tables.section_registry import ARRAY_TABLES, SECTIONS

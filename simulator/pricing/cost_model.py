@@ -26,7 +26,7 @@ from rehearsal.simulator.cost_models.collectives.options import CollectiveOption
 from rehearsal.simulator.cost_models.formulas.point_to_point import exchange_time, transfer_time
 from rehearsal.simulator.cost_models.formulas.scalar_or_array import maximum, minimum
 from rehearsal.simulator.lowering.layers.layer_passes import LayerPasses
-from rehearsal.simulator.planning.sites import Sites
+from rehearsal.simulator.planning.network.sites import Sites
 from rehearsal.simulator.pricing.algorithm_selection import (
     select_algorithm,
     select_algorithm_on_topology,

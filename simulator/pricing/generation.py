@@ -26,23 +26,23 @@ from collections.abc import Iterator
 from dataclasses import dataclass, replace
 from typing import NamedTuple
 
-from rehearsal.models.compressed_attention import IndexerScores
-from rehearsal.models.flash_attention import FlashAttention
+from rehearsal.models.attention_layers.compressed_attention import IndexerScores
+from rehearsal.models.attention_layers.flash_attention import FlashAttention
+from rehearsal.models.attention_layers.kv_cache import count_state_elements, list_cached_tokens
+from rehearsal.models.attention_layers.state_space_scan import ChunkedScan
+from rehearsal.models.experts.moe import ExpertLinear
+from rehearsal.models.fine_tuning.quantization import BLOCKWISE_4_BIT, Dequantize, WeightFormat
 from rehearsal.models.kernel_work import (
     KernelWork,
     ShardSpec,
     gemm_kernel,
     memory_kernel,
 )
-from rehearsal.models.kv_cache import count_state_elements, list_cached_tokens
 from rehearsal.models.model import Layer, Model
-from rehearsal.models.moe import ExpertLinear
 from rehearsal.models.operators import Elementwise, Linear, Operator, Split
-from rehearsal.models.quantization import BLOCKWISE_4_BIT, Dequantize, WeightFormat
-from rehearsal.models.state_space_scan import ChunkedScan
-from rehearsal.models.transformer import build_transformer
-from rehearsal.models.transformer_shape import TransformerShape
-from rehearsal.models.vision_encoder import build_vision_layers
+from rehearsal.models.transformer_layers.transformer import build_transformer
+from rehearsal.models.transformer_layers.transformer_shape import TransformerShape
+from rehearsal.models.transformer_layers.vision_encoder import build_vision_layers
 from rehearsal.simulator.lowering.stage_partition import count_operator_params
 from rehearsal.simulator.planning.specs.expert_shard import estimate_router_imbalance
 from rehearsal.simulator.pricing.cost_model import CostModel

@@ -21,7 +21,7 @@ from typing import NamedTuple
 
 from rehearsal.models.records import record
 from rehearsal.simulator.cost_models.formulas.scalar_or_array import maximum, minimum
-from rehearsal.simulator.planning.pcie_hosts import PCIE_KINDS
+from rehearsal.simulator.planning.hardware.pcie_hosts import PCIE_KINDS
 from rehearsal.simulator.pricing.link_calibration import (
     get_flight_time,
     get_link_fit,

@@ -9,7 +9,7 @@ from __future__ import annotations
 
 from dataclasses import replace
 
-from rehearsal.simulator.planning.low_precision import high_precision_dtype
+from rehearsal.simulator.planning.precision.low_precision import high_precision_dtype
 from rehearsal.topologies.measured_kernels import COPY_FUNCTION
 from rehearsal.topologies.profile import Profile
 

@@ -20,7 +20,7 @@ from functools import lru_cache, partial
 from math import ceil, inf, log
 from typing import NamedTuple
 
-from rehearsal.simulator.planning.cluster_builder import build_cluster
+from rehearsal.simulator.planning.hardware.cluster_builder import build_cluster
 from rehearsal.simulator.planning.tables.cluster import ClusterSection, NetworkSection
 from rehearsal.simulator.planning.tables.profile_networks import (
     count_measured_nics,

@@ -19,7 +19,7 @@ from rehearsal.simulator.cost_models.formulas.parameter_server import host_copy_
 from rehearsal.simulator.errors import PlanError, PlanIssue
 from rehearsal.simulator.lowering.layers.layer_passes import LayerPasses
 from rehearsal.simulator.lowering.stage_lowering import lower_layer
-from rehearsal.simulator.planning.dtype_sizes import is_mixed_precision
+from rehearsal.simulator.planning.precision.dtype_sizes import is_mixed_precision
 from rehearsal.simulator.planning.resolved_plan import ResolvedPlan
 from rehearsal.simulator.pricing.cost_model import CostModel
 from rehearsal.simulator.primitives.mesh import ParallelDims

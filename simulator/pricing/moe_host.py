@@ -47,8 +47,8 @@ class _RouterCounts(NamedTuple):
     per_loop_expert: _PassCounts
 
 
-# Counted in the sources that `planning/moe_implementation.py` names; for transformers, by running
-# its MoE blocks on a CPU. Its loop takes 230 us per expert, or 9.2 launches with the two
+# Counted in the sources that `planning/model_setup/moe_implementation.py` names; for transformers,
+# by running its MoE blocks on a CPU. Its loop takes 230 us per expert, or 9.2 launches with the two
 # GEMMs (linkedin/Liger-Kernel @ead96b6, benchmark/data, `fused_moe` with 8 to 128 experts).
 _COUNTS: Mapping[MoeRouter, _RouterCounts] = {
     "megatron": _RouterCounts(_PassCounts(40, 13), _PassCounts(20, 7), _PassCounts(2, 2)),

@@ -20,9 +20,9 @@ from typing import NamedTuple
 from rehearsal.models.model import Model
 from rehearsal.simulator.cost_models.formulas.parameter_server import host_copy_time
 from rehearsal.simulator.cost_models.formulas.scalar_or_array import maximum
+from rehearsal.simulator.planning.network.sites import count_sites
+from rehearsal.simulator.planning.network.worker_layout import place_servers
 from rehearsal.simulator.planning.resolved_plan import ResolvedPlan
-from rehearsal.simulator.planning.sites import count_sites
-from rehearsal.simulator.planning.worker_layout import place_servers
 from rehearsal.simulator.pricing.link_calibration import get_link_fit, nic_bandwidth
 from rehearsal.topologies.catalogue import get_device
 from rehearsal.topologies.hardware import Cluster

@@ -12,8 +12,8 @@ from functools import lru_cache
 from typing import Any, NamedTuple
 
 from rehearsal.models.model import Model
-from rehearsal.models.transformer_shape import HF_KERNELS
-from rehearsal.simulator.planning.moe_implementation import resolve_moe_software
+from rehearsal.models.transformer_layers.transformer_shape import HF_KERNELS
+from rehearsal.simulator.planning.model_setup.moe_implementation import resolve_moe_software
 from rehearsal.simulator.planning.plan import Plan
 from rehearsal.simulator.planning.profile_selection import select_profile
 from rehearsal.simulator.pricing.cache import IdentityKey

@@ -14,7 +14,7 @@ from collections.abc import Iterable
 from itertools import product, starmap
 from math import ceil, log2
 
-from rehearsal.simulator.planning.sites import Sites
+from rehearsal.simulator.planning.network.sites import Sites
 from rehearsal.simulator.primitives.mesh import ParallelDims, find_group
 from rehearsal.simulator.primitives.workload import Axis, Message, Pattern
 from rehearsal.topologies.units import Bytes, BytesPerSecond, Count, Seconds

@@ -18,7 +18,11 @@ from dataclasses import replace
 from math import ceil, inf, log2
 
 from rehearsal.simulator.cost_models.formulas.scalar_or_array import minimum
-from rehearsal.simulator.planning.pcie_hosts import PCIE_KINDS, get_transport, on_typical_host
+from rehearsal.simulator.planning.hardware.pcie_hosts import (
+    PCIE_KINDS,
+    get_transport,
+    on_typical_host,
+)
 from rehearsal.simulator.pricing.link_calibration import get_bus_bandwidths, nic_bandwidth
 from rehearsal.topologies.bus_bandwidths import interpolate_bus_bandwidth
 from rehearsal.topologies.hardware import Cluster, Link

@@ -12,10 +12,10 @@ from random import Random
 from typing import Any, NamedTuple
 
 from rehearsal import Plan, simulate
-from rehearsal.calibration.torch_engine.shrinking.emulated_comparison import reduce_comparison
-from rehearsal.calibration.torch_engine.shrinking.emulated_result import NOT_RUN
+from rehearsal.calibration.backend.shrinking.emulated_comparison import reduce_comparison
+from rehearsal.calibration.backend.shrinking.emulated_result import NOT_RUN
 from rehearsal.simulator.errors import RehearsalError
-from rehearsal.simulator.planning.non_blocking_network import with_ideal_network
+from rehearsal.simulator.planning.network.non_blocking_network import with_ideal_network
 
 MAX_RATIO = 1.2
 _MAX_DRAWS_OF_ONE_KEY = 6

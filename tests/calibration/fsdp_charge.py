@@ -4,11 +4,11 @@ import json
 from dataclasses import replace
 from pathlib import Path
 
-from rehearsal.calibration.host_time.configurations import PLAIN
-from rehearsal.calibration.host_time.fit import predict_python_times
+from rehearsal.calibration.tools.host_time.configurations import PLAIN
+from rehearsal.calibration.tools.host_time.fit import predict_python_times
 from rehearsal.simulator.planning.plan import Plan
 from rehearsal.simulator.prediction.resolve import resolve_plan
-from rehearsal.simulator.prediction.step.job import partition_plan
+from rehearsal.simulator.prediction.step.partitioning import partition_plan
 
 MEASUREMENTS_FILE = Path(__file__).with_name("fsdp_host_times.json")
 SHARDINGS = {

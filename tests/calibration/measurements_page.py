@@ -6,8 +6,8 @@ from io import StringIO
 from pathlib import Path
 
 import rehearsal
-from rehearsal.calibration.scoring.intervals import format_intervals_table
-from rehearsal.calibration.scoring.ratio_ranges import (
+from rehearsal.calibration.tools.fitting.intervals import format_intervals_table
+from rehearsal.calibration.tools.fitting.ratio_ranges import (
     format_order_table,
     format_ranges_table,
     format_scaling_table,

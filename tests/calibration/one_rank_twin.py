@@ -20,7 +20,7 @@ from rehearsal.simulator.prediction.step.free_communication import (
     predict_isolated_kernels,
     predict_isolated_step,
 )
-from rehearsal.simulator.prediction.step.job import partition_plan
+from rehearsal.simulator.prediction.step.partitioning import partition_plan
 
 
 def simulate_one_rank_job(plan):

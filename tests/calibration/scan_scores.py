@@ -11,11 +11,14 @@ from pathlib import Path
 
 import numpy as np
 
-from rehearsal.calibration.fitting.microbenchmarks.problem import group_rows, row_time
-from rehearsal.calibration.fitting.microbenchmarks.scans import build_time_ratios, fit_scan_rate
-from rehearsal.calibration.fitting.published_tables import read_csv_rows
+from rehearsal.calibration.tools.fitting.microbenchmarks.problem import group_rows, row_time
+from rehearsal.calibration.tools.fitting.microbenchmarks.scans import (
+    build_time_ratios,
+    fit_scan_rate,
+)
+from rehearsal.calibration.tools.fitting.published_tables import read_csv_rows
+from rehearsal.models.attention_layers.state_space_scan import ChunkedScan, ChunkedScanShape
 from rehearsal.models.kernel_work import ShardSpec
-from rehearsal.models.state_space_scan import ChunkedScan, ChunkedScanShape
 
 SIZES = ("heads", "head_dim", "num_groups", "state_dim", "chunk_size", "decay_rank")
 SHAPE, GPU = ("heads", "num_groups", "lengths"), ("device",)

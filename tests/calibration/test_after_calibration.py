@@ -8,15 +8,15 @@ from statistics import fmean
 
 import pytest
 
-from rehearsal.calibration.fitting import after_calibration
-from rehearsal.calibration.fitting.after_calibration import (
+from rehearsal.calibration.score_files.parser import read_score_files
+from rehearsal.calibration.scoring.calibrated_errors import load_calibrated_errors
+from rehearsal.calibration.scoring.score import score_files
+from rehearsal.calibration.tools.fitting import after_calibration
+from rehearsal.calibration.tools.fitting.after_calibration import (
     format_error_table,
     group_by_site,
     mean_by_organisation,
 )
-from rehearsal.calibration.score_files.parser import read_score_files
-from rehearsal.calibration.scoring.calibrated_errors import load_calibrated_errors
-from rehearsal.calibration.scoring.score import score_files
 
 ROOT = Path(__file__).parents[2]
 SCORE_FILE = ROOT / "calibration" / "published" / "flagperf-llama3.toml"
@@ -24,7 +24,7 @@ STORED_ROWS = [row for row in load_calibrated_errors() if row.table == SCORE_FIL
 
 
 def test_recalibrating_a_published_cluster_reproduces_its_stored_step_time_errors():
-    # python -m rehearsal.calibration.fitting.after_calibration
+    # python -m rehearsal.calibration.tools.fitting.after_calibration
     site_runs = group_by_site(read_score_files([SCORE_FILE]))
     errors = [row.error for runs in site_runs for row in after_calibration.evaluate_site(runs)]
     assert errors == pytest.approx([row.error for row in STORED_ROWS], abs=0.02)

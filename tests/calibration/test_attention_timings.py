@@ -2,7 +2,9 @@
 
 import pytest
 
-from rehearsal.calibration.fitting.microbenchmarks.attention_timings import read_attention_timings
+from rehearsal.calibration.tools.fitting.microbenchmarks.attention_timings import (
+    read_attention_timings,
+)
 
 HEADER = "source,device,software,direction,batch,heads,tokens,key_width,value_width,causal,time_us"
 

@@ -6,10 +6,10 @@ from pathlib import Path
 import pytest
 
 from rehearsal import calibration
-from rehearsal.calibration.fitting.observed_step_times import sample_observations
 from rehearsal.calibration.score_files.parser import read_score_files
 from rehearsal.calibration.scoring.file_scores import exceeded_bounds
 from rehearsal.calibration.scoring.score import score_files
+from rehearsal.calibration.tools.fitting.observed_step_times import sample_observations
 from rehearsal.simulator.errors import PlanError
 from rehearsal.simulator.planning.plan import Plan
 from rehearsal.simulator.prediction.resolve import resolve_plan

@@ -5,8 +5,8 @@ from collections import defaultdict
 
 import pytest
 
-from rehearsal.calibration.fitting import deepbench
 from rehearsal.calibration.scoring.error_statistics import summarize
+from rehearsal.calibration.tools.fitting import deepbench
 from rehearsal.simulator.cost_models.convolutions.algorithm_selection import select_conv_algorithm
 
 # The current errors, rounded up.

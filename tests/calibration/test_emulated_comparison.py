@@ -11,17 +11,17 @@ import pytest
 
 import rehearsal
 from rehearsal import Plan, PlanError
-from rehearsal.calibration.emulation import capabilities
-from rehearsal.calibration.torch_engine.emulated_cluster import build_emulated_topology
-from rehearsal.calibration.torch_engine.errors import RunError
-from rehearsal.calibration.torch_engine.plan_checks import check_runnable
-from rehearsal.calibration.torch_engine.runner import plan_for_backend
-from rehearsal.calibration.torch_engine.shrinking import emulated_comparison
-from rehearsal.calibration.torch_engine.shrinking.emulated_comparison import reduce_comparison
-from rehearsal.calibration.torch_engine.shrinking.emulated_plan import TIMED_RUN, PlanReducer
-from rehearsal.calibration.torch_engine.timed.rank_programs import build_rank_programs
+from rehearsal.calibration.backend.errors import RunError
+from rehearsal.calibration.backend.network import capabilities
+from rehearsal.calibration.backend.network.emulated_cluster import build_emulated_topology
+from rehearsal.calibration.backend.plan_support.plan_checks import check_runnable
+from rehearsal.calibration.backend.runner import plan_for_backend
+from rehearsal.calibration.backend.shrinking import emulated_comparison
+from rehearsal.calibration.backend.shrinking.emulated_comparison import reduce_comparison
+from rehearsal.calibration.backend.shrinking.emulated_plan import TIMED_RUN, PlanReducer
+from rehearsal.calibration.backend.timed.rank_programs import build_rank_programs
 from rehearsal.simulator.cli import main
-from rehearsal.simulator.planning.node_devices import HOMOGENEOUS_OVERRIDES
+from rehearsal.simulator.planning.hardware.node_devices import HOMOGENEOUS_OVERRIDES
 from rehearsal.simulator.prediction.resolve import resolve_plan
 from rehearsal.simulator.prediction.step.job import build_job
 from tests.calibration.comparison_pairs import generate_pair, score_pair

@@ -14,11 +14,11 @@ import pytest
 
 pytest.importorskip("torch.distributed")
 
-from rehearsal.calibration.fitting.links import load_link_problem
 from rehearsal.calibration.scoring.error_statistics import summarize
-from rehearsal.calibration.studies import ring_orders, sleep_kernel_plans
-from rehearsal.calibration.studies.real_kernel_plans import build_plan
-from rehearsal.calibration.studies.study_records import SampledPlan
+from rehearsal.calibration.tools.fitting.links import load_link_problem
+from rehearsal.calibration.tools.studies import ring_orders, sleep_kernel_plans
+from rehearsal.calibration.tools.studies.real_kernel_plans import build_plan
+from rehearsal.calibration.tools.studies.study_records import SampledPlan
 from rehearsal.simulator.api import simulate
 from rehearsal.simulator.prediction.results.step_prediction import simulate_timeline
 from rehearsal.topologies.profile_file import load_profile

@@ -4,7 +4,7 @@ import tomllib
 
 import pytest
 
-from rehearsal.calibration.fitting import convolutions, kernels
+from rehearsal.calibration.tools.fitting import convolutions, kernels
 from rehearsal.simulator.cost_models.convolutions.rates import ConvEfficiencies
 
 

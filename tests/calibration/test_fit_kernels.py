@@ -4,8 +4,8 @@ from dataclasses import replace
 
 import pytest
 
-from rehearsal.calibration import single_kernels
-from rehearsal.calibration.fitting.kernels import fit_all_constants, load_kernel_problem
+from rehearsal.calibration.tools import single_kernels
+from rehearsal.calibration.tools.fitting.kernels import fit_all_constants, load_kernel_problem
 from rehearsal.topologies.profile_file import load_profile
 
 MAX_HELD_OUT_MAPE = {  # by fit and kind of kernel

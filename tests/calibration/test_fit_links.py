@@ -5,7 +5,8 @@ from dataclasses import replace
 import numpy as np
 import pytest
 
-from rehearsal.calibration.fitting.links import fit_links, format_profile, load_link_problem
+from rehearsal.calibration.machine.link_fit_problem import fit_links
+from rehearsal.calibration.tools.fitting.links import format_profile, load_link_problem
 from rehearsal.topologies.profile_file import load_profile
 
 PROFILE_NAMES = [

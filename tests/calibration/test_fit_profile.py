@@ -7,17 +7,21 @@ import numpy as np
 import pytest
 
 from rehearsal import Plan, simulate
-from rehearsal.calibration.fitting.dataset import FitDataset, build_dataset, make_folds
-from rehearsal.calibration.fitting.fit_config import (
-    FITS_DIR,
+from rehearsal.calibration.data_folders import FITS_DIR
+from rehearsal.calibration.score_files.parser import read_score_files
+from rehearsal.calibration.tools.fitting.dataset import FitDataset, build_dataset, make_folds
+from rehearsal.calibration.tools.fitting.fit_config import (
     FitConfig,
     FittedConstant,
     FixedConstant,
     read_fit_config,
 )
-from rehearsal.calibration.fitting.profile import fit, format_profile
-from rehearsal.calibration.fitting.retiming import constant_unit, lower_for_retiming, with_constants
-from rehearsal.calibration.score_files.parser import read_score_files
+from rehearsal.calibration.tools.fitting.profile import fit, format_profile
+from rehearsal.calibration.tools.fitting.retiming import (
+    constant_unit,
+    lower_for_retiming,
+    with_constants,
+)
 from rehearsal.simulator.errors import PlanError
 from rehearsal.simulator.prediction.freeze import freeze_plan
 from rehearsal.topologies.profile_file import (

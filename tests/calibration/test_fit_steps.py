@@ -5,7 +5,7 @@ from dataclasses import replace
 import numpy as np
 import pytest
 
-from rehearsal.calibration.fitting.kernels import leave_one_out_ranges, load_step_dataset
+from rehearsal.calibration.tools.fitting.kernels import leave_one_out_ranges, load_step_dataset
 from rehearsal.topologies.profile_file import load_profile
 
 

@@ -5,11 +5,11 @@ from pathlib import Path
 
 import pytest
 
+from rehearsal.calibration.backend.async_training.step_timing import list_averaging_specs
+from rehearsal.calibration.backend.plan_support.plan_key_support import iter_gloo_changes
+from rehearsal.calibration.backend.runner import RunOptions, plan_for_backend
+from rehearsal.calibration.backend.training.training_task import build_task, select_python_sends
 from rehearsal.calibration.from_run.measurement_reader import _parse_run_json
-from rehearsal.calibration.torch_engine.async_training.step_timing import list_averaging_specs
-from rehearsal.calibration.torch_engine.plan_key_support import iter_gloo_changes
-from rehearsal.calibration.torch_engine.runner import RunOptions, plan_for_backend
-from rehearsal.calibration.torch_engine.training_task import build_task, select_python_sends
 from rehearsal.simulator.api import simulate
 from rehearsal.simulator.planning.plan import Plan
 from rehearsal.simulator.planning.tables.synchronization_schemes import SCHEME_SPECS

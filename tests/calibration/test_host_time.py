@@ -4,16 +4,16 @@ from itertools import product
 
 import pytest
 
-from rehearsal.calibration.host_time import files
-from rehearsal.calibration.host_time.__main__ import main
-from rehearsal.calibration.host_time.configurations import (
+from rehearsal.calibration.tools.host_time import files
+from rehearsal.calibration.tools.host_time.__main__ import main
+from rehearsal.calibration.tools.host_time.configurations import (
     FITTED,
     HELD_OUT,
     STACKS,
     Configuration,
     Stack,
 )
-from rehearsal.calibration.host_time.fit import (
+from rehearsal.calibration.tools.host_time.fit import (
     compute_errors,
     fit_call_costs,
     predict_python_times,

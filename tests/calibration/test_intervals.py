@@ -15,8 +15,8 @@ from rehearsal.calibration.scoring.conformal import (
 )
 from rehearsal.calibration.scoring.coverage import pooled_errors
 from rehearsal.calibration.scoring.first_score_errors import first_score_bounds, reconstruct_errors
-from rehearsal.calibration.scoring.intervals import collect_errors, format_intervals_table
 from rehearsal.calibration.scoring.score import score_files
+from rehearsal.calibration.tools.fitting.intervals import collect_errors, format_intervals_table
 from rehearsal.simulator.prediction.intervals.first_scores import load_first_scores
 from rehearsal.simulator.prediction.intervals.kinds import WORDS
 from rehearsal.simulator.prediction.intervals.published import (

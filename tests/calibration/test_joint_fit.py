@@ -8,19 +8,19 @@ import numpy as np
 import pytest
 
 from rehearsal import Plan, simulate
-from rehearsal.calibration.fitting.joint import replace_layer_values
-from rehearsal.calibration.fitting.observed_step_times import iter_observations
-from rehearsal.calibration.fitting.published_tables import PUBLISHED_DIR
-from rehearsal.calibration.fitting.surrogate import (
+from rehearsal.calibration.data_folders import PUBLISHED_DIR
+from rehearsal.calibration.score_files.parser import read_score_files
+from rehearsal.calibration.scoring.cross_validation_folds import load_cross_validation
+from rehearsal.calibration.scoring.score import score_files
+from rehearsal.calibration.tools.fitting.joint import replace_layer_values
+from rehearsal.calibration.tools.fitting.observed_step_times import iter_observations
+from rehearsal.calibration.tools.fitting.surrogate import (
     LinearizedStep,
     Surrogate,
     Tangent,
     fitted_parameter_names,
     linearize,
 )
-from rehearsal.calibration.score_files.parser import read_score_files
-from rehearsal.calibration.scoring.cross_validation_folds import load_cross_validation
-from rehearsal.calibration.scoring.score import score_files
 from rehearsal.simulator.prediction.freeze import freeze_plan
 from rehearsal.simulator.prediction.intervals.sensitivity import step_time_at
 from rehearsal.topologies.layers import LAYERS_DIR, default_parameter_values, layer_parameters

@@ -3,12 +3,12 @@
 import pytest
 
 from rehearsal import Plan, simulate
-from rehearsal.calibration.emulation.namespace_config import find_longest_routes
-from rehearsal.calibration.torch_engine.emulated_cluster import (
+from rehearsal.calibration.backend.network.emulated_cluster import (
     build_emulated_topology,
     list_network_changes,
 )
-from rehearsal.calibration.torch_engine.runner import RunOptions, plan_for_backend
+from rehearsal.calibration.backend.network.namespace_config import find_longest_routes
+from rehearsal.calibration.backend.runner import RunOptions, plan_for_backend
 from rehearsal.simulator.prediction.resolve import resolve_plan
 
 JOB = {"model.family": "mlp", "model.widths": [256] * 5, "batch.micro": 1, "batch.global": 4}

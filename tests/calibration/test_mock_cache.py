@@ -6,8 +6,8 @@ from pathlib import Path
 
 import pytest
 
+from rehearsal.calibration.backend.errors import UnrunnableError
 from rehearsal.calibration.mock_gpu import build
-from rehearsal.calibration.torch_engine.errors import UnrunnableError
 
 pytestmark = pytest.mark.skipif(sys.platform != "linux", reason="the mock GPU needs Linux")
 

@@ -6,8 +6,8 @@ from pathlib import Path
 import pytest
 
 from rehearsal import Plan, PlanError, calibrate, simulate
+from rehearsal.calibration.backend.library_runs import validation
 from rehearsal.calibration.one_rank.memory_check import AllocatorFindings, MemoryCheck, TensorGroup
-from rehearsal.calibration.torch_engine.library_runs import validation
 
 PLAN = Plan.from_mapping(
     {

@@ -13,7 +13,7 @@ from rehearsal.simulator.memory.oom_risk import fit_verdict
 from rehearsal.simulator.memory.peak import find_peak
 from rehearsal.simulator.planning.plan import Plan
 from rehearsal.simulator.prediction.freeze import freeze_plan
-from rehearsal.simulator.prediction.step.job import schedule_plan
+from rehearsal.simulator.prediction.step.partitioning import schedule_plan
 
 pytestmark = pytest.mark.timeout(1800)
 PUBLISHED_DIR = Path(__file__).parents[2] / "calibration" / "published"

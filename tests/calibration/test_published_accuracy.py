@@ -16,14 +16,14 @@ from statistics import median
 
 import pytest
 
-from rehearsal.calibration.scoring.entry_point import PUBLISHED_DIR
+from rehearsal.calibration.data_folders import PUBLISHED_DIR
 from rehearsal.calibration.scoring.memory_accuracy import (
     held_out_peak_coverage,
     peak_error_interval,
     peak_ratios,
 )
-from rehearsal.calibration.scoring.ratio_ranges import load_ratios, score_held_out
 from rehearsal.calibration.scoring.score import score_files
+from rehearsal.calibration.tools.fitting.ratio_ranges import load_ratios, score_held_out
 from rehearsal.simulator.memory.oom_risk import PEAK_ERROR
 from rehearsal.simulator.prediction.intervals.workload_categories import REGIMES
 from tests.calibration.measurements_page import MEASUREMENTS_PAGE

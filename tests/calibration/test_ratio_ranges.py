@@ -6,9 +6,9 @@ from statistics import fmean, median
 
 import pytest
 
+from rehearsal.calibration.data_folders import PUBLISHED_DIR
 from rehearsal.calibration.score_files.parser import read_score_file
-from rehearsal.calibration.scoring.entry_point import PUBLISHED_DIR
-from rehearsal.calibration.scoring.ratio_ranges import (
+from rehearsal.calibration.tools.fitting.ratio_ranges import (
     MeasuredRatio,
     fit_weights,
     format_ranges_table,
@@ -63,7 +63,7 @@ def test_each_end_of_a_scaling_range_is_exceeded_by_at_most_8_percent_of_the_siz
 
 @pytest.mark.parametrize("table", ["modalities", "horovod-2017", "torchtitan"])
 def test_stored_ratios_are_current(table):
-    # `python -m rehearsal.calibration.scoring.ratio_ranges` rewrites them.
+    # `python -m rehearsal.calibration.tools.fitting.ratio_ranges` rewrites them.
     stored = [ratio for ratio in load_ratios() if ratio.table == table]
     current = measure_ratios(read_score_file(PUBLISHED_DIR / f"{table}.toml"))
     assert stored

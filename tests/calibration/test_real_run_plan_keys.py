@@ -7,8 +7,8 @@ import pytest
 from pydantic import BaseModel
 
 from rehearsal import simulate
-from rehearsal.calibration.torch_engine.plan_checks import check_runnable
-from rehearsal.calibration.torch_engine.plan_key_support import (
+from rehearsal.calibration.backend.plan_support.plan_checks import check_runnable
+from rehearsal.calibration.backend.plan_support.plan_key_support import (
     KEY_HANDLING,
     apply_backend_overrides,
     list_backend_overrides,
@@ -20,7 +20,7 @@ from rehearsal.simulator.prediction.freeze import freeze_plan
 
 PLANS_DIR = Path(__file__).parents[2] / "plans"
 MISSING_KEY_HELP = """Add one line for each of these keys to KEYS in
-calibration/torch_engine/plan_key_support.py:
+calibration/backend/plan_support/plan_key_support.py:
     "{key}": Refused("name of the feature"),  # an error unless it has its default
     "{key}": Removed(<value that runs>, "why"),  # reset in run and prediction
     "{key}": Executed(),  # only if real runs really follow it

@@ -5,11 +5,11 @@ from pathlib import Path
 import pytest
 
 from rehearsal import Plan, PlanError, simulate
-from rehearsal.calibration.torch_engine.processes import cpu_load
-from rehearsal.calibration.torch_engine.runner import apply_backend_overrides
-from rehearsal.calibration.torch_engine.shrinking import local_hardware
-from rehearsal.calibration.torch_engine.shrinking.local_hardware import Hardware
-from rehearsal.calibration.torch_engine.shrinking.shrink_plan import shrink_plan
+from rehearsal.calibration.backend.processes import cpu_load
+from rehearsal.calibration.backend.runner import apply_backend_overrides
+from rehearsal.calibration.backend.shrinking import local_hardware
+from rehearsal.calibration.backend.shrinking.local_hardware import Hardware
+from rehearsal.calibration.backend.shrinking.shrink_plan import shrink_plan
 from rehearsal.simulator.cli.command_io import load_plan
 from rehearsal.simulator.prediction.resolve import resolve_plan
 

@@ -2,7 +2,7 @@
 
 import pytest
 
-from rehearsal.calibration.torch_engine.plan_checks import check_runnable
+from rehearsal.calibration.backend.plan_support.plan_checks import check_runnable
 from rehearsal.simulator.errors import PlanError
 from rehearsal.simulator.planning.plan import Plan
 from rehearsal.simulator.prediction.freeze import freeze_plan

@@ -5,8 +5,8 @@ import pytest
 pytest.importorskip("torch")
 
 from rehearsal import PlanError, capture
-from rehearsal.calibration.torch_engine.runner import RunOptions, run
-from rehearsal.calibration.torch_engine.validation import predict_and_run
+from rehearsal.calibration.backend.runner import RunOptions, run
+from rehearsal.calibration.backend.validating.validation import predict_and_run
 from rehearsal.simulator.cli import main
 from tests.capture import modules
 from tests.capture.real_step import make_capture_plan

@@ -11,11 +11,11 @@ from itertools import takewhile
 from types import ModuleType
 
 from rehearsal import Plan, PlanError
-from rehearsal.calibration.torch_engine.processes.rank_placement import LOOPBACK_INTERFACE
+from rehearsal.calibration.backend.processes.rank_placement import LOOPBACK_INTERFACE
 from rehearsal.simulator.planning.libraries.application import check_library_support
 from rehearsal.simulator.planning.libraries.registry import LIBRARIES
 from rehearsal.simulator.prediction.freeze import freeze_plan
-from rehearsal.simulator.prediction.step.job import partition_plan
+from rehearsal.simulator.prediction.step.partitioning import partition_plan
 
 DENSE_MODELS = ({"name": "llama3-8b"}, {"name": "llama3-405b"}, {"name": "gpt3-175b"})
 MOE_MODELS = ({"name": "mixtral-8x7b"}, {"name": "deepseek-v3"}, {"name": "qwen3-30b-a3b"})

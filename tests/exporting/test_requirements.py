@@ -6,8 +6,8 @@ from pathlib import Path
 
 import pytest
 
+from rehearsal.calibration.backend.errors import UnrunnableError
 from rehearsal.calibration.one_rank.requirements import check_requirements
-from rehearsal.calibration.torch_engine.errors import UnrunnableError
 from rehearsal.simulator.interop.exporting.exporter import create_job
 from rehearsal.simulator.interop.exporting.requirements import list_requirements
 from tests.exporting.helpers import make_plan

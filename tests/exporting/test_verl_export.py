@@ -3,7 +3,7 @@
 import pytest
 
 from rehearsal import PlanError, export_plan
-from rehearsal.simulator.planning.objectives import has_reference
+from rehearsal.simulator.planning.post_training.objectives import has_reference
 from rehearsal.simulator.prediction.predict import predict
 from rehearsal.simulator.prediction.resolve import resolve_plan
 from rehearsal.simulator.prediction.rollout.generators import size_generators

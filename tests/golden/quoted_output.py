@@ -11,7 +11,7 @@ from pathlib import Path
 from tempfile import TemporaryDirectory
 
 from rehearsal import simulate
-from rehearsal.calibration.torch_engine.validation import format_comm_table
+from rehearsal.calibration.backend.validating.validation import format_comm_table
 from rehearsal.simulator.cli import main
 
 ROOT = Path(__file__).parents[2]

@@ -2,8 +2,8 @@
 
 from pathlib import Path
 
-from rehearsal.simulator.cli.api_reference import api_reference
-from rehearsal.simulator.cli.command_reference import command_reference
+from rehearsal.calibration.tools.manual.api_reference import api_reference
+from rehearsal.calibration.tools.manual.command_reference import command_reference
 from tests.golden.quoted_output import run_command
 
 ROOT = Path(__file__).parents[2]

@@ -5,7 +5,7 @@ import random
 import pytest
 
 from rehearsal.models import catalogue
-from rehearsal.models.hf_model_ids import catalogue_shapes
+from rehearsal.models.built_in.hf_model_ids import catalogue_shapes
 from tests.importing.helpers import has_warning, import_files, plan_values
 
 MEGATRON = "torchrun $A pretrain_gpt.py --num-layers 12 --hidden-size 768 --num-attention-heads 12"

@@ -3,7 +3,7 @@
 import pytest
 
 from rehearsal import Plan, export_plan, simulate
-from rehearsal.simulator.planning.moe_implementation import resolve_moe_software
+from rehearsal.simulator.planning.model_setup.moe_implementation import resolve_moe_software
 from rehearsal.topologies.catalogue import get_device
 from tests.importing.helpers import has_warning, import_files
 

@@ -8,7 +8,8 @@ from hypothesis import strategies as st
 from rehearsal.simulator.planning.plan import Plan
 from rehearsal.simulator.prediction.freeze import freeze_plan
 from rehearsal.simulator.prediction.results.step_prediction import simulate_timeline
-from rehearsal.simulator.prediction.step.job import build_cost_model, build_job
+from rehearsal.simulator.prediction.step.cost_model_builder import build_cost_model
+from rehearsal.simulator.prediction.step.job import build_job
 
 RECOMPUTE_MODES = ("none", "selective", "full")
 

@@ -8,7 +8,7 @@ from rehearsal import Plan
 from rehearsal.simulator.planning.libraries.registry import LIBRARIES
 from rehearsal.simulator.prediction.freeze import freeze_plan
 from rehearsal.simulator.prediction.peak_memory import find_step_peak
-from rehearsal.simulator.prediction.step.job import partition_plan
+from rehearsal.simulator.prediction.step.partitioning import partition_plan
 
 GIB = 2**30
 LIBRARIES_WITH_ZERO = [None, *sorted(set(LIBRARIES) - {"tensorflow", "mxnet"})]

@@ -7,7 +7,7 @@ from hypothesis import strategies as st
 from rehearsal.simulator.memory.peak import find_peak, peak_breakdown_and_rank
 from rehearsal.simulator.memory.tracker import estimate_memory_by_layer
 from rehearsal.simulator.prediction.freeze import freeze_plan
-from rehearsal.simulator.prediction.step.job import schedule_plan
+from rehearsal.simulator.prediction.step.partitioning import schedule_plan
 from tests.laws.cp_ep_plans import random_cp_ep_plans
 from tests.laws.small_plans import make_small_plan, random_plans
 

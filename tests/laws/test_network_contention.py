@@ -20,7 +20,7 @@ from rehearsal.simulator.engines.network.background_traffic import (
 )
 from rehearsal.simulator.engines.op_graph import OpGraph
 from rehearsal.simulator.engines.shared_network import NetworkTenant, simulate_on_shared_network
-from rehearsal.simulator.planning.dtype_sizes import GRAD_NORM_BYTES
+from rehearsal.simulator.planning.precision.dtype_sizes import GRAD_NORM_BYTES
 from rehearsal.simulator.planning.tables.cluster import BackgroundSection
 from rehearsal.simulator.prediction.freeze import freeze_plan
 from rehearsal.simulator.prediction.step.job import build_job

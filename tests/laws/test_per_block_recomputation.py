@@ -9,7 +9,7 @@ from rehearsal.simulator.api import simulate
 from rehearsal.simulator.lowering.layers.saved_activations import saved_activation_bytes
 from rehearsal.simulator.memory.peak import peak_breakdown_and_rank
 from rehearsal.simulator.output.reporting.report import text_report
-from rehearsal.simulator.planning.block_selection import parse_block_indices
+from rehearsal.simulator.planning.model_setup.block_selection import parse_block_indices
 from rehearsal.simulator.prediction.freeze import freeze_plan
 from rehearsal.simulator.prediction.step.job import build_job
 from tests.laws.small_plans import make_small_plan

@@ -12,7 +12,8 @@ from rehearsal.simulator.memory.peak import find_peak
 from rehearsal.simulator.prediction.freeze import freeze_plan
 from rehearsal.simulator.prediction.results.step_prediction import simulate_job, simulate_timeline
 from rehearsal.simulator.prediction.step import steady_state
-from rehearsal.simulator.prediction.step.job import build_job, lower_and_time, schedule_plan
+from rehearsal.simulator.prediction.step.job import build_job, lower_and_time
+from rehearsal.simulator.prediction.step.partitioning import schedule_plan
 from rehearsal.simulator.prediction.sweeping.methods import predict_metrics
 from rehearsal.simulator.primitives.schedules.registry import SCHEDULES
 from tests.laws.small_plans import make_small_plan, profile_with_slowdown, random_plans

@@ -7,7 +7,8 @@ import pytest
 from rehearsal import Plan, simulate
 from rehearsal.simulator.prediction.freeze import freeze_plan
 from rehearsal.simulator.prediction.results.step_prediction import simulate_job
-from rehearsal.simulator.prediction.step.job import build_job, partition_plan
+from rehearsal.simulator.prediction.step.job import build_job
+from rehearsal.simulator.prediction.step.partitioning import partition_plan
 from rehearsal.simulator.prediction.step.steady_state import analytical_step_time
 
 LINE_RATE = 1e9 / 8

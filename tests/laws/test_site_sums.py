@@ -7,7 +7,7 @@ import pytest
 
 from rehearsal import simulate
 from rehearsal.simulator.cost_models.collectives.algorithm_registry import COLLECTIVE_ALGORITHMS
-from rehearsal.simulator.planning.unseen_links import has_several_sites
+from rehearsal.simulator.planning.network.unseen_links import has_several_sites
 from tests.oracles.network_bounds import CABLE_EFFICIENCY
 from tests.oracles.simulator_access import collective_json, load_short_keys
 from tests.oracles.transfer_bounds import GBIT

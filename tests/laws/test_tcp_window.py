@@ -7,7 +7,7 @@ import pytest
 from rehearsal import Plan, scale, simulate
 from rehearsal.simulator.prediction.collective_benchmark.plan import CollectivePlan
 from rehearsal.simulator.prediction.resolve import resolve_plan
-from rehearsal.simulator.prediction.step.job import partition_plan
+from rehearsal.simulator.prediction.step.partitioning import partition_plan
 from rehearsal.simulator.primitives.workload import Message
 from tests.laws.test_transport import MESSAGE_KINDS
 

@@ -5,7 +5,7 @@ import pytest
 import rehearsal
 from rehearsal import Plan, PlanError, simulate
 from rehearsal.simulator.output.reporting.report import text_report
-from rehearsal.simulator.planning.sites import list_site_nodes
+from rehearsal.simulator.planning.network.sites import list_site_nodes
 from rehearsal.simulator.prediction.predict import predict
 from tests.laws.test_sites import (
     ACTIVATION_BYTES,

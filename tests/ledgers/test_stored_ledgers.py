@@ -3,7 +3,7 @@
 import pytest
 
 from rehearsal import simulate
-from rehearsal.calibration.torch_engine.validation import (
+from rehearsal.calibration.backend.validating.validation import (
     _predicted_comm_table,
     find_comm_mismatches,
 )

@@ -5,7 +5,7 @@ import json
 import pytest
 
 from rehearsal.simulator.lowering.stage_partition import frozen_weight_bytes
-from rehearsal.simulator.planning.model_builder import build_model
+from rehearsal.simulator.planning.model_setup.model_builder import build_model
 from rehearsal.simulator.planning.tables.model import ModelSection
 
 pytestmark = pytest.mark.filterwarnings("ignore")

@@ -4,8 +4,8 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from rehearsal.models.context_parallel import full_score_block, ring_score_blocks
-from rehearsal.models.flash_attention import FlashAttention
+from rehearsal.models.attention_layers.context_parallel import full_score_block, ring_score_blocks
+from rehearsal.models.attention_layers.flash_attention import FlashAttention
 from rehearsal.models.kernel_work import ShardSpec
 
 

@@ -7,8 +7,8 @@ from hypothesis import given, settings
 from hypothesis import strategies as st
 
 from rehearsal.models.catalogue import create_model
+from rehearsal.models.experts.moe import ExpertLinear, TokenExchange
 from rehearsal.models.kernel_work import ExpertShardSpec, ShardSpec
-from rehearsal.models.moe import ExpertLinear, TokenExchange
 from rehearsal.models.operators import Linear, Split
 from rehearsal.models.overrides import _propagate_ffn_to_experts
 

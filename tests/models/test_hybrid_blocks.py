@@ -5,13 +5,13 @@ from pathlib import Path
 
 import pytest
 
-from rehearsal.models.compressed_attention import IndexerScores
-from rehearsal.models.flash_attention import FlashAttention
+from rehearsal.models.attention_layers.compressed_attention import IndexerScores
+from rehearsal.models.attention_layers.flash_attention import FlashAttention
+from rehearsal.models.attention_layers.state_space_scan import ChunkedScan, ChunkedScanShape
 from rehearsal.models.huggingface import build_from_config
 from rehearsal.models.huggingface.config import HfConfig
 from rehearsal.models.huggingface.llama_like import _parse_indexer_types
 from rehearsal.models.kernel_work import ShardSpec
-from rehearsal.models.state_space_scan import ChunkedScan, ChunkedScanShape
 
 HYBRID_CONFIG = {
     "model_type": "nemotron_h",
@@ -78,12 +78,12 @@ def test_scan_flop_are_linear_and_attention_flop_quadratic_in_sequence_length():
 @pytest.mark.extras
 def test_operator_without_torch_implementation_raises():
     torch = pytest.importorskip("torch")
-    from rehearsal.calibration.modules.registry import (  # noqa: PLC0415 - needs torch
+    from rehearsal.calibration.backend.models.registry import (  # noqa: PLC0415 - needs torch
         ModuleOptions,
         UnsupportedOperatorError,
         build_operator_module,
     )
-    from rehearsal.calibration.modules.tensor_options import TensorOptions  # noqa: PLC0415
+    from rehearsal.calibration.backend.models.tensor_options import TensorOptions  # noqa: PLC0415
 
     model = build_from_config(json.dumps(HYBRID_CONFIG), {"sequence_length": 64})
     options = ModuleOptions(TensorOptions(torch.device("cpu"), torch.float32), 0.0)

@@ -2,10 +2,10 @@
 
 import pytest
 
+from rehearsal.models.attention_layers.flash_attention import FlashAttention
 from rehearsal.models.catalogue import create_model
-from rehearsal.models.flash_attention import FlashAttention
+from rehearsal.models.fine_tuning.linear_module_names import get_linear_modules
 from rehearsal.models.kernel_work import ShardSpec
-from rehearsal.models.linear_module_names import get_linear_modules
 from rehearsal.models.operators import Linear, Split
 
 

@@ -7,9 +7,9 @@ import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
-from rehearsal.models.autoencoder import COATES_MODELS, IMAGE_SHAPE
 from rehearsal.models.catalogue import create_model
 from rehearsal.models.kernel_work import ShardSpec
+from rehearsal.models.non_transformers.autoencoder import COATES_MODELS, IMAGE_SHAPE
 from rehearsal.models.operators import (
     LocallyConnected,
     RankGrid,

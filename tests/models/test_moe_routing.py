@@ -3,7 +3,7 @@
 import numpy as np
 import pytest
 
-from rehearsal.models.moe_routing import (
+from rehearsal.models.experts.moe_routing import (
     estimate_load_spread,
     expected_imbalance,
     groups_reached,

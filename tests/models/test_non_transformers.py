@@ -4,11 +4,11 @@ from itertools import pairwise
 
 import pytest
 
-from rehearsal.models.autoencoder import COATES_MODELS
+from rehearsal.models.built_in.non_transformer_catalogue import NON_TRANSFORMERS
 from rehearsal.models.catalogue import create_model, model_names
 from rehearsal.models.kernel_work import ShardSpec
-from rehearsal.models.lstm import LstmShape, apply_lstm_kernels, build_lstm
-from rehearsal.models.non_transformer_catalogue import NON_TRANSFORMERS
+from rehearsal.models.non_transformers.autoencoder import COATES_MODELS
+from rehearsal.models.non_transformers.lstm import LstmShape, apply_lstm_kernels, build_lstm
 from rehearsal.models.operators import Convolution, Lstm
 
 # Parameters, multiply-adds of the forward pass and FLOP of the backward pass of one

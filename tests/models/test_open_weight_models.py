@@ -11,13 +11,20 @@ from pathlib import Path
 
 import pytest
 
+from rehearsal.models.built_in.hf_model_ids import (
+    catalogue_name,
+    catalogue_shapes,
+    guess_catalogue_name,
+)
+from rehearsal.models.built_in.open_weight_models import DATA_FILE, OPEN_WEIGHT_MODELS, build_config
 from rehearsal.models.catalogue import create_model
-from rehearsal.models.hf_model_ids import catalogue_name, catalogue_shapes, guess_catalogue_name
 from rehearsal.models.huggingface.config import HfConfig
 from rehearsal.models.huggingface.model_types import language_model_config
-from rehearsal.models.open_weight_models import DATA_FILE, OPEN_WEIGHT_MODELS, build_config
 from rehearsal.simulator.interop.exporting.transformers_config import build_transformers_config
-from rehearsal.simulator.planning.model_builder import build_model, tp_sharded_dimensions
+from rehearsal.simulator.planning.model_setup.model_builder import (
+    build_model,
+    tp_sharded_dimensions,
+)
 from rehearsal.simulator.planning.tables.model import ModelSection
 
 NAMES = [record.name for record in OPEN_WEIGHT_MODELS]

@@ -2,9 +2,9 @@
 
 import pytest
 
+from rehearsal.models.built_in.non_transformer_catalogue import NON_TRANSFORMERS
+from rehearsal.models.built_in.open_weight_models import OPEN_WEIGHT_MODELS
 from rehearsal.models.catalogue import create_model, model_names
-from rehearsal.models.non_transformer_catalogue import NON_TRANSFORMERS
-from rehearsal.models.open_weight_models import OPEN_WEIGHT_MODELS
 
 PUBLISHED_PARAMETERS = {
     # torchvision 0.28, sum of numel over parameters().

@@ -5,10 +5,10 @@ import json
 import pytest
 
 from rehearsal import Plan, PlanError, simulate
+from rehearsal.models.attention_layers.kv_cache import count_state_elements, list_cached_tokens
+from rehearsal.models.built_in.open_weight_models import build_config
 from rehearsal.models.catalogue import create_model
 from rehearsal.models.huggingface import build_from_config
-from rehearsal.models.kv_cache import count_state_elements, list_cached_tokens
-from rehearsal.models.open_weight_models import build_config
 
 LAYERS, HIDDEN = 4, 64
 SMALL = {

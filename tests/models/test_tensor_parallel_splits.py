@@ -9,7 +9,7 @@ from hypothesis import strategies as st
 
 from rehearsal.models.catalogue import create_model
 from rehearsal.models.kernel_work import ShardSpec
-from rehearsal.models.mlp import build_mlp
+from rehearsal.models.non_transformers.mlp import build_mlp
 from rehearsal.models.operators import Linear, Split
 
 TRANSFORMERS = ["gpt2", "bert-large", "llama3-8b"]

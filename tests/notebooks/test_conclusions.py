@@ -10,7 +10,7 @@ ROOT = Path(__file__).parents[2]
 # An emulated run costs CPU time for every packet, and the conclusions read only its ledger.
 SMALLER_EMULATION = """
 from unittest.mock import patch
-shrinking = "rehearsal.calibration.torch_engine.shrinking"
+shrinking = "rehearsal.calibration.backend.shrinking"
 patch(f"{shrinking}.host_layout.MAX_HOSTS", 5).start()
 patch.multiple(f"{shrinking}.emulated_comparison", _LONGEST_STEP=0.6, _LONGEST_PERIOD=0.8).start()
 """

@@ -11,8 +11,8 @@ from itertools import count
 import numpy as np
 import torch
 
-from rehearsal.calibration.modules import build_module, get_loss_function, make_random_batch
-from rehearsal.calibration.torch_engine.optimizers import make_optimizer
+from rehearsal.calibration.backend.models import build_module, get_loss_function, make_random_batch
+from rehearsal.calibration.backend.training.optimizers import make_optimizer
 from rehearsal.simulator.prediction.freeze import freeze_plan
 from tests.oracles.reference_training import params_to_numpy
 

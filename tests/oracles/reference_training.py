@@ -11,22 +11,25 @@ from typing import Any
 import numpy as np
 from torch import nn
 
-from rehearsal.calibration.modules import ModelModule, build_module, get_loss_function
-from rehearsal.calibration.torch_engine.batches import (
+from rehearsal.calibration.backend.models import ModelModule, build_module, get_loss_function
+from rehearsal.calibration.backend.parallelism.column_parallel_dense import (
+    count_sample_slices,
+    select_sample_slice,
+)
+from rehearsal.calibration.backend.processes.rank_loop import RankContext
+from rehearsal.calibration.backend.training.batches import (
     cast_inputs,
     get_global_batch,
     group_by_microbatch,
     split_batch,
 )
-from rehearsal.calibration.torch_engine.local_model import TORCH_DTYPES
-from rehearsal.calibration.torch_engine.optimizers import make_optimizer
-from rehearsal.calibration.torch_engine.parallelism.column_parallel_dense import (
-    count_sample_slices,
-    select_sample_slice,
+from rehearsal.calibration.backend.training.local_model import TORCH_DTYPES
+from rehearsal.calibration.backend.training.optimizers import make_optimizer
+from rehearsal.calibration.backend.training.training_task import TrainingTask
+from rehearsal.simulator.planning.model_setup.layer_settings import (
+    first_neuron_split_rule,
+    neuron_split_layers,
 )
-from rehearsal.calibration.torch_engine.processes.rank_loop import RankContext
-from rehearsal.calibration.torch_engine.training_task import TrainingTask
-from rehearsal.simulator.planning.layer_settings import first_neuron_split_rule, neuron_split_layers
 from rehearsal.simulator.planning.tables.value_types import NeuronSplitInputScheme
 
 

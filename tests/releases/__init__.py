@@ -4,7 +4,7 @@ from importlib import metadata
 
 import pytest
 
-from rehearsal.calibration.private_api import parse_release
+from rehearsal.calibration.backend.private_api import parse_release
 from rehearsal.simulator.interop.exporting.requirements import RECENT_TRANSFORMERS
 
 

@@ -4,7 +4,7 @@ from statistics import fmean
 
 import pytest
 
-from rehearsal.models.kv_cache import count_state_elements, list_cached_tokens
+from rehearsal.models.attention_layers.kv_cache import count_state_elements, list_cached_tokens
 from rehearsal.simulator.planning.plan import Plan
 from rehearsal.simulator.planning.tables.rollout import RolloutSection
 from rehearsal.simulator.prediction.resolve import resolve_plan

@@ -2,7 +2,7 @@
 
 import pytest
 
-from rehearsal.simulator.planning.response_lengths_file import read_response_lengths
+from rehearsal.simulator.planning.post_training.response_lengths_file import read_response_lengths
 
 
 @pytest.fixture

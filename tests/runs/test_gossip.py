@@ -5,7 +5,7 @@ from math import cos, log2, pi
 import numpy as np
 import pytest
 
-from rehearsal.simulator.planning.neighbor_graphs import build_neighbor_graph
+from rehearsal.simulator.planning.network.neighbor_graphs import build_neighbor_graph
 from rehearsal.simulator.prediction.runs.gossip_graphs import spectral_gap
 
 SYNC = "synchronization__"

@@ -8,8 +8,8 @@ import pytest
 
 from rehearsal import Plan, learn, scale, simulate
 from rehearsal.simulator.errors import Infeasible
-from rehearsal.simulator.planning.cluster_graph import build_routed_network
-from rehearsal.simulator.planning.neighbor_graphs import build_neighbor_graph, build_ring
+from rehearsal.simulator.planning.network.neighbor_graphs import build_neighbor_graph, build_ring
+from rehearsal.simulator.planning.network.routed_graph import build_routed_network
 from rehearsal.simulator.prediction.freeze import freeze_plan
 from rehearsal.simulator.prediction.runs import mixing_matrix
 from rehearsal.simulator.prediction.runs.gossip_graphs import list_swap_partners, spectral_gap

@@ -3,7 +3,7 @@
 import pytest
 
 from rehearsal import Plan, simulate
-from rehearsal.calibration.torch_engine.plan_key_support import list_backend_overrides
+from rehearsal.calibration.backend.plan_support.plan_key_support import list_backend_overrides
 from rehearsal.simulator.errors import PlanError
 from rehearsal.simulator.prediction.resolve import resolve_plan
 from rehearsal.simulator.prediction.unused_keys import find_unused_keys

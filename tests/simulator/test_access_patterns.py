@@ -5,13 +5,14 @@ from dataclasses import replace
 import pytest
 
 from rehearsal.models.catalogue import create_model
+from rehearsal.models.elementwise.memory_passes import MemoryPass
 from rehearsal.models.kernel_work import ShardSpec, memory_kernel
-from rehearsal.models.memory_passes import MemoryPass
 from rehearsal.simulator.planning.plan import Plan
 from rehearsal.simulator.prediction.freeze import build_plan_profile
 from rehearsal.simulator.prediction.resolve import resolve_plan
 from rehearsal.simulator.prediction.results.kernel_classes import kernel_class_times
-from rehearsal.simulator.prediction.step.job import build_cost_model, build_job
+from rehearsal.simulator.prediction.step.cost_model_builder import build_cost_model
+from rehearsal.simulator.prediction.step.job import build_job
 from rehearsal.simulator.pricing.kernel_times.memory_bound import memory_bound_time
 
 H100, H200, MI300X = "h100-sxm5-80gb", "h200-sxm-141gb", "mi300x"

@@ -2,7 +2,7 @@
 
 import pytest
 
-from rehearsal.models.flash_attention import FlashAttention
+from rehearsal.models.attention_layers.flash_attention import FlashAttention
 from rehearsal.models.kernel_work import ShardSpec
 from rehearsal.simulator.cost_models.formulas.attention import attention_time
 from rehearsal.simulator.pricing.kernel_times.analytical import analytical_kernel_time

@@ -5,7 +5,7 @@ Each sample looks up one row in each table.
 
 import pytest
 
-from rehearsal.models.dlrm import CRITEO_KAGGLE
+from rehearsal.models.non_transformers.dlrm import CRITEO_KAGGLE
 from rehearsal.simulator.api import simulate
 from rehearsal.simulator.lowering.data_parallel.embedding_tables import (
     iter_embedding_update_kernels,

@@ -7,7 +7,7 @@ import pytest
 from rehearsal import Plan, search, simulate
 from rehearsal.simulator.errors import Infeasible, RehearsalError
 from rehearsal.simulator.output.page.html_report import choose_variant_method, predict_variants
-from rehearsal.simulator.planning.non_blocking_network import with_ideal_switch
+from rehearsal.simulator.planning.network.non_blocking_network import with_ideal_switch
 from rehearsal.simulator.prediction.freeze import freeze_plan
 from rehearsal.simulator.prediction.resolve import resolve_plan
 from rehearsal.simulator.prediction.results import fast_step_estimate

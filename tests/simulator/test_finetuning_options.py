@@ -7,7 +7,7 @@ from rehearsal.simulator.errors import PlanError
 from rehearsal.simulator.interop.exporting.exporter import export_plan
 from rehearsal.simulator.lowering.layers.saved_activations import saved_activation_bytes
 from rehearsal.simulator.planning.plan import Plan
-from rehearsal.simulator.planning.role_plans import derive_role_plan
+from rehearsal.simulator.planning.post_training.role_plans import derive_role_plan
 from rehearsal.simulator.planning.sample_lengths import (
     computed_work_fractions,
     samples_per_sequence,

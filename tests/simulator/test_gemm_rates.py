@@ -4,13 +4,13 @@ from dataclasses import replace
 
 import pytest
 
-from rehearsal.calibration.fitting.microbenchmarks.gemm_tables import iter_table_problems
-from rehearsal.calibration.fitting.microbenchmarks.problem import fit_parameters
+from rehearsal.calibration.tools.fitting.microbenchmarks.gemm_tables import iter_table_problems
+from rehearsal.calibration.tools.fitting.microbenchmarks.problem import fit_parameters
 from rehearsal.models.kernel_work import gemm_kernel
 from rehearsal.simulator.planning.plan import Plan
 from rehearsal.simulator.prediction.freeze import build_plan_profile
 from rehearsal.simulator.prediction.resolve import resolve_plan
-from rehearsal.simulator.prediction.step.job import build_cost_model
+from rehearsal.simulator.prediction.step.cost_model_builder import build_cost_model
 from rehearsal.topologies.catalogue import device_names, get_device
 from rehearsal.topologies.kernel_rates.profile_fields import (
     microbenchmark_profile_fields,

@@ -10,7 +10,7 @@ from rehearsal.simulator.output.reporting.citations import format_sources
 from rehearsal.simulator.output.reporting.critical_path import compute_contributions
 from rehearsal.simulator.prediction.assumptions.candidates import iter_candidates
 from rehearsal.simulator.prediction.resolve import resolve_plan
-from rehearsal.simulator.prediction.step.job import build_cost_model
+from rehearsal.simulator.prediction.step.cost_model_builder import build_cost_model
 from rehearsal.simulator.prediction.unused_keys import find_unused_keys
 from tests.importing.helpers import MEGATRON_COMMAND, import_files
 from tests.simulator.reports import explained_report, find_assumption

@@ -8,7 +8,7 @@ import pytest
 from huggingface_hub import constants
 
 from rehearsal import Plan, simulate
-from rehearsal.models.hf_model_ids import catalogue_name, guess_catalogue_name
+from rehearsal.models.built_in.hf_model_ids import catalogue_name, guess_catalogue_name
 from rehearsal.simulator.errors import PlanError
 from rehearsal.simulator.output.reporting.plan_notes import model_notes
 from rehearsal.simulator.prediction.freeze import freeze_plan

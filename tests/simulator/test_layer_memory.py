@@ -9,7 +9,7 @@ from rehearsal.simulator.memory.layer_memory import estimate_layer_memory
 from rehearsal.simulator.memory.peak import find_peak
 from rehearsal.simulator.planning.plan import Plan
 from rehearsal.simulator.prediction.freeze import freeze_plan
-from rehearsal.simulator.prediction.step.job import schedule_plan
+from rehearsal.simulator.prediction.step.partitioning import schedule_plan
 from tests.laws.cp_ep_plans import (
     DTYPE_BYTES,
     FFN_HIDDEN,

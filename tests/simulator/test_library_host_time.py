@@ -12,7 +12,7 @@ from rehearsal.simulator.lowering.stage_lowering import lower_layer
 from rehearsal.simulator.planning.plan import Plan
 from rehearsal.simulator.prediction.intervals.sensitivity import step_time_at
 from rehearsal.simulator.prediction.resolve import resolve_plan
-from rehearsal.simulator.prediction.step.job import build_cost_model
+from rehearsal.simulator.prediction.step.cost_model_builder import build_cost_model
 
 NO_CALLS = {"software.library_host": 0.0}
 TP = {"parallelism.tensor": 8}

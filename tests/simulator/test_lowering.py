@@ -9,7 +9,8 @@ from rehearsal.simulator.lowering.data_parallel.bucketed_passes import BucketedP
 from rehearsal.simulator.lowering.data_parallel.sharding.sharded_passes import ShardedPassEmitter
 from rehearsal.simulator.lowering.lower import lower
 from rehearsal.simulator.prediction.freeze import freeze_plan
-from rehearsal.simulator.prediction.step.job import build_job, schedule_plan
+from rehearsal.simulator.prediction.step.job import build_job
+from rehearsal.simulator.prediction.step.partitioning import schedule_plan
 from rehearsal.simulator.primitives.workload import Message, Workload, flatten_items
 from tests.laws.small_plans import make_small_plan, random_plans
 

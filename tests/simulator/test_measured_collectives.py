@@ -7,7 +7,7 @@ from rehearsal.simulator.output.reporting.plausibility_warnings import (
     collective_warnings,
     plausibility_warnings,
 )
-from rehearsal.simulator.planning.pcie_hosts import host_bandwidth_range
+from rehearsal.simulator.planning.hardware.pcie_hosts import host_bandwidth_range
 from rehearsal.simulator.prediction.collective_benchmark.plan import CollectivePlan
 from rehearsal.simulator.prediction.collective_benchmark.result import predict_collective
 

@@ -8,7 +8,8 @@ from rehearsal.simulator.memory.oom_risk import fit_verdict
 from rehearsal.simulator.memory.peak import find_peak, peak_breakdown_and_rank
 from rehearsal.simulator.planning.plan import Plan
 from rehearsal.simulator.prediction.freeze import freeze_plan
-from rehearsal.simulator.prediction.step.job import build_job, schedule_plan
+from rehearsal.simulator.prediction.step.job import build_job
+from rehearsal.simulator.prediction.step.partitioning import schedule_plan
 from tests.laws.small_plans import make_small_plan, random_plans, small_plan_sections
 
 SEQ_LEN, HIDDEN, VOCAB, NUM_HEADS = 32, 64, 128, 8

@@ -7,10 +7,10 @@ import pytest
 import rehearsal
 from rehearsal.simulator.errors import PlanError
 from rehearsal.simulator.lowering.layers.layer_passes import build_layer_passes
-from rehearsal.simulator.planning.moe_implementation import list_other_dispatchers
+from rehearsal.simulator.planning.model_setup.moe_implementation import list_other_dispatchers
 from rehearsal.simulator.planning.plan import Plan
 from rehearsal.simulator.prediction.freeze import freeze_plan
-from rehearsal.simulator.prediction.step.job import build_cost_model
+from rehearsal.simulator.prediction.step.cost_model_builder import build_cost_model
 from rehearsal.simulator.primitives.workload import Message
 
 QWEN = {

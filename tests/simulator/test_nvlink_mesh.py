@@ -5,7 +5,7 @@ from itertools import pairwise
 import pytest
 
 from rehearsal import Plan
-from rehearsal.simulator.planning.cluster_builder import build_cluster
+from rehearsal.simulator.planning.hardware.cluster_builder import build_cluster
 from rehearsal.simulator.prediction.collective_benchmark.plan import CollectivePlan
 from rehearsal.simulator.prediction.collective_benchmark.result import predict_collective
 from rehearsal.simulator.prediction.resolve import resolve_plan

@@ -12,7 +12,7 @@ import pytest
 
 import rehearsal as rh
 from rehearsal import Plan, PlanError
-from rehearsal.calibration.torch_engine.entry_points import EmulatedExecution
+from rehearsal.calibration.backend.entry_points import EmulatedExecution
 from rehearsal.simulator.analyses.learning import Learning
 from rehearsal.simulator.cli.commands import cli
 from rehearsal.simulator.planning.tables.key_aliases import ALIASES

@@ -12,7 +12,8 @@ from rehearsal.simulator.lowering.data_parallel.optimizer_step import build_cpu_
 from rehearsal.simulator.memory.peak import peak_breakdown_and_rank
 from rehearsal.simulator.planning.specs.optimizer import get_update_rule
 from rehearsal.simulator.prediction.freeze import freeze_plan
-from rehearsal.simulator.prediction.step.job import build_job, schedule_plan
+from rehearsal.simulator.prediction.step.job import build_job
+from rehearsal.simulator.prediction.step.partitioning import schedule_plan
 from rehearsal.simulator.prediction.unused_keys import find_unused_keys
 from rehearsal.simulator.pricing.host_rates import estimate_host_rates
 from rehearsal.simulator.primitives.workload import Message

@@ -26,8 +26,8 @@ from rehearsal import (
     simulate,
 )
 from rehearsal.simulator.cli.plan_json_schema import json_schema
-from rehearsal.simulator.planning.cluster_graph import build_routed_network
-from rehearsal.simulator.planning.neighbor_graphs import build_neighbor_graph
+from rehearsal.simulator.planning.network.neighbor_graphs import build_neighbor_graph
+from rehearsal.simulator.planning.network.routed_graph import build_routed_network
 from rehearsal.simulator.prediction.collective_benchmark.plan import CollectivePlan
 from rehearsal.simulator.prediction.runs.gossip_graphs import (
     gossip_rounds,

@@ -8,7 +8,8 @@ import numpy as np
 import pytest
 
 from rehearsal import Plan, PlanError, simulate
-from rehearsal.simulator.planning.cluster_graph import NodePlacement, build_routed_network
+from rehearsal.simulator.planning.network.node_placement import place_nodes
+from rehearsal.simulator.planning.network.routed_graph import build_routed_network
 from rehearsal.simulator.prediction.resolve import resolve_plan
 from rehearsal.topologies.graphs import build_topology, host_placement
 from rehearsal.topologies.graphs.routed_network import RoutedNetwork, compute_link_loads
@@ -66,7 +67,7 @@ def shuffle(graph, seed):
 
 def find_hosts(plan):
     resolved = resolve_plan(plan)
-    return NodePlacement.from_plan(resolved, resolved.profile).hosts
+    return place_nodes(resolved, resolved.profile).hosts
 
 
 def step_time(plan):

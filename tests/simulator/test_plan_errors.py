@@ -14,7 +14,7 @@ from typing import get_args
 
 import pytest
 
-from rehearsal.models import transformer_shape
+from rehearsal.models.transformer_layers import transformer_shape
 from rehearsal.simulator.errors import PlanError
 from rehearsal.simulator.planning.plan import Plan
 from rehearsal.simulator.planning.tables import value_types

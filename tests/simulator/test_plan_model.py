@@ -7,7 +7,7 @@ from pathlib import Path
 import pytest
 
 from rehearsal.simulator.errors import PlanError
-from rehearsal.simulator.planning.model_builder import tp_sharded_dimensions
+from rehearsal.simulator.planning.model_setup.model_builder import tp_sharded_dimensions
 from rehearsal.simulator.planning.plan import Plan
 
 CONFIG_DIR = Path(__file__).parents[1] / "models" / "configs"

@@ -16,12 +16,17 @@ from rehearsal.simulator.output.reporting.plan_notes import (
     link_notes,
     topology_notes,
 )
-from rehearsal.simulator.planning.cluster_graph import (
+from rehearsal.simulator.planning.network.cluster_graph import build_cluster_graph
+from rehearsal.simulator.planning.network.inter_node_graph import find_cable_links
+from rehearsal.simulator.planning.network.link_bandwidths import (
     LinkBandwidths,
-    build_cluster_graph,
-    build_routed_network,
     datasheet_bandwidths,
-    find_cable_links,
+)
+from rehearsal.simulator.planning.network.routed_graph import build_routed_network
+from rehearsal.simulator.planning.network.topology_defaults import (
+    CLUSTER_KEY_BY_PARAMETER,
+    PLAN_KEY_BY_PARAMETER,
+    derive_topology_parameters,
 )
 from rehearsal.simulator.planning.plan import Plan, load_background_cluster
 from rehearsal.simulator.planning.rules.node_topology import check_ring_order
@@ -31,11 +36,6 @@ from rehearsal.simulator.planning.tables.network_value_types import (
     NodeTopology,
     Routing,
     Topology,
-)
-from rehearsal.simulator.planning.topology_defaults import (
-    CLUSTER_KEY_BY_PARAMETER,
-    PLAN_KEY_BY_PARAMETER,
-    derive_topology_parameters,
 )
 from rehearsal.simulator.prediction.freeze import freeze_plan
 from rehearsal.topologies.graphs.closed_form_routing import MultipathPolicy

@@ -3,8 +3,8 @@
 import pytest
 
 from rehearsal import Plan, import_plan, simulate
-from rehearsal.models.moe import ExpertLinear, MergedAdapterMatrix
-from rehearsal.models.quantization import find_dequantization
+from rehearsal.models.experts.moe import ExpertLinear, MergedAdapterMatrix
+from rehearsal.models.fine_tuning.quantization import find_dequantization
 
 GIB = 2**30
 MIXTRAL = Plan.from_mapping(

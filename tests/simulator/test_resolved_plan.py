@@ -10,7 +10,7 @@ from rehearsal import Plan, calibrate, simulate
 from rehearsal.simulator.cli import main
 from rehearsal.simulator.errors import TooExpensive
 from rehearsal.simulator.output.reporting.summary import format_summary
-from rehearsal.simulator.planning import model_customization
+from rehearsal.simulator.planning.model_setup import model_customization
 from rehearsal.simulator.prediction.freeze import freeze_plan
 from rehearsal.simulator.prediction.predict import predict
 from rehearsal.simulator.prediction.resolve import resolve_plan

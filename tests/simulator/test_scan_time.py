@@ -6,14 +6,14 @@ from pathlib import Path
 import pytest
 
 from rehearsal import Plan
+from rehearsal.models.attention_layers.state_space_scan import ChunkedScan, ChunkedScanShape
 from rehearsal.models.kernel_work import ShardSpec
-from rehearsal.models.state_space_scan import ChunkedScan, ChunkedScanShape
 from rehearsal.simulator.lowering.layers.context_parallel import (
     ContextParallelOptions,
     cp_scan_forward,
 )
 from rehearsal.simulator.prediction.resolve import resolve_plan
-from rehearsal.simulator.prediction.step.job import build_cost_model
+from rehearsal.simulator.prediction.step.cost_model_builder import build_cost_model
 from tests.calibration.scan_scores import GPU, SHAPE, compute_held_out_errors
 
 MAMBA_1 = Path(__file__).parents[1] / "golden" / "configs" / "mamba.json"

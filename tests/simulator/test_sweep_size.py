@@ -4,7 +4,7 @@ import pytest
 from click.testing import CliRunner
 
 from rehearsal import Plan, learn, scale, search
-from rehearsal.calibration.torch_engine.shrinking.emulated_comparison import reduce_comparison
+from rehearsal.calibration.backend.shrinking.emulated_comparison import reduce_comparison
 from rehearsal.simulator.analyses.scaling import sweep
 from rehearsal.simulator.cli.commands import cli
 from rehearsal.simulator.errors import TooExpensive

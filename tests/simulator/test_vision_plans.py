@@ -6,12 +6,12 @@ import pytest
 
 from rehearsal import simulate
 from rehearsal.models.catalogue import create_model
-from rehearsal.models.vision_shape import VisionInput
+from rehearsal.models.transformer_layers.vision_shape import VisionInput
 from rehearsal.simulator.errors import PlanError
 from rehearsal.simulator.interop.exporting.exporter import export_plan
 from rehearsal.simulator.lowering.stage_lowering import lower_layer
 from rehearsal.simulator.output.reporting.summary import format_summary
-from rehearsal.simulator.planning.model_builder import build_model
+from rehearsal.simulator.planning.model_setup.model_builder import build_model
 from rehearsal.simulator.planning.plan import Plan
 from rehearsal.simulator.planning.sample_lengths import samples_per_sequence
 from rehearsal.simulator.planning.tables.model import ModelSection

@@ -7,12 +7,13 @@ from dataclasses import replace
 import numpy as np
 import pytest
 
-from rehearsal.calibration.fitting.microbenchmarks.__main__ import main
-from rehearsal.calibration.fitting.microbenchmarks.gemm import iter_gemm_problems
-from rehearsal.calibration.fitting.microbenchmarks.problem import fit_parameters
-from rehearsal.calibration.fitting.microbenchmarks.published import iter_published_problems
-from rehearsal.calibration.fitting.published_tables import PUBLISHED_DIR, read_csv_rows
-from rehearsal.models.flash_attention import FlashAttention
+from rehearsal.calibration.data_folders import PUBLISHED_DIR
+from rehearsal.calibration.tools.fitting.microbenchmarks.__main__ import main
+from rehearsal.calibration.tools.fitting.microbenchmarks.gemm import iter_gemm_problems
+from rehearsal.calibration.tools.fitting.microbenchmarks.problem import fit_parameters
+from rehearsal.calibration.tools.fitting.microbenchmarks.published import iter_published_problems
+from rehearsal.calibration.tools.fitting.published_tables import read_csv_rows
+from rehearsal.models.attention_layers.flash_attention import FlashAttention
 from rehearsal.models.kernel_work import ShardSpec, gemm_kernel
 from rehearsal.simulator.pricing.cost_model import CostModel
 from rehearsal.simulator.pricing.kernel_times.analytical import analytical_kernel_time

@@ -4,7 +4,7 @@ from dataclasses import replace
 
 import torch
 
-from rehearsal.calibration.torch_engine.p2p_collectives import (
+from rehearsal.calibration.backend.communication.p2p_collectives import (
     P2PCommunicator,
     run_collective_algorithm,
 )

@@ -5,7 +5,7 @@ import sys
 
 import pytest
 
-from rehearsal.calibration.torch_engine.errors import has_torch
+from rehearsal.calibration.backend.errors import has_torch
 from tests.ledgers.stored_ledgers import StoredLedger
 
 # Without torch, Python would import this directory, as `tests` is on the path.

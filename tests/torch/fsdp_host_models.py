@@ -20,7 +20,7 @@ from torch import nn
 
 from rehearsal.calibration.capture.blocks import find_blocks
 from rehearsal.calibration.capture.capturing import capture
-from rehearsal.calibration.host_time.timing import measure_fsdp
+from rehearsal.calibration.tools.host_time.timing import measure_fsdp
 from tests.calibration.fsdp_charge import (
     MEASUREMENTS_FILE,
     SHARDINGS,

@@ -20,9 +20,9 @@ from transformers import CONFIG_MAPPING
 from transformers.models.auto.modeling_auto import MODEL_FOR_CAUSAL_LM_MAPPING_NAMES
 
 from rehearsal import Plan, PlanError
-from rehearsal.calibration.torch_engine.errors import RunError
-from rehearsal.calibration.torch_engine.library_runs import transformers_job
-from rehearsal.calibration.torch_engine.library_runs.validation import validate_in_library
+from rehearsal.calibration.backend.errors import RunError
+from rehearsal.calibration.backend.library_runs import transformers_job
+from rehearsal.calibration.backend.library_runs.validation import validate_in_library
 from rehearsal.simulator.interop.exporting.transformers_config import build_transformers_config
 from tests.torch.library_plans import MAX_MEMORY_ERROR
 

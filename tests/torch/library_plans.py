@@ -7,8 +7,8 @@ import random
 import sys
 
 from rehearsal import Plan, PlanError, export_plan
-from rehearsal.calibration.torch_engine.library_runs.support import select_runner
-from rehearsal.calibration.torch_engine.library_runs.validation import validate_in_library
+from rehearsal.calibration.backend.library_runs.support import select_runner
+from rehearsal.calibration.backend.library_runs.validation import validate_in_library
 from rehearsal.simulator.prediction.resolve import resolve_plan
 
 MAX_MEMORY_ERROR = 0.05

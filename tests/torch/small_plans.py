@@ -4,11 +4,11 @@ import tomllib
 from contextlib import ExitStack
 from functools import partial
 
-from rehearsal.calibration.torch_engine.parameter_servers.process_layout import num_processes
-from rehearsal.calibration.torch_engine.processes.local_world import LocalWorld
-from rehearsal.calibration.torch_engine.processes.rank_placement import local_slots
-from rehearsal.calibration.torch_engine.trainer import train
-from rehearsal.calibration.torch_engine.training_task import build_task
+from rehearsal.calibration.backend.parameter_servers.process_layout import num_processes
+from rehearsal.calibration.backend.processes.local_world import LocalWorld
+from rehearsal.calibration.backend.processes.rank_placement import local_slots
+from rehearsal.calibration.backend.training.trainer import train
+from rehearsal.calibration.backend.training.training_task import build_task
 from rehearsal.simulator.planning.plan import Plan
 from rehearsal.simulator.prediction.freeze import freeze_plan
 from rehearsal.simulator.prediction.step.job import build_job

@@ -12,15 +12,15 @@ pytest.importorskip("torch.distributed")
 
 from timed_plans import needs_emulation
 
-from rehearsal.calibration.studies import (
+from rehearsal.calibration.tools.studies import (
     comm_cpu_cost,
     real_kernel_plans,
     results_file,
     sleep_kernel_plans,
 )
-from rehearsal.calibration.studies.comm_cpu_cost import saturate_cores
-from rehearsal.calibration.studies.real_kernel_plans import sample_plan
-from rehearsal.calibration.studies.study_records import (
+from rehearsal.calibration.tools.studies.comm_cpu_cost import saturate_cores
+from rehearsal.calibration.tools.studies.real_kernel_plans import sample_plan
+from rehearsal.calibration.tools.studies.study_records import (
     SampledPlan,
     StudyMeasurement,
     StudyRow,

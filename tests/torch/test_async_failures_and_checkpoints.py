@@ -13,29 +13,29 @@ torch = pytest.importorskip("torch")
 import torch.distributed as dist  # noqa: E402
 from small_plans import MLP, make_plan  # noqa: E402
 
-from rehearsal.calibration.torch_engine.async_training.checkpoint import (  # noqa: E402
+from rehearsal.calibration.backend.async_training.checkpoint import (  # noqa: E402
     FORMAT_VERSION,
     TrainingCheckpoint,
     load_checkpoint,
     save_checkpoint,
 )
-from rehearsal.calibration.torch_engine.async_training.parameter_server import (  # noqa: E402
+from rehearsal.calibration.backend.async_training.parameter_server import (  # noqa: E402
     SandblasterCoordinator,
 )
-from rehearsal.calibration.torch_engine.async_training.rank_main import train_async  # noqa: E402
-from rehearsal.calibration.torch_engine.async_training.worker_plans import (  # noqa: E402
+from rehearsal.calibration.backend.async_training.rank_main import train_async  # noqa: E402
+from rehearsal.calibration.backend.async_training.worker_plans import (  # noqa: E402
     build_local_plan,
     expendable_ranks,
 )
-from rehearsal.calibration.torch_engine.errors import RankError, UnrunnableError  # noqa: E402
-from rehearsal.calibration.torch_engine.measurement import aggregate_reports  # noqa: E402
-from rehearsal.calibration.torch_engine.parameter_servers.process_layout import num_processes  # noqa: E402
-from rehearsal.calibration.torch_engine.processes.failures import WorkerExit  # noqa: E402
-from rehearsal.calibration.torch_engine.processes.local_world import LocalWorld  # noqa: E402
-from rehearsal.calibration.torch_engine.processes.rank_placement import host_slots, local_slots  # noqa: E402
-from rehearsal.calibration.torch_engine.run_report import format_run_report  # noqa: E402
-from rehearsal.calibration.torch_engine.runner import RunOptions, run  # noqa: E402
-from rehearsal.calibration.torch_engine.training_task import build_task  # noqa: E402
+from rehearsal.calibration.backend.errors import RankError, UnrunnableError  # noqa: E402
+from rehearsal.calibration.backend.measuring.measurement import aggregate_reports  # noqa: E402
+from rehearsal.calibration.backend.measuring.run_report import format_run_report  # noqa: E402
+from rehearsal.calibration.backend.parameter_servers.process_layout import num_processes  # noqa: E402
+from rehearsal.calibration.backend.processes.failures import WorkerExit  # noqa: E402
+from rehearsal.calibration.backend.processes.local_world import LocalWorld  # noqa: E402
+from rehearsal.calibration.backend.processes.rank_placement import host_slots, local_slots  # noqa: E402
+from rehearsal.calibration.backend.runner import RunOptions, run  # noqa: E402
+from rehearsal.calibration.backend.training.training_task import build_task  # noqa: E402
 from rehearsal.simulator.prediction.freeze import freeze_plan  # noqa: E402
 from rehearsal.simulator.prediction.step.job import build_job  # noqa: E402
 from tests.oracles.reference_training import max_relative_error  # noqa: E402

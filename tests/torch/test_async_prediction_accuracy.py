@@ -9,17 +9,17 @@ import pytest
 
 pytest.importorskip("torch.distributed")
 
-from rehearsal.calibration.studies import learning_curves, results_file
-from rehearsal.calibration.studies.async_plans import (
+from rehearsal.calibration.backend.processes.local_world import LocalWorld
+from rehearsal.calibration.backend.processes.rank_placement import local_slots
+from rehearsal.calibration.tools.studies import learning_curves, results_file
+from rehearsal.calibration.tools.studies.async_plans import (
     SCHEME_NAMES,
     ks_distance,
     predict_row,
     to_distribution,
 )
-from rehearsal.calibration.studies.real_loss_curves import measure_real_curve
-from rehearsal.calibration.studies.study_records import SampledPlan
-from rehearsal.calibration.torch_engine.processes.local_world import LocalWorld
-from rehearsal.calibration.torch_engine.processes.rank_placement import local_slots
+from rehearsal.calibration.tools.studies.real_loss_curves import measure_real_curve
+from rehearsal.calibration.tools.studies.study_records import SampledPlan
 from rehearsal.simulator.planning.tables.synchronization_schemes import Scheme
 
 

@@ -17,38 +17,38 @@ torch = pytest.importorskip("torch")
 from small_plans import MLP, make_plan  # noqa: E402
 
 from rehearsal import simulate  # noqa: E402
-from rehearsal.calibration.modules import build_module, get_loss_function, make_random_batch  # noqa: E402
-from rehearsal.calibration.torch_engine.async_training.ad_psgd import AdPsgdExchange  # noqa: E402
-from rehearsal.calibration.torch_engine.async_training.hogwild import SharedWeights  # noqa: E402
-from rehearsal.calibration.torch_engine.async_training.layerwise_averaging import LayerwiseAverager  # noqa: E402
-from rehearsal.calibration.torch_engine.async_training.optimizer_state import (  # noqa: E402
+from rehearsal.calibration.backend.async_training.ad_psgd import AdPsgdExchange  # noqa: E402
+from rehearsal.calibration.backend.async_training.hogwild import SharedWeights  # noqa: E402
+from rehearsal.calibration.backend.async_training.layerwise_averaging import LayerwiseAverager  # noqa: E402
+from rehearsal.calibration.backend.async_training.optimizer_state import (  # noqa: E402
     get_state_shard,
     merge_state_shards,
 )
-from rehearsal.calibration.torch_engine.async_training.rank_main import train_async  # noqa: E402
-from rehearsal.calibration.torch_engine.async_training.server_replication import (  # noqa: E402
+from rehearsal.calibration.backend.async_training.rank_main import train_async  # noqa: E402
+from rehearsal.calibration.backend.async_training.server_replication import (  # noqa: E402
     ShardReplicator,
     connect_server_replicas,
 )
-from rehearsal.calibration.torch_engine.async_training.server_sharding import build_server_sharding  # noqa: E402
-from rehearsal.calibration.torch_engine.async_training.step_timing import (  # noqa: E402
+from rehearsal.calibration.backend.async_training.server_sharding import build_server_sharding  # noqa: E402
+from rehearsal.calibration.backend.async_training.step_timing import (  # noqa: E402
     dynamic_worker_periods,
     list_averaging_specs,
 )
-from rehearsal.calibration.torch_engine.async_training.worker_plans import (  # noqa: E402
+from rehearsal.calibration.backend.async_training.worker_plans import (  # noqa: E402
     build_local_plan,
     devices_per_worker,
     threads_as_processes,
 )
-from rehearsal.calibration.torch_engine.measurement import aggregate_reports  # noqa: E402
-from rehearsal.calibration.torch_engine.optimizers import make_optimizer  # noqa: E402
-from rehearsal.calibration.torch_engine.parallelism.ddp import ReplicaGroup  # noqa: E402
-from rehearsal.calibration.torch_engine.parameter_servers.process_layout import num_processes  # noqa: E402
-from rehearsal.calibration.torch_engine.plan_checks import check_runnable  # noqa: E402
-from rehearsal.calibration.torch_engine.plan_key_support import can_push_buckets  # noqa: E402
-from rehearsal.calibration.torch_engine.process_groups import ProcessGroups  # noqa: E402
-from rehearsal.calibration.torch_engine.training_task import build_comm_table, build_task  # noqa: E402
-from rehearsal.calibration.torch_engine.validation import RunComparison  # noqa: E402
+from rehearsal.calibration.backend.communication.process_groups import ProcessGroups  # noqa: E402
+from rehearsal.calibration.backend.measuring.measurement import aggregate_reports  # noqa: E402
+from rehearsal.calibration.backend.models import build_module, get_loss_function, make_random_batch  # noqa: E402
+from rehearsal.calibration.backend.parallelism.ddp import ReplicaGroup  # noqa: E402
+from rehearsal.calibration.backend.parameter_servers.process_layout import num_processes  # noqa: E402
+from rehearsal.calibration.backend.plan_support.plan_checks import check_runnable  # noqa: E402
+from rehearsal.calibration.backend.plan_support.plan_key_support import can_push_buckets  # noqa: E402
+from rehearsal.calibration.backend.training.optimizers import make_optimizer  # noqa: E402
+from rehearsal.calibration.backend.training.training_task import build_comm_table, build_task  # noqa: E402
+from rehearsal.calibration.backend.validating.validation import RunComparison  # noqa: E402
 from rehearsal.simulator.errors import PlanError  # noqa: E402
 from rehearsal.simulator.planning.plan import Plan  # noqa: E402
 from rehearsal.simulator.prediction.freeze import freeze_plan  # noqa: E402

@@ -14,8 +14,11 @@ from timed_plans import make_plan_mapping, needs_emulation
 from worlds import build_child_environment
 
 from rehearsal import Plan
-from rehearsal.calibration.emulation.torchrun import start_torchrun
-from rehearsal.calibration.emulation.traffic_shaping import TrafficShaping
+from rehearsal.calibration.backend.errors import RunError
+from rehearsal.calibration.backend.network.torchrun import start_torchrun
+from rehearsal.calibration.backend.network.traffic_shaping import TrafficShaping
+from rehearsal.calibration.backend.processes.rank_loop import RankContext
+from rehearsal.calibration.backend.timed.runner import create_network
 from rehearsal.calibration.machine import link_benchmark, link_calibration
 from rehearsal.calibration.machine.link_benchmark import (
     CPU_MESSAGE_SIZES,
@@ -27,9 +30,6 @@ from rehearsal.calibration.machine.link_benchmark import (
 )
 from rehearsal.calibration.machine.link_calibration import calibrate_only_links
 from rehearsal.calibration.machine.link_fitting import assumed_cluster, fit_link_profile
-from rehearsal.calibration.torch_engine.errors import RunError
-from rehearsal.calibration.torch_engine.processes.rank_loop import RankContext
-from rehearsal.calibration.torch_engine.timed.runner import create_network
 from rehearsal.simulator.planning.text.toml_writer import to_toml
 from rehearsal.simulator.prediction.collective_benchmark.plan import CollectivePlan
 from rehearsal.simulator.prediction.collective_benchmark.result import predict_collective

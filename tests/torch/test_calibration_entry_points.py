@@ -8,22 +8,22 @@ pytest.importorskip("torch.distributed")
 
 STUDY_FLAGS = "--seed --plans --repeats --predict --resume --write"
 PROGRAMS = [
-    ("emulation.__main__", [], "--bandwidth --seed --rounds --queueing --unplug"),
-    ("fitting.joint", [], "--dry-run"),
-    ("fitting.kernels", [], "pytorch-p40"),
-    ("fitting.links", [], "gloo-emulated"),
-    ("fitting.microbenchmarks.__main__", [], "FOLDER --write"),
-    ("fitting.profile", [], "--output --dry-run"),
+    ("tools.tcp_flows.__main__", [], "--bandwidth --seed --rounds --queueing --unplug"),
+    ("tools.fitting.joint", [], "--dry-run"),
+    ("tools.fitting.kernels", [], "pytorch-p40"),
+    ("tools.fitting.links", [], "gloo-emulated"),
+    ("tools.fitting.microbenchmarks.__main__", [], "FOLDER --write"),
+    ("tools.fitting.profile", [], "--output --dry-run"),
     ("gpu_suite", [], "FOLDER --budget --device --grid"),
-    ("machine.study", [], "PROFILE OUT cpu"),
+    ("tools.step_study", [], "PROFILE OUT cpu"),
     *(
-        ("studies.__main__", [subcommand], STUDY_FLAGS)
+        ("tools.studies.__main__", [subcommand], STUDY_FLAGS)
         for subcommand in ("study", "real", "apart", "all")
     ),
-    *(("studies.__main__", [subcommand], "--repeats") for subcommand in ("links", "orders")),
-    ("studies.__main__", ["curves"], "--seeds --resume"),
-    ("studies.__main__", ["again"], "--file --update"),
-    ("studies.__main__", ["capacity"], ""),
+    *(("tools.studies.__main__", [subcommand], "--repeats") for subcommand in ("links", "orders")),
+    ("tools.studies.__main__", ["curves"], "--seeds --resume"),
+    ("tools.studies.__main__", ["again"], "--file --update"),
+    ("tools.studies.__main__", ["capacity"], ""),
 ]
 
 

@@ -11,14 +11,14 @@ torch = pytest.importorskip("torch")
 
 from small_plans import WorldPool  # noqa: E402
 
-from rehearsal.calibration.nccl_tests.log_parser import parse_nccl_log  # noqa: E402
-from rehearsal.calibration.torch_engine.collective_benchmark import rank  # noqa: E402
-from rehearsal.calibration.torch_engine.collective_benchmark.runner import run_collective  # noqa: E402
-from rehearsal.calibration.torch_engine.collective_benchmark.task import (  # noqa: E402
+from rehearsal.calibration.backend.collective_benchmark import rank  # noqa: E402
+from rehearsal.calibration.backend.collective_benchmark.runner import run_collective  # noqa: E402
+from rehearsal.calibration.backend.collective_benchmark.task import (  # noqa: E402
     TORCH_NATIVE_COLLECTIVES,
     CollectiveOperation,
     CollectiveTask,
 )
+from rehearsal.calibration.nccl_tests.log_parser import parse_nccl_log  # noqa: E402
 from rehearsal.simulator.cli.run import validate  # noqa: E402
 from rehearsal.simulator.cost_models.collectives.options import DEFAULT_OPTIONS  # noqa: E402
 from rehearsal.simulator.errors import Infeasible, PlanError  # noqa: E402

@@ -8,7 +8,7 @@ from small_plans import MLP, make_plan  # noqa: E402
 from test_parallel_layouts import TOLERANCE  # noqa: E402
 
 from rehearsal import simulate  # noqa: E402
-from rehearsal.calibration.torch_engine.training_task import build_comm_table  # noqa: E402
+from rehearsal.calibration.backend.training.training_task import build_comm_table  # noqa: E402
 from tests.oracles.reference_training import max_relative_error  # noqa: E402
 
 SCHEMES = ["all-at-once", "in-turn", "in-slices"]

@@ -22,8 +22,8 @@ from test_scheme_function_runs import (  # noqa: E402
 )
 
 from rehearsal import simulate  # noqa: E402
-from rehearsal.calibration.torch_engine.async_training.step_timing import build_worker_scripts  # noqa: E402
-from rehearsal.calibration.torch_engine.compression import tensor_operations  # noqa: E402, F401
+from rehearsal.calibration.backend.async_training.step_timing import build_worker_scripts  # noqa: E402
+from rehearsal.calibration.backend.compression import tensor_operations  # noqa: E402, F401
 from rehearsal.simulator.prediction.resolve import resolve_plan  # noqa: E402
 from rehearsal.simulator.primitives.compression.codecs import build_codec  # noqa: E402
 from rehearsal.simulator.primitives.compression.encoding import METHODS, Encoding  # noqa: E402

@@ -9,16 +9,16 @@ torch = pytest.importorskip("torch")
 from small_plans import GPT, MLP, make_plan  # noqa: E402
 
 from rehearsal import simulate  # noqa: E402
-from rehearsal.calibration.torch_engine.async_training.rank_main import train_async  # noqa: E402
-from rehearsal.calibration.torch_engine.async_training.worker_plans import build_local_plan  # noqa: E402
-from rehearsal.calibration.torch_engine.compression.codecs import ErrorFeedback  # noqa: E402
-from rehearsal.calibration.torch_engine.compression.gradient_compression import PowerSgdReduction  # noqa: E402
-from rehearsal.calibration.torch_engine.compression.reductions import PendingReduction  # noqa: E402
-from rehearsal.calibration.torch_engine.measurement import aggregate_reports  # noqa: E402
-from rehearsal.calibration.torch_engine.plan_checks import check_runnable  # noqa: E402
-from rehearsal.calibration.torch_engine.trainer import train  # noqa: E402
-from rehearsal.calibration.torch_engine.training_task import build_comm_table, build_task  # noqa: E402
-from rehearsal.calibration.torch_engine.validation import RunComparison  # noqa: E402
+from rehearsal.calibration.backend.async_training.rank_main import train_async  # noqa: E402
+from rehearsal.calibration.backend.async_training.worker_plans import build_local_plan  # noqa: E402
+from rehearsal.calibration.backend.compression.codecs import ErrorFeedback  # noqa: E402
+from rehearsal.calibration.backend.compression.gradient_compression import PowerSgdReduction  # noqa: E402
+from rehearsal.calibration.backend.compression.reductions import PendingReduction  # noqa: E402
+from rehearsal.calibration.backend.measuring.measurement import aggregate_reports  # noqa: E402
+from rehearsal.calibration.backend.plan_support.plan_checks import check_runnable  # noqa: E402
+from rehearsal.calibration.backend.training.trainer import train  # noqa: E402
+from rehearsal.calibration.backend.training.training_task import build_comm_table, build_task  # noqa: E402
+from rehearsal.calibration.backend.validating.validation import RunComparison  # noqa: E402
 from rehearsal.simulator.prediction.freeze import freeze_plan  # noqa: E402
 from rehearsal.simulator.prediction.step.job import build_job  # noqa: E402
 from rehearsal.simulator.primitives.compression.codecs import ScaledSignCodec  # noqa: E402

@@ -13,8 +13,8 @@ from torch.distributed.algorithms.ddp_comm_hooks import default_hooks, powerSGD_
 from torch.utils._python_dispatch import TorchDispatchMode  # noqa: E402
 from torch.utils._pytree import tree_leaves  # noqa: E402
 
-from rehearsal.calibration.torch_engine.compression import gradient_compression as backend  # noqa: E402
-from rehearsal.calibration.torch_engine.compression.vector_all_reduce import start_mean  # noqa: E402
+from rehearsal.calibration.backend.compression import gradient_compression as backend  # noqa: E402
+from rehearsal.calibration.backend.compression.vector_all_reduce import start_mean  # noqa: E402
 from rehearsal.models.kernel_work import KernelWork  # noqa: E402
 from rehearsal.simulator.lowering.data_parallel.compression_operators import (  # noqa: E402
     average_kernels,

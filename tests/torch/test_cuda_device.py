@@ -14,7 +14,7 @@ from rehearsal.calibration.mock_gpu.__main__ import main as run_on_mock  # noqa:
 
 def test_only_the_devices_module_uses_torch_cuda():
     root = Path(devices.__file__).parent
-    for folder in ("machine", "modules", "one_rank", "torch_engine"):
+    for folder in ("backend", "machine", "one_rank"):
         for path in (root / folder).rglob("*.py"):
             is_stub = "library_runs" in path.parts  # these hide CUDA from other libraries
             assert is_stub or "torch.cuda" not in path.read_text(), path

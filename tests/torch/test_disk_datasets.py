@@ -10,10 +10,10 @@ torch = pytest.importorskip("torch")
 from small_plans import COMMON_SECTIONS, GPT, LLAMA, MLP, make_plan  # noqa: E402
 from test_run_and_validate_commands import run_cli  # noqa: E402
 
-from rehearsal.calibration.torch_engine.batches import get_global_batch  # noqa: E402
-from rehearsal.calibration.torch_engine.datasets import load_dataset  # noqa: E402
-from rehearsal.calibration.torch_engine.trainer import train  # noqa: E402
-from rehearsal.calibration.torch_engine.training_task import build_task, total_num_steps  # noqa: E402
+from rehearsal.calibration.backend.training.batches import get_global_batch  # noqa: E402
+from rehearsal.calibration.backend.training.datasets import load_dataset  # noqa: E402
+from rehearsal.calibration.backend.training.trainer import train  # noqa: E402
+from rehearsal.calibration.backend.training.training_task import build_task, total_num_steps  # noqa: E402
 from rehearsal.simulator.errors import PlanError  # noqa: E402
 from rehearsal.simulator.prediction.freeze import freeze_plan  # noqa: E402
 from rehearsal.simulator.prediction.step.job import build_job  # noqa: E402

@@ -11,7 +11,7 @@ from test_parallel_layouts import TOLERANCE
 from test_run_and_validate_commands import run_cli
 
 from rehearsal import simulate
-from rehearsal.calibration.torch_engine.training_task import build_comm_table
+from rehearsal.calibration.backend.training.training_task import build_comm_table
 from rehearsal.simulator.planning.plan import Plan
 from tests.oracles.reference_training import max_relative_error
 

@@ -9,8 +9,8 @@ torch = pytest.importorskip("torch")
 from small_plans import GPT, LLAMA, MLA, MLP, MOE, make_plan  # noqa: E402
 from test_run_and_validate_commands import run_cli  # noqa: E402
 
-from rehearsal.calibration.torch_engine.dry_run import dry_run  # noqa: E402
-from rehearsal.calibration.torch_engine.runner import RunOptions, run  # noqa: E402
+from rehearsal.calibration.backend.runner import RunOptions, run  # noqa: E402
+from rehearsal.calibration.backend.validating.dry_run import dry_run  # noqa: E402
 from rehearsal.simulator.errors import PlanError  # noqa: E402
 
 # A block has 0.8 billion parameters, so real tensors would not fit.

@@ -7,7 +7,7 @@ pytest.importorskip("torch.distributed")
 from timed_plans import needs_emulation
 
 from rehearsal import Plan, validate
-from rehearsal.calibration.torch_engine.shrinking import emulated_comparison
+from rehearsal.calibration.backend.shrinking import emulated_comparison
 
 
 @needs_emulation

@@ -26,11 +26,11 @@ from timed_plans import (
 )
 from worlds import descendant_pids
 
-from rehearsal.calibration.emulation.traffic_shaping import TrafficShaping
-from rehearsal.calibration.torch_engine.errors import RankError
-from rehearsal.calibration.torch_engine.processes.local_world import LocalWorld
-from rehearsal.calibration.torch_engine.processes.rank_placement import local_slots
-from rehearsal.calibration.torch_engine.timed.runner import run_timed
+from rehearsal.calibration.backend.errors import RankError
+from rehearsal.calibration.backend.network.traffic_shaping import TrafficShaping
+from rehearsal.calibration.backend.processes.local_world import LocalWorld
+from rehearsal.calibration.backend.processes.rank_placement import local_slots
+from rehearsal.calibration.backend.timed.runner import run_timed
 from rehearsal.simulator.planning.text.toml_writer import toml_value
 
 pytestmark = needs_emulation
@@ -118,7 +118,7 @@ def test_error_names_a_disconnected_link():
 PARENT_SCRIPT = """
 import signal, sys
 from pathlib import Path
-from rehearsal.calibration.torch_engine.timed.runner import run_timed
+from rehearsal.calibration.backend.timed.runner import run_timed
 from rehearsal.simulator.prediction.step.job import build_job
 from rehearsal.simulator.planning.plan import Plan
 from rehearsal.simulator.prediction.resolve import resolve_plan

@@ -15,7 +15,7 @@ from rehearsal.simulator.planning.plan import Plan
 from rehearsal.simulator.planning.specs.optimizer import get_update_rule
 from rehearsal.simulator.prediction.peak_memory import find_step_peak
 from rehearsal.simulator.prediction.resolve import resolve_plan
-from rehearsal.simulator.prediction.step.job import partition_plan
+from rehearsal.simulator.prediction.step.partitioning import partition_plan
 
 pytestmark = pytest.mark.filterwarnings("ignore")
 SEQ_LEN, RANK = 128, 4

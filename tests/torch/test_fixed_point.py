@@ -10,15 +10,15 @@ torch = pytest.importorskip("torch")
 from small_plans import FIXED_POINT, MLP, WorldPool, make_plan  # noqa: E402
 
 from rehearsal import simulate  # noqa: E402
-from rehearsal.calibration.modules import build_module, get_loss_function  # noqa: E402
-from rehearsal.calibration.torch_engine.fixed_point import (  # noqa: E402
+from rehearsal.calibration.backend.models import build_module, get_loss_function  # noqa: E402
+from rehearsal.calibration.backend.plan_support.plan_checks import check_runnable  # noqa: E402
+from rehearsal.calibration.backend.training.fixed_point import (  # noqa: E402
     FixedPointFormat,
     register_activation_rounding,
     register_update_rounding,
 )
-from rehearsal.calibration.torch_engine.plan_checks import check_runnable  # noqa: E402
-from rehearsal.calibration.torch_engine.trainer import train  # noqa: E402
-from rehearsal.calibration.torch_engine.training_task import build_comm_table, build_task  # noqa: E402
+from rehearsal.calibration.backend.training.trainer import train  # noqa: E402
+from rehearsal.calibration.backend.training.training_task import build_comm_table, build_task  # noqa: E402
 from rehearsal.simulator.analyses.learning.problems.digits_mlp import read_digits  # noqa: E402
 from rehearsal.simulator.errors import PlanError  # noqa: E402
 from rehearsal.simulator.prediction.freeze import freeze_plan  # noqa: E402

@@ -10,8 +10,12 @@ pytest.importorskip("torch")
 from small_plans import MLP, make_plan
 from worlds import build_child_environment
 
-from rehearsal.calibration.emulation.capabilities import UNSHARE_FLAGS, probe_support, search_path
-from rehearsal.calibration.torch_engine.processes.torchrun import select_interface
+from rehearsal.calibration.backend.network.capabilities import (
+    UNSHARE_FLAGS,
+    probe_support,
+    search_path,
+)
+from rehearsal.calibration.backend.processes.torchrun import select_interface
 
 # Each node resolves its own name to 127.0.1.1, as on Debian and Ubuntu. Its first interface leads
 # nowhere. The arguments are the two nodes' addresses, and then the command of a rank.

@@ -10,13 +10,14 @@ torch = pytest.importorskip("torch")
 import torch.distributed as dist  # noqa: E402
 from small_plans import LLAMA, MLP, make_plan  # noqa: E402
 
+from rehearsal.calibration.backend import runner  # noqa: E402
+from rehearsal.calibration.backend.measuring.measurement import RunMeasurement  # noqa: E402
+from rehearsal.calibration.backend.plan_support.attention_choice import find_attention_kernel  # noqa: E402
+from rehearsal.calibration.backend.processes.gpus import NCCL_BACKEND  # noqa: E402
+from rehearsal.calibration.backend.processes.rank_loop import RankContext, new_group  # noqa: E402
+from rehearsal.calibration.backend.training.training_task import build_task  # noqa: E402
+from rehearsal.calibration.backend.validating import validation  # noqa: E402
 from rehearsal.calibration.devices import Device  # noqa: E402
-from rehearsal.calibration.torch_engine import runner, validation  # noqa: E402
-from rehearsal.calibration.torch_engine.attention_choice import find_attention_kernel  # noqa: E402
-from rehearsal.calibration.torch_engine.measurement import RunMeasurement  # noqa: E402
-from rehearsal.calibration.torch_engine.processes.gpus import NCCL_BACKEND  # noqa: E402
-from rehearsal.calibration.torch_engine.processes.rank_loop import RankContext, new_group  # noqa: E402
-from rehearsal.calibration.torch_engine.training_task import build_task  # noqa: E402
 from rehearsal.simulator.prediction.freeze import freeze_plan  # noqa: E402
 from rehearsal.simulator.prediction.step.job import build_job  # noqa: E402
 from tests.torch.layout_plans import scheme_case  # noqa: E402

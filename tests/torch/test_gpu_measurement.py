@@ -14,14 +14,18 @@ from torch.autograd.profiler_util import FunctionEvent  # noqa: E402
 from worlds import launch  # noqa: E402
 
 from rehearsal import simulate  # noqa: E402
+from rehearsal.calibration.backend.errors import NO_GPU_KERNELS  # noqa: E402
+from rehearsal.calibration.backend.measuring.measurement import aggregate_reports  # noqa: E402
+from rehearsal.calibration.backend.measuring.run_report import format_run_report  # noqa: E402
+from rehearsal.calibration.backend.measuring.step_profiler import events_to_spans, lacks_gpu_kernels  # noqa: E402
+from rehearsal.calibration.backend.training import trainer  # noqa: E402
+from rehearsal.calibration.backend.training.training_task import (  # noqa: E402
+    ProfiledSpan,
+    RankReport,
+    build_task,
+)
+from rehearsal.calibration.backend.validating.validation import RunComparison, Validation  # noqa: E402
 from rehearsal.calibration.devices import Cuda, Device  # noqa: E402
-from rehearsal.calibration.torch_engine import trainer  # noqa: E402
-from rehearsal.calibration.torch_engine.errors import NO_GPU_KERNELS  # noqa: E402
-from rehearsal.calibration.torch_engine.measurement import aggregate_reports  # noqa: E402
-from rehearsal.calibration.torch_engine.run_report import format_run_report  # noqa: E402
-from rehearsal.calibration.torch_engine.step_profiler import events_to_spans, lacks_gpu_kernels  # noqa: E402
-from rehearsal.calibration.torch_engine.training_task import ProfiledSpan, RankReport, build_task  # noqa: E402
-from rehearsal.calibration.torch_engine.validation import RunComparison, Validation  # noqa: E402
 from rehearsal.simulator.prediction.freeze import freeze_plan  # noqa: E402
 from rehearsal.simulator.prediction.step.job import build_job  # noqa: E402
 

@@ -16,6 +16,7 @@ from click.testing import CliRunner  # noqa: E402
 
 from rehearsal import simulate  # noqa: E402
 from rehearsal.calibration import gpu_suite  # noqa: E402
+from rehearsal.calibration.backend.errors import RunError, UnrunnableError  # noqa: E402
 from rehearsal.calibration.devices import Device  # noqa: E402
 from rehearsal.calibration.machine import link_benchmark, plan_validation, timer  # noqa: E402
 from rehearsal.calibration.machine.benchmark_grids import GRIDS  # noqa: E402
@@ -29,10 +30,9 @@ from rehearsal.calibration.machine.link_fitting import (  # noqa: E402
 )
 from rehearsal.calibration.machine.operator_timing import TimedKernel  # noqa: E402
 from rehearsal.calibration.machine.plan_validation import built_in_plans  # noqa: E402
-from rehearsal.calibration.machine.study import build_single_device_plan  # noqa: E402
+from rehearsal.calibration.machine.single_device_plans import build_single_device_plan  # noqa: E402
 from rehearsal.calibration.machine.timer import BenchmarkTimer  # noqa: E402
 from rehearsal.calibration.score_files.parser import read_score_files  # noqa: E402
-from rehearsal.calibration.torch_engine.errors import RunError, UnrunnableError  # noqa: E402
 from rehearsal.models.kernel_work import ShardSpec  # noqa: E402
 from rehearsal.simulator.cli.commands import cli  # noqa: E402
 from rehearsal.simulator.planning.plan import Plan  # noqa: E402

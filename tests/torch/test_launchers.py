@@ -19,12 +19,12 @@ pytest.importorskip("torch")
 from small_plans import MLP, make_plan
 from worlds import build_child_environment, launch
 
-from rehearsal.calibration.torch_engine.async_training.connections import create_connection
-from rehearsal.calibration.torch_engine.errors import UnrunnableError
-from rehearsal.calibration.torch_engine.process_groups import ProcessGroups
-from rehearsal.calibration.torch_engine.processes.launch import detect_launch
-from rehearsal.calibration.torch_engine.processes.local_world import WorldTimeouts
-from rehearsal.calibration.torch_engine.runner import compute_rank_order, require_shared_files
+from rehearsal.calibration.backend.async_training.connections import create_connection
+from rehearsal.calibration.backend.communication.process_groups import ProcessGroups
+from rehearsal.calibration.backend.errors import UnrunnableError
+from rehearsal.calibration.backend.processes.launch import detect_launch
+from rehearsal.calibration.backend.processes.local_world import WorldTimeouts
+from rehearsal.calibration.backend.runner import compute_rank_order, require_shared_files
 from rehearsal.simulator.planning.plan import Plan
 from rehearsal.simulator.prediction.freeze import freeze_plan
 from rehearsal.topologies.profile_file import load_profile

@@ -12,10 +12,10 @@ import pytest
 
 pytest.importorskip("torch")
 
-from rehearsal.calibration.torch_engine.dry_run import dry_run
-from rehearsal.calibration.torch_engine.loss_check import find_inexact_feature
-from rehearsal.calibration.torch_engine.runner import RunOptions
-from rehearsal.calibration.torch_engine.validation import validate_training
+from rehearsal.calibration.backend.runner import RunOptions
+from rehearsal.calibration.backend.validating.dry_run import dry_run
+from rehearsal.calibration.backend.validating.loss_check import find_inexact_feature
+from rehearsal.calibration.backend.validating.validation import validate_training
 from rehearsal.simulator.prediction.freeze import freeze_plan
 from tests.torch.layout_plans import ONE_UPDATE, PLANS, build_named_plan, layout_case, scheme_case
 from tests.torch.small_plans import GPT, LLAMA, make_plan, with_grpo

@@ -11,13 +11,13 @@ pytest.importorskip("transformers")
 import transformers
 
 from rehearsal import PlanError, export_plan
-from rehearsal.models.hf_tensor_parallel import apply_tp_plan, find_tp_plan
 from rehearsal.models.huggingface import build_from_config
 from rehearsal.models.huggingface.config import HfConfig
 from rehearsal.models.huggingface.model_types import detect_model_type, find_missing_layers
 from rehearsal.models.operators import Split
+from rehearsal.models.transformer_layers.hf_tensor_parallel import apply_tp_plan, find_tp_plan
 from rehearsal.simulator.memory.peak import find_peak
-from rehearsal.simulator.planning import model_builder
+from rehearsal.simulator.planning.model_setup import model_builder
 from rehearsal.simulator.planning.tables.model import ModelSection
 from rehearsal.simulator.prediction.resolve import resolve_plan
 from rehearsal.simulator.prediction.step.job import build_job

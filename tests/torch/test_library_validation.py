@@ -9,7 +9,7 @@ import pytest
 from click.testing import CliRunner
 
 from rehearsal import Plan, PlanError, RehearsalError, validate_in_library
-from rehearsal.calibration.torch_engine.library_runs import validation
+from rehearsal.calibration.backend.library_runs import validation
 from rehearsal.simulator.cli.run import validate
 from rehearsal.simulator.errors import ExpectationFailed, MissingOptional
 from tests.releases import needs_transformers_tp

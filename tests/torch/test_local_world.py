@@ -27,14 +27,14 @@ from worlds import (  # noqa: E402
     sum_of_ranks,
 )
 
-from rehearsal.calibration.torch_engine.errors import RankError, RunError  # noqa: E402
-from rehearsal.calibration.torch_engine.processes import local_world  # noqa: E402
-from rehearsal.calibration.torch_engine.processes.local_world import (  # noqa: E402
+from rehearsal.calibration.backend.errors import RankError, RunError  # noqa: E402
+from rehearsal.calibration.backend.processes import local_world  # noqa: E402
+from rehearsal.calibration.backend.processes.local_world import (  # noqa: E402
     ForkClient,
     LocalWorld,
     WorldTimeouts,
 )
-from rehearsal.calibration.torch_engine.processes.rank_placement import local_slots  # noqa: E402
+from rehearsal.calibration.backend.processes.rank_placement import local_slots  # noqa: E402
 
 SHORT_TIMEOUTS = WorldTimeouts(collective=2.0, heartbeat=4.0)
 
@@ -132,8 +132,8 @@ def test_error_quotes_a_fork_server_that_cannot_start(monkeypatch):
 PARENT_SCRIPT = """
 import signal, sys
 from worlds import sleep_all
-from rehearsal.calibration.torch_engine.processes.rank_placement import local_slots
-from rehearsal.calibration.torch_engine.processes.local_world import LocalWorld
+from rehearsal.calibration.backend.processes.rank_placement import local_slots
+from rehearsal.calibration.backend.processes.local_world import LocalWorld
 signal.signal(signal.SIGINT, signal.default_int_handler)  # ignored in background jobs
 with LocalWorld(local_slots(2)) as world:
     print(*world.pids, flush=True)

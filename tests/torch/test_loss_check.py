@@ -13,9 +13,11 @@ torch = pytest.importorskip("torch")
 from small_plans import GPT, LLAMA, MLP, MOE, make_plan  # noqa: E402
 from test_run_and_validate_commands import run_cli  # noqa: E402
 
-from rehearsal.calibration.torch_engine import loss_check, runner, trainer  # noqa: E402
-from rehearsal.calibration.torch_engine.loss_check import LossComparison, compare_losses  # noqa: E402
-from rehearsal.calibration.torch_engine.parallelism import blockwise_attention  # noqa: E402
+from rehearsal.calibration.backend import runner  # noqa: E402
+from rehearsal.calibration.backend.parallelism import blockwise_attention  # noqa: E402
+from rehearsal.calibration.backend.training import trainer  # noqa: E402
+from rehearsal.calibration.backend.validating import loss_check  # noqa: E402
+from rehearsal.calibration.backend.validating.loss_check import LossComparison, compare_losses  # noqa: E402
 from rehearsal.simulator.prediction.resolve import resolve_plan  # noqa: E402
 
 RING = {"parallelism__context": 2, "parallelism__context_method": "ring"}

@@ -7,9 +7,9 @@ torch = pytest.importorskip("torch")
 from small_plans import LLAMA, make_plan  # noqa: E402
 from torch.overrides import TorchFunctionMode  # noqa: E402
 
-from rehearsal.calibration.modules import build_module, get_loss_function  # noqa: E402
-from rehearsal.calibration.torch_engine.chunked_loss import build_chunked_loss  # noqa: E402
-from rehearsal.calibration.torch_engine.plan_key_support import apply_backend_overrides  # noqa: E402
+from rehearsal.calibration.backend.models import build_module, get_loss_function  # noqa: E402
+from rehearsal.calibration.backend.plan_support.plan_key_support import apply_backend_overrides  # noqa: E402
+from rehearsal.calibration.backend.training.chunked_loss import build_chunked_loss  # noqa: E402
 
 CHANGES = {"training__precision": "bf16", "cluster__device": "a100", "model__loss_chunks": 2}
 

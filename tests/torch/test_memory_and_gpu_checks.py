@@ -11,10 +11,10 @@ from small_plans import MLP, make_plan  # noqa: E402
 from test_run_and_validate_commands import plan_file, run_cli  # noqa: E402, F401 - a fixture
 from worlds import fail_in_driver, find_no_gpu, find_one_gpu  # noqa: E402
 
-from rehearsal.calibration.torch_engine import runner  # noqa: E402
-from rehearsal.calibration.torch_engine.errors import UnrunnableError  # noqa: E402
-from rehearsal.calibration.torch_engine.processes import gpus, memory_check  # noqa: E402
-from rehearsal.calibration.torch_engine.processes.local_world import get_fork_client  # noqa: E402
+from rehearsal.calibration.backend import runner  # noqa: E402
+from rehearsal.calibration.backend.errors import UnrunnableError  # noqa: E402
+from rehearsal.calibration.backend.processes import gpus, memory_check  # noqa: E402
+from rehearsal.calibration.backend.processes.local_world import get_fork_client  # noqa: E402
 from rehearsal.simulator.errors import Infeasible  # noqa: E402
 from rehearsal.simulator.memory.peak import peak_breakdown_and_rank  # noqa: E402
 from rehearsal.simulator.planning.plan import Plan  # noqa: E402

@@ -12,12 +12,12 @@ torch = pytest.importorskip("torch")
 from small_plans import GPT, LLAMA, MLP, MOE, make_plan, shorten  # noqa: E402
 
 from rehearsal import simulate  # noqa: E402
-from rehearsal.calibration.modules import build_module  # noqa: E402
-from rehearsal.calibration.torch_engine.mixed_precision import LossScaler  # noqa: E402
-from rehearsal.calibration.torch_engine.optimizers import make_optimizer  # noqa: E402
-from rehearsal.calibration.torch_engine.parallelism.gradient_reduction import to_local_tensor  # noqa: E402
-from rehearsal.calibration.torch_engine.trainer import build_trainer, train  # noqa: E402
-from rehearsal.calibration.torch_engine.training_task import build_comm_table, build_task  # noqa: E402
+from rehearsal.calibration.backend.models import build_module  # noqa: E402
+from rehearsal.calibration.backend.parallelism.gradient_reduction import to_local_tensor  # noqa: E402
+from rehearsal.calibration.backend.training.mixed_precision import LossScaler  # noqa: E402
+from rehearsal.calibration.backend.training.optimizers import make_optimizer  # noqa: E402
+from rehearsal.calibration.backend.training.trainer import build_trainer, train  # noqa: E402
+from rehearsal.calibration.backend.training.training_task import build_comm_table, build_task  # noqa: E402
 from rehearsal.simulator.prediction.freeze import freeze_plan  # noqa: E402
 from rehearsal.simulator.prediction.step.job import build_job  # noqa: E402
 from tests.oracles.reference_training import params_to_numpy  # noqa: E402

@@ -16,13 +16,13 @@ from test_launchers import SRUN_ENV, free_port, run_concurrently, torchrun_comma
 import rehearsal
 from rehearsal import Plan, PlanError
 from rehearsal.calibration import gpu_suite
+from rehearsal.calibration.backend.errors import NO_GPU_KERNELS, UnrunnableError
 from rehearsal.calibration.devices import Cuda
 from rehearsal.calibration.machine import calibrate as machine_calibration
 from rehearsal.calibration.machine import host_overheads, link_benchmark, timer
 from rehearsal.calibration.machine.benchmark_grids import GRIDS, TOY_GRID, lstm_config
 from rehearsal.calibration.mock_gpu import MOCK_NOTE
 from rehearsal.calibration.one_rank.launching import JobRunner
-from rehearsal.calibration.torch_engine.errors import NO_GPU_KERNELS, UnrunnableError
 from rehearsal.simulator.interop.exporting import one_rank
 from tests.torch.small_plans import GPT, make_plan
 

@@ -8,9 +8,9 @@ import pytest
 
 pytest.importorskip("torch")
 
+from rehearsal.calibration.backend.runner import RunOptions
+from rehearsal.calibration.backend.validating.validation import Validation, predict_and_run
 from rehearsal.calibration.machine.plan_validation import PARALLEL_LAYOUTS, built_in_plans
-from rehearsal.calibration.torch_engine.runner import RunOptions
-from rehearsal.calibration.torch_engine.validation import Validation, predict_and_run
 from tests.torch.layout_plans import build_named_plan, layout_case, scheme_case
 from tests.torch.small_plans import LLAMA, make_plan
 

@@ -6,8 +6,8 @@ import pytest
 
 pytest.importorskip("torch")
 
-from rehearsal.calibration.torch_engine.runner import RunOptions
-from rehearsal.calibration.torch_engine.validation import predict_and_run
+from rehearsal.calibration.backend.runner import RunOptions
+from rehearsal.calibration.backend.validating.validation import predict_and_run
 from rehearsal.simulator.primitives.compression.encoding import METHODS
 from tests.scheme_functions import (
     compressed_diloco,

@@ -7,7 +7,7 @@ torch = pytest.importorskip("torch")
 from torch.nn.attention import SDPBackend, sdpa_kernel  # noqa: E402
 from torch.utils.flop_counter import FlopCounterMode  # noqa: E402
 
-from rehearsal.calibration.modules import build_module, get_loss_function, make_random_batch  # noqa: E402
+from rehearsal.calibration.backend.models import build_module, get_loss_function, make_random_batch  # noqa: E402
 from rehearsal.models.catalogue import create_model  # noqa: E402
 from rehearsal.models.parameter_shapes import operator_parameter_shapes  # noqa: E402
 

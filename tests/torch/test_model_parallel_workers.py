@@ -12,15 +12,15 @@ torch = pytest.importorskip("torch")
 from small_plans import GPT, LLAMA, LOCALLY_CONNECTED, MLP, make_plan  # noqa: E402
 
 from rehearsal import simulate  # noqa: E402
-from rehearsal.calibration.modules import build_module  # noqa: E402
-from rehearsal.calibration.torch_engine.async_training.rank_main import train_async  # noqa: E402
-from rehearsal.calibration.torch_engine.async_training.worker_plans import build_local_plan  # noqa: E402
-from rehearsal.calibration.torch_engine.measurement import aggregate_reports  # noqa: E402
-from rehearsal.calibration.torch_engine.parameter_servers.process_layout import num_processes  # noqa: E402
-from rehearsal.calibration.torch_engine.plan_checks import check_runnable  # noqa: E402
-from rehearsal.calibration.torch_engine.runner import RunOptions, plan_for_backend  # noqa: E402
-from rehearsal.calibration.torch_engine.training_task import build_task  # noqa: E402
-from rehearsal.calibration.torch_engine.validation import RunComparison  # noqa: E402
+from rehearsal.calibration.backend.async_training.rank_main import train_async  # noqa: E402
+from rehearsal.calibration.backend.async_training.worker_plans import build_local_plan  # noqa: E402
+from rehearsal.calibration.backend.measuring.measurement import aggregate_reports  # noqa: E402
+from rehearsal.calibration.backend.models import build_module  # noqa: E402
+from rehearsal.calibration.backend.parameter_servers.process_layout import num_processes  # noqa: E402
+from rehearsal.calibration.backend.plan_support.plan_checks import check_runnable  # noqa: E402
+from rehearsal.calibration.backend.runner import RunOptions, plan_for_backend  # noqa: E402
+from rehearsal.calibration.backend.training.training_task import build_task  # noqa: E402
+from rehearsal.calibration.backend.validating.validation import RunComparison  # noqa: E402
 from rehearsal.simulator.prediction.freeze import freeze_plan  # noqa: E402
 from rehearsal.simulator.prediction.step.job import build_job  # noqa: E402
 from tests.oracles.reference_training import max_relative_error, params_to_numpy  # noqa: E402

@@ -6,7 +6,7 @@ import pytest
 torch = pytest.importorskip("torch")
 
 from rehearsal import Plan, learn  # noqa: E402
-from rehearsal.calibration.modules.problem import ModuleProblem  # noqa: E402
+from rehearsal.calibration.backend.models.problem import ModuleProblem  # noqa: E402
 from tests.learning.conftest import PLAN  # noqa: E402
 
 

@@ -4,13 +4,13 @@ import pytest
 
 torch = pytest.importorskip("torch")
 
-from rehearsal.calibration.modules import build_module, get_loss_function, make_random_batch  # noqa: E402
-from rehearsal.models.autoencoder import AutoencoderStack, build_locally_connected  # noqa: E402
+from rehearsal.calibration.backend.models import build_module, get_loss_function, make_random_batch  # noqa: E402
 from rehearsal.models.catalogue import create_model  # noqa: E402
 from rehearsal.models.convolutional import lenet5, unet  # noqa: E402
 from rehearsal.models.convolutional.elementwise_ops import FeatureMapShape  # noqa: E402
-from rehearsal.models.dlrm import DlrmShape, build_dlrm  # noqa: E402
-from rehearsal.models.lstm import LstmShape, build_lstm  # noqa: E402
+from rehearsal.models.non_transformers.autoencoder import AutoencoderStack, build_locally_connected  # noqa: E402
+from rehearsal.models.non_transformers.dlrm import DlrmShape, build_dlrm  # noqa: E402
+from rehearsal.models.non_transformers.lstm import LstmShape, build_lstm  # noqa: E402
 from rehearsal.models.operators import Window  # noqa: E402
 
 SMALL_TRANSFORMER = {"layers": 1, "hidden": 16, "heads": 4, "sequence_length": 8, "vocabulary": 16}

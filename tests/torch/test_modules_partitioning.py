@@ -6,7 +6,7 @@ import pytest
 
 torch = pytest.importorskip("torch")
 
-from rehearsal.calibration.modules import (  # noqa: E402
+from rehearsal.calibration.backend.models import (  # noqa: E402
     StageModule,
     build_module,
     get_loss_function,

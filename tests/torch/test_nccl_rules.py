@@ -11,17 +11,18 @@ torch = pytest.importorskip("torch")
 
 import torch.distributed as dist  # noqa: E402
 
+from rehearsal.calibration.backend import runner  # noqa: E402
+from rehearsal.calibration.backend.async_training import gossip  # noqa: E402
+from rehearsal.calibration.backend.async_training.worker_plans import build_local_plan  # noqa: E402
+from rehearsal.calibration.backend.errors import RankError, UnrunnableError  # noqa: E402
+from rehearsal.calibration.backend.parallelism import ring_attention  # noqa: E402
+from rehearsal.calibration.backend.runner import find_p2p_feature  # noqa: E402
+from rehearsal.calibration.backend.training import local_model, optimizers, trainer  # noqa: E402
+from rehearsal.calibration.backend.training.training_task import build_task  # noqa: E402
 from rehearsal.calibration.machine import link_benchmark  # noqa: E402
 from rehearsal.calibration.machine.benchmark_grids import TOY_GRID  # noqa: E402
 from rehearsal.calibration.machine.kernel_sweep import KernelSweep  # noqa: E402
 from rehearsal.calibration.machine.timer import BenchmarkTimer  # noqa: E402
-from rehearsal.calibration.torch_engine import local_model, optimizers, runner, trainer  # noqa: E402
-from rehearsal.calibration.torch_engine.async_training import gossip  # noqa: E402
-from rehearsal.calibration.torch_engine.async_training.worker_plans import build_local_plan  # noqa: E402
-from rehearsal.calibration.torch_engine.errors import RankError, UnrunnableError  # noqa: E402
-from rehearsal.calibration.torch_engine.parallelism import ring_attention  # noqa: E402
-from rehearsal.calibration.torch_engine.runner import find_p2p_feature  # noqa: E402
-from rehearsal.calibration.torch_engine.training_task import build_task  # noqa: E402
 from rehearsal.simulator.prediction.freeze import freeze_plan  # noqa: E402
 from rehearsal.simulator.prediction.runs.schemes.scheme_registry import SCHEMES  # noqa: E402
 from rehearsal.simulator.prediction.step.job import build_job  # noqa: E402

@@ -12,11 +12,11 @@ from small_plans import GPT, LLAMA, MOE, make_plan  # noqa: E402
 from test_loss_check import check, use_ranks  # noqa: E402, F401 - a fixture
 
 from rehearsal import simulate  # noqa: E402
-from rehearsal.calibration.torch_engine.dry_run import dry_run  # noqa: E402
-from rehearsal.calibration.torch_engine.objective_training import ObjectiveLossFn  # noqa: E402
-from rehearsal.calibration.torch_engine.plan_key_support import apply_backend_overrides  # noqa: E402
-from rehearsal.calibration.torch_engine.trainer import train  # noqa: E402
-from rehearsal.calibration.torch_engine.training_task import build_comm_table, build_task  # noqa: E402
+from rehearsal.calibration.backend.plan_support.plan_key_support import apply_backend_overrides  # noqa: E402
+from rehearsal.calibration.backend.training.objective_training import ObjectiveLossFn  # noqa: E402
+from rehearsal.calibration.backend.training.trainer import train  # noqa: E402
+from rehearsal.calibration.backend.training.training_task import build_comm_table, build_task  # noqa: E402
+from rehearsal.calibration.backend.validating.dry_run import dry_run  # noqa: E402
 from rehearsal.simulator.prediction.freeze import freeze_plan  # noqa: E402
 from rehearsal.simulator.prediction.results.flops_utilization import hardware_flop  # noqa: E402
 from rehearsal.simulator.prediction.step.job import build_job  # noqa: E402

@@ -14,7 +14,7 @@ from collective_cases import WORLD_SIZE, all_cases, message_bytes, run_cases  # 
 from torch import Tensor  # noqa: E402
 from worlds import launch  # noqa: E402
 
-from rehearsal.calibration.torch_engine.p2p_collectives import (  # noqa: E402
+from rehearsal.calibration.backend.communication.p2p_collectives import (  # noqa: E402
     P2PCommunicator,
     run_collective_algorithm,
 )

@@ -11,7 +11,10 @@ torch = pytest.importorskip("torch")
 from small_plans import MLP, make_plan  # noqa: E402
 
 from rehearsal import simulate  # noqa: E402
-from rehearsal.calibration.torch_engine.training_task import build_comm_table, iter_all_reduce_specs  # noqa: E402
+from rehearsal.calibration.backend.training.training_task import (  # noqa: E402
+    build_comm_table,
+    iter_all_reduce_specs,
+)
 from rehearsal.simulator.prediction.freeze import freeze_plan  # noqa: E402
 from rehearsal.simulator.prediction.step.job import build_job  # noqa: E402
 from tests.oracles.reference_training import max_relative_error  # noqa: E402

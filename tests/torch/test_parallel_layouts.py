@@ -10,11 +10,11 @@ torch = pytest.importorskip("torch")
 from small_plans import GPT, LLAMA, MLA, MLP, MOE, make_plan, shorten  # noqa: E402
 
 from rehearsal import simulate  # noqa: E402
-from rehearsal.calibration.modules import build_module  # noqa: E402
-from rehearsal.calibration.torch_engine.mixed_precision import get_master_weight  # noqa: E402
-from rehearsal.calibration.torch_engine.optimizers import make_optimizer  # noqa: E402
-from rehearsal.calibration.torch_engine.plan_checks import check_runnable  # noqa: E402
-from rehearsal.calibration.torch_engine.training_task import build_comm_table  # noqa: E402
+from rehearsal.calibration.backend.models import build_module  # noqa: E402
+from rehearsal.calibration.backend.plan_support.plan_checks import check_runnable  # noqa: E402
+from rehearsal.calibration.backend.training.mixed_precision import get_master_weight  # noqa: E402
+from rehearsal.calibration.backend.training.optimizers import make_optimizer  # noqa: E402
+from rehearsal.calibration.backend.training.training_task import build_comm_table  # noqa: E402
 from rehearsal.simulator.errors import PlanError  # noqa: E402
 from rehearsal.simulator.prediction.freeze import freeze_plan  # noqa: E402
 from tests.oracles.reference_training import max_relative_error  # noqa: E402

@@ -10,16 +10,16 @@ from small_plans import GPT, LLAMA, MLP, MOE, make_plan  # noqa: E402
 from worlds import train_with_killed_rank  # noqa: E402
 
 from rehearsal import simulate  # noqa: E402
-from rehearsal.calibration.modules import StageModule, build_module  # noqa: E402
-from rehearsal.calibration.torch_engine.errors import RankError  # noqa: E402
-from rehearsal.calibration.torch_engine.parameter_servers.process_layout import (  # noqa: E402
+from rehearsal.calibration.backend.errors import RankError  # noqa: E402
+from rehearsal.calibration.backend.models import StageModule, build_module  # noqa: E402
+from rehearsal.calibration.backend.parameter_servers.process_layout import (  # noqa: E402
     build_process_layout,
     num_processes,
 )
-from rehearsal.calibration.torch_engine.parameter_servers.tensor_slices import assign_tensor_owners  # noqa: E402
-from rehearsal.calibration.torch_engine.processes.local_world import LocalWorld  # noqa: E402
-from rehearsal.calibration.torch_engine.processes.rank_placement import host_slots, local_slots  # noqa: E402
-from rehearsal.calibration.torch_engine.training_task import build_comm_table, build_task  # noqa: E402
+from rehearsal.calibration.backend.parameter_servers.tensor_slices import assign_tensor_owners  # noqa: E402
+from rehearsal.calibration.backend.processes.local_world import LocalWorld  # noqa: E402
+from rehearsal.calibration.backend.processes.rank_placement import host_slots, local_slots  # noqa: E402
+from rehearsal.calibration.backend.training.training_task import build_comm_table, build_task  # noqa: E402
 from rehearsal.simulator.prediction.freeze import freeze_plan  # noqa: E402
 from rehearsal.simulator.prediction.step.job import build_job  # noqa: E402
 from rehearsal.simulator.pricing.parameter_servers import effective_num_servers, variable_sizes  # noqa: E402

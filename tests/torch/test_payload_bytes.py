@@ -10,14 +10,14 @@ pytest.importorskip("torch")
 from small_plans import MLP, make_plan
 
 from rehearsal import simulate
-from rehearsal.calibration.torch_engine.async_training.rank_main import train_async
-from rehearsal.calibration.torch_engine.async_training.worker_plans import build_local_plan
-from rehearsal.calibration.torch_engine.measurement import aggregate_reports
-from rehearsal.calibration.torch_engine.parameter_servers.process_layout import num_processes
-from rehearsal.calibration.torch_engine.plan_checks import check_runnable
-from rehearsal.calibration.torch_engine.trainer import train
-from rehearsal.calibration.torch_engine.training_task import build_task
-from rehearsal.calibration.torch_engine.validation import RunComparison
+from rehearsal.calibration.backend.async_training.rank_main import train_async
+from rehearsal.calibration.backend.async_training.worker_plans import build_local_plan
+from rehearsal.calibration.backend.measuring.measurement import aggregate_reports
+from rehearsal.calibration.backend.parameter_servers.process_layout import num_processes
+from rehearsal.calibration.backend.plan_support.plan_checks import check_runnable
+from rehearsal.calibration.backend.training.trainer import train
+from rehearsal.calibration.backend.training.training_task import build_task
+from rehearsal.calibration.backend.validating.validation import RunComparison
 from rehearsal.simulator.prediction.freeze import freeze_plan
 from rehearsal.simulator.prediction.step.job import build_job
 from tests.torch.socket_bytes import count_written_bytes

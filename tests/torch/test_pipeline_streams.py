@@ -20,14 +20,14 @@ torch = pytest.importorskip("torch")
 
 from torch._C._distributed_c10d import FakeWork  # noqa: E402
 
-from rehearsal.calibration.private_api.pipelining import PathStage  # noqa: E402
-from rehearsal.calibration.torch_engine.fake_ranks import fake_world  # noqa: E402
-from rehearsal.calibration.torch_engine.parallelism import pipeline as pipeline_module  # noqa: E402
-from rehearsal.calibration.torch_engine.parallelism.pipeline import (  # noqa: E402
+from rehearsal.calibration.backend.communication.process_groups import create_process_groups  # noqa: E402
+from rehearsal.calibration.backend.parallelism import pipeline as pipeline_module  # noqa: E402
+from rehearsal.calibration.backend.parallelism.pipeline import (  # noqa: E402
     build_pipeline_runtime,
     find_microbatch_paths,
 )
-from rehearsal.calibration.torch_engine.process_groups import create_process_groups  # noqa: E402
+from rehearsal.calibration.backend.private_api.pipelining import PathStage  # noqa: E402
+from rehearsal.calibration.backend.validating.fake_ranks import fake_world  # noqa: E402
 from rehearsal.simulator.planning.plan import Plan  # noqa: E402
 from rehearsal.simulator.primitives.schedules.actions import Action  # noqa: E402
 from rehearsal.simulator.primitives.schedules.registry import (  # noqa: E402

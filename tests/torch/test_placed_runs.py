@@ -11,8 +11,8 @@ from test_run_and_validate_commands import run_cli
 from timed_plans import make_plan_mapping, needs_emulation
 
 from rehearsal import Plan, simulate
-from rehearsal.calibration.torch_engine.emulated_cluster import build_emulated_topology
-from rehearsal.calibration.torch_engine.runner import RunOptions, plan_for_backend
+from rehearsal.calibration.backend.network.emulated_cluster import build_emulated_topology
+from rehearsal.calibration.backend.runner import RunOptions, plan_for_backend
 from rehearsal.simulator.prediction.resolve import resolve_plan
 
 

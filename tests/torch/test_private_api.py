@@ -9,10 +9,10 @@ import pytest
 pytest.importorskip("torch")
 
 import rehearsal
-from rehearsal.calibration import private_api
-from rehearsal.calibration.private_api import TESTED_RELEASES, parse_release, torch_api
-from rehearsal.calibration.torch_engine import fake_ranks, runner
-from rehearsal.calibration.torch_engine.errors import RankError, RunError, UnrunnableError
+from rehearsal.calibration.backend import private_api, runner
+from rehearsal.calibration.backend.errors import RankError, RunError, UnrunnableError
+from rehearsal.calibration.backend.private_api import TESTED_RELEASES, parse_release, torch_api
+from rehearsal.calibration.backend.validating import fake_ranks
 from tests.releases.minimums import read_minimums
 from tests.torch.layout_plans import build_named_plan
 

@@ -6,7 +6,7 @@ torch = pytest.importorskip("torch")
 
 from torch.utils.flop_counter import FlopCounterMode  # noqa: E402
 
-from rehearsal.calibration.modules import (  # noqa: E402
+from rehearsal.calibration.backend.models import (  # noqa: E402
     UnsupportedOperatorError,
     build_module,
     get_loss_function,

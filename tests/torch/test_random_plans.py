@@ -8,8 +8,8 @@ from random_plans import SMALL_TRANSFORMER, random_catalogue_plan, random_plan  
 from small_plans import MLP, make_plan  # noqa: E402
 
 from rehearsal import simulate  # noqa: E402
-from rehearsal.calibration.torch_engine.plan_checks import check_runnable  # noqa: E402
-from rehearsal.calibration.torch_engine.training_task import build_comm_table  # noqa: E402
+from rehearsal.calibration.backend.plan_support.plan_checks import check_runnable  # noqa: E402
+from rehearsal.calibration.backend.training.training_task import build_comm_table  # noqa: E402
 from rehearsal.simulator.errors import PlanError  # noqa: E402
 from rehearsal.simulator.prediction.freeze import freeze_plan  # noqa: E402
 from tests.oracles.reference_training import max_relative_error  # noqa: E402

@@ -6,11 +6,11 @@ pytest.importorskip("torch.distributed")
 
 from worlds import kill_one_rank, network_namespace, sum_of_ranks
 
-from rehearsal.calibration.emulation.capabilities import probe_support
-from rehearsal.calibration.emulation.network import EmulatedNetwork
-from rehearsal.calibration.torch_engine.errors import RankError
-from rehearsal.calibration.torch_engine.processes.local_world import LocalWorld
-from rehearsal.calibration.torch_engine.processes.rank_placement import emulated_slots
+from rehearsal.calibration.backend.errors import RankError
+from rehearsal.calibration.backend.network.capabilities import probe_support
+from rehearsal.calibration.backend.network.network import EmulatedNetwork
+from rehearsal.calibration.backend.processes.local_world import LocalWorld
+from rehearsal.calibration.backend.processes.rank_placement import emulated_slots
 from rehearsal.topologies.graphs import build_topology
 from rehearsal.topologies.graphs.routed_network import RoutedNetwork
 

@@ -7,8 +7,8 @@ torch = pytest.importorskip("torch")
 from small_plans import GPT, LLAMA, MOE, make_plan  # noqa: E402
 from test_model_modules import count_step_flops  # noqa: E402
 
-from rehearsal.calibration.modules import build_module  # noqa: E402
-from rehearsal.calibration.torch_engine.local_model import apply_activation_checkpointing  # noqa: E402
+from rehearsal.calibration.backend.models import build_module  # noqa: E402
+from rehearsal.calibration.backend.training.local_model import apply_activation_checkpointing  # noqa: E402
 from rehearsal.simulator.prediction.freeze import freeze_plan  # noqa: E402
 from rehearsal.simulator.prediction.results.flops_utilization import hardware_flop  # noqa: E402
 from rehearsal.simulator.prediction.step.job import build_job  # noqa: E402

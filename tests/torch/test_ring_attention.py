@@ -11,16 +11,16 @@ torch = pytest.importorskip("torch")
 import torch.distributed as dist  # noqa: E402
 from worlds import launch  # noqa: E402
 
-from rehearsal.calibration.devices import Device  # noqa: E402
-from rehearsal.calibration.torch_engine.dispatch_recorder import Recorder  # noqa: E402
-from rehearsal.calibration.torch_engine.parallelism.context_parallel import (  # noqa: E402
+from rehearsal.calibration.backend.measuring.dispatch_recorder import Recorder  # noqa: E402
+from rehearsal.calibration.backend.parallelism.context_parallel import (  # noqa: E402
     AllGatherAttention,
     shard_sequence_positions,
 )
-from rehearsal.calibration.torch_engine.parallelism.ring_attention import (  # noqa: E402
+from rehearsal.calibration.backend.parallelism.ring_attention import (  # noqa: E402
     AttentionRing,
     RingAttention,
 )
+from rehearsal.calibration.devices import Device  # noqa: E402
 
 KEY_DIM, VALUE_DIM = 6, 4  # head dimensions, unequal as in latent attention
 METHODS = (RingAttention, AllGatherAttention)

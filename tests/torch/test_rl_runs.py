@@ -11,14 +11,14 @@ import torch
 from small_plans import GPT, LLAMA, MOE, make_plan, with_grpo
 from test_loss_check import use_ranks  # noqa: F401 - a fixture
 
-from rehearsal.calibration.modules import StageModule, build_module
-from rehearsal.calibration.torch_engine.dispatch_recorder import Recorder
-from rehearsal.calibration.torch_engine.errors import RunError
-from rehearsal.calibration.torch_engine.rl.generation import Generator
-from rehearsal.calibration.torch_engine.rl.log_probabilities import compute_log_probabilities
-from rehearsal.calibration.torch_engine.rl.weight_sync import WeightGatherer
-from rehearsal.calibration.torch_engine.runner import RunOptions, run
-from rehearsal.calibration.torch_engine.validation import Validation, predict_and_run
+from rehearsal.calibration.backend.errors import RunError
+from rehearsal.calibration.backend.measuring.dispatch_recorder import Recorder
+from rehearsal.calibration.backend.models import StageModule, build_module
+from rehearsal.calibration.backend.rl.generation import Generator
+from rehearsal.calibration.backend.rl.log_probabilities import compute_log_probabilities
+from rehearsal.calibration.backend.rl.weight_sync import WeightGatherer
+from rehearsal.calibration.backend.runner import RunOptions, run
+from rehearsal.calibration.backend.validating.validation import Validation, predict_and_run
 from rehearsal.simulator.errors import PlanError
 from rehearsal.simulator.prediction.freeze import freeze_plan
 

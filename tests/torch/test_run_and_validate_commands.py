@@ -13,8 +13,8 @@ torch = pytest.importorskip("torch")
 from small_plans import GPT, MLP, make_plan  # noqa: E402
 from worlds import build_child_environment  # noqa: E402
 
-from rehearsal.calibration.torch_engine import validation  # noqa: E402
-from rehearsal.calibration.torch_engine.validation import RunComparison  # noqa: E402
+from rehearsal.calibration.backend.validating import validation  # noqa: E402
+from rehearsal.calibration.backend.validating.validation import RunComparison  # noqa: E402
 from rehearsal.simulator.cli import main  # noqa: E402
 
 CPU_PROFILE = Path(__file__).parents[2] / "plans/profiles/cpu-profile-2026-12-25.toml"

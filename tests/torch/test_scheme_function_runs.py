@@ -18,10 +18,10 @@ from test_run_and_validate_commands import run_cli  # noqa: E402
 from timed_plans import make_plan_mapping, needs_emulation  # noqa: E402
 
 from rehearsal import Plan  # noqa: E402
-from rehearsal.calibration.modules import build_module, get_loss_function, make_random_batch  # noqa: E402
-from rehearsal.calibration.torch_engine import runner  # noqa: E402
-from rehearsal.calibration.torch_engine.async_training.checkpoint import load_checkpoint  # noqa: E402
-from rehearsal.calibration.torch_engine.validation import Validation, predict_and_run  # noqa: E402
+from rehearsal.calibration.backend import runner  # noqa: E402
+from rehearsal.calibration.backend.async_training.checkpoint import load_checkpoint  # noqa: E402
+from rehearsal.calibration.backend.models import build_module, get_loss_function, make_random_batch  # noqa: E402
+from rehearsal.calibration.backend.validating.validation import Validation, predict_and_run  # noqa: E402
 from rehearsal.simulator.errors import PlanError  # noqa: E402
 from rehearsal.simulator.prediction.resolve import resolve_plan  # noqa: E402
 from rehearsal.simulator.prediction.runs.scheme_recording import record_scheme  # noqa: E402

@@ -9,16 +9,16 @@ import pytest
 pytest.importorskip("torch.distributed")
 
 from rehearsal import simulate
-from rehearsal.calibration.studies import learning_curves
-from rehearsal.calibration.studies.real_loss_curves import measure_real_curve
-from rehearsal.calibration.torch_engine.async_training.scheme_registry import (
+from rehearsal.calibration.backend.async_training.scheme_registry import (
     PEER_SCHEMES,
     SERVER_SCHEMES,
 )
-from rehearsal.calibration.torch_engine.async_training.worker_plans import threads_as_processes
-from rehearsal.calibration.torch_engine.parameter_servers.process_layout import num_processes
-from rehearsal.calibration.torch_engine.processes.local_world import LocalWorld
-from rehearsal.calibration.torch_engine.processes.rank_placement import local_slots
+from rehearsal.calibration.backend.async_training.worker_plans import threads_as_processes
+from rehearsal.calibration.backend.parameter_servers.process_layout import num_processes
+from rehearsal.calibration.backend.processes.local_world import LocalWorld
+from rehearsal.calibration.backend.processes.rank_placement import local_slots
+from rehearsal.calibration.tools.studies import learning_curves
+from rehearsal.calibration.tools.studies.real_loss_curves import measure_real_curve
 from rehearsal.simulator.analyses.learning.schemes.registry import ALGORITHMS
 from rehearsal.simulator.planning.tables.section_registry import SynchronizationSection
 from rehearsal.simulator.planning.tables.synchronization_schemes import (

@@ -8,11 +8,14 @@ torch = pytest.importorskip("torch")
 
 from small_plans import GPT, MOE, make_plan  # noqa: E402
 
-from rehearsal.calibration.modules import build_module  # noqa: E402
-from rehearsal.calibration.torch_engine.dispatch_recorder import Recorder  # noqa: E402
-from rehearsal.calibration.torch_engine.local_model import build_local_model, gather_full_parameters  # noqa: E402
-from rehearsal.calibration.torch_engine.process_groups import ProcessGroups, required_axes  # noqa: E402
-from rehearsal.calibration.torch_engine.training_task import build_task  # noqa: E402
+from rehearsal.calibration.backend.communication.process_groups import ProcessGroups, required_axes  # noqa: E402
+from rehearsal.calibration.backend.measuring.dispatch_recorder import Recorder  # noqa: E402
+from rehearsal.calibration.backend.models import build_module  # noqa: E402
+from rehearsal.calibration.backend.training.local_model import (  # noqa: E402
+    build_local_model,
+    gather_full_parameters,
+)
+from rehearsal.calibration.backend.training.training_task import build_task  # noqa: E402
 from rehearsal.simulator.prediction.freeze import freeze_plan  # noqa: E402
 from rehearsal.simulator.prediction.step.job import build_job  # noqa: E402
 

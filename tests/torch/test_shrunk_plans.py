@@ -8,11 +8,11 @@ import pytest
 
 pytest.importorskip("torch")
 
-from rehearsal.calibration.torch_engine.benchmarks import run_benchmark
-from rehearsal.calibration.torch_engine.runner import RunOptions
-from rehearsal.calibration.torch_engine.shrinking.local_hardware import Hardware
-from rehearsal.calibration.torch_engine.shrinking.shrink_plan import shrink_plan
-from rehearsal.calibration.torch_engine.validation import predict_and_run
+from rehearsal.calibration.backend.benchmarks import run_benchmark
+from rehearsal.calibration.backend.runner import RunOptions
+from rehearsal.calibration.backend.shrinking.local_hardware import Hardware
+from rehearsal.calibration.backend.shrinking.shrink_plan import shrink_plan
+from rehearsal.calibration.backend.validating.validation import predict_and_run
 from rehearsal.simulator.cli.command_io import load_plan
 from rehearsal.simulator.planning.plan import Plan
 from rehearsal.simulator.prediction.similarity_search.plan import SimilaritySearchPlan

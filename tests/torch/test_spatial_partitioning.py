@@ -7,10 +7,10 @@ torch = pytest.importorskip("torch")
 from small_plans import LOCALLY_CONNECTED, make_plan  # noqa: E402
 
 from rehearsal import simulate  # noqa: E402
-from rehearsal.calibration.modules import build_module  # noqa: E402
-from rehearsal.calibration.torch_engine.dry_run import dry_run  # noqa: E402
-from rehearsal.calibration.torch_engine.plan_checks import check_runnable  # noqa: E402
-from rehearsal.calibration.torch_engine.training_task import build_comm_table  # noqa: E402
+from rehearsal.calibration.backend.models import build_module  # noqa: E402
+from rehearsal.calibration.backend.plan_support.plan_checks import check_runnable  # noqa: E402
+from rehearsal.calibration.backend.training.training_task import build_comm_table  # noqa: E402
+from rehearsal.calibration.backend.validating.dry_run import dry_run  # noqa: E402
 from rehearsal.simulator.prediction.freeze import freeze_plan  # noqa: E402
 from tests.oracles.reference_training import params_to_numpy  # noqa: E402
 

@@ -8,9 +8,9 @@ import pytest
 
 pytest.importorskip("torch.distributed")
 
-from rehearsal.calibration.studies import sleep_kernel_plans
-from rehearsal.calibration.studies.__main__ import main
-from rehearsal.calibration.studies.study_records import StudyMeasurement
+from rehearsal.calibration.tools.studies import sleep_kernel_plans
+from rehearsal.calibration.tools.studies.__main__ import main
+from rehearsal.calibration.tools.studies.study_records import StudyMeasurement
 
 HEADER = 'date = "2026-01-02"\ntorch = "2.11.0"\ncores = 64\nseed = 1\n'
 

@@ -6,12 +6,12 @@ pytest.importorskip("torch.distributed")
 
 from timed_plans import WIDTH, make_all_ranks_job, needs_emulation
 
-from rehearsal.calibration.torch_engine.errors import UnrunnableError
-from rehearsal.calibration.torch_engine.timed.rank_programs import (
+from rehearsal.calibration.backend.errors import UnrunnableError
+from rehearsal.calibration.backend.timed.rank_programs import (
     build_rank_programs,
     expected_wire_bytes,
 )
-from rehearsal.calibration.torch_engine.timed.runner import run_timed
+from rehearsal.calibration.backend.timed.runner import run_timed
 from rehearsal.simulator.prediction.results.step_breakdown import build_comm_table
 
 GRADIENT_BYTES = 4 * 6 * (WIDTH * WIDTH + WIDTH)  # six layers of fp32, with biases

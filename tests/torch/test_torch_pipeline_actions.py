@@ -8,7 +8,7 @@ pytest.importorskip("torch.distributed.pipelining")
 
 from torch.distributed.pipelining.schedules import ScheduleDualPipeV
 
-from rehearsal.calibration.torch_engine.parallelism.pipeline import (
+from rehearsal.calibration.backend.parallelism.pipeline import (
     find_microbatch_paths,
     to_torch_actions,
 )

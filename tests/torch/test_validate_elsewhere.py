@@ -11,8 +11,8 @@ from test_run_and_validate_commands import CPU_PROFILE
 
 import rehearsal
 from rehearsal import Plan
+from rehearsal.calibration.backend.validating.hardware_match import compare_hardware
 from rehearsal.calibration.from_run.measurement_reader import read_measurement
-from rehearsal.calibration.torch_engine.hardware_match import compare_hardware
 from rehearsal.simulator.prediction.resolve import resolve_plan
 
 CLUSTER = {"device": "h100", "nodes": 2, "gpus_per_node": 1}

@@ -11,13 +11,13 @@ from pathlib import Path
 import torch
 import torch.distributed as dist
 
-from rehearsal.calibration.torch_engine.processes.local_world import LocalWorld
-from rehearsal.calibration.torch_engine.processes.rank_placement import (
+from rehearsal.calibration.backend.processes.local_world import LocalWorld
+from rehearsal.calibration.backend.processes.rank_placement import (
     LOOPBACK_INTERFACE,
     local_slots,
 )
-from rehearsal.calibration.torch_engine.timed.task import create_stream_groups
-from rehearsal.calibration.torch_engine.trainer import train
+from rehearsal.calibration.backend.timed.task import create_stream_groups
+from rehearsal.calibration.backend.training.trainer import train
 
 
 def build_child_environment():

@@ -3,7 +3,7 @@
 import json
 from math import exp
 
-from rehearsal.calibration.torch_engine.plan_key_support import (
+from rehearsal.calibration.backend.plan_support.plan_key_support import (
     apply_backend_overrides,
     list_backend_overrides,
 )

@@ -9,7 +9,7 @@ from dataclasses import dataclass, replace
 from rehearsal.simulator.prediction.intervals.sensitivity import profile_with_parameters
 from rehearsal.simulator.prediction.predict import predict
 from rehearsal.simulator.prediction.resolve import automatic_values, resolve_plan
-from rehearsal.simulator.prediction.step.job import build_cost_model
+from rehearsal.simulator.prediction.step.cost_model_builder import build_cost_model
 from rehearsal.simulator.pricing.host_rates import estimate_host_rates
 from rehearsal.topologies.layers import layer_parameters
 from rehearsal.topologies.profile import HostFit

@@ -10,7 +10,7 @@ from math import exp, log
 
 from rehearsal import calibrate, simulate
 from rehearsal.simulator.prediction.resolve import automatic_values, resolve_plan
-from rehearsal.simulator.prediction.step.job import build_cost_model
+from rehearsal.simulator.prediction.step.cost_model_builder import build_cost_model
 from rehearsal.simulator.primitives.workload import Message
 from rehearsal.topologies.units import parse_quantity
 from tests.twins.jobs import FEATURES, draw_job, fits, load, with_nodes

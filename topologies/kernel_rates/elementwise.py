@@ -1,7 +1,7 @@
 """The measured rates of memory-bound kernels, as fields of a calibration profile.
 
 The section `elementwise` holds the bandwidth of a streaming kernel. Each other section is named
-after an access pattern of `rehearsal.models.memory_passes`.
+after an access pattern of `rehearsal.models.elementwise.memory_passes`.
 
 Limits: the AMD rates are those of PyTorch on ROCm 6.4 and later, which tuned its element-wise
 kernels for MI300X. No gain from the L2 cache is modelled.

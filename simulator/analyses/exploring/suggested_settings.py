@@ -11,8 +11,8 @@ from math import gcd
 from typing import Any
 
 from rehearsal.simulator.analyses.exploring.controls import SCHEME_KEY, find_run_length
+from rehearsal.simulator.planning.network.sites import count_replicas_per_site
 from rehearsal.simulator.planning.plan import Plan
-from rehearsal.simulator.planning.sites import count_replicas_per_site
 from rehearsal.simulator.planning.tables.synchronization_schemes import SchemeSpec, get_scheme_spec
 
 

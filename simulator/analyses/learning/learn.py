@@ -81,7 +81,7 @@ def learn(  # noqa: PLR0913 - public API
             or functions. Each plan is trained with each of them in place of its own.
         over: maps keys to values; the comparison is repeated for each.
         problem: `digits`, `quadratic`, `logistic`, `completion` or a custom `Problem`
-            (see `calibration.modules.problem`).
+            (see `calibration.backend.models.problem`).
         target: target loss. Default: the problem's target.
         rates: learning rates to try; each plan is reported at its best one. Default: a
             range around the problem's default.

@@ -10,7 +10,7 @@ from typing import Any
 from rehearsal.simulator.analyses.point_columns import PointColumn, metric_column
 from rehearsal.simulator.output.reporting.table_formatting import format_seconds
 from rehearsal.simulator.output.table import Column, is_constant
-from rehearsal.simulator.planning.auto_algorithm import is_limited_to_library
+from rehearsal.simulator.planning.network.auto_algorithm import is_limited_to_library
 from rehearsal.simulator.prediction.sweeping.points import SweepPoint
 from rehearsal.topologies.units import Seconds, format_quantity
 

@@ -50,9 +50,9 @@ from rehearsal.simulator.output.reporting.oom_advice import format_oom_hint
 from rehearsal.simulator.output.reporting.table_formatting import format_seconds
 from rehearsal.simulator.output.table import Column, is_constant
 from rehearsal.simulator.output.table_report import RANGES_INTERRUPTED, TableReport
-from rehearsal.simulator.planning.auto_algorithm import is_limited_to_library
 from rehearsal.simulator.planning.libraries.application import check_library_support
-from rehearsal.simulator.planning.unseen_links import is_large_gap
+from rehearsal.simulator.planning.network.auto_algorithm import is_limited_to_library
+from rehearsal.simulator.planning.network.unseen_links import is_large_gap
 from rehearsal.simulator.planning.variants import CLUSTER_SIZE_KEYS
 from rehearsal.simulator.prediction.freeze import freeze_plan
 from rehearsal.simulator.prediction.intervals.draw_range import (

@@ -45,7 +45,7 @@ from rehearsal.simulator.analyses.scaling.thresholds.record import (
 )
 from rehearsal.simulator.output.table import Column, build_row
 from rehearsal.simulator.output.table_report import TableReport
-from rehearsal.simulator.planning.unseen_links import find_other_algorithm
+from rehearsal.simulator.planning.network.unseen_links import find_other_algorithm
 from rehearsal.simulator.prediction.assumptions.record import Assumption
 from rehearsal.simulator.prediction.sweeping.point_ranges import complete_ranges
 from rehearsal.simulator.prediction.sweeping.points import PointMetrics, SweepPoint, short_names

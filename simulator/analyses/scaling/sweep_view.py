@@ -20,8 +20,8 @@ from rehearsal.simulator.output.reporting.key_words import name_value
 from rehearsal.simulator.output.reporting.labels import pluralize
 from rehearsal.simulator.output.reporting.text_layout import REPORT_WIDTH
 from rehearsal.simulator.output.table import Column, Table, all_are
-from rehearsal.simulator.planning.auto_algorithm import ALGORITHM_KEY
 from rehearsal.simulator.planning.guesses import NICS_KEY
+from rehearsal.simulator.planning.network.auto_algorithm import ALGORITHM_KEY
 from rehearsal.simulator.planning.tables.key_aliases import canonical_key, shortest_name
 from rehearsal.simulator.planning.text.suggestions import join_names
 from rehearsal.topologies.units import Seconds

@@ -28,7 +28,7 @@ from rehearsal.simulator.memory.model_states import (
     sharded_state_bytes,
     unsharded_state_bytes,
 )
-from rehearsal.simulator.planning.dtype_sizes import get_dtype_bytes
+from rehearsal.simulator.planning.precision.dtype_sizes import get_dtype_bytes
 from rehearsal.simulator.planning.resolved_plan import ResolvedPlan
 from rehearsal.simulator.pricing.cost_model import CostModel
 from rehearsal.simulator.primitives.workload import Axis, Message, Pattern, Repeat

@@ -20,14 +20,14 @@ from rehearsal.simulator.lowering.stage_partition import (
     frozen_weight_bytes,
 )
 from rehearsal.simulator.memory.layer_memory import get_layer_memory
-from rehearsal.simulator.planning.dtype_sizes import get_dtype_bytes
-from rehearsal.simulator.planning.objectives import (
+from rehearsal.simulator.planning.post_training.objectives import (
     has_reference,
     reference_shares_weights,
     runs_reference_in_step,
 )
+from rehearsal.simulator.planning.post_training.role_plans import derive_role_plan
+from rehearsal.simulator.planning.precision.dtype_sizes import get_dtype_bytes
 from rehearsal.simulator.planning.resolved_plan import ResolvedPlan
-from rehearsal.simulator.planning.role_plans import derive_role_plan
 from rehearsal.simulator.pricing.cache import IdentityKey
 from rehearsal.simulator.pricing.cost_model import CostModel
 from rehearsal.topologies.units import Bytes, Ratio

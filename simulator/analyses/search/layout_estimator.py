@@ -34,11 +34,14 @@ from rehearsal.simulator.analyses.search.pipeline_estimate import (
 from rehearsal.simulator.analyses.search.space import LayerLayout, SearchSpace
 from rehearsal.simulator.analyses.search.stage_partitions import get_blocks_per_stage
 from rehearsal.simulator.lowering.pipeline_sends import sends_activation_shards
+from rehearsal.simulator.planning.network.sites import locate_sites
 from rehearsal.simulator.planning.plan import Plan
 from rehearsal.simulator.planning.resolved_plan import ResolvedPlan
-from rehearsal.simulator.planning.sites import locate_sites
 from rehearsal.simulator.prediction.freeze import freeze_plan
-from rehearsal.simulator.prediction.step.job import build_cost_model, plan_straggler_factor
+from rehearsal.simulator.prediction.step.cost_model_builder import (
+    build_cost_model,
+    plan_straggler_factor,
+)
 from rehearsal.simulator.pricing.cost_model import CostModel
 from rehearsal.simulator.pricing.transport import node_bandwidth
 from rehearsal.simulator.primitives.schedules.registry import SCHEDULES

@@ -13,10 +13,10 @@ from rehearsal.simulator.analyses.limits import (
 from rehearsal.simulator.analyses.search.parallel_layout import Layout, layout_overrides
 from rehearsal.simulator.analyses.search.request import SearchRequest
 from rehearsal.simulator.errors import PlanError, RehearsalError
+from rehearsal.simulator.planning.hardware.node_devices import HOMOGENEOUS_OVERRIDES
 from rehearsal.simulator.planning.libraries.application import check_library_support
-from rehearsal.simulator.planning.node_devices import HOMOGENEOUS_OVERRIDES
+from rehearsal.simulator.planning.network.worker_layout import even_worker_layout
 from rehearsal.simulator.planning.plan import Plan
-from rehearsal.simulator.planning.worker_layout import even_worker_layout
 from rehearsal.simulator.prediction.resolve import find_utilization, needs_fused_loss, resolve_plan
 from rehearsal.simulator.prediction.runs.worker_steps import build_worker_plan
 from rehearsal.simulator.prediction.step.steady_state import num_simulated_microbatches

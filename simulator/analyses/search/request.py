@@ -22,7 +22,10 @@ from rehearsal.simulator.analyses.search.parallel_layout import (
 from rehearsal.simulator.errors import PlanError, PlanIssue
 from rehearsal.simulator.memory.oom_risk import PEAK_ERROR
 from rehearsal.simulator.planning.libraries.registry import resolve_library
-from rehearsal.simulator.planning.moe_implementation import has_experts, list_other_dispatchers
+from rehearsal.simulator.planning.model_setup.moe_implementation import (
+    has_experts,
+    list_other_dispatchers,
+)
 from rehearsal.simulator.planning.plan import Plan
 from rehearsal.simulator.planning.resolved_plan import ResolvedPlan
 from rehearsal.simulator.planning.tables.section_registry import plan_keys

@@ -13,7 +13,7 @@ from math import isqrt
 from operator import attrgetter
 from typing import Any, NamedTuple, TypeVar
 
-from rehearsal.models.selective_recompute import has_recompute_module
+from rehearsal.models.transformer_layers.selective_recompute import has_recompute_module
 from rehearsal.simulator.analyses.search.parallel_layout import (
     LAYOUT_KEYS,
     Layout,
@@ -22,29 +22,29 @@ from rehearsal.simulator.analyses.search.parallel_layout import (
     num_workers,
 )
 from rehearsal.simulator.analyses.search.request import SearchRequest
-from rehearsal.simulator.planning.gradient_precision import resolve_gradient_precision
+from rehearsal.simulator.planning.hardware.nvlink_domains import nodes_per_domain
 from rehearsal.simulator.planning.libraries.application import with_library_defaults
 from rehearsal.simulator.planning.libraries.registry import resolve_library
-from rehearsal.simulator.planning.model_builder import (
+from rehearsal.simulator.planning.model_setup.model_builder import (
     count_recurrent_heads,
     has_attention,
     tp_sharded_dimensions,
 )
-from rehearsal.simulator.planning.moe_dispatcher import with_moe_dispatcher
-from rehearsal.simulator.planning.nvlink_domains import nodes_per_domain
+from rehearsal.simulator.planning.model_setup.moe_dispatcher import with_moe_dispatcher
+from rehearsal.simulator.planning.network.sites import count_shares, find_period
+from rehearsal.simulator.planning.network.worker_layout import even_worker_layout
 from rehearsal.simulator.planning.plan import Plan
+from rehearsal.simulator.planning.precision.gradient_precision import resolve_gradient_precision
 from rehearsal.simulator.planning.rules.context_expert_parallelism import (
     check_context_parallelism,
     num_experts,
 )
 from rehearsal.simulator.planning.rules.parallel_sizes import check_tensor_parallelism
-from rehearsal.simulator.planning.sites import count_shares, find_period
 from rehearsal.simulator.planning.tables.cluster import ClusterSection
 from rehearsal.simulator.planning.tables.section_registry import ParallelismSection
 from rehearsal.simulator.planning.tables.value_types import RANK_ORDERS, RECOMPUTE_MODES
 from rehearsal.simulator.planning.text.overrides import overrides_from_mapping
 from rehearsal.simulator.planning.text.parser import parse_sections
-from rehearsal.simulator.planning.worker_layout import even_worker_layout
 from rehearsal.simulator.primitives.schedules.registry import (
     SCHEDULES,
     ScheduleConfig,

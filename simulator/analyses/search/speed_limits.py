@@ -5,7 +5,7 @@ from __future__ import annotations
 from math import inf
 
 from rehearsal.simulator.analyses.search.request import SearchRequest
-from rehearsal.simulator.planning.node_devices import has_mixed_devices
+from rehearsal.simulator.planning.hardware.node_devices import has_mixed_devices
 from rehearsal.simulator.prediction.budget.run_cost import count_run_steps
 from rehearsal.simulator.prediction.results.flops_utilization import (
     bound_gpu_time,

@@ -32,11 +32,11 @@ from rehearsal.simulator.analyses.search.parallel_layout import Layout, first_of
 from rehearsal.simulator.analyses.search.request import SearchRequest
 from rehearsal.simulator.analyses.search.trainer_search import TrainerEvaluator, TrainerSpace
 from rehearsal.simulator.engines.rollout_schemes import TrainerTimes
-from rehearsal.simulator.planning.resolved_plan import ResolvedPlan
-from rehearsal.simulator.planning.rollout_layout import (
+from rehearsal.simulator.planning.post_training.rollout_layout import (
     find_trainer_size,
     list_generator_gpu_counts,
 )
+from rehearsal.simulator.planning.resolved_plan import ResolvedPlan
 from rehearsal.simulator.planning.rules.rollout import list_generator_tp_sizes
 from rehearsal.simulator.prediction.rollout.generators import (
     GeneratorLayout,

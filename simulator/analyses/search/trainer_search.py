@@ -25,8 +25,11 @@ from rehearsal.simulator.analyses.search.request import SearchRequest
 from rehearsal.simulator.analyses.search.space import SearchSpace
 from rehearsal.simulator.engines.rollout_schemes import TrainerTimes
 from rehearsal.simulator.errors import RehearsalError
-from rehearsal.simulator.planning.non_blocking_network import with_ideal_switch
-from rehearsal.simulator.planning.rollout_layout import round_up_tokens, trainer_cluster
+from rehearsal.simulator.planning.network.non_blocking_network import with_ideal_switch
+from rehearsal.simulator.planning.post_training.rollout_layout import (
+    round_up_tokens,
+    trainer_cluster,
+)
 from rehearsal.simulator.planning.tables.cluster import ClusterSection
 from rehearsal.simulator.prediction.predict import predict
 from rehearsal.simulator.prediction.resolve import qualify_verdict, resolve_plan

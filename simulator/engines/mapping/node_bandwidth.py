@@ -15,7 +15,7 @@ from rehearsal.simulator.engines.network.host_limits import (
     HostLimits,
     find_limited_hosts,
 )
-from rehearsal.simulator.planning.pcie_hosts import get_transport
+from rehearsal.simulator.planning.hardware.pcie_hosts import get_transport
 from rehearsal.simulator.planning.tables.cluster import ClusterSection
 from rehearsal.simulator.pricing.collective_estimates import CollectiveEstimate
 from rehearsal.simulator.pricing.link_calibration import nic_bandwidth

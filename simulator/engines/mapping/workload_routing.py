@@ -36,14 +36,11 @@ from rehearsal.simulator.engines.network.host_limits import NO_LIMITS, HostLimit
 from rehearsal.simulator.engines.network.traffic import busiest_link_time
 from rehearsal.simulator.errors import Infeasible
 from rehearsal.simulator.lowering.message_ops import MergedSequence, SentMessage, split_message_ops
-from rehearsal.simulator.planning.cluster_graph import (
-    DEFAULT_PLACEMENT,
-    LinkBandwidths,
-    NodePlacement,
-    build_cluster_graph,
-)
+from rehearsal.simulator.planning.network.cluster_graph import build_cluster_graph
+from rehearsal.simulator.planning.network.link_bandwidths import LinkBandwidths
+from rehearsal.simulator.planning.network.routed_graph import DEFAULT_PLACEMENT, NodePlacement
+from rehearsal.simulator.planning.network.sites import locate_sites
 from rehearsal.simulator.planning.resolved_plan import ResolvedPlan
-from rehearsal.simulator.planning.sites import locate_sites
 from rehearsal.simulator.planning.tables.cluster import ClusterSection
 from rehearsal.simulator.pricing.collective_estimates import CollectiveEstimate
 from rehearsal.simulator.pricing.cost_model import CostModel

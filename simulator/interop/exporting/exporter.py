@@ -9,7 +9,7 @@ from dataclasses import replace
 from functools import partial
 from typing import Any, NamedTuple
 
-from rehearsal.models.quantization import find_dequantization
+from rehearsal.models.fine_tuning.quantization import find_dequantization
 from rehearsal.simulator.errors import PlanError, PlanIssue
 from rehearsal.simulator.interop.exporting import (
     accelerate,
@@ -40,7 +40,6 @@ from rehearsal.simulator.interop.exporting.objective import (
     refuse_rollout,
 )
 from rehearsal.simulator.lowering.data_parallel.sharding.fsdp_units import describe_release_padding
-from rehearsal.simulator.planning.auto_algorithm import resolve_algorithm
 from rehearsal.simulator.planning.libraries.application import (
     check_library_support,
     library_defaults,
@@ -49,14 +48,15 @@ from rehearsal.simulator.planning.libraries.application import (
 from rehearsal.simulator.planning.libraries.layout_support_check import LAYOUT_FEATURES
 from rehearsal.simulator.planning.libraries.registry import LIBRARIES, find_backend
 from rehearsal.simulator.planning.libraries.tools.verl import FSDP_LIBRARY, MEGATRON_LIBRARY, VERL
-from rehearsal.simulator.planning.moe_implementation import has_experts
+from rehearsal.simulator.planning.model_setup.moe_implementation import has_experts
+from rehearsal.simulator.planning.network.auto_algorithm import resolve_algorithm
 from rehearsal.simulator.planning.plan import Plan
 from rehearsal.simulator.planning.plan_source import PlanSource, to_plan
+from rehearsal.simulator.planning.post_training.rollout_layout import get_token_budget
 from rehearsal.simulator.planning.resolved_plan import ResolvedPlan
-from rehearsal.simulator.planning.rollout_layout import get_token_budget
 from rehearsal.simulator.planning.text.overrides import Overrides
 from rehearsal.simulator.prediction.resolve import resolve_plan
-from rehearsal.simulator.prediction.step.job import partition_plan
+from rehearsal.simulator.prediction.step.partitioning import partition_plan
 from rehearsal.simulator.prediction.unused_keys import find_unused_keys
 
 _TRANSFORMERS_GROUPED_GEMMS = {

@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Iterator
 from itertools import pairwise
 
-from rehearsal.models.transformer_shape import MoeShape, TransformerShape
+from rehearsal.models.transformer_layers.transformer_shape import MoeShape, TransformerShape
 from rehearsal.simulator.interop.exporting.export_job import ExportJob
 from rehearsal.simulator.interop.exporting.launch_script import build_launch_script, format_option
 from rehearsal.simulator.interop.exporting.moe_router import (
@@ -28,9 +28,12 @@ from rehearsal.simulator.planning.libraries.families.megatron import (
     format_pipeline_layout,
 )
 from rehearsal.simulator.planning.libraries.layout_rules import checkpointed_blocks_per_stage
-from rehearsal.simulator.planning.low_precision import LOW_PRECISION_FORMATS, high_precision_dtype
-from rehearsal.simulator.planning.model_builder import materializes_attention_scores
-from rehearsal.simulator.planning.moe_implementation import has_permute_fusion
+from rehearsal.simulator.planning.model_setup.model_builder import materializes_attention_scores
+from rehearsal.simulator.planning.model_setup.moe_implementation import has_permute_fusion
+from rehearsal.simulator.planning.precision.low_precision import (
+    LOW_PRECISION_FORMATS,
+    high_precision_dtype,
+)
 from rehearsal.simulator.planning.specs.expert_shard import assumes_real_router
 from rehearsal.simulator.planning.specs.sharding import stores_fp8_params
 from rehearsal.topologies.moe_software import DEEPEP_DISPATCHERS

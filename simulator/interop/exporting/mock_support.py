@@ -9,7 +9,7 @@ from rehearsal.simulator.errors import PlanError, PlanIssue
 from rehearsal.simulator.interop.exporting.one_rank import build_full_depth_job
 from rehearsal.simulator.interop.exporting.one_rank_plans import build_stage_plan, predict_peak
 from rehearsal.simulator.planning.libraries.registry import LIBRARIES, TOOLS
-from rehearsal.simulator.planning.model_customization import stacks_experts
+from rehearsal.simulator.planning.model_setup.model_customization import stacks_experts
 from rehearsal.simulator.planning.resolved_plan import ResolvedPlan
 from rehearsal.simulator.planning.text.toml_writer import toml_value
 from rehearsal.simulator.prediction.resolve import automatic_values, resolve_plan

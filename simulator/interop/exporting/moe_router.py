@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from math import gcd
 
-from rehearsal.models.transformer_shape import MoeShape
+from rehearsal.models.transformer_layers.transformer_shape import MoeShape
 from rehearsal.simulator.interop.exporting.export_job import ExportJob
 
 _DEEPSEEK_GROUPS = 8

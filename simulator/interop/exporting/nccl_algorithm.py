@@ -19,10 +19,10 @@ from rehearsal.simulator.interop.exporting.nccl_buffers import (
     get_stated_window,
     iter_buffer_variables,
 )
-from rehearsal.simulator.planning.auto_algorithm import ALGORITHM_KEY, has_fixed_algorithms
+from rehearsal.simulator.planning.network.auto_algorithm import ALGORITHM_KEY, has_fixed_algorithms
+from rehearsal.simulator.planning.network.unseen_links import has_several_sites, has_unseen_links
 from rehearsal.simulator.planning.resolved_plan import ResolvedPlan
 from rehearsal.simulator.planning.tables.short_keys import WINDOW_KEY
-from rehearsal.simulator.planning.unseen_links import has_several_sites, has_unseen_links
 from rehearsal.simulator.prediction.assumptions.transport_limits import assumes_wide_window
 from rehearsal.simulator.prediction.predict import predict
 from rehearsal.simulator.prediction.resolve import find_verdict

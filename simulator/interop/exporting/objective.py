@@ -10,8 +10,8 @@ from collections.abc import Iterator
 from rehearsal.simulator.errors import PlanError, PlanIssue
 from rehearsal.simulator.interop.exporting.export_job import ExportJob
 from rehearsal.simulator.interop.exporting.launch_script import format_option, format_trainer_option
-from rehearsal.simulator.planning.objectives import other_reference_name
 from rehearsal.simulator.planning.plan import Plan
+from rehearsal.simulator.planning.post_training.objectives import other_reference_name
 
 OBJECTIVE_KEYS = ("training.objective", "training.reference_model")
 """The keys that `check_objective` checks for every format."""

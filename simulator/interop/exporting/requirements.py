@@ -14,8 +14,8 @@ from typing import TypedDict
 from rehearsal.simulator.interop.exporting.export_job import ExportJob
 from rehearsal.simulator.interop.exporting.torchtitan_recipe import recipe_settings
 from rehearsal.simulator.interop.exporting.transformers_script import script_settings
-from rehearsal.simulator.planning.low_precision import LOW_PRECISION_FORMATS
-from rehearsal.simulator.planning.model_builder import materializes_attention_scores
+from rehearsal.simulator.planning.model_setup.model_builder import materializes_attention_scores
+from rehearsal.simulator.planning.precision.low_precision import LOW_PRECISION_FORMATS
 
 RECENT_TRANSFORMERS = "5.27"
 """A release with the TP plans and the choice of expert kernels that exported scripts use."""

@@ -5,8 +5,8 @@ from __future__ import annotations
 from collections.abc import Container
 from dataclasses import fields
 
-from rehearsal.models.transformer_shape import TransformerShape
-from rehearsal.models.transformer_traits import TRAITS_BY_FAMILY
+from rehearsal.models.transformer_layers.transformer_shape import TransformerShape
+from rehearsal.models.transformer_layers.transformer_traits import TRAITS_BY_FAMILY
 
 _COMMON_FIELDS = {
     "num_labels",  # `task` stands for it

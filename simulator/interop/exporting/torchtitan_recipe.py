@@ -7,8 +7,8 @@ from __future__ import annotations
 
 from typing import Any
 
-from rehearsal.models.lora import ALL_LINEAR_GROUPS
-from rehearsal.models.transformer_shape import TransformerShape
+from rehearsal.models.fine_tuning.lora import ALL_LINEAR_GROUPS
+from rehearsal.models.transformer_layers.transformer_shape import TransformerShape
 from rehearsal.simulator.interop.exporting import torchtitan
 from rehearsal.simulator.interop.exporting.export_job import ExportJob
 from rehearsal.simulator.interop.exporting.launch_script import (
@@ -27,7 +27,7 @@ from rehearsal.simulator.planning.libraries.families.torchtitan import (
     TORCHTITAN_OPTIONS,
     TORCHTITAN_SCHEDULES,
 )
-from rehearsal.simulator.planning.moe_implementation import has_experts
+from rehearsal.simulator.planning.model_setup.moe_implementation import has_experts
 from rehearsal.simulator.planning.specs.expert_shard import assumes_real_router
 
 SUPPORTED_KEYS = (

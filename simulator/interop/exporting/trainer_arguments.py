@@ -8,18 +8,22 @@ from __future__ import annotations
 import json
 from collections.abc import Iterator
 
-from rehearsal.models.linear_module_names import FEED_FORWARD_KINDS, get_module_names, linear_kind
-from rehearsal.models.lora import ALL_LINEAR_GROUPS
-from rehearsal.models.moe import ExpertLinear
+from rehearsal.models.experts.moe import ExpertLinear
+from rehearsal.models.fine_tuning.linear_module_names import (
+    FEED_FORWARD_KINDS,
+    get_module_names,
+    linear_kind,
+)
+from rehearsal.models.fine_tuning.lora import ALL_LINEAR_GROUPS
+from rehearsal.models.fine_tuning.quantization import BLOCKWISE_4_BIT, find_dequantization
 from rehearsal.models.operators import Linear
-from rehearsal.models.quantization import BLOCKWISE_4_BIT, find_dequantization
-from rehearsal.models.transformer import build_transformer
+from rehearsal.models.transformer_layers.transformer import build_transformer
 from rehearsal.simulator.interop.exporting.export_job import ExportJob
 from rehearsal.simulator.interop.exporting.launch_script import format_option, format_trainer_option
 from rehearsal.simulator.interop.exporting.objective import objective_arguments
 from rehearsal.simulator.interop.exporting.transformers_config import get_class_suffix
-from rehearsal.simulator.planning.model_customization import stacks_experts
-from rehearsal.simulator.planning.moe_implementation import has_experts
+from rehearsal.simulator.planning.model_setup.model_customization import stacks_experts
+from rehearsal.simulator.planning.model_setup.moe_implementation import has_experts
 
 SCRIPT_NOTE = (
     "train.py is your script. It parses TrainingArguments, and from --model_name_or_path on",

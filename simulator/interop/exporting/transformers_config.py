@@ -7,14 +7,14 @@ from collections.abc import Iterator
 from dataclasses import replace
 from typing import Any
 
+from rehearsal.models.built_in.open_weight_models import OPEN_WEIGHT_MODELS, build_config
 from rehearsal.models.huggingface import build_from_config
 from rehearsal.models.huggingface.config import HfConfig
 from rehearsal.models.huggingface.model_types import language_model_config
 from rehearsal.models.model import Model
-from rehearsal.models.open_weight_models import OPEN_WEIGHT_MODELS, build_config
-from rehearsal.models.transformer import build_transformer
-from rehearsal.models.transformer_shape import TransformerShape
-from rehearsal.simulator.planning.model_source import resolve_model_source
+from rehearsal.models.transformer_layers.transformer import build_transformer
+from rehearsal.models.transformer_layers.transformer_shape import TransformerShape
+from rehearsal.simulator.planning.model_setup.model_source import resolve_model_source
 from rehearsal.simulator.planning.tables.section_registry import ModelSection
 
 Config = dict[str, Any]

@@ -8,8 +8,12 @@ from __future__ import annotations
 from collections.abc import Iterator
 from typing import Any
 
-from rehearsal.models.moe import ExpertLinear
-from rehearsal.models.quantization import BITSANDBYTES_FORMATS, BLOCKWISE_4_BIT, find_dequantization
+from rehearsal.models.experts.moe import ExpertLinear
+from rehearsal.models.fine_tuning.quantization import (
+    BITSANDBYTES_FORMATS,
+    BLOCKWISE_4_BIT,
+    find_dequantization,
+)
 from rehearsal.simulator.interop.exporting import accelerate, deepspeed, trainer_arguments
 from rehearsal.simulator.interop.exporting.export_job import ExportJob
 from rehearsal.simulator.interop.exporting.launch_script import (
@@ -25,7 +29,10 @@ from rehearsal.simulator.interop.exporting.trl_script import build_trl_settings,
 from rehearsal.simulator.planning.libraries.families.huggingface import (
     ACCELERATE_OPTIONS,
 )
-from rehearsal.simulator.planning.moe_implementation import has_experts, resolve_grouped_gemm
+from rehearsal.simulator.planning.model_setup.moe_implementation import (
+    has_experts,
+    resolve_grouped_gemm,
+)
 
 SUPPORTED_KEYS = (
     *accelerate.SUPPORTED_KEYS,

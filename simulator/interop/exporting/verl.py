@@ -14,7 +14,7 @@ from functools import partial
 from math import gcd
 from typing import Any
 
-from rehearsal.models.quantization import find_dequantization
+from rehearsal.models.fine_tuning.quantization import find_dequantization
 from rehearsal.simulator.errors import PlanIssue
 from rehearsal.simulator.interop.exporting.export_job import ExportJob
 from rehearsal.simulator.interop.exporting.launch_script import build_ray_script
@@ -37,9 +37,15 @@ from rehearsal.simulator.planning.libraries.tools.verl import (
     VERL,
     VERL_OPTIONS,
 )
-from rehearsal.simulator.planning.model_source import resolve_model_source
-from rehearsal.simulator.planning.objectives import has_reference, other_reference_name
-from rehearsal.simulator.planning.rollout_layout import get_token_budget, trainer_cluster
+from rehearsal.simulator.planning.model_setup.model_source import resolve_model_source
+from rehearsal.simulator.planning.post_training.objectives import (
+    has_reference,
+    other_reference_name,
+)
+from rehearsal.simulator.planning.post_training.rollout_layout import (
+    get_token_budget,
+    trainer_cluster,
+)
 from rehearsal.simulator.planning.tables.rollout import RolloutSection
 from rehearsal.simulator.prediction.rollout.generators import (
     GeneratorMemory,

@@ -31,8 +31,8 @@ from rehearsal.simulator.planning.libraries.tools.verl import (
     TRANSFORMER,
     VERL_OPTIONS,
 )
-from rehearsal.simulator.planning.low_precision import high_precision_dtype
-from rehearsal.simulator.planning.moe_implementation import has_experts
+from rehearsal.simulator.planning.model_setup.moe_implementation import has_experts
+from rehearsal.simulator.planning.precision.low_precision import high_precision_dtype
 from rehearsal.topologies.moe_software import DEEPEP_DISPATCHERS
 
 Settings = Iterator[tuple[str, Any]]

@@ -11,8 +11,12 @@ from collections.abc import Iterator
 from typing import NamedTuple
 
 from rehearsal.models import catalogue
-from rehearsal.models.hf_model_ids import catalogue_name, guess_catalogue_name, is_repository_id
-from rehearsal.models.transformer_shape import HF_KERNELS
+from rehearsal.models.built_in.hf_model_ids import (
+    catalogue_name,
+    guess_catalogue_name,
+    is_repository_id,
+)
+from rehearsal.models.transformer_layers.transformer_shape import HF_KERNELS
 from rehearsal.simulator.errors import PlanIssue
 from rehearsal.simulator.interop.importing.finetuning.model import can_fetch_config
 from rehearsal.simulator.interop.importing.job_files import JobFiles

@@ -8,13 +8,13 @@ from fnmatch import fnmatchcase
 from math import prod
 from typing import Any
 
-from rehearsal.models.transformer_shape import TransformerShape
+from rehearsal.models.transformer_layers.transformer_shape import TransformerShape
 from rehearsal.simulator.errors import PlanIssue, RehearsalError
 from rehearsal.simulator.interop.importing.value_parsing import parse_int
 from rehearsal.simulator.key_names import usual_key
 from rehearsal.simulator.planning.libraries.registry import LIBRARIES
 from rehearsal.simulator.planning.libraries.traits import Traits
-from rehearsal.simulator.planning.model_builder import build_model
+from rehearsal.simulator.planning.model_setup.model_builder import build_model
 from rehearsal.simulator.planning.rules.model import check_model
 from rehearsal.simulator.planning.tables.imported import DroppedSetting, Guess, Transport
 from rehearsal.simulator.planning.tables.model import ModelSection

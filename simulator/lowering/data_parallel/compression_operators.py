@@ -12,8 +12,8 @@ not counted, nor are the backend's rescaling and overflow guards around the hook
 
 from __future__ import annotations
 
+from rehearsal.models.elementwise.memory_passes import MemoryPass
 from rehearsal.models.kernel_work import KernelWork
-from rehearsal.models.memory_passes import MemoryPass
 from rehearsal.simulator.lowering.layers.parameter_tensors import ParamTensor
 from rehearsal.simulator.primitives.compression.encoding import (
     FLOAT_BITS,

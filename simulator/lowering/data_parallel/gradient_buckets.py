@@ -33,7 +33,7 @@ from rehearsal.simulator.lowering.stage_partition import (
     count_expert_params,
     count_local_params,
 )
-from rehearsal.simulator.planning.dtype_sizes import get_dtype_bytes
+from rehearsal.simulator.planning.precision.dtype_sizes import get_dtype_bytes
 from rehearsal.simulator.planning.resolved_plan import ResolvedPlan
 from rehearsal.topologies.units import Bytes
 

@@ -36,7 +36,7 @@ from rehearsal.models.model import Layer, Model
 from rehearsal.models.operators import Linear, Operator
 from rehearsal.simulator.lowering.layers.layer_passes import grad_accumulation_kernel
 from rehearsal.simulator.lowering.op_emitter import OpEmitter, PendingOp
-from rehearsal.simulator.planning.layer_settings import (
+from rehearsal.simulator.planning.model_setup.layer_settings import (
     get_dense_linear,
     neuron_split_layers,
 )

@@ -24,10 +24,10 @@ from collections.abc import Iterable, Iterator
 from math import ceil, prod
 from typing import NamedTuple
 
+from rehearsal.models.elementwise.memory_passes import MemoryPass, scale_passes
+from rehearsal.models.experts.moe import ExpertLinear
 from rehearsal.models.kernel_work import KernelWork, gemm_kernel, memory_kernel
-from rehearsal.models.memory_passes import MemoryPass, scale_passes
 from rehearsal.models.model import Layer
-from rehearsal.models.moe import ExpertLinear
 from rehearsal.models.operators import Operator, Split
 from rehearsal.models.parameter_shapes import operator_parameter_shapes
 from rehearsal.simulator.lowering.stage_lowering import LoweredStage

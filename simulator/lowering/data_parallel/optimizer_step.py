@@ -27,7 +27,7 @@ from rehearsal.simulator.lowering.stage_partition import (
     count_tp_replicated_params,
     sum_by_zero_stage,
 )
-from rehearsal.simulator.planning.dtype_sizes import GRAD_NORM_BYTES, get_dtype_bytes
+from rehearsal.simulator.planning.precision.dtype_sizes import GRAD_NORM_BYTES, get_dtype_bytes
 from rehearsal.simulator.planning.resolved_plan import ResolvedPlan
 from rehearsal.simulator.primitives.workload import (
     HostTask,

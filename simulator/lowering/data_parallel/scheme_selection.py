@@ -1,7 +1,7 @@
 """The interface of the data-parallel synchronization schemes, and the choice among them.
 
 Callers get a scheme from `select_scheme` and never branch on its `name`. `simulator/memory` has the
-model states and buffers of each scheme. The names, which the torch engine also uses, are:
+model states and buffers of each scheme. The names, which the real backend also uses, are:
 
 * all-reduce: DDP, with replicated model states.
 * state-owners: `ZeroRedundancyOptimizer`; one rank updates and broadcasts each tensor.

@@ -15,8 +15,8 @@ from typing import ClassVar
 
 from typing_extensions import override
 
+from rehearsal.models.experts.moe import ExpertLinear
 from rehearsal.models.model import Layer
-from rehearsal.models.moe import ExpertLinear
 from rehearsal.simulator.lowering.data_parallel.all_reduce import (
     AllReduceScheme,
 )
@@ -25,7 +25,7 @@ from rehearsal.simulator.lowering.layers.parameter_tensors import layer_param_te
 from rehearsal.simulator.lowering.op_emitter import OpEmitter, PendingOp
 from rehearsal.simulator.lowering.stage_lowering import LoweredStage, get_rank_stages
 from rehearsal.simulator.lowering.stage_partition import ParamCounts, count_operator_params
-from rehearsal.simulator.planning.dtype_sizes import get_dtype_bytes
+from rehearsal.simulator.planning.precision.dtype_sizes import get_dtype_bytes
 from rehearsal.simulator.planning.resolved_plan import ResolvedPlan
 from rehearsal.simulator.planning.specs.sharding import ShardingConfig
 from rehearsal.simulator.primitives.workload import Axis, KernelSequence, Message

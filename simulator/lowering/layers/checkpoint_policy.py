@@ -34,12 +34,12 @@ from collections.abc import Iterator, Sequence
 from dataclasses import replace
 from typing import NamedTuple
 
-from rehearsal.models.flash_attention import FlashAttention
+from rehearsal.models.attention_layers.flash_attention import FlashAttention
+from rehearsal.models.experts.moe import ExpertLinear, TokenExchange
 from rehearsal.models.kernel_work import ShardSpec
 from rehearsal.models.model import Layer
-from rehearsal.models.moe import ExpertLinear, TokenExchange
 from rehearsal.models.operators import Linear, Operator, Split
-from rehearsal.models.selective_recompute import select_recomputed
+from rehearsal.models.transformer_layers.selective_recompute import select_recomputed
 from rehearsal.simulator.lowering.layers.expert_parallel import iter_operator_shards
 from rehearsal.simulator.lowering.layers.recompute_early_stop import operators_until_early_stop
 from rehearsal.topologies.units import Bytes

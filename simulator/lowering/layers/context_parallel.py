@@ -33,10 +33,14 @@ from dataclasses import replace
 from math import ceil, lcm
 from typing import NamedTuple
 
-from rehearsal.models.context_parallel import ScoreBlock, full_score_block, ring_score_blocks
-from rehearsal.models.flash_attention import FlashAttention
+from rehearsal.models.attention_layers.context_parallel import (
+    ScoreBlock,
+    full_score_block,
+    ring_score_blocks,
+)
+from rehearsal.models.attention_layers.flash_attention import FlashAttention
+from rehearsal.models.attention_layers.state_space_scan import ChunkedScan
 from rehearsal.models.kernel_work import KernelWork, ShardSpec
-from rehearsal.models.state_space_scan import ChunkedScan
 from rehearsal.simulator.cost_models.formulas.scalar_or_array import minimum
 from rehearsal.simulator.planning.tables.value_types import ContextMethod
 from rehearsal.simulator.primitives.workload import (

@@ -13,9 +13,9 @@ from collections.abc import Collection, Iterable, Iterator
 from dataclasses import replace
 from typing import TypeVar
 
+from rehearsal.models.experts.moe import TokenExchange
 from rehearsal.models.kernel_work import KernelWork, ShardSpec
 from rehearsal.models.model import Layer
-from rehearsal.models.moe import TokenExchange
 from rehearsal.simulator.primitives.workload import Message, OverlappedMessage, Repeat
 
 _Item = TypeVar("_Item")

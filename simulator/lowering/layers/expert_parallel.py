@@ -37,14 +37,14 @@ from collections.abc import Iterator
 from dataclasses import replace
 from itertools import repeat
 
-from rehearsal.models.kernel_work import KernelWork, ShardSpec
-from rehearsal.models.model import Layer
-from rehearsal.models.moe import (
+from rehearsal.models.experts.moe import (
     TokenExchange,
     dispatch_size_ratio,
     gathered_tp_size,
     permutes_at_receiver,
 )
+from rehearsal.models.kernel_work import KernelWork, ShardSpec
+from rehearsal.models.model import Layer
 from rehearsal.models.operators import Operator
 from rehearsal.simulator.lowering.layers.cuda_graphs import iter_is_graphed
 from rehearsal.simulator.primitives.workload import Axis, HostTask, Message, Pattern, SequenceItem

@@ -10,11 +10,12 @@ from dataclasses import dataclass, replace
 from functools import lru_cache
 from itertools import chain
 
-from rehearsal.models.flash_attention import FlashAttention
+from rehearsal.models.attention_layers.flash_attention import FlashAttention
+from rehearsal.models.attention_layers.state_space_scan import ChunkedScan
+from rehearsal.models.experts.moe import ExpertLinear, TokenExchange
+from rehearsal.models.fine_tuning.objective_heads import ObjectiveLoss, find_tiled_logits
 from rehearsal.models.kernel_work import KernelWork, ShardSpec, memory_kernel
 from rehearsal.models.model import Layer
-from rehearsal.models.moe import ExpertLinear, TokenExchange
-from rehearsal.models.objective_heads import ObjectiveLoss, find_tiled_logits
 from rehearsal.models.operators import (
     Convolution,
     Elementwise,
@@ -30,7 +31,6 @@ from rehearsal.models.operators.fp8_casts import (
     forward_cast_kernels,
     transpose_kernels,
 )
-from rehearsal.models.state_space_scan import ChunkedScan
 from rehearsal.simulator.lowering.layers.checkpoint_policy import (
     iter_recomputed_operators,
     select_recomputed_operators,
@@ -69,7 +69,7 @@ from rehearsal.simulator.lowering.layers.tensor_parallel import (
     tp_forward,
 )
 from rehearsal.simulator.lowering.stage_partition import count_operator_params
-from rehearsal.simulator.planning.dtype_sizes import get_dtype_bytes
+from rehearsal.simulator.planning.precision.dtype_sizes import get_dtype_bytes
 from rehearsal.simulator.planning.tables.value_types import PER_OP_RECOMPUTE_MODES, Recompute
 from rehearsal.simulator.primitives.schedules.actions import PassKind
 from rehearsal.simulator.primitives.workload import Message, OverlappedMessage, Repeat, SequenceItem

@@ -1,7 +1,7 @@
 """Count the calls of PyTorch's wrappers in a block, which take host time but launch no kernels.
 
-`calibration/host_time` measures what each call costs. The counts follow the block's linear layers
-and norms, since the wrappers hook modules and parameters.
+`calibration/tools/host_time` measures what each call costs. The counts follow the block's linear
+layers and norms, since the wrappers hook modules and parameters.
 
 Limits: embeddings and heads have only FSDP's calls, and count as a part of its root unit. FSDP1 has
 `use_orig_params`, as in the Trainer; without it, a tensor costs a quarter as much. FSDP costs the
@@ -17,15 +17,15 @@ from dataclasses import replace
 from typing import NamedTuple
 
 from rehearsal.models.captured.operators import CapturedWithWeights
+from rehearsal.models.experts.moe import ExpertLinear
 from rehearsal.models.model import Layer
-from rehearsal.models.moe import ExpertLinear
 from rehearsal.models.operators import Linear, Operator, Split
 from rehearsal.models.parameter_shapes import operator_parameter_shapes
-from rehearsal.models.transformer_shape import HF_KERNELS, HF_MODULE_KERNELS
+from rehearsal.models.transformer_layers.transformer_shape import HF_KERNELS, HF_MODULE_KERNELS
 from rehearsal.simulator.lowering.layers.layer_passes import LayerPasses
 from rehearsal.simulator.lowering.layers.recompute_early_stop import uses_early_stop
 from rehearsal.simulator.lowering.library_parallelism import is_fsdp_block, is_lora_a
-from rehearsal.simulator.planning.moe_implementation import has_expert_modules
+from rehearsal.simulator.planning.model_setup.moe_implementation import has_expert_modules
 from rehearsal.simulator.planning.resolved_plan import ResolvedPlan
 from rehearsal.simulator.planning.tables.value_types import PER_OP_RECOMPUTE_MODES, Recompute
 from rehearsal.simulator.primitives.workload import HostTask, Repeat, SequenceItem

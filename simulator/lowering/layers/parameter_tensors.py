@@ -9,8 +9,8 @@ from __future__ import annotations
 from dataclasses import replace
 from typing import NamedTuple
 
+from rehearsal.models.experts.moe import ExpertLinear
 from rehearsal.models.model import Layer
-from rehearsal.models.moe import ExpertLinear
 from rehearsal.models.operators import EmbeddingBag, Linear, Operator, Split
 from rehearsal.models.parameter_shapes import operator_parameter_shapes
 from rehearsal.simulator.lowering.stage_partition import count_operator_params, count_tied_params

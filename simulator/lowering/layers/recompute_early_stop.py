@@ -19,8 +19,8 @@ from __future__ import annotations
 
 from collections.abc import Sequence
 
+from rehearsal.models.experts.moe import ExpertLinear, TokenExchange
 from rehearsal.models.kernel_work import ShardSpec
-from rehearsal.models.moe import ExpertLinear, TokenExchange
 from rehearsal.models.operators import BatchedMatmul, Convolution, Linear, Operator
 from rehearsal.simulator.planning.resolved_plan import ResolvedPlan
 

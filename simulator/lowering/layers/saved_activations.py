@@ -13,11 +13,11 @@ the split backward pass; torch 2.16, `pipelining/_backward.py`, `stage_backward_
 
 from __future__ import annotations
 
+from rehearsal.models.experts.moe import ExpertLinear
 from rehearsal.models.kernel_work import ShardSpec
 from rehearsal.models.model import Layer
-from rehearsal.models.moe import ExpertLinear
 from rehearsal.models.operators import Elementwise, Linear, Operator, Split
-from rehearsal.models.selective_recompute import select_recomputed
+from rehearsal.models.transformer_layers.selective_recompute import select_recomputed
 from rehearsal.simulator.lowering.layers.checkpoint_policy import policy_saved_bytes
 from rehearsal.simulator.lowering.layers.expert_parallel import iter_operator_shards
 from rehearsal.simulator.lowering.layers.per_layer_sharding import block_input_bytes

@@ -37,7 +37,7 @@ from __future__ import annotations
 from collections.abc import Callable
 from dataclasses import replace
 
-from rehearsal.models.elementwise_functions import LatentHeads
+from rehearsal.models.elementwise.elementwise_functions import LatentHeads
 from rehearsal.models.kernel_work import KernelWork, ShardSpec, memory_kernel
 from rehearsal.models.model import Layer
 from rehearsal.models.operators import Elementwise, Embedding, Linear, Operator, Split

@@ -21,13 +21,10 @@ from numpy.typing import ArrayLike
 from rehearsal.simulator.errors import RehearsalError
 from rehearsal.simulator.output.plot.style import ALERT_COLOUR, TEXT_COLOUR, render_figure
 from rehearsal.simulator.output.reporting.labels import pluralize
-from rehearsal.simulator.planning.cluster_graph import (
-    NodePlacement,
-    build_cluster_graph,
-    build_routed_network,
-)
+from rehearsal.simulator.planning.network.cluster_graph import build_cluster_graph
+from rehearsal.simulator.planning.network.routed_graph import NodePlacement, build_routed_network
+from rehearsal.simulator.planning.network.sites import list_site_clusters, locate_sites, one_site
 from rehearsal.simulator.planning.plan import Plan
-from rehearsal.simulator.planning.sites import list_site_clusters, locate_sites, one_site
 from rehearsal.simulator.prediction.collective_benchmark.plan import CollectivePlan
 from rehearsal.simulator.process.resource_limits import SimulationCost, check_limits
 from rehearsal.topologies.cluster_graph import ClusterGraph

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from rehearsal.simulator.planning.unseen_links import is_large_gap
+from rehearsal.simulator.planning.network.unseen_links import is_large_gap
 from rehearsal.simulator.pricing.nccl.topology import name_collective_library
 from rehearsal.topologies.hardware import Cluster
 from rehearsal.topologies.units import Seconds, format_quantity

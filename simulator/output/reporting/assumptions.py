@@ -8,7 +8,7 @@ from math import isclose
 from rehearsal.simulator.output.reporting.key_words import name_value
 from rehearsal.simulator.output.reporting.labels import format_verdict
 from rehearsal.simulator.output.reporting.text_layout import wrap_line
-from rehearsal.simulator.planning.auto_algorithm import ALGORITHM_KEY
+from rehearsal.simulator.planning.network.auto_algorithm import ALGORITHM_KEY
 from rehearsal.simulator.planning.tables.key_aliases import shortest_name
 from rehearsal.simulator.planning.tables.short_keys import WINDOW_KEY
 from rehearsal.simulator.prediction.assumptions.effects import (

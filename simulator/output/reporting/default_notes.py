@@ -3,10 +3,10 @@
 from __future__ import annotations
 
 from rehearsal.simulator.output.reporting.labels import cluster_noun
+from rehearsal.simulator.planning.hardware.nvlink_domains import requested_nodes_per_domain
 from rehearsal.simulator.planning.libraries.application import (
     check_library_support,
 )
-from rehearsal.simulator.planning.nvlink_domains import requested_nodes_per_domain
 from rehearsal.simulator.planning.plan import Plan
 from rehearsal.simulator.prediction.assumptions.plan_defaults import (
     describe_micro_batch_size,

@@ -26,7 +26,7 @@ from rehearsal.simulator.output.reporting.summary import (
 from rehearsal.simulator.output.reporting.table_formatting import format_seconds
 from rehearsal.simulator.output.reporting.text_layout import format_labelled_rows, wrap_line
 from rehearsal.simulator.output.reporting.workers import format_workers
-from rehearsal.simulator.planning.node_devices import has_mixed_devices
+from rehearsal.simulator.planning.hardware.node_devices import has_mixed_devices
 from rehearsal.simulator.prediction.results.prediction import Prediction, list_node_hosts
 from rehearsal.topologies.units import format_memory
 

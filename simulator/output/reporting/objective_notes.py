@@ -3,14 +3,14 @@
 from __future__ import annotations
 
 from rehearsal.simulator.memory.other_models import reference_weight_bytes
-from rehearsal.simulator.planning.objectives import (
+from rehearsal.simulator.planning.post_training.objectives import (
     has_reference,
     other_reference_name,
     reference_shares_weights,
 )
+from rehearsal.simulator.planning.post_training.role_plans import derive_role_plan
 from rehearsal.simulator.planning.resolved_plan import ResolvedPlan
-from rehearsal.simulator.planning.role_plans import derive_role_plan
-from rehearsal.simulator.prediction.step.job import partition_plan
+from rehearsal.simulator.prediction.step.partitioning import partition_plan
 from rehearsal.topologies.units import format_memory
 
 _LABELS = {

@@ -17,14 +17,14 @@ from rehearsal.simulator.output.reporting.default_notes import (
     launch_warnings,
 )
 from rehearsal.simulator.output.reporting.labels import cluster_noun, pluralize
+from rehearsal.simulator.planning.network.sites import count_sites
+from rehearsal.simulator.planning.network.unseen_links import has_unseen_links
+from rehearsal.simulator.planning.network.worker_layout import even_worker_layout
 from rehearsal.simulator.planning.plan import Plan
 from rehearsal.simulator.planning.profile_selection import select_profile
 from rehearsal.simulator.planning.resolved_plan import ResolvedPlan
-from rehearsal.simulator.planning.sites import count_sites
 from rehearsal.simulator.planning.tables.cluster import ClusterSection, NetworkSection
 from rehearsal.simulator.planning.tables.key_aliases import display_key
-from rehearsal.simulator.planning.unseen_links import has_unseen_links
-from rehearsal.simulator.planning.worker_layout import even_worker_layout
 from rehearsal.simulator.prediction.unused_keys import find_unused_keys
 from rehearsal.simulator.pricing.collective_estimates import default_algorithm
 from rehearsal.simulator.pricing.link_calibration import get_bus_bandwidths
@@ -246,17 +246,17 @@ def _is_ring_uncontended(plan: ResolvedPlan) -> bool:
     """Whether every hop of the inter-node ring gets the full node bandwidth."""
     import numpy as np
 
-    from rehearsal.simulator.planning.cluster_graph import (
-        NodePlacement,
+    from rehearsal.simulator.planning.network.link_bandwidths import datasheet_bandwidths
+    from rehearsal.simulator.planning.network.node_placement import place_nodes
+    from rehearsal.simulator.planning.network.routed_graph import (
         build_routed_network,
-        datasheet_bandwidths,
     )
     from rehearsal.topologies.graphs.network import PartitionError
 
     cluster, order = plan.cluster, plan.synchronization.ring_order
     assert cluster.network is not None
     rates = datasheet_bandwidths(cluster)
-    placement = NodePlacement.from_plan(plan, plan.profile)
+    placement = place_nodes(plan, plan.profile)
     routed_network = build_routed_network(cluster, rates, placement=placement)
     # The ring order that `auto` finds is no worse than rank order, so checking that suffices.
     nodes = np.arange(cluster.nodes) if isinstance(order, str) else np.array(order)

@@ -7,7 +7,7 @@ from typing import TYPE_CHECKING
 
 from rehearsal.models.captured.unmodelled_kernels import find_unmodelled_kernels
 from rehearsal.models.operators import Split
-from rehearsal.models.transformer_shape import UNFUSED_BACKENDS
+from rehearsal.models.transformer_layers.transformer_shape import UNFUSED_BACKENDS
 from rehearsal.simulator.lowering.data_parallel.sharding.fsdp_units import (
     count_stored_padding,
     describe_release_padding,
@@ -18,9 +18,9 @@ from rehearsal.simulator.output.reporting.network_caveats import (
     iter_profile_caveats,
     iter_stated_rate_caveats,
 )
-from rehearsal.simulator.planning.captured_models import find_ignored_kernel_keys
-from rehearsal.simulator.planning.objectives import is_reinforcement_learning
-from rehearsal.simulator.planning.pcie_hosts import host_bandwidth_range
+from rehearsal.simulator.planning.hardware.pcie_hosts import host_bandwidth_range
+from rehearsal.simulator.planning.model_setup.captured_models import find_ignored_kernel_keys
+from rehearsal.simulator.planning.post_training.objectives import is_reinforcement_learning
 from rehearsal.simulator.planning.resolved_plan import ResolvedPlan
 from rehearsal.simulator.prediction.results.prediction import Prediction, get_resolved_plan
 from rehearsal.simulator.pricing.link_calibration import nic_bandwidth

@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Iterator
 
 from rehearsal.simulator.output.reporting.labels import GROUP_LABELS
-from rehearsal.simulator.planning.sites import (
+from rehearsal.simulator.planning.network.sites import (
     count_replicas_per_site,
     count_shares,
     list_site_nodes,

@@ -49,10 +49,10 @@ from rehearsal.simulator.output.reporting.text_layout import (
 )
 from rehearsal.simulator.output.reporting.vision_notes import describe_vision
 from rehearsal.simulator.output.reporting.workers import summarize_workers
-from rehearsal.simulator.planning.layer_settings import format_layer_rule
-from rehearsal.simulator.planning.low_precision import LOW_PRECISION_FORMATS
-from rehearsal.simulator.planning.model_builder import materializes_attention_scores
-from rehearsal.simulator.planning.node_devices import count_nodes_by_device
+from rehearsal.simulator.planning.hardware.node_devices import count_nodes_by_device
+from rehearsal.simulator.planning.model_setup.layer_settings import format_layer_rule
+from rehearsal.simulator.planning.model_setup.model_builder import materializes_attention_scores
+from rehearsal.simulator.planning.precision.low_precision import LOW_PRECISION_FORMATS
 from rehearsal.simulator.planning.tables.key_aliases import display_key
 from rehearsal.simulator.planning.tables.section_registry import ParallelismSection
 from rehearsal.simulator.prediction.assumptions.plan_defaults import iter_automatic_choices

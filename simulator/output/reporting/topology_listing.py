@@ -9,13 +9,13 @@ from __future__ import annotations
 import inspect
 from typing import Any
 
-from rehearsal.simulator.planning.tables.cluster import NetworkSection
-from rehearsal.simulator.planning.text.toml_writer import toml_value
-from rehearsal.simulator.planning.topology_defaults import (
+from rehearsal.simulator.planning.network.topology_defaults import (
     CLUSTER_KEY_BY_PARAMETER,
     PLAN_KEY_BY_PARAMETER,
     derive_topology_parameters,
 )
+from rehearsal.simulator.planning.tables.cluster import NetworkSection
+from rehearsal.simulator.planning.text.toml_writer import toml_value
 from rehearsal.topologies.graphs.topology_metrics import compute_metrics
 from rehearsal.topologies.graphs.topology_registry import (
     build_node,

@@ -5,8 +5,8 @@ from __future__ import annotations
 from collections.abc import Mapping
 from typing import Any
 
-from rehearsal.models.transformer_shape import TransformerShape
-from rehearsal.simulator.planning.model_builder import build_model
+from rehearsal.models.transformer_layers.transformer_shape import TransformerShape
+from rehearsal.simulator.planning.model_setup.model_builder import build_model
 from rehearsal.simulator.planning.tables.model import ModelSection
 from rehearsal.topologies import catalogue
 from rehearsal.topologies.device_file import UnknownHardwareError

@@ -7,8 +7,8 @@ lengths, the batch sizes and the GPUs.
 
 from __future__ import annotations
 
-from rehearsal.models.quantization import BLOCKWISE_4_BIT
-from rehearsal.models.transformer_shape import TransformerShape
+from rehearsal.models.fine_tuning.quantization import BLOCKWISE_4_BIT
+from rehearsal.models.transformer_layers.transformer_shape import TransformerShape
 from rehearsal.simulator.planning.libraries.computed_defaults import (
     RL_OBJECTIVES,
     LibraryDefaults,

@@ -10,7 +10,10 @@ from rehearsal.simulator.planning.libraries.layout_support_check import (
     is_hybrid_sharded,
     only_recomputes,
 )
-from rehearsal.simulator.planning.model_builder import build_model, tp_sharded_dimensions
+from rehearsal.simulator.planning.model_setup.model_builder import (
+    build_model,
+    tp_sharded_dimensions,
+)
 from rehearsal.simulator.planning.tables.parallelism import ParallelismSection
 
 

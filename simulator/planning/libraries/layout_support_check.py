@@ -7,7 +7,10 @@ from dataclasses import dataclass
 from typing import NamedTuple, Protocol
 
 from rehearsal.simulator.errors import PlanIssue
-from rehearsal.simulator.planning.model_builder import build_model, count_recurrent_heads
+from rehearsal.simulator.planning.model_setup.model_builder import (
+    build_model,
+    count_recurrent_heads,
+)
 from rehearsal.simulator.planning.tables.batch import BatchSection
 from rehearsal.simulator.planning.tables.cluster import ClusterSection
 from rehearsal.simulator.planning.tables.model import ModelSection

@@ -6,8 +6,8 @@ from collections.abc import Callable, Mapping
 from dataclasses import dataclass, field, replace
 from typing import Any
 
-from rehearsal.models.lora import AdapterPrecision, LoraTargets
-from rehearsal.models.transformer_shape import TransformerShape
+from rehearsal.models.fine_tuning.lora import AdapterPrecision, LoraTargets
+from rehearsal.models.transformer_layers.transformer_shape import TransformerShape
 from rehearsal.simulator.planning.libraries.computed_defaults import (
     RL_OBJECTIVES,
     LibraryDefaults,

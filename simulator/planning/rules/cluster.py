@@ -5,14 +5,14 @@ from __future__ import annotations
 from collections.abc import Iterator
 
 from rehearsal.simulator.errors import PlanIssue
-from rehearsal.simulator.planning.nvlink_domains import has_nvlink, nodes_per_domain
+from rehearsal.simulator.planning.hardware.nvlink_domains import has_nvlink, nodes_per_domain
+from rehearsal.simulator.planning.network.sites import count_shares, count_sites, list_site_nodes
 from rehearsal.simulator.planning.rules.background_traffic import (
     JobLoader,
     check_background_traffic,
 )
 from rehearsal.simulator.planning.rules.network import check_network, num_network_nodes
 from rehearsal.simulator.planning.rules.node_topology import check_node_topology
-from rehearsal.simulator.planning.sites import count_shares, count_sites, list_site_nodes
 from rehearsal.simulator.planning.tables.cluster import ClusterSection
 from rehearsal.simulator.planning.tables.value_types import MAX_DEVICES, format_value
 from rehearsal.simulator.planning.text.suggestions import (

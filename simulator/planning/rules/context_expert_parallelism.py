@@ -5,11 +5,14 @@ from __future__ import annotations
 from collections.abc import Iterator
 from math import gcd, lcm
 
-from rehearsal.models.flash_attention import FlashAttention
+from rehearsal.models.attention_layers.flash_attention import FlashAttention
 from rehearsal.models.model import Model, find_experts
 from rehearsal.simulator.errors import PlanIssue
-from rehearsal.simulator.planning.layer_settings import balances_context, resolve_layer_settings
-from rehearsal.simulator.planning.model_builder import (
+from rehearsal.simulator.planning.model_setup.layer_settings import (
+    balances_context,
+    resolve_layer_settings,
+)
+from rehearsal.simulator.planning.model_setup.model_builder import (
     count_recurrent_heads,
     has_attention,
     tp_sharded_dimensions,

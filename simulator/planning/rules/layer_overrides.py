@@ -10,25 +10,25 @@ from collections.abc import Iterator
 from fnmatch import fnmatchcase
 from math import gcd
 
-from rehearsal.models.flash_attention import FlashAttention
+from rehearsal.models.attention_layers.flash_attention import FlashAttention
+from rehearsal.models.experts.moe import ExpertLinear
 from rehearsal.models.model import Layer, Model
-from rehearsal.models.moe import ExpertLinear
 from rehearsal.simulator.errors import PlanIssue
-from rehearsal.simulator.planning.block_selection import (
+from rehearsal.simulator.planning.model_setup.block_selection import (
     get_blocks_per_stage,
     parse_block_indices,
     split_selectors,
     with_block_selection,
 )
-from rehearsal.simulator.planning.layer_settings import (
+from rehearsal.simulator.planning.model_setup.layer_settings import (
     get_dense_linear,
     matching_layers,
     neuron_split_layers,
     resolve_layer_settings,
     rule_matches,
 )
-from rehearsal.simulator.planning.model_builder import layer_has_attention
-from rehearsal.simulator.planning.replicated_layers import check_replicated_layers
+from rehearsal.simulator.planning.model_setup.model_builder import layer_has_attention
+from rehearsal.simulator.planning.model_setup.replicated_layers import check_replicated_layers
 from rehearsal.simulator.planning.rules.parallel_sizes import NON_SELECTIVE_RECOMPUTE_MODES
 from rehearsal.simulator.planning.tables.section_registry import (
     BatchSection,

@@ -5,10 +5,10 @@ from __future__ import annotations
 from collections.abc import Iterator
 
 from rehearsal.models import catalogue as model_catalogue
-from rehearsal.models.hf_model_ids import is_repository_id
+from rehearsal.models.built_in.hf_model_ids import is_repository_id
 from rehearsal.models.model import Model
 from rehearsal.simulator.errors import PlanIssue
-from rehearsal.simulator.planning.model_builder import build_model
+from rehearsal.simulator.planning.model_setup.model_builder import build_model
 from rehearsal.simulator.planning.tables.model import ModelSection
 from rehearsal.simulator.planning.tables.section_registry import BatchSection
 from rehearsal.simulator.planning.tables.value_types import format_value

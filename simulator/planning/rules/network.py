@@ -15,11 +15,8 @@ from pathlib import Path
 from typing import Any
 
 from rehearsal.simulator.errors import PlanIssue
-from rehearsal.simulator.planning.sites import count_sites, list_site_clusters
-from rehearsal.simulator.planning.tables.cluster import ClusterSection, NetworkSection
-from rehearsal.simulator.planning.tables.own_graphs import OwnGraph
-from rehearsal.simulator.planning.tables.value_types import format_value
-from rehearsal.simulator.planning.topology_defaults import (
+from rehearsal.simulator.planning.network.sites import count_sites, list_site_clusters
+from rehearsal.simulator.planning.network.topology_defaults import (
     CLUSTER_KEY_BY_PARAMETER,
     EXACT_SIZE_TOPOLOGIES,
     MAX_CABLES,
@@ -34,6 +31,9 @@ from rehearsal.simulator.planning.topology_defaults import (
     smallest_fat_tree_radix,
     topology_family,
 )
+from rehearsal.simulator.planning.tables.cluster import ClusterSection, NetworkSection
+from rehearsal.simulator.planning.tables.own_graphs import OwnGraph
+from rehearsal.simulator.planning.tables.value_types import format_value
 
 _SECTION_KEY = "cluster.network"
 _TOPOLOGY_KEY = f"{_SECTION_KEY}.topology"
@@ -193,11 +193,11 @@ def _suggest_size(family: str, num_nodes: int, parameters: dict[str, Any]) -> st
 
 def _check_topology_graph(cluster: ClusterSection, network: NetworkSection) -> Iterator[PlanIssue]:
     """Build the network topology and check its hosts, failed or degraded links and routing."""
-    from rehearsal.simulator.planning.cluster_graph import (
+    from rehearsal.simulator.planning.network.inter_node_graph import (
         build_network,
-        datasheet_bandwidths,
         find_cable_links,
     )
+    from rehearsal.simulator.planning.network.link_bandwidths import datasheet_bandwidths
     from rehearsal.topologies.graphs.network import GraphError
     from rehearsal.topologies.graphs.routed_network import RoutedNetwork
 
@@ -268,7 +268,8 @@ def num_network_nodes(cluster: ClusterSection) -> int:
     network = cluster.network
     if network is None or network.topology == "switch" or cluster.nodes == 1:
         return cluster.nodes
-    from rehearsal.simulator.planning.cluster_graph import build_network, datasheet_bandwidths
+    from rehearsal.simulator.planning.network.inter_node_graph import build_network
+    from rehearsal.simulator.planning.network.link_bandwidths import datasheet_bandwidths
 
     bandwidths, sites = datasheet_bandwidths(cluster), list_site_clusters(cluster)
     num_hosts = sum(build_network(site, network, bandwidths).num_hosts for site in sites)

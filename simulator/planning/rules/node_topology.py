@@ -10,10 +10,10 @@ from inspect import Parameter
 from pathlib import Path
 
 from rehearsal.simulator.errors import PlanIssue
+from rehearsal.simulator.planning.hardware.topology_file import TopologyFile
 from rehearsal.simulator.planning.rules.network import issue_from_error
 from rehearsal.simulator.planning.tables.cluster import ClusterSection
 from rehearsal.simulator.planning.tables.value_types import format_value
-from rehearsal.simulator.planning.topology_file import TopologyFile
 from rehearsal.topologies import catalogue
 from rehearsal.topologies.device_file import UnknownHardwareError
 from rehearsal.topologies.node_files.node_topology import NodeFileError
@@ -117,7 +117,7 @@ def check_node_topology(cluster: ClusterSection) -> Iterator[PlanIssue]:
 
 
 def _check_node_graph(cluster: ClusterSection) -> Iterator[PlanIssue]:
-    from rehearsal.simulator.planning.cluster_graph import build_datasheet_node
+    from rehearsal.simulator.planning.network.intra_node_graph import build_datasheet_node
     from rehearsal.topologies.graphs.network import GraphError
 
     try:

@@ -8,8 +8,8 @@ from dataclasses import replace
 from rehearsal.models import catalogue as model_catalogue
 from rehearsal.models.model import Model
 from rehearsal.simulator.errors import PlanIssue
-from rehearsal.simulator.planning.model_builder import build_model
-from rehearsal.simulator.planning.objectives import (
+from rehearsal.simulator.planning.model_setup.model_builder import build_model
+from rehearsal.simulator.planning.post_training.objectives import (
     build_reference_section,
     has_reference,
     other_reference_name,

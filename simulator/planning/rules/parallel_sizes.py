@@ -5,12 +5,15 @@ from __future__ import annotations
 from collections.abc import Iterator
 from math import gcd, isqrt, prod
 
-from rehearsal.models.compressed_attention import OUTPUT_GROUPS
+from rehearsal.models.attention_layers.compressed_attention import OUTPUT_GROUPS
 from rehearsal.models.model import Model
 from rehearsal.models.operators import build_rank_grid
-from rehearsal.models.selective_recompute import has_recompute_module
+from rehearsal.models.transformer_layers.selective_recompute import has_recompute_module
 from rehearsal.simulator.errors import PlanIssue
-from rehearsal.simulator.planning.model_builder import has_attention, tp_sharded_dimensions
+from rehearsal.simulator.planning.model_setup.model_builder import (
+    has_attention,
+    tp_sharded_dimensions,
+)
 from rehearsal.simulator.planning.tables.section_registry import ClusterSection, ParallelismSection
 from rehearsal.simulator.planning.tables.value_types import PER_OP_RECOMPUTE_MODES, RECOMPUTE_MODES
 

@@ -5,9 +5,9 @@ from __future__ import annotations
 from collections.abc import Iterator
 
 from rehearsal.simulator.errors import PlanIssue
+from rehearsal.simulator.planning.network.sites import count_dedicated_servers, count_sites
 from rehearsal.simulator.planning.rules.cluster import check_catalogue_name
 from rehearsal.simulator.planning.rules.network import num_network_nodes
-from rehearsal.simulator.planning.sites import count_dedicated_servers, count_sites
 from rehearsal.simulator.planning.tables.section_registry import (
     ClusterSection,
     ParallelismSection,

@@ -6,7 +6,7 @@ from collections.abc import Iterator
 from math import gcd
 
 from rehearsal.models.model import Model
-from rehearsal.models.multi_token_prediction import num_mtp_layers
+from rehearsal.models.transformer_layers.multi_token_prediction import num_mtp_layers
 from rehearsal.simulator.errors import PlanIssue
 from rehearsal.simulator.planning.rules.parallel_sizes import (
     exact_quotient_or_zero,

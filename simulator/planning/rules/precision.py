@@ -5,7 +5,10 @@ from __future__ import annotations
 from collections.abc import Iterator
 
 from rehearsal.simulator.errors import PlanIssue
-from rehearsal.simulator.planning.low_precision import LOW_PRECISION_FORMATS, supports_precision
+from rehearsal.simulator.planning.precision.low_precision import (
+    LOW_PRECISION_FORMATS,
+    supports_precision,
+)
 from rehearsal.simulator.planning.tables.cluster import ClusterSection
 from rehearsal.simulator.planning.tables.model import ModelSection
 from rehearsal.simulator.planning.tables.training import TrainingSection

@@ -6,17 +6,20 @@ from collections.abc import Iterator, Mapping
 from math import gcd
 from typing import Any
 
-from rehearsal.models.kv_cache import block_shapes
+from rehearsal.models.attention_layers.kv_cache import block_shapes
 from rehearsal.models.model import Model
-from rehearsal.models.transformer_shape import TransformerShape
+from rehearsal.models.transformer_layers.transformer_shape import TransformerShape
 from rehearsal.simulator.errors import PlanIssue
-from rehearsal.simulator.planning.model_builder import build_model
-from rehearsal.simulator.planning.objectives import is_reinforcement_learning
-from rehearsal.simulator.planning.response_lengths_file import read_response_lengths
-from rehearsal.simulator.planning.rollout_layout import find_trainer_size, list_generator_gpu_counts
+from rehearsal.simulator.planning.model_setup.model_builder import build_model
+from rehearsal.simulator.planning.network.sites import count_sites
+from rehearsal.simulator.planning.post_training.objectives import is_reinforcement_learning
+from rehearsal.simulator.planning.post_training.response_lengths_file import read_response_lengths
+from rehearsal.simulator.planning.post_training.rollout_layout import (
+    find_trainer_size,
+    list_generator_gpu_counts,
+)
 from rehearsal.simulator.planning.rules.model import check_model
 from rehearsal.simulator.planning.rules.parallel_sizes import nearest_divisor, sorted_divisors
-from rehearsal.simulator.planning.sites import count_sites
 from rehearsal.simulator.planning.tables.batch import BatchSection
 from rehearsal.simulator.planning.tables.cluster import ClusterSection
 from rehearsal.simulator.planning.tables.rollout import RolloutSection

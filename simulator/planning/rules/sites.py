@@ -5,14 +5,14 @@ from __future__ import annotations
 from collections.abc import Iterator
 
 from rehearsal.simulator.errors import PlanIssue
-from rehearsal.simulator.planning.nvlink_domains import nodes_per_domain
-from rehearsal.simulator.planning.rules.cluster import check_cluster, check_sites
-from rehearsal.simulator.planning.sites import (
+from rehearsal.simulator.planning.hardware.nvlink_domains import nodes_per_domain
+from rehearsal.simulator.planning.network.sites import (
     count_shares,
     count_sites,
     find_period,
     list_site_nodes,
 )
+from rehearsal.simulator.planning.rules.cluster import check_cluster, check_sites
 from rehearsal.simulator.planning.tables.cluster import ClusterSection
 from rehearsal.simulator.planning.tables.parallelism import ParallelismSection
 from rehearsal.simulator.planning.tables.synchronization import SynchronizationSection

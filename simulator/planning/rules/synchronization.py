@@ -8,8 +8,8 @@ from typing import Any
 from rehearsal.models.model import Model
 from rehearsal.simulator.cost_models.collectives.algorithm_registry import COLLECTIVE_ALGORITHMS
 from rehearsal.simulator.errors import PlanIssue
-from rehearsal.simulator.planning.cluster_builder import build_cluster
-from rehearsal.simulator.planning.neighbor_graphs import check_own_neighbors
+from rehearsal.simulator.planning.hardware.cluster_builder import build_cluster
+from rehearsal.simulator.planning.network.neighbor_graphs import check_own_neighbors
 from rehearsal.simulator.planning.rules.network import issue_from_error
 from rehearsal.simulator.planning.tables.section_registry import (
     BatchSection,

@@ -9,8 +9,12 @@ from typing import NamedTuple
 from rehearsal.simulator.cost_models.collectives.algorithm_registry import COLLECTIVE_ALGORITHMS
 from rehearsal.simulator.errors import PlanIssue
 from rehearsal.simulator.planning.micro_batches import resolve_micro_batch_size
-from rehearsal.simulator.planning.model_builder import build_model
-from rehearsal.simulator.planning.rollout_layout import find_trainer_size, trainer_cluster
+from rehearsal.simulator.planning.model_setup.model_builder import build_model
+from rehearsal.simulator.planning.model_setup.transformers_tp import with_tp_plan
+from rehearsal.simulator.planning.post_training.rollout_layout import (
+    find_trainer_size,
+    trainer_cluster,
+)
 from rehearsal.simulator.planning.rules.background_traffic import JobLoader
 from rehearsal.simulator.planning.rules.cluster import check_cluster, check_cluster_topology
 from rehearsal.simulator.planning.rules.compression import (
@@ -84,7 +88,6 @@ from rehearsal.simulator.planning.tables.section_registry import (
     TrainingSection,
 )
 from rehearsal.simulator.planning.tables.value_types import MAX_DEVICES, format_value
-from rehearsal.simulator.planning.transformers_tp import with_tp_plan
 from rehearsal.topologies.price_and_carbon import region_names
 
 RUN_LENGTH_KEYS = ("tokens", "samples", "epochs", "steps")

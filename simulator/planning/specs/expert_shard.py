@@ -2,12 +2,12 @@
 
 from __future__ import annotations
 
+from rehearsal.models.experts.moe_routing import estimate_load_spread, expected_imbalance
 from rehearsal.models.kernel_work import ExpertShardSpec
 from rehearsal.models.model import Model, find_experts
-from rehearsal.models.moe_routing import estimate_load_spread, expected_imbalance
-from rehearsal.simulator.planning.dtype_sizes import dispatch_dtype_bytes
-from rehearsal.simulator.planning.moe_implementation import resolve_permutation
+from rehearsal.simulator.planning.model_setup.moe_implementation import resolve_permutation
 from rehearsal.simulator.planning.plan import Plan
+from rehearsal.simulator.planning.precision.dtype_sizes import dispatch_dtype_bytes
 from rehearsal.topologies.moe_software import DEEPEP_DISPATCHERS
 from rehearsal.topologies.units import Count, Ratio
 

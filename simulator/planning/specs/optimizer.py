@@ -24,8 +24,8 @@ from __future__ import annotations
 from dataclasses import dataclass
 from typing import NamedTuple
 
-from rehearsal.simulator.planning.dtype_sizes import get_dtype_bytes, is_mixed_precision
 from rehearsal.simulator.planning.plan import Plan
+from rehearsal.simulator.planning.precision.dtype_sizes import get_dtype_bytes, is_mixed_precision
 from rehearsal.topologies.units import Bytes
 
 _LBFGS_PASSES_PER_PAIR = 2 * (2 + 3)

@@ -4,12 +4,12 @@ from __future__ import annotations
 
 from rehearsal.models.kernel_work import QuantizationSpec, ShardSpec
 from rehearsal.models.model import Model
-from rehearsal.simulator.planning.dtype_sizes import get_dtype_bytes
-from rehearsal.simulator.planning.low_precision import LOW_PRECISION_FORMATS
-from rehearsal.simulator.planning.objectives import sequences_per_sample
+from rehearsal.simulator.planning.model_setup.transformers_tp import has_dtensor_parameters
 from rehearsal.simulator.planning.plan import Plan
+from rehearsal.simulator.planning.post_training.objectives import sequences_per_sample
+from rehearsal.simulator.planning.precision.dtype_sizes import get_dtype_bytes
+from rehearsal.simulator.planning.precision.low_precision import LOW_PRECISION_FORMATS
 from rehearsal.simulator.planning.specs.expert_shard import build_expert_shard_spec
-from rehearsal.simulator.planning.transformers_tp import has_dtensor_parameters
 
 
 def build_shard_spec(plan: Plan, model: Model) -> ShardSpec:

@@ -21,9 +21,9 @@ from __future__ import annotations
 from dataclasses import dataclass
 
 from rehearsal.models.model import Model
-from rehearsal.simulator.planning.dtype_sizes import get_dtype_bytes
-from rehearsal.simulator.planning.low_precision import peak_dtype_for
 from rehearsal.simulator.planning.plan import Plan
+from rehearsal.simulator.planning.precision.dtype_sizes import get_dtype_bytes
+from rehearsal.simulator.planning.precision.low_precision import peak_dtype_for
 from rehearsal.simulator.planning.tables.value_types import CAST_COMPRESSIONS
 from rehearsal.simulator.primitives.workload import Axis
 from rehearsal.topologies.units import Bytes

@@ -1,7 +1,7 @@
 """The plan's `[cluster]` section and its subsections: nodes, links and stragglers.
 
 The parameters of all topologies share `[cluster.network]`. Their defaults, derived from the node
-count, are in `planning/topology_defaults.py`.
+count, are in `planning/network/topology_defaults.py`.
 """
 
 from __future__ import annotations
@@ -12,6 +12,7 @@ from pydantic import Field
 from typing_extensions import override
 
 from rehearsal.renamed_members import keep_old_names
+from rehearsal.simulator.planning.hardware.topology_file import TopologyFile, load_topology_file
 from rehearsal.simulator.planning.tables.network_value_types import (
     Cable,
     EndpointsParser,
@@ -42,7 +43,6 @@ from rehearsal.simulator.planning.tables.section import (
     remove_schema_default,
 )
 from rehearsal.simulator.planning.tables.value_types import MAX_DEVICES, Quantity
-from rehearsal.simulator.planning.topology_file import TopologyFile, load_topology_file
 from rehearsal.topologies import catalogue
 from rehearsal.topologies.bus_bandwidths import BusBandwidths, BusBandwidthsParser
 from rehearsal.topologies.device_file import UnknownHardwareError

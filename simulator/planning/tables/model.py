@@ -9,10 +9,15 @@ from pydantic import Field
 from typing_extensions import override
 
 from rehearsal.models.catalogue import Family, Kernels
-from rehearsal.models.fake_quantization import FakeQuantization
-from rehearsal.models.lora import AdapterPrecision, LoraTargetGroup, LoraTargets, SavedModule
-from rehearsal.models.quantization import WeightFormat
-from rehearsal.models.transformer_shape import AttentionKind, LossPrecision, Task
+from rehearsal.models.fine_tuning.fake_quantization import FakeQuantization
+from rehearsal.models.fine_tuning.lora import (
+    AdapterPrecision,
+    LoraTargetGroup,
+    LoraTargets,
+    SavedModule,
+)
+from rehearsal.models.fine_tuning.quantization import WeightFormat
+from rehearsal.models.transformer_layers.transformer_shape import AttentionKind, LossPrecision, Task
 from rehearsal.simulator.planning.tables.section import Dimension, DimensionOrZero, Section
 from rehearsal.simulator.planning.tables.value_types import MAX_CAPACITY_FACTOR, MAX_LAYERS
 from rehearsal.topologies.toml_section import FieldCodec, InvalidValueError, format_value

@@ -6,7 +6,7 @@ from typing import Annotated, Literal
 
 from pydantic import Field
 
-from rehearsal.models.quantization import WeightFormat
+from rehearsal.models.fine_tuning.quantization import WeightFormat
 from rehearsal.simulator.planning.tables.section import Dimension, PositiveCount, Section
 from rehearsal.simulator.planning.tables.value_types import MAX_DEVICES
 

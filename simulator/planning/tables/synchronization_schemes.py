@@ -2,7 +2,7 @@
 
 Other modules query `plan.synchronization.spec` instead of comparing scheme names. Each scheme is
 implemented three times, each with its own registry: timing in `prediction/runs/schemes`, numerics
-in `analyses/learning/schemes`, and real execution in `calibration/torch_engine/async_training`.
+in `analyses/learning/schemes`, and real execution in `calibration/backend/async_training`.
 """
 
 from __future__ import annotations

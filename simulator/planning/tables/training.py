@@ -8,10 +8,10 @@ from typing import TYPE_CHECKING, Annotated, Any, Literal, cast
 from pydantic import Field
 from typing_extensions import override
 
-from rehearsal.models.objective_heads import EntropyBonus
+from rehearsal.models.fine_tuning.objective_heads import EntropyBonus
 from rehearsal.simulator.planning.libraries.registry import LIBRARIES, TOOLS, resolve_traits
 from rehearsal.simulator.planning.libraries.traits import Traits
-from rehearsal.simulator.planning.low_precision import high_precision_dtype
+from rehearsal.simulator.planning.precision.low_precision import high_precision_dtype
 from rehearsal.simulator.planning.tables.section import Section
 from rehearsal.simulator.planning.tables.value_types import (
     MAX_LAYERS,

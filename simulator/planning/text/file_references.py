@@ -11,7 +11,7 @@ from operator import getitem
 from pathlib import Path
 from typing import Any
 
-from rehearsal.simulator.planning.model_source import resolve_config_path
+from rehearsal.simulator.planning.model_setup.model_source import resolve_config_path
 from rehearsal.simulator.planning.tables.key_aliases import canonical_key
 from rehearsal.simulator.planning.tables.training import is_model_path
 from rehearsal.topologies.profile_file import is_toml_path, parse_toml_cached

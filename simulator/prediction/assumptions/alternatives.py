@@ -11,14 +11,14 @@ from collections.abc import Iterator, Mapping, Sequence
 from math import ceil
 from typing import Any
 
-from rehearsal.simulator.planning.auto_algorithm import ALGORITHM_KEY
 from rehearsal.simulator.planning.guesses import FAST_ETHERNET, LINK_KEY, NICS_KEY, SLOW_ETHERNET
 from rehearsal.simulator.planning.libraries.registry import LIBRARIES, USUAL_LIBRARIES
-from rehearsal.simulator.planning.moe_implementation import list_other_dispatchers
+from rehearsal.simulator.planning.model_setup.moe_implementation import list_other_dispatchers
+from rehearsal.simulator.planning.network.auto_algorithm import ALGORITHM_KEY
+from rehearsal.simulator.planning.network.unseen_links import find_other_algorithm
 from rehearsal.simulator.planning.resolved_plan import ResolvedPlan
 from rehearsal.simulator.planning.tables.cluster import ClusterSection
 from rehearsal.simulator.planning.tables.short_keys import WINDOW_KEY
-from rehearsal.simulator.planning.unseen_links import find_other_algorithm
 from rehearsal.simulator.prediction.assumptions.ranges import find_range
 from rehearsal.simulator.prediction.assumptions.record import Assumption
 from rehearsal.simulator.prediction.assumptions.transport_limits import (

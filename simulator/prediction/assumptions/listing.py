@@ -5,31 +5,34 @@ from __future__ import annotations
 from collections.abc import Iterator
 from itertools import chain
 
-from rehearsal.models.moe import ExpertLinear
-from rehearsal.models.objective_heads import find_tiled_logits
-from rehearsal.models.quantization import BITSANDBYTES_FORMATS, find_dequantization
+from rehearsal.models.experts.moe import ExpertLinear
+from rehearsal.models.fine_tuning.objective_heads import find_tiled_logits
+from rehearsal.models.fine_tuning.quantization import BITSANDBYTES_FORMATS, find_dequantization
 from rehearsal.simulator.cost_models.collectives.algorithm_choice import (
     AUTO_ALGORITHM,
     FASTEST_ALGORITHM,
 )
-from rehearsal.simulator.planning.auto_algorithm import ALGORITHM_KEY
 from rehearsal.simulator.planning.libraries.application import (
     describe_default_source,
     library_defaults,
 )
 from rehearsal.simulator.planning.libraries.registry import LIBRARIES
-from rehearsal.simulator.planning.model_builder import has_attention, materializes_attention_scores
-from rehearsal.simulator.planning.moe_implementation import (
+from rehearsal.simulator.planning.model_setup.model_builder import (
+    has_attention,
+    materializes_attention_scores,
+)
+from rehearsal.simulator.planning.model_setup.moe_implementation import (
     has_expert_modules,
     has_experts,
     has_permute_fusion,
     resolve_grouped_gemm,
 )
+from rehearsal.simulator.planning.network.auto_algorithm import ALGORITHM_KEY
+from rehearsal.simulator.planning.network.unseen_links import find_other_algorithm
 from rehearsal.simulator.planning.plan import Plan
 from rehearsal.simulator.planning.resolved_plan import ResolvedPlan
 from rehearsal.simulator.planning.specs.expert_shard import assumes_real_router
 from rehearsal.simulator.planning.tables.value_types import CAST_COMPRESSIONS
-from rehearsal.simulator.planning.unseen_links import find_other_algorithm
 from rehearsal.simulator.prediction.assumptions.plan_defaults import (
     iter_automatic_choices,
     iter_calibrated_settings,

@@ -5,13 +5,13 @@ from __future__ import annotations
 from collections.abc import Iterator
 
 from rehearsal.simulator.planning.calibrated_settings import get_calibrated_settings
-from rehearsal.simulator.planning.cluster_builder import build_cluster
 from rehearsal.simulator.planning.guesses import LINK_KEY, NICS_KEY
+from rehearsal.simulator.planning.hardware.cluster_builder import build_cluster
+from rehearsal.simulator.planning.hardware.nvlink_domains import nodes_per_domain
+from rehearsal.simulator.planning.hardware.shm_transport import HOST_MEMORY_LINK_NAME
 from rehearsal.simulator.planning.libraries.application import library_defaults
-from rehearsal.simulator.planning.nvlink_domains import nodes_per_domain
+from rehearsal.simulator.planning.network.sites import count_sites
 from rehearsal.simulator.planning.plan import Plan
-from rehearsal.simulator.planning.shm_transport import HOST_MEMORY_LINK_NAME
-from rehearsal.simulator.planning.sites import count_sites
 from rehearsal.simulator.planning.specs.outer_step import locate_outer_step
 from rehearsal.simulator.planning.tables.imported import Guess
 from rehearsal.simulator.planning.text.toml_writer import toml_comment

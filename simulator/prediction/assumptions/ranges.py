@@ -13,7 +13,7 @@ from typing import Any, NamedTuple
 
 from rehearsal.simulator.errors import PlanError, RehearsalError
 from rehearsal.simulator.planning.libraries.registry import TOOLS
-from rehearsal.simulator.planning.model_source import find_longest_context
+from rehearsal.simulator.planning.model_setup.model_source import find_longest_context
 from rehearsal.simulator.planning.resolved_plan import ResolvedPlan
 from rehearsal.simulator.prediction.assumptions.record import Assumption
 from rehearsal.simulator.prediction.predict import predict_like

@@ -5,13 +5,13 @@ from __future__ import annotations
 from collections.abc import Iterator
 from pathlib import Path
 
-from rehearsal.simulator.planning.sites import list_site_clusters
-from rehearsal.simulator.planning.tables.cluster import ClusterSection
-from rehearsal.simulator.planning.text.toml_writer import toml_value
-from rehearsal.simulator.planning.topology_defaults import (
+from rehearsal.simulator.planning.network.sites import list_site_clusters
+from rehearsal.simulator.planning.network.topology_defaults import (
     TopologyParameters,
     derive_topology_parameters,
 )
+from rehearsal.simulator.planning.tables.cluster import ClusterSection
+from rehearsal.simulator.planning.text.toml_writer import toml_value
 from rehearsal.simulator.prediction.assumptions.record import Assumption
 
 _BySize = dict[int, TopologyParameters]

@@ -6,9 +6,9 @@ from collections.abc import Iterator
 from dataclasses import replace
 from math import inf
 
+from rehearsal.simulator.planning.network.unseen_links import find_route_latency
 from rehearsal.simulator.planning.plan import Plan
 from rehearsal.simulator.planning.tables.short_keys import BUS_BANDWIDTH_KEY, WINDOW_KEY
-from rehearsal.simulator.planning.unseen_links import find_route_latency
 from rehearsal.simulator.prediction.assumptions.record import Assumption
 from rehearsal.simulator.prediction.collective_benchmark.plan import CollectivePlan
 from rehearsal.simulator.prediction.intervals.host_range import NO_RANGE, tcp_time_range
@@ -80,10 +80,11 @@ def _find_node_rates(plan: Plan | CollectivePlan) -> tuple[BytesPerSecond, Bytes
     cluster, profile = plan.build_cluster(), load_cluster_profile(plan.cluster)
     num_cables = 1
     if plan.cluster.network and plan.cluster.network.topology not in {"switch", "rail-optimized"}:
-        from rehearsal.simulator.planning import cluster_graph  # noqa: PLC0415 - NumPy
+        from rehearsal.simulator.planning.network.inter_node_graph import count_most_ports  # noqa: PLC0415 - NumPy
+        from rehearsal.simulator.planning.network.routed_graph import build_routed_network  # noqa: PLC0415 - NumPy
 
-        network = cluster_graph.build_routed_network(plan.cluster).network
-        num_cables = cluster_graph.count_most_ports(network)
+        network = build_routed_network(plan.cluster).network
+        num_cables = count_most_ports(network)
     cable_rate = cluster.adapters_per_node * nic_bandwidth(cluster.network, profile)
     return host_limit(cluster, profile, num_cables=num_cables), num_cables * cable_rate
 

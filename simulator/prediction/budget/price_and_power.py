@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from rehearsal.simulator.planning.node_devices import count_nodes_by_device
+from rehearsal.simulator.planning.hardware.node_devices import count_nodes_by_device
 from rehearsal.simulator.planning.plan import Plan
 from rehearsal.simulator.planning.resolved_plan import ResolvedPlan
 from rehearsal.simulator.planning.tables.section_registry import RunSection

@@ -12,8 +12,8 @@ from math import ceil, inf
 from typing import Any
 
 from rehearsal.simulator.errors import Infeasible
-from rehearsal.simulator.planning.dtype_sizes import get_dtype_bytes
-from rehearsal.simulator.planning.objectives import sequences_per_sample
+from rehearsal.simulator.planning.post_training.objectives import sequences_per_sample
+from rehearsal.simulator.planning.precision.dtype_sizes import get_dtype_bytes
 from rehearsal.simulator.planning.resolved_plan import ResolvedPlan
 from rehearsal.simulator.planning.sample_lengths import (
     non_padding_work_fractions,

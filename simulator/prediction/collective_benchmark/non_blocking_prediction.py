@@ -19,8 +19,8 @@ from rehearsal.simulator.cost_models.collectives.algorithm_registry import COLLE
 from rehearsal.simulator.cost_models.collectives.options import CollectiveOptions
 from rehearsal.simulator.cost_models.formulas.scalar_or_array import maximum
 from rehearsal.simulator.errors import PlanError, PlanIssue
-from rehearsal.simulator.planning.auto_algorithm import LIBRARY_CHOICES
-from rehearsal.simulator.planning.sites import locate_cluster_sites
+from rehearsal.simulator.planning.network.auto_algorithm import LIBRARY_CHOICES
+from rehearsal.simulator.planning.network.sites import locate_cluster_sites
 from rehearsal.simulator.prediction.collective_benchmark.plan import CollectivePlan
 from rehearsal.simulator.prediction.collective_benchmark.plan_validation import (
     collective_options,

@@ -10,7 +10,7 @@ from rehearsal.simulator.cost_models.collectives.algorithm_choice import UNNAMED
 from rehearsal.simulator.cost_models.collectives.algorithm_registry import COLLECTIVE_ALGORITHMS
 from rehearsal.simulator.cost_models.collectives.options import CollectiveOptions
 from rehearsal.simulator.errors import PlanIssue
-from rehearsal.simulator.planning.cluster_builder import build_cluster
+from rehearsal.simulator.planning.hardware.cluster_builder import build_cluster
 from rehearsal.simulator.planning.plan import check_sections
 from rehearsal.simulator.planning.rules.node_topology import check_ring_order
 from rehearsal.simulator.planning.tables.cluster import ClusterSection

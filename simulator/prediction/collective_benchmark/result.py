@@ -10,8 +10,8 @@ from rehearsal.simulator.cost_models.collectives.algorithm_choice import (
     AUTO_ALGORITHM,
     LIBRARY_FASTEST_ALGORITHM,
 )
-from rehearsal.simulator.planning.auto_algorithm import has_fixed_algorithms
-from rehearsal.simulator.planning.unseen_links import has_unseen_links
+from rehearsal.simulator.planning.network.auto_algorithm import has_fixed_algorithms
+from rehearsal.simulator.planning.network.unseen_links import has_unseen_links
 from rehearsal.simulator.prediction.collective_benchmark.non_blocking_prediction import (
     PatternPrediction,
     predict_on_non_blocking_network,

@@ -28,7 +28,7 @@ from rehearsal.simulator.engines.mapping.workload_routing import (
 )
 from rehearsal.simulator.engines.network import Traffic
 from rehearsal.simulator.errors import Infeasible
-from rehearsal.simulator.planning.cluster_graph import NodePlacement
+from rehearsal.simulator.planning.network.routed_graph import NodePlacement
 from rehearsal.simulator.prediction.background_traffic import simulate_collective_series
 from rehearsal.simulator.prediction.collective_benchmark.non_blocking_prediction import (
     PatternPrediction,

@@ -5,16 +5,16 @@ from __future__ import annotations
 from collections.abc import Sequence
 from typing import Any
 
-from rehearsal.simulator.planning.random_draws import (
+from rehearsal.simulator.planning.network.random_draws import (
     NUM_DRAWS,
     SEED_KEY,
     Draws,
     choose_draws,
     has_open_seed,
 )
-from rehearsal.simulator.planning.sites import one_site
+from rehearsal.simulator.planning.network.sites import one_site
+from rehearsal.simulator.planning.network.topology_defaults import resolve_topology_parameters
 from rehearsal.simulator.planning.tables.cluster import ClusterSection
-from rehearsal.simulator.planning.topology_defaults import resolve_topology_parameters
 from rehearsal.simulator.prediction.intervals.published import Interval, add_spread
 from rehearsal.topologies.units import Ratio, Seconds, format_quantity
 

@@ -11,7 +11,7 @@ from dataclasses import replace
 from functools import partial
 from math import inf
 
-from rehearsal.simulator.planning.pcie_hosts import host_bandwidth_range
+from rehearsal.simulator.planning.hardware.pcie_hosts import host_bandwidth_range
 from rehearsal.simulator.planning.resolved_plan import ResolvedPlan
 from rehearsal.simulator.prediction.intervals.calibration_narrowing import get_calibration_runs
 from rehearsal.simulator.prediction.intervals.kinds import has_measured_compute_time

@@ -10,12 +10,12 @@ from collections.abc import Mapping
 from dataclasses import replace
 from math import exp, log
 
+from rehearsal.simulator.planning.network.sites import count_sites
 from rehearsal.simulator.planning.resolved_plan import ResolvedPlan
 from rehearsal.simulator.planning.rules.context_expert_parallelism import num_experts
-from rehearsal.simulator.planning.sites import count_sites
 from rehearsal.simulator.prediction.freeze import build_plan_profile
 from rehearsal.simulator.prediction.results.data_loading import data_loader_wait
-from rehearsal.simulator.prediction.step.job import partition_plan
+from rehearsal.simulator.prediction.step.partitioning import partition_plan
 from rehearsal.simulator.prediction.step.steady_state import analytical_step_time
 from rehearsal.simulator.pricing.profile_layers import PROFILE_FIELDS_BY_PARAMETER
 from rehearsal.topologies.hardware import RDMA_KINDS, Cluster, Link

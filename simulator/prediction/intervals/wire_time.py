@@ -11,7 +11,7 @@ from dataclasses import replace
 from math import ceil
 from typing import TYPE_CHECKING, NamedTuple, get_args
 
-from rehearsal.simulator.planning.shm_transport import HOST_MEMORY_LINK_NAME
+from rehearsal.simulator.planning.hardware.shm_transport import HOST_MEMORY_LINK_NAME
 from rehearsal.simulator.prediction.intervals.published import Interval
 from rehearsal.simulator.prediction.results.prediction import Prediction, get_site_traffic
 from rehearsal.simulator.pricing.link_calibration import nic_bandwidth

@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Mapping
 from typing import Literal
 
-from rehearsal.simulator.planning.pcie_hosts import PCIE_KINDS
+from rehearsal.simulator.planning.hardware.pcie_hosts import PCIE_KINDS
 from rehearsal.simulator.planning.resolved_plan import ResolvedPlan
 from rehearsal.simulator.planning.rules.context_expert_parallelism import num_experts
 from rehearsal.simulator.pricing.profile_layers import has_measured_gemms

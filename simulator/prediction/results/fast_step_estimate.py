@@ -5,15 +5,16 @@ from __future__ import annotations
 from dataclasses import replace
 
 from rehearsal.simulator.engines.mapping.sampled_cost_model import build_sampled_cost_model
-from rehearsal.simulator.planning.non_blocking_network import with_ideal_switch
-from rehearsal.simulator.planning.objectives import is_reinforcement_learning
+from rehearsal.simulator.planning.network.non_blocking_network import with_ideal_switch
+from rehearsal.simulator.planning.post_training.objectives import is_reinforcement_learning
 from rehearsal.simulator.planning.resolved_plan import ResolvedPlan
 from rehearsal.simulator.prediction.results.prediction import Prediction
 from rehearsal.simulator.prediction.results.step_prediction import build_prediction
 from rehearsal.simulator.prediction.results.timed_step import time_step
 from rehearsal.simulator.prediction.results.timeline import Timeline
 from rehearsal.simulator.prediction.simulation_cost import check_simulation_cost
-from rehearsal.simulator.prediction.step.job import partition_plan, place_on_network
+from rehearsal.simulator.prediction.step.job import place_on_network
+from rehearsal.simulator.prediction.step.partitioning import partition_plan
 from rehearsal.simulator.process.garbage_collection import gc_disabled
 from rehearsal.topologies.units import Ratio
 

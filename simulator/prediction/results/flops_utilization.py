@@ -10,11 +10,11 @@ from collections.abc import Iterator
 from functools import lru_cache
 from itertools import groupby
 
-from rehearsal.models.attention_softmax import MaskedSoftmax
-from rehearsal.models.flash_attention import FlashAttention
+from rehearsal.models.attention_layers.attention_softmax import MaskedSoftmax
+from rehearsal.models.attention_layers.flash_attention import FlashAttention
+from rehearsal.models.fine_tuning.objective_heads import find_tiled_logits
 from rehearsal.models.kernel_work import ShardSpec
 from rehearsal.models.model import Layer, Model
-from rehearsal.models.objective_heads import find_tiled_logits
 from rehearsal.simulator.lowering.layers.checkpoint_policy import (
     iter_recomputed_operators,
     select_recomputed_operators,
@@ -24,14 +24,14 @@ from rehearsal.simulator.lowering.layers.recompute_early_stop import (
     uses_early_stop,
 )
 from rehearsal.simulator.lowering.library_parallelism import without_unused_input_gradient
-from rehearsal.simulator.planning.low_precision import peak_flops
-from rehearsal.simulator.planning.objectives import (
+from rehearsal.simulator.planning.post_training.objectives import (
     Role,
     runs_reference_in_step,
     sequences_per_sample,
 )
+from rehearsal.simulator.planning.post_training.role_plans import derive_role_plan
+from rehearsal.simulator.planning.precision.low_precision import peak_flops
 from rehearsal.simulator.planning.resolved_plan import ResolvedPlan
-from rehearsal.simulator.planning.role_plans import derive_role_plan
 from rehearsal.simulator.planning.sample_lengths import (
     non_padding_work_fractions,
     samples_per_sequence,

@@ -16,10 +16,10 @@ from rehearsal.simulator.memory.oom_risk import (
     risks_allocator_retries,
 )
 from rehearsal.simulator.planning.calibrated_settings import get_calibrated_settings
-from rehearsal.simulator.planning.node_devices import mean_peak_flops
+from rehearsal.simulator.planning.hardware.node_devices import mean_peak_flops
+from rehearsal.simulator.planning.network.sites import list_site_nodes, locate_sites
 from rehearsal.simulator.planning.plan import Plan
 from rehearsal.simulator.planning.resolved_plan import ResolvedPlan
-from rehearsal.simulator.planning.sites import list_site_nodes, locate_sites
 from rehearsal.simulator.prediction.budget.run_cost import RunCost, estimate_run_cost
 from rehearsal.simulator.prediction.intervals.kinds import IntervalKind
 from rehearsal.simulator.prediction.resolve import qualify_verdict
@@ -305,9 +305,9 @@ def list_node_hosts(result: Prediction) -> tuple[int, ...]:
     plan = get_resolved_plan(result)
     if not plan.cluster.has_graph:
         return ()
-    from rehearsal.simulator.planning.cluster_graph import NodePlacement  # noqa: PLC0415 - NumPy
+    from rehearsal.simulator.planning.network.node_placement import place_nodes  # noqa: PLC0415 - NumPy
 
-    return NodePlacement.from_plan(plan, plan.profile).hosts
+    return place_nodes(plan, plan.profile).hosts
 
 
 def get_peak_verdict(result: Prediction) -> FitVerdict:

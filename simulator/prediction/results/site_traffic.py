@@ -6,7 +6,7 @@ from collections import defaultdict
 from collections.abc import Sequence
 from typing import TYPE_CHECKING, Any, NamedTuple
 
-from rehearsal.simulator.planning.sites import Sites
+from rehearsal.simulator.planning.network.sites import Sites
 from rehearsal.simulator.pricing.site_links import MessageKind, SiteBytes, busiest_link_time
 from rehearsal.topologies.units import Bytes, Ratio, Seconds
 

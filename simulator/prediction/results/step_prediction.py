@@ -32,8 +32,9 @@ from rehearsal.simulator.prediction.results.timed_step import (
     time_step,
 )
 from rehearsal.simulator.prediction.results.timeline import Timeline, build_timeline
-from rehearsal.simulator.prediction.step.job import Job, partition_plan
+from rehearsal.simulator.prediction.step.job import Job
 from rehearsal.simulator.prediction.step.op_timings import with_routed_times
+from rehearsal.simulator.prediction.step.partitioning import partition_plan
 from rehearsal.simulator.prediction.step.simulated_step import SimulatedStep, run_ops
 from rehearsal.simulator.primitives.workload import HostTask, iter_leaf_items
 from rehearsal.simulator.version import VERSION

@@ -12,12 +12,9 @@ from rehearsal.simulator.prediction.results.extrapolation import (
     extrapolate_long_step,
 )
 from rehearsal.simulator.prediction.results.timeline import Timeline, build_timeline
-from rehearsal.simulator.prediction.step.job import (
-    Job,
-    add_schedule,
-    lower_and_time,
-)
+from rehearsal.simulator.prediction.step.job import Job, lower_and_time
 from rehearsal.simulator.prediction.step.nic_contention import nic_wait_time
+from rehearsal.simulator.prediction.step.partitioning import add_schedule
 from rehearsal.simulator.prediction.step.simulated_step import SimulatedStep, run_ops
 from rehearsal.simulator.prediction.step.steady_state import find_steady_state
 from rehearsal.simulator.pricing.scheduled_plan import ScheduledPlan

@@ -16,8 +16,8 @@ from dataclasses import replace
 from math import ceil, exp, log1p, sqrt
 from statistics import NormalDist
 
+from rehearsal.simulator.planning.post_training.rollout_layout import get_token_budget
 from rehearsal.simulator.planning.resolved_plan import ResolvedPlan
-from rehearsal.simulator.planning.rollout_layout import get_token_budget
 from rehearsal.simulator.planning.tables.rollout import RolloutSection
 from rehearsal.simulator.prediction.rollout.generators import get_rollout
 from rehearsal.simulator.prediction.rollout.lengths import SHARED_VARIANCE, summarize_sample_lengths

@@ -12,19 +12,19 @@ from dataclasses import dataclass, fields, replace
 from math import ceil, inf
 from typing import Any
 
+from rehearsal.models.fine_tuning.quantization import find_dequantization
 from rehearsal.models.model import Model
-from rehearsal.models.quantization import find_dequantization
 from rehearsal.simulator.engines.continuous_batching import (
     BatchingLimits,
     ContinuousBatchingGenerator,
 )
-from rehearsal.simulator.planning.dtype_sizes import get_dtype_bytes
 from rehearsal.simulator.planning.libraries.registry import resolve_rl_traits
 from rehearsal.simulator.planning.libraries.tool_record import RlTraits
-from rehearsal.simulator.planning.low_precision import high_precision_dtype
+from rehearsal.simulator.planning.network.sites import locate_sites
+from rehearsal.simulator.planning.precision.dtype_sizes import get_dtype_bytes
+from rehearsal.simulator.planning.precision.low_precision import high_precision_dtype
 from rehearsal.simulator.planning.resolved_plan import ResolvedPlan
 from rehearsal.simulator.planning.rules.rollout import count_generator_gpus, list_generator_tp_sizes
-from rehearsal.simulator.planning.sites import locate_sites
 from rehearsal.simulator.planning.tables.rollout import RolloutSection
 from rehearsal.simulator.planning.tables.training import TrainingSection
 from rehearsal.simulator.prediction.freeze import build_plan_profile

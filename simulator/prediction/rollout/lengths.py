@@ -25,7 +25,7 @@ from random import Random
 from statistics import NormalDist, fmean
 from typing import NamedTuple
 
-from rehearsal.simulator.planning.response_lengths_file import read_response_lengths
+from rehearsal.simulator.planning.post_training.response_lengths_file import read_response_lengths
 from rehearsal.simulator.planning.tables.rollout import RolloutSection
 from rehearsal.simulator.planning.tables.run import RunSection
 from rehearsal.topologies.units import Ratio

@@ -20,7 +20,7 @@ from rehearsal.simulator.memory.live_tensors import supports_live_peak
 from rehearsal.simulator.memory.model_states import ModelStateBytes
 from rehearsal.simulator.memory.oom_risk import FitVerdict, fit_verdict, release_cached_blocks
 from rehearsal.simulator.memory.other_models import reference_shard_bytes
-from rehearsal.simulator.planning.objectives import Role
+from rehearsal.simulator.planning.post_training.objectives import Role
 from rehearsal.simulator.planning.resolved_plan import ResolvedPlan
 from rehearsal.simulator.planning.tables.rollout import OffloadedState
 from rehearsal.simulator.prediction.post_training_passes import (
@@ -37,7 +37,7 @@ from rehearsal.simulator.prediction.rollout.generators import (
     get_rollout,
     size_generators,
 )
-from rehearsal.simulator.prediction.step.job import partition_plan
+from rehearsal.simulator.prediction.step.partitioning import partition_plan
 from rehearsal.topologies.step_components import RlPhase
 from rehearsal.topologies.units import Bytes, Ratio
 

@@ -7,7 +7,10 @@ from collections.abc import Iterable, Iterator
 from typing_extensions import override
 
 from rehearsal.simulator.planning.libraries.registry import find_backend
-from rehearsal.simulator.planning.rollout_layout import get_token_budget, round_up_tokens
+from rehearsal.simulator.planning.post_training.rollout_layout import (
+    get_token_budget,
+    round_up_tokens,
+)
 from rehearsal.simulator.prediction.memory_savers import Change, Ladder, MemorySavers
 from rehearsal.simulator.prediction.rollout.generators import (
     get_rollout,

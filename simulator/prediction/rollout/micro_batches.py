@@ -22,8 +22,11 @@ from statistics import fmean
 from typing import NamedTuple
 
 from rehearsal.simulator.planning.micro_batches import MIN_MICROBATCHES_PER_RANK
+from rehearsal.simulator.planning.post_training.rollout_layout import (
+    get_token_budget,
+    round_up_tokens,
+)
 from rehearsal.simulator.planning.resolved_plan import ResolvedPlan
-from rehearsal.simulator.planning.rollout_layout import get_token_budget, round_up_tokens
 from rehearsal.simulator.planning.rules.pipeline import check_batch
 from rehearsal.simulator.prediction.rollout.generators import get_rl_traits, get_rollout
 from rehearsal.simulator.prediction.rollout.lengths import summarize_sample_lengths

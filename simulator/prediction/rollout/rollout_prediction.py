@@ -11,7 +11,7 @@ from typing import NamedTuple
 from rehearsal.models.kernel_work import ShardSpec
 from rehearsal.simulator.engines.continuous_batching import GeneratorTotals
 from rehearsal.simulator.engines.rollout_schemes import SchemeRun, TrainerTimes, simulate_scheme
-from rehearsal.simulator.planning.low_precision import peak_flops
+from rehearsal.simulator.planning.precision.low_precision import peak_flops
 from rehearsal.simulator.planning.resolved_plan import ResolvedPlan
 from rehearsal.simulator.prediction.intervals.rollout import rollout_interval
 from rehearsal.simulator.prediction.intervals.wire_time import compute_wire_time, limit_to_wire

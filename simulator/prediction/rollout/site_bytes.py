@@ -2,8 +2,8 @@
 
 from __future__ import annotations
 
+from rehearsal.simulator.planning.network.sites import count_sites
 from rehearsal.simulator.planning.resolved_plan import ResolvedPlan
-from rehearsal.simulator.planning.sites import count_sites
 from rehearsal.simulator.prediction.post_training_passes import (
     lower_scoring_pass,
     scoring_roles,

@@ -12,11 +12,11 @@ from collections.abc import Sequence
 from typing import Any
 
 from rehearsal.simulator.errors import PlanError
-from rehearsal.simulator.planning.non_blocking_network import with_ideal_switch
-from rehearsal.simulator.planning.objectives import Role
+from rehearsal.simulator.planning.network.non_blocking_network import with_ideal_switch
+from rehearsal.simulator.planning.network.sites import count_sites, list_site_nodes
+from rehearsal.simulator.planning.post_training.objectives import Role
+from rehearsal.simulator.planning.post_training.rollout_layout import trainer_cluster
 from rehearsal.simulator.planning.resolved_plan import ResolvedPlan
-from rehearsal.simulator.planning.rollout_layout import trainer_cluster
-from rehearsal.simulator.planning.sites import count_sites, list_site_nodes
 from rehearsal.simulator.prediction.post_training_passes import (
     scoring_roles,
     simulate_update,
@@ -92,9 +92,9 @@ def _keep_network(plan: ResolvedPlan, num_nodes: int) -> dict[str, Any]:
         changes["synchronization.ring_order"] = [node for node in order if node < num_nodes]
     if cluster.network is None or cluster.network.topology == "switch" or count_sites(cluster) > 1:
         return changes  # each site keeps its whole graph
-    from rehearsal.simulator.planning.cluster_graph import NodePlacement  # noqa: PLC0415 - NumPy
+    from rehearsal.simulator.planning.network.node_placement import place_nodes  # noqa: PLC0415 - NumPy
 
-    hosts = NodePlacement.from_plan(plan, plan.profile).hosts
+    hosts = place_nodes(plan, plan.profile).hosts
     return changes | {
         "cluster.network.spare_hosts": cluster.network.spare_hosts + cluster.nodes - num_nodes,
         "cluster.network.placement": hosts[:num_nodes] + hosts[cluster.nodes :] or "rank",

@@ -27,19 +27,20 @@ from dataclasses import dataclass, replace
 from math import ceil
 from typing import NamedTuple
 
+from rehearsal.models.experts.moe import ExpertLinear
 from rehearsal.models.model import Model
-from rehearsal.models.moe import ExpertLinear
 from rehearsal.models.operators import Linear, Operator, Split
 from rehearsal.simulator.lowering.message_ops import SentMessage
+from rehearsal.simulator.planning.network.sites import list_site_nodes
 from rehearsal.simulator.planning.resolved_plan import ResolvedPlan
-from rehearsal.simulator.planning.sites import list_site_nodes
 from rehearsal.simulator.prediction.rollout.generators import (
     generator_dtype_bytes,
     get_rl_traits,
     get_rollout,
 )
 from rehearsal.simulator.prediction.rollout.memory import RolloutMemory
-from rehearsal.simulator.prediction.step.job import build_cost_model, place_on_network
+from rehearsal.simulator.prediction.step.cost_model_builder import build_cost_model
+from rehearsal.simulator.prediction.step.job import place_on_network
 from rehearsal.simulator.pricing.generation import get_parameter
 from rehearsal.simulator.pricing.host_rates import estimate_host_rates
 from rehearsal.simulator.pricing.site_links import SiteBytes

@@ -15,14 +15,15 @@ from numpy.typing import ArrayLike
 
 from rehearsal.simulator.engines.network.ring_order import best_ring_order, best_two_way_order
 from rehearsal.simulator.errors import Infeasible
-from rehearsal.simulator.planning.cluster_graph import NodePlacement, build_routed_network
-from rehearsal.simulator.planning.neighbor_graphs import (
+from rehearsal.simulator.planning.network.neighbor_graphs import (
     NeighborLists,
     build_ring,
     start_at_next_worker,
 )
+from rehearsal.simulator.planning.network.node_placement import place_nodes
+from rehearsal.simulator.planning.network.routed_graph import build_routed_network
+from rehearsal.simulator.planning.network.worker_layout import even_worker_layout
 from rehearsal.simulator.planning.resolved_plan import ResolvedPlan
-from rehearsal.simulator.planning.worker_layout import even_worker_layout
 from rehearsal.simulator.prediction.runs.gossip_graphs import iter_depth_first, to_undirected
 from rehearsal.topologies.graphs.network import PartitionError
 from rehearsal.topologies.graphs.ragged_arrays import FloatArray, IntArray
@@ -42,7 +43,7 @@ def follow_cables(plan: ResolvedPlan, num_workers: int, seed: int) -> NeighborLi
     cluster, sync = plan.cluster, plan.synchronization
     workers = even_worker_layout(cluster, num_workers)
     has_rails = cluster.network and cluster.network.topology == "rail-optimized"
-    placement = NodePlacement.from_plan(plan, plan.profile)
+    placement = place_nodes(plan, plan.profile)
     places = _Places(
         routed_network=build_routed_network(cluster, seed=seed, placement=placement),
         num_endpoints=cluster.nodes // workers.nodes_per_worker,

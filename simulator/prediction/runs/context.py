@@ -18,10 +18,10 @@ from rehearsal.simulator.lowering.data_parallel.gradient_compression import (
 )
 from rehearsal.simulator.lowering.stage_lowering import count_params_by_zero_stage, get_rank_stages
 from rehearsal.simulator.memory.resident import rank_state_bytes
+from rehearsal.simulator.planning.network.sites import count_sites
+from rehearsal.simulator.planning.network.worker_layout import WorkerLayout
 from rehearsal.simulator.planning.resolved_plan import ResolvedPlan
-from rehearsal.simulator.planning.sites import count_sites
 from rehearsal.simulator.planning.tables.section_registry import SynchronizationSection
-from rehearsal.simulator.planning.worker_layout import WorkerLayout
 from rehearsal.simulator.prediction.results.prediction import Prediction
 from rehearsal.simulator.prediction.runs.node_links import NodeLinks, NodeMessages, NodePorts
 from rehearsal.simulator.prediction.runs.parameter_history import RunHistory

@@ -6,7 +6,7 @@ from collections.abc import Iterator, Sequence
 from functools import partial
 from math import lcm
 
-from rehearsal.simulator.planning.neighbor_graphs import NeighborLists
+from rehearsal.simulator.planning.network.neighbor_graphs import NeighborLists
 from rehearsal.simulator.planning.tables.value_types import GossipAlgorithm
 from rehearsal.topologies.units import Ratio
 

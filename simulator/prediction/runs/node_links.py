@@ -13,10 +13,8 @@ from rehearsal.simulator.engines.mapping.workload_routing import calibrate_bandw
 from rehearsal.simulator.engines.network import Router
 from rehearsal.simulator.engines.network.fair_rates import Flows
 from rehearsal.simulator.errors import Infeasible
-from rehearsal.simulator.planning.cluster_graph import (
-    NodePlacement,
-    build_routed_network,
-)
+from rehearsal.simulator.planning.network.node_placement import place_nodes
+from rehearsal.simulator.planning.network.routed_graph import build_routed_network
 from rehearsal.simulator.planning.resolved_plan import ResolvedPlan
 from rehearsal.simulator.pricing.transport import span_limit
 from rehearsal.topologies.graphs.network import PartitionError
@@ -93,7 +91,7 @@ class NodeLinks:
         one_process: bool = False,
     ) -> NodeLinks:
         """Build a cluster's inter-node links with the calibration profile's achieved bandwidths."""
-        cluster_section, placement = plan.cluster, NodePlacement.from_plan(plan, profile)
+        cluster_section, placement = plan.cluster, place_nodes(plan, profile)
         link_bandwidths = calibrate_bandwidths(cluster.network, cluster.fabric, profile)
         routed_network = build_routed_network(
             cluster_section, link_bandwidths, seed=seed, placement=placement

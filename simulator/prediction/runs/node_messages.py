@@ -6,7 +6,7 @@ from collections.abc import Sequence
 
 import numpy as np
 
-from rehearsal.simulator.planning.neighbor_graphs import NeighborLists
+from rehearsal.simulator.planning.network.neighbor_graphs import NeighborLists
 from rehearsal.simulator.prediction.runs.context import RunContext
 from rehearsal.simulator.prediction.runs.node_links import NodeMessages
 from rehearsal.topologies.graphs.ragged_arrays import FloatArray, IntArray

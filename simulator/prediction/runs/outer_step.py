@@ -15,13 +15,13 @@ from rehearsal.simulator.lowering.data_parallel.compression_operators import (
     encode_kernels,
 )
 from rehearsal.simulator.memory.host_memory import HostMemory
-from rehearsal.simulator.planning.dtype_sizes import get_dtype_bytes
+from rehearsal.simulator.planning.network.unseen_links import find_route_latency
+from rehearsal.simulator.planning.precision.dtype_sizes import get_dtype_bytes
 from rehearsal.simulator.planning.specs.outer_step import (
     COORDINATOR_CALL_TIME,
     OuterWork,
     get_outer_step_spec,
 )
-from rehearsal.simulator.planning.unseen_links import find_route_latency
 from rehearsal.simulator.prediction.results.step_breakdown import Breakdown
 from rehearsal.simulator.prediction.runs.context import RunContext
 from rehearsal.simulator.primitives.compression.encoding import INTEGER_BITS, Encoding

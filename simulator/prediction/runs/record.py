@@ -11,10 +11,10 @@ from typing_extensions import override
 
 from rehearsal.renamed_members import keep_old_names
 from rehearsal.simulator.memory.host_memory import HostMemory
-from rehearsal.simulator.planning.neighbor_graphs import NeighborLists
+from rehearsal.simulator.planning.network.neighbor_graphs import NeighborLists
+from rehearsal.simulator.planning.network.worker_layout import WorkerLayout
 from rehearsal.simulator.planning.plan import Plan
 from rehearsal.simulator.planning.resolved_plan import ResolvedPlan
-from rehearsal.simulator.planning.worker_layout import WorkerLayout
 from rehearsal.simulator.prediction.results.message_stats import MessageStats
 from rehearsal.simulator.prediction.results.staleness import Staleness
 from rehearsal.simulator.prediction.results.step_breakdown import CommTableRow

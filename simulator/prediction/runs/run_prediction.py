@@ -7,20 +7,23 @@ from dataclasses import astuple, fields, replace
 
 from rehearsal.simulator.memory.breakdown import PeakMemory
 from rehearsal.simulator.memory.host_memory import estimate_server_bytes
-from rehearsal.simulator.planning.cluster_builder import build_cluster
-from rehearsal.simulator.planning.low_precision import peak_flops
-from rehearsal.simulator.planning.node_devices import (
+from rehearsal.simulator.planning.hardware.cluster_builder import build_cluster
+from rehearsal.simulator.planning.hardware.node_devices import (
     HOMOGENEOUS_OVERRIDES,
     has_mixed_devices,
     mean_peak_flops,
     with_smallest_devices,
     with_uniform_device,
 )
-from rehearsal.simulator.planning.objectives import sequences_per_sample
+from rehearsal.simulator.planning.network.worker_layout import (
+    even_worker_layout,
+    thread_worker_layout,
+)
 from rehearsal.simulator.planning.plan import Plan
+from rehearsal.simulator.planning.post_training.objectives import sequences_per_sample
+from rehearsal.simulator.planning.precision.low_precision import peak_flops
 from rehearsal.simulator.planning.resolved_plan import ResolvedPlan
 from rehearsal.simulator.planning.sample_lengths import non_padding_work_fractions
-from rehearsal.simulator.planning.worker_layout import even_worker_layout, thread_worker_layout
 from rehearsal.simulator.prediction.intervals.host_range import run_time_range
 from rehearsal.simulator.prediction.intervals.published import step_interval
 from rehearsal.simulator.prediction.intervals.wire_time import compute_wire_time, limit_to_wire

@@ -25,7 +25,7 @@ from rehearsal.simulator.engines.mapping.workload_routing import (
 from rehearsal.simulator.engines.network import Traffic
 from rehearsal.simulator.lowering.message_ops import SentMessage
 from rehearsal.simulator.lowering.stage_lowering import get_rank_stages
-from rehearsal.simulator.planning.cluster_graph import NodePlacement
+from rehearsal.simulator.planning.network.node_placement import place_nodes
 from rehearsal.simulator.planning.specs.outer_step import HOST_ALL_REDUCE_RATE, get_outer_step_spec
 from rehearsal.simulator.prediction.collective_benchmark.result import bus_factor
 from rehearsal.simulator.prediction.runs.context import RunContext
@@ -251,7 +251,7 @@ class WorkerAllReduce:
     def _traffic_builder(self) -> TrafficBuilder:
         context = self.context
         plan, cluster, profile = context.plan, context.cluster, context.profile
-        nodes = NodePlacement.from_plan(plan, profile)
+        nodes = place_nodes(plan, profile)
         placement = build_network_placement(plan.cluster, cluster, profile, context.seed, nodes)
         return make_traffic_builder(plan, self._cost_model, placement)
 

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from rehearsal.simulator.planning.neighbor_graphs import NeighborLists, build_neighbor_graph
+from rehearsal.simulator.planning.network.neighbor_graphs import NeighborLists, build_neighbor_graph
 from rehearsal.simulator.planning.resolved_plan import ResolvedPlan
 
 

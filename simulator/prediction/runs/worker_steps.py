@@ -15,21 +15,21 @@ from rehearsal.simulator.engines.mapping.workload_routing import (
     build_network_placement,
     find_library_order,
 )
-from rehearsal.simulator.planning.auto_algorithm import runs_library
-from rehearsal.simulator.planning.cluster_graph import NodePlacement
-from rehearsal.simulator.planning.node_devices import (
+from rehearsal.simulator.planning.hardware.node_devices import (
     HOMOGENEOUS_OVERRIDES,
     iter_straggler_nodes,
     node_device_names,
     with_uniform_device,
 )
-from rehearsal.simulator.planning.non_blocking_network import with_ideal_network
-from rehearsal.simulator.planning.nvlink_domains import requested_nodes_per_domain
+from rehearsal.simulator.planning.hardware.nvlink_domains import requested_nodes_per_domain
+from rehearsal.simulator.planning.network.auto_algorithm import runs_library
+from rehearsal.simulator.planning.network.node_placement import place_nodes
+from rehearsal.simulator.planning.network.non_blocking_network import with_ideal_network
+from rehearsal.simulator.planning.network.sites import one_site
+from rehearsal.simulator.planning.network.worker_layout import WorkerLayout
 from rehearsal.simulator.planning.plan import Plan
 from rehearsal.simulator.planning.resolved_plan import ResolvedPlan
-from rehearsal.simulator.planning.sites import one_site
 from rehearsal.simulator.planning.tables.cluster import NIC_KEYS
-from rehearsal.simulator.planning.worker_layout import WorkerLayout
 from rehearsal.simulator.prediction.resolve import resolve_plan
 from rehearsal.simulator.prediction.results.prediction import Engine, Prediction
 from rehearsal.simulator.prediction.results.step_prediction import predict_step, simulate_job
@@ -183,7 +183,7 @@ def place_workers(
     """Place all multi-node workers on the plan's network topology."""
     # A worker's own messages do not use the parameter servers' transport (gRPC).
     cluster = replace(plan.built_cluster, network=worker_plan.build_cluster().network)
-    nodes = NodePlacement.from_plan(plan, profile)
+    nodes = place_nodes(plan, profile)
     node_order: NodeOrder = plan.synchronization.ring_order
     if runs_library(plan):
         node_order = find_library_order(plan.cluster, node_order)

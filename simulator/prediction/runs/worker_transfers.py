@@ -9,7 +9,7 @@ from typing import NamedTuple
 
 import simpy
 
-from rehearsal.simulator.planning.sites import locate_sites
+from rehearsal.simulator.planning.network.sites import locate_sites
 from rehearsal.simulator.prediction.results.message_stats import (
     MessageKind,
     RankMessageCount,

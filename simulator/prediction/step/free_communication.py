@@ -11,7 +11,8 @@ from rehearsal.simulator.prediction.results.kernel_classes import (
     coarsen_classes,
     kernel_class_times,
 )
-from rehearsal.simulator.prediction.step.job import add_schedule, lower_and_time, partition_plan
+from rehearsal.simulator.prediction.step.job import lower_and_time
+from rehearsal.simulator.prediction.step.partitioning import add_schedule, partition_plan
 from rehearsal.simulator.prediction.step.steady_state import analytical_step_time
 from rehearsal.simulator.pricing.cost_model import CostModel
 from rehearsal.simulator.pricing.scheduled_plan import ScheduledPlan

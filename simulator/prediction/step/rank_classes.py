@@ -15,8 +15,8 @@ from functools import cache, lru_cache
 from itertools import groupby, pairwise
 from math import lcm, prod
 
+from rehearsal.simulator.planning.network.sites import Sites, locate_sites
 from rehearsal.simulator.planning.resolved_plan import ResolvedPlan
-from rehearsal.simulator.planning.sites import Sites, locate_sites
 from rehearsal.simulator.primitives.mesh import ParallelDims
 from rehearsal.simulator.primitives.workload import (
     LAYER_AXES,

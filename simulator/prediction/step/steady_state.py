@@ -26,12 +26,9 @@ from weakref import WeakKeyDictionary
 from rehearsal.simulator.engines.op_graph import OpGraph
 from rehearsal.simulator.lowering.plan_schedule import build_plan_schedule
 from rehearsal.simulator.planning.tables.cluster import ClusterSection
-from rehearsal.simulator.prediction.step.job import (
-    Job,
-    add_schedule,
-    lower_and_time,
-)
+from rehearsal.simulator.prediction.step.job import Job, lower_and_time
 from rehearsal.simulator.prediction.step.nic_contention import nic_wait_time
+from rehearsal.simulator.prediction.step.partitioning import add_schedule
 from rehearsal.simulator.prediction.step.simulated_step import SimulatedStep, run_ops
 from rehearsal.simulator.pricing.scheduled_plan import ScheduledPlan
 from rehearsal.simulator.primitives.schedules.actions import Action

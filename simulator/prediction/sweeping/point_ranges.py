@@ -17,10 +17,10 @@ from typing import Any
 
 from typing_extensions import override
 
-from rehearsal.simulator.planning.auto_algorithm import ALGORITHM_KEY
+from rehearsal.simulator.planning.network.auto_algorithm import ALGORITHM_KEY
+from rehearsal.simulator.planning.network.unseen_links import find_other_algorithm
 from rehearsal.simulator.planning.plan import Plan
 from rehearsal.simulator.planning.resolved_plan import ResolvedPlan
-from rehearsal.simulator.planning.unseen_links import find_other_algorithm
 from rehearsal.simulator.prediction.freeze import freeze_plan
 from rehearsal.simulator.prediction.intervals.draw_range import cover_draws_s, list_other_draws
 from rehearsal.simulator.prediction.intervals.host_range import (
@@ -37,7 +37,7 @@ from rehearsal.simulator.prediction.predict import predict
 from rehearsal.simulator.prediction.results.lazy_fields import Unread, new_lazy
 from rehearsal.simulator.prediction.results.prediction import Engine
 from rehearsal.simulator.prediction.results.worker_balance import may_depend_on_start
-from rehearsal.simulator.prediction.step.job import partition_plan
+from rehearsal.simulator.prediction.step.partitioning import partition_plan
 from rehearsal.simulator.prediction.sweeping.executor import SweepExecutor
 from rehearsal.simulator.prediction.sweeping.points import PointMetrics, RunFigures, SweepPoint
 from rehearsal.simulator.process.garbage_collection import gc_disabled

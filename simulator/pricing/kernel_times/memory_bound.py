@@ -2,8 +2,8 @@
 
 from __future__ import annotations
 
+from rehearsal.models.elementwise.memory_passes import MemoryPass
 from rehearsal.models.kernel_work import KernelWork
-from rehearsal.models.memory_passes import MemoryPass
 from rehearsal.simulator.cost_models.formulas.kernel_time import memory_time
 from rehearsal.simulator.cost_models.formulas.scalar_or_array import maximum
 from rehearsal.simulator.pricing.kernel_times.device_rates import DeviceRates

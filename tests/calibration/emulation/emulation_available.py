@@ -2,7 +2,7 @@
 
 import pytest
 
-from rehearsal.calibration.emulation.capabilities import probe_support
+from rehearsal.calibration.backend.network.capabilities import probe_support
 
 SKIP_REASON = probe_support().unavailable_reason or (
     "" if probe_support().has_fair_queueing else "its kernel has no htb or u32"

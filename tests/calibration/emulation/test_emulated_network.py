@@ -12,10 +12,10 @@ from pathlib import Path
 import pytest
 from emulation_available import needs_emulation
 
-from rehearsal.calibration.emulation.errors import EmulationError
-from rehearsal.calibration.emulation.network import EmulatedNetwork
-from rehearsal.calibration.emulation.traffic import Flow, run_flows
-from rehearsal.calibration.emulation.traffic_shaping import TrafficShaping
+from rehearsal.calibration.backend.network.errors import EmulationError
+from rehearsal.calibration.backend.network.network import EmulatedNetwork
+from rehearsal.calibration.backend.network.traffic_shaping import TrafficShaping
+from rehearsal.calibration.tools.tcp_flows.traffic import Flow, run_flows
 from rehearsal.topologies.graphs import build_topology
 from rehearsal.topologies.graphs.routed_network import RoutedNetwork
 
@@ -157,7 +157,7 @@ def test_disconnecting_a_link_does_not_affect_other_links():
 
 ENTER_HOST_SCRIPT = """
 import subprocess, sys
-from rehearsal.calibration.emulation.setns import NamespacePaths, enter_namespaces
+from rehearsal.calibration.backend.network.setns import NamespacePaths, enter_namespaces
 
 enter_namespaces(NamespacePaths(*sys.argv[1:4]))
 show = ["ip", "-brief", "address", "show", "dev", sys.argv[4]]
@@ -281,7 +281,7 @@ def wait_for_cleanup_except(env_marker, namespaces, ignored_pids):
 
 PARENT_SCRIPT = """
 import os, signal, subprocess, sys, time
-from rehearsal.calibration.emulation.network import EmulatedNetwork
+from rehearsal.calibration.backend.network.network import EmulatedNetwork
 from rehearsal.topologies.graphs import build_topology
 from rehearsal.topologies.graphs.routed_network import RoutedNetwork
 

@@ -10,10 +10,10 @@ from statistics import median
 import pytest
 from emulation_available import needs_emulation
 
-from rehearsal.calibration.emulation.flow_prediction import LinkParams, predict_flow_times
-from rehearsal.calibration.emulation.network import EmulatedNetwork
-from rehearsal.calibration.emulation.traffic import Flow, run_flows
-from rehearsal.calibration.emulation.traffic_shaping import TrafficShaping
+from rehearsal.calibration.backend.network.network import EmulatedNetwork
+from rehearsal.calibration.backend.network.traffic_shaping import TrafficShaping
+from rehearsal.calibration.tools.tcp_flows.flow_prediction import LinkParams, predict_flow_times
+from rehearsal.calibration.tools.tcp_flows.traffic import Flow, run_flows
 from rehearsal.topologies.graphs import build_topology
 from rehearsal.topologies.graphs.routed_network import RoutedNetwork
 

@@ -2,10 +2,10 @@
 
 import pytest
 
-from rehearsal.calibration.emulation import __main__ as demonstration
-from rehearsal.calibration.emulation import capabilities
-from rehearsal.calibration.emulation.capabilities import EmulationSupport
-from rehearsal.calibration.emulation.errors import EmulationUnavailable
+from rehearsal.calibration.backend.network import capabilities
+from rehearsal.calibration.backend.network.capabilities import EmulationSupport
+from rehearsal.calibration.backend.network.errors import EmulationUnavailable
+from rehearsal.calibration.tools.tcp_flows import __main__ as demonstration
 from rehearsal.simulator.errors import RehearsalError
 
 

@@ -5,9 +5,9 @@ from itertools import permutations
 import pytest
 
 from rehearsal import Plan
-from rehearsal.calibration.emulation.namespace_config import build_routing_tables
-from rehearsal.calibration.torch_engine.emulated_cluster import build_emulated_topology
-from rehearsal.calibration.torch_engine.errors import UnrunnableError
+from rehearsal.calibration.backend.errors import UnrunnableError
+from rehearsal.calibration.backend.network.emulated_cluster import build_emulated_topology
+from rehearsal.calibration.backend.network.namespace_config import build_routing_tables
 from rehearsal.simulator.prediction.resolve import resolve_plan
 
 NIC, WAN = 10e6, 1e6

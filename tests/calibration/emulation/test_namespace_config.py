@@ -5,14 +5,14 @@ from itertools import permutations
 
 import pytest
 
-from rehearsal.calibration.emulation.errors import EmulationError
-from rehearsal.calibration.emulation.namespace_config import (
+from rehearsal.calibration.backend.network.errors import EmulationError
+from rehearsal.calibration.backend.network.namespace_config import (
     build_namespace_configs,
     build_routing_tables,
     cable_name,
     node_address,
 )
-from rehearsal.calibration.emulation.traffic_shaping import (
+from rehearsal.calibration.backend.network.traffic_shaping import (
     ShapedLink,
     TrafficShaping,
     build_tc_commands,

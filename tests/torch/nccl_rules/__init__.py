@@ -15,8 +15,8 @@ from functools import partial
 from typing import NamedTuple
 from unittest import mock
 
-from rehearsal.calibration.torch_engine import runner
-from rehearsal.calibration.torch_engine.validation import RunComparison, predict_and_run
+from rehearsal.calibration.backend import runner
+from rehearsal.calibration.backend.validating.validation import RunComparison, predict_and_run
 from tests.torch.nccl_rules.communication_log import log_messages
 from tests.torch.nccl_rules.log_replay import find_violations
 from tests.torch.nccl_rules.tensor_placement import GPU, track_placement

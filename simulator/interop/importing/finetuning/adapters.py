@@ -5,7 +5,7 @@ from __future__ import annotations
 import re
 from pathlib import Path
 
-from rehearsal.models.quantization import BLOCKWISE_4_BIT
+from rehearsal.models.fine_tuning.quantization import BLOCKWISE_4_BIT
 from rehearsal.simulator.interop.importing.finetuning.spellings import (
     LORA_RANK_OPTIONS,
     LORA_TARGET_OPTIONS,

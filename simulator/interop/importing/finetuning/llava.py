@@ -7,7 +7,7 @@ from __future__ import annotations
 
 from typing import Any
 
-from rehearsal.models.hf_model_ids import guess_catalogue_name
+from rehearsal.models.built_in.hf_model_ids import guess_catalogue_name
 from rehearsal.simulator.interop.importing.value_parsing import parse_bool
 
 _DEFAULTS = {"freeze_vision_tower": True, "mm_projector_type": "linear", "model_max_length": 512}

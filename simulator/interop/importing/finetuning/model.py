@@ -6,7 +6,11 @@ import re
 from collections.abc import Mapping
 
 from rehearsal.models import catalogue
-from rehearsal.models.hf_model_ids import add_legacy_owner, catalogue_name, guess_catalogue_name
+from rehearsal.models.built_in.hf_model_ids import (
+    add_legacy_owner,
+    catalogue_name,
+    guess_catalogue_name,
+)
 from rehearsal.models.huggingface.hub import fetch_config
 from rehearsal.simulator.interop.importing.finetuning.adapters import guess_quantization, read_lora
 from rehearsal.simulator.interop.importing.finetuning.kernels import read_kernels

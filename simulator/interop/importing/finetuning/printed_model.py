@@ -7,9 +7,13 @@ from collections.abc import Mapping
 from typing import Any
 
 from rehearsal.models import catalogue
-from rehearsal.models.hf_model_ids import catalogue_name, catalogue_shapes, guess_catalogue_name
+from rehearsal.models.built_in.hf_model_ids import (
+    catalogue_name,
+    catalogue_shapes,
+    guess_catalogue_name,
+)
 from rehearsal.models.huggingface.config_parser import build_from_config
-from rehearsal.models.transformer_shape import TransformerShape
+from rehearsal.models.transformer_layers.transformer_shape import TransformerShape
 from rehearsal.simulator.interop.importing.finetuning.spellings import (
     LORA_RANK_OPTIONS,
     LORA_TARGET_OPTIONS,
@@ -18,7 +22,7 @@ from rehearsal.simulator.interop.importing.plan_builder import PlanBuilder
 from rehearsal.simulator.interop.importing.shell.expansion import abbreviate
 from rehearsal.simulator.interop.importing.tracked_settings import TrackedSettings
 from rehearsal.simulator.interop.logs.printed_job import PrintedJob
-from rehearsal.simulator.planning.model_source import resolve_model_source
+from rehearsal.simulator.planning.model_setup.model_source import resolve_model_source
 from rehearsal.simulator.planning.tables.section_registry import ModelSection
 from rehearsal.topologies.units import Ratio
 

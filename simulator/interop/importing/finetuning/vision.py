@@ -8,7 +8,7 @@ from __future__ import annotations
 
 import re
 
-from rehearsal.models.vision_shape import VisionInput
+from rehearsal.models.transformer_layers.vision_shape import VisionInput
 from rehearsal.simulator.interop.importing.finetuning.spellings import (
     LORA_TARGET_OPTIONS,
     MODEL_NAME_OPTIONS,

@@ -11,7 +11,7 @@ from collections.abc import Mapping
 from math import prod
 from typing import Any
 
-from rehearsal.models.hf_model_ids import guess_catalogue_name
+from rehearsal.models.built_in.hf_model_ids import guess_catalogue_name
 from rehearsal.simulator.interop.importing.cluster_inference import ClusterSize
 from rehearsal.simulator.interop.importing.job_files import JobFiles
 from rehearsal.simulator.interop.importing.launch_command import LaunchCommand

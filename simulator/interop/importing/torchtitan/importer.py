@@ -7,7 +7,7 @@ from collections.abc import Mapping
 from math import ceil, lcm
 from typing import Any
 
-from rehearsal.models.hf_model_ids import guess_catalogue_name
+from rehearsal.models.built_in.hf_model_ids import guess_catalogue_name
 from rehearsal.simulator.interop.importing.cluster_inference import (
     DEFAULT_GPUS_PER_NODE,
     ClusterSize,

@@ -16,8 +16,8 @@ from dataclasses import dataclass, field, replace
 from functools import lru_cache
 from typing import NamedTuple
 
+from rehearsal.models.experts.moe import ExpertLinear
 from rehearsal.models.model import Layer
-from rehearsal.models.moe import ExpertLinear
 from rehearsal.models.records import record
 from rehearsal.simulator.lowering.layers.parameter_tensors import shard_padding, tied_shard_padding
 from rehearsal.simulator.lowering.library_parallelism import is_fsdp_block, shares_frozen_table
@@ -27,7 +27,7 @@ from rehearsal.simulator.lowering.stage_partition import (
     count_operator_params,
     frozen_weight_bytes,
 )
-from rehearsal.simulator.planning.layer_settings import LayerSettings
+from rehearsal.simulator.planning.model_setup.layer_settings import LayerSettings
 from rehearsal.simulator.planning.resolved_plan import ResolvedPlan
 from rehearsal.simulator.planning.specs.sharding import ShardingConfig
 from rehearsal.topologies.units import Count

@@ -18,7 +18,7 @@ from rehearsal.simulator.lowering.data_parallel.sharding.fsdp_units import (
     get_unit_spans,
 )
 from rehearsal.simulator.lowering.stage_lowering import LoweredStage
-from rehearsal.simulator.planning.objectives import reference_shares_weights
+from rehearsal.simulator.planning.post_training.objectives import reference_shares_weights
 from rehearsal.simulator.planning.resolved_plan import ResolvedPlan
 from rehearsal.simulator.planning.specs.sharding import ShardingConfig
 

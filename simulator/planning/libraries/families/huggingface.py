@@ -8,8 +8,8 @@ from __future__ import annotations
 from collections.abc import Callable, Mapping
 from dataclasses import replace
 
-from rehearsal.models.hf_tensor_parallel import find_tp_plan
 from rehearsal.models.model import Model
+from rehearsal.models.transformer_layers.hf_tensor_parallel import find_tp_plan
 from rehearsal.simulator.planning.libraries.computed_defaults import (
     RL_OBJECTIVES,
     LibraryDefaults,
@@ -38,7 +38,10 @@ from rehearsal.simulator.planning.libraries.memory_options import MemoryOptions,
 from rehearsal.simulator.planning.libraries.option_names import OptionNames
 from rehearsal.simulator.planning.libraries.record import Library
 from rehearsal.simulator.planning.libraries.traits import Traits
-from rehearsal.simulator.planning.model_builder import build_model, tp_sharded_dimensions
+from rehearsal.simulator.planning.model_setup.model_builder import (
+    build_model,
+    tp_sharded_dimensions,
+)
 from rehearsal.simulator.planning.tables.model import ModelSection
 
 _UNSLOTH_MIN_OFFLOADED_LENGTH = 512

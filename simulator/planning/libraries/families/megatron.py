@@ -32,7 +32,7 @@ from rehearsal.simulator.planning.libraries.memory_options import MemoryOptions
 from rehearsal.simulator.planning.libraries.option_names import OptionNames
 from rehearsal.simulator.planning.libraries.record import Library
 from rehearsal.simulator.planning.libraries.traits import Traits
-from rehearsal.simulator.planning.model_builder import build_model
+from rehearsal.simulator.planning.model_setup.model_builder import build_model
 from rehearsal.simulator.planning.tables.parallelism import ParallelismSection
 from rehearsal.topologies.units import parse_quantity
 

@@ -32,7 +32,7 @@ from rehearsal.simulator.planning.libraries.memory_options import MemoryOptions,
 from rehearsal.simulator.planning.libraries.option_names import OptionNames
 from rehearsal.simulator.planning.libraries.record import Library
 from rehearsal.simulator.planning.libraries.traits import Traits
-from rehearsal.simulator.planning.model_builder import build_model
+from rehearsal.simulator.planning.model_setup.model_builder import build_model
 
 FLEX_BLOCK_TOKENS = 128
 """Version 0.4 gives each CP rank whole blocks of FlexAttention."""

@@ -31,7 +31,7 @@ from rehearsal.simulator.planning.libraries.trainer_backends import (
     default_to_flash_attention,
     default_to_padding,
 )
-from rehearsal.simulator.planning.rollout_layout import trainer_cluster
+from rehearsal.simulator.planning.post_training.rollout_layout import trainer_cluster
 
 _OPTIONS = OptionNames(
     "--{name} {value}",

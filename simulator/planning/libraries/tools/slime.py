@@ -27,7 +27,7 @@ from rehearsal.simulator.planning.libraries.memory_options import Spelling, join
 from rehearsal.simulator.planning.libraries.option_names import OptionNames
 from rehearsal.simulator.planning.libraries.tool_record import Backend, RlTraits, Tool
 from rehearsal.simulator.planning.libraries.trainer_backends import FP32_MODEL_DEFAULTS
-from rehearsal.simulator.planning.rollout_layout import trainer_cluster
+from rehearsal.simulator.planning.post_training.rollout_layout import trainer_cluster
 
 SLIME_OPTIONS = OptionNames(
     "--{name} {value}",

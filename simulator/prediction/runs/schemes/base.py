@@ -9,8 +9,8 @@ from typing import ClassVar
 from typing_extensions import override
 
 from rehearsal.simulator.lowering.data_parallel.gradient_compression import compressed_bytes
-from rehearsal.simulator.planning.neighbor_graphs import NeighborLists
-from rehearsal.simulator.planning.worker_layout import is_model_parallel
+from rehearsal.simulator.planning.network.neighbor_graphs import NeighborLists
+from rehearsal.simulator.planning.network.worker_layout import is_model_parallel
 from rehearsal.simulator.prediction.results.step_breakdown import CommTableRow
 from rehearsal.simulator.prediction.runs.context import RunContext
 from rehearsal.simulator.prediction.runs.push_chunks import list_push_buckets

@@ -27,7 +27,7 @@ import simpy
 from typing_extensions import override
 
 from rehearsal.simulator.engines.clock import Clock
-from rehearsal.simulator.planning.neighbor_graphs import NeighborLists
+from rehearsal.simulator.planning.network.neighbor_graphs import NeighborLists
 from rehearsal.simulator.prediction.results.step_breakdown import CommTableRow
 from rehearsal.simulator.prediction.runs.context import RunContext
 from rehearsal.simulator.prediction.runs.gossip_graphs import (

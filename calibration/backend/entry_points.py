@@ -1,0 +1,305 @@
+"""`run` and `validate`: execute plans on torch.distributed processes."""
+
+# ruff: noqa: PLC0415 - each mode needs only its own modules
+
+from __future__ import annotations
+
+import os
+import sys
+from collections.abc import Callable, Iterable
+from dataclasses import dataclass
+from pathlib import Path
+from typing import TYPE_CHECKING, Any, cast
+
+from typing_extensions import override
+
+from rehearsal.calibration.backend import runner
+from rehearsal.calibration.backend.private_api import name_untested_releases
+from rehearsal.calibration.backend.processes.gpus import Backend
+from rehearsal.calibration.backend.runner import ComputeMode, NetworkMode, RunOptions
+from rehearsal.calibration.backend.training.training_task import DeviceName
+from rehearsal.simulator.analyses.reported import Reported
+from rehearsal.simulator.errors import PlanError, PlanIssue
+from rehearsal.simulator.output.table_report import TableReport
+from rehearsal.simulator.planning.plan import Plan
+from rehearsal.simulator.planning.plan_source import PlanSource, list_sources
+from rehearsal.simulator.planning.text.overrides import Overrides
+from rehearsal.simulator.prediction.any_plan import AnyPlan, to_any_plan
+from rehearsal.topologies.units import Seconds
+
+if TYPE_CHECKING:
+    from matplotlib.figure import Figure
+
+    from rehearsal.simulator.analyses.scaling.sweep import SweepValues
+
+_Path = str | os.PathLike[str]
+
+
+@dataclass(frozen=True, slots=True, eq=False, repr=False)
+class Execution:
+    """Result of `run` and `validate`.
+
+    Fields:
+        details: the figures. After `run` they include `step_time_s`, and after `validate`
+            `is_comm_as_predicted`.
+    """
+
+    details: Any
+    _text: str
+
+    def text(self) -> str:
+        """Return the report that the command prints."""
+        return self._text
+
+    def to_json(self) -> dict[str, Any]:
+        """Return the result as JSON-serializable data, in SI base units."""
+        return dict(self.details.to_json())
+
+    @override
+    def __repr__(self) -> str:
+        return self._text
+
+
+class EmulatedExecution(Execution, Reported):
+    """Result of `validate` with `shrink` on an emulated network, with one row per point.
+
+    `details` has the `verdict`, the `points`, their `median_error` and the `unchecked_pairs`.
+    """
+
+    __slots__ = ()
+
+    @property
+    @override
+    def rows(self) -> list[dict[str, Any]]:
+        """One dictionary per point, in SI base units."""
+        return list(self.details.rows)
+
+    @override
+    def _draw(self) -> Figure:
+        from rehearsal.simulator.analyses.plot_elements import draw_time_groups
+
+        points = sorted((p for p in self.details.points if p.reduced), key=lambda p: p.full_size_s)
+        factor = self.details.factors.time
+        series = {
+            "measured": [point.measured_s for point in points],
+            "predicted": [point.predicted_s for point in points],
+            f"full size × {factor:g}": [factor * point.full_size_s for point in points],
+        }
+        labels = [", ".join(map(str, point.settings.values())) for point in points]
+        return draw_time_groups(f"{self.details.title}: reduced step times", labels, series)
+
+    @override
+    def _build_report(self) -> TableReport:
+        return cast(TableReport, self.details.build_report())
+
+
+@name_untested_releases("torch")
+def run(  # noqa: PLR0913 - public API
+    plan: PlanSource,
+    *,
+    overrides: Overrides | None = None,
+    steps: int = 5,
+    network: NetworkMode = "host",
+    compute: ComputeMode = "real",
+    device: DeviceName = "cpu",
+    backend: Backend | None = None,
+    seed: int = 0,
+    module: str | None = None,
+    data: _Path | None = None,
+    timeout: Seconds = 60.0,
+    checkpoint: _Path | None = None,
+    resume: _Path | None = None,
+) -> Execution:
+    """Run a plan on this machine and measure it, as `simulate run` does.
+
+    Args:
+        plan, overrides: as for `simulate`.
+        steps: number of optimizer steps to time.
+        network: `host` uses this machine's network; `emulated` emulates the plan's topology.
+        compute: `real` runs the kernels; `timed` sleeps for their predicted duration.
+        device: `cpu` or `cuda`.
+        backend: `nccl` or `gloo`. Default: NCCL on GPUs, else Gloo.
+        seed: random seed.
+        module: `FILE.py:FUNCTION` that builds your own module, of which the plan has a capture.
+        data: a token file or a directory of images. Default: synthetic data.
+        timeout: how long a rank waits for another [s].
+        checkpoint, resume: files to save to and to resume from, for schemes that exchange
+            parameters.
+
+    Raises:
+        RehearsalError: the plan cannot run on this machine.
+    """
+    loaded_plan = to_any_plan(plan, overrides)
+    options = _build_options(
+        steps=steps, network=network, compute=compute, device=device, backend=backend, seed=seed,
+        module=module, data=data, timeout=timeout, checkpoint=checkpoint, resume=resume,
+    )  # fmt: skip
+    if isinstance(loaded_plan, Plan):
+        from rehearsal.calibration.backend.measuring.run_report import format_run_report
+
+        measurement = runner.run(loaded_plan, options)
+        return Execution(measurement, format_run_report(measurement))
+    from rehearsal.calibration.backend.benchmarks import run_benchmark
+
+    benchmark = run_benchmark(loaded_plan, options)
+    return Execution(benchmark, benchmark.text())
+
+
+@name_untested_releases("torch")
+def validate(  # noqa: PLR0913 - public API
+    plans: PlanSource | Iterable[PlanSource],
+    *,
+    overrides: Overrides | None = None,
+    steps: int = 5,
+    network: NetworkMode = "host",
+    compute: ComputeMode = "real",
+    device: DeviceName | None = None,
+    backend: Backend | None = None,
+    seed: int = 0,
+    module: str | None = None,
+    data: _Path | None = None,
+    timeout: Seconds = 60.0,
+    dry_run: bool = False,
+    library: bool = False,
+    shrink: bool = False,
+    profile: _Path | None = None,
+    trace: _Path | None = None,
+    over: SweepValues | None = None,
+    keep: Callable[[EmulatedExecution], None] | None = None,
+) -> Execution:
+    """Run plans on this machine and compare them with their predictions.
+
+    The arguments from `overrides` to `timeout` are those of `run`.
+
+    Args:
+        plans: one plan or several.
+        device: default: `cpu`; with `shrink`, GPUs if there is one per rank.
+        dry_run: execute one step at full size on fake tensors, and compare collectives and
+            memory instead of times.
+        library: like `dry_run`, but run the exported job in the plan's own library.
+        shrink: first reduce each plan to this machine. With `network="emulated"`, keep its network
+            and time its compute; the result then also has `rows`, `to_csv`, `to_pandas` and `plot`.
+        profile: with `shrink`, this machine's profile. Default: `machine.toml`.
+        trace: save the predicted and measured timelines of one plan as a Chrome trace.
+        over, keep: as for `scale`; they require `shrink` and an emulated network.
+
+    Raises:
+        RehearsalError: a plan cannot run on this machine.
+    """
+    named_plans = [
+        (
+            os.fspath(source) if isinstance(source, str | os.PathLike) else f"plan {number}",
+            to_any_plan(source, overrides),
+        )
+        for number, source in enumerate(list_sources(plans), 1)
+    ]
+    options = _build_options(
+        steps=steps, network=network, compute=compute, device=device or "cpu", backend=backend,
+        seed=seed, module=module, data=data, timeout=timeout,
+    )  # fmt: skip
+    training_plans = [(name, plan) for name, plan in named_plans if isinstance(plan, Plan)]
+    is_training, is_fake = len(training_plans) == len(named_plans), dry_run or library
+    is_scale_model = shrink and network == "emulated"
+    needs_kernels = device == "cuda" or backend == "nccl" or module or data or profile or trace
+    for is_invalid, name, problem in (
+        (
+            dry_run + library + shrink > 1,
+            "dry_run",
+            "excludes library and shrink, as they do each other",
+        ),
+        (profile and not shrink, "profile", "requires shrink"),
+        (
+            over is not None and not is_scale_model,
+            "over",
+            "requires shrink and an emulated network",
+        ),
+        (
+            is_scale_model and needs_kernels,
+            "shrink",
+            "on an emulated network takes no GPU, module, data, profile or trace",
+        ),
+        (trace and (is_fake or len(named_plans) > 1), "trace", "requires a real run of one plan"),
+        (
+            (is_fake or trace or is_scale_model) and not is_training,
+            "plans",
+            "must be training plans for this mode",
+        ),
+    ):
+        if is_invalid:
+            raise PlanError([PlanIssue(name, problem)], "the request")
+    if is_scale_model:
+        return _run_emulated(training_plans, over, options, keep)
+    report: Any
+    if is_fake:
+        report = _run_on_fake_tensors(training_plans, library=library)
+    elif shrink:
+        report = _run_shrunk(named_plans, options, device, profile)
+    elif is_training:
+        from rehearsal.calibration.backend.validating import validation
+
+        report = validation.validate(training_plans, options)
+    else:
+        from rehearsal.calibration.backend.benchmarks import validate_benchmarks
+
+        report = validate_benchmarks(named_plans, options)
+    if trace:
+        save_overlay(report, Path(trace))
+    return Execution(report, report.text())
+
+
+def save_overlay(report: Any, path: Path) -> None:
+    """Save the timelines of a validation of one plan; under a launcher, on rank 0 only."""
+    from rehearsal.calibration.backend.measuring.trace_overlay import write_overlay
+    from rehearsal.calibration.backend.processes.launch import is_first_process
+
+    if is_first_process():
+        write_overlay(report.comparisons[0], path)
+
+
+def _build_options(**values: Any) -> RunOptions:
+    for name in ("data", "checkpoint", "resume"):
+        if values.get(name) is not None:
+            values[name] = Path(values[name])
+    return RunOptions(**values)
+
+
+def _run_on_fake_tensors(named_plans: list[tuple[str, Plan]], *, library: bool) -> Any:
+    if library:
+        from rehearsal.calibration.backend.library_runs.validation import validate_plans
+
+        with name_untested_releases("transformers"):
+            return validate_plans(named_plans)
+    from rehearsal.calibration.backend.validating.dry_run import dry_run_plans
+
+    return dry_run_plans(named_plans)
+
+
+def _run_emulated(
+    named_plans: list[tuple[str, Plan]],
+    over: SweepValues | None,
+    options: RunOptions,
+    keep: Callable[[EmulatedExecution], None] | None,
+) -> EmulatedExecution:
+    from rehearsal.calibration.backend.shrinking.emulated_comparison import compare_emulated
+
+    def wrap(comparison: Any) -> EmulatedExecution:
+        return EmulatedExecution(comparison, comparison.text())
+
+    return wrap(
+        compare_emulated(named_plans, over, options, keep and (lambda part: keep(wrap(part))))
+    )
+
+
+def _run_shrunk(
+    named_plans: list[tuple[str, AnyPlan]],
+    options: RunOptions,
+    device: DeviceName | None,
+    profile: _Path | None,
+) -> Any:
+    from rehearsal.calibration.backend.shrinking.report import validate_shrunk
+
+    def warn(text: str) -> None:
+        sys.stderr.write(f"warning: {text}\n")
+
+    path = None if profile is None else Path(profile)
+    return validate_shrunk(named_plans, options, device=device, profile=path, warn=warn)

@@ -1,0 +1,303 @@
+"""The measured result of a real run, the counterpart of a prediction."""
+
+from __future__ import annotations
+
+import math
+from bisect import bisect_right
+from collections.abc import Mapping, Sequence
+from dataclasses import asdict, dataclass, field
+from itertools import accumulate
+from statistics import fmean, harmonic_mean, median
+from typing import Any, NamedTuple
+
+from rehearsal.calibration.backend.async_training.worker_plans import devices_per_worker
+from rehearsal.calibration.backend.errors import NO_GPU_KERNELS
+from rehearsal.calibration.backend.plan_support.plan_key_support import KeyChange
+from rehearsal.calibration.backend.processes.failures import WorkerExit
+from rehearsal.calibration.backend.training.training_task import (
+    ProfiledSpans,
+    RankReport,
+    build_comm_table,
+    num_sequences,
+)
+from rehearsal.calibration.mock_gpu import is_mock_device
+from rehearsal.simulator.planning.resolved_plan import ResolvedPlan
+from rehearsal.simulator.prediction.results.step_breakdown import CommTableRow
+from rehearsal.simulator.prediction.rollout.record import Phases
+from rehearsal.topologies.units import Bytes, Count, Flop, PerSecond, Ratio, Seconds
+
+
+class MeasuredBreakdown(NamedTuple):
+    """Step time by activity, averaged over ranks; the fields add up to the step.
+
+    Fields:
+        compute_s: Time in which a torch operator runs.
+        exposed_communication_s: Time without compute in which a collective or a send of this rank
+            is in flight. Waiting for a receive does not count.
+        other_s: Python overhead, pipeline bubbles and waiting for other ranks.
+    """
+
+    compute_s: Seconds
+    exposed_communication_s: Seconds
+    other_s: Seconds
+
+
+class RolloutMeasurement(NamedTuple):
+    """What a run of an RL plan measures besides its steps.
+
+    Fields:
+        logprob_gap: The largest difference between the trainer's and a generator's log-probability
+            of a token that was sampled from the same weights; None if nothing was sampled.
+    """
+
+    scheme: str
+    phases: Phases
+    logprob_gap: float | None
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class RunMeasurement:
+    """The measurements of one real run.
+
+    Fields:
+        step_times: Duration of each timed step on the slowest rank. With independent workers, one
+            value per `period` steps: the time in which they together complete one step per worker.
+        warm_up: Number of untimed steps at the start.
+        samples, tokens: Size of the global batch.
+        comm_table: Communication of `period` steps.
+        flop: FLOPs of all ranks in one step. None if no kernels ran.
+        parameters: Parameter count, summed over all ranks.
+        memory_peak_bytes: Maximum over ranks of the allocator's peak (GPU) or of the live tensors
+            (CPU). None if no kernels ran.
+        memory_allocated_bytes: That peak if it is the allocator's; None on a CPU. In RL it is the
+            peak of the update, without the weights of a colocated generator.
+        memory_reserved_bytes: The allocator's peak including its cache. None on a CPU and in RL.
+        environment: Device name, backend and library versions on rank 0.
+        breakdown: The median step time by activity. None if no step was profiled.
+        failures: Why an observation is missing, by its name in a one-rank job.
+        spans: Compute and communication intervals of one profiled step, by rank.
+        period: Steps between parameter exchanges.
+        is_periodic: Whether all periods have the same messages, unlike with random peers.
+        failed_workers: Workers that died while the others continued.
+        worker_steps_per_s: Throughput of each worker until the first one finishes.
+        staleness: Histogram of how many parameter-server updates happen between a worker's pull and
+            its push; in RL, of the steps between a sample's first token and its update.
+        dropped_fraction: Fraction of steps whose gradients the servers dropped.
+        changes: Plan keys that were overridden for this run.
+        num_nodes: The nodes that ran it. None if this machine stood in for the plan's nodes.
+        has_replayed_kernels: Whether ranks waited for the predicted time of their kernels.
+    """
+
+    step_times: tuple[Seconds, ...]
+    warm_up: int
+    world_size: int
+    samples: Count
+    tokens: Count
+    comm_table: tuple[CommTableRow, ...]
+    flop: Flop | None = None
+    parameters: Count | None = None
+    memory_peak_bytes: Bytes | None = None
+    memory_allocated_bytes: Bytes | None = None
+    memory_reserved_bytes: Bytes | None = None
+    environment: Mapping[str, str] = field(default_factory=dict)
+    breakdown: MeasuredBreakdown | None = None
+    failures: Mapping[str, str] = field(default_factory=dict)
+    losses: tuple[float, ...] = ()
+    spans: tuple[ProfiledSpans, ...] = ()
+    period: int = 1
+    is_periodic: bool = True
+    failed_workers: tuple[WorkerExit, ...] = ()
+    worker_steps_per_s: tuple[PerSecond, ...] = ()
+    staleness: Mapping[int, int] = field(default_factory=dict)
+    dropped_fraction: Ratio = 0.0
+    changes: tuple[KeyChange, ...] = ()
+    rollout: RolloutMeasurement | None = None
+    num_nodes: int | None = None
+    has_replayed_kernels: bool = False
+
+    @property
+    def is_mock(self) -> bool:
+        """Whether the run was on the mock GPU, so that its times mean nothing."""
+        return is_mock_device(self.environment.get("device", ""))
+
+    @property
+    def step_time_s(self) -> Seconds:
+        """The median step time [s]; the mean if periods differ, or in RL, which has bursts."""
+        return (fmean if self.rollout or not self.is_periodic else median)(self.step_times)
+
+    @property
+    def mean_staleness(self) -> float:
+        """The mean of the `staleness` histogram."""
+        return fmean(self.staleness.keys(), list(self.staleness.values()))
+
+    @property
+    def interval_s(self) -> tuple[Seconds, Seconds]:
+        """The fastest and the slowest step time [s]."""
+        return min(self.step_times), max(self.step_times)
+
+    @property
+    def samples_per_s(self) -> PerSecond:
+        """Training throughput at the median step time [samples/s]."""
+        return self.samples / self.step_time_s
+
+    def to_json(self) -> dict[str, Any]:
+        """Return the measurements as JSON-serializable data, in SI base units."""
+        document: dict[str, Any] = {
+            "status": "completed",
+            "engine": "torch",
+            "is_mock": self.is_mock,
+            "step_time_s": self.step_time_s,
+            "interval_s": list(self.interval_s),
+            "step_times_s": list(self.step_times),
+            "warm_up_steps": self.warm_up,
+            "samples_per_s": self.samples_per_s,
+            "tokens_per_s": self.tokens / self.step_time_s,
+            "world_size": self.world_size,
+            "nodes": self.num_nodes,
+            "compute": "timed" if self.has_replayed_kernels else "real",
+            "memory_peak_bytes": self.memory_peak_bytes,
+            "memory_allocated_bytes": self.memory_allocated_bytes,
+            "memory_reserved_bytes": self.memory_reserved_bytes,
+            "environment": dict(self.environment),
+            "flop": self.flop,
+            "parameters": self.parameters,
+            "breakdown": self.breakdown._asdict() if self.breakdown else None,
+            "failures": dict(self.failures),
+            "changed_keys": [change._asdict() for change in self.changes],
+            "losses": losses_to_json(self.losses),
+            "ledger": [asdict(row) for row in self.comm_table],
+        }
+        if self.rollout:
+            scheme, phases, logprob_gap = self.rollout
+            document["phases"] = phases._asdict()
+            document["rollout"] = {"scheme": scheme, "logprob_gap": logprob_gap}
+        if self.period > 1:
+            document["period"] = self.period
+        if self.failed_workers:
+            document["deaths"] = [worker._asdict() for worker in self.failed_workers]
+        if self.worker_steps_per_s:
+            document["steps_per_s"] = list(self.worker_steps_per_s)
+        if self.dropped_fraction:
+            document["lost"] = self.dropped_fraction
+        if self.staleness:
+            document["staleness"] = {str(age): n for age, n in sorted(self.staleness.items())}
+        return document
+
+
+def losses_to_json(losses: Sequence[float]) -> list[float | None]:
+    """Return losses for JSON, which has no NaN or infinity; those become null."""
+    return [loss if math.isfinite(loss) else None for loss in losses]
+
+
+def aggregate_reports(
+    plan: ResolvedPlan, warm_up: int, rank_results: Sequence[RankReport | WorkerExit]
+) -> RunMeasurement:
+    """Combine the reports of all ranks into one measurement.
+
+    Parameter-server hosts contribute only their step times and communication.
+
+    Args:
+        rank_results: One result per process, workers first.
+    """
+    failed_workers = tuple(result for result in rank_results if isinstance(result, WorkerExit))
+    reports = [result for result in rank_results if not isinstance(result, WorkerExit)]
+    num_alive = plan.world_size - len(failed_workers)
+    # Workers precede the servers, and only workers can have failed.
+    worker_reports = reports[:num_alive]
+    is_async = plan.synchronization.spec.has_independent_workers
+    staleness = next((report.staleness for report in reports if report.staleness), {})
+    num_dropped = max(report.num_dropped for report in reports)
+    dropped_fraction = num_dropped / (num_dropped + sum(staleness.values())) if num_dropped else 0.0
+    step_rates: tuple[PerSecond, ...] = ()
+    if is_async:
+        worker_leader_reports = worker_reports[:: devices_per_worker(plan)]
+        step_rates = _worker_step_rates([report.times for report in worker_leader_reports])
+        times_by_step = zip(*(report.times for report in worker_reports), strict=True)
+        useful_fraction = (1 - dropped_fraction) * num_alive / plan.world_size
+        # Independent workers add their rates, hence the harmonic mean.
+        step_times = tuple(
+            harmonic_mean(worker_times) / useful_fraction for worker_times in times_by_step
+        )
+    else:
+        times_by_step = zip(*(report.times for report in reports), strict=True)
+        step_times = tuple(max(rank_times) for rank_times in times_by_step)
+    losses = next((report.losses for report in reports if report.losses), ())
+    has_failed_profile = any(report.has_failed_profile for report in worker_reports)
+    spans = tuple(report.spans for report in worker_reports)
+    return RunMeasurement(
+        step_times=step_times,
+        warm_up=warm_up,
+        world_size=plan.world_size,
+        samples=plan.batch.global_,
+        tokens=num_sequences(plan) * plan.built_model.tokens_per_sample,
+        comm_table=build_comm_table(reports),
+        flop=sum(report.flop for report in worker_reports),
+        parameters=sum(report.parameters for report in worker_reports),
+        memory_peak_bytes=max(
+            report.allocated_peak or report.memory_peak for report in worker_reports
+        ),
+        memory_allocated_bytes=max(report.allocated_peak or 0 for report in worker_reports) or None,
+        memory_reserved_bytes=max(report.reserved_peak or 0 for report in worker_reports) or None,
+        environment=worker_reports[0].environment,
+        breakdown=None if has_failed_profile else _compute_breakdown(spans, median(step_times)),
+        failures={"kernels": NO_GPU_KERNELS} if has_failed_profile else {},
+        losses=losses,
+        spans=spans,
+        period=plan.synchronization.cycle_steps,
+        failed_workers=failed_workers,
+        worker_steps_per_s=step_rates,
+        staleness=staleness,
+        dropped_fraction=dropped_fraction,
+    )
+
+
+def _worker_step_rates(times: Sequence[Sequence[Seconds]]) -> tuple[PerSecond, ...]:
+    """Return each worker's steps per second while all workers are still running.
+
+    Args:
+        times: Each worker's consecutive step times. All workers start together.
+    """
+    first_finish = min(map(sum, times))
+    return tuple(
+        _periods_completed(worker_times, first_finish) / first_finish for worker_times in times
+    )
+
+
+def _periods_completed(times: Sequence[Seconds], deadline: Seconds) -> Count:
+    """Return the fractional number of consecutive durations that fit before `deadline`."""
+    end_times = list(accumulate(times, initial=0.0))
+    num_complete = bisect_right(end_times, deadline) - 1
+    if num_complete == len(times):
+        return num_complete
+    return num_complete + (deadline - end_times[num_complete]) / times[num_complete]
+
+
+def _compute_breakdown(
+    spans_by_rank: Sequence[ProfiledSpans], step_time: Seconds
+) -> MeasuredBreakdown:
+    """Split `step_time` into compute, exposed communication and the rest.
+
+    `spans_by_rank` gives only the proportions, because profiling slows a step down.
+    """
+    fraction_sums = [0.0, 0.0]
+    for spans in spans_by_rank:
+        profiled_time = max((span.end for span in spans), default=1.0)
+        compute = [(span.start, span.end) for span in spans if span.stream == "compute"]
+        communication = [(span.start, span.end) for span in spans if span.stream == "communication"]
+        compute_time = _union_length(compute)
+        active_time = _union_length([*compute, *communication])
+        fraction_sums[0] += compute_time / profiled_time
+        fraction_sums[1] += (active_time - compute_time) / profiled_time
+    compute_s, exposed_s = (
+        step_time * fraction_sum / len(spans_by_rank) for fraction_sum in fraction_sums
+    )
+    return MeasuredBreakdown(compute_s, exposed_s, step_time - compute_s - exposed_s)
+
+
+def _union_length(intervals: Sequence[tuple[Seconds, Seconds]]) -> Seconds:
+    """Return the total length of the union of time intervals [s]."""
+    covered, max_end = 0.0, 0.0
+    for start, end in sorted(intervals):
+        covered += max(0.0, end - max(start, max_end))
+        max_end = max(max_end, end)
+    return covered

@@ -1,0 +1,34 @@
+"""Torch modules built from a `Model`, so that real runs execute what is predicted.
+
+They train, but differ from the originals in details: BERT is pre-norm, batch norm keeps no running
+statistics, Inception has no auxiliary heads, DLRM replicates its tables, and MoE routing is
+round-robin. External weights would need their columns permuted.
+"""
+
+from rehearsal.calibration.backend.models.layer import LayerModule
+from rehearsal.calibration.backend.models.model_module import (
+    ModelModule,
+    StageModule,
+    build_module,
+    materialize_module,
+    set_token_positions,
+    tie_weights,
+)
+from rehearsal.calibration.backend.models.registry import UnsupportedOperatorError
+from rehearsal.calibration.backend.models.synthetic_batch import (
+    get_loss_function,
+    make_random_batch,
+)
+
+__all__ = [
+    "LayerModule",
+    "ModelModule",
+    "StageModule",
+    "UnsupportedOperatorError",
+    "build_module",
+    "get_loss_function",
+    "make_random_batch",
+    "materialize_module",
+    "set_token_positions",
+    "tie_weights",
+]

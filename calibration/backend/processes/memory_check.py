@@ -1,0 +1,65 @@
+"""Check that a plan's ranks fit in host or GPU memory before any of them starts.
+
+Every rank is assumed to need the predicted peak memory of the largest rank.
+
+Limits: container memory limits are ignored, and each machine checks only its own ranks.
+"""
+
+from __future__ import annotations
+
+from typing import NamedTuple
+
+from rehearsal.calibration.backend.parameter_servers.process_layout import build_process_layout
+from rehearsal.calibration.backend.training.training_task import DeviceName
+from rehearsal.simulator.errors import Infeasible
+from rehearsal.simulator.memory.peak import peak_breakdown_and_rank
+from rehearsal.simulator.planning.precision.dtype_sizes import get_dtype_bytes
+from rehearsal.simulator.prediction.step.job import Job
+from rehearsal.topologies.units import Bytes, Count, format_quantity, parse_quantity
+
+_PROCESS_OVERHEAD_BYTES: Bytes = parse_quantity("127 MiB", "B")
+"""A rank's memory besides tensors: its private pages after three steps of a small GPT.
+
+Source: Private_Dirty of /proc/PID/smaps_rollup, four ranks, torch 2.13, 2026-11-21."""
+
+
+class MemoryBudget(NamedTuple):
+    """The free memory of this machine or of one GPU, and the ranks that share it."""
+
+    free_bytes: Bytes
+    num_ranks: Count
+
+
+def required_bytes_per_rank(job: Job, device: DeviceName) -> Bytes:
+    """Return the peak memory of the largest rank, including process overhead.
+
+    The predicted convolution workspace does not exist on CPUs.
+    """
+    breakdown, _ = peak_breakdown_and_rank(job)
+    if device == "cuda":
+        return breakdown.total
+    return breakdown.allocated - breakdown.workspace + _PROCESS_OVERHEAD_BYTES
+
+
+def check_ranks_fit(job: Job, device: DeviceName, budget: MemoryBudget) -> None:
+    """Raise `Infeasible` if the ranks do not fit in the memory budget."""
+    num_ranks = int(budget.num_ranks)
+    num_hosts = (
+        min(build_process_layout(job.resolved).num_hosts, num_ranks) if device == "cpu" else 0
+    )
+    rank_bytes = required_bytes_per_rank(job, device)
+    num_workers = num_ranks - num_hosts
+    # A host holds the parameters, the gradient sum and a receive buffer.
+    parameter_bytes = get_dtype_bytes(job.resolved.param_precision) * job.model.parameters
+    host_bytes = 3 * parameter_bytes + _PROCESS_OVERHEAD_BYTES
+    total_bytes = num_workers * rank_bytes + num_hosts * host_bytes
+    if total_bytes <= budget.free_bytes:
+        return
+    rank_text, total_text, free_text = (
+        format_quantity(size, "B") for size in (rank_bytes, total_bytes, budget.free_bytes)
+    )
+    location = "this machine" if device == "cpu" else "a GPU"
+    raise Infeasible(
+        f"{num_workers} ranks at {rank_text} each need {total_text} in total, but {location} has"
+        f" {free_text} free; reduce batch.micro, the model size or the number of ranks"
+    )

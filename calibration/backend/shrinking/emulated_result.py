@@ -1,0 +1,378 @@
+"""The result of `validate --shrink --network emulated`: its points, their order, and the report."""
+
+from __future__ import annotations
+
+from collections.abc import Iterable, Iterator, Mapping, Sequence
+from dataclasses import dataclass
+from functools import cached_property
+from itertools import combinations, compress, permutations
+from math import isnan, nan
+from operator import attrgetter, truediv
+from statistics import median
+from textwrap import shorten
+from typing import Any, Literal, NamedTuple
+
+from rehearsal.calibration.backend.plan_support.plan_key_support import KeyChange
+from rehearsal.calibration.backend.runner import plan_for_backend
+from rehearsal.calibration.backend.shrinking.emulated_plan import TIMED_RUN, Factors
+from rehearsal.simulator.analyses.point_columns import list_setting_columns
+from rehearsal.simulator.cost_models.collectives.algorithm_choice import UNNAMED_ALGORITHMS
+from rehearsal.simulator.interop.importing.tracked_settings import flatten_config
+from rehearsal.simulator.output.table import Column, Table, build_row
+from rehearsal.simulator.output.table_report import TableReport
+from rehearsal.simulator.planning.plan import Plan
+from rehearsal.simulator.planning.tables.key_aliases import display_key
+from rehearsal.simulator.planning.text.toml_writer import toml_value
+from rehearsal.simulator.version import SCHEMA_VERSION
+from rehearsal.topologies.units import Ratio, Seconds, format_quantity, parse_quantity
+
+NOT_RUN, _NOT_EMULATED = "a run did not finish", "not emulated"
+DECISIVE_RATIO = 1.2  # a pair that is predicted this far apart must run in that order
+_TIE_RATIO = 1.05
+_MAX_LISTED, _MAX_VALUE_WIDTH = 8, 50
+_REPORT_TABLES = {"title", "description", "run", "expect", "imported"}
+_SIZE_KEYS = {"nodes", "workers", "tensor", "context", "pipeline", "expert", "zero", "shard"}
+_MINOR_KEYS = ("recompute", "data", "order", "site_axis", "bucket", "bandwidth")
+
+Pair = tuple[int, int]
+"""The indices of two points, the one that should be faster first."""
+
+
+class _Ratios(NamedTuple):
+    """The step times of a pair's second point ÷ those of its first; NaN if one is unknown."""
+
+    full: Ratio
+    unfitted: Ratio
+    predicted: Ratio
+    measured: Ratio
+
+    @property
+    def is_reordered(self) -> bool:
+        least = _TIE_RATIO if self.full >= DECISIVE_RATIO else 1
+        return self.full >= _TIE_RATIO and self.predicted < least
+
+
+@dataclass(frozen=True, slots=True)
+class EmulatedPoint:
+    """One point of a comparison, at full size and reduced.
+
+    Fields:
+        settings: The swept values, and the plan's name if there are several.
+        requested: The full-size plan; None if it is invalid.
+        plan: The part of it that is reduced: the plan itself, or the update of an RL step.
+        full_size_s: The predicted step time of `plan`.
+        predicted_s, measured_s: The step time of `reduced`, divided by `stretch`.
+        unfitted_s: `predicted_s` before the factors on transfers and latency were fitted.
+        stretch: How many times slower than the common factor `reduced` runs.
+        reason: Why the point could not be reduced or run, or empty.
+    """
+
+    settings: Mapping[str, Any]
+    requested: Plan | None = None
+    plan: Plan | None = None
+    full_size_s: Seconds = 0.0
+    reduced: Plan | None = None
+    predicted_s: Seconds | None = None
+    measured_s: Seconds | None = None
+    stretch: int = 1
+    is_ledger_equal: bool | None = None
+    reason: str = ""
+    factors: Factors = Factors(1.0)  # noqa: RUF009 - a tuple
+    unfitted_s: Seconds | None = None
+
+    @property
+    def error(self) -> Ratio | None:
+        """Predicted ÷ measured - 1."""
+        return (
+            self.predicted_s / self.measured_s - 1 if self.predicted_s and self.measured_s else None
+        )
+
+    @property
+    def changes(self) -> list[KeyChange]:
+        """The keys that differ between the full-size plan and the plan that ran."""
+        if self.requested is None or self.reduced is None:
+            return []
+        plans = self.requested, plan_for_backend(self.reduced, TIMED_RUN)
+        planned, used = map(_dump, plans)
+        written = _dump(self.requested, is_written=True) | _dump(self.reduced, is_written=True)
+        values = ((key, planned.get(key), used.get(key)) for key in written)
+        return [KeyChange(*each, _find_reason(*each)) for each in values if each[1] != each[2]]
+
+
+def _find_reason(key: str, planned: Any, used: Any) -> str:
+    """Return why a key was changed; empty if that only scales times, or keeps the meaning."""
+    table, _, name = key.rpartition(".")
+    if name == "topology" and planned != "switch":
+        return "a route can use only one uplink" if used == "clos" else _NOT_EMULATED
+    if name == "latency" and table != "cluster.network":
+        return "for the same share of the step, with fewer messages"
+    if name in _SIZE_KEYS and table != "cluster.sites":
+        return "few hosts of one rank, whose compute includes what stays within a node"
+    if name == "algorithm":
+        return "" if used in UNNAMED_ALGORITHMS else "the full-size choice for gradients"
+    is_listed = table in {"parallelism", "synchronization"} and not name.startswith(_MINOR_KEYS)
+    if is_listed and (name == "grace" or (used and type(used) in {int, float})):
+        return "in proportion to the hosts, bytes or period"
+    return _NOT_EMULATED * (is_listed or name in {"background", "failed", "degraded", "file"})
+
+
+def _dump(plan: Plan | None, *, is_written: bool = False) -> dict[str, Any]:
+    """Return the dotted keys that describe the job, with or without their defaults."""
+    options: Any = {"exclude": _REPORT_TABLES, "exclude_none": True, "exclude_unset": is_written}
+    return dict(flatten_config(plan.model_dump(**options))) if plan else {}
+
+
+def _are_apart(first: Ratio, second: Ratio) -> bool:
+    return max(first / second, second / first) > DECISIVE_RATIO
+
+
+def _time_column(key: str, heading: str) -> Column[EmulatedPoint]:
+    return Column(
+        key, heading, lambda point: getattr(point, key) or None,
+        lambda time: format_quantity(time, "s"), role="answer",
+    )  # fmt: skip
+
+
+_COLUMNS: list[Column[EmulatedPoint]] = [
+    _time_column("full_size_s", "full size"),
+    _time_column("predicted_s", "predicted"),
+    _time_column("measured_s", "measured"),
+    Column(
+        "error", "error", attrgetter("error"), lambda error: f"{100 * error:+.1f} %", role="answer"
+    ),
+    Column("ledger_equal", None, attrgetter("is_ledger_equal")),
+    Column("hosts", "hosts", lambda point: point.reduced and point.reduced.cluster.nodes),
+    Column("stretch", "stretch", attrgetter("stretch")),
+    Column("reason", None, attrgetter("reason")),
+]
+
+
+@dataclass(frozen=True)
+class EmulatedComparison:
+    """Reduced points with their median factors, and the runs of those that have finished."""
+
+    title: str
+    points: Sequence[EmulatedPoint]
+    factors: Factors
+    is_interrupted: bool = False
+
+    @property
+    def is_comm_as_predicted(self) -> bool:
+        """Whether every run's communication equals its prediction."""
+        return all(point.is_ledger_equal is not False for point in self.points)
+
+    @property
+    def has_failed_runs(self) -> bool:
+        """Whether a point was reduced, but its run failed."""
+        return any(point.reduced and point.reason for point in self.points)
+
+    @property
+    def median_error(self) -> Ratio | None:
+        """The median absolute error of the finished points."""
+        errors = [abs(point.error) for point in self.points if point.error is not None]
+        return median(errors) if errors else None
+
+    @property
+    def reversed_pairs(self) -> list[Pair]:
+        """The pairs that were predicted at least 20 % apart, and ran in the other order."""
+        ratios = self._ratios.items()
+        return [pair for pair, r in ratios if r.predicted >= DECISIVE_RATIO and r.measured < 1]
+
+    @property
+    def reordered_pairs(self) -> list[Pair]:
+        """The pairs that the reduction reversed, or made a tie although they were 20 % apart."""
+        return [pair for pair, ratios in self._ratios.items() if ratios.is_reordered]
+
+    @property
+    def unchecked_pairs(self) -> dict[Pair, str]:
+        """The pairs whose runs say nothing about their full-size ratio, and why."""
+        return {pair: why for pair in self._pairs if (why := self._explain_unchecked(pair))}
+
+    @property
+    def contradicted_pairs(self) -> list[Pair]:
+        """The other pairs, if their measured ratio is over 20 % from the predicted one."""
+        checked = (pair for pair in self._pairs if not self._explain_unchecked(pair))
+        return [pair for pair in checked if _are_apart(*self._ratios[pair][2:])]
+
+    @property
+    def verdict(self) -> Literal["confirmed", "contradicted", "not checked"]:
+        """What the runs say of the full-size comparison. It is confirmed only if every pair is."""
+        if self.contradicted_pairs:
+            return "contradicted"
+        return "not checked" if self.unchecked_pairs or not self._pairs else "confirmed"
+
+    @cached_property
+    def _ratios(self) -> dict[Pair, _Ratios]:
+        get_times = attrgetter("full_size_s", "unfitted_s", "predicted_s", "measured_s")
+        times = [[time or nan for time in get_times(point)] for point in self.points]
+        pairs = permutations(range(len(times)), 2)
+        return {(a, b): _Ratios(*map(truediv, times[b], times[a])) for a, b in pairs}
+
+    @cached_property
+    def _keys(self) -> list[tuple[dict[str, Any], list[str]]]:
+        """Each point's full-size keys, and those that its scale model lacks."""
+        return [
+            (_dump(p.requested), [each.key for each in p.changes if each.reason == _NOT_EMULATED])
+            for p in self.points
+        ]
+
+    @property
+    def _pairs(self) -> list[Pair]:
+        valid = (index for index, point in enumerate(self.points) if point.plan)
+        return [*combinations(sorted(valid, key=lambda n: self.points[n].full_size_s), 2)]
+
+    def _explain_unchecked(self, pair: Pair) -> str:
+        full, unfitted, predicted, measured = ratios = self._ratios[pair]
+        if isnan(predicted):
+            return "a point has no scale model"
+        (first, first_lost), (second, second_lost) = (self._keys[index] for index in pair)
+        if lost := [key for key in first_lost + second_lost if first.get(key) != second.get(key)]:
+            return f"the points differ in {display_key(lost[0])}, which is not emulated"
+        if ratios.is_reordered or _are_apart(full, predicted):
+            return "the scale models do not keep the ratio"
+        if full > DECISIVE_RATIO and unfitted < _TIE_RATIO:
+            return "the scale models differ only by their fitted factors"
+        return NOT_RUN if isnan(measured) else ""
+
+    @property
+    def rows(self) -> list[dict[str, Any]]:
+        """One dictionary per point, in SI base units."""
+        return [{**point.settings, **build_row(_COLUMNS, point)} for point in self.points]
+
+    def to_json(self) -> dict[str, Any]:
+        """Return the result as JSON-serializable data; pairs are indices into `points`."""
+        return {
+            "schema_version": SCHEMA_VERSION,
+            "verdict": self.verdict,
+            "conclusion": self._describe_verdict(),
+            "ledger_equal": self.is_comm_as_predicted,
+            "is_interrupted": self.is_interrupted,
+            "median_error": self.median_error,
+            "reversed_pairs": [*map(list, self.reversed_pairs)],
+            "reordered_pairs": [*map(list, self.reordered_pairs)],
+            "contradicted_pairs": [*map(list, self.contradicted_pairs)],
+            "unchecked_pairs": [*map(list, self.unchecked_pairs)],
+            "time_factor": self.factors.time,
+            "transfer_factor": self.factors.transfer,
+            "points": [
+                {
+                    "set": dict(point.settings),
+                    **build_row(_COLUMNS, point),
+                    "factors": point.reduced and point.factors._asdict(),
+                    "reduced_keys": [change._asdict() for change in point.changes],
+                    "reduced_plan": point.reduced and str(point.reduced),
+                }
+                for point in self.points
+            ],
+        }
+
+    def text(self) -> str:
+        """Return the report that the command prints."""
+        return self.build_report().text()
+
+    def build_report(self) -> TableReport:
+        """Return the verdict, one row per point, and what the reduction changed."""
+        points, settings = self.points, [point.settings for point in self.points]
+        labels = [str(number) for number in range(1, len(points) + 1)]
+        table = Table.build([Column(None, "#", str, role="label")], labels)
+        table |= Table.build(list_setting_columns(settings), settings) | Table.build(
+            _COLUMNS, points
+        )
+        table = table.hide_constants()
+        rows_by_problem: dict[str, list[str]] = {}
+        for label, point in zip(labels, points, strict=True):
+            scale = (point.predicted_s or nan) / (self.factors.time * point.full_size_s or nan)
+            problems = {
+                "The reduction changed the step by over 2 times": max(scale, 1 / scale) > 2,
+                f"Not run: {point.reason}": point.reason,
+                "Communication UNEQUAL to the prediction": point.is_ledger_equal is False,
+            }
+            for problem in compress(problems, problems.values()):
+                rows_by_problem.setdefault(problem, []).append(label)
+        return TableReport(
+            title=f"{self.title}: step time at full size, and reduced to an emulated network",
+            conclusion=[self._describe_verdict(), *self._describe_runs()],
+            table=table,
+            notes=[
+                f"{text}: {'rows' if rows[1:] else 'row'} {', '.join(rows)}."
+                for text, rows in rows_by_problem.items()
+            ],
+            details=[*table.notes, *self._describe_reduction()],
+        )
+
+    def _describe_verdict(self) -> str:
+        pairs, unchecked = self._pairs, self.unchecked_pairs
+        text = f"The full-size comparison was {self.verdict}"
+        if not pairs:
+            return f"{text}, because a single point has none."
+        if self.verdict == "not checked":
+            share = f" for {len(unchecked)} of {len(pairs)} pairs, and confirmed for the others"
+            return f"{text}{share * (len(unchecked) < len(pairs))}: {self._describe_unchecked()}."
+        # The pair that is furthest apart stands for the others.
+        pair = max(self.contradicted_pairs or pairs, key=lambda pair: self._ratios[pair].full)
+        full, *_, measured = self._ratios[pair]
+        return (
+            f"{text}: row {pair[1] + 1} takes {full:.2f} times as long as row {pair[0] + 1} at full"
+            f" size{', a tie' * (full < _TIE_RATIO)}, and took {measured:.2f} times in the runs."
+        )
+
+    def _describe_unchecked(self) -> str:
+        pairs_by_reason: dict[str, list[Pair]] = {}
+        for pair, reason in self.unchecked_pairs.items():
+            pairs_by_reason.setdefault(reason, []).append(pair)
+        return "; ".join(f"{why} ({_format_pairs(each)})" for why, each in pairs_by_reason.items())
+
+    def _describe_runs(self) -> Iterator[str]:
+        num_done = sum(point.measured_s is not None for point in self.points)
+        if self.verdict == "contradicted" and self.unchecked_pairs:
+            yield f"Not checked: {self._describe_unchecked()}."
+        if pairs := self.reversed_pairs:
+            yield f"Predicted 20 % apart or more, but REVERSED: {_format_pairs(pairs)}."
+        if self.is_interrupted:
+            yield f"Interrupted after {num_done} of {len(self.points)} points."
+        if self.median_error is not None:
+            subject = f"Median error of {num_done} runs" if num_done > 1 else "Error of the run"
+            ledgers = "; ledgers equal" * self.is_comm_as_predicted
+            yield f"{subject}: {100 * self.median_error:.1f} %{ledgers}."
+
+    def _describe_reduction(self) -> Iterator[str]:
+        """List each change that matters once, with the values that its key has at any point."""
+        changes: dict[str, dict[str, list[KeyChange]]] = {}
+        for change in (each for point in self.points for each in point.changes if each.reason):
+            changes.setdefault(change.reason, {}).setdefault(change.key, []).append(change)
+        transfers = sorted(point.factors.transfer for point in self.points if point.reduced)
+        fitted = " to ".join(dict.fromkeys(f"{transfers[n]:.2g}" for n in (0, -1)))
+        yield (
+            f"Reduced: times × {self.factors.time:g}, with a small model, slow links and timed"
+            " compute." + f" Bytes × {fitted}, fitted for fewer hosts." * (fitted != "1")
+        )
+        if any(point.stretch > 1 for point in self.points):
+            yield "Short steps ran `stretch` times slower, and their times are divided by it."
+        for reason, changes_by_key in changes.items():
+            texts = (
+                f"{display_key(key).removeprefix('cluster.').removeprefix('synchronization.')}"
+                f" {_format_values(each.planned for each in key_changes)}"
+                f" → {_format_values(each.used for each in key_changes)}"
+                for key, key_changes in changes_by_key.items()
+            )
+            yield f"Changed {'; '.join(texts)}: {reason}."
+
+
+def _format_values(values: Iterable[Any]) -> str:
+    """Format the distinct values of a key; of more than three, only the first and the last."""
+    texts = [*dict.fromkeys(map(_format_value, values))]
+    return " or ".join(texts if len(texts) <= 3 else (texts[0], "…", texts[-1]))
+
+
+def _format_value(value: Any) -> str:
+    if isinstance(value, str) and value.endswith(" s"):
+        return format_quantity(parse_quantity(value, "s"), "s", 2)
+    text = "unset" if value in (None, ()) else toml_value(value).strip('"')
+    return shorten(text, _MAX_VALUE_WIDTH, placeholder=" …")
+
+
+def _format_pairs(pairs: Sequence[Pair]) -> str:
+    """Name pairs by their rows, as in `3 < 5` if row 3 should have been faster."""
+    listed = [f"{fast + 1} < {slow + 1}" for fast, slow in pairs[:_MAX_LISTED]]
+    rest = f" and {len(pairs) - _MAX_LISTED} more" * (len(pairs) > _MAX_LISTED)
+    return f"rows {', '.join(listed)}{rest}"

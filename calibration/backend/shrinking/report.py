@@ -1,0 +1,227 @@
+"""Run scaled-down plans for `simulate validate --shrink`, and format the report."""
+
+from __future__ import annotations
+
+import math
+from collections.abc import Callable, Sequence
+from dataclasses import dataclass, replace
+from pathlib import Path
+from typing import Any
+
+from rehearsal.calibration.backend.benchmarks import BenchmarkResult, validate_plan
+from rehearsal.calibration.backend.errors import UnrunnableError, require_torch
+from rehearsal.calibration.backend.measuring.run_report import format_environment
+from rehearsal.calibration.backend.plan_support.plan_key_support import format_key_changes
+from rehearsal.calibration.backend.processes.cpu_load import check_cpu_load
+from rehearsal.calibration.backend.processes.launch import detect_launch
+from rehearsal.calibration.backend.runner import RunOptions
+from rehearsal.calibration.backend.shrinking.local_hardware import (
+    DEFAULT_PROFILE,
+    Hardware,
+    detect_cpus,
+    detect_hardware,
+    find_local_profile,
+)
+from rehearsal.calibration.backend.shrinking.shrink_plan import ShrunkPlan, shrink_plan
+from rehearsal.calibration.backend.training.training_task import DeviceName
+from rehearsal.calibration.backend.validating.hardware_match import format_other_hardware
+from rehearsal.calibration.backend.validating.validation import (
+    RunComparison,
+    combine_loss_verdicts,
+    format_comm_table,
+    format_comparison_table,
+)
+from rehearsal.simulator.errors import PlanError
+from rehearsal.simulator.planning.plan import Plan
+from rehearsal.simulator.planning.plan_file import PlanFile
+from rehearsal.simulator.prediction.resolve import resolve_plan
+from rehearsal.simulator.prediction.similarity_search.plan import SimilaritySearchPlan
+from rehearsal.topologies.units import format_quantity
+
+
+@dataclass(frozen=True, slots=True)
+class ShrunkRun:
+    """A plan scaled down to this machine, with its name and its validation result."""
+
+    name: str
+    shrunk: ShrunkPlan
+    result: RunComparison | BenchmarkResult
+
+    @property
+    def is_finite(self) -> bool:
+        """Whether no loss is NaN or infinite."""
+        result = self.result
+        losses = result.measured.losses if isinstance(result, RunComparison) else ()
+        return all(map(math.isfinite, losses))
+
+    def to_json(self) -> dict[str, Any]:
+        """Return the result and the reduced keys; `error` needs a calibration profile."""
+        profile = self.shrunk.profile
+        document = {"plan": self.name, **self.result.to_json()}
+        if profile is None and "error" in document:
+            document["error"] = None
+        return document | {
+            "profile": profile and str(profile),
+            "reduced_keys": [change._asdict() for change in self.shrunk.changes],
+        }
+
+    def text(self) -> str:
+        """Format the reduced plan keys, followed by the prediction and the measurement."""
+        shrunk, result = self.shrunk, self.result
+        verb = "reduced to" if shrunk.changes else "unreduced on"
+        header = f"{self.name}, {verb} {shrunk.hardware}:"
+        lines = format_other_hardware(self.name, result.other_hardware) if shrunk.profile else []
+        lines += [header, *(f"  {change}" for change in shrunk.changes), ""]
+        if shrunk.profile is None:
+            lines += _format_without_prediction(result)
+        elif isinstance(result, RunComparison):
+            renamed_result = replace(result, name=f"predicted with {shrunk.profile}")
+            lines.append(format_comparison_table(renamed_result))
+        else:
+            lines += [f"predicted with {shrunk.profile}", "", result.format_comparison()]
+        if isinstance(result, RunComparison) and (losses := result.measured.losses):
+            lines.append(f"{'loss of the timed run':<24}{losses[0]:.4g} → {losses[-1]:.4g}")
+        if shrunk.profile is None:
+            lines += ["", _format_calibration_hint(shrunk)]
+        return "\n".join(lines)
+
+
+@dataclass(frozen=True, slots=True)
+class ShrunkValidation:
+    """The results of `simulate validate --shrink` for several plans."""
+
+    runs: Sequence[ShrunkRun]
+
+    @property
+    def is_comm_as_predicted(self) -> bool:
+        """Whether every plan's communication equals its prediction."""
+        return all(run.result.is_comm_as_predicted for run in self.runs)
+
+    @property
+    def is_finite(self) -> bool:
+        """Whether all losses are finite."""
+        return all(run.is_finite for run in self.runs)
+
+    @property
+    def comparisons(self) -> list[RunComparison]:
+        """The prediction and the real run of each training plan, without the benchmarks."""
+        return [run.result for run in self.runs if isinstance(run.result, RunComparison)]
+
+    @property
+    def are_losses_equal(self) -> bool | None:
+        """Whether all losses equal a single process's; None if none were compared."""
+        return combine_loss_verdicts(self.comparisons)
+
+    def to_json(self) -> dict[str, Any]:
+        """Return the results as JSON-serializable data."""
+        plans = [run.to_json() for run in self.runs]
+        return {
+            "ledger_equal": self.is_comm_as_predicted,
+            "losses_equal": self.are_losses_equal,
+            "plans": plans,
+        }
+
+    def text(self) -> str:
+        """Format one report per plan."""
+        return "\n\n".join(run.text() for run in self.runs)
+
+
+def validate_shrunk(
+    plans: Sequence[tuple[str, PlanFile]],
+    options: RunOptions,
+    *,
+    device: DeviceName | None = None,
+    profile: Path | None = None,
+    warn: Callable[[str], None] = lambda _: None,
+) -> ShrunkValidation:
+    """Scale each plan down to fit this machine, then simulate and execute it.
+
+    Args:
+        device: Replaces `options.device`. Defaults to GPUs if there is one per rank, and otherwise
+            to CPUs.
+        profile: Calibration file. Defaults to `machine.toml` or the plan's `cluster.device`.
+        warn: Called if the machine is busy.
+
+    Raises:
+        UnrunnableError: A launcher is active, or the profile is of another machine.
+        PlanError: No reduced plan can run.
+    """
+    require_torch()
+    if detect_launch() is not None:
+        raise UnrunnableError("--shrink starts its own ranks; run it without torchrun or srun")
+    hardware_options = detect_hardware(device)
+    if profile and not any(
+        find_local_profile([profile], hardware.device) for hardware in hardware_options
+    ):
+        raise UnrunnableError(
+            f"--profile {profile} was not measured on this machine and device; write"
+            " one with `simulate calibrate`"
+        )
+    shrunk_plans = [
+        (name, _shrink_to_first_fit(name, plan, hardware_options, profile)) for name, plan in plans
+    ]
+    if warning := check_cpu_load():
+        warn(f"{warning}, so measured times will be too long")
+    runs = []
+    for name, shrunk in shrunk_plans:
+        run_options = replace(options, device=shrunk.hardware.device, is_shrunk=True)
+        runs.append(ShrunkRun(name, shrunk, validate_plan(name, shrunk.plan, run_options)))
+    return ShrunkValidation(runs)
+
+
+def _shrink_to_first_fit(
+    name: str, plan: PlanFile, hardware_options: Sequence[Hardware], profile: Path | None
+) -> ShrunkPlan:
+    """Scale a plan down for the first hardware with a device per rank, or else for the last."""
+    cluster = plan.cluster  # type: ignore[attr-defined]
+    profile_paths = [profile] if profile else [DEFAULT_PROFILE, Path(cluster.device)]
+    if isinstance(plan, SimilaritySearchPlan):  # calibration does not time Faiss
+        hardware_options, profile_paths = [detect_cpus()], []
+    full_plan = resolve_plan(plan) if isinstance(plan, Plan) else plan
+    for hardware in hardware_options:
+        try:
+            shrunk = shrink_plan(full_plan, hardware)
+        except PlanError as error:
+            raise PlanError(error.faults, name) from None
+        small_plan: Any = shrunk.plan
+        has_threads = isinstance(small_plan, Plan) and small_plan.synchronization.has_threads
+        if not has_threads and small_plan.cluster.num_devices <= hardware.num_units:
+            break
+    local_profile = find_local_profile(profile_paths, hardware.device)
+    if local_profile is None:
+        return shrunk
+    try:
+        profiled_plan = shrink_plan(full_plan, hardware, local_profile)
+    except PlanError:  # it lacks the plan's precision, which the report explains
+        return shrunk
+    return profiled_plan if profiled_plan.changes == shrunk.changes else shrunk
+
+
+def _format_without_prediction(result: RunComparison | BenchmarkResult) -> list[str]:
+    """Format only the measurement; times predicted for other hardware mean nothing."""
+    if not isinstance(result, RunComparison):
+        verdict = "equal" if result.is_comm_as_predicted else "UNEQUAL"
+        return [result.text(), f"communication: {verdict} to the prediction"]
+    measured = result.measured
+    step_time = f"{'measured step time':<24}{format_quantity(measured.step_time_s, 's')}"
+    return [
+        *(() if measured.is_mock else (step_time,)),
+        *format_environment(measured),
+        *result.format_rollout(),
+        *format_key_changes(measured.changes),
+        *result.losses.format_lines(),
+        *format_comm_table(measured.comm_table, result.comm_mismatches),
+    ]
+
+
+def _format_calibration_hint(shrunk: ShrunkPlan) -> str:
+    plan = shrunk.plan
+    if isinstance(plan, SimilaritySearchPlan):
+        return "To predict this machine, set similarity_search.scan_rate as measured."
+    precision = plan.training.precision if isinstance(plan, Plan) else "fp32"
+    flags = " --format fp32" * (precision != "fp32") + f" --format {precision}"
+    flags = " --device cuda" if shrunk.hardware.device == "cuda" else flags
+    return (
+        f"Times are not compared: there is no {precision} profile of this machine. Run"
+        f" `simulate calibrate{flags}`, which writes {DEFAULT_PROFILE}."
+    )

@@ -1,0 +1,170 @@
+"""Replay a job's messages on an emulated network, sleeping in place of its kernels."""
+
+from __future__ import annotations
+
+import os
+from collections import defaultdict
+from collections.abc import Callable, Sequence
+from contextlib import AbstractContextManager, nullcontext
+from functools import partial
+from pathlib import Path
+from statistics import median
+from tempfile import TemporaryDirectory
+from typing import NamedTuple
+
+from rehearsal.calibration.backend.errors import RunError
+from rehearsal.calibration.backend.network.emulated_cluster import build_emulated_topology
+from rehearsal.calibration.backend.network.network import EmulatedNetwork
+from rehearsal.calibration.backend.network.traffic_shaping import TrafficShaping
+from rehearsal.calibration.backend.processes.local_world import LocalWorld, WorldTimeouts
+from rehearsal.calibration.backend.processes.rank_placement import emulated_slots
+from rehearsal.calibration.backend.timed.rank_programs import MessageKind, build_rank_programs
+from rehearsal.calibration.backend.timed.task import (
+    ReplayOptions,
+    TimedRankResult,
+    run_rank_program,
+)
+from rehearsal.calibration.host_resources import count_usable_cores
+from rehearsal.simulator.planning.resolved_plan import ResolvedPlan
+from rehearsal.simulator.prediction.results.step_breakdown import CommTableRow
+from rehearsal.simulator.prediction.results.timeline import Span, Timeline
+from rehearsal.simulator.prediction.step.job import Job
+from rehearsal.topologies.units import Bytes, BytesPerSecond, Count, Ratio, Seconds
+
+_DEFAULT_TIMEOUT: Seconds = 60.0
+_BURST_TIME: Seconds = 5e-4
+_MIN_BURST_BYTES = 1_500  # one Ethernet MTU
+
+
+class TimedRun(NamedTuple):
+    """The step times and traffic measured by replaying a job on an emulated network.
+
+    Fields:
+        step_times: Duration of every step after the warm-up step.
+        wire_bytes: Bytes that all ranks sent in one step.
+        cpu_share: Fraction of the machine's CPUs that the ranks kept busy.
+        load: The load average at the start of the run.
+        timeline: The timeline of the median step.
+    """
+
+    step_times: tuple[Seconds, ...]
+    wire_bytes: Bytes
+    comm_table: tuple[CommTableRow, ...]
+    cpu_share: Ratio
+    load: float
+    timeline: Timeline
+
+    @property
+    def step_time(self) -> Seconds:
+        """The median step time [s]."""
+        return median(self.step_times)
+
+
+def run_timed(  # noqa: PLR0913 - all but the job are options
+    job: Job,
+    *,
+    repeats: Count = 3,
+    slowdowns: Sequence[Sequence[Ratio]] = (),
+    link_shape: TrafficShaping | None = None,
+    timeout: Seconds = _DEFAULT_TIMEOUT,
+    run_context: Callable[[EmulatedNetwork, LocalWorld], AbstractContextManager[object]]
+    | None = None,
+) -> TimedRun:
+    """Replay a job on an emulated network: send its messages, and sleep for its kernels.
+
+    Args:
+        job: A job that simulates every rank, on an explicit network topology.
+        repeats: Number of timed steps; an odd number has an exact median.
+        slowdowns: For each rank, the factor on its kernel times in each step. Default: 1.
+        link_shape: Traffic shaping of the links. Defaults to `default_link_shape`.
+        timeout: Per message [s].
+        run_context: Builds a context around the run, for example to inject faults.
+
+    Raises:
+        UnrunnableError: The job has communication that cannot be executed.
+        EmulationUnavailable: This machine cannot emulate a network.
+        RankError: A rank failed.
+        RunError: A rank received wrong data.
+    """
+    rank_programs = build_rank_programs(job)
+    load_average = os.getloadavg()[0]
+    with create_network(job.resolved, link_shape) as network, TemporaryDirectory() as directory:
+        options = ReplayOptions(repeats, timeout, slowdowns, network.max_latency, Path(directory))
+        rank_slots = emulated_slots(network, range(len(rank_programs)))
+        timeouts = WorldTimeouts(collective=timeout)
+        with LocalWorld(
+            rank_slots, timeouts=timeouts, failure_hint=network.describe_down_links
+        ) as world:
+            context = run_context(network, world) if run_context else nullcontext()
+            with context:
+                task = partial(run_rank_program, rank_programs=rank_programs, options=options)
+                results: list[TimedRankResult] = world.run(task)
+    return _aggregate_results(job, results, load_average)
+
+
+def create_network(plan: ResolvedPlan, shaping: TrafficShaping | None = None) -> EmulatedNetwork:
+    """Return a plan's emulated network, by default with the bursts of its slowest link."""
+    topology = build_emulated_topology(plan)
+    return EmulatedNetwork(topology, shaping or default_link_shape(topology.bandwidth.min()))
+
+
+def default_link_shape(bandwidth: BytesPerSecond) -> TrafficShaping:
+    """Return traffic shaping for back-to-back messages on links of `bandwidth` [B/s].
+
+    The shaper lets a burst through at once, which would hide the next message's transfer time (3 ms
+    for 20 kB at 50 Mbit/s). The burst is therefore limited to what a link carries in half a
+    millisecond.
+    """
+    return TrafficShaping(burst=max(_MIN_BURST_BYTES, round(bandwidth * _BURST_TIME)))
+
+
+def _aggregate_results(
+    job: Job, results: Sequence[TimedRankResult], load_average: float
+) -> TimedRun:
+    errors = [
+        f"rank {rank}: {error}"
+        for rank, result in enumerate(results)
+        for error in result.data_errors
+    ]
+    if errors:
+        raise RunError("; ".join(errors))
+    timelines = [_build_timeline(job, results, k) for k in range(len(results[0].op_times_by_step))]
+    step_times = [timeline.step_time for timeline in timelines]
+    num_cores = count_usable_cores()
+    cpu_fraction = sum(result.cpu_time for result in results) / (sum(step_times) * num_cores)
+    median_index = sorted(range(len(step_times)), key=step_times.__getitem__)[len(step_times) // 2]
+    wire_bytes = sum(result.wire_bytes for result in results)
+    return TimedRun(
+        tuple(step_times),
+        wire_bytes,
+        _build_comm_table(results),
+        cpu_fraction,
+        load_average,
+        timelines[median_index],
+    )
+
+
+def _build_comm_table(results: Sequence[TimedRankResult]) -> tuple[CommTableRow, ...]:
+    """Sum one step's bytes and calls over all ranks, by collective type and mesh axis."""
+    sizes_by_kind: dict[MessageKind, list[Bytes]] = defaultdict(list)
+    for result in results:
+        for kind, rank_sizes in result.message_sizes.items():
+            sizes_by_kind[kind] += rank_sizes
+    return tuple(
+        CommTableRow(*kind, sum(sizes_by_kind[kind]), len(sizes_by_kind[kind]))
+        for kind in sorted(sizes_by_kind)
+    )
+
+
+def _build_timeline(job: Job, results: Sequence[TimedRankResult], step_index: int) -> Timeline:
+    """Build a step's timeline, in which a collective ends separately on each rank."""
+    spans = []
+    for index, op in enumerate(job.workload.ops):
+        compute_time = float(job.timings[op.sequence].compute_time)
+        for rank in op.ranks:
+            ready, end = results[rank].op_times_by_step[step_index][index]
+            comm_time = 0.0 if compute_time else end - ready
+            spans.append(Span(op, rank, ready, end, compute_time, comm_time))
+    step_time = max(span.end for span in spans)
+    sim_ranks = job.workload.sim_ranks
+    return Timeline(sim_ranks, tuple(spans), step_time, (0.0,) * len(sim_ranks))

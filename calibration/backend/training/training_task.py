@@ -1,0 +1,270 @@
+"""The picklable training job that is sent to each rank, and the report it returns."""
+
+from __future__ import annotations
+
+from collections.abc import Iterable, Iterator, Mapping, Sequence
+from dataclasses import dataclass, field
+from fractions import Fraction
+from itertools import accumulate, pairwise
+from pathlib import Path
+from typing import Any, Literal, NamedTuple, cast
+
+from rehearsal.calibration.backend.async_training.checkpoint import TrainingCheckpoint
+from rehearsal.calibration.backend.training.datasets import DiskDataset
+from rehearsal.simulator.cost_models.collectives.algorithm_choice import (
+    LIBRARY_ALGORITHM,
+    UNNAMED_ALGORITHMS,
+    is_gradient_all_reduce,
+)
+from rehearsal.simulator.engines.mapping.message_layout import MessageLayout
+from rehearsal.simulator.lowering.cache import get_role_stages
+from rehearsal.simulator.lowering.stage_lowering import LoweredStage
+from rehearsal.simulator.planning.network.sites import locate_sites, one_site
+from rehearsal.simulator.planning.network.unseen_links import has_unseen_links
+from rehearsal.simulator.planning.post_training.objectives import (
+    runs_reference_in_step,
+    sequences_per_sample,
+)
+from rehearsal.simulator.planning.resolved_plan import ResolvedPlan
+from rehearsal.simulator.prediction.results.step_breakdown import CommTableRow
+from rehearsal.simulator.prediction.runs.push_chunks import PushBucket
+from rehearsal.simulator.prediction.runs.scheme_recording import Recording
+from rehearsal.simulator.prediction.step.job import Job
+from rehearsal.simulator.primitives.schedules.actions import Schedule
+from rehearsal.simulator.primitives.scheme_functions.usage import Storage
+from rehearsal.simulator.primitives.workload import Axis, Pattern
+from rehearsal.topologies.units import Bytes, Flop, Seconds
+
+DeviceName = Literal["cpu", "cuda"]
+
+DROPOUT = 0.1
+"""The dropout probability of every model that has dropout, as in GPT-2 and BERT."""
+
+StageBoundary = tuple[tuple[tuple[int, ...], Any, bool], ...]
+"""Shape, torch dtype and `requires_grad` of each tensor that a pipeline stage hands on."""
+
+TORCH_DTYPE_NAMES = {
+    "fp32": "float32",
+    "tf32": "float32",
+    "fp16": "float16",
+    "bf16": "bfloat16",
+    "fixed16": "float32",  # emulated; see `fixed_point`
+    "fixed8": "float32",
+}
+"""The torch dtype name of each precision that real runs support."""
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class TrainingTask:
+    """A plan with everything that a rank needs to run it.
+
+    Fields:
+        stage_layer_ranges: Start and end layer of every virtual stage.
+        reference_layer_ranges: The same for the reference model, if one runs in each step.
+        warm_up, steps: Numbers of untimed and timed steps.
+        samples: Dataset on disk. None means synthetic data.
+        timeout: How long a rank waits for another [s].
+        return_parameters: Whether reports include the trained parameters.
+        is_profiled: Whether an extra step runs under the profiler.
+        all_reduce_specs: Algorithm and rank order for each gradient message size. If empty, the
+            backend chooses.
+        periods: Each worker's steps between parameter exchanges, if they differ.
+        recording: The scheme, if it is a user's function.
+        scripts: What each of its workers knows in advance.
+        target_step_times: By worker, the durations to which its steps are padded by sleeping,
+            repeated cyclically [s].
+        push_buckets: The gradient buckets of independent workers, if they push them singly.
+        dropout: Dropout probability. Masks depend on the parallel layout, so only runs without
+            dropout can be compared with a single process.
+        is_dry_run: Whether tensors are fake, so that their values must not be read.
+        boundaries: In a dry run, shapes and dtypes of each stage's inputs and of the final output.
+    """
+
+    plan: ResolvedPlan
+    schedule: Schedule
+    stage_layer_ranges: tuple[tuple[int, int], ...]
+    reference_layer_ranges: tuple[tuple[int, int], ...] = ()
+    device: DeviceName = "cpu"
+    warm_up: int = 3
+    steps: int = 5
+    seed: int = 0
+    samples: DiskDataset | None = None
+    timeout: Seconds = 60.0
+    return_parameters: bool = False
+    is_profiled: bool = False
+    resume_checkpoint: TrainingCheckpoint | None = None
+    checkpoint_path: Path | None = None
+    all_reduce_specs: tuple[MessageLayout, ...] = ()
+    periods: tuple[int, ...] = ()
+    recording: Recording | None = None
+    scripts: Sequence[WorkerScript] = ()
+    target_step_times: tuple[tuple[Seconds, ...], ...] = ()
+    push_buckets: tuple[PushBucket, ...] = ()
+    dropout: float = 0.0
+    is_dry_run: bool = False
+    boundaries: tuple[StageBoundary, ...] = ()
+
+
+def total_num_steps(warm_up: int, steps: int) -> int:
+    """Return the warm-up and timed steps, plus one each for `Recorder` and profiler."""
+    return warm_up + 1 + steps + 1
+
+
+class WorkerScript(NamedTuple):
+    """What a worker of a scheme function takes from a run without values.
+
+    Fields:
+        received: The vectors that it receives, whose buffers it must post before they arrive.
+        kernel_times: The predicted time of the operators before each batch, if compute is timed.
+    """
+
+    received: Sequence[Storage]
+    kernel_times: Sequence[Seconds] = ()
+
+
+class ProfiledSpan(NamedTuple):
+    """One operator or collective in a profiled step.
+
+    Fields:
+        stream: `compute` or `communication`.
+        start, end: Seconds since the start of the step.
+    """
+
+    name: str
+    stream: str
+    start: Seconds
+    end: Seconds
+
+
+ProfiledSpans = tuple[ProfiledSpan, ...]
+
+
+class CommStats(NamedTuple):
+    """Total bytes and calls of one rank for one collective type on one mesh axis.
+
+    Fields:
+        pattern: The collective. A point-to-point message counts only on its sender.
+        group_size: Number of ranks that record the same call.
+    """
+
+    pattern: str
+    axis: Axis
+    group_size: int
+    total_bytes: int | Fraction
+    num_calls: int
+
+
+def build_comm_table(reports: Iterable[RankReport]) -> tuple[CommTableRow, ...]:
+    """Sum the communication of all ranks, counting each collective once per group."""
+    totals_by_collective: dict[tuple[str, Axis], list[Fraction]] = {}
+    for report in reports:
+        for stats in report.comm_stats:
+            totals = totals_by_collective.setdefault(
+                (stats.pattern, stats.axis), [Fraction(), Fraction()]
+            )
+            # Fractions keep the sum exact, because it is compared with the prediction for equality.
+            totals[0] += Fraction(stats.total_bytes, stats.group_size)
+            totals[1] += Fraction(stats.num_calls, stats.group_size)
+    return tuple(
+        CommTableRow(cast("Pattern", pattern), axis, float(num_bytes), int(num_calls))
+        for (pattern, axis), (num_bytes, num_calls) in sorted(totals_by_collective.items())
+    )
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class RankReport:
+    """The communication, FLOPs, memory, step times and losses that one rank measured.
+
+    Fields:
+        comm_stats, flop: This rank's communication and FLOPs in one step.
+        transport_bytes: Bytes of the sends that implement one step's parameter-server pushes and
+            pulls.
+        parameters: Local parameter count.
+        memory_peak: Peak bytes of live tensors in one step.
+        times: Duration of each timed step [s].
+        allocated_peak, reserved_peak: GPU allocator peaks in the timed steps [B].
+        environment: Device name, backend and library versions.
+        spans: Profiler timeline of one untimed step.
+        has_failed_profile: Whether that timeline was discarded, because it had no GPU kernel.
+        losses: Mean loss of each step; empty on ranks that compute no loss.
+        gradient_norm: Global norm in the last step, without other ranks' shards of experts and of
+            layers split by output feature.
+        trained_parameters: Final parameters, by their names in the full model.
+        staleness: On a parameter server, a histogram of the number of updates between a worker's
+            pull and its push.
+        num_dropped: Gradients that a server dropped.
+        python_sends: The algorithms that ran in place of NCCL's all-reduce.
+    """
+
+    comm_stats: tuple[CommStats, ...]
+    flop: Flop
+    parameters: int
+    memory_peak: Bytes
+    times: tuple[Seconds, ...]
+    allocated_peak: Bytes | None = None
+    reserved_peak: Bytes | None = None
+    environment: Mapping[str, str] = field(default_factory=dict)
+    transport_bytes: Bytes = 0
+    spans: ProfiledSpans = ()
+    has_failed_profile: bool = False
+    losses: tuple[float, ...] = ()
+    gradient_norm: float = 0.0
+    trained_parameters: Mapping[str, Any] = field(default_factory=dict)
+    staleness: Mapping[int, int] | None = None
+    num_dropped: int = 0
+    python_sends: Iterable[str] = ()
+
+
+def build_task(job: Job, **task_fields: Any) -> TrainingTask:
+    """Build the `TrainingTask` of a simulated job; `task_fields` set its other fields."""
+    reference_stages: tuple[LoweredStage, ...] = ()
+    if runs_reference_in_step(job.resolved.training):
+        _, reference_stages = get_role_stages(job.resolved, job.stages, "reference")
+    device = task_fields.get("device", "cpu")
+    return TrainingTask(
+        plan=job.resolved,
+        schedule=job.schedule,
+        stage_layer_ranges=layer_ranges(job.stages),
+        reference_layer_ranges=layer_ranges(reference_stages),
+        all_reduce_specs=select_python_sends(iter_all_reduce_specs(job), job.resolved, device),
+        **task_fields,
+    )
+
+
+def layer_ranges(stages: tuple[LoweredStage, ...]) -> tuple[tuple[int, int], ...]:
+    """Return the start and end layer of every stage."""
+    return tuple(pairwise(accumulate((len(each.stage.layers) for each in stages), initial=0)))
+
+
+def num_sequences(plan: ResolvedPlan) -> int:
+    """Return the rows of a global batch: its samples, or both sequences of each DPO pair."""
+    return plan.batch.global_ * sequences_per_sample(plan.training)
+
+
+def select_python_sends(
+    layouts: Iterable[MessageLayout], plan: ResolvedPlan, device: DeviceName
+) -> tuple[MessageLayout, ...]:
+    """Leave out the collectives for which a GPU run is predicted with NCCL's own algorithm."""
+    sync, sites = plan.synchronization, locate_sites(plan)
+    is_prescribed = sync.algorithm not in UNNAMED_ALGORITHMS or isinstance(sync.ring_order, tuple)
+    if device == "cpu" or is_prescribed or (sync.bandwidth and sync.groups):
+        return tuple(layouts)
+    if not has_unseen_links(one_site(plan.cluster)):  # behind switches
+        layouts = (e for e in layouts if sites and len({*map(sites.site_of, e.groups[0])}) > 1)
+    return () if sync.algorithm == LIBRARY_ALGORITHM else tuple(layouts)
+
+
+def iter_all_reduce_specs(job: Job) -> Iterator[MessageLayout]:
+    """Yield the algorithm and rank order of each gradient all-reduce on a network topology.
+
+    A ring that is split over several NICs is left to the backend.
+    """
+    if job.routed is None:
+        return
+    builder = job.routed.builder
+    for routed_message in job.routed.messages.values():
+        message = routed_message.message
+        if is_gradient_all_reduce(message):
+            message_layout = builder.message_layout(routed_message)
+            group_layouts = message_layout.split_groups() if message_layout else ()
+            yield from (layout for layout in group_layouts if layout.has_disjoint_groups)

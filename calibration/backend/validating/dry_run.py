@@ -1,0 +1,251 @@
+"""`simulate validate --dry-run`: check collectives and memory on fake tensors.
+
+Limits: DDP cannot run on fake tensors, so this package's own buckets stand in for it. The run has
+few micro-batches, and the pipelines of torch 2.14 and earlier keep a receive buffer for each, so a
+full step needs more memory there. Model states differ from the prediction under ZeRO-1, which
+assigns whole tensors, under ZeRO-2 with Muon or a tied embedding in a pipeline, and under autocast,
+whose casts the prediction counts as weights.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from contextlib import suppress
+from dataclasses import asdict, dataclass, replace
+from importlib import import_module
+from typing import Any, Generic, Literal, Protocol, TypeVar
+
+from rehearsal.calibration.backend.errors import require_torch
+from rehearsal.calibration.backend.plan_support.plan_checks import check_runnable
+from rehearsal.calibration.backend.plan_support.plan_key_support import (
+    KeyChange,
+    apply_backend_overrides,
+    format_key_changes,
+    list_backend_overrides,
+)
+from rehearsal.calibration.backend.training.training_task import (
+    DROPOUT,
+    build_comm_table,
+    build_task,
+)
+from rehearsal.calibration.backend.validating.memory_comparison import MemoryComparison
+from rehearsal.calibration.backend.validating.validation import (
+    find_comm_mismatches,
+    format_comm_table,
+)
+from rehearsal.simulator.api import simulate
+from rehearsal.simulator.errors import PlanError, PlanIssue
+from rehearsal.simulator.memory.peak import find_peak
+from rehearsal.simulator.planning.plan import Plan
+from rehearsal.simulator.planning.resolved_plan import ResolvedPlan
+from rehearsal.simulator.prediction.freeze import freeze_plan
+from rehearsal.simulator.prediction.resolve import automatic_values, resolve_plan
+from rehearsal.simulator.prediction.results.step_breakdown import CommTableRow
+from rehearsal.simulator.prediction.step.job import build_job
+from rehearsal.topologies.units import Bytes
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class DryRun:
+    """A plan's predicted collectives and memory, next to those of a step on fake tensors.
+
+    Fields:
+        predicted, measured: Communication tables, summed over all ranks.
+        model_state_memory: Bytes of parameters, gradients and optimizer state, by pipeline rank.
+        peak_memory: Peak tensor memory, by pipeline rank.
+        changes: Plan keys overridden in both the run and the prediction.
+    """
+
+    name: str
+    predicted: tuple[CommTableRow, ...]
+    measured: tuple[CommTableRow, ...]
+    model_state_memory: tuple[MemoryComparison, ...]
+    peak_memory: tuple[MemoryComparison, ...]
+    changes: tuple[KeyChange, ...]
+
+    @property
+    def is_comm_as_predicted(self) -> bool:
+        """Whether the bytes and call counts of every collective equal the prediction."""
+        return not find_comm_mismatches(self.predicted, self.measured)
+
+    def to_json(self) -> dict[str, Any]:
+        """Return the result as JSON-serializable data."""
+        return {
+            "plan": self.name,
+            "ledger_equal": self.is_comm_as_predicted,
+            "predicted": {"ledger": [asdict(row) for row in self.predicted]},
+            "measured": {"ledger": [asdict(row) for row in self.measured]},
+            "pipeline_ranks": [
+                {"states": states.to_json(), "peak": peak.to_json()}
+                for states, peak in zip(self.model_state_memory, self.peak_memory, strict=True)
+            ],
+            "changed_keys": [change._asdict() for change in self.changes],
+        }
+
+    def text(self) -> str:
+        """Format the report: memory per pipeline rank, overridden plan keys and collectives."""
+        column_headers = f"{'predicted':>12}{'measured':>12}{'error':>10}"
+        memory_by_rank = enumerate(zip(self.model_state_memory, self.peak_memory, strict=True))
+        mismatches = find_comm_mismatches(self.predicted, self.measured)
+        lines = [
+            f"{self.name}: dry run on fake tensors, one rank per pipeline stage",
+            "",
+            f"{'':<8}{'model states':>34}{'peak tensor memory':>34}",
+            f"{'PP rank':<8}{column_headers}{column_headers}",
+            *(f"{rank:<8}{states}{peak}" for rank, (states, peak) in memory_by_rank),
+            "error = predicted / measured - 1",
+            "",
+            *format_key_changes(self.changes),
+            *format_comm_table(self.measured, mismatches),
+        ]
+        return "\n".join(lines)
+
+
+class FakeTensorRun(Protocol):
+    """The comparison of one plan with its step on fake tensors."""
+
+    @property
+    def is_comm_as_predicted(self) -> bool:
+        """Whether the step issued the predicted collectives."""
+
+    def to_json(self) -> dict[str, Any]:
+        """Return the comparison as JSON-serializable data."""
+
+    def text(self) -> str:
+        """Format the report."""
+
+
+RunT = TypeVar("RunT", bound=FakeTensorRun)
+
+
+@dataclass(frozen=True)
+class DryRunValidation(Generic[RunT]):
+    """The results of `simulate validate --dry-run` or `--library` for several plans."""
+
+    runs: Sequence[RunT]
+    mode: Literal["dry_run", "library"] = "dry_run"
+
+    @property
+    def is_comm_as_predicted(self) -> bool:
+        """Whether all plans issued the predicted collectives."""
+        return all(run.is_comm_as_predicted for run in self.runs)
+
+    def to_json(self) -> dict[str, Any]:
+        """Return the results as JSON-serializable data."""
+        return {
+            "ledger_equal": self.is_comm_as_predicted,
+            self.mode: True,
+            "plans": [run.to_json() for run in self.runs],
+        }
+
+    def text(self) -> str:
+        """Format one report per plan."""
+        return "\n\n".join(run.text() for run in self.runs)
+
+
+def dry_run_plans(plans: Sequence[tuple[str, Plan]]) -> DryRunValidation[DryRun]:
+    """Dry-run named plans, after checking that all of them are supported."""
+    resolved_plans = [(name, plan, _resolve_and_check(plan)) for name, plan in plans]
+    return DryRunValidation([_dry_run_resolved(*arguments) for arguments in resolved_plans])
+
+
+def dry_run(name: str, plan: Plan) -> DryRun:
+    """Run one full-size step on fake tensors, and compare it with the plan's prediction.
+
+    Raises:
+        MissingOptional: torch is not installed.
+        PlanError: The plan uses a feature that real runs lack.
+    """
+    return _dry_run_resolved(name, plan, _resolve_and_check(plan))
+
+
+def _dry_run_resolved(name: str, plan: Plan, full_plan: ResolvedPlan) -> DryRun:
+    if plan.rollout is not None:
+        problem = "fake tensors cannot generate responses"
+        raise PlanError([PlanIssue("rollout", problem, "use --shrink instead of --dry-run")])
+    require_torch()
+    short_plan, batch_changes = shorten_step(full_plan)
+    changes = (*list_backend_overrides(plan), *batch_changes)
+    job = build_job(short_plan)
+    # Imported by name, because it loads torch.
+    fake_ranks = import_module("rehearsal.calibration.backend.validating.fake_ranks")
+    task = replace(build_task(job, is_dry_run=True, dropout=DROPOUT), all_reduce_specs=())
+    task = fake_ranks.with_stage_boundaries(task)
+    ranks_per_stage = int(short_plan.parallelism.parallel_dims.ranks_per_stage)
+    stages = range(short_plan.parallelism.pipeline)
+    step_results = [fake_ranks.run_fake_step(task, stage * ranks_per_stage) for stage in stages]
+    memory_and_steps = [
+        (find_peak(job, ranks=(stage,)).breakdown, step_results[stage]) for stage in stages
+    ]
+    # The one rank that ran in each stage stands for all ranks of that stage.
+    return DryRun(
+        name=name,
+        predicted=tuple(simulate(short_plan.source).ledger),
+        measured=build_comm_table([step.report for step in step_results] * ranks_per_stage),
+        model_state_memory=tuple(
+            MemoryComparison(memory.states, step.model_state_bytes)
+            for memory, step in memory_and_steps
+        ),
+        peak_memory=tuple(
+            MemoryComparison(memory.allocated - memory.workspace, step.report.memory_peak)
+            for memory, step in memory_and_steps
+        ),
+        changes=changes,
+    )
+
+
+def _resolve_and_check(plan: Plan) -> ResolvedPlan:
+    """Fill in the plan's `auto` values; raise `PlanError` if a dry run cannot execute it."""
+    if plan.synchronization.scheme != "all-reduce":
+        problem = f"--dry-run needs all-reduce, not {plan.synchronization.scheme}"
+        hint = "remove --dry-run, or change the scheme"
+        raise PlanError([PlanIssue("synchronization.scheme", problem, hint)])
+    resolved = resolve_plan(apply_backend_overrides(plan))
+    if resolved.built_model.is_captured:
+        problem = "--dry-run builds the model itself, and a capture holds no code"
+        hint = "use --module FILE.py:FUNCTION instead"
+        raise PlanError([PlanIssue("model.file", problem, hint)])
+    check_runnable(resolved)
+    return resolved
+
+
+def shorten_step(plan: ResolvedPlan) -> tuple[ResolvedPlan, tuple[KeyChange, ...]]:
+    """Return the plan with its chosen values set and the fewest micro-batches, and that change."""
+    full_plan = _override_plan_keys(plan, automatic_values(plan))
+    short_plan = _with_fewest_microbatches(full_plan)
+    if short_plan.batch == full_plan.batch:
+        return full_plan, ()
+    reason = (
+        f"{short_plan.num_microbatches} of {full_plan.num_microbatches} micro-batches,"
+        " with the same predicted memory"
+    )
+    batch_sizes = full_plan.batch.global_, short_plan.batch.global_
+    return short_plan, (KeyChange("batch.global", *batch_sizes, reason),)
+
+
+def _override_plan_keys(plan: ResolvedPlan, overrides: dict[str, Any]) -> ResolvedPlan:
+    # Every `auto` value is in `overrides` or already explicit, so none is left to resolve.
+    return freeze_plan(plan.source.replace(overrides), model=plan.built_model)
+
+
+def _with_fewest_microbatches(plan: ResolvedPlan) -> ResolvedPlan:
+    """Reduce the number of micro-batches as far as predicted memory is unchanged."""
+    parallelism, target_peaks = plan.parallelism, _predict_peak_memory(plan)
+    # Pin this key, so that the smaller batch cannot change its default.
+    pinned_keys = {"training.gradient_precision": plan.training.gradient_precision}
+    for num_microbatches in range(
+        max(parallelism.pipeline, 2), plan.num_microbatches, parallelism.pipeline
+    ):
+        with suppress(PlanError):  # too few for the schedule
+            global_batch_size = num_microbatches * plan.batch.micro * parallelism.data
+            short_plan = _override_plan_keys(
+                plan, {"batch.global": global_batch_size, **pinned_keys}
+            )
+            if _predict_peak_memory(short_plan) == target_peaks:
+                return short_plan
+    return plan
+
+
+def _predict_peak_memory(plan: ResolvedPlan) -> list[Bytes]:
+    job, ranks = build_job(plan), range(plan.parallelism.pipeline)
+    return [round(find_peak(job, ranks=(rank,)).breakdown.allocated) for rank in ranks]

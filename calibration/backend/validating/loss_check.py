@@ -1,0 +1,202 @@
+"""Check that a plan's ranks train as a single process does.
+
+Both train on one batch for a few steps. The first loss tests the forward pass. Repeating the batch
+makes the later ones depend strongly on the gradients and the update. The timed steps cannot serve:
+their dropout masks depend on the layout, and on new random data a loss hardly moves.
+"""
+
+from __future__ import annotations
+
+from dataclasses import dataclass
+from datetime import timedelta
+from functools import partial
+from itertools import accumulate, pairwise
+from statistics import fmean
+from typing import Any
+
+from rehearsal.calibration.backend.measuring.measurement import losses_to_json
+from rehearsal.calibration.backend.processes.local_world import LocalWorld, WorldTimeouts
+from rehearsal.calibration.backend.processes.memory_check import required_bytes_per_rank
+from rehearsal.calibration.backend.processes.rank_loop import RankContext, call_on_rank
+from rehearsal.calibration.backend.processes.rank_placement import local_slots
+from rehearsal.calibration.backend.processes.torchrun import LaunchedWorld
+from rehearsal.calibration.backend.runner import PlanRanks, RunOptions
+from rehearsal.calibration.backend.training.datasets import load_dataset
+from rehearsal.calibration.backend.training.training_task import (
+    TrainingTask,
+    build_task,
+    num_sequences,
+)
+from rehearsal.calibration.host_resources import free_memory
+from rehearsal.simulator.planning.resolved_plan import ResolvedPlan
+from rehearsal.simulator.prediction.step.job import Job, build_job
+from rehearsal.topologies.units import Ratio, Seconds
+
+_NUM_STEPS = 3  # two updates: the second uses optimizer state, and DDP's rebuilt buckets
+_MAX_SINGLE_PROCESS_TIME: Seconds = 300.0
+_STATE_BYTES_PER_PARAMETER = 20  # weights, master weights, two gradients and Adam's moments
+
+_TOLERANCES: dict[str, tuple[Ratio, Ratio]] = {
+    "fp32": (1e-4, 0.005),
+    "tf32": (1e-3, 0.02),
+    "fp16": (1e-3, 0.02),
+    "bf16": (3e-3, 0.05),
+}
+"""The rounding error allowed, as fractions of the first loss and of how far the loss has moved."""
+
+
+@dataclass(frozen=True, slots=True)
+class LossComparison:
+    """The losses of a plan's ranks and of a single process, step by step.
+
+    Fields:
+        parallel: The mean over the ranks that compute a loss.
+        tolerances: The largest difference that rounding explains.
+        skip_reason: Why there are no losses; empty if they were compared.
+    """
+
+    parallel: tuple[float, ...] = ()
+    single_process: tuple[float, ...] = ()
+    tolerances: tuple[float, ...] = ()
+    skip_reason: str = ""
+
+    @property
+    def is_equal(self) -> bool | None:
+        """Whether the losses agree and the updates change them; None if none were compared."""
+        if self.skip_reason:
+            return None
+        steps = zip(self.parallel, self.single_process, self.tolerances, strict=True)
+        is_close = all(abs(loss - expected) <= limit for loss, expected, limit in steps)
+        return is_close and not self._is_constant
+
+    @property
+    def _is_constant(self) -> bool:
+        """Whether no update had an effect, which a fault in the shared optimizer would cause."""
+        return len(set(self.parallel)) == 1
+
+    def to_json(self) -> dict[str, Any]:
+        """Return the comparison as JSON-serializable data; a loss that is not finite is null."""
+        return {
+            "parallel": losses_to_json(self.parallel),
+            "single_process": losses_to_json(self.single_process),
+            "tolerances": losses_to_json(self.tolerances),
+            "skip_reason": self.skip_reason or None,
+        }
+
+    def format_lines(self) -> list[str]:
+        """Format the verdict, and the losses of both sides."""
+        if self.skip_reason:
+            return [f"losses: not compared with a single process: {self.skip_reason}"]
+        verdict = f"{'equal' if self.is_equal else 'UNEQUAL'} to a single process's"
+        if self._is_constant:
+            verdict = "UNCHANGED by the optimizer"
+        series = {"all ranks": self.parallel, "single process": self.single_process}
+        return [
+            f"losses: {verdict} in {len(self.parallel)} steps on one batch",
+            *(
+                f"  {name:<22}{' → '.join(f'{loss:.6g}' for loss in losses)}"
+                for name, losses in series.items()
+            ),
+        ]
+
+
+def find_inexact_feature(plan: ResolvedPlan) -> str:
+    """Say why a plan's losses differ from a single process's by design; empty if they do not."""
+    parallelism, sync, optimizer = plan.parallelism, plan.synchronization, plan.training.optimizer
+    is_model_split = parallelism.tensor * parallelism.pipeline * parallelism.expert > 1
+    has_partial_optimizers = (
+        is_model_split or parallelism.zero > 0 or sync.scheme != "all-reduce"
+    ) or any(rule.split for rule in parallelism.layers)
+    reasons = {
+        f"{sync.scheme} is a relaxed scheme": sync.spec.has_independent_workers,
+        "RL samples its own batches": plan.source.rollout is not None,
+        "gradients are compressed": sync.compression is not None,
+        "fixed point rounds at random": plan.training.precision not in _TOLERANCES,
+        "layers are updated after each portion": any(
+            rule.updates == "each-portion" for rule in parallelism.layers
+        ),
+        "L-BFGS runs on each shard by itself": optimizer == "lbfgs" and has_partial_optimizers,
+        "Muon runs on each TP shard by itself": optimizer == "muon" and parallelism.tensor > 1,
+        "ranks report the losses of unequal patches": parallelism.tensor > 1
+        and plan.built_model.smallest_spatial_output is not None,
+    }
+    return next((reason for reason, applies in reasons.items() if applies), "")
+
+
+def compare_losses(plan: ResolvedPlan, options: RunOptions, step_time: Seconds) -> LossComparison:
+    """Train a plan on its ranks and in a single process, if that is exact and affordable.
+
+    Under torchrun or srun, every rank calls this function and gets the result.
+
+    Args:
+        plan: A plan that has run with these options.
+        step_time: Its measured step time [s].
+    """
+    reasons = {
+        "--compute timed trains no model": options.compute == "timed",
+        "the dropout of a --module cannot be turned off": options.module is not None,
+        "it would take too long; use --shrink": (
+            _NUM_STEPS * plan.world_size * step_time > _MAX_SINGLE_PROCESS_TIME
+        ),
+    }
+    if reason := find_inexact_feature(plan) or next(filter(reasons.get, reasons), ""):
+        return LossComparison(skip_reason=reason)
+    job, ranks, samples = build_job(plan), PlanRanks(plan, options), None
+    if options.data is not None:
+        samples = load_dataset(options.data, plan.built_model, num_sequences(plan), 1, options.seed)
+    task = build_task(
+        job,
+        device=options.device,
+        steps=_NUM_STEPS,
+        seed=options.seed,
+        samples=samples,
+        timeout=options.timeout,
+    )
+    expected = _train_alone(job, task, ranks.launched_world)
+    if not expected:
+        return LossComparison(skip_reason="the model does not fit on one device; use --shrink")
+    train_fn = partial(call_on_rank, "validating.single_process", "train_rank", task)
+    losses_by_rank = ranks.run(train_fn, ranks.select_backend(job)) or []
+    losses = tuple(map(fmean, zip(*filter(None, losses_by_rank), strict=True)))
+    if ranks.launched_world is not None:
+        losses = ranks.launched_world.all_gather(losses)[0]
+    return LossComparison(losses, expected, _compute_tolerances(plan, expected))
+
+
+def _train_alone(job: Job, task: TrainingTask, world: LaunchedWorld | None) -> tuple[float, ...]:
+    """Return the losses of a single process; empty if the model does not fit."""
+    train_fn = partial(call_on_rank, "validating.single_process", "train_alone", task)
+    # A GPU reports that it is out of memory; a host would kill the process.
+    is_here = (task.device == "cuda" or _fits_in_host_memory(job)) and not (
+        world and world.launch.rank
+    )
+    losses: list[float] = []
+    if is_here and world:
+        losses = train_fn(RankContext(0, 1, lambda _: None, world.local_rank))
+    elif is_here:
+        timeouts = WorldTimeouts(heartbeat=_MAX_SINGLE_PROCESS_TIME)
+        with LocalWorld(local_slots(1), timeouts=timeouts) as local_world:
+            (losses,) = local_world.run(train_fn)
+    if world:
+        losses = world.all_gather(losses, timedelta(seconds=4 * _MAX_SINGLE_PROCESS_TIME))[0]
+    return tuple(losses)
+
+
+def _fits_in_host_memory(job: Job) -> bool:
+    """Return whether the full model states fit, with the activations of one replica's ranks."""
+    parallelism = job.resolved.parallelism
+    num_ranks = parallelism.tensor * parallelism.pipeline * parallelism.context
+    states = _STATE_BYTES_PER_PARAMETER * job.model.parameters
+    return bool(states + num_ranks * required_bytes_per_rank(job, "cpu") <= free_memory())
+
+
+def _compute_tolerances(plan: ResolvedPlan, expected: tuple[float, ...]) -> tuple[float, ...]:
+    """Return each step's tolerance, which grows with the distance that the loss has covered."""
+    training = plan.training
+    # Muon orthogonalizes in bf16.
+    precisions = (training.precision, "bf16" if training.optimizer == "muon" else "fp32")
+    of_loss = _TOLERANCES[training.precision][0]
+    of_change = max(_TOLERANCES[name][1] for name in (*precisions, training.gradient_precision))
+    changes = (abs(after - before) for before, after in pairwise(expected))
+    distances = accumulate(changes, initial=0.0)
+    return tuple(of_loss * abs(expected[0]) + of_change * distance for distance in distances)

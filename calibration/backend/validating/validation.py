@@ -1,0 +1,428 @@
+"""`simulate validate`: compare a plan's prediction with a real run."""
+
+from __future__ import annotations
+
+from collections.abc import Iterable, Iterator, Sequence
+from dataclasses import dataclass, replace
+from typing import Any, NamedTuple
+
+from rehearsal.calibration.backend.measuring.measurement import RunMeasurement
+from rehearsal.calibration.backend.measuring.run_report import (
+    format_comm_row,
+    format_environment,
+    format_rollout,
+)
+from rehearsal.calibration.backend.plan_support.plan_key_support import format_key_changes
+from rehearsal.calibration.backend.rl.task import iter_predicted_rows
+from rehearsal.calibration.backend.runner import (
+    RunOptions,
+    plan_for_backend,
+    replays_messages,
+    run_resolved,
+)
+from rehearsal.calibration.backend.validating.hardware_match import (
+    compare_hardware,
+    format_other_hardware,
+)
+from rehearsal.calibration.backend.validating.loss_check import LossComparison, compare_losses
+from rehearsal.calibration.backend.validating.memory_comparison import (
+    MemoryComparison,
+    compare_allocator_peaks,
+)
+from rehearsal.simulator.api import Result, simulate
+from rehearsal.simulator.output.reporting.labels import pluralize
+from rehearsal.simulator.planning.plan import Plan
+from rehearsal.simulator.prediction.resolve import resolve_plan
+from rehearsal.simulator.prediction.results.prediction import get_resolved_plan
+from rehearsal.simulator.prediction.results.step_breakdown import CommTableRow
+from rehearsal.topologies.units import Bytes, Ratio, format_memory, format_quantity
+
+_RELATIVE_TOLERANCE = 1e-13  # floating-point error from the order of summation
+# Each device of a worker compresses its own shard, which can add a scale or a value and its index.
+_SHARD_ROUNDING_BYTES = 8
+_HALF_ELEMENT_BYTES = 2
+
+CommMismatches = list[tuple[CommTableRow | None, CommTableRow | None]]
+"""The `(predicted, measured)` rows that differ; None where a table lacks the row."""
+
+
+def find_comm_mismatches(
+    predicted: Iterable[CommTableRow], measured: Iterable[CommTableRow]
+) -> CommMismatches:
+    """Return the collectives whose predicted and measured bytes or call counts differ."""
+    predicted_rows, measured_rows = (
+        {(row.op, row.axis): row for row in comm_table if row.count}
+        for comm_table in (predicted, measured)
+    )
+    row_pairs = (
+        (predicted_rows.get(op_and_axis), measured_rows.get(op_and_axis))
+        for op_and_axis in sorted({*predicted_rows, *measured_rows})
+    )
+    return [pair for pair in row_pairs if pair[0] != pair[1]]
+
+
+class MetricComparison(NamedTuple):
+    """The predicted and the measured value of one metric, such as the step time.
+
+    Fields:
+        name: The metric's JSON key.
+        predicted, measured: Values in SI base units; None unless measured on the plan's hardware.
+    """
+
+    name: str
+    predicted: float
+    measured: float | None
+    unit: str
+
+    @property
+    def error(self) -> Ratio | None:
+        """Relative error of the prediction; None without a measurement."""
+        if not self.measured:
+            return None
+        return (self.predicted - self.measured) / self.measured
+
+
+@dataclass(frozen=True, slots=True)
+class RunComparison:
+    """A plan's simulated result next to the measurements of its real run."""
+
+    name: str
+    predicted: Result
+    measured: RunMeasurement
+    losses: LossComparison = LossComparison(skip_reason="not requested")  # noqa: RUF009 - frozen
+
+    @property
+    def other_hardware(self) -> list[str]:
+        """How the run's device and node count differ from the plan's."""
+        measured = self.measured
+        device = "" if measured.has_replayed_kernels else measured.environment.get("device", "")
+        return compare_hardware(get_resolved_plan(self.predicted), device, measured.num_nodes)
+
+    @property
+    def are_times_compared(self) -> bool:
+        """Whether the measured times test the prediction."""
+        return not (self.measured.is_mock or self.other_hardware)
+
+    @property
+    def is_comm_as_predicted(self) -> bool:
+        """Whether the bytes and call counts of every collective equal the prediction."""
+        return not self.comm_mismatches
+
+    @property
+    def comm_mismatches(self) -> CommMismatches:
+        """Predicted and measured collectives that differ, ignoring those of random volume."""
+        if not self.measured.is_periodic:
+            return []
+        mismatches = find_comm_mismatches(
+            map(self._scale_to_survivors, _predicted_comm_table(self.predicted)),
+            (row for row in self.measured.comm_table if row not in self.randomized_rows),
+        )
+        return [pair for pair in mismatches if not self._is_rounding(*pair)]
+
+    def _is_rounding(self, predicted: CommTableRow | None, sent: CommTableRow | None) -> bool:
+        """Return whether bytes differ only because each rank sends whole elements."""
+        if not (predicted and sent):
+            return False
+        run = self.predicted.run
+        if self.measured.flop is None:  # a replay sends fp32 elements
+            bytes_per_rank = _HALF_ELEMENT_BYTES
+        elif run and run.plan.synchronization.is_function and run.workers.devices_per_worker > 1:
+            bytes_per_rank = _SHARD_ROUNDING_BYTES
+        else:
+            return False
+        max_rounding = sent.count * self.measured.world_size * bytes_per_rank
+        return predicted.count == sent.count and abs(predicted.bytes - sent.bytes) <= max_rounding
+
+    def _scale_to_survivors(self, row: CommTableRow) -> CommTableRow:
+        """Scale a collective's predicted bytes and calls by the fraction of surviving workers."""
+        num_failed, world_size = len(self.measured.failed_workers), self.measured.world_size
+        if not num_failed:
+            return row
+        alive_fraction = 1 - num_failed / world_size
+        return replace(
+            row, bytes=alive_fraction * row.bytes, count=round(alive_fraction * row.count)
+        )
+
+    @property
+    def randomized_rows(self) -> dict[CommTableRow, Bytes]:
+        """The measured messages whose volume is random, mapped to their predicted mean bytes."""
+        predicted_run = self.predicted.run
+        if predicted_run is None:
+            return {}
+        if not self.measured.is_periodic:  # the prediction has the messages of a longer sample
+            steps: float = self.measured.period * predicted_run.workers.num_workers
+            sizes = {row.op + row.axis: row.bytes for row in _predicted_comm_table(self.predicted)}
+            scale, rows = steps / predicted_run.steps_per_period, self.measured.comm_table
+            return {row: scale * sizes.get(row.op + row.axis, 0.0) for row in rows}
+        sync = predicted_run.plan.synchronization
+        random_volume_rows = (
+            row for row in self.measured.comm_table if row.op in sync.spec.variable_messages(sync)
+        )
+        steps = self.measured.period
+        if sync.portions:
+            steps *= sync.portions / predicted_run.workers.num_workers
+        return {row: predicted_run.bytes_per_step(row.op) * steps for row in random_volume_rows}
+
+    @property
+    def metrics(self) -> list[MetricComparison]:
+        """The predicted and measured step time, its breakdown and the throughput."""
+        predicted, measured = self.predicted, self.measured
+        compute, exposed, other = measured.breakdown or (None, None, None)
+        breakdown = predicted.breakdown
+        other_time = (
+            breakdown.bubble_s + breakdown.synchronization_s + breakdown.host_s + breakdown.other_s
+        )
+        other_time = other_time if other_time > _RELATIVE_TOLERANCE * predicted.step_time_s else 0.0
+        metrics = [
+            MetricComparison("step_time_s", predicted.step_time_s, measured.step_time_s, "s"),
+            MetricComparison("compute_s", breakdown.compute_s, compute, "s"),
+            MetricComparison(
+                "exposed_communication_s", breakdown.exposed_communication_s, exposed, "s"
+            ),
+            MetricComparison("other_s", other_time, other, "s"),
+            MetricComparison("samples_per_s", predicted.samples_per_s, measured.samples_per_s, "1"),
+        ]
+        if self.are_times_compared:
+            return metrics
+        return [each._replace(measured=None) for each in metrics]
+
+    @property
+    def memory(self) -> dict[str, MemoryComparison]:
+        """The `allocated` and `reserved` peaks of a GPU; in RL, those of the update."""
+        rollout, measured = self.predicted.rollout, self.measured
+        predicted = rollout.memory.peaks["update"].breakdown if rollout else self.predicted.memory
+        return compare_allocator_peaks(
+            predicted, measured.memory_allocated_bytes, measured.memory_reserved_bytes
+        )
+
+    def format_rollout(self) -> list[str]:
+        """Format an RL run's phases and staleness, with the predicted mean; else nothing."""
+        record = self.predicted.rollout
+        return format_rollout(self.measured, record.staleness.mean) if record else []
+
+    def to_json(self) -> dict[str, Any]:
+        """Return the comparison as JSON-serializable data."""
+        predicted = self.predicted.to_json()
+        return {
+            "plan": self.name,
+            "other_hardware": self.other_hardware,
+            "ledger_equal": self.is_comm_as_predicted,
+            "losses_equal": self.losses.is_equal,
+            "loss_check": self.losses.to_json(),
+            "predicted": predicted,
+            "measured": self.measured.to_json(),
+            "error": {metric.name: metric.error for metric in self.metrics},
+            "memory": {name: peak.to_json() for name, peak in self.memory.items()},
+        }
+
+
+def _predicted_comm_table(predicted: Result) -> Iterable[CommTableRow]:
+    """Return the predicted collectives of one step, or of one period of local steps.
+
+    For a period, `ledger` covers one step of one worker, so it is multiplied by the number of steps
+    and added to the parameter exchanges.
+    """
+    if predicted.rollout is not None:
+        return iter_predicted_rows(predicted.rollout)
+    predicted_run = predicted.run
+    if predicted_run is None or not predicted_run.plan.synchronization.spec.has_independent_workers:
+        return predicted.ledger
+    steps = predicted_run.plan.synchronization.portions or predicted_run.steps_per_period
+    rows_by_op_and_axis = {(row.op, row.axis): row for row in predicted_run.exchanges_per_period}
+    for row in predicted.ledger:
+        exchange_row = rows_by_op_and_axis.get((row.op, row.axis), replace(row, bytes=0.0, count=0))
+        num_bytes = steps * row.bytes + exchange_row.bytes
+        count = steps * row.count + exchange_row.count
+        rows_by_op_and_axis[row.op, row.axis] = replace(row, bytes=num_bytes, count=count)
+    return rows_by_op_and_axis.values()
+
+
+def predict_and_run(name: str, plan: Plan, options: RunOptions) -> RunComparison:
+    """Simulate a plan, execute it for real, and return both results."""
+    is_folded = not replays_messages(plan, options)
+    predicted = simulate(plan_for_backend(plan, options), is_folded=is_folded, seed=options.seed)
+    measured = run_resolved(plan, get_resolved_plan(predicted), options)
+    if is_folded and (kernel := measured.environment.get("attention")):
+        # Which kernel SDPA selects depends on the GPU and on torch, so only a rank can tell.
+        as_run = plan_for_backend(plan, options).replace({"training.attention_kernel": kernel})
+        predicted = simulate(as_run, seed=options.seed)
+    return RunComparison(name, predicted, measured)
+
+
+def validate_training(name: str, plan: Plan, options: RunOptions) -> RunComparison:
+    """Predict and execute a plan, and compare its losses with those of a single process."""
+    comparison = predict_and_run(name, plan, options)
+    as_run = resolve_plan(plan_for_backend(plan, options))
+    if comparison.measured.is_mock:
+        return replace(comparison, losses=LossComparison(skip_reason="the mock GPU computes none"))
+    losses = compare_losses(as_run, options, comparison.measured.step_time_s)
+    return replace(comparison, losses=losses)
+
+
+def combine_loss_verdicts(comparisons: Iterable[object]) -> bool | None:
+    """Return whether all compared losses are equal; None if no training plan's were compared."""
+    verdicts = {each.losses.is_equal for each in comparisons if isinstance(each, RunComparison)}
+    return all(verdicts - {None}) if verdicts - {None} else None
+
+
+@dataclass(frozen=True, slots=True)
+class Validation:
+    """The `simulate validate` results: each training plan's prediction and real run."""
+
+    comparisons: Sequence[RunComparison]
+
+    @property
+    def is_comm_as_predicted(self) -> bool:
+        """Whether every plan's communication equals its prediction."""
+        return all(comparison.is_comm_as_predicted for comparison in self.comparisons)
+
+    @property
+    def are_losses_equal(self) -> bool | None:
+        """Whether all losses equal a single process's; None if none were compared."""
+        return combine_loss_verdicts(self.comparisons)
+
+    def to_json(self) -> dict[str, Any]:
+        """Return the comparisons as JSON-serializable data."""
+        return {
+            "ledger_equal": self.is_comm_as_predicted,
+            "losses_equal": self.are_losses_equal,
+            "plans": [comparison.to_json() for comparison in self.comparisons],
+        }
+
+    def text(self) -> str:
+        """Format a detailed table for a single plan, or one line per plan."""
+        lines = []
+        for comparison in self.comparisons:
+            lines += format_other_hardware(comparison.name, comparison.other_hardware)
+        if len(self.comparisons) == 1:
+            return "\n".join([*lines, format_comparison_table(self.comparisons[0])])
+        width = max(len(comparison.name) for comparison in self.comparisons)
+        header = f"{'plan':<{width}}  {'predicted':>11}  {'measured':>11}  {'error':>8}"
+        memory_names = dict.fromkeys(name for each in self.comparisons for name in each.memory)
+        header += "".join(f"  {name:>9}" for name in memory_names)
+        lines.append(f"{header}  communication  losses")
+        lines += [_format_summary_line(each, width, memory_names) for each in self.comparisons]
+        environments = []
+        for comparison in self.comparisons:
+            if not (comparison.losses.is_equal or comparison.measured.is_mock):
+                first_line, *series = comparison.losses.format_lines()
+                lines += [f"{comparison.name}, {first_line}", *series]
+            scope = f"the run and prediction of {comparison.name}"
+            lines += format_key_changes(comparison.measured.changes, scope)
+            environments += format_environment(comparison.measured)
+        return "\n".join([*lines, *dict.fromkeys(environments)])
+
+
+def validate(plans: Sequence[tuple[str, Plan]], options: RunOptions) -> Validation:
+    """Simulate and then execute each `(name, plan)` pair, and collect the comparisons."""
+    return Validation([validate_training(name, plan, options) for name, plan in plans])
+
+
+def _format_summary_line(comparison: RunComparison, width: int, memory_names: Iterable[str]) -> str:
+    step_time = comparison.metrics[0]
+    predicted, measured = _format_values(step_time)
+    step_time_columns = f"{predicted:>11}  {measured:>11}"
+    verdict = "equal" if comparison.is_comm_as_predicted else "UNEQUAL"
+    loss_verdict = {True: "equal", False: "UNEQUAL", None: "-"}[comparison.losses.is_equal]
+    errors = {name: peak.error for name, peak in comparison.memory.items()}
+    memory_columns = "".join(f"  {_format_percent(errors.get(name)):>9}" for name in memory_names)
+    return (
+        f"{comparison.name:<{width}}  {step_time_columns} "
+        f" {_format_percent(step_time.error):>8}{memory_columns}  {verdict:<13}  {loss_verdict}"
+    )
+
+
+def format_comparison_table(comparison: RunComparison) -> str:
+    """Format one plan's predicted and measured times, throughput, memory and communication."""
+    lines = [comparison.name, ""]
+    if rows := [*_format_time_rows(comparison), *_format_memory_rows(comparison)]:
+        header = f"{'':<24}{'predicted':>14}{'measured':>14}{'error':>10}"
+        lines += [header, *rows, "error = predicted / measured - 1", ""]
+    lines += [
+        *_format_intervals(comparison),
+        *format_environment(comparison.measured),
+        *comparison.format_rollout(),
+        "",
+        *format_key_changes(comparison.measured.changes),
+        *comparison.losses.format_lines(),
+        *_format_comm_comparison(comparison),
+    ]
+    lines += [
+        f"rank {worker.rank} {worker.how}; the other ranks continued"
+        for worker in comparison.measured.failed_workers
+    ]
+    return "\n".join(lines)
+
+
+def _format_time_rows(comparison: RunComparison) -> Iterator[str]:
+    """Yield a row for the step time, each of its parts and the throughput, if they are compared."""
+    if not comparison.are_times_compared:
+        return
+    for metric in comparison.metrics:
+        name = metric.name.removesuffix("_s").replace("_", " ")
+        if metric.name == "samples_per_s":
+            name = "samples/s"
+        predicted, measured = _format_values(metric)
+        yield f"{name:<24}{predicted:>14}{measured:>14}{_format_percent(metric.error):>10}"
+
+
+def _format_intervals(comparison: RunComparison) -> Iterator[str]:
+    """Yield the predicted and the measured range of the step time, where they mean something."""
+    predicted, measured = comparison.predicted, comparison.measured
+    if comparison.are_times_compared:
+        interval = " … ".join(format_quantity(end, "s") for end in predicted.interval_s)
+        kind = "90 % interval" if predicted.is_interval_measured else "assumed"
+        yield f"predicted interval      {interval} ({kind})"
+    if not measured.is_mock:
+        interval = " … ".join(format_quantity(end, "s") for end in measured.interval_s)
+        num_steps = len(measured.step_times) * measured.period
+        yield f"measured interval       {interval} ({num_steps} steps)"
+
+
+def _format_memory_rows(comparison: RunComparison) -> Iterator[str]:
+    """Yield a row with the prediction, the measurement and the error of each of a GPU's peaks."""
+    for name, peak in comparison.memory.items():
+        predicted, measured = map(format_memory, peak)
+        label = f"peak {name} memory"
+        yield f"{label:<24}{predicted:>14}{measured:>14}{_format_percent(peak.error):>10}"
+
+
+def _format_comm_comparison(comparison: RunComparison) -> list[str]:
+    randomized_rows = comparison.randomized_rows
+    deterministic_rows = [
+        row for row in comparison.measured.comm_table if row not in randomized_rows
+    ]
+    lines = format_comm_table(deterministic_rows, comparison.comm_mismatches)
+    if randomized_rows and comparison.is_comm_as_predicted:
+        lines.append("randomized communication (not compared exactly):")
+        lines += [
+            f"{format_comm_row(row)}, {format_quantity(mean, 'B')} predicted on average"
+            for row, mean in randomized_rows.items()
+        ]
+    return lines
+
+
+def format_comm_table(measured: Iterable[CommTableRow], mismatches: CommMismatches) -> list[str]:
+    """Format the measured collectives, or only those that differ from the prediction."""
+    if not mismatches:
+        header = "communication: equal to the prediction in bytes and call counts"
+        return [header, *map(format_comm_row, measured)]
+    lines = ["communication: UNEQUAL to the prediction"]
+    for predicted_row, measured_row in mismatches:
+        row = predicted_row or measured_row
+        assert row is not None, "a mismatch has at least one row"
+        descriptions = [
+            f"{comm_row.bytes:.0f} B in {pluralize(comm_row.count, 'call')}" if comm_row else "none"
+            for comm_row in (predicted_row, measured_row)
+        ]
+        lines.append(f"  {row.op} {row.axis}: predicted {descriptions[0]}, sent {descriptions[1]}")
+    return lines
+
+
+def _format_values(metric: MetricComparison) -> list[str]:
+    values = (metric.predicted, metric.measured)
+    return ["-" if value is None else format_quantity(value, metric.unit) for value in values]
+
+
+def _format_percent(error: Ratio | None) -> str:
+    return "-" if error is None else f"{100 * error:+.1f} %"

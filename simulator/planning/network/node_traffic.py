@@ -1,0 +1,171 @@
+"""Estimate what a job's nodes send to each other in a step, to place them on hosts.
+
+A placement needs to know which nodes communicate, and only roughly how much. The sizes are those
+of a dense transformer, so that a plan need not be lowered.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+from itertools import pairwise
+from statistics import median
+from typing import Protocol
+
+import numpy as np
+
+from rehearsal.models.model import Model
+from rehearsal.simulator.cost_models.collectives import COLLECTIVE_ALGORITHMS, CollectivePattern
+from rehearsal.simulator.cost_models.collectives.algorithm_choice import FASTEST_ALGORITHM
+from rehearsal.simulator.planning.network.auto_algorithm import LibraryPlan, resolve_algorithm
+from rehearsal.simulator.planning.network.neighbor_graphs import build_neighbor_graph
+from rehearsal.simulator.planning.network.worker_layout import place_servers
+from rehearsal.simulator.planning.post_training.rollout_layout import trainer_cluster
+from rehearsal.simulator.planning.tables.section_registry import BatchSection, RolloutSection
+from rehearsal.topologies.graphs.ragged_arrays import FloatArray, IntArray
+from rehearsal.topologies.units import Count
+
+_Sends = tuple[IntArray, IntArray, FloatArray | Count]
+"""Sending nodes, receiving nodes and elements, which broadcast against each other."""
+
+_Layout = tuple[float, float]
+"""The size and stride of groups of ranks."""
+
+# These find their own way along the cables, wherever the nodes are.
+_SELF_ORDERED = frozenset({"ring", "bidirectional-ring", "multi-ring", "hierarchical", "torus-2d"})
+
+
+class SizedPlan(LibraryPlan, Protocol):
+    """The parts of a `ResolvedPlan` that decide its traffic; its validation builds graphs."""
+
+    @property
+    def built_model(self) -> Model:
+        """The model, whose layers give the sizes of messages."""
+
+    @property
+    def batch(self) -> BatchSection:
+        """The samples of a step and of a micro-batch."""
+
+    @property
+    def rollout(self) -> RolloutSection | None:
+        """The generation of responses, which may have GPUs of its own."""
+
+
+def estimate_node_traffic(plan: SizedPlan, num_hosts: int, *, has_cycles: bool) -> FloatArray:
+    """Return the elements by phase, sender and receiver, where a phase is one kind of message.
+
+    Dedicated servers follow the job's nodes, and the rest of the `num_hosts` are idle. With
+    `has_cycles` of cables between the hosts, the fastest collectives run around those.
+    """
+    phases = list(_TrafficEstimate(plan, num_hosts, has_cycles=has_cycles).iter_phases())
+    traffic = np.zeros((len(phases), num_hosts, num_hosts))
+    for matrix, (senders, receivers, size) in zip(traffic, phases, strict=True):
+        np.add.at(matrix, (senders, receivers), size * (senders != receivers))
+    return traffic
+
+
+class _TrafficEstimate:
+    """The nodes of a plan's ranks, and what those ranks send."""
+
+    def __init__(self, plan: SizedPlan, num_hosts: int, *, has_cycles: bool) -> None:
+        self.plan, self.num_hosts, sync = plan, num_hosts, plan.synchronization
+        devices_per_node = trainer_cluster(plan.cluster, plan.rollout).devices_per_node
+        parallelism = plan.parallelism
+        num_ranks = parallelism.num_replicas * parallelism.tensor * parallelism.pipeline
+        self.node_of_rank = np.arange(num_ranks) // devices_per_node
+        has_workers = sync.spec.has_independent_workers and not sync.spec.shares_memory
+        self.num_workers = (sync.workers or parallelism.data) if has_workers else 1
+        data = parallelism.data // self.num_workers
+        shard = min(parallelism.shard, data * parallelism.context)
+        self.dims = parallelism.with_derived(data=data, shard=shard).parallel_dims
+        is_fastest = resolve_algorithm(plan) == FASTEST_ALGORITHM and has_cycles
+        self.orders_itself = is_fastest or sync.algorithm in _SELF_ORDERED
+
+    def iter_phases(self) -> Iterator[_Sends]:
+        """Yield the sends of each axis of a worker, and those between workers and to servers."""
+        plan, dims, model = self.plan, self.dims, self.plan.built_model
+        parallelism, sync, layout = plan.parallelism, plan.synchronization, dims.device_layout
+        samples = plan.batch.global_ / parallelism.num_replicas
+        boundary = samples * median(layer.output_elements for layer in model.layers) / dims.tensor
+        activations = boundary * len(model.layers) / dims.pipeline
+        yield self._all_reduce(layout("tensor"), 4 * activations * dims.tensor)
+        yield self._collective(layout("expert"), 8 * activations, "all-to-all", "direct")
+        if parallelism.context_method != "ulysses":
+            yield self._collective(layout("context"), 6 * activations * dims.context, "all-gather")
+        else:
+            yield self._collective(layout("context"), 8 * activations, "all-to-all", "direct")
+        stages = [ranks[0] for ranks in parallelism.placement]
+        pipelines = dims.pipeline, dims.stage_stride
+        yield self._exchange(pipelines, list(pairwise(stages)), boundary)
+        if any(layer.tied_to for layer in model.layers):
+            embedding = model.layers[0].parameters / dims.tensor
+            yield self._exchange(pipelines, [(stages[0], stages[-1])], embedding)
+        shard = model.parameters / (dims.tensor * dims.pipeline)
+        experts = sum(layer.expert_parameters for layer in model.layers) / max(model.parameters, 1)
+        dense, experts = shard * (1 - experts), shard * experts / dims.expert
+        if not sync.spec.pushes_in_step:
+            passes = 1.5 * samples * dims.context / plan.batch.micro if parallelism.zero == 3 else 1
+            algorithm = "ring" if parallelism.zero else sync.algorithm
+            yield self._all_reduce(layout("shard"), passes * dense, algorithm)
+            yield self._all_reduce(layout("expert-shard"), passes * experts, algorithm)
+            yield self._all_reduce(layout("replicate"), dense / dims.shard, sync.algorithm)
+        if plan.rollout and plan.rollout.gpus:  # the broadcast of the weights
+            nodes = np.arange(plan.cluster.nodes)
+            yield nodes, np.roll(nodes, -1), model.parameters
+        yield from self._iter_worker_phases(shard / sync.period)
+
+    def _iter_worker_phases(self, size: Count) -> Iterator[_Sends]:
+        """Yield the sends in which workers exchange `size` elements of each model shard."""
+        sync, num_nodes = self.plan.synchronization, self.plan.cluster.nodes
+        stride = len(self.node_of_rank) // self.num_workers
+        workers, rank_size = (self.num_workers, stride), size / self.dims.replicas
+        if sync.groups:
+            groups = self.num_workers // sync.groups, stride
+            yield self._all_reduce(groups, rank_size, sync.algorithm)
+        if sync.bandwidth is not None:  # workers have uplinks of their own
+            return
+        if sync.uses_servers:
+            count = sync.servers or num_nodes
+            servers = place_servers(count, num_nodes, is_dedicated=sync.dedicated_servers)
+            pairs = np.reshape(np.meshgrid(np.unique(self.node_of_rank), servers), (2, -1))
+            yield pairs, pairs[::-1], size / count
+        elif "neighbors" not in sync.spec.keys:
+            yield self._all_reduce(workers, rank_size / sync.global_period, sync.algorithm)
+        elif sync.neighbors in {"ring", "topology"}:
+            yield self._all_reduce(workers, rank_size)
+        else:
+            # A placement serves all seeds, so it cannot follow a random graph.
+            kind = "ring" if sync.neighbors == "random" else sync.neighbors
+            graph = build_neighbor_graph(kind, self.num_workers)
+            edges = [(worker, peer) for worker, peers in enumerate(graph) for peer in peers]
+            yield self._exchange(workers, edges, rank_size / 2)
+
+    def _list_groups(self, layout: _Layout) -> IntArray:
+        """Return the nodes of all groups with a given size and stride, one group per row."""
+        size, stride = map(int, layout)
+        return self.node_of_rank.reshape(-1, size, stride).swapaxes(1, 2).reshape(-1, size)
+
+    def _exchange(self, layout: _Layout, pairs: list[tuple[int, int]], size: Count) -> _Sends:
+        """Return the sends in both directions between some pairs of members of every group."""
+        ends = self._list_groups(layout)[:, np.array(pairs, np.int64).reshape(-1, 2)]
+        return ends, ends[..., ::-1], size
+
+    def _all_reduce(self, layout: _Layout, size: Count, algorithm: str = "ring") -> _Sends:
+        """Return the sends of an all-reduce, or none if its ring can be ordered over all hosts."""
+        if algorithm not in _SELF_ORDERED and ("all-reduce", algorithm) in COLLECTIVE_ALGORITHMS:
+            return self._collective(layout, size, "all-reduce", algorithm)
+        is_free = self.orders_itself and len(set(self._list_groups(layout)[0])) == self.num_hosts
+        return self._collective(layout, size * (not is_free), "all-reduce", "bidirectional-ring")
+
+    def _collective(
+        self, layout: _Layout, size: Count, pattern: CollectivePattern, algorithm: str = "ring"
+    ) -> _Sends:
+        groups = self._list_groups(layout)
+        num_ranks = groups.shape[1]
+        if num_ranks == 1:
+            return groups, groups, 0.0
+        rounds = COLLECTIVE_ALGORITHMS[pattern, algorithm].build_rounds(num_ranks, num_ranks)
+        sends = [(each.sender, each.receiver, each.size * each.count) for each in rounds]
+        senders, receivers, sizes = map(np.concatenate, zip(*sends, strict=True))
+        # A switch or server that reduces has the index after the ranks.
+        senders, receivers = senders % num_ranks, receivers % num_ranks
+        return groups[:, senders], groups[:, receivers], sizes * size / num_ranks

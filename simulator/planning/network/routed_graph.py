@@ -1,0 +1,127 @@
+"""Add routes, failed and degraded cables, sites and a placement to the inter-node graph."""
+
+from __future__ import annotations
+
+from functools import lru_cache
+from typing import NamedTuple
+
+from rehearsal.simulator.planning.network.inter_node_graph import (
+    RAIL_OPTIMIZED,
+    build_network,
+    find_cable_links,
+)
+from rehearsal.simulator.planning.network.link_bandwidths import (
+    LinkBandwidths,
+    datasheet_bandwidths,
+)
+from rehearsal.simulator.planning.network.sites import (
+    Sites,
+    list_site_clusters,
+    locate_cluster_sites,
+)
+from rehearsal.simulator.planning.tables.cluster import (
+    ClusterSection,
+    NetworkSection,
+)
+from rehearsal.topologies.cluster_graph import single_node_network
+from rehearsal.topologies.graphs.network import Network
+from rehearsal.topologies.graphs.routed_network import RoutedNetwork, default_path_policy
+from rehearsal.topologies.graphs.site_network import SiteNetwork, connect_sites
+
+
+class NodePlacement(NamedTuple):
+    """Where a job's nodes are in the network.
+
+    Fields:
+        sites: None for consecutive nodes at each site, and the stated link between them.
+        num_servers: Dedicated parameter servers, whose endpoints follow the job's nodes.
+        hosts: The host of each node and dedicated server. Empty for the plan's own list or, without
+            one, for node k on host k.
+    """
+
+    sites: Sites | None = None
+    num_servers: int = 0
+    hosts: tuple[int, ...] = ()
+
+
+DEFAULT_PLACEMENT = NodePlacement()
+
+
+def build_routed_network(
+    cluster: ClusterSection,
+    bandwidths: LinkBandwidths | None = None,
+    *,
+    seed: int = 0,
+    placement: NodePlacement = DEFAULT_PLACEMENT,
+) -> RoutedNetwork:
+    """Build the inter-node network and its routes.
+
+    Endpoint k is node k, on whichever host it is placed. A plan without an inter-node topology gets
+    a star at each site, or a single host. The arguments are those of `build_cluster_graph`.
+
+    Raises:
+        GraphError: If the network is invalid, or lacks a named link or a path.
+    """
+    section = cluster.network
+    if section is None or cluster.nodes < 2:
+        return single_node_network()
+    bandwidths = bandwidths or datasheet_bandwidths(cluster)
+    if (sites := placement.sites or locate_cluster_sites(cluster)) is None:
+        routed = _route_network_cached(build_network(cluster, section, bandwidths), section, seed)
+    else:
+        routed = _build_site_network(cluster, section, bandwidths, sites, seed)
+    hosts = placement.hosts or section.placement
+    is_given = isinstance(hosts, str) or hosts == tuple(range(len(hosts)))
+    return routed if is_given or section.topology == "switch" else _place_cached(routed, hosts)
+
+
+@lru_cache(maxsize=8)
+def _place_cached(routed: RoutedNetwork, hosts: tuple[int, ...]) -> RoutedNetwork:
+    return routed.with_placement(hosts)
+
+
+def _build_site_network(
+    cluster: ClusterSection,
+    section: NetworkSection,
+    bandwidths: LinkBandwidths,
+    sites: Sites,
+    seed: int,
+) -> SiteNetwork:
+    site_clusters = list_site_clusters(cluster)
+    if section.topology == "switch":  # a star, with as many hosts as are needed
+        section = section.with_derived(hop_latency=0.0, routing=None, multipath="split")
+        min_nodes = 2 - section.spare_hosts
+        site_clusters = [s.with_derived(nodes=max(s.nodes, min_nodes)) for s in site_clusters]
+    networks = {
+        site.nodes: _route_network_cached(build_network(site, section, bandwidths), section, seed)
+        for site in {site.nodes: site for site in site_clusters}.values()
+    }
+    return _connect_sites_cached(
+        tuple(networks[site.nodes] for site in site_clusters),
+        sites.list_node_sites(cluster.devices_per_node),
+        bandwidth=sites.bandwidth,
+        latency=sites.latency,
+        hosts_per_node=cluster.devices_per_node if section.topology == RAIL_OPTIMIZED else 1,
+    )
+
+
+_connect_sites_cached = lru_cache(maxsize=8)(connect_sites)
+
+
+@lru_cache(maxsize=8)
+def _route_network_cached(network: Network, section: NetworkSection, seed: int) -> RoutedNetwork:
+    bandwidth_factors = {
+        link: cable.factor
+        for cable in section.degraded
+        for link in find_cable_links(network, cable.link)
+    }
+    failed_links = [
+        link for endpoints in section.failed for link in find_cable_links(network, endpoints)
+    ]
+    return RoutedNetwork(
+        network=network.with_degraded_links(bandwidth_factors) if bandwidth_factors else network,
+        paths=section.routing or default_path_policy(network),
+        spread=section.multipath,
+        seed=seed,
+        failed=tuple(sorted(set(failed_links))),
+    )

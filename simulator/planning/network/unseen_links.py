@@ -1,0 +1,84 @@
+"""Where a communication library cannot see the links that limit it."""
+
+from __future__ import annotations
+
+from rehearsal.simulator.cost_models.collectives.algorithm_choice import (
+    AUTO_ALGORITHM,
+    FASTEST_ALGORITHM,
+    LIBRARY_FASTEST_ALGORITHM,
+)
+from rehearsal.simulator.planning.network.auto_algorithm import (
+    LibraryPlan,
+    has_fixed_algorithms,
+    is_limited_to_library,
+)
+from rehearsal.simulator.planning.network.sites import count_sites, locate_cluster_sites
+from rehearsal.simulator.planning.tables.cluster import ClusterSection
+from rehearsal.topologies.profile import Profile
+from rehearsal.topologies.units import Ratio, Seconds
+
+_MIN_NOTED_RATIO: Ratio = 1.1
+
+
+def has_several_sites(cluster: ClusterSection) -> bool:
+    """Return whether `[cluster.sites]` or the plan's own graph has several sites."""
+    if count_sites(cluster) > 1:
+        return True
+    if cluster.network is None or not cluster.network.has_own_graph:
+        return False
+    from rehearsal.simulator.planning.network.routed_graph import build_routed_network  # noqa: PLC0415 - NumPy
+    from rehearsal.topologies.graphs.site_network import find_host_sites  # noqa: PLC0415 - NumPy
+
+    return bool(find_host_sites(build_routed_network(cluster).network))
+
+
+def has_unseen_links(cluster: ClusterSection) -> bool:
+    """Return whether a cluster has several sites, or a graph without switches between its nodes."""
+    if has_several_sites(cluster):
+        return True
+    if cluster.network is None or cluster.network.topology == "switch" or cluster.nodes == 1:
+        return False
+    from rehearsal.simulator.planning.network.routed_graph import build_routed_network  # noqa: PLC0415 - NumPy
+
+    return not build_routed_network(cluster).network.num_switches
+
+
+def find_route_latency(cluster: ClusterSection, profile: Profile | None = None) -> Seconds:
+    """Return the latency from the first node to the farthest, without that of the link itself."""
+    network, sites = cluster.network, locate_cluster_sites(cluster, profile)
+    latency = sites.latency if sites else 0.0
+    if network is None or network.topology == "switch" or cluster.nodes == 1:
+        return latency
+    if not (network.hop_latency or network.has_own_graph):
+        return latency
+    from rehearsal.simulator.planning.network.routed_graph import (  # noqa: PLC0415 - NumPy
+        NodePlacement,
+        build_routed_network,
+    )
+    from rehearsal.topologies.graphs import GraphError  # noqa: PLC0415 - NumPy
+
+    placement = NodePlacement(sites)
+    routed = build_routed_network(cluster, placement=placement)
+    pairs = [(0, host) for host in range(1, cluster.nodes)]
+    try:
+        return max(latency, float(routed.routes(pairs, bundled=True).latency.max()))
+    except GraphError:  # the prediction reports it if the job needs a host that is cut off
+        return float(routed.network.latency.max())
+
+
+def find_other_algorithm(plan: LibraryPlan) -> str | None:
+    """Return the meaning of `auto` that the plan does not have; None if it cannot matter."""
+    sync, cluster, parallelism = plan.synchronization, plan.cluster, plan.parallelism
+    worker_size = cluster.num_devices // (sync.workers or parallelism.data)
+    averages_replicas = sync.spec.reduces_in_step or sync.all_reduces_parameters
+    has_collectives = averages_replicas or worker_size > cluster.devices_per_node
+    if sync.algorithm != AUTO_ALGORITHM or not has_collectives:
+        return None
+    if not (has_fixed_algorithms(cluster) and has_unseen_links(cluster)):
+        return None
+    return FASTEST_ALGORITHM if is_limited_to_library(plan) else LIBRARY_FASTEST_ALGORITHM
+
+
+def is_large_gap(ratio: Ratio | None) -> bool:
+    """Return whether the times under the two meanings of `auto` differ enough to give both."""
+    return ratio is not None and max(ratio, 1 / ratio) > _MIN_NOTED_RATIO
