@@ -33,9 +33,11 @@ class BenchmarkSample:
 def time_function(function: Callable[[], float]) -> BenchmarkSample:
     """Time one call of `function`, which returns how many units of work it did."""
     gc.collect()
-    wall, cpu = time.perf_counter(), time.process_time()
+    wall = time.perf_counter()
+    cpu = time.process_time()
     work_count = function()
-    cpu, wall = time.process_time() - cpu, time.perf_counter() - wall
+    cpu = time.process_time() - cpu
+    wall = time.perf_counter() - wall
     return BenchmarkSample(cpu, wall, work_count)
 
 
@@ -100,7 +102,9 @@ def run_interleaved(
 
 def format_median_range(values: Sequence[float], format_spec: str = ".3g") -> str:
     """Format the median and the range of `values`."""
-    low, median_value, high = min(values), median(values), max(values)
+    low = min(values)
+    median_value = median(values)
+    high = max(values)
     return f"{median_value:{format_spec}}  ({low:{format_spec}} … {high:{format_spec}})"
 
 

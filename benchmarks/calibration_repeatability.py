@@ -57,7 +57,8 @@ def main() -> None:
         constants.append(read_constants(profile))
     for name in constants[0]:
         print(f"{name:<28}{constants[0][name]:>16}{constants[1][name]:>16}")
-    differences, errors = [], []
+    differences = []
+    errors = []
     for name, plan in sample_plans(arguments.seed, str(profiles[0])):
         variants = (plan.replace({"cluster.device": str(profile)}) for profile in profiles)
         first, second = (simulate(apply_backend_overrides(each)).step_time_s for each in variants)

@@ -74,7 +74,8 @@ def dpo(batch_size: int, sequence_length: int = 2048) -> tuple[Any, Any]:
 
 def measure_capture(name: str, folder: Path) -> str:
     """Trace one model, search for its best parallelism and return the timings as a line."""
-    model_reference, capture_path = f"{__file__}:dpo", folder / f"{name}.capture.json"
+    model_reference = f"{__file__}:dpo"
+    capture_path = folder / f"{name}.capture.json"
     if name != DPO_CASE:
         model_reference = str(folder / f"{name}.json")
         Path(model_reference).write_text(json.dumps(CONFIGS[name]))
@@ -97,7 +98,8 @@ def measure_capture(name: str, folder: Path) -> str:
             "cluster": {"device": "h100", "nodes": 4, "devices_per_node": 8},
         }
     )
-    result, start = simulate(plan), time.process_time()
+    result = simulate(plan)
+    start = time.process_time()
     best = simulate(search(plan).best)
     return (
         f"{name}: capture {usage.ru_utime + usage.ru_stime:.1f} CPU s,"

@@ -46,7 +46,9 @@ from rehearsal.topologies.graphs import Routes, build_topology
 from rehearsal.topologies.graphs.ragged_arrays import FloatArray, IntArray
 from rehearsal.topologies.graphs.routed_network import RoutedNetwork, default_path_policy
 
-SIZE, LATENCY, BANDWIDTH = 2.0**30, 5e-7, 50 * 2.0**30
+SIZE = 2.0**30
+LATENCY = 5e-7
+BANDWIDTH = 50 * 2.0**30
 LARGE_NUM_RANKS = 16_384  # fluid only; it would take 537 million messages
 MIN_SPEEDUP = 500  # goal, over SimGrid at 1,024 ranks
 RUNS_PER_SAMPLE = 10  # of the fluid model

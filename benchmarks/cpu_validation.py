@@ -43,7 +43,8 @@ def sample_model(rng: Random) -> tuple[dict[str, Any], list[int]]:
         widths = [rng.choice([128, 784]), *hidden_size, 100]
         return {"family": family, "widths": widths}, [64, 128, 256, 512]
     if family == "resnet":
-        name, image = rng.choice(["resnet18", "resnet34"]), rng.choice([32, 64, 96])
+        name = rng.choice(["resnet18", "resnet34"])
+        image = rng.choice([32, 64, 96])
         return {"name": name, "image": image, "thinning": rng.choice([2, 4])}, [4, 8, 16]
     hidden_size = rng.choice([128, 192, 256, 384])
     model = {
@@ -62,11 +63,13 @@ def sample_model(rng: Random) -> tuple[dict[str, Any], list[int]]:
 
 def sample_plans(seed: int, device: str) -> list[tuple[str, Plan]]:
     """Sample named plans, skipping those that cannot run or are out of range."""
-    rng, plans = Random(seed), []
+    rng = Random(seed)
+    plans = []
     while len(plans) < NUM_PLANS:
         model, micro_batch_sizes = sample_model(rng)
         parallel_strategy = rng.choices(list(LAYOUTS), LAYOUT_WEIGHTS)[0]
-        parallelism, micro_batch_size = LAYOUTS[parallel_strategy], rng.choice(micro_batch_sizes)
+        parallelism = LAYOUTS[parallel_strategy]
+        micro_batch_size = rng.choice(micro_batch_sizes)
         num_microbatches = rng.choice([2, 4] if parallel_strategy == "PP" else [1, 2])
         num_ranks = 2 if parallelism else 1
         cluster = {"device": device, "devices_per_node": num_ranks, "fabric": "loopback"}

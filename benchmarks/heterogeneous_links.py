@@ -39,7 +39,9 @@ from rehearsal.simulator.process.garbage_collection import gc_disabled
 from rehearsal.topologies.graphs import build_topology
 from rehearsal.topologies.graphs.routed_network import RoutedNetwork
 
-SIZE, LATENCY, BANDWIDTH = 2.0**30, 5e-7, 12.5e9
+SIZE = 2.0**30
+LATENCY = 5e-7
+BANDWIDTH = 12.5e9
 MAX_TIME_RATIO = 2  # goal, relative to SimGrid
 RELATIVE_TOLERANCE = 1e-6  # limited by SimGrid's precision
 
@@ -72,7 +74,8 @@ def build_heterogeneous_network(family: str, **parameters: Any) -> RoutedNetwork
     network = build_topology(family, bandwidth=BANDWIDTH, **parameters)
     rng = np.random.default_rng(0)
     factors = 2.0 ** rng.uniform(-1.0, 1.0, (2, network.num_links))
-    bandwidth, latency = network.bandwidth * factors[0], network.latency * factors[1]
+    bandwidth = network.bandwidth * factors[0]
+    latency = network.latency * factors[1]
     network = replace(network, bandwidth=bandwidth, latency=latency)
     return RoutedNetwork(network=network, spread="one")
 

@@ -70,7 +70,8 @@ def compare(routing: str, routes: Routes, bandwidth: np.ndarray, repeats: int) -
     rates, num_rounds = progressive_fill(flows, bandwidth)
     num_levels = len(np.unique(np.round(np.log(rates), 9)))
     total_ms = [1e3 * sample.wall for sample in samples["round"]]
-    round_us, spmv_us = microseconds["round"], microseconds["product"]
+    round_us = microseconds["round"]
+    spmv_us = microseconds["product"]
     level_us = [time * num_rounds / num_levels for time in round_us]
     print(f"{routing}: {len(routes.link)} links of flows, {num_rounds} rounds, {num_levels} levels")
     print(f"  all rates        {format_median_range(total_ms)} ms")

@@ -62,7 +62,8 @@ Row = dict[str, Any]
 def sample_job(rng: Random) -> Row:
     """Sample a data-parallel job at full size, as keys for `Plan.replace`."""
     model, micro = rng.choice(list(SMALL_MODELS.items()))
-    nodes, gpus = rng.choice((4, 8, 16, 32)), rng.choice((1, 1, 4, 8))
+    nodes = rng.choice((4, 8, 16, 32))
+    gpus = rng.choice((1, 1, 4, 8))
     return {
         "model.name": model,
         "batch.micro": micro,
@@ -76,7 +77,8 @@ def sample_job(rng: Random) -> Row:
 
 def sample_plan(rng: Random, scheme: str) -> Row:
     """Sample a job under a scheme, with its options, topology, sites, stragglers and layout."""
-    spec, keys = SCHEME_SPECS[scheme], sample_job(rng)
+    spec = SCHEME_SPECS[scheme]
+    keys = sample_job(rng)
     if spec.shares_memory:
         model = {"model.family": "mlp", "model.widths": [rng.choice((1024, 4096))] * 4}
         cpu = {"device": "xeon-8480", "cores": rng.choice((8, 16, 32)), "precision": "fp32"}
@@ -119,7 +121,8 @@ def build_plan(job: Row, topology: str | None, scheme: str) -> Plan:
 
 def draw_pairs(seed: int) -> Iterator[Row]:
     """Yield pairs that differ in the scheme and in the topology by turns, the faster plan first."""
-    rng, topologies = Random(seed), cycle(PAIR_TOPOLOGIES)
+    rng = Random(seed)
+    topologies = cycle(PAIR_TOPOLOGIES)
     for index, (low, high) in zip(range(NUM_PAIRS), cycle(RATIO_BANDS)):
         topology = None if index % 2 else next(topologies)
         while True:
@@ -180,7 +183,8 @@ def main() -> None:
     parser.add_argument("--plans", type=int, help="draw this many single plans instead of pairs")
     parser.add_argument("--draw-only", action="store_true", help="write the plans, and run none")
     arguments = parser.parse_args()
-    path, seed = arguments.file, arguments.seed
+    path = arguments.file
+    seed = arguments.seed
 
     def save() -> None:
         write_text(path, "".join(json.dumps(row) + "\n" for row in rows))

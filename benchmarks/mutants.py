@@ -133,7 +133,8 @@ def record_coverage(tree: Path, mutants: list[Mutant], log: Path) -> None:
 
 def select_tests(log: Path, count: int) -> list[list[str]]:
     """Return each mutant's tests: the quickest of every file first, within the time budget."""
-    durations, tests_by_mutant = {}, defaultdict(set)
+    durations = {}
+    tests_by_mutant = defaultdict(set)
     for line in log.read_text().splitlines():
         kind, value, test = line.split("\t", 2)
         if kind == "passed":
@@ -147,11 +148,13 @@ def select_tests(log: Path, count: int) -> list[list[str]]:
         # An operator that runs during collection affects tests that do not evaluate it again.
         if not tests or "" in tests_by_mutant[index]:
             tests |= golden
-        time_by_file, time_up_to = Counter(), {}
+        time_by_file = Counter()
+        time_up_to = {}
         for test in sorted(tests, key=lambda test: (durations[test], test)):
             time_by_file[test.partition("::")[0]] += durations[test]
             time_up_to[test] = time_by_file[test.partition("::")[0]]
-        selected, total = [], 0.0
+        selected = []
+        total = 0.0
         for test in sorted(tests, key=lambda test: (test not in golden, time_up_to[test], test)):
             total += durations[test]
             if total > TEST_BUDGET_S and selected:
@@ -189,7 +192,9 @@ def main() -> None:
     parser.add_argument("--retry", nargs="+", metavar="TEST_FILE", default=[])
     options = parser.parse_args()
     folder = options.folder.resolve()
-    checkout, log, results = folder / "tree", folder / "coverage.tsv", folder / "killed.json"
+    checkout = folder / "tree"
+    log = folder / "coverage.tsv"
+    results = folder / "killed.json"
     if not checkout.exists():
         shutil.copytree(
             ROOT,

@@ -79,7 +79,8 @@ def print_change_times() -> None:
     from rehearsal import explore  # noqa: PLC0415 - only the child process needs it
 
     panel = explore(PLAN)
-    inputs, pending = {}, [panel.widget]
+    inputs = {}
+    pending = [panel.widget]
     for widget in pending:
         pending += getattr(widget, "children", ())
         inputs[getattr(widget, "description", "")] = widget

@@ -105,7 +105,8 @@ def draw_job(rng: Random, layout: str) -> dict[str, Any]:
     elif layout != "TP" and rng.random() < 0.25:
         model["adapter_rank"] = 8
     parallelism = {"DDP": {"zero": 0}, "FSDP": {"zero": 3}, "TP": {"tensor": 2}}[layout]
-    micro, num_microbatches = rng.choice([1, 2, 4]), rng.choice([1, 1, 2])
+    micro = rng.choice([1, 2, 4])
+    num_microbatches = rng.choice([1, 1, 2])
     return {
         "model": model,
         "batch": {"micro": micro, "global": micro * num_microbatches * (1 + (layout != "TP"))},
@@ -179,7 +180,9 @@ def measure(
     plan: Plan, slow_plan: Plan | None, folder: Path, options: argparse.Namespace
 ) -> list[Loop]:
     """Write `one-rank.json`, and return the full-depth fake rank and the real ranks."""
-    job, log, full = build_one_rank_job(plan), folder / "ranks.log", folder / "full.py"
+    job = build_one_rank_job(plan)
+    log = folder / "ranks.log"
+    full = folder / "full.py"
     full_text = rehearsal.export_plan(plan, "transformers")
     for name, text in {**job.programs, full.name: full_text}.items():
         (folder / name).write_text(text)
@@ -219,7 +222,8 @@ def measure(
 
 def predict(plan: Plan, slow_plan: Plan | None, layout: str) -> dict[str, float]:
     """Return the predicted quantities of a job."""
-    resolved, result = resolve_plan(plan), rehearsal.simulate(plan)
+    resolved = resolve_plan(plan)
+    result = rehearsal.simulate(plan)
     lone_step = predict_isolated_step(resolved, resolved.profile)
     quantities = {
         "compute": lone_step,
@@ -307,7 +311,8 @@ def main() -> None:
     )
     parser.add_argument("--list", action="store_true", help="print the jobs and exit")
     arguments = parser.parse_args()
-    jobs, deadline = list(draw_jobs(arguments.seed)), time.monotonic() + arguments.budget
+    jobs = list(draw_jobs(arguments.seed))
+    deadline = time.monotonic() + arguments.budget
     if arguments.list:
         print(*(json.dumps(sections) for _, sections in jobs), sep="\n")
         return
@@ -329,7 +334,8 @@ def main() -> None:
             if time.monotonic() > deadline:
                 print(f"{index:2} was not started within the budget; repeat the command")
                 continue
-            plan, is_slow = Plan.from_mapping(sections, device), index < NUM_SLOW_LINK_JOBS
+            plan = Plan.from_mapping(sections, device)
+            is_slow = index < NUM_SLOW_LINK_JOBS
             result = run_job(plan, layout, folder, arguments, has_slow_link=is_slow)
             path.write_text(json.dumps(result))
         results.append(json.loads(path.read_text()))

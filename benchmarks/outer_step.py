@@ -85,7 +85,8 @@ def measure_exchanges(rank: int, lighthouse: str, arguments: argparse.Namespace)
     time_method(manager, "start_quorum", calls["quorum"], time.perf_counter)
     time_method(manager, "should_commit", calls["commit"], time.perf_counter)
     time_method(inner, "step", calls["whole exchange"], time.perf_counter)
-    other_threads, additions = [], []
+    other_threads = []
+    additions = []
     with diloco, torch.no_grad():
         for _ in range(arguments.repeats):
             start = time.process_time() - time.thread_time()
@@ -99,7 +100,8 @@ def measure_exchanges(rank: int, lighthouse: str, arguments: argparse.Namespace)
             manager.start_quorum()
     manager.shutdown(wait=False)
     if rank == 0:
-        gigabytes, pass_time = arguments.megabytes / 1e3, min(additions) / 3
+        gigabytes = arguments.megabytes / 1e3
+        pass_time = min(additions) / 3
         print(f"one pass: {gigabytes / pass_time:.1f} GB/s; load {os.getloadavg()[0]:.1f}")
         for name, times in parts.items():
             least = min(times[1:])  # the first exchange creates the momentum

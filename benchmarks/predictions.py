@@ -55,7 +55,8 @@ def main() -> None:
     parser.add_argument("--calculon", type=Path, help="a checkout of Calculon")
     options = parser.parse_args()
     gpt3 = Plan.load(PLANS_DIR / "gpt-175b-512gpu.toml")
-    next_length_plan, next_link_plan = vary_sequence_length(gpt3), vary_bandwidth(gpt3)
+    next_length_plan = vary_sequence_length(gpt3)
+    next_link_plan = vary_bandwidth(gpt3)
     runs = {
         "another model": make_full_result_run(next_length_plan),
         "recurring layout": make_full_result_run(vary_layout(gpt3)),
@@ -144,7 +145,8 @@ def make_sweep_run(plan: Plan) -> Callable[[], float]:
 
 def make_calculon_run(checkout: Path, plan: Plan) -> Callable[[], float]:
     """Return a function to benchmark that predicts a plan with Calculon."""
-    predict, execution = calculon_model.load(checkout), calculon_model.to_execution_config(plan)
+    predict = calculon_model.load(checkout)
+    execution = calculon_model.to_execution_config(plan)
 
     def run() -> float:
         predict(execution)

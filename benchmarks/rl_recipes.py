@@ -71,10 +71,8 @@ def judge(recipe: Recipe) -> tuple[str, str]:
         return "unknown model" if is_unknown else "invalid", f"{issue.key}: {issue.problem}"
     memory = find_rollout_memory(plan)
     if not memory.generators.fits:
-        needed, budget = (
-            memory.generators.required_bytes / GIB,
-            memory.generators.budget_bytes / GIB,
-        )
+        needed = memory.generators.required_bytes / GIB
+        budget = memory.generators.budget_bytes / GIB
         return "OOM", f"a generator needs {needed:.1f} of its {budget:.1f} GiB"
     peaks = " / ".join(f"{peak / GIB:.0f}" for peak in memory.by_phase)
     is_likely_oom = memory.verdict == "close" and memory.utilization > 1

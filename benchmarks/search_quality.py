@@ -110,7 +110,8 @@ def sample_job(seed: int) -> Plan:
         global_batch = num_gpus // rng.choice([2, 4, 8])
         library = rng.choice([None, "megatron-bridge", "torchtitan"])
     if family == "convolutional":
-        global_batch, library = num_gpus * rng.choice([8, 32, 256]), rng.choice([None, "ddp"])
+        global_batch = num_gpus * rng.choice([8, 32, 256])
+        library = rng.choice([None, "ddp"])
     cluster = {
         "device": rng.choice(["h100-sxm5-80gb", "a100-sxm4-80gb"]),
         "nodes": num_gpus // 8,
@@ -136,7 +137,8 @@ def divisors(number: int) -> list[int]:
 
 def layout_choices(plan: Plan) -> dict[str, list[Any]]:
     """Return the candidate values of each parallelism setting; most mixes are invalid."""
-    model, parallel_sizes = plan.build_model(), divisors(plan.cluster.num_devices)
+    model = plan.build_model()
+    parallel_sizes = divisors(plan.cluster.num_devices)
     return {
         "tensor": parallel_sizes,
         "pipeline": parallel_sizes,
@@ -157,8 +159,10 @@ def layout_choices(plan: Plan) -> dict[str, list[Any]]:
 
 def sample_random_layouts(plan: Plan, num_layouts: int, seed: int) -> list[Layout]:
     """Sample distinct valid parallel configurations, favouring small parallel sizes."""
-    rng, values = random.Random(seed), layout_choices(plan)
-    num_gpus, model = plan.cluster.num_devices, plan.build_model()
+    rng = random.Random(seed)
+    values = layout_choices(plan)
+    num_gpus = plan.cluster.num_devices
+    model = plan.build_model()
 
     def pick_small(options: list[int]) -> int:
         return options[min(rng.randrange(len(options)) for _ in range(2))]
@@ -238,7 +242,8 @@ def apply_layout(plan: Plan, layout: Layout) -> Plan | None:
 
 def busiest_gpu_time(plan: ResolvedPlan) -> float:
     """Return the busiest GPU's compute time, a lower bound on the step time [s]."""
-    job, parallelism = partition_plan(plan), plan.parallelism
+    job = partition_plan(plan)
+    parallelism = plan.parallelism
     time_by_rank = [0.0] * parallelism.pipeline
     for stage in job.stages:
         timings = [job.cost_model.sequence_timing(stage.sequences[kind]) for kind in "FB"]
@@ -255,7 +260,8 @@ def find_fastest(
     plan: Plan, layouts: Iterable[Layout], best_time: float = inf
 ) -> tuple[float, Layout]:
     """Return the step time and settings of the fastest parallel configuration that fits."""
-    capacity, best_layout = plan.build_cluster().device.memory, {}
+    capacity = plan.build_cluster().device.memory
+    best_layout = {}
     # Like the search's candidates, a layout is judged as it is, without automatic defaults.
     candidates = [
         (layout, freeze_plan(variant))
@@ -271,7 +277,8 @@ def find_fastest(
         if fit_verdict(peak.breakdown, capacity) != "yes":
             continue
         if (step_time := predict(candidate).step_time_s) < best_time:
-            best_time, best_layout = step_time, layout
+            best_time = step_time
+            best_layout = layout
     return best_time, best_layout
 
 
@@ -281,7 +288,8 @@ def score_search(seed: int, num_layouts: int, cache: dict[str, Any] | None = Non
 
     `cache` keeps the best random layout of earlier runs, which is predicted again.
     """
-    plan, cache = sample_job(seed), {} if cache is None else cache
+    plan = sample_job(seed)
+    cache = {} if cache is None else cache
     start = time.process_time()
     best = search(plan, fresh=True).best
     cpu_time = time.process_time() - start
@@ -360,7 +368,8 @@ def main() -> None:
     cache_file = options.cache
     cache = json.loads(cache_file.read_text()) if cache_file and cache_file.exists() else {}
     for seed in range(options.first, options.first + options.jobs):
-        plan, score = sample_job(seed), score_search(seed, options.layouts, cache)
+        plan = sample_job(seed)
+        score = score_search(seed, options.layouts, cache)
         if cache_file:
             cache_file.write_text(json.dumps(cache))
         print(

@@ -225,7 +225,8 @@ def _apply_fsdp(module: Any, mesh: DeviceMesh) -> None:
     policy = MixedPrecisionPolicy(torch.bfloat16, torch.bfloat16)
     for block in find_blocks(module).values():
         fully_shard(block, mesh=mesh, mp_policy=policy)
-    embedding, head = module.get_input_embeddings(), module.get_output_embeddings()
+    embedding = module.get_input_embeddings()
+    head = module.get_output_embeddings()
     if embedding.weight is not head.weight:
         fully_shard(embedding, mesh=mesh, mp_policy=policy)
         fully_shard(head, mesh=mesh, mp_policy=policy, reshard_after_forward=False)

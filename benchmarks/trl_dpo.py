@@ -27,8 +27,12 @@ from rehearsal.simulator.api import simulate
 from rehearsal.simulator.planning.plan import Plan
 from rehearsal.simulator.prediction.results.flops_utilization import hardware_flop
 
-_PAIRS, _LENGTH, _PROMPT_LENGTH, _RANK = 2, 128, 16, 8
-_HIDDEN, _VOCABULARY = 128, 32768
+_PAIRS = 2
+_LENGTH = 128
+_PROMPT_LENGTH = 16
+_RANK = 8
+_HIDDEN = 128
+_VOCABULARY = 32768
 _CONFIG = {
     "num_hidden_layers": 4,
     "hidden_size": _HIDDEN,
@@ -94,7 +98,8 @@ def _build_plan(case: Case, folder: Path, *, is_tiled: bool) -> Plan:
 
 
 def _record_step(case: Case, folder: Path, *, is_tiled: bool) -> Recorder:
-    trainer, recorder = _build_trainer(case, folder), Recorder({})
+    trainer = _build_trainer(case, folder)
+    recorder = Recorder({})
     with ExitStack() as stack:
 
         class SecondStep(transformers.TrainerCallback):

@@ -71,7 +71,9 @@ def main() -> None:
     parser.add_argument("--plans", type=int, default=20)
     parser.add_argument("--seed", type=int, default=0)
     options = parser.parse_args()
-    rng, errors, num_estimated = Random(options.seed), [], 0
+    rng = Random(options.seed)
+    errors = []
+    num_estimated = 0
     cpu_time = {"estimate": 0.0, "event": 0.0}
     for plan_index in range(options.plans):
         plan = sample_plan(rng)

@@ -28,7 +28,9 @@ from rehearsal.simulator.prediction.resolve import resolve_plan
 from rehearsal.simulator.prediction.results.flops_utilization import hardware_flop
 from rehearsal.simulator.prediction.step.partitioning import partition_plan
 
-_SEQ_LEN, _MICRO_BATCH, _IMAGE_TOKEN = 448, 2, 7
+_SEQ_LEN = 448
+_MICRO_BATCH = 2
+_IMAGE_TOKEN = 7
 _GRID, _PATCH = 20, 8  # Qwen2.5-VL's windows of 8 patches do not divide the grid
 _TEXT = {
     "num_hidden_layers": 2,
@@ -90,7 +92,8 @@ def compare_step(model_type: str, *, is_frozen: bool, recompute: str = "none") -
             "cluster": {"device": "h100", "devices_per_node": 1},
         }
         job = partition_plan(resolve_plan(Plan.from_mapping(tables)))
-        flop, peak = hardware_flop(job), find_step_peak(job).breakdown.allocated
+        flop = hardware_flop(job)
+        peak = find_step_peak(job).breakdown.allocated
     assert job.model.vision is not None
     # Transformers raises an error unless the predicted number of image tokens is right.
     inputs = _make_inputs(model_type, _MICRO_BATCH * num_images, job.model.vision.tokens)

@@ -272,7 +272,8 @@ class Cuda(Device):
     @contextmanager
     def tf32(self, *, enabled: bool) -> Iterator[None]:
         # By default torch uses TF32 for convolutions but not for GEMMs.
-        matmul, cudnn = torch.backends.cuda.matmul, torch.backends.cudnn
+        matmul = torch.backends.cuda.matmul
+        cudnn = torch.backends.cudnn
         previous = matmul.allow_tf32, cudnn.allow_tf32
         matmul.allow_tf32 = cudnn.allow_tf32 = enabled
         try:

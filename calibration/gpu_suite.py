@@ -45,7 +45,9 @@ from rehearsal.simulator.planning.text.toml_writer import to_toml
 from rehearsal.simulator.process.atomic_write import write_text
 from rehearsal.topologies.units import Seconds
 
-PROFILE_FILE, SCORES_FILE, RESULTS_FILE = "gpu.toml", "scores.toml", "results.toml"
+PROFILE_FILE = "gpu.toml"
+SCORES_FILE = "scores.toml"
+RESULTS_FILE = "results.toml"
 _RESULTS_VERSION = 2  # files without a version count the CUDA context and cache in `predicted_peak`
 _BUDGET_FRACTIONS = {"profile": 0.35, "splits": 0.4, "steps": 0.25}
 _NUM_TOY_PLANS = 2
@@ -57,7 +59,8 @@ class _GpuSuite:
     """Runs the GPU benchmarks and plan validations, saving the results after each one."""
 
     def __init__(self, folder: Path, device: DeviceName) -> None:
-        self._folder, self._device = folder, device
+        self._folder = folder
+        self._device = device
         self._start_time = time.monotonic()
         self._scores: list[dict[str, Any]] = []
         self.results: dict[str, Any] = {
@@ -131,13 +134,15 @@ def run_suite(
     reduce_timing_noise()
     folder.mkdir(parents=True, exist_ok=True)
     back_up_results(folder / RESULTS_FILE)
-    suite, profile_path = _GpuSuite(folder, device), folder / PROFILE_FILE
+    suite = _GpuSuite(folder, device)
+    profile_path = folder / PROFILE_FILE
     results = suite.results
     phase_budgets = {name: fraction * budget for name, fraction in _BUDGET_FRACTIONS.items()}
     run_calibration = partial(calibrate, device=device, grid=grid, budget=phase_budgets["profile"])
     suite.run_task("profile", partial(run_calibration, profile_path))
 
-    is_toy, deadline = grid == "toy", time.monotonic() + phase_budgets["splits"]
+    is_toy = grid == "toy"
+    deadline = time.monotonic() + phase_budgets["splits"]
     default_plans = list(built_in_plans(device, is_toy=is_toy))
     for name, plan in plans or default_plans[: _NUM_TOY_PLANS if is_toy else None]:
         if plans or time.monotonic() < deadline:
@@ -154,7 +159,8 @@ def run_suite(
             ]
 
     def run_step_benchmarks() -> None:
-        deadline, results["steps"] = time.monotonic() + phase_budgets["steps"], []
+        deadline = time.monotonic() + phase_budgets["steps"]
+        results["steps"] = []
         for comparison in iter_step_comparisons(
             profile_path, device, grid, deadline, results["skipped"]
         ):

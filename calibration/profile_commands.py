@@ -22,7 +22,9 @@ from rehearsal.topologies.units import Seconds
 if TYPE_CHECKING:
     from rehearsal.calibration.from_run.result import Calibration
 
-_KERNELS_HEADER, _RUNS_HEADER, _LINKS_HEADER = b"[kernels.", b"[[calibration.", b"[links."
+_KERNELS_HEADER = b"[kernels."
+_RUNS_HEADER = b"[[calibration."
+_LINKS_HEADER = b"[links."
 
 
 @name_untested_releases("torch")

@@ -126,7 +126,8 @@ def create_model(name: str, overrides: Mapping[str, object] | None = None) -> Mo
         return replace(model, notes=record.notes, model_type=record.model_type)
     if name not in NON_TRANSFORMERS:
         raise UnknownModel(_unknown_model_message(name))
-    catalogue_entry, kernels = NON_TRANSFORMERS[name], remaining_overrides.pop("kernels", None)
+    catalogue_entry = NON_TRANSFORMERS[name]
+    kernels = remaining_overrides.pop("kernels", None)
     check_allowed_keys(name, remaining_overrides, allowed=catalogue_entry.allowed_overrides)
     model = catalogue_entry.build(
         **{key: check_integer(key, remaining_overrides[key]) for key in remaining_overrides}
@@ -141,7 +142,8 @@ def describe_model(name: str) -> ModelDescription:
         family: str = _TRANSFORMERS[name].shape.family
         source = _TRANSFORMERS[name].source
     else:
-        family, source = model.family, NON_TRANSFORMERS[name].source
+        family = model.family
+        source = NON_TRANSFORMERS[name].source
     return ModelDescription(
         name=name,
         family=family,

@@ -267,7 +267,8 @@ def gemm_kernel(  # noqa: PLR0913 - the four dimensions of a batched matmul
     else:
         operand_elements = rows * inner + inner * columns
         bytes_accessed = batch * (operand_bytes * operand_elements + dtype_bytes * rows * columns)
-    flop, dims = 2.0 * batch * rows * columns * inner, (rows, columns, inner, batch)
+    flop = 2.0 * batch * rows * columns * inner
+    dims = (rows, columns, inner, batch)
     return KernelWork(
         name,
         "matrix",

@@ -113,8 +113,11 @@ def build_custom_shape(family: str, overrides: Mapping[str, object]) -> Transfor
     check_allowed_keys(family, overrides, allowed=TRANSFORMER_KEYS)
     check_required_keys(family, overrides, required_keys(family))
     dims = _validate_overrides(overrides)
-    layers, hidden, heads = dims["layers"], dims["hidden"], dims["heads"]
-    seq_len, vocabulary = dims["sequence_length"], dims["vocabulary"]
+    layers = dims["layers"]
+    hidden = dims["hidden"]
+    heads = dims["heads"]
+    seq_len = dims["sequence_length"]
+    vocabulary = dims["vocabulary"]
     # One head is valid for any hidden size. The overrides set the real number.
     if family == "llama":
         ffn_hidden = dims["feed_forward"]

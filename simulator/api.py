@@ -146,7 +146,8 @@ class Result(Unread, Prediction):
         )
         if self.run is not None and self.run.link_usage is not None:
             link_utilization = self.run.link_usage.utilization
-        seed, hosts = int(self.provenance["seed"]), list_node_hosts(self)
+        seed = int(self.provenance["seed"])
+        hosts = list_node_hosts(self)
         return plot_network(self.plan, path, utilization=link_utilization, seed=seed, hosts=hosts)
 
     def save_trace(self, path: str | PathLike[str]) -> None:

@@ -127,7 +127,8 @@ class ClusterGraph:
         if endpoints.size and not 0 <= endpoints.min() <= endpoints.max() < self.num_endpoints:
             raise GraphError(f"device indices are 0 to {self.num_endpoints - 1}")
         node, device = np.divmod(endpoints, self.node.num_devices)
-        num_devices, num_node_endpoints = self.node.num_devices, self.node.network.num_hosts
+        num_devices = self.node.num_devices
+        num_node_endpoints = self.node.network.num_hosts
         host_pairs, host_pair_index = _unique_pairs(node, self.inter_node.num_endpoints)
         inter_routes = self.inter_node.routes(host_pairs, bundled=bundled)
         # Each route has three legs: the network, the lower node, the higher node. This order keeps
@@ -136,7 +137,8 @@ class ClusterGraph:
         leg_indices[:, 0] = len(self._intra_node_routes.latency) + host_pair_index
         leg_indices[:, 1:] = num_node_endpoints * num_node_endpoints + device + (0, num_devices)
         link_offset[:, 1:] = self.inter_node.network.num_links + node * self.node.network.num_links
-        is_descending, is_same_node = node[:, 0] > node[:, 1], node[:, 0] == node[:, 1]
+        is_descending = node[:, 0] > node[:, 1]
+        is_same_node = node[:, 0] == node[:, 1]
         for per_leg_values in (leg_indices, link_offset):
             per_leg_values[is_descending, 1:] = per_leg_values[is_descending, :0:-1]
         leg_indices[is_same_node, 1] = (
@@ -162,7 +164,8 @@ def _routes_via_nics(
 ) -> Routes:
     """Return each device's route to its NICs, or from them if not `outbound`."""
     node = graph.node
-    num_endpoints, num_devices = node.network.num_hosts, node.num_devices
+    num_endpoints = node.network.num_hosts
+    num_devices = node.num_devices
     device, nic = np.nonzero(nic_fractions)
     nic_fraction = nic_fractions[device, nic]
     nic_endpoint = num_devices + nic
@@ -173,7 +176,8 @@ def _routes_via_nics(
     if graph.from_host_memory:
         lower_end = np.minimum(node.network.source, node.network.target)
         is_crossed = lower_end[intra_routes.link[position]] >= num_devices
-        route_index, position = route_index[is_crossed], position[is_crossed]
+        route_index = route_index[is_crossed]
+        position = position[is_crossed]
     num_links = max(node.network.num_links, 1)
     device_link_ids = device[route_index] * num_links + intra_routes.link[position]
     unique_ids, inverse = np.unique(device_link_ids, return_inverse=True)

@@ -45,7 +45,9 @@ class DeviceTomlError(UnknownHardwareError):
     """Raised when a device file is not valid TOML."""
 
     def __init__(self, file: Path, text: str, reason: str) -> None:
-        self.file, self.text, self.reason = file, text, reason
+        self.file = file
+        self.text = text
+        self.reason = reason
         super().__init__(f"{file.name} is not valid TOML: {reason}")
 
 

@@ -61,7 +61,8 @@ class NvlinkDomainGraph:
     def routes(self, pairs: ArrayLike, *, bundled: bool = False) -> Routes:
         """Return the routes of GPU pairs. See `ClusterGraph.routes`."""
         endpoints = np.asarray(pairs, np.int64).reshape(-1, 2)
-        domain, node = endpoints // self.gpus_per_domain, endpoints // self.gpus_per_node
+        domain = endpoints // self.gpus_per_domain
+        node = endpoints // self.gpus_per_node
         is_direct = (domain[:, 0] == domain[:, 1]) & (node[:, 0] != node[:, 1])
         # The sender's link to its switch, and the reverse of the receiver's (index + 1).
         link = np.sort(self._nvlink_uplinks(endpoints[is_direct]) + np.arange(2)).ravel()

@@ -72,7 +72,8 @@ def load_profile(name: str) -> Profile:
     """
     if not is_toml_path(name):
         return load_builtin_profile(name)
-    path, text = Path(name), ""
+    path = Path(name)
+    text = ""
     try:
         text = decode_text(read_bytes(path, MAX_FILE_SIZE))
         # Bypass the cache if the base is a file: it may change while this text does not.
@@ -180,7 +181,8 @@ def parse_profile(name: str, table: Mapping[str, Any]) -> Profile:
 
 def _build_profile(name: str, keys: ProfileKeys) -> Profile:
     if keys.base and not is_toml_path(keys.base) and keys.base not in _PROFILE_NAMES:
-        problem, hint = f"unknown profile '{keys.base}'", format_choices(keys.base, _PROFILE_NAMES)
+        problem = f"unknown profile '{keys.base}'"
+        hint = format_choices(keys.base, _PROFILE_NAMES)
         raise InvalidKeysError([KeyIssue(("base",), problem, hint)])
     if keys.base:
         return _derive_profile(name, keys, load_profile(keys.base))

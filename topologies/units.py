@@ -341,7 +341,8 @@ def _format_in_units(value: float, symbols: tuple[str, ...], digits: int) -> str
         base_unit = next(candidate for candidate in symbols if _UNITS[candidate][1] == 1)
         return f"{value:g} {base_unit}".rstrip()
     rounding = Context(prec=digits)
-    number, symbol = Decimal(0), ""
+    number = Decimal(0)
+    symbol = ""
     for symbol in symbols:  # stops at the last one, however large the number
         # Round before comparing, so that 999.9 B becomes 1.00 kB.
         number = rounding.divide(Decimal(value), _UNITS[symbol][1])

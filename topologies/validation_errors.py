@@ -71,7 +71,9 @@ class InvalidFileError(ValueError):
     """Raised for a file with invalid keys, with its text so that they can be located."""
 
     def __init__(self, file: Path, text: str, error: InvalidKeysError) -> None:
-        self.file, self.text, self.issues = file, text, error.issues
+        self.file = file
+        self.text = text
+        self.issues = error.issues
         super().__init__(f"{file.name}: {error}")
 
 
@@ -104,7 +106,9 @@ def iter_unknown_keys(section: type[Section], table: Mapping[str, Any]) -> Itera
 
 def explain_error(detail: ErrorDetails) -> tuple[str, str]:
     """Return a user-facing message and a hint for a pydantic type or constraint error."""
-    error_type, value, context = detail["type"], detail["input"], detail.get("ctx", {})
+    error_type = detail["type"]
+    value = detail["input"]
+    context = detail.get("ctx", {})
     match error_type:
         case "value_error":
             return context["error"].problem, context["error"].hint

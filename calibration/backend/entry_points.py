@@ -198,7 +198,8 @@ def validate(  # noqa: PLR0913 - public API
         seed=seed, module=module, data=data, timeout=timeout,
     )  # fmt: skip
     training_plans = [(name, plan) for name, plan in named_plans if isinstance(plan, Plan)]
-    is_training, is_fake = len(training_plans) == len(named_plans), dry_run or library
+    is_training = len(training_plans) == len(named_plans)
+    is_fake = dry_run or library
     is_scale_model = shrink and network == "emulated"
     needs_kernels = device == "cuda" or backend == "nccl" or module or data or profile or trace
     for is_invalid, name, problem in (

@@ -121,7 +121,8 @@ def compute_rank_order(plan: ResolvedPlan, node_by_rank: Sequence[str]) -> list[
     Raises:
         UnrunnableError: The launched processes cannot run the plan.
     """
-    num_required, num_workers = num_processes(plan), num_device_ranks(plan)
+    num_required = num_processes(plan)
+    num_workers = num_device_ranks(plan)
     if len(node_by_rank) != num_required:
         server_note = ""
         if num_required > num_workers:
@@ -203,7 +204,8 @@ def check_device_support(
 
 def find_p2p_feature(task: TrainingTask, global_plan: ResolvedPlan) -> str:
     """Name a feature that sends GPU tensors point to point; empty if there is none."""
-    parallelism, sync = task.plan.parallelism, global_plan.synchronization
+    parallelism = task.plan.parallelism
+    sync = global_plan.synchronization
     per_layer_settings = (
         resolve_layer_settings(parallelism, layer) for layer in task.plan.built_model.layers
     )
@@ -363,7 +365,8 @@ def _run_training(plan: ResolvedPlan, options: RunOptions) -> RunMeasurement:
     check_runnable(plan, is_timed=is_timed)
     plan = threads_as_processes(plan)
     recording = record_scheme(plan, options.seed) if plan.synchronization.is_function else None
-    ranks, period = PlanRanks(plan, options), count_period_steps(plan, options.seed)
+    ranks = PlanRanks(plan, options)
+    period = count_period_steps(plan, options.seed)
     steps, warm_up = (-(-count // period) for count in (options.steps, options.warm_up))
     checkpoint = load_checkpoint(options.resume, plan) if options.resume else None
     num_periods = total_num_steps(warm_up, steps)
@@ -372,7 +375,8 @@ def _run_training(plan: ResolvedPlan, options: RunOptions) -> RunMeasurement:
     samples = None
     if options.data is not None:
         total_steps = num_steps + (checkpoint.steps if checkpoint else 0)
-        batch_size, model = num_sequences(plan), plan.built_model
+        batch_size = num_sequences(plan)
+        model = plan.built_model
         samples = load_dataset(options.data, model, batch_size, total_steps, options.seed)
     target_step_times = sample_step_times(plan, options.seed, num_steps) if is_timed else ()
     job = build_job(build_local_plan(plan) if is_async else plan)
@@ -438,7 +442,8 @@ class PlanRanks:
 
     def __init__(self, plan: ResolvedPlan, options: RunOptions) -> None:
         """Join the launched job, or check that this machine can start the ranks."""
-        self._plan, self._options = plan, options
+        self._plan = plan
+        self._options = options
         launch = detect_launch()
         self.launched_world = world = LaunchedWorld(launch, options.timeout) if launch else None
         if world is None:
@@ -450,7 +455,8 @@ class PlanRanks:
 
     def select_backend(self, job: Job) -> str:
         """Select NCCL or Gloo for the workers, and check that they fit in device memory."""
-        world, rank_order = self.launched_world, self._rank_order
+        world = self.launched_world
+        rank_order = self._rank_order
         if self._options.device != "cuda":
             num_local_ranks = world.nodes.count(world.launch.node) if world else len(rank_order)
             check_ranks_fit(job, "cpu", MemoryBudget(free_memory(), num_local_ranks))
@@ -465,7 +471,8 @@ class PlanRanks:
         """Run a function on all ranks; return their results, or None on a launched rank above 0."""
         plan = self._plan
         if len(self._rank_order) > num_device_ranks(plan):
-            rank_fn, backend = partial(run_with_servers, plan.world_size, backend, rank_fn), "gloo"
+            rank_fn = partial(run_with_servers, plan.world_size, backend, rank_fn)
+            backend = "gloo"
         if self.launched_world is not None:
             return self.launched_world.run(rank_fn, backend, self._rank_order)
         with start_world(plan, self._options) as world:
@@ -510,7 +517,8 @@ def check_process_count(num_ranks: int) -> None:
 def _check_local_capacity(plan: ResolvedPlan, options: RunOptions) -> None:
     """Raise `UnrunnableError` if the plan has too many ranks for this machine."""
     check_process_count(num_processes(plan))
-    num_cores, num_ranks = os.cpu_count() or 1, num_device_ranks(plan)
+    num_cores = os.cpu_count() or 1
+    num_ranks = num_device_ranks(plan)
     if options.compute == "real" and num_ranks > _MAX_RANKS_PER_CORE * num_cores:
         raise UnrunnableError(
             f"the plan has {num_ranks} ranks for {num_cores} CPU cores, but the"
@@ -535,7 +543,8 @@ def start_world(plan: ResolvedPlan, options: RunOptions) -> Iterator[LocalWorld]
         return
     timed_runner = import_module("rehearsal.calibration.backend.timed.runner")
     cluster = plan.built_cluster
-    num_hosts, num_nodes = build_process_layout(plan).num_hosts, plan.cluster.nodes
+    num_hosts = build_process_layout(plan).num_hosts
+    num_nodes = plan.cluster.nodes
     is_dedicated = plan.synchronization.dedicated_servers
     num_dedicated = build_process_layout(plan).num_servers if is_dedicated else 0
     with timed_runner.create_network(plan) as network:

@@ -67,7 +67,8 @@ class CudaEmulationMode(TorchFunctionMode):
     ) -> Any:
         """Run a torch function with CUDA's kernel choice and casts."""
         full_name = getattr(function, "__name__", "")
-        name, kwargs = full_name.strip("_"), kwargs or {}
+        name = full_name.strip("_")
+        kwargs = kwargs or {}
         # Attribute reads such as `.shape` arrive as `__get__` and need no casts.
         if name == "get":
             return function(*args, **kwargs)

@@ -44,7 +44,8 @@ class Denoiser:
                 f" {diffusers.__version__}; pass the config.json of its U-Net or"
                 " transformer"
             )
-        self._config_dict, self._text_tokens = config_dict, text_tokens or _DEFAULT_TEXT_TOKENS
+        self._config_dict = config_dict
+        self._text_tokens = text_tokens or _DEFAULT_TEXT_TOKENS
         self._module: Any = None
         self.notes: list[str] = []
 

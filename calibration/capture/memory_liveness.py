@@ -44,7 +44,8 @@ class MemoryLiveness:
         is_weight_gradient: Callable[[TracedStorage], bool],
         seq_len: int,
     ) -> None:
-        self._trace, self._sizes = trace, sizes
+        self._trace = trace
+        self._sizes = sizes
         terms = {powers for size in sizes.values() for powers, _ in size.terms}
         self._column_by_term = {powers: column for column, powers in enumerate(sorted(terms))}
         grid = product(_GRID_BATCH_SIZES, _GRID_LENGTH_FACTORS, _GRID_PARALLEL_SIZES)
@@ -97,7 +98,8 @@ class MemoryLiveness:
         for storage in filter(trace.is_saved, trace.storages):
             saved[layer_by_segment[trace.saving_call(storage).segment]].append(storage)
         gradients = {storage.name: storage for storage in self._gradients}
-        saved_before, later_gradients = self._total_bytes(()), self._total_bytes(self._gradients)
+        saved_before = self._total_bytes(())
+        later_gradients = self._total_bytes(self._gradients)
         peaks: list[dict[PeakKind, list[SymbolicSize]]] = []
         for layer in layers:
             forward_calls = calls_by_pass[layer.index, True]

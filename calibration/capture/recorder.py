@@ -253,7 +253,8 @@ class _TraceRecorder(ShapeOnlyMode):
     def _on_gradient_ready(self, name: str, parameter: nn.Parameter) -> None:
         self.trace.gradient_ready_at[name] = len(self.trace.calls)
         gradient = self._track_storage(parameter.grad, len(self.trace.calls) - 1)
-        gradient.origin, gradient.name = "gradient", name
+        gradient.origin = "gradient"
+        gradient.name = name
 
     def _track_storage(
         self, tensor: torch.Tensor, allocated_at: int, origin: Any = "call"
@@ -262,7 +263,8 @@ class _TraceRecorder(ShapeOnlyMode):
         # Views have distinct tensor objects but share the storage's C++ object.
         storage_id = get_storage_id(untyped_storage)
         if storage_id not in self._live_storages:
-            shape, dtype = tuple(tensor.shape), _dtype_name(tensor.dtype)
+            shape = tuple(tensor.shape)
+            dtype = _dtype_name(tensor.dtype)
             storage = TracedStorage(
                 shape, dtype, untyped_storage.nbytes(), allocated_at, origin=origin
             )

@@ -54,7 +54,9 @@ class TraceSerializer:
     def __init__(
         self, trace: ModuleTrace, scaling: TraceScaling, batch_size: int, seq_len: int
     ) -> None:
-        self._trace, self._scaling, self._seq_len = trace, scaling, seq_len
+        self._trace = trace
+        self._scaling = scaling
+        self._seq_len = seq_len
         self.layers, self._layer_by_segment = group_into_layers(trace)
         self._dataflow = ShardingPatternMatcher(trace, scaling, batch_size)
         self._patterns = self._dataflow.find_patterns(self.layers)
@@ -103,7 +105,8 @@ class TraceSerializer:
 
     def _unsupported_parallelism(self) -> dict[str, str]:
         """Return why each kind of parallelism does not apply, by plan key."""
-        patterns, reasons = self._patterns, {}
+        patterns = self._patterns
+        reasons = {}
         if not patterns.splits:
             reasons["tensor"] = (
                 "it recomputes activations itself; capture it without"
@@ -161,7 +164,8 @@ class TraceSerializer:
         Selective checkpointing drops what core attention saves, except its inputs and output. Those
         are therefore attributed to the last call before core attention.
         """
-        saver, core = self._trace.saving_call(storage), self._patterns.core_attention
+        saver = self._trace.saving_call(storage)
+        core = self._patterns.core_attention
         producer = self._trace.calls[max(storage.allocated_at, 0)]
         is_output = producer.op in ATTENTION_OPS and producer.outputs[0].storage is storage
         if saver not in core or (producer in core and not is_output):

@@ -66,7 +66,9 @@ class ShardingPatternMatcher:
     """
 
     def __init__(self, trace: ModuleTrace, scaling: TraceScaling, batch_size: int) -> None:
-        self._trace, self._scaling, self._batch_size = trace, scaling, batch_size
+        self._trace = trace
+        self._scaling = scaling
+        self._batch_size = batch_size
         self._patterns = ShardingPatterns()
         self._producers: dict[TracedCall, list[TracedCall]] = {}
         self._consumers: dict[TracedCall, list[TracedCall]] = defaultdict(list)
@@ -141,7 +143,8 @@ class ShardingPatternMatcher:
 
     def _find_column_row_pair(self, row_linear: TracedCall, layer: TracedLayer) -> None:
         """Mark `row_linear` row-parallel and the linears feeding it column-parallel, if valid."""
-        patterns, layer_calls = self._patterns, set(layer.forward_calls)
+        patterns = self._patterns
+        layer_calls = set(layer.forward_calls)
         region: set[TracedCall] = set()
         pending = [*self._producers[row_linear]]
         while pending:
@@ -197,7 +200,8 @@ class ShardingPatternMatcher:
         sizes[name] = gcd(sizes.get(name, count), count)
 
     def _find_experts(self, layer: TracedLayer) -> None:
-        patterns, calls = self._patterns, layer.forward_calls
+        patterns = self._patterns
+        calls = layer.forward_calls
         grouped_gemms = [
             call
             for call in calls
@@ -234,7 +238,8 @@ class ShardingPatternMatcher:
             matching = [op for op in embeddings if op.inputs[0].shape[0] == vocab_size != hidden]
             if not matching or head in patterns.splits:
                 continue
-            loss_calls, pending = set(), [head]
+            loss_calls = set()
+            pending = [head]
             while pending:
                 for consumer in self._consumers[pending.pop()]:
                     is_logits = any(vocab_size in operand.shape for operand in consumer.inputs)

@@ -83,9 +83,11 @@ class _ModuleTracer:
     """
 
     def __init__(self, request: CaptureRequest) -> None:
-        self._request, build = request, request.build
+        self._request = request
+        build = request.build
         self.seq_len = request.seq_len or default_sequence_length(build)
-        self.name, self.fixed_length_reason = "", ""
+        self.name = ""
+        self.fixed_length_reason = ""
         self.notes: list[str] = []
         self._base_build = build_without_data(build, request.batch_size, self.seq_len)
         self._double_batch_build = build_without_data(build, 2 * request.batch_size, self.seq_len)
@@ -114,7 +116,8 @@ class _ModuleTracer:
         request = self._request
 
         def record_build(module: Any, inputs: Any) -> ModuleTrace:
-            device, blocks = request.device, request.blocks
+            device = request.device
+            blocks = request.blocks
             return record_trace(module, inputs, precision, device=device, blocks=blocks)
 
         trace = record_build(*self._base_build)

@@ -107,7 +107,9 @@ def calibrate(  # noqa: PLR0913 - public API
     ]
     resolved_target = None if target is None else check_and_resolve(to_plan(target))
     _check_plans([plan for plan, _ in plans_and_sources], resolved_target)
-    new_runs, notes, mock_peaks = [], [], []
+    new_runs = []
+    notes = []
+    mock_peaks = []
     for plan, source in plans_and_sources:
         if peak := read_mock_peak(source, plan):
             mock_peaks.append(peak)
@@ -152,7 +154,8 @@ def refit_with_links(profile: Path, logs: Sequence[Path], changes: Sequence[str]
     parameters fitted earlier.
     """
     with TemporaryDirectory() as folder:
-        links_path, merged_path = Path(folder, "links.toml"), Path(folder, "merged.toml")
+        links_path = Path(folder, "links.toml")
+        merged_path = Path(folder, "merged.toml")
         links.fit_log(logs, links_path, changes)
         merged_path.write_text(merge_links(profile, links_path), encoding="utf-8")
         return _fit_runs(_load_runs(merged_path), None, [])
@@ -230,7 +233,8 @@ def _fit_runs(loaded: LoadedRuns, target: ResolvedPlan | None, notes: list[str])
 
 
 def _fit_rl(loaded: LoadedRuns, site: _SiteFit | None, prior_means: ParameterValues) -> Calibration:
-    runs, plan = list(filter(_is_rl, loaded.runs)), loaded.runs[0].plan
+    runs = list(filter(_is_rl, loaded.runs))
+    plan = loaded.runs[0].plan
     base, stored, constants = site or _unchanged_site_fit(loaded, prior_means)
     usual = {**default_parameter_values(), **prior_means}
     usual_phases = {name: usual[name] for names in PHASE_PARAMETERS.values() for name in names}
@@ -371,7 +375,8 @@ def _uncertain_parameters(
 
 
 def _check_peak(plan: ResolvedPlan, measurement: RunMeasurement, source: str) -> None:
-    peak, device = measurement.reserved_bytes or measurement.used_bytes, plan.built_cluster.device
+    peak = measurement.reserved_bytes or measurement.used_bytes
+    device = plan.built_cluster.device
     # The peak of a one-rank job is extrapolated, and may show that the plan does not fit.
     if peak and not measurement.is_one_rank and peak > _MAX_PEAK_EXCESS * device.memory:
         peak_text, capacity = (format_memory(size) for size in (peak, device.memory))

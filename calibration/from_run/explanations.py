@@ -156,7 +156,8 @@ def describe_fault(fault: RunFault) -> str:
 
 def _find_faults(posterior: Posterior) -> list[RunFault | None]:
     """Return each draw's fault: the one that it assumes, else the largest that a trace shows."""
-    responses, observations = posterior.responses, posterior.observations
+    responses = posterior.responses
+    observations = posterior.observations
     observed = list(iter_observed_faults(responses))
     is_step = observations.is_step
     is_wall_time = np.concatenate([response.is_wall_time for response in responses])
@@ -185,14 +186,17 @@ def _explain(
     posterior: Posterior, site_cause: str, indices: list[int], faults: Sequence[RunFault | None]
 ) -> Explanation:
     draws = [posterior.draws[index] for index in indices]
-    weight, sentences, parameters = round(float(sum(draw.weight for draw in draws)), 3), [], {}
+    weight = round(float(sum(draw.weight for draw in draws)), 3)
+    sentences = []
+    parameters = {}
     fault = _typical_fault(draws, [faults[index] for index in indices])
     cause, changes = (fault.cause, fault.changes) if fault else (site_cause, {})
     position = np.array([_weighted_median(draws, x) for x in posterior.positions[indices].T])
     prior_values = posterior.responses[0].prior_values
     run = find_network_run(posterior.responses) if cause == NETWORK else None
     if run and (rate := _solve_bus_bandwidth(run, position)):
-        gbits, changes = rate / _GBIT_PER_S, run.bus_bandwidth_changes(rate)
+        gbits = rate / _GBIT_PER_S
+        changes = run.bus_bandwidth_changes(rate)
         cluster = run.plan.cluster
         if (network := cluster.network) and not (network.bandwidth or cluster.topology_file):
             changes |= {LINK_KEY: network.link, NICS_KEY: network.adapters_per_node}

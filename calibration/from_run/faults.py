@@ -45,7 +45,8 @@ _TYPICAL_SLOWDOWN: Ratio = 1.45
 _READ_RATE_RANGE = 3.0  # width of the uniform prior on the log of a loader's rate
 # The prior of each halving of the network's rate. A stated network may be misconfigured, and a
 # default or guessed one may also not be there: rented GPUs come with anything from 10 GbE upwards.
-_STATED_NETWORK_PRIOR, _ASSUMED_NETWORK_PRIOR = 0.02, 0.04
+_STATED_NETWORK_PRIOR = 0.02
+_ASSUMED_NETWORK_PRIOR = 0.04
 _NETWORK_KEYS = (LINK_KEY, NICS_KEY)
 _SITE_RATE_SHARE = 0.1  # of these priors, at rates that the site's parameters describe too
 _NODE_PARAMETERS = ("site.compute", "site.host", "site.cpu_optimizer")
@@ -60,7 +61,8 @@ _SETTING_PRIORS: dict[CandidateKind, float] = {
 # A setting with a large effect makes another component the bottleneck, which has its own error.
 _EFFECT_ERROR: Ratio = 0.15  # of the log slowdown; assumed, like the priors
 # A setting that multiplies the time is a slow path, whose cost may be known only in its magnitude.
-_SLOW_PATH_EFFECT, _SLOW_PATH_ERROR = 1.0, 0.5
+_SLOW_PATH_EFFECT = 1.0
+_SLOW_PATH_ERROR = 0.5
 
 
 class Fault(NamedTuple):
@@ -161,7 +163,8 @@ def _iter_setting_faults(
 def _iter_sizes_of_setting(
     candidate: Candidate, library: str | None, runs: Sequence[Response]
 ) -> Iterator[Fault]:
-    changes, setting = dict(candidate.variant.changes), None
+    changes = dict(candidate.variant.changes)
+    setting = None
     if candidate.kind == "software":
         key, value = next(iter(changes.items()))
         setting = CalibratedSetting(library=library, key=key, value=value)

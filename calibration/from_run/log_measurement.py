@@ -160,7 +160,8 @@ def measure_trainer_state(state: Mapping[str, Any]) -> RunMeasurement:
     Raises:
         UnusableMeasurementError: It has no timing, as in most checkpoints.
     """
-    history, intervals = state["log_history"], trainer.read_state_intervals(state)
+    history = state["log_history"]
+    intervals = trainer.read_state_intervals(state)
     if len(intervals) > 1:
         measurement = _measure_steady_state(intervals, len(intervals), trainer.NAME)
     elif any("train_steps_per_second" in entry for entry in history):

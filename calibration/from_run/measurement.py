@@ -127,7 +127,8 @@ def _describe_run_network(plan: ResolvedPlan) -> MeasuredNetwork | None:
 
 def get_planned_settings(plan: ResolvedPlan) -> dict[str, tuple[str, int]]:
     """Return the label and value of each setting that a log may state, by plan key."""
-    parallelism, seq_len = plan.parallelism, plan.built_model.tokens_per_sample
+    parallelism = plan.parallelism
+    seq_len = plan.built_model.tokens_per_sample
     rollout = plan.source.rollout
     rollout_settings = {
         f"rollout.{name}": (name, value)

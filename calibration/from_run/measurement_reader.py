@@ -45,7 +45,8 @@ _JSON_START = re.compile(rb'(?:\xef\xbb\xbf)?\s*(?:\[\s*)?\{\s*"')
 _LINK_KEYS = ("cluster.", "synchronization.bandwidth")
 _MAX_FILE_SIZE = "256 MiB"
 _MAX_FILE_BYTES = int(parse_quantity(_MAX_FILE_SIZE, "B"))
-_MIN_STEP_TIME, _MAX_STEP_TIME = parse_quantity("1 us", "s"), parse_quantity("1 d", "s")
+_MIN_STEP_TIME = parse_quantity("1 us", "s")
+_MAX_STEP_TIME = parse_quantity("1 d", "s")
 # The loss may be NaN: a run that has diverged still has a step time.
 _TRAINER_STATE_KEYS = (
     *("step", "save_steps", "train_batch_size"),
@@ -213,7 +214,8 @@ def _parse_run_json(run: Mapping[str, Any], plan: ResolvedPlan) -> RunMeasuremen
     if run.get("engine") != "torch":
         raise UnusableMeasurementError("is a prediction", "pass the JSON of `simulate run`")
     notes = _check_run_hardware(run, plan)
-    step_time, reserved = float(run["step_time_s"]), run.get("memory_reserved_bytes")
+    step_time = float(run["step_time_s"])
+    reserved = run.get("memory_reserved_bytes")
     measurement = RunMeasurement(
         step_time=step_time,
         origin=f"`simulate run`, median of {len(run['step_times_s'])} steps",

@@ -72,7 +72,8 @@ def read_mock_peak(source: MeasurementSource, plan: ResolvedPlan) -> MeasuredPea
         problem = error.issues[0].text() if isinstance(error, InvalidKeysError) else str(error)
         issue = PlanIssue("measurement", f"is damaged: {problem}", _REPAIR_HINT)
         raise PlanError([issue], str(source)) from None
-    mock_plan, settings = build_mock_plan(plan), job.mock.settings
+    mock_plan = build_mock_plan(plan)
+    settings = job.mock.settings
     if issues := [
         PlanIssue(key, f"the run has {settings.get(key)}, but the plan has {value}", _REPAIR_HINT)
         for key, value in describe_mock_job(mock_plan).items()

@@ -45,7 +45,8 @@ _RECURRENCE_PROBABILITY = 0.5  # probability that a fault of a single run recurs
 _MODEL_ERROR: Ratio = 0.04  # of the target's log time, which no small run removes
 _COST_PER_DOUBLING = 0.005  # information that twice the GPUs must add [nat]
 _MIN_GAIN = 0.01  # [nat]
-_MAX_LEADING, _MIN_LEADING_WEIGHT = 3, 0.1
+_MAX_LEADING = 3
+_MIN_LEADING_WEIGHT = 0.1
 _MIN_SEPARATION: Ratio = 0.05  # in log time; repeated runs of a job differ by a few percent
 
 
@@ -89,10 +90,12 @@ def suggest_next_run(
     A run separates two causes if its times under them differ by more than the noise. Separating
     the first from a more probable rival takes precedence. Return None if no run separates any.
     """
-    posterior, (first, *rivals) = inference.given, _list_leading(inference.explanations)
+    posterior = inference.given
+    first, *rivals = _list_leading(inference.explanations)
     has_one_rank = any(run.run and run.run.is_one_rank for run in posterior.responses)
     one_rank_first = can_measure_one_rank(target.plan) and not has_one_rank
-    best, best_separated = None, [False] * len(rivals)
+    best = None
+    best_separated = [False] * len(rivals)
     is_network_open = has_unmeasured_network(target.plan) and not any(
         response.run and response.run.network for response in posterior.responses
     )
@@ -112,7 +115,8 @@ def suggest_next_run(
             times = {each.cause: _predict_probe(plan, each, target) for each in (first, *rivals)}
         except RehearsalError:  # the run does not allow an explanation's keys
             continue
-        changes, purpose = dict(variant.changes), variant.label
+        changes = dict(variant.changes)
+        purpose = variant.label
         run = NextRun(
             changes, width, base_name, plan.source, purpose, times, one_rank_first, [*times]
         )
@@ -121,7 +125,8 @@ def suggest_next_run(
         if spanning or all(separated):
             return _with_other_causes(run, plan, posterior, target)
         if separated > best_separated:
-            best, best_separated = (run, plan), separated
+            best = (run, plan)
+            best_separated = separated
     return best and _with_other_causes(*best, posterior, target)
 
 
@@ -195,7 +200,8 @@ def _iter_new_probes(
 
 def _forecast(posterior: Posterior, response: Response, target: Response) -> _Forecast:
     origin = np.zeros_like(posterior.draws[0].position)
-    slopes, target_slopes = response.slopes(origin)[0], target.slopes(origin)[0]
+    slopes = response.slopes(origin)[0]
+    target_slopes = target.slopes(origin)[0]
     projected = np.array([draw.covariance for draw in posterior.draws]) @ slopes
     noise = np.array([draw.background.noise for draw in posterior.draws])
     means = response.log_ratios(posterior.positions)[:, 0]
@@ -219,7 +225,8 @@ def _list_outcomes(posterior: Posterior, response: Response) -> _Outcomes:
     shifts_by_fault: dict[int, FloatArray | None] = {}
     rows = []
     for index, draw in enumerate(posterior.draws):
-        fault, share = draw.placement.fault, 0.0
+        fault = draw.placement.fault
+        share = 0.0
         may_recur = draw.placement.affects_all_runs
         if fault and may_recur and fault_weights[id(fault)] >= _MIN_FAULT_WEIGHT:
             if id(fault) not in shifts_by_fault:
@@ -238,7 +245,8 @@ def _evaluate_probe(
     outcomes: _Outcomes, forecast: _Forecast, target: _Forecast, labels: Sequence[str]
 ) -> tuple[float, Ratio]:
     """Return a probe's mutual information with the label, and the target's relative width."""
-    rows, weights = outcomes.draws, outcomes.weights
+    rows = outcomes.draws
+    weights = outcomes.weights
     means = forecast.means[rows] + outcomes.shifts
     grid = np.linspace(means.min() - 0.2, means.max() + 0.2, _NUM_OUTCOMES)
     # A component narrower than the grid's spacing would fall between its points.

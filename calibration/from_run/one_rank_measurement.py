@@ -143,7 +143,8 @@ def _find_contradictions(result: OneRankResult, plan: ResolvedPlan) -> Iterator[
             raise UnusableMeasurementError(f"lacks settings.{key}", "run the one-rank job again")
         if (measured := result.settings[key]) != planned:
             yield PlanIssue(key, f"the run has {measured}, but the plan has {planned}", hint)
-    device, name = plan.built_cluster.device, result.environment.get("device", "")
+    device = plan.built_cluster.device
+    name = result.environment.get("device", "")
     gpu = TracedDevice(name=name, num_sms=result.gpu_sms, memory_bytes=result.gpu_memory_bytes)
     if result.is_gpu == device.is_cpu:
         problem = f"the job ran on {name or 'another device'}, but the plan has {device.name}"
@@ -188,7 +189,8 @@ def _extrapolate_kernels(
 
 def _beats_peak_rate(kernels: Mapping[TimedComponent, Seconds], plan: ResolvedPlan) -> bool:
     """Return whether the GEMMs, attention and convolutions take less time than is possible."""
-    model, device = plan.built_model, plan.built_cluster.device
+    model = plan.built_model
+    device = plan.built_cluster.device
     num_sequences = plan.batch.global_ * sequences_per_sample(plan.training)
     flop = (model.forward_flop() + model.backward_flop()) * num_sequences / plan.world_size
     math_time = sum(t for name, t in kernels.items() if name not in {"elementwise", "optimizer"})

@@ -17,7 +17,8 @@ from rehearsal.topologies.units import Bytes, Count, format_quantity, parse_quan
 
 _MAX_SMALL_BYTES = parse_quantity("1 KiB", "B")  # losses, norms and token counts
 # Calls are extrapolated less exactly, because buckets do not follow the layers.
-_CALLS_TOLERANCE, _MIN_CALLS_DIFFERENCE = 0.25, 3
+_CALLS_TOLERANCE = 0.25
+_MIN_CALLS_DIFFERENCE = 3
 
 
 class Volume(NamedTuple):

@@ -53,11 +53,13 @@ from rehearsal.topologies.units import Ratio, Seconds
 
 # Probabilities of a fault. A run's weight in the cautious fit falls from 1 at the first to 0 at the
 # second, because a profile that is fitted to a fault misleads every later prediction.
-_FULL_TRUST, _ZERO_TRUST = 0.2, 0.42
+_FULL_TRUST = 0.2
+_ZERO_TRUST = 0.42
 # With a single step time, the cautious fit changes a prediction by at most this much. The limit is
 # lifted gradually as the weight of the best explanation rises between the next two values.
 _MAX_UNEXPLAINED_CHANGE: Ratio = 0.08  # in log time
-_UNCLEAR_WEIGHT, _CLEAR_WEIGHT = 0.45, 0.6
+_UNCLEAR_WEIGHT = 0.45
+_CLEAR_WEIGHT = 0.6
 _MAX_FAULT_PROBABILITY = 0.5  # above it, both fits exclude a run
 # The common factor takes this share of the remaining log error, times the probability of no fault.
 # The share and its limit are chosen, not measured; `python -m tests.twins` shows their effect.
@@ -129,8 +131,10 @@ def fit_parameters(posterior: Posterior, max_noise: Ratio = np.inf) -> Parameter
     Args:
         max_noise: A limit on the standard deviation of what the fit may leave of a log step time.
     """
-    responses, observations = posterior.responses, posterior.observations
-    solver, errors = _Solver(posterior, max_noise), observations.errors
+    responses = posterior.responses
+    observations = posterior.observations
+    solver = _Solver(posterior, max_noise)
+    errors = observations.errors
     probabilities = posterior.fault_probabilities
     explanations = list_explanations(posterior)
     blamed_runs = explanations[0].runs  # numbered from 1
@@ -153,7 +157,8 @@ def fit_parameters(posterior: Posterior, max_noise: Ratio = np.inf) -> Parameter
         elif cautious is not full:
             cautious = _add_common_factor(posterior, cautious)
     is_stored, notes = _check_bounds(posterior, full)
-    full, cautious = full * is_stored, cautious * is_stored
+    full = full * is_stored
+    cautious = cautious * is_stored
     faults = _explain_exclusions(posterior, is_included)
     included_runs = [
         r.run for r, fault in zip(responses, faults, strict=True) if r.run and not fault
@@ -173,7 +178,8 @@ def fit_parameters(posterior: Posterior, max_noise: Ratio = np.inf) -> Parameter
     scaled = slopes[:, relevant] / observations.noise(_COVARIANCE_NOISE)[:, None]
     covariance = np.linalg.inv(np.eye(len(relevant)) + scaled.T @ scaled)
     values = parameter_values_at(cautious, responses[0].prior_values)
-    names, offsets = calibrated_parameter_names(), (full - cautious).clip(-_MAX_MOVE, _MAX_MOVE)
+    names = calibrated_parameter_names()
+    offsets = (full - cautious).clip(-_MAX_MOVE, _MAX_MOVE)
     return ParameterFit(
         values={names[k]: values[names[k]] for k in relevant},
         workload_factors={
@@ -224,7 +230,8 @@ def _add_common_factor(posterior: Posterior, position: FloatArray) -> FloatArray
     Whatever slows one job of a site tends to slow the others. Unlike a change of one component,
     a common factor cannot move another job by more than it moves the measured one.
     """
-    (response,), (probability,) = posterior.responses, posterior.fault_probabilities
+    (response,) = posterior.responses
+    (probability,) = posterior.fault_probabilities
     if probability > _MAX_FAULT_PROBABILITY or posterior.observations.is_upper_bound.any():
         return position
     time = response.simulate(parameter_values_at(position, response.prior_values))[0]
@@ -300,8 +307,10 @@ class _Solver:
     """Gauss-Newton steps under a normal prior with the posterior's second moments."""
 
     def __init__(self, posterior: Posterior, max_noise: Ratio) -> None:
-        self._responses, weights = posterior.responses, posterior.weights
-        self._observations, self._start = posterior.observations, weights @ posterior.positions
+        self._responses = posterior.responses
+        weights = posterior.weights
+        self._observations = posterior.observations
+        self._start = weights @ posterior.positions
         variances = np.array([np.diag(draw.covariance) for draw in posterior.draws])
         self._variances = weights @ (posterior.positions**2 + variances)
         if (cause := list_explanations(posterior)[0].cause) in WAN_CAUSES:
@@ -326,7 +335,8 @@ class _Solver:
         bounds = self._observations.errors
         is_exceeded = self._observations.is_upper_bound & (self.approximate(position) > bounds)
         if is_exceeded.any():
-            targets, is_used = np.where(is_exceeded, bounds, targets), is_used | is_exceeded
+            targets = np.where(is_exceeded, bounds, targets)
+            is_used = is_used | is_exceeded
             position = self._solve(self.approximate, targets, is_used, position, _MAX_ITERATIONS)
         if is_exact:
             position = self._solve(self._simulate, targets, is_used, position, _MAX_SIMULATIONS)
@@ -397,7 +407,8 @@ def build_scenarios(posterior: Posterior, position: FloatArray) -> list[Scenario
 
 def _split_by_factor(draws: list[Draw]) -> list[list[Draw]]:
     """Split the draws of one cause at their mean factor, unless the runs determine it."""
-    weights, log_factors = [draw.weight for draw in draws], [draw.log_factor for draw in draws]
+    weights = [draw.weight for draw in draws]
+    log_factors = [draw.log_factor for draw in draws]
     mean = np.average(log_factors, weights=weights)
     if np.average((np.array(log_factors) - mean) ** 2, weights=weights) < _MAX_SCENARIO_STD**2:
         return [draws]

@@ -197,7 +197,8 @@ def infer_posterior(
     responses: Sequence[Response], *, tries_assumptions: bool = False, has_faults: bool = True
 ) -> Posterior:
     """Weigh all hypotheses by their prior and by how well they explain the runs."""
-    observations, grid = _collect_observations(responses), _build_site_grid(responses)
+    observations = _collect_observations(responses)
+    grid = _build_site_grid(responses)
     site_shifts = stack_log_ratios(responses, grid.positions)
     faults = list(iter_faults(responses, tries_assumptions=tries_assumptions)) if has_faults else []
     blocks = list(_iter_blocks(responses, observations, faults, grid, site_shifts))
@@ -310,8 +311,10 @@ def _iter_blocks(
     grid: _SiteGrid,
     site_shifts: FloatArray,
 ) -> Iterator[_GridBlock]:
-    slopes, variances = stack_slopes(responses, grid.positions[0]), prior_stds() ** 2
-    is_bound, max_log_weight = observations.is_upper_bound, -np.inf
+    slopes = stack_slopes(responses, grid.positions[0])
+    variances = prior_stds() ** 2
+    is_bound = observations.is_upper_bound
+    max_log_weight = -np.inf
     overhead_priors = (
         {False: 1 - _PROFILER_PRIOR, True: _PROFILER_PRIOR} if any(is_bound) else {False: 1}
     )
@@ -323,7 +326,8 @@ def _iter_blocks(
     for placement, has_overhead, background in product(
         _iter_placements(responses, observations, faults), overhead_priors, BACKGROUNDS
     ):
-        fault, is_inflated = placement.fault, is_bound & has_overhead
+        fault = placement.fault
+        is_inflated = is_bound & has_overhead
         is_affected = _is_affected(placement.shifts).any(axis=0)
         jitters = is_affected * (fault.jitter if fault else 0.0)
         noise = observations.noise(background.noise) ** 2 + jitters**2
@@ -338,7 +342,8 @@ def _iter_blocks(
         if log_scale < max_log_weight - _NEGLIGIBLE_LOG_WEIGHT:
             continue
         errors = observations.errors - placement.shifts - is_inflated * _PROFILER_SHIFT
-        whitened_errors, whitened_shifts = errors @ whitening.T, site_shifts @ whitening.T
+        whitened_errors = errors @ whitening.T
+        whitened_shifts = site_shifts @ whitening.T
         # Expand the squared distance between them, so that all pairs take one matrix product.
         log_size_priors = np.log(fault.size_priors if fault else 1.0)
         by_size = log_size_priors - 0.5 * (whitened_errors**2).sum(axis=1)

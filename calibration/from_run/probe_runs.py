@@ -21,7 +21,9 @@ SAME_JOB = "the same job at another size"
 _DEFAULT_SCALE_UP = 32  # default target's nodes over the largest run's
 _MAX_TARGET_NODES = 512
 _MAX_NODE_DOUBLINGS = 6  # in search of a size that fits in memory
-_SHORT_SEQUENCE, _MEDIUM_SEQUENCE, _LONG_SEQUENCE = 128, 1024, 32768
+_SHORT_SEQUENCE = 128
+_MEDIUM_SEQUENCE = 1024
+_LONG_SEQUENCE = 32768
 _LARGE_MICRO_BATCH = 16
 _UNSHARDED_KEYS = (
     *("tensor", "context", "expert", "sequence", "async_tensor", "shard"),
@@ -68,7 +70,8 @@ def iter_probes(plan: ResolvedPlan, max_nodes: int) -> Iterator[Probe]:
 def _iter_smaller_jobs(plan: ResolvedPlan, max_nodes: int) -> Iterator[Probe]:
     """Yield the job at the two smallest sizes that fit, also with few micro-batches."""
     gpus_per_replica = plan.world_size // plan.parallelism.data
-    nodes, num_sizes = -(-gpus_per_replica // plan.cluster.devices_per_node), 0
+    nodes = -(-gpus_per_replica // plan.cluster.devices_per_node)
+    num_sizes = 0
     for _ in range(_MAX_NODE_DOUBLINGS):
         if nodes > max_nodes or num_sizes == 2:
             return
@@ -79,7 +82,8 @@ def _iter_smaller_jobs(plan: ResolvedPlan, max_nodes: int) -> Iterator[Probe]:
         whole = _make_probe(plan, changes, SAME_JOB, plan.num_microbatches)
         short = _make_probe(plan, changes, "few micro-batches expose communication")
         yield from filter(None, (whole, short))
-        nodes, num_sizes = 2 * nodes, num_sizes + bool(whole or short)
+        nodes = 2 * nodes
+        num_sizes = num_sizes + bool(whole or short)
 
 
 def _iter_stress_tests(plan: ResolvedPlan, max_nodes: int) -> Iterator[Probe]:

@@ -84,7 +84,8 @@ def format_profile_with_constants(plan: ResolvedPlan, constants: Mapping[str, Ra
 
 def _open_profile(plan: ResolvedPlan, version: int | None) -> Any:
     """Return the plan's profile file, or a new one on a built-in base. None keeps its format."""
-    name, profile = get_profile_name(plan), select_profile(plan.source, plan.built_cluster.device)
+    name = get_profile_name(plan)
+    profile = select_profile(plan.source, plan.built_cluster.device)
     if not is_toml_path(name):
         header = {"format": version or RUNS_PROFILE_FORMAT_VERSION, "basis": _BASIS_NOTE}
         return tomlkit.parse(to_toml(header | {"base": name}, _HEADER_LINES))
@@ -110,7 +111,8 @@ def make_base_absolute(text: str, plan: ResolvedPlan) -> str:
 
 def merge_links(profile: Path, links: Path) -> str:
     """Return the TOML of the profile file `profile`, with link constants from `links`."""
-    document, links_document = _read_document(profile), _read_document(links)
+    document = _read_document(profile)
+    links_document = _read_document(links)
     document.setdefault("links", {}).update(links_document["links"].unwrap())
     if "networks" in links_document:
         earlier = document.unwrap().get("networks", [])

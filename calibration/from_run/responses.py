@@ -127,9 +127,12 @@ class Response:
         self, plan: ResolvedPlan, prior_values: ParameterValues, run: CalibratedRun | None = None
     ) -> None:
         """Simulate the plan at a few values of each parameter that can affect it."""
-        self.plan, self.prior_values, self.run = plan, prior_values, run
+        self.plan = plan
+        self.prior_values = prior_values
+        self.run = run
         self.quantities: list[str] = [STEP]
-        self.measured, self.offsets = np.zeros(0), np.zeros(1)
+        self.measured = np.zeros(0)
+        self.offsets = np.zeros(1)
         self._counted_as_elementwise: list[str] = []
         self._shifts: dict[frozenset[tuple[str, Any]], FloatArray | None] = {}
         if run:
@@ -173,7 +176,8 @@ class Response:
 
     def bus_bandwidth_changes(self, rate: BytesPerSecond) -> dict[str, Any]:
         """Return the plan key that gives the network a bus bandwidth."""
-        cluster, text = self.plan.source.cluster, format_quantity(rate, "B/s")
+        cluster = self.plan.source.cluster
+        text = format_quantity(rate, "B/s")
         # A value without a node count is of two nodes, and so would be within one NVLink domain.
         is_rack = nodes_per_domain(cluster) > 1
         return {BUS_BANDWIDTH_KEY: {str(cluster.nodes): text} if is_rack else text}
@@ -322,7 +326,8 @@ class Response:
 
 def _find_kinked_segments(knots: Mapping[float, FloatArray]) -> list[tuple[float, float]]:
     """Return the segments of a convex curve whose slope differs from that of the previous one."""
-    factors, bent = sorted(knots), []
+    factors = sorted(knots)
+    bent = []
     for before, low, high in zip(factors, factors[1:], factors[2:], strict=False):
         extended = knots[low] + (knots[low] - knots[before]) * (high - low) / (low - before)
         if np.abs(extended / knots[high] - 1).max() > _MAX_CURVE_ERROR * high / low:

@@ -177,7 +177,8 @@ class Calibration:
     def _format_warnings(self) -> Iterator[str]:
         remedy = "Add a second run" if len(self.runs) == 1 else "Repeat that run"
         for run_number, run in enumerate(self.runs, start=1):
-            ratio, error = run.measured_s / run.before_s, run.after_s / run.measured_s - 1
+            ratio = run.measured_s / run.before_s
+            error = run.after_s / run.measured_s - 1
             is_unexplained = abs(error) > _MAX_RESIDUAL_ERROR
             opening = f"Warning: run {run_number} takes {ratio:.2g} times its predicted time."
             # A trace has its own notes on the profiler and on waits.
@@ -230,7 +231,8 @@ class Calibration:
 
 def describe_steps(inference: Inference, fit: ParameterFit) -> tuple[CalibratedStep, ...]:
     """Return each run's measured, predicted and fitted times."""
-    steps, responses = [], inference.posterior.responses
+    steps = []
+    responses = inference.posterior.responses
     for given, response, after, fault in zip(
         inference.given.responses, responses, fit.times, fit.faults, strict=True
     ):

@@ -34,7 +34,8 @@ from rehearsal.topologies.step_components import WAN_PARAMETERS
 from rehearsal.topologies.units import Ratio, Seconds
 
 # Log standard deviations of each phase's factor, and of a measured time.
-_PHASE_SPREAD, _NOISE = 0.3, 0.005
+_PHASE_SPREAD = 0.3
+_NOISE = 0.005
 _MIN_WAN_SHARE: Ratio = 0.5  # of the step
 _WAN_SPREAD = 2.0  # wide, so that the link takes the error of whatever time it dominates
 _MAX_MOVE, _MAX_STEP, _SLOPE_STEP, _TOLERANCE = 3.0, 1.0, 0.1, 0.003  # in log factor
@@ -67,8 +68,10 @@ def fit_rl_phases(
         format_profile: Returns the profile with some values, as a text that is valid in any folder.
         known: The parameters that ordinary runs have determined.
     """
-    runs, groups = inference.runs, [*PHASE_PARAMETERS.values()]
-    has_phases, is_wan_bound = any(run.record.phases_s for run in runs), _is_wan_bound(inference)
+    runs = inference.runs
+    groups = [*PHASE_PARAMETERS.values()]
+    has_phases = any(run.record.phases_s for run in runs)
+    is_wan_bound = _is_wan_bound(inference)
     if any(count_sites(run.plan.cluster) > 1 for run in runs) and (has_phases or is_wan_bound):
         groups += [(name,) for name in WAN_PARAMETERS if name not in known]
 
@@ -146,7 +149,8 @@ def _list_targets(run: CalibratedRun) -> _Times:
     If phases were measured, the step time is not used, because it includes unmodelled work.
     """
     times: _Times = {str(name): time for name, time in run.phases_s.items()}
-    total, wait = sum(times.values()), times.pop("generation_wait", 0.0)
+    total = sum(times.values())
+    wait = times.pop("generation_wait", 0.0)
     # A trainer that hardly waits shows only that the generators are faster than it.
     if wait > _MIN_WAIT_SHARE * total:
         times[STEP] = total

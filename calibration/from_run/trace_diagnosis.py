@@ -56,7 +56,8 @@ def compare_trace(
     Raises:
         PlanError: the file is not a supported trace.
     """
-    loaded_plan, path = to_plan(plan, overrides), os.fspath(trace)
+    loaded_plan = to_plan(plan, overrides)
+    path = os.fspath(trace)
     try:
         step = read_trace(path, to_builtin_types(num_steps))
     except PlanError as trace_error:

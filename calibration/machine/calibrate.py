@@ -174,7 +174,9 @@ class _MachineCalibration:
     def __init__(
         self, machine: MachineMeasurements, links: LinkCalibration, out: Path, log: LogFn
     ) -> None:
-        self._machine, self._out, self._log = machine, out, log
+        self._machine = machine
+        self._out = out
+        self._log = log
         self._partial_file = AutosavedFile(out)
         self._sweeps: dict[str, KernelSweep] = {}
         self._links = links
@@ -239,7 +241,8 @@ class _MachineCalibration:
 
     def _measure_overheads(self) -> None:
         """Measure host overheads. Those of collectives need two local ranks and their link."""
-        device, dtypes = self._machine.device, list(self._nonempty_sweeps())
+        device = self._machine.device
+        dtypes = list(self._nonempty_sweeps())
         has_two_ranks = bool(self._link_sections) and not detect_launch()
         if device == "cpu" and not (has_two_ranks and "fp32" in dtypes):
             return

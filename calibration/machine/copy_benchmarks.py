@@ -55,7 +55,8 @@ def benchmark_fp8_gemms(device: str) -> Iterator[dict[str, Any]]:
     """Yield the times of square FP8 GEMMs, if the GPU supports them."""
     if not get_device(device).has_fp8():
         return
-    timer, unit_scale = BenchmarkTimer(device), torch.ones((), device=device)
+    timer = BenchmarkTimer(device)
+    unit_scale = torch.ones((), device=device)
     for n in _FP8_GEMM_SIZES:
         left = torch.randn(n, n, device=device).to(torch.float8_e4m3fn)
         # cuBLAS requires the second FP8 operand in column-major layout.

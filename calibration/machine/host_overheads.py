@@ -46,7 +46,8 @@ from rehearsal.topologies.units import Ratio, Seconds, parse_quantity
 
 ProfileConstants = Mapping[str, float]  # by name, in SI units
 
-_NUM_TRIALS, _NUM_ROUNDS = 5, 41
+_NUM_TRIALS = 5
+_NUM_ROUNDS = 41
 _WARMUP_ROUNDS = 3
 _ALL_REDUCE_BYTES = int(parse_quantity("4 MiB", "B"))  # a typical gradient bucket or layer on CPUs
 _COMM_TO_STEP_RATIO: Ratio = 0.8  # as long as can still hide behind the step
@@ -151,7 +152,8 @@ def _time_probes(
     plans: Sequence[ResolvedPlan], device: str, num_rounds: int, context: RankContext
 ) -> _ProbeTimes:
     """Run a step of each plan in turn. Rank 0 runs the first, single-rank plan alone."""
-    hardware, reference = get_device(device), ReferenceKernel()
+    hardware = get_device(device)
+    reference = ReferenceKernel()
     lone_plan, *parallel_plans = plans
     tasks = [build_task(build_job(plan), device=device, dropout=DROPOUT) for plan in parallel_plans]
     select_device(tasks[0], context, 2)
@@ -159,7 +161,8 @@ def _time_probes(
         build_step_fn(lone_plan, device) if context.rank == 0 else list
     ]
     steps += [build_trainer(task, context).prepare_step(0) for task in tasks]
-    rounds, reference_times = [], []
+    rounds = []
+    reference_times = []
     for index in range(_WARMUP_ROUNDS + num_rounds):
         context.report_progress(f"round {index} of the probes")
         times = []
@@ -201,14 +204,16 @@ def _solve_host_time(predict: Callable[[Seconds], Seconds], measured: Seconds) -
     """
     if predict(0.0) >= measured:
         return 0.0
-    previous, value = 2 * _INITIAL_HOST_TIME, _INITIAL_HOST_TIME
+    previous = 2 * _INITIAL_HOST_TIME
+    value = _INITIAL_HOST_TIME
     previous_time = predict(previous)
     for _ in range(_MAX_SECANT_STEPS):
         step_time = predict(value)
         if step_time == previous_time or abs(step_time / measured - 1) < _FIT_TOLERANCE:
             break
         slope = (previous_time - step_time) / (previous - value)
-        previous, previous_time = value, step_time
+        previous = value
+        previous_time = step_time
         value = max(value + (measured - step_time) / slope, 0.0)
     return value
 

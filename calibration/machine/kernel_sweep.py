@@ -126,7 +126,8 @@ class KernelSweep:
 
     def benchmark_model(self, model_config: Mapping[str, Any], batch_size: int) -> None:
         """Benchmark each operator and the optimizer step of the model in `model_config`."""
-        model, options = model_from_config(model_config), self.tensor_options
+        model = model_from_config(model_config)
+        options = self.tensor_options
         progress_label = f"operators of {model.name}, {batch_size} samples"
         lstm_gemms = self._lstm_gemm_replays(model, batch_size)
         if lstm_gemms:
@@ -147,7 +148,8 @@ class KernelSweep:
         calls_per_round: int = _CALLS_PER_ROUND,
     ) -> None:
         """Time the operators and `extra_calls`, `calls_per_round` at a time, until the deadline."""
-        start, num_before = time.monotonic(), len(self.measurements)
+        start = time.monotonic()
+        num_before = len(self.measurements)
         dtype_bytes = float(self.tensor_options.dtype.itemsize)
         calls = (
             call for replay in operator_replays for call in iter_operator_calls(replay, dtype_bytes)
@@ -167,7 +169,8 @@ class KernelSweep:
 
     def _take_round(self, calls: Iterator[OperatorCall], max_calls: int) -> list[OperatorCall]:
         """Return the next calls, and fewer if their tensors would fill the GPU."""
-        device, round_calls = get_device(self.timer.device), []
+        device = get_device(self.timer.device)
+        round_calls = []
         device.reset_peak_memory()
         for call in itertools.islice(calls, max_calls):
             round_calls.append(call)

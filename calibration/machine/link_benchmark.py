@@ -363,10 +363,12 @@ def _time_between_kernels(
     small collective then takes several times as long as after a barrier on idle cores.
     """
     dist.barrier(group)
-    start, kernel_time = time.perf_counter(), 0.0
+    start = time.perf_counter()
+    kernel_time = 0.0
     for _ in range(num_calls):
         # Equal on all ranks, but varied, so that the calls do not keep step with the ticks.
-        duration, kernel_start = rng.uniform(*_KERNEL_TIME_RANGE), time.thread_time()
+        duration = rng.uniform(*_KERNEL_TIME_RANGE)
+        kernel_start = time.thread_time()
         while (elapsed := time.thread_time() - kernel_start) < duration:
             kernel()
         kernel_time += elapsed

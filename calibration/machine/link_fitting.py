@@ -110,7 +110,8 @@ def select_wire_timings(timings: Sequence[CollectiveTiming]) -> list[CollectiveT
 def device_links(cluster: TomlTable) -> TomlTable:
     """Return the profile's `[device]` entries that make the cluster's links the defaults."""
     hardware = _collective_plan("all-reduce", 1, cluster).build_cluster()
-    device, device_fields = hardware.device, {}
+    device = hardware.device
+    device_fields = {}
     if hardware.fabric.name != LOOPBACK:
         link_field_names = ("host", "pcie", "network", "adapters_per_device", "nvlink_domain")
         device_fields = {

@@ -59,10 +59,8 @@ def record_operators(
     yield from recorded
     last_op = model.layers[-1].operators[-1]
     if isinstance(last_op, Elementwise) and isinstance(last_op.function, Loss):
-        loss_fn, arguments = (
-            get_loss_function(model),
-            _clone_tensors((outputs,), is_model_input=False),
-        )
+        loss_fn = get_loss_function(model)
+        arguments = _clone_tensors((outputs,), is_model_input=False)
         yield OperatorReplay(
             last_op, lambda logits: loss_fn(logits, targets), arguments, batch_size
         )

@@ -97,7 +97,8 @@ def _iter_backward_kernels(
 ) -> Iterator[tuple[tuple[KernelWork, ...], list[Tensor]]]:
     """Yield groups of backward kernels and the tensors whose gradients they compute."""
     operator = replay.operator
-    dgrad_kernels, wgrad_kernels = operator.backward_input(shard), operator.backward_weight(shard)
+    dgrad_kernels = operator.backward_input(shard)
+    wgrad_kernels = operator.backward_weight(shard)
     if isinstance(operator, Linear | Convolution):
         parameters = replay.parameters()
         yield dgrad_kernels, replay.inputs_requiring_grad()
@@ -149,7 +150,8 @@ def _split_by_function(
     if len(functions) == 1:
         yield _make_measurement(named_kernels, timing)
         return
-    remaining_time, unmeasured = timing.device_time, []
+    remaining_time = timing.device_time
+    unmeasured = []
     for kernel in named_kernels:
         is_standalone = kernel.function.startswith(_STANDALONE_PREFIXES)
         known_time = None
@@ -166,7 +168,8 @@ def _split_by_function(
 
 
 def _make_measurement(kernels: Sequence[KernelWork], timing: CallTiming) -> TimedKernel:
-    kernel, num_kernels = kernels[0], len(kernels)
+    kernel = kernels[0]
+    num_kernels = len(kernels)
     point = KernelMeasurement(
         kernel_dims(kernel), kernel.flop, kernel.bytes_accessed, timing.device_time / num_kernels
     )

@@ -25,12 +25,11 @@ from rehearsal.topologies.units import format_quantity, parse_quantity
 TomlTable = dict[str, Any]
 
 _REPORT_DIGITS = 4
-_TOY_MODEL_SIZES, _SMALL_GPU_MODEL_SIZES = (4, 64, 4, 16, 128), (8, 1024, 16, 2048, 32_000)
+_TOY_MODEL_SIZES = (4, 64, 4, 16, 128)
+_SMALL_GPU_MODEL_SIZES = (8, 1024, 16, 2048, 32_000)
 # On a data-centre GPU, smaller kernels would finish before Python launches the next.
-_LARGE_GPU_MODEL_SIZES, _LARGE_GPU_MEMORY = (
-    (4, 4096, 32, 8192, 32_000),
-    parse_quantity("40 GB", "B"),
-)
+_LARGE_GPU_MODEL_SIZES = (4, 4096, 32, 8192, 32_000)
+_LARGE_GPU_MEMORY = parse_quantity("40 GB", "B")
 _ALL_GPUS = 0  # one rank per GPU; skipped with four GPUs or fewer
 _MAX_FIXED_RANKS = 4
 PARALLEL_LAYOUTS: Mapping[str, tuple[int, TomlTable]] = {
@@ -137,7 +136,8 @@ def validate_plan(
     is_shared = shares_gpus(plan, device)
     options = RunOptions(device=device, backend="gloo" if is_shared else None)
     comparison = validate_training(name, plan, options)
-    measured, step_comparison = comparison.measured, comparison.metrics[0]
+    measured = comparison.measured
+    step_comparison = comparison.metrics[0]
     step_time = format_quantity(measured.step_time_s, "s", _REPORT_DIGITS)
     result = {
         "split": name,

@@ -26,7 +26,8 @@ from rehearsal.topologies.profile_schema import (
 )
 from rehearsal.topologies.units import Bytes, Ratio, format_quantity
 
-_SIGNIFICANT_DIGITS, _SHEET_DIGITS = 4, 6
+_SIGNIFICANT_DIGITS = 4
+_SHEET_DIGITS = 6
 _MIN_LAUNCH_FACTOR: Ratio = 0.01  # the parameter must be positive
 
 
@@ -96,7 +97,8 @@ def format_machine_profile(machine: MachineMeasurements) -> str:
 def _describe_catalogue_device(machine: MachineMeasurements) -> dict[str, Any]:
     """Return the sections that extend a GPU's built-in profile by what was measured."""
     device = catalogue.get_device(machine.catalogue_device)
-    constants, parameters = dict(machine.overhead_constants or {}), {}
+    constants = dict(machine.overhead_constants or {})
+    parameters = {}
     if machine.memory_overhead:
         constants["device_overhead"] = machine.memory_overhead
     if "host_forward" in constants:
@@ -135,7 +137,8 @@ def _describe_measured_device(
     machine: MachineMeasurements, kernel_tables: Mapping[str, KernelTable]
 ) -> dict[str, Any]:
     """Return the sections of a device whose peak rates are its fastest measured kernels."""
-    primary_table, is_cpu = next(iter(kernel_tables.values())), machine.device == "cpu"
+    primary_table = next(iter(kernel_tables.values()))
+    is_cpu = machine.device == "cpu"
     return {
         # A CPU thread cannot launch kernels while it computes.
         **({"blocking": True} if is_cpu and machine.overhead_constants is not None else {}),

@@ -90,12 +90,14 @@ def measure_step(
 ) -> StepMeasurement:
     """Warm up a single-device plan, then time `num_steps` steps."""
     hardware = get_device(device)
-    thread_times, wall_times = [], []
+    thread_times = []
+    wall_times = []
     # What earlier benchmarks have left on the GPU is no part of this step.
     gc.collect()
     hardware.empty_cache()
     hardware.reset_peak_memory()
-    earlier_allocated, earlier_reserved = hardware.peak_memory(), hardware.peak_reserved_memory()
+    earlier_allocated = hardware.peak_memory()
+    earlier_reserved = hardware.peak_reserved_memory()
     with hardware.tf32(enabled=plan.training.precision == "tf32"):
         step = build_step_fn(plan, device, mode)
         for _ in range(_WARMUP_STEPS):
@@ -110,7 +112,8 @@ def measure_step(
     step_times = wall_times if hardware.is_asynchronous else thread_times
     allocated = (hardware.peak_memory() or math.nan) - (earlier_allocated or 0.0)
     reserved = (hardware.peak_reserved_memory() or 0.0) - (earlier_reserved or 0.0)
-    median, spread = statistics.median(step_times), relative_spread(step_times)
+    median = statistics.median(step_times)
+    spread = relative_spread(step_times)
     return StepMeasurement(
         median, statistics.median(wall_times), spread, allocated, reserved or None
     )

@@ -75,7 +75,8 @@ class BenchmarkTimer(NamedTuple):
         if self.core_speed:
             time_once = _correct_for_drift(time_once, self.core_speed)
         rounds: list[list[tuple[Seconds, Seconds]]] = []
-        start, total_limit = time.monotonic(), self.time_limit * len(fns)
+        start = time.monotonic()
+        total_limit = self.time_limit * len(fns)
         while len(rounds) < self.repetitions:
             if len(rounds) >= _MIN_REPETITIONS and time.monotonic() - start > total_limit:
                 break
@@ -87,7 +88,8 @@ class BenchmarkTimer(NamedTuple):
 
 def _correct_for_drift(time_once: _TimeOnce, core_speed: CoreSpeed) -> _TimeOnce:
     """Return a timing function that divides by the core's slowdown of the moment."""
-    slowdown, next_sample = 1.0, 0.0
+    slowdown = 1.0
+    next_sample = 0.0
 
     def time_corrected(fn: BenchmarkFn, outputs: list[object]) -> tuple[Seconds, Seconds]:
         nonlocal slowdown, next_sample

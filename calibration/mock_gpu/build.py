@@ -56,7 +56,8 @@ def build_library() -> Path:
     library.parent.mkdir(parents=True, exist_ok=True)
     # The ranks of a job may all build at once, so none may see an unfinished file.
     with TemporaryDirectory(dir=library.parent) as folder:
-        no_ops, output = Path(folder, "no_ops.c"), Path(folder, _LIBRARY_NAME)
+        no_ops = Path(folder, "no_ops.c")
+        output = Path(folder, _LIBRARY_NAME)
         no_ops.write_text(_format_no_ops(packages), encoding="utf-8")
         includes = [f"-isystem{packages}/nvidia/{name}/include" for name in _INCLUDE_FOLDERS]
         flags = ["-O1", "-Wall", "-shared", "-fPIC", f"-Wl,-soname,{_LIBRARY_NAME}", *includes]

@@ -129,7 +129,8 @@ def _matches_name(catalogue_words: Sequence[str], driver_words: Sequence[str]) -
 
 def describe_cluster(cluster: Mapping[str, Any]) -> str:
     """Describe the assumed cluster in one line."""
-    num_nodes, device = cluster["nodes"], cluster["device"]
+    num_nodes = cluster["nodes"]
+    device = cluster["device"]
     description = f"{num_nodes} x {cluster['devices_per_node']} {device}"
     network = cluster.get("network")
     return f"{description}, {network.get('link')} between nodes" if network else description

@@ -243,7 +243,8 @@ def _build_samples(
     run: NcclTestRun, path: Path, cluster: Mapping[str, Any]
 ) -> list[CollectiveSample]:
     ranks_key = {"ranks": run.num_ranks} if run.num_ranks else {}
-    samples, num_groups = [], run.groups_per_node
+    samples = []
+    num_groups = run.groups_per_node
     for row in sorted(run.rows, key=lambda row: row.size):
         collective = {"pattern": run.pattern, "size": f"{row.size:.0f} B", **ranks_key}
         plan = CollectivePlan.from_mapping({"collective": collective, "cluster": cluster})

@@ -99,19 +99,25 @@ class NcclTestRun:
 
 def parse_nccl_log(text: str) -> Iterator[NcclTestRun]:
     """Yield each run of a log that has results. One without a rank list keeps the previous one."""
-    test_name, first_line, is_new_list = "", 0, True
+    test_name = ""
+    first_line = 0
+    is_new_list = True
     ranks: dict[int, re.Match[str]] = {}
     rows: list[NcclTestRow] = []
     for number, line in enumerate(text.split("\n"), start=1):
-        name, rank = _TEST_NAME.search(line), _RANK_LINE.search(line)
+        name = _TEST_NAME.search(line)
+        rank = _RANK_LINE.search(line)
         if rows and (name or rank or _RUN_HEADER.search(line)):
             yield replace(_build_run(test_name, ranks, rows), line=first_line)
-            test_name, rows, is_new_list = "", [], True
+            test_name = ""
+            rows = []
+            is_new_list = True
         if name and "concluded" not in line:
             test_name = name[1] or name[2] or name[3]
         if rank:
             if is_new_list or int(rank["rank"]) in ranks:  # the last run may have failed early
-                ranks, is_new_list = {}, False
+                ranks = {}
+                is_new_list = False
             ranks[int(rank["rank"])] = rank
         elif row := _parse_row(line):
             first_line = first_line if rows else number
@@ -166,7 +172,8 @@ def _parse_row(line: str) -> NcclTestRow | None:
     match = _RESULT_LINE.search(_MERGED_COLUMNS.sub(" ", line))
     if match is None:
         return None
-    size, columns = float(match[1]), match[4].split()
+    size = float(match[1])
+    columns = match[4].split()
     for offset in range(len(columns) - 2):  # skip the root column, if any
         try:
             time, algbw, busbw = map(float, columns[offset : offset + 3])

@@ -383,7 +383,8 @@ class _ProtocolFitter(NamedTuple):
             sample_errors = weights * relative_errors(targets, self.trial_profile(protocols))
             # Accept another protocol only if it clearly improves the fit.
             if (error := float(np.linalg.norm(sample_errors))) < best_error - _TARGET_ERROR:
-                best_protocols, best_error = protocols, error
+                best_protocols = protocols
+                best_error = error
                 worst_error = float(np.abs(sample_errors).max())
             if np.abs(sample_errors).max() < _TARGET_ERROR:
                 break

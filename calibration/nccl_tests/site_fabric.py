@@ -63,7 +63,8 @@ def fit_link_and_fabric(
         fabric_hop=min((_bound_fabric_hop(each[0], profile) for each in all_series), default=inf),
     )
     links = fit_link(samples, profile, site)
-    name, fitted = bottleneck_link(samples[0].plan).name, with_links(profile, links)
+    name = bottleneck_link(samples[0].plan).name
+    fitted = with_links(profile, links)
     table = tuple((nodes, _adjust_bandwidth(series, name, fitted)) for nodes, series in measured)
     return links | {name: replace(links[name], bus_bandwidth=table)}
 
@@ -76,7 +77,8 @@ def _split_into_series(samples: Sequence[CollectiveSample]) -> list[_Series]:
     """Group the samples of ring patterns between nodes by pattern and number of ranks."""
     series = defaultdict(list)
     for sample in sorted(samples, key=lambda sample: sample.plan.collective.size):
-        pattern, num_nodes = sample.plan.collective.pattern, _count_nodes(sample)
+        pattern = sample.plan.collective.pattern
+        num_nodes = _count_nodes(sample)
         if pattern in _RING_PATTERNS and num_nodes > 1 and not sample.is_one_rail:
             series[pattern, num_nodes, sample.plan.num_ranks].append(sample)
     return list(series.values())
@@ -88,7 +90,8 @@ def _shows_bandwidth(series: _Series) -> bool:
 
 def _bus_bandwidth(series: _Series) -> BytesPerSecond:
     """Return the bus bandwidth of the bytes that the largest message adds to the smallest."""
-    (small, small_time, _), (large, large_time, _) = series[0], series[-1]
+    small, small_time, _ = series[0]
+    large, large_time, _ = series[-1]
     added_bytes = large.collective.size - small.collective.size
     factor = bus_factor(large.collective.pattern, large.num_ranks)  # type: ignore[arg-type]  # a log has single patterns
     if large_time <= _MIN_TIME_SPAN * small_time:  # all its messages are large
@@ -113,7 +116,8 @@ def _ring_step(all_series: Sequence[_Series], profile: Profile) -> Seconds:
 
     All-reduces are ignored, because a log does not say at which sizes they ran on trees.
     """
-    step_times, is_limit = [], False
+    step_times = []
+    is_limit = False
     for series in all_series:
         if series[0].plan.collective.pattern == "all-reduce":
             continue

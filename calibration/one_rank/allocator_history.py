@@ -40,7 +40,8 @@ def start_recording(*, has_trace: bool = False) -> None:
 def inspect_step(*, has_tensors: bool) -> Generator[None, None, AllocatorFindings]:
     """Observe one step."""
     gpu = Cuda()
-    earlier_peak, reserved_peak = gpu.peak_memory(), gpu.peak_reserved_memory()
+    earlier_peak = gpu.peak_memory()
+    reserved_peak = gpu.peak_reserved_memory()
     gpu.reset_peak_memory()
     before = take_memory_snapshot() if has_tensors else None
     start_recording(has_trace=has_tensors)
@@ -80,7 +81,8 @@ def _find_peak_blocks(before: Mapping[str, Any], after: Mapping[str, Any]) -> It
 
 
 def _group_by_source(blocks: Iterable[_Block]) -> tuple[TensorGroup, ...]:
-    sizes, counts = Counter[str](), Counter[str]()
+    sizes = Counter[str]()
+    counts = Counter[str]()
     for block in blocks:
         source = _describe_source(block["frames"])
         sizes[source] += block["size"]

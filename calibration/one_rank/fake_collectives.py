@@ -50,7 +50,8 @@ class CollectiveCounts:
         self.calls: Counter[tuple[str, int, int]] = Counter()
         self.group_calls: Counter[tuple[str, str, int]] = Counter()
         self.copies: Counter[tuple[int, bool]] = Counter()
-        self._device, self._compute_stream = device, device.current_stream()
+        self._device = device
+        self._compute_stream = device.current_stream()
 
     def record(self, name: str, arguments: dict[str, Any], written: list[int]) -> None:
         """Count a call of an operator, given the bytes that it wrote to each output."""
@@ -95,11 +96,13 @@ class _FakeCollectives:
     def _build_kernel(self, name: str) -> Callable[..., Any]:
         schema = get_schema(getattr(torch.ops.c10d, name).default)
         argument_names = [argument.name for argument in schema.arguments]
-        has_outputs, returns_tensors = "output" in argument_names[0], len(schema.returns) > 1
+        has_outputs = "output" in argument_names[0]
+        returns_tensors = len(schema.returns) > 1
         finished_work = FakeWork().boxed()
 
         def kernel(*args: Any) -> Any:
-            arguments, tensors = dict(zip(argument_names, args, strict=False)), _flatten(args[0])
+            arguments = dict(zip(argument_names, args, strict=False))
+            tensors = _flatten(args[0])
             sources: list[Tensor] | list[Tensor | None] = []
             if has_outputs:
                 sources = _flatten(args[1]) or [None]
@@ -132,8 +135,10 @@ def _fill(output: Tensor, source: Tensor | None) -> int:
     if source is None or not source.numel() or source.dtype != output.dtype:
         source = _make_random_values(output.dtype, output.device)
     # Like a collective, `data` leaves autograd's version counters alone.
-    target, values = output.data.contiguous().view(-1), source.data.reshape(-1)
-    size, period = target.numel(), values.numel()
+    target = output.data.contiguous().view(-1)
+    values = source.data.reshape(-1)
+    size = target.numel()
+    period = values.numel()
     start = min(period, size) if target.data_ptr() == values.data_ptr() else 0  # in place
     end = max(size - size % period, start)
     if end > start:

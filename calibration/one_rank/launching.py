@@ -44,7 +44,10 @@ class JobRunner:
         self, folder: Path, job: Mapping[str, Any], arguments: Sequence[str], out: Path
     ) -> None:
         """Prepare the programs in `folder` that `job` lists, with `arguments` after their own."""
-        self._folder, self._job, self._arguments, self._out = folder, job, arguments, out
+        self._folder = folder
+        self._job = job
+        self._arguments = arguments
+        self._out = out
         self._is_gpu = job["device"] == "cuda"
         self._loops = {run["program"]: self._create_loop(run) for run in chain(*job["groups"])}
         self.is_saved = False
@@ -93,7 +96,8 @@ class JobRunner:
 
     def _start_loop(self, stack: ExitStack, run: _Run) -> Loop:
         """Start a program and wait for its first step, so that no two compile the same files."""
-        program, logs = self._folder / run["program"], Path(f"{self._out.stem}-logs")
+        program = self._folder / run["program"]
+        logs = Path(f"{self._out.stem}-logs")
         log = self._out.parent / logs / f"{program.stem}.log"
         log.parent.mkdir(exist_ok=True)
         loop = self._loops[run["program"]] = self._create_loop(run)
@@ -101,7 +105,8 @@ class JobRunner:
         connection, process = stack.enter_context(
             start_program(program, {**self._job, **run}, log, self._arguments)
         )
-        loop.connections, loop.describe_exit = [connection], partial(describe_exit, process, log)
+        loop.connections = [connection]
+        loop.describe_exit = partial(describe_exit, process, log)
         with show_elapsed_time(f"starting {program.name}"):
             loop.wait_for_start()
         return loop

@@ -90,9 +90,11 @@ def check_memory(job: OneRankJob, gpu: Device, context_bytes: Bytes) -> MemoryCh
 def _run_steps(job: OneRankJob, environment: Mapping[str, str]) -> MemoryCheck:
     """Run three steps: the first creates the optimizer state, and the second DDP's buckets."""
     ((name, text),) = job.programs.items()
-    description, findings = job.description | {"records_allocations": True}, []
+    description = job.description | {"records_allocations": True}
+    findings = []
     with TemporaryDirectory() as folder:
-        program, log = Path(folder, name), Path(folder, "output.log")
+        program = Path(folder, name)
+        log = Path(folder, "output.log")
         program.write_text(text, encoding="utf-8")
         variables = {**environment, **description["environment"], **_OFFLINE}
         with start_program(program, description, log, (), variables) as (connection, process):

@@ -48,7 +48,8 @@ class Observers:
     """
 
     def __init__(self, device: str) -> None:
-        self._device_name, self._device = device, get_device(device)
+        self._device_name = device
+        self._device = get_device(device)
         self._eager_step: tuple[dict[str, Any], CollectiveCounts] | None = None
 
     def start(self, observation: Observation | AllocatorRequest) -> Observer:
@@ -78,7 +79,8 @@ class Observers:
         device = self._device
         device.reset_peak_memory()
         yield
-        in_passes, reserved = device.peak_memory(), device.peak_reserved_memory()
+        in_passes = device.peak_memory()
+        reserved = device.peak_reserved_memory()
         device.reset_peak_memory()
         yield
         return {
@@ -118,7 +120,8 @@ class Observers:
 
 def _time_step(device: str) -> Observer:
     """Return the step's wall time, and the CPU time of the thread that runs it."""
-    start, thread_start = time.perf_counter(), time.thread_time()
+    start = time.perf_counter()
+    thread_start = time.thread_time()
     yield
     yield
     get_device(device).synchronize()

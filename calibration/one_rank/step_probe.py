@@ -39,7 +39,8 @@ class StepProbe:
 
     def __init__(self, connection: Connection, device: str) -> None:
         """Wrap the `step` of all optimizers that are created from now on."""
-        self._connection, self._device = connection, device
+        self._connection = connection
+        self._device = device
         self._marker: Optimizer | None = None
         self._last_backward = -1
         self._is_in_step = False
@@ -75,7 +76,8 @@ class StepProbe:
         if "deepspeed" not in sys.modules:
             return True
         # ZeRO-3 calls the same optimizer for each sub-group, with no backward pass in between.
-        previous, self._last_backward = self._last_backward, _count_backward_passes()
+        previous = self._last_backward
+        self._last_backward = _count_backward_passes()
         return self._last_backward > previous + 1
 
     def _advance_observer(self) -> None:
@@ -103,7 +105,8 @@ class StepProbe:
             request = self._connection.recv()
         except (EOFError, OSError):
             raise MeasurementFinished from None
-        self._observer, self._reply = self._observers.start(request), None
+        self._observer = self._observers.start(request)
+        self._reply = None
         self._advance_observer()
 
     def _report_failure(self, _type: Any, error: BaseException, _traceback: Any) -> None:

@@ -120,7 +120,8 @@ def _parse_derived_keys(context: ParseContext, csv_table: CsvTable) -> list[_Col
 
 def _parse_fit_mask(context: ParseContext, num_rows: int) -> list[bool]:
     """Return for each row whether `fit_every` or `fit_rows` marks it as fitted."""
-    fit_every, fit_rows = context.tables.fit_every, context.tables.fit_rows
+    fit_every = context.tables.fit_every
+    fit_rows = context.tables.fit_rows
     if fit_every:
         return [index % fit_every == 0 for index in range(num_rows)]
     for index in fit_rows:

@@ -77,7 +77,8 @@ _ROW_HEADER = re.compile(r"^[ \t]*\[\[[ \t]*row[ \t]*\]\]", re.MULTILINE)
 
 def _parse_row_entries(context: ParseContext) -> list[ScoreRow]:
     """Parse a file's [[row]] entries, in order."""
-    row_tables, text = context.tables.row, context.text
+    row_tables = context.tables.row
+    text = context.text
     line_numbers = [
         text.count("\n", 0, header.start()) + 1 for header in _ROW_HEADER.finditer(text)
     ]
@@ -179,7 +180,8 @@ def _expand_paths(paths: Iterable[str | os.PathLike[str]]) -> Iterator[Path]:
             files = sorted(path.parent.glob(path.name))
             message = "this pattern matches no file"
         else:
-            files, message = [path], ""
+            files = [path]
+            message = ""
         if not files:
             raise PlanError([PlanIssue("file", message)], str(path))
         yield from files
@@ -253,7 +255,8 @@ def _find_structure_issues(mapping: Mapping[str, Any]) -> Iterator[KeyIssue]:
 
 def _parse_score_file(context: ParseContext) -> ScoreFile:
     """Parse a file. The result is complete only if no issue was recorded."""
-    tables, folder = context.tables, Path(context.source).parent
+    tables = context.tables
+    folder = Path(context.source).parent
     if tables.table is None:
         rows = _parse_row_entries(context)
     else:
@@ -289,13 +292,17 @@ def _check_component_quantities(context: ParseContext, rows: list[ScoreRow]) -> 
     has_classes = any(name in CLASS_QUANTITIES for _, name in measurements)
     for row, name in measurements:
         if is_kernel and name != KERNEL_QUANTITY:
-            problem, hint = "is not a quantity of a kernel", f"allowed: {KERNEL_QUANTITY}"
+            problem = "is not a quantity of a kernel"
+            hint = f"allowed: {KERNEL_QUANTITY}"
         elif name == KERNEL_QUANTITY and not is_kernel:
-            problem, hint = "needs a kernel", "add the table [plan.kernel]"
+            problem = "needs a kernel"
+            hint = "add the table [plan.kernel]"
         elif has_classes and "collective" in plan:
-            problem, hint = "kernel classes need a training plan", "remove [plan.collective]"
+            problem = "kernel classes need a training plan"
+            hint = "remove [plan.collective]"
         elif has_classes and name not in CLASS_QUANTITIES:
-            problem, hint = "cannot share a file with kernel classes", "move it to its own file"
+            problem = "cannot share a file with kernel classes"
+            hint = "move it to its own file"
         else:
             continue
         context.add_issue_at(row.location, f"measured.{name}", problem, hint)

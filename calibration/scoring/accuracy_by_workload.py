@@ -99,7 +99,9 @@ def format_accuracy_rows(accuracies: Mapping[str, RegimeAccuracy]) -> list[tuple
 def _iter_run_accuracies(file_score: FileScore) -> Iterator[tuple[str, RunAccuracy]]:
     file = file_score.file
     for row in () if file.composed else file_score.rows:
-        predicted, interval, time_error = row.prediction, row.interval, row.time_error
+        predicted = row.prediction
+        interval = row.interval
+        time_error = row.time_error
         if not isinstance(predicted, TrainingPrediction) or interval is None or time_error is None:
             continue
         if interval.kind in REGIMES:

@@ -86,7 +86,8 @@ def predict_kernel(plan: KernelPlan) -> ComponentPrediction:
     Raises:
         PlanError: The model lacks the operator, or the operator lacks the direction.
     """
-    kernel, step = plan.kernel, resolve_plan(plan.step)
+    kernel = plan.kernel
+    step = resolve_plan(plan.step)
     cost_model = build_cost_model(step if kernel.in_step else _without_site_slowdowns(step))
     shard = step.timing_shard_spec
     timings = [
@@ -138,7 +139,9 @@ def _iter_work(
 def _build_operators(kernel: KernelSection, model: Model) -> list[Operator]:
     """Return the operators that a benchmark runs, from `model` if they depend on its settings."""
     operators = [operator for layer in model.layers for operator in layer.operators]
-    rows, columns, inner = kernel.rows, kernel.columns, kernel.inner
+    rows = kernel.rows
+    columns = kernel.columns
+    inner = kernel.inner
     match kernel.operator:
         case "gemm" if kernel.batch > 1:
             return [BatchedMatmul("gemm", rows, columns, inner, kernel.batch, saved_elements=0)]

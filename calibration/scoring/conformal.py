@@ -74,7 +74,8 @@ def shortest_interval(
     errors = np.concatenate([group for _, group in groups])
     weights = np.concatenate([np.full(len(group), weight / len(group)) for weight, group in groups])
     order = np.argsort(errors, kind="stable")
-    errors, weights = errors[order], weights[order] / weights.sum()
+    errors = errors[order]
+    weights = weights[order] / weights.sum()
     cumulative = np.cumsum(weights)
     # Half the conformal correction for n sources, as a source's rows differ too.
     target_weight = level or COVERAGE_LEVEL * (1 + 0.5 / max(len(errors_by_source), min_sources))

@@ -160,7 +160,8 @@ def _format_other_quantity_rows(file_score: FileScore) -> Iterator[list[str]]:
 
 def _format_baseline_rows(file_score: FileScore) -> Iterator[list[str]]:
     for baseline_score in file_score.baselines:
-        baseline, errors = baseline_score.baseline, baseline_score.errors
+        baseline = baseline_score.baseline
+        errors = baseline_score.errors
         num_rows = str((errors.rows if errors else baseline.num_rows) or "–")
         mape = _format_percent(baseline_score.mape)
         yield [_format_file_name(file_score), baseline.name, num_rows, mape, baseline.source or "–"]

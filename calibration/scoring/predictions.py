@@ -174,7 +174,9 @@ def predict_training(
         memory = find_step_peak(job).breakdown
     else:
         result = _simulate(plan, engine)
-        job, step_time, memory = result.job, result.step_time_s, result.memory
+        job = result.job
+        step_time = result.step_time_s
+        memory = result.memory
         if result.run is not None:
             staleness = result.run.all_staleness.mean
     num_workers = plan.batch.global_ / job.resolved.batch.global_  # an async job is one worker's
@@ -206,9 +208,11 @@ def _predict_rl_step(
     plan: ResolvedPlan, engine: Engine, *, has_interval: bool
 ) -> TrainingPrediction:
     result = _simulate(plan, engine)
-    record, memory = result.rollout, result.memory
+    record = result.rollout
+    memory = result.memory
     assert record is not None
-    phases, num_samples = record.phases, record.section.num_samples
+    phases = record.phases
+    num_samples = record.section.num_samples
     phase_times = (*phases, phases.weight_sync_s + phases.generation_s)
     return TrainingPrediction(
         step_time_s=result.step_time_s,

@@ -237,7 +237,8 @@ def _format_indented_table(rows: Sequence[Sequence[str]]) -> str:
 
 
 def _file_score_to_json(file_score: FileScore, *, has_rows: bool) -> dict[str, Any]:
-    errors, fit_errors = file_score.errors, file_score.fit_errors
+    errors = file_score.errors
+    fit_errors = file_score.fit_errors
     content: dict[str, Any] = {
         "file": file_score.file.path,
         "title": file_score.file.title,

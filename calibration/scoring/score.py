@@ -79,7 +79,8 @@ def score_files(
     files = read_score_files(paths)
     all_rows = _build_all_plans(files)
     predictions: list[_PredictionOrReason] = []
-    held_out_values, is_interrupted = load_held_out_values(), False
+    held_out_values = load_held_out_values()
+    is_interrupted = False
     with gc_disabled(), Progress("scoring", len(all_rows)) as progress:
         try:
             for num_done, (file, row, plan) in enumerate(all_rows):
@@ -219,7 +220,8 @@ def _score_row(
             reason = f"its baseline row {row.relative_to} has no prediction"
             continue
         else:
-            rate_name, baseline = SPEEDUPS[name], prediction_by_id[row.relative_to]
+            rate_name = SPEEDUPS[name]
+            baseline = prediction_by_id[row.relative_to]
             value = predicted.quantity(rate_name) / baseline.quantity(rate_name)
         comparisons.append(Comparison(quantity=name, measured=row.measured[name], predicted=value))
     interval = predicted.interval and interval_without_source(predicted.interval, source)

@@ -65,7 +65,8 @@ class MeasuredSearch:
     @property
     def scan_rate(self) -> BytesPerSecond:
         """The code scan rate at which the prediction matches the measurement [B/s]."""
-        predicted, batch = self.predicted, self.plan.similarity_search.batch
+        predicted = self.predicted
+        batch = self.plan.similarity_search.batch
         predicted_scan_time = predicted.breakdown.scan_s / batch
         measured_scan_time = self.query_time_s - (predicted.query_time_s - predicted_scan_time)
         if measured_scan_time > 0:
@@ -99,7 +100,8 @@ def run_search(plan: SimilaritySearchPlan, *, repeats: int = 5, seed: int = 0) -
         faiss: Any = import_module("faiss")
     except ImportError:
         raise MissingOptional("Faiss", "pip install faiss-cpu") from None
-    search, rng = plan.similarity_search, np.random.default_rng(seed)
+    search = plan.similarity_search
+    rng = np.random.default_rng(seed)
     previous_num_threads = faiss.omp_get_max_threads()
     faiss.omp_set_num_threads(1)
     try:
@@ -161,7 +163,8 @@ def _random_vectors(rng: np.random.Generator, count: int, dimension: int) -> NDA
 
 def _iter_unsupported_settings(plan: SimilaritySearchPlan) -> Iterator[PlanIssue]:
     """Yield an issue for each plan setting that real runs do not support."""
-    search, num_devices = plan.similarity_search, plan.cluster.num_devices
+    search = plan.similarity_search
+    num_devices = plan.cluster.num_devices
     section = "similarity_search"
     if num_devices > MAX_DEVICES:
         message = f"real runs of a similarity search support up to {MAX_DEVICES} devices"

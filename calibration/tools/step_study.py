@@ -61,7 +61,8 @@ class StepStudy:
     """Measures step times and predicts them from kernels benchmarked just before."""
 
     def __init__(self, profile: Path, *, device: str = "cpu", log: LogFn = log_to_stderr) -> None:
-        self.profile, self.device = profile, device
+        self.profile = profile
+        self.device = device
         self.sweep = KernelSweep(timer=BenchmarkTimer(device), log=log)
 
     def compare_step(self, model: Mapping[str, Any], batch_size: int) -> StepComparison:
@@ -143,8 +144,10 @@ def _study_command(profile: Path, out: Path, name: str) -> None:
     if out.exists() and profile.exists() and out.samefile(profile):
         raise click.UsageError(f"cannot write {out}: it is the input profile")
     reduce_timing_noise()
-    start, comparisons = time.monotonic(), []
-    study, partial_file = StepStudy(profile, log=lambda _: None), AutosavedFile(out)
+    start = time.monotonic()
+    comparisons = []
+    study = StepStudy(profile, log=lambda _: None)
+    partial_file = AutosavedFile(out)
     cases = [
         (model, batch_size) for model, batch_sizes in STUDIES[name] for batch_size in batch_sizes
     ]

@@ -61,7 +61,9 @@ _UNFUSED_SOFTMAX_MIN_DTYPE_BYTES = {
 
 def build_attention(shape: TransformerShape) -> tuple[Operator, ...]:
     """Build the QKV projection, core attention and the output projection."""
-    seq_len, hidden, traits = shape.sequence_length, shape.hidden, shape.traits
+    seq_len = shape.sequence_length
+    hidden = shape.hidden
+    traits = shape.traits
     key_features = shape.kv_heads * shape.head_dim
     value_features = shape.kv_heads * shape.v_head_dim
     # A block that reuses keys or values projects fewer than three of Q, K and V.
@@ -181,7 +183,8 @@ def build_qkv_layout(shape: TransformerShape, qkv_width: int) -> Elementwise:
     RoPE, q and k are rotated, and k and v are repeated for all heads unless the attention kernel
     supports GQA. q, k and v are saved, to recompute core attention.
     """
-    seq_len, query_features = shape.sequence_length, shape.heads * shape.head_dim
+    seq_len = shape.sequence_length
+    query_features = shape.heads * shape.head_dim
     is_rotary = shape.traits.is_rotary
     written_features = 2 * query_features + shape.heads * shape.v_head_dim
     bytes_accessed = 2.0 * seq_len * (qkv_width + written_features)
@@ -191,7 +194,8 @@ def build_qkv_layout(shape: TransformerShape, qkv_width: int) -> Elementwise:
     if is_rotary and shape.kernels in {"engine", "xla"}:
         # The attention kernel supports GQA, so it reads views of q, k and v.
         bytes_accessed = FUSED_ROPE.forward_bytes * rotated_elements
-        saved_bytes, passes = 2.0 * seq_len * qkv_width, FUSED_ROPE.passes(rotated_elements)
+        saved_bytes = 2.0 * seq_len * qkv_width
+        passes = FUSED_ROPE.passes(rotated_elements)
     elif is_rotary and shape.kernels != "library":
         # k and v are repeated for all heads, unless the attention kernel supports GQA.
         supports_gqa = shape.kernels in HF_KERNELS
@@ -253,7 +257,8 @@ def _apply_hf_layout(
     SDPA saves q, k and v as they are. If v is a view of a fused projection, that keeps
     the unrotated q and k alive too. Eager attention copies k and v to all heads.
     """
-    seq_len, is_rotary = shape.sequence_length, shape.traits.is_rotary
+    seq_len = shape.sequence_length
+    is_rotary = shape.traits.is_rotary
     query_elements = seq_len * shape.heads * shape.head_dim
     key_elements = seq_len * shape.kv_heads * shape.head_dim
     rope = TRANSFORMERS_ROPE if is_rotary else ZERO_COST
@@ -295,8 +300,10 @@ def build_core_attention(
     shape: TransformerShape, qk_head_dim: int, v_head_dim: int
 ) -> tuple[Operator, ...]:
     """Build softmax(Q Kᵀ) V, either as FlashAttention or as separate matmuls and softmax."""
-    seq_len, heads = shape.sequence_length, shape.heads
-    is_causal, has_dropout = shape.traits.is_causal, shape.traits.has_dropout
+    seq_len = shape.sequence_length
+    heads = shape.heads
+    is_causal = shape.traits.is_causal
+    has_dropout = shape.traits.has_dropout
     if shape.has_fused_attention:
         return (
             FlashAttention(
@@ -336,7 +343,8 @@ def build_core_attention(
 
 def _build_softmax(shape: TransformerShape) -> MaskedSoftmax:
     """Build the softmax of attention that materializes its scores."""
-    traits, hf_impl = shape.traits, shape.hf_implementation
+    traits = shape.traits
+    hf_impl = shape.hf_implementation
     softmax = MaskedSoftmax(
         "softmax",
         shape.heads,
@@ -384,7 +392,8 @@ def build_latent_attention(shape: TransformerShape, latent: MlaShape) -> tuple[O
 
 def _build_mla_gate(shape: TransformerShape, latent: MlaShape) -> tuple[Operator, ...]:
     """Build a per-feature gate on the attention output."""
-    seq_len, hidden = shape.sequence_length, shape.hidden
+    seq_len = shape.sequence_length
+    hidden = shape.hidden
     gate_features = shape.heads * latent.value_width
     gate_projection = Linear(
         "gates", seq_len, hidden, gate_features, bias=False, split=Split.COLUMN, saves_input=False
@@ -395,8 +404,10 @@ def _build_mla_gate(shape: TransformerShape, latent: MlaShape) -> tuple[Operator
 def _build_down_and_q_projections(
     shape: TransformerShape, latent: MlaShape
 ) -> tuple[Operator, ...]:
-    seq_len, hidden = shape.sequence_length, shape.hidden
-    query_rank, query_features = latent.query_rank, shape.heads * latent.qk_head_dim
+    seq_len = shape.sequence_length
+    hidden = shape.hidden
+    query_rank = latent.query_rank
+    query_features = shape.heads * latent.qk_head_dim
     down_features = query_rank + latent.kv_rank + latent.rotary_width
     bias = shape.traits.qkv_bias
     down_projection = Linear("down projection", seq_len, hidden, down_features, bias=bias)
@@ -405,7 +416,8 @@ def _build_down_and_q_projections(
             "q", seq_len, hidden, query_features, bias=False, split=Split.COLUMN, saves_input=False
         )
         return down_projection, q_projection
-    rms_norm, cost = Normalisation("rms", query_rank), inner_norm_cost(shape)
+    rms_norm = Normalisation("rms", query_rank)
+    cost = inner_norm_cost(shape)
     return (
         down_projection,
         build_norm("q norm", seq_len * query_rank, query_rank, rms_norm, cost=cost),
@@ -414,7 +426,8 @@ def _build_down_and_q_projections(
 
 
 def _build_kv_up_projection(shape: TransformerShape, latent: MlaShape) -> tuple[Operator, ...]:
-    seq_len, kv_rank = shape.sequence_length, latent.kv_rank
+    seq_len = shape.sequence_length
+    kv_rank = latent.kv_rank
     kv_features = shape.heads * (latent.plain_width + latent.value_width)
     rms_norm = Normalisation("rms", kv_rank, start=latent.query_rank)
     return (
@@ -429,7 +442,8 @@ def _build_mla_layout(shape: TransformerShape, latent: MlaShape) -> Elementwise:
     It reads the projections and the shared key, and writes and saves q, k and v. In Hugging Face
     code, v is a view of the up projection, which keeps the NoPE keys alive too.
     """
-    seq_len, heads = shape.sequence_length, shape.heads
+    seq_len = shape.sequence_length
+    heads = shape.heads
     read_features = heads * (latent.qk_head_dim + latent.plain_width + latent.value_width)
     written_features = heads * (2 * latent.qk_head_dim + latent.value_width)
     bytes_accessed = 2.0 * seq_len * (read_features + latent.rotary_width + written_features)
@@ -478,8 +492,11 @@ def build_cross_attention(shape: TransformerShape) -> tuple[Operator, ...]:
 
     Source: T5, arXiv:1910.10683, section 2.1, from memory; tensors as in huggingface/transformers.
     """
-    target_length, hidden, traits = shape.sequence_length, shape.hidden, shape.traits
-    query_features, has_bias = shape.heads * shape.head_dim, traits.qkv_bias
+    target_length = shape.sequence_length
+    hidden = shape.hidden
+    traits = shape.traits
+    query_features = shape.heads * shape.head_dim
+    has_bias = traits.qkv_bias
     bidirectional = replace(shape, variant=replace(traits, is_causal=False, is_rotary=False))
     source_length = shape.encoder_length or target_length
     return prefix_operator_names(

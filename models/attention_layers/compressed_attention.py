@@ -42,8 +42,11 @@ def build_compressed_attention(
     shape: TransformerShape, compression: CompressedAttentionShape, core: tuple[Operator, ...]
 ) -> tuple[Operator, ...]:
     """Build the projections, the KV compressor and `core` or else a fused attention kernel."""
-    seq_len, hidden, head_dim = shape.sequence_length, shape.hidden, shape.head_dim
-    rank, query_features = compression.query_rank, shape.heads * head_dim
+    seq_len = shape.sequence_length
+    hidden = shape.hidden
+    head_dim = shape.head_dim
+    rank = compression.query_rank
+    query_features = shape.heads * head_dim
     low_rank_features = compression.output_groups * compression.output_rank
     group_features = query_features // compression.output_groups
     grouped_projection = Linear(
@@ -78,7 +81,8 @@ def build_compressed_attention(
 
 def _attended_fraction(shape: TransformerShape, compression: CompressedAttentionShape) -> float:
     """Return the fraction of the causal attention scores that compressed attention computes."""
-    seq_len, compression_ratio = shape.sequence_length, compression.compression_ratio
+    seq_len = shape.sequence_length
+    compression_ratio = compression.compression_ratio
     window_fraction = 1 - max(1 - shape.window / seq_len, 0) ** 2
     if not compression_ratio:
         return min(window_fraction, 1.0)
@@ -96,14 +100,17 @@ def _build_compressor(
 
     With an indexer, neighbouring compressed vectors overlap, which doubles the features.
     """
-    head_dim, indexer = shape.head_dim, compression.indexer
-    seq_len, compression_ratio = shape.sequence_length, compression.compression_ratio
+    head_dim = shape.head_dim
+    indexer = compression.indexer
+    seq_len = shape.sequence_length
+    compression_ratio = compression.compression_ratio
     if indexer is None:
         return _build_compressor_projection(
             "compressor", shape, compression_ratio, head_dim, head_dim
         )
     index_head_dim = indexer.head_dim
-    query_features, query_rank = indexer.heads * index_head_dim, compression.query_rank
+    query_features = indexer.heads * index_head_dim
+    query_rank = compression.query_rank
     head_weights = Linear("index weights", seq_len, shape.hidden, indexer.heads, bias=False)
     return (
         *_build_compressor_projection(
@@ -128,7 +135,8 @@ def _build_compressor(
 def _build_compressor_projection(
     name: str, shape: TransformerShape, compression_ratio: int, features: int, head_dim: int
 ) -> tuple[Operator, ...]:
-    seq_len, hidden = shape.sequence_length, shape.hidden
+    seq_len = shape.sequence_length
+    hidden = shape.hidden
     return (
         Linear(name, seq_len, hidden, 2 * features, bias=False, saves_input=False),
         build_parameter(f"{name} places and norm", compression_ratio * features + head_dim),
@@ -141,7 +149,9 @@ def build_hyper_connections(name: str, shape: TransformerShape) -> tuple[Operato
     The streams are read three times (to compute the mixing weights, to mix and to update them) and
     written once: 4 `num_streams` + 2 values per feature.
     """
-    num_streams, seq_len, hidden = shape.streams, shape.sequence_length, shape.hidden
+    num_streams = shape.streams
+    seq_len = shape.sequence_length
+    hidden = shape.hidden
     elements = seq_len * hidden
     return (
         *_build_stream_norm(f"{name} norm", shape),
@@ -165,7 +175,9 @@ def _build_stream_norm(name: str, shape: TransformerShape) -> tuple[Operator, ..
 
 def build_stream_merge(shape: TransformerShape) -> tuple[Operator, ...]:
     """Build the merge of the residual streams after the last block."""
-    num_streams, seq_len, hidden = shape.streams, shape.sequence_length, shape.hidden
+    num_streams = shape.streams
+    seq_len = shape.sequence_length
+    hidden = shape.hidden
     bytes_accessed = 2.0 * (num_streams + 1) * seq_len * hidden
     return (
         *_build_stream_norm("stream norm", shape),
@@ -247,7 +259,8 @@ def build_indexer(shape: TransformerShape, indexer: IndexerShape) -> tuple[Opera
     Source: DeepSeek-V3.2, arXiv:2512.02556, section 2.1, from memory; tensors as in
     huggingface/transformers.
     """
-    seq_len, hidden = shape.sequence_length, shape.hidden
+    seq_len = shape.sequence_length
+    hidden = shape.hidden
     query_rank = shape.latent.query_rank if shape.latent else hidden
     heads, head_dim, has_weights = indexer
     query_projection = Linear("index queries", seq_len, query_rank, heads * head_dim, bias=False)

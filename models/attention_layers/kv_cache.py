@@ -88,7 +88,8 @@ def _iter_block_costs(block: TransformerShape, tp_size: int) -> Iterator[CachedT
         flop = 2.0 * heads * (read + latent.kv_rank)
     else:
         features = block.head_dim + block.v_head_dim
-        read, flop = max(block.kv_heads / tp_size, 1) * features, 2.0 * heads * features
+        read = max(block.kv_heads / tp_size, 1) * features
+        flop = 2.0 * heads * features
         stored = read if block.kv_products else 0.0  # else it reads an earlier block's cache
     if indexer := block.indexer:
         index_flop = 2.0 * indexer.heads * indexer.head_dim

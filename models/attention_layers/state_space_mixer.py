@@ -40,8 +40,10 @@ def build_state_space_mixer(
         return _build_mamba1_mixer(shape, recurrence)
     if isinstance(recurrence, ShortConvShape):
         return _build_short_conv_mixer(shape, recurrence)
-    seq_len, is_delta = shape.sequence_length, recurrence.rule == "delta"
-    heads, inner_dim = recurrence.heads, recurrence.heads * recurrence.head_dim
+    seq_len = shape.sequence_length
+    is_delta = recurrence.rule == "delta"
+    heads = recurrence.heads
+    inner_dim = recurrence.heads * recurrence.head_dim
     conv_features = inner_dim + 2 * recurrence.num_groups * recurrence.state_dim
     gates_per_head = 2 if is_delta else 1
     num_norm_weights = recurrence.head_dim if is_delta else inner_dim
@@ -50,7 +52,8 @@ def build_state_space_mixer(
     if recurrence.decay_rank:
         out_features = conv_features + inner_dim * (not recurrence.gate_rank)
         num_gate_parameters = inner_dim
-        out_features, num_gate_parameters = out_features + heads, num_gate_parameters + heads
+        out_features = out_features + heads
+        num_gate_parameters = num_gate_parameters + heads
     norm = Elementwise(
         "state norm",
         # Reads and saves the scan's output and its gate, and writes once.
@@ -79,7 +82,8 @@ def _build_low_rank_projection(
     """Build a down and an up projection, or nothing if `rank` is 0."""
     if not rank:
         return ()
-    seq_len, hidden = shape.sequence_length, shape.hidden
+    seq_len = shape.sequence_length
+    hidden = shape.hidden
     return (
         Linear(f"{name} down", seq_len, hidden, rank, bias=False, saves_input=False),
         Linear(f"{name} up", seq_len, rank, out_features, bias=False, split=Split.COLUMN),
@@ -87,9 +91,11 @@ def _build_low_rank_projection(
 
 
 def _build_mamba1_mixer(shape: TransformerShape, scan: SelectiveScanShape) -> tuple[Operator, ...]:
-    seq_len, inner_dim = shape.sequence_length, scan.inner_dim
+    seq_len = shape.sequence_length
+    inner_dim = scan.inner_dim
     selection_features = scan.dt_rank + 2 * scan.state_dim
-    elements, cost = seq_len * selection_features, inner_norm_cost(shape)
+    elements = seq_len * selection_features
+    cost = inner_norm_cost(shape)
     norms = build_norm("selection norms", elements, selection_features, None, cost=cost)
     scan_pass = MemoryPass("selective-scan", _SCAN_BYTES, scan.state_dim)
     scan_passes = scale_passes((scan_pass,), seq_len * inner_dim)
@@ -115,7 +121,8 @@ def _build_mamba1_mixer(shape: TransformerShape, scan: SelectiveScanShape) -> tu
 
 def _build_short_conv_mixer(shape: TransformerShape, conv: ShortConvShape) -> tuple[Operator, ...]:
     """Build C * conv(B * x), where B, C and x are projections of the input."""
-    seq_len, inner_dim = shape.sequence_length, conv.inner_dim
+    seq_len = shape.sequence_length
+    inner_dim = conv.inner_dim
     output_gate = GATING.followed_by(STRIDED_COPY)  # the convolution has the features first
     return (
         _build_input_projection(shape, 3 * inner_dim, conv),

@@ -29,7 +29,8 @@ _FUSIBLE_OPS = re.compile(
     r"_to_copy|copy_|clone|cat|stack|constant_pad_nd|(slice|select)_backward|nll_loss_.*|mse_loss.*"
     r"|.*(softmax|dropout|layer_norm|rms_norm|group_norm|masked_fill|elu|relu|silu|where).*"
 )
-_HALF_BYTES, _FP32_BYTES = 2, 4
+_HALF_BYTES = 2
+_FP32_BYTES = 4
 
 
 class _Call(NamedTuple):

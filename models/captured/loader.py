@@ -60,10 +60,8 @@ def load_captured_model(
         content = parse_capture(text)
     except ValueError as error:
         raise ValueError(f"file: {file_name} {error}") from None
-    captured_length, fixed_length_reason = (
-        content.get("sequence_length"),
-        content.get("fixed_length"),
-    )
+    captured_length = content.get("sequence_length")
+    fixed_length_reason = content.get("fixed_length")
     fixed_length = captured_length if isinstance(captured_length, int) else None
     if fixed_length_reason and seq_len not in {None, fixed_length}:
         raise ValueError(
@@ -88,10 +86,12 @@ def load_captured_model(
 def _build_model(
     content: Json, precision: Precision, seq_len: int, compiled_roles: Container[str]
 ) -> Model:
-    traces, notes = content["precisions"], [*map(str, content["notes"])]
+    traces = content["precisions"]
+    notes = [*map(str, content["notes"])]
     if precision not in traces:
         reason = content["failed"].get(precision, "it was not requested")
-        requested, precision = precision, next(iter(traces))
+        requested = precision
+        precision = next(iter(traces))
         notes.append(
             f"has no {requested} trace ({reason}), so activations and kernels are those"
             f" of {precision}"
@@ -276,10 +276,8 @@ class _LayerReader:
                     **common_kwargs,
                 )
             ]
-        num_experts, top_k = (
-            _parse_positive_int(record["experts"]),
-            _parse_positive_int(record["top_k"]),
-        )
+        num_experts = _parse_positive_int(record["experts"])
+        top_k = _parse_positive_int(record["top_k"])
         gemm = CapturedExperts(
             name, rows, in_features, split_sizes[0], num_experts, top_k, **common_kwargs
         )

@@ -207,7 +207,8 @@ class RecordedCall:
             return (_grouped_gemm_kernel(name, shard, shapes, scale),)
         # `addmm` and its relatives take the bias first, so the matrices are the last two inputs.
         left, right = shapes[-2:]
-        rows, batch = (left[-2] if len(left) > 1 else 1), prod(left[:-2])
+        rows = left[-2] if len(left) > 1 else 1
+        batch = prod(left[:-2])
         is_batched = len(left) > 2
         return (
             gemm_kernel(
@@ -250,7 +251,8 @@ class RecordedCall:
             directions = list(compress(gradients, output_mask))
         if self.options.get("transposed"):  # the input gradient of a convolution
             input_shape, output_shape = output_shape, input_shape
-        groups, samples = self.options["groups"], input_shape[0] * scale
+        groups = self.options["groups"]
+        samples = input_shape[0] * scale
         kernel_size: Any = prod(weight_shape[2:-1]), weight_shape[-1]
         output_size: Any = prod(output_shape[2:-1]), output_shape[-1]
         rows, columns = samples * prod(output_size), weight_shape[0] / groups
@@ -313,7 +315,9 @@ def _grouped_gemm_kernel(
     """Return a grouped GEMM with equal groups; a 2-D operand holds all of them."""
     left, right = shapes[:2]
     groups = next((shape[0] for shape in (left, right) if len(shape) > 2), shapes[-1][0])
-    rows, inner, columns = left[-2], left[-1], right[-1]
+    rows = left[-2]
+    inner = left[-1]
+    columns = right[-1]
     if len(left) == len(right) == 2:
         inner = inner / groups
     elif len(left) == 2:

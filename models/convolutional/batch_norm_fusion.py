@@ -33,7 +33,9 @@ from rehearsal.models.operators import Convolution, Elementwise, Operator
 
 NormKernels = Literal["eager", "fused-norm", "fused-statistics", "compiled"]
 NORM_KERNELS: tuple[NormKernels, ...] = get_args(NormKernels)
-_NORM, _RELU, _ADDITION = "batch normalisation", "relu activation", "addition"
+_NORM = "batch normalisation"
+_RELU = "relu activation"
+_ADDITION = "addition"
 _EXTRA_NORM_PASSES = {"fused-statistics": (-1, 0), "compiled": (1, 1)}  # forward, backward
 
 

@@ -60,7 +60,8 @@ def inception_a_branches(pool_channels: int) -> tuple[Branch, ...]:
 
 def inception_c_branches(inner_channels: int) -> tuple[Branch, ...]:
     """Return the branches of Inception-v3's module C, with factorised 7x7 filters."""
-    kernel_1x7, kernel_7x1 = (1, 7), (7, 1)
+    kernel_1x7 = (1, 7)
+    kernel_7x1 = (7, 1)
     return (
         (ConvSpec(192),),
         (ConvSpec(inner_channels), ConvSpec(inner_channels, kernel_1x7), ConvSpec(192, kernel_7x1)),
@@ -139,7 +140,8 @@ def build_inception_module(
     branch_outputs: list[str] = []
     saved_elements = 0
     for branch_number, branch in enumerate(branches, start=1):
-        name, is_first = f"branch {branch_number}", branch_number == 1
+        name = f"branch {branch_number}"
+        is_first = branch_number == 1
         branch_builder = _append_branch(LayerBuilder(feature_map), name, branch, is_first=is_first)
         module_builder = module_builder.append_branch(branch_builder, LAYER_INPUT)
         branch_shapes.append(branch_builder.shape)

@@ -48,7 +48,8 @@ class LayerBuilder:
 
     def append_branch(self, branch: LayerBuilder, input_name: str) -> LayerBuilder:
         """Return a builder with the operators of `branch` added; they start from `input_name`."""
-        first_name, branch_inputs = branch.operators[0].name, branch.operator_inputs
+        first_name = branch.operators[0].name
+        branch_inputs = branch.operator_inputs
         return LayerBuilder(
             branch.shape,
             self.operators + branch.operators,

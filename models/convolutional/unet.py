@@ -41,7 +41,8 @@ _KERNEL_SIZE = 3
 def unet(num_convs: int, channels: int) -> Model:
     """Build a U-Net with `num_convs` convolutions per cell and `channels` at the top level."""
     layers: list[Layer] = []
-    feature_map, skips = IMAGE_SHAPE, list[FeatureMapShape]()
+    feature_map = IMAGE_SHAPE
+    skips = list[FeatureMapShape]()
     for level in range(_DEPTH):
         width = channels * 2**level
         widths = [width] * num_convs

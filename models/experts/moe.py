@@ -219,7 +219,8 @@ def build_expert_adapter(
     experts: ExpertLinear, rank: int, *, is_merged: bool
 ) -> tuple[ExpertLinear, ExpertLinear]:
     """Build the LoRA matrices A and B of all experts, as grouped GEMMs unless they are merged."""
-    name, without_bias = f"{experts.name} adapter", replace(experts, has_bias=False)
+    name = f"{experts.name} adapter"
+    without_bias = replace(experts, has_bias=False)
     lora_a = replace(without_bias, name=f"{name} down", out_features=rank, split=Split.ROW)
     lora_b = replace(without_bias, name=f"{name} up", in_features=rank, split=Split.COLUMN)
     if not is_merged:
@@ -268,10 +269,8 @@ class TokenExchange(ParameterFree):
 
     def permute_kernels(self, shard: ShardSpec, *, is_backward: bool) -> tuple[KernelWork, ...]:
         """Return the kernel that copies tokens into rows, or sums rows into tokens."""
-        row_bytes, token_bytes = (
-            self.exchanged_bytes(shard),
-            self.token_bytes(shard) / shard.sp_size,
-        )
+        row_bytes = self.exchanged_bytes(shard)
+        token_bytes = self.token_bytes(shard) / shard.sp_size
         if permutes_at_receiver(shard):
             row_bytes *= shard.experts.load_imbalance * gathered_tp_size(shard)
             token_bytes = self.received_bytes(shard) * gathered_tp_size(shard)
@@ -310,7 +309,8 @@ class TokenExchange(ParameterFree):
 
     def received_bytes(self, shard: ShardSpec) -> float:
         """Return the bytes that the busiest GPU receives from its EP group, itself included."""
-        experts, own_bytes = shard.experts, self.token_bytes(shard) / shard.sp_size
+        experts = shard.experts
+        own_bytes = self.token_bytes(shard) / shard.sp_size
         if experts.sends_all_tokens:
             return experts.ep_size * own_bytes
         if not experts.sends_unique_tokens:
@@ -324,10 +324,8 @@ class TokenExchange(ParameterFree):
 
     def inter_node_bytes(self, shard: ShardSpec) -> float:
         """Return the bytes per GPU that the busiest node receives, with one copy of each token."""
-        experts, num_nodes = (
-            shard.experts,
-            shard.experts.ep_size / shard.experts.dispatch_group_size,
-        )
+        experts = shard.experts
+        num_nodes = shard.experts.ep_size / shard.experts.dispatch_group_size
         imbalance = node_imbalance(
             experts.load_imbalance, self.num_experts, experts.ep_size, num_nodes
         )

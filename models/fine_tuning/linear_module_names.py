@@ -145,7 +145,8 @@ def linear_kind(linear: Linear | ExpertLinear) -> str:
 def get_module_names(linear: Linear | ExpertLinear, model: Model) -> list[str]:
     """Return the names of the Transformers modules that one operator stands for."""
     assert model.shape is not None
-    kind, model_type = linear_kind(linear), model.shape.traits.label
+    kind = linear_kind(linear)
+    model_type = model.shape.traits.label
     # The traits' label is shared by several model types, so the exact type takes precedence.
     if model.model_type in _ARCHITECTURES:
         model_type = model.model_type
@@ -165,7 +166,8 @@ def get_vision_modules(linear: Linear, model: Model) -> tuple[LinearModule, ...]
 def get_linear_modules(linear: Linear, model: Model) -> tuple[LinearModule, ...]:
     """Return the Hugging Face `nn.Linear` modules that one fused operator stands for."""
     assert model.shape is not None
-    kind, names = linear_kind(linear), get_module_names(linear, model)
+    kind = linear_kind(linear)
+    names = get_module_names(linear, model)
     split_sizes = list(linear.split_sizes)
     if kind == "down projection" and model.shape.latent:
         query_rank = model.shape.latent.query_rank

@@ -242,7 +242,8 @@ class _LoraInjector:
 
     def _targeted_modules(self, linear: Linear, layer: Layer) -> list[LinearModule]:
         get_modules = get_vision_modules if layer.is_vision else get_linear_modules
-        kind, modules = linear_kind(linear), get_modules(linear, self.model)
+        kind = linear_kind(linear)
+        modules = get_modules(linear, self.model)
         if kind == "logits":
             return [module for module in modules if self._record_and_match_module(module.name)]
         if not (layer.is_block or kind in _TARGETS_OUTSIDE_BLOCKS):
@@ -293,7 +294,8 @@ class _LoraInjector:
         yield from _build_adapter_adds(base_linear, _ADDMM_COST, _ADDMM_GRADIENT_COST)
 
     def _unfused_adapter(self, base_linear: Linear, *, is_first_reader: bool) -> Iterator[Operator]:
-        precision, is_compiled = self.options.precision, self.options.kernels == "compiled"
+        precision = self.options.precision
+        is_compiled = self.options.kernels == "compiled"
         is_cast = precision != "base" and not is_compiled
         if self.options.has_dropout:
             yield _build_dropout(base_linear, _FP32_DROPOUT_COST if is_cast else _DROPOUT_COST)
@@ -362,7 +364,8 @@ def _build_adapter(
     layer_type: type[Linear], base_linear: Linear, rank: int, *, saves_input: bool
 ) -> Iterator[Operator]:
     """Yield the two low-rank LoRA linear layers, A and B, for one frozen linear layer."""
-    name, rows = f"{base_linear.name} adapter", base_linear.rows_per_sample
+    name = f"{base_linear.name} adapter"
+    rows = base_linear.rows_per_sample
     lora_a = layer_type(
         f"{name} down", rows, base_linear.in_features, rank, bias=False, saves_input=saves_input
     )

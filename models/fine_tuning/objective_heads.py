@@ -32,7 +32,8 @@ from rehearsal.models.model import Layer, Model
 from rehearsal.models.operators import Elementwise, Linear, Operator, Split
 from rehearsal.models.transformer_layers.transformer_shape import UNFUSED_BACKENDS, TransformerShape
 
-TILE_TOKENS, TILE_VOCABULARY = 4096, 32768
+TILE_TOKENS = 4096
+TILE_VOCABULARY = 32768
 """The rows and columns of the logits that a tiled head holds at once."""
 _FP32_BYTES = 4.0
 
@@ -149,7 +150,8 @@ def _build_loss(shape: TransformerShape, spec: HeadSpec) -> ObjectiveLoss:
         logit_cost = _library_cost(spec, shape)
     else:
         logit_cost = _preference_cost(spec) if spec.objective == "dpo" else _actor_cost(spec)
-    cost, elements = logit_cost.traffic, float(shape.sequence_length * shape.vocabulary)
+    cost = logit_cost.traffic
+    elements = float(shape.sequence_length * shape.vocabulary)
     return ObjectiveLoss(
         "divergence" if spec.objective == "distillation" else "log-probabilities",
         forward_bytes=elements * cost.forward_bytes,

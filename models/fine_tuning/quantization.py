@@ -87,7 +87,8 @@ class Dequantize(ParameterFree):
         bytes_per_weight = self.stored_bytes + shard.dtype_bytes
         launches = 1 + 2 * self.is_double_quantized
         if self.format == "int8":  # a cast, then a multiplication in place
-            bytes_per_weight, launches = bytes_per_weight + 2 * shard.dtype_bytes, 3
+            bytes_per_weight = bytes_per_weight + 2 * shard.dtype_bytes
+            launches = 3
         bytes_accessed = bytes_per_weight * self.local_weights(shard.tp_size, shard.experts.ep_size)
         name = f"{self.name} {pass_letter}"
         return memory_kernel(name, bytes_accessed, launches=launches * self._num_modules)
@@ -160,7 +161,8 @@ def _quantize_layer(layer: Layer, options: QuantizationOptions) -> Layer:
     operators: list[Operator] = []
     for op in layer.operators:
         if isinstance(op, quantized_types) and op.is_frozen and op.name != "router":
-            name, is_saved = f"{op.name} dequantize", saves_experts and isinstance(op, ExpertLinear)
+            name = f"{op.name} dequantize"
+            is_saved = saves_experts and isinstance(op, ExpertLinear)
             operators.append(Dequantize(name, op, weight_format, is_double_quantized, is_saved))
         operators.append(op)
     return replace(layer, operators=tuple(operators))

@@ -61,7 +61,8 @@ def build_from_config(
                 f" training length; use at most {parsed.max_positions} tokens"
             )
         all_overrides["sequence_length"] = parsed.max_positions
-    name, notes = _model_name(language_model_config(root_config)), [*parsed.notes]
+    name = _model_name(language_model_config(root_config))
+    notes = [*parsed.notes]
     shape = override_shape(name, parsed.shape, all_overrides)
     if shape.has_encoder and not shape.decoder_length:
         seq_len = shape.sequence_length

@@ -38,7 +38,8 @@ _BART_POSITION_OFFSET = 2
 
 def parse_bart(model_type: str, config: HfConfig) -> ParsedConfig:
     """Read the dimensions of a BART-like encoder-decoder from its config.json."""
-    variant, heads = BART_VARIANTS[model_type], config.get_int("encoder_attention_heads")
+    variant = BART_VARIANTS[model_type]
+    heads = config.get_int("encoder_attention_heads")
     encoder_layers = config.get_int("encoder_layers")
     decoder_layers = config.get_int("decoder_layers", encoder_layers)
     traits = replace(
@@ -76,7 +77,8 @@ def parse_t5(config: HfConfig) -> ParsedConfig:
     follows the config, as in published checkpoints, although transformers 5 always ties.
     """
     model_type = config.get_str("model_type")
-    heads, encoder_layers = config.get_int("num_heads"), config.get_int("num_layers")
+    heads = config.get_int("num_heads")
+    encoder_layers = config.get_int("num_layers")
     decoder_layers = config.get_int("num_decoder_layers", encoder_layers)
     default_activation = "gated-gelu" if model_type in {"umt5", "mt5"} else "relu"
     activation = config.get_str("feed_forward_proj") or default_activation
@@ -106,7 +108,8 @@ def parse_t5(config: HfConfig) -> ParsedConfig:
     ]
     shape = replace(parsed.shape, attention="materialized")
     if model_type == "switch_transformers":
-        num_experts, ffn_hidden = config.get_int("num_experts"), shape.feed_forward
+        num_experts = config.get_int("num_experts")
+        ffn_hidden = shape.feed_forward
         moe = MoeShape(experts=num_experts, top_k=1, expert_feed_forward=ffn_hidden)
         shape = replace(shape, experts=moe)
         encoder_moe_layers = config.get_int("num_sparse_encoder_layers", 3, minimum=0)

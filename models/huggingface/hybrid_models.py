@@ -174,7 +174,8 @@ def _parse_state_space_model(
 def parse_mimo_v2(config: HfConfig) -> ParsedConfig:
     """Read a MiMo-V2 config.json; sliding-window blocks have more KV heads and sinks."""
     parsed = parse_llama_variant("mimo_v2_flash", config)
-    shape, kv_heads = parsed.shape, parsed.shape.kv_heads
+    shape = parsed.shape
+    kv_heads = parsed.shape.kv_heads
     windowed_overrides = {
         "window": shape.window,
         "windowed": 1.0,
@@ -320,7 +321,8 @@ def parse_kimi_linear(config: HfConfig) -> ParsedConfig:
     tensors.
     """
     parsed = parse_llama_variant("kimi_linear", config.without_keys(*_PER_LAYER_KEYS))
-    shape, linear_attn_config = parsed.shape, config.get_subconfig("linear_attn_config")
+    shape = parsed.shape
+    linear_attn_config = config.get_subconfig("linear_attn_config")
     heads = linear_attn_config.get_int("num_heads", config.get_int("linear_num_heads", 32))
     head_dim = linear_attn_config.get_int("head_dim", config.get_int("linear_head_dim", 128))
     conv_kernel = config.get_int("linear_conv_kernel_dim", 4)
@@ -402,7 +404,8 @@ def parse_nemotron_nas(config: HfConfig) -> ParsedConfig:
 
 def _parse_nas_block(config: HfConfig, block: HfConfig) -> BlockOverrides:
     """Return the dimensions specific to one Nemotron-NAS block; empty for a no-op block."""
-    attention, ffn_config = block.get_subconfig("attention"), block.get_subconfig("ffn")
+    attention = block.get_subconfig("attention")
+    ffn_config = block.get_subconfig("ffn")
     sublayers = {"mixer": attention, "feed forward": ffn_config}
     active_sublayers = [
         name

@@ -34,7 +34,8 @@ def parse_bamba(config: HfConfig) -> ParsedConfig:
 def parse_jamba(config: HfConfig) -> ParsedConfig:
     """Read a Jamba config.json; each block has Mamba-1 or attention, and an MLP or MoE."""
     parsed = parse_llama_variant("jamba", config.without_keys("num_experts", "sliding_window"))
-    shape, mamba = parsed.shape, {"recurrence": _parse_jamba_mixer(config)}
+    shape = parsed.shape
+    mamba = {"recurrence": _parse_jamba_mixer(config)}
     attention_flags = _parse_periodic_layers(config, "attn", shape.layers)
     overrides: list[list[BlockOverrides]] = [[{} if flag else mamba for flag in attention_flags]]
     if config.get_int("num_experts") > 1:
@@ -103,7 +104,8 @@ def parse_lfm2(config: HfConfig) -> ParsedConfig:
     """Read a dense LFM2 config.json, whose FFN size may be scaled by 2 / 3 and rounded up."""
     ffn_hidden = config.get_int(config.resolve_key("block_ff_dim", "intermediate_size"))
     if config.get_bool("block_auto_adjust_ff_dim", default=True):
-        ffn_hidden, key = 2 * ffn_hidden // 3, "block_ffn_dim_multiplier"
+        ffn_hidden = 2 * ffn_hidden // 3
+        key = "block_ffn_dim_multiplier"
         if config.content.get(key, 1) is not None:  # null also disables the rounding
             ffn_hidden = int(config.with_defaults({key: 1}).get_number(key) * ffn_hidden)
             ffn_hidden += -ffn_hidden % config.get_int("block_multiple_of", 256)

@@ -416,7 +416,8 @@ def _parse_sparse_attention(
         top_k = block_size * config.get_int("index_topk_blocks", 16)
     else:
         top_k = config.get_int("index_topk")
-    heads, head_dim = config.get_int("index_n_heads"), config.get_int("index_head_dim")
+    heads = config.get_int("index_n_heads")
+    head_dim = config.get_int("index_head_dim")
     indexer = IndexerShape(heads, head_dim, has_head_weights=not selects_blocks)
     sparse_overrides: BlockOverrides = {"indexer": indexer, "window": top_k}
     if not selects_blocks:

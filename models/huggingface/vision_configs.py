@@ -50,7 +50,8 @@ _INTERNVL_DEFAULTS = {
 
 def parse_vision_config(root: HfConfig) -> VisionShape | None:
     """Return the vision encoder of a whole config, or None if it has no supported one."""
-    parse, config = _PARSERS.get(root.get_str("model_type")), root.get_subconfig("vision_config")
+    parse = _PARSERS.get(root.get_str("model_type"))
+    config = root.get_subconfig("vision_config")
     if parse is None or not config.content:
         return None
     try:
@@ -146,8 +147,10 @@ def _parse_siglip(config: HfConfig) -> VisionShape:
     shape = _parse_vit(config, has_class_token=False)
     if not config.get_bool("vision_use_head", default=True):
         return shape
-    hidden, ffn_hidden = shape.hidden, shape.feed_forward
-    attention, mlp = 4 * hidden * (hidden + 1), 2 * hidden * ffn_hidden + ffn_hidden + hidden
+    hidden = shape.hidden
+    ffn_hidden = shape.feed_forward
+    attention = 4 * hidden * (hidden + 1)
+    mlp = 2 * hidden * ffn_hidden + ffn_hidden + hidden
     probe_and_norm = 3 * hidden
     return replace(shape, unused_parameters=attention + mlp + probe_and_norm)
 

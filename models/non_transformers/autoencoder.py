@@ -140,7 +140,8 @@ def _build_contrast_norm(feature_map: FeatureMapShape, *, saves_output: bool) ->
     Only the sums over channels cross rank boundaries. The deviation depends on the mean, so there
     are two halo exchanges of one value per position.
     """
-    elements, num_positions = feature_map.elements, feature_map.height * feature_map.width
+    elements = feature_map.elements
+    num_positions = feature_map.height * feature_map.width
     saved_bytes = 2.0 * (num_positions + (elements if saves_output else 0))
     sliding_window = _build_sliding_window(
         Window(_CONTRAST_WINDOW), replace(feature_map, channels=2), feature_map

@@ -191,7 +191,8 @@ def fuse_interaction(model: Model) -> Model:
     stack, matmul, lower_triangle = interaction.operators
     assert isinstance(matmul, BatchedMatmul)
     assert isinstance(lower_triangle, Elementwise)
-    input_elements, output_elements = matmul.rows * matmul.inner, interaction.output_elements
+    input_elements = matmul.rows * matmul.inner
+    output_elements = interaction.output_elements
     elements_accessed = (
         input_elements + output_elements,
         2 * input_elements + output_elements + matmul.inner,

@@ -83,7 +83,8 @@ def _build_embedding(shape: LstmShape, embedding_dim: int) -> Layer:
 
 
 def _build_lstm_layer(shape: LstmShape, input_size: int) -> Layer:
-    seq_len, hidden = shape.sequence_length, shape.hidden
+    seq_len = shape.sequence_length
+    hidden = shape.hidden
     lstm_operator = Lstm("lstm", seq_len, input_size, hidden)
     operators = (lstm_operator, *_build_dropout(shape, hidden))
     return Layer("lstm", operators, seq_len * hidden)

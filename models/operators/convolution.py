@@ -134,7 +134,8 @@ class Convolution:
         gemm = self._gemm_kernel(shard, "weight", (inner, columns, rows))
         if not self.bias:
             return (gemm,)
-        name, bytes_accessed = f"{self.name} bias W", self._output_bytes(shard)
+        name = f"{self.name} bias W"
+        bytes_accessed = self._output_bytes(shard)
         return gemm, memory_kernel(name, bytes_accessed, kind="maps", function="bias weight")
 
     def saved_bytes(self, shard: ShardSpec) -> float:

@@ -46,7 +46,8 @@ class Embedding:
         ranks.
         """
         launches = 4 if self.split is Split.VOCABULARY else 1
-        name, num_bytes = f"{self.name} F", self._lookup_bytes(shard)
+        name = f"{self.name} F"
+        num_bytes = self._lookup_bytes(shard)
         return (memory_kernel(name, num_bytes, launches=launches, function="embedding forward"),)
 
     def backward_input(self, shard: ShardSpec) -> tuple[KernelWork, ...]:

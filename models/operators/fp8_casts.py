@@ -63,9 +63,11 @@ def transpose_kernels(linear: Linear, shard: ShardSpec) -> tuple[KernelWork, ...
     if not shard.has_fused_casts:
         return ()
     rows, columns, inner = linear.local_gemm_dims(shard)
-    num_elements, launches = 0.0, 0.0
+    num_elements = 0.0
+    launches = 0.0
     if not linear.casts_input:
-        num_elements, launches = rows * inner, 1.0
+        num_elements = rows * inner
+        launches = 1.0
     is_gathered = _is_gathered(linear, shard)
     num_elements = num_elements + is_gathered * (rows * columns)
     bytes_accessed = 2 * shard.gemm_input_dtype_bytes * num_elements

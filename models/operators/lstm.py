@@ -37,8 +37,10 @@ _FORWARD_ELEMENTS = 15
 # and writes four gradients of the gates and one of the cell.
 _BACKWARD_ELEMENTS = 14
 # The same for an unfused cell, and its number of kernels.
-_UNFUSED_FORWARD_ELEMENTS, _UNFUSED_FORWARD_KERNELS = 44, 13
-_UNFUSED_BACKWARD_ELEMENTS, _UNFUSED_BACKWARD_KERNELS = 52, 16
+_UNFUSED_FORWARD_ELEMENTS = 44
+_UNFUSED_FORWARD_KERNELS = 13
+_UNFUSED_BACKWARD_ELEMENTS = 52
+_UNFUSED_BACKWARD_KERNELS = 16
 _NUM_GATES = 4
 _DIRECTION_BY_LETTER = {letter: direction for direction, letter in PASS_LETTERS.items()}
 # The gates, cell state and output are saved, in addition to the input.
@@ -87,7 +89,8 @@ class Lstm:
 
     def _gate_kernel(self, name: str, shard: ShardSpec, num_concurrent: int) -> KernelWork:
         is_forward = name.endswith("F")
-        elements, launches = _FORWARD_ELEMENTS if is_forward else _BACKWARD_ELEMENTS, 1
+        elements = _FORWARD_ELEMENTS if is_forward else _BACKWARD_ELEMENTS
+        launches = 1
         if not self.is_fused:
             elements = _UNFUSED_FORWARD_ELEMENTS if is_forward else _UNFUSED_BACKWARD_ELEMENTS
             launches = _UNFUSED_FORWARD_KERNELS if is_forward else _UNFUSED_BACKWARD_KERNELS
@@ -114,7 +117,8 @@ class Lstm:
 
     def forward(self, shard: ShardSpec) -> tuple[KernelWork, ...]:
         """Return one GEMM for all inputs, then a GEMM and a gate kernel per time step."""
-        batch_size, gate_features = shard.samples, _NUM_GATES * self.hidden_size
+        batch_size = shard.samples
+        gate_features = _NUM_GATES * self.hidden_size
         inner = self.hidden_size if self.is_fused else self.input_size + self.hidden_size
 
         def step_kernels(num_concurrent: int) -> tuple[KernelWork, ...]:
@@ -134,7 +138,8 @@ class Lstm:
 
         Like cuDNN, this also computes the gradient of the initial state.
         """
-        batch_size, gate_features = shard.samples, _NUM_GATES * self.hidden_size
+        batch_size = shard.samples
+        gate_features = _NUM_GATES * self.hidden_size
         is_concatenated = self.needs_input_gradient and not self.is_fused
         columns = self.hidden_size + self.input_size * is_concatenated
 
@@ -152,7 +157,8 @@ class Lstm:
 
     def backward_weight(self, shard: ShardSpec) -> tuple[KernelWork, ...]:
         """Return the gradient kernels of the input weights, hidden weights and biases."""
-        rows, gate_features = shard.samples * self.num_steps, _NUM_GATES * self.hidden_size
+        rows = shard.samples * self.num_steps
+        gate_features = _NUM_GATES * self.hidden_size
         gemms = (
             self._gemm_kernel("inputs W", shard, (self.input_size, gate_features, rows)),
             self._gemm_kernel("state W", shard, (self.hidden_size, gate_features, rows)),

@@ -33,7 +33,8 @@ def build_dense_mlp(
     """Build a transformer's dense MLP; `saves_input` is False if another operator saves it."""
     if shape.traits.is_gated:
         return _build_gated_mlp(shape, ffn_hidden, prefix, saves_input=saves_input)
-    seq_len, hidden = shape.sequence_length, shape.hidden
+    seq_len = shape.sequence_length
+    hidden = shape.hidden
     bias = shape.traits.feed_forward_bias
     hf_impl = shape.hf_implementation
     is_relu = hf_impl is not None and hf_impl.activation == "relu"
@@ -64,7 +65,8 @@ def build_dense_mlp(
 def _build_gated_mlp(
     shape: TransformerShape, ffn_hidden: int, prefix: str, *, saves_input: bool
 ) -> tuple[Operator, ...]:
-    seq_len, hidden = shape.sequence_length, shape.hidden
+    seq_len = shape.sequence_length
+    hidden = shape.hidden
     bias = shape.traits.feed_forward_bias
     return (
         Linear(
@@ -89,11 +91,13 @@ def build_moe(shape: TransformerShape, experts: MoeShape) -> tuple[Operator, ...
 
     The router saves the input on behalf of all operators that read it.
     """
-    seq_len, hidden = shape.sequence_length, shape.hidden
+    seq_len = shape.sequence_length
+    hidden = shape.hidden
     hf_impl = shape.hf_implementation
     if hf_impl and hf_impl.runs_all_experts:
         experts = replace(experts, capacity_factor=experts.experts / experts.top_k)
-    top_k, capacity_factor = experts.top_k, experts.capacity_factor
+    top_k = experts.top_k
+    capacity_factor = experts.capacity_factor
     expert_features = experts.latent or hidden
     exchange_dims = (seq_len, expert_features, top_k, experts.experts, capacity_factor)
     bias = shape.traits.feed_forward_bias
@@ -152,9 +156,12 @@ def _build_routed_experts(
     shape: TransformerShape, experts: MoeShape, in_features: int
 ) -> tuple[Operator, ...]:
     """Build the experts' two grouped GEMMs and the activation between them."""
-    rows, ffn_hidden = shape.sequence_length * experts.top_k, experts.expert_feed_forward
-    num_experts, top_k = experts.experts, experts.top_k
-    capacity_factor, has_bias = experts.capacity_factor, experts.has_bias
+    rows = shape.sequence_length * experts.top_k
+    ffn_hidden = experts.expert_feed_forward
+    num_experts = experts.experts
+    top_k = experts.top_k
+    capacity_factor = experts.capacity_factor
+    has_bias = experts.has_bias
     is_gated = shape.traits.is_gated
     up_proj = ExpertLinear(
         "experts gate up" if is_gated else "experts up",
@@ -190,7 +197,8 @@ def _build_shared_experts(shape: TransformerShape, experts: MoeShape) -> tuple[O
     """Build the shared experts, and the addition to the routed experts' output."""
     if not experts.shared_ffn_hidden:
         return ()
-    seq_len, hidden = shape.sequence_length, shape.hidden
+    seq_len = shape.sequence_length
+    hidden = shape.hidden
     elements = seq_len * hidden
     shared_gate = Linear("shared gate", seq_len, hidden, 1, bias=False, saves_input=False)
     # Reads and writes once, and saves its input.

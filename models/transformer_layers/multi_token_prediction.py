@@ -30,7 +30,8 @@ def add_mtp_layers(model: Model, num_layers: int) -> Model:
     if shape is None or model.attention != "causal" or shape.has_encoder:
         raise ValueError(f"mtp_layers: requires a decoder-only language model, not {model.name}")
     *backbone, head = model.layers
-    seq_len, hidden = shape.sequence_length, shape.hidden
+    seq_len = shape.sequence_length
+    hidden = shape.hidden
     input_operators = (
         Embedding("mtp embedding", shape.vocabulary, hidden, seq_len, owns_table=False),
         build_hidden_norm("mtp embedding norm", shape),

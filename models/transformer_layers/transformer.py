@@ -96,7 +96,8 @@ def build_block(shape: TransformerShape) -> tuple[Operator, ...]:
         build_residual("mlp residual", shape),
     )
     if hf_impl and hf_impl.has_post_norms:
-        attention_half, mlp_half = _with_post_norm(attention_half), _with_post_norm(mlp_half)
+        attention_half = _with_post_norm(attention_half)
+        mlp_half = _with_post_norm(mlp_half)
     if shape.mixed_residuals:
         residuals = _build_attention_residuals("attention residuals", shape)
         attention_half = (*residuals, *attention_half)
@@ -137,7 +138,9 @@ def _build_attention_residuals(name: str, shape: TransformerShape) -> tuple[Oper
 
 def _build_per_layer_input(shape: TransformerShape) -> tuple[Operator, ...]:
     """Build the gated addition of a block's per-layer embedding."""
-    seq_len, hidden, features = shape.sequence_length, shape.hidden, shape.layer_inputs
+    seq_len = shape.sequence_length
+    hidden = shape.hidden
+    features = shape.layer_inputs
     return (
         Linear("layer input gate", seq_len, hidden, features, bias=False),
         build_swiglu("layer input", seq_len, features, shape),
@@ -292,7 +295,8 @@ def _build_embedding_operators(
     shape: TransformerShape,
 ) -> tuple[tuple[Operator, ...], tuple[str, ...]]:
     """Build the operators that embed the tokens, and return their tables' names."""
-    seq_len, hidden = shape.sequence_length, shape.hidden
+    seq_len = shape.sequence_length
+    hidden = shape.hidden
     operators: list[Operator] = [Embedding("word embedding", shape.vocabulary, hidden, seq_len)]
     if shape.positions:
         operators.append(
@@ -320,7 +324,8 @@ def _build_embedding_operators(
 
 def _build_per_layer_embeddings(shape: TransformerShape) -> tuple[Operator, ...]:
     """Build the extra embeddings for each block: a lookup and a hidden-state projection."""
-    seq_len, features = shape.sequence_length, shape.layers * shape.layer_inputs
+    seq_len = shape.sequence_length
+    features = shape.layers * shape.layer_inputs
     return (
         Embedding("layer inputs", shape.layer_vocabulary, features, seq_len),
         Linear("layer input projection", seq_len, shape.hidden, features, bias=False),
@@ -329,7 +334,9 @@ def _build_per_layer_embeddings(shape: TransformerShape) -> tuple[Operator, ...]
 
 
 def _build_head(shape: TransformerShape) -> Layer:
-    seq_len, hidden, vocabulary = shape.sequence_length, shape.hidden, shape.vocabulary
+    seq_len = shape.sequence_length
+    hidden = shape.hidden
+    vocabulary = shape.vocabulary
     is_bert = shape.family == "bert"
     final_norm = (build_hidden_norm("final norm", shape),) if shape.traits.has_final_norm else ()
     final_norm = (*build_stream_merge(shape), *final_norm) if shape.streams > 1 else final_norm
@@ -348,7 +355,8 @@ def _build_head(shape: TransformerShape) -> Layer:
         owns_weight=not shape.tied,
     )
     elements = float(seq_len * vocabulary)
-    cost, hf_impl = LOSS[shape.loss_kernels], shape.hf_implementation
+    cost = LOSS[shape.loss_kernels]
+    hf_impl = shape.hf_implementation
     keeps_dtype = not (shape.upcasts_logits or shape.has_fused_loss)
     if keeps_dtype:
         cost = without_upcast(cost)
@@ -388,7 +396,9 @@ def _build_classifier(shape: TransformerShape) -> tuple[Operator, ...]:
     Source: transformers 5.27, `BertForSequenceClassification`, `GenericForSequenceClassification`
     and their counterparts for tokens.
     """
-    seq_len, hidden, labels = shape.sequence_length, shape.hidden, shape.num_labels
+    seq_len = shape.sequence_length
+    hidden = shape.hidden
+    labels = shape.num_labels
     if shape.task == "token-classification":
         classifier = Linear("classifier", seq_len, hidden, labels)
         return classifier, build_cross_entropy("cross entropy", labels, seq_len)
@@ -444,7 +454,8 @@ def _build_bert_heads(shape: TransformerShape) -> tuple[Operator, ...]:
     Next-sentence prediction reads only the first token, so its GEMMs have one row per sample. The
     masked-LM head transforms every token.
     """
-    seq_len, hidden = shape.sequence_length, shape.hidden
+    seq_len = shape.sequence_length
+    hidden = shape.hidden
     pooler_operators = (*_build_pooler(hidden), Linear("next sentence", 1, hidden, 2))
     return (
         *(pooler_operators if shape.traits.has_pooler else ()),

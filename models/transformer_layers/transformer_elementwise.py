@@ -127,7 +127,8 @@ def build_activation(
 
 def build_swiglu(name: str, rows: int, out_features: int, shape: TransformerShape) -> Elementwise:
     """Build silu(gate) * up, sharded like the preceding column-parallel layer."""
-    elements, hf_impl = rows * out_features, shape.hf_implementation
+    elements = rows * out_features
+    hf_impl = shape.hf_implementation
     cost = _activation_cost(shape).followed_by(GATING) if hf_impl else GATE[shape.kernels]
     is_expert = name.startswith("experts")
     if shape.has_liger:

@@ -49,7 +49,8 @@ _UNUSED_BLOCK = "unused vision block"
 
 def add_vision_encoder(model: Model, vision: VisionInput) -> Model:
     """Return the model with the encoder's and the projector's layers after its embedding."""
-    shape, layers = model.shape, model.layers
+    shape = model.shape
+    layers = model.layers
     assert shape is not None
     if vision.images and vision.encoder.has_bidirectional_tokens:
         shape = replace(shape, modeling=replace(shape.modeling or LLAMA, always_masks=True))
@@ -178,7 +179,8 @@ def _iter_block_operators(
 ) -> Iterator[Operator]:
     """Yield a block whose attention stays within tiles or windows of `num_keys` patches."""
     # Each tile or window is one more batch of heads.
-    heads, head_dim = round(shape.heads * shape.sequence_length / num_keys), shape.head_dim
+    heads = round(shape.heads * shape.sequence_length / num_keys)
+    head_dim = shape.head_dim
     windows = replace(
         shape, sequence_length=num_keys, heads=heads, kv_heads=heads, head_width=head_dim
     )
@@ -236,7 +238,8 @@ def _merge_patches(shape: TransformerShape, vision: VisionInput) -> TransformerS
 def _build_mlp(
     vision: VisionInput, in_features: int, width: int, out_features: int
 ) -> tuple[Operator, ...]:
-    tokens, bias = vision.tokens, vision.encoder.has_projector_bias
+    tokens = vision.tokens
+    bias = vision.encoder.has_projector_bias
     return (
         Linear("projector fc1", tokens, in_features, width, bias=bias),
         build_activation("projector gelu", tokens * width, Split.NONE),

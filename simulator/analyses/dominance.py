@@ -108,6 +108,7 @@ def _bound_averaging(baseline: Plan, plan: Plan, changed_keys: set[str]) -> tupl
 
 def _averages_less_often(plan: Plan, *, than: Plan) -> bool:
     """Return whether a plan skips all-reduces for which the other one blocks in every step."""
-    rare, frequent = plan.synchronization, than.synchronization
+    rare = plan.synchronization
+    frequent = than.synchronization
     is_blocking = frequent.spec.reduces_in_step and not frequent.overlap
     return is_blocking and rare.all_reduces_parameters and rare.period > 1

@@ -70,7 +70,8 @@ def describe_run_totals(point: SweepPoint) -> str:
     """Describe a run's known totals, such as `takes 92.6 d, 278 MWh`."""
     duration, money, energy = (get_run_total(point, name) for name in RUN_METRIC_NAMES)
     if point.measures and not get_run(point):
-        step, rate = point.measures.step_time_s, point.measures.throughput
+        step = point.measures.step_time_s
+        rate = point.measures.throughput
         unit = "tokens" if point.measures.tokens_per_s else "samples"
         return f"takes {format_quantity(step, 's')} per step, at {rate:,.0f} {unit}/s"
     if duration == inf:
@@ -118,12 +119,14 @@ def parse_limits(
     """Parse limits into SI units and dollars, with any errors."""
     if not isinstance(within, Mapping):
         return {}, [PlanIssue("within", "must be a dict of limits", 'use e.g. {"days": 30}')]
-    limits, issues = {}, []
+    limits = {}
+    issues = []
     # Efficiency compares a layout with itself on one node, so it would favor slow layouts.
     allowed = [name for name in LIMIT_KINDS if not (is_search and name == "efficiency")]
     allowed.remove(SHARE_OF_BEST)
     for written_name, value in within.items():
-        name, issue_key = canonical_metric(written_name), f"within.{written_name}"
+        name = canonical_metric(written_name)
+        issue_key = f"within.{written_name}"
         if name in limits:
             issues.append(PlanIssue(issue_key, "is given twice, as cost and as money"))
         if name not in allowed:

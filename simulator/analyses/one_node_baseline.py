@@ -57,7 +57,8 @@ def predict_on_one_node(point: SweepPoint) -> SweepPoint | None:
 
 
 def _find_baseline(plan: Plan, engine: Engine) -> SweepPoint | None:
-    cluster, choices = plan.cluster, list_fixed_choices(freeze_plan(plan))
+    cluster = plan.cluster
+    choices = list_fixed_choices(freeze_plan(plan))
     micro = choices.pop("batch.micro", None)
     changes = choices | dict.fromkeys(_KEYS_BETWEEN_NODES)
     for num_nodes in (n for n in range(1, cluster.nodes + 1) if cluster.nodes % n == 0):

@@ -62,7 +62,8 @@ def draw_time_groups(
 ) -> Figure:
     """Plot a group of bars for each label, with one bar for each named series of times."""
     figure = Figure(figsize=(9.0, 1.4 + 0.24 * len(series) * len(labels)), layout="constrained")
-    axes, height = figure.subplots(), 0.8 / len(series)
+    axes = figure.subplots()
+    height = 0.8 / len(series)
     for index, (name, times) in enumerate(series.items()):
         positions = (row - 0.4 + (index + 0.5) * height for row in range(len(labels)))
         texts = ("" if time is None else format_seconds(time) for time in times)
@@ -106,7 +107,8 @@ def draw_step_bars(axes: Axes, points: Sequence[SweepPoint], labels: Sequence[st
     limit = find_bar_limit(metrics.step_time_s for metrics in rows)
     unit = extract_unit(format_seconds(limit))
     for row, (point, metrics) in enumerate(zip(points, rows, strict=True)):
-        end, max_end = 0.0, convert_to_unit(limit, unit)
+        end = 0.0
+        max_end = convert_to_unit(limit, unit)
         for component, (_, colour) in COMPONENT_STYLES.items():
             if metrics.share(component) >= MIN_VISIBLE_FRACTION:
                 width = min(

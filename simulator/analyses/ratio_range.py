@@ -52,7 +52,8 @@ _Z_SCORE = 1.645  # of each end of a 90 % range
 # Assumed. Only three tables compare vendors, and first scores on other vendors were far worse.
 _OTHER_HARDWARE_ERROR = log(1.5)
 # Fitted to the table on which schemes are predicted worst, AutoDist's (petuum/autodist).
-_SCHEME_ERROR, _SCHEME_OVERHEAD_ERROR = 0.1, 1.4
+_SCHEME_ERROR = 0.1
+_SCHEME_OVERHEAD_ERROR = 1.4
 _MIN_SCALING_GAIN = 0.02  # fitted; 6 to 10 % of published sizes scale better than linearly
 _MIN_NOTED_SLOWDOWN: Ratio = 1.25  # about the fitted error of a change in size
 _ROUNDING_ERROR: Ratio = 5e-4  # below the precision of the output
@@ -144,7 +145,8 @@ class SlowdownBound(NamedTuple):
 
 def error_range(baseline: SweepPoint, point: SweepPoint) -> Range:
     """Return the range of measured ÷ predicted speed of `point` relative to `baseline`."""
-    slower, faster = bound_slowdown(baseline, point), bound_slowdown(point, baseline)
+    slower = bound_slowdown(baseline, point)
+    faster = bound_slowdown(point, baseline)
     return Range(exp(-slower.evaluate()), exp(faster.evaluate()))
 
 
@@ -189,7 +191,8 @@ def bound_slowdown(baseline: SweepPoint, point: SweepPoint) -> SlowdownBound:
     """Return the terms that bound how much slower than predicted `point` is than `baseline`."""
     before, after = baseline.measures, point.measures
     assert before and after  # noqa: PT018 - narrows types
-    change, doublings = _classify_change(baseline, point), log2(after.devices / before.devices)
+    change = _classify_change(baseline, point)
+    doublings = log2(after.devices / before.devices)
     overhead = _added_overhead(before, after) + _added_overhead(after, before)
     size_change = min(abs(doublings) / log2(SERIES_SIZE_RATIO), 1)
     differences = Differences(
@@ -275,13 +278,17 @@ def _classify_change(first: SweepPoint, second: SweepPoint) -> _Change | None:
     A setting counts only if it changes the prediction. The library always counts, because the model
     knows only some of the differences between libraries.
     """
-    plan, other_plan, one, other = first.plan, second.plan, first.measures, second.measures
+    plan = first.plan
+    other_plan = second.plan
+    one = first.measures
+    other = second.measures
     if not (plan and other_plan and one and other):
         return None
     compute_costs = (metrics.device_seconds_per_sample("compute_s") for metrics in (one, other))
     has_same_size = one.devices == other.devices
     has_same_work = has_same_size and isclose(*compute_costs, rel_tol=_ROUNDING_ERROR)
-    device, other_device = plan.build_cluster().device, other_plan.build_cluster().device
+    device = plan.build_cluster().device
+    other_device = other_plan.build_cluster().device
     if device.name != other_device.name and not has_same_work:
         is_measured = one.has_measured_rates and other.has_measured_rates
         if not is_measured or measured_vendor(device) != measured_vendor(other_device):

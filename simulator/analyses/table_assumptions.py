@@ -165,10 +165,12 @@ def describe_effects(
         others: Phrases for further assumptions, which have no alternative.
         remarks: Whole sentences that end the note.
     """
-    names, details = [], []
+    names = []
+    details = []
     for effect in effects:
         large = [name for name in figures if is_large_effect(effect.ratios.get(name))]
-        assumption, verdict = effect.assumption, effect.verdict
+        assumption = effect.assumption
+        verdict = effect.verdict
         is_variant = assumption.key == "cluster.device" and assumption.origin == "hardware"
         if (
             is_variant and "peak" not in figures

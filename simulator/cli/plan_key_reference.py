@@ -159,7 +159,8 @@ def _describe_value_type(value: Mapping[str, Any]) -> str:
 
 
 def _describe_range(value: Mapping[str, Any]) -> str:
-    minimum, exclusive_minimum = value.get("minimum"), value.get("exclusiveMinimum")
+    minimum = value.get("minimum")
+    exclusive_minimum = value.get("exclusiveMinimum")
     maximum = value.get("maximum")
     phrases = [] if minimum is None else [f"from {minimum:,}"]
     phrases += [] if exclusive_minimum is None else [f"above {exclusive_minimum:,}"]

@@ -246,7 +246,8 @@ def _validate_emulated(
     """Run the reduced points; print and save those that finish, even after Ctrl-C."""
     from rehearsal.simulator.process.atomic_write import AutosavedFile
 
-    (csv, plot), as_json = outputs, options.pop("as_json")
+    csv, plot = outputs
+    as_json = options.pop("as_json")
     for path in plans:
         load_training_plan(path, changes, f"validate {_EMULATED_FLAGS}")
     sweep_values = parse_over_options(over, allow_joined_keys=True) or None

@@ -86,13 +86,15 @@ def call_after(event: simpy.Event | None, callback: Callback, _: Any = None) -> 
 
 def fire_now(event: Any, value: Any = None) -> None:
     """Let an event succeed and call its callbacks, without its own turn in the queue."""
-    event._ok, event._value = True, value
+    event._ok = True
+    event._value = value
     _fire(event)
 
 
 def _fire(event: Any) -> None:
     """Call the callbacks of an event, and raise its exception if none of them handles it."""
-    callbacks, event.callbacks = event.callbacks, None
+    callbacks = event.callbacks
+    event.callbacks = None
     for callback in callbacks:
         callback(event)
     if not (event._ok or event.defused):

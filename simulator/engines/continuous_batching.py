@@ -102,7 +102,9 @@ class ContinuousBatchingGenerator:
         self, costs: GeneratorCosts, limits: BatchingLimits, lengths: Sequence[Sequence[int]]
     ) -> None:
         self.totals = GeneratorTotals()
-        self._costs, self._limits, self._lengths = costs, limits, lengths
+        self._costs = costs
+        self._limits = limits
+        self._lengths = lengths
         self._waiting: deque[_Response] = deque()
         # Keyed by admission id, so the newest response is last.
         self._running: dict[int, _Response] = {}
@@ -176,7 +178,10 @@ class ContinuousBatchingGenerator:
 
     def _schedule(self, version: int) -> Seconds:
         """Preempt or admit responses so that the next iteration fits; return the prefill time."""
-        costs, limits, running, waiting = self._costs, self._limits, self._running, self._waiting
+        costs = self._costs
+        limits = self._limits
+        running = self._running
+        waiting = self._waiting
         needed_bytes = sum(self._count_cache_bytes())
         while needed_bytes > limits.cache_bytes and len(running) > 1:
             waiting.appendleft(self._remove(next(reversed(running))))
@@ -195,7 +200,8 @@ class ContinuousBatchingGenerator:
 
     def _admit(self, response: _Response, context: int, version: int) -> None:
         """Add a response with `context` prefilled tokens to the running batch."""
-        iteration, window = self.totals.num_iterations, self._costs.window
+        iteration = self.totals.num_iterations
+        window = self._costs.window
         if not response.has_started:
             response.has_started = True
             response.shard.versions[version] += 1
@@ -222,7 +228,8 @@ class ContinuousBatchingGenerator:
 
     def _count_iterations_to_event(self, used_bytes: Bytes, added_bytes: Bytes) -> int:
         """Count the iterations until a response ends or fills its window, or the cache is full."""
-        completions, window_fills = self._completions, self._window_fills
+        completions = self._completions
+        window_fills = self._window_fills
         while completions[0][1] not in self._running:
             heappop(completions)
         next_event = completions[0][0]
@@ -236,7 +243,9 @@ class ContinuousBatchingGenerator:
 
     def _decode(self, duration: Seconds) -> Seconds:
         """Decode until the next event, or for about `duration`; return the elapsed time."""
-        costs, totals, batch_size = self._costs, self.totals, len(self._running)
+        costs = self._costs
+        totals = self.totals
+        batch_size = len(self._running)
         used_bytes, added_bytes = self._count_cache_bytes()
         count = self._count_iterations_to_event(used_bytes, added_bytes)
         base_time = self._iteration_times.get(batch_size)
@@ -269,7 +278,8 @@ class ContinuousBatchingGenerator:
 
     def _remove_completed(self) -> list[GeneratedShard]:
         """Remove the responses that have ended, and return the shards that they complete."""
-        iteration, finished_shards = self.totals.num_iterations, []
+        iteration = self.totals.num_iterations
+        finished_shards = []
         while self._window_fills and self._window_fills[0][0] <= iteration:
             self._shorter_than_window.discard(heappop(self._window_fills)[1])
         while self._completions and self._completions[0][0] <= iteration:

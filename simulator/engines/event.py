@@ -142,8 +142,10 @@ class StepSimulation:
         self.send_fns = send_fns
         self.on_complete = on_complete
         self.num_open_sinks = sum(map(not_, graph.successors)) if on_complete else 0
-        self.device_time, self.end_if_idle = graph.device_time, graph.end_if_idle
-        self.successors, self.blocks_host = graph.successors, graph.blocks_host
+        self.device_time = graph.device_time
+        self.end_if_idle = graph.end_if_idle
+        self.successors = graph.successors
+        self.blocks_host = graph.blocks_host
         self.num_pending = graph.count_dependencies()
         now = clock.now
         self.ready = [now] * len(graph.device_time)
@@ -179,14 +181,18 @@ class StepSimulation:
 
     def launch_ops(self, rank: int) -> None:
         """Let a rank's host launch ops until it reaches one that blocks it."""
-        graph, num_pending, host_start = self.graph, self.num_pending, self.host_start
+        graph = self.graph
+        num_pending = self.num_pending
+        host_start = self.host_start
         rank_ops = graph.ops_by_rank[rank]
-        position, free_time = self.program_counter[rank], self.host_free[rank]
+        position = self.program_counter[rank]
+        free_time = self.host_free[rank]
         while position < len(rank_ops):
             op_index = rank_ops[position]
             num_pending[op_index] -= 1
             if graph.blocks_host[op_index]:
-                self.program_counter[rank], self.host_free[rank] = position, free_time
+                self.program_counter[rank] = position
+                self.host_free[rank] = free_time
                 if num_pending[op_index] == 0:
                     self.start_op(op_index)
                 return
@@ -196,7 +202,8 @@ class StepSimulation:
             position += 1
             if num_pending[op_index] == 0:
                 self.start_op(op_index)
-        self.program_counter[rank], self.host_free[rank] = position, free_time
+        self.program_counter[rank] = position
+        self.host_free[rank] = free_time
 
     def start_op(self, op_index: int) -> None:
         """Start an op now and schedule its end."""
@@ -257,7 +264,9 @@ class StepSimulation:
 
     def launch_blocking_op(self, op_index: int) -> float:
         """Return a host-blocking op's launch time, and mark its hosts busy launching it."""
-        graph, host_free, program_counter = self.graph, self.host_free, self.program_counter
+        graph = self.graph
+        host_free = self.host_free
+        program_counter = self.program_counter
         ranks = graph.ranks[op_index]
         launch_time = self.ready[op_index]
         for rank in ranks:
@@ -271,7 +280,8 @@ class StepSimulation:
 
     def record_end(self, op_index: int) -> None:
         """Record an op's end and start the successors that waited only for it."""
-        num_pending, ready = self.num_pending, self.ready
+        num_pending = self.num_pending
+        ready = self.ready
         now = self.end[op_index] = self.clock.now
         if op_index in self.graph.arrivals:
             for receiver, flight_time in self.graph.arrivals[op_index]:

@@ -60,16 +60,22 @@ class OverlapTracker:
         self, clock: Clock, graph: OpGraph, overlap: OverlapModel, on_op_end: Callable[[int], None]
     ) -> None:
         """Prepare for a step; `on_op_end` is called with the index of each ended op."""
-        self._clock, self._on_op_end = clock, on_op_end
-        self._ranks, self._slowdown = graph.ranks, overlap.slowdown
-        self.compute_fraction, self._is_message = overlap.compute_fraction, overlap.is_message
+        self._clock = clock
+        self._on_op_end = on_op_end
+        self._ranks = graph.ranks
+        self._slowdown = overlap.slowdown
+        self.compute_fraction = overlap.compute_fraction
+        self._is_message = overlap.is_message
         self._num_in_flight = [0] * len(graph.ops_by_rank)
         self._message_end = [inf] * len(graph.ops_by_rank)
         self._running_op = [NO_OP] * len(graph.ops_by_rank)
         num_ops = len(graph.device_time)
-        self._remaining_time, self._rate = list(graph.device_time), [1.0] * num_ops
-        self._last_update, self._nominal_end = [0.0] * num_ops, [0.0] * num_ops
-        self._expected_end, self._next_check = [0.0] * num_ops, [inf] * num_ops
+        self._remaining_time = list(graph.device_time)
+        self._rate = [1.0] * num_ops
+        self._last_update = [0.0] * num_ops
+        self._nominal_end = [0.0] * num_ops
+        self._expected_end = [0.0] * num_ops
+        self._next_check = [inf] * num_ops
         self.overlap_delay: dict[int, Seconds] = {}
         self.contention_delay: dict[int, Seconds] = {}
 
@@ -97,7 +103,8 @@ class OverlapTracker:
 
     def check_completion(self, op_index: int) -> None:
         """End a compute op if its expected end has come; otherwise check again at that time."""
-        now, expected_end = self._clock.now, self._expected_end[op_index]
+        now = self._clock.now
+        expected_end = self._expected_end[op_index]
         if expected_end > now:
             if self._next_check[op_index] <= now:  # otherwise a check is already pending
                 self._next_check[op_index] = expected_end
@@ -120,7 +127,8 @@ class OverlapTracker:
     def start_message(self, op_index: int, end_time: Seconds = inf) -> None:
         """Slow the kernels on the ranks of a message that starts now."""
         if self._is_message[op_index]:
-            num_in_flight, running_op = self._num_in_flight, self._running_op
+            num_in_flight = self._num_in_flight
+            running_op = self._running_op
             for rank in self._ranks[op_index]:
                 num_in_flight[rank] += 1
                 # The slowdown is the same for any number of messages, so only the first counts.
@@ -132,7 +140,8 @@ class OverlapTracker:
     def end_message(self, op_index: int) -> None:
         """End a message, and speed up the kernels on its ranks."""
         if self._is_message[op_index]:
-            num_in_flight, running_op = self._num_in_flight, self._running_op
+            num_in_flight = self._num_in_flight
+            running_op = self._running_op
             for rank in self._ranks[op_index]:
                 num_in_flight[rank] -= 1
                 compute_op = running_op[rank]
@@ -160,7 +169,8 @@ class OverlapTracker:
         if rate == old_rate:
             self.schedule_check(op_index)
             return
-        now, last_update = self._clock.now, self._last_update[op_index]
+        now = self._clock.now
+        last_update = self._last_update[op_index]
         if now > last_update:
             remaining_time = self._remaining_time[op_index] - (now - last_update) * old_rate
             if remaining_time < 0.0:  # noqa: PLR1730 - faster than max

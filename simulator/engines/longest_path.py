@@ -37,8 +37,10 @@ def compute_longest_path(graph: OpGraph) -> OpTimes:
 
 def _topological_order(graph: OpGraph) -> list[int]:
     """Order ops after their predecessors and after the ops launched before them."""
-    num_pending, order = graph.count_dependencies(), list[int]()
-    successors, ranks = graph.successors, graph.ranks
+    num_pending = graph.count_dependencies()
+    order = list[int]()
+    successors = graph.successors
+    ranks = graph.ranks
     op_iterators = [iter(rank_ops) for rank_ops in graph.ops_by_rank]
     for rank_ops in op_iterators:
         for first_op in islice(rank_ops, 1):
@@ -62,13 +64,20 @@ def _topological_order(graph: OpGraph) -> list[int]:
 
 def _times_without_overlap(graph: OpGraph) -> OpTimes:
     """Return the op times if no message slows any kernel."""
-    device_time, end_if_idle, host_time = graph.device_time, graph.end_if_idle, graph.host_time
-    successors, ranks, blocks_host = graph.successors, graph.ranks, graph.blocks_host
+    device_time = graph.device_time
+    end_if_idle = graph.end_if_idle
+    host_time = graph.host_time
+    successors = graph.successors
+    ranks = graph.ranks
+    blocks_host = graph.blocks_host
     num_ops = len(device_time)
-    ready, end, host_start = [0.0] * num_ops, [-1.0] * num_ops, [0.0] * num_ops
+    ready = [0.0] * num_ops
+    end = [-1.0] * num_ops
+    host_start = [0.0] * num_ops
     host_free = [0.0] * len(graph.ops_by_rank)
     for op_index in graph.topological_order:
-        start_time, op_ranks = ready[op_index], ranks[op_index]
+        start_time = ready[op_index]
+        op_ranks = ranks[op_index]
         if len(op_ranks) > 1:
             launch_time = _launch_on_all_ranks(graph, op_index, start_time, host_free)
         else:
@@ -96,7 +105,8 @@ def _launch_on_all_ranks(
     graph: OpGraph, op_index: int, ready: Seconds, host_free: list[Seconds]
 ) -> Seconds:
     """Return a multi-rank op's launch time on its last host, and update `host_free`."""
-    ranks, blocks_host = graph.ranks[op_index], graph.blocks_host[op_index]
+    ranks = graph.ranks[op_index]
+    blocks_host = graph.blocks_host[op_index]
     launch_time = max(ready if blocks_host else 0.0, *(host_free[rank] for rank in ranks))
     for rank in ranks:
         start_time = launch_time if blocks_host else host_free[rank]

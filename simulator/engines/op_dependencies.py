@@ -123,7 +123,8 @@ def _make_lookup(indices: Sequence[int]) -> _IndexGetter:
 
 
 def _build_dependencies(num_ranks: int, op_table: OpTable) -> Dependencies:
-    ranks, streams = op_table.ranks, op_table.streams
+    ranks = op_table.ranks
+    streams = op_table.streams
     is_compute = [stream == "compute" for stream in streams]
     successors: list[list[int]] = [[] for _ in streams]
     num_predecessors = [0] * len(streams)
@@ -134,7 +135,8 @@ def _build_dependencies(num_ranks: int, op_table: OpTable) -> Dependencies:
     op_attributes = zip(streams, op_table.dependencies, ranks, strict=True)
     for op_index, (stream, predecessors, op_ranks) in enumerate(op_attributes):
         for rank in op_ranks:
-            last_on_stream, rank_ops = last_op_by_stream[rank], ops_by_rank[rank]
+            last_on_stream = last_op_by_stream[rank]
+            rank_ops = ops_by_rank[rank]
             if rank_ops and not (is_chain[rank] and rank_ops[-1] in predecessors):
                 previous_op = last_on_stream.get(stream)
                 if previous_op is not None and previous_op not in predecessors:
@@ -170,7 +172,8 @@ def _iter_message_bursts(rank_ops: list[int], is_compute: list[bool]) -> Iterato
         if is_compute[op_index]:
             if position - burst_start > 1:
                 yield MessageBurst(previous_kernel, rank_ops[burst_start:position], op_index)
-            previous_kernel, burst_start = op_index, position + 1
+            previous_kernel = op_index
+            burst_start = position + 1
     if len(rank_ops) - burst_start > 1:
         yield MessageBurst(previous_kernel, rank_ops[burst_start:], None)
 

@@ -126,7 +126,8 @@ class SchemeRun:
     @property
     def generation_time(self) -> Seconds:
         """The time per step in which any generator is busy."""
-        total, latest_end = 0.0, self.start
+        total = 0.0
+        latest_end = self.start
         for start, end in sorted(self._iter_busy_intervals()):
             total += max(end - max(start, latest_end), 0.0)
             latest_end = max(latest_end, end)
@@ -189,15 +190,18 @@ class _TrainingLoop:
         self.trainer_spans: list[TrainerSpan] = []
         self.generator_spans: list[GeneratorSpan] = []
         self.staleness_by_step: list[Counter[int]] = []
-        self._generators, self._times = generators, times
-        self._max_staleness, self._has_in_flight_updates = max_staleness, has_in_flight_updates
+        self._generators = generators
+        self._times = times
+        self._max_staleness = max_staleness
+        self._has_in_flight_updates = has_in_flight_updates
         self._finished_batches = simpy.FilterStore(self.env)
         self._version = 0  # the generators' weight version, which is also the trainer's step
         self._unfinished_steps: list[set[int]] = [set() for _ in generators]
         self._shards_by_step: dict[int, list[GeneratedShard]] = defaultdict(list)
         # When in-flight updates pause the generators; unknown until the trainer has its batch.
         self._pause_time = inf
-        self._new_weights, self._generators_idle = self.env.event(), self.env.event()
+        self._new_weights = self.env.event()
+        self._generators_idle = self.env.event()
 
     def train(self, num_steps: int) -> _Process:
         """Take each batch from the queue in order, train on it and publish the new weights."""
@@ -215,12 +219,14 @@ class _TrainingLoop:
                 self._generators_idle = self.env.event()
                 yield self._generators_idle
             yield self._run_phase("weight_sync", self._times.weight_sync)
-            self._version, self._pause_time = step + 1, inf
+            self._version = step + 1
+            self._pause_time = inf
             self._submit_batches([self._version + self._max_staleness])
 
     def generate(self, index: int) -> _Process:
         """Run one generator, which sleeps until the next weight sync when idle or paused."""
-        generator, unfinished_steps = self._generators[index], self._unfinished_steps[index]
+        generator = self._generators[index]
+        unfinished_steps = self._unfinished_steps[index]
         while True:
             now = self.env.now
             if generator.is_idle or (self._has_in_flight_updates and now >= self._pause_time):
@@ -242,7 +248,8 @@ class _TrainingLoop:
             for index, unfinished_steps in enumerate(self._unfinished_steps):
                 while self._version in unfinished_steps:
                     times[index] += self._advance(index, inf, shards)
-            turn_time, now = max(times), self.env.now
+            turn_time = max(times)
+            now = self.env.now
             for index, generator in enumerate(self._generators):
                 while times[index] < turn_time and not generator.is_idle:
                     times[index] += self._advance(index, turn_time - times[index], shards)

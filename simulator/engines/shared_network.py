@@ -103,10 +103,8 @@ def _find_binding_links(
     overlap = tenants[0].graph.overlap
     if overlap is not None and overlap.shared_cores < inf:
         return None
-    concurrent_flows, sequential_flows = (
-        [background_source.flow for background_source in background_sources],
-        [],
-    )
+    concurrent_flows = [background_source.flow for background_source in background_sources]
+    sequential_flows = []
     all_traffic = [traffic for tenant in tenants for traffic in tenant.traffic_by_op.values()]
     use_counts = Counter(map(id, all_traffic))
     for traffic in {id(traffic): traffic for traffic in all_traffic}.values():
@@ -155,7 +153,8 @@ class _SharedSimulation:
 def _launch_only_graph(tenant: NetworkTenant) -> OpGraph:
     """Return a job's op graph in which ops that use the network take only launch time."""
     graph = tenant.graph
-    device_time, end_if_idle = list(graph.device_time), list(graph.end_if_idle)
+    device_time = list(graph.device_time)
+    end_if_idle = list(graph.end_if_idle)
     for op_index in tenant.traffic_by_op:
         # Not the host time: that of a blocking launch includes the message itself.
         end_if_idle[op_index] = max(end_if_idle[op_index] - device_time[op_index], 0.0)

@@ -37,7 +37,8 @@ def measure_overload(graph: OpGraph, times: OpTimes, loads: PortLoads) -> Second
         for time, change in sorted(port_changes):
             if total_load > 1:
                 overload += (total_load - 1) * (time - last_time)
-            total_load, last_time = total_load + change, time
+            total_load = total_load + change
+            last_time = time
         overloads.append(overload)
     return max(overloads)
 
@@ -103,7 +104,8 @@ class SharedPortSimulation(StepSimulation):
 
     def _update_slowdowns(self, changed_op: int) -> None:
         """Move the ends of the transfers that share a port with one that starts or ends now."""
-        users, now = self._users, self.clock.now
+        users = self._users
+        now = self.clock.now
         for op_index in {op for port in self._loads[changed_op] for op in users[port]}:
             congestion = max(map(self._find_congestion, self._loads[op_index]))
             slowdown = max(1.0, congestion / self._connections[op_index])
@@ -113,7 +115,8 @@ class SharedPortSimulation(StepSimulation):
 
     def _find_congestion(self, port: Hashable) -> Ratio:
         """Return the slowdown at a port of an op with one connection."""
-        loads, connections = self._users[port], self._connections
+        loads = self._users[port]
+        connections = self._connections
         if sum(loads.values()) <= 1:
             return 1.0
         demand = sum(load * connections[op] for op, load in loads.items())

@@ -24,7 +24,8 @@ from rehearsal.simulator.primitives.workload import Workload
 from rehearsal.simulator.process.resource_limits import SimulationCost, check_limits
 
 _MAX_CACHED_PASSES = 20_000  # a longer step is not cached
-_MIN_WORKLOADS, _MAX_WORKLOADS = 16, 256
+_MIN_WORKLOADS = 16
+_MAX_WORKLOADS = 256
 _MAX_CACHED_OPS = 50_000  # of all workloads, if there are more than the minimum
 # Lower bounds on the simulator's own CPU time [s] and memory [B].
 _COST_PER_PASS = 4e-6, 500.0
@@ -127,7 +128,8 @@ def _evict_workloads() -> None:
     The ranges of a sweep need its workloads again once all points are done. Those share a few
     tables of ops, whereas each layout of a search has its own.
     """
-    num_ops, tables = 0, set()
+    num_ops = 0
+    tables = set()
     for age, (key, workload) in enumerate(reversed(_workloads.copy().items()), 1):
         if workload.op_table not in tables:
             tables.add(workload.op_table)
@@ -140,7 +142,8 @@ def _estimate_simulation_cost(
     plan: ResolvedPlan, stages: tuple[LoweredStage, ...], schedule: Schedule
 ) -> SimulationCost:
     """Return a lower bound on the simulator's own CPU time and memory for one step."""
-    parallelism, count = plan.parallelism, sum(map(len, schedule))
+    parallelism = plan.parallelism
+    count = sum(map(len, schedule))
     time, memory = _COST_PER_PIPELINED_PASS if len(schedule) > 1 else _COST_PER_PASS
     cause = f"all {count:,} passes of the step must be simulated"
     is_zero3 = parallelism.zero == 3 and parallelism.shard > 1

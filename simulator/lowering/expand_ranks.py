@@ -138,7 +138,8 @@ def unfold_workload(
         final_ops.append(previous_ops)
         stream_tails.update({(rank, op.stream): tail for rank, tail in previous_ops.items()})
     # A second loop, because an op can depend on one that comes later in the workload.
-    ops, num_classes = [], len(classes.starts)
+    ops = []
+    num_classes = len(classes.starts)
     for op, ranks, branch, deps, is_first in unfolded_ops:
         if is_first:  # it waits for the folded op's dependencies on the same replicas
             replicas = {rank % num_classes for rank in ranks}

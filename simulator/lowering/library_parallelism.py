@@ -41,7 +41,8 @@ def is_fsdp_block(plan: ResolvedPlan, layer: Layer) -> bool:
 
 def shares_frozen_table(plan: ResolvedPlan) -> bool:
     """Return whether a frozen head and its tied embedding are one FSDP unit, as in accelerate."""
-    shape, model = plan.built_model.shape, plan.model
+    shape = plan.built_model.shape
+    model = plan.model
     is_frozen_and_tied = bool(shape and shape.tied and plan.built_model.layers[0].frozen_operators)
     is_transformers = model.kernels in HF_MODULE_KERNELS
     return is_frozen_and_tied and is_transformers and plan.has_dtensor_parameters

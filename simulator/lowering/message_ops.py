@@ -107,10 +107,8 @@ def split_message_ops(
     Messages on `inline_axes` share no link, so they stay between the kernels. With
     `is_blocking`, the host waits for each launch, so no kernel overlaps a message of its layer.
     """
-    cache, options = (
-        _SPLIT_CACHE.setdefault(workload, {}),
-        (inline_axes, merge_repeats, is_blocking),
-    )
+    cache = _SPLIT_CACHE.setdefault(workload, {})
+    options = (inline_axes, merge_repeats, is_blocking)
     if options not in cache:
         cache[options] = _split_workload(workload, _MessageSplitter(*options))
     return cache[options]
@@ -147,7 +145,8 @@ def _split_workload(workload: Workload, splitter: _MessageSplitter) -> SplitWork
             for sequence, stream in concurrent_parts:
                 ops.append(Op(op.name, op.ranks, stream or op.stream, sequence, deps, host_waits))
             # Each step waits for all concurrent parts of the previous one.
-            deps, host_waits = tuple(range(first_index, len(ops))), False
+            deps = tuple(range(first_index, len(ops)))
+            host_waits = False
     messages = {}
     for sequence, ranks in splitter.ranks_by_sequence.items():
         ((message, _, num_calls),) = iter_leaf_items(sequence.items, sequence.phase)

@@ -112,7 +112,8 @@ class OpEmitter:
 @lru_cache(maxsize=32)
 def _build_op_table(entries: tuple[_OpEntry | _ComputeOnlyEntry, ...]) -> OpTable:
     # Number all ops first: an op can depend on one that a later rank emits.
-    op_indices, num_ops = OpIndices(), 0
+    op_indices = OpIndices()
+    num_ops = 0
     for entry in entries:
         if isinstance(entry, _ComputeOnlyEntry):
             num_ops = entry.passes.assign_indices(op_indices, num_ops)

@@ -123,7 +123,9 @@ class PassChunker:
         if self.messages:
             overlapped = tuple(self.deferred_kernels)
             self.chunks.append(PassChunk(tuple(self.kernels), tuple(self.messages), overlapped))
-            self.kernels, self.messages, self.deferred_kernels = [], [], []
+            self.kernels = []
+            self.messages = []
+            self.deferred_kernels = []
 
 
 class OverlappedPass(NamedTuple):
@@ -203,7 +205,9 @@ def _emit_chunk(
     emitter: OpEmitter, rank: int, overlapped: OverlappedPass, chunk_index: int, *, host_waits: bool
 ) -> None:
     """Emit the ops of one chunk of a pass; the last chunk takes the pass's dependency key."""
-    action, chunk, ranks = overlapped.action, overlapped.chunks[chunk_index], (rank,)
+    action = overlapped.action
+    chunk = overlapped.chunks[chunk_index]
+    ranks = (rank,)
     is_last = chunk_index == len(overlapped.chunks) - 1
     key: Hashable = action if is_last else (action, chunk_index)
     deps = overlapped.deps if chunk_index == 0 else (("chunk messages", action, chunk_index - 1),)

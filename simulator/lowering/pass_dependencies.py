@@ -171,7 +171,9 @@ class ComputeOnlyPasses(NamedTuple):
             )
             for action, receiver in pass_graph.distinct_passes(rank, start, stop).items()
         }
-        ranks, get_index, end_by_pass = (rank,), op_indices.__getitem__, op_indices.end_by_pass
+        ranks = (rank,)
+        get_index = op_indices.__getitem__
+        end_by_pass = op_indices.end_by_pass
         prior_deps = tuple(map(get_index, prior_keys))
         for action in pass_graph.schedule[rank][start:stop]:
             stage, kind, microbatch = action

@@ -88,18 +88,21 @@ def emit_passes(
 
     Without a pipeline, the host synchronizes once per micro-batch to read the loss.
     """
-    parallelism, chunk_cache = step.plan.parallelism, PassChunkCache(step.plan, step.stages)
+    parallelism = step.plan.parallelism
+    chunk_cache = PassChunkCache(step.plan, step.stages)
     has_blocking_sends = parallelism.pipeline > 1 and not parallelism.overlaps_sends
     is_only_rank = parallelism.pipeline == 1
     rank_emitter = _RankEmitter(
         emitter, step, rank, pass_emitter, chunk_cache, has_blocking_sends, is_only_rank
     )
-    rank_schedule, position = step.schedule[rank], 0
+    rank_schedule = step.schedule[rank]
+    position = 0
     prior_deps: tuple[Hashable, ...] = ()  # dependencies of the next pass
     while position < len(rank_schedule):
         stop = pass_emitter.skip_compute_only(position) if step.allows_compute_only else position
         if stop > position:
-            prior_deps, position = rank_emitter.emit_compute_only(position, stop, prior_deps), stop
+            prior_deps = rank_emitter.emit_compute_only(position, stop, prior_deps)
+            position = stop
             continue
         action = rank_schedule[position]
         position += 1
@@ -131,7 +134,8 @@ class _RankEmitter(NamedTuple):
         self, start: int, stop: int, prior_deps: tuple[Hashable, ...]
     ) -> tuple[Hashable, ...]:
         """Emit passes that only compute and send, and return the next pass's dependencies."""
-        step, pass_graph = self.step, self.step.pass_graph
+        step = self.step
+        pass_graph = self.step.pass_graph
         sequences = []
         for action, receiver in pass_graph.distinct_passes(self.rank, start, stop).items():
             sequences.append(step.stages[action.stage].sequences[action.kind])
@@ -151,7 +155,8 @@ class _RankEmitter(NamedTuple):
 
     def emit_single_pass(self, action: Action, prior_deps: tuple[Hashable, ...]) -> None:
         """Emit a pass that is not part of an overlapped pair."""
-        step, is_forward = self.step, action.kind == "F"
+        step = self.step
+        is_forward = action.kind == "F"
         deps = (*step.pass_graph.input_deps(action, self.rank), *prior_deps)
         host_waits = self.has_blocking_sends or (self.is_only_rank and is_forward)
         dense_chunks = step.stages[action.stage].dense_chunks
@@ -200,12 +205,14 @@ class _RankEmitter(NamedTuple):
 
     def _get_send_sequence(self, action: Action, receiver: int) -> KernelSequence:
         """Return the kernel sequence shared by all sends of a stage in one direction."""
-        step, is_forward = self.step, action.kind == "F"
+        step = self.step
+        is_forward = action.kind == "F"
         cache_key = ("send", is_forward, action.stage, self.rank)
         if sequence := self.emitter.sequences.get(cache_key):
             return sequence
         boundary = action.stage if is_forward else action.stage - 1
-        lowered, rank_pair = step.stages[boundary], (self.rank, receiver)
+        lowered = step.stages[boundary]
+        rank_pair = (self.rank, receiver)
         # The virtual stages of a rank send the same message, so it is timed once.
         items = self.emitter.get_or_build_items(
             ("send", is_forward, rank_pair, lowered.stage.layers[-1]),

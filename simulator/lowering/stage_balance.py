@@ -36,7 +36,8 @@ def balance_stages(
     dp_table = []
     for stage in range(1, num_stages):
         extra_time = head_time if stage == num_stages - 1 else 0.0
-        next_bottleneck, i = [float("inf")] * (num_blocks + 1), stage
+        next_bottleneck = [float("inf")] * (num_blocks + 1)
+        i = stage
         for j in range(stage + 1, num_blocks + 1):
             # The first term rises with i and the second falls, so the best split is where they
             # cross. That point only moves right as j grows.
@@ -51,7 +52,8 @@ def balance_stages(
         dp_table.append((stage, extra_time, next_bottleneck))
     boundaries = [num_blocks]
     for stage, extra_time, next_bottleneck in reversed(dp_table):  # ties: earliest split
-        j, i = boundaries[-1], boundaries[-1] - 1
+        j = boundaries[-1]
+        i = boundaries[-1] - 1
         while i > stage and prefix_time[j] - prefix_time[i - 1] + extra_time <= next_bottleneck[j]:
             i -= 1
         boundaries.append(i)

@@ -274,7 +274,8 @@ def lower_layer(
     plan: ResolvedPlan, layer: Layer, shard: ShardSpec, recompute: Recompute | None = None
 ) -> LayerPasses:
     """Build a layer's forward and backward kernels; `recompute` overrides the plan's mode."""
-    parallelism, settings = plan.parallelism, plan.layer_settings(layer)
+    parallelism = plan.parallelism
+    settings = plan.layer_settings(layer)
     context_options = ContextParallelOptions(
         settings.context_method, parallelism.context_balanced, plan.traits.uses_torch_cp
     )

@@ -171,7 +171,8 @@ def frozen_weight_bytes(
 
 def frozen_shard_bytes(plan: ResolvedPlan, layer: Layer, dtype_bytes: float) -> float:
     """Return the bytes of a layer's frozen weights on one GPU, after ZeRO-3."""
-    settings, sharding = plan.layer_settings(layer), plan.sharding
+    settings = plan.layer_settings(layer)
+    sharding = plan.sharding
     total_bytes, expert_bytes = frozen_weight_bytes(
         layer,
         plan.parallelism.tensor,

@@ -66,8 +66,10 @@ def build_segment_table(
     Parameter servers hold two gradient buckets if they overlap the backward pass.
     DDP's and ZeRO-1's buckets are always allocated, so they count as model states.
     """
-    scheme, sync = select_scheme(plan), plan.synchronization
-    has_buckets, compression_bytes = False, 0.0
+    scheme = select_scheme(plan)
+    sync = plan.synchronization
+    has_buckets = False
+    compression_bytes = 0.0
     if has_deepspeed_buffers(plan):
         return build_zero_table(plan, rank_schedule, stages)
     if plan.data_parallel.uses_servers:
@@ -172,12 +174,14 @@ def _iter_retained_bytes(
     plan: ResolvedPlan, segments: tuple[ShardedSegment, ...], lowered: LoweredStage
 ) -> Iterator[Bytes]:
     """Yield, as each FSDP unit runs, the bytes left allocated by earlier backward layers."""
-    parallelism, has_root = plan.parallelism, has_root_embeddings(plan)
+    parallelism = plan.parallelism
+    has_root = has_root_embeddings(plan)
     stops = parallelism.recompute_stops  # a tool that is reentrant sets it to false
     is_reentrant = stops is False or (stops is None and plan.training.tool is None)
     has_hooks = parallelism.fsdp_version == 1 and is_reentrant and parallelism.num_stages == 1
     has_hooks = has_hooks and parallelism.recompute == "full"
-    retained_by_layer, retains_all = [], _retains_all(plan)
+    retained_by_layer = []
+    retains_all = _retains_all(plan)
     for layer in lowered.stage.layers:
         layer_bytes = 0.0
         if is_fsdp_block(plan, layer) and layer.has_backward and layer.frozen_operators:
@@ -251,9 +255,11 @@ def _iter_live_buffers(
     A unit is resharded before its reduce-scatter, and the previous reduce-scatter's input lives
     until then.
     """
-    sharding, is_fsdp1 = plan.sharding, runs_torch_fsdp(plan)
+    sharding = plan.sharding
+    is_fsdp1 = runs_torch_fsdp(plan)
     assert sharding
-    param_bytes, grad_bytes = sharding.param_dtype_bytes, sharding.grad_dtype_bytes
+    param_bytes = sharding.param_dtype_bytes
+    grad_bytes = sharding.grad_dtype_bytes
     previous_params = 0.0
     for index, segment in enumerate(segments):
         if segment.span is None or not segment.is_reduced or segment.span.unit.zero_stage < 3:

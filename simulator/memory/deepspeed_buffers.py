@@ -40,7 +40,8 @@ from rehearsal.topologies.units import Bytes, Count
 
 def has_deepspeed_buffers(plan: ResolvedPlan) -> bool:
     """Return whether DeepSpeed's ZeRO optimizer trains a transformer."""
-    traits, parallelism = plan.traits, plan.parallelism
+    traits = plan.traits
+    parallelism = plan.parallelism
     is_zero = traits.has_zero_3_hooks and traits.keeps_gradient_partitions and parallelism.zero > 0
     is_plain = parallelism.num_stages == 1 and parallelism.schedule == "1f1b"
     is_custom = parallelism.layers or parallelism.overlaps_passes or plan.stage_times
@@ -80,17 +81,22 @@ class ZeroBuffers(NamedTuple):
 
 def size_zero_buffers(plan: ResolvedPlan, stages: tuple[LoweredStage, ...]) -> ZeroBuffers:
     """Return the sizes of the gradient buffers of a plan without a pipeline."""
-    zero, bucket, size = plan.parallelism.zero, plan.synchronization.bucket, plan.grad_dtype_bytes
-    largest, num_params = count_largest_tensor(plan, stages), stages[0].num_params
+    zero = plan.parallelism.zero
+    bucket = plan.synchronization.bucket
+    size = plan.grad_dtype_bytes
+    largest = count_largest_tensor(plan, stages)
+    num_params = stages[0].num_params
     num_updated = select_scheme(plan).num_updated_params(count_params_by_zero_stage(stages))
     if zero == 3:
         norm = 8 * largest / plan.parallelism.num_replicas
         return ZeroBuffers(bucket, 0.0, min(bucket, size * num_params), norm)
-    buckets, norm = bucket * (1 + plan.synchronization.overlap), 8 * min(largest, num_updated)
+    buckets = bucket * (1 + plan.synchronization.overlap)
+    norm = 8 * min(largest, num_updated)
     message = min(max(bucket, size * largest), size * num_params)
     if plan.training.has_cpu_optimizer:
         return ZeroBuffers(size * largest, buckets, message, norm)
-    partition, shard = size * max(num_updated, largest), size * num_updated * (zero == 2)
+    partition = size * max(num_updated, largest)
+    shard = size * num_updated * (zero == 2)
     return ZeroBuffers(0.0, buckets, message, norm, partition, shard)
 
 
@@ -98,9 +104,12 @@ def build_zero_table(
     plan: ResolvedPlan, rank_schedule: RankSchedule, stages: tuple[LoweredStage, ...]
 ) -> SegmentTable:
     """Return the buffer memory during each part of the passes, without the resident buffers."""
-    sizes, layers = size_zero_buffers(plan, stages), stages[0].stage.layers
+    sizes = size_zero_buffers(plan, stages)
+    layers = stages[0].stage.layers
     last = rank_schedule[-1].microbatch  # a shortened step has fewer than the plan
-    gathered, reference_bytes, reserved_bytes = [0.0] * len(layers), 0.0, 0.0
+    gathered = [0.0] * len(layers)
+    reference_bytes = 0.0
+    reserved_bytes = 0.0
     if plan.sharding and plan.sharding.zero_stage == 3:
         gathered, largest_bytes = _estimate_gathered_bytes(plan, layers)
         if runs_reference_in_step(plan.training) and not plan.model.adapter_rank:
@@ -132,7 +141,8 @@ def _iter_grad_buffers(
     plan: ResolvedPlan, layers: tuple[Layer, ...], sizes: ZeroBuffers, microbatch: int, last: int
 ) -> Iterator[tuple[Bytes, Bytes, Bytes]]:
     """Yield each layer's gradient buffers before, during and after its backward pass."""
-    zero, bucket = plan.parallelism.zero, plan.synchronization.bucket
+    zero = plan.parallelism.zero
+    bucket = plan.synchronization.bucket
     counts = {layer: count_local_params(plan, layer).num_params for layer in set(layers)}
     num_ready = sum(map(counts.__getitem__, layers))
     held = sizes.partition - sizes.shard if zero == 2 and microbatch else 0.0
@@ -154,7 +164,9 @@ def _estimate_gathered_bytes(
     plan: ResolvedPlan, layers: tuple[Layer, ...]
 ) -> tuple[list[Bytes], Bytes]:
     """Return ZeRO-3's gathered weights while each layer runs, and those of the largest layer."""
-    tp_size, ep_size, size = plan.parallelism.tensor, plan.parallelism.expert, plan.dtype_bytes
+    tp_size = plan.parallelism.tensor
+    ep_size = plan.parallelism.expert
+    size = plan.dtype_bytes
     weights = {
         layer: size * count_local_params(plan, layer).num_params
         + frozen_weight_bytes(layer, tp_size, ep_size, size, include_tied=False)[0]
@@ -165,7 +177,9 @@ def _estimate_gathered_bytes(
     operators = (op for layer in weights for op in (*layer.operators, *layer.frozen_operators))
     stack = max((op.parameters for op in operators if isinstance(op, ExpertLinear)), default=0)
     excess = 0.0 if has_expert_modules(plan.source) else stack / (2 * tp_size * ep_size)
-    gathered, total_bytes, saved_bytes = [], 0.0, 0.0
+    gathered = []
+    total_bytes = 0.0
+    saved_bytes = 0.0
     for layer in layers:
         total_bytes += weights[layer]
         prefetched_bytes = min(total_bytes, size * (MAX_LIVE_PARAMS + excess))

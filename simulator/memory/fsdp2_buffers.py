@@ -53,7 +53,8 @@ def runs_torch_fsdp(plan: ResolvedPlan) -> bool:
 
 def is_captured_fsdp(plan: ResolvedPlan) -> bool:
     """Return whether a plan runs a captured model under FSDP2's default prefetch."""
-    sharding, training = plan.sharding, plan.training
+    sharding = plan.sharding
+    training = plan.training
     if sharding is None or plan.built_model.layers[0].measurements is None:
         return False
     is_default = sharding.prefetch == 1 and sharding.reduces_every_microbatch
@@ -115,7 +116,8 @@ def _iter_backward_buffers(
     parts: Sequence[tuple[ShardedSegment, Bytes]],
 ) -> Iterator[LiveBuffers]:
     """Yield the buffers in use in one backward pass, on top of the bytes given for each part."""
-    param_bytes, grad_bytes = sharding.param_dtype_bytes, sharding.grad_dtype_bytes
+    param_bytes = sharding.param_dtype_bytes
+    grad_bytes = sharding.grad_dtype_bytes
     # A reduced shard becomes the gradient, unless it is cast or added to an earlier one.
     has_grads = sharding.reduces_every_microbatch and parts[0][0].action.microbatch > 0
     is_cast = get_dtype_bytes(plan.param_precision) > grad_bytes
@@ -126,7 +128,8 @@ def _iter_backward_buffers(
     divides_experts = plan.traits.gathers_moe_tokens and sharding.num_expert_shards == 1
     is_head_bypassed = find_tiled_logits(layers[-1]) is not None
     prefetch_sizes = _iter_prefetch_bytes(sharding, layers, [segment for segment, _ in parts])
-    kept_bytes, last_reduced = 0.0, _NO_UNIT
+    kept_bytes = 0.0
+    last_reduced = _NO_UNIT
     for (segment, base_bytes), prefetched_bytes in zip(parts, prefetch_sizes, strict=True):
         gathered = get_gathered_unit(segment)
         reduce_input_bytes = grad_bytes * (last_reduced.num_params - last_reduced.num_expert_params)
@@ -169,7 +172,8 @@ def _iter_prefetch_bytes(
         if index in units:
             module, size = upcoming.pop(0)
             if index in skipped:
-                unused_bytes, prefetched_bytes = unused_bytes + size, 0.0
+                unused_bytes = unused_bytes + size
+                prefetched_bytes = 0.0
             else:
                 prefetched = upcoming[: sharding.prefetch]
                 prefetched_bytes = sum(size for other, size in prefetched if other != module)

@@ -39,7 +39,9 @@ def estimate_fsdp_reserve(
     profile: Profile,
 ) -> Bytes:
     """Return the reserved bytes of all streams, given the live tensors wherever they can peak."""
-    plan, states, sharding = tracker.plan, resident.states, tracker.plan.sharding
+    plan = tracker.plan
+    states = resident.states
+    sharding = tracker.plan.sharding
     assert sharding
     spans = get_unit_spans(plan, sharding, tracker.stages)[0]
     units = list(dict.fromkeys(span.unit for span in spans))

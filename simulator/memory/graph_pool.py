@@ -62,7 +62,10 @@ def pin_cached_blocks(memory: MemoryBreakdown, fragmentation: Ratio) -> MemoryBr
 
 def _size_module_pool(tracker: MemoryTracker, schedule: RankSchedule) -> tuple[Bytes, Bytes]:
     """Return the saved activations in the pool of module graphs, and the rest of that pool."""
-    plan, saved, static, temporaries = tracker.plan, {}, {}, 0.0
+    plan = tracker.plan
+    saved = {}
+    static = {}
+    temporaries = 0.0
     for layer, memory in tracker.layer_memory.items():
         shard = apply_layer_overrides(plan, layer, plan.shard_spec)
         graphed = [(op, spec) for op, spec in iter_operator_shards(layer, shard) if spec.is_graphed]

@@ -70,8 +70,10 @@ def estimate_server_bytes(plan: ResolvedPlan) -> Bytes:
 
 def rank_host_memory(job: ScheduledPlan, rank: int) -> HostMemory:
     """Return the host RAM that one GPU of a pipeline rank offloads to."""
-    plan, rank_stages = job.resolved, get_rank_stages(job.stages, rank)
-    training, precision = plan.training, plan.optimizer.state_precision
+    plan = job.resolved
+    rank_stages = get_rank_stages(job.stages, rank)
+    training = plan.training
+    precision = plan.optimizer.state_precision
     num_updated = select_scheme(plan).num_updated_params(count_params_by_zero_stage(rank_stages))
     state_bytes = plan.optimizer.cpu_state_bytes
     layer_runs = [layer_run for lowered in rank_stages for layer_run in lowered.stage.layer_runs()]
@@ -91,7 +93,8 @@ def rank_host_memory(job: ScheduledPlan, rank: int) -> HostMemory:
 
 def _peak_offloaded_activations(job: ScheduledPlan, rank: int) -> Bytes:
     """Return the peak bytes that a rank's in-flight micro-batches offload."""
-    plan, shard = job.resolved, job.resolved.shard_spec
+    plan = job.resolved
+    shard = job.resolved.shard_spec
 
     def layer_bytes(layer: Layer) -> Bytes:
         layer_shard = apply_layer_overrides(plan, layer, shard)

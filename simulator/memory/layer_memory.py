@@ -81,7 +81,8 @@ def get_layer_memory(plan: ResolvedPlan, layer: Layer, recompute: str | None = N
     With offloading, the backward pass holds the layer's own activations and the next layer's
     prefetched ones. The same holds for weights if no all-gather buffer holds them.
     """
-    training, settings = plan.training, plan.layer_settings(layer)
+    training = plan.training
+    settings = plan.layer_settings(layer)
     shard = apply_layer_overrides(plan, layer, plan.shard_spec)
     estimate = partial(
         estimate_layer_memory,

@@ -132,8 +132,10 @@ def _iter_captured_snapshots(
 
     The root unit's unsharded gradients live until the pass ends.
     """
-    plan, layers = tracker.plan, tracker.stages[0].stage.layers
-    tp_size, ep_size = plan.parallelism.tensor, plan.parallelism.expert
+    plan = tracker.plan
+    layers = tracker.stages[0].stage.layers
+    tp_size = plan.parallelism.tensor
+    ep_size = plan.parallelism.expert
     output_sizes = [block_input_bytes(layer, plan.shard_spec) for layer in layers]
     saved_bytes = root_grads = grad_shards = 0.0
 
@@ -149,7 +151,8 @@ def _iter_captured_snapshots(
         indices = range(first_layer, last_layer + 1)
         for index in indices if action.kind == "F" else reversed(indices):
             layer = layers[index]
-            memory, measurements = tracker.layer_memory[layer], layer.measurements
+            memory = tracker.layer_memory[layer]
+            measurements = layer.measurements
             assert measurements
             if action.kind == "F":
                 yield snapshot(0.0, buffers.during_copy_out)
@@ -175,7 +178,8 @@ def _iter_snapshots(
     tracker: MemoryTracker, segments: Iterable[PassSegment], new_grad_bytes: Mapping[Layer, Bytes]
 ) -> Iterator[MemorySnapshot]:
     """Yield the live memory wherever it can peak, following backward passes by operator."""
-    plan, memory_by_layer = tracker.plan, tracker.layer_memory
+    plan = tracker.plan
+    memory_by_layer = tracker.layer_memory
     layers = tracker.stages[0].stage.layers
     peaks_by_layer = {
         layer: _backward_peaks(plan, layer, new_grad_bytes.get(layer, 0.0))
@@ -219,7 +223,8 @@ def _iter_snapshots(
             continue
         has_grads = segment.action.microbatch > 0 and accumulates_in_place(plan)
         for layer in reversed(layers[first_layer : last_layer + 1]):
-            memory, peaks = memory_by_layer[layer], peaks_by_layer[layer]
+            memory = memory_by_layer[layer]
+            peaks = peaks_by_layer[layer]
             keeps_grads = layer in new_grad_bytes or not (segment.has_separate_wgrads or has_grads)
             # Autograd adds the two gradients of a tied table into a third tensor.
             is_table = layer.role == "embedding" and not (layer.measurements or layer.is_vision)
@@ -269,7 +274,8 @@ def _max_buffer_bytes(plan: ResolvedPlan, layers: tuple[Layer, ...]) -> Bytes:
 
 def _new_grad_bytes_by_layer(tracker: MemoryTracker) -> Mapping[Layer, Bytes]:
     """Return the gradient bytes, sharded or not, that each layer allocates."""
-    plan, parallelism = tracker.plan, tracker.plan.parallelism
+    plan = tracker.plan
+    parallelism = tracker.plan.parallelism
     is_one_pass = frees_gradients(plan) and plan.num_microbatches == 1
     if tracker.new_grad_bytes:  # which omit a tied table, as the tracker holds it throughout
         table = tracker.stages[0].stage.layers[0]
@@ -312,7 +318,8 @@ def _backward_peaks(plan: ResolvedPlan, layer: Layer, new_grad_bytes: Bytes) -> 
     total_wgrad_bytes = sum(peak.wgrad_bytes for peak in accumulating_peaks)
     # Under autocast, each 16-bit gradient is replaced by its cast to fp32.
     upcast_factor = max(new_grad_bytes / total_wgrad_bytes, 1.0) if total_wgrad_bytes else 1.0
-    retained_bytes, allocating_peaks = 0.0, []
+    retained_bytes = 0.0
+    allocating_peaks = []
     for peak in accumulating_peaks:
         allocating_peaks.append(peak._replace(wgrad_bytes=retained_bytes + peak.wgrad_bytes))
         retained_bytes += upcast_factor * peak.wgrad_bytes

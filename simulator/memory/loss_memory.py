@@ -79,7 +79,8 @@ class LogitsMemory(NamedTuple):
 
 def get_loss_setup(plan: ResolvedPlan) -> LossSetup:
     """Return whether the plan's loss all-gathers the logits, or reads them as DTensors."""
-    training, kernels = plan.training, plan.model.kernels
+    training = plan.training
+    kernels = plan.model.kernels
     is_parallel = training.loss_parallel
     if is_parallel is None:
         is_parallel = bool(
@@ -103,7 +104,9 @@ def logits_memory(
         return LogitsMemory()
     num_logits = shard.samples * linear.rows_per_sample * linear.out_features / shard.tp_size
     logits_per_chunk = num_logits / loss.function.num_chunks
-    size_factor, gather_buffers, forward_temporaries = 1.0, 0.0, 0.0
+    size_factor = 1.0
+    gather_buffers = 0.0
+    forward_temporaries = 0.0
     transient_bytes = loss.transient_bytes(shard)
     # A fused loss has no temporaries and ignores `setup`.
     if loss.temporary_bytes:
@@ -133,7 +136,9 @@ def evaluation_logits_bytes(plan: ResolvedPlan, head: Layer) -> Bytes:
 
     In evaluation, Liger returns the logits unless it gets `skip_logits`, and Unsloth always does.
     """
-    shape, shard, loss = plan.built_model.shape, plan.shard_spec, head.operators[-1]
+    shape = plan.built_model.shape
+    shard = plan.shard_spec
+    loss = head.operators[-1]
     if shape is None or shape.is_classifier or isinstance(loss, ObjectiveLoss):
         return loss.saved_bytes(shard)
     tool = TOOLS.get(plan.training.tool or "")
@@ -147,7 +152,8 @@ def evaluation_logits_bytes(plan: ResolvedPlan, head: Layer) -> Bytes:
         size = upcast_size / (1 if shape.hf_implementation else shape.loss_chunks)
     else:
         size = upcast_size + _FP32_BYTES * shape.upcasts_logits
-    linear, num_shards = find_logits(head), 1 if get_loss_setup(plan).is_gathered else shard.tp_size
+    linear = find_logits(head)
+    num_shards = 1 if get_loss_setup(plan).is_gathered else shard.tp_size
     return size * shard.samples * linear.rows_per_sample * linear.out_features / num_shards
 
 
@@ -177,10 +183,8 @@ def _objective_logits_memory(
         temporaries = size_factor * loss.transient_bytes(shard)
         return LogitsMemory(extra_saved, temporaries, overwritten=_overwritten_bytes(loss, shard))
     linear = find_logits(head)
-    num_tokens, columns = (
-        shard.samples * linear.rows_per_sample,
-        linear.out_features / shard.tp_size,
-    )
+    num_tokens = shard.samples * linear.rows_per_sample
+    columns = linear.out_features / shard.tp_size
     hidden_elements = num_tokens * linear.in_features
     weight_elements = 0.0 if linear.is_frozen else linear.in_features * columns
     # Both gradients are accumulated in fp32, and then cast.

@@ -39,7 +39,8 @@ def state_bytes_per_param(
 
     DDP's buckets and the error feedback of gradient compression count as gradients.
     """
-    scheme, sync = plan.data_parallel, plan.synchronization
+    scheme = plan.data_parallel
+    sync = plan.synchronization
     if scheme.uses_servers:  # they hold the optimizer state
         weight_bytes, grad_bytes, optimizer_bytes = unsharded_state_bytes(plan)
         error_ratio = error_buffer_ratio(sync, 1) * gpu_compressed_fraction(plan)
@@ -54,7 +55,8 @@ def state_bytes_per_param(
         states = sharded_state_bytes(plan, plan.sharding, zero_stage, for_experts=for_experts)
         if not scheme.uses_zero_redundancy:  # which all-reduces with DDP
             return states
-    grad_bytes, num_replicas = states.gradients, plan.parallelism.num_replicas
+    grad_bytes = states.gradients
+    num_replicas = plan.parallelism.num_replicas
     if num_replicas > 1 and not for_experts:  # DDP ignores expert-parallel parameters
         grad_bytes += ddp_bucket_bytes_per_param(plan)
     if scheme.uses_compression:
@@ -71,7 +73,8 @@ def unsharded_state_bytes(plan: ResolvedPlan) -> ModelStateBytes:
     cached casts and the EMA count as weights, and gradient buffers as gradients. A single replica
     has no DDP buckets.
     """
-    training, stored_precision = plan.training, plan.param_precision
+    training = plan.training
+    stored_precision = plan.param_precision
     has_autocast_copy = training.autocast and stored_precision == "fp32" != training.precision
     # A captured model already counts the casts among its saved tensors.
     has_autocast_copy = has_autocast_copy and not plan.built_model.is_captured

@@ -29,7 +29,8 @@ def peak_interval(memory: MemoryBreakdown) -> tuple[Bytes, Bytes]:
     """
     low, high = PEAK_ERROR
     min_required = memory.allocated + memory.graph_pool + memory.overhead + memory.host
-    exact, uncertain = memory.generator, memory.total - memory.generator
+    exact = memory.generator
+    uncertain = memory.total - memory.generator
     return exact + min(low * uncertain, min_required), exact + high * uncertain
 
 

@@ -75,7 +75,8 @@ def reference_shard_bytes(plan: ResolvedPlan, stages: tuple[LoweredStage, ...], 
         return 0.0
     reference_plan, reference_stages = get_role_stages(plan, stages, "reference")
     rank_stages = get_rank_stages(reference_stages, rank)
-    sharding, num_params = plan.sharding, 0.0
+    sharding = plan.sharding
+    num_params = 0.0
     for zero_stage, (total, experts) in count_params_by_zero_stage(rank_stages).items():
         if sharding and zero_stage == 3:
             num_params += (total - experts) / sharding.num_shards
@@ -148,7 +149,8 @@ def find_evaluation_peak(
     job: ScheduledPlan, rank: int, stages: tuple[LoweredStage, ...]
 ) -> MemorySnapshot:
     """Return a rank's peak in evaluation, which gathers weights as its first forward passes do."""
-    plan, size = job.resolved, job.resolved.batch.evaluation or 1
+    plan = job.resolved
+    size = job.resolved.batch.evaluation or 1
     batch = plan.batch.with_derived(micro=size, global_=size * plan.parallelism.data)
     evaluated = replace(plan, source=plan.source.model_copy(update={"batch": batch}))
     working = {layer: _forward_only_bytes(evaluated, layer) for layer in distinct_layers(stages)}
@@ -185,7 +187,8 @@ def _forward_only_bytes(plan: ResolvedPlan, layer: Layer) -> Bytes:
 
 def _gathered_bytes_by_layer(plan: ResolvedPlan, lowered: LoweredStage) -> list[Bytes]:
     """Return the unsharded weights while each layer runs: the root, its unit and the next."""
-    sharding, layers = plan.sharding, lowered.stage.layers
+    sharding = plan.sharding
+    layers = lowered.stage.layers
     if sharding is None or sharding.zero_stage < 3:
         is_copied = plan.training.offload_parameters
         return [2 * weight_shard_bytes(plan, layer) if is_copied else 0.0 for layer in layers]

@@ -63,7 +63,8 @@ class SegmentTable(NamedTuple):
         cls, actions: Sequence[Action], segment_fields: Iterable[SegmentFields]
     ) -> SegmentTable:
         """Build a deduplicated `SegmentTable` from parallel lists of actions and field values."""
-        distinct, indices = list[PassSegment](), []
+        distinct = list[PassSegment]()
+        indices = []
         index_by_key: dict[Hashable, int] = {}
         for action, segment_values in zip(actions, segment_fields, strict=True):
             # The key has the action's stage and kind, but not its micro-batch.

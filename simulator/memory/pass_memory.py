@@ -79,12 +79,14 @@ def compute_pass_memory_change(
     `has_separate_wgrads` is False if the communication buffers include new weight gradients.
     """
     saved_bytes = allocated_grads = 0.0
-    peak, peak_bytes = MemorySnapshot(), -inf
+    peak = MemorySnapshot()
+    peak_bytes = -inf
     for _, equal_entries in groupby(
         entries if kind == "F" else reversed(entries), attrgetter("layer")
     ):
         layer_run = list(equal_entries)
-        (layer, memory, new_grad_bytes), count = layer_run[0], len(layer_run)
+        layer, memory, new_grad_bytes = layer_run[0]
+        count = len(layer_run)
         saved_delta = saved_bytes_change(memory, kind)
         grads_per_layer = new_grad_bytes if kind in {"B", "W"} else 0.0
         # A run of identical layers peaks at its first or its last layer.
@@ -112,7 +114,8 @@ def compute_pass_memory_change(
         )
         for snapshot in (during_layer, after_layers):
             if (total := snapshot.total) > peak_bytes:
-                peak, peak_bytes = snapshot, total
+                peak = snapshot
+                peak_bytes = total
     return PassMemoryChange(saved_bytes, peak, peak.total, allocated_grads)
 
 

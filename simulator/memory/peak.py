@@ -101,7 +101,8 @@ def find_peak(
 
 
 def _add_host_memory(job: ScheduledPlan, peak: PeakMemory) -> PeakMemory:
-    plan, scheme = job.resolved, job.resolved.data_parallel
+    plan = job.resolved
+    scheme = job.resolved.data_parallel
     host_bytes = rank_host_memory(job, peak.rank).total if plan.training.offloads else 0.0
     if scheme.uses_servers and not scheme.serves_on_devices:
         host_bytes += estimate_server_bytes(plan)
@@ -159,7 +160,8 @@ def _cached_peak(key: _PeakKey, ranks: tuple[int, ...] | None) -> PeakMemory:
 @lru_cache(maxsize=64)
 def _build_footprints(key: _PeakKey) -> tuple[MemoryTracker, list[ResidentMemory], Sequence[int]]:
     """Return the tracker, each rank's resident memory, and the ranks that can have the peak."""
-    job, plan = key.job, key.job.resolved
+    job = key.job
+    plan = key.job.resolved
     first_rank_by_layers: dict[tuple[tuple[Layer, ...], ...], int] = {}
     resident: list[ResidentMemory] = []
     for rank in range(plan.parallelism.pipeline):
@@ -213,7 +215,8 @@ def _find_rank_peak(
     job: ScheduledPlan, rank: int, tracker: MemoryTracker, resident: ResidentMemory
 ) -> PeakMemory:
     """Return the peak of one rank: its tensors, and what the allocator reserves beyond them."""
-    plan, rank_stages = job.resolved, get_rank_stages(job.stages, rank)
+    plan = job.resolved
+    rank_stages = get_rank_stages(job.stages, rank)
     profile = override_profile(job.profile, allocator_share=get_allocator_share(plan, job.profile))
     pass_peak = _cached_snapshot(tracker, rank_stages, job.schedule[rank])
     lazy_grad_bytes = sum_layer_bytes(tracker.new_grad_bytes, rank_stages)
@@ -301,7 +304,8 @@ def _scale_transients(peak: PeakMemory, share: Ratio, scale: Ratio) -> PeakMemor
 
 def _workspace_bytes(job: ScheduledPlan) -> dict[tuple[Layer, PassKind], Bytes]:
     """Return each layer's largest convolution workspace, by pass kind."""
-    plan, algorithms = job.resolved, job.cost_model.profile.convolutions
+    plan = job.resolved
+    algorithms = job.cost_model.profile.convolutions
     rates = job.cost_model.device_rates.convolution_rates
 
     def largest(kernels_by_conv: Iterable[tuple[KernelWork, ...]]) -> Bytes:
@@ -321,8 +325,10 @@ def _workspace_bytes(job: ScheduledPlan) -> dict[tuple[Layer, PassKind], Bytes]:
         wgrad = largest(conv.backward_weight(shard) for conv in convs)
         if layer.role == "block" and plan.layer_settings(layer).recompute == "full":
             dgrad = max(dgrad, fprop)
-        workspaces[layer, "F"], workspaces[layer, "B"] = fprop, max(dgrad, wgrad)
-        workspaces[layer, "I"], workspaces[layer, "W"] = dgrad, wgrad
+        workspaces[layer, "F"] = fprop
+        workspaces[layer, "B"] = max(dgrad, wgrad)
+        workspaces[layer, "I"] = dgrad
+        workspaces[layer, "W"] = wgrad
     return workspaces
 
 

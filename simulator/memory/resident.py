@@ -78,7 +78,8 @@ class ResidentMemory(NamedTuple):
 
 def estimate_resident_memory(job: ScheduledPlan, rank: int) -> ResidentMemory:
     """Return the model states and optimizer temporaries on a GPU of a pipeline rank."""
-    plan, stages = job.resolved, get_rank_stages(job.stages, rank)
+    plan = job.resolved
+    stages = get_rank_stages(job.stages, rank)
     scheme = select_scheme(plan)
     num_updated = scheme.num_updated_params(count_params_by_zero_stage(stages))
     if plan.traits.updates_in_sub_groups and plan.parallelism.zero > 2:
@@ -91,7 +92,8 @@ def estimate_resident_memory(job: ScheduledPlan, rank: int) -> ResidentMemory:
     temp_bytes *= num_updated
     if isinstance(scheme, CompressedScheme) and not plan.synchronization.overlap:
         temp_bytes = max(temp_bytes, scheme.buffer_bytes(stages))  # freed before the update
-    states, buffers = rank_state_bytes(job, rank), estimate_dispatcher_buffers(plan, stages)
+    states = rank_state_bytes(job, rank)
+    buffers = estimate_dispatcher_buffers(plan, stages)
     grad_copy_bytes = None
     if has_deepspeed_buffers(plan):
         sizes = size_zero_buffers(plan, stages)
@@ -108,7 +110,8 @@ def estimate_resident_memory(job: ScheduledPlan, rank: int) -> ResidentMemory:
 
 def rank_state_bytes(job: ScheduledPlan, rank: int) -> ModelStateBytes:
     """Return the model states on a GPU of a pipeline rank, with a reference's and a critic's."""
-    plan, rank_stages = job.resolved, get_rank_stages(job.stages, rank)
+    plan = job.resolved
+    rank_stages = get_rank_stages(job.stages, rank)
     states = _model_state_bytes(plan, rank_stages)
     if plan.training.objective == "supervised":
         return states
@@ -153,7 +156,8 @@ def _resident_frozen_bytes(plan: ResolvedPlan, layer: Layer) -> Bytes:
 
 def _adam_moment_bytes(plan: ResolvedPlan, stages: tuple[LoweredStage, ...]) -> Bytes:
     """Return one GPU's second moments of the layers that Muon leaves to Adam; 0 without Muon."""
-    training, parallelism = plan.training, plan.parallelism
+    training = plan.training
+    parallelism = plan.parallelism
     if training.optimizer != "muon":
         return 0.0
     is_tied_copy = plan.has_tied_embedding_copy
@@ -180,7 +184,8 @@ def _grad_copy_block_bytes(
 
     Source: DeepSpeed of February 2022, `runtime/zero/stage_1_and_2.py` and `stage3.py`.
     """
-    dtype_bytes, max_tensor_size = plan.grad_dtype_bytes, count_largest_tensor(plan, stages)
+    dtype_bytes = plan.grad_dtype_bytes
+    max_tensor_size = count_largest_tensor(plan, stages)
     num_grads = sum(lowered.num_params for lowered in stages) if plan.parallelism.zero == 1 else 0
     bucket_size = min(num_grads, max(_REDUCE_BUCKET_SIZE, max_tensor_size))
     tensor_size = min(max_tensor_size, shard_params)
@@ -205,7 +210,8 @@ def _zero_block_bytes(
     The loss, the buckets and the gradient copies take turns in the same large blocks. Those of the
     unflattened weights are small, and serve only activations and ZeRO-1's gradients.
     """
-    plan, (*runs, (head_layer, _)) = job.resolved, job.stages[0].stage.layer_runs()
+    plan = job.resolved
+    *runs, (head_layer, _) = job.stages[0].stage.layer_runs()
     if plan.training.expandable_segments:
         return 0.0
     head = get_layer_memory(plan, head_layer)
@@ -224,7 +230,8 @@ def _zero_block_bytes(
     small_bytes = plan.dtype_bytes * job.stages[0].num_params * flattens_on_device(job)
     tracked_bytes = saved_bytes + head.saved + head.backward_peak
     if plan.parallelism.zero == 1 and plan.num_microbatches == 1:
-        small_bytes, tracked_bytes = max(small_bytes, grad_bytes), max(tracked_bytes, grad_bytes)
+        small_bytes = max(small_bytes, grad_bytes)
+        tracked_bytes = max(tracked_bytes, grad_bytes)
     elif plan.parallelism.zero == 1:
         small_bytes -= grad_bytes
     return max(max(small_bytes, saved_bytes) + large_bytes - tracked_bytes, 0.0)

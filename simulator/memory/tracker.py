@@ -72,7 +72,9 @@ class MemoryTracker:
         workspaces: Mapping[tuple[Layer, PassKind], Bytes],
     ) -> None:
         """Estimate the memory of each layer. `workspaces` are those of its convolutions."""
-        self.plan, self.stages, self._workspaces = plan, stages, workspaces
+        self.plan = plan
+        self.stages = stages
+        self._workspaces = workspaces
         is_early = plan.parallelism.recompute_early
         self.layer_memory = estimate_memory_by_layer(plan, stages, "none" if is_early else None)
         self._memory_without_recompute = {}

@@ -136,7 +136,8 @@ class Table:
         Args:
             failed_rows: The indices of rows without a prediction, whose dashes do not count.
         """
-        columns, constants = [], {}
+        columns = []
+        constants = {}
         for column in self.columns:
             cells = [
                 cell

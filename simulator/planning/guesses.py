@@ -21,8 +21,10 @@ from rehearsal.topologies.device_file import UnknownHardwareError
 from rehearsal.topologies.hardware import Device
 from rehearsal.topologies.measured_networks import MeasuredNetwork
 
-LINK_KEY, NICS_KEY = "cluster.network.link", "cluster.network.adapters_per_node"
-SLOW_ETHERNET, FAST_ETHERNET = "ethernet-10", "ethernet-100"
+LINK_KEY = "cluster.network.link"
+NICS_KEY = "cluster.network.adapters_per_node"
+SLOW_ETHERNET = "ethernet-10"
+FAST_ETHERNET = "ethernet-100"
 _COUNT_KEYS = frozenset({"adapters_per_node", "bandwidth", "bus_bandwidth"})  # they decide the NICs
 
 
@@ -32,7 +34,8 @@ def guess_network(cluster: Mapping[str, Any], transport: Transport | None) -> li
     Args:
         cluster: The `[cluster]` table as written. If it is invalid, nothing is guessed.
     """
-    network, gpus_per_node = cluster.get("network", {}), cluster.get("devices_per_node", 1)
+    network = cluster.get("network", {})
+    gpus_per_node = cluster.get("devices_per_node", 1)
     if cluster.get("nodes", 1) == 1 or not isinstance(network, Mapping):
         return []
     try:

@@ -217,7 +217,8 @@ class Plan(PlanFile):
 
         Setting such a key, even to its default value, can change the prediction.
         """
-        parallelism, library = self.parallelism, self.training.library
+        parallelism = self.parallelism
+        library = self.training.library
         is_auto_micro_batch = "micro" not in self.batch.model_fields_set
         is_automatic = {
             "batch.micro": True,
@@ -378,7 +379,8 @@ def build_with_any_batch(tables: Mapping[str, Any], changes: Mapping[str, Any]) 
     with suppress(PlanError):
         sections = parse_sections(tables, to_overrides(changes), Plan.kind)
         parallelism = sections.get("parallelism", ParallelismSection())
-        batch, rollout = sections["batch"], sections.get("rollout")
+        batch = sections["batch"]
+        rollout = sections.get("rollout")
         num_gpus = trainer_cluster(sections["cluster"], rollout).num_devices
         replica_size = parallelism.tensor * parallelism.context * parallelism.pipeline
         dp_size = max(num_gpus // replica_size, 1)

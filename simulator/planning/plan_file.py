@@ -271,7 +271,8 @@ def read_source(
     for name, value in entries.items():
         requests += _overrides_from_keywords({str(name): value})
     requests = resolve_overrides([*requests, *to_overrides(overrides)], entries)
-    tables, single_keys = {}, []
+    tables = {}
+    single_keys = []
     for (name, value), request in zip(entries.items(), requests, strict=False):
         if "." in request.key:
             single_keys.append(request)

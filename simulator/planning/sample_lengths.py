@@ -53,7 +53,8 @@ def samples_per_sequence(batch: BatchSection, model: Model) -> float:
 
     It is 1 without packing, and else the sequence length over the mean of the truncated lengths.
     """
-    mean, deviation = batch.mean_length, batch.length_deviation
+    mean = batch.mean_length
+    deviation = batch.length_deviation
     if mean is None or batch.padding != "packed":
         return 1.0
     relative_mean = mean / model.tokens_per_sample
@@ -61,7 +62,8 @@ def samples_per_sequence(batch: BatchSection, model: Model) -> float:
     if not sigma:
         return 1 / relative_mean
     # The closed form of E[min(x, 1)]: quantiles would be off by a step in a thousand.
-    z_score, normal = -log(relative_mean) / sigma, NormalDist()
+    z_score = -log(relative_mean) / sigma
+    normal = NormalDist()
     return 1 / (relative_mean * normal.cdf(z_score - sigma / 2) + normal.cdf(-z_score - sigma / 2))
 
 
@@ -81,7 +83,8 @@ def has_varying_shapes(batch: BatchSection) -> bool:
 
 def computed_work_fractions(plan: Plan, model: Model) -> SequenceWorkFractions:
     """Return the token and attention-key fractions the slowest rank computes, with padding."""
-    batch, parallelism = plan.batch, plan.parallelism
+    batch = plan.batch
+    parallelism = plan.parallelism
     if batch.mean_length is None or batch.padding == "max-length":
         return SequenceWorkFractions()
     if batch.padding == "packed":
@@ -102,7 +105,8 @@ def computed_work_fractions(plan: Plan, model: Model) -> SequenceWorkFractions:
 
 def _max_length_moments(batch: BatchSection, model: Model, num_samples: int) -> tuple[Ratio, Ratio]:
     """Return E[x] and E[x²] for x = longest of `num_samples` lengths / `sequence_length`."""
-    mean, deviation = batch.mean_length, batch.length_deviation
+    mean = batch.mean_length
+    deviation = batch.length_deviation
     assert mean is not None
     relative_mean = mean / model.tokens_per_sample
     return _lognormal_max_moments(relative_mean, _relative_deviation(mean, deviation), num_samples)

@@ -32,8 +32,11 @@ from rehearsal.topologies import catalogue
 from rehearsal.topologies.device_file import UnknownHardwareError
 from rehearsal.topologies.profile_file import is_toml_path, load_profile
 
-DP_SIZE_KEY, _DEVICE_KEY, _PROFILE_KEY = "parallelism.data", "cluster.device", "cluster.profile"
-BATCH_KEY, _SCHEME_KEY = "batch.global", "synchronization.scheme"
+DP_SIZE_KEY = "parallelism.data"
+_DEVICE_KEY = "cluster.device"
+_PROFILE_KEY = "cluster.profile"
+BATCH_KEY = "batch.global"
+_SCHEME_KEY = "synchronization.scheme"
 _BANDWIDTH_KEY = "cluster.network.bandwidth"
 CLUSTER_SIZE_KEYS = frozenset({"cluster.nodes", "cluster.devices_per_node", "cluster.sites.nodes"})
 """Keys that change the number of devices."""
@@ -119,7 +122,8 @@ def find_dependent_overrides(
     A changed key is itself unset only if the new scheme or topology does not have it. The new
     values need not be valid.
     """
-    tables, by_cause = dict(plan), {}
+    tables = dict(plan)
+    by_cause = {}
     for key, value in changes.items():
         stale = [DP_SIZE_KEY] if key in DP_DECIDING_KEYS else []
         if key == "rollout.gpus" and value == 0:  # colocated generation has no staleness

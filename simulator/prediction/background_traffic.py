@@ -94,7 +94,8 @@ def simulate_collective_series(
     Raises:
         Infeasible: Failed links disconnect a background flow or job.
     """
-    num_calls, background = len(collectives), list(background)
+    num_calls = len(collectives)
+    background = list(background)
     duration = sum(traffic.isolated_time() for traffic in collectives)
     cause = f"each of {num_calls:,} calls is simulated among the cross traffic"
     call_cost = SimulationCost(
@@ -163,7 +164,8 @@ class _ExpandedTraffic(NamedTuple):
 def _simulate_with_background(
     tenant: NetworkTenant, background: Iterable[BackgroundSection], builder: TrafficBuilder
 ) -> OpTimes:
-    router, devices_per_node = builder.router, builder.endpoint_costs.devices_per_node
+    router = builder.router
+    devices_per_node = builder.endpoint_costs.devices_per_node
     host_limits = builder.layouts.message_router.host_limits
     placement = NetworkPlacement(router, host_limits=host_limits)
     sections = list(background)
@@ -219,7 +221,8 @@ def _build_background_source(
     router = placement.router
     endpoints = _find_node(placement, section.from_), _find_node(placement, section.to)
     if isinstance(router, NvlinkDomainGraph):  # background flows use the inter-node network
-        devices_per_node, router = router.gpus_per_node, router.graph
+        devices_per_node = router.gpus_per_node
+        router = router.graph
     if isinstance(router, ClusterGraph):
         router = router.inter_node  # inter-node; its links are numbered first
     elif devices_per_node > 1:

@@ -36,7 +36,8 @@ def freeze_plan(
         profile: Replaces the plan's own profile.
         model: The plan's model, if the caller has already built it.
     """
-    model, cluster = model or plan.build_model(), plan.build_cluster()
+    model = model or plan.build_model()
+    cluster = plan.build_cluster()
     own_profile = profile
     if own_profile is None:
         own_profile = _adapt_to_cluster(

@@ -44,7 +44,8 @@ class MemorySavers:
 
     def __init__(self, plan: Plan, resolved: ResolvedPlan, library: str | None) -> None:
         """Look up the library's options; without a library, every plan key is one."""
-        self._plan, self._resolved = plan, resolved
+        self._plan = plan
+        self._resolved = resolved
         self._library = resolve_library(library, plan.training.tool) if library else None
         self._is_own_library = library == plan.training.library
         self._options = self._library.get_memory_options(plan) if self._library else None
@@ -69,8 +70,10 @@ class MemorySavers:
         return self._supported(self._iter_adjustments())
 
     def _iter_adjustments(self) -> Iterator[Iterable[Change]]:
-        plan, model = self._plan, self._resolved.built_model
-        parallelism, shape = plan.parallelism, model.shape
+        plan = self._plan
+        model = self._resolved.built_model
+        parallelism = plan.parallelism
+        shape = model.shape
         size = plan.batch.evaluation or 1
         yield [{"batch.evaluation": size >> shift} for shift in range(1, size.bit_length())]
         # vLLM's sleep mode refuses expandable segments.
@@ -139,7 +142,8 @@ class MemorySavers:
 
     def list_full_shardings(self) -> Ladder:
         """Return ZeRO-3 over all GPUs and within each node (HSDP, hpZ), if it is a higher stage."""
-        layout, zero_3 = self._plan.parallelism, {"parallelism.zero": 3}
+        layout = self._plan.parallelism
+        zero_3 = {"parallelism.zero": 3}
         if zero_3 not in self.list_zero_stages():
             return []
         size = self._resolved.built_cluster.devices_per_node // layout.tensor
@@ -183,7 +187,8 @@ class MemorySavers:
         """Return the offloads to host memory, each with the ZeRO stage that it needs."""
         if self._resolved.built_cluster.device.shares_host_memory:
             return []
-        training, zero = self._plan.training, self._plan.parallelism.zero
+        training = self._plan.training
+        zero = self._plan.parallelism.zero
         has_replicas = self._plan.parallelism.num_replicas > 1
         can_shard = has_replicas or (self._options and self._options.offloads_on_one_gpu)
         activations: dict[str, Any] = {"training.offload_activations": True}
@@ -210,7 +215,8 @@ class MemorySavers:
         return self._supported(self._iter_training_changes())
 
     def _iter_training_changes(self) -> Iterator[Ladder]:
-        plan, shape = self._plan, self._resolved.built_model.shape
+        plan = self._plan
+        shape = self._resolved.built_model.shape
         if plan.training.precision in FULL_PRECISIONS:
             has_bf16 = supports_precision(self._resolved.built_cluster.device, "bf16")
             yield [{"training.precision": "bf16" if has_bf16 else "fp16"}]
@@ -223,7 +229,8 @@ class MemorySavers:
 
     def _iter_adapters(self) -> Iterator[Change]:
         """Yield LoRA and QLoRA, with what the tool changes along with them."""
-        model, tool = self._plan.model, TOOLS.get(self._plan.training.tool or "")
+        model = self._plan.model
+        tool = TOOLS.get(self._plan.training.tool or "")
         lora: dict[str, Any] = {}
         if not model.adapter_rank:
             lora["model.adapter_rank"] = _LORA_RANK

@@ -132,7 +132,8 @@ class _RemedySearch:
     """Tries changes to one plan, and remembers the memory that each needs."""
 
     def __init__(self, result: Prediction, max_utilization: Ratio) -> None:
-        self._result, self._max_utilization = result, max_utilization
+        self._result = result
+        self._max_utilization = max_utilization
         self._resolved = plan = get_memory_plan(result)
         # `replace` drops the automatic choices.
         self._redundant = dict.fromkeys(_list_written_defaults(plan.source.replace()))
@@ -156,7 +157,8 @@ class _RemedySearch:
         savers = self._build_savers(library)
         adjustments = savers.list_adjustments()
         adjusted = [*self._iter_adjusted_rungs([{}], adjustments)]
-        zero_stages, sizes = savers.list_zero_stages(), savers.list_parallel_sizes()
+        zero_stages = savers.list_zero_stages()
+        sizes = savers.list_parallel_sizes()
         # A new layout that also needs adjustments can only be faster than recomputation.
         is_cheap = any("parallelism.recompute" not in change for change in adjusted)
         layouts = self._iter_first_fits([zero_stages, *sizes], [] if is_cheap else adjustments)
@@ -243,7 +245,8 @@ class _RemedySearch:
     def _estimate_utilization(self, plan: Plan) -> Ratio:
         if any(issue.problem not in self._known_issues for issue in check_library_support(plan)):
             return inf
-        frozen, highest = freeze_plan(plan, self._resolved.explicit_profile), 0.0
+        frozen = freeze_plan(plan, self._resolved.explicit_profile)
+        highest = 0.0
         if plan.rollout:
             return find_utilization(frozen)
         for job, ranks in iter_plans_by_device(frozen):

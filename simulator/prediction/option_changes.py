@@ -22,7 +22,8 @@ def list_option_changes(
     before: ResolvedPlan, after: ResolvedPlan, keys: Iterable[str]
 ) -> tuple[str, ...]:
     """Return the options to set or remove in a job so that its changed `keys` take effect."""
-    library, tool = after.training.library, after.training.tool
+    library = after.training.library
+    tool = after.training.tool
     if library is None:
         return ()
     old, new = _with_stages(before), _with_stages(after)

@@ -67,7 +67,8 @@ def _check_file(path: str, _digest: str) -> FitCheck:
 
 
 def _find_miss(run: MeasuredRun) -> tuple[Seconds, Seconds] | None:
-    plan, measured = run.plan, run.record.step_time_s
+    plan = run.plan
+    measured = run.record.step_time_s
     if run.record.is_one_rank:
         time = predict_isolated_step(plan, plan.profile)
     else:  # with the engine of the fit

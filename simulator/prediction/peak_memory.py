@@ -79,7 +79,8 @@ def iter_plans_by_device(
     if not has_mixed_devices(cluster):
         yield partition_plan(plan), None
         return
-    device_names, dims = node_device_names(cluster), plan.parallelism.parallel_dims
+    device_names = node_device_names(cluster)
+    dims = plan.parallelism.parallel_dims
     ranks_by_device: dict[str, set[int]] = {}
     for rank in range(plan.parallelism.pipeline):
         for local_rank in range(int(dims.ranks_per_stage)):

@@ -61,7 +61,8 @@ def lower_scoring_pass(
     if role == "critic":  # its plan trains, but scoring runs no checkpoint hooks
         sections = {"parallelism": plan.parallelism.with_derived(recompute="none")}
         plan = replace(plan, source=plan.source.model_copy(update=sections))
-    job, pp_size = _partition_role(plan, role), plan.parallelism.pipeline
+    job = _partition_role(plan, role)
+    pp_size = plan.parallelism.pipeline
     per_microbatch = plan.batch.micro * plan.parallelism.data * sequences_per_sample(plan.training)
     # Every schedule accepts a multiple of twice the pipeline's depth.
     round_size = 2 * pp_size if pp_size > 1 else 1
@@ -83,7 +84,8 @@ def simulate_update(plan: ResolvedPlan, role: Role) -> TimedStep:
 
 def scoring_peaks(plan: ResolvedPlan, role: Role) -> Iterator[PeakMemory]:
     """Yield the peak of one model's scoring pass on each pipeline stage, without model states."""
-    job, profile = _partition_role(plan, role), plan.profile
+    job = _partition_role(plan, role)
+    profile = plan.profile
     snapshots = forward_only_peaks(job.resolved, job.stages)
     for lowered, snapshot in zip(job.stages, snapshots, strict=True):
         working = profile.transient_scale * snapshot.working

@@ -69,13 +69,15 @@ def estimate_if_large(plan: ResolvedPlan, max_overlap: Ratio) -> Prediction | No
 
 def predict_like(result: Prediction, plan: Plan | ResolvedPlan) -> Prediction:
     """Predict another plan with the engine, seed and calibration profile of `result`."""
-    profile, seed = get_resolved_plan(result).explicit_profile, int(result.provenance["seed"])
+    profile = get_resolved_plan(result).explicit_profile
+    seed = int(result.provenance["seed"])
     return predict(plan, engine=select_engine(result, plan), seed=seed, profile=profile)
 
 
 def select_engine(result: Prediction, plan: Plan | ResolvedPlan) -> Engine:
     """Return the engine of `result`, or the faster analytical one if both agree on a plan."""
-    cluster, network = plan.cluster, plan.cluster.network
+    cluster = plan.cluster
+    network = plan.cluster.network
     may_share_links = cluster.has_graph or (network and network.topology != "switch")
     return result.engine if plan.is_run or may_share_links or cluster.shared_cores else "analytical"
 

@@ -103,7 +103,8 @@ def with_activation_offload(plan: Plan) -> Plan:
 
 def automatic_values(plan: ResolvedPlan) -> dict[str, Any]:
     """Return the automatically chosen settings, such as `batch.micro`, by dotted plan key."""
-    parallelism, base = plan.parallelism, plan.source.replace()
+    parallelism = plan.parallelism
+    base = plan.source.replace()
     values_by_key: dict[str, Any] = {"batch.micro": plan.batch.micro}
     for name in ("zero", "shard", "recompute"):
         if getattr(parallelism, name) != getattr(base.parallelism, name):
@@ -140,7 +141,8 @@ def _find_fastest(plan: ResolvedPlan) -> ResolvedPlan:
 
 def _iter_low_memory_variants(plan: ResolvedPlan) -> Iterator[ResolvedPlan]:
     """Yield the plan with recomputation or ZeRO sharding, where the user left those unset."""
-    parallelism, devices_per_node = plan.parallelism, plan.cluster.devices_per_node
+    parallelism = plan.parallelism
+    devices_per_node = plan.cluster.devices_per_node
     if _may_recompute(plan):
         with suppress(PlanError):
             yield _with_choice(plan, plan.source.with_recomputation())
@@ -200,7 +202,8 @@ def _may_recompute(plan: ResolvedPlan) -> bool:
 def _is_small(plan: ResolvedPlan) -> bool:
     if plan.source.rollout:
         return find_rl_memory(plan).by_phase.update_bytes <= _SMALL_JOB_BYTES
-    job, limit = partition_plan(plan), _SMALL_JOB_BYTES
+    job = partition_plan(plan)
+    limit = _SMALL_JOB_BYTES
     may_fit = min_required_bytes(job, ranks=(0,)) <= limit
     return may_fit and find_step_peak(job, limit).breakdown.total <= limit
 
@@ -229,7 +232,9 @@ def qualify_verdict(plan: ResolvedPlan, verdict: FitVerdict) -> FitVerdict:
 
 def needs_fused_loss(plan: ResolvedPlan) -> bool:
     """Return whether a plan's loss is only assumed to be fused, and an unfused one may not fit."""
-    model, built, key = plan.model, plan.built_model, "model.fused_loss"
+    model = plan.model
+    built = plan.built_model
+    key = "model.fused_loss"
     is_compiled_capture = built.is_captured and model.kernels == "compiled"
     is_fused = built.shape.has_fused_loss if built.shape else is_compiled_capture
     backend = find_backend(plan.training.library, plan.training.tool)

@@ -69,7 +69,8 @@ def _scaled_cost(
 
 def _layer_costs(plan: Plan) -> Iterator[SimulationCost]:
     """Yield the simulator's cost of lowering data-parallel communication layer by layer."""
-    parallelism, sync = plan.parallelism, plan.synchronization
+    parallelism = plan.parallelism
+    sync = plan.synchronization
     is_by_layer = not sync.spec.has_independent_workers and (sync.overlap or parallelism.zero == 3)
     if parallelism.num_replicas == 1 or not is_by_layer:
         return
@@ -113,7 +114,8 @@ def _worker_costs(plan: Plan) -> Iterator[SimulationCost]:
     """Yield the costs of simulating each worker as a separate process."""
     if not plan.is_run:
         return
-    cluster, sync = plan.cluster, plan.synchronization
+    cluster = plan.cluster
+    sync = plan.synchronization
     if sync.spec.has_independent_workers:
         num_workers = sync.workers or plan.parallelism.data
         plan_key = "synchronization.workers" if sync.workers else "cluster.nodes"
@@ -121,7 +123,8 @@ def _worker_costs(plan: Plan) -> Iterator[SimulationCost]:
         hint = "group the GPUs into fewer workers with synchronization.workers"
         yield from _neighbor_costs(plan, num_workers)
     else:
-        num_workers, plan_key = cluster.nodes, "cluster.nodes"
+        num_workers = cluster.nodes
+        plan_key = "cluster.nodes"
         cause = f"each of {num_workers:,} uneven nodes is simulated separately"
         hint = "remove jitter, pauses and stragglers, or use fewer nodes"
     yield _scaled_cost(num_workers, _COST_PER_WORKER, plan_key, cause, hint)
@@ -153,7 +156,8 @@ def _neighbor_costs(plan: Plan, num_workers: int) -> Iterator[SimulationCost]:
 
 def _server_route_costs(plan: Plan) -> Iterator[SimulationCost]:
     """Yield the simulator's cost of routing every worker to every parameter server."""
-    cluster, sync = plan.cluster, plan.synchronization
+    cluster = plan.cluster
+    sync = plan.synchronization
     is_synchronous = sync.spec.pushes_in_step
     is_switch = cluster.network is None or cluster.network.topology == "switch"
     if is_switch and count_sites(cluster) == 1:
@@ -171,7 +175,8 @@ def _server_route_costs(plan: Plan) -> Iterator[SimulationCost]:
 
 def _routing_costs(cluster: ClusterSection, time_per_pair: Seconds) -> Iterator[SimulationCost]:
     """Yield the simulator's cost of finding routes from every node of a random topology."""
-    network, num_nodes = cluster.network, one_site(cluster).nodes
+    network = cluster.network
+    num_nodes = one_site(cluster).nodes
     if network is None:
         return
     if network.topology in {"random", "random-regular"}:

@@ -40,7 +40,8 @@ def summarize_monte_carlo(
 
     `options` are further keyword arguments of `predict`.
     """
-    plan, metrics = get_resolved_plan(first), [get_trial_metrics(first)]
+    plan = get_resolved_plan(first)
+    metrics = [get_trial_metrics(first)]
     if _is_random(plan.source):
         metrics += run_trials(plan, range(seed + 1, seed + num_trials), options)
     else:

@@ -274,7 +274,8 @@ class _PlanEntry(NamedTuple):
 
 def find_unused_keys(plan: ResolvedPlan, engine: Engine = "event", seed: int = 0) -> dict[str, str]:
     """Map each user-set plan key that does not affect the prediction to the reason why."""
-    reason_by_key, keys_to_try = {}, []
+    reason_by_key = {}
+    keys_to_try = []
     for key in _iter_changed_keys(plan.source):
         unmet = (
             requirement
@@ -359,7 +360,8 @@ def _is_quick_to_predict(plan: ResolvedPlan) -> bool:
 
     It judges by the plan's size instead of timing a run, so the answer is deterministic.
     """
-    parallelism, num_blocks = plan.parallelism, plan.built_model.num_blocks
+    parallelism = plan.parallelism
+    num_blocks = plan.built_model.num_blocks
     passes_per_microbatch = parallelism.num_stages
     if parallelism.overlaps_passes:  # they are simulated layer by layer
         passes_per_microbatch = _PASSES_PER_OVERLAPPED_LAYER * num_blocks

@@ -98,7 +98,8 @@ class VariantRanking:
         # ZeRO-2 and ZeRO-3 communicate in every micro-batch.
         if rival.parallelism.zero > 1 and rival.batch.micro < variant.batch.micro:
             return False
-        fast, slow = self._get_outline(rival), self._get_outline(variant)
+        fast = self._get_outline(rival)
+        slow = self._get_outline(variant)
         possible_loss = (
             max(fast.sends - slow.sends, 0.0)
             + max(fast.reduction - slow.reduction, 0.0)
@@ -152,7 +153,8 @@ def _with_one_worker(plan: ResolvedPlan) -> ResolvedPlan:
 
 def _on_ideal_cluster(plan: ResolvedPlan) -> ResolvedPlan:
     """Return the plan on identical nodes and a non-blocking network."""
-    cluster, network = plan.cluster, plan.cluster.network
+    cluster = plan.cluster
+    network = plan.cluster.network
     is_switch = not cluster.node and (network is None or network.topology == "switch")
     if is_switch and not (cluster.has_uneven_nodes or cluster.background or cluster.sites):
         return plan
@@ -166,7 +168,8 @@ def _on_ideal_cluster(plan: ResolvedPlan) -> ResolvedPlan:
 
 def _can_outline(plan: ResolvedPlan) -> bool:
     """Return whether a step is plain passes in sequence, followed by an all-reduce."""
-    parallelism, cluster = plan.parallelism, plan.cluster
+    parallelism = plan.parallelism
+    cluster = plan.cluster
     return plan.synchronization.scheme == "all-reduce" and not (
         SCHEDULES[parallelism.schedule].splits_backward
         or parallelism.overlaps_passes
@@ -193,8 +196,10 @@ def _time_micro_batch(job: ScheduledPlan, lowered: LoweredStage) -> Seconds:
 
 
 def _outline_step(job: ScheduledPlan) -> _StepOutline:
-    plan, cost_model = job.resolved, job.cost_model
-    pp_size, num_microbatches = plan.parallelism.pipeline, plan.num_microbatches
+    plan = job.resolved
+    cost_model = job.cost_model
+    pp_size = plan.parallelism.pipeline
+    num_microbatches = plan.num_microbatches
     times = [_time_micro_batch(job, lowered) for lowered in job.stages]
     # A rank waits for the first micro-batch to arrive, and the step for the last to return.
     fill_times = accumulate(times[: pp_size - 1], initial=0.0)

@@ -67,7 +67,9 @@ AlgorithmsBySize = tuple[
 ]  # exclusive size limit and algorithm; the last has no limit
 
 _ANY_SIZE = "any"
-_RECURSIVE_DOUBLING, _HALVING_DOUBLING, _TREE = "recursive-doubling", "halving-doubling", "tree"
+_RECURSIVE_DOUBLING = "recursive-doubling"
+_HALVING_DOUBLING = "halving-doubling"
+_TREE = "tree"
 _SCATTER_ALL_GATHER = "scatter-all-gather"
 
 # Open MPI's tables. Each rule applies to communicators with fewer ranks than its first entry.
@@ -267,7 +269,8 @@ def _tuner_time(
     communicator: Communicator | None,
 ) -> Seconds:
     """Return the time that NCCL's or RCCL's tuner predicts for one algorithm."""
-    algorithm, topology = estimates[0].algorithm, group.nccl_topology
+    algorithm = estimates[0].algorithm
+    topology = group.nccl_topology
     if (
         not topology
         or not communicator
@@ -334,9 +337,11 @@ def _estimate_algorithm(
         else estimate._replace(time=INFINITY)
         for estimate in closed_forms
     ]
-    name, steps = closed_forms[0].algorithm, closed_forms[0].steps
+    name = closed_forms[0].algorithm
+    steps = closed_forms[0].steps
     for tuner_estimate in tuner_estimates:
-        algorithm, protocol = tuner_estimate.algorithm, tuner_estimate.protocol
+        algorithm = tuner_estimate.algorithm
+        protocol = tuner_estimate.protocol
         if allowed.protocol not in {"", protocol} or _is_calibrated(algorithm, protocol, group):
             continue
         if algorithm == "nvls-tree" and tuner_estimate.is_enabled:
@@ -472,7 +477,8 @@ def _select_open_mpi_algorithm(
                 _ONE_RANK_PER_NODE_RULES if num_nodes == num_ranks else _OPEN_MPI_ALL_REDUCE_RULES
             )
         case "all-gather":
-            rules, size = _OPEN_MPI_ALL_GATHER_RULES, size / num_ranks
+            rules = _OPEN_MPI_ALL_GATHER_RULES
+            size = size / num_ranks
         case "reduce-scatter":
             rules = _OPEN_MPI_REDUCE_SCATTER_RULES
         case "broadcast":

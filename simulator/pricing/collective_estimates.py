@@ -159,7 +159,8 @@ def _round_loads(
     if algorithm.name == "pairwise" and num_ranks <= _MAX_PAIRWISE_RANKS:
         num_passes = 0  # its first and last rounds stay mostly inside nodes
     inter_node_fraction = 1 - ranks_per_node / num_ranks
-    nic_load, node_load = ranks_per_nic * inter_node_fraction, ranks_per_node * inter_node_fraction
+    nic_load = ranks_per_nic * inter_node_fraction
+    node_load = ranks_per_node * inter_node_fraction
     if num_passes:
         return (_RoundLoad(1 - 1 / num_ranks, nic_load, node_load),) * num_passes
     if (algorithm.pattern, algorithm.name) == ("all-to-all", "hierarchical"):
@@ -339,7 +340,8 @@ def iter_closed_form_estimates(
     Raises:
         ValueError: The algorithm is unknown.
     """
-    is_explicit, options = allowed.algorithm != AUTO_ALGORITHM, allowed.options
+    is_explicit = allowed.algorithm != AUTO_ALGORITHM
+    options = allowed.options
     for algorithm in find_algorithms(pattern, allowed.algorithm, allowed.offered):
         if algorithm.unsupported_reason(int(group.num_ranks), options):
             continue
@@ -404,7 +406,8 @@ def _estimate_with_protocol(
     if fit.across != 1:
         bandwidth = bandwidth / _oversubscription_slowdown(algorithm, params)
     # Chunks do not wait for each other's flight, so only the way of one chunk pays for it.
-    inter_node_latency, path_latency = fit.hop, 0.0
+    inter_node_latency = fit.hop
+    path_latency = 0.0
     if group.flight_time and algorithm.name in _CHUNKED_ALGORITHMS and not fit.waits:
         inter_node_latency = fit.hop - group.flight_time
         hop_latency = minimum(hop_latency, inter_node_latency)
@@ -422,7 +425,8 @@ def _estimate_with_protocol(
         else:
             grain = bandwidth_delay_product(hop_latency, bandwidth)
             cost = algorithm.cost(size, group.num_ranks, replace(options, grain=grain))
-        steps, latency = cost.steps, cost.steps * hop_latency
+        steps = cost.steps
+        latency = cost.steps * hop_latency
         time = collective_time(cost, hop_latency, bandwidth)
         # Each rank also copies its own shard, which crosses no link.
         time = time + fit.own_part * size / group.num_ranks / bandwidth
@@ -459,7 +463,8 @@ def _two_level_time(
     bandwidth: BytesPerSecond,
 ) -> tuple[Seconds, Count, Seconds]:
     """Return the time, rounds and latency of a two-level all-reduce."""
-    num_nodes, intra_node = group.num_nodes, group.intra_node
+    num_nodes = group.num_nodes
+    intra_node = group.intra_node
     grain = bandwidth_delay_product(hop_latency, bandwidth)
     cost = two_level_model.cost(size, group.num_ranks / num_nodes, num_nodes, grain)
     intra_node_time = cost.intra_node_bytes / (

@@ -194,7 +194,8 @@ class CostModel:
 
     def __post_init__(self) -> None:
         """Look up the device's achieved rates, its kernel time scale and the timing cache."""
-        cluster, profile = self.cluster, self.profile
+        cluster = self.cluster
+        profile = self.profile
         time_scale = self.measured_scale * profile.in_step * self.straggler_factor
         if cluster.num_devices > 1:
             time_scale = time_scale * profile.crowding
@@ -398,7 +399,8 @@ class CostModel:
         group = self.comm_group(message)
         is_collective = message.pattern not in {"send", "neighbour-exchange"}
         algorithm = self.collective_estimate(message).algorithm if is_collective else ""
-        link, latency = self.cluster.network, self.sites.latency
+        link = self.cluster.network
+        latency = self.sites.latency
         num_nics = max(group.nics.num_nics if group.nics else 1, 1)
         if is_collective:
             peer_rate = channel_bandwidth(link, self.profile, num_nics, latency)
@@ -494,7 +496,8 @@ class CostModel:
         return self._collective_times[cache_key]
 
     def _neighbour_exchange_time(self, message: Message, group: CommGroup) -> Seconds:
-        cluster, profile = self.cluster, self.profile
+        cluster = self.cluster
+        profile = self.profile
         traffic = compute_peak_traffic(message.sends, cluster.devices_per_node)
         return exchange_time(
             traffic.device_bytes,
@@ -538,7 +541,8 @@ class CostModel:
         if message.pattern in SERVER_PATTERNS:
             return CollectiveEstimate("sharded", "simple", self._parameter_server_time(message), 1)
         message = self._as_executed(message)
-        group, allowed = self.comm_group(message), self.allowed_algorithms(message)
+        group = self.comm_group(message)
+        allowed = self.allowed_algorithms(message)
         return select_algorithm(message.pattern, message.num_bytes, group, allowed)  # type: ignore[arg-type]  # never a send
 
     def estimate_with_algorithm(self, message: Message, algorithm: str) -> CollectiveEstimate:
@@ -552,7 +556,8 @@ class CostModel:
 
     def algorithm_on_graph(self, message: Message, *, has_switches: bool) -> str:
         """Return the algorithm that a collective uses on an explicit network topology."""
-        group, allowed = self.comm_group(message), self.allowed_algorithms(message)
+        group = self.comm_group(message)
+        allowed = self.allowed_algorithms(message)
         return select_algorithm_on_topology(
             message.pattern,  # type: ignore[arg-type]  # never a send
             message.num_bytes,

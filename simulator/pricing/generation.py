@@ -58,7 +58,8 @@ _CUSTOM_ALL_REDUCE_LATENCY = parse_quantity("5 us", "s")
 _CUSTOM_ALL_REDUCE_LINKS = frozenset({"nvlink", "xgmi"})
 # Per logit in fp32: cast (6), log-softmax (8), temperature (8), softmax (8), exponential noise (4),
 # division (12) and argmax (4).
-_SAMPLING_BYTES, _SAMPLING_LAUNCHES = 50.0, 7
+_SAMPLING_BYTES = 50.0
+_SAMPLING_LAUNCHES = 7
 
 
 class EngineSettings(NamedTuple):
@@ -189,7 +190,8 @@ def _count_vision_layers(model: Model) -> Counter[Layer]:
 
 def count_weight_bytes(model: Model, engine: EngineSettings) -> Bytes:
     """Return the bytes of the weights on one GPU of a generator."""
-    num_sharing, total = max(engine.ep_size / engine.tp_size, 1), 0.0
+    num_sharing = max(engine.ep_size / engine.tp_size, 1)
+    total = 0.0
     for layer, count in (model.layer_counts + _count_vision_layers(model)).items():
         for operator in (*layer.operators, *layer.frozen_operators):
             quantization = engine.find_quantization(layer, operator)
@@ -218,7 +220,8 @@ def estimate_generator_costs(
 ) -> GeneratorCosts:
     """Estimate the costs of `build_generator_model`'s result."""
     assert model.shape is not None
-    profile, tp_size = cost_model.profile, engine.tp_size
+    profile = cost_model.profile
+    tp_size = engine.tp_size
     state_bytes = count_cache_bytes(model.shape, engine, 0)
     slowdown = get_parameter(profile, "software.rl_generation")
     timer = _IterationTimer(model, cost_model, engine, state_bytes, slowdown)
@@ -231,7 +234,8 @@ def estimate_generator_costs(
         return PerToken(sum(costs) - in_window, in_window)
 
     flop_times = [scale * kind.flop / flop_rate for kind in tokens]
-    device, bandwidth = cost_model.cluster.device, cost_model.device_rates.bandwidth
+    device = cost_model.cluster.device
+    bandwidth = cost_model.device_rates.bandwidth
     if device.architecture == "ampere":
         bandwidth = min(bandwidth, _AMPERE_ATTENTION_EFFICIENCY * device.memory_bandwidth)
     read_times = [scale * engine.cache_dtype_bytes * kind.read / bandwidth for kind in tokens]
@@ -295,7 +299,8 @@ class _IterationTimer:
 
     def time_launches(self) -> Seconds:
         """Return the host time to launch an iteration's kernels and collectives one by one."""
-        profile, time = self.cost_model.profile, 0.0
+        profile = self.cost_model.profile
+        time = 0.0
         for layer, count in self.model.layer_counts.items():
             launches = sum(kernel.launches for kernel in self._iter_kernels(layer, 1))
             launches += _ATTENTION_LAUNCHES * _count_attentions(layer)
@@ -348,7 +353,8 @@ class _IterationTimer:
 
     def _quantize(self, kernel: KernelWork, weight: Dequantize | None) -> Iterator[KernelWork]:
         """Yield the kernels that replace a GEMM if its weight is quantized."""
-        num_weights, size = kernel.batch * kernel.inner * kernel.columns, self.engine.dtype_bytes
+        num_weights = kernel.batch * kernel.inner * kernel.columns
+        size = self.engine.dtype_bytes
         if weight is None or not num_weights:
             yield kernel
         elif weight.format in BLOCKWISE_4_BIT:
@@ -362,10 +368,8 @@ class _IterationTimer:
             yield replace(kernel, bytes_accessed=num_bytes, is_low_precision=is_fp8)
 
     def _list_messages(self, layer: Layer, num_tokens: int) -> list[Message]:
-        messages, num_sharing = (
-            self._list_tp_messages(layer, num_tokens),
-            self.cost_model.dims.expert,
-        )
+        messages = self._list_tp_messages(layer, num_tokens)
+        num_sharing = self.cost_model.dims.expert
         if num_sharing > 1 and layer.expert_parameters:
             num_bytes = self.engine.dtype_bytes * num_sharing * num_tokens * self._shape.hidden
             messages.append(Message("dispatch", "all-gather", "expert", num_bytes))
@@ -392,7 +396,8 @@ class _IterationTimer:
     def _time_message(self, message: Message) -> Seconds:
         """Return NCCL's time, or that of the engine's own all-reduce kernel if it is faster."""
         cost_model = self.cost_model
-        time, group = cost_model.message_time(message), cost_model.comm_group(message)
+        time = cost_model.message_time(message)
+        group = cost_model.comm_group(message)
         is_direct = cost_model.cluster.fabric.kind in _CUSTOM_ALL_REDUCE_LINKS
         if message.pattern != "all-reduce" or group.num_nodes > 1 or not is_direct:
             return time

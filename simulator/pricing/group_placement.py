@@ -256,7 +256,8 @@ def build_comm_group(placement: GroupPlacement, cluster: Cluster, profile: Profi
     ]
     # Traffic to a NIC also passes through the GPU's fabric port.
     inter_node_bandwidths = [minimum(fabric_bandwidth, rate) for rate in nic_bandwidths]
-    fabric_fit, network_fit = fabric_fits[0], network_fits[0]
+    fabric_fit = fabric_fits[0]
+    network_fit = network_fits[0]
     intra_node_latency = maximum(fabric_fit.hop, net_overhead_time(cluster))
     if network_fit.nics < float("inf"):  # a benchmark's hop is the mean over its whole ring
         inter_node_fraction = 1.0
@@ -350,7 +351,8 @@ def _build_achieved_topology(
 ) -> NcclTopology | None:
     """Describe a group for NCCL's tuner, whose estimates must not outrun a slow intra-node link."""
     _, group_size, num_nodes, crosses_nodes, *_ = placement
-    fabric, slowdown = cluster.fabric, site_slowdown(cluster.fabric, profile)
+    fabric = cluster.fabric
+    slowdown = site_slowdown(cluster.fabric, profile)
     if crosses_nodes and fabric.kind in PCIE_KINDS:
         efficiency = profile.links.get(fabric.name, fabric).efficiency / slowdown
         cluster = replace(cluster, fabric=replace(fabric, bandwidth=efficiency * fabric.bandwidth))
@@ -442,13 +444,16 @@ def _compute_node_spread(
     Interleaved groups occupy `group_size * stride` consecutive ranks. If such ranges do not align
     with nodes, two of them may cross a node's boundaries, which doubles `num_flows`.
     """
-    tp, pp, ranks_per_stage = dims.tensor, dims.pipeline, dims.ranks_per_stage
+    tp = dims.tensor
+    pp = dims.pipeline
+    ranks_per_stage = dims.ranks_per_stage
     if axis == "model" and not dims.is_pp_before_dp:
         last_rank = ranks_per_stage * (pp - 1) + tp - 1
         return NodeSpread(tp * pp, last_rank >= devices_per_node, devices_per_node)
     if axis in _P2P_AXES:
         first_stage, last_stage = (0, pp - 1) if axis == "embedding" else pair
-        stages, is_duplex = (int(first_stage), int(last_stage)), axis == "embedding"
+        stages = (int(first_stage), int(last_stage))
+        is_duplex = axis == "embedding"
         senders = senders or range(int(ranks_per_stage))
         num_flows = _max_inter_node_flows(
             stages, senders, dims, devices_per_node, is_duplex=is_duplex
@@ -508,7 +513,8 @@ def build_all_to_all_group(
     overlap.
     """
     ring_group = build_axis_group(axis, dims, cluster, profile)
-    group_layout, devices_per_node = dims.device_layout(axis), cluster.devices_per_node
+    group_layout = dims.device_layout(axis)
+    devices_per_node = cluster.devices_per_node
     group_size = group_layout.ranks
     if group_size <= 1:
         return ring_group

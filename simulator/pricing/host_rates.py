@@ -58,7 +58,8 @@ class HostRates(NamedTuple):
 
 def estimate_host_rates(cluster: Cluster, profile: Profile) -> HostRates:
     """Return the per-GPU bandwidths of host copies and of the CPU optimizer."""
-    num_gpus, host = cluster.devices_per_node, profile.host
+    num_gpus = cluster.devices_per_node
+    host = profile.host
     socket = _SOCKETS.get(cluster.device.host.replace("-x8", "-x16"))  # a narrow card, same host
     if socket is None or host != default_host_fit():
         copy_bandwidth = min(host.device, host.root / min(num_gpus, host.per_root))

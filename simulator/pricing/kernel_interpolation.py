@@ -53,7 +53,8 @@ def interpolate_slowdown(kernel: KernelWork, table: KernelTable) -> Ratio:
     A kernel of a kind that was not timed, such as an FP8 or grouped GEMM or a fused norm, shares
     the slowdown of the hardware that limits it: that of all GEMMs, or of the copy.
     """
-    slowdowns, dims = table.slowdowns.get(kernel.function), kernel_dims(kernel)
+    slowdowns = table.slowdowns.get(kernel.function)
+    dims = kernel_dims(kernel)
     if slowdowns and not kernel.is_low_precision:
         measurements = table.points[kernel.function]
         if len(dims) == len(measurements[0].dims):
@@ -64,8 +65,10 @@ def interpolate_slowdown(kernel: KernelWork, table: KernelTable) -> Ratio:
 def kernel_dims(kernel: KernelWork) -> tuple[float, ...]:
     """Return the dimensions that distinguish kernels of the same function."""
     if shape := kernel.conv_shape:
-        (height, width), (filter_height, filter_width) = shape.output_size, shape.kernel_size
-        num_pixels, num_taps = height * width, filter_height * filter_width
+        height, width = shape.output_size
+        filter_height, filter_width = shape.kernel_size
+        num_pixels = height * width
+        num_taps = filter_height * filter_width
         channel_dims = (shape.groups, shape.channels_in, shape.channels_out)
         return (shape.samples, *channel_dims, num_taps, shape.stride, num_pixels)
     if kernel.kind in {"matrix", "attention", "local"}:

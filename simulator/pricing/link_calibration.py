@@ -135,7 +135,8 @@ def _borrow_rdma_fit(link: Link, profile: Profile) -> LinkFit | None:
     fit = profile.links.get(_first_fitted_link(RDMA_KINDS, profile) or _GENERIC_RDMA_FIT)
     if fit is None:
         return None
-    efficiency, generic_fit = link.efficiency, profile.links.get(_GENERIC_RDMA_FIT)
+    efficiency = link.efficiency
+    generic_fit = profile.links.get(_GENERIC_RDMA_FIT)
     if generic_fit and link.num_cables == 1:  # a NIC; Gaudi's intra-node ports keep their own
         efficiency = minimum(efficiency, generic_fit.efficiency)
     kernel_latency = link.latency - link.latency_offset if link.uses_sockets else 0.0

@@ -62,7 +62,8 @@ def node_contention_slowdown(plan: ResolvedPlan) -> Ratio:
 
 def _initial_pull_time(plan: ResolvedPlan, cost_model: CostModel) -> Seconds:
     """Return the time of one device's parameter pull before its forward pass."""
-    sync, servers = plan.synchronization, cost_model.servers
+    sync = plan.synchronization
+    servers = cost_model.servers
     if servers is None or sync.sum_on != "host" or sync.pull != "before-forward":
         return 0.0
     size = plan.dtype_bytes * plan.built_model.parameters

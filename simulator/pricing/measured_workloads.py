@@ -29,7 +29,8 @@ def workload_sizes(model: Model) -> dict[str, float]:
 
 def workload_settings(plan: Plan) -> dict[str, str]:
     """Return the settings that define a workload."""
-    training, model = plan.training, plan.model
+    training = plan.training
+    model = plan.model
     settings = (training.precision, training.library, model.kernels, model.attention)
     flags = (training.offload, bool(model.adapter_rank))
     return dict(zip(_SETTING_NAMES, map(str, settings + flags), strict=True))

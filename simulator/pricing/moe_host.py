@@ -73,7 +73,8 @@ _LOOPS = frozenset({"loop", "stacked-loop"})
 
 def routing_timing(routing: HostTask, phase: Phase, profile: Profile) -> OpTiming:
     """Return the timing of a layer's router and dispatcher operators in one pass."""
-    software, launch_time = profile.moe, host_launch_time(phase, profile)
+    software = profile.moe
+    launch_time = host_launch_time(phase, profile)
     counts = _COUNTS[software.router]
     if "moe" in software.graphed_modules:
         return kernel_timing(0.0, 0.0)
@@ -90,7 +91,8 @@ def routing_timing(routing: HostTask, phase: Phase, profile: Profile) -> OpTimin
         host_time = host_time + loop_time
         idle_time = idle_time + _waits_for_each_expert(phase, profile) * loop_time
     slowdown = profile.components.host
-    idle_time, host_time = slowdown * idle_time, slowdown * host_time
+    idle_time = slowdown * idle_time
+    host_time = slowdown * host_time
     return OpTiming(idle_time, maximum(idle_time, host_time), host_time, 0.0, 0.0)
 
 
@@ -105,17 +107,20 @@ def expert_gemm_timing(
     kernel: KernelWork, device_time: Seconds, phase: Phase, profile: Profile
 ) -> OpTiming:
     """Return the timing of one GEMM of all local experts, given its time on the device."""
-    implementation, slowdown = profile.moe.grouped_gemm, profile.components.host
+    implementation = profile.moe.grouped_gemm
+    slowdown = profile.components.host
     launch_time = slowdown * host_launch_time(phase, profile)
     module_time = launch_time + slowdown * (
         profile.host_gemm + kernel.is_low_precision * profile.host_narrow_gemm
     )
     if implementation in _LOOPS:
-        call_time, first_time = module_time, 0.0
+        call_time = module_time
+        first_time = 0.0
     elif implementation in {"transformer-engine", "torch-fallback"}:
         # Below 16 bits, each expert's input also has its own cast kernel.
         num_calls = 1 + kernel.is_low_precision
-        call_time, first_time = num_calls * CUBLAS_CALL * launch_time, module_time
+        call_time = num_calls * CUBLAS_CALL * launch_time
+        first_time = module_time
     else:
         return kernel_timing(device_time, module_time)
     if kernel.expert_direction == "weight" and implementation == "transformer-engine":

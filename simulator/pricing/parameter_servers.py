@@ -76,7 +76,8 @@ class ParameterServers:
     @property
     def nodes(self) -> list[int]:
         """The node of each server."""
-        num_servers, num_nodes = len(self.shard_fractions), self.cluster.num_nodes
+        num_servers = len(self.shard_fractions)
+        num_nodes = self.cluster.num_nodes
         return place_servers(num_servers, num_nodes, is_dedicated=self.is_dedicated)
 
     @property
@@ -93,7 +94,8 @@ class ParameterServers:
 
     def copy_time(self, size: Bytes, num_devices: Count) -> Seconds:
         """Return the time in which a node's devices copy `size` bytes each to or from the host."""
-        host, fabric = self.profile.host, self.cluster.fabric
+        host = self.profile.host
+        fabric = self.cluster.fabric
         is_over_tcp = fabric.name == "loopback" and not self.cluster.device.is_cpu
         rate = nic_bandwidth(fabric, self.profile) if is_over_tcp else host.device
         return host_copy_time(size, min(num_devices, host.per_root), rate, host.root)
@@ -116,7 +118,8 @@ class ParameterServers:
         Each of k servers gets 1/k of a message. A node's port carries its own worker's messages
         and, if it hosts a server, 1/k of every remote worker's.
         """
-        num_nodes, shard = self.cluster.num_nodes, 1 / self.effective_servers
+        num_nodes = self.cluster.num_nodes
+        shard = 1 / self.effective_servers
         if self.is_dedicated:
             return [
                 PortLoad((shard, 0.0)),
@@ -126,7 +129,8 @@ class ParameterServers:
                 PortLoad((0.0, 0.0), (1 / nodes_per_worker, 0.0)),
                 PortLoad((0.0, 0.0), (0.0, 1 / nodes_per_worker)),
             ]
-        served, remote = shard * (1 - 1 / num_nodes), 1 - shard
+        served = shard * (1 - 1 / num_nodes)
+        remote = 1 - shard
         return [
             PortLoad((0.0, served), (remote / nodes_per_worker, 0.0)),
             PortLoad((served, 0.0), (0.0, remote / nodes_per_worker)),

@@ -87,7 +87,8 @@ def build_layered_profile(
         keys = IdentityKey(profile), IdentityKey(device)
         has_calls = _predicts_gpu_kernels(plan, device, profile) and plan.parallelism.zero > 1
         return _compose_profile(*keys, None, *own_values.items(), has_library_calls=has_calls)
-    parallelism, training = plan.parallelism, plan.training
+    parallelism = plan.parallelism
+    training = plan.training
     software_stack = _SoftwareStack(
         precision=training.precision,
         attention_kernel=resolve_attention_kernel(plan, device, profile),
@@ -151,7 +152,8 @@ def _default_attention_kernel(plan: Plan, device: Device) -> str:
 
 def resolve_attention_kernel(plan: Plan, device: Device, profile: Profile) -> str:
     """Return the name of the plan's attention kernel; empty if the device lists none."""
-    device, training = with_architecture(device), plan.training
+    device = with_architecture(device)
+    training = plan.training
     requested = (
         training.attention_kernel
         or profile.software.attention_kernel

@@ -90,7 +90,9 @@ class ServerExchange:
         """Return the time that the busiest port needs for a concurrent push and pull."""
         if not self._uses_network(pp_rank):
             return 0.0
-        servers, cluster, profile = self.servers, self.cluster, self.servers.profile
+        servers = self.servers
+        cluster = self.cluster
+        profile = self.servers.profile
         rate = node_bandwidth(cluster, profile, one_process=True)
         if self.sends_from_gpus:
             num_senders = min(cluster.adapters_per_node, cluster.devices_per_node)
@@ -176,7 +178,9 @@ class ServerExchange:
 
     def _reduce_time(self, size: Bytes) -> Seconds:
         """Return the time for the busiest host to sum its node's gradients, and to serve."""
-        servers, dims, rate = self.servers, self.dims, self.servers.profile.host.sum
+        servers = self.servers
+        dims = self.dims
+        rate = self.servers.profile.host.sum
         if not servers.is_remote and self.reduce_location != "host":
             return 0.0
         local_time = 0.0
@@ -200,7 +204,8 @@ def count_replicas_per_node(dims: ParallelDims, cluster: Cluster) -> Count:
 
 def build_server_exchange(plan: ResolvedPlan, profile: Profile) -> ServerExchange | None:
     """Describe the pushes and pulls within a plan's step; None if the step has none."""
-    synchronization, cluster = plan.synchronization, plan.built_cluster
+    synchronization = plan.synchronization
+    cluster = plan.built_cluster
     if synchronization.scheme != "parameter-server":
         return None
     variable_numels = variable_sizes(plan.built_model)

@@ -104,15 +104,20 @@ def site_transfer_time(  # noqa: PLR0913 - a message, and where and how it runs
     crossings: Count = passes * min(num_ranks - 1, num_sites)
     buffers = passes * (1 - 1 / num_ranks)
     if message.pattern in {"send", "neighbour-exchange"}:
-        crossings, buffers = 1, 1.0
+        crossings = 1
+        buffers = 1.0
     elif message.pattern == "all-to-all":
-        crossings, buffers = 1, num_ranks / num_sites**2
+        crossings = 1
+        buffers = num_ranks / num_sites**2
     elif algorithm in {*_DOUBLE_TREES, "chain"}:
-        crossings, buffers = count_serial_crossings(algorithm, num_sites), float(passes)
+        crossings = count_serial_crossings(algorithm, num_sites)
+        buffers = float(passes)
     elif algorithm == "hierarchical":  # each site sums first, and sends every other its share
-        crossings, buffers = min(passes, num_sites - 1), passes / num_sites
+        crossings = min(passes, num_sites - 1)
+        buffers = passes / num_sites
     elif algorithm != "ring":  # taken to be a ring of the sites
-        crossings, buffers = passes * (num_sites - 1), passes * (1 - 1 / num_sites)
+        crossings = passes * (num_sites - 1)
+        buffers = passes * (1 - 1 / num_sites)
     num_groups = dims.ranks_per_stage
     if message.axis not in {"pipeline", "embedding"}:
         # The groups of all stages that span the same sites send at about the same time.

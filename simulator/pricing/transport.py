@@ -50,7 +50,8 @@ def limit_to_benchmarked_nics(cluster: Cluster, profile: Profile) -> Cluster:
     The fit shows what the host feeds them, so its assumed limit does not apply to those NICs. A bus
     bandwidth that the plan states takes precedence.
     """
-    link, fit = cluster.network, profile.links.get(cluster.network.name)
+    link = cluster.network
+    fit = profile.links.get(cluster.network.name)
     if fit is None or fit.nics == inf or link.min_efficiency:
         return cluster
     num_nics = min(cluster.adapters_per_node, fit.nics)
@@ -201,7 +202,8 @@ def on_own_part_of_host(cluster: Cluster, profile: Profile, num_gpus: Count) -> 
     On a typical PCIe host, such a group is faster than one that spans the node. Its link has the
     achieved rate as its bandwidth, so that NCCL's estimates follow it too.
     """
-    device, fabric = cluster.device, cluster.fabric
+    device = cluster.device
+    fabric = cluster.fabric
     if not get_transport(device, fabric) or not crosses_unmeasured_pcie(cluster, profile):
         return fabric
     efficiency = max(on_typical_host(device, fabric, num_gpus).efficiency, fabric.efficiency)

@@ -94,7 +94,8 @@ class ParallelDims:
 
         A group that spans stages has one rank in each, or all TP ranks for `model`.
         """
-        tp_size, replicas = self.tensor, self.replicas
+        tp_size = self.tensor
+        replicas = self.replicas
         shard_size = self.shard or replicas
         expert_stride = 1 if self.has_unsharded_experts else tp_size
         ep_group_size = self.expert * (tp_size // expert_stride)
@@ -153,7 +154,8 @@ def list_groups(layout: GroupLayout, ranks_per_stage: int) -> list[tuple[int, ..
     >>> list_groups(GroupLayout(2, 3), 6)
     [(0, 3), (1, 4), (2, 5)]
     """
-    group_size, stride = int(layout.ranks), int(layout.stride)
+    group_size = int(layout.ranks)
+    stride = int(layout.stride)
     return [
         tuple(range(first_rank, first_rank + group_size * stride, stride))
         for first_rank in range(ranks_per_stage)
@@ -168,6 +170,7 @@ def find_group(layout: GroupLayout, rank: int) -> tuple[int, ...]:
     >>> find_group(GroupLayout(2, 3), 4)
     (1, 4)
     """
-    group_size, stride = int(layout.ranks), int(layout.stride)
+    group_size = int(layout.ranks)
+    stride = int(layout.stride)
     first_rank = rank - rank // stride % group_size * stride
     return tuple(range(first_rank, first_rank + group_size * stride, stride))

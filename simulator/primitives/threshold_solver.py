@@ -43,9 +43,11 @@ def find_threshold(
         return good
     # On a log scale, a value just below the first candidate stands for 0.
     logs = [log(end or values[0] / 2) for end in (good, bad)]
-    margins, last_side = [margin(good) or 0.0, margin(bad) or 0.0], None
+    margins = [margin(good) or 0.0, margin(bad) or 0.0]
+    last_side = None
     num_bisections = ceil(log2(abs(logs[1] - logs[0]) / _TOLERANCE))
-    num_planned, num_done = min(max_evaluations, num_bisections + _SPARE_EVALUATIONS), 0
+    num_planned = min(max_evaluations, num_bisections + _SPARE_EVALUATIONS)
+    num_done = 0
     while values and num_done < max_evaluations and (width := abs(logs[1] - logs[0])) > _TOLERANCE:
         fraction = margins[0] / span if 0 < (span := margins[0] - margins[1]) < inf else 0.5
         # Bisection must still be able to finish either part. If it cannot, only the guess can.
@@ -62,7 +64,9 @@ def find_threshold(
         if side == last_side:  # the Illinois rule: on a bent curve, one end would never move
             margins[not side] /= 2
         logs[side], margins[side], last_side = log(value), result, side
-        good, bad, num_done = good if side else value, value if side else bad, num_done + 1
+        good = good if side else value
+        bad = value if side else bad
+        num_done = num_done + 1
         values = [x for x in values if min(good, bad) < x < max(good, bad)]
     return good
 
@@ -71,7 +75,8 @@ def _list_round_values(low: float, high: float) -> list[float]:
     """Return the candidates between two values, in ascending order and at most 2 % apart."""
     if is_integer := isinstance(low, int) and isinstance(high, int):
         # A length or a batch size must be divisible by the parallel sizes, as both ends are.
-        common, steps = gcd(int(low), int(high)), (b**n for b in (2, 10) for n in range(16))
+        common = gcd(int(low), int(high))
+        steps = (b**n for b in (2, 10) for n in range(16))
         step = max((n for n in steps if common % n == 0 and n <= low / 200), default=1)
         if (high - low) / step <= _MAX_INTEGERS:
             return [*range(int(low) + step, int(high), step)]

@@ -11,7 +11,8 @@ RANGE_HELP = (
     "4..64 means 4,8,16,32,64, 4..64:4 means 4,8,12,...,64, and 0..3 means 0,1,2,3; "
     "1e9..1e12 and 25..800 Gbit/s are ranges too"
 )
-_MAX_LENGTH, _MAX_RATIO = 10_000, 1e20
+_MAX_LENGTH = 10_000
+_MAX_RATIO = 1e20
 _MAX_INTERVALS = 7  # between the round values of a range
 
 

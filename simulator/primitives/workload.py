@@ -275,7 +275,8 @@ class Workload:
     """
 
     def __init__(self, sim_ranks: tuple[SimulatedRank, ...], ops: tuple[Op, ...]) -> None:
-        self.sim_ranks, self.ops = sim_ranks, ops
+        self.sim_ranks = sim_ranks
+        self.ops = ops
 
     @classmethod
     def from_op_table(
@@ -287,7 +288,9 @@ class Workload:
         """Build a workload from an op table and its kernel sequences."""
         # Bypass `__init__`, which would need the ops. Assignment fills the cached properties.
         workload = cls.__new__(cls)
-        workload.sim_ranks, workload.op_table, workload.sequences = sim_ranks, op_table, sequences
+        workload.sim_ranks = sim_ranks
+        workload.op_table = op_table
+        workload.sequences = sequences
         return workload
 
     @cached_property

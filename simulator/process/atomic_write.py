@@ -112,7 +112,8 @@ class AutosavedFile:
     """
 
     def __init__(self, path: Path | None) -> None:
-        self._final_path, self._partial_path = path, None
+        self._final_path = path
+        self._partial_path = None
         if path and not _needs_in_place_write(path, Path(os.path.realpath(path))):
             self._partial_path = path.with_name(f"{path.stem}.partial{path.suffix}")
         self._next_save_time: Seconds = time.monotonic() + _MIN_SAVE_INTERVAL

@@ -27,7 +27,8 @@ class NotebookBar:
     """A bar that appears when it is first drawn. With a `total` of 0 it shows only the time."""
 
     def __init__(self, label: str, total: int) -> None:
-        self._label, self._total = label, total
+        self._label = label
+        self._total = total
         self._bar: Any = None
 
     def draw(self, num_done: int, detail: str, elapsed: Seconds, num_cached: int = 0) -> None:
@@ -43,7 +44,8 @@ class NotebookBar:
                 bar_format=_COUNT_FORMAT if self._total else _ELAPSED_FORMAT,
             )
             self._bar.start_t -= elapsed  # the work began before the bar appeared
-        self._bar.n, self._bar.initial = num_done, num_cached
+        self._bar.n = num_done
+        self._bar.initial = num_cached
         self._bar.set_postfix_str(detail)
 
     def clear(self) -> None:

@@ -48,7 +48,8 @@ class Progress:
         stream: TextIO | None = None,
         clock: Callable[[], Seconds] = time.monotonic,
     ) -> None:
-        self._label, self._total = label, total
+        self._label = label
+        self._total = total
         self._stream = sys.stderr if stream is None else stream
         self._clock = clock
         self._is_terminal = self._stream.isatty()
@@ -200,7 +201,8 @@ class Heartbeat:
         return cast("TextIO", _StreamProxy(stream, write))
 
     def _redraw_until_stopped(self) -> None:
-        start_time, timeout = time.monotonic(), _INITIAL_DELAY
+        start_time = time.monotonic()
+        timeout = _INITIAL_DELAY
         while not self._stop_event.wait(timeout):
             line = f"{self._label}: {format_quantity(time.monotonic() - start_time, 's')}"
             with self._lock:
@@ -224,7 +226,8 @@ class _StreamProxy:
     """A proxy for a stream that replaces its `write` method."""
 
     def __init__(self, stream: TextIO, write: Callable[[str], int]) -> None:
-        self._stream, self.write = stream, write
+        self._stream = stream
+        self.write = write
 
     def __getattr__(self, name: str) -> object:
         return getattr(self._stream, name)

@@ -42,7 +42,8 @@ class SimulationCost(NamedTuple):
 
 def check_limits(costs: Iterable[SimulationCost], source: str = "") -> None:
     """Raise `TooExpensive` if any cost exceeds the CPU time limit or available RAM."""
-    max_cpu_time, issues = cpu_time_limit(), []
+    max_cpu_time = cpu_time_limit()
+    issues = []
     for cpu_time, plan_key, cause, hint, memory_bytes in costs:
         if cpu_time > max_cpu_time:
             problem = (

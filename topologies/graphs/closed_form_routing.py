@@ -119,7 +119,8 @@ class ClosRouting:
         """Yield the routes of all requested pairs of distinct hosts."""
         sender, receiver = request.sender, request.receiver
         hops = self.hops(sender, receiver)
-        spines, cores = np.arange(self.spines), np.arange(self.cores)
+        spines = np.arange(self.spines)
+        cores = np.arange(self.cores)
         if request.faulty is not None:
             representatives = self._switch_representatives(request.faulty)
             spines, cores = map(_unique_representatives, representatives)
@@ -128,8 +129,10 @@ class ClosRouting:
             leaf = [endpoint // self.hosts_per_leaf for endpoint in endpoints]
             pod = [leaf_index // self.leaves for leaf_index in leaf]
             link_columns = _up_and_down_links(endpoints, 1.0)
-            is_split, num_tiers = request.spread == "split", hops[pair[0]] // 2
-            spine, traffic_fraction = spines[None], 1.0
+            is_split = request.spread == "split"
+            num_tiers = hops[pair[0]] // 2
+            spine = spines[None]
+            traffic_fraction = 1.0
             if num_tiers > 1:
                 if not is_split:
                     spine = request.choose_next_hop(pair, self._num_hosts + leaf[0], self.spines)
@@ -139,10 +142,8 @@ class ClosRouting:
             if num_tiers > 2:
                 if is_split:
                     spine = np.repeat(spines, len(cores))[None]
-                    core, traffic_fraction = (
-                        np.tile(cores, len(spines))[None],
-                        traffic_fraction / self.cores,
-                    )
+                    core = np.tile(cores, len(spines))[None]
+                    traffic_fraction = traffic_fraction / self.cores
                 else:
                     first_spine = self._num_hosts + self.pods * self.leaves + pod[0] * self.spines
                     core = request.choose_next_hop(pair, first_spine + spine, self.cores)
@@ -225,7 +226,8 @@ class RailRouting:
     def _classify_routes(self, request: RouteRequest) -> tuple[IntArray, IntArray]:
         """Return each pair's route kind, and its spine under single-path routing."""
         sender, receiver = request.sender, request.receiver
-        leaf, hosts_per_group = self._leaf(sender), self.servers_per_group * self.rails
+        leaf = self._leaf(sender)
+        hosts_per_group = self.servers_per_group * self.rails
         is_same_group = sender // hosts_per_group == receiver // hosts_per_group
         route_kind = np.where(is_same_group, _ALL_PATHS, _SPINE)
         route_kind[leaf == self._leaf(receiver)] = _SAME_LEAF
@@ -234,10 +236,8 @@ class RailRouting:
         if request.spread == "split":
             return route_kind, spine
         leaf_node = self._num_hosts + self._num_hosts // self.rails + leaf
-        cross_group, cross_rail = (
-            np.flatnonzero(route_kind == _SPINE),
-            np.flatnonzero(route_kind == _ALL_PATHS),
-        )
+        cross_group = np.flatnonzero(route_kind == _SPINE)
+        cross_rail = np.flatnonzero(route_kind == _ALL_PATHS)
         next_hop = request.choose_next_hop(cross_group, leaf_node[cross_group], self.spines)
         spine[cross_group] = next_hop.ravel()
         if request.spread == "one":
@@ -274,7 +274,8 @@ class RailRouting:
             2 * receiver_relay,
             2 * fabric_cables[1] + 1,
         ]
-        egress_link, ingress_link = 2 * nic_cables[0], 2 * nic_cables[1] + 1
+        egress_link = 2 * nic_cables[0]
+        ingress_link = 2 * nic_cables[1] + 1
         if kind == _FABRIC_FIRST:
             return [(link, 1.0) for link in (*sender_relay_links, ingress_link)]
         if kind == _FABRIC_LAST:
@@ -331,7 +332,8 @@ class RingRouting:
             forward[tied] = is_lower == (sender[tied] == 0)
             backward[tied] = ~forward[tied]
         for pair in _iter_pair_groups(hops > 0, 4 * hops + 2 * forward + backward):
-            steps, link_columns = np.arange(hops[pair[0]]), []
+            steps = np.arange(hops[pair[0]])
+            link_columns = []
             if forward[pair[0]]:
                 link_columns.append(2 * ((sender[pair, None] + steps) % self.hosts))
             if backward[pair[0]]:

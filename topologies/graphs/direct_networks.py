@@ -121,7 +121,8 @@ def _build_grid(
     num_hosts = math.prod(sizes)
     longest_axis = max(range(len(sizes)), key=lambda axis: sizes[axis])
     stride = math.prod(sizes[longest_axis + 1 :])
-    size, bisection_half = sizes[longest_axis], []
+    size = sizes[longest_axis]
+    bisection_half = []
     if size % 2 == 0:  # otherwise a straight cut is not balanced
         bisection_half = [host for host in range(num_hosts) if host // stride % size < size // 2]
     return build_network(

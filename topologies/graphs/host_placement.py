@@ -79,8 +79,10 @@ class _Search:
         """
         _, sender, receiver = self.traffic.nonzero()
         num_steps = min(_MAX_WORK // (len(hosts) ** 2 * len(sender)), _STEPS_PER_HOST * len(hosts))
-        moves, random = _list_moves(len(hosts) if num_steps else 1), np.random.default_rng(0)
-        visited, lower_bound = [hosts], self._port_times().max() + 10**-_DIGITS
+        moves = _list_moves(len(hosts) if num_steps else 1)
+        random = np.random.default_rng(0)
+        visited = [hosts]
+        lower_bound = self._port_times().max() + 10**-_DIGITS
         for _ in range(num_steps):
             candidates = hosts[moves]
             # One flat index is several times as fast as a pair of indices.
@@ -113,7 +115,8 @@ class _Search:
 
         The busiest node comes last. No placement sends a phase faster than any of its times.
         """
-        network, rates = self.routed.network, self.routed.bandwidth / self.routed.bandwidth.max()
+        network = self.routed.network
+        rates = self.routed.bandwidth / self.routed.bandwidth.max()
         rates[list(self.routed.failed)] = 10**-_DIGITS
         rates = np.sort(np.bincount(network.source, rates)[: network.num_hosts])
         sent = np.sort(self.traffic.sum(2)) / self.traffic.max()
@@ -125,7 +128,8 @@ class _Search:
         `routes` has those of all sending pairs for the first placement, then for the second, and
         so on. All are sums over the phases.
         """
-        phase, num_links = self.traffic.nonzero()[0], len(self.routed.bandwidth)
+        phase = self.traffic.nonzero()[0]
+        num_links = len(self.routed.bandwidth)
         shape = (len(routes.latency) // len(phase), len(self.traffic), num_links)
         rows = np.arange(shape[0])[:, None] * shape[1] + phase
         hops = np.diff(routes.offsets)
@@ -171,10 +175,13 @@ def order_by_structure(distance: FloatArray) -> IntArray:
     Weisfeiler-Leman test. Hosts of one colour are interchangeable in all but contrived graphs.
     """
     lengths, length_index = np.unique(distance.round(5), return_inverse=True)
-    random, num_hosts = np.random.default_rng(0), len(distance)
+    random = np.random.default_rng(0)
+    num_hosts = len(distance)
     length_hash = random.integers(1 << 62, size=len(lengths))[length_index].reshape(distance.shape)
     colour_hash = random.integers(1 << 62, size=num_hosts + 1)
-    colour, remaining, tour = np.zeros(num_hosts, np.int64), np.zeros(num_hosts), []
+    colour = np.zeros(num_hosts, np.int64)
+    remaining = np.zeros(num_hosts)
+    tour = []
     for _ in range(num_hosts):
         for _ in range(2):
             colour = np.unique(length_hash @ colour_hash[colour], return_inverse=True)[1]

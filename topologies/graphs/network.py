@@ -175,11 +175,9 @@ def build_network(  # noqa: PLR0913 - one argument per field of `Network`
             np.stack(np.broadcast_arrays(*cable), -1).reshape(-1, 4) for cable in cables
         ]
     cable_matrix = np.concatenate(cable_arrays, dtype=np.float64)
-    endpoints, bandwidth, latency = (
-        cable_matrix[:, :2].astype(np.int64),
-        cable_matrix[:, 2],
-        cable_matrix[:, 3],
-    )
+    endpoints = cable_matrix[:, :2].astype(np.int64)
+    bandwidth = cable_matrix[:, 2]
+    latency = cable_matrix[:, 3]
     if not np.all((bandwidth > 0) & np.isfinite(bandwidth)):
         raise GraphError(f"{name}: link bandwidth must be positive and finite")
     if not np.all((latency >= 0) & np.isfinite(latency)):

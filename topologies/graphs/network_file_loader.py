@@ -243,7 +243,8 @@ def _build_from_directed_links(
     network = build_network(
         name, num_hosts, forward_links, num_switches=num_switches, labels=labels
     )
-    bandwidth, latency = network.bandwidth.copy(), network.latency.copy()
+    bandwidth = network.bandwidth.copy()
+    latency = network.latency.copy()
     # The odd links are the reverse directions.
     bandwidth[1::2] = [reverse.bandwidth for _, reverse in pairs]
     latency[1::2] = [reverse.latency for _, reverse in pairs]

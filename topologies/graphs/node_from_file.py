@@ -77,7 +77,8 @@ def build_node_from_topology(
             if count := topology.nvlinks[a][b]:
                 fabric.append(Cable(a, b, count * bandwidths.nvlink, 0.0))
     cables = [*fabric, *_build_pcie_tree(topology, bandwidths, labels)]
-    name, num_switches = f"described node of {topology.num_devices}", len(labels) - num_endpoints
+    name = f"described node of {topology.num_devices}"
+    num_switches = len(labels) - num_endpoints
     network = build_network(name, num_endpoints, cables, labels=labels, num_switches=num_switches)
     return NodeGraph(
         network=network, num_devices=topology.num_devices, num_fabric_links=2 * len(fabric)

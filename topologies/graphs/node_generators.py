@@ -285,7 +285,8 @@ def assemble_node(
         cables += _build_tree_cables(tree, endpoints, len(labels))
         labels += (f"PCIe switch {index}" for index in range(tree.switches))
         labels += (f"host bridge {index}" for index in range(tree.sockets))
-    name, num_switches = f"{name} of {num_devices}", len(labels) - num_endpoints
+    name = f"{name} of {num_devices}"
+    num_switches = len(labels) - num_endpoints
     network = build_network(name, num_endpoints, cables, labels=labels, num_switches=num_switches)
     return NodeGraph(network=network, num_devices=num_devices, num_fabric_links=2 * len(fabric))
 

@@ -62,7 +62,8 @@ def compute_node_routes(node: NodeGraph) -> Routes:
         GraphError: Two devices are not connected.
     """
     num_endpoints = node.network.num_hosts
-    pairs, route_groups = [], []
+    pairs = []
+    route_groups = []
     for sender in range(num_endpoints):
         for receivers, blocked_links in _group_receivers(node, sender):
             pairs.append(sender * num_endpoints + receivers)
@@ -123,7 +124,8 @@ def compute_nic_fractions(node: NodeGraph, intra_routes: Routes) -> FloatArray:
     Raises:
         GraphError: The node has NICs, but a device cannot reach any.
     """
-    num_endpoints, num_devices = node.network.num_hosts, node.num_devices
+    num_endpoints = node.network.num_hosts
+    num_devices = node.num_devices
     hops = np.diff(intra_routes.offsets).reshape(num_endpoints, num_endpoints)
     hops_to_nic = hops[:num_devices, num_devices:]
     hops_from_nic = hops[num_devices:, :num_devices].T

@@ -58,15 +58,14 @@ def walk_routes(
         state: Vertex of `graph` at which each pair starts.
     """
     steps: list[RouteStep] = []
-    pair, traffic_fraction = np.arange(len(row)), np.ones(len(row))
+    pair = np.arange(len(row))
+    traffic_fraction = np.ones(len(row))
     spread, seed, sender, receiver = selection
     while True:
         in_transit = distances.hops[row[pair], state] > 0
-        pair, state, traffic_fraction = (
-            pair[in_transit],
-            state[in_transit],
-            traffic_fraction[in_transit],
-        )
+        pair = pair[in_transit]
+        state = state[in_transit]
+        traffic_fraction = traffic_fraction[in_transit]
         if not len(pair):
             return steps
         group_index, edge = _shortest_path_edges(graph, distances, row[pair], state)
@@ -106,7 +105,8 @@ def _shortest_path_edges(
     batch_results = []
     for batch in np.split(np.arange(len(state)), _batch_boundaries(degree, MAX_EDGES_PER_BATCH)):
         group_index, position = expand_groups(graph.out_offsets, state[batch])
-        group_index, edge = batch[group_index], graph.out_edges[position]
+        group_index = batch[group_index]
+        edge = graph.out_edges[position]
         remaining_hops = distances.hops[destination_index[group_index], graph.target[edge]]
         is_closer = (
             remaining_hops == distances.hops[destination_index[group_index], state[group_index]] - 1
@@ -216,7 +216,8 @@ def _two_hop_steps(
     is_new = np.diff(paths.pair, prepend=-1) != 0
     is_new |= np.diff(paths.first_edge, prepend=-1) != 0
     candidate_index = np.cumsum(is_new) - 1
-    pair, first_edge = paths.pair[is_new], paths.first_edge[is_new]
+    pair = paths.pair[is_new]
+    first_edge = paths.first_edge[is_new]
     if selection.spread == "split":
         paths_per_pair = np.bincount(paths.pair)
         first_hop_fraction = np.bincount(candidate_index) / paths_per_pair[pair]

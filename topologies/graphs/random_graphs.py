@@ -98,7 +98,8 @@ def is_connected(num_nodes: int, edges: Iterable[tuple[int, int]]) -> bool:
 
     num_components = num_nodes
     for a, b in edges:
-        root_a, root_b = find_root(a), find_root(b)
+        root_a = find_root(a)
+        root_b = find_root(b)
         if root_a != root_b:
             parent[root_a] = root_b
             num_components -= 1

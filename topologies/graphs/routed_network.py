@@ -195,7 +195,8 @@ def compute_link_loads(
     is_up_down = routed_network.paths == "up-down"
     graph = build_state_graph(network, up_down=is_up_down)
     receivers, receiver_index = np.unique(endpoints[:, 1], return_inverse=True)
-    loads, batch_size = np.zeros(network.num_links), search_batch_size(graph)
+    loads = np.zeros(network.num_links)
+    batch_size = search_batch_size(graph)
     for start in range(0, len(receivers), batch_size):
         in_batch = (receiver_index >= start) & (receiver_index < start + batch_size)
         destinations = receivers[start : start + batch_size] + is_up_down * network.num_nodes
@@ -217,7 +218,8 @@ def _propagate_flows(
         key: For each flow, index into `destinations` · `graph.num_states` + start vertex.
     """
     distances = compute_distances(graph, destinations)
-    hops, num_paths = distances.hops.ravel(), distances.num_paths.ravel()
+    hops = distances.hops.ravel()
+    num_paths = distances.num_paths.ravel()
     loads = np.zeros(int(graph.link.max(initial=-1)) + 1)
     while len(key):
         key, inverse = np.unique(key, return_inverse=True)
@@ -227,13 +229,12 @@ def _propagate_flows(
         edge = graph.out_edges[position]
         next_flow_id = destination_index[flow_index] * graph.num_states + graph.target[edge]
         is_nearer = hops[next_flow_id] == hops[key[flow_index]] - 1
-        flow_index, edge, next_flow_id = (
-            flow_index[is_nearer],
-            edge[is_nearer],
-            next_flow_id[is_nearer],
-        )
+        flow_index = flow_index[is_nearer]
+        edge = edge[is_nearer]
+        next_flow_id = next_flow_id[is_nearer]
         forwarded = amount[flow_index] * num_paths[next_flow_id] / num_paths[key[flow_index]]
         loads += segment_sum(graph.link[edge], forwarded, len(loads))
         in_transit = hops[next_flow_id] > 0
-        key, amount = next_flow_id[in_transit], forwarded[in_transit]
+        key = next_flow_id[in_transit]
+        amount = forwarded[in_transit]
     return loads

@@ -155,8 +155,10 @@ def _reroute_around_failures(
     paths: PathPolicy,
 ) -> Routes:
     """Replace the closed-form routes of the pairs whose paths cross failed links."""
-    bundles, is_bundled = _find_bundles(network, failed_links), request.faulty is not None
-    endpoints, (spread, seed) = np.stack(request[:2], 1), request[2:4]
+    bundles = _find_bundles(network, failed_links)
+    is_bundled = request.faulty is not None
+    endpoints = np.stack(request[:2], 1)
+    spread, seed = request[2:4]
     split_routes = closed_form_routes
     if not is_bundled:
         split_request = request._replace(spread="split", faulty=bundles.faulty)
@@ -164,7 +166,8 @@ def _reroute_around_failures(
     pair_index = np.repeat(np.arange(len(endpoints)), np.diff(split_routes.offsets))
     needs_reroute = np.zeros(len(endpoints), bool)
     needs_reroute[pair_index[np.isin(split_routes.link, failed_links)]] = True
-    route_sets, rerouted = [closed_form_routes], []
+    route_sets = [closed_form_routes]
+    rerouted = []
     affected = np.flatnonzero(needs_reroute & (network.num_switches > 0))
     for batch_start in range(0, len(affected), _MAX_PAIRS_PER_BATCH):
         batch = affected[batch_start : batch_start + _MAX_PAIRS_PER_BATCH]
@@ -244,11 +247,13 @@ def _compute_closed_form_routes(
     for block in blocks:
         offsets[block.pair + 1] = len(block.fraction)
     np.cumsum(offsets, out=offsets)
-    link, traffic_fraction = np.empty(offsets[-1], np.int64), np.empty(offsets[-1])
+    link = np.empty(offsets[-1], np.int64)
+    traffic_fraction = np.empty(offsets[-1])
     latency = np.zeros(len(request.sender))
     for block in blocks:
         position = offsets[block.pair, None] + np.arange(len(block.fraction))
-        link[position], traffic_fraction[position] = block.link, block.fraction
+        link[position] = block.link
+        traffic_fraction[position] = block.fraction
         hop_latency = link_latency[block.link]
         if (hop_latency == hop_latency[0]).all():
             hop_latency = hop_latency[:1]
@@ -358,10 +363,8 @@ def _find_route_steps(
     batch_size = search_batch_size(graph)
     for batch_start in range(0, len(destinations), batch_size):
         in_batch = destination_index // batch_size == batch_start // batch_size
-        batch_pairs, destination_offset = (
-            long_pairs[in_batch],
-            destination_index[in_batch] - batch_start,
-        )
+        batch_pairs = long_pairs[in_batch]
+        destination_offset = destination_index[in_batch] - batch_start
         batch_destinations = destinations[batch_start : batch_start + batch_size]
         distances = compute_distances(
             graph, batch_destinations, (destination_offset, start[batch_pairs])
@@ -493,7 +496,8 @@ def _iter_dimension_order_steps(network: Network, selection: PathSelection) -> I
                 next_node = node + ((position + direction) % size - position) * stride
                 yield pair, graph.link[graph.edges_between(node, next_node)[1]], fraction[pair]
                 in_transit = next_node != end[pair]
-                pair, node = pair[in_transit], next_node[in_transit]
+                pair = pair[in_transit]
+                node = next_node[in_transit]
         start = end
 
 

@@ -145,7 +145,8 @@ def build_reduced_graph(
     host = np.flatnonzero(_find_dead_ends(graph) & (np.diff(graph.in_offsets) == 1))
     out_edge = graph.out_edges[graph.out_offsets[host]]
     is_removed = (host < network.num_hosts) & (graph.target[out_edge] >= network.num_hosts)
-    host, out_edge = host[is_removed], out_edge[is_removed]
+    host = host[is_removed]
+    out_edge = out_edge[is_removed]
     uplink[host] = graph.link[out_edge]
     downlink[host] = graph.link[graph.in_edges[graph.in_offsets[host]]]
     remaining = np.flatnonzero(uplink < 0)
@@ -178,7 +179,8 @@ def state_graph_from_edges(
     network: Network, node: IntArray, source: IntArray, target: IntArray, link: IntArray
 ) -> StateGraph:
     """Build a routing search graph from edge arrays; `node` gives each vertex's network node."""
-    num_states, num_hosts = len(node), network.num_hosts
+    num_states = len(node)
+    num_hosts = network.num_hosts
     out_edges, out_offsets = group_by_key(source, num_states)
     in_edges, in_offsets = group_by_key(target, num_states)
     return StateGraph(
@@ -217,18 +219,19 @@ def compute_distances(
     """
     shape = (len(destinations), graph.num_states)
     hops = np.full(shape, UNREACHED, np.int64)
-    latency, num_paths = np.full(shape, np.inf), np.zeros(shape)
-    destination_index, state = np.arange(len(destinations)), destinations
-    (
-        hops[destination_index, state],
-        latency[destination_index, state],
-        num_paths[destination_index, state],
-    ) = 0, 0.0, 1.0
+    latency = np.full(shape, np.inf)
+    num_paths = np.zeros(shape)
+    destination_index = np.arange(len(destinations))
+    state = destinations
+    hops[destination_index, state] = 0
+    latency[destination_index, state] = 0.0
+    num_paths[destination_index, state] = 1.0
     is_needed = np.ones(shape, bool)
     if origins is not None:
         is_needed[:] = ~_find_dead_ends(graph)
         is_needed[origins] = True
-    depth, num_unreached = 0, np.full(len(destinations), graph.num_states - 1)
+    depth = 0
+    num_unreached = np.full(len(destinations), graph.num_states - 1)
     while len(destination_index):
         depth += 1
         frontier_index, position = expand_groups(graph.in_offsets, state)
@@ -236,7 +239,9 @@ def compute_distances(
         origin = graph.source[edge]
         matrix_index = destination_index[frontier_index], origin
         is_new = (hops[matrix_index] == UNREACHED) & is_needed[matrix_index]
-        frontier_index, edge, origin = frontier_index[is_new], edge[is_new], origin[is_new]
+        frontier_index = frontier_index[is_new]
+        edge = edge[is_new]
+        origin = origin[is_new]
         flat_index = destination_index[frontier_index] * graph.num_states + origin
         successor = destination_index[frontier_index], state[frontier_index]
         path_latency = graph.latency[edge] + latency[successor]
@@ -263,7 +268,8 @@ def compute_distances(
 
 def _find_dead_ends(graph: StateGraph) -> BoolArray:
     """Return a mask of the vertices that no path passes through, such as most hosts."""
-    in_degree, out_degree = np.diff(graph.in_offsets), np.diff(graph.out_offsets)
+    in_degree = np.diff(graph.in_offsets)
+    out_degree = np.diff(graph.out_offsets)
     is_dead_end: BoolArray = in_degree == 0
     single_link_states = np.flatnonzero((in_degree == 1) & (out_degree == 1))
     predecessor = graph.source[graph.in_edges[graph.in_offsets[single_link_states]]]

@@ -90,9 +90,11 @@ class SiteNetwork(RoutedNetwork):
         endpoints = np.asarray(pairs, np.int64).reshape(-1, 2)
         if endpoints.size and not 0 <= endpoints.min() <= endpoints.max() < self.num_endpoints:
             raise GraphError(f"host indices are 0 to {self.num_endpoints - 1}")
-        sites, hosts = self.site_of_host[endpoints], self.local_host[endpoints]
+        sites = self.site_of_host[endpoints]
+        hosts = self.local_host[endpoints]
         is_remote = sites[:, 0] != sites[:, 1]
-        local, remote = np.flatnonzero(~is_remote), np.flatnonzero(is_remote)
+        local = np.flatnonzero(~is_remote)
+        remote = np.flatnonzero(is_remote)
         # The way to and from a gateway is half of a route to and from the far end of the site.
         leg_pair = np.concatenate([local, remote, remote])
         leg_site = np.concatenate([sites[local, 0], *sites[remote].T])
@@ -126,7 +128,8 @@ class SiteNetwork(RoutedNetwork):
         A leg leads from its host to the gateway (direction 1) or back (-1). Direction 0 is a route
         between two hosts of the site, which keeps all its links.
         """
-        network, num_hosts = site.network, site.num_endpoints
+        network = site.network
+        num_hosts = site.num_endpoints
         half = num_hosts // self.hosts_per_node // 2 * self.hosts_per_node
         is_far_end = np.stack([direction < 0, direction > 0], 1)
         routes = site.routes((ends + half * is_far_end) % num_hosts, bundled=bundled)
@@ -152,7 +155,8 @@ def connect_sites(
         node_sites: The site of each of the job's nodes. The nodes that the job does not use follow,
             and go to the sites one by one.
     """
-    networks, num_sites = [site.network for site in sites], len(sites)
+    networks = [site.network for site in sites]
+    num_sites = len(sites)
     num_spare = [
         network.num_hosts // hosts_per_node - node_sites.count(index)
         for index, network in enumerate(networks)
@@ -160,7 +164,8 @@ def connect_sites(
     _, spare_sites = np.nonzero(np.arange(max(num_spare))[:, None] < num_spare)
     site_of_host = np.append(node_sites, spare_sites).repeat(hosts_per_node)
     local_host = np.zeros_like(site_of_host)
-    cables, num_vertices = [], len(site_of_host)
+    cables = []
+    num_vertices = len(site_of_host)
     for index, inner in enumerate(networks):
         hosts = np.flatnonzero(site_of_host == index)
         local_host[hosts] = np.arange(len(hosts))
@@ -206,7 +211,9 @@ def find_host_sites(network: Network) -> tuple[int, ...]:
     A cable between two switches joins sites if its latency exceeds that of every host's cable by
     `_MIN_SITE_LATENCY`. So do all of them if every switch has hosts and a cable to every other.
     """
-    source, target, num_hosts = network.source, network.target, network.num_hosts
+    source = network.source
+    target = network.target
+    num_hosts = network.num_hosts
     is_wide_area = (source >= num_hosts) & (target >= num_hosts)
     if not is_wide_area.any():
         return ()

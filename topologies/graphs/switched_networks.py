@@ -33,7 +33,8 @@ def star(*, hosts: int, bandwidth: BytesPerSecond, latency: Seconds) -> Network:
     cables = [CableArray(np.arange(hosts), hosts, bandwidth, latency)]
     levels = [0] * hosts + [1]
     name = f"star of {hosts}"
-    bisection_half, closed_form_routing = range(hosts // 2), ClosRouting(hosts_per_leaf=hosts)
+    bisection_half = range(hosts // 2)
+    closed_form_routing = ClosRouting(hosts_per_leaf=hosts)
     return build_network(
         name,
         hosts,
@@ -58,7 +59,8 @@ def leaf_spine(  # noqa: PLR0913 - the arguments are plan keys
     _check_positive(oversubscription=oversubscription)
     num_hosts = leaves * hosts_per_leaf
     uplink_bandwidth = hosts_per_leaf * bandwidth / (spines * oversubscription)
-    host, leaf = np.arange(num_hosts), num_hosts + np.arange(leaves)[:, None]
+    host = np.arange(num_hosts)
+    leaf = num_hosts + np.arange(leaves)[:, None]
     cables = [
         CableArray(host, num_hosts + host // hosts_per_leaf, bandwidth, latency),
         CableArray(leaf, num_hosts + leaves + np.arange(spines), uplink_bandwidth, latency),
@@ -98,11 +100,14 @@ def clos(  # noqa: PLR0913 - the arguments are plan keys
     _check_positive(spines_per_pod=spines_per_pod, cores_per_spine=cores_per_spine)
     _check_positive(oversubscription=oversubscription)
     _check_positive(core_oversubscription=core_oversubscription)
-    num_leaves, num_spines = pods * leaves_per_pod, pods * spines_per_pod
-    num_hosts, num_cores = num_leaves * hosts_per_leaf, spines_per_pod * cores_per_spine
+    num_leaves = pods * leaves_per_pod
+    num_spines = pods * spines_per_pod
+    num_hosts = num_leaves * hosts_per_leaf
+    num_cores = spines_per_pod * cores_per_spine
     uplink_bandwidth = hosts_per_leaf * bandwidth / (spines_per_pod * oversubscription)
     core_bandwidth = leaves_per_pod * uplink_bandwidth / (cores_per_spine * core_oversubscription)
-    first_spine, first_core = num_hosts + num_leaves, num_hosts + num_leaves + num_spines
+    first_spine = num_hosts + num_leaves
+    first_core = num_hosts + num_leaves + num_spines
     host = np.arange(num_hosts)
     cables = [CableArray(host, num_hosts + host // hosts_per_leaf, bandwidth, latency)]
     core = first_core + np.arange(num_cores).reshape(spines_per_pod, cores_per_spine)
@@ -194,7 +199,8 @@ def rail_optimized(  # noqa: PLR0913 - the arguments are plan keys
             f" {oversubscription}; multiple groups need at least 1 spine, and"
             " oversubscription must be above 0"
         )
-    num_hosts, servers_per_group = servers * rails, servers // groups
+    num_hosts = servers * rails
+    servers_per_group = servers // groups
     first_leaf = num_hosts + servers
     first_spine = first_leaf + groups * rails
     uplink_bandwidth = servers_per_group * bandwidth / (max(spines, 1) * oversubscription)
@@ -204,7 +210,8 @@ def rail_optimized(  # noqa: PLR0913 - the arguments are plan keys
         [num_hosts + server, first_leaf + server // servers_per_group * rails + rail], 1
     )
     leaf = np.arange(first_leaf, first_spine)[:, None]
-    bandwidths, latencies = (fabric_bandwidth, bandwidth), (fabric_latency, latency)
+    bandwidths = (fabric_bandwidth, bandwidth)
+    latencies = (fabric_latency, latency)
     # `RailRouting` and `NvlinkDomainGraph` compute link indices from this order of cables.
     cables = [
         CableArray(host[:, None], host_switches, bandwidths, latencies),

@@ -88,10 +88,12 @@ def compute_oversubscription(network: Network) -> Ratio | None:
     down_bandwidth = np.bincount(
         network.source[~is_uplink], network.bandwidth[~is_uplink], minlength=num_nodes
     )
-    oversubscription, is_dead_end = 1.0, np.zeros(num_nodes, bool)
+    oversubscription = 1.0
+    is_dead_end = np.zeros(num_nodes, bool)
     for level in reversed(range(1, int(levels.max()))):
         is_useful_uplink = is_uplink & ~is_dead_end[network.target]
-        source, bandwidth = network.source[is_useful_uplink], network.bandwidth[is_useful_uplink]
+        source = network.source[is_useful_uplink]
+        bandwidth = network.bandwidth[is_useful_uplink]
         up_bandwidth = np.bincount(source, bandwidth, minlength=num_nodes)
         is_dead_end |= (levels == level) & (up_bandwidth == 0)
         in_tier = (levels == level) & (up_bandwidth > 0)
@@ -120,7 +122,9 @@ def _path_lengths(network: Network) -> tuple[int, float]:
     """Return the longest and the mean shortest-path length between hosts."""
     graph = build_state_graph(network)
     hosts = np.arange(network.num_hosts)
-    batch_size, diameter, total_hops = search_batch_size(graph), 0, 0
+    batch_size = search_batch_size(graph)
+    diameter = 0
+    total_hops = 0
     for start in range(0, len(hosts), batch_size):
         hops = compute_distances(graph, hosts[start : start + batch_size]).hops[:, hosts]
         if np.any(hops == UNREACHED):
@@ -128,7 +132,8 @@ def _path_lengths(network: Network) -> tuple[int, float]:
             raise PartitionError(
                 f"{network.name} is partitioned: hosts {unreachable} are unreachable", unreachable
             )
-        diameter, total_hops = max(diameter, int(hops.max())), total_hops + int(hops.sum())
+        diameter = max(diameter, int(hops.max()))
+        total_hops = total_hops + int(hops.sum())
     num_pairs = len(hosts) * (len(hosts) - 1)
     return diameter, total_hops / num_pairs if num_pairs else 0.0
 
@@ -191,7 +196,9 @@ def cut_bandwidth(network: Network, half: Sequence[int]) -> BytesPerSecond:
 
 def _is_symmetric(network: Network) -> bool:
     """Return whether every link has a reverse link of the same bandwidth."""
-    bandwidth, source, target = network.bandwidth, network.source, network.target
+    bandwidth = network.bandwidth
+    source = network.source
+    target = network.target
     is_same_rate = np.array_equal(bandwidth[::2], bandwidth[1::2])
     return is_same_rate and np.array_equal(source[::2], target[1::2])
 
@@ -209,7 +216,8 @@ def _min_cut_bandwidth(network: Network, in_half: BoolArray) -> BytesPerSecond:
 
     hosts = np.arange(network.num_hosts)
     senders, receivers = hosts[in_half[hosts]], hosts[~in_half[hosts]]
-    super_source, super_sink = network.num_nodes, network.num_nodes + 1
+    super_source = network.num_nodes
+    super_sink = network.num_nodes + 1
     link_capacity = _integer_capacities(network.bandwidth)
     total_capacity = int(link_capacity.sum())
     source = np.concatenate([network.source, np.full(len(senders), super_source), receivers])
@@ -287,8 +295,10 @@ def _refine_by_swaps(network: Network, half: IntArray) -> tuple[int, ...]:
         best_swap = int(np.argmax(gain))
         if gain.flat[best_swap] < min_gain:
             break
-        a, b = left_hosts[best_swap // len(right_hosts)], right_hosts[best_swap % len(right_hosts)]
-        side[a], side[b] = -1.0, 1.0
+        a = left_hosts[best_swap // len(right_hosts)]
+        b = right_hosts[best_swap % len(right_hosts)]
+        side[a] = -1.0
+        side[b] = 1.0
     return tuple(np.flatnonzero(side > 0).tolist())
 
 

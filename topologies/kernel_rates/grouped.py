@@ -25,7 +25,8 @@ def grouped_section(grouped_gemm: str) -> str:
 
 def grouped_source(device: Device, grouped_gemm: str) -> str:
     """Return the device and the benchmarks behind an implementation's rates, or an empty string."""
-    rates, section = load_kernel_rates(), grouped_section(grouped_gemm)
+    rates = load_kernel_rates()
+    section = grouped_section(grouped_gemm)
     reference = nearest_with_section(section, reference_devices(device, rates), rates)
     return (
         f"measured on {reference.name}: {rates[reference.name][section]['source']}"

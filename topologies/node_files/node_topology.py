@@ -118,9 +118,11 @@ def connected_components(size: int, adjacency: Sequence[Sequence[int]]) -> list[
     >>> connected_components(3, [[0, 0, 1], [0, 0, 0], [1, 0, 0]])
     [(0, 2), (1,)]
     """
-    components, unvisited = [], set(range(size))
+    components = []
+    unvisited = set(range(size))
     while unvisited:
-        members, stack = set[int](), [min(unvisited)]
+        members = set[int]()
+        stack = [min(unvisited)]
         while stack:
             node = stack.pop()
             members.add(node)

@@ -28,11 +28,14 @@ class BucketExchange:
     ) -> None:
         """Register the gradient hooks; `get_step_end` returns when a timed step should end."""
         global_plan, _, self._parameters, self._client = worker
-        self._sync, self._num_workers = global_plan.synchronization, count_workers(global_plan)
-        self._buckets, self._get_step_end = task.push_buckets, get_step_end
+        self._sync = global_plan.synchronization
+        self._num_workers = count_workers(global_plan)
+        self._buckets = task.push_buckets
+        self._get_step_end = get_step_end
         self._weights = flatten_parameters(self._parameters)
         self._grad_sum = torch.zeros(len(self._weights), dtype=self._weights.dtype, device="cpu")
-        self._step, self._min_worker_step = 1, 0
+        self._step = 1
+        self._min_worker_step = 0
         self._pulled_steps: list[torch.Tensor] = []
         sizes = [parameter.numel() for parameter in self._parameters]
         entries = list(
@@ -78,4 +81,5 @@ class BucketExchange:
             self._client.wait_pending()
             self._weights = flatten_parameters(self._parameters)
         load_flat_parameters(self._parameters, self._weights)
-        self._step, self._pulled_steps = steps + 1, []
+        self._step = steps + 1
+        self._pulled_steps = []

@@ -21,7 +21,9 @@ if TYPE_CHECKING:
     import numpy as np
 
 FORMAT_VERSION = 2
-_FORMAT_KEY, _STEPS_KEY, _STATES_PREFIX = "format", "steps", "states"
+_FORMAT_KEY = "format"
+_STEPS_KEY = "steps"
+_STATES_PREFIX = "states"
 
 
 class TrainingCheckpoint(NamedTuple):

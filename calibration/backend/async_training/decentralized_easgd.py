@@ -40,7 +40,8 @@ class DecentralizedElasticAveraging:
         groups: ProcessGroups,
         neighbors: NeighborLists,
     ) -> None:
-        self._period, self._prefetch = sync.period, sync.prefetch
+        self._period = sync.period
+        self._prefetch = sync.prefetch
         self._parameters = parameters
         # Rebound after each step and never mutated, so the responder threads need no lock.
         self._snapshot = flatten_parameters(parameters).cpu()

@@ -51,7 +51,8 @@ class FunctionWorker(AsyncWorker):
         recording = self.task.recording
         assert recording is not None
         assert worker_groups is not None
-        self._workers, self._num_rounds = worker_groups.inter_worker, recording.period_rounds
+        self._workers = worker_groups.inter_worker
+        self._num_rounds = recording.period_rounds
         self._period = recording.period_steps[self._worker_index]
         self.lr: float = self.local_optimizers()[0].param_groups[0]["lr"]
         self.read = partial(flat_parameters.flatten_parameters, self.exchanged_parameters)

@@ -37,7 +37,8 @@ class GossipExchange:
         neighbors: NeighborLists,
     ) -> None:
         """Compute each round's gossip peers."""
-        self._parameters, self._group = parameters, group
+        self._parameters = parameters
+        self._group = group
         self._is_push_sum = sync.exchange == "sgp"
         self._rounds = gossip_rounds(sync.exchange, neighbors)
         self._weights = [1.0] * len(neighbors)  # of all workers, so that none has to be sent
@@ -45,10 +46,12 @@ class GossipExchange:
 
     def __call__(self, steps: int) -> None:
         """Average the parameters with the neighbours scheduled for step number `steps`."""
-        graph, rank = self._rounds[(steps - 1) % len(self._rounds)], self._group.rank()
+        graph = self._rounds[(steps - 1) % len(self._rounds)]
+        rank = self._group.rank()
         state = flatten_parameters(self._parameters)
         if self._bias is not None:
-            state, self._bias = state.add_(self._bias), None
+            state = state.add_(self._bias)
+            self._bias = None
         self._mix(state, graph)
         if self._is_push_sum:
             old = self._weights
@@ -59,7 +62,8 @@ class GossipExchange:
 
     def _mix(self, state: torch.Tensor, senders: NeighborLists) -> None:
         """Send `state` to this round's receivers, and mix in place with what arrives."""
-        rank, group = self._group.rank(), self._group
+        rank = self._group.rank()
+        group = self._group
         received = {peer: torch.empty_like(state) for peer in senders[rank]}
         transfers = [(dist.irecv, peer, buffer) for peer, buffer in received.items()]
         transfers += [(dist.isend, peer, state) for peer in reverse_graph(senders)[rank]]

@@ -47,7 +47,8 @@ class SharedWeights:
         self._num_threads = dist.get_world_size(thread_group)
         initial_weights = flatten_parameters(parameters)
         with _shared_temp_dir(thread_group) as directory:
-            path, size = str(directory / "weights"), initial_weights.numel()
+            path = str(directory / "weights")
+            size = initial_weights.numel()
             weights = torch.from_file(path, shared=True, size=size, dtype=initial_weights.dtype)
             self._next_writer = np.memmap(directory / "turn", np.int64, "r+", shape=1)
             self._lock_file = (directory / "turn").open("rb")

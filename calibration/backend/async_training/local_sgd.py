@@ -60,7 +60,8 @@ class PostLocalSgd:
     ) -> None:
         self._cycle_steps = sync.cycle_steps
         self._num_synchronous_steps = self._cycle_steps * synchronous_period_fraction(sync)
-        self._every_step_averager, self._periodic_averager = every_step_averager, periodic_averager
+        self._every_step_averager = every_step_averager
+        self._periodic_averager = periodic_averager
 
     def __call__(self, steps: int) -> None:
         """Average after each step in the synchronous phase, and periodically afterwards."""
@@ -79,7 +80,9 @@ class HierarchicalAverager:
         subgroup: ReplicaGroup,
     ) -> None:
         """Snapshot the initial parameters, which must be equal on all workers."""
-        self._sync, self._parameters, self._subgroup = sync, parameters, subgroup
+        self._sync = sync
+        self._parameters = parameters
+        self._subgroup = subgroup
         self._global_averager = PeriodicAverager(sync, parameters, group)
         self._subgroup_averager = PeriodicAverager(sync, parameters, subgroup)
 
@@ -108,7 +111,9 @@ class PeriodicAverager:
         group: ReplicaGroup,
     ) -> None:
         """Snapshot the initial parameters, which must be equal on all workers."""
-        self._sync, self._parameters, self._group = sync, parameters, group
+        self._sync = sync
+        self._parameters = parameters
+        self._group = group
         num_devices = parameters.num_devices if isinstance(parameters, OwnedParameters) else 1
         self._start_all_reduce = partial(start_payload_all_reduce, sync.payload, group, num_devices)
         self._pending: dict[int, tuple[torch.Tensor, PendingReduction]] = {}

@@ -75,7 +75,8 @@ class MultiDeviceClient(ParameterServerClient):
         """
         super().__init__(connections)
         self._is_first_device = bool(connections.peers)
-        self._data_group, self._control_group = data_group, control_group
+        self._data_group = data_group
+        self._control_group = control_group
         self._device = torch.device("cpu")
 
     @override
@@ -171,7 +172,8 @@ class ModelParallelClient(MultiDeviceClient):
     ) -> None:
         """Store the connections; `control` is the process group of the worker's devices."""
         super().__init__(connections, control, control)
-        self._links, self._num_devices = links, control.size()
+        self._links = links
+        self._num_devices = control.size()
         self._indices_by_server: list[Tensor] = []
 
     def announce_indices(self, indices: Tensor) -> None:
@@ -232,7 +234,8 @@ class PartitionChannel:
 
     def __init__(self, links: Sequence[PartitionLink], dtype: torch.dtype) -> None:
         """Receive the parameter indices that each device owns; pushes will arrive in `dtype`."""
-        self._links, self._dtype = links, dtype
+        self._links = links
+        self._dtype = dtype
         self._indices = []
         for link in links:
             length = torch.empty(1, dtype=torch.int64)
@@ -255,7 +258,9 @@ class PartitionChannel:
 
 def _select_server_indices(indices: Tensor, ranges: Sequence[IndexRange]) -> tuple[Tensor, Tensor]:
     """Return which `indices` lie in a server's ranges, and where in its shard."""
-    local_positions, shard_indices, offset = [indices[:0]], [indices[:0]], 0
+    local_positions = [indices[:0]]
+    shard_indices = [indices[:0]]
+    offset = 0
     for start, end in ranges:
         local_positions.append(((indices >= start) & (indices < end)).nonzero().flatten())
         shard_indices.append(indices[local_positions[-1]] - start + offset)

@@ -84,7 +84,8 @@ class SandblasterCoordinator:
     def __init__(self, num_items: int, num_backups: int) -> None:
         """Start the first batch; `num_backups` extra workers may compute each item."""
         self.batch = 0
-        self._num_items, self._max_assignments = num_items, num_items * (1 + num_backups)
+        self._num_items = num_items
+        self._max_assignments = num_items * (1 + num_backups)
         self._num_assignments = 0
         self._finished_items: set[int] = set()
         self._retry_items: list[int] = []
@@ -149,7 +150,9 @@ class SingleDeviceChannel:
 
     def __init__(self, connection: PeerConnection, template: Tensor, codec: Codec | None) -> None:
         """Expect pushes shaped like `template`, encoded if there is a codec."""
-        self._connection, self._template, self._codec = connection, template, codec
+        self._connection = connection
+        self._template = template
+        self._codec = codec
 
     def recv(self) -> Tensor:
         """Receive the worker's pushed gradients, and decompress them if there is a codec."""
@@ -191,9 +194,11 @@ class AsyncParameterServer:
             server_group: Group of all servers, if they shard L-BFGS.
         """
         self.on_update: Callable[[torch.Tensor], None] | None = None
-        sharding, shard_index = connections.sharding, connections.shard_index
+        sharding = connections.sharding
+        shard_index = connections.shard_index
         self._shard = nn.Parameter(sharding.get_shard(initial_weights, shard_index).clone())
-        self._connections, sync = connections, global_plan.synchronization
+        self._connections = connections
+        sync = global_plan.synchronization
         self._is_elastic_center = "centre" in sync.spec.keys
         self._is_lockstep = "bound" in sync.spec.keys and not sync.bound
         self._update_weight = 1 / len(connections.peers) if sync.spec.averages_updates else 1.0
@@ -209,7 +214,8 @@ class AsyncParameterServer:
             states = task.resume_checkpoint.optimizer_states.get(optimizer_name, {})
             state_shard = get_state_shard(states, sharding, shard_index)
             load_optimizer_state(self._optimizer_entries, state_shard)
-        self._push_sum, self._num_pushes = torch.zeros_like(self._shard), 0
+        self._push_sum = torch.zeros_like(self._shard)
+        self._num_pushes = 0
         self._policy = SERVER_SCHEMES[sync.scheme].build_policy(sync, len(connections.peers))
         push_size = self._shard.numel()
         self._to_gradient: Callable[[Tensor], Tensor] = lambda values: values

@@ -91,7 +91,8 @@ class ParameterServerClient:
         if bucket == 0:
             self.wait_pending()
             self._pull_buffer = torch.empty(len(gradients), dtype=pull_dtype)
-        pulled_shards, steps = self._pull_buffer.split(sharding.shard_sizes), []
+        pulled_shards = self._pull_buffer.split(sharding.shard_sizes)
+        steps = []
         for server, connection in enumerate(peers):
             if connection.tag != bucket:
                 continue

@@ -38,7 +38,8 @@ class SandblasterReplica(AsyncWorker):
     def prepare_step(self, step_index: int) -> Callable[[], None]:
         """Save a checkpoint if it is this replica's turn, and load the next batch."""
         self.maybe_save_checkpoint(step_index)
-        sync, plan = self.global_task.plan.synchronization, self.global_task.plan
+        sync = self.global_task.plan.synchronization
+        plan = self.global_task.plan
         batch = get_global_batch(self.global_task, self.local_model.model, self.steps_done)
         num_items = sync.portions or plan.world_size // self.plan.world_size
         dp_size = self.plan.parallelism.data  # ranks that share each work item
@@ -55,12 +56,15 @@ class SandblasterReplica(AsyncWorker):
 
     def _run_batch(self, work_items: list[tuple[Any, Any]]) -> None:
         """Compute and push this worker's pieces of a batch, then pull the updated parameters."""
-        client, push_interval = self.client, self.global_task.plan.synchronization.n_push
+        client = self.client
+        push_interval = self.global_task.plan.synchronization.n_push
         assert client is not None, "replicas have servers"
-        local_parameters, parameters = list(self.parameters.values()), self.exchanged_parameters
+        local_parameters = list(self.parameters.values())
+        parameters = self.exchanged_parameters
         saved_weights = flatten_parameters(local_parameters)
         initial_weights = flatten_parameters(parameters)
-        grad_sum, num_accumulated = torch.zeros_like(initial_weights), 0
+        grad_sum = torch.zeros_like(initial_weights)
+        num_accumulated = 0
         batch_index = self.steps_done - self.start_step
         while True:
             work_item = client.take_work_item(batch_index)
@@ -68,7 +72,8 @@ class SandblasterReplica(AsyncWorker):
                 # Push before waiting: the batch cannot complete without these gradients.
                 if num_accumulated:
                     client.push(grad_sum, num_accumulated)
-                    grad_sum, num_accumulated = torch.zeros_like(initial_weights), 0
+                    grad_sum = torch.zeros_like(initial_weights)
+                    num_accumulated = 0
                 work_item = client.take_work_item(batch_index, is_last=True)
             if work_item is None:
                 break
@@ -78,12 +83,11 @@ class SandblasterReplica(AsyncWorker):
             if not client.claim_result(batch_index, work_item):
                 roll_back()  # the number of duplicates depends on timing
                 continue
-            grad_sum, num_accumulated = (
-                grad_sum + flatten_gradients(parameters),
-                num_accumulated + 1,
-            )
+            grad_sum = grad_sum + flatten_gradients(parameters)
+            num_accumulated = num_accumulated + 1
             if num_accumulated == push_interval:
                 client.push(grad_sum, num_accumulated)
-                grad_sum, num_accumulated = torch.zeros_like(initial_weights), 0
+                grad_sum = torch.zeros_like(initial_weights)
+                num_accumulated = 0
         load_flat_parameters(parameters, client.pull(initial_weights, batch_index + 1))
         self.steps_done += 1

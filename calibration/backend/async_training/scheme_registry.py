@@ -68,7 +68,8 @@ def _build_no_exchange(*_: object) -> ParameterExchange:
 def _build_gossip(
     plan: ResolvedPlan, parameters: _Parameters, groups: ProcessGroups, seed: int
 ) -> ParameterExchange:
-    sync, neighbors = plan.synchronization, find_neighbors(plan, groups.group_size("data"), seed)
+    sync = plan.synchronization
+    neighbors = find_neighbors(plan, groups.group_size("data"), seed)
     if sync.exchanges_in_background:
         return AdPsgdExchange(parameters, groups, neighbors, seed)
     return GossipExchange(sync, parameters, groups.group("data"), neighbors)

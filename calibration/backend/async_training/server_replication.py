@@ -41,8 +41,11 @@ def connect_server_replicas(
 
     The shard of server s is replicated on servers s + 1, s + 2, ..., wrapping around.
     """
-    sync, first_server_rank = global_plan.synchronization, global_plan.world_size
-    num_servers, secondaries, primaries = build_process_layout(global_plan).num_hosts, [], {}
+    sync = global_plan.synchronization
+    first_server_rank = global_plan.world_size
+    num_servers = build_process_layout(global_plan).num_hosts
+    secondaries = []
+    primaries = {}
     num_copies = sync.copies if "copies" in sync.spec.keys else 1
     for primary in range(num_servers):
         for distance in range(1, num_copies):
@@ -105,7 +108,8 @@ class ShardReplicator:
         """Wait for the next published shard; None after `close`."""
         with self._condition:
             self._condition.wait_for(lambda: self._latest_shard is not None or self._is_closed)
-            shard, self._latest_shard = self._latest_shard, None
+            shard = self._latest_shard
+            self._latest_shard = None
             return shard
 
     def _receive_loop(self, primary: int, connection: PeerConnection) -> None:

@@ -57,7 +57,8 @@ def build_server_sharding(
     global_plan: ResolvedPlan, num_servers: int, buckets: Sequence[IndexRange] = ()
 ) -> ServerSharding:
     """Assign the plan's parameters to servers; with `buckets`, each has a shard of every bucket."""
-    sync, model = global_plan.synchronization, global_plan.built_model
+    sync = global_plan.synchronization
+    model = global_plan.built_model
     buckets = buckets or [(0, int(model.parameters))]
     if sync.whole_variables or sync.spec.servers_run_gemms:
         slices_by_server = assign_operators_to_servers(

@@ -51,8 +51,10 @@ class OwnedParameters(list[nn.Parameter]):
         self, parameters: Mapping[str, nn.Parameter], model: Model, groups: WorkerGroups
     ) -> None:
         """Choose an owning device per shard; all of the worker's devices must call this."""
-        self._group, self.num_devices = groups.intra_worker, groups.intra_worker.size()
-        offsets, rank = _parameter_offsets(model), groups.intra_worker.rank()
+        self._group = groups.intra_worker
+        self.num_devices = groups.intra_worker.size()
+        offsets = _parameter_offsets(model)
+        rank = groups.intra_worker.rank()
         parameter_by_shard = {}
         for name, parameter in parameters.items():
             shape = tuple(unpadded_shard(parameter).shape)

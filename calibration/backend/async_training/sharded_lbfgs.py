@@ -30,7 +30,8 @@ class ShardedLbfgs(torch.optim.LBFGS):
     ) -> None:
         """Start with an empty history; `lbfgs_kwargs` are those of torch's L-BFGS."""
         super().__init__([shard], **lbfgs_kwargs)
-        self._shard, self._server_group = shard, server_group
+        self._shard = shard
+        self._server_group = server_group
         self._history: deque[tuple[Tensor, Tensor, float]] = deque(
             maxlen=self.defaults["history_size"]
         )
@@ -42,7 +43,8 @@ class ShardedLbfgs(torch.optim.LBFGS):
     def step(self, closure: Callable[[], float] | None = None) -> Any:
         """Move along the quasi-Newton direction of the shard's gradient."""
         assert self._shard.grad is not None, "the server sets it before each step"
-        gradient, lr = self._shard.grad.float(), self.defaults["lr"]
+        gradient = self._shard.grad.float()
+        lr = self.defaults["lr"]
         if self._last_step_and_grad is None:
             # Torch's first step is scaled by the gradient's L1 norm.
             lr /= max(self._all_reduce_scalar(gradient.abs().sum()), 1.0)
@@ -62,7 +64,8 @@ class ShardedLbfgs(torch.optim.LBFGS):
 
     def _compute_direction(self, gradient: Tensor) -> Tensor:
         """Compute the search direction by the two-loop recursion."""
-        direction, alphas = -gradient, []
+        direction = -gradient
+        alphas = []
         for param_delta, grad_delta, curvature in reversed(self._history):
             alphas.append(self._global_dot(param_delta, direction) / curvature)
             direction -= alphas[-1] * grad_delta

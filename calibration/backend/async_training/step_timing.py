@@ -112,7 +112,8 @@ def list_averaging_specs(plan: ResolvedPlan, seed: int) -> tuple[MessageLayout, 
     if not (has_links and (sync.all_reduces_parameters or sync.is_function)):
         return ()
     context = build_run_context(plan, engine="event", seed=seed)
-    job, rank = context.median_step.job, SimulatedRank(0, 0, 0, 1)
+    job = context.median_step.job
+    rank = SimulatedRank(0, 0, 0, 1)
     layouts = list(iter_all_reduce_specs(job))
     for all_reduce, size in _list_averages(context):
         layouts += all_reduce.list_layouts(size) if all_reduce.group_size > 1 else []

@@ -127,7 +127,8 @@ class AsyncWorker(Trainer):
             restore_parameters(task.resume_checkpoint, self.parameters)
         self.start_step = task.resume_checkpoint.steps if task.resume_checkpoint else 0
         self.steps_done = self.start_step
-        self._global_groups, self.global_task = global_groups, replace(task, plan=global_plan)
+        self._global_groups = global_groups
+        self.global_task = replace(task, plan=global_plan)
         self._period: float = global_plan.synchronization.cycle_steps
         self.client = client
         self._step_deadline = 0.0
@@ -138,7 +139,8 @@ class AsyncWorker(Trainer):
         self._shared_weights = self._share_weights(thread_group)
         sync = global_plan.synchronization
         parameters = self._select_exchanged_parameters(worker_groups)
-        self.exchanged_parameters, stage = parameters, self.local_model.stages[0]
+        self.exchanged_parameters = parameters
+        stage = self.local_model.stages[0]
         # The rank that this device would have if all workers formed one mesh.
         stage_size = local_groups.ranks_per_stage
         batch_rank = self._worker_index * stage_size + local_groups.rank % stage_size

@@ -49,9 +49,11 @@ class ProjectAdamExchange:
 
     def __init__(self, worker: ServerWorker) -> None:
         global_plan, network, _, client = worker
-        self._push_interval, self._client = global_plan.synchronization.n_push, client
+        self._push_interval = global_plan.synchronization.n_push
+        self._client = client
         self._parameters = list(network.parameters())
-        model, num_servers = global_plan.built_model, build_process_layout(global_plan).num_hosts
+        model = global_plan.built_model
+        num_servers = build_process_layout(global_plan).num_hosts
         is_greedy = global_plan.synchronization.whole_variables
         self._slices_by_server = assign_operators_to_servers(
             model, num_servers, is_greedy=is_greedy
@@ -139,7 +141,8 @@ class ElasticAveragingExchange:
     def __init__(self, worker: ServerWorker) -> None:
         global_plan, _, self._parameters, self._client = worker
         sync = global_plan.synchronization
-        self._period, self._prefetch = sync.period, sync.prefetch
+        self._period = sync.period
+        self._prefetch = sync.prefetch
         if self._prefetch == self._period:
             self._client.start_pull(flatten_parameters(self._parameters))
         self._moving_rate = EASGD_MOVING_RATE / count_workers(global_plan)

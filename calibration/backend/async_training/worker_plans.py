@@ -49,7 +49,8 @@ def with_fixed_period(global_plan: ResolvedPlan, period: int) -> ResolvedPlan:
 
 def threads_as_processes(global_plan: ResolvedPlan) -> ResolvedPlan:
     """Rewrite a HOGWILD-style plan so that each thread becomes a single-core device."""
-    sync, cluster = global_plan.synchronization, global_plan.built_cluster
+    sync = global_plan.synchronization
+    cluster = global_plan.built_cluster
     if not sync.has_threads:
         return global_plan
     changes: dict[str, Any] = {
@@ -113,10 +114,12 @@ def async_plan_issues(global_plan: ResolvedPlan) -> Iterator[PlanIssue]:
 
 
 def _multi_device_issues(global_plan: ResolvedPlan) -> Iterator[PlanIssue]:
-    num_devices, parallelism = devices_per_worker(global_plan), global_plan.parallelism
+    num_devices = devices_per_worker(global_plan)
+    parallelism = global_plan.parallelism
     if num_devices == 1 or global_plan.synchronization.threads:
         return
-    key, sync = "synchronization.workers", global_plan.synchronization
+    key = "synchronization.workers"
+    sync = global_plan.synchronization
     is_central = sync.centre == "servers"
     is_supported = sync.spec.supports_multi_device_workers or sync.scheme == "sandblaster"
     if not (is_supported and is_central):
@@ -137,7 +140,8 @@ def _multi_device_issues(global_plan: ResolvedPlan) -> Iterator[PlanIssue]:
 
 
 def _layerwise_issues(global_plan: ResolvedPlan) -> Iterator[PlanIssue]:
-    sync, key = global_plan.synchronization, "synchronization.by_layer"
+    sync = global_plan.synchronization
+    key = "synchronization.by_layer"
     conflicts = {
         "multi-device workers": devices_per_worker(global_plan) > 1,
         "synchronous_share": sync.synchronous_share > 0,

@@ -45,7 +45,8 @@ def benchmark_rank(task: CollectiveTask, rank_context: RankContext) -> Collectiv
 def _measure_operation(
     task: CollectiveTask, operation: CollectiveOperation, rank_context: RankContext
 ) -> OperationTiming:
-    device, world_size = get_device(task.device), rank_context.world_size
+    device = get_device(task.device)
+    world_size = rank_context.world_size
     order = operation.order or range(world_size)
     rank_context = replace(rank_context, rank=order.index(rank_context.rank))
     num_elements = task.num_elements // (world_size if operation.pattern in _GATHER_PATTERNS else 1)
@@ -61,10 +62,8 @@ def _measure_operation(
         run_collective = partial(
             run_collective_algorithm, algorithm, buffer, peers, world_size, options
         )
-    result, expected = (
-        run_collective(),
-        _expected_result(operation.pattern, make_data, rank_context),
-    )
+    result = run_collective()
+    expected = _expected_result(operation.pattern, make_data, rank_context)
     is_checked = expected is not None and not device.is_mock()
     num_wrong = int((result != expected).sum()) if is_checked else None
     # Read the counter now, while it covers exactly one call.
@@ -94,8 +93,10 @@ def _make_native_call(
     pattern: str, buffer: Tensor, rank_context: RankContext
 ) -> Callable[[], Tensor]:
     """Bind torch's collective to preallocated buffers; rank 0 is the root."""
-    world_size, is_root = rank_context.world_size, rank_context.rank == 0
-    result, call = buffer, partial(dist.all_reduce, buffer)
+    world_size = rank_context.world_size
+    is_root = rank_context.rank == 0
+    result = buffer
+    call = partial(dist.all_reduce, buffer)
     match pattern:
         case "reduce":
             call = partial(dist.reduce, buffer, 0)

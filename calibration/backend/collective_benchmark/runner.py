@@ -185,7 +185,8 @@ class MeasuredCollective:
 
     def format_comparison(self) -> str:
         """Format the nccl-tests output, followed by the predicted time and its error."""
-        predicted, measured = self.predicted.time_s, self.time_s
+        predicted = self.predicted.time_s
+        measured = self.time_s
         verdict = "results are correct, and sends equal the prediction"
         if all(operation.wire_bytes is None for operation in self.operations):
             verdict = "results are correct"
@@ -206,11 +207,10 @@ class MeasuredCollective:
     def _nccl_tests_row(self, operation: MeasuredOperation) -> tuple[Any, ...]:
         """Return the nccl-tests output row of a collective: size, time and bandwidths per call."""
         plan = self.predicted.plan
-        num_calls, num_ranks = plan.collective.calls, plan.num_ranks
-        call_bytes, call_time = (
-            round(plan.collective.size / num_calls),
-            operation.time_s / num_calls,
-        )
+        num_calls = plan.collective.calls
+        num_ranks = plan.num_ranks
+        call_bytes = round(plan.collective.size / num_calls)
+        call_time = operation.time_s / num_calls
         algbw = convert_to_unit(call_bytes / call_time, "GB/s")
         num_blocks = num_ranks if operation.pattern in _PER_RANK_COUNT_PATTERNS else 1
         return (
@@ -241,7 +241,8 @@ def run_collective(
         RankError: A rank failed.
     """
     require_torch()
-    collective_section, num_ranks = plan.collective, plan.num_ranks
+    collective_section = plan.collective
+    num_ranks = plan.num_ranks
     num_elements = num_ranks * max(
         int(collective_section.size / (DTYPE_BYTES * num_ranks * collective_section.calls)), 1
     )
@@ -268,8 +269,10 @@ def run_collective(
 
 def _select_operations(predicted: CollectiveResult) -> Iterator[CollectiveOperation]:
     """Yield each collective to run: torch's own if the library selects it, else the predicted."""
-    plan, network = predicted.plan, predicted.network
-    size, ranks = plan.collective.size / plan.collective.calls, tuple(range(plan.num_ranks))
+    plan = predicted.plan
+    network = predicted.network
+    size = plan.collective.size / plan.collective.calls
+    ranks = tuple(range(plan.num_ranks))
     is_fastest = network is not None and network.builder.has_unseen_links(ranks)
     native_names = {LIBRARY_ALGORITHM} if is_fastest else UNNAMED_ALGORITHMS
     for (pattern, name), part in zip(parse_patterns(plan.collective), predicted.parts, strict=True):
@@ -322,7 +325,8 @@ def _select_backend(
     if options.device == "cuda":
         gpus = assign_gpus(range(num_ranks), world)
         backend = select_gpu_backend(gpus, options.backend)
-        free_bytes, ranks_per_device = min(gpu.free_bytes for gpu in gpus), ranks_per_gpu(gpus)
+        free_bytes = min(gpu.free_bytes for gpu in gpus)
+        ranks_per_device = ranks_per_gpu(gpus)
         if options.backend == "gloo" and any(operation.algorithm for operation in task.operations):
             raise UnrunnableError(
                 "Gloo cannot send or receive GPU tensors, which the plan's algorithm"
@@ -331,7 +335,8 @@ def _select_backend(
     elif options.backend == "nccl":
         raise UnrunnableError("--backend nccl requires --device cuda")
     else:
-        backend, free_bytes = "gloo", free_memory()
+        backend = "gloo"
+        free_bytes = free_memory()
         ranks_per_device = world.nodes.count(world.launch.node) if world else num_ranks
     # Built from sends, these patterns keep a block for every pair of ranks.
     has_pairwise_blocks = any(

@@ -318,7 +318,8 @@ def run_collective_algorithm(  # noqa: PLR0913 - four inputs and two options
             f"{algorithm.pattern} with algorithm {algorithm.name} needs in-network reduction"
             " (SHARP or NVLS)"
         )
-    pattern, rank = algorithm.pattern, peers.rank
+    pattern = algorithm.pattern
+    rank = peers.rank
     is_gather = pattern in {"all-gather", "gather"}
     size = float(num_ranks * tensor.nbytes if is_gather else tensor.nbytes)
     steps, rounds = build_rank_rounds(algorithm, num_ranks, size, options, rank)

@@ -158,7 +158,8 @@ class ProcessGroups:
     def device_mesh(self, axis: Axis) -> DeviceMesh:
         """Return this rank's group along `axis` as a 1D `DeviceMesh`."""
         if axis not in self._device_meshes:
-            group, dim_names = self.group(axis), (self._mesh_dim_name(axis),)
+            group = self.group(axis)
+            dim_names = (self._mesh_dim_name(axis),)
             mesh = DeviceMesh.from_group(group, self._device_type, mesh_dim_names=dim_names)
             self._device_meshes[axis] = mesh
         return self._device_meshes[axis]
@@ -167,7 +168,8 @@ class ProcessGroups:
         """Return the FSDP mesh: 1D, or (replicas, shard) for HSDP."""
         if "replicate" not in self._groups:
             return self.device_mesh("shard")
-        replicate_ranks, shard_ranks = self.group_ranks(replicas), self.group_ranks("shard")
+        replicate_ranks = self.group_ranks(replicas)
+        shard_ranks = self.group_ranks("shard")
         shard_offsets = [rank - self.rank for rank in shard_ranks]
         rank_grid = [
             [self.first_global_rank + replica + offset for offset in shard_offsets]
@@ -194,7 +196,8 @@ class ProcessGroups:
 
     def _iter_rank_lists(self, axis: GroupAxis) -> Iterator[tuple[int, ...]]:
         """Yield the ranks of every group along `axis`; a rank in no group is yielded alone."""
-        stage_size, last_stage = self.ranks_per_stage, int(self.dims.pipeline) - 1
+        stage_size = self.ranks_per_stage
+        last_stage = int(self.dims.pipeline) - 1
         stages = range(last_stage + 1)
         if axis == "pipeline":
             for i in range(stage_size):

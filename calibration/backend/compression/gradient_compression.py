@@ -60,7 +60,8 @@ class PowerSgdReduction:
     """PowerSGD: all-reduces low-rank factors, with error feedback and warm start."""
 
     def __init__(self, rank: int, shapes: Sequence[torch.Size], group: dist.ProcessGroup) -> None:
-        self._group, self._shapes = group, shapes
+        self._group = group
+        self._shapes = shapes
         self._state = powerSGD_hook.PowerSGDState(
             _BlockingGroup(group), rank, orthogonalization_epsilon=_EPSILON
         )

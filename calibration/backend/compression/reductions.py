@@ -33,7 +33,8 @@ class PendingReduction:
         self, steps: ReductionSteps, transport_group: dist.ProcessGroup | None = None
     ) -> None:
         """Start the first collective; those on `transport_group` are recorded by the caller."""
-        self._steps, self._transport_group = steps, transport_group
+        self._steps = steps
+        self._transport_group = transport_group
         self._work = self._advance()
 
     def wait(self) -> None:
@@ -122,7 +123,8 @@ def sum_hierarchically(
 ) -> ReductionSteps:
     """Reduce-scatter in the node, reduce each shard across nodes, and all-gather."""
     chunks = _pad_and_chunk(values, node_group.size())
-    padded, shard = chunks.flatten(), torch.empty_like(chunks[0])
+    padded = chunks.flatten()
+    shard = torch.empty_like(chunks[0])
     yield dist.reduce_scatter_tensor(shard, padded, group=node_group, async_op=True)
     yield from inter_node_reduction(shard)
     yield dist.all_gather_into_tensor(padded, shard, group=node_group, async_op=True)

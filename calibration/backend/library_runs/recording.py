@@ -79,7 +79,8 @@ def record_step(plan: ResolvedPlan, train: Callable[[Callable[[], None]], None])
         train: Builds the job and trains. It must call its argument after each optimizer step.
     """
     axes = cast("Mapping[str, Axis]", _AxisByGroupName(plan.parallelism.parallel_dims))
-    recorder, steps = Recorder(axes), list[RecordedStep]()
+    recorder = Recorder(axes)
+    steps = list[RecordedStep]()
 
     def end_step() -> None:
         calls = Counter(

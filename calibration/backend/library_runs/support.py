@@ -85,7 +85,8 @@ def _find_issues(plan: ResolvedPlan, runner: LibraryRunner, hint: str) -> Iterat
     if runner is _TRANSFORMERS and uses_trl(plan):
         key = "training.objective" if plan.training.objective == "dpo" else "model.fused_loss"
         yield PlanIssue(key, f"--library cannot run TRL's loss: {_NEEDS_GPU}", hint)
-    parallelism, shape = plan.parallelism, plan.built_model.shape
+    parallelism = plan.parallelism
+    shape = plan.built_model.shape
     if parallelism.zero == 2 or parallelism.fsdp_version == 1:
         key = "parallelism.zero" if parallelism.zero == 2 else "parallelism.fsdp_version"
         yield PlanIssue(key, "--library cannot run FSDP1, which needs a GPU", hint)
@@ -106,7 +107,8 @@ def _find_issues(plan: ResolvedPlan, runner: LibraryRunner, hint: str) -> Iterat
 
 def _runs_in_torchtitan(shape: TransformerShape) -> bool:
     """Return whether Llama 3's or Qwen3's code can build a shape; others use FlexAttention."""
-    traits, moe = shape.traits, shape.experts
+    traits = shape.traits
+    moe = shape.experts
     has_other_moe = moe and (moe.dense_layers or moe.shared_ffn_hidden or moe.has_bias)
     has_other_layers = shape.latent or shape.kinds or shape.recurrence or has_other_moe
     has_other_weights = traits.qkv_bias or traits.has_wide_norms or traits.norms != 2

@@ -133,7 +133,8 @@ def _build_model_args(name: str, shape: TransformerShape) -> Any:
 def _without_gpu_or_data(config: Any, custom_shape: TransformerShape | None) -> Iterator[None]:
     """Replace torchtitan's device queries, data, weight initialization and Triton kernel."""
     specs = import_module("torchtitan.protocols.train_spec")
-    name, training = config.model.name, config.training
+    name = config.model.name
+    training = config.training
     tokens = torch.zeros(training.local_batch_size, training.seq_len, dtype=torch.int64)
     spec = replace(
         specs.get_train_spec(name),

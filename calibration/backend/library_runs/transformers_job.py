@@ -23,7 +23,8 @@ def run_job(plan: ResolvedPlan, script: str) -> RecordedStep:
     """Run the script's `main`, and record one of its steps."""
     program: dict[str, Any] = {"__name__": "train"}
     exec(compile(script, "train.py", "exec"), program)  # noqa: S102 - our own export
-    train_step, masking = program["train_step"], import_module("transformers.masking_utils")
+    train_step = program["train_step"]
+    masking = import_module("transformers.masking_utils")
 
     def train(end_step: Callable[[], None]) -> None:
         program["train_step"] = call_after(train_step, end_step)

@@ -126,12 +126,14 @@ class LibraryRun:
         """Format the report: peak memory, and each collective as predicted and as issued."""
         versions = ", ".join(f"{package} {version}" for package, version in self.versions.items())
         heading = [f"{self.name}: one step of rank 0 on fake tensors, in {versions}"]
-        peaks, tensors = {"peak tensor memory": self.peak_memory}, []
+        peaks = {"peak tensor memory": self.peak_memory}
+        tensors = []
         tolerance = "in bytes and call counts"
         if mock := self.mock:
             heading = [f"{self.name}: {mock.format_verdict()}", f"rank 0 in {versions}"]
             peaks = {"peak allocated": self.peak_memory, "peak reserved": mock.reserved}
-            tensors, tolerance = [*mock.format_tensors(), ""], "in bytes, within 2 %"
+            tensors = [*mock.format_tensors(), ""]
+            tolerance = "in bytes, within 2 %"
         rows = [
             ("", "predicted", "measured", ""),
             *(
@@ -249,7 +251,8 @@ def _select_job(plan: Plan, resolved: ResolvedPlan) -> _ExportedJob:
 
 
 def _export_for_mock(resolved: ResolvedPlan) -> _ExportedJob:
-    short_plan, changes = build_mock_plan(resolved), list[KeyChange]()
+    short_plan = build_mock_plan(resolved)
+    changes = list[KeyChange]()
     if short_plan.batch.global_ != resolved.batch.global_:
         reason = f"{short_plan.num_microbatches} micro-batches have the same predicted memory"
         sizes = resolved.batch.global_, short_plan.batch.global_
@@ -274,7 +277,9 @@ def _export_for_fake_tensors(plan: Plan, resolved: ResolvedPlan, hint: str = "")
 
 
 def _run(name: str, exported: _ExportedJob) -> LibraryRun:
-    plan, notes, mock = exported.plan, exported.notes, None
+    plan = exported.plan
+    notes = exported.notes
+    mock = None
     prediction = predict(plan, engine="analytical")
     memory = prediction.memory
     if isinstance(exported.job, _FakeTensorJob):

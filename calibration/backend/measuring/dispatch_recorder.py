@@ -157,7 +157,8 @@ class Recorder(TorchDispatchMode):
             return
         if getattr(func, "is_view", False) and func is not _LIFT_FRESH:
             return
-        previous_live, previous_peak = self.live_bytes, self.peak_bytes
+        previous_live = self.live_bytes
+        previous_peak = self.peak_bytes
         self.track_tensors(result)
         if _is_in_place(func):
             # An untracked in-place target, such as a DDP bucket, existed all along.

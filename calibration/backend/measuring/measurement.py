@@ -296,7 +296,8 @@ def _compute_breakdown(
 
 def _union_length(intervals: Sequence[tuple[Seconds, Seconds]]) -> Seconds:
     """Return the total length of the union of time intervals [s]."""
-    covered, max_end = 0.0, 0.0
+    covered = 0.0
+    max_end = 0.0
     for start, end in sorted(intervals):
         covered += max(0.0, end - max(start, max_end))
         max_end = max(max_end, end)

@@ -15,7 +15,8 @@ from rehearsal.calibration.backend.validating.validation import RunComparison
 from rehearsal.simulator.output.reporting.chrome_trace import metadata_event, write_trace_json
 from rehearsal.topologies.units import Seconds, convert_to_unit
 
-_PREDICTED_PID, _MEASURED_PID = 1, 2
+_PREDICTED_PID = 1
+_MEASURED_PID = 2
 _THREADS_PER_RANK = 16  # keeps the streams of a rank together
 
 

@@ -56,10 +56,12 @@ class QkvLayout(nn.Module):
         heads_per_group = function.heads_per_group
         groups = torch.unflatten(qkv, -1, (-1, heads_per_group + 2, function.head_dim))
         queries = groups[..., :heads_per_group, :].flatten(2, 3)
-        keys, values = groups[..., heads_per_group, :], groups[..., heads_per_group + 1, :]
+        keys = groups[..., heads_per_group, :]
+        values = groups[..., heads_per_group + 1, :]
         if function.is_rotary:
             position_ids = get_position_ids(qkv, self.positions)
-            queries, keys = apply_rope(queries, position_ids), apply_rope(keys, position_ids)
+            queries = apply_rope(queries, position_ids)
+            keys = apply_rope(keys, position_ids)
         if heads_per_group > 1:
             keys = keys.repeat_interleave(heads_per_group, dim=2)
             values = values.repeat_interleave(heads_per_group, dim=2)

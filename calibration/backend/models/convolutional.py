@@ -57,14 +57,16 @@ class LocallyConnectedModule(nn.Module):
         fan_in = operator.channels_in * operator.window.size**2
         shape = operator.num_positions, fan_in, operator.channels_out
         self.weight = nn.Parameter(torch.empty(shape, **tensor_options._asdict()))
-        self.operator, self.output_size = operator, operator.output_size
+        self.operator = operator
+        self.output_size = operator.output_size
 
     @override
     def forward(self, inputs: Tensor) -> Tensor:
         """Multiply each output position's input window by that position's own weights."""
         window = self.operator.window
         patches = functional.unfold(inputs, window.size, stride=window.stride)
-        weight, num_positions = self.weight, patches.shape[2]
+        weight = self.weight
+        num_positions = patches.shape[2]
         # Weights are padded to the largest patch, so a smaller patch uses only a prefix.
         local_weight = weight if len(weight) == num_positions else weight[:num_positions]
         outputs = torch.bmm(patches.permute(2, 0, 1), local_weight)

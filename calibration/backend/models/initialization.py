@@ -50,7 +50,8 @@ class ShardWindow(NamedTuple):
 
     def chunk(self, length: int, dim: int, num_chunks: int, index: int) -> ShardWindow:
         """Return the position of chunk `index` when the shard is split as by `torch.chunk`."""
-        offset, chunk_size = list(self.offset), math.ceil(length / num_chunks)
+        offset = list(self.offset)
+        chunk_size = math.ceil(length / num_chunks)
         if self.rows is not None and dim == 0:
             return self._replace(rows=self.rows[index * chunk_size : (index + 1) * chunk_size])
         offset[dim] += index * chunk_size
@@ -120,7 +121,8 @@ class ParameterInitSpec(NamedTuple):
 def iter_init_specs(model_module: nn.Module) -> Iterator[ParameterInitSpec]:
     """Yield how to initialize each parameter of the model; call this before applying FSDP."""
     for layer_name, layer in model_module.get_submodule("layers").named_children():
-        tensor_index, is_in_block = 0, layer.layer.role == "block"
+        tensor_index = 0
+        is_in_block = layer.layer.role == "block"
         for module in layer.children():
             for name, tensor in module.named_parameters(recurse=False):
                 # A tied weight is drawn as the table, which another rank may have.
@@ -172,7 +174,8 @@ def _to_local_shard(parameter: Tensor, window: ShardWindow) -> tuple[Tensor, Sha
     mesh = parameter.device_mesh
     for axis, placement in enumerate(parameter.placements):
         if isinstance(placement, Shard):
-            dim, index = placement.dim, mesh.get_local_rank(axis)
+            dim = placement.dim
+            index = mesh.get_local_rank(axis)
             window = window.chunk(parameter.shape[dim], dim, mesh.size(axis), index)
     return parameter.to_local(), window
 
@@ -232,7 +235,9 @@ def _iter_tile_overlaps(
         for _, start, length, tile_size in dims
     )
     for indices in product(*tile_ranges):
-        tile_index, in_tile, in_shard = 0, [], []
+        tile_index = 0
+        in_tile = []
+        in_shard = []
         for index, (full_size, start, length, tile_size) in zip(indices, dims, strict=True):
             tile_index = tile_index * math.ceil(full_size / tile_size) + index
             low = max(start, index * tile_size)

@@ -68,7 +68,8 @@ class LayerModule(nn.Module):
             if role == "down":
                 lora_a_name = self._register_operator(operator, options)
             elif role == "up":
-                base_step, later_operators = self.steps[-1], layer.operators[index:]
+                base_step = self.steps[-1]
+                later_operators = layer.operators[index:]
                 columns = find_adapter_columns(operator, base_step.operator, later_operators, model)
                 lora_b_name = self._register_operator(operator, options)
                 base_step.adapters.append(LoraAdapter(lora_a_name, lora_b_name, columns))

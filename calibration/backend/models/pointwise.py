@@ -127,7 +127,8 @@ class BalancedRouter(nn.Module):
     @override
     def forward(self, scores: Tensor) -> TokenRoutes:
         """Return the permutation that sorts token copies by expert, and the weights."""
-        num_experts, top_k = self.function.num_experts, self.function.top_k
+        num_experts = self.function.num_experts
+        top_k = self.function.top_k
         position_ids = get_position_ids(scores, self.positions)
         slots = torch.arange(top_k, device=scores.device)
         expert_indices = (position_ids[:, None] * top_k + slots) % num_experts

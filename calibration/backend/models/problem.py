@@ -55,10 +55,14 @@ class ModuleProblem:
                 f"got {len(inputs)} inputs and {len(targets)} targets; each sample"
                 " needs one of each"
             )
-        self.name, self.rate, self.target = name, rate, target
+        self.name = name
+        self.rate = rate
+        self.target = target
         self.samples = len(inputs)
-        self._module, self._loss_fn = module, loss
-        self._inputs, self._targets = inputs, targets
+        self._module = module
+        self._loss_fn = loss
+        self._inputs = inputs
+        self._targets = targets
         self._trainable = [
             parameter for parameter in module.parameters() if parameter.requires_grad
         ]

@@ -109,7 +109,8 @@ def build_operator_module(operator: operators.Operator, options: ModuleOptions) 
         operator_or_function: object = operator.function
         factories = _FUNCTION_FACTORIES
     else:
-        operator_or_function, factories = operator, _OPERATOR_FACTORIES
+        operator_or_function = operator
+        factories = _OPERATOR_FACTORIES
     if type(operator_or_function) not in factories:
         raise UnsupportedOperatorError(
             f"operator {operator.name!r} has no PyTorch implementation yet"

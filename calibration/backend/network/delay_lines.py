@@ -17,7 +17,9 @@ from itertools import count
 from typing import NoReturn
 
 # From linux/if_tun.h.
-_TUNSETIFF, _IFF_TAP, _IFF_NO_PI = 0x400454CA, 0x0002, 0x1000
+_TUNSETIFF = 0x400454CA
+_IFF_TAP = 0x0002
+_IFF_NO_PI = 0x1000
 _MAX_FRAME_BYTES = 65_536
 
 

@@ -29,7 +29,8 @@ def list_network_changes(plan: Plan) -> tuple[KeyChange, ...]:
 
 def _list_moved_latency(plan: Plan) -> tuple[KeyChange, ...]:
     """Return the changes that move a stated latency per message to the cables."""
-    network, sync = plan.cluster.network, plan.synchronization
+    network = plan.cluster.network
+    sync = plan.synchronization
     if network is None or sync.spec.shares_memory:
         return ()
     stated = {"cluster.network.latency": network.latency}
@@ -45,7 +46,8 @@ def _list_moved_latency(plan: Plan) -> tuple[KeyChange, ...]:
         2 if is_switch or build_routed_network(one_site(plan.cluster)).network.num_switches else 1
     )
     hop_latency = network.hop_latency + [*latencies.values()][-1] / num_hops
-    planned, used = f"{network.hop_latency:g} s", f"{hop_latency:g} s"
+    planned = f"{network.hop_latency:g} s"
+    used = f"{hop_latency:g} s"
     return *changes, KeyChange("cluster.network.hop_latency", planned, used, "")
 
 
@@ -78,7 +80,8 @@ def build_emulated_topology(plan: ResolvedPlan) -> RoutedNetwork:
     Raises:
         UnrunnableError: There is a single node, routing is multipath, or a node has two uplinks.
     """
-    cluster, sync = plan.cluster, plan.synchronization
+    cluster = plan.cluster
+    sync = plan.synchronization
     if (network_section := cluster.network) is None or cluster.nodes == 1:
         raise UnrunnableError(
             "cluster.nodes: a single node has no network to emulate; use more nodes,"
@@ -109,7 +112,8 @@ def build_emulated_topology(plan: ResolvedPlan) -> RoutedNetwork:
 
 def _list_uplinks(plan: ResolvedPlan, num_hosts: int) -> list[int]:
     """Return each host's uplink: that of its worker or group, or its own if it has no worker."""
-    sync, num_nodes = plan.synchronization, plan.cluster.nodes
+    sync = plan.synchronization
+    num_nodes = plan.cluster.nodes
     num_uplinks = sync.groups or sync.workers or plan.parallelism.data
     if num_nodes % num_uplinks:
         raise UnrunnableError(

@@ -50,7 +50,8 @@ class FlatSites(GatewayNetwork):
     @override
     def routes(self, pairs: ArrayLike, *, bundled: bool = False) -> Routes:
         """Return the predicted routes, joined up by the cables to and from the gateways."""
-        network, predicted = self.network, self.local.routes(pairs)
+        network = self.network
+        predicted = self.local.routes(pairs)
         ends = list(zip(network.source.tolist(), network.target.tolist(), strict=True))
         paths = []
         for index, (sender, receiver) in enumerate(np.reshape(pairs, (-1, 2)).tolist()):
@@ -63,14 +64,17 @@ class FlatSites(GatewayNetwork):
                 )
                 links += ends.index((first, out_gateway)), ends.index((in_gateway, last))
             paths.append(sorted(links))
-        offsets, link = np.cumsum([0, *map(len, paths)]), np.fromiter(chain(*paths), np.int64)
+        offsets = np.cumsum([0, *map(len, paths)])
+        link = np.fromiter(chain(*paths), np.int64)
         return Routes(offsets, link, np.ones(len(link)), predicted.latency)
 
 
 def connect_gateways(sites: SiteNetwork) -> GatewayNetwork:
     """Connect each site's top tier, or all its nodes if it has no tiers, to its gateway."""
-    network, num_sites = sites.network, len(sites.sites)
-    first_switch, first_gateway = network.num_hosts, network.num_nodes - num_sites
+    network = sites.network
+    num_sites = len(sites.sites)
+    first_switch = network.num_hosts
+    first_gateway = network.num_nodes - num_sites
     rate = _SPARE_CAPACITY * (num_sites - 1) * network.bandwidth[sites.between_sites].max()
     cables = []
     for index, site in enumerate(site.network for site in sites.sites):
@@ -93,7 +97,8 @@ def add_uplinks(
     local: RoutedNetwork, uplink_of_host: Sequence[int], bandwidth: BytesPerSecond, latency: Seconds
 ) -> GatewayNetwork:
     """Put the hosts behind uplinks to a common switch. `latency` is that of two uplinks."""
-    network, num_uplinks = local.network, max(uplink_of_host) + 1
+    network = local.network
+    num_uplinks = max(uplink_of_host) + 1
     gateways = network.num_nodes + np.arange(num_uplinks)
     gateway_of_host = gateways[list(uplink_of_host)]
     cables = [

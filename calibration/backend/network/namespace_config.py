@@ -134,7 +134,8 @@ def find_longest_routes(routed_network: RoutedNetwork) -> tuple[Seconds, Bytes]:
     """Return the longest one-way delay of any route, and the most bytes that one has in flight."""
     network = routed_network.network
     pairs = list(permutations(range(network.num_hosts), 2))
-    routes, delays = routed_network.routes(pairs), _list_delays(network)
+    routes = routed_network.routes(pairs)
+    delays = _list_delays(network)
     paths = [routes.for_pair(index)[0] for index in range(len(pairs))]
     longest_delay = max((delays[path].sum() for path in paths), default=0.0)
     in_flight = (2 * delays[path].sum() * network.bandwidth[path].min() for path in paths)
@@ -149,7 +150,8 @@ def build_namespace_configs(
     routed_network: RoutedNetwork, shaping: TrafficShaping
 ) -> list[NamespaceConfig]:
     """Return the setup of every node's namespace. Routes must be single-path."""
-    network, routing_tables = routed_network.network, build_routing_tables(routed_network)
+    network = routed_network.network
+    routing_tables = build_routing_tables(routed_network)
     _, bytes_in_flight = find_longest_routes(routed_network)
     window = min(shaping.tcp_window + round(_BUFFER_PER_WINDOW * bytes_in_flight), _MAX_WINDOW)
     queue_length = max(shaping.queue_length, window // shaping.mtu if bytes_in_flight else 0)
@@ -215,7 +217,8 @@ def _link_up_commands(
     network: Network, link: int, tables: RoutingTables, shaping: TrafficShaping
 ) -> Iterable[str]:
     """Yield the commands that bring up a link's interface and its routes."""
-    name, local_address = cable_name(link), node_address(int(network.source[link]))
+    name = cable_name(link)
+    local_address = node_address(int(network.source[link]))
     peer_address = node_address(int(network.target[link]))
     # Disable segmentation offload, or the shaper would pass many packets as one.
     frame_options = f"mtu {shaping.mtu} gso_max_segs 1 txqueuelen 1000"
@@ -241,7 +244,8 @@ def _build_sysctls(shaping: TrafficShaping) -> dict[str, str]:
     # Short packets overtake on a fair link. TCP must not take that for a loss, and Linux drops a
     # packet that ACKs have overtaken by a whole receive window.
     reordering = {"net/ipv4/tcp_sack": "0", "net/ipv4/tcp_reordering": "300"}
-    send_buffer, receive_buffer = shaping.tcp_window, _RECEIVE_BUFFER_RATIO * shaping.tcp_window
+    send_buffer = shaping.tcp_window
+    receive_buffer = _RECEIVE_BUFFER_RATIO * shaping.tcp_window
     return {
         **(reordering if shaping.queueing == "fair" else {}),
         "net/ipv4/ip_forward": "1",

@@ -164,7 +164,8 @@ class EmulatedNetwork:
         `shaping.num_retries` retries.
         """
         even_link = link - link % 2  # the same end, whichever direction is named
-        node, name = int(self.routed_network.network.source[even_link]), cable_name(even_link)
+        node = int(self.routed_network.network.source[even_link])
+        name = cable_name(even_link)
         down_commands = [f"link set {name} down"]
         commands = self._namespace_configs[node].link_up_commands[name] if up else down_commands
         self._request(do="configure", node=node, lines=commands)
@@ -196,7 +197,8 @@ class EmulatedNetwork:
     def close(self) -> None:
         """Terminate all processes in the network and destroy it. Idempotent."""
         self._namespace_paths = []
-        supervisor, self._supervisor = self._supervisor, None
+        supervisor = self._supervisor
+        self._supervisor = None
         if supervisor is not None:
             # An empty line stops it even if a forked child keeps the pipe open.
             with suppress(BrokenPipeError), require_pipe(supervisor.stdin) as requests:

@@ -41,7 +41,8 @@ class Supervisor:
         """Store the paths of the `ip` and `tc` programs; `build` creates the namespaces."""
         # The PID as seen from outside. Inside the namespace it is 1.
         self.outer_pid = int(Path("/proc/self").readlink().name)
-        self._ip_path, self._tc_path = ip_path, tc_path
+        self._ip_path = ip_path
+        self._tc_path = tc_path
         self._namespace_fds: list[int] = []
         self._labels: list[str] = []
 

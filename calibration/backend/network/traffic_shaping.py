@@ -82,7 +82,8 @@ def _first_come_commands(link: ShapedLink, shaping: TrafficShaping) -> Iterable[
 
 
 def _fair_commands(link: ShapedLink, shaping: TrafficShaping) -> Iterable[str]:
-    interface, rate = link.interface, _format_rate(link)
+    interface = link.interface
+    rate = _format_rate(link)
     bucket_options = f"burst {shaping.burst} cburst {shaping.burst} quantum {shaping.frame_bytes}"
     # With almost no guaranteed rate, classes borrow all bandwidth round-robin.
     class_options = f"htb rate 8kbit ceil {rate} {bucket_options}"

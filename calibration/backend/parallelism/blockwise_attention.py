@@ -63,7 +63,9 @@ class BlockwiseBackward:
 
     def __init__(self, queries: Tensor, output: Tensor, lse: Tensor, grad_output: Tensor) -> None:
         """Take the results of `BlockwiseForward.finish`, and the output's gradient."""
-        self._queries, self._output, self._lse = queries, output, lse
+        self._queries = queries
+        self._output = output
+        self._lse = lse
         self._grad_output = grad_output
         self._grad_queries = torch.zeros_like(queries, dtype=lse.dtype)
 
@@ -71,8 +73,10 @@ class BlockwiseBackward:
         self, grad_kv: Tensor, kv_block: Tensor, tile: AttentionTile, kernel_state: tuple[Any, ...]
     ) -> None:
         """Write a block's gradient into the tile's keys of `grad_kv`."""
-        queries, rows = self._queries, tile.queries
-        qkv, head_dim = _prepare_qkv(queries, kv_block, tile), queries.shape[-1]
+        queries = self._queries
+        rows = tile.queries
+        qkv = _prepare_qkv(queries, kv_block, tile)
+        head_dim = queries.shape[-1]
         output, grad_output = (
             _pad_head_dim(tensor[:, :, rows], qkv[0].shape[-1])
             for tensor in (self._output, self._grad_output)

@@ -123,7 +123,8 @@ class SampleSliceRunner:
             targets: Shape (replicas, samples, ...).
         """
         activations = outputs.detach().flatten(1)
-        losses, pending_grads = [], []
+        losses = []
+        pending_grads = []
         pending_activations = [self._start_gather(activations, 0)]
         for slice_index in range(self.num_slices):
             # Prefetch the next slice while this one is computed.

@@ -118,8 +118,10 @@ class AllGatherAttention(torch.autograd.Function):
     @override
     def forward(ctx: Any, queries: Tensor, local_kv: Tensor, ring: AttentionRing) -> Tensor:
         """Compute the attention output; `local_kv` concatenates keys and values."""
-        attention, blocks = BlockwiseForward(queries), _gather_kv(local_kv, ring.group)
-        ctx.ring, ctx.states = ring, {}
+        attention = BlockwiseForward(queries)
+        blocks = _gather_kv(local_kv, ring.group)
+        ctx.ring = ring
+        ctx.states = {}
         for step in range(ring.group.size()):
             if tile := ring.get_tile(step, queries.shape[2]):
                 ctx.states[step] = attention.attend(blocks[ring.group.rank() - step], tile)
@@ -139,7 +141,8 @@ class AllGatherAttention(torch.autograd.Function):
         grad_blocks = torch.zeros_like(blocks)
         for step in range(ring.group.size()):
             if tile := ring.get_tile(step, queries.shape[2]):
-                owner, kernel_state = ring.group.rank() - step, ctx.states[step]
+                owner = ring.group.rank() - step
+                kernel_state = ctx.states[step]
                 attention.write_kv_gradient(grad_blocks[owner], blocks[owner], tile, kernel_state)
         grad_kv = reduce_scatter_first_dim(grad_blocks.flatten(0, 1), ring.group)
         return attention.finish(), grad_kv, None

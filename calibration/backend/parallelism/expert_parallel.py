@@ -93,7 +93,8 @@ def _shard_expert_weight(module: ExpertLinearModule, groups: ExpertGroups) -> No
     if groups.ep_group is not None:
         keep_chunk(module.weight, 0, groups.ep_group.size(), groups.ep_group.rank())
     if groups.tp_mesh is not None:
-        dim, mesh = _TP_SHARD_DIMS[module.operator.split], groups.tp_mesh
+        dim = _TP_SHARD_DIMS[module.operator.split]
+        mesh = groups.tp_mesh
         keep_chunk(module.weight, dim, mesh.size(), mesh.get_local_rank())
 
 

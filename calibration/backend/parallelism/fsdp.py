@@ -58,7 +58,9 @@ def apply_fsdp(chunk: StageModule, config: FsdpConfig) -> nn.Module:
     backward. Without a pipeline, the last layer with parameters also stays gathered, because its
     backward pass comes next.
     """
-    mesh, policy, parallelism = config.mesh, config.policy, config.parallelism
+    mesh = config.mesh
+    policy = config.policy
+    parallelism = config.parallelism
     layers = [layer for layer in chunk.layers.values() if isinstance(layer, LayerModule)]
     tied_ids = _tied_parameter_ids(layers)
     ignored_parameters = {

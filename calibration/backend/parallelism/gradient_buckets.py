@@ -57,7 +57,8 @@ class BucketHooks:
             self._send(self._next_bucket)
             self._next_bucket += 1
         if self._next_bucket == len(self._missing_counts):
-            self._missing_counts, self._next_bucket = list(self._expected_counts), 0
+            self._missing_counts = list(self._expected_counts)
+            self._next_bucket = 0
 
 
 def split_into_buckets(
@@ -91,7 +92,9 @@ class GradientBuckets:
             dtype: The dtype in which gradients are sent.
             reductions: One per bucket, to replace the all-reduce.
         """
-        self.buckets, self.replica_group, self.dtype = buckets, replica_group, dtype
+        self.buckets = buckets
+        self.replica_group = replica_group
+        self.dtype = dtype
         self._reductions = reductions
         self._pending: list[PendingGradientSum] = []
         self.buffers = [

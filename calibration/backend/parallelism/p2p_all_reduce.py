@@ -79,7 +79,8 @@ class GradientTransport:
         self, receives: Sequence[tuple[int, Tensor]], sends: Sequence[tuple[int, Tensor]]
     ) -> Future[Tensor]:
         """Start one batch of `(global rank, tensor)` messages. Keep the tensors until it ends."""
-        ranks, (_, tensor) = range(self._group.size()), (receives or sends)[0]
+        ranks = range(self._group.size())
+        _, tensor = (receives or sends)[0]
         peers = P2PCommunicator(group_ranks=ranks, rank=self._rank, group=self._group, timeout=None)
         return self.start(
             "send", lambda: peers.wait(peers.batch_isend_irecv(receives, sends)), tensor
@@ -136,7 +137,8 @@ class GradientTransport:
             dist.all_gather_into_tensor(tensor, shards[group.rank()], group=group)
             return
         message_layout, peers = self._find_spec("all-gather", tensor, group)
-        own, width = shards[group.rank()], len(shards[0])
+        own = shards[group.rank()]
+        width = len(shards[0])
         padded = torch.nn.functional.pad(own, (0, width - len(own)))
         rows = run_predicted_collective(message_layout, padded, peers).view(-1, width)
         for rank, row in zip(peers.group_ranks, rows, strict=True):

@@ -99,7 +99,8 @@ def to_torch_actions(schedule: Schedule, paths: MicrobatchPaths) -> TorchActions
     """
     torch_actions: TorchActionsByRank = {rank: [] for rank in range(len(schedule))}
     queues = [list(_with_fsdp_actions(rank_schedule, paths)) for rank_schedule in schedule]
-    clocks, end_times = [0.0] * len(queues), dict[Action, float]()
+    clocks = [0.0] * len(queues)
+    end_times = dict[Action, float]()
     while heads := [(rank, queue[0]) for rank, queue in enumerate(queues) if queue]:
         end, rank = min((_estimate_end(head, clocks[r], end_times, paths), r) for r, head in heads)
         if not isinstance(action := queues[rank].pop(0), Action):
@@ -195,8 +196,10 @@ def build_pipeline_runtime(  # noqa: PLR0913 - keyword-only
         boundaries: Shapes and dtypes of each stage's inputs and of the final output. If empty,
             torch infers them in the first step.
     """
-    paths, stages = find_microbatch_paths(schedule), []
-    rank_by_stage, group = paths.rank_by_torch_stage(), groups.group("pipeline")
+    paths = find_microbatch_paths(schedule)
+    stages = []
+    rank_by_stage = paths.rank_by_torch_stage()
+    group = groups.group("pipeline")
     for path, index in paths.local_stages(group.rank()):
         position = StagePosition(
             paths.torch_stage_index(index, path),

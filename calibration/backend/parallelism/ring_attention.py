@@ -50,10 +50,13 @@ class AttentionRing(NamedTuple):
 
     def shift(self, values: Tensor, direction: int) -> Callable[[], Tensor]:
         """Start sending `values` to a ring neighbor; return a function that awaits the receive."""
-        group, rank, cp_size = self.group, self.group.rank(), self.group.size()
+        group = self.group
+        rank = self.group.rank()
+        cp_size = self.group.size()
         send_buffer = values.contiguous()
         recv_buffer = torch.empty_like(send_buffer)
-        dst_rank, src_rank = (rank + direction) % cp_size, (rank - direction) % cp_size
+        dst_rank = (rank + direction) % cp_size
+        src_rank = (rank - direction) % cp_size
         # One batch: under NCCL, ranks that all send first would wait for each other.
         works = dist.batch_isend_irecv(
             [
@@ -77,8 +80,10 @@ class RingAttention(torch.autograd.Function):
     @override
     def forward(ctx: Any, queries: Tensor, kv_block: Tensor, ring: AttentionRing) -> Tensor:
         """Compute the attention output; `kv_block` concatenates keys and values."""
-        attention, last_step = BlockwiseForward(queries), ring.group.size() - 1
-        ctx.ring, ctx.states = ring, {}
+        attention = BlockwiseForward(queries)
+        last_step = ring.group.size() - 1
+        ctx.ring = ring
+        ctx.states = {}
         for step in range(last_step + 1):
             wait_for_block = ring.shift(kv_block, 1) if step < last_step else None
             if tile := ring.get_tile(step, queries.shape[2]):
@@ -107,5 +112,6 @@ class RingAttention(torch.autograd.Function):
             received = wait_for_block()
             if previous_grads:
                 grad_kv += received[-1]
-            kv_block, previous_grads = received[0], [grad_kv]
+            kv_block = received[0]
+            previous_grads = [grad_kv]
         return attention.finish(), previous_grads[0], None

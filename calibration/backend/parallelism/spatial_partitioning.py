@@ -67,10 +67,8 @@ class Region(NamedTuple):
 def split_into_patches(map_shape: tuple[int, int], num_ranks: int) -> list[Region]:
     """Return each rank's patch of a feature map of this height and width."""
     grid = build_rank_grid(num_ranks)
-    row_ranges, column_ranges = (
-        shard_ranges(map_shape[0], grid.rows),
-        shard_ranges(map_shape[1], grid.columns),
-    )
+    row_ranges = shard_ranges(map_shape[0], grid.rows)
+    column_ranges = shard_ranges(map_shape[1], grid.columns)
     cell_by_rank = {rank: cell for cell, rank in grid.rank_by_cell().items()}
     return [
         Region(row_ranges[cell_by_rank[rank][0]], column_ranges[cell_by_rank[rank][1]])
@@ -93,7 +91,8 @@ class Halo:
         extended_patches = [
             Region(*map(sliding_window.input_range, (0, 1), patch)) for patch in output_patches
         ]
-        rank, self._group = group.rank(), group
+        rank = group.rank()
+        self._group = group
         self.full_region = Region(*map(range, sliding_window.input_size))
         self.local_region = input_patches[rank]
         self.extended_region = extended_patches[rank]
@@ -126,15 +125,19 @@ class Halo:
         self, send_tensors: list[Tensor], recv_regions: list[Region], target: Region
     ) -> Tensor:
         """Send one tensor to each rank, and add up the regions that arrive."""
-        group, rank = self._group, self._group.rank()
-        local_part, leading_shape = send_tensors[rank], send_tensors[rank].shape[:2]
+        group = self._group
+        rank = self._group.rank()
+        local_part = send_tensors[rank]
+        leading_shape = send_tensors[rank].shape[:2]
         result = local_part.new_zeros((*leading_shape, *target.shape))
         recv_regions[rank].view(result, target).copy_(local_part)
         blocks = [tensor.flatten() for tensor in send_tensors]
         recv_sizes = [prod((*leading_shape, *region.shape)) for region in recv_regions]
         # The local part was copied above, and must not count as traffic.
-        blocks[rank], recv_sizes[rank] = blocks[rank][:0], 0
-        send_buffer, recv_buffer = torch.cat(blocks), local_part.new_empty(sum(recv_sizes))
+        blocks[rank] = blocks[rank][:0]
+        recv_sizes[rank] = 0
+        send_buffer = torch.cat(blocks)
+        recv_buffer = local_part.new_empty(sum(recv_sizes))
         with as_transport_group(group):
             dist.all_to_all_single(
                 recv_buffer, send_buffer, recv_sizes, [len(tensor) for tensor in blocks], group
@@ -169,7 +172,8 @@ def apply_spatial_partitioning(
     keep_patch_filters(layers, group.size(), group.rank())
     for layer in layers:
         for step in layer.steps:
-            operator, module = step.operator, layer.get_submodule(step.module_name)
+            operator = step.operator
+            module = layer.get_submodule(step.module_name)
             if operator.split is not Split.SPATIAL:
                 continue
             assert isinstance(operator, LocallyConnected | Elementwise), operator

@@ -54,7 +54,8 @@ def _attend_by_head(
     Args:
         positions: The sequence positions of all ranks' tokens; None if they are in order.
     """
-    operator, num_local_heads = module.operator, heads[0].shape[_HEAD_DIM] // group.size()
+    operator = module.operator
+    num_local_heads = heads[0].shape[_HEAD_DIM] // group.size()
     # GQA heads arrive repeated; send only one of the copies that go to the same rank.
     num_copies = gcd(operator.heads // (operator.kv_heads or operator.heads), num_local_heads)
     order = None if positions is None else positions.argsort()

@@ -108,8 +108,11 @@ class Zero2Optimizer:
         plan = task.plan
         sharding = plan.sharding
         assert sharding is not None, "ZeRO is enabled"
-        self._plan, self._sharding, self._groups = plan, sharding, groups
-        self._shard_group, self._transport = groups.group("shard"), transport
+        self._plan = plan
+        self._sharding = sharding
+        self._groups = groups
+        self._shard_group = groups.group("shard")
+        self._transport = transport
         self._grad_dtype = TORCH_DTYPES[plan.training.gradient_precision]
         self._gather_dtype = TORCH_DTYPES[plan.training.precision]
         self._tied_embedding = local_model.parameters().get(local_model.tied_embedding_name or "")
@@ -184,7 +187,8 @@ class Zero2Optimizer:
         self, local_model: LocalModel, grad_norm_ids: set[int]
     ) -> Iterator[tuple[int, list[Zero2Bucket]]]:
         """Yield each local stage's index and buckets; a shared weight is in the first stage's."""
-        plan, sharding = self._plan, self._sharding
+        plan = self._plan
+        sharding = self._sharding
         bucket_bytes = plan.synchronization.bucket if sharding.overlaps_reduction else float("inf")
         seen_ids: set[int] = set()
         for stage in local_model.stages:

@@ -40,7 +40,8 @@ def group_layers_into_buckets(
         is_full = sum(parameter.numel() for parameter in bucket_parameters) >= bucket_numel
         if bucket_parameters and (is_full or layer is layers[0]):
             yield bucket_layers, bucket_parameters
-            bucket_layers, bucket_parameters = [], []
+            bucket_layers = []
+            bucket_parameters = []
 
 
 class Zero2Bucket:
@@ -72,7 +73,8 @@ class Zero2Bucket:
             keeps_matrices: Whether the optimizer needs the shard of each matrix separately.
             gather_dtype: The type in which updated shards are all-gathered.
         """
-        self.layers, self._group = layers, group
+        self.layers = layers
+        self._group = group
         self.parameters = sorted(parameters, key=lambda tensor: tensor is not tied_embedding)
         self._has_tied_embedding = self.parameters[0] is tied_embedding
         keeps_matrices = keeps_matrices and any(map(is_block_matrix, parameters))
@@ -122,7 +124,8 @@ class Zero2Bucket:
 
     def split_by_rank(self, tensors: Sequence[Tensor]) -> Tensor:
         """Concatenate and pad one tensor per parameter; return one row per rank."""
-        flat, num_shards = torch.cat([tensor.flatten() for tensor in tensors]), self._group.size()
+        flat = torch.cat([tensor.flatten() for tensor in tensors])
+        num_shards = self._group.size()
         flat = nn.functional.pad(flat, (0, -len(flat) % num_shards))
         if self._is_interleaved:
             return flat.view(-1, num_shards).T.contiguous()
@@ -132,7 +135,8 @@ class Zero2Bucket:
     def load_parameters(self, shards: Tensor) -> None:
         """Overwrite the parameters from the shards of all ranks, in rank order."""
         shards = shards.reshape(self._group.size(), -1)
-        flat_weights, start = (shards.T if self._is_interleaved else shards).flatten(), 0
+        flat_weights = (shards.T if self._is_interleaved else shards).flatten()
+        start = 0
         for parameter in self.parameters:
             end = start + parameter.numel()
             parameter.copy_(flat_weights[start:end].view_as(parameter))
@@ -147,7 +151,8 @@ class Zero2Bucket:
 
     def _count_local(self, end: int) -> int:
         """Return how many of the bucket's first `end` elements are in this rank's shard."""
-        rank, shard_length = int(self._group.rank()), len(self.shard)
+        rank = int(self._group.rank())
+        shard_length = len(self.shard)
         if self._is_interleaved:
             return len(range(rank, end, self._group.size()))
         return min(max(end - rank * shard_length, 0), shard_length)

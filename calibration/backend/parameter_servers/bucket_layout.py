@@ -86,7 +86,8 @@ class PushPullLayout:
 
 def build_push_pull_layout(plan: ResolvedPlan, chunk: StageModule) -> PushPullLayout:
     """Group a model's tensors into pushes and pulls; `chunk` must hold all layers."""
-    sync, training = plan.synchronization, plan.training
+    sync = plan.synchronization
+    training = plan.training
     parameters = tuple(chunk.parameters())
     bucket_bytes = sync.bucket if sync.overlap else float("inf")
     pull_group_bytes = sync.bucket if sync.pull == "before-use" else float("inf")
@@ -149,7 +150,8 @@ class RouteBuilder:
         processes = self.processes
         node = self.rank // processes.devices_per_node
         device_ranks = self.ranks_by_node[node]
-        num_devices, device = len(device_ranks), device_ranks.index(self.rank)
+        num_devices = len(device_ranks)
+        device = device_ranks.index(self.rank)
         if self.device_by_tensor is None:
             return (self._build_level([*device_ranks, processes.host_rank(node)], num_devices, 1),)
         intra_node = self._build_level(
@@ -165,7 +167,8 @@ class RouteBuilder:
         If hosts sum the gradients, there is one route, with device None. If devices do, there is
         one per device of a node.
         """
-        processes, device_indices = self.processes, range(len(self.ranks_by_node[0]))
+        processes = self.processes
+        device_indices = range(len(self.ranks_by_node[0]))
         if self.device_by_tensor is not None:
             return [((self._inter_node_level(device),), device) for device in device_indices]
         node = self.rank - processes.num_workers
@@ -229,9 +232,12 @@ def make_route_builder(  # noqa: PLR0913 - one is keyword-only
     tp_rank: int = 0,
 ) -> RouteBuilder:
     """Create a process's `RouteBuilder` for the TP shard `chunk`, assigning its tensors' owners."""
-    plan, processes = task.plan, build_process_layout(task.plan)
-    sync, index_by_id = plan.synchronization, layout.index_by_id
-    node_size, tp_size = processes.devices_per_node, plan.parallelism.tensor
+    plan = task.plan
+    processes = build_process_layout(task.plan)
+    sync = plan.synchronization
+    index_by_id = layout.index_by_id
+    node_size = processes.devices_per_node
+    tp_size = plan.parallelism.tensor
     ranks_by_node = [
         list(range(node * node_size + tp_rank, (node + 1) * node_size, tp_size))
         for node in range(processes.num_nodes)

@@ -149,7 +149,8 @@ def push(
         pending.finish()
         if level.server_index is None:
             return None
-        values, slices = blocks[level.server_index], slices_by_server[level.server_index]
+        values = blocks[level.server_index]
+        slices = slices_by_server[level.server_index]
     return values
 
 

@@ -42,7 +42,9 @@ class _RouteEndpoint:
     def __init__(
         self, route: PushRoute, pushes: list[TensorSlices], pulls: list[TensorSlices]
     ) -> None:
-        self.route, self.pushes, self.pulls = route, pushes, pulls
+        self.route = route
+        self.pushes = pushes
+        self.pulls = pulls
         self.owned_slices = [get_owned_slices(route, bucket_slices) for bucket_slices in pushes]
 
 
@@ -88,7 +90,8 @@ class HostProcess:
         replies: list[PendingTransfer] = []
         for bucket_index in range(len(self._layout.buckets)):
             # A bucket's parameters travel while the next bucket's gradients arrive.
-            previous_replies, replies = replies, []
+            previous_replies = replies
+            replies = []
             for endpoint, server in self._endpoints:
                 slices = endpoint.pushes[bucket_index]
                 push_steps = push(endpoint.route, None, slices, self._layout.push_dtype)

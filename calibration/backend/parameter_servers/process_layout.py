@@ -43,8 +43,10 @@ class ProcessLayout(NamedTuple):
 
 def build_process_layout(plan: ResolvedPlan) -> ProcessLayout:
     """Count the worker, node-host and parameter-server processes that a plan needs."""
-    sync, cluster = plan.synchronization, plan.built_cluster
-    num_nodes, num_devices = cluster.num_nodes, cluster.devices_per_node
+    sync = plan.synchronization
+    cluster = plan.built_cluster
+    num_nodes = cluster.num_nodes
+    num_devices = cluster.devices_per_node
     num_servers = sync.servers or num_nodes
     if sync.has_central_servers:
         return ProcessLayout(num_nodes, num_devices, num_servers, num_servers)

@@ -69,7 +69,8 @@ class ParameterServerWorker:
         self._route = route_builder.worker_route()
         if device_group is not None:
             self._route = sum_on_devices(self._route, device_group, task.device)
-        self._pushes, self._pulls = self._layout.pushes, self._layout.pulls
+        self._pushes = self._layout.pushes
+        self._pulls = self._layout.pulls
         owned_slices = [get_owned_slices(self._route, slices) for slices in self._pushes]
         self._server = ParameterServer(task.plan, self._layout.parameters, owned_slices)
         self._num_replicas = task.plan.parallelism.num_replicas

@@ -109,7 +109,8 @@ def is_routing_balanced(plan: ResolvedPlan) -> bool:
 def _token_indices_by_rank(plan: ResolvedPlan, model: Model) -> Iterator[list[int]]:
     """Yield the sequence positions of each context- and sequence-parallel rank."""
     parallelism = plan.parallelism
-    seq_len, cp_size = model.tokens_per_sample, parallelism.context
+    seq_len = model.tokens_per_sample
+    cp_size = parallelism.context
     is_load_balanced = balances_context(parallelism, model)
     num_chunks = 2 * cp_size if cp_size > 1 and is_load_balanced else cp_size
     chunk_length = seq_len // num_chunks
@@ -198,7 +199,8 @@ def _parameter_server_issues(plan: ResolvedPlan) -> Iterator[PlanIssue]:
     """Yield an issue for each setting that real synchronous parameter servers cannot run."""
     if not plan.data_parallel.uses_servers:
         return
-    parallelism, key = plan.parallelism, "synchronization.scheme"
+    parallelism = plan.parallelism
+    key = "synchronization.scheme"
     if parallelism.pipeline > 1:
         problem = f"a parameter server with pipeline parallelism {UNSUPPORTED_MESSAGE}"
         yield PlanIssue(key, problem, "set pipeline = 1", related_keys=("parallelism.pipeline",))
@@ -212,7 +214,8 @@ def _parameter_server_issues(plan: ResolvedPlan) -> Iterator[PlanIssue]:
 
 
 def _compression_issues(plan: ResolvedPlan) -> Iterator[PlanIssue]:
-    sync, parallelism = plan.synchronization, plan.parallelism
+    sync = plan.synchronization
+    parallelism = plan.parallelism
     if sync.compression is None:
         return
     has_sharded_buckets = parallelism.zero in {1, 2} and not plan.data_parallel.uses_zero_redundancy
@@ -232,7 +235,9 @@ def _compression_issues(plan: ResolvedPlan) -> Iterator[PlanIssue]:
 
 def _fixed_point_issues(plan: ResolvedPlan) -> Iterator[PlanIssue]:
     """Yield an issue for each setting that real runs cannot combine with fixed point."""
-    training, parallelism, sync = plan.training, plan.parallelism, plan.synchronization
+    training = plan.training
+    parallelism = plan.parallelism
+    sync = plan.synchronization
     if not training.precision.startswith("fixed"):
         return
     if training.optimizer not in {"sgd", "momentum"}:
@@ -273,8 +278,10 @@ def _rollout_issues(plan: ResolvedPlan) -> Iterator[PlanIssue]:
     """Yield an issue for each setting that real runs cannot combine with generation."""
     if plan.source.rollout is None:
         return
-    parallelism, training = plan.parallelism, plan.training
-    has_ep, is_fixed = parallelism.expert > 1, training.precision.startswith("fixed")
+    parallelism = plan.parallelism
+    training = plan.training
+    has_ep = parallelism.expert > 1
+    is_fixed = training.precision.startswith("fixed")
     conflicts = (
         (training.objective == "ppo", "training.objective", "PPO's critic", 'use "grpo"'),
         (has_ep and parallelism.zero == 3, "parallelism.zero", "RL with EP and ZeRO-3", "use 1"),
@@ -327,7 +334,8 @@ def _model_issues(plan: ResolvedPlan) -> Iterator[PlanIssue]:
         if precision is not None and precision not in TORCH_DTYPE_NAMES:
             hint = f"allowed: {', '.join(TORCH_DTYPE_NAMES)}"
             yield PlanIssue(f"training.{key}", f"{precision} {UNSUPPORTED_MESSAGE}", hint)
-    training, param_precision = plan.training, plan.param_precision
+    training = plan.training
+    param_precision = plan.param_precision
     is_adaptive = training.optimizer in {"adam", "adagrad", "muon"}
     if param_precision == "fp16" and is_adaptive and not training.master_weights:
         problem = f"{training.optimizer} with fp16 state underflows and gives NaN"
@@ -368,7 +376,8 @@ def _sequence_issues(plan: ResolvedPlan) -> Iterator[PlanIssue]:
 
 def _tensor_parallel_issues(plan: ResolvedPlan) -> Iterator[PlanIssue]:
     """Yield an issue for each layer type that real runs cannot split by tensor parallelism."""
-    parallelism, tp_size = plan.parallelism, plan.parallelism.tensor
+    parallelism = plan.parallelism
+    tp_size = plan.parallelism.tensor
     if tp_size > 1 and parallelism.pipeline > 1 and plan.built_model.smallest_spatial_output:
         problem = f"a pipeline of spatially partitioned layers {UNSUPPORTED_MESSAGE}"
         yield PlanIssue("parallelism.pipeline", problem, "set it to 1")
@@ -398,7 +407,8 @@ def _tensor_parallel_issues(plan: ResolvedPlan) -> Iterator[PlanIssue]:
 
 
 def _per_layer_zero_issues(plan: ResolvedPlan) -> Iterator[PlanIssue]:
-    parallelism, training = plan.parallelism, plan.training
+    parallelism = plan.parallelism
+    training = plan.training
     for index, rule in enumerate(parallelism.layers):
         if rule.zero is None or rule.zero == parallelism.zero or parallelism.num_replicas == 1:
             continue
@@ -455,7 +465,8 @@ def _fsdp_pipeline_issues(plan: ResolvedPlan) -> Iterator[PlanIssue]:
 
 
 def _simulation_only_issues(plan: ResolvedPlan) -> Iterator[PlanIssue]:
-    parallelism, scheme = plan.parallelism, plan.synchronization.scheme
+    parallelism = plan.parallelism
+    scheme = plan.synchronization.scheme
     if plan.model.adapter_rank and scheme != "all-reduce":
         problem = f"LoRA with the {scheme} scheme {UNSUPPORTED_MESSAGE}"
         yield PlanIssue("model.adapter_rank", problem, "use all-reduce")

@@ -102,7 +102,8 @@ def _averages_by_shard_on_graph(plan: Plan) -> bool:
 
 def _runs_torch_collectives(plan: Plan) -> bool:
     """Return whether torch's own collectives cross a graph, beside or instead of all-reduces."""
-    sync, parallelism = plan.synchronization, plan.parallelism
+    sync = plan.synchronization
+    parallelism = plan.parallelism
     if _averages_by_shard_on_graph(plan):
         return True
     group_size = parallelism.tensor * max(parallelism.context, parallelism.expert)
@@ -127,7 +128,8 @@ def _override_ring_order(plan: Plan, requested: object) -> object:
 
 def _override_loss_chunks(plan: Plan, requested: int | None) -> int | None:
     """Keep `model.loss_chunks` only for an unsharded LM head without fp16 loss scaling."""
-    model, parallelism = plan.build_model(), plan.parallelism
+    model = plan.build_model()
+    parallelism = plan.parallelism
     has_lora = any(" adapter " in op.name for op in model.layers[-1].operators)
     has_plain_lm_head = model.attention == "causal" and not has_lora
     is_head_unsharded = parallelism.tensor * parallelism.num_stages == 1
@@ -182,7 +184,8 @@ def _override_overlap_gather(plan: Plan, requested: bool) -> bool:
 
 def _override_gradient_buffers(plan: Plan, requested: str | None) -> str | None:
     """Return the dtype of the gradient all-reduce buckets, or None to leave the key unset."""
-    parallelism, training = plan.parallelism, plan.training
+    parallelism = plan.parallelism
+    training = plan.training
     overlaps_gather = _override_overlap_gather(plan, parallelism.overlap_gather)
     has_full_gradients = parallelism.zero == 0 or (parallelism.zero == 1 and not overlaps_gather)
     overlaps = _override_overlap(plan, plan.synchronization.overlap)
@@ -426,7 +429,8 @@ def iter_key_overrides(plan: Plan, keys: Container[str]) -> Iterator[KeyChange]:
     """Yield a change for each of `keys` to which real runs give another value."""
     for key, handling in _iter_handlings(plan):
         if key in keys and isinstance(handling, OverriddenKey):
-            requested, value = _get_key_value(plan, key), handling.value
+            requested = _get_key_value(plan, key)
+            value = handling.value
             used = value(plan, requested) if callable(value) else value
             if used != requested:
                 yield KeyChange(key, requested, used, handling.reason)
@@ -445,7 +449,9 @@ def list_backend_overrides(plan: Plan) -> tuple[KeyChange, ...]:
 
 def iter_gloo_changes(plan: Plan, backend: str | None) -> Iterator[KeyChange]:
     """Yield the changes that predict as TCP what a GPU run sends over Gloo."""
-    sync, cluster, parallelism = plan.synchronization, plan.cluster, plan.parallelism
+    sync = plan.synchronization
+    cluster = plan.cluster
+    parallelism = plan.parallelism
     has_nccl = backend != "gloo" and not sync.exchanges_in_background and sync.centre == "servers"
     if has_nccl and not sync.uses_servers:
         return
@@ -464,7 +470,8 @@ def iter_gloo_changes(plan: Plan, backend: str | None) -> Iterator[KeyChange]:
                 yield KeyChange("cluster.devices_per_node", None, cluster.devices_per_node, "")
     if network is None:
         return
-    link, spans_nodes = get_link(network.link), nccl_size > cluster.devices_per_node
+    link = get_link(network.link)
+    spans_nodes = nccl_size > cluster.devices_per_node
     tcp_links = (each for each in (link, *map(get_link, link_names())) if each.uses_sockets)
     tcp = min(tcp_links, key=lambda each: abs(each.bandwidth - link.bandwidth))
     keeps_link = spans_nodes and sync.has_central_servers and not cluster.sites

@@ -144,7 +144,8 @@ class PathStage(_StageBase):
     ) -> None:
         """Take examples of the inputs and the outputs, or none if torch is to infer them."""
         self.stage_index: int = position.torch_index
-        self._position, self.is_static = position, bool(examples)
+        self._position = position
+        self.is_static = bool(examples)
         self.on_gradients_ready: Callable[[], None] | None = None
         self.after_backward: Callable[[], None] | None = None
         super().__init__(
@@ -285,7 +286,8 @@ def _iter_with_waits(actions: Iterable[TorchAction]) -> Iterator[TorchAction]:
     """
     pending_waits: dict[int, TorchAction] = {}
     for action in actions:
-        stage, kind = action.stage_index, action.computation_type
+        stage = action.stage_index
+        kind = action.computation_type
         if kind == schedules.SEND_B:
             if stage in pending_waits:
                 yield pending_waits[stage]

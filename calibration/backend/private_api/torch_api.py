@@ -116,7 +116,8 @@ def keep_operators_alive() -> None:
     borrowed pointer. If two threads call a new operator at once, the second object replaces the
     first, and a later call crashes on the freed one.
     """
-    initialize, operators = torch._ops.OpOverload.__init__, []
+    initialize = torch._ops.OpOverload.__init__
+    operators = []
 
     def initialize_and_keep(operator: Any, *args: Any, **kwargs: Any) -> None:
         initialize(operator, *args, **kwargs)

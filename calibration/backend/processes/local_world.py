@@ -192,7 +192,8 @@ class LocalWorld:
             failure_hint: Called after a failure; its text is appended to the error.
         """
         self.slots = tuple(slots)
-        self._timeouts, self._failure_hint = timeouts, failure_hint
+        self._timeouts = timeouts
+        self._failure_hint = failure_hint
         self._ranks: list[RankProcess] = []
 
     def __enter__(self) -> Self:
@@ -255,7 +256,8 @@ class LocalWorld:
 
     def close(self, *, force: bool = False) -> None:
         """Stop the ranks, without waiting if `force` is set; safe to call twice."""
-        ranks, self._ranks = self._ranks, []
+        ranks = self._ranks
+        self._ranks = []
         for rank in ranks:
             rank.connection.close()
         if not force:
@@ -284,7 +286,8 @@ class LocalWorld:
                 reason = f"no rank responded for {timeout:g} s"
                 raise self._add_hint(build_hang_error(monitor.progress_by_rank, host_names, reason))
             break
-        failures, progress = monitor.failures, monitor.progress_by_rank
+        failures = monitor.failures
+        progress = monitor.progress_by_rank
         if not failures and not monitor.results.keys() & monitor.expendable:
             failures = monitor.tolerated_exits  # fatal, because no expendable rank survived
         if failures:
@@ -314,7 +317,8 @@ class _TaskMonitor:
         on_publish: Callable[[Any], None],
     ) -> None:
         self._on_publish = on_publish
-        self._ranks, self.expendable = ranks, frozenset(expendable)
+        self._ranks = ranks
+        self.expendable = frozenset(expendable)
         self.tolerated_exits: dict[int, RankFailure] = {}
         self.progress_by_rank: dict[int, str] = {}
         self.results: dict[int, bytes] = {}
@@ -350,7 +354,8 @@ class _TaskMonitor:
             kind, content = pickle.loads(rank.connection.recv_bytes())  # noqa: S301 - from our own ranks
         except (EOFError, OSError):
             exit_code = get_fork_client().wait_exit_code(rank)
-            kind, content = "exit", RankFailure(read_last_line(rank.output), exit_code=exit_code)
+            kind = "exit"
+            content = RankFailure(read_last_line(rank.output), exit_code=exit_code)
         if kind == "partial":
             self._on_publish(content)
             return

@@ -121,7 +121,8 @@ def run_in_process_group(
     warnings.simplefilter("ignore", FutureWarning)
     torch.set_num_threads(1)
     import_module("rehearsal.calibration.backend.private_api.torch_api").keep_operators_alive()
-    store, timeout = group_config.store, timedelta(seconds=group_config.timeout)
+    store = group_config.store
+    timeout = timedelta(seconds=group_config.timeout)
     if isinstance(store, str):
         store = dist.FileStore(store, rank_context.world_size)
     # Since torch 2.15, each new NCCL group binds the GPU of LOCAL_RANK, which only torchrun sets.
@@ -147,7 +148,8 @@ def run_in_process_group(
 @contextmanager
 def set_variable(name: str, value: str) -> Iterator[None]:
     """Set an environment variable, and restore it, since a launched rank is the user's process."""
-    previous, os.environ[name] = os.environ.get(name), value
+    previous = os.environ.get(name)
+    os.environ[name] = value
     try:
         yield
     finally:

@@ -48,7 +48,8 @@ class LaunchedWorld:
 
     def __init__(self, launch: LaunchInfo, timeout: Seconds) -> None:
         """Rendezvous with the other processes; `timeout` is per message [s]."""
-        self.launch, self._timeout = launch, timeout
+        self.launch = launch
+        self._timeout = timeout
         self.nodes = self.all_gather(launch.node)
         _, derived_local_rank = node_and_local_ranks(self.nodes)[launch.rank]
         self.local_rank = derived_local_rank if launch.local_rank is None else launch.local_rank

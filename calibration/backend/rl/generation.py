@@ -79,13 +79,17 @@ class Generator:
     """
 
     def __init__(self, task: RolloutTask, index: int, num_generators: int) -> None:
-        self._task, self._rollout = task, get_rollout(task.plan)
-        self._index, self._num_generators = index, num_generators
-        self._device, seed = task.update.device, task.update.seed
+        self._task = task
+        self._rollout = get_rollout(task.plan)
+        self._index = index
+        self._num_generators = num_generators
+        self._device = task.update.device
+        seed = task.update.seed
         dtype = TORCH_DTYPES[task.plan.training.precision]
         model = task.update.plan.built_model
         assert model.shape is not None
-        self._vocabulary, self._max_length = model.shape.vocabulary, model.tokens_per_sample
+        self._vocabulary = model.shape.vocabulary
+        self._max_length = model.tokens_per_sample
         self._module = build_module(model, dtype=dtype, device=self._device, seed=seed).eval()
         self.weights = {
             name: weight for name, weight in self._module.named_parameters() if weight.requires_grad
@@ -165,7 +169,8 @@ class Generator:
         sampled = zip(tokens[:, 0].tolist(), logprobs.gather(1, tokens)[:, 0].tolist(), strict=True)
         running_rows = []
         for row, (token, logprob) in enumerate(sampled):
-            request, sample = batch.requests[row], batch.samples[row]
+            request = batch.requests[row]
+            sample = batch.samples[row]
             sample.tokens.append(token)
             sample.logprobs.append(logprob)
             if len(sample.logprobs) < request.response_length:
@@ -197,7 +202,8 @@ class Generator:
         queries, keys, values = qkv
         if module in self._kv_cache:
             old_keys, old_values = self._kv_cache[module]
-            keys, values = torch.cat((old_keys, keys), 2), torch.cat((old_values, values), 2)
+            keys = torch.cat((old_keys, keys), 2)
+            values = torch.cat((old_values, values), 2)
         self._kv_cache[module] = keys, values
         return queries, keys, values
 

@@ -34,7 +34,9 @@ from rehearsal.calibration.backend.training.local_model import (
 from rehearsal.calibration.backend.training.trainer import Trainer
 from rehearsal.simulator.prediction.rollout.generators import get_rollout
 
-_CLIP_RANGE, _KL_WEIGHT, _STD_EPSILON = 0.2, 0.04, 1e-6
+_CLIP_RANGE = 0.2
+_KL_WEIGHT = 0.04
+_STD_EPSILON = 1e-6
 # Torch's pipeline runtime takes one target tensor, so these are its last dimension. The last three
 # are log-probabilities: from the generator, the policy before its update, and the reference model.
 _TOKEN, _MASK, _ADVANTAGE, _SAMPLED, _OLD, _REFERENCE = _COLUMNS = range(6)
@@ -62,7 +64,9 @@ class Policy:
     def __init__(
         self, task: RolloutTask, groups: ProcessGroups, progress: Callable[[str], None]
     ) -> None:
-        self._rollout, self._groups, self._plan = get_rollout(task.plan), groups, task.update.plan
+        self._rollout = get_rollout(task.plan)
+        self._groups = groups
+        self._plan = task.update.plan
         self._has_reference = bool(task.reference_layer_ranges)
         tp_group = groups.group("tensor") if groups.has_group("tensor") else None
         self._logprob_fn = partial(compute_log_probabilities, tp_group)
@@ -77,7 +81,8 @@ class Policy:
 
     def build_batch(self, samples: Sequence[Sample]) -> tuple[Tensor, Tensor]:
         """Return this rank's inputs and targets, with the dimensions (update, sample, token)."""
-        plan, groups = self._plan, self._groups
+        plan = self._plan
+        groups = self._groups
         samples = samples[: self._rollout.num_samples]  # oversampling discards the others
         inputs = torch.zeros(len(samples), plan.built_model.tokens_per_sample, dtype=torch.long)
         targets = torch.zeros(*inputs.shape, len(_COLUMNS))
@@ -86,7 +91,8 @@ class Policy:
             inputs[row, : len(tokens)] = torch.tensor(tokens)
             response = targets[row, len(tokens) - len(logprobs) - 1 : len(tokens) - 1]
             response[:, _TOKEN] = torch.tensor(tokens[-len(logprobs) :])
-            response[:, _MASK], response[:, _ADVANTAGE] = 1.0, advantages[row]
+            response[:, _MASK] = 1.0
+            response[:, _ADVANTAGE] = advantages[row]
             response[:, _SAMPLED] = torch.tensor(logprobs)
         positions = get_cp_token_indices(plan, "cpu")[groups.cp_rank]
         inputs, targets = (
@@ -139,7 +145,8 @@ class Policy:
     @torch.no_grad()
     def _compute_logprobs(self, model: LocalModel, inputs: Tensor, targets: Tensor) -> Tensor:
         """Run the micro-batches forward through the pipeline; every stage gets the result."""
-        logprobs, micro_batch_size = targets.new_zeros(inputs.shape), self._plan.batch.micro
+        logprobs = targets.new_zeros(inputs.shape)
+        micro_batch_size = self._plan.batch.micro
         tensors = (inputs, targets[..., _TOKEN].long(), logprobs)
         for tokens, labels, out in zip(
             *(tensor.flatten(0, 1).split(micro_batch_size) for tensor in tensors), strict=True
@@ -157,11 +164,14 @@ class Policy:
 
     def _run_stages(self, model: LocalModel, tokens: Tensor) -> Tensor | None:
         """Run this rank's stages on one micro-batch; return the logits if it has the last one."""
-        parallelism, groups, shape = self._plan.parallelism, self._groups, model.model.shape
+        parallelism = self._plan.parallelism
+        groups = self._groups
+        shape = model.model.shape
         assert shape is not None
         ranks = [stage_ranks[0] for stage_ranks in parallelism.placement]
         num_tokens = tokens.shape[1] // (parallelism.tensor if parallelism.sequence else 1)
-        dtype, activations = TORCH_DTYPES[self._plan.training.precision], tokens
+        dtype = TORCH_DTYPES[self._plan.training.precision]
+        activations = tokens
         for index, chunk, _ in model.stages:
             if ranks[index] != groups.pp_rank:
                 continue

@@ -50,7 +50,9 @@ class _Rank:
     """A rank's policy shard, its generator, or both, and what it has measured."""
 
     def __init__(self, task: RolloutTask, context: RankContext) -> None:
-        self._task, self._context, self._rollout = task, context, get_rollout(task.plan)
+        self._task = task
+        self._context = context
+        self._rollout = get_rollout(task.plan)
         self._device = get_device(task.update.device)
         self._dtype = TORCH_DTYPES[task.plan.training.precision]
         parallelism = task.update.plan.parallelism
@@ -78,7 +80,9 @@ class _Rank:
 
     def run(self) -> RolloutReport:
         """Run all steps, and record the collectives of the last."""
-        task, generator, max_staleness = self._task, self._generator, self._rollout.max_staleness
+        task = self._task
+        generator = self._generator
+        max_staleness = self._rollout.max_staleness
         self._barrier("start")
         self._sync_weights()  # the trainer may have initialized them in a wider dtype
         if generator is not None:
@@ -173,7 +177,9 @@ class _Rank:
         self._times[phase].append(time.perf_counter() - start)
 
     def _build_report(self) -> RolloutReport:
-        times, recorder, allocated_peak = self._times, self._recorder, self._update_peak
+        times = self._times
+        recorder = self._recorder
+        allocated_peak = self._update_peak
         if allocated_peak and self._generator is not None:
             # A production engine releases its weights while the trainer runs.
             allocated_peak -= self._generator.weight_bytes

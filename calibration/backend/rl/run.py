@@ -30,7 +30,8 @@ def build_rollout_task(
     prediction: RolloutPrediction, *, steps: int, warm_up: int, is_timed: bool, **task_fields: Any
 ) -> RolloutTask:
     """Build the task of a predicted RL plan; `task_fields` are those of its `TrainingTask`."""
-    job, rollout = prediction.update.job, prediction.section
+    job = prediction.update.job
+    rollout = prediction.section
     if rollout.has_in_flight_updates:  # batches arrive in bursts, so whole cycles are timed
         period = rollout.max_staleness + 1
         steps = period * ceil(steps / period)
@@ -61,7 +62,8 @@ def aggregate_rollout_reports(
     Raises:
         RunError: A sample was too stale, or a generator's weights differ from the trainer's.
     """
-    rollout, rank0_report = get_rollout(task.plan), reports[0]
+    rollout = get_rollout(task.plan)
+    rank0_report = reports[0]
     timed_steps = slice(task.update.warm_up, -1)
     _check_weights(reports)
     if (max_staleness := max(map(max, rank0_report.staleness))) > rollout.max_staleness:

@@ -58,7 +58,9 @@ class WeightGatherer:
 
     def __init__(self, trainer: Trainer, num_buckets: int) -> None:
         """Find this rank's shards and exchange their places; all trainer ranks must call it."""
-        self._trainer, self._groups, self._num_buckets = trainer, trainer.groups, num_buckets
+        self._trainer = trainer
+        self._groups = trainer.groups
+        self._num_buckets = num_buckets
         self._dtype = TORCH_DTYPES[trainer.plan.training.precision]
         self._sizes_by_axis: dict[Axis, list[int]] = {}
         module = build_module(trainer.plan.built_model, device="meta")

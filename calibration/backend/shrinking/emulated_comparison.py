@@ -48,7 +48,9 @@ _MAX_STRETCHED_SHARE = 0.75  # of those limits
 _MIN_PERIODS, _MIN_DRIFTING_PERIODS = 3, 10  # workers that never meet need longer to settle
 _MIN_SLOWDOWN = 1.05  # below it, a step time says little about the time of its transfers
 _MAX_FACTORS = {"transfer": 32.0, "latency": 1000.0}
-_MAX_FACTOR_STEP, _MAX_TRIALS, _TOLERANCE = 8.0, 7, 0.03
+_MAX_FACTOR_STEP = 8.0
+_MAX_TRIALS = 7
+_TOLERANCE = 0.03
 _JOB_TABLES = {"model", "batch", "training", "parallelism", "synchronization"}
 _UPLINK_KEYS = {"synchronization": {"bandwidth", "latency"}}
 
@@ -233,7 +235,9 @@ def _fit_factor(
     predict: Callable[[float], Seconds], without: Seconds, target: Seconds, limit: float
 ) -> float:
     """Return the factor on a cost with which a step takes `target`, and `without` at no cost."""
-    factor, low, high = 1.0, 1 / limit, limit
+    factor = 1.0
+    low = 1 / limit
+    high = limit
     misses: dict[float, float] = {}
     while len(misses) < _MAX_TRIALS and min(misses.values(), default=1) > _TOLERANCE:
         time = predict(factor)

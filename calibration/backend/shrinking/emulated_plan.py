@@ -60,10 +60,13 @@ TIMED_RUN = RunOptions(network="emulated", compute="timed", warm_up=1)
 _DEVICE_FILE = Path(__file__).with_name("timed_host.toml")
 _MIN_RATE, _USUAL_RATE, _MAX_RATE = (parse_quantity(f"{n} Mbit/s", "B/s") for n in (10, 20, 200))
 # A layer is a gradient bucket. More buckets overlap better, but each message takes CPU time.
-_MAX_LAYERS, _LAYERS_OF_ALL_HOSTS = 8, 24
+_MAX_LAYERS = 8
+_LAYERS_OF_ALL_HOSTS = 24
 _MIN_WIDTH, _MAX_TRAINED_WIDTH = 16, 400  # relaxed schemes compute real gradients while they wait
-_MAX_PERIOD, _MAX_PORTIONS = 4, 16
-_MAX_MICROBATCHES, _MAX_PIPELINE_MICROBATCHES = 4, 16
+_MAX_PERIOD = 4
+_MAX_PORTIONS = 16
+_MAX_MICROBATCHES = 4
+_MAX_PIPELINE_MICROBATCHES = 16
 _BLOCK_MATRICES, _ATTENTION_MATRICES = 12, 4  # in units of hidden² parameters
 _IDEAL_SITES = {"cluster.sites.bandwidth": "1000 TB/s", "cluster.sites.latency": "0 s"}
 _REPLICA_AXES = ("data", "replicate")
@@ -121,7 +124,9 @@ class PlanReducer:
     @cached_property
     def compute_times(self) -> list[Seconds]:
         """Each reduced host's step time at full size, without the traffic between hosts."""
-        plan, context, num_hosts = self.plan, self._context, self.small.num_hosts
+        plan = self.plan
+        context = self._context
+        num_hosts = self.small.num_hosts
         times = [*map(context.noiseless_step_time, range(context.num_workers))]
         if not plan.synchronization.spec.has_independent_workers:
             uniform = plan.source.replace(HOMOGENEOUS_OVERRIDES | automatic_values(plan))
@@ -209,7 +214,8 @@ class PlanReducer:
     @property
     def latencies(self) -> dict[str, Seconds]:
         """The full-size latencies that are emulated, by key."""
-        sync, sites = self.plan.synchronization, self.plan.cluster.sites
+        sync = self.plan.synchronization
+        sites = self.plan.cluster.sites
         latencies = {"synchronization.latency": sync.latency} if sync.latency else {}
         if sites and len(list_site_shares(self.plan)) > 1:
             latencies["cluster.sites.latency"] = sites.latency
@@ -217,13 +223,15 @@ class PlanReducer:
 
     def _share_cables(self, reduced: Plan) -> Keys:
         """Return the link rate at which a host's cables together carry as much as at full size."""
-        plan, network = self.plan, reduced.cluster.network
+        plan = self.plan
+        network = reduced.cluster.network
         if not (network and network.bandwidth) or network.topology in {"star", "switch"}:
             return {}
         cables, hops = measure_cables(plan, plan.cluster, self.full)
         few_cables, few_hops = measure_cables(plan, reduced.cluster, self.small)
         if most := _CABLES_OF_RINGS.get(reduced.synchronization.algorithm):
-            cables, few_cables = min(cables, most), min(few_cables, most)
+            cables = min(cables, most)
+            few_cables = min(few_cables, most)
         rate = node_bandwidth(plan.built_cluster, plan.profile)
         limit = max(host_limit(plan.built_cluster, plan.profile, num_cables=cables), rate)
         total = min(min(cables * rate, limit) / hops, self._server_rate)
@@ -254,8 +262,10 @@ class PlanReducer:
 
     def _shrink_scheme(self, time_factor: Ratio) -> Keys:
         """Return `[synchronization]`, with counts in proportion to the hosts and the period."""
-        sync, num_hosts = self.plan.synchronization, self.small.num_hosts
-        num_servers, share = count_servers(self.plan, self.small), num_hosts / self.full.num_hosts
+        sync = self.plan.synchronization
+        num_hosts = self.small.num_hosts
+        num_servers = count_servers(self.plan, self.small)
+        share = num_hosts / self.full.num_hosts
         periods = {
             name: round(getattr(sync, name) * self.period_factor)
             for name in (*_PERIOD_KEYS, "overlap_steps")
@@ -288,7 +298,8 @@ class PlanReducer:
 
     def _scale_stragglers(self, time_factor: Ratio) -> Keys:
         """Return the slow hosts, the jitter and the pauses; another GPU type becomes a slowdown."""
-        cluster, times = self.plan.cluster, self.compute_times
+        cluster = self.plan.cluster
+        times = self.compute_times
         slowdowns = [round(time / min(times), 3) for time in times]
         keys: Keys = {"jitter": cluster.jitter}
         keys["stragglers"] = [
@@ -301,7 +312,8 @@ class PlanReducer:
 
     def _scale_traffic(self, time_factor: Ratio) -> Keys:
         """Return the model, layout and links with which a transfer takes `time_factor` as long."""
-        sync, worker = self.plan.synchronization, self._context.median_step.job.resolved
+        sync = self.plan.synchronization
+        worker = self._context.median_step.job.resolved
         rates = self._find_rates()
         slowest_rate = min(max(_MAX_RATE * min(rates) / max(rates), _MIN_RATE), _USUAL_RATE)
         byte_factor = time_factor * slowest_rate / min(rates)
@@ -325,8 +337,12 @@ class PlanReducer:
 
     def _build_model(self, width: int, byte_factor: Ratio) -> Keys:
         """Return a model and a batch whose activations have `byte_factor` times the bytes."""
-        plan, full, small, num_layers = self.plan, self.full, self.small, self._num_layers
-        sync, model = plan.synchronization, plan.built_model
+        plan = self.plan
+        full = self.full
+        small = self.small
+        num_layers = self._num_layers
+        sync = plan.synchronization
+        model = plan.built_model
         samples = plan.batch.global_ / full.data / self._num_microbatches
         elements = samples * median_high(layer.output_elements for layer in model.layers)
         tokens = byte_factor * elements / width * small.context / full.context
@@ -389,7 +405,9 @@ class PlanReducer:
     @cached_property
     def _parameters(self) -> float:
         """The parameters with which a reduced host would send as much as a full-size one."""
-        plan, full, small = self.plan, self.full, self.small
+        plan = self.plan
+        full = self.full
+        small = self.small
         parameters = self._dense_parameters + self._local_experts
         parameters *= small.tensor * small.pipeline / (full.tensor * full.pipeline)
         if self._layout.get("zero", 0) > 1:  # which sends for every micro-batch
@@ -399,7 +417,8 @@ class PlanReducer:
     @property
     def _num_microbatches(self) -> int:
         """Few micro-batches, but enough to keep the share of the pipeline's bubble."""
-        count, num_stages = self.plan.num_microbatches, self.small.pipeline
+        count = self.plan.num_microbatches
+        num_stages = self.small.pipeline
         if num_stages == 1:
             sends_each = self._layout.get("zero", 0) > 1 or self.plan.synchronization.portions
             return min(count, 1 if sends_each or self._has_large_groups else _MAX_MICROBATCHES)
@@ -413,7 +432,8 @@ class PlanReducer:
     @property
     def _server_load(self) -> Ratio:
         """The workers per server at full size ÷ those of the reduced plan."""
-        plan, num_servers = self.plan, count_servers(self.plan, self.small)
+        plan = self.plan
+        num_servers = count_servers(self.plan, self.small)
         if not num_servers or plan.cluster.nodes == 1:
             return 1.0
         full_load = self.full.num_hosts / (plan.synchronization.servers or plan.cluster.nodes)
@@ -428,7 +448,8 @@ class PlanReducer:
     @property
     def _server_rate(self) -> BytesPerSecond:
         """The traffic per node at which servers that apply every push are saturated."""
-        sync, context = self.plan.synchronization, self._context
+        sync = self.plan.synchronization
+        context = self._context
         if not self._pushes_gradients or sync.backups or sync.portions:
             return inf
         update_time = context.servers.optimizer_time(context.num_parameters)
@@ -437,8 +458,12 @@ class PlanReducer:
 
     def _find_rates(self) -> list[BytesPerSecond]:
         """Return the full-size rate of a host's link and, if any, of uplinks or between sites."""
-        plan, context, full, small = self.plan, self._context, self.full, self.small
-        sync, cluster = plan.synchronization, plan.built_cluster
+        plan = self.plan
+        context = self._context
+        full = self.full
+        small = self.small
+        sync = plan.synchronization
+        cluster = plan.built_cluster
         if sync.spec.shares_memory:  # nothing is sent
             return [_USUAL_RATE]
         rate = min(node_bandwidth(cluster, plan.profile), self._server_rate)
@@ -460,7 +485,8 @@ class PlanReducer:
 
     def _build_transformer(self, width: int, tokens: float) -> Keys:
         """Return a transformer whose blocks have `_block_matrices` on each EP rank."""
-        num_heads, num_layers = self.small.tensor * self.small.context, self._num_layers
+        num_heads = self.small.tensor * self.small.context
+        num_layers = self._num_layers
         ep_size = self._layout.get("expert", 1)
         keys: Keys = {"family": "llama", "layers": num_layers, "hidden": width, "heads": num_heads}
         keys |= {"feed_forward": _round_to(8 / 3 * width, num_heads), "vocabulary": num_heads}
@@ -474,8 +500,10 @@ class PlanReducer:
 
     def _build_cluster(self, rates: Sequence[BytesPerSecond]) -> Keys:
         """Return `[cluster]`, given the reduced rates of `_find_rates`."""
-        plan, num_hosts = self.plan, self.small.num_hosts
-        sync, shares = plan.synchronization, list_site_shares(plan)
+        plan = self.plan
+        num_hosts = self.small.num_hosts
+        sync = plan.synchronization
+        shares = list_site_shares(plan)
         keys: Keys = {"device": str(_DEVICE_FILE)}
         if sync.spec.shares_memory:
             return _prefix("cluster", keys | {"cores": num_hosts})

@@ -26,10 +26,12 @@ from rehearsal.simulator.planning.text.toml_writer import toml_value
 from rehearsal.simulator.version import SCHEMA_VERSION
 from rehearsal.topologies.units import Ratio, Seconds, format_quantity, parse_quantity
 
-NOT_RUN, _NOT_EMULATED = "a run did not finish", "not emulated"
+NOT_RUN = "a run did not finish"
+_NOT_EMULATED = "not emulated"
 DECISIVE_RATIO = 1.2  # a pair that is predicted this far apart must run in that order
 _TIE_RATIO = 1.05
-_MAX_LISTED, _MAX_VALUE_WIDTH = 8, 50
+_MAX_LISTED = 8
+_MAX_VALUE_WIDTH = 50
 _REPORT_TABLES = {"title", "description", "run", "expect", "imported"}
 _SIZE_KEYS = {"nodes", "workers", "tensor", "context", "pipeline", "expert", "zero", "shard"}
 _MINOR_KEYS = ("recompute", "data", "order", "site_axis", "bucket", "bandwidth")
@@ -272,7 +274,8 @@ class EmulatedComparison:
 
     def build_report(self) -> TableReport:
         """Return the verdict, one row per point, and what the reduction changed."""
-        points, settings = self.points, [point.settings for point in self.points]
+        points = self.points
+        settings = [point.settings for point in self.points]
         labels = [str(number) for number in range(1, len(points) + 1)]
         table = Table.build([Column(None, "#", str, role="label")], labels)
         table |= Table.build(list_setting_columns(settings), settings) | Table.build(
@@ -301,7 +304,8 @@ class EmulatedComparison:
         )
 
     def _describe_verdict(self) -> str:
-        pairs, unchecked = self._pairs, self.unchecked_pairs
+        pairs = self._pairs
+        unchecked = self.unchecked_pairs
         text = f"The full-size comparison was {self.verdict}"
         if not pairs:
             return f"{text}, because a single point has none."

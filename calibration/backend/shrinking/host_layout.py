@@ -71,11 +71,13 @@ def find_full_layout(plan: ResolvedPlan) -> HostLayout:
     axes = ["tensor", "context", "data", "pipeline"]
     if plan.parallelism.parallel_dims.is_pp_before_dp:
         axes = ["tensor", "pipeline", "context", "data"]
-    room, sizes = count_devices_per_host(plan), {}
+    room = count_devices_per_host(plan)
+    sizes = {}
     for axis in axes:
         size = getattr(plan.parallelism, axis)
         inside = gcd(size, room)
-        sizes[axis], room = size // inside, room // inside
+        sizes[axis] = size // inside
+        room = room // inside
     layout = HostLayout(**sizes)
     return HostLayout(pipeline=layout.pipeline) if has_stage_hosts(plan, layout) else layout
 
@@ -115,7 +117,8 @@ def count_servers(plan: ResolvedPlan, small: HostLayout) -> int:
 
 def shrink_layout(plan: ResolvedPlan, full: HostLayout) -> HostLayout:
     """Return the largest layout within the limit on hosts that keeps every axis and site."""
-    num_shares, site_axis = sum(list_site_shares(plan)), find_site_axis(plan, full)
+    num_shares = sum(list_site_shares(plan))
+    site_axis = find_site_axis(plan, full)
 
     def rank(small: HostLayout) -> tuple[bool, int, bool, int, int]:
         num_dedicated = count_servers(plan, small) * plan.synchronization.dedicated_servers
@@ -127,7 +130,8 @@ def shrink_layout(plan: ResolvedPlan, full: HostLayout) -> HostLayout:
         return is_uneven, max(excess, 0), splits_axis, -small.num_hosts, -small.pipeline
 
     if plan.synchronization.uses_servers:  # each host pushes its shard, as a worker of its own
-        full, site_axis = HostLayout(data=full.num_hosts), "data"
+        full = HostLayout(data=full.num_hosts)
+        site_axis = "data"
     sizes = (range(min(size, 2), min(size, MAX_HOSTS) + 1) for size in full)
     return min(map(HostLayout._make, product(*sizes)), key=rank)
 
@@ -145,7 +149,8 @@ def _count_spanned_hosts(plan: ResolvedPlan, full: HostLayout, num_replicas: int
 
 def shrink_parallelism(plan: ResolvedPlan, full: HostLayout, small: HostLayout) -> dict[str, Any]:
     """Return the keys of `[parallelism]` that decide the traffic between hosts."""
-    parallelism, num_replicas = plan.parallelism, small.data * small.context
+    parallelism = plan.parallelism
+    num_replicas = small.data * small.context
 
     def shrink_group(size: int) -> int:
         """Keep a group of replicas within one host, over all hosts, or over some of them."""
@@ -179,8 +184,10 @@ def measure_cables(
     plan: ResolvedPlan, cluster: ClusterSection, layout: HostLayout
 ) -> tuple[int, float]:
     """Return the cables that a host's messages use at once, and the hops that each one takes."""
-    routed, sync = build_routed_network(one_site(cluster)), plan.synchronization
-    network, num_peers = routed.network, max(layout.tensor, layout.context, layout.data) - 1
+    routed = build_routed_network(one_site(cluster))
+    sync = plan.synchronization
+    network = routed.network
+    num_peers = max(layout.tensor, layout.context, layout.data) - 1
     is_spread = resolve_algorithm(plan) == FASTEST_ALGORITHM and sync.scheme != "gossip"
     is_direct = network.num_links and not network.num_switches
     if not (is_direct and num_peers and (is_spread or sync.uses_servers)):
@@ -195,7 +202,8 @@ def shrink_network(plan: ResolvedPlan, num_hosts: int) -> dict[str, Any]:
     if num_hosts == 1:
         return {}
     cluster = one_site(plan.cluster)
-    network, sync = cluster.network, plan.synchronization
+    network = cluster.network
+    sync = plan.synchronization
     has_own_uplinks = sync.bandwidth and not sync.groups
     if network is None or network.topology == "switch" or has_own_uplinks:
         return {"topology": "star"}

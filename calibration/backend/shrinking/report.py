@@ -67,7 +67,8 @@ class ShrunkRun:
 
     def text(self) -> str:
         """Format the reduced plan keys, followed by the prediction and the measurement."""
-        shrunk, result = self.shrunk, self.result
+        shrunk = self.shrunk
+        result = self.result
         verb = "reduced to" if shrunk.changes else "unreduced on"
         header = f"{self.name}, {verb} {shrunk.hardware}:"
         lines = format_other_hardware(self.name, result.other_hardware) if shrunk.profile else []
@@ -176,7 +177,8 @@ def _shrink_to_first_fit(
     cluster = plan.cluster  # type: ignore[attr-defined]
     profile_paths = [profile] if profile else [DEFAULT_PROFILE, Path(cluster.device)]
     if isinstance(plan, SimilaritySearchPlan):  # calibration does not time Faiss
-        hardware_options, profile_paths = [detect_cpus()], []
+        hardware_options = [detect_cpus()]
+        profile_paths = []
     full_plan = resolve_plan(plan) if isinstance(plan, Plan) else plan
     for hardware in hardware_options:
         try:

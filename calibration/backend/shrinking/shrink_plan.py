@@ -45,7 +45,9 @@ _PARAMETERS_PER_CORE = 4e6  # summed over replicas
 _BYTES_PER_PARAMETER = 64  # four times Adam's states, to leave room for activations
 _MAX_MESSAGE_BYTES = {"cpu": parse_quantity("16 MiB", "B"), "cuda": parse_quantity("1 GiB", "B")}
 _SIMPLE_SCHEDULES = ("1f1b", "gpipe", "interleaved")  # one micro-batch per stage fills these
-_MAX_VECTORS, _MAX_CELLS, _MAX_QUERIES = 200_000, 1024, 200
+_MAX_VECTORS = 200_000
+_MAX_CELLS = 1024
+_MAX_QUERIES = 200
 
 _HARDWARE_SPECIFIC_KEYS = (
     *("stage_times", "device_step", "run", "expect", "imported"),
@@ -86,7 +88,8 @@ def _iter_layouts(plan: ResolvedPlan, hardware: Hardware) -> Iterator[KeyOverrid
     Two pipeline ranks have no middle stage, and in a ring of two the next rank is also the previous
     one. These degrees are therefore 3, or 4 where 3 is invalid, if the hardware has room.
     """
-    parallelism, sync = plan.parallelism, plan.synchronization
+    parallelism = plan.parallelism
+    sync = plan.synchronization
     max_ranks = hardware.num_units
     if hardware.device == "cpu":
         max_ranks = min(_MAX_CPU_RANKS, _MAX_RANKS_PER_CORE * hardware.num_units)
@@ -113,7 +116,8 @@ def _shrink_layout(
     plan: ResolvedPlan, max_workers: int, max_sizes: Mapping[str, int]
 ) -> KeyOverrides:
     """Return overrides that cap each parallel size at 2, or at its entry in `max_sizes`."""
-    parallelism, sync = plan.parallelism, plan.synchronization
+    parallelism = plan.parallelism
+    sync = plan.synchronization
     parallel_sizes = {
         name: min(getattr(parallelism, name), max_sizes.get(name, 2))
         for name in _PARALLEL_SIZE_KEYS
@@ -158,7 +162,8 @@ def _shrink_layout(
 
 def _shrink_workers(plan: ResolvedPlan, max_workers: int) -> tuple[int, int]:
     """Return the reduced number of asynchronous workers, and DP ranks or threads per worker."""
-    sync, dp_size = plan.synchronization, plan.parallelism.data
+    sync = plan.synchronization
+    dp_size = plan.parallelism.data
     num_workers = sync.workers or dp_size
     if sync.scheme == "hogwild":  # every core is a worker
         return max_workers, 1
@@ -193,7 +198,8 @@ def _shrink_scheme(plan: ResolvedPlan, num_workers: int) -> KeyOverrides:
 
 def _iter_smaller_models(plan: ResolvedPlan, num_stages: int) -> Iterator[KeyOverrides]:
     """Yield `[model]` overrides for ever smaller models that still fill `num_stages` stages."""
-    model_section, model = plan.model, plan.built_model
+    model_section = plan.model
+    model = plan.built_model
     catalogue_entry = NON_TRANSFORMERS.get(model_section.name or "")
     if model.is_captured:  # its operators are recorded at one size
         return
@@ -227,7 +233,8 @@ def _shrink_transformer(
 ) -> KeyOverrides:
     """Return overrides that cap a transformer's hidden size at `width`; keep GQA, MoE, MLA."""
     num_heads = max(4, width // _HEAD_WIDTH)
-    experts, hidden = shape.experts, min(shape.hidden, width)
+    experts = shape.experts
+    hidden = min(shape.hidden, width)
     num_dense_layers = min(experts.dense_layers, 1) if experts else 0
     overrides: KeyOverrides = {
         "layers": min(shape.layers, max(num_stages, 2)),
@@ -307,7 +314,8 @@ def shrink_plan(
         small_plan, reasons = builder.build(plan, overrides)
     changes = []
     for key in overrides | reasons:
-        planned, used = _effective_value(plan, key), _effective_value(small_plan, key)
+        planned = _effective_value(plan, key)
+        used = _effective_value(small_plan, key)
         if planned != used:
             changes.append(KeyChange(key, planned, used, reasons.get(key, "")))
     return ShrunkPlan(small_plan, hardware, profile, tuple(changes))
@@ -340,7 +348,8 @@ class _SmallPlanBuilder:
                 }
                 if not removable:
                     raise
-                overrides, reasons = overrides | dict.fromkeys(removable), reasons | removable
+                overrides = overrides | dict.fromkeys(removable)
+                reasons = reasons | removable
             else:
                 return plan, reasons
 
@@ -395,7 +404,9 @@ def _shrink_training(
 
 def _iter_candidates(plan: ResolvedPlan, layout: KeyOverrides) -> Iterator[KeyOverrides]:
     """Yield plan overrides for one parallel layout, with ever smaller batches and models."""
-    parallelism, sync, microbatch_size = plan.parallelism, plan.synchronization, plan.batch.micro
+    parallelism = plan.parallelism
+    sync = plan.synchronization
+    microbatch_size = plan.batch.micro
     pp_size = layout["parallelism.pipeline"]
     overrides = dict(layout)
     for name in ("zero", "recompute"):  # chosen because memory is short at full size
@@ -486,13 +497,15 @@ def _relative_cost(plan: Plan, hardware: Hardware) -> float:
 
 def _shrink_collective(plan: CollectivePlan, hardware: Hardware) -> KeyOverrides:
     """Return overrides for a smaller message and about one rank per CPU core or GPU."""
-    collective_section, cluster = plan.collective, plan.cluster
+    collective_section = plan.collective
+    cluster = plan.cluster
     # Named algorithms run on our own sends, whose direction two ranks would not show.
     min_ranks = 4 if collective_section.algorithm != "auto" and hardware.device == "cpu" else 2
     num_ranks = min(plan.num_ranks, max(2 ** (hardware.num_units.bit_length() - 1), min_ranks))
     num_nodes = 1
     if collective_section.algorithm != "auto" and min(cluster.nodes, cluster.devices_per_node) > 1:
-        num_nodes, num_ranks = 2, max(num_ranks, 4)
+        num_nodes = 2
+        num_ranks = max(num_ranks, 4)
     return {
         "collective.size": (
             f"{min(collective_section.size, _MAX_MESSAGE_BYTES[hardware.device]):.0f} B"
@@ -508,7 +521,8 @@ def _shrink_collective(plan: CollectivePlan, hardware: Hardware) -> KeyOverrides
 
 def _shrink_search(plan: SimilaritySearchPlan) -> KeyOverrides:
     """Return overrides for a small search index with at most two shards and two replicas."""
-    search_section, num_shards = plan.similarity_search, min(plan.num_shards, 2)
+    search_section = plan.similarity_search
+    num_shards = min(plan.num_shards, 2)
     num_vectors = min(search_section.vectors, _MAX_VECTORS)
     num_cells = int(min(search_section.cells, _MAX_CELLS, num_vectors))
     overrides = {

@@ -169,7 +169,8 @@ def _get_message_layout(job: Job, op: Op) -> MessageLayout | None:
 
 def _place_on_servers(job: Job, layout: MessageLayout) -> MessageLayout:
     """Return the layout of a push or pull with colocated servers first, or dedicated ones last."""
-    sync, (ranks,) = job.resolved.synchronization, layout.groups
+    sync = job.resolved.synchronization
+    (ranks,) = layout.groups
     num_nodes = job.cluster.num_nodes
     num_servers = sync.servers or num_nodes
     if sync.whole_variables or len(ranks) != num_nodes:
@@ -200,7 +201,8 @@ def _iter_rank_ops(
     for index, op in enumerate(ops):
         if rank not in ranks_by_op[index]:
             continue
-        timing, message_layout = job.timings[op.sequence], message_layouts[index]
+        timing = job.timings[op.sequence]
+        message_layout = message_layouts[index]
         local_dependencies = [
             dependency
             for dependency in op.dependencies

@@ -130,7 +130,8 @@ def agree_on_start_time(rank_context: RankContext, latency: Seconds = 0.0) -> Se
     All ranks run on one machine, so they share the monotonic clock, and a store that is a file and
     so has no latency. The start leaves `latency` for the messages that are still on the network.
     """
-    world, num_ranks = distributed.group.WORLD, rank_context.world_size
+    world = distributed.group.WORLD
+    num_ranks = rank_context.world_size
     assert world is not None, "the default process group is initialized"
     store = world.get_group_store()
     meeting, num_earlier = divmod(store.add("arrivals", 1) - 1, num_ranks)
@@ -196,7 +197,8 @@ class ProgramExecutor:
         """
         step = _StepExecution(self, receives, start_time)
         step.run()
-        self.wire_bytes, self.message_sizes = step.wire_bytes, dict(step.message_sizes)
+        self.wire_bytes = step.wire_bytes
+        self.message_sizes = dict(step.message_sizes)
         return step.op_times
 
     def find_data_errors(self) -> list[str]:
@@ -214,7 +216,8 @@ class ProgramExecutor:
         ]
 
     def _make_send_buffer(self, call: CommCall) -> Tensor:
-        size, pattern = call.spec.size, call.spec.pattern
+        size = call.spec.size
+        pattern = call.spec.pattern
         num_ranks = len(call.group_ranks)
         if pattern in {"all-gather", "all-to-all"}:  # which need equal blocks
             size /= num_ranks
@@ -274,7 +277,8 @@ class _StepExecution:
         receives: Mapping[int, CompletionEvent],
         start_time: Seconds,
     ) -> None:
-        self.executor, self.start_time = executor, start_time
+        self.executor = executor
+        self.start_time = start_time
         rank_ops = executor.program.ops
         self.completions: dict[int, CompletionEvent] = {
             **receives,

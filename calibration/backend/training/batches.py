@@ -41,14 +41,16 @@ def get_local_batch(
         targets = group_by_microbatch(all_targets, dp_size, plan.num_microbatches)
     if plan.parallelism.context > 1:
         token_indices = get_cp_token_indices(plan, task.device)[groups.cp_rank]
-        inputs, targets = inputs[:, token_indices], targets[:, token_indices]
+        inputs = inputs[:, token_indices]
+        targets = targets[:, token_indices]
     return cast_inputs(inputs, TORCH_DTYPES[plan.training.precision]), targets
 
 
 def get_global_batch(task: TrainingTask, model: Model, step: int) -> Batch:
     """Return the inputs and targets of all data-parallel ranks for a step."""
     if task.samples is None:
-        batch_size, seed = num_sequences(task.plan), task.seed + step
+        batch_size = num_sequences(task.plan)
+        seed = task.seed + step
         return make_random_batch(model, batch_size, seed=seed, device=task.device)
     indices = _sample_indices(task, step)
     arrays = task.samples.inputs(indices), task.samples.targets(indices)

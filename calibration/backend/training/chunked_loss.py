@@ -46,7 +46,8 @@ class _ChunkedCrossEntropy(torch.autograd.Function):
         is_trainable = ctx.needs_input_grad[3]
         leaf_weights = [weight.detach().requires_grad_(is_trainable) for weight in weights]
         total_loss = hidden.new_zeros((), dtype=torch.float32)
-        hidden_grads, num_chunks = [], shape.loss_chunks
+        hidden_grads = []
+        num_chunks = shape.loss_chunks
         dtype = torch.float32 if shape.upcasts_logits else hidden.dtype
         for chunk, chunk_targets in zip(
             hidden.chunk(num_chunks), targets.chunk(num_chunks), strict=True
@@ -70,6 +71,7 @@ class _ChunkedCrossEntropy(torch.autograd.Function):
     def backward(ctx: Any, grad_output: Tensor) -> tuple[Tensor | None, ...]:
         """Return the saved gradients, scaled by `grad_output`."""
         # Release the reference, so that the gradients are freed after this pass.
-        saved_grads, ctx.gradients = ctx.gradients, None
+        saved_grads = ctx.gradients
+        ctx.gradients = None
         scaled_grads = (None if grad is None else grad.mul_(grad_output) for grad in saved_grads)
         return None, None, *scaled_grads

@@ -75,7 +75,8 @@ class FixedPointFormat:
 
 def build_fixed_point_format(plan: ResolvedPlan, device: str, seed: int) -> FixedPointFormat:
     """Build the plan's fixed-point format; by default, half of the bits are fractional."""
-    int_dtype, fraction_bits = FIXED_POINT_DTYPES[plan.training.precision], plan.training.fraction
+    int_dtype = FIXED_POINT_DTYPES[plan.training.precision]
+    fraction_bits = plan.training.fraction
     generator = torch.Generator(device).manual_seed(seed)
     default_bits = torch.iinfo(int_dtype).bits // 2
     return FixedPointFormat(

@@ -70,10 +70,14 @@ class GradientReducer:
             rounding: The gradient format, if the plan trains in fixed point.
         """
         plan = task.plan
-        self.plan, self.groups, self.local_model = plan, groups, local_model
-        self.transport, self.parameters = transport, local_model.parameters()
+        self.plan = plan
+        self.groups = groups
+        self.local_model = local_model
+        self.transport = transport
+        self.parameters = local_model.parameters()
         self.grad_dtype = TORCH_DTYPES[plan.training.gradient_precision]
-        self.is_sharded, self._rounding = has_sharded_gradients(plan), rounding
+        self.is_sharded = has_sharded_gradients(plan)
+        self._rounding = rounding
         self._overlaps_backward = reduces_in_buckets(plan) and not uses_ddp(task)
         self._is_encoded = encodes_gradients(plan)
         self.buckets_by_stage = self._make_buckets() if self._overlaps_backward else {}
@@ -138,7 +142,8 @@ class GradientReducer:
 
     def _make_buckets(self) -> dict[int, GradientBuckets]:
         """Build each stage's gradient buckets, for plans that cannot use DDP's."""
-        plan, parallelism = self.plan, self.plan.parallelism
+        plan = self.plan
+        parallelism = self.plan.parallelism
         excluded_ids = set(map(id, self.local_model.expert_parameters))
         param_precision = plan.param_precision
         # Scale the bucket size, because fixed-point words are emulated in a wider dtype.
@@ -168,7 +173,8 @@ class GradientReducer:
 
     def _reduce_expert_gradients(self) -> None:
         """Average expert gradients, with one all-reduce per stage if overlap is on."""
-        parallelism, experts = self.plan.parallelism, self.local_model.expert_parameters
+        parallelism = self.plan.parallelism
+        experts = self.local_model.expert_parameters
         replica_group = None
         if parallelism.num_replicas > parallelism.expert:
             replica_group = ReplicaGroup(self.groups.group("expert-data"), self.transport)

@@ -119,12 +119,11 @@ def gather_full_parameters(local_model: LocalModel, groups: ProcessGroups) -> di
         full_weight = parameter.detach()
         if isinstance(full_weight, DTensor):
             full_weight = full_weight.full_tensor()
-        shard_dims, window = local_model.shard_dims.get(name, ()), get_shard_window(parameter)
+        shard_dims = local_model.shard_dims.get(name, ())
+        window = get_shard_window(parameter)
         if window.rows is not None:  # a patch of a locally connected layer
-            patch, full_weight = (
-                full_weight[: len(window.rows)],
-                full_weight.new_zeros(window.shape),
-            )
+            patch = full_weight[: len(window.rows)]
+            full_weight = full_weight.new_zeros(window.shape)
             full_weight[list(window.rows)] = patch
             dist.all_reduce(full_weight, group=groups.group("tensor"))
             shard_dims = ()
@@ -368,7 +367,8 @@ def _unsharded_parameters(
 def _build_fsdp_config(
     plan: ResolvedPlan, groups: ProcessGroups, transport: GradientTransport | None
 ) -> FsdpConfig:
-    parallelism, training = plan.parallelism, plan.training
+    parallelism = plan.parallelism
+    training = plan.training
     reduce_precision = plan.synchronization.compression or training.gradient_precision
     dtypes = (TORCH_DTYPES[training.precision], TORCH_DTYPES[reduce_precision])
     has_own_all_reduce = transport is not None and groups.has_group("replicate")
@@ -414,7 +414,8 @@ def parallelize_chunk(
     for parameter, dims in _apply_expert_parallel(layers, plan, groups):
         shard_dims[name_by_parameter_id[id(parameter)]] = dims
     if parallelism.context > 1:
-        group, token_indices = groups.group("context"), get_cp_token_indices(plan, groups.device)
+        group = groups.group("context")
+        token_indices = get_cp_token_indices(plan, groups.device)
         is_balanced = balances_context(parallelism, plan.built_model)
         for layer in layers:
             settings = resolve_layer_settings(parallelism, layer.layer)
@@ -448,7 +449,8 @@ def _apply_tensor_parallel(
     layers: list[LayerModule], plan: ResolvedPlan, groups: ProcessGroups
 ) -> Iterator[tuple[nn.Parameter, int]]:
     """Apply tensor parallelism; yield the sharded parameters with their dimension."""
-    parallelism, model = plan.parallelism, plan.built_model
+    parallelism = plan.parallelism
+    model = plan.built_model
     if parallelism.tensor == 1:
         return
     if model.smallest_spatial_output is not None:
@@ -467,7 +469,8 @@ def _apply_tensor_parallel(
 def build_tp_shard(task: TrainingTask, tp_rank: int) -> StageModule:
     """Build the parameters of one TP rank on the CPU, without process groups; it cannot run."""
     plan = task.plan
-    dtype, tp_size = TORCH_DTYPES[plan.param_precision], plan.parallelism.tensor
+    dtype = TORCH_DTYPES[plan.param_precision]
+    tp_size = plan.parallelism.tensor
     full_module = build_module(plan.built_model, dtype=dtype, device="meta")
     chunk = StageModule(full_module, range(len(full_module.layers)))
     layers = get_layers(chunk)
@@ -516,7 +519,8 @@ def apply_activation_checkpointing(layer: LayerModule, plan: ResolvedPlan) -> No
 
 def get_cp_token_indices(plan: ResolvedPlan, device: str) -> list[torch.Tensor]:
     """Return the sequence positions that each context-parallel rank holds."""
-    seq_len, cp_size = plan.built_model.tokens_per_sample, plan.parallelism.context
+    seq_len = plan.built_model.tokens_per_sample
+    cp_size = plan.parallelism.context
     is_balanced = balances_context(plan.parallelism, plan.built_model)
     return shard_sequence_positions(seq_len, cp_size, device, is_balanced=is_balanced)
 

@@ -73,7 +73,8 @@ class MixedPrecisionOptimizer(torch.optim.Optimizer):
             has_masters: Whether 16-bit parameters get an fp32 copy.
         """
         super().__init__(params, optimizer_kwargs)
-        self._loss_scaler, self.reload_changed_weights = loss_scaler, False
+        self._loss_scaler = loss_scaler
+        self.reload_changed_weights = False
         self.master_weights = {
             parameter: _make_master_weight(parameter, is_copied=has_masters)
             for group in self.param_groups

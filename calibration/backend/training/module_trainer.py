@@ -79,14 +79,17 @@ class ModuleTrainer:
     """Trains the user's module on one rank, with the example input as every micro-batch."""
 
     def __init__(self, task: TrainingTask, target: str, groups: ProcessGroups) -> None:
-        self._task, self._groups, plan = task, groups, task.plan
+        self._task = task
+        self._groups = groups
+        plan = task.plan
         self._sharding = plan.sharding if plan.world_size > 1 else None
         param_dtype = TORCH_DTYPES[plan.param_precision]
         compute_dtype = TORCH_DTYPES[plan.training.precision]
         self._is_autocast = param_dtype != compute_dtype and self._sharding is None
         torch.manual_seed(task.seed)  # so that all ranks start from the same weights
         traced = _build_and_trace(plan, target)
-        module, inputs = traced.module, traced.inputs
+        module = traced.module
+        inputs = traced.inputs
         self._unwrapped_module = module.to(task.device, param_dtype)
         input_dtype = param_dtype if self._is_autocast else compute_dtype
         self._inputs = tree_map_only(torch.Tensor, partial(self._to_device, input_dtype), inputs)
@@ -100,7 +103,9 @@ class ModuleTrainer:
         return tensor.to(self._task.device, dtype if tensor.is_floating_point() else None)
 
     def _wrap_module(self, traced: _TracedModule) -> nn.Module:
-        plan, module, blocks = self._task.plan, traced.module, traced.blocks
+        plan = self._task.plan
+        module = traced.module
+        blocks = traced.blocks
         if plan.parallelism.recompute == "full":
             for block in blocks:
                 block.forward = partial(checkpoint, block.forward, use_reentrant=False)
@@ -125,7 +130,8 @@ class ModuleTrainer:
         sync = plan.synchronization
         bucket_bytes = sync.bucket if sync.overlap else _MAX_BUCKET_BYTES
         # DDP would wait for their gradients. Freezing them would change what is saved.
-        named_parameters, trainable_names = module.named_parameters(), set(traced.trainable_names)
+        named_parameters = module.named_parameters()
+        trainable_names = set(traced.trainable_names)
         unused = [parameter for name, parameter in named_parameters if name not in trainable_names]
         replica_group = ReplicaGroup(self._groups.group("data"))
         return wrap_in_ddp(module, replica_group, bucket_bytes, reduce_dtype, unused)
@@ -154,7 +160,8 @@ class ModuleTrainer:
 
     def _forward_backward(self, *, is_last: bool) -> torch.Tensor:
         """Run one micro-batch and return its loss."""
-        module, task = self._module, self._task
+        module = self._module
+        task = self._task
         if isinstance(module, FSDPModule) and self._sharding is not None:
             set_gradient_sync(module, self._sharding, is_last=is_last)
         skips_sync = isinstance(module, DistributedDataParallel) and not is_last

@@ -151,12 +151,15 @@ def _find_sharding(parameter: Tensor) -> tuple[MatrixSharding | None, bool]:
     """Return how a weight's matrices are sharded, and whether that applies to their transposes."""
     if not isinstance(parameter, DTensor):
         return getattr(parameter, "matrix_sharding", None), False
-    mesh, placement = parameter.device_mesh, parameter.placements[-1]
+    mesh = parameter.device_mesh
+    placement = parameter.placements[-1]
     assert isinstance(placement, Shard), "FSDP shards along the mesh's last dimension"
-    group, is_stack = mesh.get_group(mesh.ndim - 1), parameter.dim() == 3
+    group = mesh.get_group(mesh.ndim - 1)
+    is_stack = parameter.dim() == 3
     if group.size() == 1 or (is_stack and placement.dim == 0):
         return None, False
-    shape, is_transposed = matrix_shape(parameter), placement.dim == 2
+    shape = matrix_shape(parameter)
+    is_transposed = placement.dim == 2
     return MatrixSharding(group, shape[::-1] if is_transposed else shape), is_transposed
 
 
@@ -178,7 +181,8 @@ def _update_whole(matrix: _LocalMatrix, lr: float) -> None:
 def _update_sharded(matrices: list[_LocalMatrix], lr: float) -> None:
     """Update sharded matrices of one shape; each rank orthogonalizes an equal share of them."""
     shardings = [matrix.sharding for matrix in matrices if matrix.sharding is not None]
-    group, length = shardings[0].group, shardings[0].shard_length
+    group = shardings[0].group
+    length = shardings[0].shard_length
     share = ceil(len(matrices) / group.size())
     # Zeros fill the last shares, so that all messages have the same size.
     shards = matrices[0].grad.new_zeros(group.size() * share, length, dtype=torch.bfloat16)

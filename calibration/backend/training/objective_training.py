@@ -58,7 +58,8 @@ class ReferenceHooks:
     def _append_output(self, stage: nn.Module, _: Any, output: Tensor) -> Any:
         if self._is_scoring:
             return output
-        reference_input, self._reference_input = self._reference_input, None
+        reference_input = self._reference_input
+        self._reference_input = None
         with torch.no_grad():
             if self._reference is None:
                 with self._as_reference(stage):

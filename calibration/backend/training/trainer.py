@@ -116,7 +116,8 @@ def measure_steps(
             device.synchronize()  # the barrier is Gloo's, and does not wait for a GPU
             trainer.barrier()
             step_times.append(device.measure_time(run_step))
-        allocated, reserved = device.peak_memory(), device.peak_reserved_memory()
+        allocated = device.peak_memory()
+        reserved = device.peak_reserved_memory()
         rank_context.report_progress("the profiled step")
         profiled_index = task.warm_up + 1 + task.steps
         spans = trainer.profile_step(profiled_index) if task.is_profiled else ()
@@ -168,7 +169,9 @@ class Trainer:
             loss_fn: Replaces the plan's loss.
         """
         plan = task.plan
-        self.task, self.plan, self.groups = task, plan, groups
+        self.task = task
+        self.plan = plan
+        self.groups = groups
         self.transport = None
         if task.all_reduce_specs:
             self.transport = GradientTransport(task.all_reduce_specs, groups)
@@ -430,7 +433,8 @@ class Trainer:
             return
         if self.zero2_optimizer is not None:
             self.zero2_optimizer.finish_reductions()
-        plan, parallelism = self.plan, self.plan.parallelism
+        plan = self.plan
+        parallelism = self.plan.parallelism
         self.gradient_reducer.finish()
         if not plan.training.post_validation:
             is_sharded = has_sharded_gradients(plan) and parallelism.shard > 1

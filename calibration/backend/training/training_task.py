@@ -245,7 +245,8 @@ def select_python_sends(
     layouts: Iterable[MessageLayout], plan: ResolvedPlan, device: DeviceName
 ) -> tuple[MessageLayout, ...]:
     """Leave out the collectives for which a GPU run is predicted with NCCL's own algorithm."""
-    sync, sites = plan.synchronization, locate_sites(plan)
+    sync = plan.synchronization
+    sites = locate_sites(plan)
     is_prescribed = sync.algorithm not in UNNAMED_ALGORITHMS or isinstance(sync.ring_order, tuple)
     if device == "cpu" or is_prescribed or (sync.bandwidth and sync.groups):
         return tuple(layouts)

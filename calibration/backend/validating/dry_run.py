@@ -230,7 +230,8 @@ def _override_plan_keys(plan: ResolvedPlan, overrides: dict[str, Any]) -> Resolv
 
 def _with_fewest_microbatches(plan: ResolvedPlan) -> ResolvedPlan:
     """Reduce the number of micro-batches as far as predicted memory is unchanged."""
-    parallelism, target_peaks = plan.parallelism, _predict_peak_memory(plan)
+    parallelism = plan.parallelism
+    target_peaks = _predict_peak_memory(plan)
     # Pin this key, so that the smaller batch cannot change its default.
     pinned_keys = {"training.gradient_precision": plan.training.gradient_precision}
     for num_microbatches in range(
@@ -247,5 +248,6 @@ def _with_fewest_microbatches(plan: ResolvedPlan) -> ResolvedPlan:
 
 
 def _predict_peak_memory(plan: ResolvedPlan) -> list[Bytes]:
-    job, ranks = build_job(plan), range(plan.parallelism.pipeline)
+    job = build_job(plan)
+    ranks = range(plan.parallelism.pipeline)
     return [round(find_peak(job, ranks=(rank,)).breakdown.allocated) for rank in ranks]

@@ -139,7 +139,8 @@ def with_stage_boundaries(task: TrainingTask) -> TrainingTask:
 def _infer_boundaries(task: TrainingTask, *, has_gradient: bool) -> list[StageBoundary]:
     plan = task.plan
     batch_size = plan.batch.micro * sequences_per_sample(plan.training)
-    model, dtype = plan.built_model, TORCH_DTYPES[plan.training.precision]
+    model = plan.built_model
+    dtype = TORCH_DTYPES[plan.training.precision]
     full_module = build_module(model, dtype=dtype, device="meta")
     with _fake_rank(task, 0) as groups, torch.no_grad():
         activations = cast_inputs(make_random_batch(model, batch_size)[0], dtype)

@@ -102,7 +102,9 @@ class LossComparison:
 
 def find_inexact_feature(plan: ResolvedPlan) -> str:
     """Say why a plan's losses differ from a single process's by design; empty if they do not."""
-    parallelism, sync, optimizer = plan.parallelism, plan.synchronization, plan.training.optimizer
+    parallelism = plan.parallelism
+    sync = plan.synchronization
+    optimizer = plan.training.optimizer
     is_model_split = parallelism.tensor * parallelism.pipeline * parallelism.expert > 1
     has_partial_optimizers = (
         is_model_split or parallelism.zero > 0 or sync.scheme != "all-reduce"
@@ -141,7 +143,9 @@ def compare_losses(plan: ResolvedPlan, options: RunOptions, step_time: Seconds) 
     }
     if reason := find_inexact_feature(plan) or next(filter(reasons.get, reasons), ""):
         return LossComparison(skip_reason=reason)
-    job, ranks, samples = build_job(plan), PlanRanks(plan, options), None
+    job = build_job(plan)
+    ranks = PlanRanks(plan, options)
+    samples = None
     if options.data is not None:
         samples = load_dataset(options.data, plan.built_model, num_sequences(plan), 1, options.seed)
     task = build_task(

@@ -76,11 +76,13 @@ def train_alone(task: TrainingTask, rank_context: RankContext) -> list[float]:
 
 
 def _train_full_model(task: TrainingTask, rank_context: RankContext) -> list[float]:
-    plan, model = task.plan, task.plan.built_model
+    plan = task.plan
+    model = task.plan.built_model
     module = _build_full_model(task)
     parameters = [parameter for parameter in module.parameters() if parameter.requires_grad]
     loss_scaler = LossScaler() if plan.training.precision == "fp16" else None
-    optimizer, loss_fn = make_optimizer(plan, parameters, loss_scaler), get_loss_function(model)
+    optimizer = make_optimizer(plan, parameters, loss_scaler)
+    loss_fn = get_loss_function(model)
     if has_objective_loss(plan):
         loss_fn = ObjectiveLossFn(plan.training.objective)
     if task.reference_layer_ranges:
@@ -93,7 +95,8 @@ def _train_full_model(task: TrainingTask, rank_context: RankContext) -> list[flo
     losses: list[float] = []
     while (step := len(losses)) < task.steps:
         optimizer.zero_grad()
-        scale, total_loss = loss_scaler.scale if loss_scaler else 1.0, 0.0
+        scale = loss_scaler.scale if loss_scaler else 1.0
+        total_loss = 0.0
         for samples, labels in zip(
             *(split_batch(values, num_microbatches) for values in (inputs, targets)), strict=True
         ):
@@ -115,7 +118,8 @@ def _train_full_model(task: TrainingTask, rank_context: RankContext) -> list[flo
 
 def _build_full_model(task: TrainingTask, *, is_frozen: bool = False) -> StageModule:
     """Build all layers in the plan's precisions, checkpointed as planned to save memory."""
-    plan, training = task.plan, task.plan.training
+    plan = task.plan
+    training = task.plan.training
     dtype, compute_dtype = (
         TORCH_DTYPES[precision] for precision in (plan.param_precision, training.precision)
     )

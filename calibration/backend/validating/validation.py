@@ -135,7 +135,8 @@ class RunComparison:
 
     def _scale_to_survivors(self, row: CommTableRow) -> CommTableRow:
         """Scale a collective's predicted bytes and calls by the fraction of surviving workers."""
-        num_failed, world_size = len(self.measured.failed_workers), self.measured.world_size
+        num_failed = len(self.measured.failed_workers)
+        world_size = self.measured.world_size
         if not num_failed:
             return row
         alive_fraction = 1 - num_failed / world_size
@@ -152,7 +153,8 @@ class RunComparison:
         if not self.measured.is_periodic:  # the prediction has the messages of a longer sample
             steps: float = self.measured.period * predicted_run.workers.num_workers
             sizes = {row.op + row.axis: row.bytes for row in _predicted_comm_table(self.predicted)}
-            scale, rows = steps / predicted_run.steps_per_period, self.measured.comm_table
+            scale = steps / predicted_run.steps_per_period
+            rows = self.measured.comm_table
             return {row: scale * sizes.get(row.op + row.axis, 0.0) for row in rows}
         sync = predicted_run.plan.synchronization
         random_volume_rows = (
@@ -166,7 +168,8 @@ class RunComparison:
     @property
     def metrics(self) -> list[MetricComparison]:
         """The predicted and measured step time, its breakdown and the throughput."""
-        predicted, measured = self.predicted, self.measured
+        predicted = self.predicted
+        measured = self.measured
         compute, exposed, other = measured.breakdown or (None, None, None)
         breakdown = predicted.breakdown
         other_time = (
@@ -189,7 +192,8 @@ class RunComparison:
     @property
     def memory(self) -> dict[str, MemoryComparison]:
         """The `allocated` and `reserved` peaks of a GPU; in RL, those of the update."""
-        rollout, measured = self.predicted.rollout, self.measured
+        rollout = self.predicted.rollout
+        measured = self.measured
         predicted = rollout.memory.peaks["update"].breakdown if rollout else self.predicted.memory
         return compare_allocator_peaks(
             predicted, measured.memory_allocated_bytes, measured.memory_reserved_bytes
@@ -368,7 +372,8 @@ def _format_time_rows(comparison: RunComparison) -> Iterator[str]:
 
 def _format_intervals(comparison: RunComparison) -> Iterator[str]:
     """Yield the predicted and the measured range of the step time, where they mean something."""
-    predicted, measured = comparison.predicted, comparison.measured
+    predicted = comparison.predicted
+    measured = comparison.measured
     if comparison.are_times_compared:
         interval = " … ".join(format_quantity(end, "s") for end in predicted.interval_s)
         kind = "90 % interval" if predicted.is_interval_measured else "assumed"

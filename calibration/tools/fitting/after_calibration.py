@@ -74,7 +74,8 @@ def group_by_site(files: Iterable[ScoreFile]) -> Iterator[list[Observation]]:
 
 
 def _run_size(run: Observation) -> tuple[int, float]:
-    plan, model = run.plan, run.plan.built_model
+    plan = run.plan
+    model = run.plan.built_model
     tokens_per_step = model.tokens_per_sample * plan.batch.global_
     return plan.world_size, model.parameters * tokens_per_step
 
@@ -96,7 +97,8 @@ def evaluate_site(runs: Sequence[Observation]) -> Iterator[CalibratedError]:
     measured_times = [run.record.step_time_s for run in measurements]
     scale = geometric_mean(measured_times) / geometric_mean(run.times[0] for run in responses)
     for run in pick_evenly(test_runs, _MAX_TEST_RUNS):
-        plan, measured = apply_settings(run.plan, inference.settings), run.measured_time()
+        plan = apply_settings(run.plan, inference.settings)
+        measured = run.measured_time()
         time_before = step_time_at(run.plan, initial_values)
         factors = workload_factors(plan.source, plan.built_model, record)
         values = {

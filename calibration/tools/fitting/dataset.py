@@ -73,7 +73,10 @@ def build_dataset(files: Sequence[ScoreFile], profile: Profile) -> FitDataset:
     Raises:
         PlanError: A row is invalid, or has neither a step time nor a throughput.
     """
-    ids, lowered_plans, measured_times, file_indices = [], [], [], []
+    ids = []
+    lowered_plans = []
+    measured_times = []
+    file_indices = []
     issues = []
     for file_index, score_file in enumerate(files):
         for row in score_file.rows:

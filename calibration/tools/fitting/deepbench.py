@@ -73,7 +73,8 @@ def read_deepbench() -> Iterator[MeasuredConvolution]:
 def _build_convolution(row: CsvRow, alignment: int) -> Convolution:
     height, width = int(row["height"]), int(row["width"])
     kernel_height, kernel_width = int(row["kernel_height"]), int(row["kernel_width"])
-    stride, padding = int(row["stride"]), int(row["padding"])
+    stride = int(row["stride"])
+    padding = int(row["padding"])
     in_channels, out_channels = (
         alignment * -(-int(row[name]) // alignment) for name in ("channels_in", "channels_out")
     )

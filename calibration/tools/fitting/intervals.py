@@ -172,7 +172,8 @@ def _time_error(
     quantity = timed_quantity(file, row)
     assert quantity is not None
     predicted = predict_quantities(plan, has_interval=False, values=values)
-    value, measured = predicted.quantity(quantity), row.measured[quantity]
+    value = predicted.quantity(quantity)
+    measured = row.measured[quantity]
     error = Comparison(quantity=quantity, measured=measured, predicted=value).time_error
     assert error is not None
     return error
@@ -238,7 +239,8 @@ def format_intervals_json(errors: ErrorsByKind, fitted_by_family: ProfilesByFami
 def _build_interval_record(
     kind: IntervalKind, errors: Mapping[IntervalKind, ErrorsBySource]
 ) -> dict[str, Any]:
-    errors_by_source, pool = errors.get(kind, {}), pooled_errors(kind, errors)
+    errors_by_source = errors.get(kind, {})
+    pool = pooled_errors(kind, errors)
     min_bounds = first_score_bounds(kind)
     low, high = fit_bounds(errors_by_source, pool, min_bounds)
     record: dict[str, Any] = {"low": low, "high": high}

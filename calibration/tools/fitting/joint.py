@@ -70,7 +70,8 @@ def linearize_observations(
             steps.append(step)
     errors: list[Ratio] = []
     for _ in range(_MAX_REFINEMENT_PASSES):
-        values_by_source, errors = Surrogate(steps, kept).fit_folds(), []
+        values_by_source = Surrogate(steps, kept).fit_folds()
+        errors = []
         with Progress("checking", len(steps)) as progress:
             for step, run in zip(steps, observations, strict=True):
                 progress.update(len(errors), run.table_name)

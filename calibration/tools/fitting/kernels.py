@@ -166,7 +166,8 @@ def _read_benchmark_table(config: Mapping[str, Any]) -> Iterator[MeasuredKernel]
     """Yield the kernels in the fit config's benchmark CSV, skipping very short ones."""
     min_time = parse_quantity(config["shortest"], "s")
     min_fit_time = parse_quantity(config.get("fit_from", config["shortest"]), "s")
-    fitted_kinds, counts = _group_constants(config), Counter[str]()
+    fitted_kinds = _group_constants(config)
+    counts = Counter[str]()
     dtype_bytes = get_dtype_bytes(config["precision"])
     row_filter = {
         "device": config["device"],
@@ -237,7 +238,8 @@ def parse_attention_row(row: CsvRow) -> tuple[tuple[KernelWork, ...], Flop]:
     )
     shard = ShardSpec(float(row["batch"]))
     forward_flop = 2.0 * shard.samples * num_heads * seq_len * seq_len * (key_dim + value_dim)
-    forward, backward = attention.forward(shard), attention.backward_input(shard)
+    forward = attention.forward(shard)
+    backward = attention.backward_input(shard)
     if row["direction"] == "both":
         return (*forward, *backward), (1 + _BACKWARD_FLOP_RATIO) * forward_flop
     if row["direction"] == "forward":

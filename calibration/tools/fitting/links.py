@@ -39,7 +39,8 @@ _SIGNIFICANT_DIGITS = 4  # in the written profile
 def load_link_problem(name: str) -> LinkFitProblem:
     """Load the fit described by `calibration/fits/links/NAME.toml`."""
     config = tomllib.loads((LINK_FITS_DIR / f"{name}.toml").read_text("utf-8"))
-    plans, measured = [], []
+    plans = []
+    measured = []
     for score_file_name in config["on"].split(", "):
         score_file = read_score_file(_find_score_file(score_file_name))
         for row in score_file.rows:

@@ -76,7 +76,8 @@ def _iter_runs(file: ScoreFile) -> Iterator[PublishedRun]:
 
 
 def _find_changes(first: PublishedRun, second: PublishedRun) -> set[str]:
-    one, other = first.settings, second.settings
+    one = first.settings
+    other = second.settings
     changed = {key for key in {*one, *other} if one.get(key) != other.get(key)}
     return changed - _DEPENDENT_KEYS or changed
 
@@ -95,14 +96,16 @@ def _classify(first: PublishedRun, second: PublishedRun) -> RatioKind | None:
 
 def predict_run(file: ScoreFile, run: PublishedRun) -> tuple[SweepPoint, float]:
     """Return a run's prediction without its source, and the log of measured ÷ predicted time."""
-    plan, quantity = resolve_plan(run.plan), timed_quantity(file, run.row)
+    plan = resolve_plan(run.plan)
+    quantity = timed_quantity(file, run.row)
     if not plan.is_run and (values := load_held_out_values().get(file.organisation)):
         plan = plan.with_profile(build_plan_profile(plan, values))
     metrics = add_ranges(predict_metrics(plan, "analytical"), plan, [FABRIC, HOST])
     assert quantity
     measured = run.row.measured[quantity]
     if quantity == "tokens_per_s_per_device":
-        quantity, measured = "tokens_per_s", measured * metrics.devices
+        quantity = "tokens_per_s"
+        measured = measured * metrics.devices
     error = log(measured / getattr(metrics, quantity))
     point = SweepPoint(
         settings={}, devices=metrics.devices, plan=plan.source, status="completed", measures=metrics

@@ -124,7 +124,8 @@ def _solve_linearized(
         changes = residuals(_list_neighbours(log_values)) - residuals(log_values[np.newaxis])
         return changes / _FINITE_DIFF_STEP
 
-    start, (low, high) = linear_model.log_values, _log_bounds(config)
+    start = linear_model.log_values
+    low, high = _log_bounds(config)
     return least_squares(
         lambda log_values: residuals(log_values[np.newaxis])[:, 0],
         start,
@@ -188,7 +189,8 @@ def fit(config: FitConfig, rows: FitDataset) -> ProfileFit:
     while True:
         linear_model = _linearize(config, rows, log_values)
         optimum = _solve_linearized(config, rows, rows.all_rows, linear_model)
-        log_values, num_rounds = optimum.x, num_rounds + 1
+        log_values = optimum.x
+        num_rounds = num_rounds + 1
         change = np.abs(log_values - linear_model.log_values).max()
         if change < _CONVERGENCE_TOLERANCE or num_rounds == _MAX_ROUNDS:
             break
@@ -269,7 +271,8 @@ def format_profile(profile_fit: ProfileFit, date: str) -> str:
     constants = {fixed.name: fixed.text for fixed in config.fixed}
     constants |= {name: format_constant(name, value) for name, value in profile_fit.values.items()}
     constants |= {name: constants[source] for name, source in config.tied.items()}
-    num_rows, tables = len(profile_fit.rows.ids), [path.stem for path in config.score_files]
+    num_rows = len(profile_fit.rows.ids)
+    tables = [path.stem for path in config.score_files]
     is_listed = len(tables) < _MIN_FILES_TO_ABBREVIATE
     tables_text = " and ".join(tables) if is_listed else f"{len(tables)} tables"
     free_names = [name for name in profile_fit.values if name not in profile_fit.at_bound]

@@ -103,7 +103,8 @@ def fit_weights(ratios: Sequence[MeasuredRatio]) -> Differences:
     # The weight of more GPUs need not cover what a shared fabric or a slow host explains.
     explained = [bound.independent * bool(bound.differences.more_gpus) for bound in bounds]
     errors = np.minimum(errors, np.sqrt((errors**2 - np.square(explained)).clip(0)))
-    shares, num_sources = np.repeat(_list_shares(ratios), 2), len({r.source for r in ratios})
+    shares = np.repeat(_list_shares(ratios), 2)
+    num_sources = len({r.source for r in ratios})
     # Half the conformal correction for so few sources, as in `shortest_interval`.
     level = (1 + COVERAGE_LEVEL) / 2 * (1 + 0.5 / num_sources)
     # The dual program has one constraint per weight, and the weights are its shadow prices.
@@ -132,7 +133,8 @@ def score_held_out(ratios: Sequence[MeasuredRatio]) -> dict[RatioKind, RangeScor
     scores = {}
     for kind in (kind for kind in get_args(RatioKind) if any(r.kind == kind for r in ratios)):
         of_kind = [ratio for ratio in ratios if ratio.kind == kind]
-        inside, widths = 0.0, []
+        inside = 0.0
+        widths = []
         for ratio, share in zip(of_kind, _list_shares(of_kind), strict=True):
             weights = weights_without[ratio.source]
             low, high = -ratio.faster.evaluate(weights), ratio.slower.evaluate(weights)

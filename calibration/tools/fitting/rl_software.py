@@ -102,7 +102,8 @@ def _fit_values(observations: Sequence[_Observation]) -> dict[str, float]:
     for _ in range(_NUM_ITERATIONS):
         terms = slopes * np.exp(log_values)
         predicted = intercepts + terms.sum(axis=1)
-        errors, jacobian = np.log(predicted / measured), terms / predicted[:, None]
+        errors = np.log(predicted / measured)
+        jacobian = terms / predicted[:, None]
         weighted = jacobian.T * 2 / (_ERROR_SCALE**2 + errors**2)
         gradient = weighted @ errors + precision * (log_values - log_prior)
         log_values -= np.linalg.solve(weighted @ jacobian + np.diag(precision), gradient) / 2
@@ -142,7 +143,8 @@ def _print_errors(runs: Sequence[RlRun], predictions: Sequence[Mapping[str, floa
 
 def main(paths: Sequence[str]) -> None:
     """Print the fit on all sources, and the errors of each source under the fit on the others."""
-    runs, observations = read_rl_runs(paths or [RL_RUNS_DIR]), list[_Observation]()
+    runs = read_rl_runs(paths or [RL_RUNS_DIR])
+    observations = list[_Observation]()
     with Progress("predicting", len(runs)) as progress:
         for num_done, run in enumerate(runs):
             progress.update(num_done, run.id)

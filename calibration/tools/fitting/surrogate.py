@@ -62,7 +62,8 @@ def linearize(plan: ResolvedPlan, values: ParameterValues) -> Tangent:
         plan: Its profile must be layered.
         values: Overrides of the plan's parameters.
     """
-    profile, applicable = profile_with_parameters(plan, values), applicable_parameters(plan)
+    profile = profile_with_parameters(plan, values)
+    applicable = applicable_parameters(plan)
     names = [name for name in fitted_parameter_names() if name in applicable]
     time, ratios = vary_parameters(plan, profile, dict.fromkeys(names, 1 + _FINITE_DIFF_STEP))
     elasticities = {name: (ratio - 1) / _FINITE_DIFF_STEP for name, ratio in ratios.items()}

@@ -53,7 +53,8 @@ _WEIGHTS = np.array([1.0, 0.3, 0.3])  # a step's time follows the sum of both pa
 
 def build_plan(configuration: Configuration) -> Plan:
     """Return a full-size job that runs a configuration's code."""
-    sharding, checkpointing = configuration.sharding, configuration.checkpointing
+    sharding = configuration.sharding
+    checkpointing = configuration.checkpointing
     model: dict[str, Any] = {"name": _MODELS[configuration.model], "sequence_length": 1024}
     parallelism = {
         "tensor": 2 if configuration.tensor else 1,
@@ -133,9 +134,12 @@ def fit_call_costs(measured: BlockTimes) -> CallCosts:
     names = {call for item in items if isinstance(item, HostTask) for call, _ in item.calls}
     names |= {"fsdp1_root", "fsdp2_root"}  # which only stacks have
     calls = [(phase, name) for phase in ("forward", "backward") for name in sorted(names)]
-    rows, targets, unit = [], [], predict_python_times(PLAIN, {})[0]
+    rows = []
+    targets = []
+    unit = predict_python_times(PLAIN, {})[0]
     for name in FITTED:
-        actual, launches = scale_to_gpu_host(measured[name]), predict_python_times(name, {})
+        actual = scale_to_gpu_host(measured[name])
+        launches = predict_python_times(name, {})
         weights = _WEIGHTS / actual
         if Configuration.parse(name).skips_wrappers_without_gradients:
             weights[-1] = 0.0

@@ -45,7 +45,8 @@ def measure_blocks(
         for name in names:
             torch.compiler.reset()
             # ZeRO-3 stops prefetching if a model alternates between training and inference.
-            trained, frozen = build(name), build(name)
+            trained = build(name)
+            frozen = build(name)
             with gc_disabled():
                 rounds = [
                     _time_round(plain, trained, frozen) for _ in range(_WARMUP_ROUNDS + num_rounds)
@@ -59,7 +60,8 @@ def measure_fsdp(build: Callable[[], Any], sharding: str, num_rounds: int) -> li
     torch.set_num_threads(1)
     with fake_mesh() as mesh, warnings.catch_warnings(record=True):
         plain = [build_tiny_model(Configuration.parse(PLAIN), depth, mesh) for depth in _DEPTHS]
-        (unsharded, _, inputs), (model, blocks, _) = build(), build()
+        unsharded, _, inputs = build()
+        model, blocks, _ = build()
         sharded = tiny_models.apply_fsdp(model, blocks, sharding, mesh["dp"])
 
         def time_passes(module: torch.nn.Module) -> NDArray[np.float64]:

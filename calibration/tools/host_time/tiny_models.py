@@ -25,8 +25,12 @@ from rehearsal.calibration.tools.host_time.configurations import (
 )
 from rehearsal.calibration.tools.host_time.cpu_substitutes import substitute_gpu_kernels
 
-_TP_SIZE, _DP_SIZE = 2, 2
-_WIDTH, _HEAD_DIM, _VOCABULARY, _NUM_TOKENS = 16, 8, 16, 4
+_TP_SIZE = 2
+_DP_SIZE = 2
+_WIDTH = 16
+_HEAD_DIM = 8
+_VOCABULARY = 16
+_NUM_TOKENS = 4
 _NUM_EXPERTS = 2  # a CPU runs a grouped GEMM as a loop
 _COLUMN_LINEARS = ("self_attn.[qkv]_proj", "mlp.gate_proj", "mlp.up_proj")
 _ROW_LINEARS = ("self_attn.o_proj", "mlp.down_proj")

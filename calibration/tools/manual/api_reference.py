@@ -106,7 +106,8 @@ def _iter_function_blocks(function: Any) -> Iterator[str]:
             parameters.append("*")
         if parameter.name != "self":
             parameters.append(_format_parameter(parameter))
-    name, return_type = function.__name__, signature.return_annotation
+    name = function.__name__
+    return_type = signature.return_annotation
     text = f"{name}({', '.join(parameters)}) -> {return_type}"
     if len(text) > _LINE_WIDTH:
         lines = "".join(f"    {parameter_text},\n" for parameter_text in parameters)

@@ -55,7 +55,9 @@ _LINK_PROFILE = "gloo-emulated"
 _RECOMPUTED_REMARK = "# These predictions were recomputed after the runs, by the `again` command."
 _STUDY_MODULES = {"study": sleep_kernel_plans, "real": real_kernel_plans, "apart": async_plans}
 _POSITIVE_INT = click.IntRange(min=1)
-_LINK_REPEATS, _STUDY_REPEATS, _ORDER_REPEATS = 9, 3, 5
+_LINK_REPEATS = 9
+_STUDY_REPEATS = 3
+_ORDER_REPEATS = 5
 
 
 def main(arguments: Sequence[str] | None = None) -> int:
@@ -223,7 +225,8 @@ def _run_study(  # noqa: PLR0913 - one per command-line option
         for row in sampled_rows:
             click.echo(f"{row.sampled_plan.name:44}{_format_predictions(row)}")
         return
-    rows, remarks = list(sampled_rows), []
+    rows = list(sampled_rows)
+    remarks = []
     if resume and path.exists():
         rows = merge_for_resume(load_rows(path, study.METRIC_NAMES), sampled_rows)
         remarks = [_RECOMPUTED_REMARK] if _RECOMPUTED_REMARK in path.read_text("utf-8") else []
@@ -271,7 +274,8 @@ def _print_row(row: StudyRow, *, is_as_predicted: bool) -> None:
 
 
 def _print_summary(rows: Sequence[StudyRow]) -> None:
-    errors, contention_counts = summarize_rows(rows), count_contended(rows)
+    errors = summarize_rows(rows)
+    contention_counts = count_contended(rows)
     if errors is None:
         return
     if num_unfinished := sum(row.measurement is None for row in rows):

@@ -189,8 +189,10 @@ def ks_distance(p: Sequence[Ratio], q: Sequence[Ratio]) -> Ratio:
 
 def measure_row(row: StudyRow, repeats: Count) -> StudyRow:
     """Run a plan for at least `repeats` synchronization cycles and add its measurement."""
-    load, plan = getloadavg()[0], Plan.from_mapping(row.sampled_plan.tables)
-    sync, num_workers = plan.synchronization, plan.world_size
+    load = getloadavg()[0]
+    plan = Plan.from_mapping(row.sampled_plan.tables)
+    sync = plan.synchronization
+    num_workers = plan.world_size
     num_steps = _TARGET_RUN_TIME / row.predicted_time
     if sync.portions:
         num_steps *= num_workers / sync.portions

@@ -45,7 +45,8 @@ from rehearsal.simulator.prediction.resolve import resolve_plan
 from rehearsal.topologies.units import Count, Ratio, Seconds
 
 NAME = "loss-curves"
-_NUM_WORKERS, _GLOBAL_BATCH_SIZE = 3, 48
+_NUM_WORKERS = 3
+_GLOBAL_BATCH_SIZE = 48
 _STEPS_PER_WORKER = 10
 _LEARNING_RATE = 0.05  # the same as in real runs
 _TARGET_LOSS_POSITION: Ratio = 0.6  # as a fraction of the run
@@ -125,7 +126,8 @@ def build_scheme_plan(scheme: str, step_time: str = "2 s") -> Plan:
 
 def build_problem(plan: Plan, seed: int) -> ModuleProblem:
     """Build the digit classification problem, with the same initial weights as a real run."""
-    model, (images, labels) = plan.build_model(), read_digits()
+    model = plan.build_model()
+    images, labels = read_digits()
     return ModuleProblem(
         build_module(model, seed=seed),
         torch.from_numpy(images).float(),
@@ -140,7 +142,8 @@ def compare_curves(
     plan: Plan, seed: int, world: LocalWorld, num_steps: Count = _STEPS_PER_WORKER
 ) -> TimeToLoss:
     """Measure the time to the target loss in simulation and in a real run."""
-    load, problem = getloadavg()[0], build_problem(plan, seed)
+    load = getloadavg()[0]
+    problem = build_problem(plan, seed)
     curve, batches = simulate_curve(plan, problem, seed, num_steps)
     target_loss = curve.loss_at(_TARGET_LOSS_POSITION * curve.points[-1].time)
     real_points = measure_real_curve(

@@ -146,7 +146,8 @@ def _sample_pipeline(rng: Random, budget: StepBudget, *, has_replicas: bool) -> 
     num_hosts = int(budget.network.num_hosts)
     stage_counts = [p for p in (2, 3, 4) if num_hosts % p == 0 and num_hosts // p > 1]
     num_stages = rng.choice(stage_counts) if has_replicas else num_hosts
-    dp_size, num_microbatches = num_hosts // num_stages, rng.randrange(2, 7)
+    dp_size = num_hosts // num_stages
+    num_microbatches = rng.randrange(2, 7)
     pipeline_fraction = 0.5 if has_replicas else 1.0  # of the communication time
     num_serial_sends = 2 * (num_microbatches + num_stages - 2)
     message_bytes = budget.network.bytes_in_time(

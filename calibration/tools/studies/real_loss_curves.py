@@ -81,7 +81,8 @@ def measure_real_curve(  # noqa: PLR0913, PLR0917 - all describe one run
     `synchronization.portions`. `seed` determines the initial parameters and the step time jitter.
     """
     plan = resolve_plan(plan)
-    is_async, step_count = plan.synchronization.spec.has_independent_workers, int(num_steps)
+    is_async = plan.synchronization.spec.has_independent_workers
+    step_count = int(num_steps)
     num_shards = plan.synchronization.portions or plan.world_size
     batch_indices = [
         batches.sample(k % num_shards, k // num_shards)
@@ -174,7 +175,8 @@ def _iter_loss_points(
     plan: ResolvedPlan, problem: Problem, snapshots_by_rank: Sequence[Sequence[ParameterSnapshot]]
 ) -> Iterator[LossPoint]:
     """Yield the loss over time of the global model: the server's, or the workers' mean."""
-    workers, servers = snapshots_by_rank[: plan.world_size], snapshots_by_rank[plan.world_size :]
+    workers = snapshots_by_rank[: plan.world_size]
+    servers = snapshots_by_rank[plan.world_size :]
     start_time = min(worker_snapshots[0].time for worker_snapshots in workers)
     yield LossPoint(0.0, problem.loss(problem.start))
     sync = plan.synchronization

@@ -208,7 +208,8 @@ def load_rows(path: Path, metric_names: Sequence[str]) -> list[StudyRow]:
     Raises:
         ResultsError: The file or one of its rows cannot be read.
     """
-    document, rows = results_file.read(path), []
+    document = results_file.read(path)
+    rows = []
     for row_number, values in enumerate(document["row"], start=1):
         try:
             rows.append(
@@ -221,7 +222,9 @@ def load_rows(path: Path, metric_names: Sequence[str]) -> list[StudyRow]:
 
 
 def _deserialize_row(values: PlanTable, metric_names: Sequence[str], environment: str) -> StudyRow:
-    name, kind, tables = values["name"], values["kind"], json.loads(values["plan"])
+    name = values["name"]
+    kind = values["kind"]
+    tables = json.loads(values["plan"])
     if "network" in tables.get("cluster", {}):  # rows without the key ran with node k on host k
         tables["cluster"]["network"].setdefault("placement", "rank")
     row = StudyRow(

@@ -46,7 +46,8 @@ def receive(
     connection: socket.socket, flow_id: int, size: int, end_times: dict[int, float]
 ) -> None:
     """Receive `size` bytes and record when the last one arrived."""
-    remaining, buffer = size, bytearray(CHUNK_BYTES)
+    remaining = size
+    buffer = bytearray(CHUNK_BYTES)
     while remaining > 0:
         num_received = call_or_exit(connection.recv_into, buffer, min(remaining, CHUNK_BYTES))
         if not num_received:

@@ -141,10 +141,8 @@ def _iter_unequal_values(
         key = f"{prefix}{name}"
         # A missing top-level section counts as empty, so that its keys are listed singly.
         default: dict[str, Any] | None = None if prefix or key in _METADATA_KEYS else {}
-        first_value, second_value = (
-            first_config.get(name, default),
-            second_config.get(name, default),
-        )
+        first_value = first_config.get(name, default)
+        second_value = second_config.get(name, default)
         if isinstance(first_value, Mapping) and isinstance(second_value, Mapping):
             yield from _iter_unequal_values(first_value, second_value, f"{key}.")
         elif first_value != second_value:
@@ -246,7 +244,8 @@ class _InseparableKeys(Exception):  # noqa: N818 - control flow, not an error
 
     def __init__(self, changed_keys: frozenset[str], blamed_keys: frozenset[str]) -> None:
         super().__init__(changed_keys, blamed_keys)
-        self.changed_keys, self.blamed_keys = changed_keys, blamed_keys
+        self.changed_keys = changed_keys
+        self.blamed_keys = blamed_keys
 
 
 class _SubsetEvaluator:
@@ -259,7 +258,9 @@ class _SubsetEvaluator:
         changes: dict[str, KeyChange],
         engine: Engine,
     ) -> None:
-        self._first, self._second, self._engine = first_plan, second_plan, engine
+        self._first = first_plan
+        self._second = second_plan
+        self._engine = engine
         self._changes = changes
         self._cache: dict[frozenset[str], MetricVector] = {}
         self._steps: dict[frozenset[str], tuple[MetricVector, PointMetrics]] = {}  # without `run.*`

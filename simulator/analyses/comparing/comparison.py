@@ -74,7 +74,8 @@ class Comparison(ComparisonData, Reported):
 
     def to_json(self) -> dict[str, Any]:
         """Return the result as JSON-serializable data, in SI base units."""
-        costs, plans = self.costs, (self.first, self.second)
+        costs = self.costs
+        plans = (self.first, self.second)
         interval = metric_column("interval_s", get=lambda metrics: list(metrics.interval_s))
         return {
             "schema_version": SCHEMA_VERSION,

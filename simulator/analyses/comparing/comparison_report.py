@@ -261,7 +261,8 @@ def _list_notes(comparison: ComparisonData, points: Sequence[SweepPoint]) -> lis
     for name, point in zip(("Before", "After"), points, strict=False):
         if (metrics := point.measures) and metrics.memory_verdict != "yes":
             verdict = "close to OOM" if metrics.fits else "out of memory"
-            peak, capacity = metrics.memory_peak_bytes, metrics.memory_capacity_bytes
+            peak = metrics.memory_peak_bytes
+            capacity = metrics.memory_capacity_bytes
             usage = f"{format_memory(peak)} of {format_memory(capacity)}"
             notes.append(f"{name} the change, the job is {verdict}, with {usage}.")
         if time := RESCALED_STEP.format_cell(point, dash=""):

@@ -18,9 +18,12 @@ from rehearsal.simulator.planning.text.argument_names import resolve_key
 from rehearsal.simulator.planning.text.suggestions import unknown_dotted_key_issue
 from rehearsal.topologies import catalogue
 
-SCHEME_KEY, TOPOLOGY_KEY = "synchronization.scheme", "cluster.network.topology"
+SCHEME_KEY = "synchronization.scheme"
+TOPOLOGY_KEY = "cluster.network.topology"
 _RUN_LENGTH_NAMES = ("tokens", "samples", "epochs", "steps")
-_ASSUMED_TOKENS, _ASSUMED_SAMPLES, _ASSUMED_RL_STEPS = 100e9, 100e6, 1000
+_ASSUMED_TOKENS = 100e9
+_ASSUMED_SAMPLES = 100e6
+_ASSUMED_RL_STEPS = 1000
 _GROUP_SIZES = (1, 2, 3, 4, 6, 8, 12, 16, 32, 64)
 
 
@@ -112,7 +115,8 @@ def build_controls(plan: Plan, extra_keys: Iterable[str] = ()) -> dict[str, list
 
 def read_values(plan: Plan, controls: Iterable[Control]) -> dict[str, Any]:
     """Return what each control shows for a plan, by key; None for its `unset_label`."""
-    written, effective = dump_written_keys(plan), plan.model_dump(by_alias=True)
+    written = dump_written_keys(plan)
+    effective = plan.model_dump(by_alias=True)
     return {
         control.key: get_by_dotted_key(written if control.unset_label else effective, control.key)
         for control in controls

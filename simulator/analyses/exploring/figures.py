@@ -101,7 +101,8 @@ def predict_figures(plan: Plan) -> Figures:
 
 
 def _describe_memory(result: Prediction) -> Headline:
-    peak, device = result.memory_peak_bytes, result.memory_device
+    peak = result.memory_peak_bytes
+    device = result.memory_device
     detail = f"{format_memory(peak)} of {format_memory(device.memory)} per {device_noun(device)}"
     return Headline(memory_verdict(result), None, detail, is_alarming=result.fits != "yes")
 
@@ -124,7 +125,8 @@ def _describe_run(result: Prediction) -> tuple[dict[str, Headline], str]:
         duration = Headline("endless", None, str(error), is_alarming=True)
         return {"duration": duration, "cost": Headline("unknown", None, "")}, "–"
     assert cost
-    total, price = Headline("no price", None, "enter one in USD/GPU-hour"), "–"
+    total = Headline("no price", None, "enter one in USD/GPU-hour")
+    price = "–"
     if cost.money is not None:
         total = _describe_estimate(result, cost.money, format_dollars)
         price = f"${cost.price:,.2f} per {device_noun(result.cluster.device)}-hour"
@@ -134,7 +136,8 @@ def _describe_run(result: Prediction) -> tuple[dict[str, Headline], str]:
 
 def _describe_job(result: Prediction) -> dict[str, str]:
     plan = result.plan
-    cluster, network = plan.cluster, plan.cluster.network
+    cluster = plan.cluster
+    network = plan.cluster.network
     links = "none"
     if network and cluster.nodes > 1:
         links = f"{network.adapters_per_node} x {network.link} per node"

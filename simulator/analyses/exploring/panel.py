@@ -54,8 +54,10 @@ class Panel:
         self._edits: dict[str, Any] = {}
         self._is_updating = False
         self._inputs = {control.key: self._build_input(control) for control in self._controls}
-        self._messages, self._figures = ipywidgets.HTML(), ipywidgets.HTML()
-        self._plan_text, self._progress = ipywidgets.HTML(), ipywidgets.Output()
+        self._messages = ipywidgets.HTML()
+        self._figures = ipywidgets.HTML()
+        self._plan_text = ipywidgets.HTML()
+        self._progress = ipywidgets.Output()
         self.widget = ipywidgets.VBox(
             [
                 ipywidgets.HTML(render_style(), layout={"display": "none"}),
@@ -112,7 +114,8 @@ class Panel:
         """Predict the plan with a control's new value."""
         if self._is_updating:
             return
-        key, value = control.key, parse_value(text.strip())
+        key = control.key
+        value = parse_value(text.strip())
         original_value = read_values(self._original, [control])[key]
         with self._report_errors():
             self._edits = drop_obsolete_edits(self._edits, key, value)
@@ -136,7 +139,8 @@ class Panel:
             if found.best is None:
                 raise RehearsalError(found.answer)
             self.current = predict_figures(found.best)
-            self._original, self._edits = found.best, {}
+            self._original = found.best
+            self._edits = {}
             is_complete = found.is_complete and not found.is_interrupted
             caveat = "" if is_complete else " The search was cut short, so a faster one may exist."
             self._show_current(f"This is the fastest layout found that fits safely.{caveat}")

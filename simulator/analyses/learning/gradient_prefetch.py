@@ -41,7 +41,8 @@ class GradientPrefetcher:
     """Computes the queued local steps of several workers together, in batched gradient calls."""
 
     def __init__(self, problem: Problem, sampler: BatchSampler) -> None:
-        self._problem, self._sampler = problem, sampler
+        self._problem = problem
+        self._sampler = sampler
         self._stacked_problem = problem if isinstance(problem, StackedProblem) else None
         self._stack_size = min(_MAX_STACKED_SAMPLES // sampler.local_batch_size, _MAX_STACK_SIZE)
         self._pending: dict[LocalSteps, None] = {}  # an ordered set

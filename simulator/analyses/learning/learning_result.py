@@ -85,7 +85,8 @@ class TrainingResult:
 
     def to_json(self, target: float) -> dict[str, Any]:
         """Return JSON-serializable data in SI units, for the target loss `target`."""
-        curve, target_point = self.curve, self.curve.reaches(target)
+        curve = self.curve
+        target_point = self.curve.reaches(target)
         return {
             "plan": self.plan.title,
             "settings": dict(self.settings),

@@ -55,10 +55,12 @@ def _draw_panel(axes: Axes, panel: Mapping[str, LossCurve], target: float) -> No
     A dot marks where a run reaches the target, and a cross marks where it diverges.
     """
     for index, (name, curve) in enumerate(panel.items()):
-        points, colour = curve.points, LINE_COLOURS[index % len(LINE_COLOURS)]
+        points = curve.points
+        colour = LINE_COLOURS[index % len(LINE_COLOURS)]
         line_style = _LINE_STYLES[index // len(LINE_COLOURS) % len(_LINE_STYLES)]
         # The first point is at time 0, which a log axis cannot show.
-        times, losses = [point.time for point in points[1:]], [point.loss for point in points[1:]]
+        times = [point.time for point in points[1:]]
+        losses = [point.loss for point in points[1:]]
         diverged_at = curve.diverged_at
         axes.plot(times, losses, color=colour, linestyle=line_style, linewidth=1.6, label=name)
         if target_point := curve.reaches(target):

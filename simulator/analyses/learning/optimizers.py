@@ -92,7 +92,8 @@ def lbfgs(lr: float, history_size: int) -> Optimizer:
     def step(gradient: FloatArray) -> FloatArray:
         nonlocal previous
         if previous is not None:
-            param_diff, grad_diff = -previous[0], gradient - previous[1]
+            param_diff = -previous[0]
+            grad_diff = gradient - previous[1]
             # Skip pairs without positive curvature; they would break the update.
             if param_diff @ grad_diff > _EPS * (grad_diff @ grad_diff):
                 curvature_pairs.append((param_diff, grad_diff))
@@ -111,7 +112,8 @@ def _two_loop_recursion(
     gradient: FloatArray, curvature_pairs: deque[tuple[FloatArray, FloatArray]]
 ) -> FloatArray:
     """Multiply `gradient` by the L-BFGS approximation of the inverse Hessian."""
-    direction, alphas = gradient, []
+    direction = gradient
+    alphas = []
     for param_diff, grad_diff in reversed(curvature_pairs):
         alpha = (param_diff @ direction) / (param_diff @ grad_diff)
         direction = direction - alpha * grad_diff

@@ -17,7 +17,8 @@ class OuterOptimizer:
 
     def __init__(self, hyperparameters: Hyperparameters) -> None:
         """Start with an empty momentum buffer."""
-        self._lr, self._momentum = hyperparameters.outer_rate, hyperparameters.outer_momentum
+        self._lr = hyperparameters.outer_rate
+        self._momentum = hyperparameters.outer_momentum
         self._velocity: FloatArray | float = 0.0
 
     def __call__(self, pseudo_gradient: FloatArray) -> FloatArray:

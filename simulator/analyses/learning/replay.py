@@ -61,7 +61,8 @@ class _Replay:
     ) -> None:
         self.points = [LossPoint(0.0, 0, 0, task.problem.loss(algorithm.shared_parameters))]
         self.num_steps = 0
-        self._algorithm, self._task = algorithm, task
+        self._algorithm = algorithm
+        self._task = task
         self._remaining_points = self._iter_points(history, next_step_counts)
         self._now = 0.0
         self._diverged_at: float | None = None
@@ -76,14 +77,18 @@ class _Replay:
     @property
     def curve(self) -> LossCurve:
         """The loss curve up to the current point."""
-        samples, now = self._task.sampler.local_batch_size * self.num_steps, self._now
+        samples = self._task.sampler.local_batch_size * self.num_steps
+        now = self._now
         rates = (self._algorithm.num_updates / now, samples / now) if now else (0.0, 0.0)
         return LossCurve(self.points, *rates, diverged_at=self._diverged_at)
 
     def _iter_points(self, history: RunHistory, next_step_counts: list[int]) -> Iterator[LossPoint]:
-        algorithm, task = self._algorithm, self._task
-        handle_event, prefetch = algorithm.handle_event, algorithm.prefetch
-        next_eval_step, total_steps = 0.0, 0
+        algorithm = self._algorithm
+        task = self._task
+        handle_event = algorithm.handle_event
+        prefetch = algorithm.prefetch
+        next_eval_step = 0.0
+        total_steps = 0
         events = zip(history.events, history.cumulative_steps, next_step_counts, strict=True)
         for event, total_steps, next_step_count in events:
             handle_event(event)
@@ -93,7 +98,8 @@ class _Replay:
             if total_steps < next_eval_step or algorithm.num_updates == self.points[-1].updates:
                 continue
             next_eval_step = total_steps + history.target_steps / _POINTS_PER_CURVE
-            self._now, self.num_steps = event.time, total_steps
+            self._now = event.time
+            self.num_steps = total_steps
             loss = task.problem.loss(algorithm.shared_parameters)
             if not isfinite(loss) or loss > _DIVERGENCE_FACTOR * self.points[0].loss:
                 self._diverged_at = event.time

@@ -76,7 +76,8 @@ class ModelReplica:
         """Start from the problem's initial parameters."""
         self.parameters = task.problem.start.copy()
         self.num_steps = 0
-        self._task, self._worker = task, worker
+        self._task = task
+        self._worker = worker
         self._optimizer = task.build_optimizer()
         self._prefetched: LocalSteps | None = None
 
@@ -94,7 +95,8 @@ class ModelReplica:
         if end_step > self.num_steps:
             local_steps = self._prefetched or self._make_local_steps(end_step)
             self.parameters = self._task.prefetcher.finish(local_steps)
-            self.num_steps, self._prefetched = end_step, None
+            self.num_steps = end_step
+            self._prefetched = None
 
     def _make_local_steps(self, end_step: int) -> LocalSteps:
         return LocalSteps(

@@ -188,7 +188,8 @@ class CollectiveScaling(Reported):
 
     @override
     def _build_report(self, *, explain: bool = False) -> TableReport:
-        view, defaults = self._build_view(), self._list_defaults()
+        view = self._build_view()
+        defaults = self._list_defaults()
         table = view.build_table([*_COLUMNS, *defaults], (), explain=explain)
         warnings = dict.fromkeys(warning for point in self.points for warning in point.warnings)
         notes = [INTERRUPTED] * self.is_interrupted

@@ -119,7 +119,8 @@ def answer_question(
     findings: Sequence[Finding],
 ) -> list[str]:
     """State the thresholds, or else how the curves compare or which point is best."""
-    axis, kinds = grid.numeric_axis, {finding.kind for finding in findings}
+    axis = grid.numeric_axis
+    kinds = {finding.kind for finding in findings}
     if axis and not limits and kinds <= {"knee"}:
         if comparison := compare_curves(grid, axis, quantity):
             return comparison
@@ -154,7 +155,8 @@ def _do_curves_tie(grid: SweepGrid, axis: SweepAxis, quantity: Quantity) -> bool
 
 def _describe_best(grid: SweepGrid, quantity: Quantity, best: Position) -> list[str]:
     """Name the best point and those that tie, and compare it on the axis that matters most."""
-    point, size = grid.points[best], _get_fixed_axis(grid, quantity)
+    point = grid.points[best]
+    size = _get_fixed_axis(grid, quantity)
     axes = [axis for axis in grid.axes if axis is not size]
     ties = _find_ties(grid, quantity, best, axes)
     names = merge_phrases((axis.keys, _name_values(axis, ties[axis.index])) for axis in axes)
@@ -241,9 +243,11 @@ def _find_ties(
 
     If only some values of an axis tie, they must also have the same cell in the table.
     """
-    labels, target = [[label] for label in best], quantity.get(grid.points[best]) or 0.0
+    labels = [[label] for label in best]
+    target = quantity.get(grid.points[best]) or 0.0
     for axis in axes:
-        close, equal = [], []
+        close = []
+        equal = []
         for label in axis.phrases:
             points = (grid.points.get(axis.move(position, label)) for position in product(*labels))
             values = [*map(quantity.get, points)]
@@ -258,7 +262,8 @@ def _find_ties(
 
 def _name_values(axis: SweepAxis, labels: list[str]) -> str:
     """Name some values of an axis; empty if they are all of them."""
-    every, is_span = [*axis.phrases], axis.numbers and len(axis.keys) == 1 < len(labels)
+    every = [*axis.phrases]
+    is_span = axis.numbers and len(axis.keys) == 1 < len(labels)
     if labels == every:
         return ""
     if is_span and labels == every[-len(labels) :]:
@@ -285,7 +290,8 @@ def _describe_rival(
     label = next(iter(grid.points))[axis.index]
     if quantity.measure_spread([point, line.get(label)]) < log(_MIN_NOTABLE_RATIO):
         label = max(line, key=lambda each: quantity.rank(line[each]))
-    name, start = axis.phrases[label], ""
+    name = axis.phrases[label]
+    start = ""
     if len(axes) > 1 and axis is max(axes, key=lambda each: _measure_effect(grid, quantity, each)):
         subject = axis.name if axis.name.isupper() and axis.name != "GPU" else f"The {axis.name}"
         start = f"{subject} {'matter' if axis.is_plural else 'matters'} most: "
@@ -297,7 +303,8 @@ def _describe_rival(
         + f" {word} {grid.describe(key, varying)}" * bool(varying)
         for key, pair in pairs.items()
     ]
-    last, text = [*pairs.values()][-1], ", and ".join(figures)
+    last = [*pairs.values()][-1]
+    text = ", and ".join(figures)
     ends = _format_ratio_range(quantity, *last) if " times" in text else ""
     clause = f"with {name} it is {text}{ends}"
     if quantity.best == "highest" and " times" in text:

@@ -60,10 +60,8 @@ def list_kept_columns(rows: Sequence[tuple[Any, Mapping[str, Any]]]) -> list[Col
     counts = {id(point): kept[NICS_KEY] for point, kept in rows if point.plan and kept}
     defaults = set()
     for cluster in (point.plan.cluster for point, _ in rows if id(point) in counts):
-        device, link = (
-            catalogue.get_device(cluster.device),
-            catalogue.get_link(cluster.network.link),
-        )
+        device = catalogue.get_device(cluster.device)
+        link = catalogue.get_link(cluster.network.link)
         defaults.add(
             count_default_nics(device, cluster.devices_per_node, link, cluster.network.bandwidth)
         )
@@ -76,7 +74,8 @@ def list_step_defaults(
     """Return a column for each default that moves a step time, a peak or a cost."""
 
     def list_ratios(point: Any, key: str, value: Any) -> list[Ratio]:
-        own, other = point.measures, _predict_with(point.plan, key, value, engine)
+        own = point.measures
+        other = _predict_with(point.plan, key, value, engine)
         costs = [run.cost_usd for run in (other.run, get_run(point)) if run and run.cost_usd]
         ratios = [other.step_time_s / own.step_time_s, *(costs[0] / cost for cost in costs[1:])]
         return [*ratios, other.memory_peak_bytes / own.memory_peak_bytes]

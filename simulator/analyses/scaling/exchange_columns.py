@@ -55,7 +55,8 @@ def get_algorithm_times(point: SweepPoint) -> tuple[Seconds | None, Seconds | No
     metrics = point.measures
     if not (point.plan and metrics and metrics.algorithm_ratio):
         return None, None
-    time, other = metrics.step_time_s, metrics.algorithm_ratio * metrics.step_time_s
+    time = metrics.step_time_s
+    other = metrics.algorithm_ratio * metrics.step_time_s
     return (time, other) if is_limited_to_library(point.plan) else (other, time)
 
 

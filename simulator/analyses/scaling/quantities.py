@@ -86,7 +86,8 @@ def list_quantities(
     rate = columns.TOKENS_PER_S if has_tokens else columns.SAMPLES_PER_S
 
     def get_rate_interval(point: Any) -> tuple[float, float]:
-        work, (low, high) = rate.get(point) * point.measures.step_time_s, point.measures.interval_s
+        work = rate.get(point) * point.measures.step_time_s
+        low, high = point.measures.interval_s
         return work / high, work / low
 
     def declare_ratio(name: str, spec: str, *, per_gpu: bool) -> Quantity:

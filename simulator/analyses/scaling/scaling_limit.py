@@ -130,7 +130,8 @@ def compare_device_counts(
     before: tuple[SweepPoint, PointMetrics], after: tuple[SweepPoint, PointMetrics]
 ) -> SizeIncrease:
     """Return the speedup and bottleneck from `before` to `after`, which has more devices."""
-    (smaller_point, smaller), (larger_point, larger) = before, after
+    smaller_point, smaller = before
+    larger_point, larger = after
     speedup = larger.samples_per_s / smaller.samples_per_s
     bottleneck = find_bottleneck(smaller, larger)
     cost_before = smaller.device_seconds_per_sample(bottleneck)

@@ -99,7 +99,8 @@ _STEP_INTERVAL = columns.metric_column(
 
 def arrange_points(scalings: Sequence[ScalingData]) -> SweepGrid:
     """Return the grid of one sweep, or of the same sweep of several plans."""
-    first, names = scalings[0], number_duplicates([plan_name(each.plan) for each in scalings])
+    first = scalings[0]
+    names = number_duplicates([plan_name(each.plan) for each in scalings])
     entries = [
         ({PLAN_KEY: name, **point.settings} if names[1:] else point.settings, point)
         for name, scaling in zip(names, scalings, strict=True)
@@ -114,7 +115,8 @@ def build_view(
     scalings: Sequence[ScalingData], *, has_energy: bool = False, baselines: Baselines | None = None
 ) -> SweepView:
     """Arrange the points, and choose the quantity unless the user has."""
-    first, grid = scalings[0], arrange_points(scalings)
+    first = scalings[0]
+    grid = arrange_points(scalings)
     quantities = list_quantities(scalings, baselines)
     asked = first.quantity or next((LIMIT_KINDS[name].quantity for name in first.limits), None)
     name = asked or choose_quantity(scalings, grid, quantities)
@@ -128,7 +130,8 @@ def build_view(
     # A swept model replaces the one after which an untitled plan is named.
     named = (each.plan for each in scalings if each.plan.title or "model.name" not in each.keys)
     names = dict.fromkeys(map(plan_name, named))
-    limits, findings = list_limits(first.limits, quantities), get_findings(scalings)
+    limits = list_limits(first.limits, quantities)
+    findings = get_findings(scalings)
     subject = ", ".join(names)
     if subject and not (first.plan.title or scalings[1:]):
         subject += name_hardware(first.plan.cluster, first.changed_keys)
@@ -195,8 +198,10 @@ def _list_columns(
     scalings: Sequence[ScalingData], view: SweepView, *, has_energy: bool, explain: bool
 ) -> list[columns.PointColumn]:
     """Return the figures of a point's row."""
-    points, quantities = [*view.grid.points.values()], list_quantities(scalings)
-    keys, has_run = scalings[0].changed_keys, any(map(get_run, points))
+    points = [*view.grid.points.values()]
+    quantities = list_quantities(scalings)
+    keys = scalings[0].changed_keys
+    has_run = any(map(get_run, points))
     nouns = {cluster_noun(point.plan.cluster) for point in points if point.plan}
     devices = f"{nouns.pop() if len(nouns) == 1 else 'device'}s"
     figures = [
@@ -258,7 +263,8 @@ def _iter_notes(
     scalings: Sequence[ScalingData], view: SweepView, caveats: Sequence[str], *, explain: bool
 ) -> Iterator[str]:
     """Yield what could change the decision, the most important first."""
-    grid, points = view.grid, [*view.grid.points.values()]
+    grid = view.grid
+    points = [*view.grid.points.values()]
     feasible = [point for point in points if point.is_feasible]
     if not explain:  # the details have it among the notes of each sweep
         yield from list_fit_notes(*(point.plan for point in points))
@@ -307,7 +313,8 @@ def _describe_draws(points: Sequence[SweepPoint]) -> list[str]:
 
 def _iter_fabric_warning(view: SweepView) -> Iterator[str]:
     """Warn if another point is clearly faster than the best one on a shared fabric."""
-    grid, best = view.grid, find_best(view.grid, view.quantity)
+    grid = view.grid
+    best = find_best(view.grid, view.quantity)
     if best is None or view.quantity.name not in {"step time", "duration", "throughput"}:
         return
     exponent = 1 if view.quantity.best == "lowest" else -1
@@ -329,6 +336,7 @@ def _iter_fabric_warning(view: SweepView) -> Iterator[str]:
 
 def draw_scalings(scalings: Sequence[ScalingData]) -> Figure:
     """Plot what the report shows, and the cost beside a duration that the user did not ask for."""
-    view, cost = build_view(scalings), list_quantities(scalings)["cost"]
+    view = build_view(scalings)
+    cost = list_quantities(scalings)["cost"]
     is_duration = view.quantity.name == "duration" and not (scalings[0].quantity or view.limits)
     return view.draw([cost] * (is_duration and any(map(cost.get, view.grid.points.values()))))

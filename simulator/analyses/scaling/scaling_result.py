@@ -148,7 +148,9 @@ class Scaling(ScalingData, Reported):
 
     def _find_ties(self) -> dict[int, str]:
         """Name the keys over which a point's step time ties with another's, by the point's id."""
-        grid, step_time, ties = arrange_points([self]), list_quantities([self])["step_time"], {}
+        grid = arrange_points([self])
+        step_time = list_quantities([self])["step_time"]
+        ties = {}
         names = short_names(self.keys)
         for position, point in grid.points.items():
             ties[id(point)] = ", ".join(

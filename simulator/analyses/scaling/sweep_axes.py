@@ -18,7 +18,8 @@ from rehearsal.topologies.units import UnitError, parse_quantity, split_quantity
 PLAN_KEY = "plan"
 """Stands for the base plan in a sweep of several."""
 
-_NODES, _DEVICE = ("cluster.nodes",), ("cluster.device",)
+_NODES = ("cluster.nodes",)
+_DEVICE = ("cluster.device",)
 
 Position = tuple[str, ...]
 """A point's label on each axis."""
@@ -145,7 +146,8 @@ def build_grid(
     # A constant that only some schemes have, such as a period, goes into their labels.
     owners = {key: cause for each in causes for key, cause in each.items() if key not in varying}
     axes: list[SweepAxis] = []
-    columns, ignored = [], []
+    columns = []
+    ignored = []
     for group in (group for group in key_groups if varying.intersection(group)):
         keys = [key for key in group if key in varying]
         shown = keys + [key for key in swept if owners.get(key) in keys]
@@ -221,7 +223,8 @@ def _to_number(value: object) -> float | None:
 
 def _name_all(values: Mapping[str, Any]) -> str:
     """Name the values of one axis, such as `diloco (2 workers, period 100)`."""
-    words, figures = list[str](), list[str]()
+    words = list[str]()
+    figures = list[str]()
     for key, value in values.items():
         if value is not None:
             is_word = isinstance(value, str) and _to_number(value) is None

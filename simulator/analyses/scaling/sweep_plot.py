@@ -69,7 +69,8 @@ def draw_sweep(
     Further quantities get curves beside it, if no key needs the panels.
     """
     figure = Figure(figsize=(_MIN_WIDTH, 1.0), layout="constrained")
-    axis, quantity = grid.numeric_axis, quantities[0]
+    axis = grid.numeric_axis
+    quantity = quantities[0]
     if all(quantity.column.get(point) is None for point in grid.points.values()):
         figure.set_layout_engine("none")
         figure.text(0.012, 0.2, f"No point has a known {quantity.name}.", color=ALERT_COLOUR)
@@ -100,7 +101,8 @@ def _draw_curves(
     x_axis = grid.numeric_axis
     assert x_axis
     others = [axis for axis in grid.axes if axis is not x_axis]
-    panel_axes, curve_axes = others[:-1], others[-1:]
+    panel_axes = others[:-1]
+    curve_axes = others[-1:]
     labels = [*curve_axes[0].phrases.values()] if curve_axes else [""]
     panels = [
         (_convert_for_axis(quantity, grid.points.values()), positions)
@@ -163,7 +165,8 @@ def _add_legend(figure: Figure, handles: dict[str, Any]) -> None:
     """Put the legend below the panels, in as few rows as fit, and make the figure taller."""
     if not handles:
         return
-    widths, room = [0.65 + _CHAR_WIDTH * len(name) for name in handles], figure.get_figwidth()
+    widths = [0.65 + _CHAR_WIDTH * len(name) for name in handles]
+    room = figure.get_figwidth()
     per_row = len(widths) if sum(widths) < room else max(1, int(room / max(widths)))
     figure.set_figheight(figure.get_figheight() + 0.2 * ceil(len(widths) / per_row))
     figure.legend(handles.values(), handles, loc="outside lower center", ncols=per_row)
@@ -300,7 +303,8 @@ def _draw_bars(figure: Figure, grid: SweepGrid, quantity: Quantity) -> None:
     """Draw a bar for each point, the best on top; a step's bar shows its components."""
     known = {k: p for k, p in grid.points.items() if quantity.column.get(p) is not None}
     order = sorted(known, key=lambda k: (not known[k].is_feasible, quantity.rank(known[k])))
-    points, labels = [known[each] for each in order], [fill(grid.describe(k), 40) for k in order]
+    points = [known[each] for each in order]
+    labels = [fill(grid.describe(k), 40) for k in order]
     figure.set_size_inches(
         _MIN_WIDTH + _CHAR_WIDTH * min(40, max(map(len, labels))), 1.4 + _ROW_HEIGHT * len(points)
     )
@@ -312,10 +316,8 @@ def _draw_bars(figure: Figure, grid: SweepGrid, quantity: Quantity) -> None:
             add_step_legend(figure, [point.measures for point in points], num_columns=3)
             return
     colours = [LINE_COLOURS[0] if point.is_feasible else MUTED_COLOUR for point in points]
-    values, texts = (
-        [*map(quantity.column.get, points)],
-        (quantity.column.format_cell(p) + " (OOM)" * (not p.is_feasible) for p in points),
-    )
+    values = [*map(quantity.column.get, points)]
+    texts = (quantity.column.format_cell(p) + " (OOM)" * (not p.is_feasible) for p in points)
     draw_labelled_bars(axes, range(len(points)), values, texts, height=0.7, color=colours)
     axes.set_yticks(range(len(labels)), labels)
     axes.set(xmargin=0.2, ylim=(len(labels) - 0.5, -0.5))
@@ -332,7 +334,8 @@ def _draw_heatmap(figure: Figure, grid: SweepGrid, quantity: Quantity) -> None:
     for row, position in enumerate(rows.values()):
         line = grid.get_line(across, position)
         for column, point in enumerate(map(line.get, across.phrases)):
-            colour, text_colour = "whitesmoke", ALERT_COLOUR
+            colour = "whitesmoke"
+            text_colour = ALERT_COLOUR
             if value := quantity.get(point):
                 colour = to_hex(colormaps["Blues"](0.1 + 0.9 * abs(np.log(value / best)) / span))
                 text_colour = contrasting_text_colour(colour)

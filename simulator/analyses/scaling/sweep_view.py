@@ -143,7 +143,8 @@ class SweepView(NamedTuple):
         self, get_times: Callable[[Any], tuple[Seconds | None, Seconds | None]]
     ) -> list[str]:
         """Give both times of the point where they are furthest apart, at the largest size."""
-        grid, axis = self.grid, self.grid.size_axis
+        grid = self.grid
+        axis = self.grid.size_axis
         positions = [each for each, point in grid.points.items() if point.is_feasible]
         if axis and positions:
             largest = max((each[axis.index] for each in positions), key=axis.numbers.__getitem__)

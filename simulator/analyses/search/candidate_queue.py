@@ -49,7 +49,8 @@ class CandidateQueue:
         self, estimator: LayoutEstimator, memory_limit: Bytes, pruned: Counter[str]
     ) -> None:
         space = estimator.space
-        self._space, self._pruned = space, pruned
+        self._space = space
+        self._pruned = pruned
         self._slack = space.neighbour_slack
         self._max_layer_layouts = _MAX_ROUGH_LAYER_LAYOUTS if space.is_rough else _MAX_LAYER_LAYOUTS
         self._memory_limit = MEMORY_TOLERANCE * memory_limit
@@ -128,7 +129,8 @@ class CandidateQueue:
 
     def _queue_sharded(self, bound: Seconds, layout: Layout) -> None:
         """Queue a layout if it may fit, adding the least time of data parallelism to `bound`."""
-        estimator, ideal_pipeline = self.estimator, self.estimator.estimate_ideal_pipeline(layout)
+        estimator = self.estimator
+        ideal_pipeline = self.estimator.estimate_ideal_pipeline(layout)
         shardings = [
             layout._replace(zero=zero, shard=shard) for zero, shard in self._space.shardings(layout)
         ]
@@ -210,7 +212,8 @@ class CandidateQueue:
 
     def _queue_neighbours(self, time: Seconds, layout: Layout) -> None:
         """Queue a visit to the layouts adjacent to `layout`, prioritized by its step `time`."""
-        layer_layout, sizes = LayerLayout.from_layout(layout), _LAYER_SIZES(layout)
+        layer_layout = LayerLayout.from_layout(layout)
+        sizes = _LAYER_SIZES(layout)
         if time < self._best_times.get(layer_layout, inf):
             self._best_times[layer_layout] = time
             self._best_size_times[sizes] = min(time, self._best_size_times.get(sizes, inf))

@@ -99,10 +99,12 @@ def describe_winner(name: str, point: SweepPoint, goal: Goal, scope: str) -> str
         scope: What qualifies the claim, such as ` within the limits`.
     """
     assert point.measures
-    run, uncertain = point.measures.run, _GOALS["time"]
+    run = point.measures.run
+    uncertain = _GOALS["time"]
     bounds = [*map(format_seconds, point.measures.interval_s)]
     if run and run.cost_high_usd and goal.column is COST:
-        uncertain, bounds = goal, [*map(COST.format, (run.cost_low_usd, run.cost_high_usd))]
+        uncertain = goal
+        bounds = [*map(COST.format, (run.cost_low_usd, run.cost_high_usd))]
     elif run and run.duration_high_s:
         uncertain = _GOALS["days"]
         bounds = [*map(DURATION.format, (run.duration_low_s, run.duration_high_s))]

@@ -49,7 +49,8 @@ class ShardingEstimate:
     def __init__(
         self, plan: ResolvedPlan, costs: LayerCosts, get_cost_model: Callable[[], CostModel]
     ) -> None:
-        self._plan, self._get_cost_model = plan, get_cost_model
+        self._plan = plan
+        self._get_cost_model = get_cost_model
         self._hook_times: dict[str, Seconds] = {}
         self._sharding = sharding = plan.sharding
         self._zero_stage = sharding.zero_stage if sharding else 0
@@ -126,7 +127,8 @@ class ShardingEstimate:
 
     def peak_tensor_bytes(self, layout: Layout, pipeline: PipelineEstimate) -> Bytes:
         """Return the peak size of all tensors on the GPU that needs most memory [B]."""
-        num_microbatches, unsharded_grad_bytes = pipeline.num_microbatches, 0.0
+        num_microbatches = pipeline.num_microbatches
+        unsharded_grad_bytes = 0.0
         if self._zero_stage > 1 and not self._reduces_every_microbatch(num_microbatches):
             # Unsharded gradients accumulate until the last micro-batch.
             num_chunks = layout.num_stages // layout.pipeline
@@ -159,7 +161,8 @@ class ShardingEstimate:
         if layout.zero < 2 or not self._plan.traits.uses_torch_sharding:
             return 0.0
         if layout.recompute not in self._hook_times:
-            plan, cost_model = self._plan, self._get_cost_model()
+            plan = self._plan
+            cost_model = self._get_cost_model()
             tasks = [
                 Repeat(
                     (build_library_task(count_sharding_calls(plan, layer, layout.recompute)),),
@@ -174,26 +177,31 @@ class ShardingEstimate:
 
     def step_time(self, layout: Layout, pipeline: PipelineEstimate) -> Seconds:
         """Return the step time, including data parallelism and the optimizer [s]."""
-        parallelism, num_microbatches = self._plan.parallelism, pipeline.num_microbatches
+        parallelism = self._plan.parallelism
+        num_microbatches = pipeline.num_microbatches
         largest_rank = max(pipeline.ranks, key=lambda rank: rank.num_parameters)
         reduce_rate, hsdp_rate, gather_rate = self._collective_times_for_rank(largest_rank)
         time = pipeline.time + self._update_time_per_param * self._num_updated_params(largest_rank)
         if self._zero_stage > 1:  # passes with collectives between their layers do not pair
             time += pipeline.hidden_time
-        forward, backward = pipeline.forward_time, pipeline.backward_time
+        forward = pipeline.forward_time
+        backward = pipeline.backward_time
         num_chunks = layout.num_stages // layout.pipeline
-        overlaps, num_params = self._plan.synchronization.overlap, largest_rank.num_parameters
+        overlaps = self._plan.synchronization.overlap
+        num_params = largest_rank.num_parameters
         num_slots = num_microbatches + (layout.pipeline - 1) / num_chunks  # includes the bubble
         # This rate applies before the last micro-batch.
         early_hsdp_rate = 0.0 if self._sharding and self._sharding.defers_all_reduce else hsdp_rate
         if self._zero_stage == 3:
-            has_prefetch, sharding = parallelism.prefetch > 0, self._sharding
+            has_prefetch = parallelism.prefetch > 0
+            sharding = self._sharding
             assert sharding
             # Frozen weights are gathered, but have no gradients to reduce.
             trainable_bytes = self._dtype_bytes * max(num_params, 1.0)
             gather_rate *= 1 + largest_rank.frozen_bytes / trainable_bytes
             regathers = parallelism.reshard and not sharding.keeps_params_after_backward
-            forward_rate, regather_rate = gather_rate, gather_rate * regathers
+            forward_rate = gather_rate
+            regather_rate = gather_rate * regathers
             if sharding.keeps_params_until_step_end and not parallelism.reshard:
                 forward_rate = gather_rate / num_microbatches  # one gather per step
             backward_rate = regather_rate
@@ -282,7 +290,8 @@ class ShardingEstimate:
 
     @cached_property
     def _update_time_per_param(self) -> Seconds:
-        plan, cost_model = self._plan, self._get_cost_model()
+        plan = self._plan
+        cost_model = self._get_cost_model()
         gpu_fraction = 1 - plan.training.cpu_update_fraction
         time = gpu_fraction * plan.optimizer.bytes_accessed / cost_model.copy_bandwidth
         if plan.training.has_cpu_optimizer:
@@ -304,7 +313,9 @@ class ShardingEstimate:
 
         The entries are the gradient reduction, HSDP's all-reduce and the all-gather.
         """
-        sharding, num_params, no_cost = self._sharding, self._params_per_collective, (0.0, 0.0)
+        sharding = self._sharding
+        num_params = self._params_per_collective
+        no_cost = (0.0, 0.0)
         gradients = GradBuffer(num_params, self._grad_dtype_bytes)
         grad_bytes = compressed_bytes(self._plan.synchronization, gradients)
         if sharding is None:
@@ -334,7 +345,8 @@ class ShardingEstimate:
         self, pattern: Pattern, axes: tuple[Axis, Axis], num_bytes: Bytes
     ) -> tuple[Seconds, Seconds]:
         """Return one collective's time per dense and per expert parameter [s]."""
-        message_time, expert_fraction = self._get_cost_model().message_time, self._expert_fraction
+        message_time = self._get_cost_model().message_time
+        expert_fraction = self._expert_fraction
         dense_time, expert_time = (
             param_fraction
             and message_time(Message("states", pattern, axis, num_bytes * param_fraction))

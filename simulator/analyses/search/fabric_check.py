@@ -73,7 +73,8 @@ def check_fabric(
     Args:
         points: The predicted layouts that may be chosen, the best first.
     """
-    best, plan = points[0], get_resolved_point_plan(points[0])
+    best = points[0]
+    plan = get_resolved_point_plan(points[0])
     variant = shared_fabric_variant(plan.cluster, plan.built_cluster, plan.profile)
     if variant is None:
         return None

@@ -116,7 +116,8 @@ class HardwareSearchData:
 def cluster_sort_key(result: HardwareResult) -> tuple[float, float]:
     """Return the key that ranks configurations by the objective; smaller is better."""
     assert result.search and result.point and result.point.measures  # noqa: PT018 - narrows types
-    request, metrics = result.search.request, result.point.measures
+    request = result.search.request
+    metrics = result.point.measures
     # Per token or sample, because a swept batch size or sequence length changes a step's work.
     time = 1 / metrics.throughput
     match request.objective:
@@ -143,7 +144,8 @@ def get_point(result: HardwareResult) -> SweepPoint:
 
 def _are_equal(best: HardwareResult, other: HardwareResult) -> bool:
     assert best.search and best.point and other.point  # noqa: PT018 - narrows types
-    lowest, value = cluster_sort_key(best)[0], cluster_sort_key(other)[0]
+    lowest = cluster_sort_key(best)[0]
+    value = cluster_sort_key(other)[0]
     if best.search.request.objective == "devices":
         return lowest == value
     return is_too_close(best.point, other.point, lowest, value)

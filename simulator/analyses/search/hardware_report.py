@@ -112,7 +112,8 @@ def build_hardware_report(
     goal = _select_goal(search)
     table = _build_table(search, has_energy=has_energy, explain=explain)
     # The first of each is a note, and the others are details.
-    gains, failures = _list_gains(search, goal) if goal else [], [*_iter_failures(results)]
+    gains = _list_gains(search, goal) if goal else []
+    failures = [*_iter_failures(results)]
     details = [*gains[1:], *failures[1:], *table.notes, *_list_details(search)] if explain else []
     assumed = _describe_assumptions(search)
     notes = [*filter(None, _list_notes(search, [*failures[:1], *gains[:1]]))]
@@ -208,7 +209,8 @@ def _build_threshold_table(curves: Curves | None, settings: Sequence[Mapping[str
     """Give each row the threshold of its curve, if there are too many for the conclusion."""
     if not (curves and (axis := curves.grid.numeric_axis)):
         return Table([])
-    known, key = curves.grid.settings, axis.keys[0]
+    known = curves.grid.settings
+    key = axis.keys[0]
     positions = [
         next(k for k in known if {**row, key: known[k][key]}.items() <= known[k].items())
         for row in settings
@@ -278,7 +280,8 @@ def _is_tie(first: HardwareResult, second: HardwareResult) -> bool:
 
 
 def _list_notes(search: HardwareSearchData, row_notes: Sequence[str]) -> list[str]:
-    results, searches = list_shown_results(search), _list_searches(search)
+    results = list_shown_results(search)
+    searches = _list_searches(search)
     outdated = list_fit_notes(*(each.request.plan for each in searches))
     notes = [*outdated, describe_incomplete(searches)]
     run_notes = format_run_notes(map(get_point, results))
@@ -292,7 +295,8 @@ def _list_notes(search: HardwareSearchData, row_notes: Sequence[str]) -> list[st
     notes += [describe_imbalance(rows), describe_start(ranked_rows), coin_toss]
     if any(plan.synchronization != plans[0].synchronization for plan in plans):
         notes.append(format_step_warning(plans[0]))
-    risk, other = describe_fabric_risk(searches[0].fabric), search.best_if_shared
+    risk = describe_fabric_risk(searches[0].fabric)
+    other = search.best_if_shared
     if risk and other and other.settings != winner.settings:
         name = name_settings(other.settings)
         risk = f"The winner needs a tuned fabric: on a shared one, {name} is best."

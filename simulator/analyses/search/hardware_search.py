@@ -57,7 +57,8 @@ def search_hardware(
     Raises:
         PlanError: an invalid argument or plan.
     """
-    start_time, all_settings = time.monotonic(), expand_sweep(over, point_time=MIN_ANALYSIS_TIME)
+    start_time = time.monotonic()
+    all_settings = expand_sweep(over, point_time=MIN_ANALYSIS_TIME)
     if options.nodes:  # a search may skip most node counts, so they count as cheap points
         check_sweep_size({**over, "nodes": options.nodes})
     all_changes = [*map(expand_variant, all_settings)]
@@ -154,7 +155,8 @@ def build_result(
     point = get_shown_layout(search)
     if point is None:
         return HardwareResult(settings=settings, search=search)
-    excluded, run = "", get_run(point)
+    excluded = ""
+    run = get_run(point)
     if run and run.duration_s is None:
         excluded = "endless"
     elif lacks_price:

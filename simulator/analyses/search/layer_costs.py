@@ -117,7 +117,8 @@ class LayerCosts:
     def _block_and_head_share(self) -> tuple[Ratio, Ratio]:
         """The fastest block's and the head's share of the time of all layers."""
         elapsed = self.prefix_sums[:, CostColumn.FORWARD] + self.prefix_sums[:, CostColumn.BACKWARD]
-        shares, end = (np.diff(elapsed) / elapsed[-1]).tolist(), self.block_end
+        shares = (np.diff(elapsed) / elapsed[-1]).tolist()
+        end = self.block_end
         return min(shares[self.block_start : end], default=0.0), sum(shares[end:])
 
     def stage_costs(self, blocks_per_stage: tuple[int, ...]) -> tuple[CostTable, Bytes]:
@@ -159,7 +160,8 @@ def _compute_cost_rows(
     plan: ResolvedPlan, cost_model: CostModel, row_cache: CostRowCache
 ) -> CostTable:
     """Return the result of `_compute_layer_cost_row` for each layer of a plan."""
-    layers, shard_spec = plan.built_model.layers, plan.timing_shard_spec
+    layers = plan.built_model.layers
+    shard_spec = plan.timing_shard_spec
     parallelism = plan.parallelism
     row_index_by_layer: dict[Layer, int] = {}
     distinct_layer_costs: list[list[float]] = []
@@ -211,7 +213,8 @@ def _compute_layer_cost_row(
     plan: ResolvedPlan, layer: Layer, shard: ShardSpec, cost_model: CostModel
 ) -> list[float]:
     """Return one layer's `CostColumn` values, followed by its output and working bytes."""
-    parallelism, passes = plan.parallelism, lower_layer(plan, layer, shard)
+    parallelism = plan.parallelism
+    passes = lower_layer(plan, layer, shard)
     settings = plan.layer_settings(layer)
     forward = cost_model.items_timing(passes.forward, "forward")
     backward = cost_model.items_timing(passes.backward, "backward")

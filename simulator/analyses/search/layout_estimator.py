@@ -122,7 +122,8 @@ class LayoutEstimator:
     def bound_activations(self, layout: Layout) -> Bytes:
         """Return a lower bound on the peak activations over all stage splits [B]."""
         layer_costs = self.get_layer_costs(layout)
-        num_microbatches, pp_size = self.space.count_timed_microbatches(layout), layout.pipeline
+        num_microbatches = self.space.count_timed_microbatches(layout)
+        pp_size = layout.pipeline
         num_in_flight = (
             num_microbatches if layout.schedule == "gpipe" else min(num_microbatches, pp_size)
         )
@@ -141,12 +142,14 @@ class LayoutEstimator:
     def estimate_ideal_pipeline(self, layout: Layout) -> PipelineEstimate:
         """Estimate pipeline time and memory per rank as if all stages were equally large."""
         mean_costs = (self.get_layer_costs(layout).total / layout.pipeline).tolist()
-        time, memory = self.bound_time(layout), self.bound_activations(layout)
+        time = self.bound_time(layout)
+        memory = self.bound_activations(layout)
         rank_load = RankMemory(
             memory, mean_costs[CostColumn.PARAMETERS], mean_costs[CostColumn.EXPERT_PARAMETERS]
         )
         num_microbatches = self.space.count_timed_microbatches(layout)
-        forward, backward = mean_costs[CostColumn.FORWARD], mean_costs[CostColumn.BACKWARD]
+        forward = mean_costs[CostColumn.FORWARD]
+        backward = mean_costs[CostColumn.BACKWARD]
         backward = max(backward, mean_costs[CostColumn.HOST_TIME] - forward)
         return PipelineEstimate(time, 0.0, num_microbatches, forward, backward, (rank_load,))
 
@@ -208,7 +211,8 @@ class LayoutEstimator:
         if not self.space.is_behind_switches:  # the two directions may take different cables
             return 0.0
         cost_model = self._get_send_cost_model(layout)
-        cluster, dims = cost_model.cluster, cost_model.dims
+        cluster = cost_model.cluster
+        dims = cost_model.dims
         gpus_per_stage = min(dims.stage_stride, cluster.devices_per_node)
         num_nodes = ceil(dims.stage_stride * layout.pipeline / cluster.devices_per_node)
         sends = _count_sends(layout.schedule, layout.pipeline, layout.stages_per_rank, num_nodes)
@@ -337,7 +341,8 @@ def _count_sends(schedule: str, pp_size: int, num_chunks: int, num_parts: int) -
     parts = [rank * num_parts // pp_size for rank in path]
     activations = [(source, target) for source, target in pairwise(parts) if source != target]
     sends = activations + [(target, source) for source, target in activations]  # the gradients
-    per_part, per_link = Counter(source for source, _ in sends), Counter(sends)
+    per_part = Counter(source for source, _ in sends)
+    per_link = Counter(sends)
     return _SendCounts(max(per_part.values(), default=0), max(per_link.values(), default=0))
 
 

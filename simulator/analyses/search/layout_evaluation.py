@@ -59,7 +59,9 @@ class LayoutEvaluator:
         predictions: PointEvaluator,
         changes: Mapping[str, Any] | None = None,
     ) -> None:
-        self._request, self._predictions, self._changes = request, predictions, changes or {}
+        self._request = request
+        self._predictions = predictions
+        self._changes = changes or {}
         self._num_blocks = request.resolved.built_model.num_blocks
         self._min_work = _MIN_ROLLOUT_WORK if request.plan.rollout else MIN_PREDICTION_WORK
         self.work_done: Count = 0
@@ -173,7 +175,8 @@ def objective_sort_key(point: SweepPoint, request: SearchRequest) -> tuple[float
     """Return the key that ranks layouts by the search objective; smaller is better."""
     metrics = point.measures
     assert metrics is not None
-    time, num_devices = metrics.step_time_s, metrics.devices
+    time = metrics.step_time_s
+    num_devices = metrics.devices
     match request.objective:
         case "time":
             return time, num_devices

@@ -42,7 +42,8 @@ def name_layout(layout: Layout, peers: Sequence[Layout] | None = None) -> str:
 
     Given `peers`, it names only the settings that tell it from those with the same sizes.
     """
-    sizes, phrases = format_parallel_sizes(layout), _list_settings(layout)
+    sizes = format_parallel_sizes(layout)
+    phrases = _list_settings(layout)
     if peers is not None:
         twins = [_list_settings(peer) for peer in peers if format_parallel_sizes(peer) == sizes]
         phrases = [phrase for phrase in phrases if any(phrase not in twin for twin in twins)]

@@ -130,7 +130,9 @@ class LayoutOptimizer:
         evaluator: LayoutEvaluator,
         state: SearchState,
     ) -> None:
-        self._request, self._evaluator, self._state = request, evaluator, state
+        self._request = request
+        self._evaluator = evaluator
+        self._state = state
         self._space = estimator.space
         self._candidates = CandidateQueue(estimator, request.memory_limit, state.pruned)
         self._pool: list[_PendingCandidate] = []
@@ -144,7 +146,8 @@ class LayoutOptimizer:
         self._is_lockstep = not request.plan.is_run
         self._step_times: dict[Layout, Seconds] = {}  # of the layouts that fit safely
         self._sibling_estimates: dict[Layout, LayoutEstimate] = {}  # of those, by `_sibling_key`
-        self._exploration_budget, self._neighbour_budget = _EXPLORATION_BUDGET, _NEIGHBOUR_BUDGET
+        self._exploration_budget = _EXPLORATION_BUDGET
+        self._neighbour_budget = _NEIGHBOUR_BUDGET
         self._refined_layout: Layout | None = None
         self._refined_correction: Ratio = 1.0  # that layout's predicted ÷ estimated step time
         # Ratios of peak memory to its estimate, for layouts with similar activations.
@@ -175,7 +178,8 @@ class LayoutOptimizer:
 
     def find_fastest(self, limit: SearchLimit, on_predict: Callable[[Layout], None]) -> None:
         """Find only the fastest layout; `run` can continue from there."""
-        self._limit, self._on_predict = limit, on_predict
+        self._limit = limit
+        self._on_predict = on_predict
         self._predict_seeds()
         self._find_best()
 
@@ -324,7 +328,8 @@ class LayoutOptimizer:
             candidate = self._candidates.advance()
             pool_entry = candidate and self._add_candidate(*candidate)
             if pool_entry and self._priority(pool_entry) < best_priority and predicate(pool_entry):
-                best, best_priority = pool_entry, self._priority(pool_entry)
+                best = pool_entry
+                best_priority = self._priority(pool_entry)
         if best:
             self._pool.remove(best)
         return best
@@ -353,7 +358,8 @@ class LayoutOptimizer:
         Most of a layout's data-parallel time is assumed hidden, because its overlap is the least
         accurate part of an estimate.
         """
-        estimator, layouts = self._candidates.estimator, []
+        estimator = self._candidates.estimator
+        layouts = []
         for changed in self._space.single_changes(best):
             for layout in self._candidates.stage_variants(changed):
                 self._add_candidate(layout, estimator(layout))
@@ -362,7 +368,8 @@ class LayoutOptimizer:
         if best.stages and self._space.respects_pinned_stages(time_balanced):
             # The engine's own stage partition breaks ties differently and may be better.
             self._add_candidate(time_balanced, estimator(best))
-        neighbours, previous_best_time = {*layouts, time_balanced}, self._best_time
+        neighbours = {*layouts, time_balanced}
+        previous_best_time = self._best_time
         while self._best_time == previous_best_time and not self._must_stop():
             max_work = self._neighbour_budget / 2
             neighbour_entries = [
@@ -385,7 +392,8 @@ class LayoutOptimizer:
             and sibling.pipeline_time < _MIN_CORRECTION * pool_entry.estimate.pipeline_time
         ):
             return inf  # a predicted layout has the same sharding and clearly faster passes
-        best, shard = self._refined_layout, pool_entry.layout.shard
+        best = self._refined_layout
+        shard = pool_entry.layout.shard
         if best and best.shard and shard in {2 * best.shard, best.shard / 2}:
             is_adjacent = pool_entry.layout == best._replace(shard=shard)
             if is_adjacent:  # estimates misjudge groups that begin to span nodes

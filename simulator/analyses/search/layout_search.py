@@ -96,7 +96,8 @@ def suggest_first_change(
     If no single setting saves a quarter of the step time that `best` saves, each is also paired
     with the ZeRO stage and with the micro-batch size. Returns None if no change is an improvement.
     """
-    user_layout, best_layout = Layout.from_point(user_point), Layout.from_point(best)
+    user_layout = Layout.from_point(user_point)
+    best_layout = Layout.from_point(best)
     differing_fields = [
         name
         for name in LAYOUT_KEYS
@@ -240,7 +241,8 @@ def _run_search(
     if over_limits and not ranked:
         safe_points = [point for point in over_limits if fits_with_error_margin(point, request)]
         closest = find_closest_run(safe_points or over_limits, request.limits)
-    restrictions, checks = list_restrictions(request), not (is_interrupted or request.is_probe)
+    restrictions = list_restrictions(request)
+    checks = not (is_interrupted or request.is_probe)
     try:
         if (
             checks
@@ -304,7 +306,8 @@ def _search_node_counts(
                 predicted = f"{len(state.points)} layouts predicted"
                 progress.update(num_done, f"{predicted}, now {format_parallel_sizes(layout)}")
 
-            now, num_remaining = time.monotonic(), len(request.nodes) - num_done
+            now = time.monotonic()
+            num_remaining = len(request.nodes) - num_done
             allowed_points = _allowed_points(request, state.points.values())
             # Node counts are sorted, so the first one that works has the fewest GPUs.
             if allowed_points and request.objective == "devices":
@@ -338,7 +341,8 @@ def _build_optimizer(
     """Return the optimizer for one node count; its estimates are those of `assumed`, if given."""
     if request.plan.rollout:
         return SplitOptimizer(request, nodes, predictions, state)
-    evaluator, assumed = LayoutEvaluator(request, predictions), assumed or request
+    evaluator = LayoutEvaluator(request, predictions)
+    assumed = assumed or request
     space = SearchSpace(assumed, nodes)
     if assumed is request:
         estimator = state.build_estimator(space, request.plan.cluster.devices_per_node)

@@ -44,8 +44,11 @@ def explain_failure(search: Search, prober: Prober) -> Search:
 
 def _list_obstacles(search: Search, prober: Prober) -> list[Obstacle]:
     """Return the obstacle with each remedy, the least intrusive first, or else without one."""
-    request, plan, own = search.request, search.request.plan, search.own
-    num_gpus, batch = request.nodes[-1] * plan.cluster.devices_per_node, plan.batch.global_
+    request = search.request
+    plan = search.request.plan
+    own = search.own
+    num_gpus = request.nodes[-1] * plan.cluster.devices_per_node
+    batch = plan.batch.global_
     lean = None if plan.rollout else find_leanest_layout(request)
     layouts = [layout_overrides(plan, lean)] if lean else []
     layouts += [{}] if own.measures and own.devices == num_gpus else []
@@ -95,7 +98,8 @@ def _iter_advice(
 
 def _iter_relaxations(search: Search, prober: Prober) -> Iterator[tuple[str, SweepPoint | None]]:
     """Lift each constraint of the request in turn, and then add nodes."""
-    request, keep = search.request, prober.options.keep
+    request = search.request
+    keep = prober.options.keep
     if replace(request, margin=0.0).safe_memory_limit > request.safe_memory_limit:
         yield "--margin 0", _find_fit(prober, {}, margin=0.0, is_rough=True)
     if request.library:

@@ -88,10 +88,13 @@ def estimate_pipeline(
     layout: Layout, costs: LayerCosts, stage_costs: CostTable, conditions: PipelineConditions
 ) -> PipelineEstimate:
     """Estimate pipeline time and per-rank memory from the costs of the virtual stages."""
-    pp_size, num_microbatches = layout.pipeline, conditions.num_microbatches
+    pp_size = layout.pipeline
+    num_microbatches = conditions.num_microbatches
     rank_costs = _costs_by_rank(layout, stage_costs)
-    forward, backward = rank_costs[:, CostColumn.FORWARD], rank_costs[:, CostColumn.BACKWARD]
-    compute_time, pass_time = rank_costs[:, CostColumn.COMPUTE], forward + backward
+    forward = rank_costs[:, CostColumn.FORWARD]
+    backward = rank_costs[:, CostColumn.BACKWARD]
+    compute_time = rank_costs[:, CostColumn.COMPUTE]
+    pass_time = forward + backward
     steady_time = pass_time - _hidden_time(pp_size, pass_time, compute_time, conditions)
     if layout.chunks > 1:
         stage_times = stage_costs[:, CostColumn.FORWARD] + stage_costs[:, CostColumn.BACKWARD]
@@ -137,7 +140,8 @@ def bound_pipeline_time(
     layout: Layout, costs: LayerCosts, conditions: PipelineConditions
 ) -> Seconds:
     """Return a lower bound on the time of `estimate_pipeline` for equal or balanced stages [s]."""
-    pp_size, send_time = layout.pipeline, conditions.send_time
+    pp_size = layout.pipeline
+    send_time = conditions.send_time
     forward, backward, wgrad_time, compute_time, *_, host_time = (costs.total / pp_size).tolist()
     pass_time = forward + backward + (conditions.straggler_factor - 1) * compute_time
     steady_time = pass_time - _hidden_time(pp_size, forward + backward, compute_time, conditions)
@@ -187,7 +191,8 @@ def _exposed_time(
 
 def _costs_by_rank(layout: Layout, stage_costs: CostTable) -> CostTable:
     """Sum the virtual stages' time and memory per micro-batch for each pipeline rank."""
-    pp_size, rank_costs = layout.pipeline, stage_costs
+    pp_size = layout.pipeline
+    rank_costs = stage_costs
     if layout.schedule in {"zb-v", "dualpipe-v"}:  # rank r holds stages r and 2 p - 1 - r
         rank_costs = stage_costs[:pp_size] + stage_costs[pp_size:][::-1]
     elif layout.schedule == "dualpipe":  # half of the micro-batches run in each direction
@@ -205,9 +210,11 @@ def _pipeline_time(
     conditions: PipelineConditions,
 ) -> Seconds:
     """Return the time from the first forward to the last backward pass of a pipeline [s]."""
-    pp_size, num_microbatches = layout.pipeline, conditions.num_microbatches
+    pp_size = layout.pipeline
+    num_microbatches = conditions.num_microbatches
     num_chunks = layout.stages_per_rank
-    forward, wgrad_time = rank_costs[:, CostColumn.FORWARD], rank_costs[:, CostColumn.WGRAD]
+    forward = rank_costs[:, CostColumn.FORWARD]
+    wgrad_time = rank_costs[:, CostColumn.WGRAD]
     send_time = num_chunks * (conditions.send_time - conditions.flight_time)
     if conditions.has_blocking_sends:
         blocking_time = np.full(pp_size, 2 * send_time)
@@ -259,15 +266,20 @@ def _peak_activations(
             peak: CostTable = pp_size * saved_bytes + num_extra * chunk_bytes
             return peak
         case "zb-h1" | "zb-auto":
-            in_flight, num_deferred = pp_size - rank, rank
+            in_flight = pp_size - rank
+            num_deferred = rank
         case "zb-h2":
-            in_flight, num_deferred = 2 * (pp_size - rank) - 1, 2 * rank
+            in_flight = 2 * (pp_size - rank) - 1
+            num_deferred = 2 * rank
         case "zb-v":
-            in_flight, num_deferred = np.full(pp_size, 1.0 * pp_size), np.full(pp_size, pp_size / 2)
+            in_flight = np.full(pp_size, 1.0 * pp_size)
+            num_deferred = np.full(pp_size, pp_size / 2)
         case "dualpipe":
-            in_flight, num_deferred = np.full(pp_size, pp_size + 1.0), np.full(pp_size, pp_size / 2)
+            in_flight = np.full(pp_size, pp_size + 1.0)
+            num_deferred = np.full(pp_size, pp_size / 2)
         case "dualpipe-v":
-            in_flight, num_deferred = np.full(pp_size, pp_size + 0.5), np.full(pp_size, pp_size / 2)
+            in_flight = np.full(pp_size, pp_size + 0.5)
+            num_deferred = np.full(pp_size, pp_size / 2)
         case _:
             in_flight = pp_size - rank
     peak_bytes: CostTable = np.maximum(

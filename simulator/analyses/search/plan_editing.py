@@ -59,7 +59,8 @@ def apply_layout_to_text(
 
 def _layout_edits(plan_sections: Mapping[str, Any], best: Plan) -> dict[str, Any]:
     """Return the fewest plan key edits that apply the layout of `best`; None removes a key."""
-    layout, parallelism = get_layout(best), best.parallelism
+    layout = get_layout(best)
+    parallelism = best.parallelism
     edits: dict[str, Any] = {
         f"parallelism.{name}": None
         for name in plan_sections.get("parallelism", {})

@@ -90,7 +90,8 @@ def list_search_effects(search: SearchData) -> list[Effect]:
 
 
 def _build_table(search: SearchData, *, has_energy: bool, explain: bool) -> Table:
-    points, request = list_shown_layouts(search, explain=explain), search.request
+    points = list_shown_layouts(search, explain=explain)
+    request = search.request
     has_energy = has_energy or search.shows_energy or request.has_energy
     labels = Table.build([Column(None, "", partial(label_row, search), role="label")], points)
     figures = list_figure_columns(
@@ -101,7 +102,8 @@ def _build_table(search: SearchData, *, has_energy: bool, explain: bool) -> Tabl
 
 def format_title(search: SearchData) -> str:
     """Name the job and the layouts that were searched."""
-    plan, nodes = search.request.plan, search.request.nodes
+    plan = search.request.plan
+    nodes = search.request.nodes
     name = plan_name(plan)
     if not plan.title and len(nodes) == 1:
         name += f" on {format_gpu_count(nodes[0] * plan.cluster.devices_per_node)}"
@@ -132,7 +134,8 @@ def label_row(search: SearchData, point: SweepPoint) -> str:
 
 def _has_own_layout(search: SearchData) -> bool:
     """Whether the user wrote a layout; the keys of an invalid one are in `changes`."""
-    request, keys = search.request, search.own.settings.keys() - {"cluster.nodes"}
+    request = search.request
+    keys = search.own.settings.keys() - {"cluster.nodes"}
     return any(request.plan.is_written(key) or key in request.changes for key in keys)
 
 
@@ -149,7 +152,8 @@ def _rate(search: SearchData, point: SweepPoint) -> float:
 
 
 def _conclude(search: SearchData) -> list[str]:
-    request, own = search.request, _describe_own_layout(search) if _has_own_layout(search) else ""
+    request = search.request
+    own = _describe_own_layout(search) if _has_own_layout(search) else ""
     if not search.ranked:
         if search.nearest:
             return ["No run is within the limits.", f"The closest {search.nearest}."]
@@ -161,7 +165,8 @@ def _conclude(search: SearchData) -> list[str]:
             _to_sentence(obstacle.describe_remedy()),
         ]
     best, *others = map(Layout.from_point, list_shown_layouts(search))
-    name, goal = name_layout(best, others), select_goal(request, search.ranked)
+    name = name_layout(best, others)
+    goal = select_goal(request, search.ranked)
     name += f" on {pluralize(best.nodes, 'node')}" * (len(request.nodes) > 1)
     scope = " that fits safely" if _is_risk_worthwhile(search) else ""
     scope += " within the limits" if request.limits else ""
@@ -175,7 +180,8 @@ def _to_sentence(hint: str) -> str:
 
 
 def _describe_own_layout(search: SearchData) -> str:
-    own, request = search.own, search.request
+    own = search.own
+    request = search.request
     if get_rank(search, own) == 1:
         return "That is your layout."
     if get_rank(search, own):
@@ -193,7 +199,8 @@ def _describe_own_layout(search: SearchData) -> str:
 
 
 def _list_notes(search: SearchData, points: Sequence[SweepPoint]) -> list[str]:
-    training, goal = search.request.plan.training, select_goal(search.request)
+    training = search.request.plan.training
+    goal = select_goal(search.request)
     notes = [*list_fit_notes(search.request.plan), describe_incomplete([search])]
     for winner in search.ranked[:1]:
         notes += [describe({"row 1": winner}) for describe in (describe_imbalance, describe_start)]

@@ -136,7 +136,10 @@ def make_search_request(
     plan: ResolvedPlan, options: SearchOptions, changes: Mapping[str, Any]
 ) -> SearchRequest:
     """Validate the arguments of `search`, and raise one `PlanError` that lists all errors."""
-    nodes, keep, margin, budget = options.nodes, options.keep, options.margin, options.budget
+    nodes = options.nodes
+    keep = options.keep
+    margin = options.margin
+    budget = options.budget
     objective = "money" if options.objective == "cost" else options.objective
     limits, issues = parse_limits(options.within, is_search=True)
     issues += [

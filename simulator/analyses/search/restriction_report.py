@@ -26,7 +26,9 @@ _FIGURES = (DEVICES, metric_column("step_time_s"), DURATION, COST, ENERGY)
 
 def describe_gain(search: SearchData, restriction: Restriction, goal: Goal) -> str:
     """Say which option lifts a restriction that has a better layout, and what that gains."""
-    winner, better, gain = get_shown_layout(search), restriction.better, restriction.gain
+    winner = get_shown_layout(search)
+    better = restriction.better
+    gain = restriction.gain
     assert winner and better and gain  # noqa: PT018 - narrows types
     old = winner.settings
     changed = [key for key in restriction.kept if better.settings.get(key) != old.get(key)]

@@ -92,8 +92,11 @@ class RestrictionChecker:
         winner: SweepPoint,
         deadline: Seconds,
     ) -> None:
-        self._request, self._predictions, self._winner = request, predictions, winner
-        self._estimators, self._limit = state.estimators, SearchLimit(deadline, _MAX_WORK)
+        self._request = request
+        self._predictions = predictions
+        self._winner = winner
+        self._estimators = state.estimators
+        self._limit = SearchLimit(deadline, _MAX_WORK)
 
     @gc_disabled()
     def check_all(self) -> tuple[Restriction, ...]:
@@ -124,14 +127,17 @@ class RestrictionChecker:
         return (*checked, both) if needs_both else checked
 
     def _check(self, restriction: Restriction) -> Restriction:
-        request, best, best_gain = self._request, None, MIN_GAIN
+        request = self._request
+        best = None
+        best_gain = MIN_GAIN
         must_meet_limits = is_within_limits(self._winner, request.limits)
         rivals = self._search_without(restriction)
         for point in rivals.points.values():
             is_allowed = not must_meet_limits or is_within_limits(point, request.limits)
             gain = self._measure_gain(self._winner, point)
             if is_allowed and fits_with_error_margin(point, request) and best_gain < gain < inf:
-                best, best_gain = point, gain
+                best = point
+                best_gain = gain
         if best is None:
             return restriction._replace(
                 is_checked=rivals.is_complete and time.monotonic() < self._limit.deadline
@@ -161,7 +167,8 @@ class RestrictionChecker:
         """Search a plan whose layers have other costs. An RL job keeps the winner's layout."""
         kept = [LAYOUT_KEYS[name] for name in lifted.pinned]
         resolved = SearchInput(lifted.plan).replace(changes, kept).resolve()
-        lifted, state = replace(lifted, resolved=resolved), SearchState()
+        lifted = replace(lifted, resolved=resolved)
+        state = SearchState()
         if not lifted.plan.rollout:
             return self._search_node_counts(lifted, state, changes)
         winner = Layout.from_point(self._winner)
@@ -194,7 +201,8 @@ class RestrictionChecker:
         state: SearchState,
         changes: Mapping[str, str],
     ) -> None:
-        winner, plan = Layout.from_point(self._winner), lifted.plan
+        winner = Layout.from_point(self._winner)
+        plan = lifted.plan
         estimator = state.build_estimator(SearchSpace(lifted, nodes), plan.cluster.devices_per_node)
         evaluator = LayoutEvaluator(lifted, self._predictions, changes)
         optimizer = LayoutOptimizer(lifted, estimator, evaluator, state)
@@ -209,10 +217,8 @@ class RestrictionChecker:
         self, lifted: SearchRequest, nodes: int, max_time: Seconds, state: SearchState
     ) -> None:
         """Search an RL job again if its generators may change, or a much faster trainer exists."""
-        winner, optimizer = (
-            Layout.from_point(self._winner),
-            SplitOptimizer(lifted, nodes, self._predictions, state),
-        )
+        winner = Layout.from_point(self._winner)
+        optimizer = SplitOptimizer(lifted, nodes, self._predictions, state)
         frees_generators = any(
             LAYOUT_KEYS[name] in GENERATOR_KEYS for name in self._request.pinned - lifted.pinned
         )

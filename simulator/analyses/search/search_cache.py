@@ -34,7 +34,9 @@ class SearchCache:
     def __init__(
         self, request: SearchRequest, own: SweepPoint, predictions: PointEvaluator, max_work: Count
     ) -> None:
-        self._request, self._own, self._predictions = request, own, predictions
+        self._request = request
+        self._own = own
+        self._predictions = predictions
         # The size of a time budget matters only to searches that exceed it, which are not saved.
         arguments = vars(request) | {"resolved": None, "budget": None}
         limits = [max_work, cpu_time_limit(), memory_limit()]

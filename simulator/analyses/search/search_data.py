@@ -84,7 +84,8 @@ class Obstacle(NamedTuple):
         """Give the change and its result; empty if there is none."""
         if not (metrics := self.point and self.point.measures):
             return ""
-        step, peak = format_quantity(metrics.step_time_s, "s"), metrics.memory_peak_bytes
+        step = format_quantity(metrics.step_time_s, "s")
+        peak = metrics.memory_peak_bytes
         risk = ", OOM risk" * (metrics.memory_verdict != "yes")
         return f"with {self.remedy}, a layout fits ({step} per step, {format_memory(peak)}{risk})"
 
@@ -151,7 +152,8 @@ class SearchData:
 
     def list_overrides(self, point: SweepPoint) -> dict[str, Any]:
         """Return the overrides that give the user's plan a point's layout; None unsets one."""
-        plan, layout = self.request.plan, Layout.from_point(point)
+        plan = self.request.plan
+        layout = Layout.from_point(point)
         overrides = layout_overrides(plan, layout) if point.plan else dict(point.settings)
         if not plan.synchronization.spec.has_independent_workers:  # else it may exceed a worker
             overrides[LAYOUT_KEYS["shard"]] = layout.shard

@@ -150,7 +150,8 @@ def _iter_placeholder_splits(
         sections = parse_sections(content, [], Plan.kind)
     except PlanError:
         return
-    batch, cluster = sections["batch"], sections["cluster"]
+    batch = sections["batch"]
+    cluster = sections["cluster"]
     changes: dict[str, Any] = {}
     if "micro" in batch.model_fields_set and not batch.padding:
         changes["batch.padding"] = "none"  # as implied by `batch.micro`, which may be removed

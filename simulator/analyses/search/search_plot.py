@@ -48,7 +48,8 @@ def draw_search(search: SearchData) -> Figure:
 
 def draw_curves(curves: Curves | None) -> Figure | None:
     """Plot a search over a numeric key, next to its cost; None without such a key or a layout."""
-    points, cost = curves.grid.points.values() if curves else (), list_quantities([])["cost"]
+    points = curves.grid.points.values() if curves else ()
+    cost = list_quantities([])["cost"]
     if not (curves and any(point.is_feasible for point in points)):
         return None
     return curves.build_view().draw([cost] * (curves.show != "cost" and any(map(cost.get, points))))

@@ -123,7 +123,8 @@ class Search(SearchData, Reported):
         """Return the result as JSON-serializable data, in SI base units."""
         complete_ranges([*self.points, *self.risky])
         change = self.first_change
-        request, best_cost = self.request, self.cost
+        request = self.request
+        best_cost = self.cost
         return {
             "schema_version": SCHEMA_VERSION,
             "title": plan_name(request.plan),

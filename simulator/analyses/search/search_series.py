@@ -32,6 +32,7 @@ class SearchSeries:
     def get_groundwork(self, request: SearchRequest) -> Groundwork:
         """Return what all requests share that differ only in nodes, batch size or searched keys."""
         searched = (key for name, key in LAYOUT_KEYS.items() if name not in request.swept)
-        changes, ignored = request.changes, {BATCH_KEY, NODES_KEY, *searched}
+        changes = request.changes
+        ignored = {BATCH_KEY, NODES_KEY, *searched}
         job = [(key, changes[key]) for key in sorted(changes.keys() - ignored)]
         return self._jobs.setdefault(repr(job), Groundwork())

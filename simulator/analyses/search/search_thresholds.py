@@ -93,7 +93,10 @@ class _Refiner:
     def __init__(
         self, clusters: HardwareSearch, rows: SweepGrid, axis: SweepAxis, prober: Prober
     ) -> None:
-        self._clusters, self._rows, self._axis, self._prober = clusters, rows, axis, prober
+        self._clusters = clusters
+        self._rows = rows
+        self._axis = axis
+        self._prober = prober
         self._counts_nodes = [*axis.keys] == [NODES_KEY]
         self._batches: dict[tuple[object, ...], dict[str, int]] = {}  # by the swept values
         self._num_searches: dict[object, float] = defaultdict(float)  # by curve and swept pair
@@ -107,10 +110,12 @@ class _Refiner:
 
     def refine(self, request: SearchRequest, fastest: SweepPoint | None) -> HardwareSearch:
         """Find the thresholds, and let the node counts at the limits compete."""
-        grid, names = self._grid, [*self._clusters.limits, request.objective]
+        grid = self._grid
+        names = [*self._clusters.limits, request.objective]
         is_rate = "/s" in select_goal(request, [*grid.points.values()]).unit
         name = next((x for x in names if x in LIMIT_KINDS), "throughput" if is_rate else "step")
-        model, swept = request.resolved.built_model, {*request.changes, *self._axis.keys}
+        model = request.resolved.built_model
+        swept = {*request.changes, *self._axis.keys}
         hardware = name_hardware(
             request.plan.cluster, swept | {k for a in grid.axes for k in a.keys}
         )
@@ -164,10 +169,12 @@ class _Refiner:
 
     def _get_swept(self, position: Position) -> SweepPoint:
         """Return the fastest layout at a swept value; it may need another batch size."""
-        row, settings = self._rows.points[position], self._rows.settings[position]
+        row = self._rows.points[position]
+        settings = self._rows.settings[position]
         if not (search := row.search):
             return _INVALID
-        point, nodes = row.point, settings.get(NODES_KEY, 0)
+        point = row.point
+        nodes = settings.get(NODES_KEY, 0)
         is_oom = row.obstacle and row.obstacle.cause in {"memory", "near OOM"}
         if len(search.request.nodes) > 1:
             point = next((p for p in search.fastest if p.settings[NODES_KEY] == nodes), None)
@@ -251,7 +258,8 @@ class _Refiner:
         """Return the layout of a search, or else a point that says whether memory was short."""
         if not search:
             return _INVALID
-        point, plan = get_shown_layout(search), search.request.plan
+        point = get_shown_layout(search)
+        plan = search.request.plan
         is_uneven = self._counts_nodes and plan.batch.global_ % plan.cluster.num_devices
         is_oom = is_short_of_memory(search) and (not is_uneven or self._is_half_spent(span))
         return point or replace(_OOM if is_oom else _INVALID)
@@ -277,7 +285,8 @@ class _Refiner:
         plan = next((row.search.request.plan for row in rows if row.search), None)
         if not (plan and self._counts_nodes and self._clusters.limits):
             return {}
-        batch, num_gpus = plan.batch.global_, nodes * plan.cluster.devices_per_node
+        batch = plan.batch.global_
+        num_gpus = nodes * plan.cluster.devices_per_node
         sizes = (round(batch / dp_size) * dp_size for dp_size in divisors(num_gpus)[::-1])
         size = next((n for n in sizes if abs(n / batch - 1) <= _MAX_BATCH_CHANGE), batch)
         is_swept = any(
@@ -319,7 +328,8 @@ def _should_meet(limits: Sequence[Limit], nodes: int, swept: Mapping[float, Swee
 
 def _add_search(clusters: HardwareSearch, settings: dict[str, Any], new: Search) -> HardwareSearch:
     """Add the search on a further node count as a row, or to the row that tried several counts."""
-    results, added = [*clusters.results], build_result(settings, new)
+    results = [*clusters.results]
+    added = build_result(settings, new)
     if NODES_KEY in results[0].settings:
         others = (each for each in clusters.refined if each.settings != settings)
         return replace(clusters, refined=(*others, added))

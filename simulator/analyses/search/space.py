@@ -59,7 +59,8 @@ _NARROW_SLACK: Ratio = 1.01  # see `SearchSpace.neighbour_slack`
 _MAX_CHUNKS = 32
 _MAX_UNEVEN_CHUNKS = 8  # more virtual stages than this must divide the layers almost evenly
 _SHARD_SIZE_RATIO = 4  # between the shard group sizes that are tried first
-_ROUGH_SCHEDULES, _ROUGH_CHUNK_COUNTS = ("1f1b", "interleaved", "zb-v"), (2, 4)
+_ROUGH_SCHEDULES = ("1f1b", "interleaved", "zb-v")
+_ROUGH_CHUNK_COUNTS = (2, 4)
 
 _MODULE_SETS = (
     ("layernorm", "mla_up_proj", "moe_act"),  # no large GEMM and no collective
@@ -84,7 +85,8 @@ def candidate_recompute_modules(request: SearchRequest) -> list[tuple[str, ...] 
     The plan's value comes first. A search restricted to a library also tries the modules that are
     cheap to recompute, with and without the feed-forward block.
     """
-    model, user_modules = request.resolved.built_model, request.plan.parallelism.recompute_modules
+    model = request.resolved.built_model
+    user_modules = request.plan.parallelism.recompute_modules
     candidates: list[tuple[str, ...] | None] = (
         [user_modules] if user_modules or has_attention(model) else []
     )
@@ -138,12 +140,14 @@ class SearchSpace:
     neighbour_slack: Ratio = 1.07  # a layout this much slower may still have a faster neighbour
 
     def __init__(self, request: SearchRequest, nodes: int) -> None:
-        self._request, self.nodes = request, nodes
+        self._request = request
+        self.nodes = nodes
         self.is_rough = request.is_rough
         if request.is_rough or request.seeds:
             self.neighbour_slack = _NARROW_SLACK
         plan = request.plan
-        self._user_layout, self.model = get_layout(plan), request.resolved.built_model
+        self._user_layout = get_layout(plan)
+        self.model = request.resolved.built_model
         self._num_heads = tp_sharded_dimensions(self.model).get("heads", 1)
         self._num_workers = num_workers(plan, nodes)
         cluster = self._select_trainer_gpus(plan.cluster.with_derived(nodes=nodes))
@@ -184,7 +188,8 @@ class SearchSpace:
 
     def _layer_values(self) -> dict[str, list[Any]]:
         """Return the values that the model allows for each field of a `LayerLayout`."""
-        model, parallelism = self.model, self._request.plan.parallelism
+        model = self.model
+        parallelism = self._request.plan.parallelism
         cp_methods = self._unless_pinned("context_method", candidate_context_methods(self._request))
         recompute_module_sets = self._unless_pinned(
             "recompute_modules", candidate_recompute_modules(self._request)
@@ -251,8 +256,10 @@ class SearchSpace:
     def seeds(self) -> Iterator[LayerLayout]:
         """Yield diverse layouts to start local search from, including low-memory ones."""
         yield from self._iter_given_seeds()
-        all_tp_sizes, all_cp_sizes = self._values["tensor"], self._values["context"]
-        recompute_modes, domain_size = self._values["recompute"], self._domain_size
+        all_tp_sizes = self._values["tensor"]
+        all_cp_sizes = self._values["context"]
+        recompute_modes = self._values["recompute"]
+        domain_size = self._domain_size
         tp_sizes = {all_tp_sizes[0], _largest_at_most(all_tp_sizes, domain_size)}
         cp_sizes = {_largest_at_most(all_cp_sizes, cp) for cp in (1, domain_size)}
         size_pairs = {*product(tp_sizes, cp_sizes), (all_tp_sizes[-1], all_cp_sizes[0])}
@@ -384,7 +391,8 @@ class SearchSpace:
 
     def _is_possible(self, layer_layout: LayerLayout) -> bool:
         tp_size, cp_size, ep_size = layer_layout[:3]
-        has_sp, tokens = layer_layout.sequence, self.model.tokens_per_sample
+        has_sp = layer_layout.sequence
+        tokens = self.model.tokens_per_sample
         if has_sp and (tp_size == 1 or tokens % (tp_size * cp_size)):
             return False
         if layer_layout.expert_tensor and (not has_sp or ep_size % tp_size):
@@ -457,7 +465,8 @@ class SearchSpace:
 
     def schedules(self, layout: Layout) -> Iterator[Layout]:
         """Yield `layout` with each pipeline schedule and number of virtual stages."""
-        pp_size, num_microbatches = layout.pipeline, self.count_microbatches(layout)
+        pp_size = layout.pipeline
+        num_microbatches = self.count_microbatches(layout)
         max_chunks = min(self._max_stages // pp_size, _MAX_CHUNKS)
         chunk_counts = [
             num_chunks

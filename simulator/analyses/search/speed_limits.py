@@ -19,7 +19,8 @@ def find_max_step_time(request: SearchRequest) -> Seconds:
 
     A faster layout can still miss a deadline, because checkpoints and failures take time too.
     """
-    plan, limits = request.resolved, request.limits
+    plan = request.resolved
+    limits = request.limits
     # The steps of RL and of independent workers do not each train on one global batch.
     if request.plan.rollout or request.plan.is_run:
         return inf

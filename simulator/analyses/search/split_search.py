@@ -148,8 +148,11 @@ class SplitOptimizer:
     def __init__(
         self, request: SearchRequest, nodes: int, predictions: PointEvaluator, state: SearchState
     ) -> None:
-        self._request, self._nodes, self._state = request, nodes, state
-        self._predictions, self._evaluator = predictions, LayoutEvaluator(request, predictions)
+        self._request = request
+        self._nodes = nodes
+        self._state = state
+        self._predictions = predictions
+        self._evaluator = LayoutEvaluator(request, predictions)
         self._rollout = get_rollout(request.resolved)
         self._response_lengths = draw_response_lengths(self._rollout, seed=0)
         self._sample_lengths = list_sample_lengths(request.resolved, self._response_lengths)
@@ -205,7 +208,8 @@ class SplitOptimizer:
 
     def _iter_splits(self) -> Iterator[_Split]:
         """Yield the splits that the kept keys allow, the largest trainer first."""
-        request, rollout = self._request, self._rollout
+        request = self._request
+        rollout = self._rollout
         cluster = request.plan.cluster.with_derived(nodes=self._nodes)
         model = request.resolved.built_model
         assert model.shape is not None
@@ -348,7 +352,8 @@ class SplitOptimizer:
     def _build_trainer_search(
         self, split: _Split, state: SearchState
     ) -> tuple[LayoutOptimizer, TrainerEvaluator]:
-        request, generator_gpus = self._request, split.generator_gpus
+        request = self._request
+        generator_gpus = split.generator_gpus
         space = TrainerSpace(request, self._nodes, generator_gpus, self._sample_lengths)
         estimator = self._state.build_estimator(space, split.trainer_gpus_per_node)
         generators = split.find_smallest_generators()
@@ -417,10 +422,12 @@ class SplitOptimizer:
 
     def _list_finalists(self, split: _Split) -> list[Layout]:
         """Return a split's best layout, the same with close TP sizes, and other trainers."""
-        points, finalists = split.state.points, []
+        points = split.state.points
+        finalists = []
         tp_size = next(filter(split.get_generators, split.tp_sizes))
         if best := self._find_best_candidate(split):
-            tp_size, max_time = best.tp_size, _SAMPLING_ERROR * best.step_time
+            tp_size = best.tp_size
+            max_time = _SAMPLING_ERROR * best.step_time
             finalists = [
                 split.add_generators(best.trainer_layout, size)
                 for size in (tp_size, *split.list_adjacent_tp_sizes(tp_size))

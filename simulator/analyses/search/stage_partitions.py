@@ -18,7 +18,8 @@ StageSizes = tuple[int, ...]
 
 def iter_stage_partitions(layout: Layout, costs: LayerCosts) -> Iterator[Layout]:
     """Yield `layout` with equally sized pipeline stages, and with load-balanced ones."""
-    num_blocks, num_stages = costs.num_blocks, layout.num_stages
+    num_blocks = costs.num_blocks
+    num_stages = layout.num_stages
     layout = layout._replace(balance="layers", stages=None)
     if num_blocks % num_stages == 0:
         yield layout
@@ -33,7 +34,8 @@ def get_blocks_per_stage(layout: Layout, costs: LayerCosts) -> StageSizes | None
 
     For `balance = "time"` this approximates what the engine will choose.
     """
-    num_blocks, num_stages = costs.num_blocks, layout.num_stages
+    num_blocks = costs.num_blocks
+    num_stages = layout.num_stages
     if layout.stages:
         return layout.stages if len(layout.stages) == num_stages else None
     if layout.balance == "time" and num_blocks >= num_stages:
@@ -77,7 +79,8 @@ def _balance_by_rank(
     stages_by_owner: dict[tuple[int, ...], list[int]] = {}
     for stage, owners in enumerate(SCHEDULES[schedule].placement(pp_size, num_chunks)):
         stages_by_owner.setdefault(owners, []).append(stage)
-    blocks_per_stage, stage_loads = list(min_blocks), [float(size) for size in min_blocks]
+    blocks_per_stage = list(min_blocks)
+    stage_loads = [float(size) for size in min_blocks]
     stage_loads[0] += embedding_time
     stage_loads[-1] += head_time
     queue = [

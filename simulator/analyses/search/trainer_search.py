@@ -129,8 +129,10 @@ class TrainerEvaluator(LayoutEvaluator):
     ) -> None:
         super().__init__(request, predictions)
         assert isinstance(estimator.space, TrainerSpace)
-        self._estimator, self._sample_lengths = estimator, estimator.space.sample_lengths
-        self._generator_gpus, self._generators = generator_gpus, generators
+        self._estimator = estimator
+        self._sample_lengths = estimator.space.sample_lengths
+        self._generator_gpus = generator_gpus
+        self._generators = generators
         self._min_work = MIN_PREDICTION_WORK
         self.times: dict[Layout, TrainerTimes] = {}
         self._time_ratio: Ratio | None = None
@@ -157,7 +159,8 @@ class TrainerEvaluator(LayoutEvaluator):
             trainer = predict_trainer(resolved, self._sample_lengths, predict, seed=0)
         except RehearsalError as error:
             return replace(point, reason=" ".join(str(error).split()))
-        self.times[layout], time = trainer.times, sum(trainer.times)
+        self.times[layout] = trainer.times
+        time = sum(trainer.times)
         if self._time_ratio is None:
             estimate = self._estimator(layout)
             self._time_ratio = time / (estimate.time if estimate else trainer.update.step_time_s)

@@ -121,7 +121,8 @@ def _matches_entry(measured: TracedDevice, name: str) -> bool:
 
 def _parse_name(name: str) -> _ParsedName:
     text = _IRRELEVANT_TEXT.sub(" ", name.lower())
-    vendor, product = _VENDOR.search(text), _PRODUCT.search(text)
+    vendor = _VENDOR.search(text)
+    product = _PRODUCT.search(text)
     virtual_size = _VIRTUAL_GPU_SIZE.search(text)
     size = virtual_size or _MEMORY_SIZE.search(text)
     return _ParsedName(

@@ -31,7 +31,8 @@ def find_plan_contradictions(trace: TracedStep, plan: ResolvedPlan) -> Iterator[
         yield PlanIssue("cluster", problem, hint, 1, 1)
     if trace.phases_s and not plan.source.rollout:
         yield PlanIssue("rollout", "the trace is of RL, but the plan has no [rollout]", hint, 1, 1)
-    traced, planned = trace.device, plan.built_cluster.device
+    traced = trace.device
+    planned = plan.built_cluster.device
     other_names = filter(None, (nodes.device for nodes in plan.cluster.stragglers or ()))
     devices = [planned, *map(catalogue.get_device, other_names)]
     if traced.is_gpu is False and not planned.is_cpu and not plan.cluster.cores:
@@ -86,7 +87,8 @@ def measure_launch_wait(trace: TracedStep, plan: ResolvedPlan) -> Seconds:
 
 
 def _describe_idle_time(trace: TracedStep, plan: ResolvedPlan) -> Iterator[str]:
-    step_time, input_wait = trace.step_time_s, trace.input_wait_s
+    step_time = trace.step_time_s
+    input_wait = trace.input_wait_s
     samples_per_s = plan.batch.global_ / plan.cluster.nodes / step_time
     read_rate = f"cluster.read_rate = {float(f'{samples_per_s:.3g}'):g}"
     if input_wait > _MIN_SHARE * step_time:

@@ -71,7 +71,8 @@ def read_kineto_trace(
     events = link_events(raw_events)
     info = document.get("distributedInfo")
     info = info if isinstance(info, Mapping) else {}
-    rank, world_size = _get_int(info, "rank"), _get_int(info, "world_size")
+    rank = _get_int(info, "rank")
+    world_size = _get_int(info, "world_size")
     has_kernels = any(event.category == "kernel" for event in events.gpu)
     if not has_kernels and (events.gpu or events.lost_launches or any(_iter_nccl_calls(events))):
         raise InvalidTraceError(
@@ -131,7 +132,8 @@ def _get_int(table: Mapping[str, Any], key: str) -> int | None:
 
 def _split_gpu_work(work: Sequence[TraceEvent], window: StepWindow) -> _SplitWork:
     """Return the compute kernels and the collectives, without copies."""
-    compute, collectives = [], []
+    compute = []
+    collectives = []
     for kernel in (event for event in work if event.category == "kernel"):
         if (kind := find_collective_kind(kernel)) is None:
             compute.append(kernel)
@@ -170,7 +172,8 @@ def _is_cpu_work(event: TraceEvent) -> bool:
 
 def _split_cpu_work(work: Sequence[TraceEvent], window: StepWindow) -> _SplitWork:
     """Return the operators and the collectives."""
-    operators, collectives = [], []
+    operators = []
+    collectives = []
     for event in work:
         if call := BACKEND_CALL.match(event.name):
             kind = classify_collective(call[2])
@@ -234,7 +237,8 @@ def _measure_hidden_work(gpu: Sequence[TraceEvent], window: StepWindow) -> Secon
         min((e.start - t for e, t in zip(gpu, launches, strict=True) if t < inf), default=0), 0
     )
     first_pending = reversed(list(accumulate(reversed(launches), min)))
-    hidden_time, busy_until = 0.0, window.start
+    hidden_time = 0.0
+    busy_until = window.start
     for event, launch_time in zip(gpu, first_pending, strict=True):
         gap = min(event.start, window.end) - max(busy_until, launch_time + offset)
         hidden_time += gap if gap > _MAX_QUEUE_GAP else 0.0

@@ -112,7 +112,8 @@ def _parse_events(raw_events: Sequence[Mapping[str, Any]]) -> list[TraceEvent]:
     origin = min((float(event["ts"]) for event in raw_events), default=0.0)
     events = []
     for event in raw_events:
-        category, args = str(event.get("cat")), event.get("args")
+        category = str(event.get("cat"))
+        args = event.get("args")
         if category != "python_function":
             events.append(
                 TraceEvent(

@@ -69,11 +69,14 @@ def _as_plan_error(path: str | os.PathLike[str]) -> Iterator[None]:
     except InvalidTraceError as error:
         problem, hint = error.args
     except _FORMAT_ERRORS as error:  # before OSError, which includes BadGzipFile
-        problem, hint = f"is not a supported trace: {error}", _RECORDING_HINT
+        problem = f"is not a supported trace: {error}"
+        hint = _RECORDING_HINT
     except OSError as error:
-        problem, hint = f"cannot be read: {error.strerror or error}", ""
+        problem = f"cannot be read: {error.strerror or error}"
+        hint = ""
     except RecursionError:
-        problem, hint = "is nested too deeply", ""
+        problem = "is nested too deeply"
+        hint = ""
     else:
         return
     raise PlanError([PlanIssue("trace", problem, hint, 1, 1)], os.fspath(path)) from None
@@ -155,7 +158,8 @@ def _check_times(events: Sequence[dict[str, Any]]) -> None:
     for event_number, event in enumerate(events, start=1):
         for time_field in ("ts", "dur") if event.get("ph") in ("X", "B", "E") else ():
             if not _is_finite(event.get(time_field, 0)):
-                name, value = str(event.get("name")), json.dumps(event[time_field])
+                name = str(event.get("name"))
+                value = json.dumps(event[time_field])
                 problem = f"event {event_number} ({name!r:.60}) has {time_field} = {value:.40}"
                 raise InvalidTraceError(problem, "allowed: a finite number of microseconds")
 

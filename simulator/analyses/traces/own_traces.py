@@ -68,7 +68,8 @@ def _read_summary(summary: Mapping[str, Any]) -> TracedStep:
         problem = f"has a step summary of format {summary['format']!r:.20}"
         hint = f"this version reads formats up to {PHASED_SUMMARY_FORMAT}; update it"
         raise InvalidTraceError(problem, hint)
-    whole, phases = summary, {}
+    whole = summary
+    phases = {}
     if summary["format"] == PHASED_SUMMARY_FORMAT:
         whole = summary["phased_step"]
         phases = {name: float(whole["phases_s"][name]) for name in PHASE_PARAMETERS}

@@ -99,7 +99,8 @@ def combine_ranks(traces: Mapping[int, RankTrace]) -> TracedStep:
 
 def _match_collectives(traces: Sequence[RankTrace], world_size: int) -> _Matches:
     transfers: list[list[TracedCollective]] = [[] for _ in traces]
-    caused_waits, is_complete = [0.0] * len(traces), True
+    caused_waits = [0.0] * len(traces)
+    is_complete = True
     for calls in _iter_joint_calls(traces):
         durations = {index: call.interval[1] - call.interval[0] for index, call in calls.items()}
         last_index = min(durations, key=durations.__getitem__)

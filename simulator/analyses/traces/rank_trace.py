@@ -72,7 +72,8 @@ class RankTrace:
 
     def summarize(self) -> TracedStep:
         """Return the mean step. Its compute, exposed, copy and idle times add up to it."""
-        num_steps, window = self.facts.num_steps, (self.start, self.end)
+        num_steps = self.facts.num_steps
+        window = (self.start, self.end)
         step = replace(self.facts, step_time_s=(self.end - self.start) / num_steps)
         if not self.is_complete:
             return step

@@ -38,7 +38,8 @@ _LEGEND = "Predictions are means over GPUs. Exposed time is not overlapped with 
 
 
 def _get_error(times: Mapping[str, Any]) -> Ratio | None:
-    measured, predicted = times["trace_s"], times["predicted_s"]
+    measured = times["trace_s"]
+    predicted = times["predicted_s"]
     return predicted / measured - 1 if predicted and measured else None
 
 
@@ -79,7 +80,8 @@ class TraceComparison(Reported):
         trace = self.trace
         if not trace.kernel_classes_s:
             return []
-        predicted, rows = summarize_step(self._update), []
+        predicted = summarize_step(self._update)
+        rows = []
         for name in DETAILED_CLASSES:
             times = (step.kernel_classes_s.get(name, 0.0) for step in (trace, predicted))
             row = {"class": name, **_pair_times(*times)}
@@ -93,7 +95,8 @@ class TraceComparison(Reported):
     @property
     def notes(self) -> list[str]:
         """Contradictions between trace and plan, caveats, and the causes of idle time."""
-        trace, plan = self.trace, get_resolved_plan(self.prediction)
+        trace = self.trace
+        plan = get_resolved_plan(self.prediction)
         notes = [issue.problem for issue in find_plan_contradictions(trace, plan)]
         notes += [*describe_fit_caveats(plan.source), *describe_guesses(plan.source)]
         if self._is_of_one_update:

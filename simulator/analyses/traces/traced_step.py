@@ -144,5 +144,6 @@ def event_interval(event: Mapping[str, Any], origin: float = 0.0) -> tuple[Secon
 
     `origin` is in microseconds, like the event's `ts`.
     """
-    start, duration = float(event["ts"]) - origin, float(event["dur"])
+    start = float(event["ts"]) - origin
+    duration = float(event["dur"])
     return start * _MICROSECOND, (start + duration) * _MICROSECOND

@@ -94,7 +94,8 @@ def _all_gather_and_reduce_scatter_algorithms() -> list[CollectiveAlgorithm]:
     reduce_scatter = partial(CollectiveAlgorithm, "reduce-scatter")
     all_gather = partial(CollectiveAlgorithm, "all-gather")
     doubling_cost = gather_scatter_broadcast.doubling_pass
-    ring_cost, check_rings = gather_scatter_broadcast.ring_pass, constraints.check_rings
+    ring_cost = gather_scatter_broadcast.ring_pass
+    check_rings = constraints.check_rings
     two_level = partial(
         CollectiveAlgorithm,
         name="hierarchical",

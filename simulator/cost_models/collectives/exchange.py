@@ -56,7 +56,8 @@ def bruck_all_to_all(num_ranks: int, size: float) -> list[CollectiveStep]:
 
     A block for the rank i positions ahead moves in round k if bit k of i is set.
     """
-    rank, distances = np.arange(num_ranks), np.arange(num_ranks)
+    rank = np.arange(num_ranks)
+    distances = np.arange(num_ranks)
     steps = []
     for bit in range((num_ranks - 1).bit_length()):
         sent_distances = distances[distances >> bit & 1 == 1]

@@ -49,7 +49,8 @@ def in_network_all_reduce(num_ranks: int, size: float, *, grain: float) -> list[
     if num_ranks == 1:
         return []
     num_chunks = int(optimal_num_chunks(size, 1, grain))
-    rank, switch = np.arange(num_ranks), np.full(num_ranks, num_ranks)
+    rank = np.arange(num_ranks)
+    switch = np.full(num_ranks, num_ranks)
     is_downlink = np.arange(2 * num_ranks) >= num_ranks
     sender = np.concatenate([rank, switch])
     receiver = np.concatenate([switch, rank])
@@ -109,7 +110,8 @@ def _double_tree_steps(groups: IntArray, size: float, num_chunks: int) -> list[C
     first_tree = np.stack([child, parent])
     second_tree = num_ranks + 1 - first_tree if num_ranks % 2 == 0 else first_tree % num_ranks + 1
     children, parents = np.concatenate([first_tree, second_tree], axis=1) - 1
-    children, parents = groups[:, children].ravel(), groups[:, parents].ravel()
+    children = groups[:, children].ravel()
+    parents = groups[:, parents].ravel()
     delay = np.tile(np.concatenate([level, level]), num_groups)
     tree_offset = np.repeat([0, num_chunks], num_ranks - 1)
     first_block = (2 * num_chunks * np.arange(num_groups)[:, None] + tree_offset).ravel()

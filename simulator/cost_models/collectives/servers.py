@@ -23,7 +23,8 @@ def push(
     worker, shard = np.divmod(np.arange(num_ranks * num_servers), num_servers)
     if is_colocated:
         is_remote = worker != shard
-        worker, shard = worker[is_remote], shard[is_remote]
+        worker = worker[is_remote]
+        shard = shard[is_remote]
     server = shard if is_colocated else shard + num_ranks
     shard_bytes = size / num_servers
     blocks = block_ranges(shard, 1)

@@ -75,7 +75,8 @@ def scatter_all_gather_broadcast(num_ranks: int, size: float, *, root: int) -> l
 def direct_scatter(num_ranks: int, size: float, *, root: int) -> list[CollectiveStep]:
     """Build a scatter in which the root sends to all ranks at once."""
     peers = np.delete(np.arange(num_ranks), root)
-    sender, blocks = np.full_like(peers, root), block_ranges(peers, 1)
+    sender = np.full_like(peers, root)
+    blocks = block_ranges(peers, 1)
     step = make_step(sender, peers, size / num_ranks, blocks, num_blocks=num_ranks)
     return [step] if num_ranks > 1 else []
 

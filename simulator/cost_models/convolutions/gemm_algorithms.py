@@ -95,7 +95,8 @@ def _dgrad_time(kernel: KernelWork, shape: ConvShape, rates: ConvRates) -> Secon
     per_tap_time += memory_time(
         shape.dtype_bytes * kernel.batch * kernel.rows * kernel.columns, rates.gather_bandwidth
     )
-    columns, inner = kernel.columns / num_filter_taps(shape), kernel.inner * num_filter_taps(shape)
+    columns = kernel.columns / num_filter_taps(shape)
+    inner = kernel.inner * num_filter_taps(shape)
     summed_time = unsplit_gemm_time(kernel.rows, columns, inner, kernel.batch, rates)
     return minimum(per_tap_time, summed_time)
 
@@ -122,7 +123,8 @@ def unsplit_gemm_time(
     if not rates.is_pre_volta:
         return minimum(minimum(width_128_time, width_64_time), width_32_time)
     (width_128, _), (width_64, _), (width_32, _) = _TILE_WIDTHS
-    is_wide, is_medium = columns > width_64, columns > width_32
+    is_wide = columns > width_64
+    is_medium = columns > width_32
     fitting_tile_time = where(
         is_wide, width_128_time, where(is_medium, width_64_time, width_32_time)
     )
@@ -308,7 +310,8 @@ def estimate_im2col_gemm(
         num_output_pixels(shape), channels, num_filter_taps(shape), shape.dtype_bytes
     )
     image_bytes = shape.dtype_bytes * shape.input_elements
-    rows, inner = kernel.rows, kernel.inner
+    rows = kernel.rows
+    inner = kernel.inner
     # The batch is the inner dimension of wgrad, and part of the rows otherwise.
     if shape.direction == "weight":
         inner = inner / shape.samples

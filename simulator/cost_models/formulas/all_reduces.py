@@ -103,7 +103,8 @@ def double_tree_all_reduce(size: Bytes, num_ranks: Count, grain: Bytes) -> Colle
     6
     """
     num_chunks = double_tree_chunks(size, num_ranks, grain)
-    extra_level, num_rounds = _has_extra_level(num_ranks), num_chunks + floor(log2(num_ranks)) - 1
+    extra_level = _has_extra_level(num_ranks)
+    num_rounds = num_chunks + floor(log2(num_ranks)) - 1
     is_perfect = where(num_ranks + 1 == 2 * _floor_power_of_two(num_ranks), 1, 0)
     has_peers = minimum(num_ranks - 1, 1)  # a single rank sends nothing
     return CollectiveCost(

@@ -107,9 +107,11 @@ def num_hops(num_ranks: Count) -> Count:
     >>> num_hops(8)
     12
     """
-    total_hops, period = 0 * num_ranks, 1
+    total_hops = 0 * num_ranks
+    period = 1
     while is_any_above_one(num_ranks / period):
-        half_period, period = period, 2 * period
+        half_period = period
+        period = 2 * period
         total_hops = total_hops + half_period * (num_ranks // period)
         total_hops = total_hops + maximum(0, num_ranks % period - half_period)
     return total_hops

@@ -108,7 +108,8 @@ class LayoutPlanner:
             layouts[name] = planner.plan_layout(*collective, name)
             return self.message_router.route_layout(layouts[name], estimates.get(name))
 
-        router, costs = self.message_router.router, self.message_router.endpoint_costs
+        router = self.message_router.router
+        costs = self.message_router.endpoint_costs
         num_nodes = router.num_endpoints // costs.devices_per_node
         is_large = num_nodes > MAX_SMALL_GRAPH_NODES and not has_switches(router)
         return layouts[select_fastest(min_times, route, is_large_graph=is_large)]
@@ -190,7 +191,8 @@ class LayoutPlanner:
         groups = tuple(map(tuple, np.concatenate(owners).tolist()))
         collective = pattern, size, groups
         if collective not in self._inter_node_cache:
-            options, num_nodes = self.group_options(groups[0]), len(groups[0])
+            options = self.group_options(groups[0])
+            num_nodes = len(groups[0])
             groups_per_node = min(self._count_local_ranks([tuple(chain(*groups))]))
             rate = host_bandwidth(self.message_router.router) / groups_per_node
             # Sites are few, so the messages between all pairs grow only as fast as the GPUs.
@@ -221,7 +223,8 @@ class LayoutPlanner:
 
     def _multi_ring_layout(self, layout: MessageLayout) -> MessageLayout:
         """Choose the fastest set of rings for groups that are already in ring order."""
-        planner, layouts = self.ring_planner, []
+        planner = self.ring_planner
+        layouts = []
         for ring_sets in zip(*map(planner.list_ring_sets, layout.groups), strict=False):
             # Every group needs the same number of rings.
             rings_by_group = [
@@ -236,10 +239,8 @@ class LayoutPlanner:
         """Choose the fastest rows and columns for a torus-2d all-reduce on a mesh or torus."""
         options = self.group_options(groups[0])
         default_layout = MessageLayout("all-reduce", "torus-2d", groups, size, options)
-        shape, devices_per_node = (
-            grid_shape(self.ring_planner.router),
-            self.message_router.endpoint_costs.devices_per_node,
-        )
+        shape = grid_shape(self.ring_planner.router)
+        devices_per_node = self.message_router.endpoint_costs.devices_per_node
         grids = iter_grid_layouts(groups, shape, devices_per_node, self.ring_planner.order_subgroup)
         layouts = [
             default_layout._replace(

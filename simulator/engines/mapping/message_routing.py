@@ -84,7 +84,8 @@ def _check_message_count(
         TooExpensive: It has too many pairs of ranks.
     """
     pattern, algorithm = collective
-    first_group, num_ranks = groups[0], len(groups[0])
+    first_group = groups[0]
+    num_ranks = len(groups[0])
     if collective not in ALL_PAIRS_PASSES and algorithm not in _SHARDED_ALGORITHMS:
         return
     is_sharded = algorithm in _SHARDED_ALGORITHMS
@@ -209,10 +210,12 @@ class MessageRouter:
         self, layout: MessageLayout, ideal_estimate: CollectiveEstimate | None
     ) -> Traffic:
         """Route a tree or a chain, which sends on all its edges at once."""
-        costs, group = self.endpoint_costs, layout.groups[0]
+        costs = self.endpoint_costs
+        group = layout.groups[0]
         devices, sends, relays = build_tree_streams(layout, costs)
         if ideal_estimate:
-            latency, min_time = ideal_estimate.latency, ideal_estimate.time
+            latency = ideal_estimate.latency
+            min_time = ideal_estimate.time
         else:
             latency = costs.slowest_link_fit(layout.groups).start
             latency += (len(group) - 1) * costs.mean_hop_latency(group)

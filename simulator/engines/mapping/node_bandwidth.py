@@ -56,7 +56,8 @@ def compute_host_limits(
     share = 1.0
     if isinstance(router, NvlinkDomainGraph):  # `cluster` has the hosts of a whole domain
         share = router.gpus_per_node / router.gpus_per_domain
-    rate, network = share * forwarding_limit(cluster, profile), get_whole_network(router).network
+    rate = share * forwarding_limit(cluster, profile)
+    network = get_whole_network(router).network
     each_cable, each_shared_cable = _keep_tighter(
         partial(cable_limit, cluster, profile), fastest_ratio * port_bandwidth
     )
@@ -72,7 +73,8 @@ def _keep_tighter(
     get_limit: Callable[..., BytesPerSecond], link_rate: BytesPerSecond
 ) -> tuple[BytesPerSecond, BytesPerSecond]:
     """Return a limit for one process and that for several, each infinite if it never binds."""
-    single, shared = get_limit(one_process=True), get_limit(one_process=False)
+    single = get_limit(one_process=True)
+    shared = get_limit(one_process=False)
     return (
         single if single * _RATE_TOLERANCE < link_rate else inf,
         shared if shared < min(single, link_rate) else inf,
@@ -100,7 +102,8 @@ def has_own_pcie(cluster_config: ClusterSection, cluster: Cluster) -> bool:
 
     They do not with NVLink, or where a typical host limits the GPUs more than their slots do.
     """
-    node_config, fabric = cluster_config.node, cluster.fabric
+    node_config = cluster_config.node
+    fabric = cluster.fabric
     if node_config is None or node_config.pcie is None or fabric.kind == "nvlink":
         return False
     is_faster = fabric.kind == "pcie" and get_link(node_config.pcie).bandwidth > fabric.bandwidth

@@ -19,7 +19,8 @@ def with_nvlink_domains(
 
     `cluster_config` counts physical nodes, whereas the nodes of `cluster` are the domains.
     """
-    devices_per_node, devices_per_domain = cluster_config.devices_per_node, cluster.devices_per_node
+    devices_per_node = cluster_config.devices_per_node
+    devices_per_domain = cluster.devices_per_node
     if devices_per_domain <= devices_per_node:
         return placement
     assert isinstance(placement.router, ClusterGraph | RoutedNetwork)

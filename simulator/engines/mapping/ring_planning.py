@@ -37,7 +37,8 @@ from rehearsal.topologies.nvlink_domains import NvlinkDomainGraph
 
 # How many rings of one shape get their own search, which takes milliseconds. Behind switches, a
 # ring's position hardly changes its best order.
-_MAX_SEARCHES, _MAX_SEARCHES_SWITCHED = 64, 4
+_MAX_SEARCHES = 64
+_MAX_SEARCHES_SWITCHED = 4
 
 NodeOrder = str | tuple[int, ...]  # `auto`, `rank`, `WITHIN_NODES`, or all nodes in ring order
 WITHIN_NODES = "within-nodes"  # nodes in rank order, and the best way through each
@@ -119,7 +120,8 @@ class RingPlanner:
             devices_by_node.setdefault(device // self._devices_per_node, []).append(device)
         network = get_whole_network(self.router)
         cycle_sets = find_cable_cycles(network, tuple(sorted(devices_by_node)))
-        ring_sets, nodes = [[order]], tuple(devices_by_node)
+        ring_sets = [[order]]
+        nodes = tuple(devices_by_node)
         # In any order, each node sends two shares over its own cables.
         min_load = 2 / np.bincount(network.network.source, network.bandwidth)[list(nodes)].min()
         for cycles in ([best_two_way_order(network, nodes, min_load)], *cycle_sets):

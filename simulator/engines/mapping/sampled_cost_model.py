@@ -124,7 +124,8 @@ def build_sampled_cost_model(
 
     The plan must have an explicit topology between its nodes and none within them.
     """
-    network, pp = plan.cluster.network, plan.parallelism.pipeline
+    network = plan.cluster.network
+    pp = plan.parallelism.pipeline
     assert network is not None, "the plan has a graph between its nodes"
     num_routed_stages = max(_MAX_ROUTED_DEVICES * pp // plan.world_size, 1)
     has_bad_links = network.failed or network.degraded  # these can affect any stage

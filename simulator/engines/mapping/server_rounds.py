@@ -26,7 +26,8 @@ def route_server_message(
     router: MessageRouter,
 ) -> Traffic:
     """Return the inter-node traffic of a parameter-server push or pull."""
-    servers, costs = exchange.servers, router.endpoint_costs
+    servers = exchange.servers
+    costs = router.endpoint_costs
     devices, round_ = _build_server_round(message, groups, ring_planner, exchange)
     intra_node_time = exchange.intra_node_time(message.pattern, message.num_bytes, message.pair[0])
     # Each TP rank's shard competes for the links, as its pipeline sends do.
@@ -74,7 +75,8 @@ def _build_server_round(
     servers = exchange.servers
     first_node = ring_planner.first_device // endpoint_costs.devices_per_node
     server_nodes = first_node + np.array(servers.nodes)
-    worker, server = np.repeat(nodes, len(server_nodes)), np.tile(server_nodes, len(nodes))
+    worker = np.repeat(nodes, len(server_nodes))
+    server = np.tile(server_nodes, len(nodes))
     node_bytes = message.num_bytes * devices_on_node / exchange.replicas_per_node
     size = np.outer(node_bytes, servers.shard_fractions).ravel()
     is_remote = (worker != server) & (size > 0)

@@ -148,7 +148,8 @@ class TrafficBuilder:
         estimate: CollectiveEstimate | None = None,
     ) -> None:
         """Record the first collective of each kind with its algorithm and protocol, for reports."""
-        size, num_ranks = float(message.num_bytes), len(groups[0])
+        size = float(message.num_bytes)
+        num_ranks = len(groups[0])
         protocol = (estimate or self.endpoint_costs.slowest_link_fit(groups)).protocol
         collective = Collective(message.pattern, message.axis, size, num_ranks, algorithm, protocol)
         self.traffic_by_collective.setdefault(collective, traffic)
@@ -187,7 +188,8 @@ class TrafficBuilder:
             scope: `library-fastest` limits the choice to the algorithms that the library has.
         """
         pattern: CollectivePattern = message.pattern  # type: ignore[assignment]  # never a send
-        size, options = message.num_bytes, self.layouts.group_options(groups[0])
+        size = message.num_bytes
+        options = self.layouts.group_options(groups[0])
         candidates = list_candidates(pattern, len(groups), len(groups[0]), options)
         if scope == LIBRARY_FASTEST_ALGORITHM:
             # NCCL's trees connect hosts that are no neighbours, which RDMA cables cannot do.
@@ -220,7 +222,8 @@ class TrafficBuilder:
             GraphError: Failed links disconnect a group, or its switches cannot reduce.
         """
         pattern: CollectivePattern = message.pattern  # type: ignore[assignment]  # never a send
-        size, estimate = message.num_bytes, self.ideal_estimate(message, algorithm)
+        size = message.num_bytes
+        estimate = self.ideal_estimate(message, algorithm)
         cache_key = (pattern, size, groups, algorithm, estimate)
         if cache_key not in self._traffic_cache:
             router = self.layouts.message_router
@@ -236,7 +239,8 @@ class TrafficBuilder:
 
     def _p2p_traffic(self, message: Message, groups: tuple[DeviceGroup, ...]) -> Traffic:
         """Return the traffic of a point-to-point send or of a ring shift."""
-        size, is_ring = message.num_bytes, message.pattern == "neighbour-exchange"
+        size = message.num_bytes
+        is_ring = message.pattern == "neighbour-exchange"
         cache_key = (message.pattern, size, groups, message.is_async_send)
         if cache_key not in self._traffic_cache:
             sends = _shift_round(size, len(groups[0]), is_ring=is_ring)

@@ -297,7 +297,8 @@ def build_traffic_builder(
     options: CollectiveOptions = DEFAULT_OPTIONS,
 ) -> TrafficBuilder:
     """Build the `TrafficBuilder` for the messages that `cost_model` times on an ideal switch."""
-    router, sites = placement.router, cost_model.sites
+    router = placement.router
+    sites = cost_model.sites
     if cost_model.runs_library:
         node_order = find_library_order(cluster_config, node_order)
     endpoint_costs = EndpointCosts.from_cluster(cost_model.cluster, cost_model.profile)

@@ -38,7 +38,8 @@ class ConstantStream:
     def start(self, network: FluidNetwork, is_running: IsRunningFn) -> None:
         """Start a flow that never ends."""
         del is_running
-        size, flow = np.full(1, np.inf), network.prune(self.flow)
+        size = np.full(1, np.inf)
+        flow = network.prune(self.flow)
         network.start_flows(flow, size, lambda _: None, max_rate=self.max_rate)
 
 

@@ -55,7 +55,8 @@ class _HopTable(NamedTuple):
         """Replace each link by the link it was merged into, keeping each flow's highest load."""
         link = representative[self.link]
         order = np.lexsort((-self.load, link, self.flow))
-        link, flow = link[order], self.flow[order]
+        link = link[order]
+        flow = self.flow[order]
         # After sorting by descending load, the first row of each pair has the highest.
         is_first = np.ones(len(link), bool)
         is_first[1:] = (link[1:] != link[:-1]) | (flow[1:] != flow[:-1])
@@ -147,7 +148,8 @@ def _merge_sequential_links(
         set_hops = set_hops.remap_links(representative)
         hashes = other_hashes + set_hops.link_hashes(len(hashes))
         hops = hops.select(~is_in_set & (representative[hops.link] == hops.link)).concat(set_hops)
-        merged_into, links = representative[merged_into], links[representative[links] == links]
+        merged_into = representative[merged_into]
+        links = links[representative[links] == links]
     return hops, merged_into
 
 
@@ -160,7 +162,8 @@ def _undominated_links(hops: _HopTable) -> IntArray:
     links, link_index = factorize(hops.link)
     flows, flow_index = factorize(hops.flow)
     total_load = segment_sum(link_index, hops.load, len(links))
-    undominated, num_compared = [], 0
+    undominated = []
+    num_compared = 0
     while len(link_index) and num_compared < _MAX_COMPARED_LOADS:
         num_compared += len(link_index) + _NUMPY_OVERHEAD_IN_LOADS
         top_link = int(total_load.argmax())
@@ -171,11 +174,9 @@ def _undominated_links(hops: _HopTable) -> IntArray:
         is_undominated[link_index[hops.load > top_loads[flow_index]]] = True
         total_load[~is_undominated] = -1.0
         keep_mask = is_undominated[link_index]
-        hops, link_index, flow_index = (
-            hops.select(keep_mask),
-            link_index[keep_mask],
-            flow_index[keep_mask],
-        )
+        hops = hops.select(keep_mask)
+        link_index = link_index[keep_mask]
+        flow_index = flow_index[keep_mask]
     return links[np.append(link_index, undominated).astype(np.int64)]
 
 

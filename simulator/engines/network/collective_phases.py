@@ -123,8 +123,10 @@ def build_bandwidth_bound_phase(round_: RoutedRound, bandwidth: FloatArray) -> F
     offsets, link = round_.flows[:2]
     if not len(link):
         return None
-    load, hops = round_.load, np.diff(offsets)
-    load_index, latency = np.searchsorted(load.link, link), np.repeat(round_.latency, hops)
+    load = round_.load
+    hops = np.diff(offsets)
+    load_index = np.searchsorted(load.link, link)
+    latency = np.repeat(round_.latency, hops)
     min_latency = np.full(len(load.link), np.inf)
     np.minimum.at(min_latency, load_index, latency)
     # After the first repetition, a link may stay busy while some of its messages wait.
@@ -132,7 +134,8 @@ def build_bandwidth_bound_phase(round_: RoutedRound, bandwidth: FloatArray) -> F
     time_per_byte = (load.num_messages / bandwidth[load.link])[load_index]
     message_times = latency + np.repeat(round_.size, hops) * time_per_byte
     low, high = (float(max(t.max(), round_.latency.max())) for t in (link_times, message_times))
-    is_exact, is_wide = high - low <= high * _TOLERANCE, len(round_.size) >= MIN_WIDE_MESSAGES
+    is_exact = high - low <= high * _TOLERANCE
+    is_wide = len(round_.size) >= MIN_WIDE_MESSAGES
     if is_exact or (
         is_wide and high - low <= BANDWIDTH_BOUND_TOLERANCE * _bottleneck_time(round_, bandwidth)
     ):

@@ -89,7 +89,8 @@ class _CycleSearch:
 
     def _extend(self, index: int, end: int) -> None:
         """Add a random edge to the end of a path of one cycle."""
-        cycle, random = self.cycles[index], self._random
+        cycle = self.cycles[index]
+        random = self._random
         target = random.choice(self.unused[end])
         if random.random() < _TAKEOVER_PROBABILITY:
             other = random.randrange(len(self.cycles))

@@ -228,7 +228,9 @@ def _iter_blocks(flows: Flows, padding_link: int) -> Iterator[_FlowBlock]:
         if len(flow):
             _, hop = expand_groups(flows.offsets, flow)
             offsets = np.append(0, num_hops[flow].cumsum())
-            link, fraction, weight = flows.link[hop], flows.fraction[hop], flows.weight[flow]
+            link = flows.link[hop]
+            fraction = flows.fraction[hop]
+            weight = flows.weight[flow]
             yield _build_block(flow, Flows(offsets, link, fraction, weight), padding_link)
 
 

@@ -76,7 +76,8 @@ class RouteTableSolver:
         """Stop all messages on a route."""
         self._advance()
         self._rate_table.add_flows(route, -len(self._end_heaps[route]))
-        self._end_heaps[route], self._next_end[route] = [], np.inf
+        self._end_heaps[route] = []
+        self._next_end[route] = np.inf
         self._schedule_solve()
 
     def _advance(self) -> None:
@@ -140,7 +141,8 @@ class FairRateTable:
 
     def __init__(self, routes: Flows, bandwidth: FloatArray, limit: ArrayLike = np.inf) -> None:
         """Find the links that can saturate; `limit` is the highest total rate of each route."""
-        num_routes, num_hops = len(routes.weight), np.diff(routes.offsets)
+        num_routes = len(routes.weight)
+        num_hops = np.diff(routes.offsets)
         route = np.repeat(np.arange(num_routes), num_hops)
         load_per_rate = routes.fraction / bandwidth[routes.link]  # link utilization per B/s
         max_load = np.zeros(num_routes)
@@ -182,9 +184,13 @@ class FairRateTable:
 
     def _progressive_fill(self) -> FloatArray:
         """Solve for the rates. The time goes into the number of NumPy calls, not their size."""
-        num_flows, caps, demand = self._num_flows, self._caps, self._demand
-        is_unsettled, spare_capacity = num_flows.astype(bool), self._capacity
-        rates, num_unsettled = np.zeros(len(num_flows)), len(is_unsettled.nonzero()[0])
+        num_flows = self._num_flows
+        caps = self._caps
+        demand = self._demand
+        is_unsettled = num_flows.astype(bool)
+        spare_capacity = self._capacity
+        rates = np.zeros(len(num_flows))
+        num_unsettled = len(is_unsettled.nonzero()[0])
         lowest_cap = caps.item(caps.argmin())
         while num_unsettled:
             inverse_levels = demand / np.maximum(spare_capacity, self._min_capacity)
@@ -192,12 +198,14 @@ class FairRateTable:
             rate: Any = 1 / (inverse_levels.item(link) or _MIN_DIVISOR)
             # Routes that reach their cap first keep it, which lowers no other rate.
             if lowest_cap <= rate and len(capped := (is_unsettled & (caps <= rate)).nonzero()[0]):
-                settled, rate = capped, caps[capped]
+                settled = capped
+                rate = caps[capped]
             else:
                 settled = (is_unsettled & self._is_on_link[link]).nonzero()[0]
             rates[settled] = rate
             if num_unsettled := num_unsettled - len(settled):
-                flows, loads = num_flows[settled], self._load_per_rate.take(settled, 0)
+                flows = num_flows[settled]
+                loads = self._load_per_rate.take(settled, 0)
                 spare_capacity = spare_capacity - (rate * flows).dot(loads)
                 demand = demand - flows.dot(loads)  # quantization keeps this exact
                 is_unsettled[settled] = False
@@ -246,7 +254,8 @@ class _FluidRoutes:
     """Simulates messages on fixed routes with a general `FluidNetwork`."""
 
     def __init__(self, network: FluidNetwork, routes: Flows, max_rate: ArrayLike) -> None:
-        self._network, self._routes = network, routes
+        self._network = network
+        self._routes = routes
         self._max_rate = np.broadcast_to(max_rate, len(routes.weight))
 
     def unsent_bytes(self, _: int, /) -> Bytes:
@@ -259,10 +268,8 @@ class _FluidRoutes:
     def start(self, route: int, size: Bytes) -> simpy.Event:
         """Start a message and return the event of its arrival."""
         route_start, route_end = self._routes.offsets[route : route + 2]
-        link, fraction = (
-            self._routes.link[route_start:route_end],
-            self._routes.fraction[route_start:route_end],
-        )
+        link = self._routes.link[route_start:route_end]
+        fraction = self._routes.fraction[route_start:route_end]
         # The general solver equalizes rates on each flow's busiest link. Weighting by the fraction
         # on that link equalizes the rates of whole messages instead.
         weight = float(fraction.max(initial=0.0)) or 1.0

@@ -98,7 +98,8 @@ class CoupledClassSolver:
         if size <= 0:
             on_arrival(None)
             return
-        flows, now = self._classes[flow_class], self._clock.now
+        flows = self._classes[flow_class]
+        now = self._clock.now
         end = flows.virtual_bytes + (now - self._last_update) * flows.rate + size
         heappush(flows.ends, (end, next(self._tie_breaker), on_arrival))
         self._num_flows[flow_class] += 1
@@ -109,8 +110,10 @@ class CoupledClassSolver:
 
         A timer that fires too early just checks again, so it is reset only to an earlier time.
         """
-        elapsed, self._last_update = now - self._last_update, now
-        rates, time_to_next_end = self._fair_rates(*self._num_flows), _INFINITY
+        elapsed = now - self._last_update
+        self._last_update = now
+        rates = self._fair_rates(*self._num_flows)
+        time_to_next_end = _INFINITY
         for flows in self._classes:
             if not flows.ends:
                 flows.virtual_bytes = flows.rate = 0.0  # restart the count to keep its precision
@@ -172,13 +175,15 @@ def class_fair_rates(
         ]
         port_states.append([capacity, *weights])
     while unsaturated_classes:
-        level, bottleneck = _INFINITY, port_states[0]
+        level = _INFINITY
+        bottleneck = port_states[0]
         for port in port_states:
             weight = 0.0
             for index in unsaturated_classes:
                 weight += port[index + 1]
             if weight and port[0] < level * weight:
-                level, bottleneck = port[0] / weight, port
+                level = port[0] / weight
+                bottleneck = port
         for index in [index for index in unsaturated_classes if bottleneck[index + 1]]:
             unsaturated_classes.remove(index)
             rates[index] = level

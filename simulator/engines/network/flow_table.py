@@ -31,7 +31,8 @@ class FlowTable:
     """
 
     def __init__(self) -> None:
-        no_indices, zeros = np.zeros(0, np.int64), np.zeros(0)
+        no_indices = np.zeros(0, np.int64)
+        zeros = np.zeros(0)
         self.flows = Flows(np.zeros(1, np.int64), no_indices, zeros, zeros)
         self.size = self.max_rate = self.remaining = self.sent = zeros
         self.last_update = self.rate = self.cpu_per_byte = zeros
@@ -52,7 +53,8 @@ class FlowTable:
         cpu_per_byte: SecondsPerByte | FloatArray = 0.0,
     ) -> None:
         """Add flows with a rate of zero."""
-        num_flows, existing_flows = len(size), self.flows
+        num_flows = len(size)
+        existing_flows = self.flows
         self.flows = Flows(
             np.concatenate(
                 [existing_flows.offsets, flows.offsets[1:] + existing_flows.offsets[-1]]
@@ -96,7 +98,8 @@ class FlowTable:
     def set_rates(self, indices: IntArray, rates: FloatArray, now: Seconds) -> None:
         """Set the rates of some flows from `now` on; unchanged flows are not touched."""
         is_new = rates != self.rate[indices]
-        indices, rates = indices[is_new], rates[is_new]
+        indices = indices[is_new]
+        rates = rates[is_new]
         sent_since = self.rate[indices] * (now - self.last_update[indices])
         self.remaining[indices] = np.maximum(self.remaining[indices] - sent_since, 0.0)
         self.sent[indices] += sent_since
@@ -120,7 +123,8 @@ def build_single_flow(
     """Build one flow from its bytes per link; also return the bytes on its busiest link."""
     if _has_duplicates(links):
         raise ValueError("a link appears twice in one job; sum its bytes")
-    link, size = links[sizes > 0], sizes[sizes > 0]
+    link = links[sizes > 0]
+    size = sizes[sizes > 0]
     peak_bytes = size.max(initial=0.0)
     fraction = size / peak_bytes if len(link) else size
     flow = Flows(np.array([0, len(link)]), link, fraction, np.array([weight], np.float64))
@@ -164,12 +168,15 @@ def capped_fair_rates(flows: Flows, max_rate: FloatArray, bandwidth: FloatArray)
 
     A finite cap is modelled as a private link of the flow.
     """
-    link, capacity = flows.link, bandwidth
+    link = flows.link
+    capacity = bandwidth
     if len(capacity) > 2 * len(link):  # drop idle links, so that few flows stay cheap
         is_used = np.zeros(len(capacity), bool)
         is_used[link] = True
-        link, capacity = (np.cumsum(is_used) - 1)[link], capacity[is_used]
-    offsets, fraction = flows.offsets, flows.fraction
+        link = (np.cumsum(is_used) - 1)[link]
+        capacity = capacity[is_used]
+    offsets = flows.offsets
+    fraction = flows.fraction
     capped = np.flatnonzero(np.isfinite(max_rate))
     if len(capped):
         link = np.insert(link, offsets[capped + 1], len(capacity) + np.arange(len(capped)))

@@ -108,7 +108,8 @@ class FluidNetwork:
             uncontended_time: Transfer time without contention; 0 if unknown.
             cpu_per_byte: CPU time per byte and link.
         """
-        link, size = np.asarray(links, np.int64), np.asarray(sizes, np.float64)
+        link = np.asarray(links, np.int64)
+        size = np.asarray(sizes, np.float64)
         size = np.broadcast_to(size, link.shape)
         if not (weight > 0 and latency >= 0 and limit > 0 and np.all(size >= 0)):
             raise ValueError("weight and limit must be above 0, latency and sizes at least 0")
@@ -140,7 +141,8 @@ class FluidNetwork:
         return flows if self._binding is None else self._binding.prune(flows)
 
     def _prepare(self, original: Flows, max_rate: BytesPerSecond) -> _PreparedFlow:
-        flow, route = self.prune(original), None
+        flow = self.prune(original)
+        route = None
         if 0 < len(flow.link) <= MAX_SCALAR_LINKS:
             (route,) = build_flow_routes(flow, self.bandwidth, max_rate)
         return _PreparedFlow(original, flow, route, max_rate)
@@ -163,7 +165,8 @@ class FluidNetwork:
             return done
 
         def after_latency(_: Any) -> None:
-            now, link = self.clock.now, prepared.flow.link
+            now = self.clock.now
+            link = prepared.flow.link
             if not len(link):
                 finish(None)
             elif uncontended_time > 0 and not (

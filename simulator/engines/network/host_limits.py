@@ -78,7 +78,8 @@ class HostLimits(NamedTuple):
         """
         if self.network is None or self.all_cables == inf:
             return router
-        network, hosts = self.network, find_limited_hosts(self.network, self.all_cables)
+        network = self.network
+        hosts = find_limited_hosts(self.network, self.all_cables)
         outbound, inbound = np.full((2, network.num_nodes), -1)
         outbound[hosts], inbound[hosts] = np.arange(2 * len(hosts)).reshape(2, -1)
         limits_by_link = np.c_[outbound[network.source], inbound[network.target]]
@@ -148,7 +149,8 @@ class _CableRouter:
 
     def routes(self, pairs: ArrayLike, *, bundled: bool = False) -> Routes:
         routes = self.graph.routes(pairs, bundled=bundled)
-        num_pairs, num_links = len(routes.latency), self.first_link + len(self.names)
+        num_pairs = len(routes.latency)
+        num_links = self.first_link + len(self.names)
         virtual_links = self._virtual_links[routes.link]
         hop, end = np.nonzero(virtual_links >= 0)
         pair = np.repeat(np.arange(num_pairs), np.diff(routes.offsets))[hop]

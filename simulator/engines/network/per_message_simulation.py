@@ -42,7 +42,8 @@ class ScalarMessagePath:
         endpoint_pairs = zip(simulation.sender.tolist(), simulation.receiver.tolist(), strict=True)
         self.endpoints = [pair if pair[0] != pair[1] else pair[:1] for pair in endpoint_pairs]
         self.num_other_endpoints = (simulation.num_endpoints - 1).tolist()
-        self.size, self.latency = simulation.size.tolist(), simulation.latency.tolist()
+        self.size = simulation.size.tolist()
+        self.latency = simulation.latency.tolist()
         bandwidth = simulation.network.bandwidth
         routes = build_flow_routes(simulation.flows, bandwidth, np.inf)
         self.flows = [
@@ -52,9 +53,11 @@ class ScalarMessagePath:
         participant_offsets, repetitions, message_offsets, message = (
             visit_array.tolist() for visit_array in simulation.visits
         )
-        self.participant_offsets, self.repetitions = participant_offsets, repetitions
+        self.participant_offsets = participant_offsets
+        self.repetitions = repetitions
         self.messages = [message[start:end] for start, end in pairwise(message_offsets)]
-        self.num_ready, self.num_pending = simulation.num_ready.data, simulation.num_pending.data
+        self.num_ready = simulation.num_ready.data
+        self.num_pending = simulation.num_pending.data
         self.current_visit = simulation.current_visit.data
         self.repetition = simulation.repetition.data
 
@@ -81,7 +84,8 @@ class ScalarMessagePath:
 
     def _advance(self, participant: int) -> None:
         """Move a participant to its next round, and start the ready messages."""
-        repetition, visit = self.repetition[participant] + 1, self.current_visit[participant]
+        repetition = self.repetition[participant] + 1
+        visit = self.current_visit[participant]
         if repetition == self.repetitions[visit]:
             repetition = 0
             visit += 1
@@ -91,7 +95,8 @@ class ScalarMessagePath:
                 return
         self.repetition[participant] = repetition
         messages = self.messages[visit]
-        num_ready, num_other_endpoints = self.num_ready, self.num_other_endpoints
+        num_ready = self.num_ready
+        num_other_endpoints = self.num_other_endpoints
         self.num_pending[participant] = len(messages)
         for message in messages:
             if num_ready[message] == num_other_endpoints[message]:
@@ -129,7 +134,8 @@ class PerMessageSimulation:
 
         `cpu_per_byte` is the CPU time per byte and link.
         """
-        self.network, self.cpu_per_byte = network, cpu_per_byte
+        self.network = network
+        self.cpu_per_byte = cpu_per_byte
         self.done = network.clock.event()
         self.sender = np.concatenate([round_.sender for round_ in rounds])
         self.receiver = np.concatenate([round_.receiver for round_ in rounds])

@@ -209,7 +209,8 @@ def nearest_neighbour_tours(distance: FloatArray | IntArray, starts: IntArray) -
     costs = np.asarray(distance, np.float64)
     if distance.dtype.kind == "f":
         costs = (costs / (float(costs.max()) or 1.0)).round(_COST_DIGITS)
-    tour_index, order = np.arange(len(starts)), [starts]
+    tour_index = np.arange(len(starts))
+    order = [starts]
     visited = np.zeros((len(starts), len(distance)))
     for _ in range(len(distance) - 1):
         visited[tour_index, order[-1]] = np.inf
@@ -440,7 +441,8 @@ def _iter_heuristic_orders(router: Router, ring: IntArray) -> Iterator[IntArray]
 
 def _site_by_site_order(network: SiteNetwork, ring: IntArray) -> IntArray:
     """Return a ring order that visits each site once, in the best order for its own network."""
-    sites, hosts = network.site_of_host[ring], network.local_host[ring]
+    sites = network.site_of_host[ring]
+    hosts = network.local_host[ring]
     order = []
     for site in dict.fromkeys(sites.tolist()):
         members = np.flatnonzero(sites == site)
@@ -495,7 +497,8 @@ def _iter_node_by_node_orders(topology: ClusterGraph, ring: IntArray) -> Iterato
         if local_devices not in local_rings:
             local_rings[local_devices] = best_ring_order(single_node, local_devices).hosts
         local_position[node_members] = np.argsort(np.array(local_rings[local_devices]))
-    node_position, node_size = np.argsort(np.array(nodes))[node_index], np.diff(offsets)[node_index]
+    node_position = np.argsort(np.array(nodes))[node_index]
+    node_size = np.diff(offsets)[node_index]
     for direction in (1, -1):
         for shift in range(int(node_size.max())):
             position_in_node = (direction * local_position + shift) % node_size

@@ -68,7 +68,8 @@ def _tree_branches(
 
     The routes to and from the first rank determine the tree.
     """
-    num_ranks, first_endpoint = len(group), np.full(len(group), group[0])
+    num_ranks = len(group)
+    first_endpoint = np.full(len(group), group[0])
     from_first = np.stack([first_endpoint, group], 1)
     to_first = np.stack([group, first_endpoint], 1)
     to_next = np.stack([group, np.roll(group, -1)], 1)
@@ -80,10 +81,8 @@ def _tree_branches(
     )
     for rank, link_set in enumerate(neighbour_routes):
         next_rank = (rank + 1) % num_ranks
-        upward_links, downward_links = (
-            inbound[rank] - inbound[next_rank],
-            outbound[next_rank] - outbound[rank],
-        )
+        upward_links = inbound[rank] - inbound[next_rank]
+        downward_links = outbound[next_rank] - outbound[rank]
         if link_set != upward_links | downward_links or np.any(routes.fraction != 1):
             raise GraphError(
                 "in-network reduction needs switches in a tree: the routes of "
@@ -205,8 +204,11 @@ class RoutedRounds(Sequence[RoutedRound]):
             GraphError: Groups differ in size, an endpoint is not in the network, or in-network
                 reduction finds no tree of switches.
         """
-        self._router, self._latency, self._bundled = router, latency, bundled
-        self._streams_rings, self._crossings = streams_rings, crossings
+        self._router = router
+        self._latency = latency
+        self._bundled = bundled
+        self._streams_rings = streams_rings
+        self._crossings = crossings
         self.endpoints = _validate_endpoints(router, groups)
         self._rounds = _merge_equal_rounds(rounds)
         sends_per_round = [len(round_.sender) * len(groups) for round_ in self._rounds]
@@ -235,7 +237,8 @@ class RoutedRounds(Sequence[RoutedRound]):
 
         A switch that reduces loads the links as if each rank sent its buffer to the next.
         """
-        endpoints, switch = self.endpoints, self.endpoints.shape[1]
+        endpoints = self.endpoints
+        switch = self.endpoints.shape[1]
         for sender, receiver, size, count in self._rounds:
             is_sent = sender != switch
             target = np.where(receiver == switch, (sender + 1) % switch, receiver)
@@ -349,7 +352,8 @@ def _have_equal_sends(first: Round, second: Round) -> bool:
     """Return whether two rounds send the same messages, in any order."""
     if len(first.size) != len(second.size) or first.size.max() != second.size.max():
         return False
-    sends, other_sends = np.stack(first[:3]), np.stack(second[:3])
+    sends = np.stack(first[:3])
+    other_sends = np.stack(second[:3])
     return np.array_equal(sends[:, np.lexsort(sends)], other_sends[:, np.lexsort(other_sends)])
 
 

@@ -112,8 +112,12 @@ class Flow:
         weight: Count = 1.0,
         cpu_per_byte: SecondsPerByte = 0.0,
     ) -> None:
-        self.route, self.size, self.on_end, self.index = route, size, on_end, index
-        self.weight, self.cpu_per_byte = weight, cpu_per_byte
+        self.route = route
+        self.size = size
+        self.on_end = on_end
+        self.index = index
+        self.weight = weight
+        self.cpu_per_byte = cpu_per_byte
         self.sent_before = self.rate = 0.0
         self.bottleneck_link = -1
         self.initial_end = -1.0
@@ -121,7 +125,8 @@ class Flow:
 
     def restart(self, size: Bytes) -> Flow:
         """Reset a flow that has ended or been handed over, so that it can be reused."""
-        self.size, self.bottleneck_link = size, -1
+        self.size = size
+        self.bottleneck_link = -1
         self.sent_before = self.rate = 0.0
         return self
 
@@ -133,7 +138,9 @@ class Flow:
     def set_rate(self, rate: BytesPerSecond, now: Seconds) -> None:
         """Change the rate from `now` on."""
         self.sent_before = self.bytes_sent(now)
-        self.last_update, self.rate, self.initial_end = now, rate, -1.0
+        self.last_update = now
+        self.rate = rate
+        self.initial_end = -1.0
         self.end = now + (self.size - self.sent_before) / rate if rate else _INFINITY
 
 
@@ -157,14 +164,16 @@ class ScalarSolver:
             report_cpu_demand: Called whenever rates have changed.
             start_later: Starts a flow, with its uncontended time, after a delay.
         """
-        self.clock, self._call = clock, clock.call
+        self.clock = clock
+        self._call = clock.call
         self.num_solved = 0
         # A memory view yields Python floats, which are faster than NumPy scalars.
         self._bandwidth: Sequence[BytesPerSecond] = bandwidth.data
         self._flows_by_link: dict[int, dict[Flow, Ratio]] = {}  # with each fraction
         self._rate_cache = RateCache(self._flows_by_link, self._bandwidth)
         self._finished_bytes: defaultdict[int, Bytes] = defaultdict(float)  # of flows that left
-        self._report_cpu_demand, self._start_later = report_cpu_demand, start_later
+        self._report_cpu_demand = report_cpu_demand
+        self._start_later = start_later
         self._changed_links: set[int] = set()
         self._is_solve_pending = False
         self._end_heap: list[tuple[Seconds, int, Flow]] = []
@@ -182,7 +191,8 @@ class ScalarSolver:
         A flow on idle links reserves them even during its latency, so its end is known at once.
         Another flow that arrives in the meantime cancels the reservation.
         """
-        flows_by_link, route = self._flows_by_link, flow.route
+        flows_by_link = self._flows_by_link
+        route = flow.route
         if not flows_by_link.keys().isdisjoint(route.links):
             if latency:
                 self._start_later(flow, uncontended_time, latency)
@@ -216,7 +226,8 @@ class ScalarSolver:
 
     def active_flows(self) -> list[Flow]:
         """Return the flows whose latency has passed."""
-        now, all_link_flows = self.clock.now, self._flows_by_link.values()
+        now = self.clock.now
+        all_link_flows = self._flows_by_link.values()
         flows = dict.fromkeys(flow for link_flows in all_link_flows for flow in link_flows)
         return [flow for flow in flows if flow.last_update <= now]
 
@@ -254,7 +265,8 @@ class ScalarSolver:
 
     def _start_shared(self, flow: Flow) -> None:
         """Start a flow now on links that other flows use."""
-        flows_by_link, route = self._flows_by_link, flow.route
+        flows_by_link = self._flows_by_link
+        route = flow.route
         for link in route.links:
             self._cancel_reservation(link)
         # While a solve is pending, the current rates are out of date.
@@ -292,7 +304,8 @@ class ScalarSolver:
 
     def _remove(self, flow: Flow, bytes_sent: Bytes) -> None:
         """Remove a flow from its links, and mark those that limit other flows."""
-        flows_by_link, finished_bytes = self._flows_by_link, self._finished_bytes
+        flows_by_link = self._flows_by_link
+        finished_bytes = self._finished_bytes
         for link, fraction in flow.route.hops:
             link_flows = flows_by_link[link]
             if len(link_flows) == 1:
@@ -304,7 +317,8 @@ class ScalarSolver:
                         self._changed_links.add(link)
                         break
             finished_bytes[link] += fraction * bytes_sent
-        flow.initial_end, flow.scheduled_check = -1.0, _INFINITY
+        flow.initial_end = -1.0
+        flow.scheduled_check = _INFINITY
 
     def _finish_uncontended(self, flow: Flow) -> None:
         """End a flow, unless its rate has changed since its start."""
@@ -380,7 +394,8 @@ class ScalarSolver:
                 ended_by_callback.setdefault(flow.on_end, []).append(flow.index)
         # Defer solving until after the callbacks and their events, so that it includes the flows
         # that they start.
-        was_pending, self._is_solve_pending = self._is_solve_pending, True
+        was_pending = self._is_solve_pending
+        self._is_solve_pending = True
         for on_end, indices in ended_by_callback.items():
             on_end(indices)
         self._is_solve_pending = was_pending
@@ -399,7 +414,8 @@ class RateCache:
     """
 
     def __init__(self, flows_by_link: FlowsByLink, bandwidth: Sequence[BytesPerSecond]) -> None:
-        self._flows_by_link, self._bandwidth = flows_by_link, bandwidth
+        self._flows_by_link = flows_by_link
+        self._bandwidth = bandwidth
         self._cache: dict[tuple[int, ...], _CachedRates] = {}  # by route ids
 
     def update(self, changed_links: Collection[int]) -> Collection[Flow]:
@@ -476,7 +492,8 @@ def _redistribute(
     """Divide the spare bandwidth among `flows`; return the links that they share."""
     shared_links: dict[int, None] = {}
     for flow in flows:
-        flow.new_rate, flow.bottleneck_link = -1.0, -1
+        flow.new_rate = -1.0
+        flow.bottleneck_link = -1
         for link in flow.route.links:
             if len(flows_by_link[link]) > 1:
                 shared_links[link] = None
@@ -514,7 +531,8 @@ def _progressive_fill(
             flow.new_rate = flow.route.max_rate
         if not capped_flows:
             for flow in rising_flows:
-                flow.new_rate, flow.bottleneck_link = level * flow.weight, link
+                flow.new_rate = level * flow.weight
+                flow.bottleneck_link = link
             heapq.heappop(levels)
         num_settled += len(capped_flows or rising_flows)
 

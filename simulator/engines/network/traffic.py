@@ -311,7 +311,8 @@ class Traffic:
         `expanded` forces a message-by-message simulation.
         """
         clock = network.clock
-        done, earliest_end = clock.event(), clock.now + self.min_time
+        done = clock.event()
+        earliest_end = clock.now + self.min_time
         if self.is_sequential(expanded=expanded):
             phase_runner = _PhaseRunner(
                 network, self._phases, self._cpu_per_byte, done, earliest_end

@@ -83,7 +83,8 @@ class UncontendedFlows:
 
     def add(self, flow: UncontendedFlow) -> int:
         """Register a flow on its links and return its id."""
-        flow_id, self._next_id = self._next_id, self._next_id + 1
+        flow_id = self._next_id
+        self._next_id = self._next_id + 1
         self._flows[flow_id] = flow
         self._flow_by_link[flow.link] = flow_id
         return flow_id
@@ -145,7 +146,8 @@ class VectorSolver:
         self._flows_per_link = np.zeros(len(bandwidth), np.int64)
         self._finished_bytes = np.zeros(len(bandwidth))
         self._is_link_changed: BoolArray = np.zeros(len(bandwidth), bool)
-        self._report_cpu_demand, self._start_scalar = report_cpu_demand, start_scalar
+        self._report_cpu_demand = report_cpu_demand
+        self._start_scalar = start_scalar
         self._is_solve_pending = False
         self._timer_id = 0  # timers with older ids are ignored
 
@@ -221,7 +223,8 @@ class VectorSolver:
 
     def bytes_carried(self) -> FloatArray:
         """Return the bytes that each link has carried so far."""
-        flow_table, now = self._table, self.clock.now
+        flow_table = self._table
+        now = self.clock.now
         total = self._finished_bytes + flow_table.sum_by_link(
             flow_table.bytes_sent(now), len(self.bandwidth)
         )
@@ -343,10 +346,12 @@ class VectorSolver:
     def _on_timer(self, timer: Any) -> None:
         if timer.value != self._timer_id:
             return
-        flow_table, end_times = self._table, self._table.end_times()
+        flow_table = self._table
+        end_times = self._table.end_times()
         # At least the first flow ends, even if rounding made the timer fire early.
         is_finished = end_times <= max(self.clock.now * (1.0 + TIME_TOLERANCE), end_times.min())
-        batch_ids, indices = flow_table.batch_id[is_finished], flow_table.batch_index[is_finished]
+        batch_ids = flow_table.batch_id[is_finished]
+        indices = flow_table.batch_index[is_finished]
         links = self._remove(is_finished, flow_table.size[is_finished])
         # The few flows that remain are cheaper in the scalar solver.
         if 0 < len(flow_table.flows.link) <= MAX_SCALAR_SOLVER_HOPS:

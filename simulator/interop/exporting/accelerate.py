@@ -86,7 +86,8 @@ def is_sharded(job: ExportJob) -> bool:
 
 
 def _launcher_settings(job: ExportJob) -> Iterator[tuple[str, Any]]:
-    plan, precision = job.plan, job.plan.training.precision
+    plan = job.plan
+    precision = job.plan.training.precision
     job.require("training.precision", "bf16", "fp16", "fp32", "tf32")
     # MULTI_GPU selects torchrun, also for CPUs: MULTI_CPU needs MPI to start processes.
     distributed_type = "FSDP" if is_sharded(job) else "MULTI_GPU" if plan.world_size > 1 else "NO"
@@ -141,7 +142,8 @@ def fsdp_settings(job: ExportJob) -> dict[str, Any]:
 
 def _is_fsdp1_hybrid(job: ExportJob) -> bool:
     """Return whether FSDP1 shards within each node, which needs no device mesh."""
-    parallelism, gpus_per_node = job.plan.parallelism, job.plan.cluster.devices_per_node
+    parallelism = job.plan.parallelism
+    gpus_per_node = job.plan.cluster.devices_per_node
     return (
         parallelism.fsdp_version == 1
         and parallelism.tensor * parallelism.context == 1
@@ -171,7 +173,9 @@ def mesh_settings(job: ExportJob) -> dict[str, Any]:
 
 
 def _trainer_arguments(job: ExportJob) -> Iterator[str]:
-    plan, parallelism, training = job.plan, job.plan.parallelism, job.plan.training
+    plan = job.plan
+    parallelism = job.plan.parallelism
+    training = job.plan.training
     yield from trainer_arguments.common_arguments(job)
     optimizer = job.library_value("training.optimizer", _OPTIMIZERS)
     yield format_trainer_option(

@@ -97,7 +97,8 @@ def _batch_settings(job: ExportJob) -> _Settings:
 
 
 def _precision_settings(job: ExportJob) -> _Settings:
-    precision, gradient_dtype = (job.plan.training.precision, job.plan.training.gradient_precision)
+    precision = job.plan.training.precision
+    gradient_dtype = job.plan.training.gradient_precision
     job.require("training.precision", "bf16", "fp16", "fp32")
     if precision in {"bf16", "fp16"}:
         job.require("training.gradient_precision", precision, "fp32")
@@ -109,7 +110,8 @@ def _precision_settings(job: ExportJob) -> _Settings:
 
 
 def _optimizer_settings(job: ExportJob) -> _Settings:
-    key, optimizer = "training.optimizer", job.plan.training.optimizer
+    key = "training.optimizer"
+    optimizer = job.plan.training.optimizer
     if optimizer in _TRAINER_OPTIMIZERS and _uses_trainer(job):
         job.add_note(f"This file sets no optimizer: pass {optimizer} to deepspeed.initialize.")
         yield "zero_allow_untested_optimizer", True

@@ -144,7 +144,8 @@ class ExportJob:
 
     def comments(self) -> list[str]:
         """Return the exported file's header comments: title, model, cluster and notes."""
-        plan, device = self.plan, self.plan.built_cluster.device.name
+        plan = self.plan
+        device = self.plan.built_cluster.device.name
         title = plan.source.title
         lines = [
             *([f"Title: {title}"] if title else []),

@@ -202,7 +202,8 @@ def _render(job: ExportJob, lost_values: PlanValues) -> str:
 
 def _find_lost_values(job: ExportJob, source: Plan) -> PlanValues:
     """Return the values of the user's plan, under the job's library, that the file lacks."""
-    plan, tool = job.plan.source, source.training.tool
+    plan = job.plan.source
+    tool = source.training.tool
 
     def write_plan(other: Plan) -> str:
         return _render(_with_plan(job, other), {})
@@ -317,7 +318,8 @@ def _check_vision(job: ExportJob, export_format: _ExportFormat) -> None:
 
 def _export_grouped_gemm(job: ExportJob, export_format: _ExportFormat) -> None:
     """Add a note on how to select the plan's grouped GEMM, or reject one that the format lacks."""
-    grouped_gemm, choices = job.plan.training.grouped_gemm, export_format.grouped_gemms
+    grouped_gemm = job.plan.training.grouped_gemm
+    choices = export_format.grouped_gemms
     if not has_experts(job.model):
         return
     if job.plan.training.stacked_experts is False and job.plan.training.traits.stacks_experts:
@@ -346,7 +348,8 @@ def _select_format(to: str | None, library: str | None) -> str:
 
 def _with_target_library(plan: ResolvedPlan, target: str, to: str | None) -> Plan:
     """Return the plan with the target's library, and its chosen layout set explicitly."""
-    parallelism, library = plan.parallelism, plan.training.library
+    parallelism = plan.parallelism
+    library = plan.training.library
     changes: dict[str, Any] = {
         **_without_tool(plan.source),
         "batch.micro": plan.batch.micro,
@@ -374,7 +377,8 @@ def _with_target_library(plan: ResolvedPlan, target: str, to: str | None) -> Pla
 
 def _select_verl_engine(plan: ResolvedPlan) -> dict[str, Any]:
     """Return the changes that put an RL plan on the engine of verl that is nearest to its own."""
-    parallelism, library = plan.parallelism, plan.training.library
+    parallelism = plan.parallelism
+    library = plan.training.library
     changes: dict[str, Any] = {}
     if plan.training.tool and plan.training.tool != VERL.name:
         changes["parallelism.recompute_stops"] = None  # verl's checkpointing is never reentrant

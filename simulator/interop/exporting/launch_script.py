@@ -116,7 +116,8 @@ def build_python_script(job: ExportJob, source: str) -> str:
         path = '"train-$SLURM_JOB_ID.py"'
         setup = ["", f"cat > {path} <<'END_OF_PYTHON'", source + "END_OF_PYTHON"]
         return build_launch_script(job, path, {}, {}, setup)
-    options, where = "--standalone", "it"
+    options = "--standalone"
+    where = "it"
     if job.num_nodes > 1:
         options = f'--nnodes {job.num_nodes} --node-rank "$NODE_RANK" --master-addr "$MASTER_ADDR"'
         where = "it on every node"

@@ -134,7 +134,8 @@ def _find_added_keys(
 
 
 def _has_same_shape(plan: Plan, imported: Plan) -> bool:
-    shape, other = plan.build_model().shape, imported.build_model().shape
+    shape = plan.build_model().shape
+    other = imported.build_model().shape
     is_guess = imported.imported and any(g.key == "model.name" for g in imported.imported.guesses)
     return shape is not None and shape == other and not is_guess
 
@@ -151,7 +152,8 @@ def find_unread_values(plan: Plan, write: Callable[[Plan], str]) -> PlanValues:
     Args:
         write: Returns the script of a plan.
     """
-    code, unread = _strip_comments(write(plan)), {}
+    code = _strip_comments(write(plan))
+    unread = {}
     for key, value in list_values(plan).items():
         if key in _HEADLINE_KEYS:  # the header's first sentence states them
             continue

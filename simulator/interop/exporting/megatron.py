@@ -197,7 +197,8 @@ def _expert_options(experts: MoeShape, num_layers: int) -> Iterator[str]:
 
 def render(job: ExportJob) -> str:
     """Return the text of the Megatron-LM launch script for the exported plan."""
-    shape, parallelism = job.model.shape, job.plan.parallelism
+    shape = job.model.shape
+    parallelism = job.plan.parallelism
     is_bert = shape is not None and shape.family == "bert"
     job.add_note("Run it from a checkout of Megatron-LM 0.21, with your own learning rate.")
     if is_bert:
@@ -274,7 +275,8 @@ def _pipeline_options(job: ExportJob) -> Iterator[str]:
 
 
 def _moe_dispatch_options(job: ExportJob) -> Iterator[str]:
-    parallelism, shape = job.plan.parallelism, job.model.shape
+    parallelism = job.plan.parallelism
+    shape = job.model.shape
     if shape is None or shape.experts is None:
         return
     dispatcher = job.plan.moe_dispatcher
@@ -285,7 +287,8 @@ def _moe_dispatch_options(job: ExportJob) -> Iterator[str]:
     else:
         kind = "allgather" if dispatcher == "allgather" else "alltoall"
         yield _format_key_option("training.moe_dispatcher", kind)
-    num_groups, limit = count_router_groups(shape.experts), shape.experts.node_limit
+    num_groups = count_router_groups(shape.experts)
+    limit = shape.experts.node_limit
     if parallelism.expert_nodes is not None:
         num_groups = parallelism.expert // parallelism.expert_neighbours
         limit = parallelism.expert_nodes
@@ -334,7 +337,8 @@ def list_recompute_options(job: ExportJob) -> Iterator[str]:
 
 
 def _training_options(job: ExportJob) -> Iterator[str]:
-    training, zero_stage = job.plan.training, job.plan.parallelism.zero
+    training = job.plan.training
+    zero_stage = job.plan.parallelism.zero
     for key in ("batch.global", "batch.micro"):
         yield _format_key_option(key, job.get_value(key))
     yield _format_key_option("run.steps", job.train_steps)
@@ -424,7 +428,8 @@ def _kernel_options(job: ExportJob) -> Iterator[str]:
 
 
 def _module_graph_options(job: ExportJob, modules: tuple[str, ...]) -> Iterator[str]:
-    key, shape = "training.cuda_graph_modules", job.model.shape
+    key = "training.cuda_graph_modules"
+    shape = job.model.shape
     experts = shape.experts if shape else None
     # Megatron-LM rejects modules that the model lacks, and parts of a module that has a graph.
     absent = set() if experts is None or experts.dense_layers else {"mlp"}

@@ -19,7 +19,8 @@ _MAX_PEAK_CHANGE = 0.02
 
 def can_check_on_mock(plan: ResolvedPlan) -> bool:
     """Return whether the mock GPU runs plans of this kind."""
-    library, shape = LIBRARIES.get(plan.training.library or ""), plan.built_model.shape
+    library = LIBRARIES.get(plan.training.library or "")
+    shape = plan.built_model.shape
     # With a `trainer_library`, the exported script has other kernels than the plan.
     if library is None or library.trainer_library or shape is None:
         return False
@@ -50,7 +51,8 @@ def match_script(plan: ResolvedPlan) -> tuple[ResolvedPlan, dict[str, Any]]:
     Raises:
         PlanError: The script has another loss or other experts, or kernels that move the peak.
     """
-    training, shape = plan.training, plan.built_model.shape
+    training = plan.training
+    shape = plan.built_model.shape
     library = LIBRARIES.get(training.library or "")
     if plan.batch.evaluation and library and "torchtitan" in library.export_formats:
         problem = "--library cannot run torchtitan's validation"
@@ -65,7 +67,8 @@ def match_script(plan: ResolvedPlan) -> tuple[ResolvedPlan, dict[str, Any]]:
         raise _refuse("training.stacked_experts", True, "the expert modules of transformers 4")
     # An export would drop the patch by which a tool keeps no master weights.
     kept = {**automatic_values(plan), "training.master_weights": training.master_weights}
-    matched, changes = resolve_plan(plan.source.replace(kept)), dict[str, Any]()
+    matched = resolve_plan(plan.source.replace(kept))
+    changes = dict[str, Any]()
     for key, value, is_other in (
         ("model.fused_lora", False, plan.model.fused_lora),
         ("model.loss_metrics", 0, plan.model.loss_metrics),

@@ -67,7 +67,8 @@ def choose_nccl_algorithm(plan: ResolvedPlan, planned: str) -> NcclAlgorithm:
         planned_time = predict_time(planned) if can_differ and planned != own else time
     except RehearsalError:  # a job that is too large to simulate can still be launched
         return NcclAlgorithm(window=window)
-    value, to_beat = "", time / _MIN_NOTED_RATIO
+    value = ""
+    to_beat = time / _MIN_NOTED_RATIO
     predict_with_window = partial(predict_time, own, None)
     for name in _list_candidates(plan, planned):
         # The variable applies to every communicator, so TP's all-reduces lose NVLS.

@@ -32,7 +32,8 @@ def refuse_rollout(plan: Plan) -> None:
 
 def check_objective(job: ExportJob) -> None:
     """Record an error if the export format lacks the plan's objective or its reference model."""
-    training, model = job.plan.training, job.plan.model
+    training = job.plan.training
+    model = job.plan.model
     if training.objective == "supervised" or job.plan.source.rollout:
         return
     if training.objective != "dpo" or job.target not in {*TRL_FORMATS, "transformers"}:

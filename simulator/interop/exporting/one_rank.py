@@ -108,9 +108,11 @@ def build_one_rank_job(plan: Plan, to: str | None = None, module: str | None = N
     device = "cpu" if stage_plan.built_cluster.device.is_cpu else "cuda"
     # A CPU runs the host's work and the kernels on one thread, so nothing is hidden.
     host_probe = build_host_probe(stage_plan) if device == "cuda" else None
-    programs, groups = {}, []
+    programs = {}
+    groups = []
     for base in filter(None, (stage_plan, host_probe)):
-        variants, runs = [with_layers(base, depth) for depth in depths], []
+        variants = [with_layers(base, depth) for depth in depths]
+        runs = []
         for depth, variant in zip(depths, variants, strict=True):
             text = _write_module_program(variant, module, device) if module else _export(variant)
             stem = ("host-probe" if base is host_probe else "train") + f"-{depth}" * bool(depth)
@@ -137,7 +139,8 @@ def build_one_rank_job(plan: Plan, to: str | None = None, module: str | None = N
 
 def build_full_depth_job(stage_plan: ResolvedPlan) -> OneRankJob:
     """Return a one-rank job with one program of all layers, which only the mock GPU can afford."""
-    export, text = _create_library_job(stage_plan.source, None), _export(stage_plan)
+    export = _create_library_job(stage_plan.source, None)
+    text = _export(stage_plan)
     requirements = list_requirements(export, runs_kernels=False)
     description = _describe_rank(export, stage_plan)
     description |= {"requirements": requirements, "layers": count_layers(stage_plan)}
@@ -195,7 +198,8 @@ def _write_module_program(plan: ResolvedPlan, module: str, device: str) -> str:
 
 def _describe_vocabulary(plan: ResolvedPlan) -> dict[str, int] | None:
     """Return how TP shards the vocabulary, or None without TP."""
-    shape, tp_size = plan.built_model.shape, plan.parallelism.tensor
+    shape = plan.built_model.shape
+    tp_size = plan.parallelism.tensor
     return {"vocab_size": shape.vocabulary, "tp_size": tp_size} if shape and tp_size > 1 else None
 
 

@@ -33,7 +33,9 @@ from rehearsal.topologies.units import Bytes
 _MAX_MICROBATCHES = 8  # more would only lengthen the run and its trace
 # Embeddings and loss do not grow with depth, so one depth cannot be scaled. From depths 1 and 2,
 # the time of 48 layers was up to 23 % off; from 2 and 4, 7.5 %; from 2 and 8, 5.2 %.
-_LOW_DEPTH, _MIN_HIGH_DEPTH, _MAX_HIGH_DEPTH = 2, 4, 8
+_LOW_DEPTH = 2
+_MIN_HIGH_DEPTH = 4
+_MAX_HIGH_DEPTH = 8
 _MAX_WINDOW_PERIOD = 16
 _PROBE_TOKENS = 64  # per rank
 _UNUSED_LINK = "infiniband-hdr"  # several nodes need a network, although nothing is sent
@@ -167,7 +169,9 @@ def predict_peak(plan: ResolvedPlan) -> Bytes:
 
 def describe_job(stage_plan: ResolvedPlan) -> dict[str, str]:
     """Return the settings that a measurement and its plan must share, by plan key."""
-    model, parallelism, training = stage_plan.model, stage_plan.parallelism, stage_plan.training
+    model = stage_plan.model
+    parallelism = stage_plan.parallelism
+    training = stage_plan.training
     layout = ("tensor", "context", "expert", "data", "zero", "sequence", "recompute")
     settings = {
         "model": f"{stage_plan.built_model.parameters:,.0f} trained parameters",
@@ -197,7 +201,8 @@ def _vary(plan: ResolvedPlan, changes: Mapping[str, Any]) -> ResolvedPlan:
 
 def _iter_depths(plan: ResolvedPlan) -> Iterator[tuple[int, ...]]:
     """Yield the candidates, from the most accurate to the smallest."""
-    num_layers, low = count_layers(plan), _round_up(plan, _LOW_DEPTH)
+    num_layers = count_layers(plan)
+    low = _round_up(plan, _LOW_DEPTH)
     high = _round_up(plan, min(max(num_layers // 2, _MIN_HIGH_DEPTH), _MAX_HIGH_DEPTH))
     high = max(high, _round_up(plan, low + 1))
     if num_layers <= high:

@@ -44,7 +44,8 @@ def find_unsupported_features(shape: TransformerShape, exported: Container[str])
     Any field that is neither common nor in `exported` must have its default, so that a field
     added later is never lost silently.
     """
-    traits, family_traits = shape.traits, TRAITS_BY_FAMILY[shape.family]
+    traits = shape.traits
+    family_traits = TRAITS_BY_FAMILY[shape.family]
     names = [
         field.name
         for record in (shape, shape.experts)

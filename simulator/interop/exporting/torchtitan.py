@@ -99,7 +99,8 @@ def find_job_flavor(job: ExportJob) -> tuple[str, str] | None:
 
 
 def _training_options(job: ExportJob) -> Iterator[str]:
-    plan, parallelism = job.plan, job.plan.parallelism
+    plan = job.plan
+    parallelism = job.plan.parallelism
     precision = plan.training.precision
     job.require("training.precision", "bf16", "fp8", "mxfp8", "fp32")
     job.require("training.gradient_precision", "fp32")
@@ -124,7 +125,8 @@ def _training_options(job: ExportJob) -> Iterator[str]:
 
 
 def _quantization_options(job: ExportJob, recipe: str) -> Iterator[str]:
-    quantized_gemms, converters = job.plan.training.quantized, []
+    quantized_gemms = job.plan.training.quantized
+    converters = []
     if quantized_gemms != "experts":
         converters.append(f"quantize.linear.{recipe}")
     if quantized_gemms != "dense" and num_experts(job.model):

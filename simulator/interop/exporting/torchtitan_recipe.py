@@ -58,7 +58,8 @@ def render(job: ExportJob) -> str:
 
 def recipe_settings(job: ExportJob) -> dict[str, Any]:
     """Return the recipe's `JOB`, and record in `job.issues` what it cannot express."""
-    parallelism, training = job.plan.parallelism, job.plan.training
+    parallelism = job.plan.parallelism
+    training = job.plan.training
     context_method = parallelism.context_method if parallelism.context > 1 else None
     job.require("training.optimizer", "adam", "adam-bf16")
     if assumes_real_router(job.plan.source):
@@ -184,7 +185,8 @@ def _converters(job: ExportJob) -> _Settings:
 
 
 def _lora_settings(job: ExportJob) -> _Settings:
-    model, shape = job.plan.model, job.model.shape
+    model = job.plan.model
+    shape = job.model.shape
     if not model.adapter_rank or shape is None:
         return {}
     if shape.experts or shape.latent:
@@ -207,7 +209,9 @@ def _field(key: str) -> str:
 
 
 def _training_settings(job: ExportJob) -> _Settings:
-    plan, training, length = job.plan, job.plan.training, job.model.tokens_per_sample
+    plan = job.plan
+    training = job.plan.training
+    length = job.model.tokens_per_sample
     job.require("training.precision", *_DTYPES, *_CONVERTER_PREFIXES)
     job.require("training.gradient_precision", *_DTYPES)
     dtype = _DTYPES.get(training.precision, "bfloat16")
@@ -230,7 +234,8 @@ def _training_settings(job: ExportJob) -> _Settings:
 
 def _parallelism_settings(job: ExportJob) -> _Settings:
     parallelism = job.plan.parallelism
-    shard_degree, has_pipeline = torchtitan.dp_shard_degree(job), parallelism.pipeline > 1
+    shard_degree = torchtitan.dp_shard_degree(job)
+    has_pipeline = parallelism.pipeline > 1
     if has_pipeline and parallelism.reduce_each:
         job.reject("parallelism.reduce_each", "its pipelines reduce once per step")
     is_gathered = parallelism.context > 1 and parallelism.context_method == "all-gather"

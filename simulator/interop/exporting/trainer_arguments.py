@@ -101,7 +101,8 @@ def _lora_groups(operator: Linear | ExpertLinear) -> set[str]:
 
 def common_arguments(job: ExportJob) -> Iterator[str]:
     """Yield the `TrainingArguments` that do not depend on the data-parallel backend."""
-    plan, training = job.plan, job.plan.training
+    plan = job.plan
+    training = job.plan.training
     yield format_trainer_option("batch.micro", plan.batch.micro)
     yield format_trainer_option("accumulation_steps", plan.num_microbatches)
     if plan.batch.evaluation:
@@ -123,7 +124,8 @@ def common_arguments(job: ExportJob) -> Iterator[str]:
 
 def model_arguments(job: ExportJob) -> Iterator[str]:
     """Yield TRL's arguments for the model, its adapters and its samples."""
-    plan, model = job.plan, job.plan.model
+    plan = job.plan
+    model = job.plan.model
     if job.model.shape is None:
         return
     yield format_trainer_option(
@@ -140,7 +142,8 @@ def model_arguments(job: ExportJob) -> Iterator[str]:
     if plan.batch.padding == "packed" and plan.batch.attends_across_samples:
         yield format_option("packing_strategy", "wrapped")
     if job.model.shape.is_classifier:
-        model_class, num_labels = get_class_suffix(job.model.shape), job.model.shape.num_labels
+        model_class = get_class_suffix(job.model.shape)
+        num_labels = job.model.shape.num_labels
         job.add_note(f"Load the model as AutoModelFor{model_class} with num_labels={num_labels}.")
     if model.kernels == "unsloth":
         is_checkpointed = plan.parallelism.recompute == "full"

@@ -70,7 +70,8 @@ def build_transformers_config(section: ModelSection, model: Model) -> Config:
     Raises:
         ValueError: No config describes the model. The message gives the reason.
     """
-    shape, source = model.shape, resolve_model_source(section)
+    shape = model.shape
+    source = resolve_model_source(section)
     if shape is None:
         raise ValueError("it is not a transformer with known dimensions")
     if source.config is not None:
@@ -180,7 +181,8 @@ def _changed_dimensions(
     config: Config, original: TransformerShape, shape: TransformerShape
 ) -> Config:
     """Return the config keys that the plan's overrides change."""
-    before, changes = dict(_dimensions(original)), {}
+    before = dict(_dimensions(original))
+    changes = {}
     is_mixtral = "moe_intermediate_size" not in config
     for name, value in _dimensions(shape):
         if value != before.get(name):

@@ -85,7 +85,8 @@ def script_settings(job: ExportJob) -> dict[str, Any]:
 
 
 def _batch_settings(job: ExportJob) -> dict[str, Any]:
-    batch, shape = job.plan.batch, job.model.shape
+    batch = job.plan.batch
+    shape = job.model.shape
     if shape is None:  # `_model_settings` rejects the model
         return {}
     lengths = {}
@@ -112,7 +113,8 @@ def _batch_settings(job: ExportJob) -> dict[str, Any]:
 
 
 def _model_settings(job: ExportJob) -> _Settings:
-    plan, shape = job.plan, job.model.shape
+    plan = job.plan
+    shape = job.model.shape
     try:
         yield "config", build_transformers_config(plan.model, job.model)
     except ValueError as error:
@@ -146,7 +148,8 @@ def _model_settings(job: ExportJob) -> _Settings:
 
 
 def _precision_settings(job: ExportJob) -> dict[str, Any]:
-    training, model = job.plan.training, job.plan.model
+    training = job.plan.training
+    model = job.plan.model
     job.require("training.precision", *_DTYPES)
     is_16_bit = training.precision in {"bf16", "fp16"}
     dtype = trainer_arguments.weight_dtype(job)
@@ -250,7 +253,8 @@ def _parallel_settings(job: ExportJob) -> _Settings:
 
 def _fsdp_settings(job: ExportJob) -> _Settings:
     """Yield the arguments of accelerate's `FullyShardedDataParallelPlugin`."""
-    settings, training = accelerate.fsdp_settings(job), job.plan.training
+    settings = accelerate.fsdp_settings(job)
+    training = job.plan.training
     version = settings[ACCELERATE_OPTIONS["parallelism.fsdp_version"]]
     yield "fsdp_version", version
     yield "reshard_after_forward", settings[ACCELERATE_OPTIONS["parallelism.reshard"]]

@@ -87,7 +87,8 @@ _MAX_LORA_RANK = 512  # of vLLM
 
 def render(job: ExportJob) -> str:
     """Return the text of the verl launch script for the exported plan."""
-    layout, mode = size_generators(job.plan), _select_mode(get_rollout(job.plan))
+    layout = size_generators(job.plan)
+    mode = _select_mode(get_rollout(job.plan))
     _check_job(job)
     _describe_job(job)
     engine = list_megatron_settings(job) if _uses_megatron(job) else list_fsdp_settings(job)
@@ -139,7 +140,8 @@ def _select_mode(rollout: RolloutSection) -> str:
 
 
 def _check_job(job: ExportJob) -> None:
-    training, model = job.plan.training, job.plan.model
+    training = job.plan.training
+    model = job.plan.model
     for issue in check_library_support(job.plan.source.replace({"training.tool": VERL.name})):
         hint = f'{issue.hint}; with training.tool = "verl", search keeps to its layouts'
         job.issues.append(PlanIssue(issue.key, issue.problem, hint))
@@ -200,7 +202,8 @@ def _mirror_for_critic(actor: Mapping[str, Any]) -> Settings:
 
 
 def _list_step(job: ExportJob, mode: str) -> Settings:
-    rollout, training = get_rollout(job.plan), job.plan.training
+    rollout = get_rollout(job.plan)
+    training = job.plan.training
     mini_batch, remainder = divmod(job.plan.batch.global_, rollout.samples_per_prompt)
     if remainder:
         hint = f"verl counts an update in prompts: use a multiple of {rollout.samples_per_prompt}"
@@ -229,7 +232,8 @@ def _list_step(job: ExportJob, mode: str) -> Settings:
 
 def _list_lengths(job: ExportJob, layout: GeneratorMemory) -> Settings:
     """Yield the limits of a sample. Without `max_model_len`, vLLM takes the model's context."""
-    rollout, shape = get_rollout(job.plan), job.model.shape
+    rollout = get_rollout(job.plan)
+    shape = job.model.shape
     assert shape is not None
     prompt_limit = _MAX_TO_MEAN_PROMPT * round(rollout.prompt_length)
     wanted = rollout.max_context_length or prompt_limit + rollout.max_response_length
@@ -289,7 +293,9 @@ def _count_generator_gpus_per_node(job: ExportJob) -> int:
 
 
 def _list_micro_batches(job: ExportJob) -> Settings:
-    plan, batch, cp_size = job.plan, job.plan.batch, job.plan.parallelism.context
+    plan = job.plan
+    batch = job.plan.batch
+    cp_size = job.plan.parallelism.context
     if budget := get_token_budget(batch, job.model.tokens_per_sample):
         yield "dynamic_batches", True
         yield "batch.max_tokens", -(-budget // cp_size)
@@ -327,10 +333,8 @@ def _list_offload(job: ExportJob) -> Settings:
 
 def _list_generators(job: ExportJob, layout: GeneratorMemory) -> Settings:
     rollout = get_rollout(job.plan)
-    engine_size, gpus_per_node = (
-        max(layout.tp_size, rollout.expert),
-        _count_generator_gpus_per_node(job),
-    )
+    engine_size = max(layout.tp_size, rollout.expert)
+    gpus_per_node = _count_generator_gpus_per_node(job)
     splits_tp_group = engine_size > layout.tp_size and gpus_per_node % layout.tp_size
     if splits_tp_group or (engine_size % gpus_per_node and gpus_per_node % engine_size):
         problem = f"verl cannot place generators of {engine_size} GPUs on nodes of {gpus_per_node}"

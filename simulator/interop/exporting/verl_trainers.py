@@ -54,7 +54,8 @@ MEGATRON_KEYS = (
 
 def list_fsdp_settings(job: ExportJob) -> Settings:
     """Yield the options of the FSDP engine, and record what it cannot run."""
-    parallelism, training = job.plan.parallelism, job.plan.training
+    parallelism = job.plan.parallelism
+    training = job.plan.training
     _reject_changed(job, MEGATRON_KEYS, "only verl's Megatron engine has it")
     job.require("training.optimizer", "adam")
     is_fsdp2 = parallelism.fsdp_version != 1
@@ -182,7 +183,8 @@ def _list_megatron_training(job: ExportJob) -> Settings:
 
 
 def _list_moe_software(job: ExportJob) -> Settings:
-    training, dispatcher = job.plan.training, job.plan.moe_dispatcher
+    training = job.plan.training
+    dispatcher = job.plan.moe_dispatcher
     if dispatcher == "allgather":
         job.reject("training.moe_dispatcher", "it needs sequences of equal length")
     elif dispatcher in DEEPEP_DISPATCHERS and job.plan.parallelism.expert > 1:

@@ -91,7 +91,8 @@ def guess_device(builder: PlanBuilder) -> None:
     mentioned = [word for word in found if required_dtype in {None, *devices[word].peak}]
     # Files that mention several GPUs are ambiguous, so they get the default too.
     if len(mentioned) == 1:
-        device, remark = devices[mentioned[0]], f"the job mentions {mentioned[0].upper()}"
+        device = devices[mentioned[0]]
+        remark = f"the job mentions {mentioned[0].upper()}"
     else:
         device = catalogue.get_device("b200" if required_dtype == "fp4" else "h100")
         remark = "the job names no single GPU"

@@ -303,8 +303,10 @@ def _read_parallel_sizes(config_json: Mapping[str, Any], builder: PlanBuilder) -
 
 
 def _read_recomputation(config_json: Mapping[str, Any], builder: PlanBuilder) -> set[str]:
-    key, partition_key = "parallelism.recompute", "parallelism.recompute_divided"
-    interval, used_keys = parse_int(_get_setting(config_json, key)), set()
+    key = "parallelism.recompute"
+    partition_key = "parallelism.recompute_divided"
+    interval = parse_int(_get_setting(config_json, key))
+    used_keys = set()
     is_sharded = parse_bool(_get_setting(config_json, partition_key))
     if interval is not None and builder.get_int("parallelism.pipeline") > 1:
         builder.set(key, "full" if interval > 0 else "none")

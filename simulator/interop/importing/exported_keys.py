@@ -19,7 +19,8 @@ _KEY_LINE = re.compile(r"  \w+(\.\w+)+ = .+")
 
 def read_exported_keys(files: JobFiles, builder: PlanBuilder) -> None:
     """Set these keys as if the user had given them, but before those of `--set`."""
-    is_exported, unset_keys = False, set()
+    is_exported = False
+    unset_keys = set()
     for comments in map(_list_comments, files):
         if ASSUMED_KEYS_HEADER not in comments:
             continue

@@ -49,7 +49,8 @@ def _iter_revisions(builder: PlanBuilder) -> Iterator[tuple[str, Any]]:
     sizes = () if faulty_key.startswith(("model", "training.")) else (*_DIMENSIONS, *_COUNTS)
     guesses = {key: value for key, value in builder.guesses.items() if key not in builder.revisions}
     for key in filter(guesses.get, dict.fromkeys((*_list_blamed_guesses(builder), *sizes))):
-        value, choices = guesses[key], _CHOICES.get(key, ())
+        value = guesses[key]
+        choices = _CHOICES.get(key, ())
         if key in _DIMENSIONS:  # TP splits them, and CP gives each rank two chunks of a sequence
             choices = (value + -value % (2 * builder.gpus_per_replica), 4 * value)
         yield from ((key, choice) for choice in choices if choice != value)

@@ -239,7 +239,8 @@ def _find_torchtitan_config(
 
 def _read_expert_loop(files: JobFiles, launch: LaunchCommand | None, builder: PlanBuilder) -> None:
     """Set the experts of the job's release of transformers, whichever its library stands for."""
-    traits, key = builder.traits, "training.stacked_experts"
+    traits = builder.traits
+    key = "training.stacked_experts"
     is_megatron = files.printed.megatron or (
         launch and launch.options.mentions(*MEGATRON_MARKER_OPTIONS)
     )

@@ -180,7 +180,9 @@ def infer_launch_size(
         builder: Receives the warnings.
         config_size: The size in an accelerate config, which options override.
     """
-    options, slurm, launchers = launch.options, launch.slurm, launch.launchers
+    options = launch.options
+    slurm = launch.slurm
+    launchers = launch.launchers
     variables = launch.environment if launchers & _ENVIRONMENT_LAUNCHERS else {}
     node_options = ("nnodes", "nnode", "num-nodes", "num-machines")
     num_nodes = options.get_int(*node_options) or parse_int(variables.get("NNODES")) or 0
@@ -189,7 +191,8 @@ def infer_launch_size(
     world_size = options.get_int("num-processes") or _int_after(launch.words, "-np", "--np")
     if hosts := options.get_text("include") or _text_after(launch.words, "-i"):
         gpus_by_host = [_count_device_ids(host.partition(":")[2]) for host in hosts.split("@")]
-        num_nodes, gpus_per_node = num_nodes or len(gpus_by_host), gpus_per_node or gpus_by_host[0]
+        num_nodes = num_nodes or len(gpus_by_host)
+        gpus_per_node = gpus_per_node or gpus_by_host[0]
     launcher_words = takewhile(lambda word: not word.endswith(".py"), launch.words)
     # An unknown word before the program, such as `$DISTRIBUTED_ARGS`, may hold the GPU count.
     is_launcher_known = not any(map(is_unknown, launcher_words))
@@ -277,11 +280,13 @@ def _find_launchers(words: Sequence[str]) -> set[str]:
 def _iter_config_files(words: Sequence[str]) -> Iterator[str]:
     previous = ""
     for word in words:
-        name, value = previous, word
+        name = previous
+        value = word
         if word.startswith("--") and "=" in word:
             name, _, value = word.partition("=")
         elif match := _CONFIG_OVERRIDE.fullmatch(word):
-            name, value = "--config", match[1]
+            name = "--config"
+            value = match[1]
         is_config_option = name[2:].replace("_", "-") in _CONFIG_OPTIONS
         is_positional = not name.startswith("--") and "=" not in value
         if value.endswith(".json"):  # data files are JSON too

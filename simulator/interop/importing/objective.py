@@ -30,7 +30,8 @@ from rehearsal.simulator.planning.libraries.families.huggingface import (
 from rehearsal.simulator.planning.libraries.tool_record import FinetuningDefaults
 from rehearsal.simulator.planning.libraries.tools.trl import TRL, TRL_OPTIONS
 
-_OBJECTIVE, _REFERENCE = "training.objective", "training.reference_model"
+_OBJECTIVE = "training.objective"
+_REFERENCE = "training.reference_model"
 _METHOD_OPTIONS = ("stage", "rl", "rlhf_type")
 _CUSTOM_METHOD_OPTION = re.compile(
     r"(train(ing)?_)?(alg|algo|algorithm|method|objective)(_name|_type)?"
@@ -92,7 +93,8 @@ def _iter_implied_methods(
     settings: TrackedSettings, launch: LaunchCommand | None, source: str
 ) -> Iterator[TrainingMethod]:
     """Yield the methods that a job's program and options imply, the most certain first."""
-    values, is_named_sft = settings.values, False
+    values = settings.values
+    is_named_sft = False
     words = [*launch.options.programs, *launch.words[:3]] if launch else []
     for word in (word.rpartition("/")[2] for word in words if not word.startswith("-")):
         if match := _METHOD_PATTERN.search(word.lower()):

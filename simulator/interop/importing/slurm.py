@@ -107,10 +107,8 @@ def _parse_slurm_options(options: str, num_nodes: int) -> SlurmAllocation:
         # The last occurrence of an option wins, as in Slurm.
         return int(matches[-1]) if matches else 0
 
-    num_tasks, tasks_per_node = (
-        parse_int_option("ntasks", "n"),
-        parse_int_option("n?tasks-per-node"),
-    )
+    num_tasks = parse_int_option("ntasks", "n")
+    tasks_per_node = parse_int_option("n?tasks-per-node")
     num_nodes = (
         parse_int_option("nodes", "N")
         or num_nodes

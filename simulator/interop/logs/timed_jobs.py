@@ -145,7 +145,8 @@ class _JobParser:
         job.last_step_by_rank[line.rank] = interval.step
         if interval.step not in job.intervals:
             job.intervals[interval.step] = interval._replace(has_pause=job.has_pause)
-            job.library, job.has_pause = library, False
+            job.library = library
+            job.has_pause = False
         self._assign_sockets()
 
     def _add_memory(self, reserved_bytes: Bytes) -> None:

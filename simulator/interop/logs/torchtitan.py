@@ -35,7 +35,8 @@ TRAINING = "Training starts at step"
 _STEP = re.compile(r"(?<!validate )step: *(\d+) .*?\b[tw]ps: *(\d[\d,]*)")
 _MEMORY = re.compile(rf"memory: *({NUMBER})GiB")
 _GIB = parse_quantity("1 GiB", "B")
-_GLOBAL_BATCH, _SEQUENCE_LENGTH = ", global batch size", ", sequence length"
+_GLOBAL_BATCH = ", global batch size"
+_SEQUENCE_LENGTH = ", sequence length"
 _SETTINGS = {
     "batch.global": compile_count(_GLOBAL_BATCH),
     "batch": re.compile(r"(?<!\d)(\d+) tokens per train step"),
@@ -78,7 +79,8 @@ def parse_step(text: str, tokens_per_gpu: float) -> tuple[LogInterval, Bytes] | 
     """
     if not (match := _STEP.search(text)):
         return None
-    tokens_per_s, memory = int(match[2].replace(",", "")), _MEMORY.search(text)
+    tokens_per_s = int(match[2].replace(",", ""))
+    memory = _MEMORY.search(text)
     step_time = tokens_per_gpu / tokens_per_s if tokens_per_s else inf
     return LogInterval(int(match[1]), step_time), float(memory[1]) * _GIB if memory else 0.0
 

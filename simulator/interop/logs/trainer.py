@@ -285,7 +285,8 @@ def _read_tokens_per_step(lines: Sequence[LogLine], settings: Mapping[str, Any])
     matches = (_TOKEN_COUNT.search(line.text) for line in lines if "'loss'" in line.text)
     totals = sorted({total for match in matches if match and (total := parse_int(match[1]))})
     # The first and the last entry may cover fewer steps.
-    totals, interval = totals[1:-1], parse_int(settings.get("logging_steps")) or 0
+    totals = totals[1:-1]
+    interval = parse_int(settings.get("logging_steps")) or 0
     if len(totals) < 2 or interval < 1:
         return 0.0
     return (totals[-1] - totals[0]) / (len(totals) - 1) / interval

@@ -103,7 +103,9 @@ class VerlLog(NamedTuple):
 def _solve_spread(relative_mean: float, tail_share: float) -> float:
     """Return the spread of a log-normal with this mean once `tail_share` of it is cut to 1."""
     normal = NormalDist()
-    cut, low, high = normal.inv_cdf(1 - tail_share), 0.0, _MAX_SPREAD
+    cut = normal.inv_cdf(1 - tail_share)
+    low = 0.0
+    high = _MAX_SPREAD
     for _ in range(_NUM_BISECTIONS):
         spread = (low + high) / 2
         mean = exp(spread**2 / 2 - spread * cut) * normal.cdf(cut - spread) + tail_share
@@ -150,7 +152,8 @@ def _parse_config(lines: Sequence[LogLine]) -> dict[str, Any]:
     """
     values: dict[str, Any] = {}
     path: list[str] = []
-    name, list_depth = "", 0
+    name = ""
+    list_depth = 0
     own_lines = (line.text for line in lines if line.rank == lines[0].rank)
     text = "\n".join(filter(_CONFIG_LINE.match, islice(own_lines, _MAX_CONFIG_LINES)))
     for token in _TOKEN.finditer(text):
@@ -158,7 +161,8 @@ def _parse_config(lines: Sequence[LogLine]) -> dict[str, Any]:
             list_depth += 1 if token[0] == "[" else -1
         elif token[0][0] in "'\"" and not token[2]:
             # A list becomes its words, and a long string continues on the next line.
-            key, separator = ".".join([*path[1:], name]), " " * bool(list_depth)
+            key = ".".join([*path[1:], name])
+            separator = " " * bool(list_depth)
             values[key] = f"{values.get(key, '')}{separator}{token[0][1:-1]}"
         elif list_depth:
             continue
@@ -208,7 +212,8 @@ def sum_pauses(step: StepMetrics) -> Seconds:
 
 def find_step_time(step: StepMetrics) -> Seconds:
     """Return a step's time with the weight synchronization, without validation and checkpoints."""
-    time, pauses = _sum_timers(step, "step", "param_sync"), sum_pauses(step)
+    time = _sum_timers(step, "step", "param_sync")
+    pauses = sum_pauses(step)
     work = _sum_timers(step, "gen", *_SCORING_TIMERS, *_UPDATE_TIMERS, *_SYNC_TIMERS)
     # The pauses were inside the timer if the rest of the step leaves room for them.
     return time - pauses if time - work >= pauses else max(time, work)  # it may have been cut off
@@ -216,7 +221,8 @@ def find_step_time(step: StepMetrics) -> Seconds:
 
 def split_step(step: StepMetrics, *, is_asynchronous: bool) -> dict[RlPhase, Seconds]:
     """Return the time of each phase. `is_asynchronous` means that the generators run ahead."""
-    generation, sync = _sum_timers(step, "gen", "gen_max"), _sum_timers(step, *_SYNC_TIMERS)
+    generation = _sum_timers(step, "gen", "gen_max")
+    sync = _sum_timers(step, *_SYNC_TIMERS)
     phases: dict[RlPhase, Seconds]
     if is_asynchronous:
         phases = {"generation_wait": generation, "weight_sync": sync}

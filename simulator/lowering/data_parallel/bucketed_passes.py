@@ -116,14 +116,16 @@ def _emit_bucketed_backward(
     A pass with profiled times or deferred buckets is not split.
     """
     step = passes.step
-    plan, lowered = step.plan, step.stages[action.stage]
+    plan = step.plan
+    lowered = step.stages[action.stage]
     parallelism = plan.parallelism
     layer_items = [layer.items(action.kind) for layer in reversed(lowered.passes_per_layer())]
     buckets_by_layer = assign_buckets(plan, lowered.stage.layers[::-1])
     is_profiled = plan.stage_times is not None
     items = list(lowered.prologue(action.kind))
     ready_buckets: list[GradBucket] = []
-    bucket_index, is_first = 0, True
+    bucket_index = 0
+    is_first = True
     ranks = (step.pass_graph.rank_by_pass[action],)
     for position, backward in enumerate(layer_items):
         items += backward
@@ -159,4 +161,7 @@ def _emit_bucketed_backward(
                 passes.on_sent(emitter, bucket_key, bucket)
             bucket_index += 1
         # Only the first segment needs `deps`. The compute stream orders the others.
-        items, ready_buckets, deps, is_first = [], [], (), False
+        items = []
+        ready_buckets = []
+        deps = ()
+        is_first = False

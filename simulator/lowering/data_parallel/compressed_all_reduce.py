@@ -109,7 +109,8 @@ class CompressedScheme(AllReduceScheme):
         if self.plan.synchronization.overlap:
             by_stage = (assign_buckets(self.plan, each.stage.layers[::-1]) for each in stages)
             buckets = [bucket for by_layer in by_stage for filled in by_layer for bucket in filled]
-        sync, shards = self.plan.synchronization, map(self._shard, buckets)
+        sync = self.plan.synchronization
+        shards = map(self._shard, buckets)
         largest = max((temporary_bytes(sync, shard) for shard in shards), default=0.0)
         return largest + sum(message_buffer_bytes(self.get_rounds(each)) for each in buckets)
 
@@ -122,8 +123,10 @@ class CompressedScheme(AllReduceScheme):
     def get_rounds(self, bucket: GradBucket) -> _Rounds:
         """Return the rounds of a bucket's exchange, which equal buckets share."""
         if bucket not in self._rounds:
-            plan, group_size = self.plan, self.plan.data_parallel.uncompressed_group_size
-            shard, num_ranks = self._shard(bucket), plan.parallelism.num_replicas // group_size
+            plan = self.plan
+            group_size = self.plan.data_parallel.uncompressed_group_size
+            shard = self._shard(bucket)
+            num_ranks = plan.parallelism.num_replicas // group_size
             rounds = build_compression_rounds(plan.synchronization, shard, num_ranks)
             if group_size > 1:
                 padded_bytes = group_size * shard.num_elements * shard.dtype_bytes
@@ -133,7 +136,8 @@ class CompressedScheme(AllReduceScheme):
 
     def _shard(self, bucket: GradBucket) -> GradBuffer:
         """Return the part of a bucket that one GPU compresses."""
-        size, count = self.plan.grad_dtype_bytes, self.plan.data_parallel.uncompressed_group_size
+        size = self.plan.grad_dtype_bytes
+        count = self.plan.data_parallel.uncompressed_group_size
         tensors = tuple(tensor.row_shard(count) for tensor in bucket.tensors)
         return GradBuffer(ceil(bucket.size / size / count), size, tensors)
 
@@ -142,7 +146,9 @@ class CompressedPassEmitter:
     """Emits a rank's passes, and compresses, exchanges and decompresses its gradients."""
 
     def __init__(self, scheme: CompressedScheme, step: StepContext, rank: int) -> None:
-        self._scheme, self._step, self._rank = scheme, step, rank
+        self._scheme = scheme
+        self._step = step
+        self._rank = rank
         exchange = scheme if step.plan.synchronization.overlap else None
         passes = BucketedPassEmitter.build(step, rank, exchange)
         self._passes = passes._replace(on_sent=self._on_sent)
@@ -182,7 +188,8 @@ class CompressedPassEmitter:
         self, emitter: OpEmitter, key: Hashable, rounds: _Rounds, phase: Phase
     ) -> None:
         """Emit rounds as a chain of ops that follows the op under `key`."""
-        ranks, first_key = (self._rank,), key
+        ranks = (self._rank,)
+        first_key = key
         for index, (kernels, messages) in enumerate(rounds):
             if kernels:
                 name = "compression"

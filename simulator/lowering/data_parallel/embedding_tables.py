@@ -28,7 +28,8 @@ from rehearsal.simulator.lowering.stage_partition import PipelineStage
 from rehearsal.simulator.planning.resolved_plan import ResolvedPlan
 from rehearsal.topologies.units import Bytes
 
-_FP32_BYTES, _INDEX_BYTES = 4, 8
+_FP32_BYTES = 4
+_INDEX_BYTES = 8
 
 
 @lru_cache(maxsize=16)
@@ -86,7 +87,8 @@ def iter_embedding_update_kernels(
     row)
     """
     for table in _iter_local_tables(stages):
-        num_lookups, row_bytes = _num_lookups(plan, table), _FP32_BYTES * table.embedding_dim
+        num_lookups = _num_lookups(plan, table)
+        row_bytes = _FP32_BYTES * table.embedding_dim
         num_updated_rows = min(num_lookups, table.num_embeddings)
         updated_bytes = num_updated_rows * (row_bytes + _row_state_bytes(plan, table))
         yield memory_kernel(f"{table.name} update", num_lookups * row_bytes + 2.0 * updated_bytes)

@@ -63,7 +63,8 @@ def assign_buckets(plan: ResolvedPlan, layers: Sequence[Layer]) -> list[tuple[Gr
     param_precision = plan.training.parameter_precision or plan.training.precision
     counted_dtype_bytes = get_dtype_bytes(param_precision) if is_ddp else grad_dtype_bytes
     buckets_by_layer: list[tuple[GradBucket, ...]] = []
-    num_params, num_expert_params = 0.0, 0.0
+    num_params = 0.0
+    num_expert_params = 0.0
     tensors: tuple[ParamTensor, ...] = ()
     limit = first_bucket_bytes(plan)
     # Identical blocks are one `Layer`, so the groups are computed once for all of them.
@@ -78,7 +79,9 @@ def assign_buckets(plan: ResolvedPlan, layers: Sequence[Layer]) -> list[tuple[Gr
                 limit = plan.synchronization.bucket
                 bucket_bytes = grad_dtype_bytes * num_params, grad_dtype_bytes * num_expert_params
                 layer_buckets += _partition_bucket(plan, GradBucket(*bucket_bytes, tensors))
-                num_params, num_expert_params, tensors = 0.0, 0.0, ()
+                num_params = 0.0
+                num_expert_params = 0.0
+                tensors = ()
         buckets_by_layer.append(tuple(layer_buckets))
     if is_ddp:
         tp_size = plan.parallelism.tensor

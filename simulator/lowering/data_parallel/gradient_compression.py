@@ -115,7 +115,8 @@ def _one_bit_rounds(
     shard = GradBuffer(ceil(gradients.num_elements / num_ranks), _FP32_BYTES)
     padded = gradients._replace(num_elements=num_ranks * shard.num_elements)
     length, size, _ = padded
-    num_bytes, decode = num_ranks * compressed_bytes(sync, shard), _decode(sync, padded)
+    num_bytes = num_ranks * compressed_bytes(sync, shard)
+    decode = _decode(sync, padded)
     add = eager_operators("sum", length, _FP32_BYTES * (1 + 1 / num_ranks))
     return (
         CompressionRound(
@@ -207,7 +208,8 @@ def _power_sgd_rounds(gradients: GradBuffer, max_rank: int) -> tuple[Compression
         from_q.append(Repeat((orthogonalize_kernel(columns, rank, size), gemm), count))
         from_p.append(Repeat((orthogonalize_kernel(rows, rank, size), gemm), count))
         products.append(Repeat((gemm,), count))
-        p_length, q_length = p_length + count * rank * rows, q_length + count * rank * columns
+        p_length = p_length + count * rank * rows
+        q_length = q_length + count * rank * columns
 
     def all_reduce(name: str, num_elements: Count) -> tuple[Message, ...]:
         message = _compressed_message(name, "all-reduce", size * num_elements)

@@ -107,7 +107,8 @@ def build_dense_chunks(plan: ResolvedPlan) -> DenseChunks | None:
         return None
     rule = plan.layer_settings(layers[0]).neuron_split_rule
     assert rule is not None, "some layers are split by neurons"
-    scheme, dp_size = rule.scheme or "in-turn", plan.parallelism.data
+    scheme = rule.scheme or "in-turn"
+    dp_size = plan.parallelism.data
     is_single_chunk = scheme == "all-at-once"
     dtype_bytes = plan.dtype_bytes
     shard = ShardSpec(
@@ -155,7 +156,8 @@ def emit_dense_chunks(
         if chunk_index + 1 < dense_chunks.num_chunks:
             _emit_chunk_input(emitter, dense_chunks, forward, rank, chunk_index + 1)
         name = f"dense-layer chunk {chunk_index} of {forward}"
-        key, input_key = ("chunk", forward, chunk_index), ("chunk input", forward, chunk_index)
+        key = ("chunk", forward, chunk_index)
+        input_key = ("chunk input", forward, chunk_index)
         sequence = dense_chunks.sequence
         op = PendingOp(name, (rank,), "compute", sequence, (input_key,), host_waits=True)
         emitter.emit(key, op)

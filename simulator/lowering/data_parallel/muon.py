@@ -75,7 +75,8 @@ def iter_muon_items(plan: ResolvedPlan, stages: Iterable[LoweredStage]) -> Itera
 
 def _iter_matrices(plan: ResolvedPlan, layer: Layer) -> Iterator[tuple[_MatrixBatch, int]]:
     """Yield the batch and number of matrices of each of a layer's weights on one TP and EP rank."""
-    sharding, settings = plan.sharding, plan.layer_settings(layer)
+    sharding = plan.sharding
+    settings = plan.layer_settings(layer)
     is_layer_wise = plan.parallelism.zero == 1 and not plan.traits.uses_torch_sharding
     has_whole_tensors = is_layer_wise or plan.data_parallel.uses_zero_redundancy
     for operator in layer.operators:

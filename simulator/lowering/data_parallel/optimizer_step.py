@@ -158,7 +158,8 @@ def _emit_sharded_grad_norm(emitter: OpEmitter, rank: int) -> Hashable:
     message = Message("gradient norm", "all-reduce", "shard", GRAD_NORM_BYTES)
     name = "sharded gradient norm"
     sequence = emitter.get_sequence(name, name, "message", message)
-    key, deps = (name, rank), _optimizer_deps(emitter, rank)
+    key = (name, rank)
+    deps = _optimizer_deps(emitter, rank)
     emitter.emit(key, PendingOp(name, (rank,), "compute", sequence, deps))
     return key
 
@@ -203,7 +204,8 @@ def _build_optimizer_items(
     """Build the kernels and CPU work of one rank's optimizer step."""
     if plan.stage_times is not None and plan.stage_times.optimizer is not None:
         return (MeasuredKernels("optimizer", plan.stage_times.optimizer),)
-    training, params_by_zero_stage = plan.training, count_params_by_zero_stage(rank_stages)
+    training = plan.training
+    params_by_zero_stage = count_params_by_zero_stage(rank_stages)
     stage_chunks = (lowered.dense_chunks for lowered in rank_stages if lowered.dense_chunks)
     # Dense layers that update after every chunk have already done so.
     num_params = scheme.num_updated_params(params_by_zero_stage) - sum(

@@ -59,7 +59,8 @@ def gpu_compressed_fraction(plan: ResolvedPlan) -> Ratio:
 
     It is 0 if the host sums and compresses the node's gradients.
     """
-    cluster, parallelism = plan.cluster, plan.parallelism
+    cluster = plan.cluster
+    parallelism = plan.parallelism
     num_local_replicas = replicas_per_node(parallelism, cluster, parallelism.num_replicas)
     if not has_remote_servers(plan) or num_local_replicas == 1:
         return 1.0
@@ -135,7 +136,8 @@ class ParameterServerScheme(ReplicatedScheme):
         """Return a push of all gradients and a pull of all parameters, unless overlapped."""
         if self.plan.synchronization.overlap:
             return ()
-        bucket, rank = all_grads_as_bucket(self.plan, stages), stages[0].ranks[0]
+        bucket = all_grads_as_bucket(self.plan, stages)
+        rank = stages[0].ranks[0]
         rank_scheme = replace(self, rank=rank)
         push_items = *rank_scheme.bucket_kernels(bucket), *rank_scheme.bucket_messages(bucket)
         return *push_items, _pull_for_gradients(self.plan, bucket.size, rank)
@@ -198,7 +200,8 @@ class PullingPassEmitter(NamedTuple):
             ranks = (self.base_emitter.rank,)
             op = PendingOp(str(action), ranks, "compute", sequence, (*deps, pull_key), host_waits)
             emitter.emit(key, op)
-            deps, host_waits = (), False
+            deps = ()
+            host_waits = False
 
     def try_skip_pair(self, forward: Action, backward: Action) -> Sequence[Hashable] | None:
         """Return the extra dependencies if the two passes can overlap, else None."""
@@ -220,10 +223,12 @@ class PullingPassEmitter(NamedTuple):
         only one pair.
         """
         step = self.base_emitter.step
-        plan, lowered = step.plan, step.stages[action.stage]
+        plan = step.plan
+        lowered = step.stages[action.stage]
         pulls_per_bucket = plan.synchronization.pull == "before-use"
         dtype_bytes = plan.param_dtype_bytes
-        tp_size, has_tied_copy = plan.parallelism.tensor, plan.has_tied_embedding_copy
+        tp_size = plan.parallelism.tensor
+        has_tied_copy = plan.has_tied_embedding_copy
         segments: list[tuple[list[SequenceItem], Bytes]] = [([*lowered.forward_prologue], 0.0)]
         for (passes, count), (layer, _) in zip(
             lowered.layer_passes, lowered.stage.layer_runs(), strict=True

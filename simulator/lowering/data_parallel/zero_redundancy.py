@@ -45,7 +45,8 @@ class ZeroRedundancyScheme(AllReduceScheme):
         self, emitter: OpEmitter, stages: tuple[LoweredStage, ...], rank: int
     ) -> None:
         """Emit the parameter broadcasts that follow a rank's optimizer step."""
-        plan, parallelism = self.plan, self.plan.parallelism
+        plan = self.plan
+        parallelism = self.plan.parallelism
         if parallelism.shard == 1:
             return
         dtype_bytes = get_dtype_bytes(plan.param_precision)
@@ -69,8 +70,10 @@ class ZeroRedundancyScheme(AllReduceScheme):
 
 def _iter_broadcast_tensors(plan: ResolvedPlan, layer: Layer) -> Iterator[tuple[Axis, Count]]:
     """Yield the process group and element count of each of a layer's tensors."""
-    parallelism, has_tied_copy = plan.parallelism, plan.has_tied_embedding_copy
-    tp_size, ep_size = parallelism.tensor, plan.layer_settings(layer).ep_size
+    parallelism = plan.parallelism
+    has_tied_copy = plan.has_tied_embedding_copy
+    tp_size = parallelism.tensor
+    ep_size = plan.layer_settings(layer).ep_size
     for num_elements, _ in layer_param_tensors(layer, tp_size, ep_size, is_tied_copy=has_tied_copy):
         yield "shard", num_elements
     axis: Axis = "expert-data" if parallelism.shard == parallelism.num_replicas else "expert-shard"

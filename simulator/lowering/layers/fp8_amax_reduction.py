@@ -18,7 +18,8 @@ from rehearsal.simulator.lowering.stage_partition import PipelineStage
 from rehearsal.simulator.planning.resolved_plan import ResolvedPlan
 from rehearsal.simulator.primitives.workload import Message
 
-_FORWARD_AMAXES, _BACKWARD_AMAXES = 3, 2
+_FORWARD_AMAXES = 3
+_BACKWARD_AMAXES = 2
 _AMAX_BYTES = 4
 
 

@@ -58,7 +58,8 @@ def add_library_calls(
 
     It is really spread over the block. At the end, it delays the GPU only if the host is slower.
     """
-    inner_calls, calls = {}, count_sharding_calls(plan, layer, recompute)
+    inner_calls = {}
+    calls = count_sharding_calls(plan, layer, recompute)
     if has_wrappers := _has_wrappers(plan, layer):
         inner_calls = _count_module_calls(plan, layer)
         calls = inner_calls | calls | _count_checkpoint_calls(plan, layer, recompute)
@@ -87,10 +88,12 @@ def build_library_task(calls: CallCounts) -> HostTask:
 
 def count_sharding_calls(plan: ResolvedPlan, layer: Layer, recompute: str) -> CallCounts:
     """Count the hooks that FSDP or DeepSpeed's ZeRO-3 runs in each pass of a layer."""
-    settings, traits = plan.layer_settings(layer), plan.traits
+    settings = plan.layer_settings(layer)
+    traits = plan.traits
     if settings.zero_stage < 2 or not _runs_in_pytorch(plan, layer):
         return {}
-    block, has_sharded_parameters = _get_modules(plan, layer), settings.zero_stage == 3
+    block = _get_modules(plan, layer)
+    has_sharded_parameters = settings.zero_stage == 3
     if traits.has_zero_3_hooks:  # they also run on a single GPU
         num_hooked = block.modules * (has_sharded_parameters and _has_wrappers(plan, layer))
         prefix = "zero3_binding" if traits.binds_hook_arguments else "zero3"
@@ -139,7 +142,8 @@ def _has_wrappers(plan: ResolvedPlan, layer: Layer) -> bool:
 
 def _count_module_calls(plan: ResolvedPlan, layer: Layer) -> CallCounts:
     """Count the calls inside a block, which recomputation repeats."""
-    block, kernels = _get_modules(plan, layer), plan.model.kernels
+    block = _get_modules(plan, layer)
+    kernels = plan.model.kernels
     num_dtensor_linears = _count_dtensor_linears(plan, block)
     if kernels == "compiled":
         return {"compiled_block": 1, "compiled_tp_linear": num_dtensor_linears}

@@ -66,7 +66,8 @@ def offloaded_activation_bytes(plan: ResolvedPlan, layer: Layer, shard: ShardSpe
 
 def weight_shard_bytes(plan: ResolvedPlan, layer: Layer) -> Bytes:
     """Return the bytes of a GPU's shard of a layer's weights in the compute dtype."""
-    parallelism, dtype_bytes = plan.parallelism, plan.dtype_bytes
+    parallelism = plan.parallelism
+    dtype_bytes = plan.dtype_bytes
     settings = plan.layer_settings(layer)
     parallel_sizes = parallelism.tensor, settings.ep_size
     total_bytes, expert_bytes = frozen_weight_bytes(

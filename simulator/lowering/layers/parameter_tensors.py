@@ -108,7 +108,8 @@ def shard_padding(operator: Operator, tp_size: int, num_shards: int) -> Count:
     split = operator.split if tp_size > 1 else Split.NONE
     num_padded = 0.0
     for param in operator_parameter_shapes(operator):
-        num_rows, row_size = param.shape[0], param.elements / param.shape[0]
+        num_rows = param.shape[0]
+        row_size = param.elements / param.shape[0]
         if isinstance(operator, ExpertLinear) and split is not Split.NONE:
             row_size /= tp_size  # dimension 0 is that of the experts
         elif split in {Split.COLUMN, Split.VOCABULARY}:

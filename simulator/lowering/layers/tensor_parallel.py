@@ -112,7 +112,8 @@ def tp_forward(
                 module = replace(operator, out_features=width)
                 items += _gather_columns(operator.name, _output_bytes(module, shard))
         elif layer.role == "head":
-            loss, num_tokens = layer.operators[-1], shard.samples * operator.rows_per_sample
+            loss = layer.operators[-1]
+            num_tokens = shard.samples * operator.rows_per_sample
             keeps_dtype = isinstance(loss, Elementwise) and loss.scales_with_dtype
             sizes = _FP32_BYTES, _FP32_BYTES, shard.dtype_bytes if keeps_dtype else _FP32_BYTES
             items += [_tp_message("loss", "all-reduce", size * num_tokens) for size in sizes]
@@ -172,7 +173,8 @@ def _column_backward_input(
 ) -> list[SequenceItem]:
     if not operator.needs_input_gradient:
         return []
-    dgrad_kernels, input_bytes = operator.backward_input(shard), _input_bytes(operator, shard)
+    dgrad_kernels = operator.backward_input(shard)
+    input_bytes = _input_bytes(operator, shard)
     is_sequence_parallel = shard.sp_size > 1
     pattern: Pattern = "reduce-scatter" if is_sequence_parallel else "all-reduce"
     grad_reduction = _tp_message(f"{operator.name} gradient", pattern, input_bytes)

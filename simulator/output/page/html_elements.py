@@ -53,7 +53,8 @@ def render_bar_table(headings: Sequence[str], rows: Iterable[BarRow], css_class:
 def _render_bar_row(row: BarRow) -> str:
     cells = "".join(f"<td>{escape(cell)}</td>" for cell in row.cells)
     class_attribute = ' class="hollow"' if row.is_hollow else ""
-    start, width = f"{row.start:.2%}", f"{max(row.end - row.start, 0):.2%}"
+    start = f"{row.start:.2%}"
+    width = f"{max(row.end - row.start, 0):.2%}"
     bar_html = f'<i{class_attribute} style="margin-left:{start};width:{width}"></i>'
     return (
         f'<tr><th scope="row">{escape(row.name)}{_render_small(row.detail)}</th>{cells}'

@@ -44,7 +44,8 @@ _CONTENT_SECURITY_POLICY = (
 )
 
 _MAX_SENSITIVITY_KEYS = 8
-_MAX_GRID_CELLS, _MIN_GRID_CELLS = 64, 8
+_MAX_GRID_CELLS = 64
+_MIN_GRID_CELLS = 8
 _MAX_TOTAL_SPANS = 250_000  # timeline spans of all predictions of a grid
 _ESTIMATE_TOLERANCE: Ratio = 0.05  # variants are estimated if the plan's estimate is this close
 _ESTIMATE_CAVEAT = (
@@ -64,7 +65,8 @@ class PlanVariants(NamedTuple):
 
 def predict_variants(result: Prediction) -> PlanVariants:
     """Predict the plan with settings changed singly and in combination, for the HTML report."""
-    plan, prediction_method = get_resolved_plan(result), choose_variant_method(result)
+    plan = get_resolved_plan(result)
+    prediction_method = choose_variant_method(result)
     num_spans = max(len(result.timeline.spans), 1)
     max_variants = min(max(_MAX_TOTAL_SPANS // num_spans, _MIN_GRID_CELLS), _MAX_GRID_CELLS)
     sliders = choose_sliders(plan, max_variants)
@@ -106,7 +108,8 @@ def _predict_points(
     )
     pending = list({variant.key: variant for variant in variants if variant.changes}.values())
     resolved = get_resolved_plan(result)
-    choices, profile = list_fixed_choices(resolved), resolved.explicit_profile
+    choices = list_fixed_choices(resolved)
+    profile = resolved.explicit_profile
     requests = []
     for variant in pending:
         overrides = variant.overrides(plan)

@@ -79,11 +79,14 @@ from rehearsal.topologies.units import (
 
 def render_headline(result: Prediction) -> str:
     """Render the title, the predicted step or training time, and its prediction interval."""
-    title, hardware_line = result.plan.title or result.job.model.name, format_hardware(result)
-    lead_in, headline = "One step takes", _spell_out_unit(format_quantity(result.step_time_s, "s"))
+    title = result.plan.title or result.job.model.name
+    hardware_line = format_hardware(result)
+    lead_in = "One step takes"
+    headline = _spell_out_unit(format_quantity(result.step_time_s, "s"))
     low, high = map(format_seconds, result.interval_s)
     if cost := result.cost:
-        lead_in, headline = "The full run takes", _spell_out_unit(format_duration(cost.time_s))
+        lead_in = "The full run takes"
+        headline = _spell_out_unit(format_duration(cost.time_s))
         if cost.money is not None:
             headline += f" and {_format_rounded_cost(cost.money)}"
         low, high = map(format_duration, scale_interval(result, cost.time_s))
@@ -177,7 +180,8 @@ def render_assumptions(result: Prediction) -> str:
 
 def render_run_cost(result: Prediction) -> str:
     """Render the time and cost of the full training run, if the plan has a `[run]` section."""
-    cost, run_section = result.cost, result.plan.run
+    cost = result.cost
+    run_section = result.plan.run
     if cost is None or run_section is None:
         return ""
     time_row = "time", format_duration(cost.time_s), f"{cost.steps:,} steps"
@@ -189,7 +193,9 @@ def render_phases(result: Prediction) -> str:
     """Render the phases of an RL step as bars; generation starts with training if they overlap."""
     if (record := result.rollout) is None:
         return ""
-    bar_rows, start, phases = [], 0.0, record.step.times
+    bar_rows = []
+    start = 0.0
+    phases = record.step.times
     for (phase, seconds), memory in zip(phases.items(), list_phase_memory(record), strict=True):
         fraction = seconds / result.step_time_s
         start = 1 - fraction if phase == "weight_sync" else start
@@ -203,7 +209,8 @@ def render_phases(result: Prediction) -> str:
 
 def render_breakdown(result: Prediction) -> str:
     """Render the components of the step time as a waterfall of bars."""
-    bar_rows, start = [], 0.0
+    bar_rows = []
+    start = 0.0
     for component, seconds in asdict(result.breakdown).items():
         step_fraction = seconds / result.step_time_s
         if step_fraction >= MIN_VISIBLE_FRACTION:
@@ -242,14 +249,16 @@ def render_memory(result: Prediction) -> str:
     """Render peak memory by category, as bars up to the device's capacity."""
     capacity = result.memory_device.memory
     axis_limit = max(capacity, result.memory_peak_bytes)
-    bar_rows, start = [], 0.0
+    bar_rows = []
+    start = 0.0
     for category, num_bytes in result.memory.parts().items():
         if num_bytes / capacity >= MIN_VISIBLE_FRACTION:
             cells = format_memory(num_bytes), f"{num_bytes / capacity:.1%}"
             end = start + num_bytes / axis_limit
             bar_rows.append(BarRow(MEMORY_LABELS[category], cells, start, end))
             start = end
-    peak_text, capacity_text = format_memory(result.memory_peak_bytes), format_memory(capacity)
+    peak_text = format_memory(result.memory_peak_bytes)
+    capacity_text = format_memory(capacity)
     device_name = device_noun(result.memory_device)
     text = f"{peak_text} of {capacity_text}, reached in the {result.memory_when}."
     table_html = render_bar_table(["category", "size", "of capacity"], bar_rows)

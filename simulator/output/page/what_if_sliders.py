@@ -67,7 +67,8 @@ def choose_sliders(plan: ResolvedPlan, max_combinations: int) -> tuple[Slider, .
 
 
 def _iter_slider_values(plan: ResolvedPlan) -> Iterator[tuple[str, tuple[Any, ...]]]:
-    cluster, parallelism = plan.cluster, plan.parallelism
+    cluster = plan.cluster
+    parallelism = plan.parallelism
     yield "cluster.nodes", _nearby_values(cluster.nodes)
     if get_plan_value(plan, "cluster.device") in CLOUD_GPUS:
         yield "cluster.device", CLOUD_GPUS
@@ -129,7 +130,8 @@ def _format_remarks(plan: ResolvedPlan, sliders: Sequence[Slider], point: SweepP
 
 def _format_variant_metrics(point: SweepPoint, num_metrics: int, remark: str) -> tuple[str, ...]:
     """Format a plan variant's step time, throughput, memory and cost, then its verdict."""
-    metrics, plan = point.measures, point.plan
+    metrics = point.measures
+    plan = point.plan
     if metrics is None or plan is None:
         return (*["–"] * num_metrics, f"cannot run: {point.reason}")
     if metrics.memory_verdict != "yes":

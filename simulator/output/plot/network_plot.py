@@ -41,9 +41,12 @@ FORMATS = (".svg", ".png")
 _MAX_SMALL_NODES = 64  # limit for large markers, and for the labels of a tier
 _LABEL_GAP = 1.5  # pixels
 _LABEL_OFFSET = (24, 11)  # points
-_HOST_COLOUR, _SWITCH_COLOUR, _LINK_COLOUR = "#3b6ea5", "#e08a3c", "#c3c9d4"
+_HOST_COLOUR = "#3b6ea5"
+_SWITCH_COLOUR = "#e08a3c"
+_LINK_COLOUR = "#c3c9d4"
 _RAIL_TIERS = {"server": -1, "host": 0, "leaf": 1, "spine": 2}
-_WRAPAROUND_BEND, _POINTS_PER_LINK = 0.1, 13
+_WRAPAROUND_BEND = 0.1
+_POINTS_PER_LINK = 13
 
 
 def draw_network(
@@ -247,7 +250,8 @@ def _label_nodes(figure: Figure, axes: Axes, network: Network, coordinates: Floa
 
 def _annotate_node(axes: Axes, network: Network, coordinates: FloatArray, node: int) -> Text:
     """Write a node's name on the side of its marker that has the fewest links."""
-    is_host, tiers = node < network.num_hosts, _get_node_tiers(network)
+    is_host = node < network.num_hosts
+    tiers = _get_node_tiers(network)
     num_lines = 1 + network.labels[node].count("\n")
     x, y = 0.0, -1.0 if tiers and tiers[node] <= 0 else 1.0
     if is_host and not tiers and len(network.shape) not in {2, 3}:
@@ -301,14 +305,18 @@ def plot_network(
     if plan.cluster.nodes == 1:
         machine = build_cluster_graph(plan.cluster, seed=seed)
         assert isinstance(machine, ClusterGraph), "checked above"
-        network, failed = machine.node.network, machine.node.failed
-        loads, label = _device_ring_loads(machine), _DEVICE_RING_LABEL
+        network = machine.node.network
+        failed = machine.node.failed
+        loads = _device_ring_loads(machine)
+        label = _DEVICE_RING_LABEL
     else:
         routed_network = build_routed_network(one_site(plan.cluster), seed=seed)
-        network, failed = routed_network.cabling or routed_network.network, routed_network.failed
+        network = routed_network.cabling or routed_network.network
+        failed = routed_network.failed
         hosts = hosts or routed_network.hosts[: plan.cluster.nodes]
         network = _label_hosts(network, plan, hosts)
-        loads, label = _node_ring_loads(plan, routed_network), _NODE_RING_LABEL
+        loads = _node_ring_loads(plan, routed_network)
+        label = _NODE_RING_LABEL
     if utilization is not None:
         loads = np.asarray(utilization, np.float64)[_find_first_link(plan) :][: network.num_links]
         span = "collective" if isinstance(plan, CollectivePlan) else "step"
@@ -318,7 +326,8 @@ def plot_network(
 
 def _label_hosts(network: Network, plan: Plan | CollectivePlan, hosts: Sequence[int]) -> Network:
     """Add to the labels of the plotted site's hosts which node or server each one has."""
-    labels, num_nodes = list(network.labels), plan.cluster.nodes
+    labels = list(network.labels)
+    num_nodes = plan.cluster.nodes
     site_hosts = list(range(network.num_hosts))
     if hosts and isinstance(plan, Plan) and (sites := locate_sites(plan)):
         whole = build_routed_network(plan.cluster, placement=NodePlacement(sites))
@@ -378,7 +387,8 @@ def _node_ring_loads(
 ) -> FloatArray | None:
     """Return the link loads of a ring over the nodes; None if they are disconnected."""
     section = plan.collective if isinstance(plan, CollectivePlan) else plan.synchronization
-    order, nodes = section.ring_order, one_site(plan.cluster).nodes
+    order = section.ring_order
+    nodes = one_site(plan.cluster).nodes
     is_rank_order = isinstance(order, str) or len(order) > nodes
     hosts = np.arange(nodes) if is_rank_order else np.array(order)
     if plan.cluster.network and plan.cluster.network.topology == "rail-optimized":

@@ -34,7 +34,9 @@ COMPONENT_STYLES = {
 }
 """Name and colour of each part of the step."""
 LINE_COLOURS = ("#3b6ea5", "#e08a3c", "#8f7ab8", "#c8504f", "#4f9d69", "#7f7f7f")
-TEXT_COLOUR, MUTED_COLOUR, ALERT_COLOUR = "#22262e", "#8a919e", "#b3261e"
+TEXT_COLOUR = "#22262e"
+MUTED_COLOUR = "#8a919e"
+ALERT_COLOUR = "#b3261e"
 STYLE: dict[Any, Any] = {
     "axes.edgecolor": MUTED_COLOUR,
     "axes.labelcolor": TEXT_COLOUR,

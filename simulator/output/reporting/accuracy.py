@@ -27,8 +27,11 @@ _MIN_FAST_RATE = parse_quantity("100 Gbit/s", "B/s")  # of a node's NICs togethe
 
 def list_job_kinds(result: Prediction) -> list[str]:
     """Return the keys of `SCORES` that describe a job; none if it is unlike all scored jobs."""
-    plan, cluster, model = result.plan, result.cluster, result.job.model
-    sync, objective = plan.synchronization, plan.training.objective
+    plan = result.plan
+    cluster = result.cluster
+    model = result.job.model
+    sync = plan.synchronization
+    objective = plan.training.objective
     kinds: set[str] = {*list_workloads(result.job)}
     is_relaxed = sync.spec.has_independent_workers
     if (
@@ -39,7 +42,8 @@ def list_job_kinds(result: Prediction) -> list[str]:
         or (not is_relaxed and (plan.is_run or sync.scheme != "all-reduce"))
     ):
         return []
-    network, node_rate = cluster.network, cluster.network.bandwidth * cluster.adapters_per_node
+    network = cluster.network
+    node_rate = cluster.network.bandwidth * cluster.adapters_per_node
     is_slow = cluster.num_nodes > 1 and (network.kind == "tcp" or node_rate < _MIN_FAST_RATE)
     further = {
         "fine-tuning": "long-context" in kinds,

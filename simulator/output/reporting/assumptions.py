@@ -40,8 +40,10 @@ def format_alternative(result: Prediction | None, assumption: Assumption) -> str
 
 def _format_effect(result: Prediction | None, assumption: Assumption) -> str:
     """Format the changes of time and memory, such as `time +4%, peak 104 GiB, OOM`."""
-    time_ratio, peak = assumption.time_ratio, assumption.memory_peak_bytes
-    phrases, about = [], "about " * assumption.is_estimate
+    time_ratio = assumption.time_ratio
+    peak = assumption.memory_peak_bytes
+    phrases = []
+    about = "about " * assumption.is_estimate
     if time_ratio and not isclose(time_ratio, 1, abs_tol=_MIN_CHANGE):
         phrases.append(f"time {about}{format_time_ratio(time_ratio)}")
         if assumption.key in {ALGORITHM_KEY, WINDOW_KEY} and assumption.step_time_s:
@@ -71,7 +73,8 @@ def format_time_ratio(ratio: Ratio) -> str:
 
 def format_fit_limits(result: Prediction) -> str:
     """Name where a guess turns the memory verdict, as in `fits up to 9,216 tokens per sample`."""
-    limits, lengths = [], []
+    limits = []
+    lengths = []
     for key, overrides in list_fit_limits(result).items():
         if key in LENGTH_KEYS:
             lengths.append(count_tokens(result, key, overrides))

@@ -39,7 +39,8 @@ class PeakDescription(NamedTuple):
 
 def describe_peak(run: CalibratedRun, allocator_share: Ratio) -> PeakDescription | None:
     """Compare a run's measured peak memory with the fitted one; None without both."""
-    measured, fitted = run.reserved_bytes or run.used_bytes, run.fitted_bytes
+    measured = run.reserved_bytes or run.used_bytes
+    fitted = run.fitted_bytes
     if not measured or not fitted:
         return None
     measured_text, fitted_text = (format_memory(size) for size in (measured, fitted))

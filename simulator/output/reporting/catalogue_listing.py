@@ -218,7 +218,8 @@ def _device_rows() -> list[CatalogueRow]:
     """
 
     def sort_key(row: CatalogueRow) -> tuple[bool, bool, float, float]:
-        device, (peak, _) = catalogue.get_device(row["name"]), _find_training_peak(row)
+        device = catalogue.get_device(row["name"])
+        peak, _ = _find_training_peak(row)
         return not row["usd_per_hour"], device.is_cpu, -peak, -device.memory
 
     rows = catalogue.describe_devices()

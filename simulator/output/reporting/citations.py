@@ -24,7 +24,8 @@ _INTERVAL_SOURCES = {
 
 def format_sources(result: Prediction) -> str:
     """List a citation for every formula and hardware constant behind a prediction."""
-    cluster, profile = result.job.cluster, result.job.profile
+    cluster = result.job.cluster
+    profile = result.job.profile
     formula_citations = sorted(
         {contribution.source for contribution in compute_contributions(result)}
     )
@@ -51,7 +52,8 @@ def format_sources(result: Prediction) -> str:
 
 def get_profile_origins(profile: Profile) -> list[tuple[str, str]]:
     """Return the name and data origin of a calibration profile and of each of its parents."""
-    remaining_text, bases = profile.basis, []
+    remaining_text = profile.basis
+    bases = []
     for name in (profile.name, *reversed(profile.bases)):
         # A derived profile appends its name and basis to its parent's.
         remaining_text, _, basis = remaining_text.rpartition(f"; {name}: ")

@@ -22,7 +22,8 @@ from rehearsal.topologies.units import format_quantity
 def format_collective_report(result: CollectiveResult) -> str:
     """Format the time, algorithm bandwidth and bus bandwidth, as nccl-tests does."""
     plan = result.plan
-    cluster, collective_section = plan.build_cluster(), plan.collective
+    cluster = plan.build_cluster()
+    collective_section = plan.collective
     size_text = format_quantity(collective_section.size, "B")
     cluster_text = format_nodes(cluster.num_nodes, cluster.devices_per_node, cluster.device)
     calls_text = f", in {collective_section.calls} calls" if collective_section.calls > 1 else ""

@@ -107,7 +107,8 @@ def _is_between_workers(rows: Sequence[MessageStats]) -> bool:
 
 def _format_remark(rows: Sequence[MessageStats], *, has_choice: bool) -> str:
     """Name a collective's algorithm, and the time and period of an exchange between workers."""
-    kind, calls_per_step = rows[0].kind, mean_message_count(rows)
+    kind = rows[0].kind
+    calls_per_step = mean_message_count(rows)
     remarks = [kind.algorithm, kind.protocol] if has_choice else []
     if _is_between_workers(rows) and (period := float(f"{1 / calls_per_step:.3g}")) > 1:
         time_per_call = format_quantity(_uncontended_time(rows) / calls_per_step, "s")

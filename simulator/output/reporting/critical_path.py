@@ -102,7 +102,8 @@ def find_critical_path(job: Job, timeline: Timeline) -> list[Op]:
     for index, successors in enumerate(dependency_graph.successors):
         for successor in successors:
             predecessors[successor].append(index)
-    ops, path = workload.ops, []
+    ops = workload.ops
+    path = []
     # Walk backwards: each op waited for the predecessor that ended last.
     candidates: Sequence[int] = range(len(ops))
     last = -1
@@ -137,7 +138,8 @@ def _critical_path_times(job: Job, timeline: Timeline) -> dict[tuple[str, _Cited
     path = find_critical_path(job, timeline)
     for op, next_op in zip(path, [*path[1:], path[-1]], strict=True):
         span = spans[id(op)]
-        duration, previous_end = span.end - previous_end, span.end
+        duration = span.end - previous_end
+        previous_end = span.end
         flight_time = job.timings[op.sequence].flight_time
         if flight_time and op.ranks[0] not in next_op.ranks:
             times["latency of sends", _FLIGHT_FORMULA] += flight_time

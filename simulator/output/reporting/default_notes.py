@@ -38,7 +38,8 @@ def launch_warnings(plan: Plan) -> list[str]:
 
 def _domain_warnings(plan: Plan) -> list[str]:
     """Warn about NVLink domains that are ignored or that parallel groups straddle."""
-    cluster, parallelism = plan.cluster, plan.parallelism
+    cluster = plan.cluster
+    parallelism = plan.parallelism
     num_domain_nodes = requested_nodes_per_domain(cluster)
     domain_size = num_domain_nodes * cluster.devices_per_node
     if num_domain_nodes == 1:
@@ -69,7 +70,8 @@ def hardware_default_warnings(plan: Plan) -> list[str]:
 
 def _node_warnings(plan: Plan) -> list[str]:
     """Warn if nodes default to a single accelerator, since the job then has the wrong size."""
-    cluster, noun = plan.cluster, cluster_noun(plan.cluster)
+    cluster = plan.cluster
+    noun = cluster_noun(plan.cluster)
     is_stated = cluster.topology_file is not None or plan.is_written("cluster.devices_per_node")
     if cluster.nodes == 1 or is_stated or noun == "CPU":
         return []

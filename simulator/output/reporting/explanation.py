@@ -52,7 +52,8 @@ def format_explanation(result: Prediction, num_contributions: int | None = None)
 
 
 def _iter_detail_rows(result: Prediction) -> Iterator[tuple[str, str]]:
-    job, places = result.job, []
+    job = result.job
+    places = []
     if has_mixed_devices(result.plan.cluster):
         places.append(f"on {result.memory_device.name}")
     if job.plan.parallelism.pipeline > 1:
@@ -89,7 +90,8 @@ def _iter_detail_rows(result: Prediction) -> Iterator[tuple[str, str]]:
 
 
 def _format_cost(result: Prediction) -> str:
-    run_section, cost = result.plan.run, result.cost
+    run_section = result.plan.run
+    cost = result.cost
     if cost is None or run_section is None:
         return ""
     interval = scale_interval(result, cost.time_s)

@@ -52,7 +52,8 @@ def _describe_background(section: BackgroundSection) -> str:
         return f"{endpoints} at {format_quantity(section.rate, 'B/s')}"
     assert section.size is not None
     assert section.period is not None
-    size, period = (format_quantity(section.size, "B"), format_quantity(section.period, "s"))
+    size = format_quantity(section.size, "B")
+    period = format_quantity(section.period, "s")
     return f"{endpoints}, {size} every {period}"
 
 
@@ -61,7 +62,8 @@ def iter_network_lines(load: LinkLoad, time: Seconds) -> Iterator[str]:
 
     `time` is the duration of the step or collective that caused the load.
     """
-    builder, approximations = load.builder, load.approximations
+    builder = load.builder
+    approximations = load.approximations
     router = builder.router
     if router.num_endpoints <= _MAX_DESCRIBED_ENDPOINTS:
         first_line, *other_lines = router.describe().splitlines()

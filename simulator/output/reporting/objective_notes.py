@@ -39,7 +39,8 @@ def describe_objective(plan: ResolvedPlan) -> list[str]:
         name = "a frozen copy"
         if other_reference_name(training):
             name = derive_role_plan(plan, "reference").built_model.name
-        stages, ranks = partition_plan(plan).stages, range(plan.parallelism.pipeline)
+        stages = partition_plan(plan).stages
+        ranks = range(plan.parallelism.pipeline)
         size = max(reference_weight_bytes(plan, stages, rank) for rank in ranks)
         reference = f"{noun}: {name}, {format_memory(size)} of weights per GPU"
     return [f"{_LABELS[training.objective]}; {reference}"]

@@ -96,7 +96,8 @@ def model_notes(plan: ResolvedPlan) -> list[str]:
 
 def node_file_notes(cluster: ClusterSection) -> list[str]:
     """Summarize what was read from the node topology file."""
-    topology_file, network = cluster.read_topology_file(), cluster.network
+    topology_file = cluster.read_topology_file()
+    network = cluster.network
     if topology_file is None:
         return []
     devices_text = pluralize(cluster.devices_per_node, cluster_noun(cluster))
@@ -104,7 +105,8 @@ def node_file_notes(cluster: ClusterSection) -> list[str]:
     if cluster.fabric:
         phrases.append(f"connected by {cluster.fabric}")
     if topology_file.node_topology.num_nics and network and cluster.nodes > 1:
-        num_used, num_listed = network.adapters_per_node, topology_file.node_topology.num_nics
+        num_used = network.adapters_per_node
+        num_listed = topology_file.node_topology.num_nics
         phrases.append(f"{num_used} of {num_listed} NICs used between nodes")
     return [f"{Path(cluster.topology_file or '').name}: {', '.join(phrases)}"]
 
@@ -129,7 +131,8 @@ def profile_notes(plan: ResolvedPlan) -> list[str]:
 
 def link_notes(plan: ResolvedPlan) -> list[str]:
     """Warn if TCP keeps a node below the plan's bandwidth, or if that sums cables."""
-    cluster, network = plan.cluster, plan.cluster.network
+    cluster = plan.cluster
+    network = plan.cluster.network
     if network is None or cluster.nodes == 1:
         return []
     link_spec = catalogue.get_link(network.link)
@@ -170,7 +173,8 @@ def link_notes(plan: ResolvedPlan) -> list[str]:
 
 def algorithm_notes(plan: ResolvedPlan) -> list[str]:
     """Return a note if the plan sets an all-reduce algorithm but has no all-reduce."""
-    sync_config, replacement = plan.synchronization, select_scheme(plan).reduction_note
+    sync_config = plan.synchronization
+    replacement = select_scheme(plan).reduction_note
     if sync_config.algorithm in {"ring", *UNNAMED_ALGORITHMS} or not replacement:
         return []
     return [f"synchronization.algorithm applies only to all-reduce: {replacement}"]
@@ -253,7 +257,8 @@ def _is_ring_uncontended(plan: ResolvedPlan) -> bool:
     )
     from rehearsal.topologies.graphs.network import PartitionError
 
-    cluster, order = plan.cluster, plan.synchronization.ring_order
+    cluster = plan.cluster
+    order = plan.synchronization.ring_order
     assert cluster.network is not None
     rates = datasheet_bandwidths(cluster)
     placement = place_nodes(plan, plan.profile)

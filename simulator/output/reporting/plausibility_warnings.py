@@ -132,7 +132,9 @@ def _padding_warnings(plan: ResolvedPlan) -> list[str]:
     """Warn if FSDP2's padding noticeably enlarges the all-gathers."""
     if warning := describe_release_padding(plan):
         return [warning]
-    tp_size, padding, num_params = plan.parallelism.tensor, 0.0, 0.0
+    tp_size = plan.parallelism.tensor
+    padding = 0.0
+    num_params = 0.0
     for layer, count in plan.built_model.layer_counts.items():
         unfrozen = replace(layer, operators=layer.operators + layer.frozen_operators)
         padding += count * count_stored_padding(plan, unfrozen)
@@ -149,7 +151,8 @@ def _padding_warnings(plan: ResolvedPlan) -> list[str]:
 
 def _pcie_warnings(result: Prediction) -> list[str]:
     """Ask for an nccl-tests log if a slow PCIe host would noticeably slow the step."""
-    cluster, profile = result.job.cluster, result.job.profile
+    cluster = result.job.cluster
+    profile = result.job.profile
     if not crosses_unmeasured_pcie(cluster, profile):
         return []
     pcie_time = sum(
@@ -200,7 +203,8 @@ def collective_warnings(result: CollectiveResult) -> list[str]:
     warnings = []
     if result.plan.collective.algorithm == "tree":
         warnings.append("`tree` is a plain binomial tree; NCCL's Tree is `double-binary-tree`")
-    cluster, profile = result.plan.build_cluster(), result.profile
+    cluster = result.plan.build_cluster()
+    profile = result.profile
     warnings += iter_profile_caveats(cluster, profile)
     warnings += iter_stated_rate_caveats(cluster, profile)
     is_unmeasured = crosses_unmeasured_pcie(cluster, profile)

@@ -26,7 +26,8 @@ def list_layout_lines(record: RolloutRecord | None) -> list[str]:
     """Return the summary's lines on the samples and on the generators; none without RL."""
     if record is None:
         return []
-    section, generators = record.section, record.generators
+    section = record.section
+    generators = record.generators
     response_length = record.sample_length - round(section.prompt_length)
     scheme_text = {
         "colocated": "colocated with the trainer",
@@ -74,7 +75,8 @@ def format_bottleneck(record: RolloutRecord) -> str:
 
 def format_memory_phase(record: RolloutRecord) -> str:
     """Name the phase of the peak, the other side's peak, and the phase that risks an OOM."""
-    memory, fullest = record.memory, record.step.fullest_phase
+    memory = record.memory
+    fullest = record.step.fullest_phase
     text = f"in the {PHASE_LABELS[fullest]} phase"
     if memory.verdict == "close":
         phase = memory.critical_phase
@@ -104,7 +106,8 @@ def list_phase_memory(record: RolloutRecord) -> list[str]:
 
 def format_rollout(record: RolloutRecord) -> str:
     """Format the phases with their memory, then idle time, staleness and details."""
-    step_time, phases = record.run.step_time, record.step.times
+    step_time = record.run.step_time
+    phases = record.step.times
     rows = [("phase", "time", "of step", "peak memory")] + [
         (PHASE_LABELS[name], format_quantity(time, "s"), f"{time / step_time:.1%}", memory)
         for (name, time), memory in zip(phases.items(), list_phase_memory(record), strict=True)
@@ -115,7 +118,8 @@ def format_rollout(record: RolloutRecord) -> str:
 
 def iter_rollout_rows(record: RolloutRecord) -> Iterator[tuple[str, str]]:
     """Yield labelled lines on idle time, staleness, decoding, the cache and the weight sync."""
-    idle, totals = record.idle, record.generator_totals
+    idle = record.idle
+    totals = record.generator_totals
     if record.section.gpus:
         yield "idle", f"generators {idle.generators:.0%} of the step, trainer {idle.trainer:.0%}"
     else:
@@ -154,7 +158,8 @@ def _format_staleness(record: RolloutRecord) -> str:
 
 
 def _format_cache(record: RolloutRecord) -> str:
-    generators, totals = record.generators, record.generator_totals
+    generators = record.generators
+    totals = record.generator_totals
     peak_text = format_memory(totals.peak_cache_bytes)
     if not generators.fits:
         return f"would reach {peak_text} per GPU without a limit"

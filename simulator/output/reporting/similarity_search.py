@@ -18,7 +18,8 @@ from rehearsal.topologies.units import format_memory, format_quantity
 
 def format_similarity_search_report(result: SimilaritySearchResult) -> str:
     """Format a Faiss-style vector search's query time, throughput, breakdown and memory."""
-    plan, search_section = result.plan, result.plan.similarity_search
+    plan = result.plan
+    search_section = result.plan.similarity_search
     cluster = plan.build_cluster()
     cluster_text = format_nodes(cluster.num_nodes, cluster.devices_per_node, cluster.device)
     scanned_bytes_text = format_quantity(result.codes_per_query * search_section.code_bytes, "B")
@@ -66,7 +67,8 @@ def _format_scan_rate(result: SimilaritySearchResult) -> str:
 
 
 def _format_memory(result: SimilaritySearchResult) -> str:
-    memory, device = result.memory, result.plan.build_cluster().device
+    memory = result.memory
+    device = result.plan.build_cluster().device
     components = {
         "codes": memory.codes,
         "IDs": memory.ids,
@@ -74,5 +76,6 @@ def _format_memory(result: SimilaritySearchResult) -> str:
         "tables": memory.tables,
     }
     breakdown_text = ", ".join(f"{name} {format_memory(size)}" for name, size in components.items())
-    total, capacity = format_memory(memory.total), format_memory(device.memory)
+    total = format_memory(memory.total)
+    capacity = format_memory(device.memory)
     return f"  memory {total} of {capacity} per {device_noun(device)}: {breakdown_text}"

@@ -29,7 +29,8 @@ def iter_site_rows(result: Prediction) -> Iterator[tuple[str, str]]:
     bandwidth = format_quantity(sites.bandwidth, "B/s")
     latency = format_quantity(sites.latency, "s")
     site_nodes = list_site_nodes(result.plan.cluster)
-    is_equal, largest = len(set(site_nodes)) == 1, max(site_nodes)
+    is_equal = len(set(site_nodes)) == 1
+    largest = max(site_nodes)
     sizes = f"{sites.num_sites} x {largest}" if is_equal else " + ".join(map(str, site_nodes))
     link_text = f"{bandwidth} and {latency} between {'them' if sites.num_sites == 2 else 'any two'}"
     yield "sites", f"{sizes} node{'s' * (largest > 1)}, {link_text}"

@@ -144,7 +144,8 @@ def _format_host_memory(result: Prediction) -> str:
 
 def _iter_run_rows(result: Prediction) -> Iterator[tuple[str, str]]:
     """Yield the duration and the cost of the whole run, if the plan has a `[run]`."""
-    run_section, cost = result.plan.run, result.cost
+    run_section = result.plan.run
+    cost = result.cost
     if cost is None or run_section is None:
         return
     time, low, high = map(format_duration, (cost.time_s, *scale_interval(result, cost.time_s)))
@@ -187,7 +188,8 @@ def format_heading(result: Prediction) -> str:
 
 def format_hardware(result: Prediction) -> str:
     """Format the model's name and the hardware."""
-    plan, model_name = result.plan, result.job.model.name
+    plan = result.plan
+    model_name = result.job.model.name
     devices_text = pluralize(result.world_size, cluster_noun(plan.cluster))
     nodes_text = " + ".join(
         format_nodes(num_nodes, plan.cluster.devices_per_node, device)
@@ -199,7 +201,8 @@ def format_hardware(result: Prediction) -> str:
 def list_layout_lines(result: Prediction) -> list[str]:
     """Return lines on the parallel layout, the micro-batches, the objective and the workers."""
     plan = result.plan
-    parallelism, training = plan.parallelism, plan.training
+    parallelism = plan.parallelism
+    training = plan.training
     schedule_text = f", {parallelism.schedule} schedule" if parallelism.pipeline > 1 else ""
     microbatches_text = pluralize(plan.num_microbatches, "micro-batch", "micro-batches")
     microbatches_text += f" of size {plan.batch.micro}"

@@ -28,7 +28,8 @@ from rehearsal.topologies.graphs.topology_registry import (
 
 TopologyRow = dict[str, Any]
 
-_INTER_NODE, _INTRA_NODE = "between nodes", "inside a node"
+_INTER_NODE = "between nodes"
+_INTRA_NODE = "inside a node"
 _EXAMPLE_SIZES = {"hosts": 16, "servers": 16, "rails": 8}  # other parameters take their defaults
 _EXAMPLE_FABRIC = {"fabric_bandwidth": 8.0, "fabric_latency": 0.0}
 _EMPTY_STATS = dict.fromkeys(

@@ -17,7 +17,8 @@ _SPEED_TOLERANCE = 0.01  # smaller differences between workers are not reported
 
 
 def _describe_workers(run: RunRecord) -> str:
-    workers, sync = run.workers, run.plan.synchronization
+    workers = run.workers
+    sync = run.plan.synchronization
     devices_text = pluralize(workers.devices_per_worker, cluster_noun(run.plan.cluster))
     noun = "threads" if sync.spec.shares_memory else f"workers of {devices_text} each"
     if workers.num_workers == 1 and not sync.spec.shares_memory:
@@ -27,7 +28,8 @@ def _describe_workers(run: RunRecord) -> str:
 
 def summarize_workers(run: RunRecord) -> str:
     """Format the workers in one line, with what makes their steps unlike synchronous ones."""
-    sync, phrases = run.plan.synchronization, [_describe_workers(run)]
+    sync = run.plan.synchronization
+    phrases = [_describe_workers(run)]
     if sync.is_function:
         phrases += [f"{name} {value}" for name, value in sync.function_arguments]
         phrases.append(f"timed from its first {run.rounds_examined:,} rounds")
@@ -40,7 +42,8 @@ def summarize_workers(run: RunRecord) -> str:
 
 def format_workers(run: RunRecord) -> str:
     """Format the number of workers, their speed and their gradient staleness."""
-    workers, sync = run.workers, run.plan.synchronization
+    workers = run.workers
+    sync = run.plan.synchronization
     is_threaded = sync.spec.shares_memory
     steps_per_second = sorted(rate.steps_per_s for rate in run.worker_rates if rate.steps_per_s)
     single_worker_rate = 1 / run.step_time_s

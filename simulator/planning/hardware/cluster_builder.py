@@ -71,7 +71,8 @@ def _build_cluster_cached(
     section: ClusterSection, topology_file: TopologyFile | None, has_grpc: bool, by_host: bool
 ) -> Cluster:
     section = section if by_host else with_domains_as_nodes(section)
-    network_section, device = section.network, catalogue.get_device(section.device)
+    network_section = section.network
+    device = catalogue.get_device(section.device)
     network = _build_nic_link(network_section, device, section) if network_section else NO_LINK
     network = _with_site_fabric(network, network_section) if network_section else network
     fabric = _build_fabric_link(section, topology_file)
@@ -102,7 +103,8 @@ def _build_fabric_link(section: ClusterSection, topology_file: TopologyFile | No
         num_cables = topology_file.num_cables if topology_file else fabric.num_cables
         if section.devices_per_node > max(num_cables + 1, fabric.board_size):
             num_cables = 1  # too many for a mesh, as in a GH200 NVL32
-        fabric, has_switch = replace(fabric, num_cables=num_cables), has_switch and num_cables == 1
+        fabric = replace(fabric, num_cables=num_cables)
+        has_switch = has_switch and num_cables == 1
     return replace(fabric, allows_switch_reduction=section.switch_sums and has_switch)
 
 

@@ -61,7 +61,8 @@ def count_nodes_by_device(cluster: ClusterSection) -> list[tuple[Device, int]]:
 
 def mean_peak_flops(plan: ResolvedPlan) -> FlopPerSecond:
     """Return the peak FLOP/s per device, averaged over all nodes."""
-    cluster, precision = plan.cluster, plan.training.precision
+    cluster = plan.cluster
+    precision = plan.training.precision
     return sum(
         peak_flops(device, precision) * (num_nodes / cluster.nodes)
         for device, num_nodes in count_nodes_by_device(cluster)
@@ -111,7 +112,8 @@ def with_smallest_devices(worker_plan: Plan, cluster: ClusterSection) -> Plan:
         worker_plan: The plan of one worker (model replica).
         cluster: The cluster of all workers, on consecutive nodes.
     """
-    names, nodes_per_worker = node_device_names(cluster), worker_plan.cluster.nodes
+    names = node_device_names(cluster)
+    nodes_per_worker = worker_plan.cluster.nodes
     memory_by_device = {name: build_device(cluster, name).memory for name in set(names)}
     smallest_devices = [
         min(names[node::nodes_per_worker], key=memory_by_device.__getitem__)

@@ -27,7 +27,8 @@ def requested_nodes_per_domain(cluster: ClusterSection) -> int:
     rack, as Slurm's `--segment` allocates: 64 nodes get 16 of each rack's 18. Sites of
     different sizes count as their greatest common divisor, since all domains are equal.
     """
-    site_nodes, devices_per_node = list_site_nodes(cluster), cluster.devices_per_node
+    site_nodes = list_site_nodes(cluster)
+    devices_per_node = cluster.devices_per_node
     if cluster.nvlink_domain is not None:
         return max(min(cluster.nvlink_domain // devices_per_node, max(site_nodes)), 1)
     nodes_per_rack = catalogue.get_device(cluster.device).nvlink_domain // devices_per_node
@@ -44,7 +45,8 @@ def has_nvlink(cluster: ClusterSection) -> bool:
     """Return whether the GPUs of a node exchange data over NVLink, or a rack's counterpart."""
     if cluster.peer_to_peer is False or cluster.backend is not None or cluster.fabric is None:
         return False
-    fabric, device = catalogue.get_link(cluster.fabric), catalogue.get_device(cluster.device)
+    fabric = catalogue.get_link(cluster.fabric)
+    device = catalogue.get_device(cluster.device)
     return fabric.kind == "nvlink" or (device.nvlink_domain > 0 and fabric.name == device.fabric)
 
 
@@ -67,7 +69,8 @@ def nodes_per_domain(cluster: ClusterSection) -> int:
 
 def with_domains_as_nodes(cluster: ClusterSection) -> ClusterSection:
     """Return the cluster with each NVLink domain represented as one node."""
-    hosts_per_domain, network = nodes_per_domain(cluster), cluster.network
+    hosts_per_domain = nodes_per_domain(cluster)
+    network = cluster.network
     if hosts_per_domain == 1:
         return cluster
     if network:

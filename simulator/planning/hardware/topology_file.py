@@ -77,7 +77,8 @@ def load_topology_file(path: str, device_name: str, fabric: str | None) -> Topol
         UnknownHardwareError: If the device or link is not in the catalogue.
         NodeFileError: If the file describes no node, or one with other devices.
     """
-    node_topology, device = load_node_topology(path), catalogue.get_device(device_name)
+    node_topology = load_node_topology(path)
+    device = catalogue.get_device(device_name)
     default_kind = catalogue.get_link(device.fabric).kind if device.fabric else None
     if not node_topology.has_nvlink:
         is_nvlink = default_kind in {None, "nvlink"}
@@ -88,7 +89,8 @@ def load_topology_file(path: str, device_name: str, fabric: str | None) -> Topol
         raise NodeFileError(f"has NVLink, but {device.name} does not")
     generation, max_nvlinks = _NVLINK_BY_ARCHITECTURE[device.architecture]
     fabric_name = fabric or (device.fabric if default_kind == "nvlink" else generation)
-    generation_link, link = catalogue.get_link(generation), catalogue.get_link(fabric_name)
+    generation_link = catalogue.get_link(generation)
+    link = catalogue.get_link(fabric_name)
     nvlink_fraction = generation_link.bandwidth / max_nvlinks / link.bandwidth
     if device.name.startswith("rtx-"):
         nvlink_fraction *= _RTX_NVLINK_FRACTION

@@ -97,7 +97,8 @@ def settle_job_defaults(
             value = fallbacks.get(key, getattr(table, name))
             changed = {**tables, section: table.model_copy(update={name: value})}
             if (count := count_issues(changed)) < num_issues:
-                tables, num_issues = changed, count
+                tables = changed
+                num_issues = count
     return tables
 
 
@@ -109,7 +110,8 @@ def _list_values(sections: Mapping[str, Any]) -> dict[str, dict[str, Any]]:
 
 def _list_job_defaults(sections: Mapping[str, Any], values: SectionValues) -> LibraryDefaults:
     """Return the library and the option values of a job that leaves them to its tool."""
-    training, imported = sections["training"], sections.get("imported")
+    training = sections["training"]
+    imported = sections.get("imported")
     if training.tool is None or (imported and imported.omits_tool_options):
         return {}
     if not values.keys() >= {"model", "batch", "parallelism", "cluster"}:  # one is invalid

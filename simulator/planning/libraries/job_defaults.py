@@ -35,7 +35,8 @@ def select_library(tool: Tool, layout: ParallelismSection, values: SectionValues
         return has_stage and used.issubset(support.features)
 
     name = next(filter(can_launch, tool.backends), next(iter(tool.backends)))
-    has_lora, precision = bool(values["model"]["adapter_rank"]), values["training"]["precision"]
+    has_lora = bool(values["model"]["adapter_rank"])
+    precision = values["training"]["precision"]
     is_16_bit = tool.finetuning.selects_16_bit_weights(precision, is_forced=has_lora)
     return (is_16_bit and LIBRARIES[name].lora_library) or name
 
@@ -55,7 +56,8 @@ def list_job_defaults(tool: Tool, backend: Backend, values: SectionValues) -> Li
 def _list_finetuning_defaults(
     record: FinetuningDefaults, shape: TransformerShape | None, values: SectionValues
 ) -> dict[str, object]:
-    model, defaults = values["model"], dict[str, object]()
+    model = values["model"]
+    defaults = dict[str, object]()
     if record.has_checkpointing is not None:
         defaults["parallelism.recompute"] = "full" if record.has_checkpointing else "none"
     if shape and model["adapter_rank"]:
@@ -78,7 +80,8 @@ def _list_generator_defaults(
 ) -> dict[str, object]:
     defaults = {f"rollout.{name}": tool.get_default(f"rollout.{name}") for name in _GENERATOR_KEYS}
     defaults["rollout.cuda_graph"] = not tool.get_default("rollout.cuda_graph=false")
-    rollout, cluster = values["rollout"], values["cluster"]
+    rollout = values["rollout"]
+    cluster = values["cluster"]
     num_gpus = rollout["gpus"] or cluster["nodes"] * cluster["devices_per_node"]
     # The tool's default may not divide the GPUs or the heads, and a job must then choose another.
     tp_size = tool.get_default("rollout.tensor")

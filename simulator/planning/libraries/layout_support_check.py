@@ -219,7 +219,8 @@ class LibrarySupport:
                 yield conflict.key, conflict.name, conflict.hint
 
     def _iter_unsupported_context(self, plan: PlanSections) -> Iterator[tuple[str, str, str]]:
-        method, methods = plan.parallelism.context_method, self.context_methods
+        method = plan.parallelism.context_method
+        methods = self.context_methods
         if method not in methods:
             hint = f"for context_method, {_format_choices(methods)}"
             yield "context", f"{method} context parallelism", hint

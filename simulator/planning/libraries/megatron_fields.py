@@ -52,7 +52,8 @@ def spell_megatron_fields(
         return option("parallelism.expert_tensor", size) if has_experts(plan) else ""
 
     def spell_stages(plan: PlanSections) -> str:
-        layout, num_mtp_layers = plan.parallelism, plan.model.mtp_layers or 0
+        layout = plan.parallelism
+        num_mtp_layers = plan.model.mtp_layers or 0
         *earlier, last = layout.stages or (0,)
         stages = (*earlier, last - num_mtp_layers)
         is_uneven = len(set(stages)) > 1
@@ -100,7 +101,8 @@ def spell_megatron_fields(
 
 def list_field_defaults(fields: Mapping[str, object], values: SectionValues) -> LibraryDefaults:
     """Return the plan values of a tool's defaults for Megatron-Core's fields."""
-    has_tp, shape = uses_tensor_parallelism(values), lookup_shape(values)
+    has_tp = uses_tensor_parallelism(values)
+    shape = lookup_shape(values)
     is_permutation_fused = bool(fields.get("moe_permute_fusion"))
     return {
         "parallelism.zero": 1 if fields.get("use_distributed_optimizer") else 0,

@@ -253,7 +253,8 @@ class Tool:
         support = backend.support or library.support
 
         def select_defaults(sections: Mapping[str, Any]) -> LibraryDefaults:
-            defaults, key = dict(library.get_defaults(sections)), "parallelism.context_method"
+            defaults = dict(library.get_defaults(sections))
+            key = "parallelism.context_method"
             if defaults.get(key) not in support.context_methods:  # the tool has its own CP
                 defaults.pop(key, None)
             return {**defaults, **backend.get_defaults(sections)}

@@ -131,7 +131,8 @@ def spell_mesh(options: OptionNames, plan: PlanSections) -> str:
 
 
 def _spell_accelerate_sharding(plan: PlanSections) -> str:
-    setting, strategy = ACCELERATE_FILE.format, find_fsdp1_strategy(plan)
+    setting = ACCELERATE_FILE.format
+    strategy = find_fsdp1_strategy(plan)
     if strategy:
         return join_options(
             setting("parallelism.fsdp_version", 1), setting("parallelism.zero", strategy)

@@ -178,8 +178,10 @@ def _apply_quantization(
     model: Model, section: ModelSection, source: ModelSource, is_stacked: bool
 ) -> Model:
     """Apply the plan's weight quantization, or else that of the checkpoint."""
-    weight_format, double_quantization = section.quantization, section.double_quantization
-    has_adapters, note = section.adapter_rank is not None, ""
+    weight_format = section.quantization
+    double_quantization = section.double_quantization
+    has_adapters = section.adapter_rank is not None
+    note = ""
     if weight_format is None and (checkpoint := source.checkpoint_quantization):
         note = f"quantization_config ({checkpoint.method}) is "
         if not has_adapters:

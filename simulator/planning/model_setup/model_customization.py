@@ -143,7 +143,8 @@ def _default_fusions(
     """
     if model.is_captured or model.family not in {"lstm", "convolutional"}:
         return ()
-    device_spec, kernels = catalogue.get_device(device), section.kernels
+    device_spec = catalogue.get_device(device)
+    kernels = section.kernels
     if model.family == "lstm":
         is_gpu = not (device_spec.is_cpu or device_spec.has_compiler)
         return ("cudnn-lstm",) if is_gpu and kernels is None else ()
@@ -161,7 +162,8 @@ def _default_fusions(
 
 @lru_cache(maxsize=256)
 def _customize_model(key: _ModelCacheKey) -> Model:
-    model, parallelism = freeze_indexers(key.base_model), key.parallelism
+    model = freeze_indexers(key.base_model)
+    parallelism = key.parallelism
     if "cudnn-lstm" in key.fusions:
         model = apply_lstm_kernels(model, None, parallelism.num_stages)
     if "cudnn-norms" in key.fusions:

@@ -71,7 +71,8 @@ def list_other_dispatchers(plan: Plan, cluster: Cluster) -> list[MoeDispatcher]:
 
 def resolve_permutation(plan: Plan) -> MoePermutation | None:
     """Return how the library permutes tokens, or None if it leaves that to the model's code."""
-    kernels, unfused = plan.model.kernels, plan.training.traits.moe_permutation
+    kernels = plan.model.kernels
+    unfused = plan.training.traits.moe_permutation
     if has_permute_fusion(plan):
         is_engine = kernels == "engine" and plan.moe_dispatcher != "hybridep"
         return "transformer-engine" if is_engine else "fused"
@@ -82,7 +83,8 @@ def resolve_permutation(plan: Plan) -> MoePermutation | None:
 
 def _permutes_in_model_code(plan: Plan) -> bool:
     """Return whether the model permutes tokens with eager operators of its own."""
-    kernels, has_own = plan.model.kernels, plan.training.traits.moe_permutation is not None
+    kernels = plan.model.kernels
+    has_own = plan.training.traits.moe_permutation is not None
     return kernels in HF_KERNELS or (kernels == "eager" and not has_own)
 
 
@@ -91,7 +93,8 @@ def has_permute_fusion(plan: Plan) -> bool:
 
     Megatron-LM needs `--moe-permute-fusion`, but its recipes set that option.
     """
-    kernels, traits = plan.model.kernels, plan.training.traits
+    kernels = plan.model.kernels
+    traits = plan.training.traits
     if plan.moe_dispatcher == "hybridep":  # its dispatch call permutes
         return True
     if plan.training.permute_fusion is not None:

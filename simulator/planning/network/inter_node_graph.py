@@ -90,7 +90,8 @@ def _build_own_network(
 
     A file is read each time, because it may change between two calls.
     """
-    num_nics, line_rate = section.adapters_per_node, build_cluster(cluster).network.bandwidth
+    num_nics = section.adapters_per_node
+    line_rate = build_cluster(cluster).network.bandwidth
     network = load_own_graph(section, num_nics * line_rate)
     achieve = bandwidths.at_line_rate or (lambda rate: rate / line_rate * bandwidths.network)
     rates, rate_index = np.unique(network.bandwidth / num_nics, return_inverse=True)

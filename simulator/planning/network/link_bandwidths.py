@@ -33,7 +33,8 @@ class LinkBandwidths(NamedTuple):
 def datasheet_bandwidths(cluster: ClusterSection) -> LinkBandwidths:
     """Return each link's data sheet bandwidth times its efficiency [B/s]."""
     hardware = build_cluster(cluster)
-    network, fabric = hardware.network, hardware.fabric
+    network = hardware.network
+    fabric = hardware.fabric
     return LinkBandwidths(
         network.efficiency * network.bandwidth, fabric.efficiency * fabric.bandwidth
     )

@@ -37,7 +37,8 @@ def _choose_hosts(plan: SizedPlan, given: NodePlacement) -> tuple[int, ...]:
 
     Links have their data sheet rates, so that calibration does not move any node.
     """
-    cluster, section = plan.cluster, plan.cluster.network
+    cluster = plan.cluster
+    section = plan.cluster.network
     if section is None or section.topology == "switch" or cluster.nodes == 1:
         return ()
     if section.placement != "auto":

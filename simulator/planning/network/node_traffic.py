@@ -67,7 +67,9 @@ class _TrafficEstimate:
     """The nodes of a plan's ranks, and what those ranks send."""
 
     def __init__(self, plan: SizedPlan, num_hosts: int, *, has_cycles: bool) -> None:
-        self.plan, self.num_hosts, sync = plan, num_hosts, plan.synchronization
+        self.plan = plan
+        self.num_hosts = num_hosts
+        sync = plan.synchronization
         devices_per_node = trainer_cluster(plan.cluster, plan.rollout).devices_per_node
         parallelism = plan.parallelism
         num_ranks = parallelism.num_replicas * parallelism.tensor * parallelism.pipeline
@@ -82,8 +84,12 @@ class _TrafficEstimate:
 
     def iter_phases(self) -> Iterator[_Sends]:
         """Yield the sends of each axis of a worker, and those between workers and to servers."""
-        plan, dims, model = self.plan, self.dims, self.plan.built_model
-        parallelism, sync, layout = plan.parallelism, plan.synchronization, dims.device_layout
+        plan = self.plan
+        dims = self.dims
+        model = self.plan.built_model
+        parallelism = plan.parallelism
+        sync = plan.synchronization
+        layout = dims.device_layout
         samples = plan.batch.global_ / parallelism.num_replicas
         boundary = samples * median(layer.output_elements for layer in model.layers) / dims.tensor
         activations = boundary * len(model.layers) / dims.pipeline
@@ -101,7 +107,8 @@ class _TrafficEstimate:
             yield self._exchange(pipelines, [(stages[0], stages[-1])], embedding)
         shard = model.parameters / (dims.tensor * dims.pipeline)
         experts = sum(layer.expert_parameters for layer in model.layers) / max(model.parameters, 1)
-        dense, experts = shard * (1 - experts), shard * experts / dims.expert
+        dense = shard * (1 - experts)
+        experts = shard * experts / dims.expert
         if not sync.spec.pushes_in_step:
             passes = 1.5 * samples * dims.context / plan.batch.micro if parallelism.zero == 3 else 1
             algorithm = "ring" if parallelism.zero else sync.algorithm
@@ -115,9 +122,11 @@ class _TrafficEstimate:
 
     def _iter_worker_phases(self, size: Count) -> Iterator[_Sends]:
         """Yield the sends in which workers exchange `size` elements of each model shard."""
-        sync, num_nodes = self.plan.synchronization, self.plan.cluster.nodes
+        sync = self.plan.synchronization
+        num_nodes = self.plan.cluster.nodes
         stride = len(self.node_of_rank) // self.num_workers
-        workers, rank_size = (self.num_workers, stride), size / self.dims.replicas
+        workers = (self.num_workers, stride)
+        rank_size = size / self.dims.replicas
         if sync.groups:
             groups = self.num_workers // sync.groups, stride
             yield self._all_reduce(groups, rank_size, sync.algorithm)

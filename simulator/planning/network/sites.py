@@ -114,7 +114,8 @@ def with_default_workers(sections: Mapping[str, Any]) -> dict[str, Any]:
     `groups`, or a larger `quorum`, shows that the plan means several workers at each site. Local
     SGD with a period of 1 keeps a worker per rank, or it would reduce twice in every step.
     """
-    sync, cluster = sections.get("synchronization"), sections.get("cluster")
+    sync = sections.get("synchronization")
+    cluster = sections.get("cluster")
     if isinstance(sync, SynchronizationSection) and isinstance(cluster, ClusterSection):
         is_rare = sync.period > 1 or sync.spec.has_outer_step
         is_unset = sync.spec.has_worker_per_site and is_rare and not (sync.workers or sync.groups)
@@ -130,7 +131,8 @@ def count_dedicated_servers(sync: SynchronizationSection, cluster: ClusterSectio
 
 def with_server_hosts(sections: Mapping[str, Any]) -> dict[str, Any]:
     """Give the network of each site spare hosts for its share of the dedicated servers."""
-    sync, cluster = sections.get("synchronization"), sections.get("cluster")
+    sync = sections.get("synchronization")
+    cluster = sections.get("cluster")
     if isinstance(sync, SynchronizationSection) and isinstance(cluster, ClusterSection):
         num_spare = ceil(count_dedicated_servers(sync, cluster) / count_sites(cluster))
         if num_spare and cluster.nodes == 1 and not (cluster.network or sync.bandwidth):
@@ -178,7 +180,8 @@ def locate_cluster_sites(cluster: ClusterSection, profile: Profile | None = None
     if section is None or section.count == 1:
         return None
     ends = tuple(nodes * cluster.devices_per_node for nodes in accumulate(list_site_nodes(cluster)))
-    bandwidth, latency = section.bandwidth, section.latency
+    bandwidth = section.bandwidth
+    latency = section.latency
     if profile:
         bandwidth /= profile.components.wan
         latency *= profile.components.wan_latency
@@ -198,7 +201,8 @@ def locate_sites(plan: PlacedPlan, profile: Profile | None = None) -> Sites | No
 
 def count_replicas_per_site(plan: PlacedPlan) -> int | None:
     """Return the largest equal groups of DP x CP ranks that each lie at one of several sites."""
-    sites, dims = locate_sites(plan), plan.parallelism.parallel_dims
+    sites = locate_sites(plan)
+    dims = plan.parallelism.parallel_dims
     if sites is None:
         return None
     num_replicas, stride = map(int, dims.device_layout("data"))

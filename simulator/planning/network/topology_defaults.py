@@ -122,7 +122,8 @@ def _fill_tiers(
     sizes = {name: explicit[name] for name in names if name in explicit}
     unset = [name for name in names if name not in explicit]
     for index, name in enumerate(unset):
-        remaining, num_tiers = ceil(num_nodes / prod(sizes.values())), len(unset) - index
+        remaining = ceil(num_nodes / prod(sizes.values()))
+        num_tiers = len(unset) - index
         power_of_two = 2 ** max((remaining.bit_length() - 1) // num_tiers, 1)
         sizes[name] = remaining if num_tiers == 1 else min(power_of_two, remaining)
     return sizes
@@ -240,7 +241,9 @@ def estimate_num_cables(family: str, num_hosts: int, parameters: Mapping[str, An
             cables_per_spine = parameters["leaves_per_pod"] + parameters["cores_per_spine"]
             return int(num_hosts + num_spines * cables_per_spine)
         case "dragonfly":
-            a, h, g = parameters["a"], parameters["h"], parameters["g"]
+            a = parameters["a"]
+            h = parameters["h"]
+            g = parameters["g"]
             return int(num_hosts + g * a * (a - 1) // 2 + max(g * a * h, g * g) // 2)
         case _:
             return 3 * num_hosts

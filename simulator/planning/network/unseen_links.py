@@ -45,7 +45,8 @@ def has_unseen_links(cluster: ClusterSection) -> bool:
 
 def find_route_latency(cluster: ClusterSection, profile: Profile | None = None) -> Seconds:
     """Return the latency from the first node to the farthest, without that of the link itself."""
-    network, sites = cluster.network, locate_cluster_sites(cluster, profile)
+    network = cluster.network
+    sites = locate_cluster_sites(cluster, profile)
     latency = sites.latency if sites else 0.0
     if network is None or network.topology == "switch" or cluster.nodes == 1:
         return latency
@@ -68,7 +69,9 @@ def find_route_latency(cluster: ClusterSection, profile: Profile | None = None) 
 
 def find_other_algorithm(plan: LibraryPlan) -> str | None:
     """Return the meaning of `auto` that the plan does not have; None if it cannot matter."""
-    sync, cluster, parallelism = plan.synchronization, plan.cluster, plan.parallelism
+    sync = plan.synchronization
+    cluster = plan.cluster
+    parallelism = plan.parallelism
     worker_size = cluster.num_devices // (sync.workers or parallelism.data)
     averages_replicas = sync.spec.reduces_in_step or sync.all_reduces_parameters
     has_collectives = averages_replicas or worker_size > cluster.devices_per_node

@@ -66,7 +66,8 @@ def read_response_lengths(path: str) -> Sequence[int]:
 def _parse_lengths(text: str) -> Sequence[int]:
     rows = _split_rows(unicodedata.normalize("NFKC", text))
     start = next((i for i, row in enumerate(rows) if not _is_heading(row)), len(rows))
-    (_, heading, header), rows = rows[start - 1] if start else _Row(0, "", []), rows[start:]
+    _, heading, header = rows[start - 1] if start else _Row(0, "", [])
+    rows = rows[start:]
     if not rows:
         raise ValueError("it holds no lengths")
     # Words with only spaces between them may be the name of a single column.

@@ -24,7 +24,9 @@ def derive_role_plan(plan: ResolvedPlan, role: Role) -> ResolvedPlan:
 
     Only the critic's plan trains. The policy's computes log-probabilities and their entropy.
     """
-    section, training, parallelism = plan.model, plan.training, plan.parallelism
+    section = plan.model
+    training = plan.training
+    parallelism = plan.parallelism
     if role == "reference":
         section = build_reference_section(section, training)
         if other_reference_name(training):  # per-layer settings are written for the policy

@@ -22,7 +22,9 @@ def find_trainer_size(cluster: ClusterSection, rollout: RolloutSection) -> tuple
     Generators take the last sites, if there are several, or else the last nodes or, failing that,
     the last GPUs of every node.
     """
-    nodes, per_node, gpus = cluster.nodes, cluster.devices_per_node, rollout.gpus
+    nodes = cluster.nodes
+    per_node = cluster.devices_per_node
+    gpus = rollout.gpus
     splits_site = count_sites(cluster) > 1 and gpus not in {0, *list_generator_gpu_counts(cluster)}
     if gpus >= cluster.num_devices or splits_site:
         return None
@@ -33,7 +35,8 @@ def find_trainer_size(cluster: ClusterSection, rollout: RolloutSection) -> tuple
 
 def list_generator_gpu_counts(cluster: ClusterSection) -> list[int]:
     """Return the values of `rollout.gpus` above 0; nodes are shared only for a finer split."""
-    nodes, per_node = cluster.nodes, cluster.devices_per_node
+    nodes = cluster.nodes
+    per_node = cluster.devices_per_node
     if count_sites(cluster) > 1:
         return [per_node * total for total in accumulate(list_site_nodes(cluster)[:0:-1])]
     units = [per_node, nodes] if nodes < per_node else [per_node]
@@ -71,7 +74,8 @@ def round_up_tokens(tokens: float, parallelism: ParallelismSection) -> int:
 
 def with_rollout_length(sections: Mapping[str, Any]) -> dict[str, Any]:
     """Default `model.sequence_length` to the longest sample, without marking it as user-set."""
-    rollout, model = sections.get("rollout"), sections.get("model")
+    rollout = sections.get("rollout")
+    model = sections.get("model")
     if rollout is None or model is None or "sequence_length" in model.model_fields_set:
         return dict(sections)
     parallelism = sections.get("parallelism") or ParallelismSection()

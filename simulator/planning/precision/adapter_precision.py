@@ -12,7 +12,8 @@ from rehearsal.topologies.hardware import FULL_PRECISIONS
 
 def with_adapter_precision(sections: Mapping[str, Any]) -> dict[str, Any]:
     """Apply the default of `model.adapter_precision`, and keep fp32 adapters' states in fp32."""
-    model, training = sections["model"], sections["training"]
+    model = sections["model"]
+    training = sections["training"]
     is_valid = isinstance(model, ModelSection) and isinstance(training, TrainingSection)
     if not is_valid or model.adapter_rank is None:
         return dict(sections)

@@ -46,7 +46,8 @@ def check_cluster(cluster: ClusterSection) -> Iterator[PlanIssue]:
     """Yield an error for each unknown or missing device, link or calibration profile."""
     yield from check_catalogue_name("cluster.device", "device", cluster.device)
     yield from _check_calibration_profile(cluster.profile)
-    num_nodes, devices_per_node = cluster.nodes, cluster.devices_per_node
+    num_nodes = cluster.nodes
+    devices_per_node = cluster.devices_per_node
     if cluster.num_devices > MAX_DEVICES:
         problem = (
             f"the cluster is too large: {num_nodes} x {devices_per_node} = {cluster.num_devices}"
@@ -83,7 +84,8 @@ def check_stragglers(cluster: ClusterSection) -> Iterator[PlanIssue]:
         for node in straggler.nodes or ():
             if node >= cluster.nodes:
                 problem = f"node index {node} is out of range for {cluster.nodes} nodes"
-                hint, related_keys = f"use at most {cluster.nodes - 1}", ("cluster.nodes",)
+                hint = f"use at most {cluster.nodes - 1}"
+                related_keys = ("cluster.nodes",)
                 yield PlanIssue(f"{key}.nodes", problem, hint, related_keys=related_keys)
         if straggler.device is not None:
             yield from check_catalogue_name(f"{key}.device", "device", straggler.device)
@@ -106,7 +108,9 @@ def check_cluster_topology(cluster: ClusterSection, load_job: JobLoader) -> Iter
 
 def check_sites(cluster: ClusterSection) -> Iterator[PlanIssue]:
     """Check that the sites hold all nodes between them, in whole NVLink domains."""
-    num_sites, num_nodes, site_nodes = count_sites(cluster), cluster.nodes, list_site_nodes(cluster)
+    num_sites = count_sites(cluster)
+    num_nodes = cluster.nodes
+    site_nodes = list_site_nodes(cluster)
     num_shares = count_shares(cluster)
     if len(site_nodes) != num_sites:
         problem = f"is {num_sites}, but {_SITE_NODES_KEY} lists {len(site_nodes)}"
@@ -137,7 +141,8 @@ def check_sites(cluster: ClusterSection) -> Iterator[PlanIssue]:
 
 def _check_nvlink_domain(cluster: ClusterSection) -> Iterator[PlanIssue]:
     """Check that the NVLink domain consists of whole nodes and fits in a rack."""
-    key, domain_size = "cluster.nvlink_domain", cluster.nvlink_domain
+    key = "cluster.nvlink_domain"
+    domain_size = cluster.nvlink_domain
     devices_per_node = cluster.devices_per_node
     if domain_size is None or domain_size == devices_per_node:
         return
@@ -156,7 +161,8 @@ def _check_nvlink_domain(cluster: ClusterSection) -> Iterator[PlanIssue]:
 
 def _check_peer_to_peer(cluster: ClusterSection) -> Iterator[PlanIssue]:
     """Check that `peer_to_peer` applies to the node's GPUs and fabric."""
-    key, device = "cluster.peer_to_peer", catalogue.get_device(cluster.device)
+    key = "cluster.peer_to_peer"
+    device = catalogue.get_device(cluster.device)
     if cluster.peer_to_peer is None:
         return
     fabric_kind = catalogue.get_link(cluster.fabric).kind if cluster.fabric else "pcie"

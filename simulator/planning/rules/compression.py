@@ -82,7 +82,8 @@ def check_inter_node_compression(
     """Check that DP groups align with nodes when only inter-node traffic is compressed."""
     if not synchronization.compression_between_nodes:
         return
-    devices_per_node, ranks_per_stage = cluster.devices_per_node, parallelism.tensor * num_replicas
+    devices_per_node = cluster.devices_per_node
+    ranks_per_stage = parallelism.tensor * num_replicas
     ranks_per_node_group = parallelism.tensor * replicas_per_node(
         parallelism, cluster, num_replicas
     )
@@ -116,7 +117,8 @@ def _check_compression_with_sharding(
     hooks for FSDP (`_comm_hooks/default_hooks.py`), and all hooks for DDP with
     `ZeroRedundancyOptimizer`.
     """
-    method, zero_stage = synchronization.compression, parallelism.zero
+    method = synchronization.compression
+    zero_stage = parallelism.zero
     is_torch = training is None or training.traits.uses_torch_sharding
     uses_zero_redundancy_optimizer = zero_stage == 1 and is_torch
     uses_zero_redundancy_optimizer &= not (parallelism.overlap_gather or parallelism.sum_whole)
@@ -125,7 +127,8 @@ def _check_compression_with_sharding(
             "cannot be combined with ZeRO, which shards gradients across the ranks"
             " that would first reduce them within the node"
         )
-        key, related_keys = "synchronization.compression_between_nodes", _ZERO_KEYS
+        key = "synchronization.compression_between_nodes"
+        related_keys = _ZERO_KEYS
         yield PlanIssue(key, problem, "remove it, or set zero = 0", related_keys=related_keys)
     if zero_stage and method not in CAST_COMPRESSIONS and not uses_zero_redundancy_optimizer:
         problem = f"{method} compression is not supported with ZeRO stage {zero_stage}"

@@ -30,7 +30,8 @@ def check_context_parallelism(
     parallelism: ParallelismSection, model: Model, num_devices: int | None
 ) -> Iterator[PlanIssue]:
     """Check that the model's sequences can be sharded across the CP ranks."""
-    cp_size, key = parallelism.context, "parallelism.context"
+    cp_size = parallelism.context
+    key = "parallelism.context"
     if cp_size == 1:
         return
     if reason := model.unsupported_parallelism.get("context"):
@@ -79,7 +80,8 @@ def check_context_parallelism(
 
 def _check_ulysses(parallelism: ParallelismSection, model: Model) -> Iterator[PlanIssue]:
     """Check that Ulysses can give each CP rank whole attention heads."""
-    num_heads, tp_size = tp_sharded_dimensions(model).get("heads", 0), parallelism.tensor
+    num_heads = tp_sharded_dimensions(model).get("heads", 0)
+    tp_size = parallelism.tensor
     cp_size = parallelism.context
     if num_heads % tp_size == 0 and num_heads // tp_size % cp_size:
         problem = (
@@ -94,11 +96,9 @@ def _check_ulysses(parallelism: ParallelismSection, model: Model) -> Iterator[Pl
 
 def _check_recurrent_heads(parallelism: ParallelismSection, model: Model) -> Iterator[PlanIssue]:
     """Check that each CP rank gets whole heads of the state-space or linear-attention layers."""
-    num_heads, tp_size, cp_size = (
-        count_recurrent_heads(model),
-        parallelism.tensor,
-        parallelism.context,
-    )
+    num_heads = count_recurrent_heads(model)
+    tp_size = parallelism.tensor
+    cp_size = parallelism.context
     names = (operator.name for layer in set(model.layers) for operator in layer.operators)
     if not num_heads and "state convolution" in names:
         problem = "context parallelism of Mamba-1 and short convolutions is not modelled"
@@ -118,7 +118,8 @@ def check_expert_parallelism(
     parallelism: ParallelismSection, model: Model, num_devices: int | None
 ) -> Iterator[PlanIssue]:
     """Check the EP size and the expert load imbalance against the model."""
-    ep_size, imbalance = parallelism.expert, parallelism.expert_imbalance or 1.0
+    ep_size = parallelism.expert
+    imbalance = parallelism.expert_imbalance or 1.0
     if ep_size > 1 and (reason := model.unsupported_parallelism.get("expert")):
         problem = f"expert parallelism is not supported for {model.name}: {reason}"
         hint = "remove expert"
@@ -137,7 +138,8 @@ def check_expert_parallelism(
     yield from _check_expert_tensor_size(parallelism)
     if ep_size == 1:
         return
-    key, expert_count = "parallelism.expert", num_experts(model)
+    key = "parallelism.expert"
+    expert_count = num_experts(model)
     if not expert_count:
         problem = (
             f"expert parallelism (expert = {ep_size}) requires an MoE model, and"
@@ -170,7 +172,8 @@ def check_expert_dispatch(
 
 def _check_expert_tensor_size(parallelism: ParallelismSection) -> Iterator[PlanIssue]:
     """Check the expert TP size, and what `expert_tensor = 1` requires."""
-    key, etp_size = "parallelism.expert_tensor", parallelism.expert_tensor
+    key = "parallelism.expert_tensor"
+    etp_size = parallelism.expert_tensor
     tp_size = parallelism.tensor
     if etp_size not in {None, 1, tp_size}:
         problem = f"the expert TP size must be 1 or equal to TP size {tp_size}, got {etp_size}"
@@ -199,7 +202,8 @@ def _check_expert_tensor_size(parallelism: ParallelismSection) -> Iterator[PlanI
 
 
 def _check_hierarchical_dispatch(parallelism: ParallelismSection) -> Iterator[PlanIssue]:
-    ep_size, group_size = parallelism.expert, parallelism.expert_neighbours
+    ep_size = parallelism.expert
+    group_size = parallelism.expert_neighbours
     if ep_size % group_size:
         key = "parallelism.expert_neighbours"
         problem = f"EP size {ep_size} is not divisible by the dispatch group size {group_size}"

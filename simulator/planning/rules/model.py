@@ -22,7 +22,8 @@ _OTHER_MODELS_HINT = (
 
 def check_sample_lengths(batch: BatchSection, model: Model) -> Iterator[PlanIssue]:
     """Check that `mean_length` is set where required and suits the model."""
-    mean_length, max_length = batch.mean_length, model.tokens_per_sample
+    mean_length = batch.mean_length
+    max_length = model.tokens_per_sample
     if mean_length is None:
         if batch.length_deviation is not None:
             problem = "requires mean_length"

@@ -102,7 +102,8 @@ def get_family_parameters(family: str) -> dict[str, Any]:
 def _check_parameters_of_other_families(network: NetworkSection) -> Iterator[PlanIssue]:
     """Report parameters that belong to other topology families."""
     if network.topology == "random" and network.probability and network.degree:
-        key, related_keys = "cluster.network.degree", ("cluster.network.probability",)
+        key = "cluster.network.degree"
+        related_keys = ("cluster.network.probability",)
         problem = "probability and degree are both set"
         yield PlanIssue(key, problem, "remove one of them", related_keys=related_keys)
         return
@@ -126,13 +127,15 @@ def _check_parameters_of_other_families(network: NetworkSection) -> Iterator[Pla
 
 def _check_missing_file(network: NetworkSection) -> Iterator[PlanIssue]:
     if network.topology == "file" and network.file is None:
-        problem, hint = "is required by the file topology", 'add file = "graph.json"'
+        problem = "is required by the file topology"
+        hint = 'add file = "graph.json"'
         yield PlanIssue(f"{_SECTION_KEY}.file", problem, hint, related_keys=(_TOPOLOGY_KEY,))
 
 
 def _check_network_size(cluster: ClusterSection, network: NetworkSection) -> Iterator[PlanIssue]:
     """Check that the topology fits the nodes and is not too large."""
-    family, num_nodes = topology_family(network), cluster.nodes
+    family = topology_family(network)
+    num_nodes = cluster.nodes
     parameters = resolve_topology_parameters(cluster, network)
     explicit_names = explicit_topology_parameters(network)
     key = next((f"{_SECTION_KEY}.{name}" for name in explicit_names), _TOPOLOGY_KEY)
@@ -231,11 +234,14 @@ def _check_placement(
 ) -> Iterator[PlanIssue]:
     """Check that a stated placement gives each node a host of its own."""
     if max(hosts) >= num_hosts:
-        problem, hint = f"there is no host {max(hosts)}", f"host indices are 0 to {num_hosts - 1}"
+        problem = f"there is no host {max(hosts)}"
+        hint = f"host indices are 0 to {num_hosts - 1}"
     elif len(set(hosts)) < len(hosts):
-        problem, hint = f"lists host {max(hosts, key=hosts.count)} twice", "list each host once"
+        problem = f"lists host {max(hosts, key=hosts.count)} twice"
+        hint = "list each host once"
     elif len(hosts) < cluster.nodes:
-        problem, hint = f"has no host for node {len(hosts)}", f"list {cluster.nodes} hosts"
+        problem = f"has no host for node {len(hosts)}"
+        hint = f"list {cluster.nodes} hosts"
     else:
         return
     yield PlanIssue(_PLACEMENT_KEY, problem, hint, related_keys=("cluster.nodes", _TOPOLOGY_KEY))
@@ -271,7 +277,8 @@ def num_network_nodes(cluster: ClusterSection) -> int:
     from rehearsal.simulator.planning.network.inter_node_graph import build_network
     from rehearsal.simulator.planning.network.link_bandwidths import datasheet_bandwidths
 
-    bandwidths, sites = datasheet_bandwidths(cluster), list_site_clusters(cluster)
+    bandwidths = datasheet_bandwidths(cluster)
+    sites = list_site_clusters(cluster)
     num_hosts = sum(build_network(site, network, bandwidths).num_hosts for site in sites)
     is_rail_optimized = network.topology == "rail-optimized"
     return num_hosts // (cluster.devices_per_node if is_rail_optimized else 1)

@@ -50,8 +50,10 @@ def _iter_file_conflicts(
     cluster: ClusterSection, topology_file: TopologyFile, file_name: str
 ) -> Iterator[tuple[str, str]]:
     """Yield each plan key that contradicts the topology file, with the problem."""
-    topology, fabric = topology_file.node_topology, topology_file.fabric
-    num_gpus, num_nics = topology.num_devices, topology.num_nics
+    topology = topology_file.node_topology
+    fabric = topology_file.fabric
+    num_gpus = topology.num_devices
+    num_nics = topology.num_nics
     if cluster.devices_per_node != num_gpus:
         problem = f"is {cluster.devices_per_node}, but {file_name} has {num_gpus} GPUs"
         yield "cluster.devices_per_node", problem
@@ -133,7 +135,8 @@ def check_ring_order(
     """Report duplicate, out-of-range and missing nodes in an explicit all-reduce ring order."""
     if isinstance(order, str):
         return
-    key, related_keys = f"{table}.ring_order", ("cluster.nodes",)
+    key = f"{table}.ring_order"
+    related_keys = ("cluster.nodes",)
     seen = Counter(order)
     duplicates = sorted(node for node, count in seen.items() if count > 1)
     out_of_range = sorted(node for node in seen if node >= num_nodes)

@@ -34,7 +34,8 @@ def check_world_size(
     parallelism: ParallelismSection, cluster: ClusterSection
 ) -> Iterator[PlanIssue]:
     """Check that the product of the parallel sizes equals the number of GPUs."""
-    tp_size, pp_size = parallelism.tensor, parallelism.pipeline
+    tp_size = parallelism.tensor
+    pp_size = parallelism.pipeline
     cp_size = parallelism.context
     num_devices = cluster.num_devices
     gpus_per_replica = tp_size * cp_size * pp_size
@@ -127,7 +128,8 @@ def check_recompute(parallelism: ParallelismSection, model: Model) -> Iterator[P
         if getattr(parallelism, name) != default and parallelism.recompute != "full":
             mode = parallelism.recompute
             problem = f'requires full activation checkpointing, but recompute is "{mode}"'
-            key, hint = f"parallelism.{name}", 'set recompute = "full"'
+            key = f"parallelism.{name}"
+            hint = 'set recompute = "full"'
             yield PlanIssue(key, problem, hint, related_keys=("parallelism.recompute",))
     key = "parallelism.recompute_stops"
     if parallelism.recompute_stops and parallelism.recompute_early:
@@ -143,7 +145,8 @@ def check_recompute(parallelism: ParallelismSection, model: Model) -> Iterator[P
                 if name == "sequence"
                 else "cannot be combined with recompute_early, which keeps unsharded inputs"
             )
-            key, related_keys = "parallelism.recompute_divided", (f"parallelism.{name}",)
+            key = "parallelism.recompute_divided"
+            related_keys = (f"parallelism.{name}",)
             yield PlanIssue(key, problem, "remove it", related_keys=related_keys)
     if parallelism.recompute in PER_OP_RECOMPUTE_MODES and model.attention == "none":
         problem = f"this checkpointing mode requires a transformer, and {model.name} is not one"

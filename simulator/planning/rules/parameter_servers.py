@@ -111,12 +111,14 @@ def _check_server_count(
 ) -> Iterator[PlanIssue]:
     """Check that there are enough parameter servers for shard copies, and nodes for them."""
     num_servers = synchronization.servers
-    num_shard_copies, max_copies = synchronization.copies, num_servers or cluster.nodes
+    num_shard_copies = synchronization.copies
+    max_copies = num_servers or cluster.nodes
     if "copies" in synchronization.spec.keys and num_shard_copies > max_copies:
         problem = (
             f"{num_shard_copies} copies need as many parameter servers, but there are {max_copies}"
         )
-        hint, server_keys = f"use at most {max_copies}", ("synchronization.servers",)
+        hint = f"use at most {max_copies}"
+        server_keys = ("synchronization.servers",)
         yield PlanIssue("synchronization.copies", problem, hint, related_keys=server_keys)
     if synchronization.dedicated_servers or num_servers is None:
         return
@@ -125,5 +127,6 @@ def _check_server_count(
             f"{num_servers} parameter servers need one node each, but the cluster has"
             f" {cluster.nodes}"
         )
-        hint, node_keys = f"use at most {cluster.nodes}", ("cluster.nodes",)
+        hint = f"use at most {cluster.nodes}"
+        node_keys = ("cluster.nodes",)
         yield PlanIssue("synchronization.servers", problem, hint, related_keys=node_keys)

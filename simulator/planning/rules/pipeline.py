@@ -30,7 +30,8 @@ _MAX_PASSES_PER_STEP = 1_048_576
 
 def check_schedule(parallelism: ParallelismSection) -> Iterator[PlanIssue]:
     """Check the prerequisites of the pipeline schedule and of sequence parallelism."""
-    num_virtual_stages, schedule = parallelism.virtual_stages, parallelism.schedule
+    num_virtual_stages = parallelism.virtual_stages
+    schedule = parallelism.schedule
     is_interleaved = schedule == "interleaved"
     related_keys = ("parallelism.schedule",)
     key = "parallelism.virtual_stages"
@@ -72,7 +73,8 @@ def check_scatter_sends(
     parallelism: ParallelismSection, training: TrainingSection
 ) -> Iterator[PlanIssue]:
     """Check that sending TP-sharded activations between stages suits the other settings."""
-    key, is_scattered = "parallelism.scatter_sends", parallelism.scatter_sends
+    key = "parallelism.scatter_sends"
+    is_scattered = parallelism.scatter_sends
     if parallelism.sequence and is_scattered is False:
         problem = (
             "cannot be false with sequence parallelism, where each TP rank holds only"
@@ -92,7 +94,8 @@ def check_rank_order(
     """Report features that need the DP ranks of a stage to be consecutive."""
     if parallelism.order == "tensor-data-pipeline":
         return
-    key, hint = "parallelism.order", "remove order"
+    key = "parallelism.order"
+    hint = "remove order"
     for name in ("context", "expert"):
         if (size := getattr(parallelism, name)) > 1:
             problem = (
@@ -119,7 +122,8 @@ def check_batch(
     batch: BatchSection, parallelism: ParallelismSection, dp_size: int
 ) -> Iterator[PlanIssue]:
     """Check that the batch splits into a valid number of micro-batches."""
-    global_batch_size, samples_per_micro_step = batch.global_, batch.micro * dp_size
+    global_batch_size = batch.global_
+    samples_per_micro_step = batch.micro * dp_size
     key = "batch.global"
     related_keys = ("batch.micro", "parallelism.data")
     num_microbatches, remainder = divmod(global_batch_size, samples_per_micro_step)
@@ -172,7 +176,8 @@ def check_stages(
     parallelism: ParallelismSection, model: Model, num_devices: int | None
 ) -> Iterator[PlanIssue]:
     """Check that the model's blocks can be partitioned into the pipeline stages."""
-    num_blocks, num_stages = model.num_blocks, parallelism.num_stages
+    num_blocks = model.num_blocks
+    num_stages = parallelism.num_stages
     if parallelism.stages is not None:
         yield from _check_explicit_stages(parallelism, parallelism.stages, model)
         return
@@ -182,7 +187,8 @@ def check_stages(
     num_blocks -= num_mtp_layers(model)
     if num_blocks % num_stages == 0:
         return
-    pp_size, num_virtual_stages = parallelism.pipeline, num_stages // parallelism.pipeline
+    pp_size = parallelism.pipeline
+    num_virtual_stages = num_stages // parallelism.pipeline
     layout_text = f"PP {pp_size}"
     if num_virtual_stages > 1:
         layout_text += f" x {num_virtual_stages} virtual stages"
@@ -210,7 +216,8 @@ def _check_explicit_stages(
     parallelism: ParallelismSection, blocks_per_stage: tuple[int, ...], model: Model
 ) -> Iterator[PlanIssue]:
     """Check that `parallelism.stages` gives each stage layers and covers the whole model."""
-    key, num_stages = "parallelism.stages", parallelism.num_stages
+    key = "parallelism.stages"
+    num_stages = parallelism.num_stages
     if parallelism.balance != "layers":
         problem = 'cannot be combined with balance = "time", which chooses the stages itself'
         yield PlanIssue(key, problem, "remove one of them")

@@ -21,8 +21,10 @@ _ALL_PRECISIONS = ("fp32", "tf32", "fp16", "bf16", *LOW_PRECISION_FORMATS, *_FIX
 
 def check_fixed_point(training: TrainingSection) -> Iterator[PlanIssue]:
     """Check a fixed-point format's fractional bits and that gradients use the same format."""
-    compute_dtype, gradient_dtype = training.precision, training.gradient_precision
-    bits, fraction_bits = _FIXED_POINT_BITS.get(compute_dtype), training.fraction
+    compute_dtype = training.precision
+    gradient_dtype = training.gradient_precision
+    bits = _FIXED_POINT_BITS.get(compute_dtype)
+    fraction_bits = training.fraction
     related_keys = ("training.precision",)
     if fraction_bits is not None and bits is None:
         problem = f"applies only to fixed-point formats, but precision is {compute_dtype}"

@@ -34,7 +34,8 @@ def check_rollout(sections: Mapping[str, Any]) -> Iterator[PlanIssue]:
     yield from _check_token_budget(rollout, sections.get("batch"))
     if rollout is None:
         return
-    training, cluster = sections.get("training"), sections.get("cluster")
+    training = sections.get("training")
+    cluster = sections.get("cluster")
     if training and not is_reinforcement_learning(training):
         problem = f"{format_value(training.objective)} generates nothing, but there is a [rollout]"
         hint = 'use "grpo" or "ppo", or remove [rollout]'
@@ -84,7 +85,8 @@ def _check_token_budget(
 
 
 def _check_lengths(rollout: RolloutSection) -> Iterator[PlanIssue]:
-    mean, longest = rollout.response_length, rollout.max_response_length
+    mean = rollout.response_length
+    longest = rollout.max_response_length
     file_key = "rollout.lengths_file"
     if rollout.lengths_file is not None:
         for name in ("response_length", "length_spread"):
@@ -148,7 +150,8 @@ def _check_scheme(rollout: RolloutSection, cluster: ClusterSection | None) -> It
 
 def _check_unsupported(sections: Mapping[str, Any]) -> Iterator[PlanIssue]:
     """Reject what needs a trainer with independent workers or with measured times."""
-    sync, cluster = sections.get("synchronization"), sections.get("cluster")
+    sync = sections.get("synchronization")
+    cluster = sections.get("cluster")
     if sync and sync.scheme != "all-reduce":
         problem = f"{format_value(sync.scheme)} is not supported with [rollout]"
         hint = 'use "all-reduce"; rollout.max_staleness makes RL asynchronous'
@@ -207,7 +210,8 @@ def _check_expert_size(
     if shape.experts is None:
         yield PlanIssue("rollout.expert", "the model has no experts", "remove it")
         return
-    tp_size, num_experts = rollout.tensor or 1, shape.experts.experts
+    tp_size = rollout.tensor or 1
+    num_experts = shape.experts.experts
     sizes = [n for n in sorted_divisors(gcd(num_gpus, num_experts)) if n == 1 or n % tp_size == 0]
     if rollout.expert not in sizes:
         problem = (

@@ -84,7 +84,8 @@ def check_parameter_precision(training: TrainingSection) -> Iterator[PlanIssue]:
     """Check that parameters are stored in the compute precision or in fp32."""
     precision = training.parameter_precision
     if precision not in {None, "fp32", training.precision}:
-        key, dtype = "training.parameter_precision", training.precision
+        key = "training.parameter_precision"
+        dtype = training.precision
         problem = (
             f"parameters cannot be stored in {precision} when the compute precision is {dtype}"
         )
@@ -124,19 +125,24 @@ def check_optimizer_in_backward(
         return
     is_fsdp2 = parallelism.zero == 3 and parallelism.fsdp_version == 2
     if not training.traits.allocates_gradients_lazily or training.gradient_copies:
-        key, problem = "training.library", "requires native PyTorch"
+        key = "training.library"
+        problem = "requires native PyTorch"
         hint = 'set library = "fsdp"'
     elif training.optimizer == "lbfgs":
-        key, problem = "training.optimizer", "cannot run L-BFGS, which needs all gradients at once"
+        key = "training.optimizer"
+        problem = "cannot run L-BFGS, which needs all gradients at once"
         hint = "use another optimizer"
     elif parallelism.pipeline > 1:
-        key, problem = "parallelism.pipeline", "cannot be combined with pipeline parallelism"
+        key = "parallelism.pipeline"
+        problem = "cannot be combined with pipeline parallelism"
         hint = "set parallelism.pipeline = 1"
     elif dp_size * parallelism.context > 1 and not is_fsdp2:
-        key, problem = "parallelism.zero", "requires FSDP2 with more than one replica"
+        key = "parallelism.zero"
+        problem = "requires FSDP2 with more than one replica"
         hint = "set parallelism.zero = 3 and fsdp_version = 2"
     elif batch.global_ > batch.micro * dp_size:
-        key, problem = "batch.micro", "cannot be combined with gradient accumulation"
+        key = "batch.micro"
+        problem = "cannot be combined with gradient accumulation"
         hint = f"set batch.global = {batch.micro * dp_size}"
     else:
         return

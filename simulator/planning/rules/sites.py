@@ -28,7 +28,8 @@ def check_site_axis(
     dp_size: int,
 ) -> Iterator[PlanIssue]:
     """Check that the crossing axis divides among the sites, if the cluster itself is valid."""
-    num_shares, axis = count_shares(cluster), parallelism.site_axis
+    num_shares = count_shares(cluster)
+    axis = parallelism.site_axis
     if num_shares == 1 or any(check_cluster(cluster)) or any(check_sites(cluster)):
         return
     if synchronization.spec.has_independent_workers:
@@ -46,9 +47,11 @@ def check_site_axis(
     block_size = find_period(parallelism, cluster.num_devices) // num_shares
     domain_nodes = nodes_per_domain(cluster)
     if block_size % (domain_size := domain_nodes * cluster.devices_per_node):
-        whole, other_order = ("stage", "tensor-pipeline-data")
+        whole = "stage"
+        other_order = "tensor-pipeline-data"
         if axis == "pipeline":
-            whole, other_order = ("replica", "tensor-data-pipeline")
+            whole = "replica"
+            other_order = "tensor-data-pipeline"
         unit = "node" if domain_nodes == 1 else "NVLink domain"
         problem = (
             f"the sites would hold a {whole} in parts of {block_size} GPUs, which is not a multiple"

@@ -55,7 +55,8 @@ def check_scheme_keys(synchronization: SynchronizationSection) -> Iterator[PlanI
 def _check_arguments(function: SchemeFunction, values: Mapping[str, Any]) -> Iterator[PlanIssue]:
     """Report arguments that a scheme function does not have, and those that it lacks."""
     for name in dict.fromkeys([*values, *function.parameters]):
-        key, related_keys = f"{ARGUMENTS_KEY}.{name}", (_SCHEME_KEY,)
+        key = f"{ARGUMENTS_KEY}.{name}"
+        related_keys = (_SCHEME_KEY,)
         if name not in function.parameters:
             names = [*function.parameters]
             hint = format_choices(name, names) if names else "allowed: none"
@@ -77,7 +78,8 @@ def check_easgd_centre(synchronization: SynchronizationSection) -> Iterator[Plan
         'has no effect with centre = "servers", where workers average with the parameter servers'
     )
     if synchronization.centre == "neighbors":
-        unused_keys, other_centre = _SERVER_KEYS, "servers"
+        unused_keys = _SERVER_KEYS
+        other_centre = "servers"
         problem = 'has no effect with centre = "neighbors", which uses no parameter servers'
     fields = SynchronizationSection.model_fields
     for name in unused_keys:
@@ -89,7 +91,8 @@ def check_easgd_centre(synchronization: SynchronizationSection) -> Iterator[Plan
 
 def check_outer_step(synchronization: SynchronizationSection) -> Iterator[PlanIssue]:
     """Report an outer step on the host that no implementation has."""
-    key, location = "synchronization.outer_step", synchronization.outer_step
+    key = "synchronization.outer_step"
+    location = synchronization.outer_step
     if location in {"host", "host-backup"} and synchronization.by_layer:
         problem = "by_layer averages during the passes, which requires parameters on the GPU"
         yield PlanIssue(key, problem, "allowed: device", related_keys=("synchronization.by_layer",))
@@ -176,7 +179,8 @@ def check_worker_groups(
         and not algorithm.unsupported_reason(num_replicas)
         and (reason := algorithm.unsupported_reason(ranks_per_worker))
     ):
-        problem, hint = (f"inside a worker, {reason}", "use another algorithm, such as ring")
+        problem = f"inside a worker, {reason}"
+        hint = "use another algorithm, such as ring"
         yield PlanIssue("synchronization.algorithm", problem, hint, related_keys=related_keys)
 
 
@@ -258,7 +262,8 @@ def _check_shared_memory(
     synchronization: SynchronizationSection, cluster: ClusterSection, num_replicas: int
 ) -> Iterator[PlanIssue]:
     """Check that Hogwild-style threads share memory and each hold the whole model."""
-    subject, devices_per_node = f"{synchronization.scheme}'s threads", cluster.devices_per_node
+    subject = f"{synchronization.scheme}'s threads"
+    devices_per_node = cluster.devices_per_node
     num_workers = synchronization.workers or num_replicas
     num_devices = _num_devices_sharing_weights(synchronization, cluster, num_workers)
     if not _has_shared_memory(cluster, num_devices):
@@ -289,7 +294,8 @@ def _check_scheme_limits(settings: SynchronizationSection, num_workers: int) -> 
     period_keys = ("synchronization.period",)
     for name in ("prefetch", "overlap_steps"):
         # `overlap_steps` must be less than the period, while `prefetch` may equal it.
-        steps, limit = getattr(settings, name), settings.period - (name == "overlap_steps")
+        steps = getattr(settings, name)
+        limit = settings.period - (name == "overlap_steps")
         if steps > limit:
             problem = (
                 f"{steps} steps are too many for a synchronization period of {settings.period}"
@@ -298,7 +304,8 @@ def _check_scheme_limits(settings: SynchronizationSection, num_workers: int) -> 
             yield PlanIssue(f"synchronization.{name}", problem, hint, related_keys=period_keys)
     if settings.prefetch and settings.exchanges_in_background:
         problem = "has no effect with ad-psgd, which always exchanges parameters in the background"
-        key, exchange_keys = "synchronization.prefetch", ("synchronization.exchange",)
+        key = "synchronization.prefetch"
+        exchange_keys = ("synchronization.exchange",)
         yield PlanIssue(key, problem, "remove it", related_keys=exchange_keys)
     if num_workers % (settings.groups or 1):
         problem = f"{num_workers} workers are not divisible into {settings.groups} groups"

@@ -194,7 +194,9 @@ def _check_sections(sections: ValidSections, load_job: JobLoader) -> Iterator[Pl
         yield from _check_training(sections.training, sections)
     yield from _check_schemes_and_measured_times(sections)
     sections = _with_trainer_cluster(sections)
-    parallelism, cluster, batch = sections.parallelism, sections.cluster, sections.batch
+    parallelism = sections.parallelism
+    cluster = sections.cluster
+    batch = sections.batch
     if not parallelism:
         return
     yield from _check_parallelism(parallelism, sections)
@@ -218,7 +220,8 @@ def _check_sections(sections: ValidSections, load_job: JobLoader) -> Iterator[Pl
 
 def _with_trainer_cluster(sections: ValidSections) -> ValidSections:
     """Leave only the GPUs that `[parallelism]` describes, or none if their number is unknown."""
-    cluster, rollout = sections.cluster, sections.rollout
+    cluster = sections.cluster
+    rollout = sections.rollout
     if cluster is None or rollout is None:
         return sections
     is_valid = find_trainer_size(cluster, rollout) is not None
@@ -229,15 +232,18 @@ def _check_training(training: TrainingSection, sections: ValidSections) -> Itera
     """Check the precision, offloading, kernel launch and pipeline send settings."""
     if training.launch_blocking and training.cuda_graph:
         problem = "cannot be combined with a CUDA graph, which is launched as a whole"
-        hint, related_keys = "set cuda_graph = false", ("training.cuda_graph",)
+        hint = "set cuda_graph = false"
+        related_keys = ("training.cuda_graph",)
         yield PlanIssue("training.launch_blocking", problem, hint, related_keys=related_keys)
     has_groups = sections.parallelism and sections.parallelism.expert_neighbours > 1
     if training.moe_dispatcher == "allgather" and has_groups:
         problem = "the allgather dispatcher sends every token to all EP ranks, so it has no groups"
-        hint, related_keys = "remove expert_neighbours", ("training.moe_dispatcher",)
+        hint = "remove expert_neighbours"
+        related_keys = ("training.moe_dispatcher",)
         yield PlanIssue("parallelism.expert_neighbours", problem, hint, related_keys=related_keys)
     if training.moe_dispatcher == "allgather" and training.shared_expert_overlap:
-        problem, hint = "requires an all-to-all dispatcher", 'set moe_dispatcher = "nccl"'
+        problem = "requires an all-to-all dispatcher"
+        hint = 'set moe_dispatcher = "nccl"'
         yield PlanIssue("training.shared_expert_overlap", problem, hint)
     for name in ("shared_expert_overlap", "fp8_param_gather"):
         if getattr(training, name) and training.traits.uses_torch_sharding:
@@ -274,7 +280,8 @@ def _check_schemes_and_measured_times(sections: ValidSections) -> Iterator[PlanI
         yield from check_sharding_with_stage_times(sections.parallelism)
     if sections.stage_times and sections.device_step:
         problem = "cannot be combined with [stage_times], which also sets compute times"
-        hint, related_keys = "remove one of them", ("stage_times",)
+        hint = "remove one of them"
+        related_keys = ("stage_times",)
         yield PlanIssue("device_step", problem, hint, related_keys=related_keys)
 
 
@@ -282,7 +289,8 @@ def _check_parallelism(
     parallelism: ParallelismSection, sections: ValidSections
 ) -> Iterator[PlanIssue]:
     yield from check_schedule(parallelism)
-    cluster, sync = sections.cluster, sections.synchronization
+    cluster = sections.cluster
+    sync = sections.synchronization
     yield from check_rank_order(parallelism, sync)
     yield from check_sharding(parallelism)
     if not cluster or cluster.num_devices > MAX_DEVICES:

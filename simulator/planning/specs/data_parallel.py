@@ -28,7 +28,8 @@ class DataParallelSpec(NamedTuple):
 
 def build_data_parallel_spec(plan: Plan) -> DataParallelSpec:
     """Decide how a plan's replicas synchronize."""
-    parallelism, sync = plan.parallelism, plan.synchronization
+    parallelism = plan.parallelism
+    sync = plan.synchronization
     # A single replica keeps its weights on its GPUs unless the plan sums on the host.
     needs_servers = parallelism.num_replicas > 1 or sync.sum_on == "host"
     is_torch_zero_1 = parallelism.zero == 1 and plan.training.traits.uses_torch_sharding

@@ -14,11 +14,9 @@ from rehearsal.topologies.units import Count, Ratio
 
 def build_expert_shard_spec(plan: Plan, model: Model) -> ExpertShardSpec:
     """Describe the MoE layers of a plan."""
-    parallelism, dims, traits = (
-        plan.parallelism,
-        plan.parallelism.parallel_dims,
-        plan.training.traits,
-    )
+    parallelism = plan.parallelism
+    dims = plan.parallelism.parallel_dims
+    traits = plan.training.traits
     ep_size = dims.expert * (dims.tensor if dims.has_unsharded_experts else 1)
     imbalance = min(parallelism.expert_imbalance or 1.0, ep_size)
     if assumes_real_router(plan):

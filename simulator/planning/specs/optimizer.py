@@ -80,9 +80,13 @@ class UpdateRule(NamedTuple):
         grad_bytes = get_dtype_bytes(grad_precision)
         upcast_bytes = 0 if grad_bytes == 4 else grad_bytes + 4
         if is_clipped:
-            norm_bytes, scale_bytes, clear_bytes = 4, 8, grad_bytes
+            norm_bytes = 4
+            scale_bytes = 8
+            clear_bytes = grad_bytes
         else:
-            norm_bytes, scale_bytes, clear_bytes = grad_bytes, 8 * (precision == "fp16"), 0
+            norm_bytes = grad_bytes
+            scale_bytes = 8 * (precision == "fp16")
+            clear_bytes = 0
         update_bytes = 4 * (3 + self.extra_passes) + 2 * self.compact_state_bytes
         return upcast_bytes + norm_bytes + scale_bytes + update_bytes + (4 + 2) + clear_bytes
 

@@ -14,7 +14,8 @@ from rehearsal.simulator.planning.specs.expert_shard import build_expert_shard_s
 
 def build_shard_spec(plan: Plan, model: Model) -> ShardSpec:
     """Describe one GPU's share of a micro-batch of full-length samples."""
-    parallelism, dims = plan.parallelism, plan.parallelism.parallel_dims
+    parallelism = plan.parallelism
+    dims = plan.parallelism.parallel_dims
     tp_size = dims.tensor
     has_dtensors = has_dtensor_parameters(plan.model, plan.training, parallelism)
     return ShardSpec(

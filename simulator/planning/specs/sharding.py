@@ -94,7 +94,8 @@ class ShardingConfig:
 
 def build_sharding_config(plan: Plan, model: Model) -> ShardingConfig | None:
     """Return the plan's sharding settings, or None if nothing is sharded."""
-    parallelism, training = plan.parallelism, plan.training
+    parallelism = plan.parallelism
+    training = plan.training
     grad_dtype_bytes = get_dtype_bytes(training.gradient_precision)
     if not parallelism.zero or parallelism.num_replicas == 1:
         return None

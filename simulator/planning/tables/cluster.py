@@ -524,7 +524,8 @@ class ClusterSection(SettledSection):
 
     def with_sized_graph(self) -> Self:
         """Return the cluster with a graph function applied to the hosts of its largest site."""
-        network, sites = self.network, self.sites
+        network = self.network
+        sites = self.sites
         if network is None or not isinstance(network.topology, OwnGraph):
             return self
         num_nodes = max(sites.nodes or [self.nodes // sites.count]) if sites else self.nodes

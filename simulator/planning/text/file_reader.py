@@ -133,7 +133,8 @@ def _encoding_issue(content: bytes, error: UnicodeDecodeError | None) -> PlanIss
     offset = content.find(b"\0")
     invalid_byte_text = "a zero byte"
     if offset < 0 and error is not None:
-        offset, invalid_byte_text = error.start, f"byte 0x{content[error.start]:02x}"
+        offset = error.start
+        invalid_byte_text = f"byte 0x{content[error.start]:02x}"
     preceding_text = content[:offset].decode("utf-8", errors="replace")
     line, column = line_and_column(preceding_text, len(preceding_text))
     problem = f"is not UTF-8 text: {invalid_byte_text} at offset {offset}"

@@ -33,7 +33,8 @@ def respell_issues(
     }
     respelled = []
     for issue in issues:
-        key, new_issue = issue.key, issue
+        key = issue.key
+        new_issue = issue
         # An issue about an alias itself names both spellings on purpose.
         if canonical_key(key) == key:
             table, dot, _ = key.rpartition(".")

@@ -97,7 +97,8 @@ def normalize_values(
     """
     normalized = deepcopy(dict(values))
     for detail in error.errors(include_url=False, include_context=False):
-        value, location = detail["input"], detail["loc"]
+        value = detail["input"]
+        location = detail["loc"]
         if detail["type"] == "int_type":
             _set_nested(normalized, location, coerce_integer(value))
         elif location[-1:] == ("device",) and type(value) is int and 0 < value < _MAX_MODEL_NUMBER:
@@ -126,7 +127,8 @@ def normalize_model_name(name: str) -> str:
 
 def _normalize_choice(key: str, value: str) -> str:
     """Return the allowed value that `value` stands for, or `value` unchanged."""
-    allowed, name = allowed_values(key), key.rpartition(".")[2]
+    allowed = allowed_values(key)
+    name = key.rpartition(".")[2]
     if (match := match_name(value, allowed)) is not None:
         return match
     synonym = value_for_synonym(name, value) if name in _KEYS_WITH_EXACT_SYNONYMS else None

@@ -18,7 +18,8 @@ def follow_site_overrides(original: object, cluster: object, keys: Collection[st
     """
     if not isinstance(cluster, dict) or "cluster" in keys:
         return
-    old_sizes, sizes = _get_site_nodes(original), _get_site_nodes(cluster)
+    old_sizes = _get_site_nodes(original)
+    sizes = _get_site_nodes(cluster)
     if sizes and not {"cluster.sites", "cluster.sites.nodes"}.isdisjoint(keys):
         if "cluster.nodes" not in keys:
             cluster.pop("nodes", None)
@@ -27,7 +28,8 @@ def follow_site_overrides(original: object, cluster: object, keys: Collection[st
         return
     if not old_sizes:
         return
-    old_total, total = sum(old_sizes), cluster.get("nodes")
+    old_total = sum(old_sizes)
+    total = cluster.get("nodes")
     is_recounted = "cluster.sites.count" in keys
     if sizes and is_recounted and cluster["sites"].get("count", len(sizes)) != len(sizes):
         del cluster["sites"]["nodes"]

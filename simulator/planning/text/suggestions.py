@@ -179,7 +179,8 @@ def correct_typo(name: str, candidates: Iterable[str]) -> str | None:
     if closest is None:
         return None
     words, other_words = (set(re.split("[-.]", normalize_name(text))) for text in (name, closest))
-    extra, other_extra = "".join(sorted(words - other_words)), "".join(sorted(other_words - words))
+    extra = "".join(sorted(words - other_words))
+    other_extra = "".join(sorted(other_words - words))
     is_typo = not extra or closest_name(extra, [other_extra], _MIN_TYPO_SIMILARITY)
     return closest if is_typo else None
 

@@ -120,7 +120,8 @@ def issues_from_validation_error(table: str, error: ValidationError) -> Iterator
 
 
 def _issue_from_detail(section_name: str, key: str, detail: ErrorDetails) -> PlanIssue:
-    value, name = detail["input"], strip_array_indices(key)
+    value = detail["input"]
+    name = strip_array_indices(key)
     match detail["type"]:
         case "extra_forbidden" | "invalid_key":
             parent_path = join_key(*section_name.split("."), *detail["loc"][:-1])

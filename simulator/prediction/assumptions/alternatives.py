@@ -91,7 +91,8 @@ def iter_alternatives(
     plan: ResolvedPlan, assumption: Assumption, *, is_oom: bool
 ) -> Iterator[dict[str, Any]]:
     """Yield changes by dotted key, the most plausible first. Some may be invalid."""
-    key, value = assumption.key, assumption.value
+    key = assumption.key
+    value = assumption.value
     library = LIBRARIES.get(plan.training.library or "")
     if links := [*iter_link_alternatives(plan.cluster, assumption)]:
         yield from links
@@ -112,7 +113,8 @@ def iter_link_alternatives(
     cluster: ClusterSection, assumption: Assumption
 ) -> Iterator[dict[str, Any]]:
     """Yield the alternatives to an assumption about links; nothing for any other."""
-    key, value = assumption.key, assumption.value
+    key = assumption.key
+    value = assumption.value
     if key == LINK_KEY:
         network = cluster.network
         is_written = network and "adapters_per_node" in network.model_fields_set
@@ -154,14 +156,17 @@ def _iter_networks(cluster: ClusterSection) -> Iterator[dict[str, Any]]:
     """Yield another network that nodes with the plan's GPU are rented with."""
     if (network := cluster.network) is None:
         return
-    kind, device = catalogue.get_link(network.link).kind, catalogue.get_device(cluster.device)
+    kind = catalogue.get_link(network.link).kind
+    device = catalogue.get_device(cluster.device)
     if kind == "ici":  # TPUs have no other network
         return
     num_nics = network.adapters_per_node
     if kind not in RDMA_KINDS:
-        link, num_nics = SLOW_ETHERNET if network.link == FAST_ETHERNET else FAST_ETHERNET, 1
+        link = SLOW_ETHERNET if network.link == FAST_ETHERNET else FAST_ETHERNET
+        num_nics = 1
     elif (rented := price_and_carbon.find_rented_network(device.name)) is not None:
-        link, num_nics = rented[0], ceil(rented[1] * cluster.devices_per_node)
+        link = rented[0]
+        num_nics = ceil(rented[1] * cluster.devices_per_node)
     else:
         link = network.link
     if link == network.link:  # some providers give two GPUs one NIC
@@ -173,7 +178,8 @@ def _iter_networks(cluster: ClusterSection) -> Iterator[dict[str, Any]]:
 
 
 def _list_values(plan: ResolvedPlan, assumption: Assumption, *, is_oom: bool) -> Sequence[Any]:
-    key, value = assumption.key, assumption.value
+    key = assumption.key
+    value = assumption.value
     if key in _FLAGS:
         return (not value,)
     if value_range := find_range(plan, key, value):

@@ -58,7 +58,8 @@ def rank_assumptions(
 
     Each assumption with an alternative takes one prediction, the first time that it is asked for.
     """
-    predicted, ranked = _PREDICTED_BY_RESULT.setdefault(result, {}), []
+    predicted = _PREDICTED_BY_RESULT.setdefault(result, {})
+    ranked = []
     with show_elapsed_time("predicting the effects of assumptions"):
         for each in list_assumptions(result) if assumptions is None else assumptions:
             if each.key not in predicted:
@@ -140,7 +141,8 @@ def iter_variants(
     result: Prediction, assumption: Assumption, first: dict[str, Any] | None = None
 ) -> Iterator[tuple[Variant, Plan]]:
     """Yield the alternatives that are valid and that the library can launch, with their plans."""
-    plan, is_oom = get_resolved_plan(result), result.status == "out_of_memory"
+    plan = get_resolved_plan(result)
+    is_oom = result.status == "out_of_memory"
     for changes in chain(filter(None, [first]), iter_alternatives(plan, assumption, is_oom=is_oom)):
         variant = Variant(changes, is_correction=True)
         try:

@@ -64,7 +64,8 @@ _Default = tuple[str, object, str]
 def list_assumptions(result: Prediction) -> list[Assumption]:
     """Return one assumption for each key that the prediction used, but the user did not state."""
     plan = get_resolved_plan(result)
-    source, from_library = plan.source, library_defaults(dict(plan.source))
+    source = plan.source
+    from_library = library_defaults(dict(plan.source))
     defaults = chain(
         _iter_rollout_defaults(result.rollout) if result.rollout else _iter_sample_lengths(plan),
         _iter_vision_defaults(plan),
@@ -124,7 +125,8 @@ def list_implied_defaults(plan: ResolvedPlan) -> dict[str, object]:
 
 def _iter_device_variant(plan: ResolvedPlan) -> Iterator[Assumption]:
     """Yield the variant of the GPU that a short name such as `a100` stands for."""
-    written, name = plan.cluster.device, plan.built_cluster.device.name
+    written = plan.cluster.device
+    name = plan.built_cluster.device.name
     if not is_toml_path(written) and "-" not in written and name.startswith(f"{written}-"):
         yield Assumption("cluster.device", name, "hardware", f"{written} stands for the {name}")
 
@@ -134,7 +136,8 @@ def _iter_fastest_algorithm(result: Prediction) -> Iterator[Assumption]:
     if (other := find_other_algorithm(result.plan)) is None:
         return
     messages = result.run.messages if result.run and result.run.messages else result.messages[0]
-    library, main = name_collective_library(result.cluster), find_main_algorithm(messages)
+    library = name_collective_library(result.cluster)
+    main = find_main_algorithm(messages)
     mostly = f", mostly {main}" if main else ""
     if other == FASTEST_ALGORITHM:
         description = f"{library}'s algorithms{mostly}; others need your own sends"
@@ -145,7 +148,8 @@ def _iter_fastest_algorithm(result: Prediction) -> Iterator[Assumption]:
 
 def _iter_compression(plan: ResolvedPlan) -> Iterator[Assumption]:
     """Yield the implementation that gradient compression is taken to have."""
-    sync, key = plan.synchronization, "synchronization.overlap"
+    sync = plan.synchronization
+    key = "synchronization.overlap"
     method = sync.compression
     if method in {None, *CAST_COMPRESSIONS} or plan.parallelism.num_replicas == 1:
         return
@@ -167,7 +171,8 @@ def _iter_rollout_defaults(record: RolloutRecord) -> Iterator[_Default]:
     if record.section.lengths_file is None:
         description = f"log-normal response lengths with a spread of {DEFAULT_SPREAD}"
         yield "rollout.length_spread", DEFAULT_SPREAD, f"{description} (see rollout.lengths_file)"
-    tp_size, fraction = record.generators.tp_size, record.generators.memory_fraction
+    tp_size = record.generators.tp_size
+    fraction = record.generators.memory_fraction
     if record.section.tensor is None:
         description = f"generator TP {tp_size}, which leaves room for the KV cache"
         yield "rollout.tensor", tp_size, description
@@ -215,7 +220,9 @@ def _has_varying_samples(plan: Plan) -> bool:
 
 def _iter_software_defaults(plan: ResolvedPlan) -> Iterator[_Default]:
     """Yield the settings of a transformer that depend on launch flags or the software's release."""
-    model, parallelism, device = plan.built_model, plan.parallelism, plan.built_cluster.device
+    model = plan.built_model
+    parallelism = plan.parallelism
+    device = plan.built_cluster.device
     if not has_attention(model):
         return
     if plan.training.library is None:
@@ -239,7 +246,8 @@ def _iter_software_defaults(plan: ResolvedPlan) -> Iterator[_Default]:
 
 
 def _iter_moe_defaults(plan: ResolvedPlan) -> Iterator[_Default]:
-    grouped_gemm, is_fused = resolve_grouped_gemm(plan.source), has_permute_fusion(plan.source)
+    grouped_gemm = resolve_grouped_gemm(plan.source)
+    is_fused = has_permute_fusion(plan.source)
     yield "training.grouped_gemm", grouped_gemm, f"{grouped_gemm} grouped GEMMs for the experts"
     weights = find_dequantization(plan.built_model, ExpertLinear)
     if weights and weights.format in BITSANDBYTES_FORMATS and not plan.traits.stacks_experts:
@@ -261,7 +269,8 @@ def _iter_moe_defaults(plan: ResolvedPlan) -> Iterator[_Default]:
 
 def _iter_loss(plan: ResolvedPlan) -> Iterator[_Default]:
     """Yield how the loss is computed, which decides how many copies of the logits exist."""
-    model, key = plan.built_model, "model.fused_loss"
+    model = plan.built_model
+    key = "model.fused_loss"
     shape = model.shape
     if shape and shape.is_classifier:
         return

@@ -26,7 +26,8 @@ def iter_guesses(plan: Plan) -> Iterator[Assumption]:
     """Yield the guesses of `simulate import` that the user has not yet confirmed."""
     if plan.imported is None:
         return
-    guesses, length = list(plan.imported.guesses), plan.model.sequence_length
+    guesses = list(plan.imported.guesses)
+    length = plan.model.sequence_length
     # An import cannot write this guess into the plan, where it would let the lengths vary.
     if length and any(entry.key == _MEAN_LENGTH_KEY for entry in plan.imported.dropped):
         guesses.append(
@@ -53,7 +54,9 @@ def describe_micro_batch_size(low: int, high: int) -> str:
 
 def iter_automatic_choices(plan: Plan) -> Iterator[Assumption]:
     """Yield what `resolve_plan` has chosen, and the defaults of a scheme with local steps."""
-    parallelism, sync, micro = plan.parallelism, plan.synchronization, plan.batch.micro
+    parallelism = plan.parallelism
+    sync = plan.synchronization
+    micro = plan.batch.micro
     if not plan.is_written("batch.micro"):
         yield Assumption("batch.micro", micro, "automatic", describe_micro_batch_size(micro, micro))
     key = "parallelism.zero"
@@ -64,7 +67,8 @@ def iter_automatic_choices(plan: Plan) -> Iterator[Assumption]:
     key = "synchronization.period"
     if "period" in sync.spec.keys and not (plan.is_written(key) or sync.is_function):
         yield Assumption(key, 1, "default", f"{key} = 1, so {sync.scheme} averages in every step")
-    key, location = "synchronization.outer_step", locate_outer_step(plan)
+    key = "synchronization.outer_step"
+    location = locate_outer_step(plan)
     if sync.all_reduces_parameters and not (plan.is_written(key) or sync.by_layer):
         place = (
             "on the GPU with a backup on the host, as in torchft"
@@ -97,7 +101,8 @@ def _is_chosen(plan: Plan, key: str) -> bool:
 
 def iter_default_hardware(plan: Plan | CollectivePlan) -> Iterator[Assumption]:
     """Yield the links that were taken from the GPU's usual node."""
-    cluster, network = plan.cluster, plan.cluster.network
+    cluster = plan.cluster
+    network = plan.cluster.network
     if cluster.fabric and not (cluster.topology_file or plan.is_written("cluster.fabric")):
         description = f"{cluster.fabric} within a node"
         yield Assumption("cluster.fabric", cluster.fabric, "hardware", description)

@@ -22,7 +22,8 @@ from rehearsal.simulator.prediction.resolve import find_verdict
 from rehearsal.simulator.prediction.results.prediction import Prediction, get_resolved_plan
 from rehearsal.simulator.primitives.threshold_solver import find_threshold
 
-_PROMPT_KEY, _RESPONSE_KEY = "rollout.prompt_length", "rollout.response_length"
+_PROMPT_KEY = "rollout.prompt_length"
+_RESPONSE_KEY = "rollout.response_length"
 LENGTH_KEYS = ("model.sequence_length", _PROMPT_KEY, _RESPONSE_KEY)
 _IMAGE_KEYS = ("model.images_per_sample", "model.image_pixels", "model.image_tiles")
 RANGED_KEYS = (*LENGTH_KEYS, "batch.mean_length", *_IMAGE_KEYS)
@@ -53,9 +54,11 @@ def find_range(plan: ResolvedPlan, key: str, value: Any) -> Range | None:
     """Return the range of a key whose value is unknown; None if nothing bounds it."""
     if key not in RANGED_KEYS or not isinstance(value, int | float) or value < 1:
         return None
-    rollout, vision = plan.source.rollout, plan.built_model.vision
+    rollout = plan.source.rollout
+    vision = plan.built_model.vision
     length = plan.built_model.tokens_per_sample
-    low, image_tokens = _MIN_TOKENS, vision.tokens if vision else 0
+    low = _MIN_TOKENS
+    image_tokens = vision.tokens if vision else 0
     if rollout and key == _RESPONSE_KEY:
         high = rollout.max_response_length
     elif rollout and key == _PROMPT_KEY:
@@ -111,7 +114,8 @@ def find_fit_limit(result: Prediction, assumption: Assumption) -> dict[str, Any]
     ranges = _find_joint_ranges(plan, assumption)
     if not ranges:
         return None
-    fits, choices = result.fits == "yes", list_fixed_choices(plan)
+    fits = result.fits == "yes"
+    choices = list_fixed_choices(plan)
     spans = {k: (r.value, r.high) if fits else (r.low, r.value) for k, r in ranges.items()}
     first, last = map(sum, zip(*spans.values(), strict=True))
 

@@ -35,7 +35,8 @@ TCP_LIMIT_KEY = BUS_BANDWIDTH_KEY
 
 def assumes_wide_window(plan: Plan | CollectivePlan) -> bool:
     """Return whether a plan's RDMA links are so long that NCCL's default buffers may limit them."""
-    network, link = plan.cluster.network, plan.build_cluster().network
+    network = plan.cluster.network
+    link = plan.build_cluster().network
     if network is None or network.window or plan.cluster.nodes == 1 or link.kind not in RDMA_KINDS:
         return False
     route_latency = _find_longest_latency(plan)
@@ -54,7 +55,8 @@ def iter_rdma_window(plan: Plan | CollectivePlan) -> Iterator[Assumption]:
 
 def iter_tcp_limits(plan: Plan | CollectivePlan) -> Iterator[Assumption]:
     """Yield the limit that keeps a plan's TCP traffic below the rate of its NICs, if any."""
-    network, link = plan.cluster.network, plan.build_cluster().network
+    network = plan.cluster.network
+    link = plan.build_cluster().network
     if network is None or plan.cluster.nodes == 1 or not link.uses_sockets:
         return
     profile = load_cluster_profile(plan.cluster)
@@ -77,7 +79,8 @@ def find_tcp_loss(plan: Plan | CollectivePlan) -> Ratio:
 
 def _find_node_rates(plan: Plan | CollectivePlan) -> tuple[BytesPerSecond, BytesPerSecond]:
     """Return the limit of the host with the most cables, and the rate of those cables."""
-    cluster, profile = plan.build_cluster(), load_cluster_profile(plan.cluster)
+    cluster = plan.build_cluster()
+    profile = load_cluster_profile(plan.cluster)
     num_cables = 1
     if plan.cluster.network and plan.cluster.network.topology not in {"switch", "rail-optimized"}:
         from rehearsal.simulator.planning.network.inter_node_graph import count_most_ports  # noqa: PLC0415 - NumPy

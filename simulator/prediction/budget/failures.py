@@ -71,7 +71,8 @@ def wall_time_factor(interval: Seconds, failure_model: FailureModel) -> Ratio:
 
     `interval` is the training time between two checkpoints.
     """
-    mtbf, period = failure_model.mtbf, interval + failure_model.checkpoint_pause
+    mtbf = failure_model.mtbf
+    period = interval + failure_model.checkpoint_pause
     if isinf(mtbf):
         return period / interval
     availability = 1 - repair_wait_fraction(failure_model)
@@ -113,7 +114,8 @@ def simulate_failures(
         interval: Training time between two checkpoints.
     """
     rng = Random(seed)  # noqa: S311 - not cryptographic
-    remaining_training_time, now = training_time, 0.0
+    remaining_training_time = training_time
+    now = 0.0
     repair_end_times: list[Seconds] = []  # a heap
     for _ in range(_MAX_SAMPLED_FAILURES):
         time_to_node_failure = _sample_time_to_failure(rng, failure_model.node_mtbf)

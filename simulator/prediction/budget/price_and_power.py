@@ -25,7 +25,8 @@ def mean_device_price(plan: ResolvedPlan) -> price_and_carbon.CitedRate | None:
     assert plan.run
     if plan.run.price is not None and not plan.run.prices:
         return price_and_carbon.CitedRate(plan.run.price, "", "")
-    mean_price, cited_rates = 0.0, []
+    mean_price = 0.0
+    cited_rates = []
     for device, num_nodes in count_nodes_by_device(plan.cluster):
         rate = _find_device_price(plan.run, device.name)
         if rate is None:

@@ -113,7 +113,8 @@ def estimate_run_cost(plan: ResolvedPlan, step_time: Seconds) -> RunCost:
         Infeasible: Failures are so much more frequent than checkpoints that the run never ends.
     """
     run_section = _run_section(plan)
-    steps, failure_model = count_run_steps(plan), build_failure_model(plan)
+    steps = count_run_steps(plan)
+    failure_model = build_failure_model(plan)
     training_time = steps * step_time
     best_interval = optimal_checkpoint_interval(failure_model.checkpoint_pause, failure_model.mtbf)
     best_steps = _interval_in_steps(best_interval, step_time, steps)
@@ -126,9 +127,11 @@ def estimate_run_cost(plan: ResolvedPlan, step_time: Seconds) -> RunCost:
         interval_text = format_duration(interval_steps * step_time + failure_model.checkpoint_pause)
         problem = f"failures occur every {mtbf_text}, but checkpoints are {interval_text} apart"
         raise Infeasible(f"the run never ends: {problem}")
-    hours, num_nodes = convert_to_unit(total_time, "h"), plan.cluster.nodes + run_section.spares
+    hours = convert_to_unit(total_time, "h")
+    num_nodes = plan.cluster.nodes + run_section.spares
     device_hours = hours * num_nodes * plan.cluster.devices_per_node
-    price, power = mean_device_price(plan), mean_device_power(plan)
+    price = mean_device_price(plan)
+    power = mean_device_power(plan)
     num_servers = count_dedicated_servers(plan)
     server_hourly_price = server_price(plan, price.value) if num_servers and price else None
     server_cost = num_servers * (server_hourly_price or 0.0) * hours
@@ -141,7 +144,8 @@ def estimate_run_cost(plan: ResolvedPlan, step_time: Seconds) -> RunCost:
     carbon, carbon_source = _carbon_emissions(run_section, energy)
     num_workers = count_independent_workers(plan)
     # Failures occur only while the job trains or saves, not during restarts or repairs.
-    availability, mtbf = 1 - repair_wait_fraction(failure_model), failure_model.mtbf
+    availability = 1 - repair_wait_fraction(failure_model)
+    mtbf = failure_model.mtbf
     uptime_fraction = availability * mtbf / (mtbf + failure_model.restart_time)
     failure_rate: PerSecond = num_workers / failure_model.node_mtbf + 1 / failure_model.job_mtbf
     return RunCost(
@@ -176,7 +180,8 @@ _MAX_SAMPLED_WORKERS = 64  # the mean over more workers barely varies
 
 def sample_run_duration(plan: ResolvedPlan, step_time: Seconds, seed: int) -> Seconds:
     """Return the duration of a run with randomly drawn failures [s]."""
-    cost, failure_model = estimate_run_cost(plan, step_time), build_failure_model(plan)
+    cost = estimate_run_cost(plan, step_time)
+    failure_model = build_failure_model(plan)
     interval = cost.checkpoint_steps * step_time
     num_workers = min(cost.workers, _MAX_SAMPLED_WORKERS)
     # Each pair of trial and worker gets a different seed.
@@ -220,7 +225,8 @@ def build_failure_model(plan: ResolvedPlan) -> FailureModel:
     Independent workers divide the spare nodes among them. With asynchronous checkpoints, a failure
     also loses the work done during the write, which counts as restart time.
     """
-    run_section, num_workers = _run_section(plan), count_independent_workers(plan)
+    run_section = _run_section(plan)
+    num_workers = count_independent_workers(plan)
     nodes_per_worker = plan.cluster.nodes / num_workers
     write_time = checkpoint_bytes(plan) / (nodes_per_worker * run_section.checkpoint_rate)
     pause = write_time if run_section.checkpoint_pause is None else run_section.checkpoint_pause

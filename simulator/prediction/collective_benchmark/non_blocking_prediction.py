@@ -72,7 +72,8 @@ def predict_on_non_blocking_network(
     """
     if plan.num_ranks == 1:
         return predict_single_rank(plan, profile)
-    num_calls, predictions = plan.collective.calls, []
+    num_calls = plan.collective.calls
+    predictions = []
     size = plan.collective.size / num_calls
     cost_model = build_benchmark_cost_model(plan, profile)
     for pattern, algorithm in parse_patterns(plan.collective):
@@ -155,7 +156,8 @@ class BenchmarkCostModel(CostModel):
     @override
     def estimate_with_algorithm(self, message: Message, algorithm: str) -> CollectiveEstimate:
         """Return the time of a collective with the named algorithm, or else the library's."""
-        group, allowed = self.comm_group(message), self.allowed_algorithms(message)
+        group = self.comm_group(message)
+        allowed = self.allowed_algorithms(message)
         if algorithm not in UNNAMED_ALGORITHMS:
             allowed = allowed._replace(algorithm=algorithm)
         estimate = select_algorithm(message.pattern, message.num_bytes, group, allowed)  # type: ignore[arg-type]  # never a send

@@ -67,7 +67,8 @@ def _split_names(text: str) -> list[str]:
 
 
 def _check_names(collective: CollectiveSection) -> Iterator[PlanIssue]:
-    patterns, algorithms = _split_names(collective.pattern), _split_names(collective.algorithm)
+    patterns = _split_names(collective.pattern)
+    algorithms = _split_names(collective.algorithm)
     valid_patterns = get_args(CollectivePattern)
     unknown_patterns = [pattern for pattern in patterns if pattern not in valid_patterns]
     for pattern in unknown_patterns:

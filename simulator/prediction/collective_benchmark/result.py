@@ -84,7 +84,9 @@ class CollectiveResult:
     @property
     def interval(self) -> Interval:
         """The 90 % interval of the time, which reaches a shared fabric and other random graphs."""
-        plan, cluster, slowdown = self.plan, self.plan.build_cluster(), 1.0
+        plan = self.plan
+        cluster = self.plan.build_cluster()
+        slowdown = 1.0
         if self.time_s and (variant := shared_fabric_variant(plan.cluster, cluster, self.profile)):
             shared = predict_collective(plan.replace(variant.changes), self.profile)
             slowdown = shared.time_s / self.time_s
@@ -104,7 +106,8 @@ class CollectiveResult:
         return cover_draws(interval, ratios)
 
     def _compute_wire_time(self) -> Seconds:
-        plan, cluster = self.plan, self.plan.build_cluster()
+        plan = self.plan
+        cluster = self.plan.build_cluster()
         if self.network is None:
             layout = GroupLayout(plan.num_ranks, 1)
             transfers = [
@@ -120,7 +123,8 @@ class CollectiveResult:
     @property
     def library_time_s(self) -> Seconds | None:
         """The time with the library's fastest algorithms, if `auto` may choose others [s]."""
-        plan, cluster = self.plan, self.plan.cluster
+        plan = self.plan
+        cluster = self.plan.cluster
         is_auto = plan.collective.algorithm.strip() == AUTO_ALGORITHM
         if not (is_auto and has_fixed_algorithms(cluster) and has_unseen_links(cluster)):
             return None

@@ -86,7 +86,8 @@ def predict_on_topology(
     if plan.num_ranks == 1:
         link_load = CollectiveLinkLoad(builder=builder, link_bytes=link_bytes, approximations=())
         return predict_single_rank(plan, profile), link_load
-    num_calls, ranks = plan.collective.calls, tuple(range(plan.num_ranks))
+    num_calls = plan.collective.calls
+    ranks = tuple(range(plan.num_ranks))
     size = plan.collective.size / num_calls
     try:
         algorithms = [
@@ -101,9 +102,11 @@ def predict_on_topology(
         raise Infeasible(str(error)) from None
     protocols = {(kind.op, kind.algorithm): kind.protocol for kind in builder.traffic_by_collective}
     times = _pattern_times(plan, builder, all_traffic)
-    predictions, approximations = [], []
+    predictions = []
+    approximations = []
     for algorithm, traffic, time in zip(algorithms, all_traffic, times, strict=True):
-        pattern, name = algorithm.pattern, algorithm.name
+        pattern = algorithm.pattern
+        name = algorithm.name
         options = builder.layouts.plan_layout(pattern, size, (ranks,), name).options
         prediction = PatternPrediction(
             pattern=pattern,
@@ -140,7 +143,8 @@ def _pattern_times(
     plan: CollectivePlan, builder: TrafficBuilder, traffic_by_pattern: list[Traffic]
 ) -> list[Seconds]:
     """Return the total time of all calls of each collective in the benchmark."""
-    num_calls, background = plan.collective.calls, plan.cluster.background
+    num_calls = plan.collective.calls
+    background = plan.cluster.background
     if not background:
         return [num_calls * traffic.isolated_time() for traffic in traffic_by_pattern]
     all_calls = [traffic for traffic in traffic_by_pattern for _ in range(num_calls)]

@@ -121,7 +121,8 @@ def site_variances(sensitivities: Mapping[str, Ratio], runs: CalibratedRuns) -> 
 
 def job_distance(plan: ResolvedPlan, run: CalibratedRun) -> float:
     """Return how much a job differs from a calibration run, in doublings of a job size."""
-    sizes, settings = job_sizes(plan).items(), job_settings(plan).items()
+    sizes = job_sizes(plan).items()
+    settings = job_settings(plan).items()
     doublings = sum(abs(log2(size / run.sizes.get(name, size))) for name, size in sizes)
     num_different_settings = sum(value != run.settings.get(name, value) for name, value in settings)
     # A one-rank run has no communication. That is assumed to count as one differing setting.

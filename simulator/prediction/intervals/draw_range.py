@@ -21,7 +21,8 @@ from rehearsal.topologies.units import Ratio, Seconds, format_quantity
 
 def choose_cluster_draws(cluster: ClusterSection) -> Draws:
     """Return the draws of a cluster's largest site; without an open seed, there are no extremes."""
-    site, network = one_site(cluster), cluster.network
+    site = one_site(cluster)
+    network = cluster.network
     if network is None or not has_open_seed(network):
         return Draws()
     parameters = resolve_topology_parameters(site, network)

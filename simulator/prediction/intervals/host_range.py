@@ -51,7 +51,8 @@ def tcp_time_range(cluster: Cluster, profile: Profile, max_rate: BytesPerSecond 
 
     A slow host adds the same time to every byte, which matters little on a slow link.
     """
-    link, runs = cluster.network, get_calibration_runs(profile, cluster.device)
+    link = cluster.network
+    runs = get_calibration_runs(profile, cluster.device)
     is_stated = profile.tcp_slowdown != 1 or profile.tcp_collective_rate < inf
     is_fitted = link.name in profile.links or (runs and "site.tcp" in runs.names)
     if cluster.num_nodes == 1 or link.socket_rate == inf or is_stated or is_fitted:
@@ -82,7 +83,8 @@ def vary_host(
 
 def find_transfer_ranges(plan: ResolvedPlan) -> tuple[HostRange, HostRange]:
     """Return the ranges over PCIe and over TCP that a step's other errors do not include."""
-    cluster, profile = plan.built_cluster, plan.profile
+    cluster = plan.built_cluster
+    profile = plan.profile
     if profile.error:  # a profile's own range includes its host
         return NO_RANGE, NO_RANGE
     # The interval of a measured step grows with its exposed communication, which covers PCIe.

@@ -74,7 +74,9 @@ def classify_prediction(
         plan: The whole plan, not one worker's, in an asynchronous run.
         job: The simulated job, which is one worker's in an asynchronous run.
     """
-    model, cluster, profile = job.model, job.cluster, job.profile
+    model = job.model
+    cluster = job.cluster
+    profile = job.profile
     if has_workload_category(plan, profile):
         return classify_workload(job)
     if profile.is_layered:
@@ -116,7 +118,8 @@ def has_measured_links(cluster: Cluster, profile: Profile) -> bool:
 
     RDMA networks need none: all libraries reach a similar fraction of their data-sheet rate.
     """
-    fabric, network = cluster.fabric, cluster.network
+    fabric = cluster.fabric
+    network = cluster.network
     return (cluster.devices_per_node == 1 or fabric.name in profile.links) and (
         cluster.num_nodes == 1 or network.name in profile.links or network.kind in RDMA_KINDS
     )

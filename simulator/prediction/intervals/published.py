@@ -226,7 +226,8 @@ def needs_further_steps(plan: ResolvedPlan) -> bool:
 
 def _base_interval(plan: ResolvedPlan, job: ScheduledPlan) -> Interval:
     """Return the interval that a step shares with all others of its kind."""
-    stored, profile_error = published(), job.profile.error
+    stored = published()
+    profile_error = job.profile.error
     if profile_error is not None:
         is_measured = job.model.family in profile_error.families
         return Interval("profile", profile_error.low, profile_error.high, is_measured)

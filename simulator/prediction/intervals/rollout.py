@@ -56,7 +56,8 @@ def _find_nearest_phase_run(plan: ResolvedPlan) -> CalibratedRun | None:
 
 def _estimate_time_ratio(record: RolloutRecord, length_factor: Ratio) -> Ratio:
     """Estimate the factor on the step time if responses are longer, up to their maximum length."""
-    section, step = record.section, record.step
+    section = record.section
+    step = record.step
     length = record.sample_length - round(section.prompt_length)
     new_length = min(length_factor * length, section.max_response_length)
     token_ratio = 1 + (new_length - length) / record.sample_length

@@ -60,7 +60,8 @@ def calibrated_bounds(
         profile = profile_with_parameters(plan, values)
         base_values = {**default_parameter_values(), **profile.parameters}
         relevant = relevant_parameters(plan, profile)
-        applied_factors, shifts = workload_factors(plan.source, plan.built_model, runs), []
+        applied_factors = workload_factors(plan.source, plan.built_model, runs)
+        shifts = []
         for scenario in scenarios:
             factors = {
                 name: scenario.factors.get(name, 1.0) / applied_factors.get(name, 1.0)
@@ -107,7 +108,8 @@ def _mixture_bounds(
         return sum(probability * weight for probability, weight in pairs) / sum(weights)
 
     def quantile(probability: float) -> Ratio:
-        below, above = min(shifts) + low, max(shifts) + high
+        below = min(shifts) + low
+        above = max(shifts) + high
         for _ in range(_NUM_BISECTIONS):
             middle = (below + above) / 2
             if probability_below(middle) < probability:

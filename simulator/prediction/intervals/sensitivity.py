@@ -66,7 +66,8 @@ def vary_parameters(
         profile: The plan's profile at the values to start from.
         factors: By parameter name.
     """
-    step_time, ratios = step_time_with_profile(plan, profile), {}
+    step_time = step_time_with_profile(plan, profile)
+    ratios = {}
     values = {**default_parameter_values(), **profile.parameters}
     for name, factor in factors.items():
         varied = profile_with_parameters(plan, values | {name: values[name] * factor})

@@ -156,7 +156,8 @@ def _count_sent_bytes(
 
 def _time_at_servers(result: Prediction, transfers: Sequence[Transfer]) -> Seconds:
     """Return the time that the synchronous servers' NICs need for the pushes or the pulls."""
-    cluster, sync = result.cluster, result.plan.synchronization
+    cluster = result.cluster
+    sync = result.plan.synchronization
     sizes = dict.fromkeys(map(str, SERVER_PATTERNS), 0.0)
     for pattern, layout, size in transfers:
         if pattern in sizes:
@@ -170,10 +171,14 @@ def _time_at_servers(result: Prediction, transfers: Sequence[Transfer]) -> Secon
 
 def _time_between_workers(result: Prediction) -> Seconds:
     """Return the time on the wire of what independent workers exchange in a global step."""
-    run, cluster, sync = result.run, result.cluster, result.plan.synchronization
+    run = result.run
+    cluster = result.cluster
+    sync = result.plan.synchronization
     assert run
-    num_workers, stride = run.workers.num_workers, run.workers.devices_per_worker
-    num_nodes, node_size = cluster.num_nodes, cluster.devices_per_node
+    num_workers = run.workers.num_workers
+    stride = run.workers.devices_per_worker
+    num_nodes = cluster.num_nodes
+    node_size = cluster.devices_per_node
     node_rate = cluster.adapters_per_node * cluster.network.bandwidth
     if sync.bandwidth:  # each worker or group has a link of its own
         num_nodes = sync.groups or num_workers

@@ -75,7 +75,9 @@ def list_workloads(job: ScheduledPlan) -> list[Regime]:
 
 def has_measured_hardware(cluster: Cluster, profile: Profile) -> bool:
     """Return whether the rates of a cluster's GPU and links come from measurements."""
-    fabric, network, links = cluster.fabric, cluster.network, profile.links
+    fabric = cluster.fabric
+    network = cluster.network
+    links = profile.links
     return (
         has_measured_gemms(cluster.device)
         and (cluster.devices_per_node == 1 or fabric.kind == "nvlink" or fabric.name in links)

@@ -137,7 +137,8 @@ def causal_flop_fraction(model: Model) -> Ratio:
 
 def _masked_flop(layer: Layer) -> Flop:
     """Return the FLOP per sample above the diagonal of a layer's causal attention."""
-    shard, flop = ShardSpec(samples=1), 0.0
+    shard = ShardSpec(samples=1)
+    flop = 0.0
     # A decoder layer can hold causal self-attention and unmasked cross-attention.
     for is_core, group in groupby(layer.operators, lambda op: op.is_core_attention):
         ops = list(group)
@@ -159,7 +160,8 @@ def hardware_flop(job: ScheduledPlan) -> Flop:
 
     Source: Narayanan et al., arXiv:2104.04473, appendix.
     """
-    plan, model = job.resolved, job.model
+    plan = job.resolved
+    model = job.model
     recomputed_flop = sum(
         count * _recomputed_flop(plan, layer) for layer, count in model.layer_counts.items()
     )

@@ -48,7 +48,8 @@ _COARSE_CLASSES: dict[DetailedClass, KernelClass] = {
 
 def classify_in_detail(kernel: KernelWork, phase: Phase) -> DetailedClass:
     """Return the class of a kernel that runs in `phase` of the step."""
-    coarse_class, words = classify_kernel(kernel, phase), kernel.function.split()
+    coarse_class = classify_kernel(kernel, phase)
+    words = kernel.function.split()
     if coarse_class == "gemm" and kernel.kind == "grouped":
         return "grouped_gemm"
     if coarse_class != "elementwise":

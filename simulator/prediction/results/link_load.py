@@ -55,7 +55,8 @@ class LinkLoad:
 
     def busiest(self, time: Seconds, count: int) -> list[LinkUsage]:
         """Return up to `count` links that carry traffic, busiest first."""
-        router, utilization = self.builder.router, self.utilization(time)
+        router = self.builder.router
+        utilization = self.utilization(time)
         return [
             LinkUsage(
                 router.link_name(link), float(self.link_bytes[link]), float(utilization[link])

@@ -176,7 +176,8 @@ def extrapolate_message_stats(step: StepExtrapolation) -> tuple[list[MessageStat
     counts, alone_times = tally.count_messages()
     exposed_times, slowdown_time = tally.measure_exposure(timeline)
     if step.num_extra_rounds:
-        num_rounds, shorter = step.num_extra_rounds - 1, _MessageTally(step.shorter[0])
+        num_rounds = step.num_extra_rounds - 1
+        shorter = _MessageTally(step.shorter[0])
         shorter_counts, shorter_times = shorter.count_messages()
         if step.tail_per_round:  # a backlog is exposed after the last round
             before, slowdown_before = shorter.measure_exposure(step.shorter[1])
@@ -298,7 +299,8 @@ def _exposed_times(
     # Collectives over a group of one send nothing.
     comm_spans = [span for span in spans if span.op.stream != "compute" and span.communication > 0]
     comm_spans.sort(key=lambda span: (transfer_start(span), span.end))
-    windows, charged_until = [], step_start
+    windows = []
+    charged_until = step_start
     for span in comm_spans:
         # Time that an earlier message already covers is not charged twice.
         windows.append((max(transfer_start(span), charged_until), span.end))
@@ -351,7 +353,9 @@ class _MessageClassifier:
 
     def classify(self, message: Message, *, is_routed: bool) -> MessageKind:
         """Return a message's kind, with the algorithm that was chosen when it was timed."""
-        op, axis, size = message.pattern, message.axis, float(message.num_bytes)
+        op = message.pattern
+        axis = message.axis
+        size = float(message.num_bytes)
         num_ranks = int(self._job.cost_model.comm_group(message).num_ranks)
         name = message.name if op == "send" else op
         algorithm = protocol = ""
@@ -362,5 +366,6 @@ class _MessageClassifier:
                 if is_routed
                 else self._job.cost_model.collective_estimate(message)
             )
-            algorithm, protocol = choice.algorithm, choice.protocol
+            algorithm = choice.algorithm
+            protocol = choice.protocol
         return MessageKind(name, op, axis, num_ranks, algorithm, protocol, size)

@@ -210,7 +210,9 @@ class Prediction:
 
     def to_json(self) -> dict[str, Any]:
         """Return the JSON keys that need no further prediction, in SI base units."""
-        network, rollout, step = {}, {}, self
+        network = {}
+        rollout = {}
+        step = self
         messages, slowdown_time = self.messages
         sites = get_site_traffic(self)
         vision = summarize_vision(get_resolved_plan(self).built_model)

@@ -41,10 +41,12 @@ def find_slow_cable(
 
     if not _may_have_slow_cables(cluster):
         return None
-    whole, link = get_whole_network(router), int(utilization.argmax())
+    whole = get_whole_network(router)
+    link = int(utilization.argmax())
     first_link = 0
     for site in whole.sites if isinstance(whole, SiteNetwork) else [whole]:
-        rates, index = site.bandwidth, link - first_link
+        rates = site.bandwidth
+        index = link - first_link
         first_link += len(rates)
         if 0 <= index < len(rates) and utilization[link] >= _MIN_SHARE:
             has_own_rates = cluster.network and cluster.network.has_own_graph
@@ -58,7 +60,8 @@ def find_slow_cable(
 
 def find_step_slow_cable(result: Prediction) -> SlowCable | None:
     """Return the slow cable of a step, unless compute hides its messages."""
-    step, cluster = result.rollout.update if result.rollout else result, result.plan.cluster
+    step = result.rollout.update if result.rollout else result
+    cluster = result.plan.cluster
     if not _may_have_slow_cables(cluster):
         return None
     times = step.breakdown

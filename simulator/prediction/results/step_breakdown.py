@@ -163,11 +163,13 @@ def overlap_durations(
 ) -> list[Seconds]:
     """Return how long each window overlaps any of the disjoint `intervals`; both are sorted."""
     durations: list[Seconds] = []
-    first, num_intervals = 0, len(intervals)
+    first = 0
+    num_intervals = len(intervals)
     for start, end in windows:
         while first < num_intervals and intervals[first][1] <= start:
             first += 1
-        duration, index = 0.0, first
+        duration = 0.0
+        index = first
         while index < num_intervals and intervals[index][0] < end:
             other_start, other_end = intervals[index]
             overlap_start = other_start if other_start > start else start  # noqa: FURB136 - faster than max

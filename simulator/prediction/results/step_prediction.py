@@ -76,8 +76,10 @@ def build_prediction(
 
     Step time and throughput are set at once. All other fields are computed on first access.
     """
-    (job, step_timeline), extrapolation = timed_step.step, timed_step.extrapolation
-    plan, dims = job.resolved, job.resolved.parallelism.parallel_dims
+    job, step_timeline = timed_step.step
+    extrapolation = timed_step.extrapolation
+    plan = job.resolved
+    dims = job.resolved.parallelism.parallel_dims
     step_time = timed_step.step_time
     global_batch = plan.batch.global_
     get_peak = compute_once(
@@ -195,7 +197,8 @@ def build_provenance(plan: ResolvedPlan, job: Job, seed: int) -> dict[str, str |
 
 def _offload_wait_times(job: Job, _: Timeline) -> dict[str, Seconds]:
     """Return the mean time that a GPU waits for the CPU optimizer and for host copies."""
-    sim_ranks, waits = job.workload.sim_ranks, {"update": 0.0, "copy": 0.0}
+    sim_ranks = job.workload.sim_ranks
+    waits = {"update": 0.0, "copy": 0.0}
     num_gpus = sum(sim_rank.multiplicity for sim_rank in sim_ranks)
     cost_model = with_routed_times(job.cost_model, job.routed)
     op_counts = Counter((op.sequence, rank) for op in job.workload.ops for rank in op.ranks)

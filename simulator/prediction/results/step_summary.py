@@ -17,7 +17,8 @@ from rehearsal.simulator.prediction.step.job import Job
 from rehearsal.simulator.primitives.workload import Phase
 from rehearsal.topologies.units import Seconds
 
-SUMMARY_KEY, SUMMARY_FORMAT = "rehearsalStep", 1
+SUMMARY_KEY = "rehearsalStep"
+SUMMARY_FORMAT = 1
 """The key under which an exported Chrome trace holds its `StepSummary`, and that entry's format."""
 
 PHASED_SUMMARY_FORMAT = 2

@@ -134,7 +134,9 @@ def build_timeline(job: Job, times: OpTimes) -> Timeline:
 def _activity_from_times(job: Job, times: OpTimes) -> list[RankActivity]:
     """Return each rank's compute and communication intervals for a step without contention."""
     dependencies = get_workload_order(job.workload).dependencies
-    ready, end, sequence_index = times.ready, times.end, job.workload.op_table.sequence_indices
+    ready = times.ready
+    end = times.end
+    sequence_index = job.workload.op_table.sequence_indices
     is_compute = dependencies.is_compute
     timings = [job.timings[sequence] for sequence in job.workload.sequences]
     compute_times = [float(timing.compute_time) for timing in timings]
@@ -143,7 +145,8 @@ def _activity_from_times(job: Job, times: OpTimes) -> list[RankActivity]:
     activities = [RankActivity([], [], []) for _ in dependencies.ops_by_rank]
     for activity, program in zip(activities, dependencies.ops_by_rank, strict=True):
         for i in program:
-            compute, communication = compute_times[sequence_index[i]], comm_times[sequence_index[i]]
+            compute = compute_times[sequence_index[i]]
+            communication = comm_times[sequence_index[i]]
             if i in delays:
                 communication += delays[i]
             if is_compute[i]:
@@ -161,7 +164,8 @@ def _build_spans(job: Job, times: OpTimes) -> tuple[Span, ...]:
         sequence: (float(timing.compute_time), float(timing.comm_time))
         for sequence, timing in job.timings.items()
     }
-    contended_times, slowdowns = times.network_time, times.overlap_delay
+    contended_times = times.network_time
+    slowdowns = times.overlap_delay
     op_times = zip(job.workload.ops, times.ready, times.host_start, times.end, strict=True)
     return tuple(
         Span(op, rank, start, end, compute_time, comm_time + slowdowns.get(index, 0.0))

@@ -49,8 +49,11 @@ def estimate_most_tokens(rollout: RolloutSection, num_samples: int, num_ranks: i
 
 def build_fullest_plan(plan: ResolvedPlan) -> ResolvedPlan:
     """Return the plan of an update whose micro-batches are all as full as the fullest."""
-    rollout, batch, dp_size = get_rollout(plan), plan.batch, plan.parallelism.data
-    count, max_length = plan.num_microbatches, plan.built_model.tokens_per_sample
+    rollout = get_rollout(plan)
+    batch = plan.batch
+    dp_size = plan.parallelism.data
+    count = plan.num_microbatches
+    max_length = plan.built_model.tokens_per_sample
     if budget := get_token_budget(batch, max_length):
         rank_tokens = estimate_most_tokens(rollout, batch.global_ // dp_size, dp_size)
         tokens = min(rank_tokens, budget)

@@ -132,7 +132,8 @@ def generator_dtype_bytes(plan: ResolvedPlan) -> Bytes:
 
 def size_generators(plan: ResolvedPlan) -> GeneratorMemory:
     """Choose the unset TP size and memory fraction, and return the generators' memory."""
-    rollout, shape = get_rollout(plan), plan.built_model.shape
+    rollout = get_rollout(plan)
+    shape = plan.built_model.shape
     assert shape is not None
     model = build_generator_model(plan.built_model)
     num_gpus = count_generator_gpus(rollout, plan.cluster)
@@ -162,7 +163,8 @@ def size_generators(plan: ResolvedPlan) -> GeneratorMemory:
 
 
 def _select_engine_settings(plan: ResolvedPlan, tp_size: int) -> EngineSettings:
-    rollout, dtype_bytes = get_rollout(plan), generator_dtype_bytes(plan)
+    rollout = get_rollout(plan)
+    dtype_bytes = generator_dtype_bytes(plan)
     # The built model also has the format that a checkpoint's config.json states.
     trained = find_dequantization(plan.built_model)
     return EngineSettings(
@@ -177,7 +179,8 @@ def _select_engine_settings(plan: ResolvedPlan, tp_size: int) -> EngineSettings:
 
 def lay_out_generators(plan: ResolvedPlan) -> GeneratorLayout:
     """Size the generators, and estimate their costs."""
-    rollout, memory = get_rollout(plan), size_generators(plan)
+    rollout = get_rollout(plan)
+    memory = size_generators(plan)
     model = build_generator_model(plan.built_model)
     num_responses = ceil(rollout.num_generated_prompts * rollout.samples_per_prompt / memory.count)
     num_sharing = max(rollout.expert // memory.tp_size, 1)
@@ -198,7 +201,9 @@ def suggest_generator_fix(plan: ResolvedPlan) -> tuple[dict[str, Any], Bytes] | 
 
     They are a shorter context, or else the smallest TP size and memory fraction.
     """
-    rollout, shape, current = get_rollout(plan), plan.built_model.shape, size_generators(plan)
+    rollout = get_rollout(plan)
+    shape = plan.built_model.shape
+    current = size_generators(plan)
     assert shape is not None
     length = rollout.max_context_length or 0
     while (length := length // 2) >= rollout.max_sample_length:
@@ -232,7 +237,8 @@ def _build_cost_model(plan: ResolvedPlan, model: Model, dims: ParallelDims) -> C
     }
     engine_plan = replace(plan, source=plan.source.model_copy(update=software), built_model=model)
     profile = plan.explicit_profile or build_plan_profile(engine_plan, {})
-    cluster, sites = plan.built_cluster, locate_sites(plan, profile)
+    cluster = plan.built_cluster
+    sites = locate_sites(plan, profile)
     return CostModel(
         cluster=cluster,
         profile=profile,

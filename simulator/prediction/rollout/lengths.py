@@ -35,7 +35,8 @@ _RUNAWAY_FRACTION: Ratio = 0.001
 _MAX_RUNAWAY_TOKEN_FRACTION: Ratio = 0.25
 SHARED_VARIANCE: Ratio = 0.6
 _TARGET_SAMPLES = 16_384
-_MIN_STEPS, _MAX_STEPS = 2, 32
+_MIN_STEPS = 2
+_MAX_STEPS = 32
 _MAX_QUANTILES = 4096
 _NUM_BISECTIONS = 60
 
@@ -50,7 +51,8 @@ class LengthSummary(NamedTuple):
 
 def summarize_sample_lengths(rollout: RolloutSection) -> LengthSummary:
     """Return the moments and the maximum of the lengths of samples."""
-    lengths, prompt_length = _list_quantiles(rollout, _MAX_QUANTILES), round(rollout.prompt_length)
+    lengths = _list_quantiles(rollout, _MAX_QUANTILES)
+    prompt_length = round(rollout.prompt_length)
     mean = fmean(lengths)
     variance = fmean([(length - mean) ** 2 for length in lengths])
     return LengthSummary(prompt_length + mean, variance, prompt_length + lengths[-1])
@@ -77,7 +79,8 @@ def draw_response_lengths(rollout: RolloutSection, seed: int) -> list[list[int]]
 def _draw_order(num_samples: int, group_size: int, seed: int) -> Sequence[int]:
     """Return the samples sorted by random scores, which are correlated within each group."""
     gauss = Random(seed).gauss  # noqa: S311 - a simulation
-    between_prompts_std, within_prompt_std = sqrt(SHARED_VARIANCE), sqrt(1 - SHARED_VARIANCE)
+    between_prompts_std = sqrt(SHARED_VARIANCE)
+    within_prompt_std = sqrt(1 - SHARED_VARIANCE)
     prompt_scores = [gauss(0.0, between_prompts_std) for _ in range(num_samples // group_size)]
     scores = [gauss(score, within_prompt_std) for score in prompt_scores for _ in range(group_size)]
     return sorted(range(num_samples), key=scores.__getitem__)
@@ -94,7 +97,8 @@ def count_rl_steps(rollout: RolloutSection, run: RunSection) -> int:
 
 def _list_quantiles(rollout: RolloutSection, count: int) -> Sequence[int]:
     """Return `count` quantiles of the response length, or the sorted lengths of `lengths_file`."""
-    mean, max_length = rollout.response_length, rollout.max_response_length
+    mean = rollout.response_length
+    max_length = rollout.max_response_length
     if rollout.lengths_file is not None:
         return sorted(min(n, max_length) for n in read_response_lengths(rollout.lengths_file))
     assert mean is not None
@@ -108,8 +112,10 @@ def _list_lognormal_quantiles(
     num_runaways = 0
     if spread is None:
         fraction = min(_RUNAWAY_FRACTION, _MAX_RUNAWAY_TOKEN_FRACTION * mean / max_length)
-        spread, num_runaways = DEFAULT_SPREAD, round(fraction * count)
-    num_regular, normal = count - num_runaways, NormalDist(0.0, 1.0)
+        spread = DEFAULT_SPREAD
+        num_runaways = round(fraction * count)
+    num_regular = count - num_runaways
+    normal = NormalDist(0.0, 1.0)
     shape = [exp(spread * normal.inv_cdf((i + 0.5) / num_regular)) for i in range(num_regular)]
     median = _solve_median(shape, max_length, mean * count - num_runaways * max_length)
     lengths = [max(round(min(median * value, max_length)), 1) for value in shape]

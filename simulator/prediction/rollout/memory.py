@@ -131,7 +131,8 @@ class RolloutMemory:
 
 def find_rollout_memory(plan: ResolvedPlan) -> RolloutMemory:
     """Return the peaks of all phases, with the least offloading that helps if it is automatic."""
-    phases, offloaded = _PhasePeaks(plan), get_rollout(plan).offload
+    phases = _PhasePeaks(plan)
+    offloaded = get_rollout(plan).offload
     if offloaded is not None or plan.built_cluster.device.shares_host_memory:
         return phases.with_offload(offloaded or ())
     levels = [phases.with_offload(level) for level in OFFLOAD_LEVELS]
@@ -149,7 +150,8 @@ class _PhasePeaks:
     """Adds what stays on a GPU to the peaks that each model has alone."""
 
     def __init__(self, plan: ResolvedPlan) -> None:
-        self._rollout, self._generators = get_rollout(plan), size_generators(plan)
+        self._rollout = get_rollout(plan)
+        self._generators = size_generators(plan)
         self._plan = fullest = build_fullest_plan(plan)
         self._states = list_idle_states(fullest)
         self._fullest_rank = max(
@@ -207,7 +209,8 @@ class _PhasePeaks:
             owner: Role = "policy" if is_swapped or not states[running].weights else running
             residents[owner] = residents[owner]._replace(weights=states[owner].weights)
         added = ModelStateBytes(*map(sum, zip(*residents.values(), strict=True)))
-        own, is_awake = peak.breakdown, not (self._rollout.gpus or self._rollout.sleep)
+        own = peak.breakdown
+        is_awake = not (self._rollout.gpus or self._rollout.sleep)
         breakdown = replace(
             own,
             weights=own.weights + added.weights,
@@ -219,7 +222,8 @@ class _PhasePeaks:
         if self._plan.built_cluster.device.shares_host_memory:
             breakdown = replace(breakdown, host=self._count_host_bytes(peak.rank, residents))
         if supports_live_peak(self._plan):
-            capacity, profile = self._plan.built_cluster.device.memory, self._plan.profile
+            capacity = self._plan.built_cluster.device.memory
+            profile = self._plan.profile
             breakdown = release_cached_blocks(breakdown, capacity, profile.allocator_share)
         return peak._replace(breakdown=breakdown)
 

@@ -35,7 +35,8 @@ class RolloutMemorySavers(MemorySavers):
 
     @override
     def _iter_adjustments(self) -> Iterator[Iterable[Change]]:
-        rollout, generators = get_rollout(self._resolved), size_generators(self._resolved)
+        rollout = get_rollout(self._resolved)
+        generators = size_generators(self._resolved)
         if not generators.fits and (fix := suggest_generator_fix(self._resolved)):
             yield [fix[0]]
         if not (rollout.gpus or rollout.sleep):
@@ -60,7 +61,8 @@ class RolloutMemorySavers(MemorySavers):
 
     @override
     def _list_smaller_micro_batches(self) -> Ladder:
-        plan, longest = self._plan, get_rollout(self._resolved).max_sample_length
+        plan = self._plan
+        longest = get_rollout(self._resolved).max_sample_length
         budget = get_token_budget(
             self._resolved.batch, self._resolved.built_model.tokens_per_sample
         )

@@ -124,7 +124,9 @@ def _find_update_imbalance(plan: ResolvedPlan, sample_lengths: Sequence[int]) ->
     """Return the tokens that the updates wait for, over those of a step's fullest rank."""
     if get_rl_traits(plan).balances_updates:
         return 1.0
-    step_size, waited_tokens, balanced_tokens = get_rollout(plan).num_samples, 0, 0
+    step_size = get_rollout(plan).num_samples
+    waited_tokens = 0
+    balanced_tokens = 0
     for first in range(0, min(len(sample_lengths), _MAX_SAMPLES), step_size):
         updates = _iter_balanced_updates(plan, sample_lengths[first : first + step_size])
         tokens = [list(map(sum, shares)) for shares in updates]
@@ -137,7 +139,8 @@ def _iter_balanced_updates(
     plan: ResolvedPlan, sample_lengths: Sequence[int]
 ) -> Iterator[list[list[int]]]:
     """Yield each update's samples by rank, after balancing the ranks over each RL step."""
-    step_size, dp_size = get_rollout(plan).num_samples, plan.parallelism.data
+    step_size = get_rollout(plan).num_samples
+    dp_size = plan.parallelism.data
     size = plan.batch.global_ // dp_size
     for first in range(0, len(sample_lengths), step_size):
         shares = _balance_ranks(sample_lengths[first : first + step_size], dp_size)
@@ -148,7 +151,8 @@ def _iter_balanced_updates(
 def _balance_ranks(lengths: Sequence[int], num_ranks: int) -> list[list[int]]:
     """Give each rank equally many samples and nearly as many tokens, in their original order."""
     longest_first = sorted(range(len(lengths)), key=lengths.__getitem__, reverse=True)
-    tokens, owners = [0] * num_ranks, [0] * len(lengths)
+    tokens = [0] * num_ranks
+    owners = [0] * len(lengths)
     for first in range(0, len(lengths), num_ranks):
         emptiest_first = sorted(range(num_ranks), key=tokens.__getitem__)
         samples = longest_first[first : first + num_ranks]
@@ -162,8 +166,10 @@ def _balance_ranks(lengths: Sequence[int], num_ranks: int) -> list[list[int]]:
 
 
 def _batch_by_tokens(plan: ResolvedPlan, lengths: Sequence[int], imbalance: Ratio) -> MicroBatches:
-    dp_size, pp_size = plan.parallelism.data, plan.parallelism.pipeline
-    max_length, longest = plan.built_model.tokens_per_sample, max(lengths)
+    dp_size = plan.parallelism.data
+    pp_size = plan.parallelism.pipeline
+    max_length = plan.built_model.tokens_per_sample
+    longest = max(lengths)
     count = ceil(count_packs(lengths, _count_max_tokens(plan)) / dp_size)
     rank_tokens = imbalance * sum(lengths) / dp_size
     count = max(count, ceil(rank_tokens / _count_max_tokens(plan)))
@@ -178,7 +184,9 @@ def _batch_by_tokens(plan: ResolvedPlan, lengths: Sequence[int], imbalance: Rati
 
 
 def _batch_by_count(plan: ResolvedPlan, lengths: Sequence[int]) -> MicroBatches:
-    size, count, parallelism = plan.batch.micro, plan.num_microbatches, plan.parallelism
+    size = plan.batch.micro
+    count = plan.num_microbatches
+    parallelism = plan.parallelism
     batches = [lengths[first : first + size] for first in range(0, len(lengths), size)]
     if (padding := get_padding(plan)) != "none":
         max_length = plan.built_model.tokens_per_sample

@@ -118,7 +118,9 @@ class RolloutRecord:
 
     def to_json(self) -> dict[str, Any]:
         """Return everything but the phases as a dict in SI units."""
-        generators, totals, sync = self.generators, self.generator_totals, self.weight_sync
+        generators = self.generators
+        totals = self.generator_totals
+        sync = self.weight_sync
         return {
             "scheme": self.section.scheme,
             "idle": self.idle._asdict(),

@@ -67,7 +67,8 @@ def predict_rollout(
     plan: ResolvedPlan, predict_update: Callable[[ResolvedPlan], Prediction], seed: int
 ) -> Prediction:
     """Predict one RL step; `predict_update` predicts one optimizer step of the trainer."""
-    rollout, layout = get_rollout(plan), lay_out_generators(plan)
+    rollout = get_rollout(plan)
+    layout = lay_out_generators(plan)
     lengths_by_step = draw_response_lengths(rollout, seed)
     sample_lengths = list_sample_lengths(plan, lengths_by_step)
     trainer_step = predict_trainer(plan, sample_lengths, predict_update, seed)
@@ -121,7 +122,8 @@ def simulate_rl_steps(
         max_generators: Simulate only this many generators, on representative responses.
     """
     rollout = get_rollout(plan)
-    num_steps, num_warmup_steps = len(lengths_by_step), rollout.max_staleness
+    num_steps = len(lengths_by_step)
+    num_warmup_steps = rollout.max_staleness
     if rollout.has_in_flight_updates:
         # The first `period` batches start at once, so the step time oscillates with that period.
         period = rollout.max_staleness + 1
@@ -180,8 +182,11 @@ def _count_sample_flop(plan: ResolvedPlan, sample_lengths: Sequence[int]) -> Flo
 
 def _build_prediction(record: RolloutPrediction) -> Prediction:
     """Return the RL step's `Prediction`; fields that it does not change describe one update."""
-    plan, update, step_time = record.resolved, record.update, record.run.step_time
-    device, num_gpus = plan.built_cluster.device, plan.cluster.num_devices
+    plan = record.resolved
+    update = record.update
+    step_time = record.run.step_time
+    device = plan.built_cluster.device
+    num_gpus = plan.cluster.num_devices
     peak = record.memory.peak
     samples_per_s = record.section.num_samples / step_time
     peak_rate = num_gpus * peak_flops(device, plan.training.precision)
@@ -219,8 +224,12 @@ def _build_breakdown(record: RolloutPrediction) -> Breakdown:
 
     Scoring time is split among the components in the same proportions as an update.
     """
-    plan, phases, layout = record.resolved, record.phases, record.generators
-    num_gpus, totals, sync = plan.cluster.num_devices, record.generator_totals, record.weight_sync
+    plan = record.resolved
+    phases = record.phases
+    layout = record.generators
+    num_gpus = plan.cluster.num_devices
+    totals = record.generator_totals
+    sync = record.weight_sync
     training_time = (phases.logprob_s + phases.update_s) * plan.world_size / num_gpus
     training_scale = training_time / record.update.step_time_s
     parts = {name: training_scale * time for name, time in asdict(record.update.breakdown).items()}

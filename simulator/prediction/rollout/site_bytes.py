@@ -19,7 +19,8 @@ from rehearsal.simulator.pricing.site_links import SiteBytes
 
 def count_rl_site_bytes(plan: ResolvedPlan, update: Prediction, sync: WeightSync) -> SiteBytes:
     """Return the bytes of one RL step on each link between sites, given one policy update."""
-    trainer, totals = update.job.resolved, dict(sync.site_bytes)
+    trainer = update.job.resolved
+    totals = dict(sync.site_bytes)
     if count_sites(trainer.cluster) == 1:
         return totals
     from rehearsal.simulator.prediction.step.site_bytes import count_job_site_bytes  # noqa: PLC0415 - NumPy

@@ -87,7 +87,8 @@ def build_update_plan(plan: ResolvedPlan, micro_batches: MicroBatches) -> Resolv
 def _keep_network(plan: ResolvedPlan, num_nodes: int) -> dict[str, Any]:
     """Return the overrides that leave the trainer's nodes on their hosts of the cluster's graph."""
     changes: dict[str, Any] = {}
-    cluster, order = plan.cluster, plan.synchronization.ring_order
+    cluster = plan.cluster
+    order = plan.synchronization.ring_order
     if not isinstance(order, str):
         changes["synchronization.ring_order"] = [node for node in order if node < num_nodes]
     if cluster.network is None or cluster.network.topology == "switch" or count_sites(cluster) > 1:
@@ -105,7 +106,8 @@ def time_trainer_phases(
     plan: ResolvedPlan, update: Prediction, micro_batches: MicroBatches, memory: RolloutMemory
 ) -> TrainerPhases:
     """Time the scoring passes and all updates, given the prediction of one policy update."""
-    trainer, profile = update.job.resolved, update.job.profile
+    trainer = update.job.resolved
+    profile = update.job.profile
     num_updates = get_rollout(plan).num_samples // plan.batch.global_
     num_sequences = num_updates * trainer.batch.global_ / micro_batches.imbalance
     batch_time = profile.components.host * _time_batch_transfer(plan)
@@ -157,7 +159,8 @@ def _time_logit_slices(
     plan: ResolvedPlan, update: Prediction, micro_batches: MicroBatches
 ) -> Seconds:
     """Return what a loss that runs sample by sample adds to the backward passes of an update."""
-    shape, parallelism = plan.built_model.shape, plan.parallelism
+    shape = plan.built_model.shape
+    parallelism = plan.parallelism
     assert shape is not None
     if not get_rl_traits(plan).slices_logits or get_padding(plan) != "packed":
         return 0.0

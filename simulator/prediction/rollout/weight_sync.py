@@ -106,7 +106,8 @@ def estimate_weight_sync(
     Args:
         trainer: The plan of one update, whose cluster has only the trainer's GPUs.
     """
-    cost_model, profile = build_cost_model(plan), plan.profile
+    cost_model = build_cost_model(plan)
+    profile = plan.profile
     total_bytes = generator_dtype_bytes(plan) * plan.built_model.parameters
     num_buckets = ceil(total_bytes / (_BUCKET_FRACTION * plan.built_cluster.device.memory))
     slowdown = get_parameter(profile, "software.rl_weight_sync")
@@ -150,13 +151,15 @@ def _iter_collectives(
     plan: ResolvedPlan, trainer: ResolvedPlan
 ) -> Iterator[tuple[Pattern, str, GroupLayout, Bytes]]:
     """Yield each collective's pattern, group and bytes, in the order in which they run."""
-    model, dims = plan.built_model, plan.parallelism.parallel_dims
+    model = plan.built_model
+    dims = plan.parallelism.parallel_dims
     dtype_bytes = generator_dtype_bytes(plan)
     total_bytes = dtype_bytes * model.parameters
     expert_bytes = dtype_bytes * sum(
         count * layer.expert_parameters for layer, count in model.layer_counts.items()
     )
-    dense_bytes, expert_layout = total_bytes - expert_bytes, dims.device_layout("expert")
+    dense_bytes = total_bytes - expert_bytes
+    expert_layout = dims.device_layout("expert")
     expert_tp_size = 1 if dims.has_unsharded_experts else dims.tensor
     local_bytes = dense_bytes / dims.tensor + expert_bytes / (expert_layout.ranks * expert_tp_size)
     if plan.parallelism.zero == 3:

@@ -40,7 +40,8 @@ def follow_cables(plan: ResolvedPlan, num_workers: int, seed: int) -> NeighborLi
     Raises:
         Infeasible: Failed links separate the workers.
     """
-    cluster, sync = plan.cluster, plan.synchronization
+    cluster = plan.cluster
+    sync = plan.synchronization
     workers = even_worker_layout(cluster, num_workers)
     has_rails = cluster.network and cluster.network.topology == "rail-optimized"
     placement = place_nodes(plan, plan.profile)
@@ -103,7 +104,8 @@ class _Places:
             return range(self.num_endpoints)
         if not isinstance(node_order, str):
             return [*dict.fromkeys(node // self.nodes_per_place for node in node_order)]
-        network, stride = self.routed_network, self._hosts_per_place
+        network = self.routed_network
+        stride = self._hosts_per_place
         # Only the search on the network itself knows good orders for large grids and for sites.
         one_way = best_ring_order(network, range(0, self.num_endpoints * stride, stride))
         order = tuple(host // stride for host in one_way.hosts)

@@ -111,7 +111,8 @@ class RunContext:
     def noiseless_step_time(self, worker_index: int) -> Seconds:
         """Return a worker's step time without jitter or pauses."""
         rng = Random(0)  # noqa: S311 - never drawn from
-        step, slowdowns = self.worker_steps[worker_index], self._worker_slowdowns(worker_index)
+        step = self.worker_steps[worker_index]
+        slowdowns = self._worker_slowdowns(worker_index)
         return next(sample_step_times(step, slowdowns, 0, None, rng))
 
     def _worker_slowdowns(self, worker_index: int) -> tuple[Ratio, ...]:
@@ -301,7 +302,8 @@ class RunContext:
 
     def count_copy_bytes(self, during_steps: Count, between_steps: Count) -> Bytes:
         """Return what copies of the parameters add to a peak; between steps, they reuse memory."""
-        step, size = self.median_step, self.device_parameter_bytes
+        step = self.median_step
+        size = self.device_parameter_bytes
         kept = sum(rank_state_bytes(step.job, step.memory_rank)) + step.memory.buffers
         freed = max(step.memory.allocated - kept, 0.0)
         return max(during_steps * size, between_steps * size - freed)

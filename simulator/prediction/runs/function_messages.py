@@ -28,8 +28,10 @@ class FunctionMessages:
         self, run: RunSimulation, rounds: Iterable[Round], collectives: Collectives
     ) -> None:
         """Add a route for each pair of workers that sends in `rounds`, and each collective."""
-        context, num_workers = run.context, len(run.workers)
-        self._run, self._latency = run, message_latency(context)
+        context = run.context
+        num_workers = len(run.workers)
+        self._run = run
+        self._latency = message_latency(context)
         run.links.is_scattered = context.has_noise or context.random_start is not None
         used = dict.fromkeys(iter_messages(rounds))
         pairs = [*dict.fromkeys((rank, end.peer) for rank, end in used if end.peer is not None)]
@@ -56,7 +58,8 @@ class FunctionMessages:
 
     def wait(self, worker: SimulatedWorker, num_unawaited: int) -> SimProcess:
         """Wait until no more than `num_unawaited` of a worker's groups are unfinished."""
-        rank, env = worker.index, self._run.env
+        rank = worker.index
+        env = self._run.env
         if len(self._matcher.groups[rank]) > num_unawaited:
             idle_start = env.now - self._get_busy_time(rank)
             self._waiting[rank] = num_unawaited, (finished := env.event())
@@ -95,7 +98,8 @@ class FunctionMessages:
         self._run.links.send(route, size, partial(self._on_sent, route, size))
 
     def _on_sent(self, route: int, size: Bytes, _: object) -> None:
-        run, ends = self._run, self._unsent[route].popleft()
+        run = self._run
+        ends = self._unsent[route].popleft()
         sender, receiver = (rank for rank, _ in ends)
         run.workers[sender].bytes_sent += size
         run.workers[sender].sent_by_route[route] += size

@@ -31,7 +31,8 @@ def second_eigenvalue(graph: _AdjacencyList, weight: _WeightFunction) -> float:
             return _circulant_second_eigenvalue(graph, weight, 1)
     edges = [(worker, neighbor) for worker, neighbors in enumerate(graph) for neighbor in neighbors]
     worker_indices, neighbor_indices = np.array(edges).T
-    weights, diagonal = np.array([weight(*edge) for edge in edges]), np.arange(num_workers)
+    weights = np.array([weight(*edge) for edge in edges])
+    diagonal = np.arange(num_workers)
     values = np.append(weights, 1 - np.bincount(worker_indices, weights, num_workers))
     indices = np.append(worker_indices, diagonal), np.append(neighbor_indices, diagonal)
     if num_workers <= _MAX_DENSE_WORKERS:
@@ -42,7 +43,8 @@ def second_eigenvalue(graph: _AdjacencyList, weight: _WeightFunction) -> float:
     from scipy.sparse.linalg import ArpackNoConvergence, eigs, eigsh  # noqa: PLC0415
 
     # A fixed start vector makes the iterative solver deterministic.
-    matrix, start = csr_array((values, indices)), np.random.default_rng(0).random(num_workers)
+    matrix = csr_array((values, indices))
+    start = np.random.default_rng(0).random(num_workers)
     solver = eigs if (matrix != matrix.T).nnz else eigsh
     solve = partial(solver, matrix, 2, v0=start, tol=1e-7, return_eigenvectors=False)
     try:
@@ -55,7 +57,8 @@ def second_eigenvalue(graph: _AdjacencyList, weight: _WeightFunction) -> float:
 
 def _is_circulant(graph: _AdjacencyList) -> bool:
     """Return whether every worker has its neighbours at the same offsets."""
-    num_workers, offsets = len(graph), set(graph[0])
+    num_workers = len(graph)
+    offsets = set(graph[0])
     return all(
         {(neighbor - worker) % num_workers for neighbor in neighbors} == offsets
         for worker, neighbors in enumerate(graph)

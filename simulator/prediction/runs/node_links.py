@@ -91,7 +91,8 @@ class NodeLinks:
         one_process: bool = False,
     ) -> NodeLinks:
         """Build a cluster's inter-node links with the calibration profile's achieved bandwidths."""
-        cluster_section, placement = plan.cluster, place_nodes(plan, profile)
+        cluster_section = plan.cluster
+        placement = place_nodes(plan, profile)
         link_bandwidths = calibrate_bandwidths(cluster.network, cluster.fabric, profile)
         routed_network = build_routed_network(
             cluster_section, link_bandwidths, seed=seed, placement=placement
@@ -120,7 +121,8 @@ class NodeLinks:
 
         This holds for a tiered network without oversubscription, failures or uneven routing.
         """
-        routed_network, network = self.routed_network, self.routed_network.network
+        routed_network = self.routed_network
+        network = self.routed_network.network
         host_bandwidths = network.bandwidth[network.source < network.num_hosts]
         oversubscription = compute_oversubscription(network)
         return (
@@ -138,7 +140,8 @@ class NodeLinks:
             Infeasible: Failed links separate a sender from its receiver.
         """
         num_links = len(self.bandwidth)
-        batch_ids, batch_fractions = [np.zeros(0, np.int64)], [np.zeros(0)]
+        batch_ids = [np.zeros(0, np.int64)]
+        batch_fractions = [np.zeros(0)]
         latency = np.zeros(num_groups)
         endpoints, groups, message_fractions = self._to_host_pairs(messages)
         for batch_start in range(0, len(endpoints), _MAX_PAIRS_PER_BATCH):
@@ -148,14 +151,16 @@ class NodeLinks:
             except PartitionError as error:
                 raise Infeasible(str(error)) from None
             hops = np.diff(batch_routes.offsets)
-            group, message_fraction = groups[batch], message_fractions[batch]
+            group = groups[batch]
+            message_fraction = message_fractions[batch]
             np.maximum.at(latency, group, batch_routes.latency)
             hop_ids = np.repeat(group, hops) * num_links + batch_routes.link
             hop_fractions = batch_routes.fraction * np.repeat(message_fraction, hops)
             ids, fractions = _sum_by_id(hop_ids, hop_fractions)
             batch_ids.append(ids)
             batch_fractions.append(fractions)
-        ids, fractions = np.concatenate(batch_ids), np.concatenate(batch_fractions)
+        ids = np.concatenate(batch_ids)
+        fractions = np.concatenate(batch_fractions)
         return _build_flows(ids, fractions, num_groups, num_links), latency.tolist()
 
     def link_loads(self, messages: NodeMessages, amounts: FloatArray) -> FloatArray:

@@ -22,7 +22,8 @@ def server_messages(context: RunContext) -> NodeMessages:
     server_node_ids = np.array(context.servers.nodes)
     shard_sizes = np.array(context.servers.shard_fractions)
     # With whole variables, a server may hold nothing and then gets no messages.
-    server_node_ids, shard_sizes = server_node_ids[shard_sizes > 0], shard_sizes[shard_sizes > 0]
+    server_node_ids = server_node_ids[shard_sizes > 0]
+    shard_sizes = shard_sizes[shard_sizes > 0]
     senders = np.arange(context.num_workers * nodes_per_worker)
     return NodeMessages(
         group=np.repeat(senders // nodes_per_worker, len(server_node_ids)),
@@ -48,7 +49,8 @@ def neighbor_messages(context: RunContext, senders: NeighborLists) -> NodeMessag
 def pair_messages(context: RunContext, pairs: Sequence[tuple[int, int]]) -> NodeMessages:
     """Return one message group per `(sender, receiver)` pair of workers."""
     senders, receivers = np.array(pairs, np.int64).reshape(-1, 2).T
-    group, byte_fraction = np.arange(len(pairs)), np.ones(len(pairs))
+    group = np.arange(len(pairs))
+    byte_fraction = np.ones(len(pairs))
     return _worker_messages_by_node(context, group, senders, receivers, byte_fraction)
 
 

@@ -33,7 +33,8 @@ class OuterStep:
     """The outer step of a worker's peak-memory device, with the rates of offloading."""
 
     def __init__(self, context: RunContext) -> None:
-        self._context, self.spec = context, get_outer_step_spec(context.plan.source)
+        self._context = context
+        self.spec = get_outer_step_spec(context.plan.source)
         self._fp32_bytes = get_dtype_bytes("fp32") * context.num_parameters * context.shard_fraction
         route_latency = find_route_latency(context.plan.cluster, context.profile)
         round_trip = 2 * max(route_latency, context.inter_worker_link.latency)
@@ -53,7 +54,8 @@ class OuterStep:
     @property
     def gpu_bytes(self) -> Bytes:
         """The memory per device for the outer state and for the fragments in flight."""
-        sync, spec = self._context.sync, self.spec
+        sync = self._context.sync
+        spec = self.spec
         # A `payload` rounds the differences from the last average, so local SGD must keep that.
         num_kept = spec.gpu_copies or spec.gpu_fragments * bool(sync.payload)
         num_overlapped = ceil(sync.overlap_steps * sync.fragments / sync.period) or sync.by_layer
@@ -65,7 +67,8 @@ class OuterStep:
     @property
     def host_memory(self) -> HostMemory:
         """The host RAM per device for the outer state."""
-        context, spec = self._context, self.spec
+        context = self._context
+        spec = self.spec
         size = self._fp32_bytes if spec.reduces_on_host else context.device_parameter_bytes
         copies = spec.host_weights, spec.host_gradients, spec.host_momentum
         return HostMemory(*(count * size for count in copies))
@@ -78,7 +81,8 @@ class OuterStep:
 
     def split_exchange_time(self, breakdown: Breakdown) -> Breakdown:
         """Move the host's copies and updates per step out of the exposed communication."""
-        sync, works = self._context.sync, (self.spec.before, self.spec.after)
+        sync = self._context.sync
+        works = (self.spec.before, self.spec.after)
         per_step = sync.synchronous_share + (1 - sync.synchronous_share) / sync.period
         copy_time = sum(self._work_time(work._replace(gpu=0, cpu=0), per_step) for work in works)
         cpu_time = sum(self._work_time(OuterWork(cpu=work.cpu), per_step) for work in works)

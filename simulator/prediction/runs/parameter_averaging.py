@@ -123,13 +123,17 @@ class ChunkAverager:
     ) -> None:
         """Prepare the all-reduces of `size` workers, which hold `channel` while they run."""
         self.cost = cost
-        self._run, self._channel, self._size, self._route = run, channel, size, route
+        self._run = run
+        self._channel = channel
+        self._size = size
+        self._route = route
         self._barrier = Barrier(run.env, size)
         self._done = run.env.event()
 
     def join(self) -> tuple[simpy.Event, simpy.Event]:
         """Join the next average; return SimPy events for all workers arriving and for its end."""
-        arrived, done = self._barrier.arrive(), self._done
+        arrived = self._barrier.arrive()
+        done = self._done
         # Only the last worker to arrive sees the event triggered, so one all-reduce starts.
         if arrived.triggered:
             self._done = self._run.env.event()
@@ -192,7 +196,9 @@ def layer_chunks(step: Prediction, num_fragments: int) -> tuple[ParameterChunk, 
         layers, forward_starts, backward_remaining, strict=False
     ):
         if layer.parameters:
-            fragment, fraction = len(chunks) % num_fragments, layer.parameters / num_parameters
-            needed_at, ready_at = needed_time / step_time, 1 - remaining_time / step_time
+            fragment = len(chunks) % num_fragments
+            fraction = layer.parameters / num_parameters
+            needed_at = needed_time / step_time
+            ready_at = 1 - remaining_time / step_time
             chunks.append(ParameterChunk(fragment, fraction, needed_at, ready_at))
     return tuple(chunks)

@@ -90,7 +90,8 @@ class RunHistory:
         Args:
             cycle_steps: Steps after which a worker's actions and step times repeat.
         """
-        steps_per_cycle, total_steps = cycle_steps * len(self._steps_by_worker), self._total_steps
+        steps_per_cycle = cycle_steps * len(self._steps_by_worker)
+        total_steps = self._total_steps
         # Check only when the step count has doubled, to keep the total cost linear.
         min_steps = max(2 * self._last_checked_steps, (_STEADY_STATE_CYCLES + 2) * steps_per_cycle)
         if total_steps < min_steps or self._extrapolated:

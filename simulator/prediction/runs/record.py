@@ -54,7 +54,8 @@ class RunLinkUsage:
 
     def busiest(self, count: int) -> list[tuple[str, BytesPerSecond, Ratio]]:
         """Return the name, traffic [B/s] and utilization of the `count` busiest links."""
-        routed_network, utilization = self.links.routed_network, self.utilization
+        routed_network = self.links.routed_network
+        utilization = self.utilization
         order = (-utilization).argsort(kind="stable")[:count].tolist()
         return [
             (routed_network.link_name(link), float(self.rates[link]), float(utilization[link]))

@@ -105,7 +105,8 @@ def _predict_faster_workers(
     if placed.placement is None:
         return context
     links = NodeLinks.from_plan(context.plan, context.cluster, context.profile, context.seed)
-    steps, workers = list(context.worker_steps), list(range(context.num_workers))
+    steps = list(context.worker_steps)
+    workers = list(range(context.num_workers))
     while True:
         slowest = set(find_slowest_workers(steps[workers[0]].job, links, workers))
         if not (workers := [worker for worker in workers if worker not in slowest]):
@@ -151,12 +152,14 @@ def _build_run_prediction(
     context: RunContext, scheme: SchemeTiming, run: RunSimulation
 ) -> Prediction:
     """Turn the prediction of one worker's step into that of the whole run."""
-    step, plan = context.median_step, context.plan
+    step = context.median_step
+    plan = context.plan
     worker_rates = run.worker_rates
     steps_per_s = sum(rates.steps_per_s for rates in worker_rates)
     lost_fraction = sum(rates.lost_steps_per_s for rates in worker_rates) / steps_per_s
     worker_plan, (peak, device) = _find_peak_memory(context)
-    memory, link_usage = peak.breakdown, None
+    memory = peak.breakdown
+    link_usage = None
     # A synchronous all-reduce is part of the step, so only independent workers add traffic.
     if context.node_links is not None and context.sync.spec.has_independent_workers:
         link_usage = RunLinkUsage(context.node_links, run.compute_link_rates())

@@ -169,7 +169,9 @@ class RunSimulation:
         Raises:
             TooExpensive: The projected CPU time is well beyond the limit.
         """
-        cpu_limit, start_time, num_events = cpu_time_limit(), process_time(), 0
+        cpu_limit = cpu_time_limit()
+        start_time = process_time()
+        num_events = 0
         next_check = cpu_limit * _PROJECTION_INTERVAL
         while not self.env.run_steps(_EVENTS_PER_CPU_CHECK, until=self._finished):
             num_events += _EVENTS_PER_CPU_CHECK
@@ -183,8 +185,10 @@ class RunSimulation:
 
     def _project_cpu_time(self, cpu_time: Seconds, num_events: int) -> Iterator[SimulationCost]:
         """Yield lower bounds on the CPU time that the whole simulation will take."""
-        sync, history = self.context.sync, self.context.history
-        num_workers, steps_done = len(self.workers), sum(worker.steps for worker in self.workers)
+        sync = self.context.sync
+        history = self.context.history
+        num_workers = len(self.workers)
+        steps_done = sum(worker.steps for worker in self.workers)
         steps_needed = _WARMUP_PERIODS * self._period * num_workers
         if history is not None and not self._cycle_steps:  # else it may be extrapolated
             steps_needed = history.target_steps

@@ -116,7 +116,8 @@ def _record(program: SchemeProgram) -> Recording:
     lone_runs = {rank: run_alone(program, rank) for rank in probes}
     cycles = [_find_cycle(run.rounds) for run in lone_runs.values()]
     num_examined = min(len(run.rounds) for run in lone_runs.values())
-    start, length = max(start for start, _ in cycles), lcm(*(length for _, length in cycles))
+    start = max(start for start, _ in cycles)
+    length = lcm(*(length for _, length in cycles))
     rows = log.extend(start + 2 * length) if 0 < length <= MAX_ROUNDS else []
     if not rows or rows[start + length :] != rows[start:-length]:
         rows = log.extend(min(max(_SAMPLE_ROUNDS // num_workers, _MIN_SAMPLE_ROUNDS), MAX_ROUNDS))

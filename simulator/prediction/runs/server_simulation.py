@@ -38,7 +38,9 @@ from rehearsal.simulator.prediction.runs.shared_links import SharedLinks
 from rehearsal.simulator.prediction.runs.worker import SimulatedWorker
 from rehearsal.topologies.units import Bytes, Count, Seconds
 
-_PUSH, _PULL, _STEP = 0, 1, 2
+_PUSH = 0
+_PULL = 1
+_STEP = 2
 _MAX_ROUTED_WORKERS = 16  # of several nodes; more take seconds, and their traffic evens out
 _MAX_FEW_SERVERS = 16  # with more, a colocated server saves little traffic
 _WHOLE = PushChunk()
@@ -83,14 +85,18 @@ class ServerSimulation:
             has_optimizer: Whether an update runs the plan's optimizer, or only adds.
             payload: What workers push. Defaults to all gradients or parameter deltas.
         """
-        env, context = run.env, run.context
-        servers, gradients = context.servers, context.gradients
+        env = run.env
+        context = run.context
+        servers = context.servers
+        gradients = context.gradients
         if not has_optimizer:
             servers = replace(servers, optimizer_bytes=UpdateRule().bytes_accessed("fp32"))
         self.version = 0
         self.update_time = servers.optimizer_time(context.num_parameters)
         self.queue = SerialQueue(env)
-        self._env, self._servers, self._pull_bytes = env, servers, context.parameter_bytes
+        self._env = env
+        self._servers = servers
+        self._pull_bytes = context.parameter_bytes
         self._flows, self._routes = _build_flow_network(run)
         hop_latencies = {route.latency for route in self._routes}
         self._push_latency = {hops: servers.latency("push", hops) for hops in hop_latencies}
@@ -112,8 +118,10 @@ class ServerSimulation:
 
     def pull(self, worker: SimulatedWorker, chunk: PushChunk = _WHOLE) -> simpy.Event:
         """Send parameters to a worker after its earlier pulls. The event gives their version."""
-        size, route = chunk.pull_fraction * self._pull_bytes, self._routes[worker.index]
-        pulled, version = self._env.event(), 0
+        size = chunk.pull_fraction * self._pull_bytes
+        route = self._routes[worker.index]
+        pulled = self._env.event()
+        version = 0
 
         def start(_: Any) -> None:
             nonlocal version
@@ -143,12 +151,14 @@ class ServerSimulation:
 
     def transfer(self, worker: SimulatedWorker, chunk: PushChunk, step_end: Seconds) -> simpy.Event:
         """Copy a chunk to the host once it is ready, and send it. Return the event of arrival."""
-        size, route = chunk.push_fraction * self._push_bytes, self._routes[worker.index]
+        size = chunk.push_fraction * self._push_bytes
+        route = self._routes[worker.index]
         arrived = self._env.event()
 
         def start(_: Any) -> None:
             # A worker's pushes use the same connections, so each waits for the one before it.
-            previous, self._last_push[worker.index] = self._last_push.get(worker.index), arrived
+            previous = self._last_push.get(worker.index)
+            self._last_push[worker.index] = arrived
             call_after(
                 previous, lambda _: self._send_flow(route.push_flow, route.latency, size, finish)
             )
@@ -208,7 +218,8 @@ def _build_flow_network(
 ) -> tuple[ClassFlowSolver | SharedLinks, Sequence[_ServerRoute]]:
     """Build the network between workers and servers, and each worker's route in it."""
     context = run.context
-    links, num_workers = context.node_links, context.num_workers
+    links = context.node_links
+    num_workers = context.num_workers
     num_nodes = context.inter_worker_cluster.num_nodes
     # If only a few worker nodes host a server, their workers send less over the network.
     has_few_servers = len(context.servers.shard_fractions) < min(num_nodes, _MAX_FEW_SERVERS)
@@ -235,7 +246,8 @@ def _build_flow_network(
 
 def _build_class_solver(run: RunSimulation) -> ClassFlowSolver:
     """Return the ports that the pushes, pulls and own collectives of symmetric workers share."""
-    context, servers = run.context, run.context.servers
+    context = run.context
+    servers = run.context.servers
     if not servers.is_remote:
         return ClassFlowSolver(run.env, [SharedPort(context.profile.host.sum, (1, 1), (0, 0))])
     loads = servers.port_loads(context.nodes_per_worker)

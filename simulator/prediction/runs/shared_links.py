@@ -37,7 +37,8 @@ class SharedLinks:
     """
 
     def __init__(self, env: Clock, links: NodeLinks | NodePorts) -> None:
-        self._env, self._links = env, links
+        self._env = env
+        self._links = links
         self.is_scattered = False
         self._batches: list[NodeMessages] = []
         self._max_rates: list[BytesPerSecond] = []

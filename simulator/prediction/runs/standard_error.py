@@ -48,7 +48,9 @@ def run_replicates(plan: ResolvedPlan, step_time: Seconds, engine: Engine = "eve
     """Run a plan again from random starts, and compare it with its predicted `step_time`."""
     context = build_run_context(plan, engine=engine, seed=0)
     worker_step_time = step_time * context.num_workers / context.steps_per_batch
-    step_times, noise, num_periods = [step_time], [], 0
+    step_times = [step_time]
+    noise = []
+    num_periods = 0
     is_exact = not context.has_noise
     error = 0.0
     for seed in range(1, _MAX_REPLICATES + 1):

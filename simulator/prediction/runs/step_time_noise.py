@@ -24,7 +24,8 @@ def non_communication_time(step: Prediction) -> Seconds:
     A pipeline stage waits for the other stages' kernels at most as long as they run. Any further
     idle time is spent waiting for their messages.
     """
-    breakdown, num_stages = step.breakdown, step.plan.parallelism.pipeline
+    breakdown = step.breakdown
+    num_stages = step.plan.parallelism.pipeline
     busy_time = breakdown.total - breakdown.exposed_communication_s
     if num_stages == 1:
         return busy_time
@@ -48,7 +49,8 @@ def sample_step_times(
         jitter: Coefficient of variation of a node's time.
         pauses: Random pauses of each node.
     """
-    compute_time, step_time = non_communication_time(step), step.step_time_s
+    compute_time = non_communication_time(step)
+    step_time = step.step_time_s
     if not jitter and pauses is None:
         return repeat(step_time + (max(slowdowns) - 1) * compute_time)
     slowest_times = _iter_slowest_times(compute_time, slowdowns, jitter, pauses, rng)

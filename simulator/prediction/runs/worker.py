@@ -124,7 +124,8 @@ class SimulatedWorker:
             self._current_step_time = next(self._step_times)
             duration += full_steps_time + (1 - (steps_started - progress)) * self._current_step_time
         steps = progress - self._progress
-        self.steps, self._progress = steps_started, progress
+        self.steps = steps_started
+        self._progress = progress
         self._compute_time += duration
         return self._run_steps(steps, duration)
 

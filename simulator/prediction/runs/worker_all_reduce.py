@@ -84,7 +84,8 @@ class WorkerAllReduce:
 
     def algorithm(self, size: Bytes) -> str:
         """Return the algorithm of the all-reduce, or of its part between groups with uplinks."""
-        context, message = self.context, self._shard_message(size)
+        context = self.context
+        message = self._shard_message(size)
         if not self.within_groups and context.sync.bandwidth is not None:
             return self._uplink_cost_model.collective_estimate(self._uplink_message(size)).algorithm
         if self._library_parts:
@@ -114,13 +115,15 @@ class WorkerAllReduce:
         """Return the bytes that each worker sends, and receives, in one all-reduce."""
         if self.within_groups or self.context.sync.bandwidth is None:
             return bus_factor(self.pattern, self.group_size) * size
-        intra_group, num_groups = self.intra_group, self.context.inter_worker_cluster.num_nodes
+        intra_group = self.intra_group
+        num_groups = self.context.inter_worker_cluster.num_nodes
         uplink_bytes = bus_factor(self.pattern, num_groups) * size
         return intra_group.bytes_sent(size) + uplink_bytes / intra_group.group_size
 
     def list_messages(self, size: Bytes) -> NodeMessages:
         """Return the bytes between nodes of one all-reduce, for each group of workers."""
-        context, group_size = self.context, self.group_size
+        context = self.context
+        group_size = self.group_size
         if context.node_links and group_size > 1:
             calls = [*self._route_all_reduce(size), *self._route_all_gather(size)]
             devices_per_group = context.workers.devices_per_worker * group_size
@@ -161,7 +164,8 @@ class WorkerAllReduce:
 
     def _uplink_layout(self, size: Bytes) -> MessageLayout:
         """Return an all-reduce over uplinks, in which each group of workers reduces first."""
-        stride, per_group = self.context.workers.devices_per_worker, self.intra_group.group_size
+        stride = self.context.workers.devices_per_worker
+        per_group = self.intra_group.group_size
         devices = range(stride * self.group_size)
         groups = tuple(tuple(devices[first::stride]) for first in range(stride))
         algorithm = "hierarchical" if per_group > 1 else self.algorithm(size)
@@ -183,7 +187,8 @@ class WorkerAllReduce:
 
     def _route_all_gather(self, size: Bytes) -> list[Traffic]:
         """Return the traffic of that all-gather in all workers, if it crosses their topology."""
-        routed, workers = self.context.median_step.job.routed, self.context.workers
+        routed = self.context.median_step.job.routed
+        workers = self.context.workers
         if routed is None or not routed.builder.mesh.copies or self.pattern == "all-to-all":
             return []
         copies = tuple(range(0, self.context.plan.world_size, workers.devices_per_worker))
@@ -216,7 +221,8 @@ class WorkerAllReduce:
     @property
     def _dims(self) -> ParallelDims:
         """The all-reduce's parallel dimensions, with worker groups on the pipeline axis."""
-        workers, group_size = self.context.workers, self.group_size
+        workers = self.context.workers
+        group_size = self.group_size
         num_groups = workers.num_workers // group_size
         return ParallelDims(tensor=workers.devices_per_worker, data=group_size, pipeline=num_groups)
 
@@ -227,7 +233,8 @@ class WorkerAllReduce:
     @cached_property
     def _device_fraction(self) -> Ratio:
         """The fraction of the parameters that the busiest device of a worker reduces."""
-        context, job = self.context, self.context.median_step.job
+        context = self.context
+        job = self.context.median_step.job
         stages_by_rank = (
             get_rank_stages(job.stages, rank) for rank in range(job.plan.parallelism.pipeline)
         )
@@ -240,7 +247,8 @@ class WorkerAllReduce:
         """Return the traffic of each consecutive collective, in all groups at once."""
         if self._library_parts:
             return [each for part in self._library_parts for each in part._route_all_reduce(size)]  # noqa: SLF001 - the same class
-        message, algorithm = self._shard_message(size), self.algorithm(size)
+        message = self._shard_message(size)
+        algorithm = self.algorithm(size)
         return [self._traffic_builder.collective_traffic(message, self._groups, algorithm)]
 
     @property
@@ -250,7 +258,9 @@ class WorkerAllReduce:
     @cached_property
     def _traffic_builder(self) -> TrafficBuilder:
         context = self.context
-        plan, cluster, profile = context.plan, context.cluster, context.profile
+        plan = context.plan
+        cluster = context.cluster
+        profile = context.profile
         nodes = place_nodes(plan, profile)
         placement = build_network_placement(plan.cluster, cluster, profile, context.seed, nodes)
         return make_traffic_builder(plan, self._cost_model, placement)

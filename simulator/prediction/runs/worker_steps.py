@@ -130,7 +130,8 @@ def build_worker_plan(plan: Plan, workers: WorkerLayout, *, has_optimizer: bool)
 
     Without `has_optimizer`, the worker uses plain SGD instead of the plan's optimizer.
     """
-    num_workers, sync = workers.num_workers, plan.synchronization
+    num_workers = workers.num_workers
+    sync = plan.synchronization
     overrides: dict[str, Any] = {
         "title": None,
         "cluster.nodes": workers.nodes_per_worker,

@@ -69,7 +69,8 @@ class SimilaritySearchPlan(PlanFile):
 
 def find_search_issues(sections: Mapping[str, Section | str]) -> list[PlanIssue]:
     """Return all conflicts between the keys of a similarity search plan."""
-    cluster, search = sections["cluster"], sections["similarity_search"]
+    cluster = sections["cluster"]
+    search = sections["similarity_search"]
     assert isinstance(cluster, ClusterSection)
     assert isinstance(search, SimilaritySearchSection)
     return [

@@ -128,7 +128,8 @@ def predict_search(
     plan: SimilaritySearchPlan, profile: Profile | None = None
 ) -> SimilaritySearchResult:
     """Predict the query time and memory of a sharded nearest-neighbour search."""
-    search, device = plan.similarity_search, plan.build_cluster().device
+    search = plan.similarity_search
+    device = plan.build_cluster().device
     if profile is None:
         profile = load_cluster_profile(plan.cluster)
     num_queries = ceil(search.batch / plan.num_replicas)
@@ -184,7 +185,8 @@ def _exchange_time(plan: SimilaritySearchPlan, num_queries: Count, profile: Prof
     """Return the time to broadcast the queries and gather the shards' results."""
     if plan.num_shards == 1:
         return 0.0
-    search, dims = plan.similarity_search, ParallelDims(1, plan.num_shards, plan.num_replicas)
+    search = plan.similarity_search
+    dims = ParallelDims(1, plan.num_shards, plan.num_replicas)
     shard_group = build_axis_group("data", dims, plan.build_cluster(), profile)
     messages: tuple[tuple[CollectivePattern, Bytes], ...] = (
         ("broadcast", num_queries * search.dimension * DISTANCE_BYTES),

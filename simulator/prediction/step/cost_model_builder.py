@@ -21,8 +21,10 @@ from rehearsal.topologies.units import Count, Ratio
 
 def build_cost_model(plan: ResolvedPlan) -> CostModel:
     """Build the cost model of a plan's kernels and messages."""
-    cluster, profile = plan.built_cluster, plan.profile
-    convolution, precision = plan.training.convolution, plan.training.precision
+    cluster = plan.built_cluster
+    profile = plan.profile
+    convolution = plan.training.convolution
+    precision = plan.training.precision
     conv_algorithms = profile.convolutions
     if convolution != "auto":
         conv_algorithms = LEGACY_CONV_LIBRARIES.get(convolution) or (convolution,)

@@ -92,11 +92,14 @@ def lower_and_time(
     route separately. This needs folded ranks. `build_job` describes the other
     arguments.
     """
-    plan, cost_model = scheduled_plan.resolved, scheduled_plan.cost_model
+    plan = scheduled_plan.resolved
+    cost_model = scheduled_plan.cost_model
     workload = get_workload(plan, scheduled_plan.stages, scheduled_plan.schedule)
-    dims, is_blocking = plan.parallelism.parallel_dims, cost_model.profile.is_blocking
+    dims = plan.parallelism.parallel_dims
+    is_blocking = cost_model.profile.is_blocking
     if not is_folded or plan.cluster.shared_cores:
-        workload, may_merge = unfold_workload(workload, dims, is_blocking=is_blocking), False
+        workload = unfold_workload(workload, dims, is_blocking=is_blocking)
+        may_merge = False
     elif len(class_starts := find_rank_classes(plan)) > 1:
         workload = unfold_workload(workload, dims, class_starts, is_blocking=is_blocking)
     if placement is None:

@@ -69,7 +69,8 @@ def share_nics(job: Job, graph: OpGraph, times: OpTimes) -> OpTimes:
     loads = _find_port_loads(job)
     if measure_overload(graph, times, loads) <= max_overload:
         return times
-    sequences, indices = job.workload.sequences, job.workload.op_table.sequence_indices
+    sequences = job.workload.sequences
+    indices = job.workload.op_table.sequence_indices
     connections = [_count_connections(job.cost_model, sequence) for sequence in sequences]
     simulation = SharedPortSimulation(graph, loads, [connections[index] for index in indices])
     simulation.start()
@@ -102,7 +103,8 @@ def bound_overload(job: Job, graph: OpGraph, times: OpTimes) -> Seconds:
 
 def _iter_stage_ports(job: Job) -> Iterator[tuple[_Call, set[_Port]]]:
     """Yield each kind of op with the ports that it may use, as if each stage were one node."""
-    workload, dims = job.workload, job.cost_model.dims
+    workload = job.workload
+    dims = job.cost_model.dims
     local_axes = {
         axis
         for axis in (*LAYER_AXES, "shard", "data")
@@ -156,7 +158,8 @@ def _host_time(job: Job) -> Seconds:
     from rehearsal.simulator.engines.network.traffic import busiest_host_time  # noqa: PLC0415 - NumPy
 
     assert job.routed is not None
-    sequences, traffic = job.workload.sequences, job.routed.traffic
+    sequences = job.workload.sequences
+    traffic = job.routed.traffic
     counts = Counter(job.workload.op_table.sequence_indices).items()
     calls = [(traffic[sequences[i]], count) for i, count in counts if sequences[i] in traffic]
     return busiest_host_time(calls) if calls else 0.0
@@ -164,7 +167,8 @@ def _host_time(job: Job) -> Seconds:
 
 def _find_port_loads(job: Job) -> PortLoads:
     """Return the fraction of each node's NIC bandwidth that each op needs while it runs."""
-    table, loads_by_call = job.workload.op_table, dict[_Call, dict[Hashable, Ratio]]()
+    table = job.workload.op_table
+    loads_by_call = dict[_Call, dict[Hashable, Ratio]]()
     for call, port_times in _iter_port_times(job):
         time = job.timings[job.workload.sequences[call[0]]].device_time
         loads_by_call[call] = {port: port_time / time for port, port_time in port_times.items()}
@@ -188,7 +192,8 @@ def _port_bandwidth(job: Job) -> BytesPerSecond:
 
 def _iter_port_times(job: Job) -> Iterator[tuple[_Call, dict[_Port, Seconds]]]:
     """Yield each kind of op that sends between nodes, with the time that it needs each port."""
-    workload, bytes_by_call = job.workload, dict(_iter_port_bytes(job))
+    workload = job.workload
+    bytes_by_call = dict(_iter_port_bytes(job))
     stage_bytes: dict[tuple[int, int], Counter[_Port]] = defaultdict(Counter)
     for (index, ranks), port_bytes in bytes_by_call.items():
         stage_bytes[index, workload.sim_ranks[ranks[0]].pipeline].update(port_bytes)
@@ -205,7 +210,8 @@ def _iter_port_times(job: Job) -> Iterator[tuple[_Call, dict[_Port, Seconds]]]:
 
 def _iter_port_bytes(job: Job) -> Iterator[tuple[_Call, dict[_Port, Bytes]]]:
     """Yield each kind of op that sends between nodes, with its bytes at each port."""
-    dims, gpus_per_node = job.cost_model.dims, job.cluster.devices_per_node
+    dims = job.cost_model.dims
+    gpus_per_node = job.cluster.devices_per_node
     max_ranks = _count_distinct_ranks(dims, gpus_per_node)
     for index, ranks in job.workload.op_table.call_counts:
         port_bytes: dict[_Port, Bytes] = defaultdict(float)
@@ -249,7 +255,8 @@ def _relative_to_ring(cost_model: CostModel, message: Message) -> Ratio:
     """Return a node's bytes for a message, relative to those of a ring through all ranks."""
     if message.pattern != "all-reduce" or cost_model.is_intra_node(message):
         return 1.0
-    group, name = cost_model.comm_group(message), cost_model.collective_estimate(message).algorithm
+    group = cost_model.comm_group(message)
+    name = cost_model.collective_estimate(message).algorithm
     layout = cost_model.dims.device_layout(message.axis)
     is_pair = 2 * group_ranks_per_node(layout, cost_model.cluster.devices_per_node) == layout.ranks
     # These sum within each node first, and then send as much as a ring of the nodes.

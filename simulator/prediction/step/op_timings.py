@@ -54,7 +54,8 @@ def estimate_routed_timings(
     which distorts how far the CPU runs ahead. So the first op of such a pass takes the launch
     stalls of the original pass, and the last op takes all of its CPU time.
     """
-    timings, timing_per_call = dict(unrouted_timings), {}
+    timings = dict(unrouted_timings)
+    timing_per_call = {}
     for sequence, traffic in routed.traffic.items():
         message, _, num_calls = routed.messages[sequence]
         time = traffic.isolated_time() / num_calls
@@ -99,7 +100,8 @@ def share_server_links(
     during its own copy to or from the host. A single bucket thus takes as long as before. On a
     graph, the event engine shares the links itself and does not read these times.
     """
-    ops, shared = workload.ops, dict(timings)
+    ops = workload.ops
+    shared = dict(timings)
     pairs = {
         ops[op.dependencies[0]].sequence: op.sequence
         for op in ops
@@ -107,9 +109,11 @@ def share_server_links(
     }
     for push, pull in pairs.items():
         if routed is None:
-            (pushed,), (pulled,) = iter_messages(push.items), iter_messages(pull.items)
+            (pushed,) = iter_messages(push.items)
+            (pulled,) = iter_messages(pull.items)
             port_time = partial(exchange.port_time, pp_rank=pushed.pair[0])
-            push_time, pull_time = port_time(pushed.num_bytes, 0), port_time(0, pulled.num_bytes)
+            push_time = port_time(pushed.num_bytes, 0)
+            pull_time = port_time(0, pulled.num_bytes)
             joint_time = port_time(pushed.num_bytes, pulled.num_bytes)
         else:
             push_time, pull_time, joint_time = (

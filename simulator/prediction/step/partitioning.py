@@ -49,7 +49,8 @@ def balance_stages_by_time(plan: ResolvedPlan, cost_model: CostModel) -> tuple[i
 
     Sends are ignored, because all stages but the first and last send the same.
     """
-    model, parallelism = plan.built_model, plan.parallelism
+    model = plan.built_model
+    parallelism = plan.parallelism
     if parallelism.balance != "time":
         return None
     shard = plan.timing_shard_spec

@@ -39,7 +39,8 @@ def find_rank_classes(plan: ResolvedPlan) -> tuple[int, ...]:
 
 def split_sends_by_class(plan: ResolvedPlan, workload: Workload) -> Workload:
     """Give each class of an unfolded workload its own sends, which the switch times separately."""
-    dims, starts = plan.parallelism.parallel_dims, find_rank_classes(plan)
+    dims = plan.parallelism.parallel_dims
+    starts = find_rank_classes(plan)
     if plan.cluster.has_graph or len(starts) == 1:
         return workload
     classes = [range(*span) for span in pairwise((*starts, int(dims.ranks_per_stage)))]
@@ -80,7 +81,8 @@ def _split_by_crossings(dims: ParallelDims, locate: Callable[[int], int]) -> set
 
     # The ranks that communicate within each layer are in lockstep, and so share a class.
     block = lcm(*(int(prod(dims.group_layout(axis))) for axis in LAYER_AXES))
-    num_ranks, shard_block = int(dims.ranks_per_stage), int(prod(dims.group_layout("shard")))
+    num_ranks = int(dims.ranks_per_stage)
+    shard_block = int(prod(dims.group_layout("shard")))
     runs = groupby(
         range(0, num_ranks, block),
         lambda first: (list_crossings(first), list_crossings(first + block - 1)),

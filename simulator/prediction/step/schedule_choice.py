@@ -30,8 +30,10 @@ def choose_schedule(
         return build_plan_schedule(plan)
     wgrad_fraction = wgrad_activation_fraction(plan)
     if (stage_times := plan.stage_times) is not None:
-        forward_time, dgrad_time = stage_times.forward, stage_times.backward_input
-        wgrad_time, send_time = stage_times.backward_weight, stage_times.transfer
+        forward_time = stage_times.forward
+        dgrad_time = stage_times.backward_input
+        wgrad_time = stage_times.backward_weight
+        send_time = stage_times.transfer
     else:
         forward_time, dgrad_time, wgrad_time = (
             max(float(cost_model.sequence_timing(s.sequences[kind]).device_time) for s in stages)

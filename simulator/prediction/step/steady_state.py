@@ -101,7 +101,8 @@ def find_steady_state(
 
     `run_job` simulates a short step, and `seed` seeds hashed routing.
     """
-    earlier, earlier_extra_rounds = None, 0
+    earlier = None
+    earlier_extra_rounds = 0
     for shorter_plan, short_plan, extra_rounds in iter_short_steps(scheduled_plan):
         short_step = run_job(lower_and_time(short_plan, seed=seed))
         period = _find_period(short_step, shorter_plan)
@@ -112,7 +113,8 @@ def find_steady_state(
             return SteadyState(
                 short_step, shorter_plan, period.time, extra_rounds, period.windows, period.lag
             )
-        earlier, earlier_extra_rounds = short_step, extra_rounds
+        earlier = short_step
+        earlier_extra_rounds = extra_rounds
     return None
 
 
@@ -124,7 +126,8 @@ def iter_short_steps(
     In each `(shorter, short, extra_rounds)`, `short` has one round of micro-batches more than
     `shorter`, and `extra_rounds` fewer than the plan.
     """
-    plan, parallelism = scheduled_plan.resolved, scheduled_plan.resolved.parallelism
+    plan = scheduled_plan.resolved
+    parallelism = scheduled_plan.resolved.parallelism
     for num_rounds, round_size in _iter_round_counts(
         plan.cluster, parallelism.schedule, parallelism.pipeline, plan.num_microbatches
     ):
@@ -216,7 +219,8 @@ def _find_period(step: SimulatedStep, shorter_plan: ScheduledPlan) -> _Period | 
     # A longer step runs the ops of its next round where this one begins to drain.
     last_round_time = min(_first_ready_time(step, cycle.last_round) for cycle in cycles)
     drain_time = min(drain_time, period + last_round_time)
-    windows, periodic_since = [], drain_time
+    windows = []
+    periodic_since = drain_time
     for cycle in cycles:
         window = _last_round_window(step, cycle, drain_time + tolerance)
         if window is None:
@@ -263,7 +267,8 @@ def _estimate_period(
     It is exact for a backlog on one rank, such as HSDP's all-reduces on a slow link: their stream
     never idles, so each round adds the same time. Rounds that share NICs vary around it.
     """
-    cycles, end = _find_all_cycles(step, shorter_plan), step.times.end
+    cycles = _find_all_cycles(step, shorter_plan)
+    end = step.times.end
     rounds = [[(end[b] - end[a], end[b]) for a, b in cycle.compute_pairs] for cycle in cycles]
     if step.job.routed is not None or not rounds or not all(rounds):
         return None
@@ -290,13 +295,12 @@ def _find_cycle(step: SimulatedStep, rank: int, passes_per_round: int) -> _Progr
     # The anchors are the same pass in two consecutive rounds, in the middle of the schedule.
     rank_schedule = step.job.schedule[step.job.workload.sim_ranks[rank].pipeline]
     position = (len(rank_schedule) + passes_per_round) // 2
-    first_anchor, second_anchor = (
-        rank_schedule[position - passes_per_round],
-        rank_schedule[position],
-    )
+    first_anchor = rank_schedule[position - passes_per_round]
+    second_anchor = rank_schedule[position]
     if first_anchor[:2] != second_anchor[:2]:
         return None
-    program, op_table = step.graph.ops_by_rank[rank], step.job.workload.op_table
+    program = step.graph.ops_by_rank[rank]
+    op_table = step.job.workload.op_table
     select_program = itemgetter(*program)
     labels = select_program(op_table.labels)
     sequence_indices = select_program(op_table.sequence_indices)
@@ -351,7 +355,8 @@ def _earliest_running_ready_time(
     step: SimulatedStep, cycle: _ProgramCycle, time_point: Seconds
 ) -> Seconds:
     """Return the earliest ready time of the repeated ops unfinished at `time_point`."""
-    ready, end = step.times.ready, step.times.end
+    ready = step.times.ready
+    end = step.times.end
     ops = cycle.program[cycle.start + cycle.length : cycle.stop + cycle.length]
     return min([ready[index] for index in ops if end[index] > time_point], default=inf)
 
@@ -360,7 +365,8 @@ def _first_unfinished_position(
     step: SimulatedStep, cycle: _ProgramCycle, time_point: Seconds
 ) -> int:
     """Return the position of the first repeating op that ends after `time_point`, or the last."""
-    end, program = step.times.end, cycle.program
+    end = step.times.end
+    program = cycle.program
     positions = range(cycle.start, cycle.stop)
     return next(
         (position for position in positions if end[program[position]] > time_point), positions[-1]
@@ -378,9 +384,12 @@ def _is_periodic(
 
     The window must be at most one period long and end before the step drains.
     """
-    ready, end = step.times.ready, step.times.end
+    ready = step.times.ready
+    end = step.times.end
     window_start, window_end = window[0] - period, window[1] - period - tolerance
-    program, first_start, second_start = cycle.program, cycle.start, cycle.start + cycle.length
+    program = cycle.program
+    first_start = cycle.start
+    second_start = cycle.start + cycle.length
     for ops, limit in ((cycle.warm_up, window_start), (cycle.first_round, window_start + period)):
         for index in ops:
             if end[index] > limit:
@@ -391,7 +400,8 @@ def _is_periodic(
         if end[earlier_op] <= window_start and end[later_op] <= window[0]:
             continue
         for op_times in (ready, end):
-            earlier_time, shifted_time = op_times[earlier_op], op_times[later_op] - period
+            earlier_time = op_times[earlier_op]
+            shifted_time = op_times[later_op] - period
             # With a backlog the two can lie on either side of the period.
             if (
                 (earlier_time < window_end or shifted_time < window_end)
@@ -410,7 +420,8 @@ def _is_host_steady(
     A CPU that gains on the GPU must delay no op from `position` on, because that delay would not
     recur in a longer step.
     """
-    graph, times = step.graph, step.times
+    graph = step.graph
+    times = step.times
     issue_time = _host_free_time(step, cycle.program, position)
     host_gain_per_round = period - (
         _host_free_time(step, cycle.program, position + cycle.length) - issue_time
@@ -428,10 +439,13 @@ def _is_host_steady(
 
 def _host_free_time(step: SimulatedStep, program: list[int], position: int) -> Seconds:
     """Return the time at which the host has issued all ops before `position`."""
-    graph, start, free_time = step.graph, 0, 0.0
+    graph = step.graph
+    start = 0
+    free_time = 0.0
     for earlier_position in reversed(range(position)):
         if graph.blocks_host[program[earlier_position]]:
-            start, free_time = earlier_position, step.times.host_start[program[earlier_position]]
+            start = earlier_position
+            free_time = step.times.host_start[program[earlier_position]]
             break
     for index in program[start:position]:
         free_time += graph.host_time[index]

@@ -20,7 +20,9 @@ from rehearsal.topologies.units import Bytes, Count
 
 def measure_exchange(result: Prediction) -> Exchange:
     """Return what a prediction's workers exchange, how often, and over which links."""
-    plan, run, sync = result.plan, result.run, result.plan.synchronization
+    plan = result.plan
+    run = result.run
+    sync = result.plan.synchronization
     staleness = result.rollout.staleness if result.rollout else run and run.all_staleness
     exchange = Exchange(
         bytes_per_step=None if result.rollout else _count_sent_bytes(result),
@@ -67,7 +69,8 @@ def _count_sent_bytes(result: Prediction) -> Bytes:
 
 def _count_inter_node_bytes(result: Prediction) -> Bytes:
     """Return the bytes per node and step that cross the network, within and between workers."""
-    dims, run = result.job.plan.parallelism.parallel_dims, result.run
+    dims = result.job.plan.parallelism.parallel_dims
+    run = result.run
     is_dedicated = result.plan.synchronization.dedicated_servers
 
     def count_crossings(op: Pattern, layout: GroupLayout, *, is_direct: bool) -> Count:
@@ -84,14 +87,16 @@ def _count_inter_node_bytes(result: Prediction) -> Bytes:
             "reduce-scatter" if op in SERVER_PATTERNS else op, layout.ranks
         )
 
-    sent, pipeline = 0.0, GroupLayout(dims.pipeline, dims.stage_stride)
+    sent = 0.0
+    pipeline = GroupLayout(dims.pipeline, dims.stage_stride)
     for row in result.ledger:
         layout = pipeline if row.axis in {"pipeline", "embedding"} else dims.device_layout(row.axis)
         crossings = count_crossings(row.op, layout, is_direct=row.op == "all-to-all")
         sent += row.bytes * (2 * bool(crossings) if row.axis == "embedding" else crossings)
     if run is None:
         return sent / result.plan.cluster.nodes
-    stride, local = run.workers.devices_per_worker, run.workers.workers_per_node
+    stride = run.workers.devices_per_worker
+    local = run.workers.workers_per_node
     for kind, size in ((each.kind, each.count * each.kind.bytes) for each in run.messages):
         if run.pairs and kind.op not in get_args(AveragingPattern):
             sent += size * fmean(a // local != b // local for a, b in run.pairs)

@@ -99,7 +99,8 @@ def extract_metrics(result: Prediction) -> PointMetrics:
     """Extract the metrics that a sweep keeps from a prediction; `with_ranges` adds the rest."""
     plan = get_resolved_plan(result)
     has_tokens = result.job.model.tokens_per_sample > 1
-    interval, wire_share = (nan, nan), 0.0
+    interval = (nan, nan)
+    wire_share = 0.0
     if needs_further_steps(plan):
         wire_share = compute_wire_time(result) / result.step_time_s
     else:

@@ -91,7 +91,8 @@ class PointEvaluator:
         graphs = (get_written_value(dict(plan), key) for key in GRAPH_KEYS)
         if plan.synchronization.is_function or any(getattr(g, "function", None) for g in graphs):
             plan_key = UNSAVED_PREFIX
-        self._executor, self.cache = executor, SweepCache(plan_key, is_fresh=is_fresh)
+        self._executor = executor
+        self.cache = SweepCache(plan_key, is_fresh=is_fresh)
         self.num_cached = 0
         # By the id of a point's plan, which the entry keeps alive.
         self._requests: dict[int, tuple[Plan | None, PointRequest]] = {}
@@ -105,7 +106,8 @@ class PointEvaluator:
         indices_by_key: dict[str, list[int]] = {}
         for index in _group_by_workload(requests):
             indices_by_key.setdefault(_cache_key(requests[index]), []).append(index)
-        cached, uncached = [], []
+        cached = []
+        uncached = []
         for key, indices in indices_by_key.items():
             if entry := self.cache.get(key):
                 request = requests[indices[0]]
@@ -145,7 +147,8 @@ class PointEvaluator:
 
     def dump_point(self, point: SweepPoint) -> dict[str, Any]:
         """Return a point that `evaluate` has predicted as JSON data; its settings may differ."""
-        source, (_, request) = get_range_source(point), self._requests[id(point.plan)]
+        source = get_range_source(point)
+        _, request = self._requests[id(point.plan)]
         labels = {"settings": point.settings, "devices": point.devices, "changes": request.changes}
         entry = _to_cache_entry(point, source.known if source else point.measures)
         return {**entry, **labels, "key": _cache_key(request)}
@@ -201,7 +204,8 @@ def _cache_key(request: PointRequest) -> str:
 
 def _to_cache_entry(point: SweepPoint, known: PointMetrics | None) -> dict[str, Any]:
     """Return a sweep point's status, plain metrics and automatically chosen settings."""
-    plan, metrics = point.plan, None
+    plan = point.plan
+    metrics = None
     if known:
         metrics = _shallow_dict(known) | {"breakdown": _shallow_dict(known.breakdown)}
     return {
@@ -223,7 +227,8 @@ def _shallow_dict(record: PointMetrics | Breakdown) -> dict[str, Any]:
 
 def _from_cache_entry(request: PointRequest, cache_entry: Mapping[str, Any]) -> SweepPoint:
     """Rebuild a point from the result of `_to_cache_entry`."""
-    plan, changes = None, request.changes
+    plan = None
+    changes = request.changes
     # The entry stores the automatic defaults, because choosing them again is slow.
     if cache_entry["micro"]:
         plan = request.plan.replace(changes) if changes else request.plan
@@ -276,13 +281,17 @@ def predict_point(request: PointRequest) -> SweepPoint:
         metrics = add_ranges(metrics, resolved, request.eager_parts, request.engine)
         status: PointStatus = "completed" if metrics.fits else "out_of_memory"
     except PlanError as error:
-        status, reason = "invalid", describe_error(error)
+        status = "invalid"
+        reason = describe_error(error)
     except MemoryError:
-        status, reason = "invalid", "its simulation needs more RAM than is available"
+        status = "invalid"
+        reason = "its simulation needs more RAM than is available"
     except DeadlockError as error:
-        status, reason = "deadlock", str(error)
+        status = "deadlock"
+        reason = str(error)
     except RehearsalError as error:
-        status, reason = "infeasible", describe_error(error)
+        status = "infeasible"
+        reason = describe_error(error)
     return SweepPoint(
         settings=request.settings,
         devices=request.devices,

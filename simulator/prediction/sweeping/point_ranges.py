@@ -45,8 +45,12 @@ from rehearsal.simulator.process.progress import Progress
 from rehearsal.topologies.profile import Profile
 from rehearsal.topologies.units import Ratio, Seconds
 
-INTERVAL, FABRIC, NOISE, DRAWS = "interval_s", "fabric_slowdown", "standard_error_s", "draw_ratios"
-ALGORITHM, HOST = "algorithm_ratio", "host_ratios"
+INTERVAL = "interval_s"
+FABRIC = "fabric_slowdown"
+NOISE = "standard_error_s"
+DRAWS = "draw_ratios"
+ALGORITHM = "algorithm_ratio"
+HOST = "host_ratios"
 _RANDOM_START = "random_start_step_time_s"  # comes with the noise
 RANGE_PARTS = (HOST, INTERVAL, FABRIC, NOISE, DRAWS)
 ALL_PARTS = (*RANGE_PARTS, ALGORITHM)

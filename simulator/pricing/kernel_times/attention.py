@@ -11,7 +11,9 @@ from rehearsal.simulator.pricing.kernel_times.device_rates import DeviceRates
 from rehearsal.topologies.profile import Profile
 from rehearsal.topologies.units import Ratio, Seconds
 
-_NARROW_HEAD_DIM, _REFERENCE_HEAD_DIM, _WIDE_HEAD_DIM = 64, 128, 192
+_NARROW_HEAD_DIM = 64
+_REFERENCE_HEAD_DIM = 128
+_WIDE_HEAD_DIM = 192
 
 
 def fused_attention_time(
@@ -61,9 +63,11 @@ def _time_with_mask_density(
 def _head_dim_factor(attention: AttentionWork, profile: Profile) -> Ratio:
     """Return the matmul rate relative to head dimension 128. Each range has its own kernel."""
     head_dim = attention.head_dim
-    narrow, wide = profile.attention_forward_64, profile.attention_forward_192
+    narrow = profile.attention_forward_64
+    wide = profile.attention_forward_192
     if attention.is_backward:
-        narrow, wide = profile.attention_backward_64, profile.attention_backward_192
+        narrow = profile.attention_backward_64
+        wide = profile.attention_backward_192
         wide = where(head_dim <= _WIDE_HEAD_DIM, wide, profile.attention_backward_256)
     return where(
         head_dim <= _NARROW_HEAD_DIM, narrow, where(head_dim <= _REFERENCE_HEAD_DIM, 1.0, wide)

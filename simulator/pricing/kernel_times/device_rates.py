@@ -109,7 +109,8 @@ class DeviceRates:
 
         Source: NVIDIA, CUDA C++ Programming Guide, throughput of native arithmetic.
         """
-        device, fp32_peak = with_architecture(self.device), self.device.peak.get("fp32", math.inf)
+        device = with_architecture(self.device)
+        fp32_peak = self.device.peak.get("fp32", math.inf)
         is_ga100 = device.architecture == "ampere" and (
             device.peak.get("fp16", 0.0) > _GA100_MIN_FP16_RATIO * fp32_peak
         )
@@ -124,7 +125,8 @@ class DeviceRates:
     @cached_property
     def convolution_rates(self) -> ConvRates:
         """The FLOP rates and memory bandwidth that the device achieves on convolutions."""
-        profile, device = self.profile, with_architecture(self.device)
+        profile = self.profile
+        device = with_architecture(self.device)
         uses_cuda_cores = self.uses_cuda_cores
         is_channels_last = profile.has_channels_last
         if is_channels_last is None:

@@ -35,7 +35,8 @@ def gemm_kernel_time(kernel: KernelWork, device_rates: DeviceRates) -> Seconds:
         sustained_efficiency = profile.sustained_efficiency
     alignment_slowdown = 1.0
     if kernel.kind == "matrix" and not device_rates.uses_cuda_cores:
-        is_unaligned, measured_slowdown = is_unaligned_bmm(kernel), profile.unaligned_slowdown
+        is_unaligned = is_unaligned_bmm(kernel)
+        measured_slowdown = profile.unaligned_slowdown
         if measured_slowdown:
             alignment_slowdown = where(is_unaligned, measured_slowdown, 1.0)
         else:
@@ -90,6 +91,7 @@ def is_unaligned_bmm(kernel: KernelWork) -> Count:
     Limits: single GEMMs are exempt, because it is not known which of their dimensions is a row.
     """
     # Products stand for `and`, because the dimensions may be arrays.
-    columns, inner = kernel.columns, kernel.inner
+    columns = kernel.columns
+    inner = kernel.inner
     is_aligned = (columns % _ALIGNMENT_ELEMENTS == 0) * (inner % _ALIGNMENT_ELEMENTS == 0)
     return (kernel.batch > 1) * (1 - is_aligned)

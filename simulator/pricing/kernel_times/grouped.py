@@ -38,7 +38,8 @@ def expert_gemm_time(kernel: KernelWork, device_rates: DeviceRates) -> Seconds:
 
 
 def _concurrent_time(kernel: KernelWork, device_rates: DeviceRates) -> Seconds:
-    profile, time = device_rates.profile, gemm_kernel_time(kernel, device_rates)
+    profile = device_rates.profile
+    time = gemm_kernel_time(kernel, device_rates)
     if kernel.expert_direction == "forward":
         return time + kernel.batch * profile.grouped_forward_time
     return time / profile.grouped_backward + kernel.batch * profile.grouped_backward_time

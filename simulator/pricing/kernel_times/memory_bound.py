@@ -24,10 +24,12 @@ def memory_bound_time(kernel: KernelWork, device_rates: DeviceRates) -> Seconds:
     All bytes stream, except those of the kernel's passes, which can only be slower. An efficiency
     that the user's profile states is final.
     """
-    profile, efficiency_field = device_rates.profile, _EFFICIENCY_BY_KIND[kernel.kind]
+    profile = device_rates.profile
+    efficiency_field = _EFFICIENCY_BY_KIND[kernel.kind]
     efficiency = getattr(profile, efficiency_field)
     if isinstance(efficiency, float) and not efficiency:  # a fit passes arrays
-        efficiency_field, efficiency = "memory_efficiency", profile.memory_efficiency
+        efficiency_field = "memory_efficiency"
+        efficiency = profile.memory_efficiency
     bandwidth = efficiency * device_rates.device.memory_bandwidth
     time = memory_time(kernel.bytes_accessed, bandwidth)
     if efficiency_field in profile.stated:

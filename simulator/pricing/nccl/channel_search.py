@@ -120,7 +120,8 @@ def _tree_fill_time(estimate: TunerEstimate, size: Bytes, topology: NcclTopology
     node_bound = _estimate_all_reduces(unlimited)[estimate.algorithm, estimate.protocol]
     nic_time = (estimate.transfer_time(size) - size / estimate.bandwidth) * topology.nic_slowdown
     node_time = minimum(node_bound.transfer_time(size) - size / node_bound.bandwidth, nic_time)
-    nic_hops, node_hops = unlimited.tree_depth, unlimited.ranks_per_node - 1
+    nic_hops = unlimited.tree_depth
+    node_hops = unlimited.ranks_per_node - 1
     return (nic_hops * nic_time + node_hops * node_time) / (nic_hops + node_hops)
 
 
@@ -194,7 +195,8 @@ def _nvls_channels(topology: NcclTopology, network_bw: BytesPerSecond) -> NcclCh
         return None
     is_rack = topology.num_ranks / topology.num_nodes > MAX_GPUS_PER_BOARD
     domain = NVL72_DOMAIN if is_rack else board_domain
-    num_channels, inter_node_bw = domain.num_nvls_channels, domain.nvls_inter_bw
+    num_channels = domain.num_nvls_channels
+    inter_node_bw = domain.nvls_inter_bw
     if topology.num_nodes > 1:
         inter_node_bw = min(inter_node_bw, network_bw / num_channels)
     return NcclChannels(num_channels, min(domain.nvls_intra_bw, inter_node_bw), inter_node_bw)

@@ -168,7 +168,9 @@ def _ring_times(
     pattern: CollectivePattern, size: Bytes, comm: Communicator, constants: RcclAlgorithmConstants
 ) -> Iterator[Seconds]:
     """Yield RCCL's predicted ring time for the protocols LL, LL128 and Simple."""
-    num_passes, num_ranks, num_nodes = NUM_PASSES[pattern], comm.num_ranks, comm.num_nodes
+    num_passes = NUM_PASSES[pattern]
+    num_ranks = comm.num_ranks
+    num_nodes = comm.num_nodes
     rate = _total_bandwidth(comm) * num_ranks / (num_passes * (num_ranks - 1))
     bw_ratios = constants.bw_ratio_many_nodes if num_nodes > 2 else constants.bw_ratio_two_nodes
     for protocol_index, base_latency in enumerate(_BASE_LATENCIES_US):
@@ -190,7 +192,8 @@ def _ring_times(
 
 def _tree_times(size: Bytes, comm: Communicator, tuning: RcclTuning) -> Iterator[Seconds]:
     """Yield RCCL's predicted tree all-reduce time for the protocols LL, LL128 and Simple."""
-    constants, num_nodes = tuning.tree, comm.num_nodes
+    constants = tuning.tree
+    num_nodes = comm.num_nodes
     bw_ratios = constants.bw_ratio_many_nodes if num_nodes > 2 else constants.bw_ratio_two_nodes
     for protocol_index, base_latency in enumerate(_BASE_LATENCIES_US):
         intra_latency = (comm.ranks_per_node - 1) * constants.intra_node_us[protocol_index]

@@ -166,8 +166,11 @@ def _estimate_ring(
 
     latency = base + passes · [(ranks - nodes) · hop latency + (nodes - 1) · network latency]
     """
-    num_passes, num_ranks, num_nodes = NUM_PASSES[pattern], comm.num_ranks, comm.num_nodes
-    latencies, is_multi_node = RING_LATENCIES[protocol], num_nodes > 1
+    num_passes = NUM_PASSES[pattern]
+    num_ranks = comm.num_ranks
+    num_nodes = comm.num_nodes
+    latencies = RING_LATENCIES[protocol]
+    is_multi_node = num_nodes > 1
     rate = total_bandwidth = _total_bandwidth(comm.ring, comm)
     message_overhead = tuning_constants.NET_OVERHEAD * (1 + comm.has_amd_cpu) * is_multi_node
     net_overhead = tuning_constants.NET_MESSAGES_PER_STEP[protocol] * message_overhead
@@ -206,8 +209,10 @@ def _estimate_tree(comm: Communicator, protocol: Protocol) -> TunerEstimate:
 
     latency = base + 2 · [(ranks per node - 1) · hop latency + tree depth · network latency]
     """
-    latencies, bandwidth_limits = TREE_LATENCIES[protocol], MAX_BANDWIDTHS[comm.generation]
-    num_channels, is_multi_node = comm.tree.num_channels, comm.num_nodes > 1
+    latencies = TREE_LATENCIES[protocol]
+    bandwidth_limits = MAX_BANDWIDTHS[comm.generation]
+    num_channels = comm.tree.num_channels
+    is_multi_node = comm.num_nodes > 1
     max_rate = num_channels * bandwidth_limits.tree[comm.node_count_index]
     rate = min(0.92 * _total_bandwidth(comm.tree, comm), max_rate)
     match protocol:
@@ -238,7 +243,8 @@ def _estimate_nvls(
     pattern: CollectivePattern, comm: Communicator, nvls: NcclChannels
 ) -> TunerEstimate:
     """Return NCCL's latency and bandwidth for NVLS, where a node's NVSwitches reduce."""
-    num_channels, num_ranks = nvls.num_channels, comm.num_ranks
+    num_channels = nvls.num_channels
+    num_ranks = comm.num_ranks
     num_passes = NUM_PASSES[pattern]
     efficiency = MAX_BANDWIDTHS[comm.generation].nvls_efficiency
     rate = num_passes * efficiency * nvls.intra_node_bw * (num_channels - 1) / num_channels
@@ -262,7 +268,8 @@ def _estimate_nvls(
 def _estimate_nvls_tree(comm: Communicator, nvls: NcclChannels) -> TunerEstimate:
     """Return NCCL's latency and bandwidth for NVLS within nodes and a tree across them."""
     bandwidth_limits = MAX_BANDWIDTHS[comm.generation]
-    num_channels, num_ranks = nvls.num_channels, comm.num_ranks
+    num_channels = nvls.num_channels
+    num_ranks = comm.num_ranks
     efficiency = bandwidth_limits.nvls_efficiency
     intra_node_rate = 2 * efficiency * nvls.intra_node_bw * (num_channels - 1) / num_channels
     inter_node_rate = (2 if comm.num_nodes == 2 else 1) * nvls.inter_node_bw

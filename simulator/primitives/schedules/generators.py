@@ -106,7 +106,8 @@ def _alternate_passes(
     num_steady = len(forwards) - num_warmup
     # Allocate a list of the right length, then interleave by slice assignment.
     steady = forwards[num_warmup:] * 2
-    steady[::2], steady[1::2] = forwards[num_warmup:], backwards[:num_steady]
+    steady[::2] = forwards[num_warmup:]
+    steady[1::2] = backwards[:num_steady]
     return (*forwards[:num_warmup], *steady, *backwards[num_steady:])
 
 

@@ -203,18 +203,25 @@ class _ZeroBubbleSearch:
 
     def run_pass(self, pp_rank: int, kind: PassKind, now: Seconds) -> None:
         """Append a pass to a rank's schedule, and wake the neighbour that needs it."""
-        rank, rank_schedule = self.ranks[pp_rank], self.schedule[pp_rank]
+        rank = self.ranks[pp_rank]
+        rank_schedule = self.schedule[pp_rank]
         # The wait before a rank's first pass is not a bubble within its span.
         if rank_schedule:
             rank.bubble_time += now - rank.idle_at
         if kind == "F":
-            microbatch, duration, neighbour = rank.num_forward, self.times.forward, pp_rank + 1
+            microbatch = rank.num_forward
+            duration = self.times.forward
+            neighbour = pp_rank + 1
             rank.num_forward += 1
         elif kind == "I":
-            microbatch, duration, neighbour = rank.num_dgrad, self.times.backward_input, pp_rank - 1
+            microbatch = rank.num_dgrad
+            duration = self.times.backward_input
+            neighbour = pp_rank - 1
             rank.num_dgrad += 1
         else:
-            microbatch, duration, neighbour = rank.num_wgrad, self.times.backward_weight, -1
+            microbatch = rank.num_wgrad
+            duration = self.times.backward_weight
+            neighbour = -1
             rank.num_wgrad += 1
         rank_schedule.append(Action(pp_rank, kind, microbatch))
         rank.idle_at = now + duration
@@ -241,7 +248,8 @@ def max_rank_span(schedule: Schedule, times: PassTimes) -> Seconds:
     while made_progress:
         made_progress = False
         for rank, rank_schedule in enumerate(schedule):
-            now, first_position = idle_at[rank], positions[rank]
+            now = idle_at[rank]
+            first_position = positions[rank]
             for _, kind, microbatch in rank_schedule[first_position:]:
                 dependency_ends = end_times.dependency_end_times(kind, rank)
                 if dependency_ends is not None:

@@ -37,7 +37,9 @@ class Handle:
     def __init__(
         self, requests: list[Request], combine: _Combine | None, dropped: list[Request]
     ) -> None:
-        self.requests, self._combine, self._dropped = requests, combine, dropped
+        self.requests = requests
+        self._combine = combine
+        self._dropped = dropped
         self._result: Value | None = None
 
     def __del__(self) -> None:
@@ -51,7 +53,8 @@ class Handle:
             self._result = self._combine(values) if self._combine else values[0]
         for request in self.requests:
             request.value = None
-        self.requests, self._combine = [], None
+        self.requests = []
+        self._combine = None
         return self._result
 
 
@@ -67,13 +70,16 @@ class Batcher:
     """The state of one worker between its function and the program that executes it."""
 
     def __init__(self, rank: int, size: int, replica: Replica) -> None:
-        self.rank, self._size, self.replica = rank, size, replica
+        self.rank = rank
+        self._size = size
+        self.replica = replica
         self.usage = VectorUsage()
         if (parameters := replica.read()) is not None:
             self.usage = VectorUsage(len(parameters), name_dtype(parameters.dtype))
         self._parameters: Vector | None = None
         self._has_changed = False
-        self._round, self._yields_in_round = -1, 0
+        self._round = -1
+        self._yields_in_round = 0
         self._new: list[Request] = []
         self._dropped: list[Request] = []
         self._unfinished: deque[tuple[int, Group]] = deque()  # with their rounds
@@ -95,7 +101,8 @@ class Batcher:
     def set_parameters(self, parameters: Vector) -> None:
         """Set the parameters, which reach the model before its next step or round."""
         self._check_yields()
-        self._parameters, self._has_changed = parameters, True
+        self._parameters = parameters
+        self._has_changed = True
 
     def start_round(self) -> int:
         """End the current round, if any, and return the number of the next."""
@@ -109,7 +116,8 @@ class Batcher:
             )
             num_awaited = len([*takewhile(bool, is_due)])
             self._queue_batch(self._start_groups(), None, num_awaited, ends_round=True)
-        self._round, self._yields_in_round = self._round + 1, 0
+        self._round = self._round + 1
+        self._yields_in_round = 0
         return self._round
 
     def iter_batches(self, generator: Generator[Any, Any, Any]) -> Iterator[Batch]:
@@ -146,7 +154,8 @@ class Batcher:
         if compute:
             self._new.remove(compute)
         self._check_yields()
-        groups, num_awaited = self._start_groups(), 0
+        groups = self._start_groups()
+        num_awaited = 0
         for count, (_, group) in enumerate(self._unfinished, start=1):
             num_awaited = num_awaited if awaited.isdisjoint(group) else count
         self._queue_batch(groups, compute, num_awaited)
@@ -158,7 +167,8 @@ class Batcher:
 
     def _start_groups(self) -> tuple[Group, ...]:
         """Group the new messages, and complete those that stay within the worker."""
-        new, self._new = self._new, []
+        new = self._new
+        self._new = []
         receives, sends = ([each for each in new if each.kind == kind] for kind in ("recv", "send"))
         own = [[each for each in side if each.peer == self.rank] for side in (receives, sends)]
         for receive, send in zip(*own, strict=False):
@@ -187,7 +197,8 @@ class Batcher:
     ) -> None:
         parameters = None
         if self._has_changed and (compute or ends_round):
-            parameters, self._has_changed = self._parameters, False
+            parameters = self._parameters
+            self._has_changed = False
             self.usage.passes += 2
         if compute:
             self._parameters = None

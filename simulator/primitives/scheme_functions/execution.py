@@ -46,7 +46,8 @@ class Execution:
         Raises:
             PlanError: The function fails or deadlocks, or a message has only one end.
         """
-        matcher, ready = self._matcher, deque(range(len(self._batches)))
+        matcher = self._matcher
+        ready = deque(range(len(self._batches)))
         blocked: dict[int, int] = {}  # by rank, the groups that may stay unfinished
         while ready:
             rank = ready.popleft()

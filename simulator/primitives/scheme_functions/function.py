@@ -42,7 +42,8 @@ class SchemeFunction(str):
     def __new__(cls, name: str, snapshot: bytes, parameters: dict[str, bool]) -> Self:
         """Return the name with its snapshot."""
         self = super().__new__(cls, name)
-        self.snapshot, self.parameters = snapshot, parameters
+        self.snapshot = snapshot
+        self.parameters = parameters
         return self
 
     @classmethod
@@ -94,7 +95,8 @@ def _pickle_by_value(function: Callable[..., Any], module_name: str) -> bytes:
                 return marshal.loads, (marshal.dumps(value, 2),)
             return super().reducer_override(value)
 
-    module, file = sys.modules.get(module_name), BytesIO()
+    module = sys.modules.get(module_name)
+    file = BytesIO()
     with ExitStack() as stack:
         if module and module_name not in cloudpickle.list_registry_pickle_by_value():
             cloudpickle.register_pickle_by_value(module)

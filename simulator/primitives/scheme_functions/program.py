@@ -43,7 +43,8 @@ class SchemeProgram(NamedTuple):
         return batcher, self._iter_batches(batcher)
 
     def _iter_batches(self, batcher: Batcher) -> Iterator[Batch]:
-        function, rank = self.function.load(), batcher.rank
+        function = self.function.load()
+        rank = batcher.rank
         worker = Worker(batcher, self.graph, dict(self.weights[rank]))
         inner = getattr(function, "func", function)
         try:

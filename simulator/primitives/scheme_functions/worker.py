@@ -45,8 +45,11 @@ class Worker:
     ) -> None:
         self._batcher = batcher
         self._num_draws = 0  # of random-k
-        self.rank, self.size, self.graph = batcher.rank, len(graph), graph
-        self.out_neighbors, self.in_neighbors = list(graph[self.rank]), dict(weights)
+        self.rank = batcher.rank
+        self.size = len(graph)
+        self.graph = graph
+        self.out_neighbors = list(graph[self.rank])
+        self.in_neighbors = dict(weights)
 
     @property
     def lr(self) -> float:

@@ -86,7 +86,8 @@ _FACTORS_BY_CASE = {
     ("backward", 192): ("attention_backward_192",),
     ("backward", 256): ("attention_backward_256",),
 }
-_HEAD_DIM_STEP, _REFERENCE_HEAD_DIM = 64, 128
+_HEAD_DIM_STEP = 64
+_REFERENCE_HEAD_DIM = 128
 _MIN_LENGTH_RATIO = 4  # of the longest to the shortest sequence, to fit the ramp
 _HOLD_OUT_EVERY = 3
 
@@ -164,7 +165,8 @@ def _build_training_problem(
     timings: Sequence[AttentionTiming], inference_rates: FittedRates, rates: FittedRates
 ) -> BenchmarkProblem:
     """Return the problem that fits one kernel on one device to all of its sources."""
-    device, kernel = get_device(timings[0].device), timings[0].kernel
+    device = get_device(timings[0].device)
+    kernel = timings[0].kernel
     names = _fitted_names(timings)
     seed = kernel_coefficients(device, attention_kernels(device)[0], inference_rates)
     constants = _SHAPE_DEFAULTS
@@ -238,7 +240,8 @@ def _fitted_names(timings: Sequence[AttentionTiming]) -> set[str]:
 def _hold_out_rows(timings: Sequence[AttentionTiming]) -> NDArray[np.bool_]:
     """Hold out every third timing of each case, so that every constant keeps some."""
     counts: Counter[tuple[str, int]] = Counter()
-    cases, is_held_out = list(map(_case, timings)), []
+    cases = list(map(_case, timings))
+    is_held_out = []
     for case in cases:
         counts[case] += 1
         is_held_out.append(counts[case] % _HOLD_OUT_EVERY == 0)

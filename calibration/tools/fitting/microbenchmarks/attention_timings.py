@@ -71,7 +71,8 @@ class AttentionTiming(NamedTuple):
         """The kernels that were timed."""
         dtype_bytes = FP32_BYTES if self.kernel == FP32_KERNEL else BF16_BYTES
         shard = ShardSpec(self.batch, dtype_bytes=dtype_bytes)
-        forward, backward = self.operator.forward(shard), self.operator.backward_input(shard)
+        forward = self.operator.forward(shard)
+        backward = self.operator.backward_input(shard)
         return {"forward": forward, "backward": backward}.get(self.direction, forward + backward)
 
 

@@ -126,7 +126,8 @@ def _single_kernel(pattern: Any, num_bytes: float, elements: float, launches: fl
 def _operator_kernel(row: CsvRow) -> KernelWork:
     """Return the work of a row of `components/elementwise.csv`."""
     cost = _COST_BY_OPERATOR[row["operator"], row["software"]]
-    elements, is_backward = int(row["rows"]) * int(row["columns"]), row["direction"] == "backward"
+    elements = int(row["rows"]) * int(row["columns"])
+    is_backward = row["direction"] == "backward"
     return memory_kernel(
         "",
         elements * (cost.backward_bytes if is_backward else cost.forward_bytes),
@@ -143,13 +144,15 @@ def _read_timings(folder: Path) -> Iterator[_Timing]:
         kernel = _single_kernel(row["pattern"], num_bytes, elements, int(row["launches"]))
         yield _Timing(row["source"], row["device"], kernel, row_time(row))
     for row in read_csv_rows(folder / "components/elementwise.csv"):
-        kernel, time = _operator_kernel(row), row_time(row)
+        kernel = _operator_kernel(row)
+        time = row_time(row)
         is_long = int(row["rows"]) * int(row["columns"]) >= _MIN_FITTED_ELEMENTS
         # The cache serves an unknown part of the loss's repeated reads.
         if is_long and not row["operator"].startswith("cross-entropy"):
             yield _Timing(row["source"].partition("-")[0], row["device"], kernel, time)
     for row in read_csv_rows(folder / "kernels/elementwise-fp32.csv"):
-        function, columns = row["function"], int(row["columns"])
+        function = row["function"]
+        columns = int(row["columns"])
         if function in _NEUSIGHT_PASSES and measured_vendor(get_device(row["device"])):
             is_softmax = function == "softmax" and scores_kernel_kind(columns) == "scores"
             elements = int(row["rows"]) * columns
@@ -164,7 +167,8 @@ def _predict_times(
     timings: Sequence[_Timing], rates: FittedRates, profile: Profile, values: ParamValues
 ) -> Any:
     """Return the times of one device's kernels, with `values` as the rate of their pattern."""
-    device, pattern = get_device(timings[0].device), timings[0].pattern
+    device = get_device(timings[0].device)
+    pattern = timings[0].pattern
     if pattern != _STREAMING:
         rate = MemoryPassRate(values.get("efficiency", 1.0), values.get("cycles", 0.0))
         profile = replace(
@@ -181,8 +185,10 @@ def _predict_times(
 
 def _build_problem(timings: Sequence[_Timing], rates: FittedRates) -> BenchmarkProblem:
     """Build the fit of one pattern on one device."""
-    device_name, pattern = timings[0].device, timings[0].pattern
-    ranges, is_streaming = _RANGES_BY_PATTERN[pattern], pattern == _STREAMING
+    device_name = timings[0].device
+    pattern = timings[0].pattern
+    ranges = _RANGES_BY_PATTERN[pattern]
+    is_streaming = pattern == _STREAMING
     sources = [_SOURCES[timing.source] for timing in timings]
     if pattern == "batch-norm" and measured_vendor(get_device(device_name)) == "amd":
         ranges = _CYCLES  # PyTorch's own kernels, which are far from the bandwidth

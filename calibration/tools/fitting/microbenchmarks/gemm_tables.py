@@ -56,7 +56,8 @@ _UNALIGNED_RANGES = {"unaligned_slowdown": ParamRange(2.0, 1.0, 10.0)}
 _CAST_RANGES = {"passes": ParamRange(1.3, 1.0, 2.0)}  # finding the maximum may take a pass
 _BURST_ONLY_DEVICES = frozenset({"gh200-96gb", "rtx-a6000"})  # too few rows to find the power limit
 _MAX_SMALL_GEMM_FLOP = 2 * 2048**3  # only these show the cost of tiles and launches
-_MIN_ROWS_TO_HOLD_OUT, _HOLD_OUT_EVERY = 6, 3
+_MIN_ROWS_TO_HOLD_OUT = 6
+_HOLD_OUT_EVERY = 3
 _TFLOPS = parse_quantity("1 TFLOP/s", "FLOP/s")
 
 
@@ -131,7 +132,8 @@ def _gemm_times(
     precision: str, rows: Sequence[CsvRow], profile: Profile, setup: ParamValues
 ) -> Any:
     """Return the times of one device's rows, with the casts that their benchmarks include."""
-    device, kernel = get_device(rows[0]["device"]), _gemm_work(rows, precision)
+    device = get_device(rows[0]["device"])
+    kernel = _gemm_work(rows, precision)
     peaks = device.peak[high_precision_dtype(precision)], peak_flops(device, precision)
     rates = DeviceRates(device, profile, *peaks)
     times: Any = analytical_kernel_time(kernel, rates) + setup.get("launch", 0.0)

@@ -127,7 +127,8 @@ def iter_expert_problems(folder: Path) -> Iterator[BenchmarkProblem]:
     all_rows = read_csv_rows(folder / "kernels/experts-forward.csv")
     balanced_rows = (row for row in all_rows if row["routing"] == "balanced")
     for (device_name,), device_rows in group_rows(balanced_rows, "device").items():
-        hidden_size, ffn_size = column(device_rows, "hidden"), column(device_rows, "expert_width")
+        hidden_size = column(device_rows, "hidden")
+        ffn_size = column(device_rows, "expert_width")
         num_experts = column(device_rows, "experts")
         tokens_per_expert = (
             column(device_rows, "tokens") * column(device_rows, "top_k") / num_experts
@@ -170,7 +171,8 @@ def _find_implementation(row: CsvRow) -> GroupedGemmKernel | None:
 
 
 def _build_kernels(operators: Sequence[Operator], direction: str) -> list[KernelWork]:
-    shard, kernels = ShardSpec(samples=1), list[KernelWork]()
+    shard = ShardSpec(samples=1)
+    kernels = list[KernelWork]()
     for operator in operators:
         passes = {
             "forward": operator.forward,
@@ -238,7 +240,8 @@ def _iter_simumax_timings(rates: FittedRates) -> Iterator[_Timing]:
             if row["kind"] == "grouped":
                 (kernel,), flop = parse_gemm_row(row, BF16_BYTES)
                 kernel = replace(kernel, expert_direction=_DIRECTIONS[row["direction"]][0])
-                source, time = f"calibration/published/{csv_name}", measured_time(row, flop)
+                source = f"calibration/published/{csv_name}"
+                time = measured_time(row, flop)
                 yield _Timing(source, device_name, "transformer-engine", [kernel], time / offset)
 
 
@@ -286,12 +289,14 @@ def _predict_timings(
 
 def _build_problem(timings: Sequence[_Timing]) -> BenchmarkProblem:
     """Build the problem of one implementation on one device, with the parameters that it shows."""
-    device_name, implementation = timings[0].device, timings[0].implementation
+    device_name = timings[0].device
+    implementation = timings[0].implementation
     directions = [{kernel.expert_direction for kernel in timing.kernels} for timing in timings]
     ranges = dict(_FORWARD_RANGES)
     fixed = {"grouped_backward": 1.0}
     if any("forward" not in row_directions for row_directions in directions):
-        ranges, fixed = ranges | _BACKWARD_RANGES, {}
+        ranges = ranges | _BACKWARD_RANGES
+        fixed = {}
     if len(timings) >= _MIN_OVERLAP_ROWS:
         ranges["grouped_overlap"] = GROUPED_GEMM_RANGES["grouped_overlap"]
     sources = [timing.source for timing in timings]

@@ -39,7 +39,8 @@ HARNESS_RANGES = {
     "launch": range_in_unit("us", 4, 0.1, 200),
     "passes": ParamRange(1.0, 0.01, 20.0),
 }
-BF16_BYTES, FP32_BYTES = 2.0, 4.0
+BF16_BYTES = 2.0
+FP32_BYTES = 4.0
 
 
 def build_profile(device_name: str, rates: KernelRates, **options: str) -> Profile:

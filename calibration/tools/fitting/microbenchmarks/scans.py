@@ -25,7 +25,8 @@ ScanTiming = tuple[KernelWork, str, Seconds]
 
 def build_time_ratios(timings: Sequence[ScanTiming]) -> Callable[[ScanRate], Any]:
     """Return a function from a rate to each timing's predicted / measured time."""
-    names, rates = {name for _, name, _ in timings}, load_kernel_rates()
+    names = {name for _, name, _ in timings}
+    rates = load_kernel_rates()
     gpus = {name: harness.device_rates(name, harness.build_profile(name, rates)) for name in names}
 
     def predict(kernel: KernelWork, name: str, rate: ScanRate) -> Seconds:

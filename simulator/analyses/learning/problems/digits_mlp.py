@@ -91,7 +91,8 @@ def read_digits() -> tuple[FloatArray, IntArray]:
 
 def _split_weights(parameters: FloatArray) -> tuple[FloatArray, FloatArray]:
     """Return views of the two weight matrices, keeping any leading axes."""
-    batch_shape, split = parameters.shape[:-1], _NUM_PIXELS * _HIDDEN_SIZE
+    batch_shape = parameters.shape[:-1]
+    split = _NUM_PIXELS * _HIDDEN_SIZE
     hidden_weight = parameters[..., :split].reshape(*batch_shape, _NUM_PIXELS, _HIDDEN_SIZE)
     return hidden_weight, parameters[..., split:].reshape(*batch_shape, _HIDDEN_SIZE, _NUM_CLASSES)
 

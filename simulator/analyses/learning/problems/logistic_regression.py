@@ -13,7 +13,9 @@ import numpy as np
 
 from rehearsal.topologies.graphs.ragged_arrays import FloatArray, IntArray, segment_sum
 
-_NUM_FEATURES, _NUM_SAMPLES, _FEATURES_PER_SAMPLE = 1000, 4096, 20
+_NUM_FEATURES = 1000
+_NUM_SAMPLES = 4096
+_FEATURES_PER_SAMPLE = 20
 _WEIGHT_DECAY = 1e-4  # λ
 
 
@@ -51,7 +53,8 @@ class LogisticRegression:
     def gradients(self, parameters: FloatArray, samples: IntArray) -> FloatArray:
         """Return one gradient per row of `parameters` and `samples`, in one batched call."""
         row_offsets = _NUM_FEATURES * np.arange(len(samples))[:, None, None]
-        features, labels = row_offsets + self._features[samples], self._labels[samples]
+        features = row_offsets + self._features[samples]
+        labels = self._labels[samples]
         margins = labels * parameters.take(features).sum(axis=-1)
         errors = -labels / (1 + np.exp(margins)) / samples.shape[1]
         summed = segment_sum(

@@ -52,9 +52,11 @@ class AsynchronousGossip:
 
     def handle_event(self, event: ParameterEvent) -> None:
         """Start or apply a gradient, take a snapshot, or average a pair of workers."""
-        model, pending = self.models[event.worker], self._pending_gradients[event.worker]
+        model = self.models[event.worker]
+        pending = self._pending_gradients[event.worker]
         if event.kind == "pull":
-            start_step, model.num_steps = model.num_steps, model.num_steps + 1
+            start_step = model.num_steps
+            model.num_steps = model.num_steps + 1
             step = LocalSteps(
                 event.worker, start_step, model.num_steps, model.parameters, _return_gradient
             )

@@ -32,7 +32,8 @@ class ElasticAveraging:
 
     def __init__(self, task: TrainingTask) -> None:
         """Start the replicas and the centre from the same parameters."""
-        start, num_workers = task.problem.start, len(task.workers)
+        start = task.problem.start
+        num_workers = len(task.workers)
         self.num_updates = 0
         self.models = [ModelReplica(task, worker) for worker in task.workers]
         self.centre: FloatArray = start.copy()
@@ -53,7 +54,8 @@ class ElasticAveraging:
 
     def handle_event(self, event: ParameterEvent) -> None:
         """Read the centre, move the worker towards it, or add the worker's delta to it."""
-        worker, model = event.worker, self.models[event.worker]
+        worker = event.worker
+        model = self.models[event.worker]
         if event.kind == "pull" and self._has_centre:
             self._pulled_parameters[worker] = self.centre
         elif event.kind == "pull":

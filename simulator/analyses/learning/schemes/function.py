@@ -78,7 +78,8 @@ class FunctionTraining:
             self.num_updates += 1
 
     def _compute(self, rank: int, batch: Batch) -> None:
-        model, request = self.models[rank], batch.compute
+        model = self.models[rank]
+        request = batch.compute
         if request and request.kind == "gradient":
             request.data = model.compute_gradient()
         elif request:

@@ -40,8 +40,10 @@ class SynchronousGossip:
 
     def __init__(self, task: TrainingTask) -> None:
         """Start all replicas from the same parameters."""
-        exchange, graph = task.run.sync.exchange, build_gossip_graph(task.run)
-        self._is_push_sum, self._graph = exchange == "sgp", graph
+        exchange = task.run.sync.exchange
+        graph = build_gossip_graph(task.run)
+        self._is_push_sum = exchange == "sgp"
+        self._graph = graph
         self._sends_before_step = task.run.sync.prefetch > 0
         self._rounds = gossip_rounds(exchange, graph)
         self._num_receivers = [
@@ -64,13 +66,15 @@ class SynchronousGossip:
 
     def prefetch(self, worker: int, end_step: int) -> None:
         """Queue the worker's local steps up to `end_step` for batched gradient computation."""
-        model, state = self._models[worker], self.push_sum_states[worker]
+        model = self._models[worker]
+        state = self.push_sum_states[worker]
         model.parameters = state[:-1] / state[-1]
         model.prefetch(end_step)
 
     def handle_event(self, event: ParameterEvent) -> None:
         """Send the worker's parameters to its peers, or average in those it has received."""
-        worker, step = event.worker, event.steps
+        worker = event.worker
+        step = event.steps
         round_index = (step - 1) % len(self._rounds)
         if event.kind == "push":
             if not self._models[worker].is_prefetching:
@@ -87,7 +91,8 @@ class SynchronousGossip:
                 self._apply_local_step(worker, step)
             self._mixed_states[step].append(self.push_sum_states[worker])
             if len(self._mixed_states[step]) == len(self._models):
-                self._last_states, self.num_updates = self._mixed_states.pop(step), step
+                self._last_states = self._mixed_states.pop(step)
+                self.num_updates = step
 
     def _apply_local_step(self, worker: int, end_step: int) -> None:
         """Take the worker's local step and add the parameter change to its push-sum state."""

@@ -35,7 +35,8 @@ class PeriodicAveraging:
 
     def __init__(self, task: TrainingTask) -> None:
         """Split the parameters into the same separately averaged fragments as the simulated run."""
-        sync_config, start = task.run.sync, task.problem.start
+        sync_config = task.run.sync
+        start = task.problem.start
         self._sync_config = sync_config
         self._models = [ModelReplica(task, worker) for worker in task.workers]
         fragment_fractions = [fragment.fraction for fragment in get_parameter_chunks(task.run)]
@@ -67,7 +68,8 @@ class PeriodicAveraging:
 
     def handle_event(self, event: ParameterEvent) -> None:
         """Run the worker's local steps, then contribute to or receive an average."""
-        model, group_size = self._models[event.worker], self._group_size(event.steps)
+        model = self._models[event.worker]
+        group_size = self._group_size(event.steps)
         model.advance(event.steps)
         average_key = group_size, event.worker // group_size, event.target
         if event.kind == "join":
@@ -101,6 +103,7 @@ class PeriodicAveraging:
 
     def _group_size(self, step: int) -> int:
         """Return the number of workers that average together after `step`."""
-        sync_config, num_workers = self._sync_config, len(self._models)
+        sync_config = self._sync_config
+        num_workers = len(self._models)
         is_global = step // sync_config.period % sync_config.global_period == 0
         return num_workers if is_global else num_workers // (sync_config.groups or num_workers)

@@ -44,7 +44,8 @@ class ParameterServerSGD:
             has_local_updates: Whether a worker applies its own gradients between pulls.
             is_pull_blocking: Whether a worker waits for its pull to complete.
         """
-        sync_config, num_workers = task.run.sync, len(task.workers)
+        sync_config = task.run.sync
+        num_workers = len(task.workers)
         start = task.problem.start
         self.num_updates = 0
         self.shared_parameters: FloatArray = start.copy()
@@ -58,7 +59,8 @@ class ParameterServerSGD:
         self._is_pull_blocking = is_pull_blocking
         self._pulled: list[tuple[FloatArray, int] | None] = [None] * num_workers
         self._local_parameters = [start] * num_workers
-        self._step_counts, self._pulled_versions = [0] * num_workers, [0] * num_workers
+        self._step_counts = [0] * num_workers
+        self._pulled_versions = [0] * num_workers
         self._zero = 0 * start
         self._accumulated_gradients = [self._zero] * num_workers
         self._in_flight: list[deque[_Push]] = [deque() for _ in task.workers]

@@ -51,7 +51,8 @@ ALGORITHMS: Mapping[str, Callable[[TrainingTask], TrainingAlgorithm]] = {
 
 def iter_unsupported_settings(plan: Plan) -> Iterator[PlanIssue]:
     """Yield an issue for each setting of `plan` that `learn` does not support."""
-    sync_config, optimizer = plan.synchronization, plan.training.optimizer
+    sync_config = plan.synchronization
+    optimizer = plan.training.optimizer
     if sync_config.compression not in {None, "fp16", "bf16"}:
         hint = "remove the key, use fp16 or bf16, or write a scheme function with w.compress"
         yield _unsupported_issue("synchronization.compression", sync_config.compression, hint)

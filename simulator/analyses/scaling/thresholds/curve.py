@@ -53,16 +53,21 @@ class Curve:
         predict: Predict,
         changes: Mapping[str, Any] | None = None,
     ) -> None:
-        self.position, self.changes, self.key = position, changes or {}, axis.keys[0]
+        self.position = position
+        self.changes = changes or {}
+        self.key = axis.keys[0]
         self.at = {k: v for k, v in grid.settings[position].items() if k != self.key}
         self._kept = grid.kept.get(position, {})
-        self._predict, line = predict, grid.get_line(axis, position)
+        self._predict = predict
+        line = grid.get_line(axis, position)
         settings = {label: grid.settings[axis.move(position, label)][self.key] for label in line}
-        self._symbol, self._unit = "", 1.0
+        self._symbol = ""
+        self._unit = 1.0
         for label in reversed(line):
             match = re.fullmatch(r"\s*([\d.]+(?:e[-+]?\d+)?)\s*(\S*)\s*", str(settings[label]))
             if match and axis.numbers[label]:
-                self._symbol, self._unit = match[2], axis.numbers[label] / float(match[1])
+                self._symbol = match[2]
+                self._unit = axis.numbers[label] / float(match[1])
         # The plan decides, since a price of 2 is as continuous as one of 2.5.
         stored = [get_written_value(dict(p.plan), self.key) for p in line.values() if p.plan]
         self.is_count = {*map(type, [*stored, *settings.values()])} <= {int, type(None)}

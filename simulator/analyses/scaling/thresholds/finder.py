@@ -90,7 +90,8 @@ def _find_edges(curve: Curve, condition: Condition, spent: int = 0) -> Finding |
     margins = [margin for margin in map(condition.margin, curve.swept) if margin is not None]
     if not margins:
         return None
-    edges, holds = curve.list_edges(condition), margins[0] >= 0
+    edges = curve.list_edges(condition)
+    holds = margins[0] >= 0
     first = edges[: 1 if holds else 2]
     thresholds = tuple(
         curve.build_threshold(
@@ -158,7 +159,8 @@ def _pin_checkpointing(curve: Curve, build: Callable[..., Curve]) -> tuple[Curve
 
 def _find_crossing(curves: Sequence[Curve], quantity: Quantity) -> list[Finding]:
     """Find where the best of some curves changes; a lead within a tie does not count."""
-    overtaken, leader = [], None
+    overtaken = []
+    leader = None
     for x in curves[0].swept if len(curves) > 1 else ():
         ranks = {c: quantity.rank(c.get(x)) for c in curves if quantity.get(c.get(x)) is not None}
         best = min(ranks, key=ranks.__getitem__, default=leader)
@@ -176,7 +178,8 @@ def _find_crossing(curves: Sequence[Curve], quantity: Quantity) -> list[Finding]
     good, bad = max(edge for edge in curve.list_edges(condition) if edge[1] < edge[0] <= x)
     value = curve.solve(condition, good, bad)
     threshold = curve.build_threshold(condition, value, is_minimum=True, rival=rival)
-    has_range, is_only = quantity.name in conditions.RANGED_RATIOS, len(overtaken) == 1
+    has_range = quantity.name in conditions.RANGED_RATIOS
+    is_only = len(overtaken) == 1
     return [
         Finding("crossing", curve.position, False, (threshold,), has_range, is_only, rival.position)
     ]
@@ -205,7 +208,8 @@ def _find_knee(curve: Curve, *, is_size: bool) -> Finding | None:
     if not curve.is_count:
         # With diminishing returns, these two enclose the knee whatever the spacing of the sweep.
         following = min((x for x in curve.swept if x > value), default=value)
-        good, bad = max(value, following / 2), min(paying, value / 2)
+        good = max(value, following / 2)
+        bad = min(paying, value / 2)
         exact = conditions.stops_paying(curve, min_gain, doubles=True)
         # The sweep's own gains stand in for those at the ends, which would cost four predictions.
         ends = {good: margins[value], bad: margins[paying]}

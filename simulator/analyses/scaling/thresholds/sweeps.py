@@ -33,12 +33,15 @@ def add_thresholds(scalings: Sequence[ScalingData], *, fresh: bool) -> None:
 
 def _find_thresholds(scalings: Sequence[ScalingData], *, fresh: bool) -> tuple[Finding, ...]:
     baselines = Baselines(*(scaling.points for scaling in scalings))
-    view, executor = build_view(scalings, baselines=baselines), SweepExecutor(None)
-    grid, owners = view.grid, {id(point): each for each in scalings for point in each.points}
+    view = build_view(scalings, baselines=baselines)
+    executor = SweepExecutor(None)
+    grid = view.grid
+    owners = {id(point): each for each in scalings for point in each.points}
     evaluators = {id(s): PointEvaluator(s.plan, executor, is_fresh=fresh) for s in scalings}
 
     def vary(point: SweepPoint, changes: Mapping[str, Any]) -> SweepPoint:
-        scaling, settings = owners[id(point)], {**point.settings, **changes}
+        scaling = owners[id(point)]
+        settings = {**point.settings, **changes}
         request = build_request(scaling.plan, settings, scaling._method, (), weak=scaling.is_weak)  # noqa: SLF001 - hidden from users
         if isinstance(request, SweepPoint):
             return request
@@ -46,7 +49,8 @@ def _find_thresholds(scalings: Sequence[ScalingData], *, fresh: bool) -> tuple[F
         return varied
 
     def predict_at(position: Position, changes: Mapping[str, Any]) -> SweepPoint:
-        point, names = vary(grid.points[position], changes), {view.quantity.name}
+        point = vary(grid.points[position], changes)
+        names = {view.quantity.name}
         names = {limit.quantity.name for limit in view.limits} or names
         if (size := grid.size_axis) and names & {"efficiency", "speedup"}:
             smallest = find_reference(grid.get_line(size, position).values())

@@ -73,7 +73,8 @@ def describe_findings(
         (f for f in findings if f.kind != "crossing"), key=_measure_room, reverse=True
     ):
         with_value = [finding for finding in ranked[1:] if finding.thresholds]
-        kind, named = ranked[0].kind, [ranked[0], *(with_value or ranked[1:])[-1:]]
+        kind = ranked[0].kind
+        named = [ranked[0], *(with_value or ranked[1:])[-1:]]
         clauses = [_describe_curve(grid, axis, finding, limits) for finding in named]
         is_alike = len({*clauses}) == len({bool(each.thresholds) for each in ranked}) == 1
         if others and not (is_alike and ranked[1:]):
@@ -118,7 +119,8 @@ def _describe_curve(
     grid: SweepGrid, axis: SweepAxis, finding: Finding, limits: Sequence[Limit] = ()
 ) -> str:
     """Return a predicate such as `needs at least 10 nodes (16 is safe)`."""
-    line, words = grid.get_line(axis, finding.position), _WORDS[finding.kind]
+    line = grid.get_line(axis, finding.position)
+    words = _WORDS[finding.kind]
     valid = [key for key, point in line.items() if point.status in {"completed", "out_of_memory"}]
     first, last = valid[0], valid[-1]
     if not finding.thresholds:
@@ -225,7 +227,8 @@ def label_threshold(axis: SweepAxis, threshold: Threshold, curve: str) -> str:
 
 def describe_skipped(grid: SweepGrid, findings: Sequence[Finding]) -> list[str]:
     """Say why the value just beyond a threshold was not tried, if that leaves a large gap."""
-    axis, point = grid.numeric_axis, next((each.skipped for each in findings if each.skipped), None)
+    axis = grid.numeric_axis
+    point = next((each.skipped for each in findings if each.skipped), None)
     if not (axis and point):
         return []
     value = axis.name_value(point.settings[axis.keys[0]])

@@ -152,7 +152,8 @@ def _find_names(pattern: str) -> list[str]:
 
 def _add_expert_targets(settings: TrackedSettings, builder: PlanBuilder) -> None:
     """Add the routed experts, whose stacked weights PEFT targets as parameters."""
-    key, options = "model.adapter_matrices", ("lora_target_parameters", "target_parameters")
+    key = "model.adapter_matrices"
+    options = ("lora_target_parameters", "target_parameters")
     names = settings.get_list(*options)
     if names and all("experts." in name for name in names):
         targets = builder.values[key]
@@ -187,14 +188,16 @@ def read_stacked_experts(
     settings: TrackedSettings, defaults: FinetuningDefaults, builder: PlanBuilder
 ) -> None:
     """Account for transformers 5, whose experts are no `nn.Linear` modules."""
-    key, shape = "model.adapter_matrices", builder.build_shape()
+    key = "model.adapter_matrices"
+    shape = builder.build_shape()
     option = AXOLOTL.option_names["model.quantize_experts"]
     is_converted = settings.get_bool(option, "llama4_linearized_experts")
     if not (shape and shape.experts):
         return
     if "model.adapter_rank" in builder.values:
         builder.set("model.quantize_experts", is_converted or None)
-    stated, targets = settings.get_text(*LORA_TARGET_OPTIONS), builder.values.get(key)
+    stated = settings.get_text(*LORA_TARGET_OPTIONS)
+    targets = builder.values.get(key)
     if "shared_expert" in stated and isinstance(targets, list) and key not in builder.user_keys:
         names = [name for name in targets if name not in {"gate_proj", "up_proj", "down_proj"}]
         remark = "the shared expert's adapters are left out, as its names select all experts"

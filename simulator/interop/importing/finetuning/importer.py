@@ -266,7 +266,8 @@ def _read_precision(
     is_auto = str(settings.values.get("bf16")).lower() in {"auto", "full"}
     has_bf16 = bool(settings.get_raw("bf16")) if is_auto else settings.get_bool("bf16")
     # Read these even if bf16 decides, so that they are not reported as unused.
-    has_fp16, has_tf32 = settings.get_bool("fp16"), settings.get_bool("tf32")
+    has_fp16 = settings.get_bool("fp16")
+    has_tf32 = settings.get_bool("tf32")
     launcher_dtype = _DTYPES.get(settings.get_text("mixed_precision").removesuffix("-mixed"))
     if launcher_dtype is None and settings.get_text("mixed_precision"):
         builder.warn(settings.describe("mixed_precision"), "not a known precision")
@@ -388,7 +389,8 @@ def _infer_cluster(
             default_gpus_per_node = int(match[1])
             remark = "from the command in the config's comments"
         elif "single_device" in builder.source_text:
-            default_gpus_per_node, remark = 1, "the config is for a single device"
+            default_gpus_per_node = 1
+            remark = "the config is for a single device"
     if "cluster.devices_per_node" in builder.user_keys and defaults.is_config_driven:
         builder.set_default("cluster.nodes", 1, "")
     num_nodes = ceil(builder.get_int("parallelism.shard") / max(1, default_gpus_per_node))
@@ -414,7 +416,8 @@ def _read_batch(
     builder.guess("batch.micro", defaults.micro_batch_size, remark)
     micro_batch_size = builder.get_int("batch.micro")
     accumulation_steps = settings.get_int(ACCUMULATION_OPTION) or deepspeed_accumulation
-    global_batch_size, dp_size = settings.get_int(*GLOBAL_BATCH_OPTIONS), builder.dp_size
+    global_batch_size = settings.get_int(*GLOBAL_BATCH_OPTIONS)
+    dp_size = builder.dp_size
     if global_batch_size and not accumulation_steps:
         accumulation_steps = global_batch_size // max(1, micro_batch_size * dp_size)
     if defaults.local_batch_option and not accumulation_steps:

@@ -112,7 +112,8 @@ def guess_lora_from_count(
     settings: TrackedSettings, printed: PrintedJob, builder: PlanBuilder
 ) -> None:
     """Infer LoRA, its rank and its targets from the number of trainable parameters."""
-    count, values = printed.trainable_parameters, settings.values
+    count = printed.trainable_parameters
+    values = settings.values
     if not count or builder.has_user_model or (sizes := _build_shape_and_count(builder)) is None:
         return
     shape, num_parameters = sizes

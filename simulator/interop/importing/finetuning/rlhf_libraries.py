@@ -41,7 +41,8 @@ def _find_openrlhf_stage(words: Sequence[str]) -> str:
 
 
 def _translate_openrlhf(values: Mapping[str, Any], stage: str) -> dict[str, Any]:
-    names, defaults = OPENRLHF.finetuning.trainer_names, OPENRLHF.finetuning.option_values
+    names = OPENRLHF.finetuning.trainer_names
+    defaults = OPENRLHF.finetuning.option_values
     # The other trainers have other default lengths.
     settings = {k: v for k, v in defaults.items() if stage == "sft" or k != "max_len"}
     for name, value in values.items():
@@ -57,7 +58,8 @@ def _translate_openrlhf(values: Mapping[str, Any], stage: str) -> dict[str, Any]
 
 
 def _translate_verl(values: Mapping[str, Any], *, is_engine_trainer: bool) -> dict[str, Any]:
-    names, defaults = VERL.finetuning.trainer_names, VERL.finetuning.option_values
+    names = VERL.finetuning.trainer_names
+    defaults = VERL.finetuning.option_values
     settings: dict[str, Any] = {
         **defaults,
         **{names.get(name, name): values[name] for name in values},

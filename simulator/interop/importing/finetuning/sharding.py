@@ -70,7 +70,8 @@ def read_parallel_sizes(settings: TrackedSettings, builder: PlanBuilder) -> None
     elif ring_cp_size and ring_cp_size > 1:
         builder.set("parallelism.context", ring_cp_size)
         builder.set("parallelism.context_method", to_plan_value(TORCH_CP_METHODS, method))
-    length, cp_size = builder.get_int("model.sequence_length", 0), ulysses_size or ring_cp_size or 1
+    length = builder.get_int("model.sequence_length", 0)
+    cp_size = ulysses_size or ring_cp_size or 1
     if padding := -length % cp_size:
         builder.set("model.sequence_length", length + padding, "padded for context parallelism")
 
@@ -121,7 +122,8 @@ def read_data_parallel_backend(
         builder.set("parallelism.gather", "model", "FSDP has no auto-wrap policy")
         if is_zero_2:  # the root is sharded between steps, as under ZeRO-3
             builder.set("parallelism.fsdp_version", 1)
-            is_zero_2, reshard = False, "false"
+            is_zero_2 = False
+            reshard = "false"
     builder.set("parallelism.zero", 2 if is_zero_2 else 3)
     # An accelerate config without a version gets FSDP1.
     version = settings.get_int(ACCELERATE_OPTIONS["parallelism.fsdp_version"]) or (
@@ -151,7 +153,8 @@ def read_data_parallel_backend(
 
 def _wraps_only_root(settings: TrackedSettings, transformers: Releases) -> bool:
     """Return whether FSDP lacks a policy. Before 5.10, the Trainer set one only for `auto_wrap`."""
-    name, options = ACCELERATE_OPTIONS["wrap_policy"], settings.get_text("fsdp")
+    name = ACCELERATE_OPTIONS["wrap_policy"]
+    options = settings.get_text("fsdp")
     if policy := settings.values.get(name):  # another policy stays unread, and may get a warning
         return str(policy).lower() == "no_wrap" and bool(settings.get_text(name))
     if options:

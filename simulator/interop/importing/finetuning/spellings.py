@@ -249,7 +249,8 @@ def note_spellings(renamed: Mapping[str, str], builder: PlanBuilder) -> None:
     for key, name in renamed.items():
         if key not in builder.values or key in builder.user_keys or builder.is_guess(key):
             continue
-        value, note = builder.values[key], builder.notes.get(key)
+        value = builder.values[key]
+        note = builder.notes.get(key)
         if _AMBIGUOUS_BATCH.fullmatch(name):
             meaning = "per GPU" if key == "batch.micro" else "over all GPUs"
             remark = f"the program's {name} is read as the batch size {meaning}"

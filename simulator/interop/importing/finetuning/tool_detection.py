@@ -86,7 +86,8 @@ def guess_trl_defaults(releases: Releases, settings: TrackedSettings, builder: P
     builder.guess("training.precision", "bf16", remark)
     if TRL.finetuning.has_checkpointing and releases.end > _TRL_CHECKPOINTING_SINCE:
         builder.guess("parallelism.recompute", "full", remark)
-    key, shape = "model.adapter_matrices", builder.build_shape()
+    key = "model.adapter_matrices"
+    shape = builder.build_shape()
     has_default_targets = builder.is_guess(key) and not settings.values.keys() & LORA_TARGET_OPTIONS
     if has_default_targets and shape and (targets := TRL.finetuning.select_lora_targets(shape)):
         builder.replace_with_guess(key, list(targets), "PEFT's default for most models")
@@ -101,7 +102,8 @@ def read_tool(
 ) -> None:
     """Set `training.tool` to the job's release, which in TRL decides whether it holds logits."""
     newest, *earlier = [tool] if tool.superseded_in else list_records(tool, releases)
-    key, has_liger = "model.fused_loss", builder.values.get("model.kernels") == "liger"
+    key = "model.fused_loss"
+    has_liger = builder.values.get("model.kernels") == "liger"
     if tool is TRL:
         if builder.is_guess(key):
             builder.unset(key)

@@ -54,7 +54,8 @@ def read_evaluation(
     settings: TrackedSettings, defaults: FinetuningDefaults, builder: PlanBuilder
 ) -> None:
     """Set `batch.evaluation` if the job evaluates without generating, as RL would."""
-    values, key = settings.values, "batch.evaluation"
+    values = settings.values
+    key = "batch.evaluation"
     conditions = defaults.evaluation_conditions
     is_off = any(all(_OFF.fullmatch(str(values.get(n, ""))) for n in names) for names in conditions)
     if is_off or builder.values.get("training.objective") in RL_OBJECTIVES:
@@ -94,7 +95,8 @@ def _read_classifier(
 
 def _read_fake_quantization(settings: TrackedSettings, builder: PlanBuilder) -> None:
     """Read the quantization-aware training (QAT) of torchtune and Axolotl."""
-    quantizer, config = settings.get_text("quantizer._component_"), settings.get_text("qat")
+    quantizer = settings.get_text("quantizer._component_")
+    config = settings.get_text("qat")
     if "qat" in quantizer or config.startswith("{"):
         has_activations = "dynact" in quantizer or "activation_dtype': '" in config
         scope = "weights-and-activations" if has_activations else "weights"

@@ -17,8 +17,11 @@ from rehearsal.simulator.interop.importing.plan_builder import PlanBuilder
 from rehearsal.simulator.interop.importing.tracked_settings import TrackedSettings
 from rehearsal.simulator.planning.libraries.tool_record import FinetuningDefaults
 
-_IMAGES, _PIXELS, _TILES = "model.images_per_sample", "model.image_pixels", "model.image_tiles"
-_ENCODER, _PROJECTOR = "model.freeze_vision_encoder", "model.freeze_projector"
+_IMAGES = "model.images_per_sample"
+_PIXELS = "model.image_pixels"
+_TILES = "model.image_tiles"
+_ENCODER = "model.freeze_vision_encoder"
+_PROJECTOR = "model.freeze_projector"
 _LANGUAGE_MODEL = "model.freeze_language_model"
 _FREEZE_OPTIONS = {
     _ENCODER: ("freeze_vision_tower", "freeze_vit", "freeze_backbone", "freeze_mm_modules"),
@@ -73,7 +76,8 @@ def read_vision(
     for key, value in is_frozen.items():
         if value or (defaults.freezes_vision and key != _LANGUAGE_MODEL):
             builder.set(key, value)
-    encoder, limit = shape.vision, settings.get_int("max_num", "max_dynamic_patch", "max_patches")
+    encoder = shape.vision
+    limit = settings.get_int("max_num", "max_dynamic_patch", "max_patches")
     if encoder.max_tiles == 1:
         builder.set(_PIXELS, max_pixels, "the job's limit; smaller images take less")
     elif is_tiled is False:
@@ -82,7 +86,8 @@ def read_vision(
         limit = limit or encoder.max_tiles
         note = "the job's limit, with the thumbnail; the aspect ratio may give fewer"
         builder.set(_TILES, limit + (limit > 1), note)
-    num_images, pixels = builder.get_int(_IMAGES), builder.get_int(_PIXELS, encoder.default_pixels)
+    num_images = builder.get_int(_IMAGES)
+    pixels = builder.get_int(_PIXELS, encoder.default_pixels)
     num_tokens = VisionInput(encoder, num_images, pixels, builder.get_int(_TILES, 0)).tokens
     for key in ("model.sequence_length", "rollout.prompt_length", "batch.mean_length"):
         length = builder.get_int(key, 0)
@@ -92,9 +97,11 @@ def read_vision(
             remark = f"{length} tokens of text, and {num_tokens} of images"
             builder.replace_with_guess(key, length + num_tokens, remark)
             continue
-        size_key, size = _PIXELS, length // 2 // num_images * encoder.pixels_per_token
+        size_key = _PIXELS
+        size = length // 2 // num_images * encoder.pixels_per_token
         if encoder.max_tiles > 1:
-            size_key, size = _TILES, max(1, size // encoder.tile_size**2)
+            size_key = _TILES
+            size = max(1, size // encoder.tile_size**2)
         builder.unset(size_key)
         builder.guess(size_key, size, f"half of a sample, which cannot hold {num_tokens} tokens")
 
@@ -105,7 +112,8 @@ def _read_frozen_parts(settings: TrackedSettings, defaults: FinetuningDefaults) 
     freezes_vision = defaults.freezes_vision or bool(targets_text_only)
     is_frozen = {}
     for key, options in _FREEZE_OPTIONS.items():
-        flag, is_tuned = settings.get_bool(*options), settings.get_bool(_TUNE_OPTIONS[key])
+        flag = settings.get_bool(*options)
+        is_tuned = settings.get_bool(_TUNE_OPTIONS[key])
         default = (freezes_vision and key != _LANGUAGE_MODEL) if is_tuned is None else not is_tuned
         is_frozen[key] = default if flag is None else flag
     return is_frozen

@@ -34,7 +34,8 @@ def to_megatron_options(values: Mapping[str, Any], *, has_defaults: bool = False
     """Return fields as a Megatron-LM command line, in which boolean flags have no value."""
     words = []
     for name, value in values.items():
-        option, text = f"--{get_option_name(name)}", str(value)
+        option = f"--{get_option_name(name)}"
+        text = str(value)
         if text.lower() == "false":
             words += [f"--{_NEGATED_OPTIONS[name]}"] if name in _NEGATED_OPTIONS else []
         elif text in {"None", "[]"}:

@@ -29,10 +29,8 @@ def read_moe_software(options: CommandOptions, builder: PlanBuilder, *, is_legac
             "parallelism.expert_imbalance=1",
         )
     )
-    dispatcher, has_ep = (
-        _read_dispatcher(options, builder),
-        builder.get_int("parallelism.expert") > 1,
-    )
+    dispatcher = _read_dispatcher(options, builder)
+    has_ep = builder.get_int("parallelism.expert") > 1
     if not has_ep and not builder.has_experts():
         return
     capacity_factor = options.get_float(MEGATRON_OPTIONS["model.capacity_factor"])
@@ -80,7 +78,8 @@ def _read_dispatcher(options: CommandOptions, builder: PlanBuilder) -> str | Non
     """Return the value of `training.moe_dispatcher`, or None if no option selects one."""
     backend_option, deepep_flag = MEGATRON_OPTIONS.accepted("parallelism.expert_neighbours")
     kind = options.get_text(MEGATRON_OPTIONS["training.moe_dispatcher"])
-    backend, has_flag = options.get_text(backend_option), options.has(deepep_flag)
+    backend = options.get_text(backend_option)
+    has_flag = options.has(deepep_flag)
     if kind not in {None, "flex"}:
         return "allgather" if kind == "allgather" else "nccl"
     if backend in DEEPEP_DISPATCHERS:
@@ -119,7 +118,8 @@ def read_optimizer_offload(options: CommandOptions, builder: PlanBuilder) -> Non
 
 def read_fp8_param_gather(options: CommandOptions, builder: PlanBuilder) -> None:
     """Read whether weights are stored in FP8; leave the option unread where it is not modelled."""
-    key, values = "training.fp8_param_gather", builder.values
+    key = "training.fp8_param_gather"
+    values = builder.values
     is_fp8 = values.get("training.precision") in MEGATRON_FP8_RECIPES
     if is_fp8 and values.get("parallelism.zero") == 1 and "model.adapter_rank" not in values:
         builder.set(key, options.has(MEGATRON_OPTIONS[key]) or None)

@@ -50,7 +50,8 @@ def read_llama_factory_on_megatron(
 ) -> None:
     """Fill in a plan from Trainer's batch options and Megatron-Core's fields."""
     stated_size = infer_launch_size(launch, builder) if launch else ClusterSize()
-    stated, defaults = merge_values(files, launch), LLAMA_FACTORY.finetuning
+    stated = merge_values(files, launch)
+    defaults = LLAMA_FACTORY.finetuning
     is_bridge = _is_set(_BRIDGE_VARIABLE, launch) or bool(_BRIDGE_OPTIONS & stated.keys())
     values: dict[str, Any] = {
         "micro_batch_size": defaults.micro_batch_size,

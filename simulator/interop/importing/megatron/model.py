@@ -255,7 +255,8 @@ def _read_vocabulary(options: CommandOptions, builder: PlanBuilder, program: str
     if padded_size:
         builder.set("model.vocabulary", padded_size)
         return
-    vocab_size, note = options.get_int(*MEGATRON_OPTIONS.accepted("model.vocabulary")), ""
+    vocab_size = options.get_int(*MEGATRON_OPTIONS.accepted("model.vocabulary"))
+    note = ""
     type_options = ("patch-tokenizer-type", "tokenizer-type")
     tokenizer_type = (options.get_text(*type_options) or "").lower()
     file_options = ("tokenizer-model", "tokenizer-name-or-path", "vocab-file")

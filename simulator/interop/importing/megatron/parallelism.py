@@ -73,7 +73,8 @@ def read_parallelism(options: CommandOptions, builder: PlanBuilder) -> None:
 
 
 def _read_pipeline(options: CommandOptions, builder: PlanBuilder) -> None:
-    pp_size, num_layers = builder.get_int("parallelism.pipeline"), builder.count_layers()
+    pp_size = builder.get_int("parallelism.pipeline")
+    num_layers = builder.count_layers()
     layers_per_virtual_stage = options.get_int("num-layers-per-virtual-pipeline-stage")
     num_virtual_stages = options.get_int(*MEGATRON_OPTIONS.accepted("parallelism.virtual_stages"))
     counts_embedding_and_loss = tuple(
@@ -143,10 +144,8 @@ def _parse_pipeline_layout(layout: str) -> list[int]:
 
 def read_group_sizes(options: CommandOptions, builder: PlanBuilder) -> None:
     """Fill in the size of the ZeRO shard group, which needs the cluster size."""
-    tp_size, pp_size = (
-        builder.get_int("parallelism.tensor"),
-        builder.get_int("parallelism.pipeline"),
-    )
+    tp_size = builder.get_int("parallelism.tensor")
+    pp_size = builder.get_int("parallelism.pipeline")
     num_replicas = builder.num_gpus // (tp_size * pp_size)
     if builder.get_int("parallelism.zero", 0):
         num_optimizer_instances = (

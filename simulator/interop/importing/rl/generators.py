@@ -59,8 +59,10 @@ def read_engine(options: ToolOptions) -> None:
 
 def _read_context_length(options: ToolOptions) -> None:
     """Set the length that vLLM's KV cache must hold, or warn that it is unknown."""
-    builder, key = options.builder, "rollout.max_context_length"
-    length, uses_vllm = options.get_int(key), options.get_text("engine") in {"", "vllm"}
+    builder = options.builder
+    key = "rollout.max_context_length"
+    length = options.get_int(key)
+    uses_vllm = options.get_text("engine") in {"", "vllm"}
     builder.set(key, length if uses_vllm else None)
     if length or not uses_vllm or not options.tool.rl.serves_whole_context:
         return

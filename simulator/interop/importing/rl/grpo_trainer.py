@@ -75,7 +75,8 @@ def read_grpo_objective(options: ToolOptions) -> None:
 
 
 def _guess_trl_defaults(options: ToolOptions) -> None:
-    builder, key = options.builder, "rollout.max_response_length"
+    builder = options.builder
+    key = "rollout.max_response_length"
     if options.get_float("kl_coefficient") is None and options.releases.end > _NO_KL_TERM_SINCE:
         remark = "TRL's default beta is 0 in recent versions; in 0.18, it was 0.04"
         builder.guess("training.reference_model", False, remark)
@@ -93,9 +94,12 @@ def read_grpo_rollout(
         has_global_batch: Whether the job states its batch, and counts its steps per generation, by
             optimizer updates instead of micro-batches.
     """
-    settings, builder = options.settings, options.builder
-    has_vllm, group_key = options.get_bool("vllm"), "rollout.samples_per_prompt"
-    group_size, old_dp_size = options.get_count(group_key), builder.dp_size
+    settings = options.settings
+    builder = options.builder
+    has_vllm = options.get_bool("vllm")
+    group_key = "rollout.samples_per_prompt"
+    group_size = options.get_count(group_key)
+    old_dp_size = builder.dp_size
     _fit_guessed_gpus(group_size, builder)
     if has_vllm:
         _read_vllm(options, launch)
@@ -133,15 +137,18 @@ def read_grpo_rollout(
 
 
 def _read_padding(options: ToolOptions, samples_per_rank: int) -> None:
-    padding, note = "none" if options.get_bool("batch.padding=none") else "longest", ""
+    padding = "none" if options.get_bool("batch.padding=none") else "longest"
+    note = ""
     if options.tool.family == TRL.family and select_grpo_padding(samples_per_rank) == "max-length":
-        padding, note = "max-length", "each rank pads all its responses to their longest"
+        padding = "max-length"
+        note = "each rank pads all its responses to their longest"
     options.builder.set("batch.padding", padding, note)
 
 
 def _read_offload(options: ToolOptions) -> None:
     """Read what leaves the GPU between phases. The options only apply to a colocated vLLM."""
-    builder, sleep = options.builder, options.get_text("rollout.sleep")
+    builder = options.builder
+    sleep = options.get_text("rollout.sleep")
     moves_models = options.get_bool("rollout.offload=weights")
     plan_keys.read_offload(options, *(["reference"] if moves_models else []))
     if builder.get_int("rollout.gpus", 0) or not options.get_bool("vllm"):
@@ -168,7 +175,8 @@ def _rescale_batch(old_ranks: int, new_ranks: int, builder: PlanBuilder) -> None
 
 def _fit_guessed_gpus(group_size: int, builder: PlanBuilder) -> None:
     """Raise a guess of one GPU until `num_generations` divides the batch, as TRL requires."""
-    key, num_gpus = "cluster.devices_per_node", prod(_get_cluster_size(builder))
+    key = "cluster.devices_per_node"
+    num_gpus = prod(_get_cluster_size(builder))
     min_gpus = group_size // gcd(group_size, builder.get_int("batch.global"))
     if builder.is_guess(key) and num_gpus == 1 and min_gpus > 1:
         remark = f"the fewest GPUs whose batch holds groups of {group_size}"
@@ -176,7 +184,8 @@ def _fit_guessed_gpus(group_size: int, builder: PlanBuilder) -> None:
 
 
 def _read_vllm(options: ToolOptions, launch: LaunchCommand | None) -> None:
-    builder, mode = options.builder, options.get_text("vllm_mode")
+    builder = options.builder
+    mode = options.get_text("vllm_mode")
     servers = launch.vllm_servers if launch else []
     names_server = any(name in options.settings.values for name in _SERVER_OPTIONS)
     has_server = servers or names_server or options.releases.end <= _COLOCATED_SINCE
@@ -217,7 +226,8 @@ def _add_server_gpus(launch: LaunchCommand | None, builder: PlanBuilder) -> int:
 
     If the user has set the cluster size, the server takes its GPUs from the trainer instead.
     """
-    size, num_gpus = _get_cluster_size(builder), builder.get_int("rollout.gpus", 0)
+    size = _get_cluster_size(builder)
+    num_gpus = builder.get_int("rollout.gpus", 0)
     if num_gpus < 1:
         return prod(size)
     if builder.user_keys.intersection(_SIZE_KEYS):

@@ -97,7 +97,8 @@ def _merge_parents(config: InputFile, files: JobFiles, visited: list[Path]) -> d
     if len(visited) > _MAX_CONFIGS:
         problem = f"inherits from itself, or from more than {_MAX_CONFIGS} configs"
         raise file_error(visited[0], problem, "check its `defaults`")
-    content, merged = dict(config.content), dict[str, Any]()
+    content = dict(config.content)
+    merged = dict[str, Any]()
     names = content.pop("defaults", None) or []
     for name in map(str, names if isinstance(names, list) else [names]):
         sibling = config.path.parent / name
@@ -121,7 +122,8 @@ def _merge(base: Mapping[str, Any], changes: Mapping[str, Any]) -> dict[str, Any
 
 
 def _read_samples(options: ToolOptions, table: str) -> None:
-    settings, builder = options.settings, options.builder
+    settings = options.settings
+    builder = options.builder
     plan_keys.read_step_size(options)
     builder.set("batch.global", options.get_count("batch.global"))
     plan_keys.read_lengths(options)
@@ -159,7 +161,8 @@ def _read_dtensor(settings: OmegaConfSettings, builder: PlanBuilder) -> None:
 
 
 def _read_shard_group(options: ToolOptions) -> None:
-    builder, num_groups = options.builder, options.get_int("shard_groups") or 1
+    builder = options.builder
+    num_groups = options.get_int("shard_groups") or 1
     if num_groups > 1:
         num_gpus = builder.num_gpus - builder.get_int("rollout.gpus", 0)
         num_replicas = num_gpus // builder.get_int("parallelism.tensor")
@@ -197,7 +200,8 @@ def _read_megatron(settings: OmegaConfSettings, builder: PlanBuilder) -> None:
 
 
 def _read_micro_batches(options: ToolOptions) -> None:
-    builder, size = options.builder, options.get_count("batch.micro")
+    builder = options.builder
+    size = options.get_count("batch.micro")
     if options.get_bool("sorted_batches") and "batch.micro" not in builder.user_keys:
         # These hold samples of similar length, so they have little padding too.
         builder.set("batch.max_tokens", options.get_count("sorted_batch_tokens"))
@@ -207,7 +211,8 @@ def _read_micro_batches(options: ToolOptions) -> None:
 
 
 def _read_engine(options: ToolOptions) -> None:
-    settings, name = options.settings, f"{GENERATION}backend"
+    settings = options.settings
+    name = f"{GENERATION}backend"
     backend = settings.get_text(name) or "vllm"
     if backend != "vllm":
         options.builder.warn(settings.describe(name), "modelled as vLLM")
@@ -231,7 +236,8 @@ def _read_megatron_engine_layout(settings: TrackedSettings) -> dict[str, int | N
 
 
 def _read_placement(options: ToolOptions, table: str) -> None:
-    settings, builder = options.settings, options.builder
+    settings = options.settings
+    builder = options.builder
     size = ClusterSize(*map(options.get_count, ("cluster.nodes", "cluster.devices_per_node")))
     generators.set_cluster(size, builder)
     if settings.get_bool(f"{GENERATION}colocated.enabled") is not False:

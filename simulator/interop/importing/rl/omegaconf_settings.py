@@ -57,7 +57,8 @@ def _evaluate(resolver: str | None, arguments: str, values: Mapping[str, Any]) -
         if first in values:
             return _make_references_absolute(str(values[first]), first)
         return second or None
-    a, b = parse_float(first), parse_float(second)
+    a = parse_float(first)
+    b = parse_float(second)
     if a is None or b is None:
         return None
     results = {"add": a + b, "mul": a * b, "max": max(a, b), "div": b and a / b}

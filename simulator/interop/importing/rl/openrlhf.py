@@ -72,7 +72,8 @@ def read_openrlhf(files: JobFiles, launch: LaunchCommand, builder: PlanBuilder) 
 
 
 def _read_objective(options: ToolOptions, *, shares_gpus: bool) -> None:
-    builder, estimator = options.builder, options.get_text("estimator")
+    builder = options.builder
+    estimator = options.get_text("estimator")
     has_critic = estimator == "gae"
     builder.set("training.objective", "ppo" if has_critic else "grpo", f"advantages by {estimator}")
     if has_critic and not shares_gpus:
@@ -113,7 +114,8 @@ def _read_generators(options: ToolOptions, trainer: ClusterSize, launch: LaunchC
     builder = options.builder
     generators.read_engine(options)
     num_gpus = (options.get_int("engines") or 0) * options.get_count("rollout.tensor")
-    is_async, sleeps = options.get_bool("asynchronous"), options.get_bool("rollout.sleep")
+    is_async = options.get_bool("asynchronous")
+    sleeps = options.get_bool("rollout.sleep")
     if num_gpus and (is_async or not options.get_bool("colocate")):
         generators.set_separate_gpus(trainer, ClusterSize.from_gpu_count(num_gpus), launch, builder)
         if is_async:

@@ -31,8 +31,10 @@ def read_step_size(options: ToolOptions) -> tuple[int, int]:
 
 def read_lengths(options: ToolOptions) -> None:
     """Set the longest response from the job's limits, and guess the mean lengths unless set."""
-    builder, key = options.builder, "rollout.max_response_length"
-    prompt_limit, sample_limit = options.get_int("prompt_limit"), options.get_int("sample_limit")
+    builder = options.builder
+    key = "rollout.max_response_length"
+    prompt_limit = options.get_int("prompt_limit")
+    sample_limit = options.get_int("sample_limit")
     if sample_limit and (prompt_limit or sample_limit) >= sample_limit - 1:
         # The limit of a whole sample says little about the prompts, unless it is short.
         is_short = sample_limit < _MAX_TO_MEAN_RATIO * _DEFAULT_PROMPT_LENGTH
@@ -87,7 +89,8 @@ def read_token_budget(options: ToolOptions, num_gpus: int) -> bool:
     Args:
         num_gpus: The GPUs whose budgets add up to that of a micro-batch.
     """
-    builder, key = options.builder, "batch.max_tokens"
+    builder = options.builder
+    key = "batch.max_tokens"
     options.get_raw(key)  # mark as read: it has no effect on other micro-batches
     if options.get_bool("dynamic_batches") and "batch.micro" not in builder.user_keys:
         builder.set(key, options.get_count(key) * num_gpus)

@@ -121,7 +121,8 @@ def _read_samples(options: ToolOptions, megatron: CommandOptions) -> None:
 
 
 def _read_objective(options: ToolOptions) -> None:
-    builder, estimator = options.builder, options.get_text("estimator")
+    builder = options.builder
+    estimator = options.get_text("estimator")
     objective = "ppo" if estimator == "ppo" else "grpo"
     builder.set("training.objective", objective, f"advantages by {estimator}")
     kl_terms = (options.get_bool("kl_loss"), options.get_float("kl_coefficient"))
@@ -132,7 +133,8 @@ def _read_objective(options: ToolOptions) -> None:
 def _read_generators(
     options: ToolOptions, trainer: ClusterSize, launch: LaunchCommand | None
 ) -> None:
-    builder, settings = options.builder, options.settings
+    builder = options.builder
+    settings = options.settings
     generators.read_engine(options)
     if suffix := _QUANTIZED_SUFFIX.search(options.get_text("model.name")):
         builder.guess("rollout.quantization", suffix[1], "from the name of the checkpoint")

@@ -62,7 +62,8 @@ class ToolOptions:
 
     def get_count(self, key: str) -> int:
         """Return an option as a positive integer, or record a plan error if it is none."""
-        count, stated = self.get_int(key), parse_int(self.get_raw(key))
+        count = self.get_int(key)
+        stated = parse_int(self.get_raw(key))
         if count is None or (stated is not None and stated < 1):
             problem = "is missing or unknown" if stated is None else f"is {stated}"
             name = self.describe(key).partition(" = ")[0]

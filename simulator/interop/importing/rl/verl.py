@@ -114,7 +114,8 @@ def _find_mode(options: ToolOptions, entry_point: str) -> str:
 
 
 def _read_samples(options: ToolOptions, mode: str, files: JobFiles) -> None:
-    builder, mini_batch = options.builder, options.get_count("prompts_per_update")
+    builder = options.builder
+    mini_batch = options.get_count("prompts_per_update")
     if mode == "fully_async":
         group_size = options.get_count("rollout.samples_per_prompt")
         num_updates = options.get_count("batches_per_update") * options.get_count(
@@ -147,7 +148,8 @@ def _read_samples(options: ToolOptions, mode: str, files: JobFiles) -> None:
 
 
 def _read_objective(options: ToolOptions) -> None:
-    builder, estimator = options.builder, options.get_text("estimator")
+    builder = options.builder
+    estimator = options.get_text("estimator")
     has_critic = options.settings.get_bool("critic.enable")
     has_critic = estimator == "gae" if has_critic is None else has_critic
     builder.set("training.objective", "ppo" if has_critic else "grpo", f"advantages by {estimator}")
@@ -167,7 +169,8 @@ def _read_objective(options: ToolOptions) -> None:
 
 
 def _check_critic(options: ToolOptions) -> None:
-    settings, builder = options.settings, options.builder
+    settings = options.settings
+    builder = options.builder
     if settings.get_raw("critic.model.path") not in (None, options.get_raw("model.name")):
         builder.warn(settings.describe("critic.model.path"), "the critic gets the policy's size")
     is_unpadded = settings.get_bool("critic.model.use_remove_padding")
@@ -192,7 +195,8 @@ def _read_model(options: ToolOptions, files: JobFiles) -> None:
 
 
 def _read_placement(options: ToolOptions, mode: str, launch: LaunchCommand | None) -> None:
-    builder, trainer = options.builder, generators.read_size(options, "trainer")
+    builder = options.builder
+    trainer = generators.read_size(options, "trainer")
     sleeps = options.get_bool("rollout.sleep") or options.releases.end <= _SLEEP_OPTION_SINCE
     if mode == "separate_async":
         gpus_per_node = options.get_int("standalone_gpus_per_node") or trainer.gpus_per_node
@@ -213,7 +217,8 @@ def _read_placement(options: ToolOptions, mode: str, launch: LaunchCommand | Non
 
 
 def _read_staleness(options: ToolOptions, mode: str) -> None:
-    builder, key = options.builder, "rollout.max_staleness"
+    builder = options.builder
+    key = "rollout.max_staleness"
     if mode == "one_step_off":
         builder.set(key, 1, "one step off")
     elif mode != "sync":
@@ -229,7 +234,8 @@ def _read_staleness(options: ToolOptions, mode: str) -> None:
 
 
 def _read_fsdp(options: ToolOptions, strategy: str) -> None:
-    settings, builder = options.settings, options.builder
+    settings = options.settings
+    builder = options.builder
     if strategy not in {"", "dp", "fsdp", "fsdp2"}:
         builder.warn(f"strategy = {strategy}", "modelled as FSDP")
     is_fsdp2 = "fsdp2" in {strategy, settings.get_text(f"{FSDP}strategy")}
@@ -262,7 +268,8 @@ def _read_fsdp(options: ToolOptions, strategy: str) -> None:
 
 
 def _read_fsdp_precision(options: ToolOptions) -> None:
-    builder, key = options.builder, "training.gradient_precision"
+    builder = options.builder
+    key = "training.gradient_precision"
     dtype = options.get_text(key)
     builder.set(key, plan_keys.PRECISIONS.get(dtype, dtype or None))
     if dtype := options.settings.get_text(f"{FSDP}mixed_precision.param_dtype"):
@@ -287,7 +294,8 @@ def _read_reduction(options: ToolOptions) -> None:
 
 
 def _read_megatron(options: ToolOptions) -> None:
-    builder, key = options.builder, "parallelism.recompute"
+    builder = options.builder
+    key = "parallelism.recompute"
     builder.set("training.library", MEGATRON_LIBRARY)
     # Older versions have this switch in place of Megatron-Core's options.
     if options.is_stated(key) and options.get_bool(key):
@@ -304,7 +312,8 @@ def _count_trainer_gpus(builder: PlanBuilder) -> int:
 
 
 def _read_micro_batches(options: ToolOptions, *, is_megatron: bool) -> None:
-    settings, builder = options.settings, options.builder
+    settings = options.settings
+    builder = options.builder
     dp_size = max(_count_trainer_gpus(builder) // builder.gpus_per_replica, 1)
     total_size = settings.get_int(f"{ACTOR}ppo_micro_batch_size") or 0
     builder.set("batch.micro", options.get_int("batch.micro") or total_size // dp_size or None)

@@ -89,7 +89,8 @@ class _Expression:
         if len(text) > _MAX_EXPRESSION_LENGTH:
             raise SyntaxError
         self.tokens: list[str] = ["", "", *reversed(_TOKEN.findall(text))]  # the next one is last
-        self.lookup, self.assign = lookup, assign
+        self.lookup = lookup
+        self.assign = assign
         self.is_skipping = False  # in the operand that `?:`, `&&` or `||` does not evaluate
 
     def evaluate(self) -> int | None:
@@ -113,7 +114,8 @@ class _Expression:
 
     def _parse_assignment(self) -> int | None:
         if self.tokens[-1].isidentifier() and (match := _ASSIGNMENT.fullmatch(self.tokens[-2])):
-            name, _ = self.tokens.pop(), self.tokens.pop()
+            name = self.tokens.pop()
+            _ = self.tokens.pop()
             value = self._parse_assignment()
             return self._store(
                 name, _apply(match[1], self._load(name), value) if match[1] else value
@@ -127,7 +129,8 @@ class _Expression:
         return None if condition is None else if_true if condition else if_false
 
     def _parse_operand(self, parse: Callable[[], int | None], *, is_skipped: bool) -> int | None:
-        was_skipping, self.is_skipping = self.is_skipping, self.is_skipping or is_skipped
+        was_skipping = self.is_skipping
+        self.is_skipping = self.is_skipping or is_skipped
         value = parse()
         self.is_skipping = was_skipping
         return 0 if is_skipped else value

@@ -109,10 +109,13 @@ def _set_options(operands: list[str], scope: ShellScope) -> None:
 
 def _read(words: Sequence[str], scope: ShellScope, stdin: str | None) -> None:
     """Apply `read`, whose input is known only if it is a here document or a here string."""
-    flags, names, takes_value = "", [], False
+    flags = ""
+    names = []
+    takes_value = False
     for word in words:
         if word[:1] == "-" and not takes_value:
-            flags, takes_value = flags + word, word[-1] in _READ_OPTIONS_WITH_VALUE
+            flags = flags + word
+            takes_value = word[-1] in _READ_OPTIONS_WITH_VALUE
         elif takes_value:
             takes_value = False
         else:

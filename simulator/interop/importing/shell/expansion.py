@@ -146,7 +146,8 @@ def _iter_word_parts(raw_word: str, variables: ShellVariables, depth: int) -> It
         raise ShellLimitError(problem)
     position = 0
     while position < len(raw_word):
-        char, end = raw_word[position], word_part_end(raw_word, position)
+        char = raw_word[position]
+        end = word_part_end(raw_word, position)
         part = raw_word[position:end]
         if char == "'":
             yield _WordPart([part[1:-1]], is_splittable=False)
@@ -172,7 +173,8 @@ def _expand_double_quoted(text: str, variables: ShellVariables, depth: int) -> I
         value = variables.get(array[1] or "@", [])
         yield _WordPart(value if isinstance(value, list) else [value], is_splittable=False)
         return
-    position, text_pieces = 0, []
+    position = 0
+    text_pieces = []
     while position < len(text):
         char = text[position]
         if char == "\\":
@@ -251,7 +253,8 @@ def _expand_parameter(
     match = _PARAMETER.fullmatch(parameter)
     if match is None:
         return [unknown_marker(source)]
-    name, modifier = match["name"], match["rest"]
+    name = match["name"]
+    modifier = match["rest"]
     value = variables.get("@" if name in {"#", "*"} else name)
     if match["count"] or name == "#":
         if name != "#" and (value is None or is_unknown("".join(value))):
@@ -273,7 +276,8 @@ def _apply_modifier(
     parameter: re.Match[str], values: list[str], variables: ShellVariables, depth: int, source: str
 ) -> list[str]:
     """Apply what follows the name in `${NAME:-default}` or `${NAME%.*}` to its values."""
-    name, modifier = parameter["name"], parameter["rest"]
+    name = parameter["name"]
+    modifier = parameter["rest"]
     operation = modifier.lstrip(":")
     # A program's output is unknown but not empty, so no default replaces it.
     is_set = bool(values) and (

@@ -133,8 +133,11 @@ class _ShellInterpreter:
     """Walks a shell script's tokens and records its commands; nothing is really run."""
 
     def __init__(self, script: Sequence[ShellToken], shell: _Shell, depth: int) -> None:
-        self.script, self.shell, self.depth = script, shell, depth
-        self.trace, self.scope = shell.trace, shell.scope
+        self.script = script
+        self.shell = shell
+        self.depth = depth
+        self.trace = shell.trace
+        self.scope = shell.scope
         self.position = 0
         self.unknown_operand = ""  # an unknown value that the latest condition compared
         self.piped_text: str | None = None  # what the previous command wrote into a pipe
@@ -146,7 +149,8 @@ class _ShellInterpreter:
 
     def parse_block(self, terminators: set[str], *, execute: bool) -> tuple[str, bool]:
         """Interpret statements up to a terminator; return it and whether the last one succeeded."""
-        succeeded, execute_next = True, execute
+        succeeded = True
+        execute_next = execute
         while self.position < len(self.script):
             token = self.script[self.position]
             is_conditional = self.position and self.script[self.position - 1].text in {"&&", "||"}
@@ -170,7 +174,9 @@ class _ShellInterpreter:
         word = token.text if token.kind == "word" else ""
         self.position += 1
         if word in {"if", "case"}:
-            start, outer_operand, self.unknown_operand = self.position, self.unknown_operand, ""
+            start = self.position
+            outer_operand = self.unknown_operand
+            self.unknown_operand = ""
             (self._parse_if if word == "if" else self._parse_case)(execute=execute)
             body = self.script[start : self.position] if self.unknown_operand else ()
             self._warn_about_branch([body_token.text for body_token in body])
@@ -217,11 +223,13 @@ class _ShellInterpreter:
 
     def _parse_if(self, *, execute: bool) -> None:
         """Parse `if` up to `fi`, executing the first branch whose condition holds."""
-        is_pending, end = execute, "if"
+        is_pending = execute
+        end = "if"
         while end in {"if", "elif", "else"}:
             succeeded = True
             if end != "else":
-                start, num_commands = self.position, len(self.trace.commands)
+                start = self.position
+                num_commands = len(self.trace.commands)
                 _, succeeded = self.parse_block({"then"}, execute=is_pending)
                 if is_pending:
                     self._note_unknown_condition(start, num_commands)
@@ -237,7 +245,8 @@ class _ShellInterpreter:
 
     def _parse_while(self, *, execute: bool, expected: bool) -> None:
         """Interpret a `while` or `until` loop once, or for as long as its body runs `shift`."""
-        start, num_remaining = self.position, self._num_arguments()
+        start = self.position
+        num_remaining = self._num_arguments()
         while True:
             _, succeeded = self.parse_block({"do"}, execute=execute)
             self.parse_block({"done"}, execute=execute and succeeded == expected)
@@ -251,7 +260,8 @@ class _ShellInterpreter:
     def _parse_for(self, *, execute: bool) -> None:
         """Run a `for` loop once, with its first value."""
         header = self._words_until({"do"})
-        name, values = header[0] if header else "", header[2:] if execute else []
+        name = header[0] if header else ""
+        values = header[2:] if execute else []
         loop_values = expand_words(values, self.trace.variables)
         if loop_values:
             self.trace.variables[name] = loop_values[0]
@@ -318,7 +328,8 @@ class _ShellInterpreter:
     def _parse_command(self, *, execute: bool) -> bool:
         """Parse one command; return whether it succeeds, as far as that is known."""
         raw_words: list[str] = []
-        stdin, self.piped_text = self.piped_text, None
+        stdin = self.piped_text
+        self.piped_text = None
         redirection = ("", "")  # the operator and file of the standard output
         while self.position < len(self.script):
             token = self.script[self.position]
@@ -389,9 +400,11 @@ class _ShellInterpreter:
         if self._peek() == "|":
             self.piped_text = text
         if operands and program == "tee":
-            mode, target = ">>" if "-a" in arguments else ">", operands[0]
+            mode = ">>" if "-a" in arguments else ">"
+            target = operands[0]
         elif operands and program in _IN_PLACE_EDITORS and {"-i", "-pi"} & set(arguments):
-            mode, target = ">", operands[-1]
+            mode = ">"
+            target = operands[-1]
         if target:
             self._write_file(text, mode, target)
         elif self._peek() != "|" and program not in _CONSTANT_COMMANDS:
@@ -457,13 +470,15 @@ class _ShellInterpreter:
             return
         # Wrappers such as mpirun, srun and docker pass variables on as `NAME=VALUE` words.
         passed = dict(pair for word in words for pair in _PASSED_VARIABLE.findall(word))
-        scope, files = self.scope, self.shell.written_files
+        scope = self.scope
+        files = self.shell.written_files
         script, arguments = self._find_script(words, stdin)
         slurm = self.shell.slurm.with_command(words, script)
         with scope.enter_command(passed):
             index = len(commands)
             commands.append(words)
-            variables, exported = dict(scope.variables), frozenset(scope.exported)
+            variables = dict(scope.variables)
+            exported = frozenset(scope.exported)
             context = CommandContext(variables, exported, dict(files), slurm)
             self.trace.contexts.append(context)
             # The limit ends recursive functions and scripts that source each other.
@@ -494,7 +509,8 @@ class _ShellInterpreter:
 
     def _find_script(self, words: list[str], stdin: str | None) -> tuple[str, list[str]]:
         """Return the shell code that a command runs in another process, and its arguments."""
-        names, has_shell = [word.rpartition("/")[2] for word in words], False
+        names = [word.rpartition("/")[2] for word in words]
+        has_shell = False
         for index, word in enumerate(words):
             has_shell = has_shell or names[index] in {"bash", "sh"}  # srun has a -c of its own
             if word == "--wrap" or (has_shell and _COMMAND_FLAG.fullmatch(word)):

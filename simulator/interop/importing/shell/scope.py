@@ -58,17 +58,16 @@ class ShellScope:
     @contextmanager
     def enter_subshell(self, *, is_new_process: bool = False) -> Iterator[None]:
         """Undo the block's changes afterwards. A new process sees only exported variables."""
-        variables, exported, exports_all = (
-            dict(self.variables),
-            set(self.exported),
-            self.exports_all,
-        )
+        variables = dict(self.variables)
+        exported = set(self.exported)
+        exports_all = self.exports_all
         if is_new_process:
             self._restore(dict.fromkeys(variables.keys() - exported))
         yield
         self.variables.clear()
         self.variables.update(variables)
-        self.exported, self.exports_all = exported, exports_all
+        self.exported = exported
+        self.exports_all = exports_all
 
     def _restore(self, values: Mapping[str, str | list[str] | None]) -> None:
         for name, value in values.items():

@@ -24,7 +24,8 @@ class ShellToken(NamedTuple):
 def tokenize(text: str) -> list[ShellToken]:
     """Return the words, operators and here documents of a shell script, skipping comments."""
     text = text.replace("\r\n", "\n")
-    position, length = 0, len(text)
+    position = 0
+    length = len(text)
     tokens: list[ShellToken] = []
     pending_documents: list[tuple[int, str]] = []  # the index of each token, and its delimiter
     while position < length:
@@ -96,7 +97,8 @@ def word_part_end(text: str, position: int) -> int:
 def _bracket_end(text: str, position: int) -> int:
     """Return the position after the matching bracket, without using recursion."""
     opening = text[position]
-    closing, depth = _CLOSING_BRACKET[opening], 0
+    closing = _CLOSING_BRACKET[opening]
+    depth = 0
     while position < len(text):
         char = text[position]
         if char == "#" and text[position - 1] in " \t\n" and opening == "(":

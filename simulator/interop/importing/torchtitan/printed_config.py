@@ -52,7 +52,8 @@ def _read_model(values: Mapping[str, Any], builder: PlanBuilder) -> None:
         builder.report_unknown_model("the printed config has no layers")
         return
     layer = dict(flatten_config(layers[-1]))
-    hidden, vocabulary = values.get("model.dim"), values.get("model.vocab_size")
+    hidden = values.get("model.dim")
+    vocabulary = values.get("model.vocab_size")
     layer_dimensions = {key: layer.get(path) for key, path in _DENSE_KEYS.items()}
     for name, shape in catalogue_shapes().items():
         has_same_mlp = layer_dimensions["feed_forward"] == (

@@ -68,7 +68,8 @@ def load_recipe(launch: LaunchCommand, script: Path) -> dict[str, Any]:
         PlanError: If the recipe is not found, or its model cannot be told without running it.
     """
     module = launch.options.get_raw("module") or launch.options.programs[-1]
-    name, roots = launch.options.get_raw("config"), [*script.absolute().parents, Path.cwd()]
+    name = launch.options.get_raw("config")
+    roots = [*script.absolute().parents, Path.cwd()]
     paths = (find_module(pattern.format(module), roots) for pattern in _MODULE_PATTERNS)
     if (path := next(filter(None, paths), None)) is None:
         problem = f"names the module {abbreviate(module)}, which was not found"

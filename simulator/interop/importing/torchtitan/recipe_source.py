@@ -84,7 +84,8 @@ class _RecipeReader:
     """Propagates constants through the functions of a recipe's modules."""
 
     def __init__(self, path: Path, roots: Sequence[Path]) -> None:
-        self._path, self._roots = path, roots
+        self._path = path
+        self._roots = roots
         self._modules: dict[Path, _Scope] = {}
         self._num_steps = 0
 
@@ -101,7 +102,8 @@ class _RecipeReader:
 
     def read_function(self, function: _Function, args: list[Any], keywords: _Scope) -> Any:
         """Return a function's result for these arguments."""
-        signature, scope = function.definition.args, dict(function.scope)
+        signature = function.definition.args
+        scope = dict(function.scope)
         positional = [*signature.posonlyargs, *signature.args]
         for parameter, default in (
             *zip(reversed(positional), reversed(signature.defaults), strict=False),
@@ -151,7 +153,8 @@ class _RecipeReader:
         return None
 
     def _read_import(self, statement: ast.ImportFrom, scope: _Scope) -> None:
-        module, folder = statement.module or "", scope["<path>"].parent
+        module = statement.module or ""
+        folder = scope["<path>"].parent
         roots = [folder.joinpath(*[".."] * (statement.level - 1))] if statement.level else []
         # The importer knows torchtitan's own classes and functions by name.
         is_library = module.startswith("torchtitan.") and not module.endswith("config_registry")
@@ -231,7 +234,8 @@ def _find_table(node: ast.expr, scope: _Scope) -> _Scope | None:
 
 def _skip(statement: ast.stmt, scope: _Scope) -> _Returned | None:
     """Mark all that a statement may change or return as unknown."""
-    unknown, nodes = Unknown(statement), list(ast.walk(statement))
+    unknown = Unknown(statement)
+    nodes = list(ast.walk(statement))
     for node in (node for node in nodes if isinstance(node, ast.Name)):
         value = scope.get(node.id)
         if isinstance(node.ctx, ast.Store):

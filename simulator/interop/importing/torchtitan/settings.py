@@ -132,7 +132,8 @@ class TorchtitanSettings:
     def report_unused(self, builder: PlanBuilder, *, is_printed: bool) -> None:
         """Record the settings that were not read, with a warning for those that may matter."""
         for key, value in self.values.items():
-            line, name = f"{key} = {abbreviate(value)}", key.rpartition(".")[2]
+            line = f"{key} = {abbreviate(value)}"
+            name = key.rpartition(".")[2]
             items = map(str, value if isinstance(value, list) else [value])
             is_assumed = all(item in ("", "{}", *_MODELLED_VALUES.get(name, ())) for item in items)
             is_assumed = is_assumed or (name == CALLEE and str(value).endswith(_KNOWN_CALLEES))

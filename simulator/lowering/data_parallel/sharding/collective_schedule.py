@@ -211,7 +211,8 @@ class _PassPlanner(NamedTuple):
 
     def _plan_segment(self, span: UnitSpan, *, backward_follows: bool) -> ShardedSegment:
         """Decide whether one FSDP unit is gathered, resharded and reduced, and record it."""
-        action, unit = self.action, span.unit
+        action = self.action
+        unit = span.unit
         gathers_in_passes = unit.zero_stage == 3 or self.sharding.gathers_in_forward
         needs_params = gathers_in_passes and action.kind in _PASSES_THAT_GATHER[unit.zero_stage]
         needs_params = needs_params and (action.kind == "F" or unit.is_gathered_in_backward)

@@ -142,7 +142,9 @@ class _SpansKey:
 
 @lru_cache(maxsize=256)
 def _build_unit_spans(key: _SpansKey) -> Mapping[int, tuple[UnitSpan, ...]]:
-    stages, sharding, plan = key.stages, key.sharding, key.plan
+    stages = key.stages
+    sharding = key.sharding
+    plan = key.plan
     if plan.stage_times is not None:
         return {lowered.stage.index: (_whole_stage_span(plan, lowered),) for lowered in stages}
     if sharding.zero_stage < 3:
@@ -202,7 +204,8 @@ def _per_weight_spans(plan: ResolvedPlan, lowered: LoweredStage) -> tuple[UnitSp
     The table stays gathered from one use to the next if few parameters are used in between. A
     fused loss reads it outside its module, so it is never released.
     """
-    spans, shape = _layer_spans(plan, lowered), plan.built_model.shape
+    spans = _layer_spans(plan, lowered)
+    shape = plan.built_model.shape
     if shape is None or not shape.tied or lowered.stage.layers[0].is_vision:
         return _merge_tied_units({0: spans}, (lowered,))[0]
     embedding, *blocks, head = spans
@@ -224,7 +227,8 @@ def _per_weight_spans(plan: ResolvedPlan, lowered: LoweredStage) -> tuple[UnitSp
 
 def _keep_last_units(spans: tuple[UnitSpan, ...]) -> tuple[UnitSpan, ...]:
     """Save the backward pass one all-gather of the last `MAX_LIVE_PARAMS` parameters."""
-    kept_spans, num_live = list(spans), 0.0
+    kept_spans = list(spans)
+    num_live = 0.0
     for index, span in reversed([*enumerate(spans)]):
         unit = span.unit
         # On the mock GPU, a frozen block that crosses the limit is gathered again.
@@ -240,7 +244,8 @@ def _keep_last_units(spans: tuple[UnitSpan, ...]) -> tuple[UnitSpan, ...]:
 
 def _spans_with_root(plan: ResolvedPlan, lowered: LoweredStage) -> tuple[UnitSpan, ...]:
     """Give each wrapped block its own FSDP unit, and put other layers in the root unit."""
-    spans, layers = _layer_spans(plan, lowered), lowered.stage.layers
+    spans = _layer_spans(plan, lowered)
+    layers = lowered.stage.layers
     non_block_spans = [span for span in spans if not is_fsdp_block(plan, layers[span.first_layer])]
     root = ShardingUnit("root", 0.0, is_root=True)
     for span in non_block_spans:
@@ -309,12 +314,14 @@ def _bucket_spans(
         unit = units[lowered.stage.layers[index]]
         if bucket.num_params and unit.num_params and unit.zero_stage != bucket.zero_stage:
             spans.append(UnitSpan(_pad_bucket(plan, bucket), index + 1, last_index))
-            bucket, last_index = empty_bucket, index
+            bucket = empty_bucket
+            last_index = index
         name = f"bucket {len(spans)} of stage {lowered.stage.index}"
         bucket = bucket.merge(unit, name)
         if bucket.num_params >= bucket_params or index == 0:
             spans.append(UnitSpan(_pad_bucket(plan, bucket), index, last_index))
-            bucket, last_index = empty_bucket, index - 1
+            bucket = empty_bucket
+            last_index = index - 1
     return tuple(reversed(spans))
 
 
@@ -364,7 +371,8 @@ def _layer_unit(plan: ResolvedPlan, layer: Layer) -> ShardingUnit:
     settings = plan.layer_settings(layer)
     if not layer.has_forward:  # nothing triggers its all-gather
         return ShardingUnit(layer.name, 0.0, zero_stage=settings.zero_stage)
-    tp_size, ep_size = parallelism.tensor, settings.ep_size
+    tp_size = parallelism.tensor
+    ep_size = settings.ep_size
     dtype_bytes = plan.dtype_bytes
     # A frozen head all-gathers the tied embedding table separately, unless they share a unit.
     is_separate = not has_root_embeddings(plan)
@@ -421,8 +429,10 @@ def count_stored_padding(plan: ResolvedPlan, layer: Layer) -> Count:
 
 def describe_release_padding(plan: ResolvedPlan) -> str:
     """Return a warning if one release of the library pads experts that the prediction does not."""
-    parallelism, shape = plan.parallelism, plan.built_model.shape
-    release, moe = plan.traits.expert_padding_release, shape.experts if shape else None
+    parallelism = plan.parallelism
+    shape = plan.built_model.shape
+    release = plan.traits.expert_padding_release
+    moe = shape.experts if shape else None
     if not (release and moe and plan.has_dtensor_parameters and parallelism.expert == 1):
         return ""
     return (

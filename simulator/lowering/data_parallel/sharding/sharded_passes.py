@@ -177,7 +177,8 @@ def _build_unit_messages(
     `template` is the message of one parameter. Identical units share the cached result, so it is
     timed once.
     """
-    name, bytes_per_param = f"expert {template.name}", template.num_bytes
+    name = f"expert {template.name}"
+    bytes_per_param = template.num_bytes
     messages = []
     if sharding.num_shards > 1:
         messages += [
@@ -244,7 +245,9 @@ class ShardedPassEmitter:
         # The bool counts as 0 or 1: overlap leaves one reduction in flight.
         if len(self.pending_reductions) > self.sharding.overlaps_reduction:
             return start
-        segments, index, last_index = self.segments, self.position, len(self.segments) - 1
+        segments = self.segments
+        index = self.position
+        last_index = len(self.segments) - 1
         while index < last_index and segments[index].span is None:
             index += 1
         stop = start + index - self.position
@@ -343,7 +346,8 @@ class ShardedPassEmitter:
         if gather_key in emitter.pending_ops:
             deps = (*deps, gather_key)
         deps = (*deps, *self._pop_awaited_reductions())
-        action, span = segment.action, segment.span
+        action = segment.action
+        span = segment.span
         sequence = self.step.stages[action.stage].sequences[action.kind]
         if span is not None:  # all micro-batches share the kernels of a unit's layers
             sequence = emitter.get_or_build_sequence(
@@ -366,7 +370,8 @@ class ShardedPassEmitter:
         self, emitter: OpEmitter, segment: ShardedSegment, span: UnitSpan
     ) -> KernelSequence:
         """Build the kernels of one FSDP unit's layers, including the all-gather copy-out."""
-        kind, unit = segment.action.kind, span.unit
+        kind = segment.action.kind
+        unit = span.unit
         lowered = self.step.stages[segment.action.stage]
         if span.is_reference and lowered.reference:
             lowered = lowered.reference.lowered
@@ -379,7 +384,8 @@ class ShardedPassEmitter:
         layer_items = [passes.items(kind) for passes in layers]
         prologue = lowered.prologue(kind) if starts_pass else ()
         if self.step.plan.stage_times is not None:
-            layer_items, prologue = [lowered.sequences[kind].items], ()
+            layer_items = [lowered.sequences[kind].items]
+            prologue = ()
         copy_out: tuple[SequenceItem, ...] = ()
         needs_copy_out = self.sharding.has_copy_out and segment.is_gathered and unit.zero_stage == 3
         if needs_copy_out and (messages := all_gather_messages(self.sharding, unit)):
@@ -397,7 +403,8 @@ class ShardedPassEmitter:
         """Emit the current FSDP unit's gradient reduction, and HSDP's all-reduce after it."""
         if segment.span is None or not segment.is_reduced:
             return
-        unit, deps = segment.span.unit, (self._segment_key(self.position),)
+        unit = segment.span.unit
+        deps = (self._segment_key(self.position),)
         first_key: Hashable = None
         if kernels := grad_downcast_kernels(self.sharding, unit):
             key = ("compression", self.rank, self.position)

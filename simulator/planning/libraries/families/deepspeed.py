@@ -207,7 +207,8 @@ def get_hpz_size(plan: PlanSections) -> int:
     return plan.parallelism.shard if is_hybrid_sharded(plan.parallelism) else 1
 
 
-_setting, _flag = DEEPSPEED_OPTIONS.format, MEGATRON_OPTIONS.format
+_setting = DEEPSPEED_OPTIONS.format
+_flag = MEGATRON_OPTIONS.format
 CPU_OPTIMIZER = f"{DEEPSPEED_OPTIONS['training.offload']}.device: cpu"
 _AUTO_EP = _setting("expert_parallelism", "true")
 CPU_PARAMETERS = f"{DEEPSPEED_OPTIONS['training.offload_parameters']}.device: cpu"

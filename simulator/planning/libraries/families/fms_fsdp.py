@@ -19,7 +19,8 @@ from rehearsal.simulator.planning.libraries.traits import Traits
 
 def _hsdp_shard_size(values: SectionValues) -> int | None:
     """Return the GPUs per node as HSDP shard size for a multi-node pure-DP job, else None."""
-    parallelism, cluster = values["parallelism"], values["cluster"]
+    parallelism = values["parallelism"]
+    cluster = values["cluster"]
     parallel_sizes = (parallelism[name] for name in ("tensor", "pipeline", "context", "expert"))
     is_pure_dp = all(size == 1 for size in parallel_sizes)
     return cluster["devices_per_node"] if is_pure_dp and cluster["nodes"] > 1 else None

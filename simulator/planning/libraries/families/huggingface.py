@@ -100,7 +100,8 @@ def _lacks_tp_plan(model: Model) -> bool:
 
 def _splits_kv_head(model: Model, tp_size: int) -> bool:
     """Return whether TP would split a KV head, which Megatron-LM replicates instead."""
-    tp_plan, kv_heads = find_tp_plan(model), tp_sharded_dimensions(model).get("kv_heads", tp_size)
+    tp_plan = find_tp_plan(model)
+    kv_heads = tp_sharded_dimensions(model).get("kv_heads", tp_size)
     return tp_plan is not None and tp_plan.attention == "sharded" and kv_heads < tp_size
 
 
@@ -167,7 +168,8 @@ ACCELERATE_OPTIONS = OptionNames(
     },
 )
 
-_flag, _setting = TRAINER_OPTIONS.format, ACCELERATE_OPTIONS.format
+_flag = TRAINER_OPTIONS.format
+_setting = ACCELERATE_OPTIONS.format
 SYNC_EACH_BATCH_FLAG = _flag("parallelism.reduce_each", f"'{SYNC_EACH_BATCH}'")
 LORA_FLAGS = (
     f"{_flag('lora', 'true')} {_flag('model.adapter_rank')}"

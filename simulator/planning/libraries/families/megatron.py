@@ -69,7 +69,8 @@ def _megatron_bucket_bytes(values: SectionValues) -> float:
     Source: megatron/core/distributed/distributed_data_parallel.py: 40 million
         parameters, or one million per data-parallel rank.
     """
-    parallelism, cluster = values["parallelism"], values["cluster"]
+    parallelism = values["parallelism"]
+    cluster = values["cluster"]
     num_devices = cluster["nodes"] * cluster["devices_per_node"]
     dp_size: int = num_devices // (parallelism["tensor"] * parallelism["pipeline"])
     dtype_bytes = 4 if values["training"]["gradient_precision"] == "fp32" else 2
@@ -98,10 +99,12 @@ def _recomputes_any(plan: PlanSections, *modules: str) -> bool:
 
 def _recomputes_around_graph(plan: PlanSections, layout: ParallelismSection) -> bool:
     """Return whether recomputation encloses a module's CUDA graph, or a graph has its dropout."""
-    training, graphs = plan.training, plan.training.cuda_graph_modules or ()
+    training = plan.training
+    graphs = plan.training.cuda_graph_modules or ()
     if layout.recompute != "selective":
         return bool(graphs) and (layout.recompute == "full" or bool(layout.layers))
-    shape, recomputed = build_model(plan.model).shape, layout.recompute_modules or ("core_attn",)
+    shape = build_model(plan.model).shape
+    recomputed = layout.recompute_modules or ("core_attn",)
     graphs_dropout = any(
         name in recomputed and (training.cuda_graph or graph in graphs)
         for name, graph in (("core_attn", "attention"), ("mlp", "mlp"), ("moe", "moe"))

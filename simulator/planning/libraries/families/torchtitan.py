@@ -67,7 +67,8 @@ def _default_unsharded_experts(values: SectionValues) -> int | None:
     parallelism = values["parallelism"]
     if not parallelism["sequence"] or any(rule.expert for rule in parallelism["layers"]):
         return None
-    tp_size, ep_size = parallelism["tensor"], parallelism["expert"]
+    tp_size = parallelism["tensor"]
+    ep_size = parallelism["expert"]
     return 1 if tp_size > 1 and ep_size % tp_size == 0 else None
 
 

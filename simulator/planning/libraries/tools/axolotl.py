@@ -69,14 +69,16 @@ def _default_fused_lora(values: SectionValues) -> bool | None:
 
 def _default_master_weights(values: SectionValues) -> bool | None:
     """Return False under FSDP2, whose patch in Axolotl omits accelerate's upcast to fp32."""
-    layout, is_bf16 = values["parallelism"], values["training"]["precision"] in {"bf16", "fp8"}
+    layout = values["parallelism"]
+    is_bf16 = values["training"]["precision"] in {"bf16", "fp8"}
     is_fsdp2 = layout["fsdp_version"] == 2 and layout["zero"] != 2
     return False if is_fsdp2 and is_bf16 and not values["model"]["adapter_rank"] else None
 
 
 def _list_fsdp_job_defaults(_: Tool, values: SectionValues) -> LibraryDefaults:
     """Return FSDP1, unless the layout needs the device mesh of FSDP2."""
-    layout, cluster = values["parallelism"], values["cluster"]
+    layout = values["parallelism"]
+    cluster = values["cluster"]
     node_size = cluster["devices_per_node"]
     has_mesh = layout["shard"] not in {DERIVED, node_size, cluster["nodes"] * node_size} or any(
         layout[axis] > 1 for axis in ("tensor", "context", "expert")

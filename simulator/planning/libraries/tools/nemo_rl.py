@@ -134,7 +134,8 @@ def _spell_end_stages(plan: PlanSections) -> str:
 
 
 def _spell_placement(plan: PlanSections) -> str:
-    table, num_gpus = f"{GENERATION}colocated.", plan.rollout.gpus if plan.rollout else 0
+    table = f"{GENERATION}colocated."
+    num_gpus = plan.rollout.gpus if plan.rollout else 0
     if not num_gpus:
         return f"{table}enabled=true"
     gpus_per_node = min(num_gpus, plan.cluster.devices_per_node)

@@ -123,7 +123,8 @@ def _list_job_defaults(tool: Tool, values: SectionValues) -> LibraryDefaults:
 
 def _spell_placement(names: OptionNames, plan: PlanSections) -> str:
     assert plan.rollout
-    trainer, tp_size = trainer_cluster(plan.cluster, plan.rollout), plan.rollout.tensor or 1
+    trainer = trainer_cluster(plan.cluster, plan.rollout)
+    tp_size = plan.rollout.tensor or 1
     return join_options(
         names.format("trainer_nodes", trainer.nodes),
         names.format("trainer_gpus_per_node", trainer.devices_per_node),

@@ -86,7 +86,8 @@ def _spell_token_budget(plan: PlanSections) -> str:
 
 
 def _spell_placement(plan: PlanSections) -> str:
-    trainer, flag = trainer_cluster(plan.cluster, plan.rollout), SLIME_OPTIONS.format
+    trainer = trainer_cluster(plan.cluster, plan.rollout)
+    flag = SLIME_OPTIONS.format
     num_gpus = plan.cluster.num_devices - trainer.num_devices
     return join_options(
         flag("trainer_nodes", trainer.nodes),

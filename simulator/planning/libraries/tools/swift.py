@@ -131,7 +131,8 @@ def _list_megatron_job_defaults(_: Tool, values: SectionValues) -> LibraryDefaul
 
 def _spell_deepspeed(plan: PlanSections) -> str:
     """Return the included DeepSpeed config of a layout, or the keys of one that it lacks."""
-    stage, training = plan.parallelism.zero, plan.training
+    stage = plan.parallelism.zero
+    training = plan.training
     if training.offload_parameters or (training.offload and stage == 2):
         return f"--deepspeed zero{stage}_offload"
     if not training.offload:

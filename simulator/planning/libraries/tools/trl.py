@@ -68,7 +68,9 @@ def select_grpo_padding(samples_per_rank: int) -> str:
 
 
 def _default_padding(values: SectionValues) -> str:
-    rollout, cluster, layout = values["rollout"], values["cluster"], values["parallelism"]
+    rollout = values["rollout"]
+    cluster = values["cluster"]
+    layout = values["parallelism"]
     num_gpus = cluster["nodes"] * cluster["devices_per_node"] - rollout["gpus"]
     num_ranks = max(num_gpus // (layout["tensor"] * layout["context"]), 1)
     return select_grpo_padding(rollout["prompts"] * rollout["samples_per_prompt"] // num_ranks)

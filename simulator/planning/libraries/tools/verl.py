@@ -42,7 +42,9 @@ from rehearsal.simulator.planning.libraries.trainer_backends import (
 )
 
 ACTOR, MODEL, ROLLOUT = (f"actor_rollout_ref.{name}." for name in ("actor", "model", "rollout"))
-FSDP, MEGATRON, REFERENCE = f"{ACTOR}fsdp_config.", f"{ACTOR}megatron.", "actor_rollout_ref.ref."
+FSDP = f"{ACTOR}fsdp_config."
+MEGATRON = f"{ACTOR}megatron."
+REFERENCE = "actor_rollout_ref.ref."
 TRANSFORMER, DDP = (f"{MEGATRON}override_{name}_config." for name in ("transformer", "ddp"))
 OPTIMIZER = f"{ACTOR}optim.override_optimizer_config."
 MEGATRON_TABLES = (MEGATRON, TRANSFORMER, DDP, f"{ACTOR}optim.", OPTIMIZER)
@@ -172,7 +174,8 @@ _DEFAULTS = {
     "rollout_nodes": 1,
     "rollout_gpus_per_node": 8,
 }
-FSDP_LIBRARY, MEGATRON_LIBRARY = "hf-fsdp", "megatron-lm"
+FSDP_LIBRARY = "hf-fsdp"
+MEGATRON_LIBRARY = "megatron-lm"
 """The libraries that model its two training engines."""
 _override = VERL_OPTIONS.format
 

@@ -80,7 +80,8 @@ class AsynchronousDilocoScheme(ParameterServerScheme):
 
 def local_steps_per_worker(context: RunContext) -> tuple[int, ...]:
     """Return the local steps that each worker runs between exchanges."""
-    sync, worker_indices = context.sync, range(context.num_workers)
+    sync = context.sync
+    worker_indices = range(context.num_workers)
     if not sync.dynamic_steps:
         return (sync.period,) * len(worker_indices)
     step_times = [context.noiseless_step_time(worker_index) for worker_index in worker_indices]
@@ -100,7 +101,9 @@ class OuterStepQuorum:
     def __init__(self, run: RunSimulation) -> None:
         """Wait for the plan's `quorum` of workers per outer step, and then `grace` for others."""
         self.version = self.merged_steps = 0
-        self._run, self._env, self._sync = run, run.env, run.context.sync
+        self._run = run
+        self._env = run.env
+        self._sync = run.context.sync
         self._num_joined = self._joined_steps = 0
         self._done = run.env.event()
 
@@ -126,7 +129,8 @@ class OuterStepQuorum:
             self._merge()
 
     def _merge(self) -> None:
-        done, self._done = self._done, self._env.event()
+        done = self._done
+        self._done = self._env.event()
         self.merged_steps += self._joined_steps
         self._num_joined = self._joined_steps = 0
         self.version += 1

@@ -36,7 +36,8 @@ class AsynchronousScheme(ParameterServerScheme):
         sync = context.sync
         super().__init__(context)
         self._chunks = list_push_chunks(context.median_step.job)
-        self._n_push, self._n_fetch = sync.n_push, sync.n_fetch
+        self._n_push = sync.n_push
+        self._n_fetch = sync.n_fetch
         self.pushes_per_update = sync.spec.pushes_per_update(sync, context.num_workers)
         self.steps_per_update = float(self._n_push * self.pushes_per_update)
 
@@ -58,7 +59,8 @@ class AsynchronousScheme(ParameterServerScheme):
     def _worker_loop(
         self, run: RunSimulation, servers: ServerSimulation, worker: SimulatedWorker
     ) -> SimProcess:
-        n_push, n_fetch = self._n_push, self._n_fetch
+        n_push = self._n_push
+        n_fetch = self._n_fetch
         run.record_event("pull", worker.index)
         pulled_version = yield servers.pull(worker)
         while True:
@@ -68,7 +70,8 @@ class AsynchronousScheme(ParameterServerScheme):
             # Run all steps up to the next push or pull as one event.
             computed = worker.compute(min(n_push - done % n_push, n_fetch - done % n_fetch))
             step_end, _ = worker.current_compute
-            pushes, pulls = worker.steps % n_push == 0, worker.steps % n_fetch == 0
+            pushes = worker.steps % n_push == 0
+            pulls = worker.steps % n_fetch == 0
             pulled = computed
             if pushes:
                 for chunk in self._chunks:

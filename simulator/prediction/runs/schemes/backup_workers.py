@@ -45,7 +45,8 @@ class BackupWorkersScheme(ParameterServerScheme):
         simulation = RunSimulation(self._context, 1, num_chunks=len(self._chunks))
         env = simulation.env
         servers = ServerSimulation(simulation, pushes_per_update=self.pushes_per_update)
-        accepted, applied = ProgressCounter(env), [ProgressCounter(env) for _ in self._chunks]
+        accepted = ProgressCounter(env)
+        applied = [ProgressCounter(env) for _ in self._chunks]
         worker_loop = partial(self._worker_loop, simulation, servers, accepted, applied)
         # With backups, the workers that are late can change in cycles of any length.
         cycle_steps = None if self._context.sync.backups else 1
@@ -61,7 +62,9 @@ class BackupWorkersScheme(ParameterServerScheme):
         worker: SimulatedWorker,
     ) -> SimProcess:
         """Run one worker. The counters hold the pushes of all workers, `applied` for each chunk."""
-        quorum, version, is_accepted = int(self.pushes_per_update), 0, True
+        quorum = int(self.pushes_per_update)
+        version = 0
+        is_accepted = True
         while True:
             run.end_period(worker)
             pulled = computed = worker.compute()

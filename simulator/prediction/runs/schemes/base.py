@@ -94,8 +94,10 @@ class ParameterServerScheme(SchemeTiming):
     @override
     def transfers(self, worker_rates: Sequence[WorkerRates]) -> Sequence[WorkerTransfer]:
         """Return the pushes and the pulls."""
-        context, num_workers = self._context, len(worker_rates)
-        push_bytes, pull_bytes = self.push_bytes, context.parameter_bytes
+        context = self._context
+        num_workers = len(worker_rates)
+        push_bytes = self.push_bytes
+        pull_bytes = context.parameter_bytes
 
         def make_servers(run: RunSimulation) -> ServerSimulation:
             # If the workers run the optimizer, the servers only add their updates.
@@ -154,7 +156,8 @@ class ParameterServerScheme(SchemeTiming):
 
     def _compressed_bytes(self, num_elements: int, num_servers: int) -> Bytes:
         """Return the size of a bucket whose shards are compressed separately."""
-        context, sync = self._context, self._context.sync
+        context = self._context
+        sync = self._context.sync
         base_size, remainder = divmod(num_elements, num_servers)
         shard_sizes = [base_size + 1] * remainder + [base_size] * (num_servers - remainder)
         if sync.whole_variables:

@@ -45,7 +45,8 @@ class ElasticAveragingScheme(ParameterServerScheme):
     def __init__(self, context: RunContext) -> None:
         sync = context.sync
         super().__init__(context)
-        self._period, self._prefetch = sync.period, sync.prefetch
+        self._period = sync.period
+        self._prefetch = sync.prefetch
         self.steps_per_update = float(self._period)
         # Two buffers: the centre and d, or the neighbours' sum and the next neighbour.
         self.buffer_bytes = 2 * context.device_parameter_bytes
@@ -77,7 +78,8 @@ class ElasticAveragingScheme(ParameterServerScheme):
     def _worker_loop(
         self, run: RunSimulation, centre: ElasticCentre, worker: SimulatedWorker
     ) -> SimProcess:
-        start_process, pushed = run.env.process, run.env.event().succeed()
+        start_process = run.env.process
+        pushed = run.env.event().succeed()
         pulled = start_process(_pull_after_push(centre, worker, pushed))
         update_time = centre.elastic_update_time(worker)
         while True:
@@ -118,7 +120,8 @@ class ServerCentre:
     """Elastic averaging's centre variable on parameter servers, moved by workers' pushes."""
 
     def __init__(self, run: RunSimulation) -> None:
-        self._run, self._env = run, run.env
+        self._run = run
+        self._env = run.env
         self._servers = ServerSimulation(run, has_optimizer=False)
 
     def pull(self, worker: SimulatedWorker) -> Generator[simpy.Event, Any, int]:
@@ -149,15 +152,18 @@ class NeighborCentre:
     """
 
     def __init__(self, run: RunSimulation) -> None:
-        self._run, self._context = run, run.context
+        self._run = run
+        self._context = run.context
         self._graph = to_undirected(build_gossip_graph(run.context))
         self._exchanges = NeighborExchanges(run, [self._graph])
         self._update_counts = [0] * len(self._graph)
 
     def pull(self, worker: SimulatedWorker) -> Generator[simpy.Event, Any, int]:
         """Send the current parameters of all its neighbours to a worker."""
-        worker_index, size = worker.index, self._context.parameter_bytes
-        neighbors, version = self._graph[worker_index], self._version(worker_index)
+        worker_index = worker.index
+        size = self._context.parameter_bytes
+        neighbors = self._graph[worker_index]
+        version = self._version(worker_index)
         for neighbor in neighbors:
             steps_done = self._run.workers[neighbor].completed_steps
             self._run.record_event("show", neighbor, steps=steps_done)

@@ -83,7 +83,8 @@ class FunctionScheme(SchemeTiming):
 
     @override
     def simulate(self) -> RunSimulation:
-        recording, history = self._recording, self._context.history
+        recording = self._recording
+        history = self._context.history
         num_periods = 1 if recording.is_periodic else _NUM_SAMPLE_PERIODS
         run = RunSimulation(self._context, max(min(recording.cycle_steps) // num_periods, 1))
         messages = FunctionMessages(run, (*recording.lead_in, *recording.cycle), self._collectives)

@@ -108,7 +108,9 @@ class GossipScheme(SchemeTiming):
     def _worker_loop(
         self, run: RunSimulation, exchanges: NeighborExchanges, worker: SimulatedWorker
     ) -> SimProcess:
-        context, worker_index, rounds = self._context, worker.index, exchanges.rounds
+        context = self._context
+        worker_index = worker.index
+        rounds = exchanges.rounds
         while True:
             run.end_period(worker)
             # With overlap, the exchange runs during the step, which is awaited only afterwards.
@@ -137,7 +139,8 @@ class NeighborExchanges:
     def __init__(self, run: RunSimulation, rounds: Sequence[NeighborLists]) -> None:
         """Add a route for the messages that each worker receives in each round."""
         self.rounds = rounds
-        self._run, self._latency = run, message_latency(run.context)
+        self._run = run
+        self._latency = message_latency(run.context)
         senders = [peers for round_senders in rounds for peers in round_senders]
         self._receivers = [*map(reverse_graph, rounds)]
         self._posted, self._received = (StepCounter(run.env, len(run.workers)) for _ in range(2))
@@ -146,7 +149,8 @@ class NeighborExchanges:
 
     def receive(self, round_index: int, worker: SimulatedWorker) -> SimProcess:
         """Wait until a worker has received its neighbours' parameters in one round."""
-        context, links = self._run.context, self._run.links
+        context = self._run.context
+        links = self._run.links
         route = self._routes[round_index * context.num_workers + worker.index]
         if size := len(self.rounds[round_index][worker.index]) * context.parameter_bytes:
             yield links.start(route, size)
@@ -155,7 +159,8 @@ class NeighborExchanges:
 
     def exchange(self, round_index: int, worker: SimulatedWorker) -> SimProcess:
         """Wait until a worker has its neighbours' parameters of this step, and they have its."""
-        index, senders = worker.index, self.rounds[round_index][worker.index]
+        index = worker.index
+        senders = self.rounds[round_index][worker.index]
         self._posted.finish(index)
         yield from self._wait_for_steps(senders, worker)
         yield from self.receive(round_index, worker)
@@ -176,7 +181,8 @@ def neighbor_transfers(
     context: RunContext, op: Pattern, worker_rates: Sequence[WorkerRates]
 ) -> Sequence[WorkerTransfer]:
     """Return the parameter messages from one worker to one neighbour, with their mean time."""
-    graph, size = build_gossip_graph(context), context.parameter_bytes
+    graph = build_gossip_graph(context)
+    size = context.parameter_bytes
     pairs = [(sender, receiver) for sender, peers in enumerate(graph) for receiver in peers]
     if not pairs:
         return ()
@@ -254,12 +260,15 @@ class BackgroundAverager:
 
     def __init__(self, run: RunSimulation, graph: NeighborLists) -> None:
         """Start the exchange processes."""
-        env, context = run.env, run.context
+        env = run.env
+        context = run.context
         self._locks = [simpy.Resource(env) for _ in graph]  # one exchange at a time
         self._counted_until: dict[int, Seconds] = {}  # for bytes in flight
         self._uncounted_bytes: dict[int, Bytes] = {}
         self.versions = [0] * len(graph)
-        self._env, self._context, self._run = env, context, run
+        self._env = env
+        self._context = context
+        self._run = run
         averaging_time = context.memory_pass_time(_AXPY_PASSES)
         self._fixed_time = message_latency(context) + averaging_time
         self._current_routes = [0] * len(graph)  # of each worker's exchange
@@ -277,7 +286,8 @@ class BackgroundAverager:
         while True:
             peer = rng.choice(peers)
             pair = worker_index, peer
-            route, links = self._routes[pair], self._run.links
+            route = self._routes[pair]
+            links = self._run.links
             with self._locks[worker_index].request() as own_lock:
                 yield own_lock
                 with self._locks[peer].request() as peer_lock:
@@ -296,11 +306,13 @@ class BackgroundAverager:
 
     def count_in_flight(self, worker: SimulatedWorker) -> None:
         """Add the bytes sent so far in a worker's unfinished exchange to its traffic counters."""
-        worker_index, now = worker.index, self._env.now
+        worker_index = worker.index
+        now = self._env.now
         if worker_index not in self._uncounted_bytes:
             return
         elapsed_time = now - self._counted_until[worker_index]
-        size, route = self._context.parameter_bytes, self._current_routes[worker_index]
+        size = self._context.parameter_bytes
+        route = self._current_routes[worker_index]
         idle_time = self._run.links.idle_time(route, size) + self._fixed_time
         # On shared links, less has left than the time would allow on idle ones.
         sent_bytes = self._uncounted_bytes[worker_index] - self._run.links.unsent(route)

@@ -44,7 +44,8 @@ class HogwildScheme(SchemeTiming):
 
     def __init__(self, context: RunContext) -> None:
         super().__init__(context)
-        num_threads, memory = context.num_workers, context.median_step.memory
+        num_threads = context.num_workers
+        memory = context.median_step.memory
         line_time = context.sync.latency
         if line_time is None:
             line_time = mean_line_transfer_time(num_threads, context.cluster.devices_per_node)

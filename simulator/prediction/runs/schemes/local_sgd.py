@@ -61,7 +61,8 @@ class LocalSgdScheme(SchemeTiming):
     has_optimizer: ClassVar[bool] = True
 
     def __init__(self, context: RunContext) -> None:
-        sync, chunks = context.sync, get_parameter_chunks(context)
+        sync = context.sync
+        chunks = get_parameter_chunks(context)
         super().__init__(context)
         self._chunks = chunks
         all_reduce = WorkerAllReduce(context, method=sync.payload)
@@ -69,7 +70,8 @@ class LocalSgdScheme(SchemeTiming):
         self._group_averaging = self._global_averaging
         if sync.global_period > 1:
             self._group_averaging = ParameterAveraging(context, all_reduce.intra_group, chunks)
-        cycle_steps, synchronous_fraction = sync.period * sync.global_period, sync.synchronous_share
+        cycle_steps = sync.period * sync.global_period
+        synchronous_fraction = sync.synchronous_share
         averages_per_cycle = cycle_steps * synchronous_fraction + 1 - synchronous_fraction
         self.steps_per_update = cycle_steps * context.num_workers / averages_per_cycle
         self.buffer_bytes = OuterStep(context).gpu_bytes
@@ -97,7 +99,8 @@ class LocalSgdScheme(SchemeTiming):
     @override
     def _comm_table(self) -> Iterator[CommTableRow]:
         """Yield the count and bytes of the parameter all-reduces in one synchronization cycle."""
-        context, sync = self._context, self._context.sync
+        context = self._context
+        sync = self._context.sync
         if context.num_workers == 1:
             return
         synchronous_count, num_periods = synchronous_period_fraction(sync).as_integer_ratio()
@@ -132,7 +135,8 @@ class LocalSgdScheme(SchemeTiming):
             period, sync.fragments, sync.overlap_steps, self._chunks
         )
         (global_averagers,) = self._global_averaging.create_averagers(simulation)
-        group_size, group_averagers = self._group_averaging.group_size, [global_averagers]
+        group_size = self._group_averaging.group_size
+        group_averagers = [global_averagers]
         if self._group_averaging is not self._global_averaging:
             group_averagers = self._group_averaging.create_averagers(simulation)
 
@@ -163,7 +167,8 @@ def _worker_loop(
     while True:
         run.end_period(worker)
         for averagers in averagers_by_period:
-            period_start, completed = worker.steps, 0.0
+            period_start = worker.steps
+            completed = 0.0
             for progress, is_wait, chunk in schedule:
                 if progress > completed:
                     yield worker.compute_until(period_start + progress)

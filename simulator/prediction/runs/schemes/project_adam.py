@@ -47,7 +47,8 @@ class ProjectAdamScheme(ParameterServerScheme):
     has_optimizer: ClassVar[bool] = False
 
     def __init__(self, context: RunContext) -> None:
-        sync, num_workers = context.sync, context.num_workers
+        sync = context.sync
+        num_workers = context.num_workers
         super().__init__(context)
         self._n_push = sync.n_push
         num_images = sync.n_push * context.plan.batch.global_ / num_workers
@@ -82,7 +83,8 @@ class ProjectAdamScheme(ParameterServerScheme):
         worker: SimulatedWorker,
     ) -> SimProcess:
         start_process = run.env.process
-        pushed, pulled = run.env.event().succeed(), run.env.event().succeed(0)
+        pushed = run.env.event().succeed()
+        pulled = run.env.event().succeed(0)
         pulled_version = 0
         while True:
             run.end_period(worker)
@@ -123,9 +125,11 @@ class ParameterReplicator:
     def __init__(
         self, env: simpy.Environment, context: RunContext, servers: ServerSimulation
     ) -> None:
-        num_backups, parameter_bytes = context.sync.copies - 1, _FP32_BYTES * context.num_parameters
+        num_backups = context.sync.copies - 1
+        parameter_bytes = _FP32_BYTES * context.num_parameters
         size = num_backups * parameter_bytes / context.servers.effective_servers
-        self._env, self._servers = env, servers
+        self._env = env
+        self._servers = servers
         self._send_time = size / context.node_bandwidth
         self._memory_time = 2 * size / context.servers.memory_bandwidth  # one read and one write
         self._is_writing = False
@@ -136,7 +140,8 @@ class ParameterReplicator:
             self._env.process(self._replication_loop())
 
     def _replication_loop(self) -> SimProcess:
-        self._is_writing, version = True, -1
+        self._is_writing = True
+        version = -1
         # Updates that arrive during a replication are sent together in the next.
         while version != self._servers.version:
             version = self._servers.version

@@ -69,7 +69,8 @@ class SandblasterScheme(ParameterServerScheme):
         push = partial(_push_in_background, run, servers, coordinator, worker)
         while True:
             run.end_period(worker)
-            batch, num_accumulated = coordinator.batch, 0
+            batch = coordinator.batch
+            num_accumulated = 0
             run.record_event("pull", worker.index)
             yield servers.pull(worker)
             while (portion_done := batch.next_portion()) is not None:
@@ -112,7 +113,8 @@ class SandblasterCoordinator:
 
     def __init__(self, env: simpy.Environment, context: RunContext) -> None:
         """Start the first batch. Each portion may run on `backup_portions` extra replicas."""
-        self._env, self._optimizer_time = env, sharded_optimizer_time(context)
+        self._env = env
+        self._optimizer_time = sharded_optimizer_time(context)
         self._num_portions = self._num_outstanding = context.steps_per_batch
         self._num_backups = context.sync.backup_portions
         self.batch = PortionQueue(env, self._num_portions, self._num_backups)
@@ -123,7 +125,8 @@ class SandblasterCoordinator:
         if self._num_outstanding:
             return
         yield self._env.timeout(self._optimizer_time)
-        done, self._num_outstanding = self.batch.done, self._num_portions
+        done = self.batch.done
+        self._num_outstanding = self._num_portions
         self.batch = PortionQueue(self._env, self._num_portions, self._num_backups)
         done.succeed()
 
@@ -160,7 +163,8 @@ def sharded_optimizer_time(context: RunContext) -> Seconds:
     Each command is a round trip from the coordinator. L-BFGS needs one per sequential dot product:
     two per history pair, plus three. Other optimizers need one.
     """
-    training, cluster = context.plan.training, context.inter_worker_cluster
+    training = context.plan.training
+    cluster = context.inter_worker_cluster
     link = cluster.network if context.servers.is_remote else cluster.fabric
     num_commands = 2 * training.history + 3 if training.optimizer == "lbfgs" else 1
     latency = get_link_fit(link, context.profile).transfer

@@ -68,7 +68,8 @@ class StaleSynchronousScheme(ParameterServerScheme):
         ) -> Generator[simpy.Event, Any, int]:
             """Push a step's gradients. If asked to pull, return the global steps received."""
             yield previous
-            pulled, pulled_steps = previous, []
+            pulled = previous
+            pulled_steps = []
             for chunk, clock in zip(self._chunks, clocks, strict=True):
                 yield servers.transfer(worker, chunk, step_end)
                 yield servers.apply(chunk)
