@@ -16,10 +16,10 @@ PYTEST := $(BIN)/pytest $(BY_FILE)
 # These limits are wall time, so they leave room for a busy machine and for first imports.
 QUICK_LIMITS := --fail-slow 20s --fail-slow-setup 20s
 ALWAYS_LIMITS := --fail-slow 4min
-LIBRARY_TESTS := tests/exporting/against_libraries.py \
-  tests/exporting/one_rank_against_libraries.py tests/torch/test_library_validation.py \
-  tests/torch/test_one_rank_job.py tests/exporting/against_verl.py \
-  tests/torch/test_finetuning_memory.py tests/exporting/one_rank_on_cpu.py
+LIBRARY_TESTS := tests/simulator/interop/exporting/against_libraries.py \
+  tests/simulator/interop/exporting/one_rank_against_libraries.py tests/calibration/backend/library_runs/test_library_validation.py \
+  tests/calibration/one_rank/test_one_rank_job.py tests/simulator/interop/exporting/against_verl.py \
+  tests/simulator/memory/against_torch/test_finetuning_memory.py tests/simulator/interop/exporting/one_rank_on_cpu.py
 
 # On Linux, PyPI's torch brings CUDA, several GB. The CPU build is another version,
 # taken from the indexes that pip is set up for or else from PyTorch's own.
@@ -259,10 +259,10 @@ $(VENV)/oldest.stamp: tests/releases/minimums.py $(BIN)/python pyproject.toml
 	$(call install_release,$(VENV)/oldest,$(BIN)/python $<,peft playwright -e '.[$(ALL_EXTRAS)]')
 	touch $@
 
-$(VENV)/libraries.stamp: $(VENV)/dev.stamp tests/exporting/libraries.txt
+$(VENV)/libraries.stamp: $(VENV)/dev.stamp tests/simulator/interop/exporting/libraries.txt
 	rm -rf $(VENV)/libraries $(VENV)/torchtitan-0.4
 	$(PIP) --no-deps --target $(VENV)/torchtitan-0.4 torchtitan==0.4.0
-	DS_BUILD_OPS=0 $(PIP) --no-deps --target $(VENV)/libraries -r tests/exporting/libraries.txt
+	DS_BUILD_OPS=0 $(PIP) --no-deps --target $(VENV)/libraries -r tests/simulator/interop/exporting/libraries.txt
 # Of Python 3.12 it needs only `typing.override`, which the tests supply. Under 3.11, pip compiles it.
 	$(PIP) --no-deps --ignore-requires-python --target $(VENV)/libraries megatron-core==0.21.0
 # verl installs a `tests` package, which would hide ours.

@@ -4,6 +4,7 @@ import gc
 import os
 import sys
 from contextlib import contextmanager
+from importlib.util import find_spec
 
 import pytest
 from hypothesis import settings
@@ -11,7 +12,7 @@ from hypothesis import settings
 from rehearsal.simulator.pricing.nccl import topology
 from tests.tiers.assignment import INSTALL_TIME_BY_RELEASES, Tiers
 from tests.tiers.costs import load_costs
-from tests.tiers.files import EXTRAS_FILES, find_files
+from tests.tiers.files import EXTRAS_FILES, REAL_RUN_FILES, find_files
 from tests.tiers.selection import COLLECTED_ITEMS, TIER_CHOICES, Selection
 
 # Match the CLI's GC settings: plans create many objects but few cycles.
@@ -24,12 +25,10 @@ settings.load_profile("rehearsal")
 # A busy machine can make multi-process tests time out. Only a timeout is retried: any
 # other failure may be a race, which a retry would hide.
 TIMEOUT_PATTERNS = ["Timeout", "(?i)timed out", "no answer in", "the others waited"]
-MULTI_PROCESS_FILES = find_files(
-    "torch/test_*.py",
-    "calibration/emulation/test_*.py",
-    "simulator/test_signals_and_atomic_writes.py",
-    "simulator/test_progress.py",
-    "simulator/test_sweeping.py",
+MULTI_PROCESS_FILES = REAL_RUN_FILES + find_files(
+    "simulator/process/test_signals_and_atomic_writes.py",
+    "simulator/process/test_progress.py",
+    "simulator/prediction/sweeping/test_sweeping.py",
 )
 
 
@@ -65,6 +64,25 @@ def pytest_collection_modifyitems(config, items):
             item.add_marker(pytest.mark.extras)
         if item.path.name in MULTI_PROCESS_FILES:
             item.add_marker(pytest.mark.flaky(reruns=1, only_rerun=TIMEOUT_PATTERNS))
+
+
+def pytest_runtest_setup(item):
+    if item.get_closest_marker("mock_gpu") and "REHEARSAL_MOCK_NAME" not in os.environ:
+        pytest.skip("needs the mock GPU and a CUDA build of torch: make test-cuda")
+
+
+@pytest.fixture(autouse=True)
+def _one_torch_thread(request):
+    """Run torch on one thread in the tests of real runs, as their ranks do."""
+    if request.path.name not in REAL_RUN_FILES or not find_spec("torch"):
+        yield
+        return
+    import torch  # noqa: PLC0415 - torch is optional
+
+    num_threads = torch.get_num_threads()
+    torch.set_num_threads(1)
+    yield
+    torch.set_num_threads(num_threads)
 
 
 @pytest.fixture(autouse=True, scope="session")

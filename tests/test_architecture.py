@@ -1,6 +1,7 @@
 """Imports follow the layering: models, topologies <- simulator <- calibration."""
 
 import ast
+import re
 import sys
 from functools import cache
 from pathlib import Path
@@ -141,6 +142,35 @@ def import_graph():
 def test_files_do_not_import_each_other_in_a_cycle():
     components = nx.strongly_connected_components(import_graph())
     assert [sorted(files) for files in components if len(files) > 1] == []
+
+
+def test_nothing_outside_the_maintainers_tools_imports_them():
+    tools = {name for name in project_modules() if f"{name}.".startswith("calibration.tools.")}
+    assert list(nx.edge_boundary(import_graph().reverse(), tools)) == []
+
+
+def test_package_docstrings_name_only_files_and_folders_that_exist():
+    missing = {}
+    for path in project_modules().values():
+        if path.name != "__init__.py":
+            continue
+        # A name may be relative to the package, or to any folder above it.
+        folders = [folder for folder in path.parents if folder.is_relative_to(ROOT)]
+        docstring = ast.get_docstring(parse(read_source(path)))
+        for name in re.findall(r"`([\w/]+(?:\.py|/))`", docstring):
+            if not any((folder / name).exists() for folder in folders):
+                missing[name] = module_name(path)
+    assert missing == {}
+
+
+def test_each_folder_of_tests_has_the_name_of_its_package():
+    exceptions = {"against_torch"}
+    folders = {
+        path.parent.relative_to(ROOT / "tests")
+        for package in PROJECT_PACKAGES
+        for path in (ROOT / "tests" / package).rglob("test_*.py")
+    }
+    assert {folder.name for folder in folders if not (ROOT / folder).is_dir()} == exceptions
 
 
 def get_layer(module):

@@ -89,6 +89,21 @@ def test_wheel_does_not_conflict_with_user_modules_of_the_same_name(wheel_site, 
     run_python(tmp_path, "-c", NOTEBOOK, site=wheel_site)
 
 
+def test_wheel_has_every_moved_module_and_program_under_its_old_name(wheel_site, tmp_path):
+    names = (ROOT / "tests/releases/moved_modules.txt").read_text().split()
+    old_names = [f"rehearsal.{name}" for name in names]
+    old_names += [name for name in names if not name.startswith("models.")]
+    program = f"""
+from importlib.util import find_spec
+for name in {old_names!r}:
+    spec = find_spec(name)
+    assert spec.origin.startswith({str(wheel_site)!r}), name
+    assert spec.loader.get_code(name), name  # what `python -m` runs
+"""
+    run_python(tmp_path, "-c", program, site=wheel_site)
+    run_python(tmp_path, "-m", "rehearsal.calibration.studies", "--help", site=wheel_site)
+
+
 def test_wheel_includes_the_data_files(wheel_site, tmp_path):
     """The wheel ships plans, score files, the catalogue and `py.typed`."""
     package = wheel_site / "rehearsal"

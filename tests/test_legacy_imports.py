@@ -8,7 +8,7 @@ from pathlib import Path
 
 import pytest
 
-from rehearsal.moved import MOVED
+from rehearsal.moved import MOVED, current_name
 
 ROOT = Path(__file__).parents[1]
 PLAN = str(ROOT / "plans" / "mlp-1gpu-small.toml")
@@ -52,9 +52,42 @@ assert errors.PlanError is rehearsal.PlanError and plan.Plan is rehearsal.Plan
     run_python("-c", program)
 
 
-@pytest.mark.parametrize("old_name", [name for name in MOVED if "rehearsal." in name])
-def test_a_moved_module_imports_under_its_released_name(old_name):
-    assert import_module(old_name) is import_module(MOVED[old_name])
+def test_every_old_name_leads_to_a_file_and_hides_none():
+    def has_file(name):
+        path = ROOT.joinpath(*name.split("."))
+        return path.with_suffix(".py").is_file() or (path / "__init__.py").is_file()
+
+    old_names = [name for name in MOVED if name.startswith("rehearsal.")]
+    assert [name for name in old_names if not has_file(current_name(name))] == []
+    assert [name for name in old_names if has_file(name)] == []
+
+
+@pytest.mark.parametrize(
+    ("old_name", "name"),
+    [
+        ("simulator.plan", "simulator.planning.plan"),
+        ("simulator.intervals.kinds", "simulator.prediction.intervals.kinds"),
+        ("simulator.planning.sites", "simulator.planning.network.sites"),
+        ("models.transformer_shape", "models.transformer_layers.transformer_shape"),
+        ("calibration.torch_engine", "calibration.backend"),
+        ("calibration.torch_engine.errors", "calibration.backend.errors"),
+        ("calibration.torch_engine.plan_checks", "calibration.backend.plan_support.plan_checks"),
+        ("calibration.emulation.traffic", "calibration.tools.tcp_flows.traffic"),
+        ("calibration.scoring.kernels", "calibration.tools.component_scores"),
+    ],
+)
+def test_a_moved_module_imports_under_its_released_name(old_name, name):
+    package, _, leaf = f"rehearsal.{old_name}".rpartition(".")
+    module = import_module(f"rehearsal.{name}")
+    # `from package import leaf` looks below the package's current name.
+    assert getattr(__import__(package, fromlist=[leaf]), leaf) is module
+    assert import_module(f"rehearsal.{old_name}") is module
+
+
+def test_a_pickle_that_names_a_moved_module_opens():
+    pickled = b"crehearsal.models.transformer_shape\nTransformerShape\n."
+    program = f"import pickle; print(pickle.loads({pickled!r}).__module__)"
+    assert run_python("-c", program) == "rehearsal.models.transformer_layers.transformer_shape\n"
 
 
 @pytest.mark.parametrize("name", ["rehearsal", "simulator"])
@@ -62,7 +95,7 @@ def test_both_package_names_run_as_modules(name):
     assert "step time" in run_python("-m", name, PLAN)
 
 
-@pytest.mark.parametrize("module", ["fitting.links", "torch_engine.studies"])
+@pytest.mark.parametrize("module", ["fitting.links", "torch_engine.studies", "emulation"])
 def test_legacy_calibration_module_paths_print_their_usage(module):
     assert "Usage" in run_python("-m", f"calibration.{module}", "--help")
 

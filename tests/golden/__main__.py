@@ -9,7 +9,7 @@ import sys
 from argparse import ArgumentParser
 from tempfile import TemporaryDirectory
 
-from tests.calibration.measurements_page import write_accuracy_pages
+from tests.calibration.scoring.measurements_page import write_accuracy_pages
 from tests.golden.library_table import write_library_table
 from tests.golden.plot_images import write_changed_images
 from tests.golden.predictions import write_golden_file

@@ -7,7 +7,7 @@ from collections import Counter
 from pathlib import Path
 from statistics import median
 
-from tests.calibration.measurements_page import (
+from tests.calibration.scoring.measurements_page import (
     MAX_UNEXPLAINED_POINTS,
     MEASUREMENTS_PAGE,
     list_regressions,

@@ -1,7 +1,7 @@
 """The ledgers that real runs measured, stored with their plans in one file per test module.
 
-Only a real run writes them: `pytest tests/torch/FILE --store-ledgers`. A prediction must never be
-their source, or the comparison with them would check nothing.
+Only a real run writes them: `pytest FILE --store-ledgers`. A prediction must never be their
+source, or the comparison with them would check nothing.
 """
 
 import json

@@ -115,6 +115,6 @@ CAPTURED_LLAMA = {
     "feed_forward": 1536,
     "vocabulary": 1536,
 }
-# Convolution weights of `tests.capture.modules.unet`, and their multiply-adds on an
+# Convolution weights of `tests.calibration.capture.modules.unet`, and their multiply-adds on an
 # image, without the first convolution: it needs no input gradient.
 CAPTURED_UNET = 864 + 864 + 256 + 3456, 864 * 32**2 + 1120 * 16**2 + 3456 * 32**2

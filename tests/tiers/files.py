@@ -1,44 +1,62 @@
 """The groups of test files that are selected by their subject or needs, and not by cost."""
 
-from pathlib import Path
-
-TESTS = Path(__file__).parents[1]
+from tests.paths import TESTS_DIR
 
 
 def find_files(*patterns):
     """Return the names of the test files that match some patterns, in the patterns' order."""
     names = []
     for pattern in patterns:
-        paths = sorted(TESTS.glob(pattern))
+        paths = sorted(TESTS_DIR.glob(pattern))
         assert paths, f"no file matches tests/{pattern}"
         names += [path.name for path in paths]
     return tuple(names)
 
 
+# The backend decides these things before it starts a rank, so their tests need no torch.
+_TORCH_FREE_FILES = find_files(
+    "calibration/backend/communication/test_gpu_transports.py",
+    "calibration/backend/network/test_long_links.py",
+    "calibration/backend/plan_support/test_*.py",
+    "calibration/backend/shrinking/test_emulated_comparison.py",
+    "calibration/backend/shrinking/test_shrinking.py",
+)
+_BACKEND_FILES = find_files("calibration/backend/**/test_*.py")
+MOCK_GPU_FILES = find_files("calibration/mock_gpu/test_mock_gpu_*.py")
+# These run torch, or start processes on an emulated network.
+REAL_RUN_FILES = (
+    *(name for name in _BACKEND_FILES if name not in _TORCH_FREE_FILES),
+    *MOCK_GPU_FILES,
+    *find_files(
+        "calibration/machine/test_*.py",
+        "calibration/one_rank/test_*.py",
+        "calibration/tools/test_*.py",
+        "calibration/tools/studies/test_*.py",
+        "simulator/memory/against_torch/test_*.py",
+    ),
+)
+
 # Every test in these has the mark `extras`, and `make test` does not even import them.
-EXTRAS_FILES = find_files(
-    "calibration/emulation/test_*.py",
-    "calibration/test_emulated_study.py",
-    "capture/test_*.py",
-    "exporting/test_exported_accelerate_training.py",
-    "exporting/test_exported_transformers_script.py",
-    "models/test_against_peft.py",
-    "notebooks/test_*.py",
-    "simulator/test_fresh_kernel.py",
+EXTRAS_FILES = REAL_RUN_FILES + find_files(
+    "calibration/capture/test_*.py",
+    "simulator/interop/exporting/test_exported_accelerate_training.py",
+    "simulator/interop/exporting/test_exported_transformers_script.py",
+    "models/fine_tuning/test_against_peft.py",
+    "notebooks/test_conclusions.py",
+    "notebooks/test_fresh_kernel.py",
     "test_benchmarks.py",
     "test_imported_names.py",
     "test_install.py",
     "test_jupyterlab.py",
-    "torch/test_*.py",
 )
 
 # These check the whole source tree, or compare with stored files and lists. A change anywhere can
 # break them, so they never rotate. They run in this order, with the cheap ones first.
 GATE_FILES = find_files(
     "test_key_spelling.py",
-    "exporting/test_lost_keys.py",
-    "simulator/test_hybrid_lora.py",
-    "calibration/test_emulated_study.py",
+    "simulator/interop/exporting/test_lost_keys.py",
+    "simulator/lowering/test_hybrid_lora.py",
+    "calibration/tools/studies/test_emulated_study.py",
     "test_architecture.py",
     "test_docstrings.py",
     "test_imported_names.py",
@@ -50,7 +68,7 @@ GATE_FILES = find_files(
     "plans/test_example_plan_output.py",
     "work/test_*.py",
     "golden/test_*.py",
-    "calibration/test_published_accuracy.py",
+    "calibration/scoring/test_published_accuracy.py",
 )
 # These do the same, in files whose other tests may rotate.
 GATE_FUNCTIONS = {
@@ -59,21 +77,20 @@ GATE_FUNCTIONS = {
     "test_nothing_tells_users_to_install_rehearsal_by_name",
 }
 
-MOCK_GPU_FILES = find_files("torch/test_mock_gpu_*.py")
 _TORCH_RELEASE_FILES = find_files(
-    "torch/test_layouts_validate.py",
-    "torch/test_pipeline_streams.py",
-    "torch/test_private_api.py",
+    "calibration/backend/test_layouts_validate.py",
+    "calibration/backend/parallelism/test_pipeline_streams.py",
+    "calibration/backend/test_private_api.py",
 )
 NEWEST_RELEASE_FILES = _TORCH_RELEASE_FILES + MOCK_GPU_FILES
 # The oldest releases also run the cheap cases that need no extras.
 OLDEST_RELEASE_FILES = _TORCH_RELEASE_FILES + find_files(
-    "calibration/test_faiss.py",
-    "capture/test_*.py",
-    "exporting/test_exported_accelerate_training.py",
-    "exporting/test_exported_transformers_script.py",
-    "simulator/test_sweeping.py",
+    "calibration/similarity_search/test_faiss.py",
+    "calibration/capture/test_*.py",
+    "simulator/interop/exporting/test_exported_accelerate_training.py",
+    "simulator/interop/exporting/test_exported_transformers_script.py",
+    "simulator/prediction/sweeping/test_sweeping.py",
     "test_jupyterlab.py",
-    "torch/test_library_validation.py",
-    "torch/test_one_rank_job.py",
+    "calibration/backend/library_runs/test_library_validation.py",
+    "calibration/one_rank/test_one_rank_job.py",
 )

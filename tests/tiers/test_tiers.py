@@ -8,11 +8,12 @@ from statistics import mean
 
 import pytest
 
+from tests.paths import TESTS_DIR
 from tests.tiers import assignment, costs, rotation
 from tests.tiers.__main__ import list_targets, main
 from tests.tiers.assignment import INSTALL_TIME_BY_RELEASES, Shard, Tiers
 from tests.tiers.costs import Case, Cost, load_costs, sum_costs
-from tests.tiers.files import GATE_FUNCTIONS, MOCK_GPU_FILES, TESTS, find_files
+from tests.tiers.files import GATE_FUNCTIONS, MOCK_GPU_FILES, find_files
 from tests.tiers.rotation import find_changed_names, find_touched_functions
 from tests.tiers.selection import COLLECTED_ITEMS, Selection, needs_extras
 
@@ -72,7 +73,7 @@ def test_few_cases_lack_a_cost(tiers, collected_cases):
 
 def test_no_case_is_named_after_a_path_of_this_checkout(collected_cases):
     """Its cost would be unknown in every other checkout."""
-    assert [case for case in collected_cases if f"[{TESTS.parent}/" in case.name] == []
+    assert [case for case in collected_cases if f"[{TESTS_DIR.parent}/" in case.name] == []
 
 
 def test_no_rotating_case_takes_over_an_eighth_of_a_shard(tiers):
@@ -226,7 +227,7 @@ def test_a_cost_has_children_and_shared_fixtures_but_no_waiting(tmp_path, monkey
     )
     (tmp_path / "test_a.py").write_text(MEASURED_TESTS)
     command = [sys.executable, "-m", "pytest", "-p", "tests.conftest", "--store-costs"]
-    environment = os.environ | {"PYTHONPATH": str(TESTS.parent)}
+    environment = os.environ | {"PYTHONPATH": str(TESTS_DIR.parent)}
     subprocess.run(command, cwd=tmp_path, env=environment, check=True)
     first, second, child, skipped = load_costs().values()
     assert first.shared == second.shared

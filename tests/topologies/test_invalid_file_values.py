@@ -14,7 +14,7 @@ from rehearsal.simulator.planning.text.toml_writer import to_toml
 from rehearsal.topologies.device_file import DataSheet
 from rehearsal.topologies.layers import layer_parameters
 from rehearsal.topologies.profile_schema import ProfileKeys
-from tests.calibration.calibration_helpers import exit_code
+from tests.calibration.from_run.calibration_helpers import exit_code
 
 BAD_VALUES = [0, -1, math.nan, "text", [0], {"a": 0}]
 BAD_QUANTITIES = ["0 s", "0 B"]

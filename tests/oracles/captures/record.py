@@ -8,7 +8,7 @@ from pathlib import Path
 from tempfile import TemporaryDirectory
 
 from rehearsal import capture
-from tests.capture import modules
+from tests.calibration.capture import modules
 
 LLAMA = {
     "model_type": "llama",

@@ -1,0 +1,161 @@
+"""Memory and GPU requirements are checked before any rank starts."""
+
+from functools import partial
+from types import SimpleNamespace
+
+import pytest
+
+torch = pytest.importorskip("torch")
+
+from rehearsal.calibration.backend import runner  # noqa: E402
+from rehearsal.calibration.backend.errors import UnrunnableError  # noqa: E402
+from rehearsal.calibration.backend.processes import gpus, memory_check  # noqa: E402
+from rehearsal.calibration.backend.processes.local_world import get_fork_client  # noqa: E402
+from rehearsal.simulator.errors import Infeasible  # noqa: E402
+from rehearsal.simulator.memory.peak import peak_breakdown_and_rank  # noqa: E402
+from rehearsal.simulator.planning.plan import Plan  # noqa: E402
+from rehearsal.simulator.prediction.freeze import freeze_plan  # noqa: E402
+from rehearsal.simulator.prediction.step.job import build_job  # noqa: E402
+from tests.calibration.backend.small_plans import MLP, make_plan  # noqa: E402
+from tests.calibration.backend.test_run_and_validate_commands import plan_file, run_cli  # noqa: E402, F401 - a fixture
+from tests.calibration.backend.worlds import fail_in_driver, find_no_gpu, find_one_gpu  # noqa: E402
+
+MIB = 2**20
+
+
+def test_cpu_rank_needs_tensor_memory_plus_process_overhead():
+    job = build_job(freeze_plan(make_plan(MLP)))
+    breakdown, _ = peak_breakdown_and_rank(job)
+    assert (
+        memory_check.required_bytes_per_rank(job, "cpu")
+        == breakdown.allocated - breakdown.workspace + 127 * MIB
+    )
+
+
+def test_fsdp_rank_needs_memory_only_for_its_shard():
+    """Llama 3 70B is 282 GB in fp32; with FSDP on 64 GPUs a rank fits in 80 GB."""
+    plan = Plan.load("plans/llama3-8b-128gpu-fsdp.toml")
+    plan = plan.replace({"model.name": "llama3-70b"}, nodes=8, micro=1)
+    assert memory_check.required_bytes_per_rank(build_job(freeze_plan(plan)), "cuda") < 80e9
+
+
+def test_ranks_that_exceed_host_memory_are_rejected(capsys, plan_file, monkeypatch):  # noqa: F811
+    def fail_on_start(*_):
+        raise AssertionError("a rank was started")
+
+    monkeypatch.setattr(runner, "free_memory", lambda: 200.0 * MIB)
+    monkeypatch.setattr(type(get_fork_client()), "start", fail_on_start)
+    code, _, err = run_cli(capsys, "run", plan_file)
+    assert code == 3
+    assert "2 ranks at 1" in err
+    assert "in total, but this machine has 210 MB free" in err
+
+
+def test_parameter_server_process_counts_towards_the_required_host_memory(monkeypatch):
+    """Two ranks and a server exceed the free memory, three times one process's overhead."""
+    server_plan = make_plan(MLP, synchronization__scheme="parameter-server")
+    monkeypatch.setattr(runner, "free_memory", lambda: 3 * 127.0 * MIB)
+    with pytest.raises(Infeasible, match="2 ranks"):
+        runner.run(server_plan)
+
+
+@pytest.mark.skipif(torch.version.cuda is not None, reason="torch has CUDA")
+def test_cpu_only_torch_build_rejects_device_cuda(capsys, plan_file):  # noqa: F811
+    code, _, err = run_cli(capsys, "run", plan_file, "--device", "cuda")
+    assert code == 2
+    assert "the installed torch is a CPU-only build" in err
+
+
+class StartedError(Exception):
+    """Raised with the backend's name instead of starting ranks."""
+
+
+def selected_backend(monkeypatch, free_bytes_by_gpu, plan, **options):
+    """Return the backend that a run selects on GPUs with this much free memory."""
+
+    def raise_backend(_world, _task, backend, **_):
+        raise StartedError(backend)
+
+    gpu_infos = [
+        gpus.GpuInfo(f"GPU-{index}", free_bytes)
+        for index, free_bytes in enumerate(free_bytes_by_gpu)
+    ]
+    monkeypatch.setattr(gpus, "local_gpus", lambda: gpu_infos)
+    monkeypatch.setattr(runner.LocalWorld, "__enter__", lambda world: world)
+    monkeypatch.setattr(runner.LocalWorld, "run", raise_backend)
+    with pytest.raises(StartedError) as caught:
+        runner.run(plan, runner.RunOptions(device="cuda", **options))
+    return str(caught.value)
+
+
+def test_gloo_is_used_on_gpus_only_on_request(monkeypatch):
+    plan = make_plan(MLP)
+    assert selected_backend(monkeypatch, (1e12, 1e12), plan) == "cuda:nccl,cpu:gloo"
+    assert selected_backend(monkeypatch, (1e12,), plan, backend="gloo") == "gloo"
+    with pytest.raises(UnrunnableError, match=r"2 ranks would share 1.*--backend gloo"):
+        selected_backend(monkeypatch, (1e12,), plan)
+    with pytest.raises(Infeasible, match="a GPU has"):
+        selected_backend(monkeypatch, (1e12, 1e6), plan)
+
+
+def test_server_process_needs_no_gpu(monkeypatch):
+    server_plan = make_plan(MLP, synchronization__scheme="parameter-server")
+    worker_backends = []
+
+    def record_partial(function, *args):
+        if function is runner.run_with_servers:
+            worker_backends.append(args[:2])
+        return partial(function, *args)
+
+    monkeypatch.setattr(runner, "partial", record_partial)
+
+    assert selected_backend(monkeypatch, (1e12, 1e12), server_plan) == "gloo"  # of all processes
+    assert worker_backends == [(2, "cuda:nccl,cpu:gloo")]
+
+
+def test_nccl_backend_is_rejected_on_cpu(capsys, plan_file):  # noqa: F811
+    code, _, err = run_cli(capsys, "run", plan_file, "--backend", "nccl")
+    assert (code, "--backend nccl requires --device cuda" in err) == (2, True)
+
+
+def test_hogwild_is_rejected_on_gpus():
+    plan = Plan.load("plans/hogwild-rcv1-10threads.toml")
+    with pytest.raises(UnrunnableError, match="share their weights in host memory"):
+        runner.run(plan, runner.RunOptions(device="cuda"))
+
+
+def test_rocm_build_counts_as_a_gpu_build(monkeypatch):
+    monkeypatch.setattr(gpus, "run_path", lambda _: {"cuda": None, "hip": "6.4"})
+    monkeypatch.setattr(gpus, "query_all", find_one_gpu)
+    assert gpus.local_gpus() == [("GPU-0", 1e9)]
+
+
+@pytest.mark.parametrize(
+    ("query", "reason"),
+    [(find_no_gpu, "torch finds no GPU"), (fail_in_driver, "driver is too old")],
+)
+def test_gpu_build_without_a_usable_gpu_gives_the_reason(monkeypatch, query, reason):
+    monkeypatch.setattr(gpus, "_require_gpu_build", list)
+    monkeypatch.setattr(gpus, "query_all", query)
+    with pytest.raises(UnrunnableError, match=f"{reason}; use --device cpu"):
+        gpus.local_gpus()
+
+
+def test_rank_under_a_launcher_queries_only_its_own_gpu(monkeypatch):
+    """Under --gpus-per-task every rank sees a GPU 0; UUIDs tell them apart."""
+    queried_ranks, peer_gpu = [], gpus.GpuInfo("GPU-a", 1e9)
+    monkeypatch.setattr(gpus, "_require_gpu_build", list)
+    monkeypatch.setattr(
+        gpus,
+        "query_gpu",
+        lambda local_rank: queried_ranks.append(local_rank) or gpus.GpuInfo("GPU-b", 1),
+    )
+    world = SimpleNamespace(
+        launch=SimpleNamespace(rank=2),
+        local_rank=5,
+        all_gather=lambda local_gpu: [peer_gpu, None, local_gpu],
+    )
+    assert gpus.select_gpu_backend(gpus.assign_gpus([0, 2], world)) == gpus.NCCL_BACKEND
+    assert queried_ranks == [5]
+    with pytest.raises(UnrunnableError, match="no GPU on rank 1"):
+        gpus.assign_gpus([0, 1], world)

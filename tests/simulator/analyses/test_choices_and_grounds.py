@@ -1,0 +1,271 @@
+"""A conclusion says what to choose, and what that rests on."""
+
+import pickle
+
+import pytest
+
+from rehearsal import Plan, PlanError, compare, scale, search, simulate
+from rehearsal.simulator.analyses import table_assumptions
+from rehearsal.simulator.prediction.sweeping import point_ranges
+from tests.calibration.from_run.calibration_helpers import exit_code
+
+GBIT = 1e9 / 8
+FSDP = {"zero": 3, "recompute": "full", "micro": 1, "gpus_per_node": 8}
+LLAMA = Plan(
+    model="llama3.1-70b", global_=128, library="torchtitan", device="h100", nodes=8, **FSDP
+)
+RATES = {"network.bandwidth": "25..400 Gbit/s"}
+SMALL = Plan(
+    model="gpt2",
+    global_=32,
+    micro=4,
+    zero=0,
+    device="a100",
+    nodes=8,
+    gpus_per_node=1,
+    link="roce-100",
+)
+ONE_SERVER = SMALL.replace(scheme="asynchronous", servers=1, link="ethernet-1")
+LAYOUT = ["tensor", "pipeline", "context", "zero", "recompute"]
+ALL_REDUCE = {
+    "collective": {"pattern": "all-reduce", "size": "1 GiB"},
+    "cluster": {
+        "device": "h100",
+        "nodes": 2,
+        "gpus_per_node": 8,
+        "network": {"link": "ethernet-200"},
+    },
+}
+
+
+def flatten(result):
+    return " ".join(result.text().split())
+
+
+def test_share_of_the_best_has_a_safe_end_and_the_same_value_has_none():
+    plan = LLAMA.replace(nics_per_node=8)
+    sweep = scale(plan, RATES, within={"throughput": "90%"})
+    assert sweep.answer.endswith("needs at least 84 Gbit/s per NIC; 220 Gbit/s is safe.")
+    (share,) = sweep.thresholds
+    assert (share.low, share.high) == pytest.approx((42 * GBIT, 220 * GBIT), rel=0.05)
+    absolute = scale(plan, RATES, within={"throughput": 0.9 * sweep.rows[-1]["tokens_per_s"]})
+    assert absolute.thresholds[0].value == share.value
+    assert "none is safe: even 400 Gbit/s may give" in absolute.answer
+    assert "is too little" in absolute.answer
+
+
+def test_each_curve_has_its_own_best():
+    over = {"device": ["a100", "h100"], "network.bandwidth": "25..1600 Gbit/s"}
+    sweep = scale(SMALL, over, within={"throughput": "80 %"})
+    assert len(sweep.thresholds) == 2
+    limits = {line.get_ydata()[0] for line in sweep.plot().axes[0].lines if len(line.get_ydata())}
+    for each in sweep.thresholds:
+        plan = SMALL.replace(each.at)
+        best, least = (
+            simulate(plan.replace({each.key: rate})).tokens_per_s
+            for rate in ("1600 Gbit/s", each.setting)
+        )
+        assert 0.8 <= least / best < 0.82
+        assert pytest.approx(0.8 * best) in [*limits]
+
+
+def test_share_of_a_curve_that_still_rises_says_so():
+    sweep = scale(SMALL, {"network.bandwidth": "1..4 Gbit/s"}, within={"throughput": "90%"})
+    assert sweep.answer.endswith("The throughput still rises at 4 Gbit/s per NIC.")
+
+
+def test_share_selects_among_names():
+    sweep = scale(SMALL, {"link": ["roce-10", "roce-400"]}, within={"throughput": "90%"})
+    assert sweep.answer == "90 % of the best throughput is met only with roce-400."
+
+
+def test_search_takes_a_share_of_its_fastest_row():
+    options = {"over": RATES, "within": {"throughput": "60%"}}
+    found = search(SMALL, keep=[*LAYOUT, "micro"], **options)
+    assert found.answer.splitlines()[0] == scale(SMALL, **options).answer
+    assert pickle.loads(pickle.dumps(found)).answer == found.answer
+
+
+@pytest.mark.parametrize("ask", [scale, search])
+@pytest.mark.parametrize(
+    ("name", "value"),
+    [*((name, "90%") for name in ("cost", "days", "step", "energy")), ("throughput", "101%")],
+)
+def test_percentage_without_a_meaning_is_refused(ask, name, value):
+    with pytest.raises(PlanError, match=f"within.{name}: cannot be"):
+        ask(SMALL.replace({"run.tokens": 1e9}), over=RATES, within={name: value})
+
+
+def test_lead_with_equal_gpus_and_scheme_is_probable():
+    plan = SMALL.replace({"model.layers": 6}, nodes=1, micro=16)
+    over = {"recompute": ["full", "none"]}
+    sweep = scale(plan, over)
+    assert sweep.rows[1]["speedup_low"] < 1 < sweep.rows[1]["speedup"]
+    assert "so no activation checkpointing is probably faster" in sweep.answer
+    assert "probably slower" in flatten(compare(plan, overrides={"recompute": "full"}))
+    assert "the winner is probably faster" in search(plan, over=over).answer
+    assert "the winner is probably faster" in search(plan.replace(recompute="full")).answer
+    assert "probably" not in scale(plan, {"micro": [16, 32]}).answer  # a lead of under 5 %
+
+
+def test_lead_between_servers_and_all_reduce_is_a_coin_toss():
+    over = {"scheme": ["all-reduce", "parameter-server"]}
+    other = SMALL.replace(scheme="parameter-server")
+    for result in scale(SMALL, over), search(SMALL, over=over, keep=LAYOUT), compare(SMALL, other):
+        assert "coin toss: time both on your nodes with `simulate validate`" in flatten(result)
+        assert "probably" not in flatten(result)
+
+
+def test_curves_that_do_not_cross_are_compared_at_both_ends():
+    plan = Plan(
+        model={"name": "llama3.2-1b", "sequence_length": 2048},
+        batch={"global": 64},
+        library="ddp",
+        cluster={"device": "l40s", "nodes": 16, "network": {"link": "ethernet-100"}},
+    )
+    sweep = scale(plan, {"compression": "fp16,power-sgd", "network.bandwidth": "1..100 Gbit/s"})
+    assert sweep.answer.startswith(
+        "At every bandwidth per NIC, power-sgd compression is faster. Against fp16 compression, it"
+        " is 37.6 times as fast at 1 Gbit/s, and 2.22 times at 100 Gbit/s"
+    )
+    assert "Doubling" not in sweep.answer
+
+
+def test_curves_that_tie_share_one_knee():
+    over = {"network.topology": "switch,star", "network.bandwidth": "25..1600 Gbit/s"}
+    answer = scale(SMALL.replace(algorithm="ring"), over).answer
+    assert answer.startswith("The curves are within 5 % of each other. Doubling stops paying")
+
+
+def test_open_crossing_names_the_leader_at_both_ends():
+    plan = LLAMA.replace(model="llama3-8b", sequence_length=4096, micro=2, nics_per_node=1)
+    over = {"shard": [8, 64], "network.bandwidth": "25..800 Gbit/s"}
+    answer = scale(plan.replace(recompute=None), over).answer
+    assert "uncertain: at 25 Gbit/s, a shard group of 8 is probably faster" in answer
+    assert answer.endswith("at 800 Gbit/s, either will do, within 5 %.")
+
+
+def test_sweep_fits_up_to_the_last_length_whose_report_says_fits():
+    plan = Plan(model="qwen2.5-32b", global_=16, library="hf-fsdp", device="h200", nodes=2, **FSDP)
+    thresholds = scale(plan, {"sequence_length": "8192..262144"}).thresholds
+    assert thresholds[0].value == pytest.approx(30_000, rel=0.02)
+    for each in thresholds:
+        lengths = each.value, round(1.02 * each.value)
+        verdicts = [simulate(plan.replace(each.changes, sequence_length=n)).fits for n in lengths]
+        assert verdicts == ["yes", "close"]
+
+
+def test_sweep_of_bandwidth_keeps_the_nics_and_says_so():
+    sweep = scale(LLAMA, RATES, within={"efficiency": "70%"})
+    assert "needs at least 45 Gbit/s per NIC at 8 NICs per node" in sweep.answer
+    assert sweep.thresholds[0].changes == {"cluster.network.adapters_per_node": 8}
+    assert all("nics_per_node = 8" in str(point.plan) for point in sweep.points)
+    assert {row["cluster.network.nics_per_node"] for row in sweep.rows} == {8}
+
+
+def test_kept_nics_are_those_of_each_curve_in_every_kind_of_sweep():
+    over = {"link": "ethernet-100,infiniband-hdr", "network.bandwidth": "50 Gbit/s,100 Gbit/s"}
+    plan = SMALL.replace(nodes=2, gpus_per_node=8, global_=64)
+    for result in scale(plan, over), scale(ALL_REDUCE, over), search(plan, over=over, keep=LAYOUT):
+        assert [row["cluster.network.nics_per_node"] for row in result.rows] == [1, 1, 8, 8]
+        assert "nics_per_node=1 or 8 is kept" in flatten(result)
+
+
+def test_every_answer_that_the_tcp_limit_decides_names_it():
+    over = {"link": ["ethernet-10", "ethernet-50", "ethernet-400"]}
+    results = [simulate(ALL_REDUCE), simulate(SMALL.replace(link="ethernet-200"))]
+    results += [scale(ALL_REDUCE, over), scale(SMALL, over), search(SMALL, over=over, keep=LAYOUT)]
+    for result in results:
+        assert "a TCP limit of 3.20 GB/s per node" in flatten(result)
+    assert results[0].to_json()["interval_s"][0] < 0.0704  # as measured on such nodes
+    assert "TCP" not in scale(SMALL, {"link": ["ethernet-1", "ethernet-10"]}).text()
+    assert "TCP" not in scale(SMALL.replace(bus_bandwidth="1 GB/s"), over).text()
+
+
+def test_default_of_a_library_with_a_large_effect_is_on_the_first_screen():
+    plan = Plan(
+        model={"name": "llama3.2-3b", "sequence_length": 1024},
+        batch={"global": 8, "micro": 1},
+        training={"library": "ddp", "precision": "fp16"},
+        cluster={"device": "a40", "nodes": 2, "gpus_per_node": 4, "network": {"link": "roce-50"}},
+    )
+    assert 'with training.gradient_precision = "bf16": time -43%' in simulate(plan).text()
+    plan = SMALL.replace(library="ddp", link="roce-10")
+    for result in scale(plan, {"nodes": [4, 8]}), search(plan):
+        assert "gradient_precision=fp32" in result.text()
+        assert "gradient_precision=fp32" in result._repr_html_()
+        assert result.to_json()["assumptions"][0]["key"] == "training.gradient_precision"
+
+
+def test_alternatives_are_predicted_once_on_one_row(monkeypatch):
+    rank, nodes = table_assumptions.rank_assumptions, []
+
+    def record(result, assumptions):
+        nodes.append(result.plan.cluster.nodes)
+        return rank(result, assumptions)
+
+    monkeypatch.setattr(table_assumptions, "rank_assumptions", record)
+    sweep = scale(SMALL, {"nodes": [2, 4, 8]})
+    assert sweep.text() == sweep.text()
+    assert nodes == [2]
+
+
+def test_worker_that_takes_most_steps_is_no_win():
+    over = {"scheme": ["parameter-server", "asynchronous"]}
+    sweep = scale(ONE_SERVER, over)
+    found = search(ONE_SERVER.replace(workers=8), over=over, keep=[*LAYOUT, "micro"])
+    comparison = compare(ONE_SERVER, overrides={"scheme": "parameter-server"})
+    for result in simulate(ONE_SERVER), sweep, found, comparison:
+        assert "1 of 8 workers takes 96 % of the steps" in flatten(result)
+        assert "no win" in flatten(result)
+    assert "lowest with parameter-server" in sweep.answer
+    assert found.best.synchronization.scheme == "parameter-server"
+    assert sweep.rows[1]["fast_workers_step_share"] == pytest.approx(0.96, abs=0.01)
+    assert "no win" not in simulate(ONE_SERVER.replace(dedicated_servers=True)).text()
+
+
+def test_start_that_decides_the_time_gives_both():
+    plan = Plan(
+        model="resnet50",
+        batch={"global": 28, "micro": 1},
+        zero=0,
+        precision="fp16",
+        synchronization={"scheme": "asynchronous", "workers": 7},
+        cluster={"device": "a100", "nodes": 7, "gpus_per_node": 4},
+        network={"link": "roce-10", "bandwidth": "1 Gbit/s", "topology": "star"},
+    )
+    sweep = scale(plan, {"scheme": ["all-reduce", "asynchronous"]})
+    time = sweep.rows[1]["random_start_step_time_s"]
+    assert time == pytest.approx(1.07, rel=0.07)
+    assert f"790 ms in lockstep, but {time:.2f} s from random starts" in sweep.answer
+    assert f"{time:.2f} s from random starts" in simulate(plan).text()
+
+
+@pytest.mark.parametrize("command", ["scale", "search"])
+def test_ctrl_c_during_the_ranges_prints_the_table(command, tmp_path, monkeypatch, capsys):
+    def interrupt(_):
+        raise KeyboardInterrupt
+
+    SMALL.replace(link="ethernet-100", library="ddp").save(path := tmp_path / "plan.toml")
+    monkeypatch.setattr(point_ranges, "_run_task", interrupt)
+    assert exit_code([command, str(path), "--over", "nodes=2,4", "--fresh"]) == 130
+    _, conclusion, table = capsys.readouterr().out.split("\n\n")
+    assert "ranges were interrupted" in conclusion
+    assert len(table.splitlines()) == 3
+    assert "…" not in table
+
+
+def test_results_can_be_read_from_another_folder(tmp_path, monkeypatch):
+    (tmp_path / "site.toml").write_text('format = 6\nbase = "a100"\nbasis = "a test"\n')
+    monkeypatch.chdir(tmp_path)
+    plan, over = SMALL.replace(profile="site.toml", library="ddp"), {"nodes": [1, 2]}
+
+    def ask():
+        sweeps = scale(plan, over), scale(SMALL, {"profile": ["site.toml"], **over})
+        return [*sweeps, simulate(plan), search(plan), compare(plan, overrides={"nodes": 4})]
+
+    expected = [result.text() for result in ask()]
+    results = ask()
+    monkeypatch.chdir(tmp_path.parent)
+    assert [result.text() for result in results] == expected
+    assert len(results[0].rows) == len(results[1].rows) == 2

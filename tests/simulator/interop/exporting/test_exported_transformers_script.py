@@ -1,0 +1,113 @@
+"""The exported Transformers script builds the plan's model, and trains it on two CPU ranks."""
+
+import json
+import subprocess
+import sys
+from importlib.util import find_spec
+from pathlib import Path
+
+import pytest
+
+from rehearsal import Plan, export_plan
+from tests.releases import needs_transformers_tp
+from tests.simulator.interop.exporting.helpers import load_script, loopback_environment, make_plan
+
+pytestmark = pytest.mark.skipif(not find_spec("peft"), reason="needs accelerate and PEFT")
+PLAN = {
+    "model": {
+        "family": "llama",
+        "layers": 2,
+        "hidden": 32,
+        "heads": 4,
+        "kv_heads": 2,
+        "feed_forward": 64,
+        "vocabulary": 64,
+        "sequence_length": 16,
+    },
+    "batch": {"global": 16, "micro": 4},
+    "training": {"library": "hf-ddp", "precision": "fp32"},
+    "cluster": {"device": "epyc-7742", "devices_per_node": 2},
+    "run": {"steps": 3},
+}
+FSDP = {"training.library": "hf-fsdp"}
+JOBS = {
+    "ddp": {},
+    "ddp-lora": {
+        "model.adapter_rank": 4,
+        "model.lora_dropout": 0.1,
+        "model.modules_to_save": ["lm_head"],
+        "parallelism.recompute": "full",
+    },
+    "classifier-lora": {"model.num_labels": 3, "model.adapter_rank": 4},
+    "fsdp2-ema": FSDP | {"training.ema": True, "model.task": "token-classification"},
+    "fsdp1": FSDP | {"parallelism.fsdp_version": 1},
+    "fsdp2-moe": FSDP | {"model.experts": 4, "model.top_k": 2, "parallelism.recompute": "full"},
+    "tp-tied": FSDP | {"parallelism.tensor": 2, "model.tied_embeddings": True},
+}
+
+
+@needs_transformers_tp
+def test_exported_scripts_train_on_two_ranks(tmp_path):
+    for name, changes in JOBS.items():
+        text = export_plan(Plan.from_mapping(PLAN).replace(changes), "transformers")
+        (tmp_path / f"{name}.py").write_text(text)
+    driver = Path(__file__).with_name("train_exported_scripts.py")
+    launcher = [sys.executable, "-m", "torch.distributed.run", "--nproc-per-node", "2"]
+    rendezvous = ["--rdzv-backend", "c10d", "--rdzv-endpoint", "127.0.0.1:0"]
+
+    process = subprocess.run(
+        [*launcher, *rendezvous, "--local-addr", "127.0.0.1", str(driver), *JOBS],
+        cwd=tmp_path,
+        env=loopback_environment(),
+        capture_output=True,
+        text=True,
+        check=False,
+    )
+
+    assert process.returncode == 0, process.stderr
+    rank0, rank1 = (json.loads((tmp_path / f"rank{rank}.json").read_text()) for rank in (0, 1))
+    for name in JOBS:
+        assert rank0[name]["losses"][-1] < rank0[name]["losses"][0], name
+    # Replicas get different data but the same updates. FSDP1 starts from the same weights.
+    assert rank0["ddp"]["losses"] != rank1["ddp"]["losses"]
+    assert rank0["ddp"]["checksum"] == rank1["ddp"]["checksum"]
+    assert rank0["fsdp1"]["losses"] == pytest.approx(rank0["ddp"]["losses"], rel=1e-4)
+    assert rank0["tp-tied"]["losses"] == pytest.approx(rank1["tp-tied"]["losses"])
+    assert "iteration 3/3" in process.stdout
+
+
+@pytest.mark.parametrize(
+    "model",
+    [
+        *({"name": name} for name in ("llama3.2-1b", "qwen2.5-7b", "qwen3-30b-a3b", "gemma3-1b")),
+        *({"name": name} for name in ("mixtral-8x7b", "deepseek-v2-lite", "gpt-oss-20b", "phi4")),
+        *({"name": name} for name in ("gpt2", "bert-base", "mistral-7b-v0.3")),
+        {"name": "mixtral-8x7b", "shared_experts": 1, "dense_layers": 1},
+        *({"name": name, "num_labels": 5} for name in ("bert-base", "qwen2.5-7b", "gpt2")),
+        *({"name": name, "task": "token-classification"} for name in ("bert-base", "qwen2.5-7b")),
+    ],
+    ids=str,
+)
+def test_exported_script_builds_a_model_with_the_predicted_parameters(model):
+    plan = make_plan("hf-ddp", model | {"layers": 2})
+    script = load_script(export_plan(plan, "transformers"))
+
+    parameters = script.build_model(script.JOB).parameters()
+
+    assert sum(tensor.numel() for tensor in parameters) == plan.build_model().parameters
+
+
+@pytest.mark.parametrize("objective", ["supervised", "dpo"])
+def test_exported_script_trains_with_trl(objective, tmp_path):
+    pytest.importorskip("trl")
+    changes = {"training.objective": objective, "training.tool": "trl", "batch.global": 4}
+    plan = Plan.from_mapping(PLAN).replace(changes | {"cluster.devices_per_node": 1})
+    (tmp_path / "train.py").write_text(export_plan(plan, "transformers"))
+
+    process = subprocess.run(
+        [sys.executable, "train.py"], cwd=tmp_path, capture_output=True, text=True, check=False
+    )
+
+    assert process.returncode == 0, process.stderr
+    assert "'train_loss'" in process.stdout
+    assert ("rewards/margins" in process.stdout) == (objective == "dpo")
